@@ -131,6 +131,8 @@ pub enum Bug {
     ReleaseNamedChunks,
     /// Take the gaps that released segments have left for damage.
     ForgetLogStart,
+    /// Let a redriven message expire with its original.
+    ExpireRedriven,
 }
 
 /// All planted bugs, in the order of [`Bug`].
@@ -198,6 +200,7 @@ pub const ALL: &[Bug] = &[
     Bug::InheritLate,
     Bug::ReleaseNamedChunks,
     Bug::ForgetLogStart,
+    Bug::ExpireRedriven,
 ];
 
 /// The planted bugs of one run.

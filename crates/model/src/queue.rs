@@ -67,6 +67,10 @@ pub struct State {
     pub dead_letters: u32,
     /// It can expire from this time on, unless the group holds it.
     pub expires_from: Option<Duration>,
+    /// The group wants it since a redrive, which ends its time to live for this group.
+    pub is_renewed: bool,
+    /// It was redriven to another group, so the address can keep it beyond its time to live.
+    pub is_renewed_elsewhere: bool,
 }
 
 /// Something that happens at one instant, with the response that it got.
@@ -210,15 +214,15 @@ impl State {
             Step::Redrive => Self { dead_letters: self.dead_letters.checked_sub(1)?, ..self }
                 .after(Step::RedriveFromOther, now, settings),
             Step::RedriveFromOther => {
-                let state = Self { is_redriven: true, ..self };
+                let state = Self { is_redriven: true, is_renewed: true, ..self };
                 (self.has_group && self.stage != Stage::Absent)
                     .then(|| if self.is_wanted() { state } else { state.wanted(true) })
             }
             // The address has the message again, so a seek finds it.
-            Step::RedriveToOther if self.stage == Stage::Deleted => {
-                Some(Self { is_redriven: true, ..self }.wanted(false))
+            Step::RedriveToOther => {
+                let state = Self { is_redriven: true, is_renewed_elsewhere: true, ..self };
+                Some(if self.stage == Stage::Deleted { state.wanted(false) } else { state })
             }
-            Step::RedriveToOther => Some(Self { is_redriven: true, ..self }),
             Step::PurgeDeadLetter => {
                 Some(Self { dead_letters: self.dead_letters.checked_sub(1)?, ..self })
             }
@@ -246,10 +250,12 @@ impl State {
 
     /// The states that can follow at `now` without any request.
     pub fn by_itself(self, now: Duration, settings: Settings) -> Vec<Self> {
-        let is_free = matches!(self.stage, Stage::Ready(_) | Stage::Kept);
+        let is_free = matches!(self.stage, Stage::Ready(_) | Stage::Kept) && !self.is_renewed;
         let has_expired = is_free && self.expires_from.is_some_and(|from| from <= now);
         let expired = has_expired.then_some(Self { stage: Stage::Deleted, failures: 0, ..self });
-        self.by_stage(now, settings).into_iter().chain(expired).collect()
+        let is_skipped = has_expired && self.is_wanted() && self.is_renewed_elsewhere;
+        let skipped = is_skipped.then(|| self.wanted(false));
+        self.by_stage(now, settings).into_iter().chain(expired).chain(skipped).collect()
     }
 
     fn by_stage(self, now: Duration, settings: Settings) -> Vec<Self> {
@@ -289,7 +295,7 @@ impl State {
     /// The group wants the stored message from now on, with fresh counts, or does not want it.
     fn wanted(self, is_wanted: bool) -> Self {
         let stage = if is_wanted { Stage::Ready(Duration::ZERO) } else { Stage::Kept };
-        Self { stage, failures: 0, ..self }
+        Self { stage, failures: 0, is_renewed: self.is_renewed && is_wanted, ..self }
     }
 
     /// Moving a group ends its leases and pauses. It cannot bring back what is deleted.

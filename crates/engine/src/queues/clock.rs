@@ -11,7 +11,7 @@ use std::time::Duration;
 use swarmmq_protocol::time::WallTime;
 
 use super::{
-    consumer_group::{Lease, Pause, Tenure},
+    consumer_group::{Lease, Pause, Retry, Tenure},
     state::State,
 };
 use crate::{
@@ -197,6 +197,9 @@ impl State {
                 group.controls.move_pause(|set_at, until| step.period(set_at, until));
                 let pauses = group.retries.values_mut().flat_map(|retry| &mut retry.pause);
                 pauses.for_each(|Pause { until, set_at }| step.period(set_at, until));
+                for Retry { first_leased_at, renewed_at, .. } in group.retries.values_mut() {
+                    first_leased_at.iter_mut().chain(renewed_at).for_each(|time| step.stamp(time));
+                }
                 for Lease { since, tenure } in group.leases.values_mut() {
                     match tenure {
                         Tenure::Pulled { until, .. } => step.period(since, until),

@@ -107,6 +107,9 @@ pub struct Retry {
     pub is_withheld: bool,
     /// Start of the first lease that failed. `None`: none has, since data format 2.
     pub first_leased_at: Option<WallTime>,
+    /// When a redrive gave the group a message that the queue still had. For this group, it has no
+    /// time to live since, and its age counts from then. `None` in data format 1.
+    pub renewed_at: Option<WallTime>,
     /// Its place in the order of the group.
     pub position: u64,
 }
@@ -121,6 +124,7 @@ impl Retry {
             is_suspect: false,
             is_withheld: false,
             first_leased_at: None,
+            renewed_at: None,
             position,
         }
     }
@@ -445,6 +449,15 @@ impl Group {
         }
     }
 
+    /// Sets [`Retry::renewed_at`] of a wanted message. It keeps its place, its pause and its lease.
+    pub(super) fn renew(&mut self, messages: Messages<'_>, offset: u64, time: WallTime) {
+        self.leave_line(messages.1, offset, &messages.0.at(offset));
+        let attempt = self.attempt(offset).0;
+        let retry = self.retries.entry(offset).or_insert(Retry::new(attempt, offset));
+        (retry.renewed_at, retry.is_withheld) = (Some(time), false);
+        self.list_again(messages, offset);
+    }
+
     pub(super) fn has_pause(&self, offset: u64) -> bool {
         self.retries.get(&offset).is_some_and(|retry| retry.pause.is_some())
     }
@@ -461,8 +474,7 @@ impl Group {
         }
     }
 
-    /// Adds a stored message that the group wants from now on to the indexes. Its position is the
-    /// last.
+    /// Adds a stored message that the group wants from now on to the indexes.
     pub(super) fn enqueue(&mut self, messages: Messages<'_>, offset: u64, message: &Message) {
         let position = self.position(offset);
         if position != offset {
@@ -470,7 +482,11 @@ impl Group {
         }
         let is_listed = match (messages.1, message.key) {
             (Order::Key, Some(key)) => {
-                let is_first = self.of_key(key).next().is_none();
+                let first = self.of_key(key).next();
+                let is_first = first.is_none_or(|first| position < self.position(first));
+                if let Some(passed) = first.filter(|_| is_first) {
+                    self.leave_line(Order::Key, passed, &messages.0.at(passed));
+                }
                 self.schedule.keyed.insert((key, position));
                 is_first || self.has_pause(offset)
             }
@@ -518,9 +534,12 @@ impl Group {
         self.floor = floor;
         self.settled.clear();
         self.leases.clear();
-        self.retries.clear();
+        let retries = std::mem::take(&mut self.retries).split_off(&floor);
         self.rotation = Rotation::default();
         self.start(messages);
+        for (offset, retry) in retries {
+            retry.renewed_at.into_iter().for_each(|time| self.renew(messages, offset, time));
+        }
     }
 
     /// Makes a group without progress ready. A message that was redriven to a new offset returns to

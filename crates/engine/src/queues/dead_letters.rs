@@ -4,10 +4,11 @@
 //! has it again since a redrive to another group, the group wants it at that offset. Otherwise the
 //! message returns to the queue at a new offset and counts as settled for every other group. So a
 //! queue never has a message twice. Either way it joins the group's order at the tail. Its payload
-//! stays in place in the log.
+//! stays in place in the log, and it does not expire with the original.
 //!
 //! A dead letter that a consumer holds is neither redriven nor purged.
 
+use swarmmq_admin::format;
 use swarmmq_protocol::{
     error::Code,
     id::{Address, GroupName, Offset},
@@ -75,6 +76,9 @@ impl State {
                 group.retries.insert(stored, Retry::new(attempt, next));
                 group.enqueue((&queue.messages, queue.order), stored, &queue.messages.at(stored));
                 self.next_offset += 1;
+            }
+            if self.format >= format::V2 && !self.bugs.has(Bug::ExpireRedriven) {
+                group.renew((&queue.messages, queue.order), stored, self.time);
             }
         } else {
             group.retries.insert(next, Retry::new(attempt, next));

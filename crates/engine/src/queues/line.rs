@@ -170,7 +170,7 @@ impl Group {
             let is_fresh = unlisted.is_some();
             let listed = || Some(self.offset_at(place.position)).map(|at| (at, all.at(at)));
             let Some((offset, message)) = unlisted.or_else(listed) else { break };
-            let is_expired = message.expires_at(rule.max_age).is_some_and(|at| at <= lease.since);
+            let is_expired = self.has_expired(offset, &message, rule.max_age, lease.since);
             bytes = bytes.saturating_add(if is_expired { 0 } else { message.length });
             if place.position >= bound || bytes > bytes_max {
                 break;
@@ -225,7 +225,7 @@ impl Group {
             && let Some(offset) = all.at(first).key.and_then(|key| self.next_of_key(key, last))
         {
             let message = all.at(offset);
-            let is_expired = message.expires_at(rule.max_age).is_some_and(|at| at <= lease.since);
+            let is_expired = self.has_expired(offset, &message, rule.max_age, lease.since);
             let is_withheld = self.retries.get(&offset).is_some_and(|retry| retry.is_withheld);
             let is_taken = self.leases.contains_key(&offset) || self.has_pause(offset);
             if is_expired || is_withheld || is_taken || message.length > bytes_left {

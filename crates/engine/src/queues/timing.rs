@@ -4,7 +4,11 @@
 //! joins the tail (promise P3). Its payload stays in place. No checkout leases an expired message,
 //! but it is deleted only by the time that deletions may use (P7), and never under a lease.
 
-use std::{borrow::Cow, collections::BTreeSet, time::Duration};
+use std::{
+    borrow::Cow,
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
 
 use swarmmq_admin::{
     format,
@@ -105,7 +109,39 @@ impl Message {
     }
 }
 
+impl Group {
+    /// When `message`, which is at `offset`, expires for this group.
+    fn expires_at(&self, offset: u64, message: &Message, max_age: Duration) -> Option<WallTime> {
+        let for_all = message.expires_at(max_age)?;
+        match self.retries.get(&offset).and_then(|retry| retry.renewed_at) {
+            Some(since) => (!max_age.is_zero()).then(|| deadline(since, max_age)),
+            None => Some(for_all),
+        }
+    }
+
+    pub(super) fn has_expired(
+        &self,
+        offset: u64,
+        message: &Message,
+        max_age: Duration,
+        time: WallTime,
+    ) -> bool {
+        self.expires_at(offset, message, max_age).is_some_and(|at| at <= time)
+    }
+}
+
 impl Queue {
+    /// The groups that keep the message at `offset` although it has expired at `time`, because it
+    /// was redriven to them.
+    pub(crate) fn renewals(&self, offset: u64, time: WallTime) -> BTreeMap<GroupName, Retry> {
+        let renewal = |name: &GroupName, group: &Group| {
+            let retry = group.retries.get(&offset).filter(|retry| retry.renewed_at.is_some())?;
+            let (message, max_age) = (self.messages.at(offset), self.settings.max_age);
+            (!group.has_expired(offset, &message, max_age, time)).then(|| (name.clone(), *retry))
+        };
+        self.groups.iter().filter_map(|(name, group)| renewal(name, group)).collect()
+    }
+
     /// Computes `due_times` and `expiries`.
     pub(super) fn time_indexes(&self) -> (TimeIndex, TimeIndex) {
         let due = self.delayed.iter().filter_map(|(at, it)| Some((it.due_at()?, at)));
@@ -171,9 +207,18 @@ impl Queue {
         retries.for_each(|retry| retry.is_withheld = false);
     }
 
+    /// When `message`, which is at `offset`, has expired for all groups. `None`: never.
+    fn last_expiry(&self, offset: u64, message: &Message) -> Option<WallTime> {
+        let max_age = self.settings.max_age;
+        let mut times =
+            self.groups.values().map(|group| group.expires_at(offset, message, max_age));
+        times.try_fold(message.expires_at(max_age)?, |last, at| Some(last.max(at?)))
+    }
+
     fn progress(&self, name: &GroupName, offset: u64, time: WallTime) -> GroupProgress {
         let (group, message) = (&self.groups[name], self.messages.get(offset));
-        let expires_at = message.as_ref().and_then(|it| it.expires_at(self.settings.max_age));
+        let expires_at =
+            message.as_ref().and_then(|it| group.expires_at(offset, it, self.settings.max_age));
         let pause = group.retries.get(&offset).and_then(|retry| retry.pause);
         let retry_at = pause.map(|pause| pause.until).filter(|until| *until > time);
         let state = match () {
@@ -253,21 +298,45 @@ impl State {
             {
                 continue;
             }
+            let renewals = queue.renewals(offset, self.deletion_time());
             if queue.dead_letters_expired() && queue.groups.is_empty() {
                 let name = GroupName::parse(NO_GROUP).expect("a valid name");
                 self.add_dead_letter(address, &name, offset, ("expired", 0));
             } else if queue.dead_letters_expired() {
-                let had =
-                    queue.groups.iter().map(|(name, it)| (name.clone(), it.attempt(offset).0 - 1));
+                let losers = queue.groups.iter().filter(|(name, _)| !renewals.contains_key(name));
+                let had = losers.map(|(name, it)| (name.clone(), it.attempt(offset).0 - 1));
                 for (name, attempts) in had.collect::<Vec<_>>() {
                     self.dead_letter_message(address, &name, offset, ("expired", attempts));
                 }
             }
-            self.drop_message(address, offset);
+            match renewals.is_empty() {
+                true => self.drop_message(address, offset),
+                false => self.keep_for(address, offset, &renewals),
+            }
             count += 1;
         }
         self.raise_floors(address);
         Outcome::Count(count)
+    }
+
+    /// Moves an expired message to a new offset, as if it had been gone when it was redriven. So no
+    /// later search for expired messages passes it. Its groups keep its place and its attempts.
+    fn keep_for(&mut self, address: &Address, offset: u64, renewals: &BTreeMap<GroupName, Retry>) {
+        let mut message = self.queues[address].messages.at(offset).into_owned().without_ttl();
+        self.drop_message(address, offset);
+        let (queue, next) = (self.queues.get_mut(address).expect("it had it"), self.next_offset);
+        if !queue.settings.max_age.is_zero() {
+            let times = renewals.values().filter_map(|retry| retry.renewed_at);
+            message.published_at = times.max().expect("a group has renewed it");
+        }
+        for (name, group) in &mut queue.groups {
+            match renewals.get(name) {
+                Some(retry) => _ = group.retries.insert(next, *retry),
+                None => _ = group.settled.insert(next),
+            }
+        }
+        self.next_offset += 1;
+        self.add(address.clone(), next, message);
     }
 
     /// Deletes kept messages of a full queue.
@@ -343,7 +412,7 @@ impl State {
                 stored_at: message.timing.as_ref().map_or(message.published_at, |it| it.set_at),
                 priority: message.priority,
                 due_at: message.due_at(),
-                expires_at: message.expires_at(queue.settings.max_age),
+                expires_at: queue.last_expiry(offset, &message),
                 groups: Vec::new(),
             });
             let Some(dead) = &message.dead else {

@@ -3,8 +3,13 @@
 //! It compares a queue before and after `apply`, so the counts are what has happened. Not counted:
 //! messages that go because all groups have settled them.
 
+use std::collections::BTreeMap;
+
 use swarmmq_admin::history::{Deletion, DeletionCause};
-use swarmmq_protocol::id::{Address, GroupName, Offset, ShardId};
+use swarmmq_protocol::{
+    id::{Address, GroupName, Offset, ShardId},
+    time::WallTime,
+};
 
 use crate::queues::{event::Event, index::Packed, queue::Queue, state::State};
 
@@ -12,11 +17,12 @@ use crate::queues::{event::Event, index::Packed, queue::Queue, state::State};
 const RUNS_MAX: usize = 256;
 
 /// The messages that an event may take, before it is applied.
-pub(super) struct Endangered<'a> {
+pub(super) struct Endangered {
     address: Address,
-    group: Option<&'a GroupName>,
+    group: Option<GroupName>,
     cause: DeletionCause,
-    stored: u64,
+    /// `None`: the group skips them all, and they stay for others.
+    stored: Option<u64>,
     /// From this offset on, some group has neither had nor skipped a message, so none is missing.
     complete_from: u64,
     messages: Vec<Part>,
@@ -29,9 +35,44 @@ enum Part {
     Chunk(Box<Packed>),
 }
 
-impl<'a> Endangered<'a> {
-    /// `None`: `event` takes no messages. Otherwise it costs O(chunks + other than plain ones).
-    pub(super) fn by(state: &State, event: &'a Event) -> Option<Self> {
+impl Endangered {
+    /// What `event` may take in an entry stamped `time`. Cost: O(chunks + other than plain
+    /// messages) for an event that takes any.
+    pub(super) fn by(state: &State, event: &Event, time: WallTime) -> Vec<Self> {
+        let Some(mut all) = Self::in_queue(state, event) else { return Vec::new() };
+        let mut parts = match event {
+            Event::Expired { address, .. } => all.split_renewed(
+                &state.queues[address],
+                state.deletion_time_at(time.max(state.time)),
+            ),
+            _ => Vec::new(),
+        };
+        parts.push(all);
+        parts
+    }
+
+    /// Takes out the expired messages that stay because of a redrive. Returns them by the groups
+    /// that skip them.
+    fn split_renewed(&mut self, queue: &Queue, time: WallTime) -> Vec<Self> {
+        let mut skipped: BTreeMap<&GroupName, Vec<Part>> = BTreeMap::new();
+        self.messages.retain(|part| {
+            let Part::One(offset, accepted_as) = *part else { return true };
+            let renewals = queue.renewals(offset, time);
+            for (name, group) in queue.groups.iter().take_while(|_| !renewals.is_empty()) {
+                if group.wants(offset) && !renewals.contains_key(name) {
+                    skipped.entry(name).or_default().push(Part::One(offset, accepted_as));
+                }
+            }
+            renewals.is_empty()
+        });
+        let of_group = |(name, messages): (&GroupName, _)| {
+            let (address, group) = (self.address.clone(), Some(name.clone()));
+            Self { address, group, stored: None, messages, ..*self }
+        };
+        skipped.into_iter().map(of_group).collect()
+    }
+
+    fn in_queue(state: &State, event: &Event) -> Option<Self> {
         let Some((address, group, cause)) = cause_of(event) else {
             return Self::named_by(state, event);
         };
@@ -63,16 +104,16 @@ impl<'a> Endangered<'a> {
         let reached = queue.groups.values().map(|it| it.floor.max(it.attempts.leased_to));
         Some(Self {
             address: address.clone(),
-            group,
+            group: group.cloned(),
             cause,
-            stored: queue.count(),
+            stored: Some(queue.count()),
             complete_from: reached.min().unwrap_or(0),
             messages,
         })
     }
 
     /// The same for events that take single messages. Cost: O(these messages).
-    fn named_by(state: &State, event: &'a Event) -> Option<Self> {
+    fn named_by(state: &State, event: &Event) -> Option<Self> {
         let (queue, cause, offsets) = match event {
             Event::Expired { address, offsets } => {
                 let queue = state.queues.get(address)?;
@@ -98,7 +139,7 @@ impl<'a> Endangered<'a> {
             address: queue.address.clone(),
             group: None,
             cause,
-            stored: queue.count(),
+            stored: Some(queue.count()),
             complete_from: u64::MAX,
             messages: messages.collect(),
         })
@@ -107,19 +148,20 @@ impl<'a> Endangered<'a> {
     /// What the event has taken, now that it is applied to `state`. `None`: nothing.
     pub(super) fn taken(self, state: &State, shard: ShardId) -> Option<Deletion> {
         let queue = queue_of(state, &self.address, self.cause);
-        let is_left = |offset: u64| match (queue, self.group) {
+        let is_left = |offset: u64| match (queue, &self.group) {
             (None, _) => false,
+            _ if self.stored.is_none() => false,
             (Some(queue), Some(name)) => wants(queue, name, offset),
             (Some(queue), None) => queue.stored(offset).is_some(),
         };
-        let deleted = self.stored - queue.map_or(0, Queue::count);
+        let deleted = self.stored.map_or(0, |stored| stored - queue.map_or(0, Queue::count));
         let mut runs = Runs { complete_from: self.complete_from, ..Runs::default() };
         for part in self.messages.iter().take_while(|_| deleted > 0 || self.group.is_some()) {
             match part {
                 Part::One(offset, _) if is_left(*offset) => {}
                 Part::One(offset, accepted_as) => runs.add(*offset, *accepted_as),
                 Part::Chunk(all) => {
-                    match queue.map_or(Some(false), |it| has_all(it, self.group, all)) {
+                    match queue.map_or(Some(false), |it| has_all(it, self.group.as_ref(), all)) {
                         Some(true) => {}
                         Some(false) => runs.add_chunk(all),
                         None => {
@@ -130,11 +172,11 @@ impl<'a> Endangered<'a> {
                 }
             }
         }
-        let skipped = self.group.map_or(0, |_| runs.count);
+        let skipped = self.group.as_ref().map_or(0, |_| runs.count);
         (deleted + skipped > 0).then(|| Deletion {
             shard,
             address: queue.map_or(&self.address, |queue| &queue.address).to_string(),
-            group: self.group.map(GroupName::to_string).unwrap_or_default(),
+            group: self.group.as_ref().map(GroupName::to_string).unwrap_or_default(),
             cause: self.cause,
             deleted,
             skipped,
@@ -287,7 +329,7 @@ mod tests {
             }
             packed = packed.max(state.packed().count());
             let event = random_event(mix(seed << 16 | step), address.clone(), state.next_offset);
-            let endangered = Endangered::by(&state, &event);
+            let endangered = Endangered::by(&state, &event, state.time).pop();
             let outcome = state.apply(WallTime(state.next_offset), NOWHERE, &event);
             state.check();
             let (mut decoder, part_bytes) = (Decoder::default(), 1_usize << (step % 12));

@@ -14,6 +14,8 @@ pub mod credit;
 mod dead_letters;
 mod deletions;
 pub mod delivery;
+#[cfg(test)]
+mod expiry_tests;
 mod force_quorum;
 mod log_clock;
 mod proposals;

@@ -324,7 +324,7 @@ impl Shard {
             }
             _ => None,
         };
-        let endangered = self.is_leader().then(|| Endangered::by(&self.state, event)).flatten();
+        let endangered = self.is_leader().then(|| Endangered::by(&self.state, event, time));
         if serves {
             self.tracer.applying(now, &self.state, &self.delivery, event);
         }
@@ -334,7 +334,9 @@ impl Shard {
         if let Some(old_values) = old_values {
             self.tracer.events.extend(old_values.changes(&self.state.catalog, entry));
         }
-        if let Some(messages) = endangered.and_then(|it| it.taken(&self.state, self.id)) {
+        for messages in
+            endangered.into_iter().flatten().filter_map(|it| it.taken(&self.state, self.id))
+        {
             self.tracer.deleted += messages.deleted;
             self.tracer.events.push(Body::Deleted { messages, entry });
         }

@@ -548,9 +548,10 @@ fn put_progress(out: &mut Vec<u8>, group: &Group) {
         }
         out.extend_from_slice(&retry.attempt.to_be_bytes());
         out.extend_from_slice(&retry.failures.to_be_bytes());
-        let flags = [retry.is_suspect, retry.is_withheld, retry.first_leased_at.is_some()];
+        let times = [retry.first_leased_at, retry.renewed_at];
+        let flags = [retry.is_suspect, retry.is_withheld, times[0].is_some(), times[1].is_some()];
         out.push(flags.iter().rev().fold(0, |bits, flag| bits << 1 | u8::from(*flag)));
-        out.extend(retry.first_leased_at.iter().flat_map(|time| time.0.to_be_bytes()));
+        out.extend(times.iter().flatten().flat_map(|time| time.0.to_be_bytes()));
     }
 }
 
@@ -608,8 +609,17 @@ fn read_progress(r: &mut Reader<'_>, queue: &Queue) -> Result<Group, Malformed> 
         let (attempt, failures, flags) = (r.u32()?, r.u32()?, r.u8()?);
         let (is_suspect, is_withheld) = (flags & 1 != 0, flags & 2 != 0);
         let first_leased_at = (flags & 4 != 0).then(|| r.u64().map(WallTime)).transpose()?;
-        let retry =
-            Retry { attempt, failures, pause, is_suspect, is_withheld, first_leased_at, position };
+        let renewed_at = (flags & 8 != 0).then(|| r.u64().map(WallTime)).transpose()?;
+        let retry = Retry {
+            attempt,
+            failures,
+            pause,
+            is_suspect,
+            is_withheld,
+            first_leased_at,
+            renewed_at,
+            position,
+        };
         group.retries.insert(offset, retry);
     }
     let is_known = |offset: &u64| queue.messages.contains(*offset);
