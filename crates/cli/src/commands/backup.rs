@@ -290,7 +290,7 @@ impl From<Error> for Failure {
             Error::NoDeletion => (
                 1,
                 "no_backup",
-                "create a backup after the deletion; if the log of that moment is gone, use --at alone".into(),
+                "create a backup after the deletion; for expired or cancelled messages, or if the log of that moment is gone, use --at alone".into(),
             ),
             Error::TooEarly(first) => (2, "usage", format!("choose a later time, such as {}", rfc3339(first))),
             Error::Leader(_, CopyError::Payload(address)) => (

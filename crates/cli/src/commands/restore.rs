@@ -19,8 +19,8 @@ use swarmmq_admin::{
 };
 use swarmmq_backup::{Repository, RestorePoint, Undone};
 use swarmmq_client::{
-    Address, AdminRequest, AdminResponse, Code, Error, GroupName, Message, Order, ProducerOptions,
-    Receipt, SwarmMq, WallTime,
+    Address, AdminRequest, AdminResponse, Code, Error, GroupName, Message, MessageState, Order,
+    ProducerOptions, Receipt, SwarmMq, WallTime,
 };
 use swarmmq_protocol::{
     delivery::{DeliveryOptions, Due},
@@ -29,6 +29,7 @@ use swarmmq_protocol::{
     limits::DEDUP_WINDOW_MIN,
     limits::PLAINTEXT_BYTES_DEFAULT,
     mac::{MacKey, dedup_hash},
+    time::format_duration,
 };
 use swarmmq_seal::{Opened, Opener};
 
@@ -225,21 +226,17 @@ impl Purpose {
 struct Stored {
     address: Address,
     routing: MacKey,
-    /// With their offsets. A message and its dead letters have the same id.
-    ids: BTreeMap<MessageId, Vec<u64>>,
+    client: SwarmMq,
+    /// With their offsets, and whether each is that of a dead letter, which has the same id.
+    ids: BTreeMap<MessageId, Vec<(u64, bool)>>,
     dedup_hashes: BTreeSet<DedupHash>,
 }
 
 impl Stored {
     /// Reads the address and its dead letters. If those are the `source`, one that is there says
     /// nothing about another group's letter of the same message: only `follows_moves` reads them.
-    async fn read(
-        &mut self,
-        client: &SwarmMq,
-        source: &Address,
-        follows_moves: bool,
-    ) -> Outcomes<()> {
-        let name = &self.address;
+    async fn read(&mut self, source: &Address, follows_moves: bool) -> Outcomes<()> {
+        let (client, name) = (&self.client, &self.address);
         let dead = name.dead_letter().filter(|dead| dead != source || follows_moves);
         // In the order in which a message moves, so that none is missed on its way.
         let mut parts = vec![client.peek_delayed(name.as_str(), usize::MAX).await?];
@@ -253,7 +250,8 @@ impl Stored {
             while let Some(page) = peeking.next_page().await? {
                 for message in page {
                     let message = message?;
-                    self.ids.entry(message.id).or_default().push(message.offset.0);
+                    let place = (message.offset.0, !message.dead_reason.is_empty());
+                    self.ids.entry(message.id).or_default().push(place);
                     self.dedup_hashes.extend(message.dedup_hash);
                 }
             }
@@ -265,7 +263,22 @@ impl Stored {
     /// offset is that of an original which its group gave up.
     fn has_original(&self, id: MessageId, offset: u64, follows_moves: bool) -> bool {
         let mut offsets = self.ids.get(&id).into_iter().flatten();
-        offsets.any(|at| *at == offset || (follows_moves && *at > offset))
+        offsets.any(|(at, _)| *at == offset || (follows_moves && *at > offset))
+    }
+
+    /// The groups that are yet to settle a message which a redrive has put behind `offset`.
+    async fn redriven_to(&self, id: MessageId, offset: u64) -> Outcomes<BTreeSet<GroupName>> {
+        if self.ids.get(&id).into_iter().flatten().all(|(at, is_dead)| *is_dead || *at <= offset) {
+            return Ok(BTreeSet::new());
+        }
+        let found = match self.client.find_message(id).await {
+            // Data format 1 cannot tell.
+            Err(Error::Failed { code: Code::Version, .. }) => None,
+            found => found?,
+        };
+        let open = [MessageState::Ready, MessageState::Leased, MessageState::Retrying];
+        let groups = found.into_iter().flat_map(|message| message.groups);
+        Ok(groups.filter(|it| open.contains(&it.state)).map(|it| it.group).collect())
     }
 
     /// Whether a restore has published the message, and that copy is there.
@@ -314,18 +327,29 @@ impl Source<'_> {
                     continue;
                 }
                 let groups = self.point.settlements(shard, &payload);
+                let served = match self.address.is_dead_letter() {
+                    true => BTreeSet::new(),
+                    false => self.present.redriven_to(id, payload.offset).await?,
+                };
+                let gets_twice = |(name, has_settled): &(&GroupName, bool)| {
+                    *has_settled || served.contains(*name)
+                };
+                if groups.clone().map(|it| gets_twice(&it)).min() == Some(true)
+                    && !served.is_empty()
+                {
+                    counts.present += 1;
+                    continue;
+                }
                 let is_settled = groups.clone().map(|(_, it)| it).min() == Some(true);
                 counts.settled += u64::from(is_settled);
                 if !(is_settled && self.omits_settled) {
                     // Its time to live stays behind: the operator wants the message back.
                     let due = payload.due_at.map(Due::At);
                     let options = DeliveryOptions { due, ttl: None, priority: payload.priority };
-                    let headers = opened.headers.iter().map(|it| it.name.len() + it.value.len());
-                    let bytes = opened.body.len() + headers.sum::<usize>();
-                    counts.largest_bytes = counts.largest_bytes.max(bytes as u64);
+                    counts.largest_bytes = counts.largest_bytes.max(plaintext_bytes(&opened));
                     take((id, options), opened).await?;
                     counts.messages += 1;
-                    for (group, _) in groups.filter(|(_, has_settled)| *has_settled) {
+                    for (group, _) in groups.filter(gets_twice) {
                         *counts.again.entry(group.to_string()).or_default() += 1;
                     }
                 }
@@ -417,7 +441,7 @@ impl Source<'_> {
         let mut duplicates = self.publish_all(client, purpose).await?;
         if !duplicates.is_empty() {
             // A message of this run is a duplicate too if its first response was lost.
-            self.present.read(client, self.address, self.follows_moves).await?;
+            self.present.read(self.address, self.follows_moves).await?;
             duplicates.retain(|(_, receipt)| !self.present.ids.contains_key(&receipt.id));
         }
         let (there, gone): (Vec<_>, Vec<_>) =
@@ -471,7 +495,8 @@ async fn restore_address(
         refuse_outdated(&client, address, undone, args).await?;
     }
     let (ids, dedup_hashes) = Default::default();
-    let mut present = Stored { address: name.clone(), routing, ids, dedup_hashes };
+    let mut present =
+        Stored { address: name.clone(), client: client.clone(), routing, ids, dedup_hashes };
     let (mut is_in_use, mut follows_moves, mut readers) = (false, false, Vec::new());
     if args.append {
         let info = info_of(&client, name).await?;
@@ -479,7 +504,7 @@ async fn restore_address(
         is_in_use = !is_unfinished(&info.settings);
         // What a deletion has taken cannot have moved since.
         follows_moves = point.undone.is_none() && groups.len().max(info.groups.len()) <= 1;
-        present.read(&client, address, follows_moves).await?;
+        present.read(address, follows_moves).await?;
         readers.extend(info.groups.iter().map(|group| group.name.to_string()));
     }
     let (group, omits_settled) = (args.group.as_ref(), is_in_use);
@@ -522,6 +547,10 @@ async fn restore_address(
     Ok(counts)
 }
 
+fn plaintext_bytes(Opened { headers, body, .. }: &Opened) -> u64 {
+    (body.len() + headers.iter().map(|it| it.name.len() + it.value.len()).sum::<usize>()) as u64
+}
+
 fn takes_no_publishes(dead: &Address) -> Failure {
     let hint = format!(
         "give the messages to all groups of their address with `--as {} --append`, or choose a new address with --as",
@@ -547,7 +576,7 @@ fn without_dlq(address: &Address) -> &str {
 fn warn_of_settled(counts: &Counts, are_omitted: bool) {
     for (group, count) in &counts.again {
         note(format!(
-            "warning: group {group} had settled or skipped {count} of these messages, and gets them too: all groups get what --append adds"
+            "warning: group {group} had settled or skipped {count} of these messages, or has them since a redrive, and gets them too: all groups get what --append adds"
         ));
     }
     let messages = counted(counts.settled, "message");
@@ -621,9 +650,23 @@ async fn refuse_outdated(
     let last = later.iter().rposition(|((_, time), _)| until.is_none_or(|at| *time <= at));
     later.truncate(last.map_or(0, |last| last + 1));
     let found = format!("{} at {}", undone.cause.meaning(), rfc3339(undone.time));
-    let has_lost =
-        |it: &Deletion| it.address == address.as_str() && (it.deleted > 0 || group.is_some());
+    let has_lost = |it: &Deletion| {
+        use DeletionCause::{DeadLetterExpiry, Eviction, Expiry};
+        // These go on all the time, and no backup is searched for them.
+        let is_by_rule = matches!(it.cause, Expiry | DeadLetterExpiry | Eviction);
+        it.address == address.as_str() && (it.deleted > 0 || group.is_some()) && !is_by_rule
+    };
     if let Some(((_, time), deletion)) = later.iter().rfind(|(_, it)| has_lost(it)) {
+        if deletion.cause == DeletionCause::Cancellation {
+            let message = format!(
+                "the latest deletion in {address} is a cancellation at {}, which --before-deletion does not undo; nothing was changed",
+                rfc3339(*time)
+            );
+            let hint = format!(
+                "use --at alone; to undo the earlier deletion ({found}), add --at with a time just after that"
+            );
+            return Err(Failure::new(1, "no_backup", message, hint));
+        }
         let message = format!(
             "the backups lack the latest deletion in {address} ({} at {}) and have only an earlier one ({found}); nothing was changed",
             deletion.cause.meaning(),
@@ -730,6 +773,12 @@ async fn refuse_unless_settable(client: &SwarmMq, name: &Address) -> Outcomes<()
 
 /// Replaces the settings of [`claim`].
 async fn finish(client: &SwarmMq, name: &Address, settings: Settings) -> Outcomes<()> {
+    if let Some(age) = settings.max_age.filter(|age| !age.is_zero()) {
+        note(format!(
+            "warning: like the original, {name} lets messages expire after {}\n  next: `swarmmq address set {name} --max-age 0` keeps them",
+            format_duration(age)
+        ));
+    }
     let set = client.admin(AdminRequest::AddressSet { address: name.clone(), settings }).await;
     set.map(drop).map_err(Failure::from).map_err(|failure| Failure {
         message: format!("{}; {name} has all messages, but not its settings", failure.message),

@@ -149,6 +149,39 @@ fn a_purged_address_comes_back_under_another_name() {
 }
 
 #[test]
+fn a_later_expiry_does_not_keep_a_purge_from_being_undone() {
+    let dev = Dev::up_with(1, &["--shards", "2"]);
+    json(&dev, "settings set backup.keep_log=1h");
+    json(&dev, "backup create --to backups");
+    send(&dev, 0..3);
+    json(&dev, "address purge orders");
+    json(&dev, "send orders offer --ttl 10ms");
+    until_event(&dev, "time to live");
+    json(&dev, "backup create --to backups");
+    let restore = "restore --from backups --before-deletion --address orders --as";
+    assert_eq!(json(&dev, &format!("{restore} b"))["messages"], 3);
+    let sent = json(&dev, "send orders mistake");
+    json(&dev, &format!("message cancel {}", sent["id"].as_str().unwrap()));
+    until_event(&dev, "cancelled");
+    fails(&run(&dev, &format!("{restore} c")), 1, &["is a cancellation", "--at"]);
+}
+
+#[test]
+fn an_append_leaves_out_a_message_that_was_redriven_to_the_group_that_lacked_it() {
+    let dev = Dev::up_with(1, &["--shards", "2"]);
+    for line in ["address create a --attempts 1", "group create a g", "group create a h"] {
+        json(&dev, line);
+    }
+    for line in ["send a job", "recv a --group h -n 1", "backup create --to backups"] {
+        json(&dev, line);
+    }
+    run(&dev, "recv a --group g -n 1 --exec false");
+    assert_eq!(json(&dev, "dlq redrive a")["messages"], 1);
+    let appended = json(&dev, "restore --from backups --address a --append");
+    assert_eq!([&appended["messages"], &appended["present"]], [0, 1]);
+}
+
+#[test]
 fn purged_messages_go_back_into_their_address_once_and_in_order() {
     let dev = Dev::up_with(1, &["--shards", "2"]);
     json(&dev, "settings set backup.keep_log=1h");
