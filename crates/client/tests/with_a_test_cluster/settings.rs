@@ -6,7 +6,7 @@ use tokio::time::Instant;
 use super::{JOBS, cluster_with, dead_letters, seconds, soon, subscribe, take};
 
 #[tokio::test(start_paused = true)]
-async fn an_address_expires_only_without_consumers_and_messages() {
+async fn an_address_expires_only_without_consumers_pauses_and_messages() {
     let options = AddressOptions::default().expire_after(seconds(10));
     let (cluster, client) = cluster_with(options, &["kept"]).await;
     cluster.advance(seconds(60)).await;
@@ -14,7 +14,9 @@ async fn an_address_expires_only_without_consumers_and_messages() {
     assert_eq!(take(&mut consumer).await, "kept");
     cluster.advance(seconds(60)).await;
     consumer.close().await;
-    cluster.advance(seconds(8)).await;
+    client.create_group(JOBS, "paused", None).await.unwrap();
+    client.pause_group(JOBS, "paused", Some(seconds(60))).await.unwrap();
+    cluster.advance(seconds(68)).await;
     assert_eq!(client.addresses().await.unwrap(), [JOBS]);
     cluster.advance(seconds(30)).await;
     assert!(client.addresses().await.unwrap().is_empty());

@@ -8,10 +8,11 @@
 //! Only the log decides. The leader merely waits long enough to have received the reports of all
 //! nodes.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{collections::BTreeMap, ops::Bound, time::Duration};
 
+use swarmmq_admin::group::Lifetime;
 use swarmmq_protocol::{
-    id::{Address, Offset, Term},
+    id::{Address, GroupName, Offset, Term},
     time::Instant,
 };
 
@@ -128,7 +129,9 @@ impl Operations {
         reported_at.retain(|key, _| expiring.contains_key(key));
         let mut events = Vec::new();
         for (key, expiry) in expiring {
-            if key.1.is_none() && !is_reported(cx, &key.0) {
+            if key.1.is_none() && !is_reported(cx, &key.0)
+                || expiry.lifetime != Lifetime::Temporary && is_paused(cx, key)
+            {
                 reported_at.insert(key.clone(), cx.now.monotonic);
             }
             let last = reported_at.get(key).copied();
@@ -165,6 +168,16 @@ fn is_stored(cx: &Context, address: &Address) -> bool {
         queues.filter_map(|name| state.queues.get(&name)).any(|queue| queue.count() > 0)
             || state.dedup_keys.since(address, Offset(0)).len() > 0
     })
+}
+
+/// Whether the group is paused, or any group of the address. Its consumers may be stopped for that
+/// time, and an expiry would end the pause.
+fn is_paused(cx: &Context, (address, only): &Expiring) -> bool {
+    let entry = cx.shards.cluster_shard().state().catalog.addresses.get(address);
+    let names = only.as_ref().map_or(Bound::Unbounded, Bound::Included);
+    let mut groups =
+        entry.into_iter().flat_map(|it| it.groups.range::<GroupName, _>((names, names)));
+    groups.any(|(_, group)| group.controls.controls.is_paused(cx.now.wall))
 }
 
 /// Whether all shards of `address` have leaders whose reports can arrive here.
