@@ -550,6 +550,9 @@ fn changed(
         () if address.is_dead_letter() && (!new.delay.is_zero() || new.dead_letters_expired) => {
             "dead letters are not delayed, and expired ones are dropped"
         }
+        () if new.dead_letters_expired && address.dead_letter().is_none() => {
+            "this name is too long for `.dlq`, so expired messages cannot become dead letters"
+        }
         () if address.is_dead_letter()
             && (changes.expire_after.is_some() || changes.message_bytes_max.is_some()) =>
         {
