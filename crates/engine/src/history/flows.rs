@@ -92,11 +92,13 @@ fn add_queue(rows: &mut Rows, queue: &Queue, now: WallTime, counted_left: &mut u
             row.add(&Flow { messages, backlog, oldest_ms, ..Flow::default() });
         }
     };
-    add(None, queue.published.0, queue.count(), 0);
+    let mut longest_ms = 0;
     for (name, group) in &queue.groups {
         let oldest = queue.oldest_wanted(group).map(|it| it.published_at);
         let lag = oldest.map_or(0, |_| queue.bounded_lag(group, counted_left).0);
         let oldest_ms = oldest.map_or(0, |it| now.since(it).as_millis() as u64);
         add(Some(name), group.finished.0, lag, oldest_ms);
+        longest_ms = oldest_ms.max(longest_ms);
     }
+    add(None, queue.published.0, queue.count(), longest_ms);
 }
