@@ -77,8 +77,8 @@ pub(crate) fn check(results: &Results) -> Vec<Checked> {
     let mut checked = Vec::new();
     for row in [TOTAL, SPREAD] {
         let throughput = [
-            (SATURATION_1K, "nats", 2.5),
-            (SATURATION_128, "nats", 5.0),
+            (SATURATION_1K, "nats", 4.0),
+            (SATURATION_128, "nats", 6.0),
             (SATURATION_1K, "rabbitmq", 4.0),
             (SATURATION_128, "rabbitmq", 4.0),
             (SATURATION_1K, "nats-always", 2.5),
@@ -281,15 +281,15 @@ mod tests {
         };
         let what = "throughput against `nats`, saturation, 1 KiB";
         assert_eq!(
-            verdict_of(&runs([1.0, 250.0, 900.0], [90.0, 100.0, 900.0]), what, TOTAL),
+            verdict_of(&runs([1.0, 400.0, 900.0], [90.0, 100.0, 900.0]), what, TOTAL),
             Verdict::Met
         );
         assert_eq!(
-            verdict_of(&runs([900.0, 249.0, 1.0], [90.0, 100.0, 900.0]), what, TOTAL),
+            verdict_of(&runs([900.0, 399.0, 1.0], [90.0, 100.0, 900.0]), what, TOTAL),
             Verdict::Missed
         );
         assert_eq!(
-            verdict_of(&runs([900.0, 249.0, 1.0], [90.0, 100.0, 900.0]), what, SPREAD),
+            verdict_of(&runs([900.0, 399.0, 1.0], [90.0, 100.0, 900.0]), what, SPREAD),
             Verdict::NotMeasured
         );
     }
