@@ -548,6 +548,7 @@ fn first_seed(bug: Bug) -> u64 {
         Bug::InheritLate => 155,
         Bug::ReleaseNamedChunks => 16,
         Bug::ForgetLogStart => 37,
+        Bug::ExpireRedriven => 473,
         _ => 1,
     }
 }
