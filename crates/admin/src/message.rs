@@ -15,9 +15,9 @@ names! {
         Ready = 1, "ready", "it waits for a consumer, or for a pause or limit of the group";
         Leased = 2, "leased", "a consumer holds it";
         Retrying = 3, "retrying", "it pauses before its next attempt";
-        Settled = 4, "settled", "the group has settled or skipped it";
+        Settled = 4, "settled", "the group has settled or skipped it, or it expired for this group only";
         DeadLetter = 5, "dead_letter", "the group has given it up";
-        Expired = 6, "expired", "it has expired, and is about to be removed";
+        Expired = 6, "expired", "it has expired, and is about to be removed or dead-lettered";
     }
 }
 

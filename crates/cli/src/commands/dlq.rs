@@ -103,7 +103,7 @@ impl Selection {
         if addresses::address(&self.address)?.is_wildcard() {
             let message =
                 format!("dead letters belong to one address, and {} is several", self.address);
-            return Err(Failure::usage(message, "`swarmmq address ls` shows which have any"));
+            return Err(Failure::usage(message, "name each one; `swarmmq address ls` lists them"));
         }
         if self.reason.as_ref().is_some_and(|text| text.len() > REASON_BYTES_MAX) {
             let message = format!("--reason is longer than {REASON_BYTES_MAX} bytes");

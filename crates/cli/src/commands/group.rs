@@ -19,7 +19,9 @@ use swarmmq_protocol::{
 };
 
 use crate::support::{
-    addresses::{Removal, address, count, messages, note_wildcard, remove, stored, whole_info},
+    addresses::{
+        self, Removal, address, count, messages, note_wildcard, remove, stored, whole_info,
+    },
     consent::{Consent, Discard},
     discover::{CONNECT_TIME_MAX, Target},
     groups::{Group, LifetimeArgs, check_start, group_table, missing, name, seek_request},
@@ -99,7 +101,8 @@ pub(crate) enum GroupCommand {
         /// Most deliveries a second, to all consumers together; 0: no limit
         #[arg(long, value_name = "N", group = "limit")]
         rate: Option<u32>,
-        /// Most messages of one key in work at a time, for an address of order none; 0: no limit
+        /// Most messages of one key in work at a time, for an address of order none; 0: no limit.
+        /// Messages with a --dedup-key count in each shard by itself
         #[arg(long, value_name = "N", group = "limit")]
         per_key: Option<u32>,
     },
@@ -311,7 +314,7 @@ async fn create(
     });
     if address.is_wildcard() {
         note(format!(
-            "{group} will be the first group of new addresses there, so create their other groups before you send"
+            "new addresses there begin with {group}, so a group that is added after a send misses that message"
         ));
     }
     if matches!(own_start, Some(StartAt::Oldest))
@@ -446,12 +449,21 @@ pub(crate) async fn run(command: &GroupCommand, target: &Target, as_json: bool) 
         GroupCommand::Set { names, rate, per_key } => {
             let change = ControlChange { pause_ms: None, key_limit: *per_key, rate_limit: *rate };
             control(target, names, change, as_json).await?;
+            if per_key.is_some_and(|limit| limit > 0) {
+                note(
+                    "messages with a --dedup-key spread over all shards, and each shard allows that many",
+                );
+            }
         }
         GroupCommand::Rm { address: of, group, dry_run, consent } => {
             let (address, group) = (address(of)?, name(group)?);
             let client = target.connect(CONNECT_TIME_MAX).await?;
-            let target = format!("group {group} of {address}, with {{}} to receive");
-            let what = json!({"address": address.as_str(), "group": group.as_str()});
+            let mut target = format!("group {group} of {address}, with {{}} to receive");
+            let mut what = json!({"address": address.as_str(), "group": group.as_str()});
+            if let delayed @ 1.. = addresses::info(&client, &address).await?.delayed {
+                target += &format!(" and {delayed} not due yet");
+                what["delayed"] = delayed.into();
+            }
             let request = |dry_run| AdminRequest::GroupRemove {
                 address: address.clone(),
                 group: group.clone(),

@@ -110,6 +110,9 @@ fn show(id: MessageId, message: &StoredMessage) {
         vec![it.group.to_string(), it.state.name().to_owned(), it.attempts.to_string(), detail]
     };
     table(&["GROUP", "STATE", "FAILED", "DETAIL"], &groups.iter().map(row).collect::<Vec<_>>());
+    if message.offset.is_none() {
+        print_line("only dead letters are left of it; any other group has settled or skipped it");
+    }
 }
 
 async fn cancel(client: &SwarmMq, id: MessageId, as_json: bool) -> Outcomes<()> {
@@ -125,7 +128,7 @@ async fn cancel(client: &SwarmMq, id: MessageId, as_json: bool) -> Outcomes<()> 
         Cancellation::Cancelled { groups_reached } => {
             let groups = counted(groups_reached, "group");
             print_line(format!(
-                "cancelled, but {groups} had received or skipped it, or had a dead letter of it"
+                "cancelled, but {groups} may have received it; that includes those that skipped it, let it expire or had a dead letter"
             ));
         }
         Cancellation::TooLate => {

@@ -70,7 +70,7 @@ pub(crate) async fn run(args: &TraceArgs, target: &Target, as_json: bool) -> Out
         traces.iter().find(|(_, trace)| trace.gateway.is_some()).or(traces.first())
     else {
         return Err(not_recorded(
-            "the history has no trace of this message: it was quick, did not fail and is not in the sample; or it was dropped as a duplicate; or its trace has expired".to_owned(),
+            "the history has no trace of this message: it was quick, did not fail and is not in the sample; or no consumer has had it, also if it expired or was cancelled (`swarmmq events --kind deleted`); or it was dropped as a duplicate; or its trace has expired".to_owned(),
             "send with --trace, or trace more messages: `swarmmq settings set history.trace_sample=1`",
         ));
     };

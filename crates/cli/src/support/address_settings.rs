@@ -11,7 +11,7 @@ use super::parse;
 /// Settings of an address; those not given stay unchanged.
 #[derive(Args, Clone, Debug)]
 pub(crate) struct SettingArgs {
-    /// Keep messages at least this long, even when all groups have settled them
+    /// Keep settled messages until they are this old, unless they expire or the address is full
     #[arg(long, value_parser = parse::retention)]
     min_age: Option<Duration>,
     /// Failed attempts before a message is dead-lettered, or `unlimited`

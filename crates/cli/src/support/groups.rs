@@ -1,6 +1,6 @@
 //! Names and lifetimes of consumer groups, how they are shown, and what creating one would do.
 
-use std::time::Duration;
+use std::{collections::BTreeSet, time::Duration};
 
 use clap::Args;
 use serde::Serialize;
@@ -144,7 +144,7 @@ impl LifetimeArgs {
     pub(crate) fn note_created(&self, made: Missing, address: &str, group: &str) {
         if address.ends_with('>') && self.lifetime() == Lifetime::Permanent {
             return note(format!(
-                "created group {group} in all addresses below {address}; new ones get it until `swarmmq group rm '{address}' {group}`"
+                "joined or created group {group} in all addresses below {address}, and shares its messages with its other consumers; new ones get it until `swarmmq group rm '{address}' {group}`"
             ));
         }
         let made = match made {
@@ -194,6 +194,52 @@ pub(crate) async fn missing(client: &SwarmMq, address: &str, group: &str) -> Opt
         Err(Error::Failed { code: Code::NoSuchAddress, .. }) => Some(Missing::Address),
         _ => None,
     }
+}
+
+/// Prints what `remark` says about the groups of each address that `named` stands for.
+async fn note_each(
+    client: &SwarmMq,
+    named: &[Address],
+    remark: impl Fn(&Address, &[GroupInfo]) -> Option<String>,
+) -> Result<(), Error> {
+    let plain = named.iter().filter(|it| !it.is_wildcard()).cloned();
+    for address in BTreeSet::from_iter(plain.chain(client.matching(named).await?)) {
+        match client.admin(AdminRequest::GroupList { address: address.clone() }).await {
+            Ok(Some(AdminResponse::Groups(all))) => {
+                remark(&address, &all).into_iter().for_each(note)
+            }
+            Ok(_) | Err(Error::Failed { code: Code::NoSuchAddress, .. }) => {}
+            Err(error) => return Err(error),
+        }
+    }
+    Ok(())
+}
+
+/// Says where `group` is paused or has messages left, so that nobody takes silence for their end.
+pub(crate) async fn note_waiting(
+    client: &SwarmMq,
+    named: &[Address],
+    group: &str,
+) -> Result<(), Error> {
+    let remark = |address: &Address, all: &[GroupInfo]| {
+        let own = all.iter().find(|it| it.name.as_str() == group)?;
+        let waiting = own.lag_messages.saturating_sub(own.leased);
+        let (is_paused, text) = (own.controls.is_paused(parse::now()), messages(waiting));
+        let state = if is_paused { "is paused, with" } else { "still has" };
+        (is_paused || waiting > 0)
+            .then(|| format!("group {group} of {address} {state} {text} waiting"))
+    };
+    note_each(client, named, remark).await
+}
+
+/// Says where a new group is the first, and so takes the backlog from all later ones.
+pub(crate) async fn note_backlogs_taken(client: &SwarmMq, named: &[Address]) -> Result<(), Error> {
+    let remark = |address: &Address, all: &[GroupInfo]| {
+        all.is_empty().then(|| format!(
+            "warning: {address} has no other group, so it keeps what this one takes only for its --min-age; --peek takes nothing"
+        ))
+    };
+    note_each(client, named, remark).await
 }
 
 /// Parses `--expire-after`.

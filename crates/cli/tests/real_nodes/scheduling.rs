@@ -189,6 +189,9 @@ fn stored_messages_keep_their_way_to_the_dead_letters_without_discard() {
     let refused = dev.run(&["address", "set", "a", "--expired", "drop"]);
     fails(&refused, 1, &["1 message", "--discard"]);
     run(&dev, "address set a --expired drop --discard");
+    let long = vec!["l".repeat(63); 4].join(".");
+    let refused = dev.run(&["address", "create", &long, "--expired", "dead-letter"]);
+    assert!(String::from_utf8_lossy(&refused.stderr).contains("cannot become dead"), "{refused:?}");
 }
 
 #[test]
@@ -204,4 +207,27 @@ fn a_redrive_for_one_group_leaves_the_dead_letter_of_another() {
     fails(&dev.run(&["dlq", "ls", "a.>"]), 2, &["one address"]);
     assert_eq!(run(&dev, &format!("message redrive {id} --group g"))["redriven"], 1);
     assert_eq!(run(&dev, &format!("message redrive {id}"))["redriven"], 1);
+}
+
+#[test]
+fn the_removal_of_a_group_counts_delayed_messages() {
+    let dev = Dev::up();
+    run(&dev, "group create a g");
+    send(&dev, "a reminder --delay 1h");
+    assert_eq!(run(&dev, "group rm a g --dry-run")["delayed"], 1);
+}
+
+#[test]
+fn a_paused_group_outlasts_its_idle_time_and_tells_its_consumer() {
+    let dev = Dev::up();
+    run(&dev, "group create a paused --expire-after 10s");
+    run(&dev, "group pause a paused");
+    run(&dev, "group create a unused --expire-after 10s");
+    send(&dev, "a job");
+    until("one has expired", PATIENCE, || !run(&dev, "group ls a").to_string().contains("unused"));
+    let output = dev.run(&["recv", "a", "--group", "paused", "--idle-timeout", "100ms"]);
+    assert!(
+        String::from_utf8_lossy(&output.stderr).contains("paused, with 1 message"),
+        "{output:?}"
+    );
 }

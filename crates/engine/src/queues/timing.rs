@@ -207,12 +207,14 @@ impl Queue {
         retries.for_each(|retry| retry.is_withheld = false);
     }
 
-    /// When `message`, which is at `offset`, has expired for all groups. `None`: never.
-    fn last_expiry(&self, offset: u64, message: &Message) -> Option<WallTime> {
+    /// When `message`, which is at `offset`, expires for the first group that wants it.
+    fn first_expiry(&self, offset: u64, message: &Message) -> Option<WallTime> {
         let max_age = self.settings.max_age;
-        let mut times =
-            self.groups.values().map(|group| group.expires_at(offset, message, max_age));
-        times.try_fold(message.expires_at(max_age)?, |last, at| Some(last.max(at?)))
+        let mut groups = self.groups.values().filter(|group| group.wants(offset)).peekable();
+        match groups.peek() {
+            Some(_) => groups.filter_map(|it| it.expires_at(offset, message, max_age)).min(),
+            None => message.expires_at(max_age),
+        }
     }
 
     fn progress(&self, name: &GroupName, offset: u64, time: WallTime) -> GroupProgress {
@@ -412,7 +414,7 @@ impl State {
                 stored_at: message.timing.as_ref().map_or(message.published_at, |it| it.set_at),
                 priority: message.priority,
                 due_at: message.due_at(),
-                expires_at: queue.last_expiry(offset, &message),
+                expires_at: queue.first_expiry(offset, &message),
                 groups: Vec::new(),
             });
             let Some(dead) = &message.dead else {
@@ -448,6 +450,8 @@ impl State {
         let groups = self.queues.get(&named.address).map(|queue| queue.groups.values());
         let has_had = |group: &&Group| match places.iter().find(|(.., it)| it.dead.is_none()) {
             Some((.., message)) if message.due_at().is_some() => false,
+            // It was gone before a redrive, and a seek can have hidden that.
+            Some((_, at, message)) if message.first_position() != *at => true,
             Some((_, at, _)) => !group.wants(*at) || group.attempt(*at).0 > 1,
             None => true,
         };

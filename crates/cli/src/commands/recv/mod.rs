@@ -13,7 +13,8 @@ use std::time::Duration;
 
 use clap::Args;
 use swarmmq_client::{
-    Address, ConnectionEvents, ConnectionState, Consumer, Error, KeyId, SubscribeOptions, SwarmMq,
+    Address, ConnectionEvents, ConnectionState, Consumer, Error, KeyId, Lifetime, SubscribeOptions,
+    SwarmMq,
 };
 use swarmmq_protocol::frame::StartAt;
 use tokio::time::Instant;
@@ -239,6 +240,10 @@ async fn prepare(
         for address in &args.addresses {
             missing.extend(groups::missing(&client, address, &args.group).await.zip(Some(address)));
         }
+        match args.lifetime.lifetime() {
+            Lifetime::Permanent => Ok(()),
+            _ => groups::note_backlogs_taken(&client, &named).await,
+        }
     };
     let _slow = tokio::time::timeout(GROUPS_TIME_MAX, listing).await.is_err();
     let consumer = tokio::select! {
@@ -253,9 +258,7 @@ async fn prepare(
     };
     for (missing, address) in missing {
         args.lifetime.note_created(missing, address, &args.group);
-        if args.from.is_none()
-            && args.lifetime.lifetime() != swarmmq_admin::group::Lifetime::Temporary
-        {
+        if args.from.is_none() && args.lifetime.lifetime() != Lifetime::Temporary {
             missing.note_backlog(address, &args.group);
         }
     }
@@ -304,6 +307,12 @@ async fn receive(
         && matches!(at_end, ConnectionState::Degraded { .. })
         && is_served(&client, args).await;
     let cut_off = cut_off(at_end, was_heard).filter(|_| !is_spared);
+    if matches!(result, Ok(End::Idle | End::TimeOut)) && cut_off.is_none() {
+        let named = args.parsed_addresses()?;
+        let noting = groups::note_waiting(&client, &named, &args.group);
+        // As at the start, a note is not worth a failure or a wait.
+        let _slow = tokio::time::timeout(GROUPS_TIME_MAX, noting).await.is_err();
+    }
     let missing_key =
         client.keyring_state().await.ok().and_then(|state| state.missing.first().copied());
     client.close().await;
