@@ -385,7 +385,16 @@ impl Producer {
     /// }
     /// # Ok(()) });
     /// ```
-    pub async fn enqueue(&self, mut message: Message) -> Result<Pending, SendError> {
+    pub async fn enqueue(&self, message: Message) -> Result<Pending, SendError> {
+        self.enqueue_within(message, Duration::MAX).await
+    }
+
+    /// The same with a deadline of at most `time`.
+    pub(crate) async fn enqueue_within(
+        &self,
+        mut message: Message,
+        time: Duration,
+    ) -> Result<Pending, SendError> {
         let address = parse_address(&message.address)?;
         if address.is_wildcard() {
             return Err(Error::Name {
@@ -399,7 +408,7 @@ impl Producer {
             self.revealed.contains(&message.address),
             message.is_traced,
         );
-        let until = after(self.session.options.deadline);
+        let until = after(self.session.options.deadline.min(time));
         let (_handover, permit) =
             self.wait_for_permit(until).await.inspect_err(|error| spans::fail(&span, error))?;
         let (reply, response) = oneshot::channel();

@@ -23,7 +23,7 @@ use swarmmq_protocol::{
 use tokio::{
     sync::{OnceCell, oneshot},
     task::JoinSet,
-    time::timeout_at,
+    time::{Instant, timeout_at},
 };
 
 use crate::{
@@ -218,9 +218,9 @@ impl SwarmMq {
         let message = message.header(REQUEST_HEADER, format!("{name}.{id}.{number}"));
         let unknown = |code, why: &str| Error::Unknown { code, message: why.to_owned() };
         let has_key = message.dedup_key.is_some();
-        let late = || unknown(Code::Deadline, "no reply in time");
-        let receipt =
-            timeout_at(until, requester.producer.send(message)).await.map_err(|_| late())??;
+        // With its own deadline, the producer would repeat a refused request after the timeout.
+        let left = until.saturating_duration_since(Instant::now());
+        let receipt = requester.producer.enqueue_within(message, left).await?.await?;
         // A duplicate may be this client's own repetition after a failover, which gets its reply.
         match timeout_at(until, reply).await {
             Ok(reply) => {
@@ -230,7 +230,7 @@ impl SwarmMq {
                 Code::Exists,
                 "no reply in time, and a request with this deduplication key was stored already",
             )),
-            Err(_) => Err(late()),
+            Err(_) => Err(unknown(Code::Deadline, "no reply in time")),
         }
     }
 

@@ -34,7 +34,7 @@ pub(crate) struct RequestArgs {
     /// Header, encrypted together with the request; may be repeated
     #[arg(long = "header", value_name = "NAME=VALUE", value_parser = parse::header)]
     headers: Vec<(String, String)>,
-    /// Longest wait for the reply; a request that no responder has by then is deleted
+    /// Longest wait for the reply; also the time to live of the request
     #[arg(long, value_name = "TIME", default_value = "5s", value_parser = parse::duration)]
     timeout: Duration,
 }

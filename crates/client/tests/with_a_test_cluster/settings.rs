@@ -65,3 +65,16 @@ async fn a_large_message_needs_the_setting_and_survives_a_crash() {
     assert_eq!(take(&mut consumer).await.len(), 3 << 20);
     assert_eq!(take(&mut consumer).await, "small");
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_request_that_a_full_address_refuses_is_not_sent_after_its_timeout() {
+    let (cluster, client) =
+        cluster_with(AddressOptions::default().backlog_bytes_max(1), &["job"]).await;
+    let refused = client.request_with(Message::new(JOBS, "late"), seconds(1)).await;
+    assert!(matches!(refused, Err(Error::Failed { code: Code::BacklogFull, .. })), "{refused:?}");
+    let mut consumer = subscribe(&client).await;
+    assert_eq!(take(&mut consumer).await, "job");
+    cluster.advance(seconds(5)).await;
+    cluster.send(Message::new(JOBS, "next")).await;
+    assert_eq!(take(&mut consumer).await, "next");
+}
