@@ -272,6 +272,8 @@ pub enum Keeper {
     NoGroup,
     /// All groups have settled the message, but the address keeps messages for a minimum age.
     MinimumAge,
+    /// Most of the backlog is not due yet. Only between nodes: clients of release 0.1 lack it.
+    Delay,
     /// This group has not settled the message.
     Group {
         /// Name of the group.
@@ -311,6 +313,7 @@ impl Backlog {
         let (kind, name, consumers) = match &self.keeper {
             Keeper::NoGroup => (0, "", 0),
             Keeper::MinimumAge => (1, "", 0),
+            Keeper::Delay => (4, "", 0),
             Keeper::Group { name, consumers, is_only } => {
                 (if *is_only { 3 } else { 2 }, name.as_str(), *consumers)
             }
@@ -329,6 +332,7 @@ impl Backlog {
         let keeper = match (kind, name.as_str(), consumers) {
             (0, "", 0) => Keeper::NoGroup,
             (1, "", 0) => Keeper::MinimumAge,
+            (4, "", 0) => Keeper::Delay,
             (2 | 3, name, consumers) => {
                 let name = GroupName::parse(name).map_err(|_| DecodeError::Invalid("group"))?;
                 Keeper::Group { name, consumers, is_only: kind == 3 }
@@ -356,6 +360,7 @@ impl Backlog {
         let reason = match &self.keeper {
             Keeper::NoGroup => "it has no consumer group".to_owned(),
             Keeper::MinimumAge => "its messages stay for their minimum age".to_owned(),
+            Keeper::Delay => "most of it is not due yet".to_owned(),
             Keeper::Group { name, consumers: 0, .. } => format!("group {name} has no consumer"),
             Keeper::Group { name, .. } => format!("group {name} consumes too slowly"),
         };
@@ -384,6 +389,7 @@ impl Backlog {
             Keeper::MinimumAge => {
                 format!("lower the minimum age: `swarmmq address set {address} --min-age 0`")
             }
+            Keeper::Delay => format!("wait for them: `swarmmq recv {address} --peek --delayed`"),
             // The messages of an address without groups stay for the next one.
             Keeper::Group { name, consumers: 0, is_only: true } => format!(
                 "start the consumers of {name}; or delete the messages: `swarmmq group rm {address} {name}`, then `swarmmq address purge {address}`"

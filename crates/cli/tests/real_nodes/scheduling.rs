@@ -231,3 +231,17 @@ fn a_paused_group_outlasts_its_idle_time_and_tells_its_consumer() {
         "{output:?}"
     );
 }
+
+#[test]
+fn delayed_messages_fill_an_address_and_kept_ones_do_not() {
+    let (dev, body) = (Dev::up(), "x".repeat(900));
+    run(&dev, "address create kept --min-age 1h --backlog-bytes 500");
+    run(&dev, "address create later --backlog-bytes 500");
+    send(&dev, &format!("kept {body}"));
+    receive(&dev, "kept", 1);
+    send(&dev, &format!("later {body} --delay 1h"));
+    until("only one is full", PATIENCE, || {
+        let status = String::from_utf8(dev.run(&["status"]).stdout).unwrap();
+        status.contains("backlog of later is full") && !status.contains("backlog of kept")
+    });
+}

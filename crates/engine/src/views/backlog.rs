@@ -2,6 +2,7 @@
 
 use bytes::{Bytes, BytesMut};
 use swarmmq_admin::{
+    format,
     group::{Backlog, Keeper},
     response::AdminResponse,
 };
@@ -9,15 +10,38 @@ use swarmmq_protocol::{codec::Reader, error::Code, id::Address};
 
 use crate::{queues::queue::Queue, replica::Shard};
 
-/// Backlog of one queue. `None`: it has no messages. Cost: O(groups).
+/// Backlog of one queue, without the kept messages before it, which give way to new ones. `None`:
+/// it has none. Cost: O(groups + chunks).
 pub(crate) fn backlog_of(shard: &Shard, queue: &Queue) -> Option<Backlog> {
-    let (first, oldest) = queue.messages.first()?;
+    let (mut from, mut bytes, bytes_max) = (0, queue.bytes, queue.settings.backlog_bytes_max);
+    if shard.format() >= format::V2 {
+        let wanted =
+            queue.groups.values().flat_map(|it| it.retries.keys().take(1).chain([&it.floor]));
+        from = wanted.min().copied().unwrap_or(0);
+        bytes -= queue.messages.bytes_below(from);
+        if bytes >= bytes_max && !queue.evictable().is_empty() {
+            // It is not full: kept messages lie among the others too.
+            bytes = bytes_max.saturating_sub(1);
+        }
+    }
+    let (keeper, messages, oldest) = if queue.delayed.bytes_below(u64::MAX) > bytes / 2 {
+        (Keeper::Delay, queue.delayed.len() as u64, queue.delayed.first()?.1.published_at)
+    } else {
+        let (first, oldest) = queue.messages.iter_from(from).next()?;
+        let (keeper, messages) = keeper_of(shard, queue, first);
+        (keeper, messages, oldest.published_at)
+    };
+    Some(Backlog { address: queue.address.clone(), bytes, bytes_max, keeper, messages, oldest })
+}
+
+/// Why the message at offset `first` is stored, and how many are for that reason.
+fn keeper_of(shard: &Shard, queue: &Queue, first: u64) -> (Keeper, u64) {
     let waiting = queue.groups.iter().filter(|(_, group)| group.wants(first));
     // Of several groups that hold back the oldest message, the one with the fewest consumers is
     // named.
     let waiting = waiting.map(|(name, group)| (shard.consumers(&queue.address, name), name, group));
     let slowest = waiting.min_by_key(|(consumers, ..)| *consumers);
-    let (keeper, messages) = match slowest {
+    match slowest {
         // This group has not consumed the oldest message, so it is the reason that messages are
         // kept.
         Some((consumers, name, group)) => {
@@ -26,22 +50,14 @@ pub(crate) fn backlog_of(shard: &Shard, queue: &Queue) -> Option<Backlog> {
         }
         None if queue.groups.is_empty() => (Keeper::NoGroup, queue.messages.len() as u64),
         None => (Keeper::MinimumAge, queue.messages.len() as u64),
-    };
-    Some(Backlog {
-        address: queue.address.clone(),
-        bytes: queue.bytes,
-        bytes_max: queue.settings.backlog_bytes_max,
-        keeper,
-        messages,
-        oldest: oldest.published_at,
-    })
+    }
 }
 
 /// Encoded backlog of `address` in a shard. Empty if there is none.
 pub(crate) fn encoded(shard: &Shard, address: &Address) -> Bytes {
     let backlog = shard.state().queues.get(address).and_then(|queue| backlog_of(shard, queue));
     let mut out = BytesMut::new();
-    if let Some(backlog) = backlog {
+    if let Some(backlog) = backlog.filter(|it| it.keeper != Keeper::Delay) {
         backlog.put(&mut out);
     }
     out.freeze()

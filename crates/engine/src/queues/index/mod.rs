@@ -272,6 +272,19 @@ impl MessageIndex {
         })
     }
 
+    /// Sealed bytes of the messages below `end`. Cost: O(chunks + messages that are not packed).
+    pub(crate) fn bytes_below(&self, end: u64) -> u64 {
+        let bytes_of = |chunk: &Chunk| match chunk.packed() {
+            Some(packed) if *packed.offsets().end() < end => packed.payload_bytes(),
+            _ => chunk
+                .iter_from(0)
+                .take_while(|it| it.0 < end)
+                .map(|it| u64::from(it.1.length))
+                .sum(),
+        };
+        self.chunks.iter().take_while(|(start, _)| *start < end).map(|it| bytes_of(&it.1)).sum()
+    }
+
     /// Number of messages that count as less memory because they are packed. Cost: O(chunks).
     pub(super) fn packed_plain_count(&self) -> u64 {
         self.chunks().filter_map(Chunk::packed).map(Packed::plain_count).sum()
