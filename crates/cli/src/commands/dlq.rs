@@ -179,7 +179,7 @@ pub(crate) async fn redrive(args: &RedriveArgs, target: &Target, as_json: bool) 
     Ok(())
 }
 
-/// The group of the selected dead letters. Fails if there are several: whoever moves those of a
+/// The group of the selected dead letters. Fails if there are several: moving those of a
 /// removed group would take the others from their groups for good (promise P9).
 async fn only_group(
     client: &SwarmMq,
@@ -339,14 +339,18 @@ async fn list(selection: &Selection, target: &Target, as_json: bool) -> Outcomes
         print_line(format!("and {} more rows; --json prints all", rows.len() - ROWS_MAX));
     }
     let orphaned: u64 = rows.iter().filter(|row| !row.group_exists).map(|row| row.messages).sum();
+    // Without its filters, the advice would put back more than is listed.
+    let is_filtered =
+        selection.group.is_some() || selection.reason.is_some() || selection.since.is_some();
+    let how = if is_filtered { ", add the same filters to" } else { "" };
     if messages > orphaned {
         let back = dead_letters(messages - orphaned);
-        print_line(format!("{back}; to put them back: swarmmq dlq redrive {of}"));
+        print_line(format!("{back}; to put them back{how}: swarmmq dlq redrive {of}"));
     }
     if orphaned > 0 {
         let gone = dead_letters(orphaned);
         print_line(format!(
-            "{gone} of groups that do not exist; to put them into another group: swarmmq dlq redrive {of} --group OLD --to-group NEW"
+            "{gone} of groups that do not exist; to put them into another group{how}: swarmmq dlq redrive {of} --group OLD --to-group NEW"
         ));
     }
     Ok(())

@@ -350,6 +350,12 @@ async fn seek(
     };
     let bound = if skipped > at_least { "up to " } else { "" };
     let skip = format!("skip {bound}{} that group {group} has not settled", messages(skipped));
+    if let more @ 1.. = ahead.saturating_sub(before.lag_messages) {
+        note(format!(
+            "this seek includes about {} that the group has settled or skipped before",
+            messages(more)
+        ));
+    }
     if !dry_run {
         if skipped > 0 {
             discard.allow(skip.clone()).await?;

@@ -107,7 +107,7 @@ impl Failure {
             let (code, message, hint) = (self.code, &self.message, &self.hint);
             print(&ErrorLine { error: ErrorObject { code, outcome, message, hint } });
         } else {
-            // Whoever stops a worker has made no error.
+            // To stop a worker is no error.
             let label = if self.exit == 130 && !self.unknown { "" } else { "error: " };
             note(format!("{label}{}", self.message));
             if !self.hint.is_empty() {
