@@ -437,7 +437,7 @@ async fn move_to(
             );
         }
         Some(from) => print_line(format!(
-            "{address} continues in shard {}; its groups first get what is left in shard {}",
+            "{address} continues in shard {}; its groups first get what is ready in shard {}",
             to.0, from.0
         )),
         None => print_line(format!("{address} is in shard {} already", to.0)),

@@ -5,7 +5,6 @@ use std::{collections::BTreeMap, time::Duration};
 use clap::{Args, Subcommand};
 use serde::Serialize;
 use serde_json::json;
-use swarmmq_admin::{request::AdminRequest, response::AdminResponse};
 use swarmmq_client::{
     ConnectionState, DeadLetter, DeadLetterFilter, DeadLetterInfo, DeadLetters, Error, GroupName,
     Moving, Seen, SwarmMq, WallTime,
@@ -22,7 +21,7 @@ use crate::support::{
     output::{Failure, Outcomes, note, print, print_line, table},
     parse,
     progress::Progress,
-    reasons, signals,
+    signals,
 };
 
 /// Most dead letters that one request moves.
@@ -139,7 +138,7 @@ pub(crate) async fn run(
             if moving.is_empty() {
                 explain_none(&client, selection).await?;
             }
-            note_unread(&client, selection, moving.selected()).await?;
+            groups::note_unread(&client, &selection.address, moving.selected()).await?;
             if !dry_run && moving.selected() > 0 {
                 let selected = dead_letters(moving.selected());
                 consent.confirm(format!("remove {selected} of {}", selection.address)).await?;
@@ -172,7 +171,7 @@ pub(crate) async fn redrive(args: &RedriveArgs, target: &Target, as_json: bool) 
     if moving.is_empty() {
         explain_none(&client, &args.selection).await?;
     }
-    note_unread(&client, &args.selection, moving.selected()).await?;
+    groups::note_unread(&client, of, moving.selected()).await?;
     let verbs = Verbs { would: "would put back", done: "put back" };
     carry_out((&client, moving), of, &verbs, args.rate, args.dry_run, as_json).await?;
     client.close().await;
@@ -195,19 +194,6 @@ async fn only_group(
         return Err(Failure::usage(message, "say with --group which of them gives up its letters"));
     }
     names.pop().map(groups::name).transpose()
-}
-
-/// Names the groups of the dead-letter queue that may not have read the `selected` dead letters.
-async fn note_unread(client: &SwarmMq, selection: &Selection, selected: u64) -> Outcomes<()> {
-    let queue = addresses::address(selection.base())?.dead_letter();
-    let Some(queue) = queue.filter(|_| selected > 0) else { return Ok(()) };
-    let response = client.admin(AdminRequest::GroupList { address: queue.clone() }).await?;
-    let Some(AdminResponse::Groups(groups)) = response else { return Err(reasons::unexpected()) };
-    for group in groups.iter().filter(|group| group.lag_messages > group.leased) {
-        let unread = dead_letters(selected.min(group.lag_messages - group.leased));
-        note(format!("this takes up to {unread} from group {} of {queue}, unread", group.name));
-    }
-    Ok(())
 }
 
 /// Dead letters with the same group and reason.

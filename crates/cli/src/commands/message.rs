@@ -85,7 +85,7 @@ fn not_stored(id: MessageId) -> Failure {
     Failure::new(
         1,
         Code::MessageGone.text(),
-        "no message with this id is stored: it was settled, deleted or never stored, or your rules do not cover it; if the id is that of a duplicate, the original can still be delivered",
+        "no message with this id is stored: it was settled, expired, deleted or never stored, or your rules do not cover it; if the id is that of a duplicate, the original can still be delivered",
         format!("`swarmmq trace {id}` shows what is recorded of it"),
     )
 }
@@ -173,6 +173,7 @@ async fn redrive(
         ));
     }
     let to_group = to_group.map(groups::name).transpose()?;
+    groups::note_unread(client, address.as_str(), wanted).await?;
     let request = DeadLetterRequest::Redrive { address, shard: id.shard, to_group, offsets };
     let Some(AdminResponse::Count { messages }) =
         client.admin(AdminRequest::DeadLetters(request)).await?

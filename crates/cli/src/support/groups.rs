@@ -18,10 +18,11 @@ use swarmmq_protocol::{
 };
 
 use super::{
-    addresses::{count, messages, stored, whole_info},
+    addresses::{address, count, messages, stored, whole_info},
     consent::Discard,
-    output::{Failure, Outcomes, note, print_line, table},
+    output::{Failure, Outcomes, counted, note, print_line, table},
     parse,
+    reasons::unexpected,
 };
 
 /// One group in JSON.
@@ -240,6 +241,19 @@ pub(crate) async fn note_backlogs_taken(client: &SwarmMq, named: &[Address]) -> 
         ))
     };
     note_each(client, named, remark).await
+}
+
+/// Names the groups of the dead-letter queue that may not have read the `selected` dead letters.
+pub(crate) async fn note_unread(client: &SwarmMq, of: &str, selected: u64) -> Outcomes<()> {
+    let queue = address(of)?.base().dead_letter();
+    let Some(queue) = queue.filter(|_| selected > 0) else { return Ok(()) };
+    let response = client.admin(AdminRequest::GroupList { address: queue.clone() }).await?;
+    let Some(AdminResponse::Groups(groups)) = response else { return Err(unexpected()) };
+    for group in groups.iter().filter(|group| group.lag_messages > group.leased) {
+        let unread = counted(selected.min(group.lag_messages - group.leased), "dead letter");
+        note(format!("this takes up to {unread} from group {} of {queue}, unread", group.name));
+    }
+    Ok(())
 }
 
 /// Parses `--expire-after`.

@@ -31,6 +31,12 @@ pub(crate) struct ReplyArgs {
     /// End after this many requests
     #[arg(short = 'n', long = "number", value_name = "N")]
     number: Option<u64>,
+    /// Number of commands that run at a time [default: 1]
+    #[arg(long, value_name = "N")]
+    parallel: Option<u16>,
+    /// Stop a command that runs for longer than this; without it, one that hangs holds up others
+    #[arg(long, value_name = "TIME")]
+    job_timeout: Option<String>,
 }
 
 impl fmt::Debug for ReplyArgs {
@@ -54,6 +60,8 @@ pub(crate) async fn run(args: &ReplyArgs, target: &Target, as_json: bool) -> Out
     words.extend(args.number.map(|number| format!("--number={number}")));
     words.extend(args.group.as_ref().map(|group| format!("--group={group}")));
     words.extend(args.from.as_ref().map(|start| format!("--from={start}")));
+    words.extend(args.parallel.map(|number| format!("--parallel={number}")));
+    words.extend(args.job_timeout.as_ref().map(|time| format!("--job-timeout={time}")));
     words.extend(["--".to_owned(), args.address.clone()]);
     let recv = Recv::try_parse_from(words).map_err(|error| Failure::of_clap(&error))?;
     super::run(&recv.args, target, as_json).await
