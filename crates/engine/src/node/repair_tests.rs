@@ -215,6 +215,26 @@ fn forget_payloads(cluster: &mut Cluster) {
 }
 
 #[test]
+fn what_was_read_for_a_backlog_is_freed_with_it() {
+    let (mut cluster, sent) = laden(3);
+    cluster.pass(Duration::from_secs(5));
+    forget_payloads(&mut cluster);
+    assert_eq!(fetch_all(&mut cluster, "g"), sent);
+    let read_bytes = |cluster: &Cluster| -> usize {
+        let nodes = cluster.hosts.values().filter_map(|host| host.node.as_ref());
+        nodes.flat_map(|node| node.shards().iter()).map(|shard| shard.read_bytes()).sum()
+    };
+    assert_ne!(read_bytes(&cluster), 0);
+    let client = cluster.connect(NodeId(1));
+    for address in ADDRESSES.map(|it| Address::parse(it).unwrap()) {
+        let purge = AdminRequest::AddressPurge { address, dry_run: false };
+        cluster.request(client, &Frame::Admin(Admin(purge)));
+    }
+    cluster.pass(NAMED_WITHIN);
+    assert_eq!(read_bytes(&cluster), 0);
+}
+
+#[test]
 fn a_leader_with_a_damaged_message_gets_it_from_the_others_and_keeps_leading() {
     let (mut cluster, sent) = laden(3);
     // Until every shard is led by its best node.

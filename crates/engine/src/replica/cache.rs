@@ -109,6 +109,17 @@ impl Cache {
         self.read_bytes = 0;
     }
 
+    /// Drops the data that was read from segments without a message.
+    pub fn retain_read(&mut self, has_messages: impl Fn(u32) -> bool) {
+        self.read.retain(|chunk| has_messages(chunk.at.segment));
+        self.read_bytes = self.read.iter().map(|chunk| chunk.bytes.len()).sum();
+    }
+
+    /// Memory that the data read from disk takes, in bytes.
+    pub fn read_bytes(&self) -> usize {
+        self.read_bytes
+    }
+
     /// The payload at `place`. Cost: O(log entries).
     pub fn get(&self, place: Position, length: u32) -> Fetched {
         let after = self.written.partition_point(|chunk| chunk.at <= place);

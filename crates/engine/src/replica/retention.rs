@@ -186,7 +186,17 @@ impl Shard {
         }
     }
 
-    /// Payload bytes in memory.
+    /// Bytes that were read from disk and are still in memory.
+    pub fn read_bytes(&self) -> usize {
+        self.cache.read_bytes()
+    }
+
+    /// Drops what was read for messages that are gone.
+    pub fn forget_reads(&mut self) {
+        self.cache.retain_read(|segment| self.state.live_segments().contains_key(&segment));
+    }
+
+    /// Bytes of recently written entries in memory.
     pub fn cache_bytes(&self) -> usize {
         self.cache.bytes()
     }

@@ -81,6 +81,7 @@ impl Shards {
 
     /// Keeps cached payloads below the limit, and also the entries retained for lagging replicas.
     pub(crate) fn trim_caches(&mut self, bytes_max: usize) {
+        self.all.iter_mut().for_each(Shard::forget_reads);
         trim(&mut self.all, bytes_max, Shard::cache_bytes, Shard::shrink_cache);
         trim(&mut self.all, bytes_max, Shard::retained_bytes, Shard::shrink_retained);
     }

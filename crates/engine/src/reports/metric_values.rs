@@ -328,7 +328,8 @@ fn cluster_metrics(this: &NodeView<'_>) -> Vec<Metric> {
 }
 
 fn gauges(this: &NodeView<'_>) -> Vec<Metric> {
-    let cache: usize = this.context.shards.iter().map(Shard::cache_bytes).sum();
+    let sum = |bytes: fn(&Shard) -> usize| this.context.shards.iter().map(bytes).sum::<usize>();
+    let cache = sum(Shard::cache_bytes) + sum(Shard::read_bytes);
     let serving = this.context.shards.iter().filter(|shard| shard.is_serving()).count();
     let segments = this.storage.segments();
     let mut free = Metric::new("swarmmq_disk_free_bytes");
