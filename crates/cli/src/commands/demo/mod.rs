@@ -177,7 +177,9 @@ fn run_demo(
         load_began: Instant::now(),
         faults: Vec::new(),
     };
-    while !checker.is_complete() && Instant::now() < limit {
+    // On a slow machine the load can end before the faults do.
+    let faults = if args.hot_spot { 0 } else { FAULTS.len() };
+    while (!checker.is_complete() || schedule.next < faults) && Instant::now() < limit {
         receive_events(&mut checker, inbox, PROGRESS_PAUSE)?;
         progress.show(&checker, began);
         if let Some(hot_spot) = &mut hot_spot {
