@@ -17,6 +17,7 @@ use swarmmq_admin::{
 };
 use swarmmq_protocol::{
     codec::{DecodeError, Reader, put_text},
+    delivery::Priority,
     error::{Code, Outcome as MessageOutcome},
     frame::{Body, LeaseName, Peek},
     generation::Generation,
@@ -162,7 +163,7 @@ macro_rules! numbered {
     )*};
 }
 
-numbered! { Class MessageOutcome Order }
+numbered! { Class MessageOutcome Order Priority }
 
 /// Names with rules for their characters.
 macro_rules! names {

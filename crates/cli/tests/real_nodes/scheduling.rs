@@ -109,6 +109,20 @@ fn a_rate_limit_holds_over_all_shards() {
 }
 
 #[test]
+fn a_low_rate_limit_prefers_the_shards_with_urgent_messages() {
+    let dev = Dev::up_with(3, &[]);
+    run(&dev, "address create a --order none");
+    run(&dev, "group create a default");
+    run(&dev, "group set a default --rate 2");
+    for key in 0..40 {
+        run(&dev, &format!("send a bulk --key {key} --count 3"));
+    }
+    run(&dev, "send a urgent --key 0 --priority high --count 9");
+    let received = receive(&dev, "a", 14);
+    assert!(received.iter().filter(|body| *body == "urgent").count() >= 3, "{received:?}");
+}
+
+#[test]
 fn principals_request_and_reply_through_any_node_without_rules_for_replies() {
     let dev = Dev::up_with(3, &[]);
     run(&dev, "group create prices default");

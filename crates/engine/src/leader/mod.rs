@@ -191,8 +191,8 @@ impl Leader {
             ShardRequest::Move { address, of, query } => {
                 self.serve_move(cx, (shard, requester), (address, of), query)
             }
-            ShardRequest::Permits { address, group, wanted } => {
-                let response = self.permit(cx, (address, group), wanted);
+            ShardRequest::Permits { address, group, shard, demand } => {
+                let response = self.permit(cx, (address, group), shard, demand);
                 self.reply(cx, requester, response);
             }
             ShardRequest::Search(id) => {
@@ -280,11 +280,11 @@ impl Leader {
     pub(crate) fn carry_out(&mut self, cx: &mut Context, shard: ShardIndex, mut work: Work) {
         self.notify_consumers(cx, shard, &mut work);
         let responses = std::mem::take(&mut work.responses);
-        for ((address, group), wanted) in work.permits.drain(..) {
+        for ((address, group), demand) in work.permits.drain(..) {
             let purpose = Purpose::Permits(Box::new((address.clone(), group.clone())), shard);
-            let (cluster, request) =
-                (cx.shards.cluster(), ShardRequest::Permits { address, group, wanted });
-            cx.actions.request(cluster, request, purpose);
+            let request =
+                ShardRequest::Permits { address, group, shard: cx.shards[shard].id(), demand };
+            cx.actions.request(cx.shards.cluster(), request, purpose);
         }
         if !work.rounds.is_empty() || !work.reads.is_empty() || work.snapshot.is_some() {
             cx.actions.push(Action::Store { shard, work: Box::new(work) });

@@ -8,7 +8,7 @@ use swarmmq_admin::{
 use swarmmq_protocol::{
     codec::{DecodeError, Reader},
     frame::{Peek, SettleAction, SettleItem},
-    id::{Address, Attempt, ConsumerId, GroupName, MessageId, Offset},
+    id::{Address, Attempt, ConsumerId, GroupName, MessageId, Offset, ShardId},
     order::Order,
     shard_set::ShardSet,
 };
@@ -22,9 +22,11 @@ use crate::{
     encoding::Trailing,
     encoding::{Field, put_bytes, record, variants},
     queues::{consumer_group::Holder, event::Event, receipts::Take},
-    replica::delivery::{Departure, PullRequest, PullStep},
+    replica::delivery::{Demand, Departure, PullRequest, PullStep},
     wire::packet::Class,
 };
+
+record! { Demand { count, priority } }
 
 /// A request to a shard's leader. The requester is the node of a client connection, or the leader's
 /// own node.
@@ -106,7 +108,7 @@ pub(crate) enum ShardRequest {
     /// A query about the move of an address. From data format 2 on.
     Move { address: Address, of: AddressMove, query: MoveQuery },
     /// To the cluster shard: permit deliveries of a group with a rate limit. From data format 2 on.
-    Permits { address: Address, group: GroupName, wanted: u32 },
+    Permits { address: Address, group: GroupName, shard: ShardId, demand: Demand },
     /// Describe the message with this id. From data format 2 on.
     Search(MessageId),
 }
@@ -157,7 +159,7 @@ variants! { ShardRequest {
     38 => DeadLetters(request);
     39 => Export(request);
     40 => Move { address, of, query };
-    41 => Permits { address, group, wanted };
+    41 => Permits { address, group, shard, demand };
     42 => Search(id);
 } }
 
@@ -266,7 +268,8 @@ pub(crate) fn examples() -> Vec<ShardRequest> {
 
     use swarmmq_admin::export::ExportStep;
     use swarmmq_protocol::{
-        id::{NodeId, PullId, ShardId, Term},
+        delivery::Priority,
+        id::{NodeId, PullId, Term},
         time::WallTime,
     };
 
@@ -352,7 +355,12 @@ pub(crate) fn examples() -> Vec<ShardRequest> {
             ],
         },
         ShardRequest::Mark,
-        ShardRequest::Permits { address: a.clone(), group: group.clone(), wanted: 3 },
+        ShardRequest::Permits {
+            address: a.clone(),
+            group: group.clone(),
+            shard: ShardId(2),
+            demand: Demand { count: 3, priority: Priority::High },
+        },
         ShardRequest::Search(MessageId::parse(&format!("{:032x}-1-2-3", 4)).unwrap()),
         ShardRequest::Move {
             address: a.clone(),

@@ -129,7 +129,7 @@ pub struct Work {
     /// Number of pulled leases that have run out.
     pub overdue: u64,
     /// Groups with a rate limit, and how many permits each wants for [`Shard::permit`].
-    pub permits: Vec<((Address, GroupName), u32)>,
+    pub permits: Vec<((Address, GroupName), delivery::Demand)>,
     /// Credit that checkouts have held and not used.
     pub refunds: Vec<Refund>,
     /// Log ranges to read: position and length in bytes.

@@ -60,6 +60,7 @@ use crate::{
     time::Now,
 };
 
+pub use self::permits::Demand;
 pub use self::pulls::{Offer, PullRequest, PullStep, Taken};
 
 /// Leases that one event names.
@@ -246,7 +247,7 @@ pub(super) struct Needs {
     pub(super) expired: Vec<Expired>,
     pub(super) refunds: Vec<Refund>,
     /// Groups with a rate limit, and how many permits each wants.
-    pub(super) permits: Vec<(GroupKey, u32)>,
+    pub(super) permits: Vec<(GroupKey, Demand)>,
     /// Responses to the steps of pulls.
     pub(super) responses: Vec<(Ticket, Response)>,
     /// Number of pulled leases that have run out.

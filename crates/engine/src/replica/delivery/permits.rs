@@ -1,12 +1,20 @@
 //! A shard's part of the rate limit of a group: it delivers only what the leader of the cluster
 //! shard has permitted (`leader/rates`). A new leader begins without permits.
 
-use swarmmq_protocol::time::Instant;
+use swarmmq_protocol::{delivery::Priority, time::Instant};
 
 use super::Round;
 
 /// Most permits that one request wants.
 const WANTED_MAX: usize = 4096;
+
+/// The ready messages of a group in one shard.
+#[derive(Clone, Copy, Debug)]
+pub struct Demand {
+    pub(crate) count: u32,
+    /// The highest among them.
+    pub(crate) priority: Priority,
+}
 
 #[derive(Debug, Default)]
 pub(super) struct Permits {
@@ -28,6 +36,8 @@ impl Permits {
             (self.count, self.granted) = (0, None);
         }
         let due = self.granted.take_if(|(at, _)| *at <= round.now.monotonic);
+        // Also if the pull has ended meanwhile: other shards wait behind this one.
+        self.is_wanted |= matches!(due, Some((_, 0)));
         self.count = self.count.saturating_add(due.map_or(0, |(_, count)| count));
         match controls.controls {
             controls if controls.is_paused(round.time) => 0,
@@ -47,8 +57,8 @@ impl Permits {
         }
     }
 
-    /// The number of permits to request now.
-    pub(super) fn request(&mut self, round: &Round<'_>) -> Option<u32> {
+    /// The permits to request now.
+    pub(super) fn request(&mut self, round: &Round<'_>) -> Option<Demand> {
         let Round { group, time, .. } = *round;
         let controls = group.controls.controls;
         let is_out = self.count == 0 && self.granted.is_none() && !self.is_requesting;
@@ -56,9 +66,10 @@ impl Permits {
         if !(std::mem::take(&mut self.is_wanted) && is_out && is_limited) {
             return None;
         }
-        let wanted = round.ready().take(WANTED_MAX).count() as u32;
-        self.is_requesting = wanted > 0;
-        self.is_requesting.then_some(wanted)
+        let count = round.ready().take(WANTED_MAX).count() as u32;
+        let priority = group.first_in_line(round.queue.indexed()).unwrap_or_default().0;
+        self.is_requesting = count > 0;
+        self.is_requesting.then_some(Demand { count, priority })
     }
 
     pub(super) fn grant(&mut self, from: Instant, count: u32) {
