@@ -87,7 +87,7 @@ pub(crate) enum GroupCommand {
     Pause {
         #[command(flatten)]
         names: Names,
-        /// Resume by itself after this time
+        /// Resume by itself after this time, also if the group was paused for longer
         #[arg(long = "for", value_name = "DURATION", value_parser = parse::retention)]
         time: Option<Duration>,
     },
