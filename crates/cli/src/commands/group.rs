@@ -98,7 +98,8 @@ pub(crate) enum GroupCommand {
     Set {
         #[command(flatten)]
         names: Names,
-        /// Most deliveries a second, to all consumers together; 0: no limit
+        /// Deliveries a second on average, to all consumers together; 0: no limit. After an idle
+        /// time, each shard of the address can deliver 1 % of it at once, and at least one message
         #[arg(long, value_name = "N", group = "limit")]
         rate: Option<u32>,
         /// Most messages of one key in work at a time, for an address of order none; 0: no limit.
