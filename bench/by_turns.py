@@ -23,7 +23,11 @@ ROOT = Path(__file__).resolve().parent.parent
 
 def used(pid):
     """Nanoseconds on a processor, and how often a thread got one."""
-    stats = [(it / "schedstat").read_text().split() for it in Path(f"/proc/{pid}/task").iterdir()]
+    stats = []
+    for thread in Path(f"/proc/{pid}/task").iterdir():
+        # A thread can end after it was listed.
+        with contextlib.suppress(FileNotFoundError, ProcessLookupError):
+            stats.append((thread / "schedstat").read_text().split())
     return sum(int(it[0]) for it in stats), sum(int(it[2]) for it in stats)
 
 
