@@ -44,13 +44,13 @@ use crate::{
     service,
 };
 
-/// A worker that has not reported for this long is stuck.
+/// An event loop that has not reported for this long is stuck.
 const STUCK_AFTER: Duration = Duration::from_secs(5);
 /// A connection is closed, in any state, when nothing could be written to it for this long.
 const REQUEST_TIME_MAX: Duration = Duration::from_secs(10);
 /// When all slots are taken, a connection without a response loses its slot after this time.
 const CROWDED_TIME_MAX: Duration = Duration::from_millis(50);
-/// Requests of the dashboard that wait for the worker.
+/// Requests of the dashboard that wait for the event loop.
 const REQUESTS_MAX: usize = 16;
 /// Pages load only this node's files, and no text becomes markup.
 const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; \
@@ -70,12 +70,12 @@ struct Snapshot {
     metrics: Arc<[Metric]>,
 }
 
-/// The worker's latest report; `None` while the log is read. The worker replaces it once a second.
-/// The lock is held only for a copy.
+/// The event loop's latest report; `None` while the log is read. The event loop replaces it once a
+/// second. The lock is held only for a copy.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Shared {
     snapshot: Arc<Mutex<Option<Snapshot>>>,
-    worker: Arc<Mutex<Option<Inbox>>>,
+    inbox: Arc<Mutex<Option<Inbox>>>,
     /// `None`: no spans are exported.
     pub(crate) spans: Option<SpanQueue>,
 }
@@ -87,16 +87,16 @@ impl Shared {
         Self { spans, ..Self::default() }
     }
 
-    /// Returns the requests of the dashboard for the worker that `waker` wakes.
+    /// Returns the requests of the dashboard for the event loop that `waker` wakes.
     pub(crate) fn connect(&self, waker: Arc<Waker>) -> mpsc::Receiver<Request> {
         let (sender, requests) = mpsc::sync_channel(REQUESTS_MAX);
-        *self.worker.lock().expect("no holder of this lock panics") = Some((sender, waker));
+        *self.inbox.lock().expect("no holder of this lock panics") = Some((sender, waker));
         requests
     }
 
-    /// `None`: no worker takes it.
+    /// `None`: no event loop takes it.
     pub(crate) fn send(&self, request: Request) -> Option<()> {
-        let (sender, waker) = self.worker.lock().expect("no holder of this lock panics").clone()?;
+        let (sender, waker) = self.inbox.lock().expect("no holder of this lock panics").clone()?;
         sender.try_send(request).ok().and_then(|()| waker.wake().ok())
     }
 
@@ -402,7 +402,8 @@ type PlainResponse = (StatusCode, String);
 
 /// Whether the node is alive.
 ///
-/// * `age`: time since the worker's last report. `None` while the log is read: this may take long
+/// * `age`: time since the event loop's last report. `None` while the log is read: this may take
+/// long
 ///   and is no reason to restart the node.
 fn liveness(age: Option<Duration>) -> PlainResponse {
     match age {
@@ -503,7 +504,7 @@ mod tests {
     }
 
     #[test]
-    fn the_endpoint_serves_the_workers_latest_report_and_nothing_else() {
+    fn the_endpoint_serves_the_latest_report_and_nothing_else() {
         let shared = Shared::default();
         let bound = TcpListener::bind("127.0.0.1:0").unwrap();
         let address = bound.local_addr().unwrap();
@@ -578,7 +579,7 @@ mod tests {
     }
 
     #[test]
-    fn a_worker_without_a_report_for_five_seconds_is_not_alive() {
+    fn an_event_loop_without_a_report_for_five_seconds_is_not_alive() {
         assert_eq!(liveness(Some(Duration::from_millis(4999))).0, StatusCode::OK);
         let (status, said) = liveness(Some(Duration::from_secs(7)));
         assert_eq!(

@@ -9,6 +9,7 @@ mod dashboard;
 mod descriptors;
 mod disk;
 mod endpoint;
+mod event_loop;
 #[cfg(test)]
 mod generated;
 mod generations;
@@ -37,7 +38,6 @@ mod restore;
 mod service;
 mod shutdown;
 mod tls;
-mod worker;
 
 use std::{fmt, path::Path, time::Duration};
 
@@ -58,13 +58,13 @@ use self::{
     config::NodeConfig,
     descriptors::is_shortage,
     disk::SegmentFiles,
+    event_loop::Ended,
     http::{MetricsToken, Shared},
     identity::{Identity, LogFailure, new_incarnation},
     join::{Found, Search},
     keyring::{KeyringFile, NodeKeyring},
     shutdown::{Reload, Watch},
     tls::Certificates,
-    worker::Ended,
 };
 
 pub use swarmmq_engine::routing::replay;
@@ -323,8 +323,8 @@ fn run_node(
         // Until here SIGTERM ends the process at once, unless it already waits for a cluster:
         // there is nothing to finish.
         let watch = begin_watch(&mut watch, reload)?;
-        let ready = worker::Ready { node, files, identity, clock };
-        match worker::run(config, ready, keyring, certificates, watch, shared)? {
+        let ready = event_loop::Ready { node, files, identity, clock };
+        match event_loop::run(config, ready, keyring, certificates, watch, shared)? {
             Ended::Drained => return Ok(()),
             Ended::DiskLost { others } => {
                 config.add_seeds(&others);

@@ -10,7 +10,7 @@ use tokio::time::sleep;
 
 use crate::http::Shared;
 
-/// Interval between checks of the status line. The worker reports once a second.
+/// Interval between checks of the status line. The event loop reports once a second.
 const STATUS_PAUSE: Duration = Duration::from_secs(1);
 
 /// Reports the start, then the state, and that the process is alive while it is. Never ends under

@@ -1,7 +1,7 @@
 //! Disk I/O of the log: writes, syncs and reads its files on a thread of its own.
 //!
 //! Passing a batch to the thread and getting its result costs two wake-ups. That is more than a
-//! small batch on a fast disk takes. So the worker writes such a batch itself, as long as the
+//! small batch on a fast disk takes. So the event loop writes such a batch itself, as long as the
 //! previous one was fast.
 //!
 //! The first failed sync stops the log for good, because the content of the disk is then unknown
@@ -37,7 +37,7 @@ pub(crate) use self::files::{AppendError, SegmentFiles, segment_name};
 use crate::{clock::Stopwatch, descriptors::is_shortage};
 
 /// Largest number of queued commands. A node has one batch, one read per shard and 64 copies in
-/// flight, so this limit is never reached. If it were, the worker would wait for the disk.
+/// flight, so this limit is never reached. If it were, the event loop would wait for the disk.
 const COMMANDS_MAX: usize = 4096;
 /// Time without work after which the disk counts as idle.
 const IDLE: Duration = Duration::from_millis(250);
@@ -48,10 +48,11 @@ const SHORTAGE_PAUSE: Duration = Duration::from_millis(50);
 /// Pause after a spare file could not be prepared.
 const PREPARE_RETRY_PAUSE: Duration = Duration::from_secs(10);
 
-/// Largest batch that the worker writes itself. During a larger one the worker can do other work.
+/// Largest batch that the event loop writes itself. During a larger one the event loop can do other
+/// work.
 const INLINE_BYTES_MAX: usize = 32 << 10;
-/// Longest duration of the previous batch for which the worker writes the next one itself. So a
-/// disk that stalls blocks the worker once.
+/// Longest duration of the previous batch for which the event loop writes the next one itself. So a
+/// disk that stalls blocks the event loop once.
 const INLINE_TIME_MAX: Duration = Duration::from_millis(1);
 
 /// The log files, and why they accept no more writes, if they failed.
@@ -157,7 +158,7 @@ impl Disk {
         self.command(Command::Append(append));
     }
 
-    /// Whether the worker should write this batch itself, with [`Disk::append_inline`].
+    /// Whether the event loop should write this batch itself, with [`Disk::append_inline`].
     pub(crate) fn is_quick(&self, append: &Append) -> bool {
         let bytes: usize = append.writes.iter().map(|write| write.bytes.len()).sum();
         self.is_quick && bytes <= INLINE_BYTES_MAX && append.writes.iter().all(|write| !write.fresh)
@@ -168,7 +169,7 @@ impl Disk {
     pub(crate) fn append_inline(&mut self, append: Append) -> Option<DiskEvent> {
         let done = self.log.try_lock().ok().and_then(|mut log| log.append(&append).ok());
         let Some(done) = done else {
-            // The disk thread can wait for the shortage to end; the worker cannot.
+            // The disk thread can wait for the shortage to end; the event loop cannot.
             self.append(append);
             return None;
         };
@@ -544,7 +545,7 @@ mod tests {
     }
 
     #[test]
-    fn a_small_batch_after_a_fast_one_is_written_by_the_worker_itself() {
+    fn a_small_batch_after_a_fast_one_is_written_by_the_event_loop() {
         let mut bench = Bench::new();
         let batch = |batch, segment, fresh, length| {
             let bytes = Bytes::from(vec![7; length]);
@@ -561,7 +562,7 @@ mod tests {
         let done = bench.disk.append_inline(batch(2, 1, false, 9));
         assert!(done.is_none_or(|event| matches!(event, DiskEvent::Synced { batch: 2, .. })));
         bench.disk.watch(&DiskEvent::Synced { batch: 2, took: 2 * INLINE_TIME_MAX });
-        assert!(!bench.disk.is_quick(&batch(3, 1, false, 9)), "it holds the worker up once");
+        assert!(!bench.disk.is_quick(&batch(3, 1, false, 9)), "it holds the loop up once");
         let failed = bench.disk.append_inline(batch(3, 5, false, 9));
         assert!(failed.is_none_or(|event| matches!(event, DiskEvent::Failed(_))));
         bench.read(7, 1);

@@ -145,7 +145,7 @@ pub(crate) fn run(
     let disk_bytes = files.total_bytes();
     let disk = Disk::start(files, waker()).map_err(internal)?;
     introduce(&mut peers, config, now);
-    let mut worker = Worker {
+    let mut event_loop = EventLoop {
         journal: JournalThread::start(&config.data, waker()).map_err(internal)?,
         io_threads: IoThreads::start(config.io_threads, waker()).map_err(internal)?,
         requests: shared.connect(waker()),
@@ -188,8 +188,8 @@ pub(crate) fn run(
         recorded_values: Vec::new(),
         config,
     };
-    let ended = worker.run();
-    worker.stop(&ended);
+    let ended = event_loop.run();
+    event_loop.stop(&ended);
     ended
 }
 
@@ -241,7 +241,7 @@ impl Owner for Node {
     }
 }
 
-struct Worker<'a> {
+struct EventLoop<'a> {
     watch: &'a mut Watch,
     config: &'a mut NodeConfig,
     config_file: ConfigFile,
@@ -300,7 +300,7 @@ struct Worker<'a> {
     shortage: Option<String>,
 }
 
-impl Worker<'_> {
+impl EventLoop<'_> {
     /// Records why the node ends, here and on the other nodes.
     fn stop(mut self, ended: &Result<Ended, StartError>) {
         let why = match ended {
