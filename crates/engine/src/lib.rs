@@ -28,6 +28,7 @@ pub mod membership;
 mod messages;
 mod metric;
 pub mod node;
+pub mod offset_map;
 mod operations;
 pub mod outcome;
 pub mod overlay;

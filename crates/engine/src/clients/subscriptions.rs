@@ -37,6 +37,7 @@ use crate::{
         purpose::Purpose,
         request::ShardRequest,
     },
+    offset_map::OffsetMap,
     queues::{consumer_group::Holder, event::Event},
     replica::{
         Response,
@@ -151,7 +152,7 @@ pub(crate) struct Subscriber {
     pub(crate) pace: Pace,
     feeds: BTreeMap<ShardIndex, Feed>,
     /// Messages sent to the client and not settled, and messages that wait here for credit.
-    held: BTreeMap<(ShardIndex, u64), Holding>,
+    held: OffsetMap<(ShardIndex, u64), Holding>,
     /// Messages sent so far, including those reclaimed at the start.
     sent: u64,
     reports_begun: bool,
@@ -213,14 +214,14 @@ impl Subscriber {
     /// Messages to reclaim at a leader of the shard at `index`.
     pub(crate) fn held_in(&self, index: ShardIndex) -> Vec<(Offset, Attempt)> {
         let held = self.held.range((index, 0)..=(index, u64::MAX));
-        held.map(|((_, offset), held)| (Offset(*offset), held.attempt)).collect()
+        held.map(|((_, offset), held)| (Offset(offset), held.attempt)).collect()
     }
 
     /// Messages of the shard at `index` that the application has begun.
     fn begun_in(&self, index: ShardIndex) -> Vec<(Offset, Attempt)> {
         let held = self.held.range((index, 0)..=(index, u64::MAX));
         let begun = held.filter(|(_, held)| held.stage == Stage::Begun);
-        begun.map(|((_, offset), held)| (Offset(*offset), held.attempt)).collect()
+        begun.map(|((_, offset), held)| (Offset(offset), held.attempt)).collect()
     }
 
     /// The message that the application may have begun before its client could report it.
@@ -233,8 +234,8 @@ impl Subscriber {
         let waiting = self.held.iter().filter(|(_, held)| held.stage == Stage::Waiting);
         let ((index, offset), _) = waiting.min_by_key(|(_, held)| held.order)?;
         let is_parked =
-            |parked: &Parked| parked.index == *index && parked.sealed_delivery.offset.0 == *offset;
-        (!self.parked.iter().any(is_parked)).then_some((*index, Offset(*offset)))
+            |parked: &Parked| parked.index == index && parked.sealed_delivery.offset.0 == offset;
+        (!self.parked.iter().any(is_parked)).then_some((index, Offset(offset)))
     }
 
     /// Leaves those of `leaders` that get credit now.
@@ -510,7 +511,7 @@ impl Clients {
             revision,
             pace: Pace::new(cx.now),
             feeds: shards.iter().map(|index| (*index, feed(index))).collect(),
-            held: BTreeMap::new(),
+            held: OffsetMap::default(),
             sent: 0,
             reports_begun: frame.reports_begun,
             observes: !self.may_settle(cx, connection, frame.address.as_str()),
@@ -1261,7 +1262,7 @@ impl Clients {
             let Subscriber { address, feeds, held, opening, .. } = subscriber;
             let shards = cx.shards.holding(address);
             let is_in_use = |index: &ShardIndex, feed: &Feed| {
-                feed.joining || opening.is_some() || held.keys().any(|(of, _)| of == index)
+                feed.joining || opening.is_some() || held.keys().any(|(of, _)| of == *index)
             };
             feeds.retain(|index, feed| shards.contains(index) || is_in_use(index, feed));
             for index in shards {

@@ -28,7 +28,7 @@ use super::{
     line::{Flow, Place, Rotation},
     message::Message,
 };
-use crate::catalog::controls::VersionedControls;
+use crate::{catalog::controls::VersionedControls, offset_map::OffsetMap};
 
 /// The messages of a queue by offset, and the order of its address.
 pub(super) type Messages<'a> = (&'a MessageIndex, Order);
@@ -206,7 +206,7 @@ pub struct Group {
     /// Settled messages at or above the floor that still exist.
     pub settled: BTreeSet<u64>,
     /// Leases by offset.
-    pub leases: BTreeMap<u64, Lease>,
+    pub leases: OffsetMap<u64, Lease>,
     /// Messages that came back, by offset. Those below the floor were redriven.
     pub retries: BTreeMap<u64, Retry>,
     /// Numbers of leases.
@@ -533,7 +533,7 @@ impl Group {
         (attempts.replayed_to, attempts.replayed_highest) = (attempts.leased_to, attempts.highest);
         self.floor = floor;
         self.settled.clear();
-        self.leases.clear();
+        self.leases = OffsetMap::default();
         let retries = std::mem::take(&mut self.retries).split_off(&floor);
         self.rotation = Rotation::default();
         self.start(messages);
@@ -560,8 +560,8 @@ impl Group {
     pub(super) fn reindex(&mut self, messages: Messages<'_>) {
         let (all, order) = messages;
         self.schedule = Schedule::default();
-        for (offset, lease) in self.leases.clone() {
-            self.schedule.index_lease(offset, lease);
+        for (offset, lease) in self.leases.clone().iter() {
+            self.schedule.index_lease(offset, *lease);
             self.count_work(&all.at(offset), 1);
         }
         let mut retries: Vec<(u64, u64)> =
@@ -584,11 +584,13 @@ impl Group {
 
     /// Asserts the invariants. Cost: O(messages).
     pub(crate) fn check(&self, messages: Messages<'_>) {
-        for offset in self.settled.iter().chain(self.retries.keys()).chain(self.leases.keys()) {
-            assert!(messages.0.contains(*offset), "the group remembers {offset}, which is gone");
+        for offset in
+            self.settled.iter().chain(self.retries.keys()).copied().chain(self.leases.keys())
+        {
+            assert!(messages.0.contains(offset), "the group remembers {offset}, which is gone");
         }
-        for offset in self.retries.keys().chain(self.leases.keys()) {
-            assert!(self.wants(*offset) && !self.settled.contains(offset), "{offset} is settled");
+        for offset in self.retries.keys().copied().chain(self.leases.keys()) {
+            assert!(self.wants(offset) && !self.settled.contains(&offset), "{offset} is settled");
         }
         assert!(self.settled.first().is_none_or(|offset| *offset >= self.floor));
         let mut anew = self.clone();

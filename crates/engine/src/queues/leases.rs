@@ -184,7 +184,7 @@ impl State {
     pub(crate) fn release_all(&mut self) {
         for queue in self.queues.values_mut() {
             for group in queue.groups.values_mut() {
-                while let Some(offset) = group.leases.keys().next().copied() {
+                while let Some(offset) = group.leases.first_key() {
                     group.put_back((&queue.messages, queue.order), offset, |_| {});
                 }
             }

@@ -473,7 +473,7 @@ mod tests {
             {
                 check_out(&mut queue, &name, 1);
                 queue.check(40);
-                let leases: Vec<u64> = queue.groups[&name].leases.keys().copied().collect();
+                let leases: Vec<u64> = queue.groups[&name].leases.keys().collect();
                 let keys: Vec<KeyHash> =
                     leases.iter().filter_map(|at| queue.messages.at(*at).key).collect();
                 assert!(

@@ -536,7 +536,7 @@ fn put_progress(out: &mut Vec<u8>, group: &Group) {
     }
     group.settled.iter().for_each(|offset| out.extend_from_slice(&offset.to_be_bytes()));
     out.extend_from_slice(&(group.leases.len() as u32).to_be_bytes());
-    for (offset, lease) in &group.leases {
+    for (offset, lease) in group.leases.iter() {
         out.extend_from_slice(&offset.to_be_bytes());
         put_lease(out, lease);
     }
@@ -623,8 +623,8 @@ fn read_progress(r: &mut Reader<'_>, queue: &Queue) -> Result<Group, Malformed> 
         group.retries.insert(offset, retry);
     }
     let is_known = |offset: &u64| queue.messages.contains(*offset);
-    let is_whole =
-        group.leases.keys().chain(group.retries.keys()).chain(&group.settled).all(is_known);
+    let is_whole = group.leases.keys().all(|it| is_known(&it))
+        && group.retries.keys().chain(&group.settled).all(is_known);
     if is_whole { Ok(group) } else { Err(Malformed) }
 }
 

@@ -27,7 +27,7 @@ impl Run {
     pub(super) fn expire(&mut self, now: Instant, queue: &Queue, bugs: Bugs) -> Vec<Returned> {
         let mut ended: BTreeMap<ConsumerId, Vec<(u64, Watch)>> = BTreeMap::new();
         let mut count = 0;
-        while let Some((at, offset)) = self.deadlines.first().copied()
+        while let Some((at, offset)) = self.deadlines.first_key()
             && at <= now
             && count < ENDED_MAX
         {
@@ -97,7 +97,7 @@ impl Run {
         }
         let reports = self.consumers.get(&consumer).is_some_and(|known| known.reports_begun);
         let sent = its.filter(|(_, watch)| watch.gateway.is_some());
-        let oldest = sent.min_by_key(|(offset, watch)| (watch.since.0, **offset));
-        oldest.map(|(offset, _)| *offset).filter(|_| !reports)
+        let oldest = sent.min_by_key(|(offset, watch)| (watch.since.0, *offset));
+        oldest.map(|(offset, _)| offset).filter(|_| !reports)
     }
 }

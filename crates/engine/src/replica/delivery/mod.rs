@@ -796,7 +796,7 @@ impl Delivery {
             let run = self.runs.entry(&key);
             run.observers.begin_anew();
             let offsets: Vec<u64> =
-                run.watches.keys().chain(run.pulls.traces.keys()).copied().collect();
+                run.watches.keys().chain(run.pulls.traces.keys().copied()).collect();
             self.follow_leases(state, key.clone(), offsets);
             if state.queues.get(address).is_none_or(|queue| !queue.groups.contains_key(&key.1)) {
                 self.drop_run(&key);
@@ -959,9 +959,11 @@ impl Delivery {
         offsets: Range<u64>,
     ) -> impl Iterator<Item = LeaseTrace> {
         let run = self.runs.get(address, group);
-        let pushed = run.map(|run| run.watches.range(offsets.clone())).unwrap_or_default();
+        let Range { start, end } = offsets;
+        let pushed = run.into_iter().flat_map(move |run| run.watches.range(start..=end));
+        let pushed = pushed.filter(move |(offset, _)| *offset < end);
         let pulled = run.map(|run| run.pulls.traces.range(offsets)).unwrap_or_default();
-        pushed.filter_map(|(offset, watch)| watch.trace(*offset)).chain(pulled.map(|(_, it)| *it))
+        pushed.filter_map(|(offset, watch)| watch.trace(offset)).chain(pulled.map(|(_, it)| *it))
     }
 
     /// Leases whose messages have reached a gateway, and that nothing is ending.
@@ -975,7 +977,7 @@ impl Delivery {
             open.map(move |(offset, watch)| Leased {
                 address,
                 group,
-                offset: Offset(*offset),
+                offset: Offset(offset),
                 attempt: watch.attempt,
                 consumer: watch.consumer,
             })

@@ -131,7 +131,7 @@ impl Pulls {
     pub(super) fn inherit(group: &Group, now: Instant) -> Self {
         let reason = Some(TraceReason::Failover);
         let trace = |offset: &u64| trace(group, *offset, now).map(|it| LeaseTrace { reason, ..it });
-        let traces = group.leases.keys().filter_map(|offset| Some((*offset, trace(offset)?)));
+        let traces = group.leases.keys().filter_map(|offset| Some((offset, trace(&offset)?)));
         Self { traces: traces.collect(), ..Self::default() }
     }
 

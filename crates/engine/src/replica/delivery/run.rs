@@ -19,6 +19,7 @@ use super::{
 };
 use crate::{
     bug::{Bug, Bugs},
+    offset_map::OffsetMap,
     queues::{
         consumer_group::{Group, Tenure},
         event::Returned,
@@ -124,9 +125,9 @@ pub(super) struct Run {
     pub(super) rotation: VecDeque<SubscriberId>,
     /// Consumers whose connections are closed and that can still return for their messages.
     pub(super) lost: BTreeMap<ConsumerId, Loss>,
-    pub(super) watches: BTreeMap<u64, Watch>,
+    pub(super) watches: OffsetMap<u64, Watch>,
     /// When leases expire. Leases that are being ended have no entry.
-    pub(super) deadlines: BTreeSet<(Instant, u64)>,
+    pub(super) deadlines: OffsetMap<(Instant, u64), ()>,
     /// Lengths in bytes of the messages that events of the open entry will make ready.
     pub(super) expected: VecDeque<u32>,
     /// Checkouts that are not committed yet, in the order of the log.
@@ -154,7 +155,7 @@ impl Run {
     /// because its last extension was not logged.
     pub(super) fn inherit(group: &Group, (now, time): (Instant, WallTime), bugs: Bugs) -> Self {
         let mut run = Self { pulls: Pulls::inherit(group, now), ..Self::default() };
-        for (offset, held) in &group.leases {
+        for (offset, held) in group.leases.iter() {
             let Tenure::Pushed { holder, is_begun, duration } = held.tenure else { continue };
             let duration =
                 if bugs.has(Bug::ExpireLeasesAtElection) { Duration::ZERO } else { duration };
@@ -164,9 +165,9 @@ impl Run {
                 since: (now, time.since(held.since)),
                 is_begun,
                 traced: Some(TraceReason::Failover),
-                ..Watch::new(holder.consumer, group.attempt(*offset), now, duration)
+                ..Watch::new(holder.consumer, group.attempt(offset), now, duration)
             };
-            run.watch(*offset, watch);
+            run.watch(offset, watch);
         }
         run
     }
@@ -215,7 +216,7 @@ impl Run {
 
     /// When the group has work to do without an input.
     pub(super) fn next_wake(&self) -> Option<Instant> {
-        let deadline = self.deadlines.first().map(|(at, _)| *at);
+        let deadline = self.deadlines.first_key().map(|(at, _)| at);
         let unlogged = self.unlogged.as_ref().map(|(at, _)| *at);
         let others = [
             self.retry_at,
@@ -227,7 +228,7 @@ impl Run {
     }
 
     pub(super) fn watch(&mut self, offset: u64, watch: Watch) {
-        self.deadlines.insert((watch.expires_at, offset));
+        self.deadlines.insert((watch.expires_at, offset), ());
         assert!(self.watches.insert(offset, watch).is_none(), "a message has one lease per group");
     }
 
@@ -246,15 +247,18 @@ impl Run {
     /// Moves the expiry of a lease that nothing is ending.
     pub(super) fn set_expiry(&mut self, offset: u64, at: Instant, is_joint: bool) {
         let watch = self.watches.get_mut(&offset).expect("the caller found the lease");
-        assert!(self.deadlines.remove(&(watch.expires_at, offset)), "the lease is not ending");
+        assert!(
+            self.deadlines.remove(&(watch.expires_at, offset)).is_some(),
+            "the lease is not ending"
+        );
         (watch.expires_at, watch.is_joint) = (at, is_joint);
-        self.deadlines.insert((at, offset));
+        self.deadlines.insert((at, offset), ());
     }
 
     /// Notes that an event that ends the lease is proposed.
     pub(super) fn end(&mut self, offset: u64, ending: Ending) -> Watch {
         let watch = self.watches.get_mut(&offset).expect("the caller found the lease");
-        assert!(self.deadlines.remove(&(watch.expires_at, offset)), "a lease ends once");
+        assert!(self.deadlines.remove(&(watch.expires_at, offset)).is_some(), "a lease ends once");
         watch.ending = Some(ending);
         *watch
     }
@@ -263,7 +267,7 @@ impl Run {
     pub(super) fn held_by(&self, consumer: ConsumerId) -> Vec<(u64, Watch)> {
         let open = |watch: &Watch| watch.consumer == consumer && watch.ending.is_none();
         let its = self.watches.iter().filter(|(_, watch)| open(watch));
-        its.map(|(offset, watch)| (*offset, *watch)).collect()
+        its.map(|(offset, watch)| (offset, *watch)).collect()
     }
 
     /// Takes back a leased message as unprocessed.
@@ -320,9 +324,8 @@ impl Run {
                 continue;
             }
             self.set_expiry(offset, watch.expires_at.max(renewed), false);
-            self.watches
-                .entry(offset)
-                .and_modify(|watch| watch.gateway = has_it.then_some(gateway));
+            self.watches.get_mut(&offset).expect("it holds that").gateway =
+                has_it.then_some(gateway);
             if !has_it {
                 self.outbox.push_back(offset);
             }
