@@ -140,7 +140,7 @@ impl World {
             let file =
                 self.disk.entry(write.segment).or_insert_with(|| vec![0; SEGMENT_BYTES as usize]);
             let from = write.offset as usize;
-            file[from..from + write.bytes.len()].copy_from_slice(&write.bytes);
+            file[from..from + write.length()].copy_from_slice(&write.to_bytes());
         }
         self.node.handle(self.now, Input::Synced { batch: append.batch });
     }

@@ -839,7 +839,7 @@ mod tests {
             let append = writer.take(swarmmq_protocol::time::WallTime(1)).unwrap();
             for write in append.writes {
                 let at = write.offset as usize;
-                bytes[at..at + write.bytes.len()].copy_from_slice(&write.bytes);
+                bytes[at..at + write.length()].copy_from_slice(&write.to_bytes());
             }
             writer.synced(append.batch);
         }

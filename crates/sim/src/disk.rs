@@ -86,7 +86,8 @@ impl Disk {
     }
 
     /// Hands a batch to the operating system.
-    pub fn write(&mut self, append: Append) {
+    pub fn write(&mut self, mut append: Append) {
+        append.writes.iter_mut().for_each(|write| write.parts = vec![write.to_bytes()]);
         assert!(self.in_flight.is_none(), "at most one batch is in flight");
         self.made.clear();
         for write in append.writes.iter().filter(|write| write.fresh) {
@@ -106,8 +107,8 @@ impl Disk {
         let append = self.in_flight.take()?;
         self.proven.append(&mut self.latest);
         for write in &append.writes {
-            self.land(write, 0, write.bytes.len());
-            let (offset, length) = (write.offset as usize, write.bytes.len());
+            self.land(write, 0, write.length());
+            let (offset, length) = (write.offset as usize, write.length());
             self.latest.push(Extent { segment: write.segment, offset, length });
         }
         Some(append.batch)
@@ -144,7 +145,7 @@ impl Disk {
             .filter(|write| self.files.contains_key(&write.segment))
             .collect::<Vec<_>>()
         {
-            let (start, end) = (write.offset as usize, write.offset as usize + write.bytes.len());
+            let (start, end) = (write.offset as usize, write.offset as usize + write.length());
             let mut at = start;
             while at < end {
                 let next = ((at / SECTOR_BYTES + 1) * SECTOR_BYTES).min(end);
@@ -159,7 +160,7 @@ impl Disk {
     fn land(&mut self, write: &SegmentWrite, from: usize, to: usize) {
         let file = self.files.get_mut(&write.segment).expect("a file is made before it is written");
         let offset = write.offset as usize;
-        file[offset + from..offset + to].copy_from_slice(&write.bytes[from..to]);
+        file[offset + from..offset + to].copy_from_slice(&write.to_bytes()[from..to]);
     }
 
     /// Reads as the operating system does: written bytes are visible before they are synced.
@@ -172,10 +173,10 @@ impl Disk {
         let mut bytes = file[from..to].to_vec();
         for write in self.in_flight.iter().flat_map(|append| &append.writes) {
             let start = write.offset as usize;
-            let (low, high) = (start.max(from), (start + write.bytes.len()).min(to));
+            let (low, high) = (start.max(from), (start + write.length()).min(to));
             if write.segment == position.segment && low < high {
                 bytes[low - from..high - from]
-                    .copy_from_slice(&write.bytes[low - start..high - start]);
+                    .copy_from_slice(&write.to_bytes()[low - start..high - start]);
             }
         }
         Ok(bytes.into())
@@ -249,7 +250,7 @@ mod tests {
 
     fn append(batch: u64, offset: u32, bytes: &[u8], fresh: bool) -> Append {
         let write =
-            SegmentWrite { segment: 1, offset, bytes: Bytes::copy_from_slice(bytes), fresh };
+            SegmentWrite { segment: 1, offset, parts: vec![Bytes::copy_from_slice(bytes)], fresh };
         Append { batch, writes: vec![write] }
     }
 

@@ -20,7 +20,7 @@ impl Disk {
         for write in &append.writes {
             let file =
                 self.0.entry(write.segment).or_insert_with(|| vec![0; SEGMENT_BYTES as usize]);
-            file[write.offset as usize..][..write.bytes.len()].copy_from_slice(&write.bytes);
+            file[write.offset as usize..][..write.length()].copy_from_slice(&write.to_bytes());
         }
     }
 

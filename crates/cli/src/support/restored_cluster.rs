@@ -51,7 +51,7 @@ pub(crate) async fn into_node(
     let mut disk = plan.begin(config)?;
     let (progress, total, mut done) = (Progress::start(), point.size().1, 0);
     let written = point.write_log(disk.new_log(), parse::now(), |batch| {
-        done += batch.writes.iter().map(|write| write.bytes.len() as u64).sum::<u64>();
+        done += batch.writes.iter().map(|write| write.length() as u64).sum::<u64>();
         progress.show(done, total, || format!("{} restored", size(done)));
         disk.write(batch).map_err(Failure::from)
     });

@@ -75,10 +75,25 @@ pub struct SegmentWrite {
     pub segment: u32,
     /// First byte to write.
     pub offset: u32,
-    /// Content.
-    pub bytes: Bytes,
+    /// Content, one part after the other.
+    pub parts: Vec<Bytes>,
     /// Whether the segment starts here and needs a file.
     pub fresh: bool,
+}
+
+impl SegmentWrite {
+    /// Length of the content in bytes.
+    pub fn length(&self) -> usize {
+        self.parts.iter().map(Bytes::len).sum()
+    }
+
+    /// The content in one piece. Cost: a copy, if it has several parts.
+    pub fn to_bytes(&self) -> Bytes {
+        match &self.parts[..] {
+            [only] => only.clone(),
+            parts => parts.concat().into(),
+        }
+    }
 }
 
 /// One batch. The shell executes all writes, then syncs them, then reports the batch as synced.

@@ -68,7 +68,8 @@ pub(crate) struct SegmentId {
     pub segment: u32,
 }
 
-fn crc_of(segment_id: SegmentId, record: &[u8]) -> u32 {
+/// `record` has at least the header, and `rest` continues it.
+fn crc_of(segment_id: SegmentId, record: &[u8], rest: &[&[u8]]) -> u32 {
     let mut head = [0; 32];
     head[..16].copy_from_slice(&segment_id.log_id.to_be_bytes());
     head[16..20].copy_from_slice(&segment_id.segment.to_be_bytes());
@@ -76,6 +77,7 @@ fn crc_of(segment_id: SegmentId, record: &[u8]) -> u32 {
     let mut digest = Digest::new(CrcAlgorithm::Crc32Iscsi);
     digest.update(&head);
     digest.update(&record[16..]);
+    rest.iter().for_each(|part| digest.update(part));
     digest.finalize() as u32
 }
 
@@ -99,6 +101,30 @@ pub(crate) fn put(
 ) -> u32 {
     let start = out.len();
     let body_bytes: usize = body.iter().map(|part| part.len()).sum();
+    put_fields(out, chain, label, body_bytes);
+    body.iter().for_each(|part| out.extend_from_slice(part));
+    out.extend_from_slice(padding(body_bytes));
+    set_crc(segment_id, &mut out[start..], &[])
+}
+
+/// Like [`put`], but appends only the header. The caller writes `body` and its [`padding`].
+pub(super) fn put_header(
+    out: &mut Vec<u8>,
+    segment_id: SegmentId,
+    chain: u64,
+    label: Label,
+    body: &[u8],
+) -> u32 {
+    let start = out.len();
+    put_fields(out, chain, label, body.len());
+    set_crc(segment_id, &mut out[start..], &[body, padding(body.len())])
+}
+
+pub(super) fn padding(body_bytes: usize) -> &'static [u8] {
+    &[0; ALIGN][..record_bytes(body_bytes) - RECORD_HEADER_BYTES - body_bytes]
+}
+
+fn put_fields(out: &mut Vec<u8>, chain: u64, label: Label, body_bytes: usize) {
     out.extend_from_slice(&(body_bytes as u32).to_be_bytes());
     out.extend_from_slice(&[label.kind, 0, 0, 0]);
     out.extend_from_slice(&label.shard.to_be_bytes());
@@ -106,10 +132,11 @@ pub(crate) fn put(
     out.extend_from_slice(&label.index.to_be_bytes());
     out.extend_from_slice(&label.epoch.to_be_bytes());
     out.extend_from_slice(&chain.to_be_bytes());
-    body.iter().for_each(|part| out.extend_from_slice(part));
-    out.resize(start + record_bytes(body_bytes), 0);
-    let crc = crc_of(segment_id, &out[start..]);
-    out[start + 12..start + 16].copy_from_slice(&crc.to_be_bytes());
+}
+
+fn set_crc(segment_id: SegmentId, record: &mut [u8], rest: &[&[u8]]) -> u32 {
+    let crc = crc_of(segment_id, record, rest);
+    record[12..16].copy_from_slice(&crc.to_be_bytes());
     crc
 }
 
@@ -138,7 +165,7 @@ pub(crate) fn read(segment_id: SegmentId, bytes: &[u8]) -> Option<Found<'_>> {
     let total = record_bytes(body_bytes);
     let record = bytes.get(..total)?;
     let crc = number(12);
-    if crc_of(segment_id, record) != crc {
+    if crc_of(segment_id, record, &[]) != crc {
         return None;
     }
     let body = &record[RECORD_HEADER_BYTES..RECORD_HEADER_BYTES + body_bytes];

@@ -26,7 +26,7 @@ impl Disk {
         append
             .writes
             .iter()
-            .for_each(|write| self.write(write.segment, write.offset as usize, &write.bytes));
+            .for_each(|write| self.write(write.segment, write.offset as usize, &write.to_bytes()));
     }
 
     fn recover(&self) -> (Vec<(u64, Vec<u8>)>, Verdict) {
@@ -141,13 +141,17 @@ fn any_subset_of_sectors_of_the_last_batch_may_reach_the_disk() {
         let synced: usize = batches[..batches.len() - 1].iter().map(Vec::len).sum();
         let mut sectors = Vec::new();
         for write in &last.writes {
-            let (start, end) = (write.offset as usize, write.offset as usize + write.bytes.len());
+            let (start, end) = (write.offset as usize, write.offset as usize + write.length());
             let mut at = start;
             while at < end {
                 let next = ((at / SECTOR + 1) * SECTOR).min(end);
-                let used = write.bytes[at - start..next - start].iter().any(|byte| *byte != 0);
+                let used = write.to_bytes()[at - start..next - start].iter().any(|byte| *byte != 0);
                 if used {
-                    sectors.push((write.segment, at, write.bytes.slice(at - start..next - start)));
+                    sectors.push((
+                        write.segment,
+                        at,
+                        write.to_bytes().slice(at - start..next - start),
+                    ));
                 }
                 at = next;
             }
@@ -168,11 +172,11 @@ fn any_subset_of_sectors_of_the_last_batch_may_reach_the_disk() {
 #[test]
 fn writing_continues_after_a_torn_batch_and_its_remains_do_no_harm() {
     let (before, last, records, _) = write(&[vec![100, 300], vec![700, 40, 1100, 900, 10]]);
-    let end = last.writes[0].bytes.len();
+    let end = last.writes[0].length();
     for hole in (0..end).step_by(SECTOR) {
         let mut disk = before.clone();
         let write = &last.writes[0];
-        let mut torn = write.bytes.to_vec();
+        let mut torn = write.to_bytes().to_vec();
         torn[hole..(hole + SECTOR).min(end)].fill(0);
         disk.write(write.segment, write.offset as usize, &torn);
         let (found, verdict) = disk.recover();
@@ -342,7 +346,7 @@ fn records_of_a_torn_batch_that_reappear_after_a_lost_write_are_ignored() {
     let mut disk = before;
     let write = &torn.writes[0];
     // The first record did not reach the disk; the others did.
-    disk.write(write.segment, write.offset as usize + 3000, &write.bytes[3000..]);
+    disk.write(write.segment, write.offset as usize + 3000, &write.to_bytes()[3000..]);
     let (_, verdict) = disk.recover();
     let (Verdict::Torn { tail, .. } | Verdict::Clean { tail }) = verdict else {
         panic!("{verdict:?}")
@@ -414,11 +418,11 @@ proptest! {
         let (before, last, records, _) = write(&batches);
         let synced: usize = batches[..batches.len() - 1].iter().map(Vec::len).sum();
         let mut disk = before;
-        let total: usize = last.writes.iter().map(|write| write.bytes.len()).sum();
+        let total: usize = last.writes.iter().map(|write| write.length()).sum();
         let mut left = (total as f64 * cut) as usize;
         for write in &last.writes {
-            let part = left.min(write.bytes.len());
-            disk.write(write.segment, write.offset as usize, &write.bytes[..part]);
+            let part = left.min(write.length());
+            disk.write(write.segment, write.offset as usize, &write.to_bytes()[..part]);
             left -= part;
         }
         check_landing(&disk, synced, &records, "prefix");

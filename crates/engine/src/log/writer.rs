@@ -16,19 +16,47 @@ use super::{
     segment::{SEGMENT_HEADER_BYTES, SegmentHeader},
 };
 
-/// Initial buffer of a batch, in bytes, unless the previous batch was larger: growing the buffer
-/// copies its content. Most batches of an idle node are smaller, and an allocator provides this
-/// size quickly.
+/// Initial buffer of a batch, in bytes. Most batches of an idle node are smaller, and an allocator
+/// provides this size quickly.
 const BATCH_BYTES: usize = 1024;
-/// Largest initial buffer of a batch, in bytes.
-const BATCH_BYTES_MAX: usize = 2 << 20;
+/// A shorter body is cheaper to copy than to keep as a part of its own.
+const SHARED_BYTES_MIN: usize = 2048;
 
 #[derive(Debug)]
 struct Building {
     segment: u32,
     offset: u32,
+    parts: Vec<Bytes>,
+    /// What follows the parts.
     bytes: Vec<u8>,
     fresh: bool,
+}
+
+#[derive(Clone, Copy)]
+enum Body<'a> {
+    Copied(&'a [&'a [u8]]),
+    Shared(&'a Bytes),
+}
+
+impl Building {
+    fn put(&mut self, segment_id: SegmentId, chain: u64, label: Label, body: Body<'_>) -> u32 {
+        match body {
+            Body::Copied(parts) => record::put(&mut self.bytes, segment_id, chain, label, parts),
+            Body::Shared(body) => {
+                let crc = record::put_header(&mut self.bytes, segment_id, chain, label, body);
+                self.parts.extend([std::mem::take(&mut self.bytes).into(), body.clone()]);
+                self.bytes.reserve(4 * RECORD_HEADER_BYTES);
+                self.bytes.extend_from_slice(record::padding(body.len()));
+                crc
+            }
+        }
+    }
+
+    fn finish(self) -> SegmentWrite {
+        let Self { segment, offset, mut parts, bytes, fresh } = self;
+        parts.push(bytes.into());
+        SegmentWrite { segment, offset, parts, fresh }
+    }
 }
 
 /// Places records, builds batches and tracks the synced watermark of one log.
@@ -39,8 +67,7 @@ pub struct Writer {
     chain: u64,
     next_batch: u64,
     building: Vec<Building>,
-    /// Initial buffer for the next batch: size of the latest one plus a quarter.
-    latest_bytes: usize,
+    buffered_bytes: usize,
     /// The batch in flight, and where it ends.
     in_flight: Option<(u64, Position)>,
     synced_end: Position,
@@ -63,7 +90,7 @@ impl Writer {
             chain: tail.chain,
             next_batch: tail.batch,
             building: Vec::new(),
-            latest_bytes: 0,
+            buffered_bytes: 0,
             in_flight: None,
             synced_end: tail.position,
             lags: false,
@@ -88,21 +115,39 @@ impl Writer {
         epoch: u64,
         body: &[&[u8]],
     ) -> Position {
-        assert!(kind != KIND_BATCH, "kind 0 is the log's own");
+        self.add(Label { kind, shard, index, epoch }, Body::Copied(body))
+    }
+
+    /// Like [`Writer::append`], but a long body is not copied.
+    pub(crate) fn append_shared(&mut self, label: Label, body: &Bytes) -> Position {
+        match body.len() {
+            ..SHARED_BYTES_MIN => self.add(label, Body::Copied(&[body])),
+            _ => self.add(label, Body::Shared(body)),
+        }
+    }
+
+    fn add(&mut self, label: Label, body: Body<'_>) -> Position {
+        assert!(label.kind != KIND_BATCH, "kind 0 is the log's own");
         self.begin_batch();
         self.holds_data = true;
-        self.place(Label { kind, shard, index, epoch }, body)
+        self.place(label, body)
     }
 
     fn begin_batch(&mut self) {
         if self.building.is_empty() {
             let number = self.next_batch.to_be_bytes();
-            self.place(Label { kind: KIND_BATCH, shard: 0, index: 0, epoch: 0 }, &[&number]);
+            self.place(
+                Label { kind: KIND_BATCH, shard: 0, index: 0, epoch: 0 },
+                Body::Copied(&[&number]),
+            );
         }
     }
 
-    fn place(&mut self, label: Label, body: &[&[u8]]) -> Position {
-        let body_bytes: usize = body.iter().map(|part| part.len()).sum();
+    fn place(&mut self, label: Label, body: Body<'_>) -> Position {
+        let body_bytes = match body {
+            Body::Copied(parts) => parts.iter().map(|part| part.len()).sum(),
+            Body::Shared(body) => body.len(),
+        };
         let bytes = record_bytes(body_bytes) as u32;
         assert!(body_bytes <= self.body_bytes_max(), "a body of {body_bytes} bytes");
         if self.tail.offset == 0 || self.tail.offset + bytes > self.config.segment_bytes {
@@ -114,7 +159,8 @@ impl Writer {
             self.building.push(Building {
                 segment: self.tail.segment,
                 offset: self.tail.offset,
-                bytes: Vec::with_capacity(self.latest_bytes.clamp(BATCH_BYTES, BATCH_BYTES_MAX)),
+                parts: Vec::new(),
+                bytes: Vec::with_capacity(BATCH_BYTES),
                 fresh: false,
             });
         }
@@ -124,10 +170,11 @@ impl Writer {
         let label = Label { index, ..label };
         let building = self.building.last_mut().expect("pushed above");
         let segment_id = SegmentId { log_id: self.config.log_id, segment: self.tail.segment };
-        let crc = record::put(&mut building.bytes, segment_id, self.chain, label, body);
+        let crc = building.put(segment_id, self.chain, label, body);
         self.chain = next_chain(self.chain, crc);
         let place = Position { offset: self.tail.offset + RECORD_HEADER_BYTES as u32, ..self.tail };
         self.tail.offset += bytes;
+        self.buffered_bytes += bytes as usize;
         place
     }
 
@@ -146,12 +193,14 @@ impl Writer {
         let mut bytes = Vec::with_capacity(SEGMENT_HEADER_BYTES as usize * 2);
         header.put(&mut bytes);
         self.tail.offset = SEGMENT_HEADER_BYTES;
-        self.building.push(Building { segment: self.tail.segment, offset: 0, bytes, fresh: true });
+        self.buffered_bytes += bytes.len();
+        let (segment, parts) = (self.tail.segment, Vec::new());
+        self.building.push(Building { segment, offset: 0, parts, bytes, fresh: true });
     }
 
     /// Bytes that wait for the next batch.
     pub fn buffered_bytes(&self) -> usize {
-        self.building.iter().map(|building| building.bytes.len()).sum()
+        self.buffered_bytes
     }
 
     /// Takes the next batch. `None`: one is in flight, or there is nothing to write.
@@ -163,18 +212,8 @@ impl Writer {
         let batch = self.next_batch;
         self.next_batch += 1;
         self.in_flight = Some((batch, self.tail));
-        // The next batch is likely to have a similar size.
-        self.latest_bytes = self.buffered_bytes() + self.buffered_bytes() / 4;
-        let writes = self
-            .building
-            .drain(..)
-            .map(|building| SegmentWrite {
-                segment: building.segment,
-                offset: building.offset,
-                bytes: Bytes::from(building.bytes),
-                fresh: building.fresh,
-            })
-            .collect();
+        self.buffered_bytes = 0;
+        let writes = self.building.drain(..).map(Building::finish).collect();
         self.lags = std::mem::take(&mut self.holds_data);
         Some(Append { batch, writes })
     }
@@ -227,5 +266,31 @@ impl Writer {
     /// Where the next record goes.
     pub fn tail(&self) -> Tail {
         Tail { position: self.tail, chain: self.chain, batch: self.next_batch }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_shared_body_gives_the_same_log_as_a_copied_one() {
+        let config = Config { log_id: 7, segment_bytes: 16 << 10 };
+        let tail = Tail { position: Position { segment: 1, offset: 0 }, chain: 0, batch: 1 };
+        let (mut copying, mut sharing) = (Writer::new(config, tail), Writer::new(config, tail));
+        let long = Bytes::from_iter((0..=250).cycle().take(2 * SHARED_BYTES_MIN));
+        for length in SHARED_BYTES_MIN - 2..SHARED_BYTES_MIN + 20 {
+            let (label, body) =
+                (Label { kind: 1, shard: 2, index: 3, epoch: 4 }, long.slice(..length));
+            assert_eq!(sharing.append_shared(label, &body), copying.append(1, 2, 3, 4, &[&body]));
+        }
+        assert!(!long.is_unique());
+        let buffered = sharing.buffered_bytes();
+        let [copied, shared] =
+            [copying, sharing].map(|mut it| it.take(WallTime(0)).unwrap().writes);
+        assert_eq!(buffered, shared.iter().map(SegmentWrite::length).sum());
+        assert!(
+            shared.iter().map(SegmentWrite::to_bytes).eq(copied.iter().map(SegmentWrite::to_bytes))
+        );
     }
 }

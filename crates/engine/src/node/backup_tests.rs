@@ -342,7 +342,7 @@ fn a_restored_cluster_continues_its_groups_even_with_an_older_catalog() {
     log.put_state(ShardId::CLUSTER, catalog);
     for write in log.finish(now).into_iter().flat_map(|batch| batch.writes) {
         let file = host.disk.entry(write.segment).or_insert_with(|| vec![0; SEGMENT as usize]);
-        file[write.offset as usize..][..write.bytes.len()].copy_from_slice(&write.bytes);
+        file[write.offset as usize..][..write.length()].copy_from_slice(&write.to_bytes());
     }
     restored.now = story.cluster.now;
     restored.start(NodeId(1));

@@ -213,8 +213,8 @@ impl Cluster {
                             .disk
                             .entry(write.segment)
                             .or_insert_with(|| vec![0; SEGMENT as usize]);
-                        file[write.offset as usize..write.offset as usize + write.bytes.len()]
-                            .copy_from_slice(&write.bytes);
+                        file[write.offset as usize..write.offset as usize + write.length()]
+                            .copy_from_slice(&write.to_bytes());
                     }
                     node.handle(now, Input::Synced { batch: append.batch });
                 }

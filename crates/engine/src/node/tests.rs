@@ -203,8 +203,8 @@ impl World {
     fn write(&mut self, append: &Append) {
         for write in &append.writes {
             let file = self.disk.entry(write.segment).or_insert_with(|| vec![0; SEGMENT as usize]);
-            file[write.offset as usize..write.offset as usize + write.bytes.len()]
-                .copy_from_slice(&write.bytes);
+            file[write.offset as usize..write.offset as usize + write.length()]
+                .copy_from_slice(&write.to_bytes());
         }
     }
 

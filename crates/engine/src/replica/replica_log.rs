@@ -9,7 +9,7 @@ use swarmmq_protocol::id::{Address, ShardId};
 use super::applied_entries::AppliedEntries;
 use crate::{
     codec::put_text,
-    log::{Extent, Position, Writer, crc32c},
+    log::{Extent, Position, Writer, crc32c, record::Label},
     queues::{snapshot::put_membership, state::State},
     raft::{
         consensus::{Hard, LogEntry},
@@ -161,7 +161,8 @@ impl ReplicaLog {
         while self.unapplied.back().is_some_and(|last| last.index >= entry.index) {
             self.unapplied.pop_back();
         }
-        let place = log.append(kind, self.shard.0, entry.index, entry.term, &[&entry.data]);
+        let label = Label { kind, shard: self.shard.0, index: entry.index, epoch: entry.term };
+        let place = log.append_shared(label, &entry.data);
         self.identifiers.appended(entry.index, entry.term);
         self.bytes_since_snapshot += entry.data.len() as u64 + ENTRY_OVERHEAD_BYTES;
         self.unapplied.push_back(Unapplied { index: entry.index, term: entry.term, place });

@@ -59,7 +59,7 @@ impl Direct {
         }
     }
 
-    /// Writes `bytes` at `offset` of the segment, and zeros up to the end of the last block.
+    /// Writes `parts` at `offset` of the segment, and zeros up to the end of the last block.
     /// Existing bytes before them in the first block are kept: known from the latest write, or read
     /// via `cached`.
     ///
@@ -71,7 +71,7 @@ impl Direct {
         cached: &File,
         segment: u32,
         offset: u32,
-        bytes: &[u8],
+        parts: &[impl AsRef<[u8]>],
     ) -> io::Result<()> {
         let before = offset as usize % BLOCK;
         let mut at = u64::from(offset) - before as u64;
@@ -81,15 +81,19 @@ impl Direct {
             cached.read_exact_at(&mut self.memory[head], at)?;
         }
         let mut held = before;
-        let mut rest = bytes;
-        while !rest.is_empty() {
-            let (now, later) = rest.split_at(rest.len().min(STEP - held));
-            rest = later;
-            let filled = held + now.len();
+        let mut parts = parts.iter().map(AsRef::as_ref).filter(|part| !part.is_empty());
+        let mut rest = parts.next();
+        while rest.is_some() {
+            let mut filled = held;
+            while let Some(part) = rest.filter(|_| filled < STEP) {
+                let (now, later) = part.split_at(part.len().min(STEP - filled));
+                let body = self.span(filled..filled + now.len());
+                self.memory[body].copy_from_slice(now);
+                filled += now.len();
+                rest = if later.is_empty() { parts.next() } else { Some(later) };
+            }
             let whole = filled.next_multiple_of(BLOCK);
-            let (body, padding, all) =
-                (self.span(held..filled), self.span(filled..whole), self.span(0..whole));
-            self.memory[body].copy_from_slice(now);
+            let (padding, all) = (self.span(filled..whole), self.span(0..whole));
             self.memory[padding].fill(0);
             self.end = End::default();
             file.write_all_at(&self.memory[all], at)?;
@@ -142,7 +146,8 @@ mod tests {
             [1, 4095, 4096, 100, 3996, 10_000, STEP, 1, STEP - 1, STEP + 1, 3 * STEP / 2, 5];
         for (round, size) in sizes.into_iter().enumerate() {
             let bytes: Vec<u8> = (0..size).map(|n| (n * 31 + round) as u8).collect();
-            direct.write(&file, &cached, 1, expected.len() as u32, &bytes).unwrap();
+            let parts = Vec::from_iter(bytes.chunks(1 + size / (1 + round)).chain([&[][..]]));
+            direct.write(&file, &cached, 1, expected.len() as u32, &parts).unwrap();
             expected.extend(bytes);
             if round % 3 == 2 {
                 // A restarted process has to read the existing end of the log.
@@ -175,7 +180,7 @@ mod tests {
             for (segment, (file, cached)) in (1..).zip(&files) {
                 let Some(file) = file else { return skip() };
                 let text = if segment == 1 { text.to_owned() } else { text.to_uppercase() };
-                direct.write(file, cached, segment, at, text.as_bytes()).unwrap();
+                direct.write(file, cached, segment, at, &[text]).unwrap();
             }
         }
         let begins = files.map(|(_, cached)| {

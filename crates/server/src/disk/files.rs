@@ -276,12 +276,12 @@ impl SegmentFiles {
     }
 
     fn write(&mut self, write: &SegmentWrite) -> io::Result<()> {
-        let SegmentWrite { segment, offset, bytes, .. } = write;
+        let SegmentWrite { segment, offset, parts, .. } = write;
         self.open_past_cache(*segment)?;
         self.file(*segment)?;
         let file = &self.open.back().expect("opened above").1;
         if let (Some(direct), Some((_, past_cache))) = (&mut self.direct, &self.past_cache) {
-            match direct.write(past_cache, file, *segment, *offset, bytes) {
+            match direct.write(past_cache, file, *segment, *offset, parts) {
                 Err(error) if direct::is_unknown(&error) => {
                     tracing::warn!(
                         event = "direct_writes_failed",
@@ -293,7 +293,7 @@ impl SegmentFiles {
                 done => return done,
             }
         }
-        file.write_all_at(bytes, u64::from(*offset))
+        file.write_all_at(&write.to_bytes(), u64::from(*offset))
     }
 
     /// Opens `segment` for direct writes, if the file system supports them.
@@ -523,7 +523,10 @@ mod tests {
 
     fn write(segment: u32, offset: u32, bytes: &'static [u8], fresh: bool) -> Append {
         let bytes = Bytes::from_static(bytes);
-        Append { batch: 1, writes: vec![SegmentWrite { segment, offset, bytes, fresh }] }
+        Append {
+            batch: 1,
+            writes: vec![SegmentWrite { segment, offset, parts: vec![bytes], fresh }],
+        }
     }
 
     fn open(directory: &tempfile::TempDir) -> SegmentFiles {

@@ -160,7 +160,7 @@ impl Disk {
 
     /// Whether the event loop should write this batch itself, with [`Disk::append_inline`].
     pub(crate) fn is_quick(&self, append: &Append) -> bool {
-        let bytes: usize = append.writes.iter().map(|write| write.bytes.len()).sum();
+        let bytes: usize = append.writes.iter().map(|write| write.length()).sum();
         self.is_quick && bytes <= INLINE_BYTES_MAX && append.writes.iter().all(|write| !write.fresh)
     }
 
@@ -436,7 +436,7 @@ mod tests {
 
         fn append(&self, batch: u64, segment: u32, fresh: bool) {
             let bytes = Bytes::from_static(b"bytes");
-            let writes = vec![SegmentWrite { segment, offset: 0, bytes, fresh }];
+            let writes = vec![SegmentWrite { segment, offset: 0, parts: vec![bytes], fresh }];
             self.disk.append(Append { batch, writes });
         }
 
@@ -549,7 +549,10 @@ mod tests {
         let mut bench = Bench::new();
         let batch = |batch, segment, fresh, length| {
             let bytes = Bytes::from(vec![7; length]);
-            Append { batch, writes: vec![SegmentWrite { segment, offset: 0, bytes, fresh }] }
+            Append {
+                batch,
+                writes: vec![SegmentWrite { segment, offset: 0, parts: vec![bytes], fresh }],
+            }
         };
         assert!(!bench.disk.is_quick(&batch(1, 1, false, 9)), "nothing is known of this disk yet");
         bench.append(1, 1, true);

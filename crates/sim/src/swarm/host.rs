@@ -389,7 +389,7 @@ impl Swarm {
         *recorded = effects.format.unwrap_or(0).max(*recorded);
         if let Some(append) = effects.append {
             for write in &append.writes {
-                self.trace.bytes(self.at, "write", u64::from(write.segment), &write.bytes);
+                self.trace.bytes(self.at, "write", u64::from(write.segment), &write.to_bytes());
             }
             let latency = self.sync_time(host);
             self.after(latency, Event::Synced { host, boot });
