@@ -61,8 +61,23 @@ pub struct ConsumerId(pub u128);
 pub struct PullId(pub u128);
 
 /// Keyed hash of a message's key. Equal keys in one cluster have equal hashes.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct KeyHash(pub [u8; 16]);
+
+impl Ord for KeyHash {
+    /// The order of the bytes, without a call of `memcmp`.
+    #[inline]
+    fn cmp(&self, other: &Self) -> std::cmp::Ordering {
+        u128::from_be_bytes(self.0).cmp(&u128::from_be_bytes(other.0))
+    }
+}
+
+impl PartialOrd for KeyHash {
+    #[inline]
+    fn partial_cmp(&self, other: &Self) -> Option<std::cmp::Ordering> {
+        Some(self.cmp(other))
+    }
+}
 
 /// Keyed hash of the deduplication key that the application gave a message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -286,7 +301,7 @@ impl Address {
 
     /// Whether this is a dead-letter queue. Clients consume from it but cannot publish to it.
     pub fn is_dead_letter(&self) -> bool {
-        self.0.rsplit('.').next() == Some("dlq")
+        self.0.strip_suffix("dlq").is_some_and(|rest| rest.is_empty() || rest.ends_with('.'))
     }
 
     /// The address whose dead letters this one holds; itself if it is no dead-letter queue.

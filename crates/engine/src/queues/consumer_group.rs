@@ -168,7 +168,7 @@ pub struct Schedule {
     /// Ends of pauses, with their offsets.
     pub(super) paused: BTreeSet<(WallTime, u64)>,
     /// With order `key`: key and position of every wanted message that has a key.
-    keyed: BTreeSet<(KeyHash, u64)>,
+    pub(super) keyed: BTreeSet<(KeyHash, u64)>,
     /// Offsets by position, where the two differ.
     moved: BTreeMap<u64, u64>,
     /// Deadlines of pulled leases, with their offsets.
@@ -564,20 +564,13 @@ impl Group {
             self.schedule.index_lease(offset, *lease);
             self.count_work(&all.at(offset), 1);
         }
-        let mut retries: Vec<(u64, u64)> =
-            self.retries.iter().map(|(offset, retry)| (retry.position, *offset)).collect();
-        retries.sort_unstable();
-        let mut retries = retries.into_iter().peekable();
-        let from = if order == Order::Total { u64::MAX } else { self.floor };
-        for (offset, message) in all.detailed(from) {
-            while let Some((_, retried)) = retries.next_if(|(position, _)| *position <= offset) {
-                self.enqueue(messages, retried, &all.at(retried));
-            }
-            if !self.settled.contains(&offset) && !self.retries.contains_key(&offset) {
-                self.enqueue(messages, offset, &message);
-            }
+        if order != Order::Total {
+            self.list_fresh(messages);
         }
-        retries.for_each(|(_, retried)| self.enqueue(messages, retried, &all.at(retried)));
+        let others = self.retries.keys().copied().chain(self.leases.keys());
+        for (_, offset) in BTreeSet::from_iter(others.map(|at| (self.position(at), at))) {
+            self.enqueue(messages, offset, &all.at(offset));
+        }
         let first = self.unlisted(messages).next().map(|(offset, _)| offset);
         self.schedule.cursor = first.or(all.last_offset().map(|last| last + 1)).unwrap_or(0);
     }

@@ -301,6 +301,32 @@ impl Group {
         self.rotation.of_flows.insert(flow, (last, self.rotation.count));
     }
 
+    /// Fills an empty schedule with the marked messages that wait for their first lease. Sorting
+    /// them is several times faster than [`Group::enqueue`] for each.
+    pub(super) fn list_fresh(&mut self, (all, order): Messages<'_>) {
+        let (mut keyed, mut line) = (Vec::new(), Vec::new());
+        for (offset, message) in all.detailed(self.floor).filter(|it| self.is_unlisted(it.0)) {
+            match (message.key, message.priority) {
+                (Some(key), priority) => keyed.push((key, priority, offset)),
+                (None, Priority::Normal) => {}
+                (None, priority) => line.push(self.place(None, priority, offset)),
+            }
+        }
+        let flow_of = |(key, priority, _): &(KeyHash, Priority, u64)| match order {
+            Order::Key => (*key, Priority::Normal),
+            _ => (*key, *priority),
+        };
+        keyed.sort_unstable_by_key(|it| (flow_of(it), it.2));
+        let heads = keyed.chunk_by(|a, b| flow_of(a) == flow_of(b)).map(|flow| &flow[0]);
+        let heads = heads.filter(|(key, ..)| order == Order::Key || self.free_slots(*key) > 0);
+        line.extend(heads.map(|it| self.place(Some(flow_of(it)), it.1, it.2)));
+        self.schedule.line = line.into_iter().collect();
+        match order {
+            Order::Key => self.schedule.keyed = keyed.into_iter().map(|it| (it.0, it.2)).collect(),
+            _ => self.schedule.flows = keyed.into_iter().map(|it| (flow_of(&it), it.2)).collect(),
+        }
+    }
+
     /// Makes a ready message eligible.
     pub(super) fn enter_line(&mut self, order: Order, offset: u64, message: &Message) {
         let position = self.position(offset);
