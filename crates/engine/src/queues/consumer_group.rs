@@ -521,6 +521,12 @@ impl Group {
         }
     }
 
+    /// The same for all messages at once.
+    pub(super) fn forget_messages(&mut self) {
+        (self.settled, self.leases, self.retries, self.schedule) = Default::default();
+        self.rotation.forget_all();
+    }
+
     /// Makes the group want all messages from `floor` on, as if they were new. All leases and
     /// pauses end.
     pub(super) fn seek(&mut self, messages: Messages<'_>, floor: u64) {
@@ -548,7 +554,8 @@ impl Group {
     pub(crate) fn start(&mut self, messages: Messages<'_>) {
         let is_redriven =
             |(offset, one): &Indexed<'_>| one.first_position() != *offset && one.dead.is_none();
-        for (offset, message) in messages.0.detailed(self.floor).filter(is_redriven) {
+        let candidates = messages.0.scan(self.floor, |chunk| !chunk.is_ordinary());
+        for (offset, message) in candidates.filter(is_redriven) {
             let (Attempt(attempt), position) = (self.attempt(offset), message.first_position());
             self.retries.insert(offset, Retry::new(attempt, position));
         }

@@ -62,6 +62,10 @@ impl Rotation {
         self.of_flows.remove(&flow);
     }
 
+    pub(super) fn forget_all(&mut self) {
+        self.of_flows.clear();
+    }
+
     pub(super) fn put(&self, out: &mut Vec<u8>) {
         out.push(self.served);
         out.extend_from_slice(&self.count.to_be_bytes());

@@ -83,8 +83,12 @@ impl Message {
 
     /// Whether the message at `offset` has none of the details that further indexes list.
     pub(super) fn is_plain(&self, offset: u64) -> bool {
-        let is_original = self.dead.is_none() && self.accepted_as.0 == offset;
-        is_original && !self.is_marked() && self.timing.is_none()
+        self.is_ordinary(offset) && !self.is_marked()
+    }
+
+    /// Whether it is plain but for its key and priority, which only the groups that want it list.
+    pub(super) fn is_ordinary(&self, offset: u64) -> bool {
+        self.dead.is_none() && self.accepted_as.0 == offset && self.timing.is_none()
     }
 
     /// Appends a byte of flags, and the optional fields that it names.

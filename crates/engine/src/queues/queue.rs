@@ -269,9 +269,22 @@ impl Queue {
     }
 
     /// Removes packed chunks for which `is_gone` is true, but only those that no other index names.
+    /// No group wants their other messages.
     pub(super) fn remove_chunks(&mut self, is_gone: impl Fn(&Packed) -> bool) -> Vec<Packed> {
         let is_named = |chunk: &Packed| self.groups.values().any(|it| it.names(chunk.offsets()));
-        let gone = self.messages.remove_chunks(|it| it.is_plain() && is_gone(it) && !is_named(it));
+        let gone =
+            self.messages.remove_chunks(|it| it.is_ordinary() && is_gone(it) && !is_named(it));
+        self.bytes -= gone.iter().map(Packed::payload_bytes).sum::<u64>();
+        gone
+    }
+
+    /// Begins a purge: empties all further indexes, and removes the packed chunks. The caller
+    /// removes the other messages.
+    pub(super) fn purge_chunks(&mut self) -> Vec<Packed> {
+        self.groups.values_mut().for_each(|group| group.forget_messages());
+        (self.due_times, self.expiries) = Default::default();
+        let mut gone = self.messages.remove_chunks(|_| true);
+        gone.extend(self.delayed.remove_chunks(|_| true));
         self.bytes -= gone.iter().map(Packed::payload_bytes).sum::<u64>();
         gone
     }

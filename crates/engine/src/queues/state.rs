@@ -599,10 +599,10 @@ impl State {
         self.release(message.place.segment, Live::of(&message));
     }
 
-    /// Deletes what [`Queue::remove_chunks`] can. The caller deletes the rest one by one.
-    fn drop_chunks(&mut self, address: &Address, is_gone: impl Fn(&Packed) -> bool) {
+    /// Deletes the chunks that `remove` takes from a queue. The caller deletes the rest one by one.
+    fn drop_chunks(&mut self, address: &Address, remove: impl FnOnce(&mut Queue) -> Vec<Packed>) {
         let Some(queue) = self.queues.get_mut(address) else { return };
-        let gone = queue.remove_chunks(is_gone);
+        let gone = remove(queue);
         self.usages.follow_packing(queue);
         for chunk in gone {
             chunk.usages().for_each(|(owner, usage)| self.usages.remove(owner, usage));
@@ -663,7 +663,8 @@ impl State {
         let (time, min_age) = (self.deletion_time(), queue.settings.min_age);
         let is_old = |published_at| is_aged(time, published_at, min_age);
         let floor = slowest.floor.min(end);
-        self.drop_chunks(address, |it| *it.offsets().end() < floor && is_old(it.times().1));
+        let is_gone = |it: &Packed| *it.offsets().end() < floor && is_old(it.times().1);
+        self.drop_chunks(address, |queue| queue.remove_chunks(is_gone));
 
         let queue = &self.queues[address];
         let passed =
@@ -685,11 +686,10 @@ impl State {
         if self.bugs.has(Bug::CountOnlyUnreadInPurge) {
             count -= queue.messages.iter().filter(|it| queue.settled_by_all(it.0)).count() as u64;
         }
-        if remove {
-            // Otherwise each of them would forget the messages one by one.
-            queue.groups.clear();
+        if queue.chunks().filter_map(Chunk::packed).any(|chunk| !chunk.is_ordinary()) {
+            self.renumbered.retain(|_, of| of != address);
         }
-        self.drop_chunks(address, |_| true);
+        self.drop_chunks(address, Queue::purge_chunks);
         let offsets: Vec<u64> = self.queues[address].all().map(|(offset, _)| offset).collect();
         offsets.into_iter().for_each(|offset| self.drop_message(address, offset));
         if remove {

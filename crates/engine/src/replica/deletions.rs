@@ -31,12 +31,12 @@ pub(super) struct Endangered {
 enum Part {
     /// The offset of a message, and that at which it was accepted.
     One(u64, Offset),
-    /// Plain messages.
+    /// Ordinary messages.
     Chunk(Box<Packed>),
 }
 
 impl Endangered {
-    /// What `event` may take in an entry stamped `time`. Cost: O(chunks + other than plain
+    /// What `event` may take in an entry stamped `time`. Cost: O(chunks + other than ordinary
     /// messages) for an event that takes any.
     pub(super) fn by(state: &State, event: &Event, time: WallTime) -> Vec<Self> {
         let Some(mut all) = Self::in_queue(state, event) else { return Vec::new() };
@@ -90,8 +90,8 @@ impl Endangered {
         // No group skips a delayed message.
         let delayed = queue.delayed.chunks().filter(|_| group.is_none());
         for chunk in queue.messages.chunks().chain(delayed).take_while(|_| is_any) {
-            let plain = chunk.packed().filter(|it| it.is_plain());
-            match plain.and_then(|it| Some((it, has_all(queue, group_before, it)?))) {
+            let ordinary = chunk.packed().filter(|it| it.is_ordinary());
+            match ordinary.and_then(|it| Some((it, has_all(queue, group_before, it)?))) {
                 Some((packed, true)) => messages.push(Part::Chunk(Box::new(packed.clone()))),
                 Some((_, false)) => {}
                 None => {
@@ -251,14 +251,14 @@ impl Runs {
         self.add_run((accepted_as, accepted_as), 1, is_complete);
     }
 
-    fn add_chunk(&mut self, plain: &Packed) {
-        let ((first, last), count) = (plain.offsets().into_inner(), plain.len() as u64);
+    fn add_chunk(&mut self, ordinary: &Packed) {
+        let ((first, last), count) = (ordinary.offsets().into_inner(), ordinary.len() as u64);
         let is_complete = first >= self.complete_from;
-        let is_run = last - first + 1 == count || self.is_full && plain.encoded().2.is_empty();
+        let is_run = last - first + 1 == count || self.is_full && ordinary.encoded().2.is_empty();
         if is_run && (is_complete || last < self.complete_from) {
             self.add_run((Offset(first), Offset(last)), count, is_complete);
         } else {
-            plain.iter_from(0).for_each(|(offset, _)| self.add(offset, Offset(offset)));
+            ordinary.iter_from(0).for_each(|(offset, _)| self.add(offset, Offset(offset)));
         }
     }
 

@@ -187,6 +187,7 @@ pub(crate) struct Packed {
     /// Earliest and latest `published_at` of the records.
     times: (WallTime, WallTime),
     unmarked: usize,
+    ordinary: usize,
     live: Vec<(u32, Live)>,
     parts: Vec<(Owner, Part)>,
 }
@@ -243,6 +244,7 @@ impl Packed {
         (self.records, self.last_offset) = (self.records + 1, offset);
         let time = message.published_at;
         self.times = (self.times.0.min(time), self.times.1.max(time));
+        self.ordinary += usize::from(message.is_ordinary(offset));
         self.unmarked += usize::from(!message.is_marked());
         *slot(&mut self.live, message.place.segment) += Live::of(message);
         let part = slot(&mut self.parts, message.owner);
@@ -254,6 +256,7 @@ impl Packed {
     pub(super) fn delete(&mut self, offset: u64) -> Option<Message> {
         let message = self.get(offset)?;
         self.deleted.insert(self.deleted.partition_point(|it| *it < offset), offset);
+        self.ordinary -= usize::from(message.is_ordinary(offset));
         self.unmarked -= usize::from(!message.is_marked());
         *slot(&mut self.live, message.place.segment) -= Live::of(&message);
         self.live.retain(|(_, live)| live.messages > 0);
@@ -312,6 +315,11 @@ impl Packed {
     /// Whether all its messages are [plain](Message::is_plain).
     pub(crate) fn is_plain(&self) -> bool {
         self.plain_count() == self.len() as u64
+    }
+
+    /// Whether all its messages are [ordinary](Message::is_ordinary).
+    pub(crate) fn is_ordinary(&self) -> bool {
+        self.ordinary == self.len()
     }
 
     /// What its payloads take of each segment.
