@@ -400,8 +400,8 @@ impl SwarmMq {
         create(named[0].clone(), start).await?;
         for address in self.matching(&named).await? {
             match create(address, start).await {
-                Ok(_) | Err(Error::Failed { code: crate::Code::Exists, .. }) => {}
-                Err(error) => return Err(error),
+                Err(error) if error.code() != crate::Code::Exists.text() => return Err(error),
+                _ => {}
             }
         }
         Ok(())

@@ -116,7 +116,10 @@ impl SwarmMq {
         match create(start).await {
             // The start is for a new group. This one exists, because the service was restarted for
             // instance.
-            Err(Error::Failed { code: Code::Exists, .. }) if start.is_some() => create(None).await,
+            Err(
+                Error::Failed { code: Code::Exists, .. }
+                | Error::Unknown { code: Code::Exists, .. },
+            ) if start.is_some() => create(None).await,
             // A consumer that names no lifetime joins a group with any.
             Err(Error::Failed { code: Code::Exists, .. }) if lifetime == Lifetime::Permanent => {
                 Ok(None)

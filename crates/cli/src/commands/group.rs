@@ -293,7 +293,7 @@ async fn create(
         let create = |start| create_noting_backlog(client, (&address, group), start, lifetime);
         let result = match create(start).await {
             // Without a start, only another lifetime is refused.
-            Err(Error::Failed { code: Code::Exists, .. }) => create(None).await,
+            Err(error) if error.code() == Code::Exists.text() => create(None).await,
             result => result,
         };
         match result {

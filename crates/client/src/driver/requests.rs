@@ -174,6 +174,13 @@ impl Request {
             )
     }
 
+    /// Whether the effect of one copy can be why the next one is refused.
+    fn can_refuse_repetition(&self) -> bool {
+        use {AdminRequest::Group, GroupRequest::Create};
+        self.is_about_leases()
+            || matches!(self, Self::Admin(Group(Create { start: Some(_), .. }), _))
+    }
+
     fn is_about_leases(&self) -> bool {
         matches!(self, Self::Pull(..) | Self::Receipt(..))
     }
@@ -351,7 +358,7 @@ impl Requests {
         }
         for pending in self.pending.values_mut() {
             pending.again = None;
-            pending.is_unsure |= pending.sent && pending.request.is_about_leases();
+            pending.is_unsure |= pending.sent && pending.request.can_refuse_repetition();
         }
         self.unsent = self.pending.keys().copied().collect();
     }
@@ -583,6 +590,29 @@ mod tests {
         assert!(listing.try_recv().is_err(), "still open");
         assert!(later.try_recv().is_err(), "was not sent before, so it may be sent now");
         assert_eq!(sent(&mut requests, Instant(2)).len(), 2);
+    }
+
+    #[test]
+    fn a_repeated_creation_that_finds_its_group_may_have_created_it() {
+        let mut requests = requests();
+        let create = GroupRequest::Create {
+            address: Address::parse("a").unwrap(),
+            group: crate::parse_group("g").unwrap(),
+            start: Some(crate::StartAt::End),
+            lifetime: Default::default(),
+        };
+        let mut result = admin(&mut requests, AdminRequest::Group(create));
+        sent(&mut requests, Instant(1));
+        requests.disconnected();
+        assert_eq!(sent(&mut requests, Instant(2)), [FrameKind::Admin]);
+        let (outcome, code) = (Outcome::Failed, Code::Exists.number());
+        let request = *requests.pending.keys().next().unwrap();
+        requests.responded(
+            Instant(3),
+            request,
+            &Response { outcome, code, message: String::new() },
+        );
+        assert_eq!(code_and_outcome(result.try_recv().unwrap()), ("exists", Outcome::Unknown));
     }
 
     /// Found when a freshly started node refused a request, and the program got a failure.
