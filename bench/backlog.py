@@ -63,14 +63,17 @@ def wait_until_whole(cluster):
         time.sleep(0.1)
 
 
-def fill(cluster, count, order, options):
+def fill(cluster, count, order, options, distinct):
     """The first half also fills the caches, so only the second one shows what a message takes."""
     cluster.run(f"address create backlog --order {order}")
     cluster.run("group create backlog default")
     used = []
     for _ in range(2):
         with step(cluster, f"send {count // 2:,}"):
-            cluster.run(f"send backlog 0123456789abcdef --count {count // 2} {options}")
+            if distinct:
+                cluster.run_example("keyed_backlog", f"{count // 2} {distinct}")
+            else:
+                cluster.run(f"send backlog 0123456789abcdef --count {count // 2} {options}")
         used.append(megabytes(cluster, "VmRSS"))
     print(f"memory of a message: {(used[1] - used[0]) * 2e6 / count:.1f} B")
 
@@ -85,6 +88,22 @@ def beside(empty, full, turns):
         print(f"{name}:", summary(*([it[name] for it in results[of]] for of in (full, empty))))
 
 
+def beside_reader(empty, full, turns):
+    """The reader takes processor time from both clusters, but the event loops of only one."""
+    command = [full.program, "recv", "backlog"]
+    results = {empty: [], full: []}
+    with subprocess.Popen(command, cwd=full.directory, stdout=subprocess.DEVNULL) as reader:
+        try:
+            for turn in range(turns):
+                for cluster in list(results)[:: 1 if turn % 2 else -1]:
+                    results[cluster].append(cluster.measure(1000, "key"))
+            assert reader.poll() is None, "the reader has ended"
+        finally:
+            reader.terminate()
+    for name in ["p50 of delivery, us", "p99 of delivery, us"]:
+        print(f"beside its reader, {name}:", summary(*([it[name] for it in results[of]] for of in (full, empty))))
+
+
 def main():
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--messages", type=int, default=10_000_000)
@@ -93,6 +112,7 @@ def main():
     parser.add_argument("--turns", type=int, default=9)
     parser.add_argument("--order", default="total")
     parser.add_argument("--send", default="", help="options for `send`, such as '--delay 1d'")
+    parser.add_argument("--distinct", choices=["key", "dedup-key"], help="one for each message")
     parser.add_argument("program")
     arguments = parser.parse_args()
     with contextlib.ExitStack() as stack:
@@ -112,9 +132,13 @@ def main():
             with step(cluster, "address rm"):
                 cluster.run("address rm idle.0 --yes")
         else:
-            fill(cluster, arguments.messages, arguments.order, arguments.send)
+            fill(cluster, arguments.messages, arguments.order, arguments.send, arguments.distinct)
+            with step(cluster, "a new group"):
+                cluster.run("group create backlog other --from start")
+            cluster.run("group rm backlog other --yes")
         if arguments.turns:
-            beside(start(), cluster, arguments.turns)
+            empty = start()
+            beside(empty, cluster, arguments.turns)
         for name in ["restart after kill -9"] + ["start with an empty disk"] * (last > 1):
             with step(cluster, name):
                 cluster.run(f"dev kill {last}")
@@ -125,6 +149,8 @@ def main():
         if arguments.addresses:
             return
         if not arguments.send:
+            if arguments.turns:
+                beside_reader(empty, cluster, arguments.turns)
             with step(cluster, f"receive {arguments.messages // 50:,}"):
                 cluster.run(f"recv backlog -n {arguments.messages // 50}")
         with step(cluster, "purge"):

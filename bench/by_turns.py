@@ -14,6 +14,7 @@ import statistics
 import subprocess
 import tempfile
 import time
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 IDLE_S = 1
@@ -60,15 +61,21 @@ class Cluster:
 
     def leave_idle(self, addresses, order="key"):
         """Creates addresses, each with a group whose consumer has left."""
-        build = "cargo build --quiet --workspace --example idle_addresses"
-        subprocess.run(build.split(), cwd=ROOT, check=True)
-        program = ROOT / "target/debug/examples/idle_addresses"
-        subprocess.run(f"{self.run('dev env')}'{program}' {addresses} {order}", shell=True, check=True)
+        self.run_example("idle_addresses", f"{addresses} {order}")
 
-    def measure(self, rate, order, options=""):
+    def run_example(self, name, words):
+        subprocess.run(f"cargo build --quiet --workspace --example {name}".split(), cwd=ROOT, check=True)
+        program = ROOT / "target/debug/examples" / name
+        subprocess.run(f"{self.run('dev env')}'{program}' {words}", shell=True, check=True)
+
+    def measure(self, rate, order, options="", addresses=1):
+        """With several addresses, the latencies are those of the first."""
         before = self.used()
         load = f"bench e2e --rate {rate} --order {order} --duration 3 --json {options}"
-        report = json.loads(self.run(load))
+        with ThreadPoolExecutor(addresses) as pool:
+            report, *others = map(json.loads, pool.map(self.run, [load] * addresses))
+        for name in ["published", "publish_per_s"]:
+            report[name] += sum(other[name] for other in others)
         loaded = self.used()
         time.sleep(IDLE_S)
         return {
@@ -92,6 +99,7 @@ def main():
     parser.add_argument("--rate", type=int, default=10_000, help="0 saturates")
     parser.add_argument("--turns", type=int, default=25)
     parser.add_argument("--order", default="total")
+    parser.add_argument("--load", default="", help="options for `bench e2e`")
     parser.add_argument("--idle-addresses", type=int, default=0, help="in the last cluster only")
     parser.add_argument("programs", nargs="+")
     arguments = parser.parse_args()
@@ -105,7 +113,7 @@ def main():
             cluster.leave_idle(arguments.idle_addresses)
         for turn in range(arguments.turns):
             for cluster in list(results)[:: 1 if turn % 2 else -1]:
-                results[cluster].append(cluster.measure(arguments.rate, arguments.order))
+                results[cluster].append(cluster.measure(arguments.rate, arguments.order, arguments.load))
     first = next(iter(results.values()))
     for name in first[0]:
         print(name)

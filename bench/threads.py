@@ -1,9 +1,10 @@
 #!/usr/bin/env python3
-"""Shows on a small machine what I/O threads gain on a large one: threads.py [OPTIONS] PROGRAM
+"""Shows on a small machine what threads gain on a large one: threads.py [OPTIONS] PROGRAM
 
-The event loop, the disk's thread and each I/O thread of every node get a small share of a
-processor each, which stands for one of their own. A cluster with I/O threads and one without take
-turns. It needs root and control groups of version 1.
+The event loop, the disk's thread, each I/O thread and each worker of every node get a small share
+of a processor each, which stands for one of their own. A cluster with I/O threads and one without
+take turns; with --workers, both have I/O threads and only one has further workers.
+It needs root and control groups of version 1.
 """
 
 import argparse
@@ -17,13 +18,18 @@ from by_turns import Cluster, share, summary
 
 def throttle(stack, pid, percent):
     for thread in Path(f"/proc/{pid}/task").iterdir():
-        if thread.name == str(pid) or (thread / "comm").read_text().startswith(("io-", "disk")):
+        name = (thread / "comm").read_text()
+        if thread.name == str(pid) or name.startswith(("io-", "disk", "worker-")):
             (share(stack, thread.name, percent) / "tasks").write_text(thread.name)
 
 
 def main():
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--threads", type=int, default=3)
+    parser.add_argument("--workers", type=int)
+    parser.add_argument("--order", default="total")
+    parser.add_argument("--addresses", type=int, default=1, help="each has a load of its own")
+    parser.add_argument("--load", default="--in-flight 1024", help="options for `bench e2e`")
     parser.add_argument("--percent", type=int, default=10, help="10 or more")
     parser.add_argument("--nodes", type=int, default=3)
     parser.add_argument("--rate", type=int, default=0, help="0 saturates")
@@ -32,7 +38,10 @@ def main():
     arguments = parser.parse_args()
     with contextlib.ExitStack() as groups, contextlib.ExitStack() as stack:
         results = {}
-        for threads in [0, arguments.threads]:
+        load = (arguments.rate, arguments.order, arguments.load, arguments.addresses)
+        fewer = (arguments.threads if arguments.workers else 0, 1)
+        for threads, workers in [fewer, (arguments.threads, arguments.workers or 1)]:
+            os.environ["SWARMMQ_WORKERS"] = str(workers)
             os.environ["SWARMMQ_IO_THREADS"] = str(threads)
             directory = stack.enter_context(tempfile.TemporaryDirectory())
             cluster = Cluster(arguments.program, directory, arguments.nodes)
@@ -40,11 +49,11 @@ def main():
             # A cluster would take the leadership from a single slow node.
             for node in cluster.nodes():
                 throttle(groups, node["pid"], arguments.percent)
-            cluster.measure(arguments.rate, "total")
+            cluster.measure(*load)
             results[cluster] = []
         for turn in range(arguments.turns):
             for cluster in list(results)[:: 1 if turn % 2 else -1]:
-                results[cluster].append(cluster.measure(arguments.rate, "total", "--in-flight 1024"))
+                results[cluster].append(cluster.measure(*load))
     without, with_threads = results.values()
     for name in without[0]:
         print(f"{name}:", summary(*([it[name] for it in of] for of in (with_threads, without))))
