@@ -59,6 +59,7 @@ use crate::{
     service,
     shutdown::{DRAIN_TIME_MAX, WAKER, Watch},
     tls::{Certificates, Failures},
+    workers::Workers,
 };
 
 const LISTENER: Token = Token(0);
@@ -119,9 +120,6 @@ pub(crate) fn run(
     watch: &mut Watch,
     shared: &Shared,
 ) -> Result<Ended, StartError> {
-    let internal = |error: io::Error| {
-        StartError::local(format!("cannot start: {error}"), "check the limits of the process")
-    };
     let Ready { mut node, files, identity, clock } = ready;
     generations::restore(&config.data, &mut node)?;
     known_keys::save(&config.data, keyring.keys());
@@ -148,6 +146,7 @@ pub(crate) fn run(
     let mut event_loop = EventLoop {
         journal: JournalThread::start(&config.data, waker()).map_err(internal)?,
         io_threads: IoThreads::start(config.io_threads, waker()).map_err(internal)?,
+        workers: Workers::start(config.workers).map_err(internal)?,
         requests: shared.connect(waker()),
         audit: AuditLog::new(&config.data, config.node),
         watch,
@@ -191,6 +190,10 @@ pub(crate) fn run(
     let ended = event_loop.run();
     event_loop.stop(&ended);
     ended
+}
+
+fn internal(error: io::Error) -> StartError {
+    StartError::local(format!("cannot start: {error}"), "check the limits of the process")
 }
 
 /// Gives `peers` what it shows to other nodes, and where it last saw them.
@@ -265,6 +268,7 @@ struct EventLoop<'a> {
     node: Node,
     links: BTreeMap<usize, Link<Socket>>,
     io_threads: IoThreads,
+    workers: Workers,
     buffers: Buffers,
     buffer_bytes_max: usize,
     next_connection: usize,
@@ -394,6 +398,8 @@ impl EventLoop<'_> {
             advertised = %self.config.ports.advertised.client,
             node = self.config.node.0,
             boot = self.identity.boot,
+            workers = self.config.workers,
+            io_threads = self.config.io_threads,
             "listening"
         );
         self.recorded_values = self.live_values();
@@ -880,7 +886,7 @@ impl EventLoop<'_> {
             if self.node.is_measurement_due(now) {
                 self.node.handle(now, Input::ProcessorTime(clock::processor_time()));
             }
-            self.node.flush(now, &mut effects);
+            self.node.flush_with(now, &mut effects, &|jobs| self.workers.run(jobs));
             if tracing::enabled!(target: "digests", tracing::Level::TRACE) {
                 self.log_digests(&effects.touched);
             }

@@ -402,8 +402,7 @@ type PlainResponse = (StatusCode, String);
 
 /// Whether the node is alive.
 ///
-/// * `age`: time since the event loop's last report. `None` while the log is read: this may take
-/// long
+/// * `age`: time since the last report. `None` while the log is read: this may take long
 ///   and is no reason to restart the node.
 fn liveness(age: Option<Duration>) -> PlainResponse {
     match age {

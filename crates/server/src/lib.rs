@@ -38,6 +38,7 @@ mod restore;
 mod service;
 mod shutdown;
 mod tls;
+mod workers;
 
 use std::{fmt, path::Path, time::Duration};
 
@@ -70,6 +71,7 @@ use self::{
 pub use swarmmq_engine::routing::replay;
 
 pub use self::{
+    config::THREADS_MAX,
     journal::JournalReader,
     keyring::is_exposed,
     restore::{RestorePlan, RestoredDisk},

@@ -535,9 +535,9 @@ fn first_seed(bug: Bug) -> u64 {
     match bug {
         Bug::InstallSnapshotWithoutPayloads => 9,
         Bug::ForgetVoteOnRestart => 11,
-        Bug::MoveUndrained => 134,
-        Bug::ForgetLostCopies => 24,
-        Bug::AcceptOldGateways => 20,
+        Bug::MoveUndrained => 163,
+        Bug::ForgetLostCopies => 28,
+        Bug::AcceptOldGateways => 26,
         Bug::MigrateUndrained => 33,
         Bug::ThrottleExtensions => 1131,
         Bug::AckWithoutLease => 1042,
@@ -547,7 +547,7 @@ fn first_seed(bug: Bug) -> u64 {
         Bug::ReadNewShardFirst => 361,
         Bug::InheritLate => 155,
         Bug::ReleaseNamedChunks => 16,
-        Bug::ForgetLogStart => 37,
+        Bug::ForgetLogStart => 99,
         Bug::ExpireRedriven => 473,
         _ => 1,
     }
