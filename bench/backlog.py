@@ -92,7 +92,7 @@ def beside_reader(empty, full, turns):
     """The reader takes processor time from both clusters, but the event loops of only one."""
     command = [full.program, "recv", "backlog"]
     results = {empty: [], full: []}
-    with subprocess.Popen(command, cwd=full.directory, stdout=subprocess.DEVNULL) as reader:
+    with open("/dev/null", "w") as out, subprocess.Popen(command, cwd=full.directory, stdout=out) as reader:
         try:
             for turn in range(turns):
                 for cluster in list(results)[:: 1 if turn % 2 else -1]:
