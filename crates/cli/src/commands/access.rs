@@ -45,7 +45,7 @@ pub(crate) enum AccessCommand {
         #[arg(long, value_name = "RULE")]
         allow: Vec<String>,
         /// NAME=NUMBER; names are connections, messages-per-second, bytes-per-second,
-        /// in-flight-bytes, addresses, groups, producers
+        /// in-flight-bytes, stored-bytes, addresses, groups, producers
         #[arg(long, value_name = "QUOTA", value_parser = quota)]
         quota: Vec<(Quota, u64)>,
         /// Authenticate with this certificate instead of a token; the keyring stores the path,

@@ -56,7 +56,7 @@ pub(crate) enum DevCommand {
         /// Number of shards of a new cluster [default: 16]
         #[arg(long, value_parser = clap::value_parser!(u32).range(1..=i64::from(SHARDS_MAX)))]
         shards: Option<u32>,
-        /// Threads of each node that work on shards [default: as before, or half the processors]
+        /// Threads of each node that work on shards [default: as before, or 1 to 8 by CPUs]
         #[arg(long, value_parser = clap::value_parser!(u16).range(1..=swarmmq_server::THREADS_MAX as i64))]
         workers: Option<u16>,
         /// Create the cluster from the backups in this directory, or s3://BUCKET/PREFIX

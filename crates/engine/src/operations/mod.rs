@@ -431,7 +431,7 @@ impl Operation {
             } else if self.committed && !is_group_refused {
                 (
                     MessageOutcome::Unknown,
-                    "a shard refused the change, others have applied it".into(),
+                    "a shard did not confirm the change, others have applied it".into(),
                 )
             } else {
                 // Clients explain the other codes.
