@@ -269,7 +269,7 @@ impl Queue {
     }
 
     /// Removes packed chunks for which `is_gone` is true, but only those that no other index names.
-    /// No group wants their other messages.
+    /// `is_gone` must hold only below the floors of all groups, where none lists keys.
     pub(super) fn remove_chunks(&mut self, is_gone: impl Fn(&Packed) -> bool) -> Vec<Packed> {
         let is_named = |chunk: &Packed| self.groups.values().any(|it| it.names(chunk.offsets()));
         let gone =

@@ -70,7 +70,7 @@ impl<'a> Job<'a> {
         }
     }
 
-    /// Does the rest of the flush, and first runs the job if nobody has.
+    /// Runs the job unless a worker has, and does the rest of the flush.
     pub(super) fn finish(mut self, log: &mut Writer, credits: &mut Credits) {
         loop {
             self.run();
