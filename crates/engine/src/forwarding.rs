@@ -32,10 +32,16 @@ use crate::{
 
 /// Time limit of a request without a response.
 const REQUEST_TIME_MAX: Duration = Duration::from_secs(10);
+/// The same for a reservation: no election replaces a frozen node that has one.
+const RESERVE_TIME_MAX: Duration = Duration::from_secs(2);
 /// Pause between checks for requests over the time limit.
 const CHECK_PAUSE: Duration = Duration::from_millis(250);
 
 impl ShardRequest {
+    fn time_max(&self) -> Duration {
+        if matches!(self, Self::Reserve { .. }) { RESERVE_TIME_MAX } else { REQUEST_TIME_MAX }
+    }
+
     /// Whether it removes a queue or group. Its revision protects what is created later.
     fn removes(&self) -> bool {
         matches!(self, Self::Propose(Event::QueueRemoved { .. } | Event::GroupRemoved { .. }))
@@ -121,7 +127,16 @@ impl Forwarding {
     fn dispatch(&mut self, cx: &mut Context, number: u64) {
         let Some(pending) = self.pending.get_mut(&number) else { return };
         let shard = pending.shard;
-        let Some((_, to)) = cx.leaders.of(shard) else { return };
+        let to = match (&pending.request, cx.leaders.of(shard)) {
+            (&ShardRequest::Reserve { node, .. }, _) => {
+                if node != cx.me() && !cx.reach.reaches(node) {
+                    return self.finish(cx, number, Response::Refused(Code::NotLeader));
+                }
+                node
+            }
+            (_, Some((_, leader))) => leader,
+            (_, None) => return,
+        };
         pending.at = Some(to);
         cx.shards.quiet_mut(shard).requested(cx.now);
         if let ShardRequest::Publish { count, .. } = pending.request
@@ -294,7 +309,8 @@ impl Forwarding {
             return;
         }
         self.next_check = now + CHECK_PAUSE;
-        for number in self.numbers(|pending| now.since(pending.since) >= REQUEST_TIME_MAX) {
+        for number in self.numbers(|pending| now.since(pending.since) >= pending.request.time_max())
+        {
             let was_sent = self.pending[&number].at.is_some();
             let response = if was_sent {
                 Response::Unknown(Code::QuorumLost)

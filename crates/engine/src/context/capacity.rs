@@ -13,24 +13,18 @@ use swarmmq_admin::{
     status::{Problem, Severity},
 };
 use swarmmq_protocol::{
-    id::{Address, GroupName, NodeId, ProducerId},
+    id::{Address, NodeId, ProducerId},
     limits::{FRAME_BYTES_MAX, PRODUCERS_PER_SHARD_MAX},
     mac,
-    order::Order,
     principal::{PrincipalName, ROOT},
 };
 
-use super::Context;
+use super::{Context, reservations::Reservations};
 use crate::{
-    catalog::{
-        access::Owned, event::Start, members::node_of, owner::Owner, summary::metadata_bytes,
-    },
+    catalog::{access::Owned, members::node_of, owner::Owner, summary::metadata_bytes},
     encoding::record,
     messages::peer::{PeerMessage, UsageReport},
-    queues::{
-        consumer_group::Group,
-        usage::{GROUP_ENTRY_MEMORY_BYTES, GROUP_MEMORY_BYTES, Overdrawn, Usage, Usages},
-    },
+    queues::usage::{GROUP_MEMORY_BYTES, Overdrawn, Usage, Usages},
     replica::Shard,
     share::Share,
     wire::packet::Class,
@@ -55,6 +49,7 @@ pub(crate) struct Capacity {
     pub(crate) free_bytes: Option<u64>,
     /// Memory of groups by their creator, and of addresses, as of the latest report.
     groups: Usages,
+    pub(crate) reservations: Reservations,
     sent: UsageReport,
     received: BTreeMap<NodeId, UsageReport>,
 }
@@ -125,7 +120,7 @@ impl Context {
         Share { max: free.unwrap_or(u64::MAX).saturating_add(own), used: own, own: Some(own) }
     }
 
-    fn stores(&self) -> impl Iterator<Item = NodeId> {
+    pub(crate) fn stores(&self) -> impl Iterator<Item = NodeId> {
         let nodes = self.shards.cluster_shard().state().catalog.members.nodes.iter();
         nodes.filter(|(_, member)| member.is_store()).map(|(node, _)| *node)
     }
@@ -160,49 +155,17 @@ impl Context {
         length <= before || self.admit_address(metadata_bytes(length - before), creator)
     }
 
-    /// Whether all nodes have memory for a new group of `address` that a principal creates. If so,
-    /// it counts until the next report. The first group always fits: it frees the messages.
-    pub(crate) fn admit_group(
-        &mut self,
-        (address, start): (&Address, Option<Start>),
-        creator: Option<&PrincipalName>,
-    ) -> bool {
+    /// Whether all nodes have memory for a new group of `address` that a principal creates, without
+    /// what it [lists](Self::reserve). The first group always fits: it frees the messages.
+    pub(crate) fn admit_group(&mut self, address: &Address, creator: Option<Owner>) -> bool {
         let entry = self.shards.cluster_shard().state().catalog.addresses.get(address);
-        if entry.is_none_or(|entry| entry.groups.is_empty()) {
-            return true;
-        }
-        let listed = start.map_or(0, |start| self.listed_after(address, None, start));
         let shards = self.shards.holding(address).len() as u64;
-        self.admit(GROUP_MEMORY_BYTES * shards + GROUP_ENTRY_MEMORY_BYTES * listed, creator)
+        entry.is_none_or(|entry| entry.groups.is_empty())
+            || self.admit(GROUP_MEMORY_BYTES * shards, creator)
     }
 
-    /// The same for a seek. That of the only group fits, and so does one that lists no message.
-    pub(crate) fn admit_seek(
-        &mut self,
-        (address, group, start): (&Address, &GroupName, Start),
-        principal: Option<&PrincipalName>,
-    ) -> bool {
-        let entry = self.shards.cluster_shard().state().catalog.addresses.get(address);
-        let is_only = entry.is_none_or(|entry| entry.groups.len() == 1);
-        let listed = self.listed_after(address, Some(group), start);
-        is_only || listed == 0 || self.admit(GROUP_ENTRY_MEMORY_BYTES * listed, principal)
-    }
-
-    /// At most this many more messages are listed here once a group is at `start`.
-    fn listed_after(&self, address: &Address, group: Option<&GroupName>, start: Start) -> u64 {
-        let queues = self.shards.iter().filter_map(|shard| shard.state().queues.get(address));
-        let listed = queues.filter(|queue| queue.order != Order::Total).map(|queue| {
-            let floor = queue.start_offset(start, u64::MAX);
-            let before =
-                group.and_then(|name| queue.groups.get(name)).map_or(0, |it| queue.lag(it));
-            let after = queue.lag(&Group { floor, ..Group::default() });
-            after.saturating_sub(before).min(queue.messages.marked_count() as u64)
-        });
-        listed.sum()
-    }
-
-    fn admit(&mut self, bytes: u64, creator: Option<&PrincipalName>) -> bool {
-        let owner = creator.map(Owner::named);
+    /// Whether all nodes have `bytes` more for groups. If so, they count until the next report.
+    pub(super) fn admit(&mut self, bytes: u64, owner: Option<Owner>) -> bool {
         let fits = |node| self.memory_of(node, owner).plus(bytes, bytes).has_capacity();
         let is_admitted = self.stores().all(fits);
         if is_admitted {
@@ -292,6 +255,9 @@ pub(crate) fn announce(cx: &mut Context) {
         free_bytes: cx.capacity.free_bytes.filter(|_| !owners.is_empty()).map_or(u64::MAX, roughly),
         principals: principals.filter(|(_, (usage, _))| *usage != Usage::default()).collect(),
     };
+    // They are not reported: the other nodes are asked for the same memory.
+    cx.capacity.reservations.expire(cx.now.monotonic);
+    cx.capacity.reservations.add_to(&mut cx.capacity.groups);
     if report != cx.capacity.sent {
         cx.capacity.sent = report;
         for node in cx.reach.nodes() {

@@ -6,6 +6,7 @@ pub(crate) mod capacity;
 pub(crate) mod leaders;
 pub(crate) mod loads;
 pub(crate) mod reach;
+mod reservations;
 pub(crate) mod sessions;
 
 use std::collections::{BTreeMap, BTreeSet};

@@ -195,6 +195,13 @@ impl Leader {
                 let response = self.permit(cx, (address, group), shard, demand);
                 self.reply(cx, requester, response);
             }
+            ShardRequest::Reserve { request, .. } => {
+                let response = match cx.reserve(request) {
+                    true => Response::Committed(Outcome::Done),
+                    false => Response::Refused(Code::MemoryFull),
+                };
+                self.reply(cx, requester, response);
+            }
             ShardRequest::Search(id) => {
                 let now = cx.now.wall;
                 self.inspect(cx, shard, requester, |it| {
@@ -280,6 +287,9 @@ impl Leader {
     pub(crate) fn carry_out(&mut self, cx: &mut Context, shard: ShardIndex, mut work: Work) {
         self.notify_consumers(cx, shard, &mut work);
         let responses = std::mem::take(&mut work.responses);
+        for (address, group) in work.positioned.drain(..) {
+            cx.capacity.reservations.applied(shard, &address, &group);
+        }
         for ((address, group), demand) in work.permits.drain(..) {
             let purpose = Purpose::Permits(Box::new((address.clone(), group.clone())), shard);
             let request =

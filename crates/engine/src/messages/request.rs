@@ -8,7 +8,7 @@ use swarmmq_admin::{
 use swarmmq_protocol::{
     codec::{DecodeError, Reader},
     frame::{Peek, SettleAction, SettleItem},
-    id::{Address, Attempt, ConsumerId, GroupName, MessageId, Offset, ShardId},
+    id::{Address, Attempt, ConsumerId, GroupName, MessageId, NodeId, Offset, ShardId},
     order::Order,
     shard_set::ShardSet,
 };
@@ -111,7 +111,21 @@ pub(crate) enum ShardRequest {
     Permits { address: Address, group: GroupName, shard: ShardId, demand: Demand },
     /// Describe the message with this id. From data format 2 on.
     Search(MessageId),
+    /// Reserve memory on a node. It goes to that node, not to a leader. From data format 2 on.
+    Reserve { node: NodeId, request: Reserve },
 }
+
+/// A group that is about to be created at `start`, or to seek there.
+#[derive(Clone, Debug)]
+pub(crate) struct Reserve {
+    pub(crate) address: Address,
+    pub(crate) group: GroupName,
+    pub(crate) start: Start,
+    /// The principal that requests it. `None`: root.
+    pub(crate) owner: Option<Owner>,
+}
+
+record! { Reserve { address, group, start, owner } }
 
 /// What a shard is asked about a move. It responds as soon as it can.
 #[derive(Clone, Debug)]
@@ -161,6 +175,7 @@ variants! { ShardRequest {
     40 => Move { address, of, query };
     41 => Permits { address, group, shard, demand };
     42 => Search(id);
+    43 => Reserve { node, request };
 } }
 
 /// Types with the compact encoding of administration.
@@ -269,7 +284,7 @@ pub(crate) fn examples() -> Vec<ShardRequest> {
     use swarmmq_admin::export::ExportStep;
     use swarmmq_protocol::{
         delivery::Priority,
-        id::{NodeId, PullId, Term},
+        id::{PullId, Term},
         time::WallTime,
     };
 
@@ -355,6 +370,15 @@ pub(crate) fn examples() -> Vec<ShardRequest> {
             ],
         },
         ShardRequest::Mark,
+        ShardRequest::Reserve {
+            node: NodeId(2),
+            request: Reserve {
+                address: a.clone(),
+                group: group.clone(),
+                start: Start::Oldest,
+                owner: Some(Owner::default()),
+            },
+        },
         ShardRequest::Permits {
             address: a.clone(),
             group: group.clone(),

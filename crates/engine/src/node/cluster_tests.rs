@@ -394,13 +394,17 @@ impl Cluster {
     /// Sends a request and lets time pass until the response arrives.
     fn request(&mut self, client: (NodeId, ConnectionId), frame: &Frame) -> Frame {
         let request = self.send(client, frame);
+        self.wait_for(client, request).unwrap_or_else(|| panic!("no answer to {frame:?}"))
+    }
+
+    fn wait_for(&mut self, client: (NodeId, ConnectionId), request: u64) -> Option<Frame> {
         for _ in 0..1_500 {
             if let Some(response) = self.response(client, request) {
-                return response;
+                return Some(response);
             }
             self.pass(Duration::from_millis(10));
         }
-        panic!("no answer to {frame:?}");
+        None
     }
 
     fn deliveries(&mut self, client: (NodeId, ConnectionId)) -> Vec<DeliverItem> {
@@ -435,7 +439,17 @@ impl Cluster {
         sender: &mut Sender,
         address: &str,
     ) -> bool {
-        let shard = sender.shard(address, None, false);
+        self.publish_with(client, sender, address, None)
+    }
+
+    fn publish_with(
+        &mut self,
+        client: (NodeId, ConnectionId),
+        sender: &mut Sender,
+        address: &str,
+        key: Option<&str>,
+    ) -> bool {
+        let shard = sender.shard(address, key, true);
         let next = match sender.next.get(&shard) {
             Some(next) => *next,
             None => {
@@ -446,7 +460,7 @@ impl Cluster {
                 1
             }
         };
-        let frame = sender.frame(shard, 1, sender.seal(shard, address, None, next, 10));
+        let frame = sender.frame(shard, 1, sender.seal(shard, address, key, next, 10));
         let Frame::Published(Published { runs }) = self.request(client, &frame) else { panic!() };
         assert_eq!(runs[0].outcome, Outcome::Ok, "{runs:?}");
         sender.next.insert(shard, next + 1);

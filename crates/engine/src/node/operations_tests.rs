@@ -2,6 +2,7 @@
 //! of changes.
 
 use swarmmq_admin::group::{GroupRequest, Lifetime};
+use swarmmq_protocol::split_mix::mix;
 
 use super::*;
 
@@ -125,5 +126,95 @@ fn settings_that_cannot_work_are_refused() {
         let address = Address::parse("a").unwrap();
         let request = AdminRequest::AddressCreate { address, order: Order::Total, settings };
         assert_eq!(administrate(&mut cluster, client, request), Some(Code::Limit));
+    }
+}
+
+/// Messages of the backlog in [`with_keyed_backlog`].
+const BACKLOG: u64 = 400;
+
+/// Memory that the messages and the entries of groups take on the fullest node, in bytes.
+fn index_bytes(cluster: &Cluster) -> u64 {
+    let of_shard = |shard: &Shard| {
+        let groups = shard.state().queues.active().flat_map(|queue| queue.group_memory());
+        shard.state().usage(None).memory_bytes + groups.map(|(_, bytes)| bytes).sum::<u64>()
+    };
+    let nodes = cluster.hosts.values().flat_map(|host| &host.node);
+    nodes.map(|node| node.shards().iter().map(of_shard).sum()).max().unwrap()
+}
+
+/// A cluster whose address `a` has a backlog over `keys` keys, and the memory of each node: three
+/// times what the backlog takes.
+fn with_keyed_backlog(nodes: u16, keys: u64) -> (Cluster, u64) {
+    let mut cluster = healthy(nodes);
+    let (client, mut sender) = (cluster.connect(NodeId(1)), Sender::new(1));
+    cluster.request(client, &resolve("a", Order::Key));
+    for n in 0..BACKLOG {
+        cluster.publish_with(client, &mut sender, "a", Some(&(n % keys).to_string()));
+    }
+    let budget_bytes = 3 * index_bytes(&cluster);
+    (1..=nodes).for_each(|node| cluster.input(NodeId(node), Input::Memory { budget_bytes }));
+    cluster.pass(Duration::from_secs(2));
+    (cluster, budget_bytes)
+}
+
+fn create_group(name: &str, start: StartAt) -> AdminRequest {
+    let (address, group) = (Address::parse("a").unwrap(), GroupName::parse(name).unwrap());
+    let (start, lifetime) = (Some(start), Lifetime::Permanent);
+    AdminRequest::Group(GroupRequest::Create { address, group, start, lifetime })
+}
+
+/// Promise P6.
+#[test]
+fn a_node_that_is_frozen_or_gone_does_not_stop_a_group_that_needs_memory() {
+    let (mut cluster, _) = with_keyed_backlog(3, 5);
+    let client = cluster.connect(NodeId(2));
+    cluster.hosts.get_mut(&NodeId(1)).unwrap().next_iteration = Instant(u64::MAX);
+    let began = cluster.now.monotonic;
+    assert_eq!(administrate(&mut cluster, client, create_group("g", StartAt::Oldest)), None);
+    cluster.kill(NodeId(1));
+    assert_eq!(administrate(&mut cluster, client, create_group("h", StartAt::Oldest)), None);
+    let took = cluster.now.monotonic.since(began);
+    assert!(took < Duration::from_secs(3), "{took:?}");
+}
+
+/// Promise P10. Found bug: each gateway admitted as much as there was memory for.
+#[test]
+fn random_groups_and_seeks_through_all_gateways_stay_within_the_memory() {
+    for seed in 0..6 {
+        let (nodes, keys) = ([3, 7][seed as usize % 2], [5, 50, BACKLOG][seed as usize % 3]);
+        let (mut cluster, budget_bytes) = with_keyed_backlog(nodes, keys);
+        let clients = Vec::from_iter((1..=nodes).map(|node| cluster.connect(NodeId(node))));
+        let mut draws = (seed << 32..).map(mix);
+        let mut below = |end: u64| draws.next().unwrap() % end;
+        let mut most = 0;
+        for round in 0..12 {
+            // Requests overlap at nodes that take their time.
+            for host in cluster.hosts.values_mut() {
+                host.iteration_time = Duration::from_millis(10 * below(3));
+            }
+            let mut sent = Vec::new();
+            for _ in 0..=below(40) {
+                let name = format!("g{}", below(30));
+                let (address, group) =
+                    (Address::parse("a").unwrap(), GroupName::parse(&name).unwrap());
+                let start = StartAt::Oldest;
+                let frame = Frame::Admin(Admin(match below(3) {
+                    0 if round > 0 => create_group(&name, StartAt::End),
+                    1 if round > 0 => {
+                        AdminRequest::GroupSeek { address, group, start, dry_run: false }
+                    }
+                    _ => create_group(&name, start),
+                }));
+                let client = clients[below(nodes.into()) as usize];
+                sent.push((client, cluster.send(client, &frame)));
+            }
+            cluster.pass(Duration::from_millis([10, 300, 1500][below(3) as usize]));
+            for (client, request) in sent {
+                assert!(cluster.wait_for(client, request).is_some(), "seed {seed}");
+            }
+            most = most.max(index_bytes(&cluster));
+            assert!(most <= budget_bytes, "seed {seed}: {most} of {budget_bytes}");
+        }
+        assert!(most > budget_bytes / 2, "seed {seed}: only {most} of {budget_bytes}");
     }
 }

@@ -5,7 +5,9 @@ use swarmmq_admin::group::{GroupRequest, Lifetime};
 use swarmmq_protocol::id::DedupHash;
 
 use super::*;
-use crate::queues::usage::MESSAGE_MEMORY_BYTES;
+use crate::{
+    catalog::event::Start, messages::request::Reserve, queues::usage::MESSAGE_MEMORY_BYTES,
+};
 
 /// A principal with an address of the same name, and one producer with a session in shard 0.
 struct Tenant {
@@ -345,7 +347,7 @@ fn a_seek_is_refused_if_its_group_has_no_memory_to_list_the_keys() {
     for (consumer, group) in (1..).zip(["g", "h", "i"]) {
         world.request(root, &subscribe("a", group, consumer, 1, vec![]));
     }
-    world.node.handle(world.now, Input::Memory { budget_bytes: 150 * MESSAGE_MEMORY_BYTES });
+    world.node.handle(world.now, Input::Memory { budget_bytes: 175 * MESSAGE_MEMORY_BYTES });
     let codes = [("h", StartAt::Oldest), ("i", StartAt::Oldest), ("h", StartAt::End)].map(
         |(name, start)| {
             let (address, group) = (address.clone(), GroupName::parse(name).unwrap());
@@ -354,6 +356,27 @@ fn a_seek_is_refused_if_its_group_has_no_memory_to_list_the_keys() {
         },
     );
     assert_eq!(codes, [None, Some(Code::MemoryFull), None]);
+}
+
+#[test]
+fn a_reservation_ends_when_its_group_is_there_or_never_comes() {
+    let mut world = World::new();
+    let (root, address) = (world.connect(), Address::parse("a").unwrap());
+    make(&mut world, root, "a", Order::Key);
+    Sender::new(1).publish(&mut world, root, "a", &[Some("k"); 100], 1);
+    world.request(root, &subscribe("a", "first", 1, 1, vec![]));
+    world.node.handle(world.now, Input::Memory { budget_bytes: 200 * MESSAGE_MEMORY_BYTES });
+    let group = GroupName::parse("never").unwrap();
+    let lost = Reserve { address: address.clone(), group, start: Start::Oldest, owner: None };
+    assert!(world.node.context.reserve(lost));
+    let codes = [(2, "g"), (10, "g"), (2, "h"), (2, "i")].map(|(seconds, name)| {
+        world.pass(Duration::from_secs(seconds));
+        let (address, group) = (address.clone(), GroupName::parse(name).unwrap());
+        let (start, lifetime) = (Some(StartAt::Oldest), Lifetime::Permanent);
+        let create = GroupRequest::Create { address, group, start, lifetime };
+        request_admin(&mut world, root, AdminRequest::Group(create))
+    });
+    assert_eq!(codes, [Some(Code::MemoryFull), None, None, Some(Code::MemoryFull)]);
 }
 
 #[test]

@@ -13,7 +13,7 @@ mod requests;
 pub(crate) mod survey;
 mod trials;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 
 use bytes::Bytes;
 use swarmmq_admin::{
@@ -24,6 +24,7 @@ use swarmmq_protocol::{
     frame::{Resolved, Response as Reply},
     id::{Address, ProducerEpoch},
     mac,
+    order::Order,
     time::Instant,
 };
 
@@ -34,7 +35,12 @@ use self::{
     survey::Survey,
 };
 use crate::{
-    catalog::{access::AccessEvent, event::CatalogEvent, summary::address_bytes},
+    catalog::{
+        access::AccessEvent,
+        event::{CatalogEvent, Start},
+        owner::Owner,
+        summary::address_bytes,
+    },
     clients::access::Denied,
     context::{Context, why_learning},
     encoding::{Field, decode},
@@ -43,7 +49,7 @@ use crate::{
         io::ConnectionId,
         purpose::{OperationId, Purpose},
         recovery::{Query, RecoveryAction},
-        request::ShardRequest,
+        request::{Reserve, ShardRequest},
     },
     outcome::Outcome,
     queues::event::Event,
@@ -60,6 +66,9 @@ const NO_SPACE_FOR_KEYS: &str = "that shard has no space for the deduplication k
 const MOVE_PENDING: &str = "the move is decided and continues by itself, but the new shard takes no messages yet\nnext: `swarmmq address info` shows the two shards, and `swarmmq status` whether both serve";
 const NO_CHANGES: &str = "this node accepts no changes at the moment";
 
+/// Requests that are sent together.
+type Round = Vec<(ShardIndex, ShardRequest)>;
+
 /// A running operation.
 #[derive(Debug)]
 struct Operation {
@@ -69,6 +78,8 @@ struct Operation {
     goal: Goal,
     phase: Phase,
     outstanding: usize,
+    /// Rounds of the current step that follow once the one under way has reserved memory.
+    deferred: VecDeque<Round>,
     /// Sum of the counts that shards returned.
     count: u64,
     /// Encoded responses of shards that were asked for information.
@@ -157,6 +168,7 @@ impl Operations {
             goal,
             phase: Phase::Begun,
             outstanding: 0,
+            deferred: VecDeque::new(),
             count: 0,
             views: Vec::new(),
             committed: false,
@@ -186,6 +198,15 @@ impl Operations {
                     return;
                 }
             }
+            Response::Refused(Code::MemoryFull) | Response::Unknown(Code::MemoryFull)
+                if !operation.deferred.is_empty() =>
+            {
+                cx.actions.fail(&operation.client, Code::MemoryFull, NO_MEMORY);
+                self.running.remove(&id);
+                return;
+            }
+            // A node that does not respond must not stop the majority (promise P6).
+            _ if !operation.deferred.is_empty() => {}
             response => operation.take(response, may_skip),
         }
         if operation.outstanding == 0 {
@@ -240,8 +261,11 @@ impl Operations {
             Step::Propose(events) if !operation.has_memory_for(cx, &events) => {
                 return cx.actions.fail(&operation.client, Code::MemoryFull, NO_MEMORY);
             }
-            Step::Propose(events) => match operation.on_behalf(cx, events) {
-                Ok(requests) => requests,
+            Step::Propose(events) => match operation.rounds(cx, events) {
+                Ok(rounds) => {
+                    operation.deferred = rounds;
+                    operation.deferred.pop_front().expect("the last round has the events")
+                }
                 Err(denied) => {
                     let Denied { verb, address, code, why } = denied;
                     cx.actions.audit(&operation.client, verb, address, Some(code));
@@ -337,6 +361,9 @@ impl Operation {
     }
 
     fn next_step(&mut self, cx: &Context) -> Step {
+        if let Some(round) = self.deferred.pop_front() {
+            return Step::Send(round);
+        }
         let leads = cx.shards.cluster_shard().is_serving();
         if std::mem::take(&mut self.awaits_cluster) && !leads {
             return Step::Mark;
@@ -361,9 +388,15 @@ impl Operation {
     /// Whether the nodes have memory for what `events` create or move.
     fn has_memory_for(&self, cx: &mut Context, events: &[(ShardIndex, Event)]) -> bool {
         let principal = self.client.identity.name();
+        // A node of the first release cannot be asked.
+        if !cx.shards.has_format(format::V2)
+            && self.reservation(cx, events).is_some_and(|request| !cx.reserve(request))
+        {
+            return false;
+        }
         match events {
-            [(_, Event::Catalog(CatalogEvent::GroupDefined { address, start, .. }))] => {
-                cx.admit_group((address, *start), principal)
+            [(_, Event::Catalog(CatalogEvent::GroupDefined { address, .. }))] => {
+                cx.admit_group(address, principal.map(Owner::named))
             }
             // Dead letters have their queues already, and must stay readable.
             [(_, Event::Catalog(CatalogEvent::AddressCreated { address, shards, .. }))] => {
@@ -372,11 +405,47 @@ impl Operation {
             [(_, Event::Catalog(CatalogEvent::MetadataSet { address, metadata }))] => {
                 cx.admit_metadata(address, metadata.content.len())
             }
-            [(_, Event::GroupRepositioned { address, group, start }), ..] if !self.committed => {
-                cx.admit_seek((address, group, *start), principal)
-            }
             _ => true,
         }
+    }
+
+    /// What to reserve, if `events` can make a group list a backlog.
+    fn reservation(&self, cx: &Context, events: &[(ShardIndex, Event)]) -> Option<Reserve> {
+        let (Event::Catalog(CatalogEvent::GroupDefined {
+            address, group, start: Some(start), ..
+        })
+        | Event::GroupRepositioned { address, group, start }) = &events.first()?.1
+        else {
+            return None;
+        };
+        let entry = cx.shards.cluster_shard().state().catalog.addresses.get(address)?;
+        (entry.order != Order::Total && *start != Start::End).then(|| Reserve {
+            address: address.clone(),
+            group: group.clone(),
+            start: *start,
+            owner: self.client.identity.name().map(Owner::named),
+        })
+    }
+
+    /// The rounds that reserve memory for `events`, and then propose them.
+    fn rounds(
+        &self,
+        cx: &Context,
+        events: Vec<(ShardIndex, Event)>,
+    ) -> Result<VecDeque<Round>, Denied> {
+        let mut rounds = VecDeque::new();
+        if cx.shards.has_format(format::V2)
+            && let Some(request) = self.reservation(cx, &events)
+        {
+            let nodes = cx.stores().filter(|node| *node == cx.me() || cx.reach.reaches(*node));
+            let reserve = |node| ShardRequest::Reserve { node, request: request.clone() };
+            let mut all = nodes.map(|node| (cx.shards.cluster(), reserve(node)));
+            // One node chooses first. Otherwise each could admit other groups, and none succeed.
+            let both = [Round::from_iter(all.next()), all.collect()];
+            rounds.extend(both.into_iter().filter(|round| !round.is_empty()));
+        }
+        rounds.push_back(self.on_behalf(cx, events)?);
+        Ok(rounds)
     }
 
     /// The table that the operation adds to now.
@@ -400,11 +469,7 @@ impl Operation {
     }
 
     /// Requests that propose `events` for the principal of the client, within its quotas.
-    fn on_behalf(
-        &self,
-        cx: &Context,
-        events: Vec<(ShardIndex, Event)>,
-    ) -> Result<Vec<(ShardIndex, ShardRequest)>, Denied> {
+    fn on_behalf(&self, cx: &Context, events: Vec<(ShardIndex, Event)>) -> Result<Round, Denied> {
         let propose = |(shard, event)| match self.client.identity.name() {
             None => Ok((shard, ShardRequest::Propose(event))),
             Some(name) => Ok((shard, ShardRequest::Propose(cx.shards.on_behalf(name, event)?))),

@@ -131,6 +131,8 @@ pub struct Work {
     pub overdue: u64,
     /// Groups with a rate limit, and how many permits each wants for [`Shard::permit`].
     pub permits: Vec<((Address, GroupName), delivery::Demand)>,
+    /// Groups that were created, or moved by a seek.
+    pub positioned: Vec<(Address, GroupName)>,
     /// Credit that checkouts have held and not used.
     pub refunds: Vec<Refund>,
     /// Log ranges to read: position and length in bytes.

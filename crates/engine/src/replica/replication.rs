@@ -345,6 +345,11 @@ impl Shard {
         }
         let outcome = self.state.apply(time, place, event);
         self.proposals.applied(event);
+        if let Event::GroupCreated { address, group, .. }
+        | Event::GroupRepositioned { address, group, .. } = event
+        {
+            work.positioned.push((address.clone(), group.clone()));
+        }
         let entry = (self.state.applied + 1, time);
         if let Some(old_values) = old_values {
             self.tracer.events.extend(old_values.changes(&self.state.catalog, entry));
