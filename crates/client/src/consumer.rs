@@ -805,9 +805,10 @@ mod tests {
         let (commands, mut inbox) = mpsc::unbounded_channel();
         let client = SwarmMq {
             commands,
+            tasks: Default::default(),
             cluster: ClusterId(1),
             deadline: Duration::from_secs(1),
-            states: crate::events::channel().1,
+            states: crate::events::channel(1).1,
             requesters: Arc::default(),
         };
         let mut peeking = Peeking {

@@ -401,7 +401,8 @@ mod tests {
         let (commands, mut inbox) = mpsc::unbounded_channel();
         let client = SwarmMq {
             requesters: Default::default(),
-            states: crate::events::channel().1,
+            tasks: Default::default(),
+            states: crate::events::channel(1).1,
             commands,
             cluster: ClusterId(1),
             deadline: Duration::from_secs(1),

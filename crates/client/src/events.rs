@@ -16,7 +16,8 @@ use crate::{Error, SwarmMq};
 const STATES_MAX: usize = 64;
 
 /// Whether a client can reach its cluster. The client reconnects by itself in every state but
-/// [`Closed`](Self::Closed), and calls wait for that until their deadlines.
+/// [`Closed`](Self::Closed), and calls wait for that until their deadlines. With several
+/// [tasks](crate::Options::tasks) it is the worst of their states.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum ConnectionState {
@@ -51,6 +52,17 @@ impl ConnectionState {
     pub fn is_connected(&self) -> bool {
         matches!(self, Self::Connected { .. })
     }
+
+    /// The lowest among the tasks stands for the client. It has ended only when all have.
+    fn rank(&self) -> u8 {
+        match self {
+            Self::Rejected { .. } => 0,
+            Self::Disconnected => 1,
+            Self::Degraded { .. } => 2,
+            Self::Connected { .. } => 3,
+            Self::Closed => 4,
+        }
+    }
 }
 
 /// The latest states, oldest first. Never empty.
@@ -59,24 +71,35 @@ struct Log {
     states: VecDeque<ConnectionState>,
     /// Number of the first state. States count from 0.
     first: usize,
+    /// The state of each task now.
+    of_tasks: Vec<ConnectionState>,
 }
 
 /// The driver's end.
-pub(crate) struct StateSender(watch::Sender<Log>);
+pub(crate) struct StateSender {
+    log: watch::Sender<Log>,
+    task: usize,
+}
 
 /// The program's end.
 #[derive(Clone, Debug)]
 pub(crate) struct StateReceiver(watch::Receiver<Log>);
 
-pub(crate) fn channel() -> (StateSender, StateReceiver) {
-    let log = Log { states: [ConnectionState::Disconnected].into(), first: 0 };
-    let (sender, receiver) = watch::channel(log);
-    (StateSender(sender), StateReceiver(receiver))
+/// A sender for each of `tasks`.
+pub(crate) fn channel(tasks: usize) -> (Vec<StateSender>, StateReceiver) {
+    let state = ConnectionState::Disconnected;
+    let log = Log { of_tasks: vec![state.clone(); tasks], states: [state].into(), first: 0 };
+    let (log, receiver) = watch::channel(log);
+    let senders = (0..tasks).map(|task| StateSender { log: log.clone(), task });
+    (senders.collect(), StateReceiver(receiver))
 }
 
 impl StateSender {
     pub(crate) fn set(&self, state: ConnectionState) {
-        self.0.send_if_modified(|log| {
+        self.log.send_if_modified(|log| {
+            log.of_tasks[self.task] = state;
+            let worst = log.of_tasks.iter().min_by_key(|state| state.rank());
+            let state = worst.expect("this task is one").clone();
             if log.states.back() == Some(&state) {
                 return false;
             }
@@ -180,10 +203,24 @@ impl fmt::Debug for ConnectionEvents {
 mod tests {
     use super::*;
 
+    #[test]
+    fn a_client_is_connected_while_all_its_remaining_tasks_are() {
+        use ConnectionState::{Closed, Connected, Disconnected};
+        let (senders, receiver) = channel(2);
+        let up = || Connected { server: "a".into() };
+        let changes = [(0, up()), (1, up()), (1, Disconnected), (1, Closed), (0, Closed)];
+        let seen = changes.map(|(task, state)| {
+            senders[task].set(state);
+            receiver.0.borrow().states.back().unwrap().clone()
+        });
+        assert_eq!(seen, [Disconnected, up(), Disconnected, up(), Closed]);
+    }
+
     #[tokio::test]
     async fn a_slow_reader_gets_the_latest_changes_and_no_repetitions() {
         let connected = |number: usize| ConnectionState::Connected { server: number.to_string() };
-        let (sender, receiver) = channel();
+        let (mut senders, receiver) = channel(1);
+        let sender = senders.remove(0);
         let mut events = receiver.events();
         for number in 0..100 {
             sender.set(connected(number));

@@ -43,7 +43,7 @@
 //! **Requirements.** A tokio runtime with I/O and time enabled. One [`SwarmMq`] is one task with
 //! one gateway connection, to any node. Under load it also opens direct connections to shard
 //! leaders. All handles made from a [`SwarmMq`] share these connections and keep them open. They
-//! can be used from any task.
+//! can be used from any task. [`Options::tasks`] makes a client use more processors.
 //!
 //! **Limits.** A producer has at most [`ProducerOptions::in_flight`] unanswered messages; then it
 //! waits. A consumer holds at most [`SubscribeOptions::credit_messages`] messages.
@@ -75,6 +75,7 @@ mod replies;
 pub mod socket;
 mod spans;
 mod subscribing;
+mod tasks;
 mod worker;
 
 use std::collections::VecDeque;
@@ -127,9 +128,9 @@ pub use self::{
     worker::{Job, JobError, Worker, stop_signal},
 };
 use self::{
-    connection::Access,
-    driver::{Command, Driver, Request, after},
+    driver::{Command, Request, after},
     events::StateReceiver,
+    tasks::Tasks,
 };
 
 /// Longest wait for the cluster status. Shorter than for other requests: operators need it at once.
@@ -158,6 +159,21 @@ pub struct KeyringState {
     pub rejected: Option<Error>,
 }
 
+impl KeyringState {
+    /// The state of two tasks together. Keys are replaced only when both have the new ones.
+    fn merge(self, other: Self) -> Self {
+        let (mut older, newer) =
+            if other.replaced < self.replaced { (other, self) } else { (self, other) };
+        older.undecryptable += newer.undecryptable;
+        older.missing.extend(newer.missing);
+        older.missing.sort_unstable();
+        older.missing.dedup();
+        older.problem = older.problem.or(newer.problem);
+        older.rejected = older.rejected.or(newer.rejected);
+        older
+    }
+}
+
 /// A client of one cluster. Clones share its connections.
 ///
 /// The client reconnects by itself when the gateway connection breaks or the node shuts down. It
@@ -170,7 +186,9 @@ pub struct KeyringState {
 /// the last of them is dropped, it ends in the background like [`SwarmMq::close`].
 #[derive(Clone, Debug)]
 pub struct SwarmMq {
+    /// The task that gets the requests of this handle.
     commands: mpsc::UnboundedSender<Command>,
+    tasks: std::sync::Arc<Tasks>,
     cluster: ClusterId,
     deadline: Duration,
     states: StateReceiver,
@@ -205,20 +223,10 @@ impl SwarmMq {
         options: impl TryInto<Options, Error: Into<Error>>,
     ) -> Result<Self, Error> {
         let options: Options = options.try_into().map_err(Into::into)?;
-        // The channel is unbounded because dropping a handle and settling cannot wait. The senders
-        // bound its contents: in-flight permits limit submissions, held messages limit settlements,
-        // waiting calls limit requests, and the number of handles limits the rest. The driver
-        // drains the channel without waiting for the network.
-        let (commands, inbox) = mpsc::unbounded_channel();
-        let (ready, first) = oneshot::channel();
-        let weak_commands = commands.downgrade();
-        let deadline = options.deadline;
-        let access = Access::new(&options)?;
+        let (tasks, cluster, states) = Tasks::start(&options).await?;
         let requesters = replies::Requesters::new(options.keyring.principal()).into();
-        let (sender, states) = events::channel();
-        tokio::spawn(Driver::new(options, access, inbox, weak_commands, ready, sender).run());
-        let cluster = first.await.map_err(|_| Error::Closed)??;
-        Ok(Self { commands, cluster, deadline, states, requesters })
+        let (commands, deadline) = (tasks.next(), options.deadline);
+        Ok(Self { commands, tasks: tasks.into(), cluster, deadline, states, requesters })
     }
 
     /// Connects to the cluster that the environment names: see [`Options::from_env`]. Fails like
@@ -232,6 +240,11 @@ impl SwarmMq {
         Self { requesters: Default::default(), ..self.clone() }
     }
 
+    /// A handle whose requests go to the next of the client's tasks.
+    pub(crate) fn on_next_task(&self) -> Self {
+        Self { commands: self.tasks.next(), ..self.clone() }
+    }
+
     /// Id of the connected cluster.
     pub fn cluster(&self) -> ClusterId {
         self.cluster
@@ -240,7 +253,7 @@ impl SwarmMq {
     /// Creates a producer with its own session. Never waits. If the client is closed, the first
     /// send fails.
     pub fn producer(&self, options: ProducerOptions) -> Producer {
-        Producer::new(self.commands.clone(), options, None)
+        Producer::new(self.tasks.next(), options, None)
     }
 
     /// Takes over the named producer `name`, so that at most one process publishes under this name.
@@ -276,7 +289,7 @@ impl SwarmMq {
             .map_err(|error| Error::Name { given: name.to_owned(), error })?;
         match self.admin(AdminRequest::ProducerTakeOver { name }).await? {
             Some(AdminResponse::Producer { producer, epoch }) => {
-                Ok(Producer::new(self.commands.clone(), options, Some((producer, epoch))))
+                Ok(Producer::new(self.tasks.next(), options, Some((producer, epoch))))
             }
             _ => Err(Error::unexpected()),
         }
@@ -391,16 +404,15 @@ impl SwarmMq {
     /// [`Error::Keyring`]: the keyring belongs to another cluster, and nothing changed. Cancel
     /// safety as for [`SwarmMq::reload_keyring`].
     pub async fn use_keyring(&self, keyring: ClientKeyring) -> Result<bool, Error> {
-        self.change_keyring(|reply| Command::UseKeyring(keyring, reply)).await
+        self.change_keyring(|reply| Command::UseKeyring(keyring.clone(), reply)).await
     }
 
     async fn change_keyring(
         &self,
-        command: impl FnOnce(oneshot::Sender<Result<bool, Error>>) -> Command,
+        command: impl Fn(oneshot::Sender<Result<bool, Error>>) -> Command,
     ) -> Result<bool, Error> {
-        let (reply, response) = oneshot::channel();
-        self.commands.send(command(reply)).map_err(|_| Error::Closed)?;
-        response.await.unwrap_or(Err(Error::Closed))
+        let mut results = self.tasks.call_all(command).await?.into_iter();
+        results.try_fold(false, |is_new, result| Ok(result? || is_new))
     }
 
     /// Returns the keys in use and the result of the last keyring check. [`Error::Closed`] if the
@@ -413,9 +425,8 @@ impl SwarmMq {
     /// # Ok(()) });
     /// ```
     pub async fn keyring_state(&self) -> Result<KeyringState, Error> {
-        let (reply, response) = oneshot::channel();
-        self.commands.send(Command::KeyringState(reply)).map_err(|_| Error::Closed)?;
-        response.await.map_err(|_| Error::Closed)
+        let states = self.tasks.call_all(Command::KeyringState).await?;
+        Ok(states.into_iter().reduce(KeyringState::merge).expect("a client has a task"))
     }
 
     /// Closes the client and all its sessions, even if other handles still exist. Producers finish
@@ -427,11 +438,8 @@ impl SwarmMq {
     /// the background.
     pub async fn close(self) {
         self.remove_reply_addresses().await;
-        let (done, ended) = oneshot::channel();
-        if self.commands.send(Command::Close { done }).is_ok() {
-            // An error means that the client had already ended.
-            let _ended: Result<(), _> = ended.await;
-        }
+        // An error means that the client had already ended.
+        let _ended: Result<_, _> = self.tasks.call_all(|done| Command::Close { done }).await;
     }
 }
 

@@ -106,6 +106,12 @@ pub struct Options {
     /// How much one session key may encrypt before the session derives a new one. Smaller limits
     /// are safe, larger ones are not.
     pub key_limits: KeyLimits,
+    /// Number of tasks that encrypt, decrypt and send, from 1 to 64. Default 1.
+    ///
+    /// On a runtime with several threads each can use a processor. Each has connections of its own,
+    /// which count against a quota. A new producer, consumer or puller goes to the next task and
+    /// stays there with its clones, so it takes several of them to gain anything.
+    pub tasks: usize,
     pub(crate) memory: Option<Arc<dyn MemoryNetwork>>,
 }
 
@@ -125,6 +131,7 @@ impl Options {
             sends_create: true,
             keyring_check_interval: Some(Duration::from_secs(1)),
             key_limits: KeyLimits::default(),
+            tasks: 1,
             memory: None,
         }
     }
@@ -188,6 +195,7 @@ impl Options {
         sends_create: bool,
         keyring_check_interval: into Option<Duration>,
         key_limits: KeyLimits,
+        tasks: usize,
     }
 
     /// Makes all connections through `network`. Only for `swarmmq-testing`; it may change.

@@ -183,7 +183,7 @@ impl SwarmMq {
     /// Like [`SwarmMq::puller`], but it sends nothing and creates nothing.
     pub fn puller_of_existing(&self, address: &str, group: &str) -> Result<Puller, Error> {
         let (group, address) = (parse_group(group)?, parse_address(address)?);
-        Ok(Puller { client: self.clone(), address, group, batches_keys: false })
+        Ok(Puller { client: self.on_next_task(), address, group, batches_keys: false })
     }
 
     /// Acknowledges a pulled message while its lease lasts.

@@ -82,9 +82,11 @@ impl SwarmMq {
                 self.ensure_group(address, &group, start, &options).await?;
             }
         }
-        let mut consumer = Consumer::join(self.commands.clone(), (named, matched), options).await?;
+        let client = self.on_next_task();
+        let mut consumer =
+            Consumer::join(client.commands.clone(), (named, matched), options).await?;
         if !wildcards.is_empty() {
-            consumer.watch(self, wildcards);
+            consumer.watch(&client, wildcards);
         }
         Ok(consumer)
     }

@@ -6,6 +6,7 @@ mod handles;
 mod removal;
 mod replies;
 mod settings;
+mod tasks;
 mod wildcards;
 mod worker;
 
