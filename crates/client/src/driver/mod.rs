@@ -34,7 +34,7 @@ use swarmmq_session::{
     latency_reports::LatencyReports,
     producer_connections::Via,
     quorum_search::QuorumSearch,
-    reconnect::{Attempt, GiveUp, Reconnect, ReconnectConfig, Step},
+    reconnect::{Attempt, ConnectFailure, GiveUp, Reconnect, ReconnectConfig, Step},
 };
 use tokio::{
     sync::{mpsc, oneshot},
@@ -246,6 +246,9 @@ impl Driver {
     async fn connect(&mut self, attempt: Attempt) -> bool {
         let connecting = Connection::open(attempt, self.access.clone(), self.clock);
         let Some(connected) = self.detached(connecting).await else { return false };
+        if let Some(why) = self.yield_to_gateway(&connected) {
+            self.explain_deadlines(Some(why));
+        }
         match connected.and_then(|gateway| self.admit(gateway)) {
             Ok(gateway) => self.serve_gateways(gateway).await,
             Err(ConnectError(failure)) => {
@@ -257,6 +260,19 @@ impl Driver {
                 true
             }
         }
+    }
+
+    /// Closes the direct connections if a quota refuses a gateway that is needed: they count
+    /// against it, and the client works without them. Returns the refusal.
+    fn yield_to_gateway(&mut self, result: &ConnectResult) -> Option<String> {
+        let Err(ConnectError(ConnectFailure::Refused { error, code: Some(Code::Quota) })) = result
+        else {
+            return None;
+        };
+        for node in self.direct.nodes() {
+            self.direct.disconnected(self.clock.now(), node, &mut self.producers);
+        }
+        Some(format!("the last connection was {error}"))
     }
 
     /// Serves a gateway connection, and those that replace it, until one breaks. False: the program
@@ -581,6 +597,7 @@ impl Driver {
 
     /// Returns the new connection if it replaces the gateway connection.
     fn on_failover_result(&mut self, result: ConnectResult) -> Option<Box<Gateway>> {
+        self.yield_to_gateway(&result);
         let gateway = result.and_then(|gateway| self.admit(gateway)).ok();
         let node = gateway.as_ref().map(|(_, ready)| ready.node);
         let is_replaced = self.reconnect.on_failover_result(self.clock.now(), node);

@@ -83,6 +83,11 @@ impl Driver {
             Some(reason) => ConnectionState::Degraded { server, reason },
             None => ConnectionState::Connected { server },
         });
+        self.explain_deadlines(outage);
+    }
+
+    /// Sets the cause that calls name when their deadline passes.
+    pub(super) fn explain_deadlines(&mut self, outage: Option<String>) {
         self.producers.outage.clone_from(&outage);
         self.consumers.outage.clone_from(&outage);
         self.requests.outage = outage;
@@ -112,6 +117,7 @@ impl Driver {
 
     /// Returns the new connection if it replaces the gateway connection.
     pub(super) fn on_search_result(&mut self, result: ConnectResult) -> Option<Box<Gateway>> {
+        self.yield_to_gateway(&result);
         let gateway = result.and_then(|gateway| self.admit(gateway)).ok();
         let found = gateway.as_ref().map(|(_, ready)| &ready.welcome.availability);
         let needs = self.needs();

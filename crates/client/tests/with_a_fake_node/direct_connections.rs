@@ -61,6 +61,24 @@ async fn messages_go_to_the_leader_and_via_the_gateway_when_it_is_gone() {
     drop((client, producer));
 }
 
+/// Promises P6 and P8. Found bug: its own direct connections kept a client from a new gateway.
+#[tokio::test]
+async fn a_direct_connection_gives_way_to_a_gateway_that_a_quota_refuses() {
+    let (gateway, leader) = (FakeNode::start().await, FakeNode::start_as(NodeId(2)).await);
+    let (client, _producer, mut at_gateway, request, first) =
+        informed(&gateway, leader.address()).await;
+    let mut direct = leader.accept().await;
+    direct.settle_down().await;
+    at_gateway.stored(request, 1).await;
+    soon(first).await.unwrap();
+    drop((gateway, at_gateway));
+    let refusal = leader.refuse(Code::Quota, "quota of connections");
+    assert!(soon(async { tokio::join!(refusal, direct.next()) }).await.1.is_none());
+    let impatient = client.producer(ProducerOptions::default().deadline(LONG / 100));
+    let error = soon(impatient.send(message())).await.unwrap_err();
+    assert!(error.to_string().contains("quota of connections"), "{error}");
+}
+
 #[tokio::test]
 async fn an_unreachable_leader_does_not_delay_messages() {
     let gateway = FakeNode::start().await;

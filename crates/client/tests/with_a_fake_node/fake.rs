@@ -90,19 +90,19 @@ impl FakeNode {
     pub(crate) async fn accept_as(&self, cluster: ClusterId) -> Peer {
         soon(async {
             loop {
-                let (stream, _) = self.listener.accept().await.unwrap();
-                let mut peer = Peer {
-                    stream,
-                    reader: FrameReader::new(),
-                    watched: false,
-                    responds_to_pings: true,
-                };
-                if peer.handshake(cluster, self.node).await.is_some() {
+                let mut peer = Peer::new(self.accept_silently().await);
+                if peer.handshake(cluster, self.node, None).await.is_some() {
                     return peer;
                 }
             }
         })
         .await
+    }
+
+    /// Refuses the next client after it has authenticated.
+    pub(crate) async fn refuse(&self, code: Code, why: &'static str) {
+        let mut peer = Peer::new(self.accept_silently().await);
+        assert_eq!(peer.handshake(CLUSTER, self.node, Some((code, why))).await, None);
     }
 
     /// Accepts a connection and sends nothing on it.
@@ -121,9 +121,18 @@ pub(crate) struct Peer {
 }
 
 impl Peer {
-    async fn handshake(&mut self, cluster: ClusterId, node: NodeId) -> Option<()> {
+    fn new(stream: TcpStream) -> Self {
+        Self { stream, reader: FrameReader::new(), watched: false, responds_to_pings: true }
+    }
+
+    async fn handshake(
+        &mut self,
+        cluster: ClusterId,
+        node: NodeId,
+        not_now: Option<(Code, &'static str)>,
+    ) -> Option<()> {
         let token = keyring(1).access_token();
-        let find = |_: &str| Candidates::only(token.clone());
+        let find = |_: &str| Candidates { not_now, ..Candidates::only(token.clone()) };
         let mut handshake = ServerHandshake::new(cluster, node, [7; 32]);
         loop {
             let (header, body) = self.read_frame().await?;
