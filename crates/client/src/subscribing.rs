@@ -27,7 +27,8 @@ impl SwarmMq {
     ///
     /// * [`Error::Name`]: the address or group name is invalid; nothing was sent.
     /// * [`Error::Failed`]: the cluster refused. Code `exists` means that the group exists with
-    ///   another lifetime. After code `deadline` a new group may exist all the same.
+    ///   another lifetime. After code `deadline` a new group may exist all the same. That of a
+    ///   wildcard stays too if one of its addresses refuses.
     /// * Cancel safe: if this future is dropped, the consumer leaves the group by itself.
     pub async fn subscribe(
         &self,

@@ -277,6 +277,26 @@ async fn create_noting_backlog(
     Ok(())
 }
 
+/// The failure of a wildcard's group at one address, with what stays of it (promise P8).
+fn stopped_at(
+    address: &Address,
+    (wildcard, group): (&Address, &GroupName),
+    error: Error,
+) -> Failure {
+    let failure = Failure::from(error);
+    Failure {
+        message: format!(
+            "stopped at {address}: {}; the addresses before it and future ones of {wildcard} keep messages for {group}",
+            failure.message
+        ),
+        hint: format!(
+            "{}; then repeat this command, or give up with `swarmmq group rm '{wildcard}' {group}`",
+            failure.hint
+        ),
+        ..failure
+    }
+}
+
 async fn create(
     client: &SwarmMq,
     (address, group): (&Address, &GroupName),
@@ -300,7 +320,7 @@ async fn create(
             Err(Error::Failed { code: Code::Exists, .. }) => note(format!(
                 "{address} keeps its own group {group}, which has another lifetime; if that one ends, the wildcard does not replace it\n  next: `swarmmq group ls {address}`"
             )),
-            result => result?,
+            result => result.map_err(|error| stopped_at(&address, (&named[0], group), error))?,
         }
     }
     if as_json {

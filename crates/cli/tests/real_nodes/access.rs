@@ -137,6 +137,16 @@ fn every_principal_can_do_what_its_rules_allow_and_nothing_else() {
 }
 
 #[test]
+fn a_wildcard_that_one_address_refuses_says_what_stays() {
+    let dev = Dev::up();
+    ok(&dev.run(&["send", "shop.a", "one"]));
+    ok(&dev.run(&["send", "shop.b", "two"]));
+    let keyring = add(&dev, "worker", &["--allow", "admin:shop", "--quota", "groups=2"]);
+    let output = dev.run(&["group", "create", "shop.>", "g", "--keyring", &keyring]);
+    fails(&output, 6, &["stopped at shop.b", "future ones of shop.> keep messages for g"]);
+}
+
+#[test]
 fn changed_rules_apply_to_connected_clients() {
     let dev = Dev::up();
     ok(&dev.run(&["send", "shop.orders", "one"]));
