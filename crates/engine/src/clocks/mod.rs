@@ -252,12 +252,13 @@ impl Clocks {
 
 /// Formats a time difference for messages to operators.
 pub(crate) fn in_words(ms: u64) -> String {
-    let seconds = ms / 1_000;
-    match seconds {
-        0..=119 => format!("{seconds} seconds"),
-        120..=7_199 => format!("{} minutes", seconds / 60),
-        7_200..=172_799 => format!("{} hours", seconds / 3_600),
-        _ => format!("{} days", seconds / 86_400),
+    // Clocks are often wrong by whole hours, and their jitter must not change the text.
+    let rounded = |unit_ms: u64| ms.saturating_add(unit_ms / 2) / unit_ms;
+    match [1_000, 60_000, 3_600_000, 86_400_000].map(rounded) {
+        [seconds @ ..120, ..] => format!("{seconds} seconds"),
+        [_, minutes @ ..120, ..] => format!("{minutes} minutes"),
+        [.., hours @ ..48, _] => format!("{hours} hours"),
+        [.., days] => format!("{days} days"),
     }
 }
 
@@ -306,6 +307,13 @@ mod tests {
             clocks.responded(now.monotonic, NodeId(node), now.monotonic, (now.wall, None));
         }
         clocks
+    }
+
+    #[test]
+    fn jitter_does_not_change_the_words_for_a_round_difference() {
+        for (seconds, text) in [(30, "30 seconds"), (3_600, "60 minutes"), (7_200, "2 hours")] {
+            assert_eq!([seconds * 1_000 - 9, seconds * 1_000 + 9].map(in_words), [text; 2]);
+        }
     }
 
     #[test]

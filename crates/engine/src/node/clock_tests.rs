@@ -227,7 +227,7 @@ fn after_downtime_deletions_wait_and_a_clock_that_returns_leaves_no_trace() {
         }
         assert_eq!(
             story.problems(),
-            ["by the clocks, 20 days passed between the last write and the start"]
+            ["by the clocks, 20 days passed without a write before a recent start"]
         );
         let published = story.cluster.now.wall;
         story.publish(2);

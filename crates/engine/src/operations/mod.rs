@@ -61,7 +61,7 @@ use crate::{
     wording::why_gone,
 };
 
-const NO_MEMORY: &str = "a node has no memory for this address or group (memory_full)\nnext: let consumers catch up, remove addresses and groups that are not needed, or give the node more memory and raise `limits.memory_mib` if it is set";
+const NO_MEMORY: &str = "a node has no memory for this address or group (memory_full)\nnext: if groups were just created, moved or removed, try again in 10 s; otherwise let consumers catch up, remove addresses and groups that are not needed, or give the node more memory and raise `limits.memory_mib` if it is set";
 const NO_SPACE_FOR_KEYS: &str = "that shard has no space for the deduplication keys of the address\nnext: choose another shard, or raise the setting dedup.max_keys";
 const MOVE_PENDING: &str = "the move is decided and continues by itself, but the new shard takes no messages yet\nnext: `swarmmq address info` shows the two shards, and `swarmmq status` whether both serve";
 const NO_CHANGES: &str = "this node accepts no changes at the moment";

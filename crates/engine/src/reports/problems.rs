@@ -288,7 +288,7 @@ fn time_in_doubt(this: &NodeView<'_>) -> Option<Problem> {
     } else {
         (
             Severity::Warning,
-            format!("by the clocks, {apart} passed between the last write and the start"),
+            format!("by the clocks, {apart} passed without a write before a recent start"),
             format!(
                 "what became due is delivered; in case the clocks are wrong, deletions by age wait another {left}"
             ),
