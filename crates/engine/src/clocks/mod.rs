@@ -34,6 +34,8 @@ const REQUEST_PAUSE: Duration = Duration::from_secs(5);
 const DISPUTE_PAUSE: Duration = Duration::from_millis(400);
 /// A response that took longer says too little about the other clock.
 const ROUND_TRIP_MAX: Duration = Duration::from_secs(5);
+/// Age of a reading at which its node has missed several requests.
+const READING_AGE_MAX: Duration = Duration::from_secs(30);
 /// Time after the start for which a node waits for the clocks of a majority. After it, the node's
 /// own clock counts.
 const ALONE_AFTER: Duration = Duration::from_secs(10);
@@ -46,7 +48,8 @@ pub(crate) struct Clocks {
     next_request: Instant,
     logged: Logged,
     own: Offset,
-    others: BTreeMap<NodeId, Offset>,
+    /// The other clocks, and when each was read.
+    others: BTreeMap<NodeId, (Offset, Instant)>,
     /// Number of members, this node included. `None`: this node has not learned them yet.
     members: Option<usize>,
     /// Agreed time. `None`: too few clocks are known.
@@ -153,7 +156,7 @@ impl Clocks {
 
     /// Whether to request the clocks of the other nodes now.
     pub(crate) fn is_request_due(&mut self, now: Instant) -> bool {
-        let mut known = self.others.values().chain(&self.agreed);
+        let mut known = self.others.values().map(|(offset, _)| offset).chain(&self.agreed);
         let differs = known.any(|other| other.abs_diff(self.own) > JUMP_MIN_MS);
         let early = if differs { REQUEST_PAUSE - DISPUTE_PAUSE } else { Duration::ZERO };
         let is_due = now + early >= self.next_request;
@@ -186,11 +189,28 @@ impl Clocks {
         let better =
             time.filter(|(time, leads)| !self.is_established || self.time.yields_to(time, *leads));
         self.is_established |= better.is_some();
-        self.others.insert(node, offset_of(made_at, wall));
+        self.others.insert(node, (offset_of(made_at, wall), now));
         self.agree();
         if let Some((time, _)) = better {
             self.time.adopt(&time, (made_at, error), self.believed());
         }
+    }
+
+    fn majority_size(&self) -> usize {
+        self.members.unwrap_or(1) / 2 + 1
+    }
+
+    /// Those of `clocks` that count, and the time that a majority of the members has reached.
+    fn reached(&self, mut clocks: Vec<Offset>) -> (Vec<Offset>, Option<Offset>) {
+        let majority = self.majority_size();
+        let has_majority = clocks.len() >= majority;
+        let is_set = |offset: &Offset| wall_at(self.started, *offset) >= PLAUSIBLE_FROM;
+        if clocks.iter().any(is_set) {
+            clocks.retain(is_set);
+        }
+        clocks.sort_unstable_by(|a, b| b.cmp(a));
+        let reached = clocks.get(majority - 1).or(clocks.last()).copied();
+        (clocks, reached.filter(|_| has_majority))
     }
 
     /// Computes the agreed time. Clocks that were never set are ignored.
@@ -198,17 +218,8 @@ impl Clocks {
     /// If too few clocks are known, the previous agreed time stays valid, so a new member does not
     /// make the time unknown.
     fn agree(&mut self) {
-        let now = self.started;
-        let is_set = |offset: &Offset| wall_at(now, *offset) >= PLAUSIBLE_FROM;
-        let is_any_set = self.all().any(|(_, offset)| is_set(&offset));
-        let all = self.all().map(|(_, offset)| offset);
-        let mut known: Vec<Offset> = all.filter(|offset| !is_any_set || is_set(offset)).collect();
-        known.sort_unstable_by(|a, b| b.cmp(a));
-        // The clocks of a majority have reached this time.
-        let majority = self.members.unwrap_or(1) / 2 + 1;
-        let has_majority = self.others.len() + 1 >= majority;
-        let reached = known.get(majority - 1).or(known.last()).filter(|_| has_majority);
-        self.agreed = reached.copied().or(self.agreed);
+        let (known, reached) = self.reached(self.all().map(|(_, offset)| offset).collect());
+        self.agreed = reached.or(self.agreed);
         if self.is_established {
             return self.time.compare(self.believed());
         }
@@ -216,13 +227,13 @@ impl Clocks {
         let (Some(members), Some(agreed)) = (self.members, self.agreed) else { return };
         // Of two clocks that differ, either may be wrong: a third one is worth waiting for.
         let alike = known.iter().filter(|clock| clock.abs_diff(agreed) <= MEASURING_ERROR_MS);
-        self.is_established = alike.count() >= majority
+        self.is_established = alike.count() >= self.majority_size()
             || self.others.len() + 1 >= members
             || self.now.since(self.started) >= ALONE_AFTER;
     }
 
     fn all(&self) -> impl Iterator<Item = (NodeId, Offset)> + '_ {
-        let others = self.others.iter().map(|(node, offset)| (*node, *offset));
+        let others = self.others.iter().map(|(node, (offset, _))| (*node, *offset));
         others.chain([(self.me, self.own)])
     }
 
@@ -235,6 +246,17 @@ impl Clocks {
         let agreed = self.agreed.filter(|_| against * 2 > self.members.unwrap_or(1))?;
         // If all clocks differ, most contradict even the one that is used.
         Some(offset - agreed).filter(|error| error.unsigned_abs() > limit)
+    }
+
+    /// Whether the clock of `node` is too wrong for a leader. Old readings do not count: each node
+    /// can have another one of a lost node, and they would pass their shards back and forth.
+    pub(crate) fn bars_from_leading(&self, node: NodeId) -> bool {
+        let Some((_, offset)) = self.all().find(|(known, _)| *known == node) else { return false };
+        let recent = self.others.values().filter(|(_, at)| self.now.since(*at) < READING_AGE_MAX);
+        let recent = recent.map(|(offset, _)| *offset).chain([self.own]);
+        let differs = |other: &Offset| other.abs_diff(offset) > CLOCK_DRIFT_MAX.as_millis() as u64;
+        recent.clone().filter(differs).count() >= self.majority_size()
+            && self.reached(recent.collect()).1.as_ref().is_some_and(differs)
     }
 
     /// The two clocks that are furthest apart, if no majority shows which one is wrong.
@@ -307,6 +329,21 @@ mod tests {
             clocks.responded(now.monotonic, NodeId(node), now.monotonic, (now.wall, None));
         }
         clocks
+    }
+
+    #[test]
+    fn old_readings_of_a_lost_node_do_not_decide_who_leads() {
+        let views = [0, 3 * DAY].map(|lost| {
+            let mut clocks = clocks(0, &[2 * DAY, DAY, lost, 0]);
+            let at_first = clocks.bars_from_leading(NodeId(3));
+            clocks.correct(at(40, 0));
+            for (node, off) in [(2, 2 * DAY), (3, DAY), (5, 0)] {
+                let now = at(40, off);
+                clocks.responded(now.monotonic, NodeId(node), now.monotonic, (now.wall, None));
+            }
+            (at_first, clocks.bars_from_leading(NodeId(3)))
+        });
+        assert_eq!(views, [(true, true), (false, true)]);
     }
 
     #[test]

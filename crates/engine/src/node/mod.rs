@@ -856,7 +856,7 @@ impl Node {
             let reasons = [
                 (nodes[&me].is_avoided, TransferReason::Avoided),
                 (is_slow, TransferReason::Slow),
-                (self.clocks.error_ms(me).is_some(), TransferReason::WrongClock),
+                (self.clocks.bars_from_leading(me), TransferReason::WrongClock),
             ];
             let unfit = reasons.into_iter().find_map(|(applies, reason)| applies.then_some(reason));
             self.placement.rebalance(&mut self.context, &nodes, unfit);
@@ -877,7 +877,7 @@ impl Node {
                 || cx.reach.reaches(node) && overlay.liveness(node) != Verdict::Dead,
             is_dead: overlay.verdict(node) == Verdict::Dead,
             may_lead: overlay.fitness().may_lead(cx.now.monotonic, node)
-                && self.clocks.error_ms(node).is_none()
+                && !self.clocks.bars_from_leading(node)
                 && !cx.restricted.contains(&Subject::Node(node)),
             is_avoided: cx.restricted.contains(&Subject::Node(node)),
             fit_since: overlay.fitness().fit_since(node),
