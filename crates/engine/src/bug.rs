@@ -133,6 +133,8 @@ pub enum Bug {
     ForgetLogStart,
     /// Let a redriven message expire with its original.
     ExpireRedriven,
+    /// Leave the segments unchecked that a start has skipped.
+    TrustSkippedSegments,
 }
 
 /// All planted bugs, in the order of [`Bug`].
@@ -201,13 +203,14 @@ pub const ALL: &[Bug] = &[
     Bug::ReleaseNamedChunks,
     Bug::ForgetLogStart,
     Bug::ExpireRedriven,
+    Bug::TrustSkippedSegments,
 ];
 
 /// The planted bugs of one run.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Bugs(u64);
+pub struct Bugs(u128);
 
-const _: () = assert!(ALL.len() <= u64::BITS as usize);
+const _: () = assert!(ALL.len() <= u128::BITS as usize);
 
 impl Bugs {
     /// No bug, as in production.

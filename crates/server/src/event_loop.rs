@@ -955,6 +955,7 @@ impl EventLoop<'_> {
         }
         effects.reads.into_iter().for_each(|request| self.disk.read(request));
         effects.release.into_iter().for_each(|segment| self.disk.release(segment));
+        effects.log_start.into_iter().for_each(|segment| self.disk.advance_start(segment));
         for (id, bytes) in effects.sends {
             let connection = id.0 as usize;
             let Some(link) = self.links.get_mut(&connection) else { continue };

@@ -521,7 +521,7 @@ impl Log {
         let mut records = 0;
         let mut buffer = Vec::new();
         for sequence in recovery.order().to_vec() {
-            files.read_whole(sequence, &mut buffer)?;
+            files.read_for_recovery(sequence, &mut buffer)?;
             if buffer.len() < SEGMENT_HEADER_BYTES as usize {
                 buffer.resize(SEGMENT_HEADER_BYTES as usize, 0);
             }

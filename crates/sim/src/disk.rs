@@ -29,7 +29,7 @@ pub enum Landing {
 /// Position of a flipped bit, so that it can be flipped back.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Flip {
-    segment: u32,
+    pub(crate) segment: u32,
     offset: usize,
     mask: u8,
 }
@@ -192,6 +192,16 @@ impl Disk {
         }
         self.proven.retain(|extent| extent.segment != segment);
         self.latest.retain(|extent| extent.segment != segment);
+    }
+
+    /// See [`swarmmq_engine::node::Effects::log_start`].
+    pub fn advance_start(&mut self, start: u32) {
+        self.start = self.start.max(start);
+    }
+
+    /// Whether a start skips this segment.
+    pub fn skips(&self, segment: u32) -> bool {
+        segment < self.start
     }
 
     /// Flips one bit at rest, somewhere below the synced watermark.

@@ -328,6 +328,11 @@ settings! {
     "history.trace_slow" => TraceSlow, trace_slow: Duration = secs(5),
         OrNever(Time(ms(1), Duration::MAX)), Revert::ByEntry,
         "A message is traced if one of its steps takes this long";
+    "log.scrub_interval" => ScrubInterval, scrub_interval: Duration = days(1),
+        Time(secs(1), days(365)), Revert::ByNode,
+        "Time after which a node checks the stored messages on its disk again";
+    "log.scrub_rate" => ScrubRate, scrub_rate: u64 = 8 << 20, Mebibytes(1, 1 << 10), Revert::ByNode,
+        "Most bytes per second that a node reads to check the stored messages on its disk";
     "membership.dead_after" => DeadAfter, dead_after: Duration = ms(750), Time(ms(250), secs(10)),
         Revert::ByNode,
         "Further silence after which two observers declare a suspect node dead";

@@ -161,3 +161,32 @@ fn a_disk_restored_to_an_older_state_rejoins_as_a_new_one() {
     assert!(nodes.members[2].log().contains("the log is missing"));
     assert_ne!(identity(&data), before);
 }
+
+#[test]
+#[ignore = "long"]
+fn a_restart_skips_a_backlog_and_the_scrubber_repairs_it() {
+    let mut nodes = Nodes::up(3);
+    let data = nodes.members[0].data.clone();
+    let body = data.with_file_name("body");
+    fs::write(&body, vec![b'x'; 900_000]).unwrap();
+    let send = ["send", "backlog", "--file", body.to_str().unwrap(), "--count", "450"];
+    for words in [&send[..], &["settings", "set", "log.scrub_rate=1GiB"]] {
+        ok(&nodes.command(&nodes.all(), words).output().unwrap());
+    }
+    let log = data.join("log");
+    until("the start is behind the second segment", PATIENCE, || {
+        aside(&log, "start-").iter().any(|start| *start > log.join("start-00000002"))
+    });
+    nodes.kill(0);
+    let segment = log.join("00000002.seg");
+    damage(&segment, 5_000_000..7_000_000);
+    nodes.start(0);
+    until("the segment is dropped", PATIENCE, || !segment.exists());
+    let node = &nodes.members[0];
+    until("nothing is missing", PATIENCE, || {
+        let names = ["shards_damaged", "log_segments_unchecked", "log_segments_damaged_total"];
+        names.map(|name| node.metric(&format!("swarmmq_{name}"))) == [0.0, 0.0, 1.0].map(Some)
+    });
+    assert!(!node.log().contains("the log is damaged"), "{}", node.log());
+    nodes.wait_healthy();
+}

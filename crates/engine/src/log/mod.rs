@@ -9,6 +9,7 @@
 pub mod record;
 pub mod recovery;
 pub mod segment;
+pub(crate) mod verifier;
 pub mod writer;
 
 #[cfg(test)]

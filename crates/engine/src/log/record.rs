@@ -151,6 +151,12 @@ pub(crate) struct Found<'a> {
     pub bytes: usize,
 }
 
+/// Size of the whole record that begins with `head`, a whole header. `None`: it is no record.
+pub(super) fn length_of(head: &[u8]) -> Option<usize> {
+    let body_bytes = u32::from_be_bytes(head[..4].try_into().expect("4 of 40 bytes")) as usize;
+    (body_bytes <= MAX_BODY_BYTES && head[5..8] == [0; 3]).then(|| record_bytes(body_bytes))
+}
+
 /// Reads the record at the start of `bytes`. `None`: it is incomplete or its checksum does not
 /// match.
 pub(crate) fn read(segment_id: SegmentId, bytes: &[u8]) -> Option<Found<'_>> {
@@ -158,11 +164,7 @@ pub(crate) fn read(segment_id: SegmentId, bytes: &[u8]) -> Option<Found<'_>> {
     let number =
         |at: usize| u32::from_be_bytes(head[at..at + 4].try_into().expect("4 of 40 bytes"));
     let long = |at: usize| u64::from_be_bytes(head[at..at + 8].try_into().expect("8 of 40 bytes"));
-    let body_bytes = number(0) as usize;
-    if body_bytes > MAX_BODY_BYTES || head[5..8] != [0; 3] {
-        return None;
-    }
-    let total = record_bytes(body_bytes);
+    let (body_bytes, total) = (number(0) as usize, length_of(head)?);
     let record = bytes.get(..total)?;
     let crc = number(12);
     if crc_of(segment_id, record, &[]) != crc {

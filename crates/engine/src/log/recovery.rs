@@ -7,7 +7,8 @@
 //! the disk, and none of it was acknowledged.
 //!
 //! Segments below the *start* of the log only hold payloads and chunks, and are released in any
-//! order. There the chain begins anew after each gap.
+//! order. They are skipped, so that a restart takes no longer with a backlog. The scrubber checks
+//! them afterwards.
 
 use super::{
     Config, Position, Tail,
@@ -79,7 +80,8 @@ impl Recovery {
     }
 
     /// Sets the start of the log: the segment after the highest one that was released while an
-    /// older one existed. The disk has to remember it before such a release.
+    /// older one existed, or the latest [one that the node named](crate::node::Effects::log_start)
+    /// if that is higher. The disk has to remember it before such a release.
     pub fn starting_at(self, start: u32) -> Self {
         Self { start, ..self }
     }
@@ -101,12 +103,13 @@ impl Recovery {
     }
 
     /// Reads one whole segment and calls `visit` for every record that is whole and in its place.
+    /// Of a segment below the start it needs only the header, and visits nothing.
     pub fn segment(&mut self, sequence: u32, bytes: &[u8], visit: &mut dyn FnMut(RecordRef<'_>)) {
         assert_eq!(self.order.get(self.next), Some(&sequence), "segments are read in their order");
-        if sequence <= self.start
-            && self.order[..self.next].last() != sequence.checked_sub(1).as_ref()
-        {
-            (self.started, self.end) = (false, None);
+        let follows_skipped = self.order[..self.next].last().is_some_and(|it| *it < self.start);
+        if follows_skipped && sequence > self.start {
+            // A release would have moved the start, so the segments from there on are lost.
+            self.end = Some((Position { segment: self.start, offset: 0 }, true));
         }
         self.next += 1;
         let here = |offset: usize| Position { segment: sequence, offset: offset as u32 };
@@ -114,6 +117,9 @@ impl Recovery {
             // A segment of another log must not be overwritten.
             self.foreign = true;
             self.corrupt.push((here(0), here(bytes.len())));
+            return;
+        }
+        if sequence < self.start {
             return;
         }
         let first = SEGMENT_HEADER_BYTES as usize;
@@ -215,7 +221,8 @@ impl Recovery {
         assert_eq!(self.next, self.order.len(), "every segment was read");
         if self.tail.position.segment < self.start {
             // Only old payloads are left. Writing after them would use numbers of segments again.
-            let lost = (self.tail.position, Position { segment: self.start, offset: u32::MAX });
+            let start = Position { segment: self.start, offset: 0 };
+            let lost = (start, Position { offset: u32::MAX, ..start });
             return Verdict::Corrupt { ranges: vec![lost], tail: None };
         }
         if !self.corrupt.is_empty() {

@@ -428,3 +428,43 @@ proptest! {
         check_landing(&disk, synced, &records, "prefix");
     }
 }
+
+/// Where the [`Verifier`](verifier::Verifier) ends in the first segment.
+fn verified_to(file: &[u8], piece_bytes: usize) -> usize {
+    let mut verifier = verifier::Verifier::new(CONFIG, 1);
+    loop {
+        let rest = &file[verifier.next().offset as usize..];
+        if !verifier.push(&rest[..piece_bytes.min(rest.len())]) {
+            return verifier.end().offset as usize;
+        }
+    }
+}
+
+#[test]
+fn the_verifier_ends_at_the_last_record_or_before_any_wrong_or_missing_byte() {
+    let (mut disk, last, _, writer) = write(&[vec![1, 300], vec![0, 2000, 17]]);
+    disk.apply(&last);
+    let (file, end) = (disk.0.get_mut(&1).unwrap(), writer.tail().position.offset as usize);
+    assert_eq!([1, 7, 4096, 1 << 20].map(|piece| verified_to(file, piece)), [end; 4]);
+    for at in 0..end {
+        assert!(verified_to(&file[..at], 1000) <= at);
+        file[at] ^= 0x10;
+        assert!(verified_to(file, 1000) <= at, "byte {at}");
+        file[at] ^= 0x10;
+    }
+}
+
+#[test]
+fn damage_below_the_start_is_skipped_but_a_missing_first_segment_is_corruption() {
+    let (mut disk, last, ..) = write(&vec![vec![5000]; 10]);
+    disk.apply(&last);
+    disk.0.get_mut(&1).unwrap()[5000] ^= 1;
+    let verdict = |disk: &Disk| {
+        let mut recovery = Recovery::new(CONFIG, disk.0.keys().copied().collect()).starting_at(3);
+        disk.0.iter().for_each(|(sequence, bytes)| recovery.segment(*sequence, bytes, &mut |_| {}));
+        recovery.finish()
+    };
+    assert!(matches!(verdict(&disk), Verdict::Clean { .. }));
+    disk.0.remove(&3);
+    assert!(matches!(verdict(&disk), Verdict::Corrupt { .. }));
+}

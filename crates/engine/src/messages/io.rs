@@ -292,6 +292,8 @@ pub struct ReadRequest {
     pub position: Position,
     /// Number of bytes.
     pub length: u32,
+    /// It checks the disk, so the page cache must not answer it, and need not keep it.
+    pub is_scrub: bool,
 }
 
 /// A node to keep a link with.
@@ -323,6 +325,9 @@ pub struct Effects {
     /// Segments that hold nothing needed any more. This is already durable, so their files may be
     /// recycled. If an older one exists, see [`Recovery::starting_at`](crate::log::Recovery).
     pub release: Vec<u32>,
+    /// A restart needs no records below this segment. This is already durable too. A disk that
+    /// forgets it only restarts more slowly.
+    pub log_start: Option<u32>,
     /// Encoded frames, to append to the pending bytes of their connections.
     pub sends: Vec<(ConnectionId, BytesMut)>,
     /// Packets, each with the neighbour that is its next hop. Packets of one class to one neighbour

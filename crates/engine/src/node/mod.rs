@@ -129,7 +129,7 @@ impl Node {
         now: Now,
         writer: Writer,
         shards: Vec<Shard>,
-        segments: Vec<u32>,
+        segments: (Vec<u32>, u32),
     ) -> Self {
         let logged = shards.iter().map(Shard::logged).max_by_key(|logged| logged.time);
         let storage = Storage::new(&config, now.monotonic, writer, segments);
@@ -443,6 +443,7 @@ impl Node {
         self.leader.tune(settings);
         self.peers.overlay_mut().tune(settings);
         self.storage.write_pause = settings.write_pause;
+        self.storage.scrubber.tune(settings);
         for index in cx.shards.indices() {
             let shard = cx.shards.quiet_mut(index);
             shard.tune(settings);
@@ -1040,6 +1041,8 @@ impl Node {
                 let is_last = cx.is_draining && self.leader.is_idle();
                 out.release.extend(self.storage.clean(cx.now.monotonic, &mut cx.shards, is_last));
             }
+            self.storage.scrub(cx.now.monotonic, &cx.shards);
+            out.log_start = self.storage.take_new_start();
             out.format = self.storage.take_new_format();
             out.append = self.storage.write(cx.now, &cx.shards);
             if out.append.is_some() {
@@ -1104,6 +1107,11 @@ impl Node {
             Some(Reading::Payload(payload_read)) => self.peers.fetched(cx, payload_read, result),
             Some(Reading::Export(read)) => read.respond(cx, result),
             Some(Reading::Copy(copied)) => self.storage.write_copy(&mut cx.shards, copied, result),
+            Some(Reading::Scrub) => {
+                if let Some(what) = self.storage.scrubbed(cx.now.monotonic, &cx.shards, result) {
+                    self.history.record(cx, Body::Damage { what });
+                }
+            }
             Some(Reading::Shard { shard, place }) => {
                 cx.shards.get_mut(shard).read(place, result);
                 let is_readable = cx.shards[shard].stopped().is_none();
@@ -1242,6 +1250,11 @@ impl Node {
     /// progress.
     pub fn report(&self) -> Report {
         metric_values::report(&self.components())
+    }
+
+    /// Segments that the scrubber has still to check in this pass, or that wait for their repair.
+    pub fn unchecked_segments(&self) -> usize {
+        self.storage.scrubber.unchecked_count()
     }
 
     /// What is missing from the shards here because of disk damage, as text.

@@ -41,14 +41,16 @@ fn damage_records(
     is_one: impl Fn(&RecordRef<'_>) -> bool,
 ) -> usize {
     let host = cluster.hosts.get_mut(&node).unwrap();
-    let mut recovery =
-        Recovery::new(host.config.log(), host.disk.keys().copied().collect()).starting_after_gaps();
     let mut positions = Vec::new();
-    for sequence in recovery.order().to_vec() {
-        recovery.segment(sequence, &host.disk[&sequence], &mut |record| {
-            let record = RecordRef { kind: record.kind & !WITH_MOVES, ..record };
-            positions.extend(is_one(&record).then_some(record.position));
-        });
+    for (sequence, bytes) in &host.disk {
+        Recovery::new(host.config.log(), vec![*sequence]).segment(
+            *sequence,
+            bytes,
+            &mut |record| {
+                let record = RecordRef { kind: record.kind & !WITH_MOVES, ..record };
+                positions.extend(is_one(&record).then_some(record.position));
+            },
+        );
     }
     for Position { segment, offset } in &positions {
         host.disk.get_mut(segment).unwrap()[*offset as usize] ^= 1;
@@ -558,4 +560,113 @@ fn damaged_chunks_and_missing_segments_of_a_backlog_are_fetched() {
         }
     }
     assert_eq!(fetch_all(&mut cluster, "g"), sent);
+}
+
+/// Places of the messages and chunks whose bytes on the disk of `node` are wrong.
+fn latent_damage(cluster: &Cluster, node: NodeId) -> Vec<Position> {
+    let host = &cluster.hosts[&node];
+    let states = || host.node.iter().flat_map(Node::shards).map(Shard::state);
+    let messages = states().flat_map(|state| state.queues.values()).flat_map(|queue| queue.all());
+    let messages = messages.map(|(_, it)| (it.place, it.length as usize, it.crc));
+    let chunks = states()
+        .flat_map(|state| state.packed())
+        .filter_map(|chunk| chunk.stored.map(|(place, crc)| (place, chunk.encoded().0.len(), crc)));
+    let is_wrong = |(place, length, crc): &(Position, usize, u32)| {
+        let file = host.disk.get(&place.segment);
+        let bytes = file.and_then(|file| file.get(place.offset as usize..)?.get(..*length));
+        bytes.is_none_or(|bytes| crate::log::crc32c(bytes) != *crc)
+    };
+    messages.chain(chunks).filter(is_wrong).map(|(place, ..)| place).collect()
+}
+
+/// Places of the messages, or of the chunks, in segments that a restart does not replay.
+fn old_places(node: &Node, of_chunks: bool) -> Vec<Position> {
+    let end = node.shards().iter().map(Shard::floor_segment).min().unwrap();
+    let states = || node.shards().iter().map(Shard::state);
+    let messages = states().flat_map(|it| it.queues.values()).flat_map(|queue| queue.all());
+    let mut places: Vec<Position> = match of_chunks {
+        true => states().flat_map(|it| it.packed()).filter_map(|it| Some(it.stored?.0)).collect(),
+        false => messages.map(|(_, it)| it.place).collect(),
+    };
+    places.retain(|place| place.segment < end);
+    places
+}
+
+fn scrub_every(cluster: &mut Cluster, interval: &str) {
+    let (name, value) = ("log.scrub_interval".to_owned(), interval.to_owned());
+    let client = cluster.connect(NodeId(1));
+    let set = Frame::Admin(Admin(AdminRequest::SettingSet { name, value }));
+    assert_eq!(cluster.request(client, &set), Frame::Response(Response::ok()));
+}
+
+/// Promise P8. Each node in turn, so that only repaired copies are left.
+#[test]
+fn random_damage_in_a_backlog_is_repaired_although_no_consumer_reads_it() {
+    let (mut cluster, sent) = with_an_old_backlog();
+    let mut draws = (0..).map(swarmmq_protocol::split_mix::mix);
+    let mut below = |end: usize| draws.next().unwrap() as usize % end;
+    for round in 0..12 {
+        let (node, restarts) = (NodeId(1 + round % 3), round < 3);
+        if round == 3 {
+            scrub_every(&mut cluster, "1s");
+        }
+        let places = old_places(cluster.node(node), round % 4 == 3);
+        let Position { segment, offset } = places[below(places.len())];
+        let file = cluster.hosts.get_mut(&node).unwrap().disk.get_mut(&segment).unwrap();
+        match below(3) {
+            0 => file[offset as usize + below(8)] ^= 1 << below(8),
+            1 => file[below(offset as usize)..=offset as usize + 8].fill(0xff),
+            _ => file[below(offset as usize)..].fill(0),
+        }
+        assert_ne!(latent_damage(&cluster, node), [], "round {round}");
+        if restarts {
+            cluster.kill(node);
+            cluster.start(node);
+        }
+        cluster.until("repaired", Duration::from_secs(30), |cluster| {
+            cluster.is_healthy()
+                && cluster.node(node).storage.scrubber.damaged().next().is_none()
+                && latent_damage(cluster, node).is_empty()
+        });
+        cluster.pass(NAMED_WITHIN);
+    }
+    assert_eq!(fetch_all(&mut cluster, "g"), sent);
+}
+
+#[test]
+fn the_scrubber_leaves_a_whole_log_alone_and_keeps_its_rate() {
+    let (mut cluster, _) = with_an_old_backlog();
+    let copies = cluster.node(NodeId(1)).storage.copies_total;
+    scrub_every(&mut cluster, "1s");
+    let unchecked = |cluster: &mut Cluster| cluster.node(NodeId(1)).unchecked_segments();
+    cluster.until("a pass begins", Duration::from_secs(2), |it| unchecked(it) > 0);
+    let began = cluster.now.monotonic;
+    let live = cluster.node(NodeId(1)).shards().iter().flat_map(|it| it.state().live_segments());
+    let count = live.map(|it| it.0).collect::<std::collections::BTreeSet<_>>().len() as u32;
+    cluster.until("it ends", Duration::from_secs(5), |it| unchecked(it) == 0);
+    assert!(cluster.now.monotonic.since(began) >= (count - 2) * Duration::from_millis(31));
+    let storage = &cluster.node(NodeId(1)).storage;
+    assert_eq!((storage.scrubber.damaged_total, storage.copies_total), (0, copies));
+}
+
+#[test]
+fn the_only_replica_reports_damage_in_its_backlog_and_keeps_the_other_messages() {
+    let (mut cluster, mut sender) = (healthy(1), Sender::new(1));
+    ADDRESSES.into_iter().for_each(|address| fill(&mut cluster, &mut sender, address, 12));
+    damage_first(&mut cluster, NodeId(1), 1);
+    scrub_every(&mut cluster, "1s");
+    cluster.pass(Duration::from_secs(30));
+    assert!(lacking(&cluster)[0].starts_with("1 messages"), "{:?}", lacking(&cluster));
+    assert_eq!(cluster.node(NodeId(1)).storage.scrubber.damaged_total, 1);
+    assert_eq!(fetch_all(&mut cluster, "g"), 3 * (1 + 12 * 8));
+}
+
+#[test]
+fn a_restart_needs_few_segments_of_a_growing_backlog() {
+    let (mut cluster, mut sender) = (healthy(1), Sender::new(1));
+    fill(&mut cluster, &mut sender, "a", 200);
+    let node = cluster.node(NodeId(1));
+    let (active, copies) = (node.storage.writer.active_segment(), node.storage.copies_total);
+    let floor = node.shards().iter().map(Shard::floor_segment).min().unwrap();
+    assert!(active > 20 && active - floor <= 5 && copies == 0, "{floor} to {active}, {copies}");
 }

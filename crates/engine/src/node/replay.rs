@@ -43,31 +43,17 @@ pub struct Replay {
     segments: Vec<u32>,
     /// No shard needs the records of earlier segments.
     start: u32,
-    /// Where the last whole record of each of those ends.
-    verified: BTreeMap<u32, u32>,
     error: Option<String>,
 }
 
 impl Replay {
     pub(crate) fn new(config: Config) -> Self {
-        Self {
-            config,
-            shards: BTreeMap::new(),
-            segments: Vec::new(),
-            start: 0,
-            verified: BTreeMap::new(),
-            error: None,
-        }
+        Self { config, shards: BTreeMap::new(), segments: Vec::new(), start: 0, error: None }
     }
 
     /// Adds one verified record. Records must come in log order.
     pub fn record(&mut self, record: &RecordRef<'_>) {
         if self.error.is_some() {
-            return;
-        }
-        if record.position.segment < self.start {
-            let Position { segment, offset } = record.position;
-            self.verified.insert(segment, offset + record.body.len() as u32);
             return;
         }
         if record.shard != ShardId::CLUSTER.0 && record.shard >= SHARDS_MAX {
@@ -89,20 +75,21 @@ impl Replay {
         (self.segments, self.start) = (recovery.order().to_vec(), recovery.start());
     }
 
-    /// What was not found below the start of the log. It was released, or it is lost.
+    /// The segments that were not found below the start of the log. They were released, or lost.
     fn gaps(&self) -> Vec<(Position, Position)> {
         let (mut gaps, mut from) = (Vec::new(), Position { segment: 0, offset: u32::MAX });
-        for (&segment, &end) in self.verified.iter().chain([(&self.start, &0)]) {
+        let old = self.segments.iter().copied().filter(|segment| *segment < self.start);
+        for segment in old.chain([self.start]) {
             if segment > from.segment + 1 {
                 gaps.push((from, Position { segment, offset: 0 }));
             }
-            from = Position { segment, offset: end };
+            from = Position { segment, offset: u32::MAX };
         }
         gaps
     }
 
     /// Returns the node, ready to run. `read` fetches bytes of records that were verified while the
-    /// log was read.
+    /// log was read, and chunks, which have checksums of their own.
     pub fn finish(
         mut self,
         verdict: &Verdict,
@@ -151,7 +138,7 @@ impl Replay {
             shard.check_gaps_after(tail.position, self.gaps());
             shards.push(shard);
         }
-        Ok(Node::assemble(self.config, now, writer, shards, self.segments))
+        Ok(Node::assemble(self.config, now, writer, shards, (self.segments, self.start)))
     }
 }
 

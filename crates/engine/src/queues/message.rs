@@ -76,6 +76,11 @@ impl Message {
         }
     }
 
+    /// Position after the last byte of its payload.
+    pub(super) fn end(&self) -> Position {
+        Position { offset: self.place.offset.saturating_add(self.length), ..self.place }
+    }
+
     /// Whether it has a key, or another priority than the normal one.
     pub(super) fn is_marked(&self) -> bool {
         self.key.is_some() || self.priority != Priority::Normal

@@ -430,6 +430,14 @@ impl State {
         found.collect()
     }
 
+    /// Whether a payload ends behind `place`, in the same segment. Cost: O(chunks + open messages).
+    pub(crate) fn has_payload_beyond(&self, place: Position) -> bool {
+        let indexes = self.queues.active().flat_map(|queue| [&queue.messages, &queue.delayed]);
+        let mut some = indexes.flat_map(|index| index.scan(0, |it| it.may_reach_beyond(place)));
+        self.live.contains_key(&place.segment)
+            && some.any(|(_, it)| it.place.segment == place.segment && it.end() > place)
+    }
+
     /// Marks the payloads in these ranges as missing.
     pub(crate) fn lose(&mut self, ranges: &[(Position, Position)]) {
         for (address, offset) in self.lying_in(ranges) {

@@ -111,6 +111,20 @@ impl Shard {
         self.records.chunk_segments().filter(|_| !self.bugs.has(Bug::ReleaseNamedChunks))
     }
 
+    /// Whether payloads or chunks lie in `segment`, misread ones included.
+    pub(crate) fn has_data_in(&self, segment: u32) -> bool {
+        self.state.live_segments().contains_key(&segment)
+            || self.chunk_segments().any(|(it, _)| it == segment)
+            || self.has_misread_in(segment)
+    }
+
+    /// Whether payloads or chunks lie behind `place`, a boundary of records, in the same segment.
+    pub(crate) fn has_data_after(&self, place: Position) -> bool {
+        let mut chunks = self.state.packed().filter_map(|chunk| chunk.stored);
+        self.state.has_payload_beyond(place)
+            || chunks.any(|(at, _)| at.segment == place.segment && at > place)
+    }
+
     /// Makes the next snapshot write the chunks again that lie in `segment`.
     pub(crate) fn forget_chunks_in(&mut self, segment: u32) {
         for chunk in self.state.packed_mut() {

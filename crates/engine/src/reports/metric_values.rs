@@ -351,6 +351,11 @@ fn gauges(this: &NodeView<'_>) -> Vec<Metric> {
             this.context.shards.cluster_shard().state().catalog.backup_at.0 / 1_000,
         ),
         Metric::of("swarmmq_log_segments", segments),
+        Metric::of(
+            "swarmmq_log_segments_unchecked",
+            this.storage.scrubber.unchecked_count() as u64,
+        ),
+        Metric::of("swarmmq_log_segments_damaged_total", this.storage.scrubber.damaged_total),
         Metric::of("swarmmq_log_bytes", segments * u64::from(this.context.config.segment_bytes)),
         Metric::of("swarmmq_shards", this.context.shards.len() as u64),
         Metric::of(

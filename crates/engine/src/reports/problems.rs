@@ -365,13 +365,15 @@ pub(crate) fn own_problems(this: &NodeView<'_>) -> Vec<Problem> {
     problems.extend(this.history.problem(this.context.me()));
     problems.extend(this.clients.connection_problem(this.context));
     let damage = this.context.shards.damage();
-    if !damage.is_empty() {
-        let lacks =
-            damage.iter().map(|(shard, lacks)| format!("{} lacks {lacks}", shard_name(*shard)));
+    let lacks = damage.iter().map(|(shard, lacks)| format!("{} lacks {lacks}", shard_name(*shard)));
+    let segment = this.storage.scrubber.damaged().next().filter(|_| damage.is_empty());
+    let copied = segment.map(|it| format!("the messages of segment {it} have to be copied"));
+    let lacks = Vec::from_iter(lacks.chain(copied));
+    if !lacks.is_empty() {
         problems.push(Problem {
             severity: Severity::Degraded,
             node: me,
-            what: format!("had damage on its disk: {}", lacks.collect::<Vec<_>>().join("; ")),
+            what: format!("had damage on its disk: {}", lacks.join("; ")),
             meaning: "data that other replicas have is repaired automatically; delivery stalls at a missing message"
                 .to_owned(),
             action: "check the disk, and start the nodes that hold the shard; if no node has a message any more, skip it with `swarmmq group seek ADDRESS GROUP --to TIME --discard`, or restore a backup"

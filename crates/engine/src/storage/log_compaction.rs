@@ -4,6 +4,8 @@
 //! when no existing message or chunk lies in it. So a backlog stays in place while other messages
 //! pass. When more than half of the log is garbage, whatever pins the oldest sparse segment is
 //! written again at the end of the log. In data format 1, only the oldest segment can be deleted.
+//!
+//! Snapshots also move the start of the log past a backlog, so that a restart need not read it.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -16,6 +18,8 @@ use crate::replica::{
 
 /// Number of segments up to which cleaning is not worth the writes.
 const SEGMENTS_MIN: usize = 3;
+/// Number of segments that a restart may replay before snapshots are written only to shorten it.
+const REPLAYED_MAX: usize = 4;
 /// Encoding this many addresses or queues takes a tenth of the time that filling a segment does.
 const ENCODED_PER_SEGMENT: usize = 12_500;
 /// Most segments that wait for that reason. A restart reads them all.
@@ -38,6 +42,8 @@ pub(crate) enum Cleaning {
     Snapshot(u32, Vec<ShardIndex>),
     /// Copy the messages of these shards that lie in the segment.
     Copy(u32, Vec<ShardIndex>),
+    /// Write snapshots of these shards, because a restart would replay too much for them.
+    Checkpoint(Vec<ShardIndex>),
 }
 
 /// The segments on disk.
@@ -47,6 +53,8 @@ pub(crate) struct Space {
     pub(crate) segments: BTreeMap<u32, Instant>,
     /// Whether the data format allows gaps between segments.
     pub(crate) allows_gaps: bool,
+    /// The latest start of the log that the disk was told.
+    pub(crate) start: u32,
 }
 
 impl Space {
@@ -59,16 +67,44 @@ impl Space {
 
     /// Removes the segments below `kept` that no shard needs and returns them, oldest first.
     pub(crate) fn release(&mut self, shards: &Shards, kept: u32) -> Vec<u32> {
-        let floor = shards.iter().map(Shard::floor_segment).fold(kept, u32::min);
         let is_needed = |segment| {
             shards.iter().any(|shard| lies_in(shard, segment))
                 || shards.iter().any(|shard| has_records_in(shard, segment))
         };
-        let old = self.segments.range(..floor).map(|(it, _)| (*it, is_needed(*it)));
+        let old = self.segments.range(..floor(shards, kept)).map(|(it, _)| (*it, is_needed(*it)));
         let old = old.take_while(|(_, is_needed)| self.allows_gaps || !is_needed);
         let gone: Vec<u32> = old.filter(|(_, is_needed)| !is_needed).map(|it| it.0).collect();
         gone.iter().for_each(|segment| _ = self.segments.remove(segment));
         gone
+    }
+
+    /// The new start of the log, if a restart can skip more segments than the disk knows.
+    pub(crate) fn advance_start(&mut self, shards: &Shards, kept: u32) -> Option<u32> {
+        let floor = floor(shards, kept);
+        let skips_more =
+            floor > self.start && self.segments.range(self.start..floor).next().is_some();
+        (self.allows_gaps && skips_more).then(|| {
+            self.start = floor;
+            floor
+        })
+    }
+
+    /// Snapshots that would shorten a restart, if they are worth the writes.
+    fn checkpoint(&self, shards: &Shards, kept: u32, segment_bytes: u64) -> Cleaning {
+        let floor = floor(shards, kept);
+        let replayed = self.segments.range(floor..kept).count();
+        let snapshots: u64 = shards.iter().map(Shard::snapshot_bytes).sum();
+        let pays = replayed >= REPLAYED_MAX
+            && replayed as u64 * segment_bytes >= SNAPSHOT_PAYS * snapshots;
+        if !self.allows_gaps || !pays {
+            return Cleaning::Nothing;
+        }
+        let oldest = shards.indices().filter(|it| shards[*it].floor_segment() <= floor);
+        let oldest = Vec::from_iter(oldest);
+        match oldest.iter().all(|it| shards[*it].anchor() > floor) {
+            true => Cleaning::Checkpoint(oldest),
+            false => Cleaning::Nothing,
+        }
     }
 
     /// Whether the log is too short to pay for the snapshots of very many addresses.
@@ -78,7 +114,7 @@ impl Space {
         self.segments.len() <= (count / ENCODED_PER_SEGMENT).min(POSTPONED_MAX)
     }
 
-    /// Next step to free a segment below `kept`, if that is worth the writes.
+    /// Next step to free or skip a segment below `kept`, if that is worth the writes.
     pub(crate) fn cleaning(&self, shards: &Shards, kept: u32, segment_bytes: u64) -> Cleaning {
         // Segments that are kept for backups are no garbage: copying would not free them.
         let segments = self.segments.len() - self.segments.range(kept..).skip(1).count();
@@ -106,11 +142,20 @@ impl Space {
                 count >= SEGMENTS_MIN as u64 && count * segment_bytes >= SNAPSHOT_PAYS * snapshots;
             empty.next().filter(|_| pays)
         };
-        chosen.map_or(Cleaning::Nothing, |(segment, _)| next_step(shards, *segment))
+        match chosen {
+            Some((segment, _)) => next_step(shards, *segment),
+            None => self.checkpoint(shards, kept, segment_bytes),
+        }
     }
 }
 
-fn next_step(shards: &Shards, segment: u32) -> Cleaning {
+/// Oldest segment whose records a restart or a backup needs.
+fn floor(shards: &Shards, kept: u32) -> u32 {
+    shards.iter().map(Shard::floor_segment).fold(kept, u32::min)
+}
+
+/// Next step to empty `segment`.
+pub(super) fn next_step(shards: &Shards, segment: u32) -> Cleaning {
     let which = |test: fn(&Shard, u32) -> bool| -> Vec<ShardIndex> {
         shards.indices().filter(|index| test(&shards[*index], segment)).collect()
     };
@@ -160,6 +205,7 @@ mod tests {
         let space = Space {
             segments: (1..=5).map(|segment| (segment, Instant(0))).collect(),
             allows_gaps: true,
+            start: 0,
         };
         assert_eq!(
             space.cleaning(&shards, 5, 1 << 20),

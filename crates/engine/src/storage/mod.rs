@@ -7,6 +7,7 @@
 
 mod exports;
 mod log_compaction;
+mod scrubber;
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -21,10 +22,12 @@ use swarmmq_protocol::{
 
 use self::{
     exports::{Export, ExportRead},
-    log_compaction::{Cleaning, Space, snapshot_interval},
+    log_compaction::{Cleaning, Space, next_step, snapshot_interval},
+    scrubber::Scrubber,
 };
 use crate::{
-    log::{Append, Position, Writer},
+    bug::Bug,
+    log::{Append, Extent, Position, Writer},
     messages::{
         io::{Config, ReadRequest},
         payload_read::PayloadRead,
@@ -72,6 +75,8 @@ pub(crate) enum Reading {
     Payload(PayloadRead),
     /// A backup needs entries or payloads.
     Export(ExportRead),
+    /// The scrubber checks a piece of a segment.
+    Scrub,
 }
 
 /// A message that is copied from an old segment to the end of the log.
@@ -105,6 +110,9 @@ pub(crate) struct Storage {
     /// Why nothing is written any more.
     stopped: Option<String>,
     space: Space,
+    pub(crate) scrubber: Scrubber,
+    /// A start of the log that the disk is to learn.
+    new_start: Option<u32>,
     /// Shards that backups are reading, by number.
     exports: BTreeMap<u64, Export>,
     /// When to clean without other progress. `None`: nothing is kept for backups.
@@ -144,7 +152,15 @@ impl Storage {
         Health { is_below_reserve: self.is_below_reserve(), has_stopped: self.has_stopped() }
     }
 
-    pub(crate) fn new(config: &Config, now: Instant, writer: Writer, segments: Vec<u32>) -> Self {
+    /// * `start`: the segments below it were not read.
+    pub(crate) fn new(
+        config: &Config,
+        now: Instant,
+        writer: Writer,
+        (segments, start): (Vec<u32>, u32),
+    ) -> Self {
+        let is_skipped = |it: &u32| *it < start && !config.bugs.has(Bug::TrustSkippedSegments);
+        let skipped = segments.iter().copied().filter(is_skipped).collect();
         Self {
             writer,
             segment_bytes: config.segment_bytes,
@@ -154,7 +170,10 @@ impl Storage {
             space: Space {
                 segments: segments.into_iter().map(|segment| (segment, now)).collect(),
                 allows_gaps: false,
+                start,
             },
+            scrubber: Scrubber::new(config.log(), now, skipped, config.boot),
+            new_start: None,
             exports: BTreeMap::new(),
             kept_until: None,
             promises: Promises::default(),
@@ -245,8 +264,12 @@ impl Storage {
         self.in_flight.as_ref().map(|(batch, _)| *batch)
     }
 
-    /// When there is something to write although no shard wants it.
+    /// When there is something to write or to read although no shard wants it.
     pub(crate) fn next_wake(&self) -> Option<Instant> {
+        self.write_wake().into_iter().chain(self.scrubber.next_wake()).min()
+    }
+
+    fn write_wake(&self) -> Option<Instant> {
         if self.in_flight.is_some() {
             return None;
         }
@@ -288,8 +311,39 @@ impl Storage {
     /// Requests a read from disk.
     pub(crate) fn read(&mut self, reading: Reading, position: Position, length: u32) {
         self.next_ticket += 1;
+        let is_scrub = matches!(reading, Reading::Scrub);
         self.readings.insert(self.next_ticket, reading);
-        self.reads.push(ReadRequest { ticket: self.next_ticket, position, length });
+        self.reads.push(ReadRequest { ticket: self.next_ticket, position, length, is_scrub });
+    }
+
+    /// Requests the next read of the scrubber, if it is due. In data format 1 it has none: a
+    /// damaged segment could not be released, and a start reads the whole log.
+    pub(crate) fn scrub(&mut self, now: Instant, shards: &Shards) {
+        let end = if self.space.allows_gaps { self.writer.synced_end().segment } else { 0 };
+        let closed = self.space.segments.keys().copied().take_while(|segment| *segment < end);
+        if let Some(Extent { place, length }) = self.scrubber.next_read(now, shards, closed) {
+            self.read(Reading::Scrub, place, length);
+        }
+    }
+
+    /// Takes the result of that read. Returns the damage that it shows, in words.
+    pub(crate) fn scrubbed(
+        &mut self,
+        now: Instant,
+        shards: &Shards,
+        result: Result<Bytes, String>,
+    ) -> Option<String> {
+        if self.has_stopped() {
+            return None;
+        }
+        let why = result.as_ref().map_or("cannot be read", |_| "fails its checksum");
+        let Position { segment, offset } = self.scrubber.read(now, shards, result)?;
+        Some(format!("its disk is damaged: segment {segment} of its log {why} after byte {offset}"))
+    }
+
+    /// The start of the log, if it has moved since the last call.
+    pub(crate) fn take_new_start(&mut self) -> Option<u32> {
+        self.new_start.take()
     }
 
     /// Reads for the shell, since the last call.
@@ -385,6 +439,8 @@ impl Storage {
         if let Some(segment) = released.last() {
             shards.indices().for_each(|index| shards.quiet_mut(index).segment_released(*segment));
         }
+        self.new_start = self.space.advance_start(shards, kept);
+        self.scrubber.damaged.retain(|it| shards.iter().any(|shard| shard.has_data_in(*it)));
         if self.snapshots_pending > 0 {
             return released;
         }
@@ -399,21 +455,14 @@ impl Storage {
             return released;
         }
         self.copy_messages(shards);
-        if self.is_copying() || self.has_space() && self.space.is_short(shards) {
+        if self.is_copying() {
             return released;
         }
-        match self.space.cleaning(shards, kept, u64::from(self.segment_bytes)) {
+        match self.next_cleaning(shards, kept) {
             Cleaning::Nothing => {}
+            Cleaning::Checkpoint(oldest) => self.write_some_snapshots(shards, &oldest, None),
             Cleaning::Snapshot(segment, pinning) => {
-                let mut bytes = 0;
-                for index in pinning {
-                    shards.quiet_mut(index).forget_chunks_in(segment);
-                    self.write_snapshot(shards, index);
-                    bytes += shards[index].snapshot_bytes();
-                    if bytes >= SNAPSHOT_STEP_BYTES {
-                        break;
-                    }
-                }
+                self.write_some_snapshots(shards, &pinning, Some(segment));
             }
             Cleaning::Copy(segment, pinning) => {
                 self.plan_copies(shards, segment, &pinning);
@@ -421,6 +470,36 @@ impl Storage {
             }
         }
         released
+    }
+
+    /// Damaged segments are emptied first, unless their copies would use up the reserve.
+    fn next_cleaning(&self, shards: &Shards, kept: u32) -> Cleaning {
+        let damaged = self.scrubber.damaged().filter(|_| !self.is_below_reserve());
+        let mut steps = damaged.map(|segment| next_step(shards, segment));
+        match steps.find(|step| *step != Cleaning::Nothing) {
+            Some(step) => step,
+            None if self.has_space() && self.space.is_short(shards) => Cleaning::Nothing,
+            None => self.space.cleaning(shards, kept, u64::from(self.segment_bytes)),
+        }
+    }
+
+    /// Writes snapshots of as many of these shards as suit one batch, with their chunks that lie in
+    /// the segment `emptied`.
+    fn write_some_snapshots(
+        &mut self,
+        shards: &mut Shards,
+        indices: &[ShardIndex],
+        emptied: Option<u32>,
+    ) {
+        let mut bytes = 0;
+        for index in indices.iter().copied() {
+            emptied.into_iter().for_each(|it| shards.quiet_mut(index).forget_chunks_in(it));
+            self.write_snapshot(shards, index);
+            bytes += shards[index].snapshot_bytes();
+            if bytes >= SNAPSHOT_STEP_BYTES {
+                break;
+            }
+        }
     }
 
     fn has_space(&self) -> bool {

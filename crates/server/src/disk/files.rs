@@ -1,5 +1,6 @@
 //! The segment files of one log: `{sequence:08x}.seg`, and preallocated ones named `spare-{n}`.
-//! The empty file `start-{sequence:08x}` says below which segment gaps are no damage.
+//! The empty file `start-{sequence:08x}` says below which segment a restart reads no records, and
+//! gaps are no damage.
 //!
 //! A file changes its role by a rename. Each rename is durable before the file is written under its
 //! new name. Otherwise a power cut could bring back a released segment with the bytes of a later
@@ -8,7 +9,8 @@
 use std::{
     collections::{BTreeSet, VecDeque},
     fs::{self, File, OpenOptions},
-    io::{self, Read},
+    io::{self, Read, Seek, SeekFrom},
+    num::NonZeroU64,
     os::unix::fs::FileExt,
     path::{Path, PathBuf},
     sync::atomic::{AtomicBool, Ordering},
@@ -17,7 +19,7 @@ use std::{
 
 use bytes::Bytes;
 use rustix::fs::{Advice, FallocateFlags, StatVfs, fadvise, fallocate, fstatvfs};
-use swarmmq_engine::log::{Append, Position, SegmentWrite};
+use swarmmq_engine::log::{Append, Position, SEGMENT_HEADER_BYTES, SegmentWrite};
 
 use super::direct::{self, Direct};
 use crate::{StartError, descriptors::is_shortage};
@@ -58,7 +60,7 @@ pub(crate) struct SegmentFiles {
     handle: File,
     segment_bytes: u32,
     sequences: BTreeSet<u32>,
-    /// 0: no segment was released before an older one.
+    /// 0: a restart reads all segments.
     start: u32,
     /// Open files, the most recently used one last. They serve reads and syncs, and writes without
     /// `O_DIRECT`. Unsynced bytes exist only within [`SegmentFiles::append`].
@@ -168,11 +170,11 @@ impl SegmentFiles {
         fstatvfs(&self.handle).map_or(0, |stat| stat.f_bavail * stat.f_frsize)
     }
 
-    /// Reads a whole segment into `into`, replacing its content.
+    /// Reads a segment into `into`, replacing its content: all of it, or below the start its header.
     ///
     /// It reads from the disk and not from the page cache. After a failed sync the two differ, and
     /// only the disk survives a power cut.
-    pub(crate) fn read_whole(
+    pub(crate) fn read_for_recovery(
         &mut self,
         sequence: u32,
         into: &mut Vec<u8>,
@@ -180,10 +182,10 @@ impl SegmentFiles {
         into.clear();
         let path = self.directory.join(segment_name(sequence));
         let read = File::open(&path).and_then(|mut file| {
-            // Only a hint: reading works without it.
-            if let Err(error) = fadvise(&file, 0, None, Advice::DontNeed) {
-                tracing::debug!(event = "page_cache_kept", %error, "cannot drop cached pages");
+            if sequence < self.start {
+                return file.take(SEGMENT_HEADER_BYTES.into()).read_to_end(into);
             }
+            advise(&file, 0, None, Advice::DontNeed);
             file.read_to_end(into)
         });
         read.map(|_| ()).map_err(|error| {
@@ -231,6 +233,20 @@ impl SegmentFiles {
         file.read_exact_at(&mut bytes, u64::from(position.offset))?;
         self.close_surplus();
         Ok(Bytes::from(bytes))
+    }
+
+    /// Reads up to `length` bytes from the disk itself, and leaves none in the page cache.
+    pub(super) fn read_uncached(&self, position: Position, length: u32) -> io::Result<Bytes> {
+        let mut file = File::open(self.directory.join(segment_name(position.segment)))?;
+        let (offset, pages) = (u64::from(position.offset), NonZeroU64::new(length.into()));
+        let mut bytes = Vec::with_capacity(length as usize);
+        // What the kernel read ahead would be dropped by the next call, and read again.
+        advise(&file, 0, None, Advice::Random);
+        advise(&file, offset, pages, Advice::DontNeed);
+        file.seek(SeekFrom::Start(offset))?;
+        (&file).take(length.into()).read_to_end(&mut bytes)?;
+        advise(&file, offset, pages, Advice::DontNeed);
+        Ok(bytes.into())
     }
 
     /// Writes a batch, then syncs every file that it touched, then the directory if it contains new
@@ -394,11 +410,26 @@ impl SegmentFiles {
         Ok(())
     }
 
+    /// Lets a restart skip the segments below `start`. In a shortage it reads them once more.
+    pub(super) fn advance_start(&mut self, start: u32) -> io::Result<()> {
+        if start <= self.start {
+            return Ok(());
+        }
+        let old = self.start_path(self.start);
+        match File::create(&old) {
+            Err(error) if is_shortage(&error) || is_full(&error) => Ok(()),
+            created => created.and_then(|_| self.move_start(start, &old)),
+        }
+    }
+
+    fn start_path(&self, start: u32) -> PathBuf {
+        self.directory.join(format!("start-{start:08x}"))
+    }
+
     /// Makes a new start durable. Its first file is `unneeded`, because a full disk may have no
     /// space for another one.
     fn move_start(&mut self, start: u32, unneeded: &Path) -> io::Result<()> {
-        let [old, new] =
-            [self.start, start].map(|it| self.directory.join(format!("start-{it:08x}")));
+        let [old, new] = [self.start, start].map(|it| self.start_path(it));
         fs::rename(if old.exists() { &old } else { unneeded }, &new)?;
         self.handle.sync_all()?;
         self.start = start;
@@ -448,6 +479,13 @@ fn usable_bytes(unused_bytes: u64, spares: usize, segment_bytes: u32) -> u64 {
     let segment_bytes = u64::from(segment_bytes);
     (unused_bytes + spares as u64 * segment_bytes)
         .saturating_sub(SPARES_RESERVED as u64 * segment_bytes)
+}
+
+/// Only a hint: the log works without it.
+fn advise(file: &File, offset: u64, length: Option<NonZeroU64>, advice: Advice) {
+    if let Err(error) = fadvise(file, offset, length, advice) {
+        tracing::debug!(event = "page_cache_kept", %error, "cannot drop cached pages");
+    }
 }
 
 fn is_full(error: &io::Error) -> bool {
@@ -502,9 +540,7 @@ impl Preparation {
         }
         file.sync_all()?;
         // Later writes to this file bypass the page cache.
-        if let Err(error) = fadvise(&file, 0, None, Advice::DontNeed) {
-            tracing::debug!(event = "page_cache_kept", %error, "cannot drop cached pages");
-        }
+        advise(&file, 0, None, Advice::DontNeed);
         Ok(true)
     }
 }
@@ -553,7 +589,7 @@ mod tests {
         let read = files.read_at(Position { segment: 1, offset: 0 }, 11).unwrap();
         assert_eq!(read, "hello there");
         let mut whole = vec![7; 3];
-        files.read_whole(1, &mut whole).unwrap();
+        files.read_for_recovery(1, &mut whole).unwrap();
         assert_eq!(whole.len(), SEGMENT as usize);
         assert!(whole.starts_with(b"hello there"));
     }
@@ -622,6 +658,22 @@ mod tests {
         }
         assert_eq!(open(&dir).sequences(), [5, 7]);
         assert_eq!(fs::metadata(files.directory.join("start-00000007")).unwrap().len(), 0);
+    }
+
+    #[test]
+    fn a_restart_reads_only_headers_below_a_start_that_never_goes_back() {
+        let dir = tempfile::tempdir().unwrap();
+        let mut files = open(&dir);
+        (1..=4).for_each(|segment| files.append(&write(segment, 0, b"old", true)).unwrap());
+        [2, 3, 1].into_iter().for_each(|start| files.advance_start(start).unwrap());
+        let (mut files, mut bytes) = (open(&dir), Vec::new());
+        let lengths = [2, 3].map(|segment| {
+            files.read_for_recovery(segment, &mut bytes).unwrap();
+            bytes.len() as u32
+        });
+        assert_eq!(lengths, [SEGMENT_HEADER_BYTES, SEGMENT]);
+        assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 5);
+        assert_eq!(files.read_uncached(Position { segment: 1, offset: 1 }, 2).unwrap(), "ld");
     }
 
     #[test]

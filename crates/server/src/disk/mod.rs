@@ -89,6 +89,7 @@ enum Command {
     Append(Append),
     Read(ReadRequest),
     Release(u32),
+    AdvanceStart(u32),
     Prepared(io::Result<Option<PathBuf>>),
     Stop,
 }
@@ -192,6 +193,11 @@ impl Disk {
         self.command(Command::Release(segment));
     }
 
+    /// Notes that a restart can skip the segments below this one.
+    pub(crate) fn advance_start(&self, segment: u32) {
+        self.command(Command::AdvanceStart(segment));
+    }
+
     /// The next report, if there is one. If the thread ended by itself, this reports a failed disk,
     /// because no response would ever come.
     pub(crate) fn next_event(&mut self) -> Option<DiskEvent> {
@@ -256,6 +262,7 @@ impl DiskThread {
                 Ok(Command::Append(append)) => self.append(append, false),
                 Ok(Command::Read(request)) => self.reads.push_back(request),
                 Ok(Command::Release(segment)) => self.release(segment),
+                Ok(Command::AdvanceStart(segment)) => self.change(|it| it.advance_start(segment)),
                 Ok(Command::Prepared(result)) => self.prepared(result),
                 Ok(Command::Stop) | Err(RecvTimeoutError::Disconnected) => break,
                 Err(RecvTimeoutError::Timeout) => {
@@ -332,6 +339,7 @@ impl DiskThread {
         let mut log = self.log();
         let result = match &log.failed {
             Some(why) => Err(io::Error::other(format!("the log stopped: {why}"))),
+            None if request.is_scrub => log.files.read_uncached(position, length),
             None => log.files.read_at(position, length),
         };
         drop(log);
@@ -351,11 +359,16 @@ impl DiskThread {
         self.reads = others;
         let own: VecDeque<ReadRequest> = own;
         own.into_iter().for_each(|request| self.read(request));
+        self.change(|files| files.release(segment));
+    }
+
+    /// Changes the directory. An error stops the log.
+    fn change(&self, change: impl FnOnce(&mut SegmentFiles) -> io::Result<()>) {
         let mut log = self.log();
         if log.failed.is_some() {
             return;
         }
-        let failure = log.files.release(segment).err().map(|error| log.fail(&error));
+        let failure = change(&mut log.files).err().map(|error| log.fail(&error));
         drop(log);
         match failure {
             None => self.report_space(),
@@ -445,6 +458,7 @@ mod tests {
                 ticket,
                 position: Position { segment, offset: 0 },
                 length: 5,
+                is_scrub: false,
             });
         }
 

@@ -3,6 +3,8 @@
 //! A seed finds a bug once, with the workload of that version. A scenario keeps the circumstances
 //! that made the bug likely.
 
+use std::time::Duration;
+
 use swarmmq_admin::settings::{ClusterSettings, DECLARATIONS, Revert, Setting};
 use swarmmq_engine::node::bug::{Bug, Bugs};
 
@@ -105,6 +107,7 @@ pub const ALL: &[Scenario] = &[
     },
     Scenario { name: "zones, pins and replicas change while leaders crash", plan: rearranged },
     Scenario { name: "trials and experiments run while nodes crash and part", plan: tuned },
+    Scenario { name: "corruption in a backlog that restarts skip", plan: || corrupt_backlog(233) },
     Scenario { name: "every tunable setting at its lowest", plan: || at_end(231, 0) },
     Scenario { name: "every tunable setting at its highest", plan: || at_end(232, 1) },
 ];
@@ -175,6 +178,15 @@ fn corruption_on_all_disks() -> Plan {
 fn corruption(seed: u64, at_once: usize) -> Plan {
     let mut plan = among(3, seed, &[(Fault::BitFlip, 5 * SECOND), (Fault::ReadFlip, 7 * SECOND)]);
     plan.corrupt_disks_max = at_once;
+    plan.settings.push(Setting::ScrubInterval(Duration::from_secs(3)));
+    plan
+}
+
+/// Corruption in small segments with kept messages, most of which a start skips.
+fn corrupt_backlog(seed: u64) -> Plan {
+    let mut plan = among(3, seed, &[(Fault::BitFlip, 3 * SECOND), (Fault::Crash, 7 * SECOND)]);
+    plan.segment_bytes = 128 << 10;
+    plan.addresses.iter_mut().for_each(|it| it.settings.min_age = Some(Duration::from_secs(15)));
     plan
 }
 
@@ -344,6 +356,7 @@ pub fn plan_for_bug(bug: Bug, seed: u64) -> Plan {
         // Needs a voter that restarts between the vote requests of two candidates in one term.
         Bug::ForgetVoteOnRestart => killed_voters(seed),
         Bug::SkipLostEntries => corruption(seed, 1),
+        Bug::TrustSkippedSegments => corrupt_backlog(seed),
         Bug::RedriveToAll => redriven(seed),
         // Short runs find these sooner.
         Bug::AckWithoutLease | Bug::AcceptGaps => Plan::with_verbs(seed, Bugs::NONE, Verb::ALL),

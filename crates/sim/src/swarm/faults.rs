@@ -102,7 +102,8 @@ impl Swarm {
     /// Flips bits on one disk, or on several at once, while their nodes are down. Data lost on one
     /// of them must exist on another, so there is no further corruption before that is repaired.
     fn corrupt_disks(&mut self, host: usize) -> bool {
-        if self.hosts.iter().any(|host| host.flip_next || host.is_damaged) {
+        if self.hosts.iter().any(|host| host.flip_next || host.is_damaged || host.has_latent_damage)
+        {
             return false;
         }
         let many = self.chaos.chance(500) && self.missing_replica().is_none();

@@ -108,6 +108,8 @@ pub(super) struct Host {
     pub(super) flip_next: bool,
     /// The bit that flipped.
     pub(super) flip: Option<Flip>,
+    /// Whether a bit has flipped where only the scrubber finds it, and that has not finished.
+    pub(super) has_latent_damage: bool,
     /// Whether its node lacks data that corruption destroyed.
     pub(super) is_damaged: bool,
     /// Free space for the log.
@@ -187,6 +189,7 @@ impl Host {
             kill_at_write: false,
             flip_next: false,
             flip: None,
+            has_latent_damage: false,
             is_damaged: false,
             free_bytes: u64::MAX,
             node: None,
@@ -279,6 +282,7 @@ impl Swarm {
         });
         self.check_node(host, &node, &effects.touched);
         self.check_formats(host, &node);
+        self.check_scrubbed(host, &node);
         self.watch_history(host, &node);
         if self.plan.kills_voters && matches!(self.phase, Phase::Chaos { .. }) {
             self.kill_voters(host, &node, &effects.touched);
@@ -425,6 +429,7 @@ impl Swarm {
             self.note("release", host as u64, u64::from(segment), 0);
             self.hosts[host].disk.release(segment);
         }
+        effects.log_start.into_iter().for_each(|it| self.hosts[host].disk.advance_start(it));
         for (connection, bytes) in effects.sends {
             self.send_to_client(connection.0, bytes, (since, decided_at));
         }

@@ -4,6 +4,7 @@
 //! * `replicas`: applied entries stay applied, replicas with the same index have the same state,
 //!   and in the end all replicas are as far as their leader.
 //! * `replay`: a node that is rebuilt from its disk has the same state as before.
+//! * `scrubber`: after its pass, no message of a node is damaged without the node knowing it.
 //! * `timestamps`: no log has a time that all clocks but one contradict.
 //! * `nonces`: no two ciphertexts share a nonce.
 //! * `slow_leader`: leadership moves away from a slow node.
@@ -188,6 +189,26 @@ impl Swarm {
         }
     }
 
+    /// Checks the payloads on a disk with latent damage, once its node has checked and repaired it.
+    pub(super) fn check_scrubbed(&mut self, host: usize, node: &Node) {
+        let state = &mut self.hosts[host];
+        if !state.has_latent_damage || node.unchecked_segments() > 0 {
+            return;
+        }
+        (state.has_latent_damage, state.is_damaged) = (false, true);
+        let queues = node.shards().iter().flat_map(|shard| shard.state().queues.values());
+        let mut messages = queues.flat_map(|queue| queue.all().map(move |it| (queue, it)));
+        let damaged = messages.find(|(_, (_, message))| {
+            let read = state.disk.read(message.place, message.length);
+            state.disk.skips(message.place.segment)
+                && read.is_ok_and(|bytes| swarmmq_engine::log::crc32c(&bytes) != message.crc)
+        });
+        if let Some((queue, (offset, _))) = damaged {
+            let what = format!("node {} trusts message {offset} of {}", host + 1, queue.address);
+            self.history.violation("scrubber", what);
+        }
+    }
+
     /// Checks that clocks that are wrong for less than the grace time move no timestamp ahead
     /// (safety rule 12).
     fn check_timestamps(&mut self, host: usize, shard: &Shard) {
@@ -342,6 +363,9 @@ impl Swarm {
                 // Without a spare node a lost voter stays: the group does not shrink by itself.
                 None if self.plan.rebuilds && membership.voters.len() > stores => None,
                 None => Some(format!("voter {voter:x} of shard {shard} is lost")),
+                Some((host, _)) if self.hosts[host].has_latent_damage => {
+                    Some(format!("node {} has not scrubbed its disk", host + 1))
+                }
                 Some((host, replica)) if replica.lacks().is_some() => {
                     let lacks = replica.lacks().unwrap_or_default();
                     Some(format!("node {} lacks {lacks} of shard {shard}", host + 1))

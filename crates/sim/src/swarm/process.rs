@@ -129,6 +129,7 @@ impl Swarm {
         state.flip = None;
         state.flip_next = false;
         state.is_damaged = false;
+        state.has_latent_damage = false;
         state.config.incarnation += 1000;
         state.config.founder = false;
         self.journals.wipe(host);
@@ -174,6 +175,14 @@ impl Swarm {
                 self.torn += u64::from(matches!(verdict, Verdict::Torn { .. }));
                 state.is_damaged = lacks_something(&node);
                 self.damaged += u64::from(state.is_damaged);
+                if let Some(flip) = flip.filter(|flip| state.disk.skips(flip.segment)) {
+                    // As below: the operator has a copy of a log that has the only one.
+                    let is_alone = |it: &Shard| it.is_replica() && it.membership().voters.len() < 3;
+                    match node.shards().iter().any(is_alone) {
+                        true => state.disk.toggle(flip),
+                        false => state.has_latent_damage = true,
+                    }
+                }
                 // A state that has just been received may lack messages: they were settled
                 // meanwhile.
                 if !self.had_corruption && node.shards().iter().any(Shard::is_damaged) {

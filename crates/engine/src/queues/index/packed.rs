@@ -184,6 +184,8 @@ pub(crate) struct Packed {
     blocks: Vec<(u64, u32)>,
     records: usize,
     last_offset: u64,
+    /// No payload of its records ends behind this position.
+    end: Position,
     /// Earliest and latest `published_at` of the records.
     times: (WallTime, WallTime),
     unmarked: usize,
@@ -242,6 +244,7 @@ impl Packed {
 
     fn add(&mut self, offset: u64, message: &Message) {
         (self.records, self.last_offset) = (self.records + 1, offset);
+        self.end = self.end.max(message.end());
         let time = message.published_at;
         self.times = (self.times.0.min(time), self.times.1.max(time));
         self.ordinary += usize::from(message.is_ordinary(offset));
@@ -320,6 +323,11 @@ impl Packed {
     /// Whether all its messages are [ordinary](Message::is_ordinary).
     pub(crate) fn is_ordinary(&self) -> bool {
         self.ordinary == self.len()
+    }
+
+    /// Whether a payload can end behind `place`, in the same segment.
+    pub(crate) fn may_reach_beyond(&self, place: Position) -> bool {
+        self.end > place && self.live.iter().any(|(segment, _)| *segment == place.segment)
     }
 
     /// What its payloads take of each segment.

@@ -213,6 +213,11 @@ impl Misread {
         self.places.values().map(|place| place.segment).min()
     }
 
+    /// Whether a message in `segment` will be read again.
+    pub(super) fn has_segment(&self, segment: u32) -> bool {
+        self.places.values().any(|place| place.segment == segment)
+    }
+
     /// Points missing messages at the disk again. Readers verify checksums, and a payload that is
     /// wrong again is lost for good.
     pub(super) fn read_again(&mut self, state: &mut State) {

@@ -186,6 +186,11 @@ impl Shard {
         self.repair.misread.oldest_segment()
     }
 
+    /// Whether a message in `segment` will be read again.
+    pub(super) fn has_misread_in(&self, segment: u32) -> bool {
+        self.repair.misread.has_segment(segment)
+    }
+
     /// Whether a message counts as missing that may still be on disk, while no other replica
     /// exists. No snapshot may be written then.
     pub(super) fn is_in_doubt(&self) -> bool {

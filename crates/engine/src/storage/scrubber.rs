@@ -1,0 +1,129 @@
+//! Reads the closed segments of the log at a limited rate, so that damage in a backlog is found
+//! while other replicas still have the messages (promise P8).
+//!
+//! A start skips the segments that hold only payloads and chunks, so the first pass checks those.
+//! Later passes check all. Repairs are not here: compaction empties a damaged segment, and checks
+//! each message that it copies.
+//!
+//! Source: "Disk scrubbing in large archival storage systems", Schwarz and others, MASCOTS 2004.
+
+use std::{
+    collections::{BTreeSet, VecDeque},
+    time::Duration,
+};
+
+use bytes::Bytes;
+use swarmmq_admin::settings::ClusterSettings;
+use swarmmq_protocol::{split_mix::mix, time::Instant};
+
+use crate::{
+    log::{self, Extent, Position, verifier::Verifier},
+    replica::set::Shards,
+};
+
+/// Length of one read. A batch can wait for one, so it is short.
+const PIECE_BYTES: u32 = 256 << 10;
+
+/// The progress of the current pass, and what it has found.
+#[derive(Debug)]
+pub(crate) struct Scrubber {
+    config: log::Config,
+    bytes_per_second: u64,
+    interval: Duration,
+    pass_began: Instant,
+    /// Segments that this pass has not begun. Some may be released by now.
+    waiting: VecDeque<u32>,
+    current: Option<Verifier>,
+    /// When the latest read ended. `None`: it is in progress.
+    read_ended: Option<Instant>,
+    /// Segments that have failed, and still hold something.
+    pub(super) damaged: BTreeSet<u32>,
+    /// Segments that have failed since the start.
+    pub(crate) damaged_total: u64,
+}
+
+impl Scrubber {
+    /// Begins with the `skipped` segments. `draw` chooses the first one, so that all get their turn
+    /// on a node that restarts more often than a pass ends.
+    pub(super) fn new(config: log::Config, now: Instant, skipped: Vec<u32>, draw: u64) -> Self {
+        let mut waiting = VecDeque::from(skipped);
+        waiting.rotate_left((mix(draw) % waiting.len().max(1) as u64) as usize);
+        let ClusterSettings { scrub_rate, scrub_interval, .. } = ClusterSettings::default();
+        Self {
+            config,
+            bytes_per_second: scrub_rate,
+            interval: scrub_interval,
+            pass_began: now,
+            waiting,
+            current: None,
+            read_ended: Some(now),
+            damaged: BTreeSet::new(),
+            damaged_total: 0,
+        }
+    }
+
+    pub(crate) fn tune(&mut self, settings: &ClusterSettings) {
+        (self.bytes_per_second, self.interval) = (settings.scrub_rate, settings.scrub_interval);
+    }
+
+    /// Segments that this pass has still to check, and those that wait for their repair.
+    pub(crate) fn unchecked_count(&self) -> usize {
+        self.waiting.len() + usize::from(self.current.is_some()) + self.damaged.len()
+    }
+
+    /// Segments that have failed and wait for their repair.
+    pub(crate) fn damaged(&self) -> impl Iterator<Item = u32> {
+        self.damaged.iter().copied()
+    }
+
+    /// When the next read or the next pass is due.
+    pub(super) fn next_wake(&self) -> Option<Instant> {
+        if self.current.is_none() && self.waiting.is_empty() {
+            return Some(self.pass_began + self.interval);
+        }
+        let pause_ns = u64::from(PIECE_BYTES) * 1_000_000_000 / self.bytes_per_second;
+        Some(self.read_ended? + Duration::from_nanos(pause_ns))
+    }
+
+    /// The read that is due, if any. `closed`: the segments for a new pass.
+    pub(super) fn next_read(
+        &mut self,
+        now: Instant,
+        shards: &Shards,
+        closed: impl Iterator<Item = u32>,
+    ) -> Option<Extent> {
+        self.next_wake().filter(|at| *at <= now)?;
+        if self.current.is_none() && self.waiting.is_empty() {
+            self.pass_began = now;
+            self.waiting = closed.filter(|segment| !self.damaged.contains(segment)).collect();
+        }
+        // Only a segment that is needed is certain to exist until the read has reached the disk.
+        let is_needed = |segment| shards.iter().any(|shard| shard.has_data_in(segment));
+        self.current.take_if(|verifier| !is_needed(verifier.end().segment));
+        while self.current.is_none() {
+            let segment = self.waiting.pop_front()?;
+            self.current = is_needed(segment).then(|| Verifier::new(self.config, segment));
+        }
+        let place = self.current.as_ref()?.next();
+        self.read_ended = None;
+        Some(Extent { place, length: PIECE_BYTES.min(self.config.segment_bytes - place.offset) })
+    }
+
+    /// Takes the result of the read. Returns where its segment is damaged, if this piece shows it.
+    pub(super) fn read(
+        &mut self,
+        now: Instant,
+        shards: &Shards,
+        result: Result<Bytes, String>,
+    ) -> Option<Position> {
+        self.read_ended = Some(now);
+        // After a failed read the chain ends too.
+        let piece = result.unwrap_or_default();
+        let end = self.current.take_if(|verifier| !verifier.push(&piece))?.end();
+        shards.iter().any(|shard| shard.has_data_after(end)).then(|| {
+            self.damaged.insert(end.segment);
+            self.damaged_total += 1;
+            end
+        })
+    }
+}
