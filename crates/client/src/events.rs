@@ -100,7 +100,10 @@ impl StateSender {
             log.of_tasks[self.task] = state;
             let worst = log.of_tasks.iter().min_by_key(|state| state.rank());
             let state = worst.expect("this task is one").clone();
-            if log.states.back() == Some(&state) {
+            // Tasks end one by one. That the next one has another server is no move of the client.
+            let is_ending = log.of_tasks[self.task] == ConnectionState::Closed;
+            let latest = log.states.back().expect("the log is never empty");
+            if *latest == state || is_ending && state != ConnectionState::Closed {
                 return false;
             }
             if log.states.len() == STATES_MAX {
@@ -204,16 +207,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_client_is_connected_while_all_its_remaining_tasks_are() {
+    fn a_client_is_connected_while_all_its_tasks_are_and_closing_changes_nothing_before() {
         use ConnectionState::{Closed, Connected, Disconnected};
         let (senders, receiver) = channel(2);
         let up = || Connected { server: "a".into() };
-        let changes = [(0, up()), (1, up()), (1, Disconnected), (1, Closed), (0, Closed)];
+        let other = Connected { server: "b".into() };
+        let changes =
+            [(0, up()), (1, other), (0, Disconnected), (0, up()), (0, Closed), (1, Closed)];
         let seen = changes.map(|(task, state)| {
             senders[task].set(state);
             receiver.0.borrow().states.back().unwrap().clone()
         });
-        assert_eq!(seen, [Disconnected, up(), Disconnected, up(), Closed]);
+        assert_eq!(seen, [Disconnected, up(), Disconnected, up(), up(), Closed]);
     }
 
     #[tokio::test]

@@ -240,3 +240,18 @@ async fn the_connection_state_follows_what_the_node_can_serve() {
     peer.send(0, &Availability::default()).await;
     assert_eq!(soon(events.next()).await, Some(first));
 }
+
+#[tokio::test]
+async fn the_producers_of_a_client_with_two_tasks_use_two_connections() {
+    let node = FakeNode::start().await;
+    let connecting = SwarmMq::connect(node.options().tasks(2));
+    let (client, first, second) = tokio::join!(connecting, node.accept(), node.accept());
+    let client = client.unwrap();
+    let producers = [(); 2].map(|()| client.producer(ProducerOptions::default()));
+    for producer in &producers {
+        drop(producer.enqueue(Message::new("a", "x")).await.unwrap());
+    }
+    for mut peer in [first, second] {
+        soon(peer.expect_order_request()).await;
+    }
+}
