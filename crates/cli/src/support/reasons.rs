@@ -171,7 +171,7 @@ fn next_step(code: Code) -> &'static str {
             "wait until keys expire, shorten `swarmmq address set ADDRESS --dedup-window TIME`, or raise `swarmmq settings set dedup.max_keys=NUMBER`"
         }
         Code::MemoryFull => {
-            "let consumers catch up, or give the node more memory; `swarmmq status` names the node"
+            "let consumers catch up, shorten --min-age, or give the node more memory; `swarmmq status` names the node"
         }
         Code::StorageQuota => {
             "let consumers catch up, delete dead letters, or raise the quota, which also replaces the share of the disk: `swarmmq access quota NAME stored-bytes=SIZE`"

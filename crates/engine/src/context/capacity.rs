@@ -13,7 +13,7 @@ use swarmmq_admin::{
     status::{Problem, Severity},
 };
 use swarmmq_protocol::{
-    id::{Address, NodeId, ProducerId},
+    id::{Address, NodeId, ProducerId, ShardId},
     limits::{FRAME_BYTES_MAX, PRODUCERS_PER_SHARD_MAX},
     mac,
     principal::{PrincipalName, ROOT},
@@ -47,8 +47,11 @@ pub(crate) struct Capacity {
     pub(crate) budget_bytes: Option<u64>,
     /// Free disk space above the reserve. `None`: unknown.
     pub(crate) free_bytes: Option<u64>,
-    /// Memory of groups by their creator, and of addresses, as of the latest report.
+    /// Memory of addresses, of groups without their entries, and of what is promised to groups, as
+    /// of the latest count.
     groups: Usages,
+    /// Memory of the entries of groups in each shard, by their creator, as of the latest count.
+    entries: BTreeMap<ShardId, Usages>,
     pub(crate) reservations: Reservations,
     sent: UsageReport,
     received: BTreeMap<NodeId, UsageReport>,
@@ -73,12 +76,6 @@ impl Capacity {
     }
 }
 
-fn sum<'a>(shards: impl Iterator<Item = &'a Shard>, owner: Option<Owner>) -> Usage {
-    let mut sum = Usage::default();
-    shards.for_each(|shard| sum += shard.state().usage(owner));
-    sum
-}
-
 impl Context {
     fn budget_of(&self, node: NodeId) -> u64 {
         let reported = || self.capacity.received.get(&node).map(|report| report.budget_bytes);
@@ -93,7 +90,12 @@ impl Context {
         let is_there = |shard: &&Shard| {
             node == self.me() || shard.membership().members().any(|id| node_of(id) == node)
         };
-        let mut seen = sum(self.shards.iter().filter(is_there), owner);
+        let mut seen = Usage::default();
+        for shard in self.shards.iter().filter(is_there) {
+            seen += shard.state().usage(owner);
+            seen +=
+                self.capacity.entries.get(&shard.id()).map(|it| it.of(owner)).unwrap_or_default();
+        }
         if node == self.me() {
             seen += self.capacity.groups.of(owner);
         }
@@ -166,6 +168,7 @@ impl Context {
 
     /// Whether all nodes have `bytes` more for groups. If so, they count until the next report.
     pub(super) fn admit(&mut self, bytes: u64, owner: Option<Owner>) -> bool {
+        self.count_groups_for(owner, bytes);
         let fits = |node| self.memory_of(node, owner).plus(bytes, bytes).has_capacity();
         let is_admitted = self.stores().all(fits);
         if is_admitted {
@@ -175,8 +178,21 @@ impl Context {
         is_admitted
     }
 
+    /// Counts the groups before their time, if what new messages have added to them since could
+    /// decide whether a principal gets `bytes` more. Cost: O(shards × nodes) unless it counts.
+    pub(crate) fn count_groups_for(&mut self, owner: Option<Owner>, bytes: u64) {
+        let uncounted: u64 = self.shards.iter().map(|shard| shard.state().uncounted_bytes).sum();
+        let more = uncounted.saturating_add(bytes);
+        let fits = |node| self.memory_of(node, owner).plus(more, more).has_capacity();
+        if uncounted > 0 && !self.stores().all(fits) {
+            count_groups(self);
+            self.capacity.reservations.add_to(&mut self.capacity.groups);
+        }
+    }
+
     fn led_bytes(&self, owner: Owner) -> u64 {
-        sum(self.shards.iter().filter(|shard| shard.is_serving()), Some(owner)).stored_bytes
+        let led = self.shards.iter().filter(|shard| shard.is_serving());
+        led.map(|shard| shard.state().usage(Some(owner)).stored_bytes).sum()
     }
 
     /// Sealed bytes of a principal's messages in the whole cluster.
@@ -194,8 +210,8 @@ impl Context {
     }
 }
 
-/// Memory of the groups and addresses on this node. Cost: O(active queues + their groups).
-fn count_groups(cx: &Context) -> Usages {
+/// Counts the groups and addresses on this node. Cost: O(active queues + their groups).
+fn count_groups(cx: &mut Context) {
     let creators = &cx.shards.cluster_shard().state().catalog.access.owners;
     let further = cx.shards.cluster_shard().state().summary.sums.further_groups.iter();
     let mut by_creator: BTreeMap<Option<&PrincipalName>, u64> =
@@ -204,12 +220,23 @@ fn count_groups(cx: &Context) -> Usages {
     // would be admitted, and consuming would never end the refusals.
     let addresses = cx.address_memory(None).used.saturating_sub(ADDRESS_BYTES_MIN);
     *by_creator.entry(None).or_default() += addresses.min(cx.budget_of(cx.me()) / 2);
-    for queue in cx.shards.iter().flat_map(|shard| shard.state().queues.active()) {
-        for (name, bytes) in queue.group_memory() {
-            let creator = creators.get(&Owned::Group(queue.address.clone(), name.clone()));
-            *by_creator.entry(creator).or_default() += bytes;
+    cx.capacity.groups = by_owner(by_creator);
+    cx.capacity.entries.clear();
+    for shard in cx.shards.iter() {
+        let mut by_creator = BTreeMap::new();
+        for queue in shard.state().queues.active() {
+            for (name, bytes) in queue.group_memory() {
+                let creator = creators.get(&Owned::Group(queue.address.clone(), name.clone()));
+                *by_creator.entry(creator).or_default() += bytes;
+            }
         }
+        let has_any = !by_creator.is_empty();
+        cx.capacity.entries.extend(has_any.then(|| (shard.id(), by_owner(by_creator))));
     }
+    cx.shards.data().for_each(|index| cx.shards.quiet_mut(index).groups_counted());
+}
+
+fn by_owner(by_creator: BTreeMap<Option<&PrincipalName>, u64>) -> Usages {
     let mut usages = Usages::default();
     for (creator, memory_bytes) in by_creator {
         let owner = creator.map(Owner::named).unwrap_or_default();
@@ -244,7 +271,7 @@ fn roughly(bytes: u64) -> u64 {
 
 /// Counts anew, and sends the report of this node to the others if it has changed.
 pub(crate) fn announce(cx: &mut Context) {
-    cx.capacity.groups = count_groups(cx);
+    count_groups(cx);
     limit_dead_letters(cx);
     let owners = cx.shards.cluster_shard().state().catalog.access.names();
     let usage = |owner| (cx.usage_on(cx.me(), Some(owner)), cx.led_bytes(owner));

@@ -20,15 +20,13 @@ use crate::{
     queues::{
         consumer_group::Group,
         queue::Queue,
-        usage::{GROUP_ENTRY_MEMORY_BYTES, Usage, Usages},
+        usage::{LISTED_BYTES_MAX, Usage, Usages},
     },
     replica::set::ShardIndex,
 };
 
 /// Time after which a change that has not arrived counts as refused by another node, or given up.
 const LIFETIME: Duration = Duration::from_secs(10);
-/// Most memory for a listed message: one entry under its key, and one in a line.
-const LISTED_BYTES_MAX: u64 = 2 * GROUP_ENTRY_MEMORY_BYTES;
 
 #[derive(Debug)]
 struct Reservation {
@@ -73,12 +71,13 @@ impl Reservations {
 /// At most this many more messages of `queue` are listed after the change.
 fn listed_after(queue: &Queue, Reserve { group, start, .. }: &Reserve) -> u64 {
     let marked = queue.messages.marked_count() as u64;
+    let later = if queue.groups.contains_key(group) { 0 } else { queue.listed_later() };
     if queue.order == Order::Total || marked == 0 {
-        return 0;
+        return later;
     }
     let before = queue.groups.get(group).map_or(0, |group| queue.lag(group));
     let floor = queue.start_offset(*start, u64::MAX);
-    queue.lag(&Group { floor, ..Group::default() }).saturating_sub(before).min(marked)
+    queue.lag(&Group { floor, ..Group::default() }).saturating_sub(before).min(marked) + later
 }
 
 impl Context {

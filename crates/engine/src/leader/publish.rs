@@ -3,6 +3,7 @@
 use bytes::Bytes;
 use swarmmq_admin::{access::Quota, format};
 use swarmmq_protocol::{
+    delivery::Priority,
     envelope,
     error::Code,
     id::{Address, DedupHash, KeyHash, NodeId, Offset, Sequence},
@@ -21,7 +22,7 @@ use crate::{
         dedup::Verdict,
         dedup_keys::DedupLimit,
         event::Event,
-        usage::{DEDUP_KEY_MEMORY_BYTES, MESSAGE_MEMORY_BYTES, Usage},
+        usage::{DEDUP_KEY_MEMORY_BYTES, MESSAGE_MEMORY_BYTES, Usage, listing_bytes},
     },
     replica::{Batch, Response, Ticket, Work, set::ShardIndex, traces::reason_to_trace},
     share::Share,
@@ -74,6 +75,8 @@ impl Leader {
         }
         let (tracing, keys_max) = (cx.settings.history(), cx.settings.dedup_keys_max);
         let mut usage = Usage { memory_bytes: 0, stored_bytes: messages.len() as u64 };
+        // Memory in further groups: of one message of the latest address, and of all.
+        let (mut each_bytes, mut listing_bytes) = (0, 0);
         let mut rest: &[u8] = messages;
         let mut batch: Option<Batch> = None;
         let mut checked: Option<(String, Option<KeyHash>, Option<DedupHash>)> = None;
@@ -121,7 +124,13 @@ impl Leader {
                     Err(code @ (Code::BacklogFull | Code::Moved)) => limit = limit.or(Some(code)),
                     other => other.map_err(|code| limit.unwrap_or(code))?,
                 }
+                if checked.as_ref().is_none_or(|(address, ..)| address != header.address()) {
+                    each_bytes = bytes_in_groups(cx, header.address());
+                }
                 checked = Some((header.address().to_owned(), key, dedup));
+            }
+            if each_bytes > 0 && (key.is_some() || header.options().priority != Priority::Normal) {
+                listing_bytes += each_bytes;
             }
         }
         let mut batch = batch.ok_or(Code::Malformed)?;
@@ -137,7 +146,7 @@ impl Leader {
         if let Some((address, ..)) = checked.filter(|_| limit.is_none()) {
             cx.loads.count_published(&address, count.into(), usage.stored_bytes);
         }
-        self.admit(cx, index, ticket, (batch, usage), limit)
+        self.admit(cx, index, ticket, (batch, usage, listing_bytes), limit)
     }
 
     /// Passes a valid batch to its shard, unless it reaches `limit` or another one.
@@ -146,7 +155,7 @@ impl Leader {
         cx: &mut Context,
         index: ShardIndex,
         ticket: Ticket,
-        (mut batch, usage): (Batch, Usage),
+        (mut batch, mut usage, listing_bytes): (Batch, Usage, u64),
         limit: Option<Code>,
     ) -> Result<(), Code> {
         let owner = Owner::of(batch.producer);
@@ -158,11 +167,13 @@ impl Leader {
             let principal = batch.dedup.has_share.then_some(owner);
             let access = &cx.shards.cluster_shard().state().catalog.access;
             let quota = principal.map_or(0, |owner| access.quota(owner, Quota::StoredBytes));
-            if let Some(code) =
-                limit.or_else(|| self.check_capacity(cx, index, principal, quota).err())
-            {
+            // The batch itself may exceed the limit, but not many times over.
+            cx.count_groups_for(principal, self.promised.of(None).memory_bytes + listing_bytes);
+            let check = || self.check_capacity(cx, index, (principal, listing_bytes), quota).err();
+            if let Some(code) = limit.or_else(check) {
                 return self.confirm_duplicates(cx, index, ticket, &batch, code);
             }
+            usage.memory_bytes += listing_bytes;
             self.admitted.insert(ticket, (owner, usage));
             self.promised.add(owner, usage);
         }
@@ -227,13 +238,14 @@ impl Leader {
         Ok(())
     }
 
-    /// Whether every replica of the shard has memory for one more batch of a principal, and its
-    /// quota of `max` bytes, or with 0 its share of most disks, allows one. `None`: of root.
+    /// Whether every replica of the shard has `listing_bytes` of memory and some more for a batch
+    /// of a principal, and its quota of `max` bytes, or with 0 its share of most disks, allows one.
+    /// `None`: of root.
     fn check_capacity(
         &self,
         cx: &Context,
         index: ShardIndex,
-        owner: Option<Owner>,
+        (owner, listing_bytes): (Option<Owner>, u64),
         max: u64,
     ) -> Result<(), Code> {
         let (all, own) = (self.promised.of(None), self.promised.of(owner));
@@ -253,7 +265,7 @@ impl Leader {
             }
         }
         let has_capacity = cx.shards[index].membership().members().all(|replica| {
-            let memory = cx.memory_of(node_of(replica), owner);
+            let memory = cx.memory_of(node_of(replica), owner).plus(listing_bytes, listing_bytes);
             memory.plus(own.memory_bytes, all.memory_bytes).has_capacity()
         });
         if has_capacity || cx.config.bugs.has(Bug::IgnoreMemoryLimit) {
@@ -305,7 +317,7 @@ impl Leader {
         // Its quota stops only the requests of a requester: a refused reply delays those to others.
         let requester =
             Owner::of_replies(&address).filter(|it| catalog.access.names().contains_key(it));
-        if requester.is_some() && self.check_capacity(cx, index, requester, 0).is_err() {
+        if requester.is_some() && self.check_capacity(cx, index, (requester, 0), 0).is_err() {
             return Err(Code::BacklogFull);
         }
         match (queue, entry) {
@@ -326,6 +338,13 @@ impl Leader {
             _ => Ok(()),
         }
     }
+}
+
+/// Most memory that a message with a key or a priority takes in the groups of its address.
+fn bytes_in_groups(cx: &Context, address: &str) -> u64 {
+    let addresses = &cx.shards.cluster_shard().state().catalog.addresses;
+    let entry = Address::parse_any(address).ok().and_then(|address| addresses.get(&address));
+    entry.map_or(0, |entry| listing_bytes(entry.order, entry.groups.len()))
 }
 
 /// Asks the cluster shard to count an idle address as used. Until it does, the address could expire

@@ -218,3 +218,51 @@ fn random_groups_and_seeks_through_all_gateways_stay_within_the_memory() {
         assert!(most > budget_bytes / 2, "seed {seed}: only {most} of {budget_bytes}");
     }
 }
+
+/// Promise P10. Found bug: what new messages take in further groups was counted a second late.
+#[test]
+fn random_keyed_publishes_to_many_groups_stay_within_the_memory() {
+    for seed in 0..4 {
+        let mut draws = (seed << 32..).map(mix);
+        let mut below = |end: u64| draws.next().unwrap() % end;
+        let (mut cluster, budget_bytes) = (healthy(3), 1 << 20);
+        let (client, mut sender) = (cluster.connect(NodeId(1)), Sender::new(1));
+        cluster.request(client, &resolve("a", [Order::Key, Order::None][seed as usize % 2]));
+        for group in 0..10 + below(30) {
+            administrate(&mut cluster, client, create_group(&format!("g{group}"), StartAt::End));
+        }
+        if seed >= 2 {
+            let (address, delay) = (Address::parse("a").unwrap(), Some(Duration::from_secs(5)));
+            let settings = swarmmq_admin::address::Settings { delay, ..Default::default() };
+            let set = AdminRequest::AddressSet { address, settings };
+            assert_eq!(administrate(&mut cluster, client, set), None);
+        }
+        (0..40).for_each(|n| {
+            cluster.publish_with(client, &mut sender, "a", Some(&n.to_string()));
+        });
+        // Each shard has a smaller replica that may not be its leader.
+        cluster.input(NodeId(1 + below(3) as u16), Input::Memory { budget_bytes });
+        cluster.pass(Duration::from_secs(2));
+        for _ in 0..100 {
+            let keys = Vec::from_iter((0..=below(8)).map(|_| below(1 << 32).to_string()));
+            let shard = sender.shard("a", Some(&keys[0]), true);
+            let keys = keys.iter().filter(|key| sender.shard("a", Some(key), true) == shard);
+            let sealed = keys.zip(sender.next[&shard]..);
+            let sealed = sealed.map(|(key, next)| sender.seal(shard, "a", Some(key), next, 10));
+            let sealed = Vec::from_iter(sealed);
+            let frame = sender.frame(shard, sealed.len() as u16, sealed.concat());
+            let Frame::Published(Published { runs }) = cluster.request(client, &frame) else {
+                panic!()
+            };
+            if runs[0].outcome == Outcome::Ok {
+                *sender.next.get_mut(&shard).unwrap() += sealed.len() as u64;
+            }
+        }
+        for group in 0..10 {
+            administrate(&mut cluster, client, create_group(&format!("h{group}"), StartAt::End));
+        }
+        cluster.pass(Duration::from_secs(8));
+        let percent = 100 * index_bytes(&cluster) / budget_bytes;
+        assert!((70..=102).contains(&percent), "seed {seed}: {percent} %");
+    }
+}

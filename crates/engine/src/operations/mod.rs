@@ -411,18 +411,20 @@ impl Operation {
 
     /// What to reserve, if `events` can make a group list a backlog.
     fn reservation(&self, cx: &Context, events: &[(ShardIndex, Event)]) -> Option<Reserve> {
-        let (Event::Catalog(CatalogEvent::GroupDefined {
-            address, group, start: Some(start), ..
-        })
-        | Event::GroupRepositioned { address, group, start }) = &events.first()?.1
-        else {
-            return None;
+        let (address, group, start) = match &events.first()?.1 {
+            Event::Catalog(CatalogEvent::GroupDefined { address, group, start, .. }) => {
+                (address, group, start.unwrap_or(Start::End))
+            }
+            Event::GroupRepositioned { address, group, start } => (address, group, *start),
+            _ => return None,
         };
+        let mut queues = cx.shards.iter().filter_map(|shard| shard.state().queues.get(address));
+        let lists = start != Start::End || queues.any(|queue| queue.listed_later() > 0);
         let entry = cx.shards.cluster_shard().state().catalog.addresses.get(address)?;
-        (entry.order != Order::Total && *start != Start::End).then(|| Reserve {
+        (entry.order != Order::Total && lists).then(|| Reserve {
             address: address.clone(),
             group: group.clone(),
-            start: *start,
+            start,
             owner: self.client.identity.name().map(Owner::named),
         })
     }

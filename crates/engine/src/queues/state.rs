@@ -30,7 +30,7 @@ use super::{
     message::{DeadLetter, Message},
     queue::Queue,
     set::Queues,
-    usage::{Overdrawn, Usage, Usages},
+    usage::{Overdrawn, Usage, Usages, listing_bytes},
 };
 use crate::{
     bug::{Bug, Bugs},
@@ -126,6 +126,8 @@ pub struct State {
     pub(crate) summary: Summary,
     /// Local: what the messages of each principal take; follows from the queues.
     pub(crate) usages: Usages,
+    /// Local: at most this much memory have new messages taken in groups since it was last counted.
+    pub(crate) uncounted_bytes: u64,
     /// Local: segments with payloads of existing messages.
     pub(crate) live: BTreeMap<u32, Live>,
     /// Local: addresses of dead letters and redriven messages. The key is the offset at which the
@@ -593,6 +595,10 @@ impl State {
         }
         let queue = self.queues.get_mut(&address).expect("the caller looked the queue up");
         self.usages.add(message.owner, Usage::of(&message));
+        if message.is_marked() {
+            let bytes = listing_bytes(queue.order, queue.groups.len());
+            self.uncounted_bytes = self.uncounted_bytes.saturating_add(bytes);
+        }
         queue.insert(offset, message, (self.format >= format::V2).then_some(self.chunk_size));
         self.usages.follow_packing(queue);
     }

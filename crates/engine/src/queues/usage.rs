@@ -12,6 +12,7 @@ use std::{
 use swarmmq_protocol::{
     error::Code,
     id::{GroupName, Offset},
+    order::Order,
 };
 
 use super::{
@@ -37,6 +38,8 @@ pub const DEDUP_KEY_MEMORY_BYTES: u64 = 256;
 pub(crate) const GROUP_MEMORY_BYTES: u64 = 1024;
 /// Memory for what a group remembers of one message, in bytes.
 pub(crate) const GROUP_ENTRY_MEMORY_BYTES: u64 = 128;
+/// Most memory for a message that a group lists: one entry under its key, and one in a line.
+pub(crate) const LISTED_BYTES_MAX: u64 = 2 * GROUP_ENTRY_MEMORY_BYTES;
 /// Messages that a group can hold or retry in a queue, however short memory is.
 const IN_WORK_MIN: usize = 4096;
 /// Pause of a message that cannot become a dead letter for lack of memory.
@@ -146,7 +149,17 @@ impl State {
     }
 }
 
+/// Most memory that a message with a key or a priority takes in all `groups` but the first.
+pub(crate) fn listing_bytes(order: Order, groups: usize) -> u64 {
+    if order == Order::Total { 0 } else { LISTED_BYTES_MAX * groups.saturating_sub(1) as u64 }
+}
+
 impl Queue {
+    /// Delayed messages that every group will list. Nothing can refuse them when they are due.
+    pub(crate) fn listed_later(&self) -> u64 {
+        if self.order == Order::Total { 0 } else { self.delayed.marked_count() as u64 }
+    }
+
     /// Memory of each group's entries, in bytes. That of a message includes its entries in the
     /// first group, unless packing has saved them.
     pub(crate) fn group_memory(&self) -> impl Iterator<Item = (&GroupName, u64)> {
@@ -156,8 +169,8 @@ impl Queue {
             let in_full = self.messages.len() as u64 - self.messages.packed_plain_count();
             (name, bytes(group).saturating_sub(in_full * MESSAGE_MEMORY_BYTES))
         });
-        let further = self.groups.iter().skip(1);
-        further.map(move |(name, group)| (name, bytes(group))).chain(first)
+        let (further, later) = (self.groups.iter().skip(1), LISTED_BYTES_MAX * self.listed_later());
+        further.map(move |(name, group)| (name, bytes(group) + later)).chain(first)
     }
 }
 

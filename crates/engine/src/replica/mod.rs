@@ -301,6 +301,11 @@ impl Shard {
         self.delivery.activate_all();
     }
 
+    /// The node has counted the memory of all groups.
+    pub(crate) fn groups_counted(&mut self) {
+        self.state.uncounted_bytes = 0;
+    }
+
     /// Sets the tallies of all queues to zero, and lets the empty ones be idle.
     pub(crate) fn end_interval(&mut self) {
         self.state.queues.end_interval();
