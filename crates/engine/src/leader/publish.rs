@@ -4,9 +4,9 @@ use bytes::Bytes;
 use swarmmq_admin::{access::Quota, format};
 use swarmmq_protocol::{
     delivery::Priority,
-    envelope,
+    envelope::{self, HeaderView},
     error::Code,
-    id::{Address, DedupHash, KeyHash, NodeId, Offset, Sequence},
+    id::{Address, DedupHash, KeyHash, NodeId, Offset, Sequence, ShardId},
     limits::{PLAINTEXT_BYTES_DEFAULT, SEQUENCE_MAX},
     mac,
 };
@@ -84,12 +84,6 @@ impl Leader {
             let (sealed, after) = envelope::split_sealed(rest).map_err(|_| Code::Malformed)?;
             rest = after;
             let header = sealed.header();
-            if header.shard() != shard {
-                return Err(Code::WrongShard);
-            }
-            if header.sequence().0 == 0 || header.sequence().0 > SEQUENCE_MAX {
-                return Err(Code::Malformed);
-            }
             let batch = batch.get_or_insert_with(|| Batch {
                 producer: header.producer(),
                 epoch: header.epoch(),
@@ -100,12 +94,7 @@ impl Leader {
                 has_traced: false,
                 dedup: DedupLimit { keys_max, has_share: false },
             });
-            let follows = header.producer() == batch.producer
-                && header.epoch() == batch.epoch
-                && header.sequence().0 == batch.first.0 + u64::from(batch.count);
-            if !follows {
-                return Err(Code::Malformed);
-            }
+            check_next(&header, shard, batch)?;
             // The gateway has checked the format, so this leader is about to learn it.
             if cx.shards[index].format() < format::V2 && header.needs_second_format() {
                 return Err(Code::AddressUnknown);
@@ -338,6 +327,18 @@ impl Leader {
             _ => Ok(()),
         }
     }
+}
+
+/// Whether the message with `header` can be the next one of `batch` in `shard`.
+fn check_next(header: &HeaderView<'_>, shard: ShardId, batch: &Batch) -> Result<(), Code> {
+    if header.shard() != shard {
+        return Err(Code::WrongShard);
+    }
+    let follows = (1..=SEQUENCE_MAX).contains(&header.sequence().0)
+        && header.producer() == batch.producer
+        && header.epoch() == batch.epoch
+        && header.sequence().0 == batch.first.0 + u64::from(batch.count);
+    if follows { Ok(()) } else { Err(Code::Malformed) }
 }
 
 /// Most memory that a message with a key or a priority takes in the groups of its address.
