@@ -10,10 +10,14 @@ use swarmmq_engine::{
     replica::Shard,
 };
 
-use super::{Event, Phase, Swarm, host::Arrival, links::pair};
+use super::{
+    Event, Phase, Swarm,
+    host::{Arrival, Host},
+    links::pair,
+};
 use crate::{
     clock::{Clock, MILLISECOND, SECOND},
-    disk::{Disk, Landing},
+    disk::{Disk, Flip, Landing},
     plan::Fault,
 };
 
@@ -175,14 +179,7 @@ impl Swarm {
                 self.torn += u64::from(matches!(verdict, Verdict::Torn { .. }));
                 state.is_damaged = lacks_something(&node);
                 self.damaged += u64::from(state.is_damaged);
-                if let Some(flip) = flip.filter(|flip| state.disk.skips(flip.segment)) {
-                    // As below: the operator has a copy of a log that has the only one.
-                    let is_alone = |it: &Shard| it.is_replica() && it.membership().voters.len() < 3;
-                    match node.shards().iter().any(is_alone) {
-                        true => state.disk.toggle(flip),
-                        false => state.has_latent_damage = true,
-                    }
-                }
+                flip.into_iter().for_each(|flip| state.follow_skipped(flip, &node));
                 // A state that has just been received may lack messages: they were settled
                 // meanwhile.
                 if !self.had_corruption && node.shards().iter().any(Shard::is_damaged) {
@@ -216,6 +213,19 @@ impl Swarm {
                     .violation("recovery", format!("node {} does not start: {error}", host + 1));
                 self.phase = Phase::Over;
             }
+        }
+    }
+}
+
+impl Host {
+    /// Notes a flipped bit if `node` has skipped it at its start. In an only copy it is undone, as
+    /// the operator does for a log that is refused.
+    fn follow_skipped(&mut self, flip: Flip, node: &Node) {
+        let is_alone = |it: &Shard| it.is_replica() && it.membership().voters.len() < 3;
+        match self.disk.skips(flip.segment) {
+            true if node.shards().iter().any(is_alone) => self.disk.toggle(flip),
+            true => self.has_latent_damage = true,
+            false => {}
         }
     }
 }
