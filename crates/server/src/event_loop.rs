@@ -822,16 +822,7 @@ impl EventLoop<'_> {
                 self.next_report = now.monotonic;
                 Input::DiskFailed { what }
             }
-            DiskEvent::Read { ticket, result } => {
-                if let Err(why) = &result {
-                    tracing::warn!(
-                        event = "log_read_failed",
-                        why,
-                        "cannot read a message from the log"
-                    );
-                }
-                Input::Read { ticket, result }
-            }
+            DiskEvent::Read { ticket, result } => Input::Read { ticket, result },
             DiskEvent::Space { free_bytes } => Input::DiskSpace { free_bytes },
         };
         self.node.handle(now, input);

@@ -296,7 +296,7 @@ impl From<Error> for Failure {
             Error::Leader(_, CopyError::Payload(address)) => (
                 7,
                 "corrupt",
-                format!("if the shard has other replicas, restart its leader (`swarmmq address info {address}`), which then finds and repairs all damage; then run this again"),
+                format!("the leader of {address} now fetches it from other replicas and checks its disk; run this again. If it fails again, wait until the metric swarmmq_log_segments_unchecked is 0 (raise log.scrub_rate to speed that up), and see `swarmmq status`"),
             ),
             Error::Leader(_, CopyError::Malformed | CopyError::Format(_)) => (2, "version", "use the release that the nodes run".into()),
         };

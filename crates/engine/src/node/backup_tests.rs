@@ -358,3 +358,21 @@ fn a_restored_cluster_continues_its_groups_even_with_an_older_catalog() {
     assert_eq!(again.iter().map(|item| item.offset.0).collect::<Vec<_>>(), [1, 2, 3, 4]);
     assert_eq!((&again[0].sealed, again[0].attempt), (&received[1].sealed, Attempt(2)));
 }
+
+/// Found bug: the leader passed the damage on unseen, so every later backup failed too.
+#[test]
+fn damage_that_a_backup_has_met_is_repaired_for_the_next_one() {
+    let mut story = Story::new(3);
+    story.publish(3);
+    let (shard, address) = (story.shard, Address::parse("orders").unwrap());
+    let queue = &story.leader().shard(shard).unwrap().state().queues[&address];
+    let place = queue.messages.first().unwrap().1.place;
+    let disk = &mut story.cluster.hosts.get_mut(&story.cluster.leader(shard)).unwrap().disk;
+    disk.get_mut(&place.segment).unwrap()[place.offset as usize + 100] ^= 1;
+    let reads = story.begin();
+    let part = story.export(reads[0].clone()).unwrap();
+    assert_eq!(story.download.receive(part.bytes), Err(CopyError::Payload(address)));
+    story.cluster.pass(Duration::from_secs(1));
+    story.download = Download::new(None, 1);
+    story.back_up();
+}

@@ -1038,6 +1038,9 @@ impl Node {
         let has_changed = self.storage.take_changed(cx.now.monotonic) || cx.is_draining;
         if !cx.disk.has_stopped {
             if has_changed {
+                for what in self.storage.follow_misreads(cx.now.monotonic, &mut cx.shards) {
+                    self.history.record(cx, Body::Damage { what });
+                }
                 let is_last = cx.is_draining && self.leader.is_idle();
                 out.release.extend(self.storage.clean(cx.now.monotonic, &mut cx.shards, is_last));
             }

@@ -625,7 +625,7 @@ fn random_damage_in_a_backlog_is_repaired_although_no_consumer_reads_it() {
         }
         cluster.until("repaired", Duration::from_secs(30), |cluster| {
             cluster.is_healthy()
-                && cluster.node(node).storage.scrubber.damaged().next().is_none()
+                && cluster.node(node).storage.scrubber.damaged.is_empty()
                 && latent_damage(cluster, node).is_empty()
         });
         cluster.pass(NAMED_WITHIN);
@@ -649,16 +649,42 @@ fn the_scrubber_leaves_a_whole_log_alone_and_keeps_its_rate() {
     assert_eq!((storage.scrubber.damaged_total, storage.copies_total), (0, copies));
 }
 
+/// Found bug: the node dropped the segment with its messages, and called itself healthy.
 #[test]
-fn the_only_replica_reports_damage_in_its_backlog_and_keeps_the_other_messages() {
-    let (mut cluster, mut sender) = (healthy(1), Sender::new(1));
+fn the_only_replica_reports_damage_in_its_backlog_and_changes_nothing() {
+    let (mut cluster, mut sender, node) = (healthy(1), Sender::new(1), NodeId(1));
     ADDRESSES.into_iter().for_each(|address| fill(&mut cluster, &mut sender, address, 12));
-    damage_first(&mut cluster, NodeId(1), 1);
+    let problems = |cluster: &mut Cluster| {
+        cluster.pass(Duration::from_secs(20));
+        String::from_iter(cluster.node(node).status().problems.into_iter().map(|it| it.what))
+    };
+    let positions = damage_first(&mut cluster, node, 1);
     scrub_every(&mut cluster, "1s");
-    cluster.pass(Duration::from_secs(30));
-    assert!(lacking(&cluster)[0].starts_with("1 messages"), "{:?}", lacking(&cluster));
-    assert_eq!(cluster.node(NodeId(1)).storage.scrubber.damaged_total, 1);
+    let said = problems(&mut cluster);
+    assert!(said.contains("00000001.seg, with at most") && said.contains(" of a from "), "{said}");
+    assert_eq!(cluster.node(node).storage.scrubber.damaged_total, 1);
+    flip_byte(&mut cluster, node, &positions);
+    assert_eq!(problems(&mut cluster), "");
+
+    flip_byte(&mut cluster, node, &positions);
+    forget_payloads(&mut cluster);
     assert_eq!(fetch_all(&mut cluster, "g"), 3 * (1 + 12 * 8));
+    let said = problems(&mut cluster);
+    assert!(said.contains("has either: 1 of a from "), "{said}");
+}
+
+/// Found bug: it was ready, so the next node could be stopped with the last whole copy.
+#[test]
+fn a_node_that_starts_with_damage_is_ready_only_after_its_repair() {
+    let (mut cluster, _) = with_an_old_backlog();
+    let node = NodeId(1);
+    cluster.kill(node);
+    assert!(damage_records(&mut cluster, node, |it| it.kind == RECORD_NAMED) > 0);
+    // The others take so long that it is in sync before it is whole.
+    cluster.hosts.values_mut().for_each(|it| it.iteration_time = Duration::from_millis(50));
+    cluster.start(node);
+    cluster.until("ready", Duration::from_secs(60), |it| it.node(node).report().ready);
+    assert_eq!(lacking(&cluster), [""; 0]);
 }
 
 #[test]

@@ -127,6 +127,9 @@ impl Replay {
             let founders = if self.config.founder && !is_added { &alone[..] } else { &[] };
             let replica = replica_of(&self.config, &writer, id, founders);
             let shard = restore.finish(id, &replica, &damage, read).map_err(|error| match error {
+                ShardReplayError::Damaged { .. } if ranges.is_empty() => {
+                    ReplayError::Corrupt { what: error.to_string() }
+                }
                 ShardReplayError::Damaged { .. } => {
                     ReplayError::Corrupt { what: format!("{}; {error}", in_words(ranges)) }
                 }

@@ -26,7 +26,7 @@ use super::{
     dedup::{Producers, Verdict},
     dedup_keys::{DedupKeys, DedupLimit, Taken},
     event::Event,
-    index::{Chunk, ChunkSize, Packed},
+    index::{Chunk, ChunkSize, Indexed, Packed},
     message::{DeadLetter, Message},
     queue::Queue,
     set::Queues,
@@ -415,29 +415,28 @@ impl State {
         self.lying_in(&[(NOWHERE, Position { offset: 1, ..NOWHERE })])
     }
 
-    /// Messages with a byte of their payload in one of these ranges. Cost: O(chunks + messages in
-    /// their segments).
-    pub(crate) fn lying_in(&self, ranges: &[(Position, Position)]) -> Vec<(Address, u64)> {
-        let overlaps = |start: Position, length: u32| {
-            let end = Position { offset: start.offset.saturating_add(length), ..start };
-            ranges.iter().any(|(from, to)| start < *to && end > *from)
-        };
-        let is_touched = |segment| overlaps(Position { segment, offset: 0 }, u32::MAX);
-        let has_any = self.live.keys().copied().any(is_touched);
-        let found = self.queues.active().take_while(|_| has_any).flat_map(|queue| {
+    /// Messages with a byte of their payload in one of these ranges. Cost: O(chunks + open messages
+    /// + these), if a range touches a segment with messages.
+    pub(crate) fn overlapping<'a>(
+        &'a self,
+        ranges: &'a [(Position, Position)],
+    ) -> impl Iterator<Item = (&'a Address, Indexed<'a>)> {
+        let overlaps = move |start, end| ranges.iter().any(|(from, to)| start < *to && end > *from);
+        let is_touched =
+            |&segment| overlaps(Position { segment, offset: 0 }, Position { segment, offset: !0 });
+        let has_any = self.live.keys().any(is_touched);
+        self.queues.active().take_while(move |_| has_any).flat_map(move |queue| {
+            let may_overlap = move |chunk: &Packed| ranges.iter().any(|it| chunk.may_overlap(*it));
+            let some = [&queue.messages, &queue.delayed].map(|index| index.scan(0, may_overlap));
             let there =
-                queue.in_segments(is_touched).filter(|(_, it)| overlaps(it.place, it.length));
-            there.map(|(offset, _)| (queue.address.clone(), offset))
-        });
-        found.collect()
+                some.into_iter().flatten().filter(move |(_, it)| overlaps(it.place, it.end()));
+            there.map(|message| (&queue.address, message))
+        })
     }
 
-    /// Whether a payload ends behind `place`, in the same segment. Cost: O(chunks + open messages).
-    pub(crate) fn has_payload_beyond(&self, place: Position) -> bool {
-        let indexes = self.queues.active().flat_map(|queue| [&queue.messages, &queue.delayed]);
-        let mut some = indexes.flat_map(|index| index.scan(0, |it| it.may_reach_beyond(place)));
-        self.live.contains_key(&place.segment)
-            && some.any(|(_, it)| it.place.segment == place.segment && it.end() > place)
+    /// The same as a list of addresses and offsets.
+    pub(crate) fn lying_in(&self, ranges: &[(Position, Position)]) -> Vec<(Address, u64)> {
+        self.overlapping(ranges).map(|(address, (offset, _))| (address.clone(), offset)).collect()
     }
 
     /// Marks the payloads in these ranges as missing.

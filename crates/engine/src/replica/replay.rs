@@ -142,6 +142,8 @@ pub struct ShardReplay {
     /// own, and the membership at that time.
     identifiers: Identifiers,
     named: Option<(Position, Membership)>,
+    /// The chunk without which the latest snapshot is lost.
+    lost_chunk: Option<Position>,
     /// A planted bug.
     keeps_old_entries: bool,
 }
@@ -321,7 +323,8 @@ impl ShardReplay {
             Err(Unusable::Malformed) => {
                 return Err(fail(format!("the snapshot at index {index} is malformed")));
             }
-            Err(Unusable::ChunkLost(membership)) => {
+            Err(Unusable::ChunkLost(chunk, membership)) => {
+                self.lost_chunk = Some(chunk);
                 let later = self.named.take().filter(|(at, it)| at > place && !it.is_empty());
                 self.named = later.or(Some((*place, membership)));
                 return Ok((State { bugs, ..State::default() }, 0, 0));
@@ -405,7 +408,11 @@ impl ShardReplay {
         }
         let messages = (missing > 0).then(|| format!("{missing} messages"));
         let lacks: Vec<String> = damage.iter().map(LogDamage::in_words).chain(messages).collect();
-        let what = format!("{} lost, and there is no other replica", lacks.join(" and "));
+        let mut what = format!("{} lost, and there is no other replica", lacks.join(" and "));
+        if let Some(Position { segment, offset }) = self.lost_chunk {
+            what +=
+                &format!("; its index at byte {offset} of {segment:08x}.seg is damaged or missing");
+        }
         Err(ShardReplayError::Damaged { shard: id, what })
     }
 

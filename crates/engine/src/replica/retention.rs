@@ -121,7 +121,7 @@ impl Shard {
     /// Whether payloads or chunks lie behind `place`, a boundary of records, in the same segment.
     pub(crate) fn has_data_after(&self, place: Position) -> bool {
         let mut chunks = self.state.packed().filter_map(|chunk| chunk.stored);
-        self.state.has_payload_beyond(place)
+        self.state.overlapping(&[(place, Position { offset: u32::MAX, ..place })]).next().is_some()
             || chunks.any(|(at, _)| at.segment == place.segment && at > place)
     }
 
@@ -197,6 +197,19 @@ impl Shard {
         match result {
             Ok(bytes) => self.cache.fetched(place, bytes),
             Err(_) => self.lose_at(place, DamageKind::Unreadable),
+        }
+    }
+
+    /// Checks the messages within `bytes`, which were read at `place` for others.
+    pub(crate) fn check_read(&mut self, place: Position, bytes: &[u8]) {
+        let range = [(place, Position { offset: place.offset + bytes.len() as u32, ..place })];
+        let wrong = self.state.overlapping(&range).filter_map(|(address, (offset, message))| {
+            let from = message.place.offset.checked_sub(place.offset)? as usize;
+            let sealed = bytes.get(from..from + message.length as usize)?;
+            (crate::log::crc32c(sealed) != message.crc).then(|| (address.clone(), Offset(offset)))
+        });
+        for (address, offset) in Vec::from_iter(wrong) {
+            self.lose(&address, offset, DamageKind::Checksum);
         }
     }
 

@@ -208,7 +208,7 @@ pub fn report(this: &NodeView<'_>) -> Report {
     let mut problems = this.reports.faults.clone();
     if !this.context.shards.damage().is_empty() {
         problems.push(
-            "this disk is damaged and part of its log is lost: it is being fetched from other replicas"
+            "this disk is damaged and part of its log is lost: it is fetched if other replicas have it"
                 .to_owned(),
         );
     }
@@ -371,8 +371,16 @@ fn gauges(this: &NodeView<'_>) -> Vec<Metric> {
         free,
         Metric::of("swarmmq_disk_reserve_bytes", this.context.config.reserve_bytes),
         Metric::of("swarmmq_log_stopped", u64::from(this.storage.has_stopped())),
-        Metric::of("swarmmq_shards_damaged", this.context.shards.damage().len() as u64),
+        Metric::of("swarmmq_shards_damaged", damaged_count(this)),
     ]
+}
+
+/// Shards that lack data, or have some in a damaged segment.
+fn damaged_count(this: &NodeView<'_>) -> u64 {
+    let segments = || this.storage.scrubber.damaged.keys();
+    let is_damaged =
+        |shard: &&Shard| shard.is_repairing() || segments().any(|it| shard.has_data_in(*it));
+    this.context.shards.iter().filter(is_damaged).count() as u64
 }
 
 /// The value of an age. Infinity stands for no start, and gives the age 0.

@@ -364,22 +364,8 @@ pub(crate) fn own_problems(this: &NodeView<'_>) -> Vec<Problem> {
     problems.extend(not_joined(this));
     problems.extend(this.history.problem(this.context.me()));
     problems.extend(this.clients.connection_problem(this.context));
-    let damage = this.context.shards.damage();
-    let lacks = damage.iter().map(|(shard, lacks)| format!("{} lacks {lacks}", shard_name(*shard)));
-    let segment = this.storage.scrubber.damaged().next().filter(|_| damage.is_empty());
-    let copied = segment.map(|it| format!("the messages of segment {it} have to be copied"));
-    let lacks = Vec::from_iter(lacks.chain(copied));
-    if !lacks.is_empty() {
-        problems.push(Problem {
-            severity: Severity::Degraded,
-            node: me,
-            what: format!("had damage on its disk: {}", lacks.join("; ")),
-            meaning: "data that other replicas have is repaired automatically; delivery stalls at a missing message"
-                .to_owned(),
-            action: "check the disk, and start the nodes that hold the shard; if no node has a message any more, skip it with `swarmmq group seek ADDRESS GROUP --to TIME --discard`, or restore a backup"
-                .to_owned(),
-        });
-    }
+    problems.extend(lacking(this));
+    problems.extend(damaged_segments(this));
     problems
         .extend(this.overlay().links().is_uplink_full().then(|| full_uplink(this.context.me())));
     if this.is_slow() {
@@ -458,7 +444,50 @@ fn full_uplink(node: NodeId) -> Problem {
 }
 
 /// A node that is slow according to other nodes or to itself.
-pub(crate) fn slow(node: NodeId) -> Problem {
+pub(crate) fn lacking(this: &NodeView<'_>) -> Option<Problem> {
+    let damage = this.context.shards.damage();
+    let lacks = damage.iter().map(|(shard, lacks)| format!("{} lacks {lacks}", shard_name(*shard)));
+    (!damage.is_empty()).then(|| Problem {
+        severity: Severity::Degraded,
+        node: Some(this.context.me()),
+        what: format!("had damage on its disk: {}", lacks.collect::<Vec<_>>().join("; ")),
+        meaning: "data that other replicas have is repaired automatically; delivery stalls at a missing message"
+            .to_owned(),
+        action: "check the disk, and start the nodes that hold the shard; if no node has a message any more, restore a backup, or let consumers come up to it and skip it with `swarmmq group seek ADDRESS GROUP --to TIME --discard`, where TIME is the end of its range"
+            .to_owned(),
+    })
+}
+
+/// The first damaged segments; those with messages that have no other copy come first.
+fn damaged_segments(this: &NodeView<'_>) -> Option<Problem> {
+    let mut all = Vec::from_iter(&this.storage.scrubber.damaged);
+    all.sort_by_key(|(_, endangered)| endangered.is_empty());
+    let is_repairable = all.first()?.1.is_empty();
+    let named = all.iter().take(3).map(|(segment, endangered)| match endangered.is_empty() {
+        true => format!("{segment:08x}.seg"),
+        false => format!("{segment:08x}.seg, with at most {}", endangered.join(", ")),
+    });
+    let more = (all.len() > 3).then(|| format!("{} more", all.len() - 3));
+    let (meaning, action) = match is_repairable {
+        true => (
+            "their messages are copied or fetched from other replicas, unless the disk is below its reserve",
+            "check the disk",
+        ),
+        false => (
+            "these messages have no other copy, and some are damaged; the files stay as they are, and delivery will stall at the first damaged one",
+            "check the disk; stop the node and put back an intact copy of the file, or restore a backup; otherwise let consumers come up to the damage, which `swarmmq status` then names",
+        ),
+    };
+    Some(Problem {
+        severity: Severity::Degraded,
+        node: Some(this.context.me()),
+        what: format!("has damaged log segments: {}", Vec::from_iter(named.chain(more)).join("; ")),
+        meaning: meaning.to_owned(),
+        action: action.to_owned(),
+    })
+}
+
+fn slow(node: NodeId) -> Problem {
     Problem {
         severity: Severity::Degraded,
         node: Some(node),

@@ -2,9 +2,9 @@
 //! next node. So it means: this node serves, and as far as it is concerned another one may stop.
 //!
 //! It needs a quorum, a disk that answers, and a link of its own to each other replica that is
-//! alive: a relay may be the next node to stop. All its own replicas must have been in sync, once
-//! since its process started. Not more often, and not for replicas of others: one lost node would
-//! otherwise take all the others out of service.
+//! alive: a relay may be the next node to stop. All its own replicas must have been in sync and
+//! repaired, once since its process started. Not more often, and not for replicas of others: one
+//! lost node would otherwise take all the others out of service.
 
 use std::time::Duration;
 
@@ -92,6 +92,7 @@ fn replicas_behind(this: &NodeView<'_>) -> Option<(usize, usize)> {
     let is_behind = |index: &&ShardIndex| {
         let shard = &shards[**index];
         match this.context.leaders.report(**index) {
+            _ if shard.awaits_repair(|node| is_heard(this, node)) => true,
             _ if shard.is_serving() => false,
             Some(report) => !report.in_sync.contains(&own),
             None => true,

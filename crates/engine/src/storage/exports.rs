@@ -12,7 +12,7 @@ use crate::{
     encoding::encode,
     log::Position,
     messages::purpose::Requester,
-    replica::{Response, set::ShardIndex},
+    replica::{Response, repair::DamageKind, set::ShardIndex},
     wire::packet::Class,
 };
 
@@ -39,13 +39,22 @@ pub(super) struct Export {
 #[derive(Clone, Debug)]
 pub(crate) struct ExportRead {
     requester: Requester,
+    shard: ShardIndex,
     export: u64,
     ranges: LogRanges,
 }
 
 impl ExportRead {
-    /// Responds with the requested ranges of what the disk has returned.
+    /// Responds with the requested ranges of what the disk has returned. The backup checks them
+    /// itself, but only the shard can repair them for the next one.
     pub(crate) fn respond(self, cx: &mut Context, result: Result<Bytes, String>) {
+        let (offset, _) = self.ranges.span().expect("it was read");
+        let (place, shard) =
+            (Position { segment: self.ranges.segment, offset }, cx.shards.get_mut(self.shard));
+        match &result {
+            Ok(bytes) => shard.check_read(place, bytes),
+            Err(_) => shard.lose_at(place, DamageKind::Unreadable),
+        }
         let part = result.ok().and_then(|read| self.cut_from(&read)).ok_or(Code::Corrupt);
         respond(cx, self.requester, part);
     }
@@ -85,7 +94,8 @@ impl Storage {
             }
             ExportStep::Listing { export, from } => self.listing_part(now, export, from),
             ExportStep::Read { export, ranges } => {
-                let Err(code) = self.read_export(now, ExportRead { requester, export, ranges })
+                let Err(code) =
+                    self.read_export(now, ExportRead { requester, shard, export, ranges })
                 else {
                     return;
                 };

@@ -11,9 +11,12 @@ use std::{collections::BTreeMap, time::Duration};
 
 use swarmmq_protocol::time::Instant;
 
-use crate::replica::{
-    SNAPSHOT_PAYS, Shard,
-    set::{ShardIndex, Shards},
+use crate::{
+    log::Position,
+    replica::{
+        SNAPSHOT_PAYS, Shard,
+        set::{ShardIndex, Shards},
+    },
 };
 
 /// Number of segments up to which cleaning is not worth the writes.
@@ -76,6 +79,13 @@ impl Space {
         let gone: Vec<u32> = old.filter(|(_, is_needed)| !is_needed).map(|it| it.0).collect();
         gone.iter().for_each(|segment| _ = self.segments.remove(segment));
         gone
+    }
+
+    /// The closed segments. In data format 1 none: a damaged one could not be released, and a start
+    /// reads the whole log.
+    pub(super) fn scrubbable(&self, synced_end: Position) -> impl Iterator<Item = u32> {
+        let end = if self.allows_gaps { synced_end.segment } else { 0 };
+        self.segments.keys().copied().take_while(move |segment| *segment < end)
     }
 
     /// The new start of the log, if a restart can skip more segments than the disk knows.

@@ -316,17 +316,23 @@ impl Storage {
         self.reads.push(ReadRequest { ticket: self.next_ticket, position, length, is_scrub });
     }
 
-    /// Requests the next read of the scrubber, if it is due. In data format 1 it has none: a
-    /// damaged segment could not be released, and a start reads the whole log.
+    /// Requests the next read of the scrubber, if it is due.
     pub(crate) fn scrub(&mut self, now: Instant, shards: &Shards) {
-        let end = if self.space.allows_gaps { self.writer.synced_end().segment } else { 0 };
-        let closed = self.space.segments.keys().copied().take_while(|segment| *segment < end);
+        let closed = self.space.scrubbable(self.writer.synced_end());
         if let Some(Extent { place, length }) = self.scrubber.next_read(now, shards, closed) {
             self.read(Reading::Scrub, place, length);
         }
     }
 
-    /// Takes the result of that read. Returns the damage that it shows, in words.
+    /// Tells the scrubber where the reads of shards have met damage. Returns what is new, in words.
+    pub(crate) fn follow_misreads(&mut self, now: Instant, shards: &mut Shards) -> Vec<String> {
+        let segments = shards.data().flat_map(|it| shards.quiet_mut(it).take_suspect_segments());
+        let closed = || self.space.scrubbable(self.writer.synced_end());
+        let news = segments.filter(|segment| self.scrubber.suspect(now, *segment, closed()));
+        news.map(|it| format!("its disk returned a damaged message from {it:08x}.seg")).collect()
+    }
+
+    /// Takes the result of the scrubber's read. Returns the damage that it shows, in words.
     pub(crate) fn scrubbed(
         &mut self,
         now: Instant,
@@ -338,7 +344,9 @@ impl Storage {
         }
         let why = result.as_ref().map_or("cannot be read", |_| "fails its checksum");
         let Position { segment, offset } = self.scrubber.read(now, shards, result)?;
-        Some(format!("its disk is damaged: segment {segment} of its log {why} after byte {offset}"))
+        Some(format!(
+            "its disk is damaged: log segment {segment:08x}.seg {why} after byte {offset}"
+        ))
     }
 
     /// The start of the log, if it has moved since the last call.
@@ -440,7 +448,7 @@ impl Storage {
             shards.indices().for_each(|index| shards.quiet_mut(index).segment_released(*segment));
         }
         self.new_start = self.space.advance_start(shards, kept);
-        self.scrubber.damaged.retain(|it| shards.iter().any(|shard| shard.has_data_in(*it)));
+        self.scrubber.damaged.retain(|it, _| shards.iter().any(|shard| shard.has_data_in(*it)));
         if self.snapshots_pending > 0 {
             return released;
         }
@@ -474,8 +482,18 @@ impl Storage {
 
     /// Damaged segments are emptied first, unless their copies would use up the reserve.
     fn next_cleaning(&self, shards: &Shards, kept: u32) -> Cleaning {
-        let damaged = self.scrubber.damaged().filter(|_| !self.is_below_reserve());
-        let mut steps = damaged.map(|segment| next_step(shards, segment));
+        let damaged = self.scrubber.damaged.iter().filter(|_| !self.is_below_reserve());
+        let mut steps = damaged.map(|(segment, endangered)| match next_step(shards, *segment) {
+            Cleaning::Copy(segment, mut pinning) => {
+                pinning.retain(|it| endangered.is_empty() || !shards[*it].is_only_copy());
+                if pinning.is_empty() {
+                    Cleaning::Nothing
+                } else {
+                    Cleaning::Copy(segment, pinning)
+                }
+            }
+            other => other,
+        });
         match steps.find(|step| *step != Cleaning::Nothing) {
             Some(step) => step,
             None if self.has_space() && self.space.is_short(shards) => Cleaning::Nothing,

@@ -2,13 +2,14 @@
 //! while other replicas still have the messages (promise P8).
 //!
 //! A start skips the segments that hold only payloads and chunks, so the first pass checks those.
-//! Later passes check all. Repairs are not here: compaction empties a damaged segment, and checks
-//! each message that it copies.
+//! Later passes check all, and one begins early when another read meets damage. Repairs are not
+//! here: compaction empties a damaged segment, and checks each message that it copies. It leaves
+//! alone what has no other copy, because the disk may yet return it, or an operator restore it.
 //!
 //! Source: "Disk scrubbing in large archival storage systems", Schwarz and others, MASCOTS 2004.
 
 use std::{
-    collections::{BTreeSet, VecDeque},
+    collections::{BTreeMap, BTreeSet, VecDeque},
     time::Duration,
 };
 
@@ -23,6 +24,8 @@ use crate::{
 
 /// Length of one read. A batch can wait for one, so it is short.
 const PIECE_BYTES: u32 = 256 << 10;
+/// Lists of messages that are kept for one damaged segment.
+const ENDANGERED_MAX: usize = 4;
 
 /// The progress of the current pass, and what it has found.
 #[derive(Debug)]
@@ -36,8 +39,11 @@ pub(crate) struct Scrubber {
     current: Option<Verifier>,
     /// When the latest read ended. `None`: it is in progress.
     read_ended: Option<Instant>,
-    /// Segments that have failed, and still hold something.
-    pub(super) damaged: BTreeSet<u32>,
+    /// Segments in which other reads have met damage since the latest regular pass began.
+    suspect: BTreeSet<u32>,
+    /// Segments that have failed their latest check and still hold something. Each has the messages
+    /// behind the damage that no other replica has, in words.
+    pub(crate) damaged: BTreeMap<u32, Vec<String>>,
     /// Segments that have failed since the start.
     pub(crate) damaged_total: u64,
 }
@@ -57,7 +63,8 @@ impl Scrubber {
             waiting,
             current: None,
             read_ended: Some(now),
-            damaged: BTreeSet::new(),
+            suspect: BTreeSet::new(),
+            damaged: BTreeMap::new(),
             damaged_total: 0,
         }
     }
@@ -71,14 +78,34 @@ impl Scrubber {
         self.waiting.len() + usize::from(self.current.is_some()) + self.damaged.len()
     }
 
-    /// Segments that have failed and wait for their repair.
-    pub(crate) fn damaged(&self) -> impl Iterator<Item = u32> {
-        self.damaged.iter().copied()
+    fn is_idle(&self) -> bool {
+        self.current.is_none() && self.waiting.is_empty()
+    }
+
+    fn begin_pass(&mut self, now: Instant, closed: impl Iterator<Item = u32>) {
+        self.pass_began = now;
+        self.waiting = closed.collect();
+    }
+
+    /// Another read has met damage in `segment`. Unless that is known, a new pass begins there,
+    /// because damage is rarely alone. Returns whether it is news.
+    pub(super) fn suspect(
+        &mut self,
+        now: Instant,
+        segment: u32,
+        closed: impl Iterator<Item = u32>,
+    ) -> bool {
+        let is_news = !self.damaged.contains_key(&segment) && self.suspect.insert(segment);
+        if is_news {
+            self.begin_pass(now, closed);
+            self.waiting.rotate_left(self.waiting.partition_point(|it| *it < segment));
+        }
+        is_news
     }
 
     /// When the next read or the next pass is due.
     pub(super) fn next_wake(&self) -> Option<Instant> {
-        if self.current.is_none() && self.waiting.is_empty() {
+        if self.is_idle() {
             return Some(self.pass_began + self.interval);
         }
         let pause_ns = u64::from(PIECE_BYTES) * 1_000_000_000 / self.bytes_per_second;
@@ -93,9 +120,9 @@ impl Scrubber {
         closed: impl Iterator<Item = u32>,
     ) -> Option<Extent> {
         self.next_wake().filter(|at| *at <= now)?;
-        if self.current.is_none() && self.waiting.is_empty() {
-            self.pass_began = now;
-            self.waiting = closed.filter(|segment| !self.damaged.contains(segment)).collect();
+        if self.is_idle() {
+            self.suspect.clear();
+            self.begin_pass(now, closed);
         }
         // Only a segment that is needed is certain to exist until the read has reached the disk.
         let is_needed = |segment| shards.iter().any(|shard| shard.has_data_in(segment));
@@ -109,7 +136,7 @@ impl Scrubber {
         Some(Extent { place, length: PIECE_BYTES.min(self.config.segment_bytes - place.offset) })
     }
 
-    /// Takes the result of the read. Returns where its segment is damaged, if this piece shows it.
+    /// Takes the result of the read. Returns where its segment is damaged, if that is news.
     pub(super) fn read(
         &mut self,
         now: Instant,
@@ -120,10 +147,15 @@ impl Scrubber {
         // After a failed read the chain ends too.
         let piece = result.unwrap_or_default();
         let end = self.current.take_if(|verifier| !verifier.push(&piece))?.end();
-        shards.iter().any(|shard| shard.has_data_after(end)).then(|| {
-            self.damaged.insert(end.segment);
-            self.damaged_total += 1;
-            end
-        })
+        if !shards.iter().any(|shard| shard.has_data_after(end)) {
+            self.damaged.remove(&end.segment);
+            return None;
+        }
+        let only = shards.iter().filter(|shard| shard.is_only_copy());
+        let rest = (end, Position { offset: u32::MAX, ..end });
+        let endangered = only.flat_map(|shard| shard.describe(rest)).take(ENDANGERED_MAX).collect();
+        let is_news = self.damaged.insert(end.segment, endangered).is_none();
+        self.damaged_total += u64::from(is_news);
+        is_news.then_some(end)
     }
 }

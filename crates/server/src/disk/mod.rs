@@ -137,6 +137,7 @@ impl Disk {
                 waker,
                 own_commands,
                 reads: VecDeque::new(),
+                unreadable: None,
                 postponed: None,
                 preparer: None,
                 stop_preparing: Arc::new(AtomicBool::new(false)),
@@ -234,6 +235,8 @@ struct DiskThread {
     own_commands: SyncSender<Command>,
     /// Reads that wait until no batch is pending.
     reads: VecDeque<ReadRequest>,
+    /// Segment of the latest read that failed.
+    unreadable: Option<u32>,
     /// The batch that waits for a shortage to end, and the time since the latest attempt.
     postponed: Option<(Append, Stopwatch)>,
     preparer: Option<JoinHandle<()>>,
@@ -350,6 +353,12 @@ impl DiskThread {
             return;
         }
         let result = result.map_err(|error| format!("{length} bytes at {position:?}: {error}"));
+        // A truncated file fails once for each of its messages.
+        if let Err(why) = &result
+            && self.unreadable.replace(position.segment) != Some(position.segment)
+        {
+            tracing::warn!(event = "log_read_failed", why, "cannot read a message from the log");
+        }
         self.notify(DiskEvent::Read { ticket: request.ticket, result });
     }
 

@@ -480,7 +480,7 @@ The reserve is 5 % of the disk, at least 64 MiB.",
             metric(
                 Gauge,
                 "swarmmq_shards_damaged",
-                "Shards that lack data on this node because its disk is damaged",
+                "Shards that lack data on this node because its disk is damaged, or have some in a damaged segment",
             )
             .alert((
                 "DiskDamaged",

@@ -184,8 +184,8 @@ pub(crate) struct Packed {
     blocks: Vec<(u64, u32)>,
     records: usize,
     last_offset: u64,
-    /// No payload of its records ends behind this position.
-    end: Position,
+    /// No payload of its records begins before the first position, or ends behind the second.
+    span: (Position, Position),
     /// Earliest and latest `published_at` of the records.
     times: (WallTime, WallTime),
     unmarked: usize,
@@ -244,7 +244,8 @@ impl Packed {
 
     fn add(&mut self, offset: u64, message: &Message) {
         (self.records, self.last_offset) = (self.records + 1, offset);
-        self.end = self.end.max(message.end());
+        let start = if self.records == 1 { message.place } else { self.span.0.min(message.place) };
+        self.span = (start, self.span.1.max(message.end()));
         let time = message.published_at;
         self.times = (self.times.0.min(time), self.times.1.max(time));
         self.ordinary += usize::from(message.is_ordinary(offset));
@@ -325,9 +326,10 @@ impl Packed {
         self.ordinary == self.len()
     }
 
-    /// Whether a payload can end behind `place`, in the same segment.
-    pub(crate) fn may_reach_beyond(&self, place: Position) -> bool {
-        self.end > place && self.live.iter().any(|(segment, _)| *segment == place.segment)
+    /// Whether a payload can have a byte between `from` and `to`.
+    pub(crate) fn may_overlap(&self, (from, to): (Position, Position)) -> bool {
+        let is_between = |(segment, _): &(u32, Live)| (from.segment..=to.segment).contains(segment);
+        self.span.0 < to && self.span.1 > from && self.live.iter().any(is_between)
     }
 
     /// What its payloads take of each segment.

@@ -94,8 +94,8 @@ pub type ReadLog<'a> = dyn FnMut(Position, u32) -> Result<Bytes, String> + 'a;
 #[derive(Debug)]
 pub(crate) enum Unusable {
     Malformed,
-    /// A chunk that it names is damaged or missing. The state had this membership.
-    ChunkLost(Membership),
+    /// The chunk at this position is damaged or missing. The state had this membership.
+    ChunkLost(Position, Membership),
 }
 
 /// Reads the chunk with this position, length and CRC32C.
@@ -131,15 +131,15 @@ impl State {
         read: &mut ReadLog<'_>,
         bugs: Bugs,
     ) -> Result<Self, Unusable> {
-        let mut is_lost = false;
+        let mut lost = None;
         let mut stored = |place, length, crc| {
             let chunk = read(place, length).ok().filter(|bytes| crc32c(bytes) == crc);
-            is_lost |= chunk.is_none();
+            lost = lost.or(chunk.is_none().then_some(place));
             chunk
         };
         Self::read_with(bytes, Form::Logged, &mut |r| read_chunk(r, &mut stored), bugs).map_err(
-            |Malformed| match Self::read_head(&mut Reader::new(bytes)) {
-                Ok(head) if is_lost => Unusable::ChunkLost(head.membership),
+            |Malformed| match (Self::read_head(&mut Reader::new(bytes)), lost) {
+                (Ok(head), Some(place)) => Unusable::ChunkLost(place, head.membership),
                 _ => Unusable::Malformed,
             },
         )

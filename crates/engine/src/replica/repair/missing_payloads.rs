@@ -74,7 +74,7 @@ impl MissingPayloads {
         missing.chain(self.requested.keys().map(|(address, offset)| (address, *offset))).min()
     }
 
-    /// Whether other replicas are being asked, or were asked before.
+    /// Whether other replicas are being asked, or were asked before, or there are none.
     pub(super) fn has_begun(&self) -> bool {
         self.attempts + self.requested.len() > 0
     }
@@ -121,6 +121,7 @@ impl MissingPayloads {
         if others.is_empty() {
             // Some missing messages may be settled by now.
             self.in_vain += 1;
+            self.attempts += 1;
             self.missing.retain(|(address, offset, _)| state.hole(address, *offset).is_some());
             return None;
         }

@@ -15,11 +15,14 @@
 mod log_damage;
 mod missing_payloads;
 
-use std::{collections::BTreeSet, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
 
 use swarmmq_protocol::{
     id::{Address, NodeId, Offset},
-    time::Instant,
+    time::{Instant, rfc3339},
 };
 
 use self::missing_payloads::{Misread, MissingPayloads};
@@ -45,6 +48,9 @@ const PAUSE: Duration = Duration::from_millis(500);
 /// The same pause after all replicas were asked without success.
 const LONG_PAUSE: Duration = Duration::from_secs(5);
 
+/// Addresses that a report of damage names.
+const NAMED_MAX: usize = 3;
+
 /// How a disk failed to return a message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum DamageKind {
@@ -61,6 +67,8 @@ pub(super) struct Repair {
     damage: Option<LogDamage>,
     missing: MissingPayloads,
     misread: Misread,
+    /// See [`Shard::take_suspect_segments`].
+    suspect_segments: BTreeSet<u32>,
     /// See [`Shard::check_gaps_after`].
     gaps: Option<(Position, Vec<(Position, Position)>)>,
 }
@@ -71,6 +79,7 @@ impl Repair {
             damage,
             missing: MissingPayloads::new(state),
             misread: Misread::default(),
+            suspect_segments: BTreeSet::new(),
             gaps: None,
         }
     }
@@ -97,8 +106,11 @@ impl Shard {
     pub fn lacks(&self) -> Option<String> {
         let messages = self.state.hole_count();
         let messages = (messages > 0).then(|| {
-            let whose =
-                if self.is_hopeless() { ", which no replica that answers has either" } else { "" };
+            let whose = self.is_hopeless().then(|| {
+                let which = self.describe((NOWHERE, Position { offset: 1, ..NOWHERE }));
+                format!(", which no replica that answers has either: {}", which.join(", "))
+            });
+            let whose = whose.unwrap_or_default();
             let first = self.repair.missing.first();
             let such = first.map(|(address, offset)| format!(" (first {offset} of {address})"));
             format!("{messages} messages{}{whose}", such.unwrap_or_default())
@@ -106,6 +118,39 @@ impl Shard {
         let damage = self.repair.damage.iter().map(LogDamage::in_words);
         let lacks: Vec<String> = damage.chain(messages).collect();
         (!lacks.is_empty()).then(|| lacks.join(" and "))
+    }
+
+    /// The messages in a range of the log, for people: for each address their number, and the times
+    /// between which a seek would skip them.
+    pub(crate) fn describe(&self, range: (Position, Position)) -> Vec<String> {
+        let (mut all, range) = (BTreeMap::new(), [range]);
+        for (address, (_, message)) in self.state.overlapping(&range) {
+            let at = message.published_at;
+            let (count, first, last) = all.entry(address).or_insert((0, at, at));
+            (*count, *first, *last) = (*count + 1, at.min(*first), at.max(*last));
+        }
+        let more = (all.len() > NAMED_MAX).then(|| "some of other addresses".to_owned());
+        let named = all.into_iter().take(NAMED_MAX).map(|(address, (count, first, last))| {
+            let [from, to] = [first, last.plus(Duration::from_millis(1))].map(rfc3339);
+            format!("{count} of {address} from {from} to {to}")
+        });
+        named.chain(more).collect()
+    }
+
+    /// Whether no other replica could repair this one.
+    pub(crate) fn is_only_copy(&self) -> bool {
+        self.others().is_empty()
+    }
+
+    /// Whether it lacks something, or may, that it can still get from the nodes that are up.
+    pub(crate) fn awaits_repair(&self, is_up: impl Fn(NodeId) -> bool) -> bool {
+        let is_hopeless = || {
+            let others = self.other_nodes().into_iter().filter(|node| is_up(*node));
+            self.repair.missing.is_hopeless(&Vec::from_iter(others))
+        };
+        self.is_damaged()
+            || self.repair.gaps.is_some()
+            || self.state.hole_count() > 0 && !is_hopeless()
     }
 
     fn is_hopeless(&self) -> bool {
@@ -194,7 +239,7 @@ impl Shard {
     /// Whether a message counts as missing that may still be on disk, while no other replica
     /// exists. No snapshot may be written then.
     pub(super) fn is_in_doubt(&self) -> bool {
-        !self.repair.misread.is_empty() && self.others().is_empty()
+        !self.repair.misread.is_empty() && self.is_only_copy()
     }
 
     /// When [`Shard::repair`] has work to do next.
@@ -288,9 +333,15 @@ impl Shard {
         self.cache.distrust();
         let message = self.state.queues.get(address).and_then(|queue| queue.stored(offset.0));
         let place = message.map(|message| message.place).filter(|place| *place != NOWHERE);
+        self.repair.suspect_segments.extend(place.map(|place| place.segment));
         self.repair.misread.add((address.clone(), offset.0), place, damage_kind);
         self.state.moved(address, offset.0, NOWHERE);
         self.repair.missing.add(address.clone(), offset.0);
+    }
+
+    /// Segments in which reads have met damage since the last call.
+    pub(crate) fn take_suspect_segments(&mut self) -> BTreeSet<u32> {
+        std::mem::take(&mut self.repair.suspect_segments)
     }
 
     /// Marks all payloads at `place` as missing.
