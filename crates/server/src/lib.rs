@@ -426,7 +426,7 @@ fn refuse_only_copy(config: &NodeConfig, what: &str) -> Result<(), StartError> {
     }
     Err(StartError::local(
         format!("{}: {what}", config.data.join("log").display()),
-        "other nodes may not have its data, so nothing was changed; copy the data directory, then restore it from a backup",
+        "this may be the only copy, so nothing was changed; copy the data directory, then put back an intact copy of the damaged file, or restore a backup",
     ))
 }
 

@@ -191,7 +191,9 @@ impl Body {
                 format!("the override of {subject} {}", new.meaning())
             }
             Self::Damage { what } => what.clone(),
-            Self::Repair { .. } => format!("repaired {shards} from other replicas"),
+            Self::Repair { .. } => {
+                format!("lacks nothing of {shards} any more: repaired or discarded")
+            }
             Self::Refused { principal, source, verb, object, code, count } => {
                 let times = if *count > 1 { format!(", {count} times") } else { String::new() };
                 format!("refused {}: {verb} {object}: {code}{times}", requester(principal, source))

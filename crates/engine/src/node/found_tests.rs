@@ -287,6 +287,13 @@ fn an_unreadable_message_fails_the_peek_and_is_read_again_later() {
     world.node.flush(world.now, &mut effects);
     let ticket = effects.reads[0].ticket;
     world.node.handle(world.now, Input::Read { ticket, result: Err("the disk says no".into()) });
+    // Found bug: the bytes behind a message were unreadable, and it counted as lost.
+    assert_eq!(world.node.shard(shard).unwrap().lacks(), None);
+    let mut again = Effects::default();
+    world.node.flush(world.now, &mut again);
+    assert!(again.reads[0].length < effects.reads[0].length);
+    let ticket = again.reads[0].ticket;
+    world.node.handle(world.now, Input::Read { ticket, result: Err("the disk says no".into()) });
     world.run();
     let Some(Frame::Response(response)) = world.response(connection, 77) else { panic!() };
     assert_eq!(response.code, Code::Corrupt.number());

@@ -56,8 +56,10 @@ pub struct Cache {
     written_bytes: usize,
     read: VecDeque<Chunk>,
     read_bytes: usize,
-    /// Position of the read in progress.
-    reading: Option<Position>,
+    /// Position of the read in progress, and whether it reads ahead.
+    reading: Option<(Position, bool)>,
+    /// Where reading ahead has failed. The bytes behind the message may be the cause.
+    failed_ahead: Option<Position>,
 }
 
 impl Cache {
@@ -84,13 +86,24 @@ impl Cache {
         if self.reading.is_some() {
             return None;
         }
-        self.reading = Some(place);
-        Some((place, self.read_ahead(place, length)))
+        let is_alone = self.failed_ahead.take() == Some(place);
+        let bytes = if is_alone { length } else { self.read_ahead(place, length) };
+        self.reading = Some((place, bytes > length));
+        Some((place, bytes))
     }
 
-    /// A read at `place` has ended, with or without success.
-    pub fn read_ended(&mut self, place: Position) {
-        self.reading.take_if(|reading| *reading == place);
+    /// Whether the read in progress is at `place`.
+    pub fn awaits(&self, place: Position) -> bool {
+        self.reading.is_some_and(|(reading, _)| reading == place)
+    }
+
+    /// A read at `place` has ended. Returns whether it has failed, and the next one there will be
+    /// shorter.
+    pub fn read_ended(&mut self, place: Position, is_ok: bool) -> bool {
+        let ended = self.reading.take_if(|(reading, _)| *reading == place);
+        let has_failed_ahead = !is_ok && ended.is_some_and(|(_, is_ahead)| is_ahead);
+        self.failed_ahead = has_failed_ahead.then_some(place).or(self.failed_ahead);
+        has_failed_ahead
     }
 
     /// How many bytes to read at `place` if `length` bytes are needed there.

@@ -191,16 +191,20 @@ impl Shard {
     }
 
     /// Takes bytes that were requested from the log. An unreadable range counts as damaged, like
-    /// bytes with a wrong checksum.
+    /// bytes with a wrong checksum, once the message alone is unreadable too.
     pub fn read(&mut self, place: Position, result: Result<Bytes, String>) {
-        self.cache.read_ended(place);
+        let is_for_cache = self.cache.awaits(place);
+        let can_read_less = self.cache.read_ended(place, result.is_ok());
         match result {
-            Ok(bytes) => self.cache.fetched(place, bytes),
+            Ok(bytes) if is_for_cache => self.cache.fetched(place, bytes),
+            // A misread message was read again.
+            Ok(bytes) => self.check_read(place, &bytes),
+            Err(_) if can_read_less => {}
             Err(_) => self.lose_at(place, DamageKind::Unreadable),
         }
     }
 
-    /// Checks the messages within `bytes`, which were read at `place` for others.
+    /// Checks the messages within `bytes`, which were read at `place`.
     pub(crate) fn check_read(&mut self, place: Position, bytes: &[u8]) {
         let range = [(place, Position { offset: place.offset + bytes.len() as u32, ..place })];
         let wrong = self.state.overlapping(&range).filter_map(|(address, (offset, message))| {

@@ -467,7 +467,7 @@ fn damaged_segments(this: &NodeView<'_>) -> Option<Problem> {
         true => format!("{segment:08x}.seg"),
         false => format!("{segment:08x}.seg, with at most {}", endangered.join(", ")),
     });
-    let more = (all.len() > 3).then(|| format!("{} more", all.len() - 3));
+    let more = (all.len() > 3).then(|| format!("{} more in `swarmmq events`", all.len() - 3));
     let (meaning, action) = match is_repairable {
         true => (
             "their messages are copied or fetched from other replicas, unless the disk is below its reserve",
@@ -475,7 +475,7 @@ fn damaged_segments(this: &NodeView<'_>) -> Option<Problem> {
         ),
         false => (
             "these messages have no other copy, and some are damaged; the files stay as they are, and delivery will stall at the first damaged one",
-            "check the disk; stop the node and put back an intact copy of the file, or restore a backup; otherwise let consumers come up to the damage, which `swarmmq status` then names",
+            "check the disk; stop the node and put back an intact copy of the file, or restore a backup; otherwise let consumers come up to the damage, which `swarmmq status` then names, and skip that or the whole range",
         ),
     };
     Some(Problem {

@@ -12,7 +12,7 @@ use crate::{
     encoding::encode,
     log::Position,
     messages::purpose::Requester,
-    replica::{Response, repair::DamageKind, set::ShardIndex},
+    replica::{Response, set::ShardIndex},
     wire::packet::Class,
 };
 
@@ -53,7 +53,7 @@ impl ExportRead {
             (Position { segment: self.ranges.segment, offset }, cx.shards.get_mut(self.shard));
         match &result {
             Ok(bytes) => shard.check_read(place, bytes),
-            Err(_) => shard.lose_at(place, DamageKind::Unreadable),
+            Err(_) => shard.suspect(place.segment),
         }
         let part = result.ok().and_then(|read| self.cut_from(&read)).ok_or(Code::Corrupt);
         respond(cx, self.requester, part);

@@ -344,9 +344,9 @@ impl Storage {
         }
         let why = result.as_ref().map_or("cannot be read", |_| "fails its checksum");
         let Position { segment, offset } = self.scrubber.read(now, shards, result)?;
-        Some(format!(
-            "its disk is damaged: log segment {segment:08x}.seg {why} after byte {offset}"
-        ))
+        let endangered = self.scrubber.damaged[&segment].iter();
+        let lost = String::from_iter(endangered.map(|it| format!("; at most {it} are lost")));
+        Some(format!("its disk is damaged: {segment:08x}.seg {why} after byte {offset}{lost}"))
     }
 
     /// The start of the log, if it has moved since the last call.

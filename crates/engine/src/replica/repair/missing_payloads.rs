@@ -220,8 +220,10 @@ impl Misread {
     }
 
     /// Points missing messages at the disk again. Readers verify checksums, and a payload that is
-    /// wrong again is lost for good.
-    pub(super) fn read_again(&mut self, state: &mut State) {
+    /// wrong again is lost for good. Returns the first of them, to read without waiting for a
+    /// consumer: until then nothing would report the damage.
+    pub(super) fn read_again(&mut self, state: &mut State) -> BTreeMap<Position, u32> {
+        let mut reads = BTreeMap::new();
         // Groups may have dead-lettered a message meanwhile. Its dead letters lack the same
         // payload.
         let (mut messages, mut letters) = (BTreeSet::new(), BTreeMap::<_, Vec<u64>>::new());
@@ -240,9 +242,13 @@ impl Misread {
                 .into_iter()
                 .flat_map(|(dead, offsets)| offsets.into_iter().map(move |at| (dead.clone(), at)));
             for name in messages.take(&(address, offset)).into_iter().chain(of) {
+                let hole =
+                    state.hole(&name.0, name.1).filter(|_| reads.len() < REQUEST_PAYLOADS_MAX);
+                reads.extend(hole.map(|message| (place, message.length)));
                 state.moved(&name.0, name.1, place);
                 self.tried.insert(name);
             }
         }
+        reads
     }
 }

@@ -287,7 +287,7 @@ impl Shard {
     fn request_payloads(&mut self, now: Now, others: &[u64], work: &mut Work) {
         let Repair { missing, misread, .. } = &mut self.repair;
         if missing.is_vain(others.len()) {
-            misread.read_again(&mut self.state);
+            work.reads.extend(misread.read_again(&mut self.state));
         }
         let nodes: Vec<NodeId> = others.iter().copied().map(node_of).collect();
         if let Some((source, items)) = missing.next_request(now.monotonic, &nodes, &self.state) {
@@ -333,10 +333,15 @@ impl Shard {
         self.cache.distrust();
         let message = self.state.queues.get(address).and_then(|queue| queue.stored(offset.0));
         let place = message.map(|message| message.place).filter(|place| *place != NOWHERE);
-        self.repair.suspect_segments.extend(place.map(|place| place.segment));
+        place.into_iter().for_each(|place| self.suspect(place.segment));
         self.repair.misread.add((address.clone(), offset.0), place, damage_kind);
         self.state.moved(address, offset.0, NOWHERE);
         self.repair.missing.add(address.clone(), offset.0);
+    }
+
+    /// A read has met damage somewhere in `segment`.
+    pub(crate) fn suspect(&mut self, segment: u32) {
+        self.repair.suspect_segments.insert(segment);
     }
 
     /// Segments in which reads have met damage since the last call.
