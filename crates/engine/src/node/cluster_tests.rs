@@ -481,8 +481,8 @@ fn restore_as(
         recovery.segment(sequence, &disk[&sequence], &mut |record| restore.record(&record));
     }
     restore.finish(&recovery.finish(), now, &mut |position, length| {
-        let from = position.offset as usize;
-        Ok(Bytes::copy_from_slice(&disk[&position.segment][from..from + length as usize]))
+        let (from, file) = (position.offset as usize, disk.get(&position.segment).ok_or("gone")?);
+        Ok(Bytes::copy_from_slice(&file[from..from + length as usize]))
     })
 }
 

@@ -570,7 +570,7 @@ fn latent_damage(cluster: &Cluster, node: NodeId) -> Vec<Position> {
     let messages = messages.map(|(_, it)| (it.place, it.length as usize, it.crc));
     let chunks = states()
         .flat_map(|state| state.packed())
-        .filter_map(|chunk| chunk.stored.map(|(place, crc)| (place, chunk.encoded().0.len(), crc)));
+        .flat_map(|it| it.places().map(|at| (at, it.encoded().0.len(), it.stored.unwrap().1)));
     let is_wrong = |(place, length, crc): &(Position, usize, u32)| {
         let file = host.disk.get(&place.segment);
         let bytes = file.and_then(|file| file.get(place.offset as usize..)?.get(..*length));
@@ -585,7 +585,7 @@ fn old_places(node: &Node, of_chunks: bool) -> Vec<Position> {
     let states = || node.shards().iter().map(Shard::state);
     let messages = states().flat_map(|it| it.queues.values()).flat_map(|queue| queue.all());
     let mut places: Vec<Position> = match of_chunks {
-        true => states().flat_map(|it| it.packed()).filter_map(|it| Some(it.stored?.0)).collect(),
+        true => states().flat_map(|it| it.packed()).flat_map(|it| it.places()).collect(),
         false => messages.map(|(_, it)| it.place).collect(),
     };
     places.retain(|place| place.segment < end);
@@ -671,6 +671,7 @@ fn the_only_replica_reports_damage_in_its_backlog_and_changes_nothing() {
     assert_eq!(fetch_all(&mut cluster, "g"), 3 * (1 + 12 * 8));
     let said = problems(&mut cluster);
     assert!(said.contains("has either: 1 of a from "), "{said}");
+    assert_eq!(latent_damage(&cluster, node), [crate::queues::state::NOWHERE]);
 }
 
 /// Found bug: it was ready, so the next node could be stopped with the last whole copy.
@@ -695,4 +696,37 @@ fn a_restart_needs_few_segments_of_a_growing_backlog() {
     let (active, copies) = (node.storage.writer.active_segment(), node.storage.copies_total);
     let floor = node.shards().iter().map(Shard::floor_segment).min().unwrap();
     assert!(active > 20 && active - floor <= 5 && copies == 0, "{floor} to {active}, {copies}");
+}
+
+/// Found bug: two replicas lost their states with one chunk each, took that of the third with its
+/// holes, and released their own copies of those messages.
+#[test]
+fn each_node_can_lose_another_old_segment_at_the_same_time() {
+    for first in 0..6 {
+        let (mut cluster, mut sender) = (without_planner(3), Sender::new(1));
+        fill(&mut cluster, &mut sender, "a", 120);
+        cluster.pass(NAMED_WITHIN);
+        let nodes = [1, 2, 3].map(NodeId);
+        let ends = nodes.map(|it| cluster.node(it).shards().iter().map(Shard::floor_segment).min());
+        stop_all(&mut cluster);
+        for (node, end) in nodes.into_iter().zip(ends) {
+            // Neighbours of different nodes can hold the same message.
+            let (host, segment) = (cluster.hosts.get_mut(&node).unwrap(), first + 3 * node.0 - 2);
+            assert!(
+                u32::from(segment) + 1 < end.unwrap()
+                    && host.disk.remove(&segment.into()).is_some()
+            );
+        }
+        start_all(&mut cluster);
+        cluster.until("healthy and whole", Duration::from_secs(30), |cluster| {
+            cluster.is_healthy() && lacking(cluster).is_empty()
+        });
+        cluster.pass(NAMED_WITHIN);
+        for node in nodes {
+            let queues =
+                cluster.node(node).shards().iter().flat_map(|it| it.state().queues.values());
+            assert_eq!(queues.map(|queue| queue.count()).sum::<u64>(), 1 + 120 * 8);
+            assert_eq!(latent_damage(&cluster, node), [], "from segment {first}");
+        }
+    }
 }

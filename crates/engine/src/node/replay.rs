@@ -75,11 +75,12 @@ impl Replay {
         (self.segments, self.start) = (recovery.order().to_vec(), recovery.start());
     }
 
-    /// The segments that were not found below the start of the log. They were released, or lost.
+    /// The segments that are missing before the first replayed one. They were released, or lost.
     fn gaps(&self) -> Vec<(Position, Position)> {
         let (mut gaps, mut from) = (Vec::new(), Position { segment: 0, offset: u32::MAX });
         let old = self.segments.iter().copied().filter(|segment| *segment < self.start);
-        for segment in old.chain([self.start]) {
+        let first = self.segments.first().map_or(0, |oldest| self.start.max(*oldest));
+        for segment in old.chain([first]) {
             if segment > from.segment + 1 {
                 gaps.push((from, Position { segment, offset: 0 }));
             }

@@ -439,8 +439,10 @@ impl State {
         self.overlapping(ranges).map(|(address, (offset, _))| (address.clone(), offset)).collect()
     }
 
-    /// Marks the payloads in these ranges as missing.
+    /// Marks the payloads in these ranges as missing, and forgets the copies of chunks there.
     pub(crate) fn lose(&mut self, ranges: &[(Position, Position)]) {
+        let is_lost = |place| ranges.iter().any(|(from, to)| (*from..*to).contains(&place));
+        self.packed_mut().for_each(|chunk| chunk.forget_places(is_lost));
         for (address, offset) in self.lying_in(ranges) {
             self.moved(&address, offset, NOWHERE);
         }

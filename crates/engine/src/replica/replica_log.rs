@@ -45,6 +45,8 @@ pub const WITH_MOVES: u8 = 16;
 const SNAPSHOT_PART_BYTES: usize = 4 << 20;
 /// Most bytes before the state in a snapshot record: its number, their count, hard state, position.
 const SNAPSHOT_HEAD_BYTES: usize = 40;
+/// Mirrors of chunks that one snapshot writes. That takes some milliseconds.
+const MIRRORS_MAX: usize = 1024;
 /// Log written between snapshots, as a multiple of the latest snapshot's length. Snapshots then add
 /// at most a quarter to the log. In return, a restart reads up to this much more log.
 pub(crate) const SNAPSHOT_PAYS: u64 = 4;
@@ -66,6 +68,8 @@ struct LatestSnapshot {
     bytes: u64,
     /// Messages without payload in it.
     holes: u64,
+    /// It has left mirrors to the next one.
+    lacks_mirrors: bool,
 }
 
 /// Bytes of packed chunks, by segment.
@@ -75,7 +79,7 @@ pub(super) type ChunkBytes = BTreeMap<u32, u64>;
 pub(super) fn chunk_bytes(state: &State) -> ChunkBytes {
     let mut all = ChunkBytes::new();
     for chunk in state.packed() {
-        if let Some((place, _)) = chunk.stored {
+        for place in chunk.places() {
             let bytes = chunk.encoded().0.len() as u64 + ENTRY_OVERHEAD_BYTES;
             *all.entry(place.segment).or_default() += bytes;
         }
@@ -125,7 +129,11 @@ impl ReplicaLog {
             unapplied: found.unapplied,
             applied_term: found.applied_term,
             identifiers: found.identifiers,
-            snapshot: LatestSnapshot { bytes: found.snapshot_bytes, holes: found.holes },
+            snapshot: LatestSnapshot {
+                bytes: found.snapshot_bytes,
+                holes: found.holes,
+                lacks_mirrors: false,
+            },
             chunks: [(Position::default(), found.chunks)].into(),
             snapshots_unsynced: 0,
             bytes_since_snapshot: found.entry_bytes,
@@ -213,6 +221,7 @@ impl ReplicaLog {
         hard: Hard,
         log: &mut Writer,
     ) -> u32 {
+        let lacks_mirrors = !self.append_mirrors(state, log);
         self.append_chunks(state, usize::MAX, log);
         let bytes = state.to_logged();
         // A copy counts once it is synced, and after a restart once its entry is applied.
@@ -240,7 +249,8 @@ impl ReplicaLog {
         }
         self.applied.end_at(state.applied, self.applied_term);
         self.bytes_since_snapshot = 0;
-        self.snapshot = LatestSnapshot { bytes: bytes.len() as u64, holes: state.hole_count() };
+        self.snapshot =
+            LatestSnapshot { bytes: bytes.len() as u64, holes: state.hole_count(), lacks_mirrors };
         needed.segment
     }
 
@@ -260,6 +270,19 @@ impl ReplicaLog {
             let (bytes, ..) = chunk.encoded();
             let place = log.append(RECORD_NAMED, self.shard.0, 0, 0, &[bytes]);
             chunk.stored = Some((place, crc32c(bytes)));
+        }
+        lacking.next().is_none()
+    }
+
+    /// Appends a second copy of chunks that lie in an earlier segment, and returns whether those
+    /// were all. Without one chunk the whole state is lost, so one segment must not decide that.
+    fn append_mirrors(&self, state: &mut State, log: &mut Writer) -> bool {
+        let active = log.active_segment();
+        let is_old = |(place, _): (Position, u32)| place.segment < active;
+        let mut lacking =
+            state.packed_mut().filter(|it| it.mirror.is_none() && it.stored.is_some_and(is_old));
+        for chunk in lacking.by_ref().take(MIRRORS_MAX) {
+            chunk.mirror = Some(log.append(RECORD_NAMED, self.shard.0, 0, 0, &[chunk.encoded().0]));
         }
         lacking.next().is_none()
     }
@@ -364,10 +387,11 @@ impl ReplicaLog {
         self.snapshot.holes
     }
 
-    /// Whether the log has grown so much that a snapshot pays.
+    /// Whether the log has grown so much that a snapshot pays, or mirrors wait for one.
     ///
     /// * `interval_bytes`: smallest log between two snapshots.
     pub(super) fn snapshot_pays(&self, interval_bytes: u64) -> bool {
         self.bytes_since_snapshot > interval_bytes.max(self.snapshot.bytes * SNAPSHOT_PAYS)
+            || self.snapshot.lacks_mirrors
     }
 }

@@ -120,15 +120,15 @@ impl Shard {
 
     /// Whether payloads or chunks lie behind `place`, a boundary of records, in the same segment.
     pub(crate) fn has_data_after(&self, place: Position) -> bool {
-        let mut chunks = self.state.packed().filter_map(|chunk| chunk.stored);
+        let mut chunks = self.state.packed().flat_map(|chunk| chunk.places());
         self.state.overlapping(&[(place, Position { offset: u32::MAX, ..place })]).next().is_some()
-            || chunks.any(|(at, _)| at.segment == place.segment && at > place)
+            || chunks.any(|at| at.segment == place.segment && at > place)
     }
 
     /// Makes the next snapshot write the chunks again that lie in `segment`.
     pub(crate) fn forget_chunks_in(&mut self, segment: u32) {
         for chunk in self.state.packed_mut() {
-            chunk.stored.take_if(|(place, _)| place.segment == segment);
+            chunk.forget_places(|place| place.segment == segment);
         }
     }
 

@@ -180,6 +180,8 @@ pub(crate) struct Packed {
     deleted: Vec<u64>,
     /// Local: where the log has `bytes`, and their CRC32C.
     pub(crate) stored: Option<(Position, u32)>,
+    /// Local: where it has them once more, in another segment. Never set without `stored`.
+    pub(crate) mirror: Option<Position>,
     /// Offset and first byte of each record without a predecessor.
     blocks: Vec<(u64, u32)>,
     records: usize,
@@ -280,6 +282,18 @@ impl Packed {
         let block = self.blocks.partition_point(|(first, _)| *first <= offset).saturating_sub(1);
         let reader = Reader::new(&self.bytes[self.blocks[block].1 as usize..]);
         Unpacking { chunk: self, reader, record: Record::default(), count: 0, from: offset }
+    }
+
+    /// Where the log has its bytes.
+    pub(crate) fn places(&self) -> impl Iterator<Item = Position> + use<> {
+        self.stored.map(|(place, _)| place).into_iter().chain(self.mirror)
+    }
+
+    /// Forgets these copies in the log, so that the next snapshot writes others.
+    pub(crate) fn forget_places(&mut self, is_gone: impl Fn(Position) -> bool) {
+        let mut left = self.places().filter(|place| !is_gone(*place));
+        self.stored = left.next().zip(self.stored.map(|(_, crc)| crc));
+        self.mirror = left.next();
     }
 
     /// The arguments of [`Packed::read`].

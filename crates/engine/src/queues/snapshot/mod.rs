@@ -134,7 +134,7 @@ impl State {
         let mut lost = None;
         let mut stored = |place, length, crc| {
             let chunk = read(place, length).ok().filter(|bytes| crc32c(bytes) == crc);
-            lost = lost.or(chunk.is_none().then_some(place));
+            lost = chunk.is_none().then(|| lost.unwrap_or(place));
             chunk
         };
         Self::read_with(bytes, Form::Logged, &mut |r| read_chunk(r, &mut stored), bugs).map_err(
@@ -492,27 +492,30 @@ fn put_message(out: &mut Vec<u8>, offset: u64, message: &Message, form: Form) {
 fn put_chunk(out: &mut Vec<u8>, packed: &Packed, form: Form) {
     let (bytes, has_places, deleted) = packed.encoded();
     let stored = packed.stored.filter(|_| form == Form::Logged);
+    let copies = stored.map_or(0, |_| packed.places().count() as u8);
     out.extend_from_slice(&CHUNK_FOLLOWS.to_be_bytes());
     if form == Form::Portable {
         return;
     }
-    out.extend([has_places, stored.is_some()].map(u8::from));
+    out.extend([u8::from(has_places), copies]);
     out.extend_from_slice(&(deleted.len() as u16).to_be_bytes());
     deleted.iter().for_each(|offset| out.extend_from_slice(&offset.to_be_bytes()));
     out.extend_from_slice(&(bytes.len() as u32).to_be_bytes());
     match stored {
         Some((at, crc)) => {
-            out.extend([at.segment, at.offset, crc].map(u32::to_be_bytes).as_flattened())
+            let mirror = packed.mirror.into_iter().flat_map(|at| [at.segment, at.offset]);
+            let numbers = [at.segment, at.offset, crc].into_iter().chain(mirror);
+            out.extend(numbers.flat_map(u32::to_be_bytes));
         }
         None => out.extend_from_slice(bytes),
     }
 }
 
 fn read_chunk(r: &mut Reader<'_>, stored: &mut ReadStored<'_>) -> Result<Packed, Malformed> {
-    let (has_places, is_stored) = (r.u8()? != 0, r.u8()? != 0);
+    let (has_places, copies) = (r.u8()? != 0, r.u8()?);
     let deleted = (0..r.u16()?).map(|_| r.u64()).collect::<Result<Vec<u64>, Malformed>>()?;
     let length = r.u32()?;
-    if !is_stored {
+    if copies == 0 {
         return Packed::read(
             Bytes::copy_from_slice(r.take(length as usize)?),
             has_places,
@@ -520,9 +523,16 @@ fn read_chunk(r: &mut Reader<'_>, stored: &mut ReadStored<'_>) -> Result<Packed,
         );
     }
     let (place, crc) = (Position { segment: r.u32()?, offset: r.u32()? }, r.u32()?);
-    let mut packed =
-        Packed::read(stored(place, length, crc).ok_or(Malformed)?, has_places, &deleted)?;
-    packed.stored = Some((place, crc));
+    let mirror = match copies {
+        1 => None,
+        2 => Some(Position { segment: r.u32()?, offset: r.u32()? }),
+        _ => return Err(Malformed),
+    };
+    let mut places = [place].into_iter().chain(mirror);
+    let (place, bytes) =
+        places.find_map(|at| Some((at, stored(at, length, crc)?))).ok_or(Malformed)?;
+    let mut packed = Packed::read(bytes, has_places, &deleted)?;
+    (packed.stored, packed.mirror) = (Some((place, crc)), places.next());
     Ok(packed)
 }
 
