@@ -170,7 +170,7 @@ impl SegmentFiles {
         fstatvfs(&self.handle).map_or(0, |stat| stat.f_bavail * stat.f_frsize)
     }
 
-    /// Reads a segment into `into`, replacing its content: all of it, or below the start its header.
+    /// Replaces the content of `into` by a whole segment, or below the start by its header.
     ///
     /// It reads from the disk and not from the page cache. After a failed sync the two differ, and
     /// only the disk survives a power cut.
