@@ -535,8 +535,8 @@ fn first_seed(bug: Bug) -> u64 {
     match bug {
         Bug::InstallSnapshotWithoutPayloads => 9,
         Bug::ForgetVoteOnRestart => 11,
-        Bug::MoveUndrained => 167,
-        Bug::ForgetLostCopies => 35,
+        Bug::MoveUndrained => 169,
+        Bug::ForgetLostCopies => 38,
         Bug::AcceptOldGateways => 28,
         Bug::MigrateUndrained => 34,
         Bug::ThrottleExtensions => 1131,

@@ -229,10 +229,12 @@ impl Cluster {
                     .for_each(|response| node.handle(now, Input::Journal(response)));
                 for read in effects.reads {
                     quiet = false;
-                    let bytes = &host.disk[&read.position.segment][read.position.offset as usize..];
-                    let bytes =
-                        Bytes::copy_from_slice(&bytes[..(read.length as usize).min(bytes.len())]);
-                    node.handle(now, Input::Read { ticket: read.ticket, result: Ok(bytes) });
+                    let result = host.disk.get(&read.position.segment).map(|file| {
+                        let bytes = &file[read.position.offset as usize..];
+                        Bytes::copy_from_slice(&bytes[..(read.length as usize).min(bytes.len())])
+                    });
+                    let result = result.ok_or_else(|| "the file is missing".to_owned());
+                    node.handle(now, Input::Read { ticket: read.ticket, result });
                 }
                 for segment in effects.release {
                     host.disk.remove(&segment);

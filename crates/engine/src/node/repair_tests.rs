@@ -730,3 +730,41 @@ fn each_node_can_lose_another_old_segment_at_the_same_time() {
         }
     }
 }
+
+/// Found bugs: the messages were given up at the start, so the file was released when it was back;
+/// one range covered distant holes; each new read counted as a repair.
+#[test]
+fn the_only_replica_names_missing_files_until_they_are_put_back() {
+    let (mut cluster, mut sender, node) = (healthy(1), Sender::new(1), NodeId(1));
+    fill(&mut cluster, &mut sender, "a", 100);
+    cluster.pass(NAMED_WITHIN);
+    cluster.kill(node);
+    let disk = &mut cluster.hosts.get_mut(&node).unwrap().disk;
+    let files = [2, 5].map(|segment| disk.remove_entry(&segment).unwrap());
+    cluster.start(node);
+    cluster.pass(Duration::from_secs(5));
+    let said =
+        String::from_iter(cluster.node(node).status().problems.into_iter().map(|it| it.what));
+    assert!(said.contains("00000002.seg, with") && said.contains("00000005.seg, with"), "{said}");
+
+    let client = cluster.connect(node);
+    cluster.request(client, &subscribe("a", "g", 1, 1000, vec![]));
+    cluster.until("it stalls", Duration::from_secs(5), |it| !it.node(node).damage().is_empty());
+    for _ in 0..1200 {
+        cluster.pass(Duration::from_millis(10));
+        assert_ne!(cluster.node(node).damage(), []);
+    }
+    cluster.kill(node);
+    cluster.hosts.get_mut(&node).unwrap().disk.extend(files);
+    cluster.start(node);
+    cluster.pass(Duration::from_secs(5));
+    assert_eq!((lacking(&cluster), latent_damage(&cluster, node)), (vec![], vec![]));
+
+    let shard = sender.shard("a", None, false);
+    let shard = &mut cluster.node(node).context.shards[shard.0 as usize];
+    let places = Vec::from_iter(shard.messages_in(3).map(|(_, _, place, _)| place));
+    [0, 1, 9].into_iter().for_each(|at| shard.lose_at(places[at]));
+    let nowhere = crate::queues::state::NOWHERE;
+    let runs = shard.describe((nowhere, Position { offset: 1, ..nowhere }));
+    assert_eq!(Vec::from_iter(runs.iter().map(|run| &run[..6])), ["2 of a", "1 of a"]);
+}

@@ -21,7 +21,6 @@ use crate::{
     },
     queues::state::MessageName,
     replica::{
-        repair::DamageKind,
         set::ShardIndex,
         snapshot_receiver::{Payload, SnapshotPart},
     },
@@ -130,16 +129,14 @@ impl Peers {
                 Ok(bytes) if bytes.get(range.clone()).map(crc32c) == Some(crc) => {
                     fetch.items[item].sealed = Some(bytes.slice(range))
                 }
-                Ok(_) => cx.shards.get_mut(fetch.shard).lose_at(extent.place, DamageKind::Checksum),
+                Ok(_) => cx.shards.get_mut(fetch.shard).lose_at(extent.place),
                 // A bad sector must cost only its own payloads.
                 Err(_) if payload_read.payloads.len() > 1 => {
                     fetch.outstanding += 1;
                     cx.actions
                         .push(Action::ReadPayload(PayloadRead::of(payload_read.fetch, payload)));
                 }
-                Err(_) => {
-                    cx.shards.get_mut(fetch.shard).lose_at(extent.place, DamageKind::Unreadable)
-                }
+                Err(_) => cx.shards.get_mut(fetch.shard).lose_at(extent.place),
             }
         }
         self.finish_fetch(cx, payload_read.fetch);

@@ -439,10 +439,15 @@ impl State {
         self.overlapping(ranges).map(|(address, (offset, _))| (address.clone(), offset)).collect()
     }
 
-    /// Marks the payloads in these ranges as missing, and forgets the copies of chunks there.
-    pub(crate) fn lose(&mut self, ranges: &[(Position, Position)]) {
+    /// Forgets the copies of chunks in these ranges.
+    pub(crate) fn lose_chunks(&mut self, ranges: &[(Position, Position)]) {
         let is_lost = |place| ranges.iter().any(|(from, to)| (*from..*to).contains(&place));
         self.packed_mut().for_each(|chunk| chunk.forget_places(is_lost));
+    }
+
+    /// The same, and marks the payloads there as missing.
+    pub(crate) fn lose(&mut self, ranges: &[(Position, Position)]) {
+        self.lose_chunks(ranges);
         for (address, offset) in self.lying_in(ranges) {
             self.moved(&address, offset, NOWHERE);
         }
@@ -633,13 +638,18 @@ impl State {
         &'a self,
         name: &'a MessageName,
     ) -> impl Iterator<Item = Cow<'a, Message>> {
-        let MessageName { address, offset, accepted_as } = name;
-        let find = |address: &Address, offset: u64| self.queues.get(address)?.stored(offset);
-        let original = find(&address.base(), accepted_as.0);
+        let names = self.names_of_copies(name);
+        names.filter_map(|(address, offset)| self.queues.get(&address)?.stored(offset))
+    }
+
+    /// The addresses and offsets at which those can be.
+    pub(crate) fn names_of_copies(
+        &self,
+        MessageName { address, offset, accepted_as }: &MessageName,
+    ) -> impl Iterator<Item = (Address, u64)> {
         let renumbered = self.renumbered.range((accepted_as.0, 0)..=(accepted_as.0, u64::MAX));
-        let renumbered =
-            renumbered.filter_map(move |((_, offset), address)| find(address, *offset));
-        find(address, *offset).into_iter().chain(original).chain(renumbered)
+        let renumbered = renumbered.map(|((_, offset), address)| (address.clone(), *offset));
+        [(address.clone(), *offset), (address.base(), accepted_as.0)].into_iter().chain(renumbered)
     }
 
     fn release(&mut self, segment: u32, freed: Live) {

@@ -56,7 +56,7 @@ use self::{
     log_clock::LogClock,
     proposals::Proposals,
     removal_counts::RemovalCounts,
-    repair::{DamageKind, Repair},
+    repair::Repair,
     replica_log::ReplicaLog,
     snapshot_receiver::{SnapshotReceiver, Wanted},
     traces::{Failures, Tracer},
@@ -617,7 +617,7 @@ impl Shard {
             work.reads.extend(self.cache.request(place, length));
         }
         for (address, offset) in needs.corrupt {
-            self.lose(&address, offset, DamageKind::Checksum);
+            self.lose(&address, offset);
         }
     }
 }

@@ -7,7 +7,7 @@ use swarmmq_protocol::{
     id::{Address, Offset},
 };
 
-use super::{Shard, Status, Work, cache, repair::DamageKind, replica_log::RECORD_SNAPSHOT};
+use super::{Shard, Status, Work, cache, replica_log::RECORD_SNAPSHOT};
 use crate::{
     bug::Bug,
     log::{Position, Writer},
@@ -153,7 +153,7 @@ impl Shard {
     ) -> Option<Position> {
         let message = self.state.queues.get(address)?.stored(offset.0)?;
         if crate::log::crc32c(sealed) != message.crc {
-            self.lose(address, offset, DamageKind::Checksum);
+            self.lose(address, offset);
             return None;
         }
         Some(self.records.append_moved(address, offset.0, sealed, log))
@@ -180,7 +180,7 @@ impl Shard {
             cache::Fetched::Written(sealed) => Some(Ok(sealed)),
             cache::Fetched::Read(sealed) if crate::log::crc32c(&sealed) == crc => Some(Ok(sealed)),
             cache::Fetched::Read(_) => {
-                self.lose_at(place, DamageKind::Checksum);
+                self.lose_at(place);
                 Some(Err(Code::Corrupt))
             }
             cache::Fetched::Missing => {
@@ -197,10 +197,9 @@ impl Shard {
         let can_read_less = self.cache.read_ended(place, result.is_ok());
         match result {
             Ok(bytes) if is_for_cache => self.cache.fetched(place, bytes),
-            // A misread message was read again.
-            Ok(bytes) => self.check_read(place, &bytes),
-            Err(_) if can_read_less => {}
-            Err(_) => self.lose_at(place, DamageKind::Unreadable),
+            Ok(bytes) => self.read_again(place, &bytes),
+            Err(_) if can_read_less || !is_for_cache => {}
+            Err(_) => self.lose_at(place),
         }
     }
 
@@ -213,7 +212,7 @@ impl Shard {
             (crate::log::crc32c(sealed) != message.crc).then(|| (address.clone(), Offset(offset)))
         });
         for (address, offset) in Vec::from_iter(wrong) {
-            self.lose(&address, offset, DamageKind::Checksum);
+            self.lose(&address, offset);
         }
     }
 

@@ -453,7 +453,7 @@ pub(crate) fn lacking(this: &NodeView<'_>) -> Option<Problem> {
         what: format!("had damage on its disk: {}", lacks.collect::<Vec<_>>().join("; ")),
         meaning: "data that other replicas have is repaired automatically; delivery stalls at a missing message"
             .to_owned(),
-        action: "check the disk, and start the nodes that hold the shard; if no node has a message any more, restore a backup, or let consumers come up to it and skip it with `swarmmq group seek ADDRESS GROUP --to TIME --discard`, where TIME is the end of its range"
+        action: "check the disk, and start other nodes that hold the shard; if no node has a message any more, restore a backup, or let consumers come up to it and skip it with `swarmmq group seek ADDRESS GROUP --to TIME --discard`, where TIME is the end of the first range of that address"
             .to_owned(),
     })
 }
@@ -475,7 +475,7 @@ fn damaged_segments(this: &NodeView<'_>) -> Option<Problem> {
         ),
         false => (
             "these messages have no other copy, and some are damaged; the files stay as they are, and delivery will stall at the first damaged one",
-            "check the disk; stop the node and put back an intact copy of the file, or restore a backup; otherwise let consumers come up to the damage, which `swarmmq status` then names, and skip that or the whole range",
+            "check the disk; stop the node and put back an intact copy of the file, which saves all but those that a consumer has found damaged, or restore a backup; otherwise let consumers come up to the damage, which `swarmmq status` then names, and skip that or the whole range",
         ),
     };
     Some(Problem {

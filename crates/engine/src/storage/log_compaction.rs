@@ -7,7 +7,10 @@
 //!
 //! Snapshots also move the start of the log past a backlog, so that a restart need not read it.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet, VecDeque},
+    time::Duration,
+};
 
 use swarmmq_protocol::time::Instant;
 
@@ -81,11 +84,13 @@ impl Space {
         gone
     }
 
-    /// The closed segments. In data format 1 none: a damaged one could not be released, and a start
-    /// reads the whole log.
-    pub(super) fn scrubbable(&self, synced_end: Position) -> impl Iterator<Item = u32> {
-        let end = if self.allows_gaps { synced_end.segment } else { 0 };
-        self.segments.keys().copied().take_while(move |segment| *segment < end)
+    /// The closed segments in order, also missing ones with payloads. In data format 1 none: a
+    /// damaged one could not be released, and a start reads the whole log.
+    pub(super) fn scrubbable(&self, shards: &Shards, synced_end: Position) -> VecDeque<u32> {
+        let closed = 1..if self.allows_gaps { synced_end.segment } else { 0 };
+        let live = shards.iter().flat_map(|shard| shard.state().live_segments().keys());
+        let all = BTreeSet::from_iter(live.chain(self.segments.keys()).copied());
+        all.into_iter().filter(|segment| closed.contains(segment)).collect()
     }
 
     /// The new start of the log, if a restart can skip more segments than the disk knows.

@@ -35,7 +35,6 @@ use crate::{
     },
     replica::{
         Work,
-        repair::DamageKind,
         set::{ShardIndex, Shards},
     },
     time::Now,
@@ -318,7 +317,7 @@ impl Storage {
 
     /// Requests the next read of the scrubber, if it is due.
     pub(crate) fn scrub(&mut self, now: Instant, shards: &Shards) {
-        let closed = self.space.scrubbable(self.writer.synced_end());
+        let closed = || self.space.scrubbable(shards, self.writer.synced_end());
         if let Some(Extent { place, length }) = self.scrubber.next_read(now, shards, closed) {
             self.read(Reading::Scrub, place, length);
         }
@@ -327,9 +326,10 @@ impl Storage {
     /// Tells the scrubber where the reads of shards have met damage. Returns what is new, in words.
     pub(crate) fn follow_misreads(&mut self, now: Instant, shards: &mut Shards) -> Vec<String> {
         let segments = shards.data().flat_map(|it| shards.quiet_mut(it).take_suspect_segments());
-        let closed = || self.space.scrubbable(self.writer.synced_end());
-        let news = segments.filter(|segment| self.scrubber.suspect(now, *segment, closed()));
-        news.map(|it| format!("its disk returned a damaged message from {it:08x}.seg")).collect()
+        let segments = Vec::from_iter(segments).into_iter();
+        let closed = || self.space.scrubbable(shards, self.writer.synced_end());
+        let news = segments.filter(|segment| self.scrubber.suspect(now, *segment, closed));
+        news.map(|it| format!("messages in {it:08x}.seg are damaged or missing")).collect()
     }
 
     /// Takes the result of the scrubber's read. Returns the damage that it shows, in words.
@@ -614,7 +614,7 @@ impl Storage {
                     self.promises.copies.push(Copied { place, ..copied });
                 }
             }
-            Err(_) => shard.lose_at(copied.place, DamageKind::Unreadable),
+            Err(_) => shard.lose_at(copied.place),
         }
     }
 }

@@ -82,9 +82,9 @@ impl Scrubber {
         self.current.is_none() && self.waiting.is_empty()
     }
 
-    fn begin_pass(&mut self, now: Instant, closed: impl Iterator<Item = u32>) {
+    fn begin_pass(&mut self, now: Instant, closed: impl FnOnce() -> VecDeque<u32>) {
         self.pass_began = now;
-        self.waiting = closed.collect();
+        self.waiting = closed();
     }
 
     /// Another read has met damage in `segment`. Unless that is known, a new pass begins there,
@@ -93,7 +93,7 @@ impl Scrubber {
         &mut self,
         now: Instant,
         segment: u32,
-        closed: impl Iterator<Item = u32>,
+        closed: impl FnOnce() -> VecDeque<u32>,
     ) -> bool {
         let is_news = !self.damaged.contains_key(&segment) && self.suspect.insert(segment);
         if is_news {
@@ -117,7 +117,7 @@ impl Scrubber {
         &mut self,
         now: Instant,
         shards: &Shards,
-        closed: impl Iterator<Item = u32>,
+        closed: impl FnOnce() -> VecDeque<u32>,
     ) -> Option<Extent> {
         self.next_wake().filter(|at| *at <= now)?;
         if self.is_idle() {

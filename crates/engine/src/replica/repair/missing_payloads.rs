@@ -1,16 +1,19 @@
 //! Messages whose payloads this replica lacks, and the requests for them to other replicas.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::{
+    collections::{BTreeMap, VecDeque},
+    ops::Bound,
+};
 
 use swarmmq_protocol::{
     id::{Address, NodeId},
     time::Instant,
 };
 
-use super::{DamageKind, LONG_PAUSE, PAUSE, log_damage::LEADER_WITHIN};
+use super::{LONG_PAUSE, PAUSE, log_damage::LEADER_WITHIN};
 use crate::{
-    log::Position,
-    queues::state::{MessageName, State},
+    log::{Position, crc32c},
+    queues::state::{MessageName, NOWHERE, State},
     replica::snapshot_receiver::name,
 };
 
@@ -18,6 +21,8 @@ use crate::{
 const REQUEST_PAYLOADS_MAX: usize = 64;
 /// Bytes of payloads in one request, unless a single one is longer.
 const REQUEST_BYTES_MAX: u64 = 512 << 10;
+/// Misread payloads that are read again at a time.
+const REREADS_MAX: usize = 1024;
 
 /// Address and offset of a message.
 type Key = (Address, u64);
@@ -182,21 +187,19 @@ impl MissingPayloads {
 
 /// Messages that the disk did not return correctly. The fault may have been in the transfer.
 /// Payloads that no other replica has are therefore read again: once after a wrong checksum, and
-/// repeatedly after failed reads.
+/// repeatedly after failed reads. They count as missing until a read is right.
 #[derive(Debug, Default)]
 pub(super) struct Misread {
-    /// Positions of the payloads, until they are read again.
-    places: BTreeMap<Key, Position>,
-    tried: BTreeSet<Key>,
+    /// The messages by the positions of their payloads.
+    places: BTreeMap<Position, MessageName>,
+    /// Position of the latest one that was read again.
+    cursor: Position,
 }
 
 impl Misread {
     /// Notes that the payload at `place` was not returned correctly.
-    pub(super) fn add(&mut self, key: Key, place: Option<Position>, damage_kind: DamageKind) {
-        let is_new = !self.tried.remove(&key);
-        if let Some(place) = place.filter(|_| is_new || damage_kind == DamageKind::Unreadable) {
-            self.places.insert(key, place);
-        }
+    pub(super) fn add(&mut self, place: Position, name: MessageName) {
+        self.places.insert(place, name);
     }
 
     /// Whether no payload will be read again.
@@ -211,44 +214,36 @@ impl Misread {
 
     /// Oldest segment with a message that will be read again.
     pub(super) fn oldest_segment(&self) -> Option<u32> {
-        self.places.values().map(|place| place.segment).min()
+        self.places.keys().next().map(|place| place.segment)
     }
 
     /// Whether a message in `segment` will be read again.
     pub(super) fn has_segment(&self, segment: u32) -> bool {
-        self.places.values().any(|place| place.segment == segment)
+        let mut later = self.places.range(Position { segment, offset: 0 }..);
+        later.next().is_some_and(|(place, _)| place.segment == segment)
     }
 
-    /// Points missing messages at the disk again. Readers verify checksums, and a payload that is
-    /// wrong again is lost for good. Returns the first of them, to read without waiting for a
-    /// consumer: until then nothing would report the damage.
-    pub(super) fn read_again(&mut self, state: &mut State) -> BTreeMap<Position, u32> {
-        let mut reads = BTreeMap::new();
-        // Groups may have dead-lettered a message meanwhile. Its dead letters lack the same
-        // payload.
-        let (mut messages, mut letters) = (BTreeSet::new(), BTreeMap::<_, Vec<u64>>::new());
-        for (address, offset) in state.holes() {
-            let letter = state.hole(&address, offset).and_then(|message| message.into_owned().dead);
-            if let Some(letter) = letter {
-                letters.entry((address.clone(), letter.origin.0)).or_default().push(offset);
-            }
-            messages.insert((address, offset));
-        }
-        for ((address, offset), place) in std::mem::take(&mut self.places) {
-            let dead = address.dead_letter().filter(|dead| *dead != address);
-            let of = dead
-                .map(|dead| (dead.clone(), letters.remove(&(dead, offset)).unwrap_or_default()));
-            let of = of
-                .into_iter()
-                .flat_map(|(dead, offsets)| offsets.into_iter().map(move |at| (dead.clone(), at)));
-            for name in messages.take(&(address, offset)).into_iter().chain(of) {
-                let hole =
-                    state.hole(&name.0, name.1).filter(|_| reads.len() < REQUEST_PAYLOADS_MAX);
-                reads.extend(hole.map(|message| (place, message.length)));
-                state.moved(&name.0, name.1, place);
-                self.tried.insert(name);
-            }
-        }
+    /// Positions and lengths of the next payloads to read again, in turns.
+    pub(super) fn next_reads(&mut self, state: &State) -> Vec<(Position, u32)> {
+        let length = |name: &MessageName| {
+            state.copies(name).find(|it| it.place == NOWHERE).map(|it| it.length)
+        };
+        self.places.retain(|_, name| length(name).is_some());
+        let later = self.places.range((Bound::Excluded(self.cursor), Bound::Unbounded));
+        let all = later.chain(self.places.range(..=self.cursor)).take(REREADS_MAX);
+        let reads = Vec::from_iter(all.filter_map(|(place, name)| Some((*place, length(name)?))));
+        self.cursor = reads.last().map_or(self.cursor, |(place, _)| *place);
         reads
+    }
+
+    /// The disk has returned `sealed` for `place`. If that is wrong again, it is lost for good.
+    pub(super) fn read(&mut self, place: Position, sealed: &[u8], state: &mut State) {
+        let Some(name) = self.places.remove(&place) else { return };
+        // Groups may have dead-lettered the message meanwhile. Those lack the same payload.
+        for (address, offset) in state.names_of_copies(&name).collect::<Vec<_>>() {
+            if state.hole(&address, offset).is_some_and(|it| it.crc == crc32c(sealed)) {
+                state.moved(&address, offset, place);
+            }
+        }
     }
 }

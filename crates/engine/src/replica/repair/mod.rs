@@ -15,21 +15,19 @@
 mod log_damage;
 mod missing_payloads;
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    time::Duration,
-};
+use std::{collections::BTreeSet, time::Duration};
 
+use swarmmq_admin::format;
 use swarmmq_protocol::{
     id::{Address, NodeId, Offset},
-    time::{Instant, rfc3339},
+    time::{Instant, WallTime, rfc3339},
 };
 
 use self::missing_payloads::{Misread, MissingPayloads};
 use super::{
     Shard, Work,
     replica_log::{RECORD_INSTALLED, RECORD_SNAPSHOT},
-    snapshot_receiver::{Payload, SnapshotReceiver, Wanted},
+    snapshot_receiver::{Payload, SnapshotReceiver, Wanted, name},
 };
 use crate::{
     log::{Position, Writer},
@@ -48,17 +46,8 @@ const PAUSE: Duration = Duration::from_millis(500);
 /// The same pause after all replicas were asked without success.
 const LONG_PAUSE: Duration = Duration::from_secs(5);
 
-/// Addresses that a report of damage names.
+/// Runs of messages that a report of damage names.
 const NAMED_MAX: usize = 3;
-
-/// How a disk failed to return a message.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum DamageKind {
-    /// The disk returned other bytes than were written.
-    Checksum,
-    /// The read failed. The bytes on disk may still be correct.
-    Unreadable,
-}
 
 /// What this replica lacks because of disk damage.
 #[derive(Debug)]
@@ -120,17 +109,28 @@ impl Shard {
         (!lacks.is_empty()).then(|| lacks.join(" and "))
     }
 
-    /// The messages in a range of the log, for people: for each address their number, and the times
-    /// between which a seek would skip them.
+    /// The first messages in a range of the log, for people: runs of consecutive ones, with the
+    /// times between which a seek would skip them.
     pub(crate) fn describe(&self, range: (Position, Position)) -> Vec<String> {
-        let (mut all, range) = (BTreeMap::new(), [range]);
-        for (address, (_, message)) in self.state.overlapping(&range) {
+        let (mut runs, range) = (Vec::<(&Address, u64, u64, [WallTime; 2])>::new(), [range]);
+        for (address, (offset, message)) in self.state.overlapping(&range) {
+            let next_after =
+                |last: u64| self.state.queues[address].messages.iter_from(last + 1).next();
+            let follows =
+                |last| offset == last + 1 || next_after(last).is_none_or(|it| it.0 >= offset);
             let at = message.published_at;
-            let (count, first, last) = all.entry(address).or_insert((0, at, at));
-            (*count, *first, *last) = (*count + 1, at.min(*first), at.max(*last));
+            match runs.last_mut() {
+                Some((of, last, count, [from, to])) if *of == address && follows(*last) => {
+                    (*last, *count, *from, *to) = (offset, *count + 1, at.min(*from), at.max(*to));
+                }
+                _ => runs.push((address, offset, 1, [at; 2])),
+            }
+            if runs.len() > NAMED_MAX {
+                break;
+            }
         }
-        let more = (all.len() > NAMED_MAX).then(|| "some of other addresses".to_owned());
-        let named = all.into_iter().take(NAMED_MAX).map(|(address, (count, first, last))| {
+        let more = (runs.len() > NAMED_MAX).then(|| "and further ones".to_owned());
+        let named = runs.into_iter().take(NAMED_MAX).map(|(address, _, count, [first, last])| {
             let [from, to] = [first, last.plus(Duration::from_millis(1))].map(rfc3339);
             format!("{count} of {address} from {from} to {to}")
         });
@@ -257,7 +257,7 @@ impl Shard {
     /// Requests missing data from other replicas.
     pub(super) fn repair(&mut self, now: Now, work: &mut Work) {
         if let Some((_, gaps)) = self.repair.gaps.take_if(|it| self.records.has_applied_to(it.0)) {
-            self.state.lose(&gaps);
+            self.lose_segments(&gaps);
         }
         // A missing message that was dead-lettered is missing at a new address and offset.
         if self.repair.missing.is_outdated(now.monotonic, &self.state) {
@@ -284,10 +284,24 @@ impl Shard {
         }
     }
 
+    /// An only copy keeps its positions in missing files, so that an operator can put them back.
+    /// The scrubber reports them.
+    fn lose_segments(&mut self, gaps: &[(Position, Position)]) {
+        if !self.is_only_copy() || self.state.format < format::V2 {
+            return self.state.lose(gaps);
+        }
+        self.state.lose_chunks(gaps);
+        let is_missing = |segment: &u32| {
+            gaps.iter().any(|(from, to)| from.segment < *segment && *segment < to.segment)
+        };
+        let live = self.state.live_segments().keys().copied();
+        self.repair.suspect_segments.extend(live.filter(is_missing));
+    }
+
     fn request_payloads(&mut self, now: Now, others: &[u64], work: &mut Work) {
         let Repair { missing, misread, .. } = &mut self.repair;
         if missing.is_vain(others.len()) {
-            work.reads.extend(misread.read_again(&mut self.state));
+            work.reads.extend(misread.next_reads(&self.state));
         }
         let nodes: Vec<NodeId> = others.iter().copied().map(node_of).collect();
         if let Some((source, items)) = missing.next_request(now.monotonic, &nodes, &self.state) {
@@ -329,14 +343,20 @@ impl Shard {
 
     /// Marks the payload of a message as missing. Other replicas are asked for it, then the disk is
     /// read again. If no replica has it, the queue waits at this message until an operator decides.
-    pub(super) fn lose(&mut self, address: &Address, offset: Offset, damage_kind: DamageKind) {
+    pub(super) fn lose(&mut self, address: &Address, offset: Offset) {
         self.cache.distrust();
         let message = self.state.queues.get(address).and_then(|queue| queue.stored(offset.0));
-        let place = message.map(|message| message.place).filter(|place| *place != NOWHERE);
-        place.into_iter().for_each(|place| self.suspect(place.segment));
-        self.repair.misread.add((address.clone(), offset.0), place, damage_kind);
+        if let Some(message) = message.filter(|message| message.place != NOWHERE) {
+            self.repair.suspect_segments.insert(message.place.segment);
+            self.repair.misread.add(message.place, name(address, offset.0, &message));
+        }
         self.state.moved(address, offset.0, NOWHERE);
         self.repair.missing.add(address.clone(), offset.0);
+    }
+
+    /// The disk has returned a misread payload once more.
+    pub(super) fn read_again(&mut self, place: Position, sealed: &[u8]) {
+        self.repair.misread.read(place, sealed, &mut self.state);
     }
 
     /// A read has met damage somewhere in `segment`.
@@ -350,10 +370,10 @@ impl Shard {
     }
 
     /// Marks all payloads at `place` as missing.
-    pub fn lose_at(&mut self, place: Position, damage_kind: DamageKind) {
+    pub fn lose_at(&mut self, place: Position) {
         let first_byte = (place, Position { offset: place.offset + 1, ..place });
         for (address, offset) in self.state.lying_in(&[first_byte]) {
-            self.lose(&address, Offset(offset), damage_kind);
+            self.lose(&address, Offset(offset));
         }
     }
 
