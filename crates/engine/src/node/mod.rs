@@ -1044,6 +1044,7 @@ impl Node {
                 let is_last = cx.is_draining && self.leader.is_idle();
                 out.release.extend(self.storage.clean(cx.now.monotonic, &mut cx.shards, is_last));
             }
+            self.storage.begin_salvage(cx.config.log(), &cx.shards);
             self.storage.scrub(cx.now.monotonic, &cx.shards);
             out.log_start = self.storage.take_new_start();
             out.format = self.storage.take_new_format();
@@ -1110,6 +1111,9 @@ impl Node {
             Some(Reading::Payload(payload_read)) => self.peers.fetched(cx, payload_read, result),
             Some(Reading::Export(read)) => read.respond(cx, result),
             Some(Reading::Copy(copied)) => self.storage.write_copy(&mut cx.shards, copied, result),
+            Some(Reading::Salvage) => {
+                self.storage.salvaged(cx.config.log(), &mut cx.shards, result)
+            }
             Some(Reading::Scrub) => {
                 if let Some(what) = self.storage.scrubbed(cx.now.monotonic, &cx.shards, result) {
                     self.history.record(cx, Body::Damage { what });

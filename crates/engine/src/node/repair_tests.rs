@@ -768,3 +768,28 @@ fn the_only_replica_names_missing_files_until_they_are_put_back() {
     let runs = shard.describe((nowhere, Position { offset: 1, ..nowhere }));
     assert_eq!(Vec::from_iter(runs.iter().map(|run| &run[..6])), ["2 of a", "1 of a"]);
 }
+
+/// Found bugs: the replica took a state with holes and released its own copies of those messages.
+/// And with many messages lost for good, no node became ready.
+#[test]
+fn a_replica_without_its_state_finds_the_messages_that_all_others_lack() {
+    for has_them in [true, false] {
+        let (mut cluster, mut sender) = (without_planner(3), Sender::new(1));
+        fill(&mut cluster, &mut sender, "a", 120);
+        cluster.pass(NAMED_WITHIN);
+        stop_all(&mut cluster);
+        for node in (1..=if has_them { 2 } else { 3 }).map(NodeId) {
+            cluster.hosts.get_mut(&node).unwrap().disk.retain(|it, _| ![2, 5].contains(it));
+        }
+        let is_late_chunk = |it: &RecordRef<'_>| it.kind == RECORD_NAMED && it.position.segment > 6;
+        assert!(damage_records(&mut cluster, NodeId(3), is_late_chunk) > 0);
+        start_all(&mut cluster);
+        assert!(cluster.node(NodeId(3)).shards().iter().any(Shard::is_damaged));
+        cluster.until("ready", Duration::from_secs(60), |cluster| {
+            (1..=3).all(|node| cluster.node(NodeId(node)).report().ready)
+        });
+        cluster.pass(Duration::from_secs(20));
+        assert_eq!(lacking(&cluster).is_empty(), has_them, "{:?}", lacking(&cluster));
+        assert!(!has_them || (1..=3).all(|it| latent_damage(&cluster, NodeId(it)).is_empty()));
+    }
+}

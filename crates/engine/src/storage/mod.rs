@@ -7,6 +7,7 @@
 
 mod exports;
 mod log_compaction;
+mod salvage;
 mod scrubber;
 
 use std::{
@@ -23,6 +24,7 @@ use swarmmq_protocol::{
 use self::{
     exports::{Export, ExportRead},
     log_compaction::{Cleaning, Space, next_step, snapshot_interval},
+    salvage::Salvage,
     scrubber::Scrubber,
 };
 use crate::{
@@ -76,6 +78,8 @@ pub(crate) enum Reading {
     Export(ExportRead),
     /// The scrubber checks a piece of a segment.
     Scrub,
+    /// Shards search a piece of a segment for their missing payloads.
+    Salvage,
 }
 
 /// A message that is copied from an old segment to the end of the log.
@@ -110,6 +114,7 @@ pub(crate) struct Storage {
     stopped: Option<String>,
     space: Space,
     pub(crate) scrubber: Scrubber,
+    salvage: Option<Salvage>,
     /// A start of the log that the disk is to learn.
     new_start: Option<u32>,
     /// Shards that backups are reading, by number.
@@ -172,6 +177,7 @@ impl Storage {
                 start,
             },
             scrubber: Scrubber::new(config.log(), now, skipped, config.boot),
+            salvage: None,
             new_start: None,
             exports: BTreeMap::new(),
             kept_until: None,
@@ -310,7 +316,7 @@ impl Storage {
     /// Requests a read from disk.
     pub(crate) fn read(&mut self, reading: Reading, position: Position, length: u32) {
         self.next_ticket += 1;
-        let is_scrub = matches!(reading, Reading::Scrub);
+        let is_scrub = matches!(reading, Reading::Scrub | Reading::Salvage);
         self.readings.insert(self.next_ticket, reading);
         self.reads.push(ReadRequest { ticket: self.next_ticket, position, length, is_scrub });
     }

@@ -146,7 +146,7 @@ impl Scrubber {
         self.read_ended = Some(now);
         // After a failed read the chain ends too.
         let piece = result.unwrap_or_default();
-        let end = self.current.take_if(|verifier| !verifier.push(&piece))?.end();
+        let end = self.current.take_if(|verifier| !verifier.push(&piece, |_| {}))?.end();
         if !shards.iter().any(|shard| shard.has_data_after(end)) {
             self.damaged.remove(&end.segment);
             return None;

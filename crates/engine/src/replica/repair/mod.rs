@@ -9,11 +9,12 @@
 //!   replica, and continues from there. Two replicas with damage in different places repair each
 //!   other step by step.
 //!
-//! Payloads that no replica has stay missing and are reported to operators. No message is skipped
-//! silently.
+//! Payloads that no replica has are searched in the own log. Otherwise they stay missing and are
+//! reported to operators. No message is skipped silently.
 
 mod log_damage;
 mod missing_payloads;
+mod search;
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -23,7 +24,10 @@ use swarmmq_protocol::{
     time::{Instant, WallTime, rfc3339},
 };
 
-use self::missing_payloads::{Misread, MissingPayloads};
+use self::{
+    missing_payloads::{Misread, MissingPayloads},
+    search::Search,
+};
 use super::{
     Shard, Work,
     replica_log::{RECORD_INSTALLED, RECORD_SNAPSHOT},
@@ -56,6 +60,7 @@ pub(super) struct Repair {
     damage: Option<LogDamage>,
     missing: MissingPayloads,
     misread: Misread,
+    search: Search,
     /// See [`Shard::take_suspect_segments`].
     suspect_segments: BTreeSet<u32>,
     /// See [`Shard::check_gaps_after`].
@@ -68,6 +73,7 @@ impl Repair {
             damage,
             missing: MissingPayloads::new(state),
             misread: Misread::default(),
+            search: Search::Pending,
             suspect_segments: BTreeSet::new(),
             gaps: None,
         }
@@ -77,11 +83,13 @@ impl Repair {
     pub(super) fn installed(&mut self, now: Instant) {
         self.damage = None;
         self.missing = MissingPayloads::later(now);
+        self.search = Search::Pending;
     }
 
     /// `state` has replaced the previous one.
     pub(super) fn state_replaced(&mut self, state: &State) {
         self.missing = MissingPayloads::new(state);
+        self.search = Search::Pending;
     }
 
     /// The replica was removed from the shard, so its damage does not matter any more.
@@ -95,11 +103,13 @@ impl Shard {
     pub fn lacks(&self) -> Option<String> {
         let messages = self.state.hole_count();
         let messages = (messages > 0).then(|| {
-            let whose = self.is_hopeless().then(|| {
-                let which = self.describe((NOWHERE, Position { offset: 1, ..NOWHERE }));
-                format!(", which no replica that answers has either: {}", which.join(", "))
-            });
-            let whose = whose.unwrap_or_default();
+            let which = || self.describe((NOWHERE, Position { offset: 1, ..NOWHERE })).join(", ");
+            let whose = match self.is_hopeless() {
+                _ if self.is_searching() => ", for which it searches its log".to_owned(),
+                true => format!(", which no replica that answers has either: {}", which()),
+                false if self.has_given_up() => format!(": {}", which()),
+                false => String::new(),
+            };
             let first = self.repair.missing.first();
             let such = first.map(|(address, offset)| format!(" (first {offset} of {address})"));
             format!("{messages} messages{}{whose}", such.unwrap_or_default())
@@ -142,15 +152,19 @@ impl Shard {
         self.others().is_empty()
     }
 
-    /// Whether it lacks something, or may, that it can still get from the nodes that are up.
-    pub(crate) fn awaits_repair(&self, is_up: impl Fn(NodeId) -> bool) -> bool {
-        let is_hopeless = || {
-            let others = self.other_nodes().into_iter().filter(|node| is_up(*node));
-            self.repair.missing.is_hopeless(&Vec::from_iter(others))
-        };
+    /// Whether it lacks something, or may, and has not given up on it yet.
+    pub(crate) fn awaits_repair(&self) -> bool {
         self.is_damaged()
             || self.repair.gaps.is_some()
-            || self.state.hole_count() > 0 && !is_hopeless()
+            || self.state.hole_count() > 0 && !self.has_given_up()
+    }
+
+    fn has_asked_in_vain(&self) -> bool {
+        self.repair.missing.is_vain(self.others().len())
+    }
+
+    fn has_given_up(&self) -> bool {
+        self.has_asked_in_vain() && !self.needs_search()
     }
 
     fn is_hopeless(&self) -> bool {
@@ -266,6 +280,7 @@ impl Shard {
         if self.state.hole_count() == 0 {
             self.repair.misread.clear();
         }
+        self.advance_search();
         if self.repair.damage.is_none() && self.repair.missing.count() == 0 {
             return;
         }

@@ -1,0 +1,106 @@
+//! The search of the own log for payloads that no other replica has (promise P1).
+//!
+//! A replica that has lost its state no longer knows where its messages lie. The state that it gets
+//! from another replica can lack some of them, while the records are still on its own disk. So it
+//! keeps its segments until it has no missing payload, or has searched them once.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use swarmmq_protocol::{envelope, id::Address};
+
+use crate::{
+    catalog::event::read_address,
+    codec::Reader,
+    log::{Position, RecordRef, crc32c},
+    queues::event::{Entry, Event},
+    replica::{RECORD_ENTRY, RECORD_MOVED, RECORD_NAMED, Shard},
+};
+
+/// How far the search is for the present state.
+#[derive(Debug)]
+pub(super) enum Search {
+    /// The other replicas are asked first.
+    Pending,
+    /// Addresses and offsets of the missing messages, by their checksums.
+    Running(BTreeMap<u32, Vec<(Address, u64)>>),
+    Done,
+}
+
+impl Shard {
+    /// Whether it waits for the records of the log, for [`Shard::salvage`].
+    pub(crate) fn is_searching(&self) -> bool {
+        matches!(self.repair.search, Search::Running(_)) && self.state.hole_count() > 0
+    }
+
+    /// Whether any segment can hold a missing payload.
+    pub(crate) fn needs_search(&self) -> bool {
+        !matches!(self.repair.search, Search::Done) && self.state.hole_count() > 0
+    }
+
+    /// Begins the search once the other replicas were asked in vain.
+    pub(super) fn advance_search(&mut self) {
+        if self.state.hole_count() == 0 && self.repair.gaps.is_none() {
+            self.repair.search = Search::Done;
+        } else if matches!(self.repair.search, Search::Pending) && self.has_asked_in_vain() {
+            let mut wanted: BTreeMap<u32, Vec<_>> = BTreeMap::new();
+            for (address, offset) in self.state.holes() {
+                let crc = self.state.hole(&address, offset).expect("it is listed").crc;
+                wanted.entry(crc).or_default().push((address, offset));
+            }
+            self.repair.search = Search::Running(wanted);
+        }
+    }
+
+    /// It has seen all records.
+    pub(crate) fn end_search(&mut self) {
+        self.repair.search = Search::Done;
+    }
+
+    /// Takes the missing payloads in a verified record of this shard. They stay where they are.
+    pub(crate) fn salvage(&mut self, record: &RecordRef<'_>) {
+        let at = |from: usize| Position {
+            offset: record.position.offset + from as u32,
+            ..record.position
+        };
+        match record.kind {
+            RECORD_ENTRY => {
+                // The first entry of a term is empty.
+                let Ok(entry) = Entry::read(&Bytes::copy_from_slice(record.body)) else { return };
+                for event in entry.events {
+                    if let Event::Published { messages, at: from, .. } = event {
+                        self.salvage_sealed(at(from as usize), &messages);
+                    }
+                }
+            }
+            RECORD_MOVED => {
+                let mut reader = Reader::new(record.body);
+                if read_address(&mut reader).is_ok() {
+                    self.salvage_sealed(at(reader.position()), &record.body[reader.position()..]);
+                }
+            }
+            RECORD_NAMED => self.salvage_sealed(at(0), record.body),
+            _ => {}
+        }
+    }
+
+    /// The same for sealed messages that lie one after the other, from `place` on.
+    fn salvage_sealed(&mut self, mut place: Position, mut rest: &[u8]) {
+        let Search::Running(wanted) = &self.repair.search else { return };
+        while let Ok((sealed, after)) = envelope::split_sealed(rest) {
+            let (bytes, id) = (&rest[..rest.len() - after.len()], sealed.header().message_id());
+            let crc = crc32c(bytes);
+            for (address, offset) in wanted.get(&crc).into_iter().flatten() {
+                // Among millions of messages, checksums alone would collide.
+                let is_it = self.state.hole(address, *offset).is_some_and(|it| {
+                    (it.crc, it.length as usize) == (crc, bytes.len())
+                        && it.fingerprint == id.fingerprint()
+                });
+                if is_it {
+                    self.state.moved(address, *offset, place);
+                }
+            }
+            (place.offset, rest) = (place.offset + bytes.len() as u32, after);
+        }
+    }
+}

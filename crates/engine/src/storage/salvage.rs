@@ -1,0 +1,66 @@
+//! Reads the whole log for shards that [search](crate::replica::Shard::is_searching) it for their
+//! missing payloads. It is not paced, because no segment is released until it ends.
+
+use std::collections::VecDeque;
+
+use bytes::Bytes;
+
+use super::{Reading, Storage};
+use crate::{
+    log::{self, verifier::Verifier},
+    replica::set::{ShardIndex, Shards},
+};
+
+const PIECE_BYTES: u32 = 256 << 10;
+
+/// One pass over the log. It has one read in progress.
+#[derive(Debug)]
+pub(super) struct Salvage {
+    shards: Vec<ShardIndex>,
+    current: Verifier,
+    waiting: VecDeque<u32>,
+}
+
+impl Storage {
+    /// Begins a pass if a shard waits for one.
+    pub(crate) fn begin_salvage(&mut self, config: log::Config, shards: &Shards) {
+        let searching = Vec::from_iter(shards.data().filter(|it| shards[*it].is_searching()));
+        if self.salvage.is_none() && !searching.is_empty() {
+            let mut waiting = VecDeque::from_iter(self.space.segments.keys().copied());
+            let Some(first) = waiting.pop_front() else { return };
+            let current = Verifier::new(config, first);
+            self.read_next(Salvage { shards: searching, current, waiting });
+        }
+    }
+
+    fn read_next(&mut self, salvage: Salvage) {
+        let place = salvage.current.next();
+        self.read(Reading::Salvage, place, self.writer.readable(place, PIECE_BYTES));
+        self.salvage = Some(salvage);
+    }
+
+    /// Passes the records of a piece to their shards. A segment is read up to its first damage.
+    pub(crate) fn salvaged(
+        &mut self,
+        config: log::Config,
+        shards: &mut Shards,
+        result: Result<Bytes, String>,
+    ) {
+        let mut salvage = self.salvage.take().expect("it has requested the read");
+        let continues = salvage.current.push(&result.unwrap_or_default(), |record| {
+            let index = salvage.shards.iter().find(|it| shards[**it].id().0 == record.shard);
+            index.into_iter().for_each(|index| shards.get_mut(*index).salvage(&record));
+        });
+        // Without a search, the segments may be gone.
+        salvage.shards.retain(|index| shards[*index].is_searching());
+        if !continues {
+            let Some(next) = salvage.waiting.pop_front() else {
+                return salvage.shards.iter().for_each(|it| shards.get_mut(*it).end_search());
+            };
+            salvage.current = Verifier::new(config, next);
+        }
+        if !salvage.shards.is_empty() {
+            self.read_next(salvage);
+        }
+    }
+}
