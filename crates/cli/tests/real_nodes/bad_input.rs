@@ -368,7 +368,7 @@ fn a_corrupt_log_stops_the_start_and_changes_nothing() {
     fails(
         &dev.run(&["dev", "up"]),
         7,
-        &["the log is corrupt", "nothing was changed", "restore it from a backup"],
+        &["the log is corrupt", "nothing was changed", "restore a backup"],
     );
     let config = dev.node("config");
     let output = dev.run(&["node", "--config", &config, "--json"]);
