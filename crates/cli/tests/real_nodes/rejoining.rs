@@ -169,7 +169,8 @@ fn a_restart_skips_a_backlog_and_the_scrubber_repairs_it() {
     let data = nodes.members[0].data.clone();
     let body = data.with_file_name("body");
     fs::write(&body, vec![b'x'; 900_000]).unwrap();
-    let send = ["send", "backlog", "--file", body.to_str().unwrap(), "--count", "450"];
+    let mut send = vec!["send", "backlog"];
+    send.extend(["--file", body.to_str().unwrap()].repeat(450));
     for words in [&send[..], &["settings", "set", "log.scrub_rate=1GiB"]] {
         ok(&nodes.command(&nodes.all(), words).output().unwrap());
     }
