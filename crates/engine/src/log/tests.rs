@@ -433,7 +433,7 @@ proptest! {
 fn verified_to(file: &[u8], piece_bytes: usize) -> usize {
     let mut verifier = verifier::Verifier::new(CONFIG, 1);
     loop {
-        let rest = &file[verifier.next().offset as usize..];
+        let rest = &file[verifier.next_piece().place.offset as usize..];
         if !verifier.push(&rest[..piece_bytes.min(rest.len())], |_| {}) {
             return verifier.end().offset as usize;
         }

@@ -4,10 +4,13 @@
 //! old bytes follow its last record. It is damage if something that is needed lies behind it.
 
 use super::{
-    Config, Position,
+    Config, Extent, Position,
     record::{self, RECORD_HEADER_BYTES, RecordRef, SegmentId, next_chain},
     segment::{SEGMENT_HEADER_BYTES, SegmentHeader},
 };
+
+/// Length of one read. A batch can wait for one, so it is short.
+pub(crate) const PIECE_BYTES: u32 = 256 << 10;
 
 /// The progress in one segment. It holds at most one record and one piece.
 #[derive(Debug)]
@@ -31,9 +34,10 @@ impl Verifier {
         self.end
     }
 
-    /// Where the next piece begins.
-    pub(crate) fn next(&self) -> Position {
-        Position { offset: self.end.offset + self.rest.len() as u32, ..self.end }
+    /// The next piece to read.
+    pub(crate) fn next_piece(&self) -> Extent {
+        let place = Position { offset: self.end.offset + self.rest.len() as u32, ..self.end };
+        Extent { place, length: PIECE_BYTES.min(self.config.segment_bytes - place.offset) }
     }
 
     /// Checks the next piece, and visits the records that end in it. Returns whether the chain can

@@ -19,7 +19,7 @@ impl Shard {
     pub fn floor_segment(&self) -> u32 {
         // A snapshot being received refers to segments that our own state may release meanwhile.
         let is_foreign =
-            self.snapshot_receiver.is_some() || self.is_stateless() || self.needs_search();
+            self.snapshot_receiver.is_some() || self.is_stateless() || self.needs_salvage();
         let floor = if is_foreign { 0 } else { self.records.floor_segment() };
         floor.min(self.oldest_misread().unwrap_or(u32::MAX))
     }
@@ -27,7 +27,7 @@ impl Shard {
     /// Oldest segment that must stay even if a new snapshot is written. It holds entries that are
     /// not applied yet. 0 while it is unknown what will be needed.
     pub fn anchor(&self) -> u32 {
-        if !self.can_write() || self.snapshot_receiver.is_some() || self.needs_search() {
+        if !self.can_write() || self.snapshot_receiver.is_some() || self.needs_salvage() {
             return 0;
         }
         let segments = [self.records.oldest_unapplied(), self.oldest_misread()];

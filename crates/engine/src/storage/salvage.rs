@@ -1,4 +1,4 @@
-//! Reads the whole log for shards that [search](crate::replica::Shard::is_searching) it for their
+//! Reads the whole log for shards that [search](crate::replica::Shard::is_salvaging) it for their
 //! missing payloads. It is not paced, because no segment is released until it ends.
 
 use std::collections::VecDeque;
@@ -7,11 +7,9 @@ use bytes::Bytes;
 
 use super::{Reading, Storage};
 use crate::{
-    log::{self, verifier::Verifier},
+    log::{self, Extent, verifier::Verifier},
     replica::set::{ShardIndex, Shards},
 };
-
-const PIECE_BYTES: u32 = 256 << 10;
 
 /// One pass over the log. It has one read in progress.
 #[derive(Debug)]
@@ -24,18 +22,18 @@ pub(super) struct Salvage {
 impl Storage {
     /// Begins a pass if a shard waits for one.
     pub(crate) fn begin_salvage(&mut self, config: log::Config, shards: &Shards) {
-        let searching = Vec::from_iter(shards.data().filter(|it| shards[*it].is_searching()));
-        if self.salvage.is_none() && !searching.is_empty() {
+        let salvaging = Vec::from_iter(shards.data().filter(|it| shards[*it].is_salvaging()));
+        if self.salvage.is_none() && !salvaging.is_empty() {
             let mut waiting = VecDeque::from_iter(self.space.segments.keys().copied());
             let Some(first) = waiting.pop_front() else { return };
             let current = Verifier::new(config, first);
-            self.read_next(Salvage { shards: searching, current, waiting });
+            self.read_next(Salvage { shards: salvaging, current, waiting });
         }
     }
 
     fn read_next(&mut self, salvage: Salvage) {
-        let place = salvage.current.next();
-        self.read(Reading::Salvage, place, self.writer.readable(place, PIECE_BYTES));
+        let Extent { place, length } = salvage.current.next_piece();
+        self.read(Reading::Salvage, place, self.writer.readable(place, length));
         self.salvage = Some(salvage);
     }
 
@@ -52,10 +50,10 @@ impl Storage {
             index.into_iter().for_each(|index| shards.get_mut(*index).salvage(&record));
         });
         // Without a search, the segments may be gone.
-        salvage.shards.retain(|index| shards[*index].is_searching());
+        salvage.shards.retain(|index| shards[*index].is_salvaging());
         if !continues {
             let Some(next) = salvage.waiting.pop_front() else {
-                return salvage.shards.iter().for_each(|it| shards.get_mut(*it).end_search());
+                return salvage.shards.iter().for_each(|it| shards.get_mut(*it).end_salvage());
             };
             salvage.current = Verifier::new(config, next);
         }

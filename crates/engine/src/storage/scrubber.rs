@@ -18,12 +18,13 @@ use swarmmq_admin::settings::ClusterSettings;
 use swarmmq_protocol::{split_mix::mix, time::Instant};
 
 use crate::{
-    log::{self, Extent, Position, verifier::Verifier},
+    log::{
+        self, Extent, Position,
+        verifier::{PIECE_BYTES, Verifier},
+    },
     replica::set::Shards,
 };
 
-/// Length of one read. A batch can wait for one, so it is short.
-const PIECE_BYTES: u32 = 256 << 10;
 /// Lists of messages that are kept for one damaged segment.
 const ENDANGERED_MAX: usize = 4;
 
@@ -131,9 +132,8 @@ impl Scrubber {
             let segment = self.waiting.pop_front()?;
             self.current = is_needed(segment).then(|| Verifier::new(self.config, segment));
         }
-        let place = self.current.as_ref()?.next();
         self.read_ended = None;
-        Some(Extent { place, length: PIECE_BYTES.min(self.config.segment_bytes - place.offset) })
+        self.current.as_ref().map(Verifier::next_piece)
     }
 
     /// Takes the result of the read. Returns where its segment is damaged, if that is news.

@@ -14,7 +14,7 @@
 
 mod log_damage;
 mod missing_payloads;
-mod search;
+mod salvage;
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -26,7 +26,7 @@ use swarmmq_protocol::{
 
 use self::{
     missing_payloads::{Misread, MissingPayloads},
-    search::Search,
+    salvage::Progress,
 };
 use super::{
     Shard, Work,
@@ -60,7 +60,7 @@ pub(super) struct Repair {
     damage: Option<LogDamage>,
     missing: MissingPayloads,
     misread: Misread,
-    search: Search,
+    salvage: Progress,
     /// See [`Shard::take_suspect_segments`].
     suspect_segments: BTreeSet<u32>,
     /// See [`Shard::check_gaps_after`].
@@ -73,7 +73,7 @@ impl Repair {
             damage,
             missing: MissingPayloads::new(state),
             misread: Misread::default(),
-            search: Search::Pending,
+            salvage: Progress::Pending,
             suspect_segments: BTreeSet::new(),
             gaps: None,
         }
@@ -83,13 +83,13 @@ impl Repair {
     pub(super) fn installed(&mut self, now: Instant) {
         self.damage = None;
         self.missing = MissingPayloads::later(now);
-        self.search = Search::Pending;
+        self.salvage = Progress::Pending;
     }
 
     /// `state` has replaced the previous one.
     pub(super) fn state_replaced(&mut self, state: &State) {
         self.missing = MissingPayloads::new(state);
-        self.search = Search::Pending;
+        self.salvage = Progress::Pending;
     }
 
     /// The replica was removed from the shard, so its damage does not matter any more.
@@ -105,7 +105,7 @@ impl Shard {
         let messages = (messages > 0).then(|| {
             let which = || self.describe((NOWHERE, Position { offset: 1, ..NOWHERE })).join(", ");
             let whose = match self.is_hopeless() {
-                _ if self.is_searching() => ", for which it searches its log".to_owned(),
+                _ if self.is_salvaging() => ", for which it searches its log".to_owned(),
                 true => format!(", which no replica that answers has either: {}", which()),
                 false if self.has_given_up() => format!(": {}", which()),
                 false => String::new(),
@@ -164,7 +164,7 @@ impl Shard {
     }
 
     fn has_given_up(&self) -> bool {
-        self.has_asked_in_vain() && !self.needs_search()
+        self.has_asked_in_vain() && !self.needs_salvage()
     }
 
     fn is_hopeless(&self) -> bool {
@@ -280,7 +280,7 @@ impl Shard {
         if self.state.hole_count() == 0 {
             self.repair.misread.clear();
         }
-        self.advance_search();
+        self.advance_salvage();
         if self.repair.damage.is_none() && self.repair.missing.count() == 0 {
             return;
         }

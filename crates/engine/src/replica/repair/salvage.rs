@@ -1,4 +1,4 @@
-//! The search of the own log for payloads that no other replica has (promise P1).
+//! Salvage: the search of the own log for payloads that no other replica has (promise P1).
 //!
 //! A replica that has lost its state no longer knows where its messages lie. The state that it gets
 //! from another replica can lack some of them, while the records are still on its own disk. So it
@@ -19,7 +19,7 @@ use crate::{
 
 /// How far the search is for the present state.
 #[derive(Debug)]
-pub(super) enum Search {
+pub(super) enum Progress {
     /// The other replicas are asked first.
     Pending,
     /// Addresses and offsets of the missing messages, by their checksums.
@@ -29,32 +29,32 @@ pub(super) enum Search {
 
 impl Shard {
     /// Whether it waits for the records of the log, for [`Shard::salvage`].
-    pub(crate) fn is_searching(&self) -> bool {
-        matches!(self.repair.search, Search::Running(_)) && self.state.hole_count() > 0
+    pub(crate) fn is_salvaging(&self) -> bool {
+        matches!(self.repair.salvage, Progress::Running(_)) && self.state.hole_count() > 0
     }
 
     /// Whether any segment can hold a missing payload.
-    pub(crate) fn needs_search(&self) -> bool {
-        !matches!(self.repair.search, Search::Done) && self.state.hole_count() > 0
+    pub(crate) fn needs_salvage(&self) -> bool {
+        !matches!(self.repair.salvage, Progress::Done) && self.state.hole_count() > 0
     }
 
     /// Begins the search once the other replicas were asked in vain.
-    pub(super) fn advance_search(&mut self) {
+    pub(super) fn advance_salvage(&mut self) {
         if self.state.hole_count() == 0 && self.repair.gaps.is_none() {
-            self.repair.search = Search::Done;
-        } else if matches!(self.repair.search, Search::Pending) && self.has_asked_in_vain() {
+            self.repair.salvage = Progress::Done;
+        } else if matches!(self.repair.salvage, Progress::Pending) && self.has_asked_in_vain() {
             let mut wanted: BTreeMap<u32, Vec<_>> = BTreeMap::new();
             for (address, offset) in self.state.holes() {
                 let crc = self.state.hole(&address, offset).expect("it is listed").crc;
                 wanted.entry(crc).or_default().push((address, offset));
             }
-            self.repair.search = Search::Running(wanted);
+            self.repair.salvage = Progress::Running(wanted);
         }
     }
 
     /// It has seen all records.
-    pub(crate) fn end_search(&mut self) {
-        self.repair.search = Search::Done;
+    pub(crate) fn end_salvage(&mut self) {
+        self.repair.salvage = Progress::Done;
     }
 
     /// Takes the missing payloads in a verified record of this shard. They stay where they are.
@@ -86,7 +86,7 @@ impl Shard {
 
     /// The same for sealed messages that lie one after the other, from `place` on.
     fn salvage_sealed(&mut self, mut place: Position, mut rest: &[u8]) {
-        let Search::Running(wanted) = &self.repair.search else { return };
+        let Progress::Running(wanted) = &self.repair.salvage else { return };
         while let Ok((sealed, after)) = envelope::split_sealed(rest) {
             let (bytes, id) = (&rest[..rest.len() - after.len()], sealed.header().message_id());
             let crc = crc32c(bytes);
