@@ -946,6 +946,7 @@ impl EventLoop<'_> {
         }
         effects.reads.into_iter().for_each(|request| self.disk.read(request));
         effects.release.into_iter().for_each(|segment| self.disk.release(segment));
+        effects.damaged_segments.into_iter().for_each(|all| self.disk.set_damaged(all));
         effects.log_start.into_iter().for_each(|segment| self.disk.advance_start(segment));
         for (id, bytes) in effects.sends {
             let connection = id.0 as usize;

@@ -565,6 +565,7 @@ impl Log {
         };
         match restore.finish(&verdict, clock.now(), &mut read) {
             Ok(mut node) => {
+                node.restore_damaged_segments(files.damaged());
                 if let Verdict::Corrupt { ranges, .. } = &verdict {
                     let what = format!("{} ranges of its log fail their checksums", ranges.len());
                     record_damage(&mut node, clock, what);

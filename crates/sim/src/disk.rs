@@ -4,7 +4,7 @@
 //! sectors of the batch in flight may be on the disk. Not here: the timing of writes, which
 //! `swarm/host` decides.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use swarmmq_engine::{
@@ -49,6 +49,8 @@ pub struct Disk {
     files: BTreeMap<u32, Vec<u8>>,
     /// See [`Recovery::starting_at`].
     start: u32,
+    /// See [`swarmmq_engine::node::Effects::damaged_segments`].
+    pub(crate) damaged_segments: BTreeSet<u32>,
     /// Released files with their old bytes.
     spare: Vec<Vec<u8>>,
     in_flight: Option<Append>,
@@ -67,6 +69,7 @@ impl Disk {
             segment_bytes: segment_bytes as usize,
             files: BTreeMap::new(),
             start: 0,
+            damaged_segments: BTreeSet::new(),
             spare: Vec::new(),
             in_flight: None,
             made: Vec::new(),
@@ -247,8 +250,9 @@ impl Disk {
                 .segment(sequence, &self.files[&sequence], &mut |record| restore.record(&record));
         }
         let verdict = recovery.finish();
-        let node =
+        let mut node =
             restore.finish(&verdict, now, &mut |position, length| self.read(position, length))?;
+        node.restore_damaged_segments(self.damaged_segments.clone());
         Ok((node, verdict))
     }
 }

@@ -3,7 +3,7 @@
 //!
 //! Also its configuration. The code that carries out the effects is not here.
 
-use std::{net::IpAddr, time::Duration};
+use std::{collections::BTreeSet, net::IpAddr, time::Duration};
 
 use bytes::{Bytes, BytesMut};
 use swarmmq_admin::{format::Formats, history, status::Problem};
@@ -328,6 +328,9 @@ pub struct Effects {
     /// A restart needs no records below this segment. This is already durable too. A disk that
     /// forgets it only restarts more slowly.
     pub log_start: Option<u32>,
+    /// All segments with known damage, for [`crate::node::Node::restore_damaged_segments`] after a
+    /// start. A disk that forgets them only delays their report.
+    pub damaged_segments: Option<BTreeSet<u32>>,
     /// Encoded frames, to append to the pending bytes of their connections.
     pub sends: Vec<(ConnectionId, BytesMut)>,
     /// Packets, each with the neighbour that is its next hop. Packets of one class to one neighbour

@@ -18,6 +18,7 @@ struct Host {
     journal: Journal<MemoryFiles>,
     disk: BTreeMap<u32, Vec<u8>>,
     generations: Option<Bytes>,
+    damaged_segments: BTreeSet<u32>,
     inboxes: BTreeMap<ConnectionId, (FrameReader, VecDeque<(u64, Frame)>)>,
     /// Duration of each event loop turn, the earliest time of the next one, and the inputs that
     /// wait for it.
@@ -96,6 +97,7 @@ impl Cluster {
                 journal: Journal::new(MemoryFiles::default()),
                 disk,
                 generations: None,
+                damaged_segments: BTreeSet::new(),
                 inboxes,
                 iteration_time,
                 next_iteration,
@@ -112,7 +114,8 @@ impl Cluster {
         host.config.boot += 1;
         host.journal = Journal::new(std::mem::take(host.journal.files()));
         let now = host.clocks(self.now);
-        host.node = Some(restore_as(host.config.clone(), &host.disk, now).unwrap());
+        let restored = host.node.insert(restore_as(host.config.clone(), &host.disk, now).unwrap());
+        restored.restore_damaged_segments(host.damaged_segments.clone());
         if let Some(stored) = host.generations.clone() {
             self.node(node).restore_generations(stored).unwrap();
         }
@@ -197,6 +200,7 @@ impl Cluster {
                 let mut effects = Effects::default();
                 node.flush(now, &mut effects);
                 host.generations = effects.generations.or(host.generations.take());
+                effects.damaged_segments.into_iter().for_each(|it| host.damaged_segments = it);
                 for (to, packet) in effects.packets {
                     assert!(
                         self.links.contains(&pair(*id, to)),

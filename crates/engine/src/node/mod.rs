@@ -11,6 +11,8 @@ mod replay;
 #[cfg(test)]
 mod tests;
 
+use std::collections::BTreeSet;
+
 use bytes::Bytes;
 use swarmmq_admin::{
     frame::AdminReply,
@@ -1046,6 +1048,7 @@ impl Node {
             }
             self.storage.begin_salvage(cx.config.log(), &cx.shards);
             self.storage.scrub(cx.now.monotonic, &cx.shards);
+            out.damaged_segments = self.storage.scrubber.take_new_damage();
             out.log_start = self.storage.take_new_start();
             out.format = self.storage.take_new_format();
             out.append = self.storage.write(cx.now, &cx.shards);
@@ -1257,6 +1260,12 @@ impl Node {
     /// progress.
     pub fn report(&self) -> Report {
         metric_values::report(&self.components())
+    }
+
+    /// Takes the latest [`Effects::damaged_segments`] of an earlier process. The node reports them
+    /// until it has checked them again.
+    pub fn restore_damaged_segments(&mut self, segments: BTreeSet<u32>) {
+        self.storage.restore_damaged_segments(segments);
     }
 
     /// Segments that the scrubber has still to check in this pass, or that wait for their repair.

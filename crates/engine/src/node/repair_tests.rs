@@ -504,16 +504,21 @@ fn fill(cluster: &mut Cluster, sender: &mut Sender, address: &str, batches: usiz
     }
 }
 
-/// A packed backlog, behind which many segments of other messages have passed, and its length.
-fn with_an_old_backlog() -> (Cluster, usize) {
-    let (mut cluster, mut sender) = (without_planner(3), Sender::new(1));
-    ADDRESSES.into_iter().for_each(|address| fill(&mut cluster, &mut sender, address, 12));
+/// Writes and releases many segments, so that a start skips the earlier ones.
+fn pass_other_messages(cluster: &mut Cluster, sender: &mut Sender) {
     for _ in 0..40 {
-        fill(&mut cluster, &mut sender, "other", 5);
+        fill(cluster, sender, "other", 5);
         let (address, client) = (Address::parse("other").unwrap(), cluster.connect(NodeId(1)));
         let purge = AdminRequest::AddressPurge { address, dry_run: false };
         cluster.request(client, &Frame::Admin(Admin(purge)));
     }
+}
+
+/// A packed backlog, behind which many segments of other messages have passed, and its length.
+fn with_an_old_backlog() -> (Cluster, usize) {
+    let (mut cluster, mut sender) = (without_planner(3), Sender::new(1));
+    ADDRESSES.into_iter().for_each(|address| fill(&mut cluster, &mut sender, address, 12));
+    pass_other_messages(&mut cluster, &mut sender);
     cluster.pass(NAMED_WITHIN);
     (cluster, ADDRESSES.len() * (1 + 12 * 8))
 }
@@ -792,4 +797,44 @@ fn a_replica_without_its_state_finds_the_messages_that_all_others_lack() {
         assert_eq!(lacking(&cluster).is_empty(), has_them, "{:?}", lacking(&cluster));
         assert!(!has_them || (1..=3).all(|it| latent_damage(&cluster, NodeId(it)).is_empty()));
     }
+}
+
+/// Promise P8. Found bug: after each restart it was healthy until its scrubber came to the damage.
+#[test]
+fn the_only_replica_reports_known_damage_across_restarts_until_the_file_is_back() {
+    let (mut cluster, mut sender, node) = (healthy(1), Sender::new(1), NodeId(1));
+    fill(&mut cluster, &mut sender, "a", 100);
+    pass_other_messages(&mut cluster, &mut sender);
+    cluster.pass(NAMED_WITHIN);
+    let file = cluster.hosts.get_mut(&node).unwrap().disk.get_mut(&3).unwrap();
+    let intact = file.clone();
+    file[20_000..40_000].fill(0);
+    forget_payloads(&mut cluster);
+    let client = cluster.connect(node);
+    cluster.request(client, &subscribe("a", "g", 1, 1000, vec![]));
+    cluster.until("it stalls", Duration::from_secs(5), |it| !it.node(node).damage().is_empty());
+    cluster.pass(Duration::from_secs(20));
+    for _ in 0..3 {
+        cluster.kill(node);
+        cluster.start(node);
+        for _ in 0..500 {
+            let problems = cluster.node(node).status().problems;
+            assert!(problems.iter().any(|it| it.what.contains("00000003.seg")), "{problems:?}");
+            cluster.pass(Duration::from_millis(10));
+        }
+    }
+    // The message is missing in a snapshot too.
+    let client = cluster.connect(node);
+    cluster.request(client, &subscribe("a", "g", 2, 1000, vec![]));
+    cluster.until("it stalls", Duration::from_secs(40), |it| !it.node(node).damage().is_empty());
+    cluster.pass(Duration::from_secs(20));
+    fill(&mut cluster, &mut sender, "b", 100);
+    cluster.kill(node);
+    cluster.hosts.get_mut(&node).unwrap().disk.insert(3, intact);
+    cluster.start_alone(node);
+    assert!(cluster.node(node).shards().iter().any(|it| it.state().hole_count() > 0));
+    cluster
+        .until("healthy", Duration::from_secs(30), |it| it.node(node).status().problems.is_empty());
+    assert_eq!(latent_damage(&cluster, node), []);
+    assert!(cluster.hosts[&node].damaged_segments.is_empty());
 }

@@ -377,9 +377,9 @@ fn gauges(this: &NodeView<'_>) -> Vec<Metric> {
 
 /// Shards that lack data, or have some in a damaged segment.
 fn damaged_count(this: &NodeView<'_>) -> u64 {
-    let segments = || this.storage.scrubber.damaged.keys();
+    let segments = || this.storage.scrubber.known_damage();
     let is_damaged =
-        |shard: &&Shard| shard.is_repairing() || segments().any(|it| shard.has_data_in(*it));
+        |shard: &&Shard| shard.is_repairing() || segments().any(|it| shard.has_data_in(it));
     this.context.shards.iter().filter(is_damaged).count() as u64
 }
 

@@ -366,6 +366,7 @@ pub(crate) fn own_problems(this: &NodeView<'_>) -> Vec<Problem> {
     problems.extend(this.clients.connection_problem(this.context));
     problems.extend(lacking(this));
     problems.extend(damaged_segments(this));
+    problems.extend(suspect_segments(this));
     problems
         .extend(this.overlay().links().is_uplink_full().then(|| full_uplink(this.context.me())));
     if this.is_slow() {
@@ -443,7 +444,7 @@ fn full_uplink(node: NodeId) -> Problem {
     }
 }
 
-/// A node that is slow according to other nodes or to itself.
+/// Entries, states and messages that the replicas of this node lack.
 pub(crate) fn lacking(this: &NodeView<'_>) -> Option<Problem> {
     let damage = this.context.shards.damage();
     let lacks = damage.iter().map(|(shard, lacks)| format!("{} lacks {lacks}", shard_name(*shard)));
@@ -487,6 +488,26 @@ fn damaged_segments(this: &NodeView<'_>) -> Option<Problem> {
     })
 }
 
+/// Segments with damage that the scrubber has not seen for itself yet.
+fn suspect_segments(this: &NodeView<'_>) -> Option<Problem> {
+    let suspects = &this.storage.scrubber.suspects;
+    let more = match suspects.len().checked_sub(1)? {
+        0 => String::new(),
+        count => format!(" and {count} more"),
+    };
+    Some(Problem {
+        severity: Severity::Degraded,
+        node: Some(this.context.me()),
+        what: format!("has met damage in its log: {:08x}.seg{more}", suspects.first()?),
+        meaning:
+            "it checks these files before all others, and then says what is left of the damage"
+                .to_owned(),
+        action: "check the disk, and run `swarmmq status` again; `log.scrub_rate` sets the pace"
+            .to_owned(),
+    })
+}
+
+/// A node that is slow according to other nodes or to itself.
 fn slow(node: NodeId) -> Problem {
     Problem {
         severity: Severity::Degraded,

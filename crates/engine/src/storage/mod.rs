@@ -11,7 +11,7 @@ mod salvage;
 mod scrubber;
 
 use std::{
-    collections::{BTreeMap, VecDeque},
+    collections::{BTreeMap, BTreeSet, VecDeque},
     time::Duration,
 };
 
@@ -319,6 +319,11 @@ impl Storage {
         let is_scrub = matches!(reading, Reading::Scrub | Reading::Salvage);
         self.readings.insert(self.next_ticket, reading);
         self.reads.push(ReadRequest { ticket: self.next_ticket, position, length, is_scrub });
+    }
+
+    /// See [`crate::node::Node::restore_damaged_segments`].
+    pub(crate) fn restore_damaged_segments(&mut self, segments: BTreeSet<u32>) {
+        self.scrubber.restore(segments, self.writer.synced_end().segment);
     }
 
     /// Requests the next read of the scrubber, if it is due.

@@ -2,9 +2,12 @@
 //! while other replicas still have the messages (promise P8).
 //!
 //! A start skips the segments that hold only payloads and chunks, so the first pass checks those.
-//! Later passes check all, and one begins early when another read meets damage. Repairs are not
-//! here: compaction empties a damaged segment, and checks each message that it copies. It leaves
-//! alone what has no other copy, because the disk may yet return it, or an operator restore it.
+//! Later passes check all, and one begins early when another read meets damage. The disk keeps a
+//! list of the segments with known damage, so that a restart hides none.
+//!
+//! Repairs are not here: compaction empties a damaged segment, and checks each message that it
+//! copies. It leaves alone what has no other copy, because the disk may yet return it, or an
+//! operator restore it.
 //!
 //! Source: "Disk scrubbing in large archival storage systems", Schwarz and others, MASCOTS 2004.
 
@@ -41,12 +44,17 @@ pub(crate) struct Scrubber {
     /// When the latest read ended. `None`: it is in progress.
     read_ended: Option<Instant>,
     /// Segments in which other reads have met damage since the latest regular pass began.
-    suspect: BTreeSet<u32>,
+    misread: BTreeSet<u32>,
+    /// Segments whose damage another read or an earlier process has met, until their check ends.
+    /// They come first.
+    pub(crate) suspects: BTreeSet<u32>,
     /// Segments that have failed their latest check and still hold something. Each has the messages
     /// behind the damage that no other replica has, in words.
     pub(crate) damaged: BTreeMap<u32, Vec<String>>,
     /// Segments that have failed since the start.
     pub(crate) damaged_total: u64,
+    /// The known damage that the disk was told.
+    stored: BTreeSet<u32>,
 }
 
 impl Scrubber {
@@ -64,14 +72,39 @@ impl Scrubber {
             waiting,
             current: None,
             read_ended: Some(now),
-            suspect: BTreeSet::new(),
+            misread: BTreeSet::new(),
+            suspects: BTreeSet::new(),
             damaged: BTreeMap::new(),
             damaged_total: 0,
+            stored: BTreeSet::new(),
         }
     }
 
     pub(crate) fn tune(&mut self, settings: &ClusterSettings) {
         (self.bytes_per_second, self.interval) = (settings.scrub_rate, settings.scrub_interval);
+    }
+
+    /// Takes the segments with known damage that the disk has kept. Only those before `active` can
+    /// be checked.
+    pub(super) fn restore(&mut self, stored: BTreeSet<u32>, active: u32) {
+        self.suspects = stored.range(..active).copied().collect();
+        self.waiting.retain(|it| !self.suspects.contains(it));
+        self.waiting.extend(&self.suspects);
+        self.stored = stored;
+    }
+
+    /// Segments that are damaged or suspected of it.
+    pub(crate) fn known_damage(&self) -> impl Iterator<Item = u32> {
+        self.damaged.keys().chain(&self.suspects).copied()
+    }
+
+    /// The known damage, if it has changed since the last call.
+    pub(crate) fn take_new_damage(&mut self) -> Option<BTreeSet<u32>> {
+        let known = BTreeSet::from_iter(self.known_damage());
+        (known != self.stored).then(|| {
+            self.stored.clone_from(&known);
+            known
+        })
     }
 
     /// Segments that this pass has still to check, and those that wait for their repair.
@@ -88,7 +121,7 @@ impl Scrubber {
         self.waiting = closed();
     }
 
-    /// Another read has met damage in `segment`. Unless that is known, a new pass begins there,
+    /// Another read has met damage in `segment`. Unless that is known, a new pass begins,
     /// because damage is rarely alone. Returns whether it is news.
     pub(super) fn suspect(
         &mut self,
@@ -96,10 +129,11 @@ impl Scrubber {
         segment: u32,
         closed: impl FnOnce() -> VecDeque<u32>,
     ) -> bool {
-        let is_news = !self.damaged.contains_key(&segment) && self.suspect.insert(segment);
+        let is_news = !self.damaged.contains_key(&segment) && self.misread.insert(segment);
         if is_news {
             self.begin_pass(now, closed);
             self.waiting.rotate_left(self.waiting.partition_point(|it| *it < segment));
+            self.suspects.extend(self.waiting.front().filter(|it| **it == segment));
         }
         is_news
     }
@@ -122,14 +156,16 @@ impl Scrubber {
     ) -> Option<Extent> {
         self.next_wake().filter(|at| *at <= now)?;
         if self.is_idle() {
-            self.suspect.clear();
+            self.misread.clear();
             self.begin_pass(now, closed);
         }
         // Only a segment that is needed is certain to exist until the read has reached the disk.
         let is_needed = |segment| shards.iter().any(|shard| shard.has_data_in(segment));
         self.current.take_if(|verifier| !is_needed(verifier.end().segment));
+        self.suspects.retain(|segment| is_needed(*segment));
         while self.current.is_none() {
-            let segment = self.waiting.pop_front()?;
+            let suspect = self.waiting.iter().position(|it| self.suspects.contains(it));
+            let segment = self.waiting.remove(suspect.unwrap_or(0))?;
             self.current = is_needed(segment).then(|| Verifier::new(self.config, segment));
         }
         self.read_ended = None;
@@ -147,6 +183,7 @@ impl Scrubber {
         // After a failed read the chain ends too.
         let piece = result.unwrap_or_default();
         let end = self.current.take_if(|verifier| !verifier.push(&piece, |_| {}))?.end();
+        self.suspects.remove(&end.segment);
         if !shards.iter().any(|shard| shard.has_data_after(end)) {
             self.damaged.remove(&end.segment);
             return None;

@@ -1,6 +1,6 @@
 //! The segment files of one log: `{sequence:08x}.seg`, and preallocated ones named `spare-{n}`.
 //! The empty file `start-{sequence:08x}` says below which segment a restart reads no records, and
-//! gaps are no damage.
+//! gaps are no damage. Empty files `damaged-{sequence:08x}` name the segments with known damage.
 //!
 //! A file changes its role by a rename. Each rename is durable before the file is written under its
 //! new name. Otherwise a power cut could bring back a released segment with the bytes of a later
@@ -62,6 +62,8 @@ pub(crate) struct SegmentFiles {
     sequences: BTreeSet<u32>,
     /// 0: a restart reads all segments.
     start: u32,
+    /// Segments that have a file `damaged-*`.
+    damaged: BTreeSet<u32>,
     /// Open files, the most recently used one last. They serve reads and syncs, and writes without
     /// `O_DIRECT`. Unsynced bytes exist only within [`SegmentFiles::append`].
     open: VecDeque<(u32, File)>,
@@ -98,6 +100,7 @@ impl SegmentFiles {
             segment_bytes,
             sequences: BTreeSet::new(),
             start: 0,
+            damaged: BTreeSet::new(),
             open: VecDeque::new(),
             // If segments do not end at a block boundary, the last direct write would make the file
             // too long.
@@ -112,9 +115,8 @@ impl SegmentFiles {
         for entry in fs::read_dir(directory)? {
             let path = entry?.path();
             let name = path.file_name().and_then(|name| name.to_str()).unwrap_or_default();
-            if let Some(sequence) =
-                name.strip_suffix(".seg").and_then(|hex| u32::from_str_radix(hex, 16).ok())
-            {
+            let number = |hex: &str| u32::from_str_radix(hex, 16).ok();
+            if let Some(sequence) = name.strip_suffix(".seg").and_then(number) {
                 let file = OpenOptions::new().read(true).write(true).open(&path)?;
                 file.sync_data()?;
                 files.keep_open(sequence, file);
@@ -124,10 +126,10 @@ impl SegmentFiles {
             {
                 files.next_spare = files.next_spare.max(number + 1);
                 files.spares.push(path);
-            } else if let Some(start) =
-                name.strip_prefix("start-").and_then(|hex| u32::from_str_radix(hex, 16).ok())
-            {
+            } else if let Some(start) = name.strip_prefix("start-").and_then(number) {
                 files.start = files.start.max(start);
+            } else if let Some(sequence) = name.strip_prefix("damaged-").and_then(number) {
+                files.damaged.insert(sequence);
             } else if name.starts_with("preparing-") {
                 fs::remove_file(&path)?;
             }
@@ -144,6 +146,11 @@ impl SegmentFiles {
     /// See [`swarmmq_engine::log::Recovery::starting_at`].
     pub(crate) fn start(&self) -> u32 {
         self.start
+    }
+
+    /// See [`swarmmq_engine::node::Effects::damaged_segments`].
+    pub(crate) fn damaged(&self) -> BTreeSet<u32> {
+        self.damaged.clone()
     }
 
     /// Size of the disk in bytes, without what the file system keeps from this process.
@@ -422,6 +429,25 @@ impl SegmentFiles {
         }
     }
 
+    /// Replaces the list of damaged segments. In a shortage the next call adds the new ones.
+    pub(super) fn set_damaged(&mut self, segments: &BTreeSet<u32>) -> io::Result<()> {
+        for sequence in &self.damaged ^ segments {
+            let path = self.directory.join(format!("damaged-{sequence:08x}"));
+            let changed = match segments.contains(&sequence) {
+                true => File::create(path).map(|_| self.damaged.insert(sequence)),
+                false if path.exists() => {
+                    fs::remove_file(path).map(|()| self.damaged.remove(&sequence))
+                }
+                false => Ok(self.damaged.remove(&sequence)),
+            };
+            match changed {
+                Err(error) if !is_shortage(&error) && !is_full(&error) => return Err(error),
+                _ => {}
+            }
+        }
+        self.handle.sync_all()
+    }
+
     fn start_path(&self, start: u32) -> PathBuf {
         self.directory.join(format!("start-{start:08x}"))
     }
@@ -674,6 +700,17 @@ mod tests {
         assert_eq!(lengths, [SEGMENT_HEADER_BYTES, SEGMENT]);
         assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 5);
         assert_eq!(files.read_uncached(Position { segment: 1, offset: 1 }, 2).unwrap(), "ld");
+    }
+
+    #[test]
+    fn a_restart_knows_the_latest_list_of_damaged_segments() {
+        let dir = tempfile::tempdir().unwrap();
+        let mut files = open(&dir);
+        for list in [&[2, 26][..], &[3, 26], &[]] {
+            let list = BTreeSet::from_iter(list.iter().copied());
+            files.set_damaged(&list).unwrap();
+            assert_eq!(open(&dir).damaged(), list);
+        }
     }
 
     #[test]

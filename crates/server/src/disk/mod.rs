@@ -14,7 +14,7 @@ mod direct;
 mod files;
 
 use std::{
-    collections::VecDeque,
+    collections::{BTreeSet, VecDeque},
     io,
     path::PathBuf,
     sync::{
@@ -90,6 +90,7 @@ enum Command {
     Read(ReadRequest),
     Release(u32),
     AdvanceStart(u32),
+    SetDamaged(BTreeSet<u32>),
     Prepared(io::Result<Option<PathBuf>>),
     Stop,
 }
@@ -199,6 +200,11 @@ impl Disk {
         self.command(Command::AdvanceStart(segment));
     }
 
+    /// Keeps the segments with known damage for the next start.
+    pub(crate) fn set_damaged(&self, segments: BTreeSet<u32>) {
+        self.command(Command::SetDamaged(segments));
+    }
+
     /// The next report, if there is one. If the thread ended by itself, this reports a failed disk,
     /// because no response would ever come.
     pub(crate) fn next_event(&mut self) -> Option<DiskEvent> {
@@ -266,6 +272,7 @@ impl DiskThread {
                 Ok(Command::Read(request)) => self.reads.push_back(request),
                 Ok(Command::Release(segment)) => self.release(segment),
                 Ok(Command::AdvanceStart(segment)) => self.change(|it| it.advance_start(segment)),
+                Ok(Command::SetDamaged(all)) => self.change(|it| it.set_damaged(&all)),
                 Ok(Command::Prepared(result)) => self.prepared(result),
                 Ok(Command::Stop) | Err(RecvTimeoutError::Disconnected) => break,
                 Err(RecvTimeoutError::Timeout) => {

@@ -429,6 +429,10 @@ impl Swarm {
             self.note("release", host as u64, u64::from(segment), 0);
             self.hosts[host].disk.release(segment);
         }
+        effects
+            .damaged_segments
+            .into_iter()
+            .for_each(|it| self.hosts[host].disk.damaged_segments = it);
         effects.log_start.into_iter().for_each(|it| self.hosts[host].disk.advance_start(it));
         for (connection, bytes) in effects.sends {
             self.send_to_client(connection.0, bytes, (since, decided_at));
