@@ -8,6 +8,7 @@ use swarmmq_protocol::{
     id::{Address, GroupName, ShardId},
     limits::GROUPS_PER_ADDRESS_MAX,
     order::Order,
+    time::WallTime,
 };
 
 use crate::{
@@ -190,6 +191,9 @@ pub struct GroupInfo {
     pub lifetime: Lifetime,
     /// Its pause and its limits.
     pub controls: Controls,
+    /// When the first of its unsettled messages was stored that a leader lacks because of disk
+    /// damage. Delivery stops there until it is repaired or skipped.
+    pub first_missing: Option<WallTime>,
 }
 
 /// Shards, groups and settings of one address.
@@ -217,9 +221,11 @@ pub(crate) struct Additions {
     pub(crate) delayed: u64,
     /// For each group, in their order.
     pub(crate) controls: Vec<Controls>,
+    /// Indices of groups, with their [`GroupInfo::first_missing`] in ms.
+    pub(crate) missing: Vec<(u64, u64)>,
 }
 
-values! { Additions { settings, delayed, controls } }
+values! { Additions { settings, delayed, controls, missing } }
 
 pub(crate) fn read_order(reader: &mut Reader) -> Result<Order, DecodeError> {
     Order::from_u8(reader.u8()?).ok_or(DecodeError::Invalid("order"))
@@ -291,6 +297,7 @@ pub(crate) fn read_groups(reader: &mut Reader) -> Result<Vec<GroupInfo>, DecodeE
             consumers: reader.u64()?,
             lifetime: Lifetime::read(reader)?,
             controls: Controls::default(),
+            first_missing: None,
         })
     })
 }

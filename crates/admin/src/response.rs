@@ -8,6 +8,7 @@ use swarmmq_protocol::{
     limits::ADDRESSES_MAX_V1,
     mac::BackupKey,
     order::Order,
+    time::WallTime,
 };
 
 use crate::{
@@ -120,6 +121,10 @@ impl AdminResponse {
             _ => return Ok(()),
         };
         groups.iter_mut().zip(added.controls).for_each(|(group, it)| group.controls = it);
+        for (index, time_ms) in added.missing {
+            let group = usize::try_from(index).ok().and_then(|index| groups.get_mut(index));
+            group.ok_or(DecodeError::Invalid("group"))?.first_missing = Some(WallTime(time_ms));
+        }
         Ok(())
     }
 
@@ -131,7 +136,8 @@ impl AdminResponse {
         };
         let mut controls: Vec<Controls> = groups.iter().map(|group| group.controls).collect();
         while controls.pop_if(|last| *last == Controls::default()).is_some() {}
-        let added = Additions { settings, delayed, controls };
+        let missing = (0..).zip(groups).filter_map(|(at, it)| Some((at, it.first_missing?.0)));
+        let added = Additions { settings, delayed, controls, missing: missing.collect() };
         if added != Additions::default() {
             extension::put(out, ADDITIONS_EXTENSION, &added.to_bytes());
         }

@@ -140,6 +140,9 @@ pub struct GroupInfo {
     pub lifetime: Lifetime,
     /// Its pause and its limits.
     pub controls: swarmmq_admin::group::Controls,
+    /// When the first of its unsettled messages was stored that a leader lacks because of disk
+    /// damage. Delivery stops there until it is repaired or skipped.
+    pub first_missing: Option<crate::WallTime>,
 }
 
 impl GroupInfo {
@@ -153,6 +156,7 @@ impl GroupInfo {
             consumers: group.consumers,
             lifetime: group.lifetime,
             controls: group.controls,
+            first_missing: group.first_missing,
         }
     }
 }

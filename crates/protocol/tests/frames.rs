@@ -254,6 +254,7 @@ fn examples() -> Vec<(u64, Frame)> {
                 consumers: 3,
                 lifetime: Lifetime::Temporary,
                 controls: Default::default(),
+                first_missing: None,
             }],
             delayed: 0,
         }))),

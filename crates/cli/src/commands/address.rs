@@ -339,7 +339,7 @@ fn show(info: &AddressInfo) {
         ));
     }
     if !info.groups.is_empty() {
-        group_table(&info.groups);
+        group_table(&info.address, &info.groups);
     }
 }
 
@@ -623,6 +623,7 @@ mod tests {
                 consumers: 3,
                 lifetime: Lifetime::Permanent,
                 controls: Default::default(),
+                first_missing: None,
             }],
             delayed: 0,
         };

@@ -207,7 +207,7 @@ async fn info(
         return Ok(());
     }
     let is_pulled = found.consumers > 0;
-    group_table(&[found]);
+    group_table(address, &[found]);
     note_wildcard(address);
     if consumers.is_empty() {
         print_line(if is_pulled {
@@ -443,7 +443,7 @@ pub(crate) async fn run(command: &GroupCommand, target: &Target, as_json: bool) 
                 let list: Vec<Group<'_>> = groups.iter().map(Group::from).collect();
                 print(&json!({"address": address.as_str(), "groups": list}));
             } else {
-                group_table(&groups);
+                group_table(&address, &groups);
             }
             note_wildcard(&address);
             client.close().await;

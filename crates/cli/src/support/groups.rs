@@ -46,6 +46,9 @@ pub(crate) struct Group<'a> {
     per_key: Option<u32>,
     #[serde(skip_serializing_if = "Option::is_none")]
     rate: Option<u32>,
+    /// Only after disk damage: when the message was stored at which delivery stops.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    first_missing: Option<String>,
 }
 
 impl<'a> From<&'a GroupInfo> for Group<'a> {
@@ -74,12 +77,13 @@ impl<'a> From<&'a GroupInfo> for Group<'a> {
             }),
             per_key: Some(info.controls.key_limit).filter(|it| *it > 0),
             rate: Some(info.controls.rate_limit).filter(|it| *it > 0),
+            first_missing: info.first_missing.map(parse::rfc3339),
         }
     }
 }
 
 /// Prints a table of groups.
-pub(crate) fn group_table(groups: &[GroupInfo]) {
+pub(crate) fn group_table(address: &Address, groups: &[GroupInfo]) {
     let rows: Vec<Vec<String>> = groups
         .iter()
         .map(|group| {
@@ -109,7 +113,28 @@ pub(crate) fn group_table(groups: &[GroupInfo]) {
         if !controls.is_empty() {
             print_line(format!("group {}: {}", group.name, controls.join(", ")));
         }
+        if let Some(Failure { message, hint, .. }) = stall(address, group) {
+            print_line(format!("{message}\n  next: {hint}"));
+        }
     }
+}
+
+/// Where disk damage stops the delivery to `group`, if it does.
+fn stall(address: &Address, group: &GroupInfo) -> Option<Failure> {
+    let (name, stored_at) = (&group.name, group.first_missing?);
+    let after = parse::rfc3339(stored_at.plus(Duration::from_millis(1)));
+    Some(Failure::new(
+        1,
+        Code::Corrupt.text(),
+        format!(
+            "group {name} of {address} has not settled {}, and delivery stops at one that is damaged on disk, stored at {}",
+            messages(group.lag_messages),
+            parse::rfc3339(stored_at)
+        ),
+        format!(
+            "if another replica has it, it is repaired: try again. `swarmmq status` says if none has, and what can save it. To give it up, receive the earlier ones, then see what a seek would skip with it: `swarmmq group seek {address} {name} --to {after} --dry-run`"
+        ),
+    ))
 }
 
 /// Shortest `--expire-after`.
@@ -201,7 +226,7 @@ pub(crate) async fn missing(client: &SwarmMq, address: &str, group: &str) -> Opt
 async fn note_each(
     client: &SwarmMq,
     named: &[Address],
-    remark: impl Fn(&Address, &[GroupInfo]) -> Option<String>,
+    mut remark: impl FnMut(&Address, &[GroupInfo]) -> Option<String>,
 ) -> Result<(), Error> {
     let plain = named.iter().filter(|it| !it.is_wildcard()).cloned();
     for address in BTreeSet::from_iter(plain.chain(client.matching(named).await?)) {
@@ -217,20 +242,31 @@ async fn note_each(
 }
 
 /// Says where `group` is paused or has messages left, so that nobody takes silence for their end.
+/// Returns the first stall at disk damage instead of saying it.
 pub(crate) async fn note_waiting(
     client: &SwarmMq,
     named: &[Address],
     group: &str,
-) -> Result<(), Error> {
+) -> Result<Option<Failure>, Error> {
+    let mut first_stall = None;
     let remark = |address: &Address, all: &[GroupInfo]| {
         let own = all.iter().find(|it| it.name.as_str() == group)?;
+        match stall(address, own) {
+            Some(further) if first_stall.is_some() => return Some(further.message),
+            Some(stall) => {
+                first_stall = Some(stall);
+                return None;
+            }
+            None => {}
+        }
         let waiting = own.lag_messages.saturating_sub(own.leased);
         let (is_paused, text) = (own.controls.is_paused(parse::now()), messages(waiting));
         let state = if is_paused { "is paused, with" } else { "still has" };
         (is_paused || waiting > 0)
             .then(|| format!("group {group} of {address} {state} {text} waiting"))
     };
-    note_each(client, named, remark).await
+    note_each(client, named, remark).await?;
+    Ok(first_stall)
 }
 
 /// Says where a new group is the first, and so takes the backlog from all later ones.

@@ -201,8 +201,9 @@ fn next_step(code: Code) -> &'static str {
         Code::StaleSession => {
             "check the clocks of this machine and the nodes, then run the command again"
         }
-        Code::LogStopped | Code::Corrupt => {
-            "read the node's log, and follow docs/operate/damaged-disks.md"
+        Code::LogStopped => "read the node's log, and follow docs/operate/damaged-disks.md",
+        Code::Corrupt => {
+            "the node now repairs what other replicas have: run the command again after `swarmmq status --wait healthy`; if the problem stays, follow docs/operate/damaged-disks.md"
         }
         Code::NotLeader | Code::QuorumLost | Code::Draining | Code::Deadline => {
             "wait a moment and run the command again; `swarmmq status` shows the health of the cluster"

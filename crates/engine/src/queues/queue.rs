@@ -25,11 +25,15 @@ use super::{
     index::{Chunk, ChunkSize, Indexed, MessageIndex, Packed},
     message::Message,
     moves::Stage,
+    state::NOWHERE,
     tally::Tally,
 };
-use crate::catalog::{
-    address_moves::AddressMove,
-    event::{Settings, Start},
+use crate::{
+    catalog::{
+        address_moves::AddressMove,
+        event::{Settings, Start},
+    },
+    log::Position,
 };
 
 /// The messages and groups of one address in this shard.
@@ -181,6 +185,15 @@ impl Queue {
                 .find(|(_, message)| message.published_at >= time)
                 .map_or(next_offset, |(offset, _)| offset),
         }
+    }
+
+    /// When the first message was stored that `group` wants and whose payload is missing here,
+    /// from its floor on. Cost: O(chunks + open messages).
+    pub(crate) fn first_missing(&self, group: &Group) -> Option<WallTime> {
+        let holes = (NOWHERE, Position { offset: 1, ..NOWHERE });
+        let mut some = self.messages.scan(group.floor, |chunk| chunk.may_overlap(holes));
+        let first = some.find(|(offset, it)| it.place == NOWHERE && group.wants(*offset));
+        first.map(|(_, message)| message.published_at)
     }
 
     /// Number of messages that `group` still wants. Cost: O(chunks) if groups differ in progress.

@@ -448,13 +448,19 @@ fn full_uplink(node: NodeId) -> Problem {
 pub(crate) fn lacking(this: &NodeView<'_>) -> Option<Problem> {
     let damage = this.context.shards.damage();
     let lacks = damage.iter().map(|(shard, lacks)| format!("{} lacks {lacks}", shard_name(*shard)));
+    let mut shards = this.context.shards.iter();
+    let meaning = match shards.all(|it| it.is_only_copy() || it.lacks().is_none()) {
+        true => "there is no other replica; delivery stalls at a missing message",
+        false => {
+            "data that other replicas have is repaired automatically; delivery stalls at a missing message"
+        }
+    };
     (!damage.is_empty()).then(|| Problem {
         severity: Severity::Degraded,
         node: Some(this.context.me()),
         what: format!("had damage on its disk: {}", lacks.collect::<Vec<_>>().join("; ")),
-        meaning: "data that other replicas have is repaired automatically; delivery stalls at a missing message"
-            .to_owned(),
-        action: "check the disk, and start other nodes that hold the shard; if no node has a message any more, restore a backup, or let consumers come up to it and skip it with `swarmmq group seek ADDRESS GROUP --to TIME --discard`, where TIME is the end of the first range of that address"
+        meaning: meaning.to_owned(),
+        action: "check the disk, and start any other nodes that hold the shard; if no node has a message any more, put back an intact copy of its file or restore a backup; or give it up: `swarmmq group ls ADDRESS` says how for each group (docs/operate/damaged-disks.md)"
             .to_owned(),
     })
 }
@@ -476,7 +482,7 @@ fn damaged_segments(this: &NodeView<'_>) -> Option<Problem> {
         ),
         false => (
             "these messages have no other copy, and some are damaged; the files stay as they are, and delivery will stall at the first damaged one",
-            "check the disk; stop the node and put back an intact copy of the file, which saves all but those that a consumer has found damaged, or restore a backup; otherwise let consumers come up to the damage, which `swarmmq status` then names, and skip that or the whole range",
+            "check the disk; stop the node and put back an intact copy of the file, or restore a backup; otherwise let consumers come up to the damage, which `swarmmq status` then names, and skip that or the whole range",
         ),
     };
     Some(Problem {

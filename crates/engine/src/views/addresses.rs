@@ -5,6 +5,7 @@ use std::{collections::BTreeMap, ops::Bound};
 use bytes::Bytes;
 use swarmmq_admin::{
     address::{AddressInfo, GroupInfo, ShardInfo},
+    format,
     request::AdminRequest,
     response::AdminResponse,
 };
@@ -33,10 +34,19 @@ struct View {
     /// Number of messages that a group would get if it started where the request says.
     ahead: u64,
     groups: Vec<(GroupName, Figures)>,
-    delayed: Trailing<u64>,
+    added: Trailing<Added>,
 }
 
-record! { View { shard, leader, messages, bytes, ahead, groups, delayed } }
+/// What data format 2 adds to a view.
+#[derive(Default, PartialEq)]
+struct Added {
+    delayed: u64,
+    /// See [`GroupInfo::first_missing`].
+    first_missing: Vec<(GroupName, WallTime)>,
+}
+
+record! { View { shard, leader, messages, bytes, ahead, groups, added } }
+record! { Added { delayed, first_missing } }
 record! { Figures { lag, oldest, leased, dead_lettered, consumers } }
 
 /// Encoded view of `address` in a shard that node `leader` leads.
@@ -53,17 +63,20 @@ pub(crate) fn encoded(
         bytes: 0,
         ahead: 0,
         groups: Vec::new(),
-        delayed: Trailing(0),
+        added: Trailing::default(),
     };
     if let Some(queue) = shard.state().queues.get(address) {
         view.messages = queue.count();
         view.bytes = queue.bytes;
-        view.delayed = Trailing(queue.delayed.len() as u64);
+        view.added.0.delayed = queue.delayed.len() as u64;
         if let Some(start) = start {
             let floor = queue.start_offset(start, shard.state().next_offset);
             view.ahead = queue.lag(&Group { floor, ..Group::default() });
         }
-        for name in queue.groups.keys() {
+        let has_holes = shard.state().hole_count() > 0 && shard.state().format >= format::V2;
+        for (name, group) in &queue.groups {
+            let missing = has_holes.then(|| queue.first_missing(group)).flatten();
+            view.added.0.first_missing.extend(missing.map(|time| (name.clone(), time)));
             let mut figures = Figures::default();
             figures.add(shard, queue, name);
             view.groups.push((name.clone(), figures));
@@ -181,7 +194,8 @@ fn address_info(cx: &Context, address: &Address, views: Vec<View>) -> Result<Add
     let inherited = addresses.get(address).into_iter().flat_map(|entry| entry.inherited());
     let mut groups: BTreeMap<GroupName, Figures> =
         inherited.map(|name| (name, Figures::default())).collect();
-    let (mut shards, delayed) = (Vec::new(), views.iter().map(|view| view.delayed.0).sum());
+    let (mut shards, delayed) = (Vec::new(), views.iter().map(|view| view.added.0.delayed).sum());
+    let missing = Vec::from_iter(views.iter().flat_map(|it| it.added.0.first_missing.clone()));
     let responded: Vec<ShardId> = views.iter().map(|view| view.shard).collect();
     for view in views {
         let View { shard: id, leader, messages, bytes, .. } = view;
@@ -211,6 +225,7 @@ fn address_info(cx: &Context, address: &Address, views: Vec<View>) -> Result<Add
                 .map(|it| it.controls.controls)
                 .unwrap_or_default(),
             consumers: figures.consumers,
+            first_missing: missing.iter().filter(|it| it.0 == name).map(|it| it.1).min(),
             name,
             lag_messages: figures.lag,
             lag_ms: figures.oldest.map_or(0, |oldest| cx.now.wall.since(oldest).as_millis() as u64),
@@ -291,7 +306,7 @@ mod tests {
             bytes: 4,
             ahead: 5,
             groups,
-            delayed: Trailing(0),
+            added: Trailing::default(),
         };
         assert_eq!(decode::<View>(encode(&view)).unwrap().groups.len(), 300);
     }

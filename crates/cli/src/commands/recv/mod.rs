@@ -306,12 +306,12 @@ async fn receive(
     let is_spared = was_heard
         && matches!(at_end, ConnectionState::Degraded { .. })
         && is_served(&client, args).await;
-    let cut_off = cut_off(at_end, was_heard).filter(|_| !is_spared);
-    if matches!(result, Ok(End::Idle | End::TimeOut)) && cut_off.is_none() {
+    let mut left = cut_off(at_end, was_heard).filter(|_| !is_spared);
+    if matches!(result, Ok(End::Idle | End::TimeOut)) && left.is_none() {
         let named = args.parsed_addresses()?;
         let noting = groups::note_waiting(&client, &named, &args.group);
         // As at the start, a note is not worth a failure or a wait.
-        let _slow = tokio::time::timeout(GROUPS_TIME_MAX, noting).await.is_err();
+        left = tokio::time::timeout(GROUPS_TIME_MAX, noting).await.ok().and_then(|it| it.ok()?);
     }
     let missing_key =
         client.keyring_state().await.ok().and_then(|state| state.missing.first().copied());
@@ -322,7 +322,7 @@ async fn receive(
             tally.acks.failed()
         ));
     }
-    conclude(args, result?, tally, cut_off.or(missing_key.map(lacks_key)))
+    conclude(args, result?, tally, left.or(missing_key.map(lacks_key)))
 }
 
 /// Whether all shards of the only address answer. The list of its groups needs them.
