@@ -113,8 +113,8 @@ pub enum SettleResult {
     /// The consumer no longer had the lease. Nothing was settled; another consumer has or had the
     /// message.
     LeaseLost,
-    /// The connection broke before the response came, and the consumer no longer has the message.
-    /// Most likely it is settled.
+    /// The connection broke or the leader changed before the response came, and the consumer no
+    /// longer has the message. Most likely it is settled.
     Unknown,
     /// The principal may not settle here. Nothing was settled, and the consumer still holds the
     /// message.

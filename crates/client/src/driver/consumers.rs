@@ -747,7 +747,7 @@ fn end(result: SettleResult) -> Result<(), SettleError> {
         }),
         SettleResult::Unknown => Err(Error::Unknown {
             code: Code::LeaseLost,
-            message: "the connection broke before the answer, and the lease is gone".into(),
+            message: "the connection or the leader changed before the answer, and the lease is gone, most likely through this settlement".into(),
         }),
     }
 }
