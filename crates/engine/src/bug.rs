@@ -135,6 +135,8 @@ pub enum Bug {
     ExpireRedriven,
     /// Leave the segments unchecked that a start has skipped.
     TrustSkippedSegments,
+    /// Take every segment that is missing at a start for released.
+    OverlookMissingSegments,
 }
 
 /// All planted bugs, in the order of [`Bug`].
@@ -204,6 +206,7 @@ pub const ALL: &[Bug] = &[
     Bug::ForgetLogStart,
     Bug::ExpireRedriven,
     Bug::TrustSkippedSegments,
+    Bug::OverlookMissingSegments,
 ];
 
 /// The planted bugs of one run.

@@ -230,6 +230,16 @@ impl Disk {
         Some(flip)
     }
 
+    /// Destroys more around a flipped bit: the whole file, or all of it from there on.
+    pub fn widen(&mut self, flip: Flip, rng: &mut Rng) {
+        if rng.chance(500) {
+            self.files.remove(&flip.segment);
+        } else if let Some(file) = self.files.get_mut(&flip.segment) {
+            file[flip.offset..].fill(0);
+        }
+        self.proven.retain(|extent| extent.segment != flip.segment);
+    }
+
     /// Flips a bit, or flips it back.
     pub fn toggle(&mut self, flip: Flip) {
         if let Some(file) = self.files.get_mut(&flip.segment) {

@@ -7,6 +7,7 @@ use swarmmq_protocol::{id::ShardId, limits::SHARDS_MAX};
 
 use super::Node;
 use crate::{
+    bug::Bug,
     log::{Position, RecordRef, Recovery, Verdict, Writer},
     messages::io::Config,
     replica::{
@@ -139,7 +140,9 @@ impl Replay {
                 }
             });
             let mut shard = shard?;
-            shard.check_gaps_after(tail.position, self.gaps());
+            if !self.config.bugs.has(Bug::OverlookMissingSegments) {
+                shard.check_gaps_after(tail.position, self.gaps());
+            }
             shards.push(shard);
         }
         Ok(Node::assemble(self.config, now, writer, shards, (self.segments, self.start)))

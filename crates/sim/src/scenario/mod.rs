@@ -356,7 +356,7 @@ pub fn plan_for_bug(bug: Bug, seed: u64) -> Plan {
         // Needs a voter that restarts between the vote requests of two candidates in one term.
         Bug::ForgetVoteOnRestart => killed_voters(seed),
         Bug::SkipLostEntries => corruption(seed, 1),
-        Bug::TrustSkippedSegments => corrupt_backlog(seed),
+        Bug::TrustSkippedSegments | Bug::OverlookMissingSegments => corrupt_backlog(seed),
         Bug::RedriveToAll => redriven(seed),
         // Short runs find these sooner.
         Bug::AckWithoutLease | Bug::AcceptGaps => Plan::with_verbs(seed, Bugs::NONE, Verb::ALL),

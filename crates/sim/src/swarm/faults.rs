@@ -109,8 +109,10 @@ impl Swarm {
         let many = self.chaos.chance(500) && self.missing_replica().is_none();
         let hosts = self.hosts.len();
         let count = if many { self.plan.corrupt_disks_max.min(hosts) } else { 1 };
+        let may_lose_file = count == 1 && self.missing_replica().is_none();
         for victim in (host..host + count).map(|victim| victim % hosts) {
             self.hosts[victim].flip_next = true;
+            self.hosts[victim].may_lose_file = may_lose_file;
             self.kill(victim);
         }
         true

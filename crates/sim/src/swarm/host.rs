@@ -106,6 +106,8 @@ pub(super) struct Host {
     pub(super) kill_at_write: bool,
     /// Whether a bit flips on its disk before the next start.
     pub(super) flip_next: bool,
+    /// Whether that can cost a whole file, because the other replicas are complete and intact.
+    pub(super) may_lose_file: bool,
     /// The bit that flipped.
     pub(super) flip: Option<Flip>,
     /// Whether a bit has flipped where only the scrubber finds it, and that has not finished.
@@ -188,6 +190,7 @@ impl Host {
             corrupt_reads_until: 0,
             kill_at_write: false,
             flip_next: false,
+            may_lose_file: false,
             flip: None,
             has_latent_damage: false,
             is_damaged: false,

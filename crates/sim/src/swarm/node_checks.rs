@@ -15,6 +15,7 @@ use bytes::Bytes;
 use swarmmq_engine::{
     catalog::assignments::Assignments,
     node::{Effects, Input, Node},
+    queues::state::NOWHERE,
     replica::Shard,
 };
 use swarmmq_protocol::{
@@ -192,7 +193,8 @@ impl Swarm {
     /// Checks the payloads on a disk with latent damage, once its node has checked and repaired it.
     pub(super) fn check_scrubbed(&mut self, host: usize, node: &Node) {
         let state = &mut self.hosts[host];
-        if !state.has_latent_damage || node.unchecked_segments() > 0 {
+        let is_repairing = || node.shards().iter().any(|it| it.is_replica() && it.awaits_repair());
+        if !state.has_latent_damage || node.unchecked_segments() > 0 || is_repairing() {
             return;
         }
         (state.has_latent_damage, state.is_damaged) = (false, true);
@@ -200,8 +202,9 @@ impl Swarm {
         let mut messages = queues.flat_map(|queue| queue.all().map(move |it| (queue, it)));
         let damaged = messages.find(|(_, (_, message))| {
             let read = state.disk.read(message.place, message.length);
-            state.disk.skips(message.place.segment)
-                && read.is_ok_and(|bytes| swarmmq_engine::log::crc32c(&bytes) != message.crc)
+            message.place != NOWHERE
+                && state.disk.skips(message.place.segment)
+                && !read.is_ok_and(|bytes| swarmmq_engine::log::crc32c(&bytes) == message.crc)
         });
         if let Some((queue, (offset, _))) = damaged {
             let what = format!("node {} trusts message {offset} of {}", host + 1, queue.address);

@@ -179,7 +179,10 @@ impl Swarm {
                 self.torn += u64::from(matches!(verdict, Verdict::Torn { .. }));
                 state.is_damaged = lacks_something(&node);
                 self.damaged += u64::from(state.is_damaged);
-                flip.into_iter().for_each(|flip| state.follow_skipped(flip, &node));
+                if flip.is_some_and(|flip| state.follow_skipped(flip, &node)) {
+                    // The next start finds what this one has not seen.
+                    return self.after(MILLISECOND, Event::Start { host });
+                }
                 // A state that has just been received may lack messages: they were settled
                 // meanwhile.
                 if !self.had_corruption && node.shards().iter().any(Shard::is_damaged) {
@@ -219,14 +222,20 @@ impl Swarm {
 
 impl Host {
     /// Notes a flipped bit if `node` has skipped it at its start. In an only copy it is undone, as
-    /// the operator does for a log that is refused.
-    fn follow_skipped(&mut self, flip: Flip, node: &Node) {
+    /// the operator does for a log that is refused. Elsewhere more of its file can follow. Returns
+    /// whether that is to have happened before the start.
+    fn follow_skipped(&mut self, flip: Flip, node: &Node) -> bool {
         let is_alone = |it: &Shard| it.is_replica() && it.membership().voters.len() < 3;
         match self.disk.skips(flip.segment) {
             true if node.shards().iter().any(is_alone) => self.disk.toggle(flip),
             true => self.has_latent_damage = true,
-            false => {}
+            false => return false,
         }
+        let widens = self.has_latent_damage && self.may_lose_file && self.rng.chance(700);
+        if widens {
+            self.disk.widen(flip, &mut self.rng);
+        }
+        widens && self.rng.chance(700)
     }
 }
 

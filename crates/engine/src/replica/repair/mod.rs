@@ -153,7 +153,7 @@ impl Shard {
     }
 
     /// Whether it lacks something, or may, and has not given up on it yet.
-    pub(crate) fn awaits_repair(&self) -> bool {
+    pub fn awaits_repair(&self) -> bool {
         self.is_damaged()
             || self.repair.gaps.is_some()
             || self.state.hole_count() > 0 && !self.has_given_up()
