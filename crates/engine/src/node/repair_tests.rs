@@ -838,3 +838,14 @@ fn the_only_replica_reports_known_damage_across_restarts_until_the_file_is_back(
     assert_eq!(latent_damage(&cluster, node), []);
     assert!(cluster.hosts[&node].damaged_segments.is_empty());
 }
+
+#[test]
+fn a_log_that_is_too_long_for_a_survey_after_each_batch_is_freed_by_a_purge() {
+    let (mut cluster, mut sender, node) = (healthy(1), Sender::new(1), NodeId(1));
+    fill(&mut cluster, &mut sender, "a", 1200);
+    assert!(cluster.node(node).storage.segments() > 128);
+    let (address, client) = (Address::parse("a").unwrap(), cluster.connect(node));
+    let purge = AdminRequest::AddressPurge { address, dry_run: false };
+    cluster.request(client, &Frame::Admin(Admin(purge)));
+    cluster.until("freed", Duration::from_secs(2), |it| it.node(node).storage.segments() <= 4);
+}

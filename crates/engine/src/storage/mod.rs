@@ -64,6 +64,8 @@ const PLANNED_MAX: usize = 16_384;
 const KEEP_LOG_RESERVES: u64 = 4;
 /// Pause between checks whether backups still need the segments that are kept for them.
 const KEPT_PAUSE: Duration = Duration::from_secs(1);
+/// Segments for each millisecond between two surveys. Looking at them takes about 4 us.
+const SURVEYED_PER_MS: u64 = 64;
 
 /// Purpose of a disk read.
 #[derive(Clone, Debug)]
@@ -119,8 +121,10 @@ pub(crate) struct Storage {
     new_start: Option<u32>,
     /// Shards that backups are reading, by number.
     exports: BTreeMap<u64, Export>,
-    /// When to clean without other progress. `None`: nothing is kept for backups.
-    kept_until: Option<Instant>,
+    /// When to clean without other progress. `None`: nothing is kept for backups, or postponed.
+    clean_at: Option<Instant>,
+    /// Earliest time at which cleaning looks at all segments again.
+    next_survey: Instant,
     /// Promises of the batch that is being collected.
     promises: Promises,
     /// The batch that is being synced.
@@ -180,7 +184,8 @@ impl Storage {
             salvage: None,
             new_start: None,
             exports: BTreeMap::new(),
-            kept_until: None,
+            clean_at: None,
+            next_survey: now,
             promises: Promises::default(),
             in_flight: None,
             last_write: now,
@@ -309,7 +314,7 @@ impl Storage {
 
     /// Whether it is time to [clean](Self::clean): only after progress, and once per batch.
     pub(crate) fn take_changed(&mut self, now: Instant) -> bool {
-        self.has_changed |= self.kept_until.take_if(|until| *until <= now).is_some();
+        self.has_changed |= self.clean_at.take_if(|at| *at <= now).is_some();
         self.in_flight.is_none() && std::mem::take(&mut self.has_changed)
     }
 
@@ -450,16 +455,11 @@ impl Storage {
     /// segments that are mostly dead. `is_last`: the node ends soon, and its shards write their
     /// last snapshots.
     pub(crate) fn clean(&mut self, now: Instant, shards: &mut Shards, is_last: bool) -> Vec<u32> {
-        let kept = self.oldest_kept(now, shards.cluster_shard().state().catalog.values.keep_log);
+        let kept = self.begin_survey(now, shards);
         shards
             .indices()
             .for_each(|index| shards.quiet_mut(index).synced_to(self.writer.synced_end()));
-        let released = self.space.release(shards, kept);
-        if let Some(segment) = released.last() {
-            shards.indices().for_each(|index| shards.quiet_mut(index).segment_released(*segment));
-        }
-        self.new_start = self.space.advance_start(shards, kept);
-        self.scrubber.damaged.retain(|it, _| shards.iter().any(|shard| shard.has_data_in(*it)));
+        let released = kept.map_or_else(Vec::new, |kept| self.release(shards, kept));
         if self.snapshots_pending > 0 {
             return released;
         }
@@ -474,9 +474,7 @@ impl Storage {
             return released;
         }
         self.copy_messages(shards);
-        if self.is_copying() {
-            return released;
-        }
+        let Some(kept) = kept.filter(|_| !self.is_copying()) else { return released };
         match self.next_cleaning(shards, kept) {
             Cleaning::Nothing => {}
             Cleaning::Checkpoint(oldest) => self.write_some_snapshots(shards, &oldest, None),
@@ -488,6 +486,28 @@ impl Storage {
                 self.copy_messages(shards);
             }
         }
+        released
+    }
+
+    /// Whether this cleaning looks at all segments, and if so the oldest one that is kept. In a
+    /// long log most do not, so that a batch costs no more beside a backlog.
+    fn begin_survey(&mut self, now: Instant, shards: &Shards) -> Option<u32> {
+        if now < self.next_survey {
+            self.clean_at = Some(self.next_survey);
+            return None;
+        }
+        self.next_survey = now + Duration::from_millis(self.segments() / SURVEYED_PER_MS);
+        Some(self.oldest_kept(now, shards.cluster_shard().state().catalog.values.keep_log))
+    }
+
+    /// Returns the segments below `kept` that hold nothing needed, and moves the start of the log.
+    fn release(&mut self, shards: &mut Shards, kept: u32) -> Vec<u32> {
+        let released = self.space.release(shards, kept);
+        if let Some(segment) = released.last() {
+            shards.indices().for_each(|index| shards.quiet_mut(index).segment_released(*segment));
+        }
+        self.new_start = self.space.advance_start(shards, kept);
+        self.scrubber.damaged.retain(|it, _| shards.iter().any(|shard| shard.has_data_in(*it)));
         released
     }
 
@@ -543,7 +563,7 @@ impl Storage {
             return active;
         }
         self.expire_exports(now);
-        self.kept_until = Some(now + KEPT_PAUSE);
+        self.clean_at = Some(now + KEPT_PAUSE);
         let recent = self.space.oldest_written_within(now, keep_log).filter(|_| self.has_space());
         let exported = self.exports.values().map(|export| export.oldest_segment);
         exported.filter(|_| !self.is_below_reserve()).chain(recent).fold(active, u32::min)
