@@ -849,3 +849,40 @@ fn a_log_that_is_too_long_for_a_survey_after_each_batch_is_freed_by_a_purge() {
     cluster.request(client, &Frame::Admin(Admin(purge)));
     cluster.until("freed", Duration::from_secs(2), |it| it.node(node).storage.segments() <= 4);
 }
+
+/// Promises P6 and P8. Found bugs: behind thousands that no replica had, the others were fetched
+/// at 64 in five seconds; and it took as long to say that no replica has them.
+#[test]
+fn with_random_losses_all_replicas_soon_lack_only_what_none_has() {
+    for seed in 0..4 {
+        let mut draws = (seed * 100..).map(swarmmq_protocol::split_mix::mix);
+        let mut run = |most: u64| {
+            let first = draws.next().unwrap() % 2400;
+            first..first + most / 2 + draws.next().unwrap() % (most / 2)
+        };
+        let (mut cluster, mut sender) = (without_planner(3), Sender::new(1));
+        fill(&mut cluster, &mut sender, "a", 500);
+        cluster.pass(NAMED_WITHIN);
+        let (shard, everywhere) = (sender.shard("a", None, false).0 as usize, run(1600));
+        let lost = [(); 3].map(|()| {
+            BTreeSet::from_iter(everywhere.clone().chain(run(400)).chain(run(400).step_by(3)))
+        });
+        for (node, offsets) in (1..).map(NodeId).zip(&lost) {
+            let queue = cluster.node(node).shards()[shard].state().queues.values().next().unwrap();
+            let places = Vec::from_iter(offsets.iter().map(|it| queue.messages.at(*it).place));
+            for place in places {
+                let file = cluster.hosts.get_mut(&node).unwrap().disk.get_mut(&place.segment);
+                file.unwrap()[place.offset as usize] ^= 1;
+                cluster.node(node).context.shards[shard].lose_at(place);
+            }
+        }
+        let nowhere = Vec::from_iter(&(&lost[0] & &lost[1]) & &lost[2]);
+        cluster.until("only the hopeless are missing", Duration::from_secs(10), |cluster| {
+            (1..=3).all(|node| {
+                let replica = &cluster.node(NodeId(node)).shards()[shard];
+                replica.state().holes().iter().map(|it| &it.1).eq(&nowhere)
+                    && replica.lacks().is_some_and(|it| it.contains("no replica that answers"))
+            })
+        });
+    }
+}

@@ -1,4 +1,7 @@
 //! Messages whose payloads this replica lacks, and the requests for them to other replicas.
+//!
+//! A *round* asks one replica for all of them, in requests that follow each other at once. Pauses
+//! are only between rounds, so messages that no replica has do not hold up the others.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -21,6 +24,8 @@ use crate::{
 const REQUEST_PAYLOADS_MAX: usize = 64;
 /// Bytes of payloads in one request, unless a single one is longer.
 const REQUEST_BYTES_MAX: u64 = 512 << 10;
+/// Each of this many payloads that are missing for good adds a long pause between rounds.
+const PAYLOADS_PER_PAUSE: usize = 1 << 16;
 /// Misread payloads that are read again at a time.
 const REREADS_MAX: usize = 1024;
 
@@ -32,13 +37,16 @@ type Without = Vec<NodeId>;
 /// Messages whose payloads are missing.
 #[derive(Debug, Default)]
 pub(super) struct MissingPayloads {
-    /// Payloads without a request in progress. Some messages may be settled by now.
-    missing: VecDeque<(Address, u64, Without)>,
+    /// Payloads that this round has still to request. Some messages may be settled by now.
+    missing: VecDeque<(Key, Without)>,
     requested: BTreeMap<Key, Without>,
+    /// Payloads that this round has requested without success.
+    passed: VecDeque<(Key, Without)>,
+    /// The node that this round asks. `None`: between rounds.
     source: Option<NodeId>,
-    /// Number of requests that have ended.
-    attempts: usize,
-    /// Number of latest requests without success.
+    /// Number of rounds that have ended.
+    rounds: usize,
+    /// Number of rounds that have ended since the latest success.
     in_vain: usize,
     retry_at: Instant,
 }
@@ -46,8 +54,7 @@ pub(super) struct MissingPayloads {
 impl MissingPayloads {
     /// Collects all missing payloads of `state`.
     pub(super) fn new(state: &State) -> Self {
-        let missing =
-            state.holes().into_iter().map(|(address, offset)| (address, offset, Without::new()));
+        let missing = state.holes().into_iter().map(|key| (key, Without::new()));
         Self { missing: missing.collect(), ..Self::default() }
     }
 
@@ -64,34 +71,40 @@ impl MissingPayloads {
 
     /// Adds a message.
     pub(super) fn add(&mut self, address: Address, offset: u64) {
-        self.missing.push_back((address, offset, Without::new()));
-        (self.in_vain, self.retry_at) = (0, Instant(0));
+        self.missing.push_back(((address, offset), Without::new()));
+        // A round that makes progress is not interrupted.
+        if std::mem::take(&mut self.in_vain) > 0 || self.requested.is_empty() {
+            self.retry_at = Instant(0);
+        }
     }
 
     /// Number of messages, some of which may be settled by now.
     pub(super) fn count(&self) -> usize {
-        self.missing.len() + self.requested.len()
+        self.missing.len() + self.requested.len() + self.passed.len()
+    }
+
+    fn all(&self) -> impl Iterator<Item = (&Key, &Without)> {
+        let listed = self.missing.iter().chain(&self.passed);
+        listed.map(|(key, without)| (key, without)).chain(&self.requested)
     }
 
     /// The first missing message by address and offset.
     pub(super) fn first(&self) -> Option<(&Address, u64)> {
-        let missing = self.missing.iter().map(|(address, offset, _)| (address, *offset));
-        missing.chain(self.requested.keys().map(|(address, offset)| (address, *offset))).min()
+        self.all().map(|((address, offset), _)| (address, *offset)).min()
     }
 
     /// Whether other replicas are being asked, or were asked before, or there are none.
     pub(super) fn has_begun(&self) -> bool {
-        self.attempts + self.requested.len() > 0
+        self.rounds > 0 || self.source.is_some()
     }
 
     /// Whether all of `others` reported that they have none of these payloads.
     pub(super) fn is_hopeless(&self, others: &[NodeId]) -> bool {
-        let mut all =
-            self.missing.iter().map(|(.., without)| without).chain(self.requested.values());
+        let mut all = self.all().map(|(_, without)| without);
         self.count() > 0 && all.all(|without| others.iter().all(|other| without.contains(other)))
     }
 
-    /// Whether so many requests brought nothing that all `others` were asked twice.
+    /// Whether so many rounds brought nothing that all `others` were asked twice.
     pub(super) fn is_vain(&self, others: usize) -> bool {
         self.in_vain > 2 * others
     }
@@ -101,14 +114,20 @@ impl MissingPayloads {
         (self.count() > 0).then_some(self.retry_at)
     }
 
-    /// Returns unanswered requests to the list, for another replica.
-    fn requeue(&mut self) {
-        let requested = std::mem::take(&mut self.requested).into_iter();
-        self.missing
-            .extend(requested.map(|((address, offset), without)| (address, offset, without)));
+    /// Ends a round, also an unfinished one. The next one asks another of the `others`.
+    fn end_round(&mut self, now: Instant, others: usize) {
+        self.missing.extend(std::mem::take(&mut self.requested));
+        self.missing.append(&mut self.passed);
         self.source = None;
+        // The long pauses begin a round late, so that the disk is read again before them.
+        let was_vain = others == 0 || self.is_vain(others);
         self.in_vain += 1;
-        self.attempts += 1;
+        self.rounds += 1;
+        self.retry_at = match self.in_vain {
+            _ if was_vain => now + LONG_PAUSE * (1 + self.count() / PAYLOADS_PER_PAUSE) as u32,
+            rounds if rounds > others => now + PAUSE,
+            _ => now,
+        };
     }
 
     /// The next request, with the node to ask.
@@ -118,42 +137,44 @@ impl MissingPayloads {
         others: &[NodeId],
         state: &State,
     ) -> Option<(NodeId, Vec<MessageName>)> {
-        if !self.requested.is_empty() {
-            self.requeue();
-        }
-        let is_vain = others.is_empty() || self.is_vain(others.len());
-        self.retry_at = now + if is_vain { LONG_PAUSE } else { PAUSE };
         if others.is_empty() {
-            // Some missing messages may be settled by now.
-            self.in_vain += 1;
-            self.attempts += 1;
-            self.missing.retain(|(address, offset, _)| state.hole(address, *offset).is_some());
+            self.end_round(now, 0);
+            self.missing.retain(|((address, offset), _)| state.hole(address, *offset).is_some());
             return None;
+        }
+        if !self.requested.is_empty() {
+            // The source has not responded in time.
+            self.end_round(now, others.len());
         }
         let (mut items, mut bytes) = (Vec::new(), 0);
         while items.len() < REQUEST_PAYLOADS_MAX
-            && let Some((address, offset, without)) = self.missing.pop_front()
+            && let Some((key, without)) = self.missing.pop_front()
         {
-            let Some(message) = state.hole(&address, offset) else { continue };
+            let Some(message) = state.hole(&key.0, key.1) else { continue };
             bytes += u64::from(message.length);
             if !items.is_empty() && bytes > REQUEST_BYTES_MAX {
-                self.missing.push_front((address, offset, without));
+                self.missing.push_front((key, without));
                 break;
             }
-            items.push(name(&address, offset, &message));
-            self.requested.insert((address, offset), without);
+            items.push(name(&key.0, key.1, &message));
+            self.requested.insert(key, without);
         }
         if items.is_empty() {
+            self.end_round(now, others.len());
             return None;
         }
-        let source = others[self.attempts % others.len()];
-        self.source = Some(source);
-        Some((source, items))
+        self.retry_at = now + if self.is_vain(others.len()) { LONG_PAUSE } else { PAUSE };
+        Some((*self.source.get_or_insert(others[self.rounds % others.len()]), items))
     }
 
     /// Whether a request to node `from` is in progress.
     pub(super) fn awaits(&self, from: NodeId) -> bool {
-        self.source == Some(from)
+        self.source == Some(from) && !self.requested.is_empty()
+    }
+
+    /// Whether the next request begins a round.
+    pub(super) fn begins_round(&self) -> bool {
+        self.source.is_none() || !self.requested.is_empty()
     }
 
     /// Node `from` lacks the payload too.
@@ -175,12 +196,13 @@ impl MissingPayloads {
     /// * `is_any`: it brought a payload.
     /// * `others`: number of other replicas.
     pub(super) fn responded(&mut self, now: Instant, is_any: bool, others: usize) {
-        self.requeue();
+        self.passed.extend(std::mem::take(&mut self.requested));
+        self.retry_at = now;
         if is_any {
             self.in_vain = 0;
         }
-        if self.in_vain <= others {
-            self.retry_at = now;
+        if self.missing.is_empty() {
+            self.end_round(now, others);
         }
     }
 }

@@ -315,7 +315,7 @@ impl Shard {
 
     fn request_payloads(&mut self, now: Now, others: &[u64], work: &mut Work) {
         let Repair { missing, misread, .. } = &mut self.repair;
-        if missing.is_vain(others.len()) {
+        if missing.is_vain(others.len()) && missing.begins_round() {
             work.reads.extend(misread.next_reads(&self.state));
         }
         let nodes: Vec<NodeId> = others.iter().copied().map(node_of).collect();
