@@ -5,6 +5,7 @@ use std::{
     fmt::Write as _,
     fs::{self, File, OpenOptions},
     io::Write,
+    os::unix::fs::MetadataExt,
     path::{Path, PathBuf},
     time::Duration,
 };
@@ -121,6 +122,7 @@ impl Cluster {
                 "restore it from a backup, or write it again: node-N/node.toml beside it has the ports; the messages in node-N/data are not affected",
             )
         })?;
+        cluster.check_made_in(directory)?;
         for node in &mut cluster.nodes {
             node.pid = node.pid.filter(|pid| is_node(*pid, &node.config));
         }
@@ -128,6 +130,22 @@ impl Cluster {
             sqs.pid = sqs.pid.filter(|pid| is_front_end(*pid, &cluster.keyring));
         }
         Ok(cluster)
+    }
+
+    /// Its files hold absolute paths, so in a copy every command would act on the original.
+    fn check_made_in(&self, directory: &Path) -> Outcomes<()> {
+        let identity = |path: &Path| fs::metadata(path).ok().map(|it| (it.dev(), it.ino()));
+        match self.keyring.parent().filter(|made_in| identity(made_in) != identity(directory)) {
+            None => Ok(()),
+            Some(made_in) => Err(Failure::local(
+                format!(
+                    "{} was copied or moved from {}, which its files still name",
+                    directory.display(),
+                    made_in.display()
+                ),
+                "put it back at that path; for a second cluster with its messages use `swarmmq backup create` and `swarmmq dev up --restore`",
+            )),
+        }
     }
 
     pub(crate) fn save(&self, directory: &Path) -> Outcomes<()> {
