@@ -132,7 +132,7 @@ fn stall(address: &Address, group: &GroupInfo) -> Option<Failure> {
             parse::rfc3339(stored_at)
         ),
         format!(
-            "if another replica has it, it is repaired: try again. `swarmmq status` says if none has, and what can save it. To give it up, receive the earlier ones, then see what a seek would skip with it: `swarmmq group seek {address} {name} --to {after} --dry-run`"
+            "if another replica has it, it is repaired: try again. `swarmmq status` says if none has, and what can save it. To give it up with all others of its millisecond, receive the earlier ones, then count: `swarmmq group seek {address} {name} --to {after} --dry-run`. If a whole file is gone, seek to the end of the range that `status` gives for it"
         ),
     ))
 }

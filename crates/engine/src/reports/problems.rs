@@ -481,8 +481,8 @@ fn damaged_segments(this: &NodeView<'_>) -> Option<Problem> {
             "check the disk",
         ),
         false => (
-            "these messages have no other copy, and some are damaged; the files stay as they are, and delivery will stall at the first damaged one",
-            "check the disk; stop the node and put back an intact copy of the file, or restore a backup; otherwise let consumers come up to the damage, which `swarmmq status` then names, and skip that or the whole range",
+            "these messages have no other copy, and lie behind damage or in a missing file; many can be intact; the node leaves the files as they are, and delivery will stall at each damaged message",
+            "check the disk; stop the node and put back an intact copy of the file, or restore a backup; otherwise let consumers come up to the damage, and skip it as `swarmmq group ls ADDRESS` then says; skip a whole range only if its file is gone or the stalls do not end",
         ),
     };
     Some(Problem {

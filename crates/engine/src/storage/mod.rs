@@ -361,7 +361,8 @@ impl Storage {
         let why = result.as_ref().map_or("cannot be read", |_| "fails its checksum");
         let Position { segment, offset } = self.scrubber.read(now, shards, result)?;
         let endangered = self.scrubber.damaged[&segment].iter();
-        let lost = String::from_iter(endangered.map(|it| format!("; at most {it} are lost")));
+        let lost =
+            String::from_iter(endangered.map(|it| format!("; behind that and in doubt: {it}")));
         Some(format!("its disk is damaged: {segment:08x}.seg {why} after byte {offset}{lost}"))
     }
 
