@@ -45,6 +45,9 @@ pub enum AdminResponse {
     Count {
         /// Number of messages removed. After a seek or a dry run: number of messages affected.
         messages: u64,
+        /// Only for the dry run of a seek, from data format 2 on: unsettled messages that the
+        /// group would skip.
+        skipped: Option<u64>,
     },
     /// Response to `Status`.
     Status(StatusReport),
@@ -96,7 +99,8 @@ pub enum AdminResponse {
     Metadata(Metadata),
 }
 
-/// Kind of the extension with the [`Additions`] to an address or its groups.
+/// Kind of the extension with the [`Additions`] to an address or its groups, or with the messages
+/// that a seek would skip.
 const ADDITIONS_EXTENSION: u8 = 1;
 
 impl AdminResponse {
@@ -110,7 +114,11 @@ impl AdminResponse {
             return Ok(());
         };
         // Later releases may append more.
-        let added = Additions::decode(&mut Reader::new(Bytes::copy_from_slice(bytes)))?;
+        let mut reader = Reader::new(Bytes::copy_from_slice(bytes));
+        if let Self::Count { skipped, .. } = self {
+            return reader.u64().map(|count| *skipped = Some(count));
+        }
+        let added = Additions::decode(&mut reader)?;
         let groups = match self {
             Self::Groups(groups) => groups,
             Self::Address(info) => {
@@ -132,6 +140,9 @@ impl AdminResponse {
         let (groups, settings, delayed) = match self {
             Self::Groups(groups) => (groups, Vec::new(), 0),
             Self::Address(info) => (&info.groups, info.settings.added(), info.delayed),
+            Self::Count { skipped: Some(count), .. } => {
+                return extension::put(out, ADDITIONS_EXTENSION, &count.to_be_bytes());
+            }
             _ => return,
         };
         let mut controls: Vec<Controls> = groups.iter().map(|group| group.controls).collect();
@@ -180,7 +191,7 @@ impl AdminResponse {
             Self::Addresses(addresses) => put_addresses(out, addresses),
             Self::Address(info) => put_address(out, info),
             Self::Groups(groups) => put_groups(out, groups),
-            Self::Count { messages } => out.put_u64(*messages),
+            Self::Count { messages, .. } => out.put_u64(*messages),
             Self::Producer { producer, epoch } => {
                 out.put_u128(producer.0);
                 out.put_u64(epoch.0);
@@ -238,7 +249,7 @@ impl AdminResponse {
                 })?)
             }
             3 => Self::Address(read_address(reader)?),
-            5 => Self::Count { messages: reader.u64()? },
+            5 => Self::Count { messages: reader.u64()?, skipped: None },
             7 => Self::Groups(read_groups(reader)?),
             10 => Self::Status(read_status(reader)?),
             11 => Self::Producer {

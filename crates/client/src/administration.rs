@@ -207,7 +207,7 @@ impl Deletion {
     /// Counts the messages that the request concerns now. Changes nothing.
     pub async fn count(&self) -> Result<u64, Error> {
         match self.client.admin(self.dry_run.clone()).await? {
-            Some(AdminResponse::Count { messages }) => Ok(messages),
+            Some(AdminResponse::Count { messages, .. }) => Ok(messages),
             _ => Err(Error::unexpected()),
         }
     }
@@ -219,7 +219,7 @@ impl Deletion {
     /// delete newer messages.
     pub async fn execute(self) -> Result<Option<u64>, Error> {
         match self.client.admin(self.request).await? {
-            Some(AdminResponse::Count { messages }) => Ok(Some(messages)),
+            Some(AdminResponse::Count { messages, .. }) => Ok(Some(messages)),
             None => Ok(None),
             Some(_) => Err(Error::unexpected()),
         }

@@ -104,7 +104,7 @@ impl SwarmMq {
         };
         match self.admin(AdminRequest::MessageCancel(MessageRef { id, address, accepted_as })).await
         {
-            Ok(Some(AdminResponse::Count { messages })) => {
+            Ok(Some(AdminResponse::Count { messages, .. })) => {
                 Ok(Cancellation::Cancelled { groups_reached: messages })
             }
             Ok(_) => Err(Error::unexpected()),

@@ -305,7 +305,7 @@ impl Moving {
             Action::Purge => DeadLetterRequest::Purge { address, shard, offsets: offsets.clone() },
         };
         match self.client.admin(AdminRequest::DeadLetters(request)).await {
-            Ok(Some(AdminResponse::Count { messages })) => {
+            Ok(Some(AdminResponse::Count { messages, .. })) => {
                 if messages < offsets.len() as u64 {
                     self.missed += self.remaining(shard, &offsets).await?.len() as u64;
                 }
@@ -437,7 +437,9 @@ mod tests {
         let (moved, first) = tokio::join!(moving.step(2), responding);
         assert_eq!((moved.unwrap(), first), (Some(1), vec![Offset(11), Offset(12)]));
         let responding = async {
-            let rest = respond(&mut inbox, Ok(Some(AdminResponse::Count { messages: 1 }))).await;
+            let rest =
+                respond(&mut inbox, Ok(Some(AdminResponse::Count { messages: 1, skipped: None })))
+                    .await;
             // A consumer has leased the other one since the selection.
             respond(&mut inbox, page(vec![letter(10, 3)])).await;
             rest

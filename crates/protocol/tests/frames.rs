@@ -434,7 +434,7 @@ fn other_admin() -> Vec<Frame> {
     let responses = vec![
         AdminResponse::Addresses(vec![(address(), Order::Total)]),
         AdminResponse::Groups(Vec::new()),
-        AdminResponse::Count { messages: 12 },
+        AdminResponse::Count { messages: 12, skipped: None },
         AdminResponse::Producer { producer: ProducerId(9), epoch: ProducerEpoch(2) },
         AdminResponse::Status(status),
         AdminResponse::Routes(vec![

@@ -19,9 +19,7 @@ use swarmmq_protocol::{
 };
 
 use crate::support::{
-    addresses::{
-        self, Removal, address, count, messages, note_wildcard, remove, stored, whole_info,
-    },
+    addresses::{self, Removal, address, messages, note_wildcard, remove, stored, whole_info},
     consent::{Consent, Discard},
     discover::{CONNECT_TIME_MAX, Target},
     groups::{Group, LifetimeArgs, check_start, group_table, missing, name, seek_request},
@@ -356,20 +354,25 @@ async fn seek(
 ) -> Outcomes<()> {
     let (asked_at, info) = (parse::now(), whole_info(client, address).await?);
     // Second, so that messages which arrive between the two counts do not count as skipped.
-    let ahead = count(client, seek_request(address, group, to, true)).await?;
+    let Some(AdminResponse::Count { messages: ahead, skipped: exact }) =
+        client.admin(seek_request(address, group, to, true)).await?
+    else {
+        return Err(unexpected());
+    };
     let Some(before) = info.groups.iter().find(|info| info.name == *group) else {
         return Err(Error::Failed { code: Code::NoSuchGroup, message: String::new() }.into());
     };
     let oldest_unread = asked_at.0.saturating_sub(before.lag_ms);
     let at_most = before.lag_messages.min(stored(&info).saturating_sub(ahead + info.delayed));
     let at_least = before.lag_messages.saturating_sub(ahead);
-    let skipped = match to {
+    // Nodes of data format 1 do not count them.
+    let skipped = exact.unwrap_or(match to {
         StartAt::Oldest => 0,
         // The group has settled the stored messages before that time.
         StartAt::Time(time) if time.0 <= oldest_unread && at_least == 0 => 0,
         _ => at_most,
-    };
-    let bound = if skipped > at_least { "up to " } else { "" };
+    });
+    let bound = if exact.is_none() && skipped > at_least { "up to " } else { "" };
     let skip = format!("skip {bound}{} that group {group} has not settled", messages(skipped));
     if let more @ 1.. = ahead.saturating_sub(before.lag_messages) {
         note(format!(

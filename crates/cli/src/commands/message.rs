@@ -175,7 +175,7 @@ async fn redrive(
     let to_group = to_group.map(groups::name).transpose()?;
     groups::note_unread(client, address.as_str(), wanted).await?;
     let request = DeadLetterRequest::Redrive { address, shard: id.shard, to_group, offsets };
-    let Some(AdminResponse::Count { messages }) =
+    let Some(AdminResponse::Count { messages, .. }) =
         client.admin(AdminRequest::DeadLetters(request)).await?
     else {
         return Err(unexpected());

@@ -39,7 +39,7 @@ pub(crate) fn sendable(text: &str) -> Outcomes<Address> {
 /// Sends a request whose response is a number of messages.
 pub(crate) async fn count(client: &SwarmMq, request: AdminRequest) -> Outcomes<u64> {
     match client.admin(request).await? {
-        Some(AdminResponse::Count { messages }) => Ok(messages),
+        Some(AdminResponse::Count { messages, .. }) => Ok(messages),
         _ => Err(unexpected()),
     }
 }
@@ -121,7 +121,7 @@ pub(crate) async fn remove(
     let mut count = count(client, request(true)).await?;
     if !dry_run {
         match client.admin(request(false)).await? {
-            Some(AdminResponse::Count { messages }) => {
+            Some(AdminResponse::Count { messages, .. }) => {
                 count = messages.saturating_sub(dead_letters)
             }
             _ => note("a shard did not respond: the number is from just before the removal"),

@@ -5,7 +5,7 @@ use std::{collections::BTreeSet, fs::File, io::Write, process::Output, time::Dur
 use swarmmq_client::SwarmMq;
 
 use crate::{
-    cluster::{Dev, errors, exits, fails, fails_as_json, last, ok},
+    cluster::{Dev, errors, exits, fails, fails_as_json, last, ok, until},
     nodes::PATIENCE,
 };
 
@@ -94,6 +94,32 @@ fn commands_with_another_purpose_delete_only_with_a_flag() {
     ok(&run(&dev, "address set a --min-age 0 --discard"));
     ok(&run(&dev, "group seek a default --to end --discard"));
     assert_eq!(last(&run(&dev, "group ls a --json"))["groups"][0]["lag_messages"], 0);
+}
+
+/// Found bug: the count included what the group had settled and the address still kept.
+#[test]
+fn a_seek_counts_exactly_what_it_skips() {
+    let dev = Dev::up();
+    ok(&run(&dev, "address create a --min-age 1h"));
+    ok(&run(&dev, "send a x --count 7"));
+    ok(&run(&dev, "recv a -n 5"));
+    let now_ms = || std::time::UNIX_EPOCH.elapsed().unwrap().as_millis() as u64;
+    let to_ms = now_ms() + 1;
+    // The clock of a shard can differ by some milliseconds.
+    until("that time has passed", PATIENCE, || now_ms() > to_ms + 100);
+    ok(&run(&dev, "send a x --count 9"));
+    let to = swarmmq_protocol::time::rfc3339(swarmmq_client::WallTime(to_ms + 50));
+    let counted = last(&run(&dev, &format!("group seek a default --to {to} --dry-run --json")));
+    assert_eq!([&counted["skipped"], &counted["messages"]], [2, 9]);
+}
+
+#[test]
+fn a_copy_of_a_local_cluster_does_not_act_on_the_original() {
+    let dev = Dev::up();
+    std::fs::create_dir(dev.path("copy")).unwrap();
+    std::fs::copy(dev.path(".swarmmq/cluster.json"), dev.path("copy/cluster.json")).unwrap();
+    fails(&run(&dev, "dev down --dir copy"), 7, &["was copied or moved from"]);
+    ok(&run(&dev, "send a x"));
 }
 
 /// Starts a cluster in which address `a` has four dead letters.

@@ -138,7 +138,7 @@ fn address() -> Address {
 
 fn count(response: &Frame) -> u64 {
     match response {
-        Frame::AdminReply(AdminReply(AdminResponse::Count { messages })) => *messages,
+        Frame::AdminReply(AdminReply(AdminResponse::Count { messages, .. })) => *messages,
         other => panic!("{other:?}"),
     }
 }

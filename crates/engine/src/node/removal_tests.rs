@@ -61,7 +61,8 @@ fn at_work(order: Order) -> (World, ConnectionId, ConnectionId, Sender) {
 #[test]
 fn a_consumer_of_a_removed_address_is_notified_and_the_address_stays_removed() {
     let (mut world, root, consumer, _) = at_work(Order::Total);
-    let removed = Frame::AdminReply(AdminReply(AdminResponse::Count { messages: 2 }));
+    let removed =
+        Frame::AdminReply(AdminReply(AdminResponse::Count { messages: 2, skipped: None }));
     assert_eq!(remove(&mut world, root, "a"), removed);
     assert_eq!(ends(&mut world, consumer), [Code::AddressRemoved]);
     // As after a broken connection, when the consumer has missed the notification.

@@ -877,7 +877,7 @@ fn a_minimum_age_keeps_messages_for_replay() {
     let request = world.send(connection, &Frame::Admin(Admin(seek)));
     let response = world.response(connection, request).unwrap();
     assert!(
-        matches!(&response, Frame::AdminReply(reply) if reply.0 == AdminResponse::Count { messages: 3 }),
+        matches!(&response, Frame::AdminReply(reply) if reply.0 == AdminResponse::Count { messages: 3, skipped: None }),
         "{response:?}"
     );
     let again = world.deliveries(connection);

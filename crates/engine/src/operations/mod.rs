@@ -592,7 +592,7 @@ impl Operation {
             | Goal::Seek { .. }
             | Goal::Cancel(_)
             | Goal::RemoveGroup { .. }
-            | Goal::DeadLetters(_) => AdminResponse::Count { messages: self.count },
+            | Goal::DeadLetters(_) => AdminResponse::Count { messages: self.count, skipped: None },
         };
         cx.actions.respond(&self.client, &AdminReply(response));
     }

@@ -220,6 +220,16 @@ impl Queue {
         )
     }
 
+    /// Number of messages below `end` that `group` still wants. Cost: O(chunks + settled ones).
+    pub(crate) fn lag_below(&self, group: &Group, end: u64) -> u64 {
+        let redriven = group.retries.range(..group.floor.min(end)).count();
+        if end <= group.floor {
+            return redriven as u64;
+        }
+        let stored: usize = self.messages.counts_within(group.floor..=end - 1).sum();
+        (stored.saturating_sub(group.settled.range(..end).count()) + redriven) as u64
+    }
+
     /// The oldest message that `group` still wants.
     pub fn oldest_wanted(&self, group: &Group) -> Option<Cow<'_, Message>> {
         let redriven = group

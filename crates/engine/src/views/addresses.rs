@@ -43,10 +43,12 @@ struct Added {
     delayed: u64,
     /// See [`GroupInfo::first_missing`].
     first_missing: Vec<(GroupName, WallTime)>,
+    /// What each group would skip if it started where the request says, in their order.
+    skipped: Vec<u64>,
 }
 
 record! { View { shard, leader, messages, bytes, ahead, groups, added } }
-record! { Added { delayed, first_missing } }
+record! { Added { delayed, first_missing, skipped } }
 record! { Figures { lag, oldest, leased, dead_lettered, consumers } }
 
 /// Encoded view of `address` in a shard that node `leader` leads.
@@ -66,14 +68,17 @@ pub(crate) fn encoded(
         added: Trailing::default(),
     };
     if let Some(queue) = shard.state().queues.get(address) {
+        let is_format_2 = shard.state().format >= format::V2;
         view.messages = queue.count();
         view.bytes = queue.bytes;
         view.added.0.delayed = queue.delayed.len() as u64;
         if let Some(start) = start {
             let floor = queue.start_offset(start, shard.state().next_offset);
             view.ahead = queue.lag(&Group { floor, ..Group::default() });
+            let groups = queue.groups.values().filter(|_| is_format_2);
+            view.added.0.skipped = groups.map(|group| queue.lag_below(group, floor)).collect();
         }
-        let has_holes = shard.state().hole_count() > 0 && shard.state().format >= format::V2;
+        let has_holes = shard.state().hole_count() > 0 && is_format_2;
         for (name, group) in &queue.groups {
             let missing = has_holes.then(|| queue.first_missing(group)).flatten();
             view.added.0.first_missing.extend(missing.map(|time| (name.clone(), time)));
@@ -158,13 +163,13 @@ fn combine(cx: &Context, request: &AdminRequest, views: Vec<Bytes>) -> Result<Ad
             address_info(cx, address, all).map(|info| AdminResponse::Groups(info.groups))
         }
         AdminRequest::AddressRemove { .. } | AdminRequest::AddressPurge { .. } => {
-            Ok(AdminResponse::Count { messages })
+            Ok(AdminResponse::Count { messages, skipped: None })
         }
         AdminRequest::GroupRemove { address, group, .. } => {
             let info = address_info(cx, address, all)?;
             let found =
                 info.groups.iter().find(|info| info.name == *group).ok_or(Code::NoSuchGroup)?;
-            Ok(AdminResponse::Count { messages: found.lag_messages })
+            Ok(AdminResponse::Count { messages: found.lag_messages, skipped: None })
         }
         AdminRequest::GroupSeek { address, group, .. } => {
             // Without any group, this counts what the first one would get. The catalog lists a
@@ -174,13 +179,22 @@ fn combine(cx: &Context, request: &AdminRequest, views: Vec<Bytes>) -> Result<Ad
                 .get(address)
                 .is_none_or(|entry| entry.groups.is_empty() || entry.groups.contains_key(group));
             if known {
-                Ok(AdminResponse::Count { messages: ahead })
+                Ok(AdminResponse::Count { messages: ahead, skipped: skipped(&all, group) })
             } else {
                 Err(Code::NoSuchGroup)
             }
         }
         _ => Err(Code::State),
     }
+}
+
+/// What `group` would skip in all shards. `None`: one of them has not counted.
+fn skipped(views: &[View], group: &GroupName) -> Option<u64> {
+    let in_shard = |view: &View| match view.groups.iter().position(|(name, _)| name == group) {
+        Some(at) => view.added.0.skipped.get(at).copied(),
+        None => Some(0),
+    };
+    views.iter().map(in_shard).sum()
 }
 
 fn address_info(cx: &Context, address: &Address, views: Vec<View>) -> Result<AddressInfo, Code> {

@@ -404,7 +404,7 @@ impl Administrator {
             self.records.push(Record { address, call, letters, invoked, completed, outcome });
         };
         let count = match &response {
-            Some(AdminResponse::Count { messages }) => Some(*messages),
+            Some(AdminResponse::Count { messages, .. }) => Some(*messages),
             _ => None,
         };
         // The response does not say which dead letters were left out.
