@@ -196,42 +196,40 @@ fn a_restart_skips_a_backlog_and_the_scrubber_repairs_it() {
 #[test]
 #[ignore = "long"]
 fn a_single_node_names_its_damage_to_consumers_and_across_a_restart() {
-    let mut nodes = Nodes::up(1);
-    let run = |nodes: &Nodes, words: &[&str]| nodes.command(&nodes.all(), words).output().unwrap();
-    let (log, body) =
-        (nodes.members[0].data.join("log"), nodes.members[0].data.with_file_name("body"));
+    let dev = cluster::Dev::up();
+    let (log, body) = (Path::new(&dev.node("data")).join("log"), dev.path("body"));
     fs::write(&body, vec![b'x'; 900_000]).unwrap();
     let mut send = vec!["send", "backlog"];
     send.extend(["--file", body.to_str().unwrap()].repeat(450));
-    ok(&run(&nodes, &send));
+    ok(&dev.run(&send));
     until("the start is behind the first segment", PATIENCE, || {
         aside(&log, "start-").iter().any(|start| *start > log.join("start-00000001"))
     });
-    nodes.kill(0);
+    ok(&dev.run(&["dev", "down"]));
     let segment = log.join("00000001.seg");
     let intact = fs::read(&segment).unwrap();
     damage(&segment, 40_000_000..40_000_100);
-    nodes.start(0);
+    ok(&dev.run(&["dev", "up"]));
     until("recv names the damage", PATIENCE, || {
-        let stalled = run(&nodes, &["recv", "backlog", "--idle-timeout", "2s"]);
+        let stalled = dev.run(&["recv", "backlog", "--idle-timeout", "2s"]);
         stalled.status.code() == Some(1)
             && String::from_utf8_lossy(&stalled.stderr).contains("has not settled 406 messages")
     });
     until("the disk has it", PATIENCE, || log.join("damaged-00000001").exists());
     // At this rate the scrubber takes 40 s to get there.
-    ok(&run(&nodes, &["settings", "set", "log.scrub_rate=1MiB"]));
-    nodes.kill(0);
-    nodes.start(0);
+    ok(&dev.run(&["settings", "set", "log.scrub_rate=1MiB"]));
+    ok(&dev.run(&["dev", "down"]));
+    ok(&dev.run(&["dev", "up"]));
     until("status names it", PATIENCE, || {
-        let said = String::from_utf8(run(&nodes, &["status"]).stdout).unwrap();
+        let said = String::from_utf8(dev.run(&["status"]).stdout).unwrap();
         assert!(!said.starts_with("healthy"), "{said}");
         said.contains("has met damage in its log: 00000001.seg")
     });
-    ok(&run(&nodes, &["settings", "set", "log.scrub_rate=1GiB"]));
-    nodes.kill(0);
+    ok(&dev.run(&["settings", "set", "log.scrub_rate=1GiB"]));
+    ok(&dev.run(&["dev", "down"]));
     fs::write(&segment, intact).unwrap();
-    nodes.start(0);
-    nodes.wait_healthy();
-    ok(&run(&nodes, &["recv", "backlog", "-n", "5"]));
+    ok(&dev.run(&["dev", "up"]));
+    dev.wait_status("healthy", |code, _| code == 0);
+    ok(&dev.run(&["recv", "backlog", "-n", "5"]));
     until("the disk forgets it", PATIENCE, || aside(&log, "damaged-").is_empty());
 }
