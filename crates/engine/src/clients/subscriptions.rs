@@ -453,8 +453,10 @@ impl Clients {
     ) {
         let subscriptions = &self.connections[&connection].subscriptions;
         if subscriptions.len() >= SUBSCRIPTIONS_PER_CONNECTION_MAX {
-            let why = "too many subscriptions on this connection";
-            return self.fail(connection, request, Code::Limit, why);
+            let why = format!(
+                "too many subscriptions on this connection: at most {SUBSCRIPTIONS_PER_CONNECTION_MAX}, and a wildcard takes one for each address\nnext: divide the addresses among several consumers"
+            );
+            return self.fail(connection, request, Code::Limit, &why);
         }
         if subscriptions.contains_key(&frame.subscription) {
             return self.fail(
