@@ -374,7 +374,8 @@ async fn seek(
     });
     let bound = if exact.is_none() && skipped > at_least { "up to " } else { "" };
     let skip = format!("skip {bound}{} that group {group} has not settled", messages(skipped));
-    if let more @ 1.. = ahead.saturating_sub(before.lag_messages) {
+    let unsettled_ahead = before.lag_messages.saturating_sub(exact.unwrap_or(0));
+    if let more @ 1.. = ahead.saturating_sub(unsettled_ahead) {
         note(format!(
             "this seek includes about {} that the group has settled or skipped before",
             messages(more)
