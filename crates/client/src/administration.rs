@@ -141,7 +141,7 @@ pub struct GroupInfo {
     /// Its pause and its limits.
     pub controls: swarmmq_admin::group::Controls,
     /// When the first of its unsettled messages was stored that a leader lacks because of disk
-    /// damage. Delivery stops there until it is repaired or skipped.
+    /// damage. It waits until it is repaired or skipped, and so do those that must follow it.
     pub first_missing: Option<crate::WallTime>,
 }
 

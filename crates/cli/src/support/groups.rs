@@ -46,7 +46,7 @@ pub(crate) struct Group<'a> {
     per_key: Option<u32>,
     #[serde(skip_serializing_if = "Option::is_none")]
     rate: Option<u32>,
-    /// Only after disk damage: when the message was stored at which delivery stops.
+    /// Only after disk damage: when the first missing message was stored.
     #[serde(skip_serializing_if = "Option::is_none")]
     first_missing: Option<String>,
 }
@@ -119,7 +119,7 @@ pub(crate) fn group_table(address: &Address, groups: &[GroupInfo]) {
     }
 }
 
-/// Where disk damage stops the delivery to `group`, if it does.
+/// Where disk damage holds up the delivery to `group`, if it does.
 fn stall(address: &Address, group: &GroupInfo) -> Option<Failure> {
     let (name, stored_at) = (&group.name, group.first_missing?);
     let after = parse::rfc3339(stored_at.plus(Duration::from_millis(1)));
@@ -127,12 +127,12 @@ fn stall(address: &Address, group: &GroupInfo) -> Option<Failure> {
         1,
         Code::Corrupt.text(),
         format!(
-            "group {name} of {address} has not settled {}, and delivery stops at one that is damaged on disk, stored at {}",
+            "group {name} of {address} has not settled {}, and cannot get all of them: the first that is damaged on disk was stored at {}",
             messages(group.lag_messages),
             parse::rfc3339(stored_at)
         ),
         format!(
-            "if another replica has it, it is repaired: try again. `swarmmq status` says if none has, and what can save it. To give it up with all others of its millisecond, receive the earlier ones, then count: `swarmmq group seek {address} {name} --to {after} --dry-run`. If a whole file is gone, seek to the end of the range that `status` gives for it"
+            "if another replica has it, it is repaired: try again. `swarmmq status` says if none has, and what can save it. To give up, first receive all that still arrives. With order none, skip the rest while nothing is sent or retried: `swarmmq group seek {address} {name} --to end --dry-run`. With other orders, pass its millisecond: the same with `--to {after}`; if a whole file is gone, with the end of the range that `status` gives for it"
         ),
     ))
 }

@@ -299,7 +299,11 @@ fn an_unreadable_message_fails_the_peek_and_is_read_again_later() {
     assert_eq!(response.code, Code::Corrupt.number());
     let index = world.node.context.shards.find(shard).unwrap();
     let lacks = |world: &World| world.node.context.shards[index].lacks();
-    assert!(lacks(&world).unwrap().starts_with("1 messages (first 0 of a)"), "{:?}", lacks(&world));
+    assert!(
+        lacks(&world).unwrap().starts_with("1 messages (the first of a, at offset 0"),
+        "{:?}",
+        lacks(&world)
+    );
     // Nothing may be written now: after a restart, the log must still say where the message is.
     assert!(!world.node.context.shards[index].can_write());
     world.pass(Duration::from_secs(6));

@@ -886,3 +886,29 @@ fn with_random_losses_all_replicas_soon_lack_only_what_none_has() {
         });
     }
 }
+
+/// Promise P3. Found bug: the messages behind a lost one waited with it, and their leases took all
+/// credit of the consumer, also from other shards.
+#[test]
+fn without_an_order_all_intact_messages_pass_those_that_no_replica_has() {
+    for nodes in [1, 3] {
+        let (mut cluster, mut sender) = (without_planner(nodes), Sender::new(1));
+        let (client, shard) = (cluster.connect(NodeId(1)), sender.shard("a", None, false));
+        cluster.request(client, &resolve("a", Order::None));
+        (0..40).for_each(|_| _ = cluster.publish(client, &mut sender, "a"));
+        cluster.pass(NAMED_WITHIN);
+        for node in (1..=nodes).map(NodeId) {
+            let state = cluster.node(node).shards()[shard.0 as usize].state();
+            let messages = &state.queues.values().next().unwrap().messages;
+            for place in Vec::from_iter((3..23).map(|offset| messages.at(offset).place)) {
+                let file = cluster.hosts.get_mut(&node).unwrap().disk.get_mut(&place.segment);
+                file.unwrap()[place.offset as usize] ^= 1;
+            }
+        }
+        forget_payloads(&mut cluster);
+        // Less credit than the intact and the damaged ones would take together.
+        cluster.join(client, "a", "g", 1, 25);
+        cluster.pass(Duration::from_secs(25));
+        assert_eq!(cluster.deliveries(client).len(), 20, "{nodes} nodes");
+    }
+}

@@ -603,7 +603,8 @@ impl Shard {
             return;
         }
         self.delivery.plan(now, &self.state, credits);
-        self.delivery.send((now, &self.state), &self.cache, credits, &mut self.tracer);
+        let payloads = (&self.cache, self.missing_pause());
+        self.delivery.send((now, &self.state), payloads, credits, &mut self.tracer);
         let mut needs = std::mem::take(&mut self.delivery.needs);
         needs.events.iter_mut().for_each(|event| self.state.overdrawn.postpone(&self.state, event));
         needs.events.iter().for_each(|event| self.proposals.push(event, None));

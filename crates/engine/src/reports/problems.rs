@@ -450,9 +450,9 @@ pub(crate) fn lacking(this: &NodeView<'_>) -> Option<Problem> {
     let lacks = damage.iter().map(|(shard, lacks)| format!("{} lacks {lacks}", shard_name(*shard)));
     let mut shards = this.context.shards.iter();
     let meaning = match shards.all(|it| it.is_only_copy() || it.lacks().is_none()) {
-        true => "there is no other replica; delivery stalls at a missing message",
+        true => "there is no other replica; a missing message holds up those that must follow it",
         false => {
-            "data that other replicas have is repaired automatically; delivery stalls at a missing message"
+            "data that other replicas have is repaired automatically; a missing message holds up those that must follow it"
         }
     };
     (!damage.is_empty()).then(|| Problem {
@@ -481,7 +481,7 @@ fn damaged_segments(this: &NodeView<'_>) -> Option<Problem> {
             "check the disk",
         ),
         false => (
-            "these messages have no other copy, and lie behind damage or in a missing file; many can be intact; the node leaves the files as they are, and delivery will stall at each damaged message",
+            "these messages have no other copy, and lie behind damage or in a missing file; many can be intact; the node leaves the files as they are, and each damaged message will hold up those that must follow it",
             "check the disk; stop the node and put back an intact copy of the file, or restore a backup; otherwise let consumers come up to the damage, and skip it as `swarmmq group ls ADDRESS` then says; skip a whole range only if its file is gone or the stalls do not end",
         ),
     };

@@ -907,7 +907,7 @@ impl Delivery {
     pub(super) fn send(
         &mut self,
         (now, state): (Now, &State),
-        cache: &Cache,
+        (cache, missing_pause): (&Cache, Option<Duration>),
         credits: &mut Credits,
         tracer: &mut Tracer,
     ) {
@@ -917,7 +917,8 @@ impl Delivery {
             let round = Round::of(now, state, &key, &self.members);
             let (Some(run), Some(round)) = (self.runs.get_mut(&key), round) else { continue };
             let needs = &mut self.needs;
-            let (bytes, has_more) = Sender { round, cache, credits, tracer, needs }.send_some(run);
+            let mut sender = Sender { round, cache, credits, tracer, needs, missing_pause };
+            let (bytes, has_more) = sender.send_some(run);
             run.is_sending = run.has_unsent();
             set_timer(&mut self.timers, &key, run);
             match (run.is_sending, has_more, bytes) {

@@ -4,12 +4,16 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use swarmmq_admin::history::TraceReason;
-use swarmmq_protocol::{envelope, id::Offset};
+use swarmmq_protocol::{envelope, id::Offset, order::Order};
 
 use super::{Delivered, LeaseTrace, Needs, Round, SubscriberId, observer::COPY_TIME, run::Run};
 use crate::{
     bug::Bug,
-    queues::{consumer_group::Tenure, state::NOWHERE},
+    queues::{
+        consumer_group::Tenure,
+        event::{Cause, Returned},
+        state::NOWHERE,
+    },
     replica::{
         cache::{Cache, Fetched},
         credit::Credits,
@@ -27,6 +31,8 @@ pub(super) struct Sender<'a> {
     pub(super) credits: &'a mut Credits,
     pub(super) tracer: &'a mut Tracer,
     pub(super) needs: &'a mut Needs,
+    /// See [`Shard::missing_pause`](crate::replica::Shard::missing_pause).
+    pub(super) missing_pause: Option<Duration>,
 }
 
 impl Sender<'_> {
@@ -34,13 +40,17 @@ impl Sender<'_> {
     pub(super) fn send_some(&mut self, run: &mut Run) -> (u64, bool) {
         self.show(run);
         self.hand_out(&mut run.pulls);
-        let (mut bytes, mut waiting) = (0, Vec::new());
+        let (mut bytes, mut waiting, mut deferred) = (0, Vec::new(), Vec::new());
         while bytes < TURN_BYTES
             && let Some(offset) = run.outbox.pop_front()
         {
             let watch = &run.watches[&offset];
             let receiver = run.subscriber_of(watch.consumer);
             let Some(subscriber) = receiver.filter(|_| watch.ending.is_none()) else { continue };
+            if let Some(delay) = self.deferral(offset) {
+                deferred.push(Returned { cause: Cause::Deferred { delay }, ..run.recall(offset) });
+                continue;
+            }
             if !self.credits.has_capacity(subscriber) {
                 waiting.push(offset);
                 continue;
@@ -52,9 +62,21 @@ impl Sender<'_> {
             bytes += sealed.len() as u64;
             self.send(run, subscriber, offset, sealed);
         }
+        if !deferred.is_empty() {
+            let key = (self.round.queue.address.clone(), self.round.name.clone());
+            self.needs.give_back(&key, &deferred);
+        }
         let has_more = bytes >= TURN_BYTES && !run.outbox.is_empty();
         waiting.into_iter().rev().for_each(|offset| run.outbox.push_front(offset));
         (bytes, has_more)
+    }
+
+    /// How long a missing message steps aside. Otherwise it would hold up other keys, and its
+    /// consumer's credit for other shards (promise P3). With order `total` all have to wait.
+    fn deferral(&self, offset: u64) -> Option<Duration> {
+        let queue = self.round.queue;
+        let is_missing = || queue.messages.at(offset).place == NOWHERE;
+        self.missing_pause.filter(|_| queue.order != Order::Total && is_missing())
     }
 
     /// The payload of a message. `None`: it is not in memory. A read is requested unless the

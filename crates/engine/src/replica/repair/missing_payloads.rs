@@ -138,8 +138,12 @@ impl MissingPayloads {
         state: &State,
     ) -> Option<(NodeId, Vec<MessageName>)> {
         if others.is_empty() {
+            // Some may be settled by now. Not for each new one, because thousands can follow it.
+            if self.in_vain > 0 {
+                self.missing
+                    .retain(|((address, offset), _)| state.hole(address, *offset).is_some());
+            }
             self.end_round(now, 0);
-            self.missing.retain(|((address, offset), _)| state.hole(address, *offset).is_some());
             return None;
         }
         if !self.requested.is_empty() {

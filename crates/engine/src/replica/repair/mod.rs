@@ -50,6 +50,9 @@ const PAUSE: Duration = Duration::from_millis(500);
 /// The same pause after all replicas were asked without success.
 const LONG_PAUSE: Duration = Duration::from_secs(5);
 
+/// Missing messages that a group tries to deliver in one long pause.
+const TRIES_PER_PAUSE: u64 = 8192;
+
 /// Runs of messages that a report of damage names.
 const NAMED_MAX: usize = 3;
 
@@ -111,7 +114,9 @@ impl Shard {
                 false => String::new(),
             };
             let first = self.repair.missing.first();
-            let such = first.map(|(address, offset)| format!(" (first {offset} of {address})"));
+            let such = first.map(|(address, offset)| {
+                format!(" (the first of {address}, at offset {offset} of the shard)")
+            });
             format!("{messages} messages{}{whose}", such.unwrap_or_default())
         });
         let damage = self.repair.damage.iter().map(LogDamage::in_words);
@@ -161,6 +166,14 @@ impl Shard {
 
     fn has_asked_in_vain(&self) -> bool {
         self.repair.missing.is_vain(self.others().len())
+    }
+
+    /// Time after which a message without payload is tried again, if others may pass it. It grows
+    /// with their number, because each try is logged. `None`: a repair may be near.
+    pub(super) fn missing_pause(&self) -> Option<Duration> {
+        let count = self.state.hole_count();
+        (count > 0 && (self.has_asked_in_vain() || self.is_only_copy()))
+            .then(|| LONG_PAUSE * (1 + count / TRIES_PER_PAUSE) as u32)
     }
 
     fn has_given_up(&self) -> bool {
