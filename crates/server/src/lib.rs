@@ -540,7 +540,7 @@ impl Log {
                     event = "log_torn",
                     ?tail,
                     ?cut_at,
-                    "a crash interrupted the last write; none of it was acknowledged"
+                    "the log ends in a write that a crash interrupted, or in old bytes of a reused file; none of it was acknowledged"
                 );
             }
             Verdict::Corrupt { ranges, .. } => {

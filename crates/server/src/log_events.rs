@@ -107,8 +107,8 @@ const EVENTS: &[(&str, &str, &str)] = &[
     ),
     (
         "log_torn",
-        "The last write was cut; none of it was acknowledged",
-        "Find out why the process or machine stopped",
+        "The last write was cut, or old bytes follow it; none of it was acknowledged",
+        "Unless the node was stopped in order, find out why it ended",
     ),
     ("logging_foreign", "An embedding program controls the log", ""),
     ("page_cache_kept", "The kernel keeps pages of the log", ""),
