@@ -769,8 +769,7 @@ fn the_only_replica_names_missing_files_until_they_are_put_back() {
     let shard = &mut cluster.node(node).context.shards[shard.0 as usize];
     let places = Vec::from_iter(shard.messages_in(3).map(|(_, _, place, _)| place));
     [0, 1, 9].into_iter().for_each(|at| shard.lose_at(places[at]));
-    let nowhere = crate::queues::state::NOWHERE;
-    let runs = shard.describe((nowhere, Position { offset: 1, ..nowhere }));
+    let runs = shard.describe_missing();
     assert_eq!(Vec::from_iter(runs.iter().map(|run| &run[..6])), ["2 of a", "1 of a"]);
 }
 
@@ -911,4 +910,22 @@ fn without_an_order_all_intact_messages_pass_those_that_no_replica_has() {
         cluster.pass(Duration::from_secs(25));
         assert_eq!(cluster.deliveries(client).len(), 20, "{nodes} nodes");
     }
+}
+
+/// Promise P8. Found bug: the report was cut after four shards, and still said "at most".
+#[test]
+fn the_report_of_a_damaged_segment_counts_all_its_messages() {
+    let (mut cluster, mut sender, node) = (healthy(1), Sender::new(1), NodeId(1));
+    let addresses = ["a", "b", "c", "d", "e", "f", "g"];
+    addresses.into_iter().for_each(|address| fill(&mut cluster, &mut sender, address, 0));
+    fill(&mut cluster, &mut sender, "h", 40);
+    let live =
+        cluster.node(node).shards().iter().filter_map(|it| it.state().live_segments().get(&1));
+    let stored: u64 = live.map(|it| it.messages).sum();
+    cluster.hosts.get_mut(&node).unwrap().disk.get_mut(&1).unwrap()[0] ^= 1;
+    scrub_every(&mut cluster, "1s");
+    cluster.pass(Duration::from_secs(3));
+    let said = &cluster.node(node).storage.scrubber.damaged[&1];
+    let counts = said.iter().map(|it| it.split(' ').next().unwrap().parse::<u64>().unwrap());
+    assert!(stored > 7 && counts.sum::<u64>() == stored, "{stored}: {said:?}");
 }

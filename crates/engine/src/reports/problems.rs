@@ -460,7 +460,7 @@ pub(crate) fn lacking(this: &NodeView<'_>) -> Option<Problem> {
         node: Some(this.context.me()),
         what: format!("had damage on its disk: {}", lacks.collect::<Vec<_>>().join("; ")),
         meaning: meaning.to_owned(),
-        action: "check the disk, and start any other nodes that hold the shard; if no node has a message any more, put back an intact copy of its file or restore a backup; or give it up: `swarmmq group ls ADDRESS` says how for each group (docs/operate/damaged-disks.md)"
+        action: "check the disk, and start any other nodes that hold the shard; if no node has a message any more, put back an intact copy of its file, which `swarmmq events` names, or restore a backup; or give it up: `swarmmq group ls ADDRESS` says how for each group (docs/operate/damaged-disks.md)"
             .to_owned(),
     })
 }
@@ -481,7 +481,7 @@ fn damaged_segments(this: &NodeView<'_>) -> Option<Problem> {
             "check the disk",
         ),
         false => (
-            "these messages have no other copy, and lie behind damage or in a missing file; many can be intact; the node leaves the files as they are, and each damaged message will hold up those that must follow it",
+            "these messages have no other copy, and lie behind damage or in a missing file; many can be intact, and those that a read has missed before are listed apart; the node leaves the files as they are, and each damaged message will hold up those that must follow it",
             "check the disk; stop the node and put back an intact copy of the file, or restore a backup; otherwise let consumers come up to the damage, and skip it as `swarmmq group ls ADDRESS` then says; skip a whole range only if its file is gone or the stalls do not end",
         ),
     };

@@ -18,7 +18,10 @@ use std::{
 
 use bytes::Bytes;
 use swarmmq_admin::settings::ClusterSettings;
-use swarmmq_protocol::{split_mix::mix, time::Instant};
+use swarmmq_protocol::{
+    split_mix::mix,
+    time::{Instant, rfc3339},
+};
 
 use crate::{
     log::{
@@ -28,8 +31,8 @@ use crate::{
     replica::set::Shards,
 };
 
-/// Lists of messages that are kept for one damaged segment.
-const ENDANGERED_MAX: usize = 4;
+/// Addresses that are named for one damaged segment.
+const NAMED_MAX: usize = 4;
 
 /// The progress of the current pass, and what it has found.
 #[derive(Debug)]
@@ -188,11 +191,26 @@ impl Scrubber {
             self.damaged.remove(&end.segment);
             return None;
         }
-        let only = shards.iter().filter(|shard| shard.is_only_copy());
-        let rest = (end, Position { offset: u32::MAX, ..end });
-        let endangered = only.flat_map(|shard| shard.describe(rest)).take(ENDANGERED_MAX).collect();
-        let is_news = self.damaged.insert(end.segment, endangered).is_none();
+        let is_news = self.damaged.insert(end.segment, endangered(shards, end)).is_none();
         self.damaged_total += u64::from(is_news);
         is_news.then_some(end)
     }
+}
+
+/// The messages from `from` to the end of its segment that have no other copy, in words: for each
+/// address their number, and the times between which a seek would skip them.
+fn endangered(shards: &Shards, from: Position) -> Vec<String> {
+    let (mut by_address, rest) = (BTreeMap::new(), [(from, Position { offset: u32::MAX, ..from })]);
+    let only = shards.iter().filter(|shard| shard.is_only_copy());
+    for (address, (_, message)) in only.flat_map(|shard| shard.state().overlapping(&rest)) {
+        let at = message.published_at;
+        let (count, first, last) = by_address.entry(address).or_insert((0_u64, at, at));
+        (*count, *first, *last) = (*count + 1, at.min(*first), at.max(*last));
+    }
+    let further: u64 = by_address.values().skip(NAMED_MAX).map(|(count, ..)| count).sum();
+    let named = by_address.into_iter().take(NAMED_MAX).map(|(address, (count, first, last))| {
+        let [from, to] = [first, last.plus(Duration::from_millis(1))].map(rfc3339);
+        format!("{count} of {address} from {from} to {to}")
+    });
+    named.chain((further > 0).then(|| format!("{further} of further addresses"))).collect()
 }

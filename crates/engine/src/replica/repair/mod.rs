@@ -106,7 +106,7 @@ impl Shard {
     pub fn lacks(&self) -> Option<String> {
         let messages = self.state.hole_count();
         let messages = (messages > 0).then(|| {
-            let which = || self.describe((NOWHERE, Position { offset: 1, ..NOWHERE })).join(", ");
+            let which = || self.describe_missing().join(", ");
             let whose = match self.is_hopeless() {
                 _ if self.is_salvaging() => ", for which it searches its log".to_owned(),
                 true => format!(", which no replica that answers has either: {}", which()),
@@ -124,10 +124,11 @@ impl Shard {
         (!lacks.is_empty()).then(|| lacks.join(" and "))
     }
 
-    /// The first messages in a range of the log, for people: runs of consecutive ones, with the
-    /// times between which a seek would skip them.
-    pub(crate) fn describe(&self, range: (Position, Position)) -> Vec<String> {
-        let (mut runs, range) = (Vec::<(&Address, u64, u64, [WallTime; 2])>::new(), [range]);
+    /// The first missing messages, for people: runs of consecutive ones, with the times between
+    /// which a seek would skip them.
+    pub(crate) fn describe_missing(&self) -> Vec<String> {
+        let mut runs = Vec::<(&Address, u64, u64, [WallTime; 2])>::new();
+        let range = [(NOWHERE, Position { offset: 1, ..NOWHERE })];
         for (address, (offset, message)) in self.state.overlapping(&range) {
             let next_after =
                 |last: u64| self.state.queues[address].messages.iter_from(last + 1).next();
@@ -312,18 +313,18 @@ impl Shard {
         }
     }
 
-    /// An only copy keeps its positions in missing files, so that an operator can put them back.
-    /// The scrubber reports them.
+    /// Reports the missing files. An only copy keeps its positions in them, so that an operator can
+    /// put them back.
     fn lose_segments(&mut self, gaps: &[(Position, Position)]) {
-        if !self.is_only_copy() || self.state.format < format::V2 {
-            return self.state.lose(gaps);
-        }
-        self.state.lose_chunks(gaps);
         let is_missing = |segment: &u32| {
             gaps.iter().any(|(from, to)| from.segment < *segment && *segment < to.segment)
         };
         let live = self.state.live_segments().keys().copied();
         self.repair.suspect_segments.extend(live.filter(is_missing));
+        match self.is_only_copy() && self.state.format >= format::V2 {
+            true => self.state.lose_chunks(gaps),
+            false => self.state.lose(gaps),
+        }
     }
 
     fn request_payloads(&mut self, now: Now, others: &[u64], work: &mut Work) {
