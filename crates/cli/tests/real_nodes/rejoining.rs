@@ -227,6 +227,11 @@ fn a_single_node_names_its_damage_to_consumers_and_across_a_restart() {
     });
     ok(&dev.run(&["settings", "set", "log.scrub_rate=1GiB"]));
     ok(&dev.run(&["dev", "down"]));
+    fs::remove_file(&segment).unwrap();
+    ok(&dev.run(&["dev", "up"]));
+    let backup = dev.run(&["backup", "create", "--to", "backups", "--json"]);
+    assert_eq!(cluster::last(&backup)["error"]["code"], "corrupt", "{backup:?}");
+    ok(&dev.run(&["dev", "down"]));
     fs::write(&segment, intact).unwrap();
     ok(&dev.run(&["dev", "up"]));
     dev.wait_status("healthy", |code, _| code == 0);

@@ -145,9 +145,13 @@ impl Storage {
     fn read_export(&mut self, now: Instant, read: ExportRead) -> Result<(), Code> {
         let (offset, length) = read.ranges.span().ok_or(Code::Malformed)?;
         let place = Position { segment: read.ranges.segment, offset };
-        let is_kept = place.segment >= self.use_export(now, read.export)?.oldest_segment
-            && self.space.segments.contains_key(&place.segment);
-        if !is_kept || self.writer.readable(place, length) < length {
+        let oldest_segment = self.use_export(now, read.export)?.oldest_segment;
+        let exists = self.space.segments.contains_key(&place.segment);
+        if !exists && self.scrubber.known_damage().any(|it| it == place.segment) {
+            return Err(Code::Corrupt);
+        }
+        if !exists || place.segment < oldest_segment || self.writer.readable(place, length) < length
+        {
             return Err(Code::State);
         }
         let waiting =
