@@ -790,6 +790,8 @@ fn a_replica_without_its_state_finds_the_messages_that_all_others_lack() {
         start_all(&mut cluster);
         assert!(cluster.node(NodeId(3)).shards().iter().any(Shard::is_damaged));
         cluster.until("ready", Duration::from_secs(60), |cluster| {
+            let said = format!("{:?}", cluster.node(NodeId(3)).damage());
+            assert!(!(has_them && said.contains("no replica that answers")), "{said}");
             (1..=3).all(|node| cluster.node(NodeId(node)).report().ready)
         });
         cluster.pass(Duration::from_secs(20));

@@ -452,7 +452,7 @@ pub(crate) fn lacking(this: &NodeView<'_>) -> Option<Problem> {
     let meaning = match shards.all(|it| it.is_only_copy() || it.lacks().is_none()) {
         true => "there is no other replica; a missing message holds up those that must follow it",
         false => {
-            "data that other replicas have is repaired automatically; a missing message holds up those that must follow it"
+            "data that other replicas have is repaired automatically, also what one of them still finds in its log; a missing message holds up those that must follow it"
         }
     };
     (!damage.is_empty()).then(|| Problem {
@@ -460,7 +460,7 @@ pub(crate) fn lacking(this: &NodeView<'_>) -> Option<Problem> {
         node: Some(this.context.me()),
         what: format!("had damage on its disk: {}", lacks.collect::<Vec<_>>().join("; ")),
         meaning: meaning.to_owned(),
-        action: "check the disk, and start any other nodes that hold the shard; if no node has a message any more, put back an intact copy of its file, which `swarmmq events` names, or restore a backup; or give it up: `swarmmq group ls ADDRESS` says how for each group (docs/operate/damaged-disks.md)"
+        action: "check the disk, and start any other nodes that hold the shard; if no node has a message any more, put back an intact copy of its file, which `swarmmq events` names, or restore a backup; or, once no node asks or searches any more, give it up: `swarmmq group ls ADDRESS` says how for each group (docs/operate/damaged-disks.md)"
             .to_owned(),
     })
 }

@@ -109,6 +109,11 @@ impl MissingPayloads {
         self.in_vain > 2 * others
     }
 
+    /// Whether each of the `others` had its round, and the latest ones brought nothing.
+    pub(super) fn has_asked_all(&self, others: usize) -> bool {
+        self.in_vain >= others.max(1)
+    }
+
     /// When to send the next request. `None`: nothing is missing.
     pub(super) fn next_wake(&self) -> Option<Instant> {
         (self.count() > 0).then_some(self.retry_at)

@@ -109,6 +109,9 @@ impl Shard {
             let which = || self.describe_missing().join(", ");
             let whose = match self.is_hopeless() {
                 _ if self.is_salvaging() => ", for which it searches its log".to_owned(),
+                _ if self.needs_salvage() => {
+                    ", for which it asks any other replicas, and then searches its log".to_owned()
+                }
                 true => format!(", which no replica that answers has either: {}", which()),
                 false if self.has_given_up() => format!(": {}", which()),
                 false => String::new(),

@@ -38,11 +38,13 @@ impl Shard {
         !matches!(self.repair.salvage, Progress::Done) && self.state.hole_count() > 0
     }
 
-    /// Begins the search once the other replicas were asked in vain.
+    /// Begins the search once each other replica was asked.
     pub(super) fn advance_salvage(&mut self) {
         if self.state.hole_count() == 0 && self.repair.gaps.is_none() {
             self.repair.salvage = Progress::Done;
-        } else if matches!(self.repair.salvage, Progress::Pending) && self.has_asked_in_vain() {
+        } else if matches!(self.repair.salvage, Progress::Pending)
+            && self.repair.missing.has_asked_all(self.others().len())
+        {
             let mut wanted: BTreeMap<u32, Vec<_>> = BTreeMap::new();
             for (address, offset) in self.state.holes() {
                 let crc = self.state.hole(&address, offset).expect("it is listed").crc;
