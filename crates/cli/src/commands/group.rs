@@ -381,6 +381,9 @@ async fn seek(
             messages(more)
         ));
     }
+    if info.delayed > 0 {
+        note(format!("no seek skips what is not due yet: {}", messages(info.delayed)));
+    }
     if !dry_run {
         if skipped > 0 {
             discard.allow(skip.clone()).await?;

@@ -133,7 +133,7 @@ fn hint(error: &Error) -> String {
         }
         Error::Keyring { .. } => "use the client.keyring of this cluster; `swarmmq keys ls` lists the keys of a keyring",
         Error::LeaseLost => {
-            "if this client was paused or cut off for longer than the lease, raise it: `swarmmq address set ADDRESS --lease TIME`; for very long work, raise the setting consumer.lease_max"
+            "a seek or a purge ends leases too (`swarmmq events`); if this client was paused or cut off for longer than the lease, raise it: `swarmmq address set ADDRESS --lease TIME`; for very long work, raise the setting consumer.lease_max"
         }
         Error::Closed => "run the command again",
         _ => "",
