@@ -845,6 +845,13 @@ fn a_log_that_is_too_long_for_a_survey_after_each_batch_is_freed_by_a_purge() {
     let (mut cluster, mut sender, node) = (healthy(1), Sender::new(1), NodeId(1));
     fill(&mut cluster, &mut sender, "a", 1200);
     assert!(cluster.node(node).storage.segments() > 128);
+    cluster.pass(NAMED_WITHIN);
+    // A survey that is postponed happens later, also without further progress.
+    let now = cluster.now.monotonic;
+    let Node { storage, context, .. } = cluster.node(node);
+    (0..2).for_each(|_| assert_eq!(storage.clean(now, &mut context.shards, false), [0; 0]));
+    storage.take_changed(now);
+    assert!(!storage.take_changed(now) && storage.take_changed(now + Duration::from_millis(10)));
     let (address, client) = (Address::parse("a").unwrap(), cluster.connect(node));
     let purge = AdminRequest::AddressPurge { address, dry_run: false };
     cluster.request(client, &Frame::Admin(Admin(purge)));

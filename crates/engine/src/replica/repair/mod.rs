@@ -374,7 +374,7 @@ impl Shard {
     }
 
     /// Marks the payload of a message as missing. Other replicas are asked for it, then the disk is
-    /// read again. If no replica has it, the queue waits at this message until an operator decides.
+    /// read again. If no replica has it, it waits for an operator, with those that must follow it.
     pub(super) fn lose(&mut self, address: &Address, offset: Offset) {
         self.cache.distrust();
         let message = self.state.queues.get(address).and_then(|queue| queue.stored(offset.0));
