@@ -1,10 +1,9 @@
 #!/usr/bin/env python3
-"""Shows on a small machine what threads gain on a large one: threads.py [OPTIONS] PROGRAM
+"""Shows on a small machine what I/O threads gain on a large one: threads.py [OPTIONS] PROGRAM
 
-The event loop, the disk's thread, each I/O thread and each worker of every node get a small share
-of a processor each, which stands for one of their own. A cluster with I/O threads and one without
-take turns; with --workers, both have I/O threads and only one has further workers.
-It needs root and control groups of version 1.
+The event loop, the disk's thread and each I/O thread of every node get a small share of a
+processor each, which stands for one of their own. A cluster with I/O threads and one without take
+turns. It needs root and control groups of version 1.
 """
 
 import argparse
@@ -19,14 +18,13 @@ from by_turns import Cluster, share, summary
 def throttle(stack, pid, percent):
     for thread in Path(f"/proc/{pid}/task").iterdir():
         name = (thread / "comm").read_text()
-        if thread.name == str(pid) or name.startswith(("io-", "disk", "worker-")):
+        if thread.name == str(pid) or name.startswith(("io-", "disk")):
             (share(stack, thread.name, percent) / "tasks").write_text(thread.name)
 
 
 def main():
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--threads", type=int, default=3)
-    parser.add_argument("--workers", type=int)
     parser.add_argument("--order", default="total")
     parser.add_argument("--addresses", type=int, default=1, help="each has a load of its own")
     parser.add_argument("--load", default="--in-flight 1024", help="options for `bench e2e`")
@@ -39,9 +37,7 @@ def main():
     with contextlib.ExitStack() as groups, contextlib.ExitStack() as stack:
         results = {}
         load = (arguments.rate, arguments.order, arguments.load, arguments.addresses)
-        fewer = (arguments.threads if arguments.workers else 0, 1)
-        for threads, workers in [fewer, (arguments.threads, arguments.workers or 1)]:
-            os.environ["SWARMMQ_WORKERS"] = str(workers)
+        for threads in [0, arguments.threads]:
             os.environ["SWARMMQ_IO_THREADS"] = str(threads)
             directory = stack.enter_context(tempfile.TemporaryDirectory())
             cluster = Cluster(arguments.program, directory, arguments.nodes)

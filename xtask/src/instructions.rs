@@ -31,8 +31,8 @@ const SEED: &str = "1";
 const PATHS: &[(&str, &str)] = &[
     ("whole run", "swarmmq_sim::run::run"),
     ("node input", "swarmmq_engine::node::Node::handle"),
-    ("node output", "swarmmq_engine::node::Node::flush_with"),
-    ("shard output", "swarmmq_engine::replica::set::Shards::flush"),
+    ("node output", "swarmmq_engine::node::Node::flush"),
+    ("shard output", "swarmmq_engine::replica::Shard::flush"),
     ("consensus round", "swarmmq_engine::raft::consensus::Consensus::round"),
     ("apply committed events", "swarmmq_engine::queues::state::State::apply"),
     ("delivery", "swarmmq_engine::replica::Shard::deliver"),

@@ -59,7 +59,6 @@ use crate::{
     service,
     shutdown::{DRAIN_TIME_MAX, WAKER, Watch},
     tls::{Certificates, Failures},
-    workers::Workers,
 };
 
 const LISTENER: Token = Token(0);
@@ -146,7 +145,6 @@ pub(crate) fn run(
     let mut event_loop = EventLoop {
         journal: JournalThread::start(&config.data, waker()).map_err(internal)?,
         io_threads: IoThreads::start(config.io_threads, waker()).map_err(internal)?,
-        workers: Workers::start(config.workers).map_err(internal)?,
         requests: shared.connect(waker()),
         audit: AuditLog::new(&config.data, config.node),
         watch,
@@ -268,7 +266,6 @@ struct EventLoop<'a> {
     node: Node,
     links: BTreeMap<usize, Link<Socket>>,
     io_threads: IoThreads,
-    workers: Workers,
     buffers: Buffers,
     buffer_bytes_max: usize,
     next_connection: usize,
@@ -398,7 +395,6 @@ impl EventLoop<'_> {
             advertised = %self.config.ports.advertised.client,
             node = self.config.node.0,
             boot = self.identity.boot,
-            workers = self.config.workers,
             io_threads = self.config.io_threads,
             "listening"
         );
@@ -877,7 +873,7 @@ impl EventLoop<'_> {
             if self.node.is_measurement_due(now) {
                 self.node.handle(now, Input::ProcessorTime(clock::processor_time()));
             }
-            self.node.flush_with(now, &mut effects, &|jobs| self.workers.run(jobs));
+            self.node.flush(now, &mut effects);
             if tracing::enabled!(target: "digests", tracing::Level::TRACE) {
                 self.log_digests(&effects.touched);
             }

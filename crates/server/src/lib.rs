@@ -38,7 +38,6 @@ mod restore;
 mod service;
 mod shutdown;
 mod tls;
-mod workers;
 
 use std::{fmt, path::Path, time::Duration};
 
@@ -71,7 +70,6 @@ use self::{
 pub use swarmmq_engine::routing::replay;
 
 pub use self::{
-    config::THREADS_MAX,
     journal::JournalReader,
     keyring::is_exposed,
     restore::{RestorePlan, RestoredDisk},

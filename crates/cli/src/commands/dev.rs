@@ -56,9 +56,6 @@ pub(crate) enum DevCommand {
         /// Number of shards of a new cluster [default: 16]
         #[arg(long, value_parser = clap::value_parser!(u32).range(1..=i64::from(SHARDS_MAX)))]
         shards: Option<u32>,
-        /// Threads of each node that work on shards [default: as before, or 1 to 8 by CPUs]
-        #[arg(long, value_parser = clap::value_parser!(u16).range(1..=swarmmq_server::THREADS_MAX as i64))]
-        workers: Option<u16>,
         /// Create the cluster from the backups in this directory, or s3://BUCKET/PREFIX
         #[arg(long, value_name = "LOCATION", requires = "keys_from", conflicts_with = "shards")]
         restore: Option<String>,
@@ -132,7 +129,6 @@ pub(crate) fn run(command: &DevCommand, as_json: bool) -> Outcomes<u8> {
             zones,
             insecure_plaintext,
             shards,
-            workers,
             restore,
             at,
             keys_from,
@@ -150,7 +146,6 @@ pub(crate) fn run(command: &DevCommand, as_json: bool) -> Outcomes<u8> {
                 Make {
                     insecure_plaintext: *insecure_plaintext,
                     shards: *shards,
-                    workers: *workers,
                     backup,
                     zones,
                     is_relayed: false,

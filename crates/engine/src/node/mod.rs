@@ -80,7 +80,6 @@ pub use crate::{
         io::Confirmed,
     },
     metric::Metric,
-    replica::job::Job,
     reports::metric_values::Report,
 };
 pub use crate::{
@@ -731,16 +730,10 @@ impl Node {
     /// Collects the effects of a burst of inputs. All log records share one batch, all frames of a
     /// connection one write.
     pub fn flush(&mut self, now: Now, out: &mut Effects) {
-        self.flush_with(now, out, &|_| {});
-    }
-
-    /// Like [`Node::flush`], with the same effects. `workers` can [run](Job::run) any of the jobs
-    /// that it gets, in any order or at once. The calling thread runs the others afterwards.
-    pub fn flush_with(&mut self, now: Now, out: &mut Effects, workers: &dyn Fn(&mut [Job<'_>])) {
         self.keep_time(now);
         self.context.shards.mark_due(self.context.now.monotonic);
         self.tick(out);
-        self.flush_shards(out, workers);
+        self.flush_shards(out);
         self.leader.note_moves(&self.context);
         self.announce();
         self.write(out);
@@ -918,53 +911,20 @@ impl Node {
     }
 
     /// Lets every changed shard decide, until none has changed.
-    fn flush_shards(&mut self, out: &mut Effects, workers: &dyn Fn(&mut [Job<'_>])) {
+    fn flush_shards(&mut self, out: &mut Effects) {
         for _ in 0..ROUNDS_MAX {
             self.leader.release_acks(&mut self.context);
             let Some(round) = self.context.shards.next_round() else { break };
             let cx = &mut self.context;
             cx.shards.serve_claims(self.clocks.stamp(cx.now), &mut self.leader.credits);
-            self.flush_together(round, out, workers);
-            self.flush_together([self.context.shards.cluster()], out, workers);
+            for shard in round {
+                if self.context.shards.take_changed(shard) {
+                    out.touched.push(self.context.shards[shard].id());
+                    self.flush_shard(shard);
+                    self.run();
+                }
+            }
         }
-    }
-
-    /// Flushes those of `shards` that have changed. No action runs before the work of all is passed
-    /// on, so no response can overtake what a shard has decided earlier.
-    fn flush_together(
-        &mut self,
-        shards: impl IntoIterator<Item = ShardIndex>,
-        out: &mut Effects,
-        workers: &dyn Fn(&mut [Job<'_>]),
-    ) {
-        let changed = shards.into_iter().filter(|it| self.context.shards.take_changed(*it));
-        let mut changed = Vec::from_iter(changed.map(|index| (index, Work::default())));
-        if changed.is_empty() {
-            return;
-        }
-        changed.iter().for_each(|(index, _)| self.follow_format(*index));
-        let now = self.clocks.stamp(self.context.now);
-        let shared = (&mut self.storage.writer, &mut self.leader.credits);
-        if self.context.shards.flush(now, &mut changed, shared, workers) {
-            self.storage.mark_changed();
-        }
-        let (mut has_lost_state, is_cluster) =
-            (false, changed[0].0 == self.context.shards.cluster());
-        for (index, work) in changed {
-            out.touched.push(self.context.shards[index].id());
-            self.pass_on(index, work);
-            has_lost_state |= self.context.shards[index].has_lost_state();
-        }
-        if has_lost_state && !self.context.disk.has_stopped {
-            self.lost_disk = true;
-            self.disk_failed(
-                "the disk has lost what it had stored: it can only come back as a new one",
-            );
-        }
-        if is_cluster {
-            self.cluster_shard_flushed();
-        }
-        self.run();
     }
 
     /// Makes the disk record the data format of a shard before anything in it. A build that does
@@ -978,9 +938,18 @@ impl Node {
         }
     }
 
-    /// Gives the components what a flush of a shard has for them.
-    fn pass_on(&mut self, index: ShardIndex, mut work: Work) {
+    fn flush_shard(&mut self, index: ShardIndex) {
+        self.follow_format(index);
         let cx = &mut self.context;
+        let mut work = Work::default();
+        let extent = cx.shards[index].extent();
+        let stamped = self.clocks.stamp(cx.now);
+        let (log, credits) = (&mut self.storage.writer, &mut self.leader.credits);
+        cx.shards.quiet_mut(index).flush(stamped, log, credits, &mut work);
+        if cx.shards[index].extent() != extent {
+            self.storage.mark_changed();
+        }
+        cx.shards.flushed(index);
         for body in cx.shards.quiet_mut(index).take_events() {
             self.trials.note(&body);
             self.history.record(cx, body);
@@ -1000,15 +969,24 @@ impl Node {
         self.placement.shard_changed(cx, index);
         self.forwarding.follow_own_shard(cx, index);
         self.leader.carry_out(cx, index, work);
+        if cx.shards[index].has_lost_state() && !cx.disk.has_stopped {
+            self.lost_disk = true;
+            self.disk_failed(
+                "the disk has lost what it had stored: it can only come back as a new one",
+            );
+        }
+        if index == self.context.shards.cluster() {
+            let applied = self.context.shards[index].state().applied;
+            if std::mem::replace(&mut self.followed, applied) != applied {
+                self.follow_settings();
+                self.follow_format(index);
+            }
+            self.cluster_shard_flushed();
+        }
     }
 
     /// The metadata of the cluster may have changed.
     fn cluster_shard_flushed(&mut self) {
-        let applied = self.context.shards.cluster_shard().state().applied;
-        if std::mem::replace(&mut self.followed, applied) != applied {
-            self.follow_settings();
-            self.follow_format(self.context.shards.cluster());
-        }
         self.clocks.know(&self.members());
         join::keep_own_entry(&mut self.context);
         self.clients.cluster_changed(&mut self.context);

@@ -17,7 +17,6 @@ pub mod delivery;
 #[cfg(test)]
 mod expiry_tests;
 mod force_quorum;
-pub(crate) mod job;
 mod log_clock;
 mod proposals;
 mod removal_counts;
@@ -65,7 +64,7 @@ use crate::{
     bug::{Bug, Bugs},
     encoding::Trailing,
     latency::Latency,
-    log::Position,
+    log::{Position, Writer},
     outcome::{Outcome, Placed, PlacedRun},
     queues::{
         clock::{Doubt, Logged},
@@ -564,7 +563,7 @@ impl Shard {
         self.end_term(Code::LogStopped, work);
     }
 
-    /// When a flush has work to do without new input.
+    /// When [`Shard::flush`] has work to do without new input.
     pub fn next_wake(&self) -> Option<Instant> {
         if self.is_stopped() {
             return None;
@@ -574,6 +573,35 @@ impl Shard {
         let receiver = self.snapshot_receiver.as_ref().map(SnapshotReceiver::next_wake);
         let wakes = [group, aging, receiver, self.delivery.next_wake(), self.repair_wake()];
         wakes.into_iter().flatten().min()
+    }
+
+    /// Does all work that is possible now: proposes pushed events, appends records, applies
+    /// committed entries and delivers messages.
+    pub fn flush(&mut self, now: Now, log: &mut Writer, credits: &mut Credits, work: &mut Work) {
+        if self.is_stopped() {
+            return;
+        }
+        self.retire(log, work);
+        self.pass_time(now, work);
+        self.repair(now, work);
+        self.advance_snapshot_receiver(now, log, work);
+        // Applied events can lead to new ones, which go into the same batch.
+        self.deliver(now, credits, work);
+        loop {
+            let applied = self.state.applied;
+            self.propose_pushed(now, work);
+            if self.is_serving() {
+                self.group.mark_membership();
+            }
+            self.rounds(now, log, work);
+            if self.state.applied == applied || !self.delivery.is_serving() {
+                break;
+            }
+            self.deliver(now, credits, work);
+        }
+        if cfg!(debug_assertions) && self.state.applied.is_multiple_of(64) {
+            self.state.check();
+        }
     }
 
     /// What the log said about the time when it was read. Valid until this replica leads.

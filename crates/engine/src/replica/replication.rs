@@ -24,7 +24,7 @@ use crate::{
         state::State,
     },
     raft::{
-        consensus::{LogEntry, Round},
+        consensus::LogEntry,
         group::Step,
         membership::{Change, Membership, Placement, node_of},
     },
@@ -241,50 +241,35 @@ impl Shard {
 
     /// Writes and applies what the consensus group has for this replica.
     pub(super) fn rounds(&mut self, now: Now, log: &mut Writer, work: &mut Work) {
-        while let Some(round) = self.write_round(now, log, work) {
-            self.apply_round(now, round, work);
+        while let Some(round) = self.group.round() {
+            self.follow_term(work);
+            if let Some(mark) = &round.snapshot {
+                self.install(now, mark, log, work);
+            }
+            self.state.chunk_size = ChunkSize::for_segments(log.segment_bytes());
+            if let Some(hard) = round.hard {
+                self.records.append_hard(hard, log);
+            }
+            for entry in round.entries {
+                let place = self.records.append(&entry, log);
+                self.replaced(entry.index);
+                self.cache.wrote(place, entry.data);
+            }
+            for entry in round.committed {
+                // Entries blocked by damage are returned again once another replica's state is
+                // installed.
+                if !self.is_blocked(entry.index) {
+                    self.apply(now, &entry, work);
+                }
+            }
+            let waits = round.must_sync && !self.bugs.has(Bug::AckBeforeSync);
+            if waits {
+                work.rounds.push(round.number);
+            }
+            self.group.round_written(round.number, waits);
         }
         self.follow_term(work);
         self.group.take_messages(&mut work.messages);
-    }
-
-    /// Appends the records of the next round. Only [`Shard::apply_round`] may follow.
-    pub(super) fn write_round(
-        &mut self,
-        now: Now,
-        log: &mut Writer,
-        work: &mut Work,
-    ) -> Option<Round> {
-        let mut round = self.group.round()?;
-        self.follow_term(work);
-        if let Some(mark) = &round.snapshot {
-            self.install(now, mark, log, work);
-        }
-        self.state.chunk_size = ChunkSize::for_segments(log.segment_bytes());
-        if let Some(hard) = round.hard {
-            self.records.append_hard(hard, log);
-        }
-        for entry in std::mem::take(&mut round.entries) {
-            let place = self.records.append(&entry, log);
-            self.replaced(entry.index);
-            self.cache.wrote(place, entry.data);
-        }
-        Some(round)
-    }
-
-    pub(super) fn apply_round(&mut self, now: Now, round: Round, work: &mut Work) {
-        for entry in round.committed {
-            // Entries blocked by damage are returned again once another replica's state is
-            // installed.
-            if !self.is_blocked(entry.index) {
-                self.apply(now, &entry, work);
-            }
-        }
-        let waits = round.must_sync && !self.bugs.has(Bug::AckBeforeSync);
-        if waits {
-            work.rounds.push(round.number);
-        }
-        self.group.round_written(round.number, waits);
     }
 
     /// Applies a committed entry.

@@ -12,8 +12,8 @@ use swarmmq_protocol::{
     time::Instant,
 };
 
-use super::{Shard, Work, credit::Credits, job::Job};
-use crate::{log::Writer, queues::line::PATTERN, time::Now};
+use super::{Shard, credit::Credits};
+use crate::{queues::line::PATTERN, time::Now};
 
 /// A shard that this node has. It stays the same when shards are added.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -190,36 +190,15 @@ impl Shards {
         self.wakes.iter().flatten().min().copied()
     }
 
-    /// Does all work that is possible now in these shards, and collects it. They use the log and
-    /// the credit in the given order. Returns whether an
-    /// [extent](Shard::extent) has changed.
-    #[inline(never)] // `cargo x instructions` counts it.
-    pub(crate) fn flush(
-        &mut self,
-        now: Now,
-        shards: &mut [(ShardIndex, Work)],
-        (log, credits): (&mut Writer, &mut Credits),
-        workers: &dyn Fn(&mut [Job<'_>]),
-    ) -> bool {
-        let extents = Vec::from_iter(shards.iter().map(|(index, _)| self[*index].extent()));
-        let mut free = Vec::from_iter(self.all.iter_mut().map(Some));
-        let mut jobs = Vec::with_capacity(shards.len());
-        for (index, work) in shards.iter_mut() {
-            let at = index.among(free.len());
-            let shard = free[at].take().expect("a round has each shard once");
-            jobs.extend(Job::begin((shard, work), now, log, credits));
-        }
-        workers(&mut jobs);
-        jobs.into_iter().for_each(|job| job.finish(log, credits));
-        for (index, _) in shards.iter() {
-            let at = self.position(*index);
-            self.wakes[at] = self.all[at].next_wake();
-        }
-        shards.iter().zip(extents).any(|((index, _), extent)| self[*index].extent() != extent)
+    /// The shard at `index` was flushed.
+    pub(crate) fn flushed(&mut self, index: ShardIndex) {
+        let at = self.position(index);
+        self.wakes[at] = self.all[at].next_wake();
     }
 
-    /// The order in which this round looks at data shards; `None`: no shard has changed. Consumers'
-    /// credit goes to the shard that comes first, so each data shard is the first one in its turn.
+    /// The order in which this round looks at shards; `None`: none has changed. Consumers' credit
+    /// goes to the shard that comes first, so each data shard is the first one in its turn. The
+    /// cluster's own shard is always the last.
     pub(crate) fn next_round(&mut self) -> Option<impl Iterator<Item = ShardIndex> + use<>> {
         if !self.changed.contains(&true) {
             return None;
@@ -230,7 +209,7 @@ impl Shards {
         // grants of credit. A plain rotation does not (Fibonacci hashing; Knuth, volume 3, 6.4).
         let fraction = u64::from(self.rounds.wrapping_mul(0x9e37_79b9));
         let first = ((fraction * count as u64) >> 32) as usize;
-        Some((first..count).chain(0..first).map(ShardIndex))
+        Some((first..count).chain(0..first).map(ShardIndex).chain([ShardIndex::CLUSTER]))
     }
 
     /// Spends credit on the messages that wait for it in the changed shards, before the round

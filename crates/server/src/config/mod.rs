@@ -31,7 +31,7 @@ pub(crate) use self::{limits::Limits, reload::ConfigFile};
 
 /// All sections and keys of `node.toml`.
 const KNOWN_KEYS: &[(&str, &[&str])] = &[
-    ("node", &["id", "data", "roles", "keyring", "zone", "weight", "io_threads", "workers"]),
+    ("node", &["id", "data", "roles", "keyring", "zone", "weight", "io_threads"]),
     ("listen", &["client", "peer", "gossip", "admin", "insecure_plaintext", "metrics_token_file"]),
     ("advertise", &["client", "peer", "gossip"]),
     ("limits", &["client_connections", "cache_mib", "disk_reserve_mib", "memory_mib"]),
@@ -86,7 +86,6 @@ struct NodeSection {
     zone: Option<String>,
     weight: Option<u32>,
     io_threads: Option<u32>,
-    workers: Option<u32>,
 }
 
 #[derive(Deserialize)]
@@ -116,8 +115,6 @@ pub(crate) struct NodeConfig {
     pub(crate) zone: Option<Zone>,
     pub(crate) weight: u16,
     pub(crate) io_threads: usize,
-    /// The event loop is one of them.
-    pub(crate) workers: usize,
     pub(crate) ports: Ports,
     /// File with the token that `/metrics` asks for. `None`: it asks for none.
     pub(crate) metrics_token_file: Option<PathBuf>,
@@ -183,7 +180,6 @@ impl NodeConfig {
             zone: zone(file.node.zone)?,
             weight: weight(file.node.weight)?,
             io_threads: io_threads(file.node.io_threads)?,
-            workers: workers(file.node.workers)?,
             ports,
             metrics_token_file: file.listen.metrics_token_file.map(|path| folder.join(path)),
             seeds: Vec::new(),
@@ -317,45 +313,23 @@ fn zone(in_file: Option<String>) -> Result<Option<Zone>, StartError> {
     })
 }
 
-/// Most threads of one kind.
-pub const THREADS_MAX: usize = 64;
-
-/// Limits of the control group count.
-fn processors() -> usize {
-    std::thread::available_parallelism().map_or(1, usize::from)
-}
-
-/// By default one for each processor beyond those of the event loop and the disk.
+/// The number in the file or the environment, or else one for each processor beyond those of the
+/// event loop and the disk. Limits of the control group count.
 fn io_threads(in_file: Option<u32>) -> Result<usize, StartError> {
     /// More than one event loop keeps busy.
     const DEFAULT_MAX: usize = 4;
-    let given = thread_count(("node.io_threads", "SWARMMQ_IO_THREADS"), in_file, 0)?;
-    Ok(given.unwrap_or_else(|| processors().saturating_sub(2).min(DEFAULT_MAX)))
-}
-
-/// By default one for every two processors. The others are for sockets and the disk.
-fn workers(in_file: Option<u32>) -> Result<usize, StartError> {
-    /// More than one event loop keeps busy.
-    const DEFAULT_MAX: usize = 8;
-    let given = thread_count(("node.workers", "SWARMMQ_WORKERS"), in_file, 1)?;
-    Ok(given.unwrap_or_else(|| (processors() / 2).clamp(1, DEFAULT_MAX)))
-}
-
-/// The number in the file, or else in the environment.
-fn thread_count(
-    (key, variable): (&str, &str),
-    in_file: Option<u32>,
-    least: usize,
-) -> Result<Option<usize>, StartError> {
-    let (source, text) = match (in_file, std::env::var_os(variable).filter(|it| !it.is_empty())) {
-        (Some(number), _) => (key, number.to_string()),
-        (None, Some(text)) => (variable, text.to_string_lossy().into_owned()),
-        (None, None) => return Ok(None),
+    const MAX: usize = 64;
+    let variable = std::env::var_os("SWARMMQ_IO_THREADS").filter(|text| !text.is_empty());
+    let (source, text) = match (in_file, variable) {
+        (Some(number), _) => ("node.io_threads", number.to_string()),
+        (None, Some(text)) => ("SWARMMQ_IO_THREADS", text.to_string_lossy().into_owned()),
+        (None, None) => {
+            let processors = std::thread::available_parallelism().map_or(1, usize::from);
+            return Ok(processors.saturating_sub(2).min(DEFAULT_MAX));
+        }
     };
-    let number = text.parse().ok().filter(|number| (least..=THREADS_MAX).contains(number));
-    number.map(Some).ok_or_else(|| {
-        let hint = format!("use a number from {least} to {THREADS_MAX}");
-        StartError::config(format!("{source} is {text}"), hint)
+    text.parse().ok().filter(|number| *number <= MAX).ok_or_else(|| {
+        StartError::config(format!("{source} is {text}"), format!("use a number from 0 to {MAX}"))
     })
 }
 

@@ -137,8 +137,6 @@ pub struct Plan {
     /// Whether a voter dies soon after its vote and returns out of reach of that candidate, so that
     /// another candidate asks it for a vote too.
     pub kills_voters: bool,
-    /// Workers of each node. Their number must change no result.
-    pub workers: usize,
     /// Share of the datagrams between nodes that are lost, in 1,000.
     pub datagram_loss_permille: u64,
     /// Longest fault phase, whatever was sent, in nanoseconds.
@@ -212,7 +210,6 @@ impl Plan {
             torn_writes: faults.chance(800),
             corrupt_disks_max: 2,
             kills_voters: false,
-            workers: 1 + (seed % 4) as usize,
             datagram_loss_permille: [0, 1, 10, 100, 300][rng.below(5) as usize],
             chaos_time_max: CHAOS_TIME_MAX,
             faults: draw_faults(&mut faults, many),

@@ -276,13 +276,7 @@ impl Swarm {
             ticks.retain(|(at, _)| at + SLOW_TICK_KEPT > self.at);
         }
         let mut effects = Effects::default();
-        // The last worker is the fastest, and the event loop the slowest.
-        let workers = self.plan.workers;
-        node.flush_with(now, &mut effects, &|jobs| {
-            for worker in (1..workers).rev() {
-                jobs.iter_mut().skip(worker).step_by(workers).for_each(|job| job.run());
-            }
-        });
+        node.flush(now, &mut effects);
         self.check_node(host, &node, &effects.touched);
         self.check_formats(host, &node);
         self.check_scrubbed(host, &node);

@@ -397,23 +397,6 @@ fn write_config(
     fs::write(&node.config, text).map_err(|error| local(folder, &error))
 }
 
-/// The `node.toml` of a node with this number of workers. `None`: it has that number.
-pub(super) fn with_workers(node: &Node, workers: u16) -> Outcomes<Option<String>> {
-    let failure = |why: &dyn std::fmt::Display| {
-        let what = format!("cannot set node.workers in {}: {why}", node.config.display());
-        Failure::local(what, "edit that file, and omit --workers")
-    };
-    let text = fs::read_to_string(&node.config).map_err(|error| failure(&error))?;
-    let (mut lines, wanted) = (Vec::from_iter(text.lines()), format!("workers = {workers}"));
-    if lines.contains(&wanted.as_str()) {
-        return Ok(None);
-    }
-    lines.retain(|line| line.split('=').next().map(str::trim) != Some("workers"));
-    let section = lines.iter().position(|line| line.starts_with("[node]"));
-    lines.insert(section.ok_or_else(|| failure(&"it has no line [node]"))? + 1, &wanted);
-    Ok(Some(lines.join("\n") + "\n"))
-}
-
 /// Whether the `node.toml` of a node has these roles.
 pub(crate) fn has_roles(node: &Node, roles: &[&str]) -> bool {
     fs::read_to_string(&node.config).is_ok_and(|text| text.contains(&roles_line(roles)))

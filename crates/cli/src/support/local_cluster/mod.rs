@@ -29,13 +29,12 @@ pub(crate) use self::{
     temporary::Temporary,
 };
 
-/// Options for a new cluster. Only `workers` changes an existing one.
+/// Options that only apply to a new cluster.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Make<'a> {
     pub(crate) backup: Option<Backup<'a>>,
     pub(crate) insecure_plaintext: bool,
     pub(crate) shards: Option<u32>,
-    pub(crate) workers: Option<u16>,
     /// Zone of each node, or none at all.
     pub(crate) zones: &'a [Zone],
     /// The caller's relay has the client, peer and gossip ports of each node, and the node listens
@@ -103,28 +102,9 @@ pub(crate) fn up(
         let (cluster, ports) = Cluster::make(directory, nodes, base_port, roles, make)?;
         (cluster, Some(ports))
     };
-    if let Some(workers) = make.workers {
-        set_workers(&cluster, workers)?;
-    }
     let all: Vec<u16> = cluster.nodes.iter().map(|node| node.id).collect();
     start_nodes(directory, &mut cluster, &all)?;
     Ok(cluster)
-}
-
-/// Writes `node.workers` for all nodes. Fails if a running one has another number.
-fn set_workers(cluster: &Cluster, workers: u16) -> Outcomes<()> {
-    let mut changes = Vec::new();
-    for node in &cluster.nodes {
-        let Some(text) = directory::with_workers(node, workers)? else { continue };
-        if node.pid.is_some() {
-            return Err(Failure::usage(
-                format!("node {} runs without --workers {workers}; nothing was changed", node.id),
-                "run `swarmmq dev down` first, which keeps the messages",
-            ));
-        }
-        changes.push((&node.config, text));
-    }
-    changes.iter().try_for_each(|(path, text)| fs::write(path, text).map_err(|it| local(path, &it)))
 }
 
 /// Fails unless there is one zone for each node, the one that it has if it exists, or none at all.
