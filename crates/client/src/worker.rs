@@ -387,11 +387,9 @@ impl Jobs {
     }
 }
 
-/// Fails if the cluster refuses settlements, because the worker could then complete no job.
 fn on_settled(settled: Result<(MessageId, Result<(), Error>), JoinError>) -> Result<(), Error> {
     match settled.map_err(|_| Error::cut_off())? {
         (_, Ok(())) => Ok(()),
-        (_, Err(error @ Error::Failed { .. })) => Err(error),
         (id, Err(error)) => {
             tracing::warn!(%id, %error, "settlement not confirmed; the job may run again");
             Ok(())

@@ -116,9 +116,6 @@ pub enum SettleResult {
     /// The connection broke or the leader changed before the response came, and the consumer no
     /// longer has the message. Most likely it is settled.
     Unknown,
-    /// The principal may not settle here. Nothing was settled, and the consumer still holds the
-    /// message.
-    NotAllowed,
 }
 
 /// Outcome of one settlement, for its caller.
@@ -1014,13 +1011,6 @@ impl Consumer {
                 let ticket = *ticket;
                 self.forget(id);
                 self.resolve(ticket, result);
-            } else if outcome == Outcome::Failed
-                && code == Code::NotAllowed.number()
-                && !*may_be_settled
-            {
-                let ticket = *ticket;
-                message.stage = Stage::WithApplication;
-                self.resolve(ticket, SettleResult::NotAllowed);
             } else {
                 // A transient refusal, or an unknown outcome: send the same settlement again after
                 // a pause.

@@ -283,7 +283,7 @@ impl Pair {
             let settled = self.applied.contains(&ticket);
             match result.unwrap_or_else(|| panic!("the outcome of {offset} was never reported")) {
                 SettleResult::Done => assert!(settled, "{offset} was reported done"),
-                SettleResult::LeaseLost | SettleResult::NotAllowed => {
+                SettleResult::LeaseLost => {
                     assert!(!settled, "{offset} was reported as not settled");
                 }
                 SettleResult::Unknown => {}

@@ -501,18 +501,6 @@ fn a_general_response_to_settlements_applies_to_all_of_them() {
 }
 
 #[test]
-fn a_forbidden_settlement_is_reported_at_once_and_can_be_repeated_later() {
-    let mut rig = Rig::holding(&[1]);
-    let ack = rig.step(Input::Settle(1, Ack, 70));
-    let denied = Input::Outcomes(request(&ack), &[(1, Failed, Some(Code::NotAllowed))]);
-    assert_eq!(rig.step(denied), [Out::Reported(70, SettleResult::NotAllowed)]);
-    let again = rig.step(Input::Settle(1, Ack, 71));
-    assert_settles(&again, &[(1, 5, 1, Ack)]);
-    let reported = rig.step(Input::Outcomes(request(&again), &[(1, Done, None)]));
-    assert_eq!(reported, [Out::Reported(71, SettleResult::Done)]);
-}
-
-#[test]
 fn a_lost_lease_is_unknown_only_if_an_earlier_copy_may_have_settled() {
     let mut rig = Rig::holding(&[1]);
     let ack = rig.step(Input::Settle(1, Ack, 70));

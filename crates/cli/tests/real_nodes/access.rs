@@ -466,7 +466,7 @@ fn a_node_joins_only_with_a_valid_token_which_works_once() {
 }
 
 #[test]
-fn a_worker_that_may_not_settle_ends_at_the_first_refusal() {
+fn a_worker_that_may_not_settle_runs_no_job() {
     let dev = Dev::up();
     ok(&dev.run(&["group", "create", "jobs", "default"]));
     ok(&dev.run(&[
@@ -479,11 +479,7 @@ fn a_worker_that_may_not_settle_ends_at_the_first_refusal() {
         "reader.keyring",
     ]));
     (0..3).for_each(|_| ok(&dev.run(&["send", "jobs", "x"])));
-    let words =
-        ["recv", "jobs", "-n", "3", "--keyring", "reader.keyring", "--exec", "true", "--json"];
-    let worker = dev.run(&words);
-    assert_eq!(worker.status.code(), Some(4), "{worker:?}");
-    let results: Vec<_> =
-        crate::cluster::lines(&worker).into_iter().map(|line| line["result"].clone()).collect();
-    assert_eq!(results, ["refused".into(), Value::Null], "one job, then the error");
+    let worker = dev.run(&["recv", "jobs", "--keyring", "reader.keyring", "--exec", "touch ran"]);
+    fails(&worker, 4, &["settle:jobs"]);
+    assert!(!dev.path("ran").exists());
 }

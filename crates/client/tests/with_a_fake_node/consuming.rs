@@ -292,16 +292,6 @@ async fn a_start_position_for_an_existing_group_is_refused() {
 }
 
 #[tokio::test]
-async fn a_worker_that_may_not_settle_ends_with_that_error() {
-    let mut fixture = start(SubscribeOptions::default()).await;
-    fixture.deliver([0]).await;
-    let working = tokio::spawn(fixture.consumer.run(4, async |_| Ok(())).into_future());
-    let (request, _) = fixture.peer.expect_settle().await;
-    fixture.peer.settled(request, &[(Outcome::Failed, Some(Code::NotAllowed))]).await;
-    assert_eq!(soon(working).await.unwrap().unwrap_err().code(), "not_allowed");
-}
-
-#[tokio::test]
 async fn a_client_that_is_locked_out_ends_its_leases_and_releases_them_if_it_returns() {
     let mut fixture = start(SubscribeOptions::default()).await;
     fixture.deliver([0]).await;

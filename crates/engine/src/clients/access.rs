@@ -18,8 +18,8 @@ use swarmmq_admin::{
     response::AdminResponse,
 };
 use swarmmq_protocol::{
-    error::{Code, Outcome},
-    frame::{Refused, Settle, SettleAction, SettledRun},
+    error::Code,
+    frame::{Pull, Refused, Subscribe},
     handshake::{Auth, Candidates, Proven},
     id::{Address, MessageId, ProducerId, ReplyParts},
     limits::PUBLISH_WINDOW_BYTES,
@@ -180,6 +180,12 @@ impl Rights<'_> {
             || address.and_then(ReplyParts::of).is_some_and(for_replies)
     }
 
+    /// The first verb that is missing to lease messages of `address`. A lease that its holder
+    /// cannot settle would only keep the message from others.
+    fn lacks_to_lease(self, address: &str) -> Option<Verb> {
+        [Verb::Consume, Verb::Settle].into_iter().find(|verb| !self.allows(*verb, Some(address)))
+    }
+
     fn touch(self, address: &str) -> bool {
         Verb::ALL.into_iter().any(|verb| self.allows(verb, Some(address)))
     }
@@ -194,12 +200,6 @@ impl Shards {
     /// Whether a client may administrate the whole cluster.
     pub(crate) fn is_admin(&self, identity: &Identity) -> bool {
         self.rules_of(identity).is_none_or(|rules| rules.allows(Verb::Admin, None))
-    }
-
-    /// Whether a client may not settle at `address`, so that it only gets copies.
-    pub(crate) fn is_observer(&self, identity: &Identity, address: &Address) -> bool {
-        self.rules_of(identity)
-            .is_some_and(|rules| !rules.allows(Verb::Settle, Some(address.as_str())))
     }
 
     /// Rules of a client. `None`: root, which may do everything.
@@ -316,17 +316,6 @@ impl Clients {
     pub(crate) fn may_be(&self, connection: ConnectionId, producer: ProducerId) -> bool {
         let name = self.name_of(connection);
         name.is_none_or(|name| mac::owned_by(name.as_str(), producer) == producer)
-    }
-
-    /// Releasing messages needs only the right to consume. Any other settlement needs the right to
-    /// settle.
-    fn need_of_settle(&self, connection: ConnectionId, settle: &Settle) -> Need<'_> {
-        let subscriber = self.subscription(connection, settle.subscription);
-        let Some(address) = subscriber.and_then(|id| self.address_of(id)) else {
-            return Need::Nothing;
-        };
-        let only_returns = settle.items.iter().all(|item| item.action == SettleAction::Release);
-        Need::Rule(if only_returns { Verb::Consume } else { Verb::Settle }, Some(address))
     }
 
     pub(crate) fn identity_of(&self, connection: ConnectionId) -> &str {
@@ -452,16 +441,9 @@ impl Clients {
         self.rules_of(cx, connection).is_none_or(|rules| rules.allows(Verb::Publish, Some(address)))
     }
 
-    /// Whether `connection` may settle deliveries from `address`.
-    pub(crate) fn may_settle(&self, cx: &Context, connection: ConnectionId, address: &str) -> bool {
-        self.rules_of(cx, connection).is_none_or(|rules| rules.allows(Verb::Settle, Some(address)))
-    }
-
-    /// Whether `connection` may lease messages of `address` with a pull.
-    pub(super) fn may_pull(&self, cx: &Context, connection: ConnectionId, address: &str) -> bool {
-        self.rules_of(cx, connection).is_none_or(|rules| {
-            [Verb::Consume, Verb::Settle].iter().all(|verb| rules.allows(*verb, Some(address)))
-        })
+    /// Whether `connection` may lease messages of `address`, by a subscription or a pull.
+    pub(super) fn may_lease(&self, cx: &Context, connection: ConnectionId, address: &str) -> bool {
+        self.rules_of(cx, connection).is_none_or(|rules| rules.lacks_to_lease(address).is_none())
     }
 
     /// Checks a frame against the rules of its connection. A publish is checked message by message
@@ -492,20 +474,14 @@ impl Clients {
                     Need::Somewhere(Verb::Publish)
                 }
             }
-            Frame::Subscribe(subscribe) => {
-                Need::Rule(Verb::Consume, Some(subscribe.address.as_str()))
+            Frame::Subscribe(Subscribe { address, .. }) | Frame::Pull(Pull { address, .. }) => {
+                let lacking = rules.lacks_to_lease(address.as_str());
+                lacking.map_or(Need::Nothing, |verb| Need::Rule(verb, Some(address.as_str())))
             }
             Frame::Peek(peek) => Need::Rule(Verb::Consume, Some(peek.address.as_str())),
-            Frame::Pull(pull) => {
-                // A lease that its holder cannot settle would only keep the message from others.
-                let address = Some(pull.address.as_str());
-                let may_consume = rules.allows(Verb::Consume, address);
-                Need::Rule(if may_consume { Verb::Settle } else { Verb::Consume }, address)
-            }
             Frame::SettleReceipt(frame) => {
                 Need::Rule(Verb::Settle, Some(frame.receipt.address.as_str()))
             }
-            Frame::Settle(settle) => self.need_of_settle(connection, settle),
             // A producer may take back its own messages.
             Frame::Admin(Admin(AdminRequest::MessageCancel(MessageRef {
                 id, address, ..
@@ -515,6 +491,7 @@ impl Clients {
                 Need::Nothing
             }
             Frame::Admin(request) => need_of_request(&request.0),
+            // Settlements too: a subscription ends with the rules that it needs.
             _ => Need::Nothing,
         };
         let denied = match need {
@@ -547,15 +524,9 @@ impl Clients {
         cx: &mut Context,
         connection: ConnectionId,
         request: u64,
-        frame: &Frame,
         denied: &Denied,
     ) {
         self.audit_denied(cx, connection, denied);
-        if let Frame::Settle(settle) = frame {
-            let (count, outcome) = (settle.items.len() as u16, Outcome::Failed);
-            let runs = vec![SettledRun { count, outcome, code: denied.code.number() }];
-            return self.send(connection, request, &swarmmq_protocol::frame::Settled { runs });
-        }
         let who = self.identity_of(connection);
         let what = match denied.verb {
             ANY_VERB => format!("{who} has no rule for {}", denied.address),
@@ -584,8 +555,8 @@ impl Clients {
 
     /// Enforces changed rules and expired tokens on open connections.
     ///
-    /// Disabling or removing a principal closes its connections. Removing a consume rule ends only
-    /// the subscriptions that needed it.
+    /// Disabling or removing a principal closes its connections. Removing a rule ends only the
+    /// subscriptions that needed it.
     pub(crate) fn enforce_access(&mut self, cx: &mut Context) {
         let (mut ended, mut unsubscribed) = (Vec::new(), Vec::new());
         let mut next_check: Option<Instant> = None;
@@ -619,11 +590,9 @@ impl Clients {
             }
             let consumes =
                 state.subscriptions.values().filter_map(|id| Some((*id, self.address_of(*id)?)));
-            let denied = consumes.filter(|(_, address)| {
-                !cx.shards.rights(name).allows(Verb::Consume, Some(address))
-            });
-            unsubscribed.extend(denied.map(|(id, address)| {
-                (id, format!("principal {name} may no longer consume {address}"))
+            unsubscribed.extend(consumes.filter_map(|(id, address)| {
+                let verb = cx.shards.rights(name).lacks_to_lease(address)?.text();
+                Some((id, format!("principal {name} may no longer {verb} {address}")))
             }));
         }
         self.next_access_check = next_check;
@@ -634,6 +603,5 @@ impl Clients {
             self.send(id, 0, &Refused { code: code.number(), message: why.to_owned() });
             self.close(id);
         }
-        self.follow_settle_rules(cx);
     }
 }

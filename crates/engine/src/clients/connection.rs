@@ -435,7 +435,7 @@ impl Clients {
 
     fn dispatch(&mut self, cx: &mut Context, connection: ConnectionId, request: u64, frame: Frame) {
         if let Err(denied) = self.check_frame(cx, connection, &frame) {
-            return self.deny(cx, connection, request, &frame, &denied);
+            return self.deny(cx, connection, request, &denied);
         }
         if let Err(why) = self.connections[&connection].can_receive(cx, &frame) {
             return self.fail(connection, request, Code::TooLarge, &why);
@@ -453,7 +453,7 @@ impl Clients {
                 let (verb, address) = ("publish", "*".to_owned());
                 let why = "as many producers of this principal have sessions as may";
                 let denied = Denied { verb, address, code: Code::Quota, why };
-                self.deny(cx, connection, request, &Frame::OpenSession(open), &denied);
+                self.deny(cx, connection, request, &denied);
             }
             Frame::OpenSession(open) => {
                 let event = Event::Opened {

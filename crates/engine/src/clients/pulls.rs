@@ -389,7 +389,7 @@ impl Clients {
     /// Takes the next step of a pull whose responses are all there.
     fn advance_pull(&mut self, cx: &mut Context, id: u64) {
         let pull = &self.pulls.open[&id];
-        let may = self.may_pull(cx, pull.connection, pull.frame.address.as_str());
+        let may = self.may_lease(cx, pull.connection, pull.frame.address.as_str());
         let pull = self.pulls.open.get_mut(&id).expect("found above");
         pull.offers.retain(|(_, offer)| offer.messages > 0);
         if !may {

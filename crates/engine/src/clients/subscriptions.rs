@@ -156,8 +156,6 @@ pub(crate) struct Subscriber {
     /// Messages sent so far, including those reclaimed at the start.
     sent: u64,
     reports_begun: bool,
-    /// The principal may not settle here.
-    pub(crate) observes: bool,
     /// Messages that arrived before the client had credit for them. If there are more leaders than
     /// credit, each may still send one.
     parked: VecDeque<Parked>,
@@ -491,6 +489,10 @@ impl Clients {
             self.fail(connection, request, Code::Exists, "this subscription number is in use");
             return;
         }
+        if !self.may_lease(cx, connection, frame.address.as_str()) {
+            let why = "a rule that the subscription needs was removed";
+            return self.fail(connection, request, Code::NotAllowed, why);
+        }
         let catalog = &cx.shards.cluster_shard().state().catalog;
         let Some(group) = catalog.group(&frame.address, &frame.group) else {
             self.fail(connection, request, Code::GroupRemoved, "the group was removed meanwhile");
@@ -516,7 +518,6 @@ impl Clients {
             held: OffsetMap::default(),
             sent: 0,
             reports_begun: frame.reports_begun,
-            observes: !self.may_settle(cx, connection, frame.address.as_str()),
             parked: VecDeque::new(),
             capacity: Share {
                 messages: i64::from(frame.credit_messages),
@@ -570,7 +571,6 @@ impl Clients {
             is_new: subscriber.opening.is_some(),
             is_leader_confirmed,
             reports_begun: subscriber.reports_begun,
-            observes: subscriber.observes,
             held: subscriber.held_in(index),
         };
         // If this node leads the shard, the response may come at once. The feed must be marked as
@@ -581,10 +581,10 @@ impl Clients {
     /// Adds to a join request what the consumer holds at the moment when it is sent. The consumer
     /// may have lost leases while the request waited for a leader.
     pub(crate) fn complete_join(&self, shard: ShardIndex, request: &mut ShardRequest) {
-        if let ShardRequest::Join { subscriber, held, observes, .. } = request
+        if let ShardRequest::Join { subscriber, held, .. } = request
             && let Some(subscriber) = self.subscribers.get(&SubscriberId(*subscriber))
         {
-            (*held, *observes) = (subscriber.held_in(shard), subscriber.observes);
+            *held = subscriber.held_in(shard);
         }
     }
 
@@ -727,22 +727,6 @@ impl Clients {
         let terms = terms.collect::<Vec<_>>();
         let shards = terms.into_iter().map(|(index, term)| (cx.shards[index].id(), term)).collect();
         self.send(connection, request, &Subscribed { shards, lost });
-    }
-
-    /// Applies changed rules to subscriptions. Consumers that may settle now join their group.
-    /// Those that may no longer settle only get copies.
-    pub(crate) fn follow_settle_rules(&mut self, cx: &mut Context) {
-        let others = |(id, subscriber): (&SubscriberId, &Subscriber)| {
-            let may = self.may_settle(cx, subscriber.connection, subscriber.address.as_str());
-            (may == subscriber.observes)
-                .then_some((*id, subscriber.feeds.keys().copied().collect::<Vec<_>>()))
-        };
-        let others: Vec<_> = self.subscribers.iter().filter_map(others).collect();
-        for (id, shards) in others {
-            let subscriber = self.subscribers.get_mut(&id).expect("found above");
-            subscriber.observes = !subscriber.observes;
-            shards.into_iter().for_each(|index| self.join(cx, id, index));
-        }
     }
 
     /// Moves the subscriptions of the shard at `index` to its new leader.
@@ -1306,11 +1290,10 @@ impl Clients {
     }
 
     /// Groups and addresses that can expire and have consumers here, or pulled leases in shards led
-    /// here. Observers do not count.
+    /// here.
     pub(crate) fn expiring_groups(&mut self, cx: &Context) -> Vec<Expiring> {
         let expiring = &cx.shards.cluster_shard().state().catalog.expiring;
-        let consumers = self.subscribers.values().filter(|subscriber| !subscriber.observes);
-        let keys = consumers.map(|subscriber| {
+        let keys = self.subscribers.values().map(|subscriber| {
             let (address, group, _) = subscriber.of();
             (address.clone(), group.clone())
         });

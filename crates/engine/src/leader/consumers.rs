@@ -60,7 +60,6 @@ impl Leader {
             is_new,
             is_leader_confirmed,
             reports_begun,
-            observes,
             held,
         } = request
         else {
@@ -99,7 +98,6 @@ impl Leader {
             is_new,
             is_leader_confirmed,
             reports_begun,
-            observes,
             held,
         };
         let response = match shard.subscribe(cx.now, &joining) {

@@ -73,8 +73,6 @@ pub(crate) enum ShardRequest {
         is_leader_confirmed: bool,
         /// The client reports which messages the application has begun.
         reports_begun: bool,
-        /// The consumer may not settle.
-        observes: bool,
         held: Vec<(Offset, Attempt)>,
     },
     /// Stop the deliveries to a subscription, from all shards of this leader. No response.
@@ -158,7 +156,7 @@ variants! { ShardRequest {
     3 => Prepare { address, order, shards, settings, revision, group, start, group_revision, inherited };
     4 => Join {
         subscriber, consumer, order, address, group, credit_messages, credit_bytes, is_new,
-        is_leader_confirmed, reports_begun, observes, held
+        is_leader_confirmed, reports_begun, held
     };
     5 => Leave { subscriber };
     6 => Credit { subscriber, messages, bytes };
@@ -332,7 +330,6 @@ pub(crate) fn examples() -> Vec<ShardRequest> {
             is_new: false,
             is_leader_confirmed: true,
             reports_begun: true,
-            observes: true,
             held: vec![(Offset(5), Attempt(6))],
         },
         pull(PullStep::Query(PullId(1), 2)),

@@ -248,8 +248,8 @@ fn each_verb_allows_only_its_own_requests_at_its_own_addresses() {
 
             // Consuming and reading.
             assert_eq!(refused(&mut world, &peek("shop.a")), !here(Verb::Consume), "{rule}");
-            let joined = refused(&mut world, &subscribe("shop.a", "g", 1, 10, vec![]));
-            assert_eq!(joined, !here(Verb::Consume), "{rule}");
+            let join = subscribe("shop.a", "g", 1, 10, vec![]);
+            assert!(refused(&mut world, &join), "{rule}: it needs two verbs");
             assert_eq!(
                 refused(&mut world, &resolve("shop.a", false)),
                 !covers,
@@ -284,61 +284,27 @@ fn each_verb_allows_only_its_own_requests_at_its_own_addresses() {
 }
 
 #[test]
-fn settling_needs_its_own_rule_and_releasing_does_not() {
+fn a_subscription_needs_the_rule_to_settle_and_ends_with_it() {
     let (mut world, root) = shop();
     let generation = add(&mut world, root, "p", &["consume:shop"], &[]);
     let p = enter_as(&mut world, "p", generation);
-    world.send(p, &subscribe("shop.a", "g", 1, 10, vec![]));
-    let items: Vec<DeliverItem> =
-        world
-            .take(p)
-            .into_iter()
-            .filter_map(|(_, frame)| {
-                if let Frame::Deliver(deliver) = frame { Some(deliver.items) } else { None }
-            })
-            .flatten()
-            .collect();
-    let [item] = &items[..] else { panic!("{items:?}") };
-    let actions = [
-        SettleAction::Ack,
-        SettleAction::Nack { delay: None },
-        SettleAction::Extend { duration: Duration::from_secs(5) },
-        SettleAction::DeadLetter,
-    ];
-    let not_allowed = [(Outcome::Failed, Code::NotAllowed.number())];
-    for action in actions {
-        assert_eq!(
-            outcomes(world.request(p, &settle(1, &[item], action))),
-            not_allowed,
-            "{action:?}"
-        );
-    }
-    let granted = rules(&["settle:shop"]);
-    change(
-        &mut world,
-        root,
-        AccessRequest::Change { name: name("p"), granted, revoked: Rules::default() },
-    );
+    let join = subscribe("shop.a", "g", 1, 10, vec![]);
+    assert_eq!(code(&world.request(p, &join)), Some(Code::NotAllowed));
+    assert_eq!(world.deliveries(p), []);
+
+    let (settle_rule, none) = (|| rules(&["settle:shop"]), Rules::default);
+    let changed = |granted, revoked| AccessRequest::Change { name: name("p"), granted, revoked };
+    change(&mut world, root, changed(settle_rule(), none()));
+    assert!(matches!(world.request(p, &join), Frame::Subscribed(_)));
     let items = world.deliveries(p);
-    assert_eq!((items.len(), items[0].attempt), (1, Attempt(1)), "before it was only shown a copy");
-    assert_eq!(
-        outcomes(world.request(p, &settle(1, &[&items[0]], SettleAction::Ack))),
-        settled_ok(1)
-    );
-    Sender::new(2).publish(&mut world, root, "shop.a", &[None], 10);
-    let items = world.deliveries(p);
-    let revoked = rules(&["settle:shop"]);
-    change(
-        &mut world,
-        root,
-        AccessRequest::Change { name: name("p"), granted: Rules::default(), revoked },
-    );
-    let release = outcomes(world.request(p, &settle(1, &[&items[0]], SettleAction::Release)));
-    assert_eq!(
-        release,
-        [(Outcome::Failed, Code::LeaseLost.number())],
-        "it went back with the rule"
-    );
+    assert_eq!((items.len(), items[0].attempt), (1, Attempt(1)));
+
+    change(&mut world, root, changed(none(), settle_rule()));
+    let inbox = world.take(p);
+    let [(_, Frame::SubscriptionEnded(ended))] = &inbox[..] else { panic!("{inbox:?}") };
+    assert_eq!(ended.code, Code::NotAllowed.number());
+    let ack = outcomes(world.request(p, &settle(1, &[&items[0]], SettleAction::Ack)));
+    assert_eq!(ack, [(Outcome::Failed, Code::LeaseLost.number())], "it went back with the rule");
 }
 
 #[test]
@@ -421,19 +387,6 @@ fn a_principal_that_cannot_settle_creates_no_group_with_its_quota() {
         }
         assert!(!has_group(&world, address, "new"));
     }
-}
-
-#[test]
-fn an_observer_does_not_keep_a_group_from_expiring() {
-    let (mut world, root) = shop();
-    let generation = add(&mut world, root, "p", &["consume:shop"], &[]);
-    let p = enter_as(&mut world, "p", generation);
-    world.request(root, &create_group("shop.a", "idle", Lifetime::Idle(Duration::from_secs(30))));
-    world.pass(Duration::from_secs(25));
-    let joined = world.request(p, &subscribe("shop.a", "idle", 1, 1, vec![]));
-    assert!(matches!(joined, Frame::Subscribed(_)), "{joined:?}");
-    world.pass(Duration::from_secs(10));
-    assert!(!has_group(&world, "shop.a", "idle"));
 }
 
 #[test]

@@ -958,7 +958,6 @@ fn a_late_join_from_an_older_subscription_does_not_release_messages() {
         is_new: false,
         is_leader_confirmed: false,
         reports_begun: false,
-        observes: false,
         held: Vec::new(),
     };
     let attempt = |cluster: &mut Cluster| {

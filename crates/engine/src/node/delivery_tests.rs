@@ -307,30 +307,6 @@ fn a_stalled_consumer_gets_few_messages_and_no_new_ones() {
 }
 
 #[test]
-fn a_consumer_without_the_right_to_settle_does_not_affect_others() {
-    let (mut world, root) = queue(5, Duration::from_millis(200));
-    world.request(root, &subscribe("a", "g", 7, 0, vec![]));
-    world.request(root, &Frame::Unsubscribe(Unsubscribe { subscription: 7, gives_back: true }));
-    let generation = access_rules::add(&mut world, root, "eye", &["consume:a"], &[]);
-    let observer = access_rules::enter_as(&mut world, "eye", generation);
-    world.send(observer, &subscribe("a", "g", 1, 10, vec![]));
-    world.pass(Duration::from_secs(30));
-    let seen = world.take(observer).into_iter().filter_map(|(_, frame)| match frame {
-        Frame::Deliver(deliver) => Some(deliver.items),
-        _ => None,
-    });
-    assert_eq!(offsets(&seen.flatten().collect::<Vec<_>>()), [0, 1, 2, 3, 4], "each once");
-    assert_eq!(dead_letters(&world), [""; 0]);
-    let client = join(&mut world, 2, 10);
-    let items = world.deliveries(client);
-    assert_eq!(offsets(&items), [0, 1, 2, 3, 4]);
-    assert!(
-        items.iter().all(|item| item.attempt == Attempt(1)),
-        "unused deliveries count no failure"
-    );
-}
-
-#[test]
 fn a_subscription_that_is_stale_in_only_one_shard_is_refused() {
     for key in ["a", "b", "c", "d"] {
         let mut world = World::new();

@@ -142,8 +142,8 @@ impl Step {
 }
 
 impl Goal {
-    pub(super) fn subscribe(frame: Subscribe, observes: bool) -> Self {
-        let group = GroupGoal::of_consumer(&frame, observes);
+    pub(super) fn subscribe(frame: Subscribe) -> Self {
+        let group = GroupGoal::of_consumer(&frame);
         Self::Subscribe { frame, group }
     }
 

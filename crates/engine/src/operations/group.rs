@@ -30,8 +30,8 @@ const REPLY_AGE_MAX: Duration = Duration::from_secs(60);
 #[derive(Clone, Debug)]
 enum Reason {
     /// A consumer joins: the group is in use from now on. `resumes`: the group existed before, so
-    /// nothing is created. `observes`: it only gets copies, which is no use of the group.
-    Consumer { resumes: bool, observes: bool },
+    /// nothing is created.
+    Consumer { resumes: bool },
     /// An operator creates it before its first consumer.
     Operator,
 }
@@ -52,13 +52,13 @@ pub(super) struct GroupGoal {
 }
 
 impl GroupGoal {
-    pub(super) fn of_consumer(frame: &Subscribe, observes: bool) -> Self {
+    pub(super) fn of_consumer(frame: &Subscribe) -> Self {
         Self {
             address: frame.address.clone(),
             name: frame.group.clone(),
             start: frame.start.map(start_of),
             lifetime: Lifetime::Permanent,
-            reason: Reason::Consumer { resumes: frame.resumes, observes },
+            reason: Reason::Consumer { resumes: frame.resumes },
             is_new: false,
             prepared: None,
         }
@@ -195,12 +195,12 @@ impl GroupGoal {
     fn check_existing(&self, cx: &Context) -> Option<Step> {
         let catalog = &cx.shards.cluster_shard().state().catalog;
         let (address, name) = (&self.address, &self.name);
-        if let Reason::Consumer { observes, .. } = self.reason {
+        if let Reason::Consumer { .. } = self.reason {
             let is_idle =
                 |of: &_| catalog.expiring.get(of).is_some_and(|it| it.usage != Usage::Used);
             let of = [(address.base(), None), (address.clone(), Some(name.clone()))];
             // Logged before the consumer joins, so that nothing expires under it.
-            let of = of.into_iter().find(|of| !observes && is_idle(of))?;
+            let of = of.into_iter().find(is_idle)?;
             return Some(commit_in_catalog(cx, CatalogEvent::Used { of, is_used: true }));
         }
         // A consumer may name a start although the group exists, because its service may have

@@ -140,10 +140,7 @@ impl Operations {
         }
         let (goal, change) = match request {
             OperationRequest::Resolve(frame) => (Goal::Resolve(frame), None),
-            OperationRequest::Subscribe(frame) => {
-                let observes = cx.shards.is_observer(&client.identity, &frame.address);
-                (Goal::subscribe(frame, observes), None)
-            }
+            OperationRequest::Subscribe(frame) => (Goal::subscribe(frame), None),
             OperationRequest::Admin(AdminRequest::Group(GroupRequest::Consumers {
                 address,
                 group,

@@ -5,7 +5,7 @@
 use std::{sync::Arc, time::Duration};
 
 use serde::Serialize;
-use swarmmq_client::{Code, Consumer, Error, Producer, Received, SettleError};
+use swarmmq_client::{Consumer, Error, Producer, Received, SettleError};
 use tokio::{sync::watch, task::JoinSet, time::Instant};
 
 use super::{
@@ -43,9 +43,6 @@ enum Outcome {
     GivenBack,
     #[serde(rename = "lease lost")]
     LeaseLost,
-    /// The worker may not settle, so the message stays as it was.
-    #[serde(rename = "refused")]
-    Refused,
     /// The cluster did not confirm the settlement.
     #[serde(rename = "unknown")]
     Unknown,
@@ -67,9 +64,6 @@ struct Report {
     /// Result of the acknowledgement, if the job succeeded.
     #[serde(skip)]
     acknowledged: Option<Result<(), SettleError>>,
-    /// Why the worker may not settle. It then gets only copies of what other workers hold.
-    #[serde(skip)]
-    refusal: Option<SettleError>,
 }
 
 /// A finished step of a job.
@@ -213,7 +207,7 @@ impl Jobs<'_> {
         });
     }
 
-    /// Starts the next step of a job. Fails if no job can be started, or none settled.
+    /// Starts the next step of a job. Fails if no job can be started.
     fn advance(&mut self, step: Result<Step, tokio::task::JoinError>) -> Outcomes<()> {
         match step.expect("job tasks do not panic and are not cancelled") {
             Step::Exited(_, Err(error)) => {
@@ -236,11 +230,7 @@ impl Jobs<'_> {
                     }
                 }
             }
-            Step::Settled(mut report) => {
-                let refusal = report.refusal.take();
-                self.report(report);
-                return refusal.map_or(Ok(()), |refusal| Err(refusal.into()));
-            }
+            Step::Settled(report) => self.report(report),
         }
         Ok(())
     }
@@ -297,7 +287,6 @@ async fn settle(message: Box<Received>, exit: Exit, mut phase: watch::Receiver<P
     };
     let result = match &settled {
         Err(Error::LeaseLost) => Outcome::LeaseLost,
-        Err(Error::Failed { code: Code::NotAllowed, .. }) => Outcome::Refused,
         Err(_) if intended != Outcome::LeaseLost => Outcome::Unknown,
         _ => intended,
     };
@@ -311,7 +300,6 @@ async fn settle(message: Box<Received>, exit: Exit, mut phase: watch::Receiver<P
         seconds: exit.duration.as_secs_f64(),
         failure: matches!(intended, Outcome::Retried | Outcome::DeadLettered | Outcome::LeaseLost)
             .then(|| describe(&exit)),
-        refusal: settled.clone().err().filter(|_| result == Outcome::Refused),
         acknowledged: (intended == Outcome::Acknowledged).then_some(settled),
     })
 }

@@ -8,7 +8,6 @@
 
 mod checkouts;
 mod expiry;
-mod observer;
 mod pace;
 mod permits;
 mod pulls;
@@ -142,8 +141,6 @@ pub struct Joining<'a> {
     pub is_leader_confirmed: bool,
     /// Whether the client reports which messages its application has begun.
     pub reports_begun: bool,
-    /// Whether the consumer may not settle. It then receives copies and holds no leases.
-    pub observes: bool,
     /// Messages that the consumer holds.
     pub held: &'a [(Offset, Attempt)],
 }
@@ -164,7 +161,7 @@ impl Joining<'_> {
                     && (offset.0 >= state.next_offset
                         || queue.is_some_and(|queue| queue.messages.contains(offset.0)))
         };
-        !self.observes && self.held.iter().any(is_ahead)
+        self.held.iter().any(is_ahead)
     }
 }
 
@@ -464,15 +461,6 @@ impl Delivery {
         let Some(round) = Round::of(now, state, &key, &self.members) else { return all() };
         self.active.insert(key.clone());
         let run = self.runs.entry(&key);
-        run.observers.leave(subscriber);
-        if joining.observes {
-            let next = held.iter().map(|(offset, _)| offset.0.saturating_add(1)).max();
-            run.observers.join(subscriber, next.unwrap_or(0));
-            // It can have held leases before its rule for settling was removed.
-            self.needs
-                .give_back(&key, &[run.disconnect(consumer), run.recall_all(consumer)].concat());
-            return all();
-        }
         if !run.is_superseded(consumer, order) || self.bugs.has(Bug::AcceptOldGateways) {
             run.paces.consumer_active(now.monotonic, consumer);
             let renewed = now.monotonic + round.queue.settings.lease;
@@ -494,7 +482,6 @@ impl Delivery {
             return;
         };
         let Some(run) = self.runs.get_mut(&key) else { return };
-        run.observers.leave(subscriber);
         if run.subscriber_of(holder.consumer) == Some(subscriber) {
             self.needs.give_back(&key, &run.disconnect(holder.consumer));
         }
@@ -794,7 +781,6 @@ impl Delivery {
         }
         for key in self.runs.keys_of(address).collect::<Vec<_>>() {
             let run = self.runs.entry(&key);
-            run.observers.begin_anew();
             let offsets: Vec<u64> =
                 run.watches.keys().chain(run.pulls.traces.keys().copied()).collect();
             self.follow_leases(state, key.clone(), offsets);
@@ -823,7 +809,6 @@ impl Delivery {
             let (_, key) = self.timers.pop_first().expect("looked at above");
             let run = self.runs.get_mut(&key).expect("a timer goes with its group");
             run.timer = None;
-            run.observers.expire(now, &mut self.needs.expired);
             self.needs.give_back(&key, &run.expire(now, &state.queues[&key.0], self.bugs));
             self.needs.events.extend(run.take_unlogged(now).chunks(ITEMS_MAX).map(|items| {
                 Event::Begun { address: key.0.clone(), group: key.1.clone(), items: items.to_vec() }

@@ -14,8 +14,8 @@ use swarmmq_protocol::{
 };
 
 use super::{
-    Joining, LeaseTrace, Settlement, SubscriberId, checkouts::Pending, observer::Observers,
-    pace::Paces, permits::Permits, pulls::Pulls,
+    Joining, LeaseTrace, Settlement, SubscriberId, checkouts::Pending, pace::Paces,
+    permits::Permits, pulls::Pulls,
 };
 use crate::{
     bug::{Bug, Bugs},
@@ -139,7 +139,6 @@ pub(super) struct Run {
     /// Begun messages that the log does not know as such, and when it has to.
     pub(super) unlogged: Option<(Instant, Vec<(Offset, Attempt)>)>,
     pub(super) paces: Paces,
-    pub(super) observers: Observers,
     pub(super) pulls: Pulls,
     pub(super) permits: Permits,
     /// Messages from this offset on have arrived after the latest checkout.
@@ -175,7 +174,6 @@ impl Run {
     /// Whether nothing would be lost with it.
     pub(super) fn is_idle(&self) -> bool {
         self.rotation.is_empty()
-            && self.observers.is_empty()
             && self.watches.is_empty()
             && self.pending.is_empty()
             && self.pulls.is_idle()
@@ -184,7 +182,7 @@ impl Run {
 
     /// Whether there may be something to send.
     pub(super) fn has_unsent(&self) -> bool {
-        !self.outbox.is_empty() || !self.observers.is_empty() || self.pulls.has_unsent()
+        !self.outbox.is_empty() || self.pulls.has_unsent()
     }
 
     /// The application of `consumer` has begun these messages.
@@ -218,12 +216,7 @@ impl Run {
     pub(super) fn next_wake(&self) -> Option<Instant> {
         let deadline = self.deadlines.first_key().map(|(at, _)| at);
         let unlogged = self.unlogged.as_ref().map(|(at, _)| *at);
-        let others = [
-            self.retry_at,
-            self.observers.next_wake(),
-            self.pulls.wake_at,
-            self.permits.next_wake(),
-        ];
+        let others = [self.retry_at, self.pulls.wake_at, self.permits.next_wake()];
         [deadline, unlogged].into_iter().chain(others).flatten().min()
     }
 

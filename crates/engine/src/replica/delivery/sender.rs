@@ -1,4 +1,4 @@
-//! Sends leased messages to their consumers, and copies to observers, one group's turn at a time.
+//! Sends leased messages to their consumers, one group's turn at a time.
 
 use std::time::Duration;
 
@@ -6,7 +6,7 @@ use bytes::Bytes;
 use swarmmq_admin::history::TraceReason;
 use swarmmq_protocol::{envelope, id::Offset, order::Order};
 
-use super::{Delivered, LeaseTrace, Needs, Round, SubscriberId, observer::COPY_TIME, run::Run};
+use super::{Delivered, LeaseTrace, Needs, Round, SubscriberId, run::Run};
 use crate::{
     bug::Bug,
     queues::{
@@ -38,7 +38,6 @@ pub(super) struct Sender<'a> {
 impl Sender<'_> {
     /// Sends messages from the outbox. Returns their bytes, and whether more could follow at once.
     pub(super) fn send_some(&mut self, run: &mut Run) -> (u64, bool) {
-        self.show(run);
         self.hand_out(&mut run.pulls);
         let (mut bytes, mut waiting, mut deferred) = (0, Vec::new(), Vec::new());
         while bytes < TURN_BYTES
@@ -101,23 +100,6 @@ impl Sender<'_> {
                     return None;
                 }
                 Some(sealed)
-            }
-        }
-    }
-
-    /// Sends copies to observers as far as their credit allows.
-    fn show(&mut self, run: &mut Run) {
-        let Round { now, queue, group, .. } = self.round;
-        for (subscriber, next) in run.observers.all() {
-            let offsets = queue.messages.iter_from(next.max(group.floor)).map(|(offset, _)| offset);
-            for offset in offsets.filter(|offset| group.wants(*offset)) {
-                if !self.credits.allows(subscriber) {
-                    break;
-                }
-                let Some(sealed) = self.fetch(offset) else { break };
-                run.observers.shown(now.monotonic, subscriber, offset, group.attempt(offset));
-                self.credits.spend(subscriber, sealed.len() as u32);
-                self.emit(subscriber, offset, COPY_TIME, sealed);
             }
         }
     }

@@ -166,7 +166,6 @@ impl Worker {
                 SettleResult::Done => Outcome::Done,
                 SettleResult::LeaseLost => Outcome::Failed,
                 SettleResult::Unknown => Outcome::Unknown,
-                SettleResult::NotAllowed => panic!("a principal that may settle was refused"),
             };
             self.jobs[resolution.ticket as usize].resolved = Some((outcome, time_of(now)));
         }
