@@ -5,11 +5,10 @@
 
 use std::{collections::BTreeSet, fmt, time::Duration};
 
-use bytes::{BufMut, BytesMut};
+use swarmmq_codec::{encoded_as, record, variants, wrappers};
 use swarmmq_protocol::{
-    codec::{DecodeError, Reader, put_name},
     id::{Address, NameError, NodeId},
-    limits::{PRINCIPALS_MAX, RULES_MAX},
+    limits::RULES_MAX,
     principal::PrincipalName,
     time::WallTime,
 };
@@ -29,6 +28,8 @@ pub enum Verb {
     /// See status, routes, settings, addresses, groups and consumers. Changes and receives nothing.
     Observe = 5,
 }
+
+encoded_as!(Verb, u8, |verb| verb.to_u8(), Self::from_u8);
 
 impl Verb {
     /// All verbs.
@@ -72,6 +73,8 @@ pub enum Pattern {
     Under(Address),
 }
 
+encoded_as!(Pattern, String, |this| this.as_str().to_owned(), |text| Self::parse(&text).ok());
+
 impl Pattern {
     /// Parses `*` or an address.
     pub fn parse(text: &str) -> Result<Self, NameError> {
@@ -97,13 +100,15 @@ impl Pattern {
     }
 }
 
-/// Allows one verb for the addresses of one pattern.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct Rule {
-    /// Allowed action.
-    pub verb: Verb,
-    /// Addresses that it is allowed for.
-    pub pattern: Pattern,
+record! {
+    /// Allows one verb for the addresses of one pattern.
+    #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+    pub struct Rule {
+        /// Allowed action.
+        pub verb: Verb,
+        /// Addresses that it is allowed for.
+        pub pattern: Pattern,
+    }
 }
 
 impl fmt::Display for Rule {
@@ -131,6 +136,10 @@ pub enum RuleError {
 /// Rules of one principal, at most [`RULES_MAX`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Rules(pub BTreeSet<Rule>);
+
+encoded_as!(Rules, Vec<Rule>, |this| this.0.iter().cloned().collect(), |rules| {
+    Some(Self(rules.into_iter().collect()))
+});
 
 impl Rules {
     /// Adds the rules of `text`: `VERB:PREFIX` or `VERB:*`. The verb `use` stands for publish,
@@ -165,27 +174,6 @@ impl Rules {
     pub fn have(&self, verb: Verb) -> bool {
         self.0.iter().any(|rule| rule.verb == verb)
     }
-
-    fn put(&self, out: &mut BytesMut) {
-        out.put_u8(self.0.len() as u8);
-        for rule in &self.0 {
-            out.put_u8(rule.verb.to_u8());
-            put_name(out, rule.pattern.as_str());
-        }
-    }
-
-    fn read(reader: &mut Reader) -> Result<Self, DecodeError> {
-        let count = usize::from(reader.u8()?);
-        if count > RULES_MAX {
-            return Err(DecodeError::TooLarge("rules"));
-        }
-        let rules = reader.list(count, 3, "rules", |reader| {
-            let verb = Verb::from_u8(reader.u8()?).ok_or(DecodeError::Invalid("verb"))?;
-            let pattern = Pattern::parse(&reader.name("prefix")?);
-            Ok(Rule { verb, pattern: pattern.map_err(|_| DecodeError::Invalid("prefix"))? })
-        })?;
-        Ok(Self(rules.into_iter().collect()))
-    }
 }
 
 /// A resource with a limit per principal.
@@ -210,6 +198,8 @@ pub enum Quota {
     /// Sealed bytes of the principal's messages that the cluster stores, dead letters included.
     StoredBytes = 8,
 }
+
+encoded_as!(Quota, u8, |quota| quota.to_u8(), Self::from_u8);
 
 impl Quota {
     /// All quotas.
@@ -259,6 +249,12 @@ impl Quota {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Quotas([u64; Quota::ALL.len()]);
 
+encoded_as!(Quotas, Vec<(Quota, u64)>, |this| this.iter().collect(), |all| {
+    let mut quotas = Self::default();
+    all.into_iter().for_each(|(quota, value)| quotas.set(quota, value));
+    Some(quotas)
+});
+
 impl Quotas {
     /// Value of a quota. 0: the principal has no quota of its own.
     pub fn of(&self, quota: Quota) -> u64 {
@@ -280,228 +276,89 @@ impl Quotas {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct QuotaChanges(pub Vec<(Quota, u64)>);
 
-impl QuotaChanges {
-    fn put(&self, out: &mut BytesMut) {
-        out.put_u8(self.0.len() as u8);
-        for (quota, value) in &self.0 {
-            out.put_u8(quota.to_u8());
-            out.put_u64(*value);
-        }
-    }
+wrappers!(QuotaChanges);
 
-    fn read(reader: &mut Reader) -> Result<Self, DecodeError> {
-        let count = usize::from(reader.u8()?);
-        if count > Quota::ALL.len() {
-            return Err(DecodeError::TooLarge("quotas"));
-        }
-        let one = |reader: &mut Reader| {
-            let quota = Quota::from_u8(reader.u8()?).ok_or(DecodeError::Invalid("quota"))?;
-            Ok((quota, reader.u64()?))
-        };
-        reader.list(count, 9, "quotas", one).map(Self)
+variants! {
+    /// Request about principals or join tokens. All of them need `admin:*`.
+    #[derive(Clone, Debug, PartialEq, Eq)]
+    pub enum AccessRequest {
+        /// Creates a principal. Refused if the name exists.
+        Add {
+            /// Name of the new principal.
+            name: PrincipalName,
+            /// Actions that it may perform.
+            rules: Rules [max RULES_MAX],
+            /// Initial quotas.
+            quotas: QuotaChanges [max Quota::ALL.len()],
+        } = 18,
+        /// Adds and removes rules of a principal.
+        Change {
+            /// Principal to change.
+            name: PrincipalName,
+            /// Rules to add.
+            granted: Rules [max RULES_MAX],
+            /// Rules to remove.
+            revoked: Rules [max RULES_MAX],
+        } = 19,
+        /// Changes quotas of a principal.
+        Bound {
+            /// Principal to change.
+            name: PrincipalName,
+            /// New values; 0 removes a quota.
+            quotas: QuotaChanges [max Quota::ALL.len()],
+        } = 20,
+        /// Issues the next generation of a principal's token.
+        Rotate {
+            /// Principal whose token changes.
+            name: PrincipalName,
+            /// Time for which the previous token is still accepted.
+            overlap: Duration,
+        } = 21,
+        /// Enables or disables a principal.
+        Enable {
+            /// Principal to change.
+            name: PrincipalName,
+            /// Whether it may connect.
+            enabled: bool,
+        } = 22,
+        /// Removes a principal. Addresses and groups that it created stay.
+        Remove {
+            /// Principal to remove.
+            name: PrincipalName,
+        } = 23,
+        /// Lists all principals.
+        List = 24,
+        /// Registers a join token, which lets one more node join.
+        JoinToken {
+            /// SHA-256 of the token's secret. The cluster never sees the secret itself.
+            hash: [u8; 32],
+            /// Number of the only node that may use the token. `None`: any node.
+            node: Option<NodeId>,
+            /// Time until the token expires.
+            expires: Duration,
+        } = 25,
     }
 }
 
-/// Request about principals or join tokens. All of them need `admin:*`.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum AccessRequest {
-    /// Creates a principal. Refused if the name exists.
-    Add {
-        /// Name of the new principal.
-        name: PrincipalName,
+record! {
+    /// A principal as the cluster stores it.
+    #[derive(Clone, Debug, PartialEq, Eq)]
+    pub struct PrincipalInfo {
+        /// Name of the principal.
+        pub name: PrincipalName,
+        /// Whether the principal may connect.
+        pub enabled: bool,
+        /// Generation of its token. No two tokens in the cluster share one.
+        pub generation: u64,
+        /// Time until which the previous token is accepted.
+        pub previous_until: Option<WallTime>,
         /// Actions that it may perform.
-        rules: Rules,
-        /// Initial quotas.
-        quotas: QuotaChanges,
-    },
-    /// Adds and removes rules of a principal.
-    Change {
-        /// Principal to change.
-        name: PrincipalName,
-        /// Rules to add.
-        granted: Rules,
-        /// Rules to remove.
-        revoked: Rules,
-    },
-    /// Changes quotas of a principal.
-    Bound {
-        /// Principal to change.
-        name: PrincipalName,
-        /// New values; 0 removes a quota.
-        quotas: QuotaChanges,
-    },
-    /// Issues the next generation of a principal's token.
-    Rotate {
-        /// Principal whose token changes.
-        name: PrincipalName,
-        /// Time for which the previous token is still accepted.
-        overlap: Duration,
-    },
-    /// Enables or disables a principal.
-    Enable {
-        /// Principal to change.
-        name: PrincipalName,
-        /// Whether it may connect.
-        enabled: bool,
-    },
-    /// Removes a principal. Addresses and groups that it created stay.
-    Remove {
-        /// Principal to remove.
-        name: PrincipalName,
-    },
-    /// Lists all principals.
-    List,
-    /// Registers a join token, which lets one more node join.
-    JoinToken {
-        /// SHA-256 of the token's secret. The cluster never sees the secret itself.
-        hash: [u8; 32],
-        /// Number of the only node that may use the token. `None`: any node.
-        node: Option<NodeId>,
-        /// Time until the token expires.
-        expires: Duration,
-    },
-}
-
-impl AccessRequest {
-    /// Numbers of the administration verbs that this module decodes.
-    pub(crate) const VERBS: std::ops::RangeInclusive<u8> = 18..=25;
-
-    pub(crate) fn put(&self, out: &mut BytesMut) {
-        match self {
-            Self::Add { name, rules, quotas } => {
-                out.put_u8(18);
-                put_name(out, name.as_str());
-                rules.put(out);
-                quotas.put(out);
-            }
-            Self::Change { name, granted, revoked } => {
-                out.put_u8(19);
-                put_name(out, name.as_str());
-                granted.put(out);
-                revoked.put(out);
-            }
-            Self::Bound { name, quotas } => {
-                out.put_u8(20);
-                put_name(out, name.as_str());
-                quotas.put(out);
-            }
-            Self::Rotate { name, overlap } => {
-                out.put_u8(21);
-                put_name(out, name.as_str());
-                out.put_u64(overlap.as_millis() as u64);
-            }
-            Self::Enable { name, enabled } => {
-                out.put_u8(22);
-                put_name(out, name.as_str());
-                out.put_u8((*enabled).into());
-            }
-            Self::Remove { name } => {
-                out.put_u8(23);
-                put_name(out, name.as_str());
-            }
-            Self::List => out.put_u8(24),
-            Self::JoinToken { hash, node, expires } => {
-                out.put_u8(25);
-                out.put_slice(hash);
-                out.put_u16(node.map_or(0, |node| node.0));
-                out.put_u64(expires.as_millis() as u64);
-            }
-        }
+        pub rules: Rules,
+        /// Limits of the principal.
+        pub quotas: Quotas,
+        /// Number of addresses, groups and producer names that it created.
+        pub made: [u32; 3],
     }
-
-    pub(crate) fn read(verb: u8, reader: &mut Reader) -> Result<Self, DecodeError> {
-        let millis = |reader: &mut Reader| reader.u64().map(Duration::from_millis);
-        Ok(match verb {
-            18 => Self::Add {
-                name: read_principal(reader)?,
-                rules: Rules::read(reader)?,
-                quotas: QuotaChanges::read(reader)?,
-            },
-            19 => Self::Change {
-                name: read_principal(reader)?,
-                granted: Rules::read(reader)?,
-                revoked: Rules::read(reader)?,
-            },
-            20 => {
-                Self::Bound { name: read_principal(reader)?, quotas: QuotaChanges::read(reader)? }
-            }
-            21 => Self::Rotate { name: read_principal(reader)?, overlap: millis(reader)? },
-            22 => Self::Enable { name: read_principal(reader)?, enabled: reader.flag("enabled")? },
-            23 => Self::Remove { name: read_principal(reader)? },
-            24 => Self::List,
-            25 => Self::JoinToken {
-                hash: reader.array()?,
-                node: Some(NodeId(reader.u16()?)).filter(|node| node.0 > 0),
-                expires: millis(reader)?,
-            },
-            _ => return Err(DecodeError::Invalid("admin verb")),
-        })
-    }
-}
-
-fn read_principal(reader: &mut Reader) -> Result<PrincipalName, DecodeError> {
-    PrincipalName::parse(&reader.name("principal")?).map_err(|_| DecodeError::Invalid("principal"))
-}
-
-/// A principal as the cluster stores it.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct PrincipalInfo {
-    /// Name of the principal.
-    pub name: PrincipalName,
-    /// Whether the principal may connect.
-    pub enabled: bool,
-    /// Generation of its token. No two tokens in the cluster share one.
-    pub generation: u64,
-    /// Time until which the previous token is accepted.
-    pub previous_until: Option<WallTime>,
-    /// Actions that it may perform.
-    pub rules: Rules,
-    /// Limits of the principal.
-    pub quotas: Quotas,
-    /// Number of addresses, groups and producer names that it created.
-    pub made: [u32; 3],
-}
-
-impl PrincipalInfo {
-    const BYTES_MIN: usize = 2 + 1 + 8 + 1 + 1 + 1 + 12;
-
-    fn put(&self, out: &mut BytesMut) {
-        put_name(out, self.name.as_str());
-        out.put_u8(self.enabled.into());
-        out.put_u64(self.generation);
-        out.put_u8(self.previous_until.is_some().into());
-        self.previous_until.iter().for_each(|until| out.put_u64(until.0));
-        self.rules.put(out);
-        QuotaChanges(self.quotas.iter().collect()).put(out);
-        self.made.iter().for_each(|count| out.put_u32(*count));
-    }
-
-    fn read(reader: &mut Reader) -> Result<Self, DecodeError> {
-        let (name, enabled, generation) =
-            (read_principal(reader)?, reader.flag("enabled")?, reader.u64()?);
-        let has_previous = reader.flag("previous")?;
-        let previous_until = has_previous.then(|| reader.u64().map(WallTime)).transpose()?;
-        let rules = Rules::read(reader)?;
-        let mut quotas = Quotas::default();
-        for (quota, value) in QuotaChanges::read(reader)?.0 {
-            quotas.set(quota, value);
-        }
-        let made = [reader.u32()?, reader.u32()?, reader.u32()?];
-        Ok(Self { name, enabled, generation, previous_until, rules, quotas, made })
-    }
-}
-
-pub(crate) fn put_principals(out: &mut BytesMut, principals: &[PrincipalInfo]) {
-    out.put_u16(principals.len() as u16);
-    principals.iter().for_each(|principal| principal.put(out));
-}
-
-pub(crate) fn read_principals(reader: &mut Reader) -> Result<Vec<PrincipalInfo>, DecodeError> {
-    let count = usize::from(reader.u16()?);
-    if count > PRINCIPALS_MAX {
-        return Err(DecodeError::TooLarge("principals"));
-    }
-    reader.list(count, PrincipalInfo::BYTES_MIN, "principals", PrincipalInfo::read)
 }
 
 #[cfg(test)]

@@ -8,21 +8,22 @@
 //! Each log entry and each snapshot begins with its format, so all replicas of a shard change to
 //! the next one at the same index. docs/decisions/0031-formats.md says how to add to a format.
 
-use bytes::{BufMut, BytesMut};
-
-use swarmmq_protocol::codec::{DecodeError, Reader};
+use swarmmq_codec::record;
 
 /// The format after that of release 0.1. It has zones, leaders that the catalog assigns, and
 /// delays, expiry, priorities and fair turns for messages.
 pub const V2: u8 = 2;
 
-/// The formats that a build reads.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Formats {
-    /// Format of the release before.
-    pub oldest: u8,
-    /// Newest format, which the build writes as soon as the cluster has it.
-    pub newest: u8,
+record! {
+    /// The formats that a build reads.
+    #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+    pub struct Formats {
+        /// Format of the release before.
+        pub oldest: u8,
+        /// Newest format, which the build writes as soon as the cluster has it.
+        pub newest: u8,
+    }
+    check |formats| (1..=formats.newest).contains(&formats.oldest);
 }
 
 impl Formats {
@@ -46,18 +47,6 @@ impl Formats {
             "the cluster writes data format {format}, and this build reads {} to {}: {next}",
             self.oldest, self.newest
         )
-    }
-
-    /// Appends the encoded value.
-    pub fn put(self, out: &mut BytesMut) {
-        out.put_slice(&[self.oldest, self.newest]);
-    }
-
-    /// Decodes the value.
-    pub fn read(reader: &mut Reader) -> Result<Self, DecodeError> {
-        let formats = Self { oldest: reader.u8()?, newest: reader.u8()? };
-        let is_range = formats.oldest > 0 && formats.oldest <= formats.newest;
-        if is_range { Ok(formats) } else { Err(DecodeError::Invalid("formats")) }
     }
 }
 

@@ -1,10 +1,8 @@
 //! The two frames of administration, and the type for any frame with these decoded.
 
 use bytes::BytesMut;
-use swarmmq_protocol::{
-    codec::{DecodeError, Reader},
-    frame::{Body, FrameKind, FrameWith},
-};
+use swarmmq_codec::{DecodeError, Field, Reader};
+use swarmmq_protocol::frame::{Body, FrameKind, FrameWith};
 
 use crate::{request::AdminRequest, response::AdminResponse};
 
@@ -40,9 +38,5 @@ impl Body for AdminReply {
 
     fn read(reader: &mut Reader) -> Result<Self, DecodeError> {
         AdminResponse::read(reader).map(Self)
-    }
-
-    fn put_extensions(&self, out: &mut BytesMut) {
-        self.0.put_extensions(out);
     }
 }

@@ -2,65 +2,43 @@
 
 use std::time::Duration;
 
-use bytes::{BufMut, BytesMut};
+use swarmmq_codec::{record, variants};
 use swarmmq_protocol::{
-    codec::{DecodeError, Reader, put_name},
-    frame::{PutStart, StartAt},
+    frame::StartAt,
     id::{Address, GroupName, NodeId},
     principal::Source,
     time::{WallTime, rfc3339},
 };
 
-use crate::{history::value::Value, values};
+use crate::json::view;
 
-/// When a group expires by itself.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Lifetime {
-    /// Never. The group keeps messages until it is removed.
-    #[default]
-    Permanent,
-    /// Soon after its last consumer has left. After a lost connection, consumers have about 20 s to
-    /// return.
-    Temporary,
-    /// After this time without a consumer.
-    Idle(Duration),
-}
-
-impl Lifetime {
-    /// Appends the encoded lifetime: 9 bytes.
-    pub fn put(self, out: &mut BytesMut) {
-        let (kind, idle) = match self {
-            Self::Permanent => (0, Duration::ZERO),
-            Self::Temporary => (1, Duration::ZERO),
-            Self::Idle(idle) => (2, idle),
-        };
-        out.put_u8(kind);
-        out.put_u64(idle.as_millis() as u64);
-    }
-
-    /// Decodes the output of [`Lifetime::put`].
-    pub fn read(reader: &mut Reader) -> Result<Self, DecodeError> {
-        match (reader.u8()?, reader.u64()?) {
-            (0, 0) => Ok(Self::Permanent),
-            (1, 0) => Ok(Self::Temporary),
-            (2, idle) => Ok(Self::Idle(Duration::from_millis(idle))),
-            _ => Err(DecodeError::Invalid("lifetime")),
-        }
+variants! {
+    /// When a group expires by itself.
+    #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+    pub enum Lifetime {
+        /// Never. The group keeps messages until it is removed.
+        #[default]
+        Permanent = 0,
+        /// Soon after its last consumer has left. After a lost connection, consumers have about 20
+        /// s to return.
+        Temporary = 1,
+        /// After this time without a consumer.
+        Idle(Duration) = 2,
     }
 }
 
-/// What holds back the deliveries of a group. The default holds back nothing.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Controls {
-    /// No delivery begins before this time. [`Controls::UNTIL_RESUMED`]: not by itself.
-    pub paused_until: WallTime,
-    /// Most messages of one key that consumers hold at a time, with order `none`. 0: no limit.
-    pub key_limit: u32,
-    /// Most deliveries per second, in all shards together. 0: no limit.
-    pub rate_limit: u32,
+view! {
+    /// What holds back the deliveries of a group. The default holds back nothing.
+    #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+    pub struct Controls {
+        /// No delivery begins before this time. [`Controls::UNTIL_RESUMED`]: not by itself.
+        pub paused_until: WallTime,
+        /// Most messages of one key that consumers hold at a time, with order `none`. 0: no limit.
+        pub key_limit: u32,
+        /// Most deliveries per second, in all shards together. 0: no limit.
+        pub rate_limit: u32,
+    }
 }
-
-values! { Controls { paused_until, key_limit, rate_limit } }
 
 impl Controls {
     /// End of a pause that only an operator ends.
@@ -94,261 +72,134 @@ impl Controls {
     }
 }
 
-/// A change of the [`Controls`] of a group. Absent ones stay as they are.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct ControlChange {
-    /// Length of a pause from now, in milliseconds. 0: the group resumes. `u64::MAX`: it pauses
-    /// until then.
-    pub pause_ms: Option<u64>,
-    /// See [`Controls::key_limit`].
-    pub key_limit: Option<u32>,
-    /// See [`Controls::rate_limit`].
-    pub rate_limit: Option<u32>,
-}
-
-values! { ControlChange { pause_ms, key_limit, rate_limit } }
-
-/// Request about one group, or about the group that fills a backlog.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum GroupRequest {
-    /// Creates a group before its first consumer. A group that exists with the same lifetime does
-    /// not change.
-    Create {
-        /// Address of the group. It is created if it does not exist.
-        address: Address,
-        /// Name of the group.
-        group: GroupName,
-        /// First message of the group. `None`: the cluster decides. Refused if the group exists.
-        start: Option<StartAt>,
-        /// When the group expires by itself.
-        lifetime: Lifetime,
-    },
-    /// Lists the consumers of a group on all nodes.
-    Consumers {
-        /// Address of the group.
-        address: Address,
-        /// Name of the group.
-        group: GroupName,
-    },
-    /// Asks how full the backlog of an address is, and which group keeps its messages.
-    Backlog {
-        /// Address to check.
-        address: Address,
-    },
-    /// Pauses, resumes or limits a group. It is answered when all shards follow the change.
-    Control {
-        /// Address of the group.
-        address: Address,
-        /// Name of the group.
-        group: GroupName,
-        /// What changes.
-        change: ControlChange,
-    },
-}
-
-impl GroupRequest {
-    /// Numbers of the administration verbs that this module decodes.
-    pub const VERBS: [u8; 4] = [42, 43, 44, 75];
-
-    pub(crate) fn put(&self, out: &mut BytesMut) {
-        match self {
-            Self::Create { address, group, start, lifetime } => {
-                out.put_u8(42);
-                put_name(out, address.as_str());
-                put_name(out, group.as_str());
-                start.put(out);
-                lifetime.put(out);
-            }
-            Self::Consumers { address, group } => {
-                out.put_u8(43);
-                put_name(out, address.as_str());
-                put_name(out, group.as_str());
-            }
-            Self::Backlog { address } => {
-                out.put_u8(44);
-                put_name(out, address.as_str());
-            }
-            Self::Control { address, group, change } => {
-                out.put_u8(75);
-                put_name(out, address.as_str());
-                put_name(out, group.as_str());
-                change.encode(out);
-            }
-        }
-    }
-
-    pub(crate) fn read(verb: u8, reader: &mut Reader) -> Result<Self, DecodeError> {
-        let address = reader.address()?;
-        Ok(match verb {
-            42 => Self::Create {
-                address,
-                group: reader.group()?,
-                start: Option::<StartAt>::read(reader)?,
-                lifetime: Lifetime::read(reader)?,
-            },
-            43 => Self::Consumers { address, group: reader.group()? },
-            44 => Self::Backlog { address },
-            75 => Self::Control { address, group: reader.group()?, change: Value::decode(reader)? },
-            _ => return Err(DecodeError::Invalid("admin verb")),
-        })
+view! {
+    /// A change of the [`Controls`] of a group. Absent ones stay as they are.
+    #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+    pub struct ControlChange {
+        /// Length of a pause from now, in milliseconds. 0: the group resumes. `u64::MAX`: it pauses
+        /// until then.
+        pub pause_ms: Option<u64>,
+        /// See [`Controls::key_limit`].
+        pub key_limit: Option<u32>,
+        /// See [`Controls::rate_limit`].
+        pub rate_limit: Option<u32>,
     }
 }
 
-/// One consumer of a group.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct ConsumerInfo {
-    /// Principal that the consumer authenticated as.
-    pub principal: String,
-    /// Source address of its connection.
-    pub source: Source,
-    /// Node that it is connected to.
-    pub node: NodeId,
-    /// Time when this connection subscribed.
-    pub since: WallTime,
-    /// Messages delivered to it and not settled.
-    pub held: u64,
-    /// Deliveries per 1,000 s, measured over the last 10 to 20 s.
-    pub rate_thousandths: u64,
-}
-
-impl ConsumerInfo {
-    /// Fewest bytes of an encoded consumer.
-    pub const BYTES_MIN: usize = 43;
-
-    /// Appends the encoded consumer.
-    pub fn put(&self, out: &mut BytesMut) {
-        put_name(out, &self.principal);
-        out.put_slice(&self.source.0);
-        out.put_u16(self.node.0);
-        for number in [self.since.0, self.held, self.rate_thousandths] {
-            out.put_u64(number);
-        }
-    }
-
-    /// Decodes the output of [`ConsumerInfo::put`].
-    pub fn read(reader: &mut Reader) -> Result<Self, DecodeError> {
-        Ok(Self {
-            principal: reader.name("principal")?,
-            source: Source(reader.array()?),
-            node: NodeId(reader.u16()?),
-            since: WallTime(reader.u64()?),
-            held: reader.u64()?,
-            rate_thousandths: reader.u64()?,
-        })
+variants! {
+    /// Request about one group, or about the group that fills a backlog.
+    #[derive(Clone, Debug, PartialEq, Eq)]
+    pub enum GroupRequest {
+        /// Creates a group before its first consumer. A group that exists with the same lifetime
+        /// does not change.
+        Create {
+            /// Address of the group. It is created if it does not exist.
+            address: Address,
+            /// Name of the group.
+            group: GroupName,
+            /// First message of the group. `None`: the cluster decides. Refused if the group
+            /// exists.
+            start: Option<StartAt>,
+            /// When the group expires by itself.
+            lifetime: Lifetime,
+        } = 42,
+        /// Lists the consumers of a group on all nodes.
+        Consumers {
+            /// Address of the group.
+            address: Address,
+            /// Name of the group.
+            group: GroupName,
+        } = 43,
+        /// Asks how full the backlog of an address is, and which group keeps its messages.
+        Backlog {
+            /// Address to check.
+            address: Address,
+        } = 44,
+        /// Pauses, resumes or limits a group. It is answered when all shards follow the change.
+        Control {
+            /// Address of the group.
+            address: Address,
+            /// Name of the group.
+            group: GroupName,
+            /// What changes.
+            change: ControlChange,
+        } = 45,
     }
 }
 
-/// All consumers of a group, from the nodes that responded.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct GroupConsumers {
-    /// Consumers, ordered by node.
-    pub consumers: Vec<ConsumerInfo>,
-    /// Nodes that did not respond. They may have more consumers.
-    pub silent: Vec<NodeId>,
-}
-
-impl GroupConsumers {
-    pub(crate) fn put(&self, out: &mut BytesMut) {
-        out.put_u32(self.consumers.len() as u32);
-        self.consumers.iter().for_each(|consumer| consumer.put(out));
-        out.put_u16(self.silent.len() as u16);
-        self.silent.iter().for_each(|node| out.put_u16(node.0));
-    }
-
-    pub(crate) fn read(reader: &mut Reader) -> Result<Self, DecodeError> {
-        let count = reader.u32()? as usize;
-        let consumers =
-            reader.list(count, ConsumerInfo::BYTES_MIN, "consumers", ConsumerInfo::read)?;
-        let count = usize::from(reader.u16()?);
-        let silent = reader.list(count, 2, "nodes", |reader| reader.u16().map(NodeId))?;
-        Ok(Self { consumers, silent })
+record! {
+    /// One consumer of a group.
+    #[derive(Clone, Debug, PartialEq, Eq)]
+    pub struct ConsumerInfo {
+        /// Principal that the consumer authenticated as.
+        pub principal: String,
+        /// Source address of its connection.
+        pub source: Source,
+        /// Node that it is connected to.
+        pub node: NodeId,
+        /// Time when this connection subscribed.
+        pub since: WallTime,
+        /// Messages delivered to it and not settled.
+        pub held: u64,
+        /// Deliveries per 1,000 s, measured over the last 10 to 20 s.
+        pub rate_thousandths: u64,
     }
 }
 
-/// Reason why the oldest message of a backlog is still stored.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Keeper {
-    /// The address has no group, so all messages stay.
-    NoGroup,
-    /// All groups have settled the message, but the address keeps messages for a minimum age.
-    MinimumAge,
-    /// Most of the backlog is not due yet. Only between nodes: clients of release 0.1 lack it.
-    Delay,
-    /// This group has not settled the message.
-    Group {
-        /// Name of the group.
-        name: GroupName,
-        /// Number of its consumers.
-        consumers: u64,
-        /// Whether it is the only group of the address. The messages would then stay even without
-        /// it.
-        is_only: bool,
-    },
+record! {
+    /// All consumers of a group, from the nodes that responded.
+    #[derive(Clone, Debug, Default, PartialEq, Eq)]
+    pub struct GroupConsumers {
+        /// Consumers, ordered by node.
+        pub consumers: Vec<ConsumerInfo>,
+        /// Nodes that did not respond. They may have more consumers.
+        pub silent: Vec<NodeId>,
+    }
 }
 
-/// The fullest shard of an address, and the reason why its oldest message is still stored.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Backlog {
-    /// Name of the address.
-    pub address: Address,
-    /// Sealed bytes in the backlog of that shard.
-    pub bytes: u64,
-    /// Limit of the backlog, in bytes. Publishing beyond it is refused.
-    pub bytes_max: u64,
-    /// Reason why the oldest message is still stored.
-    pub keeper: Keeper,
-    /// Messages that stay for that reason.
-    pub messages: u64,
-    /// When the oldest of them was published.
-    pub oldest: WallTime,
+variants! {
+    /// Reason why the oldest message of a backlog is still stored.
+    #[derive(Clone, Debug, PartialEq, Eq)]
+    pub enum Keeper {
+        /// The address has no group, so all messages stay.
+        NoGroup = 0,
+        /// All groups have settled the message, but the address keeps messages for a minimum age.
+        MinimumAge = 1,
+        /// Most of the backlog is not due yet.
+        Delay = 2,
+        /// This group has not settled the message.
+        Group {
+            /// Name of the group.
+            name: GroupName,
+            /// Number of its consumers.
+            consumers: u64,
+            /// Whether it is the only group of the address. The messages would then stay even
+            /// without it.
+            is_only: bool,
+        } = 3,
+    }
+}
+
+record! {
+    /// The fullest shard of an address, and the reason why its oldest message is still stored.
+    #[derive(Clone, Debug, PartialEq, Eq)]
+    pub struct Backlog {
+        /// Name of the address.
+        pub address: Address,
+        /// Sealed bytes in the backlog of that shard.
+        pub bytes: u64,
+        /// Limit of the backlog, in bytes. Publishing beyond it is refused.
+        pub bytes_max: u64,
+        /// Reason why the oldest message is still stored.
+        pub keeper: Keeper,
+        /// Messages that stay for that reason.
+        pub messages: u64,
+        /// When the oldest of them was published.
+        pub oldest: WallTime,
+    }
 }
 
 impl Backlog {
-    /// Fewest bytes of an encoded backlog.
-    pub const BYTES_MIN: usize = 44;
-
-    /// Appends the encoded backlog.
-    pub fn put(&self, out: &mut BytesMut) {
-        put_name(out, self.address.as_str());
-        let (kind, name, consumers) = match &self.keeper {
-            Keeper::NoGroup => (0, "", 0),
-            Keeper::MinimumAge => (1, "", 0),
-            Keeper::Delay => (4, "", 0),
-            Keeper::Group { name, consumers, is_only } => {
-                (if *is_only { 3 } else { 2 }, name.as_str(), *consumers)
-            }
-        };
-        out.put_u8(kind);
-        put_name(out, name);
-        for number in [consumers, self.bytes, self.bytes_max, self.messages, self.oldest.0] {
-            out.put_u64(number);
-        }
-    }
-
-    /// Decodes the output of [`Backlog::put`].
-    pub fn read(reader: &mut Reader) -> Result<Self, DecodeError> {
-        let address = reader.address()?;
-        let (kind, name, consumers) = (reader.u8()?, reader.name("group")?, reader.u64()?);
-        let keeper = match (kind, name.as_str(), consumers) {
-            (0, "", 0) => Keeper::NoGroup,
-            (1, "", 0) => Keeper::MinimumAge,
-            (4, "", 0) => Keeper::Delay,
-            (2 | 3, name, consumers) => {
-                let name = GroupName::parse(name).map_err(|_| DecodeError::Invalid("group"))?;
-                Keeper::Group { name, consumers, is_only: kind == 3 }
-            }
-            _ => return Err(DecodeError::Invalid("keeper")),
-        };
-        Ok(Self {
-            address,
-            keeper,
-            bytes: reader.u64()?,
-            bytes_max: reader.u64()?,
-            messages: reader.u64()?,
-            oldest: WallTime(reader.u64()?),
-        })
-    }
-
     /// Whether an operator should act: at 80 % of the limit or above.
     pub fn is_nearly_full(&self) -> bool {
         self.bytes >= self.bytes_max / 5 * 4

@@ -3,7 +3,9 @@
 
 use std::time::Duration;
 
-use crate::history::value::{encoded_as, json_object};
+use swarmmq_codec::encoded_as;
+
+use crate::json::{json_object, shown_as};
 
 /// Upper bounds of the buckets, in microseconds. One more bucket takes everything above.
 pub const BOUNDS_US: [u64; 20] = [
@@ -37,17 +39,18 @@ pub struct Histogram {
     sum_us: u64,
 }
 
-encoded_as!(
-    Histogram,
-    (Vec<u64>, u64),
-    |this| (this.counts.clone(), this.sum_us),
-    |(counts, sum_us)| (counts.len() <= BOUNDS_US.len() + 1).then_some(Self { counts, sum_us }),
-    |this| json_object(&[
-        ("count", this.count().json()),
-        ("p50_us", this.percentile_us(50).json()),
-        ("p99_us", this.percentile_us(99).json())
-    ])
-);
+encoded_as!(Histogram, (Vec<u64>, u64), |this| (this.counts.clone(), this.sum_us), |(
+    counts,
+    sum_us,
+)| (counts
+    .len()
+    <= BOUNDS_US.len() + 1)
+    .then_some(Self { counts, sum_us }));
+shown_as!(Histogram => |this| json_object(&[
+    ("count", this.count().json()),
+    ("p50_us", this.percentile_us(50).json()),
+    ("p99_us", this.percentile_us(99).json())
+]));
 
 impl Histogram {
     /// Counts `time`, `count` times. Returns its bucket.

@@ -19,6 +19,7 @@ pub mod group;
 pub mod histogram;
 pub mod history;
 pub mod join_token;
+pub mod json;
 pub mod message;
 pub mod overrides;
 pub mod overview;

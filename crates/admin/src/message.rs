@@ -6,7 +6,7 @@ use swarmmq_protocol::{
     time::WallTime,
 };
 
-use crate::{history::value::names, values};
+use crate::json::{names, view};
 
 names! {
     /// Where a message is for one group.
@@ -21,72 +21,68 @@ names! {
     }
 }
 
-/// What one group has done with a message.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct GroupProgress {
-    /// Name of the group.
-    pub group: GroupName,
-    /// Where the message is for it.
-    pub state: MessageState,
-    /// Failed attempts so far; for a dead letter, all deliveries.
-    pub attempts: u32,
-    /// End of the pause before the next attempt.
-    pub retry_at: Option<WallTime>,
-    /// For a dead letter: its offset in the dead-letter queue, and the reason.
-    pub dead_letter: Option<(Offset, String)>,
-}
-
-values! { GroupProgress { group, state, attempts, retry_at, dead_letter } }
-
-/// A message that a shard stores, in its address or as a dead letter.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct StoredMessage {
-    /// Address that it was sent to.
-    pub address: Address,
-    /// Offset at which the shard accepted it.
-    pub accepted_as: Offset,
-    /// Its present offset in the address. `None`: only dead letters of it are left.
-    pub offset: Option<Offset>,
-    /// Length of the sealed message.
-    pub bytes: u32,
-    /// When the shard stored it. For a message that was delayed: when it became due.
-    pub stored_at: WallTime,
-    /// Its priority.
-    pub priority: Priority,
-    /// When it joins the order of its address. `None`: it has.
-    pub due_at: Option<WallTime>,
-    /// When it expires, by its time to live or the maximum age of the address.
-    pub expires_at: Option<WallTime>,
-    /// The groups of the address, then the dead letters.
-    pub groups: Vec<GroupProgress>,
-}
-
-values! {
-    StoredMessage {
-        address, accepted_as, offset, bytes, stored_at, priority, due_at, expires_at, groups
+view! {
+    /// What one group has done with a message.
+    #[derive(Clone, Debug, PartialEq, Eq)]
+    pub struct GroupProgress {
+        /// Name of the group.
+        pub group: GroupName,
+        /// Where the message is for it.
+        pub state: MessageState,
+        /// Failed attempts so far; for a dead letter, all deliveries.
+        pub attempts: u32,
+        /// End of the pause before the next attempt.
+        pub retry_at: Option<WallTime>,
+        /// For a dead letter: its offset in the dead-letter queue, and the reason.
+        pub dead_letter: Option<(Offset, String)>,
     }
 }
 
-/// The result of a search for an id.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct MessageSearch {
-    /// `None`: the shard does not store it, or the client may not see it.
-    pub found: Option<StoredMessage>,
-    /// The shard has messages from before data format 2, which cannot be found by their ids.
-    pub is_incomplete: bool,
+view! {
+    /// A message that a shard stores, in its address or as a dead letter.
+    #[derive(Clone, Debug, PartialEq, Eq)]
+    pub struct StoredMessage {
+        /// Address that it was sent to.
+        pub address: Address,
+        /// Offset at which the shard accepted it.
+        pub accepted_as: Offset,
+        /// Its present offset in the address. `None`: only dead letters of it are left.
+        pub offset: Option<Offset>,
+        /// Length of the sealed message.
+        pub bytes: u32,
+        /// When the shard stored it. For a message that was delayed: when it became due.
+        pub stored_at: WallTime,
+        /// Its priority.
+        pub priority: Priority,
+        /// When it joins the order of its address. `None`: it has.
+        pub due_at: Option<WallTime>,
+        /// When it expires, by its time to live or the maximum age of the address.
+        pub expires_at: Option<WallTime>,
+        /// The groups of the address, then the dead letters.
+        pub groups: Vec<GroupProgress>,
+    }
 }
 
-values! { MessageSearch { found, is_incomplete } }
-
-/// Names a stored message, as [`StoredMessage`] has described it.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct MessageRef {
-    /// Its id.
-    pub id: MessageId,
-    /// Address that it was sent to.
-    pub address: Address,
-    /// Offset at which the shard accepted it.
-    pub accepted_as: Offset,
+view! {
+    /// The result of a search for an id.
+    #[derive(Clone, Debug, Default, PartialEq, Eq)]
+    pub struct MessageSearch {
+        /// `None`: the shard does not store it, or the client may not see it.
+        pub found: Option<StoredMessage>,
+        /// The shard has messages from before data format 2, which cannot be found by their ids.
+        pub is_incomplete: bool,
+    }
 }
 
-values! { MessageRef { id, address, accepted_as } }
+view! {
+    /// Names a stored message, as [`StoredMessage`] has described it.
+    #[derive(Clone, Debug, PartialEq, Eq)]
+    pub struct MessageRef {
+        /// Its id.
+        pub id: MessageId,
+        /// Address that it was sent to.
+        pub address: Address,
+        /// Offset at which the shard accepted it.
+        pub accepted_as: Offset,
+    }
+}

@@ -2,14 +2,12 @@
 
 use std::fmt;
 
+use swarmmq_codec::encoded_as;
 use swarmmq_protocol::{id::NodeId, time::WallTime};
 
 use crate::{
-    history::{
-        EventId, VectorClock,
-        value::{encoded_as, json_text, names},
-    },
-    values,
+    history::{EventId, VectorClock},
+    json::{json_text, names, shown_as, view},
 };
 
 /// What an override restricts.
@@ -25,13 +23,9 @@ pub enum Subject {
     Placement,
 }
 
-encoded_as!(
-    Subject,
-    String,
-    |this| this.name(),
-    |name| Self::parse(&name).filter(|it| it.name() == name),
-    |this| json_text(&this.name())
-);
+encoded_as!(Subject, String, |this| this.name(), |name| Self::parse(&name)
+    .filter(|it| it.name() == name));
+shown_as!(Subject => |this| json_text(&this.name()));
 
 impl Subject {
     /// The link between two nodes, in both directions.
@@ -140,53 +134,53 @@ names! {
     }
 }
 
-/// One version of the override of a subject.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Override {
-    /// What it restricts.
-    pub subject: Subject,
-    /// What it says.
-    pub state: OverrideState,
-    /// The process that made it, and its number there.
-    pub id: EventId,
-    /// The versions that it replaces: those that its node knew.
-    pub replaces: VectorClock,
-    /// Principal that set it.
-    pub principal: String,
-    /// When it was set.
-    pub set_ms: WallTime,
-    /// It expires when the cluster has a quorum after this time. `None`: it becomes a setting.
-    pub until_ms: Option<WallTime>,
+view! {
+    /// One version of the override of a subject.
+    #[derive(Clone, Debug, PartialEq, Eq)]
+    pub struct Override {
+        /// What it restricts.
+        pub subject: Subject,
+        /// What it says.
+        pub state: OverrideState,
+        /// The process that made it, and its number there.
+        pub id: EventId,
+        /// The versions that it replaces: those that its node knew.
+        pub replaces: VectorClock,
+        /// Principal that set it.
+        pub principal: String,
+        /// When it was set.
+        pub set_ms: WallTime,
+        /// It expires when the cluster has a quorum after this time. `None`: it becomes a setting.
+        pub until_ms: Option<WallTime>,
+    }
 }
 
-values! { Override { subject, state, id, replaces, principal, set_ms, until_ms } }
-
-/// An operator's change of an override.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct OverrideChange {
-    /// What to restrict.
-    pub subject: Subject,
-    /// Whether to restrict it.
-    pub is_on: bool,
-    /// For how long. `None`: it becomes a setting.
-    pub duration_ms: Option<u64>,
-    /// Must be true if and only if the subject has a conflict.
-    pub resolves: bool,
+view! {
+    /// An operator's change of an override.
+    #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+    pub struct OverrideChange {
+        /// What to restrict.
+        pub subject: Subject,
+        /// Whether to restrict it.
+        pub is_on: bool,
+        /// For how long. `None`: it becomes a setting.
+        pub duration_ms: Option<u64>,
+        /// Must be true if and only if the subject has a conflict.
+        pub resolves: bool,
+    }
 }
 
-values! { OverrideChange { subject, is_on, duration_ms, resolves } }
-
-/// The overrides that one node knows.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct OverrideList {
-    /// All versions that are on or off. Concurrent ones stand side by side.
-    pub overrides: Vec<Override>,
-    /// What is restricted now, by overrides or settings.
-    pub in_force: Vec<Subject>,
-    /// Members that this node cannot reach. They learn of changes later.
-    pub unreachable: Vec<NodeId>,
-    /// Where the overrides have no effect, or may get lost, for people.
-    pub warnings: Vec<String>,
+view! {
+    /// The overrides that one node knows.
+    #[derive(Clone, Debug, Default, PartialEq, Eq)]
+    pub struct OverrideList {
+        /// All versions that are on or off. Concurrent ones stand side by side.
+        pub overrides: Vec<Override>,
+        /// What is restricted now, by overrides or settings.
+        pub in_force: Vec<Subject>,
+        /// Members that this node cannot reach. They learn of changes later.
+        pub unreachable: Vec<NodeId>,
+        /// Where the overrides have no effect, or may get lost, for people.
+        pub warnings: Vec<String>,
+    }
 }
-
-values! { OverrideList { overrides, in_force, unreachable, warnings } }

@@ -8,9 +8,9 @@ use swarmmq_protocol::{
 
 use crate::{
     history::{LinkState, Measurement},
+    json::view,
     route::RouteWhy,
     status::{NodeStatus, Problem, ShardStatus},
-    values,
 };
 
 /// Addresses in an overview: those whose messages have waited longest. Others are found by search.
@@ -18,51 +18,51 @@ pub const ADDRESSES_MAX: usize = 100;
 /// Longest text to search for.
 pub const SEARCH_BYTES_MAX: usize = 256;
 
-/// What one node has collected from all.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Overview {
-    /// When it was made.
-    pub time_ms: WallTime,
-    /// The cluster.
-    pub cluster: ClusterId,
-    /// The node that made it.
-    pub node: NodeId,
-    /// All nodes that can be reached have reported recently.
-    pub is_complete: bool,
-    /// The problems of `status`, then broken links and groups that fall behind.
-    pub findings: Vec<Problem>,
-    /// The last seconds of all nodes that have reported recently.
-    pub rates: Rates,
-    /// The members.
-    pub nodes: Vec<NodeOverview>,
-    /// The data shards.
-    pub shards: Vec<ShardStatus>,
-    /// Names and values.
-    pub settings: Vec<(String, String)>,
-    /// Addresses of the cluster.
-    pub address_count: u64,
-    /// Those that match the search, the longest wait first.
-    pub addresses: Vec<AddressOverview>,
+view! {
+    /// What one node has collected from all.
+    #[derive(Clone, Debug, PartialEq, Eq)]
+    pub struct Overview {
+        /// When it was made.
+        pub time_ms: WallTime,
+        /// The cluster.
+        pub cluster: ClusterId,
+        /// The node that made it.
+        pub node: NodeId,
+        /// All nodes that can be reached have reported recently.
+        pub is_complete: bool,
+        /// The problems of `status`, then broken links and groups that fall behind.
+        pub findings: Vec<Problem>,
+        /// The last seconds of all nodes that have reported recently.
+        pub rates: Rates,
+        /// The members.
+        pub nodes: Vec<NodeOverview>,
+        /// The data shards.
+        pub shards: Vec<ShardStatus>,
+        /// Names and values.
+        pub settings: Vec<(String, String)>,
+        /// Addresses of the cluster.
+        pub address_count: u64,
+        /// Those that match the search, the longest wait first.
+        pub addresses: Vec<AddressOverview>,
+    }
 }
 
-values! { Overview { time_ms, cluster, node, is_complete, findings, rates, nodes, shards, settings, address_count, addresses } }
-
-/// The main figures of the cluster in one interval.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Rates {
-    /// Messages confirmed to producers in 1,000 s.
-    pub confirmed_millihertz: u64,
-    /// Deliveries in 1,000 s.
-    pub delivered_millihertz: u64,
-    /// From a gateway's receipt to its confirmation. `None`: there was none.
-    pub confirm_p99_us: Option<u64>,
-    /// From the log to the first delivery. `None`: there was none.
-    pub deliver_p99_us: Option<u64>,
-    /// Age of the oldest message that a group has not settled.
-    pub oldest_ms: u64,
+view! {
+    /// The main figures of the cluster in one interval.
+    #[derive(Clone, Debug, Default, PartialEq, Eq)]
+    pub struct Rates {
+        /// Messages confirmed to producers in 1,000 s.
+        pub confirmed_millihertz: u64,
+        /// Deliveries in 1,000 s.
+        pub delivered_millihertz: u64,
+        /// From a gateway's receipt to its confirmation. `None`: there was none.
+        pub confirm_p99_us: Option<u64>,
+        /// From the log to the first delivery. `None`: there was none.
+        pub deliver_p99_us: Option<u64>,
+        /// Age of the oldest message that a group has not settled.
+        pub oldest_ms: u64,
+    }
 }
-
-values! { Rates { confirmed_millihertz, delivered_millihertz, confirm_p99_us, deliver_p99_us, oldest_ms } }
 
 impl Rates {
     /// Combines one measurement of each node.
@@ -87,148 +87,148 @@ impl Rates {
     }
 }
 
-/// One member.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct NodeOverview {
-    /// As `status` has it.
-    pub status: NodeStatus,
-    /// Where clients connect.
-    pub client: String,
-    /// Age of `report`. `None`: there is none.
-    pub age_ms: Option<u64>,
-    /// Its latest report.
-    pub report: NodeReport,
+view! {
+    /// One member.
+    #[derive(Clone, Debug, PartialEq, Eq)]
+    pub struct NodeOverview {
+        /// As `status` has it.
+        pub status: NodeStatus,
+        /// Where clients connect.
+        pub client: String,
+        /// Age of `report`. `None`: there is none.
+        pub age_ms: Option<u64>,
+        /// Its latest report.
+        pub report: NodeReport,
+    }
 }
 
-values! { NodeOverview { status, client, age_ms, report } }
-
-/// What a node knows only about itself.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct NodeReport {
-    /// Its last seconds.
-    pub measured: Measurement,
-    /// How it reaches each other node.
-    pub peers: Vec<PeerOverview>,
+view! {
+    /// What a node knows only about itself.
+    #[derive(Clone, Debug, Default, PartialEq, Eq)]
+    pub struct NodeReport {
+        /// Its last seconds.
+        pub measured: Measurement,
+        /// How it reaches each other node.
+        pub peers: Vec<PeerOverview>,
+    }
 }
 
-values! { NodeReport { measured, peers } }
-
-/// The link and the route from one node to another.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct PeerOverview {
-    /// The other node.
-    pub peer: NodeId,
-    /// State of the direct link.
-    pub link: LinkState,
-    /// An operator avoids that link.
-    pub is_avoided: bool,
-    /// Both ends included. Empty: there is none.
-    pub path: Vec<NodeId>,
-    /// Cost of the path, one way.
-    pub cost_us: Option<u64>,
-    /// Why the path was taken.
-    pub reason: RouteWhy,
-    /// Time since then.
-    pub since_ms: u64,
+view! {
+    /// The link and the route from one node to another.
+    #[derive(Clone, Debug, PartialEq, Eq)]
+    pub struct PeerOverview {
+        /// The other node.
+        pub peer: NodeId,
+        /// State of the direct link.
+        pub link: LinkState,
+        /// An operator avoids that link.
+        pub is_avoided: bool,
+        /// Both ends included. Empty: there is none.
+        pub path: Vec<NodeId>,
+        /// Cost of the path, one way.
+        pub cost_us: Option<u64>,
+        /// Why the path was taken.
+        pub reason: RouteWhy,
+        /// Time since then.
+        pub since_ms: u64,
+    }
 }
 
-values! { PeerOverview { peer, link, is_avoided, path, cost_us, reason, since_ms } }
-
-/// One address, over the shards whose leaders have reported it.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct AddressOverview {
-    /// Its name.
-    pub address: String,
-    /// `total`, `key` or `none`.
-    pub order: String,
-    /// Stored messages.
-    pub messages: u64,
-    /// Their sealed bytes.
-    pub bytes: u64,
-    /// Messages in its dead-letter queue.
-    pub dead_letters: u64,
-    /// Age of its oldest message that a group has not settled.
-    pub oldest_ms: u64,
-    /// A shard of it has no leader that reported recently, so the figures may be too low.
-    pub is_partial: bool,
-    /// Its groups.
-    pub group_count: u64,
-    /// Those that are furthest behind.
-    pub groups: Vec<GroupOverview>,
+view! {
+    /// One address, over the shards whose leaders have reported it.
+    #[derive(Clone, Debug, Default, PartialEq, Eq)]
+    pub struct AddressOverview {
+        /// Its name.
+        pub address: String,
+        /// `total`, `key` or `none`.
+        pub order: String,
+        /// Stored messages.
+        pub messages: u64,
+        /// Their sealed bytes.
+        pub bytes: u64,
+        /// Messages in its dead-letter queue.
+        pub dead_letters: u64,
+        /// Age of its oldest message that a group has not settled.
+        pub oldest_ms: u64,
+        /// A shard of it has no leader that reported recently, so the figures may be too low.
+        pub is_partial: bool,
+        /// Its groups.
+        pub group_count: u64,
+        /// Those that are furthest behind.
+        pub groups: Vec<GroupOverview>,
+    }
 }
 
-values! { AddressOverview { address, order, messages, bytes, dead_letters, oldest_ms, is_partial, group_count, groups } }
-
-/// One group of an address.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct GroupOverview {
-    /// Its name.
-    pub group: String,
-    /// Messages that it has not settled.
-    pub lag: u64,
-    /// There are more: counting them all would delay the node.
-    pub has_more: bool,
-    /// Age of the oldest of them.
-    pub oldest_ms: u64,
-    /// Messages that its consumers hold.
-    pub held: u64,
-    /// Its consumers.
-    pub consumers: u64,
-    /// Messages that it has dead-lettered since it was created.
-    pub dead_lettered: u64,
+view! {
+    /// One group of an address.
+    #[derive(Clone, Debug, Default, PartialEq, Eq)]
+    pub struct GroupOverview {
+        /// Its name.
+        pub group: String,
+        /// Messages that it has not settled.
+        pub lag: u64,
+        /// There are more: counting them all would delay the node.
+        pub has_more: bool,
+        /// Age of the oldest of them.
+        pub oldest_ms: u64,
+        /// Messages that its consumers hold.
+        pub held: u64,
+        /// Its consumers.
+        pub consumers: u64,
+        /// Messages that it has dead-lettered since it was created.
+        pub dead_lettered: u64,
+    }
 }
 
-values! { GroupOverview { group, lag, has_more, oldest_ms, held, consumers, dead_lettered } }
-
-/// What the page of one address shows beyond its [`AddressOverview`].
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct AddressDetails {
-    /// Messages that are not due yet.
-    pub delayed: u64,
-    /// Each group with a pause or a limit, and those in words.
-    pub controls: Vec<(String, String)>,
-    /// The subscribed consumers; of each node, those that hold most.
-    pub consumers: Vec<ConsumerOverview>,
-    /// The most frequent reasons among the latest dead letters.
-    pub reasons: Vec<ReasonOverview>,
+view! {
+    /// What the page of one address shows beyond its [`AddressOverview`].
+    #[derive(Clone, Debug, Default, PartialEq, Eq)]
+    pub struct AddressDetails {
+        /// Messages that are not due yet.
+        pub delayed: u64,
+        /// Each group with a pause or a limit, and those in words.
+        pub controls: Vec<(String, String)>,
+        /// The subscribed consumers; of each node, those that hold most.
+        pub consumers: Vec<ConsumerOverview>,
+        /// The most frequent reasons among the latest dead letters.
+        pub reasons: Vec<ReasonOverview>,
+    }
 }
 
-values! { AddressDetails { delayed, controls, consumers, reasons } }
-
-/// One subscription.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct ConsumerOverview {
-    /// Its group.
-    pub group: String,
-    /// The principal that it has authenticated as.
-    pub principal: String,
-    /// Source address of its connection.
-    pub source: String,
-    /// The node that it is connected to.
-    pub node: NodeId,
-    /// When it has subscribed there.
-    pub since_ms: WallTime,
-    /// Messages that it holds.
-    pub held: u64,
-    /// Deliveries to it in 1,000 s.
-    pub delivered_millihertz: u64,
+view! {
+    /// One subscription.
+    #[derive(Clone, Debug, PartialEq, Eq)]
+    pub struct ConsumerOverview {
+        /// Its group.
+        pub group: String,
+        /// The principal that it has authenticated as.
+        pub principal: String,
+        /// Source address of its connection.
+        pub source: String,
+        /// The node that it is connected to.
+        pub node: NodeId,
+        /// When it has subscribed there.
+        pub since_ms: WallTime,
+        /// Messages that it holds.
+        pub held: u64,
+        /// Deliveries to it in 1,000 s.
+        pub delivered_millihertz: u64,
+    }
 }
 
-values! { ConsumerOverview { group, principal, source, node, since_ms, held, delivered_millihertz } }
-
-/// The dead letters of one group with one reason.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct ReasonOverview {
-    /// The group that has given them up.
-    pub group: String,
-    /// As the consumer or the cluster has written it.
-    pub reason: String,
-    /// Their number.
-    pub messages: u64,
-    /// When the first became a dead letter.
-    pub oldest_ms: WallTime,
-    /// When the last did.
-    pub newest_ms: WallTime,
+view! {
+    /// The dead letters of one group with one reason.
+    #[derive(Clone, Debug, PartialEq, Eq)]
+    pub struct ReasonOverview {
+        /// The group that has given them up.
+        pub group: String,
+        /// As the consumer or the cluster has written it.
+        pub reason: String,
+        /// Their number.
+        pub messages: u64,
+        /// When the first became a dead letter.
+        pub oldest_ms: WallTime,
+        /// When the last did.
+        pub newest_ms: WallTime,
+    }
 }
-
-values! { ReasonOverview { group, reason, messages, oldest_ms, newest_ms } }

@@ -4,7 +4,7 @@ use std::{fmt, ops::RangeInclusive};
 
 use swarmmq_protocol::id::{NodeId, ShardId};
 
-use crate::{history::value::names, values};
+use crate::json::{names, view};
 
 /// Weight of a node that states none.
 pub const WEIGHT: u16 = 100;
@@ -23,24 +23,24 @@ names! {
     }
 }
 
-/// Another preferred leader for one shard.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Move {
-    /// A data shard.
-    pub shard: ShardId,
-    /// Its leader before.
-    pub from: NodeId,
-    /// Its leader afterwards.
-    pub to: NodeId,
-    /// The kind of reason.
-    pub goal: Goal,
-    /// Whether `to` needs a replica first.
-    pub copies: bool,
-    /// The reason with its figures, for people.
-    pub why: String,
+view! {
+    /// Another preferred leader for one shard.
+    #[derive(Clone, Debug, PartialEq, Eq)]
+    pub struct Move {
+        /// A data shard.
+        pub shard: ShardId,
+        /// Its leader before.
+        pub from: NodeId,
+        /// Its leader afterwards.
+        pub to: NodeId,
+        /// The kind of reason.
+        pub goal: Goal,
+        /// Whether `to` needs a replica first.
+        pub copies: bool,
+        /// The reason with its figures, for people.
+        pub why: String,
+    }
 }
-
-values! { Move { shard, from, to, goal, copies, why } }
 
 impl fmt::Display for Move {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -52,16 +52,16 @@ impl fmt::Display for Move {
     }
 }
 
-/// What the leader of a shard takes from producers and gives to consumers, together.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Load {
-    /// Messages.
-    pub messages_per_second: u64,
-    /// Their sealed bytes.
-    pub bytes_per_second: u64,
+view! {
+    /// What the leader of a shard takes from producers and gives to consumers, together.
+    #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+    pub struct Load {
+        /// Messages.
+        pub messages_per_second: u64,
+        /// Their sealed bytes.
+        pub bytes_per_second: u64,
+    }
 }
-
-values! { Load { messages_per_second, bytes_per_second } }
 
 impl Load {
     /// What handling a message costs beyond its size, in bytes.
@@ -74,24 +74,25 @@ impl Load {
     }
 }
 
-/// The placement as one node sees it.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct PlacementReport {
-    /// The node that made it.
-    pub seen_by: NodeId,
-    /// The members.
-    pub nodes: Vec<NodePlacement>,
-    /// The data shards.
-    pub shards: Vec<ShardPlacement>,
-    /// What the planner does next, in this order, if nothing changes.
-    pub moves: Vec<Move>,
-    /// What the planner proposes, and leaves to the operator.
-    pub address_moves: Vec<AddressProposal>,
-    /// Why the planner does nothing, or less than usual, for people. Empty: nothing holds it back.
-    pub held_back: String,
+view! {
+    /// The placement as one node sees it.
+    #[derive(Clone, Debug, PartialEq, Eq)]
+    pub struct PlacementReport {
+        /// The node that made it.
+        pub seen_by: NodeId,
+        /// The members.
+        pub nodes: Vec<NodePlacement>,
+        /// The data shards.
+        pub shards: Vec<ShardPlacement>,
+        /// What the planner does next, in this order, if nothing changes.
+        pub moves: Vec<Move>,
+        /// What the planner proposes, and leaves to the operator.
+        pub address_moves: Vec<AddressProposal>,
+        /// Why the planner does nothing, or less than usual, for people. Empty: nothing holds it
+        /// back.
+        pub held_back: String,
+    }
 }
-
-values! { PlacementReport { seen_by, nodes, shards, moves, address_moves, held_back } }
 
 impl PlacementReport {
     /// The shard with a leader and the least load, other than those in `except`. Among equally
@@ -104,57 +105,57 @@ impl PlacementReport {
     }
 }
 
-/// A busy address of order `total` that shares its shard with a busier one.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct AddressProposal {
-    /// Its name.
-    pub address: String,
-    /// Its shard.
-    pub from: ShardId,
-    /// A quiet shard.
-    pub to: ShardId,
+view! {
+    /// A busy address of order `total` that shares its shard with a busier one.
+    #[derive(Clone, Debug, PartialEq, Eq)]
+    pub struct AddressProposal {
+        /// Its name.
+        pub address: String,
+        /// Its shard.
+        pub from: ShardId,
+        /// A quiet shard.
+        pub to: ShardId,
+    }
 }
 
-values! { AddressProposal { address, from, to } }
-
-/// One member.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct NodePlacement {
-    /// Its number.
-    pub id: NodeId,
-    /// Its `node.zone`.
-    pub zone: Option<String>,
-    /// Its `node.weight`.
-    pub weight: u16,
-    /// Whether it can be given a shard to lead now.
-    pub may_lead: bool,
-    /// Data shards with a replica on it.
-    pub replicas: u32,
-    /// Data shards that it leads.
-    pub leads: u32,
-    /// Sum over these.
-    pub load: Load,
+view! {
+    /// One member.
+    #[derive(Clone, Debug, PartialEq, Eq)]
+    pub struct NodePlacement {
+        /// Its number.
+        pub id: NodeId,
+        /// Its `node.zone`.
+        pub zone: Option<String>,
+        /// Its `node.weight`.
+        pub weight: u16,
+        /// Whether it can be given a shard to lead now.
+        pub may_lead: bool,
+        /// Data shards with a replica on it.
+        pub replicas: u32,
+        /// Data shards that it leads.
+        pub leads: u32,
+        /// Sum over these.
+        pub load: Load,
+    }
 }
 
-values! { NodePlacement { id, zone, weight, may_lead, replicas, leads, load } }
-
-/// One data shard.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct ShardPlacement {
-    /// Its number.
-    pub id: ShardId,
-    /// `None`: no leader is known.
-    pub leader: Option<NodeId>,
-    /// The nodes that vote now.
-    pub replicas: Vec<NodeId>,
-    /// The nodes that should vote, the preferred leader first.
-    pub intended: Vec<NodeId>,
-    /// Why that leader is preferred. `None`: by the hash of shard and node.
-    pub goal: Option<Goal>,
-    /// Its pin, also while that node is lost or drained.
-    pub pinned_to: Option<NodeId>,
-    /// Its last seconds.
-    pub load: Load,
+view! {
+    /// One data shard.
+    #[derive(Clone, Debug, PartialEq, Eq)]
+    pub struct ShardPlacement {
+        /// Its number.
+        pub id: ShardId,
+        /// `None`: no leader is known.
+        pub leader: Option<NodeId>,
+        /// The nodes that vote now.
+        pub replicas: Vec<NodeId>,
+        /// The nodes that should vote, the preferred leader first.
+        pub intended: Vec<NodeId>,
+        /// Why that leader is preferred. `None`: by the hash of shard and node.
+        pub goal: Option<Goal>,
+        /// Its pin, also while that node is lost or drained.
+        pub pinned_to: Option<NodeId>,
+        /// Its last seconds.
+        pub load: Load,
+    }
 }
-
-values! { ShardPlacement { id, leader, replicas, intended, goal, pinned_to, load } }

@@ -7,25 +7,25 @@
 //! Sources: Robbins, "Statistical methods related to the law of the iterated logarithm", 1970;
 //! Lindon and others, KDD 2022, for its use in rollouts.
 
-use crate::{trial::Verdict, values};
+use crate::{json::view, trial::Verdict};
 
 /// Fewest pairs that can decide: all must agree.
 pub const PAIRS_MIN: usize = 8;
 /// One over the rate of false winners.
 const EVIDENCE_MIN: f64 = 20.0;
 
-/// Where the median ratio of new to old lies, with a confidence of 95 %. In thousandths.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Interval {
-    /// The lower end.
-    pub low_permille: u32,
-    /// The median of the pairs so far.
-    pub median_permille: u32,
-    /// The upper end.
-    pub high_permille: u32,
+view! {
+    /// Where the median ratio of new to old lies, with a confidence of 95 %. In thousandths.
+    #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+    pub struct Interval {
+        /// The lower end.
+        pub low_permille: u32,
+        /// The median of the pairs so far.
+        pub median_permille: u32,
+        /// The upper end.
+        pub high_permille: u32,
+    }
 }
-
-values! { Interval { low_permille, median_permille, high_permille } }
 
 /// How much likelier `losses` in `pairs` are with a coin of unknown bias than with a fair one:
 /// 2^pairs / ((pairs + 1) × C(pairs, losses)). At most 1,000 pairs fit the type.

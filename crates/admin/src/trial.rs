@@ -14,10 +14,9 @@ use swarmmq_protocol::{
 };
 
 use crate::{
-    history::value::{encoded_as, json_object, names},
+    json::{names, view},
     settings::{Revert, Setting},
     sign_test::{Interval, PAIRS_MIN},
-    values,
 };
 
 /// Allowed lengths of a trial or an experiment.
@@ -29,28 +28,28 @@ const PAIRS_MAX: u64 = 1_000;
 /// Least time for which a trial stays with one node, and with a minority: one report of each node.
 const STAGE: Duration = Duration::from_secs(2);
 
-/// What an operator asks for.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct TrialPlan {
-    /// Name of the setting.
-    pub name: String,
-    /// The value to try.
-    pub value: String,
-    /// Time until the old value returns.
-    pub duration_ms: u64,
-    /// Length of each window of an experiment. `None`: a trial.
-    pub window_ms: Option<u64>,
-    /// The percentile of the publish latency that an experiment compares.
-    pub percentile: u8,
-    /// Whether the value stays if no harm is seen.
-    pub keeps_if_harmless: bool,
-    /// The value need not fit the other settings, and cannot be kept.
-    pub is_drill: bool,
-    /// Random. It orders the windows, and tells a repeated request from another one.
-    pub seed: u64,
+view! {
+    /// What an operator asks for.
+    #[derive(Clone, Debug, PartialEq, Eq)]
+    pub struct TrialPlan {
+        /// Name of the setting.
+        pub name: String,
+        /// The value to try.
+        pub value: String,
+        /// Time until the old value returns.
+        pub duration_ms: u64,
+        /// Length of each window of an experiment. `None`: a trial.
+        pub window_ms: Option<u64>,
+        /// The percentile of the publish latency that an experiment compares.
+        pub percentile: u8,
+        /// Whether the value stays if no harm is seen.
+        pub keeps_if_harmless: bool,
+        /// The value need not fit the other settings, and cannot be kept.
+        pub is_drill: bool,
+        /// Random. It orders the windows, and tells a repeated request from another one.
+        pub seed: u64,
+    }
 }
-
-values! { TrialPlan { name, value, duration_ms, window_ms, percentile, keeps_if_harmless, is_drill, seed } }
 
 impl TrialPlan {
     /// A trial that only an operator can confirm.
@@ -121,34 +120,23 @@ impl TrialPlan {
     }
 }
 
-/// What publishes and deliveries did in some time.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Tally {
-    /// Confirmed messages by their latency. A message also counts in each second that it waits
-    /// beyond its first.
-    pub latencies: Latencies,
-    /// Messages that a shard refused, or whose outcome stayed unknown.
-    pub failed: u64,
-    /// Deliveries.
-    pub delivered: u64,
-    /// Leases that ran out.
-    pub expired: u64,
-    /// Elections after the silence of a leader.
-    pub elections: u64,
+view! {
+    /// What publishes and deliveries did in some time.
+    #[derive(Clone, Debug, Default, PartialEq, Eq)]
+    pub struct Tally {
+        /// Confirmed messages by their latency. A message also counts in each second that it waits
+        /// beyond its first.
+        pub latencies: Latencies,
+        /// Messages that a shard refused, or whose outcome stayed unknown.
+        pub failed: u64,
+        /// Deliveries.
+        pub delivered: u64,
+        /// Leases that ran out.
+        pub expired: u64,
+        /// Elections after the silence of a leader.
+        pub elections: u64,
+    }
 }
-
-values! { Tally { latencies, failed, delivered, expired, elections } }
-encoded_as!(
-    Latencies,
-    Vec<(u8, u64)>,
-    |this| this.buckets().collect(),
-    |buckets| Self::from_buckets(&buckets),
-    |this| json_object(&[
-        ("count", this.count().json()),
-        ("p50_us", this.percentile_us(50).json()),
-        ("p99_us", this.percentile_us(99).json())
-    ])
-);
 
 impl Tally {
     /// Adds the counts of `other`.
@@ -173,56 +161,56 @@ names! {
     }
 }
 
-/// A verdict with its reasons.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Finding {
-    /// The verdict.
-    pub verdict: Verdict,
-    /// The figures behind it, for people.
-    pub figures: String,
+view! {
+    /// A verdict with its reasons.
+    #[derive(Clone, Debug, PartialEq, Eq)]
+    pub struct Finding {
+        /// The verdict.
+        pub verdict: Verdict,
+        /// The figures behind it, for people.
+        pub figures: String,
+    }
 }
 
-values! { Finding { verdict, figures } }
-
-/// How a trial has ended.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct TrialEnd {
-    /// Whether the new value stays.
-    pub is_kept: bool,
-    /// Whether an operator ended it.
-    pub is_by_operator: bool,
-    /// What was known then.
-    pub finding: Finding,
+view! {
+    /// How a trial has ended.
+    #[derive(Clone, Debug, PartialEq, Eq)]
+    pub struct TrialEnd {
+        /// Whether the new value stays.
+        pub is_kept: bool,
+        /// Whether an operator ended it.
+        pub is_by_operator: bool,
+        /// What was known then.
+        pub finding: Finding,
+    }
 }
 
-values! { TrialEnd { is_kept, is_by_operator, finding } }
-
-/// A trial or an experiment, as the catalog holds it.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Trial {
-    /// Counts the trials and experiments of the cluster, from 1.
-    pub number: u64,
-    /// What was asked for.
-    pub plan: TrialPlan,
-    /// The value before.
-    pub old: String,
-    /// The members at the start, in the order in which they get the value.
-    pub nodes: Vec<NodeId>,
-    /// Time of the first entry.
-    pub started_ms: WallTime,
-    /// The stage of a trial, or the window of an experiment, from 0.
-    pub step: u32,
-    /// When that step began.
-    pub step_ms: WallTime,
-    /// The minute before the start, from step 1 on. Nodes that restart have lost their own.
-    pub before: Tally,
-    /// For each pair of windows with traffic: the new latency in thousandths of the old one.
-    pub ratios_permille: Vec<u32>,
-    /// `None`: it runs.
-    pub end: Option<TrialEnd>,
+view! {
+    /// A trial or an experiment, as the catalog holds it.
+    #[derive(Clone, Debug, PartialEq, Eq)]
+    pub struct Trial {
+        /// Counts the trials and experiments of the cluster, from 1.
+        pub number: u64,
+        /// What was asked for.
+        pub plan: TrialPlan,
+        /// The value before.
+        pub old: String,
+        /// The members at the start, in the order in which they get the value.
+        pub nodes: Vec<NodeId>,
+        /// Time of the first entry.
+        pub started_ms: WallTime,
+        /// The stage of a trial, or the window of an experiment, from 0.
+        pub step: u32,
+        /// When that step began.
+        pub step_ms: WallTime,
+        /// The minute before the start, from step 1 on. Nodes that restart have lost their own.
+        pub before: Tally,
+        /// For each pair of windows with traffic: the new latency in thousandths of the old one.
+        pub ratios_permille: Vec<u32>,
+        /// `None`: it runs.
+        pub end: Option<TrialEnd>,
+    }
 }
-
-values! { Trial { number, plan, old, nodes, started_ms, step, step_ms, before, ratios_permille, end } }
 
 impl Trial {
     /// The value that is tried. `None`: this release does not know it.
@@ -273,54 +261,54 @@ impl Trial {
     }
 }
 
-/// The settings and the latest trial, as one node sees them.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct SettingsReport {
-    /// The node that made it.
-    pub seen_by: NodeId,
-    /// All settings that it knows.
-    pub settings: Vec<SettingView>,
-    /// Name and previous value of each setting that has changed, the latest change last.
-    pub previous: Vec<(String, String)>,
-    /// Whether a trial has ended without a change since the last of these.
-    pub is_trial_latest: bool,
-    /// The running trial or experiment, or the latest one.
-    pub trial: Option<TrialView>,
+view! {
+    /// The settings and the latest trial, as one node sees them.
+    #[derive(Clone, Debug, PartialEq, Eq)]
+    pub struct SettingsReport {
+        /// The node that made it.
+        pub seen_by: NodeId,
+        /// All settings that it knows.
+        pub settings: Vec<SettingView>,
+        /// Name and previous value of each setting that has changed, the latest change last.
+        pub previous: Vec<(String, String)>,
+        /// Whether a trial has ended without a change since the last of these.
+        pub is_trial_latest: bool,
+        /// The running trial or experiment, or the latest one.
+        pub trial: Option<TrialView>,
+    }
 }
 
-values! { SettingsReport { seen_by, settings, previous, is_trial_latest, trial } }
-
-/// One setting.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct SettingView {
-    /// Its name.
-    pub name: String,
-    /// Its value in the catalog.
-    pub value: String,
-    /// `None`: it is chosen when the cluster is created.
-    pub default: Option<String>,
-    /// What it does.
-    pub meaning: String,
+view! {
+    /// One setting.
+    #[derive(Clone, Debug, PartialEq, Eq)]
+    pub struct SettingView {
+        /// Its name.
+        pub name: String,
+        /// Its value in the catalog.
+        pub value: String,
+        /// `None`: it is chosen when the cluster is created.
+        pub default: Option<String>,
+        /// What it does.
+        pub meaning: String,
+    }
 }
 
-values! { SettingView { name, value, default, meaning } }
-
-/// A trial with what the nodes report about it.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct TrialView {
-    /// What the catalog has.
-    pub trial: Trial,
-    /// The nodes that have said in the last seconds that they use the new value.
-    pub trying: Vec<NodeId>,
-    /// See [`Trial::left`]. 0 after its end.
-    pub left_ms: u64,
-    /// So far, or at its end.
-    pub finding: Finding,
-    /// Of an experiment with enough pairs.
-    pub interval: Option<Interval>,
+view! {
+    /// A trial with what the nodes report about it.
+    #[derive(Clone, Debug, PartialEq, Eq)]
+    pub struct TrialView {
+        /// What the catalog has.
+        pub trial: Trial,
+        /// The nodes that have said in the last seconds that they use the new value.
+        pub trying: Vec<NodeId>,
+        /// See [`Trial::left`]. 0 after its end.
+        pub left_ms: u64,
+        /// So far, or at its end.
+        pub finding: Finding,
+        /// Of an experiment with enough pairs.
+        pub interval: Option<Interval>,
+    }
 }
-
-values! { TrialView { trial, trying, left_ms, finding, interval } }
 
 #[cfg(test)]
 mod tests {

@@ -12,6 +12,9 @@ use std::{
 
 const PAGE_OFFSETS: u64 = u64::BITS as u64;
 
+use bytes::BytesMut;
+use swarmmq_codec::{DecodeError, Field, Reader, put_number};
+
 /// An offset, perhaps after something that sorts first.
 pub trait Key: Copy + Ord {
     /// The offset.
@@ -172,6 +175,22 @@ impl<K: Key, V> OffsetMap<K, V> {
         let (from, to) = keys.into_inner();
         let all = self.pages.range(locate(from).0..).flat_map(|(first, page)| page.iter(*first));
         all.skip_while(move |(key, _)| *key < from).take_while(move |(key, _)| *key <= to)
+    }
+}
+
+impl<K: Key + Field, V: Field> Field for OffsetMap<K, V> {
+    fn put(&self, out: &mut BytesMut) {
+        put_number(out, self.len as u64);
+        for (key, value) in self.iter() {
+            key.put(out);
+            value.put(out);
+        }
+    }
+
+    fn read(reader: &mut Reader) -> Result<Self, DecodeError> {
+        let mut map = Self::default();
+        BTreeMap::read(reader)?.into_iter().for_each(|(key, value)| _ = map.insert(key, value));
+        Ok(map)
     }
 }
 

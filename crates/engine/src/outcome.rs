@@ -1,38 +1,45 @@
 //! What applying an event yields, in the catalog and in the queues alike.
 
+use swarmmq_codec::{record, variants};
 use swarmmq_protocol::{error::Code, id::Offset};
 
-/// Result of one event.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Outcome {
-    /// Applied, now or earlier.
-    Done,
-    /// Applied to this number of messages.
-    Count(u64),
-    /// Results for all messages of a publish, in order.
-    Placed(Vec<PlacedRun>),
-    /// Offsets of the messages that a checkout has leased, in the order of their delivery.
-    Leased(Vec<Offset>),
-    /// Refused; nothing changed.
-    Refused(Code),
+variants! {
+    /// Result of one event.
+    #[derive(Clone, Debug, PartialEq, Eq)]
+    pub enum Outcome {
+        /// Applied, now or earlier.
+        Done = 1,
+        /// Applied to this number of messages.
+        Count(u64) = 2,
+        /// Results for all messages of a publish, in order.
+        Placed(Vec<PlacedRun>) = 3,
+        /// Offsets of the messages that a checkout has leased, in the order of their delivery.
+        Leased(Vec<Offset>) = 5,
+        /// Refused; nothing changed.
+        Refused(Code) = 4,
+    }
 }
 
-/// Result for consecutive messages of one publish.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Placed {
-    /// Stored now, at consecutive offsets from this one.
-    New(Offset),
-    /// Stored or skipped before. Holds the first message's offset if it is still known.
-    Seen(Option<Offset>),
-    /// Certainly not stored.
-    Refused(Code),
+variants! {
+    /// Result for consecutive messages of one publish.
+    #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+    pub enum Placed {
+        /// Stored now, at consecutive offsets from this one.
+        New(Offset) = 0,
+        /// Stored or skipped before. Holds the first message's offset if it is still known.
+        Seen(Option<Offset>) = 1,
+        /// Certainly not stored.
+        Refused(Code) = 2,
+    }
 }
 
-/// Consecutive messages with the same result.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct PlacedRun {
-    /// Number of messages.
-    pub count: u32,
-    /// Their common result.
-    pub placed: Placed,
+record! {
+    /// Consecutive messages with the same result.
+    #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+    pub struct PlacedRun {
+        /// Number of messages.
+        pub count: u32,
+        /// Their common result.
+        pub placed: Placed,
+    }
 }

@@ -4,6 +4,7 @@
 use std::{fmt, sync::Arc};
 
 use crate::{
+    codec::record,
     limits::{ADDRESS_BYTES_MAX, SEGMENT_BYTES_MAX},
     split_mix::mix,
 };
@@ -97,17 +98,19 @@ pub struct Salt(pub [u8; 32]);
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Attempt(pub u32);
 
-/// Unique id of a message. It is the same in every copy and on every node, and never changes.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct MessageId {
-    /// Producer that sent the message.
-    pub producer: ProducerId,
-    /// Epoch of the producer.
-    pub epoch: ProducerEpoch,
-    /// Shard that stores the message.
-    pub shard: ShardId,
-    /// Number of the message within its epoch and shard.
-    pub sequence: Sequence,
+record! {
+    /// Unique id of a message. It is the same in every copy and on every node, and never changes.
+    #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+    pub struct MessageId {
+        /// Producer that sent the message.
+        pub producer: ProducerId,
+        /// Epoch of the producer.
+        pub epoch: ProducerEpoch,
+        /// Shard that stores the message.
+        pub shard: ShardId,
+        /// Number of the message within its epoch and shard.
+        pub sequence: Sequence,
+    }
 }
 
 impl MessageId {

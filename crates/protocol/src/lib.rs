@@ -10,11 +10,13 @@
     allow(clippy::too_many_lines, reason = "a list of examples has one for each kind")
 )]
 
-pub mod codec;
+pub use swarmmq_codec as codec;
+
 pub mod delivery;
 pub mod envelope;
 pub mod error;
 pub mod extension;
+mod fields;
 pub mod frame;
 pub mod generation;
 pub mod handshake;

@@ -54,103 +54,128 @@ def handshake():
 
 
 def admin():
-    address, group, producer = name("shop.orders"), name("billing"), "till-7"
-    settings = b"\x0f" + pack(">QIIQ", 60_000, 3, 5_000, 1 << 30)
-    groups = pack(">H", 1) + group + pack(">QQQQQBQ", 10, 1500, 2, 1, 3, 2, 3_600_000)
-    producer_id = hashlib.sha256(b"swarmmq/producer/v1" + CLUSTER + producer.encode()).digest()[:16]
-    node = pack(">HBB", 3, 4, 7) + name("0.1.0")
-    shard = pack(">IHQ", 0, 3, 2) + b"\1" + pack(">H", 3) + b"\1" + pack(">H", 3)
-    one = pack(">H", 1)
-    path, detour = pack(">BHH", 2, 1, 2), pack(">BHHH", 3, 1, 3, 2)
-    route = pack(">H", 2) + detour + pack(">Q", 1900) + path + pack(">BQQQQ", 2, 9000, 2000, 5000, 2)
-    candidates = b"\1" + detour + pack(">QQ", 300, 1600)
-    words = b"\2" + pack(">HIH", 1, 400, 22) + pack(">HIH", 2, 500, 0)
-    link = pack(">HHIIIHB", 1, 2, 1_000_000, 200, 400, 2, 1) + words + pack(">II", 1000, 0)
-    explained = candidates + one + link + one + pack(">HIIIBQ", 3, 1600, 1500, 100, 1, 20) + text("next")
-    till = name(producer)
-    rules = b"\2" + b"\1" + name("shop.orders") + b"\4" + name("*")
-    quotas = b"\2" + pack(">BQ", 1, 8) + pack(">BQ", 6, 2)
-    dead = address + pack(">I", 3)
-    letter = pack(">QQ", 7, 5) + group + text("no stock") + pack(">IQQIB", 10, TIME_MS, TIME_MS - 9, 300, 1)
-    cursor, rates = leb128(9, 1, 2, 4096), leb128(1_000_000, 900_000, 1, 2_500, 0, 40)
+    def compact(*values):
+        """Numbers, strings, lists of values, and bytes that are encoded already. A tuple is a structure."""
+        def one(value):
+            if isinstance(value, int):
+                return leb128(value)
+            if isinstance(value, str):
+                return leb128(len(value)) + value.encode()
+            if isinstance(value, list):
+                return leb128(len(value)) + compact(*value)
+            return compact(*value) if isinstance(value, tuple) else value
+        return b"".join(map(one, values))
+
+    def some(*values):
+        return (1, *values)
+
+    none = 0
+    address, group, till = "shop.orders", "billing", "till-7"
+    settings = (some(60_000), some(3), some(5_000), some(1 << 30), none, some(9), none, some(1), none, none, none, some(4096))
+    groups = [(group, 10, 1500, 2, 1, 3, (2, 3_600_000), TIME_MS, 4, 200, some(TIME_MS))]
+    producer = hashlib.sha256(b"swarmmq/producer/v1" + CLUSTER + till.encode()).digest()[:16]
+    message = (producer, 2, 3, 77)
+    route = (2, [1, 3, 2], some(1900), [1, 2], (2, 9000, 2000), 5000, 2)
+    link = (1, 2, some(1_000_000), 200, 400, 2, 1, [(1, 400, 22), (2, 500, 0)], 1000, 0)
+    relay = (3, some(1600), 1500, 100, 1, some(20))
+    rules, quotas = [(1, address), (4, "*")], [(1, 8), (6, 2)]
+    letter = (7, 5, group, "no stock", 10, TIME_MS, TIME_MS - 9, 300, 1, 0)
+    cursor, rates = (9, [(2, 4096)]), (1_000_000, 900_000, some(2_500), none, 40)
+    progress = (group, 5, 3, none, some(7, "no stock"))
     questions = [
-        ("AddressCreate", b"\1" + address + b"\1" + settings),
-        ("AddressList", b"\2"),
-        ("AddressInfo", b"\3" + address),
-        ("AddressSet", b"\4" + address + b"\4" + pack(">I", 5_000)),
-        ("AddressRemove", b"\5" + address + b"\1"),
-        ("AddressPurge", b"\6" + address + b"\0"),
-        ("GroupList", b"\7" + address),
-        ("GroupSeek", b"\x08" + address + group + pack(">BQ", 3, TIME_MS) + b"\0"),
-        ("GroupRemove", b"\x09" + address + group + b"\1"),
-        ("Status", b"\x0a"),
-        ("ProducerTakeOver", b"\x0b" + name(producer)),
-        ("NodeDrain", b"\x0c" + pack(">HB", 4, 1)),
-        ("NodeRemove", b"\x0d" + pack(">H", 4)),
-        ("Routes", b"\x0e"),
-        ("RouteExplain", b"\x0f" + pack(">HH", 1, 2)),
-        ("SettingSet", b"\x10" + name("routing.policy") + name("p2c-ewma")),
-        ("SettingList", b"\x11"),
-        ("RecoveryPlan", b"\x35" + pack(">BHH", 2, 4, 5)),
-        ("Recover {", b"\x36" + pack(">BHHIHQQ", 2, 4, 5, 3, 1, 77, 6)),
-        ("Access(Add", b"\x12" + till + rules + quotas),
-        ("Access(Change", b"\x13" + till + rules + b"\0"),
-        ("Access(Bound", b"\x14" + till + quotas),
-        ("Access(Rotate", b"\x15" + till + pack(">Q", 3_600_000)),
-        ("Access(Enable", b"\x16" + till + b"\0"),
-        ("Access(Remove", b"\x17" + till),
-        ("Access(List", b"\x18"),
-        ("Access(JoinToken", b"\x19" + bytes(range(32)) + pack(">HQ", 4, 3_600_000)),
-        ("DeadLetters(List", b"\x2e" + dead + b"\7" + group + text("no stock") + pack(">QQ", TIME_MS, 7)),
-        ("DeadLetters(Redrive", b"\x2f" + dead + b"\1" + group + pack(">HQQ", 2, 7, 9)),
-        ("DeadLetters(Purge", b"\x30" + dead + pack(">HQ", 1, 7)),
-        ("Group(Create", b"\x2a" + address + group + pack(">BQBQ", 2, 0, 1, 0)),
-        ("Group(Consumers", b"\x2b" + address + group),
-        ("Group(Backlog", b"\x2c" + address),
-        ("Export", b"\x37" + pack(">IBQQ", 3, 1, 7, 2)),
-        ("History", b"\x38" + leb128(0, TIME_MS, 0, 1, 3, 1) + address + leb128(0, 0) + cursor),
-        ("Override", b"\x39\0"),
-        ("Overview", b"\x3a" + address),
-        ("Identify", b"\x3b"),
-        ("ChooseGeneration", b"\x3c"),
-        ("ClockAccept", b"\x3e"),
-        ("BackupCompleted", b"\x3f"),
-        ("Restored", b"\x40" + name("shop.orders") + pack(">QQQ", 2, 1_700_000_000_000, 5)),
-        ("BackupKey", b"\x41"),
+        ("AddressCreate", 1, address, 1, settings),
+        ("AddressList", 2),
+        ("AddressInfo", 3, address),
+        ("AddressSet", 4, address, none, none, some(5_000), (none,) * 9),
+        ("AddressRemove", 5, address, 1),
+        ("AddressPurge", 6, address, 0),
+        ("GroupList", 7, address),
+        ("GroupSeek", 8, address, group, (3, TIME_MS), 0),
+        ("GroupRemove", 9, address, group, 1),
+        ("Status", 10),
+        ("ProducerTakeOver", 11, till),
+        ("NodeDrain", 12, 4, 1),
+        ("NodeRemove", 13, 4),
+        ("Routes", 14),
+        ("RouteExplain", 15, 1, 2),
+        ("SettingSet", 16, "routing.policy", "p2c-ewma"),
+        ("SettingList", 17),
+        ("Access(Add", 18, till, rules, quotas),
+        ("Access(Change", 19, till, rules, []),
+        ("Access(Bound", 20, till, quotas),
+        ("Access(Rotate", 21, till, 3_600_000),
+        ("Access(Enable", 22, till, 0),
+        ("Access(Remove", 23, till),
+        ("Access(List", 24),
+        ("Access(JoinToken", 25, bytes(range(32)), some(4), 3_600_000),
+        ("Group(Create", 42, address, group, some(2), 1),
+        ("Group(Consumers", 43, address, group),
+        ("Group(Backlog", 44, address),
+        ("Group(Control", 45, address, group, some(60_000), none, some(200)),
+        ("DeadLetters(List", 46, address, 3, some(group), some("no stock"), some(TIME_MS), 7),
+        ("DeadLetters(Redrive", 47, address, 3, some(group), [7, 9]),
+        ("DeadLetters(Purge", 48, address, 3, [7]),
+        ("RecoveryPlan", 53, [4, 5]),
+        ("Recover {", 54, [4, 5], 3, 1, 77, 6),
+        ("Export", 55, 3, 1, some(7, 2)),
+        ("History", 56, 0, TIME_MS, [], [3], some(address), none, none, cursor),
+        ("Override", 57, none),
+        ("Overview", 58, address),
+        ("Identify", 59),
+        ("ChooseGeneration", 60),
+        ("ClockAccept", 62),
+        ("BackupCompleted", 63),
+        ("Restored", 64, address, 2, TIME_MS, 5),
+        ("BackupKey", 65),
+        ("Placement", 66),
+        ("Pin", 67, 3, some(2)),
+        ("AddressMove", 68, address, 3),
+        ("SettingsReport", 69),
+        ("TrialStart", 70, "routing.policy", "round-robin", 60_000, none, 99, 1, 0, 7),
+        ("TrialEnd", 71, 2, 1),
+        ("SettingCheck", 72, "routing.policy", "p2c-ewma"),
+        ("MessageFind", 76, message),
+        ("MessageCancel", 77, message, address, 5),
+        ("NodeRemoveCheck", 78, 4),
+        ("AddressMatch", 79, "shop.>", some(address)),
+        ("MetadataGet", 80, address),
+        ("MetadataSet", 81, address, 3, "content"),
+        ("AddressCreateInOneShard", 82, address, 1),
     ]
     answers = [
-        ("Addresses", b"\2" + pack(">I", 2) + name("a") + b"\0" + address + b"\2"),
-        ("Address", b"\3" + address + b"\1" + settings + one + pack(">IHQQ", 3, 1, 10, 10_240) + groups),
-        ("Count", b"\5" + pack(">Q", 12)),
-        ("Groups", b"\7" + groups),
-        ("Status", b"\x0a" + CLUSTER + one + node + one + shard + one + pack(">BH", 1, 3) + text("what") + text("meaning") + text("do")),
-        ("Producer", b"\x0b" + producer_id + pack(">Q", 2)),
-        ("Routes", b"\x0e" + pack(">H", 2) + pack(">HBH", 1, 1, 1) + route + pack(">HBH", 4, 0, 0)),
-        ("RouteExplanation", b"\x0f\1" + pack(">H", 1) + route + pack(">BBQ", 0, 3, 900) + explained),
-        ("Settings", b"\x11" + one + name("routing.cohort") + name("none")),
-        ("Generation", b"\x12" + pack(">Q", 7)),
-        ("RecoveryPlan", b"\x35" + pack(">HIHQQQQQBBHH", 1, 3, 1, 77, 6, 1_700_000_000_000, 12, 5, 0, 2, 4, 5)),
-        ("Principals", b"\x18" + one + till + pack(">BQBQ", 1, 7, 1, TIME_MS) + rules + quotas + pack(">III", 1, 2, 3)),
-        ("DeadLetters", b"\x2e" + pack(">QQ", 12, 8) + one + letter),
-    ]
-
-    answers += [
-        ("Consumers", b"\x2b" + pack(">I", 1) + till + bytes(range(16)) + pack(">HQQQ", 3, TIME_MS, 2, 1500) + one + pack(">H", 4)),
-        ("Backlog", b"\x2c\1" + address + b"\2" + group + pack(">QQQQQ", 0, 14 << 30, 16 << 30, 1_204_311, TIME_MS)),
-        ("Export", b"\x37" + pack(">QBI", 9, 1, 4) + b"part"),
-        ("History", b"\x38" + leb128(0, 0) + cursor + leb128(1, 0)),
-        ("Overrides", b"\x39" + leb128(0, 0, 2, 2, 3, 0)),
-        ("Overview", b"\x3a" + leb128(TIME_MS) + CLUSTER + leb128(3, 1, 0) + rates + leb128(0, 0, 0, 12, 0)),
-        ("Identity", b"\x3b" + pack(">HQ", 3, 7) + bytes(6) + pack(">HHQ", 1, 3, 7) + name("c:7420") + name("c:7421")),
-        ("BackupKey", b"\x41" + bytes(range(32))),
+        ("Addresses", 2, [("a", 0), (address, 2)]),
+        ("Address", 3, address, 1, settings, [(3, 1, 10, 10_240)], groups, 4),
+        ("Count", 5, 12, some(3)),
+        ("Groups", 7, groups),
+        ("Status", 10, CLUSTER, [(3, 4, 7, "0.2.0")], [(0, 3, 2, [3], [3])], [(1, some(3), "what", "meaning", "do")]),
+        ("Producer", 11, producer, 2),
+        ("Routes", 14, [(1, some([route])), (4, none)]),
+        ("RouteExplanation", 15, some(1, route, 0, 3, some(900), [([1, 3, 2], 300, 1600)], [link], [relay], "next")),
+        ("Settings", 17, [("routing.policy", "p2c-ewma")]),
+        ("Generation", 18, 7),
+        ("Principals", 24, [(till, 1, 7, some(TIME_MS), rules, quotas, 1, 2, 3)]),
+        ("Consumers", 43, [(till, bytes(range(16)), 3, TIME_MS, 2, 1500)], [4]),
+        ("Backlog", 44, some(address, 14 << 30, 16 << 30, (3, group, 0, 1), 1_204_311, TIME_MS)),
+        ("DeadLetters", 46, [letter], some(8), 12),
+        ("RecoveryPlan", 53, [(3, 1, 77, 6, TIME_MS, 12, 5, 0, [4, 5])]),
+        ("Export", 55, 9, 1, "part"),
+        ("History", 56, "", [], cursor, 1, []),
+        ("Overrides", 57, [], [], [2, 3], []),
+        ("Overview", 58, TIME_MS, CLUSTER, 3, 1, [], rates, [], [], [], 12, []),
+        ("Identity", 59, 3, 7, bytes(6), [(3, 7, "c:7420", "c:7421")]),
+        ("BackupKey", 65, bytes(range(32))),
+        ("Placement", 66, 3, [], [], [], [], ""),
+        ("SettingsReport", 69, 3, [], [], 0, none),
+        ("Message", 76, some(address, 5, none, 300, TIME_MS, 0, none, some(TIME_MS), [progress]), 0),
+        ("Metadata", 80, 3, "content"),
     ]
 
     print("# Every request of an operator and every response, whole frames in hex: Q or A, its name in the code, bytes. The producer is \"till-7\"")
     print("# of the cluster in the answer to Status. Made by make_vectors.py. Written once; never changed without a new version.")
-    for request, (label, body) in enumerate(questions, 1):
-        print("Q", label, frame(0x30, request, body).hex())
-    for request, (label, body) in enumerate(answers, 20):
-        print("A", label, frame(0x31, request, body).hex())
+    for request, (label, *values) in enumerate(questions, 1):
+        print("Q", label, frame(0x30, request, compact(*values)).hex())
+    for request, (label, *values) in enumerate(answers, 20):
+        print("A", label, frame(0x31, request, compact(*values)).hex())
 
 
 def nodes():

@@ -15,11 +15,11 @@ use std::{
 use bytes::{BufMut, Bytes, BytesMut};
 use swarmmq_admin::frame::Frame;
 use swarmmq_protocol::{
-    codec::DecodeError,
+    codec::{DecodeError, Field},
     envelope::Header,
     frame::{FRAME_HEADER_BYTES, FrameError, FrameKind, FrameReader},
     id::{KeyId, KeyRenewal, ProducerEpoch, ProducerId, Salt, Sequence, ShardId},
-    limits::{ADDRESSES_MAX_V1, BATCH_MESSAGES_MAX, FRAME_BYTES_MAX, UNAUTHENTICATED_BYTES_MAX},
+    limits::{BATCH_MESSAGES_MAX, FRAME_BYTES_MAX, UNAUTHENTICATED_BYTES_MAX},
     time::WallTime,
 };
 
@@ -240,8 +240,7 @@ fn lists(bytes_max: usize, behind: &[u8]) -> Vec<(&'static str, FrameKind, Bytes
                 item: &[u8],
                 most: usize,
                 suffix: &[u8]| {
-        let around =
-            prefix.iter().map(|part| part.len()).sum::<usize>() + count_bytes + suffix.len() + 1;
+        let around = prefix.concat().len() + count_bytes + suffix.len() + 1;
         let count = ((bytes_max - around) / item.len()).min(most);
         let number = (count as u32).to_be_bytes();
         let suffix = [suffix, behind].concat();
@@ -252,7 +251,12 @@ fn lists(bytes_max: usize, behind: &[u8]) -> Vec<(&'static str, FrameKind, Bytes
     let delivery = [&[0; 32][..], &[0], &sealed].concat();
     let peeked = [&[0; 8][..], &[0], &sealed].concat();
     let reason = [&[0; 29][..], &[1, 0], &[b'x'; 256]].concat();
-    let address_info = [&[3, 1, b'a', 0, 0][..]];
+    let admin = |what, prefix: &[u8], item: &[u8], suffix: &[u8]| {
+        let count = (bytes_max - prefix.len() - suffix.len() - 4) / item.len();
+        let (number, suffix) = ((count as u64).to_bytes(), [suffix, behind].concat());
+        (what, FrameKind::AdminReply, body(&[prefix, &number], item, count, &suffix))
+    };
+    let status = [&[10][..], &[0; 16]].concat();
     use FrameKind as Kind;
     vec![
         make(Kind::Publish, "messages", &[&[0; 8], &[0, 1]], 0, &sealed, usize::MAX, &[]),
@@ -274,19 +278,11 @@ fn lists(bytes_max: usize, behind: &[u8]) -> Vec<(&'static str, FrameKind, Bytes
         make(Kind::Settled, "runs", &[], 2, &[0; 5], u16_max, &[]),
         make(Kind::LeaseLost, "items", &[&[0; 4]], 2, &[0; 16], u16_max, &[]),
         make(Kind::Peeked, "items", &[&[0; 9]], 2, &peeked, u16_max, &[]),
-        make(Kind::AdminReply, "addresses", &[&[2]], 4, b"\x01a\0", ADDRESSES_MAX_V1 * 2, &[]),
-        make(
-            Kind::AdminReply,
-            "shards of an address",
-            &address_info,
-            2,
-            &[0; 22],
-            u16_max,
-            &[0; 2],
-        ),
-        make(Kind::AdminReply, "nodes", &[&[10], &[0; 16]], 2, &[0; 5], u16_max, &[0; 4]),
-        make(Kind::AdminReply, "shards", &[&[10], &[0; 18]], 2, &[0; 16], u16_max, &[0; 2]),
-        make(Kind::AdminReply, "problems", &[&[10], &[0; 20]], 2, &[0; 9], u16_max, &[]),
+        admin("addresses", &[2], b"\x01a\0", &[]),
+        admin("shards of an address", &[&[3, 1, b'a'][..], &[0; 13]].concat(), &[0; 4], &[0; 2]),
+        admin("nodes", &status, &[0; 4], &[0; 2]),
+        admin("shards", &[&status[..], &[0]].concat(), &[0; 5], &[0]),
+        admin("problems", &[&status[..], &[0; 2]].concat(), &[0; 5], &[]),
     ]
 }
 

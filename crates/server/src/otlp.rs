@@ -15,12 +15,11 @@ use std::{
 };
 
 use reqwest::{Url, header::CONTENT_TYPE};
-use swarmmq_admin::history::{
-    Trace, TraceReason, TraceStep, decode_events, path_text, value::Value,
-};
+use swarmmq_admin::history::{Trace, TraceReason, TraceStep, decode_events, path_text};
+use swarmmq_admin::json::Json;
 use swarmmq_engine::{journal::Batch, node::Confirmed};
 use swarmmq_protocol::{
-    codec::Reader,
+    codec::{Field, Reader},
     id::{MessageId, NodeId},
     split_mix::mix,
     time::WallTime,
@@ -231,7 +230,7 @@ impl Exporter {
 fn rejected_spans(response: bytes::Bytes) -> Option<u64> {
     let mut reader = Reader::new(response);
     let mut field =
-        |key: u64| <(u64, u64)>::decode(&mut reader).ok().filter(|it| it.0 == key).map(|it| it.1);
+        |key: u64| <(u64, u64)>::read(&mut reader).ok().filter(|it| it.0 == key).map(|it| it.1);
     field(1 << 3 | 2).and_then(|_length| field(1 << 3))
 }
 

@@ -3,13 +3,14 @@
 use bytes::Bytes;
 use swarmmq_admin::history::{
     Body, Event, EventId, Filter, Kind, Measurement, Origin, RouteInputs, RouteState, timeline,
-    value::Value, views_at,
+    views_at,
 };
 use swarmmq_engine::{
     journal::{Batch, Command, Journal, MemoryFiles, Part},
     routing::replay::{Rules, replay},
 };
 use swarmmq_protocol::{
+    codec::Field,
     id::{ClusterId, NodeId},
     time::{Instant, WallTime},
 };

@@ -5,11 +5,11 @@
 
 use std::{collections::BTreeMap, fmt, sync::Arc};
 
-use super::{
-    Event,
-    value::{encoded_as, json_text},
-};
+use super::Event;
+use swarmmq_codec::{encoded_as, wrappers};
 use swarmmq_protocol::{id::NodeId, limits::NODES_MAX, time::WallTime};
+
+use crate::json::{json_text, shown_as, view};
 
 /// One process of one node. Each numbers its events anew, so a crash that loses events cannot make
 /// two events share an id.
@@ -35,20 +35,20 @@ encoded_as!(
     Origin,
     ((NodeId, u32), (u64, u16)),
     |this| ((this.node, this.disk), (this.boot, this.nonce)),
-    |((node, disk), (boot, nonce))| Some(Self { node, disk, boot, nonce }),
-    |this| json_text(&this.to_string())
+    |((node, disk), (boot, nonce))| Some(Self { node, disk, boot, nonce })
 );
+shown_as!(Origin => |this| json_text(&this.to_string()));
 
-/// Identifies an event. Ids of one disk are ordered as their events happened.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct EventId {
-    /// Process that recorded the event.
-    pub process: Origin,
-    /// Counts the events of that process, from 1.
-    pub sequence: u64,
+view! {
+    /// Identifies an event. Ids of one disk are ordered as their events happened.
+    #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+    pub struct EventId {
+        /// Process that recorded the event.
+        pub process: Origin,
+        /// Counts the events of that process, from 1.
+        pub sequence: u64,
+    }
 }
-
-crate::values! { EventId { process, sequence } }
 
 impl EventId {
     /// Node and disk. Their events happen one after the other.
@@ -65,6 +65,7 @@ encoded_as!(VectorClock, Vec<EventId>, |this| this.0.to_vec(), |ids| {
     let is_sorted = ids.is_sorted_by(|a, b| a.writer() < b.writer());
     (is_sorted && ids.len() <= Self::ENTRIES_MAX).then(|| Self(ids.into()))
 });
+shown_as!(VectorClock => |this| this.0.to_vec().json());
 
 impl VectorClock {
     /// Disks in one clock. Further ones are left out, so their events count as concurrent.
@@ -101,7 +102,8 @@ impl VectorClock {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct HybridTime(pub u64);
 
-encoded_as!(HybridTime, u64, |this| this.0, |number| Some(Self(number)));
+wrappers!(HybridTime);
+shown_as!(HybridTime => |this| this.0.json());
 
 impl HybridTime {
     /// The first hybrid time of a millisecond.

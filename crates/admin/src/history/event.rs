@@ -3,23 +3,20 @@
 //! A later release may add kinds, and fields at the end of a kind. This release skips both.
 
 use bytes::{BufMut, Bytes, BytesMut};
+use swarmmq_codec::{DecodeError, Field, Reader};
 use swarmmq_protocol::{
-    codec::{DecodeError, Reader},
     id::{ConsumerId, MessageId, NodeId, Offset, ShardId, Term},
     time::{Instant, WallTime},
 };
 
-use super::{
-    EventId, Flows, HybridTime, Measurement, VectorClock, ViewChange,
-    value::{Value, json_object, json_text, names},
-};
+use super::{EventId, Flows, HybridTime, Measurement, VectorClock, ViewChange};
 use crate::{
+    json::{Json, json_object, json_text, names, view},
     overrides::{OverrideState, Subject},
     placement::Move,
     route::{Damping, RouteWhy},
     status::{NodeState, Problem},
     trial::{TrialEnd, TrialPlan},
-    values,
 };
 
 names! {
@@ -120,27 +117,28 @@ names! {
     }
 }
 
-/// Messages that one entry has taken from a queue, or from one of its groups.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Deletion {
-    /// Shard of the queue.
-    pub shard: ShardId,
-    /// Address of the queue.
-    pub address: String,
-    /// Group that the cause concerns. Empty: none.
-    pub group: String,
-    /// The command or rule.
-    pub cause: DeletionCause,
-    /// Messages that are no longer stored.
-    pub deleted: u64,
-    /// Messages that `group` has not settled and will not get. Other groups may still keep them.
-    pub skipped: u64,
-    /// First and last [`Trace::offset`] of runs of the skipped messages; without a group, of the
-    /// deleted ones. Offsets of other addresses can lie within a run.
-    pub offsets: Vec<(Offset, Offset)>,
+view! {
+    /// Messages that one entry has taken from a queue, or from one of its groups.
+    #[derive(Clone, Debug, PartialEq, Eq)]
+    pub struct Deletion {
+        /// Shard of the queue.
+        pub shard: ShardId,
+        /// Address of the queue.
+        pub address: String,
+        /// Group that the cause concerns. Empty: none.
+        pub group: String,
+        /// The command or rule.
+        pub cause: DeletionCause,
+        /// Messages that are no longer stored.
+        pub deleted: u64,
+        /// Messages that `group` has not settled and will not get. Other groups may still keep
+        /// them.
+        pub skipped: u64,
+        /// First and last [`Trace::offset`] of runs of the skipped messages; without a group, of
+        /// the deleted ones. Offsets of other addresses can lie within a run.
+        pub offsets: Vec<(Offset, Offset)>,
+    }
 }
-
-values! { Deletion { shard, address, group, cause, deleted, skipped, offsets } }
 
 impl Deletion {
     /// Whether it has taken the message that `trace` is a step of, or a dead letter of it.
@@ -162,99 +160,96 @@ names! {
     }
 }
 
-/// One step of a message. It repeats the steps before it: only a late step may show that the
-/// message is worth a trace.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Trace {
-    /// `None`: this leader has not read the message.
-    pub id: Option<MessageId>,
-    /// Shard of the message.
-    pub shard: ShardId,
-    /// Offset at which it was accepted. It stays the same for its dead letters.
-    pub offset: Offset,
-    /// Address that holds it at this step.
-    pub address: String,
-    /// What happened.
-    pub step: TraceStep,
-    /// Why it was recorded.
-    pub reason: TraceReason,
-    /// When a leader put it into the log.
-    pub accepted_ms: WallTime,
-    /// Node that its producer was connected to. `None`: this leader does not remember.
-    pub gateway: Option<NodeId>,
-    /// Upper limit for the time until a majority had synced it. Known together with `gateway`.
-    pub durable_within_ms: Option<u32>,
-    /// Group that the step concerns. Empty: none.
-    pub group: String,
-    /// The delivery that this step begins or ends.
-    pub delivery: Option<TraceDelivery>,
+view! {
+    /// One step of a message. It repeats the steps before it: only a late step may show that the
+    /// message is worth a trace.
+    #[derive(Clone, Debug, PartialEq, Eq)]
+    pub struct Trace {
+        /// `None`: this leader has not read the message.
+        pub id: Option<MessageId>,
+        /// Shard of the message.
+        pub shard: ShardId,
+        /// Offset at which it was accepted. It stays the same for its dead letters.
+        pub offset: Offset,
+        /// Address that holds it at this step.
+        pub address: String,
+        /// What happened.
+        pub step: TraceStep,
+        /// Why it was recorded.
+        pub reason: TraceReason,
+        /// When a leader put it into the log.
+        pub accepted_ms: WallTime,
+        /// Node that its producer was connected to. `None`: this leader does not remember.
+        pub gateway: Option<NodeId>,
+        /// Upper limit for the time until a majority had synced it. Known together with `gateway`.
+        pub durable_within_ms: Option<u32>,
+        /// Group that the step concerns. Empty: none.
+        pub group: String,
+        /// The delivery that this step begins or ends.
+        pub delivery: Option<TraceDelivery>,
+    }
 }
 
-values! { Trace { id, shard, offset, address, step, reason, accepted_ms, gateway, durable_within_ms, group, delivery } }
-
-/// One delivery of a traced message.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct TraceDelivery {
-    /// Process that received it.
-    pub consumer: ConsumerId,
-    /// Node that the consumer was connected to.
-    pub gateway: NodeId,
-    /// Counts from 1.
-    pub attempt: u32,
-    /// Time since the delivery, or since this leader took the lease over.
-    pub held_ms: u64,
-    /// An earlier leader delivered it, and this one took the lease over.
-    pub is_reclaimed: bool,
+view! {
+    /// One delivery of a traced message.
+    #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+    pub struct TraceDelivery {
+        /// Process that received it.
+        pub consumer: ConsumerId,
+        /// Node that the consumer was connected to.
+        pub gateway: NodeId,
+        /// Counts from 1.
+        pub attempt: u32,
+        /// Time since the delivery, or since this leader took the lease over.
+        pub held_ms: u64,
+        /// An earlier leader delivered it, and this one took the lease over.
+        pub is_reclaimed: bool,
+    }
 }
 
-values! { TraceDelivery { consumer, gateway, attempt, held_ms, is_reclaimed } }
-
-/// Everything by which a node chose its paths in one step, and the result.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct RouteInputs {
-    /// Counts the recorded steps of the process, so that a missing one is noticed.
-    pub number: u64,
-    /// Monotonic time of the step.
-    pub now_ns: Instant,
-    /// Samples since the previous recorded step. They changed nothing.
-    pub samples_skipped: u32,
-    /// There were new measurements, so a cheaper path could be taken.
-    pub is_sample: bool,
-    /// The policy allowed paths through other nodes.
-    pub is_adaptive: bool,
-    /// An operator had frozen the routes.
-    pub is_frozen: bool,
-    /// All known nodes, in ascending order.
-    pub nodes: Vec<NodeId>,
-    /// Cost of passing through each node. `None`: it does not relay.
-    pub relays_us: Vec<Option<u32>>,
-    /// Cost of each link, from row to column. `None`: there is no link.
-    pub links_us: Vec<Option<u32>>,
-    /// State after the step.
-    pub routes: Vec<RouteState>,
-    /// The rules of the step.
-    pub damping: Damping,
+view! {
+    /// Everything by which a node chose its paths in one step, and the result.
+    #[derive(Clone, Debug, PartialEq, Eq)]
+    pub struct RouteInputs {
+        /// Counts the recorded steps of the process, so that a missing one is noticed.
+        pub number: u64,
+        /// Monotonic time of the step.
+        pub now_ns: Instant,
+        /// Samples since the previous recorded step. They changed nothing.
+        pub samples_skipped: u32,
+        /// There were new measurements, so a cheaper path could be taken.
+        pub is_sample: bool,
+        /// The policy allowed paths through other nodes.
+        pub is_adaptive: bool,
+        /// An operator had frozen the routes.
+        pub is_frozen: bool,
+        /// All known nodes, in ascending order.
+        pub nodes: Vec<NodeId>,
+        /// Cost of passing through each node. `None`: it does not relay.
+        pub relays_us: Vec<Option<u32>>,
+        /// Cost of each link, from row to column. `None`: there is no link.
+        pub links_us: Vec<Option<u32>>,
+        /// State after the step.
+        pub routes: Vec<RouteState>,
+        /// The rules of the step.
+        pub damping: Damping,
+    }
 }
 
-values! { RouteInputs {
-    number, now_ns, samples_skipped, is_sample, is_adaptive, is_frozen, nodes, relays_us, links_us, routes,
-    damping
-} }
-
-/// The path to one node, and the state of its flap damping.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct RouteState {
-    /// Destination.
-    pub to: NodeId,
-    /// Both ends included. Empty: there is none.
-    pub path: Vec<NodeId>,
-    /// Consecutive samples in which another path was cheaper by enough.
-    pub streak: u8,
-    /// Penalty for recent changes, and when it had that value.
-    pub penalty: (u32, Instant),
+view! {
+    /// The path to one node, and the state of its flap damping.
+    #[derive(Clone, Debug, PartialEq, Eq)]
+    pub struct RouteState {
+        /// Destination.
+        pub to: NodeId,
+        /// Both ends included. Empty: there is none.
+        pub path: Vec<NodeId>,
+        /// Consecutive samples in which another path was cheaper by enough.
+        pub streak: u8,
+        /// Penalty for recent changes, and when it had that value.
+        pub penalty: (u32, Instant),
+    }
 }
-
-values! { RouteState { to, path, streak, penalty } }
 
 macro_rules! events {
     ($($variant:ident = $number:literal, $name:literal, $space:ident, $meaning:literal
@@ -296,12 +291,12 @@ macro_rules! events {
             }
 
             fn encode(&self, out: &mut BytesMut) {
-                match self { $(Self::$variant { $($field),* } => { $($field.encode(out);)* })* }
+                match self { $(Self::$variant { $($field),* } => { $($field.put(out);)* })* }
             }
 
             fn decode(kind: u8, reader: &mut Reader) -> Result<Self, DecodeError> {
                 match kind {
-                    $($number => Ok(Self::$variant { $($field: Value::decode(reader)?),* }),)*
+                    $($number => Ok(Self::$variant { $($field: Field::read(reader)?),* }),)*
                     _ => Err(DecodeError::Invalid("kind of event")),
                 }
             }
@@ -528,11 +523,11 @@ pub fn encode_events(events: &[Event]) -> Bytes {
     for event in events {
         let is_same =
             before.is_some_and(|it| it.id.process == event.id.process && it.seen == event.seen);
-        (!is_same).then(|| (event.id.process, event.seen.clone())).encode(&mut out);
-        (event.id.sequence, (event.time, event.clock_ahead_ms)).encode(&mut out);
+        (!is_same).then(|| (event.id.process, event.seen.clone())).put(&mut out);
+        (event.id.sequence, (event.time, event.clock_ahead_ms)).put(&mut out);
         out.put_u8(event.body.kind() as u8);
         event.body.encode(&mut body);
-        body.split().freeze().encode(&mut out);
+        body.split().freeze().put(&mut out);
         before = Some(event);
     }
     out.freeze()
@@ -544,9 +539,9 @@ pub fn decode_events(bytes: Bytes) -> Result<Vec<Event>, DecodeError> {
     while reader.remaining() > 0 {
         let before = || events.last().map(|before| (before.id.process, before.seen.clone()));
         let (process, seen) =
-            Option::decode(&mut reader)?.or_else(before).ok_or(DecodeError::Invalid("process"))?;
-        let (sequence, (time, clock_ahead_ms)) = Value::decode(&mut reader)?;
-        let (kind, body) = (reader.u8()?, Bytes::decode(&mut reader)?);
+            Option::read(&mut reader)?.or_else(before).ok_or(DecodeError::Invalid("process"))?;
+        let (sequence, (time, clock_ahead_ms)) = Field::read(&mut reader)?;
+        let (kind, body) = (reader.u8()?, Bytes::read(&mut reader)?);
         let body = Body::decode(kind, &mut Reader::new(body))
             .unwrap_or(Body::Gap { space: None, missing: 1 });
         events.push(Event { id: EventId { process, sequence }, seen, time, clock_ahead_ms, body });

@@ -2,37 +2,37 @@
 
 use std::cmp::Reverse;
 
-use crate::values;
+use crate::json::view;
 
-/// The addresses and groups that had traffic or a backlog, in the shards that one node led.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Flows {
-    /// Length of the interval that ends with the event.
-    pub interval_ms: u64,
-    /// At most [`Flows::ROWS_MAX`].
-    pub rows: Vec<Flow>,
-    /// Quieter ones are left out. Otherwise a missing row has only zeros.
-    pub has_more: bool,
+view! {
+    /// The addresses and groups that had traffic or a backlog, in the shards that one node led.
+    #[derive(Clone, Debug, Default, PartialEq, Eq)]
+    pub struct Flows {
+        /// Length of the interval that ends with the event.
+        pub interval_ms: u64,
+        /// At most [`Flows::ROWS_MAX`].
+        pub rows: Vec<Flow>,
+        /// Quieter ones are left out. Otherwise a missing row has only zeros.
+        pub has_more: bool,
+    }
 }
 
-values! { Flows { interval_ms, rows, has_more } }
-
-/// One address, or one of its groups.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Flow {
-    /// Name of the address.
-    pub address: String,
-    /// Empty: the address itself.
-    pub group: String,
-    /// Messages that the address has stored, or that the group has settled.
-    pub messages: u64,
-    /// Messages that the address has, or that the group has not settled.
-    pub backlog: u64,
-    /// Age of the oldest that the group has not settled.
-    pub oldest_ms: u64,
+view! {
+    /// One address, or one of its groups.
+    #[derive(Clone, Debug, Default, PartialEq, Eq)]
+    pub struct Flow {
+        /// Name of the address.
+        pub address: String,
+        /// Empty: the address itself.
+        pub group: String,
+        /// Messages that the address has stored, or that the group has settled.
+        pub messages: u64,
+        /// Messages that the address has, or that the group has not settled.
+        pub backlog: u64,
+        /// Age of the oldest that the group has not settled.
+        pub oldest_ms: u64,
+    }
 }
-
-values! { Flow { address, group, messages, backlog, oldest_ms } }
 
 impl Flow {
     /// Adds the figures of other shards in the same interval.

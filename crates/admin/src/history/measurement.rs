@@ -2,82 +2,80 @@
 
 use swarmmq_protocol::id::NodeId;
 
-use crate::{histogram::Histogram, values};
+use crate::{histogram::Histogram, json::view};
 
-/// Measurements of one node in the interval that ends with their event. Counts are sums; all other
-/// values are the worst of the interval, so that merging hides no peak.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Measurement {
-    /// Length of the interval.
-    pub interval_ms: u64,
-    /// Messages confirmed to producers connected here.
-    pub confirmed: u64,
-    /// Messages refused to producers connected here.
-    pub refused: u64,
-    /// Deliveries from shards led here.
-    pub delivered: u64,
-    /// Settlements in shards led here.
-    pub settled: u64,
-    /// Steps of messages that were not recorded, because there were too many.
-    pub traces_dropped: u64,
-    /// Processor time of the process.
-    pub processor_ms: u64,
-    /// Client connections.
-    pub connections: u64,
-    /// Messages in shards led here.
-    pub queued: u64,
-    /// Longest write and sync of the log.
-    pub fsync_us: u64,
-    /// Longest delay of the event loop.
-    pub lag_us: u64,
-    /// Least free space on the disk. `None`: not measured yet.
-    pub free_bytes: Option<u64>,
-    /// Links with neighbours.
-    pub links: Vec<LinkMeasurement>,
-    /// The groups that were furthest behind, in shards led here.
-    pub groups: Vec<GroupMeasurement>,
-    /// From the receipt of a message here to its confirmation.
-    pub confirm: Histogram,
-    /// From the log to the first delivery, in shards led here.
-    pub deliver: Histogram,
-    /// From a delivery to its committed settlement, in shards led here.
-    pub settle: Histogram,
+view! {
+    /// Measurements of one node in the interval that ends with their event. Counts are sums; all
+    /// other values are the worst of the interval, so that merging hides no peak.
+    #[derive(Clone, Debug, Default, PartialEq, Eq)]
+    pub struct Measurement {
+        /// Length of the interval.
+        pub interval_ms: u64,
+        /// Messages confirmed to producers connected here.
+        pub confirmed: u64,
+        /// Messages refused to producers connected here.
+        pub refused: u64,
+        /// Deliveries from shards led here.
+        pub delivered: u64,
+        /// Settlements in shards led here.
+        pub settled: u64,
+        /// Steps of messages that were not recorded, because there were too many.
+        pub traces_dropped: u64,
+        /// Processor time of the process.
+        pub processor_ms: u64,
+        /// Client connections.
+        pub connections: u64,
+        /// Messages in shards led here.
+        pub queued: u64,
+        /// Longest write and sync of the log.
+        pub fsync_us: u64,
+        /// Longest delay of the event loop.
+        pub lag_us: u64,
+        /// Least free space on the disk. `None`: not measured yet.
+        pub free_bytes: Option<u64>,
+        /// Links with neighbours.
+        pub links: Vec<LinkMeasurement>,
+        /// The groups that were furthest behind, in shards led here.
+        pub groups: Vec<GroupMeasurement>,
+        /// From the receipt of a message here to its confirmation.
+        pub confirm: Histogram,
+        /// From the log to the first delivery, in shards led here.
+        pub deliver: Histogram,
+        /// From a delivery to its committed settlement, in shards led here.
+        pub settle: Histogram,
+    }
 }
 
-values! { Measurement {
-    interval_ms, confirmed, refused, delivered, settled, traces_dropped, processor_ms, connections, queued,
-    fsync_us, lag_us, free_bytes, links, groups, confirm, deliver, settle
-} }
-
-/// The link with one neighbour.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct LinkMeasurement {
-    /// The neighbour.
-    pub peer: NodeId,
-    /// Smoothed round trip.
-    pub rtt_us: u32,
-    /// Datagrams of the neighbour that were lost. 1,000: the link was closed or carried nothing.
-    pub loss_permille: u16,
-    /// Bytes of packets that arrived over it.
-    pub bytes: u64,
+view! {
+    /// The link with one neighbour.
+    #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+    pub struct LinkMeasurement {
+        /// The neighbour.
+        pub peer: NodeId,
+        /// Smoothed round trip.
+        pub rtt_us: u32,
+        /// Datagrams of the neighbour that were lost. 1,000: the link was closed or carried
+        /// nothing.
+        pub loss_permille: u16,
+        /// Bytes of packets that arrived over it.
+        pub bytes: u64,
+    }
 }
 
-values! { LinkMeasurement { peer, rtt_us, loss_permille, bytes } }
-
-/// How far one group is behind.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct GroupMeasurement {
-    /// Address of the group.
-    pub address: String,
-    /// Name of the group.
-    pub group: String,
-    /// Age of its oldest unsettled message.
-    pub lag_ms: u64,
-    /// Its consumers at that time.
-    pub consumers: u64,
+view! {
+    /// How far one group is behind.
+    #[derive(Clone, Debug, PartialEq, Eq)]
+    pub struct GroupMeasurement {
+        /// Address of the group.
+        pub address: String,
+        /// Name of the group.
+        pub group: String,
+        /// Age of its oldest unsettled message.
+        pub lag_ms: u64,
+        /// Its consumers at that time.
+        pub consumers: u64,
+    }
 }
-
-values! { GroupMeasurement { address, group, lag_ms, consumers } }
 
 impl Measurement {
     /// Groups in one measurement.

@@ -10,7 +10,6 @@ mod measurement;
 mod query;
 mod text;
 mod timeline;
-pub mod value;
 mod view;
 
 #[cfg(test)]

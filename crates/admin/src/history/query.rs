@@ -7,28 +7,28 @@ use swarmmq_protocol::{
 };
 
 use super::{Body, Event, Kind, Origin, Space};
-use crate::{overrides::Subject, values};
+use crate::{json::view, overrides::Subject};
 
-/// Which events are wanted. An event must meet all conditions.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Filter {
-    /// First millisecond.
-    pub since: WallTime,
-    /// Last millisecond.
-    pub until: WallTime,
-    /// Gaps among the events of these kinds are always included.
-    pub kinds: Vec<Kind>,
-    /// Recorded by one of these nodes, or about one. Empty: any.
-    pub nodes: Vec<NodeId>,
-    /// About this address or its dead letters.
-    pub address: Option<String>,
-    /// A step that names this message.
-    pub message: Option<MessageId>,
-    /// A step of the message that was accepted at this position.
-    pub position: Option<(ShardId, Offset)>,
+view! {
+    /// Which events are wanted. An event must meet all conditions.
+    #[derive(Clone, Debug, PartialEq, Eq)]
+    pub struct Filter {
+        /// First millisecond.
+        pub since: WallTime,
+        /// Last millisecond.
+        pub until: WallTime,
+        /// Gaps among the events of these kinds are always included.
+        pub kinds: Vec<Kind>,
+        /// Recorded by one of these nodes, or about one. Empty: any.
+        pub nodes: Vec<NodeId>,
+        /// About this address or its dead letters.
+        pub address: Option<String>,
+        /// A step that names this message.
+        pub message: Option<MessageId>,
+        /// A step of the message that was accepted at this position.
+        pub position: Option<(ShardId, Offset)>,
+    }
 }
-
-values! { Filter { since, until, kinds, nodes, address, message, position } }
 
 impl Filter {
     /// All events of these kinds.
@@ -102,42 +102,42 @@ fn is_about_address(body: &Body, wanted: &str) -> bool {
     }
 }
 
-/// Where a query continues. With the cursor of another process it starts again, so readers must
-/// drop events that they have.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Cursor {
-    /// Identifies the files that the positions refer to.
-    pub journal: u64,
-    /// For each space: segment and byte.
-    pub positions: Vec<(u32, u32)>,
+view! {
+    /// Where a query continues. With the cursor of another process it starts again, so readers must
+    /// drop events that they have.
+    #[derive(Clone, Debug, Default, PartialEq, Eq)]
+    pub struct Cursor {
+        /// Identifies the files that the positions refer to.
+        pub journal: u64,
+        /// For each space: segment and byte.
+        pub positions: Vec<(u32, u32)>,
+    }
 }
 
-values! { Cursor { journal, positions } }
-
-/// A request for the next events that match.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Query {
-    /// Which events.
-    pub filter: Filter,
-    /// From the previous page, or the default.
-    pub cursor: Cursor,
+view! {
+    /// A request for the next events that match.
+    #[derive(Clone, Debug, PartialEq, Eq)]
+    pub struct Query {
+        /// Which events.
+        pub filter: Filter,
+        /// From the previous page, or the default.
+        pub cursor: Cursor,
+    }
 }
 
-values! { Query { filter, cursor } }
-
-/// Events in the order in which they reached the node.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Page {
-    /// For [`decode_events`](super::decode_events).
-    pub events: Bytes,
-    /// For the processes of the `view` events: until when each is known to have run.
-    pub ran_until: Vec<(Origin, WallTime)>,
-    /// Where to continue, also for events that arrive later.
-    pub cursor: Cursor,
-    /// The journal has no further events at the moment.
-    pub is_last: bool,
-    /// Why events may be missing, for people.
-    pub warnings: Vec<String>,
+view! {
+    /// Events in the order in which they reached the node.
+    #[derive(Clone, Debug, Default, PartialEq, Eq)]
+    pub struct Page {
+        /// For [`decode_events`](super::decode_events).
+        pub events: Bytes,
+        /// For the processes of the `view` events: until when each is known to have run.
+        pub ran_until: Vec<(Origin, WallTime)>,
+        /// Where to continue, also for events that arrive later.
+        pub cursor: Cursor,
+        /// The journal has no further events at the moment.
+        pub is_last: bool,
+        /// Why events may be missing, for people.
+        pub warnings: Vec<String>,
+    }
 }
-
-values! { Page { events, ran_until, cursor, is_last, warnings } }

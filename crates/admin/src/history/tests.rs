@@ -1,12 +1,13 @@
 //! Tests of events: their order, their encoding and their words.
 
 use proptest::prelude::*;
+use swarmmq_codec::Field;
 use swarmmq_protocol::{
     id::{NodeId, ShardId, Term},
     time::WallTime,
 };
 
-use super::{value::Value, *};
+use super::*;
 use crate::status::NodeState;
 
 fn id(node: u16, sequence: u64) -> EventId {

@@ -10,26 +10,26 @@ use swarmmq_protocol::{
 
 use super::{Body, Event, Origin};
 use crate::{
+    json::view,
     route::RouteWhy,
     status::{NodeState, NodeStatus, Problem, ShardStatus, StatusReport},
-    values,
 };
 
 /// A node records its whole view at least this often. Readers need no older events.
 pub const FULL_VIEW_PAUSE: Duration = Duration::from_secs(30 * 60);
 
-/// The path to one node.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct RouteInUse {
-    /// Destination.
-    pub to: NodeId,
-    /// Both ends included. Empty: there is none.
-    pub path: Vec<NodeId>,
-    /// Why it was taken.
-    pub reason: RouteWhy,
+view! {
+    /// The path to one node.
+    #[derive(Clone, Debug, PartialEq, Eq)]
+    pub struct RouteInUse {
+        /// Destination.
+        pub to: NodeId,
+        /// Both ends included. Empty: there is none.
+        pub path: Vec<NodeId>,
+        /// Why it was taken.
+        pub reason: RouteWhy,
+    }
 }
-
-values! { RouteInUse { to, path, reason } }
 
 /// What one node knows about the cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -42,19 +42,19 @@ pub struct View {
     pub settings: Vec<(String, String)>,
 }
 
-/// The parts of a view that changed.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct ViewChange {
-    /// Set if this is a whole view, which needs no earlier one.
-    cluster: Option<ClusterId>,
-    nodes: Option<Vec<NodeStatus>>,
-    shards: Vec<ShardStatus>,
-    problems: Option<Vec<Problem>>,
-    routes: Option<Vec<RouteInUse>>,
-    settings: Option<Vec<(String, String)>>,
+view! {
+    /// The parts of a view that changed.
+    #[derive(Clone, Debug, Default, PartialEq, Eq)]
+    pub struct ViewChange {
+        /// Set if this is a whole view, which needs no earlier one.
+        cluster: Option<ClusterId>,
+        nodes: Option<Vec<NodeStatus>>,
+        shards: Vec<ShardStatus>,
+        problems: Option<Vec<Problem>>,
+        routes: Option<Vec<RouteInUse>>,
+        settings: Option<Vec<(String, String)>>,
+    }
 }
-
-values! { ViewChange { cluster, nodes, shards, problems, routes, settings } }
 
 impl View {
     /// What has changed since `old`. Without `old`: everything. `None`: nothing.

@@ -4,7 +4,7 @@ use clap::Subcommand;
 use serde_json::json;
 use swarmmq_admin::{
     dead_letter::DeadLetterRequest,
-    history::value::{Value, json_object},
+    json::{Json, json_object},
 };
 use swarmmq_client::{
     AdminRequest, AdminResponse, Cancellation, Code, MessageId, MessageState, StoredMessage,

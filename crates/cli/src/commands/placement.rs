@@ -4,7 +4,7 @@ use clap::Subcommand;
 use serde_json::json;
 use swarmmq_admin::{
     group::{grouped, size},
-    history::value::{Value, json_object},
+    json::{Json, json_object},
     placement::{AddressProposal, Goal, Load, NodePlacement, PlacementReport, ShardPlacement},
 };
 use swarmmq_client::{AdminRequest, SwarmMq};

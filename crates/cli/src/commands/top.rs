@@ -5,7 +5,8 @@ use std::{io::IsTerminal as _, time::Duration};
 use clap::Args;
 use swarmmq_admin::{
     histogram::Histogram,
-    history::{LinkState, path_text, time_text, value::Value as _},
+    history::{LinkState, path_text, time_text},
+    json::Json,
     overview::{AddressOverview, GroupOverview, NodeOverview, Overview},
     request::AdminRequest,
     response::AdminResponse,

@@ -5,7 +5,8 @@ use std::ffi::OsStr;
 
 use clap::builder::{PossibleValue, TypedValueParser};
 use swarmmq_admin::{
-    history::{time_text, trial_text, value::Value},
+    history::{time_text, trial_text},
+    json::Json,
     settings::{DECLARATIONS, Declaration, Setting, SettingError},
     trial::{SettingsReport, Trial, TrialPlan, TrialView},
 };

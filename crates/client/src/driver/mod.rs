@@ -734,10 +734,7 @@ impl Driver {
                     _ => self.requests.resolved(request, resolved),
                 }
             }
-            Frame::AdminReply(mut reply) => {
-                let added = reply.0.read_extensions(connection.extensions());
-                return added.map(|()| self.requests.admin(request, reply.0)).is_ok();
-            }
+            Frame::AdminReply(reply) => self.requests.admin(request, reply.0),
             Frame::Peeked(peeked) => self.requests.peeked(request, peeked),
             Frame::Pulled(mut pulled) => {
                 pulled.read_extensions(connection.extensions());

@@ -8,7 +8,8 @@
 
 use std::collections::BTreeMap;
 
-use swarmmq_admin::access::{Pattern, Quota, Quotas, Rule, Rules, Verb};
+use swarmmq_admin::access::{Quota, Quotas, Rules};
+use swarmmq_codec::{record, variants};
 use swarmmq_protocol::{
     error::Code,
     id::{Address, GroupName, NodeId, ProducerName},
@@ -17,42 +18,37 @@ use swarmmq_protocol::{
     time::WallTime,
 };
 
-use super::{
-    event::{CatalogEvent, put_group, read_address, read_group},
-    members::{Member, NodeEvent},
-    owner::Owner,
-    put_catalog, read_catalog,
-};
-use crate::{
-    codec::{Malformed, Reader, put_text},
-    outcome::Outcome,
-    share::Share,
-};
+use super::{event::CatalogEvent, members::Member, owner::Owner};
+use crate::{outcome::Outcome, share::Share};
 
-/// What the cluster knows about one principal.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Principal {
-    /// Generation of its token.
-    pub generation: u64,
-    /// The previous generation, and until when its token is still accepted.
-    pub previous: Option<(u64, WallTime)>,
-    /// Whether the principal may connect.
-    pub enabled: bool,
-    /// What it may do.
-    pub rules: Rules,
-    /// Its limits.
-    pub quotas: Quotas,
+record! {
+    /// What the cluster knows about one principal.
+    #[derive(Clone, Debug, PartialEq, Eq)]
+    pub struct Principal {
+        /// Generation of its token.
+        pub generation: u64,
+        /// The previous generation, and until when its token is still accepted.
+        pub previous: Option<(u64, WallTime)>,
+        /// Whether the principal may connect.
+        pub enabled: bool,
+        /// What it may do.
+        pub rules: Rules,
+        /// Its limits.
+        pub quotas: Quotas,
+    }
 }
 
-/// Something that belongs to the principal that created it.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Owned {
-    /// An address.
-    Address(Address),
-    /// A group of an address.
-    Group(Address, GroupName),
-    /// The name of a named producer, among the names of this principal.
-    Producer(PrincipalName, ProducerName),
+variants! {
+    /// Something that belongs to the principal that created it.
+    #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+    pub enum Owned {
+        /// An address.
+        Address(Address) = 1,
+        /// A group of an address.
+        Group(Address, GroupName) = 2,
+        /// The name of a named producer, among the names of this principal.
+        Producer(PrincipalName, ProducerName) = 3,
+    }
 }
 
 impl Owned {
@@ -69,85 +65,94 @@ impl Owned {
     }
 }
 
-/// Conditions of one join token.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Ticket {
-    /// The only node that may use it; `None`: any node.
-    pub node: Option<NodeId>,
-    /// The token is refused from this time on.
-    pub expires_at: WallTime,
+record! {
+    /// Conditions of one join token.
+    #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+    pub struct Ticket {
+        /// The only node that may use it; `None`: any node.
+        pub node: Option<NodeId>,
+        /// The token is refused from this time on.
+        pub expires_at: WallTime,
+    }
 }
 
-/// A change of principals or join tokens.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum AccessEvent {
-    /// A principal was added.
-    Added {
-        /// Name of the principal.
-        name: PrincipalName,
-        /// What it may do.
-        rules: Rules,
-        /// Its limits.
-        quotas: Quotas,
-    },
-    /// The rules of a principal changed.
-    Changed {
-        /// Name of the principal.
-        name: PrincipalName,
-        /// Rules to add.
-        granted: Rules,
-        /// Rules to remove.
-        revoked: Rules,
-    },
-    /// Quotas of a principal changed.
-    Bounded {
-        /// Name of the principal.
-        name: PrincipalName,
-        /// The changed quotas with their new values.
-        quotas: Vec<(Quota, u64)>,
-    },
-    /// A principal got a new token.
-    Rotated {
-        /// Name of the principal.
-        name: PrincipalName,
-        /// Until when the previous token is accepted.
-        previous_until: WallTime,
-    },
-    /// A principal was enabled or disabled.
-    Enabled {
-        /// Name of the principal.
-        name: PrincipalName,
-        /// Whether it may connect.
-        enabled: bool,
-    },
-    /// A principal was removed. The things it created have no owner any more.
-    Removed {
-        /// Name of the principal.
-        name: PrincipalName,
-    },
-    /// A principal requested a catalog change that counts against its quotas.
-    RequestedBy {
-        /// Name of the principal.
-        name: PrincipalName,
-        /// Creates an address or a group, or starts the next epoch of a named producer.
-        event: Box<CatalogEvent>,
-    },
-    /// A join token was issued.
-    JoinTokenIssued {
-        /// SHA-256 of the token's secret.
-        hash: [u8; 32],
-        /// Conditions of the token.
-        ticket: Ticket,
-    },
-    /// A node joined with a token, which is used up by that.
-    JoinedWith {
-        /// SHA-256 of the token's secret.
-        hash: [u8; 32],
-        /// Number of the node.
-        node: NodeId,
-        /// What the node reported about itself.
-        member: Member,
-    },
+variants! {
+    /// A change of principals or join tokens.
+    #[derive(Clone, Debug, PartialEq, Eq)]
+    pub enum AccessEvent {
+        /// A principal was added.
+        Added {
+            /// Name of the principal.
+            name: PrincipalName,
+            /// What it may do.
+            rules: Rules,
+            /// Its limits.
+            quotas: Quotas,
+        } = 1,
+        /// The rules of a principal changed.
+        Changed {
+            /// Name of the principal.
+            name: PrincipalName,
+            /// Rules to add.
+            granted: Rules,
+            /// Rules to remove.
+            revoked: Rules,
+        } = 2,
+        /// Quotas of a principal changed.
+        Bounded {
+            /// Name of the principal.
+            name: PrincipalName,
+            /// The changed quotas with their new values.
+            quotas: Vec<(Quota, u64)>,
+        } = 3,
+        /// A principal got a new token.
+        Rotated {
+            /// Name of the principal.
+            name: PrincipalName,
+            /// Until when the previous token is accepted.
+            previous_until: WallTime,
+        } = 4,
+        /// A principal was enabled or disabled.
+        Enabled {
+            /// Name of the principal.
+            name: PrincipalName,
+            /// Whether it may connect.
+            enabled: bool,
+        } = 5,
+        /// A principal was removed. The things it created have no owner any more.
+        Removed {
+            /// Name of the principal.
+            name: PrincipalName,
+        } = 6,
+        /// A principal requested a catalog change that counts against its quotas.
+        RequestedBy {
+            /// Name of the principal.
+            name: PrincipalName,
+            /// Creates an address or a group, or starts the next epoch of a named producer.
+            event: Box<CatalogEvent>,
+        } = 7,
+        /// A join token was issued.
+        JoinTokenIssued {
+            /// SHA-256 of the token's secret.
+            hash: [u8; 32],
+            /// Conditions of the token.
+            ticket: Ticket,
+        } = 8,
+        /// A node joined with a token, which is used up by that.
+        JoinedWith {
+            /// SHA-256 of the token's secret.
+            hash: [u8; 32],
+            /// Number of the node.
+            node: NodeId,
+            /// What the node reported about itself.
+            member: Member,
+        } = 9,
+    }
+    // A principal cannot create anything on behalf of another.
+    check |event| match event {
+        Self::RequestedBy { event, .. } => !matches!(**event, CatalogEvent::Access(_)),
+        _ => true,
+    };
 }
 
 impl AccessEvent {
@@ -163,27 +168,37 @@ impl AccessEvent {
     }
 }
 
-/// All principals, what belongs to them, and the join tokens.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Access {
-    /// Principals by name. Root is not listed.
-    pub principals: BTreeMap<PrincipalName, Principal>,
-    /// Number of generations issued to all principals. None is issued twice, so old tokens stay
-    /// invalid when a name is used again.
-    pub generations: u64,
-    /// Owners of addresses, groups and producer names. What is not listed has no owner.
-    pub owners: BTreeMap<Owned, PrincipalName>,
-    /// Unused join tokens by their hash.
-    pub tickets: BTreeMap<[u8; 32], Ticket>,
-    /// Whether nodes that know the peer secret can join without a token.
-    pub open_join: bool,
-    /// Number of addresses, groups and producer names per principal, counted from `owners`.
-    made: BTreeMap<PrincipalName, [u32; 3]>,
-    /// Principals by the owner of their producers; follows from `principals`.
-    names: BTreeMap<Owner, PrincipalName>,
+record! {
+    /// All principals, what belongs to them, and the join tokens.
+    #[derive(Clone, Debug, Default, PartialEq, Eq)]
+    pub struct Access {
+        /// Principals by name. Root is not listed.
+        pub principals: BTreeMap<PrincipalName, Principal>,
+        /// Number of generations issued to all principals. None is issued twice, so old tokens stay
+        /// invalid when a name is used again.
+        pub generations: u64,
+        /// Owners of addresses, groups and producer names. What is not listed has no owner.
+        pub owners: BTreeMap<Owned, PrincipalName>,
+        /// Unused join tokens by their hash.
+        pub tickets: BTreeMap<[u8; 32], Ticket>,
+        /// Whether nodes that know the peer secret can join without a token.
+        pub open_join: bool,
+        /// Number of addresses, groups and producer names per principal, counted from `owners`.
+        made: BTreeMap<PrincipalName, [u32; 3]> = BTreeMap::new(),
+        /// Principals by the owner of their producers; follows from `principals`.
+        names: BTreeMap<Owner, PrincipalName> = BTreeMap::new(),
+    }
+    restore Self::reindex;
 }
 
 impl Access {
+    fn reindex(&mut self) {
+        self.names = self.principals.keys().map(|it| (Owner::named(it), it.clone())).collect();
+        for (owned, owner) in std::mem::take(&mut self.owners) {
+            self.own(&owner, owned);
+        }
+    }
+
     /// Number of addresses, groups and producer names that belong to a principal.
     pub fn made(&self, name: &PrincipalName) -> [u32; 3] {
         self.made.get(name).copied().unwrap_or_default()
@@ -333,238 +348,10 @@ impl Access {
             .collect();
         groups.iter().for_each(|owned| self.disown(owned));
     }
-
-    pub(crate) fn put(&self, out: &mut Vec<u8>) {
-        out.extend_from_slice(&self.generations.to_be_bytes());
-        out.push(self.open_join.into());
-        out.extend_from_slice(&(self.principals.len() as u16).to_be_bytes());
-        for (name, principal) in &self.principals {
-            put_text(out, name.as_str());
-            out.extend_from_slice(&principal.generation.to_be_bytes());
-            out.push(u8::from(principal.enabled) | u8::from(principal.previous.is_some()) << 1);
-            if let Some((generation, until)) = principal.previous {
-                out.extend_from_slice(&generation.to_be_bytes());
-                out.extend_from_slice(&until.0.to_be_bytes());
-            }
-            put_rules(out, &principal.rules);
-            put_quotas(out, &principal.quotas.iter().collect::<Vec<_>>());
-        }
-        out.extend_from_slice(&(self.owners.len() as u32).to_be_bytes());
-        for (owned, owner) in &self.owners {
-            out.push(owned.quota().to_u8());
-            match owned {
-                Owned::Address(address) => put_text(out, address.as_str()),
-                Owned::Group(address, group) => put_group(out, address, group),
-                Owned::Producer(principal, name) => {
-                    put_text(out, principal.as_str());
-                    put_text(out, name.as_str());
-                }
-            }
-            put_text(out, owner.as_str());
-        }
-        out.extend_from_slice(&(self.tickets.len() as u16).to_be_bytes());
-        for (hash, ticket) in &self.tickets {
-            put_ticket(out, hash, *ticket);
-        }
-    }
-
-    pub(crate) fn read(reader: &mut Reader<'_>) -> Result<Self, Malformed> {
-        let mut access =
-            Self { generations: reader.u64()?, open_join: reader.u8()? != 0, ..Self::default() };
-        for _ in 0..reader.u16()? {
-            let name = read_principal(reader)?;
-            let generation = reader.u64()?;
-            let flags = reader.u8()?;
-            let previous =
-                if flags & 2 != 0 { Some((reader.u64()?, WallTime(reader.u64()?))) } else { None };
-            let rules = read_rules(reader)?;
-            let mut quotas = Quotas::default();
-            read_quotas(reader)?.into_iter().for_each(|(quota, value)| quotas.set(quota, value));
-            let enabled = flags & 1 != 0;
-            access.names.insert(Owner::named(&name), name.clone());
-            access
-                .principals
-                .insert(name, Principal { generation, previous, enabled, rules, quotas });
-        }
-        for _ in 0..reader.u32()? {
-            let owned = match Quota::from_u8(reader.u8()?) {
-                Some(Quota::Addresses) => Owned::Address(read_address(reader)?),
-                Some(Quota::Groups) => {
-                    let (address, group) = read_group(reader)?;
-                    Owned::Group(address, group)
-                }
-                Some(Quota::Producers) => Owned::Producer(
-                    read_principal(reader)?,
-                    ProducerName::parse(reader.text()?).map_err(|_| Malformed)?,
-                ),
-                _ => return Err(Malformed),
-            };
-            let owner = read_principal(reader)?;
-            access.own(&owner, owned);
-        }
-        for _ in 0..reader.u16()? {
-            let (hash, ticket) = read_ticket(reader)?;
-            access.tickets.insert(hash, ticket);
-        }
-        Ok(access)
-    }
 }
 
 fn unknown() -> Outcome {
     Outcome::Refused(Code::NoSuchPrincipal)
-}
-
-/// Kinds of catalog events that [`read_access`] decodes.
-pub(super) const KINDS: std::ops::RangeInclusive<u8> = 72..=79;
-
-pub(super) fn put_access(out: &mut Vec<u8>, event: &AccessEvent) {
-    match event {
-        AccessEvent::Added { name, rules, quotas } => {
-            out.push(72);
-            put_text(out, name.as_str());
-            put_rules(out, rules);
-            put_quotas(out, &quotas.iter().collect::<Vec<_>>());
-        }
-        AccessEvent::Changed { name, granted, revoked } => {
-            out.push(73);
-            put_text(out, name.as_str());
-            put_rules(out, granted);
-            put_rules(out, revoked);
-        }
-        AccessEvent::Bounded { name, quotas } => {
-            out.push(74);
-            put_text(out, name.as_str());
-            put_quotas(out, quotas);
-        }
-        AccessEvent::Rotated { name, previous_until } => {
-            out.push(75);
-            put_text(out, name.as_str());
-            out.extend_from_slice(&previous_until.0.to_be_bytes());
-        }
-        AccessEvent::Enabled { name, enabled } => {
-            out.push(76);
-            put_text(out, name.as_str());
-            out.push(u8::from(*enabled));
-        }
-        AccessEvent::Removed { name } => {
-            out.push(77);
-            put_text(out, name.as_str());
-        }
-        AccessEvent::RequestedBy { name, event } => {
-            out.push(78);
-            put_text(out, name.as_str());
-            put_catalog(out, event);
-        }
-        AccessEvent::JoinTokenIssued { hash, ticket } => {
-            out.extend_from_slice(&[79, 1]);
-            put_ticket(out, hash, *ticket);
-        }
-        AccessEvent::JoinedWith { hash, node, member } => {
-            out.extend_from_slice(&[79, 2]);
-            out.extend_from_slice(hash);
-            NodeEvent::Joined { node: *node, member: member.clone() }.put(out);
-        }
-    }
-}
-
-pub(super) fn read_access(kind: u8, reader: &mut Reader<'_>) -> Result<AccessEvent, Malformed> {
-    if kind == 79 {
-        return read_ticket_event(reader);
-    }
-    let name = read_principal(reader)?;
-    Ok(match kind {
-        72 => {
-            let rules = read_rules(reader)?;
-            let mut quotas = Quotas::default();
-            read_quotas(reader)?.into_iter().for_each(|(quota, value)| quotas.set(quota, value));
-            AccessEvent::Added { name, rules, quotas }
-        }
-        73 => AccessEvent::Changed {
-            name,
-            granted: read_rules(reader)?,
-            revoked: read_rules(reader)?,
-        },
-        74 => AccessEvent::Bounded { name, quotas: read_quotas(reader)? },
-        75 => AccessEvent::Rotated { name, previous_until: WallTime(reader.u64()?) },
-        76 => AccessEvent::Enabled { name, enabled: reader.u8()? != 0 },
-        77 => AccessEvent::Removed { name },
-        78 => {
-            // A principal cannot create anything on behalf of another, so the event inside must be
-            // a plain one.
-            let kind = reader.u8()?;
-            if KINDS.contains(&kind) {
-                return Err(Malformed);
-            }
-            AccessEvent::RequestedBy { name, event: Box::new(read_catalog(kind, reader)?) }
-        }
-        _ => return Err(Malformed),
-    })
-}
-
-fn read_ticket_event(reader: &mut Reader<'_>) -> Result<AccessEvent, Malformed> {
-    match reader.u8()? {
-        1 => {
-            let (hash, ticket) = read_ticket(reader)?;
-            Ok(AccessEvent::JoinTokenIssued { hash, ticket })
-        }
-        2 => {
-            let hash = reader.array()?;
-            let NodeEvent::Joined { node, member } = NodeEvent::read(reader)? else {
-                return Err(Malformed);
-            };
-            Ok(AccessEvent::JoinedWith { hash, node, member })
-        }
-        _ => Err(Malformed),
-    }
-}
-
-fn read_principal(reader: &mut Reader<'_>) -> Result<PrincipalName, Malformed> {
-    PrincipalName::parse(reader.text()?).map_err(|_| Malformed)
-}
-
-fn put_rules(out: &mut Vec<u8>, rules: &Rules) {
-    out.push(rules.0.len() as u8);
-    for rule in &rules.0 {
-        out.push(rule.verb.to_u8());
-        put_text(out, rule.pattern.as_str());
-    }
-}
-
-fn read_rules(reader: &mut Reader<'_>) -> Result<Rules, Malformed> {
-    let mut rules = Rules::default();
-    for _ in 0..reader.u8()? {
-        let verb = Verb::from_u8(reader.u8()?).ok_or(Malformed)?;
-        let pattern = Pattern::parse(reader.text()?).map_err(|_| Malformed)?;
-        rules.0.insert(Rule { verb, pattern });
-    }
-    Ok(rules)
-}
-
-fn put_quotas(out: &mut Vec<u8>, quotas: &[(Quota, u64)]) {
-    out.push(quotas.len() as u8);
-    for (quota, value) in quotas {
-        out.push(quota.to_u8());
-        out.extend_from_slice(&value.to_be_bytes());
-    }
-}
-
-fn read_quotas(reader: &mut Reader<'_>) -> Result<Vec<(Quota, u64)>, Malformed> {
-    let count = reader.u8()?;
-    (0..count)
-        .map(|_| Ok((Quota::from_u8(reader.u8()?).ok_or(Malformed)?, reader.u64()?)))
-        .collect()
-}
-
-fn put_ticket(out: &mut Vec<u8>, hash: &[u8; 32], ticket: Ticket) {
-    out.extend_from_slice(hash);
-    out.extend_from_slice(&ticket.node.map_or(0, |node| node.0).to_be_bytes());
-    out.extend_from_slice(&ticket.expires_at.0.to_be_bytes());
-}
-
-fn read_ticket(reader: &mut Reader<'_>) -> Result<([u8; 32], Ticket), Malformed> {
-    let hash = reader.array()?;
-    let node = Some(NodeId(reader.u16()?)).filter(|node| node.0 > 0);
-    Ok((hash, Ticket { node, expires_at: WallTime(reader.u64()?) }))
 }
 
 #[cfg(test)]

@@ -1,6 +1,7 @@
 //! Tests of access control in the catalog: principals, quotas, ownership and join tokens.
 
 use swarmmq_admin::group::Lifetime;
+use swarmmq_codec::Field;
 use swarmmq_protocol::order::Order;
 
 use super::*;
@@ -280,14 +281,11 @@ fn access_control_survives_encoding_and_truncated_bytes_are_malformed() {
         ticket: Ticket { node: None, expires_at: WallTime(9) },
     });
     world.0.access.open_join = true;
-    let mut bytes = Vec::new();
-    world.0.access.put(&mut bytes);
-    let mut reader = Reader::new(&bytes);
-    assert_eq!(Access::read(&mut reader), Ok(world.0.access.clone()));
-    assert_eq!(reader.end(), Ok(()));
+    let bytes = world.0.access.to_bytes();
+    assert_eq!(Access::from_bytes(bytes.clone()), Ok(world.0.access.clone()));
     assert_eq!(world.0.members.replicas, REPLICAS);
     for length in 0..bytes.len() {
-        assert!(Access::read(&mut Reader::new(&bytes[..length])).is_err(), "{length} bytes");
+        assert!(Access::from_bytes(bytes.slice(..length)).is_err(), "{length} bytes");
     }
 }
 

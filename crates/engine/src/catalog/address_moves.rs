@@ -1,5 +1,6 @@
 //! Which addresses have moved to another shard (docs/decisions/0034-moving-an-address.md).
 
+use swarmmq_codec::record;
 use swarmmq_protocol::{
     error::Code,
     id::{Address, ShardId},
@@ -8,46 +9,31 @@ use swarmmq_protocol::{
     shard_set::ShardSet,
 };
 
-use super::{Catalog, event::read_address};
-use crate::{
-    codec::{Malformed, Reader, put_text},
-    outcome::Outcome,
-};
+use super::Catalog;
+use crate::outcome::Outcome;
 
-/// One move of an address of order `total`.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct AddressMove {
-    /// [`Catalog::revision`] at which it was decided.
-    pub version: u64,
-    /// The shard that is closed by it.
-    pub from: ShardId,
-    /// The shard that takes new messages.
-    pub to: ShardId,
-}
-
-impl AddressMove {
-    pub(crate) fn put(self, out: &mut Vec<u8>) {
-        out.extend_from_slice(&self.version.to_be_bytes());
-        [self.from, self.to].iter().for_each(|shard| out.extend_from_slice(&shard.0.to_be_bytes()));
-    }
-
-    pub(crate) fn read(r: &mut Reader<'_>) -> Result<Self, Malformed> {
-        Ok(Self { version: r.u64()?, from: read_shard(r)?, to: read_shard(r)? })
+record! {
+    /// One move of an address of order `total`.
+    #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+    pub struct AddressMove {
+        /// [`Catalog::revision`] at which it was decided.
+        pub version: u64,
+        /// The shard that is closed by it.
+        pub from: ShardId [max SHARDS_MAX - 1],
+        /// The shard that takes new messages.
+        pub to: ShardId [max SHARDS_MAX - 1],
     }
 }
 
-/// Reads the number of a data shard.
-pub(super) fn read_shard(r: &mut Reader<'_>) -> Result<ShardId, Malformed> {
-    Some(r.u32()?).filter(|number| *number < SHARDS_MAX).map(ShardId).ok_or(Malformed)
-}
-
-/// The latest move of an address.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct LatestMove {
-    /// The move.
-    pub of: AddressMove,
-    /// The closed shard has neither messages nor dead letters of the address any more.
-    pub has_ended: bool,
+record! {
+    /// The latest move of an address.
+    #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+    pub struct LatestMove {
+        /// The move.
+        pub of: AddressMove,
+        /// The closed shard has neither messages nor dead letters of the address any more.
+        pub has_ended: bool,
+    }
 }
 
 impl Catalog {
@@ -101,24 +87,5 @@ impl Catalog {
             latest.has_ended = true;
         }
         Outcome::Done
-    }
-
-    pub(crate) fn put_moves(&self, out: &mut Vec<u8>) {
-        out.extend_from_slice(&(self.moves.len() as u32).to_be_bytes());
-        for (address, latest) in &self.moves {
-            put_text(out, address.as_str());
-            latest.of.put(out);
-            out.push(latest.has_ended.into());
-        }
-    }
-
-    pub(crate) fn read_moves(&mut self, r: &mut Reader<'_>) -> Result<(), Malformed> {
-        for _ in 0..r.u32()? {
-            let address = read_address(r)?;
-            let latest = LatestMove { of: AddressMove::read(r)?, has_ended: r.u8()? != 0 };
-            self.addresses.get(&address).ok_or(Malformed)?;
-            self.moves.insert(address, latest);
-        }
-        Ok(())
     }
 }

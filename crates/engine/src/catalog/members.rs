@@ -6,6 +6,7 @@ use std::{
 };
 
 use swarmmq_admin::placement::Move;
+use swarmmq_codec::{record, variants};
 use swarmmq_protocol::{
     error::Code,
     id::{NodeId, Zone},
@@ -14,10 +15,7 @@ use swarmmq_protocol::{
 };
 
 use super::assignments::Assignments;
-use crate::{
-    codec::{Malformed, Reader, put_text},
-    outcome::Outcome,
-};
+use crate::outcome::Outcome;
 
 pub use crate::raft::membership::{Placement, node_of, replica_of};
 
@@ -37,190 +35,103 @@ pub const REPLICAS: u8 = 3;
 /// restart is shorter.
 pub const REBUILD_AFTER: Duration = Duration::from_secs(600);
 
-/// What the cluster knows about one node.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Member {
-    /// Incarnation of its disk. An older one can never return.
-    pub incarnation: u64,
-    /// Role bits, such as [`ROLE_STORE`].
-    pub roles: u8,
-    /// Address for client connections.
-    pub client: String,
-    /// Address for links of other nodes.
-    pub peer: String,
-    /// Address for gossip datagrams.
-    pub gossip: String,
-    /// Address of its read-only admin pages.
-    pub admin: String,
-    /// Newest data format that its build reads.
-    pub format: u8,
-    /// Public keys for datagrams and signed reports. `None`: the node joined before nodes had keys.
-    pub key: Option<NodeKey>,
-    /// Whether the node is being drained. It then keeps only shards that no other node can hold. A
-    /// node that joins again keeps the drain state of its number.
-    pub draining: bool,
-    /// Where its machine stands. Always `None` in data format 1.
-    pub zone: Option<Zone>,
-}
-
-/// A change of the cluster's nodes.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum NodeEvent {
-    /// A node joined for the first time, with another disk or at other addresses.
-    Joined {
-        /// Number of the node.
-        node: NodeId,
-        /// What the node reported about itself.
-        member: Member,
-    },
-    /// A drain of a node started or was cancelled.
-    Drained {
-        /// Number of the node.
-        node: NodeId,
-        /// Whether to drain the node.
-        draining: bool,
-    },
-    /// A node was removed from the cluster.
-    Removed {
-        /// Number of the node.
-        node: NodeId,
-    },
-    /// The number of replicas of each shard changed.
-    ReplicaCountSet {
-        /// 1, 3 or 5.
-        replicas: u8,
-    },
-    /// A node was unreachable for so long that its replicas are rebuilt on others, or it is back.
-    Lost {
-        /// Number of the node.
-        node: NodeId,
-        /// Whether the node counts as lost.
-        lost: bool,
-    },
-}
-
-impl NodeEvent {
-    pub(crate) fn put(&self, out: &mut Vec<u8>) {
-        match self {
-            Self::Joined { node, member } => {
-                if let Some(zone) = &member.zone {
-                    out.push(6);
-                    put_text(out, zone.as_str());
-                }
-                out.push(if member.key.is_some() { 5 } else { 1 });
-                out.extend_from_slice(&node.0.to_be_bytes());
-                member.put(out);
-                member.key.iter().for_each(|key| out.extend_from_slice(&key.to_bytes()));
-            }
-            Self::Drained { node, draining } => {
-                out.push(2);
-                out.extend_from_slice(&node.0.to_be_bytes());
-                out.push(u8::from(*draining));
-            }
-            Self::Removed { node } => {
-                out.push(3);
-                out.extend_from_slice(&node.0.to_be_bytes());
-            }
-            Self::ReplicaCountSet { replicas } => out.extend_from_slice(&[4, *replicas]),
-            Self::Lost { node, lost } => {
-                out.push(79);
-                out.extend_from_slice(&node.0.to_be_bytes());
-                out.push(u8::from(*lost));
-            }
-        }
-    }
-
-    pub(crate) fn read(reader: &mut Reader<'_>) -> Result<Self, Malformed> {
-        match reader.u8()? {
-            kind @ (1 | 5) => Self::read_joined(kind, None, reader),
-            2 => Ok(Self::Drained { node: NodeId(reader.u16()?), draining: reader.u8()? != 0 }),
-            3 => Ok(Self::Removed { node: NodeId(reader.u16()?) }),
-            4 => Ok(Self::ReplicaCountSet { replicas: reader.u8()? }),
-            6 => {
-                let zone = read_zone(reader)?;
-                Self::read_joined(reader.u8()?, Some(zone), reader)
-            }
-            79 => Ok(Self::Lost { node: NodeId(reader.u16()?), lost: reader.u8()? != 0 }),
-            _ => Err(Malformed),
-        }
-    }
-
-    fn read_joined(
-        kind: u8,
-        zone: Option<Zone>,
-        reader: &mut Reader<'_>,
-    ) -> Result<Self, Malformed> {
-        let (node, member) = (NodeId(reader.u16()?), Member::read(reader)?);
-        let key = match kind {
-            1 => None,
-            5 => Some(NodeKey::from_bytes(&reader.array()?)),
-            _ => return Err(Malformed),
-        };
-        Ok(Self::Joined { node, member: Member { key, zone, ..member } })
+record! {
+    /// What the cluster knows about one node.
+    #[derive(Clone, Debug, Default, PartialEq, Eq)]
+    pub struct Member {
+        /// Incarnation of its disk. An older one can never return.
+        pub incarnation: u64,
+        /// Role bits, such as [`ROLE_STORE`].
+        pub roles: u8,
+        /// Address for client connections.
+        pub client: String,
+        /// Address for links of other nodes.
+        pub peer: String,
+        /// Address for gossip datagrams.
+        pub gossip: String,
+        /// Address of its read-only admin pages.
+        pub admin: String,
+        /// Newest data format that its build reads.
+        pub format: u8,
+        /// Public keys for datagrams and signed reports. `None`: the node joined before nodes had
+        /// keys.
+        pub key: Option<NodeKey>,
+        /// Whether the node is being drained. It then keeps only shards that no other node can
+        /// hold. A node that joins again keeps the drain state of its number.
+        pub draining: bool,
+        /// Where its machine stands. Always `None` in data format 1.
+        pub zone: Option<Zone>,
     }
 }
 
-fn read_zone(reader: &mut Reader<'_>) -> Result<Zone, Malformed> {
-    Zone::parse(reader.text()?).ok_or(Malformed)
+variants! {
+    /// A change of the cluster's nodes.
+    #[derive(Clone, Debug, PartialEq, Eq)]
+    pub enum NodeEvent {
+        /// A node joined for the first time, with another disk or at other addresses.
+        Joined {
+            /// Number of the node.
+            node: NodeId,
+            /// What the node reported about itself.
+            member: Member,
+        } = 1,
+        /// A drain of a node started or was cancelled.
+        Drained {
+            /// Number of the node.
+            node: NodeId,
+            /// Whether to drain the node.
+            draining: bool,
+        } = 2,
+        /// A node was removed from the cluster.
+        Removed {
+            /// Number of the node.
+            node: NodeId,
+        } = 3,
+        /// The number of replicas of each shard changed.
+        ReplicaCountSet {
+            /// 1, 3 or 5.
+            replicas: u8,
+        } = 4,
+        /// A node was unreachable for so long that its replicas are rebuilt on others, or it is
+        /// back.
+        Lost {
+            /// Number of the node.
+            node: NodeId,
+            /// Whether the node counts as lost.
+            lost: bool,
+        } = 5,
+    }
 }
 
 impl Member {
-    fn put(&self, out: &mut Vec<u8>) {
-        out.extend_from_slice(&self.incarnation.to_be_bytes());
-        out.push(self.roles);
-        out.push(u8::from(self.draining));
-        out.push(self.format);
-        for text in [&self.client, &self.peer, &self.gossip, &self.admin] {
-            put_text(out, text);
-        }
-    }
-
-    fn read(reader: &mut Reader<'_>) -> Result<Self, Malformed> {
-        let incarnation = reader.u64()?;
-        let roles = reader.u8()?;
-        let draining = reader.u8()? != 0;
-        let format = reader.u8()?;
-        let mut text = || reader.text().map(str::to_owned);
-        Ok(Self {
-            incarnation,
-            roles,
-            draining,
-            format,
-            client: text()?,
-            peer: text()?,
-            gossip: text()?,
-            admin: text()?,
-            key: None,
-            zone: None,
-        })
-    }
-
     /// Whether it can hold replicas.
     pub fn is_store(&self) -> bool {
         self.roles & ROLE_STORE != 0
     }
 }
 
-/// All nodes of the cluster.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Members {
-    /// Members by node number.
-    pub nodes: BTreeMap<NodeId, Member>,
-    /// Disks that were removed from the cluster for good: node and incarnation.
-    pub removed: BTreeSet<(NodeId, u64)>,
-    /// Number of replicas that each shard should have.
-    pub replicas: u8,
-    /// Members that were unreachable for so long that other nodes hold their replicas until they
-    /// return.
-    pub lost: BTreeSet<NodeId>,
-    /// Time until an unreachable node counts as lost. Zero: never.
-    pub rebuild_after: Duration,
-    /// Data format that all nodes write.
-    pub format: u8,
-    /// Leaders that were chosen for shards. Always empty in data format 1.
-    pub assignments: Assignments,
-    /// Whether the moves of the planner are in force. Pins always are.
-    pub uses_planner: bool,
+record! {
+    /// All nodes of the cluster.
+    #[derive(Clone, Debug, PartialEq, Eq)]
+    pub struct Members {
+        /// Members by node number.
+        pub nodes: BTreeMap<NodeId, Member>,
+        /// Disks that were removed from the cluster for good: node and incarnation.
+        pub removed: BTreeSet<(NodeId, u64)>,
+        /// Number of replicas that each shard should have.
+        pub replicas: u8,
+        /// Members that were unreachable for so long that other nodes hold their replicas until
+        /// they return.
+        pub lost: BTreeSet<NodeId>,
+        /// Time until an unreachable node counts as lost. Zero: never.
+        pub rebuild_after: Duration,
+        /// Data format that all nodes write.
+        pub format: u8,
+        /// Leaders that were chosen for shards. Always empty in data format 1.
+        pub assignments: Assignments,
+        /// Whether the moves of the planner are in force. Pins always are.
+        pub uses_planner: bool,
+    }
 }
 
 impl Default for Members {
@@ -306,31 +217,6 @@ impl Members {
         stores.filter_map(|member| member.zone.as_ref()).collect()
     }
 
-    /// Encodes zones and assignments. `None`: there are none, as in data format 1.
-    pub(crate) fn placement_to_bytes(&self) -> Option<Vec<u8>> {
-        let zones = || self.nodes.iter().filter_map(|(node, it)| Some((node, it.zone.as_ref()?)));
-        if zones().next().is_none() && self.assignments.is_empty() {
-            return None;
-        }
-        let mut out = Vec::from((zones().count() as u16).to_be_bytes());
-        for (node, zone) in zones() {
-            out.extend_from_slice(&node.0.to_be_bytes());
-            put_text(&mut out, zone.as_str());
-        }
-        self.assignments.put(&mut out);
-        Some(out)
-    }
-
-    pub(crate) fn read_placement(&mut self, bytes: &[u8]) -> Result<(), Malformed> {
-        let mut reader = Reader::new(bytes);
-        for _ in 0..reader.u16()? {
-            let member = self.nodes.get_mut(&NodeId(reader.u16()?)).ok_or(Malformed)?;
-            member.zone = Some(read_zone(&mut reader)?);
-        }
-        self.assignments = Assignments::read(&mut reader)?;
-        reader.end()
-    }
-
     /// Raises the data format. Refused while a member could not read it. It never falls: data
     /// may have been written in it.
     pub(super) fn set_format(&mut self, format: u8) -> Outcome {
@@ -344,55 +230,6 @@ impl Members {
     /// A member whose build does not read `format`.
     pub fn behind(&self, format: u8) -> Option<NodeId> {
         self.nodes.iter().find(|(_, member)| member.format < format).map(|(node, _)| *node)
-    }
-
-    pub(crate) fn put(&self, out: &mut Vec<u8>) {
-        out.extend_from_slice(&[self.replicas, self.format]);
-        out.extend_from_slice(&(self.nodes.len() as u16).to_be_bytes());
-        for (node, member) in &self.nodes {
-            out.extend_from_slice(&node.0.to_be_bytes());
-            member.put(out);
-            out.push(u8::from(member.key.is_some()));
-            member.key.iter().for_each(|key| out.extend_from_slice(&key.to_bytes()));
-        }
-        out.extend_from_slice(&(self.removed.len() as u32).to_be_bytes());
-        for (node, incarnation) in &self.removed {
-            out.extend_from_slice(&node.0.to_be_bytes());
-            out.extend_from_slice(&incarnation.to_be_bytes());
-        }
-    }
-
-    pub(crate) fn read(reader: &mut Reader<'_>) -> Result<Self, Malformed> {
-        let (replicas, format) = (reader.u8()?, reader.u8()?);
-        let count = reader.u16()?;
-        let mut nodes = BTreeMap::new();
-        for _ in 0..count {
-            let (node, mut member) = (NodeId(reader.u16()?), Member::read(reader)?);
-            if reader.u8()? != 0 {
-                member.key = Some(NodeKey::from_bytes(&reader.array()?));
-            }
-            nodes.insert(node, member);
-        }
-        let count = reader.u32()?;
-        let removed = (0..count)
-            .map(|_| Ok((NodeId(reader.u16()?), reader.u64()?)))
-            .collect::<Result<_, Malformed>>()?;
-        Ok(Self { nodes, removed, replicas, format, ..Self::default() })
-    }
-
-    /// Appends the lost nodes and the time until a node counts as lost.
-    pub(crate) fn put_lost(&self, out: &mut Vec<u8>) {
-        out.extend_from_slice(&(self.rebuild_after.as_millis() as u64).to_be_bytes());
-        out.extend_from_slice(&(self.lost.len() as u16).to_be_bytes());
-        self.lost.iter().for_each(|node| out.extend_from_slice(&node.0.to_be_bytes()));
-    }
-
-    pub(crate) fn read_lost(&mut self, reader: &mut Reader<'_>) -> Result<(), Malformed> {
-        self.rebuild_after = Duration::from_millis(reader.u64()?);
-        let count = reader.u16()?;
-        self.lost =
-            (0..count).map(|_| Ok(NodeId(reader.u16()?))).collect::<Result<_, Malformed>>()?;
-        Ok(())
     }
 
     /// Whether `event` leaves at least one node that can hold data.
@@ -414,6 +251,7 @@ impl Members {
 
 #[cfg(test)]
 mod tests {
+    use swarmmq_codec::Field;
     use swarmmq_protocol::id::ShardId;
 
     use super::*;
@@ -500,11 +338,7 @@ mod tests {
         lose(&mut three, 2);
         assert_eq!(three.placement(ShardId(0)).voters.len(), before.voters.len());
         assert_eq!(three.placement(ShardId::CLUSTER).voters.len(), 3);
-        let mut bytes = Vec::new();
-        three.put_lost(&mut bytes);
-        let mut read = members(3);
-        read.read_lost(&mut Reader::new(&bytes)).unwrap();
-        assert_eq!(read, three);
+        assert_eq!(Members::from_bytes(three.to_bytes()).as_ref(), Ok(&three));
         three.apply(&NodeEvent::Joined { node: NodeId(2), member: member(12) });
         assert_eq!(three.lost, BTreeSet::new(), "an empty disk can hold replicas at once");
     }
@@ -536,8 +370,6 @@ mod tests {
         let back = |incarnation| NodeEvent::Joined { node: NodeId(3), member: member(incarnation) };
         assert_eq!(members.apply(&back(3)), Outcome::Refused(Code::Removed));
         assert_eq!(members.apply(&back(4)), Outcome::Done);
-        let mut bytes = Vec::new();
-        members.put(&mut bytes);
-        assert_eq!(Members::read(&mut Reader::new(&bytes)), Ok(members));
+        assert_eq!(Members::from_bytes(members.to_bytes()), Ok(members));
     }
 }

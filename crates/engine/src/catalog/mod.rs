@@ -24,16 +24,19 @@ use std::{
 };
 
 use swarmmq_admin::{
-    address::Metadata,
+    address::{METADATA_BYTES_MAX, Metadata},
     group::Lifetime,
     overrides::{Avoided, Subject},
     settings::{ClusterSettings, Setting},
     trial::Trial,
 };
+use swarmmq_codec::record;
 use swarmmq_protocol::{
     error::Code,
     id::{Address, GroupName, ProducerEpoch, ProducerName, ShardId},
-    limits::{ADDRESSES_MAX, ADDRESSES_MAX_V1, GROUPS_PER_ADDRESS_MAX, PRODUCER_NAMES_MAX},
+    limits::{
+        ADDRESSES_MAX, ADDRESSES_MAX_V1, GROUPS_PER_ADDRESS_MAX, PRODUCER_NAMES_MAX, SHARDS_MAX,
+    },
     order::Order,
     principal::PrincipalName,
     shard_set::ShardSet,
@@ -41,47 +44,45 @@ use swarmmq_protocol::{
 };
 
 use self::{
-    access::{Access, AccessEvent, Owned, put_access, read_access},
-    address_moves::{LatestMove, read_shard},
-    controls::{VersionedControls, put_value, read_value},
-    event::{
-        CatalogEvent, Settings, Start, put_founders, put_group, put_shards, read_address,
-        read_founders, read_group, read_shards,
-    },
-    expiry::{Expiring, Expiry, Usage, put_expiring, put_lifetime, read_expiring, read_lifetime},
+    access::{Access, AccessEvent, Owned},
+    address_moves::LatestMove,
+    controls::VersionedControls,
+    event::{CatalogEvent, Settings, Start},
+    expiry::{Expiring, Expiry, Usage},
     members::{Members, NodeEvent},
 };
-use crate::{
-    codec::{Malformed, Reader, put_text},
-    outcome::Outcome,
-};
+use crate::outcome::Outcome;
 
-/// What the cluster knows about one address.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Entry {
-    /// [`Catalog::revision`] at its creation. Distinguishes it from an earlier address of the same
-    /// name.
-    pub revision: u64,
-    /// Order of its messages, fixed at creation.
-    pub order: Order,
-    /// Shards that take its messages. For a dead-letter queue, those of its address count.
-    pub shards: ShardSet,
-    /// Settings, changed by `address set`.
-    pub settings: Settings,
-    /// Groups by name.
-    pub groups: BTreeMap<GroupName, Definition>,
+record! {
+    /// What the cluster knows about one address.
+    #[derive(Clone, Debug, PartialEq, Eq)]
+    pub struct Entry {
+        /// [`Catalog::revision`] at its creation. Distinguishes it from an earlier address of the
+        /// same name.
+        pub revision: u64,
+        /// Order of its messages, fixed at creation.
+        pub order: Order,
+        /// Shards that take its messages. For a dead-letter queue, those of its address count.
+        pub shards: ShardSet,
+        /// Settings, changed by `address set`.
+        pub settings: Settings,
+        /// Groups by name.
+        pub groups: BTreeMap<GroupName, Definition>,
+    }
 }
 
-/// What the cluster knows about one group.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Definition {
-    /// [`Catalog::revision`] at its creation. Distinguishes it from an earlier group of the same
-    /// name.
-    pub revision: u64,
-    /// Where it started reading.
-    pub start: Start,
-    /// Its pause and its limits.
-    pub controls: VersionedControls,
+record! {
+    /// What the cluster knows about one group.
+    #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+    pub struct Definition {
+        /// [`Catalog::revision`] at its creation. Distinguishes it from an earlier group of the
+        /// same name.
+        pub revision: u64,
+        /// Where it started reading.
+        pub start: Start,
+        /// Its pause and its limits.
+        pub controls: VersionedControls,
+    }
 }
 
 impl Definition {
@@ -91,58 +92,78 @@ impl Definition {
     }
 }
 
-/// The cluster's catalog.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Catalog {
-    /// Number of times that an address or group was created or removed, or an address moved.
-    pub revision: u64,
-    /// Revision of the latest removal.
-    pub removed_at: u64,
-    /// Number of times that a group was paused, resumed or limited.
-    pub controlled_at: u64,
-    /// Addresses by name. Dead-letter queues are not listed, because they belong to their address.
-    pub addresses: BTreeMap<Address, Entry>,
-    /// What clients have stored with addresses.
-    pub metadata: BTreeMap<Address, Metadata>,
-    /// The highest version that metadata has had.
-    pub metadata_version: u64,
-    /// The latest move of each address that has had one.
-    pub moves: BTreeMap<Address, LatestMove>,
-    /// Groups and addresses that end by themselves.
-    pub expiring: BTreeMap<Expiring, Expiry>,
-    /// Latest epoch of each named producer. Each principal has names of its own; `None`: root.
-    pub producers: BTreeMap<(Option<PrincipalName>, ProducerName), ProducerEpoch>,
-    /// Number of data shards. 0 until the cluster has its first member.
-    pub shard_count: u32,
-    /// The replicas that each added shard begins with.
-    pub founders: BTreeMap<ShardId, Vec<u64>>,
-    /// The nodes of the cluster.
-    pub members: Members,
-    /// Principals, rules, quotas and join tokens.
-    pub access: Access,
-    /// The settings that no other part of the catalog holds. [`Catalog::settings`] has all.
-    pub(crate) values: ClusterSettings,
-    /// What `routing.avoid`, `routing.frozen` and `placement.paused` restrict.
-    pub restricted: BTreeSet<Subject>,
-    /// Name and value of each setting that was set, as its entry had them. Snapshots store these,
-    /// so they keep the settings of a later release too.
-    pub(crate) settings_set: BTreeMap<String, String>,
-    /// Name and previous value of each setting that has changed, the latest change last. `None`:
-    /// its default.
-    pub previous: Vec<(String, Option<String>)>,
-    /// Whether a trial has ended without a change since the last of these.
-    pub is_trial_latest: bool,
-    /// The running trial or experiment, or the latest one.
-    pub trial: Option<Trial>,
-    /// What the wall clocks showed when an operator last confirmed them.
-    pub clock_accepted: WallTime,
-    /// When the latest backup was completed. 0: never.
-    pub backup_at: WallTime,
-    /// The backup that this cluster was restored from, in words. Empty: none.
-    pub restored_from: String,
+record! {
+    /// The cluster's catalog.
+    #[derive(Clone, Debug, Default, PartialEq, Eq)]
+    pub struct Catalog {
+        /// Number of times that an address or group was created or removed, or an address moved.
+        pub revision: u64,
+        /// Revision of the latest removal.
+        pub removed_at: u64,
+        /// Number of times that a group was paused, resumed or limited.
+        pub controlled_at: u64,
+        /// Addresses by name. Dead-letter queues are not listed, because they belong to their
+        /// address.
+        pub addresses: BTreeMap<Address, Entry>,
+        /// What clients have stored with addresses.
+        pub metadata: BTreeMap<Address, Metadata>,
+        /// The highest version that metadata has had.
+        pub metadata_version: u64,
+        /// The latest move of each address that has had one.
+        pub moves: BTreeMap<Address, LatestMove>,
+        /// Groups and addresses that end by themselves.
+        pub expiring: BTreeMap<Expiring, Expiry>,
+        /// Latest epoch of each named producer. Each principal has names of its own; `None`: root.
+        pub producers: BTreeMap<(Option<PrincipalName>, ProducerName), ProducerEpoch>,
+        /// Number of data shards. 0 until the cluster has its first member.
+        pub shard_count: u32 [max SHARDS_MAX],
+        /// The replicas that each added shard begins with.
+        pub founders: BTreeMap<ShardId, Vec<u64>>,
+        /// The nodes of the cluster.
+        pub members: Members,
+        /// Principals, rules, quotas and join tokens.
+        pub access: Access,
+        /// The settings that no other part of the catalog holds. [`Catalog::settings`] has all.
+        pub(crate) values: ClusterSettings = ClusterSettings::default(),
+        /// What `routing.avoid`, `routing.frozen` and `placement.paused` restrict.
+        pub restricted: BTreeSet<Subject> = BTreeSet::new(),
+        /// Name and value of each setting that was set, as its entry had them. Snapshots store
+        /// these, so they keep the settings of a later release too.
+        pub(crate) settings_set: BTreeMap<String, String>,
+        /// Name and previous value of each setting that has changed, the latest change last.
+        /// `None`: its default.
+        pub previous: Vec<(String, Option<String>)>,
+        /// Whether a trial has ended without a change since the last of these.
+        pub is_trial_latest: bool,
+        /// The running trial or experiment, or the latest one.
+        pub trial: Option<Trial>,
+        /// What the wall clocks showed when an operator last confirmed them.
+        pub clock_accepted: WallTime,
+        /// When the latest backup was completed. 0: never.
+        pub backup_at: WallTime,
+        /// The backup that this cluster was restored from, in words. Empty: none.
+        pub restored_from: String,
+    }
+    check Self::is_consistent;
+    restore Self::restore;
 }
 
 impl Catalog {
+    fn is_consistent(&self) -> bool {
+        self.moves.keys().all(|address| self.addresses.contains_key(address))
+            && self.metadata.values().all(|it| it.content.len() <= METADATA_BYTES_MAX)
+    }
+
+    /// Parses the settings of a snapshot, and stops sharing its buffer.
+    fn restore(&mut self) {
+        let mut parsed = Self::default();
+        self.settings_set.iter().for_each(|(name, value)| _ = parsed.set_text(name, value));
+        (self.values, self.restricted) = (parsed.values, parsed.restricted);
+        for metadata in self.metadata.values_mut() {
+            metadata.content = metadata.content.to_vec().into();
+        }
+    }
+
     /// Stores a setting. One that this build does not understand has no effect here.
     pub(crate) fn set_text(&mut self, name: &str, value: &str) -> Outcome {
         let outcome = Setting::parse(name, value).map_or(Outcome::Done, |it| self.set(it));
@@ -529,161 +550,6 @@ impl Catalog {
         }
         outcome
     }
-}
-
-/// Appends the kind of an event, and the address that it concerns.
-fn begin(out: &mut Vec<u8>, kind: u8, address: &Address) {
-    out.push(kind);
-    put_text(out, address.as_str());
-}
-
-#[expect(clippy::too_many_lines, reason = "a table with one arm for each event")]
-pub(crate) fn put_catalog(out: &mut Vec<u8>, event: &CatalogEvent) {
-    match event {
-        CatalogEvent::Access(event) => put_access(out, event),
-        CatalogEvent::ClockAccepted { wall } => {
-            out.push(90);
-            out.extend_from_slice(&wall.0.to_be_bytes());
-        }
-        CatalogEvent::BackupCompleted => out.push(91),
-        CatalogEvent::AddressRestored => out.push(92),
-        CatalogEvent::Set { name, value } => {
-            out.push(71);
-            put_text(out, name);
-            put_text(out, value);
-        }
-        CatalogEvent::Node(event) => {
-            out.push(70);
-            event.put(out);
-        }
-        CatalogEvent::Trial(event) => {
-            out.push(97);
-            event.put(out);
-        }
-        CatalogEvent::Moved(step) => {
-            out.push(94);
-            assignments::put_move(out, step);
-        }
-        CatalogEvent::ProducerEpochIssued { name } => {
-            out.push(69);
-            put_text(out, name.as_str());
-        }
-        CatalogEvent::ShardsAdded { count, founders } => {
-            out.push(93);
-            put_founders(out, *count, founders);
-        }
-        CatalogEvent::AddressCreated { address, order, shards, settings } => {
-            begin(out, 64, address);
-            out.push(order.to_u8());
-            put_shards(out, shards);
-            settings.put(out);
-        }
-        CatalogEvent::AddressChanged { address, settings } => {
-            begin(out, 65, address);
-            settings.put(out);
-        }
-        CatalogEvent::AddressRemoved { address } => begin(out, 66, address),
-        CatalogEvent::AddressMoved { address, after, to } => {
-            begin(out, 95, address);
-            out.extend_from_slice(&after.to_be_bytes());
-            out.extend_from_slice(&to.0.to_be_bytes());
-        }
-        CatalogEvent::AddressMoveEnded { address, version } => {
-            begin(out, 96, address);
-            out.extend_from_slice(&version.to_be_bytes());
-        }
-        CatalogEvent::GroupDefined { address, group, start, lifetime } => {
-            out.push(67);
-            put_group(out, address, group);
-            out.push(u8::from(start.is_some()));
-            start.unwrap_or(Start::Oldest).put(out);
-            put_lifetime(out, *lifetime);
-        }
-        CatalogEvent::MetadataSet { address, metadata } => {
-            out.push(105);
-            metadata::put(out, address, metadata);
-        }
-        CatalogEvent::GroupControlled { address, group, change } => {
-            out.push(98);
-            put_group(out, address, group);
-            put_value(out, change);
-        }
-        CatalogEvent::GroupDropped { address, group } => {
-            out.push(68);
-            put_group(out, address, group);
-        }
-        CatalogEvent::Used { of, is_used } => {
-            out.push(34);
-            put_expiring(out, of);
-            out.push(u8::from(*is_used));
-        }
-        CatalogEvent::Expired(of) => {
-            out.push(35);
-            put_expiring(out, of);
-        }
-    }
-}
-
-pub(crate) fn read_catalog(kind: u8, reader: &mut Reader<'_>) -> Result<CatalogEvent, Malformed> {
-    Ok(match kind {
-        64 => CatalogEvent::AddressCreated {
-            address: read_address(reader)?,
-            order: Order::from_u8(reader.u8()?).ok_or(Malformed)?,
-            shards: read_shards(reader)?,
-            settings: Settings::read(reader)?,
-        },
-        93 => {
-            let (count, founders) = read_founders(reader)?;
-            CatalogEvent::ShardsAdded { count, founders }
-        }
-        65 => CatalogEvent::AddressChanged {
-            address: read_address(reader)?,
-            settings: Settings::read(reader)?,
-        },
-        69 => CatalogEvent::ProducerEpochIssued {
-            name: ProducerName::parse(reader.text()?).map_err(|_| Malformed)?,
-        },
-        70 => CatalogEvent::Node(NodeEvent::read(reader)?),
-        71 => CatalogEvent::Set { name: reader.text()?.into(), value: reader.text()?.into() },
-        90 => CatalogEvent::ClockAccepted { wall: WallTime(reader.u64()?) },
-        91 => CatalogEvent::BackupCompleted,
-        92 => CatalogEvent::AddressRestored,
-        94 => CatalogEvent::Moved(assignments::read_move(reader)?),
-        97 => CatalogEvent::Trial(trials::TrialEvent::read(reader)?),
-        95 => CatalogEvent::AddressMoved {
-            address: read_address(reader)?,
-            after: reader.u64()?,
-            to: read_shard(reader)?,
-        },
-        96 => CatalogEvent::AddressMoveEnded {
-            address: read_address(reader)?,
-            version: reader.u64()?,
-        },
-        kind if access::KINDS.contains(&kind) => CatalogEvent::Access(read_access(kind, reader)?),
-        66 => CatalogEvent::AddressRemoved { address: read_address(reader)? },
-        67 => {
-            let (address, group) = read_group(reader)?;
-            let has_start = reader.u8()? != 0;
-            let start = Start::read(reader)?;
-            let start = has_start.then_some(start);
-            CatalogEvent::GroupDefined { address, group, start, lifetime: read_lifetime(reader)? }
-        }
-        105 => {
-            let (address, metadata) = metadata::read(reader)?;
-            CatalogEvent::MetadataSet { address, metadata }
-        }
-        98 => {
-            let (address, group) = read_group(reader)?;
-            CatalogEvent::GroupControlled { address, group, change: read_value(reader)? }
-        }
-        68 => {
-            let (address, group) = read_group(reader)?;
-            CatalogEvent::GroupDropped { address, group }
-        }
-        34 => CatalogEvent::Used { of: read_expiring(reader)?, is_used: reader.u8()? != 0 },
-        35 => CatalogEvent::Expired(read_expiring(reader)?),
-        _ => return Err(Malformed),
-    })
 }
 
 #[cfg(test)]

@@ -1,5 +1,6 @@
 //! The principal that a producer, and so a message, belongs to.
 
+use swarmmq_codec::wrappers;
 use swarmmq_protocol::{
     id::{Address, ProducerId},
     mac::{self, OWNER_SHIFT},
@@ -10,6 +11,8 @@ use swarmmq_protocol::{
 /// (see [`mac::owned_by`]), so no principal can use those of another. Root can use any.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Owner(pub [u8; 6]);
+
+wrappers!(Owner);
 
 const _: () = assert!(u128::BITS - OWNER_SHIFT == 8 * size_of::<Owner>() as u32);
 

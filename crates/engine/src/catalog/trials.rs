@@ -6,50 +6,49 @@
 
 use swarmmq_admin::{
     format,
-    history::value::Value,
     settings::{ClusterSettings, Revert},
     trial::{Tally, Trial, TrialEnd, TrialPlan},
 };
+use swarmmq_codec::variants;
 use swarmmq_protocol::{error::Code, id::NodeId, time::WallTime};
 
 use super::Catalog;
-use crate::{
-    codec::{Malformed, Reader},
-    outcome::Outcome,
-};
+use crate::outcome::Outcome;
 
-/// A step of a trial. Each can be applied twice.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum TrialEvent {
-    /// An operator has started one.
-    Started {
-        /// What is tried.
-        plan: TrialPlan,
-        /// See [`Trial::nodes`].
-        nodes: Vec<NodeId>,
-        /// The old value, unless an entry has set one.
-        default: String,
-        /// Whether the catalog holds the new value meanwhile: [`Revert::ByEntry`].
-        is_by_entry: bool,
-    },
-    /// The next stage or window begins.
-    Advanced {
-        /// [`Trial::number`], and the new step.
-        to: (u64, u32),
-        /// See [`Trial::before`]. Only step 1 has it.
-        before: Option<Tally>,
-        /// The result of the pair of windows that has ended.
-        ratio_permille: Option<u32>,
-    },
-    /// It is over.
-    Ended {
-        /// [`Trial::number`].
-        number: u64,
-        /// Its setting.
-        name: String,
-        /// The outcome.
-        end: TrialEnd,
-    },
+variants! {
+    /// A step of a trial. Each can be applied twice.
+    #[derive(Clone, Debug, PartialEq, Eq)]
+    pub enum TrialEvent {
+        /// An operator has started one.
+        Started {
+            /// What is tried.
+            plan: TrialPlan,
+            /// See [`Trial::nodes`].
+            nodes: Vec<NodeId>,
+            /// The old value, unless an entry has set one.
+            default: String,
+            /// Whether the catalog holds the new value meanwhile: [`Revert::ByEntry`].
+            is_by_entry: bool,
+        } = 1,
+        /// The next stage or window begins.
+        Advanced {
+            /// [`Trial::number`], and the new step.
+            to: (u64, u32),
+            /// See [`Trial::before`]. Only step 1 has it.
+            before: Option<Tally>,
+            /// The result of the pair of windows that has ended.
+            ratio_permille: Option<u32>,
+        } = 2,
+        /// It is over.
+        Ended {
+            /// [`Trial::number`].
+            number: u64,
+            /// Its setting.
+            name: String,
+            /// The outcome.
+            end: TrialEnd,
+        } = 3,
+    }
 }
 
 impl TrialEvent {
@@ -58,45 +57,6 @@ impl TrialEvent {
         let default = ClusterSettings::default().value(&plan.name).unwrap_or_default();
         Self::Started { plan, nodes, default, is_by_entry: revert == Revert::ByEntry }
     }
-
-    pub(super) fn put(&self, out: &mut Vec<u8>) {
-        let (kind, bytes) = match self.clone() {
-            Self::Started { plan, nodes, default, is_by_entry } => {
-                (0, ((plan, nodes), (default, is_by_entry)).to_bytes())
-            }
-            Self::Advanced { to, before, ratio_permille } => {
-                (1, (to, (before, ratio_permille)).to_bytes())
-            }
-            Self::Ended { number, name, end } => (2, (number, (name, end)).to_bytes()),
-        };
-        out.push(kind);
-        out.extend_from_slice(&(bytes.len() as u32).to_be_bytes());
-        out.extend_from_slice(&bytes);
-    }
-
-    pub(super) fn read(reader: &mut Reader<'_>) -> Result<Self, Malformed> {
-        let (kind, length) = (reader.u8()?, reader.u32()?);
-        let bytes = reader.take(length as usize)?;
-        match kind {
-            0 => decode(bytes).map(|((plan, nodes), (default, is_by_entry))| Self::Started {
-                plan,
-                nodes,
-                default,
-                is_by_entry,
-            }),
-            1 => decode(bytes).map(|(to, (before, ratio_permille))| Self::Advanced {
-                to,
-                before,
-                ratio_permille,
-            }),
-            2 => decode(bytes).map(|(number, (name, end))| Self::Ended { number, name, end }),
-            _ => Err(Malformed),
-        }
-    }
-}
-
-fn decode<T: Value>(bytes: &[u8]) -> Result<T, Malformed> {
-    T::from_bytes(bytes.to_vec().into()).map_err(|_| Malformed)
 }
 
 impl Catalog {
@@ -204,17 +164,5 @@ impl Catalog {
             self.set_text(&trial.plan.name, &trial.old);
         }
         (self.previous, self.is_trial_latest) = (Vec::new(), false);
-    }
-
-    /// For snapshots. `None`: there is nothing to store.
-    pub(crate) fn trials_to_bytes(&self) -> Option<bytes::Bytes> {
-        let is_empty = self.trial.is_none() && self.previous.is_empty();
-        (!is_empty)
-            .then(|| (self.trial.clone(), (self.previous.clone(), self.is_trial_latest)).to_bytes())
-    }
-
-    pub(crate) fn read_trials(&mut self, bytes: &[u8]) -> Result<(), Malformed> {
-        (self.trial, (self.previous, self.is_trial_latest)) = decode(bytes)?;
-        Ok(())
     }
 }

@@ -21,7 +21,6 @@ use swarmmq_protocol::{
 use super::{Clients, connection::SESSION_REQUESTS_MAX};
 use crate::{
     context::{Context, why_learning},
-    encoding::Trailing,
     messages::{io::ConnectionId, peer::GroupKey, purpose::Purpose, request::ShardRequest},
     outcome::Outcome as Applied,
     queues::{
@@ -334,7 +333,7 @@ impl Clients {
                 }
                 None
             }
-            Response::Taken(taken, Trailing(first_leases)) => {
+            Response::Taken(taken, first_leases) => {
                 let (shard, mut first_leases) = (cx.shards[shard].id(), first_leases.into_iter());
                 pull.items.extend(taken.into_iter().map(|taken| {
                     let Taken { lease, remaining, failures, reason, sealed } = taken;

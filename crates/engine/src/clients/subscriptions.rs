@@ -29,7 +29,6 @@ use crate::{
     catalog::event::Start,
     catalog::expiry::Expiring,
     context::Context,
-    encoding::Trailing,
     messages::{
         action::{Action, Client, OperationRequest},
         io::ConnectionId,
@@ -332,7 +331,7 @@ impl Shards {
                 start => start,
             },
             group_revision: known.revision,
-            inherited: Trailing(entry.inherited().collect()),
+            inherited: entry.inherited().collect(),
         })
     }
 

@@ -14,12 +14,10 @@
 
 use std::time::Duration;
 
+use swarmmq_codec::record;
 use swarmmq_protocol::time::{Instant, WallTime};
 
-use crate::{
-    encoding::record,
-    queues::clock::{Doubt, Logged},
-};
+use crate::queues::clock::{Doubt, Logged};
 
 /// A larger difference to the wall clocks is a jump, in milliseconds.
 pub(super) const JUMP_MIN_MS: u64 = 60_000;
@@ -50,18 +48,18 @@ pub(crate) struct Pending {
     pub(crate) age: Duration,
 }
 
-/// The cluster's time as one node tells it to another.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct TimeReport {
-    time: WallTime,
-    decisions: u64,
-    downtime_ms: u64,
-    downtime_age_ms: u64,
-    jump_age_ms: u64,
-    lacks_downtime: bool,
+record! {
+    /// The cluster's time as one node tells it to another.
+    #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+    pub(crate) struct TimeReport {
+        time: WallTime,
+        decisions: u64,
+        downtime_ms: u64,
+        downtime_age_ms: u64,
+        jump_age_ms: u64,
+        lacks_downtime: bool,
+    }
 }
-
-record! { TimeReport { time, decisions, downtime_ms, downtime_age_ms, jump_age_ms, lacks_downtime } }
 
 /// The cluster's time on one node.
 #[derive(Clone, Copy, Debug)]

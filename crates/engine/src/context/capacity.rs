@@ -22,7 +22,6 @@ use swarmmq_protocol::{
 use super::{Context, reservations::Reservations};
 use crate::{
     catalog::{access::Owned, members::node_of, owner::Owner, summary::metadata_bytes},
-    encoding::record,
     messages::peer::{PeerMessage, UsageReport},
     queues::usage::{GROUP_MEMORY_BYTES, Overdrawn, Usage, Usages},
     replica::Shard,
@@ -37,8 +36,6 @@ const PRODUCER_MEMORY_BYTES: u64 = 1024;
 const PRODUCERS_MIN: u64 = 1000;
 /// Memory for addresses that a node has besides its index, in bytes.
 const ADDRESS_BYTES_MIN: u64 = 4 << 20;
-
-record! { Usage { memory_bytes, stored_bytes } }
 
 /// The memory of this node, and the reports of the others.
 #[derive(Debug, Default)]

@@ -354,6 +354,7 @@ impl PeerSessions {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use swarmmq_codec::Field;
 
     const HERE: NodeId = NodeId(1);
     const THERE: NodeId = NodeId(2);

@@ -4,10 +4,8 @@
 use std::ops::Range;
 
 use bytes::Bytes;
-use swarmmq_admin::{
-    history::{Event, Origin, Space, encode_events},
-    values,
-};
+use swarmmq_admin::history::{Event, Origin, Space, encode_events};
+use swarmmq_codec::record;
 use swarmmq_protocol::time::WallTime;
 
 /// Largest batch, in bytes of its events.
@@ -15,33 +13,33 @@ const BATCH_BYTES_MAX: usize = 1 << 20;
 /// Ranges of one stream in a version vector.
 const RANGES_MAX: usize = 64;
 
-/// The events of one process in one space. They are numbered from 0 without gaps.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Stream {
-    /// Where they are stored.
-    pub space: Space,
-    /// Who recorded them.
-    pub process: Origin,
+record! {
+    /// The events of one process in one space. They are numbered from 0 without gaps.
+    #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+    pub struct Stream {
+        /// Where they are stored.
+        pub space: Space,
+        /// Who recorded them.
+        pub process: Origin,
+    }
 }
 
-values! { Stream { space, process } }
-
-/// Consecutive events of one stream.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Batch {
-    /// Their stream.
-    pub stream: Stream,
-    /// Number of the first one.
-    pub first: u64,
-    /// How many there are.
-    pub count: u16,
-    /// Earliest and latest time.
-    pub times: (WallTime, WallTime),
-    /// Encoded. Journals do not need to understand them.
-    pub events: Bytes,
+record! {
+    /// Consecutive events of one stream.
+    #[derive(Clone, Debug, PartialEq, Eq)]
+    pub struct Batch {
+        /// Their stream.
+        pub stream: Stream,
+        /// Number of the first one.
+        pub first: u64,
+        /// How many there are.
+        pub count: u16,
+        /// Earliest and latest time.
+        pub times: (WallTime, WallTime),
+        /// Encoded. Journals do not need to understand them.
+        pub events: Bytes,
+    }
 }
-
-values! { Batch { stream, first, count, times, events } }
 
 impl Batch {
     /// * `events`: at least one, all of one stream.
@@ -65,14 +63,14 @@ impl Batch {
     }
 }
 
-/// A set of event numbers.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Ranges {
-    /// Start and end of each range, ascending and apart.
-    ranges: Vec<(u64, u64)>,
+record! {
+    /// A set of event numbers.
+    #[derive(Clone, Debug, Default, PartialEq, Eq)]
+    pub struct Ranges {
+        /// Start and end of each range, ascending and apart.
+        ranges: Vec<(u64, u64)>,
+    }
 }
-
-values! { Ranges { ranges } }
 
 impl Ranges {
     pub(super) fn insert(&mut self, new: Range<u64>) {
@@ -116,23 +114,23 @@ impl Ranges {
     }
 }
 
-/// What a journal has of each stream. Unlike a plain version vector it shows gaps, so that other
-/// nodes can fill them.
-///
-/// Source: D. Malkhi and D. Terry, "Concise version vectors in WinFS", 2005.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct VersionVector {
-    /// First stream that it speaks about. `None`: the first of all.
-    pub from: Option<Stream>,
-    /// First stream that it does not speak about. `None`: there is none.
-    pub until: Option<Stream>,
-    /// The journal takes only rare events at the moment.
-    pub only_rare: bool,
-    /// Ascending.
-    pub streams: Vec<(Stream, Ranges)>,
+record! {
+    /// What a journal has of each stream. Unlike a plain version vector it shows gaps, so that
+    /// other nodes can fill them.
+    ///
+    /// Source: D. Malkhi and D. Terry, "Concise version vectors in WinFS", 2005.
+    #[derive(Clone, Debug, PartialEq, Eq)]
+    pub struct VersionVector {
+        /// First stream that it speaks about. `None`: the first of all.
+        pub from: Option<Stream>,
+        /// First stream that it does not speak about. `None`: there is none.
+        pub until: Option<Stream>,
+        /// The journal takes only rare events at the moment.
+        pub only_rare: bool,
+        /// Ascending.
+        pub streams: Vec<(Stream, Ranges)>,
+    }
 }
-
-values! { VersionVector { from, until, only_rare, streams } }
 
 impl VersionVector {
     /// Whether the journal wants some of these events.
@@ -145,13 +143,13 @@ impl VersionVector {
     }
 }
 
-/// Batches for another journal.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Part {
-    /// What it lacks.
-    pub batches: Vec<Batch>,
-    /// There is more: [`VersionVector::from`] of the next comparison.
-    pub next: Option<Option<Stream>>,
+record! {
+    /// Batches for another journal.
+    #[derive(Clone, Debug, Default, PartialEq, Eq)]
+    pub struct Part {
+        /// What it lacks.
+        pub batches: Vec<Batch>,
+        /// There is more: [`VersionVector::from`] of the next comparison.
+        pub next: Option<Option<Stream>>,
+    }
 }
-
-values! { Part { batches, next } }

@@ -19,10 +19,11 @@ use std::{
 };
 
 use swarmmq_admin::{
-    history::{Body, Event, Filter, Kind, Origin, Page, Query, Space, value::Value},
+    history::{Body, Event, Filter, Kind, Origin, Page, Query, Space},
     overrides::Override,
     settings::HistorySettings,
 };
+use swarmmq_codec::Field;
 use swarmmq_protocol::{
     id::{ClusterId, NodeId},
     split_mix::mix,

@@ -11,10 +11,8 @@ use std::{
 };
 
 use bytes::Bytes;
-use swarmmq_admin::{
-    history::{Origin, Space, value::Value},
-    values,
-};
+use swarmmq_admin::history::{Origin, Space};
+use swarmmq_codec::{Field, record};
 use swarmmq_protocol::time::WallTime;
 
 use super::{Batch, Files, Ranges, Stream, VersionVector, is_rare};
@@ -29,13 +27,13 @@ const EXPIRED_MAX: usize = 4_096;
 /// Under the checksum of each record, so that one of the log is never taken for one of the journal.
 const JOURNAL_ID: u128 = u128::from_be_bytes(*b"swarmmq journal1");
 
-fn put_record(out: &mut Vec<u8>, segment: u32, value: &impl Value) {
+fn put_record(out: &mut Vec<u8>, segment: u32, value: &impl Field) {
     let label = Label { kind: 1, shard: 0, index: 0, epoch: 0 };
     record::put(out, SegmentId { log_id: JOURNAL_ID, segment }, 0, label, &[&value.to_bytes()]);
 }
 
 /// The intact records that belong in a file, with their offsets, and the bytes that they take.
-fn read_records<T: Value>(
+fn read_records<T: Field>(
     segment: u32,
     bytes: &Bytes,
     belongs: impl Fn(&T) -> bool,
@@ -58,14 +56,14 @@ fn read_records<T: Value>(
 }
 
 /// Reads a file with one record. `None`: it is missing or damaged.
-pub(super) fn read_value<T: Value>(files: &mut dyn Files, name: &str) -> Result<Option<T>, String> {
+pub(super) fn read_value<T: Field>(files: &mut dyn Files, name: &str) -> Result<Option<T>, String> {
     Ok(read_records(0, &files.read(name)?.into(), |_| true).0.pop().map(|(_, value)| value))
 }
 
 pub(super) fn write_value(
     files: &mut dyn Files,
     name: &str,
-    value: &impl Value,
+    value: &impl Field,
     is_rare: bool,
 ) -> Result<(), String> {
     let mut bytes = Vec::new();
@@ -76,15 +74,15 @@ pub(super) fn write_value(
 /// Events of each process, with the time of the latest one.
 type Contents = BTreeMap<Origin, (Ranges, WallTime)>;
 
-/// Content of `NAME-index`.
-#[derive(Debug, Default)]
-struct Index {
-    /// The segments that must exist.
-    segments: Vec<u32>,
-    expired: Vec<(Origin, (Ranges, WallTime))>,
+record! {
+    /// Content of `NAME-index`.
+    #[derive(Debug, Default)]
+    struct Index {
+        /// The segments that must exist.
+        segments: Vec<u32>,
+        expired: Vec<(Origin, (Ranges, WallTime))>,
+    }
 }
-
-values! { Index { segments, expired } }
 
 #[derive(Debug, Default)]
 struct Segment {

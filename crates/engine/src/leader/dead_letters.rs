@@ -3,6 +3,7 @@
 
 use bytes::BytesMut;
 use swarmmq_admin::dead_letter::DeadLetterRequest;
+use swarmmq_codec::Field;
 use swarmmq_protocol::error::Code;
 
 use super::Leader;

@@ -14,6 +14,7 @@ mod settlements;
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use swarmmq_codec::Field;
 use swarmmq_protocol::{
     error::Code,
     id::{Address, NodeId},
@@ -27,7 +28,6 @@ use self::{
 use crate::{
     catalog::owner::Owner,
     context::Context,
-    encoding::encode,
     messages::{
         action::Action,
         purpose::{Purpose, Requester},
@@ -205,7 +205,7 @@ impl Leader {
             ShardRequest::Search(id) => {
                 let now = cx.now.wall;
                 self.inspect(cx, shard, requester, |it| {
-                    Response::Found(encode(&it.state().search(id, now)))
+                    Response::Found(Field::to_bytes(&it.state().search(id, now)))
                 });
             }
             ShardRequest::Mark => self.inspect(cx, shard, requester, |shard| {

@@ -7,6 +7,7 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use bytes::Bytes;
+use swarmmq_codec::Field;
 use swarmmq_protocol::{
     error::Code,
     id::{Address, GroupName, Offset, ShardId},
@@ -20,7 +21,6 @@ use crate::{
         event::CatalogEvent,
     },
     context::Context,
-    encoding::encode,
     messages::{
         purpose::{MoveSubject, MoveTask, Purpose, Requester},
         request::{MoveQuery, ShardRequest},
@@ -299,7 +299,7 @@ impl Leader {
                 let request = ShardRequest::Propose(Event::Catalog(ended));
                 moves.request(cx, ShardId::CLUSTER, task, request);
             }
-            (Response::Found(bytes), _) => match Event::from_bytes(&bytes) {
+            (Response::Found(bytes), _) => match Event::from_bytes(bytes) {
                 Ok(Event::Moved { step, .. }) => moves.propose(cx, task, step),
                 _ => drop(moves.under_way.insert(key, Some(now + RETRY_PAUSE))),
             },
@@ -416,13 +416,13 @@ fn reply_to(
     if let MoveQuery::KeyCount = query {
         let own = state.dedup_keys.since(address, Offset(0)).len() as u64;
         let others = state.dedup_keys.count(None) - own;
-        return found(encode(if shard.id() == of.from { &own } else { &others }));
+        return found(Field::to_bytes(if shard.id() == of.from { &own } else { &others }));
     }
     let queue = state.queues.get(address)?;
     match (query, queue.stage_in(of)?) {
         (MoveQuery::Open, Stage::Open(_)) => found(Bytes::new()),
         (MoveQuery::Keys { from_offset }, Stage::Closed) => {
-            found(event(MoveStep::Copy(state.keys_from(address, *from_offset))).to_bytes().into())
+            found(event(MoveStep::Copy(state.keys_from(address, *from_offset))).to_bytes())
         }
         (MoveQuery::Empty, Stage::Closed) => {
             let dead = address.dead_letter().and_then(|dead| state.queues.get(&dead));

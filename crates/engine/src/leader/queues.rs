@@ -84,7 +84,7 @@ impl Leader {
             return Err(Code::NotLeader);
         }
         self.make_queue(cx, index, &address, (order, shards, settings, revision))?;
-        self.make_inherited(cx, index, (&address, revision), inherited.0)?;
+        self.make_inherited(cx, index, (&address, revision), inherited)?;
         let gone = |catalog: &Catalog| catalog.group_gone(&address, &group);
         cx.shards.check_exists(index, group_revision, gone, Code::NoSuchGroup)?;
         let queue = cx.shards[index].state().queues.get(&address);

@@ -7,12 +7,12 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
+use swarmmq_codec::Field;
 use swarmmq_protocol::{delivery::Priority, error::Code, id::ShardId, time::Instant};
 
 use super::Leader;
 use crate::{
     context::Context,
-    encoding::{decode, encode},
     messages::peer::GroupKey,
     queues::line::PATTERN,
     replica::{Response, delivery::Demand, set::ShardIndex},
@@ -108,7 +108,7 @@ impl Leader {
         }
         let (_, limiter) = self.rates.get_mut(&key).expect("inserted above");
         let (count, wait) = limiter.request(now, shard, demand);
-        Response::Found(encode(&(count, wait.as_micros() as u64)))
+        Response::Found(Field::to_bytes(&(count, wait.as_micros() as u64)))
     }
 
     /// Passes the response to a request for permits to its shard.
@@ -119,7 +119,7 @@ impl Leader {
         response: Response,
     ) {
         let grant = match response {
-            Response::Found(bytes) => decode::<(u32, u64)>(bytes).ok(),
+            Response::Found(bytes) => <(u32, u64)>::from_bytes(bytes).ok(),
             _ => None,
         };
         let (count, wait) =

@@ -16,6 +16,7 @@ pub mod writer;
 mod tests;
 
 use bytes::Bytes;
+use swarmmq_codec::record;
 
 pub use self::{
     record::{MAX_BODY_BYTES, RecordRef, crc32c},
@@ -24,22 +25,26 @@ pub use self::{
     writer::Writer,
 };
 
-/// A position in the log: segment and byte.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct Position {
-    /// Number of the segment; counts from 1, never reused.
-    pub segment: u32,
-    /// Byte within the segment.
-    pub offset: u32,
+record! {
+    /// A position in the log: segment and byte.
+    #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+    pub struct Position {
+        /// Number of the segment; counts from 1, never reused.
+        pub segment: u32,
+        /// Byte within the segment.
+        pub offset: u32,
+    }
 }
 
-/// Consecutive bytes of one segment.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Extent {
-    /// Position of the first byte.
-    pub place: Position,
-    /// Number of bytes.
-    pub length: u32,
+record! {
+    /// Consecutive bytes of one segment.
+    #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+    pub struct Extent {
+        /// Position of the first byte.
+        pub place: Position,
+        /// Number of bytes.
+        pub length: u32,
+    }
 }
 
 /// Settings that all segments of one log share.

@@ -1,13 +1,13 @@
 //! Messages between nodes: each peer message is the body of one packet.
 //!
 //! ```text
-//! message | kind u8 | body |                         (big-endian; kinds are never reused)
+//! message | kind u8 | body |                         (kinds are never reused)
 //! ```
 //!
 //! Peer messages come only from nodes that have proven to belong to the cluster. Malformed ones are
 //! dropped and counted.
 
-use bytes::{BufMut, Bytes, BytesMut};
+use bytes::{Bytes, BytesMut};
 use swarmmq_admin::{
     group::Backlog,
     history::{HybridTime, VectorClock},
@@ -16,10 +16,9 @@ use swarmmq_admin::{
     placement::Load,
     status::Problem,
     trial::Tally,
-    values,
 };
+use swarmmq_codec::{DecodeError, Field, Reader, record, variants};
 use swarmmq_protocol::{
-    codec::{DecodeError, Reader},
     frame::Latencies,
     generation::Generation,
     id::{Address, Attempt, GroupName, NodeId, Offset, ShardId, Term},
@@ -30,292 +29,205 @@ use super::{recovery::Query, request::ShardRequest};
 use crate::{
     catalog::owner::Owner,
     clocks::cluster_time::TimeReport,
-    encoding::{ConsensusBatch, Field, decode, of_journal, record, variants},
     journal::{Part, VersionVector},
-    outcome::{Outcome, Placed, PlacedRun},
     queues::{state::MessageName, usage::Usage},
     replica::{
         Response,
-        delivery::{Offer, Taken},
         snapshot_receiver::{Payload, SnapshotPart},
     },
-    wire::{consensus::batch_bytes, packet::Class},
+    wire::{
+        consensus::{Message, batch_bytes, decode_batch, encode_batch},
+        packet::Class,
+    },
 };
 
-/// A message that the leader delivers to the node of its consumer.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct SealedDelivery {
-    pub(crate) offset: Offset,
-    pub(crate) attempt: Attempt,
-    /// Failed deliveries so far.
-    pub(crate) failures: u32,
-    pub(crate) is_suspect: bool,
-    pub(crate) lease_millis: u32,
-    pub(crate) reason: String,
-    pub(crate) sealed: Bytes,
-}
-
-/// What a leader reports about its shard.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct LeaderReport {
-    pub(crate) shard: ShardId,
-    pub(crate) term: Term,
-    /// Index up to which the leader has applied the log.
-    pub(crate) applied: u64,
-    pub(crate) voters: Vec<u64>,
-    pub(crate) learners: Vec<u64>,
-    /// No replica can still use an earlier membership, even after a restart.
-    pub(crate) is_settled: bool,
-    pub(crate) in_sync: Vec<u64>,
-}
-
-/// Everything that one node can send to another.
-#[derive(Clone, Debug)]
-#[expect(
-    clippy::large_enum_variant,
-    reason = "a box would cost each forwarded request an allocation"
-)]
-pub(crate) enum PeerMessage {
-    /// A request for the report of a node, with the addresses that match.
-    OverviewWanted(String),
-    /// The response to it.
-    Overview(String, Box<OverviewPart>),
-    /// Precedes that response if exactly one address is wanted, from data format 2 on.
-    Details(String, Box<AddressDetails>),
-    /// Events and their clocks.
-    History(HistoryMessage),
-    /// All versions of overrides that the sender knows.
-    Overrides(Vec<Override>),
-    /// Generation of the sender, and one that fences it.
-    Generations(Vec<Generation>),
-    Consensus(ConsensusBatch),
-    Request {
-        ticket: u64,
-        shard: ShardId,
-        request: ShardRequest,
-    },
-    Response {
-        ticket: u64,
-        response: Response,
-    },
-    Deliver {
-        subscriber: u64,
-        shard: ShardId,
-        term: Term,
-        sealed_deliveries: Vec<SealedDelivery>,
-    },
-    Expired {
-        subscriber: u64,
-        shard: ShardId,
-        term: Term,
-        items: Vec<(Offset, Attempt)>,
-    },
-    /// Sealed bytes of deliveries received since the previous such message.
-    Arrived(u64),
-    /// Shards that the sender leads.
-    LeaderReports {
-        reports: Vec<LeaderReport>,
-        /// The list is complete: the sender leads no other shard.
-        is_all: bool,
-    },
-    /// All problems of the sender, the worst first.
-    Problems(Vec<Problem>),
-    SnapshotWanted {
-        shard: ShardId,
-    },
-    SnapshotPart {
-        shard: ShardId,
-        part: SnapshotPart,
-    },
-    /// Bytes of log entries, snapshots and payloads received since the previous such message.
-    Confirmed(u64),
-    /// Number of snapshot parts received, counted from the first one. The sender may send more.
-    PartsReceived {
-        shard: ShardId,
-        index: u64,
-        term: u64,
-        received: u32,
-    },
-    PayloadsWanted {
-        shard: ShardId,
-        items: Vec<MessageName>,
-    },
-    Payloads {
-        shard: ShardId,
-        items: Vec<Payload>,
-    },
-    /// A packet could not be forwarded to its destination because the relay's link to `next` is
-    /// broken.
-    Broken {
-        destination: NodeId,
-        next: NodeId,
-    },
-    /// Disk state of the sender.
-    Health(Health),
-    /// Memory of the sender, and what principals use.
-    Usage(UsageReport),
-    /// Loads of the shards that the sender leads. From data format 2 on.
-    Loads(LoadReport),
-    /// What the sender has seen of the running trial. From data format 2 on.
-    Trial(Box<TrialReport>),
-    /// Request for what is left of shards that have lost their majority.
-    RecoveryQuery {
-        ticket: u64,
-        query: Query,
-    },
-    /// Response to `RecoveryQuery`.
-    RecoveryReply {
-        ticket: u64,
-        response: Bytes,
-    },
-    /// Request for the receiver's wall clock.
-    ClockWanted {
-        /// Monotonic clock of the sender. The response repeats it.
-        sent_at: Instant,
-    },
-    /// Response to `ClockWanted`.
-    Clock {
-        sent_at: Instant,
-        wall: WallTime,
-        /// `None`: the sender does not know the cluster's time yet.
-        time: Option<TimeReport>,
-    },
-    /// Whether the sender considers itself too slow to lead.
-    Slow(bool),
-    /// Request for information that only the receiver has.
-    SurveyWanted {
-        ticket: u64,
-        wanted: Wanted,
-    },
-    /// All backlogs that are nearly full, in shards that the sender leads.
-    Backlogs(Vec<Backlog>),
-    /// Temporary groups that have consumers at the sender.
-    Consuming(Vec<GroupKey>),
-    /// Addresses that can expire, and are in use at the sender.
-    AddressesUsed(Vec<Address>),
-    /// Response to `SurveyWanted`.
-    Surveyed {
-        ticket: u64,
-        response: Bytes,
-    },
-    /// Last packet of its class along the old path of a migration.
-    Barrier {
-        migration: u32,
-        class: Class,
-    },
-    /// Response to `Barrier`: it has arrived.
-    BarrierReached {
-        migration: u32,
-        class: Class,
-    },
-}
-
-/// Disk state of a node, as it reports it.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Health {
-    /// Free space is below the node's reserve. It accepts no new messages.
-    pub(crate) is_below_reserve: bool,
-    /// The log has stopped. The node stores nothing any more.
-    pub(crate) has_stopped: bool,
-}
-
-record! { SealedDelivery { offset, attempt, failures, is_suspect, lease_millis, reason, sealed } }
-record! { LeaderReport { shard, term, applied, is_settled, voters, learners, in_sync } }
-record! { Health { is_below_reserve, has_stopped } }
-record! { SnapshotPart { index, term, part, parts, bytes } }
-record! { MessageName { address, offset, accepted_as } }
-record! { Payload { address, offset, sealed } }
-record! { PlacedRun { count, placed } }
-
-variants! { Placed {
-    0 => New(offset);
-    1 => Seen(offset);
-    2 => Refused(code);
-} }
-
-variants! { Outcome {
-    1 => Done;
-    2 => Count(messages);
-    3 => Placed(runs);
-    4 => Refused(code);
-    5 => Leased(offsets);
-} }
-
-variants! { Response {
-    1 => Committed(outcome);
-    2 => Refused(code);
-    3 => Unknown(code);
-    4 => Joined { term, lost };
-    5 => Settled(results);
-    6 => Found(response);
-    7 => Offered(offer);
-    8 => Taken(messages, first_leases);
-} }
-
-impl Field for Offer {
-    /// No offer is urgent in data format 1, where the first byte is 0 or 1.
-    fn put(&self, out: &mut BytesMut) {
-        out.put_u8(u8::from(self.is_leased) | u8::from(self.is_urgent) << 1);
-        (self.messages, self.bytes).put(out);
-    }
-
-    fn read(reader: &mut Reader) -> Result<Self, DecodeError> {
-        let flags = Some(reader.u8()?).filter(|it| *it < 4).ok_or(DecodeError::Invalid("Offer"))?;
-        let (messages, bytes) = Field::read(reader)?;
-        Ok(Self { is_leased: flags & 1 != 0, is_urgent: flags & 2 != 0, messages, bytes })
+record! {
+    /// A message that the leader delivers to the node of its consumer.
+    #[derive(Clone, Debug, PartialEq, Eq)]
+    pub(crate) struct SealedDelivery {
+        pub(crate) offset: Offset,
+        pub(crate) attempt: Attempt,
+        /// Failed deliveries so far.
+        pub(crate) failures: u32,
+        pub(crate) is_suspect: bool,
+        pub(crate) lease_millis: u32,
+        pub(crate) reason: String,
+        pub(crate) sealed: Bytes,
     }
 }
 
-record! { Taken { lease, remaining, failures, reason, sealed } }
+record! {
+    /// What a leader reports about its shard.
+    #[derive(Clone, Debug, PartialEq, Eq)]
+    pub(crate) struct LeaderReport {
+        pub(crate) shard: ShardId,
+        pub(crate) term: Term,
+        /// Index up to which the leader has applied the log.
+        pub(crate) applied: u64,
+        pub(crate) voters: Vec<u64>,
+        pub(crate) learners: Vec<u64>,
+        /// No replica can still use an earlier membership, even after a restart.
+        pub(crate) is_settled: bool,
+        pub(crate) in_sync: Vec<u64>,
+    }
+}
 
-variants! { Wanted {
-    0 => Routes;
-    1 => Explanation(to);
-    2 => Consumers(address, group);
-} }
+variants! {
+    /// Everything that one node can send to another.
+    #[derive(Clone, Debug)]
+    #[expect(
+        clippy::large_enum_variant,
+        reason = "a box would cost each forwarded request an allocation"
+    )]
+    pub(crate) enum PeerMessage {
+        /// A request for the report of a node, with the addresses that match.
+        OverviewWanted(String) = 52,
+        /// The response to it.
+        Overview(String, Box<OverviewPart>) = 53,
+        /// Precedes that response if exactly one address is wanted, from data format 2 on.
+        Details(String, Box<AddressDetails>) = 60,
+        /// Events and their clocks.
+        History(HistoryMessage) = 50,
+        /// All versions of overrides that the sender knows.
+        Overrides(Vec<Override>) = 51,
+        /// Generation of the sender, and one that fences it.
+        Generations(Vec<Generation>) = 54,
+        Consensus(ConsensusBatch) = 1,
+        Request {
+            ticket: u64,
+            shard: ShardId,
+            request: ShardRequest,
+        } = 2,
+        Response {
+            ticket: u64,
+            response: Response,
+        } = 3,
+        Deliver {
+            subscriber: u64,
+            shard: ShardId,
+            term: Term,
+            sealed_deliveries: Vec<SealedDelivery>,
+        } = 4,
+        Expired {
+            subscriber: u64,
+            shard: ShardId,
+            term: Term,
+            items: Vec<(Offset, Attempt)>,
+        } = 5,
+        /// Sealed bytes of deliveries received since the previous such message.
+        Arrived(u64) = 16,
+        /// Shards that the sender leads.
+        LeaderReports {
+            reports: Vec<LeaderReport>,
+            /// The list is complete: the sender leads no other shard.
+            is_all: bool,
+        } = 6,
+        /// All problems of the sender, the worst first.
+        Problems(Vec<Problem>) = 42,
+        SnapshotWanted {
+            shard: ShardId,
+        } = 7,
+        SnapshotPart {
+            shard: ShardId,
+            part: SnapshotPart,
+        } = 8,
+        /// Bytes of log entries, snapshots and payloads received since the previous such message.
+        Confirmed(u64) = 43,
+        /// Number of snapshot parts received, counted from the first one. The sender may send more.
+        PartsReceived {
+            shard: ShardId,
+            index: u64,
+            term: u64,
+            received: u32,
+        } = 17,
+        PayloadsWanted {
+            shard: ShardId,
+            items: Vec<MessageName>,
+        } = 9,
+        Payloads {
+            shard: ShardId,
+            items: Vec<Payload>,
+        } = 10,
+        /// A packet could not be forwarded to its destination because the relay's link to `next` is
+        /// broken.
+        Broken {
+            destination: NodeId,
+            next: NodeId,
+        } = 11,
+        /// Disk state of the sender.
+        Health(Health) = 12,
+        /// Memory of the sender, and what principals use.
+        Usage(UsageReport) = 56,
+        /// Loads of the shards that the sender leads. From data format 2 on.
+        Loads(LoadReport) = 57,
+        /// What the sender has seen of the running trial. From data format 2 on.
+        Trial(Box<TrialReport>) = 58,
+        /// Request for what is left of shards that have lost their majority.
+        RecoveryQuery {
+            ticket: u64,
+            query: Query,
+        } = 48,
+        /// Response to `RecoveryQuery`.
+        RecoveryReply {
+            ticket: u64,
+            response: Bytes,
+        } = 49,
+        /// Request for the receiver's wall clock.
+        ClockWanted {
+            /// Monotonic clock of the sender. The response repeats it.
+            sent_at: Instant,
+        } = 46,
+        /// Response to `ClockWanted`.
+        Clock {
+            sent_at: Instant,
+            wall: WallTime,
+            /// `None`: the sender does not know the cluster's time yet.
+            time: Option<TimeReport>,
+        } = 47,
+        /// Whether the sender considers itself too slow to lead.
+        Slow(bool) = 15,
+        /// Request for information that only the receiver has.
+        SurveyWanted {
+            ticket: u64,
+            wanted: Wanted,
+        } = 13,
+        /// All backlogs that are nearly full, in shards that the sender leads.
+        Backlogs(Vec<Backlog>) = 36,
+        /// Temporary groups that have consumers at the sender.
+        Consuming(Vec<GroupKey>) = 35,
+        /// Addresses that can expire, and are in use at the sender.
+        AddressesUsed(Vec<Address>) = 59,
+        /// Response to `SurveyWanted`.
+        Surveyed {
+            ticket: u64,
+            response: Bytes,
+        } = 14,
+        /// Last packet of its class along the old path of a migration.
+        Barrier {
+            migration: u32,
+            class: Class,
+        } = 18,
+        /// Response to `Barrier`: it has arrived.
+        BarrierReached {
+            migration: u32,
+            class: Class,
+        } = 19,
+    }
+}
 
-variants! { PeerMessage {
-    1 => Consensus(messages);
-    2 => Request { ticket, shard, request };
-    3 => Response { ticket, response };
-    4 => Deliver { subscriber, shard, term, sealed_deliveries };
-    5 => Expired { subscriber, shard, term, items };
-    6 => LeaderReports { is_all, reports };
-    7 => SnapshotWanted { shard };
-    8 => SnapshotPart { shard, part };
-    9 => PayloadsWanted { shard, items };
-    10 => Payloads { shard, items };
-    11 => Broken { destination, next };
-    12 => Health(health);
-    13 => SurveyWanted { ticket, wanted };
-    14 => Surveyed { ticket, response };
-    15 => Slow(is_slow);
-    16 => Arrived(bytes);
-    17 => PartsReceived { shard, index, term, received };
-    18 => Barrier { migration, class };
-    19 => BarrierReached { migration, class };
-    35 => Consuming(groups);
-    36 => Backlogs(backlogs);
-    42 => Problems(problems);
-    43 => Confirmed(bytes);
-    46 => ClockWanted { sent_at };
-    47 => Clock { sent_at, wall, time };
-    48 => RecoveryQuery { ticket, query };
-    49 => RecoveryReply { ticket, response };
-    50 => History(message);
-    51 => Overrides(versions);
-    52 => OverviewWanted(search);
-    53 => Overview(search, part);
-    54 => Generations(generations);
-    56 => Usage(report);
-    57 => Loads(report);
-    58 => Trial(report);
-    59 => AddressesUsed(addresses);
-    60 => Details(search, part);
-} }
+record! {
+    /// Disk state of a node, as it reports it.
+    #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+    pub(crate) struct Health {
+        /// Free space is below the node's reserve. It accepts no new messages.
+        pub(crate) is_below_reserve: bool,
+        /// The log has stopped. The node stores nothing any more.
+        pub(crate) has_stopped: bool,
+    }
+}
 
 impl PeerMessage {
-    /// Encodes the message.
+    /// Like [`Field::to_bytes`], but never has to grow its buffer for entries.
     pub(crate) fn to_bytes(&self) -> Bytes {
         let capacity =
             if let Self::Consensus(messages) = self { batch_bytes(&messages.0) } else { 64 };
@@ -323,109 +235,114 @@ impl PeerMessage {
         self.put(&mut out);
         out.freeze()
     }
+}
 
-    /// Decodes the message.
-    pub(crate) fn from_bytes(bytes: Bytes) -> Result<Self, DecodeError> {
-        decode(bytes)
+/// Messages of consensus. They take the rest of the message that contains them.
+#[derive(Clone, Debug)]
+pub(crate) struct ConsensusBatch(pub(crate) Vec<(ShardId, Message)>);
+
+impl Field for ConsensusBatch {
+    fn put(&self, out: &mut BytesMut) {
+        encode_batch(&self.0, out);
+    }
+
+    fn read(reader: &mut Reader) -> Result<Self, DecodeError> {
+        decode_batch(reader.rest()).map(Self)
     }
 }
 
 /// Key of a group: its address and its name.
 pub(crate) type GroupKey = (Address, GroupName);
 
-/// Information to request.
-#[derive(Clone, Debug)]
-pub(crate) enum Wanted {
-    /// All routes of the node.
-    Routes,
-    /// Why the route to this node was chosen.
-    Explanation(NodeId),
-    /// Consumers of this group that are connected to the node.
-    Consumers(Address, GroupName),
+variants! {
+    /// Information to request.
+    #[derive(Clone, Debug)]
+    pub(crate) enum Wanted {
+        /// All routes of the node.
+        Routes = 0,
+        /// Why the route to this node was chosen.
+        Explanation(NodeId) = 1,
+        /// Consumers of this group that are connected to the node.
+        Consumers(Address, GroupName) = 2,
+    }
 }
 
-/// What the histories of two nodes tell each other.
-#[derive(Clone, Debug)]
-pub(crate) enum HistoryMessage {
-    /// The clocks of the sender after a rare event. It overtakes the event itself.
-    Seen(VectorClock, HybridTime),
-    /// New events of the sender.
-    Pushed(Part),
-    /// A request for what the sender lacks.
-    Pull(VersionVector),
-    /// The response to it.
-    Pulled(Part),
+variants! {
+    /// What the histories of two nodes tell each other.
+    #[derive(Clone, Debug)]
+    pub(crate) enum HistoryMessage {
+        /// The clocks of the sender after a rare event. It overtakes the event itself.
+        Seen(VectorClock, HybridTime) = 1,
+        /// New events of the sender.
+        Pushed(Part) = 2,
+        /// A request for what the sender lacks.
+        Pull(VersionVector) = 3,
+        /// The response to it.
+        Pulled(Part) = 4,
+    }
 }
 
-variants! { HistoryMessage {
-    1 => Seen(clock, time);
-    2 => Pushed(part);
-    3 => Pull(vector);
-    4 => Pulled(part);
-} }
-
-/// What a node leads, and how much it is meant for.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct LoadReport {
-    pub(crate) weight: u16,
-    pub(crate) shards: Vec<(ShardId, Load)>,
-    /// For those with two busy addresses of order `total`: the second one.
-    pub(crate) crowded: Vec<(ShardId, Address)>,
+record! {
+    /// What a node leads, and how much it is meant for.
+    #[derive(Clone, Debug, PartialEq, Eq)]
+    pub(crate) struct LoadReport {
+        pub(crate) weight: u16,
+        pub(crate) shards: Vec<(ShardId, Load)>,
+        /// For those with two busy addresses of order `total`: the second one.
+        pub(crate) crowded: Vec<(ShardId, Address)>,
+    }
 }
 
-record! { LoadReport { weight, shards, crowded } }
-record! { Load { messages_per_second, bytes_per_second } }
-
-/// What one node has seen of a trial so far.
-#[derive(Clone, Debug, Default)]
-pub(crate) struct TrialReport {
-    pub(crate) number: u64,
-    /// Whether it uses the new value now.
-    pub(crate) is_trying: bool,
-    /// For how long its process has known of the trial.
-    pub(crate) watched_ms: u64,
-    /// Whether its latest second was bad.
-    pub(crate) is_suspicious: bool,
-    /// The first harm that it has seen or heard of.
-    pub(crate) harm: Option<String>,
-    pub(crate) before: Tally,
-    pub(crate) during: Tally,
-    /// The last two windows of an experiment.
-    pub(crate) windows: Vec<(u32, Latencies)>,
-    pub(crate) votes: Vec<Vote>,
+record! {
+    /// What one node has seen of a trial so far.
+    #[derive(Clone, Debug, Default)]
+    pub(crate) struct TrialReport {
+        pub(crate) number: u64,
+        /// Whether it uses the new value now.
+        pub(crate) is_trying: bool,
+        /// For how long its process has known of the trial.
+        pub(crate) watched_ms: u64,
+        /// Whether its latest second was bad.
+        pub(crate) is_suspicious: bool,
+        /// The first harm that it has seen or heard of.
+        pub(crate) harm: Option<String>,
+        pub(crate) before: Tally,
+        pub(crate) during: Tally,
+        /// The last two windows of an experiment.
+        pub(crate) windows: Vec<(u32, Latencies)>,
+        pub(crate) votes: Vec<Vote>,
+    }
 }
 
-/// What the clients of one principal, or one connection of root, have reported to a node.
-#[derive(Clone, Debug, Default)]
-pub(crate) struct Vote {
-    pub(crate) voter: u64,
-    pub(crate) is_harmed: bool,
-    /// Medians.
-    pub(crate) before_us: Option<u64>,
-    pub(crate) during_us: Option<u64>,
-    /// The percentile of the experiment, in the last two windows.
-    pub(crate) windows_us: Vec<(u32, u64)>,
+record! {
+    /// What the clients of one principal, or one connection of root, have reported to a node.
+    #[derive(Clone, Debug, Default)]
+    pub(crate) struct Vote {
+        pub(crate) voter: u64,
+        pub(crate) is_harmed: bool,
+        /// Medians.
+        pub(crate) before_us: Option<u64>,
+        pub(crate) during_us: Option<u64>,
+        /// The percentile of the experiment, in the last two windows.
+        pub(crate) windows_us: Vec<(u32, u64)>,
+    }
 }
 
-values! { TrialReport { number, is_trying, watched_ms, is_suspicious, harm, before, during, windows, votes } }
-values! { Vote { voter, is_harmed, before_us, during_us, windows_us } }
-of_journal! { TrialReport }
-
-/// What a node has, and what its replicas take of it.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct UsageReport {
-    /// Memory that the index may take.
-    pub(crate) budget_bytes: u64,
-    /// Memory that it takes; 0 if there is no limit.
-    pub(crate) memory_bytes: u64,
-    /// Free disk space above the reserve. Unlimited while there are no principals to share it.
-    pub(crate) free_bytes: u64,
-    /// For each principal: what it has on this node, and its bytes in the shards that the node
-    /// leads.
-    pub(crate) principals: Vec<(Owner, (Usage, u64))>,
+record! {
+    /// What a node has, and what its replicas take of it.
+    #[derive(Clone, Debug, PartialEq, Eq)]
+    pub(crate) struct UsageReport {
+        /// Memory that the index may take.
+        pub(crate) budget_bytes: u64,
+        /// Memory that it takes; 0 if there is no limit.
+        pub(crate) memory_bytes: u64,
+        /// Free disk space above the reserve. Unlimited while there are no principals to share it.
+        pub(crate) free_bytes: u64,
+        /// For each principal: what it has on this node, and its bytes in the shards that the node
+        /// leads.
+        pub(crate) principals: Vec<(Owner, (Usage, u64))>,
+    }
 }
-
-record! { UsageReport { budget_bytes, memory_bytes, free_bytes, principals } }
 
 impl Default for UsageReport {
     fn default() -> Self {
@@ -445,22 +362,19 @@ impl UsageReport {
     }
 }
 
-/// The report of one node, with the addresses in the shards that it leads.
-#[derive(Clone, Debug)]
-pub(crate) struct OverviewPart {
-    pub(crate) report: NodeReport,
-    pub(crate) led: Vec<ShardId>,
-    pub(crate) addresses: Vec<AddressOverview>,
+record! {
+    /// The report of one node, with the addresses in the shards that it leads.
+    #[derive(Clone, Debug)]
+    pub(crate) struct OverviewPart {
+        pub(crate) report: NodeReport,
+        pub(crate) led: Vec<ShardId>,
+        pub(crate) addresses: Vec<AddressOverview>,
+    }
 }
-
-values! { OverviewPart { report, led, addresses } }
-of_journal! { OverviewPart }
-of_journal! { AddressDetails }
 
 #[cfg(test)]
 mod tests {
     use crate::wire::consensus::{Message, MessageKind};
-    use bytes::BufMut;
     use swarmmq_admin::group::Keeper;
     use swarmmq_protocol::{
         error::{Code, Outcome as MessageOutcome},
@@ -469,6 +383,7 @@ mod tests {
 
     use super::*;
     use crate::messages::{recovery::RecoveryAction, request::examples};
+    use crate::outcome::{Outcome, Placed, PlacedRun};
 
     fn responses() -> Vec<Response> {
         let run = |placed| PlacedRun { count: 1, placed };
@@ -658,13 +573,9 @@ mod tests {
     #[test]
     fn a_list_length_beyond_the_available_bytes_is_refused_before_memory_is_allocated() {
         let mut bytes = BytesMut::new();
-        bytes.put_u8(6);
-        bytes.put_u8(0);
-        bytes.put_u32(u32::MAX);
-        bytes.put_slice(&[0; 64]);
-        assert_eq!(
-            PeerMessage::from_bytes(bytes.freeze()).unwrap_err(),
-            DecodeError::TooLarge("list")
-        );
+        bytes.extend_from_slice(&[6]);
+        u32::MAX.put(&mut bytes);
+        bytes.extend_from_slice(&[0; 64]);
+        assert_eq!(PeerMessage::from_bytes(bytes.freeze()).unwrap_err(), DecodeError::Truncated);
     }
 }

@@ -1,13 +1,11 @@
 //! Requests to a shard's leader, and their encoding. They travel in a peer message, or stay within
 //! one node.
 
-use bytes::{BufMut, Bytes, BytesMut};
-use swarmmq_admin::{
-    dead_letter::DeadLetterRequest, export::ExportRequest, message::MessageSearch,
-};
+use bytes::Bytes;
+use swarmmq_admin::{dead_letter::DeadLetterRequest, export::ExportRequest};
+use swarmmq_codec::{record, variants};
 use swarmmq_protocol::{
-    codec::{DecodeError, Reader},
-    frame::{Peek, SettleAction, SettleItem},
+    frame::{Peek, SettleItem},
     id::{Address, Attempt, ConsumerId, GroupName, MessageId, NodeId, Offset, ShardId},
     order::Order,
     shard_set::ShardSet,
@@ -19,125 +17,127 @@ use crate::{
         event::{Settings, Start},
         owner::Owner,
     },
-    encoding::Trailing,
-    encoding::{Field, put_bytes, record, variants},
-    queues::{consumer_group::Holder, event::Event, receipts::Take},
-    replica::delivery::{Demand, Departure, PullRequest, PullStep},
+    queues::event::Event,
+    replica::delivery::{Demand, Departure, PullRequest},
     wire::packet::Class,
 };
 
-record! { Demand { count, priority } }
-
-/// A request to a shard's leader. The requester is the node of a client connection, or the leader's
-/// own node.
-#[derive(Clone, Debug)]
-pub(crate) enum ShardRequest {
-    /// Store these messages. The node that received them has verified their admission MACs.
-    Publish {
-        /// Number of messages.
-        count: u16,
-        /// Sealed messages, one after the other.
-        messages: Bytes,
-    },
-    /// Propose this event.
-    Propose(Event),
-    /// Create the queue and the group if they do not exist.
-    Prepare {
-        address: Address,
-        order: Order,
-        shards: ShardSet,
-        settings: Settings,
-        /// Catalog revision of the address.
-        revision: u64,
-        group: GroupName,
-        start: Start,
-        /// Catalog revision of the group.
-        group_revision: u64,
-        /// The groups that the address has inherited. They are created first.
-        inherited: Trailing<Vec<GroupName>>,
-    },
-    /// Add a consumer to its group.
-    Join {
-        /// Number of the subscription at the requesting node.
-        subscriber: u64,
-        consumer: ConsumerId,
-        /// Increases with every subscription of this consumer, over all its connections.
-        order: u64,
-        address: Address,
-        group: GroupName,
-        credit_messages: u32,
-        credit_bytes: u64,
-        /// The client has just requested it. `false`: its node joins again by itself.
-        is_new: bool,
-        /// The shard has committed an entry since then.
-        is_leader_confirmed: bool,
-        /// The client reports which messages the application has begun.
-        reports_begun: bool,
-        held: Vec<(Offset, Attempt)>,
-    },
-    /// Stop the deliveries to a subscription, from all shards of this leader. No response.
-    Leave { subscriber: u64 },
-    /// End the leases of a subscription. Unlike `Leave` it follows the shard to its next leader.
-    Depart(Departure),
-    /// The application of a consumer has begun these messages. No response.
-    Begun { subscriber: u64, items: Vec<(Offset, Attempt)> },
-    /// A consumer can take more. No response.
-    Credit { subscriber: u64, messages: u32, bytes: u64 },
-    /// Settle these messages.
-    Settle { subscriber: u64, items: Vec<SettleItem> },
-    /// One step of a pull.
-    Pull(PullRequest),
-    /// Return messages without leasing them.
-    Peek(Peek),
-    /// Return the index up to which the log is applied.
-    Mark,
-    /// Return messages and groups of an address.
-    Inspect {
-        address: Address,
-        /// Start of a possible new group. The response says how many messages it would get.
-        start: Option<Start>,
-    },
-    /// List, redrive or remove dead letters.
-    DeadLetters(DeadLetterRequest),
-    /// Return the size of an address's backlog and its cause.
-    Backlog { address: Address },
-    /// One step of a backup.
-    Export(ExportRequest),
-    /// A query about the move of an address. From data format 2 on.
-    Move { address: Address, of: AddressMove, query: MoveQuery },
-    /// To the cluster shard: permit deliveries of a group with a rate limit. From data format 2 on.
-    Permits { address: Address, group: GroupName, shard: ShardId, demand: Demand },
-    /// Describe the message with this id. From data format 2 on.
-    Search(MessageId),
-    /// Reserve memory on a node. It goes to that node, not to a leader. From data format 2 on.
-    Reserve { node: NodeId, request: Reserve },
+variants! {
+    /// A request to a shard's leader. The requester is the node of a client connection, or the
+    /// leader's own node.
+    #[derive(Clone, Debug)]
+    pub(crate) enum ShardRequest {
+        /// Store these messages. The node that received them has verified their admission MACs.
+        Publish {
+            /// Number of messages.
+            count: u16,
+            /// Sealed messages, one after the other.
+            messages: Bytes,
+        } = 1,
+        /// Propose this event.
+        Propose(Event) = 2,
+        /// Create the queue and the group if they do not exist.
+        Prepare {
+            address: Address,
+            order: Order,
+            shards: ShardSet,
+            settings: Settings,
+            /// Catalog revision of the address.
+            revision: u64,
+            group: GroupName,
+            start: Start,
+            /// Catalog revision of the group.
+            group_revision: u64,
+            /// The groups that the address has inherited. They are created first.
+            inherited: Vec<GroupName>,
+        } = 3,
+        /// Add a consumer to its group.
+        Join {
+            /// Number of the subscription at the requesting node.
+            subscriber: u64,
+            consumer: ConsumerId,
+            /// Increases with every subscription of this consumer, over all its connections.
+            order: u64,
+            address: Address,
+            group: GroupName,
+            credit_messages: u32,
+            credit_bytes: u64,
+            /// The client has just requested it. `false`: its node joins again by itself.
+            is_new: bool,
+            /// The shard has committed an entry since then.
+            is_leader_confirmed: bool,
+            /// The client reports which messages the application has begun.
+            reports_begun: bool,
+            held: Vec<(Offset, Attempt)>,
+        } = 4,
+        /// Stop the deliveries to a subscription, from all shards of this leader. No response.
+        Leave { subscriber: u64 } = 5,
+        /// End the leases of a subscription. Unlike `Leave` it follows the shard to its next
+        /// leader.
+        Depart(Departure) = 31,
+        /// The application of a consumer has begun these messages. No response.
+        Begun { subscriber: u64, items: Vec<(Offset, Attempt)> } = 30,
+        /// A consumer can take more. No response.
+        Credit { subscriber: u64, messages: u32, bytes: u64 } = 6,
+        /// Settle these messages.
+        Settle { subscriber: u64, items: Vec<SettleItem> } = 7,
+        /// One step of a pull.
+        Pull(PullRequest) = 32,
+        /// Return messages without leasing them.
+        Peek(Peek) = 8,
+        /// Return the index up to which the log is applied.
+        Mark = 10,
+        /// Return messages and groups of an address.
+        Inspect {
+            address: Address,
+            /// Start of a possible new group. The response says how many messages it would get.
+            start: Option<Start>,
+        } = 9,
+        /// List, redrive or remove dead letters.
+        DeadLetters(DeadLetterRequest) = 38,
+        /// Return the size of an address's backlog and its cause.
+        Backlog { address: Address } = 34,
+        /// One step of a backup.
+        Export(ExportRequest) = 39,
+        /// A query about the move of an address. From data format 2 on.
+        Move { address: Address, of: AddressMove, query: MoveQuery } = 40,
+        /// To the cluster shard: permit deliveries of a group with a rate limit. From data format 2
+        /// on.
+        Permits { address: Address, group: GroupName, shard: ShardId, demand: Demand } = 41,
+        /// Describe the message with this id. From data format 2 on.
+        Search(MessageId) = 42,
+        /// Reserve memory on a node. It goes to that node, not to a leader. From data format 2 on.
+        Reserve { node: NodeId, request: Reserve } = 43,
+    }
 }
 
-/// A group that is about to be created at `start`, or to seek there.
-#[derive(Clone, Debug)]
-pub(crate) struct Reserve {
-    pub(crate) address: Address,
-    pub(crate) group: GroupName,
-    pub(crate) start: Start,
-    /// The principal that requests it. `None`: root.
-    pub(crate) owner: Option<Owner>,
+record! {
+    /// A group that is about to be created at `start`, or to seek there.
+    #[derive(Clone, Debug)]
+    pub(crate) struct Reserve {
+        pub(crate) address: Address,
+        pub(crate) group: GroupName,
+        pub(crate) start: Start,
+        /// The principal that requests it. `None`: root.
+        pub(crate) owner: Option<Owner>,
+    }
 }
 
-record! { Reserve { address, group, start, owner } }
-
-/// What a shard is asked about a move. It responds as soon as it can.
-#[derive(Clone, Debug)]
-pub(crate) enum MoveQuery {
-    /// To both, before the move: the deduplication keys that it brings to the new shard.
-    KeyCount,
-    /// To the new shard: respond once it takes messages.
-    Open,
-    /// To the old shard: the next deduplication keys.
-    Keys { from_offset: u64 },
-    /// To the old shard: let a group read below this position, and respond once it is through.
-    Through { group: GroupName, revision: u64, until: u64 },
-    /// To the old shard: respond once it has no message and no dead letter.
-    Empty,
+variants! {
+    /// What a shard is asked about a move. It responds as soon as it can.
+    #[derive(Clone, Debug)]
+    pub(crate) enum MoveQuery {
+        /// To both, before the move: the deduplication keys that it brings to the new shard.
+        KeyCount = 0,
+        /// To the new shard: respond once it takes messages.
+        Open = 1,
+        /// To the old shard: the next deduplication keys.
+        Keys { from_offset: u64 } = 2,
+        /// To the old shard: let a group read below this position, and respond once it is through.
+        Through { group: GroupName, revision: u64, until: u64 } = 3,
+        /// To the old shard: respond once it has no message and no dead letter.
+        Empty = 4,
+    }
 }
 
 impl ShardRequest {
@@ -150,130 +150,6 @@ impl ShardRequest {
     }
 }
 
-variants! { ShardRequest {
-    1 => Publish { count, messages };
-    2 => Propose(event);
-    3 => Prepare { address, order, shards, settings, revision, group, start, group_revision, inherited };
-    4 => Join {
-        subscriber, consumer, order, address, group, credit_messages, credit_bytes, is_new,
-        is_leader_confirmed, reports_begun, held
-    };
-    5 => Leave { subscriber };
-    6 => Credit { subscriber, messages, bytes };
-    7 => Settle { subscriber, items };
-    8 => Peek(peek);
-    9 => Inspect { address, start };
-    10 => Mark;
-    30 => Begun { subscriber, items };
-    31 => Depart(departure);
-    32 => Pull(request);
-    34 => Backlog { address };
-    38 => DeadLetters(request);
-    39 => Export(request);
-    40 => Move { address, of, query };
-    41 => Permits { address, group, shard, demand };
-    42 => Search(id);
-    43 => Reserve { node, request };
-} }
-
-/// Types with the compact encoding of administration.
-macro_rules! compact {
-    ($($type:ident)*) => {$(
-        impl Field for $type {
-            fn put(&self, out: &mut BytesMut) {
-                swarmmq_admin::history::value::Value::encode(self, out);
-            }
-
-            fn read(reader: &mut Reader) -> Result<Self, DecodeError> {
-                swarmmq_admin::history::value::Value::decode(reader)
-            }
-        }
-    )*};
-}
-
-compact! { MessageId MessageSearch }
-
-record! { AddressMove { version, from, to } }
-
-variants! { MoveQuery {
-    0 => KeyCount;
-    1 => Open;
-    2 => Keys { from_offset };
-    3 => Through { group, revision, until };
-    4 => Empty;
-} }
-
-variants! { Start {
-    0 => Oldest;
-    1 => End;
-    2 => Time(time);
-} }
-
-record! { PullRequest { address, group, revision, step } }
-
-variants! { PullStep {
-    0 => Query(pull, messages_max);
-    1 => Await;
-    2 => Take(take);
-} }
-
-impl Field for Take {
-    fn put(&self, out: &mut BytesMut) {
-        let Self { pull, gateway, messages_max, bytes_max, lease, batches_keys } = *self;
-        ((pull, gateway), (messages_max, bytes_max)).put(out);
-        (lease, Trailing(batches_keys)).put(out);
-    }
-
-    fn read(reader: &mut Reader) -> Result<Self, DecodeError> {
-        let ((pull, gateway), (messages_max, bytes_max)) = Field::read(reader)?;
-        let (lease, Trailing(batches_keys)) = Field::read(reader)?;
-        Ok(Self { pull, gateway, messages_max, bytes_max, lease, batches_keys })
-    }
-}
-
-record! { Holder { consumer, order } }
-
-record! { Departure { address, group, holder, gives_back, begun, presumed, is_shared } }
-
-record! { SettleItem { shard, offset, term, attempt, action, reason } }
-
-variants! { SettleAction {
-    0 => Ack;
-    1 => Nack { delay };
-    2 => Extend { duration };
-    3 => DeadLetter;
-    4 => Release;
-    5 => Defer { delay };
-} }
-
-/// Types that the log stores too, in the same encoding.
-macro_rules! of_log {
-    ($($type:ident)*) => {$(
-        impl Field for $type {
-            fn put(&self, out: &mut BytesMut) {
-                put_bytes(out, &self.to_bytes());
-            }
-
-            fn read(reader: &mut Reader) -> Result<Self, DecodeError> {
-                let bytes = Bytes::read(reader)?;
-                Self::from_bytes(&bytes).map_err(|_| DecodeError::Invalid(stringify!($type)))
-            }
-        }
-    )*};
-}
-
-of_log! { Event Settings }
-
-impl Field for Owner {
-    fn put(&self, out: &mut BytesMut) {
-        out.put_slice(&self.0);
-    }
-
-    fn read(reader: &mut Reader) -> Result<Self, DecodeError> {
-        reader.array().map(Self)
-    }
-}
-
 /// One request of each kind, for tests of the peer messages that contain them.
 #[cfg(test)]
 pub(crate) fn examples() -> Vec<ShardRequest> {
@@ -282,8 +158,14 @@ pub(crate) fn examples() -> Vec<ShardRequest> {
     use swarmmq_admin::export::ExportStep;
     use swarmmq_protocol::{
         delivery::Priority,
+        frame::SettleAction,
         id::{PullId, Term},
         time::WallTime,
+    };
+
+    use crate::{
+        queues::{consumer_group::Holder, receipts::Take},
+        replica::delivery::PullStep,
     };
 
     let (a, g) = (Address::parse("a.b").unwrap(), GroupName::parse("g").unwrap());
@@ -317,7 +199,7 @@ pub(crate) fn examples() -> Vec<ShardRequest> {
             group: g.clone(),
             start: Start::Time(WallTime(7)),
             group_revision: 9,
-            inherited: Trailing::default(),
+            inherited: Default::default(),
         },
         ShardRequest::Join {
             subscriber: 1,

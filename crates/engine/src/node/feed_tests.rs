@@ -1,5 +1,7 @@
 //! Tests of deliveries to consumers on another node while links and leaders fail.
 
+use swarmmq_codec::Field;
+
 use super::*;
 
 /// A node that leads all shards, and a gateway with a consumer of every shard that has credit for

@@ -1,5 +1,7 @@
 //! Packets that relays forward, and packets that cannot be read.
 
+use swarmmq_codec::Field;
+
 use super::*;
 
 /// The packet as the first node of `path` would send it, in its session with the last one.

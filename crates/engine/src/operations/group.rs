@@ -17,7 +17,6 @@ use crate::{
         expiry::Usage,
     },
     context::Context,
-    encoding::Trailing,
     messages::request::ShardRequest,
     replica::set::ShardIndex,
 };
@@ -160,7 +159,7 @@ impl GroupGoal {
                 group: name.clone(),
                 start: group.start,
                 group_revision: group.revision,
-                inherited: Trailing(entry.inherited().collect()),
+                inherited: entry.inherited().collect(),
             };
             (shard, request)
         };

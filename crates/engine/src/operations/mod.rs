@@ -19,6 +19,7 @@ use bytes::Bytes;
 use swarmmq_admin::{
     format, frame::AdminReply, group::GroupRequest, request::AdminRequest, response::AdminResponse,
 };
+use swarmmq_codec::Field;
 use swarmmq_protocol::{
     error::{Code, Outcome as MessageOutcome},
     frame::{Resolved, Response as Reply},
@@ -43,7 +44,6 @@ use crate::{
     },
     clients::access::Denied,
     context::{Context, why_learning},
-    encoding::{Field, decode},
     messages::{
         action::{Action, Client, OperationRequest},
         io::ConnectionId,
@@ -378,7 +378,7 @@ impl Operation {
 
     /// Whether one shard can hold the deduplication keys that the shards of a move have counted.
     fn has_space_for_keys(&mut self, cx: &Context) -> bool {
-        let keys: u64 = self.views.drain(..).filter_map(|view| decode::<u64>(view).ok()).sum();
+        let keys: u64 = self.views.drain(..).filter_map(|view| u64::from_bytes(view).ok()).sum();
         keys <= cx.settings.dedup_keys_max.into()
     }
 
@@ -512,7 +512,7 @@ impl Operation {
 
     /// Responds to the client with what one leader has found.
     fn forward<T: Field>(mut self, cx: &mut Context, response: fn(T) -> AdminResponse) {
-        match self.views.pop().map(decode) {
+        match self.views.pop().map(Field::from_bytes) {
             Some(Ok(found)) => cx.actions.respond(&self.client, &AdminReply(response(found))),
             _ => cx.actions.fail(
                 &self.client,
@@ -551,7 +551,7 @@ impl Operation {
                 return self.forward(cx, AdminResponse::DeadLetters);
             }
             Goal::Search(id) => {
-                let found = self.views.pop().and_then(|view| decode(view).ok());
+                let found = self.views.pop().and_then(|view| Field::from_bytes(view).ok());
                 let Some(found) = found else {
                     let why = "the leader's response cannot be read";
                     return cx.actions.fail(&self.client, Code::Malformed, why);

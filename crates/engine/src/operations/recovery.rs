@@ -14,6 +14,7 @@ use std::{collections::BTreeSet, time::Duration};
 
 use bytes::Bytes;
 use swarmmq_admin::{frame::AdminReply, recovery::ShardRecovery, response::AdminResponse};
+use swarmmq_codec::{Field, record};
 use swarmmq_protocol::{
     error::Code,
     frame::Response as Reply,
@@ -26,7 +27,6 @@ use crate::{
     bug::Bug,
     catalog::members::{node_of, replica_of},
     context::Context,
-    encoding::{decode, encode, record},
     log::Writer,
     messages::{
         action::{Action, Client, Expelled},
@@ -41,23 +41,23 @@ use crate::{
 /// Response of one member: its copies, or a refusal with the node that caused it.
 type Copies = Result<Vec<StoredCopy>, (Code, NodeId)>;
 
-/// One replica, as its node describes it.
-#[derive(Clone, Debug, PartialEq, Eq)]
-struct StoredCopy {
-    shard: ShardId,
-    leads: bool,
-    /// The replica can continue with what it has.
-    is_whole: bool,
-    last: (u64, Term),
-    written_at: WallTime,
-    messages: u64,
-    /// Highest log index that a leader has announced to this replica.
-    announced: u64,
-    /// Its voters, each with the incarnation of its disk.
-    voters: Vec<u64>,
+record! {
+    /// One replica, as its node describes it.
+    #[derive(Clone, Debug, PartialEq, Eq)]
+    struct StoredCopy {
+        shard: ShardId,
+        leads: bool,
+        /// The replica can continue with what it has.
+        is_whole: bool,
+        last: (u64, Term),
+        written_at: WallTime,
+        messages: u64,
+        /// Highest log index that a leader has announced to this replica.
+        announced: u64,
+        /// Its voters, each with the incarnation of its disk.
+        voters: Vec<u64>,
+    }
 }
-
-record! { StoredCopy { shard, leads, is_whole, last, written_at, messages, announced, voters } }
 
 /// Time in which every member must respond. The response needs no disk access.
 const RESPONSE_TIME_MAX: Duration = Duration::from_secs(3);
@@ -157,16 +157,16 @@ impl Operations {
         if let Some(node) = query.lost.iter().find(|node| is_there(cx, **node))
             && !cx.config.bugs.has(Bug::RecoverBesideLiveNodes)
         {
-            return encode::<Copies>(&Err((Code::NodeAnswers, *node)));
+            return Copies::to_bytes(&Err((Code::NodeAnswers, *node)));
         }
         let me = cx.me();
         let RecoveryAction::Continue { shard, node, last } = query.action else {
             let copies = cx.shards.indices().filter_map(|index| copy_of(cx, index)).collect();
-            return encode::<Copies>(&Ok(copies));
+            return Copies::to_bytes(&Ok(copies));
         };
         let done =
             if node == me { continue_alone(cx, log, shard, last, &query.lost) } else { Ok(()) };
-        encode::<Copies>(&done.map(|()| Vec::new()).map_err(|code| (code, me)))
+        Copies::to_bytes(&done.map(|()| Vec::new()).map_err(|code| (code, me)))
     }
 
     /// Handles the response of `from`. Returns false if it is malformed.
@@ -181,7 +181,7 @@ impl Operations {
         if !recovery.open.remove(&from) {
             return true;
         }
-        let response = decode::<Copies>(response);
+        let response = Copies::from_bytes(response);
         let is_valid = response.is_ok();
         match response {
             Ok(Ok(copies)) => recovery.copies.extend(copies.into_iter().map(|copy| (from, copy))),

@@ -564,7 +564,6 @@ fn changed(
         () if !(1..=PLAINTEXT_BYTES_MAX as u64).contains(&new.message_bytes_max) => {
             "message-bytes is from 1 to 16MiB"
         }
-        () if new.format() > 1 => return check_second_format(cx).map(|()| new),
         () => return Ok(new),
     };
     Err(out_of_range(why.to_owned()))

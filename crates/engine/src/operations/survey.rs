@@ -16,8 +16,9 @@ use swarmmq_admin::{
     response::AdminResponse,
     route::{NodeRoutes, RouteExplanation},
 };
+use swarmmq_codec::Field;
 use swarmmq_protocol::{
-    codec::{DecodeError, Reader},
+    codec::DecodeError,
     error::Code,
     id::{Address, GroupName, NodeId},
     time::Instant,
@@ -61,26 +62,19 @@ impl Survey {
     /// Stores the response of a node. `Err`: it does not match the request, and the node counts as
     /// not having responded.
     fn take(&mut self, from: NodeId, response: Bytes) -> Result<(), DecodeError> {
-        let mut reader = Reader::new(response);
         match &self.wanted {
             Wanted::Consumers(..) => {
-                let count = reader.u32()? as usize;
-                let one = ConsumerInfo::read;
-                let consumers = reader.list(count, ConsumerInfo::BYTES_MIN, "consumers", one)?;
-                reader.end()?;
-                self.consumers.insert(from, consumers);
+                self.consumers.insert(from, Field::from_bytes(response)?);
             }
             Wanted::Routes => {
-                let routes = NodeRoutes::read(&mut reader)?;
-                reader.end()?;
+                let routes = NodeRoutes::from_bytes(response)?;
                 if routes.from != from {
                     return Err(DecodeError::Invalid("from"));
                 }
                 self.routes.insert(from, routes);
             }
             Wanted::Explanation(to) => {
-                let explanation = RouteExplanation::read(&mut reader)?;
-                reader.end()?;
+                let explanation = RouteExplanation::from_bytes(response)?;
                 if (explanation.from, explanation.route.to) != (from, *to) {
                     return Err(DecodeError::Invalid("from"));
                 }

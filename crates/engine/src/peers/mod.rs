@@ -15,6 +15,7 @@ use std::{
 };
 
 use swarmmq_admin::histogram::Histogram;
+use swarmmq_codec::Field;
 use swarmmq_protocol::{
     id::{NodeId, ShardId},
     time::Instant,

@@ -6,7 +6,7 @@ use swarmmq_protocol::{id::ShardId, limits::PACKET_BYTES_MAX};
 use super::{Peers, catch_up_window::is_heavy};
 use crate::{
     context::Context,
-    encoding::ConsensusBatch,
+    messages::peer::ConsensusBatch,
     messages::{action::Action, io::Effects, peer::PeerMessage},
     raft::consensus::APPEND_BYTES_NARROW,
     wire::{consensus::Message, packet::Class},

@@ -213,7 +213,7 @@ pub(super) mod tests {
         members.apply(&NodeEvent::Drained { node: NodeId(3), draining: true });
         assert!((0..16).all(|shard| !voters(&members, shard).contains(&NodeId(3))));
         members.apply(&NodeEvent::Removed { node: NodeId(3) });
-        assert!(members.assignments.is_empty());
+        assert_eq!(members.assignments, Default::default());
     }
 
     #[test]

@@ -8,30 +8,28 @@
 
 use std::time::Duration;
 
+use swarmmq_codec::record;
 use swarmmq_protocol::time::WallTime;
 
 use super::{
     consumer_group::{Lease, Pause, Retry, Tenure},
     state::State,
 };
-use crate::{
-    bug::Bug,
-    catalog::expiry::Usage,
-    codec::{Malformed, Reader},
-    outcome::Outcome,
-};
+use crate::{bug::Bug, catalog::expiry::Usage, outcome::Outcome};
 
 /// Smaller changes of a doubt are not logged.
 pub(crate) const CHANGE_MIN: Duration = Duration::from_secs(60);
 
-/// What the wall clocks claim, and the cluster does not believe yet.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Doubt {
-    /// Time for which no node ran. Stamps include it, and deletions do not count it.
-    pub downtime: Duration,
-    /// A jump of the wall clocks, in milliseconds; negative: back. Stamps do not include it, also
-    /// after a restart.
-    pub jump_ms: i64,
+record! {
+    /// What the wall clocks claim, and the cluster does not believe yet.
+    #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+    pub struct Doubt {
+        /// Time for which no node ran. Stamps include it, and deletions do not count it.
+        pub downtime: Duration,
+        /// A jump of the wall clocks, in milliseconds; negative: back. Stamps do not include it,
+        /// also after a restart.
+        pub jump_ms: i64,
+    }
 }
 
 impl Doubt {
@@ -44,15 +42,6 @@ impl Doubt {
     /// The time up to which deletions may act at `time`.
     pub(crate) fn deletion_time(self, time: WallTime) -> WallTime {
         earlier(time, self.downtime)
-    }
-
-    pub(crate) fn put(self, out: &mut Vec<u8>) {
-        out.extend_from_slice(&(self.downtime.as_millis() as u64).to_be_bytes());
-        out.extend_from_slice(&self.jump_ms.to_be_bytes());
-    }
-
-    pub(crate) fn read(reader: &mut Reader<'_>) -> Result<Self, Malformed> {
-        Ok(Self { downtime: Duration::from_millis(reader.u64()?), jump_ms: reader.u64()? as i64 })
     }
 }
 

@@ -16,6 +16,7 @@ use std::{
 };
 
 use swarmmq_admin::group::Controls;
+use swarmmq_codec::{record, variants};
 use swarmmq_protocol::{
     delivery::Priority,
     id::{Attempt, ConsumerId, KeyHash, NodeId, PullId},
@@ -38,80 +39,93 @@ pub(super) fn is_listed(order: Order, message: &Message) -> bool {
     order != Order::Total && message.is_marked()
 }
 
-/// The consumer that a lease belongs to.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Holder {
-    /// Id of the consumer, the same after every reconnect.
-    pub consumer: ConsumerId,
-    /// Number of the subscription that the message is sent to. It rises with every reconnect.
-    pub order: u64,
+record! {
+    /// The consumer that a lease belongs to.
+    #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+    pub struct Holder {
+        /// Id of the consumer, the same after every reconnect.
+        pub consumer: ConsumerId,
+        /// Number of the subscription that the message is sent to. It rises with every reconnect.
+        pub order: u64,
+    }
 }
 
-/// A message in the hands of a consumer. The lease ends only by an entry that names it.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Lease {
-    /// Stamp of the entry that granted it.
-    pub since: WallTime,
-    /// Who has the message, and for how long.
-    pub tenure: Tenure,
+record! {
+    /// A message in the hands of a consumer. The lease ends only by an entry that names it.
+    #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+    pub struct Lease {
+        /// Stamp of the entry that granted it.
+        pub since: WallTime,
+        /// Who has the message, and for how long.
+        pub tenure: Tenure,
+    }
 }
 
-/// How a message is held.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Tenure {
-    /// By a subscription, for as long as it extends the lease. Only the leader knows until when.
-    Pushed {
-        /// The consumer.
-        holder: Holder,
-        /// The application has taken the message, so the loss of the consumer counts as a failure.
-        is_begun: bool,
-        /// The longest time for which the lease was granted or extended at once. A new leader
-        /// waits that long, whatever the address says by then.
-        duration: Duration,
-    },
-    /// By any process that has the receipt, until a deadline.
-    Pulled {
-        /// The pull that took it.
-        pull: PullId,
-        /// Node at which it was pulled, for traces.
-        gateway: NodeId,
-        /// The deadline.
-        until: WallTime,
-        /// A repetition of the pull has found it, so more than one response names it.
-        is_repeated: bool,
-    },
+variants! {
+    /// How a message is held.
+    #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+    pub enum Tenure {
+        /// By a subscription, for as long as it extends the lease. Only the leader knows until
+        /// when.
+        Pushed {
+            /// The consumer.
+            holder: Holder,
+            /// The application has taken the message, so the loss of the consumer counts as a
+            /// failure.
+            is_begun: bool,
+            /// The longest time for which the lease was granted or extended at once. A new leader
+            /// waits that long, whatever the address says by then.
+            duration: Duration,
+        } = 1,
+        /// By any process that has the receipt, until a deadline.
+        Pulled {
+            /// The pull that took it.
+            pull: PullId,
+            /// Node at which it was pulled, for traces.
+            gateway: NodeId,
+            /// The deadline.
+            until: WallTime,
+            /// A repetition of the pull has found it, so more than one response names it.
+            is_repeated: bool,
+        } = 2,
+    }
 }
 
-/// The time for which a message is withheld.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Pause {
-    /// Its end.
-    pub until: WallTime,
-    /// Stamp of the entry that set the end. If the time steps back, it shows whether that was
-    /// before the clocks went wrong.
-    pub set_at: WallTime,
+record! {
+    /// The time for which a message is withheld.
+    #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+    pub struct Pause {
+        /// Its end.
+        pub until: WallTime,
+        /// Stamp of the entry that set the end. If the time steps back, it shows whether that was
+        /// before the clocks went wrong.
+        pub set_at: WallTime,
+    }
 }
 
-/// What a group remembers of a message that it has had before.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Retry {
-    /// Number of its current or next lease.
-    pub attempt: u32,
-    /// Number of refusals and expired leases. Giving a message back unprocessed does not count.
-    pub failures: u32,
-    /// `None`: it has no pause, or a checkout has ended it.
-    pub pause: Option<Pause>,
-    /// A consumer was lost while it worked on this message.
-    pub is_suspect: bool,
-    /// A checkout has found it expired. It waits for its deletion, or for the time to step back.
-    pub is_withheld: bool,
-    /// Start of the first lease that failed. `None`: none has, since data format 2.
-    pub first_leased_at: Option<WallTime>,
-    /// When a redrive gave the group a message that the queue still had. For this group, it has no
-    /// time to live since, and its age counts from then. `None` in data format 1.
-    pub renewed_at: Option<WallTime>,
-    /// Its place in the order of the group.
-    pub position: u64,
+record! {
+    /// What a group remembers of a message that it has had before.
+    #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+    pub struct Retry {
+        /// Number of its current or next lease.
+        pub attempt: u32,
+        /// Number of refusals and expired leases. Giving a message back unprocessed does not count.
+        pub failures: u32,
+        /// `None`: it has no pause, or a checkout has ended it.
+        pub pause: Option<Pause>,
+        /// A consumer was lost while it worked on this message.
+        pub is_suspect: bool,
+        /// A checkout has found it expired. It waits for its deletion, or for the time to step
+        /// back.
+        pub is_withheld: bool,
+        /// Start of the first lease that failed. `None`: none has, since data format 2.
+        pub first_leased_at: Option<WallTime>,
+        /// When a redrive gave the group a message that the queue still had. For this group, it has
+        /// no time to live since, and its age counts from then. `None` in data format 1.
+        pub renewed_at: Option<WallTime>,
+        /// Its place in the order of the group.
+        pub position: u64,
+    }
 }
 
 impl Retry {
@@ -130,28 +144,32 @@ impl Retry {
     }
 }
 
-/// Numbers of leases. They rise for each message, also over a seek.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Attempts {
-    /// No message from this offset on has had a lease.
-    pub leased_to: u64,
-    /// Highest number so far.
-    pub highest: u32,
-    /// `leased_to` at the latest seek.
-    pub replayed_to: u64,
-    /// `highest` at the latest seek.
-    pub replayed_highest: u32,
+record! {
+    /// Numbers of leases. They rise for each message, also over a seek.
+    #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+    pub struct Attempts {
+        /// No message from this offset on has had a lease.
+        pub leased_to: u64,
+        /// Highest number so far.
+        pub highest: u32,
+        /// `leased_to` at the latest seek.
+        pub replayed_to: u64,
+        /// `highest` at the latest seek.
+        pub replayed_highest: u32,
+    }
 }
 
-/// A place in the order of a group at which it waits for the other shard of a moved address.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Barrier {
-    /// No other barrier of this shard has ever had it.
-    pub number: u64,
-    /// No message from this position on is leased.
-    pub position: u64,
-    /// In the new shard: what lies below this position in the old one comes first.
-    pub until: u64,
+record! {
+    /// A place in the order of a group at which it waits for the other shard of a moved address.
+    #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+    pub struct Barrier {
+        /// No other barrier of this shard has ever had it.
+        pub number: u64,
+        /// No message from this position on is leased.
+        pub position: u64,
+        /// In the new shard: what lies below this position in the old one comes first.
+        pub until: u64,
+    }
 }
 
 /// Indexes over the wanted messages of a group. They follow from the rest, and are not stored.
@@ -196,33 +214,36 @@ impl PartialEq for Schedule {
     }
 }
 
-/// A named set of consumers and its progress in one queue.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Group {
-    /// Catalog revision of its definition.
-    pub revision: u64,
-    /// The group has settled or never wanted the messages below this offset, except redriven ones.
-    pub floor: u64,
-    /// Settled messages at or above the floor that still exist.
-    pub settled: BTreeSet<u64>,
-    /// Leases by offset.
-    pub leases: OffsetMap<u64, Lease>,
-    /// Messages that came back, by offset. Those below the floor were redriven.
-    pub retries: BTreeMap<u64, Retry>,
-    /// Numbers of leases.
-    pub attempts: Attempts,
-    /// Number of messages dead-lettered so far.
-    pub dead_lettered: u64,
-    /// Messages that it has settled or given up.
-    pub finished: super::tally::Tally,
-    /// Its barriers, by position. Only queues of moved addresses have any.
-    pub barriers: VecDeque<Barrier>,
-    /// Its pause and its limits.
-    pub controls: VersionedControls,
-    /// Which keys and priorities come next.
-    pub rotation: Rotation,
-    /// Indexes over all of the above.
-    pub schedule: Schedule,
+record! {
+    /// A named set of consumers and its progress in one queue.
+    #[derive(Clone, Debug, Default, PartialEq, Eq)]
+    pub struct Group {
+        /// Catalog revision of its definition.
+        pub revision: u64,
+        /// The group has settled or never wanted the messages below this offset, except redriven
+        /// ones.
+        pub floor: u64,
+        /// Settled messages at or above the floor that still exist.
+        pub settled: BTreeSet<u64>,
+        /// Leases by offset.
+        pub leases: OffsetMap<u64, Lease>,
+        /// Messages that came back, by offset. Those below the floor were redriven.
+        pub retries: BTreeMap<u64, Retry>,
+        /// Numbers of leases.
+        pub attempts: Attempts,
+        /// Number of messages dead-lettered so far.
+        pub dead_lettered: u64,
+        /// Messages that it has settled or given up.
+        pub finished: super::tally::Tally = Default::default(),
+        /// Its barriers, by position. Only queues of moved addresses have any.
+        pub barriers: VecDeque<Barrier>,
+        /// Its pause and its limits.
+        pub controls: VersionedControls,
+        /// Which keys and priorities come next.
+        pub rotation: Rotation,
+        /// Indexes over all of the above.
+        pub schedule: Schedule = Schedule::default(),
+    }
 }
 
 impl Group {

@@ -12,6 +12,7 @@ use std::{
     time::Duration,
 };
 
+use swarmmq_codec::record;
 use swarmmq_protocol::{
     error::Code,
     id::{Offset, ProducerEpoch, ProducerId, Salt, Sequence},
@@ -45,25 +46,30 @@ const SILENT_KEPT: Duration = Duration::from_secs(3600);
 /// refused.
 pub const OPEN_AGE_MAX: Duration = Duration::from_secs(FORGET_AFTER.as_secs() / 2);
 
-/// Consecutive sequences at consecutive offsets.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Run {
-    pub first: Sequence,
-    pub offset: Offset,
-    pub count: u64,
+record! {
+    /// Consecutive sequences at consecutive offsets.
+    #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+    pub(crate) struct Run {
+        pub first: Sequence,
+        pub offset: Offset,
+        pub count: u64,
+    }
 }
 
-/// What the shard knows about one producer.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Producer {
-    pub epoch: ProducerEpoch,
-    pub salt: Salt,
-    pub last: Sequence,
-    pub seen_at: WallTime,
-    pub closed: bool,
-    pub recent: VecDeque<Run>,
-    /// Sequences closed without a message: first and last of each range, in order and not adjacent.
-    pub skipped: VecDeque<(Sequence, Sequence)>,
+record! {
+    /// What the shard knows about one producer.
+    #[derive(Clone, Debug, PartialEq, Eq)]
+    pub(crate) struct Producer {
+        pub epoch: ProducerEpoch,
+        pub salt: Salt,
+        pub last: Sequence,
+        pub seen_at: WallTime,
+        pub closed: bool,
+        pub recent: VecDeque<Run>,
+        /// Sequences closed without a message: first and last of each range, in order and not
+        /// adjacent.
+        pub skipped: VecDeque<(Sequence, Sequence)>,
+    }
 }
 
 impl Producer {
@@ -144,13 +150,16 @@ impl OpenRefusal {
     }
 }
 
-/// Every producer that this shard remembers.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Producers {
-    pub(crate) known: BTreeMap<ProducerId, Producer>,
-    counts: BTreeMap<Owner, usize>,
-    /// Producers by [`expiry_of`] their last activity.
-    expiries: BTreeSet<(WallTime, ProducerId)>,
+record! {
+    /// Every producer that this shard remembers.
+    #[derive(Clone, Debug, Default, PartialEq, Eq)]
+    pub struct Producers {
+        pub(crate) known: BTreeMap<ProducerId, Producer>,
+        counts: BTreeMap<Owner, usize> = BTreeMap::new(),
+        /// Producers by [`expiry_of`] their last activity.
+        expiries: BTreeSet<(WallTime, ProducerId)> = BTreeSet::new(),
+    }
+    restore |producers| *producers = Self::of(std::mem::take(&mut producers.known));
 }
 
 /// When a producer is forgotten that is silent since `seen_at`. Whole seconds, so that a busy

@@ -11,43 +11,46 @@ use std::{
     time::Duration,
 };
 
+use swarmmq_codec::record;
 use swarmmq_protocol::{
     id::{Address, DedupHash, Offset},
     time::WallTime,
 };
 
-use crate::{
-    catalog::{event::read_address, owner::Owner},
-    codec::{Malformed, Reader, put_text},
-    share::Share,
-};
+use crate::{catalog::owner::Owner, share::Share};
 
-/// Limit for the keys of one publish. Its entry carries it, because `apply` cannot read the
-/// catalog.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct DedupLimit {
-    /// The setting `dedup.max_keys`.
-    pub keys_max: u32,
-    /// The producer belongs to a principal, which gets only its share of the table.
-    pub has_share: bool,
+record! {
+    /// Limit for the keys of one publish. Its entry carries it, because `apply` cannot read the
+    /// catalog.
+    #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+    pub struct DedupLimit {
+        /// The setting `dedup.max_keys`.
+        pub keys_max: u32,
+        /// The producer belongs to a principal, which gets only its share of the table.
+        pub has_share: bool,
+    }
 }
 
-/// One key and the message that has it.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Taken {
-    pub(crate) at: WallTime,
-    pub(crate) key: DedupHash,
-    pub(crate) offset: Offset,
-    pub(crate) owner: Owner,
+record! {
+    /// One key and the message that has it.
+    #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+    pub(crate) struct Taken {
+        pub(crate) at: WallTime,
+        pub(crate) key: DedupHash,
+        pub(crate) offset: Offset,
+        pub(crate) owner: Owner,
+    }
 }
 
-/// The keys of one address; at least one.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-struct Table {
-    window: Duration,
-    /// Keys in the order in which they were taken. They are forgotten in this order.
-    taken: VecDeque<Taken>,
-    known: BTreeMap<DedupHash, Offset>,
+record! {
+    /// The keys of one address; at least one.
+    #[derive(Clone, Debug, Default, PartialEq, Eq)]
+    struct Table {
+        window: Duration,
+        /// Keys in the order in which they were taken. They are forgotten in this order.
+        taken: VecDeque<Taken>,
+        known: BTreeMap<DedupHash, Offset> = BTreeMap::new(),
+    }
 }
 
 impl Table {
@@ -56,14 +59,21 @@ impl Table {
     }
 }
 
-/// All deduplication keys that a shard remembers.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct DedupKeys {
-    tables: BTreeMap<Address, Table>,
-    /// When the oldest key of each address expires.
-    expiries: BTreeSet<(WallTime, Address)>,
-    counts: BTreeMap<Owner, u64>,
-    total: u64,
+record! {
+    /// All deduplication keys that a shard remembers.
+    #[derive(Clone, Debug, Default, PartialEq, Eq)]
+    pub struct DedupKeys {
+        tables: BTreeMap<Address, Table>,
+        /// When the oldest key of each address expires.
+        expiries: BTreeSet<(WallTime, Address)> = BTreeSet::new(),
+        counts: BTreeMap<Owner, u64> = BTreeMap::new(),
+        total: u64 = 0,
+    }
+    restore |keys| {
+        for (address, Table { window, taken, .. }) in std::mem::take(&mut keys.tables) {
+            taken.into_iter().for_each(|taken| keys.take(&address, window, taken));
+        }
+    };
 }
 
 impl DedupKeys {
@@ -199,39 +209,12 @@ impl DedupKeys {
     pub(crate) fn iter(&self) -> impl Iterator<Item = (&Address, &Taken)> {
         self.tables.iter().flat_map(|(of, table)| table.taken.iter().map(move |taken| (of, taken)))
     }
-
-    pub(crate) fn put(&self, out: &mut Vec<u8>) {
-        out.extend_from_slice(&(self.tables.len() as u32).to_be_bytes());
-        for (address, table) in &self.tables {
-            put_text(out, address.as_str());
-            out.extend_from_slice(&(table.window.as_millis() as u64).to_be_bytes());
-            out.extend_from_slice(&(table.taken.len() as u32).to_be_bytes());
-            for Taken { at, key, offset, owner } in &table.taken {
-                out.extend_from_slice(&at.0.to_be_bytes());
-                out.extend_from_slice(&key.0);
-                out.extend_from_slice(&offset.0.to_be_bytes());
-                out.extend_from_slice(&owner.0);
-            }
-        }
-    }
-
-    pub(crate) fn read(r: &mut Reader<'_>) -> Result<Self, Malformed> {
-        let mut keys = Self::default();
-        for _ in 0..r.u32()? {
-            let (address, window) = (read_address(r)?, Duration::from_millis(r.u64()?));
-            for _ in 0..r.u32()? {
-                let (at, key) = (WallTime(r.u64()?), DedupHash(r.array()?));
-                let (offset, owner) = (Offset(r.u64()?), Owner(r.array()?));
-                keys.take(&address, window, Taken { at, key, offset, owner });
-            }
-        }
-        Ok(keys)
-    }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use swarmmq_codec::Field;
 
     const KEY: DedupHash = DedupHash([1; 16]);
     const MINUTE: Duration = Duration::from_secs(60);
@@ -301,10 +284,6 @@ mod tests {
     #[test]
     fn keys_survive_encoding_and_decoding() {
         let keys = two_addresses();
-        let mut bytes = Vec::new();
-        keys.put(&mut bytes);
-        let mut reader = Reader::new(&bytes);
-        assert_eq!(DedupKeys::read(&mut reader).unwrap(), keys);
-        reader.end().unwrap();
+        assert_eq!(DedupKeys::from_bytes(keys.to_bytes()), Ok(keys));
     }
 }

@@ -3,21 +3,19 @@
 //! ```text
 //! entry  0           1          9           11
 //!        | format u8 | time u64 | count u16 | event ... | extensions |      (big-endian)
-//! event  | kind u8 | body |
 //! ```
 //! Event kinds are never reused. An entry holds messages exactly as their producer sealed them, so
 //! the log is also the message store.
 
 use std::time::Duration;
 
-use bytes::Bytes;
+use bytes::{Bytes, BytesMut};
 use swarmmq_admin::{format, message::MessageRef};
+use swarmmq_codec::{DecodeError, Field, Reader, record, variants};
 use swarmmq_protocol::{
+    extension,
     frame::LeaseName,
-    id::{
-        Address, Attempt, ConsumerId, GroupName, MessageId, Offset, ProducerEpoch, ProducerId,
-        PullId, Salt, Sequence, ShardId,
-    },
+    id::{Address, Attempt, GroupName, Offset, ProducerEpoch, ProducerId, Salt, Sequence},
     order::Order,
     shard_set::ShardSet,
     time::WallTime,
@@ -30,51 +28,49 @@ use super::{
     moves::MoveStep,
     receipts::{ReceiptUse, Take},
 };
-use crate::{
-    catalog::{
-        Definition,
-        address_moves::AddressMove,
-        controls::VersionedControls,
-        event::{CatalogEvent, Settings, Start, put_shards, read_address, read_group, read_shards},
-        put_catalog, read_catalog,
-    },
-    codec::{Malformed, Reader, put_text},
+use crate::catalog::{
+    Definition,
+    address_moves::AddressMove,
+    controls::VersionedControls,
+    event::{CatalogEvent, Settings, Start},
 };
 
 /// Bytes before the first event: format, time and count.
 pub(crate) const ENTRY_HEADER_BYTES: usize = 11;
 
-/// Why a leased message returns to its group.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Cause {
-    /// Given back unprocessed, or possibly never received. Does not count as a failed attempt.
-    Released,
-    /// Given back unprocessed by a consumer that cannot process it yet. Does not count as a failed
-    /// attempt.
-    Deferred {
-        /// Pause before the next delivery.
-        delay: Duration,
-    },
-    /// The lease expired before the application began the message. Does not count as a failed
-    /// attempt.
-    Lapsed,
-    /// The lease expired while the application worked on the message.
-    Expired,
-    /// The deadline of a pulled lease has passed. The message is ready again at once.
-    Overdue {
-        /// A pause in place of the failure, if there is no memory for a dead letter.
-        postponement: Option<Duration>,
-    },
-    /// The consumer was lost while the application worked on the message.
-    Lost {
-        /// It worked on other messages too, or may not have begun this one.
-        is_in_doubt: bool,
-    },
-    /// The consumer refused it.
-    Refused {
-        /// Pause before the next delivery. `None`: the default back-off.
-        delay: Option<Duration>,
-    },
+variants! {
+    /// Why a leased message returns to its group.
+    #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+    pub enum Cause {
+        /// Given back unprocessed, or possibly never received. Does not count as a failed attempt.
+        Released = 1,
+        /// Given back unprocessed by a consumer that cannot process it yet. Does not count as a
+        /// failed attempt.
+        Deferred {
+            /// Pause before the next delivery.
+            delay: Duration,
+        } = 2,
+        /// The lease expired before the application began the message. Does not count as a failed
+        /// attempt.
+        Lapsed = 3,
+        /// The lease expired while the application worked on the message.
+        Expired = 4,
+        /// The deadline of a pulled lease has passed. The message is ready again at once.
+        Overdue {
+            /// A pause in place of the failure, if there is no memory for a dead letter.
+            postponement: Option<Duration>,
+        } = 5,
+        /// The consumer was lost while the application worked on the message.
+        Lost {
+            /// It worked on other messages too, or may not have begun this one.
+            is_in_doubt: bool,
+        } = 6,
+        /// The consumer refused it.
+        Refused {
+            /// Pause before the next delivery. `None`: the default back-off.
+            delay: Option<Duration>,
+        } = 7,
+    }
 }
 
 impl Cause {
@@ -90,18 +86,20 @@ impl Cause {
     }
 }
 
-/// One message that returns to its group.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Returned {
-    /// Offset of the message.
-    pub offset: Offset,
-    /// The delivery that ended. If it is not the current one, nothing changes: each return counts
-    /// once.
-    pub attempt: Attempt,
-    /// Why it returns.
-    pub cause: Cause,
-    /// Reason given by the consumer. It is kept if this was the last attempt.
-    pub reason: String,
+record! {
+    /// One message that returns to its group.
+    #[derive(Clone, Debug, PartialEq, Eq)]
+    pub struct Returned {
+        /// Offset of the message.
+        pub offset: Offset,
+        /// The delivery that ended. If it is not the current one, nothing changes: each return
+        /// counts once.
+        pub attempt: Attempt,
+        /// Why it returns.
+        pub cause: Cause,
+        /// Reason given by the consumer. It is kept if this was the last attempt.
+        pub reason: String,
+    }
 }
 
 impl Returned {
@@ -111,259 +109,262 @@ impl Returned {
     }
 }
 
-/// One change of a shard's state.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Event {
-    /// A producer opened a session.
-    Opened {
-        /// Producer of the session.
-        producer: ProducerId,
-        /// Epoch of the producer.
-        epoch: ProducerEpoch,
-        /// Salt of the session.
-        salt: Salt,
-        /// Age of the session when this shard opened it. The node with the producer's connection
-        /// measures it, because clocks of different machines are never compared.
-        age: Duration,
-        /// Producers that the shard may remember. The memory of the nodes can lower it.
-        producers_max: u32,
-    },
-    /// A producer closed its session.
-    Closed {
-        /// Producer of the session.
-        producer: ProducerId,
-        /// Epoch of the producer.
-        epoch: ProducerEpoch,
-    },
-    /// Closes sequences that will never carry a message.
-    Skipped {
-        /// Producer of the sequences.
-        producer: ProducerId,
-        /// Epoch of the producer.
-        epoch: ProducerEpoch,
-        /// First skipped sequence.
-        first: Sequence,
-        /// Last skipped sequence, inclusive.
-        last: Sequence,
-    },
-    /// A batch of sealed messages, one after the other.
-    Published {
-        /// The sealed bytes, a slice of the entry.
-        messages: Bytes,
-        /// Position of the bytes within the entry.
-        at: u32,
-        /// Limit for their deduplication keys.
-        dedup: DedupLimit,
-    },
-    /// The shard created a queue for an address.
-    QueueCreated {
-        /// Address of the queue.
-        address: Address,
-        /// Order of the address in the catalog.
-        order: Order,
-        /// Shards of the address in the catalog.
-        shards: ShardSet,
-        /// Settings of the address in the catalog.
-        settings: Settings,
-        /// Catalog revision of the address.
-        revision: u64,
-    },
-    /// The settings of a queue changed.
-    QueueChanged {
-        /// Address of the queue.
-        address: Address,
-        /// All settings, changed or not.
-        settings: Settings,
-    },
-    /// A queue was removed with its messages.
-    QueueRemoved {
-        /// Address of the queue.
-        address: Address,
-        /// Highest catalog revision to remove. A queue created by a later revision stays.
-        revision: u64,
-    },
-    /// All messages of a queue were deleted.
-    QueuePurged {
-        /// Address of the queue.
-        address: Address,
-    },
-    /// The shard created a group.
-    GroupCreated {
-        /// Address of the queue.
-        address: Address,
-        /// Name of the group.
-        group: GroupName,
-        /// Where the group starts.
-        start: Start,
-        /// Catalog revision of the group.
-        revision: u64,
-    },
-    /// A group was removed.
-    GroupRemoved {
-        /// Address of the queue.
-        address: Address,
-        /// Name of the group.
-        group: GroupName,
-        /// Highest catalog revision to remove. A group created by a later revision stays.
-        revision: u64,
-    },
-    /// A group was moved to another position.
-    GroupRepositioned {
-        /// Address of the queue.
-        address: Address,
-        /// Name of the group.
-        group: GroupName,
-        /// New position.
-        start: Start,
-    },
-    /// Ends the pauses of a group that are over, and leases its first ready messages. The rule that
-    /// selects them belongs to this kind of event: another rule needs another kind.
-    Checkout {
-        /// Address of the queue.
-        address: Address,
-        /// Name of the group.
-        group: GroupName,
-        /// Consumer that gets the messages.
-        holder: Holder,
-        /// Most messages to lease. There may be fewer, or none.
-        max: u32,
-    },
-    /// Like [`Event::Checkout`], but the leases have a deadline and no subscription.
-    Pulled {
-        /// Address of the queue.
-        address: Address,
-        /// Name of the group.
-        group: GroupName,
-        /// The pull, and its limits.
-        take: Take,
-    },
-    /// The holder of a receipt settles its message, or moves the deadline.
-    ReceiptUsed {
-        /// Address of the queue.
-        address: Address,
-        /// Name of the group.
-        group: GroupName,
-        /// The lease. It may have ended.
-        lease: LeaseName,
-        /// What is requested.
-        usage: ReceiptUse,
-    },
-    /// A pushed lease is extended by more than it was granted for. Other extensions are not logged.
-    Prolonged {
-        /// Address of the queue.
-        address: Address,
-        /// Name of the group.
-        group: GroupName,
-        /// The lease. It may have ended.
-        lease: (Offset, Attempt),
-        /// Length of the extension.
-        duration: Duration,
-    },
-    /// Applications have begun to work on leased messages.
-    Begun {
-        /// Address of the queue.
-        address: Address,
-        /// Name of the group.
-        group: GroupName,
-        /// The leases. Those that have ended are ignored.
-        items: Vec<(Offset, Attempt)>,
-    },
-    /// A group settled messages.
-    Settled {
-        /// Address of the queue.
-        address: Address,
-        /// Name of the group.
-        group: GroupName,
-        /// First offset and length of each range.
-        ranges: Vec<(Offset, u32)>,
-    },
-    /// Messages returned to a group for redelivery.
-    Returned {
-        /// Address of the queue.
-        address: Address,
-        /// Name of the group.
-        group: GroupName,
-        /// The messages, each with its cause.
-        items: Vec<Returned>,
-    },
-    /// A group gave up a message.
-    DeadLettered {
-        /// Address of the queue.
-        address: Address,
-        /// Name of the group.
-        group: GroupName,
-        /// Offset of the message.
-        offset: Offset,
-        /// Reason given by the consumer.
-        reason: String,
-    },
-    /// Dead letters return to a group, with as many attempts left as new messages.
-    Redriven {
-        /// Address that the messages were published to.
-        address: Address,
-        /// Group that receives them. `None`: each message returns to the group that gave it up.
-        to_group: Option<GroupName>,
-        /// Offsets in the dead-letter queue, in the order of redelivery.
-        offsets: Vec<Offset>,
-    },
-    /// Dead letters were deleted.
-    DeadLettersPurged {
-        /// Address that the messages were published to.
-        address: Address,
-        /// Offsets in the dead-letter queue.
-        offsets: Vec<Offset>,
-    },
-    /// The delayed messages that are due join the order of their address.
-    Due {
-        /// Address of the queue.
-        address: Address,
-    },
-    /// Expired messages are deleted, or become dead letters.
-    Expired {
-        /// Address of the queue.
-        address: Address,
-        /// The messages. Those that have not expired, or are leased, stay.
-        offsets: Vec<Offset>,
-    },
-    /// Settled messages of a full queue give way.
-    Evicted {
-        /// Address of the queue.
-        address: Address,
-    },
-    /// A message and its dead letters are deleted, unless it is too late.
-    Cancelled(MessageRef),
-    /// A group follows the pause and the limits that the catalog has for it.
-    GroupControlled {
-        /// Address of the queue.
-        address: Address,
-        /// Name of the group.
-        group: GroupName,
-        /// Catalog revision of the group.
-        revision: u64,
-        /// Ignored unless they are newer than those of the group.
-        controls: VersionedControls,
-    },
-    /// One step of the move of an address.
-    Moved {
-        /// The address.
-        address: Address,
-        /// The move.
-        of: AddressMove,
-        /// What this shard does.
-        step: MoveStep,
-    },
-    /// Time passed: messages, producers or deduplication keys can be old enough to remove.
-    Ticked,
-    /// The cluster's time stepped, or its doubts changed. After a step back, the stamp of this
-    /// entry becomes the shard's time although it is earlier.
-    ClockSet {
-        /// Milliseconds by which it stepped ahead; negative: back.
-        step_ms: i64,
-        /// What is in doubt from here on.
-        doubt: Doubt,
-    },
-    /// Of the cluster's own shard.
-    Catalog(CatalogEvent),
+variants! {
+    /// One change of a shard's state.
+    #[derive(Clone, Debug, PartialEq, Eq)]
+    pub enum Event {
+        /// A producer opened a session.
+        Opened {
+            /// Producer of the session.
+            producer: ProducerId,
+            /// Epoch of the producer.
+            epoch: ProducerEpoch,
+            /// Salt of the session.
+            salt: Salt,
+            /// Age of the session when this shard opened it. The node with the producer's
+            /// connection measures it, because clocks of different machines are never compared.
+            age: Duration,
+            /// Producers that the shard may remember. The memory of the nodes can lower it.
+            producers_max: u32,
+        } = 1,
+        /// A producer closed its session.
+        Closed {
+            /// Producer of the session.
+            producer: ProducerId,
+            /// Epoch of the producer.
+            epoch: ProducerEpoch,
+        } = 2,
+        /// Closes sequences that will never carry a message.
+        Skipped {
+            /// Producer of the sequences.
+            producer: ProducerId,
+            /// Epoch of the producer.
+            epoch: ProducerEpoch,
+            /// First skipped sequence.
+            first: Sequence,
+            /// Last skipped sequence, inclusive.
+            last: Sequence,
+        } = 3,
+        /// A batch of sealed messages, one after the other.
+        Published {
+            /// Limit for their deduplication keys.
+            dedup: DedupLimit,
+            /// The sealed bytes, a slice of the entry. They end the encoded event.
+            messages: Bytes,
+            /// Position of the bytes within the entry. [`Entry::read`] sets it.
+            at: u32 = 0,
+        } = 4,
+        /// The shard created a queue for an address.
+        QueueCreated {
+            /// Address of the queue.
+            address: Address,
+            /// Order of the address in the catalog.
+            order: Order,
+            /// Shards of the address in the catalog.
+            shards: ShardSet,
+            /// Settings of the address in the catalog.
+            settings: Settings,
+            /// Catalog revision of the address.
+            revision: u64,
+        } = 5,
+        /// The settings of a queue changed.
+        QueueChanged {
+            /// Address of the queue.
+            address: Address,
+            /// All settings, changed or not.
+            settings: Settings,
+        } = 6,
+        /// A queue was removed with its messages.
+        QueueRemoved {
+            /// Address of the queue.
+            address: Address,
+            /// Highest catalog revision to remove. A queue created by a later revision stays.
+            revision: u64,
+        } = 7,
+        /// All messages of a queue were deleted.
+        QueuePurged {
+            /// Address of the queue.
+            address: Address,
+        } = 8,
+        /// The shard created a group.
+        GroupCreated {
+            /// Address of the queue.
+            address: Address,
+            /// Name of the group.
+            group: GroupName,
+            /// Where the group starts.
+            start: Start,
+            /// Catalog revision of the group.
+            revision: u64,
+        } = 9,
+        /// A group was removed.
+        GroupRemoved {
+            /// Address of the queue.
+            address: Address,
+            /// Name of the group.
+            group: GroupName,
+            /// Highest catalog revision to remove. A group created by a later revision stays.
+            revision: u64,
+        } = 10,
+        /// A group was moved to another position.
+        GroupRepositioned {
+            /// Address of the queue.
+            address: Address,
+            /// Name of the group.
+            group: GroupName,
+            /// New position.
+            start: Start,
+        } = 11,
+        /// Ends the pauses of a group that are over, and leases its first ready messages. The rule
+        /// that selects them belongs to this kind of event: another rule needs another kind.
+        Checkout {
+            /// Address of the queue.
+            address: Address,
+            /// Name of the group.
+            group: GroupName,
+            /// Consumer that gets the messages.
+            holder: Holder,
+            /// Most messages to lease. There may be fewer, or none.
+            max: u32,
+        } = 12,
+        /// Like [`Event::Checkout`], but the leases have a deadline and no subscription.
+        Pulled {
+            /// Address of the queue.
+            address: Address,
+            /// Name of the group.
+            group: GroupName,
+            /// The pull, and its limits.
+            take: Take,
+        } = 13,
+        /// The holder of a receipt settles its message, or moves the deadline.
+        ReceiptUsed {
+            /// Address of the queue.
+            address: Address,
+            /// Name of the group.
+            group: GroupName,
+            /// The lease. It may have ended.
+            lease: LeaseName,
+            /// What is requested.
+            usage: ReceiptUse,
+        } = 14,
+        /// A pushed lease is extended by more than it was granted for. Other extensions are not
+        /// logged.
+        Prolonged {
+            /// Address of the queue.
+            address: Address,
+            /// Name of the group.
+            group: GroupName,
+            /// The lease. It may have ended.
+            lease: (Offset, Attempt),
+            /// Length of the extension.
+            duration: Duration,
+        } = 15,
+        /// Applications have begun to work on leased messages.
+        Begun {
+            /// Address of the queue.
+            address: Address,
+            /// Name of the group.
+            group: GroupName,
+            /// The leases. Those that have ended are ignored.
+            items: Vec<(Offset, Attempt)>,
+        } = 16,
+        /// A group settled messages.
+        Settled {
+            /// Address of the queue.
+            address: Address,
+            /// Name of the group.
+            group: GroupName,
+            /// First offset and length of each range.
+            ranges: Vec<(Offset, u32)>,
+        } = 17,
+        /// Messages returned to a group for redelivery.
+        Returned {
+            /// Address of the queue.
+            address: Address,
+            /// Name of the group.
+            group: GroupName,
+            /// The messages, each with its cause.
+            items: Vec<Returned>,
+        } = 18,
+        /// A group gave up a message.
+        DeadLettered {
+            /// Address of the queue.
+            address: Address,
+            /// Name of the group.
+            group: GroupName,
+            /// Offset of the message.
+            offset: Offset,
+            /// Reason given by the consumer.
+            reason: String,
+        } = 19,
+        /// Dead letters return to a group, with as many attempts left as new messages.
+        Redriven {
+            /// Address that the messages were published to.
+            address: Address,
+            /// Group that receives them. `None`: each message returns to the group that gave it up.
+            to_group: Option<GroupName>,
+            /// Offsets in the dead-letter queue, in the order of redelivery.
+            offsets: Vec<Offset>,
+        } = 20,
+        /// Dead letters were deleted.
+        DeadLettersPurged {
+            /// Address that the messages were published to.
+            address: Address,
+            /// Offsets in the dead-letter queue.
+            offsets: Vec<Offset>,
+        } = 21,
+        /// The delayed messages that are due join the order of their address.
+        Due {
+            /// Address of the queue.
+            address: Address,
+        } = 22,
+        /// Expired messages are deleted, or become dead letters.
+        Expired {
+            /// Address of the queue.
+            address: Address,
+            /// The messages. Those that have not expired, or are leased, stay.
+            offsets: Vec<Offset>,
+        } = 23,
+        /// Settled messages of a full queue give way.
+        Evicted {
+            /// Address of the queue.
+            address: Address,
+        } = 24,
+        /// A message and its dead letters are deleted, unless it is too late.
+        Cancelled(MessageRef) = 25,
+        /// A group follows the pause and the limits that the catalog has for it.
+        GroupControlled {
+            /// Address of the queue.
+            address: Address,
+            /// Name of the group.
+            group: GroupName,
+            /// Catalog revision of the group.
+            revision: u64,
+            /// Ignored unless they are newer than those of the group.
+            controls: VersionedControls,
+        } = 26,
+        /// One step of the move of an address.
+        Moved {
+            /// The address.
+            address: Address,
+            /// The move.
+            of: AddressMove,
+            /// What this shard does.
+            step: MoveStep,
+        } = 27,
+        /// Time passed: messages, producers or deduplication keys can be old enough to remove.
+        Ticked = 28,
+        /// The cluster's time stepped, or its doubts changed. After a step back, the stamp of this
+        /// entry becomes the shard's time although it is earlier.
+        ClockSet {
+            /// Milliseconds by which it stepped ahead; negative: back.
+            step_ms: i64,
+            /// What is in doubt from here on.
+            doubt: Doubt,
+        } = 29,
+        /// Of the cluster's own shard.
+        Catalog(CatalogEvent) = 30,
+    }
 }
 
 impl Event {
@@ -394,9 +395,7 @@ impl Event {
             | Self::GroupControlled { .. } => format::V2,
             Self::GroupCreated { group, .. } if group.has_dots() => format::V2,
             Self::Pulled { take, .. } if take.batches_keys => format::V2,
-            Self::QueueCreated { settings, .. } | Self::QueueChanged { settings, .. } => {
-                settings.format()
-            }
+            Self::QueueCreated { .. } | Self::QueueChanged { .. } => 1,
             Self::Opened { .. }
             | Self::Closed { .. }
             | Self::Skipped { .. }
@@ -420,286 +419,6 @@ impl Event {
             | Self::ClockSet { .. } => 1,
         }
     }
-
-    /// What the encoded event starts with: its number, then the queue and the group that it
-    /// concerns. `None`: catalog events have numbers of their own.
-    fn head(&self) -> Option<(u8, Option<&Address>, Option<&GroupName>)> {
-        Some(match self {
-            Self::Opened { .. } => (1, None, None),
-            Self::Closed { .. } => (2, None, None),
-            Self::Skipped { .. } => (3, None, None),
-            Self::Published { .. } => (4, None, None),
-            Self::QueueCreated { address, .. } => (5, Some(address), None),
-            Self::QueueChanged { address, .. } => (6, Some(address), None),
-            Self::QueueRemoved { address, .. } => (7, Some(address), None),
-            Self::QueuePurged { address } => (8, Some(address), None),
-            Self::GroupCreated { address, group, .. } => (9, Some(address), Some(group)),
-            Self::GroupRemoved { address, group, .. } => (10, Some(address), Some(group)),
-            Self::GroupRepositioned { address, group, .. } => (11, Some(address), Some(group)),
-            Self::Checkout { address, group, .. } => (12, Some(address), Some(group)),
-            Self::Settled { address, group, .. } => (13, Some(address), Some(group)),
-            Self::Returned { address, group, .. } => (14, Some(address), Some(group)),
-            Self::DeadLettered { address, group, .. } => (15, Some(address), Some(group)),
-            Self::Ticked => (16, None, None),
-            Self::Begun { address, group, .. } => (17, Some(address), Some(group)),
-            Self::Prolonged { address, group, .. } => (62, Some(address), Some(group)),
-            Self::Pulled { address, group, take } => {
-                (if take.batches_keys { 106 } else { 60 }, Some(address), Some(group))
-            }
-            Self::ReceiptUsed { address, group, .. } => (61, Some(address), Some(group)),
-            Self::Redriven { address, .. } => (38, Some(address), None),
-            Self::DeadLettersPurged { address, .. } => (39, Some(address), None),
-            Self::Moved { address, .. } => (63, Some(address), None),
-            Self::Due { address } => (100, Some(address), None),
-            Self::Expired { address, .. } => (101, Some(address), None),
-            Self::Evicted { address } => (102, Some(address), None),
-            Self::Cancelled(message) => (103, Some(&message.address), None),
-            Self::GroupControlled { address, group, .. } => (104, Some(address), Some(group)),
-            Self::ClockSet { .. } => (45, None, None),
-            Self::Catalog(_) => return None,
-        })
-    }
-
-    /// Appends the encoded event to `out`.
-    pub fn put(&self, out: &mut Vec<u8>) {
-        if let Some((kind, address, group)) = self.head() {
-            out.push(kind);
-            let names =
-                address.map(Address::as_str).into_iter().chain(group.map(GroupName::as_str));
-            names.for_each(|name| put_text(out, name));
-        }
-        self.put_fields(out);
-    }
-
-    #[expect(clippy::too_many_lines, reason = "a table with one arm for each event")]
-    fn put_fields(&self, out: &mut Vec<u8>) {
-        match self {
-            Self::Opened { producer, epoch, salt, age, producers_max } => {
-                put_producer(out, *producer, *epoch);
-                out.extend_from_slice(&salt.0);
-                put_u64(out, age.as_millis() as u64);
-                out.extend_from_slice(&producers_max.to_be_bytes());
-            }
-            Self::Closed { producer, epoch } => put_producer(out, *producer, *epoch),
-            Self::Skipped { producer, epoch, first, last } => {
-                put_producer(out, *producer, *epoch);
-                put_u64(out, first.0);
-                put_u64(out, last.0);
-            }
-            Self::Published { messages, dedup, .. } => {
-                out.extend_from_slice(&dedup.keys_max.to_be_bytes());
-                out.push(dedup.has_share.into());
-                out.extend_from_slice(&(messages.len() as u32).to_be_bytes());
-                out.extend_from_slice(messages);
-            }
-            Self::QueueCreated { order, shards, settings, revision, .. } => {
-                out.push(order.to_u8());
-                put_shards(out, shards);
-                settings.put(out);
-                put_u64(out, *revision);
-            }
-            Self::QueueChanged { settings, .. } => settings.put(out),
-            Self::QueueRemoved { revision, .. } | Self::GroupRemoved { revision, .. } => {
-                put_u64(out, *revision);
-            }
-            Self::GroupCreated { start, revision, .. } => {
-                start.put(out);
-                put_u64(out, *revision);
-            }
-            Self::GroupRepositioned { start, .. } => start.put(out),
-            Self::Checkout { holder, max, .. } => {
-                put_holder(out, *holder);
-                out.extend_from_slice(&max.to_be_bytes());
-            }
-            Self::Prolonged { lease, duration, .. } => put_prolonged(out, *lease, *duration),
-            Self::Pulled { take, .. } => take.put(out),
-            Self::ReceiptUsed { lease, usage, .. } => {
-                lease.put(out);
-                usage.put(out);
-            }
-            Self::Settled { ranges, .. } => put_ranges(out, ranges),
-            Self::Returned { items, .. } => {
-                out.extend_from_slice(&(items.len() as u16).to_be_bytes());
-                items.iter().for_each(|item| put_returned(out, item));
-            }
-            Self::DeadLettered { offset, reason, .. } => {
-                put_u64(out, offset.0);
-                put_text(out, reason);
-            }
-            Self::ClockSet { step_ms, doubt } => {
-                put_u64(out, *step_ms as u64);
-                doubt.put(out);
-            }
-            Self::Begun { items, .. } => put_leases(out, items),
-            Self::Redriven { to_group, offsets, .. } => {
-                put_text(out, to_group.as_ref().map_or("", GroupName::as_str));
-                put_offsets(out, offsets);
-            }
-            Self::DeadLettersPurged { offsets, .. } | Self::Expired { offsets, .. } => {
-                put_offsets(out, offsets);
-            }
-            Self::Cancelled(MessageRef { id, accepted_as, .. }) => {
-                put_producer(out, id.producer, id.epoch);
-                out.extend_from_slice(&id.shard.0.to_be_bytes());
-                [id.sequence.0, accepted_as.0].into_iter().for_each(|it| put_u64(out, it));
-            }
-            Self::GroupControlled { revision, controls, .. } => {
-                put_u64(out, *revision);
-                controls.put(out);
-            }
-            Self::Moved { of, step, .. } => step.put(*of, out),
-            Self::QueuePurged { .. } | Self::Ticked | Self::Due { .. } | Self::Evicted { .. } => {}
-            Self::Catalog(event) => put_catalog(out, event),
-        }
-    }
-
-    /// Encodes the event on its own, outside an entry.
-    pub fn to_bytes(&self) -> Vec<u8> {
-        let mut out = Vec::new();
-        self.put(&mut out);
-        out
-    }
-
-    /// Decodes an event that was encoded on its own.
-    pub fn from_bytes(bytes: &Bytes) -> Result<Self, Malformed> {
-        let mut reader = Reader::new(bytes);
-        let event = Self::read(&mut reader, bytes)?;
-        reader.end()?;
-        Ok(event)
-    }
-
-    #[expect(clippy::too_many_lines, reason = "a table with one arm for each event")]
-    fn read(reader: &mut Reader<'_>, entry: &Bytes) -> Result<Self, Malformed> {
-        let kind = reader.u8()?;
-        Ok(match kind {
-            1 => {
-                let (producer, epoch) = read_producer(reader)?;
-                Self::Opened {
-                    producer,
-                    epoch,
-                    salt: Salt(reader.array()?),
-                    age: Duration::from_millis(reader.u64()?),
-                    producers_max: reader.u32()?,
-                }
-            }
-            2 => {
-                let (producer, epoch) = read_producer(reader)?;
-                Self::Closed { producer, epoch }
-            }
-            3 => {
-                let (producer, epoch) = read_producer(reader)?;
-                let (first, last) = (Sequence(reader.u64()?), Sequence(reader.u64()?));
-                Self::Skipped { producer, epoch, first, last }
-            }
-            4 => {
-                let dedup = DedupLimit { keys_max: reader.u32()?, has_share: reader.u8()? != 0 };
-                let length = reader.u32()? as usize;
-                let at = reader.position();
-                reader.take(length)?;
-                Self::Published { messages: entry.slice(at..at + length), at: at as u32, dedup }
-            }
-            5 => Self::QueueCreated {
-                address: read_address(reader)?,
-                order: Order::from_u8(reader.u8()?).ok_or(Malformed)?,
-                shards: read_shards(reader)?,
-                settings: Settings::read(reader)?,
-                revision: reader.u64()?,
-            },
-            6 => Self::QueueChanged {
-                address: read_address(reader)?,
-                settings: Settings::read(reader)?,
-            },
-            7 => Self::QueueRemoved { address: read_address(reader)?, revision: reader.u64()? },
-            8 => Self::QueuePurged { address: read_address(reader)? },
-            100 => Self::Due { address: read_address(reader)? },
-            101 => Self::Expired { address: read_address(reader)?, offsets: read_offsets(reader)? },
-            102 => Self::Evicted { address: read_address(reader)? },
-            103 => {
-                let (address, (producer, epoch)) = (read_address(reader)?, read_producer(reader)?);
-                let (shard, sequence) = (ShardId(reader.u32()?), Sequence(reader.u64()?));
-                let id = MessageId { producer, epoch, shard, sequence };
-                Self::Cancelled(MessageRef { id, address, accepted_as: Offset(reader.u64()?) })
-            }
-            9..=15 | 17 | 60..=62 | 104 | 106 => Self::read_of_group(kind, reader)?,
-            16 => Self::Ticked,
-            45 => Self::ClockSet { step_ms: reader.u64()? as i64, doubt: Doubt::read(reader)? },
-            38 => {
-                let address = read_address(reader)?;
-                let to_group = match reader.text()? {
-                    "" => None,
-                    name => Some(GroupName::parse(name).map_err(|_| Malformed)?),
-                };
-                Self::Redriven { address, to_group, offsets: read_offsets(reader)? }
-            }
-            39 => Self::DeadLettersPurged {
-                address: read_address(reader)?,
-                offsets: read_offsets(reader)?,
-            },
-            63 => Self::Moved {
-                address: read_address(reader)?,
-                of: AddressMove::read(reader)?,
-                step: MoveStep::read(reader)?,
-            },
-            _ => Self::Catalog(read_catalog(kind, reader)?),
-        })
-    }
-
-    /// Decodes an event that concerns one group.
-    fn read_of_group(kind: u8, reader: &mut Reader<'_>) -> Result<Self, Malformed> {
-        let (address, group) = read_group(reader)?;
-        Ok(match kind {
-            9 => {
-                let start = Start::read(reader)?;
-                Self::GroupCreated { address, group, start, revision: reader.u64()? }
-            }
-            10 => Self::GroupRemoved { address, group, revision: reader.u64()? },
-            11 => Self::GroupRepositioned { address, group, start: Start::read(reader)? },
-            12 => {
-                Self::Checkout { address, group, holder: read_holder(reader)?, max: reader.u32()? }
-            }
-            13 => {
-                let count = reader.u16()?;
-                let ranges = (0..count).map(|_| Ok((Offset(reader.u64()?), reader.u32()?)));
-                Self::Settled { address, group, ranges: ranges.collect::<Result<_, Malformed>>()? }
-            }
-            14 => {
-                let count = reader.u16()?;
-                let items =
-                    (0..count).map(|_| read_returned(reader)).collect::<Result<_, Malformed>>()?;
-                Self::Returned { address, group, items }
-            }
-            15 => {
-                let (offset, reason) = (Offset(reader.u64()?), reader.text()?.to_owned());
-                Self::DeadLettered { address, group, offset, reason }
-            }
-            17 => {
-                let count = reader.u16()?;
-                let items = (0..count).map(|_| Ok((Offset(reader.u64()?), Attempt(reader.u32()?))));
-                Self::Begun { address, group, items: items.collect::<Result<_, Malformed>>()? }
-            }
-            62 => {
-                let lease = (Offset(reader.u64()?), Attempt(reader.u32()?));
-                let duration = Duration::from_millis(reader.u32()?.into());
-                Self::Prolonged { address, group, lease, duration }
-            }
-            104 => {
-                let (revision, controls) = (reader.u64()?, VersionedControls::read(reader)?);
-                Self::GroupControlled { address, group, revision, controls }
-            }
-            60 | 106 => Self::Pulled { address, group, take: Take::read(reader, kind == 106)? },
-            61 => {
-                let lease = LeaseName {
-                    revision: reader.u64()?,
-                    offset: Offset(reader.u64()?),
-                    checksum: reader.u32()?,
-                    attempt: Attempt(reader.u32()?),
-                    pull: PullId(reader.u128()?),
-                };
-                Self::ReceiptUsed { address, group, lease, usage: ReceiptUse::read(reader)? }
-            }
-            _ => return Err(Malformed),
-        })
-    }
 }
 
 /// A decoded entry.
@@ -717,9 +436,9 @@ impl Entry {
     /// The stamp of an entry, and the doubt if it is an [`Event::ClockSet`], which has an entry of
     /// its own. `None`: it has no stamp.
     pub(crate) fn read_clock(data: &Bytes) -> Option<(WallTime, Option<Doubt>)> {
-        let mut reader = Reader::new(data);
+        let mut reader = Reader::new(data.clone());
         let (_format, time, count) = (reader.u8().ok()?, reader.u64().ok()?, reader.u16().ok()?);
-        let only = (count == 1).then(|| Event::read(&mut reader, data));
+        let only = (count == 1).then(|| Event::read(&mut reader));
         let doubt = match only {
             Some(Ok(Event::ClockSet { doubt, .. })) => Some(doubt),
             _ => None,
@@ -729,13 +448,18 @@ impl Entry {
 
     /// Decodes an entry. Every entry that a shard proposed is readable; an error means that the log
     /// holds something else.
-    pub fn read(data: &Bytes) -> Result<Self, Malformed> {
-        let mut reader = Reader::new(data);
+    pub fn read(data: &Bytes) -> Result<Self, DecodeError> {
+        let mut reader = Reader::new(data.clone());
         let (format, time) = (reader.u8()?, WallTime(reader.u64()?));
         let count = reader.u16()?;
-        let events =
-            (0..count).map(|_| Event::read(&mut reader, data)).collect::<Result<_, Malformed>>()?;
-        reader.skip_extensions()?;
+        let events = reader.list(count.into(), 1, "events", |reader| {
+            let mut event = Event::read(reader)?;
+            if let Event::Published { messages, at, .. } = &mut event {
+                *at = (reader.position() - messages.len()) as u32;
+            }
+            Ok(event)
+        })?;
+        extension::skip(reader.peek())?;
         Ok(Self { format, time, events })
     }
 }
@@ -743,7 +467,7 @@ impl Entry {
 /// Encodes events into one entry.
 #[derive(Debug, Default)]
 pub struct EntryWriter {
-    bytes: Vec<u8>,
+    bytes: BytesMut,
     count: u16,
     /// Bytes to reserve at the first event, because growing the buffer copies its content.
     capacity: usize,
@@ -763,15 +487,16 @@ impl EntryWriter {
         if count == 0 || self.bytes.len() <= bytes_max {
             return None;
         }
-        let mut next = Self { bytes: vec![0; ENTRY_HEADER_BYTES], count: 1, capacity: 0 };
-        next.bytes.extend(self.bytes.drain(before..));
+        let mut next = Self { bytes: BytesMut::zeroed(ENTRY_HEADER_BYTES), count: 1, capacity: 0 };
+        next.bytes.extend_from_slice(&self.bytes[before..]);
+        self.bytes.truncate(before);
         self.count = count;
         Some(std::mem::replace(self, next))
     }
 
     /// An empty writer that reserves a quarter more than this entry's length.
     pub fn next(&self) -> Self {
-        Self { bytes: Vec::new(), count: 0, capacity: self.bytes.len() + self.bytes.len() / 4 }
+        Self { bytes: BytesMut::new(), count: 0, capacity: self.bytes.len() + self.bytes.len() / 4 }
     }
 
     /// Number of events so far.
@@ -786,7 +511,7 @@ impl EntryWriter {
 
     /// Completes the entry with its data format and time stamp, and returns its bytes.
     pub fn finish(self, format: u8, time: WallTime) -> Vec<u8> {
-        let mut bytes = self.bytes;
+        let mut bytes = Vec::from(self.bytes);
         bytes[0] = format;
         bytes[1..9].copy_from_slice(&time.0.to_be_bytes());
         bytes[9..11].copy_from_slice(&self.count.to_be_bytes());
@@ -798,110 +523,13 @@ impl EntryWriter {
     }
 }
 
-fn put_u64(out: &mut Vec<u8>, number: u64) {
-    out.extend_from_slice(&number.to_be_bytes());
-}
-
-fn put_ranges(out: &mut Vec<u8>, ranges: &[(Offset, u32)]) {
-    out.extend_from_slice(&(ranges.len() as u16).to_be_bytes());
-    for (first, count) in ranges {
-        put_u64(out, first.0);
-        out.extend_from_slice(&count.to_be_bytes());
-    }
-}
-
-fn put_leases(out: &mut Vec<u8>, leases: &[(Offset, Attempt)]) {
-    out.extend_from_slice(&(leases.len() as u16).to_be_bytes());
-    for (offset, attempt) in leases {
-        put_u64(out, offset.0);
-        out.extend_from_slice(&attempt.0.to_be_bytes());
-    }
-}
-
-pub(super) fn put_holder(out: &mut Vec<u8>, holder: Holder) {
-    out.extend_from_slice(&holder.consumer.0.to_be_bytes());
-    put_u64(out, holder.order);
-}
-
-pub(super) fn read_holder(reader: &mut Reader<'_>) -> Result<Holder, Malformed> {
-    Ok(Holder { consumer: ConsumerId(reader.u128()?), order: reader.u64()? })
-}
-
-fn put_producer(out: &mut Vec<u8>, producer: ProducerId, epoch: ProducerEpoch) {
-    out.extend_from_slice(&producer.0.to_be_bytes());
-    out.extend_from_slice(&epoch.0.to_be_bytes());
-}
-
-fn read_producer(reader: &mut Reader<'_>) -> Result<(ProducerId, ProducerEpoch), Malformed> {
-    Ok((ProducerId(reader.u128()?), ProducerEpoch(reader.u64()?)))
-}
-
-fn put_offsets(out: &mut Vec<u8>, offsets: &[Offset]) {
-    out.extend_from_slice(&(offsets.len() as u16).to_be_bytes());
-    offsets.iter().for_each(|offset| out.extend_from_slice(&offset.0.to_be_bytes()));
-}
-
-fn read_offsets(reader: &mut Reader<'_>) -> Result<Vec<Offset>, Malformed> {
-    let count = reader.u16()?;
-    (0..count).map(|_| reader.u64().map(Offset)).collect()
-}
-
-fn put_prolonged(out: &mut Vec<u8>, (offset, attempt): (Offset, Attempt), duration: Duration) {
-    put_u64(out, offset.0);
-    out.extend_from_slice(&attempt.0.to_be_bytes());
-    out.extend_from_slice(&(duration.as_millis() as u32).to_be_bytes());
-}
-
-fn put_returned(out: &mut Vec<u8>, item: &Returned) {
-    out.extend_from_slice(&item.offset.0.to_be_bytes());
-    out.extend_from_slice(&item.attempt.0.to_be_bytes());
-    put_cause(out, item.cause);
-    put_text(out, &item.reason);
-}
-
-pub(super) fn put_cause(out: &mut Vec<u8>, cause: Cause) {
-    let (kind, delay) = match cause {
-        Cause::Released => (0, 0),
-        Cause::Expired => (1, 0),
-        Cause::Refused { delay: None } => (2, 0),
-        Cause::Refused { delay: Some(delay) } => (3, delay.as_millis() as u32),
-        Cause::Deferred { delay } => (4, delay.as_millis() as u32),
-        Cause::Lapsed => (5, 0),
-        Cause::Lost { is_in_doubt } => (6 + u8::from(is_in_doubt), 0),
-        Cause::Overdue { postponement: None } => (8, 0),
-        Cause::Overdue { postponement: Some(delay) } => (9, delay.as_millis() as u32),
-    };
-    out.push(kind);
-    out.extend_from_slice(&u32::to_be_bytes(delay));
-}
-
-fn read_returned(reader: &mut Reader<'_>) -> Result<Returned, Malformed> {
-    let offset = Offset(reader.u64()?);
-    let attempt = Attempt(reader.u32()?);
-    Ok(Returned { offset, attempt, cause: read_cause(reader)?, reason: reader.text()?.to_owned() })
-}
-
-pub(super) fn read_cause(reader: &mut Reader<'_>) -> Result<Cause, Malformed> {
-    let kind = reader.u8()?;
-    let delay = Duration::from_millis(u64::from(reader.u32()?));
-    Ok(match kind {
-        0 => Cause::Released,
-        1 => Cause::Expired,
-        2 => Cause::Refused { delay: None },
-        3 => Cause::Refused { delay: Some(delay) },
-        4 => Cause::Deferred { delay },
-        5 => Cause::Lapsed,
-        6 | 7 => Cause::Lost { is_in_doubt: kind == 7 },
-        8 => Cause::Overdue { postponement: None },
-        9 => Cause::Overdue { postponement: Some(delay) },
-        _ => return Err(Malformed),
-    })
-}
-
 #[cfg(test)]
 pub(crate) mod tests {
     use swarmmq_admin::{group::Lifetime, settings::Setting};
-    use swarmmq_protocol::{id::ProducerName, limits::LEASE};
+    use swarmmq_protocol::{
+        id::{ConsumerId, MessageId, ProducerName, PullId},
+        limits::LEASE,
+    };
 
     use super::*;
 
@@ -1088,7 +716,8 @@ pub(crate) mod tests {
         let data = Bytes::from(writer.finish(1, WallTime(123)));
         assert_eq!(Entry::read(&data), Ok(Entry { format: 1, time: WallTime(123), events }));
         let extended = |kind| Entry::read(&[&data[..], &[kind, 0, 0, 0, 1, 9]].concat().into());
-        assert_eq!((extended(127), extended(128)), (Entry::read(&data), Err(Malformed)));
+        assert_eq!(extended(127), Entry::read(&data));
+        assert_eq!(extended(128), Err(DecodeError::Unsupported("extension", 128)));
     }
 
     #[test]
@@ -1113,7 +742,7 @@ pub(crate) mod tests {
         assert!(every_event().iter().all(|event| writer.push(event, usize::MAX).is_none()));
         let data = Bytes::from(writer.finish(1, WallTime(123)));
         for length in 0..data.len() {
-            assert_eq!(Entry::read(&data.slice(..length)), Err(Malformed), "{length} bytes");
+            assert!(Entry::read(&data.slice(..length)).is_err(), "{length} bytes");
         }
     }
 }

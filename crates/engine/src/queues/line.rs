@@ -11,6 +11,7 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
+use swarmmq_codec::record;
 use swarmmq_protocol::{delivery::Priority, id::KeyHash, order::Order, time::WallTime};
 
 use super::{
@@ -18,7 +19,6 @@ use super::{
     index::MessageIndex,
     message::Message,
 };
-use crate::codec::{Malformed, Reader};
 
 /// The line that is served next, while several wait: nine, three and one of thirteen.
 pub(crate) const PATTERN: [Priority; 13] = {
@@ -47,14 +47,16 @@ impl Place {
     }
 }
 
-/// What a group remembers of earlier checkouts. It stays the default in data format 1.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Rotation {
-    /// Place in [`PATTERN`].
-    served: u8,
-    /// Number of times that a key went to the back.
-    count: u64,
-    of_flows: BTreeMap<Flow, (u64, u64)>,
+record! {
+    /// What a group remembers of earlier checkouts. It stays the default in data format 1.
+    #[derive(Clone, Debug, Default, PartialEq, Eq)]
+    pub struct Rotation {
+        /// Place in [`PATTERN`].
+        served: u8 [max PATTERN.len() - 1],
+        /// Number of times that a key went to the back.
+        count: u64,
+        of_flows: BTreeMap<Flow, (u64, u64)>,
+    }
 }
 
 impl Rotation {
@@ -64,27 +66,6 @@ impl Rotation {
 
     pub(super) fn forget_all(&mut self) {
         self.of_flows.clear();
-    }
-
-    pub(super) fn put(&self, out: &mut Vec<u8>) {
-        out.push(self.served);
-        out.extend_from_slice(&self.count.to_be_bytes());
-        out.extend_from_slice(&(self.of_flows.len() as u32).to_be_bytes());
-        for ((key, priority), (position, number)) in &self.of_flows {
-            out.extend_from_slice(&key.0);
-            out.push(priority.to_u8());
-            out.extend_from_slice(&position.to_be_bytes());
-            out.extend_from_slice(&number.to_be_bytes());
-        }
-    }
-
-    pub(super) fn read(r: &mut Reader<'_>) -> Result<Self, Malformed> {
-        let mut rotation = Self { served: r.u8()?, count: r.u64()?, of_flows: BTreeMap::new() };
-        for _ in 0..r.u32()? {
-            let flow = (KeyHash(r.array()?), Priority::from_u8(r.u8()?).ok_or(Malformed)?);
-            rotation.of_flows.insert(flow, (r.u64()?, r.u64()?));
-        }
-        if usize::from(rotation.served) < PATTERN.len() { Ok(rotation) } else { Err(Malformed) }
     }
 }
 

@@ -1,5 +1,7 @@
 //! What a shard knows of a stored message.
 
+use bytes::BufMut;
+use swarmmq_codec::{DecodeError, Reader, Source, put_name, put_text};
 use swarmmq_protocol::{
     delivery::Priority,
     id::{GroupName, KeyHash, Offset},
@@ -7,11 +9,7 @@ use swarmmq_protocol::{
 };
 
 use super::timing::Timing;
-use crate::{
-    catalog::owner::Owner,
-    codec::{Malformed, Reader, put_text},
-    log::Position,
-};
+use crate::{catalog::owner::Owner, log::Position};
 
 /// Where a dead letter comes from and why it was given up.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -97,42 +95,42 @@ impl Message {
     }
 
     /// Appends a byte of flags, and the optional fields that it names.
-    pub(super) fn put_details(&self, out: &mut Vec<u8>, offset: u64, with_fingerprint: bool) {
+    pub(super) fn put_details(&self, out: &mut impl BufMut, offset: u64, with_fingerprint: bool) {
         let moved = self.accepted_as.0 != offset;
         // All flags after the third are 0 in data format 1.
         let has_id = with_fingerprint && self.fingerprint != 0;
         let present =
             [self.key.is_some(), self.dead.is_some(), moved, self.timing.is_some(), has_id];
         let flags = present.iter().enumerate().map(|(bit, set)| u8::from(*set) << bit).sum::<u8>();
-        out.push(flags | self.priority.to_u8() << 5);
+        out.put_u8(flags | self.priority.to_u8() << 5);
         if let Some(key) = self.key {
-            out.extend_from_slice(&key.0);
+            out.put_slice(&key.0);
         }
         if let Some(dead) = &self.dead {
-            put_text(out, dead.group.as_str());
-            out.extend_from_slice(&dead.origin.0.to_be_bytes());
+            put_name(out, dead.group.as_str());
+            out.put_slice(&dead.origin.0.to_be_bytes());
             put_text(out, &dead.reason);
-            out.extend_from_slice(&dead.attempts.to_be_bytes());
-            out.extend_from_slice(&dead.at.0.to_be_bytes());
+            out.put_slice(&dead.attempts.to_be_bytes());
+            out.put_slice(&dead.at.0.to_be_bytes());
         }
         if moved {
-            out.extend_from_slice(&self.accepted_as.0.to_be_bytes());
+            out.put_slice(&self.accepted_as.0.to_be_bytes());
         }
         self.timing.iter().for_each(|timing| timing.put(out));
         if has_id {
-            out.extend_from_slice(&self.fingerprint.to_be_bytes());
+            out.put_slice(&self.fingerprint.to_be_bytes());
         }
     }
 
     /// Adds what [`Message::put_details`] has written to a plain message.
-    pub(super) fn read_details(&mut self, r: &mut Reader<'_>) -> Result<(), Malformed> {
+    pub(super) fn read_details(&mut self, r: &mut Reader<impl Source>) -> Result<(), DecodeError> {
         let flags = r.u8()?;
         if flags & 1 != 0 {
             self.key = Some(KeyHash(r.array()?));
         }
         if flags & 2 != 0 {
-            let group = GroupName::parse(r.text()?).map_err(|_| Malformed)?;
-            let (origin, reason) = (Offset(r.u64()?), r.text()?.to_owned());
+            let group = r.name_as("group", |text| GroupName::parse(text).ok())?;
+            let (origin, reason) = (Offset(r.u64()?), r.text("reason")?);
             let (attempts, at) = (r.u32()?, WallTime(r.u64()?));
             self.dead = Some(Box::new(DeadLetter { group, origin, reason, attempts, at }));
         }
@@ -145,7 +143,7 @@ impl Message {
         if flags & 16 != 0 {
             self.fingerprint = r.u64()?;
         }
-        self.priority = Priority::from_u8(flags >> 5).ok_or(Malformed)?;
+        self.priority = Priority::from_u8(flags >> 5).ok_or(DecodeError::Invalid("priority"))?;
         Ok(())
     }
 

@@ -4,6 +4,7 @@
 //! [`Barrier`]s keep the order of each group across both. The leaders propose these steps
 //! (`leader/moves.rs`). Each step can be repeated, and one of an earlier move changes nothing.
 
+use swarmmq_codec::{record, variants};
 use swarmmq_protocol::{
     error::Code,
     id::{Address, DedupHash, GroupName, Offset},
@@ -19,53 +20,58 @@ use super::{
 };
 use crate::{
     bug::Bug,
-    catalog::{address_moves::AddressMove, event::read_address, owner::Owner},
-    codec::{Malformed, Reader, put_text},
+    catalog::{address_moves::AddressMove, owner::Owner},
     outcome::Outcome,
 };
 
 /// Deduplication keys in one event: 240 KiB.
 const KEYS_PER_STEP: usize = 8192;
 
-/// What the latest move of its address has made of a queue.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Stage {
-    /// In the old shard: it takes no new message.
-    Closed,
-    /// In the new shard: it takes none yet. Keys below this offset of the old shard are copied.
-    Copying(u64),
-    /// In the new shard. Offsets below this one belong to copied keys, or to an earlier stay.
-    Open(u64),
+variants! {
+    /// What the latest move of its address has made of a queue.
+    #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+    pub enum Stage {
+        /// In the old shard: it takes no new message.
+        Closed = 1,
+        /// In the new shard: it takes none yet. Keys below this offset of the old shard are copied.
+        Copying(u64) = 2,
+        /// In the new shard. Offsets below this one belong to copied keys, or to an earlier stay.
+        Open(u64) = 3,
+    }
 }
 
-/// Deduplication keys on their way to the new shard, oldest first.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Keys {
-    /// Offset in the old shard at which they begin.
-    pub from_offset: u64,
-    /// Where the next ones begin. `None`: these are the last.
-    pub next_offset: Option<u64>,
-    /// Time of the old shard.
-    pub time: WallTime,
-    /// When each was taken, and by whom.
-    pub keys: Vec<(WallTime, DedupHash, Owner)>,
+record! {
+    /// Deduplication keys on their way to the new shard, oldest first.
+    #[derive(Clone, Debug, PartialEq, Eq)]
+    pub struct Keys {
+        /// Offset in the old shard at which they begin.
+        pub from_offset: u64,
+        /// Where the next ones begin. `None`: these are the last.
+        pub next_offset: Option<u64>,
+        /// Time of the old shard.
+        pub time: WallTime,
+        /// When each was taken, and by whom.
+        pub keys: Vec<(WallTime, DedupHash, Owner)>,
+    }
 }
 
-/// One step of a move in one shard.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum MoveStep {
-    /// In the old shard: the cut.
-    Close,
-    /// In the new shard: remembers keys. The last ones open the queue.
-    Copy(Keys),
-    /// In the new shard: messages were redriven to the group in the old one, at positions below
-    /// this. They come before all that is stored here from now on.
-    Redriven(GroupName, u64),
-    /// In the old shard: the group may lease what lies below this position. Refused with
-    /// [`Code::Busy`] unless the group has nothing to do there afterwards.
-    Release(GroupName, u64),
-    /// In the new shard: lifts the barrier with this number.
-    Pass(GroupName, u64),
+variants! {
+    /// One step of a move in one shard.
+    #[derive(Clone, Debug, PartialEq, Eq)]
+    pub enum MoveStep {
+        /// In the old shard: the cut.
+        Close = 1,
+        /// In the new shard: remembers keys. The last ones open the queue.
+        Copy(Keys) = 2,
+        /// In the new shard: messages were redriven to the group in the old one, at positions below
+        /// this. They come before all that is stored here from now on.
+        Redriven(GroupName, u64) = 3,
+        /// In the old shard: the group may lease what lies below this position. Refused with
+        /// [`Code::Busy`] unless the group has nothing to do there afterwards.
+        Release(GroupName, u64) = 4,
+        /// In the new shard: lifts the barrier with this number.
+        Pass(GroupName, u64) = 5,
+    }
 }
 
 impl Queue {
@@ -224,106 +230,11 @@ impl State {
         let keys = all.by_ref().take(KEYS_PER_STEP).map(|it| (it.at, it.key, it.owner)).collect();
         Keys { from_offset, next_offset: all.next().map(|it| it.offset.0), time: self.time, keys }
     }
-
-    /// What snapshots store about moves. `None`: no address has moved.
-    pub(super) fn moves_to_bytes(&self) -> Option<Vec<u8>> {
-        let moved = self.queues.values().filter_map(|queue| Some((queue, queue.moved?)));
-        let mut out = Vec::new();
-        self.catalog.put_moves(&mut out);
-        for (queue, (of, stage)) in moved.clone() {
-            put_text(&mut out, queue.address.as_str());
-            of.put(&mut out);
-            let (kind, offset) = match stage {
-                Stage::Closed => (0, 0),
-                Stage::Copying(offset) => (1, offset),
-                Stage::Open(offset) => (2, offset),
-            };
-            out.push(kind);
-            out.extend_from_slice(&offset.to_be_bytes());
-            for Group { barriers, .. } in queue.groups.values().map(AsRef::as_ref) {
-                out.extend_from_slice(&(barriers.len() as u32).to_be_bytes());
-                let numbers = barriers.iter().flat_map(|it| [it.number, it.position, it.until]);
-                numbers.for_each(|number| out.extend_from_slice(&number.to_be_bytes()));
-            }
-        }
-        (moved.count() > 0 || !self.catalog.moves.is_empty()).then_some(out)
-    }
-
-    /// Reverses [`State::moves_to_bytes`], after all else is read.
-    pub(super) fn read_moves(&mut self, bytes: &[u8]) -> Result<(), Malformed> {
-        let r = &mut Reader::new(bytes);
-        self.catalog.read_moves(r)?;
-        while !r.is_empty() {
-            let queue = self.queues.get_mut(&read_address(r)?).ok_or(Malformed)?;
-            let of = AddressMove::read(r)?;
-            let stage = match (r.u8()?, r.u64()?) {
-                (0, 0) => Stage::Closed,
-                (1, offset) => Stage::Copying(offset),
-                (2, offset) => Stage::Open(offset),
-                _ => return Err(Malformed),
-            };
-            queue.moved = Some((of, stage));
-            for group in queue.groups.values_mut() {
-                for _ in 0..r.u32()? {
-                    let (number, position, until) = (r.u64()?, r.u64()?, r.u64()?);
-                    group.barriers.push_back(Barrier { number, position, until });
-                }
-            }
-        }
-        Ok(())
-    }
-}
-
-impl MoveStep {
-    /// Appends the move, then this step of it.
-    pub(super) fn put(&self, of: AddressMove, out: &mut Vec<u8>) {
-        of.put(out);
-        let (kind, name, number) = match self {
-            Self::Close => return out.push(0),
-            Self::Copy(Keys { from_offset, next_offset, time, keys }) => {
-                out.push(1);
-                for number in [*from_offset, next_offset.unwrap_or(u64::MAX), time.0] {
-                    out.extend_from_slice(&number.to_be_bytes());
-                }
-                out.extend_from_slice(&(keys.len() as u16).to_be_bytes());
-                for (at, key, owner) in keys {
-                    out.extend_from_slice(&at.0.to_be_bytes());
-                    out.extend_from_slice(&key.0);
-                    out.extend_from_slice(&owner.0);
-                }
-                return;
-            }
-            Self::Redriven(name, until) => (2, name, until),
-            Self::Release(name, until) => (3, name, until),
-            Self::Pass(name, number) => (4, name, number),
-        };
-        out.push(kind);
-        put_text(out, name.as_str());
-        out.extend_from_slice(&number.to_be_bytes());
-    }
-
-    pub(super) fn read(r: &mut Reader<'_>) -> Result<Self, Malformed> {
-        let of_group = match r.u8()? {
-            0 => return Ok(Self::Close),
-            1 => {
-                let (from_offset, next, time) = (r.u64()?, r.u64()?, WallTime(r.u64()?));
-                let keys = (0..r.u16()?)
-                    .map(|_| Ok((WallTime(r.u64()?), DedupHash(r.array()?), Owner(r.array()?))))
-                    .collect::<Result<_, Malformed>>()?;
-                let next_offset = (next != u64::MAX).then_some(next);
-                return Ok(Self::Copy(Keys { from_offset, next_offset, time, keys }));
-            }
-            2 => Self::Redriven,
-            3 => Self::Release,
-            4 => Self::Pass,
-            _ => return Err(Malformed),
-        };
-        Ok(of_group(GroupName::parse(r.text()?).map_err(|_| Malformed)?, r.u64()?))
-    }
 }
 
 #[cfg(test)]
 mod tests {
+    use swarmmq_codec::Field;
     use swarmmq_protocol::{id::ShardId, limits::DEDUP_WINDOW, order::Order};
 
     use super::*;
@@ -357,7 +268,7 @@ mod tests {
     /// Applies a step after a round trip through its encoding, and the state through a snapshot.
     fn step(state: &mut State, of: AddressMove, step: MoveStep) -> Outcome {
         let event = Event::Moved { address: names().0, of, step };
-        assert_eq!(Event::from_bytes(&event.to_bytes().into()).as_ref(), Ok(&event));
+        assert_eq!(Event::from_bytes(event.to_bytes()).as_ref(), Ok(&event));
         let outcome = state.apply(NOW, NOWHERE, &event);
         assert_eq!(State::read(&state.to_bytes(), Bugs::NONE).unwrap().queues, state.queues);
         outcome

@@ -5,6 +5,7 @@
 
 use std::time::Duration;
 
+use swarmmq_codec::{record, variants};
 use swarmmq_protocol::{
     error::Code,
     frame::{LeaseName, SettleAction, SettleReceipt},
@@ -14,79 +15,58 @@ use swarmmq_protocol::{
 
 use super::{
     consumer_group::{Lease, Tenure},
-    event::{Cause, Event, Returned, put_cause, read_cause},
+    event::{Cause, Event, Returned},
     leases::deadline,
     line::Rule,
     state::State,
 };
-use crate::{
-    bug::Bug,
-    codec::{Malformed, Reader, put_text},
-    outcome::Outcome,
-};
+use crate::{bug::Bug, outcome::Outcome};
 
-/// What one pull wants from one shard.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Take {
-    /// Names the pull.
-    pub pull: PullId,
-    /// Node that has the client's connection.
-    pub gateway: NodeId,
-    /// Most messages.
-    pub messages_max: u32,
-    /// Most sealed bytes.
-    pub bytes_max: u32,
-    /// Length of the leases.
-    pub lease: Duration,
-    /// With order `key`: the first message of a key brings those behind it along. The kind of the
-    /// event stores it.
-    pub batches_keys: bool,
-}
-
-impl Take {
-    pub(crate) fn put(&self, out: &mut Vec<u8>) {
-        out.extend_from_slice(&self.pull.0.to_be_bytes());
-        out.extend_from_slice(&self.gateway.0.to_be_bytes());
-        for number in [self.messages_max, self.bytes_max, self.lease.as_millis() as u32] {
-            out.extend_from_slice(&number.to_be_bytes());
-        }
-    }
-
-    pub(crate) fn read(reader: &mut Reader<'_>, batches_keys: bool) -> Result<Self, Malformed> {
-        Ok(Self {
-            batches_keys,
-            pull: PullId(reader.u128()?),
-            gateway: NodeId(reader.u16()?),
-            messages_max: reader.u32()?,
-            bytes_max: reader.u32()?,
-            lease: Duration::from_millis(reader.u32()?.into()),
-        })
+record! {
+    /// What one pull wants from one shard.
+    #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+    pub struct Take {
+        /// Names the pull.
+        pub pull: PullId,
+        /// Node that has the client's connection.
+        pub gateway: NodeId,
+        /// Most messages.
+        pub messages_max: u32,
+        /// Most sealed bytes.
+        pub bytes_max: u32,
+        /// Length of the leases.
+        pub lease: Duration,
+        /// With order `key`: the first message of a key brings those behind it along. The kind of
+        /// the event stores it.
+        pub batches_keys: bool,
     }
 }
 
-/// What the holder of a receipt requests.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum ReceiptUse {
-    /// The message is processed.
-    Ack {
-        /// It also counts after the lease, unless the message has another one.
-        is_late: bool,
-    },
-    /// The message returns to its group, with the consumer's reason.
-    Return(Cause, String),
-    /// The group gives the message up, for this reason.
-    DeadLetter(String),
-    /// The gateway could not pass the receipt on. The message returns without a failure, unless a
-    /// repetition of the pull may have reached the client. So does the rest of a batch of its key,
-    /// of which a later repetition must not find a part.
-    Abandon,
-    /// The lease ends at another time.
-    Reschedule {
-        /// Its length from now on.
-        duration: Duration,
-        /// Longest time from its start to its end.
-        total_max: Duration,
-    },
+variants! {
+    /// What the holder of a receipt requests.
+    #[derive(Clone, Debug, PartialEq, Eq)]
+    pub enum ReceiptUse {
+        /// The message is processed.
+        Ack {
+            /// It also counts after the lease, unless the message has another one.
+            is_late: bool,
+        } = 1,
+        /// The message returns to its group, with the consumer's reason.
+        Return(Cause, String) = 2,
+        /// The group gives the message up, for this reason.
+        DeadLetter(String) = 3,
+        /// The gateway could not pass the receipt on. The message returns without a failure, unless
+        /// a repetition of the pull may have reached the client. So does the rest of a batch of its
+        /// key, of which a later repetition must not find a part.
+        Abandon = 4,
+        /// The lease ends at another time.
+        Reschedule {
+            /// Its length from now on.
+            duration: Duration,
+            /// Longest time from its start to its end.
+            total_max: Duration,
+        } = 5,
+    }
 }
 
 impl ReceiptUse {
@@ -104,42 +84,6 @@ impl ReceiptUse {
             }
             SettleAction::DeadLetter => Self::Return(Cause::Refused { delay: None }, reason),
         }
-    }
-
-    pub(crate) fn put(&self, out: &mut Vec<u8>) {
-        match self {
-            Self::Ack { is_late } => out.push((*is_late).into()),
-            Self::Return(cause, reason) => {
-                out.push(2);
-                put_cause(out, *cause);
-                put_text(out, reason);
-            }
-            Self::DeadLetter(reason) => {
-                out.push(3);
-                put_text(out, reason);
-            }
-            Self::Abandon => out.push(5),
-            Self::Reschedule { duration, total_max } => {
-                out.push(4);
-                out.extend_from_slice(&(duration.as_millis() as u32).to_be_bytes());
-                out.extend_from_slice(&(total_max.as_millis() as u32).to_be_bytes());
-            }
-        }
-    }
-
-    pub(crate) fn read(reader: &mut Reader<'_>) -> Result<Self, Malformed> {
-        let millis = |millis: u32| Duration::from_millis(millis.into());
-        Ok(match reader.u8()? {
-            kind @ (0 | 1) => Self::Ack { is_late: kind == 1 },
-            2 => Self::Return(read_cause(reader)?, reader.text()?.to_owned()),
-            3 => Self::DeadLetter(reader.text()?.to_owned()),
-            4 => Self::Reschedule {
-                duration: millis(reader.u32()?),
-                total_max: millis(reader.u32()?),
-            },
-            5 => Self::Abandon,
-            _ => return Err(Malformed),
-        })
     }
 }
 

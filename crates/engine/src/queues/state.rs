@@ -12,6 +12,7 @@ use std::{
 };
 
 use swarmmq_admin::format;
+use swarmmq_codec::record;
 use swarmmq_protocol::{
     envelope::{self, HeaderView},
     error::Code,
@@ -879,14 +880,16 @@ fn extend_runs(runs: &mut Vec<PlacedRun>, placed: Placed) {
     runs.push(PlacedRun { count: 1, placed });
 }
 
-/// Identifies a message between replicas.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct MessageName {
-    /// Address of its queue.
-    pub address: Address,
-    /// Offset in that queue.
-    pub offset: u64,
-    /// Offset at which the shard accepted it. It stays the same when the message is dead-lettered
-    /// or redriven.
-    pub accepted_as: Offset,
+record! {
+    /// Identifies a message between replicas.
+    #[derive(Clone, Debug, PartialEq, Eq)]
+    pub struct MessageName {
+        /// Address of its queue.
+        pub address: Address,
+        /// Offset in that queue.
+        pub offset: u64,
+        /// Offset at which the shard accepted it. It stays the same when the message is
+        /// dead-lettered or redriven.
+        pub accepted_as: Offset,
+    }
 }

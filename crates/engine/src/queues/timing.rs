@@ -10,10 +10,12 @@ use std::{
     time::Duration,
 };
 
+use bytes::BufMut;
 use swarmmq_admin::{
     format,
     message::{GroupProgress, MessageRef, MessageSearch, MessageState, StoredMessage},
 };
+use swarmmq_codec::{DecodeError, Reader, Source};
 use swarmmq_protocol::{
     delivery::Due,
     envelope::HeaderView,
@@ -30,12 +32,7 @@ use super::{
     queue::Queue,
     state::State,
 };
-use crate::{
-    bug::Bug,
-    catalog::owner::Owner,
-    codec::{Malformed, Reader},
-    outcome::Outcome,
-};
+use crate::{bug::Bug, catalog::owner::Owner, outcome::Outcome};
 
 /// Messages that one event makes due, or lets expire.
 pub(crate) const BATCH_MAX: usize = 4096;
@@ -66,16 +63,16 @@ pub struct Timing {
 }
 
 impl Timing {
-    pub(super) fn put(&self, out: &mut Vec<u8>) {
+    pub(super) fn put(&self, out: &mut impl BufMut) {
         let [due_at, expires_at] = [self.due_at, self.expires_at].map(|at| at.map(|it| it.0));
         for number in [Some(self.set_at.0), due_at, expires_at, self.ready_as] {
-            out.extend_from_slice(&number.unwrap_or(0).to_be_bytes());
+            out.put_slice(&number.unwrap_or(0).to_be_bytes());
         }
-        out.push(self.is_absolute.into());
+        out.put_u8(self.is_absolute.into());
     }
 
     /// None of the optional numbers can be 0: each follows a stamp or an offset.
-    pub(super) fn read(r: &mut Reader<'_>) -> Result<Self, Malformed> {
+    pub(super) fn read(r: &mut Reader<impl Source>) -> Result<Self, DecodeError> {
         let set_at = WallTime(r.u64()?);
         let [due_at, expires_at, ready_as] =
             [r.u64()?, r.u64()?, r.u64()?].map(|it| (it > 0).then_some(it));

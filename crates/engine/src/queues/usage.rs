@@ -9,6 +9,7 @@ use std::{
     time::Duration,
 };
 
+use swarmmq_codec::record;
 use swarmmq_protocol::{
     error::Code,
     id::{GroupName, Offset},
@@ -45,13 +46,15 @@ const IN_WORK_MIN: usize = 4096;
 /// Pause of a message that cannot become a dead letter for lack of memory.
 const POSTPONEMENT: Duration = Duration::from_secs(60);
 
-/// What messages and deduplication keys take.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Usage {
-    /// Memory of the index on one replica.
-    pub memory_bytes: u64,
-    /// Sealed bytes of the messages.
-    pub stored_bytes: u64,
+record! {
+    /// What messages and deduplication keys take.
+    #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+    pub struct Usage {
+        /// Memory of the index on one replica.
+        pub memory_bytes: u64,
+        /// Sealed bytes of the messages.
+        pub stored_bytes: u64,
+    }
 }
 
 impl Usage {

@@ -17,6 +17,7 @@ use raft::{
     Config, ProgressState, RawNode, SnapshotStatus, StateRole, Storage,
     eraftpb::{ConfState, Entry, HardState},
 };
+use swarmmq_codec::{DecodeError, Field, Reader};
 use swarmmq_protocol::{id::Term, split_mix::mix};
 
 use super::{
@@ -26,7 +27,6 @@ use super::{
 };
 use crate::{
     bug::{Bug, Bugs},
-    codec::{Malformed, Reader},
     wire::consensus::{Message, MessageKind, SnapshotMark},
 };
 
@@ -74,7 +74,7 @@ impl Hard {
     }
 
     /// Decodes a hard state from the log.
-    pub fn read(reader: &mut Reader<'_>) -> Result<Self, Malformed> {
+    pub fn read(reader: &mut Reader<&[u8]>) -> Result<Self, DecodeError> {
         Ok(Self { term: reader.u64()?, vote: reader.u64()?, commit: reader.u64()? })
     }
 }

@@ -8,16 +8,18 @@
 //!
 //! Source: Alagappan et al., "Protocol-Aware Recovery for Consensus-Based Storage", FAST 2018.
 
-use crate::codec::{Malformed, Reader};
+use swarmmq_codec::record;
 
-/// Index and term of every entry above the latest snapshot.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Identifiers {
-    /// Index and term of the latest entry in the snapshot on disk.
-    base: (u64, u64),
-    /// First index and term of each term above the snapshot.
-    terms: Vec<(u64, u64)>,
-    last: u64,
+record! {
+    /// Index and term of every entry above the latest snapshot.
+    #[derive(Clone, Debug, Default, PartialEq, Eq)]
+    pub struct Identifiers {
+        /// Index and term of the latest entry in the snapshot on disk.
+        base: (u64, u64),
+        /// First index and term of each term above the snapshot.
+        terms: Vec<(u64, u64)>,
+        last: u64,
+    }
 }
 
 impl Identifiers {
@@ -71,33 +73,12 @@ impl Identifiers {
             first.0 = first.0.max(next);
         }
     }
-
-    /// Appends the encoded identifiers to `out`.
-    pub fn put(&self, out: &mut Vec<u8>) {
-        let numbers = [self.base.0, self.base.1, self.last];
-        numbers.iter().for_each(|number| out.extend_from_slice(&number.to_be_bytes()));
-        out.extend_from_slice(&(self.terms.len() as u32).to_be_bytes());
-        for number in self.terms.iter().flat_map(|(first, term)| [first, term]) {
-            out.extend_from_slice(&number.to_be_bytes());
-        }
-    }
-
-    /// Decodes identifiers.
-    pub fn read(reader: &mut Reader<'_>) -> Result<Self, Malformed> {
-        let (base, last) = ((reader.u64()?, reader.u64()?), reader.u64()?);
-        let count = reader.u32()?;
-        // Grows while reading: a wrong count allocates no memory in advance.
-        let mut terms = Vec::new();
-        for _ in 0..count {
-            terms.push((reader.u64()?, reader.u64()?));
-        }
-        Ok(Self { base, terms, last })
-    }
 }
 
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;
+    use swarmmq_codec::Field;
 
     use super::*;
 
@@ -136,10 +117,7 @@ mod tests {
                 }
                 prop_assert_eq!(identifiers.term(base.0), None);
                 prop_assert_eq!(identifiers.term(identifiers.last() + 1), None);
-                let mut bytes = Vec::new();
-                identifiers.put(&mut bytes);
-                prop_assert_eq!(Identifiers::read(&mut Reader::new(&bytes)), Ok(identifiers.clone()));
-                prop_assert!(Identifiers::read(&mut Reader::new(&bytes[1..])).is_err());
+                prop_assert_eq!(Identifiers::from_bytes(identifiers.to_bytes()), Ok(identifiers.clone()));
             }
         }
     }

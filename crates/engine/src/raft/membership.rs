@@ -1,16 +1,18 @@
 //! Voters and learners of a consensus group, and the single steps that change them.
 
+use swarmmq_codec::{record, variants};
 use swarmmq_protocol::id::NodeId;
 
-use crate::codec::{Malformed, Reader};
-
-/// The replicas of a consensus group by id, in ascending order. Only committed entries change them.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Membership {
-    /// Replicas that vote.
-    pub voters: Vec<u64>,
-    /// Replicas that store entries without a vote, usually before they become voters.
-    pub learners: Vec<u64>,
+record! {
+    /// The replicas of a consensus group by id, in ascending order. Only committed entries change
+    /// them.
+    #[derive(Clone, Debug, Default, PartialEq, Eq)]
+    pub struct Membership {
+        /// Replicas that vote.
+        pub voters: Vec<u64>,
+        /// Replicas that store entries without a vote, usually before they become voters.
+        pub learners: Vec<u64>,
+    }
 }
 
 impl Membership {
@@ -65,42 +67,16 @@ impl Membership {
     }
 }
 
-/// One step from one membership to the next.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Change {
-    /// Adds a replica as learner, or demotes a voter.
-    AddLearner(u64),
-    /// Makes a learner a voter.
-    Promote(u64),
-    /// Removes a replica.
-    Remove(u64),
-}
-
-impl Change {
-    /// Encodes the change for the log.
-    pub fn to_bytes(self) -> [u8; 9] {
-        let (kind, replica) = match self {
-            Self::AddLearner(replica) => (1, replica),
-            Self::Promote(replica) => (2, replica),
-            Self::Remove(replica) => (3, replica),
-        };
-        let mut bytes = [kind; 9];
-        bytes[1..].copy_from_slice(&u64::to_be_bytes(replica));
-        bytes
-    }
-
-    /// Decodes a change from the log.
-    pub fn read(bytes: &[u8]) -> Result<Self, Malformed> {
-        let mut reader = Reader::new(bytes);
-        let kind = reader.u8()?;
-        let replica = reader.u64()?;
-        reader.end()?;
-        match kind {
-            1 => Ok(Self::AddLearner(replica)),
-            2 => Ok(Self::Promote(replica)),
-            3 => Ok(Self::Remove(replica)),
-            _ => Err(Malformed),
-        }
+variants! {
+    /// One step from one membership to the next.
+    #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+    pub enum Change {
+        /// Adds a replica as learner, or demotes a voter.
+        AddLearner(u64) = 1,
+        /// Makes a learner a voter.
+        Promote(u64) = 2,
+        /// Removes a replica.
+        Remove(u64) = 3,
     }
 }
 

@@ -7,6 +7,7 @@ use std::{
 };
 
 use bytes::{Bytes, BytesMut};
+use swarmmq_codec::record;
 use swarmmq_protocol::{id::NodeId, time::Instant};
 
 /// Bytes in one part. Small in tests, so that small snapshots have several parts.
@@ -18,20 +19,22 @@ const SILENCE_MAX: Duration = Duration::from_secs(5);
 /// Largest snapshot, in bytes: far more than the limits on producers, addresses and backlog allow.
 const SNAPSHOT_BYTES_MAX: usize = 4 << 30;
 
-/// One part of a snapshot.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct SnapshotPart {
-    /// Index of the snapshot. With the term it identifies the transfer, so that parts of two are
-    /// never mixed.
-    pub index: u64,
-    /// Term of that index.
-    pub term: u64,
-    /// Number of this part, from 0.
-    pub part: u32,
-    /// Total number of parts.
-    pub parts: u32,
-    /// Bytes of this part.
-    pub bytes: Bytes,
+record! {
+    /// One part of a snapshot.
+    #[derive(Clone, Debug, PartialEq, Eq)]
+    pub struct SnapshotPart {
+        /// Index of the snapshot. With the term it identifies the transfer, so that parts of two
+        /// are never mixed.
+        pub index: u64,
+        /// Term of that index.
+        pub term: u64,
+        /// Number of this part, from 0.
+        pub part: u32,
+        /// Total number of parts.
+        pub parts: u32,
+        /// Bytes of this part.
+        pub bytes: Bytes,
+    }
 }
 
 /// The snapshots that this replica is sending, by receiving node.

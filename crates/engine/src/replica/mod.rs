@@ -34,6 +34,7 @@ use std::{collections::BTreeMap, time::Duration};
 
 use bytes::Bytes;
 use swarmmq_admin::{history::Body, settings::ClusterSettings};
+use swarmmq_codec::variants;
 use swarmmq_protocol::{
     error::{Code, Outcome as MessageOutcome},
     id::{
@@ -62,7 +63,6 @@ use self::{
 };
 use crate::{
     bug::{Bug, Bugs},
-    encoding::Trailing,
     latency::Latency,
     log::{Position, Writer},
     outcome::{Outcome, Placed, PlacedRun},
@@ -91,30 +91,33 @@ pub const ENTRY_BYTES_MAX: usize = 1 << 20;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Ticket(pub u64);
 
-/// Result of a request to a shard.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Response {
-    /// Committed, with this outcome.
-    Committed(Outcome),
-    /// Certainly not done.
-    Refused(Code),
-    /// Possibly done: the shard lost leadership or its log before the entry was committed.
-    Unknown(Code),
-    /// The consumer has joined its group.
-    Joined {
-        /// Term of the leader that delivers to it.
-        term: Term,
-        /// Messages that the consumer reported as held but has no lease on any more.
-        lost: Vec<Offset>,
-    },
-    /// Outcome of each settlement in a list, with an error code where it failed.
-    Settled(Vec<(MessageOutcome, Option<Code>)>),
-    /// Messages that a pull could take.
-    Offered(Offer),
-    /// Messages that a pull has leased. From data format 2 on, also when attempt 1 of each began.
-    Taken(Vec<Taken>, Trailing<Vec<WallTime>>),
-    /// Encoded response. Only the module that sent the request can read it.
-    Found(Bytes),
+variants! {
+    /// Result of a request to a shard.
+    #[derive(Clone, Debug, PartialEq, Eq)]
+    pub enum Response {
+        /// Committed, with this outcome.
+        Committed(Outcome) = 1,
+        /// Certainly not done.
+        Refused(Code) = 2,
+        /// Possibly done: the shard lost leadership or its log before the entry was committed.
+        Unknown(Code) = 3,
+        /// The consumer has joined its group.
+        Joined {
+            /// Term of the leader that delivers to it.
+            term: Term,
+            /// Messages that the consumer reported as held but has no lease on any more.
+            lost: Vec<Offset>,
+        } = 4,
+        /// Outcome of each settlement in a list, with an error code where it failed.
+        Settled(Vec<(MessageOutcome, Option<Code>)>) = 5,
+        /// Messages that a pull could take.
+        Offered(Offer) = 7,
+        /// Messages that a pull has leased. From data format 2 on, also when attempt 1 of each
+        /// began.
+        Taken(Vec<Taken>, Vec<WallTime>) = 8,
+        /// Encoded response. Only the module that sent the request can read it.
+        Found(Bytes) = 6,
+    }
 }
 
 /// Effects that a shard requests from its node.

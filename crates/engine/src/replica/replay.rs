@@ -12,6 +12,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use bytes::Bytes;
 use swarmmq_admin::format::Formats;
+use swarmmq_codec::{DecodeError, Field, Reader};
 use swarmmq_protocol::id::{Address, Sequence, ShardId};
 
 use super::{
@@ -26,16 +27,15 @@ use super::{
     replica_log::{
         ChunkBytes, ENTRY_OVERHEAD_BYTES, Found, RECORD_ENTRY, RECORD_HARD, RECORD_IDENTIFIERS,
         RECORD_INSTALLED, RECORD_MEMBERSHIP, RECORD_MOVED, RECORD_NAMED, RECORD_SNAPSHOT,
-        ReplicaLog, Unapplied, WITH_MOVES, chunk_bytes,
+        ReplicaLog, Unapplied, WITH_MOVES, chunk_bytes, read_moved_address,
     },
 };
 use crate::{
     bug::{Bug, Bugs},
-    codec::{Malformed, Reader},
     log::{Extent, Position, RecordRef},
     queues::{
         event::Entry,
-        snapshot::{Unusable, read_membership},
+        snapshot::Unusable,
         state::{NOWHERE, State},
     },
     raft::{
@@ -108,8 +108,8 @@ impl Snapshot {
     /// The number of this part and the count of all, and the snapshot without any bytes.
     fn read_head(
         record: &RecordRef<'_>,
-        r: &mut Reader<'_>,
-    ) -> Result<((u32, u32), Self), Malformed> {
+        r: &mut Reader<&[u8]>,
+    ) -> Result<((u32, u32), Self), DecodeError> {
         let parts = (r.u32()?, r.u32()?);
         let head = Self {
             index: record.index,
@@ -175,9 +175,9 @@ impl ShardReplay {
                 self.identifiers.appended(record.index, record.epoch);
             }
             RECORD_IDENTIFIERS => {
-                let (hard, identifiers, membership) =
-                    read_identifiers(&mut reader).map_err(malformed)?;
-                self.hard = hard;
+                self.hard = Hard::read(&mut reader).map_err(malformed)?;
+                let rest = Bytes::copy_from_slice(reader.peek());
+                let (identifiers, membership) = Field::from_bytes(rest).map_err(malformed)?;
                 self.identifiers = identifiers;
                 self.named = Some((record.position, membership));
             }
@@ -187,8 +187,7 @@ impl ShardReplay {
             }
             RECORD_NAMED => {}
             RECORD_MOVED => {
-                let address =
-                    crate::catalog::event::read_address(&mut reader).map_err(malformed)?;
+                let address = read_moved_address(&mut reader).map_err(malformed)?;
                 let place = Position {
                     segment: record.position.segment,
                     offset: record.position.offset + reader.position() as u32,
@@ -388,8 +387,10 @@ impl ShardReplay {
                 entry.kind == EntryKind::Membership && entry.index <= self.hard.commit;
             is_committed && lost.last().is_none_or(|last| entry.index > *last)
         };
-        let changes =
-            entries.iter().filter(is_known).filter_map(|entry| Change::read(&entry.data).ok());
+        let changes = entries
+            .iter()
+            .filter(is_known)
+            .filter_map(|entry| Change::from_bytes(entry.data.clone()).ok());
         let membership = changes.fold(base.membership.clone(), Membership::after);
         let others: Vec<u64> =
             membership.members().filter(|member| *member != replica.id).collect();
@@ -549,10 +550,4 @@ impl Replayed {
         }
         state.hole_count()
     }
-}
-
-fn read_identifiers(reader: &mut Reader<'_>) -> Result<(Hard, Identifiers, Membership), Malformed> {
-    let read = (Hard::read(reader)?, Identifiers::read(reader)?, read_membership(reader)?);
-    reader.end()?;
-    Ok(read)
 }

@@ -3,14 +3,15 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
+use bytes::BytesMut;
 use swarmmq_admin::format;
+use swarmmq_codec::{DecodeError, Field, Reader, put_name};
 use swarmmq_protocol::id::{Address, ShardId};
 
 use super::applied_entries::AppliedEntries;
 use crate::{
-    codec::put_text,
     log::{Extent, Position, Writer, crc32c, record::Label},
-    queues::{snapshot::put_membership, state::State},
+    queues::state::State,
     raft::{
         consensus::{Hard, LogEntry},
         identifiers::Identifiers,
@@ -85,6 +86,11 @@ pub(super) fn chunk_bytes(state: &State) -> ChunkBytes {
         }
     }
     all
+}
+
+/// Reads the address that a [`RECORD_MOVED`] begins with. The payload follows it.
+pub(super) fn read_moved_address(reader: &mut Reader<&[u8]>) -> Result<Address, DecodeError> {
+    reader.name_as("address", |text| Address::parse_any(text).ok())
 }
 
 /// This replica's records in the log of its node.
@@ -321,8 +327,8 @@ impl ReplicaLog {
         log: &mut Writer,
     ) -> Position {
         self.bytes_since_snapshot += sealed.len() as u64 + ENTRY_OVERHEAD_BYTES;
-        let mut head = Vec::with_capacity(address.as_str().len() + 2);
-        put_text(&mut head, address.as_str());
+        let mut head = Vec::with_capacity(address.as_str().len() + 1);
+        put_name(&mut head, address.as_str());
         let place = log.append(RECORD_MOVED, self.shard.0, offset, 0, &[&head, sealed]);
         Position { segment: place.segment, offset: place.offset + head.len() as u32 }
     }
@@ -343,10 +349,10 @@ impl ReplicaLog {
 
     /// Appends index and term of all entries, with hard state and membership.
     pub(super) fn append_identifiers(&self, membership: &Membership, hard: Hard, log: &mut Writer) {
-        let mut body = Vec::with_capacity(128);
+        let mut body = BytesMut::with_capacity(128);
         body.extend_from_slice(&hard.to_bytes());
         self.identifiers.put(&mut body);
-        put_membership(&mut body, membership);
+        membership.put(&mut body);
         // With extremely many terms the record would be too long. The previous one has to suffice.
         if body.len() <= log.body_bytes_max() {
             log.append(

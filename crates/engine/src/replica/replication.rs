@@ -3,7 +3,9 @@
 //!
 //! Messages to other replicas leave through [`Work::messages`].
 
+use bytes::Bytes;
 use swarmmq_admin::history::{Body, LeaderReason, TransferReason};
+use swarmmq_codec::Field;
 use swarmmq_protocol::{
     error::Code,
     id::{NodeId, Term},
@@ -357,7 +359,8 @@ impl Shard {
     }
 
     fn apply_membership(&mut self, now: Now, data: &[u8], work: &mut Work) {
-        let change = Change::read(data).expect("this shard proposed it and its checksum holds");
+        let change = Change::from_bytes(Bytes::copy_from_slice(data))
+            .expect("this shard proposed it and its checksum holds");
         let membership = self.group.apply_change(now.monotonic, change);
         if self.is_leader() && membership.voters != self.state.membership.voters {
             let nodes = |of: &Membership| of.voters.iter().map(|voter| node_of(*voter)).collect();

@@ -15,6 +15,7 @@ use std::{
 };
 
 use bytes::Bytes;
+use swarmmq_codec::record;
 use swarmmq_protocol::{
     id::{Address, NodeId},
     time::Instant,
@@ -47,15 +48,17 @@ const STEP_CHUNKS: usize = 32;
 /// Silence after which missing data is requested again.
 const PATIENCE: Duration = Duration::from_secs(2);
 
-/// Response to a request for one payload.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Payload {
-    /// Address of the message's queue.
-    pub address: Address,
-    /// Offset of the message.
-    pub offset: u64,
-    /// The sealed bytes. `None`: the source does not have them.
-    pub sealed: Option<Bytes>,
+record! {
+    /// Response to a request for one payload.
+    #[derive(Clone, Debug, PartialEq, Eq)]
+    pub struct Payload {
+        /// Address of the message's queue.
+        pub address: Address,
+        /// Offset of the message.
+        pub offset: u64,
+        /// The sealed bytes. `None`: the source does not have them.
+        pub sealed: Option<Bytes>,
+    }
 }
 
 /// What a snapshot receiver requests from its source.

@@ -1,10 +1,11 @@
 //! The state of the cluster as this node sees it, and what it tells others about itself.
 
-use bytes::{BufMut, Bytes, BytesMut};
+use bytes::Bytes;
 use swarmmq_admin::{
     route::NodeRoutes,
     status::{NodeState, NodeStatus, ShardStatus, StatusReport},
 };
+use swarmmq_codec::Field;
 use swarmmq_protocol::id::{NodeId, Term};
 
 use super::{
@@ -70,22 +71,17 @@ pub(crate) fn status(this: &NodeView<'_>) -> StatusReport {
 
 /// Response of this node to a survey.
 pub(crate) fn survey(this: &NodeView<'_>, wanted: &Wanted) -> Bytes {
-    let (cx, mut out) = (this.context, BytesMut::new());
+    let cx = this.context;
     match wanted {
         Wanted::Routes => {
             let routes = Some(this.peers.overlay().routes(cx.now.monotonic));
-            NodeRoutes { from: cx.me(), routes }.put(&mut out);
+            NodeRoutes { from: cx.me(), routes }.to_bytes()
         }
-        Wanted::Explanation(to) => {
-            this.peers.overlay().explain(cx.now.monotonic, *to).put(&mut out)
-        }
+        Wanted::Explanation(to) => this.peers.overlay().explain(cx.now.monotonic, *to).to_bytes(),
         Wanted::Consumers(address, group) => {
-            let consumers = this.clients.consumers_of(cx, address, group);
-            out.put_u32(consumers.len() as u32);
-            consumers.iter().for_each(|consumer| consumer.put(&mut out));
+            this.clients.consumers_of(cx, address, group).to_bytes()
         }
     }
-    out.freeze()
 }
 
 /// Without a second observer, a silent node stays suspect and its session stays open.

@@ -4,12 +4,12 @@ use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use swarmmq_admin::export::{ExportPart, ExportStep, LogRanges};
+use swarmmq_codec::Field;
 use swarmmq_protocol::{error::Code, id::Term, time::Instant};
 
 use super::{Reading, Storage};
 use crate::{
     context::Context,
-    encoding::encode,
     log::Position,
     messages::purpose::Requester,
     replica::{Response, set::ShardIndex},
@@ -71,7 +71,7 @@ impl ExportRead {
 }
 
 fn respond(cx: &mut Context, requester: Requester, part: Result<ExportPart, Code>) {
-    let response = part.map_or_else(Response::Refused, |part| Response::Found(encode(&part)));
+    let response = part.map_or_else(Response::Refused, |part| Response::Found(part.to_bytes()));
     // Settlements and deliveries go first.
     cx.respond(requester, Class::Publish, response);
 }

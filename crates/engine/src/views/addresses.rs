@@ -5,10 +5,10 @@ use std::{collections::BTreeMap, ops::Bound};
 use bytes::Bytes;
 use swarmmq_admin::{
     address::{AddressInfo, GroupInfo, ShardInfo},
-    format,
     request::AdminRequest,
     response::AdminResponse,
 };
+use swarmmq_codec::{Field, record};
 use swarmmq_protocol::{
     error::Code,
     id::{Address, GroupName, NodeId, ShardId},
@@ -20,36 +20,27 @@ use super::backlog;
 use crate::{
     catalog::{Catalog, event::Start},
     context::Context,
-    encoding::{Trailing, decode, encode, record},
     queues::{consumer_group::Group, queue::Queue},
     replica::Shard,
 };
 
-/// One shard's view of an address.
-struct View {
-    shard: ShardId,
-    leader: NodeId,
-    messages: u64,
-    bytes: u64,
-    /// Number of messages that a group would get if it started where the request says.
-    ahead: u64,
-    groups: Vec<(GroupName, Figures)>,
-    added: Trailing<Added>,
+record! {
+    /// One shard's view of an address.
+    struct View {
+        shard: ShardId,
+        leader: NodeId,
+        messages: u64,
+        bytes: u64,
+        /// Number of messages that a group would get if it started where the request says.
+        ahead: u64,
+        groups: Vec<(GroupName, Figures)>,
+        delayed: u64,
+        /// See [`GroupInfo::first_missing`].
+        first_missing: Vec<(GroupName, WallTime)>,
+        /// What each group would skip if it started where the request says, in their order.
+        skipped: Vec<u64>,
+    }
 }
-
-/// What data format 2 adds to a view.
-#[derive(Default, PartialEq)]
-struct Added {
-    delayed: u64,
-    /// See [`GroupInfo::first_missing`].
-    first_missing: Vec<(GroupName, WallTime)>,
-    /// What each group would skip if it started where the request says, in their order.
-    skipped: Vec<u64>,
-}
-
-record! { View { shard, leader, messages, bytes, ahead, groups, added } }
-record! { Added { delayed, first_missing, skipped } }
-record! { Figures { lag, oldest, leased, dead_lettered, consumers } }
 
 /// Encoded view of `address` in a shard that node `leader` leads.
 pub(crate) fn encoded(
@@ -65,29 +56,30 @@ pub(crate) fn encoded(
         bytes: 0,
         ahead: 0,
         groups: Vec::new(),
-        added: Trailing::default(),
+        delayed: 0,
+        first_missing: Vec::new(),
+        skipped: Vec::new(),
     };
     if let Some(queue) = shard.state().queues.get(address) {
-        let is_format_2 = shard.state().format >= format::V2;
         view.messages = queue.count();
         view.bytes = queue.bytes;
-        view.added.0.delayed = queue.delayed.len() as u64;
+        view.delayed = queue.delayed.len() as u64;
         if let Some(start) = start {
             let floor = queue.start_offset(start, shard.state().next_offset);
             view.ahead = queue.lag(&Group { floor, ..Group::default() });
-            let groups = queue.groups.values().filter(|_| is_format_2);
-            view.added.0.skipped = groups.map(|group| queue.lag_below(group, floor)).collect();
+            let groups = queue.groups.values();
+            view.skipped = groups.map(|group| queue.lag_below(group, floor)).collect();
         }
-        let has_holes = shard.state().hole_count() > 0 && is_format_2;
+        let has_holes = shard.state().hole_count() > 0;
         for (name, group) in &queue.groups {
             let missing = has_holes.then(|| queue.first_missing(group)).flatten();
-            view.added.0.first_missing.extend(missing.map(|time| (name.clone(), time)));
+            view.first_missing.extend(missing.map(|time| (name.clone(), time)));
             let mut figures = Figures::default();
             figures.add(shard, queue, name);
             view.groups.push((name.clone(), figures));
         }
     }
-    encode(&view)
+    view.to_bytes()
 }
 
 /// Answers a request that changes nothing, from the catalog and the `views` of the shards.
@@ -150,7 +142,7 @@ fn combine(cx: &Context, request: &AdminRequest, views: Vec<Bytes>) -> Result<Ad
     }
     let mut all = Vec::new();
     for view in views {
-        all.push(decode::<View>(view).map_err(|_| Code::Malformed)?);
+        all.push(View::from_bytes(view).map_err(|_| Code::Malformed)?);
     }
     all.sort_by_key(|view| view.shard);
     let ahead = all.iter().map(|view| view.ahead).sum();
@@ -191,7 +183,7 @@ fn combine(cx: &Context, request: &AdminRequest, views: Vec<Bytes>) -> Result<Ad
 /// What `group` would skip in all shards. `None`: one of them has not counted.
 fn skipped(views: &[View], group: &GroupName) -> Option<u64> {
     let in_shard = |view: &View| match view.groups.iter().position(|(name, _)| name == group) {
-        Some(at) => view.added.0.skipped.get(at).copied(),
+        Some(at) => view.skipped.get(at).copied(),
         None => Some(0),
     };
     views.iter().map(in_shard).sum()
@@ -208,8 +200,8 @@ fn address_info(cx: &Context, address: &Address, views: Vec<View>) -> Result<Add
     let inherited = addresses.get(address).into_iter().flat_map(|entry| entry.inherited());
     let mut groups: BTreeMap<GroupName, Figures> =
         inherited.map(|name| (name, Figures::default())).collect();
-    let (mut shards, delayed) = (Vec::new(), views.iter().map(|view| view.added.0.delayed).sum());
-    let missing = Vec::from_iter(views.iter().flat_map(|it| it.added.0.first_missing.clone()));
+    let (mut shards, delayed) = (Vec::new(), views.iter().map(|view| view.delayed).sum());
+    let missing = Vec::from_iter(views.iter().flat_map(|it| it.first_missing.clone()));
     let responded: Vec<ShardId> = views.iter().map(|view| view.shard).collect();
     for view in views {
         let View { shard: id, leader, messages, bytes, .. } = view;
@@ -261,16 +253,18 @@ fn address_info(cx: &Context, address: &Address, views: Vec<View>) -> Result<Add
     })
 }
 
-/// Lag and consumers of a group.
-#[derive(Debug, Default)]
-pub(crate) struct Figures {
-    pub(crate) lag: u64,
-    pub(crate) oldest: Option<WallTime>,
-    pub(crate) leased: u64,
-    pub(crate) dead_lettered: u64,
-    /// The highest number in one shard. Every consumer takes part in all shards of its address, so
-    /// a sum would count it several times.
-    pub(crate) consumers: u64,
+record! {
+    /// Lag and consumers of a group.
+    #[derive(Debug, Default)]
+    pub(crate) struct Figures {
+        pub(crate) lag: u64,
+        pub(crate) oldest: Option<WallTime>,
+        pub(crate) leased: u64,
+        pub(crate) dead_lettered: u64,
+        /// The highest number in one shard. Every consumer takes part in all shards of its address,
+        /// so a sum would count it several times.
+        pub(crate) consumers: u64,
+    }
 }
 
 impl Figures {
@@ -320,9 +314,11 @@ mod tests {
             bytes: 4,
             ahead: 5,
             groups,
-            added: Trailing::default(),
+            delayed: 0,
+            first_missing: Vec::new(),
+            skipped: Vec::new(),
         };
-        assert_eq!(decode::<View>(encode(&view)).unwrap().groups.len(), 300);
+        assert_eq!(View::from_bytes(view.to_bytes()).unwrap().groups.len(), 300);
     }
 
     /// As many addresses as it takes in this data format.

@@ -1,12 +1,13 @@
 //! The backlog of an address, and why its messages are kept.
 
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
 use swarmmq_admin::{
     format,
     group::{Backlog, Keeper},
     response::AdminResponse,
 };
-use swarmmq_protocol::{codec::Reader, error::Code, id::Address};
+use swarmmq_codec::Field;
+use swarmmq_protocol::{error::Code, id::Address};
 
 use crate::{queues::queue::Queue, replica::Shard};
 
@@ -53,21 +54,14 @@ fn keeper_of(shard: &Shard, queue: &Queue, first: u64) -> (Keeper, u64) {
     }
 }
 
-/// Encoded backlog of `address` in a shard. Empty if there is none.
+/// Backlog of `address` in a shard, as an encoded `Option`.
 pub(crate) fn encoded(shard: &Shard, address: &Address) -> Bytes {
-    let backlog = shard.state().queues.get(address).and_then(|queue| backlog_of(shard, queue));
-    let mut out = BytesMut::new();
-    if let Some(backlog) = backlog.filter(|it| it.keeper != Keeper::Delay) {
-        backlog.put(&mut out);
-    }
-    out.freeze()
+    shard.state().queues.get(address).and_then(|queue| backlog_of(shard, queue)).to_bytes()
 }
 
 /// Fullest of the backlogs that the leaders of an address returned.
 pub(crate) fn fullest(responses: Vec<Bytes>) -> Result<AdminResponse, Code> {
-    let mut all = Vec::new();
-    for bytes in responses.into_iter().filter(|bytes| !bytes.is_empty()) {
-        all.push(Backlog::read(&mut Reader::new(bytes)).map_err(|_| Code::Malformed)?);
-    }
-    Ok(AdminResponse::Backlog(all.into_iter().max_by_key(|backlog| backlog.bytes)))
+    let all = responses.into_iter().map(Option::<Backlog>::from_bytes);
+    let all: Vec<_> = all.collect::<Result<_, _>>().map_err(|_| Code::Malformed)?;
+    Ok(AdminResponse::Backlog(all.into_iter().flatten().max_by_key(|backlog| backlog.bytes)))
 }

@@ -34,6 +34,7 @@ use swarmmq_admin::{
     format::Formats,
     join_token::{self, JoinToken},
 };
+use swarmmq_codec::Field;
 use swarmmq_protocol::{
     codec::{DecodeError, Reader, cut_at, put_name, put_text},
     error::Code,

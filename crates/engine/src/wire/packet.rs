@@ -14,9 +14,9 @@
 //! docs/decisions/0008-node-to-node-packets.md.
 
 use bytes::{BufMut, Bytes, BytesMut};
+use swarmmq_codec::{DecodeError, Reader, encoded_as};
 
 use swarmmq_protocol::{
-    codec::{DecodeError, Reader},
     error::Code,
     id::NodeId,
     limits::{HOPS_MAX, PACKET_BYTES_MAX},
@@ -44,7 +44,9 @@ macro_rules! classes {
         #[repr(u8)]
         pub enum Class { $($(#[$doc])* $name = $number,)* }
 
-        impl Class {
+        encoded_as!(Class, u8, |class| class.to_u8(), Self::from_u8);
+
+impl Class {
             /// Every class, the highest priority first.
             pub const ALL: &'static [Self] = &[$(Self::$name,)*];
 

@@ -5,11 +5,11 @@ use std::time::Duration;
 use bytes::{BufMut, Bytes, BytesMut};
 
 use super::{
-    FRAME_HEADER_BYTES, FrameKind, begin, finish, millis, put_millis, read_millis, read_outcome,
-    read_sealed,
+    FRAME_HEADER_BYTES, FrameKind, begin, finish, millis, put_millis, read_address, read_group,
+    read_millis, read_outcome, read_sealed,
 };
 use crate::{
-    codec::{DecodeError, Reader, cut_at, put_name, put_text},
+    codec::{DecodeError, Reader, cut_at, put_name, put_text, record, variants},
     envelope,
     error::Outcome,
     id::{Address, Attempt, ConsumerId, GroupName, Offset, ShardId, Term},
@@ -17,15 +17,17 @@ use crate::{
     time::WallTime,
 };
 
-/// First message that a new group receives.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum StartAt {
-    /// The oldest message that is stored.
-    Oldest,
-    /// The next message that is published.
-    End,
-    /// The first message published at this time or later.
-    Time(WallTime),
+variants! {
+    /// First message that a new group receives.
+    #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+    pub enum StartAt {
+        /// The oldest message that is stored.
+        Oldest = 1,
+        /// The next message that is published.
+        End = 2,
+        /// The first message published at this time or later.
+        Time(WallTime) = 3,
+    }
 }
 
 /// A message that a consumer holds, as the consumer reports it.
@@ -103,8 +105,8 @@ impl Subscribe {
     pub(super) fn read(reader: &mut Reader) -> Result<Self, DecodeError> {
         let subscription = reader.u32()?;
         let consumer = ConsumerId(reader.u128()?);
-        let address = reader.address()?;
-        let group = reader.group()?;
+        let address = read_address(reader)?;
+        let group = read_group(reader)?;
         let start = Option::<StartAt>::read(reader)?;
         let resumes = reader.flag("resumes")?;
         let credit_messages = reader.u32()?;
@@ -393,31 +395,33 @@ impl<'a> DeliverWriter<'a> {
     }
 }
 
-/// What a consumer wants to happen to a message that it holds.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum SettleAction {
-    /// The message is processed.
-    Ack,
-    /// Processing failed. The message is delivered again later.
-    Nack {
-        /// Pause before the next delivery. `None`: the default back-off.
-        delay: Option<Duration>,
-    },
-    /// The consumer needs more time. The lease continues.
-    Extend {
-        /// New duration of the lease, from now.
-        duration: Duration,
-    },
-    /// The group gives the message up. It goes to the dead-letter queue.
-    DeadLetter,
-    /// The message goes back unprocessed.
-    Release,
-    /// The message goes back unprocessed, because this consumer cannot work on it yet. That does
-    /// not count as a failed attempt.
-    Defer {
-        /// Shortest pause before the next delivery.
-        delay: Duration,
-    },
+variants! {
+    /// What a consumer wants to happen to a message that it holds.
+    #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+    pub enum SettleAction {
+        /// The message is processed.
+        Ack = 1,
+        /// Processing failed. The message is delivered again later.
+        Nack {
+            /// Pause before the next delivery. `None`: the default back-off.
+            delay: Option<Duration>,
+        } = 2,
+        /// The consumer needs more time. The lease continues.
+        Extend {
+            /// New duration of the lease, from now.
+            duration: Duration,
+        } = 3,
+        /// The group gives the message up. It goes to the dead-letter queue.
+        DeadLetter = 4,
+        /// The message goes back unprocessed.
+        Release = 5,
+        /// The message goes back unprocessed, because this consumer cannot work on it yet. That
+        /// does not count as a failed attempt.
+        Defer {
+            /// Shortest pause before the next delivery.
+            delay: Duration,
+        } = 6,
+    }
 }
 
 impl SettleAction {
@@ -450,21 +454,23 @@ impl SettleAction {
     }
 }
 
-/// Settlement of one message.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct SettleItem {
-    /// Shard of the message.
-    pub shard: ShardId,
-    /// Offset of the message in its shard.
-    pub offset: Offset,
-    /// Leader's term in which the lease was granted.
-    pub term: Term,
-    /// Attempt that is settled.
-    pub attempt: Attempt,
-    /// What to do with the message.
-    pub action: SettleAction,
-    /// Consumer's reason, for nacks and dead letters.
-    pub reason: String,
+record! {
+    /// Settlement of one message.
+    #[derive(Clone, Debug, PartialEq, Eq)]
+    pub struct SettleItem {
+        /// Shard of the message.
+        pub shard: ShardId,
+        /// Offset of the message in its shard.
+        pub offset: Offset,
+        /// Leader's term in which the lease was granted.
+        pub term: Term,
+        /// Attempt that is settled.
+        pub attempt: Attempt,
+        /// What to do with the message.
+        pub action: SettleAction,
+        /// Consumer's reason, for nacks and dead letters.
+        pub reason: String,
+    }
 }
 
 /// Settlements of a consumer.
@@ -641,7 +647,7 @@ impl Peek {
     }
 
     pub(super) fn read(reader: &mut Reader) -> Result<Self, DecodeError> {
-        let (address, shard) = (reader.address()?, ShardId(reader.u32()?));
+        let (address, shard) = (read_address(reader)?, ShardId(reader.u32()?));
         let (start, from_offset) = (Option::<StartAt>::read(reader)?, Offset(reader.u64()?));
         let (messages_max, bytes) = (reader.u16()?, reader.u32()?);
         let (bytes_max, is_delayed) = (bytes & !PEEK_DELAYED, bytes & PEEK_DELAYED != 0);
@@ -697,7 +703,7 @@ impl Peeked {
 }
 
 /// The encoding of a start that may be left to the cluster.
-pub trait PutStart: Sized {
+trait PutStart: Sized {
     /// Appends it.
     fn put(&self, out: &mut BytesMut);
     /// Reads it back.

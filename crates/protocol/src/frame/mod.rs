@@ -25,6 +25,7 @@ use crate::{
     envelope,
     error::{Code, Outcome},
     extension,
+    id::{Address, GroupName},
     limits::{FRAME_BYTES_MAX, LARGE_FRAME_BYTES_MAX, UNAUTHENTICATED_BYTES_MAX},
 };
 
@@ -32,8 +33,8 @@ pub use self::{
     availability::Availability,
     consume::{
         Begun, Credit, Deliver, DeliverHeader, DeliverItem, DeliverWriter, Held, LeaseLost, Peek,
-        Peeked, PeekedItem, PutStart, Settle, SettleAction, SettleItem, Settled, SettledRun,
-        StartAt, Subscribe, Subscribed, SubscriptionEnded, Unsubscribe,
+        Peeked, PeekedItem, Settle, SettleAction, SettleItem, Settled, SettledRun, StartAt,
+        Subscribe, Subscribed, SubscriptionEnded, Unsubscribe,
     },
     hello::{ClientHello, ClientProof, Refused, ServerHello, Welcome},
     latencies::Latencies,
@@ -462,6 +463,14 @@ fn read_sealed(reader: &mut Reader) -> Result<Bytes, DecodeError> {
         sealed.bytes().len()
     };
     reader.take(length)
+}
+
+fn read_address(reader: &mut Reader) -> Result<Address, DecodeError> {
+    reader.name_as("address", |text| Address::parse_any(text).ok())
+}
+
+fn read_group(reader: &mut Reader) -> Result<GroupName, DecodeError> {
+    reader.name_as("group", |text| GroupName::parse(text).ok())
 }
 
 fn read_outcome(reader: &mut Reader) -> Result<Outcome, DecodeError> {

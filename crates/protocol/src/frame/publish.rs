@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use bytes::{BufMut, Bytes, BytesMut};
 
-use super::{put_millis, read_millis, read_outcome};
+use super::{put_millis, read_address, read_millis, read_outcome};
 use crate::{
     codec::{DecodeError, Reader, put_name, put_text},
     error::Outcome,
@@ -43,7 +43,7 @@ impl Resolve {
     }
 
     pub(super) fn read(reader: &mut Reader) -> Result<Self, DecodeError> {
-        let address = reader.address()?;
+        let address = read_address(reader)?;
         let create = reader.flag("create")?;
         let order = match reader.u8()? {
             u8::MAX => None,

@@ -5,7 +5,7 @@ use std::{fmt, str::FromStr, time::Duration};
 
 use bytes::{BufMut, Bytes, BytesMut};
 
-use super::{SettleAction, put_millis, read_millis, read_sealed};
+use super::{SettleAction, put_millis, read_address, read_group, read_millis, read_sealed};
 use crate::{
     codec::{DecodeError, Reader, cut_at, put_name, put_text},
     envelope, extension,
@@ -55,7 +55,8 @@ impl Pull {
     }
 
     pub(super) fn read(reader: &mut Reader) -> Result<Self, DecodeError> {
-        let (id, address, group) = (PullId(reader.u128()?), reader.address()?, reader.group()?);
+        let (id, address, group) =
+            (PullId(reader.u128()?), read_address(reader)?, read_group(reader)?);
         let count = reader.u16()?;
         Ok(Self {
             id,
@@ -220,8 +221,8 @@ impl LeaseReceipt {
     fn read(reader: &mut Reader) -> Result<Self, DecodeError> {
         Ok(Self {
             cluster: ClusterId(reader.u128()?),
-            address: reader.address()?,
-            group: reader.group()?,
+            address: read_address(reader)?,
+            group: read_group(reader)?,
             shard: ShardId(reader.u32()?),
             lease: LeaseName::read(reader)?,
         })

@@ -9,8 +9,8 @@ use swarmmq_admin::{
     history::{
         DeletionCause, Kind, LeaderReason, LinkState, Origin, Page, Query, Space, TraceReason,
         TraceStep, TransferReason, decode_events,
-        value::{Value, json_object},
     },
+    json::{Json, json_object},
     overrides::{OverrideChange, OverrideList, OverrideState},
     overview::Overview,
     placement::{Goal, PlacementReport},
@@ -18,7 +18,10 @@ use swarmmq_admin::{
     status::{NodeState, Severity},
     trial::{SettingsReport, Verdict},
 };
-use swarmmq_protocol::id::{MessageId, NodeId, ProducerEpoch, ProducerId, Sequence, ShardId};
+use swarmmq_protocol::{
+    codec::Field,
+    id::{MessageId, NodeId, ProducerEpoch, ProducerId, Sequence, ShardId},
+};
 
 use super::{PAGE, rows, without_remarks};
 
@@ -138,7 +141,7 @@ impl Writer {
         }
     }
 
-    fn check<T: Value>(&mut self, name: &str) {
+    fn check<T: Field + Json>(&mut self, name: &str) {
         let json = self.structure(name);
         let read = T::from_bytes(std::mem::take(&mut self.out).into());
         assert_eq!(read.map(|value| value.json()), Ok(json), "{name}");
@@ -177,7 +180,7 @@ fn enumeration(name: &str) -> Option<Vec<(u8, String)>> {
 }
 
 /// The same, as the code reads them.
-fn known<T: Value>() -> Vec<(u8, String)> {
+fn known<T: Field + Json>() -> Vec<(u8, String)> {
     let read = |number| Some((number, T::from_bytes(vec![number].into()).ok()?.json()));
     (0..=u8::MAX).filter_map(read).collect()
 }

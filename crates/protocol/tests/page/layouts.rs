@@ -20,6 +20,12 @@ impl Unread<'_> {
         Ok(self.take(bytes)?.iter().fold(0, |number, byte| number << 8 | usize::from(*byte)))
     }
 
+    /// Reads a number in LEB128.
+    fn compact(&mut self) -> Result<usize, String> {
+        let byte = self.number(1)?;
+        Ok(if byte < 0x80 { byte } else { byte & 0x7f | self.compact()? << 7 })
+    }
+
     fn fields(&mut self, layout: &str) -> Result<(), String> {
         split(layout).into_iter().try_for_each(|field| {
             self.field(field.trim()).map_err(|why| format!("`{}`: {why}", field.trim()))
@@ -37,15 +43,25 @@ impl Unread<'_> {
             return (0..count).try_for_each(|_| self.fields(item));
         }
         let length = match last_word(head) {
-            "optional" | "mask" => {
-                let bits = self.number(1)?;
-                let all = if last_word(head) == "mask" { split(inner) } else { vec![inner] };
-                if bits >> all.len() != 0 {
-                    return Err(format!("{bits:#b} has a bit without a field"));
-                }
-                let mut present = all.iter().enumerate().filter(|(bit, _)| bits >> bit & 1 == 1);
-                return present.try_for_each(|(_, fields)| self.fields(fields));
+            "optional" => {
+                return match self.number(1)? {
+                    0 => Ok(()),
+                    1 => self.fields(inner),
+                    other => Err(format!("{other} is no flag")),
+                };
             }
+            "list" => return (0..self.compact()?).try_for_each(|_| self.fields(inner)),
+            "variant" => {
+                let number = format!("{} ", self.number(1)?);
+                let found = split(inner).into_iter().find_map(|it| it.strip_prefix(&number));
+                let fields = found.ok_or(format!("there is no variant {number}"))?;
+                let within = fields.strip_prefix('{').and_then(|it| it.strip_suffix('}'));
+                return self.fields(within.unwrap_or(fields));
+            }
+            "number" => return self.compact().map(drop),
+            "string" | "bytes" => self.compact()?,
+            "flag" => 1,
+            "id" => 16,
             "empty" => 0,
             "name" => self.number(1)?,
             "text" => self.number(2)?,
@@ -54,7 +70,7 @@ impl Unread<'_> {
                 header + ciphertext + 32
             }
             // `compact.rs` checks these values.
-            _ if head.starts_with("compact ") => self.0.len(),
+            _ if head.starts_with("structure ") => self.0.len(),
             word => match width(word) {
                 Some(bytes) => bytes,
                 None => return self.fields(&layout_in("| layout | fields |", word, 1)?),
@@ -110,7 +126,7 @@ fn layout_of(kind: FrameKind, body: &[u8]) -> Result<String, String> {
     let Some(before) = fields.strip_suffix("the fields of the step") else {
         return Ok(format!("verb u8, {fields}"));
     };
-    Ok(format!("verb u8, {before}{}", layout_in("| step | fields |", &body[5].to_string(), 1)?))
+    Ok(format!("verb u8, {before}{}", layout_in("| step | fields |", &body[2].to_string(), 1)?))
 }
 
 fn fits(layout: &str, body: &[u8]) -> Result<(), String> {

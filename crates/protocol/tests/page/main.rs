@@ -183,8 +183,8 @@ fn every_admin_request_and_response_has_a_vector_and_a_row_on_the_page() {
         };
     let query = |body| decode::<Admin>(body).err();
     let response = |body| decode::<AdminReply>(body).err();
-    assert_eq!(queries, known(query, |verb| DecodeError::Unsupported("admin verb", verb)));
-    assert_eq!(responses, known(response, |_| DecodeError::Invalid("admin answer")));
+    assert_eq!(queries, known(query, |verb| DecodeError::Unsupported("AdminRequest", verb)));
+    assert_eq!(responses, known(response, |verb| DecodeError::Unsupported("AdminResponse", verb)));
 
     let rows = rows("| verb | what |");
     assert_eq!(

@@ -18,7 +18,8 @@ use axum::{
 };
 use bytes::Bytes;
 use swarmmq_admin::{
-    history::{Page, Query, value::Value},
+    history::{Page, Query},
+    json::Json,
     overview::{AddressDetails, Overview, SEARCH_BYTES_MAX},
     placement::PlacementReport,
     trial::SettingsReport,

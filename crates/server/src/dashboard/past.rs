@@ -7,8 +7,8 @@ use swarmmq_admin::{
     history::{
         Cursor, Event, Filter, Kind, Line, Measurement, Page, Query, decode_events,
         in_causal_order, timeline,
-        value::{Value, json_object},
     },
+    json::{Json, json_object},
     overview::Rates,
 };
 use swarmmq_protocol::{id::NodeId, time::WallTime};

@@ -7,10 +7,8 @@ use axum::{
     http::{StatusCode, Uri, header},
     response::{IntoResponse, Response},
 };
-use swarmmq_admin::history::{
-    Cursor, Event, Filter, Flow, Kind, Query, decode_events,
-    value::{Value, json_object},
-};
+use swarmmq_admin::history::{Cursor, Event, Filter, Flow, Kind, Query, decode_events};
+use swarmmq_admin::json::{Json, json_object};
 use swarmmq_protocol::{id::Address, time::WallTime};
 
 use super::{Dashboard, Request};

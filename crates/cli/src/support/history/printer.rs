@@ -2,9 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use swarmmq_admin::history::{
-    Body, Event, Kind, Level, Line, time_text, timeline, value::json_text,
-};
+use swarmmq_admin::history::{Body, Event, Kind, Level, Line, time_text, timeline};
+use swarmmq_admin::json::json_text;
 use swarmmq_protocol::{id::NodeId, time::rfc3339};
 
 use crate::support::output::print_line;

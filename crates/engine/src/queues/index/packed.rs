@@ -1,4 +1,4 @@
-//! Consecutive messages of a queue in a few bytes each. These bytes are part of data format 2.
+//! Consecutive messages of a queue in a few bytes each.
 //!
 //! A record has a byte of flags, the fields that its predecessor does not predict, and the checksum
 //! of its payload. Every 64th record has no predecessor, so that a lookup can start there.
@@ -6,11 +6,11 @@
 //! Source: the restart points of LevelDB's blocks.
 
 use bytes::Bytes;
+use swarmmq_codec::{DecodeError, Reader, put_number};
 use swarmmq_protocol::{id::Offset, time::WallTime};
 
 use crate::{
     catalog::owner::Owner,
-    codec::{Malformed, Reader, put_varint},
     log::Position,
     queues::{
         message::Message,
@@ -19,6 +19,7 @@ use crate::{
     },
 };
 
+const MALFORMED: DecodeError = DecodeError::Invalid("packed chunk");
 const BLOCK_MESSAGES: usize = 64;
 /// Copies of the bytes that exist at the peak: while a snapshot is sent or received.
 const PEAK_COPIES: u64 = 4;
@@ -82,7 +83,7 @@ impl<'a> Record<'a> {
         ] {
             if differs {
                 flags |= flag;
-                put_varint(out, number);
+                put_number(out, number);
             }
         }
         if fingerprint != self.fingerprint.wrapping_add(1) {
@@ -97,7 +98,7 @@ impl<'a> Record<'a> {
             flags |= DETAILS;
             let mut details = Vec::with_capacity(64);
             message.put_details(&mut details, offset, false);
-            put_varint(out, details.len() as u64);
+            put_number(out, details.len() as u64);
             out.extend_from_slice(&details);
         }
         out.extend_from_slice(&crc.to_be_bytes());
@@ -107,7 +108,7 @@ impl<'a> Record<'a> {
 
     /// Becomes its successor.
     #[inline]
-    fn read_next(&mut self, r: &mut Reader<'a>) -> Result<(), Malformed> {
+    fn read_next(&mut self, r: &mut Reader<&'a [u8]>) -> Result<(), DecodeError> {
         let (flags, end) = (r.u8()?, self.end());
         (self.fingerprint, self.details) = (self.fingerprint.wrapping_add(1), &[]);
         if flags != 0 {
@@ -118,18 +119,18 @@ impl<'a> Record<'a> {
         Ok(())
     }
 
-    fn read_fields(&mut self, flags: u8, r: &mut Reader<'a>) -> Result<(), Malformed> {
+    fn read_fields(&mut self, flags: u8, r: &mut Reader<&'a [u8]>) -> Result<(), DecodeError> {
         if flags & STRIDE != 0 {
-            self.stride = r.varint()?;
+            self.stride = r.number()?;
         }
         if flags & GAP != 0 {
-            self.gap = unzigzag(r.varint()?);
+            self.gap = unzigzag(r.number()?);
         }
         if flags & LENGTH != 0 {
-            self.length = r.varint()?.try_into().map_err(|_| Malformed)?;
+            self.length = r.number()?.try_into().map_err(|_| MALFORMED)?;
         }
         if flags & TIME != 0 {
-            self.time = self.time.wrapping_add(unzigzag(r.varint()?));
+            self.time = self.time.wrapping_add(unzigzag(r.number()?));
         }
         if flags & FINGERPRINT != 0 {
             self.fingerprint = r.u64()?;
@@ -138,14 +139,14 @@ impl<'a> Record<'a> {
             self.owner = Owner(r.array()?);
         }
         if flags & DETAILS != 0 {
-            let length = r.varint()?.try_into().map_err(|_| Malformed)?;
-            self.details = r.take(length)?;
+            let length = r.number()?.try_into().map_err(|_| MALFORMED)?;
+            self.details = r.slice(length)?;
         }
-        if flags < 2 * DETAILS { Ok(()) } else { Err(Malformed) }
+        if flags < 2 * DETAILS { Ok(()) } else { Err(MALFORMED) }
     }
 
     #[inline]
-    fn message(&self, has_place: bool) -> Result<Message, Malformed> {
+    fn message(&self, has_place: bool) -> Result<Message, DecodeError> {
         let place = Position { segment: (self.place >> 32) as u32, offset: self.place as u32 };
         let mut message = Message {
             place: if has_place { place } else { NOWHERE },
@@ -220,14 +221,18 @@ impl Packed {
     }
 
     /// Checks all records, so that no later access can fail.
-    pub(crate) fn read(bytes: Bytes, has_places: bool, deleted: &[u64]) -> Result<Self, Malformed> {
+    pub(crate) fn read(
+        bytes: Bytes,
+        has_places: bool,
+        deleted: &[u64],
+    ) -> Result<Self, DecodeError> {
         if bytes.is_empty() {
-            return Err(Malformed);
+            return Err(MALFORMED);
         }
         let times = (WallTime(u64::MAX), WallTime(0));
         let mut chunk = Self { bytes: bytes.clone(), has_places, times, ..Self::default() };
-        let (mut r, mut record) = (Reader::new(&bytes), Record::default());
-        while !r.is_empty() {
+        let (mut r, mut record) = (Reader::new(&bytes[..]), Record::default());
+        while r.remaining() > 0 {
             let (at, starts_block) = (r.position(), chunk.records.is_multiple_of(BLOCK_MESSAGES));
             if starts_block {
                 record = Record::default();
@@ -235,13 +240,13 @@ impl Packed {
             record.read_next(&mut r)?;
             let is_rising = chunk.records == 0 || record.offset > chunk.last_offset;
             if !is_rising || record.offset == u64::MAX || chunk.records == super::CHUNK_MESSAGES {
-                return Err(Malformed);
+                return Err(MALFORMED);
             }
             chunk.blocks.extend(starts_block.then_some((record.offset, at as u32)));
             chunk.add(record.offset, &record.message(has_places)?);
         }
-        deleted.iter().try_for_each(|offset| chunk.delete(*offset).map(drop)).ok_or(Malformed)?;
-        if chunk.len() > 0 { Ok(chunk) } else { Err(Malformed) }
+        deleted.iter().try_for_each(|offset| chunk.delete(*offset).map(drop)).ok_or(MALFORMED)?;
+        if chunk.len() > 0 { Ok(chunk) } else { Err(MALFORMED) }
     }
 
     fn add(&mut self, offset: u64, message: &Message) {
@@ -373,7 +378,7 @@ impl Packed {
 /// The messages of a chunk with their offsets.
 pub(crate) struct Unpacking<'a> {
     chunk: &'a Packed,
-    reader: Reader<'a>,
+    reader: Reader<&'a [u8]>,
     record: Record<'a>,
     count: usize,
     from: u64,
@@ -383,7 +388,7 @@ impl Iterator for Unpacking<'_> {
     type Item = (u64, Message);
 
     fn next(&mut self) -> Option<Self::Item> {
-        while !self.reader.is_empty() {
+        while self.reader.remaining() > 0 {
             if self.count.is_multiple_of(BLOCK_MESSAGES) {
                 self.record = Record::default();
             }

@@ -2,13 +2,14 @@
 //!
 //! First come the packed chunks, which are nearly all of a backlog: the sender does not copy them,
 //! and the receiver checks each as it arrives. A chunk begins like a state, with the data format,
-//! but has [`CHUNK_FOLLOWS`] for the time. Then comes the state. Data format 1 has no chunks.
+//! but has [`CHUNK_FOLLOWS`] for the time. Then comes the state.
 
 use std::collections::VecDeque;
 
 use bytes::{Buf, Bytes, BytesMut};
+use swarmmq_codec::{DecodeError, Reader, put_number};
 
-use super::{Bugs, CHUNK_FOLLOWS, Chunk, Form, Malformed, Packed, Queue, Reader, State};
+use super::{Bugs, CHUNK_FOLLOWS, Chunk, Form, Packed, Queue, State};
 
 impl State {
     /// Encodes the state for another replica, in pieces whose concatenation a [`Decoder`] reads.
@@ -18,10 +19,9 @@ impl State {
         for chunk in self.queues.values().flat_map(Queue::chunks).filter_map(Chunk::packed) {
             let (bytes, _, deleted) = chunk.encoded();
             let mut head = vec![self.format];
-            head.extend(CHUNK_FOLLOWS.to_be_bytes());
-            head.extend((deleted.len() as u16).to_be_bytes());
-            head.extend(deleted.iter().flat_map(|offset| offset.to_be_bytes()));
-            head.extend((bytes.len() as u32).to_be_bytes());
+            let numbers = [CHUNK_FOLLOWS, deleted.len() as u64].into_iter();
+            let numbers = numbers.chain(deleted.iter().copied());
+            numbers.chain([bytes.len() as u64]).for_each(|number| put_number(&mut head, number));
             pieces.extend([head.into(), bytes.clone()]);
         }
         pieces.push(self.put(Form::Portable).into());
@@ -29,7 +29,7 @@ impl State {
     }
 
     /// Does the work of a [`Decoder`] in one step.
-    pub fn read_portable(bytes: &[u8], bugs: Bugs) -> Result<Self, Malformed> {
+    pub fn read_portable(bytes: &[u8], bugs: Bugs) -> Result<Self, DecodeError> {
         let mut decoder = Decoder::default();
         decoder.add(bytes);
         decoder.finish(bugs)
@@ -55,21 +55,23 @@ impl Decoder {
     }
 
     /// The state, after its last bytes. All its payloads are missing: see [`State::holes`].
-    pub fn finish(self, bugs: Bugs) -> Result<State, Malformed> {
+    pub fn finish(self, bugs: Bugs) -> Result<State, DecodeError> {
         let Self { mut chunks, rest } = self;
         first_chunk(&rest)?;
-        let next_chunk = &mut |_: &mut Reader<'_>| chunks.pop_front().ok_or(Malformed);
-        let state = State::read_with(&rest, Form::Portable, next_chunk, bugs)?;
-        if chunks.is_empty() { Ok(state) } else { Err(Malformed) }
+        let miscounted = DecodeError::Invalid("number of chunks");
+        let next_chunk = &mut |_: &mut Reader| chunks.pop_front().ok_or(miscounted.clone());
+        let state = State::read_with(rest.freeze(), Form::Portable, next_chunk, bugs)?;
+        if chunks.is_empty() { Ok(state) } else { Err(miscounted) }
     }
 }
 
 /// The chunk that `bytes` begin with, and its length. `None`: they begin with the state.
-fn first_chunk(bytes: &[u8]) -> Result<Option<(Packed, usize)>, Malformed> {
+fn first_chunk(bytes: &[u8]) -> Result<Option<(Packed, usize)>, DecodeError> {
     let mut r = Reader::new(bytes);
-    let (_format, CHUNK_FOLLOWS) = (r.u8()?, r.u64()?) else { return Ok(None) };
-    let deleted = (0..r.u16()?).map(|_| r.u64()).collect::<Result<Vec<u64>, Malformed>>()?;
-    let length = r.u32()? as usize;
-    let chunk = Packed::read(Bytes::copy_from_slice(r.take(length)?), false, &deleted)?;
+    let (_format, CHUNK_FOLLOWS) = (r.u8()?, r.number()?) else { return Ok(None) };
+    let count = r.length()?;
+    let deleted = r.list(count, 1, "deleted", Reader::number)?;
+    let length = r.length()?;
+    let chunk = Packed::read(Bytes::copy_from_slice(r.slice(length)?), false, &deleted)?;
     Ok(Some((chunk, r.position())))
 }

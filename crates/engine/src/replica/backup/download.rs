@@ -8,6 +8,7 @@ use std::collections::{BTreeMap, VecDeque};
 
 use bytes::Bytes;
 use swarmmq_admin::export::LogRanges;
+use swarmmq_codec::Field;
 use swarmmq_protocol::{
     id::{Address, Offset},
     limits::EXPORT_RANGES_MAX,
@@ -16,7 +17,6 @@ use swarmmq_protocol::{
 use super::{CopyError, Image, Listing, Step};
 use crate::{
     bug::Bugs,
-    encoding::decode,
     log::{Extent, Position, crc32c, record},
     queues::{
         message::Message,
@@ -87,7 +87,7 @@ impl Download {
     /// [`Download::receive`] in this order. The file of the previous export must have been taken.
     pub fn begin(&mut self, listing: Bytes) -> Result<Vec<LogRanges>, CopyError> {
         assert!(self.file.1.is_empty(), "a file holds entries or payloads, not both");
-        match decode(listing).map_err(|_| CopyError::Malformed)? {
+        match Field::from_bytes(listing).map_err(|_| CopyError::Malformed)? {
             Listing::Entries { .. } if self.image.is_none() => Err(CopyError::Malformed),
             Listing::Entries { log_id, bodies } => {
                 let records: Option<VecDeque<Extent>> =

@@ -10,6 +10,7 @@ use std::borrow::Cow;
 
 use bytes::Bytes;
 use swarmmq_admin::format::Formats;
+use swarmmq_codec::Reader;
 use swarmmq_protocol::{
     delivery::Priority,
     envelope,
@@ -20,7 +21,6 @@ use swarmmq_protocol::{
 use super::{CopyError, Deletion};
 use crate::{
     bug::Bugs,
-    codec::Reader,
     log::{Position, crc32c},
     queues::{
         clock::CHANGE_MIN,
@@ -218,11 +218,11 @@ impl Image {
         stop: Stop,
         mut deletion: Option<&mut Deletion<'_>>,
     ) -> Result<bool, CopyError> {
-        let mut reader = Reader::new(file);
-        while !reader.is_empty() {
+        let mut reader = Reader::new(file.clone());
+        while reader.remaining() > 0 {
             let (index, term, length) = (reader.u64()?, reader.u64()?, reader.u32()?);
             let place = Position { segment: number, offset: reader.position() as u32 };
-            let entry = decode(&file.slice_ref(reader.take(length as usize)?))?;
+            let entry = decode(&reader.take(length as usize)?)?;
             let is_later = entry.as_ref().is_some_and(|entry| entry.time > stop.time);
             if index >= stop.end || (index > stop.first && is_later) {
                 return Ok(false);

@@ -12,17 +12,14 @@ mod image;
 mod new_log;
 
 use bytes::Bytes;
+use swarmmq_codec::{DecodeError, Field, variants};
 use swarmmq_protocol::{
     id::{Address, Term},
     time::WallTime,
 };
 
 use super::Shard;
-use crate::{
-    encoding::{encode, record, variants},
-    log::{Extent, Position},
-    queues::state::NOWHERE,
-};
+use crate::{log::Extent, queues::state::NOWHERE};
 
 pub use self::{
     deletion::{DELETION_SPREAD, Deleted, Deletion},
@@ -45,8 +42,8 @@ pub enum CopyError {
     Payload(Address),
 }
 
-impl From<crate::codec::Malformed> for CopyError {
-    fn from(_: crate::codec::Malformed) -> Self {
+impl From<DecodeError> for CopyError {
+    fn from(_: DecodeError) -> Self {
         Self::Malformed
     }
 }
@@ -56,22 +53,17 @@ pub fn restored(backup: u64, time: WallTime) -> String {
     format!("backup {backup} as of {}", swarmmq_protocol::time::rfc3339(time))
 }
 
-/// What a leader offers to copy. Positions are those of its log.
-#[derive(Debug)]
-enum Listing {
-    /// The last stamped entry of the copy, and all after it. The checksums of their records cover
-    /// `log_id`.
-    Entries { log_id: u128, bodies: Vec<Extent> },
-    /// The whole state, and the term of its last entry.
-    State { term: u64, state: Bytes },
+variants! {
+    /// What a leader offers to copy. Positions are those of its log.
+    #[derive(Debug)]
+    enum Listing {
+        /// The last stamped entry of the copy, and all after it. The checksums of their records
+        /// cover `log_id`.
+        Entries { log_id: u128, bodies: Vec<Extent> } = 1,
+        /// The whole state, and the term of its last entry.
+        State { term: u64, state: Bytes } = 2,
+    }
 }
-
-variants! { Listing {
-    1 => Entries { log_id, bodies };
-    2 => State { term, state };
-} }
-record! { Extent { place, length } }
-record! { Position { segment, offset } }
 
 impl Shard {
     /// Lists what a copy lacks that ends with the entry `after`. Also returns the oldest segment
@@ -81,10 +73,10 @@ impl Shard {
             after.and_then(|(index, term)| self.records.applied_since(index, term.0))
         {
             let oldest = bodies.first().map(|body| body.place.segment);
-            return (encode(&Listing::Entries { log_id, bodies }), oldest);
+            return (Field::to_bytes(&Listing::Entries { log_id, bodies }), oldest);
         }
         let oldest = self.state.live.keys().copied().find(|segment| *segment != NOWHERE.segment);
         let (term, state) = (self.records.applied_term(), self.state.to_bytes().into());
-        (encode(&Listing::State { term, state }), oldest)
+        (Field::to_bytes(&Listing::State { term, state }), oldest)
     }
 }

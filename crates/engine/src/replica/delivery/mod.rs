@@ -23,6 +23,7 @@ use std::{
 
 use bytes::Bytes;
 use swarmmq_admin::{history::TraceReason, message::MessageRef};
+use swarmmq_codec::record;
 use swarmmq_protocol::{
     envelope,
     error::Code,
@@ -216,23 +217,25 @@ pub enum Settlement {
     Defer(Duration),
 }
 
-/// A gateway's report that a subscription has ended.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Departure {
-    /// Address that was consumed.
-    pub address: Address,
-    /// Group of the consumer.
-    pub group: GroupName,
-    /// The consumer, and the number of the subscription.
-    pub holder: Holder,
-    /// Its messages return at once. Otherwise it has [`RECLAIM_WINDOW`] to subscribe again.
-    pub gives_back: bool,
-    /// Messages of this shard that the application had begun.
-    pub begun: Vec<(Offset, Attempt)>,
-    /// A message of this shard that it may have begun without reporting it.
-    pub presumed: Option<Offset>,
-    /// It had begun several messages, in any shards.
-    pub is_shared: bool,
+record! {
+    /// A gateway's report that a subscription has ended.
+    #[derive(Clone, Debug, PartialEq, Eq)]
+    pub struct Departure {
+        /// Address that was consumed.
+        pub address: Address,
+        /// Group of the consumer.
+        pub group: GroupName,
+        /// The consumer, and the number of the subscription.
+        pub holder: Holder,
+        /// Its messages return at once. Otherwise it has [`RECLAIM_WINDOW`] to subscribe again.
+        pub gives_back: bool,
+        /// Messages of this shard that the application had begun.
+        pub begun: Vec<(Offset, Attempt)>,
+        /// A message of this shard that it may have begun without reporting it.
+        pub presumed: Option<Offset>,
+        /// It had begun several messages, in any shards.
+        pub is_shared: bool,
+    }
 }
 
 /// What deliveries request from the shard.

@@ -1,6 +1,7 @@
 //! A shard's part of the rate limit of a group: it delivers only what the leader of the cluster
 //! shard has permitted (`leader/rates`). A new leader begins without permits.
 
+use swarmmq_codec::record;
 use swarmmq_protocol::{delivery::Priority, time::Instant};
 
 use super::Round;
@@ -8,12 +9,14 @@ use super::Round;
 /// Most permits that one request wants.
 const WANTED_MAX: usize = 4096;
 
-/// The ready messages of a group in one shard.
-#[derive(Clone, Copy, Debug)]
-pub struct Demand {
-    pub(crate) count: u32,
-    /// The highest among them.
-    pub(crate) priority: Priority,
+record! {
+    /// The ready messages of a group in one shard.
+    #[derive(Clone, Copy, Debug)]
+    pub struct Demand {
+        pub(crate) count: u32,
+        /// The highest among them.
+        pub(crate) priority: Priority,
+    }
 }
 
 #[derive(Debug, Default)]

@@ -8,6 +8,7 @@ use std::{
 
 use bytes::Bytes;
 use swarmmq_admin::{format, history::TraceReason};
+use swarmmq_codec::{record, variants};
 use swarmmq_protocol::{
     error::Code,
     frame::LeaseName,
@@ -18,7 +19,6 @@ use swarmmq_protocol::{
 
 use super::{ITEMS_MAX, LeaseTrace, Needs, Round, permits::Permits, sender::Sender};
 use crate::{
-    encoding::Trailing,
     queues::{
         consumer_group::{Group, Tenure},
         event::{Cause, Event, Returned},
@@ -31,41 +31,47 @@ use crate::{
 /// Time after which a gateway that waits gets an empty offer. Well below its limit for requests.
 const AWAIT_TIME_MAX: Duration = Duration::from_secs(5);
 
-/// A gateway's request about the pulls of one group.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct PullRequest {
-    /// Address to consume from.
-    pub address: Address,
-    /// Group to consume in.
-    pub group: GroupName,
-    /// Catalog revision of the group.
-    pub revision: u64,
-    /// What is requested.
-    pub step: PullStep,
+record! {
+    /// A gateway's request about the pulls of one group.
+    #[derive(Clone, Debug, PartialEq, Eq)]
+    pub struct PullRequest {
+        /// Address to consume from.
+        pub address: Address,
+        /// Group to consume in.
+        pub group: GroupName,
+        /// Catalog revision of the group.
+        pub revision: u64,
+        /// What is requested.
+        pub step: PullStep,
+    }
 }
 
-/// One step of a pull in one shard.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum PullStep {
-    /// Respond with an [`Offer`] for this pull, of at most so many messages.
-    Query(PullId, u32),
-    /// Respond with an [`Offer`] as soon as a message is ready.
-    Await,
-    /// Lease messages, and respond with them.
-    Take(Take),
+variants! {
+    /// One step of a pull in one shard.
+    #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+    pub enum PullStep {
+        /// Respond with an [`Offer`] for this pull, of at most so many messages.
+        Query(PullId, u32) = 0,
+        /// Respond with an [`Offer`] as soon as a message is ready.
+        Await = 1,
+        /// Lease messages, and respond with them.
+        Take(Take) = 2,
+    }
 }
 
-/// Messages that a pull could take from a shard. Nothing is reserved.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Offer {
-    /// An earlier copy of the pull has leased them already.
-    pub is_leased: bool,
-    /// Some of them have a high priority.
-    pub is_urgent: bool,
-    /// Their number.
-    pub messages: u32,
-    /// Their sealed bytes.
-    pub bytes: u32,
+record! {
+    /// Messages that a pull could take from a shard. Nothing is reserved.
+    #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+    pub struct Offer {
+        /// An earlier copy of the pull has leased them already.
+        pub is_leased: bool,
+        /// Some of them have a high priority.
+        pub is_urgent: bool,
+        /// Their number.
+        pub messages: u32,
+        /// Their sealed bytes.
+        pub bytes: u32,
+    }
 }
 
 impl Offer {
@@ -82,19 +88,21 @@ impl Offer {
     }
 }
 
-/// A message that a pull has leased.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Taken {
-    /// Its lease.
-    pub lease: LeaseName,
-    /// Time until the deadline.
-    pub remaining: Duration,
-    /// Earlier deliveries that failed.
-    pub failures: u32,
-    /// Group and reason of a dead letter; empty for other messages.
-    pub reason: String,
-    /// The message as its producer sealed it.
-    pub sealed: Bytes,
+record! {
+    /// A message that a pull has leased.
+    #[derive(Clone, Debug, PartialEq, Eq)]
+    pub struct Taken {
+        /// Its lease.
+        pub lease: LeaseName,
+        /// Time until the deadline.
+        pub remaining: Duration,
+        /// Earlier deliveries that failed.
+        pub failures: u32,
+        /// Group and reason of a dead letter; empty for other messages.
+        pub reason: String,
+        /// The message as its producer sealed it.
+        pub sealed: Bytes,
+    }
 }
 
 /// A committed pull whose payloads are being collected.
@@ -181,9 +189,7 @@ impl Pulls {
                 }
                 PullStep::Await => self.waiting.push_back((ticket, now.monotonic + AWAIT_TIME_MAX)),
                 PullStep::Take(take) if offer(round, take.pull, 1, allowance).messages == 0 => {
-                    needs
-                        .responses
-                        .push((ticket, Response::Taken(Vec::new(), Trailing::default())));
+                    needs.responses.push((ticket, Response::Taken(Vec::new(), Default::default())));
                 }
                 PullStep::Take(take) => {
                     let take = Take { messages_max: take.messages_max.min(allowance), ..take };
@@ -270,7 +276,7 @@ impl Sender<'_> {
                 pulls.handouts.pop_front().expect("seen above");
             let response = match taken.is_empty() && !is_whole {
                 true => Response::Refused(Code::Corrupt),
-                false => Response::Taken(taken, Trailing(first_leases)),
+                false => Response::Taken(taken, first_leases),
             };
             self.needs.responses.push((ticket, response));
         }

@@ -7,14 +7,13 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
+use swarmmq_codec::Reader;
 use swarmmq_protocol::{envelope, id::Address};
 
 use crate::{
-    catalog::event::read_address,
-    codec::Reader,
     log::{Position, RecordRef, crc32c},
     queues::event::{Entry, Event},
-    replica::{RECORD_ENTRY, RECORD_MOVED, RECORD_NAMED, Shard},
+    replica::{RECORD_ENTRY, RECORD_MOVED, RECORD_NAMED, Shard, replica_log::read_moved_address},
 };
 
 /// How far the search is for the present state.
@@ -77,7 +76,7 @@ impl Shard {
             }
             RECORD_MOVED => {
                 let mut reader = Reader::new(record.body);
-                if read_address(&mut reader).is_ok() {
+                if read_moved_address(&mut reader).is_ok() {
                     self.salvage_sealed(at(reader.position()), &record.body[reader.position()..]);
                 }
             }
