@@ -3,7 +3,10 @@
 
 use std::{io, sync::OnceLock};
 
-use swarmmq_admin::history::{Kind, Level, decode_events, value::json_object};
+use swarmmq_admin::{
+    history::{Kind, Level, decode_events},
+    json::json_object,
+};
 use swarmmq_engine::journal::Batch;
 use tracing::{Metadata, level_filters::LevelFilter};
 use tracing_subscriber::{
