@@ -20,13 +20,20 @@ jobs:
       options: --privileged --init --cgroupns host --volume /dev:/dev
     steps:
       - uses: actions/checkout@v5
+        with:
+          fetch-depth: 0
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
       - run: apt-get update -q && apt-get install -q -y --no-install-recommends python3-venv
       - uses: mamba-org/setup-micromamba@v2
         with:
           micromamba-binary-path: /usr/local/bin/micromamba
           init-shell: none
-      - run: .ci/run
+      # A pull request runs the groups of checks whose files it changes, a release all of them, and
+      # a push to main a short test of each.
+      - run: .ci/run ${BASE:+--base "$BASE"} ${FULL:+--full "$FULL"}
+        env:
+          BASE: ${{ github.event.pull_request.base.sha }}
+          FULL: ${{ github.ref_type == 'tag' && 'all' || '' }}
 
   # `.ci/run` compares counts of instructions that were recorded on x86-64.
   arm64:

@@ -32,12 +32,13 @@ use self::{
 use crate::step;
 
 pub(crate) const USAGE: &str = "\
-usage: cargo x lab [--fault NAME] [--seconds S] [--json] [--program FILE]
+usage: cargo x lab [--fault NAME] [--seconds S] [--rate N] [--json] [--program FILE]
        cargo x lab --compare [POLICY,POLICY] [--rounds N] [--plot FILE] [--fault CASE] [...]
 
   --fault NAME    run only this fault: control, cut, cut-one-way, loss10, loss30, delay, narrow, slow-cpu,
                   isolated, freeze, slow-fsync
   --seconds S     length of each load, at least 8 [default: 20]; the fault lasts for the second and third quarter
+  --rate N        messages per second of both loads together, an even number [default: 1000]
   --json          print one JSON object per fault and line, and the totals at the end
   --program FILE  use this swarmmq instead of building one
   --compare       run each case with each policy (static-hash,least-cost); --fault selects one of control,
@@ -52,7 +53,6 @@ SKIPPED. The lab removes everything that it creates.
 
 /// Argument that marks the inner process; the name of the network follows.
 const INSIDE: &str = "--inside";
-/// Messages per second of both loads together.
 const RATE: u32 = 1000;
 /// Shortest load. It leaves some time before and after the longest fault.
 const SECONDS_MIN: u64 = 8;
@@ -66,6 +66,8 @@ const MEASURE_BEFORE_END: Duration = Duration::from_millis(500);
 struct Arguments {
     fault: Option<String>,
     seconds: u64,
+    /// Messages per second of both loads together.
+    rate: u32,
     json: bool,
     program: Option<PathBuf>,
     /// Policies to compare. If empty, the faults are checked against their targets.
@@ -83,6 +85,7 @@ impl Arguments {
         let mut arguments = Self {
             fault: None,
             seconds: SECONDS,
+            rate: RATE,
             json: false,
             program: None,
             compare: Vec::new(),
@@ -115,9 +118,11 @@ impl Arguments {
                     arguments.seconds = seconds
                         .ok_or_else(|| format!("{word} needs a number, at least {SECONDS_MIN}"))?;
                 }
-                "--fault" => {
-                    arguments.fault = Some((*value()?).to_owned());
+                "--rate" => {
+                    let rate = value()?.parse().ok().filter(|rate| *rate > 0 && rate % 2 == 0);
+                    arguments.rate = rate.ok_or_else(|| format!("{word} needs an even number"))?;
                 }
+                "--fault" => arguments.fault = Some((*value()?).to_owned()),
                 other => return Err(format!("unknown option `{other}`")),
             }
         }
@@ -150,7 +155,8 @@ pub(crate) fn run(words: &[&str]) -> ExitCode {
     };
     let result = match (&arguments.inside, &arguments.directory, &arguments.program) {
         (Some(name), Some(directory), Some(program)) => {
-            let lab = Lab { network: Network::named(name), directory, program };
+            let lab =
+                Lab { network: Network::named(name), directory, program, rate: arguments.rate };
             if arguments.compare.is_empty() {
                 Ok(lab.run(&arguments))
             } else {
@@ -266,6 +272,8 @@ struct Lab<'a> {
     network: Network,
     directory: &'a Path,
     program: &'a Path,
+    /// Messages per second of both loads together.
+    rate: u32,
 }
 
 impl Lab<'_> {
@@ -303,7 +311,7 @@ impl Lab<'_> {
         self.network.clear_all()?;
         let nodes = Nodes::up(&self.network, self.program, self.directory.join(fault.name))?;
         let result = self.under_load(fault, &nodes, seconds).map(|figures| {
-            let missed = figures.missed(fault, (u64::from(RATE) * seconds) as f64);
+            let missed = figures.missed(fault, (u64::from(self.rate) * seconds) as f64);
             (figures, missed)
         });
         if result.as_ref().map_or(true, |(_, missed)| !missed.is_empty()) {
@@ -322,7 +330,7 @@ impl Lab<'_> {
         let before = nodes.counters()?;
         let mut loads = Vec::new();
         for node in [A, B] {
-            loads.push(nodes.load(node, RATE / 2, seconds, "key", &[])?);
+            loads.push(nodes.load(node, self.rate / 2, seconds, "key", &[])?);
         }
         let began = begun(&mut loads)?;
         let length = Duration::from_secs(seconds);
@@ -392,7 +400,8 @@ mod tests {
             Arguments::parse(&["--compare", "round-robin,p2c-ewma", "--plot", "a.svg"]).unwrap();
         assert_eq!(named.compare, ["round-robin", "p2c-ewma"]);
         assert_eq!(named.wanted().count(), CASES.len());
-        let bad: [&[&str]; 8] = [
+        let bad: [&[&str]; 9] = [
+            &["--rate", "5"],
             &["--fault"],
             &["--fault", "rain"],
             &["--fault", "slow-link"],

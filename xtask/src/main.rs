@@ -1,6 +1,7 @@
 //! `cargo x`: runs everything in this project that is not a plain `cargo` command.
 //!
 //! * `check`: all steps of continuous integration. It never writes.
+//! * `plan`: which of them a change needs.
 //! * `fix`: formats, and applies the suggestions of lints.
 //! * `tidy`: checks the source tree for problems that the compiler does not report.
 //! * `sim`: runs the simulator.
@@ -22,6 +23,7 @@ mod lab;
 mod observe;
 mod package;
 mod pages;
+mod plan;
 mod python;
 mod soak;
 mod sqs;
@@ -41,7 +43,8 @@ const USAGE: &str = "\
 usage: cargo x COMMAND
 
 commands:
-  check         run the steps of continuous integration; changes no file
+  check ARGS    run the steps of continuous integration, with the options of .ci/run; changes no file
+  plan ARGS     print which groups of checks a change needs, and why
   fix           format the code and apply the suggestions of lints
   tidy          check the source tree: imports, forbidden calls, links, wire numbers, terms
   sim ARGS      run the simulator in a release build, e.g. `cargo x sim --seeds 200`
@@ -65,7 +68,8 @@ fn main() -> ExitCode {
     let arguments: Vec<String> = std::env::args().skip(1).collect();
     let arguments: Vec<&str> = arguments.iter().map(String::as_str).collect();
     match arguments.as_slice() {
-        ["check"] => step::check(),
+        ["check", rest @ ..] => step::check(rest),
+        ["plan", rest @ ..] => plan::run(rest),
         ["fix"] => step::fix(),
         ["tidy"] => step::tidy(),
         ["sim", rest @ ..] => step::simulate(rest),
@@ -112,7 +116,7 @@ fn main() -> ExitCode {
             ExitCode::SUCCESS
         }
         [] => usage_error("no command given"),
-        [command @ ("check" | "fix" | "tidy" | "book"), ..] => {
+        [command @ ("fix" | "tidy" | "book"), ..] => {
             usage_error(&format!("`{command}` takes no arguments"))
         }
         [command, ..] => usage_error(&format!("no command `{command}`")),

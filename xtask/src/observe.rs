@@ -6,8 +6,9 @@ use std::process::{Command, ExitCode};
 use crate::{lab::net::call, root, step};
 
 pub(crate) const USAGE: &str = "\
-usage: cargo x observe [--screenshots | --costs]
+usage: cargo x observe [--short | --screenshots | --costs]
 
+  --short        only open the first page, with the build of the tests; needs no promtool
   --screenshots  replace the pictures in docs/operate
   --costs        instead, measure what dashboards, spans and metrics cost; about ten minutes
 
@@ -16,16 +17,13 @@ Needs root, chromium, promtool, nft, ip and pip; without one of them it prints S
 
 /// Runs the command.
 pub(crate) fn run(words: &[&str]) -> ExitCode {
-    if !matches!(words, [] | ["--screenshots" | "--costs"]) {
+    if !matches!(words, [] | ["--short" | "--screenshots" | "--costs"]) {
         eprint!("{USAGE}");
         return ExitCode::from(crate::EXIT_USAGE);
     }
-    let needs = [
-        "chromium --version",
-        "promtool --version",
-        "python3 -m pip --version",
-        "unshare --net nft list tables",
-    ];
+    let mut needs =
+        vec!["chromium --version", "python3 -m pip --version", "unshare --net nft list tables"];
+    needs.extend((words != ["--short"]).then_some("promtool --version"));
     if let Some(error) =
         needs.iter().find_map(|line| call(Command::new("sh").args(["-c", line])).err())
     {
@@ -50,6 +48,7 @@ fn check(words: &[&str]) -> Result<ExitCode, String> {
         )?;
     }
     let script = here.join(if words == ["--costs"] { "costs.py" } else { "checks.py" });
+    let program = if words == ["--short"] { step::test_program()? } else { step::program(None)? };
     let mut checks = step::isolated_python(&script);
-    Ok(step::exit_code_of(checks.arg(step::program(None)?).args(words).env("PYTHONPATH", packages)))
+    Ok(step::exit_code_of(checks.arg(program).args(words).env("PYTHONPATH", packages)))
 }

@@ -14,9 +14,10 @@ use std::{
 use crate::{python, root, step};
 
 pub(crate) const USAGE: &str = "\
-usage: cargo x package [--quick]
+usage: cargo x package [--quick | --short]
 
   --quick  packs the release build, which is larger and slower than what is shipped; for tests
+  --short  packs the build of the tests, and only as archive and Debian package
 
 The parts are in target/package. A part whose tool is missing (dpkg-deb, umoci, python3) is skipped.
 ";
@@ -25,6 +26,9 @@ The parts are in target/package. A part whose tool is missing (dpkg-deb, umoci, 
 const CONTAINER_USER: u32 = 10_001;
 /// Largest compressed image, in bytes.
 const IMAGE_BYTES_MAX: u64 = 20_000_000;
+
+/// Cargo's profile for tests, whose program is too large for an image.
+const TEST_PROFILE: &str = "test";
 
 const CLIENT_WHEEL: &str = "wheel of the client";
 
@@ -45,6 +49,7 @@ pub(crate) fn run(arguments: &[&str]) -> ExitCode {
     let profile = match arguments {
         [] => "shipped",
         ["--quick"] => "release",
+        ["--short"] => TEST_PROFILE,
         _ => {
             eprint!("{USAGE}");
             return ExitCode::from(crate::EXIT_USAGE);
@@ -66,7 +71,8 @@ pub(crate) fn run(arguments: &[&str]) -> ExitCode {
         ("chart", "tar", &chart),
     ];
     let (mut passed, mut failed) = (0, 0);
-    for (name, tool, make) in parts {
+    let count = if profile == TEST_PROFILE { 2 } else { parts.len() };
+    for (name, tool, make) in parts.into_iter().take(count) {
         if Command::new(tool).arg("--version").output().is_err() {
             step::skip(&format!("{name}: {tool} is not installed"));
             continue;
@@ -96,12 +102,16 @@ pub(crate) fn run(arguments: &[&str]) -> ExitCode {
 }
 
 fn build(profile: &str) -> Result<Build, String> {
+    let out = step::target().join("package");
+    if profile == TEST_PROFILE {
+        return strip(&step::test_program()?, out);
+    }
     let words =
         ["build", "--locked", "-p", "swarmmq-cli", "--bin", "swarmmq", "--profile", profile];
     if step::cargo(&words) != ExitCode::SUCCESS {
         return Err("the build failed".to_owned());
     }
-    strip(&step::target().join(profile).join("swarmmq"), step::target().join("package"))
+    strip(&step::target().join(profile).join("swarmmq"), out)
 }
 
 /// Packs Debian package, image and chart of `program` into `out`. Returns the Debian package.
@@ -110,6 +120,11 @@ pub(crate) fn for_pages(program: &Path, out: &Path) -> Result<PathBuf, String> {
     image(&build)?;
     chart(&build)?;
     debian_package(&build)
+}
+
+/// Empties `out`, and packs the Debian package of `program` into it.
+pub(crate) fn debian_package_of(program: &Path, out: &Path) -> Result<PathBuf, String> {
+    debian_package(&strip(program, out.to_owned())?)
 }
 
 /// Empties `out`, and puts the stripped program there.

@@ -19,9 +19,11 @@ use crate::{lab::net::call, package, root, step};
 
 pub(crate) const USAGE: &str = "\
 usage: cargo x pages [NAME...] [--long] [--program FILE] [--verbose]
+       cargo x pages --short
 
   NAME            run only docs/operate/NAME.md
   --long          also run the parts of pages that are marked as long
+  --short         run only install.md, with the build of the tests, and install no Kubernetes
   --program FILE  use this swarmmq instead of building one
   --verbose       print commands and their output also for pages that pass
 
@@ -33,19 +35,25 @@ CONTRIBUTING.md says how a page describes its test.
 /// Pages that run at the same time. They mostly wait for timers of the nodes.
 const PAGES_AT_ONCE: usize = 3;
 /// Tries once what `install.sh` and `machines.sh` need of this machine.
-const REQUIREMENTS: &str = "hash debootstrap micromamba umoci dpkg-deb mkfs.ext4; losetup --find
+const REQUIREMENTS: &str = "hash debootstrap dpkg-deb mkfs.ext4; losetup --find
     unshare --net ip link add type veth";
+/// What the image and Kubernetes need in addition.
+const CONTAINER_REQUIREMENTS: &str = "hash micromamba umoci";
 
 #[derive(Debug, Default)]
 struct Arguments<'a> {
     names: Vec<&'a str>,
     program: Option<&'a Path>,
+    is_short: bool,
     is_long: bool,
     verbose: bool,
 }
 
 impl<'a> Arguments<'a> {
     fn parse(words: &[&'a str]) -> Result<Self, String> {
+        if words == ["--short"] {
+            return Ok(Self { names: vec!["install"], is_short: true, ..Self::default() });
+        }
         let mut arguments = Self::default();
         let mut words = words.iter().copied();
         while let Some(word) = words.next() {
@@ -80,12 +88,19 @@ pub(crate) fn run(words: &[&str]) -> ExitCode {
 
 fn run_all(arguments: &Arguments<'_>) -> Result<ExitCode, String> {
     let pages = read(&arguments.names, arguments.is_long)?;
-    if let Err(error) = call(Command::new("bash").args(["-ec", REQUIREMENTS])) {
+    let more = if arguments.is_short { "" } else { CONTAINER_REQUIREMENTS };
+    if let Err(error) = call(Command::new("bash").arg("-ec").arg([REQUIREMENTS, more].join("\n"))) {
         step::skip(&format!("all pages: they need root and some tools: {error}"));
         println!("{} skipped\n0 passed, 0 failed", pages.len());
         return Ok(ExitCode::SUCCESS);
     }
-    install(&step::program(arguments.program)?, arguments.is_long)?;
+    let packages = top().join("packages");
+    if arguments.is_short {
+        install(&package::debian_package_of(&step::test_program()?, &packages)?, Some("--short"))?;
+    } else {
+        let package = pack(&step::program(arguments.program)?, &packages)?;
+        install(&package, arguments.is_long.then_some("--long"))?;
+    }
     let runnable: Vec<&Page> = pages.iter().filter(|page| page.script.blocks > 0).collect();
     // Those measure pauses, which the start of other machines would lengthen.
     let (alone, together): (Vec<&Page>, Vec<&Page>) =
@@ -172,10 +187,9 @@ fn top() -> PathBuf {
     step::target().join("pages")
 }
 
-/// Packs `program`, and installs it on the system that all machines boot.
-fn install(program: &Path, is_long: bool) -> Result<(), String> {
-    let packages = top().join("packages");
-    let package = package::for_pages(program, &packages)?;
+/// Packs `program` and an earlier release into `packages`. Returns the Debian package of the first.
+fn pack(program: &Path, packages: &Path) -> Result<PathBuf, String> {
+    let package = package::for_pages(program, packages)?;
     // The earlier release is the same program with zeros for its version.
     let version = format!("{}+", env!("CARGO_PKG_VERSION"));
     let zeros = version.replace(|character: char| character.is_ascii_digit(), "0");
@@ -194,8 +208,13 @@ fn install(program: &Path, is_long: bool) -> Result<(), String> {
         .and_then(|_| fs::write(&earlier, bytes))
         .map_err(|error| format!("{}: {error}", earlier.display()))?;
     package::for_pages(&earlier, &packages.join("earlier"))?;
+    Ok(package)
+}
+
+/// Installs `package` on the system that all machines boot. `option` is one of `install.sh`.
+fn install(package: &Path, option: Option<&str>) -> Result<(), String> {
     let script = root().join("xtask/src/pages/install.sh");
-    match Command::new(&script).arg(top()).arg(package).args(is_long.then_some("--long")).status() {
+    match Command::new(&script).arg(top()).arg(package).args(option).status() {
         Ok(status) if status.success() => Ok(()),
         Ok(status) => Err(format!("cannot install the machines: {status}\n\n{USAGE}")),
         Err(error) => Err(format!("{}: {error}", script.display())),

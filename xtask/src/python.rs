@@ -12,8 +12,9 @@ use std::{
 use crate::{package, root, step};
 
 const USAGE: &str = "\
-usage: cargo x python [--measure | WORD]
+usage: cargo x python [--short | --measure | WORD]
 
+  --short    only send one message, from wheels of builds without optimization
   --measure  measure the CPU time of a message instead, on a machine that does nothing else
   WORD       run only the tests whose names contain it, and no lints
 
@@ -31,7 +32,9 @@ with swarmmq.testing.Cluster() as cluster, swarmmq.connect(cluster.url) as clien
 
 /// Runs the command.
 pub(crate) fn run(words: &[&str]) -> ExitCode {
-    if words.len() > 1 || words.iter().any(|word| word.starts_with('-') && *word != "--measure") {
+    let is_unknown =
+        |word: &&str| word.starts_with('-') && !["--short", "--measure"].contains(word);
+    if words.len() > 1 || words.iter().any(is_unknown) {
         eprint!("{USAGE}");
         return ExitCode::from(crate::EXIT_USAGE);
     }
@@ -56,10 +59,16 @@ pub(crate) fn is_available() -> bool {
 
 fn check(word: Option<&str>) -> Result<(), String> {
     let wheels = folder().join("wheels");
+    if word == Some("--short") {
+        package::server_wheel_of(&step::test_program()?, &wheels)?;
+        build_wheel("dev", &wheels)?;
+        return first_message(&wheels);
+    }
     package::server_wheel_of(&step::program(None)?, &wheels)?;
     build_wheel("release", &wheels)?;
     let tools = folder().join("tools");
     let python = |words: &str| execute(python_of(&tools).args(words.split(' ')));
+    python("-m pip install -q -r requirements.txt")?;
     let install = "-m pip install -q --force-reinstall --no-index swarmmq[server] --find-links";
     execute(python_of(&tools).args(install.split(' ')).arg(&wheels))?;
     match word {
@@ -97,7 +106,7 @@ pub(crate) fn build_wheel(profile: &str, out: &Path) -> Result<PathBuf, String> 
     if !tools.join("bin/pip").exists() {
         execute(Command::new("python3").args(["-m", "venv"]).arg(&tools))?;
     }
-    execute(python_of(&tools).args(["-m", "pip", "install", "-q", "-r", "requirements.txt"]))?;
+    execute(python_of(&tools).args("-m pip install -q -c requirements.txt maturin".split(' ')))?;
     let mut maturin = step::from_shell(tools.join("bin/maturin"));
     maturin.args(["build", "--locked", "--profile", profile, "--out"]).arg(out);
     execute(in_package(&mut maturin).arg("--interpreter").arg(tools.join("bin/python")))?;

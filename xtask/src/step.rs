@@ -9,8 +9,8 @@ use std::{
 use crate::{root, tidy};
 
 /// Runs the steps of continuous integration.
-pub(crate) fn check() -> ExitCode {
-    exit_code_of(from_shell(root().join(".ci/run")).arg("--local"))
+pub(crate) fn check(arguments: &[&str]) -> ExitCode {
+    exit_code_of(from_shell(root().join(".ci/run")).arg("--local").args(arguments))
 }
 
 /// Applies the suggestions of lints, then formats, because those are not formatted.
@@ -58,24 +58,23 @@ pub(crate) fn simulate(arguments: &[&str]) -> ExitCode {
     run_tool("swarmmq-sim", arguments)
 }
 
-/// Builds another program of this workspace.
+/// Builds the simulator or the fuzzer.
 ///
-/// Features count for all packages that are named together. With the executable's, the program uses
-/// the same builds of the dependencies; `cargo run` would compile others. Only the simulator needs
-/// an engine and sessions of its own, with planted bugs.
+/// Features count for all packages that are named together. So both programs use one build of the
+/// engine, in which bugs can be planted, and the executable's builds of the other dependencies.
 pub(crate) fn build_tool(name: &str) -> ExitCode {
-    cargo(&[
-        "build",
-        "--release",
-        "--locked",
-        "--quiet",
-        "-p",
-        "swarmmq-cli",
-        "-p",
-        name,
-        "--bin",
-        name,
-    ])
+    let packages = ["-p", "swarmmq-cli", "-p", "swarmmq-sim", "-p", "swarmmq-fuzz"];
+    cargo(&[&["build", "--release", "--locked", "--quiet", "--bin", name], &packages[..]].concat())
+}
+
+/// The executable that `cargo test --workspace` builds. Short checks use it, which saves them a
+/// release build.
+pub(crate) fn test_program() -> Result<PathBuf, String> {
+    let build = ["test", "--quiet", "--workspace", "--test", "real_nodes", "--no-run"];
+    if cargo(&build) != ExitCode::SUCCESS {
+        return Err("the build failed: nothing was checked".into());
+    }
+    program(Some(&target().join("debug/swarmmq")))
 }
 
 /// The absolute path of the executable: the given one, or a release build of this source tree.

@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 use swarmmq_measure::chart::{self, Bar, Group, Scale};
 
 use super::{
-    Arguments, Lab, RATE, SETTLING, begun,
+    Arguments, Lab, SETTLING, begun,
     fault::{A, B, Fault, Kind, fault},
     finish,
     nodes::Nodes,
@@ -319,7 +319,7 @@ impl Lab<'_> {
                     let (measured, missed) = match result {
                         Ok(measured) => {
                             let expected =
-                                u64::from(RATE) * arguments.seconds * arguments.rounds as u64;
+                                u64::from(self.rate) * arguments.seconds * arguments.rounds as u64;
                             let missed = measured.missed(case, policy, expected as f64);
                             (measured, missed)
                         }
@@ -401,7 +401,7 @@ impl Lab<'_> {
         for (node, file) in [A, B].into_iter().zip(&files) {
             let file = file.to_str().ok_or("the output path is not valid UTF-8")?;
             let more = ["--in-flight", IN_FLIGHT, "--samples", file];
-            loads.push(nodes.load(node, RATE / 2, seconds, "none", &more)?);
+            loads.push(nodes.load(node, self.rate / 2, seconds, "none", &more)?);
         }
         let began = begun(&mut loads)?;
         let length = Duration::from_secs(seconds);

@@ -16,7 +16,11 @@ from playwright.sync_api import expect, sync_playwright
 from prometheus_client.openmetrics.parser import text_string_to_metric_families
 
 CHECKS = []
-check = CHECKS.append
+
+
+def check(function):
+    CHECKS.append(function)
+    return function
 
 
 def promtool(words, text=None):
@@ -214,6 +218,7 @@ def the_page_follows_dying_nodes_and_works_without_a_quorum(cluster, page):
 
 
 def main():
+    checks = [the_page_is_small_and_paints_at_once] if "--short" in sys.argv else CHECKS
     expect.set_options(timeout=PATIENCE_S * 1000)
     with tempfile.TemporaryDirectory(ignore_cleanup_errors=True) as directory, sync_playwright() as playwright:
         cluster, errors = Cluster(sys.argv[1], directory), []
@@ -222,14 +227,14 @@ def main():
         page.on("pageerror", errors.append)
         # Violations of the content security policy appear here.
         page.on("console", lambda line: "Failed to load resource" in line.text or errors.append(line.text))
-        for one in CHECKS:
+        for one in checks:
             began = time.monotonic()
             one(cluster, page)
             assert not errors, errors
             print(f"ok: {one.__name__.replace('_', ' ')}, {time.monotonic() - began:.0f} s", flush=True)
         for process in cluster.processes.values():
             process.kill()
-    print(f"{len(CHECKS)} passed, 0 failed")
+    print(f"{len(checks)} passed, 0 failed")
 
 
 main()

@@ -1,15 +1,19 @@
 #!/usr/bin/env bash
-# install.sh DIRECTORY PACKAGE.deb [--long]: installs what the machines of the pages run.
+# install.sh DIRECTORY PACKAGE.deb [--short | --long]: installs what the machines of the pages run.
 #
 #   DIRECTORY/debian      a small Debian of this machine's release, from this machine's mirror
 #   DIRECTORY/kubernetes  Kubernetes, Helm, etcd, CoreDNS and Docker Compose from conda-forge
 #   DIRECTORY/installed   a layer over `debian` with the package; the only part that is not kept
+#
+# `--short` leaves out all that containers need.
 set -euo pipefail
 top=$1 package=$2
 debian_packages=(
   systemd systemd-sysv dbus openssh-server openssh-client adduser sudo curl iproute2 procps jq
-  containerd runc containernetworking-plugins iptables openssl umoci
 )
+if [[ ${3:-} != --short ]]; then
+  debian_packages+=(containerd runc containernetworking-plugins iptables openssl umoci)
+fi
 conda_packages=(
   kubernetes-{server,node,client}"=1.34" kubernetes-helm=4.2 etcd=3.4 coredns=1.8
 )
@@ -72,7 +76,7 @@ if [[ ${3:-} == layer ]]; then
   exit
 fi
 mkdir -p "$top"
-once kubernetes "${conda_packages[@]}"
+if [[ ${3:-} != --short ]]; then once kubernetes "${conda_packages[@]}"; fi
 once debian "${debian_packages[@]}"
 rm -rf "$top/installed"
 unshare --mount bash "$0" "$top" "$package" layer

@@ -1,4 +1,4 @@
-"""Checks of the SQS front end on three real nodes. Usage: checks.py PROGRAM [--long]"""
+"""Checks of the SQS front end on three real nodes. Usage: checks.py PROGRAM [--short | --long]"""
 
 import collections
 import concurrent.futures
@@ -341,6 +341,8 @@ CHECKS = [
     a_fifo_queue_keeps_all_in_order_while_nodes_and_front_ends_are_killed,
     without_a_quorum_the_status_lets_sdks_retry,
 ]
+if "--short" in sys.argv:
+    CHECKS = [native_clients_see_the_same_messages]
 
 subprocess.run("ip link set lo up".split(), check=True)
 with tempfile.TemporaryDirectory(ignore_cleanup_errors=True) as directory:

@@ -10,20 +10,24 @@ use crate::{lab::net::call, root, step};
 
 const USAGE: &str = "\
 usage: cargo x sqs [--long] [--program FILE]
+       cargo x sqs --short
 
   --long          also run OpenTofu, from conda-forge, and the tests of Kombu
+  --short         run one check with boto3 and the build of the tests; needs only root, ip and pip
   --program FILE  use this swarmmq instead of building one
 
 Needs root, ip, curl, openssl, pip, Node.js 20 with npm, and the packages of Debian that .ci/run
 lists for SQS; without one of them it prints SKIPPED.
 ";
 
-const REQUIREMENTS: &str =
-    "python3 -m pip --version; hash curl openssl npm php; unshare --net ip link
+const REQUIREMENTS: &str = "python3 -m pip --version; unshare --net ip link";
+/// What the clients other than boto3 need.
+const CLIENT_REQUIREMENTS: &str = "hash curl openssl npm php
     ls /usr/bin/aws /usr/bin/go /usr/share/gocode/src/github.com/aws/aws-sdk-go-v2 \
         /usr/share/php/Symfony/Component/Messenger/Bridge/AmazonSqs";
 
 // Each of these installs into its working directory. Only the source packages have the tests.
+const BOTO: &str = "python3 -m pip install -q $(grep ^boto \"$0/requirements.txt\") --target .";
 const PYTHON: &str = "python3 -m pip install -q -r \"$0/requirements.txt\" --target .
     python3 -m pip download -q --no-deps --no-binary moto,kombu moto==5.2.7 kombu==5.7.0
     for archive in *.tar.gz; do tar xf $archive; done";
@@ -34,7 +38,9 @@ const OPENTOFU: &str = "micromamba create -q -y -p \"$PWD/env\" -c conda-forge o
 /// Runs the command.
 pub(crate) fn run(words: &[&str]) -> ExitCode {
     let (long, others): (Vec<&str>, Vec<&str>) = words.iter().partition(|word| **word == "--long");
+    let is_short = words == ["--short"];
     let program = match others[..] {
+        _ if is_short => None,
         [] => None,
         ["--program", file] => Some(Path::new(file)),
         _ => {
@@ -42,14 +48,24 @@ pub(crate) fn run(words: &[&str]) -> ExitCode {
             return ExitCode::from(crate::EXIT_USAGE);
         }
     };
-    if let Err(error) = call(Command::new("bash").args(["-ec", REQUIREMENTS])) {
+    let more = if is_short { "" } else { CLIENT_REQUIREMENTS };
+    if let Err(error) = call(Command::new("bash").arg("-ec").arg([REQUIREMENTS, more].join("\n"))) {
         step::skip(&format!("the SQS front end: {error}"));
         return ExitCode::SUCCESS;
     }
-    check(program, &long).unwrap_or_else(|error| {
+    let result = if is_short { check_shortly() } else { check(program, &long) };
+    result.unwrap_or_else(|error| {
         eprintln!("{error}");
         ExitCode::FAILURE
     })
+}
+
+fn check_shortly() -> Result<ExitCode, String> {
+    let (here, packages) = (root().join("xtask/src/sqs"), step::target().join("sqs-boto"));
+    install(&packages, BOTO, &here)?;
+    let mut checks = step::isolated_python(&here.join("checks.py"));
+    checks.arg(step::test_program()?).arg("--short").env("PYTHONPATH", packages);
+    Ok(step::exit_code_of(&mut checks))
 }
 
 fn check(program: Option<&Path>, long: &[&str]) -> Result<ExitCode, String> {
