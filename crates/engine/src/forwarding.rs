@@ -309,8 +309,11 @@ impl Forwarding {
             return;
         }
         self.next_check = now + CHECK_PAUSE;
-        for number in self.numbers(|pending| now.since(pending.since) >= pending.request.time_max())
-        {
+        let is_overdue = |pending: &PendingRequest| {
+            now.since(pending.since) >= pending.request.time_max()
+                && !matches!(pending.purpose, Purpose::Departure)
+        };
+        for number in self.numbers(is_overdue) {
             let was_sent = self.pending[&number].at.is_some();
             let response = if was_sent {
                 Response::Unknown(Code::QuorumLost)

@@ -114,7 +114,8 @@ impl Clients {
             }
             Purpose::Settle { settlement, items } => self.settled(settlement, &items, &response),
             Purpose::Peek { connection, request } => self.peeked(connection, request, response),
-            Purpose::Operation(_) | Purpose::Move(..) | Purpose::Permits(..) | Purpose::Ignore => {}
+            Purpose::Operation(_) | Purpose::Move(..) | Purpose::Permits(..) => {}
+            Purpose::Departure | Purpose::Ignore => {}
         }
     }
 

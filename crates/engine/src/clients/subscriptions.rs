@@ -68,6 +68,8 @@ const STALE: &str = "this consumer has subscribed under a higher request number:
 struct Feed {
     /// Node that delivers, and its term. `None`: no node delivers now.
     from: Option<(NodeId, Term)>,
+    /// A leader has accepted a join, so the consumer can have leases in this shard.
+    has_joined: bool,
     /// A join request is under way.
     joining: bool,
     /// Time at which the subscription began although this shard could not answer. The group may not
@@ -607,7 +609,8 @@ impl Clients {
         match response {
             Response::Joined { term, lost } => self.feed_opened(cx, id, index, (from, term), &lost),
             Response::Committed(_) => {
-                // The group exists there now, or else this is the entry below.
+                // The group exists there now. Or else this is the entry below, or the log has
+                // learned that the consumer is back.
                 feed.is_leader_confirmed |= feed.late_since.take().is_none();
                 self.join(cx, id, index);
             }
@@ -687,7 +690,8 @@ impl Clients {
         }
         let Some(subscriber) = self.subscribers.get_mut(&id) else { return };
         let shard = cx.shards[index].id();
-        subscriber.feeds.entry(index).or_default().from = Some(from);
+        let feed = subscriber.feeds.entry(index).or_default();
+        (feed.from, feed.has_joined) = (Some(from), true);
         subscriber.shares.entry(from.0).or_default();
         let revoked = subscriber.revoke(index, shard, lost);
         let begun = subscriber.begun_in(index);
@@ -1175,7 +1179,9 @@ impl Clients {
     pub(crate) fn unsubscribe(&mut self, cx: &mut Context, id: SubscriberId, how: Leaving) {
         let Some(subscriber) = self.subscribers.remove(&id) else { return };
         for (index, departure) in subscriber.departures(how).filter(|_| how != Leaving::Removed) {
-            cx.actions.request(index, ShardRequest::Depart(departure), Purpose::Ignore);
+            let has_joined = subscriber.feeds[&index].has_joined;
+            let purpose = if has_joined { Purpose::Departure } else { Purpose::Ignore };
+            cx.actions.request(index, ShardRequest::Depart(departure), purpose);
         }
         let mut back: BTreeMap<ShardIndex, Vec<SettleItem>> = BTreeMap::new();
         for mut parked in subscriber.parked {

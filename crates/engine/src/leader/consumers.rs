@@ -17,6 +17,7 @@ use crate::{
         purpose::Requester,
         request::ShardRequest,
     },
+    queues::consumer_group::Holder,
     replica::{
         Response,
         credit::Refund,
@@ -68,6 +69,11 @@ impl Leader {
         if !cx.shards[index].is_serving() {
             self.reply(cx, requester, Response::Refused(Code::NotLeader));
             return;
+        }
+        let (of, holder) = ((address.clone(), group.clone()), Holder { consumer, order });
+        if let Some(event) = cx.shards.get_mut(index).reclaim(cx.now, of, holder) {
+            // The gateway joins again when it is committed.
+            return self.propose(cx, index, requester, &event);
         }
         let gateway = requester.node(cx.me());
         let id = match self.consumer_ids.get(&(gateway, subscriber)) {

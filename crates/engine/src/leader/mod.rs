@@ -160,8 +160,9 @@ impl Leader {
             ShardRequest::Join { .. } => self.join(cx, shard, requester, request),
             ShardRequest::Leave { subscriber } => self.leave(cx, requester, subscriber),
             ShardRequest::Depart(departure) => {
-                cx.shards.get_mut(shard).depart(cx.now, &departure);
-                self.inspect(cx, shard, requester, |_| Response::Committed(Outcome::Done));
+                let (ticket, mut work) = (self.ticket_for(cx, requester), Work::default());
+                cx.shards.get_mut(shard).depart(cx.now, &departure, ticket, &mut work);
+                self.carry_out(cx, shard, work);
             }
             ShardRequest::Begun { subscriber, items } => {
                 if let Some(id) = self.consumer(cx, requester, subscriber) {

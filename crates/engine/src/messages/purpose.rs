@@ -58,6 +58,9 @@ pub(crate) enum Purpose {
     Move(Box<MoveTask>, ShardId),
     /// Permits for the deliveries of a group in this shard.
     Permits(Box<GroupKey>, ShardIndex),
+    /// The end of a subscription that the shard has served. It waits for a leader without a time
+    /// limit: a shard without one serves no new subscriptions, so these do not pile up.
+    Departure,
     /// The response is not needed, for example when a node is to become a member.
     Ignore,
 }

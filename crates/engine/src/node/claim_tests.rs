@@ -183,6 +183,56 @@ fn a_gateway_tells_the_next_leader_of_a_lost_consumer() {
     assert_eq!(attempts(cluster.deliveries(other)), [(2, 1)]);
 }
 
+/// Messages that another consumer gets within `time`, at a node that runs.
+fn redelivered(cluster: &mut Cluster, shard: ShardId, time: Duration) -> Vec<(u32, u32)> {
+    let other = cluster.connect(cluster.leader(shard));
+    cluster.join(other, "a", "g", 2, 10);
+    cluster.pass(time);
+    attempts(cluster.deliveries(other))
+}
+
+/// Regression test (promise P2): only the leader knew, so the lease lasted for its whole time.
+#[test]
+fn a_lost_consumer_stays_lost_under_the_next_leader() {
+    for later_ms in [0, 500, 1900] {
+        let Scene { mut cluster, leader, gateway, client, item } = held_via_another_node();
+        cluster.input(gateway, Input::Disconnected { connection: client.1 });
+        cluster.pass(Duration::from_millis(later_ms));
+        cluster.kill(leader);
+        cluster.pass(Duration::from_secs(1));
+        let again = redelivered(&mut cluster, item.shard, Duration::from_secs(2));
+        assert_eq!(again, [(2, 1)], "the leader died {later_ms} ms after the consumer");
+    }
+}
+
+#[test]
+fn a_consumer_that_is_lost_while_no_majority_runs_stays_lost() {
+    let Scene { mut cluster, leader, gateway, client, item } = held_via_another_node();
+    let others = Vec::from_iter(cluster.hosts.keys().copied().filter(|it| *it != gateway));
+    cluster.kill(leader);
+    others.iter().filter(|it| **it != leader).for_each(|node| cluster.kill(*node));
+    cluster.input(gateway, Input::Disconnected { connection: client.1 });
+    cluster.pass(Duration::from_secs(15));
+    others.iter().for_each(|node| cluster.start(*node));
+    cluster.until("a healthy cluster", Duration::from_secs(10), |it| it.is_healthy());
+    assert_eq!(redelivered(&mut cluster, item.shard, Duration::from_secs(3)), [(2, 1)]);
+}
+
+#[test]
+fn a_consumer_that_has_returned_keeps_its_lease_under_the_next_leader() {
+    let Scene { mut cluster, leader, gateway, client, item } = held_via_another_node();
+    cluster.input(gateway, Input::Disconnected { connection: client.1 });
+    cluster.pass(Duration::from_millis(500));
+    let back = cluster.connect(leader);
+    let held = vec![Held { shard: item.shard, offset: item.offset, attempt: item.attempt }];
+    let response = cluster.request(back, &subscribe("a", "g", 1, 10, held));
+    assert!(matches!(&response, Frame::Subscribed(it) if it.lost.is_empty()), "{response:?}");
+    // Its gateway dies with the leader, so nothing but the log tells that it has returned.
+    cluster.kill(leader);
+    cluster.pass(Duration::from_secs(1));
+    assert_eq!(redelivered(&mut cluster, item.shard, Duration::from_secs(20)), []);
+}
+
 #[test]
 fn a_new_leader_keeps_the_lease_of_an_absent_consumer_and_serves_the_others() {
     let Scene { mut cluster, leader, gateway, item, .. } = held_via_another_node();

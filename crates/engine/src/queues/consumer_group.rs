@@ -76,6 +76,9 @@ variants! {
             /// The longest time for which the lease was granted or extended at once. A new leader
             /// waits that long, whatever the address says by then.
             duration: Duration,
+            /// Its subscription has ended, and it has not returned. `None`: as far as the log
+            /// knows, it is connected.
+            loss: Option<Loss>,
         } = 1,
         /// By any process that has the receipt, until a deadline.
         Pulled {
@@ -88,6 +91,17 @@ variants! {
             /// A repetition of the pull has found it, so more than one response names it.
             is_repeated: bool,
         } = 2,
+    }
+}
+
+record! {
+    /// What a gateway knew about a lease when the subscription of its holder ended.
+    #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+    pub struct Loss {
+        /// The application worked on several messages, in any shards.
+        pub is_shared: bool,
+        /// It may have begun this message without reporting it.
+        pub is_presumed: bool,
     }
 }
 
@@ -404,6 +418,20 @@ impl Group {
         self.insert_lease(offset, lease);
     }
 
+    /// Notes in each pushed lease of a consumer whether it is lost. Cost: O(leases).
+    pub(super) fn set_loss(&mut self, of: Holder, loss_of: impl Fn(u64) -> Option<Loss>) {
+        for offset in Vec::from_iter(self.leases.keys()) {
+            let lease = self.leases.get_mut(&offset).expect("it was listed");
+            if let Tenure::Pushed { holder, loss, .. } = &mut lease.tenure
+                && holder.consumer == of.consumer
+            {
+                *loss = loss_of(offset);
+                // No earlier subscription can reclaim it then, also under another leader.
+                holder.order = if loss.is_some() { of.order } else { holder.order };
+            }
+        }
+    }
+
     /// Notes that a repetition of its pull has found the lease of `offset`.
     pub(crate) fn repeat(&mut self, offset: u64) {
         if let Some(Lease { tenure: Tenure::Pulled { is_repeated, .. }, .. }) =
@@ -655,7 +683,12 @@ pub(crate) mod tests {
     pub(crate) fn check_out(queue: &mut Queue, name: &GroupName, at: u64) -> Vec<u64> {
         let lease = Lease {
             since: WallTime(at),
-            tenure: Tenure::Pushed { holder: HOLDER, is_begun: false, duration: Duration::ZERO },
+            tenure: Tenure::Pushed {
+                holder: HOLDER,
+                is_begun: false,
+                duration: Duration::ZERO,
+                loss: None,
+            },
         };
         queue.groups.get_mut(name).unwrap().check_out(
             (&queue.messages, queue.order),

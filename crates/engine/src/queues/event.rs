@@ -268,6 +268,28 @@ variants! {
             /// The leases. Those that have ended are ignored.
             items: Vec<(Offset, Attempt)>,
         } = 16,
+        /// The subscription of a consumer has ended. Its leases end soon, unless it returns.
+        Departed {
+            /// Address of the queue.
+            address: Address,
+            /// Name of the group.
+            group: GroupName,
+            /// The consumer, and the subscription that has ended.
+            holder: Holder,
+            /// A message that it may have begun without reporting it.
+            presumed: Option<Offset>,
+            /// It had begun several messages, in any shards.
+            is_shared: bool,
+        } = 40,
+        /// A consumer that had departed has subscribed again, and keeps its leases.
+        Reclaimed {
+            /// Address of the queue.
+            address: Address,
+            /// Name of the group.
+            group: GroupName,
+            /// The consumer, and its new subscription.
+            holder: Holder,
+        } = 41,
         /// A group settled messages.
         Settled {
             /// Address of the queue.
@@ -410,6 +432,8 @@ impl Event {
             | Self::ReceiptUsed { .. }
             | Self::Prolonged { .. }
             | Self::Begun { .. }
+            | Self::Departed { .. }
+            | Self::Reclaimed { .. }
             | Self::Settled { .. }
             | Self::Returned { .. }
             | Self::DeadLettered { .. }
@@ -639,6 +663,18 @@ pub(crate) mod tests {
                 duration: LEASE,
             },
             Event::Begun { address: a(), group: g(), items: vec![(Offset(5), Attempt(3))] },
+            Event::Departed {
+                address: a(),
+                group: g(),
+                holder: Holder { consumer: ConsumerId(7), order: 8 },
+                presumed: Some(Offset(5)),
+                is_shared: true,
+            },
+            Event::Reclaimed {
+                address: a(),
+                group: g(),
+                holder: Holder { consumer: ConsumerId(7), order: 9 },
+            },
             Event::Settled {
                 address: a(),
                 group: g(),

@@ -15,7 +15,7 @@ use swarmmq_protocol::{
 };
 
 use super::{
-    consumer_group::{Group, Holder, Lease, Pause, Tenure},
+    consumer_group::{Group, Holder, Lease, Loss, Pause, Tenure},
     event::{Cause, Returned},
     line::Rule,
     queue::Queue,
@@ -78,7 +78,12 @@ impl State {
         let Some(group) = queue.groups.get_mut(name) else { return Vec::new() };
         let lease = Lease {
             since: self.time,
-            tenure: Tenure::Pushed { holder, is_begun: false, duration: queue.settings.lease },
+            tenure: Tenure::Pushed {
+                holder,
+                is_begun: false,
+                duration: queue.settings.lease,
+                loss: None,
+            },
         };
         let leased = group.check_out((&queue.messages, queue.order), lease, (max, u32::MAX), rule);
         leased.into_iter().map(Offset).collect()
@@ -108,6 +113,18 @@ impl State {
                 }
             }
         }
+        Outcome::Done
+    }
+
+    /// Notes that a consumer is lost, or with `None` that it has returned.
+    pub(super) fn set_loss(
+        &mut self,
+        (address, name): (&Address, &GroupName),
+        holder: Holder,
+        loss_of: impl Fn(u64) -> Option<Loss>,
+    ) -> Outcome {
+        let group = self.queues.get_mut(address).and_then(|queue| queue.groups.get_mut(name));
+        group.into_iter().for_each(|group| group.set_loss(holder, &loss_of));
         Outcome::Done
     }
 

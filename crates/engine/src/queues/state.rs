@@ -24,6 +24,7 @@ use swarmmq_protocol::{
 
 use super::{
     clock::Doubt,
+    consumer_group::Loss,
     dedup::{Producers, Verdict},
     dedup_keys::{DedupKeys, DedupLimit, Taken},
     event::Event,
@@ -206,6 +207,15 @@ impl State {
                 self.prolong((address, group), *lease, *duration)
             }
             Event::Begun { address, group, items } => self.begin(address, group, items),
+            Event::Departed { address, group, holder, presumed, is_shared } => {
+                let is_shared = *is_shared;
+                let loss =
+                    |at| Some(Loss { is_shared, is_presumed: *presumed == Some(Offset(at)) });
+                self.set_loss((address, group), *holder, loss)
+            }
+            Event::Reclaimed { address, group, holder } => {
+                self.set_loss((address, group), *holder, |_| None)
+            }
             Event::Settled { address, group, ranges } => self.settle_ranges(address, group, ranges),
             Event::Returned { address, group, items } => {
                 items.iter().for_each(|item| self.give_back(address, group, item));

@@ -68,6 +68,7 @@ use crate::{
     outcome::{Outcome, Placed, PlacedRun},
     queues::{
         clock::{Doubt, Logged},
+        consumer_group::Holder,
         dedup::Verdict,
         dedup_keys::DedupLimit,
         event::Event,
@@ -469,8 +470,22 @@ impl Shard {
     }
 
     /// Handles the end of a subscription: its messages return, at once or unless its consumer does.
-    pub fn depart(&mut self, now: Now, departure: &Departure) {
-        self.delivery.depart(now, &self.state, departure);
+    /// The response carries `ticket`, and waits until every later leader knows it (promise P2).
+    pub fn depart(&mut self, now: Now, departure: &Departure, ticket: Ticket, work: &mut Work) {
+        if !self.is_serving() {
+            return self.refuse(Some(ticket), work);
+        }
+        let Some(event) = self.delivery.depart(now, &self.state, departure) else {
+            return work.responses.push((ticket, Response::Committed(Outcome::Done)));
+        };
+        self.push_needed();
+        self.push(&event, Some(ticket));
+    }
+
+    /// Lets a consumer that has departed keep its leases. Returns the event that must be committed
+    /// before it is told so, if it had departed.
+    pub fn reclaim(&mut self, now: Now, group: (Address, GroupName), by: Holder) -> Option<Event> {
+        self.delivery.reclaim(now, &self.state, group, by)
     }
 
     /// The application of `subscriber` has begun these messages.
@@ -628,6 +643,14 @@ impl Shard {
         }
     }
 
+    /// Adds the events that the deliveries have requested to the open entry.
+    fn push_needed(&mut self) {
+        for mut event in self.delivery.needs.events.drain(..) {
+            self.state.overdrawn.postpone(&self.state, &mut event);
+            self.proposals.push(&event, None);
+        }
+    }
+
     /// Proposes checkouts, and sends the messages of those that are committed.
     fn deliver(&mut self, now: Now, credits: &mut Credits, work: &mut Work) {
         if !self.delivery.is_serving() {
@@ -636,9 +659,8 @@ impl Shard {
         self.delivery.plan(now, &self.state, credits);
         let payloads = (&self.cache, self.missing_pause());
         self.delivery.send((now, &self.state), payloads, credits, &mut self.tracer);
-        let mut needs = std::mem::take(&mut self.delivery.needs);
-        needs.events.iter_mut().for_each(|event| self.state.overdrawn.postpone(&self.state, event));
-        needs.events.iter().for_each(|event| self.proposals.push(event, None));
+        self.push_needed();
+        let needs = std::mem::take(&mut self.delivery.needs);
         work.delivered.extend(needs.delivered);
         work.expired.extend(needs.expired);
         work.refunds.extend(needs.refunds);

@@ -90,7 +90,7 @@ impl Run {
         let pause_end = group.next_pause_end(time).filter(|_| !self.rotation.is_empty());
         self.retry_at = pause_end.map(|end| now.monotonic + end.since(time));
         // Messages of a lost consumer come back before newer ones are delivered.
-        self.lost.retain(|lost, _| self.watches.values().any(|watch| watch.consumer == *lost));
+        self.lost.retain(|lost| self.watches.values().any(|watch| watch.consumer == *lost));
         // So do those that an uncommitted checkout takes for a subscription that has ended.
         let is_orphaned = |pending: &Pending| !self.rotation.contains(&pending.held.subscriber);
         let will_return = || !self.lost.is_empty() || self.pending.iter().any(is_orphaned);

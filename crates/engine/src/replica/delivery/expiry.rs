@@ -4,10 +4,7 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use swarmmq_protocol::{
-    id::{ConsumerId, Offset},
-    time::Instant,
-};
+use swarmmq_protocol::{id::ConsumerId, time::Instant};
 
 use super::run::{Ending, Run, Watch};
 use crate::{
@@ -45,7 +42,7 @@ impl Run {
                 watch.is_begun || presumed == Some(offset) || bugs.has(Bug::CountUnbegunAsFailed)
             };
             let is_connected = self.subscriber_of(consumer).is_some();
-            let loss = self.lost.get(&consumer);
+            let loss = leases.iter().find_map(|(_, watch)| watch.loss);
             let is_in_doubt = loss.is_some_and(|loss| loss.is_shared || presumed.is_some())
                 || leases.iter().filter(|(offset, watch)| counts(*offset, watch)).count() > 1;
             for (offset, watch) in leases {
@@ -76,7 +73,7 @@ impl Run {
         its.retain(|(_, watch)| watch.expires_at <= now + lease);
         let latest = its.iter().map(|(_, watch)| watch.expires_at).max();
         let Some(latest) = latest.filter(|latest| *latest > now) else { return false };
-        its.into_iter().for_each(|(offset, _)| self.set_expiry(offset, latest, true));
+        its.into_iter().for_each(|(offset, _)| _ = self.set_expiry(offset, latest, true));
         true
     }
 
@@ -92,8 +89,9 @@ impl Run {
         if its.clone().any(|(_, watch)| watch.is_begun) {
             return None;
         }
-        if let Some(loss) = self.lost.get(&consumer) {
-            return loss.presumed.map(|Offset(offset)| offset);
+        if self.lost.contains(&consumer) {
+            let is_presumed = |watch: &Watch| watch.loss.is_some_and(|loss| loss.is_presumed);
+            return its.clone().find(|(_, watch)| is_presumed(watch)).map(|(offset, _)| offset);
         }
         let reports = self.consumers.get(&consumer).is_some_and(|known| known.reports_begun);
         let sent = its.filter(|(_, watch)| watch.gateway.is_some());

@@ -36,7 +36,7 @@ use swarmmq_protocol::{
 
 use self::{
     checkouts::Claim,
-    run::{Ending, Loss, Run},
+    run::{Ending, Run},
     sender::Sender,
     timers::QueueTimers,
 };
@@ -268,6 +268,14 @@ impl Needs {
         }));
     }
 
+    fn begin(&mut self, (address, group): &GroupKey, items: &[(Offset, Attempt)]) {
+        self.events.extend(items.chunks(ITEMS_MAX).map(|items| Event::Begun {
+            address: address.clone(),
+            group: group.clone(),
+            items: items.to_vec(),
+        }));
+    }
+
     fn give_back(&mut self, (address, group): &GroupKey, items: &[Returned]) {
         self.events.extend(items.chunks(ITEMS_MAX).map(|items| Event::Returned {
             address: address.clone(),
@@ -492,27 +500,50 @@ impl Delivery {
     }
 
     /// Ends the leases of a consumer whose subscription has ended, at once or unless it returns.
-    pub(super) fn depart(&mut self, now: Now, state: &State, departure: &Departure) {
-        let Departure { holder: Holder { consumer, order }, presumed, is_shared, .. } = *departure;
+    /// Returns the event that tells later leaders, if it can have leases. That must be proposed
+    /// after [`Needs::events`].
+    pub(super) fn depart(
+        &mut self,
+        now: Now,
+        state: &State,
+        departure: &Departure,
+    ) -> Option<Event> {
+        let Departure { holder, presumed, is_shared, .. } = *departure;
+        let Holder { consumer, order } = holder;
         let key = (departure.address.clone(), departure.group.clone());
-        let (Some(run), Some(queue)) = (self.runs.get_mut(&key), state.queues.get(&key.0)) else {
-            return;
-        };
-        if run.is_superseded(consumer, order) {
-            return;
-        }
+        let run = self.runs.get_mut(&key).filter(|run| !run.is_superseded(consumer, order))?;
+        let until = now.monotonic + RECLAIM_WINDOW.min(state.queues.get(&key.0)?.settings.lease);
         self.needs.give_back(&key, &run.disconnect(consumer));
         if departure.gives_back {
             self.needs.give_back(&key, &run.recall_all(consumer));
         } else if !self.bugs.has(Bug::ReturnOneByOne) {
-            run.mark_begun(now.monotonic, consumer, &departure.begun);
-            let until = now.monotonic + RECLAIM_WINDOW.min(queue.settings.lease);
-            for (offset, _) in run.held_by(consumer) {
-                run.set_expiry(offset, until, true);
-                run.lost.insert(consumer, Loss { is_shared, presumed });
-            }
+            self.needs.begin(&key, &run.depart((now.monotonic, until), departure));
         }
-        self.active.insert(key);
+        self.active.insert(key.clone());
+        // Also if its leases are ending: that may never be committed.
+        let may_hold =
+            !run.pending.is_empty() || run.watches.values().any(|it| it.consumer == consumer);
+        let (address, group) = key;
+        may_hold.then_some(Event::Departed { address, group, holder, presumed, is_shared })
+    }
+
+    /// Lets a consumer that has departed keep its leases. Returns the event that tells later
+    /// leaders. `None`: it has not departed, or has a later subscription.
+    pub(super) fn reclaim(
+        &mut self,
+        now: Now,
+        state: &State,
+        key: GroupKey,
+        holder: Holder,
+    ) -> Option<Event> {
+        let Holder { consumer, order } = holder;
+        let run = self.runs.get_mut(&key).filter(|run| run.lost.contains(&consumer))?;
+        if run.is_superseded(consumer, order) {
+            return None;
+        }
+        run.reclaim(holder, now.monotonic + state.queues.get(&key.0)?.settings.lease);
+        self.active.insert(key.clone());
+        Some(Event::Reclaimed { address: key.0, group: key.1, holder })
     }
 
     /// The application of `subscriber` has begun these messages.
@@ -813,9 +844,7 @@ impl Delivery {
             let run = self.runs.get_mut(&key).expect("a timer goes with its group");
             run.timer = None;
             self.needs.give_back(&key, &run.expire(now, &state.queues[&key.0], self.bugs));
-            self.needs.events.extend(run.take_unlogged(now).chunks(ITEMS_MAX).map(|items| {
-                Event::Begun { address: key.0.clone(), group: key.1.clone(), items: items.to_vec() }
-            }));
+            self.needs.begin(&key, &run.take_unlogged(now));
             self.active.insert(key);
         }
     }

@@ -10,18 +10,19 @@ use std::{
 use swarmmq_admin::history::TraceReason;
 use swarmmq_protocol::{
     id::{Attempt, ConsumerId, MessageId, NodeId, Offset},
+    limits::RECLAIM_WINDOW,
     time::{Instant, WallTime},
 };
 
 use super::{
-    Joining, LeaseTrace, Settlement, SubscriberId, checkouts::Pending, pace::Paces,
+    Departure, Joining, LeaseTrace, Settlement, SubscriberId, checkouts::Pending, pace::Paces,
     permits::Permits, pulls::Pulls,
 };
 use crate::{
     bug::{Bug, Bugs},
     offset_map::OffsetMap,
     queues::{
-        consumer_group::{Group, Tenure},
+        consumer_group::{Group, Holder, Loss, Tenure},
         event::Returned,
     },
     replica::credit::Refund,
@@ -49,6 +50,8 @@ pub(super) struct Watch {
     pub(super) is_begun: bool,
     /// Ends together with the other leases of its consumer.
     pub(super) is_joint: bool,
+    /// Its consumer has departed. The log may not say so yet.
+    pub(super) loss: Option<Loss>,
     /// What ends the lease: proposed, but not committed yet.
     pub(super) ending: Option<Ending>,
     /// `None`: this leader has not sent the message.
@@ -73,6 +76,7 @@ impl Watch {
             paid: None,
             is_begun: false,
             is_joint: false,
+            loss: None,
             ending: None,
             id: None,
             traced: None,
@@ -97,15 +101,6 @@ pub(super) enum Ending {
     Recall,
 }
 
-/// What a gateway knew about a consumer when its connection closed.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct Loss {
-    /// The application worked on several messages, in any shards.
-    pub(super) is_shared: bool,
-    /// The message that it may have begun without reporting it.
-    pub(super) presumed: Option<Offset>,
-}
-
 /// A consumer that has joined in this term, or holds leases of an earlier one.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Consumer {
@@ -124,7 +119,7 @@ pub(super) struct Run {
     /// Subscriptions that receive messages, the next one first.
     pub(super) rotation: VecDeque<SubscriberId>,
     /// Consumers whose connections are closed and that can still return for their messages.
-    pub(super) lost: BTreeMap<ConsumerId, Loss>,
+    pub(super) lost: BTreeSet<ConsumerId>,
     pub(super) watches: OffsetMap<u64, Watch>,
     /// When leases expire. Leases that are being ended have no entry.
     pub(super) deadlines: OffsetMap<(Instant, u64), ()>,
@@ -151,11 +146,14 @@ pub(super) struct Run {
 
 impl Run {
     /// A group as a new leader finds it. Each pushed lease lasts for its full duration from now,
-    /// because its last extension was not logged.
+    /// because its last extension was not logged. A consumer that has departed has its time to
+    /// return from now, because it could not return without a leader.
     pub(super) fn inherit(group: &Group, (now, time): (Instant, WallTime), bugs: Bugs) -> Self {
         let mut run = Self { pulls: Pulls::inherit(group, now), ..Self::default() };
         for (offset, held) in group.leases.iter() {
-            let Tenure::Pushed { holder, is_begun, duration } = held.tenure else { continue };
+            let Tenure::Pushed { holder, is_begun, duration, loss } = held.tenure else { continue };
+            let duration = if loss.is_some() { RECLAIM_WINDOW.min(duration) } else { duration };
+            run.lost.extend(loss.map(|_| holder.consumer));
             let duration =
                 if bugs.has(Bug::ExpireLeasesAtElection) { Duration::ZERO } else { duration };
             let consumer = run.consumers.entry(holder.consumer).or_default();
@@ -163,6 +161,8 @@ impl Run {
             let watch = Watch {
                 since: (now, time.since(held.since)),
                 is_begun,
+                is_joint: loss.is_some(),
+                loss,
                 traced: Some(TraceReason::Failover),
                 ..Watch::new(holder.consumer, group.attempt(offset), now, duration)
             };
@@ -203,13 +203,39 @@ impl Run {
         }
     }
 
-    /// The begun messages that have to be logged now.
-    pub(super) fn take_unlogged(&mut self, now: Instant) -> Vec<(Offset, Attempt)> {
-        let (_, mut items) = self.unlogged.take_if(|(at, _)| *at <= now).unwrap_or_default();
+    /// The begun messages that have to be logged by `time`.
+    pub(super) fn take_unlogged(&mut self, time: Instant) -> Vec<(Offset, Attempt)> {
+        let (_, mut items) = self.unlogged.take_if(|(at, _)| *at <= time).unwrap_or_default();
         items.retain(|(offset, _)| {
             self.watches.get(&offset.0).is_some_and(|it| it.ending.is_none())
         });
         items
+    }
+
+    /// Lets the leases of a consumer that has departed end together at `until`. Returns the begun
+    /// messages that the log has to know with its departure.
+    pub(super) fn depart(
+        &mut self,
+        (now, until): (Instant, Instant),
+        departure: &Departure,
+    ) -> Vec<(Offset, Attempt)> {
+        let Departure { holder: Holder { consumer, .. }, presumed, is_shared, .. } = *departure;
+        self.mark_begun(now, consumer, &departure.begun);
+        for (offset, _) in self.held_by(consumer) {
+            let loss = Loss { is_shared, is_presumed: presumed == Some(Offset(offset)) };
+            self.set_expiry(offset, until, true).loss = Some(loss);
+            self.lost.insert(consumer);
+        }
+        self.take_unlogged(now + BEGUN_LINGER)
+    }
+
+    /// Lets a consumer that had departed keep its leases, at least `until` then.
+    pub(super) fn reclaim(&mut self, Holder { consumer, order }: Holder, until: Instant) {
+        assert!(self.lost.remove(&consumer), "only a lost consumer returns");
+        self.consumers.entry(consumer).or_default().order = order;
+        for (offset, watch) in self.held_by(consumer) {
+            self.set_expiry(offset, watch.expires_at.max(until), false).loss = None;
+        }
     }
 
     /// When the group has work to do without an input.
@@ -238,7 +264,7 @@ impl Run {
     }
 
     /// Moves the expiry of a lease that nothing is ending.
-    pub(super) fn set_expiry(&mut self, offset: u64, at: Instant, is_joint: bool) {
+    pub(super) fn set_expiry(&mut self, offset: u64, at: Instant, is_joint: bool) -> &mut Watch {
         let watch = self.watches.get_mut(&offset).expect("the caller found the lease");
         assert!(
             self.deadlines.remove(&(watch.expires_at, offset)).is_some(),
@@ -246,6 +272,7 @@ impl Run {
         );
         (watch.expires_at, watch.is_joint) = (at, is_joint);
         self.deadlines.insert((at, offset), ());
+        watch
     }
 
     /// Notes that an event that ends the lease is proposed.
@@ -305,7 +332,6 @@ impl Run {
             self.rotation.retain(|other| *other != old);
         }
         self.rotation.push_back(subscriber);
-        self.lost.remove(&consumer);
         self.outbox.retain(|offset| self.watches[offset].consumer != consumer);
         let reported: BTreeSet<&(Offset, Attempt)> = joining.held.iter().collect();
         let mut recalled = Vec::new();
@@ -316,8 +342,7 @@ impl Run {
                 recalled.push(self.recall(offset));
                 continue;
             }
-            self.set_expiry(offset, watch.expires_at.max(renewed), false);
-            self.watches.get_mut(&offset).expect("it holds that").gateway =
+            self.set_expiry(offset, watch.expires_at.max(renewed), false).gateway =
                 has_it.then_some(gateway);
             if !has_it {
                 self.outbox.push_back(offset);
