@@ -13,8 +13,6 @@ variants! {
         Count(u64) = 2,
         /// Results for all messages of a publish, in order.
         Placed(Vec<PlacedRun>) = 3,
-        /// Offsets of the messages that a checkout has leased, in the order of their delivery.
-        Leased(Vec<Offset>) = 5,
         /// Refused; nothing changed.
         Refused(Code) = 4,
     }

@@ -8,6 +8,7 @@
 pub mod access;
 pub mod address_moves;
 pub mod assignments;
+pub(crate) mod changes;
 pub mod controls;
 pub mod event;
 pub mod expiry;

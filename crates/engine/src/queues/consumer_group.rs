@@ -267,6 +267,13 @@ impl Group {
             || self.retries.contains_key(&offset)
     }
 
+    /// A copy that only tells which messages it wants, and in which order.
+    pub(super) fn outline(&self) -> Self {
+        let Self { revision, floor, attempts, .. } = *self;
+        let (settled, retries) = (self.settled.clone(), self.retries.clone());
+        Self { revision, floor, attempts, settled, retries, ..Self::default() }
+    }
+
     /// Whether it remembers any single message at these offsets.
     pub(crate) fn names(&self, offsets: RangeInclusive<u64>) -> bool {
         self.settled.range(offsets.clone()).next().is_some()
@@ -702,7 +709,7 @@ pub(crate) mod tests {
     fn a_key_with_a_long_backlog_holds_up_no_other_key() {
         let (mut queue, name) = queue_of(Order::Key, std::iter::repeat_n(1, 70_000).chain([2]));
         assert_eq!(check_out(&mut queue, &name, 1), [0, 70_000]);
-        assert!(queue.settle(&name, 0));
+        assert!(queue.settle(&name, 0).is_some());
         assert_eq!(check_out(&mut queue, &name, 1), [1]);
     }
 
@@ -726,7 +733,7 @@ pub(crate) mod tests {
             queue.insert(3, redriven, None);
             queue.groups.get_mut(&name).unwrap().seek((&queue.messages, queue.order), 0);
             assert_eq!(check_out(&mut queue, &name, 1)[0], 3);
-            assert!(queue.settle(&name, 3));
+            assert!(queue.settle(&name, 3).is_some());
             queue.check(4);
         }
     }

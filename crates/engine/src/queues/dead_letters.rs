@@ -8,13 +8,20 @@
 //!
 //! A dead letter that a consumer holds is neither redriven nor purged.
 
-use swarmmq_admin::format;
+use std::collections::BTreeSet;
+
+use swarmmq_admin::{format, history::DeletionCause};
 use swarmmq_protocol::{
     error::Code,
     id::{Address, GroupName, Offset},
 };
 
-use super::{consumer_group::Retry, message::Message, state::State};
+use super::{
+    consumer_group::Retry,
+    fact::{Deletion, Excerpt, Fact},
+    message::Message,
+    state::State,
+};
 use crate::{bug::Bug, outcome::Outcome};
 
 impl State {
@@ -25,6 +32,7 @@ impl State {
         address: &Address,
         to_group: Option<&GroupName>,
         offsets: &[Offset],
+        facts: &mut Vec<Fact>,
     ) -> Outcome {
         let Some(queue) = self.queues.get(address) else {
             return Outcome::Refused(Code::NoSuchAddress);
@@ -39,14 +47,15 @@ impl State {
         if self.bugs.has(Bug::RedriveInReverse) {
             offsets.reverse();
         }
-        let count = offsets
-            .iter()
-            .filter(|offset| self.redrive_one(address, &dead_address, to_group, offset.0).is_some())
-            .count();
-        if let Some(queue) = self.queues.get_mut(address) {
-            let names: Vec<GroupName> = queue.groups.keys().cloned().collect();
-            names.iter().for_each(|name| queue.raise_floor(name));
-        }
+        let redrive =
+            |offset: &Offset| self.redrive_one(address, &dead_address, to_group, offset.0);
+        let letters = Vec::from_iter(offsets.iter().filter_map(redrive));
+        let count = letters.len();
+        facts.extend([
+            Fact::Ready(address.clone()),
+            Fact::Redriven { address: dead_address, letters },
+        ]);
+        self.raise_floors(address);
         Outcome::Count(count as u64)
     }
 
@@ -56,7 +65,7 @@ impl State {
         dead_address: &Address,
         to_group: Option<&GroupName>,
         offset: u64,
-    ) -> Option<()> {
+    ) -> Option<Excerpt> {
         let letters = self.queues.get(dead_address).filter(|queue| !queue.is_leased(offset))?;
         let message = letters.messages.get(offset)?.into_owned();
         let dead = message.dead.as_deref()?;
@@ -92,8 +101,7 @@ impl State {
             let published_at = if ages { self.time } else { message.published_at };
             self.add(address.clone(), next, Message { dead: None, published_at, ..message });
         }
-        self.drop_message(dead_address, offset);
-        Some(())
+        self.drop_message(dead_address, offset).map(|letter| Excerpt::of(offset, &letter))
     }
 
     /// Offset of a message in the queue of `address`, if the queue has it: the one at which it was
@@ -108,18 +116,22 @@ impl State {
     }
 
     /// Deletes dead letters. Returns how many there were.
-    pub(super) fn purge_dead_letters(&mut self, address: &Address, offsets: &[Offset]) -> Outcome {
-        let Some(dead_address) = address.dead_letter().filter(|dead| dead != address) else {
+    pub(super) fn purge_dead_letters(
+        &mut self,
+        address: &Address,
+        offsets: &[Offset],
+        facts: &mut Vec<Fact>,
+    ) -> Outcome {
+        let dead_address = address.dead_letter().filter(|dead| dead != address);
+        let Some(queue) = dead_address.and_then(|it| self.queues.get(&it)) else {
             return Outcome::Count(0);
         };
-        let queue = self.queues.get(&dead_address);
-        let there = |offset: &&Offset| {
-            queue.is_some_and(|queue| {
-                queue.messages.contains(offset.0) && !queue.is_leased(offset.0)
-            })
-        };
-        let there: Vec<u64> = offsets.iter().filter(there).map(|offset| offset.0).collect();
-        there.iter().for_each(|offset| self.drop_message(&dead_address, *offset));
-        Outcome::Count(there.len() as u64)
+        let mut deletion = Deletion::of(queue, DeletionCause::DeadLetterPurge, None);
+        let free = offsets.iter().map(|offset| offset.0).filter(|offset| !queue.is_leased(*offset));
+        let free = BTreeSet::from_iter(free);
+        self.delete(&mut deletion, free);
+        let count = deletion.queue.count();
+        facts.push(deletion.into());
+        Outcome::Count(count)
     }
 }

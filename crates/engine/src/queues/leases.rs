@@ -17,6 +17,7 @@ use swarmmq_protocol::{
 use super::{
     consumer_group::{Group, Holder, Lease, Loss, Pause, Tenure},
     event::{Cause, Returned},
+    fact::{End, Excerpt, Fact, Lessee},
     line::Rule,
     queue::Queue,
     state::State,
@@ -65,17 +66,16 @@ impl Group {
 }
 
 impl State {
-    /// Leases at most `max` ready messages to `holder`. Returns their offsets, in order of
-    /// delivery.
+    /// Leases at most `max` ready messages to `holder`. `None`: the group does not exist.
     pub(super) fn check_out(
         &mut self,
         (address, name): (&Address, &GroupName),
         holder: Holder,
         max: u32,
-    ) -> Vec<Offset> {
-        let Some(rule) = self.rule_of(address) else { return Vec::new() };
+    ) -> Option<Fact> {
+        let rule = self.rule_of(address)?;
         let queue = self.queues.get_mut(address).expect("it has a rule");
-        let Some(group) = queue.groups.get_mut(name) else { return Vec::new() };
+        let group = queue.groups.get_mut(name)?;
         let lease = Lease {
             since: self.time,
             tenure: Tenure::Pushed {
@@ -86,7 +86,8 @@ impl State {
             },
         };
         let leased = group.check_out((&queue.messages, queue.order), lease, (max, u32::MAX), rule);
-        leased.into_iter().map(Offset).collect()
+        let (lessee, offsets) = (Lessee::Holder(holder), leased.into_iter().map(Offset).collect());
+        Some(Fact::Leased { address: address.clone(), group: name.clone(), lessee, offsets })
     }
 
     /// How checkouts select the messages of `address`. `None`: it has no queue here.
@@ -147,12 +148,16 @@ impl State {
     }
 
     /// Ends the lease that `item` names, counts the attempt, and sets the time of the next one.
-    pub(crate) fn give_back(&mut self, address: &Address, name: &GroupName, item: &Returned) {
-        let Some(queue) = self.queues.get_mut(address) else { return };
-        let Some(group) = queue.groups.get(name) else { return };
-        if !group.is_ended_by(item, self.time) {
-            return;
-        }
+    /// `None`: that lease has ended before.
+    pub(super) fn give_back(
+        &mut self,
+        address: &Address,
+        name: &GroupName,
+        item: &Returned,
+        facts: &mut Vec<Fact>,
+    ) -> Option<(Excerpt, End)> {
+        let queue = self.queues.get_mut(address)?;
+        let group = queue.groups.get(name).filter(|group| group.is_ended_by(item, self.time))?;
         let offset = item.offset.0;
         let is_last = queue.is_last_failure(group, item);
         let failures = group.failures(offset).saturating_add(item.cause.is_failure().into());
@@ -185,6 +190,7 @@ impl State {
                 retry.first_leased_at = first_leased_at;
             }
         });
+        let message = Excerpt::of(offset, &queue.messages.at(offset));
         if is_last {
             let last = match item.cause {
                 Cause::Lost { .. } if self.format >= format::V2 => "its consumer was lost",
@@ -193,8 +199,9 @@ impl State {
                 _ => &item.reason,
             };
             let reason = format!("{failures} failed attempts, the last: {last}");
-            self.dead_letter_message(address, name, offset, (&reason, item.attempt.0));
+            self.dead_letter_message((address, name), offset, (&reason, item.attempt.0), facts);
         }
+        Some((message, End::Returned { cause: item.cause, is_last }))
     }
 
     /// Ends all leases without a failure. For a restored cluster, which their holders never reach.

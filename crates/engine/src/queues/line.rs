@@ -442,7 +442,7 @@ mod tests {
         [2, 0].into_iter().for_each(|offset| put_back(&mut queue, offset, None));
         assert_eq!(pull_batch(&mut queue, &name, 5, 9), [0, 2]);
         assert_eq!(pull_batch(&mut queue, &name, 6, 9), []);
-        assert!(queue.settle(&name, 0) && queue.settle(&name, 2));
+        assert!(queue.settle(&name, 0).is_some() && queue.settle(&name, 2).is_some());
         assert_eq!(pull_batch(&mut queue, &name, 7, 9), [3, 4]);
     }
 

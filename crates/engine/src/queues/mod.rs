@@ -9,6 +9,7 @@ mod dead_letters;
 pub mod dedup;
 pub mod dedup_keys;
 pub mod event;
+pub mod fact;
 pub mod index;
 pub(crate) mod leases;
 pub mod line;

@@ -256,11 +256,12 @@ mod tests {
         let (mut state, order, revision) = (State::default(), Order::Total, 1);
         let queue =
             Event::QueueCreated { address: address.clone(), order, shards, settings, revision };
-        state.apply(NOW, NOWHERE, &queue);
+        state.apply(NOW, NOWHERE, &queue, &mut Vec::new());
         state.apply(
             NOW,
             NOWHERE,
             &Event::GroupCreated { address, group, start: Start::End, revision },
+            &mut Vec::new(),
         );
         state
     }
@@ -269,7 +270,7 @@ mod tests {
     fn step(state: &mut State, of: AddressMove, step: MoveStep) -> Outcome {
         let event = Event::Moved { address: names().0, of, step };
         assert_eq!(Event::from_bytes(event.to_bytes()).as_ref(), Ok(&event));
-        let outcome = state.apply(NOW, NOWHERE, &event);
+        let outcome = state.apply(NOW, NOWHERE, &event, &mut Vec::new());
         assert_eq!(State::read(&state.to_bytes(), Bugs::NONE).unwrap().queues, state.queues);
         outcome
     }
@@ -330,6 +331,7 @@ mod tests {
             NOW,
             NOWHERE,
             &Event::GroupRepositioned { address: of, group: name, start: Start::Oldest },
+            &mut Vec::new(),
         );
         step(&mut new, MOVE, MoveStep::Pass(group.clone(), before.number));
         let after = first(&new).unwrap();

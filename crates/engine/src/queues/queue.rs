@@ -22,6 +22,7 @@ use swarmmq_protocol::{
 
 use super::{
     consumer_group::{Group, Messages, is_listed},
+    fact::Excerpt,
     index::{Chunk, ChunkSize, Indexed, MessageIndex, Packed},
     message::Message,
     moves::Stage,
@@ -174,6 +175,39 @@ impl Queue {
         }
     }
 
+    /// A copy without messages. Its groups, if it is to have them, only tell what they want.
+    pub(super) fn outline(&self, with_groups: bool) -> Self {
+        let (address, layout) = (self.address.clone(), (self.order, self.shards));
+        let groups = self.groups.iter().filter(|_| with_groups);
+        Self {
+            moved: self.moved,
+            groups: groups.map(|(name, it)| (name.clone(), Box::new(it.outline()))).collect(),
+            ..Self::new(address, layout, self.settings.clone(), self.revision)
+        }
+    }
+
+    /// Copies of the messages below `end` that `group` wants. `None`: a group that wants all.
+    /// Cost: O(chunks + messages in open chunks, and in those of which it names any).
+    pub(super) fn wanted_below(&self, group: Option<&Group>, end: u64) -> MessageIndex {
+        let (floor, mut wanted) = (group.map_or(0, |it| it.floor), MessageIndex::default());
+        let is_named = |chunk: &Packed| group.is_some_and(|it| it.names(chunk.offsets()));
+        for chunk in self.messages.chunks() {
+            let uniform = chunk.packed().filter(|it| !is_named(it));
+            match uniform.map(|it| (it, it.offsets().into_inner())) {
+                Some((_, (first, last))) if last < floor || first >= end => {}
+                Some((all, (first, last))) if first >= floor && last < end => {
+                    wanted.push_packed(all.clone());
+                }
+                _ => {
+                    let below = chunk.iter_from(0).take_while(|(offset, _)| *offset < end);
+                    let some = below.filter(|(at, _)| group.is_none_or(|it| it.wants(*at)));
+                    some.for_each(|(offset, it)| wanted.keep(offset, it.into_owned()));
+                }
+            }
+        }
+        wanted
+    }
+
     /// First offset that a group starting at `start` wants.
     pub fn start_offset(&self, start: Start, next_offset: u64) -> u64 {
         match start {
@@ -246,19 +280,18 @@ impl Queue {
         })
     }
 
-    /// Marks `offset` as settled for group `name`. Returns false if the group did not want it any
-    /// more.
-    pub(crate) fn settle(&mut self, name: &GroupName, offset: u64) -> bool {
-        let Some(group) = self.groups.get_mut(name) else { return false };
-        let Some(message) = self.messages.get(offset).filter(|_| group.wants(offset)) else {
-            return false;
-        };
+    /// Marks `offset` as settled for group `name`. Returns the message, and whether it was leased.
+    /// `None`: the group did not want it any more.
+    pub(crate) fn settle(&mut self, name: &GroupName, offset: u64) -> Option<(Excerpt, bool)> {
+        let group = self.groups.get_mut(name)?;
+        let message = self.messages.get(offset).filter(|_| group.wants(offset))?;
+        let leases = group.leases.len();
         group.dequeue((&self.messages, self.order), offset, &message);
         group.finished.0 += 1;
         if offset >= group.floor {
             group.settled.insert(offset);
         }
-        true
+        Some((Excerpt::of(offset, &message), group.leases.len() < leases))
     }
 
     /// Whether every group has settled `offset`. False if there is no group.
@@ -301,15 +334,11 @@ impl Queue {
         gone
     }
 
-    /// Begins a purge: empties all further indexes, and removes the packed chunks. The caller
-    /// removes the other messages.
-    pub(super) fn purge_chunks(&mut self) -> Vec<Packed> {
+    /// Removes all messages, and returns the due ones and the delayed ones. Cost: O(groups).
+    pub(super) fn purge(&mut self) -> (MessageIndex, MessageIndex) {
         self.groups.values_mut().for_each(|group| group.forget_messages());
-        (self.due_times, self.expiries) = Default::default();
-        let mut gone = self.messages.remove_chunks(|_| true);
-        gone.extend(self.delayed.remove_chunks(|_| true));
-        self.bytes -= gone.iter().map(Packed::payload_bytes).sum::<u64>();
-        gone
+        (self.due_times, self.expiries, self.bytes) = Default::default();
+        (std::mem::take(&mut self.messages), std::mem::take(&mut self.delayed))
     }
 
     /// Raises the floor of group `name` above all messages that it has settled, which keeps its

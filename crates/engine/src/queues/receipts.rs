@@ -16,6 +16,7 @@ use swarmmq_protocol::{
 use super::{
     consumer_group::{Lease, Tenure},
     event::{Cause, Event, Returned},
+    fact::{Fact, Lessee},
     leases::deadline,
     line::Rule,
     state::State,
@@ -89,10 +90,15 @@ impl ReceiptUse {
 
 impl State {
     /// Leases ready messages until a deadline. If leases of this pull last, it returns those.
-    pub(crate) fn pull(&mut self, address: &Address, name: &GroupName, take: &Take) -> Vec<Offset> {
-        let Some(rule) = self.rule_of(address) else { return Vec::new() };
+    pub(crate) fn pull(
+        &mut self,
+        address: &Address,
+        name: &GroupName,
+        take: &Take,
+    ) -> Option<Fact> {
+        let rule = self.rule_of(address)?;
         let queue = self.queues.get_mut(address).expect("it has a rule");
-        let Some(group) = queue.groups.get_mut(name) else { return Vec::new() };
+        let group = queue.groups.get_mut(name)?;
         let mut leased = group.pulled_by(take.pull);
         leased.iter().for_each(|offset| group.repeat(*offset));
         if leased.is_empty() || self.bugs.has(Bug::RepeatedPullTakesMore) {
@@ -107,7 +113,8 @@ impl State {
             let (messages, limit) = ((&queue.messages, queue.order), (messages_max, bytes_max));
             leased = group.check_out(messages, Lease { since: self.time, tenure }, limit, rule);
         }
-        leased.into_iter().map(Offset).collect()
+        let (lessee, offsets) = (Lessee::Pull(take.pull), leased.into_iter().map(Offset).collect());
+        Some(Fact::Leased { address: address.clone(), group: name.clone(), lessee, offsets })
     }
 
     /// The settlement that the use of a receipt amounts to. `None`: the lease continues.
@@ -171,10 +178,13 @@ impl State {
         (address, name): (&Address, &GroupName),
         lease: &LeaseName,
         request: &ReceiptUse,
+        facts: &mut Vec<Fact>,
     ) -> Outcome {
         match (self.settlement_of((address, name), lease, request), request) {
             (Err(code), _) => Outcome::Refused(code),
-            (Ok(Some(settlement)), _) => self.apply(self.time, super::state::NOWHERE, &settlement),
+            (Ok(Some(settlement)), _) => {
+                self.apply(self.time, super::state::NOWHERE, &settlement, facts)
+            }
             (Ok(None), ReceiptUse::Reschedule { duration, total_max }) => {
                 let queue = self.queues.get_mut(address).expect("the lease was found");
                 let group = queue.groups.get_mut(name).expect("the lease was found");
@@ -184,6 +194,7 @@ impl State {
                     return Outcome::Refused(Code::Limit);
                 }
                 group.reschedule(lease.offset.0, until);
+                facts.push(Fact::Ready(address.clone()));
                 Outcome::Done
             }
             (Ok(None), _) => unreachable!("every other use is a settlement"),

@@ -11,12 +11,13 @@ use std::{
     time::Duration,
 };
 
-use swarmmq_admin::format;
+use swarmmq_admin::{format, history::DeletionCause};
 use swarmmq_codec::record;
 use swarmmq_protocol::{
     envelope::{self, HeaderView},
     error::Code,
     id::{Address, DedupHash, GroupName, KeyHash, Offset, ProducerId, Sequence},
+    limits::BATCH_MESSAGES_MAX,
     order::Order,
     shard_set::ShardSet,
     time::WallTime,
@@ -27,8 +28,10 @@ use super::{
     consumer_group::Loss,
     dedup::{Producers, Verdict},
     dedup_keys::{DedupKeys, DedupLimit, Taken},
-    event::Event,
-    index::{Chunk, ChunkSize, Indexed, Packed},
+    event::{Entry, Event},
+    fact::{Deletion, End, Excerpt, Fact},
+    index::{Chunk, ChunkSize, Indexed, MessageIndex, Packed},
+    leases::has_dead_letters,
     message::{DeadLetter, Message},
     queue::Queue,
     set::Queues,
@@ -38,6 +41,7 @@ use crate::{
     bug::{Bug, Bugs},
     catalog::{
         Catalog,
+        changes::OldValues,
         controls::VersionedControls,
         event::{CatalogEvent, Settings, Start},
         owner::Owner,
@@ -93,6 +97,17 @@ pub(crate) fn live_segments(queues: &Queues) -> BTreeMap<u32, Live> {
         }
     }
     all
+}
+
+/// An event that was just applied.
+pub(crate) struct Applied<'a> {
+    pub(crate) event: &'a Event,
+    /// Index and stamp of its entry.
+    pub(crate) entry: (u64, WallTime),
+    /// The response for its requester.
+    pub(crate) outcome: Outcome,
+    /// What it has done.
+    pub(crate) facts: &'a mut Vec<Fact>,
 }
 
 /// The state of a shard: replicated facts, and a local index of payload positions.
@@ -157,9 +172,16 @@ impl State {
     ///
     /// * `body`: position of the entry's bytes in this node's log. Message positions are relative
     ///   to it.
+    /// * `facts`: gets what the event has done.
     /// * Every committed event is applicable. An outdated one changes nothing.
     #[expect(clippy::too_many_lines, reason = "a table with one arm for each event")]
-    pub fn apply(&mut self, time: WallTime, body: Position, event: &Event) -> Outcome {
+    pub fn apply(
+        &mut self,
+        time: WallTime,
+        body: Position,
+        event: &Event,
+        facts: &mut Vec<Fact>,
+    ) -> Outcome {
         if !matches!(event, Event::ClockSet { .. }) {
             self.time = self.time.max(time);
         }
@@ -179,29 +201,37 @@ impl State {
                 skipped(self.producers.skip(self.time, *producer, *epoch, *first, *last))
             }
             Event::Published { messages, at, dedup } => {
-                Outcome::Placed(self.publish(body, messages, *at, *dedup))
+                Outcome::Placed(self.publish(body, messages, *at, *dedup, facts))
             }
             Event::QueueCreated { address, order, shards, settings, revision } => {
                 self.make_queue(address, (*order, *shards), settings, *revision)
             }
-            Event::QueueChanged { address, settings } => self.change_queue(address, settings),
-            Event::QueueRemoved { address, revision } => self.remove_queue(address, *revision),
-            Event::QueuePurged { address } => self.empty(address, false),
+            Event::QueueChanged { address, settings } => {
+                self.change_queue(address, settings, facts)
+            }
+            Event::QueueRemoved { address, revision } => {
+                self.remove_queue(address, *revision, facts)
+            }
+            Event::QueuePurged { address } => self.purge(address, DeletionCause::Purge, facts),
             Event::GroupCreated { address, group, start, revision } => {
-                self.make_group(address, group, *start, *revision)
+                self.make_group((address, group), *start, *revision, facts)
             }
             Event::GroupRemoved { address, group, revision } => {
-                self.remove_group(address, group, *revision)
+                self.remove_group((address, group), *revision, facts)
             }
-            Event::GroupRepositioned { address, group, start } => self.seek(address, group, *start),
+            Event::GroupRepositioned { address, group, start } => {
+                self.seek((address, group), *start, facts)
+            }
             Event::Checkout { address, group, holder, max } => {
-                Outcome::Leased(self.check_out((address, group), *holder, *max))
+                facts.extend(self.check_out((address, group), *holder, *max));
+                Outcome::Done
             }
             Event::Pulled { address, group, take } => {
-                Outcome::Leased(self.pull(address, group, take))
+                facts.extend(self.pull(address, group, take));
+                Outcome::Done
             }
             Event::ReceiptUsed { address, group, lease, usage } => {
-                self.use_receipt((address, group), lease, usage)
+                self.use_receipt((address, group), lease, usage, facts)
             }
             Event::Prolonged { address, group, lease, duration } => {
                 self.prolong((address, group), *lease, *duration)
@@ -216,31 +246,46 @@ impl State {
             Event::Reclaimed { address, group, holder } => {
                 self.set_loss((address, group), *holder, |_| None)
             }
-            Event::Settled { address, group, ranges } => self.settle_ranges(address, group, ranges),
+            Event::Settled { address, group, ranges } => {
+                self.settle_ranges((address, group), ranges, facts)
+            }
             Event::Returned { address, group, items } => {
-                items.iter().for_each(|item| self.give_back(address, group, item));
-                Outcome::Done
+                let items = items.iter().filter_map(|it| self.give_back(address, group, it, facts));
+                let items = items.collect();
+                ended((address, group), items, facts)
             }
             Event::DeadLettered { address, group, offset, reason } => {
-                self.give_up((address, group), *offset, reason)
+                self.give_up((address, group), *offset, reason, facts)
             }
             Event::Redriven { address, to_group, offsets } => {
-                self.redrive(address, to_group.as_ref(), offsets)
+                self.redrive(address, to_group.as_ref(), offsets, facts)
             }
             Event::DeadLettersPurged { address, offsets } => {
-                self.purge_dead_letters(address, offsets)
+                self.purge_dead_letters(address, offsets, facts)
             }
-            Event::Due { address } => self.make_due(address),
-            Event::Expired { address, offsets } => self.expire(address, offsets),
-            Event::Evicted { address } => self.evict(address),
-            Event::Cancelled(message) => self.cancel(message),
+            Event::Due { address } => self.make_due(address, facts),
+            Event::Expired { address, offsets } => self.expire(address, offsets, facts),
+            Event::Evicted { address } => self.evict(address, facts),
+            Event::Cancelled(message) => self.cancel(message, facts),
             Event::GroupControlled { address, group, revision, controls } => {
+                facts.push(Fact::Ready(address.clone()));
                 self.control_group((address, group), *revision, *controls)
             }
-            Event::Moved { address, of, step } => self.step_move(address, *of, step),
+            Event::Moved { address, of, step } => {
+                facts.extend(
+                    [Some(address.clone()), address.dead_letter()]
+                        .into_iter()
+                        .flatten()
+                        .map(Fact::Ready),
+                );
+                self.step_move(address, *of, step)
+            }
             Event::Ticked => self.forget_old(),
-            Event::ClockSet { step_ms, doubt } => self.set_clock(time, *step_ms, *doubt),
-            Event::Catalog(event) => self.apply_to_catalog(event),
+            Event::ClockSet { step_ms, doubt } => {
+                facts.push(Fact::ClockSet);
+                self.set_clock(time, *step_ms, *doubt)
+            }
+            Event::Catalog(event) => self.apply_to_catalog(time, event, facts),
         }
     }
 
@@ -249,17 +294,27 @@ impl State {
         (address, name): (&Address, &GroupName),
         at: Offset,
         why: &str,
+        facts: &mut Vec<Fact>,
     ) -> Outcome {
         let group = self.queues.get(address).and_then(|queue| queue.groups.get(name));
         let attempts = group.map_or(1, |group| group.attempt(at.0).0);
-        self.dead_letter_message(address, name, at.0, (why, attempts));
-        Outcome::Done
+        let message = self.dead_letter_message((address, name), at.0, (why, attempts), facts);
+        ended((address, name), Vec::from_iter(message.map(|it| (it, End::DeadLettered))), facts)
     }
 
-    fn apply_to_catalog(&mut self, event: &CatalogEvent) -> Outcome {
+    fn apply_to_catalog(
+        &mut self,
+        stamp: WallTime,
+        event: &CatalogEvent,
+        facts: &mut Vec<Fact>,
+    ) -> Outcome {
         let deletes_by_age = matches!(event, CatalogEvent::Expired(_));
         let time = if deletes_by_age { self.deletion_time() } else { self.time };
-        self.summary.apply(&mut self.catalog, time, event)
+        let old_values = OldValues::of(&self.catalog, event);
+        let outcome = self.summary.apply(&mut self.catalog, time, event);
+        let changes = old_values.changes(&self.catalog, (self.applied + 1, stamp));
+        facts.extend(changes.map(|it| Fact::Catalog(Box::new(it))));
+        outcome
     }
 
     fn make_queue(
@@ -275,44 +330,62 @@ impl State {
         Outcome::Done
     }
 
-    fn change_queue(&mut self, address: &Address, settings: &Settings) -> Outcome {
+    fn change_queue(
+        &mut self,
+        address: &Address,
+        settings: &Settings,
+        facts: &mut Vec<Fact>,
+    ) -> Outcome {
         let Some(queue) = self.queues.get_mut(address) else {
             return Outcome::Refused(Code::NoSuchAddress);
         };
+        let deletion = Deletion::of(queue, DeletionCause::MinimumAge, None);
         if std::mem::replace(&mut queue.settings, settings.clone()).max_age != settings.max_age {
             queue.release_withheld();
             queue.reindex();
         }
         self.dedup_keys.set_window(self.deletion_time(), address, settings.dedup_window);
-        self.sweep(address);
+        self.sweep(deletion, facts);
         Outcome::Done
     }
 
-    pub(crate) fn remove_queue(&mut self, address: &Address, revision: u64) -> Outcome {
+    pub(crate) fn remove_queue(
+        &mut self,
+        address: &Address,
+        revision: u64,
+        facts: &mut Vec<Fact>,
+    ) -> Outcome {
         if self.queues.get(address).is_none_or(|queue| queue.revision > revision) {
             return Outcome::Refused(Code::NoSuchAddress);
         }
         self.dedup_keys.remove(address);
-        self.empty(address, true)
+        let outcome = self.purge(address, DeletionCause::AddressRemoval, facts);
+        self.queues.remove(address);
+        outcome
     }
 
     fn make_group(
         &mut self,
-        address: &Address,
-        group: &GroupName,
+        (address, group): (&Address, &GroupName),
         start: Start,
         revision: u64,
+        facts: &mut Vec<Fact>,
     ) -> Outcome {
         let next_offset = self.next_offset;
         let Some(queue) = self.queues.get_mut(address) else {
             return Outcome::Refused(Code::NoSuchAddress);
         };
         let floor = queue.start_offset(start, next_offset);
+        let mut deletion = Deletion::of(queue, DeletionCause::FirstGroup, Some(group));
+        // Until now the messages have waited for whichever group would come.
+        if queue.groups.is_empty() {
+            deletion.skipped = queue.wanted_below(None, floor);
+        }
         if !queue.groups.contains_key(group) {
             queue.add_group(group, revision, floor);
             self.begin_with_old_shard(address, group);
         }
-        self.sweep(address);
+        self.sweep(deletion, facts);
         Outcome::Done
     }
 
@@ -340,34 +413,48 @@ impl State {
         Outcome::Done
     }
 
-    fn remove_group(&mut self, address: &Address, group: &GroupName, revision: u64) -> Outcome {
+    fn remove_group(
+        &mut self,
+        (address, group): (&Address, &GroupName),
+        revision: u64,
+        facts: &mut Vec<Fact>,
+    ) -> Outcome {
         let Some(queue) = self.queues.get_mut(address) else {
             return Outcome::Refused(Code::NoSuchAddress);
         };
         if queue.groups.get(group).is_none_or(|known| known.revision > revision) {
             return Outcome::Refused(Code::NoSuchGroup);
         }
+        let mut deletion = Deletion::of(queue, DeletionCause::GroupRemoval, Some(group));
         let removed = queue.groups.remove(group).expect("looked at above");
-        let lag = queue.lag(&removed);
-        self.sweep(address);
+        deletion.skipped = queue.wanted_below(Some(&removed), u64::MAX);
+        let lag = deletion.skipped.len() as u64;
+        debug_assert_eq!(lag, queue.lag(&removed), "a removed group skips its whole lag");
+        facts.push(Fact::Revoked { address: address.clone(), group: group.clone() });
+        self.sweep(deletion, facts);
         Outcome::Count(lag)
     }
 
     fn settle_ranges(
         &mut self,
-        address: &Address,
-        group: &GroupName,
+        (address, group): (&Address, &GroupName),
         ranges: &[(Offset, u32)],
+        facts: &mut Vec<Fact>,
     ) -> Outcome {
+        let mut items = Vec::new();
         for (first, count) in ranges {
+            items.reserve(BATCH_MESSAGES_MAX.min(*count as usize));
             for offset in first.0..first.0.saturating_add(u64::from(*count)) {
-                self.settle(address, group, offset);
+                let settled = self.settle(address, group, offset);
+                items.extend(
+                    settled.map(|(it, is_leased)| (it, End::Acknowledged { is_late: !is_leased })),
+                );
             }
         }
         if let Some(queue) = self.queues.get_mut(address) {
             queue.raise_floor(group);
         }
-        Outcome::Done
+        ended((address, group), items, facts)
     }
 
     /// Forgets producers, deduplication keys and messages that are old enough.
@@ -389,9 +476,28 @@ impl State {
         Outcome::Done
     }
 
-    /// Records the index up to which everything is applied. Called once per entry; snapshots store
-    /// it with the state.
-    pub(crate) fn applied_to(&mut self, index: u64) {
+    /// Applies the committed entry at `index`, and shows `follow` what each of its events has done.
+    /// Replicas, restarts, forced recoveries and backups all use this one loop.
+    ///
+    /// * `entry`: `None` for one without events.
+    /// * `body`: position of the entry's bytes in this node's log.
+    pub(crate) fn apply_entry(
+        &mut self,
+        index: u64,
+        entry: Option<&Entry>,
+        body: Position,
+        mut follow: impl FnMut(&Self, Applied<'_>),
+    ) {
+        assert_eq!(index, self.applied + 1, "entries are applied in the order of the log");
+        if let Some(Entry { format, time, events }) = entry {
+            self.format = self.format.max(*format);
+            let facts = &mut Vec::new();
+            for event in events {
+                let outcome = self.apply(*time, body, event, facts);
+                follow(self, Applied { event, entry: (index, *time), outcome, facts });
+                facts.clear();
+            }
+        }
         self.applied = index;
     }
 
@@ -470,6 +576,7 @@ impl State {
         messages: &[u8],
         at: u32,
         dedup: DedupLimit,
+        facts: &mut Vec<Fact>,
     ) -> Vec<PlacedRun> {
         let mut runs: Vec<PlacedRun> = Vec::new();
         let mut rest = messages;
@@ -488,6 +595,7 @@ impl State {
             let known = address.as_ref().is_ok_and(|known| known.as_str() == header.address());
             if !known {
                 address = self.accepting(header.address());
+                facts.extend(address.iter().cloned().map(Fact::Ready));
             }
             let mut verdict =
                 self.producers.classify(header.producer(), header.epoch(), header.sequence());
@@ -620,25 +728,36 @@ impl State {
         self.usages.follow_packing(queue);
     }
 
-    pub(super) fn drop_message(&mut self, address: &Address, offset: u64) {
-        let Some(queue) = self.queues.get_mut(address) else { return };
+    /// Deletes a message, and returns it.
+    pub(super) fn drop_message(&mut self, address: &Address, offset: u64) -> Option<Message> {
+        let queue = self.queues.get_mut(address)?;
         let removed = queue.remove(offset);
         self.usages.follow_packing(queue);
-        let Some(message) = removed else { return };
+        let message = removed?;
         self.renumbered.remove(&(message.accepted_as.0, offset));
         self.usages.remove(message.owner, Usage::of(&message));
         self.release(message.place.segment, Live::of(&message));
+        Some(message)
     }
 
-    /// Deletes the chunks that `remove` takes from a queue. The caller deletes the rest one by one.
-    fn drop_chunks(&mut self, address: &Address, remove: impl FnOnce(&mut Queue) -> Vec<Packed>) {
-        let Some(queue) = self.queues.get_mut(address) else { return };
-        let gone = remove(queue);
-        self.usages.follow_packing(queue);
-        for chunk in gone {
-            chunk.usages().for_each(|(owner, usage)| self.usages.remove(owner, usage));
-            chunk.live().iter().for_each(|(segment, live)| self.release(*segment, *live));
+    /// Deletes the messages at these rising offsets, as part of `deletion`.
+    pub(super) fn delete(
+        &mut self,
+        deletion: &mut Deletion,
+        offsets: impl IntoIterator<Item = u64>,
+    ) {
+        let Queue { address, messages, delayed, .. } = &mut deletion.queue;
+        for offset in offsets {
+            let Some(message) = self.drop_message(address, offset) else { continue };
+            if message.due_at().is_some() { &mut *delayed } else { &mut *messages }
+                .keep(offset, message);
         }
+    }
+
+    /// Stops counting a chunk that its queue has lost. What its packing saved is counted back.
+    fn release_chunk(&mut self, chunk: &Packed) {
+        chunk.usages().for_each(|(owner, usage)| self.usages.remove(owner, usage));
+        chunk.live().iter().for_each(|(segment, live)| self.release(*segment, *live));
     }
 
     /// All messages here with the payload that another replica calls `name`.
@@ -671,50 +790,64 @@ impl State {
         }
     }
 
-    fn settle(&mut self, address: &Address, group: &GroupName, offset: u64) {
+    /// See [`Queue::settle`]. Also deletes the message if that was all it waited for.
+    fn settle(
+        &mut self,
+        address: &Address,
+        group: &GroupName,
+        offset: u64,
+    ) -> Option<(Excerpt, bool)> {
         let time = self.deletion_time();
-        let bugs = self.bugs;
-        let Some(queue) = self.queues.get_mut(address) else { return };
-        if !queue.settle(group, offset) {
-            return;
-        }
-        let all = queue.settled_by_all(offset) || bugs.has(Bug::DeleteAtFirstSettle);
-        let min_age = queue.settings.min_age;
-        let is_old = || is_aged(time, queue.messages.at(offset).published_at, min_age);
-        if all && (min_age.is_zero() || is_old()) {
+        let queue = self.queues.get_mut(address)?;
+        let (message, is_leased) = queue.settle(group, offset)?;
+        let all = queue.settled_by_all(offset) || self.bugs.has(Bug::DeleteAtFirstSettle);
+        if all && is_aged(time, message.published_at, queue.settings.min_age) {
             self.drop_message(address, offset);
         }
+        Some((message, is_leased))
     }
 
-    /// Removes messages that every group has settled and that have reached their minimum age.
-    fn sweep(&mut self, address: &Address) {
-        self.raise_floors(address);
-        self.drop_settled(address, u64::MAX);
+    /// Completes `deletion` with the messages that every group has settled now, and that have
+    /// reached their minimum age.
+    fn sweep(&mut self, mut deletion: Deletion, facts: &mut Vec<Fact>) {
+        self.raise_floors(&deletion.queue.address);
+        deletion.queue.messages = self.drop_settled(&deletion.queue.address, u64::MAX);
+        facts.push(deletion.into());
     }
 
-    /// The same below the offset `end`. Cost: O(chunks + settled messages that are named singly).
-    fn drop_settled(&mut self, address: &Address, end: u64) {
-        let Some(queue) = self.queues.get(address) else { return };
-        let Some(slowest) = queue.slowest_group() else { return };
-        let (time, min_age) = (self.deletion_time(), queue.settings.min_age);
+    /// Deletes such messages below the offset `end`, and returns them. Cost: O(chunks + settled
+    /// messages that are named singly).
+    fn drop_settled(&mut self, address: &Address, end: u64) -> MessageIndex {
+        let (time, mut dropped) = (self.deletion_time(), MessageIndex::default());
+        let Some(queue) = self.queues.get_mut(address) else { return dropped };
+        let Some(slowest) = queue.slowest_group() else { return dropped };
+        let (floor, min_age) = (slowest.floor.min(end), queue.settings.min_age);
         let is_old = |published_at| is_aged(time, published_at, min_age);
-        let floor = slowest.floor.min(end);
-        let is_gone = |it: &Packed| *it.offsets().end() < floor && is_old(it.times().1);
-        self.drop_chunks(address, |queue| queue.remove_chunks(is_gone));
+        let whole = queue.remove_chunks(|it| *it.offsets().end() < floor && is_old(it.times().1));
+        self.usages.follow_packing(queue);
 
-        let queue = &self.queues[address];
         let passed =
             queue.messages.scan(0, |it| is_old(it.times().0)).take_while(|it| it.0 < floor);
         let settled = queue.slowest_group().into_iter().flat_map(|it| it.settled.range(..end));
-        let gone: Vec<u64> = passed
+        let single: Vec<u64> = passed
             .chain(settled.map(|offset| (*offset, queue.messages.at(*offset))))
             .filter(|(offset, it)| is_old(it.published_at) && queue.settled_by_all(*offset))
             .map(|(offset, _)| offset)
             .collect();
-        gone.into_iter().for_each(|offset| self.drop_message(address, offset));
+        whole.iter().for_each(|chunk| self.release_chunk(chunk));
+        let mut whole = whole.into_iter().peekable();
+        for offset in single {
+            while let Some(chunk) = whole.next_if(|it| *it.offsets().start() < offset) {
+                dropped.push_packed(chunk);
+            }
+            dropped.keep(offset, self.drop_message(address, offset).expect("it was found"));
+        }
+        whole.for_each(|chunk| dropped.push_packed(chunk));
+        dropped
     }
 
-    fn empty(&mut self, address: &Address, remove: bool) -> Outcome {
+    /// Deletes all messages of a queue. Cost: O(chunks + open messages).
+    fn purge(&mut self, address: &Address, cause: DeletionCause, facts: &mut Vec<Fact>) -> Outcome {
         let Some(queue) = self.queues.get_mut(address) else {
             return Outcome::Refused(Code::NoSuchAddress);
         };
@@ -722,32 +855,44 @@ impl State {
         if self.bugs.has(Bug::CountOnlyUnreadInPurge) {
             count -= queue.messages.iter().filter(|it| queue.settled_by_all(it.0)).count() as u64;
         }
-        if queue.chunks().filter_map(Chunk::packed).any(|chunk| !chunk.is_ordinary()) {
-            self.renumbered.retain(|_, of| of != address);
+        let mut deletion = Deletion::of(queue, cause, None);
+        (deletion.queue.messages, deletion.queue.delayed) = queue.purge();
+        self.renumbered.retain(|_, of| of != address);
+        for chunk in deletion.queue.chunks() {
+            match chunk {
+                Chunk::Packed(packed) => {
+                    self.usages.unpack(packed);
+                    self.release_chunk(packed);
+                }
+                Chunk::Open(all) => all.iter().for_each(|(_, message)| {
+                    self.usages.remove(message.owner, Usage::of(message));
+                    self.release(message.place.segment, Live::of(message));
+                }),
+            }
         }
-        self.drop_chunks(address, Queue::purge_chunks);
-        let offsets: Vec<u64> = self.queues[address].all().map(|(offset, _)| offset).collect();
-        offsets.into_iter().for_each(|offset| self.drop_message(address, offset));
-        if remove {
-            self.queues.remove(address);
-        }
+        let groups = deletion.queue.groups.keys().cloned();
+        facts.extend(groups.map(|group| Fact::Revoked { address: address.clone(), group }));
+        facts.push(deletion.into());
         Outcome::Count(count)
     }
 
     fn seek(
         &mut self,
-        address: &Address,
-        name: &GroupName,
-        start: crate::catalog::event::Start,
+        (address, name): (&Address, &GroupName),
+        start: Start,
+        facts: &mut Vec<Fact>,
     ) -> Outcome {
         let next_offset = self.next_offset;
         let Some(queue) = self.queues.get_mut(address) else {
             return Outcome::Refused(Code::NoSuchAddress);
         };
         let floor = queue.start_offset(start, next_offset);
-        let Some(group) = queue.groups.get_mut(name) else {
+        let Some(group) = queue.groups.get(name) else {
             return Outcome::Refused(Code::NoSuchGroup);
         };
+        let mut deletion = Deletion::of(queue, DeletionCause::Seek, Some(name));
+        deletion.skipped = queue.wanted_below(Some(group), floor);
+        let group = queue.groups.get_mut(name).expect("found above");
         let kept = self.bugs.has(Bug::SeekKeepsFailures).then(|| group.retries.split_off(&floor));
         group.seek((&queue.messages, queue.order), floor);
         if let Some(kept) = kept {
@@ -756,41 +901,38 @@ impl State {
         }
         let lag = queue.lag(&queue.groups[name]);
         self.begin_with_old_shard(address, name);
-        self.sweep(address);
+        facts.push(Fact::Revoked { address: address.clone(), group: name.clone() });
+        self.sweep(deletion, facts);
         Outcome::Count(lag)
     }
 
     /// Moves the message at `offset` to `ADDRESS.dlq` of this shard. Its payload stays in place.
+    /// `None`: the group does not want it, or it cannot become a dead letter.
     pub(super) fn dead_letter_message(
         &mut self,
-        address: &Address,
-        name: &GroupName,
+        (address, name): (&Address, &GroupName),
         offset: u64,
         (reason, attempts): (&str, u32),
-    ) {
-        let Some(queue) = self.queues.get_mut(address) else { return };
-        if address.is_dead_letter() {
-            return;
-        }
-        let is_stored = queue.messages.contains(offset) && address.dead_letter().is_some();
-        let group = queue.groups.get_mut(name).filter(|group| is_stored && group.wants(offset));
-        let Some(group) = group else { return };
+        facts: &mut Vec<Fact>,
+    ) -> Option<Excerpt> {
+        let queue = self.queues.get_mut(address).filter(|_| has_dead_letters(address))?;
+        let is_stored = queue.messages.contains(offset);
+        let group = queue.groups.get_mut(name).filter(|group| is_stored && group.wants(offset))?;
         group.dead_lettered += 1;
-        self.add_dead_letter(address, name, offset, (reason, attempts));
-        self.settle(address, name, offset);
-        if let Some(queue) = self.queues.get_mut(address) {
-            queue.raise_floor(name);
-        }
+        self.add_dead_letter((address, name), offset, (reason, attempts), facts);
+        let (message, _) = self.settle(address, name, offset).expect("the group wants it");
+        self.queues.get_mut(address).expect("found above").raise_floor(name);
+        Some(message)
     }
 
     /// Stores a dead letter of the message at `offset`. The caller has checked that it can have
     /// one.
     pub(super) fn add_dead_letter(
         &mut self,
-        address: &Address,
-        name: &GroupName,
+        (address, name): (&Address, &GroupName),
         offset: u64,
         (reason, attempts): (&str, u32),
+        facts: &mut Vec<Fact>,
     ) {
         let queue = &self.queues[address];
         let message = queue.messages.at(offset).into_owned().without_ttl();
@@ -804,6 +946,7 @@ impl State {
         let dead = DeadLetter { group, origin, reason, attempts, at: self.time };
         let next = self.next_offset;
         self.next_offset += 1;
+        facts.push(Fact::Ready(dead_address.clone()));
         self.add(dead_address, next, Message { dead: Some(Box::new(dead)), ..message });
     }
 
@@ -859,6 +1002,18 @@ pub(super) fn renumbered(queues: &Queues) -> BTreeMap<(u64, u64), Address> {
         named.collect::<Vec<_>>()
     };
     queues.values().flat_map(of_queue).collect()
+}
+
+/// Reports the deliveries that an event has ended.
+fn ended(
+    (address, group): (&Address, &GroupName),
+    items: Vec<(Excerpt, End)>,
+    facts: &mut Vec<Fact>,
+) -> Outcome {
+    if !items.is_empty() {
+        facts.push(Fact::Ended { address: address.clone(), group: group.clone(), items });
+    }
+    Outcome::Done
 }
 
 fn skipped(verdict: Verdict) -> Outcome {

@@ -13,6 +13,7 @@ use std::{
 use bytes::BufMut;
 use swarmmq_admin::{
     format,
+    history::DeletionCause,
     message::{GroupProgress, MessageRef, MessageSearch, MessageState, StoredMessage},
 };
 use swarmmq_codec::{DecodeError, Reader, Source};
@@ -27,6 +28,7 @@ use swarmmq_protocol::{
 use super::{
     consumer_group::{Group, Retry},
     dedup::Verdict,
+    fact::{Deletion, Fact},
     leases::{deadline, has_dead_letters},
     message::Message,
     queue::Queue,
@@ -261,7 +263,7 @@ impl State {
     }
 
     /// Moves the delayed messages that are due to the tail of their queue, the earliest first.
-    pub(super) fn make_due(&mut self, address: &Address) -> Outcome {
+    pub(super) fn make_due(&mut self, address: &Address, facts: &mut Vec<Fact>) -> Outcome {
         let Some(queue) = self.queues.get(address) else { return Outcome::Count(0) };
         let time = if self.bugs.has(Bug::MakeAllDue) { WallTime(u64::MAX) } else { self.time };
         let due = queue.due_times.range(..=(time, u64::MAX)).take(BATCH_MAX);
@@ -281,40 +283,64 @@ impl State {
             self.next_offset += 1;
             self.add(address.clone(), next, message);
         }
+        facts.push(Fact::Ready(address.clone()));
         Outcome::Count(due.len() as u64)
     }
 
     /// Deletes those of these messages that have expired and that no consumer holds.
-    pub(super) fn expire(&mut self, address: &Address, offsets: &[Offset]) -> Outcome {
-        let mut count = 0;
-        for Offset(offset) in offsets.iter().copied() {
-            let queue = self.queues.get(address).filter(|queue| !queue.is_leased(offset));
-            let Some((queue, message)) = queue.and_then(|it| Some((it, it.messages.get(offset)?)))
-            else {
-                continue;
+    pub(super) fn expire(
+        &mut self,
+        address: &Address,
+        offsets: &[Offset],
+        facts: &mut Vec<Fact>,
+    ) -> Outcome {
+        let Some(queue) = self.queues.get(address) else { return Outcome::Count(0) };
+        let (time, makes_letters) = (self.deletion_time(), queue.dead_letters_expired());
+        let cause =
+            if makes_letters { DeletionCause::DeadLetterExpiry } else { DeletionCause::Expiry };
+        let mut deletion = Deletion::of(queue, cause, None);
+        let (mut skips, mut count) = (BTreeMap::<GroupName, Deletion>::new(), 0);
+        for Offset(offset) in BTreeSet::from_iter(offsets.iter().copied()) {
+            let queue = &self.queues[address];
+            let is_over = |it: &Cow<'_, Message>| {
+                it.expires_at(queue.settings.max_age).is_some_and(|at| at <= time)
             };
-            if message.expires_at(queue.settings.max_age).is_none_or(|at| at > self.deletion_time())
-            {
-                continue;
-            }
-            let renewals = queue.renewals(offset, self.deletion_time());
-            if queue.dead_letters_expired() && queue.groups.is_empty() {
-                let name = GroupName::parse(NO_GROUP).expect("a valid name");
-                self.add_dead_letter(address, &name, offset, ("expired", 0));
-            } else if queue.dead_letters_expired() {
-                let losers = queue.groups.iter().filter(|(name, _)| !renewals.contains_key(name));
-                let had = losers.map(|(name, it)| (name.clone(), it.attempt(offset).0 - 1));
-                for (name, attempts) in had.collect::<Vec<_>>() {
-                    self.dead_letter_message(address, &name, offset, ("expired", attempts));
+            let message = queue.messages.get(offset).filter(|_| !queue.is_leased(offset));
+            let Some(message) = message.filter(is_over).map(Cow::into_owned) else { continue };
+            let renewals = queue.renewals(offset, time);
+            let loses = |(name, it): &(&GroupName, &Box<Group>)| {
+                it.wants(offset) && !renewals.contains_key(*name)
+            };
+            let mut losers = Vec::new();
+            for (name, group) in queue.groups.iter().filter(loses) {
+                losers.extend(makes_letters.then(|| (name.clone(), group.attempt(offset).0 - 1)));
+                if !renewals.is_empty() {
+                    let empty = || Deletion::of(queue, cause, Some(name));
+                    skips
+                        .entry(name.clone())
+                        .or_insert_with(empty)
+                        .skipped
+                        .keep(offset, message.clone());
                 }
             }
-            match renewals.is_empty() {
-                true => self.drop_message(address, offset),
-                false => self.keep_for(address, offset, &renewals),
+            if makes_letters && queue.groups.is_empty() {
+                let name = GroupName::parse(NO_GROUP).expect("a valid name");
+                self.add_dead_letter((address, &name), offset, ("expired", 0), facts);
+            }
+            for (name, attempts) in losers {
+                self.dead_letter_message((address, &name), offset, ("expired", attempts), facts);
+            }
+            if renewals.is_empty() {
+                // The last dead letter may have deleted it already.
+                self.drop_message(address, offset);
+                deletion.queue.messages.keep(offset, message);
+            } else {
+                self.keep_for(address, offset, &renewals);
             }
             count += 1;
         }
         self.raise_floors(address);
+        facts.extend(skips.into_values().chain([deletion]).map(Fact::from));
         Outcome::Count(count)
     }
 
@@ -339,10 +365,13 @@ impl State {
     }
 
     /// Deletes kept messages of a full queue.
-    pub(super) fn evict(&mut self, address: &Address) -> Outcome {
-        let gone = self.queues.get(address).map(Queue::evictable).unwrap_or_default();
-        gone.iter().for_each(|offset| self.drop_message(address, *offset));
-        Outcome::Count(gone.len() as u64)
+    pub(super) fn evict(&mut self, address: &Address, facts: &mut Vec<Fact>) -> Outcome {
+        let Some(queue) = self.queues.get(address) else { return Outcome::Count(0) };
+        let mut deletion = Deletion::of(queue, DeletionCause::Eviction, None);
+        self.delete(&mut deletion, queue.evictable());
+        let count = deletion.queue.count();
+        facts.push(deletion.into());
+        Outcome::Count(count)
     }
 
     pub(super) fn raise_floors(&mut self, address: &Address) {
@@ -433,7 +462,7 @@ impl State {
     }
 
     /// Deletes a message and its dead letters. Counts the groups that have had it.
-    pub(super) fn cancel(&mut self, named: &MessageRef) -> Outcome {
+    pub(super) fn cancel(&mut self, named: &MessageRef, facts: &mut Vec<Fact>) -> Outcome {
         let places = self.places(named);
         let is_kept = |(queue, at, it): &Found<'_>| {
             it.due_at().is_none() && it.dead.is_none() && queue.settled_by_all(*at)
@@ -453,11 +482,18 @@ impl State {
             None => true,
         };
         let count = groups.into_iter().flatten().map(AsRef::as_ref).filter(has_had).count() as u64;
+        // It counts in one queue: its dead letters are no further messages.
+        let mut deletion = Deletion::of(places[0].0, DeletionCause::Cancellation, None);
         let places: Vec<_> = places.iter().map(|(it, at, _)| (it.address.clone(), *at)).collect();
         for (address, offset) in places {
-            self.drop_message(&address, offset);
+            match address == deletion.queue.address {
+                true => self.delete(&mut deletion, [offset]),
+                false => _ = self.drop_message(&address, offset),
+            }
             self.raise_floors(&address);
+            facts.push(Fact::Ready(address));
         }
+        facts.push(deletion.into());
         Outcome::Count(count)
     }
 }

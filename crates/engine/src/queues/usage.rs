@@ -19,7 +19,7 @@ use swarmmq_protocol::{
 use super::{
     consumer_group::Group,
     event::{Cause, Event},
-    index::Chunk,
+    index::{Chunk, Packed},
     message::Message,
     queue::Queue,
     receipts::ReceiptUse,
@@ -113,6 +113,11 @@ impl Usages {
                 self.save(savings);
             }
         }
+    }
+
+    /// Counts the messages of `chunk` as if they were not packed.
+    pub(super) fn unpack(&mut self, chunk: &Packed) {
+        self.save(chunk.savings().map(|(owner, bytes)| (owner, -bytes)));
     }
 
     fn save(&mut self, savings: impl IntoIterator<Item = (Owner, i64)>) {

@@ -1,237 +1,41 @@
-//! Counts the messages that an event deletes, or skips for a group, for the history.
-//!
-//! It compares a queue before and after `apply`, so the counts are what has happened. Not counted:
-//! messages that go because all groups have settled them.
+//! Describes a deletion for the history: its counts, and runs of the offsets of its messages.
 
-use std::collections::BTreeMap;
+use swarmmq_admin::history::{self, DeletionCause};
+use swarmmq_protocol::id::{GroupName, Offset, ShardId};
 
-use swarmmq_admin::history::{Deletion, DeletionCause};
-use swarmmq_protocol::{
-    id::{Address, GroupName, Offset, ShardId},
-    time::WallTime,
-};
-
-use crate::queues::{event::Event, index::Packed, queue::Queue, state::State};
+use crate::queues::{fact::Deletion, index::Packed};
 
 /// Runs of offsets in one event of the history.
 const RUNS_MAX: usize = 256;
 
-/// The messages that an event may take, before it is applied.
-pub(super) struct Endangered {
-    address: Address,
-    group: Option<GroupName>,
-    cause: DeletionCause,
-    /// `None`: the group skips them all, and they stay for others.
-    stored: Option<u64>,
-    /// From this offset on, some group has neither had nor skipped a message, so none is missing.
-    complete_from: u64,
-    messages: Vec<Part>,
-}
-
-enum Part {
-    /// The offset of a message, and that at which it was accepted.
-    One(u64, Offset),
-    /// Ordinary messages.
-    Chunk(Box<Packed>),
-}
-
-impl Endangered {
-    /// What `event` may take in an entry stamped `time`. Cost: O(chunks + other than ordinary
-    /// messages) for an event that takes any.
-    pub(super) fn by(state: &State, event: &Event, time: WallTime) -> Vec<Self> {
-        let Some(mut all) = Self::in_queue(state, event) else { return Vec::new() };
-        let mut parts = match event {
-            Event::Expired { address, .. } => all.split_renewed(
-                &state.queues[address],
-                state.deletion_time_at(time.max(state.time)),
-            ),
-            _ => Vec::new(),
-        };
-        parts.push(all);
-        parts
-    }
-
-    /// Takes out the expired messages that stay because of a redrive. Returns them by the groups
-    /// that skip them.
-    fn split_renewed(&mut self, queue: &Queue, time: WallTime) -> Vec<Self> {
-        let mut skipped: BTreeMap<&GroupName, Vec<Part>> = BTreeMap::new();
-        self.messages.retain(|part| {
-            let Part::One(offset, accepted_as) = *part else { return true };
-            let renewals = queue.renewals(offset, time);
-            for (name, group) in queue.groups.iter().take_while(|_| !renewals.is_empty()) {
-                if group.wants(offset) && !renewals.contains_key(name) {
-                    skipped.entry(name).or_default().push(Part::One(offset, accepted_as));
-                }
-            }
-            renewals.is_empty()
-        });
-        let of_group = |(name, messages): (&GroupName, _)| {
-            let (address, group) = (self.address.clone(), Some(name.clone()));
-            Self { address, group, stored: None, messages, ..*self }
-        };
-        skipped.into_iter().map(of_group).collect()
-    }
-
-    fn in_queue(state: &State, event: &Event) -> Option<Self> {
-        let Some((address, group, cause)) = cause_of(event) else {
-            return Self::named_by(state, event);
-        };
-        let queue = queue_of(state, address, cause)?;
-        let (mut messages, mut group_before) = (Vec::new(), group);
-        let is_any = match cause {
-            // Purged dead letters get steps of their own in their traces.
-            DeletionCause::DeadLetterPurge => false,
-            DeletionCause::FirstGroup => {
-                group_before = None;
-                queue.groups.is_empty()
-            }
-            _ => true,
-        };
-        // No group skips a delayed message.
-        let delayed = queue.delayed.chunks().filter(|_| group.is_none());
-        for chunk in queue.messages.chunks().chain(delayed).take_while(|_| is_any) {
-            let ordinary = chunk.packed().filter(|it| it.is_ordinary());
-            match ordinary.and_then(|it| Some((it, has_all(queue, group_before, it)?))) {
-                Some((packed, true)) => messages.push(Part::Chunk(Box::new(packed.clone()))),
-                Some((_, false)) => {}
-                None => {
-                    let is_wanted = |at| group_before.is_none_or(|name| wants(queue, name, at));
-                    let wanted = chunk.iter_from(0).filter(|(offset, _)| is_wanted(*offset));
-                    messages.extend(wanted.map(|(at, it)| Part::One(at, it.accepted_as)));
-                }
-            }
-        }
-        let reached = queue.groups.values().map(|it| it.floor.max(it.attempts.leased_to));
-        Some(Self {
-            address: address.clone(),
-            group: group.cloned(),
-            cause,
-            stored: Some(queue.count()),
-            complete_from: reached.min().unwrap_or(0),
-            messages,
-        })
-    }
-
-    /// The same for events that take single messages. Cost: O(these messages).
-    fn named_by(state: &State, event: &Event) -> Option<Self> {
-        let (queue, cause, offsets) = match event {
-            Event::Expired { address, offsets } => {
-                let queue = state.queues.get(address)?;
-                let cause = match queue.dead_letters_expired() {
-                    true => DeletionCause::DeadLetterExpiry,
-                    false => DeletionCause::Expiry,
-                };
-                (queue, cause, offsets.iter().map(|offset| offset.0).collect())
-            }
-            Event::Evicted { address } => {
-                let queue = state.queues.get(address)?;
-                (queue, DeletionCause::Eviction, queue.evictable())
-            }
-            Event::Cancelled(message) => {
-                let (queue, offset, _) = *state.places(message).first()?;
-                (queue, DeletionCause::Cancellation, vec![offset])
-            }
-            _ => return None,
-        };
-        let messages =
-            offsets.into_iter().filter_map(|at| Some(Part::One(at, queue.stored(at)?.accepted_as)));
-        Some(Self {
-            address: queue.address.clone(),
-            group: None,
-            cause,
-            stored: Some(queue.count()),
-            complete_from: u64::MAX,
-            messages: messages.collect(),
-        })
-    }
-
-    /// What the event has taken, now that it is applied to `state`. `None`: nothing.
-    pub(super) fn taken(self, state: &State, shard: ShardId) -> Option<Deletion> {
-        let queue = queue_of(state, &self.address, self.cause);
-        let is_left = |offset: u64| match (queue, &self.group) {
-            (None, _) => false,
-            _ if self.stored.is_none() => false,
-            (Some(queue), Some(name)) => wants(queue, name, offset),
-            (Some(queue), None) => queue.stored(offset).is_some(),
-        };
-        let deleted = self.stored.map_or(0, |stored| stored - queue.map_or(0, Queue::count));
-        let mut runs = Runs { complete_from: self.complete_from, ..Runs::default() };
-        for part in self.messages.iter().take_while(|_| deleted > 0 || self.group.is_some()) {
-            match part {
-                Part::One(offset, _) if is_left(*offset) => {}
-                Part::One(offset, accepted_as) => runs.add(*offset, *accepted_as),
-                Part::Chunk(all) => {
-                    match queue.map_or(Some(false), |it| has_all(it, self.group.as_ref(), all)) {
-                        Some(true) => {}
-                        Some(false) => runs.add_chunk(all),
-                        None => {
-                            let taken = all.iter_from(0).filter(|(offset, _)| !is_left(*offset));
-                            taken.for_each(|(offset, _)| runs.add(offset, Offset(offset)));
-                        }
-                    }
-                }
-            }
-        }
-        let skipped = self.group.as_ref().map_or(0, |_| runs.count);
-        (deleted + skipped > 0).then(|| Deletion {
-            shard,
-            address: queue.map_or(&self.address, |queue| &queue.address).to_string(),
-            group: self.group.as_ref().map(GroupName::to_string).unwrap_or_default(),
-            cause: self.cause,
-            deleted,
-            skipped,
-            offsets: runs.finish(),
-        })
-    }
-}
-
-/// The address and the group that `event` names, if it can take messages before their time.
-pub(super) fn cause_of(event: &Event) -> Option<(&Address, Option<&GroupName>, DeletionCause)> {
-    Some(match event {
-        Event::QueuePurged { address } => (address, None, DeletionCause::Purge),
-        Event::QueueRemoved { address, .. } => (address, None, DeletionCause::AddressRemoval),
-        Event::QueueChanged { address, .. } => (address, None, DeletionCause::MinimumAge),
-        Event::DeadLettersPurged { address, .. } => (address, None, DeletionCause::DeadLetterPurge),
-        Event::GroupRemoved { address, group, .. } => {
-            (address, Some(group), DeletionCause::GroupRemoval)
-        }
-        Event::GroupRepositioned { address, group, .. } => {
-            (address, Some(group), DeletionCause::Seek)
-        }
-        Event::GroupCreated { address, group, .. } => {
-            (address, Some(group), DeletionCause::FirstGroup)
-        }
-        _ => return None,
-    })
-}
-
-/// The queue that loses the messages.
-pub(super) fn queue_of<'a>(
-    state: &'a State,
-    address: &Address,
-    cause: DeletionCause,
-) -> Option<&'a Queue> {
-    match cause {
-        DeletionCause::DeadLetterPurge => state.queues.get(&address.dead_letter()?),
-        _ => state.queues.get(address),
-    }
-}
-
-fn wants(queue: &Queue, name: &GroupName, offset: u64) -> bool {
-    queue.groups.get(name).is_some_and(|group| group.wants(offset))
-}
-
-/// Whether `queue` has all or none of these messages, or else `group` wants them. `None`: only a
-/// look at each one can tell.
-fn has_all(queue: &Queue, group: Option<&GroupName>, messages: &Packed) -> Option<bool> {
-    let offsets = messages.offsets();
-    let Some(name) = group else {
-        let count: usize = queue.messages.counts_within(offsets).sum();
-        return [0, messages.len()].contains(&count).then_some(count > 0);
+/// `None`: it has taken nothing. Cost: O(chunks + other than ordinary messages).
+pub(super) fn describe(deletion: &Deletion, shard: ShardId) -> Option<history::Deletion> {
+    let Deletion { cause, queue, group, skipped } = deletion;
+    // From there on, some group had neither had nor skipped a message, so none was missing.
+    let reached = queue.groups.values().map(|it| it.floor.max(it.attempts.leased_to)).min();
+    let complete_from = if deletion.is_command() { reached.unwrap_or(0) } else { u64::MAX };
+    let mut runs = Runs { complete_from, ..Runs::default() };
+    let listed = match (cause, group) {
+        // Purged dead letters get steps of their own in their traces.
+        (DeletionCause::DeadLetterPurge, _) => Vec::new(),
+        (_, Some(_)) => Vec::from_iter(skipped.chunks()),
+        (_, None) => Vec::from_iter(queue.chunks()),
     };
-    let Some(group) = queue.groups.get(name) else { return Some(false) };
-    let is_wanted = group.floor <= *offsets.start();
-    ((is_wanted || group.floor > *offsets.end()) && !group.names(offsets)).then_some(is_wanted)
+    for chunk in listed {
+        match chunk.packed().filter(|it| it.is_ordinary()) {
+            Some(ordinary) => runs.add_chunk(ordinary),
+            None => chunk.iter_from(0).for_each(|(offset, it)| runs.add(offset, it.accepted_as)),
+        }
+    }
+    (queue.count() > 0 || !skipped.is_empty()).then(|| history::Deletion {
+        shard,
+        address: queue.address.to_string(),
+        group: group.as_ref().map(GroupName::to_string).unwrap_or_default(),
+        cause: *cause,
+        deleted: queue.count(),
+        skipped: skipped.len() as u64,
+        offsets: runs.finish(),
+    })
 }
 
 /// Runs of the offsets at which messages were accepted. Of those that do not fit, one last run has
@@ -239,7 +43,6 @@ fn has_all(queue: &Queue, group: Option<&GroupName>, messages: &Packed) -> Optio
 #[derive(Default)]
 struct Runs {
     complete_from: u64,
-    count: u64,
     exact: Vec<(Offset, Offset)>,
     is_full: bool,
     last: Option<(Offset, Offset)>,
@@ -248,7 +51,7 @@ struct Runs {
 impl Runs {
     fn add(&mut self, offset: u64, accepted_as: Offset) {
         let is_complete = offset == accepted_as.0 && offset >= self.complete_from;
-        self.add_run((accepted_as, accepted_as), 1, is_complete);
+        self.add_run((accepted_as, accepted_as), is_complete);
     }
 
     fn add_chunk(&mut self, ordinary: &Packed) {
@@ -256,14 +59,13 @@ impl Runs {
         let is_complete = first >= self.complete_from;
         let is_run = last - first + 1 == count || self.is_full && ordinary.encoded().2.is_empty();
         if is_run && (is_complete || last < self.complete_from) {
-            self.add_run((Offset(first), Offset(last)), count, is_complete);
+            self.add_run((Offset(first), Offset(last)), is_complete);
         } else {
             ordinary.iter_from(0).for_each(|(offset, _)| self.add(offset, Offset(offset)));
         }
     }
 
-    fn add_run(&mut self, run: (Offset, Offset), count: u64, is_complete: bool) {
-        self.count += count;
+    fn add_run(&mut self, run: (Offset, Offset), is_complete: bool) {
         let has_capacity = self.exact.len() < RUNS_MAX - 1;
         match self.exact.last_mut() {
             Some((_, end)) if !self.is_full && end.0 + 1 == run.0.0 => *end = run.1,
@@ -286,12 +88,25 @@ impl Runs {
 mod tests {
     use std::time::Duration;
 
-    use swarmmq_protocol::{id::KeyHash, order::Order, split_mix::mix, time::WallTime};
+    use swarmmq_protocol::{
+        id::{Address, KeyHash},
+        order::Order,
+        split_mix::mix,
+        time::WallTime,
+    };
 
     use super::*;
     use crate::{
         catalog::event::{Settings, Start},
-        queues::{index::ChunkSize, message::Message, snapshot::portable::Decoder, state::NOWHERE},
+        queues::{
+            event::Event,
+            fact::Fact,
+            index::ChunkSize,
+            message::Message,
+            queue::Queue,
+            snapshot::portable::Decoder,
+            state::{NOWHERE, State},
+        },
     };
 
     fn random_event(draw: u64, address: Address, next_offset: u64) -> Event {
@@ -309,6 +124,18 @@ mod tests {
             7 => Event::Ticked,
             _ => Event::Settled { address, group, ranges: vec![(Offset(any), 3)] },
         }
+    }
+
+    /// A deletion names exactly the messages by which the two queues differ.
+    fn assert_true(deletion: &Deletion, before: &Queue, after: &Queue) {
+        let gone = before.messages.iter().filter(|(offset, _)| !after.messages.contains(*offset));
+        assert!(gone.eq(deletion.queue.messages.iter()), "{:?}", deletion.cause);
+        let Some(name) = &deletion.group else { return assert!(deletion.skipped.is_empty()) };
+        let wants = |queue: &Queue, at| queue.groups.get(name).is_some_and(|it| it.wants(at));
+        let is_first = deletion.cause == DeletionCause::FirstGroup && before.groups.is_empty();
+        let is_skipped = |at| (is_first || wants(before, at)) && !wants(after, at);
+        let skipped = before.messages.iter().filter(|(offset, _)| is_skipped(*offset));
+        assert!(skipped.eq(deletion.skipped.iter()), "{:?}", deletion.cause);
     }
 
     /// What random events do to a growing backlog, and the highest number of its packed chunks.
@@ -329,14 +156,18 @@ mod tests {
             }
             packed = packed.max(state.packed().count());
             let event = random_event(mix(seed << 16 | step), address.clone(), state.next_offset);
-            let endangered = Endangered::by(&state, &event, state.time).pop();
-            let outcome = state.apply(WallTime(state.next_offset), NOWHERE, &event);
+            let (before, mut facts) = (state.queues[&address].clone(), Vec::new());
+            let outcome = state.apply(WallTime(state.next_offset), NOWHERE, &event, &mut facts);
+            let deletion = facts
+                .iter()
+                .find_map(|it| if let Fact::Deleted(it) = it { Some(it) } else { None });
+            deletion.iter().for_each(|it| assert_true(it, &before, &state.queues[&address]));
             state.check();
             let (mut decoder, part_bytes) = (Decoder::default(), 1_usize << (step % 12));
             state.to_portable().concat().chunks(part_bytes).for_each(|part| decoder.add(part));
             assert_eq!(decoder.finish(state.bugs).unwrap().digest(), state.digest());
             state = State { chunk_size, ..State::read(&state.to_bytes(), state.bugs).unwrap() };
-            (outcome, endangered.and_then(|it| it.taken(&state, ShardId(0))), state.digest())
+            (outcome, deletion.and_then(|it| describe(it, ShardId(0))), state.digest())
         };
         ((0..30).map(step).collect(), packed)
     }

@@ -4,19 +4,18 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use swarmmq_protocol::{
-    id::{Address, ConsumerId, GroupName, KeyHash, Offset, ShardId},
+    id::{Address, ConsumerId, GroupName, KeyHash, Offset},
     order::Order,
     split_mix::mix,
     time::WallTime,
 };
 
-use super::deletions::Endangered;
 use crate::{
     catalog::event::{Settings, Start},
-    outcome::Outcome,
     queues::{
         consumer_group::Holder,
         event::Event,
+        fact::Fact,
         message::Message,
         queue::Queue,
         state::{NOWHERE, State},
@@ -54,13 +53,16 @@ impl Story {
         &self.state.queues[&self.address]
     }
 
-    fn apply(&mut self, event: &Event) -> Outcome {
-        let endangered = Endangered::by(&self.state, event, self.state.time);
-        let outcome = self.state.apply(self.state.time, NOWHERE, event);
-        let taken = endangered.into_iter().filter_map(|it| it.taken(&self.state, ShardId(0)));
-        self.skipped += taken.map(|it| it.skipped).sum::<u64>();
+    fn apply(&mut self, event: &Event) -> Vec<Fact> {
+        let mut facts = Vec::new();
+        self.state.apply(self.state.time, NOWHERE, event, &mut facts);
+        for fact in &facts {
+            if let Fact::Deleted(deletion) = fact {
+                self.skipped += deletion.skipped.len() as u64;
+            }
+        }
         self.state.check();
-        outcome
+        facts
     }
 
     fn wanted(&self) -> Vec<(GroupName, Offset)> {
@@ -93,7 +95,9 @@ impl Story {
             (self.address.clone(), Holder { consumer: ConsumerId(1), order: 1 });
         let checkout =
             Event::Checkout { address: address.clone(), group: group.clone(), holder, max: 1 };
-        let Outcome::Leased(leased) = self.apply(&checkout) else { panic!("no checkout") };
+        let Some(Fact::Leased { offsets: leased, .. }) = self.apply(&checkout).pop() else {
+            panic!("no checkout")
+        };
         let now = self.state.time.0;
         let Some(offset) = leased.first().copied() else {
             // With order `key`, an expired message holds up its key until it is deleted.

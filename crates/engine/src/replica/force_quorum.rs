@@ -9,15 +9,16 @@
 
 use swarmmq_protocol::{error::Code, id::Term};
 
-use super::{Shard, Status, Work, replica_log::RECORD_INSTALLED};
+use super::{
+    Shard, Status, Work,
+    replica_log::{RECORD_INSTALLED, events_of},
+};
 use crate::{
     log::Writer,
-    queues::event::Entry,
     raft::{
         consensus::{Hard, Restored},
         membership::Membership,
     },
-    wire::consensus::EntryKind,
 };
 
 /// Distance to the new term. Lost replicas may have held elections that this one has not heard of.
@@ -64,14 +65,7 @@ impl Shard {
         for entry in above.ok_or(Code::State)? {
             let place = self.records.place(entry.index);
             let place = place.expect("every entry that is not applied has its place");
-            if entry.kind == EntryKind::Normal && !entry.data.is_empty() {
-                let read = Entry::read(&entry.data)
-                    .expect("this shard proposed it and its checksum holds");
-                self.state.format = self.state.format.max(read.format);
-                for event in &read.events {
-                    self.state.apply(read.time, place, event);
-                }
-            }
+            self.state.apply_entry(entry.index, events_of(&entry).as_ref(), place, |_, _| {});
         }
         self.begin_group(left);
         self.restart_from_snapshot(RECORD_INSTALLED, log, work);
@@ -89,7 +83,7 @@ impl Shard {
         let index = self.group.consensus().last_index() + 1;
         let term = self.group.consensus().term().0 + TERMS_AHEAD;
         self.state.regroup(membership.clone());
-        self.state.applied_to(index);
+        self.state.applied = index;
         self.records.replace_state(term, None);
         self.group.start_over(Restored {
             hard: Hard { term, vote: 0, commit: index },

@@ -9,7 +9,6 @@ mod aging;
 mod applied_entries;
 pub mod backup;
 pub mod cache;
-mod changes;
 pub mod credit;
 mod dead_letters;
 mod deletions;
@@ -27,6 +26,7 @@ mod replication;
 mod retention;
 pub(crate) mod set;
 pub mod snapshot_receiver;
+mod succession;
 pub(crate) mod traces;
 mod transfer;
 
@@ -47,7 +47,6 @@ use swarmmq_protocol::{
 use self::{
     aging::Aging,
     cache::Cache,
-    changes::Succession,
     credit::{Credits, Refund},
     delivery::{
         Delivered, Delivery, Departure, Expired, Joining, Leased, Offer, PullRequest, Settlement,
@@ -59,6 +58,7 @@ use self::{
     repair::Repair,
     replica_log::ReplicaLog,
     snapshot_receiver::{SnapshotReceiver, Wanted},
+    succession::Succession,
     traces::{Failures, Tracer},
 };
 use crate::{

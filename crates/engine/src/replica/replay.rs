@@ -27,14 +27,13 @@ use super::{
     replica_log::{
         ChunkBytes, ENTRY_OVERHEAD_BYTES, Found, RECORD_ENTRY, RECORD_HARD, RECORD_IDENTIFIERS,
         RECORD_INSTALLED, RECORD_MEMBERSHIP, RECORD_MOVED, RECORD_NAMED, RECORD_SNAPSHOT,
-        ReplicaLog, Unapplied, WITH_MOVES, chunk_bytes, read_moved_address,
+        ReplicaLog, Unapplied, WITH_MOVES, chunk_bytes, events_of, read_moved_address,
     },
 };
 use crate::{
     bug::{Bug, Bugs},
     log::{Extent, Position, RecordRef},
     queues::{
-        event::Entry,
         snapshot::Unusable,
         state::{NOWHERE, State},
     },
@@ -539,14 +538,7 @@ impl Replayed {
         }
         let mut state = state.clone();
         for (entry, Unapplied { place, .. }) in self.entries.iter().zip(&self.unapplied) {
-            if entry.kind == EntryKind::Normal && !entry.data.is_empty() {
-                let read = Entry::read(&entry.data)
-                    .expect("this shard proposed it and its checksum holds");
-                state.format = state.format.max(read.format);
-                for event in &read.events {
-                    state.apply(read.time, *place, event);
-                }
-            }
+            state.apply_entry(entry.index, events_of(entry).as_ref(), *place, |_, _| {});
         }
         state.hole_count()
     }

@@ -11,7 +11,7 @@ use swarmmq_protocol::id::{Address, ShardId};
 use super::applied_entries::AppliedEntries;
 use crate::{
     log::{Extent, Position, Writer, crc32c, record::Label},
-    queues::state::State,
+    queues::{event::Entry, state::State},
     raft::{
         consensus::{Hard, LogEntry},
         identifiers::Identifiers,
@@ -400,4 +400,10 @@ impl ReplicaLog {
         self.bytes_since_snapshot > interval_bytes.max(self.snapshot.bytes * SNAPSHOT_PAYS)
             || self.snapshot.lacks_mirrors
     }
+}
+
+/// The events of an entry in the log. `None`: it begins a term, or changes the membership.
+pub(super) fn events_of(entry: &LogEntry) -> Option<Entry> {
+    let has_events = entry.kind == EntryKind::Normal && !entry.data.is_empty();
+    has_events.then(|| Entry::read(&entry.data).expect("a leader wrote it, and its checksum holds"))
 }

@@ -9,21 +9,23 @@ use swarmmq_codec::Field;
 use swarmmq_protocol::{
     error::Code,
     id::{NodeId, Term},
-    time::{Instant, WallTime},
+    time::Instant,
 };
 
 use super::{
-    Response, Shard, Status, Ticket, Work, changes::OldValues, deletions::Endangered,
-    log_clock::LogClock, replica_log::RECORD_INSTALLED, snapshot_receiver::SnapshotReceiver,
+    Response, Shard, Status, Work,
+    log_clock::LogClock,
+    replica_log::{RECORD_INSTALLED, events_of},
+    snapshot_receiver::SnapshotReceiver,
 };
 use crate::{
     bug::Bug,
-    log::{Position, Writer},
+    log::Writer,
     outcome::Outcome,
     queues::{
-        event::{Entry, Event},
+        event::Event,
         index::ChunkSize,
-        state::State,
+        state::{Applied, State},
     },
     raft::{
         consensus::LogEntry,
@@ -278,21 +280,42 @@ impl Shard {
     fn apply(&mut self, now: Now, entry: &LogEntry, work: &mut Work) {
         let place = self.records.apply(entry.index, entry.data.len() as u32);
         let tickets = self.proposals.committed(entry.index);
+        let (events, is_leader) = (events_of(entry), self.is_leader());
         if entry.kind == EntryKind::Membership {
             self.apply_membership(now, &entry.data, work);
-        } else if entry.data.is_empty() {
+        } else if events.is_none() {
             self.state.plant_at_election();
-        } else {
-            let read =
-                Entry::read(&entry.data).expect("this shard proposed it and its checksum holds");
-            self.state.format = self.state.format.max(read.format);
-            let mut tickets = tickets.into_iter().chain(std::iter::repeat(None));
-            for event in &read.events {
-                self.apply_event(now, (read.time, place), (event, tickets.next().flatten()), work);
+        }
+        let mut tickets = tickets.into_iter();
+        self.state.apply_entry(entry.index, events.as_ref(), place, |state, applied| {
+            let Applied { event, entry, outcome, facts } = applied;
+            self.proposals.applied(event);
+            // Also before it serves: the previous leader may have ended before it applied this.
+            if is_leader {
+                facts.iter().for_each(|fact| self.tracer.record_change(fact, entry));
             }
+            if self.delivery.is_serving() {
+                self.delivery.committed(now, state, event);
+                for fact in facts {
+                    self.tracer.follow(now, &self.delivery, fact);
+                    self.delivery.follow(now, state, fact);
+                }
+            }
+            if let Event::GroupCreated { address, group, .. }
+            | Event::GroupRepositioned { address, group, .. } = event
+            {
+                work.positioned.push((address.clone(), group.clone()));
+            }
+            let outcome = self.removal_counts.respond(event, outcome);
+            let Some(ticket) = tickets.next().flatten() else { return };
+            if let (Event::Published { messages, .. }, Outcome::Placed(runs)) = (event, &outcome) {
+                self.tracer.published(now, state, ticket, (messages, runs));
+            }
+            work.responses.push((ticket, Response::Committed(outcome)));
+        });
+        if events.is_some() {
             self.clock.follow(now, entry, &self.state);
         }
-        self.state.applied_to(entry.index);
         self.group.applied(entry.index);
         let own =
             entry.term == self.group.consensus().term().0 || self.bugs.has(Bug::ServeBeforeOwnTerm);
@@ -309,53 +332,6 @@ impl Shard {
             ));
             work.regrouped = true;
         }
-    }
-
-    fn apply_event(
-        &mut self,
-        now: Now,
-        (time, place): (WallTime, Position),
-        (event, ticket): (&Event, Option<Ticket>),
-        work: &mut Work,
-    ) {
-        let serves = self.delivery.is_serving();
-        // Also before it serves: the previous leader may have ended before it applied the event.
-        let old_values = match event {
-            Event::Catalog(event) if self.is_leader() => {
-                Some(OldValues::of(&self.state.catalog, event))
-            }
-            _ => None,
-        };
-        let endangered = self.is_leader().then(|| Endangered::by(&self.state, event, time));
-        if serves {
-            self.tracer.applying(now, &self.state, &self.delivery, event);
-        }
-        let outcome = self.state.apply(time, place, event);
-        self.proposals.applied(event);
-        if let Event::GroupCreated { address, group, .. }
-        | Event::GroupRepositioned { address, group, .. } = event
-        {
-            work.positioned.push((address.clone(), group.clone()));
-        }
-        let entry = (self.state.applied + 1, time);
-        if let Some(old_values) = old_values {
-            self.tracer.events.extend(old_values.changes(&self.state.catalog, entry));
-        }
-        for messages in
-            endangered.into_iter().flatten().filter_map(|it| it.taken(&self.state, self.id))
-        {
-            self.tracer.deleted += messages.deleted;
-            self.tracer.events.push(Body::Deleted { messages, entry });
-        }
-        if serves {
-            self.delivery.applied(now, &self.state, event, &outcome);
-        }
-        let outcome = self.removal_counts.respond(event, outcome);
-        let Some(ticket) = ticket else { return };
-        if let (Event::Published { messages, .. }, Outcome::Placed(runs)) = (event, &outcome) {
-            self.tracer.published(now, &self.state, ticket, (messages, runs));
-        }
-        work.responses.push((ticket, Response::Committed(outcome)));
     }
 
     fn apply_membership(&mut self, now: Now, data: &[u8], work: &mut Work) {

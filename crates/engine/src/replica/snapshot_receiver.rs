@@ -434,7 +434,7 @@ mod tests {
         let address = Address::parse("a").unwrap();
         let group = GroupName::parse("g").unwrap();
         let mut state = State::default();
-        let mut apply = |event| state.apply(WallTime(5), NOWHERE, &event);
+        let mut apply = |event| state.apply(WallTime(5), NOWHERE, &event, &mut Vec::new());
         apply(Event::QueueCreated {
             shards: Default::default(),
             address: address.clone(),
@@ -458,7 +458,7 @@ mod tests {
             Event::Redriven { address, to_group: None, offsets },
         ];
         for event in &steps[..stage.into()] {
-            state.apply(WallTime(6), NOWHERE, event);
+            state.apply(WallTime(6), NOWHERE, event, &mut Vec::new());
         }
         state
     }

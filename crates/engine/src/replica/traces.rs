@@ -5,24 +5,24 @@
 //! consumers give are left out, because they may quote the content.
 
 use std::{
-    borrow::Cow,
     collections::{BTreeMap, VecDeque},
     time::Duration,
 };
 
 use swarmmq_admin::{
-    history::{Body, Trace, TraceDelivery, TraceReason, TraceStep},
+    history::{Body, DeletionCause, Trace, TraceDelivery, TraceReason, TraceStep},
     settings::HistorySettings,
 };
 use swarmmq_protocol::{
     envelope,
     id::{Address, GroupName, MessageId, NodeId, Offset, ShardId},
-    time::Instant,
+    time::{Instant, WallTime},
 };
 
 use super::{
     Ticket,
     cache::{Cache, Fetched},
+    deletions,
     delivery::{Delivery, LeaseTrace},
 };
 use crate::{
@@ -30,8 +30,8 @@ use crate::{
     log::Position,
     outcome::{Placed, PlacedRun},
     queues::{
-        event::{Cause, Event},
-        message::Message,
+        event::Cause,
+        fact::{End, Excerpt, Fact},
         state::State,
     },
     time::Now,
@@ -87,13 +87,16 @@ struct Arrival {
     durable_within_ms: u32,
 }
 
+/// A message, and its lease if this leader has sent it or found it at a gateway.
+type Traced = (Excerpt, Option<LeaseTrace>);
+
 /// One step, and the message that makes it.
 struct Step<'a> {
     step: TraceStep,
     reason: TraceReason,
     address: &'a Address,
     group: Option<&'a GroupName>,
-    message: &'a Message,
+    message: Excerpt,
     id: Option<MessageId>,
     lease: Option<LeaseTrace>,
 }
@@ -210,7 +213,7 @@ impl Tracer {
                         reason,
                         address,
                         group: None,
-                        message: &message,
+                        message,
                         id: Some(id),
                         lease: None,
                     },
@@ -243,146 +246,89 @@ impl Tracer {
         name: (&Address, &GroupName),
         lease: LeaseTrace,
     ) {
-        self.of_group(now, state, name, (lease.offset, Some(lease)), (TraceStep::Delivered, None));
+        let Some(message) = find(state, name.0, lease.offset) else { return };
+        self.of_group(now, name, (message, Some(lease)), (TraceStep::Delivered, None));
     }
 
-    /// Records the steps of a committed event. Call it before the event is applied.
-    pub(super) fn applying(&mut self, now: Now, state: &State, delivery: &Delivery, event: &Event) {
-        match event {
-            Event::Settled { address, group, ranges } => {
-                let ranges = ranges
-                    .iter()
-                    .map(|(first, count)| first.0..first.0.saturating_add((*count).into()));
-                for lease in
-                    ranges.flat_map(|offsets| delivery.lease_traces((address, group), offsets))
-                {
-                    self.settled(now, address, &lease);
-                    let slow = slow(now.monotonic.since(lease.since), &self.settings);
-                    self.of_group(
-                        now,
-                        state,
-                        (address, group),
-                        (lease.offset, Some(lease)),
-                        (TraceStep::Acknowledged, slow),
-                    );
+    /// Records what an entry with this index and stamp has deleted, or changed in the catalog.
+    pub(super) fn record_change(&mut self, fact: &Fact, entry: (u64, WallTime)) {
+        match fact {
+            Fact::Deleted(deletion) => {
+                let Some(messages) = deletions::describe(deletion, self.shard) else { return };
+                self.deleted += messages.deleted;
+                self.events.push(Body::Deleted { messages, entry });
+            }
+            Fact::Catalog(change) => self.events.push((**change).clone()),
+            _ => {}
+        }
+    }
+
+    /// Records the steps of the messages in `fact`. `delivery` must not have followed it yet.
+    pub(super) fn follow(&mut self, now: Now, delivery: &Delivery, fact: &Fact) {
+        match fact {
+            Fact::Ended { address, group, items } => {
+                let lease_at = delivery.lease_traces(address, group);
+                for (message, end) in items {
+                    self.ended(now, (address, group), (*message, lease_at(message.offset)), *end);
                 }
             }
-            Event::Returned { address, group, items } => {
-                let Some(queue) = state.queues.get(address) else { return };
-                let Some(known) = queue.groups.get(group) else { return };
-                for item in
-                    items.iter().filter(|item| known.is_ended_by(item, now.wall.max(state.time)))
-                {
-                    let step = match item.cause {
-                        Cause::Released | Cause::Deferred { .. } => TraceStep::Released,
-                        Cause::Lapsed
-                        | Cause::Expired
-                        | Cause::Overdue { .. }
-                        | Cause::Lost { .. } => TraceStep::Expired,
-                        Cause::Refused { .. } => TraceStep::Refused,
-                    };
-                    self.failed(now, state, delivery, (address, group), (item.offset, step));
-                    if queue.is_last_failure(known, item) {
-                        self.failed(
-                            now,
-                            state,
-                            delivery,
-                            (address, group),
-                            (item.offset, TraceStep::DeadLettered),
-                        );
-                    }
-                }
+            Fact::Redriven { address, letters } => {
+                self.left_dead_letters(now, address, letters.iter().copied(), TraceStep::Redriven);
             }
-            Event::DeadLettered { address, group, offset, .. } if !address.is_dead_letter() => {
-                delivery
-                    .lease_traces((address, group), offset.0..offset.0.saturating_add(1))
-                    .for_each(|lease| self.settled(now, address, &lease));
-                self.failed(
-                    now,
-                    state,
-                    delivery,
-                    (address, group),
-                    (*offset, TraceStep::DeadLettered),
-                );
-            }
-            Event::ReceiptUsed { .. } => self.using_receipt(now, state, delivery, event),
-            Event::Redriven { address, offsets, .. } => {
-                self.left_dead_letters(now, state, address, (offsets, TraceStep::Redriven))
-            }
-            Event::DeadLettersPurged { address, offsets } => {
-                self.left_dead_letters(now, state, address, (offsets, TraceStep::Purged))
+            Fact::Deleted(it) if it.cause == DeletionCause::DeadLetterPurge => {
+                let letters = it.queue.all().map(|(offset, letter)| Excerpt::of(offset, &letter));
+                self.left_dead_letters(now, &it.queue.address, letters, TraceStep::Purged);
             }
             _ => {}
         }
     }
 
-    fn using_receipt(&mut self, now: Now, state: &State, delivery: &Delivery, event: &Event) {
-        let Event::ReceiptUsed { address, group, lease, usage } = event else { return };
-        let Ok(Some(settlement)) = state.settlement_of((address, group), lease, usage) else {
-            return;
-        };
-        self.applying(now, state, delivery, &settlement);
-        // A late acknowledgement has no lease whose trace it could continue.
-        if !state.queues[address].groups[group].leases.contains_key(&lease.offset.0) {
-            let step = (TraceStep::Acknowledged, Some(TraceReason::Failed));
-            self.of_group(now, state, (address, group), (lease.offset.0, None), step);
-        }
-    }
-
-    fn failed(
-        &mut self,
-        now: Now,
-        state: &State,
-        delivery: &Delivery,
-        name: (&Address, &GroupName),
-        (Offset(offset), step): (Offset, TraceStep),
-    ) {
-        let group = state.queues.get(name.0).and_then(|queue| queue.groups.get(name.1));
-        if !group.is_some_and(|group| group.wants(offset)) {
-            return;
-        }
-        if step != TraceStep::Released {
-            self.failures.entry((name.0.clone(), name.1.clone())).or_default().add(Failures {
-                refused: (step == TraceStep::Refused).into(),
-                expired: (step == TraceStep::Expired).into(),
-                dead_lettered: (step == TraceStep::DeadLettered).into(),
-            });
-        }
-        let lease = delivery.lease_traces(name, offset..offset.saturating_add(1)).next();
-        lease
-            .iter()
-            .filter(|_| step == TraceStep::Refused)
-            .for_each(|lease| self.settled(now, name.0, lease));
-        self.of_group(now, state, name, (offset, lease), (step, Some(TraceReason::Failed)));
-    }
-
     #[inline]
-    fn settled(&mut self, now: Now, address: &Address, lease: &LeaseTrace) {
-        self.settle.add(Some(address), now.monotonic.since(lease.since), lease.exemplar(now));
+    fn ended(&mut self, now: Now, name: (&Address, &GroupName), of: Traced, end: End) {
+        let held = of.1.map(|lease| (now.monotonic.since(lease.since), lease.exemplar(now)));
+        let step = match end {
+            End::Acknowledged { .. } => TraceStep::Acknowledged,
+            End::DeadLettered => TraceStep::DeadLettered,
+            End::Returned { cause: Cause::Refused { .. }, .. } => TraceStep::Refused,
+            End::Returned { cause: Cause::Released | Cause::Deferred { .. }, .. } => {
+                TraceStep::Released
+            }
+            End::Returned { .. } => TraceStep::Expired,
+        };
+        let is_settled = !matches!(step, TraceStep::Released | TraceStep::Expired);
+        if let Some((time, exemplar)) = held.filter(|_| is_settled) {
+            self.settle.add(Some(name.0), time, exemplar);
+        }
+        if end == (End::Acknowledged { is_late: false }) {
+            let slow = held.and_then(|(time, _)| slow(time, &self.settings));
+            return self.of_group(now, name, of, (step, slow));
+        }
+        let is_last = matches!(end, End::Returned { is_last: true, .. });
+        let failures = Failures {
+            refused: (step == TraceStep::Refused).into(),
+            expired: (step == TraceStep::Expired).into(),
+            dead_lettered: (step == TraceStep::DeadLettered || is_last).into(),
+        };
+        if failures != Failures::default() {
+            self.failures.entry((name.0.clone(), name.1.clone())).or_default().add(failures);
+        }
+        for step in [step].into_iter().chain(is_last.then_some(TraceStep::DeadLettered)) {
+            self.of_group(now, name, of, (step, Some(TraceReason::Failed)));
+        }
     }
 
     fn left_dead_letters(
         &mut self,
         now: Now,
-        state: &State,
         address: &Address,
-        (offsets, step): (&[Offset], TraceStep),
+        letters: impl Iterator<Item = Excerpt>,
+        step: TraceStep,
     ) {
-        let Some(address) = &address.dead_letter() else { return };
-        let Some(letters) = state.queues.get(address) else { return };
-        let free = offsets.iter().filter(|offset| !letters.is_leased(offset.0));
-        for message in free.filter_map(|offset| letters.messages.get(offset.0)) {
+        for message in letters {
+            let reason = TraceReason::Failed;
             self.record(
                 now,
-                &Step {
-                    step,
-                    reason: TraceReason::Failed,
-                    address,
-                    group: None,
-                    message: &message,
-                    id: None,
-                    lease: None,
-                },
+                &Step { step, reason, address, group: None, message, id: None, lease: None },
             );
         }
     }
@@ -392,18 +338,15 @@ impl Tracer {
     fn of_group(
         &mut self,
         now: Now,
-        state: &State,
         (address, group): (&Address, &GroupName),
-        (offset, lease): (u64, Option<LeaseTrace>),
+        (message, lease): Traced,
         (step, reason): (TraceStep, Option<TraceReason>),
     ) {
-        if let Some(reason) = reason.into_iter().chain(lease.and_then(|lease| lease.reason)).min()
-            && let Some(message) = find(state, address, offset)
-        {
+        if let Some(reason) = reason.into_iter().chain(lease.and_then(|lease| lease.reason)).min() {
             let id = lease.and_then(|lease| lease.id);
             self.record(
                 now,
-                &Step { step, reason, address, group: Some(group), message: &message, id, lease },
+                &Step { step, reason, address, group: Some(group), message, id, lease },
             );
         }
     }
@@ -461,6 +404,6 @@ impl Tracer {
     }
 }
 
-fn find<'a>(state: &'a State, address: &Address, offset: u64) -> Option<Cow<'a, Message>> {
-    state.queues.get(address)?.stored(offset)
+fn find(state: &State, address: &Address, offset: u64) -> Option<Excerpt> {
+    state.queues.get(address)?.stored(offset).map(|message| Excerpt::of(offset, &message))
 }

@@ -309,6 +309,11 @@ impl MessageIndex {
         }
     }
 
+    /// Appends a message to a list that no queue has, and packs what is full.
+    pub(super) fn keep(&mut self, offset: u64, message: Message) {
+        self.push(offset, message, Some(ChunkSize::default()));
+    }
+
     /// Adds messages at other offsets. Cost: O(messages), unless all of them follow its own.
     pub(crate) fn merge(&mut self, other: &Self) {
         let follows = other.first().is_none_or(|(first, _)| self.ends_before(first));

@@ -329,7 +329,7 @@ mod tests {
                 matches!(event, Event::QueueRemoved { .. } | Event::GroupRemoved { .. })
                     || matches!(event, Event::Catalog(CatalogEvent::AddressRemoved { .. }));
             if !is_removal {
-                state.apply(WallTime(5), NOWHERE, event);
+                state.apply(WallTime(5), NOWHERE, event, &mut Vec::new());
             }
         }
         let (key, owner) = (DedupHash([7; 16]), Owner([8; 6]));

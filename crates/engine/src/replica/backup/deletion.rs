@@ -5,7 +5,7 @@
 //! group, a message that it has skipped counts too, and events of other groups do not. Entries do
 //! not name their command, so the parts of one command are recognized by cause and time.
 
-use std::{collections::BTreeSet, time::Duration};
+use std::time::Duration;
 
 use swarmmq_admin::history::DeletionCause;
 use swarmmq_protocol::{
@@ -14,12 +14,7 @@ use swarmmq_protocol::{
 };
 
 use super::Image;
-use crate::{
-    queues::{
-        consumer_group::Group, event::Event, index::MessageIndex, queue::Queue, state::State,
-    },
-    replica::deletions::{cause_of, queue_of},
-};
+use crate::queues::{fact, state::State};
 
 /// Largest difference between the stamps of consecutive parts of one command.
 pub const DELETION_SPREAD: Duration = Duration::from_secs(60);
@@ -55,53 +50,28 @@ pub struct Deleted {
 }
 
 impl Deletion<'_> {
-    /// A copy of the queue, if `event` may delete messages of it. Cost: then O(messages).
-    pub(super) fn endangered(
-        &self,
-        state: &State,
-        event: &Event,
-    ) -> Option<(DeletionCause, Queue)> {
-        let (address, group, cause) = cause_of(event)?;
-        if group.zip(self.group).is_some_and(|(named, own)| named != own) {
-            return None;
-        }
-        let queue = queue_of(state, address, cause).filter(|it| it.address == *self.address)?;
-        let Event::DeadLettersPurged { offsets, .. } = event else {
-            return Some((cause, queue.clone()));
-        };
-        // A large purge has many events, so each copies only the letters that it names.
-        let Queue { address, order, shards, settings, revision, groups, .. } = queue;
-        let mut named = Queue::new(address.clone(), (*order, *shards), settings.clone(), *revision);
-        let letter = |at: u64| Some((at, queue.messages.get(at)?.into_owned()));
-        let offsets = BTreeSet::from_iter(offsets.iter().map(|at| at.0));
-        named.messages = offsets.into_iter().filter_map(letter).collect();
-        (named.groups, named.moved) = (groups.clone(), queue.moved);
-        Some((cause, named))
-    }
-
-    /// Keeps those of the [endangered](Self::endangered) messages that `after` lacks, or no
-    /// longer has for the group.
-    pub(super) fn compare(
+    /// Follows a deletion in the entry with this index and term, which has led to `after`.
+    pub(super) fn follow(
         &mut self,
-        (cause, mut queue): (DeletionCause, Queue),
-        after: &Image,
-        time: WallTime,
+        deletion: fact::Deletion,
+        ((index, time), term): ((u64, WallTime), u64),
+        after: &State,
     ) {
-        if let Some(left) = after.state.queues.get(self.address) {
-            let (had, has) =
-                self.group.map(|it| (queue.groups.get(it), left.groups.get(it))).unzip();
-            queue.delayed = only(&queue.delayed, |offset| !left.delayed.contains(offset));
-            queue.messages = only(&queue.messages, |offset| {
-                let wants = |group: Option<&Box<Group>>| group.is_some_and(|it| it.wants(offset));
-                !left.messages.contains(offset) || wants(had.flatten()) && !wants(has.flatten())
-            });
+        let is_of_other =
+            deletion.group.as_ref().zip(self.group).is_some_and(|(it, own)| it != own);
+        if !deletion.is_command() || deletion.queue.address != *self.address || is_of_other {
+            return;
+        }
+        let fact::Deletion { cause, mut queue, skipped, .. } = deletion;
+        // The messages that a first group skips were never its own.
+        if self.group.is_some_and(|own| queue.groups.contains_key(own)) {
+            queue.messages.merge(&skipped);
         }
         let Some(last) = queue.messages.last_offset().max(queue.delayed.last_offset()) else {
             return self.idle.push((cause, time));
         };
         queue.bytes = queue.all().map(|(_, message)| u64::from(message.length)).sum();
         self.idle.clear();
-        let index = after.state.applied + 1;
         // A purge of dead letters selects all of them before its first event.
         let continues = |found: &&mut Deleted| {
             [found.cause, cause] == [DeletionCause::DeadLetterPurge; 2]
@@ -115,14 +85,9 @@ impl Deletion<'_> {
             (found.until, found.index) = (time, index);
         } else {
             let queues = [queue].into_iter().collect();
-            let image = Image { state: State { queues, ..State::default() }, term: after.term };
-            let end_offset = after.state.next_offset;
+            let image = Image { state: State { queues, ..State::default() }, term };
+            let end_offset = after.next_offset;
             self.found = Some(Deleted { cause, from: time, until: time, index, image, end_offset });
         }
     }
-}
-
-fn only(messages: &MessageIndex, is_kept: impl Fn(u64) -> bool) -> MessageIndex {
-    let kept = messages.iter().filter(|(offset, _)| is_kept(*offset));
-    kept.map(|(offset, message)| (offset, message.into_owned())).collect()
 }

@@ -48,7 +48,7 @@ impl Image {
         for (address, _) in added.values() {
             // It may have been removed and created again before this message was published.
             let revision = later.state.queues.get(address).map_or(0, |queue| queue.revision);
-            state.remove_queue(address, revision.saturating_sub(1));
+            state.remove_queue(address, revision.saturating_sub(1), &mut Vec::new());
         }
         later.state.queues.values().for_each(|queue| add_groups(state, queue));
         for (offset, (address, mut message)) in added {

@@ -25,6 +25,7 @@ use crate::{
     queues::{
         clock::CHANGE_MIN,
         event::{Entry, Event},
+        fact::Fact,
         message::Message,
         state::{State, live_segments},
     },
@@ -190,7 +191,7 @@ impl Image {
 
     /// Leaves out the queue of `address`.
     pub fn omit(&mut self, address: &Address) {
-        self.state.remove_queue(address, u64::MAX);
+        self.state.remove_queue(address, u64::MAX, &mut Vec::new());
     }
 
     pub(super) fn messages(&self) -> impl Iterator<Item = (&Address, u64, Cow<'_, Message>)> {
@@ -278,17 +279,13 @@ impl Image {
         if self.state.applied.checked_add(1) != Some(index) {
             return Err(CopyError::Malformed);
         }
-        if let Some(Entry { format, time, events }) = entry {
-            self.state.format = self.state.format.max(format);
-            for event in &events {
-                let before = deletion.as_ref().and_then(|it| it.endangered(&self.state, event));
-                self.state.apply(time, place, event);
-                if let Some((deletion, before)) = deletion.as_mut().zip(before) {
-                    deletion.compare(before, self, time);
+        self.state.apply_entry(index, entry.as_ref(), place, |state, applied| {
+            for fact in applied.facts.drain(..) {
+                if let (Fact::Deleted(deleted), Some(search)) = (fact, &mut deletion) {
+                    search.follow(*deleted, (applied.entry, term), state);
                 }
             }
-        }
-        self.state.applied_to(index);
+        });
         self.term = term;
         Ok(())
     }

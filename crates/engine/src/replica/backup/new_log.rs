@@ -128,7 +128,7 @@ impl NewLog {
         image.relocate(|message| places[&message.place]);
         let mut state = image.state;
         state.regroup(self.membership.clone());
-        state.applied_to(HARD.commit);
+        state.applied = HARD.commit;
         // Clients of the old cluster refuse the new one, so no session continues.
         state.producers = Producers::default();
         state.release_all();

@@ -17,17 +17,15 @@ mod timers;
 
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
-    ops::Range,
     time::Duration,
 };
 
 use bytes::Bytes;
-use swarmmq_admin::{history::TraceReason, message::MessageRef};
+use swarmmq_admin::history::TraceReason;
 use swarmmq_codec::record;
 use swarmmq_protocol::{
     envelope,
     error::Code,
-    frame::LeaseName,
     id::{Address, Attempt, ConsumerId, GroupName, MessageId, NodeId, Offset},
     limits::RECLAIM_WINDOW,
     order::Order,
@@ -49,10 +47,10 @@ use super::{
 use crate::{
     bug::{Bug, Bugs},
     log::Position,
-    outcome::Outcome,
     queues::{
         consumer_group::{Group, Holder, Tenure},
         event::{Cause, Event, Returned},
+        fact::{End, Fact, Lessee},
         leases::has_dead_letters,
         queue::Queue,
         state::State,
@@ -375,8 +373,6 @@ pub(super) struct Delivery {
     queue_timers: QueueTimers,
     /// Groups that wait for credit for which other shards compete.
     claims: BTreeMap<GroupKey, Claim>,
-    /// Addresses of each publish that is not committed yet.
-    publishes: VecDeque<Vec<Address>>,
     /// Addresses of seeks, purges and removals that are not committed yet. They end leases without
     /// naming them, so no checkout or settlement of that address is decided meanwhile.
     resets: Vec<Address>,
@@ -691,86 +687,89 @@ impl Delivery {
                 self.active.insert((address.clone(), name.clone()));
             }
         }
-        self.publishes.push_back(addresses);
     }
 
-    /// Follows an event that was applied to `state`, with this outcome.
-    pub(super) fn applied(&mut self, now: Now, state: &State, event: &Event, outcome: &Outcome) {
-        match (event, outcome) {
-            (Event::Published { .. }, _) => {
-                let addresses = self.publishes.pop_front().unwrap_or_default();
-                addresses.iter().for_each(|address| self.activate(now, state, address));
-            }
-            (Event::Checkout { address, group, holder, .. }, Outcome::Leased(leased)) => {
-                let key = (address.clone(), group.clone());
-                let Some(round) = Round::of(now, state, &key, &self.members) else { return };
-                let (refund, recalled) = self.runs.entry(&key).checked_out(&round, *holder, leased);
-                self.needs.refunds.extend(refund);
-                self.needs.give_back(&key, &recalled);
-                self.active.insert(key);
-            }
-            (Event::Pulled { address, group, take }, Outcome::Leased(leased)) => {
-                let key = (address.clone(), group.clone());
-                let round = Round::of(now, state, &key, &self.members);
-                if let Some(run) = self.runs.get_mut(&key) {
-                    let unused = run.pulls.pulled(take.pull, leased);
-                    round.iter().for_each(|round| run.permits.refund(round, unused));
-                }
-                self.active.insert(key);
-            }
-            (Event::Settled { address, group, ranges }, _) => {
-                self.follow_leases(state, (address.clone(), group.clone()), offsets_of(ranges));
-            }
-            (Event::Returned { address, group, items }, _) => {
-                let key = (address.clone(), group.clone());
-                let is_overdue =
-                    items.first().is_some_and(|item| matches!(item.cause, Cause::Overdue { .. }));
-                if let Some(run) = self.runs.get_mut(&key).filter(|_| is_overdue) {
-                    run.pulls.is_expiring = false;
-                    self.needs.overdue += items.len() as u64;
-                }
-                self.follow_leases(state, key, items.iter().map(|item| item.offset.0));
-                address.dead_letter().iter().for_each(|dead| self.activate(now, state, dead));
-            }
-            (
-                Event::DeadLettered { address, group, offset, .. }
-                | Event::ReceiptUsed { address, group, lease: LeaseName { offset, .. }, .. },
-                _,
-            ) => {
-                self.follow_leases(state, (address.clone(), group.clone()), [offset.0]);
-                address.dead_letter().iter().for_each(|dead| self.activate(now, state, dead));
-            }
-            (Event::Redriven { address, .. } | Event::DeadLettersPurged { address, .. }, _) => {
-                // A dead letter that has left can have been the first of its key.
-                self.activate_with_dead_letters(now, state, address);
-            }
-            (Event::Due { address } | Event::Expired { address, .. }, _) => {
+    /// Notes that an event which [`Delivery::proposed`] has seen, or which a timer has requested,
+    /// is committed, whatever it has done.
+    pub(super) fn committed(&mut self, now: Now, state: &State, event: &Event) {
+        match event {
+            Event::Due { address } | Event::Expired { address, .. } => {
                 self.queue_timers.applied(now, state, address);
-                self.activate_with_dead_letters(now, state, address);
             }
-            (
-                Event::Moved { address, .. }
-                | Event::QueueChanged { address, .. }
-                | Event::GroupControlled { address, .. }
-                | Event::Cancelled(MessageRef { address, .. }),
-                _,
-            ) => self.activate_with_dead_letters(now, state, address),
-            (Event::ClockSet { .. }, _) => {
+            Event::Returned { address, group, items } => {
+                let is_overdue = |item: &Returned| matches!(item.cause, Cause::Overdue { .. });
+                let key = (address.clone(), group.clone());
+                let Some(run) = self.runs.get_mut(&key) else { return };
+                run.pulls.is_expiring &= !items.first().is_some_and(is_overdue);
+                self.active.insert(key);
+            }
+            _ => {
+                let Some(address) = reset_of(event) else { return };
+                if let Some(at) = self.resets.iter().position(|reset| reset == address) {
+                    self.resets.swap_remove(at);
+                }
+                self.activate(now, state, address);
+            }
+        }
+    }
+
+    /// Follows what an event has done to `state`.
+    pub(super) fn follow(&mut self, now: Now, state: &State, fact: &Fact) {
+        match fact {
+            Fact::Ready(address) | Fact::Redriven { address, .. } => {
+                self.activate(now, state, address);
+            }
+            // A deleted message can have been the first of its key.
+            Fact::Deleted(deletion) => self.activate(now, state, &deletion.queue.address),
+            Fact::Leased { address, group, lessee, offsets } => {
+                self.leased(now, state, (address.clone(), group.clone()), *lessee, offsets);
+            }
+            Fact::Ended { address, group, items } => {
+                let is_overdue = |(_, end): &&(_, End)| {
+                    matches!(end, End::Returned { cause: Cause::Overdue { .. }, .. })
+                };
+                self.needs.overdue += items.iter().filter(is_overdue).count() as u64;
+                let offsets = items.iter().map(|(message, _)| message.offset);
+                self.unwatch((address.clone(), group.clone()), offsets, true);
+            }
+            Fact::Revoked { address, group } => {
+                self.revoked(state, (address.clone(), group.clone()))
+            }
+            Fact::ClockSet => {
                 state.queues.values().for_each(|queue| self.activate(now, state, &queue.address));
             }
-            _ => reset_of(event).into_iter().for_each(|address| self.follow_reset(state, address)),
+            Fact::Catalog(_) => {}
         }
+    }
+
+    fn leased(
+        &mut self,
+        now: Now,
+        state: &State,
+        key: GroupKey,
+        lessee: Lessee,
+        offsets: &[Offset],
+    ) {
+        let round = Round::of(now, state, &key, &self.members).expect("the group has leased");
+        match (lessee, self.runs.get_mut(&key)) {
+            (Lessee::Holder(holder), _) => {
+                let (refund, recalled) = self.runs.entry(&key).checked_out(&round, holder, offsets);
+                self.needs.refunds.extend(refund);
+                self.needs.give_back(&key, &recalled);
+            }
+            (Lessee::Pull(pull), Some(run)) => {
+                let unused = run.pulls.pulled(pull, offsets);
+                run.permits.refund(&round, unused);
+            }
+            (Lessee::Pull(_), None) => {}
+        }
+        self.active.insert(key);
     }
 
     /// The queue of `address` may have other ready messages, or other times.
     fn activate(&mut self, now: Now, state: &State, address: &Address) {
         self.active.extend(self.runs.keys_of(address));
         self.queue_timers.watch(now, state, address);
-    }
-
-    fn activate_with_dead_letters(&mut self, now: Now, state: &State, address: &Address) {
-        self.activate(now, state, address);
-        address.dead_letter().iter().for_each(|dead| self.activate(now, state, dead));
     }
 
     /// Adds permits to a group with a rate limit. They count from the given time on.
@@ -781,25 +780,16 @@ impl Delivery {
         }
     }
 
-    /// Forgets those leases at `offsets` that have ended. Tells the holders that did not end them.
-    fn follow_leases(
-        &mut self,
-        state: &State,
-        key: GroupKey,
-        offsets: impl IntoIterator<Item = u64>,
-    ) {
+    /// Forgets leases that have ended. With `notifies`, tells the holders that did not end them.
+    fn unwatch(&mut self, key: GroupKey, offsets: impl IntoIterator<Item = u64>, notifies: bool) {
         let Some(run) = self.runs.get_mut(&key) else { return };
-        let group = state.queues.get(&key.0).and_then(|queue| queue.groups.get(&key.1));
         for offset in offsets {
-            if group.is_some_and(|group| group.leases.contains_key(&offset)) {
-                continue;
-            }
             run.pulls.traces.remove(&offset);
             let Some(watch) = run.unwatch(offset) else { continue };
             self.needs.refunds.extend(watch.paid);
-            if let (None | Some(Ending::Time), Some(subscriber)) =
-                (watch.ending, run.subscriber_of(watch.consumer))
-                && group.is_some()
+            if notifies
+                && matches!(watch.ending, None | Some(Ending::Time))
+                && let Some(subscriber) = run.subscriber_of(watch.consumer)
             {
                 let (offset, attempt) = (Offset(offset), watch.attempt);
                 self.needs.expired.push(Expired { subscriber, offset, attempt });
@@ -808,19 +798,15 @@ impl Delivery {
         self.active.insert(key);
     }
 
-    /// Follows a seek, a purge or a removal.
-    fn follow_reset(&mut self, state: &State, address: &Address) {
-        if let Some(at) = self.resets.iter().position(|reset| reset == address) {
-            self.resets.swap_remove(at);
-        }
-        for key in self.runs.keys_of(address).collect::<Vec<_>>() {
-            let run = self.runs.entry(&key);
-            let offsets: Vec<u64> =
-                run.watches.keys().chain(run.pulls.traces.keys().copied()).collect();
-            self.follow_leases(state, key.clone(), offsets);
-            if state.queues.get(address).is_none_or(|queue| !queue.groups.contains_key(&key.1)) {
-                self.drop_run(&key);
-            }
+    /// Forgets all leases of a group, and the group if it is gone. Its consumers then learn that
+    /// from the end of their subscriptions.
+    fn revoked(&mut self, state: &State, key: GroupKey) {
+        let Some(run) = self.runs.get_mut(&key) else { return };
+        let offsets = Vec::from_iter(run.watches.keys().chain(run.pulls.traces.keys().copied()));
+        let exists = state.queues.get(&key.0).is_some_and(|it| it.groups.contains_key(&key.1));
+        self.unwatch(key.clone(), offsets, exists);
+        if !exists {
+            self.drop_run(&key);
         }
     }
 
@@ -970,18 +956,17 @@ impl Delivery {
             .map_or(0, |run| run.rotation.len() as u64 + u64::from(run.pulls.is_in_use()))
     }
 
-    /// The leases of a group within `offsets` whose messages have reached a gateway.
-    pub(super) fn lease_traces(
-        &self,
-        (address, group): (&Address, &GroupName),
-        offsets: Range<u64>,
-    ) -> impl Iterator<Item = LeaseTrace> {
+    /// Finds the leases of a group by offset, if their messages have reached a gateway.
+    pub(super) fn lease_traces<'a>(
+        &'a self,
+        address: &Address,
+        group: &GroupName,
+    ) -> impl Fn(u64) -> Option<LeaseTrace> + use<'a> {
         let run = self.runs.get(address, group);
-        let Range { start, end } = offsets;
-        let pushed = run.into_iter().flat_map(move |run| run.watches.range(start..=end));
-        let pushed = pushed.filter(move |(offset, _)| *offset < end);
-        let pulled = run.map(|run| run.pulls.traces.range(offsets)).unwrap_or_default();
-        pushed.filter_map(|(offset, watch)| watch.trace(offset)).chain(pulled.map(|(_, it)| *it))
+        move |offset| match run?.watches.get(&offset) {
+            Some(watch) => watch.trace(offset),
+            None => run?.pulls.traces.get(&offset).copied(),
+        }
     }
 
     /// Leases whose messages have reached a gateway, and that nothing is ending.

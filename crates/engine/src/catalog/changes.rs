@@ -1,20 +1,19 @@
-//! What a leader records in the history about its shard: elections, transfers, replicas, and
-//! changes of the catalog with their old and new values.
+//! The facts of the catalog: which values an event has changed, from what to what.
 
 use swarmmq_admin::{
     group::{Lifetime, size},
-    history::{Body, LeaderReason, TransferReason},
+    history::Body,
     placement::Move,
     settings::Setting,
     trial::{Trial, TrialPlan},
 };
 use swarmmq_protocol::{
-    id::{Address, GroupName, NodeId, ShardId, Term},
+    id::{Address, GroupName, NodeId},
     principal::PrincipalName,
     time::{WallTime, format_duration},
 };
 
-use crate::catalog::{
+use super::{
     Catalog,
     access::AccessEvent,
     event::{CatalogEvent, Settings},
@@ -22,56 +21,6 @@ use crate::catalog::{
     members::NodeEvent,
     trials::TrialEvent,
 };
-
-/// What a replica knows about the end of the previous leadership.
-#[derive(Debug, Default)]
-pub(super) struct Succession {
-    /// The latest leader, and why its term ends unless something else is learned.
-    previous: Option<(Term, NodeId, LeaderReason)>,
-    /// The latest transfer that was recorded. Further attempts are not.
-    transfer: Option<(Term, NodeId, TransferReason)>,
-}
-
-impl Succession {
-    pub(super) fn follows(&mut self, term: Term, leader: NodeId) {
-        if self.previous.is_none_or(|(known, ..)| known != term) {
-            self.previous = Some((term, leader, LeaderReason::Timeout));
-        }
-    }
-
-    /// `node` gives up, or has ended. The first reason counts.
-    pub(super) fn ends(&mut self, node: NodeId, reason: LeaderReason) {
-        if let Some((_, leader, known @ LeaderReason::Timeout)) = &mut self.previous
-            && *leader == node
-        {
-            *known = reason;
-        }
-    }
-
-    pub(super) fn leads(&mut self, shard: ShardId, term: Term, me: NodeId) -> Body {
-        let previous = self.previous.replace((term, me, LeaderReason::Again));
-        let peer = previous.map(|(_, node, _)| node).filter(|node| *node != me);
-        Body::Leader {
-            shard,
-            term,
-            peer,
-            reason: previous.map_or(LeaderReason::Start, |(.., reason)| reason),
-        }
-    }
-
-    pub(super) fn transfers(
-        &mut self,
-        shard: ShardId,
-        transfer: (Term, NodeId, TransferReason),
-    ) -> Option<Body> {
-        let (_, peer, reason) = transfer;
-        (self.transfer.replace(transfer) != Some(transfer)).then_some(Body::Transfer {
-            shard,
-            peer,
-            reason,
-        })
-    }
-}
 
 /// Something in the catalog whose changes are recorded.
 #[derive(Clone, Copy)]
@@ -91,10 +40,10 @@ enum Item<'a> {
 }
 
 /// The values that an event may change, before it is applied.
-pub(super) struct OldValues<'a>(Vec<(Item<'a>, String)>);
+pub(crate) struct OldValues<'a>(Vec<(Item<'a>, String)>);
 
 impl<'a> OldValues<'a> {
-    pub(super) fn of(catalog: &Catalog, event: &'a CatalogEvent) -> Self {
+    pub(crate) fn of(catalog: &Catalog, event: &'a CatalogEvent) -> Self {
         Self(
             items(event)
                 .into_iter()
@@ -104,7 +53,7 @@ impl<'a> OldValues<'a> {
     }
 
     /// One event for each value that differs now.
-    pub(super) fn changes(
+    pub(crate) fn changes(
         self,
         catalog: &Catalog,
         entry: (u64, WallTime),
