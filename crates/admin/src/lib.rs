@@ -27,6 +27,7 @@ pub mod placement;
 pub mod recovery;
 pub mod request;
 pub mod response;
+pub mod roles;
 pub mod route;
 pub mod settings;
 pub mod sign_test;

@@ -5,7 +5,10 @@
 use std::{collections::BTreeMap, ops::Range};
 
 use bytes::{Buf, Bytes, BytesMut};
-use swarmmq_admin::join_token::JoinToken;
+use swarmmq_admin::{
+    join_token::JoinToken,
+    roles::{ROLE_INGRESS, ROLE_ROUTER, ROLE_STORE},
+};
 use swarmmq_engine::wire::{
     consensus::{Entry, EntryKind, Message, MessageKind, SnapshotMark, decode_batch, encode_batch},
     handshake::{PeerError, PeerHandshake, PeerHello, refuse},
@@ -47,7 +50,7 @@ fn hellos(cluster: &Bytes) -> (PeerHello, PeerHello) {
         node: NodeId(node),
         incarnation: 2,
         boot: 9,
-        roles: PeerHello::INGRESS | PeerHello::ROUTER | PeerHello::STORE,
+        roles: ROLE_INGRESS | ROLE_ROUTER | ROLE_STORE,
         client: format!("10.0.0.{node}:7400"),
         peer: format!("10.0.0.{node}:7401"),
         admin: format!("10.0.0.{node}:7402"),

@@ -41,11 +41,10 @@ mod tls;
 
 use std::{fmt, path::Path, time::Duration};
 
-use swarmmq_admin::{format::Formats, history::Body, join_token::JoinToken};
+use swarmmq_admin::{format::Formats, history::Body, join_token::JoinToken, roles::ROLE_STORE};
 use swarmmq_engine::{
     log::{Recovery, SEGMENT_HEADER_BYTES, Verdict},
     node::{self, bug::Bugs},
-    wire::handshake::PeerHello,
 };
 use swarmmq_protocol::{
     limits::{SHARDS, SHARDS_MAX},
@@ -67,7 +66,7 @@ use self::{
     tls::Certificates,
 };
 
-pub use swarmmq_engine::routing::replay;
+pub use swarmmq_overlay::routing::replay;
 
 pub use self::{
     journal::JournalReader,
@@ -178,7 +177,7 @@ pub fn init(config_path: &Path, plan: NewCluster) -> Result<InitReport, StartErr
 /// Reads the configuration of a node that creates a cluster.
 fn founder_config(config_path: &Path) -> Result<NodeConfig, StartError> {
     let config = NodeConfig::load(config_path)?;
-    if config.roles & PeerHello::STORE == 0 {
+    if config.roles & ROLE_STORE == 0 {
         return Err(StartError::config(
             "node.roles lacks store, which the first node of a cluster needs",
             "give this node the role store, or create the cluster on another node",

@@ -7,12 +7,14 @@ use std::{
 };
 
 use bytes::Bytes;
-use swarmmq_admin::format::Formats;
+use swarmmq_admin::{
+    format::Formats,
+    roles::{ROLE_INGRESS, ROLE_ROUTER, ROLE_STORE},
+};
 use swarmmq_client::ClientKeyring;
 use swarmmq_engine::{
     journal::{Journal, MemoryFiles},
     node::{Addresses, Config, ConnectionId, Effects, Input, Node, Now},
-    wire::handshake::PeerHello,
 };
 use swarmmq_protocol::{
     frame::FrameReader,
@@ -200,7 +202,7 @@ fn config(keyring: &ClientKeyring) -> Config {
         initial_nodes: Vec::new(),
         zone: None,
         weight: swarmmq_admin::placement::WEIGHT,
-        roles: PeerHello::INGRESS | PeerHello::ROUTER | PeerHello::STORE,
+        roles: ROLE_INGRESS | ROLE_ROUTER | ROLE_STORE,
         addresses: Addresses { client: crate::SERVER.into(), ..Addresses::default() },
         shard_count: SHARDS,
         access_token: keyring.access_token().into(),

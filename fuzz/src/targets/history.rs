@@ -5,10 +5,8 @@ use swarmmq_admin::history::{
     Body, Event, EventId, Filter, Kind, Measurement, Origin, RouteInputs, RouteState, timeline,
     views_at,
 };
-use swarmmq_engine::{
-    journal::{Batch, Command, Journal, MemoryFiles, Part},
-    routing::replay::{Rules, replay},
-};
+use swarmmq_engine::journal::{Batch, Command, Journal, MemoryFiles, Part};
+use swarmmq_overlay::routing::replay::{Rules, replay};
 use swarmmq_protocol::{
     codec::Field,
     id::{ClusterId, NodeId},

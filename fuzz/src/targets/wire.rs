@@ -2,13 +2,13 @@
 
 use bytes::{Buf, Bytes, BytesMut};
 use swarmmq_admin::frame::Frame;
-use swarmmq_engine::{
+use swarmmq_engine::wire::{
+    consensus,
+    packet::{Class, PacketReader},
+};
+use swarmmq_overlay::{
+    datagram::{Gossiped, Header, ProcessId, Unproven, cluster_tag, seal},
     membership::signed_reports::{SignedAccusations, SignedReport},
-    wire::{
-        consensus,
-        datagram::{Gossiped, Header, ProcessId, Unproven, cluster_tag, seal},
-        packet::{Class, PacketReader},
-    },
 };
 use swarmmq_protocol::{
     frame::FrameReader,
@@ -157,7 +157,7 @@ pub(super) fn datagrams() -> Vec<Vec<u8>> {
         to: process,
         counter: 9,
     };
-    let entry = swarmmq_engine::wire::datagram::Entry {
+    let entry = swarmmq_overlay::datagram::Entry {
         node: NodeId(1),
         process,
         heartbeat: 4,

@@ -5,7 +5,7 @@ use std::{
     time::Duration,
 };
 
-use swarmmq_admin::placement::Move;
+use swarmmq_admin::{placement::Move, roles::ROLE_STORE};
 use swarmmq_codec::{record, variants};
 use swarmmq_protocol::{
     error::Code,
@@ -19,12 +19,6 @@ use crate::outcome::Outcome;
 
 pub use crate::raft::membership::{Placement, node_of, replica_of};
 
-/// Role bit: takes client connections.
-pub const ROLE_INGRESS: u8 = 1;
-/// Role bit: relays packets.
-pub const ROLE_ROUTER: u8 = 2;
-/// Role bit: holds replicas.
-pub const ROLE_STORE: u8 = 4;
 /// Largest number of nodes in a cluster: as many as one status response and one gossip round can
 /// describe.
 pub const NODES_MAX: usize = swarmmq_protocol::limits::NODES_MAX;
@@ -251,6 +245,8 @@ impl Members {
 
 #[cfg(test)]
 mod tests {
+    use swarmmq_admin::roles::{ROLE_INGRESS, ROLE_ROUTER};
+
     use swarmmq_codec::Field;
     use swarmmq_protocol::id::ShardId;
 

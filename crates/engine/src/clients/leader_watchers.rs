@@ -9,10 +9,11 @@ use std::{
     time::Duration,
 };
 
+use swarmmq_admin::roles::ROLE_INGRESS;
 use swarmmq_protocol::{frame::Leaders, id::NodeId, time::Instant};
 
 use super::Clients;
-use crate::{catalog::members::ROLE_INGRESS, context::Context, messages::io::ConnectionId};
+use crate::{context::Context, messages::io::ConnectionId};
 
 /// Pause between two lists. During elections, one list then covers several changes.
 const ANNOUNCE_PAUSE: Duration = Duration::from_millis(100);

@@ -7,12 +7,13 @@ use swarmmq_admin::{
     history::{Body, FULL_VIEW_PAUSE, LinkState, View},
     status::{NodeState, Problem, Severity, StatusReport},
 };
+use swarmmq_overlay::membership::signed_reports::Load;
 use swarmmq_protocol::{
     id::{NodeId, ShardId},
     time::Instant,
 };
 
-use crate::{context::Context, membership::signed_reports::Load, wording::shard_name};
+use crate::{context::Context, wording::shard_name};
 
 /// Time after its start in which a process has not heard all others yet.
 const STARTING: Duration = Duration::from_secs(3);

@@ -60,7 +60,7 @@ pub struct Config {
     pub open_join: bool,
     /// Nodes that the cluster was planned with. They need no join token.
     pub initial_nodes: Vec<NodeId>,
-    /// Roles as a sum of [`PeerHello::INGRESS`], [`PeerHello::ROUTER`] and [`PeerHello::STORE`].
+    /// Roles as a sum of [`ROLE_INGRESS`](swarmmq_admin::roles::ROLE_INGRESS), [`ROLE_ROUTER`](swarmmq_admin::roles::ROLE_ROUTER) and [`ROLE_STORE`](swarmmq_admin::roles::ROLE_STORE).
     pub roles: u8,
     /// Addresses that other nodes and clients use to reach it.
     pub addresses: Addresses,

@@ -1,7 +1,7 @@
 //! Tests of several nodes over a simulated network without random faults: membership, elections,
 //! crashes and shard moves.
 
-use swarmmq_admin::status::NodeState;
+use swarmmq_admin::{roles::ROLE_INGRESS, status::NodeState};
 use swarmmq_protocol::{frame::Availability, generation::Generation, handshake};
 
 use super::*;
@@ -778,8 +778,8 @@ fn ingress_nodes_hold_no_data_replica_and_serve_every_shard() {
     let mut cluster = Cluster::new(1);
     cluster.add(2, 7);
     cluster.add(3, 7);
-    cluster.add(4, PeerHello::INGRESS);
-    cluster.add(5, PeerHello::INGRESS);
+    cluster.add(4, ROLE_INGRESS);
+    cluster.add(5, ROLE_INGRESS);
     cluster.until("healthy", HEALTHY_WITHIN, |cluster| cluster.is_healthy());
     let mut sender = Sender::new(1);
     let client = cluster.connect(NodeId(4));

@@ -1,5 +1,6 @@
 //! Tests of deliveries to consumers on another node while links and leaders fail.
 
+use swarmmq_admin::roles::ROLE_INGRESS;
 use swarmmq_codec::Field;
 
 use super::*;
@@ -9,7 +10,7 @@ use super::*;
 fn fed() -> (Cluster, NodeId, (NodeId, ConnectionId)) {
     let mut cluster = Cluster::new(1);
     let gateway = NodeId(2);
-    cluster.add(2, PeerHello::INGRESS);
+    cluster.add(2, ROLE_INGRESS);
     cluster.until("healthy", HEALTHY_WITHIN, |cluster| cluster.is_healthy());
     cluster.pass(Duration::from_secs(1));
     let client = cluster.connect(gateway);

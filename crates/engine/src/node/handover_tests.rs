@@ -1,5 +1,7 @@
 //! Tests of leadership transfers that the target does not accept.
 
+use swarmmq_admin::roles::{ROLE_INGRESS, ROLE_STORE};
+
 use super::*;
 
 /// Regression test: messages were being returned to their group during a leadership transfer that
@@ -11,7 +13,7 @@ use super::*;
 fn events_proposed_during_a_failed_leadership_transfer_are_not_lost() {
     // No node relays: the transfer target must not get the offer via another node either.
     let mut cluster = Cluster::new(0);
-    (1..=3).for_each(|node| cluster.add(node, PeerHello::INGRESS | PeerHello::STORE));
+    (1..=3).for_each(|node| cluster.add(node, ROLE_INGRESS | ROLE_STORE));
     cluster.until("healthy", HEALTHY_WITHIN, |cluster| cluster.is_healthy());
     let mut sender = Sender::new(1);
     let shard = sender.shard("a", None, false);

@@ -1,18 +1,15 @@
 //! The history of a cluster: what is recorded, where it can be read, traces, and overrides.
 
 use swarmmq_admin::{
-    history as events,
-    history::{Event as Recorded, Filter, Kind, Space, TraceStep},
+    history::{self as events, Event as Recorded, Filter, Kind, Space, TraceStep},
     overrides::OverrideChange,
     settings::HistorySettings,
 };
+use swarmmq_overlay::routing::replay::{Rules, replay};
 use swarmmq_protocol::policy::Policy;
 
 use super::*;
-use crate::{
-    journal::{Batch, Command},
-    routing::replay::{Rules, replay},
-};
+use crate::journal::{Batch, Command};
 
 const SECOND: Duration = Duration::from_secs(1);
 

@@ -1,5 +1,7 @@
 //! Path migrations: a better path is found while messages are under way along the old one.
 
+use swarmmq_admin::roles::{ROLE_INGRESS, ROLE_ROUTER};
+
 use super::*;
 
 const LEADER: NodeId = NodeId(1);
@@ -21,8 +23,8 @@ struct World {
 impl World {
     fn new() -> Self {
         let mut cluster = Cluster::new(1);
-        cluster.add(2, PeerHello::INGRESS);
-        cluster.add(3, PeerHello::ROUTER);
+        cluster.add(2, ROLE_INGRESS);
+        cluster.add(3, ROLE_ROUTER);
         cluster.until("healthy", HEALTHY_WITHIN, |cluster| cluster.is_healthy());
         cluster.pass(Duration::from_secs(1));
         let client = cluster.connect(EDGE);

@@ -26,6 +26,7 @@ use swarmmq_admin::{
     status::StatusReport,
     trial::SettingsReport,
 };
+use swarmmq_overlay::{Overlay, membership::failure_detector::Verdict};
 use swarmmq_protocol::{
     error::Code,
     id::{ConsumerId, NodeId, Offset, ShardId},
@@ -42,14 +43,12 @@ use crate::{
     history::History,
     leader::Leader,
     log::Writer,
-    membership::failure_detector::Verdict,
     messages::{
         action::{Action, Actions, Client, Completed, OperationRequest},
         peer::{Health, PeerMessage, Wanted},
         purpose::{Purpose, Requester},
     },
     operations::Operations,
-    overlay::Overlay,
     overrides::Overrides,
     peers::{Peers, join},
     placement::{self, NodeStates, Placement},

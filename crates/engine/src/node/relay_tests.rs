@@ -1,5 +1,6 @@
 //! Packets that relays forward, and packets that cannot be read.
 
+use swarmmq_admin::roles::ROLE_INGRESS;
 use swarmmq_codec::Field;
 
 use super::*;
@@ -75,7 +76,7 @@ fn a_relay_without_a_link_to_the_next_hop_notifies_the_origin_and_stores_nothing
 #[test]
 fn only_a_router_forwards_packets() {
     let mut cluster = Cluster::new(3);
-    cluster.add(4, PeerHello::INGRESS);
+    cluster.add(4, ROLE_INGRESS);
     cluster.until("healthy", HEALTHY_WITHIN, |cluster| cluster.is_healthy());
     let message = PeerMessage::Health(Health::default());
     let sent = along(&mut cluster, Class::Publish, &[1, 4, 3], &message);

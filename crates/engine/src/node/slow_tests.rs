@@ -1,6 +1,8 @@
 //! Nodes with a slow event loop: which nodes lead in their place, for how long, and what the slow
 //! nodes keep.
 
+use swarmmq_admin::roles::ROLE_INGRESS;
+
 use super::*;
 use crate::catalog::members::REPLICAS;
 
@@ -171,8 +173,8 @@ fn a_repeatedly_slow_node_gets_its_leaderships_back_at_most_twice_a_minute() {
 #[test]
 fn a_slow_node_keeps_leading_where_no_other_node_can() {
     let mut cluster = Cluster::new(1);
-    cluster.add(2, PeerHello::INGRESS);
-    cluster.add(3, PeerHello::INGRESS);
+    cluster.add(2, ROLE_INGRESS);
+    cluster.add(3, ROLE_INGRESS);
     cluster.until("healthy", HEALTHY_WITHIN, |cluster| cluster.is_healthy());
     cluster.slow_down(NodeId(1), SLOW);
     cluster.until("it is slow", LEAVES_WITHIN, |cluster| {

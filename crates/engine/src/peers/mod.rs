@@ -16,6 +16,7 @@ use std::{
 
 use swarmmq_admin::histogram::Histogram;
 use swarmmq_codec::Field;
+use swarmmq_overlay::Overlay;
 use swarmmq_protocol::{
     id::{NodeId, ShardId},
     time::Instant,
@@ -35,7 +36,6 @@ use crate::{
         io::{Config, Neighbour},
         peer::{Health, LeaderReport, PeerMessage, SealedDelivery},
     },
-    overlay::Overlay,
     replica::{Shard, Work, credit::WINDOW_BYTES, set::ShardIndex, snapshot_receiver::Wanted},
     time::Now,
     wire::{

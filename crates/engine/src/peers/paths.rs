@@ -7,27 +7,29 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use bytes::{BufMut, Bytes, BytesMut};
-use swarmmq_admin::status::NodeState;
-use swarmmq_protocol::{codec::Reader, id::NodeId, time::Instant};
-
-use super::Peers;
-use crate::{
-    bug::Bug,
-    context::Context,
+use swarmmq_admin::{roles::ROLE_ROUTER, status::NodeState};
+use swarmmq_overlay::{
+    Overlay, Sending,
     membership::{
         self,
         failure_detector::Verdict,
         gossip::{KnownPeer, Me},
         signed_reports::Load,
     },
+    routing::Change,
+    tick,
+};
+use swarmmq_protocol::{codec::Reader, id::NodeId, time::Instant};
+
+use super::Peers;
+use crate::{
+    bug::Bug,
+    context::Context,
     messages::{
         io::{Config, Effects},
         peer::PeerMessage,
     },
     metric::Metric,
-    overlay::{Overlay, Sending},
-    routing::Change,
-    tick,
     time::Now,
     wire::{
         handshake::PeerHello,
@@ -290,7 +292,7 @@ impl Peers {
     /// Forwards a packet, or notifies its origin that there is no link to the next hop (safety rule
     /// 22). Nothing is stored.
     pub(crate) fn relay(&mut self, cx: &mut Context, next: NodeId, packet: Packet) {
-        let is_router = cx.config.roles & PeerHello::ROUTER != 0;
+        let is_router = cx.config.roles & ROLE_ROUTER != 0;
         let (origin, destination) = (packet.origin(), packet.destination());
         if !is_router || !cx.reach.links.contains_key(&next) {
             return self.send(

@@ -8,6 +8,7 @@ use swarmmq_admin::{
     overrides::Subject,
     placement::{Goal, Move},
 };
+use swarmmq_overlay::Overlay;
 use swarmmq_protocol::{id::NodeId, time::Instant};
 
 use super::{
@@ -18,7 +19,6 @@ use crate::{
     catalog::{event::CatalogEvent, members::node_of},
     context::{Context, loads::MEASURE_PAUSE},
     messages::{purpose::Purpose, request::ShardRequest},
-    overlay::Overlay,
     queues::event::Event,
     replica::set::ShardIndex,
 };

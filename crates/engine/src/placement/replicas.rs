@@ -104,12 +104,12 @@ fn odd(count: usize) -> usize {
 
 #[cfg(test)]
 pub(super) mod tests {
-    use swarmmq_admin::placement::Move;
+    use swarmmq_admin::{placement::Move, roles::ROLE_STORE};
     use swarmmq_protocol::{error::Code, time::WallTime};
 
     use super::*;
     use crate::{
-        catalog::members::{Member, NodeEvent, ROLE_STORE, node_of},
+        catalog::members::{Member, NodeEvent, node_of},
         outcome::Outcome,
     };
 

@@ -32,7 +32,7 @@ use crate::{
 
 pub use crate::wire::consensus::Entry as LogEntry;
 
-/// Ticks between heartbeats. The node ticks every [`tick::PAUSE`](crate::tick::PAUSE).
+/// Ticks between heartbeats. The node ticks every [`tick::PAUSE`](swarmmq_overlay::tick::PAUSE).
 const HEARTBEAT_TICKS: usize = 1;
 /// Minimum ticks without a heartbeat before an election. The seeded timeout is up to twice as long.
 const ELECTION_TICKS: usize = 6;
@@ -241,7 +241,7 @@ impl Consensus {
     /// Makes the election timeout last about `timeout`, if called before each tick. The crate's own
     /// is fixed, so some ticks do not count for it. Heartbeats keep their pace.
     pub fn stretch_timeout(&mut self, timeout: Duration) {
-        self.stretched += crate::tick::PAUSE * ELECTION_TICKS as u32;
+        self.stretched += swarmmq_overlay::tick::PAUSE * ELECTION_TICKS as u32;
         let elapsed = &mut self.raw.raft.election_elapsed;
         match self.stretched.checked_sub(timeout) {
             Some(rest) => self.stretched = rest,

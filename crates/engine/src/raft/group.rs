@@ -10,6 +10,7 @@ use std::{
 };
 
 use swarmmq_admin::settings::ClusterSettings;
+use swarmmq_overlay::tick;
 use swarmmq_protocol::{
     id::{NodeId, ShardId, Term},
     time::Instant,
@@ -22,7 +23,6 @@ use super::{
 };
 use crate::{
     bug::{Bug, Bugs},
-    tick,
     wire::consensus::{Message, MessageKind},
 };
 

@@ -6,7 +6,10 @@
 
 use std::time::Duration;
 
-use swarmmq_admin::recovery::{MemberAddress, NodeIdentity};
+use swarmmq_admin::{
+    recovery::{MemberAddress, NodeIdentity},
+    roles::ROLE_INGRESS,
+};
 use swarmmq_protocol::{
     frame::Availability,
     id::{NodeId, ShardId},
@@ -15,7 +18,7 @@ use swarmmq_protocol::{
 
 use super::{node_view::NodeView, status::is_heard};
 use crate::{
-    catalog::members::{Member, ROLE_INGRESS, node_of},
+    catalog::members::{Member, node_of},
     context::Context,
     replica::set::ShardIndex,
     wording::{name_nodes, shard_name},

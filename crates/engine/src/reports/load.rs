@@ -4,12 +4,12 @@
 use std::time::Duration;
 
 use swarmmq_admin::histogram::Histogram;
+use swarmmq_overlay::{
+    membership::signed_reports::Load, routing::link_measurements::PROBE_INTERVAL, smoothing::Peak,
+};
 use swarmmq_protocol::time::Instant;
 
-use crate::{
-    leader::ResponseCounts, membership::signed_reports::Load,
-    routing::link_measurements::PROBE_INTERVAL, smoothing::Peak,
-};
+use crate::leader::ResponseCounts;
 
 /// Time without writes after which older disk measurements are gradually forgotten, because only
 /// new writes can show the current latency. Also applies to requests and their failure rate.

@@ -1,10 +1,12 @@
 //! All components of a node, borrowed for reading.
 
+use swarmmq_overlay::Overlay;
+
 use super::Reports;
 use crate::{
     clients::Clients, clocks::Clocks, context::Context, forwarding::Forwarding, history::History,
-    leader::Leader, overlay::Overlay, overrides::Overrides, peers::Peers, placement::Placement,
-    replica::Shard, storage::Storage, trials::Trials,
+    leader::Leader, overrides::Overrides, peers::Peers, placement::Placement, replica::Shard,
+    storage::Storage, trials::Trials,
 };
 
 /// What reports are computed from. It changes nothing.

@@ -3,20 +3,16 @@
 use std::time::Duration;
 
 use swarmmq_admin::history::{LinkMeasurement, LinkState, Measurement, RouteInUse, View};
+use swarmmq_overlay::routing::link_measurements::Link;
 use swarmmq_protocol::id::NodeId;
 
 use super::{metric_values::latencies, node_view::NodeView, status};
-use crate::{
-    history::{measurements::Reading, observer::Observation},
-    routing::link_measurements::Link,
-};
+use crate::history::{measurements::Reading, observer::Observation};
 
 /// The cluster as `this` sees it now.
 pub(crate) fn view(this: &NodeView<'_>) -> View {
-    let route = |(to, choice): (NodeId, &crate::routing::flap_damping::Choice)| RouteInUse {
-        to,
-        path: choice.path.clone().unwrap_or_default(),
-        reason: choice.why,
+    let route = |(to, choice): (NodeId, &swarmmq_overlay::routing::flap_damping::Choice)| {
+        RouteInUse { to, path: choice.path.clone().unwrap_or_default(), reason: choice.why }
     };
     View {
         status: status::status(this),

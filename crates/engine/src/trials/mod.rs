@@ -18,6 +18,7 @@ use swarmmq_admin::{
     sign_test::Interval,
     trial::{Finding, SettingView, SettingsReport, Tally, Trial, TrialEnd, TrialView, Verdict},
 };
+use swarmmq_overlay::tick;
 use swarmmq_protocol::{
     frame::Latencies,
     id::{NodeId, ShardId},
@@ -37,7 +38,6 @@ use crate::{
         request::ShardRequest,
     },
     queues::event::Event,
-    tick,
     wire::packet::Class,
 };
 

@@ -88,7 +88,7 @@ pub struct PeerHello {
     pub incarnation: u64,
     /// Boot of the node's process.
     pub boot: u64,
-    /// Sum of [`PeerHello::INGRESS`], [`PeerHello::ROUTER`] and [`PeerHello::STORE`].
+    /// Sum of [`ROLE_INGRESS`](swarmmq_admin::roles::ROLE_INGRESS), [`ROLE_ROUTER`](swarmmq_admin::roles::ROLE_ROUTER) and [`ROLE_STORE`](swarmmq_admin::roles::ROLE_STORE).
     pub roles: u8,
     /// Address for clients, host:port. This and the other texts have at most 255 bytes; longer ones
     /// are cut.
@@ -120,12 +120,6 @@ pub struct PeerHello {
 }
 
 impl PeerHello {
-    /// Role bit: accepts client connections.
-    pub const INGRESS: u8 = 1;
-    /// Role bit: relays packets of other nodes.
-    pub const ROUTER: u8 = 2;
-    /// Role bit: holds replicas.
-    pub const STORE: u8 = 4;
     /// Placeholder for a node that has no keys yet.
     pub const NO_KEY: NodeKey = NodeKey { sign: [0; 32], agree: [0; 32] };
 

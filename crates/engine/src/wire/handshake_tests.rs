@@ -1,6 +1,8 @@
 //! Tests of the handshake between two nodes, with wrong secrets, unsuitable peers and altered
 //! bytes.
 
+use swarmmq_admin::roles::{ROLE_INGRESS, ROLE_STORE};
+
 use super::*;
 use crate::wire::packet::{Class, Packet, PacketReader};
 
@@ -13,7 +15,7 @@ fn hello(node: u16) -> PeerHello {
         node: NodeId(node),
         incarnation: 3,
         boot: 4,
-        roles: PeerHello::INGRESS | PeerHello::STORE,
+        roles: ROLE_INGRESS | ROLE_STORE,
         client: format!("10.0.0.{node}:7400"),
         peer: format!("10.0.0.{node}:7401"),
         admin: format!("10.0.0.{node}:7402"),

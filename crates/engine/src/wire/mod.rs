@@ -1,6 +1,5 @@
-//! The bytes that travel between nodes: their handshake, packets, datagrams and consensus messages.
+//! The bytes that travel between nodes: their handshake, packets and consensus messages.
 
 pub mod consensus;
-pub mod datagram;
 pub mod handshake;
 pub mod packet;

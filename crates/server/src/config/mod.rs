@@ -15,8 +15,9 @@ use serde::Deserialize;
 use swarmmq_admin::{
     join_token::{JoinToken, TEXT_BYTES_MAX},
     placement::{WEIGHT, WEIGHTS},
+    roles::{ROLE_INGRESS, ROLE_ROUTER, ROLE_STORE},
 };
-use swarmmq_engine::{node::Addresses, wire::handshake::PeerHello};
+use swarmmq_engine::node::Addresses;
 use swarmmq_protocol::id::{NodeId, Zone};
 use tracing_subscriber::filter::Targets;
 use zeroize::Zeroizing;
@@ -110,7 +111,7 @@ pub(crate) struct NodeConfig {
     pub(crate) node: NodeId,
     pub(crate) data: PathBuf,
     pub(crate) keyring: PathBuf,
-    /// Sum of [`PeerHello::INGRESS`], [`PeerHello::ROUTER`] and [`PeerHello::STORE`].
+    /// Sum of [`ROLE_INGRESS`](swarmmq_admin::roles::ROLE_INGRESS), [`ROLE_ROUTER`](swarmmq_admin::roles::ROLE_ROUTER) and [`ROLE_STORE`](swarmmq_admin::roles::ROLE_STORE).
     pub(crate) roles: u8,
     pub(crate) zone: Option<Zone>,
     pub(crate) weight: u16,
@@ -198,7 +199,7 @@ impl NodeConfig {
                 .transpose()?,
             fixed: fixed_values(&text),
         };
-        if config.is_founder() && config.roles & PeerHello::STORE == 0 {
+        if config.is_founder() && config.roles & ROLE_STORE == 0 {
             return Err(StartError::config(
                 format!(
                     "node {id} is the first of cluster.initial_nodes, but lacks the role store"
@@ -263,7 +264,7 @@ impl NodeConfig {
 
     /// Whether clients may connect to this node.
     pub(crate) fn takes_clients(&self) -> bool {
-        self.roles & PeerHello::INGRESS != 0
+        self.roles & ROLE_INGRESS != 0
     }
 }
 
@@ -287,15 +288,15 @@ fn initial_nodes(numbers: &[u16]) -> Result<Vec<NodeId>, StartError> {
 fn roles(names: Option<&[String]>) -> Result<u8, StartError> {
     let hint = "roles are ingress, router, store; without node.roles a node has all three";
     let Some(names) = names else {
-        return Ok(PeerHello::INGRESS | PeerHello::ROUTER | PeerHello::STORE);
+        return Ok(ROLE_INGRESS | ROLE_ROUTER | ROLE_STORE);
     };
     if names.is_empty() {
         return Err(StartError::config("node.roles is empty", hint));
     }
     names.iter().try_fold(0, |roles, name| match name.as_str() {
-        "ingress" => Ok(roles | PeerHello::INGRESS),
-        "router" => Ok(roles | PeerHello::ROUTER),
-        "store" => Ok(roles | PeerHello::STORE),
+        "ingress" => Ok(roles | ROLE_INGRESS),
+        "router" => Ok(roles | ROLE_ROUTER),
+        "store" => Ok(roles | ROLE_STORE),
         _ => Err(StartError::config(format!("node.roles has the unknown role {name:?}"), hint)),
     })
 }
@@ -466,7 +467,7 @@ mod tests {
     fn a_node_has_the_configured_roles_and_all_by_default() {
         let roles = |text: &str| load(&format!("{GOOD}{text}\n")).unwrap().roles;
         assert_eq!(roles(""), 7);
-        assert_eq!(roles("roles = [\"store\"]"), PeerHello::STORE);
+        assert_eq!(roles("roles = [\"store\"]"), ROLE_STORE);
         assert_eq!(roles("roles = [\"router\", \"ingress\", \"router\"]"), 3);
         assert!(!load(&format!("{GOOD}roles = [\"store\"]\n")).unwrap().takes_clients());
     }

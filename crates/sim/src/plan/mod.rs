@@ -7,7 +7,11 @@ pub mod verbs;
 
 use std::time::Duration;
 
-use swarmmq_admin::{address::Settings, placement::WEIGHT};
+use swarmmq_admin::{
+    address::Settings,
+    placement::WEIGHT,
+    roles::{ROLE_INGRESS, ROLE_ROUTER, ROLE_STORE},
+};
 use swarmmq_engine::node::bug::Bugs;
 use swarmmq_protocol::{
     id::{Address, GroupName},
@@ -33,12 +37,6 @@ pub const DRAIN_TIME_MAX: u64 = 400 * SECOND;
 /// Numbers of machines, of which one is drawn.
 const HOSTS: &[usize] = &[1, 3, 5, 5, 5];
 
-/// Role bit: takes client connections.
-pub const ROLE_INGRESS: u8 = 1;
-/// Role bit: relays packets.
-pub const ROLE_ROUTER: u8 = 2;
-/// Role bit: holds replicas.
-pub const ROLE_STORE: u8 = 4;
 /// All role bits.
 const ROLES_ALL: u8 = ROLE_INGRESS | ROLE_ROUTER | ROLE_STORE;
 

@@ -5,13 +5,16 @@
 
 use std::time::Duration;
 
-use swarmmq_admin::settings::{ClusterSettings, DECLARATIONS, Revert, Setting};
+use swarmmq_admin::{
+    roles::{ROLE_INGRESS, ROLE_ROUTER, ROLE_STORE},
+    settings::{ClusterSettings, DECLARATIONS, Revert, Setting},
+};
 use swarmmq_engine::node::bug::{Bug, Bugs};
 
 use crate::{
     clock::SECOND,
     history::Violation,
-    plan::{CHAOS_TIME_MAX, Fault, Plan, ROLE_INGRESS, ROLE_ROUTER, ROLE_STORE, verbs::Verb},
+    plan::{CHAOS_TIME_MAX, Fault, Plan, verbs::Verb},
     run::{Outcome, run},
 };
 

@@ -3,6 +3,7 @@
 use swarmmq_admin::{
     dead_letter::{DeadLetterFilter, DeadLetterRequest},
     request::AdminRequest,
+    roles::ROLE_STORE,
 };
 use swarmmq_engine::replica::Shard;
 use swarmmq_protocol::id::{Address, Offset, ShardId};
@@ -16,7 +17,7 @@ use super::{
 use crate::{
     client::Role,
     clock::{MILLISECOND, SECOND},
-    plan::{Fault, ROLE_STORE},
+    plan::Fault,
 };
 
 /// Time within which a slow node must have lost the leadership that faster nodes can take.

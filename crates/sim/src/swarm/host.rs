@@ -6,6 +6,7 @@
 use std::collections::{BTreeSet, VecDeque};
 
 use bytes::Bytes;
+use swarmmq_admin::roles::ROLE_INGRESS;
 use swarmmq_engine::{
     node::{Addresses, Config, ConnectionId, Effects, Input, Node, Now},
     wire::packet::Class,
@@ -24,7 +25,7 @@ use crate::{
     clock::{Clock, MILLISECOND, SECOND, virtual_time},
     disk::{Disk, Flip},
     plan::{
-        Plan, PlannedHost, ROLE_INGRESS,
+        Plan, PlannedHost,
         verbs::{EARLIER_RELEASE, Verb},
     },
     rng::{Rng, Stream},

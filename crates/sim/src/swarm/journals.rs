@@ -7,8 +7,8 @@ use swarmmq_admin::history::{Body, Event, EventId, Filter, Kind, Origin, View, v
 use swarmmq_engine::{
     journal::{Command, Journal, MemoryFiles, VersionVector},
     node::{Input, Node},
-    routing::replay::{Rules, replay},
 };
+use swarmmq_overlay::routing::replay::{Rules, replay};
 use swarmmq_protocol::time::WallTime;
 
 use super::{Phase, Swarm, host::Arrival};

@@ -9,9 +9,9 @@
 
 use std::collections::BTreeMap;
 
-use swarmmq_engine::{
-    membership::failure_detector::Verdict, node::Node, replica::delivery::Leased,
-};
+use swarmmq_admin::roles::ROLE_ROUTER;
+use swarmmq_engine::{node::Node, replica::delivery::Leased};
+use swarmmq_overlay::membership::failure_detector::Verdict;
 use swarmmq_protocol::id::{Attempt, ConsumerId, GroupName, NodeId};
 use swarmmq_session::consumer::DeliveryId;
 
@@ -28,7 +28,6 @@ use crate::{
     },
     client::{Client, Role},
     clock::{MILLISECOND, SECOND},
-    plan::ROLE_ROUTER,
 };
 
 /// A packet that takes longer than this to its neighbour is held up by something.

@@ -2,14 +2,14 @@
 
 use std::collections::BTreeSet;
 
-use swarmmq_admin::route::{LinkFault, RouteCandidate, RouteWhy};
+use swarmmq_admin::{
+    roles::{ROLE_INGRESS, ROLE_ROUTER, ROLE_STORE},
+    route::{LinkFault, RouteCandidate, RouteWhy},
+};
 use swarmmq_protocol::{id::ClusterId, mac::MacKey, node_key::NodeSecret};
 
 use super::*;
-use crate::{
-    membership::gossip::Me, routing::topology::AVOIDED_US, test_length::length,
-    wire::handshake::PeerHello,
-};
+use crate::{membership::gossip::Me, routing::topology::AVOIDED_US, test_length::length};
 
 const STEP: Duration = Duration::from_millis(5);
 
@@ -57,7 +57,7 @@ fn secret(node: NodeId) -> NodeSecret {
 
 impl World {
     pub fn new(count: u16) -> Self {
-        Self::with_roles(count, |_| PeerHello::INGRESS | PeerHello::ROUTER | PeerHello::STORE)
+        Self::with_roles(count, |_| ROLE_INGRESS | ROLE_ROUTER | ROLE_STORE)
     }
 
     fn with_roles(count: u16, roles: impl Fn(NodeId) -> u8) -> Self {
@@ -494,9 +494,8 @@ fn the_last_path_is_never_given_up() {
 
 #[test]
 fn a_node_without_the_router_role_does_not_relay() {
-    let all = PeerHello::INGRESS | PeerHello::ROUTER | PeerHello::STORE;
-    let mut world =
-        World::with_roles(3, |id| if id == node(3) { all - PeerHello::ROUTER } else { all });
+    let all = ROLE_INGRESS | ROLE_ROUTER | ROLE_STORE;
+    let mut world = World::with_roles(3, |id| if id == node(3) { all - ROLE_ROUTER } else { all });
     world.hole(1, 2);
     world.pass(3_000);
     assert!(world.is_direct(node(1), node(2)), "there is no other path");

@@ -17,7 +17,7 @@ use swarmmq_admin::settings::ClusterSettings;
 use swarmmq_protocol::{id::NodeId, time::Instant};
 
 use super::signed_reports::{ACCUSED_MAX, Accusation};
-use crate::wire::datagram::ProcessId;
+use crate::datagram::ProcessId;
 
 /// A heartbeat that has not risen for this long has stopped: pauses of 300 ms, plus the time until
 /// their end is heard.

@@ -10,7 +10,7 @@ use super::{
     Documents, Gossip, NEW_DOCUMENT_AGE_MAX,
     peer::{DocumentId, DocumentKind, GossipPeer, Versions},
 };
-use crate::wire::datagram::{
+use crate::datagram::{
     DATAGRAM_BODY_BYTES_MAX, DOCUMENT_FRAMING_BYTES, ENTRY_BYTES, Entry, GOSSIP_FIXED_BYTES,
     Gossiped, Header, KIND_GOSSIP,
 };

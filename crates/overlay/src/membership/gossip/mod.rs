@@ -51,8 +51,8 @@ use super::{
     },
 };
 use crate::{
+    datagram::{self, DatagramError, ProcessId},
     tick,
-    wire::datagram::{self, DatagramError, ProcessId},
 };
 
 /// Average time between two rounds.

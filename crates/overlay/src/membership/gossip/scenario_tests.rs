@@ -6,12 +6,13 @@ use bytes::Bytes;
 use proptest::prelude::{ProptestConfig, any, prop_assert, prop_assert_eq, proptest};
 use swarmmq_protocol::{
     id::NodeId,
+    limits::NODES_MAX,
     mac::{DualKey, MacKey},
 };
 
 use super::simulated_network::{CLUSTER, Testbed, known_peers, node, report_with, secret};
 use crate::{
-    catalog::members::NODES_MAX,
+    datagram::{DatagramError, Entry, Gossiped, Header, ProcessId, cluster_tag, seal},
     membership::{
         failure_detector::Verdict,
         signed_reports::{
@@ -19,7 +20,6 @@ use crate::{
             SignedReport,
         },
     },
-    wire::datagram::{DatagramError, Entry, Gossiped, Header, ProcessId, cluster_tag, seal},
 };
 
 fn sealed(count: usize) -> Testbed {

@@ -24,7 +24,7 @@ use swarmmq_protocol::{
     node_key::{NodeKey, NodeSecret, SIGNATURE_BYTES},
 };
 
-use crate::wire::datagram::ProcessId;
+use crate::datagram::ProcessId;
 
 /// Longest release name, in bytes.
 pub const RELEASE_BYTES_MAX: usize = 64;

@@ -1,10 +1,8 @@
 //! One node of five signs false reports: it claims to be near all others and idle, and accuses
 //! every other node.
 
-use super::{
-    route_tests::{World, node},
-    *,
-};
+use super::*;
+use crate::route_tests::{World, node};
 
 const LIAR: u16 = 3;
 /// A quarter of the twelve paths between the other four nodes.

@@ -8,11 +8,11 @@ use super::{
     peer::{DocumentId, DocumentKind, Versions},
 };
 use crate::{
+    datagram::{DatagramError, Entry, Gossiped, Header, ProcessId, Unproven},
     membership::{
         failure_detector::{REFUTING, Source},
         signed_reports::{Accusation, Accusations, DocumentError, SignedAccusations, SignedReport},
     },
-    wire::datagram::{DatagramError, Entry, Gossiped, Header, ProcessId, Unproven},
 };
 
 impl Gossip {

@@ -6,7 +6,7 @@ use std::{
     time::{Duration, Instant as Clock},
 };
 
-use swarmmq_engine::membership::{
+use swarmmq_overlay::membership::{
     failure_detector::Verdict,
     gossip::{Gossip, KnownPeer, Me},
     signed_reports::{Load, ReportContent},

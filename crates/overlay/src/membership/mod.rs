@@ -31,7 +31,7 @@ use self::{
     peer_states::{PeerState, PeerStates},
     signed_reports::{LinkReport, Load, Report, ReportContent, value_to_report},
 };
-use crate::wire::datagram::DatagramError;
+use crate::datagram::DatagramError;
 
 /// How long the last reported load of a node counts after the node was last heard. An unchanged
 /// load is not reported again, so the age of the report itself means nothing.

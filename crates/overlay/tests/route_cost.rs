@@ -6,12 +6,12 @@ use std::{
     time::{Duration, Instant as Clock},
 };
 
-use swarmmq_engine::{
+use swarmmq_overlay::{
+    Overlay, Sending,
     membership::{
         Config,
         gossip::{KnownPeer, Me},
     },
-    overlay::{Overlay, Sending},
     routing::topology::Topology,
 };
 use swarmmq_protocol::{

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use swarmmq_admin::{
     overrides::Subject,
+    roles::ROLE_ROUTER,
     route::{LinkFault, LinkFaults},
     settings::ClusterSettings,
 };
@@ -15,12 +16,9 @@ use super::{
     link_measurements::Link,
     topology::{AVOIDED_US, RELAY_US},
 };
-use crate::{
-    membership::{
-        peer_states::PeerStates,
-        signed_reports::{LinkReport, Report},
-    },
-    wire::handshake::PeerHello,
+use crate::membership::{
+    peer_states::PeerStates,
+    signed_reports::{LinkReport, Report},
 };
 
 /// How long a new link may be missing from the report of its other end.
@@ -214,7 +212,7 @@ impl Routing {
         RelayCost {
             lag_us: report.load.lag_us.min(LAG_US_MAX),
             penalty_us: self.prices.relay_us,
-            is_router: report.roles & PeerHello::ROUTER != 0,
+            is_router: report.roles & ROLE_ROUTER != 0,
             is_avoided: self.restricted.contains(&Subject::Node(report.node)),
             heard: peers.heard_at(report.node).map(|at| now.since(at)),
         }

@@ -31,11 +31,11 @@ use self::{
     selection::Selection, topology::Topology,
 };
 use crate::{
+    datagram::ProcessId,
     membership::{
         peer_states::PeerStates,
         signed_reports::{LinkReport, Report, value_to_report},
     },
-    wire::datagram::ProcessId,
 };
 
 /// How long a relay's report that it cannot forward over a link counts, unless a newer one extends

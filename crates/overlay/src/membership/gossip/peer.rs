@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, time::Duration};
 
 use swarmmq_protocol::{id::NodeId, mac::DualKey, node_key::NodeKey, time::Instant};
 
-use crate::wire::datagram::{Gossiped, ReplayWindow};
+use crate::datagram::{Gossiped, ReplayWindow};
 
 /// Time before a document is sent again: it must first have a chance to arrive and to appear in a
 /// digest.

@@ -17,7 +17,6 @@
 //! docs/decisions/0010-gossip-and-node-keys.md.
 
 use bytes::{BufMut, Bytes, BytesMut};
-
 use swarmmq_protocol::{
     codec::{DecodeError, Reader},
     id::{ClusterId, NodeId},

@@ -17,11 +17,11 @@ use swarmmq_protocol::{
 
 use super::{Gossip, KnownPeer, Me};
 use crate::{
+    datagram::{Gossiped, Header},
     membership::{
         failure_detector::Verdict,
         signed_reports::{Load, ReportContent},
     },
-    wire::datagram::{Gossiped, Header},
 };
 
 pub(super) const CLUSTER: ClusterId = ClusterId(42);

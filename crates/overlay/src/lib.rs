@@ -1,12 +1,24 @@
-//! Connects `membership` and `routing`, and is what the rest of a node sees of both.
+//! The overlay of a cluster: which nodes are alive, and the best path to each.
 //!
-//! Neither of the two calls the other. This module hands measured links to `membership`, which
-//! reports them to all nodes, and the reports of all nodes to `routing`, which chooses paths.
+//! [`membership`] gossips and detects failures; [`routing`] measures links and chooses paths.
+//! Neither calls the other. [`Overlay`] hands measured links to the first, which reports them to
+//! all nodes, and the reports of all nodes to the second. It is what the rest of a node sees.
+//!
+//! Everything here is a hint. Absent: shards, messages, sockets and clocks.
 
+#![deny(clippy::disallowed_methods, clippy::disallowed_types)]
+
+pub mod datagram;
 #[cfg(test)]
 mod lying_node_tests;
+pub mod membership;
 #[cfg(test)]
 mod route_tests;
+pub mod routing;
+pub mod smoothing;
+#[cfg(test)]
+mod test_length;
+pub mod tick;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -23,6 +35,7 @@ use swarmmq_admin::{
 use swarmmq_protocol::{id::NodeId, mac::DualKey, policy::Policy, time::Instant};
 
 use crate::{
+    datagram::DatagramError,
     membership::{
         Config, Membership,
         failure_detector::Verdict,
@@ -35,7 +48,6 @@ use crate::{
         flap_damping::Choice,
         link_measurements::{Links, PROBE_INTERVAL},
     },
-    wire::datagram::DatagramError,
 };
 
 /// Datagrams and probes that are due now.

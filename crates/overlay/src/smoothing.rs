@@ -70,7 +70,7 @@ pub struct Penalty {
 
 impl Penalty {
     /// The value after the latest failure, and the time of that failure.
-    pub(crate) fn parts(&self) -> (u32, Instant) {
+    pub fn parts(&self) -> (u32, Instant) {
         (self.value, self.since)
     }
 
