@@ -106,7 +106,7 @@ impl PlacementReport {
 }
 
 view! {
-    /// A busy address of order `total` that shares its shard with a busier one.
+    /// A busy address that shares its shard with another busy one, and can move.
     #[derive(Clone, Debug, PartialEq, Eq)]
     pub struct AddressProposal {
         /// Its name.

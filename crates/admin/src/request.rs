@@ -226,9 +226,8 @@ variants! {
             /// A node with a replica of it. `None`: the planner chooses again.
             node: Option<NodeId>,
         } = 67,
-        /// Lets an address of order `total` continue in another shard. Its stored messages stay,
-        /// and are delivered first. It is answered when the new shard takes messages, and can be
-        /// repeated.
+        /// Moves an address with one shard to another, if it is empty within two seconds. It is
+        /// answered when that is decided, and can be repeated.
         AddressMove {
             /// The address.
             address: Address,

@@ -280,10 +280,16 @@ impl RestorePoint<'_> {
     /// The messages of an address, shard by shard in their order. With `group`: only those that it
     /// had not settled, in its order.
     pub fn messages(&self, address: &Address, group: Option<&GroupName>) -> Vec<Payloads<'_>> {
-        let parts = Image::in_order(&self.images, address, group).into_iter();
-        parts
-            .map(|(at, all)| Payloads::new(self.repository, &self.manifest.shards[at], all))
-            .collect()
+        let shards = self.manifest.shards.iter().zip(&self.images);
+        let mut shards: Vec<_> = shards
+            .filter_map(|(files, it)| Some((it.state().queues.get(address)?.version(), files, it)))
+            .collect();
+        // A shard that was copied before a move has messages that were settled before the move.
+        shards.sort_by_key(|(version, ..)| *version);
+        let payloads = |(_, files, image): (_, _, &Image)| {
+            Payloads::new(self.repository, files, image.payloads_of(address, group))
+        };
+        shards.into_iter().map(payloads).collect()
     }
 
     /// The groups that the queue of this message of `shard` had, and whether each had settled it.
@@ -318,12 +324,7 @@ impl RestorePoint<'_> {
         let (cluster, data) =
             self.images.split_last_mut().expect("a manifest has the cluster shard");
         let origin = restored(self.manifest.number, self.time);
-        prepare_cluster(
-            cluster,
-            data.iter(),
-            format!("cluster {}: {origin}", self.manifest.cluster),
-            now,
-        );
+        prepare_cluster(cluster, data, format!("cluster {}: {origin}", self.manifest.cluster), now);
         for (shard, image) in self.manifest.shards.iter().zip(self.images) {
             let mut payloads = Payloads::by_file(self.repository, shard, &image);
             while let Some((payload, sealed)) = payloads.next().await? {

@@ -332,9 +332,9 @@ impl SwarmMq {
         Ok(self.call(deadline, |reply| Request::Resolve(resolve, reply)).await?.order)
     }
 
-    /// Every shard that may hold messages of `address`. Fails like [`SwarmMq::resolve`].
+    /// The shards of `address`. Fails like [`SwarmMq::resolve`].
     pub(crate) async fn shards_of(&self, address: &Address) -> Result<VecDeque<ShardId>, Error> {
-        Ok(self.lookup(address).await?.holding().collect())
+        Ok(self.lookup(address).await?.shards.iter().collect())
     }
 
     /// Describes an address without creating it. Fails like [`SwarmMq::resolve`].

@@ -115,8 +115,8 @@ pub enum Bug {
     AcceptOldReceipts,
     /// Write the newest data format of the build before the cluster has it.
     WriteNewestFormat,
-    /// Deliver from the new shard of a moved address while the old one has ready messages.
-    ReadNewShardFirst,
+    /// Move an address that is not empty.
+    LeaveMessagesBehind,
     /// Move an address without its deduplication keys.
     LeaveKeysBehind,
     /// Let all delayed messages of a queue arrive with the first that is due.
@@ -196,7 +196,7 @@ pub const ALL: &[Bug] = &[
     Bug::RepeatedPullTakesMore,
     Bug::AcceptOldReceipts,
     Bug::WriteNewestFormat,
-    Bug::ReadNewShardFirst,
+    Bug::LeaveMessagesBehind,
     Bug::LeaveKeysBehind,
     Bug::MakeAllDue,
     Bug::IgnoreGroupPauses,

@@ -174,6 +174,10 @@ codes! {
     BadDelivery = 89, "bad_delivery";
     /// A consumer holds the message, or all groups have settled it.
     TooLate = 90, "too_late";
+    /// The address is being moved to another shard.
+    Moving = 95, "moving";
+    /// The address cannot move now, and stays in its shard.
+    NotMovable = 96, "not_movable";
     /// The other end sent a code of a later release. No node sends this one.
     Unrecognized = 65535, "unrecognized";
 }
@@ -208,6 +212,7 @@ impl Code {
                 | Self::TooManyProducers
                 | Self::UnknownEpoch
                 | Self::AddressUnknown
+                | Self::Moving
                 | Self::UnknownShard
         )
     }

@@ -86,6 +86,9 @@ pub const DEDUP_WINDOW: Duration = Duration::from_secs(24 * 3600);
 pub const DEDUP_WINDOW_MIN: Duration = Duration::from_secs(1);
 /// Longest deduplication window.
 pub const DEDUP_WINDOW_MAX: Duration = Duration::from_secs(30 * 24 * 3600);
+/// Time for which the move of an address waits for its queue to empty, and then for each response
+/// of the new shard. Publishes are held back meanwhile.
+pub const MOVE_WAIT: Duration = Duration::from_secs(2);
 /// Principals of a cluster, without the built-in one.
 pub const PRINCIPALS_MAX: usize = 256;
 /// Rules of one principal.

@@ -35,7 +35,6 @@ use swarmmq_protocol::{
     order::Order,
     policy::{Cohort, Policy, Routing},
     principal::Source,
-    shard_set::ShardSet,
     time::WallTime,
 };
 
@@ -113,7 +112,6 @@ fn examples() -> Vec<(u64, Frame)> {
             order: Order::Key,
             version: 9,
             shards: [ShardId(3), ShardId(17)].into_iter().collect(),
-            closed: ShardSet::first(1),
             has_options: false,
             message_bytes_max: 1 << 20,
         }),

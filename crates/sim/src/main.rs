@@ -24,7 +24,7 @@ use swarmmq_sim::{
 
 const USAGE: &str = "\
 usage: sim [--seeds N] [--seed S] [--jobs J] [--bug NAME] [--standard|--busy] [--trace]
-       sim --verbs [--seeds N] [--seed S] [--without VERBS] [--bug NAME] [--trace]
+       sim --verbs [--seeds N] [--seed S] [--with VERB] [--without VERBS] [--bug NAME] [--trace]
        sim --scenario WORDS [--trace]
        sim --planted WORDS
        sim --nodes N [--seed S]
@@ -38,6 +38,7 @@ usage: sim [--seeds N] [--seed S] [--jobs J] [--bug NAME] [--standard|--busy] [-
   --standard   only the standard mix, for comparable speeds: 5 nodes, 16 shards, 50 messages a second, faults on
   --busy       only a calm network with producers and consumers, for counting instructions
   --verbs      only the short runs that the reference model checks
+  --with V     only the seeds that have this verb
   --without V  switch off these verbs, separated by commas, to see which ones a failure needs
   --trace      print every step; for a single seed or scenario
   --scenario W only the scenarios whose name contains these words
@@ -70,6 +71,8 @@ struct Options {
     planted: Option<String>,
     /// Verbs to draw from; only runs with verbs take place then.
     verbs: Option<Vec<Verb>>,
+    /// A verb that each of those runs must have.
+    with: Option<Verb>,
     /// Size of a cluster to measure; nothing else runs then.
     nodes: Option<usize>,
     masks: bool,
@@ -128,7 +131,7 @@ fn parse(mut arguments: impl Iterator<Item = String>) -> Result<Options, String>
     let (mut seed, mut seeds, mut bug, mut standard, mut trace) = (None, None, None, false, false);
     let (mut masks, mut mask, mut settled, mut busy) = (false, None, false, false);
     let (mut one_way, mut every, mut scenario) = (false, 1, None);
-    let (mut verbs, mut planted, mut nodes) = (None, None, None);
+    let (mut verbs, mut with, mut planted, mut nodes) = (None, None, None, None);
     let mut jobs = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
     while let Some(argument) = arguments.next() {
         let mut number = || -> Result<u64, String> {
@@ -145,6 +148,7 @@ fn parse(mut arguments: impl Iterator<Item = String>) -> Result<Options, String>
             }
             "--planted" => planted = Some(arguments.next().ok_or("--planted needs words")?),
             "--verbs" => verbs = verbs.or(Some(Verb::ALL.to_vec())),
+            "--with" => with = Some(verb(&arguments.next().ok_or("--with needs a verb")?)?),
             "--without" => {
                 verbs = Some(without(&arguments.next().ok_or("--without needs verbs")?)?)
             }
@@ -185,6 +189,7 @@ fn parse(mut arguments: impl Iterator<Item = String>) -> Result<Options, String>
         scenario,
         planted,
         verbs,
+        with,
         nodes,
         masks,
         settled,
@@ -220,12 +225,17 @@ fn sized(nodes: usize, options: &Options) -> ExitCode {
     ExitCode::SUCCESS
 }
 
+fn verb(name: &str) -> Result<Verb, String> {
+    let found = Verb::ALL.iter().copied().find(|verb| format!("{verb:?}") == name);
+    found.ok_or_else(|| format!("no verb {name:?}; there are {:?}", Verb::ALL))
+}
+
 /// All verbs but those in `names`.
 fn without(names: &str) -> Result<Vec<Verb>, String> {
     let mut verbs = Verb::ALL.to_vec();
     for name in names.split(',') {
-        let at = verbs.iter().position(|verb| format!("{verb:?}") == name);
-        verbs.remove(at.ok_or_else(|| format!("no verb {name:?}; there are {:?}", Verb::ALL))?);
+        let unwanted = verb(name)?;
+        verbs.retain(|verb| *verb != unwanted);
     }
     Ok(verbs)
 }
@@ -399,7 +409,14 @@ fn with_verbs(verbs: &[Verb], count: u64, options: &Options, score: &mut Score) 
     let plan = |seed| Plan::with_verbs(seed, options.bug.map_or(Bugs::NONE, Bugs::only), verbs);
     let began = Instant::now();
     let before = processor_time(began);
-    let outcomes = spread(count, options.jobs, |n| run(plan(options.first + n), options.trace));
+    let with = options.with.filter(|verb| verbs.contains(verb));
+    let has_verb =
+        |seed: &u64| with.is_none_or(|it| plan(*seed).mix.is_some_and(|mix| mix.has(it)));
+    // Some verbs never occur without another.
+    let candidates = (options.first..).take(1000 * count as usize);
+    let seeds: Vec<u64> = candidates.filter(has_verb).take(count as usize).collect();
+    let count = seeds.len() as u64;
+    let outcomes = spread(count, options.jobs, |n| run(plan(seeds[n as usize]), options.trace));
     let mut situations: BTreeMap<&str, u64> = BTreeMap::new();
     for outcome in &outcomes {
         score.verdict(outcome.violations.is_empty());
@@ -423,7 +440,9 @@ fn with_verbs(verbs: &[Verb], count: u64, options: &Options, score: &mut Score) 
         outcomes.iter().map(|outcome| outcome.delivered).sum::<u64>(),
         (processor_time(began) - before).as_secs_f64()
     );
-    if count >= SITUATIONS_FROM && verbs == Verb::ALL {
+    if with.is_some() {
+        situations.iter().for_each(|(situation, runs)| println!("  {situation}: {runs} runs"));
+    } else if count >= SITUATIONS_FROM && verbs == Verb::ALL {
         for (situation, runs) in situations {
             println!(
                 "  {situation}: {}",
@@ -544,7 +563,6 @@ fn first_seed(bug: Bug) -> u64 {
         Bug::TruncateCorruption => 6,
         Bug::RedriveInReverse => 233,
         Bug::ShortenPausesAtStep => 283,
-        Bug::ReadNewShardFirst => 361,
         Bug::InheritLate => 342,
         Bug::ReleaseNamedChunks => 16,
         Bug::ForgetLogStart => 157,

@@ -67,10 +67,10 @@ pub(crate) enum AddressCommand {
         #[command(flatten)]
         discard: Discard,
     },
-    /// Let an address of order total continue in another shard, to part it from a busy one
+    /// Move an empty address to another shard, to part it from a busy one
     ///
-    /// Its stored messages stay where they are, and every group gets them first. Producers pause
-    /// while its deduplication keys are copied.
+    /// Its producers pause while its groups get up to 2 s to settle what is stored. If a message or
+    /// a dead letter is left then, the address stays where it is.
     Move {
         /// Name of the address
         address: String,
@@ -332,12 +332,6 @@ fn show(info: &AddressInfo) {
         })
         .collect();
     table(&["SHARD", "LEADER", "MESSAGES", "BYTES"], &rows);
-    if let (Order::Total, [old, new]) = (info.order, &info.shards[..]) {
-        print_line(format!(
-            "it has moved to shard {}; shard {} keeps its earlier messages and their dead letters",
-            new.id.0, old.id.0
-        ));
-    }
     if !info.groups.is_empty() {
         group_table(&info.address, &info.groups);
     }
@@ -421,7 +415,7 @@ async fn move_to(
                 })?;
             let Some(AdminResponse::Placement(report)) = response else { return Err(unexpected()) };
             // Where it has several shards, the cluster says why it cannot move.
-            let except = &holding[holding.len().saturating_sub(1)..];
+            let except = &holding[..holding.len().min(1)];
             let hint =
                 "add shards with `swarmmq settings set cluster.shards=N`, or see `swarmmq status`";
             let none = || Failure::new(1, "unknown_shard", "no other shard has a leader", hint);
@@ -436,10 +430,9 @@ async fn move_to(
                 &json!({"address": address.as_str(), "shard": to.0, "from": from.map(|it| it.0)}),
             );
         }
-        Some(from) => print_line(format!(
-            "{address} continues in shard {}; its groups first get what is ready in shard {}",
-            to.0, from.0
-        )),
+        Some(from) => {
+            print_line(format!("moved {address} from shard {} to shard {}", from.0, to.0))
+        }
         None => print_line(format!("{address} is in shard {} already", to.0)),
     }
     Ok(())

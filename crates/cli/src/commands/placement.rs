@@ -86,7 +86,7 @@ fn plan(report: &PlacementReport, as_json: bool) {
     moves.iter().for_each(|step| print_line(format!("{}: {step}", step.goal.name())));
     for AddressProposal { address, from, to } in address_moves {
         print_line(format!(
-            "proposed: {address} shares shard {} with a busier address; to part them: swarmmq address move {address} --to {}",
+            "proposed: {address} shares shard {} with another busy address; to part them: swarmmq address move {address} --to {}",
             from.0, to.0
         ));
     }

@@ -85,6 +85,7 @@ fn meaning(code: Code) -> Option<&'static str> {
         Code::Corrupt => "the message is damaged on the node's disk (corrupt)",
         Code::NoSuchAddress => "there is no such address (no_such_address)",
         Code::NoSuchGroup => "there is no such group (no_such_group)",
+        Code::Moving => "the address is being moved to another shard (moving)",
         Code::AddressRemoved => "the address was removed (address_removed)",
         Code::GroupRemoved => "the group was removed, or expired (group_removed)",
         Code::NodeAnswers => "a node that is listed as lost still answers (node_answers)",

@@ -6,7 +6,7 @@ use serde_json::Value;
 
 use crate::{
     backup::{json, run, stored},
-    cluster::{Dev, column, fails, figures, lines, metric, ok, until},
+    cluster::{Dev, column, fails, fails_as_json, figures, lines, metric, ok, until},
     nodes::PATIENCE,
 };
 
@@ -106,50 +106,53 @@ fn busy_shards_of_one_leader_are_parted_and_the_history_says_why() {
     load.finish();
 }
 
-/// The shards of an address, one that it has left first.
 fn shards_of(dev: &Dev, address: &str) -> Vec<u64> {
     let info = json(dev, &format!("address info {address}"));
     items(&info, "shards").iter().map(|shard| shard["id"].as_u64().unwrap()).collect()
 }
 
 #[test]
-fn a_moved_address_keeps_its_order_and_its_keys_also_in_a_backup() {
+fn only_an_empty_address_moves_and_it_keeps_its_keys_also_in_a_backup() {
     let dev = Dev::up_with(1, &["--shards", "3"]);
     let send = |dev: &Dev, body| json(dev, &format!("send a {body} --dedup-key {body}"));
     let received =
         |dev: &Dev, count| column(&run(dev, &format!("recv a -n {count} --json")), "body");
+    let stays = |words: &[&str]| {
+        fails_as_json(&run(&dev, "address move a --to 0 --json"), 1, "not_movable", words);
+        assert_eq!(shards_of(&dev, "a"), [2]);
+    };
     json(&dev, "address create a --attempts 1");
     json(&dev, "address move a --to 2");
-    until("the move has ended", PATIENCE, || shards_of(&dev, "a") == [2]);
-    ["x", "y", "z"].into_iter().for_each(|body| drop(send(&dev, body)));
+    fails(&run(&dev, "address move a --to 3"), 1, &["the shards 0 to 2"]);
+    ["x", "y"].into_iter().for_each(|body| drop(send(&dev, body)));
+    stays(&["no group reads"]);
     run(&dev, "recv a -n 1 --exec false");
+    stays(&["has dead letters"]);
+    json(&dev, "dlq redrive a");
+    stays(&["did not settle all messages"]);
+    send(&dev, "z");
+    assert_eq!(received(&dev, 3), ["y", "x", "z"]);
+    let id = json(&dev, "send a later --delay 1h")["id"].as_str().unwrap().to_owned();
+    stays(&["has delayed messages"]);
+    json(&dev, &format!("message cancel {id}"));
 
     assert_eq!(json(&dev, "address move a --to 0")["from"], 2);
-    assert_eq!((shards_of(&dev, "a"), &send(&dev, "y")["duplicate"]), (vec![2, 0], &true.into()));
+    assert_eq!((shards_of(&dev, "a"), &send(&dev, "y")["duplicate"]), (vec![0], &true.into()));
     send(&dev, "new");
-    fails(&run(&dev, "address move a --to 1"), 1, &["still has messages", "min-age"]);
-    fails(&run(&dev, "address move a --to 3"), 1, &["the shards 0 to 2"]);
-    json(&dev, "address create k --order key");
-    fails(&run(&dev, "address move k"), 1, &["only an address of order total"]);
     json(&dev, "backup create --to backups");
     json(&dev, "restore --from backups --address a --as copy");
-    assert_eq!([stored(&dev, "a"), stored(&dev, "copy")], [["y", "z", "new"]; 2]);
-    json(&dev, "dlq redrive a");
-    send(&dev, "last");
-    json(&dev, "backup create --to later");
-    json(&dev, "restore --from later --address a --as unread --group default");
-    assert_eq!(stored(&dev, "unread"), ["y", "z", "new", "x", "last"]);
-    assert_eq!(received(&dev, 5), ["y", "z", "new", "x", "last"]);
-    until("the move has ended", PATIENCE, || shards_of(&dev, "a") == [0]);
+    assert_eq!([stored(&dev, "a"), stored(&dev, "copy")], [["new"]; 2]);
+    assert_eq!(received(&dev, 1), ["new"]);
     json(&dev, "address move a --to 2");
-    assert_eq!(send(&dev, "x")["duplicate"], true);
+    assert_eq!(send(&dev, "new")["duplicate"], true);
 
     ok(&run(&dev, "dev down"));
     let (backups, keys) = (dev.path("backups"), dev.directory());
     let (backups, keys) = (backups.to_str().unwrap(), keys.to_str().unwrap());
     let restored = Dev::up_with(1, &["--restore", backups, "--keys-from", keys]);
     assert_eq!(send(&restored, "z")["duplicate"], true);
-    assert_eq!(received(&restored, 3), ["y", "z", "new"]);
+    send(&restored, "last");
+    assert_eq!(received(&restored, 2), ["new", "last"]);
 }
 
 #[test]

@@ -175,7 +175,6 @@ mod tests {
             order: Order::Key,
             version,
             shards,
-            closed: Default::default(),
             has_options: false,
             message_bytes_max: 1 << 20,
         }

@@ -913,12 +913,11 @@ mod tests {
 
     /// An address of order `total`. A later shard is a later version.
     fn in_shard(shard: u32) -> Resolved {
-        let (shards, closed) = ([ShardId(shard)].into_iter().collect(), Default::default());
+        let shards = [ShardId(shard)].into_iter().collect();
         Resolved {
             order: crate::Order::Total,
             version: u64::from(shard) + 1,
             shards,
-            closed,
             has_options: false,
             message_bytes_max: 1 << 20,
         }

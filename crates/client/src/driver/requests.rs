@@ -439,18 +439,19 @@ impl Requests {
         }
     }
 
-    /// Handles a response without data. A node that does not know the whole cluster state yet has
-    /// changed nothing, so the request is repeated after a moment. Pulls and receipts are also
-    /// repeated while their shards have no majority, or the node is busy.
+    /// Handles a response without data. A node that does not know the whole cluster state yet, or
+    /// whose address is being moved, has changed nothing, so the request is repeated after a
+    /// moment. Pulls and receipts are also repeated while their shards have no majority, or the
+    /// node is busy.
     pub(super) fn responded(&mut self, now: Instant, request: u64, response: &Response) {
         let Some(mut pending) = self.pending.remove(&request) else { return };
-        let is_learning =
-            response.outcome == Outcome::Failed && response.code == Code::NotLeader.number();
+        let is_early = response.outcome == Outcome::Failed
+            && matches!(Code::from_number(response.code), Some(Code::NotLeader | Code::Moving));
         let is_transient = matches!(
             Code::from_number(response.code),
             Some(Code::QuorumLost | Code::LogStopped | Code::Busy | Code::AddressUnknown)
         );
-        if is_learning || is_transient && pending.request.is_about_leases() {
+        if is_early || is_transient && pending.request.is_about_leases() {
             pending.again = Some((now + LEARNING_PAUSE, response.clone()));
             pending.is_unsure |= response.outcome == Outcome::Unknown;
             pending.sent = false;

@@ -229,14 +229,7 @@ impl Peer {
         };
         self.send(
             request,
-            &Resolved {
-                order,
-                version: 1,
-                shards,
-                closed: ShardSet::default(),
-                has_options: false,
-                message_bytes_max: 1 << 20,
-            },
+            &Resolved { order, version: 1, shards, has_options: false, message_bytes_max: 1 << 20 },
         )
         .await;
     }

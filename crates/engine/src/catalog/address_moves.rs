@@ -1,27 +1,58 @@
-//! Which addresses have moved to another shard (docs/decisions/0034-moving-an-address.md).
+//! The moves of addresses: which were requested, and how they ended
+//! (docs/decisions/0034-moving-an-address.md). An address keeps its shard until its move has ended.
 
-use swarmmq_codec::record;
+use swarmmq_codec::{record, variants};
 use swarmmq_protocol::{
     error::Code,
     id::{Address, ShardId},
     limits::SHARDS_MAX,
-    order::Order,
-    shard_set::ShardSet,
 };
 
-use super::Catalog;
+use super::{Catalog, Entry};
 use crate::outcome::Outcome;
 
 record! {
-    /// One move of an address of order `total`.
+    /// One attempt to move an address that has one shard.
     #[derive(Clone, Copy, Debug, PartialEq, Eq)]
     pub struct AddressMove {
-        /// [`Catalog::revision`] at which it was decided.
+        /// [`Catalog::revision`] at which it was requested.
         pub version: u64,
-        /// The shard that is closed by it.
+        /// The shard that has the address, and decides how the move ends.
         pub from: ShardId [max SHARDS_MAX - 1],
-        /// The shard that takes new messages.
+        /// The shard that is to get it.
         pub to: ShardId [max SHARDS_MAX - 1],
+    }
+}
+
+variants! {
+    /// Why an address stays in its shard.
+    #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+    pub enum Obstacle {
+        /// It has dead letters.
+        DeadLetters = 1,
+        /// It has messages that are not due yet.
+        Delayed = 2,
+        /// It keeps messages for a minimum age.
+        MinAge = 3,
+        /// It has messages, and no group that could settle them.
+        NoGroup = 4,
+        /// A group has not settled all messages.
+        Backlog = 5,
+        /// The new shard has no space for the deduplication keys.
+        KeysDoNotFit = 6,
+        /// The new shard did not confirm the deduplication keys in time.
+        NoResponse = 7,
+    }
+}
+
+variants! {
+    /// How a move has ended.
+    #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+    pub enum MoveEnd {
+        /// The address is in the new shard.
+        Moved = 1,
+        /// The old shard takes its messages again.
+        Refused(Obstacle) = 2,
     }
 }
 
@@ -31,60 +62,62 @@ record! {
     pub struct LatestMove {
         /// The move.
         pub of: AddressMove,
-        /// The closed shard has neither messages nor dead letters of the address any more.
-        pub has_ended: bool,
+        /// `None`: it is under way.
+        pub end: Option<MoveEnd>,
     }
 }
 
 impl Catalog {
-    /// Changes whenever `address` gets other shards to publish to. 0: it does not exist.
+    /// Rises whenever `address` gets other shards to publish to. 0: it does not exist.
     pub fn version(&self, address: &Address) -> u64 {
-        let created = || Some(self.addresses.get(address)?.revision);
-        self.moves.get(address).map(|latest| latest.of.version).or_else(created).unwrap_or(0)
+        match self.moves.get(address) {
+            Some(LatestMove { of, end: Some(_) }) => of.version,
+            Some(LatestMove { of, end: None }) => of.version.saturating_sub(1),
+            None => self.addresses.get(address).map_or(0, |entry| entry.revision),
+        }
     }
 
-    /// The shard that `address` has left, while it may still have messages there.
-    pub fn closed_shard(&self, address: &Address) -> Option<ShardId> {
-        self.moves.get(address).filter(|latest| !latest.has_ended).map(|latest| latest.of.from)
+    /// The move of `address` that is under way.
+    pub fn pending_move(&self, address: &Address) -> Option<AddressMove> {
+        self.moves.get(address).filter(|latest| latest.end.is_none()).map(|latest| latest.of)
     }
 
-    /// The shards with which a missing queue of `address` is created. After a move there are none:
-    /// only the move opens a queue.
-    pub(crate) fn shards_of_new_queue(&self, address: &Address) -> ShardSet {
-        let unmoved = self.addresses.get(address).filter(|_| !self.moves.contains_key(address));
-        unmoved.map(|entry| entry.shards).unwrap_or_default()
+    /// The shard of `address`, if it has exactly one. Only such an address can move.
+    pub(crate) fn only_shard(&self, address: &Address) -> Option<ShardId> {
+        let shards = self.addresses.get(address)?.shards;
+        shards.iter().next().filter(|_| shards.len() == 1)
     }
 
-    /// Gives `address` the shard `to`, unless it has changed since it had the version `after`.
-    pub(super) fn move_address(&mut self, address: &Address, after: u64, to: ShardId) -> Outcome {
-        let Some(entry) = self.addresses.get(address) else {
+    /// Copies of the entries of an address and of its dead letters, as far as they exist.
+    pub(crate) fn queues_of(&self, base: &Address) -> Vec<(Address, Entry)> {
+        let both = [Some(base.clone()), base.dead_letter()].into_iter().flatten();
+        both.filter_map(|it| Some((it.clone(), self.addresses.get(&it)?.clone()))).collect()
+    }
+
+    /// Begins a move to the shard `to`, unless another has begun since the version `after`.
+    pub(super) fn begin_move(&mut self, address: &Address, after: u64, to: ShardId) -> Outcome {
+        if !self.addresses.contains_key(address) {
             return Outcome::Refused(Code::NoSuchAddress);
-        };
-        let is_movable = entry.order == Order::Total && to.0 < self.shard_count;
-        let Some(from) = entry.shards.iter().next().filter(|_| is_movable) else {
-            return Outcome::Refused(Code::NotAllowed);
-        };
-        if from == to {
-            return Outcome::Done;
         }
-        if self.version(address) != after || self.closed_shard(address).is_some() {
-            return Outcome::Refused(Code::Busy);
+        let Some(from) = self.only_shard(address).filter(|_| to.0 < self.shard_count) else {
+            return Outcome::Refused(Code::NotMovable);
+        };
+        if from != to && self.version(address) == after && self.pending_move(address).is_none() {
+            self.revision += 1;
+            let of = AddressMove { version: self.revision, from, to };
+            self.moves.insert(address.clone(), LatestMove { of, end: None });
         }
-        self.begin_move(address, AddressMove { version: self.revision + 1, from, to });
         Outcome::Done
     }
 
-    /// Makes `of` the latest move of an existing address.
-    pub(crate) fn begin_move(&mut self, address: &Address, of: AddressMove) {
-        let entry = self.addresses.get_mut(address).expect("the caller found it");
-        entry.shards = [of.to].into_iter().collect();
-        self.revision = self.revision.max(of.version);
-        self.moves.insert(address.clone(), LatestMove { of, has_ended: false });
-    }
-
-    pub(super) fn end_move(&mut self, address: &Address, version: u64) -> Outcome {
-        if let Some(latest) = self.moves.get_mut(address).filter(|it| it.of.version == version) {
-            latest.has_ended = true;
+    /// Records what the old shard has decided about the move with this version.
+    pub(crate) fn end_move(&mut self, address: &Address, version: u64, end: MoveEnd) -> Outcome {
+        if let Some(of) = self.pending_move(address).filter(|of| of.version == version) {
+            self.moves.insert(address.clone(), LatestMove { of, end: Some(end) });
+            if end == MoveEnd::Moved {
+                let entry = self.addresses.get_mut(address).expect("a removal deletes the move");
+                entry.shards = [of.to].into_iter().collect();
+            }
         }
         Outcome::Done
     }

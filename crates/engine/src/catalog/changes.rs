@@ -162,7 +162,7 @@ fn items(event: &CatalogEvent) -> Vec<Item<'_>> {
         CatalogEvent::AddressChanged { address, .. } => {
             (0..ADDRESS_SETTINGS.len()).map(|which| Item::AddressSetting(address, which)).collect()
         }
-        CatalogEvent::AddressMoved { address, .. } => vec![Item::AddressShard(address)],
+        CatalogEvent::AddressMoveEnded { address, .. } => vec![Item::AddressShard(address)],
         CatalogEvent::GroupDefined { address, group, .. }
         | CatalogEvent::GroupControlled { address, group, .. }
         | CatalogEvent::GroupDropped { address, group } => vec![Item::Group(address, group)],
@@ -178,7 +178,7 @@ fn items(event: &CatalogEvent) -> Vec<Item<'_>> {
         | CatalogEvent::BackupCompleted
         | CatalogEvent::AddressRestored
         | CatalogEvent::MetadataSet { .. }
-        | CatalogEvent::AddressMoveEnded { .. }
+        | CatalogEvent::AddressMoveBegun { .. }
         | CatalogEvent::ProducerEpochIssued { .. } => Vec::new(),
     }
 }

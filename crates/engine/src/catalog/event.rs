@@ -194,21 +194,23 @@ variants! {
             /// All settings, changed or not.
             settings: Settings,
         } = 9,
-        /// An address of order `total` gets another shard. The two shards carry that out.
-        AddressMoved {
+        /// An address is to get another shard. Its present shard decides whether it does.
+        AddressMoveBegun {
             /// The address.
             address: Address,
-            /// Its version before. With another one the event is refused.
+            /// Its version before. With another one the event changes nothing.
             after: u64,
             /// The new shard.
             to: ShardId [max SHARDS_MAX - 1],
         } = 10,
-        /// The shard that an address has left holds nothing of it any more.
+        /// The old shard has given the address up, or has refused to.
         AddressMoveEnded {
             /// The address.
             address: Address,
             /// Version of the move.
             version: u64,
+            /// What the old shard has decided.
+            end: super::address_moves::MoveEnd,
         } = 11,
         /// An address was removed.
         AddressRemoved {
@@ -296,7 +298,7 @@ impl CatalogEvent {
             | Self::Trial(_)
             | Self::GroupControlled { .. }
             | Self::MetadataSet { .. }
-            | Self::AddressMoved { .. }
+            | Self::AddressMoveBegun { .. }
             | Self::AddressMoveEnded { .. } => format::V2,
             Self::Node(NodeEvent::Joined { member, .. })
             | Self::Access(AccessEvent::JoinedWith { member, .. })

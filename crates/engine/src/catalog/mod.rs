@@ -97,7 +97,7 @@ record! {
     /// The cluster's catalog.
     #[derive(Clone, Debug, Default, PartialEq, Eq)]
     pub struct Catalog {
-        /// Number of times that an address or group was created or removed, or an address moved.
+        /// Number of times that an address or group was created or removed, or a move has begun.
         pub revision: u64,
         /// Revision of the latest removal.
         pub removed_at: u64,
@@ -278,10 +278,12 @@ impl Catalog {
             CatalogEvent::AddressChanged { address, settings } => {
                 self.change(time, address, settings)
             }
-            CatalogEvent::AddressMoved { address, after, to } => {
-                self.move_address(address, *after, *to)
+            CatalogEvent::AddressMoveBegun { address, after, to } => {
+                self.begin_move(address, *after, *to)
             }
-            CatalogEvent::AddressMoveEnded { address, version } => self.end_move(address, *version),
+            CatalogEvent::AddressMoveEnded { address, version, end } => {
+                self.end_move(address, *version, *end)
+            }
             CatalogEvent::AddressRemoved { address } => self.remove_address(address),
             CatalogEvent::MetadataSet { address, metadata } => self.set_metadata(address, metadata),
             CatalogEvent::GroupDefined { address, group, start, lifetime } => {
@@ -374,6 +376,10 @@ impl Catalog {
     }
 
     fn change(&mut self, time: WallTime, address: &Address, settings: &Settings) -> Outcome {
+        // The new shard takes the settings before the change would be sent to it.
+        if self.pending_move(&address.base()).is_some() {
+            return Outcome::Refused(Code::Moving);
+        }
         let Some(entry) = self.addresses.get_mut(address) else {
             return Outcome::Refused(Code::NoSuchAddress);
         };

@@ -139,7 +139,7 @@ fn address_of(event: &CatalogEvent) -> Option<&Address> {
         CatalogEvent::Access(AccessEvent::RequestedBy { event, .. }) => address_of(event),
         CatalogEvent::AddressCreated { address, .. }
         | CatalogEvent::AddressChanged { address, .. }
-        | CatalogEvent::AddressMoved { address, .. }
+        | CatalogEvent::AddressMoveBegun { address, .. }
         | CatalogEvent::AddressMoveEnded { address, .. }
         | CatalogEvent::AddressRemoved { address }
         | CatalogEvent::MetadataSet { address, .. }

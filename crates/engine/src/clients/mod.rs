@@ -114,7 +114,7 @@ impl Clients {
             }
             Purpose::Settle { settlement, items } => self.settled(settlement, &items, &response),
             Purpose::Peek { connection, request } => self.peeked(connection, request, response),
-            Purpose::Operation(_) | Purpose::Move(..) | Purpose::Permits(..) => {}
+            Purpose::Operation(_) | Purpose::Move(_) | Purpose::Permits(..) => {}
             Purpose::Departure | Purpose::Ignore => {}
         }
     }

@@ -323,7 +323,7 @@ impl Shards {
         Some(ShardRequest::Prepare {
             address: address.clone(),
             order: entry.order,
-            shards: catalog.shards_of_new_queue(&address.base()),
+            shards: of.shards,
             settings: entry.settings.clone(),
             revision: of.revision,
             group: group.clone(),
@@ -1242,7 +1242,7 @@ impl Clients {
         }
     }
 
-    /// Joins the new shards of moved addresses, and leaves those that have become empty. Cost:
+    /// Joins the new shards of moved addresses, and leaves the old ones. Cost:
     /// O(subscriptions), if any address has moved.
     pub(crate) fn follow_moves(&mut self, cx: &mut Context) {
         let moves = &cx.shards.cluster_shard().state().catalog.moves;

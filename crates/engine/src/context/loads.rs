@@ -11,12 +11,13 @@ use swarmmq_admin::{
 };
 use swarmmq_protocol::{
     id::{Address, NodeId, ShardId, Term},
-    order::Order,
+    limits::MOVE_WAIT,
     time::Instant,
 };
 
 use super::Context;
 use crate::{
+    catalog::address_moves::Obstacle,
     messages::peer::{LoadReport, PeerMessage},
     wire::packet::Class,
 };
@@ -35,7 +36,7 @@ pub(crate) struct Loads {
     counted: BTreeMap<ShardId, (Term, u64, u64)>,
     /// Cost of what was published here to each address since then.
     published: BTreeMap<String, u64>,
-    /// For shards with two busy addresses of order `total`: the second one.
+    /// For shards with several busy addresses: one that can move.
     pub(crate) crowded: BTreeMap<ShardId, Address>,
     measured_at: Instant,
     /// What the other nodes were told last.
@@ -96,22 +97,36 @@ impl Loads {
     }
 }
 
-/// The second busiest address of order `total` in each shard that has two busy ones. Busy is what
-/// would be half of [`BUSY_COST`] with one group.
+/// For each shard with several busy addresses, the busiest one but the first that can move, or else
+/// the first. Busy is what would be half of [`BUSY_COST`] with one group.
 fn crowded(cx: &mut Context) -> Vec<(ShardId, Address)> {
     let millis = cx.now.monotonic.since(cx.loads.measured_at).as_millis() as u64;
-    let addresses = &cx.shards.cluster_shard().state().catalog.addresses;
+    let catalog = &cx.shards.cluster_shard().state().catalog;
     let published = std::mem::take(&mut cx.loads.published).into_iter();
     let busy = published.filter(|(_, cost)| cost * 1_000 / millis >= BUSY_COST / 4);
     let in_shard = |(name, cost): (String, u64)| {
         let address = Address::parse_any(&name).ok()?;
-        let entry = addresses.get(&address).filter(|entry| entry.order == Order::Total)?;
-        Some((entry.shards.iter().next()?, std::cmp::Reverse(cost), address))
+        Some((catalog.only_shard(&address)?, std::cmp::Reverse(cost), address))
     };
     let mut busy: Vec<_> = busy.filter_map(in_shard).collect();
     busy.sort_unstable();
-    let second = busy.chunk_by(|a, b| a.0 == b.0).filter_map(|of_shard| of_shard.get(1));
-    second.map(|(shard, _, address)| (*shard, address.clone())).collect()
+    let shared = busy.chunk_by(|a, b| a.0 == b.0).filter(|of_shard| of_shard.len() > 1);
+    let movable = shared.filter_map(|of_shard| {
+        let mut candidates = of_shard[1..].iter().chain(&of_shard[..1]);
+        candidates.find(|(shard, _, address)| would_drain(cx, *shard, address))
+    });
+    movable.map(|(shard, _, address)| (*shard, address.clone())).collect()
+}
+
+/// Whether `address` would be empty within [`MOVE_WAIT`] if its publishes were held back now: its
+/// groups need less than half of that for a message.
+fn would_drain(cx: &Context, shard: ShardId, address: &Address) -> bool {
+    let Some(state) = cx.shards.find(shard).map(|index| cx.shards[index].state()) else {
+        return false;
+    };
+    let oldest = state.queues.get(address).and_then(|queue| queue.messages.first());
+    let keeps_up = oldest.is_none_or(|(_, it)| state.time.since(it.published_at) < MOVE_WAIT / 2);
+    keeps_up && matches!(state.obstacle(address), None | Some(Obstacle::Backlog))
 }
 
 /// Measures if that is due, and tells the other nodes what has changed.

@@ -53,8 +53,6 @@ enum Waiting {
     Reply(Requester),
     /// A receipt that ends its lease.
     Receipt(Requester),
-    /// A redrive. Its address may have left the shard by the time that it is applied.
-    Redrive(ShardIndex, Requester, Address),
     /// Part of a list of settlements.
     Settle { settlement: u64, items: Vec<u16> },
 }
@@ -189,9 +187,6 @@ impl Leader {
             ShardRequest::Export(request) => {
                 cx.actions.push(Action::Export { shard, requester, step: request.step })
             }
-            ShardRequest::Move { address, of, query } => {
-                self.serve_move(cx, (shard, requester), (address, of), query)
-            }
             ShardRequest::Permits { address, group, shard, demand } => {
                 let response = self.permit(cx, (address, group), shard, demand);
                 self.reply(cx, requester, response);
@@ -265,9 +260,6 @@ impl Leader {
         let ticket = match event {
             Event::ReceiptUsed { usage, .. } if !matches!(usage, ReceiptUse::Reschedule { .. }) => {
                 self.ticket(cx, Waiting::Receipt(requester))
-            }
-            Event::Redriven { address, .. } => {
-                self.ticket(cx, Waiting::Redrive(shard, requester, address.clone()))
             }
             _ => self.ticket_for(cx, requester),
         };
@@ -358,9 +350,6 @@ impl Leader {
                 self.reply(cx, requester, response);
             }
             Some(Waiting::Reply(requester)) => self.reply(cx, requester, response),
-            Some(Waiting::Redrive(shard, requester, address)) => {
-                self.redriven(cx, (shard, requester), address, response)
-            }
             Some(Waiting::Settle { settlement, items }) => {
                 self.settled(cx, settlement, &items, &response)
             }

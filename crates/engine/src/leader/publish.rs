@@ -110,7 +110,9 @@ impl Leader {
             };
             if !checked.as_ref().is_some_and(is_like) {
                 match self.check_address(cx, index, header.address(), key, dedup) {
-                    Err(code @ (Code::BacklogFull | Code::Moved)) => limit = limit.or(Some(code)),
+                    Err(code @ (Code::BacklogFull | Code::Moved | Code::Moving)) => {
+                        limit = limit.or(Some(code))
+                    }
                     other => other.map_err(|code| limit.unwrap_or(code))?,
                 }
                 if checked.as_ref().is_none_or(|(address, ..)| address != header.address()) {
@@ -193,7 +195,7 @@ impl Leader {
             let header = sealed.header();
             let by_key = || {
                 let (key, address) = (header.dedup()?, Address::parse_any(header.address()).ok()?);
-                let queue = state.queues.get(&address).filter(|queue| !queue.shards.is_empty())?;
+                let queue = state.queues.get(&address).filter(|queue| queue.takes_messages())?;
                 let is_current = queue.revision > catalog.address_gone(&address);
                 let first = state.dedup_keys.find_at(time, &address, &key).filter(|_| is_current);
                 first.map(|first| queue.own(first))
@@ -283,16 +285,16 @@ impl Leader {
         let queue = queue.filter(|queue| queue.revision > catalog.address_gone(&address));
         let entry = catalog.addresses.get(&address);
         let of_queue = queue.map(|queue| (queue.order, queue.shards));
-        let of_entry = || Some((entry?.order, catalog.shards_of_new_queue(&address)));
+        let of_entry = || entry.map(|entry| (entry.order, entry.shards));
         let Some((order, shards)) = of_queue.or_else(of_entry) else {
             return Err(self.refuse_unknown(cx, &address));
         };
         let shard = cx.shards[index].id();
-        if shards.is_empty() {
-            // The address is on its way here, or has left.
-            let is_expected = entry.is_some_and(|entry| entry.shards.contains(shard))
-                && queue.is_none_or(|queue| queue.version() <= catalog.version(&address));
-            return Err(if is_expected { Code::AddressUnknown } else { Code::Moved });
+        if let Some(queue) = queue.filter(|queue| !queue.takes_messages()) {
+            // A client that is sent away must find the other shard in the catalog.
+            let has_left = queue.version() <= catalog.version(&address)
+                && entry.is_some_and(|entry| !entry.shards.contains(shard));
+            return Err(if has_left { Code::Moved } else { Code::Moving });
         }
         let pinned = mac::pinned_shard(&address, order, key.as_ref(), dedup.as_ref(), &shards);
         if pinned.map_or(!shards.contains(shard), |pinned| pinned != shard) {

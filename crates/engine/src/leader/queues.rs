@@ -21,7 +21,7 @@ use crate::{
     },
     context::Context,
     messages::request::ShardRequest,
-    queues::event::Event,
+    queues::{event::Event, moves::MoveStep},
     replica::set::{ShardIndex, Shards},
 };
 
@@ -131,22 +131,26 @@ impl Leader {
         Ok(())
     }
 
-    /// Creates the dead-letter queue whose settings `event` changes, if it is missing. Its first
-    /// letter would create it with the settings of the address.
+    /// Creates the queues that `event` needs: those of an address that is about to move here, or
+    /// the dead-letter queue whose settings it changes. Its first letter would create that one with
+    /// the settings of the address.
     pub(super) fn prepare_change(
         &mut self,
         cx: &mut Context,
         index: ShardIndex,
         event: &Event,
     ) -> Result<(), Code> {
+        if let Event::Moved { address, of, step: MoveStep::Copy(keys) } = event {
+            return self.prepare_copy(cx, index, (address, *of), keys);
+        }
         let Event::QueueChanged { address, settings } = event else { return Ok(()) };
         if !address.is_dead_letter() || !cx.shards[index].is_serving() {
             return Ok(());
         }
         let (catalog, base) = (&cx.shards.cluster_shard().state().catalog, address.base());
         let entry = catalog.addresses.get(&base).ok_or(Code::AddressUnknown)?;
-        let shards = catalog.shards_of_new_queue(&base);
-        self.make_queue(cx, index, address, (entry.order, shards, settings.clone(), entry.revision))
+        let made = (entry.order, entry.shards, settings.clone(), entry.revision);
+        self.make_queue(cx, index, address, made)
     }
 
     /// Creates the queue of `address` in a shard led here, unless it exists. First drops what is

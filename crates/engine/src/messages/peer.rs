@@ -288,7 +288,7 @@ record! {
     pub(crate) struct LoadReport {
         pub(crate) weight: u16,
         pub(crate) shards: Vec<(ShardId, Load)>,
-        /// For those with two busy addresses of order `total`: the second one.
+        /// For those with several busy addresses: one that can move.
         pub(crate) crowded: Vec<(ShardId, Address)>,
     }
 }

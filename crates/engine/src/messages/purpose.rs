@@ -1,7 +1,7 @@
 //! Where the response to a request for a shard goes: to which node, and there to whom.
 
 use swarmmq_protocol::{
-    id::{Address, GroupName, MessageId, NodeId, ShardId},
+    id::{Address, MessageId, NodeId, ShardId},
     time::Instant,
 };
 
@@ -54,8 +54,8 @@ pub(crate) enum Purpose {
         connection: ConnectionId,
         request: u64,
     },
-    /// A step in the move of an address, and the shard that is asked.
-    Move(Box<MoveTask>, ShardId),
+    /// A step in the move of an address.
+    Move(Box<MoveTask>),
     /// Permits for the deliveries of a group in this shard.
     Permits(Box<GroupKey>, ShardIndex),
     /// The end of a subscription that the shard has served. It waits for a leader without a time
@@ -70,18 +70,8 @@ pub(crate) enum Purpose {
 pub(crate) struct MoveTask {
     pub(crate) address: Address,
     pub(crate) of: AddressMove,
-    pub(crate) subject: MoveSubject,
-}
-
-/// What a [`MoveTask`] is about. A move has one task at a time for each.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum MoveSubject {
-    /// The keys are copied, and later the move is ended.
-    Queue,
-    /// A group waits at the barrier with this number.
-    Barrier(GroupName, u64),
-    /// The old shard has redriven messages for a group, below this position.
-    Redrive(GroupName, u64),
+    /// The shard that is asked.
+    pub(crate) shard: ShardId,
 }
 
 impl Requester {

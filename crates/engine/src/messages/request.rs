@@ -13,7 +13,6 @@ use swarmmq_protocol::{
 
 use crate::{
     catalog::{
-        address_moves::AddressMove,
         event::{Settings, Start},
         owner::Owner,
     },
@@ -99,8 +98,6 @@ variants! {
         Backlog { address: Address } = 34,
         /// One step of a backup.
         Export(ExportRequest) = 39,
-        /// A query about the move of an address. From data format 2 on.
-        Move { address: Address, of: AddressMove, query: MoveQuery } = 40,
         /// To the cluster shard: permit deliveries of a group with a rate limit. From data format 2
         /// on.
         Permits { address: Address, group: GroupName, shard: ShardId, demand: Demand } = 41,
@@ -120,23 +117,6 @@ record! {
         pub(crate) start: Start,
         /// The principal that requests it. `None`: root.
         pub(crate) owner: Option<Owner>,
-    }
-}
-
-variants! {
-    /// What a shard is asked about a move. It responds as soon as it can.
-    #[derive(Clone, Debug)]
-    pub(crate) enum MoveQuery {
-        /// To both, before the move: the deduplication keys that it brings to the new shard.
-        KeyCount = 0,
-        /// To the new shard: respond once it takes messages.
-        Open = 1,
-        /// To the old shard: the next deduplication keys.
-        Keys { from_offset: u64 } = 2,
-        /// To the old shard: let a group read below this position, and respond once it is through.
-        Through { group: GroupName, revision: u64, until: u64 } = 3,
-        /// To the old shard: respond once it has no message and no dead letter.
-        Empty = 4,
     }
 }
 
@@ -265,11 +245,6 @@ pub(crate) fn examples() -> Vec<ShardRequest> {
             demand: Demand { count: 3, priority: Priority::High },
         },
         ShardRequest::Search(MessageId::parse(&format!("{:032x}-1-2-3", 4)).unwrap()),
-        ShardRequest::Move {
-            address: a.clone(),
-            of: AddressMove { version: 1, from: ShardId(2), to: ShardId(3) },
-            query: MoveQuery::Through { group: group.clone(), revision: 4, until: 5 },
-        },
         ShardRequest::Inspect { address: a.clone(), start: None },
         ShardRequest::Backlog { address: a.clone() },
         ShardRequest::DeadLetters(DeadLetterRequest::Purge {

@@ -321,8 +321,8 @@ fn a_restored_cluster_continues_its_groups_even_with_an_older_catalog() {
     story.back_up();
 
     let empty = || Image::read(&[&[0; 8][..], &State::default().to_bytes()].concat()).unwrap();
-    let (image, mut catalog, now) = (story.image(), empty(), story.cluster.now.wall);
-    prepare_cluster(&mut catalog, [&image].into_iter(), String::new(), now);
+    let (mut image, mut catalog, now) = (story.image(), empty(), story.cluster.now.wall);
+    prepare_cluster(&mut catalog, std::slice::from_mut(&mut image), String::new(), now);
     assert_eq!(
         catalog.state().catalog.addresses,
         story.leader().context.shards.cluster_shard().state().catalog.addresses

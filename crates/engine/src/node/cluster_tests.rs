@@ -974,6 +974,8 @@ fn a_late_join_from_an_older_subscription_does_not_release_messages() {
     assert_eq!(attempt(&mut cluster), Attempt(2), "a younger one says that nothing is held");
 }
 
+#[path = "address_move_tests.rs"]
+mod address_move;
 #[path = "backup_tests.rs"]
 mod backup;
 #[path = "claim_tests.rs"]

@@ -359,9 +359,7 @@ impl Node {
         let cx = &mut self.context;
         match completed.purpose {
             Purpose::Operation(id) => self.operations.responded(cx, id, completed.response),
-            Purpose::Move(task, to) => {
-                self.leader.move_responded(cx, *task, to, completed.response)
-            }
+            Purpose::Move(task) => self.leader.move_responded(cx, *task, &completed.response),
             Purpose::Permits(group, shard) => {
                 Leader::permitted(cx, shard, &group, completed.response)
             }

@@ -19,18 +19,18 @@ use swarmmq_protocol::{
 use super::{NO_CHANGES, group::GroupGoal, requests::inspected};
 use crate::{
     catalog::{
-        address_moves::AddressMove,
+        address_moves::{LatestMove, MoveEnd, Obstacle},
         event::{CatalogEvent, Settings, Start},
     },
     context::{Context, loads::BUSY_COST},
-    messages::request::{MoveQuery, ShardRequest},
+    messages::request::ShardRequest,
     queues::event::Event,
     replica::set::ShardIndex,
 };
 
-const NOT_TOTAL: &str = "only an address of order total can move: the others use several shards already\nnext: see `swarmmq placement ls` for their load";
+const SEVERAL_SHARDS: &str = "only an address with one shard can move\nnext: see `swarmmq placement ls` for the load of its shards";
 const NO_KEY_LIMIT: &str = "a limit per key needs an address of order none: order key has one message of each key in work, and order total ignores keys\nnext: create another address with --order none";
-const STILL_MOVING: &str = "the address still has messages or dead letters in the shard that it has left last\nnext: try again when `swarmmq address info` shows one shard: after they are due or cancelled, all groups have read them, their min-age has passed, and its dead letters are redriven or purged";
+const OTHER_MOVE: &str = "another request has begun to move the address\nnext: see `swarmmq address info` for its shard, and try again";
 
 /// Difference in the load of shards that matters for a new address.
 const NOTICEABLE_COST: u64 = BUSY_COST / 4;
@@ -58,7 +58,7 @@ pub(super) enum Goal {
         address: Address,
         settings: Settings,
     },
-    /// Give an address another shard, and wait until that one takes messages.
+    /// Give an address another shard, and wait until its present one has decided.
     Move {
         address: Address,
         to: ShardId,
@@ -101,8 +101,6 @@ pub(super) enum Phase {
     Begun,
     /// The catalog has the change. These shards need it, too.
     InCatalog(Vec<ShardIndex>),
-    /// These shards have the change. With `true`, this node has caught up with the catalog since.
-    InShards(Vec<ShardIndex>, bool),
     /// The shards have responded since the operation began.
     Confirmed,
     /// The last requests were sent.
@@ -117,6 +115,8 @@ pub(super) enum Step {
     Send(Vec<(ShardIndex, ShardRequest)>),
     /// Catch up with the cluster shard first.
     Mark,
+    /// Look again when the cluster shard has applied more.
+    Wait,
     Done,
     Fail(Code, &'static str),
 }
@@ -245,63 +245,75 @@ impl Goal {
 
 /// Whether `address` can have moved without this node knowing it.
 fn may_move(cx: &Context, address: &Address) -> bool {
-    let catalog = &cx.shards.cluster_shard().state().catalog;
-    catalog.addresses.get(&address.base()).is_some_and(|entry| entry.order == Order::Total)
+    cx.shards.cluster_shard().state().catalog.only_shard(&address.base()).is_some()
 }
 
-/// Proposes `event` in all shards of `address`. If it can move, that happens in their order, and
-/// also in a shard that it gets meanwhile.
+/// Proposes `event` in all shards of `address`. If it has moved meanwhile, it was empty at a moment
+/// of this operation, and the event has nothing to change.
 fn in_all_shards(cx: &Context, address: &Address, event: &Event, phase: &mut Phase) -> Step {
-    let holding = cx.shards.holding(address);
-    let (mut done, is_fresh) = match std::mem::replace(phase, Phase::Sent) {
-        Phase::Sent => return Step::Done,
-        Phase::InShards(done, is_fresh) => (done, is_fresh),
-        _ if may_move(cx, address) => (Vec::new(), false),
-        _ => return Step::propose_in(holding, event),
-    };
-    match holding.into_iter().find(|shard| !done.contains(shard)) {
-        Some(next) => {
-            done.push(next);
-            *phase = Phase::InShards(done, false);
-            Step::propose_in(vec![next], event)
-        }
-        None if is_fresh => Step::Done,
-        None => {
-            *phase = Phase::InShards(done, true);
-            Step::Mark
-        }
+    match std::mem::replace(phase, Phase::Sent) {
+        Phase::Sent => Step::Done,
+        _ => Step::propose_in(cx.shards.holding(address), event),
     }
 }
 
 fn move_address(cx: &Context, address: &Address, to: ShardId, phase: &mut Phase) -> Step {
     let catalog = &cx.shards.cluster_shard().state().catalog;
-    let Some(entry) = catalog.addresses.get(address) else { return Step::no_such_address() };
-    let from = entry.shards.iter().next().filter(|_| entry.order == Order::Total);
-    let Some(from) = from else { return Step::Fail(Code::OrderConflict, NOT_TOTAL) };
-    let query = |shard, of, query| {
-        let shard = cx.shards.find(shard).expect("the catalog has it, or the request was checked");
-        (shard, ShardRequest::Move { address: address.clone(), of, query })
+    if !catalog.addresses.contains_key(address) {
+        return Step::no_such_address();
+    }
+    let Some(from) = catalog.only_shard(address) else {
+        return Step::Fail(Code::NotMovable, SEVERAL_SHARDS);
     };
-    let latest = catalog.moves.get(address).filter(|latest| !latest.has_ended);
-    match (std::mem::replace(phase, Phase::Sent), latest) {
-        (Phase::Sent, _) => Step::Done,
-        (_, None) if from == to => Step::Done,
-        (_, Some(latest)) if from == to => Step::Send(vec![query(to, latest.of, MoveQuery::Open)]),
-        (_, Some(_)) => Step::Fail(Code::Exists, STILL_MOVING),
-        (Phase::Confirmed, None) => {
-            *phase = Phase::InCatalog(Vec::new());
-            let (address, after) = (address.clone(), catalog.version(address));
-            commit_in_catalog(cx, CatalogEvent::AddressMoved { address, after, to })
+    let own = catalog.moves.get(address).filter(|latest| latest.of.to == to);
+    match (std::mem::replace(phase, Phase::Sent), own) {
+        (_, Some(LatestMove { end: None, .. })) => Step::Wait,
+        _ if catalog.pending_move(address).is_some() => Step::Fail(Code::Moving, OTHER_MOVE),
+        _ if from == to => Step::Done,
+        (Phase::Sent, Some(LatestMove { end: Some(MoveEnd::Refused(obstacle)), .. })) => {
+            refuse_move(*obstacle)
         }
-        // It was moved, but another request has moved it on or created it anew.
-        (Phase::InCatalog(_), None) => Step::Done,
-        // Publishing stops until both shards have done their part, so both must serve now.
-        (_, None) => {
+        (Phase::Sent, _) => Step::Fail(Code::Moving, OTHER_MOVE),
+        (Phase::Confirmed, _) => {
+            let (address, after) = (address.clone(), catalog.version(address));
+            commit_in_catalog(cx, CatalogEvent::AddressMoveBegun { address, after, to })
+        }
+        // Publishing pauses until both shards have done their part, so both must serve now.
+        _ => {
             *phase = Phase::Confirmed;
-            let of = AddressMove { version: 0, from, to };
-            Step::Send([from, to].map(|shard| query(shard, of, MoveQuery::KeyCount)).into())
+            let shards = [from, to].into_iter().filter_map(|shard| cx.shards.find(shard));
+            let inspect = ShardRequest::Inspect { address: address.clone(), start: None };
+            Step::Send(shards.map(|shard| (shard, inspect.clone())).collect())
         }
     }
+}
+
+fn refuse_move(obstacle: Obstacle) -> Step {
+    let why = match obstacle {
+        Obstacle::DeadLetters => {
+            "only an empty address moves, and this one has dead letters\nnext: redrive or purge them with `swarmmq dlq`, or move another address of its shard"
+        }
+        Obstacle::Delayed => {
+            "only an empty address moves, and this one has delayed messages\nnext: try again when they were delivered, or move another address of its shard"
+        }
+        Obstacle::MinAge => {
+            "only an empty address moves, and this one keeps messages for its min-age\nnext: move another address of its shard"
+        }
+        Obstacle::NoGroup => {
+            "only an empty address moves, and this one has messages that no group reads\nnext: start a consumer, or move another address of its shard"
+        }
+        Obstacle::Backlog => {
+            "only an empty address moves, and a group did not settle all messages within 2 s\nnext: try again when `swarmmq address info` shows no lag, or move another address of its shard"
+        }
+        Obstacle::KeysDoNotFit => {
+            let why = "that shard has no space for the deduplication keys of the address\nnext: choose another shard, or raise the setting dedup.max_keys";
+            return Step::Fail(Code::DedupFull, why);
+        }
+        Obstacle::NoResponse => {
+            "the new shard did not respond within 2 s, so the address stays where it is\nnext: see `swarmmq status`, and try again"
+        }
+    };
+    Step::Fail(Code::NotMovable, why)
 }
 
 fn order_conflict() -> Step {
@@ -531,8 +543,7 @@ fn seek(
 
 fn remove(cx: &Context, address: &Address, phase: &mut Phase) -> Step {
     let catalog = &cx.shards.cluster_shard().state().catalog;
-    let is_purging = matches!(phase, Phase::InShards(..));
-    if is_purging || *phase == Phase::Begun && !catalog.addresses.contains_key(address) {
+    if *phase == Phase::Begun && !catalog.addresses.contains_key(address) {
         // A dead-letter queue without groups has only messages.
         return purge(cx, address, phase);
     }

@@ -153,7 +153,7 @@ impl GroupGoal {
             let request = ShardRequest::Prepare {
                 address: address.clone(),
                 order: entry.order,
-                shards: catalog.shards_of_new_queue(&address.base()),
+                shards: of.shards,
                 settings: entry.settings.clone(),
                 revision: of.revision,
                 group: name.clone(),

@@ -62,8 +62,7 @@ use crate::{
 };
 
 const NO_MEMORY: &str = "a node has no memory for this address or group (memory_full)\nnext: if groups were just created, moved or removed, try again in 10 s; otherwise let consumers catch up, remove addresses and groups that are not needed, or give the node more memory and raise `limits.memory_mib` if it is set";
-const NO_SPACE_FOR_KEYS: &str = "that shard has no space for the deduplication keys of the address\nnext: choose another shard, or raise the setting dedup.max_keys";
-const MOVE_PENDING: &str = "the move is decided and continues by itself, but the new shard takes no messages yet\nnext: `swarmmq address info` shows the two shards, and `swarmmq status` whether both serve";
+const MOVE_PENDING: &str = "the move has begun and ends by itself, but this node cannot tell how\nnext: `swarmmq address info` shows the shard of the address";
 const NO_CHANGES: &str = "this node accepts no changes at the moment";
 
 /// Requests that are sent together.
@@ -270,6 +269,11 @@ impl Operations {
                 }
             },
             Step::Send(requests) => requests,
+            Step::Wait => {
+                self.catching_up.push((id, cx.shards.cluster_shard().state().applied + 1));
+                self.running.insert(id, operation);
+                return;
+            }
             Step::Mark => {
                 operation.marking = true;
                 vec![(cx.shards.cluster(), ShardRequest::Mark)]
@@ -365,21 +369,12 @@ impl Operation {
         if std::mem::take(&mut self.awaits_cluster) && !leads {
             return Step::Mark;
         }
-        if matches!(self.goal, Goal::Move { .. }) && !self.has_space_for_keys(cx) {
-            return Step::Fail(Code::DedupFull, NO_SPACE_FOR_KEYS);
-        }
         let is_fresh = leads || self.fresh;
         match self.goal.step(cx, &mut self.phase, is_fresh) {
             // The cluster shard may know what this node does not know yet.
             Step::Fail(..) if !is_fresh => Step::Mark,
             step => step,
         }
-    }
-
-    /// Whether one shard can hold the deduplication keys that the shards of a move have counted.
-    fn has_space_for_keys(&mut self, cx: &Context) -> bool {
-        let keys: u64 = self.views.drain(..).filter_map(|view| u64::from_bytes(view).ok()).sum();
-        keys <= cx.settings.dedup_keys_max.into()
     }
 
     /// Whether the nodes have memory for what `events` create or move.
@@ -489,19 +484,18 @@ impl Operation {
         let is_group_refused = self.awaits_cluster
             && matches!(self.goal, Goal::Subscribe { .. } | Goal::CreateGroup(_));
         // Some shards have committed the change, so the outcome is neither ok nor failed.
-        let (outcome, message) =
-            if matches!((&self.goal, &self.phase), (Goal::Move { .. }, Phase::Sent)) {
-                (MessageOutcome::Unknown, MOVE_PENDING.into())
-            } else if self.committed && !is_group_refused {
-                (
-                    MessageOutcome::Unknown,
-                    "a shard did not confirm the change, others have applied it".into(),
-                )
-            } else {
-                // Clients explain the other codes.
-                let full = self.table(cx).filter(|_| code == Code::Limit);
-                (outcome, full.map(Table::refusal).unwrap_or_default())
-            };
+        let (outcome, message) = if self.committed && matches!(self.goal, Goal::Move { .. }) {
+            (MessageOutcome::Unknown, MOVE_PENDING.into())
+        } else if self.committed && !is_group_refused {
+            (
+                MessageOutcome::Unknown,
+                "a shard did not confirm the change, others have applied it".into(),
+            )
+        } else {
+            // Clients explain the other codes.
+            let full = self.table(cx).filter(|_| code == Code::Limit);
+            (outcome, full.map(Table::refusal).unwrap_or_default())
+        };
         // Refusals by the system itself are not recorded in the audit log.
         if self.change.is_some() || matches!(code, Code::Quota | Code::NotAllowed) {
             let (verb, address) = self.change.unwrap_or(("use", "*".to_owned()));
@@ -598,13 +592,11 @@ impl Operation {
 /// Where clients find an existing address.
 fn resolved(cx: &Context, address: &Address) -> Resolved {
     let catalog = &cx.shards.cluster_shard().state().catalog;
-    let (entry, closed) = (&catalog.addresses[address], catalog.closed_shard(address));
-    let (version, closed) = (catalog.version(address), closed.into_iter().collect());
+    let (entry, version) = (&catalog.addresses[address], catalog.version(address));
     Resolved {
         order: entry.order,
         version,
         shards: entry.shards,
-        closed,
         has_options: cx.shards.has_format(format::V2),
         message_bytes_max: entry.settings.message_bytes_max as u32,
     }

@@ -10,7 +10,7 @@
 //! [`line`](super::line).
 
 use std::{
-    collections::{BTreeMap, BTreeSet, VecDeque},
+    collections::{BTreeMap, BTreeSet},
     ops::RangeInclusive,
     time::Duration,
 };
@@ -173,19 +173,6 @@ record! {
     }
 }
 
-record! {
-    /// A place in the order of a group at which it waits for the other shard of a moved address.
-    #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-    pub struct Barrier {
-        /// No other barrier of this shard has ever had it.
-        pub number: u64,
-        /// No message from this position on is leased.
-        pub position: u64,
-        /// In the new shard: what lies below this position in the old one comes first.
-        pub until: u64,
-    }
-}
-
 /// Indexes over the wanted messages of a group. They follow from the rest, and are not stored.
 #[derive(Clone, Debug, Default, Eq)]
 pub struct Schedule {
@@ -249,8 +236,6 @@ record! {
         pub dead_lettered: u64,
         /// Messages that it has settled or given up.
         pub finished: super::tally::Tally = Default::default(),
-        /// Its barriers, by position. Only queues of moved addresses have any.
-        pub barriers: VecDeque<Barrier>,
         /// Its pause and its limits.
         pub controls: VersionedControls,
         /// Which keys and priorities come next.
@@ -317,26 +302,11 @@ impl Group {
             + line.len()
             + flows.len()
             + keyed.len()
-            + self.barriers.len()
     }
 
     /// Place of the wanted message at `offset` in the order of the group.
     pub(crate) fn position(&self, offset: u64) -> u64 {
         self.retries.get(&offset).map_or(offset, |retry| retry.position)
-    }
-
-    /// The first position that a barrier holds back.
-    pub(crate) fn bound(&self) -> u64 {
-        self.barriers.front().map_or(u64::MAX, |barrier| barrier.position)
-    }
-
-    /// The position after the last redriven message that a barrier holds back, if there is one.
-    pub(crate) fn held_back_until(&self) -> Option<u64> {
-        self.schedule
-            .line
-            .range(Place::at(self.bound())..)
-            .next_back()
-            .map(|last| last.position + 1)
     }
 
     pub(super) fn offset_at(&self, position: u64) -> u64 {

@@ -97,9 +97,7 @@ impl Group {
         fresh_to: u64,
     ) -> impl Iterator<Item = u32> {
         let (all, order) = messages;
-        let bound = self.bound();
-        let line = self.schedule.line.iter().take_while(move |place| place.position < bound);
-        let listed = line.flat_map(move |place| {
+        let listed = self.schedule.line.iter().flat_map(move |place| {
             let first = all.at(self.offset_at(place.position));
             let key = first.key.filter(|_| order == Order::None);
             let behind = key.into_iter().flat_map(move |key| {
@@ -110,8 +108,7 @@ impl Group {
         });
         let due =
             self.schedule.paused.range(..=(time, u64::MAX)).map(move |(_, at)| all.at(*at).length);
-        let unlisted =
-            self.unlisted(messages).take_while(move |(offset, _)| *offset < bound.min(fresh_to));
+        let unlisted = self.unlisted(messages).take_while(move |(offset, _)| *offset < fresh_to);
         listed.chain(due).chain(unlisted.map(|(_, message)| message.length))
     }
 
@@ -142,7 +139,7 @@ impl Group {
             return leased;
         }
         self.end_pauses(messages, lease.since);
-        let (mut fresh, bound) = (self.maybe_unlisted(messages).peekable(), self.bound());
+        let mut fresh = self.maybe_unlisted(messages).peekable();
         let (mut bytes, mut withheld) = (0_u32, 0);
         let end = all.last_offset().map_or(0, |last| last + 1);
         while leased.len() < messages_max as usize && withheld < WITHHELD_MAX {
@@ -157,7 +154,7 @@ impl Group {
             let Some((offset, message)) = unlisted.or_else(listed) else { break };
             let is_expired = self.has_expired(offset, &message, rule.max_age, lease.since);
             bytes = bytes.saturating_add(if is_expired { 0 } else { message.length });
-            if place.position >= bound || bytes > bytes_max {
+            if bytes > bytes_max {
                 break;
             }
             match is_fresh {

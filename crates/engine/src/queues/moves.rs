@@ -1,26 +1,29 @@
-//! The part of one shard in the move of an address: it closes the old queue, or opens the new one
-//! with the deduplication keys of the old (docs/decisions/0034-moving-an-address.md).
+//! The part of one shard in the move of an address (docs/decisions/0034-moving-an-address.md).
 //!
-//! [`Barrier`]s keep the order of each group across both. The leaders propose these steps
-//! (`leader/moves.rs`). Each step can be repeated, and one of an earlier move changes nothing.
+//! ```text
+//! old shard   Held --+--> Closed        once it is empty, and the new shard has its keys
+//!                    +--> Reopened
+//! new shard   Copying --> Copied --+--> Open      as the catalog says
+//!                                  +--> Closed
+//! ```
+//! Invariant: a closed queue has no message and no dead letter, so an address is never in two
+//! shards. The leaders propose these steps (`leader/moves.rs`). Each step can be repeated, and one
+//! of an earlier move changes nothing.
 
 use swarmmq_codec::{record, variants};
 use swarmmq_protocol::{
     error::Code,
-    id::{Address, DedupHash, GroupName, Offset},
-    shard_set::ShardSet,
+    id::{Address, DedupHash, Offset, ShardId},
     time::WallTime,
 };
 
-use super::{
-    consumer_group::{Barrier, Group},
-    dedup_keys::Taken,
-    queue::Queue,
-    state::State,
-};
+use super::{dedup_keys::Taken, queue::Queue, state::State};
 use crate::{
     bug::Bug,
-    catalog::{address_moves::AddressMove, owner::Owner},
+    catalog::{
+        address_moves::{AddressMove, MoveEnd, Obstacle},
+        owner::Owner,
+    },
     outcome::Outcome,
 };
 
@@ -31,12 +34,18 @@ variants! {
     /// What the latest move of its address has made of a queue.
     #[derive(Clone, Copy, Debug, PartialEq, Eq)]
     pub enum Stage {
-        /// In the old shard: it takes no new message.
-        Closed = 1,
-        /// In the new shard: it takes none yet. Keys below this offset of the old shard are copied.
-        Copying(u64) = 2,
-        /// In the new shard. Offsets below this one belong to copied keys, or to an earlier stay.
-        Open(u64) = 3,
+        /// In the old shard: it takes no message until the move is decided.
+        Held = 1,
+        /// In the old shard: the move is refused, and it takes messages again.
+        Reopened(Obstacle) = 2,
+        /// In the new shard: the keys below this offset of the old shard are copied.
+        Copying(u64) = 3,
+        /// In the new shard: it has all keys, and takes no message yet.
+        Copied = 4,
+        /// In the new shard: it takes messages.
+        Open = 5,
+        /// The address is in another shard. The queue stays, to refuse late clients.
+        Closed = 6,
     }
 }
 
@@ -48,6 +57,8 @@ record! {
         pub from_offset: u64,
         /// Where the next ones begin. `None`: these are the last.
         pub next_offset: Option<u64>,
+        /// Number of the keys of the address in all steps.
+        pub count: u64,
         /// Time of the old shard.
         pub time: WallTime,
         /// When each was taken, and by whom.
@@ -59,18 +70,17 @@ variants! {
     /// One step of a move in one shard.
     #[derive(Clone, Debug, PartialEq, Eq)]
     pub enum MoveStep {
-        /// In the old shard: the cut.
-        Close = 1,
-        /// In the new shard: remembers keys. The last ones open the queue.
+        /// In the old shard: holds publishes back.
+        Hold = 1,
+        /// In the new shard: remembers keys. The outcome is the offset of the next ones that it
+        /// needs, or [`Outcome::Done`] once it has all.
         Copy(Keys) = 2,
-        /// In the new shard: messages were redriven to the group in the old one, at positions below
-        /// this. They come before all that is stored here from now on.
-        Redriven(GroupName, u64) = 3,
-        /// In the old shard: the group may lease what lies below this position. Refused with
-        /// [`Code::Busy`] unless the group has nothing to do there afterwards.
-        Release(GroupName, u64) = 4,
-        /// In the new shard: lifts the barrier with this number.
-        Pass(GroupName, u64) = 5,
+        /// In the old shard: decides the move. That of an address which is not empty is refused.
+        Decide(MoveEnd) = 3,
+        /// In the new shard: takes messages from now on.
+        Open = 4,
+        /// In the new shard: forgets the keys of a refused move.
+        Discard = 5,
     }
 }
 
@@ -81,8 +91,8 @@ impl Queue {
     }
 
     /// Sorts the queues of an address: those that it has left come before the one that it uses.
-    pub fn succession(&self) -> (u64, bool) {
-        (self.version(), !self.is_closed())
+    pub fn succession(&self) -> (bool, u64) {
+        (self.takes_messages() || matches!(self.moved, Some((_, Stage::Held))), self.version())
     }
 
     /// Its stage, if `of` is the latest move that it knows.
@@ -90,27 +100,19 @@ impl Queue {
         self.moved.filter(|(known, _)| *known == of).map(|(_, stage)| stage)
     }
 
-    /// Whether its address has left this shard.
-    pub fn is_closed(&self) -> bool {
-        matches!(self.moved, Some((_, Stage::Closed)))
+    /// Whether no move keeps new messages out.
+    pub fn takes_messages(&self) -> bool {
+        matches!(self.moved, None | Some((_, Stage::Open | Stage::Reopened(_))))
     }
 
     /// `offset` of a deduplication key, unless its message was stored in another shard.
     pub(crate) fn own(&self, offset: Offset) -> Option<Offset> {
-        let is_copied = matches!(self.moved, Some((_, Stage::Open(first))) if offset.0 < first);
-        (!is_copied).then_some(offset)
-    }
-}
-
-impl Group {
-    /// Whether it holds no lease, and no message before its first barrier is ready at `time`.
-    pub(crate) fn is_at_barrier(&self, queue: &Queue, time: WallTime) -> bool {
-        self.leases.is_empty() && self.ready(queue.indexed(), time).next().is_none()
+        (offset.0 >= self.copied_below).then_some(offset)
     }
 }
 
 impl State {
-    pub(super) fn step_move(
+    pub(crate) fn step_move(
         &mut self,
         address: &Address,
         of: AddressMove,
@@ -121,73 +123,69 @@ impl State {
         };
         let is_new = queue.version() < of.version;
         match (step, queue.stage_in(of)) {
-            (MoveStep::Close, None) if is_new => self.enter(address, of, Stage::Closed),
+            (MoveStep::Hold, None) if is_new && queue.takes_messages() => {
+                self.enter(address, (of, Stage::Held), of.from);
+            }
+            (MoveStep::Decide(end), Some(Stage::Held)) => match (*end, self.obstacle(address)) {
+                (MoveEnd::Moved, None) => self.enter(address, (of, Stage::Closed), of.to),
+                (MoveEnd::Refused(obstacle), _) | (MoveEnd::Moved, Some(obstacle)) => {
+                    self.enter(address, (of, Stage::Reopened(obstacle)), of.from);
+                }
+            },
             (MoveStep::Copy(keys), None) if is_new && keys.from_offset == 0 => {
                 // The old shard has those keys of an earlier stay that still count.
                 self.dedup_keys.remove(address);
-                self.copy_keys(address, of, keys);
+                return self.copy_keys(address, of, keys);
             }
             (MoveStep::Copy(keys), Some(Stage::Copying(next))) if keys.from_offset == next => {
-                self.copy_keys(address, of, keys);
+                return self.copy_keys(address, of, keys);
             }
-            (MoveStep::Close | MoveStep::Copy(_), Some(_)) => {}
-            (MoveStep::Release(name, until), Some(Stage::Closed)) => {
-                return self.release_to(address, name, *until);
-            }
-            (MoveStep::Redriven(name, until), Some(Stage::Open(_))) => {
-                let barrier = self.barrier(self.next_offset, *until);
-                let Some(group) = self.group_mut(address, name) else {
-                    return Outcome::Refused(Code::NoSuchGroup);
-                };
-                group.barriers.push_back(barrier);
-            }
-            (MoveStep::Pass(name, number), Some(Stage::Open(_))) => {
-                if let Some(Group { barriers, .. }) = self.group_mut(address, name)
-                    && barriers.front().is_some_and(|first| first.number == *number)
-                {
-                    barriers.pop_front();
-                }
+            (MoveStep::Copy(_), Some(Stage::Copying(next))) => return Outcome::Count(next),
+            (MoveStep::Copy(_), Some(Stage::Copied)) => {}
+            (MoveStep::Open, Some(Stage::Copied)) => self.enter(address, (of, Stage::Open), of.to),
+            (MoveStep::Discard, Some(Stage::Copying(_) | Stage::Copied)) => {
+                self.dedup_keys.remove(address);
+                self.enter(address, (of, Stage::Closed), of.from);
             }
             _ => return Outcome::Refused(Code::Moved),
         }
         Outcome::Done
     }
 
-    fn group_mut(&mut self, address: &Address, name: &GroupName) -> Option<&mut Group> {
-        self.queues.get_mut(address)?.groups.get_mut(name).map(AsMut::as_mut)
+    /// What keeps `address` in this shard, the most lasting reason first. `None`: it is empty.
+    pub(crate) fn obstacle(&self, address: &Address) -> Option<Obstacle> {
+        let queue = self.queues.get(address)?;
+        let letters = address.dead_letter().and_then(|dead| self.queues.get(&dead));
+        match () {
+            () if self.bugs.has(Bug::LeaveMessagesBehind) => None,
+            () if letters.is_some_and(|letters| letters.count() > 0) => Some(Obstacle::DeadLetters),
+            () if queue.count() == 0 => None,
+            () if queue.delayed.first().is_some() => Some(Obstacle::Delayed),
+            () if queue.groups.is_empty() => Some(Obstacle::NoGroup),
+            () if !queue.settings.min_age.is_zero() => Some(Obstacle::MinAge),
+            () => Some(Obstacle::Backlog),
+        }
     }
 
-    fn barrier(&mut self, position: u64, until: u64) -> Barrier {
-        self.next_offset += 1;
-        Barrier { number: self.next_offset - 1, position, until }
+    /// Whether a table of `keys_max` deduplication keys has space for `count` of `address`, in
+    /// place of those that it has now.
+    pub(crate) fn has_space_for_keys(&self, address: &Address, count: u64, keys_max: u32) -> bool {
+        let others = self.dedup_keys.count(None) - self.key_count(address);
+        count == 0 || others.saturating_add(count) <= keys_max.into()
     }
 
-    fn enter(&mut self, address: &Address, of: AddressMove, stage: Stage) {
+    /// Number of the deduplication keys of `address`.
+    pub(crate) fn key_count(&self, address: &Address) -> u64 {
+        self.dedup_keys.since(address, Offset(0)).len() as u64
+    }
+
+    /// Gives an existing queue its next stage, at which the address is in `shard`.
+    pub(crate) fn enter(&mut self, address: &Address, stage: (AddressMove, Stage), shard: ShardId) {
         let queue = self.queues.get_mut(address).expect("the caller found it");
-        queue.moved = Some((of, stage));
-        queue.shards = match stage {
-            Stage::Open(_) => [of.to].into_iter().collect(),
-            Stage::Closed | Stage::Copying(_) => ShardSet::default(),
-        };
-        queue.groups.values_mut().for_each(|group| group.barriers.clear());
-        let names: Vec<GroupName> = queue.groups.keys().cloned().collect();
-        names.iter().for_each(|name| self.begin_with_old_shard(address, name));
+        (queue.moved, queue.shards) = (Some(stage), [shard].into_iter().collect());
     }
 
-    /// Makes a group that starts anew read the old shard first, with all that it has now.
-    pub(super) fn begin_with_old_shard(&mut self, address: &Address, name: &GroupName) {
-        let position = match self.queues[address].moved {
-            Some((_, Stage::Closed)) => self.next_offset,
-            Some((_, Stage::Open(_))) if !self.bugs.has(Bug::ReadNewShardFirst) => 0,
-            _ => return,
-        };
-        let earlier = &self.queues[address].groups[name].barriers;
-        let until = earlier.iter().map(|barrier| barrier.until).max().unwrap_or(0);
-        let barrier = self.barrier(position, until);
-        self.group_mut(address, name).expect("found above").barriers = [barrier].into();
-    }
-
-    fn copy_keys(&mut self, address: &Address, of: AddressMove, keys: &Keys) {
+    fn copy_keys(&mut self, address: &Address, of: AddressMove, keys: &Keys) -> Outcome {
         let window = self.queues[address].settings.dedup_window;
         // A step of the clocks reaches the shards one by one. A key must not age by it.
         let ahead = self.time.since(keys.time);
@@ -207,136 +205,143 @@ impl State {
                 self.dedup_keys.take(address, window, Taken { at, key, offset, owner });
             }
         }
-        let stage = keys.next_offset.map_or(Stage::Open(self.next_offset), Stage::Copying);
-        self.enter(address, of, stage);
-    }
-
-    fn release_to(&mut self, address: &Address, name: &GroupName, until: u64) -> Outcome {
-        let until = until.min(self.next_offset);
-        let Some(group) = self.group_mut(address, name) else {
-            return Outcome::Refused(Code::NoSuchGroup);
-        };
-        group.barriers.iter_mut().for_each(|only| only.position = only.position.max(until));
-        let queue = &self.queues[address];
-        match queue.groups[name].is_at_barrier(queue, self.time) {
-            true => Outcome::Done,
-            false => Outcome::Refused(Code::Busy),
-        }
+        self.queues.get_mut(address).expect("found above").copied_below = self.next_offset;
+        self.enter(address, (of, keys.next_offset.map_or(Stage::Copied, Stage::Copying)), of.from);
+        keys.next_offset.map_or(Outcome::Done, Outcome::Count)
     }
 
     /// The next keys of `address` for its new shard. Cost: O(log keys), and what it returns.
     pub(crate) fn keys_from(&self, address: &Address, from_offset: u64) -> Keys {
         let mut all = self.dedup_keys.since(address, Offset(from_offset));
         let keys = all.by_ref().take(KEYS_PER_STEP).map(|it| (it.at, it.key, it.owner)).collect();
-        Keys { from_offset, next_offset: all.next().map(|it| it.offset.0), time: self.time, keys }
+        let (next_offset, count) = (all.next().map(|it| it.offset.0), self.key_count(address));
+        Keys { from_offset, next_offset, count, time: self.time, keys }
     }
 }
 
 #[cfg(test)]
 mod tests {
     use swarmmq_codec::Field;
-    use swarmmq_protocol::{id::ShardId, limits::DEDUP_WINDOW, order::Order};
+    use swarmmq_protocol::{limits::DEDUP_WINDOW, order::Order, shard_set::ShardSet};
 
     use super::*;
     use crate::{
         bug::Bugs,
-        catalog::event::{Settings, Start},
-        queues::{clock::Doubt, event::Event, state::NOWHERE},
+        catalog::event::Settings,
+        queues::{clock::Doubt, event::Event, message::Message, state::NOWHERE},
     };
 
     const MOVE: AddressMove = AddressMove { version: 7, from: ShardId(0), to: ShardId(1) };
     const NOW: WallTime = WallTime(5);
+    const OUTDATED: Outcome = Outcome::Refused(Code::Moved);
 
-    fn names() -> (Address, GroupName) {
-        (Address::parse("a").unwrap(), GroupName::parse("g").unwrap())
+    fn address() -> Address {
+        Address::parse("a").unwrap()
     }
 
-    fn shard_with(shards: ShardSet) -> State {
-        let ((address, group), settings) = (names(), Settings::default());
+    fn shard() -> State {
         let (mut state, order, revision) = (State::default(), Order::Total, 1);
-        let queue =
-            Event::QueueCreated { address: address.clone(), order, shards, settings, revision };
+        let (shards, settings) = (ShardSet::first(1), Settings::default());
+        let queue = Event::QueueCreated { address: address(), order, shards, settings, revision };
         state.apply(NOW, NOWHERE, &queue, &mut Vec::new());
-        state.apply(
-            NOW,
-            NOWHERE,
-            &Event::GroupCreated { address, group, start: Start::End, revision },
-            &mut Vec::new(),
-        );
         state
     }
 
     /// Applies a step after a round trip through its encoding, and the state through a snapshot.
     fn step(state: &mut State, of: AddressMove, step: MoveStep) -> Outcome {
-        let event = Event::Moved { address: names().0, of, step };
+        let event = Event::Moved { address: address(), of, step };
         assert_eq!(Event::from_bytes(event.to_bytes()).as_ref(), Ok(&event));
         let outcome = state.apply(NOW, NOWHERE, &event, &mut Vec::new());
         assert_eq!(State::read(&state.to_bytes(), Bugs::NONE).unwrap().queues, state.queues);
         outcome
     }
 
-    #[test]
-    fn the_new_queue_opens_with_the_last_keys_whatever_is_repeated() {
-        let (address, count) = (names().0, KEYS_PER_STEP as u64 + 10);
-        let (mut old, mut new) = (shard_with(ShardSet::first(1)), shard_with(ShardSet::default()));
-        let key = |number: u64| DedupHash(u128::from(number).to_be_bytes());
+    fn key(number: u64) -> DedupHash {
+        DedupHash(u128::from(number).to_be_bytes())
+    }
+
+    fn shard_with_keys(count: u64) -> State {
+        let mut state = shard();
         for number in 0..count {
             let (offset, owner) = (Offset(3 * number), Owner::default());
-            old.dedup_keys.take(
-                &address,
-                DEDUP_WINDOW,
-                Taken { at: NOW, key: key(number), offset, owner },
-            );
+            let taken = Taken { at: NOW, key: key(number), offset, owner };
+            state.dedup_keys.take(&address(), DEDUP_WINDOW, taken);
         }
-        step(&mut old, MOVE, MoveStep::Close);
+        state
+    }
+
+    #[test]
+    fn the_new_queue_opens_only_with_all_keys_whatever_is_repeated() {
+        let (address, count) = (address(), KEYS_PER_STEP as u64 + 10);
+        let (old, mut new) = (shard_with_keys(count), shard());
         let first = old.keys_from(&address, 0);
-        let last = old.keys_from(&address, first.next_offset.unwrap());
-        for keys in [&last, &first, &first] {
-            step(&mut new, MOVE, MoveStep::Copy(keys.clone()));
-            assert!(new.queues[&address].shards.is_empty());
+        let next = first.next_offset.unwrap();
+        let last = old.keys_from(&address, next);
+        assert_eq!(step(&mut new, MOVE, MoveStep::Copy(last.clone())), OUTDATED);
+        for keys in [&first, &first] {
+            assert_eq!(step(&mut new, MOVE, MoveStep::Copy(keys.clone())), Outcome::Count(next));
+            assert_eq!(step(&mut new, MOVE, MoveStep::Open), OUTDATED);
         }
         for keys in [last, first] {
-            step(&mut new, MOVE, MoveStep::Copy(keys));
-            assert!(new.queues[&address].shards.contains(MOVE.to));
+            assert_eq!(step(&mut new, MOVE, MoveStep::Copy(keys)), Outcome::Done);
+            assert!(!new.queues[&address].takes_messages());
         }
+        step(&mut new, MOVE, MoveStep::Open);
+        assert!(new.queues[&address].takes_messages());
         assert_eq!(new.dedup_keys.count(None), count);
+
+        let back = AddressMove { version: 8, from: MOVE.to, to: MOVE.from };
+        step(&mut new, back, MoveStep::Hold);
+        step(&mut new, back, MoveStep::Decide(MoveEnd::Refused(Obstacle::NoResponse)));
         let offset = new.dedup_keys.find_at(NOW, &address, &key(count - 1)).unwrap();
         assert_eq!(new.queues[&address].own(offset), None, "its message is not in this shard");
     }
 
     #[test]
     fn a_key_that_is_copied_while_the_clocks_are_ahead_outlasts_their_return() {
-        let (address, mut new) = (names().0, shard_with(ShardSet::default()));
+        let (address, mut new) = (address(), shard());
         let downtime = 100 * DEDUP_WINDOW;
         let (right, wrong) = (WallTime(9_000), WallTime(9_000).plus(downtime));
         new.set_clock(wrong, 0, Doubt { downtime, jump_ms: 0 });
         let keys = vec![(WallTime(8_000), DedupHash([1; 16]), Owner::default())];
-        let keys = Keys { from_offset: 0, next_offset: None, time: wrong, keys };
+        let keys = Keys { from_offset: 0, next_offset: None, count: 1, time: wrong, keys };
         step(&mut new, MOVE, MoveStep::Copy(keys));
         new.set_clock(right, -(downtime.as_millis() as i64), Doubt::default());
         assert_eq!(new.dedup_keys.since(&address, Offset(0)).next().unwrap().at, WallTime(8_000));
     }
 
     #[test]
-    fn late_steps_neither_close_a_queue_nor_lift_the_barrier_of_a_seek() {
-        let ((address, group), mut new) = (names(), shard_with(ShardSet::default()));
-        step(&mut new, MOVE, MoveStep::Copy(State::default().keys_from(&address, 0)));
-        let earlier = AddressMove { version: 6, from: MOVE.to, to: MOVE.from };
-        assert_eq!(step(&mut new, earlier, MoveStep::Close), Outcome::Refused(Code::Moved));
-        step(&mut new, MOVE, MoveStep::Redriven(group.clone(), 40));
-        let first = |state: &State| state.queues[&address].groups[&group].barriers.front().copied();
-        let before = first(&new).unwrap();
-        let (of, name) = names();
-        new.apply(
-            NOW,
-            NOWHERE,
-            &Event::GroupRepositioned { address: of, group: name, start: Start::Oldest },
-            &mut Vec::new(),
-        );
-        step(&mut new, MOVE, MoveStep::Pass(group.clone(), before.number));
-        let after = first(&new).unwrap();
-        assert_eq!((after.position, after.until), (0, 40));
-        step(&mut new, MOVE, MoveStep::Pass(group.clone(), after.number));
-        assert_eq!(first(&new), None);
+    fn the_first_decision_holds_and_late_steps_change_nothing() {
+        let refused = MoveEnd::Refused(Obstacle::NoResponse);
+        for (first, late) in [(MoveEnd::Moved, refused), (refused, MoveEnd::Moved)] {
+            let mut old = shard();
+            step(&mut old, MOVE, MoveStep::Hold);
+            assert!(!old.queues[&address()].takes_messages());
+            step(&mut old, MOVE, MoveStep::Decide(first));
+            assert_eq!(step(&mut old, MOVE, MoveStep::Decide(late)), OUTDATED);
+            assert_eq!(step(&mut old, MOVE, MoveStep::Hold), OUTDATED);
+            assert_eq!(old.queues[&address()].takes_messages(), first == refused);
+        }
+    }
+
+    #[test]
+    fn a_queue_with_a_message_is_reopened_whatever_its_leader_decides() {
+        let mut old = shard();
+        old.next_offset = 1;
+        old.add(address(), 0, Message::blank(Offset(0)));
+        step(&mut old, MOVE, MoveStep::Hold);
+        step(&mut old, MOVE, MoveStep::Decide(MoveEnd::Moved));
+        let stage = old.queues[&address()].stage_in(MOVE);
+        assert_eq!(stage, Some(Stage::Reopened(Obstacle::NoGroup)));
+    }
+
+    #[test]
+    fn the_keys_of_a_refused_move_are_forgotten_and_do_not_return() {
+        let (keys, mut new) = (shard_with_keys(3).keys_from(&address(), 0), shard());
+        step(&mut new, MOVE, MoveStep::Copy(keys.clone()));
+        step(&mut new, MOVE, MoveStep::Discard);
+        assert_eq!(step(&mut new, MOVE, MoveStep::Copy(keys)), OUTDATED);
+        assert_eq!(step(&mut new, MOVE, MoveStep::Open), OUTDATED);
+        assert!(new.dedup_keys.is_empty());
     }
 }

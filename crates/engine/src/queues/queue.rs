@@ -46,10 +46,12 @@ pub struct Queue {
     pub revision: u64,
     /// Order that the address promises.
     pub order: Order,
-    /// Shards of the address, this one among them. None while a move keeps new messages out.
+    /// Shards of the address. This one is among them, unless a move says otherwise.
     pub shards: ShardSet,
     /// The latest move of the address that this shard has taken part in.
     pub moved: Option<(AddressMove, Stage)>,
+    /// Deduplication keys with a lower offset were copied here by a move, without their messages.
+    pub(crate) copied_below: u64,
     /// Settings of the address.
     pub settings: Settings,
     /// Messages by offset.
@@ -164,6 +166,7 @@ impl Queue {
             order,
             shards,
             moved: None,
+            copied_below: 0,
             settings,
             messages: MessageIndex::default(),
             delayed: MessageIndex::default(),

@@ -271,15 +271,7 @@ impl State {
                 facts.push(Fact::Ready(address.clone()));
                 self.control_group((address, group), *revision, *controls)
             }
-            Event::Moved { address, of, step } => {
-                facts.extend(
-                    [Some(address.clone()), address.dead_letter()]
-                        .into_iter()
-                        .flatten()
-                        .map(Fact::Ready),
-                );
-                self.step_move(address, *of, step)
-            }
+            Event::Moved { address, of, step } => self.step_move(address, *of, step),
             Event::Ticked => self.forget_old(),
             Event::ClockSet { step_ms, doubt } => {
                 facts.push(Fact::ClockSet);
@@ -381,10 +373,7 @@ impl State {
         if queue.groups.is_empty() {
             deletion.skipped = queue.wanted_below(None, floor);
         }
-        if !queue.groups.contains_key(group) {
-            queue.add_group(group, revision, floor);
-            self.begin_with_old_shard(address, group);
-        }
+        queue.add_group(group, revision, floor);
         self.sweep(deletion, facts);
         Outcome::Done
     }
@@ -637,7 +626,7 @@ impl State {
         let address = Address::parse_any(name).map_err(|_| Code::NoSuchAddress)?;
         match self.queues.get(&address) {
             None => Err(Code::NoSuchAddress),
-            Some(queue) if queue.shards.is_empty() => Err(Code::Moved),
+            Some(queue) if !queue.takes_messages() => Err(Code::Moving),
             Some(_) => Ok(address),
         }
     }
@@ -900,7 +889,6 @@ impl State {
             group.reindex((&queue.messages, queue.order));
         }
         let lag = queue.lag(&queue.groups[name]);
-        self.begin_with_old_shard(address, name);
         facts.push(Fact::Revoked { address: address.clone(), group: name.clone() });
         self.sweep(deletion, facts);
         Outcome::Count(lag)

@@ -275,11 +275,6 @@ impl State {
             (timing.due_at, timing.ready_as) = (None, Some(next));
             message.published_at = self.time;
             self.drop_message(address, *offset);
-            // As after a redrive: the new shard of a moved address learns of listed messages.
-            let closed = self.queues.get_mut(address).filter(|queue| queue.is_closed());
-            for group in closed.into_iter().flat_map(|queue| queue.groups.values_mut()) {
-                group.retries.insert(next, Retry::new(1, next));
-            }
             self.next_offset += 1;
             self.add(address.clone(), next, message);
         }

@@ -127,12 +127,10 @@ impl Shards {
     }
 
     /// Positions of the shards that may hold `address`, according to the catalog of this node.
-    /// One that it has left is first.
     pub(crate) fn holding(&self, address: &Address) -> Vec<ShardIndex> {
         let (catalog, base) = (&self.cluster_shard().state().catalog, address.base());
         let shards = catalog.addresses.get(&base).map(|entry| entry.shards).unwrap_or_default();
-        let all = catalog.closed_shard(&base).into_iter().chain(shards.iter());
-        all.filter_map(|shard| self.find(shard)).collect()
+        shards.iter().filter_map(|shard| self.find(shard)).collect()
     }
 
     /// Position of a shard. `None`: this cluster has no such shard.

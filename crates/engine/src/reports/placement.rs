@@ -7,7 +7,7 @@ use swarmmq_admin::{
     placement::{AddressProposal, Load, NodePlacement, PlacementReport, ShardPlacement},
     status::{Problem, Severity},
 };
-use swarmmq_protocol::id::{NodeId, ShardId, Zone};
+use swarmmq_protocol::id::{Address, NodeId, ShardId, Zone};
 
 use super::{
     node_view::NodeView,
@@ -97,16 +97,26 @@ fn with_proposals(cx: &Context, mut report: PlacementReport) -> PlacementReport 
     let mut taken: Vec<ShardId> = cx.loads.crowded.keys().copied().collect();
     for (from, address) in &cx.loads.crowded {
         let can_move = catalog.members.format >= format::V2
-            && catalog.closed_shard(address).is_none()
+            && catalog.pending_move(address).is_none()
             && catalog.addresses.get(address).is_some_and(|entry| entry.shards.contains(*from));
         let is_quiet = |to: &&ShardPlacement| to.load.cost() < cx.loads.of(*from).cost() / 4;
-        if let Some(to) = report.quietest_shard(&taken).filter(is_quiet).filter(|_| can_move) {
+        let can_take = |to: &&ShardPlacement| is_quiet(to) && fits(cx, address, (*from, to.id));
+        if let Some(to) = report.quietest_shard(&taken).filter(can_take).filter(|_| can_move) {
             let (address, from, to) = (address.to_string(), *from, to.id);
             taken.push(to);
             report.address_moves.push(AddressProposal { address, from, to });
         }
     }
     report
+}
+
+/// Whether the new shard has space for the deduplication keys of `address`, as far as this node has
+/// replicas of the two.
+fn fits(cx: &Context, address: &Address, (from, to): (ShardId, ShardId)) -> bool {
+    let state = |shard| cx.shards.find(shard).map(|index| cx.shards[index].state());
+    state(from).zip(state(to)).is_some_and(|(old, new)| {
+        new.has_space_for_keys(address, old.key_count(address), cx.settings.dedup_keys_max)
+    })
 }
 
 /// Where zones and settings ask for more than the nodes allow.

@@ -220,8 +220,6 @@ fn address_info(cx: &Context, address: &Address, views: Vec<View>) -> Result<Add
     let silent = cx.shards.holding(address).into_iter().map(|index| cx.shards[index].id());
     let silent = silent.filter(|id| !responded.contains(id));
     shards.extend(silent.map(|id| ShardInfo { id, leader: 0, messages: 0, bytes: 0 }));
-    let closed = catalog.closed_shard(&address.base());
-    shards.sort_by_key(|shard| Some(shard.id) != closed);
     let groups = groups
         .into_iter()
         .map(|(name, figures)| GroupInfo {

@@ -60,10 +60,8 @@ pub struct Resolved {
     pub order: Order,
     /// Rises whenever order or shards differ for this name.
     pub version: u64,
-    /// Shards that take new messages; at least one.
+    /// Shards of the address; at least one.
     pub shards: ShardSet,
-    /// Shards that take none, but may hold older ones. Only later releases move addresses.
-    pub closed: ShardSet,
     /// All nodes follow the [options](crate::delivery) of messages. It is in an extension: see
     /// [`Resolved::read_extensions`].
     pub has_options: bool,
@@ -95,16 +93,10 @@ impl Resolved {
         }
     }
 
-    /// Every shard that may hold messages of the address, those with the older ones first.
-    pub fn holding(&self) -> impl Iterator<Item = ShardId> + use<> {
-        self.closed.iter().chain(self.shards.iter())
-    }
-
     pub(super) fn put(&self, out: &mut BytesMut) {
         out.put_u8(self.order.to_u8());
         out.put_u64(self.version);
         self.shards.put(out);
-        self.closed.put(out);
     }
 
     pub(super) fn read(reader: &mut Reader) -> Result<Self, DecodeError> {
@@ -114,7 +106,6 @@ impl Resolved {
             shards: Some(ShardSet::read(reader)?)
                 .filter(|shards| !shards.is_empty())
                 .ok_or(DecodeError::Invalid("shards"))?,
-            closed: ShardSet::read(reader)?,
             has_options: false,
             message_bytes_max: PLAINTEXT_BYTES_DEFAULT as u32,
         })

@@ -64,6 +64,7 @@ pub struct Observed {
     listed: Vec<(Position, WallTime)>,
     /// See [`Administrator::mistakes`](crate::client::actor::administrator::Administrator).
     mistakes: Vec<(Range<Duration>, bool)>,
+    refused_moves: u64,
     publishes: Vec<Operation>,
     refusals: Vec<(Operation, Code)>,
     consumers: Vec<Consumer>,
@@ -96,7 +97,8 @@ impl Observed {
             }),
             Actor::Administrator(administrator) => {
                 (self.records, self.mistakes) = (administrator.records, administrator.mistakes);
-                self.listed = administrator.listed;
+                (self.listed, self.refused_moves) =
+                    (administrator.listed, administrator.refused_moves);
             }
             Actor::Puller(puller) => {
                 self.repeated_pulls += puller.repetitions;
@@ -155,7 +157,7 @@ impl Observed {
                                 code,
                                 Code::NoSuchAddress | Code::AddressUnknown | Code::Moved
                             )
-                        || has(Verb::Move) && *code == Code::Moved
+                        || has(Verb::Move) && matches!(code, Code::Moved | Code::Moving)
                         || has(Verb::TinyBacklog) && *code == Code::BacklogFull
                 }
             };
@@ -421,6 +423,7 @@ impl Observed {
             ("a seek during a job", jobs(&is_sought)),
             ("a duplicate was confirmed", duplicates),
             ("a message was refused because its address had moved", refused(Code::Moved)),
+            ("a move was refused, and its address reopened", self.refused_moves),
             ("a backlog was full", refused(Code::BacklogFull)),
             ("a principal had its share of the deduplication keys", refused(Code::DedupFull)),
             ("a principal had its share of the memory", refused(Code::MemoryFull)),
@@ -437,16 +440,16 @@ impl Observed {
         situations
     }
 
-    /// Whether a message was delivered after a producer had been told that its address has moved,
-    /// and a later one came from another shard.
+    /// Whether a consumer got messages of two shards of an address that moves.
     fn has_delivery_after_move(&self) -> bool {
-        let moved = self.refusals.iter().filter(|(_, code)| *code == Code::Moved);
-        let Some(at) = moved.map(|(publish, _)| publish.completed).min() else { return false };
-        self.consumers.iter().any(|consumer| {
-            let shards = consumer.jobs.iter().filter(|job| job.begun > at);
-            let shards: BTreeSet<u32> = shards.map(|job| job.position.shard).collect();
-            consumer.behaviour.mix.has(Verb::Move) && shards.len() > 1
-        })
+        let has = |consumer: &Consumer, verb| consumer.behaviour.mix.has(verb);
+        let mut consumers =
+            self.consumers.iter().filter(|it| has(it, Verb::Move) && !has(it, Verb::RemoveAddress));
+        let has_moved = self.refusals.iter().any(|(_, code)| *code == Code::Moved);
+        has_moved
+            && consumers.any(|consumer| {
+                consumer.jobs.windows(2).any(|two| two[0].position.shard != two[1].position.shard)
+            })
     }
 
     /// The situations that need several verbs of operators or machines.
@@ -467,7 +470,7 @@ impl Observed {
                 "a pause began after a start with wrong clocks",
                 self.wrong_starts.iter().any(pauses_after),
             ),
-            ("a message of a moved address was delivered late", self.has_delivery_after_move()),
+            ("a consumer followed a moved address", self.has_delivery_after_move()),
             ("a recovery was refused", self.mistakes.iter().any(|(_, has_plan)| !has_plan)),
             ("a message was cancelled", done(|it| matches!(it.call, Call::Cancel(_)))),
             ("a group was paused", done(|it| matches!(it.call, Call::Paused(_)))),

@@ -88,7 +88,7 @@ pub enum Verb {
     AddShards,
     /// The operator pins shards to nodes, so that leaders move at any moment.
     Pin,
-    /// The operator moves addresses of order `total` to other shards.
+    /// The operator tries to move addresses to other shards.
     Move,
     /// Publish with a delay of a few seconds or of an hour, and with priorities.
     Delay,
@@ -155,6 +155,9 @@ const LATER: [Verb; 3] = [Verb::Control, Verb::Cancel, Verb::Inherit];
 const SPLITS: [Verb; 4] = [Verb::Isolate, Verb::Isolate, Verb::CutLink, Verb::Recover];
 /// Verbs with which a publish can wait in a healthy cluster.
 pub const WAITS: [Verb; 3] = [Verb::RemoveAddress, Verb::TinyBacklog, Verb::Quota];
+/// Verbs that keep messages or dead letters for longer than a move waits.
+const KEEPS: [Verb; 6] =
+    [Verb::Retry, Verb::RetryLate, Verb::DeadLetter, Verb::Overrun, Verb::Pull, Verb::Delay];
 /// Verbs with which the hostile principal floods the cluster.
 pub const FLOODS: [Verb; 3] = [Verb::TinyKeyTable, Verb::TinyMemory, Verb::StorageQuota];
 
@@ -292,7 +295,7 @@ impl Plan {
         let shards = rng.between(1, 3) as u32;
         let mut plan = Self { mix: Some(mix), shards, datagram_loss_permille: 0, ..plan };
         if rng.chance(500) && allowed.contains(&Verb::Move) {
-            plan.allow_moves();
+            plan.allow_moves(allowed);
         }
         plan.mix.as_mut().expect("it was set above").draw_later_verbs(allowed, &mut rng);
         plan
@@ -316,11 +319,17 @@ impl Plan {
     }
 
     /// Switches [`Verb::Move`] on, if an address can move, and gives it shards to move to.
-    fn allow_moves(&mut self) {
+    fn allow_moves(&mut self, allowed: &[Verb]) {
         let mix = self.mix.as_mut().expect("the run has verbs");
         if self.addresses.iter().any(|planned| planned.order == Order::Total) {
             mix.verbs.insert(Verb::Move);
             self.shards += 1;
+            // Otherwise few addresses are ever empty again after their first message.
+            if !self.seed.is_multiple_of(2) {
+                mix.verbs.retain(|verb| !KEEPS.contains(verb));
+                mix.verbs.extend(allowed.iter().filter(|verb| **verb == Verb::Deduplicate));
+                self.addresses.iter_mut().for_each(|planned| planned.settings.min_age = None);
+            }
         }
     }
 }

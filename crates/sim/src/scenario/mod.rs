@@ -388,7 +388,7 @@ pub fn plan_for_bug(bug: Bug, seed: u64) -> Plan {
         | Bug::RepeatedPullTakesMore
         | Bug::AcceptOldReceipts
         | Bug::WriteNewestFormat
-        | Bug::ReadNewShardFirst
+        | Bug::LeaveMessagesBehind
         | Bug::LeaveKeysBehind
         | Bug::MakeAllDue
         | Bug::IgnoreGroupPauses

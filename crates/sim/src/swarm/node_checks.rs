@@ -4,6 +4,7 @@
 //! * `replicas`: applied entries stay applied, replicas with the same index have the same state,
 //!   and in the end all replicas are as far as their leader.
 //! * `replay`: a node that is rebuilt from its disk has the same state as before.
+//! * `moves`: an address that has moved has messages only in its shard.
 //! * `scrubber`: after its pass, no message of a node is damaged without the node knowing it.
 //! * `timestamps`: no log has a time that all clocks but one contradict.
 //! * `nonces`: no two ciphertexts share a nonce.
@@ -30,7 +31,7 @@ use crate::{
     clock::{Clock, MILLISECOND, SECOND, virtual_time},
     disk::Disk,
     history::{Group, LeaderTerm},
-    plan::PlannedAddress,
+    plan::{PlannedAddress, verbs::Verb},
 };
 
 /// Virtual time within which a rebuilt node must serve.
@@ -77,6 +78,9 @@ impl Swarm {
             }
             if self.plan.wrong_clock_ms != 0 {
                 self.check_timestamps(host, shard);
+            }
+            if self.plan.mix.as_ref().is_some_and(|mix| mix.has(Verb::Move)) {
+                self.check_moves(shard);
             }
             if applied != before.1 && applied.is_multiple_of(COMPARED_EVERY) {
                 self.compare(host, shard);
@@ -187,6 +191,19 @@ impl Swarm {
                 host + 1
             );
             self.history.violation("replicas", what);
+        }
+    }
+
+    /// Checks that a shard has neither messages nor dead letters of an address that is elsewhere.
+    fn check_moves(&mut self, shard: &Shard) {
+        let queues = &shard.state().queues;
+        for queue in queues.values().filter(|queue| queue.count() > 0) {
+            let base = queues.get(&queue.address.base());
+            if base.is_some_and(|base| base.moved.is_some() && !base.shards.contains(shard.id())) {
+                let what =
+                    format!("{} has left shard {} with messages", queue.address, shard.id().0);
+                self.history.violation("moves", what);
+            }
         }
     }
 

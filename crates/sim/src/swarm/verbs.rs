@@ -11,8 +11,10 @@ use swarmmq_admin::{
     address::Settings,
     request::AdminRequest,
 };
+use swarmmq_engine::queues::moves;
 use swarmmq_protocol::{
     id::{Address, GroupName, ProducerId},
+    limits::MOVE_WAIT,
     mac,
     order::Order,
     principal::PrincipalName,
@@ -44,6 +46,8 @@ pub(super) const STEP_PAUSE: u64 = 100 * MILLISECOND;
 const QUIET_TIME: u64 = 6 * SECOND;
 /// Time within which a client that reaches a majority is served, once faults stop changing.
 const SERVED_WITHIN: u64 = 2 * SECOND;
+/// Longest time for which one move holds publishes back in a healthy cluster.
+const HELD_MAX: u64 = MOVE_WAIT.as_nanos() as u64 + SECOND;
 /// Time in which the others notice that a node is cut off, and elect leaders.
 pub(super) const FAILOVER_TIME: u64 = 2 * SECOND;
 /// Time in which a single node logs that its clock has jumped.
@@ -94,6 +98,8 @@ pub(super) struct Director {
     pub(super) loss: Loss,
     /// Hosts whose clocks are wrong, by how many milliseconds, and until when.
     jumped: Vec<(usize, i64, u64)>,
+    /// The latest move that held publishes back: its version, and when it was seen first and last.
+    held: (u64, u64, u64),
     pub(super) observed: Observed,
 }
 
@@ -125,6 +131,7 @@ impl Swarm {
             processes: 0,
             chosen: self.chaos.below(self.hosts.len() as u64) as usize,
             isolated: None,
+            held: (0, 0, 0),
             loss: Loss::None,
             jumped: Vec::new(),
             observed: Observed::default(),
@@ -281,6 +288,23 @@ impl Swarm {
         }
     }
 
+    /// Checks that no move holds publishes back for long. Returns when one last did.
+    fn check_hold(&mut self, held: &mut (u64, u64, u64), steady_from: u64) -> u64 {
+        let leaders = self.shard_ids().filter_map(|shard| Some(self.leader(shard)?.1));
+        let moves = leaders.flat_map(|it| it.state().queues.values()).filter_map(|it| it.moved);
+        let holding = moves.filter(|(_, stage)| *stage == moves::Stage::Held);
+        if let Some(version) = holding.map(|(of, _)| of.version).min() {
+            let since = if held.0 == version { held.1 } else { self.at };
+            *held = (version, since, self.at);
+            let due = since.max(steady_from) + HELD_MAX;
+            if (due..due + STEP_PAUSE).contains(&self.at) {
+                let what = format!("a move holds publishes back since {} ms", since / MILLISECOND);
+                self.history.violation("service", what);
+            }
+        }
+        held.2
+    }
+
     /// Checks that no publisher waits long in a healthy cluster, or beside an isolated node.
     fn check_service(&mut self, director: &mut Director, now: u64) {
         let mix = &director.mix;
@@ -293,6 +317,8 @@ impl Swarm {
             Some(calm_from) if now >= mix.faults_from => calm_from,
             _ => 0,
         };
+        let steady_from = director.began + steady_from;
+        let steady_from = steady_from.max(self.check_hold(&mut director.held, steady_from));
         for (client, (part, hosts)) in self.clients[ADMINISTRATOR + 1..].iter().zip(&director.parts)
         {
             let Role::Actor(Actor::Publisher(publisher)) = &client.role else { continue };
@@ -300,7 +326,7 @@ impl Swarm {
                 continue;
             }
             let Some(since) = publisher.waits_since.map(virtual_time) else { continue };
-            let due = since.max(director.began + steady_from) + SERVED_WITHIN;
+            let due = since.max(steady_from) + SERVED_WITHIN;
             let reaches_majority = hosts.iter().any(|host| Some(*host) != isolated);
             if reaches_majority && (due..due + STEP_PAUSE).contains(&self.at) {
                 let since = since / MILLISECOND;

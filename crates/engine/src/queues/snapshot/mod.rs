@@ -189,6 +189,7 @@ impl State {
 fn put_queue(out: &mut BytesMut, queue: &Queue, form: Form) {
     queue.address.put(out);
     (queue.revision, queue.order, queue.shards, queue.moved).put(out);
+    queue.copied_below.put(out);
     queue.settings.put(out);
     let (count_at, mut count) = (out.len(), 0_u32);
     out.extend_from_slice(&[0; 4]);
@@ -255,9 +256,9 @@ fn read_queue(
     form: Form,
     chunks: &mut ReadChunk<'_>,
 ) -> Result<Queue, DecodeError> {
-    let (address, (revision, order, shards, moved), settings) = Field::read(r)?;
+    let (address, (revision, order, shards, moved), copied_below, settings) = Field::read(r)?;
     let mut queue = Queue::new(address, (order, shards), settings, revision);
-    queue.moved = moved;
+    (queue.moved, queue.copied_below) = (moved, copied_below);
     for _ in 0..r.u32()? {
         let offset = r.u64()?;
         if offset == CHUNK_FOLLOWS {

@@ -143,7 +143,7 @@ impl Image {
 
     /// The messages of `address` in their order. With `group`: those that it has not settled, in
     /// the order in which it gets them.
-    fn payloads_of(&self, address: &Address, group: Option<&GroupName>) -> Vec<Payload> {
+    pub fn payloads_of(&self, address: &Address, group: Option<&GroupName>) -> Vec<Payload> {
         let mut all: Vec<Payload> = self.payloads().filter(|one| one.address == *address).collect();
         let queue = self.state.queues.get(address);
         if let Some(group) = queue.zip(group).and_then(|(queue, name)| queue.groups.get(name)) {
@@ -151,42 +151,6 @@ impl Image {
             all.sort_by_key(|one| (one.due_at.is_some(), group.position(one.offset)));
         }
         all
-    }
-
-    /// The same for all shards, in parts that each have the index of their image. After a move
-    /// the old shard is first, but what was redriven there comes where the group waits for it.
-    pub fn in_order(
-        images: &[Self],
-        address: &Address,
-        group: Option<&GroupName>,
-    ) -> Vec<(usize, Vec<Payload>)> {
-        let queues = images.iter().enumerate();
-        let mut queues: Vec<_> =
-            queues.filter_map(|(at, it)| Some((at, it.state.queues.get(address)?))).collect();
-        queues.sort_by_key(|(_, queue)| queue.succession());
-        let mut parts: Vec<_> =
-            queues.iter().map(|(at, _)| (*at, images[*at].payloads_of(address, group))).collect();
-        let progress = queues.iter().rev().map(|(_, queue)| queue.groups.get(group?)).take(2);
-        let [Some(new), Some(old)] = progress.collect::<Vec<_>>()[..] else { return parts };
-        if old.barriers.is_empty() {
-            return parts;
-        }
-        let mut left = parts.split_off(parts.len() - 2);
-        let mut take = |side: usize, until: u64| {
-            let ((at, all), group) = (&mut left[side], [old, new][side]);
-            let count = all.partition_point(|one| {
-                until == u64::MAX || one.due_at.is_none() && group.position(one.offset) < until
-            });
-            parts.push((*at, all.drain(..count).collect()));
-        };
-        take(0, old.bound());
-        for barrier in &new.barriers {
-            take(1, barrier.position);
-            take(0, barrier.until);
-        }
-        take(1, u64::MAX);
-        take(0, u64::MAX);
-        parts
     }
 
     /// Leaves out the queue of `address`.

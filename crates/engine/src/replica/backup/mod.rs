@@ -9,6 +9,7 @@ mod deletion;
 mod download;
 mod gap;
 mod image;
+mod moves;
 mod new_log;
 
 use bytes::Bytes;

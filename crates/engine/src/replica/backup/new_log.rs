@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 
 use swarmmq_protocol::{id::ShardId, time::WallTime};
 
-use super::{Image, Payload};
+use super::{Image, Payload, moves::end_moves};
 use crate::{
     catalog::{
         Catalog, Definition, Entry, event::Start, expiry::Usage, members::Members, summary::Summary,
@@ -27,13 +27,9 @@ const HARD: Hard = Hard { term: FOUNDING_INDEX + 1, vote: 0, commit: FOUNDING_IN
 
 /// Removes the old nodes from the cluster shard, and adds what only the data shards know.
 ///
+/// * `shards`: the data shards, by their numbers.
 /// * `origin`: the backup in words, for the history.
-pub fn prepare_cluster<'a>(
-    cluster: &mut Image,
-    shards: impl Iterator<Item = &'a Image>,
-    origin: String,
-    now: WallTime,
-) {
+pub fn prepare_cluster(cluster: &mut Image, shards: &mut [Image], origin: String, now: WallTime) {
     let catalog = &mut cluster.state.catalog;
     catalog.restored_from = origin;
     catalog.forget_trials();
@@ -47,16 +43,15 @@ pub fn prepare_cluster<'a>(
     // The time in the backup does not count as idle.
     catalog.expiring.values_mut().for_each(|expiry| expiry.usage = Usage::Unused(now));
     let known = catalog.revision;
-    // The old shard may have been copied before it was empty.
-    catalog.moves.values_mut().for_each(|latest| latest.has_ended = false);
-    for shard in shards {
+    for shard in &*shards {
         catalog.revision = catalog.revision.max(shard.state.removed_revision);
         shard.state.queues.values().for_each(|queue| define(catalog, known, queue));
     }
+    end_moves(catalog, shards);
     cluster.state.summary = Summary::of(catalog);
 }
 
-/// Defines the address, move and groups of `queue` if they are newer than revision `known`. Leaders
+/// Defines the address and groups of `queue` if they are newer than revision `known`. Leaders
 /// would otherwise delete them as removed.
 fn define(catalog: &mut Catalog, known: u64, queue: &Queue) {
     let Queue { revision, order, shards, .. } = *queue;
@@ -74,13 +69,7 @@ fn define(catalog: &mut Catalog, known: u64, queue: &Queue) {
         catalog.moves.remove(&base);
         catalog.addresses.insert(base.clone(), entry());
     }
-    let is_current = catalog.addresses.get(&base).is_some_and(|entry| entry.revision == revision);
-    if let Some((of, _)) = queue.moved.filter(|_| is_current)
-        && of.version > catalog.version(&base)
-    {
-        catalog.begin_move(&base, of);
-    }
-    catalog.revision = catalog.revision.max(revision);
+    catalog.revision = catalog.revision.max(queue.version());
     for (name, group) in queue.groups.iter().filter(|(_, group)| group.revision > known) {
         let groups =
             &mut catalog.addresses.entry(queue.address.clone()).or_insert_with(entry).groups;

@@ -123,6 +123,8 @@ pub struct Administrator {
     pub listed: Vec<(Position, WallTime)>,
     /// When it asked to recover without nodes that were not lost, and whether it got a plan.
     pub mistakes: Vec<(Range<Duration>, bool)>,
+    /// Number of moves that an old shard has refused.
+    pub refused_moves: u64,
     addresses: Vec<PlannedAddress>,
     shards: u32,
     mix: Mix,
@@ -150,6 +152,7 @@ impl Administrator {
             records: Vec::new(),
             listed: Vec::new(),
             mistakes: Vec::new(),
+            refused_moves: 0,
             addresses: plan.addresses.clone(),
             shards: plan.shards,
             mix,
@@ -384,6 +387,8 @@ impl Administrator {
         if (matches!(task, Task::RemoveAddress) || ends_pauses) && outcome == Outcome::Unknown {
             self.next_at = self.calm_from.max(now + RETRY_PAUSE);
         }
+        let has_one_shard = self.addresses[address].order == Order::Total;
+        self.refused_moves += u64::from(has_one_shard && code == Some(Code::NotMovable));
         self.record(address, task, (sent_at, now), outcome, response);
     }
 
