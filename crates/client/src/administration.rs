@@ -2,10 +2,10 @@
 //!
 //! The types here are the library's own, so that the wire protocol can change without them.
 
-use std::time::Duration;
+use std::{collections::BTreeMap, time::Duration};
 
 use swarmmq_admin::{
-    address::{Metadata, Settings},
+    address::{self as wire, Metadata, Settings},
     group::{GroupRequest, Lifetime},
     request::AdminRequest,
     response::AdminResponse,
@@ -14,6 +14,9 @@ use swarmmq_admin::{
 use swarmmq_protocol::{frame::StartAt, id::Address, limits::ADDRESS_PAGE_MAX, order::Order};
 
 use crate::{Error, SwarmMq, options::setters, parse_address, parse_group};
+
+/// Longest wait for each response of [`SwarmMq::backlogs`]. An election takes less.
+const RESPONSE_TIME_MAX: Duration = Duration::from_secs(5);
 
 /// Settings of an address. `None` is the default in a new address, and no change in an existing
 /// one. Each field has a method of the same name that sets it.
@@ -146,7 +149,7 @@ pub struct GroupInfo {
 }
 
 impl GroupInfo {
-    fn from_wire(group: swarmmq_admin::address::GroupInfo) -> Self {
+    fn from_wire(group: wire::GroupInfo) -> Self {
         Self {
             name: group.name.to_string(),
             lag_messages: group.lag_messages,
@@ -224,6 +227,18 @@ impl Deletion {
             Some(_) => Err(Error::unexpected()),
         }
     }
+}
+
+/// Waits for a response about `subject`, for at most [`RESPONSE_TIME_MAX`].
+async fn in_time<T>(
+    subject: &str,
+    response: impl Future<Output = Result<T, Error>>,
+) -> Result<T, Error> {
+    tokio::time::timeout(RESPONSE_TIME_MAX, response).await.unwrap_or_else(|_| {
+        let seconds = RESPONSE_TIME_MAX.as_secs();
+        let message = format!("no response about {subject} within {seconds} s");
+        Err(Error::Failed { code: crate::Code::Deadline, message })
+    })
 }
 
 /// Administration. Each method fails with [`Error::Name`] for an invalid name, and otherwise like
@@ -350,13 +365,61 @@ impl SwarmMq {
         }
     }
 
-    /// Settings, size and groups of an address. Cost: one request to the leader of each of its
-    /// shards.
-    pub async fn address_info(&self, address: &str) -> Result<AddressInfo, Error> {
-        let request = AdminRequest::AddressInfo { address: parse_address(address)? };
+    /// What the leaders of all shards of `address` say about it now.
+    async fn whole_info(&self, address: Address) -> Result<wire::AddressInfo, Error> {
+        let request = AdminRequest::AddressInfo { address };
         let Some(AdminResponse::Address(info)) = self.admin(request).await? else {
             return Err(Error::unexpected());
         };
+        match info.shards.iter().find(|shard| shard.leader == 0) {
+            None => Ok(info),
+            Some(silent) => Err(Error::Failed {
+                code: crate::Code::QuorumLost,
+                message: format!("shard {} of {} does not respond", silent.id.0, info.address),
+            }),
+        }
+    }
+
+    /// The state of `group` in each of these addresses and below these wildcards, as far as it
+    /// exists. Use it when no message arrives, to tell an empty queue from a silent shard.
+    ///
+    /// Every shard has responded since the call. Otherwise it fails with code `quorum_lost`, or
+    /// with `deadline` after 5 s without a response. Cost: as [`SwarmMq::address_info`] for each.
+    ///
+    /// ```
+    /// # use swarmmq_client::Message;
+    /// # swarmmq_testing::doctest(async |client| {
+    /// # client.create_group("shop.orders", "billing", None).await?;
+    /// # client.producer(Default::default()).send(Message::new("shop.orders", "apples")).await?;
+    /// let backlogs = client.backlogs(["shop.>"], "billing").await?;
+    /// assert_eq!(backlogs["shop.orders"].lag_messages, 1);
+    /// # Ok(()) });
+    /// ```
+    pub async fn backlogs(
+        &self,
+        addresses: impl IntoIterator<Item: AsRef<str>>,
+        group: &str,
+    ) -> Result<BTreeMap<String, GroupInfo>, Error> {
+        let named = addresses.into_iter().map(|it| parse_address(it.as_ref()));
+        let named: Vec<Address> = named.collect::<Result<_, _>>()?;
+        let mut all = in_time("the cluster", self.matching(&named)).await?;
+        all.extend(named.into_iter().filter(|it| !it.is_wildcard()));
+        let mut backlogs = BTreeMap::new();
+        for address in all {
+            let groups = match in_time(address.as_str(), self.whole_info(address.clone())).await {
+                Err(Error::Failed { code: crate::Code::NoSuchAddress, .. }) => continue,
+                info => info?.groups,
+            };
+            let own = groups.into_iter().find(|it| it.name.as_str() == group);
+            backlogs.extend(own.map(|own| (address.to_string(), GroupInfo::from_wire(own))));
+        }
+        Ok(backlogs)
+    }
+
+    /// Settings, size and groups of an address. Fails with code `quorum_lost` if one of its shards
+    /// does not respond. Cost: one request to the leader of each.
+    pub async fn address_info(&self, address: &str) -> Result<AddressInfo, Error> {
+        let info = self.whole_info(parse_address(address)?).await?;
         Ok(AddressInfo {
             order: info.order,
             options: AddressOptions::from_wire(info.settings),

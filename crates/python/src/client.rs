@@ -157,7 +157,9 @@ impl Client {
     fn subscribe(&self, addresses: Vec<String>, options: &Bound<'_, PyDict>) -> PyResult<Call> {
         let (options, runtime) = (consumer::options(options)?, self.0.runtime);
         self.call(|client| async move {
-            Ok(Consumer::new(runtime, client.subscribe_all(addresses, options).await?))
+            let group = options.group.clone();
+            let joined = client.subscribe_all(&addresses, options).await?;
+            Ok(Consumer::new(runtime, joined, consumer::Source { client, addresses, group }))
         })
     }
 

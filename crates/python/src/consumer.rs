@@ -4,6 +4,7 @@ use std::{
     pin::pin,
     sync::{Arc, Mutex},
     task::{Context, Poll, Wake, Waker},
+    time::Duration,
 };
 
 use pyo3::{prelude::*, types::PyDict};
@@ -26,7 +27,16 @@ pub(crate) struct Consumer(Arc<Owned<Arc<Shared>>>);
 struct Shared {
     /// `None`: it is closed.
     consumer: Mutex<Option<client::Consumer>>,
+    /// `None`: it is closed, and no longer keeps the client open.
+    source: Mutex<Option<Arc<Source>>>,
     changed: Arc<Changed>,
+}
+
+/// What a consumer has subscribed to.
+pub(crate) struct Source {
+    pub(crate) client: client::SwarmMq,
+    pub(crate) addresses: Vec<String>,
+    pub(crate) group: String,
 }
 
 /// Wakes all calls that wait, where the consumer would wake only the last one.
@@ -54,6 +64,24 @@ impl Shared {
         }
     }
 
+    /// `None`: no message has arrived within `wait`, and every shard has responded since.
+    async fn next_within(&self, wait: Duration) -> Result<Option<Received>, Error> {
+        match timeout(wait, self.next()).await {
+            Ok(next) => return next.map(Some),
+            Err(_) if wait.is_zero() => return Ok(None),
+            Err(_) => {}
+        }
+        let source = lock(&self.source).clone().ok_or(Error::Closed)?;
+        let backlogs = source.client.backlogs(&source.addresses, &source.group).await;
+        match self.poll_next() {
+            Poll::Ready(next) => {
+                self.changed.0.notify_waiters();
+                next.unwrap_or(Err(Error::Closed)).map(Some)
+            }
+            Poll::Pending => backlogs.map(|_| None),
+        }
+    }
+
     fn poll_next(&self) -> Poll<Option<Result<Received, Error>>> {
         let waker = Waker::from(Arc::clone(&self.changed));
         match &mut *lock(&self.consumer) {
@@ -64,8 +92,9 @@ impl Shared {
 }
 
 impl Consumer {
-    pub(crate) fn new(runtime: &'static Runtime, consumer: client::Consumer) -> Self {
-        let shared = Shared { consumer: Mutex::new(Some(consumer)), changed: Arc::default() };
+    pub(crate) fn new(runtime: &'static Runtime, consumer: client::Consumer, source: Source) -> Self {
+        let (consumer, source) = (Mutex::new(Some(consumer)), Mutex::new(Some(Arc::new(source))));
+        let shared = Shared { consumer, source, changed: Arc::default() };
         Self(Arc::new(Owned::new(runtime, Arc::new(shared))))
     }
 }
@@ -78,10 +107,10 @@ impl Consumer {
         let wait = optional_duration(wait)?;
         Ok(Call::new(runtime, async move {
             let next = match wait {
-                Some(wait) => timeout(wait, shared.next()).await.ok(),
-                None => Some(shared.next().await),
+                Some(wait) => shared.next_within(wait).await?,
+                None => Some(shared.next().await?),
             };
-            Ok(next.transpose()?.map(|received| Message::received(runtime, received)))
+            Ok(next.map(|received| Message::received(runtime, received)))
         }))
     }
 
@@ -95,6 +124,7 @@ impl Consumer {
     fn close(&self) -> PyResult<Call> {
         let shared = self.0.get()?;
         let consumer = lock(&shared.consumer).take();
+        lock(&shared.source).take();
         shared.changed.0.notify_waiters();
         Ok(Call::unit(self.0.runtime, async {
             if let Some(consumer) = consumer {

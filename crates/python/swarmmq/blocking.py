@@ -384,8 +384,11 @@ class Consumer:
     def receive(self, timeout: Duration | None = None) -> Received | None:
         """Waits for the next message. `None`: `timeout` has passed. Cancelling it loses nothing.
 
-        After `UndecryptableError` the consumer continues with the next message. Any other
-        `FailedError` means that it has ended, for instance because its group was removed.
+        Before it returns `None` for a timeout above 0, every shard of its addresses must respond.
+        Otherwise it fails with code `deadline` or `quorum_lost`: messages may be waiting.
+
+        After those and `UndecryptableError` the consumer continues. Any other `FailedError`
+        means that it has ended, for instance because its group was removed.
         """
         message = block(self._native.receive(timeout))
         if message is None:

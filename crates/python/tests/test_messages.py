@@ -244,3 +244,13 @@ def test_a_wrong_configuration_and_a_closed_client_say_so(client: Client) -> Non
     client.close()
     with pytest.raises(swarmmq.ClosedError):
         producer.send("a", "x")
+
+
+def test_a_timeout_does_not_take_a_dead_node_for_an_empty_queue() -> None:
+    with Cluster() as cluster, swarmmq.connect(cluster.url) as client:
+        consumer = client.subscribe("a")
+        assert consumer.receive(timeout=0.05) is None
+        cluster.kill(1)
+        with pytest.raises(swarmmq.FailedError) as raised:
+            consumer.receive(timeout=0.05)
+        assert raised.value.code == "deadline"

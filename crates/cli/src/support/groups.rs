@@ -15,6 +15,7 @@ use swarmmq_protocol::{
     error::Code,
     frame::StartAt,
     id::{Address, GroupName},
+    time::WallTime,
 };
 
 use super::{
@@ -113,22 +114,24 @@ pub(crate) fn group_table(address: &Address, groups: &[GroupInfo]) {
         if !controls.is_empty() {
             print_line(format!("group {}: {}", group.name, controls.join(", ")));
         }
-        if let Some(Failure { message, hint, .. }) = stall(address, group) {
+        if let Some(Failure { message, hint, .. }) =
+            stall(address.as_str(), group.name.as_str(), group.lag_messages, group.first_missing)
+        {
             print_line(format!("{message}\n  next: {hint}"));
         }
     }
 }
 
 /// Where disk damage holds up the delivery to `group`, if it does.
-fn stall(address: &Address, group: &GroupInfo) -> Option<Failure> {
-    let (name, stored_at) = (&group.name, group.first_missing?);
+fn stall(address: &str, name: &str, lag: u64, first_missing: Option<WallTime>) -> Option<Failure> {
+    let stored_at = first_missing?;
     let after = parse::rfc3339(stored_at.plus(Duration::from_millis(1)));
     Some(Failure::new(
         1,
         Code::Corrupt.text(),
         format!(
             "group {name} of {address} has not settled {}, and cannot get all of them: the first that is damaged on disk was stored at {}",
-            messages(group.lag_messages),
+            messages(lag),
             parse::rfc3339(stored_at)
         ),
         format!(
@@ -222,61 +225,50 @@ pub(crate) async fn missing(client: &SwarmMq, address: &str, group: &str) -> Opt
     }
 }
 
-/// Prints what `remark` says about the groups of each address that `named` stands for.
-async fn note_each(
-    client: &SwarmMq,
-    named: &[Address],
-    mut remark: impl FnMut(&Address, &[GroupInfo]) -> Option<String>,
-) -> Result<(), Error> {
-    let plain = named.iter().filter(|it| !it.is_wildcard()).cloned();
-    for address in BTreeSet::from_iter(plain.chain(client.matching(named).await?)) {
-        match client.admin(AdminRequest::GroupList { address: address.clone() }).await {
-            Ok(Some(AdminResponse::Groups(all))) => {
-                remark(&address, &all).into_iter().for_each(note)
-            }
-            Ok(_) | Err(Error::Failed { code: Code::NoSuchAddress, .. }) => {}
-            Err(error) => return Err(error),
-        }
-    }
-    Ok(())
-}
-
-/// Says where `group` is paused or has messages left, so that nobody takes silence for their end.
-/// Returns the first stall at disk damage instead of saying it.
+/// Says where `group` is held back or has messages left, so that nobody takes silence for their
+/// end. Returns the first stall at disk damage instead of saying it. Fails unless every shard of
+/// the addresses responds.
 pub(crate) async fn note_waiting(
     client: &SwarmMq,
-    named: &[Address],
+    addresses: &[String],
     group: &str,
 ) -> Result<Option<Failure>, Error> {
     let mut first_stall = None;
-    let remark = |address: &Address, all: &[GroupInfo]| {
-        let own = all.iter().find(|it| it.name.as_str() == group)?;
-        match stall(address, own) {
-            Some(further) if first_stall.is_some() => return Some(further.message),
+    for (address, own) in client.backlogs(addresses, group).await? {
+        let waiting = own.lag_messages.saturating_sub(own.leased);
+        let limits = Controls { paused_until: Controls::default().paused_until, ..own.controls };
+        let state = match stall(&address, group, own.lag_messages, own.first_missing) {
+            Some(further) if first_stall.is_some() => {
+                note(further.message);
+                continue;
+            }
             Some(stall) => {
                 first_stall = Some(stall);
-                return None;
+                continue;
             }
-            None => {}
-        }
-        let waiting = own.lag_messages.saturating_sub(own.leased);
-        let (is_paused, text) = (own.controls.is_paused(parse::now()), messages(waiting));
-        let state = if is_paused { "is paused, with" } else { "still has" };
-        (is_paused || waiting > 0)
-            .then(|| format!("group {group} of {address} {state} {text} waiting"))
-    };
-    note_each(client, named, remark).await?;
+            None if own.controls.is_paused(parse::now()) => "is paused, with",
+            None if waiting == 0 => continue,
+            None if limits != Controls::default() => "has a limit, and still",
+            None => "still has",
+        };
+        note(format!("group {group} of {address} {state} {} waiting", messages(waiting)));
+    }
     Ok(first_stall)
 }
 
 /// Says where a new group is the first, and so takes the backlog from all later ones.
 pub(crate) async fn note_backlogs_taken(client: &SwarmMq, named: &[Address]) -> Result<(), Error> {
-    let remark = |address: &Address, all: &[GroupInfo]| {
-        all.is_empty().then(|| format!(
-            "warning: {address} has no other group, so it keeps what this one takes only for its --min-age; --peek takes nothing"
-        ))
-    };
-    note_each(client, named, remark).await
+    let plain = named.iter().filter(|it| !it.is_wildcard()).cloned();
+    for address in BTreeSet::from_iter(plain.chain(client.matching(named).await?)) {
+        match client.admin(AdminRequest::GroupList { address: address.clone() }).await {
+            Ok(Some(AdminResponse::Groups(all))) if all.is_empty() => note(format!(
+                "warning: {address} has no other group, so it keeps what this one takes only for its --min-age; --peek takes nothing"
+            )),
+            Ok(_) | Err(Error::Failed { code: Code::NoSuchAddress, .. }) => {}
+            Err(error) => return Err(error),
+        }
+    }
+    Ok(())
 }
 
 /// Names the groups of the dead-letter queue that may not have read the `selected` dead letters.

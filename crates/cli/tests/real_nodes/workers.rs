@@ -280,6 +280,50 @@ fn a_timeout_without_a_connection_does_not_claim_that_nothing_is_left() {
 }
 
 #[test]
+fn one_silent_shard_of_several_is_not_taken_for_an_empty_one() {
+    let dev = Dev::up_with(5, &["--shards", "8"]);
+    let shards = json(&dev, "placement ls")["shards"].as_array().unwrap().clone();
+    let lost_with = |pair: [u64; 2], shard: &Value| {
+        let replicas = shard["intended"].as_array().unwrap();
+        pair.iter().all(|node| replicas.contains(&(*node).into()))
+    };
+    // Two nodes take the majority of one shard, and leave that of another.
+    let mut pairs = (2..=5).flat_map(|a| (a + 1..=5).map(move |b| [a, b]));
+    let (pair, lost, spared) = pairs
+        .find_map(|pair| {
+            let find = |is_lost| shards.iter().find(|it| lost_with(pair, it) == is_lost);
+            Some((pair, &find(true)?["id"], &find(false)?["id"]))
+        })
+        .expect("the shards have different replicas");
+    for (address, shard) in [("shop.lost", lost), ("shop.spared", spared)] {
+        json(&dev, &format!("group create {address} default"));
+        json(&dev, &format!("address move {address} --to {shard}"));
+    }
+    let server = dev.node_of(1, "client");
+    let recv = |address| ["recv", address, "--idle-timeout", "8s", "--servers", &server];
+    let workers =
+        ["shop.>", "shop.spared"].map(|it| Running(dev.command(&recv(it)).spawn().unwrap()));
+    until("the workers have joined", LONG, || {
+        let joined = |of| json(&dev, &format!("group info {of} default"))["consumers"].clone();
+        joined("shop.lost")[0].is_object() && joined("shop.spared")[1].is_object()
+    });
+    pair.iter().for_each(|node| ok(&dev.run(&["dev", "kill", &node.to_string()])));
+    assert_eq!(workers.map(Running::code), [Some(3), Some(0)]);
+}
+
+#[test]
+fn a_worker_says_how_many_messages_a_limit_holds_back() {
+    let dev = start(&[]);
+    json(&dev, "group set jobs default --rate 1");
+    send(&dev, &vec!["a".to_owned(); 200]);
+    let output = dev.run(&["recv", "jobs", "--idle-timeout", "200ms"]);
+    ok(&output);
+    let left = 200 - String::from_utf8_lossy(&output.stdout).lines().count();
+    let note = format!("has a limit, and still {left} messages waiting");
+    assert!(String::from_utf8_lossy(&output.stderr).contains(&note), "{output:?}");
+}
+
+#[test]
 fn a_timeout_names_a_missing_key_and_a_lockout_during_a_job() {
     let dev = start(&[]);
     json(&dev, "access add shop --allow use:jobs --out shop.keyring");

@@ -300,19 +300,11 @@ async fn receive(
     tally.acks.finish().await;
     // Messages without an acknowledgement return to the group at once, or, without a connection,
     // when their lease expires.
-    let in_time = tokio::time::timeout(CLOSE_TIME_MAX, consumer.close()).await.is_ok();
-    // Closing takes a round trip, so it also exposes a node that has only just fallen silent.
-    let was_heard = in_time && client.connection_state() == at_end;
-    let is_spared = was_heard
-        && matches!(at_end, ConnectionState::Degraded { .. })
-        && is_served(&client, args).await;
-    let mut left = cut_off(at_end, was_heard).filter(|_| !is_spared);
-    if matches!(result, Ok(End::Idle | End::TimeOut)) && left.is_none() {
-        let named = args.parsed_addresses()?;
-        let noting = groups::note_waiting(&client, &named, &args.group);
-        // As at the start, a note is not worth a failure or a wait.
-        left = tokio::time::timeout(GROUPS_TIME_MAX, noting).await.ok().and_then(|it| it.ok()?);
-    }
+    let _is_late = tokio::time::timeout(CLOSE_TIME_MAX, consumer.close()).await.is_err();
+    let left = match result {
+        Ok(End::Idle | End::TimeOut) => check_silence(&client, args, at_end).await,
+        _ => rejection(at_end),
+    };
     let missing_key =
         client.keyring_state().await.ok().and_then(|state| state.missing.first().copied());
     client.close().await;
@@ -325,16 +317,35 @@ async fn receive(
     conclude(args, result?, tally, left.or(missing_key.map(lacks_key)))
 }
 
-/// Whether all shards of the only address answer. The list of its groups needs them.
-async fn is_served(client: &SwarmMq, args: &RecvArgs) -> bool {
-    let Ok(Ok([address])) = args.parsed_addresses().map(<[Address; 1]>::try_from) else {
-        return false;
+/// Finds out why no message has arrived, and says what waits. `None`: every shard of the addresses
+/// has responded since, so the silence was theirs and not that of a fault.
+///
+/// * `at_end`: the state of the connection when the time was over.
+async fn check_silence(
+    client: &SwarmMq,
+    args: &RecvArgs,
+    at_end: ConnectionState,
+) -> Option<Failure> {
+    let why = match at_end {
+        ConnectionState::Connected { .. } | ConnectionState::Degraded { .. } => {
+            match groups::note_waiting(client, &args.addresses, &args.group).await {
+                Ok(stall) => return stall,
+                Err(error) if Failure::from(error.clone()).exit == 4 => return Some(error.into()),
+                Err(error) => Failure::from(error).message,
+            }
+        }
+        ConnectionState::Rejected { error, .. } => return Some(error.into()),
+        _ => "the connection was lost".to_owned(),
     };
-    if address.is_wildcard() {
-        return false;
-    }
-    let groups = client.admin(swarmmq_client::AdminRequest::GroupList { address });
-    matches!(tokio::time::timeout(GROUPS_TIME_MAX, groups).await, Ok(Ok(_)))
+    let message = format!("more messages may be waiting: {}", why.trim_start_matches("refused: "));
+    let hint = "`swarmmq status` shows what to do; then run the command again";
+    rejection(client.connection_state()).or(Some(Failure::new(3, "unreachable", message, hint)))
+}
+
+/// Why the cluster rejects this client, if it does.
+fn rejection(state: ConnectionState) -> Option<Failure> {
+    let ConnectionState::Rejected { error, .. } = state else { return None };
+    Some(error.into())
 }
 
 fn lacks_key(key: KeyId) -> Failure {
@@ -344,22 +355,6 @@ fn lacks_key(key: KeyId) -> Failure {
         format!("messages were left in the group: they need payload key {}", key.0),
         "add it with `swarmmq keys import`; they are delivered again within 10 s",
     )
-}
-
-/// Why messages may have been waiting when `recv` ended. `None`: the connection worked.
-fn cut_off(state: ConnectionState, was_heard: bool) -> Option<Failure> {
-    let why = match state {
-        ConnectionState::Connected { .. } if was_heard => return None,
-        ConnectionState::Rejected { error, .. } => return Some(error.into()),
-        ConnectionState::Degraded { reason, .. } => reason,
-        _ => "the connection was lost".to_owned(),
-    };
-    Some(Failure::new(
-        3,
-        "unreachable",
-        format!("more messages may be waiting: {why}"),
-        "`swarmmq status` shows what to do; then run the command again",
-    ))
 }
 
 /// Derives the exit code or failure from the reason for the end and the outcomes.
