@@ -20,6 +20,7 @@ pub mod histogram;
 pub mod history;
 pub mod join_token;
 pub mod json;
+pub mod loss;
 pub mod message;
 pub mod overrides;
 pub mod overview;

@@ -7,6 +7,7 @@ use std::{collections::BTreeMap, time::Duration};
 use swarmmq_admin::{
     address::{self as wire, Metadata, Settings},
     group::{GroupRequest, Lifetime},
+    loss,
     request::AdminRequest,
     response::AdminResponse,
     status::ClusterState,
@@ -50,12 +51,16 @@ pub struct AddressOptions {
     pub expire_after: Option<Duration>,
     /// Limit for body and headers of one message, in bytes. Default 1 MiB, at most 16 MiB.
     pub message_bytes_max: Option<u64>,
+    /// Allows [`SwarmMq::update_address`] to delete stored messages. Default false. It is no
+    /// setting: the address does not keep it.
+    pub discard: bool,
 }
 
 /// Copies all settings from one of their two types to the other.
 macro_rules! convert {
-    ($from:ident => $to:ident) => {
+    ($from:ident => $to:ident { $($own:tt)* }) => {
         $to {
+            $($own)*
             min_age: $from.min_age,
             attempts_max: $from.attempts_max,
             lease: $from.lease,
@@ -86,14 +91,15 @@ impl AddressOptions {
         backoff_max: into Option<Duration>,
         expire_after: into Option<Duration>,
         message_bytes_max: into Option<u64>,
+        discard: bool,
     }
 
     fn into_wire(self) -> Settings {
-        convert!(self => Settings)
+        convert!(self => Settings {})
     }
 
     fn from_wire(settings: Settings) -> Self {
-        convert!(settings => Self)
+        convert!(settings => Self { discard: false, })
     }
 }
 
@@ -268,6 +274,10 @@ impl SwarmMq {
 
     /// Changes the settings that `options` has. The others stay.
     ///
+    /// A lower `min_age` or `max_age`, or the end of `dead_letters_expired`, can delete stored
+    /// messages. It then fails with [`Error::WouldDiscard`], unless `options` has
+    /// [`discard`](AddressOptions::discard). Counting them needs every shard of the address.
+    ///
     /// ```
     /// # use std::time::Duration;
     /// # use swarmmq_client::{AddressOptions, Order};
@@ -283,7 +293,14 @@ impl SwarmMq {
         address: &str,
         options: AddressOptions,
     ) -> Result<(), Error> {
-        let (address, settings) = (parse_address(address)?, options.into_wire());
+        let (address, discard) = (parse_address(address)?, options.discard);
+        let settings = options.into_wire();
+        if !discard && loss::can_delete(&settings) {
+            let losses = loss::losses(&self.whole_info(address.clone()).await?, &settings);
+            if let Some(messages) = losses.into_iter().map(|(_, count)| count).max() {
+                return Err(Error::WouldDiscard { messages });
+            }
+        }
         self.admin(AdminRequest::AddressSet { address, settings }).await.map(drop)
     }
 

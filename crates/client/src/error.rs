@@ -95,6 +95,13 @@ pub enum Error {
     /// This consumer no longer holds the lease. Nothing was settled; another consumer has or had
     /// the message. Cause: processing took longer than the lease, or the consumer was closed first.
     LeaseLost,
+    /// The change of an address could delete stored messages, and
+    /// [`AddressOptions::discard`](crate::AddressOptions::discard) does not allow that. Nothing
+    /// changed. Cause: the caller.
+    WouldDiscard {
+        /// The most messages that it could delete.
+        messages: u64,
+    },
     /// The client or the handle was closed. Nothing was sent. Cause: the caller.
     Closed,
 }
@@ -136,6 +143,7 @@ impl Error {
             Self::Keyring { .. } => "keyring",
             Self::Open { .. } => "cannot_open",
             Self::LeaseLost => "lease_lost",
+            Self::WouldDiscard { .. } => "would_discard",
             Self::Closed => "closed",
         }
     }
@@ -179,6 +187,10 @@ impl fmt::Display for Error {
                     "the lease ended before this settlement, so the message is delivered again unless it was settled or deleted"
                 )
             }
+            Self::WouldDiscard { messages } => write!(
+                f,
+                "this could delete up to {messages} of the stored messages; nothing was changed; the option `discard` allows it"
+            ),
             Self::Closed => write!(f, "the connection was closed by this program"),
         }
     }
@@ -198,6 +210,7 @@ impl std::error::Error for Error {
             | Self::Failed { .. }
             | Self::Unknown { .. }
             | Self::LeaseLost
+            | Self::WouldDiscard { .. }
             | Self::Closed => None,
         }
     }

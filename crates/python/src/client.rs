@@ -255,8 +255,13 @@ impl Client {
         self.unit(|client| async move { client.create_address(&address, order, options).await })
     }
 
-    fn update_address(&self, address: String, options: &Bound<'_, PyDict>) -> PyResult<Call> {
-        let options = address_options(options)?;
+    fn update_address(
+        &self,
+        address: String,
+        discard: bool,
+        options: &Bound<'_, PyDict>,
+    ) -> PyResult<Call> {
+        let options = address_options(options)?.discard(discard);
         self.unit(|client| async move { client.update_address(&address, options).await })
     }
 

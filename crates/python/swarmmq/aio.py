@@ -176,9 +176,14 @@ class Client:
         """
         await wait(self._native.create_address(address, order, options))
 
-    async def update_address(self, address: str, **options: Unpack[AddressOptions]) -> None:
-        """Changes these settings of an address. The others stay."""
-        await wait(self._native.update_address(address, options))
+    async def update_address(
+        self, address: str, *, discard: bool = False, **options: Unpack[AddressOptions]
+    ) -> None:
+        """Changes these settings of an address. The others stay.
+
+        If that could delete stored messages, it fails with code `would_discard`, unless `discard`.
+        """
+        await wait(self._native.update_address(address, discard, options))
 
     async def create_group(self, address: str, group: str, *, start: Start | None = None) -> None:
         """Creates a group, so that it keeps messages before its first consumer starts.

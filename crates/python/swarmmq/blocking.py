@@ -174,9 +174,14 @@ class Client:
         """
         block(self._native.create_address(address, order, options))
 
-    def update_address(self, address: str, **options: Unpack[AddressOptions]) -> None:
-        """Changes these settings of an address. The others stay."""
-        block(self._native.update_address(address, options))
+    def update_address(
+        self, address: str, *, discard: bool = False, **options: Unpack[AddressOptions]
+    ) -> None:
+        """Changes these settings of an address. The others stay.
+
+        If that could delete stored messages, it fails with code `would_discard`, unless `discard`.
+        """
+        block(self._native.update_address(address, discard, options))
 
     def create_group(self, address: str, group: str, *, start: Start | None = None) -> None:
         """Creates a group, so that it keeps messages before its first consumer starts.

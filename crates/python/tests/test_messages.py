@@ -165,6 +165,10 @@ def test_addresses_and_groups_are_administrated(client: Client) -> None:
     assert (info.order, info.messages, info.groups["billing"].lag_messages) == ("key", 1, 1)
     assert (info.options["attempts_max"], info.options["lease"]) == (3, 5)
     assert info.options.keys() == swarmmq.options.AddressOptions.__optional_keys__
+    with pytest.raises(swarmmq.FailedError, match="up to 1 of") as raised:
+        client.update_address("a", max_age=3600)
+    assert raised.value.code == "would_discard"
+    client.update_address("a", max_age=3600, discard=True)
     assert client.seek_group("a", "billing", "end") == 0
     assert client.purge_address("a", dry_run=True) == len(client.peek("a")) == 1
     assert (client.purge_address("a"), client.peek("a")) == (1, [])
@@ -246,11 +250,13 @@ def test_a_wrong_configuration_and_a_closed_client_say_so(client: Client) -> Non
         producer.send("a", "x")
 
 
-def test_a_timeout_does_not_take_a_dead_node_for_an_empty_queue() -> None:
-    with Cluster() as cluster, swarmmq.connect(cluster.url) as client:
-        consumer = client.subscribe("a")
-        assert consumer.receive(timeout=0.05) is None
-        cluster.kill(1)
-        with pytest.raises(swarmmq.FailedError) as raised:
-            consumer.receive(timeout=0.05)
-        assert raised.value.code == "deadline"
+def test_a_timeout_does_not_take_a_dead_node_for_an_empty_queue(
+    client: Client, swarmmq_cluster: Cluster
+) -> None:
+    consumer = client.subscribe("a")
+    assert consumer.receive(timeout=0.05) is None
+    swarmmq_cluster.kill(1)
+    with pytest.raises(swarmmq.FailedError) as raised:
+        consumer.receive(timeout=0.05)
+    assert raised.value.code == "deadline"
+    swarmmq_cluster.start(1)

@@ -192,7 +192,7 @@ impl Call<'_> {
         let mut options = new.first_options(queue.is_fifo);
         // The retention period would delete what native clients have left there.
         options.max_age.take_if(|_| info.messages > 0);
-        client.update_address(&queue.address, options).await?;
+        client.update_address(&queue.address, options.discard(true)).await?;
         client.puller(&queue.address, GROUP).await?;
         self.tenant.write(queue, new).await
     }
@@ -232,7 +232,8 @@ impl Call<'_> {
         self.tenant.change(&queue.name, change).await?;
         let options = definition::options_of(&changes);
         if options != Default::default() {
-            self.tenant.client.update_address(&queue.address, options).await?;
+            // In SQS, a shorter retention period deletes older messages.
+            self.tenant.client.update_address(&queue.address, options.discard(true)).await?;
         }
         Ok(())
     }

@@ -7,6 +7,7 @@ use serde::Serialize;
 use serde_json::json;
 use swarmmq_admin::{
     address::{AddressInfo, Settings},
+    loss::{self, Cause},
     request::AdminRequest,
     response::AdminResponse,
 };
@@ -107,32 +108,27 @@ pub(crate) enum SortBy {
     Messages,
 }
 
-/// Fails if a lower maximum age would let stored messages expire, unless the user allows that.
-async fn check_max_age(
+/// Fails if `changes` would delete stored messages, unless the user allows that.
+async fn check_losses(
     client: &SwarmMq,
     address: &Address,
-    max_age: Duration,
+    changes: &Settings,
     discard: Discard,
 ) -> Outcomes<()> {
-    let info = whole_info(client, address).await?;
-    let is_lower = info.settings.max_age.is_none_or(|old| old.is_zero() || max_age < old);
-    if max_age.is_zero() || !is_lower || stored(&info) == 0 {
-        return Ok(());
+    let when = |age| format!(", as soon as they are {} old", parse::time_span(age));
+    for (cause, count) in loss::losses(&whole_info(client, address).await?, changes) {
+        let count = messages(count);
+        let action = match cause {
+            Cause::MinAge(age) => {
+                let when = if age.is_zero() { String::new() } else { when(age) };
+                format!("delete up to {count} that {address} keeps for replay{when}")
+            }
+            Cause::MaxAge(age) => format!("let up to {count} of {address} expire{}", when(age)),
+            Cause::NoDeadLetters => format!("delete up to {count} of {address} if they expire"),
+        };
+        discard.allow(action).await?;
     }
-    let (count, age) = (messages(stored(&info)), parse::time_span(max_age));
-    discard
-        .allow(format!("let up to {count} of {address} expire, as soon as they are {age} old"))
-        .await
-}
-
-/// Fails if stored messages would no longer become dead letters, unless the user allows that.
-async fn check_drop(client: &SwarmMq, address: &Address, discard: Discard) -> Outcomes<()> {
-    let info = whole_info(client, address).await?;
-    if info.settings.dead_letters_expired != Some(true) || stored(&info) == 0 {
-        return Ok(());
-    }
-    let count = messages(stored(&info));
-    discard.allow(format!("delete up to {count} of {address} if they expire")).await
+    Ok(())
 }
 
 /// Number of dead letters that are removed together with `address`.
@@ -141,32 +137,6 @@ async fn dead_letter_count(client: &SwarmMq, address: &Address) -> Outcomes<u64>
         Some(queue) if !address.is_dead_letter() => Ok(stored(&whole_info(client, &queue).await?)),
         _ => Ok(0),
     }
-}
-
-/// Fails if a lower minimum age would delete kept messages, at once or earlier than before, unless
-/// the user allows that.
-async fn check_min_age(
-    client: &SwarmMq,
-    address: &Address,
-    min_age: Duration,
-    discard: Discard,
-) -> Outcomes<()> {
-    let info = whole_info(client, address).await?;
-    let behind = info.groups.iter().max_by_key(|group| group.lag_messages);
-    let Some(behind) = behind.filter(|_| Some(min_age) < info.settings.min_age) else {
-        return Ok(());
-    };
-    // Unread messages stay. How those of several groups overlap is not known here.
-    let kept = stored(&info).saturating_sub(behind.lag_messages + info.delayed);
-    if kept == 0 {
-        return Ok(());
-    }
-    let when = match min_age {
-        Duration::ZERO => String::new(),
-        age => format!(", as soon as they are {} old", parse::time_span(age)),
-    };
-    let kept = messages(kept);
-    discard.allow(format!("delete up to {kept} that {address} keeps for replay{when}")).await
 }
 
 /// An existing address keeps its settings. Fails if other ones were requested.
@@ -563,14 +533,8 @@ async fn set(
     (settings, discard): (Settings, Discard),
     as_json: bool,
 ) -> Outcomes<()> {
-    if let Some(min_age) = settings.min_age {
-        check_min_age(client, address, min_age, discard).await?;
-    }
-    if let Some(max_age) = settings.max_age {
-        check_max_age(client, address, max_age, discard).await?;
-    }
-    if settings.dead_letters_expired == Some(false) {
-        check_drop(client, address, discard).await?;
+    if loss::can_delete(&settings) {
+        check_losses(client, address, &settings, discard).await?;
     }
     client.admin(AdminRequest::AddressSet { address: address.clone(), settings }).await?;
     if as_json {

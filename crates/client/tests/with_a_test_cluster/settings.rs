@@ -78,3 +78,25 @@ async fn a_request_that_a_full_address_refuses_is_not_sent_after_its_timeout() {
     cluster.send(Message::new(JOBS, "next")).await;
     assert_eq!(take(&mut consumer).await, "next");
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_change_that_could_delete_messages_needs_the_flag() {
+    let (hour, minute) = (seconds(3600), seconds(60));
+    let options = AddressOptions::default;
+    let first = options().min_age(hour).dead_letters_expired(true);
+    let (_cluster, client) = cluster_with(first, &["settled", "unread", "unread"]).await;
+    take(&mut subscribe(&client).await).await;
+    let before = client.address_info(JOBS).await.unwrap().options;
+    for (change, messages) in [
+        (options().min_age(minute), 1),
+        (options().max_age(2 * hour), 3),
+        (options().dead_letters_expired(false), 3),
+    ] {
+        let refused = client.update_address(JOBS, change).await;
+        assert_eq!(refused, Err(Error::WouldDiscard { messages }));
+        assert_eq!(client.address_info(JOBS).await.unwrap().options, before);
+    }
+    client.update_address(JOBS, options().min_age(2 * hour)).await.unwrap();
+    client.update_address(JOBS, options().min_age(seconds(0)).discard(true)).await.unwrap();
+    assert_eq!(client.address_info(JOBS).await.unwrap().messages, 2);
+}
