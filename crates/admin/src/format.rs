@@ -10,15 +10,14 @@
 
 use swarmmq_codec::record;
 
-/// The format after that of release 0.1. It has zones, leaders that the catalog assigns, and
-/// delays, expiry, priorities and fair turns for messages.
-pub const V2: u8 = 2;
+/// The first format that a release reads. Formats 1 and 2 were those of release 0.1.0.
+pub const FIRST: u8 = 3;
 
 record! {
     /// The formats that a build reads.
     #[derive(Clone, Copy, Debug, PartialEq, Eq)]
     pub struct Formats {
-        /// Format of the release before.
+        /// Format of the release before, if there is one.
         pub oldest: u8,
         /// Newest format, which the build writes as soon as the cluster has it.
         pub newest: u8,
@@ -28,7 +27,7 @@ record! {
 
 impl Formats {
     /// Formats of this build.
-    pub const THIS_BUILD: Self = Self { oldest: 1, newest: 2 };
+    pub const THIS_BUILD: Self = Self { oldest: FIRST, newest: FIRST };
 
     /// Whether the build can be a member of a cluster that writes `format`.
     pub fn include(self, format: u8) -> bool {

@@ -64,17 +64,6 @@ view! {
 }
 
 view! {
-    /// The result of a search for an id.
-    #[derive(Clone, Debug, Default, PartialEq, Eq)]
-    pub struct MessageSearch {
-        /// `None`: the shard does not store it, or the client may not see it.
-        pub found: Option<StoredMessage>,
-        /// The shard has messages from before data format 2, which cannot be found by their ids.
-        pub is_incomplete: bool,
-    }
-}
-
-view! {
     /// Names a stored message, as [`StoredMessage`] has described it.
     #[derive(Clone, Debug, PartialEq, Eq)]
     pub struct MessageRef {

@@ -32,8 +32,6 @@ variants! {
             /// Initial settings.
             settings: Settings,
         } = 1,
-        /// Lists all addresses with their orders.
-        AddressList = 2,
         /// Like [`AdminRequest::AddressCreate`] with default settings, but with only one shard for
         /// any order. So its deduplication keys hold across message keys.
         AddressCreateInOneShard {
@@ -72,7 +70,7 @@ variants! {
             address: Address,
             /// Settings to change; the others stay.
             settings: Settings,
-        } = 74,
+        } = 4,
         /// Removes an address with its messages, groups and dead letters.
         AddressRemove {
             /// Address to remove.

@@ -14,7 +14,7 @@ use crate::{
     export::ExportPart,
     group::{Backlog, GroupConsumers},
     history::Page,
-    message::MessageSearch,
+    message::StoredMessage,
     overrides::OverrideList,
     overview::Overview,
     placement::PlacementReport,
@@ -28,8 +28,8 @@ variants! {
     /// Response to an [`AdminRequest`]. Errors come as a general `Response` instead.
     #[derive(Clone, Debug, PartialEq, Eq)]
     pub enum AdminResponse {
-        /// Response to `AddressList`.
-        Addresses(Vec<(Address, Order)>) = 2,
+        /// Response to `AddressMatch`.
+        Addresses(Vec<(Address, Order)>) = 79,
         /// Response to `AddressInfo`.
         Address(AddressInfo) = 3,
         /// Response to `GroupList`.
@@ -87,8 +87,9 @@ variants! {
         Placement(Box<PlacementReport>) = 66,
         /// Response to [`AdminRequest::SettingsReport`].
         SettingsReport(Box<SettingsReport>) = 69,
-        /// Response to [`AdminRequest::MessageFind`].
-        Message(Box<MessageSearch>) = 76,
+        /// Response to [`AdminRequest::MessageFind`]. `None`: the shard does not store it, or the
+        /// client may not see it.
+        Message(Option<Box<StoredMessage>>) = 76,
         /// Response to [`AdminRequest::MetadataGet`].
         Metadata(Metadata) = 80,
     }

@@ -20,7 +20,7 @@ view! {
 }
 
 impl Damping {
-    /// What nodes use unless it is set, and what release 0.1 always used.
+    /// What nodes use unless it is set.
     pub const DEFAULT: Self = Self { gain_us: 1_000, gain_percent: 20, samples: 3 };
 
     /// Highest cost at which another path justifies a change from one that costs `current_us`.

@@ -352,16 +352,8 @@ impl SwarmMq {
     /// All addresses with their orders, by name. A long list comes in pages, so it may or may not
     /// have an address that is created or removed meanwhile.
     pub async fn list_addresses(&self) -> Result<Vec<(Address, Order)>, Error> {
-        // Nodes of release 0.1 have no pages.
-        match self.admin(AdminRequest::AddressList).await {
-            Ok(Some(AdminResponse::Addresses(all))) => Ok(all),
-            Ok(_) => Err(Error::unexpected()),
-            Err(Error::Failed { code: crate::Code::Limit, .. }) => {
-                let all = self.list_below(&parse_address(">")?).await?;
-                Ok(all.into_iter().filter(|(address, _)| !address.is_wildcard()).collect())
-            }
-            Err(error) => Err(error),
-        }
+        let all = self.list_below(&parse_address(">")?).await?;
+        Ok(all.into_iter().filter(|(address, _)| !address.is_wildcard()).collect())
     }
 
     /// The addresses, dead-letter queues and wildcards below `wildcard`, by name. Cost: one request

@@ -700,9 +700,7 @@ impl SwarmMq {
     /// each shard has stored them.
     pub async fn peek_delayed(&self, address: &str, messages_max: usize) -> Result<Peeking, Error> {
         let peeking = self.peek_pages(address, None, messages_max).await?;
-        // Nodes of release 0.1 have none, and would return the others.
-        let left = if self.lookup(&peeking.address).await?.has_options { messages_max } else { 0 };
-        Ok(Peeking { is_delayed: true, left, ..peeking })
+        Ok(Peeking { is_delayed: true, ..peeking })
     }
 }
 

@@ -71,15 +71,9 @@ impl SwarmMq {
 
     /// Says where a message is for each group. `None`: it is not stored, or no rule lets this
     /// client see it. Cost: for an old id, a walk over the messages of its shard.
-    ///
-    /// Fails with code `version` if the message may be among those from before data format 2.
     pub async fn find_message(&self, id: MessageId) -> Result<Option<StoredMessage>, Error> {
         match self.admin(AdminRequest::MessageFind(id)).await? {
-            Some(AdminResponse::Message(search)) if search.is_incomplete => Err(Error::Failed {
-                code: Code::Version,
-                message: "the id was not found, but its shard has messages from before `upgrade finalize` that cannot be searched".into(),
-            }),
-            Some(AdminResponse::Message(search)) => Ok(search.found),
+            Some(AdminResponse::Message(found)) => Ok(found.map(|message| *message)),
             _ => Err(Error::unexpected()),
         }
     }

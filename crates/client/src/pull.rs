@@ -30,7 +30,7 @@ pub struct Leased {
     pub attempt: u32,
     /// The message was delivered to the group before.
     pub redelivered: bool,
-    /// When its attempt 1 began, by the clock of the cluster. `None` in data format 1.
+    /// When its attempt 1 began, by the clock of the cluster. `None`: unknown.
     pub first_leased_at: Option<WallTime>,
     /// Time that the lease had left when the cluster responded.
     pub lease: Duration,
@@ -87,7 +87,7 @@ impl Puller {
     ///
     /// The order is then yours to keep: work on them one after the other, and if you return one,
     /// return those behind it too, the last first. For a returned message comes again as soon as it
-    /// is the oldest of its key. No effect with other orders, or in data format 1.
+    /// is the oldest of its key. No effect with other orders.
     #[must_use]
     pub fn with_key_batches(self) -> Self {
         Self { batches_keys: true, ..self }

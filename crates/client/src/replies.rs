@@ -246,10 +246,8 @@ impl SwarmMq {
     }
 
     async fn open_requester(&self, service: &Address) -> Result<Requester, Error> {
-        if !self.lookup(service).await?.has_options {
-            let message = "requests begin with `swarmmq upgrade finalize`".into();
-            return Err(Error::Failed { code: Code::Version, message });
-        }
+        // Fails unless the address exists.
+        self.lookup(service).await?;
         let id = format!("{:016x}", u64::from_be_bytes(crate::random()));
         let parts = ReplyParts {
             requester: &self.requesters.principal,

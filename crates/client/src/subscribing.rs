@@ -70,8 +70,6 @@ impl SwarmMq {
         }
         let group = parse_group(&options.group)?;
         let wildcards: Vec<Address> = named.iter().filter(|it| it.is_wildcard()).cloned().collect();
-        // Nodes of release 0.1 refuse this request by name, and could not read the others.
-        self.matching(&wildcards).await?;
         for wildcard in &wildcards {
             self.ensure_group(wildcard, &group, None, &options).await?;
         }

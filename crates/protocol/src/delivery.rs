@@ -1,7 +1,7 @@
 //! When a message is delivered: its delay, its time to live and its priority.
 //!
 //! These are options in the clear header of a [sealed message](crate::envelope), so nodes can read
-//! them and cannot change them. Nodes follow them from data format 2 on.
+//! them and cannot change them.
 
 use std::time::Duration;
 
@@ -156,8 +156,7 @@ impl DeliveryOptions {
         }
     }
 
-    /// Reads options whose lengths were checked. What this version does not understand is ignored,
-    /// as nodes of release 0.1 ignore all of it.
+    /// Reads options whose lengths were checked. What this version does not understand is ignored.
     pub(crate) fn read(mut bytes: &[u8]) -> Self {
         let mut options = Self::default();
         while let [kind, length, rest @ ..] = bytes {

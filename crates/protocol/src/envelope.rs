@@ -25,10 +25,7 @@ use crate::{
         DedupHash, KeyHash, KeyId, KeyRenewal, MessageId, ProducerEpoch, ProducerId, Salt,
         Sequence, ShardId,
     },
-    limits::{
-        CIPHERTEXT_BYTES_MAX, HEADER_BYTES_MAX, MAC_BYTES, PLAINTEXT_BYTES_DEFAULT, TAG_BYTES,
-        ciphertext_bytes_max,
-    },
+    limits::{CIPHERTEXT_BYTES_MAX, HEADER_BYTES_MAX, MAC_BYTES, TAG_BYTES},
     mac::MacKey,
     time::WallTime,
 };
@@ -187,12 +184,6 @@ impl<'a> HeaderView<'a> {
     /// Length of the ciphertext with its tag, in bytes.
     pub fn ciphertext_bytes(&self) -> usize {
         u32::from_be_bytes(self.fixed(8)) as usize
-    }
-
-    /// Whether nodes of release 0.1 would misread the message.
-    pub fn needs_second_format(&self) -> bool {
-        !self.options().is_default()
-            || self.ciphertext_bytes() > ciphertext_bytes_max(PLAINTEXT_BYTES_DEFAULT)
     }
 
     /// Shard that stores the message.

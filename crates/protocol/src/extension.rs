@@ -17,7 +17,7 @@ use crate::codec::DecodeError;
 /// Extensions from this kind on change the meaning of what carries them.
 pub const REQUIRED: u8 = 128;
 
-/// What one end of a connection understands beyond the first release, one bit each. Unknown bits
+/// What one end of a connection understands beyond its protocol version, one bit each. Unknown bits
 /// are ignored.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Features(pub u64);
@@ -25,12 +25,6 @@ pub struct Features(pub u64);
 impl Features {
     /// What both ends of every connection of this build announce.
     pub const THIS_BUILD: Self = Self(0);
-    /// The node takes [`Latencies`](crate::frame::Latencies) from its clients.
-    pub const LATENCIES: Self = Self(1);
-    /// The node knows [`Pull::batches_keys`](crate::frame::Pull::batches_keys).
-    pub const KEY_BATCHES: Self = Self(2);
-    /// What a node of this build announces to its clients.
-    pub const OF_NODE: Self = Self(Self::LATENCIES.0 | Self::KEY_BATCHES.0);
 
     /// Whether these include all of `wanted`.
     pub fn has(self, wanted: Self) -> bool {

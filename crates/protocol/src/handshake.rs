@@ -331,13 +331,6 @@ pub struct ServerHandshake {
 }
 
 impl ServerHandshake {
-    /// Also announces `features`, which the caller implements.
-    #[must_use]
-    pub fn announcing(mut self, features: Features) -> Self {
-        self.hello.features.0 |= features.0;
-        self
-    }
-
     /// Waits for a client's hello. `nonce`: new random bytes.
     pub fn new(cluster: ClusterId, node: NodeId, nonce: [u8; 32]) -> Self {
         Self {

@@ -386,11 +386,6 @@ impl GroupName {
         Ok(Self(text.into()))
     }
 
-    /// Whether it has several segments, which needs data format 2.
-    pub fn has_dots(&self) -> bool {
-        self.0.contains('.')
-    }
-
     /// The name as text.
     pub fn as_str(&self) -> &str {
         &self.0

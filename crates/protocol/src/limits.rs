@@ -8,7 +8,7 @@ pub const ADDRESS_BYTES_MAX: usize = 255;
 /// Longest segment of an address and longest group name, in bytes.
 pub const SEGMENT_BYTES_MAX: usize = 64;
 /// Body plus encrypted headers of one message, in bytes, before encryption: the limit of a new
-/// address, and of all in data format 1.
+/// address.
 pub const PLAINTEXT_BYTES_DEFAULT: usize = 1 << 20;
 /// The highest such limit that an address can have.
 pub const PLAINTEXT_BYTES_MAX: usize = 16 << 20;
@@ -63,8 +63,6 @@ pub const UNAUTHENTICATED_TIME_MAX: Duration = Duration::from_secs(2);
 pub const BATCH_MESSAGES_MAX: usize = 4096;
 /// Addresses in a cluster.
 pub const ADDRESSES_MAX: usize = 100_000;
-/// The same in data format 1, and in a list without pages.
-pub const ADDRESSES_MAX_V1: usize = 10_000;
 /// Addresses in one page of a list. A shorter page is the last.
 pub const ADDRESS_PAGE_MAX: usize = 4096;
 /// Groups of one address.

@@ -84,7 +84,6 @@ def admin():
     progress = (group, 5, 3, none, some(7, "no stock"))
     questions = [
         ("AddressCreate", 1, address, 1, settings),
-        ("AddressList", 2),
         ("AddressInfo", 3, address),
         ("AddressSet", 4, address, none, none, some(5_000), (none,) * 9),
         ("AddressRemove", 5, address, 1),
@@ -143,7 +142,7 @@ def admin():
         ("AddressCreateInOneShard", 82, address, 1),
     ]
     answers = [
-        ("Addresses", 2, [("a", 0), (address, 2)]),
+        ("Addresses", 79, [("a", 0), (address, 2)]),
         ("Address", 3, address, 1, settings, [(3, 1, 10, 10_240)], groups, 4),
         ("Count", 5, 12, some(3)),
         ("Groups", 7, groups),
@@ -166,7 +165,7 @@ def admin():
         ("BackupKey", 65, bytes(range(32))),
         ("Placement", 66, 3, [], [], [], [], ""),
         ("SettingsReport", 69, 3, [], [], 0, none),
-        ("Message", 76, some(address, 5, none, 300, TIME_MS, 0, none, some(TIME_MS), [progress]), 0),
+        ("Message", 76, some(address, 5, none, 300, TIME_MS, 0, none, some(TIME_MS), [progress])),
         ("Metadata", 80, 3, "content"),
     ]
 

@@ -33,7 +33,7 @@ use swarmmq_protocol::{
     },
     limits::FRAME_BYTES_MAX,
     order::Order,
-    policy::{Cohort, Policy, Routing},
+    policy::Policy,
     principal::Source,
     time::WallTime,
 };
@@ -112,7 +112,6 @@ fn examples() -> Vec<(u64, Frame)> {
             order: Order::Key,
             version: 9,
             shards: [ShardId(3), ShardId(17)].into_iter().collect(),
-            has_options: false,
             message_bytes_max: 1 << 20,
         }),
         Frame::OpenSession(OpenSession {
@@ -264,10 +263,7 @@ fn examples() -> Vec<(u64, Frame)> {
             zones: Vec::new(),
             nodes: vec![(NodeId(1), "10.0.0.1:7420".into()), (NodeId(3), "10.0.0.3:7420".into())],
             shards: vec![Some(NodeId(3)), None, Some(NodeId(1)), Some(NodeId(2))],
-            routing: Routing {
-                policy: Policy::LeastCost,
-                cohort: Some(Cohort { policy: Policy::P2cEwma, permille: 100 }),
-            },
+            policy: Policy::LeastCost,
             ips: vec![(NodeId(3), [10, 0, 0, 33].into())],
         }),
         Frame::Begun(Begun {
@@ -360,7 +356,6 @@ fn other_admin() -> Vec<Frame> {
             order: Order::None,
             settings: settings.clone(),
         },
-        AdminRequest::AddressList,
         AdminRequest::AddressInfo { address: address() },
         AdminRequest::AddressSet { address: address(), settings },
         AdminRequest::AddressRemove { address: address(), dry_run: true },
@@ -439,7 +434,7 @@ fn other_admin() -> Vec<Frame> {
             NodeRoutes { from: NodeId(1), routes: Some(vec![route()]) },
             NodeRoutes { from: NodeId(4), routes: None },
         ]),
-        AdminResponse::Settings(vec![("routing.cohort".into(), "none".into())]),
+        AdminResponse::Settings(vec![("routing.avoid".into(), "none".into())]),
         AdminResponse::DeadLetters(DeadLetterPage {
             letters: vec![dead_letter()],
             next_offset: None,

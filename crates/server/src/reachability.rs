@@ -156,7 +156,7 @@ mod tests {
             gossip: String::new(),
             version: String::new(),
             formats: swarmmq_admin::format::Formats::THIS_BUILD,
-            format: 1,
+            format: swarmmq_admin::format::FIRST,
             planned: 0,
             generations: Vec::new(),
             key: PeerHello::NO_KEY,

@@ -5,7 +5,6 @@ use std::time::Duration;
 
 use bytes::BytesMut;
 use swarmmq_protocol::{
-    extension::Features,
     frame::{self, Latencies},
     time::Instant,
 };
@@ -17,14 +16,14 @@ const REPORT_PAUSE: Duration = Duration::from_secs(1);
 /// When the next report is due. It needs no timer: a client that publishes is awake anyway.
 #[derive(Debug, Default)]
 pub struct LatencyReports {
-    /// `None`: the gateway takes no reports.
+    /// `None`: there is no gateway yet.
     next: Option<Instant>,
 }
 
 impl LatencyReports {
-    /// The reports for a new gateway, which has announced `features`.
-    pub fn new(now: Instant, features: Features) -> Self {
-        Self { next: features.has(Features::LATENCIES).then(|| now + REPORT_PAUSE) }
+    /// The reports for a new gateway.
+    pub fn new(now: Instant) -> Self {
+        Self { next: Some(now + REPORT_PAUSE) }
     }
 
     /// Appends a report for the gateway if one is due, and if `sessions` have stored anything.

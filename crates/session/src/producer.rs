@@ -32,7 +32,7 @@ use swarmmq_protocol::{
     },
     id::{MessageId, NodeId, Offset, ProducerEpoch, ProducerId, Salt, Sequence, ShardId},
     limits::{BATCH_MESSAGES_MAX, PUBLISH_BYTES_MAX},
-    policy::{Policy, Routing},
+    policy::Policy,
     shard_set::ShardSet,
     time::{Instant, WallTime},
 };
@@ -256,8 +256,8 @@ impl Producer {
 
     /// Sets the cluster's policy for choosing shards. A policy in the configuration takes
     /// precedence.
-    pub fn set_routing(&mut self, routing: &Routing) {
-        let policy = self.config.policy.unwrap_or_else(|| routing.of_flow(self.config.producer));
+    pub fn set_policy(&mut self, policy: Policy) {
+        let policy = self.config.policy.unwrap_or(policy);
         self.shard_selector.set_policy(policy);
         if !policy.is_adaptive() {
             self.connections.prefer_direct();

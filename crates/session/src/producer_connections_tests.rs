@@ -101,7 +101,7 @@ fn the_gateway_is_used_if_it_is_faster_unless_the_policy_is_static() {
     let connections = connections_used(&mut rig, 40);
     assert_eq!(connections[..10], [ONE; 10]);
     assert_eq!(connections[20..], [Via::Gateway; 20]);
-    rig.session.set_routing(&Routing { policy: Policy::StaticHash, ..Routing::default() });
+    rig.session.set_policy(Policy::StaticHash);
     assert_eq!(connections_used(&mut rig, 40), [ONE; 40]);
 }
 
@@ -210,7 +210,7 @@ fn free_messages_avoid_a_slow_shard_and_try_its_next_leader() {
         chosen.iter().all(|shard| *shard == other),
         "A has let a message wait for 51 ms: {chosen:?}"
     );
-    rig.session.set_routing(&Routing { policy: Policy::RoundRobin, cohort: None });
+    rig.session.set_policy(Policy::RoundRobin);
     let chosen: Vec<ShardId> = (0..64).map(|_| rig.session.choose_shard(rig.now, &both)).collect();
     assert_eq!(
         chosen.iter().filter(|shard| **shard == A).count(),

@@ -59,9 +59,6 @@ pub(super) fn settings() -> Vec<Vec<u8>> {
     let texts = [
         "routing.policy=least-cost",
         "routing.policy=p2c-ewma",
-        "routing.cohort=none",
-        "routing.cohort=static-hash:20",
-        "routing.cohort=round-robin:1000",
         "routing.avoid=3,1-2",
         "history.max_bytes=1GiB",
     ];

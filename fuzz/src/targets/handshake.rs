@@ -105,7 +105,7 @@ fn hello(node: u16) -> PeerHello {
         version: "0.1.0".into(),
         key: PeerHello::NO_KEY,
         formats: swarmmq_admin::format::Formats::THIS_BUILD,
-        format: 1,
+        format: swarmmq_admin::format::FIRST,
         planned: 0,
         generations: Vec::new(),
         zone: None,

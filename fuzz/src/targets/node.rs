@@ -205,7 +205,7 @@ fn hello(byte: u8) -> PeerHello {
         version: "fuzzed".into(),
         key: PeerHello::NO_KEY,
         formats: swarmmq_admin::format::Formats::THIS_BUILD,
-        format: 1,
+        format: swarmmq_admin::format::FIRST,
         planned: 0,
         generations: Vec::new(),
         zone: None,

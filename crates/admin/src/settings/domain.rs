@@ -4,7 +4,7 @@ use std::{fmt::Display, str::FromStr, time::Duration};
 
 use swarmmq_protocol::{
     id::{Address, Zone},
-    policy::{Cohort, Policy},
+    policy::Policy,
     size::parse_size,
     time::{format_duration, parse_duration},
 };
@@ -154,19 +154,6 @@ pub(super) const POLICIES: Custom<Policy> = Custom {
     parse: Policy::parse,
     text: Policy::to_string,
     allowed: "static-hash, round-robin, least-cost or p2c-ewma",
-};
-
-pub(super) const COHORTS: Custom<Option<Cohort>> = Custom {
-    parse: |text| {
-        if text == "none" {
-            return Some(None);
-        }
-        let (policy, permille) = text.split_once(':')?;
-        let permille = Number(0, 1000).parse(permille)?;
-        Some(Some(Cohort { policy: Policy::parse(policy)?, permille }))
-    },
-    text: |cohort| cohort.map_or("none".to_owned(), |it| format!("{}:{}", it.policy, it.permille)),
-    allowed: "none, or POLICY:PERMILLE such as p2c-ewma:100, at most 1000",
 };
 
 pub(super) const AVOIDED: Custom<Avoided> = Custom {

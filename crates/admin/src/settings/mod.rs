@@ -12,13 +12,12 @@ use std::time::Duration;
 use swarmmq_protocol::{
     id::{Address, Zone},
     limits::{DEDUP_KEYS_PER_SHARD_MAX, LEASE_MIN, LEASE_TOTAL_LIMIT, LEASE_TOTAL_MAX, SHARDS_MAX},
-    policy::{Cohort, Policy, Routing},
+    policy::Policy,
     time::format_duration,
 };
 
 use self::domain::{
-    ADDRESSES, AVOIDED, COHORTS, Domain, Flag, Mebibytes, Number, OrNever, POLICIES, REPLICAS,
-    Time, ZONES,
+    ADDRESSES, AVOIDED, Domain, Flag, Mebibytes, Number, OrNever, POLICIES, REPLICAS, Time, ZONES,
 };
 use crate::{format::Formats, overrides::Avoided, route::Damping};
 
@@ -128,11 +127,6 @@ impl ClusterSettings {
             history_bytes: bytes_max, history_age: age_max, trace_sample, trace_slow, ..
         } = *self;
         HistorySettings { bytes_max, age_max, trace_sample, trace_slow }
-    }
-
-    /// The policies that clients are told.
-    pub fn routing(&self) -> Routing {
-        Routing { policy: self.policy, cohort: self.cohort }
     }
 
     /// When a node takes a cheaper path.
@@ -370,8 +364,6 @@ settings! {
         "Time for which a shard stays where measurements have moved it";
     "routing.avoid" => Avoid, avoided: Avoided = Avoided::default(), AVOIDED, OVERRIDE,
         "Nodes and links that are used only where nothing else works";
-    "routing.cohort" => Cohort, cohort: Option<Cohort> = None, COHORTS, Revert::ByNode,
-        "A share of the producer sessions with another policy, for a gradual rollout";
     "routing.frozen" => Frozen, is_frozen: bool = false, Flag, OVERRIDE,
         "Whether paths change only when they break";
     "routing.gain" => Gain, gain: Duration = ms(Damping::DEFAULT.gain_us / 1_000),

@@ -15,7 +15,6 @@ fn defaults_and_both_ends_of_each_range_are_read_back_from_their_text() {
 fn values_keep_their_text() {
     for text in [
         "routing.policy=static-hash",
-        "routing.cohort=round-robin:1000",
         "cluster.open_join=true",
         "consumer.lease_max=36h",
         "cluster.rebuild_after=never",
@@ -35,7 +34,6 @@ fn values_keep_their_text() {
 fn a_wrong_value_is_refused_with_the_allowed_ones() {
     for (name, values) in [
         ("routing.policy", &["best"][..]),
-        ("routing.cohort", &["p2c-ewma:1001", "p2c-ewma", "p2c-ewma:-1", ":5", "best:5", ""]),
         ("consumer.lease_max", &["0", "31d", "long", "12"]),
         ("cluster.rebuild_after", &["4s", "0", "", "m", "10 m", "-5m", "99999999999999999999h"]),
         ("cluster.format", &["0", "256", "new", ""]),

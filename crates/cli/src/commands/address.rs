@@ -169,7 +169,6 @@ struct Info<'a> {
     dedup_window_seconds: Option<f64>,
     shards: Vec<Shard>,
     groups: Vec<Group<'a>>,
-    /// Absent with nodes of release 0.1.
     #[serde(flatten)]
     timing: Option<Timing>,
 }

@@ -19,7 +19,7 @@ use swarmmq_protocol::{
 };
 
 use crate::support::{
-    addresses::{self, Removal, address, messages, note_wildcard, remove, stored, whole_info},
+    addresses::{self, Removal, address, messages, note_wildcard, remove, whole_info},
     consent::{Consent, Discard},
     discover::{CONNECT_TIME_MAX, Target},
     groups::{Group, LifetimeArgs, check_start, group_table, missing, name, seek_request},
@@ -304,8 +304,6 @@ async fn create(
 ) -> Outcomes<()> {
     let own_start = start.filter(|_| !address.is_wildcard());
     let named = std::slice::from_ref(address);
-    // Before the wildcard is sent, because nodes of release 0.1 refuse only this by name.
-    client.matching(named).await?;
     create_noting_backlog(client, (address, group), own_start, lifetime).await?;
     for address in client.matching(named).await?.into_iter().filter(|_| !is_future_only) {
         let create = |start| create_noting_backlog(client, (&address, group), start, lifetime);
@@ -352,9 +350,9 @@ async fn seek(
     (dry_run, discard): (bool, Discard),
     as_json: bool,
 ) -> Outcomes<()> {
-    let (asked_at, info) = (parse::now(), whole_info(client, address).await?);
+    let info = whole_info(client, address).await?;
     // Second, so that messages which arrive between the two counts do not count as skipped.
-    let Some(AdminResponse::Count { messages: ahead, skipped: exact }) =
+    let Some(AdminResponse::Count { messages: ahead, skipped: Some(skipped) }) =
         client.admin(seek_request(address, group, to, true)).await?
     else {
         return Err(unexpected());
@@ -362,19 +360,8 @@ async fn seek(
     let Some(before) = info.groups.iter().find(|info| info.name == *group) else {
         return Err(Error::Failed { code: Code::NoSuchGroup, message: String::new() }.into());
     };
-    let oldest_unread = asked_at.0.saturating_sub(before.lag_ms);
-    let at_most = before.lag_messages.min(stored(&info).saturating_sub(ahead + info.delayed));
-    let at_least = before.lag_messages.saturating_sub(ahead);
-    // Nodes of data format 1 do not count them.
-    let skipped = exact.unwrap_or(match to {
-        StartAt::Oldest => 0,
-        // The group has settled the stored messages before that time.
-        StartAt::Time(time) if time.0 <= oldest_unread && at_least == 0 => 0,
-        _ => at_most,
-    });
-    let bound = if exact.is_none() && skipped > at_least { "up to " } else { "" };
-    let skip = format!("skip {bound}{} that group {group} has not settled", messages(skipped));
-    let unsettled_ahead = before.lag_messages.saturating_sub(exact.unwrap_or(0));
+    let skip = format!("skip {} that group {group} has not settled", messages(skipped));
+    let unsettled_ahead = before.lag_messages.saturating_sub(skipped);
     if let more @ 1.. = ahead.saturating_sub(unsettled_ahead) {
         note(format!(
             "this seek includes about {} that the group has settled or skipped before",

@@ -271,11 +271,7 @@ impl Stored {
         if self.ids.get(&id).into_iter().flatten().all(|(at, is_dead)| *is_dead || *at <= offset) {
             return Ok(BTreeSet::new());
         }
-        let found = match self.client.find_message(id).await {
-            // Data format 1 cannot tell.
-            Err(Error::Failed { code: Code::Version, .. }) => None,
-            found => found?,
-        };
+        let found = self.client.find_message(id).await?;
         let open = [MessageState::Ready, MessageState::Leased, MessageState::Retrying];
         let groups = found.into_iter().flat_map(|message| message.groups);
         Ok(groups.filter(|it| open.contains(&it.state)).map(|it| it.group).collect())

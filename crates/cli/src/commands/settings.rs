@@ -151,7 +151,7 @@ fn nothing_tried() -> Failure {
 
 /// Says on standard error that some nodes use another value than the one printed.
 async fn note_trial(client: &SwarmMq, name: Option<&str>) {
-    // Nodes of release 0.1 know no trials, and refuse the request.
+    // The values are printed already, so a failure only costs this note.
     let latest = settings::report(client).await.ok().and_then(|report| report.trial);
     let running = latest.map(|view| view.trial).filter(|trial| trial.end.is_none());
     if let Some(trial) = running.filter(|trial| name.is_none_or(|name| name == trial.plan.name)) {
@@ -290,7 +290,7 @@ async fn undo(
         return Err(Failure::new(1, "no_change", message, hint));
     }
     let (name, old) = last.ok_or_else(|| {
-        let hint = "`swarmmq settings history`; changes are remembered from data format 2 on";
+        let hint = "`swarmmq settings history`";
         Failure::new(1, "no_change", "no such change is remembered", hint)
     })?;
     set(client, &parsed(&format!("{name}={old}"))?, args, as_json).await

@@ -147,10 +147,6 @@ pub(crate) fn note_wildcard(address: &Address) {
 
 /// The wildcards that have groups.
 pub(crate) async fn wildcards(client: &SwarmMq) -> Outcomes<Vec<Address>> {
-    match client.list_below(&address(">")?).await {
-        Ok(all) => Ok(all.into_iter().map(|(it, _)| it).filter(Address::is_wildcard).collect()),
-        // Data format 1 has none.
-        Err(swarmmq_client::Error::Failed { code: Code::Version, .. }) => Ok(Vec::new()),
-        Err(error) => Err(error.into()),
-    }
+    let all = client.list_below(&address(">")?).await?;
+    Ok(all.into_iter().map(|(it, _)| it).filter(Address::is_wildcard).collect())
 }

@@ -114,7 +114,6 @@ fn settings_apply_to_all_nodes_and_survive_restarts() {
     let created = ClusterSettings { open_join: true, ..ClusterSettings::default() };
     let mut set: serde_json::Value = created.as_text().into_iter().collect();
     assert_eq!(settings(&dev), set);
-    ok(&dev.run(&["settings", "set", "routing.cohort=p2c-ewma:100"]));
     ok(&dev.run(&["settings", "set", "routing.policy=static-hash", "--json"]));
     fails(&dev.run(&["settings", "set", "routing.policy=fast"]), 2, &["static-hash", "least-cost"]);
     fails(
@@ -123,7 +122,6 @@ fn settings_apply_to_all_nodes_and_survive_restarts() {
         &["no setting `routing.polcy`", "routing.policy"],
     );
     set["routing.policy"] = json!("static-hash");
-    set["routing.cohort"] = json!("p2c-ewma:100");
     for node in 1..=3 {
         let servers = dev.node_of(node, "client");
         let output = dev.run(&["settings", "ls", "--json", "--servers", &servers]);

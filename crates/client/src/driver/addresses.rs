@@ -171,13 +171,7 @@ mod tests {
 
     fn version(version: u64) -> Resolved {
         let shards = swarmmq_protocol::shard_set::ShardSet::first(2);
-        Resolved {
-            order: Order::Key,
-            version,
-            shards,
-            has_options: false,
-            message_bytes_max: 1 << 20,
-        }
+        Resolved { order: Order::Key, version, shards, message_bytes_max: 1 << 20 }
     }
 
     fn address() -> Address {

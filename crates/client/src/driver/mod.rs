@@ -344,8 +344,7 @@ impl Driver {
         let window = (welcome.publish_window_messages, welcome.publish_window_bytes);
         self.direct.set_gateway(Some(ready.node));
         self.gateway_selection.connected(ready.node);
-        self.producers.latency_reports = LatencyReports::new(self.clock.now(), ready.features);
-        self.requests.features = ready.features;
+        self.producers.latency_reports = LatencyReports::new(self.clock.now());
         self.producers.welcomed(welcome.server_time);
         self.producers.connected(Via::Gateway, window);
         self.consumers.connected();
@@ -577,7 +576,7 @@ impl Driver {
         self.access.update_ips(leaders);
         self.direct.update_leaders(leaders);
         self.gateway_selection.update_leaders(leaders, self.options.zone.as_ref());
-        self.producers.update_leaders(&leaders.shards, &leaders.routing);
+        self.producers.update_leaders(&leaders.shards, leaders.policy);
         self.reconnect.update_nodes(&leaders.nodes);
     }
 

@@ -21,7 +21,7 @@ use swarmmq_protocol::{
     limits::{ADDRESS_BYTES_MAX, MAC_BYTES, PLAINTEXT_FRAMING_BYTES_MAX, SHARDS_MAX, TAG_BYTES},
     mac,
     order::Order,
-    policy::Routing,
+    policy::Policy,
     time::{Instant, WallTime},
 };
 use swarmmq_seal::{ClientKeyring, Draft, KeyLimits, SESSION_MESSAGES_MAX, Sealer, UserHeader};
@@ -55,8 +55,6 @@ const SEALING_BYTES_MAX: usize = envelope::FIXED_BYTES
 
 /// Number of addresses from which on a producer forgets those of replies.
 const REPLY_ADDRESSES_MAX: usize = 4096;
-
-const NO_OPTIONS: &str = "delay, time to live and priority begin when all nodes run this release, with `swarmmq upgrade finalize`";
 
 struct State {
     tag: u64,
@@ -128,10 +126,8 @@ pub(super) struct Producers {
     /// The open connections, for new sessions.
     connections: Connections,
     /// How the cluster distributes messages that any shard can store.
-    routing: Routing,
+    policy: Policy,
     has_gateway: bool,
-    /// All nodes follow the options of messages. Nodes of release 0.1 would ignore them.
-    has_options: bool,
     pub(super) latency_reports: LatencyReports,
     states: BTreeMap<u64, State>,
     /// Producers that were refused because all tags are in use.
@@ -160,9 +156,8 @@ impl Producers {
             close_timeout: options.close_timeout,
             session_messages_max: SESSION_MESSAGES_MAX,
             connections: Connections::default(),
-            routing: Routing::default(),
+            policy: Policy::default(),
             has_gateway: false,
-            has_options: false,
             latency_reports: LatencyReports::default(),
             states: BTreeMap::new(),
             rejected: BTreeSet::new(),
@@ -210,13 +205,13 @@ impl Producers {
     }
 
     /// Takes over the leader of each data shard. Entries of other shards are ignored.
-    pub(super) fn update_leaders(&mut self, leaders: &[Option<NodeId>], routing: &Routing) {
+    pub(super) fn update_leaders(&mut self, leaders: &[Option<NodeId>], policy: Policy) {
         let leaders = &leaders[..leaders.len().min(SHARDS_MAX as usize)];
         self.connections.update_leaders(leaders);
-        self.routing = *routing;
+        self.policy = policy;
         for state in self.states.values_mut() {
             state.session.update_leaders(leaders);
-            state.session.set_routing(routing);
+            state.session.set_policy(policy);
         }
     }
 
@@ -303,7 +298,7 @@ impl Producers {
             planted_bug: None,
         });
         session.use_connections(self.connections.clone());
-        session.set_routing(&self.routing);
+        session.set_policy(self.policy);
         (session, Sealer::new(&self.keyring, producer, epoch, salt).with_limits(self.key_limits))
     }
 
@@ -342,12 +337,8 @@ impl Producers {
         let own = state.resolved.get(&submission.address);
         let known = own.copied().or_else(|| self.addresses.get(&submission.address));
         match own {
-            // The cluster may have been upgraded since. Later messages stay behind this one.
-            _ if !self.has_options && !submission.message.delivery.is_default()
-                || self.parked.contains_key(&submission.address) =>
-            {
-                self.park(submission);
-            }
+            // Later messages stay behind a parked one.
+            _ if self.parked.contains_key(&submission.address) => self.park(submission),
             // The limit may have been raised since.
             _ if known.is_some_and(|it| {
                 content_bytes(&submission.message) > it.message_bytes_max as usize
@@ -418,14 +409,11 @@ impl Producers {
             return respond(submission.reply, Err(Error::Failed { code: Code::TooLarge, message }));
         }
         let options = submission.message.delivery;
-        if !options.is_default() {
-            let refusal = match options.check(resolved.order) {
-                Err(error) => Some((Code::BadDelivery, error.to_string())),
-                Ok(_) => (!self.has_options).then(|| (Code::Version, NO_OPTIONS.to_owned())),
-            };
-            if let Some((code, message)) = refusal {
-                return respond(submission.reply, Err(Error::Failed { code, message }));
-            }
+        if !options.is_default()
+            && let Err(error) = options.check(resolved.order)
+        {
+            let (code, message) = (Code::BadDelivery, error.to_string());
+            return respond(submission.reply, Err(Error::Failed { code, message }));
         }
         if !state.backlog.is_empty() || !state.has_capacity(&submission.message) {
             self.next_expiry = self.next_expiry.min(self.clock.of(submission.until));
@@ -438,7 +426,6 @@ impl Producers {
 
     /// The node reported the order of an address. Ignored if no request of this module is pending.
     pub(super) fn resolved(&mut self, request: u64, resolved: Resolved) {
-        self.has_options |= resolved.has_options;
         let Some(address) = self.addresses.resolved(request, resolved) else { return };
         for own in self.states.values_mut().filter_map(|state| state.resolved.get_mut(&address)) {
             own.message_bytes_max = resolved.message_bytes_max;
@@ -918,7 +905,6 @@ mod tests {
             order: crate::Order::Total,
             version: u64::from(shard) + 1,
             shards,
-            has_options: false,
             message_bytes_max: 1 << 20,
         }
     }

@@ -18,7 +18,6 @@ use swarmmq_admin::{
 use swarmmq_protocol::{
     envelope,
     error::{Code, Outcome},
-    extension::Features,
     frame::{
         self, CancelPull, LeaseReceipt, Peek, Peeked, Pull, Pulled, Resolve, Resolved, Response,
         SettleAction, SettleReceipt,
@@ -66,10 +65,9 @@ impl PullCall {
     }
 
     /// The frame to send now: it waits only for what is left of the wait.
-    fn frame(&mut self, now: Instant, features: Features) -> Pull {
+    fn frame(&mut self, now: Instant) -> Pull {
         let until = *self.wait_until.get_or_insert(now + self.frame.wait);
-        let batches_keys = self.frame.batches_keys && features.has(Features::KEY_BATCHES);
-        Pull { wait: until.since(now), batches_keys, ..self.frame.clone() }
+        Pull { wait: until.since(now), ..self.frame.clone() }
     }
 }
 
@@ -106,8 +104,7 @@ impl Request {
                 | AdminRequest::AddressPurge { dry_run, .. }
                 | AdminRequest::GroupSeek { dry_run, .. }
                 | AdminRequest::GroupRemove { dry_run, .. } => !dry_run,
-                AdminRequest::AddressList
-                | AdminRequest::AddressMatch { .. }
+                AdminRequest::AddressMatch { .. }
                 | AdminRequest::MetadataGet { .. }
                 | AdminRequest::Export(_)
                 | AdminRequest::BackupKey
@@ -248,8 +245,6 @@ pub(super) struct Requests {
     pending: BTreeMap<u64, PendingRequest>,
     unsent: VecDeque<u64>,
     next_request: u64,
-    /// What the present gateway has announced.
-    pub(super) features: Features,
     opener: Opener,
     /// What the gateway cannot serve, for errors.
     pub(super) outage: Option<String>,
@@ -262,7 +257,6 @@ impl Requests {
             pending: BTreeMap::new(),
             unsent: VecDeque::new(),
             next_request: (tag << 48) + 1,
-            features: Features::default(),
             opener: Opener::new(keyring),
             outage: None,
         }
@@ -314,9 +308,7 @@ impl Requests {
                 Request::Admin(admin, _) => frame::encode(&Admin(admin.clone()), request, out),
                 Request::Resolve(resolve, _) => frame::encode(&*resolve, request, out),
                 Request::Peek(peek, _) => frame::encode(&*peek, request, out),
-                Request::Pull(call, _) => {
-                    frame::encode(&call.frame(now, self.features), request, out)
-                }
+                Request::Pull(call, _) => frame::encode(&call.frame(now), request, out),
                 Request::Receipt(receipt, _) => frame::encode(&*receipt, request, out),
             }
         }
@@ -572,7 +564,7 @@ mod tests {
     fn at_the_deadline_a_sent_change_is_unknown_and_a_sent_read_has_failed() {
         let mut requests = requests();
         let mut change = admin(&mut requests, purge());
-        let mut listing = admin(&mut requests, AdminRequest::AddressList);
+        let mut listing = admin(&mut requests, AdminRequest::SettingList);
         assert_eq!(sent(&mut requests, Instant(1)), [FrameKind::Admin, FrameKind::Admin]);
         requests.expire(UNTIL);
         assert_eq!(code_and_outcome(change.try_recv().unwrap()), ("deadline", Outcome::Unknown));
@@ -583,7 +575,7 @@ mod tests {
     fn after_a_broken_connection_reads_are_repeated_and_removals_are_not() {
         let mut requests = requests();
         let mut change = admin(&mut requests, purge());
-        let mut listing = admin(&mut requests, AdminRequest::AddressList);
+        let mut listing = admin(&mut requests, AdminRequest::SettingList);
         assert_eq!(sent(&mut requests, Instant(1)).len(), 2);
         let mut later = admin(&mut requests, purge());
         requests.disconnected();

@@ -227,11 +227,8 @@ impl Peer {
                 .collect(),
             Order::Key | Order::None => ShardSet::first(SHARDS),
         };
-        self.send(
-            request,
-            &Resolved { order, version: 1, shards, has_options: false, message_bytes_max: 1 << 20 },
-        )
-        .await;
+        self.send(request, &Resolved { order, version: 1, shards, message_bytes_max: 1 << 20 })
+            .await;
     }
 
     /// Expects a request to open a session, and accepts it.

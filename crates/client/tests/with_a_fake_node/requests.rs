@@ -51,14 +51,14 @@ async fn requests_end_at_their_deadline_when_the_node_is_gone() {
 #[tokio::test]
 async fn a_read_is_repeated_on_the_next_connection() {
     let (node, client, mut peer) = start(Duration::from_secs(20)).await;
-    let peeking = tokio::spawn(async move { client.admin(AdminRequest::AddressList).await });
+    let peeking = tokio::spawn(async move { client.admin(AdminRequest::SettingList).await });
     expect_request(&mut peer).await;
     drop(peer);
     let mut peer = node.accept().await;
     let request = expect_request(&mut peer).await;
-    peer.send(request, &AdminReply(AdminResponse::Addresses(vec![(address(), Order::Key)]))).await;
+    peer.send(request, &AdminReply(AdminResponse::Settings(Vec::new()))).await;
     let response = soon(peeking).await.unwrap().unwrap();
-    assert_eq!(response, Some(AdminResponse::Addresses(vec![(address(), Order::Key)])));
+    assert_eq!(response, Some(AdminResponse::Settings(Vec::new())));
 }
 
 #[tokio::test]
@@ -75,10 +75,10 @@ async fn a_removal_is_not_repeated_and_its_outcome_is_unknown() {
     assert_eq!(error.outcome(), Outcome::Unknown, "{error:?}");
     let mut peer = node.accept().await;
     // The next request is the first one on the new connection.
-    let peeking = tokio::spawn(async move { client.admin(AdminRequest::AddressList).await });
+    let peeking = tokio::spawn(async move { client.admin(AdminRequest::SettingList).await });
     match peer.next().await.unwrap() {
         (request, Frame::Admin(admin)) => {
-            assert_eq!(admin.0, AdminRequest::AddressList);
+            assert_eq!(admin.0, AdminRequest::SettingList);
             peer.refuse(request, Code::NotAllowed).await;
         }
         other => panic!("{other:?}"),

@@ -42,7 +42,7 @@ fn member(incarnation: u64) -> Member {
         admin: at("4"),
         key: None,
         draining: false,
-        format: 1,
+        format: swarmmq_admin::format::FIRST,
         zone: None,
     }
 }
@@ -294,11 +294,11 @@ fn a_principal_without_a_quota_gets_half_of_the_addresses_and_producer_names() {
     let mut world = World::default();
     world.add("greedy", &[]);
     world.add("other", &[]);
-    for new in [made, taken] {
+    for (new, half) in [made, taken].into_iter().zip([50_000, 5000]) {
         let refused = (0..).find(|n| {
-            world.by("greedy", new(&format!("n{n}"))) == Outcome::Refused(Code::Quota) || *n > 5000
+            world.by("greedy", new(&format!("n{n}"))) == Outcome::Refused(Code::Quota) || *n > half
         });
-        assert_eq!(refused, Some(5000));
+        assert_eq!(refused, Some(half));
         assert!(!matches!(world.by("other", new("mine")), Outcome::Refused(_)));
     }
 }

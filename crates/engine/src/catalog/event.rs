@@ -286,42 +286,25 @@ impl CatalogEvent {
         Self::Set { name: setting.name().to_owned(), value: setting.value() }
     }
 
-    /// The first data format that has this event.
+    /// The first data format that has this event with these values.
     pub(crate) fn format(&self) -> u8 {
         match self {
             Self::Set { name, value } => match Setting::parse(name, value) {
                 // A build reads only its own format and the one before, so none can be left out.
                 Ok(Setting::Format(next)) => next - 1,
-                _ => 1,
+                _ => format::FIRST,
             },
-            Self::Moved(_)
-            | Self::Trial(_)
-            | Self::GroupControlled { .. }
-            | Self::MetadataSet { .. }
-            | Self::AddressMoveBegun { .. }
-            | Self::AddressMoveEnded { .. } => format::V2,
-            Self::Node(NodeEvent::Joined { member, .. })
-            | Self::Access(AccessEvent::JoinedWith { member, .. })
-                if member.zone.is_some() =>
-            {
-                format::V2
-            }
-            Self::GroupDefined { group, .. } if group.has_dots() => format::V2,
-            Self::AddressCreated { address, .. } if address.is_reserved() => format::V2,
             Self::Access(AccessEvent::RequestedBy { event, .. }) => event.format(),
-            Self::AddressCreated { .. } | Self::AddressChanged { .. } => 1,
-            Self::ClockAccepted { .. }
-            | Self::BackupCompleted
-            | Self::AddressRestored
-            | Self::Node(_)
-            | Self::ProducerEpochIssued { .. }
-            | Self::ShardsAdded { .. }
-            | Self::AddressRemoved { .. }
-            | Self::GroupDefined { .. }
-            | Self::GroupDropped { .. }
-            | Self::Used { .. }
-            | Self::Expired(_)
-            | Self::Access(_) => 1,
+            #[cfg(feature = "planted-bugs")]
+            Self::AddressCreated { address, .. } if address.as_str() == NEXT_FORMAT_ADDRESS => {
+                swarmmq_admin::format::Formats::THIS_BUILD.newest + 1
+            }
+            _ => format::FIRST,
         }
     }
 }
+
+/// The simulator pretends that only the next data format can have an address of this name. So the
+/// gate has something to refuse while there is only one real format.
+#[cfg(feature = "planted-bugs")]
+pub const NEXT_FORMAT_ADDRESS: &str = "pretended.next-format";

@@ -5,7 +5,7 @@ use std::{
     time::Duration,
 };
 
-use swarmmq_admin::{placement::Move, roles::ROLE_STORE};
+use swarmmq_admin::{format, placement::Move, roles::ROLE_STORE};
 use swarmmq_codec::{record, variants};
 use swarmmq_protocol::{
     error::Code,
@@ -47,13 +47,13 @@ record! {
         pub admin: String,
         /// Newest data format that its build reads.
         pub format: u8,
-        /// Public keys for datagrams and signed reports. `None`: the node joined before nodes had
-        /// keys.
+        /// Public keys for datagrams and signed reports. `None`: the node has none, as in
+        /// some tests.
         pub key: Option<NodeKey>,
         /// Whether the node is being drained. It then keeps only shards that no other node can
         /// hold. A node that joins again keeps the drain state of its number.
         pub draining: bool,
-        /// Where its machine stands. Always `None` in data format 1.
+        /// Where its machine stands.
         pub zone: Option<Zone>,
     }
 }
@@ -121,7 +121,7 @@ record! {
         pub rebuild_after: Duration,
         /// Data format that all nodes write.
         pub format: u8,
-        /// Leaders that were chosen for shards. Always empty in data format 1.
+        /// Leaders that were chosen for shards.
         pub assignments: Assignments,
         /// Whether the moves of the planner are in force. Pins always are.
         pub uses_planner: bool,
@@ -136,7 +136,7 @@ impl Default for Members {
             replicas: REPLICAS,
             lost: BTreeSet::new(),
             rebuild_after: REBUILD_AFTER,
-            format: 1,
+            format: format::FIRST,
             assignments: Assignments::default(),
             uses_planner: true,
         }
@@ -262,7 +262,7 @@ mod tests {
             admin: String::new(),
             key: Some(NodeKey::from_bytes(&[incarnation as u8; 64])),
             draining: false,
-            format: 1,
+            format: format::FIRST,
             zone: None,
         }
     }

@@ -35,9 +35,7 @@ use swarmmq_codec::record;
 use swarmmq_protocol::{
     error::Code,
     id::{Address, GroupName, ProducerEpoch, ProducerName, ShardId},
-    limits::{
-        ADDRESSES_MAX, ADDRESSES_MAX_V1, GROUPS_PER_ADDRESS_MAX, PRODUCER_NAMES_MAX, SHARDS_MAX,
-    },
+    limits::{ADDRESSES_MAX, GROUPS_PER_ADDRESS_MAX, PRODUCER_NAMES_MAX, SHARDS_MAX},
     order::Order,
     principal::PrincipalName,
     shard_set::ShardSet,
@@ -343,15 +341,6 @@ impl Catalog {
         Outcome::Done
     }
 
-    /// Most addresses in the present data format.
-    pub(crate) fn addresses_max(&self) -> usize {
-        if self.members.format >= swarmmq_admin::format::V2 {
-            ADDRESSES_MAX
-        } else {
-            ADDRESSES_MAX_V1
-        }
-    }
-
     fn make_address(
         &mut self,
         time: WallTime,
@@ -363,7 +352,7 @@ impl Catalog {
             let is_same = entry.order == order;
             return if is_same { Outcome::Done } else { Outcome::Refused(Code::OrderConflict) };
         }
-        if self.addresses.len() >= self.addresses_max() {
+        if self.addresses.len() >= ADDRESSES_MAX {
             return Outcome::Refused(Code::Limit);
         }
         self.revision += 1;
@@ -536,7 +525,7 @@ impl Catalog {
             _ => return Outcome::Refused(Code::NotAllowed),
         };
         let table = match owned {
-            Owned::Address(_) => Some((self.addresses.len(), self.addresses_max())),
+            Owned::Address(_) => Some((self.addresses.len(), ADDRESSES_MAX)),
             Owned::Producer(..) => Some((self.producers.len(), PRODUCER_NAMES_MAX)),
             Owned::Group(..) => None,
         };
@@ -606,12 +595,10 @@ mod tests {
             catalog.apply(WallTime(1), &set("routing.policy", "round-robin")),
             Outcome::Done
         );
-        assert_eq!(
-            catalog.apply(WallTime(1), &set("routing.cohort", "p2c-ewma:50")),
-            Outcome::Done
-        );
-        let values = ["routing.policy", "routing.cohort"].map(|it| catalog.settings().value(it));
-        assert_eq!(values.map(Option::unwrap), ["round-robin", "p2c-ewma:50"]);
+        assert_eq!(catalog.apply(WallTime(1), &set("consumer.lease_max", "1h")), Outcome::Done);
+        let values =
+            ["routing.policy", "consumer.lease_max"].map(|it| catalog.settings().value(it));
+        assert_eq!(values.map(Option::unwrap), ["round-robin", "1h"]);
     }
 
     #[test]

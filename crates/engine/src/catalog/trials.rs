@@ -1,11 +1,10 @@
-//! The latest trial or experiment, and the previous value of each setting. From data format 2 on.
+//! The latest trial or experiment, and the previous value of each setting.
 //!
 //! Invariant: while a trial runs, nothing else changes its setting. So its end leaves either the
 //! old value or the new one. Values are compared as the texts of their entries, so that releases
 //! with other settings or defaults get the same state.
 
 use swarmmq_admin::{
-    format,
     settings::{ClusterSettings, Revert},
     trial::{Tally, Trial, TrialEnd, TrialPlan},
 };
@@ -80,7 +79,8 @@ impl Catalog {
 
     /// Notes that the setting `name` had the value `old` until now. `None`: its default.
     pub(super) fn remember(&mut self, name: &str, old: Option<String>) {
-        if self.members.format >= format::V2 {
+        // What a cluster is created with is no change that could be undone.
+        if !self.members.nodes.is_empty() {
             self.previous.retain(|(known, _)| known != name);
             self.previous.push((name.to_owned(), old));
             self.is_trial_latest = false;

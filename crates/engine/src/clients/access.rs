@@ -13,7 +13,7 @@ use swarmmq_admin::{
     frame::Admin,
     frame::Frame,
     group::GroupRequest,
-    message::{MessageRef, MessageSearch, StoredMessage},
+    message::{MessageRef, StoredMessage},
     request::AdminRequest,
     response::AdminResponse,
 };
@@ -93,9 +93,7 @@ enum Need<'a> {
 fn need_of_request(request: &AdminRequest) -> Need<'_> {
     match request {
         // The response omits addresses that the client's rules do not cover.
-        AdminRequest::AddressList
-        | AdminRequest::AddressMatch { .. }
-        | AdminRequest::MessageFind(_) => Need::Nothing,
+        AdminRequest::AddressMatch { .. } | AdminRequest::MessageFind(_) => Need::Nothing,
         AdminRequest::AddressInfo { address }
         | AdminRequest::GroupList { address }
         | AdminRequest::MetadataGet { address } => Need::Any(address.as_str()),
@@ -223,17 +221,16 @@ impl Shards {
         &self,
         identity: &Identity,
         id: MessageId,
-        search: MessageSearch,
-    ) -> MessageSearch {
+        found: Option<Box<StoredMessage>>,
+    ) -> Option<Box<StoredMessage>> {
         let Some((rules, name)) = self.rules_of(identity).zip(identity.name()) else {
-            return search;
+            return found;
         };
         let is_own = mac::owned_by(name.as_str(), id.producer) == id.producer;
         let allows = |verb: Verb, it: &StoredMessage| {
             rules.allows(verb, Some(it.address.as_str())) && (is_own || verb != Verb::Publish)
         };
-        let found = search.found.filter(|it| Verb::ALL.into_iter().any(|verb| allows(verb, it)));
-        MessageSearch { found, ..search }
+        found.filter(|it| Verb::ALL.into_iter().any(|verb| allows(verb, it)))
     }
 
     fn principal(&self, name: &PrincipalName) -> Option<&Principal> {

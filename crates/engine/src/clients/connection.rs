@@ -7,7 +7,6 @@ use swarmmq_admin::frame::Frame;
 use swarmmq_protocol::{
     codec::DecodeError,
     error::{Code, Outcome as MessageOutcome},
-    extension::Features,
     frame::{
         self, Availability, Body, FrameError, FrameHeader, FrameKind, GoAway, Pong, Publish,
         Refused, Response as Reply,
@@ -207,8 +206,7 @@ impl Clients {
         nonce: [u8; 32],
         source: Source,
     ) {
-        let handshake = ServerHandshake::new(cx.config.cluster, cx.config.node, nonce)
-            .announcing(Features::OF_NODE);
+        let handshake = ServerHandshake::new(cx.config.cluster, cx.config.node, nonce);
         self.totals.connections += 1;
         self.connections.insert(
             connection,

@@ -114,7 +114,7 @@ impl Clients {
             ips: gateways.clone().filter_map(ip).collect(),
             nodes: gateways.map(|(node, member)| (*node, member.client.clone())).collect(),
             shards: data.map(|leader| leader.map(|(_, node)| node)).collect(),
-            routing: cx.settings.routing(),
+            policy: cx.settings.policy,
         }
     }
 }

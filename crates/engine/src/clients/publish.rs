@@ -4,7 +4,6 @@
 //! messages of a frame come from one producer and have consecutive sequences, so that a shard can
 //! check the frame as a whole.
 
-use swarmmq_admin::format;
 use swarmmq_protocol::{
     envelope,
     error::{Code, Outcome as MessageOutcome},
@@ -117,9 +116,6 @@ impl Clients {
                 || speaker != Some(producer) && !self.may_be(connection, producer)
             {
                 return Err(Code::NotAllowed);
-            }
-            if sealed.header().needs_second_format() && !cx.shards.has_format(format::V2) {
-                return Err(Code::Version);
             }
             self.confirmations.note(cx, &mut receipt, &sealed.header(), address);
             (allowed, speaker, rest) = (address, Some(producer), after);

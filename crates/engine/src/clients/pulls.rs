@@ -6,7 +6,6 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-use swarmmq_admin::format;
 use swarmmq_protocol::{
     error::{Code, Outcome},
     frame::{Pull, Pulled, PulledItem, Response as Reply, SettleReceipt},
@@ -289,7 +288,7 @@ impl Clients {
             return refuse(Code::NoSuchGroup, "this node knows no such group");
         };
         frame.lease.get_or_insert(entry.settings.lease);
-        frame.batches_keys &= entry.order == Order::Key && cx.shards.has_format(format::V2);
+        frame.batches_keys &= entry.order == Order::Key;
         Ok(OpenPull {
             connection,
             request,

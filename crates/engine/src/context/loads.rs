@@ -5,10 +5,7 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use swarmmq_admin::{
-    format,
-    placement::{Load, WEIGHT},
-};
+use swarmmq_admin::placement::{Load, WEIGHT};
 use swarmmq_protocol::{
     id::{Address, NodeId, ShardId, Term},
     limits::MOVE_WAIT,
@@ -140,8 +137,7 @@ pub(crate) fn announce(cx: &mut Context) {
     crowded.retain(|(shard, _)| shards.iter().any(|(led, _)| led == shard));
     let report = LoadReport { weight: cx.config.weight, shards, crowded };
     cx.loads.reported(cx.config.node, &report);
-    let all_read_it = cx.shards.cluster_shard().state().catalog.members.format >= format::V2;
-    if all_read_it && cx.loads.sent.as_ref() != Some(&report) {
+    if cx.loads.sent.as_ref() != Some(&report) {
         cx.loads.sent = Some(report);
         cx.reach.nodes().into_iter().for_each(|node| session_begun(cx, node));
     }

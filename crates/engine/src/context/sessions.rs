@@ -374,7 +374,7 @@ mod tests {
             version: String::new(),
             key: PeerHello::NO_KEY,
             formats: swarmmq_admin::format::Formats::THIS_BUILD,
-            format: 1,
+            format: swarmmq_admin::format::FIRST,
             planned: 0,
             generations: Vec::new(),
             zone: None,

@@ -5,10 +5,7 @@
 
 use std::{collections::BTreeMap, mem::take};
 
-use swarmmq_admin::{
-    format,
-    history::{Body, Flow, Flows},
-};
+use swarmmq_admin::history::{Body, Flow, Flows};
 use swarmmq_protocol::{
     id::{Address, GroupName},
     time::{Instant, WallTime},
@@ -38,9 +35,9 @@ impl FlowRecorder {
             return Vec::new();
         }
         let rows = take_rows(cx);
-        // The first counts include the replay of the log. Release 0.1 could not read the events.
+        // The first counts include the replay of the log.
         let began = self.began.replace((cx.now.monotonic, time));
-        let Some((since, began)) = began.filter(|_| cx.shards.has_format(format::V2)) else {
+        let Some((since, began)) = began else {
             return Vec::new();
         };
         let named = |((address, group), row): ((Address, Option<GroupName>), Flow)| Flow {

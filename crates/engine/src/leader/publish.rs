@@ -1,7 +1,7 @@
 //! Publishing at the leader: the checks that only the leader of a shard can make.
 
 use bytes::Bytes;
-use swarmmq_admin::{access::Quota, format};
+use swarmmq_admin::access::Quota;
 use swarmmq_protocol::{
     delivery::Priority,
     envelope::{self, HeaderView},
@@ -95,10 +95,6 @@ impl Leader {
                 dedup: DedupLimit { keys_max, has_share: false },
             });
             check_next(&header, shard, batch)?;
-            // The gateway has checked the format, so this leader is about to learn it.
-            if cx.shards[index].format() < format::V2 && header.needs_second_format() {
-                return Err(Code::AddressUnknown);
-            }
             batch.count += 1;
             batch.has_traced |=
                 reason_to_trace(header.message_id(), header.wants_trace(), &tracing).is_some();
@@ -314,7 +310,7 @@ impl Leader {
         match (queue, entry) {
             // Only the size limits the backlog. Messages may wait for any time (safety rule 9).
             (Some(queue), _) if queue.bytes >= queue.settings.backlog_bytes_max => {
-                if cx.shards[index].format() < format::V2 || queue.evictable().is_empty() {
+                if queue.evictable().is_empty() {
                     return Err(Code::BacklogFull);
                 }
                 self.propose_all(cx, index, &[Event::Evicted { address }]);

@@ -84,7 +84,7 @@ variants! {
         OverviewWanted(String) = 52,
         /// The response to it.
         Overview(String, Box<OverviewPart>) = 53,
-        /// Precedes that response if exactly one address is wanted, from data format 2 on.
+        /// Precedes that response if exactly one address is wanted.
         Details(String, Box<AddressDetails>) = 60,
         /// Events and their clocks.
         History(HistoryMessage) = 50,
@@ -158,9 +158,9 @@ variants! {
         Health(Health) = 12,
         /// Memory of the sender, and what principals use.
         Usage(UsageReport) = 56,
-        /// Loads of the shards that the sender leads. From data format 2 on.
+        /// Loads of the shards that the sender leads.
         Loads(LoadReport) = 57,
-        /// What the sender has seen of the running trial. From data format 2 on.
+        /// What the sender has seen of the running trial.
         Trial(Box<TrialReport>) = 58,
         /// Request for what is left of shards that have lost their majority.
         RecoveryQuery {

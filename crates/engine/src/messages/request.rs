@@ -98,12 +98,11 @@ variants! {
         Backlog { address: Address } = 34,
         /// One step of a backup.
         Export(ExportRequest) = 39,
-        /// To the cluster shard: permit deliveries of a group with a rate limit. From data format 2
-        /// on.
+        /// To the cluster shard: permit deliveries of a group with a rate limit.
         Permits { address: Address, group: GroupName, shard: ShardId, demand: Demand } = 41,
-        /// Describe the message with this id. From data format 2 on.
+        /// Describe the message with this id.
         Search(MessageId) = 42,
-        /// Reserve memory on a node. It goes to that node, not to a leader. From data format 2 on.
+        /// Reserve memory on a node. It goes to that node, not to a leader.
         Reserve { node: NodeId, request: Reserve } = 43,
     }
 }

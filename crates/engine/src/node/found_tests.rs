@@ -120,7 +120,10 @@ fn a_node_that_is_still_catching_up_does_not_report_addresses_as_missing() {
         panic!()
     };
     assert_eq!(response.code, Code::NotLeader.number());
-    let list = Frame::Admin(Admin(AdminRequest::AddressList));
+    let list = Frame::Admin(Admin(AdminRequest::AddressMatch {
+        wildcard: Address::parse_any(">").unwrap(),
+        after: None,
+    }));
     let Frame::Response(response) = world.request(connection, &list) else { panic!() };
     assert_eq!(response.code, Code::NotLeader.number());
     let request = publish_one(&mut world, connection, &sender, 2, 10);

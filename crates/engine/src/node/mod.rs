@@ -640,8 +640,7 @@ impl Node {
                 Some((Class::Settlement, PeerMessage::Surveyed { ticket, response }))
             }
             PeerMessage::OverviewWanted(search) => {
-                let has_details = self.context.shards.has_format(swarmmq_admin::format::V2);
-                if let Some(address) = overview::only_address(&search).filter(|_| has_details) {
+                if let Some(address) = overview::only_address(&search) {
                     let part = Box::new(details::part(&self.components(), &address));
                     let message = PeerMessage::Details(search.clone(), part);
                     self.context.actions.send(from, Class::Settlement, message);

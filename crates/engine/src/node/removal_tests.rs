@@ -18,9 +18,11 @@ fn remove_group(world: &mut World, connection: ConnectionId) -> Frame {
 }
 
 fn addresses(world: &mut World, connection: ConnectionId) -> usize {
-    let Frame::AdminReply(AdminReply(AdminResponse::Addresses(all))) =
-        admin(world, connection, AdminRequest::AddressList)
-    else {
+    let Frame::AdminReply(AdminReply(AdminResponse::Addresses(all))) = admin(
+        world,
+        connection,
+        AdminRequest::AddressMatch { wildcard: Address::parse_any(">").unwrap(), after: None },
+    ) else {
         panic!()
     };
     all.len()

@@ -4,7 +4,7 @@
 use super::*;
 use crate::{
     log::{Position, RecordRef},
-    replica::{RECORD_ENTRY, RECORD_INSTALLED, RECORD_NAMED, RECORD_SNAPSHOT, WITH_MOVES},
+    replica::{RECORD_ENTRY, RECORD_INSTALLED, RECORD_NAMED, RECORD_SNAPSHOT},
 };
 
 const ADDRESSES: [&str; 4] = ["a", "b", "c", "d"];
@@ -47,7 +47,6 @@ fn damage_records(
             *sequence,
             bytes,
             &mut |record| {
-                let record = RecordRef { kind: record.kind & !WITH_MOVES, ..record };
                 positions.extend(is_one(&record).then_some(record.position));
             },
         );

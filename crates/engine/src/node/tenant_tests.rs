@@ -244,12 +244,7 @@ fn unread_replies_stop_the_requests_of_their_requester_and_not_the_responder() {
     let create = GroupRequest::Create { address: address.clone(), group, start: None, lifetime };
     let quotas = QuotaChanges(vec![(Quota::StoredBytes, 1000)]);
     let limit = AccessRequest::Bound { name: name("bob"), quotas };
-    world.node.context.config.formats = Formats::THIS_BUILD;
-    let cluster = world.node.context.shards.cluster();
-    world.node.context.shards.mark(cluster);
-    world.run();
-    let format = AdminRequest::SettingSet { name: "cluster.format".into(), value: "2".into() };
-    for request in [format, AdminRequest::Group(create), AdminRequest::Access(limit)] {
+    for request in [AdminRequest::Group(create), AdminRequest::Access(limit)] {
         assert_eq!(request_admin(&mut world, root, request), None);
     }
     let (shard, responder) = (mac::ring(&address, None, SHARDS), Sender::of("eve", 8));

@@ -133,9 +133,7 @@ fn config() -> Config {
         initial_nodes: Vec::new(),
         zone: None,
         weight: swarmmq_admin::placement::WEIGHT,
-        // A cluster whose upgrade is not finalized. Those of `cluster_tests` have the newest
-        // format.
-        formats: swarmmq_admin::format::Formats { oldest: 1, newest: 1 },
+        formats: swarmmq_admin::format::Formats::THIS_BUILD,
         roles: 7,
         addresses: Addresses::default(),
         reserve_bytes: 1000,

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use swarmmq_admin::{address::UNLIMITED_ATTEMPTS, format, group::Lifetime};
+use swarmmq_admin::{address::UNLIMITED_ATTEMPTS, group::Lifetime};
 use swarmmq_protocol::{
     error::Code,
     frame::Subscribe,
@@ -21,7 +21,6 @@ use crate::{
     replica::set::ShardIndex,
 };
 
-const RESERVED_LATER: &str = "wildcards and requests begin with `swarmmq upgrade finalize`";
 /// Time after which a reply that its requester does not read is deleted.
 const REPLY_AGE_MAX: Duration = Duration::from_secs(60);
 
@@ -112,7 +111,7 @@ impl GroupGoal {
         let (address, name) = (&self.address, &self.name);
         let of = catalog.addresses.get(&address.base());
         let known = catalog.group(address, name);
-        if let Some(refusal) = self.check_names(cx) {
+        if let Some(refusal) = self.check_names() {
             return refusal;
         }
         if matches!(self.reason, Reason::Consumer { resumes: true, .. }) && known.is_none() {
@@ -175,16 +174,9 @@ impl GroupGoal {
         Step::Send(requests)
     }
 
-    /// Refuses a group that cannot exist, or not yet.
-    fn check_names(&self, cx: &Context) -> Option<Step> {
+    /// Refuses a group that cannot exist.
+    fn check_names(&self) -> Option<Step> {
         let (address, name) = (&self.address, &self.name);
-        if name.has_dots() && !cx.shards.has_format(format::V2) {
-            let why = "dots in group names begin with `swarmmq upgrade finalize`";
-            return Some(Step::Fail(Code::Version, why));
-        }
-        if address.is_reserved() && !cx.shards.has_format(format::V2) {
-            return Some(Step::Fail(Code::Version, RESERVED_LATER));
-        }
         let is_other = address.reply_parts().is_some() && name.as_str() != ReplyParts::GROUP;
         (is_other || address.is_reserved() && address.is_dead_letter())
             .then_some(Step::Fail(Code::NotAllowed, "such a group would never get a message"))

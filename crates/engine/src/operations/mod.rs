@@ -17,7 +17,7 @@ use std::collections::{BTreeMap, VecDeque};
 
 use bytes::Bytes;
 use swarmmq_admin::{
-    format, frame::AdminReply, group::GroupRequest, request::AdminRequest, response::AdminResponse,
+    frame::AdminReply, group::GroupRequest, request::AdminRequest, response::AdminResponse,
 };
 use swarmmq_codec::Field;
 use swarmmq_protocol::{
@@ -380,12 +380,6 @@ impl Operation {
     /// Whether the nodes have memory for what `events` create or move.
     fn has_memory_for(&self, cx: &mut Context, events: &[(ShardIndex, Event)]) -> bool {
         let principal = self.client.identity.name();
-        // A node of the first release cannot be asked.
-        if !cx.shards.has_format(format::V2)
-            && self.reservation(cx, events).is_some_and(|request| !cx.reserve(request))
-        {
-            return false;
-        }
         match events {
             [(_, Event::Catalog(CatalogEvent::GroupDefined { address, .. }))] => {
                 cx.admit_group(address, principal.map(Owner::named))
@@ -428,9 +422,7 @@ impl Operation {
         events: Vec<(ShardIndex, Event)>,
     ) -> Result<VecDeque<Round>, Denied> {
         let mut rounds = VecDeque::new();
-        if cx.shards.has_format(format::V2)
-            && let Some(request) = self.reservation(cx, &events)
-        {
+        if let Some(request) = self.reservation(cx, &events) {
             let nodes = cx.stores().filter(|node| *node == cx.me() || cx.reach.reaches(*node));
             let reserve = |node| ShardRequest::Reserve { node, request: request.clone() };
             let mut all = nodes.map(|node| (cx.shards.cluster(), reserve(node)));
@@ -449,14 +441,9 @@ impl Operation {
             Goal::Subscribe { group, .. } | Goal::CreateGroup(group) => {
                 let groups =
                     if group.address().is_wildcard() { tables::INHERITED } else { tables::GROUPS };
-                Some(
-                    catalog
-                        .addresses
-                        .get(group.address())
-                        .map_or(tables::addresses(catalog), |_| groups),
-                )
+                Some(catalog.addresses.get(group.address()).map_or(tables::ADDRESSES, |_| groups))
             }
-            Goal::Resolve(_) | Goal::Create { .. } => Some(tables::addresses(catalog)),
+            Goal::Resolve(_) | Goal::Create { .. } => Some(tables::ADDRESSES),
             Goal::Catalog(event) => Table::of(event),
             _ => None,
         }
@@ -550,11 +537,7 @@ impl Operation {
                     let why = "the leader's response cannot be read";
                     return cx.actions.fail(&self.client, Code::Malformed, why);
                 };
-                AdminResponse::Message(Box::new(cx.shards.visible_message(
-                    &self.client.identity,
-                    id,
-                    found,
-                )))
+                AdminResponse::Message(cx.shards.visible_message(&self.client.identity, id, found))
             }
             Goal::Export(_) => return self.forward(cx, AdminResponse::Export),
             Goal::Catalog(CatalogEvent::ProducerEpochIssued { name }) => {
@@ -597,7 +580,6 @@ fn resolved(cx: &Context, address: &Address) -> Resolved {
         order: entry.order,
         version,
         shards: entry.shards,
-        has_options: cx.shards.has_format(format::V2),
         message_bytes_max: entry.settings.message_bytes_max as u32,
     }
 }

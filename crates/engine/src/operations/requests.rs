@@ -7,7 +7,6 @@ use swarmmq_admin::{
     address,
     dead_letter::DeadLetterRequest,
     export::{ExportRequest, ExportStep},
-    format,
     group::{ControlChange, GroupRequest},
     placement::{self, Move},
     request::AdminRequest,
@@ -57,7 +56,7 @@ pub(super) fn goal_of(cx: &Context, request: AdminRequest) -> Result<Goal, (Code
         AdminRequest::AddressCreateInOneShard { address, order } => {
             create_goal(cx, address, (order, true), &Default::default())?
         }
-        AdminRequest::MetadataSet { address, metadata } => metadata_goal(cx, address, metadata)?,
+        AdminRequest::MetadataSet { address, metadata } => metadata_goal(address, metadata)?,
         AdminRequest::AddressSet { address, settings } => change_goal(cx, address, &settings)?,
         AdminRequest::AddressRemove { address, dry_run: false } => Goal::Remove { address },
         AdminRequest::AddressPurge { address, dry_run: false } => Goal::Purge { address },
@@ -71,13 +70,13 @@ pub(super) fn goal_of(cx: &Context, request: AdminRequest) -> Result<Goal, (Code
             Goal::CreateGroup(GroupGoal::of_operator(address, group, start.map(start_of), lifetime))
         }
         AdminRequest::Group(GroupRequest::Control { address, group, change }) => {
-            control_goal(cx, (address, group), change)?
+            control_goal((address, group), change)?
         }
         AdminRequest::AddressMatch { .. } | AdminRequest::MetadataGet { .. } => {
-            check_second_format(cx).map(|()| Goal::Inspect(request))?
+            Goal::Inspect(request)
         }
-        AdminRequest::MessageFind(id) => check_second_format(cx).map(|()| Goal::Search(id))?,
-        AdminRequest::MessageCancel(it) => check_second_format(cx).map(|()| Goal::Cancel(it))?,
+        AdminRequest::MessageFind(id) => Goal::Search(id),
+        AdminRequest::MessageCancel(it) => Goal::Cancel(it),
         AdminRequest::ProducerTakeOver { name } => {
             Goal::Catalog(CatalogEvent::ProducerEpochIssued { name })
         }
@@ -127,12 +126,7 @@ fn create_goal(
     Ok(Goal::Create { address, order, has_one_shard, settings })
 }
 
-fn metadata_goal(
-    cx: &Context,
-    address: Address,
-    metadata: address::Metadata,
-) -> Result<Goal, (Code, String)> {
-    check_second_format(cx)?;
+fn metadata_goal(address: Address, metadata: address::Metadata) -> Result<Goal, (Code, String)> {
     if metadata.content.len() > address::METADATA_BYTES_MAX || address.is_dead_letter() {
         let max = address::METADATA_BYTES_MAX;
         return Err(out_of_range(format!(
@@ -248,7 +242,6 @@ fn shards_added(cx: &Context, count: u32) -> Result<CatalogEvent, (Code, String)
 /// The move that pins `shard` to `node`, or lifts its pin.
 fn pin(cx: &Context, shard: ShardId, node: Option<NodeId>) -> Result<Move, (Code, String)> {
     let members = &cx.shards.cluster_shard().state().catalog.members;
-    check_second_format(cx)?;
     let mut holders: Vec<NodeId> =
         members.placement(shard).voters.into_iter().map(node_of).collect();
     let Some(from) = holders.first().copied().filter(|_| cx.shards.find_data(shard).is_ok()) else {
@@ -275,21 +268,11 @@ fn unknown_shard(cx: &Context) -> (Code, String) {
 }
 
 fn move_goal(cx: &Context, address: Address, to: ShardId) -> Result<Goal, (Code, String)> {
-    check_second_format(cx)?;
     if address.is_dead_letter() {
         let why = "dead letters stay in the shard of their message\nnext: move the address itself";
         return Err((Code::NoSuchAddress, why.to_owned()));
     }
     cx.shards.find_data(to).map(|_| Goal::Move { address, to }).map_err(|_| unknown_shard(cx))
-}
-
-fn check_second_format(cx: &Context) -> Result<(), (Code, String)> {
-    if cx.shards.cluster_shard().state().catalog.members.format >= format::V2 {
-        return Ok(());
-    }
-    let why = "the cluster still writes the data format of release 0.1, which does not have this\n\
-               next: `swarmmq upgrade finalize`, once no node has to go back";
-    Err((Code::Version, why.to_owned()))
 }
 
 fn check_setting(cx: &Context, setting: &Setting) -> Result<(), (Code, String)> {
@@ -299,12 +282,8 @@ fn check_setting(cx: &Context, setting: &Setting) -> Result<(), (Code, String)> 
         Setting::Replicas(wanted) => {
             let members = catalog.members.nodes.values();
             let stores = members.filter(|member| member.is_store() && !member.draining).count();
-            if *wanted <= catalog.members.replicas {
+            if *wanted <= catalog.members.replicas || stores >= usize::from(*wanted) {
                 return Ok(());
-            }
-            if stores >= usize::from(*wanted) {
-                // The commands of release 0.1 wait for exactly three.
-                return check_second_format(cx);
             }
             let why = format!(
                 "{wanted} replicas need {wanted} nodes with the role store that are not draining, and the cluster has {stores}\nnext: add nodes first"
@@ -316,7 +295,6 @@ fn check_setting(cx: &Context, setting: &Setting) -> Result<(), (Code, String)> 
             let Some(empty) = wanted.iter().find(|zone| !zones.contains(zone)) else {
                 return Ok(());
             };
-            check_second_format(cx)?;
             let next = match zones.into_iter().map(Zone::as_str).collect::<Vec<_>>().join(", ") {
                 known if known.is_empty() => {
                     "set `zone` in the section [node] of each node.toml".into()
@@ -570,11 +548,9 @@ fn changed(
 }
 
 fn control_goal(
-    cx: &Context,
     (address, group): (Address, GroupName),
     change: ControlChange,
 ) -> Result<Goal, (Code, String)> {
-    check_second_format(cx)?;
     if change.pause_ms.is_some_and(|ms| ms != u64::MAX && u128::from(ms) > DELAY_MAX.as_millis()) {
         return Err(out_of_range("a pause with an end lasts at most 366d".to_owned()));
     }

@@ -1,7 +1,6 @@
 //! Turns an operator's requests about trials into events, or refuses them with the reason.
 
 use swarmmq_admin::{
-    format,
     settings::Setting,
     trial::{Trial, TrialEnd, TrialPlan, Verdict},
 };
@@ -40,11 +39,6 @@ pub(super) fn check_fit(cx: &Context, setting: &Setting) -> Result<(), Refusal> 
 pub(super) fn check_start(cx: &Context, plan: &TrialPlan) -> Result<Setting, Refusal> {
     let catalog = &cx.shards.cluster_shard().state().catalog;
     let setting = plan.check().map_err(|why| (Code::Malformed, why))?;
-    if catalog.members.format < format::V2 {
-        let why = "the cluster still writes the data format of release 0.1, without trials and experiments\n\
-                   next: `swarmmq upgrade finalize`, once no node has to go back";
-        return Err((Code::Version, why.to_owned()));
-    }
     match catalog.running_trial() {
         Some(trial) => Err(runs(trial)),
         None if plan.is_drill => Ok(setting),

@@ -4,7 +4,7 @@
 //! Every node has proven before that it knows the cluster secret. While this node has not caught up
 //! with the cluster shard, it accepts the link. It checks again as soon as it has.
 
-use swarmmq_admin::{format, settings::Setting};
+use swarmmq_admin::settings::Setting;
 use swarmmq_protocol::{error::Code, id::NodeId};
 
 use super::Peers;
@@ -50,8 +50,7 @@ pub(crate) fn hello(config: &Config, format: u8) -> PeerHello {
 }
 
 /// Entry in the catalog for the node that sent `hello`.
-fn member_of(cx: &Context, hello: &PeerHello, draining: bool) -> Member {
-    let format = cx.shards.cluster_shard().state().catalog.members.format;
+fn member_of(hello: &PeerHello, draining: bool) -> Member {
     Member {
         incarnation: hello.incarnation,
         roles: hello.roles,
@@ -62,7 +61,7 @@ fn member_of(cx: &Context, hello: &PeerHello, draining: bool) -> Member {
         format: hello.formats.newest,
         key: (hello.key != PeerHello::NO_KEY).then_some(hello.key),
         draining,
-        zone: hello.zone.clone().filter(|_| format >= format::V2),
+        zone: hello.zone.clone(),
     }
 }
 
@@ -130,7 +129,7 @@ impl Peers {
             return;
         }
         let known = cx.shards.cluster_shard().state().catalog.members.nodes.get(&node);
-        let member = member_of(cx, hello, known.is_some_and(|known| known.draining));
+        let member = member_of(hello, known.is_some_and(|known| known.draining));
         if known == Some(&member) {
             return;
         }
@@ -184,7 +183,7 @@ pub(crate) fn keep_own_entry(cx: &mut Context) {
     if !cx.shards[cluster].is_serving() {
         return;
     }
-    let member = member_of(cx, &hello(&cx.config, cx.config.formats.newest), false);
+    let member = member_of(&hello(&cx.config, cx.config.formats.newest), false);
     let members = &cx.shards[cluster].state().catalog.members.nodes;
     if let Some(known) = members.get(&cx.me()) {
         let member = Member { draining: known.draining, ..member };
@@ -206,18 +205,13 @@ pub(crate) fn keep_own_entry(cx: &mut Context) {
         Some(cx.shards[cluster].state().catalog.members.replicas).filter(|it| *it > REPLICAS);
     let copies = NodeEvent::ReplicaCountSet { replicas: restored.unwrap_or(cx.config.replicas) };
     let joined = NodeEvent::Joined { node: cx.config.node, member };
-    let open = cx.config.open_join.then_some(Setting::OpenJoin(true));
+    let open = cx.config.open_join.then(|| CatalogEvent::set(&Setting::OpenJoin(true)));
     // No older build has to read a new cluster.
-    let format = Setting::Format(cx.config.formats.newest);
-    let mut settings: Vec<Setting> = [format].into_iter().chain(open).collect();
-    // Format 2 remembers changes for `settings undo`, and these are none.
-    settings.sort_by_key(|setting| matches!(setting, Setting::Format(swarmmq_admin::format::V2..)));
-    let settings = settings.iter().map(CatalogEvent::set);
+    let format = CatalogEvent::set(&Setting::Format(cx.config.formats.newest));
     let count = cx.config.shard_count;
     let shards = CatalogEvent::ShardsAdded { count, founders: Default::default() };
-    for event in
-        [shards].into_iter().chain([copies, joined].map(CatalogEvent::Node)).chain(settings)
-    {
+    let nodes = [copies, joined].map(CatalogEvent::Node);
+    for event in [shards].into_iter().chain(open).chain(nodes).chain([format]) {
         cx.actions.request(cluster, ShardRequest::Propose(Event::Catalog(event)), Purpose::Ignore);
     }
 }

@@ -255,7 +255,7 @@ impl Peers {
             version: report.release.clone(),
             key: member.key.unwrap_or(PeerHello::NO_KEY),
             formats: swarmmq_admin::format::Formats::THIS_BUILD,
-            format: 1,
+            format: swarmmq_admin::format::FIRST,
             planned: 0,
             generations: Vec::new(),
             zone: member.zone.clone(),

@@ -4,7 +4,6 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use swarmmq_admin::{
-    format,
     overrides::Subject,
     placement::{Goal, Move},
 };
@@ -153,9 +152,7 @@ fn add_shard(cx: &Context, cluster: &mut Cluster, index: ShardIndex) {
 /// Why the planner makes no moves at all, for people.
 pub(crate) fn why_off(cx: &Context) -> Option<&'static str> {
     let members = &cx.shards.cluster_shard().state().catalog.members;
-    if members.format < format::V2 {
-        Some("zones and the planner begin with `swarmmq upgrade finalize`")
-    } else if cx.restricted.contains(&Subject::Placement) {
+    if cx.restricted.contains(&Subject::Placement) {
         Some("placement is paused: see `swarmmq override ls` and the setting placement.paused")
     } else if !members.uses_planner {
         Some("the planner is off: `swarmmq settings set placement.planner=true` starts it")

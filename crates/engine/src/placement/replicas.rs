@@ -25,7 +25,7 @@ impl Members {
     ///
     /// They are the nodes with the highest scores for this shard, from as many zones as possible. A
     /// node that joins or leaves therefore moves only the shards that it takes or gives up. Without
-    /// zones and assignments the result is that of release 0.1, which may lead other shards.
+    /// zones and assignments the result follows from the members alone.
     ///
     /// A lost node is replaced only if another node is available. A consensus group never shrinks
     /// because of a loss.

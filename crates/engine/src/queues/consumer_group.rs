@@ -132,10 +132,10 @@ record! {
         /// A checkout has found it expired. It waits for its deletion, or for the time to step
         /// back.
         pub is_withheld: bool,
-        /// Start of the first lease that failed. `None`: none has, since data format 2.
+        /// Start of the first lease that failed. `None`: none has.
         pub first_leased_at: Option<WallTime>,
         /// When a redrive gave the group a message that the queue still had. For this group, it has
-        /// no time to live since, and its age counts from then. `None` in data format 1.
+        /// no time to live since, and its age counts from then.
         pub renewed_at: Option<WallTime>,
         /// Its place in the order of the group.
         pub position: u64,
@@ -671,7 +671,7 @@ pub(crate) mod tests {
             (&queue.messages, queue.order),
             lease,
             (8, u32::MAX),
-            Rule { is_round_robin: true, batches_keys: false, max_age: Duration::ZERO },
+            Rule { batches_keys: false, max_age: Duration::ZERO },
         )
     }
 

@@ -10,7 +10,7 @@
 
 use std::collections::BTreeSet;
 
-use swarmmq_admin::{format, history::DeletionCause};
+use swarmmq_admin::history::DeletionCause;
 use swarmmq_protocol::{
     error::Code,
     id::{Address, GroupName, Offset},
@@ -86,7 +86,7 @@ impl State {
                 group.enqueue((&queue.messages, queue.order), stored, &queue.messages.at(stored));
                 self.next_offset += 1;
             }
-            if self.format >= format::V2 && !self.bugs.has(Bug::ExpireRedriven) {
+            if !self.bugs.has(Bug::ExpireRedriven) {
                 group.renew((&queue.messages, queue.order), stored, self.time);
             }
         } else {

@@ -409,38 +409,7 @@ impl Event {
     pub(crate) fn format(&self) -> u8 {
         match self {
             Self::Catalog(event) => event.format(),
-            Self::Moved { .. }
-            | Self::Due { .. }
-            | Self::Expired { .. }
-            | Self::Evicted { .. }
-            | Self::Cancelled(_)
-            | Self::GroupControlled { .. } => format::V2,
-            Self::GroupCreated { group, .. } if group.has_dots() => format::V2,
-            Self::Pulled { take, .. } if take.batches_keys => format::V2,
-            Self::QueueCreated { .. } | Self::QueueChanged { .. } => 1,
-            Self::Opened { .. }
-            | Self::Closed { .. }
-            | Self::Skipped { .. }
-            | Self::Published { .. }
-            | Self::QueueRemoved { .. }
-            | Self::QueuePurged { .. }
-            | Self::GroupCreated { .. }
-            | Self::GroupRemoved { .. }
-            | Self::GroupRepositioned { .. }
-            | Self::Checkout { .. }
-            | Self::Pulled { .. }
-            | Self::ReceiptUsed { .. }
-            | Self::Prolonged { .. }
-            | Self::Begun { .. }
-            | Self::Departed { .. }
-            | Self::Reclaimed { .. }
-            | Self::Settled { .. }
-            | Self::Returned { .. }
-            | Self::DeadLettered { .. }
-            | Self::Redriven { .. }
-            | Self::DeadLettersPurged { .. }
-            | Self::Ticked
-            | Self::ClockSet { .. } => 1,
+            _ => format::FIRST,
         }
     }
 }
@@ -738,7 +707,6 @@ pub(crate) mod tests {
             Event::Catalog(CatalogEvent::set(&Setting::Policy(
                 swarmmq_protocol::policy::Policy::StaticHash,
             ))),
-            Event::Catalog(CatalogEvent::set(&Setting::Cohort(None))),
             Event::Catalog(CatalogEvent::set(&Setting::OpenJoin(true))),
             Event::Catalog(CatalogEvent::set(&Setting::LeaseMax(Duration::from_secs(7200)))),
         ]

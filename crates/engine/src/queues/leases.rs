@@ -6,7 +6,6 @@
 
 use std::time::Duration;
 
-use swarmmq_admin::format;
 use swarmmq_protocol::{
     error::Code,
     id::{Address, Attempt, GroupName, Offset},
@@ -93,7 +92,7 @@ impl State {
     /// How checkouts select the messages of `address`. `None`: it has no queue here.
     pub(super) fn rule_of(&self, address: &Address) -> Option<Rule> {
         let max_age = self.queues.get(address)?.settings.max_age;
-        Some(Rule { is_round_robin: self.format >= format::V2, batches_keys: false, max_age })
+        Some(Rule { batches_keys: false, max_age })
     }
 
     /// Marks the leases in `items` as begun.
@@ -175,9 +174,9 @@ impl State {
             Cause::Expired | Cause::Lost { .. } => back_off(&queue.settings, failures, offset),
         };
         let (until, set_at) = (deadline(self.time, pause), self.time);
-        let first_leased_at = (self.format >= format::V2).then(|| group.first_leased_at(offset));
+        let first_leased_at = group.first_leased_at(offset);
         let group = queue.groups.get_mut(name).expect("found above");
-        if item.cause.is_failure() && self.format >= format::V2 {
+        if item.cause.is_failure() {
             group.lose_turn((&queue.messages, queue.order), offset);
         } else if item.cause == Cause::Released {
             group.regain_place((&queue.messages, queue.order), offset);
@@ -187,14 +186,14 @@ impl State {
             retry.pause = (!pause.is_zero()).then_some(Pause { until, set_at });
             if item.cause.is_failure() {
                 retry.is_suspect = matches!(item.cause, Cause::Lost { .. });
-                retry.first_leased_at = first_leased_at;
+                retry.first_leased_at = Some(first_leased_at);
             }
         });
         let message = Excerpt::of(offset, &queue.messages.at(offset));
         if is_last {
             let last = match item.cause {
-                Cause::Lost { .. } if self.format >= format::V2 => "its consumer was lost",
-                Cause::Expired | Cause::Overdue { .. } | Cause::Lost { .. } => "the lease ran out",
+                Cause::Lost { .. } => "its consumer was lost",
+                Cause::Expired | Cause::Overdue { .. } => "the lease ran out",
                 _ if item.reason.is_empty() => "refused by the consumer",
                 _ => &item.reason,
             };

@@ -5,7 +5,7 @@
 //! the line. So a new key waits for at most one message of each other key, however long their
 //! backlogs are. A message without a key counts as a key of its own. One that returns keeps its
 //! place, except with order `key`, where a failure costs the key its turn. A pull for batches takes
-//! all that it can of a key in one turn. In data format 1, keys take no turns.
+//! all that it can of a key in one turn.
 //!
 //! Source: "On packet switches with infinite storage", Nagle, RFC 970.
 
@@ -48,7 +48,7 @@ impl Place {
 }
 
 record! {
-    /// What a group remembers of earlier checkouts. It stays the default in data format 1.
+    /// What a group remembers of earlier checkouts.
     #[derive(Clone, Debug, Default, PartialEq, Eq)]
     pub struct Rotation {
         /// Place in [`PATTERN`].
@@ -72,7 +72,6 @@ impl Rotation {
 /// What a checkout needs to know of its shard and its address.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Rule {
-    pub(super) is_round_robin: bool,
     /// With order `key`: a leased message is followed by the next one of its key.
     pub(super) batches_keys: bool,
     pub(super) max_age: Duration,
@@ -171,7 +170,7 @@ impl Group {
             self.rotation.served =
                 if is_mixed { (self.rotation.served + 1) % PATTERN.len() as u8 } else { 0 };
             self.begin_lease(offset, &message, lease);
-            if let Some(key) = message.key.filter(|_| rule.is_round_robin) {
+            if let Some(key) = message.key {
                 self.go_to_back(messages, (key, message.priority));
             }
             leased.push(offset);
@@ -414,7 +413,7 @@ mod tests {
     fn pull_batch(queue: &mut Queue, name: &GroupName, at: u64, max: u32) -> Vec<u64> {
         let (pull, gateway, until) = (PullId(at.into()), NodeId(1), WallTime(at + 9));
         let tenure = Tenure::Pulled { pull, gateway, until, is_repeated: false };
-        let rule = Rule { is_round_robin: true, batches_keys: true, max_age: Duration::ZERO };
+        let rule = Rule { batches_keys: true, max_age: Duration::ZERO };
         let (messages, lease) =
             ((&queue.messages, queue.order), Lease { since: WallTime(at), tenure });
         let leased =

@@ -47,8 +47,7 @@ pub struct Message {
     /// Offset at which the shard accepted it. Dead letters and redriven messages have a new offset.
     /// Replicas that know a message at different offsets find its payload by this one.
     pub accepted_as: Offset,
-    /// [Fingerprint](swarmmq_protocol::id::MessageId::fingerprint) of its id. 0: it was stored in
-    /// data format 1.
+    /// [Fingerprint](swarmmq_protocol::id::MessageId::fingerprint) of its id.
     pub fingerprint: u64,
     /// Always the normal one with order `total`.
     pub priority: Priority,
@@ -97,7 +96,6 @@ impl Message {
     /// Appends a byte of flags, and the optional fields that it names.
     pub(super) fn put_details(&self, out: &mut impl BufMut, offset: u64, with_fingerprint: bool) {
         let moved = self.accepted_as.0 != offset;
-        // All flags after the third are 0 in data format 1.
         let has_id = with_fingerprint && self.fingerprint != 0;
         let present =
             [self.key.is_some(), self.dead.is_some(), moved, self.timing.is_some(), has_id];

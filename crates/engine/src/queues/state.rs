@@ -11,7 +11,7 @@ use std::{
     time::Duration,
 };
 
-use swarmmq_admin::{format, history::DeletionCause};
+use swarmmq_admin::history::DeletionCause;
 use swarmmq_codec::record;
 use swarmmq_protocol::{
     envelope::{self, HeaderView},
@@ -713,7 +713,7 @@ impl State {
             let bytes = listing_bytes(queue.order, queue.groups.len());
             self.uncounted_bytes = self.uncounted_bytes.saturating_add(bytes);
         }
-        queue.insert(offset, message, (self.format >= format::V2).then_some(self.chunk_size));
+        queue.insert(offset, message, Some(self.chunk_size));
         self.usages.follow_packing(queue);
     }
 

@@ -12,9 +12,8 @@ use std::{
 
 use bytes::BufMut;
 use swarmmq_admin::{
-    format,
     history::DeletionCause,
-    message::{GroupProgress, MessageRef, MessageSearch, MessageState, StoredMessage},
+    message::{GroupProgress, MessageRef, MessageState, StoredMessage},
 };
 use swarmmq_codec::{DecodeError, Reader, Source};
 use swarmmq_protocol::{
@@ -243,9 +242,6 @@ impl State {
         header: &HeaderView<'_>,
         message: &mut Message,
     ) -> Result<(), Code> {
-        if self.format < format::V2 {
-            return Ok(());
-        }
         message.fingerprint = header.message_id().fingerprint();
         let (queue, options) = (&self.queues[address], header.options());
         if !queue.settings.takes(header) {
@@ -406,7 +402,7 @@ impl State {
 
     /// Describes the message with this id at `time`. Cost: O(queues), but O(messages) for an id
     /// that its session has forgotten.
-    pub(crate) fn search(&self, id: MessageId, time: WallTime) -> MessageSearch {
+    pub(crate) fn search(&self, id: MessageId, time: WallTime) -> Option<StoredMessage> {
         let is_own = |queue: &Queue, it: &Message| {
             it.owner == Owner::of_message(&queue.address, id.producer)
         };
@@ -417,11 +413,7 @@ impl State {
                 found.map(|(_, it)| it.accepted_as)
             })
         };
-        let Some(accepted_as) = self.offset_by_session(id).or_else(|| scan(id.fingerprint()))
-        else {
-            let is_incomplete = scan(0).is_some();
-            return MessageSearch { found: None, is_incomplete };
-        };
+        let accepted_as = self.offset_by_session(id).or_else(|| scan(id.fingerprint()))?;
         let mut found: Option<StoredMessage> = None;
         let mut places: Vec<_> =
             self.places_of(accepted_as).filter(|(queue, _, it)| is_own(queue, it)).collect();
@@ -453,7 +445,7 @@ impl State {
                 dead_letter: Some((Offset(offset), dead.reason.clone())),
             });
         }
-        MessageSearch { found, is_incomplete: false }
+        found
     }
 
     /// Deletes a message and its dead letters. Counts the groups that have had it.

@@ -83,7 +83,7 @@ use crate::{
 pub(crate) use self::replica_log::SNAPSHOT_PAYS;
 pub use self::replica_log::{
     RECORD_ENTRY, RECORD_HARD, RECORD_IDENTIFIERS, RECORD_INSTALLED, RECORD_MEMBERSHIP,
-    RECORD_MOVED, RECORD_NAMED, RECORD_SNAPSHOT, WITH_MOVES,
+    RECORD_MOVED, RECORD_NAMED, RECORD_SNAPSHOT,
 };
 
 /// Largest entry, in bytes. One longer event still gets an entry. Log segments can lower the limit.
@@ -113,8 +113,7 @@ variants! {
         Settled(Vec<(MessageOutcome, Option<Code>)>) = 5,
         /// Messages that a pull could take.
         Offered(Offer) = 7,
-        /// Messages that a pull has leased. From data format 2 on, also when attempt 1 of each
-        /// began.
+        /// Messages that a pull has leased, and when attempt 1 of each began.
         Taken(Vec<Taken>, Vec<WallTime>) = 8,
         /// Encoded response. Only the module that sent the request can read it.
         Found(Bytes) = 6,

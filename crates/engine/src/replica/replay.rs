@@ -27,7 +27,7 @@ use super::{
     replica_log::{
         ChunkBytes, ENTRY_OVERHEAD_BYTES, Found, RECORD_ENTRY, RECORD_HARD, RECORD_IDENTIFIERS,
         RECORD_INSTALLED, RECORD_MEMBERSHIP, RECORD_MOVED, RECORD_NAMED, RECORD_SNAPSHOT,
-        ReplicaLog, Unapplied, WITH_MOVES, chunk_bytes, events_of, read_moved_address,
+        ReplicaLog, Unapplied, chunk_bytes, events_of, read_moved_address,
     },
 };
 use crate::{
@@ -116,11 +116,8 @@ impl Snapshot {
             hard: Hard::read(r)?,
             bytes: Vec::new(),
             place: record.position,
-            moves_to: match record.kind & WITH_MOVES {
-                0 => Position::default(),
-                _ => Position { segment: r.u32()?, offset: r.u32()? },
-            },
-            installed: record.kind & !WITH_MOVES == RECORD_INSTALLED,
+            moves_to: Position { segment: r.u32()?, offset: r.u32()? },
+            installed: record.kind == RECORD_INSTALLED,
         };
         Ok((parts, head))
     }
@@ -180,7 +177,7 @@ impl ShardReplay {
                 self.identifiers = identifiers;
                 self.named = Some((record.position, membership));
             }
-            kind if matches!(kind & !WITH_MOVES, RECORD_SNAPSHOT | RECORD_INSTALLED) => {
+            RECORD_SNAPSHOT | RECORD_INSTALLED => {
                 let (parts, head) = Snapshot::read_head(record, &mut reader).map_err(malformed)?;
                 self.snapshot_part(parts, head, &record.body[reader.position()..]);
             }

@@ -4,7 +4,6 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use bytes::BytesMut;
-use swarmmq_admin::format;
 use swarmmq_codec::{DecodeError, Field, Reader, put_name};
 use swarmmq_protocol::id::{Address, ShardId};
 
@@ -35,16 +34,13 @@ pub const RECORD_INSTALLED: u8 = 6;
 /// Log record: index and term of every entry, stored apart from the entries, with hard state and
 /// membership.
 pub const RECORD_IDENTIFIERS: u8 = 7;
-/// Log record: a packed chunk or a payload that counts only once a snapshot names it. From data
-/// format 2 on.
+/// Log record: a packed chunk or a payload that counts only once a snapshot names it.
 pub const RECORD_NAMED: u8 = 8;
-/// Added to the kind of a snapshot from data format 2 on. Its records then have a position after
-/// the hard state: the state includes every [`RECORD_MOVED`] before it.
-pub const WITH_MOVES: u8 = 16;
 
 /// State bytes in one snapshot record.
 const SNAPSHOT_PART_BYTES: usize = 4 << 20;
-/// Most bytes before the state in a snapshot record: its number, their count, hard state, position.
+/// Most bytes before the state in a snapshot record: its number, their count, hard state, and a
+/// position. The state includes every [`RECORD_MOVED`] before that position.
 const SNAPSHOT_HEAD_BYTES: usize = 40;
 /// Mirrors of chunks that one snapshot writes. That takes some milliseconds.
 const MIRRORS_MAX: usize = 1024;
@@ -234,18 +230,14 @@ impl ReplicaLog {
         let needed =
             self.unapplied.iter().take(1).map(|it| it.place).fold(log.synced_end(), Ord::min);
         let position = [needed.segment, needed.offset].map(u32::to_be_bytes);
-        let (label, position) = match state.format >= format::V2 {
-            true => (kind + WITH_MOVES, position.as_flattened()),
-            false => (kind, &[][..]),
-        };
         let part_bytes = SNAPSHOT_PART_BYTES.min(log.body_bytes_max() - SNAPSHOT_HEAD_BYTES);
         let parts: Vec<&[u8]> = bytes.chunks(part_bytes).collect();
         for (part, chunk) in parts.iter().enumerate() {
             let mut numbers = [0; 8];
             numbers[..4].copy_from_slice(&(part as u32).to_be_bytes());
             numbers[4..].copy_from_slice(&(parts.len() as u32).to_be_bytes());
-            let body: [&[u8]; 4] = [&numbers, &hard.to_bytes(), position, chunk];
-            log.append(label, self.shard.0, state.applied, self.applied_term, &body);
+            let body: [&[u8]; 4] = [&numbers, &hard.to_bytes(), position.as_flattened(), chunk];
+            log.append(kind, self.shard.0, state.applied, self.applied_term, &body);
         }
         self.chunks.push_back((log.tail().position, chunk_bytes(state)));
         if kind == RECORD_INSTALLED {
@@ -333,18 +325,9 @@ impl ReplicaLog {
         Position { segment: place.segment, offset: place.offset + head.len() as u32 }
     }
 
-    /// Appends a payload of a state in data `format`, whose snapshot will follow.
-    pub(super) fn append_payload(
-        &mut self,
-        format: u8,
-        (address, offset): (&Address, u64),
-        sealed: &[u8],
-        log: &mut Writer,
-    ) -> Position {
-        match format >= format::V2 {
-            true => log.append(RECORD_NAMED, self.shard.0, offset, 0, &[sealed]),
-            false => self.append_moved(address, offset, sealed, log),
-        }
+    /// Appends a payload of a state whose snapshot will follow.
+    pub(super) fn append_payload(&self, offset: u64, sealed: &[u8], log: &mut Writer) -> Position {
+        log.append(RECORD_NAMED, self.shard.0, offset, 0, &[sealed])
     }
 
     /// Appends index and term of all entries, with hard state and membership.

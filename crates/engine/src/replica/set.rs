@@ -114,11 +114,6 @@ impl Shards {
         &self[self.cluster()]
     }
 
-    /// Whether the cluster writes this data format or a later one, as far as this node knows.
-    pub(crate) fn has_format(&self, format: u8) -> bool {
-        self.cluster_shard().state().catalog.members.format >= format
-    }
-
     /// Whether this node has not caught up with the cluster shard yet. Something missing is then no
     /// proof of absence.
     pub(crate) fn is_learning(&self) -> bool {

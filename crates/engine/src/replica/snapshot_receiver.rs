@@ -225,11 +225,6 @@ impl SnapshotReceiver {
         }
     }
 
-    /// Data format of the state. 0 until that is complete.
-    pub fn format(&self) -> u8 {
-        if let Progress::Payloads(held) = &self.progress { held.state.format } else { 0 }
-    }
-
     /// Adds the requests to send now to `out`.
     pub fn wants(&mut self, out: &mut Vec<Wanted>) {
         match &mut self.progress {

@@ -80,9 +80,8 @@ impl Shard {
             self.missing_payloads_received(now, from, payloads, log);
             return;
         };
-        let format = receiver.format();
         receiver.payloads(now.monotonic, payloads, &mut |payload, sealed| {
-            self.records.append_payload(format, (&payload.address, payload.offset), sealed, log)
+            self.records.append_payload(payload.offset, sealed, log)
         });
     }
 

@@ -11,7 +11,6 @@ use std::{
 use swarmmq_admin::status::{NodeState, NodeStatus, Severity};
 use swarmmq_protocol::{
     id::{Address, GroupName, ShardId},
-    limits::ADDRESSES_MAX_V1,
     time::WallTime,
 };
 
@@ -33,6 +32,8 @@ use crate::{
 /// Largest number of groups with their own series in `/metrics`: the first ones by address and
 /// name.
 const GROUPS_LISTED_MAX: usize = 200;
+/// Most addresses in which one report looks for groups to list.
+const ADDRESSES_WALKED_MAX: usize = 10_000;
 /// Further groups that are listed because they are furthest behind, and by at least [`BEHIND`].
 const GROUPS_BEHIND_MAX: usize = 100;
 const BEHIND: Duration = Duration::from_secs(60);
@@ -132,7 +133,7 @@ impl Shards {
         let count = self.cluster_shard().state().summary.sums.groups;
         let groups = addresses
             .iter()
-            .take(ADDRESSES_MAX_V1)
+            .take(ADDRESSES_WALKED_MAX)
             .flat_map(|(a, entry)| entry.groups.keys().map(move |group| (a, group)));
         let mut counted_max = COUNTED_MAX;
         let mut listed = BTreeSet::from_iter(groups.take(GROUPS_LISTED_MAX));

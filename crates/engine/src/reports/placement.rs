@@ -3,7 +3,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use swarmmq_admin::{
-    format,
     placement::{AddressProposal, Load, NodePlacement, PlacementReport, ShardPlacement},
     status::{Problem, Severity},
 };
@@ -96,8 +95,7 @@ fn with_proposals(cx: &Context, mut report: PlacementReport) -> PlacementReport 
     let catalog = &cx.shards.cluster_shard().state().catalog;
     let mut taken: Vec<ShardId> = cx.loads.crowded.keys().copied().collect();
     for (from, address) in &cx.loads.crowded {
-        let can_move = catalog.members.format >= format::V2
-            && catalog.pending_move(address).is_none()
+        let can_move = catalog.pending_move(address).is_none()
             && catalog.addresses.get(address).is_some_and(|entry| entry.shards.contains(*from));
         let is_quiet = |to: &&ShardPlacement| to.load.cost() < cx.loads.of(*from).cost() / 4;
         let can_take = |to: &&ShardPlacement| is_quiet(to) && fits(cx, address, (*from, to.id));

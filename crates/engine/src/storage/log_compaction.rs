@@ -3,7 +3,7 @@
 //! A segment is deleted when no shard needs its records, because each has a newer snapshot, and
 //! when no existing message or chunk lies in it. So a backlog stays in place while other messages
 //! pass. When more than half of the log is garbage, whatever pins the oldest sparse segment is
-//! written again at the end of the log. In data format 1, only the oldest segment can be deleted.
+//! written again at the end of the log.
 //!
 //! Snapshots also move the start of the log past a backlog, so that a restart need not read it.
 
@@ -57,8 +57,6 @@ pub(crate) enum Cleaning {
 pub(crate) struct Space {
     /// Each with the time of its last write, or of the start of the node if that is later.
     pub(crate) segments: BTreeMap<u32, Instant>,
-    /// Whether the data format allows gaps between segments.
-    pub(crate) allows_gaps: bool,
     /// The latest start of the log that the disk was told.
     pub(crate) start: u32,
 }
@@ -77,17 +75,15 @@ impl Space {
             shards.iter().any(|shard| lies_in(shard, segment))
                 || shards.iter().any(|shard| has_records_in(shard, segment))
         };
-        let old = self.segments.range(..floor(shards, kept)).map(|(it, _)| (*it, is_needed(*it)));
-        let old = old.take_while(|(_, is_needed)| self.allows_gaps || !is_needed);
-        let gone: Vec<u32> = old.filter(|(_, is_needed)| !is_needed).map(|it| it.0).collect();
+        let old = self.segments.range(..floor(shards, kept)).map(|(segment, _)| *segment);
+        let gone: Vec<u32> = old.filter(|segment| !is_needed(*segment)).collect();
         gone.iter().for_each(|segment| _ = self.segments.remove(segment));
         gone
     }
 
-    /// The closed segments in order, also missing ones with payloads. In data format 1 none: a
-    /// damaged one could not be released, and a start reads the whole log.
+    /// The closed segments in order, also missing ones with payloads.
     pub(super) fn scrubbable(&self, shards: &Shards, synced_end: Position) -> VecDeque<u32> {
-        let closed = 1..if self.allows_gaps { synced_end.segment } else { 0 };
+        let closed = 1..synced_end.segment;
         let live = shards.iter().flat_map(|shard| shard.state().live_segments().keys());
         let all = BTreeSet::from_iter(live.chain(self.segments.keys()).copied());
         all.into_iter().filter(|segment| closed.contains(segment)).collect()
@@ -98,7 +94,7 @@ impl Space {
         let floor = floor(shards, kept);
         let skips_more =
             floor > self.start && self.segments.range(self.start..floor).next().is_some();
-        (self.allows_gaps && skips_more).then(|| {
+        skips_more.then(|| {
             self.start = floor;
             floor
         })
@@ -111,7 +107,7 @@ impl Space {
         let snapshots: u64 = shards.iter().map(Shard::snapshot_bytes).sum();
         let pays = replayed >= REPLAYED_MAX
             && replayed as u64 * segment_bytes >= SNAPSHOT_PAYS * snapshots;
-        if !self.allows_gaps || !pays {
+        if !pays {
             return Cleaning::Nothing;
         }
         let oldest = shards.indices().filter(|it| shards[*it].floor_segment() <= floor);
@@ -148,10 +144,10 @@ impl Space {
         let live = costs.iter().map(|it| it.1).sum::<u64>() + snapshots;
         let mut old = costs.iter().take_while(|(segment, _)| *segment < kept);
         let chosen = if live * 2 <= segments as u64 * segment_bytes {
-            old.find(|(_, bytes)| !self.allows_gaps || bytes * 2 <= segment_bytes)
+            old.find(|(_, bytes)| bytes * 2 <= segment_bytes)
         } else {
             // Beside a large backlog, snapshots alone free the segments of other messages.
-            let mut empty = old.filter(|(_, bytes)| self.allows_gaps && *bytes == 0);
+            let mut empty = old.filter(|(_, bytes)| *bytes == 0);
             let count = empty.clone().count() as u64;
             let pays =
                 count >= SEGMENTS_MIN as u64 && count * segment_bytes >= SNAPSHOT_PAYS * snapshots;
@@ -217,11 +213,8 @@ mod tests {
         let restored = ShardReplay::default()
             .finish(ShardId(0), &replica, &[], &mut |_, _| unreachable!("no entries"));
         let mut shards = Shards::new(vec![restored.unwrap()]);
-        let space = Space {
-            segments: (1..=5).map(|segment| (segment, Instant(0))).collect(),
-            allows_gaps: true,
-            start: 0,
-        };
+        let space =
+            Space { segments: (1..=5).map(|segment| (segment, Instant(0))).collect(), start: 0 };
         assert_eq!(
             space.cleaning(&shards, 5, 1 << 20),
             Cleaning::Snapshot(1, vec![shards.cluster()])

@@ -177,7 +177,6 @@ impl Storage {
             stopped: None,
             space: Space {
                 segments: segments.into_iter().map(|segment| (segment, now)).collect(),
-                allows_gaps: false,
                 start,
             },
             scrubber: Scrubber::new(config.log(), now, skipped, config.boot),
@@ -210,7 +209,6 @@ impl Storage {
     pub(crate) fn raise_format(&mut self, format: u8) {
         if format > self.format.0 {
             self.format = (format, false);
-            self.space.allows_gaps = format >= swarmmq_admin::format::V2;
         }
     }
 

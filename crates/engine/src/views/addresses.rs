@@ -12,7 +12,7 @@ use swarmmq_codec::{Field, record};
 use swarmmq_protocol::{
     error::Code,
     id::{Address, GroupName, NodeId, ShardId},
-    limits::{ADDRESS_PAGE_MAX, ADDRESSES_MAX_V1},
+    limits::ADDRESS_PAGE_MAX,
     time::WallTime,
 };
 
@@ -90,31 +90,24 @@ pub(crate) fn inspect(
     is_visible: impl Fn(&Address) -> bool,
 ) -> Result<AdminResponse, (Code, &'static str)> {
     match request {
-        AdminRequest::AddressList | AdminRequest::AddressMatch { .. } => {
-            list(&cx.shards.cluster_shard().state().catalog, request, is_visible)
+        AdminRequest::AddressMatch { wildcard, after } => {
+            list(&cx.shards.cluster_shard().state().catalog, wildcard, after.as_ref(), is_visible)
         }
         _ => combine(cx, request, views).map_err(|code| (code, "no such address or group")),
     }
 }
 
-/// Answers `AddressList` or `AddressMatch` with the addresses that the client may see.
+/// Answers `AddressMatch` with the addresses that the client may see.
 fn list(
     catalog: &Catalog,
-    request: &AdminRequest,
+    wildcard: &Address,
+    after: Option<&Address>,
     is_visible: impl Fn(&Address) -> bool,
 ) -> Result<AdminResponse, (Code, &'static str)> {
-    let all = &catalog.addresses;
-    let AdminRequest::AddressMatch { wildcard, after } = request else {
-        // Clients of release 0.1 can read neither reserved names nor a longer list.
-        let listed = all.iter().filter(|(it, _)| !it.is_reserved() && is_visible(it));
-        let mut listed = listed.map(|(it, entry)| (it.clone(), entry.order));
-        let first = AdminResponse::Addresses(listed.by_ref().take(ADDRESSES_MAX_V1).collect());
-        let why = "there are too many addresses for one response\nnext: use a newer client";
-        return listed.next().map_or(Ok(first), |_| Err((Code::Limit, why)));
-    };
     let prefix = wildcard.wildcard_prefix().ok_or((Code::Malformed, "that is no wildcard"))?;
-    let start = after.as_ref().map_or(prefix, Address::as_str).max(prefix);
-    let page = all
+    let start = after.map_or(prefix, Address::as_str).max(prefix);
+    let page = catalog
+        .addresses
         .range::<str, _>((Bound::Excluded(start), Bound::Unbounded))
         .take_while(|(it, _)| it.as_str().starts_with(prefix))
         .filter(|(it, _)| (it.is_wildcard() || !it.is_reserved()) && is_visible(it))
@@ -319,10 +312,9 @@ mod tests {
         assert_eq!(View::from_bytes(view.to_bytes()).unwrap().groups.len(), 300);
     }
 
-    /// As many addresses as it takes in this data format.
-    fn full(format: u8) -> Catalog {
+    /// As many addresses as it takes.
+    fn full() -> Catalog {
         let mut catalog = Catalog::default();
-        catalog.members.format = format;
         for number in 0..=ADDRESSES_MAX {
             let address =
                 Address::parse(&format!("{}.{number}", ["a", "a-", "b"][number % 3])).unwrap();
@@ -336,29 +328,16 @@ mod tests {
     }
 
     #[test]
-    fn a_list_without_pages_is_whole_or_refused() {
-        let [old, new] = [1, 2].map(full);
-        assert_eq!([old.addresses.len(), new.addresses.len()], [ADDRESSES_MAX_V1, ADDRESSES_MAX]);
-        let listed = |catalog| list(catalog, &AdminRequest::AddressList, |_| true);
-        assert!(
-            matches!(listed(&old), Ok(AdminResponse::Addresses(all)) if all.len() == ADDRESSES_MAX_V1)
-        );
-        assert!(matches!(listed(&new), Err((Code::Limit, _))));
-    }
-
-    #[test]
     fn the_pages_have_each_visible_address_once() {
-        let (catalog, wildcard) = (full(2), Address::parse_any("a.>").unwrap());
+        let (catalog, wildcard) = (full(), Address::parse_any("a.>").unwrap());
         let (is_visible, mut all) = (|it: &Address| !it.as_str().ends_with('7'), Vec::new());
         for pages in 0.. {
             if all.len() != pages * ADDRESS_PAGE_MAX {
                 break;
             }
-            let request = AdminRequest::AddressMatch {
-                wildcard: wildcard.clone(),
-                after: all.last().cloned(),
-            };
-            let Ok(AdminResponse::Addresses(page)) = list(&catalog, &request, is_visible) else {
+            let Ok(AdminResponse::Addresses(page)) =
+                list(&catalog, &wildcard, all.last(), is_visible)
+            else {
                 panic!("no page")
             };
             all.extend(page.into_iter().map(|(address, _)| address));

@@ -2,7 +2,6 @@
 
 use bytes::Bytes;
 use swarmmq_admin::{
-    format,
     group::{Backlog, Keeper},
     response::AdminResponse,
 };
@@ -14,16 +13,13 @@ use crate::{queues::queue::Queue, replica::Shard};
 /// Backlog of one queue, without the kept messages before it, which give way to new ones. `None`:
 /// it has none. Cost: O(groups + chunks).
 pub(crate) fn backlog_of(shard: &Shard, queue: &Queue) -> Option<Backlog> {
-    let (mut from, mut bytes, bytes_max) = (0, queue.bytes, queue.settings.backlog_bytes_max);
-    if shard.format() >= format::V2 {
-        let wanted =
-            queue.groups.values().flat_map(|it| it.retries.keys().take(1).chain([&it.floor]));
-        from = wanted.min().copied().unwrap_or(0);
-        bytes -= queue.messages.bytes_below(from);
-        if bytes >= bytes_max && !queue.evictable().is_empty() {
-            // It is not full: kept messages lie among the others too.
-            bytes = bytes_max.saturating_sub(1);
-        }
+    let bytes_max = queue.settings.backlog_bytes_max;
+    let wanted = queue.groups.values().flat_map(|it| it.retries.keys().take(1).chain([&it.floor]));
+    let from = wanted.min().copied().unwrap_or(0);
+    let mut bytes = queue.bytes - queue.messages.bytes_below(from);
+    if bytes >= bytes_max && !queue.evictable().is_empty() {
+        // It is not full: kept messages lie among the others too.
+        bytes = bytes_max.saturating_sub(1);
     }
     let (keeper, messages, oldest) = if queue.delayed.bytes_below(u64::MAX) > bytes / 2 {
         (Keeper::Delay, queue.delayed.len() as u64, queue.delayed.first()?.1.published_at)

@@ -7,14 +7,14 @@ use swarmmq_admin::{
 };
 use swarmmq_protocol::{
     limits::{
-        GROUPS_PER_ADDRESS_MAX, JOIN_TOKENS_MAX, NODES_MAX, PRINCIPALS_MAX, PRODUCER_NAMES_MAX,
-        RULES_MAX, WILDCARD_GROUPS_MAX,
+        ADDRESSES_MAX, GROUPS_PER_ADDRESS_MAX, JOIN_TOKENS_MAX, NODES_MAX, PRINCIPALS_MAX,
+        PRODUCER_NAMES_MAX, RULES_MAX, WILDCARD_GROUPS_MAX,
     },
     time::WallTime,
 };
 
 use crate::{
-    catalog::{Catalog, access::AccessEvent, event::CatalogEvent},
+    catalog::{access::AccessEvent, event::CatalogEvent},
     queues::state::State,
     share::Share,
 };
@@ -32,10 +32,8 @@ const fn table(items: &'static str, max: usize, action: &'static str) -> Table {
     Table { items, max, action }
 }
 
-pub(crate) fn addresses(catalog: &Catalog) -> Table {
-    table("addresses", catalog.addresses_max(), "remove unused ones: `swarmmq address rm ADDRESS`")
-}
-
+pub(crate) const ADDRESSES: Table =
+    table("addresses", ADDRESSES_MAX, "remove unused ones: `swarmmq address rm ADDRESS`");
 pub(crate) const GROUPS: Table =
     table("groups", GROUPS_PER_ADDRESS_MAX, "remove unused ones: `swarmmq group rm ADDRESS GROUP`");
 pub(crate) const INHERITED: Table = table(
@@ -96,7 +94,7 @@ pub(crate) fn problems(State { catalog, summary, .. }: &State, now: WallTime) ->
     let (addresses, names) = (catalog.addresses.len(), catalog.producers.len());
     let tokens = access.tickets.values().filter(|ticket| now < ticket.expires_at).count();
     let all = [
-        (self::addresses(catalog), addresses),
+        (self::ADDRESSES, addresses),
         (NAMES, names),
         (PRINCIPALS, access.principals.len()),
         (TOKENS, tokens),
@@ -110,7 +108,7 @@ pub(crate) fn problems(State { catalog, summary, .. }: &State, now: WallTime) ->
     for (name, principal) in &access.principals {
         let [own_addresses, _, own_names] = access.made(name);
         for (table, quota, used, own) in [
-            (self::addresses(catalog), Quota::Addresses, addresses, own_addresses),
+            (self::ADDRESSES, Quota::Addresses, addresses, own_addresses),
             (NAMES, Quota::Producers, names, own_names),
         ] {
             // An operator who sets a quota expects it to be used.

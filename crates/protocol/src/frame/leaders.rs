@@ -10,7 +10,7 @@ use crate::{
     extension,
     id::{NodeId, Zone},
     limits::NODES_MAX,
-    policy::{Cohort, Policy, Routing},
+    policy::Policy,
 };
 
 /// Leaders of all shards, as far as the node knows them.
@@ -22,7 +22,7 @@ pub struct Leaders {
     pub shards: Vec<Option<NodeId>>,
     /// Policy for choosing a shard where any shard may take the message. An unknown policy of a
     /// later version counts as the default.
-    pub routing: Routing,
+    pub policy: Policy,
     /// Present IP addresses of nodes whose client address is a name. A DNS cache may still have an
     /// earlier one.
     pub ips: Vec<(NodeId, IpAddr)>,
@@ -103,10 +103,7 @@ impl Leaders {
         }
         out.put_u32(self.shards.len() as u32);
         self.shards.iter().for_each(|leader| out.put_u16(leader.map_or(0, |node| node.0)));
-        let Routing { policy, cohort } = self.routing;
-        out.put_u8(policy.number());
-        out.put_u8(cohort.map_or(0, |cohort| cohort.policy.number()));
-        out.put_u16(cohort.map_or(0, |cohort| cohort.permille));
+        out.put_u8(self.policy.number());
         put_node_ips(out, &self.ips);
     }
 
@@ -123,10 +120,7 @@ impl Leaders {
             Ok(Some(NodeId(reader.u16()?)).filter(|node| node.0 > 0))
         })?;
         let policy = Policy::from_number(reader.u8()?).unwrap_or_default();
-        let of_cohort = Policy::from_number(reader.u8()?);
-        let permille = reader.u16()?.min(1000);
-        let cohort = of_cohort.map(|policy| Cohort { policy, permille });
-        let (routing, ips) = (Routing { policy, cohort }, read_node_ips(reader)?);
-        Ok(Self { nodes, shards, routing, ips, zones: Vec::new() })
+        let ips = read_node_ips(reader)?;
+        Ok(Self { nodes, shards, policy, ips, zones: Vec::new() })
     }
 }

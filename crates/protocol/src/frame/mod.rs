@@ -114,7 +114,7 @@ kinds! {
     /// Asks for the order and the shards of an address.
     Resolve = 0x10;
     /// Response to `Resolve`.
-    Resolved = 0x11, extended by put_format;
+    Resolved = 0x11, extended by put_size;
     /// Opens a producer session in a shard.
     OpenSession = 0x12;
     /// General response with the outcome of a request.

@@ -62,32 +62,23 @@ pub struct Resolved {
     pub version: u64,
     /// Shards of the address; at least one.
     pub shards: ShardSet,
-    /// All nodes follow the [options](crate::delivery) of messages. It is in an extension: see
+    /// Limit for body and headers of one message, in bytes. It is in an extension: see
     /// [`Resolved::read_extensions`].
-    pub has_options: bool,
-    /// Limit for body and headers of one message, in bytes. It is in an extension too.
     pub message_bytes_max: u32,
 }
 
-/// Kind of the empty extension that stands for [`Resolved::has_options`].
-const OPTIONS_EXTENSION: u8 = 1;
 /// Kind of the extension with [`Resolved::message_bytes_max`], unless that is the default.
-const SIZE_EXTENSION: u8 = 2;
+const SIZE_EXTENSION: u8 = 1;
 
 impl Resolved {
     /// Adds what the extensions of its frame say.
     pub fn read_extensions(&mut self, extensions: &[u8]) {
-        let [options, size] =
-            extension::read(extensions, [OPTIONS_EXTENSION, SIZE_EXTENSION]).unwrap_or_default();
-        self.has_options = options.is_some();
+        let [size] = extension::read(extensions, [SIZE_EXTENSION]).unwrap_or_default();
         let size = size.and_then(|bytes| bytes.try_into().ok());
         self.message_bytes_max = size.map_or(self.message_bytes_max, u32::from_be_bytes);
     }
 
-    pub(super) fn put_format(&self, out: &mut BytesMut) {
-        if self.has_options {
-            extension::put(out, OPTIONS_EXTENSION, &[]);
-        }
+    pub(super) fn put_size(&self, out: &mut BytesMut) {
         if self.message_bytes_max as usize != PLAINTEXT_BYTES_DEFAULT {
             extension::put(out, SIZE_EXTENSION, &self.message_bytes_max.to_be_bytes());
         }
@@ -106,7 +97,6 @@ impl Resolved {
             shards: Some(ShardSet::read(reader)?)
                 .filter(|shards| !shards.is_empty())
                 .ok_or(DecodeError::Invalid("shards"))?,
-            has_options: false,
             message_bytes_max: PLAINTEXT_BYTES_DEFAULT as u32,
         })
     }

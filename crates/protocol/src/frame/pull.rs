@@ -35,9 +35,7 @@ pub struct Pull {
     pub wait: Duration,
     /// Length of the leases. `None`: that of the address.
     pub lease: Option<Duration>,
-    /// With order `key`: the first message of a key brings those behind it along. Only for a node
-    /// with [`Features::KEY_BATCHES`](crate::extension::Features::KEY_BATCHES). It has no effect in
-    /// data format 1.
+    /// With order `key`: the first message of a key brings those behind it along.
     pub batches_keys: bool,
 }
 
@@ -121,7 +119,7 @@ pub struct PulledItem {
     pub remaining: Duration,
     /// Earlier deliveries that failed.
     pub failures: u32,
-    /// When the first of those began, or else this one. `None` in data format 1. It travels in an
+    /// When the first of those began, or else this one. `None`: unknown. It travels in an
     /// extension.
     pub first_leased_at: Option<WallTime>,
     /// Reason why the message is a dead letter; empty if it is not one.

@@ -64,7 +64,7 @@ fn hello(node: u16, peer: SocketAddr) -> PeerHello {
         version: "test".into(),
         key: PeerHello::NO_KEY,
         formats: swarmmq_admin::format::Formats::THIS_BUILD,
-        format: 1,
+        format: swarmmq_admin::format::FIRST,
         planned: 0,
         generations: Vec::new(),
         zone: None,

@@ -421,7 +421,7 @@ impl Client {
         match &mut self.role {
             Role::Producer(producer) => {
                 if via == Via::Gateway {
-                    producer.latency_reports = LatencyReports::new(now, ready.features);
+                    producer.latency_reports = LatencyReports::new(now);
                 }
                 producer.opened(via, &ready.welcome, &mut out)
             }
@@ -485,7 +485,7 @@ impl Client {
         }
         if let Role::Producer(producer) = &mut self.role {
             producer.session.update_leaders(&leaders.shards);
-            producer.session.set_routing(&leaders.routing);
+            producer.session.set_policy(leaders.policy);
         }
     }
 

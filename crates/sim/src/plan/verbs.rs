@@ -82,7 +82,7 @@ pub enum Verb {
     RecoverByMistake,
     /// The operator lets dead letters gather, and redrives them when the load ends.
     RedriveAtEnd,
-    /// Nodes start again with this release or the earlier one, and the operator tries to finalize.
+    /// Nodes start again with this release or the next one, and the operator tries to finalize.
     Upgrade,
     /// The operator adds shards. An address that is created again can use them.
     AddShards,
@@ -180,9 +180,10 @@ const FAULTS: &[(Fault, u64)] = &[
 /// Time in which the cluster and its clients recover from the last fault.
 const RECOVERY_TIME: u64 = 5 * SECOND;
 
-/// Formats of the release before this one. It differs in nothing else.
-pub const EARLIER_RELEASE: Formats =
-    Formats { oldest: Formats::THIS_BUILD.oldest, newest: Formats::THIS_BUILD.oldest };
+/// Formats of a pretended next release. It differs only in that it can have an address called
+/// [`NEXT_FORMAT_ADDRESS`](swarmmq_engine::catalog::event::NEXT_FORMAT_ADDRESS).
+pub const NEXT_RELEASE: Formats =
+    Formats { oldest: Formats::THIS_BUILD.newest, newest: Formats::THIS_BUILD.newest + 1 };
 
 /// The groups of each address.
 pub const GROUPS: [&str; 2] = ["alpha", "beta"];
@@ -208,11 +209,7 @@ pub struct Mix {
 
 impl Mix {
     fn draw_later_verbs(&mut self, allowed: &[Verb], rng: &mut Rng) {
-        // They need data format 2.
-        if !self.has(Verb::Upgrade) {
-            self.verbs
-                .extend(LATER.into_iter().filter(|it| rng.chance(350) && allowed.contains(it)));
-        }
+        self.verbs.extend(LATER.into_iter().filter(|it| rng.chance(350) && allowed.contains(it)));
     }
 
     /// Whether `verb` is switched on.
@@ -311,8 +308,7 @@ impl Plan {
             settings.attempts_max =
                 Some(if is_memory_tiny { 100 } else { rng.between(1, 4) as u32 });
             // With few attempts no pause is longer. The end of a run relies on that.
-            settings.backoff_max = (is_memory_tiny && !verbs.contains(&Verb::Upgrade))
-                .then_some(Duration::from_secs(4));
+            settings.backoff_max = is_memory_tiny.then_some(Duration::from_secs(4));
             settings.min_age = rng.chance(500).then_some(Duration::from_secs(24 * 3600));
             settings.backlog_bytes_max = verbs.contains(&Verb::TinyBacklog).then_some(2000);
         }

@@ -24,10 +24,7 @@ use super::{Event, Phase, Swarm, network::Slowness, process::lacks_something};
 use crate::{
     clock::{Clock, MILLISECOND, SECOND, virtual_time},
     disk::{Disk, Flip},
-    plan::{
-        Plan, PlannedHost,
-        verbs::{EARLIER_RELEASE, Verb},
-    },
+    plan::{Plan, PlannedHost},
     rng::{Rng, Stream},
 };
 
@@ -146,10 +143,7 @@ impl Host {
             initial_nodes: Vec::new(),
             zone: plan.zones.get(index..=index).and_then(Zone::parse),
             weight: plan.weight,
-            formats: match &plan.mix {
-                Some(mix) if mix.has(Verb::Upgrade) => EARLIER_RELEASE,
-                _ => swarmmq_admin::format::Formats::THIS_BUILD,
-            },
+            formats: swarmmq_admin::format::Formats::THIS_BUILD,
             roles: planned.roles,
             addresses: Addresses {
                 client: if planned.roles & ROLE_INGRESS != 0 {

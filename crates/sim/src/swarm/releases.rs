@@ -1,19 +1,19 @@
-//! Mixes two releases in one cluster ([`Verb::Upgrade`]), and checks that the way back stays open
-//! until the operator has finalized.
+//! Mixes this release with a pretended next one ([`Verb::Upgrade`]), and checks that the way back
+//! stays open until the operator has finalized.
 
 use swarmmq_admin::format::Formats;
-use swarmmq_engine::node::Node;
+use swarmmq_engine::{catalog::event::NEXT_FORMAT_ADDRESS, node::Node};
 
 use super::{Event, Swarm, host::Host, verbs::Director};
 use crate::{
     clock::MILLISECOND,
-    plan::verbs::{EARLIER_RELEASE, Verb},
+    plan::verbs::{NEXT_RELEASE, Verb},
 };
 
 /// What the operator installs, and what became of it.
 #[derive(Debug, Default)]
 pub(super) struct Releases {
-    /// Chance that a node keeps this release at a start, in thousandths. 0: there is none.
+    /// Chance that a node keeps the next release at a start, in thousandths. 0: there is none.
     keeps_permille: u64,
     /// Highest data format that a catalog has had.
     format: u8,
@@ -31,19 +31,19 @@ impl Swarm {
         let is_upgraded = |host: &Host| {
             let cluster = host.node.as_ref().and_then(|node| node.shards().last());
             let members = cluster.map(|cluster| &cluster.state().catalog.members);
-            members.is_some_and(|members| members.behind(Formats::THIS_BUILD.newest).is_none())
+            members.is_some_and(|members| members.behind(NEXT_RELEASE.newest).is_none())
         };
-        let is_open = self.releases.format < Formats::THIS_BUILD.newest && !is_over;
+        let is_open = self.releases.format < NEXT_RELEASE.newest && !is_over;
         if is_open && self.hosts.iter().all(is_upgraded) && self.chaos.chance(700) {
             let (host, pause) = (director.chosen, self.chaos.between(300, 2500) * MILLISECOND);
             self.die(host);
             self.after(pause, Event::Start { host });
         }
         for host in 0..self.hosts.len() {
-            if self.hosts[host].config.formats == Formats::THIS_BUILD || !self.hosts[host].is_up() {
+            if self.hosts[host].config.formats == NEXT_RELEASE || !self.hosts[host].is_up() {
                 continue;
             }
-            if self.releases.format == Formats::THIS_BUILD.newest {
+            if self.releases.format == NEXT_RELEASE.newest {
                 director.observed.reach("an earlier release ran after the upgrade was final");
             }
             if is_over {
@@ -58,11 +58,11 @@ impl Swarm {
     pub(super) fn install_release(&mut self, host: usize) {
         if self.releases.keeps_permille > 0 {
             let state = &self.hosts[host];
-            let may_go_back = state.config.formats == Formats::THIS_BUILD
-                && EARLIER_RELEASE.include(state.disk_format);
+            let may_go_back = state.config.formats == NEXT_RELEASE
+                && Formats::THIS_BUILD.include(state.disk_format);
             let goes_back = may_go_back && !self.chaos.chance(self.releases.keeps_permille);
             self.hosts[host].config.formats =
-                if goes_back { EARLIER_RELEASE } else { Formats::THIS_BUILD };
+                if goes_back { Formats::THIS_BUILD } else { NEXT_RELEASE };
         }
     }
 
@@ -73,6 +73,12 @@ impl Swarm {
         }
         let cluster = node.shards().last().expect("the cluster shard");
         self.releases.format = self.releases.format.max(cluster.state().catalog.members.format);
+        if cluster.state().catalog.addresses.contains_key(NEXT_FORMAT_ADDRESS)
+            && cluster.state().format < NEXT_RELEASE.newest
+        {
+            let what = format!("node {} has an event of the next data format too early", host + 1);
+            self.history.violation("formats", what);
+        }
         let allowed = self.releases.format.min(self.hosts[host].config.formats.newest);
         if let Some(shard) = node.shards().iter().find(|shard| shard.state().format > allowed) {
             let (shard, format) = (shard.id().0, shard.state().format);

@@ -416,13 +416,9 @@ impl Swarm {
                 deduplicates: mix.has(if floods { Verb::TinyKeyTable } else { Verb::Deduplicate }),
                 victim,
                 floods,
-                // Before the upgrade ends, such messages are refused.
-                delays: !is_hostile && mix.has(Verb::Delay) && !mix.has(Verb::Upgrade),
+                delays: !is_hostile && mix.has(Verb::Delay),
                 // A wrong clock at the start withholds them, which the model does not describe.
-                expires: !is_hostile
-                    && mix.has(Verb::Expire)
-                    && !mix.has(Verb::Upgrade)
-                    && !mix.has(Verb::WrongStart),
+                expires: !is_hostile && mix.has(Verb::Expire) && !mix.has(Verb::WrongStart),
                 opens_sessions: (floods && mix.has(Verb::TinyMemory)).then_some(HOSTILE),
                 open_max: if is_hostile { tenants::BATCH_MAX as usize } else { usize::MAX },
                 until,

@@ -265,11 +265,7 @@ async fn check_removal(client: &SwarmMq, node: u16, force: bool) -> Outcomes<Pla
     plan.check_removal(force)?;
     // Only nodes know the voters of the cluster shard. A drain moves that replica too.
     if force {
-        match client.admin(AdminRequest::NodeRemoveCheck { node: NodeId(node) }).await {
-            // Nodes of release 0.1 do not know the request.
-            Ok(_) | Err(Error::Failed { code: Code::Version, .. }) => {}
-            Err(error) => return Err(error.into()),
-        }
+        client.admin(AdminRequest::NodeRemoveCheck { node: NodeId(node) }).await?;
     }
     Ok(plan)
 }
@@ -376,8 +372,7 @@ impl Plan {
             let serving = report.nodes.iter_mut().filter(|it| it.state != NodeState::Draining);
             serving.filter(|it| is_silent(it.id)).for_each(|it| it.state = NodeState::Dead);
         }
-        // Nodes of release 0.1 refuse the request. Their shards always have what is wanted.
-        let settings = settings::report(client).await.map(|it| it.settings).unwrap_or_default();
+        let settings = settings::report(client).await?.settings;
         let wanted = settings.iter().find(|it| it.name == "cluster.replicas");
         Self::of(&report, node, wanted.and_then(|it| it.value.parse().ok()))
     }

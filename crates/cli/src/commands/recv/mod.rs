@@ -215,8 +215,6 @@ async fn prepare(
 ) -> Outcomes<(SwarmMq, Consumer)> {
     let client = target.connect(connect_time).await?;
     let (named, name) = (args.parsed_addresses()?, groups::name(&args.group)?);
-    // Nodes of release 0.1 refuse only this request about a wildcard by name.
-    client.matching(&named).await?;
     for address in &named {
         groups::check_start(&client, address, &name, args.from, args.discard).await?;
     }

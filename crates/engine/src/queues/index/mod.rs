@@ -25,7 +25,7 @@ const CHUNK_MESSAGES: usize = 1024;
 const OPEN_MAX: usize = 6;
 /// Of those, the first ones of the queue: consumers hold their messages, or get them next.
 const HEAD_CHUNKS: usize = 3;
-/// Chunks that one change packs. More are open only after an upgrade from data format 1.
+/// Chunks that one change packs. It bounds the time of that change.
 const PACKED_AT_ONCE: usize = 16;
 
 /// A message with its offset.

@@ -7,7 +7,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use swarmmq_admin::{format, history::TraceReason};
+use swarmmq_admin::history::TraceReason;
 use swarmmq_codec::{record, variants};
 use swarmmq_protocol::{
     error::Code,
@@ -311,9 +311,7 @@ impl Sender<'_> {
             let trace = trace(group, offset, now.monotonic).expect("it has a deadline");
             traces.entry(offset).or_insert_with(|| self.trace_delivery(trace, &sealed));
             let (revision, checksum, attempt) = (group.revision, message.crc, trace.attempt);
-            if self.round.state.format >= format::V2 {
-                handout.first_leases.push(group.first_leased_at(offset));
-            }
+            handout.first_leases.push(group.first_leased_at(offset));
             handout.taken.push(Taken {
                 lease: LeaseName { revision, offset: Offset(offset), checksum, attempt, pull },
                 remaining: deadline(offset).expect("retained above").since(time),

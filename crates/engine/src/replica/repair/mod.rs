@@ -18,7 +18,6 @@ mod salvage;
 
 use std::{collections::BTreeSet, time::Duration};
 
-use swarmmq_admin::format;
 use swarmmq_protocol::{
     id::{Address, NodeId, Offset},
     time::{Instant, WallTime, rfc3339},
@@ -324,7 +323,7 @@ impl Shard {
         };
         let live = self.state.live_segments().keys().copied();
         self.repair.suspect_segments.extend(live.filter(is_missing));
-        match self.is_only_copy() && self.state.format >= format::V2 {
+        match self.is_only_copy() {
             true => self.state.lose_chunks(gaps),
             false => self.state.lose(gaps),
         }

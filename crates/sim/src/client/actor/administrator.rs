@@ -10,7 +10,6 @@ use std::{
 use bytes::BytesMut;
 use swarmmq_admin::{
     dead_letter::{DeadLetterFilter, DeadLetterInfo, DeadLetterRequest},
-    format::Formats,
     frame::{Admin, AdminReply, Frame},
     group::{ControlChange, GroupRequest, Lifetime},
     message::{MessageRef, StoredMessage},
@@ -18,6 +17,7 @@ use swarmmq_admin::{
     response::AdminResponse,
     settings::Setting,
 };
+use swarmmq_engine::catalog::event::NEXT_FORMAT_ADDRESS;
 use swarmmq_model::history::{Call, Outcome, Position, Start};
 use swarmmq_protocol::{
     envelope,
@@ -35,7 +35,7 @@ use crate::{
     clock::Clock,
     plan::{
         Plan, PlannedAddress,
-        verbs::{GROUPS, Mix, Verb},
+        verbs::{GROUPS, Mix, NEXT_RELEASE, Verb},
     },
     rng::Rng,
 };
@@ -83,6 +83,8 @@ enum Task {
     /// Asks for the plan of a forced recovery without all nodes but this one.
     PlanRecovery(NodeId),
     Set(Setting),
+    /// Asks for what only the next data format has.
+    UseNextFormat,
     Pin(ShardId, Option<NodeId>),
     Move(ShardId),
     /// Gives the wildcard of all addresses this group.
@@ -259,7 +261,8 @@ impl Administrator {
             3 | 8 | 15 | 19 if has(Verb::Pin) => {
                 Task::Pin(shard, Some(NodeId(self.rng.below(4) as u16)).filter(|node| node.0 > 0))
             }
-            _ if has(Verb::Upgrade) => Task::Set(Setting::Format(Formats::THIS_BUILD.newest)),
+            _ if has(Verb::Upgrade) && self.rng.chance(300) => Task::UseNextFormat,
+            _ if has(Verb::Upgrade) => Task::Set(Setting::Format(NEXT_RELEASE.newest)),
             _ => return,
         };
         let removes = matches!(task, Task::RemoveGroup(_) | Task::RemoveAddress);
@@ -439,13 +442,13 @@ impl Administrator {
                     self.paused.entry((address, name)).or_insert(now);
                 }
             }
-            (Task::Find(id, number), Some(AdminResponse::Message(search))) => {
+            (Task::Find(id, number), Some(AdminResponse::Message(found))) => {
                 let named = |it: &StoredMessage| MessageRef {
                     id,
                     address: it.address.clone(),
                     accepted_as: it.accepted_as,
                 };
-                search.found.iter().for_each(|it| {
+                found.iter().for_each(|it| {
                     self.tasks.push_front((address, Task::Cancel(named(it), number)))
                 });
             }
@@ -484,7 +487,7 @@ impl Administrator {
             (Task::Set(Setting::Shards(count)), _) if outcome == Outcome::Done => {
                 self.shards = count
             }
-            (Task::Set(_) | Task::Pin(..) | Task::Move(_), _) => {}
+            (Task::Set(_) | Task::UseNextFormat | Task::Pin(..) | Task::Move(_), _) => {}
         }
     }
 
@@ -582,6 +585,11 @@ fn request(planned: &PlannedAddress, task: Task) -> AdminRequest {
         Task::Set(setting) => {
             AdminRequest::SettingSet { name: setting.name().to_owned(), value: setting.value() }
         }
+        Task::UseNextFormat => AdminRequest::AddressCreate {
+            address: Address::parse(NEXT_FORMAT_ADDRESS).expect("it is a valid name"),
+            order: Order::Total,
+            settings: Default::default(),
+        },
         Task::Pin(shard, node) => AdminRequest::Pin { shard, node },
         Task::Move(to) => AdminRequest::AddressMove { address, to },
         Task::Purge => AdminRequest::AddressPurge { address, dry_run },

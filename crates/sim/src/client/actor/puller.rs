@@ -187,8 +187,7 @@ impl Puller {
         // Some leases outlast a whole disturbance.
         let lease = Some(if self.rng.chance(100) { lease * 5 } else { lease });
         let (id, messages_max) = (PullId(u128::from_be_bytes(self.rng.bytes())), credit as u16);
-        // Release 0.1 refuses the flag. A real client sees that in the features of its gateway.
-        let batches_keys = id.0 % 2 == 0 && !self.behaviour.mix.has(Verb::Upgrade);
+        let batches_keys = id.0 % 2 == 0;
         Pull {
             id,
             address,
