@@ -261,7 +261,11 @@ impl World {
                 }
                 Ok(_) => return,
                 Err(error) => {
-                    self.input(Input::Malformed { connection, error });
+                    self.input(Input::Malformed {
+                        connection,
+                        request: reader.next_request(),
+                        error,
+                    });
                     return;
                 }
             }

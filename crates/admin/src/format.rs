@@ -13,6 +13,16 @@ use swarmmq_codec::record;
 /// The first format that a release reads. Formats 1 and 2 were those of release 0.1.0.
 pub const FIRST: u8 = 3;
 
+/// Says that something is in a `format` which this build does not read, after its name.
+pub fn unreadable(format: u8) -> String {
+    let Formats { oldest, newest } = Formats::THIS_BUILD;
+    if format < FIRST {
+        format!("is from release 0.1.0 (data format {format}), which no later release reads")
+    } else {
+        format!("has data format {format}, and this build reads {oldest} to {newest}")
+    }
+}
+
 record! {
     /// The formats that a build reads.
     #[derive(Clone, Copy, Debug, PartialEq, Eq)]

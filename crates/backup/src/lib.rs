@@ -57,7 +57,7 @@ pub enum Error {
     )]
     OtherKey(u64),
     /// The backup has this data format, which this build does not read.
-    #[error("the backup has data format {0}, which this build does not read")]
+    #[error("the backup {}", swarmmq_admin::format::unreadable(*.0))]
     Format(u8),
     /// The location belongs to the cluster with this id.
     #[error("the location has backups of another cluster, {0}")]

@@ -99,7 +99,11 @@ pub enum HandshakeError {
     #[error(
         "the client speaks protocol versions {} to {}, and the node {} to {}: upgrade the {}",
         client.start(), client.end(), node.start(), node.end(),
-        if client.end() < node.start() { "client" } else { "nodes" }
+        match client.end() {
+            1 => "client, which is of release 0.1.0",
+            _ if client.end() < node.start() => "client",
+            _ => "nodes",
+        }
     )]
     Version {
         /// Versions of the client.
@@ -561,15 +565,16 @@ mod tests {
 
     #[test]
     fn an_unknown_authentication_method_is_malformed() {
-        assert_eq!(greet(1..=1, 3), Err(HandshakeError::Malformed(FrameKind::ClientHello)));
+        assert_eq!(greet(2..=2, 3), Err(HandshakeError::Malformed(FrameKind::ClientHello)));
     }
 
     #[test]
     fn a_later_client_gets_the_common_version_and_others_learn_what_to_upgrade() {
         let hello = greet(1..=9, 1).unwrap();
-        assert_eq!((hello.version, hello.features), (1, Features::THIS_BUILD));
+        assert_eq!((hello.version, hello.features), (2, Features::THIS_BUILD));
         let refusal = |versions| greet(versions, 1).unwrap_err().to_string();
-        assert!(refusal(8..=9).ends_with("8 to 9, and the node 1 to 1: upgrade the nodes"));
+        assert!(refusal(8..=9).ends_with("8 to 9, and the node 2 to 2: upgrade the nodes"));
+        assert!(refusal(1..=1).ends_with("upgrade the client, which is of release 0.1.0"));
         assert!(refusal(0..=0).ends_with("upgrade the client"));
     }
 

@@ -35,8 +35,8 @@ def frame(kind, request, body):
 
 def handshake():
     token, client_nonce, server_nonce = (bytes(range(start, start + 32)) for start in (0, 0x40, 0x80))
-    client_hello = b"SWMQ" + pack(">HHQIB", 1, 1, 0, SEALED_BYTES_MAX, 1) + name("app") + client_nonce
-    server_hello = pack(">HQI", 1, 0, SEALED_BYTES_MAX) + CLUSTER + pack(">H", 3) + server_nonce
+    client_hello = b"SWMQ" + pack(">HHQIB", 2, 2, 0, SEALED_BYTES_MAX, 1) + name("app") + client_nonce
+    server_hello = pack(">HQI", 2, 0, SEALED_BYTES_MAX) + CLUSTER + pack(">H", 3) + server_nonce
     h = hashlib.sha256(client_hello + server_hello).digest()
     client_proof = hmac.new(token, b"swarmmq/auth/client/v1" + h, hashlib.sha256).digest()
     server_proof = hmac.new(token, b"swarmmq/auth/server/v1" + h, hashlib.sha256).digest()

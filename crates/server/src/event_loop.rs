@@ -764,7 +764,8 @@ impl EventLoop<'_> {
                 Err(error) => {
                     link.stream.recall();
                     link.begin_closing();
-                    self.node.handle(now, Input::Malformed { connection: id, error });
+                    let request = link.next_request();
+                    self.node.handle(now, Input::Malformed { connection: id, request, error });
                     return false;
                 }
             }

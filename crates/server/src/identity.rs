@@ -13,7 +13,7 @@ use rustix::{
     io::Errno,
 };
 use serde::{Deserialize, Serialize};
-use swarmmq_admin::format::Formats;
+use swarmmq_admin::format::{self, Formats};
 use swarmmq_protocol::id::{ClusterId, NodeId};
 
 use crate::{NewCluster, StartError, clock};
@@ -253,22 +253,7 @@ impl Identity {
                 "restore the file from a backup",
             )
         };
-        if let Ok(Readable { format }) = toml::from_str(&text)
-            && !Formats::THIS_BUILD.include(format)
-        {
-            let Formats { oldest, newest } = Formats::THIS_BUILD;
-            return Err(StartError::local(
-                format!(
-                    "{} has data format {format}, and this build reads {oldest} to {newest}; nothing was changed",
-                    data.display()
-                ),
-                if format > newest {
-                    "start the release that ran here last, or a newer one: `swarmmq upgrade finalize` ended the way back"
-                } else {
-                    "install the release in between first"
-                },
-            ));
-        }
+        check_format(data, &text)?;
         let written: Written =
             toml::from_str(&text).map_err(|error| broken(error.message().to_owned()))?;
         let cluster = u128::from_str_radix(&written.cluster, 16)
@@ -294,6 +279,23 @@ impl Identity {
             created_at_ms: written.created_at_ms,
         }))
     }
+}
+
+/// Refuses a data directory whose `identity` names a format that this build does not read.
+fn check_format(data: &Path, identity: &str) -> Result<(), StartError> {
+    let Ok(Readable { format }) = toml::from_str(identity) else { return Ok(()) };
+    let next = match format {
+        _ if Formats::THIS_BUILD.include(format) => return Ok(()),
+        ..format::FIRST => {
+            "receive its messages with release 0.1.0, then use an empty data directory"
+        }
+        _ if format < Formats::THIS_BUILD.oldest => "install the release in between first",
+        _ => {
+            "start the release that ran here last, or a newer one: `swarmmq upgrade finalize` ended the way back"
+        }
+    };
+    let what = format!("{} {}; nothing was changed", data.display(), format::unreadable(format));
+    Err(StartError::local(what, next))
 }
 
 /// Refuses a log without an identity: the data may still be needed.
@@ -360,6 +362,10 @@ pub(crate) struct Lock {
 /// Locks the data directory. The error names the process that still holds the lock after
 /// `patience`.
 pub(crate) fn lock(data: &Path, patience: Duration) -> Result<Lock, StartError> {
+    // The lock is a change too. An identity that cannot be read is reported when it is loaded.
+    if let Ok(identity) = fs::read_to_string(data.join(FILE)) {
+        check_format(data, &identity)?;
+    }
     let path = data.join("lock");
     let mut file = OpenOptions::new()
         .read(true)

@@ -230,6 +230,11 @@ impl<S: Transport> Link<S> {
         next
     }
 
+    /// See [`FrameReader::next_request`].
+    pub(crate) fn next_request(&self) -> u64 {
+        self.reader.next_request()
+    }
+
     /// Queues output.
     pub(crate) fn queue(&mut self, bytes: BytesMut) {
         self.out.push(bytes.freeze());

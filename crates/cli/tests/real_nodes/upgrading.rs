@@ -1,5 +1,5 @@
 //! Replacing the program of all nodes under load, and going back. `cargo x upgrade` runs this with
-//! the first release.
+//! the baseline.
 
 use std::{
     collections::BTreeMap,
@@ -17,6 +17,8 @@ use crate::{
 };
 
 const BASELINE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../baseline/cluster.tar.gz");
+/// What release 0.1.0 wrote, like [`BASELINE`]. Its keys protect nothing.
+const RETIRED: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/testdata/release-0.1.0.tar.gz");
 
 /// The program that a node runs.
 fn program_of(dev: &Dev, node: u16) -> PathBuf {
@@ -191,6 +193,42 @@ fn the_files_of_the_baseline_are_read() {
     fs::rename(keys.join("node-1/data"), data).unwrap();
     ok(&run(&dev, "dev start 1"));
     assert_has_the_baseline(&dev);
+}
+
+/// Names and checksums of all files below `directory`.
+fn checksums(directory: &Path) -> String {
+    let mut find = Command::new("sh");
+    find.args(["-c", "find . -type f -exec cksum {} + | sort"]).current_dir(directory);
+    String::from_utf8(find.output().unwrap().stdout).unwrap()
+}
+
+#[test]
+fn the_files_of_release_0_1_0_are_refused_by_name_and_stay_as_they_are() {
+    let (old, dev) = (Dev::nothing(), Dev::up());
+    ok(&Command::new("tar").args(["-xzf", RETIRED]).current_dir(old.path("")).output().unwrap());
+    let (backups, keys) = (old.path("backups"), old.path("keys"));
+    fs::rename(old.directory(), &keys).unwrap();
+    let (before, [backups, keys]) = (checksums(&backups), [&backups, &keys].map(|it| it.display()));
+    for command in [
+        format!("backup create --to {backups}"),
+        format!("backup ls --from {backups}"),
+        format!("backup verify --from {backups}"),
+    ] {
+        fails(&run(&dev, &command), 2, &["release 0.1.0"]);
+    }
+    let restore = run(&old, &format!("dev up --nodes 1 --restore {backups} --keys-from {keys}"));
+    fails(&restore, 2, &["release 0.1.0"]);
+    assert_eq!(checksums(&old.path("backups")), before);
+
+    ok(&run(&dev, "dev stop 1"));
+    let (data, config) =
+        ["data", "node.toml"].map(|it| dev.directory().join("node-1").join(it)).into();
+    fs::remove_dir_all(&data).unwrap();
+    fs::rename(old.path("keys/node-1/data"), &data).unwrap();
+    let before = checksums(&data);
+    let start = dev.run(&["node", "--config", config.to_str().unwrap()]);
+    fails(&start, 7, &["release 0.1.0", "nothing was changed"]);
+    assert!(before.contains(".seg") && checksums(&data) == before);
 }
 
 #[test]

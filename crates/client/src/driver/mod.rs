@@ -25,7 +25,7 @@ use bytes::{Bytes, BytesMut};
 use swarmmq_admin::frame::Frame;
 use swarmmq_protocol::{
     error::{Code, Outcome},
-    frame::{self, FrameHeader, FrameKind, Leaders, Response, WatchLeaders},
+    frame::{self, FrameError, FrameHeader, FrameKind, Leaders, Response, WatchLeaders},
     handshake::ClientReady,
     id::{ClusterId, NodeId, ShardId},
 };
@@ -689,7 +689,13 @@ impl Driver {
     }
 
     fn frame(&mut self, header: FrameHeader, body: Bytes, connection: &mut Connection) -> bool {
-        let Ok(frame) = Frame::decode(header.kind, body) else { return false };
+        let frame = match Frame::decode(header.kind, body) {
+            Ok(frame) => frame,
+            Err(error) => {
+                self.requests.unreadable(header.request, &FrameError::Body(header.kind, error));
+                return false;
+            }
+        };
         let request = header.request;
         let tag = request >> 48;
         let owner = self.tags.owner(tag);
@@ -748,7 +754,7 @@ impl Driver {
             }
             Frame::Leaders(leaders) => return self.on_leaders(leaders, connection.extensions()),
             Frame::Refused(refused) => {
-                self.on_refused(&refused);
+                self.on_refused(request, refused);
                 return false;
             }
             _ => return header.kind == FrameKind::Pong,
@@ -767,12 +773,17 @@ impl Driver {
     }
 
     /// Handles the reason for which the gateway closes the connection.
-    fn on_refused(&mut self, refused: &frame::Refused) {
+    fn on_refused(&mut self, request: u64, refused: frame::Refused) {
         // With a new token the next connection can reclaim the leases.
         if refused.code == Code::Unauthenticated.number()
             && !self.keyring.is_newer_than_connection()
         {
             self.consumers.rejected();
+        }
+        // The node could not read this request, and would not read a repetition either.
+        if request != 0 {
+            let frame::Refused { code, message } = refused;
+            self.responded(request, &frame::Response { outcome: Outcome::Failed, code, message });
         }
     }
 

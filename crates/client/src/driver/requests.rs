@@ -19,8 +19,8 @@ use swarmmq_protocol::{
     envelope,
     error::{Code, Outcome},
     frame::{
-        self, CancelPull, LeaseReceipt, Peek, Peeked, Pull, Pulled, Resolve, Resolved, Response,
-        SettleAction, SettleReceipt,
+        self, CancelPull, FrameError, LeaseReceipt, Peek, Peeked, Pull, Pulled, Resolve, Resolved,
+        Response, SettleAction, SettleReceipt,
     },
     id::{Address, Attempt, ClusterId, Offset, ShardId},
     time::Instant,
@@ -429,6 +429,14 @@ impl Requests {
                 self.submit(Request::Receipt(frame, None), until);
             }
         }
+    }
+
+    /// Ends a request whose response cannot be read. A repetition would get the same one.
+    pub(super) fn unreadable(&mut self, request: u64, error: &FrameError) {
+        let Some(request) = self.take(request) else { return };
+        let outcome = if request.changes() { Outcome::Unknown } else { Outcome::Failed };
+        let message = format!("this client cannot read the response: {error}");
+        request.fail(refusal(&Response { outcome, code: error.code().number(), message }));
     }
 
     /// Handles a response without data. A node that does not know the whole cluster state yet, or

@@ -5,7 +5,7 @@ use std::time::Duration;
 use swarmmq_admin::frame::{AdminReply, Frame};
 use swarmmq_client::{Address, AdminRequest, AdminResponse, Code, Error, Order, Outcome, SwarmMq};
 use swarmmq_protocol::{
-    frame::{Peeked, PeekedItem},
+    frame::{self, Peeked, PeekedItem, Refused},
     id::Offset,
 };
 
@@ -59,6 +59,27 @@ async fn a_read_is_repeated_on_the_next_connection() {
     peer.send(request, &AdminReply(AdminResponse::Settings(Vec::new()))).await;
     let response = soon(peeking).await.unwrap().unwrap();
     assert_eq!(response, Some(AdminResponse::Settings(Vec::new())));
+}
+
+#[tokio::test]
+async fn a_request_that_the_node_cannot_read_ends_at_once() {
+    let (_node, client, mut peer) = start(Duration::from_secs(600)).await;
+    let asking = tokio::spawn(async move { client.admin(AdminRequest::Status).await });
+    let request = expect_request(&mut peer).await;
+    peer.send(request, &Refused { code: Code::Malformed.number(), message: "why".into() }).await;
+    let error = soon(asking).await.unwrap().unwrap_err();
+    assert_eq!((error.code(), error.outcome()), ("malformed", Outcome::Failed));
+}
+
+#[tokio::test]
+async fn a_request_whose_response_cannot_be_read_ends_at_once() {
+    for (body, code) in [(&[250][..], "version"), (&[10, 1], "malformed")] {
+        let (_node, client, mut peer) = start(Duration::from_secs(600)).await;
+        let asking = tokio::spawn(async move { client.admin(AdminRequest::Status).await });
+        let request = expect_request(&mut peer).await;
+        peer.send(request, &frame::AdminReply(body.to_vec().into())).await;
+        assert_eq!(soon(asking).await.unwrap().unwrap_err().code(), code);
+    }
 }
 
 #[tokio::test]

@@ -371,10 +371,10 @@ impl Clients {
     }
 
     /// Sends the error to the client and closes the connection.
-    pub(crate) fn malformed(&mut self, connection: ConnectionId, error: &FrameError) {
+    pub(crate) fn malformed(&mut self, connection: ConnectionId, request: u64, error: &FrameError) {
         self.totals.malformed += 1;
         let refused = Refused { code: error.code().number(), message: error.to_string() };
-        self.send(connection, 0, &refused);
+        self.send(connection, request, &refused);
         self.close(connection);
     }
 
@@ -400,7 +400,11 @@ impl Clients {
         if header.kind == FrameKind::Publish {
             match frame::decode::<Publish>(body) {
                 Ok(publish) => self.throttle(cx, connection, header.request, publish),
-                Err(error) => self.malformed(connection, &FrameError::Body(header.kind, error)),
+                Err(error) => self.malformed(
+                    connection,
+                    header.request,
+                    &FrameError::Body(header.kind, error),
+                ),
             }
             return;
         }
@@ -427,7 +431,9 @@ impl Clients {
                 );
                 self.fail(connection, header.request, Code::Version, &why);
             }
-            Err(error) => self.malformed(connection, &FrameError::Body(header.kind, error)),
+            Err(error) => {
+                self.malformed(connection, header.request, &FrameError::Body(header.kind, error))
+            }
         }
     }
 

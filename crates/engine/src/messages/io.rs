@@ -182,6 +182,8 @@ pub enum Input {
     Malformed {
         /// Connection that they came from.
         connection: ConnectionId,
+        /// Request number in the header of the frame. 0: there is none.
+        request: u64,
         /// What was wrong.
         error: swarmmq_protocol::frame::FrameError,
     },

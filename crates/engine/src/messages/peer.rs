@@ -5,7 +5,7 @@
 //! ```
 //!
 //! Peer messages come only from nodes that have proven to belong to the cluster. Malformed ones are
-//! dropped and counted.
+//! counted. They are dropped, but a request that they belong to ends with an error.
 
 use bytes::{Bytes, BytesMut};
 use swarmmq_admin::{
@@ -19,6 +19,7 @@ use swarmmq_admin::{
 };
 use swarmmq_codec::{DecodeError, Field, Reader, record, variants};
 use swarmmq_protocol::{
+    error::Code,
     frame::Latencies,
     generation::Generation,
     id::{Address, Attempt, GroupName, NodeId, Offset, ShardId, Term},
@@ -227,6 +228,18 @@ record! {
 }
 
 impl PeerMessage {
+    /// The request or response that `bytes` begin with, which could not be decoded for `error`.
+    pub(crate) fn unreadable(bytes: Bytes, error: &DecodeError) -> Option<Unreadable> {
+        let is_later = matches!(error, DecodeError::Unsupported(..));
+        let code = if is_later { Code::Version } else { Code::Malformed };
+        let (kind, ticket): (u8, u64) = Field::read(&mut Reader::new(bytes)).ok()?;
+        match kind {
+            2 => Some(Unreadable::Request { ticket, code }),
+            3 => Some(Unreadable::Response { ticket, code }),
+            _ => None,
+        }
+    }
+
     /// Like [`Field::to_bytes`], but never has to grow its buffer for entries.
     pub(crate) fn to_bytes(&self) -> Bytes {
         let capacity =
@@ -235,6 +248,13 @@ impl PeerMessage {
         self.put(&mut out);
         out.freeze()
     }
+}
+
+/// A request or a response of which only the ticket can be read, with the code for that.
+#[derive(Debug)]
+pub(crate) enum Unreadable {
+    Request { ticket: u64, code: Code },
+    Response { ticket: u64, code: Code },
 }
 
 /// Messages of consensus. They take the rest of the message that contains them.

@@ -120,7 +120,10 @@ impl Siege {
                 }
                 Ok(None) => break,
                 Err(error) => {
-                    world.node.handle(world.now, Input::Malformed { connection, error });
+                    world.node.handle(
+                        world.now,
+                        Input::Malformed { connection, request: reader.next_request(), error },
+                    );
                     break;
                 }
             }
@@ -308,7 +311,14 @@ fn no_forged_frame_authenticates_a_client() {
                             world.node.handle(world.now, Input::Frame { connection, header, body });
                         }
                         Err(error) => {
-                            world.node.handle(world.now, Input::Malformed { connection, error });
+                            world.node.handle(
+                                world.now,
+                                Input::Malformed {
+                                    connection,
+                                    request: reader.next_request(),
+                                    error,
+                                },
+                            );
                             break;
                         }
                     }

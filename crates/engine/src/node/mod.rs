@@ -231,7 +231,9 @@ impl Node {
             Input::Frame { connection, header, body } => {
                 self.clients.frame(cx, connection, header, body)
             }
-            Input::Malformed { connection, error } => self.clients.malformed(connection, &error),
+            Input::Malformed { connection, request, error } => {
+                self.clients.malformed(connection, request, &error)
+            }
             Input::Disconnected { connection } => self.clients.disconnected(cx, connection),
             Input::Synced { batch } => self.synced(batch),
             Input::DiskFailed { what } => self.disk_failed(&what),

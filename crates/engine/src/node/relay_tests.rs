@@ -2,8 +2,10 @@
 
 use swarmmq_admin::roles::ROLE_INGRESS;
 use swarmmq_codec::Field;
+use swarmmq_protocol::frame::{FrameHeader, FrameKind};
 
 use super::*;
+use crate::{messages::request::ShardRequest, replica::Response as Reply};
 
 /// The packet as the first node of `path` would send it, in its session with the last one.
 fn along(cluster: &mut Cluster, class: Class, path: &[u16], message: &PeerMessage) -> Packet {
@@ -95,6 +97,48 @@ fn a_packet_with_a_wrong_previous_hop_or_a_malformed_body_is_dropped_and_counted
     sent.body = bytes.into();
     assert_eq!(passes(&mut cluster, 2, 1, sent), []);
     assert_eq!(cluster.node(NodeId(2)).peers.malformed_total(), 2);
+}
+
+#[test]
+fn a_request_that_a_node_cannot_read_is_refused_at_once() {
+    let mut cluster = healthy(3);
+    let request =
+        PeerMessage::Request { ticket: 77, shard: ShardId(0), request: ShardRequest::Mark };
+    let mut sent = along(&mut cluster, Class::Settlement, &[1, 2], &request);
+    sent.body = [&sent.body[..sent.body.len() - 1], &[250]].concat().into();
+    let refusal = PeerMessage::Response { ticket: 77, response: Reply::Refused(Code::Version) };
+    let passed = passes(&mut cluster, 2, 1, sent);
+    assert!(passed.iter().any(|(to, it)| (*to, &it.body) == (NodeId(1), &refusal.to_bytes())));
+}
+
+#[test]
+fn a_response_that_a_node_cannot_read_ends_its_request_at_once() {
+    let mut cluster = without_planner(3);
+    let leader = cluster.leader(ShardId::CLUSTER);
+    let gateway = NodeId(leader.0 % 3 + 1);
+    let client = cluster.connect(gateway);
+    let body = AdminRequest::BackupCompleted.to_bytes();
+    let header = FrameHeader { length: 1, kind: FrameKind::Admin, request: 900 };
+    cluster.input(gateway, Input::Frame { connection: client.1, header, body });
+    let (mut effects, now) = (Effects::default(), cluster.now);
+    cluster.node(gateway).flush(now, &mut effects);
+    let ticket = effects.packets.iter().find_map(|(_, packet)| {
+        match PeerMessage::from_bytes(packet.body.clone()) {
+            Ok(PeerMessage::Request { ticket, .. }) => Some(ticket),
+            _ => None,
+        }
+    });
+    let response =
+        PeerMessage::Response { ticket: ticket.unwrap(), response: Reply::Refused(Code::Busy) };
+    let mut packet = along(&mut cluster, Class::Settlement, &[leader.0, gateway.0], &response);
+    packet.body = packet.body.slice(..packet.body.len() - 1);
+    cluster.input(gateway, Input::Packet { from: leader, packet });
+    cluster.run();
+    let Some(Frame::Response(response)) = cluster.response(client, 900) else { panic!() };
+    assert_eq!(
+        (response.outcome, Code::received(response.code)),
+        (Outcome::Unknown, Code::Malformed)
+    );
 }
 
 /// An abandoned path may still hold packets. They arrive after packets that were sent later along

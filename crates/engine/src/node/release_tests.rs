@@ -23,7 +23,10 @@ fn an_unknown_verb_fails_alone_and_names_the_release_of_the_node() {
     world.run();
     let (code, message) = refusal(world.response(connection, 900));
     assert_eq!(code, Code::Version);
-    assert!(message.contains("admin verb 250") && message.contains(&config().version), "{message}");
+    assert!(
+        message.contains("AdminRequest 250") && message.contains(&config().version),
+        "{message}"
+    );
     make(&mut world, connection, "a", Order::Total);
 }
 
@@ -34,8 +37,8 @@ fn a_consumer_that_cannot_take_the_messages_of_an_address_is_refused_by_name() {
     world.inboxes.insert(connection, Default::default());
     world.node.handle(world.now, Input::Connected { connection, nonce: [2; 32], source });
     let hello = Frame::ClientHello(ClientHello {
-        version_min: 1,
-        version_max: 1,
+        version_min: 2,
+        version_max: 2,
         features: Features::THIS_BUILD,
         message_bytes_max: 65_536,
         auth: 1,
@@ -56,4 +59,16 @@ fn a_consumer_that_cannot_take_the_messages_of_an_address_is_refused_by_name() {
     let (code, message) = refusal(Some(response));
     assert_eq!(code, Code::TooLarge);
     assert!(message.starts_with("videos can hold") && message.contains("65536"), "{message}");
+}
+
+#[test]
+fn a_request_that_cannot_be_read_is_refused_under_its_number() {
+    let mut world = World::new();
+    let connection = world.connect();
+    let header = FrameHeader { length: 2, kind: FrameKind::Admin, request: 900 };
+    let body = Bytes::from_static(&[3, 9]);
+    world.node.handle(world.now, Input::Frame { connection, header, body });
+    world.run();
+    let Some(Frame::Refused(refused)) = world.response(connection, 900) else { panic!() };
+    assert_eq!(Code::received(refused.code), Code::Malformed);
 }

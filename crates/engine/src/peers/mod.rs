@@ -31,11 +31,13 @@ use self::{
 use crate::{
     catalog::members::{Member, node_of},
     context::{Context, sessions::SessionMatch},
+    messages::peer::Unreadable,
     messages::{
         action::Action,
         io::{Config, Neighbour},
         peer::{Health, LeaderReport, PeerMessage, SealedDelivery},
     },
+    replica::Response,
     replica::{Shard, Work, credit::WINDOW_BYTES, set::ShardIndex, snapshot_receiver::Wanted},
     time::Now,
     wire::{
@@ -256,9 +258,22 @@ impl Peers {
             return None;
         }
         let bytes = packet.body.len();
-        let Ok(message) = PeerMessage::from_bytes(packet.body) else {
-            self.malformed += 1;
-            return None;
+        let message = match PeerMessage::from_bytes(packet.body.clone()) {
+            Ok(message) => message,
+            Err(error) => {
+                self.malformed += 1;
+                match PeerMessage::unreadable(packet.body, &error)? {
+                    Unreadable::Request { ticket, code } => {
+                        let refusal =
+                            PeerMessage::Response { ticket, response: Response::Refused(code) };
+                        cx.actions.send(origin, Class::Settlement, refusal);
+                        return None;
+                    }
+                    Unreadable::Response { ticket, code } => {
+                        PeerMessage::Response { ticket, response: Response::Unknown(code) }
+                    }
+                }
+            }
         };
         if is_heavy(&message)
             || matches!(&message, PeerMessage::Consensus(all) if has_entries(&all.0))

@@ -55,8 +55,8 @@ pub const SMALL_BODY_BYTES: usize = 2 << 10;
 const RESERVED_AHEAD_BYTES: usize = 32 << 10;
 /// First four bytes of the body of a client's first frame.
 pub const MAGIC: [u8; 4] = *b"SWMQ";
-/// Protocol versions that this code implements.
-pub const PROTOCOL_VERSIONS: RangeInclusive<u16> = 1..=1;
+/// Protocol versions that this code implements. Version 1 was that of release 0.1.0.
+pub const PROTOCOL_VERSIONS: RangeInclusive<u16> = 2..=2;
 
 macro_rules! kinds {
     ($($(#[$doc:meta])* $name:ident = $number:literal $(, extended by $extend:ident)?;)*) => {
@@ -359,6 +359,13 @@ impl FrameReader {
         frame.truncate(body_end);
         bytes::Buf::advance(&mut frame, FRAME_HEADER_BYTES);
         Ok(Some((FrameHeader { length, kind, request }, frame.freeze())))
+    }
+
+    /// The request number of the next frame, which is the refused one after an error. 0: its header
+    /// is not complete.
+    pub fn next_request(&self) -> u64 {
+        let number = self.buffer.get(8..).and_then(|rest| rest.first_chunk());
+        number.copied().map_or(0, u64::from_be_bytes)
     }
 
     /// The extensions of the frame that was taken last.

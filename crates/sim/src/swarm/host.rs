@@ -362,7 +362,8 @@ impl Swarm {
                         }
                         Err(error) => {
                             state.broken_at_node = true;
-                            node.handle(now, Input::Malformed { connection: id, error });
+                            let request = state.reader.next_request();
+                            node.handle(now, Input::Malformed { connection: id, request, error });
                         }
                     }
                     if node.is_authenticated(id)
