@@ -15,12 +15,13 @@ import tempfile
 
 from by_turns import ROOT, Cluster, summary
 
+LAST_RECORDING = ["git", "log", "-1", "--format=%H", "--", "baseline/cluster.tar.gz"]
 # Commit and number of nodes. The first three ended the phases of the project, and had no TLS.
 BASELINES = {
     "one-node": ("97f6ab23", 1),
     "replicated": ("543cb9cb", 3),
     "routed": ("13dd4515", 3),
-    "release": ((ROOT / "baseline/commit").read_text()[:8], 3),
+    "release": (subprocess.check_output(LAST_RECORDING, cwd=ROOT, text=True)[:8], 3),
 }
 # For each rate: the figures, and the ratios to the release that `--check` accepts.
 FIGURES = {

@@ -11,7 +11,7 @@
 //! * `pages` and `book`: run the commands of the operator's pages, and build the site.
 //! * `observe`: checks the dashboard, metrics, alerts and spans.
 //! * `python`: builds and tests the Python package.
-//! * `upgrade`: takes a cluster from the first release to this source tree, and back.
+//! * `upgrade`: takes a cluster from the baseline to this source tree, and back.
 //! * `package`: makes what people install.
 
 #![expect(clippy::print_stdout, reason = "a command line tool prints its results")]
@@ -60,7 +60,7 @@ commands:
   observe       check dashboard, metrics, alerts and spans with a browser and other tools; needs root
   sqs ARGS      check the SQS front end with boto3, Celery and the tests of moto; needs root
   python ARGS   build the Python package, check its types, and test it with real nodes
-  upgrade ARGS  take five nodes under load from the first release to this source tree, and back
+  upgrade ARGS  take five nodes under load from the baseline to this source tree, and back
   package       make archive, Debian package, image, wheels and chart, and try each
 ";
 

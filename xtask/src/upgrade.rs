@@ -1,5 +1,5 @@
-//! `cargo x upgrade`: takes a cluster from the baseline, the first release, to this source tree and
-//! back. The test itself is `crates/cli/tests/real_nodes/upgrading.rs`.
+//! `cargo x upgrade`: takes a cluster from the baseline to this source tree and back.
+//! The test itself is `crates/cli/tests/real_nodes/upgrading.rs`.
 
 use std::{
     fs,
@@ -12,32 +12,20 @@ use crate::{root, step};
 pub(crate) const USAGE: &str = "\
 usage: cargo x upgrade [--if-changed | --planted | --record]
 
-Builds the commit in baseline/commit. Five nodes under load go from it to this source tree, back,
-and forth again, and then finalize. Clients of both run meanwhile, the reference model judges, and
-replicas must have equal states at equal indexes.
+Builds the baseline: the last commit that changed baseline/cluster.tar.gz. Five nodes under load go
+from it to this source tree, back, and forth again, and then finalize. Clients of both run
+meanwhile, the reference model judges, and replicas must have equal states at equal indexes.
 
-  --if-changed  only if a file that defines a format, a frame or `apply` differs from the baseline
+  --if-changed  only if recorded bytes or hashes of states differ from those of the baseline
   --planted     prove that the test can fail: plant changes of format that lack their gate
-  --record      make the last commit the baseline, with a data directory and a backup that it wrote
+  --record      record all of them anew, with a data directory and a backup of this source tree.
+                The commit of these files is the next baseline
 ";
 
 const TEST: &str = "upgrading::five_nodes_are_upgraded_and_go_back_under_load";
 
-/// Everything that decides about bytes which another release reads, or about replicated state.
-const FORMAT_PATHS: [&str; 12] = [
-    "crates/admin/src",
-    "crates/protocol/src",
-    "crates/engine/src/catalog",
-    "crates/engine/src/codec.rs",
-    "crates/engine/src/encoding.rs",
-    "crates/engine/src/journal",
-    "crates/engine/src/log",
-    "crates/engine/src/messages",
-    "crates/engine/src/queues",
-    "crates/engine/src/raft",
-    "crates/engine/src/replica",
-    "crates/engine/src/wire",
-];
+/// The files that tests compare with what this build writes: frames, events, states, logs.
+const RECORDED: &str = "crates/*/testdata/*.txt";
 
 /// A change of format without its gate.
 struct Plant {
@@ -52,10 +40,7 @@ const PLANTS: [Plant; 2] = [
     Plant {
         what: "a new kind of event",
         file: "crates/engine/src/queues/event.rs",
-        replacements: &[
-            ("=> (2, None, None)", "=> (200, None, None)"),
-            (" 2 => {", " 2 | 200 => {"),
-        ],
+        replacements: &[("} = 2,\n        /// Closes", "} = 120,\n        /// Closes")],
         symptom: "its checksum holds",
     },
     Plant {
@@ -94,7 +79,7 @@ fn upgrade_if_changed() -> Result<(), String> {
     if read(&root().join("baseline/formats"))? != fingerprint()? {
         return upgrade();
     }
-    println!("formats, frames and `apply` are those of the baseline");
+    println!("the recorded bytes and states are those of the baseline");
     Ok(())
 }
 
@@ -122,25 +107,28 @@ fn expect_failure(plant: &Plant) -> Result<(), String> {
 }
 
 fn record() -> Result<(), String> {
-    if !shell("git status --porcelain -- crates Cargo.toml Cargo.lock")?.is_empty() {
-        return Err("commit the source first".to_owned());
-    }
-    write(&root().join("baseline/commit"), &shell("git rev-parse HEAD")?)?;
-    write(&root().join("baseline/formats"), &fingerprint()?)?;
-    succeed(test("upgrading::the_files_of_the_baseline_are_read").env("SWARMMQ_RECORD", "1"))
+    shell(
+        "cd crates/protocol/testdata
+         for it in handshake admin nodes; do python3 make_vectors.py $it > ${it}_v1.txt; done",
+    )?;
+    let mut cargo = step::cargo_command();
+    cargo.args(["test", "--workspace", "--tests", "--", "--include-ignored"]).current_dir(root());
+    cargo.args(["the_recorded_", "the_files_of_the_baseline_are_read"]);
+    succeed(cargo.env("SWARMMQ_RECORD", "1"))?;
+    write(&root().join("baseline/formats"), &fingerprint()?)
 }
 
 /// The executable of the baseline. It is built once.
 fn baseline() -> Result<PathBuf, String> {
-    let commit = read(&root().join("baseline/commit"))?;
-    let name = commit.get(..9).ok_or("baseline/commit has no commit")?;
+    // The oldest commit of a shallow clone seems to have changed every file.
+    shell("! $(git rev-parse --is-shallow-repository) || git fetch --quiet --unshallow")?;
+    let commit = shell("git log -1 --format=%H -- baseline/cluster.tar.gz")?;
+    let name = commit.get(..9).ok_or("no commit has baseline/cluster.tar.gz")?;
     let program = place().join(name);
     if program.exists() {
         return Ok(program);
     }
-    let commit = commit.trim();
-    shell(&format!("git cat-file -e {commit} || git fetch --quiet origin {commit}"))?;
-    build(&unpack(&format!("git archive {commit}"))?, name)
+    build(&unpack(&format!("git archive {name}"))?, name)
 }
 
 fn place() -> PathBuf {
@@ -170,15 +158,9 @@ fn build(source: &Path, name: &str) -> Result<PathBuf, String> {
     Ok(program)
 }
 
-/// One hash for each of [`FORMAT_PATHS`]. It needs no history.
+/// One hash for each of the [`RECORDED`] files. It needs no history.
 fn fingerprint() -> Result<String, String> {
-    let line = |path| {
-        let files = format!("git ls-files -co --exclude-standard -- {path} | LC_ALL=C sort");
-        let hash =
-            shell(&format!("{files} | git hash-object --stdin-paths | git hash-object --stdin"))?;
-        Ok(format!("{} {path}\n", hash.trim()))
-    };
-    FORMAT_PATHS.into_iter().map(line).collect()
+    shell(&format!("export LC_ALL=C; sha256sum {RECORDED}"))
 }
 
 fn test(name: &str) -> Command {

@@ -200,6 +200,28 @@ macro_rules! wrappers {
     )*};
 }
 
+/// For tests: asserts that the text in the file at `path`, below the caller's crate, is `text`.
+/// With `SWARMMQ_RECORD` in the environment it writes the file instead.
+#[macro_export]
+macro_rules! assert_recorded {
+    ($path:literal, $text:expr) => {
+        #[allow(clippy::disallowed_methods, reason = "only tests use files and the environment")]
+        {
+            let (path, text) = (concat!(env!("CARGO_MANIFEST_DIR"), "/", $path), $text);
+            if std::env::var_os("SWARMMQ_RECORD").is_some() {
+                std::fs::write(path, &text).expect("the file can be written");
+            }
+            let recorded = std::fs::read_to_string(path).expect("the file can be read");
+            let first = recorded.lines().zip(text.lines()).find(|(old, new)| old != new);
+            assert!(
+                recorded == text,
+                "{path} differs, first in {first:#?}\nIf that is meant, baseline/README.md says \
+                 how to record it."
+            );
+        }
+    };
+}
+
 /// The parts of [`record!`] and [`variants!`] that depend on whether something optional is there.
 #[doc(hidden)]
 #[macro_export]

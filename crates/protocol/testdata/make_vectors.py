@@ -43,7 +43,7 @@ def handshake():
     welcome = server_proof + pack(">IQQ", 65536, 64 << 20, TIME_MS) + bytes(6)
 
     print("# One handshake: what is given, what follows, and the four frames, header and body, in hex. Principal \"app\", node 3.")
-    print("# Made by make_vectors.py. Written once; never changed without a new version.")
+    print("# Made by make_vectors.py.")
     for label, value in [
         ("token", token), ("client_nonce", client_nonce), ("server_nonce", server_nonce), ("cluster", CLUSTER), ("h", h),
         ("client_proof", client_proof), ("server_proof", server_proof),
@@ -170,7 +170,7 @@ def admin():
     ]
 
     print("# Every request of an operator and every response, whole frames in hex: Q or A, its name in the code, bytes. The producer is \"till-7\"")
-    print("# of the cluster in the answer to Status. Made by make_vectors.py. Written once; never changed without a new version.")
+    print("# of the cluster in the answer to Status. Made by make_vectors.py.")
     for request, (label, *values) in enumerate(questions, 1):
         print("Q", label, frame(0x30, request, compact(*values)).hex())
     for request, (label, *values) in enumerate(answers, 20):
@@ -207,7 +207,7 @@ def nodes():
 
     print("# Between nodes, in hex: a handshake (what is given, what follows, the messages with their lengths; node 1 joins, node 2 answers),")
     print("# two consensus messages, the batch of both, and the packet that carries it from node 1 over 4 to 2, as node 4 sends it.")
-    print("# Made by make_vectors.py. Written once; never changed without a new version.")
+    print("# Made by make_vectors.py.")
     for label, value in [
         ("secret", secret), ("dial_nonce", dial_nonce), ("accept_nonce", accept_nonce), ("cluster", CLUSTER), ("h", h),
         ("join_token", join_token), ("accept_proof", accept_proof), ("dial_proof", dial_proof),

@@ -601,19 +601,15 @@ fn every_frame_can_have_extensions() {
 fn encoded_frames_match_the_recorded_bytes() {
     // One line per frame: its kind, then its bytes in hex. The page docs/reference/protocol.md
     // refers to this file.
-    let recorded: BTreeMap<String, String> = include_str!("../testdata/frames_v1.txt")
-        .lines()
-        .filter(|line| !line.starts_with('#') && !line.is_empty())
-        .map(|line| line.split_once(' ').expect("a name and hex"))
-        .map(|(name, hex)| (name.to_owned(), hex.to_owned()))
-        .collect();
     let mut fresh = BTreeMap::new();
     for (request, frame) in examples() {
         let bytes = encoded(request, &frame);
         let name = format!("{:?}", FrameKind::from_u8(bytes[4]).unwrap());
         fresh.insert(name, bytes.iter().map(|byte| format!("{byte:02x}")).collect::<String>());
     }
-    assert_eq!(recorded, fresh);
+    let lines: Vec<String> = fresh.iter().map(|(name, hex)| format!("{name} {hex}\n")).collect();
+    let text = "# One frame of every kind, header and body, in hex.\n".to_owned() + &lines.concat();
+    swarmmq_protocol::codec::assert_recorded!("testdata/frames_v1.txt", text);
 }
 
 #[test]

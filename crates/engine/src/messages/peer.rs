@@ -569,6 +569,12 @@ mod tests {
     }
 
     #[test]
+    fn the_peer_messages_are_the_recorded_ones() {
+        let lines = messages().into_iter().map(|message| format!("{:x}\n", message.to_bytes()));
+        swarmmq_codec::assert_recorded!("testdata/peer_messages.txt", String::from_iter(lines));
+    }
+
+    #[test]
     fn random_changes_of_valid_messages_never_panic_the_decoder() {
         let mut seed = 0x9e37_79b9_7f4a_7c15_u64;
         let mut next = || {

@@ -1,11 +1,9 @@
-//! The log of data format 1, recorded once. Each later build must read it, and write the same bytes
-//! as long as the cluster has that format.
+//! A recorded log. A change of its bytes makes `cargo x upgrade --if-changed` run.
 
 use std::fmt::Write as _;
 
 use super::*;
 
-const RECORDED: &str = include_str!("../../testdata/log_v1.txt");
 /// The log is recorded in pieces of this size. Pieces of zeros are left out.
 const PIECE: usize = 512;
 
@@ -32,7 +30,7 @@ fn written() -> World {
 }
 
 fn text_of(disk: &BTreeMap<u32, Vec<u8>>) -> String {
-    let mut text = String::new();
+    let mut text = "# A log, as a node writes it: segment, offset, bytes in hex.\n".to_owned();
     for (segment, bytes) in disk {
         for (number, piece) in bytes.chunks(PIECE).enumerate() {
             let used = PIECE - piece.iter().rev().take_while(|byte| **byte == 0).count();
@@ -46,42 +44,15 @@ fn text_of(disk: &BTreeMap<u32, Vec<u8>>) -> String {
     text
 }
 
-fn disk_of(text: &str) -> BTreeMap<u32, Vec<u8>> {
-    let mut disk: BTreeMap<u32, Vec<u8>> = BTreeMap::new();
-    for line in text.lines().filter(|line| !line.starts_with('#')) {
-        let [segment, offset, hex] = line.split(' ').collect::<Vec<_>>()[..] else {
-            panic!("{line}")
-        };
-        let file =
-            disk.entry(segment.parse().unwrap()).or_insert_with(|| vec![0; SEGMENT as usize]);
-        let at: usize = offset.parse().unwrap();
-        for (place, digits) in hex.as_bytes().chunks(2).enumerate() {
-            let digits = std::str::from_utf8(digits).unwrap();
-            file[at + place] = u8::from_str_radix(digits, 16).unwrap();
-        }
-    }
-    disk
+#[test]
+fn the_log_is_the_recorded_one() {
+    swarmmq_codec::assert_recorded!("testdata/log.txt", text_of(&written().disk));
 }
 
 #[test]
-fn this_build_writes_data_format_1_byte_for_byte() {
-    let recorded: String = RECORDED
-        .lines()
-        .filter(|line| !line.starts_with('#'))
-        .map(|line| format!("{line}\n"))
-        .collect();
-    let written = text_of(&written().disk);
-    assert!(
-        written == recorded,
-        "the log differs from testdata/log_v1.txt. A released format never changes: write the new bytes only \
-         in the next data format (admin/src/format.rs). The log is now:\n{written}"
-    );
-}
-
-#[test]
-fn a_log_of_data_format_1_is_read_with_everything_in_it() {
+fn the_recorded_log_is_read_with_everything_in_it() {
     let now = Now { monotonic: Instant(1_000_000_000), wall: WallTime(2_000_000) };
-    let mut world = World::on(disk_of(RECORDED), now);
+    let mut world = World::on(written().disk, now);
     let root = world.connect();
     world.next_request = 100;
     world.request(root, &subscribe("shop.orders", "billing", 7, 10, Vec::new()));
@@ -99,6 +70,6 @@ fn a_log_of_data_format_1_is_read_with_everything_in_it() {
     let catalog = &world.node.context.shards.cluster_shard().state().catalog;
     assert_eq!(
         (catalog.settings().lease_max, catalog.members.format),
-        (Duration::from_secs(3600), 1)
+        (Duration::from_secs(3600), config().formats.newest)
     );
 }

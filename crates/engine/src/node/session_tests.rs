@@ -7,8 +7,6 @@ use swarmmq_protocol::frame::{CloseSession, Unsubscribe};
 
 use super::*;
 
-const RECORDED: &str = include_str!("../../../protocol/testdata/session_v1.txt");
-
 /// Records all frames in order: connection, direction, name of the frame, and its bytes in hex.
 struct Tape {
     world: World,
@@ -62,7 +60,7 @@ fn delivered(frames: Vec<Frame>) -> Vec<DeliverItem> {
 }
 
 #[test]
-fn a_session_with_a_reconnect_matches_its_recording() {
+fn a_session_with_a_reconnect_is_the_recorded_one() {
     let mut world = World::new();
     let connection = world.connect();
     let mut tape = Tape { world, connection, text: String::new() };
@@ -71,6 +69,8 @@ fn a_session_with_a_reconnect_matches_its_recording() {
     let message = |sequence| sender.seal(shard, "shop.orders", None, sequence, 5);
     let subscribe = |held| subscribe("shop.orders", "billing", 7, 10, held);
 
+    tape.note("A session with a reconnect, frame by frame: connection, direction (> from the client, < from the node), name, bytes in hex.");
+    tape.note("The sealed messages show the layout; their ciphertext is filler. Made by a node.");
     tape.note("Connection 1, after the handshake. The client resolves the address, then opens a session and publishes");
     tape.note("without waiting in between.");
     let address = Address::parse("shop.orders").unwrap();
@@ -114,6 +114,5 @@ fn a_session_with_a_reconnect_matches_its_recording() {
         Frame::Unsubscribe(Unsubscribe { subscription: 7, gives_back: false }),
     ]);
 
-    let recorded = RECORDED.split_once("\n\n").map_or("", |(_, recorded)| recorded);
-    assert_eq!(tape.text, recorded, "if that is meant, this is the new record:\n{}", tape.text);
+    swarmmq_codec::assert_recorded!("../protocol/testdata/session_v1.txt", tape.text);
 }

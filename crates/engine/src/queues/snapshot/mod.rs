@@ -321,6 +321,17 @@ mod tests {
         },
     };
 
+    /// Each line has an event, and the beginning of the digest after it.
+    #[test]
+    fn events_and_the_states_after_them_are_the_recorded_ones() {
+        let mut state = State::default();
+        let lines = every_event().into_iter().map(|event| {
+            state.apply(WallTime(5), NOWHERE, &event, &mut Vec::new());
+            format!("{:x} {:x}\n", event.to_bytes(), state.digest().to_bytes().slice(..8))
+        });
+        swarmmq_codec::assert_recorded!("testdata/events.txt", String::from_iter(lines));
+    }
+
     #[test]
     fn a_state_survives_encoding_and_another_version_is_not_read() {
         let mut state = State::default();
