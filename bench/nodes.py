@@ -46,6 +46,7 @@ def main():
     parser.add_argument("--percent", type=int, default=12, help="10 or more")
     parser.add_argument("--clients", type=int, default=16)
     parser.add_argument("--order", default="total")
+    parser.add_argument("--shards", type=int, default=1, help="of each address; needs --order")
     parser.add_argument("--seconds", type=int, default=8)
     parser.add_argument("--turns", type=int, default=7)
     parser.add_argument("program")
@@ -58,7 +59,7 @@ def main():
             stack.callback(cluster.run, "dev down")
             wait_until_arranged(cluster)
             for client in range(arguments.clients):
-                cluster.run(f"address create load.{client} --order {arguments.order}")
+                cluster.run(f"address create load.{client} --order {arguments.order} --shards {arguments.shards}")
             for node in cluster.nodes():
                 group = share(groups, node["pid"], arguments.percent)
                 (group / "cgroup.procs").write_text(str(node["pid"]))

@@ -16,7 +16,7 @@ use bytes::Bytes;
 use futures_util::future::try_join_all;
 use serde::Deserialize;
 use swarmmq_client::{
-    Address, AdminRequest, ClientKeyring, Consumer as ClientConsumer, Message, Options, Order,
+    Address, AddressOptions, AdminRequest, ClientKeyring, Consumer as ClientConsumer, Message, Options, Order,
     Pending, Producer as ClientProducer, ProducerOptions, Received as ClientReceived, StartAt,
     SubscribeOptions, SwarmMq,
 };
@@ -230,8 +230,9 @@ impl Broker for Swarm {
     async fn create(&mut self, name: &str, _load: Load) -> Outcome<()> {
         let address = Address::parse(name).during(name)?;
         let client = self.connector(name, Load::Idle)?.connect().await?;
+        let shards = if self.setup.order == Order::Total { 1 } else { self.setup.shards };
         client
-            .resolve(&address, true, Some(self.setup.order))
+            .create_address(address.as_str(), self.setup.order, AddressOptions::default().shards(shards))
             .await
             .during("cannot create the address")?;
         for number in 1..self.setup.addresses {

@@ -44,6 +44,8 @@ record! {
         pub expire_after: Option<Duration>,
         /// Limit for body and headers of one message, in bytes.
         pub message_bytes_max: Option<u64>,
+        /// Number of shards, each a queue of its own. It is fixed when the address is created.
+        pub shards: Option<u32>,
     }
 }
 

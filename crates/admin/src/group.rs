@@ -10,7 +10,7 @@ use swarmmq_protocol::{
     time::{WallTime, rfc3339},
 };
 
-use crate::json::view;
+use crate::{json::view, rate::Rate};
 
 variants! {
     /// When a group expires by itself.
@@ -35,8 +35,8 @@ view! {
         pub paused_until: WallTime,
         /// Most messages of one key that consumers hold at a time, with order `none`. 0: no limit.
         pub key_limit: u32,
-        /// Most deliveries per second, in all shards together. 0: no limit.
-        pub rate_limit: u32,
+        /// Limit of its deliveries. Each shard of the address has an equal part of it.
+        pub rate_limit: Rate,
     }
 }
 
@@ -55,9 +55,10 @@ impl Controls {
             Self::UNTIL_RESUMED => "paused".to_owned(),
             until => format!("paused until {}", rfc3339(until)),
         });
-        let limit = |max: u32, what| (max > 0).then(|| format!("at most {max} {what}"));
-        let limits = [limit(self.key_limit, "in work per key"), limit(self.rate_limit, "a second")];
-        [pause].into_iter().chain(limits).flatten().collect()
+        let Self { key_limit, rate_limit, .. } = self;
+        let per_key = (*key_limit > 0).then(|| format!("at most {key_limit} in work per key"));
+        let rate = rate_limit.is_limited().then(|| format!("at most {rate_limit}"));
+        [pause, per_key, rate].into_iter().flatten().collect()
     }
 
     /// The controls after `change`, which is made at `now`.
@@ -82,7 +83,7 @@ view! {
         /// See [`Controls::key_limit`].
         pub key_limit: Option<u32>,
         /// See [`Controls::rate_limit`].
-        pub rate_limit: Option<u32>,
+        pub rate_limit: Option<Rate>,
     }
 }
 

@@ -32,14 +32,6 @@ variants! {
             /// Initial settings.
             settings: Settings,
         } = 1,
-        /// Like [`AdminRequest::AddressCreate`] with default settings, but with only one shard for
-        /// any order. So its deduplication keys hold across message keys.
-        AddressCreateInOneShard {
-            /// Address to create.
-            address: Address,
-            /// Order of its messages.
-            order: Order,
-        } = 82,
         /// Reads the metadata of an address.
         MetadataGet {
             /// The address.

@@ -273,7 +273,8 @@ impl RestorePoint<'_> {
         let queues = || self.images.iter().filter_map(|image| image.state().queues.get(address));
         let queue = queues().min_by_key(|queue| std::cmp::Reverse(queue.succession()))?;
         // An address without its groups would expire.
-        let settings = Settings { expire_after: None, ..queue.settings.to_wire() };
+        let shards = Some(queue.shards.len()).filter(|count| *count > 1);
+        let settings = Settings { expire_after: None, shards, ..queue.settings.to_wire() };
         Some((queue.order, settings, queues().flat_map(|queue| queue.groups.keys()).collect()))
     }
 

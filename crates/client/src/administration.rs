@@ -51,6 +51,9 @@ pub struct AddressOptions {
     pub expire_after: Option<Duration>,
     /// Limit for body and headers of one message, in bytes. Default 1 MiB, at most 16 MiB.
     pub message_bytes_max: Option<u64>,
+    /// Number of shards, for an address of order `key` or `none` that outgrows one leader. Each is
+    /// a queue of its own. Default 1. It cannot be changed: another one fails with code `exists`.
+    pub shards: Option<u32>,
     /// Allows [`SwarmMq::update_address`] to delete stored messages. Default false. It is no
     /// setting: the address does not keep it.
     pub discard: bool,
@@ -73,6 +76,7 @@ macro_rules! convert {
             backoff_max: $from.backoff_max,
             expire_after: $from.expire_after,
             message_bytes_max: $from.message_bytes_max,
+            shards: $from.shards,
         }
     };
 }
@@ -91,6 +95,7 @@ impl AddressOptions {
         backoff_max: into Option<Duration>,
         expire_after: into Option<Duration>,
         message_bytes_max: into Option<u64>,
+        shards: into Option<u32>,
         discard: bool,
     }
 
@@ -302,17 +307,6 @@ impl SwarmMq {
             }
         }
         self.admin(AdminRequest::AddressSet { address, settings }).await.map(drop)
-    }
-
-    /// Like [`SwarmMq::create_address`] with default settings, but in one shard whatever its order.
-    /// It does not grow with the cluster, and in return a deduplication key holds across keys.
-    pub async fn create_address_in_one_shard(
-        &self,
-        address: &str,
-        order: Order,
-    ) -> Result<(), Error> {
-        let address = parse_address(address)?;
-        self.admin(AdminRequest::AddressCreateInOneShard { address, order }).await.map(drop)
     }
 
     /// What clients have stored with an address. Cost: one round trip to the cluster shard.

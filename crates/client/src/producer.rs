@@ -64,6 +64,8 @@ pub struct Message {
     pub is_traced: bool,
     /// See [`Message::delay`], [`Message::at`], [`Message::ttl`] and [`Message::priority`].
     pub delivery: DeliveryOptions,
+    /// Its deduplication key never comes with another key.
+    is_copy: bool,
 }
 
 impl Message {
@@ -77,6 +79,7 @@ impl Message {
             dedup_key: None,
             is_traced: false,
             delivery: DeliveryOptions::default(),
+            is_copy: false,
         }
     }
 
@@ -94,9 +97,10 @@ impl Message {
     /// it. Sending another one stores nothing and succeeds with [`Receipt::duplicate`].
     ///
     /// This makes an outbox safe. A process that crashed after sending, but before recording that,
-    /// can send again without storing the message twice. If the order of the address is `key`,
-    /// messages with the same `dedup_key` need the same key. It must be unique in the whole
-    /// address, also across keys. Nodes see only a keyed hash.
+    /// can send again without storing the message twice. It must be unique in the whole address,
+    /// also across keys. An address with [several shards](crate::AddressOptions::shards) could not
+    /// check that, so there a message with both fails with code `order_conflict`.
+    /// Nodes see only a keyed hash.
     ///
     /// ```
     /// # use swarmmq_client::Message;
@@ -111,6 +115,18 @@ impl Message {
     pub fn dedup_key(mut self, dedup_key: impl Into<Bytes>) -> Self {
         self.dedup_key = Some(dedup_key.into());
         self
+    }
+
+    /// For `restore`: sets a deduplication key that names another message, whose key this one has.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn copy_of(self, original: impl Into<Bytes>) -> Self {
+        Self { is_copy: true, ..self.dedup_key(original) }
+    }
+
+    /// Whether its key and its deduplication key could each demand another shard.
+    pub(crate) fn needs_one_shard(&self) -> bool {
+        self.key.is_some() && self.dedup_key.is_some() && !self.is_copy
     }
 
     /// Delivers the message no earlier than `delay` after it is stored; at most 366 days. It then

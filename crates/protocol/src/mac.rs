@@ -9,7 +9,6 @@ use zeroize::Zeroizing;
 
 use crate::{
     id::{Address, ClusterId, DedupHash, KeyHash, ProducerId, ProducerName, ShardId},
-    order::Order,
     shard_set::ShardSet,
 };
 
@@ -159,22 +158,19 @@ pub fn dedup_hash(routing: &MacKey, address: &Address, dedup_key: &[u8]) -> Dedu
 
 /// The only one of the `shards` of its address that a message may go to. `None`: any of them.
 ///
-/// Messages with the same deduplication key must go to the same shard, because only that shard can
-/// detect the duplicate. Where the order requires it, the address or the key selects the shard;
-/// otherwise the deduplication key does.
+/// The messages of a key meet in one shard, and so do those with one deduplication key, because
+/// only that shard can detect a duplicate. If a message has both, its key decides. So with several
+/// shards a client may send it only if the deduplication key can never come with another key.
 pub fn pinned_shard(
     address: &Address,
-    order: Order,
     key: Option<&KeyHash>,
     dedup: Option<&DedupHash>,
     shards: &ShardSet,
 ) -> Option<ShardId> {
-    let by_dedup = dedup.map(|hash| KeyHash(hash.0));
-    let hash = match order {
-        Order::Total => return shards.iter().next(),
-        Order::Key => key.copied().or(by_dedup),
-        Order::None => by_dedup,
-    };
+    if shards.len() == 1 {
+        return shards.iter().next();
+    }
+    let hash = key.copied().or(dedup.map(|hash| KeyHash(hash.0)));
     shards.iter().nth(ring(address, Some(&hash?), shards.len()).0 as usize)
 }
 
@@ -320,21 +316,14 @@ mod tests {
             key.0, dedup.0,
             "a key and a deduplication key of the same text have nothing in common"
         );
-        let pinned =
-            |order, key, dedup| pinned_shard(&address, order, key, dedup, &ShardSet::first(200));
-        let (by_key, by_dedup) =
-            (Some(ring(&address, Some(&key), 200)), pinned(Order::None, None, Some(&dedup)));
+        let pinned = |key, dedup| pinned_shard(&address, key, dedup, &ShardSet::first(200));
+        let by_key = Some(ring(&address, Some(&key), 200));
+        assert_eq!([pinned(Some(&key), None), pinned(Some(&key), Some(&dedup))], [by_key; 2]);
+        assert_eq!(pinned(None, Some(&dedup)), Some(ring(&address, Some(&KeyHash(dedup.0)), 200)));
+        assert_ne!(pinned(None, Some(&dedup)), by_key);
+        assert_eq!(pinned(None, None), None);
         let only = [ShardId(17)].into_iter().collect();
-        for order in [Order::Total, Order::Key] {
-            let shard = pinned_shard(&address, order, Some(&key), Some(&dedup), &only);
-            assert_eq!(shard, Some(ShardId(17)));
-        }
-        assert_eq!(pinned(Order::Key, Some(&key), Some(&dedup)), by_key);
-        assert_eq!(pinned(Order::Key, None, Some(&dedup)), by_dedup);
-        assert_eq!(pinned(Order::None, Some(&key), Some(&dedup)), by_dedup);
-        assert_ne!(by_key, by_dedup);
-        assert_eq!(pinned(Order::None, Some(&key), None), None);
-        assert_eq!(pinned(Order::Key, None, None), None);
+        assert_eq!(pinned_shard(&address, None, None, &only), Some(ShardId(17)));
     }
 
     #[test]

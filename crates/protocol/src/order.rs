@@ -3,7 +3,7 @@
 /// Order that an address promises its consumers. It is fixed when the address is created.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Order {
-    /// The address has one shard. First deliveries follow the log.
+    /// First deliveries follow the log. Such an address cannot have several shards.
     #[default]
     Total,
     /// One message of each key is in flight at a time, in order.

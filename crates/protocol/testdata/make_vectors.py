@@ -71,8 +71,8 @@ def admin():
 
     none = 0
     address, group, till = "shop.orders", "billing", "till-7"
-    settings = (some(60_000), some(3), some(5_000), some(1 << 30), none, some(9), none, some(1), none, none, none, some(4096))
-    groups = [(group, 10, 1500, 2, 1, 3, (2, 3_600_000), TIME_MS, 4, 200, some(TIME_MS))]
+    settings = (some(60_000), some(3), some(5_000), some(1 << 30), none, some(9), none, some(1), none, none, none, some(4096), some(3))
+    groups = [(group, 10, 1500, 2, 1, 3, (2, 3_600_000), TIME_MS, 4, (200, 1000), some(TIME_MS))]
     producer = hashlib.sha256(b"swarmmq/producer/v1" + CLUSTER + till.encode()).digest()[:16]
     message = (producer, 2, 3, 77)
     route = (2, [1, 3, 2], some(1900), [1, 2], (2, 9000, 2000), 5000, 2)
@@ -85,7 +85,7 @@ def admin():
     questions = [
         ("AddressCreate", 1, address, 1, settings),
         ("AddressInfo", 3, address),
-        ("AddressSet", 4, address, none, none, some(5_000), (none,) * 9),
+        ("AddressSet", 4, address, none, none, some(5_000), (none,) * 10),
         ("AddressRemove", 5, address, 1),
         ("AddressPurge", 6, address, 0),
         ("GroupList", 7, address),
@@ -110,7 +110,7 @@ def admin():
         ("Group(Create", 42, address, group, some(2), 1),
         ("Group(Consumers", 43, address, group),
         ("Group(Backlog", 44, address),
-        ("Group(Control", 45, address, group, some(60_000), none, some(200)),
+        ("Group(Control", 45, address, group, some(60_000), none, some((200, 1000))),
         ("DeadLetters(List", 46, address, 3, some(group), some("no stock"), some(TIME_MS), 7),
         ("DeadLetters(Redrive", 47, address, 3, some(group), [7, 9]),
         ("DeadLetters(Purge", 48, address, 3, [7]),
@@ -139,7 +139,6 @@ def admin():
         ("AddressMatch", 79, "shop.>", some(address)),
         ("MetadataGet", 80, address),
         ("MetadataSet", 81, address, 3, "content"),
-        ("AddressCreateInOneShard", 82, address, 1),
     ]
     answers = [
         ("Addresses", 79, [("a", 0), (address, 2)]),

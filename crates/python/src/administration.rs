@@ -23,6 +23,7 @@ pub(crate) fn address_options(given: &Bound<'_, PyDict>) -> PyResult<AddressOpti
             "backoff_max" => options.backoff_max = Some(duration(value)?),
             "expire_after" => options.expire_after = Some(duration(value)?),
             "message_bytes_max" => options.message_bytes_max = Some(value.extract()?),
+            "shards" => options.shards = Some(value.extract()?),
             _ => return Ok(false),
         }
         Ok(true)
@@ -91,6 +92,7 @@ fn settings(options: &AddressOptions) -> BTreeMap<&'static str, Setting> {
         ("backoff_max", seconds(options.backoff_max)),
         ("expire_after", seconds(options.expire_after)),
         ("message_bytes_max", options.message_bytes_max.map(Setting::Number)),
+        ("shards", options.shards.map(u64::from).map(Setting::Number)),
     ];
     all.into_iter().filter_map(|(name, value)| Some((name, value?))).collect()
 }

@@ -111,3 +111,5 @@ class AddressOptions(TypedDict, total=False):
     """Largest backlog of one shard. Sending beyond it fails."""
     message_bytes_max: int
     """Limit for body and headers of a message. Default 1 MiB, at most 16 MiB."""
+    shards: int
+    """Number of shards, each a queue of its own. Default 1. It is fixed at creation."""

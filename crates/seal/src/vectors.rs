@@ -7,7 +7,6 @@ use swarmmq_protocol::{
     id::{Address, KeyHash, KeyId, KeyRenewal, ProducerEpoch, ProducerId, Salt, Sequence, ShardId},
     limits::SHARDS_MAX,
     mac::{pinned_shard, ring},
-    order::Order,
     shard_set::ShardSet,
     time::WallTime,
 };
@@ -175,7 +174,7 @@ fn every_step_matches_the_second_implementation() {
             let shard = match *count <= SHARDS_MAX {
                 true => {
                     let shards = ShardSet::first(*count);
-                    pinned_shard(&address, Order::None, None, dedup_hash.as_ref(), &shards)
+                    pinned_shard(&address, None, dedup_hash.as_ref(), &shards)
                 }
                 false => dedup_hash.map(|hash| ring(&address, Some(&KeyHash(hash.0)), *count)),
             };

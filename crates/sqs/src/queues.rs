@@ -168,7 +168,7 @@ impl Call<'_> {
         loop {
             match tenant.read(name).await {
                 Err(fault) if fault.kind == error::NO_QUEUE && is_fifo => {
-                    tenant.client.create_address_in_one_shard(&address, Order::Key).await?;
+                    tenant.client.create_address(&address, Order::Key, Default::default()).await?;
                 }
                 Err(fault) if fault.kind == error::NO_QUEUE => {
                     tenant

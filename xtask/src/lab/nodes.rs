@@ -244,7 +244,7 @@ impl<'a> Nodes<'a> {
 
     /// Starts a load on the machine of a node and through that node, for `seconds`.
     ///
-    /// * `order`: `key`, or `none`, with which any shard can store a message.
+    /// * `order`: `key`, or `none`, with which any of the 16 shards can store a message.
     /// * `more`: further options of `bench e2e`.
     pub(super) fn load(
         &self,
@@ -259,6 +259,8 @@ impl<'a> Nodes<'a> {
         command.args([
             "--order",
             order,
+            "--shards",
+            "16",
             "--rate",
             &rate.to_string(),
             "--duration",

@@ -118,7 +118,7 @@ def the_page_is_small_and_paints_at_once(cluster, page):
 def the_first_screen_names_a_broken_link_a_slow_node_and_a_stuck_group(cluster, page):
     for words in ["group create shop.invoices mailer", "send shop.invoices x --count 1200", "send shop.returns x --count 7"]:
         cluster.run(words)
-    cluster.load = cluster.spawn("bench e2e --rate 400 --duration 1h --order key --address shop.orders")
+    cluster.load = cluster.spawn("bench e2e --rate 400 --duration 1h --order key --shards 8 --address shop.orders")
     summary = page.locator("main section").first
     expect(summary).to_contain_text("Group mailer of shop.invoices is stuck")
     if "--screenshots" in sys.argv:

@@ -157,7 +157,7 @@ has_numbers() { swarmmq recv "$@" -n 100 --timeout "$wait_seconds_max" | sort -n
 start_load() {
   : >/test/load.log
   loads=$((loads + 1))
-  "$@" swarmmq bench e2e --json --rate 200 --duration 1h --order key \
+  "$@" swarmmq bench e2e --json --rate 200 --duration 1h --order key --shards 16 \
     --address "shop.load-$loads" >/test/load.json 2>/test/load.log &
   load=$!
   load_flows

@@ -45,6 +45,10 @@ pub(crate) enum AddressCommand {
         /// Order of deliveries: total, key or none; it cannot be changed later
         #[arg(long, default_value = "total", value_parser = parse::order)]
         order: Order,
+        /// Number of shards, for an address of order key or none that outgrows one leader. Each is
+        /// a queue of its own; it cannot be changed later [default: 1]
+        #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
+        shards: Option<u32>,
         #[command(flatten)]
         settings: SettingArgs,
     },
@@ -235,6 +239,7 @@ impl<'a> From<&'a AddressInfo> for Info<'a> {
 fn format_settings(settings: &Settings) -> String {
     let Settings { min_age, attempts_max, lease, backlog_bytes_max, dedup_window, .. } = settings;
     let given = [
+        settings.shards.map(|count| counted(count.into(), "shard")),
         min_age.map(|age| format!("min-age {}", parse::time_span(age))),
         attempts_max.map(|attempts| format!("attempts {}", attempts_text(attempts))),
         lease.map(|lease| format!("lease {}", parse::time_span(lease))),
@@ -478,8 +483,9 @@ pub(crate) async fn run(command: &AddressCommand, target: &Target, as_json: bool
     }
     let client = target.connect(CONNECT_TIME_MAX).await?;
     match (command, name) {
-        (AddressCommand::Create { order, settings, .. }, Some(address)) => {
-            create(&client, &address, *order, settings.settings(), as_json).await?;
+        (AddressCommand::Create { order, shards, settings, .. }, Some(address)) => {
+            let settings = Settings { shards: *shards, ..settings.settings() };
+            create(&client, &address, *order, settings, as_json).await?;
         }
         (AddressCommand::Info { .. }, Some(address)) => {
             let info = info(&client, &address).await?;

@@ -96,12 +96,11 @@ pub(crate) enum GroupCommand {
     Set {
         #[command(flatten)]
         names: Names,
-        /// Deliveries a second on average, to all consumers together; 0: no limit. After an idle
-        /// time, each shard of the address can deliver 1 % of it at once, and at least one message
-        #[arg(long, value_name = "N", group = "limit")]
-        rate: Option<u32>,
-        /// Most messages of one key in work at a time, for an address of order none; 0: no limit.
-        /// Messages with a --dedup-key count in each shard by itself
+        /// Most deliveries in any such period, to all consumers together: 100 (a second), 12/min,
+        /// 1/5s; 0: no limit
+        #[arg(long, value_name = "N[/PERIOD]", group = "limit")]
+        rate: Option<swarmmq_admin::rate::Rate>,
+        /// Most messages of one key in work at a time, for an address of order none; 0: no limit
         #[arg(long, value_name = "N", group = "limit")]
         per_key: Option<u32>,
     },
@@ -470,11 +469,6 @@ pub(crate) async fn run(command: &GroupCommand, target: &Target, as_json: bool) 
         GroupCommand::Set { names, rate, per_key } => {
             let change = ControlChange { pause_ms: None, key_limit: *per_key, rate_limit: *rate };
             control(target, names, change, as_json).await?;
-            if per_key.is_some_and(|limit| limit > 0) {
-                note(
-                    "messages with a --dedup-key spread over all shards, and each shard allows that many",
-                );
-            }
         }
         GroupCommand::Rm { address: of, group, dry_run, consent } => {
             let (address, group) = (address(of)?, name(group)?);

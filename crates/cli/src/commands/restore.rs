@@ -406,7 +406,7 @@ impl Source<'_> {
                           Opened { key, headers, body }| {
             done += 1;
             progress.show(done, total, || format!("{done} of at most {total} messages published"));
-            let mut message = Message::new(name.as_str(), body).dedup_key(purpose.dedup_key(id));
+            let mut message = Message::new(name.as_str(), body).copy_of(purpose.dedup_key(id));
             message.key = key;
             let has_priorities = order.is_some_and(|order| order != Order::Total);
             let priority = if has_priorities { options.priority } else { Default::default() };

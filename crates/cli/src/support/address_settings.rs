@@ -90,6 +90,7 @@ impl SettingArgs {
             backoff_max: self.backoff_max,
             expire_after: self.expire_after,
             message_bytes_max: self.message_bytes,
+            shards: None,
         }
     }
 }

@@ -45,8 +45,9 @@ pub(crate) struct Group<'a> {
     paused_until: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     per_key: Option<u32>,
+    /// As `--rate` takes it.
     #[serde(skip_serializing_if = "Option::is_none")]
-    rate: Option<u32>,
+    rate: Option<String>,
     /// Only after disk damage: when the first missing message was stored.
     #[serde(skip_serializing_if = "Option::is_none")]
     first_missing: Option<String>,
@@ -77,7 +78,9 @@ impl<'a> From<&'a GroupInfo> for Group<'a> {
                 }
             }),
             per_key: Some(info.controls.key_limit).filter(|it| *it > 0),
-            rate: Some(info.controls.rate_limit).filter(|it| *it > 0),
+            rate: Some(info.controls.rate_limit)
+                .filter(|it| it.is_limited())
+                .map(|it| it.to_string()),
             first_missing: info.first_missing.map(parse::rfc3339),
         }
     }

@@ -23,13 +23,15 @@ pub(crate) fn is_settled(report: &PlacementReport) -> bool {
     report.moves.is_empty() && report.held_back.is_empty() && report.shards.iter().all(is_placed)
 }
 
-/// Creates an address, and returns its shards: at least one.
+/// Creates an address with this number of shards, and returns them.
 pub(crate) async fn create_address(
     client: &SwarmMq,
     name: &str,
     order: Order,
+    shards: u32,
 ) -> Outcomes<Vec<ShardId>> {
-    let (address, settings) = (addresses::address(name)?, Settings::default());
+    let (address, settings) =
+        (addresses::address(name)?, Settings { shards: Some(shards), ..Settings::default() });
     client.admin(AdminRequest::AddressCreate { address: address.clone(), order, settings }).await?;
     match client.admin(AdminRequest::AddressInfo { address }).await? {
         Some(AdminResponse::Address(info)) if !info.shards.is_empty() => {

@@ -60,7 +60,7 @@ fn commands_that_delete_say_how_much_and_ask_on_a_terminal() {
 #[test]
 fn purges_beside_a_producer_count_every_message_once() {
     let dev = Dev::up_in_plain_text();
-    ok(&run(&dev, "address create a --order none"));
+    ok(&run(&dev, "address create a --order none --shards 16"));
     let purge = || last(&run(&dev, "address purge a --json"))["messages"].as_u64().unwrap();
     let mut removed = 0;
     std::thread::scope(|scope| {
@@ -228,7 +228,7 @@ fn values_that_could_mean_two_things_are_refused() {
 #[test]
 fn send_accounts_for_every_line_when_the_cluster_refuses_some() {
     let dev = Dev::up();
-    ok(&run(&dev, "address create a --order none --backlog-bytes 2KiB"));
+    ok(&run(&dev, "address create a --order none --shards 16 --backlog-bytes 2KiB"));
     let input: String = (1..=5000).map(|line| format!("{line}\n")).collect();
     let sent = dev.pipe(&["send", "a", "-", "--deadline", "3s", "--json"], input.as_bytes());
     let message = last(&sent)["error"]["message"].as_str().unwrap().to_owned();

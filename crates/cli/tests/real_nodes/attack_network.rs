@@ -39,7 +39,7 @@ fn honest_p99(dev: &Dev, seconds: u64, beside: impl FnOnce(Instant)) -> f64 {
     let duration = seconds.to_string();
     let words = ["bench", "e2e", "--rate", "500", "--duration", &duration];
     let mut bench = dev.command(&words);
-    bench.args(["--order", "key", "--size", "128", "--json"]);
+    bench.args(["--order", "key", "--shards", "16", "--size", "128", "--json"]);
     let mut bench = Running(bench.stdout(Stdio::piped()).spawn().unwrap());
     beside(Instant::now() + Duration::from_secs(seconds));
     let mut text = String::new();

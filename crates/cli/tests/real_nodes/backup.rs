@@ -113,7 +113,7 @@ fn a_new_cluster_has_the_messages_groups_and_principals_of_the_chosen_moment() {
 #[test]
 fn a_purged_address_comes_back_under_another_name() {
     let dev = Dev::up_with(1, &["--shards", "2"]);
-    json(&dev, "address create orders --order key --min-age 1h");
+    json(&dev, "address create orders --order key --shards 2 --min-age 1h");
     send(&dev, 0..2);
     let early = moment();
     send(&dev, 2..5);
@@ -207,7 +207,7 @@ fn purged_messages_go_back_into_their_address_once_and_in_order() {
 #[test]
 fn an_append_finishes_an_interrupted_restore_and_doubles_nothing() {
     let dev = Dev::up_with(1, &["--shards", "2"]);
-    json(&dev, "address create orders --order key");
+    json(&dev, "address create orders --order key --shards 2");
     send(&dev, 0..100);
     json(&dev, "backup create --to backups");
     let restore = "restore --from backups --address orders --as";
@@ -304,7 +304,7 @@ fn an_append_adds_what_a_group_is_owed_and_nothing_that_all_had_settled() {
     assert_eq!([&letters["messages"], &letters["present"]], [1, 1]);
     assert_eq!(stored(&dev, "orders"), [bodies(1..3), bodies(1..2)].concat());
 
-    json(&dev, "address create keyed --order key");
+    json(&dev, "address create keyed --order key --shards 2");
     until("the purge of dead letters is in the history", PATIENCE, || {
         lines(&run(&dev, "events --kind deleted --json")).len() == 2
     });
@@ -371,7 +371,7 @@ fn before_deletion_restores_what_the_latest_deletion_of_any_kind_has_taken() {
     assert_eq!(deleted("orders", "skipped"), bodies(5..7));
 
     // The second purge finds a message in only one of the shards.
-    json(&dev, "address create keyed --order key");
+    json(&dev, "address create keyed --order key --shards 2");
     for key in 0..16 {
         json(&dev, &format!("send keyed early --key {key}"));
     }
@@ -413,7 +413,7 @@ fn before_deletion_restores_all_that_a_group_has_lost_whatever_other_groups_keep
 #[test]
 fn the_messages_of_a_group_are_restored_in_its_order_after_a_redrive() {
     let dev = Dev::up_with(1, &["--shards", "2"]);
-    json(&dev, "address create orders --order key --min-age 1h --attempts 1");
+    json(&dev, "address create orders --order key --shards 2 --min-age 1h --attempts 1");
     send(&dev, 0..3);
     run(&dev, "recv orders -n 1 --exec false");
     json(&dev, "dlq redrive orders");
@@ -606,7 +606,7 @@ fn mistakes_in_the_settings_of_a_bucket_are_named() {
 #[ignore = "long"]
 fn backups_under_load_survive_dying_nodes_and_have_every_acknowledged_message() {
     let old = Dev::up_with(3, &["--shards", "4"]);
-    json(&old, "address create load --order none --min-age 1h");
+    json(&old, "address create load --order none --shards 4 --min-age 1h");
     let spawn = |line: &str| {
         let mut command = old.command(&line.split(' ').collect::<Vec<_>>());
         Running(command.stdout(Stdio::null()).spawn().unwrap())

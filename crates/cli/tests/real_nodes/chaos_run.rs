@@ -47,8 +47,8 @@ impl ChaosRun {
     /// Starts the test and its load through the nodes `servers`.
     pub fn begin(name: &str, nodes: &Nodes, servers: &[usize]) -> Self {
         let options = format!("--producers 2 --consumers 2 --rate {} --order", rate());
-        let loads =
-            ["total", "key"].map(|order| nodes.load(servers, &format!("{options} {order}")));
+        let loads = ["total", "key --shards 16"]
+            .map(|order| nodes.load(servers, &format!("{options} {order}")));
         Self { loads: loads.into(), ..Self::without_load(name) }
     }
 

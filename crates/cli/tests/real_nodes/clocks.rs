@@ -98,7 +98,11 @@ fn backups_made_after_starts_with_clocks_ahead_claim_neither_later_times_nor_del
     };
     let (back_up, undo) =
         ("backup create --to backups", "restore --from backups --before-deletion");
-    all(&["settings set backup.keep_log=2h", "send a before", "address create p --order key"]);
+    all(&[
+        "settings set backup.keep_log=2h",
+        "send a before",
+        "address create p --order key --shards 2",
+    ]);
     (0..8).for_each(|key| all(&[&format!("send p junk --key {key}")]));
     all(&[back_up]);
     start_ahead(MONTH_S);

@@ -32,5 +32,5 @@ fn key_order_survives_crashes() {
 #[test]
 #[ignore = "long"]
 fn no_order_survives_crashes() {
-    load_through_crashes("none");
+    load_through_crashes("none --shards 16");
 }

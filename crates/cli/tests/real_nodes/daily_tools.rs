@@ -35,7 +35,7 @@ fn a_context_is_used_elsewhere_and_never_instead_of_the_cluster_of_the_directory
 fn exported_definitions_make_another_cluster_equal() {
     let (first, second) = (Dev::up(), Dev::up());
     for line in [
-        "address create shop.a --order none --max-age 7d --attempts unlimited",
+        "address create shop.a --order none --shards 3 --max-age 7d --attempts unlimited",
         "address set shop.a.dlq --max-age 14d",
         "group create shop.a eu.billing",
         "group set shop.a eu.billing --rate 5 --per-key 2",

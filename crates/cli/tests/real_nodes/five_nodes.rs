@@ -165,7 +165,7 @@ fn goes_to_leaders(dev: &Dev, nodes: &[u16]) {
 fn clients_with_one_configured_server_find_leaders_and_survive_their_loss() {
     let dev = Dev::up_with(5, &[]);
     let server = dev.node_of(1, "client");
-    let options = "--producers 2 --consumers 2 --rate 400 --order key";
+    let options = "--producers 2 --consumers 2 --rate 400 --order key --shards 16";
     let load = dev.load(&format!("{options} --servers {server}"));
     goes_to_leaders(&dev, &[1, 2, 3, 4, 5]);
 
@@ -259,7 +259,7 @@ async fn publish_while_the_gateway_is_paused(dev: &Dev) {
 #[ignore = "long"]
 fn nothing_is_lost_when_all_nodes_are_killed_at_once() {
     let dev = Dev::up_with(5, &[]);
-    ok(&dev.run(&["address", "create", "kept", "--order", "none"]));
+    ok(&dev.run(&["address", "create", "kept", "--order", "none", "--shards", "16"]));
     ok(&dev.run(&["send", "kept", "x", "--count", "200"]));
     for node in 1..=5 {
         signal(dev.pid_of(node), Signal::KILL);

@@ -227,7 +227,7 @@ fn every_deletion_has_a_count_and_ends_the_traces_of_its_messages() {
         assert!(end["step"] == step && end["cause"] == cause, "{trace}");
     }
 
-    ok(&run("address create many --order none --attempts 1"));
+    ok(&run("address create many --order none --shards 2 --attempts 1"));
     ok(&run("send many x --count 40"));
     exits(&run("recv many -n 3 --exec false"), 1);
     ok(&run("dlq purge many"));

@@ -22,7 +22,7 @@ fn busy_connections_lose_nothing_when_their_nodes_end() {
     let run =
         |words: &[&str]| ok(&dev.command(words).env("SWARMMQ_IO_THREADS", "2").output().unwrap());
     run(&["dev", "up", "--nodes", "3"]);
-    let mut load = dev.load("--rate 100 --size 256KiB --in-flight 8 --order none");
+    let mut load = dev.load("--rate 100 --size 256KiB --in-flight 8 --order none --shards 16");
     for (node, how) in [(1, "kill"), (2, "stop")] {
         dev.wait_whole();
         until("the threads work", Duration::from_secs(120), || waits(&dev, node) > 100);

@@ -38,6 +38,9 @@ async fn messages_are_delivered_with_every_order_and_settled_once() {
     let client = connect(&node).await;
     for order in [Order::Total, Order::Key, Order::None] {
         let address = format!("shop.{}", order.text());
+        let shards = if order == Order::Total { 1 } else { 2 };
+        let options = swarmmq_client::AddressOptions::default().shards(shards);
+        client.create_address(&address, order, options).await.unwrap();
         let producer = client.producer(ProducerOptions::default().order(order));
         let mut pending = Vec::new();
         for n in 0..500u32 {

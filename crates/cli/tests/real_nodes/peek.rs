@@ -58,6 +58,7 @@ fn a_peek_reads_all_pages_of_all_shards_and_stops_at_its_limit() {
             (0..expected).map(|n| format!("m{n}")).collect::<Vec<_>>()
         );
     }
+    ok(&dev.run(&["address", "create", "b", "--order", "key", "--shards", "16"]));
     for n in 0..40 {
         ok(&dev.run(&["send", "b", "x", "--key", &n.to_string(), "--order", "key"]));
     }

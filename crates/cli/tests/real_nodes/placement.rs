@@ -58,7 +58,7 @@ fn wrong_zones_pins_and_numbers_of_replicas_are_refused_with_what_would_work() {
 #[ignore = "long"]
 fn zones_are_lost_and_replicas_are_added_under_load() {
     let dev = Dev::up_with(5, &["--zones", "a,a,b,b,c", "--shards", "4"]);
-    let mut load = dev.load("--rate 50 --order key");
+    let mut load = dev.load("--rate 50 --order key --shards 4");
     for zone in [&[1, 2][..], &[3, 4], &[5]] {
         dev.wait_whole();
         zone.iter().for_each(|node| ok(&run(&dev, &format!("dev kill {node}"))));
@@ -92,7 +92,7 @@ fn busy_shards_of_one_leader_are_parted_and_the_history_says_why() {
     let leaders = |report: &Value| -> BTreeSet<Option<u64>> {
         items(report, "shards").iter().map(|shard| shard["leader"].as_u64()).collect()
     };
-    let load = dev.load("--rate 20 --size 32KiB --order key");
+    let load = dev.load("--rate 20 --size 32KiB --order key --shards 2");
     wait_placed(&dev, "node 1 leads both under load", |report| {
         let bytes = report["nodes"][0]["load"]["bytes_per_second"].as_u64();
         leaders(report) == BTreeSet::from([Some(1)]) && bytes > Some(600 << 10)
@@ -139,6 +139,8 @@ fn only_an_empty_address_moves_and_it_keeps_its_keys_also_in_a_backup() {
     assert_eq!(json(&dev, "address move a --to 0")["from"], 2);
     assert_eq!((shards_of(&dev, "a"), &send(&dev, "y")["duplicate"]), (vec![0], &true.into()));
     send(&dev, "new");
+    json(&dev, "address create k --order key --shards 2");
+    fails(&run(&dev, "address move k"), 1, &["only an address with one shard"]);
     json(&dev, "backup create --to backups");
     json(&dev, "restore --from backups --address a --as copy");
     assert_eq!([stored(&dev, "a"), stored(&dev, "copy")], [["new"]; 2]);

@@ -31,6 +31,8 @@ use crate::cluster::{Dev, exits, last, lines, ok, read_lines};
 /// Each address is named after its order, and belongs to the principal of the same name.
 const ADDRESSES: [(&str, Order); 3] =
     [("total", Order::Total), ("key", Order::Key), ("none", Order::None)];
+/// The address with several shards. Its messages have keys, and so no deduplication keys.
+const SPREAD: &str = "none";
 const GROUPS: [&str; 2] = ["a", "b"];
 const ATTEMPTS: u32 = 3;
 /// Time after a fault in which a consumer may lose its leases.
@@ -363,7 +365,9 @@ impl Run {
 
     fn create(&mut self, address: &'static str) {
         let min_age = if self.history.addresses[address].keeps_settled { "1d" } else { "0" };
-        let settings = format!("--attempts {ATTEMPTS} --lease 10s --min-age {min_age}");
+        let shards = if address == SPREAD { 4 } else { 1 };
+        let settings =
+            format!("--shards {shards} --attempts {ATTEMPTS} --lease 10s --min-age {min_age}");
         if !self
             .cli(&format!("address create {address} --order {address} {settings}"))
             .status
@@ -381,15 +385,16 @@ impl Run {
     }
 
     /// A new message: its number, its key, and perhaps a deduplication key that others have too.
-    fn message(&mut self) -> (u64, String, Option<String>) {
+    fn message(&mut self, address: &str) -> (u64, String, Option<String>) {
         let choice = self.below(30);
-        (self.next_number(), format!("k{}", choice % 5), (choice < 6).then(|| format!("d{choice}")))
+        let dedup_key = (choice < 6 && address != SPREAD).then(|| format!("d{choice}"));
+        (self.next_number(), format!("k{}", choice % 5), dedup_key)
     }
 
     async fn publish(&mut self, address: &'static str) {
         let (invoked, mut pending) = (self.now(), Vec::new());
         for _ in 0..=self.below(3) {
-            let (number, key, dedup_key) = self.message();
+            let (number, key, dedup_key) = self.message(address);
             let mut message = Message::new(address, number.to_string()).key(key.clone());
             message.dedup_key = dedup_key.clone().map(Into::into);
             pending.push((number, key, dedup_key, self.clients[address].1.enqueue(message).await));
@@ -418,7 +423,7 @@ impl Run {
     }
 
     fn send(&mut self, address: &str, principal: &str) -> Output {
-        let (message, key, dedup_key) = self.message();
+        let (message, key, dedup_key) = self.message(address);
         let dedup = dedup_key.as_ref().map_or(String::new(), |id| format!(" --dedup-key {id}"));
         let line = format!("send {address} {message} --key {key} --keyring {principal}{dedup}");
         let (invoked, output) = (self.now(), self.cli(&line));

@@ -12,7 +12,7 @@ use crate::{
     nodes::{Nodes, PATIENCE},
 };
 
-const LOAD: &str = "--order key --producers 2 --rate 200";
+const LOAD: &str = "--order key --shards 16 --producers 2 --rate 200";
 
 fn identity(data: &Path) -> String {
     fs::read_to_string(data.join("identity.toml")).unwrap()

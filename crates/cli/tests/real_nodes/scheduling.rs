@@ -8,7 +8,7 @@ use std::{
 
 use serde_json::Value;
 
-use crate::cluster::{Dev, Running, column, fails, fails_as_json, last, ok, until};
+use crate::cluster::{Dev, Running, column, exits, fails, fails_as_json, last, ok, until};
 
 const PATIENCE: Duration = Duration::from_secs(30);
 
@@ -97,29 +97,53 @@ fn a_paused_group_gets_nothing_and_then_the_urgent_message_first() {
 }
 
 #[test]
-fn a_rate_limit_holds_over_all_shards() {
+fn a_rate_limit_is_divided_among_the_shards_even_if_it_is_smaller_than_their_number() {
     let dev = Dev::up_with(3, &[]);
-    run(&dev, "address create a --order none");
+    run(&dev, "address create a --order none --shards 4");
     run(&dev, "group create a default");
-    run(&dev, "send a x --count 600");
-    run(&dev, "group set a default --rate 200");
+    (0..8).for_each(|key| drop(run(&dev, &format!("send a x --key {key} --count 20"))));
+    assert_eq!(run(&dev, "group set a default --rate 3/200ms")["group"]["rate"], "3/200ms");
     let began = Instant::now();
-    assert_eq!(receive(&dev, "a", 500).len(), 500);
-    assert!(began.elapsed() > Duration::from_millis(2300), "{:?}", began.elapsed());
+    assert_eq!(receive(&dev, "a", 40).len(), 40);
+    // Each shard delivers one at once, and then three in 800 ms.
+    assert!(began.elapsed() > Duration::from_millis(2400), "{:?}", began.elapsed());
+    exits(&dev.run(&["group", "set", "a", "default", "--rate", "0.5"]), 2);
 }
 
 #[test]
-fn a_low_rate_limit_prefers_the_shards_with_urgent_messages() {
-    let dev = Dev::up_with(3, &[]);
-    run(&dev, "address create a --order none");
-    run(&dev, "group create a default");
-    run(&dev, "group set a default --rate 2");
-    for key in 0..40 {
-        run(&dev, &format!("send a bulk --key {key} --count 3"));
-    }
-    run(&dev, "send a urgent --key 0 --priority high --count 9");
-    let received = receive(&dev, "a", 14);
-    assert!(received.iter().filter(|body| *body == "urgent").count() >= 3, "{received:?}");
+fn an_address_has_one_shard_unless_it_is_created_with_more() {
+    let dev = Dev::up_with(1, &["--shards", "4"]);
+    let words = |line: &str| dev.run(&[line.split(' ').collect(), vec!["--json"]].concat());
+    let shards = |of| run(&dev, &format!("address info {of}"))["shards"].as_array().unwrap().len();
+    send(&dev, "one x --order key");
+    run(&dev, "address create three --order none --shards 3");
+    run(&dev, "address create three --order none");
+    assert_eq!([shards("one"), shards("three"), shards("three.dlq")], [1, 3, 3]);
+    assert_eq!(run(&dev, "export")["addresses"]["three"]["shards"], 3);
+
+    fails_as_json(&words("address create three --order none --shards 2"), 1, "exists", &[]);
+    fails_as_json(&words("address create b --order key --shards 5"), 6, "limit", &[]);
+    fails_as_json(&words("address create b --shards 2"), 1, "order_conflict", &[]);
+    exits(&words("address create b --shards 0"), 2);
+    assert_eq!(run(&dev, "address ls")["addresses"].as_array().unwrap().len(), 2);
+}
+
+#[test]
+fn a_key_stays_in_one_shard_and_a_deduplication_key_holds_across_keys() {
+    let dev = Dev::up();
+    run(&dev, "address create one --order none");
+    run(&dev, "address create many --order none --shards 16");
+    let shard = |line: String| run(&dev, &line)["shard"].clone();
+    let of_anna = |id| shard(format!("send one x --key anna --dedup-key {id}"));
+    assert!((1..8).all(|id| of_anna(id) == of_anna(0)));
+    assert_eq!(run(&dev, "send one x --key bob --dedup-key 3")["duplicate"], true);
+
+    let of_bob = || shard("send many x --key bob".to_owned());
+    assert!((0..4).all(|_| of_bob() == of_bob()));
+    let is_duplicate = || run(&dev, "send many x --dedup-key 3")["duplicate"].clone();
+    assert_eq!([is_duplicate(), is_duplicate()], [false, true]);
+    let both = dev.run(&["send", "many", "x", "--key", "bob", "--dedup-key", "4", "--json"]);
+    fails_as_json(&both, 1, "order_conflict", &["not both"]);
 }
 
 #[test]

@@ -29,14 +29,14 @@ fn sorted(bodies: Vec<Value>) -> Vec<String> {
 #[test]
 fn added_shards_take_new_addresses_and_are_in_backups() {
     let dev = Dev::up_with(3, &["--shards", "2", "--insecure-plaintext"]);
-    json(&dev, "address create old --order key");
+    json(&dev, "address create old --order key --shards 2");
     let old = send_keys(&dev, "old");
     json(&dev, "backup create --to backups");
     let before = moment();
 
     json(&dev, "settings set cluster.shards=5");
     fails(&run(&dev, "settings set cluster.shards=4"), 6, &["none can be removed"]);
-    json(&dev, "address create new --order key");
+    json(&dev, "address create new --order key --shards 5");
     assert_eq!((shards_of(&dev, "old"), shards_of(&dev, "new")), (2, 5));
     let new = send_keys(&dev, "new");
     assert_eq!(dev.wait_whole()["shards"].as_array().unwrap().len(), 5);

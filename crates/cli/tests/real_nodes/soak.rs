@@ -23,6 +23,7 @@ use crate::{
     random_use::Run,
 };
 
+const ORDERS: [&str; 5] = ["total", "key", "none", "key --shards 4", "none --shards 4"];
 const COLUMNS: [&str; 7] = [
     "seconds",
     "publishes",
@@ -69,7 +70,7 @@ async fn round(dev: Dev, number: u64, is_first: bool) -> Dev {
     let mut run = Run::start_anew(dev, number).await;
     let loads = [0, 1].map(|load| {
         let draw = mix(draw ^ load) as usize;
-        let (order, size) = (["total", "key", "none"][draw % 3], 16 << ((draw >> 8) % 11));
+        let (order, size) = (ORDERS[draw % ORDERS.len()], 16 << ((draw >> 8) % 11));
         let clients = format!("--producers {0} --consumers {0}", 1 + (draw >> 16) % 3);
         let options = format!("--order {order} --size {size} {clients} --samples {load}.samples");
         run.dev.load(&format!("--rate 250 {options}"))

@@ -20,7 +20,6 @@ use swarmmq_protocol::{
     id::{Address, NodeId, ProducerEpoch, ProducerId, Salt, ShardId},
     limits::{ADDRESS_BYTES_MAX, MAC_BYTES, PLAINTEXT_FRAMING_BYTES_MAX, SHARDS_MAX, TAG_BYTES},
     mac,
-    order::Order,
     policy::Policy,
     time::{Instant, WallTime},
 };
@@ -55,6 +54,8 @@ const SEALING_BYTES_MAX: usize = envelope::FIXED_BYTES
 
 /// Number of addresses from which on a producer forgets those of replies.
 const REPLY_ADDRESSES_MAX: usize = 4096;
+
+const KEY_AND_DEDUP_KEY: &str = "a message to an address with several shards can have a key or a deduplication key, but not both\nnext: leave one out, or use an address with one shard";
 
 struct State {
     tag: u64,
@@ -408,6 +409,10 @@ impl Producers {
             );
             return respond(submission.reply, Err(Error::Failed { code: Code::TooLarge, message }));
         }
+        if resolved.shards.len() > 1 && submission.message.needs_one_shard() {
+            let (code, message) = (Code::OrderConflict, KEY_AND_DEDUP_KEY.to_owned());
+            return respond(submission.reply, Err(Error::Failed { code, message }));
+        }
         let options = submission.message.delivery;
         if !options.is_default()
             && let Err(error) = options.check(resolved.order)
@@ -688,10 +693,7 @@ fn submit_to_session(
     let hash = key.map(|key| state.sealer.key_hash(address, key));
     let dedup = dedup_key.map(|key| state.sealer.dedup_hash(address, key));
     let shards = &resolved.shards;
-    let pinned = mac::pinned_shard(address, resolved.order, hash.as_ref(), dedup.as_ref(), shards);
-    // The messages of a key meet in one shard, where keys take turns and have their limit.
-    let pinned =
-        pinned.or_else(|| mac::pinned_shard(address, Order::Key, hash.as_ref(), None, shards));
+    let pinned = mac::pinned_shard(address, hash.as_ref(), dedup.as_ref(), shards);
     let shard = pinned.unwrap_or_else(|| state.session.choose_shard(clock.now(), shards));
     let headers: Vec<UserHeader> =
         message.headers.iter().cloned().map(|(name, value)| UserHeader { name, value }).collect();

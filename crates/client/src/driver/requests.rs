@@ -77,7 +77,6 @@ impl Request {
         match self {
             Self::Admin(request, _) => match request {
                 AdminRequest::AddressCreate { .. }
-                | AdminRequest::AddressCreateInOneShard { .. }
                 | AdminRequest::MetadataSet { .. }
                 | AdminRequest::AddressSet { .. }
                 | AdminRequest::ProducerTakeOver { .. }

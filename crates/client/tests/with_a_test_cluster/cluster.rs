@@ -105,7 +105,8 @@ async fn an_address_is_not_settled_without_a_group_or_while_a_retry_waits() {
 async fn a_producer_follows_an_address_into_added_shards() {
     let cluster = TestCluster::start().await;
     let (client, address) = (cluster.connect().await, Address::parse(JOBS).unwrap());
-    soon(client.resolve(&address, true, Some(Order::Key))).await.unwrap();
+    let spread = |shards: u32| swarmmq_client::AddressOptions::default().shards(shards);
+    soon(client.create_address(JOBS, Order::Key, spread(4))).await.unwrap();
     let producer = client.producer(Default::default());
     let message =
         |number: u32| Message::new(JOBS, number.to_string()).key((number % 20).to_string());
@@ -115,7 +116,7 @@ async fn a_producer_follows_an_address_into_added_shards() {
     soon(client.admin(AdminRequest::SettingSet { name, value })).await.unwrap();
     let remove = AdminRequest::AddressRemove { address: address.clone(), dry_run: false };
     soon(client.admin(remove)).await.unwrap();
-    soon(client.resolve(&address, true, Some(Order::Key))).await.unwrap();
+    soon(client.create_address(JOBS, Order::Key, spread(40))).await.unwrap();
 
     let mut pending = Vec::new();
     for number in 0..200 {

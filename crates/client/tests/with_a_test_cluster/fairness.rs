@@ -1,25 +1,24 @@
-//! P3: keys take turns also if they lie in different shards, which compete for a consumer's credit.
-//!
-//! Each cluster has another secret, and puts the keys into other shards. The bounds hold for all.
+//! P3: keys take turns and priorities have their weights, exactly. So do the shards of an address.
 
 use swarmmq_admin::group::ControlChange;
-use swarmmq_client::{Message, Order, Priority, SubscribeOptions};
+use swarmmq_client::{AddressOptions, Message, Order, Priority, SubscribeOptions};
 use swarmmq_testing::TestCluster;
 
 use super::{JOBS, take};
 
-const DELIVERIES: usize = 180;
+const DELIVERIES: usize = 14 * 13;
 /// Orders, each with a limit of the messages of one key in work.
 const RULES: [(Order, u32); 3] = [(Order::Key, 0), (Order::None, 0), (Order::None, 1)];
 
 /// The keys of the first deliveries to a consumer that holds one message at a time.
 async fn served(
     (order, key_limit): (Order, u32),
+    shards: u32,
     messages: impl Iterator<Item = (&'static str, Priority)>,
 ) -> Vec<String> {
     let cluster = TestCluster::start().await;
     let client = cluster.connect().await;
-    client.create_address(JOBS, order, Default::default()).await.unwrap();
+    client.create_address(JOBS, order, AddressOptions::default().shards(shards)).await.unwrap();
     client.create_group(JOBS, "default", None).await.unwrap();
     let limit = ControlChange { key_limit: Some(key_limit), ..Default::default() };
     client.control_group(JOBS, "default", limit).await.unwrap();
@@ -42,24 +41,31 @@ async fn served(
 #[tokio::test(start_paused = true)]
 async fn no_backlog_starves_another() {
     for rule in RULES {
-        for other in Priority::ALL {
+        for (other, of_bob) in Priority::ALL.into_iter().zip([91, 42, 14]) {
             let both = [("anna", Priority::High), ("bob", other)].repeat(DELIVERIES);
-            let keys = served(rule, both.into_iter()).await;
-            // The low priority has 1 of 13, and among shards only on average.
-            let least = if other == Priority::High { 24 } else { 1 };
-            let of_anna = keys.iter().filter(|key| *key == "anna").count();
-            assert!((least..=DELIVERIES - least).contains(&of_anna), "{rule:?}: {keys:?}");
+            let keys = served(rule, 1, both.into_iter()).await;
+            assert_eq!(keys.iter().filter(|key| *key == "bob").count(), of_bob, "{rule:?}");
         }
+    }
+}
+
+/// Each cluster has another secret, and puts the keys into other shards. It holds for all.
+#[tokio::test(start_paused = true)]
+async fn two_backlogs_share_a_consumer_evenly_whatever_shards_they_are_in() {
+    for order in [Order::Key, Order::None].repeat(3) {
+        let both = [("anna", Priority::Normal), ("bob", Priority::Normal)].repeat(DELIVERIES);
+        let keys = served((order, 0), 4, both.into_iter()).await;
+        assert!(keys.windows(2).all(|pair| pair[0] != pair[1]), "{order:?}: {keys:?}");
     }
 }
 
 #[tokio::test(start_paused = true)]
 async fn no_backlog_starves_many_small_keys() {
     for rule in RULES {
-        for priority in Priority::ALL {
+        for (priority, shards) in Priority::ALL.into_iter().zip([1, 4, 1]) {
             let small = ["a", "b", "c", "d", "e", "f", "g", "h"].repeat(2);
             let all = ["anna"; DELIVERIES].into_iter().chain(small);
-            let keys = served(rule, all.map(|key| (key, priority))).await;
+            let keys = served(rule, shards, all.map(|key| (key, priority))).await;
             assert_eq!(keys.iter().filter(|key| *key != "anna").count(), 16, "{rule:?}: {keys:?}");
         }
     }
@@ -70,10 +76,9 @@ async fn the_backlog_of_a_higher_priority_gets_most_deliveries() {
     for higher in [Priority::High, Priority::Normal] {
         let others = ["a", "b", "c", "d", "e", "f", "g", "h"].map(|key| (key, Priority::Low));
         let all = others.repeat(DELIVERIES / 4).into_iter().chain([("anna", higher); DELIVERIES]);
-        let keys = served((Order::None, 0), all).await;
-        // It has 12 of 13 among the shards, and of those 12 of 13 in its own.
+        let keys = served((Order::None, 0), 1, all).await;
         let of_anna = keys.iter().filter(|key| *key == "anna").count();
-        assert!(of_anna >= DELIVERIES * 2 / 3, "{keys:?}");
+        assert_eq!(of_anna, DELIVERIES / 13 * 12, "{keys:?}");
     }
 }
 
@@ -81,7 +86,7 @@ async fn the_backlog_of_a_higher_priority_gets_most_deliveries() {
 async fn a_key_whose_message_is_given_back_unprocessed_has_not_had_its_share() {
     let cluster = TestCluster::start().await;
     let client = cluster.connect().await;
-    client.create_address_in_one_shard(JOBS, Order::Key).await.unwrap();
+    client.create_address(JOBS, Order::Key, Default::default()).await.unwrap();
     for key in ["a", "b"].repeat(4) {
         cluster.send(Message::new(JOBS, key).key(key)).await;
     }

@@ -41,7 +41,7 @@ async fn a_removal_neither_reorders_nor_fails_the_messages_of_a_producer() {
         let cluster = TestCluster::start().await;
         let (client, operator) = (cluster.connect().await, cluster.connect().await);
         for address in [JOBS, "other"] {
-            operator.create_address(address, Order::Key, options()).await.unwrap();
+            operator.create_address(address, Order::Key, options().shards(4)).await.unwrap();
         }
         let (started, has_started) = tokio::sync::oneshot::channel();
         let replace = async {

@@ -103,6 +103,7 @@ impl Settings {
             backoff_max: Some(self.backoff_max),
             expire_after: Some(self.expire_after),
             message_bytes_max: Some(self.message_bytes_max),
+            shards: None,
         }
     }
 

@@ -99,8 +99,7 @@ fn need_of_request(request: &AdminRequest) -> Need<'_> {
         | AdminRequest::MetadataGet { address } => Need::Any(address.as_str()),
         // Any rule for an address allows creating it, within quotas. `on_behalf` checks them once
         // the address is known to be new.
-        AdminRequest::AddressCreate { address, .. }
-        | AdminRequest::AddressCreateInOneShard { address, .. } => Need::Any(address.as_str()),
+        AdminRequest::AddressCreate { address, .. } => Need::Any(address.as_str()),
         AdminRequest::AddressSet { address, .. }
         | AdminRequest::MetadataSet { address, .. }
         | AdminRequest::AddressRemove { address, .. }

@@ -74,8 +74,6 @@ pub(crate) struct Clients {
     /// When to check the deliveries that are parked here for their consumers. `None`: there are
     /// none.
     next_parked_check: Option<Instant>,
-    /// Until when subscriptions may wait for the one leader that has their credit.
-    draws: BTreeSet<(Instant, SubscriberId)>,
     /// Joins that were refused, and when to repeat them.
     rejoins: Option<(Instant, Vec<(SubscriberId, ShardIndex)>)>,
     pub(crate) totals: Totals,
@@ -114,7 +112,7 @@ impl Clients {
             }
             Purpose::Settle { settlement, items } => self.settled(settlement, &items, &response),
             Purpose::Peek { connection, request } => self.peeked(connection, request, response),
-            Purpose::Operation(_) | Purpose::Move(_) | Purpose::Permits(..) => {}
+            Purpose::Operation(_) | Purpose::Move(_) => {}
             Purpose::Departure | Purpose::Ignore => {}
         }
     }
@@ -147,7 +145,6 @@ impl Clients {
     /// Does what has become due.
     pub(crate) fn tick(&mut self, cx: &mut Context) {
         self.give_back_parked(cx);
-        self.end_draws(cx);
         self.rejoin(cx);
         self.end_waits(cx);
         self.announce_leaders(cx);
@@ -161,7 +158,6 @@ impl Clients {
     pub(crate) fn next_wake(&self) -> Option<Instant> {
         let all = [
             self.next_parked_check,
-            self.draws.first().map(|(until, _)| *until),
             self.rejoins.as_ref().map(|(at, _)| *at),
             self.pulls.next_wake(),
             self.leader_watchers.next_wake(),

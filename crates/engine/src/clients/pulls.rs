@@ -2,7 +2,7 @@
 //!
 //! A pull asks the shards of its address what they offer, and takes from as few as it needs. If
 //! nothing is ready it waits in line with the other pulls of its group, for which this node keeps
-//! one request open at each shard. Nothing here outlasts a response: leases are replicated state.
+//! one request open at each shard. Leases are replicated state, and not here.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -69,9 +69,6 @@ impl OpenPull {
     }
 }
 
-/// Of so many pulls, one ignores that another shard has urgent messages, so that none starves.
-const URGENT_PERIOD: u8 = 4;
-
 /// The pulls of one group that wait for a message.
 #[derive(Debug, Default)]
 struct Line {
@@ -90,10 +87,9 @@ pub(super) struct Pulls {
     deadlines: BTreeSet<(Instant, u64)>,
     /// Groups that can expire, and that were used since the last report.
     used: BTreeSet<GroupKey>,
-    /// Pulls so far. Each starts at another shard, so that none starves.
-    count: usize,
-    /// Pulls in a row that have begun with urgent messages instead.
-    urgent_streak: u8,
+    /// For the groups of addresses with several shards: the one that was taken from last. The next
+    /// pull begins after it, so that those with messages take turns.
+    served: BTreeMap<GroupKey, ShardIndex>,
 }
 
 impl Pulls {
@@ -145,9 +141,8 @@ impl Pulls {
     fn query(&mut self, cx: &mut Context, id: u64) {
         let (pull, now) = (&self.open[&id], cx.now.monotonic);
         let (mut shards, request) = (cx.leaders.responding(now, &pull.shards), pull.query());
-        self.count = self.count.wrapping_add(1);
-        let first = self.count % shards.len();
-        shards.rotate_left(first);
+        let last = self.served.get(&pull.key());
+        shards.sort_by_key(|shard| (Some(shard) <= last, *shard));
         self.open.get_mut(&id).expect("found above").offers =
             shards.iter().map(|shard| (*shard, Offer::default())).collect();
         shards.into_iter().for_each(|shard| self.send(cx, id, shard, request.clone()));
@@ -157,18 +152,15 @@ impl Pulls {
     fn take(&mut self, cx: &mut Context, id: u64) {
         let pull = self.open.get_mut(&id).expect("the caller has it");
         let Pull { id: name, messages_max, lease, batches_keys, .. } = pull.frame;
-        if pull.offers.iter().skip(1).any(|(_, offer)| offer.is_urgent) {
-            self.urgent_streak = (self.urgent_streak + 1) % URGENT_PERIOD;
-            if self.urgent_streak > 0 {
-                pull.offers.sort_by_key(|(_, offer)| !offer.is_urgent);
-                // The shard whose turn it was keeps it.
-                self.count = self.count.wrapping_sub(1);
-            }
-        } else {
-            self.urgent_streak = 0;
-        }
         let lease = lease.expect("set when the pull was accepted");
-        for (shard, messages_max, bytes_max) in divide(&mut pull.offers, messages_max.into()) {
+        let takes = divide(&mut pull.offers, messages_max.into());
+        if let Some((last, ..)) = takes.last().filter(|_| pull.shards.len() > 1)
+            && self.served.insert(pull.key(), *last).is_none()
+        {
+            let catalog = &cx.shards.cluster_shard().state().catalog;
+            self.served.retain(|(address, group), _| catalog.group(address, group).is_some());
+        }
+        for (shard, messages_max, bytes_max) in takes {
             let take =
                 Take { pull: name, gateway: cx.me(), messages_max, bytes_max, lease, batches_keys };
             let request = self.open[&id].request(PullStep::Take(take));

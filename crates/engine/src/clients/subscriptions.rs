@@ -19,7 +19,6 @@ use swarmmq_protocol::{
     },
     id::{Address, Attempt, ConsumerId, GroupName, NodeId, Offset, ShardId, Term},
     limits::{BATCH_MESSAGES_MAX, SUBSCRIPTIONS_PER_CONNECTION_MAX},
-    split_mix::mix,
     time::{Instant, WallTime},
 };
 
@@ -52,8 +51,6 @@ const DELIVER_FRAME_BYTES: usize = 1 << 20;
 /// Time that a message waits here for a consumer without credit. Then it goes back, because other
 /// consumers may have credit.
 const PARKED_TIME_MAX: Duration = Duration::from_millis(500);
-/// Longest wait for the one leader that has been given a consumer's credit. It may have no message.
-const DRAWN_TIME_MAX: Duration = Duration::from_millis(200);
 /// Longest pause before a refused join is repeated.
 const REJOIN_PAUSE: Duration = Duration::from_millis(20);
 /// Pause between checks for such messages while no leader takes them back.
@@ -114,18 +111,6 @@ enum Stage {
     Settling,
 }
 
-/// Who gets credit while a consumer has less than one message of it for each leader.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Contest {
-    /// All leaders. Their messages wait here, and so reach the consumer one after the other.
-    Open,
-    /// One leader, by lot. Messages have waited too long and gone back, so in an open contest the
-    /// nearest leader would win every time (promise P3).
-    Drawing,
-    /// No other leader, until a message comes or until this time.
-    Drawn(Instant),
-}
-
 /// How a subscription ends.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Leaving {
@@ -163,7 +148,12 @@ pub(crate) struct Subscriber {
     /// Credit of the client.
     capacity: Share,
     shares: BTreeMap<NodeId, Share>,
-    contest: Contest,
+    /// Leaders whose messages went back unprocessed. They have the next turns, or else the nearest
+    /// leader would win every race for scarce credit (promise P3).
+    owed: VecDeque<NodeId>,
+    /// The leader whose turn it is. No other one gets credit until it has delivered, has said that
+    /// it has no message, or leads no more.
+    awaited: Option<NodeId>,
     /// Number of the subscribe request. It increases for each consumer, over all its connections.
     order: u64,
     /// The request to answer once all feeds have joined for the first time, and the messages lost
@@ -238,22 +228,23 @@ impl Subscriber {
     }
 
     /// Leaves those of `leaders` that get credit now.
-    fn draw(&mut self, now: Instant, leaders: &mut BTreeMap<NodeId, ShardIndex>) {
+    fn take_turns(&mut self, leaders: &mut BTreeMap<NodeId, ShardIndex>) {
         if self.capacity.messages >= leaders.len() as i64 {
-            self.contest = Contest::Open;
+            self.awaited = None;
+            self.owed.clear();
+        } else if self.awaited.is_some_and(|node| leaders.contains_key(&node)) {
+            leaders.clear();
+        } else {
+            self.owed.retain(|node| leaders.contains_key(node));
+            self.awaited = self.owed.pop_front();
+            leaders.retain(|node, _| self.awaited.is_none_or(|awaited| awaited == *node));
         }
-        match self.contest {
-            Contest::Open => {}
-            Contest::Drawn(_) => leaders.clear(),
-            Contest::Drawing => {
-                // A leader that still has credit has no message.
-                let is_spent = |it: &Share| it.messages <= 0 || it.bytes <= 0;
-                leaders.retain(|node, _| self.shares.get(node).is_none_or(is_spent));
-                let lot = mix(now.0 ^ self.sent) as usize % leaders.len().max(1);
-                let drawn = leaders.keys().nth(lot).copied();
-                leaders.retain(|node, _| Some(*node) == drawn);
-                self.contest = Contest::Drawn(now + DRAWN_TIME_MAX);
-            }
+    }
+
+    /// Gives `leader` another turn, because a message of it has gone back.
+    fn owe(&mut self, leader: NodeId) {
+        if !self.owed.contains(&leader) {
+            self.owed.push_back(leader);
         }
     }
 
@@ -525,7 +516,8 @@ impl Clients {
                 bytes: i64::try_from(frame.credit_bytes).unwrap_or(i64::MAX),
             },
             shares: BTreeMap::new(),
-            contest: Contest::Open,
+            owed: VecDeque::new(),
+            awaited: None,
             order: request,
             opening: Some((request, lost)),
         };
@@ -758,6 +750,7 @@ impl Clients {
         let mut open = Vec::new();
         for (id, subscriber) in &mut self.subscribers {
             subscriber.shares.remove(&node);
+            subscriber.awaited.take_if(|awaited| *awaited == node);
             for (index, feed) in &mut subscriber.feeds {
                 if feed.from.is_some_and(|(from, _)| from == node) {
                     // Clear all feeds before credit is divided again, because credit granted to
@@ -791,41 +784,17 @@ impl Clients {
             messages: (capacity.messages / count.max(1)).max(1),
             bytes: (capacity.bytes / count.max(1)).max(1),
         };
-        subscriber.draw(cx.now.monotonic, &mut nodes);
-        if let Contest::Drawn(until) = subscriber.contest {
-            self.draws.insert((until, id));
-        }
-        let mut grants = Vec::new();
+        subscriber.take_turns(&mut nodes);
+        let is_awaited = subscriber.awaited.is_some();
         for (node, index) in nodes {
             let share = subscriber.shares.entry(node).or_default();
             let messages = (target.messages - share.messages).clamp(0, i64::from(u32::MAX)) as u32;
             let bytes = (target.bytes - share.bytes).max(0) as u64;
-            if messages > 0 || (bytes > 0 && share.bytes <= 0) {
+            if messages > 0 || (bytes > 0 && share.bytes <= 0) || is_awaited {
                 share.messages += i64::from(messages);
                 share.bytes += bytes as i64;
-                grants.push((node, index, messages, bytes));
-            }
-        }
-        for (node, index, messages, bytes) in grants {
-            cx.actions.notify(
-                node,
-                index,
-                ShardRequest::Credit { subscriber: id.0, messages, bytes },
-            );
-        }
-    }
-
-    /// Gives credit to all leaders where the one that was drawn has sent nothing.
-    pub(super) fn end_draws(&mut self, cx: &mut Context) {
-        while let Some((until, id)) = self.draws.first().copied()
-            && until <= cx.now.monotonic
-        {
-            self.draws.pop_first();
-            if let Some(subscriber) = self.subscribers.get_mut(&id)
-                && subscriber.contest == Contest::Drawn(until)
-            {
-                subscriber.contest = Contest::Open;
-                self.share(cx, id);
+                let credit = ShardRequest::Credit { subscriber: id.0, messages, bytes, is_awaited };
+                cx.actions.notify(node, index, credit);
             }
         }
     }
@@ -902,7 +871,7 @@ impl Clients {
                     parked.sealed_delivery.attempt,
                 );
                 parked.term = term;
-                subscriber.contest = Contest::Drawing;
+                subscriber.owe(node);
                 back.push((*id, node, parked));
             }
         }
@@ -930,7 +899,8 @@ impl Clients {
         })
     }
 
-    /// Handles messages from a leader for a consumer of this node.
+    /// Handles messages from a leader for a consumer of this node. Without any, the leader passes
+    /// its turn.
     pub(crate) fn deliver(
         &mut self,
         cx: &mut Context,
@@ -949,14 +919,13 @@ impl Clients {
             share.messages -= sealed_deliveries.len() as i64;
             share.bytes -= bytes;
         }
-        if subscriber.feeds.get(&index).is_none_or(|feed| feed.from != Some(from)) {
+        let was_awaited = subscriber.awaited.take_if(|node| *node == from.0).is_some();
+        let is_fed = subscriber.feeds.get(&index).is_some_and(|feed| feed.from == Some(from));
+        if sealed_deliveries.is_empty() || !is_fed {
             self.share(cx, id);
             return;
         }
-        let (term, was_drawn) = (from.1, matches!(subscriber.contest, Contest::Drawn(_)));
-        if was_drawn {
-            subscriber.contest = Contest::Drawing;
-        }
+        let term = from.1;
         subscriber.pace.sent(cx.now.monotonic, sealed_deliveries.len());
         for sealed_delivery in &sealed_deliveries {
             subscriber.hold(index, sealed_delivery.offset, sealed_delivery.attempt);
@@ -1003,7 +972,7 @@ impl Clients {
                 .get(&from.0)
                 .is_some_and(|share| share.messages <= 0 || share.bytes <= 0)
         };
-        if was_drawn || self.subscribers.get(&id).is_some_and(spent) {
+        if was_awaited || self.subscribers.get(&id).is_some_and(spent) {
             self.share(cx, id);
         }
     }
@@ -1124,6 +1093,9 @@ impl Clients {
                 pending.results[position] = (Outcome::Failed, Some(Code::NotLeader));
                 continue;
             };
+            if item.action == SettleAction::Release {
+                subscriber.owe(node);
+            }
             let (_, items, positions) =
                 lists.entry(index).or_insert_with(|| (node, Vec::new(), Vec::new()));
             // The lease was reclaimed in this term, whatever term the consumer has for it.

@@ -1,8 +1,6 @@
 //! Consumers on any node that receive messages from shards led here: joining, leaving, deliveries,
 //! and expired leases.
 
-use std::collections::BTreeSet;
-
 use swarmmq_protocol::{
     error::Code,
     id::{Address, Attempt, GroupName, NodeId, Offset},
@@ -24,6 +22,7 @@ use crate::{
         delivery::{Delivered, Expired, Joining, SubscriberId},
         set::ShardIndex,
     },
+    time::Now,
     wire::packet::Class,
 };
 
@@ -39,7 +38,17 @@ pub(super) struct RemoteConsumer {
     number: u64,
     pub(super) address: Address,
     pub(super) group: GroupName,
-    pub(super) shards: BTreeSet<ShardIndex>,
+    /// The shard whose turn it is comes first.
+    pub(super) shards: Vec<ShardIndex>,
+    /// Its gateway waits for a delivery from this node.
+    is_awaited: bool,
+}
+
+impl RemoteConsumer {
+    /// A message of `shard` came back unprocessed, so that shard has not had its turn.
+    pub(super) fn regain_turn(&mut self, shard: ShardIndex) {
+        self.shards.sort_by_key(|other| *other != shard);
+    }
 }
 
 impl Leader {
@@ -82,15 +91,25 @@ impl Leader {
                 let id = SubscriberId(cx.numbers.next());
                 self.consumer_ids.insert((gateway, subscriber), id);
                 let (address, group) = (address.clone(), group.clone());
-                let shards = BTreeSet::new();
+                let (shards, is_awaited) = (Vec::new(), false);
                 self.remote_consumers.insert(
                     id,
-                    RemoteConsumer { gateway, number: subscriber, address, group, shards },
+                    RemoteConsumer {
+                        gateway,
+                        number: subscriber,
+                        address,
+                        group,
+                        shards,
+                        is_awaited,
+                    },
                 );
                 id
             }
         };
-        self.remote_consumers.get_mut(&id).expect("found or inserted above").shards.insert(index);
+        let known = self.remote_consumers.get_mut(&id).expect("found or inserted above");
+        if !known.shards.contains(&index) {
+            known.shards.push(index);
+        }
         self.credits.grant(id, if_remote(cx, gateway), credit_messages, credit_bytes);
         let shard = cx.shards.get_mut(index);
         let (address, group, held) = (&address, &group, &held);
@@ -122,9 +141,37 @@ impl Leader {
 
     /// Returns credit that a checkout has not used. Other shards may have waited for it.
     pub(super) fn refund(&mut self, cx: &mut Context, refund: Refund) {
-        if self.credits.refund(refund) {
-            let shards = &self.remote_consumers[&refund.subscriber].shards;
-            shards.iter().for_each(|shard| cx.shards.mark(*shard));
+        let is_awaited =
+            self.remote_consumers.get(&refund.subscriber).is_some_and(|it| it.is_awaited);
+        if self.credits.refund(refund) || is_awaited {
+            self.offer_credit(cx, refund.subscriber);
+        }
+    }
+
+    /// Lets the shards of a consumer use the credit that it has now.
+    fn offer_credit(&mut self, cx: &mut Context, id: SubscriberId) {
+        let consumer = &self.remote_consumers[&id];
+        consumer.shards.iter().for_each(|shard| cx.shards.mark(*shard));
+        if consumer.shards.len() > 1 || consumer.is_awaited {
+            self.granted.insert(id);
+        }
+    }
+
+    /// Offers new credit to the shards of each consumer in turn. Those that use it go to the back.
+    /// A gateway that waits for this node is told if none of them has a message.
+    ///
+    /// It has to precede every flush of a shard, which would take the credit out of turn.
+    pub(crate) fn take_turns(&mut self, cx: &mut Context, now: Now) {
+        for id in std::mem::take(&mut self.granted) {
+            let Some(consumer) = self.remote_consumers.get_mut(&id) else { continue };
+            let credits = &mut self.credits;
+            let is_served = |it: &ShardIndex| cx.shards.quiet_mut(*it).plan_for(now, id, credits);
+            let (served, others): (Vec<_>, Vec<_>) = consumer.shards.drain(..).partition(is_served);
+            let has_none = served.is_empty() && credits.is_left(id);
+            consumer.shards.extend(others.into_iter().chain(served));
+            if has_none && std::mem::take(&mut consumer.is_awaited) {
+                send_deliveries(cx, consumer, consumer.shards[0], Vec::new());
+            }
         }
     }
 
@@ -145,12 +192,12 @@ impl Leader {
         requester: Requester,
         subscriber: u64,
         credit: (u32, u64),
+        is_awaited: bool,
     ) {
         let Some(id) = self.consumer(cx, requester, subscriber) else { return };
         self.credits.grant(id, if_remote(cx, requester.node(cx.me())), credit.0, credit.1);
-        for shard in &self.remote_consumers[&id].shards {
-            cx.shards.mark(*shard);
-        }
+        self.remote_consumers.get_mut(&id).expect("it has an id").is_awaited = is_awaited;
+        self.offer_credit(cx, id);
     }
 
     /// Removes a consumer. Its leases stay until they are settled or end.
@@ -180,15 +227,15 @@ impl Leader {
         index: ShardIndex,
         mut delivered: Vec<Delivered>,
     ) {
-        let term = cx.shards[index].term();
         let bytes = delivered.iter().map(|delivery| delivery.sealed.len()).sum();
         cx.loads.count(cx.shards[index].id(), delivered.len(), bytes);
         delivered.sort_by_key(|delivery| delivery.subscriber);
         for deliveries in delivered.chunk_by(|a, b| a.subscriber == b.subscriber) {
-            let Some(remote_consumer) = self.remote_consumers.get(&deliveries[0].subscriber) else {
+            let Some(consumer) = self.remote_consumers.get_mut(&deliveries[0].subscriber) else {
                 continue;
             };
-            let (gateway, number) = (remote_consumer.gateway, remote_consumer.number);
+            consumer.is_awaited = false;
+            let gateway = consumer.gateway;
             self.totals.delivered += deliveries.len() as u64;
             self.totals.redelivered +=
                 deliveries.iter().filter(|delivery| delivery.attempt > Attempt(1)).count() as u64;
@@ -202,37 +249,25 @@ impl Leader {
                 sealed: delivery.sealed.clone(),
             };
             if gateway == cx.config.node {
-                let sealed_deliveries = deliveries.iter().map(sealed_delivery).collect();
-                cx.actions.push(Action::Deliver {
-                    subscriber: SubscriberId(number),
-                    shard: index,
-                    from: (gateway, term),
-                    deliveries: sealed_deliveries,
-                });
+                send_deliveries(
+                    cx,
+                    consumer,
+                    index,
+                    deliveries.iter().map(sealed_delivery).collect(),
+                );
                 continue;
             }
-            let shard = cx.shards[index].id();
-            let message = |sealed_deliveries| PeerMessage::Deliver {
-                subscriber: number,
-                shard,
-                term,
-                sealed_deliveries,
-            };
             let mut sealed_deliveries: Vec<SealedDelivery> = Vec::new();
             let (mut bytes, mut before) = (0, 0);
             for delivery in deliveries {
                 if bytes > before && bytes - before + delivery.sealed.len() > DELIVERY_BYTES_MAX {
-                    cx.actions.send(
-                        gateway,
-                        Class::Delivery,
-                        message(std::mem::take(&mut sealed_deliveries)),
-                    );
+                    send_deliveries(cx, consumer, index, std::mem::take(&mut sealed_deliveries));
                     before = bytes;
                 }
                 bytes += delivery.sealed.len();
                 sealed_deliveries.push(sealed_delivery(delivery));
             }
-            cx.actions.send(gateway, Class::Delivery, message(sealed_deliveries));
+            send_deliveries(cx, consumer, index, sealed_deliveries);
             if cx.reach.reaches(gateway) {
                 self.credits.sent(gateway, bytes as u64);
             }
@@ -282,6 +317,25 @@ impl Leader {
                 );
             }
         }
+    }
+}
+
+/// Passes messages of a shard to the gateway of `consumer`, which may be this node.
+fn send_deliveries(
+    cx: &mut Context,
+    consumer: &RemoteConsumer,
+    index: ShardIndex,
+    sealed_deliveries: Vec<SealedDelivery>,
+) {
+    let RemoteConsumer { gateway, number: subscriber, .. } = *consumer;
+    let (shard, term) = (cx.shards[index].id(), cx.shards[index].term());
+    if gateway == cx.me() {
+        let (subscriber, from) = (SubscriberId(subscriber), (gateway, term));
+        let deliveries = sealed_deliveries;
+        cx.actions.push(Action::Deliver { subscriber, shard: index, from, deliveries });
+    } else {
+        let message = PeerMessage::Deliver { subscriber, shard, term, sealed_deliveries };
+        cx.actions.send(gateway, Class::Delivery, message);
     }
 }
 

@@ -8,7 +8,6 @@ mod moves;
 mod peeks;
 mod publish;
 mod queues;
-mod rates;
 mod removal;
 mod settlements;
 
@@ -28,11 +27,7 @@ use self::{
 use crate::{
     catalog::owner::Owner,
     context::Context,
-    messages::{
-        action::Action,
-        purpose::{Purpose, Requester},
-        request::ShardRequest,
-    },
+    messages::{action::Action, purpose::Requester, request::ShardRequest},
     outcome::Outcome,
     queues::{
         event::Event,
@@ -97,6 +92,8 @@ pub(crate) struct Leader {
     /// Ids of these consumers, by their node and the subscription's number there.
     consumer_ids: BTreeMap<(NodeId, u64), SubscriberId>,
     pub(crate) credits: Credits,
+    /// Consumers whose new credit [`Leader::take_turns`] has not offered to their shards yet.
+    granted: BTreeSet<SubscriberId>,
     ack_batcher: AckBatcher,
     /// Shards led here have written since waiting acknowledgements were last released.
     has_written: bool,
@@ -114,7 +111,6 @@ pub(crate) struct Leader {
     peeks: BTreeMap<u64, PendingPeek>,
     removals: Removals,
     moves: Moves,
-    rates: rates::Rates,
     /// Addresses that producers have used and the local catalog lacks, with the time of the first
     /// attempt.
     unknown: BTreeMap<Address, Instant>,
@@ -167,8 +163,8 @@ impl Leader {
                     cx.shards.get_mut(shard).begun(cx.now, id, &items);
                 }
             }
-            ShardRequest::Credit { subscriber, messages, bytes } => {
-                self.grant(cx, requester, subscriber, (messages, bytes));
+            ShardRequest::Credit { subscriber, messages, bytes, is_awaited } => {
+                self.grant(cx, requester, subscriber, (messages, bytes), is_awaited);
             }
             ShardRequest::Settle { subscriber, items } => {
                 self.settle(cx, shard, requester, subscriber, &items);
@@ -186,10 +182,6 @@ impl Leader {
             }
             ShardRequest::Export(request) => {
                 cx.actions.push(Action::Export { shard, requester, step: request.step })
-            }
-            ShardRequest::Permits { address, group, shard, demand } => {
-                let response = self.permit(cx, (address, group), shard, demand);
-                self.reply(cx, requester, response);
             }
             ShardRequest::Reserve { request, .. } => {
                 let response = match cx.reserve(request) {
@@ -282,12 +274,6 @@ impl Leader {
         let responses = std::mem::take(&mut work.responses);
         for (address, group) in work.positioned.drain(..) {
             cx.capacity.reservations.applied(shard, &address, &group);
-        }
-        for ((address, group), demand) in work.permits.drain(..) {
-            let purpose = Purpose::Permits(Box::new((address.clone(), group.clone())), shard);
-            let request =
-                ShardRequest::Permits { address, group, shard: cx.shards[shard].id(), demand };
-            cx.actions.request(cx.shards.cluster(), request, purpose);
         }
         if !work.rounds.is_empty() || !work.reads.is_empty() || work.snapshot.is_some() {
             cx.actions.push(Action::Store { shard, work: Box::new(work) });

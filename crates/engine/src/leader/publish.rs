@@ -292,7 +292,7 @@ impl Leader {
                 && entry.is_some_and(|entry| !entry.shards.contains(shard));
             return Err(if has_left { Code::Moved } else { Code::Moving });
         }
-        let pinned = mac::pinned_shard(&address, order, key.as_ref(), dedup.as_ref(), &shards);
+        let pinned = mac::pinned_shard(&address, key.as_ref(), dedup.as_ref(), &shards);
         if pinned.map_or(!shards.contains(shard), |pinned| pinned != shard) {
             return Err(Code::Moved);
         }

@@ -46,6 +46,9 @@ impl Leader {
             let results = vec![(MessageOutcome::Failed, Some(code)); items.len()];
             return self.reply(cx, requester, Response::Settled(results));
         };
+        if items.iter().any(|item| item.action == SettleAction::Release) {
+            self.remote_consumers.get_mut(&id).expect("it has an id").regain_turn(index);
+        }
         let number = cx.numbers.next();
         let results = vec![(MessageOutcome::Ok, None); items.len()];
         let mut pending = PendingSettle { requester, results, outstanding: 0 };

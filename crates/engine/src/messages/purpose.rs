@@ -56,8 +56,6 @@ pub(crate) enum Purpose {
     },
     /// A step in the move of an address.
     Move(Box<MoveTask>),
-    /// Permits for the deliveries of a group in this shard.
-    Permits(Box<GroupKey>, ShardIndex),
     /// The end of a subscription that the shard has served. It waits for a leader without a time
     /// limit: a shard without one serves no new subscriptions, so these do not pile up.
     Departure,

@@ -6,7 +6,7 @@ use swarmmq_admin::{dead_letter::DeadLetterRequest, export::ExportRequest};
 use swarmmq_codec::{record, variants};
 use swarmmq_protocol::{
     frame::{Peek, SettleItem},
-    id::{Address, Attempt, ConsumerId, GroupName, MessageId, NodeId, Offset, ShardId},
+    id::{Address, Attempt, ConsumerId, GroupName, MessageId, NodeId, Offset},
     order::Order,
     shard_set::ShardSet,
 };
@@ -17,7 +17,7 @@ use crate::{
         owner::Owner,
     },
     queues::event::Event,
-    replica::delivery::{Demand, Departure, PullRequest},
+    replica::delivery::{Departure, PullRequest},
     wire::packet::Class,
 };
 
@@ -77,7 +77,10 @@ variants! {
         /// The application of a consumer has begun these messages. No response.
         Begun { subscriber: u64, items: Vec<(Offset, Attempt)> } = 30,
         /// A consumer can take more. No response.
-        Credit { subscriber: u64, messages: u32, bytes: u64 } = 6,
+        ///
+        /// * `is_awaited`: no other leader gets credit until this one delivers. If it has no
+        ///   message, it says so with an empty delivery.
+        Credit { subscriber: u64, messages: u32, bytes: u64, is_awaited: bool } = 6,
         /// Settle these messages.
         Settle { subscriber: u64, items: Vec<SettleItem> } = 7,
         /// One step of a pull.
@@ -98,8 +101,6 @@ variants! {
         Backlog { address: Address } = 34,
         /// One step of a backup.
         Export(ExportRequest) = 39,
-        /// To the cluster shard: permit deliveries of a group with a rate limit.
-        Permits { address: Address, group: GroupName, shard: ShardId, demand: Demand } = 41,
         /// Describe the message with this id.
         Search(MessageId) = 42,
         /// Reserve memory on a node. It goes to that node, not to a leader.
@@ -136,9 +137,8 @@ pub(crate) fn examples() -> Vec<ShardRequest> {
 
     use swarmmq_admin::export::ExportStep;
     use swarmmq_protocol::{
-        delivery::Priority,
         frame::SettleAction,
-        id::{PullId, Term},
+        id::{PullId, ShardId, Term},
         time::WallTime,
     };
 
@@ -214,7 +214,7 @@ pub(crate) fn examples() -> Vec<ShardRequest> {
             is_shared: true,
         }),
         ShardRequest::Begun { subscriber: 1, items: vec![(Offset(5), Attempt(6))] },
-        ShardRequest::Credit { subscriber: 1, messages: 2, bytes: 3 },
+        ShardRequest::Credit { subscriber: 1, messages: 2, bytes: 3, is_awaited: true },
         ShardRequest::Settle {
             subscriber: 1,
             items: vec![
@@ -236,12 +236,6 @@ pub(crate) fn examples() -> Vec<ShardRequest> {
                 start: Start::Oldest,
                 owner: Some(Owner::default()),
             },
-        },
-        ShardRequest::Permits {
-            address: a.clone(),
-            group: group.clone(),
-            shard: ShardId(2),
-            demand: Demand { count: 3, priority: Priority::High },
         },
         ShardRequest::Search(MessageId::parse(&format!("{:032x}-1-2-3", 4)).unwrap()),
         ShardRequest::Inspect { address: a.clone(), start: None },

@@ -427,6 +427,12 @@ impl Cluster {
         assert!(matches!(response, Frame::Resolved(_)), "{response:?}");
     }
 
+    /// Creates an address of order `key` or `none` in all shards.
+    fn make_spread(&mut self, client: (NodeId, ConnectionId), address: &str, order: Order) {
+        let response = self.request(client, &create_spread(address, order));
+        assert_eq!(response, Frame::Response(Response::ok()));
+    }
+
     fn join(
         &mut self,
         client: (NodeId, ConnectionId),

@@ -22,6 +22,7 @@ impl Story {
     fn new(order: Order, settings: Settings) -> Self {
         let mut world = World::new();
         let connection = world.connect();
+        let settings = Settings { shards: (order != Order::Total).then_some(SHARDS), ..settings };
         let create = AdminRequest::AddressCreate { address: address(), order, settings };
         assert_eq!(
             world.request(connection, &Frame::Admin(Admin(create))),

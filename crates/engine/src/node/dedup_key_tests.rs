@@ -148,7 +148,6 @@ fn without_order_the_deduplication_key_determines_the_shard() {
     let dedup = mac::dedup_hash(&MacKey::new(ROUTING), &Address::parse("a").unwrap(), b"order 7");
     let right = mac::pinned_shard(
         &Address::parse("a").unwrap(),
-        Order::None,
         None,
         Some(&dedup),
         &ShardSet::first(SHARDS),

@@ -14,8 +14,7 @@ fn fed() -> (Cluster, NodeId, (NodeId, ConnectionId)) {
     cluster.until("healthy", HEALTHY_WITHIN, |cluster| cluster.is_healthy());
     cluster.pass(Duration::from_secs(1));
     let client = cluster.connect(gateway);
-    let response = cluster.request(client, &resolve("a", Order::Key));
-    assert!(matches!(response, Frame::Resolved(_)), "{response:?}");
+    cluster.make_spread(client, "a", Order::Key);
     cluster.join(client, "a", "g", 1, 10);
     (cluster, gateway, client)
 }
@@ -260,7 +259,7 @@ fn with_backlogs(order: Order, keys: usize) -> (Cluster, (NodeId, ConnectionId))
         BTreeSet::from_iter((0..SHARDS).map(|shard| cluster.leader(ShardId(shard)))).len() == 3
     });
     let client = cluster.connect(NodeId(1));
-    assert!(matches!(cluster.request(client, &resolve("a", order)), Frame::Resolved(_)));
+    cluster.make_spread(client, "a", order);
     for length in 1..=keys {
         let (sender, key) = (Sender::new(length as u128), "k".repeat(length));
         let shard = sender.shard("a", Some(&key), true);
@@ -299,4 +298,38 @@ fn a_worker_with_one_slot_serves_every_key_of_every_leader() {
         starving.extend((!serves_all).then_some((order, job_ms, actions, served.len())));
     }
     assert_eq!(starving, []);
+}
+
+/// P3. The packets of one leader take 300 ms, and those of the others no time.
+#[test]
+fn a_slow_worker_waits_for_a_distant_leader_and_not_for_one_without_messages() {
+    let (mut cluster, client) = with_backlogs(Order::None, 8);
+    cluster.join(client, "a", "g", 1, 1);
+    let (far, mut leaders) = (NodeId(3), Vec::new());
+    for _ in 0..12 {
+        cluster.pass(Duration::from_millis(600));
+        let [item] = &cluster.deliveries(client)[..] else { panic!("it has one slot") };
+        leaders.push(cluster.leader(item.shard));
+        cluster.request(client, &settle(1, &[item], SettleAction::Ack));
+        cluster.slow = Some((far, client.0));
+        cluster.send(client, &Frame::Credit(Credit { subscription: 1, messages: 1, bytes: 1000 }));
+        cluster.pass(Duration::from_millis(300));
+        cluster.slow = None;
+        cluster.packets.extend(std::mem::take(&mut cluster.late));
+    }
+    assert!(leaders.windows(3).all(|turns| turns.contains(&far)), "{leaders:?}");
+
+    // The leader whose turn it is has nothing left, and the others go on at once.
+    cluster.pass(Duration::from_millis(600));
+    let (address, dry_run) = (Address::parse("a").unwrap(), false);
+    cluster.send(client, &Frame::Admin(Admin(AdminRequest::AddressPurge { address, dry_run })));
+    for length in 1..=8 {
+        cluster.take(client);
+        cluster.send(client, &Frame::Credit(Credit { subscription: 1, messages: 1, bytes: 1000 }));
+        let (sender, key) = (Sender::new(100 + length as u128), "k".repeat(length));
+        let shard = sender.shard("a", Some(&key), true);
+        cluster.request(client, &sender.open(shard));
+        cluster.request(client, &sender.frame(shard, 1, sender.seal(shard, "a", Some(&key), 1, 1)));
+        assert_eq!(cluster.deliveries(client).len(), 1, "{shard:?}");
+    }
 }

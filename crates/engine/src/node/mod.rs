@@ -362,9 +362,6 @@ impl Node {
         match completed.purpose {
             Purpose::Operation(id) => self.operations.responded(cx, id, completed.response),
             Purpose::Move(task) => self.leader.move_responded(cx, *task, &completed.response),
-            Purpose::Permits(group, shard) => {
-                Leader::permitted(cx, shard, &group, completed.response)
-            }
             _ => self.clients.completed(cx, completed),
         }
     }
@@ -913,10 +910,10 @@ impl Node {
         for _ in 0..ROUNDS_MAX {
             self.leader.release_acks(&mut self.context);
             let Some(round) = self.context.shards.next_round() else { break };
-            let cx = &mut self.context;
-            cx.shards.serve_claims(self.clocks.stamp(cx.now), &mut self.leader.credits);
             for shard in round {
                 if self.context.shards.take_changed(shard) {
+                    let now = self.clocks.stamp(self.context.now);
+                    self.leader.take_turns(&mut self.context, now);
                     out.touched.push(self.context.shards[shard].id());
                     self.flush_shard(shard);
                     self.run();

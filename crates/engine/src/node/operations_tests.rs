@@ -147,7 +147,7 @@ fn index_bytes(cluster: &Cluster) -> u64 {
 fn with_keyed_backlog(nodes: u16, keys: u64) -> (Cluster, u64) {
     let mut cluster = healthy(nodes);
     let (client, mut sender) = (cluster.connect(NodeId(1)), Sender::new(1));
-    cluster.request(client, &resolve("a", Order::Key));
+    cluster.make_spread(client, "a", Order::Key);
     for n in 0..BACKLOG {
         cluster.publish_with(client, &mut sender, "a", Some(&(n % keys).to_string()));
     }
@@ -227,7 +227,7 @@ fn random_keyed_publishes_to_many_groups_stay_within_the_memory() {
         let mut below = |end: u64| draws.next().unwrap() % end;
         let (mut cluster, budget_bytes) = (healthy(3), 1 << 20);
         let (client, mut sender) = (cluster.connect(NodeId(1)), Sender::new(1));
-        cluster.request(client, &resolve("a", [Order::Key, Order::None][seed as usize % 2]));
+        cluster.make_spread(client, "a", [Order::Key, Order::None][seed as usize % 2]);
         for group in 0..10 + below(30) {
             administrate(&mut cluster, client, create_group(&format!("g{group}"), StartAt::End));
         }

@@ -185,3 +185,14 @@ fn what_a_pull_takes_for_a_client_that_has_left_returns_unless_it_was_repeated()
         assert_eq!(again, if is_repeated { vec![] } else { vec![(Attempt(2), 0)] });
     }
 }
+
+#[test]
+fn pulls_take_turns_among_the_shards_that_have_messages() {
+    let mut scene = Scene::new(Order::None);
+    let shard_of = |key: &String| scene.sender.shard("a", Some(key), true).0;
+    let key_in = |shard| (0..).map(|n| format!("{n}")).find(|key| shard_of(key) == shard).unwrap();
+    let keys = [1, 2].map(key_in);
+    scene.publish(&[Some(&keys[0][..]), Some(&keys[1])].repeat(4), 10);
+    let shards: Vec<u32> = (1..=8).map(|id| scene.pull(id, 1)[0].shard.0).collect();
+    assert_eq!(shards, [1, 2].repeat(4));
+}

@@ -188,8 +188,7 @@ fn shards_without_any_copy_are_named_and_deliver_new_messages_after_a_fresh_star
 fn a_new_group_first_reads_the_shards_with_a_majority_and_the_others_later() {
     let mut cluster = healthy(5);
     let (client, mut sender) = (cluster.connect(NodeId(1)), Sender::new(1));
-    let response = cluster.request(client, &resolve("k", Order::Key));
-    assert!(matches!(response, Frame::Resolved(_)), "{response:?}");
+    cluster.make_spread(client, "k", Order::Key);
     let keys: Vec<String> = (0..40).map(|number| format!("key{number}")).collect();
     for key in &keys {
         let shard = sender.shard("k", Some(key), true);

@@ -901,7 +901,7 @@ fn without_an_order_all_intact_messages_pass_those_that_no_replica_has() {
     for nodes in [1, 3] {
         let (mut cluster, mut sender) = (without_planner(nodes), Sender::new(1));
         let (client, shard) = (cluster.connect(NodeId(1)), sender.shard("a", None, false));
-        cluster.request(client, &resolve("a", Order::None));
+        cluster.make_spread(client, "a", Order::None);
         (0..40).for_each(|_| _ = cluster.publish(client, &mut sender, "a"));
         cluster.pass(NAMED_WITHIN);
         for node in (1..=nodes).map(NodeId) {

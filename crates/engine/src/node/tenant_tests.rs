@@ -58,7 +58,7 @@ impl Tenant {
     fn send_key(&mut self, world: &mut World, n: usize) -> Result<bool, Code> {
         let is_here = |hash: &DedupHash| {
             ["eve", "bob"].map(|name| Address::parse(name).unwrap()).iter().all(|address| {
-                mac::pinned_shard(address, Order::None, None, Some(hash), &ShardSet::first(SHARDS))
+                mac::pinned_shard(address, None, Some(hash), &ShardSet::first(SHARDS))
                     == Some(SHARD)
             })
         };
@@ -292,7 +292,8 @@ fn addresses_fill_only_a_share_of_the_memory_and_leave_capacity_for_messages() {
     world.node.handle(world.now, Input::Memory { budget_bytes: 64 << 10 });
     let create = |world: &mut World, tenant: &Tenant, number: u32| {
         let address = Address::parse(&format!("{}.{number}", tenant.name)).unwrap();
-        let (order, settings) = (Order::None, Settings::default());
+        let (order, settings) =
+            (Order::None, Settings { shards: Some(SHARDS), ..Settings::default() });
         request_admin(
             world,
             tenant.connection,

@@ -464,7 +464,19 @@ impl Sender {
     }
 }
 
+/// Creates an address. Unless its order is `total`, it has all shards.
+fn create_spread(address: &str, order: Order) -> Frame {
+    let shards = (order != Order::Total).then_some(SHARDS);
+    let (address, settings) = (Address::parse(address).unwrap(), Settings::default());
+    let settings = Settings { shards, ..settings };
+    Frame::Admin(Admin(AdminRequest::AddressCreate { address, order, settings }))
+}
+
 fn make(world: &mut World, connection: ConnectionId, address: &str, order: Order) {
+    if order != Order::Total {
+        let response = world.request(connection, &create_spread(address, order));
+        assert_eq!(response, Frame::Response(Response::ok()));
+    }
     let resolve = Resolve {
         address: Address::parse(address).unwrap(),
         create: true,

@@ -1,5 +1,7 @@
 //! What an operation is to achieve, and its next step.
 
+use std::collections::BTreeMap;
+
 use swarmmq_admin::{
     dead_letter::DeadLetterRequest,
     export::{ExportRequest, ExportStep},
@@ -10,7 +12,7 @@ use swarmmq_admin::{
 use swarmmq_protocol::{
     error::Code,
     frame::{Resolve, Subscribe},
-    id::{Address, GroupName, MessageId, ShardId},
+    id::{Address, GroupName, MessageId, NodeId, ShardId},
     mac,
     order::Order,
     shard_set::ShardSet,
@@ -29,6 +31,8 @@ use crate::{
 };
 
 const SEVERAL_SHARDS: &str = "only an address with one shard can move\nnext: see `swarmmq placement ls` for the load of its shards";
+pub(super) const OTHER_SHARDS: &str = "the address has another number of shards, which cannot be changed\nnext: see `swarmmq address info`, or create another address";
+const TOO_MANY_SHARDS: &str = "an address cannot have more shards than its cluster\nnext: `swarmmq placement ls` lists them, and the setting cluster.shards adds some";
 const NO_KEY_LIMIT: &str = "a limit per key needs an address of order none: order key has one message of each key in work, and order total ignores keys\nnext: create another address with --order none";
 const OTHER_MOVE: &str = "another request has begun to move the address\nnext: see `swarmmq address info` for its shard, and try again";
 
@@ -50,7 +54,8 @@ pub(super) enum Goal {
     Create {
         address: Address,
         order: Order,
-        has_one_shard: bool,
+        /// `None`: one for a new address, and any number for one that exists.
+        shards: Option<u32>,
         settings: Settings,
     },
     /// Change settings: first in the catalog, then in the shards.
@@ -205,12 +210,8 @@ impl Goal {
             }
             Self::Move { address, to } => move_address(cx, address, *to, phase),
             Self::Resolve(frame) => resolve(cx, frame, is_fresh),
-            Self::Create { address, order, has_one_shard, settings } => {
-                match catalog.addresses.get(address) {
-                    Some(entry) if entry.order != *order => order_conflict(),
-                    Some(_) => Step::Done,
-                    None => make_address(cx, address, (*order, *has_one_shard), settings.clone()),
-                }
+            Self::Create { address, order, shards, settings } => {
+                create(cx, address, (*order, *shards), settings, is_fresh)
             }
             // The address may exist with another order than the one that would be created here.
             Self::Subscribe { group, .. } | Self::CreateGroup(group)
@@ -320,29 +321,59 @@ fn order_conflict() -> Step {
     Step::Fail(Code::OrderConflict, "the address has another order, which cannot be changed")
 }
 
-/// Creates an address in the catalog.
+fn create(
+    cx: &Context,
+    address: &Address,
+    (order, shards): (Order, Option<u32>),
+    settings: &Settings,
+    is_fresh: bool,
+) -> Step {
+    let count = shards.unwrap_or(1);
+    match cx.shards.cluster_shard().state().catalog.addresses.get(address) {
+        Some(entry) if entry.order != order => order_conflict(),
+        Some(entry) if shards.is_some() && entry.shards.len() != count => {
+            Step::Fail(Code::Exists, OTHER_SHARDS)
+        }
+        Some(_) => Step::Done,
+        None if count as usize <= cx.shards.data().len() => {
+            make_address(cx, address, (order, count), settings.clone())
+        }
+        None if !is_fresh => Step::Mark,
+        None => Step::Fail(Code::Limit, TOO_MANY_SHARDS),
+    }
+}
+
+/// Creates an address with this order and number of shards in the catalog. A dead-letter queue gets
+/// the shards of its address.
 pub(super) fn make_address(
     cx: &Context,
     address: &Address,
-    (order, has_one_shard): (Order, bool),
+    (order, count): (Order, u32),
     settings: Settings,
 ) -> Step {
-    let count = cx.shards.data().len() as u32;
-    let shards = match has_one_shard || order == Order::Total {
-        true => [quiet_shard(cx, address, count)].into_iter().collect(),
-        false => ShardSet::first(count),
-    };
     let base = cx.shards.cluster_shard().state().catalog.addresses.get(&address.base());
-    let (address, shards) = (address.clone(), base.map_or(shards, |base| base.shards));
+    let shards = base.map_or_else(|| quiet_shards(cx, address, count), |base| base.shards);
+    let address = address.clone();
     commit_in_catalog(cx, CatalogEvent::AddressCreated { address, order, shards, settings })
 }
 
-/// The shard for a new address of order `total`: the one that its name hashes to, unless that one
-/// is busier than another.
-fn quiet_shard(cx: &Context, address: &Address, count: u32) -> ShardId {
-    let first = mac::ring(address, None, count);
-    let from_there = (0..count).map(|step| ShardId((first.0 + step) % count));
-    from_there.min_by_key(|shard| cx.loads.of(*shard).cost() / NOTICEABLE_COST).unwrap_or(first)
+/// The shards for a new address, of as many leaders as possible: the one that its name hashes to
+/// and those after it, unless they are busier than others. Cost: O(`count` × shards).
+fn quiet_shards(cx: &Context, address: &Address, count: u32) -> ShardSet {
+    let mut free: Vec<ShardIndex> = cx.shards.data().collect();
+    let first = mac::ring(address, None, free.len() as u32);
+    free.rotate_left(first.0 as usize);
+    let leader = |shard| cx.leaders.of(shard).map(|(_, node)| node);
+    let mut led: BTreeMap<Option<NodeId>, u32> = BTreeMap::new();
+    let choose = |_| {
+        let load = |shard: ShardIndex| cx.loads.of(cx.shards[shard].id()).cost() / NOTICEABLE_COST;
+        let rank = |at: &usize| (led.get(&leader(free[*at])).copied(), load(free[*at]));
+        let at = (0..free.len()).min_by_key(rank).expect("the cluster has that many shards");
+        let shard = free.remove(at);
+        *led.entry(leader(shard)).or_default() += 1;
+        cx.shards[shard].id()
+    };
+    (0..count).map(choose).collect()
 }
 
 pub(super) fn commit_in_catalog(cx: &Context, event: CatalogEvent) -> Step {
@@ -368,7 +399,7 @@ fn resolve(cx: &Context, frame: &Resolve, is_fresh: bool) -> Step {
             None => make_address(
                 cx,
                 &frame.address,
-                (frame.order.unwrap_or(Order::Total), false),
+                (frame.order.unwrap_or(Order::Total), 1),
                 Settings::default(),
             ),
         },
@@ -450,7 +481,7 @@ fn change(cx: &Context, address: &Address, settings: &Settings, phase: &mut Phas
         && !addresses.contains_key(address)
         && let Some(base) = addresses.get(&address.base())
     {
-        return make_address(cx, address, (base.order, false), settings.clone());
+        return make_address(cx, address, (base.order, 1), settings.clone());
     }
     let (address, settings) = (address.clone(), settings.clone());
     match std::mem::replace(phase, Phase::Sent) {

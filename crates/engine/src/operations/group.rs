@@ -131,7 +131,7 @@ impl GroupGoal {
                 }
                 None => Order::Total,
             };
-            return make_address(cx, address, (order, false), first_settings(cx, address));
+            return make_address(cx, address, (order, 1), first_settings(cx, address));
         };
         let Some(group) = known else {
             let (start, lifetime) = (self.start.take(), self.lifetime);

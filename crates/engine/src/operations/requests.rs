@@ -24,7 +24,11 @@ use swarmmq_protocol::{
     time::format_duration,
 };
 
-use super::{goal::Goal, group::GroupGoal, trials};
+use super::{
+    goal::{Goal, OTHER_SHARDS},
+    group::GroupGoal,
+    trials,
+};
 use crate::{
     catalog::{
         access::{AccessEvent, Ticket},
@@ -51,10 +55,7 @@ pub(super) fn goal_of(cx: &Context, request: AdminRequest) -> Result<Goal, (Code
             Err(why) => return Err((Code::Malformed, why.to_owned())),
         },
         AdminRequest::AddressCreate { address, order, settings } => {
-            create_goal(cx, address, (order, false), &settings)?
-        }
-        AdminRequest::AddressCreateInOneShard { address, order } => {
-            create_goal(cx, address, (order, true), &Default::default())?
+            create_goal(cx, address, order, &settings)?
         }
         AdminRequest::MetadataSet { address, metadata } => metadata_goal(address, metadata)?,
         AdminRequest::AddressSet { address, settings } => change_goal(cx, address, &settings)?,
@@ -115,15 +116,23 @@ pub(super) fn goal_of(cx: &Context, request: AdminRequest) -> Result<Goal, (Code
 fn create_goal(
     cx: &Context,
     address: Address,
-    (order, has_one_shard): (Order, bool),
+    order: Order,
     settings: &address::Settings,
 ) -> Result<Goal, (Code, String)> {
     if address.is_dead_letter() {
         let why = "no such address, and therefore no dead letters";
         return Err((Code::NotAllowed, why.to_owned()));
     }
+    let shards = settings.shards;
+    if shards == Some(0) {
+        return Err(out_of_range("an address has at least one shard".to_owned()));
+    }
+    if shards > Some(1) && order == Order::Total {
+        let why = "an address of order total has one shard\nnext: give --order key or --order none";
+        return Err((Code::OrderConflict, why.to_owned()));
+    }
     let settings = changed(cx, (&address, &Settings::default()), settings)?;
-    Ok(Goal::Create { address, order, has_one_shard, settings })
+    Ok(Goal::Create { address, order, shards, settings })
 }
 
 fn metadata_goal(address: Address, metadata: address::Metadata) -> Result<Goal, (Code, String)> {
@@ -146,6 +155,10 @@ fn change_goal(
     let inherited = || Some(addresses.get(&address.base())?.settings.for_dead_letters());
     let old = own.or_else(inherited);
     let old = old.ok_or_else(|| (Code::NoSuchAddress, "no such address".to_owned()))?;
+    let shards = addresses.get(&address.base()).map(|entry| entry.shards.len());
+    if settings.shards.is_some() && settings.shards != shards {
+        return Err((Code::Exists, OTHER_SHARDS.to_owned()));
+    }
     Ok(Goal::Change { settings: changed(cx, (&address, &old), settings)?, address })
 }
 
@@ -153,7 +166,6 @@ fn change_goal(
 fn check_reserved(request: &AdminRequest) -> Result<(), (Code, String)> {
     match request {
         AdminRequest::AddressCreate { address, .. }
-        | AdminRequest::AddressCreateInOneShard { address, .. }
         | AdminRequest::MetadataSet { address, .. }
         | AdminRequest::AddressSet { address, .. }
         | AdminRequest::AddressPurge { address, .. }
@@ -435,9 +447,6 @@ pub(super) fn change_of(request: &AdminRequest) -> Option<(&'static str, String)
             };
             (verb, format!("{address} {group}"))
         }
-        AdminRequest::AddressCreateInOneShard { address, .. } => {
-            ("address create", address.to_string())
-        }
         AdminRequest::MetadataSet { address, .. } => ("address metadata", address.to_string()),
         AdminRequest::MessageCancel(it) => ("message cancel", format!("{} {}", it.address, it.id)),
         // It changes nothing, but it reads everything.
@@ -554,5 +563,6 @@ fn control_goal(
     if change.pause_ms.is_some_and(|ms| ms != u64::MAX && u128::from(ms) > DELAY_MAX.as_millis()) {
         return Err(out_of_range("a pause with an end lasts at most 366d".to_owned()));
     }
+    change.rate_limit.unwrap_or_default().check().map_err(|why| out_of_range(why.to_owned()))?;
     Ok(Goal::Control { address, group, change })
 }

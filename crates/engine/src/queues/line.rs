@@ -21,7 +21,7 @@ use super::{
 };
 
 /// The line that is served next, while several wait: nine, three and one of thirteen.
-pub(crate) const PATTERN: [Priority; 13] = {
+const PATTERN: [Priority; 13] = {
     use Priority::{High as H, Low as L, Normal as N};
     [H, H, N, H, H, N, H, H, L, H, H, N, H]
 };
@@ -109,18 +109,6 @@ impl Group {
             self.schedule.paused.range(..=(time, u64::MAX)).map(move |(_, at)| all.at(*at).length);
         let unlisted = self.unlisted(messages).take_while(move |(offset, _)| *offset < fresh_to);
         listed.chain(due).chain(unlisted.map(|(_, message)| message.length))
-    }
-
-    /// The highest priority whose line has a message, and the offset of the first one.
-    pub(crate) fn first_in_line(&self, messages: Messages<'_>) -> Option<(Priority, u64)> {
-        let listed = self.schedule.line.first().map(|it| (*it, self.offset_at(it.position)));
-        let unlisted = self.unlisted(messages).next().map(|(at, _)| (Place::at(at), at));
-        listed.into_iter().chain(unlisted).min().map(|(place, offset)| (place.priority, offset))
-    }
-
-    /// Number of keys and keyless messages that wait with a high priority, up to `max`.
-    pub(crate) fn urgent_count(&self, max: usize) -> usize {
-        self.schedule.line.iter().take(max).take_while(|it| it.priority == Priority::High).count()
     }
 
     /// Ends the pauses that are over at `lease.since`, and leases the next ready messages, within

@@ -129,6 +129,11 @@ impl Credits {
         }
     }
 
+    /// Whether `subscriber` has credit for a message, whatever the window of its node allows.
+    pub fn is_left(&self, subscriber: SubscriberId) -> bool {
+        self.credits.get(&subscriber).is_some_and(|credit| credit.messages > 0 && credit.bytes > 0)
+    }
+
     pub(super) fn allows(&self, subscriber: SubscriberId) -> bool {
         self.credits.get(&subscriber).is_some_and(|credit| {
             let is_open = || credit.at.is_none_or(|node| !self.full.contains(&node));

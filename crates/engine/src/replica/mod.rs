@@ -131,8 +131,6 @@ pub struct Work {
     pub expired: Vec<Expired>,
     /// Number of pulled leases that have run out.
     pub overdue: u64,
-    /// Groups with a rate limit, and how many permits each wants for [`Shard::permit`].
-    pub permits: Vec<((Address, GroupName), delivery::Demand)>,
     /// Groups that were created, or moved by a seek.
     pub positioned: Vec<(Address, GroupName)>,
     /// Credit that checkouts have held and not used.
@@ -458,9 +456,10 @@ impl Shard {
         self.delivery.pull(&self.state, request, ticket)
     }
 
-    /// Lets a group with a rate limit deliver `count` more messages, from the given time on.
-    pub fn permit(&mut self, group: &(Address, GroupName), from: Instant, count: u32) {
-        self.delivery.permit(group, from, count);
+    /// Offers its ready messages to the credit of `subscriber`, before a flush lets the shards
+    /// compete for it. Returns whether the subscription gets any.
+    pub fn plan_for(&mut self, now: Now, subscriber: SubscriberId, credits: &mut Credits) -> bool {
+        self.delivery.plan_for((now, &self.state), subscriber, credits)
     }
 
     /// Ends the deliveries to a subscription. The messages that it has received stay leased.
@@ -665,7 +664,6 @@ impl Shard {
         work.refunds.extend(needs.refunds);
         work.responses.extend(needs.responses);
         work.overdue += needs.overdue;
-        work.permits.extend(needs.permits);
         for (place, length) in needs.reads {
             work.reads.extend(self.cache.request(place, length));
         }

@@ -8,12 +8,10 @@ use swarmmq_protocol::{
     error::Code,
     id::{Address, ShardId},
     limits::SHARDS_MAX,
-    split_mix::mix,
     time::Instant,
 };
 
-use super::{Shard, credit::Credits};
-use crate::{queues::line::PATTERN, time::Now};
+use super::Shard;
 
 /// A shard that this node has. It stays the same when shards are added.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -189,7 +187,7 @@ impl Shards {
         self.wakes[at] = self.all[at].next_wake();
     }
 
-    /// The order in which this round looks at shards; `None`: none has changed. Consumers' credit
+    /// The order in which this round looks at shards; `None`: none has changed. Room on links
     /// goes to the shard that comes first, so each data shard is the first one in its turn. The
     /// cluster's own shard is always the last.
     pub(crate) fn next_round(&mut self) -> Option<impl Iterator<Item = ShardIndex> + use<>> {
@@ -199,27 +197,10 @@ impl Shards {
         let count = self.all.len() - 1;
         self.rounds = self.rounds.wrapping_add(1);
         // Multiples of the golden ratio reach all shards, however many rounds lie between two
-        // grants of credit. A plain rotation does not (Fibonacci hashing; Knuth, volume 3, 6.4).
+        // confirmations. A plain rotation does not (Fibonacci hashing; Knuth, volume 3, 6.4).
         let fraction = u64::from(self.rounds.wrapping_mul(0x9e37_79b9));
         let first = ((fraction * count as u64) >> 32) as usize;
         Some((first..count).chain(0..first).map(ShardIndex).chain([ShardIndex::CLUSTER]))
-    }
-
-    /// Spends credit on the messages that wait for it in the changed shards, before the round
-    /// proposes their checkouts. Priorities have the same weights as within a shard. Chance decides
-    /// among equals: in the order of the round, a shard would nearly always lose to its neighbour.
-    pub(crate) fn serve_claims(&mut self, now: Now, credits: &mut Credits) {
-        let mut claims = Vec::new();
-        for (at, shard) in self.all.iter_mut().enumerate().filter(|(at, _)| self.changed[*at]) {
-            claims.extend(shard.delivery.take_claims().into_iter().map(|claim| (at, claim)));
-        }
-        let draw = mix(self.rounds.into());
-        let drawn = PATTERN[(draw % PATTERN.len() as u64) as usize];
-        claims.sort_by_key(|(at, (_, claim))| (claim.rank(drawn), mix(draw ^ *at as u64)));
-        for (at, claim) in claims {
-            let Shard { delivery, state, .. } = &mut self.all[at];
-            delivery.plan_claim((now, state), claim, credits);
-        }
     }
 
     /// Whether the shard has changed since this was last asked.

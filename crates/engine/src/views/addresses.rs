@@ -230,10 +230,11 @@ fn address_info(cx: &Context, address: &Address, views: Vec<View>) -> Result<Add
             dead_lettered: figures.dead_lettered,
         })
         .collect();
-    let settings = match addresses.contains_key(address) {
+    let mut settings = match addresses.contains_key(address) {
         true => entry.settings.to_wire(),
         false => entry.settings.for_dead_letters().to_wire(),
     };
+    settings.shards = Some(entry.shards.len());
     Ok(AddressInfo {
         address: address.clone(),
         order: entry.order,

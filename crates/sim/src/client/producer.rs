@@ -173,12 +173,12 @@ impl ProducerProcess {
         let address = &self.addresses[item.address];
         let key = item.key.map(|key| format!("key-{key}"));
         let key = key.as_deref().map(str::as_bytes);
-        let Resolved { order, shards, .. } = self.resolved[&item.address];
+        let Resolved { shards, .. } = self.resolved[&item.address];
         let dedup_key = item.dedup_key.map(u64::to_be_bytes);
         let dedup_key = dedup_key.as_ref().map(|key| &key[..]);
         let hash = key.map(|key| self.sealer.key_hash(address, key));
         let dedup = dedup_key.map(|key| self.sealer.dedup_hash(address, key));
-        let pinned = mac::pinned_shard(address, order, hash.as_ref(), dedup.as_ref(), &shards);
+        let pinned = mac::pinned_shard(address, hash.as_ref(), dedup.as_ref(), &shards);
         let shard = pinned.unwrap_or_else(|| match item.spread {
             Some(spread) => {
                 shards.iter().nth((spread % u64::from(shards.len())) as usize).expect("it is one")

@@ -58,7 +58,9 @@ pub struct PlannedAddress {
     pub address: Address,
     /// Order that it promises.
     pub order: Order,
-    /// Settings that it is created with.
+    /// Whether it has all shards that the cluster begins with, and not one.
+    pub is_spread: bool,
+    /// Settings that it is created with, but for its shards.
     pub settings: Settings,
 }
 
@@ -166,6 +168,7 @@ impl Plan {
         .map(|(name, order)| PlannedAddress {
             address: Address::parse(name).expect("a good name"),
             order,
+            is_spread: order != Order::Total,
             settings: Settings {
                 lease: Some(Duration::from_millis(rng.between(2500, 8000))),
                 attempts_max: Some(rng.between(3, 8) as u32),
@@ -264,6 +267,13 @@ impl Plan {
             quiet: Vec::new(),
             ..plan
         }
+    }
+
+    /// The addresses with all settings that they are created with.
+    pub fn addresses_to_create(&self) -> Vec<PlannedAddress> {
+        let mut all = self.addresses.clone();
+        all.iter_mut().for_each(|it| it.settings.shards = it.is_spread.then_some(self.shards));
+        all
     }
 
     /// The same plan with `count` machines that all run from the beginning.

@@ -295,6 +295,7 @@ impl Plan {
             plan.allow_moves(allowed);
         }
         plan.mix.as_mut().expect("it was set above").draw_later_verbs(allowed, &mut rng);
+        plan.addresses.iter_mut().for_each(|planned| planned.is_spread &= rng.chance(600));
         plan
     }
 

@@ -383,7 +383,8 @@ impl Swarm {
         let (name, value) = ("cluster.rebuild_after".to_owned(), "10s".to_owned());
         let rebuilds = self.plan.rebuilds.then_some(AdminRequest::SettingSet { name, value });
         let for_verbs = self.plan.mix.clone().map(|mix| self.direct(mix)).unwrap_or_default();
-        let addresses = self.plan.addresses.iter().map(create);
+        let addresses = self.plan.addresses_to_create();
+        let addresses = addresses.iter().map(create);
         addresses.chain(rebuilds).chain(for_verbs).chain(self.planned_settings()).collect()
     }
 

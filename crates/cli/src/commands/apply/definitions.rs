@@ -10,6 +10,7 @@ use swarmmq_admin::{
     access::{AccessRequest, PrincipalInfo, Quota},
     address::{AddressInfo, GroupInfo},
     group::Lifetime,
+    rate::Rate,
     request::AdminRequest,
     response::AdminResponse,
     settings::Setting,
@@ -45,6 +46,8 @@ pub(super) struct Definitions {
 pub(super) struct AddressDefinition {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) order: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) shards: Option<u32>,
     /// The options of `address set`, without their dashes.
     #[serde(flatten)]
     pub(super) settings: BTreeMap<String, Scalar>,
@@ -68,7 +71,7 @@ pub(super) struct GroupDefinition {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) expire_after: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub(super) rate: Option<u32>,
+    pub(super) rate: Option<Scalar>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) per_key: Option<u32>,
 }
@@ -167,12 +170,14 @@ impl AddressDefinition {
     fn of(AddressInfo { address, order, settings, groups, .. }: &AddressInfo) -> Self {
         let (is_wildcard, is_dead) = (address.is_wildcard(), address.is_dead_letter());
         let has = |name: &&str| !(is_wildcard || is_dead && NOT_FOR_DEAD_LETTERS.contains(name));
+        let shards = settings.shards.filter(|count| *count > 1 && !is_dead);
         let settings = options(settings).into_iter().filter(|(name, _)| has(name));
         let (lasting, temporary): (Vec<_>, Vec<_>) =
             groups.iter().partition(|group| group.lifetime != Lifetime::Temporary);
         let group = |it: &GroupInfo| (it.name.to_string(), GroupDefinition::of(it, is_wildcard));
         Self {
             order: (!is_wildcard && !is_dead).then(|| order.text().to_owned()),
+            shards,
             settings: settings.map(|(name, value)| (name.to_owned(), value.into())).collect(),
             groups: lasting.into_iter().map(group).collect(),
             temporary: temporary.iter().map(|group| group.name.to_string()).collect(),
@@ -187,6 +192,11 @@ impl GroupDefinition {
         self.from.as_deref().or((!self.future_only).then_some("start"))
     }
 
+    /// `Err`: why it is no rate.
+    pub(super) fn rate(&self) -> Result<Option<Rate>, &'static str> {
+        self.rate.as_ref().map(|rate| rate.to_string().parse()).transpose()
+    }
+
     fn of(GroupInfo { lifetime, controls, .. }: &GroupInfo, is_wildcard: bool) -> Self {
         Self {
             from: None,
@@ -195,7 +205,7 @@ impl GroupDefinition {
                 Lifetime::Idle(idle) => Some(format_duration(*idle)),
                 _ => None,
             },
-            rate: (!is_wildcard).then_some(controls.rate_limit),
+            rate: (!is_wildcard).then(|| controls.rate_limit.to_string().into()),
             per_key: (!is_wildcard).then_some(controls.key_limit),
         }
     }

@@ -104,6 +104,9 @@ fn plan_address(
     if address.is_reserved() && (wanted.order.is_some() || !changed.is_empty()) {
         return Err(invalid("a wildcard has only groups"));
     }
+    if let Some(count) = wanted.shards {
+        check_shards(count, &address, wanted, has)?;
+    }
     if let Some((wanted, has)) = wanted.order.as_ref().zip(has.and_then(|has| has.order.as_ref()))
         && wanted != has
     {
@@ -112,9 +115,31 @@ fn plan_address(
     if has.is_some() || address.is_reserved() || address.is_dead_letter() {
         return Ok((!changed.is_empty()).then(|| step(&["address", "set", name], changed)));
     }
-    changed
-        .splice(..0, wanted.order.iter().flat_map(|order| ["--order".to_owned(), order.clone()]));
+    let order = wanted.order.iter().flat_map(|order| ["--order".to_owned(), order.clone()]);
+    let shards = wanted.shards.iter().flat_map(|count| ["--shards".to_owned(), count.to_string()]);
+    changed.splice(..0, order.chain(shards));
     Ok(Some(step(&["address", "create", name], changed)))
+}
+
+fn check_shards(
+    count: u32,
+    address: &Address,
+    wanted: &AddressDefinition,
+    has: Option<&AddressDefinition>,
+) -> Outcomes<()> {
+    if address.is_reserved() || address.is_dead_letter() {
+        return Err(invalid("wildcards and dead letters have no shards of their own"));
+    }
+    let is_total = wanted.order.as_deref().is_none_or(|order| order == "total");
+    match has.map(|has| has.shards.unwrap_or(1)) {
+        Some(has) if has != count => {
+            Err(fixed(format!("it has shards = {has}, which cannot be changed")))
+        }
+        None if count == 0 || count > 1 && is_total => {
+            Err(invalid("an address has at least one shard, and with order total exactly one"))
+        }
+        _ => Ok(()),
+    }
 }
 
 /// Refuses what the cluster would refuse after earlier steps have run.
@@ -124,11 +149,10 @@ fn check_group(
     name: &str,
     group: &GroupDefinition,
 ) -> Outcomes<()> {
-    let [has_rate, has_per_key] =
-        [group.rate, group.per_key].map(|it| it.is_some_and(|it| it > 0 || of.is_wildcard()));
+    let has_per_key = group.per_key.is_some_and(|limit| limit > 0 || of.is_wildcard());
     let bases = [present, wanted].map(|all| all.addresses.get(of.base().as_str()));
     let order = bases.into_iter().flatten().find_map(|base| base.order.as_deref());
-    if of.is_wildcard() && (has_rate || has_per_key) {
+    if of.is_wildcard() && (group.rate.is_some() || has_per_key) {
         return Err(invalid("a wildcard has no rate or per-key; give them to each address"));
     }
     if !of.is_wildcard() && group.future_only {
@@ -234,14 +258,13 @@ fn plan_group(
             steps.push(step(&["group", "create", address, name], given.into_iter().flatten()));
         }
     }
-    let limit = |name, of: fn(&GroupDefinition) -> Option<u32>| {
-        let changed = of(wanted).filter(|wanted| *wanted != has.and_then(of).unwrap_or(0));
-        option(name, changed.map(|it| it.to_string()))
-    };
-    let limits: Vec<String> = [limit("rate", |it| it.rate), limit("per-key", |it| it.per_key)]
-        .into_iter()
-        .flatten()
-        .collect();
+    let present = GroupDefinition::default();
+    let present = has.unwrap_or(&present);
+    let (rate, has_rate) = (wanted.rate().map_err(invalid)?, present.rate().map_err(invalid)?);
+    let rate = rate.filter(|rate| *rate != has_rate.unwrap_or_default()).map(|it| it.to_string());
+    let per_key = wanted.per_key.filter(|limit| *limit != present.per_key.unwrap_or(0));
+    let limits = [option("rate", rate), option("per-key", per_key.map(|it| it.to_string()))];
+    let limits: Vec<String> = limits.into_iter().flatten().collect();
     steps.extend((!limits.is_empty()).then(|| step(&["group", "set", address, name], limits)));
     Ok(steps)
 }
@@ -346,14 +369,14 @@ mod tests {
                 ],
             ),
             (PRESENT, &[]),
-            (r#"addresses.a = { lease = "60s", groups.g = {} }"#, &[]),
+            (r#"addresses.a = { lease = "60s", groups.g.rate = "5/1s" }"#, &[]),
             (
                 r#"addresses.a = { attempts = 3, groups.g.rate = 0 }"#,
                 &["address set a --attempts 3", "group set a g --rate=0"],
             ),
             (
-                r#"addresses.b = { order = "none", groups.h.from = "start" }"#,
-                &["address create b --order none", "group create b h --from=start"],
+                r#"addresses.b = { order = "none", shards = 3, groups.h.from = "start" }"#,
+                &["address create b --order none --shards 3", "group create b h --from=start"],
             ),
             (
                 r#"addresses = { "a.>".groups.h = {}, "a.dlq".max-age = "7d" }"#,
@@ -391,8 +414,13 @@ mod tests {
     fn mistakes_and_impossible_changes_give_no_plan() {
         for (wanted, exit) in [
             ("addresses.a.order = 'total'", 1),
+            ("addresses.a.shards = 2", 1),
+            ("addresses.b.shards = 2", 2),
+            ("addresses.b = { order = 'key', shards = 0 }", 2),
+            ("addresses.'a.dlq'.shards = 1", 2),
             ("addresses.a.groups.g.expire-after = '1h'", 1),
             ("addresses.a.groups.g.per-key = 1", 2),
+            ("addresses.a.groups.g.rate = 0.5", 2),
             ("addresses.b.groups.g.per-key = 1", 2),
             ("addresses.'a.>'.groups.g.rate = 1", 2),
             ("addresses.a.groups.h.future-only = true", 2),

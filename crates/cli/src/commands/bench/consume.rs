@@ -208,6 +208,10 @@ async fn run_here(
     expected: oneshot::Receiver<Vec<Bitmap>>,
 ) -> Outcomes<Delivered> {
     let client = SwarmMq::connect(options).await?;
+    if let Some(shards) = plan.shards {
+        let options = swarmmq_client::AddressOptions::default().shards(shards);
+        client.create_address(plan.address.as_str(), plan.order, options).await?;
+    }
     client.resolve(&plan.address, true, Some(plan.order)).await?;
     let delivered = Rc::new(RefCell::new(Delivered::new(&plan)));
     let progress = Rc::new(Notify::new());

@@ -89,6 +89,9 @@ pub(crate) struct E2eArgs {
     /// checked)
     #[arg(long, default_value = "total", value_parser = parse::order)]
     order: Order,
+    /// Number of shards of the address, with order key or none [default: 1 for a new address]
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
+    shards: Option<u32>,
     /// Use this address instead of a new one
     #[arg(long)]
     address: Option<String>,
@@ -321,6 +324,7 @@ fn plan_of(args: &E2eArgs) -> Outcomes<Plan> {
         address,
         fresh,
         order: args.order,
+        shards: args.shards,
         producers: args.producers,
         consumers: args.consumers,
         rate: args.rate,

@@ -46,6 +46,8 @@ pub(super) struct Plan {
     /// The address was created for this run. It is removed after a good verdict.
     pub(super) fresh: bool,
     pub(super) order: Order,
+    /// `None`: one for a new address, and any number for one that exists.
+    pub(super) shards: Option<u32>,
     pub(super) producers: u16,
     pub(super) consumers: u16,
     /// Messages per second of all producers together. 0: no schedule.
@@ -139,6 +141,7 @@ pub(super) fn example(order: Order) -> Plan {
         address: Address::parse("bench.a").expect("follows the grammar"),
         fresh: true,
         order,
+        shards: None,
         producers: 4,
         consumers: 2,
         rate: 1000.0,

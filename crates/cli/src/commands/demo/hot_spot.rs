@@ -68,7 +68,7 @@ impl HotSpot {
         let mut created: Vec<(String, u32, NodeId)> = Vec::new();
         for number in 0..ADDRESSES_MAX {
             let name = format!("demo.hot-{number}");
-            let shard = placement::create_address(client, &name, Order::Total).await?[0].0;
+            let shard = placement::create_address(client, &name, Order::Total, 1).await?[0].0;
             let Some(leader) = shard_of(report, shard).and_then(|it| it.leader) else { continue };
             if let Some(other) = created.iter().find(|it| it.1 != shard && it.2 == leader) {
                 let (addresses, shards) = (vec![other.0.clone(), name], [other.1, shard]);

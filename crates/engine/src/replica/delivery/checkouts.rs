@@ -7,7 +7,7 @@
 
 use std::collections::BTreeMap;
 
-use swarmmq_protocol::{delivery::Priority, id::Offset, order::Order};
+use swarmmq_protocol::{id::Offset, order::Order, time::Instant};
 
 use super::{
     Round, SubscriberId,
@@ -17,29 +17,6 @@ use crate::{
     queues::{consumer_group::Holder, event::Returned},
     replica::credit::{Credits, Refund},
 };
-
-/// Most urgent messages that a claim counts.
-const URGENT_MAX: usize = 64;
-
-/// What a group in one shard wants of the credit that it shares with its other shards.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct Claim {
-    /// Of its first message in line.
-    priority: Priority,
-    /// That message has arrived since the latest checkout. Anything older is a backlog, whatever
-    /// has kept it from being ready.
-    is_new: bool,
-    pub(super) messages_max: u32,
-}
-
-impl Claim {
-    /// Lower ranks are served first: new urgent messages, the priority that was `drawn` for this
-    /// round, the others. Within one, new messages precede backlogs, as in FQ-CoDel (RFC 8290).
-    pub(crate) fn rank(self, drawn: Priority) -> impl Ord {
-        let Self { priority, is_new, .. } = self;
-        (!(is_new && priority == Priority::High), priority != drawn, priority, !is_new)
-    }
-}
 
 /// A checkout that is not committed yet.
 #[derive(Clone, Copy, Debug)]
@@ -56,36 +33,19 @@ impl Run {
         self.pending.iter().map(|pending| pending.of_ready).sum()
     }
 
-    /// What its ready messages claim of the next credit. `None`: it competes with no other shard.
-    pub(super) fn claim(&self, round: &Round<'_>) -> Option<Claim> {
-        if round.queue.order == Order::Total {
-            return None;
-        }
-        // A message whose pause is over enters its line only with the next checkout.
-        let (priority, offset) = round.group.first_in_line(round.queue.indexed()).unzip();
-        let is_new = self.pending.is_empty() && offset >= Some(self.new_from);
-        let messages_max = match round.group.urgent_count(URGENT_MAX) {
-            0 | URGENT_MAX if !is_new => u32::MAX,
-            // The line of another priority may have its turn first.
-            urgent => urgent as u32 + 1,
-        };
-        Some(Claim { priority: priority.unwrap_or_default(), is_new, messages_max })
-    }
-
-    pub(super) fn has_credit(&self, credits: &Credits) -> bool {
+    fn has_credit(&self, credits: &Credits) -> bool {
         self.rotation.iter().any(|subscriber| credits.allows(*subscriber))
     }
 
-    /// Divides at most `max` messages that are ready, or about to be, among the consumers with
+    /// Divides the messages that are ready, or about to be, among the consumers with
     /// credit. Returns the checkouts to propose, and whether messages are left for which there is
     /// no credit.
     pub(super) fn plan(
         &mut self,
         round: &Round<'_>,
         credits: &mut Credits,
-        max: u32,
     ) -> (Vec<(Holder, u32)>, bool) {
-        let allowance = self.permits.allowance(round);
+        let (allowance, spacing) = (round.allowance(self.bucket), round.spacing());
         let Round { now, time, queue, group, members, .. } = *round;
         let pause_end = group.next_pause_end(time).filter(|_| !self.rotation.is_empty());
         self.retry_at = pause_end.map(|end| now.monotonic + end.since(time));
@@ -105,13 +65,15 @@ impl Run {
         }
         let ready = round.ready().skip(self.promised() as usize);
         let mut expected = std::mem::take(&mut self.expected);
+        // Such a message can turn out to be a duplicate, and a bucket takes nothing back.
+        expected.retain(|_| spacing.is_none());
         let mut planned: BTreeMap<SubscriberId, Pending> = BTreeMap::new();
-        let mut has_more = false;
+        let (mut has_more, mut is_throttled) = (false, false);
         let all = ready.map(|bytes| (bytes, 1)).chain(expected.drain(..).map(|bytes| (bytes, 0)));
         let mut count = 0;
-        for (bytes, of_ready) in all.take(max as usize) {
+        for (bytes, of_ready) in all {
             if count == allowance {
-                self.permits.is_wanted = true;
+                is_throttled = true;
                 break;
             }
             let Some(subscriber) = self.next_subscriber(round, credits) else {
@@ -128,10 +90,17 @@ impl Run {
             pending.of_ready += of_ready;
         }
         self.expected = expected;
-        self.permits.spend(count);
+        self.bucket.spend(now.monotonic, spacing, count);
+        if let Some(at) = self.bucket.refilled_at(now.monotonic, spacing).filter(|_| is_throttled) {
+            self.retry_by(at);
+        }
         self.pending.extend(planned.values());
         let checkout = |(id, pending): (&_, &Pending)| (members[id].holder, pending.held.messages);
         (planned.iter().map(checkout).collect(), has_more)
+    }
+
+    fn retry_by(&mut self, latest: Instant) {
+        self.retry_at = Some(self.retry_at.map_or(latest, |at| at.min(latest)));
     }
 
     /// The subscription that receives the next message, in rotation. Skips consumers that have
@@ -149,7 +118,7 @@ impl Run {
             None => match self.paces.patience_ends(now) {
                 None => first,
                 Some(end) => {
-                    self.retry_at = Some(self.retry_at.map_or(end, |at| at.min(end)));
+                    self.retry_by(end);
                     return None;
                 }
             },
@@ -186,8 +155,6 @@ impl Run {
             self.watch(*offset, Watch { paid: Some(paid), ..watch });
             self.outbox.push_back(*offset);
         }
-        self.permits.refund(round, held.map_or(0, |unused| unused.messages));
-        self.new_from = round.state.next_offset;
         self.paces.not_sent(holder.consumer, held.map_or(0, |unused| unused.messages));
         (held.filter(|unused| (unused.messages, unused.bytes) != (0, 0)), recalled)
     }

@@ -6,10 +6,10 @@
 //!
 //! Work is proportional to what changed: only groups in `active` or with a due timer are visited.
 
+mod bucket;
 mod checkouts;
 mod expiry;
 mod pace;
-mod permits;
 mod pulls;
 mod run;
 mod sender;
@@ -33,7 +33,7 @@ use swarmmq_protocol::{
 };
 
 use self::{
-    checkouts::Claim,
+    bucket::{Bucket, Spacing},
     run::{Ending, Run},
     sender::Sender,
     timers::QueueTimers,
@@ -52,13 +52,13 @@ use crate::{
         event::{Cause, Event, Returned},
         fact::{End, Fact, Lessee},
         leases::has_dead_letters,
+        moves::MoveStep,
         queue::Queue,
         state::State,
     },
     time::Now,
 };
 
-pub use self::permits::Demand;
 pub use self::pulls::{Offer, PullRequest, PullStep, Taken};
 
 /// Leases that one event names.
@@ -244,8 +244,6 @@ pub(super) struct Needs {
     pub(super) delivered: Vec<Delivered>,
     pub(super) expired: Vec<Expired>,
     pub(super) refunds: Vec<Refund>,
-    /// Groups with a rate limit, and how many permits each wants.
-    pub(super) permits: Vec<(GroupKey, Demand)>,
     /// Responses to the steps of pulls.
     pub(super) responses: Vec<(Ticket, Response)>,
     /// Number of pulled leases that have run out.
@@ -313,6 +311,19 @@ impl<'a> Round<'a> {
         group.ready_below(queue.indexed(), time, if is_held { 0 } else { u64::MAX })
     }
 
+    /// This shard's part of the rate limit of the group. `None`: it has none.
+    fn spacing(&self) -> Option<Spacing> {
+        Spacing::of(self.group.controls.controls.rate_limit, self.queue.shards.len())
+    }
+
+    /// Number of messages that may be leased now.
+    fn allowance(&self, bucket: Bucket) -> u32 {
+        match self.group.controls.controls.is_paused(self.time) {
+            true => 0,
+            false => bucket.allowance(self.now.monotonic, self.spacing()),
+        }
+    }
+
     /// `None`: the group does not exist.
     fn of(
         now: Now,
@@ -326,34 +337,39 @@ impl<'a> Round<'a> {
     }
 }
 
-/// Groups that have subscriptions or leases.
+/// Groups that have subscriptions, leases or a rate limit.
 #[derive(Debug, Default)]
-struct Runs(BTreeMap<Address, BTreeMap<GroupName, Run>>);
+struct Runs {
+    all: BTreeMap<Address, BTreeMap<GroupName, Run>>,
+    /// What a group begins with. It was empty at the start of the term, and at the latest move.
+    bucket: Bucket,
+}
 
 impl Runs {
     fn get(&self, address: &Address, group: &GroupName) -> Option<&Run> {
-        self.0.get(address)?.get(group)
+        self.all.get(address)?.get(group)
     }
 
     fn get_mut(&mut self, (address, group): &GroupKey) -> Option<&mut Run> {
-        self.0.get_mut(address)?.get_mut(group)
+        self.all.get_mut(address)?.get_mut(group)
     }
 
     fn entry(&mut self, (address, group): &GroupKey) -> &mut Run {
-        self.0.entry(address.clone()).or_default().entry(group.clone()).or_default()
+        let new = || Run { bucket: self.bucket, ..Run::default() };
+        self.all.entry(address.clone()).or_default().entry(group.clone()).or_insert_with(new)
     }
 
     fn remove(&mut self, (address, group): &GroupKey) -> Option<Run> {
-        let groups = self.0.get_mut(address)?;
+        let groups = self.all.get_mut(address)?;
         let run = groups.remove(group);
         if groups.is_empty() {
-            self.0.remove(address);
+            self.all.remove(address);
         }
         run
     }
 
     fn keys_of<'a>(&'a self, address: &'a Address) -> impl Iterator<Item = GroupKey> {
-        let groups = self.0.get(address).into_iter().flat_map(BTreeMap::keys);
+        let groups = self.all.get(address).into_iter().flat_map(BTreeMap::keys);
         groups.map(|group| (address.clone(), group.clone()))
     }
 }
@@ -371,8 +387,6 @@ pub(super) struct Delivery {
     /// One timer for each group that has one. It may be early.
     timers: BTreeSet<(Instant, GroupKey)>,
     queue_timers: QueueTimers,
-    /// Groups that wait for credit for which other shards compete.
-    claims: BTreeMap<GroupKey, Claim>,
     /// Addresses of seeks, purges and removals that are not committed yet. They end leases without
     /// naming them, so no checkout or settlement of that address is decided meanwhile.
     resets: Vec<Address>,
@@ -389,12 +403,14 @@ impl Delivery {
     /// Starts a term, once everything committed before it is applied. Cost: O(groups + leases).
     pub(super) fn begin(&mut self, now: Now, state: &State) {
         self.is_serving = true;
+        self.runs.bucket = Bucket::empty(now.monotonic);
         for queue in state.queues.active() {
             self.queue_timers.watch(now, state, &queue.address);
             for (name, group) in queue.groups.iter().filter(|(_, group)| !group.leases.is_empty()) {
                 let key = (queue.address.clone(), name.clone());
                 let times = (now.monotonic, now.wall.max(state.time));
-                *self.runs.entry(&key) = Run::inherit(group, times, self.bugs);
+                let run = self.runs.entry(&key);
+                *run = Run { bucket: run.bucket, ..Run::inherit(group, times, self.bugs) };
                 self.active.insert(key);
             }
         }
@@ -402,7 +418,7 @@ impl Delivery {
 
     /// Lets all groups with consumers decide again.
     pub(super) fn activate_all(&mut self) {
-        self.active.extend(self.runs.0.keys().flat_map(|address| self.runs.keys_of(address)));
+        self.active.extend(self.runs.all.keys().flat_map(|address| self.runs.keys_of(address)));
     }
 
     /// Whether a term is in progress.
@@ -414,7 +430,7 @@ impl Delivery {
     /// and the credit for messages that were not sent.
     pub(super) fn end(&mut self, code: Code) -> Needs {
         let Self { mut needs, runs, .. } = std::mem::replace(self, Self::new(self.bugs));
-        for run in runs.0.into_values().flat_map(BTreeMap::into_values) {
+        for run in runs.all.into_values().flat_map(BTreeMap::into_values) {
             needs.refunds.extend(run.pending.iter().map(|pending| pending.held));
             needs.refunds.extend(run.watches.values().filter_map(|watch| watch.paid));
             needs.responses.extend(run.pulls.end(code));
@@ -679,7 +695,7 @@ impl Delivery {
         for (address, sealed) in addresses.iter().zip(sealed.chunk_by(|a, b| a.0 == b.0)) {
             let queue = state.queues.get(address).filter(|queue| queue.settings.delay.is_zero());
             let Some(queue) = queue else { continue };
-            for (name, run) in self.runs.0.get_mut(address).into_iter().flatten() {
+            for (name, run) in self.runs.all.get_mut(address).into_iter().flatten() {
                 let Some(group) = queue.groups.get(name) else { continue };
                 let is_free = |key| group.of_key(key).next().is_none();
                 let ready = sealed.iter().filter(|(_, key, _)| key.is_none_or(is_free));
@@ -695,6 +711,12 @@ impl Delivery {
         match event {
             Event::Due { address } | Event::Expired { address, .. } => {
                 self.queue_timers.applied(now, state, address);
+            }
+            // The previous shard of the address may just have used up its rates.
+            Event::Moved { address, step: MoveStep::Open, .. } => {
+                self.runs.bucket = Bucket::empty(now.monotonic);
+                let runs = self.runs.all.get_mut(address).into_iter().flatten();
+                runs.for_each(|(_, run)| run.bucket = self.runs.bucket);
             }
             Event::Returned { address, group, items } => {
                 let is_overdue = |item: &Returned| matches!(item.cause, Cause::Overdue { .. });
@@ -757,10 +779,7 @@ impl Delivery {
                 self.needs.refunds.extend(refund);
                 self.needs.give_back(&key, &recalled);
             }
-            (Lessee::Pull(pull), Some(run)) => {
-                let unused = run.pulls.pulled(pull, offsets);
-                run.permits.refund(&round, unused);
-            }
+            (Lessee::Pull(pull), Some(run)) => run.pulls.pulled(pull, offsets),
             (Lessee::Pull(_), None) => {}
         }
         self.active.insert(key);
@@ -770,14 +789,6 @@ impl Delivery {
     fn activate(&mut self, now: Now, state: &State, address: &Address) {
         self.active.extend(self.runs.keys_of(address));
         self.queue_timers.watch(now, state, address);
-    }
-
-    /// Adds permits to a group with a rate limit. They count from the given time on.
-    pub(super) fn permit(&mut self, key: &GroupKey, from: Instant, count: u32) {
-        if let Some(run) = self.runs.get_mut(key) {
-            run.permits.grant(from, count);
-            self.active.insert(key.clone());
-        }
     }
 
     /// Forgets leases that have ended. With `notifies`, tells the holders that did not end them.
@@ -845,27 +856,27 @@ impl Delivery {
             .min()
     }
 
-    /// The claims for [`Delivery::plan_claim`]. The next [`Delivery::plan`] makes new ones.
-    pub(super) fn take_claims(&mut self) -> BTreeMap<GroupKey, Claim> {
-        std::mem::take(&mut self.claims)
-    }
-
-    /// Requests checkouts for a claim, as far as there is credit.
-    pub(super) fn plan_claim(
+    /// Requests checkouts for the group of `subscriber`, ahead of [`Delivery::plan`]. Returns
+    /// whether that subscription gets a message.
+    pub(super) fn plan_for(
         &mut self,
         (now, state): (Now, &State),
-        (key, claim): (GroupKey, Claim),
+        subscriber: SubscriberId,
         credits: &mut Credits,
-    ) {
-        if let Some(run) = self.runs.get_mut(&key)
-            && run.has_credit(credits)
-            && let Some(round) = Round::of(now, state, &key, &self.members)
-            && !self.resets.contains(&key.0)
-        {
-            let (checkouts, _) = run.plan(&round, credits, claim.messages_max);
-            self.needs.check_out(&key, checkouts);
-            self.active.insert(key);
+    ) -> bool {
+        let Some(JoinedConsumer { key, holder, .. }) = self.members.get(&subscriber) else {
+            return false;
+        };
+        let round = Round::of(now, state, key, &self.members);
+        let (Some(run), Some(round)) = (self.runs.get_mut(key), round) else { return false };
+        if self.resets.contains(&key.0) {
+            return false;
         }
+        let (checkouts, _) = run.plan(&round, credits);
+        let is_served = checkouts.iter().any(|(to, _)| to == holder);
+        self.needs.check_out(key, checkouts);
+        self.active.insert(key.clone());
+        is_served
     }
 
     /// Requests checkouts for the active groups, and sets their timers.
@@ -875,26 +886,21 @@ impl Delivery {
             let (Some(run), Some(round)) = (self.runs.get_mut(&key), round) else { continue };
             let is_reset = self.resets.contains(&key.0);
             if !is_reset {
-                run.pulls.serve(&round, run.promised(), &mut run.permits, &mut self.needs);
-                self.needs.permits.extend(run.permits.request(&round).map(|it| (key.clone(), it)));
+                run.pulls.serve(&round, run.promised(), &mut run.bucket, &mut self.needs);
             }
-            if run.is_idle() && !is_reset {
+            // The bucket of a limited group outlasts its consumers and pulls.
+            if run.is_idle() && !is_reset && round.spacing().is_none() {
                 self.drop_run(&key);
                 continue;
             }
             let (checkouts, has_more) = if is_reset {
                 (run.retry_at, run.pulls.wake_at) = (None, None);
-                run.permits.allowance(&round);
                 run.expected.clear();
                 (Vec::new(), false)
             } else {
-                run.plan(&round, credits, u32::MAX)
+                run.plan(&round, credits)
             };
             self.needs.check_out(&key, checkouts);
-            self.needs.permits.extend(run.permits.request(&round).map(|it| (key.clone(), it)));
-            if has_more && let Some(claim) = run.claim(&round) {
-                self.claims.insert(key.clone(), claim);
-            }
             set_timer(&mut self.timers, &key, run);
             if run.has_unsent() && !std::mem::replace(&mut run.is_sending, true) {
                 self.sending.push_back(key.clone());
@@ -971,7 +977,7 @@ impl Delivery {
 
     /// Leases whose messages have reached a gateway, and that nothing is ending.
     pub(super) fn leases(&self) -> impl Iterator<Item = Leased<'_>> {
-        let runs = self.runs.0.iter().flat_map(|(address, groups)| {
+        let runs = self.runs.all.iter().flat_map(|(address, groups)| {
             groups.iter().map(move |(group, run)| (address, group, run))
         });
         runs.flat_map(|(address, group, run)| {

@@ -17,7 +17,7 @@ use swarmmq_protocol::{
     time::{Instant, WallTime},
 };
 
-use super::{ITEMS_MAX, LeaseTrace, Needs, Round, permits::Permits, sender::Sender};
+use super::{ITEMS_MAX, LeaseTrace, Needs, Round, bucket::Bucket, sender::Sender};
 use crate::{
     queues::{
         consumer_group::{Group, Tenure},
@@ -65,8 +65,6 @@ record! {
     pub struct Offer {
         /// An earlier copy of the pull has leased them already.
         pub is_leased: bool,
-        /// Some of them have a high priority.
-        pub is_urgent: bool,
         /// Their number.
         pub messages: u32,
         /// Their sealed bytes.
@@ -123,8 +121,8 @@ pub(super) struct Pulls {
     pub(super) new: Vec<(Ticket, PullStep)>,
     /// Gateways that wait for a ready message, with the end of their wait.
     waiting: VecDeque<(Ticket, Instant)>,
-    /// Pulls that are not committed yet, in the order of the log, with their most messages.
-    proposed: VecDeque<(Ticket, u32)>,
+    /// Pulls that are not committed yet, in the order of the log.
+    proposed: VecDeque<(Ticket, Take)>,
     handouts: VecDeque<Handout>,
     /// An event that ends overdue leases is not committed yet.
     pub(super) is_expiring: bool,
@@ -174,36 +172,24 @@ impl Pulls {
         &mut self,
         round: &Round<'_>,
         promised: u32,
-        permits: &mut Permits,
+        bucket: &mut Bucket,
         needs: &mut Needs,
     ) {
-        let Round { now, time, queue, name, group, .. } = *round;
-        permits.is_wanted |= !self.new.is_empty() || !self.waiting.is_empty();
+        let Round { now, time, group, .. } = *round;
         for (ticket, step) in std::mem::take(&mut self.new) {
-            let allowance = permits.allowance(round);
             match step {
                 PullStep::Query(pull, max) => {
-                    needs
-                        .responses
-                        .push((ticket, Response::Offered(offer(round, pull, max, allowance))));
+                    let offer = offer(round, pull, max, round.allowance(*bucket));
+                    needs.responses.push((ticket, Response::Offered(offer)));
                 }
                 PullStep::Await => self.waiting.push_back((ticket, now.monotonic + AWAIT_TIME_MAX)),
-                PullStep::Take(take) if offer(round, take.pull, 1, allowance).messages == 0 => {
-                    needs.responses.push((ticket, Response::Taken(Vec::new(), Default::default())));
-                }
-                PullStep::Take(take) => {
-                    let take = Take { messages_max: take.messages_max.min(allowance), ..take };
-                    permits.spend(take.messages_max);
-                    self.proposed.push_back((ticket, take.messages_max));
-                    let (address, group) = (queue.address.clone(), name.clone());
-                    needs.events.push(Event::Pulled { address, group, take });
-                }
+                PullStep::Take(take) => self.take(round, (ticket, take), promised, bucket, needs),
             }
         }
         if !self.waiting.is_empty() {
-            let promised = promised + self.proposed.iter().map(|(_, max)| max).sum::<u32>();
+            let promised = promised + self.promised();
             let ready = round.ready().skip(promised as usize);
-            let offer = Offer::of(ready, permits.allowance(round).min(PULL_MESSAGES_MAX.into()));
+            let offer = Offer::of(ready, round.allowance(*bucket).min(PULL_MESSAGES_MAX.into()));
             let is_over =
                 |(_, end): &(Ticket, Instant)| offer.messages > 0 || *end <= now.monotonic;
             let over = self.waiting.iter().take_while(|waiting| is_over(waiting)).count();
@@ -215,7 +201,42 @@ impl Pulls {
         let pause_end = self.waiting.front().and_then(|_| group.next_pause_end(time));
         let at = |end: WallTime| now.monotonic + end.since(time);
         let wait_end = self.waiting.front().map(|(_, end)| *end);
-        self.wake_at = [deadline.map(at), pause_end.map(at), wait_end].into_iter().flatten().min();
+        let refill = wait_end.and_then(|_| bucket.refilled_at(now.monotonic, round.spacing()));
+        self.wake_at =
+            [deadline.map(at), pause_end.map(at), wait_end, refill].into_iter().flatten().min();
+    }
+
+    /// Most ready messages that uncommitted pulls will take.
+    fn promised(&self) -> u32 {
+        self.proposed.iter().map(|(_, take)| take.messages_max).sum()
+    }
+
+    /// Proposes a pull, unless it would get nothing.
+    fn take(
+        &mut self,
+        round: &Round<'_>,
+        (ticket, mut take): (Ticket, Take),
+        promised: u32,
+        bucket: &mut Bucket,
+        needs: &mut Needs,
+    ) {
+        let Round { now, queue, name, group, .. } = *round;
+        let is_repeated = !group.pulled_by(take.pull).is_empty()
+            || self.proposed.iter().any(|(_, earlier)| earlier.pull == take.pull);
+        take.messages_max = take.messages_max.min(round.allowance(*bucket));
+        if round.spacing().is_some() {
+            // A bucket takes nothing back, so it pays only for messages that are there.
+            let ready = round.ready().skip((promised + self.promised()) as usize);
+            let max = if is_repeated { 0 } else { take.messages_max };
+            take.messages_max = ready.take(max as usize).count() as u32;
+        }
+        if !is_repeated && (take.messages_max == 0 || round.ready().next().is_none()) {
+            return needs.responses.push((ticket, Response::Taken(Vec::new(), Default::default())));
+        }
+        bucket.spend(now.monotonic, round.spacing(), take.messages_max);
+        self.proposed.push_back((ticket, take));
+        let (address, group) = (queue.address.clone(), name.clone());
+        needs.events.push(Event::Pulled { address, group, take });
     }
 
     fn expire(&mut self, round: &Round<'_>, needs: &mut Needs) {
@@ -232,10 +253,9 @@ impl Pulls {
         self.is_expiring = true;
     }
 
-    /// The oldest proposed pull is committed, and has these leases. Returns how many more it could
-    /// have had.
-    pub(super) fn pulled(&mut self, pull: PullId, leased: &[Offset]) -> u32 {
-        let Some((ticket, max)) = self.proposed.pop_front() else { return 0 };
+    /// The oldest proposed pull is committed, and has these leases.
+    pub(super) fn pulled(&mut self, pull: PullId, leased: &[Offset]) {
+        let Some((ticket, _)) = self.proposed.pop_front() else { return };
         let missing = leased.iter().copied().collect();
         self.handouts.push_back(Handout {
             ticket,
@@ -244,7 +264,6 @@ impl Pulls {
             taken: Vec::new(),
             first_leases: Vec::new(),
         });
-        max.saturating_sub(leased.len() as u32)
     }
 }
 
@@ -253,8 +272,7 @@ fn offer(round: &Round<'_>, pull: PullId, messages_max: u32, allowance: u32) -> 
     let Round { queue, group, .. } = *round;
     let leased = group.pulled_by(pull);
     if leased.is_empty() {
-        let offer = Offer::of(round.ready(), messages_max.min(allowance));
-        return Offer { is_urgent: offer.messages > 0 && group.urgent_count(1) > 0, ..offer };
+        return Offer::of(round.ready(), messages_max.min(allowance));
     }
     let lengths = leased.iter().map(|offset| queue.messages.at(*offset).length);
     Offer { is_leased: true, ..Offer::of(lengths, messages_max) }

@@ -15,8 +15,8 @@ use swarmmq_protocol::{
 };
 
 use super::{
-    Departure, Joining, LeaseTrace, Settlement, SubscriberId, checkouts::Pending, pace::Paces,
-    permits::Permits, pulls::Pulls,
+    Departure, Joining, LeaseTrace, Settlement, SubscriberId, bucket::Bucket, checkouts::Pending,
+    pace::Paces, pulls::Pulls,
 };
 use crate::{
     bug::{Bug, Bugs},
@@ -135,10 +135,9 @@ pub(super) struct Run {
     pub(super) unlogged: Option<(Instant, Vec<(Offset, Attempt)>)>,
     pub(super) paces: Paces,
     pub(super) pulls: Pulls,
-    pub(super) permits: Permits,
-    /// Messages from this offset on have arrived after the latest checkout.
-    pub(super) new_from: u64,
-    /// When checkouts can become possible without an input: a pause or the patience ends.
+    pub(super) bucket: Bucket,
+    /// When checkouts can become possible without an input: a pause or the patience ends, or the
+    /// bucket has the next delivery.
     pub(super) retry_at: Option<Instant>,
     /// Time of the group's entry in the shard's timers.
     pub(super) timer: Option<Instant>,
@@ -177,7 +176,6 @@ impl Run {
             && self.watches.is_empty()
             && self.pending.is_empty()
             && self.pulls.is_idle()
-            && self.permits.is_idle()
     }
 
     /// Whether there may be something to send.
@@ -242,8 +240,7 @@ impl Run {
     pub(super) fn next_wake(&self) -> Option<Instant> {
         let deadline = self.deadlines.first_key().map(|(at, _)| at);
         let unlogged = self.unlogged.as_ref().map(|(at, _)| *at);
-        let others = [self.retry_at, self.pulls.wake_at, self.permits.next_wake()];
-        [deadline, unlogged].into_iter().chain(others).flatten().min()
+        [deadline, unlogged, self.retry_at, self.pulls.wake_at].into_iter().flatten().min()
     }
 
     pub(super) fn watch(&mut self, offset: u64, watch: Watch) {

@@ -13,6 +13,7 @@ use swarmmq_admin::{
     frame::{Admin, AdminReply, Frame},
     group::{ControlChange, GroupRequest, Lifetime},
     message::{MessageRef, StoredMessage},
+    rate::Rate,
     request::AdminRequest,
     response::AdminResponse,
     settings::Setting,
@@ -98,7 +99,7 @@ enum Task {
 }
 
 const RESUME: ControlChange =
-    ControlChange { pause_ms: Some(0), key_limit: Some(0), rate_limit: Some(0) };
+    ControlChange { pause_ms: Some(0), key_limit: Some(0), rate_limit: Some(Rate::UNLIMITED) };
 
 impl Task {
     /// Whether it is sent again until it has succeeded.
@@ -155,7 +156,7 @@ impl Administrator {
             listed: Vec::new(),
             mistakes: Vec::new(),
             refused_moves: 0,
-            addresses: plan.addresses.clone(),
+            addresses: plan.addresses_to_create(),
             shards: plan.shards,
             mix,
             rng,
@@ -282,7 +283,7 @@ impl Administrator {
             2 => ControlChange {
                 pause_ms: None,
                 key_limit: Some(has_key_limit.into()),
-                rate_limit: Some(self.rng.between(5, 50) as u32),
+                rate_limit: Some(Rate { count: self.rng.between(5, 50) as u32, period_ms: 1000 }),
             },
             _ => RESUME,
         }

@@ -197,6 +197,7 @@ impl Trial<'_> {
             address: addresses::address(address)?,
             fresh: false,
             order: self.order,
+            shards: None,
             producers: 1,
             consumers: 1,
             rate: load.messages_per_s.into(),
@@ -229,7 +230,8 @@ async fn create_addresses(
     let mut chosen: BTreeMap<String, Vec<u32>> = BTreeMap::new();
     for number in 0..ADDRESSES_MAX {
         let name = format!("bench.{number}");
-        let shards = placement::create_address(client, &name, order).await?;
+        let count = if order == Order::Total { 1 } else { leaders.len() as u32 };
+        let shards = placement::create_address(client, &name, order, count).await?;
         let numbers: Vec<u32> = shards.iter().map(|shard| shard.0).collect();
         if order == Order::Total {
             let at = wanted.iter().position(|node| Some(node) == leaders.get(&shards[0]));

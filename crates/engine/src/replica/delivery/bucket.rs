@@ -1,0 +1,105 @@
+//! The rate limit of a group in one shard. Only the leader has the bucket, and a new leader starts
+//! with an empty one, so no period has too many deliveries whatever the previous one has done.
+//!
+//! Source: the generic cell rate algorithm (ITU-T I.371). We differ: the interval is longer by its
+//! share of the tolerance, so that the limit holds in every period and not just on average.
+
+use std::time::Duration;
+
+use swarmmq_admin::rate::Rate;
+use swarmmq_protocol::time::Instant;
+
+/// Most unused time that counts for later deliveries. It makes up for late timers and round trips.
+const TOLERANCE_MAX: Duration = Duration::from_millis(100);
+
+/// A shard's part of a rate, in nanoseconds.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Spacing {
+    /// Time that one delivery costs.
+    interval_ns: u64,
+    /// Most time that the bucket holds.
+    capacity_ns: u64,
+}
+
+impl Spacing {
+    /// For one of so many `shards`. `None`: there is no limit.
+    pub(super) fn of(rate: Rate, shards: u32) -> Option<Self> {
+        rate.is_limited().then(|| {
+            // The period is multiplied, because the count may be smaller than the number of shards.
+            let period = rate.period().min(Rate::PERIOD_MAX) * shards.max(1);
+            let tolerance = (period / 100).min(TOLERANCE_MAX);
+            let interval_ns = ((period + tolerance).as_nanos() as u64).div_ceil(rate.count.into());
+            let interval_ns = interval_ns.max(1);
+            Self { interval_ns, capacity_ns: interval_ns + tolerance.as_nanos() as u64 }
+        })
+    }
+}
+
+/// Time that has passed and is not spent yet. It does not depend on the rate, which may change.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Bucket {
+    spent_until: Instant,
+}
+
+impl Bucket {
+    pub(super) fn empty(now: Instant) -> Self {
+        Self { spent_until: now }
+    }
+
+    fn level_ns(self, now: Instant, spacing: Spacing) -> u64 {
+        now.0.saturating_sub(self.spent_until.0).min(spacing.capacity_ns)
+    }
+
+    /// Number of deliveries that may begin at `now`.
+    pub(super) fn allowance(self, now: Instant, spacing: Option<Spacing>) -> u32 {
+        let count = spacing.map(|it| self.level_ns(now, it) / it.interval_ns);
+        count.and_then(|count| count.try_into().ok()).unwrap_or(u32::MAX)
+    }
+
+    /// Pays for `count` deliveries, at most the allowance.
+    pub(super) fn spend(&mut self, now: Instant, spacing: Option<Spacing>, count: u32) {
+        let Some(spacing) = spacing.filter(|_| count > 0) else { return };
+        let cost_ns = u64::from(count) * spacing.interval_ns;
+        let left_ns = self.level_ns(now, spacing).checked_sub(cost_ns);
+        self.spent_until = Instant(now.0 - left_ns.expect("the caller kept to the allowance"));
+    }
+
+    /// When the next delivery may begin. `None`: at `now`.
+    pub(super) fn refilled_at(self, now: Instant, spacing: Option<Spacing>) -> Option<Instant> {
+        Some(self.spent_until + Duration::from_nanos(spacing?.interval_ns)).filter(|at| *at > now)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use swarmmq_protocol::split_mix::mix;
+
+    use super::*;
+
+    /// Times of the first deliveries of a backlog, if wake number N is late by `late(N)`.
+    fn deliveries(spacing: Option<Spacing>, late: impl Fn(u64) -> Duration) -> Vec<Instant> {
+        let (mut now, mut bucket, mut all) = (Instant(0), Bucket::empty(Instant(0)), Vec::new());
+        while all.len() < 20_000 {
+            now = bucket.refilled_at(now, spacing).expect("it is empty") + late(all.len() as u64);
+            let count = bucket.allowance(now, spacing);
+            bucket.spend(now, spacing, count);
+            all.extend((0..count).map(|_| now));
+        }
+        all
+    }
+
+    #[test]
+    fn no_period_has_more_than_its_count_and_little_of_the_rate_is_lost() {
+        for (text, shards) in [("2", 1), ("1/5s", 1), ("12/min", 1), ("5000", 1), ("3", 16)] {
+            let rate: Rate = text.parse().unwrap();
+            let (spacing, period) = (Spacing::of(rate, shards), rate.period() * shards);
+            let idle = |n| if mix(n).is_multiple_of(50) { period * 2 } else { Duration::ZERO };
+            for times in deliveries(spacing, idle).windows(rate.count as usize + 1) {
+                assert!(times[rate.count as usize].since(times[0]) >= period, "{text}");
+            }
+            let all = deliveries(spacing, |n| Duration::from_micros(mix(n) % 5000));
+            let ideal = period * all.len() as u32 / rate.count;
+            assert!(all[all.len() - 1].since(Instant(0)) < ideal.mul_f64(1.02), "{text}");
+        }
+    }
+}
