@@ -1,5 +1,7 @@
 //! P3: keys take turns and priorities have their weights, exactly. So do the shards of an address.
 
+use std::time::Duration;
+
 use swarmmq_admin::group::ControlChange;
 use swarmmq_client::{AddressOptions, Message, Order, Priority, SubscribeOptions};
 use swarmmq_testing::TestCluster;
@@ -97,4 +99,28 @@ async fn a_key_whose_message_is_given_back_unprocessed_has_not_had_its_share() {
         keys.push(take(&mut consumer).await);
     }
     assert_eq!(keys, ["a", "b", "a", "b"]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn jobs_that_always_fail_get_every_other_delivery() {
+    for order in [Order::Total, Order::None] {
+        let cluster = TestCluster::start().await;
+        let client = cluster.connect().await;
+        let options = AddressOptions::default().attempts_max(u32::MAX);
+        client.create_address(JOBS, order, options).await.unwrap();
+        for body in ["bad", "worse", "a", "b", "c"] {
+            cluster.send(Message::new(JOBS, body)).await;
+        }
+        let (jobs, minute) =
+            (client.puller(JOBS, "default").await.unwrap(), Duration::from_secs(60));
+        let mut bodies = Vec::new();
+        for _ in 0..9 {
+            let job = jobs.receive(1, minute, minute).await.unwrap().remove(0).unwrap();
+            if job.message.body.len() > 1 {
+                let _ = client.retry_in(&job.receipt, Some(Duration::ZERO), "").await.unwrap();
+            }
+            bodies.push(job.message.body);
+        }
+        assert_eq!(bodies, ["bad", "bad", "worse", "bad", "a", "worse", "b", "bad", "c"]);
+    }
 }

@@ -5,9 +5,8 @@
 //! behind an earlier message of its key. Only a pull for batches leases one that is behind.
 //!
 //! The *position* of a message is its offset, unless it was redriven: then it is at the tail, or
-//! after a seek at its first offset. With order `total`, ready messages are leased in the order of
-//! their positions. With the other orders, priorities are served by weight and keys take turns: see
-//! [`line`](super::line).
+//! after a seek at its first offset. With order `total`, new messages are leased in the order of
+//! their positions. For priorities, and the turns of keys and retries, see [`line`](super::line).
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -26,7 +25,7 @@ use swarmmq_protocol::{
 
 use super::{
     index::{Indexed, MessageIndex},
-    line::{Flow, Place, Rotation},
+    line::{Flow, Place, Rotation, Standing},
     message::Message,
 };
 use crate::{catalog::controls::VersionedControls, offset_map::OffsetMap};
@@ -139,6 +138,8 @@ record! {
         pub renewed_at: Option<WallTime>,
         /// Its place in the order of the group.
         pub position: u64,
+        /// Where it waits in its line.
+        pub standing: Standing,
     }
 }
 
@@ -154,6 +155,7 @@ impl Retry {
             first_leased_at: None,
             renewed_at: None,
             position,
+            standing: Standing::New,
         }
     }
 }
@@ -180,8 +182,8 @@ pub struct Schedule {
     pub(super) cursor: u64,
     /// The listed messages that can be leased next.
     pub(super) line: BTreeSet<Place>,
-    /// With order `none`: positions of the ready messages that have a key.
-    pub(super) flows: BTreeSet<(Flow, u64)>,
+    /// With order `none`: the ready messages that have a key, with their positions.
+    pub(super) flows: BTreeSet<(Flow, Standing, u64)>,
     /// With a limit per key: the number of leases of each key.
     pub(super) working: BTreeMap<KeyHash, u32>,
     /// Ends of pauses, with their offsets.
@@ -307,6 +309,11 @@ impl Group {
     /// Place of the wanted message at `offset` in the order of the group.
     pub(crate) fn position(&self, offset: u64) -> u64 {
         self.retries.get(&offset).map_or(offset, |retry| retry.position)
+    }
+
+    /// The highest position that differs from the offset of its message.
+    pub(super) fn last_redriven(&self) -> Option<u64> {
+        self.schedule.moved.last_key_value().map(|(position, _)| *position)
     }
 
     pub(super) fn offset_at(&self, position: u64) -> u64 {
@@ -450,7 +457,7 @@ impl Group {
     }
 
     /// Ends the lease of `offset`, which the group still wants. `change` updates what the group
-    /// remembers of it. The message keeps its place and its key.
+    /// remembers of it. Unless that makes it a retry, the message keeps its place and its key.
     pub(super) fn put_back(
         &mut self,
         messages: Messages<'_>,
@@ -462,6 +469,7 @@ impl Group {
         let attempt = self.attempt(offset).0;
         let retry = self.retries.entry(offset).or_insert(Retry::new(attempt, offset));
         retry.attempt = attempt.saturating_add(1);
+        retry.standing = if messages.1 == Order::Key { Standing::New } else { Standing::Returned };
         change(retry);
         self.list_again(messages, offset);
     }

@@ -181,7 +181,16 @@ impl State {
         } else if item.cause == Cause::Released {
             group.regain_place((&queue.messages, queue.order), offset);
         }
+        let is_retry = match queue.order {
+            Order::Key => false,
+            _ if !pause.is_zero() => true,
+            // What a lost or silent consumer held keeps its place.
+            Order::Total => matches!(item.cause, Cause::Refused { .. }),
+            Order::None => item.cause.is_failure(),
+        };
+        let standing = is_retry.then(|| group.rotation.next_retry());
         group.put_back((&queue.messages, queue.order), offset, |retry| {
+            retry.standing = standing.unwrap_or(retry.standing);
             retry.failures = failures;
             retry.pause = (!pause.is_zero()).then_some(Pause { until, set_at });
             if item.cause.is_failure() {

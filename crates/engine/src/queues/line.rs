@@ -3,15 +3,22 @@
 //! Each priority has a line, and the lines are served by weight, so that none starves. A line holds
 //! only the first ready message of each key. When that one is leased, its key goes to the back of
 //! the line. So a new key waits for at most one message of each other key, however long their
-//! backlogs are. A message without a key counts as a key of its own. One that returns keeps its
-//! place, except with order `key`, where a failure costs the key its turn. A pull for batches takes
-//! all that it can of a key in one turn.
+//! backlogs are. A message without a key counts as a key of its own. A pull for batches takes all
+//! that it can of a key in one turn.
+//!
+//! Within a line, messages that came back unprocessed are first. Due retries and new messages then
+//! take turns, so that neither starves the other: see [`Standing`]. With order `key` a message that
+//! comes back stays the first of its key, and a failure costs the key its turn.
 //!
 //! Source: "On packet switches with infinite storage", Nagle, RFC 970.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    mem::discriminant,
+    time::Duration,
+};
 
-use swarmmq_codec::record;
+use swarmmq_codec::{record, variants};
 use swarmmq_protocol::{delivery::Priority, id::KeyHash, order::Order, time::WallTime};
 
 use super::{
@@ -31,10 +38,26 @@ const WITHHELD_MAX: usize = 4096;
 /// Messages that take turns as one: those of a key, and with order `none` of one priority too.
 pub(super) type Flow = (KeyHash, Priority);
 
+variants! {
+    /// The part of its line in which a message waits. With order `key` that is always the last one.
+    #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+    pub enum Standing {
+        /// It came back unprocessed, or with order `total` from a lost consumer. Such messages are
+        /// first, by position, and use up no turn (safety rule 8).
+        Returned = 0,
+        /// It has failed or was deferred. Retries go by this number, in the order in which they
+        /// came back, so one that always fails holds up no other.
+        Retry(u64) = 1,
+        /// The group has not had it since it joined the tail.
+        New = 2,
+    }
+}
+
 /// Place of a message in the lines. Sorted by line, then from its front to its back.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Place {
     priority: Priority,
+    standing: Standing,
     /// A position, and a number that sorts the keys which went to the back after it.
     rank: (u64, u64),
     pub(super) position: u64,
@@ -43,7 +66,7 @@ pub(super) struct Place {
 impl Place {
     /// The place of a message that only its position decides about.
     pub(super) fn at(position: u64) -> Self {
-        Self { priority: Priority::Normal, rank: (position, 0), position }
+        Self { priority: Priority::Normal, standing: Standing::New, rank: (position, 0), position }
     }
 }
 
@@ -53,8 +76,13 @@ record! {
     pub struct Rotation {
         /// Place in [`PATTERN`].
         served: u8 [max PATTERN.len() - 1],
-        /// Number of times that a key went to the back.
-        count: u64,
+        /// Rank of the key that went to the back last. It only rises, also if the newest messages
+        /// are deleted.
+        back: (u64, u64),
+        /// Number of retries so far.
+        retries: u64,
+        /// Lines in which a retry had the latest turn, so that a new message has the next.
+        after_retry: BTreeSet<Priority>,
         of_flows: BTreeMap<Flow, (u64, u64)>,
     }
 }
@@ -66,6 +94,22 @@ impl Rotation {
 
     pub(super) fn forget_all(&mut self) {
         self.of_flows.clear();
+    }
+
+    /// The standing behind all earlier retries.
+    pub(super) fn next_retry(&mut self) -> Standing {
+        self.retries += 1;
+        Standing::Retry(self.retries)
+    }
+
+    /// Passes the turn on after a lease from `place`.
+    fn advance(&mut self, place: Place, is_mixed: bool) {
+        self.served = if is_mixed { (self.served + 1) % PATTERN.len() as u8 } else { 0 };
+        match place.standing {
+            Standing::Returned => {}
+            Standing::Retry(_) => _ = self.after_retry.insert(place.priority),
+            Standing::New => _ = self.after_retry.remove(&place.priority),
+        }
     }
 }
 
@@ -100,13 +144,16 @@ impl Group {
             let first = all.at(self.offset_at(place.position));
             let key = first.key.filter(|_| order == Order::None);
             let behind = key.into_iter().flat_map(move |key| {
-                self.flow((key, place.priority)).take(self.free_slots(key)).skip(1)
+                let part = self.flow_from((key, place.priority), place.standing);
+                let is_same = |(it, _): &_| discriminant(it) == discriminant(&place.standing);
+                part.take_while(is_same).take(self.free_slots(key)).skip(1)
             });
-            let behind = behind.map(move |position| all.at(self.offset_at(position)).length);
+            let behind = behind.map(move |(_, position)| all.at(self.offset_at(position)).length);
             std::iter::once(first.length).chain(behind)
         });
-        let due =
-            self.schedule.paused.range(..=(time, u64::MAX)).map(move |(_, at)| all.at(*at).length);
+        let due = self.schedule.paused.range(..=(time, u64::MAX)).map(move |(_, at)| all.at(*at));
+        let due = due.filter(|it| it.key.is_none_or(|key| self.free_slots(key) > 0));
+        let due = due.map(|message| message.length);
         let unlisted = self.unlisted(messages).take_while(move |(offset, _)| *offset < fresh_to);
         listed.chain(due).chain(unlisted.map(|(_, message)| message.length))
     }
@@ -155,10 +202,9 @@ impl Group {
                 withheld += 1;
                 continue;
             }
-            self.rotation.served =
-                if is_mixed { (self.rotation.served + 1) % PATTERN.len() as u8 } else { 0 };
+            self.rotation.advance(place, is_mixed);
             self.begin_lease(offset, &message, lease);
-            if let Some(key) = message.key {
+            if let Some(key) = message.key.filter(|_| place.standing == Standing::New) {
                 self.go_to_back(messages, (key, message.priority));
             }
             leased.push(offset);
@@ -223,15 +269,29 @@ impl Group {
         let unlisted = unlisted.map(Place::at);
         let is_normal =
             |place: Option<&Place>| place.is_none_or(|it| it.priority == Priority::Normal);
-        if is_normal(line.first()) && is_normal(line.last()) {
-            return line.first().copied().into_iter().chain(unlisted).min().map(|it| (it, false));
+        if line.is_empty() {
+            return unlisted.map(|it| (it, false));
         }
-        let first = |priority| {
-            let listed = line.range(Place { priority, rank: (0, 0), position: 0 }..).next();
-            listed.copied().into_iter().chain(unlisted).filter(|it| it.priority == priority).min()
-        };
+        if is_normal(line.first()) && is_normal(line.last()) {
+            return self.first_of(Priority::Normal, unlisted).map(|it| (it, false));
+        }
+        let first = |priority| self.first_of(priority, unlisted);
         let preferred = PATTERN[usize::from(self.rotation.served)];
         [preferred].into_iter().chain(Priority::ALL).find_map(first).map(|it| (it, true))
+    }
+
+    /// The place that the line of `priority` serves next.
+    fn first_of(&self, priority: Priority, unlisted: Option<Place>) -> Option<Place> {
+        let first_from = |standing| {
+            let start = Place { priority, standing, rank: (0, 0), position: 0 };
+            let listed = self.schedule.line.range(start..).next().copied();
+            listed.into_iter().chain(unlisted).filter(|it| it.priority == priority).min()
+        };
+        let first = first_from(Standing::Returned)?;
+        let gives_way = matches!(first.standing, Standing::Retry(_))
+            && self.rotation.after_retry.contains(&priority);
+        let new = gives_way.then(|| first_from(Standing::New)).flatten();
+        Some(new.unwrap_or(first))
     }
 
     /// Sends a key whose message was just leased behind all that waits now, if it has more.
@@ -239,7 +299,7 @@ impl Group {
         let back = |group: &mut Self, flow| group.rank_last(all, flow);
         match order {
             Order::Key if self.of_key(key).nth(1).is_some() => back(self, (key, Priority::Normal)),
-            Order::None if self.flow((key, priority)).next().is_some() => {
+            Order::None if self.flow_from((key, priority), Standing::New).next().is_some() => {
                 self.change_flow((key, priority), |group| back(group, (key, priority)));
             }
             _ => {}
@@ -265,9 +325,10 @@ impl Group {
     }
 
     fn rank_last(&mut self, all: &MessageIndex, flow: Flow) {
-        self.rotation.count += 1;
-        let last = all.last_offset().unwrap_or(0);
-        self.rotation.of_flows.insert(flow, (last, self.rotation.count));
+        let (position, number) = self.rotation.back;
+        let last = all.last_offset().max(self.last_redriven()).unwrap_or(0);
+        self.rotation.back = (position.max(last), number + 1);
+        self.rotation.of_flows.insert(flow, self.rotation.back);
     }
 
     /// Fills an empty schedule with the marked messages that wait for their first lease. Sorting
@@ -292,28 +353,29 @@ impl Group {
         self.schedule.line = line.into_iter().collect();
         match order {
             Order::Key => self.schedule.keyed = keyed.into_iter().map(|it| (it.0, it.2)).collect(),
-            _ => self.schedule.flows = keyed.into_iter().map(|it| (flow_of(&it), it.2)).collect(),
+            _ => {
+                let entry = |it: (KeyHash, Priority, u64)| (flow_of(&it), Standing::New, it.2);
+                self.schedule.flows = keyed.into_iter().map(entry).collect();
+            }
         }
     }
 
     /// Makes a ready message eligible.
     pub(super) fn enter_line(&mut self, order: Order, offset: u64, message: &Message) {
-        let position = self.position(offset);
+        let (standing, position) = self.standing(offset);
         match message.key.filter(|_| order == Order::None).map(|key| (key, message.priority)) {
-            Some(flow) => {
-                self.change_flow(flow, |it| _ = it.schedule.flows.insert((flow, position)))
-            }
+            Some(flow) => self
+                .change_flow(flow, |it| _ = it.schedule.flows.insert((flow, standing, position))),
             None => _ = self.schedule.line.insert(self.place_of(order, offset, message)),
         }
     }
 
     /// Reverses [`Group::enter_line`]. Nothing happens if the message is not eligible.
     pub(super) fn leave_line(&mut self, order: Order, offset: u64, message: &Message) {
-        let position = self.position(offset);
+        let (standing, position) = self.standing(offset);
         match message.key.filter(|_| order == Order::None).map(|key| (key, message.priority)) {
-            Some(flow) => {
-                self.change_flow(flow, |it| _ = it.schedule.flows.remove(&(flow, position)))
-            }
+            Some(flow) => self
+                .change_flow(flow, |it| _ = it.schedule.flows.remove(&(flow, standing, position))),
             None => _ = self.schedule.line.remove(&self.place_of(order, offset, message)),
         }
     }
@@ -324,19 +386,46 @@ impl Group {
     }
 
     fn place(&self, flow: Option<Flow>, priority: Priority, offset: u64) -> Place {
-        let position = self.position(offset);
+        self.place_at(flow, priority, self.standing(offset))
+    }
+
+    fn place_at(
+        &self,
+        flow: Option<Flow>,
+        priority: Priority,
+        (standing, position): (Standing, u64),
+    ) -> Place {
+        let flow = flow.filter(|_| standing == Standing::New);
         let rank = flow.and_then(|flow| self.rotation.of_flows.get(&flow).copied());
-        Place { priority, rank: rank.unwrap_or_default().max((position, 0)), position }
+        Place { priority, standing, rank: rank.unwrap_or_default().max((position, 0)), position }
     }
 
-    /// Positions of the ready messages of a flow with order `none`, in their order.
-    fn flow(&self, flow: Flow) -> impl Iterator<Item = u64> {
-        self.schedule.flows.range((flow, 0)..=(flow, u64::MAX)).map(|(_, position)| *position)
+    /// Standing and position of the wanted message at `offset`.
+    fn standing(&self, offset: u64) -> (Standing, u64) {
+        self.retries.get(&offset).map_or((Standing::New, offset), |it| (it.standing, it.position))
     }
 
-    fn head_of(&self, flow: Flow) -> Option<Place> {
-        let offset = self.offset_at(self.flow(flow).next()?);
-        Some(self.place((!self.retries.contains_key(&offset)).then_some(flow), flow.1, offset))
+    /// The same of the ready messages of a flow with order `none`, in their order from `first` on.
+    fn flow_from(&self, flow: Flow, first: Standing) -> impl Iterator<Item = (Standing, u64)> {
+        let entries = self.schedule.flows.range((flow, first, 0)..=(flow, Standing::New, u64::MAX));
+        entries.map(|(_, standing, position)| (*standing, *position))
+    }
+
+    /// The first message of a flow in each part of its line.
+    fn heads_of(&self, flow: Flow) -> [Option<Place>; 3] {
+        let (mut heads, mut from) = ([None; 3], Some(Standing::Returned));
+        for head in &mut heads {
+            let Some(entry) = from.and_then(|from| self.flow_from(flow, from).next()) else {
+                break;
+            };
+            *head = Some(self.place_at(Some(flow), flow.1, entry));
+            from = match entry.0 {
+                Standing::Returned => Some(Standing::Retry(0)),
+                Standing::Retry(_) => Some(Standing::New),
+                Standing::New => None,
+            };
+        }
+        heads
     }
 
     /// How many more messages of `key` can be leased.
@@ -347,16 +436,18 @@ impl Group {
         }
     }
 
-    /// Changes a flow, and keeps its first message in the line if its key is below the limit.
+    /// Changes a flow, and keeps its first messages in the line if its key is below the limit.
     fn change_flow(&mut self, flow: Flow, change: impl FnOnce(&mut Self)) {
-        if let Some(head) = self.head_of(flow) {
-            self.schedule.line.remove(&head);
+        for head in self.heads_of(flow).iter().flatten() {
+            self.schedule.line.remove(head);
         }
         change(self);
-        match self.head_of(flow) {
-            Some(head) if self.free_slots(flow.0) > 0 => _ = self.schedule.line.insert(head),
-            Some(_) => {}
-            None => self.rotation.forget(flow),
+        let heads = self.heads_of(flow).into_iter().flatten();
+        if !heads.clone().any(|head| head.standing == Standing::New) {
+            self.rotation.forget(flow);
+        }
+        if self.free_slots(flow.0) > 0 {
+            self.schedule.line.extend(heads);
         }
     }
 
@@ -368,7 +459,7 @@ impl Group {
         let count = self.schedule.working.remove(&key).unwrap_or(0).saturating_add_signed(change);
         self.schedule.working.extend((count > 0).then_some((key, count)));
         for flow in Priority::ALL.map(|priority| (key, priority)) {
-            if self.flow(flow).next().is_some() {
+            if self.flow_from(flow, Standing::Returned).next().is_some() {
                 self.change_flow(flow, |_| {});
             }
         }
@@ -430,6 +521,42 @@ mod tests {
         assert_eq!(pull_batch(&mut queue, &name, 7, 9), [3, 4]);
     }
 
+    /// Ends the lease of `offset` as a failure without a pause does.
+    fn fail(queue: &mut Queue, name: &GroupName, offset: u64) {
+        let group = queue.groups.get_mut(name).unwrap();
+        let standing = group.rotation.next_retry();
+        group.put_back((&queue.messages, queue.order), offset, |retry| retry.standing = standing);
+    }
+
+    #[test]
+    fn retries_and_new_messages_take_turns_behind_those_that_came_back_unprocessed() {
+        for order in [Order::Total, Order::None] {
+            let (mut queue, name) = queue_of(order, [1; 12]);
+            assert_eq!(pull_batch(&mut queue, &name, 1, 5), [0, 1, 2, 3, 4]);
+            [2, 0, 1].into_iter().for_each(|offset| fail(&mut queue, &name, offset));
+            for offset in [4, 3] {
+                queue.groups.get_mut(&name).unwrap().put_back(
+                    (&queue.messages, order),
+                    offset,
+                    |_| {},
+                );
+            }
+            assert_eq!(pull_batch(&mut queue, &name, 2, 4), [3, 4, 2, 5]);
+            fail(&mut queue, &name, 2);
+            assert_eq!(pull_batch(&mut queue, &name, 3, 7), [0, 6, 1, 7, 2, 8, 9]);
+        }
+    }
+
+    /// The back of the line was the newest stored message. After its deletion a key went ahead of
+    /// those that were there already, and got every turn.
+    #[test]
+    fn keys_still_take_turns_after_the_newest_message_is_deleted() {
+        let (mut queue, name) = queue_of(Order::None, [1, 1, 1, 2, 2, 2, 3]);
+        assert_eq!(pull_batch(&mut queue, &name, 1, 3), [0, 3, 6]);
+        queue.remove(6);
+        assert_eq!(pull_batch(&mut queue, &name, 2, 4), [1, 4, 2, 5]);
+    }
+
     #[test]
     fn priorities_are_served_by_weight() {
         let (mut queue, name) = queue_of(Order::None, 0..=255);
@@ -475,7 +602,8 @@ mod tests {
                     keys.iter().all(|key| keys.iter().filter(|it| *it == key).count() <= limit)
                 );
                 let (leased, messages) = (leases[draw(leases.len())], (&queue.messages, order));
-                match draw(4) {
+                match draw(5) {
+                    4 if order == Order::None => fail(&mut queue, &name, leased),
                     0 => queue.groups.get_mut(&name).unwrap().put_back(messages, leased, |_| {}),
                     1 => drop(queue.remove(any)),
                     _ => drop(queue.remove(leased)),
