@@ -137,6 +137,18 @@ pub enum Bug {
     TrustSkippedSegments,
     /// Take every segment that is missing at a start for released.
     OverlookMissingSegments,
+    /// Serve a lower priority only if no higher one waits.
+    StarveLowPriorities,
+    /// Leave a key at the front of its line after its turn.
+    SkipTurnsOfKeys,
+    /// Put due retries before all newer messages.
+    ServeRetriesFirst,
+    /// Forget whose turn it is when a new leader takes over.
+    ForgetTurnsAtElection,
+    /// Let a key have twice as many leases as its limit.
+    ExceedKeyLimit,
+    /// Let a new leader begin with a full bucket.
+    FillBucketAtElection,
 }
 
 /// All planted bugs, in the order of [`Bug`].
@@ -207,6 +219,12 @@ pub const ALL: &[Bug] = &[
     Bug::ExpireRedriven,
     Bug::TrustSkippedSegments,
     Bug::OverlookMissingSegments,
+    Bug::StarveLowPriorities,
+    Bug::SkipTurnsOfKeys,
+    Bug::ServeRetriesFirst,
+    Bug::ForgetTurnsAtElection,
+    Bug::ExceedKeyLimit,
+    Bug::FillBucketAtElection,
 ];
 
 /// The planted bugs of one run.

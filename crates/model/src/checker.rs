@@ -17,13 +17,15 @@ use crate::{
     },
     queue::{Lease, Stage, State, Step},
     search::{self, Pending, Stuck},
+    shares,
 };
 
 /// A part of a history that no correct queue can produce.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Violation {
     /// What could not be explained: `delivery`, `settlement`, `order`, `progress`, `dead letters`,
-    /// `count`, `expiry`, `pause` or `group`. `history`: the checker cannot use its input.
+    /// `count`, `expiry`, `pause`, `group`, `rate`, `limit per key`, `priorities`, `turns of keys`
+    /// or `turns of retries`. `history`: the checker cannot use its input.
     pub rule: &'static str,
     /// One line for people.
     pub what: String,
@@ -51,6 +53,8 @@ pub fn check(history: &History) -> Vec<Violation> {
         };
         let address = Address::new(history, name, *settings);
         address.check_references(&mut violations);
+        let unfair = shares::check(&address.operations, settings.order);
+        violations.extend(unfair.into_iter().map(|(rule, what)| violation(rule, what)));
         let groups = address.operations.iter().filter_map(|one| group_of(&one.call));
         for group in groups.collect::<BTreeSet<_>>() {
             address.check_group(group, &mut violations);
@@ -168,7 +172,7 @@ impl<'a> Address<'a> {
         let (mut deliveries, mut settled) = (BTreeMap::new(), BTreeSet::new());
         for operation in &operations {
             match &operation.call {
-                Call::Publish { message, key, dedup_key, position, timing } => {
+                Call::Publish { message, key, dedup_key, position, timing, .. } => {
                     let new = messages.len();
                     let index = dedup_key
                         .as_ref()
@@ -352,6 +356,7 @@ impl<'a> Address<'a> {
                 (Call::RemoveGroup(of, _), _) if of == group => push(Some(Step::RemoveGroup)),
                 (Call::Cancel(it), _) if message.bodies.contains(it) => push(Some(Step::Cancel)),
                 (Call::RemoveGroup(..) | Call::Cancel(_) | Call::Paused(_), _) => {}
+                (Call::Limited(..) | Call::AllLeasesSeen { .. }, _) => {}
                 (Call::Downtime, _) => push(Some(Step::Downtime)),
                 (Call::ConsumerLost(_), _) => {
                     push(Some(Step::Presumed { is_final: false }));

@@ -156,6 +156,28 @@ pub struct Timing {
     pub ttl: Option<(Duration, Duration)>,
 }
 
+/// Priority of a message.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Priority {
+    /// Nine of thirteen deliveries.
+    High,
+    /// Three of thirteen.
+    #[default]
+    Normal,
+    /// One of thirteen.
+    Low,
+}
+
+/// The limits of a group in each shard of its address.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Limits {
+    /// Most leases that begin within a period. The driver multiplies the period by the number of
+    /// shards.
+    pub rate: Option<(u32, Duration)>,
+    /// Most leases of one key at a time.
+    pub per_key: Option<u32>,
+}
+
 /// The verbs of clients and operators.
 #[derive(Clone, Debug)]
 pub enum Call {
@@ -171,6 +193,8 @@ pub enum Call {
         position: Option<Position>,
         /// Its delay and its time to live. Only for a message without a deduplication key.
         timing: Timing,
+        /// Its priority.
+        priority: Priority,
     },
     /// An application receives a message.
     Deliver(Delivery),
@@ -196,6 +220,17 @@ pub enum Call {
     Cancel(MessageId),
     /// This group was paused during all of the operation.
     Paused(String),
+    /// This group had these limits during all of the operation.
+    Limited(String, Limits),
+    /// The operation spans the whole life of a group, whose turns can then be judged. Every lease
+    /// is a delivery of the history, in their order, and ended by a confirmed settlement. No
+    /// message had a timing or a deduplication key, and none was moved or deleted by an operator.
+    AllLeasesSeen {
+        /// The group.
+        group: String,
+        /// Whether it can have had a limit per key at any time.
+        may_limit_keys: bool,
+    },
     /// Removes the address with its groups, messages, dead letters and deduplication keys.
     RemoveAddress,
     /// Returns these dead letters to the groups that gave them up, in this order. `Done`: all.

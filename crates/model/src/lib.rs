@@ -1,6 +1,7 @@
 //! The reference model: what a queue may do, and a checker of what a real one did.
 //!
 //! [`queue`] is the specification, a sequential program without shards, replicas or connections.
+//! `shares` adds which of several messages is next.
 //! A driver records a [`History`] of what clients and operators requested and were told, in the
 //! simulator or beside real processes. [`check`] accepts it if the specification can explain it.
 //! This crate shares no code with the product (docs/design/promises.md).
@@ -11,6 +12,7 @@ mod checker;
 pub mod history;
 pub mod queue;
 mod search;
+mod shares;
 #[cfg(test)]
 mod tests;
 

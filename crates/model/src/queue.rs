@@ -1,8 +1,10 @@
 //! The specification: everything that can happen to one message in one group, step by step.
 //!
 //! A queue is this program, once for each pair of message and group. Messages affect each other
-//! only through order, which is the step [`Step::OtherLeased`]. Groups do not affect each other,
-//! and neither do addresses (promise P4). There is no step for a restart, a new leader or a wrong
+//! only through order, which is the step [`Step::OtherLeased`], and through `shares`. Groups do
+//! not affect each other, and neither do addresses (promise P4).
+//!
+//! There is no step for a restart, a new leader or a wrong
 //! clock, because those change nothing (P2, P7), and none for the move of an address to another
 //! shard. Only [`Step::Downtime`] needs the first three at once.
 
@@ -13,7 +15,7 @@ use crate::history::{
 };
 
 /// Most time by which a driver may understate a delay.
-const DELAY_ERROR: Duration = Duration::from_millis(500);
+pub(crate) const DELAY_ERROR: Duration = Duration::from_millis(500);
 
 /// Where a message is for a group. It is always in exactly one stage (P1).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]

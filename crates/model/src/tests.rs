@@ -49,7 +49,8 @@ impl Story {
     fn publish_with(self, message: u64, key: &str, dedup_key: Option<&str>) -> Self {
         let position = Some(Position { shard: 0, offset: message });
         let (key, dedup_key) = (Some(key.to_owned()), dedup_key.map(str::to_owned));
-        self.then(Call::Publish { message, key, dedup_key, position, timing: Default::default() })
+        let (timing, priority) = Default::default();
+        self.then(Call::Publish { message, key, dedup_key, position, timing, priority })
     }
 
     fn publish(self, message: u64) -> Self {
@@ -319,4 +320,91 @@ fn a_batch_has_consecutive_messages_of_a_key_and_holds_back_the_rest() {
     assert_eq!(acked.deliver(3, 3, 1).rules(), ["order"]);
     let returned = both.then(Call::Settle(1, Settlement::Nack(Duration::ZERO)));
     assert_eq!(returned.deliver(3, 1, 2).rules(), [""; 0]);
+}
+
+impl Story {
+    /// Makes the last operation span the whole history.
+    fn always(self) -> Self {
+        self.last(|last| (last.invoked, last.completed) = (NOW, HOUR))
+    }
+
+    fn all_seen(self) -> Self {
+        self.then(Call::AllLeasesSeen { group: "g".into(), may_limit_keys: false }).always()
+    }
+
+    /// Delivers and acknowledges these messages, as their first attempts.
+    fn work(self, messages: impl IntoIterator<Item = u64>) -> Self {
+        let work = |story: Self, it| story.deliver(it, it, 1).settle(it, Settlement::Ack);
+        messages.into_iter().fold(self, work)
+    }
+}
+
+#[test]
+fn a_rate_holds_in_every_period() {
+    // The three leases are certain to lie within 9 s.
+    let limited = |count, seconds| {
+        let limits = Limits { rate: Some((count, Duration::from_secs(seconds))), per_key: None };
+        let story = (1..=3).fold(Story::new(Order::None), Story::publish).work(1..=3);
+        story.then(Call::Limited("g".into(), limits)).always().rules()
+    };
+    assert_eq!([limited(3, 10), limited(2, 9)], [ACCEPTED; 2]);
+    assert_eq!(limited(2, 10), ["rate"]);
+}
+
+#[test]
+fn a_key_has_no_more_leases_than_its_limit() {
+    let limited = |limit| {
+        let both = Story::delivered().publish(2).work([2]).settle(1, Settlement::Ack);
+        let limits = Limits { rate: None, per_key: Some(limit) };
+        both.then(Call::Limited("g".into(), limits)).always().rules()
+    };
+    assert_eq!(limited(2), ACCEPTED);
+    assert_eq!(limited(1), ["limit per key"]);
+}
+
+#[test]
+fn priorities_get_their_weights_and_none_starves() {
+    let publish = |story: Story, message: u64| {
+        story.publish(message).last(|last| {
+            if let Call::Publish { priority, .. } = &mut last.call {
+                *priority = if message <= 2 { Priority::Low } else { Priority::High };
+            }
+        })
+    };
+    let with_low_at = |first: usize, second: usize| {
+        let mut order: Vec<u64> = (3..=20).collect();
+        order.insert(first, 1);
+        order.insert(second, 2);
+        (1..=20).fold(Story::new(Order::None), publish).work(order).all_seen().rules()
+    };
+    assert_eq!(with_low_at(3, 16), ACCEPTED);
+    assert_eq!([with_low_at(3, 15), with_low_at(3, 17)], [["priorities"]; 2]);
+}
+
+#[test]
+fn a_key_waits_for_one_turn_of_each_other_key() {
+    for order in [Order::None, Order::Key] {
+        let published = Story::new(order).publish(1).publish(2).publish_with(3, "other", None);
+        assert_eq!(published.clone().work([1, 3, 2]).all_seen().rules(), ACCEPTED);
+        assert_eq!(published.work([1, 2, 3]).all_seen().rules(), ["turns of keys"]);
+    }
+}
+
+#[test]
+fn retries_take_turns_with_new_messages_and_returned_ones_are_first() {
+    let came_back = |how, attempt, order: [u64; 4]| {
+        let story = (1..=4).fold(Story::new(Order::None), Story::publish);
+        let story = story.deliver(11, 1, 1).deliver(12, 2, 1).settle(11, how).settle(12, how);
+        let work = |story: Story, it| {
+            story.deliver(it, it, if it <= 2 { attempt } else { 1 }).settle(it, Settlement::Ack)
+        };
+        order.into_iter().fold(story, work).all_seen().rules()
+    };
+    let (failed, released) = (Settlement::Nack(NOW), Settlement::Defer(NOW));
+    assert_eq!(came_back(failed, 2, [1, 3, 2, 4]), ACCEPTED);
+    for unfair in [[1, 2, 3, 4], [3, 1, 4, 2], [1, 3, 4, 2], [2, 3, 1, 4]] {
+        assert_eq!(came_back(failed, 2, unfair), ["turns of retries"], "{unfair:?}");
+    }
+    assert_eq!(came_back(released, 1, [1, 2, 3, 4]), ACCEPTED);
+    assert_eq!(came_back(released, 1, [1, 3, 2, 4]), ["turns of retries"]);
 }

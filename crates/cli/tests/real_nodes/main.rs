@@ -53,6 +53,7 @@ mod routes;
 mod scheduling;
 mod settings;
 mod shards;
+mod shares;
 mod soak;
 mod spans;
 mod tls;

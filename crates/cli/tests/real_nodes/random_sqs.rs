@@ -242,7 +242,8 @@ impl Caller<'_> {
             Reply::Refused(why) => panic!("{why}"),
         };
         let timing = Timing { delay, ttl: None };
-        let call = Call::Publish { message, key: Some(key), dedup_key, position, timing };
+        let (key, priority) = (Some(key), Default::default());
+        let call = Call::Publish { message, key, dedup_key, position, timing, priority };
         self.record(call, (invoked, completed), outcome);
     }
 

@@ -417,6 +417,7 @@ impl Run {
                 dedup_key,
                 position,
                 timing: Default::default(),
+                priority: Default::default(),
             };
             self.record(address, call, invoked, outcome);
         }
@@ -435,6 +436,7 @@ impl Run {
             dedup_key,
             position,
             timing: Default::default(),
+            priority: Default::default(),
         };
         self.record(address, call, invoked, outcome_of(&output));
         output

@@ -183,6 +183,7 @@ impl State {
         }
         let is_retry = match queue.order {
             Order::Key => false,
+            _ if self.bugs.has(Bug::ServeRetriesFirst) => false,
             _ if !pause.is_zero() => true,
             // What a lost or silent consumer held keeps its place.
             Order::Total => matches!(item.cause, Cause::Refused { .. }),

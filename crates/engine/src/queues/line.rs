@@ -75,7 +75,7 @@ record! {
     #[derive(Clone, Debug, Default, PartialEq, Eq)]
     pub struct Rotation {
         /// Place in [`PATTERN`].
-        served: u8 [max PATTERN.len() - 1],
+        pub(super) served: u8 [max PATTERN.len() - 1],
         /// Rank of the key that went to the back last. It only rises, also if the newest messages
         /// are deleted.
         back: (u64, u64),

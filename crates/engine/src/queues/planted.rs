@@ -1,11 +1,31 @@
 //! Planted bugs that change the replicated state. They do nothing outside the simulator.
 
-use super::state::State;
+use super::{line::Rotation, state::State};
 use crate::bug::Bug;
 
 impl State {
+    /// Precedes a pull, and changes nothing without a planted bug.
+    pub(super) fn plant_at_pull(&mut self) {
+        if self.bugs.has(Bug::StarveLowPriorities) {
+            self.change_turns(|rotation| rotation.served = 0);
+        }
+        if self.bugs.has(Bug::SkipTurnsOfKeys) {
+            self.change_turns(Rotation::forget_all);
+        }
+    }
+
+    fn change_turns(&mut self, change: fn(&mut Rotation)) {
+        for queue in self.queues.values_mut() {
+            queue.groups.values_mut().for_each(|group| change(&mut group.rotation));
+            queue.reindex();
+        }
+    }
+
     /// Applies the first entry of a term, which changes nothing without a planted bug.
     pub(crate) fn plant_at_election(&mut self) {
+        if self.bugs.has(Bug::ForgetTurnsAtElection) {
+            self.change_turns(Rotation::forget_all);
+        }
         let [forgets_pauses, forgets_failures, adds_failure] = [
             Bug::ForgetPausesAtElection,
             Bug::ForgetFailuresAtElection,

@@ -96,6 +96,7 @@ impl State {
         name: &GroupName,
         take: &Take,
     ) -> Option<Fact> {
+        self.plant_at_pull();
         let rule = self.rule_of(address)?;
         let queue = self.queues.get_mut(address).expect("it has a rule");
         let group = queue.groups.get_mut(name)?;

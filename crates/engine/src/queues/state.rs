@@ -390,6 +390,9 @@ impl State {
         let Some(group) = queue.groups.get_mut(name).filter(|it| it.revision == revision) else {
             return Outcome::Refused(Code::NoSuchGroup);
         };
+        if self.bugs.has(Bug::ExceedKeyLimit) {
+            controls.controls.key_limit *= 2;
+        }
         if self.bugs.has(Bug::IgnoreGroupPauses) {
             controls.controls.paused_until = WallTime(0);
         }

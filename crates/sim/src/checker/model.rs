@@ -402,6 +402,10 @@ impl Observed {
         let is_late = |one: &&Operation| {
             matches!(one.call, Call::Settle(_, Settlement::LateAck)) && one.outcome == Outcome::Done
         };
+        let is_limited_across = |one: &&Record| {
+            matches!(one.call, Call::Limited(..))
+                && elections.iter().any(|(_, at)| (one.invoked..one.completed).contains(at))
+        };
         let refused = |code| self.refusals.iter().filter(|(_, it)| *it == code).count() as u64;
         let mut situations = vec![
             (
@@ -417,6 +421,11 @@ impl Observed {
             ),
             ("a consumer died during a job", jobs(&|job| job.settled.is_none())),
             ("a lease was lost", jobs(&|job| matches!(job.resolved, Some((Outcome::Failed, _))))),
+            ("turns were judged across a new leader", u64::from(self.has_turns_across(elections))),
+            (
+                "a limit lasted across a new leader",
+                self.records.iter().filter(is_limited_across).count() as u64,
+            ),
             ("a pull was repeated", self.repeated_pulls),
             ("a late acknowledgement counted", self.pulls.iter().filter(is_late).count() as u64),
             ("a third attempt", jobs(&|job| job.attempt == 3)),
@@ -450,6 +459,18 @@ impl Observed {
             && consumers.any(|consumer| {
                 consumer.jobs.windows(2).any(|two| two[0].position.shard != two[1].position.shard)
             })
+    }
+
+    /// Whether a group that showed all its leases had some before and after an election.
+    fn has_turns_across(&self, elections: &[(u32, Duration)]) -> bool {
+        let has = |is: &dyn Fn(&Operation) -> bool| self.pulls.iter().any(is);
+        let is_crossed = |(shard, at): &(u32, Duration)| {
+            let is_there = |one: &Operation| matches!(&one.call, Call::Deliver(it) if it.position.is_some_and(|it| it.shard == *shard));
+            has(&|one| is_there(one) && one.completed < *at)
+                && has(&|one| is_there(one) && one.completed > *at)
+        };
+        has(&|one| matches!(one.call, Call::AllLeasesSeen { .. }))
+            && elections.iter().any(is_crossed)
     }
 
     /// The situations that need several verbs of operators or machines.

@@ -164,7 +164,14 @@ impl ProducerProcess {
         self.send_altered(item, |sealed| sealed)
     }
 
-    /// The same, but sends what `alter` makes of the sealed message.
+    /// The options that `item` is sent with. An address of order `total` has no priorities.
+    pub fn options_of(&self, item: &Item<'_>) -> DeliveryOptions {
+        let is_total = self.resolved[&item.address].order == Order::Total;
+        let priority = if is_total { Default::default() } else { item.options.priority };
+        DeliveryOptions { priority, ..item.options }
+    }
+
+    /// Sends what `alter` makes of the sealed message.
     pub fn send_altered(
         &mut self,
         item: &Item<'_>,
@@ -185,9 +192,7 @@ impl ProducerProcess {
             }
             None => self.session.choose_shard(item.now, &shards),
         });
-        let is_total = self.resolved[&item.address].order == Order::Total;
-        let priority = if is_total { Default::default() } else { item.options.priority };
-        let options = DeliveryOptions { priority, ..item.options };
+        let options = self.options_of(item);
         let ticket = self.next_ticket;
         self.next_ticket += 1;
         let sealer = &mut self.sealer;

@@ -8,7 +8,6 @@ use std::{collections::BTreeSet, time::Duration};
 
 use swarmmq_admin::format::Formats;
 use swarmmq_engine::node::bug::Bugs;
-use swarmmq_protocol::order::Order;
 
 use super::{Fault, Plan};
 use crate::{
@@ -100,6 +99,9 @@ pub enum Verb {
     Cancel,
     /// Addresses inherit their groups from a wildcard.
     Inherit,
+    /// Keys, priorities and retries compete in a backlog for one consumer, which sees every lease.
+    /// Such a run has no verb or fault that could hide one.
+    Compete,
 }
 
 impl Verb {
@@ -145,6 +147,7 @@ impl Verb {
         Self::Control,
         Self::Cancel,
         Self::Inherit,
+        Self::Compete,
     ];
 }
 
@@ -225,7 +228,9 @@ impl Plan {
         let mut plan = Self::new(seed, bugs).with_hosts(if rng.chance(500) { 1 } else { 3 });
         let many = plan.hosts.len() > 1;
         let share = [200, 350, 600][rng.below(3) as usize];
-        let all = Verb::ALL.iter().filter(|verb| **verb != Verb::Move && !LATER.contains(verb));
+        let all = Verb::ALL
+            .iter()
+            .filter(|verb| ![Verb::Move, Verb::Compete].contains(verb) && !LATER.contains(verb));
         let drawn = all.filter(|verb| rng.chance(share) && allowed.contains(verb));
         let mut verbs: BTreeSet<Verb> = drawn.copied().collect();
         // Most runs have few dead letters otherwise.
@@ -291,12 +296,38 @@ impl Plan {
         };
         let shards = rng.between(1, 3) as u32;
         let mut plan = Self { mix: Some(mix), shards, datagram_loss_permille: 0, ..plan };
+        plan.addresses.iter_mut().for_each(|planned| planned.is_spread &= rng.chance(600));
         if rng.chance(500) && allowed.contains(&Verb::Move) {
             plan.allow_moves(allowed);
         }
         plan.mix.as_mut().expect("it was set above").draw_later_verbs(allowed, &mut rng);
-        plan.addresses.iter_mut().for_each(|planned| planned.is_spread &= rng.chance(600));
+        if rng.chance(150) && allowed.contains(&Verb::Compete) {
+            plan.compete(allowed, &mut rng);
+        }
         plan
+    }
+
+    /// Makes this a run with [`Verb::Compete`].
+    fn compete(&mut self, allowed: &[Verb], rng: &mut Rng) {
+        let many = self.hosts.len() > 1;
+        let mix = self.mix.as_mut().expect("the run has verbs");
+        let others = [Verb::Control].into_iter().chain(many.then_some(Verb::Pin));
+        mix.verbs = others.filter(|verb| rng.chance(500) && allowed.contains(verb)).collect();
+        mix.verbs.insert(Verb::Compete);
+        (mix.groups, mix.consumers) = (1, 1);
+        mix.calm_from = Some(mix.repair_at + RECOVERY_TIME);
+        let faults = [Fault::Crash, Fault::PowerCut, Fault::CrashLeader];
+        let faults = &faults[..if many { 3 } else { 2 }];
+        let mut fault = |_| {
+            let at = rng.between(mix.faults_from, mix.repair_at);
+            (at, faults[rng.below(faults.len() as u64) as usize])
+        };
+        self.faults = (0..3).map(&mut fault).collect();
+        self.faults.sort_unstable();
+        self.addresses.truncate(1);
+        self.addresses[0].is_spread = false;
+        let settings = &mut self.addresses[0].settings;
+        (settings.attempts_max, settings.backlog_bytes_max) = (Some(100), None);
     }
 
     /// Keeps one or two of the addresses, and draws their settings.
@@ -318,7 +349,7 @@ impl Plan {
     /// Switches [`Verb::Move`] on, if an address can move, and gives it shards to move to.
     fn allow_moves(&mut self, allowed: &[Verb]) {
         let mix = self.mix.as_mut().expect("the run has verbs");
-        if self.addresses.iter().any(|planned| planned.order == Order::Total) {
+        if self.addresses.iter().any(|planned| !planned.is_spread) {
             mix.verbs.insert(Verb::Move);
             self.shards += 1;
             // Otherwise few addresses are ever empty again after their first message.

@@ -395,6 +395,12 @@ pub fn plan_for_bug(bug: Bug, seed: u64) -> Plan {
         | Bug::CancelHeldMessages
         | Bug::InheritLate
         | Bug::ExpireRedriven
+        | Bug::StarveLowPriorities
+        | Bug::SkipTurnsOfKeys
+        | Bug::ServeRetriesFirst
+        | Bug::ForgetTurnsAtElection
+        | Bug::ExceedKeyLimit
+        | Bug::FillBucketAtElection
         | Bug::ShortenPausesAtStep => Plan::with_verbs(seed, Bugs::NONE, Verb::ALL),
         Bug::AnnounceUnrecordedEvent | Bug::OnlyPushEvents => {
             among(3, seed, &[(Fault::Crash, 9 * SECOND)])

@@ -398,7 +398,8 @@ impl Swarm {
                 until,
             };
             let opener = Opener::new(&keyring);
-            if mix.has(Verb::Pull) && !(self.plan.seed + index as u64).is_multiple_of(3) {
+            let pulls = mix.has(Verb::Pull) && !(self.plan.seed + index as u64).is_multiple_of(3);
+            if pulls || mix.has(Verb::Compete) {
                 let cluster = (self.hosts[0].config.cluster, director.observed.disturbed.clone());
                 Actor::Puller(Box::new(Puller::new((name, behaviour), cluster, opener, rng)))
             } else {
@@ -416,6 +417,7 @@ impl Swarm {
                 deduplicates: mix.has(if floods { Verb::TinyKeyTable } else { Verb::Deduplicate }),
                 victim,
                 floods,
+                competes: mix.has(Verb::Compete),
                 delays: !is_hostile && mix.has(Verb::Delay),
                 // A wrong clock at the start withholds them, which the model does not describe.
                 expires: !is_hostile && mix.has(Verb::Expire) && !mix.has(Verb::WrongStart),

@@ -403,7 +403,9 @@ impl Delivery {
     /// Starts a term, once everything committed before it is applied. Cost: O(groups + leases).
     pub(super) fn begin(&mut self, now: Now, state: &State) {
         self.is_serving = true;
-        self.runs.bucket = Bucket::empty(now.monotonic);
+        if !self.bugs.has(Bug::FillBucketAtElection) {
+            self.runs.bucket = Bucket::empty(now.monotonic);
+        }
         for queue in state.queues.active() {
             self.queue_timers.watch(now, state, &queue.address);
             for (name, group) in queue.groups.iter().filter(|(_, group)| !group.leases.is_empty()) {

@@ -19,7 +19,7 @@ use swarmmq_admin::{
     settings::Setting,
 };
 use swarmmq_engine::catalog::event::NEXT_FORMAT_ADDRESS;
-use swarmmq_model::history::{Call, Outcome, Position, Start};
+use swarmmq_model::history::{Call, Limits, Outcome, Position, Start};
 use swarmmq_protocol::{
     envelope,
     error::{self, Code},
@@ -135,6 +135,8 @@ pub struct Administrator {
     opener: Opener,
     /// Since when a group has been paused for certain, by address and name.
     paused: BTreeMap<(usize, GroupName), Instant>,
+    /// The same for its limits.
+    limited: BTreeMap<(usize, GroupName), (Instant, Limits)>,
     /// Addresses that may be missing, and whether that is certain.
     missing: BTreeMap<usize, bool>,
     /// Tasks with the index of their address.
@@ -162,6 +164,7 @@ impl Administrator {
             rng,
             opener,
             paused: BTreeMap::new(),
+            limited: BTreeMap::new(),
             missing: (0..plan.addresses.len()).map(|address| (address, true)).collect(),
             tasks: VecDeque::new(),
             sent_at: None,
@@ -231,7 +234,9 @@ impl Administrator {
         let shard = ShardId(self.rng.below(self.shards.into()) as u32);
         let start = self.draw_start();
         let moment = time_of(now).saturating_sub(Duration::from_millis(self.rng.below(3000)));
-        if self.mix.has(Verb::Control) && self.rng.chance(250) {
+        // In a competition a limit lasts long enough to meet a new leader.
+        let is_lasting = self.mix.has(Verb::Compete) && !self.limited.is_empty();
+        if self.mix.has(Verb::Control) && self.rng.chance(if is_lasting { 50 } else { 250 }) {
             let change = self.draw_control(address);
             return self.tasks.push_back((address, Task::Control(name, change)));
         }
@@ -278,14 +283,40 @@ impl Administrator {
 
     fn draw_control(&mut self, address: usize) -> ControlChange {
         let has_key_limit = self.addresses[address].order == Order::None;
+        let (count, period_ms) = match self.rng.below(3) {
+            0 => (self.rng.between(1, 3) as u32, self.rng.between(500, 3000)),
+            _ => (self.rng.between(5, 50) as u32, 1000),
+        };
+        let limits = ControlChange {
+            pause_ms: None,
+            key_limit: Some(if has_key_limit { self.rng.between(1, 3) as u32 } else { 0 }),
+            rate_limit: Some(Rate { count, period_ms }),
+        };
         match self.rng.below(5) {
+            _ if self.mix.has(Verb::Compete) => limits,
             0 | 1 => ControlChange { pause_ms: Some(u64::MAX), ..ControlChange::default() },
-            2 => ControlChange {
-                pause_ms: None,
-                key_limit: Some(has_key_limit.into()),
-                rate_limit: Some(Rate { count: self.rng.between(5, 50) as u32, period_ms: 1000 }),
-            },
+            2 => limits,
             _ => RESUME,
+        }
+    }
+
+    /// Records the limits that `task` may end from now on.
+    fn end_limits(&mut self, now: Instant, address: usize, task: &Task) {
+        let ends = |(of, name): &(usize, GroupName), _: &mut _| match task {
+            Task::Control(_, ControlChange { rate_limit: None, .. }) => false,
+            Task::Control(group, _) | Task::RemoveGroup(group) => *of == address && group == name,
+            Task::RemoveAddress => *of == address,
+            _ => false,
+        };
+        for ((_, name), (since, limits)) in self.limited.extract_if(.., ends) {
+            self.records.push(Record {
+                address: self.addresses[address].address.to_string(),
+                call: Call::Limited(name.to_string(), limits),
+                letters: Vec::new(),
+                invoked: time_of(since),
+                completed: time_of(now),
+                outcome: Outcome::Done,
+            });
         }
     }
 
@@ -320,6 +351,7 @@ impl Administrator {
         }
         if let Some((address, task)) = self.tasks.front().cloned() {
             self.end_pauses(now, address, &task);
+            self.end_limits(now, address, &task);
             frame_of(&self.addresses[address], task).encode(1, out);
             self.sent_at = Some(now);
         }
@@ -439,6 +471,10 @@ impl Administrator {
                 }
             }
             (Task::Control(name, change), _) => {
+                let limits = limits_of(&self.addresses[address], change);
+                if limits != Limits::default() && outcome == Outcome::Done {
+                    self.limited.insert((address, name.clone()), (now, limits));
+                }
                 if change.pause_ms == Some(u64::MAX) && outcome == Outcome::Done {
                     self.paused.entry((address, name)).or_insert(now);
                 }
@@ -527,6 +563,16 @@ impl Administrator {
 
 fn group(name: &str) -> GroupName {
     GroupName::parse(name).expect("a good name")
+}
+
+/// The limits that `change` sets in each shard of an address.
+fn limits_of(planned: &PlannedAddress, change: ControlChange) -> Limits {
+    let shards = planned.settings.shards.unwrap_or(1);
+    let rate = change.rate_limit.filter(|rate| rate.is_limited());
+    Limits {
+        rate: rate.map(|rate| (rate.count, rate.period() * shards)),
+        per_key: change.key_limit.filter(|limit| *limit > 0),
+    }
 }
 
 fn origins(shard: ShardId, letters: &[DeadLetterInfo]) -> Vec<(String, Position)> {

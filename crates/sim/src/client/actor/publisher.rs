@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, time::Duration};
 
 use bytes::{Bytes, BytesMut};
 use swarmmq_admin::frame::Frame;
-use swarmmq_model::history::{Call, Operation, Outcome, Timing};
+use swarmmq_model::history::{self, Call, Operation, Outcome, Timing};
 use swarmmq_protocol::{
     delivery::{DeliveryOptions, Due, Priority},
     envelope,
@@ -32,6 +32,8 @@ const KEYS: u64 = 4;
 const DEDUP_KEYS: u64 = 8;
 /// Messages of a flood: more than any tiny limit allows.
 const FLOOD_MESSAGES: usize = 130;
+/// Messages of a backlog.
+const BACKLOG_MESSAGES: usize = 60;
 /// Sessions of a flood: more than the smallest table of producers holds.
 const FLOOD_SESSIONS: u64 = 1100;
 /// Tag of the requests that open them.
@@ -48,6 +50,8 @@ pub struct Behaviour {
     pub victim: Option<(Address, ClientKeyring)>,
     /// Whether it begins with many messages in a row. Their deduplication keys all differ.
     pub floods: bool,
+    /// Whether it begins with a backlog, and gives its messages priorities.
+    pub competes: bool,
     /// Whether some messages have a delay or a priority.
     pub delays: bool,
     /// Whether some messages have a time to live.
@@ -175,11 +179,12 @@ impl Publisher {
     }
 
     fn is_flooding(&self) -> bool {
-        self.behaviour.floods && self.operations.len() < FLOOD_MESSAGES
+        let (Behaviour { floods, competes, .. }, sent) = (&self.behaviour, self.operations.len());
+        *floods && sent < FLOOD_MESSAGES || *competes && sent < BACKLOG_MESSAGES
     }
 
     fn draw_options(&mut self) -> (DeliveryOptions, Timing) {
-        let (Behaviour { delays, expires, .. }, rng) = (&self.behaviour, &mut self.rng);
+        let (Behaviour { delays, expires, competes, .. }, rng) = (&self.behaviour, &mut self.rng);
         let delay = (*delays && rng.chance(400)).then(|| match rng.chance(200) {
             true => Duration::from_secs(3600),
             false => Duration::from_millis(rng.between(1, 2000)),
@@ -187,8 +192,11 @@ impl Publisher {
         let ttl =
             (*expires && rng.chance(400)).then(|| Duration::from_millis(rng.between(5, 2000)));
         let ttl = ttl.map(|ttl| ttl + delay.unwrap_or_default());
-        let priority =
-            if *delays { Priority::ALL[rng.below(3) as usize] } else { Priority::Normal };
+        let priority = if *delays || *competes {
+            Priority::ALL[rng.below(3) as usize]
+        } else {
+            Priority::Normal
+        };
         let timing = Timing {
             delay: delay.map(|delay| delay.saturating_sub(CLOCK_ERROR)),
             ttl: ttl.map(|ttl| (ttl.saturating_sub(CLOCK_ERROR), ttl + CLOCK_ERROR)),
@@ -224,6 +232,11 @@ impl Publisher {
             deadline: now + Duration::from_millis(patience),
             wall: Clock::default().wall(virtual_time(now)),
         };
+        let priority = match self.process.options_of(&item).priority {
+            Priority::High => history::Priority::High,
+            Priority::Normal => history::Priority::Normal,
+            Priority::Low => history::Priority::Low,
+        };
         let (address, victim) = (&self.behaviour.addresses[address], &self.behaviour.victim);
         let id = self.process.send_altered(&item, |sealed| match victim {
             Some((victim, keyring)) => forge(&sealed, &item, victim, keyring),
@@ -239,6 +252,7 @@ impl Publisher {
                 dedup_key: text(dedup_key),
                 position: None,
                 timing,
+                priority,
             },
             invoked: time_of(now),
             completed: Duration::MAX,

@@ -22,6 +22,8 @@ use crate::{plan::verbs::Verb, rng::Rng};
 
 /// Pause after a refusal.
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
+/// A lease that no run outlasts.
+const LONG_LEASE: Duration = Duration::from_secs(3600);
 
 /// A request, over all its copies.
 #[derive(Debug)]
@@ -45,6 +47,9 @@ impl<T> Open<T> {
         self.send_at.get_or_insert(at);
     }
 }
+
+/// Milliseconds until a receipt is used, how, and what the model calls that.
+type PlannedUse = (u64, SettleAction, Option<Settlement>);
 
 /// One use of a receipt.
 #[derive(Debug)]
@@ -126,8 +131,20 @@ impl Puller {
         if let Some(at) = idle_at {
             let idle = Call::Idle(self.behaviour.group.to_string());
             self.record(idle, at - REACTION_TIME..at, Outcome::Done);
+            if self.sees_all() {
+                let Behaviour { group, mix, .. } = &self.behaviour;
+                let (group, may_limit_keys) = (group.to_string(), mix.has(Verb::Control));
+                let seen = Call::AllLeasesSeen { group, may_limit_keys };
+                self.record(seen, Duration::ZERO..at, Outcome::Done);
+            }
         }
         self.operations
+    }
+
+    /// Whether it makes sure to see every lease of its group, in their order: it takes one message
+    /// at a time, settles each once, and lets no lease run out.
+    fn sees_all(&self) -> bool {
+        self.behaviour.mix.has(Verb::Compete)
     }
 
     fn record(&mut self, call: Call, during: Range<Duration>, outcome: Outcome) {
@@ -167,7 +184,16 @@ impl Puller {
     pub(super) fn pump(&mut self, now: Instant, out: &mut BytesMut) {
         if self.pull.is_none() {
             self.requests += 1;
-            self.pull = Some((self.requests, Open::at(now, self.draw_pull(now))));
+            let (mut at, mut pull) = (now, self.draw_pull(now));
+            if self.sees_all() {
+                (pull.messages_max, pull.lease, pull.batches_keys) = (1, Some(LONG_LEASE), false);
+                // The backlog lasts, and short pulls tell when their leases began.
+                if now < self.behaviour.until {
+                    pull.wait = pull.wait.min(Duration::from_millis(30));
+                    at = now + Duration::from_millis(self.rng.between(1, 80));
+                }
+            }
+            self.pull = Some((self.requests, Open::at(at, pull)));
         }
         if let Some((request, pull)) = &mut self.pull
             && pull.send_at.take_if(|at| *at <= now).is_some()
@@ -205,6 +231,7 @@ impl Puller {
     }
 
     pub(super) fn frame(&mut self, now: Instant, request: u64, frame: Frame) {
+        let sees_all = self.sees_all();
         let pull = self.pull.as_mut().filter(|(of, _)| *of == request).map(|(_, pull)| pull);
         match (frame, pull) {
             (Frame::Pulled(pulled), Some(pull))
@@ -212,6 +239,12 @@ impl Puller {
             {
                 pull.repeat(now, false);
                 (self.repeated, self.repetitions) = (Some(pull.what.id), self.repetitions + 1);
+            }
+            // An earlier copy can still lease a message, which only the same pull would get.
+            (Frame::Pulled(pulled), Some(pull))
+                if pulled.items.is_empty() && pull.is_unsure && sees_all =>
+            {
+                pull.repeat(now + RETRY_PAUSE, false);
             }
             (Frame::Pulled(pulled), Some(_)) => self.pulled(now, pulled.items),
             (Frame::Response(response), Some(pull)) => {
@@ -231,7 +264,9 @@ impl Puller {
         let deadline = self.latest_end(self.calm(during.clone()), lease, during.start);
         // A failover can take longer than a lease, or hide a shard from a repetition.
         let is_long = during.start + lease <= during.end + CLOCK_ERROR;
-        if pull.is_unsure || !is_calm && (is_long || self.repeated == Some(pull.what.id)) {
+        let may_miss =
+            pull.is_unsure || !is_calm && (is_long || self.repeated == Some(pull.what.id));
+        if may_miss && !self.sees_all() {
             let until = self.calm(deadline..deadline) + 2 * REACTION_TIME;
             let missed = Call::Uncollected(self.behaviour.group.to_string());
             self.record(missed, during.start..until, Outcome::Unknown);
@@ -266,7 +301,9 @@ impl Puller {
 
     fn set_deadline(&mut self, delivery: u64, deadline: Duration) {
         self.deadlines.insert(delivery, deadline);
-        self.active_until = self.active_until.max(deadline);
+        if !self.sees_all() {
+            self.active_until = self.active_until.max(deadline);
+        }
     }
 
     /// Decides what happens to one message, and when.
@@ -277,9 +314,38 @@ impl Puller {
         item: &PulledItem,
         lease: Duration,
     ) {
-        let Behaviour { address, group, mix, until, .. } = self.behaviour.clone();
+        let Behaviour { address, group, .. } = self.behaviour.clone();
         let (cluster, shard) = (self.cluster, item.shard);
         let receipt = LeaseReceipt { cluster, address, group, shard, lease: item.lease };
+        let plan =
+            if self.sees_all() { vec![self.draw_end(now)] } else { self.draw_uses(now, lease) };
+        for (millis, action, settlement) in plan {
+            let (is_late, reason) = (settlement == Some(Settlement::LateAck), String::new());
+            let frame = SettleReceipt { receipt: receipt.clone(), action, is_late, reason };
+            let at = now + Duration::from_millis(millis);
+            self.requests += 1;
+            self.uses
+                .insert(self.requests, Open::at(at, Use { delivery, leased, frame, settlement }));
+        }
+    }
+
+    /// The only use of a receipt, which ends its lease.
+    fn draw_end(&mut self, now: Instant) -> PlannedUse {
+        let is_wild = now < self.behaviour.until;
+        let longest = if is_wild && self.rng.chance(300) { 500 } else { 10 };
+        let delay = Duration::from_millis(self.rng.below(2) * self.rng.between(50, 500));
+        let least = delay.saturating_sub(CLOCK_ERROR);
+        let (action, settlement) = match self.rng.below(10) {
+            0..3 if is_wild => (SettleAction::Nack { delay: Some(delay) }, Settlement::Nack(least)),
+            3 if is_wild => (SettleAction::Release, Settlement::Defer(Duration::ZERO)),
+            4 if is_wild => (SettleAction::Defer { delay }, Settlement::Defer(least)),
+            _ => (SettleAction::Ack, Settlement::Ack),
+        };
+        (self.rng.between(1, longest), action, Some(settlement))
+    }
+
+    fn draw_uses(&mut self, now: Instant, lease: Duration) -> Vec<PlannedUse> {
+        let Behaviour { mix, until, .. } = self.behaviour.clone();
         let (is_wild, longest) = (now < until, lease.as_millis() as u64);
         let overruns = is_wild && mix.has(Verb::Overrun);
         let mut plan = Vec::new();
@@ -300,14 +366,7 @@ impl Puller {
             };
             plan.push((millis, action, Some(settlement)));
         }
-        for (millis, action, settlement) in plan {
-            let (is_late, reason) = (settlement == Some(Settlement::LateAck), String::new());
-            let frame = SettleReceipt { receipt: receipt.clone(), action, is_late, reason };
-            let at = now + Duration::from_millis(millis);
-            self.requests += 1;
-            self.uses
-                .insert(self.requests, Open::at(at, Use { delivery, leased, frame, settlement }));
-        }
+        plan
     }
 
     fn used(&mut self, now: Instant, request: u64, response: &Response) {
@@ -324,6 +383,8 @@ impl Puller {
         self.active_until = self.active_until.max(latest);
         let outcome = match (code, is_unsure) {
             (None, _) => Outcome::Done,
+            // Nothing but an earlier copy can have ended the lease.
+            (_, true) if self.sees_all() => Outcome::Done,
             (_, true) => Outcome::Unknown,
             (_, false) => Outcome::Failed,
         };
