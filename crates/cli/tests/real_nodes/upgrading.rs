@@ -12,7 +12,7 @@ use serde_json::json;
 
 use crate::{
     backup::{json, run},
-    cluster::{Dev, Running, SWARMMQ, column, fails, figures, last, ok},
+    cluster::{Dev, Running, SWARMMQ, column, errors, exits, fails, figures, last, ok},
     random_use::Run,
 };
 
@@ -213,8 +213,11 @@ fn the_files_of_release_0_1_0_are_refused_by_name_and_stay_as_they_are() {
         format!("backup create --to {backups}"),
         format!("backup ls --from {backups}"),
         format!("backup verify --from {backups}"),
+        format!("backup prune --from {backups} --keep 1s"),
     ] {
-        fails(&run(&dev, &command), 2, &["release 0.1.0"]);
+        let output = run(&dev, &command);
+        exits(&output, 2);
+        assert!(errors(&output).contains("release 0.1.0"), "{}", errors(&output));
     }
     let restore = run(&old, &format!("dev up --nodes 1 --restore {backups} --keys-from {keys}"));
     fails(&restore, 2, &["release 0.1.0"]);
