@@ -5,7 +5,9 @@
 //! removed, however the run ends. The inner one runs at the bridge, from where it reaches all nodes
 //! whatever links are cut.
 
+mod adaptive;
 mod compare;
+mod cpu_limit;
 mod delay;
 mod fault;
 mod json;
@@ -34,6 +36,8 @@ use crate::step;
 pub(crate) const USAGE: &str = "\
 usage: cargo x lab [--fault NAME] [--seconds S] [--rate N] [--json] [--program FILE]
        cargo x lab --compare [POLICY,POLICY] [--rounds N] [--plot FILE] [--fault CASE] [...]
+       cargo x lab --adaptive [--situations LIST] [--orders LIST] [--settle S] [--duration S]
+                   [--rounds N] [--plot FILE] [--json] [--program FILE]
 
   --fault NAME    run only this fault: control, cut, cut-one-way, loss10, loss30, delay, narrow, slow-cpu,
                   isolated, freeze, slow-fsync
@@ -43,12 +47,17 @@ usage: cargo x lab [--fault NAME] [--seconds S] [--rate N] [--json] [--program F
   --program FILE  use this swarmmq instead of building one
   --compare       run each case with each policy (static-hash,least-cost); --fault selects one of control,
                   slow-link, lossy-link, cut, slow-node, frozen, slow-disk
+  --adaptive      compare a cluster with static routing and placement against the defaults
+  --situations    some of healthy,slow-node,hot-spot,narrow-uplink,regions [default: all]
+  --orders        some of total,key,none [default: all]
+  --settle S      seconds under load and fault before each measurement [default: 30]
+  --duration S    seconds of each measurement [default: 10]
   --rounds N      number of runs of each case, of which the medians are printed [default: 1]
   --plot FILE     write a chart of the 99th percentiles (SVG)
 
 Needs root, ip (iproute2), nft (nftables) and nsenter (util-linux). `delay` and `narrow` need VXLAN,
 `slow-cpu` control groups of version 1, and `slow-fsync` strace. A fault without its requirements prints
-SKIPPED. The lab removes everything that it creates.
+SKIPPED; --adaptive fails. The lab removes everything that it creates.
 ";
 
 /// Argument that marks the inner process; the name of the network follows.
@@ -72,6 +81,7 @@ struct Arguments {
     program: Option<PathBuf>,
     /// Policies to compare. If empty, the faults are checked against their targets.
     compare: Vec<String>,
+    adaptive: Option<adaptive::Options>,
     rounds: usize,
     plot: Option<PathBuf>,
     /// Name of the existing network, in the inner process.
@@ -89,6 +99,7 @@ impl Arguments {
             json: false,
             program: None,
             compare: Vec::new(),
+            adaptive: words.contains(&"--adaptive").then(adaptive::Options::default),
             rounds: 1,
             plot: None,
             inside: None,
@@ -96,34 +107,20 @@ impl Arguments {
         };
         let mut words = words.iter().peekable();
         while let Some(word) = words.next() {
-            if *word == "--compare" {
-                let given = words.next_if(|word| !word.starts_with('-'));
-                arguments.compare = compare::policies(given.unwrap_or(&compare::POLICIES))?;
-                continue;
-            }
-            let mut value = || words.next().ok_or_else(|| format!("{word} needs a value"));
             match *word {
+                "--adaptive" => {}
                 "--json" => arguments.json = true,
-                "--program" => arguments.program = Some(value()?.into()),
-                INSIDE => arguments.inside = Some((*value()?).to_owned()),
-                "--plot" => arguments.plot = Some(value()?.into()),
-                "--rounds" => {
-                    let rounds = value()?.parse().ok().filter(|rounds| *rounds >= 1);
-                    arguments.rounds =
-                        rounds.ok_or_else(|| format!("{word} needs a number, at least 1"))?;
+                "--compare" if arguments.adaptive.is_none() => {
+                    let given = words.next_if(|word| !word.starts_with('-'));
+                    arguments.compare = compare::policies(given.unwrap_or(&compare::POLICIES))?;
                 }
-                "--directory" => arguments.directory = Some(value()?.into()),
-                "--seconds" => {
-                    let seconds = value()?.parse().ok().filter(|seconds| *seconds >= SECONDS_MIN);
-                    arguments.seconds = seconds
-                        .ok_or_else(|| format!("{word} needs a number, at least {SECONDS_MIN}"))?;
+                option => {
+                    let value = words.next();
+                    arguments.set(
+                        option,
+                        value.ok_or_else(|| format!("`{option}` is unknown, or needs a value"))?,
+                    )?;
                 }
-                "--rate" => {
-                    let rate = value()?.parse().ok().filter(|rate| *rate > 0 && rate % 2 == 0);
-                    arguments.rate = rate.ok_or_else(|| format!("{word} needs an even number"))?;
-                }
-                "--fault" => arguments.fault = Some((*value()?).to_owned()),
-                other => return Err(format!("unknown option `{other}`")),
             }
         }
         if let Some(name) = &arguments.fault
@@ -131,10 +128,37 @@ impl Arguments {
         {
             return Err(format!("unknown fault `{name}`"));
         }
-        if arguments.compare.is_empty() && (arguments.plot.is_some() || arguments.rounds > 1) {
-            return Err("--plot and --rounds need --compare".to_owned());
+        let compares = !arguments.compare.is_empty() || arguments.adaptive.is_some();
+        if !compares && (arguments.plot.is_some() || arguments.rounds > 1) {
+            return Err("--plot and --rounds need --compare or --adaptive".to_owned());
         }
         Ok(arguments)
+    }
+
+    fn set(&mut self, option: &str, value: &str) -> Result<(), String> {
+        match (option, &mut self.adaptive) {
+            ("--program", _) => self.program = Some(value.into()),
+            (INSIDE, _) => self.inside = Some(value.to_owned()),
+            ("--directory", _) => self.directory = Some(value.into()),
+            ("--plot", _) => self.plot = Some(value.into()),
+            ("--rounds", _) => {
+                let rounds = value.parse().ok().filter(|rounds| *rounds >= 1);
+                self.rounds = rounds.ok_or("--rounds needs a number, at least 1")?;
+            }
+            (_, Some(adaptive)) => adaptive.set(option, value)?,
+            ("--seconds", None) => {
+                let seconds = value.parse().ok().filter(|seconds| *seconds >= SECONDS_MIN);
+                self.seconds = seconds
+                    .ok_or_else(|| format!("--seconds needs a number, at least {SECONDS_MIN}"))?;
+            }
+            ("--rate", None) => {
+                let rate = value.parse().ok().filter(|rate| *rate > 0 && rate % 2 == 0);
+                self.rate = rate.ok_or("--rate needs an even number")?;
+            }
+            ("--fault", None) => self.fault = Some(value.to_owned()),
+            (other, None) => return Err(format!("unknown option `{other}`")),
+        }
+        Ok(())
     }
 
     fn wanted(&self) -> impl Iterator<Item = &'static Fault> {
@@ -157,10 +181,10 @@ pub(crate) fn run(words: &[&str]) -> ExitCode {
         (Some(name), Some(directory), Some(program)) => {
             let lab =
                 Lab { network: Network::named(name), directory, program, rate: arguments.rate };
-            if arguments.compare.is_empty() {
-                Ok(lab.run(&arguments))
-            } else {
-                lab.compare(&arguments)
+            match &arguments.adaptive {
+                Some(options) => lab.compare_adaptive(&arguments, options),
+                None if arguments.compare.is_empty() => Ok(lab.run(&arguments)),
+                None => lab.compare(&arguments),
             }
         }
         _ => outside(&arguments, words),
@@ -174,10 +198,14 @@ pub(crate) fn run(words: &[&str]) -> ExitCode {
 /// Creates the network, runs the inner process in it, and removes it.
 fn outside(arguments: &Arguments, words: &[&str]) -> Result<ExitCode, String> {
     if let Some(missing) = missing() {
-        return Ok(skip_all(arguments, &missing));
+        return skip_all(arguments, &missing);
     }
     let program = step::program(arguments.program.as_deref())?;
     let disk = disk()?;
+    // That comparison has no target which a fast disk would meet by itself.
+    if arguments.adaptive.is_none() {
+        refuse_memory(&disk)?;
+    }
     let directory_of = |process| disk.join(Network::of(process).name());
     net::remove_leftovers(directory_of)?;
     let network = Network::of(std::process::id());
@@ -186,7 +214,7 @@ fn outside(arguments: &Arguments, words: &[&str]) -> Result<ExitCode, String> {
         .map_err(|error| format!("{}: {error}", directory.display()))?;
     let _cleaner = Cleaner::start(&network, &directory)?;
     if let Err(error) = network.make() {
-        return Ok(skip_all(arguments, &format!("network namespaces joined by a bridge: {error}")));
+        return skip_all(arguments, &format!("network namespaces joined by a bridge: {error}"));
     }
     let own = std::env::current_exe().map_err(|error| error.to_string())?;
     let mut inner = network.beside(&own);
@@ -197,13 +225,11 @@ fn outside(arguments: &Arguments, words: &[&str]) -> Result<ExitCode, String> {
     Ok(if status.success() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
-/// A directory on a disk and not in memory: `TMPDIR`, or the build directory.
+/// Where nodes keep their data: `TMPDIR`, or the build directory.
 fn disk() -> Result<PathBuf, String> {
     let below = std::env::var_os("TMPDIR").map_or_else(step::target, PathBuf::from);
     std::fs::create_dir_all(&below).map_err(|error| format!("{}: {error}", below.display()))?;
-    let below = below.canonicalize().map_err(|error| format!("{}: {error}", below.display()))?;
-    refuse_memory(&below)?;
-    Ok(below)
+    below.canonicalize().map_err(|error| format!("{}: {error}", below.display()))
 }
 
 /// Refuses a file system in memory: it would meet every target and prove nothing.
@@ -241,12 +267,15 @@ fn missing() -> Option<String> {
     })
 }
 
-fn skip_all(arguments: &Arguments, missing: &str) -> ExitCode {
+fn skip_all(arguments: &Arguments, missing: &str) -> Result<ExitCode, String> {
+    if arguments.adaptive.is_some() {
+        return Err(format!("nothing was measured: it needs {missing}"));
+    }
     for fault in arguments.wanted() {
         skip(fault, missing);
     }
     total(arguments, 0, 0, arguments.wanted().count());
-    ExitCode::SUCCESS
+    Ok(ExitCode::SUCCESS)
 }
 
 fn skip(fault: &Fault, missing: &str) {
@@ -309,7 +338,7 @@ impl Lab<'_> {
     /// Runs one fault on a new cluster. Returns the figures and the missed targets.
     fn run_fault(&self, fault: &Fault, seconds: u64) -> Result<(Figures, Vec<String>), String> {
         self.network.clear_all()?;
-        let nodes = Nodes::up(&self.network, self.program, self.directory.join(fault.name))?;
+        let nodes = Nodes::up(&self.network, self.program, self.directory.join(fault.name), &[])?;
         let result = self.under_load(fault, &nodes, seconds).map(|figures| {
             let missed = figures.missed(fault, (u64::from(self.rate) * seconds) as f64);
             (figures, missed)
@@ -400,7 +429,13 @@ mod tests {
             Arguments::parse(&["--compare", "round-robin,p2c-ewma", "--plot", "a.svg"]).unwrap();
         assert_eq!(named.compare, ["round-robin", "p2c-ewma"]);
         assert_eq!(named.wanted().count(), CASES.len());
-        let bad: [&[&str]; 9] = [
+        let adaptive = Arguments::parse(&["--orders", "key,none", "--adaptive", "--rounds", "2"]);
+        assert_ne!(adaptive.unwrap().adaptive.unwrap(), adaptive::Options::default());
+        let bad: [&[&str]; 13] = [
+            &["--orders", "key"],
+            &["--adaptive", "--situations", "regions,rain"],
+            &["--adaptive", "--settle", "0"],
+            &["--adaptive", "--fault", "cut"],
             &["--rate", "5"],
             &["--fault"],
             &["--fault", "rain"],

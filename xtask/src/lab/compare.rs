@@ -384,6 +384,7 @@ impl Lab<'_> {
             &self.network,
             self.program,
             self.directory.join(format!("{}-{policy}", case.name)),
+            &[],
         )?;
         nodes.set("routing.policy", policy)?;
         let result = self.measure(case, &nodes, seconds);

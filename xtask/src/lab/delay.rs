@@ -1,23 +1,24 @@
-//! A link with more latency or less bandwidth. The kernels that this runs on cannot delay packets,
+//! Links with more latency or less bandwidth. The kernels that this runs on cannot delay packets,
 //! so a thread does.
 //!
-//! Packets between the two machines are sent inside VXLAN packets to the bridge. A socket there
+//! Packets between the chosen machines are sent inside VXLAN packets to the bridge. A socket there
 //! receives them, waits, and sends them on. Other traffic is not affected. Addresses stay the same,
 //! so open connections survive.
 
 use std::{
-    io::ErrorKind,
-    net::UdpSocket,
+    collections::BTreeMap,
+    io::{self, ErrorKind},
+    net::{Ipv4Addr, SocketAddr, UdpSocket},
     sync::{
         Arc,
         atomic::{AtomicBool, Ordering},
-        mpsc::{Receiver, Sender, channel},
+        mpsc::{Receiver, RecvTimeoutError, Sender, channel},
     },
-    thread::JoinHandle,
+    thread::{self, JoinHandle},
     time::{Duration, Instant},
 };
 
-use super::net::{Network, address, hub_vxlan_address, vxlan_address};
+use super::net::{HUB, Network, address, machine_of, vxlan_address};
 
 /// UDP port of VXLAN.
 const PORT: u16 = 4789;
@@ -27,162 +28,197 @@ const DEVICE: &str = "long";
 const HEAD_BYTES: usize = 8 + 14;
 /// How often the receiving thread checks whether it should stop.
 const CHECK_PAUSE: Duration = Duration::from_millis(100);
+/// Room for what arrives while the receiving thread has no processor. With the kernel's default,
+/// a busy machine would lose packets on links that should lose none.
+const RECEIVE_BUFFER_BYTES: usize = 32 << 20;
 
-/// Longest queueing time. Packets that would wait longer are dropped, as in a router with a full
-/// buffer.
-const QUEUE_TIME_MAX: Duration = Duration::from_secs(1);
+/// What the links between some machines are like.
+#[derive(Clone, Debug)]
+pub(super) struct Shape {
+    pub(super) machines: Vec<u16>,
+    /// Additional latency of a packet, by its sender and receiver. Others have none.
+    pub(super) delays: BTreeMap<(u16, u16), Duration>,
+    /// What a machine can send to all the others together. Others have no limit.
+    pub(super) uplinks: BTreeMap<u16, Uplink>,
+}
 
-/// A delayed packet: when to send it, and its bytes.
-type DelayedPacket = (Instant, Vec<u8>);
-
-/// Properties of the slow link, in each direction.
+/// A token bucket with a queue, as `tc-tbf`.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct LinkLimits {
-    /// Additional latency of every packet.
-    pub(super) delay: Duration,
-    /// Bandwidth in bytes per second. `None`: unlimited.
-    pub(super) bytes: Option<u32>,
+pub(super) struct Uplink {
+    bytes_per_s: f64,
+    /// Time that it would take to send what an idle uplink sends at once.
+    burst_time: Duration,
+    /// Packets that would wait longer are dropped, as in a router with a full buffer.
+    queue_time_max: Duration,
+    /// When everything that it has accepted would be sent without a burst.
+    idle_at: Instant,
 }
 
-/// The slow link between two machines, as long as this exists.
-pub(super) struct SlowLink {
-    stop: Arc<AtomicBool>,
-    threads: Vec<JoinHandle<Result<u64, String>>>,
-}
-
-impl SlowLink {
-    /// Routes the packets between two machines over a slow link.
-    pub(super) fn make(
-        network: &Network,
-        pair: [u16; 2],
-        limits: LinkLimits,
-    ) -> Result<Self, String> {
-        let socket = UdpSocket::bind((hub_vxlan_address().as_str(), PORT))
-            .map_err(|error| format!("UDP: {error}"))?;
-        socket.set_read_timeout(Some(CHECK_PAUSE)).map_err(|error| format!("UDP: {error}"))?;
-        let (carriers, stop) = (pair.map(vxlan_address), Arc::new(AtomicBool::new(false)));
-        let mut threads = Vec::new();
-        let mut ends = Vec::new();
-        for to in carriers.clone() {
-            let sending = socket.try_clone().map_err(|error| format!("UDP: {error}"))?;
-            let (hand, taken) = channel();
-            ends.push((to.clone(), hand));
-            threads.push(std::thread::spawn(move || send(&sending, &to, &taken)));
-        }
-        let stopped = Arc::clone(&stop);
-        threads.push(std::thread::spawn(move || take(&socket, &ends, limits, &stopped)));
-        let link = Self { stop, threads };
-        for (here, there) in [(pair[0], pair[1]), (pair[1], pair[0])] {
-            let (from, hub, port) = (vxlan_address(here), hub_vxlan_address(), PORT.to_string());
-            // One packet at a time: several combined ones would not fit into a datagram.
-            network.ip_on(
-                here,
-                &[
-                    "link",
-                    "add",
-                    DEVICE,
-                    "gso_max_segs",
-                    "1",
-                    "type",
-                    "vxlan",
-                    "id",
-                    "7",
-                    "local",
-                    &from,
-                    "remote",
-                    &hub,
-                    "dstport",
-                    &port,
-                    "nolearning",
-                ],
-            )?;
-            network.ip_on(here, &["link", "set", DEVICE, "mtu", "1450", "up"])?;
-            network.ip_on(
-                here,
-                &[
-                    "route",
-                    "add",
-                    &format!("{}/32", address(there)),
-                    "dev",
-                    DEVICE,
-                    "src",
-                    &address(here),
-                ],
-            )?;
-        }
-        Ok(link)
+impl Uplink {
+    pub(super) fn new(bytes_per_s: f64, burst_bytes: u32, queue_time_max: Duration) -> Self {
+        let burst_time = Duration::from_secs_f64(f64::from(burst_bytes) / bytes_per_s);
+        Self { bytes_per_s, burst_time, queue_time_max, idle_at: Instant::now() }
     }
 
-    /// Restores the direct link. Returns the number of packets that took the slow one.
-    pub(super) fn end(mut self, network: &Network, pair: [u16; 2]) -> Result<u64, String> {
-        for machine in pair {
+    /// Accepts a packet, and returns when it has left. `None`: it is dropped.
+    fn send(&mut self, now: Instant, bytes: usize) -> Option<Instant> {
+        let takes = Duration::from_secs_f64(bytes as f64 / self.bytes_per_s);
+        let idle_at = self.idle_at.max(now) + takes;
+        let waits = (idle_at - now).saturating_sub(self.burst_time);
+        if waits > self.queue_time_max {
+            return None;
+        }
+        self.idle_at = idle_at;
+        Some(now + waits)
+    }
+}
+
+impl Shape {
+    /// When a packet that is sent now arrives. `None`: never.
+    fn arrival(&mut self, now: Instant, (from, to): (u16, u16), bytes: usize) -> Option<Instant> {
+        let left_at = self.uplinks.get_mut(&from).map_or(Some(now), |it| it.send(now, bytes))?;
+        Some(left_at + self.delays.get(&(from, to)).copied().unwrap_or_default())
+    }
+}
+
+struct Packet {
+    to: u16,
+    bytes: Vec<u8>,
+}
+
+/// Slow links between some machines, until [`SlowLinks::end`].
+pub(super) struct SlowLinks {
+    machines: Vec<u16>,
+    stop: Stop,
+    receiver: JoinHandle<io::Result<()>>,
+    sender: JoinHandle<io::Result<u64>>,
+}
+
+/// Ends the threads when it is dropped.
+struct Stop(Arc<AtomicBool>);
+
+impl Drop for Stop {
+    fn drop(&mut self) {
+        self.0.store(true, Ordering::Relaxed);
+    }
+}
+
+impl SlowLinks {
+    /// Routes the packets between the machines of `shape` through the delaying socket.
+    pub(super) fn make(network: &Network, shape: Shape) -> Result<Self, String> {
+        let (receiving, sending) = bind().map_err(cannot_delay)?;
+        let (machines, stop) = (shape.machines.clone(), Stop(Arc::default()));
+        let ((delayed, due), stopped) = (channel(), Arc::clone(&stop.0));
+        let receiver = thread::spawn(move || receive(&receiving, shape, &delayed, &stopped));
+        let sender = thread::spawn(move || send(&sending, &due));
+        let ip = |machine, line: String| network.ip_on(machine, &Vec::from_iter(line.split(' ')));
+        for here in machines.iter().copied() {
+            let (own, hub) = (vxlan_address(here), vxlan_address(HUB));
+            let tunnel = format!("vxlan id 7 local {own} remote {hub} dstport {PORT} nolearning");
+            // One packet at a time: several combined ones would not fit into a datagram.
+            ip(here, format!("link add {DEVICE} gso_max_segs 1 type {tunnel}"))?;
+            ip(here, format!("link set {DEVICE} mtu 1450 up"))?;
+        }
+        // Only now, because a packet for a machine without the interface would be lost.
+        for here in machines.iter().copied() {
+            for there in machines.iter().copied().filter(|there| *there != here) {
+                let (from, to) = (address(here), address(there));
+                ip(here, format!("route add {to}/32 dev {DEVICE} src {from}"))?;
+            }
+        }
+        Ok(Self { machines, stop, receiver, sender })
+    }
+
+    /// Restores the direct links. Returns the number of packets that took the slow ones.
+    pub(super) fn end(self, network: &Network) -> Result<u64, String> {
+        for machine in self.machines {
             network.ip_on(machine, &["link", "del", DEVICE])?;
         }
-        self.stop.store(true, Ordering::Relaxed);
-        let mut packets = 0;
-        for thread in self.threads.drain(..) {
-            packets += thread
-                .join()
-                .map_err(|_| "the thread that delays packets panicked".to_owned())??;
-        }
-        Ok(packets)
+        drop(self.stop);
+        let panicked = "a thread that delays packets panicked";
+        self.receiver.join().map_err(|_| panicked)?.map_err(cannot_delay)?;
+        self.sender.join().map_err(|_| panicked)?.map_err(cannot_delay)
     }
 }
 
-impl Drop for SlowLink {
-    fn drop(&mut self) {
-        self.stop.store(true, Ordering::Relaxed);
-    }
+fn cannot_delay(error: io::Error) -> String {
+    format!("cannot delay packets: {error}")
 }
 
-fn take(
+/// The socket at the bridge, twice.
+fn bind() -> io::Result<(UdpSocket, UdpSocket)> {
+    let socket = UdpSocket::bind((vxlan_address(HUB), PORT))?;
+    socket.set_read_timeout(Some(CHECK_PAUSE))?;
+    rustix::net::sockopt::set_socket_recv_buffer_size_force(&socket, RECEIVE_BUFFER_BYTES)?;
+    Ok((socket.try_clone()?, socket))
+}
+
+/// Passes each packet on, with the time at which it is due.
+fn receive(
     socket: &UdpSocket,
-    ends: &[(String, Sender<DelayedPacket>)],
-    limits: LinkLimits,
+    mut shape: Shape,
+    delayed: &Sender<(Instant, Packet)>,
     stop: &AtomicBool,
-) -> Result<u64, String> {
-    let mut buffer = [0; 1 << 16];
-    // When the next packet to each end may be sent.
-    let mut free_at = vec![Instant::now(); ends.len()];
+) -> io::Result<()> {
+    let mut buffer = vec![0; 1 << 16];
     while !stop.load(Ordering::Relaxed) {
         let (length, from) = match socket.recv_from(&mut buffer) {
-            Ok(received) => received,
+            Ok((length, SocketAddr::V4(from))) => (length, machine_of(*from.ip())),
+            Ok(_) => continue,
             Err(error) if matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::TimedOut) => {
                 continue;
             }
-            Err(error) => return Err(format!("cannot delay packets: {error}")),
+            Err(error) => return Err(error),
         };
-        let (from, now) = (from.ip().to_string(), Instant::now());
-        let Some(end) = ends.iter().position(|(to, _)| *to != from) else { continue };
-        let start = free_at[end].max(now);
-        if start > now + QUEUE_TIME_MAX {
-            continue;
-        }
-        let takes = limits.bytes.map_or(0.0, |bytes| length as f64 / f64::from(bytes));
-        free_at[end] = start + Duration::from_secs_f64(takes);
+        let Some(to) = destination(&buffer[..length]) else { continue };
+        let Some(due) = shape.arrival(Instant::now(), (from, to), length) else { continue };
         let mut bytes = buffer[..length].to_vec();
-        complete(bytes.get_mut(HEAD_BYTES..).unwrap_or_default());
-        if ends[end].1.send((free_at[end] + limits.delay, bytes)).is_err() {
+        complete(&mut bytes[HEAD_BYTES..]);
+        if delayed.send((due, Packet { to, bytes })).is_err() {
+            // The sending thread has failed, and says why.
             break;
         }
     }
-    // The sending thread counts the packets.
-    Ok(0)
+    Ok(())
 }
 
-/// Sends packets in order of arrival. Returns their number.
-fn send(socket: &UdpSocket, to: &str, taken: &Receiver<DelayedPacket>) -> Result<u64, String> {
-    let mut packets = 0;
-    for (due, bytes) in taken {
-        std::thread::sleep(due.saturating_duration_since(Instant::now()));
-        match socket.send_to(&bytes, (to, PORT)) {
-            Ok(_) => packets += 1,
-            // The receiver's interface may be gone already. Lost packets are normal on a link.
-            Err(error) if error.kind() == ErrorKind::ConnectionRefused => {}
-            Err(error) => return Err(format!("cannot delay packets: {error}")),
+/// The machine that a VXLAN packet is for. `None`: it holds neither IPv4 nor ARP.
+fn destination(packet: &[u8]) -> Option<u16> {
+    let offset = match packet.get(HEAD_BYTES - 2..HEAD_BYTES)? {
+        [8, 0] => 16,
+        [8, 6] => 24,
+        _ => return None,
+    };
+    let octets: &[u8; 4] = packet.get(HEAD_BYTES + offset..)?.first_chunk()?;
+    Some(machine_of(Ipv4Addr::from(*octets)))
+}
+
+/// Sends packets when they are due, until the receiving thread has ended. Returns their number.
+fn send(socket: &UdpSocket, delayed: &Receiver<(Instant, Packet)>) -> io::Result<u64> {
+    // By due time, and then by order of arrival.
+    let mut waiting: BTreeMap<(Instant, u64), Packet> = BTreeMap::new();
+    let (mut received, mut sent) = (0, 0);
+    loop {
+        let now = Instant::now();
+        while let Some(first) = waiting.first_entry().filter(|first| first.key().0 <= now) {
+            let Packet { to, bytes } = first.remove();
+            match socket.send_to(&bytes, (vxlan_address(to), PORT)) {
+                Ok(_) => sent += 1,
+                // The receiver's interface may be gone already. Lost packets are normal on a link.
+                Err(error) if error.kind() == ErrorKind::ConnectionRefused => {}
+                Err(error) => return Err(error),
+            }
+        }
+        let next = waiting.first_key_value().map_or(now + CHECK_PAUSE, |((due, _), _)| *due);
+        match delayed.recv_timeout(next.saturating_duration_since(Instant::now())) {
+            Ok((due, packet)) => {
+                received += 1;
+                waiting.insert((due, received), packet);
+            }
+            Err(RecvTimeoutError::Timeout) => {}
+            Err(RecvTimeoutError::Disconnected) => return Ok(sent),
         }
     }
-    Ok(packets)
 }
 
 /// Writes the TCP or UDP checksum into an IPv4 packet. The kernel leaves this to the network card,
@@ -202,17 +238,28 @@ fn complete(packet: &mut [u8]) {
         return;
     }
     packet[at..at + 2].fill(0);
-    let length = (total - start) as u32;
-    let mut sum = u32::from(protocol) + length;
-    for pair in packet[12..20].chunks(2).chain(packet[start..total].chunks(2)) {
-        sum += u32::from(pair[0]) << 8 | pair.get(1).map_or(0, |byte| u32::from(*byte));
-    }
+    let length = (total - start) as u128;
+    let mut sum =
+        u128::from(protocol) + length + sum_of(&packet[12..20]) + sum_of(&packet[start..total]);
     while sum > 0xffff {
         sum = (sum & 0xffff) + (sum >> 16);
     }
     // In UDP, zero means that there is no checksum.
     let checksum = if sum == 0xffff && protocol == 17 { 0xffff } else { !(sum as u16) };
     packet[at..at + 2].copy_from_slice(&checksum.to_be_bytes());
+}
+
+/// Adds eight bytes at a time, which folds to the same checksum as two (RFC 1071), and is fast
+/// enough without optimization.
+fn sum_of(bytes: &[u8]) -> u128 {
+    let (words, rest) = bytes.as_chunks::<8>();
+    let mut last = [0; 8];
+    last[..rest.len()].copy_from_slice(rest);
+    let mut sum = u128::from(u64::from_be_bytes(last));
+    for word in words {
+        sum += u128::from(u64::from_be_bytes(*word));
+    }
+    sum
 }
 
 #[cfg(test)]
@@ -244,5 +291,29 @@ mod tests {
             complete(&mut cut);
             assert_eq!(cut, DATAGRAM[..length]);
         }
+    }
+
+    #[test]
+    fn a_packet_goes_to_the_machine_with_its_inner_address() {
+        let framed =
+            |kind: [u8; 2], inner: &[u8]| [&[0; HEAD_BYTES - 2][..], &kind, inner].concat();
+        let arp = [&[0; 24][..], &address(5).octets()].concat();
+        assert_eq!(destination(&framed([8, 0], &DATAGRAM)), Some(2));
+        assert_eq!(destination(&framed([8, 6], &arp)), Some(5));
+        assert_eq!(destination(&framed([0x86, 0xdd], &DATAGRAM)), None, "IPv6");
+        assert_eq!(destination(&framed([8, 0], &DATAGRAM[..19])), None);
+    }
+
+    #[test]
+    fn an_uplink_sends_a_burst_at_once_queues_the_rest_and_drops_what_would_wait_too_long() {
+        let second = Duration::from_secs(1);
+        let mut uplink = Uplink::new(1000.0, 1000, 2 * second);
+        let start = Instant::now();
+        assert_eq!(uplink.send(start, 1000), Some(start));
+        assert_eq!(uplink.send(start, 1000), Some(start + second));
+        assert_eq!(uplink.send(start, 2000), None);
+        assert_eq!(uplink.send(start + second, 2000), Some(start + 3 * second));
+        let later = start + 60 * second;
+        assert_eq!(uplink.send(later, 2000), Some(later + second), "idle time is not saved up");
     }
 }

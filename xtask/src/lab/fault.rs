@@ -1,6 +1,7 @@
 //! The faults of the lab: their names, how they are injected, and how they are repaired.
 
 use std::{
+    collections::BTreeMap,
     fs,
     path::Path,
     process::{Child, Command, Stdio},
@@ -10,7 +11,8 @@ use std::{
 };
 
 use super::{
-    delay::{LinkLimits, SlowLink},
+    cpu_limit::CpuLimit,
+    delay::{Shape, SlowLinks, Uplink},
     net::{Drop, MACHINES, Network, call},
     nodes::Nodes,
 };
@@ -25,8 +27,10 @@ const FREEZE: Duration = Duration::from_secs(2);
 /// between.
 const STOPPED: Duration = Duration::from_millis(1900);
 const WORKING: Duration = Duration::from_millis(100);
-/// Processor time of a slow node per 100 ms, in microseconds: 5 % of one processor.
-const QUOTA_US: &str = "5000";
+/// What a slow node gets of one processor.
+const SLOW_CPU_PERCENT: u32 = 5;
+/// Longest wait of a packet for a narrow link.
+const QUEUE_TIME_MAX: Duration = Duration::from_secs(1);
 
 /// Time limit for strace to attach to a thread.
 const ATTACHING: Duration = Duration::from_secs(5);
@@ -149,8 +153,8 @@ pub(super) enum ActiveFault {
     Nothing,
     /// Packets are dropped by nftables rules.
     Net,
-    Long(SlowLink),
-    Slow,
+    Long(SlowLinks),
+    Slow(CpuLimit),
     Stopped,
     RepeatedlyStopped(RepeatedStop),
     Traced(Child),
@@ -172,14 +176,7 @@ impl Kind {
                     .and_then(|()| network.ip_on(A, &["link", "del", "trial"]));
                 made.err().map(|error| format!("VXLAN: {error}"))
             }
-            Self::SlowCpu => {
-                let group = network.slow_group();
-                let made = fs::create_dir_all(&group)
-                    .and_then(|()| fs::read_to_string(group.join("cpu.cfs_quota_us")).map(drop));
-                made.err().map(|error| {
-                    format!("control groups, version 1, with `cpu`: {}: {error}", group.display())
-                })
-            }
+            Self::SlowCpu => CpuLimit::lacks(network),
             Self::SlowSync { .. } => {
                 let works = call(Command::new("strace").args(["-f", "-o", "/dev/null", "true"]));
                 works.err().map(|error| format!("strace, and permission to use it: {error}"))
@@ -214,17 +211,19 @@ impl Kind {
                 network.drop_on(B, &[Drop::RandomFrom { machine: A, percent }])?;
             }
             Self::Delay { ms } => {
-                let limits = LinkLimits { delay: Duration::from_millis(ms), bytes: None };
-                return SlowLink::make(network, [A, B], limits).map(ActiveFault::Long);
+                let delays = [(A, B), (B, A)].map(|link| (link, Duration::from_millis(ms))).into();
+                let shape = Shape { machines: vec![A, B], delays, uplinks: BTreeMap::new() };
+                return SlowLinks::make(network, shape).map(ActiveFault::Long);
             }
             Self::Narrow { kilobytes } => {
-                let limits = LinkLimits { delay: Duration::ZERO, bytes: Some(kilobytes * 1000) };
-                return SlowLink::make(network, [A, B], limits).map(ActiveFault::Long);
+                let uplink = Uplink::new(f64::from(kilobytes) * 1000.0, 0, QUEUE_TIME_MAX);
+                let uplinks = [(A, uplink), (B, uplink)].into();
+                let shape = Shape { machines: vec![A, B], delays: BTreeMap::new(), uplinks };
+                return SlowLinks::make(network, shape).map(ActiveFault::Long);
             }
             Self::SlowCpu => {
-                write(&network.slow_group().join("cpu.cfs_quota_us"), QUOTA_US)?;
-                write(&network.slow_group().join("cgroup.procs"), &nodes.pid(victim).to_string())?;
-                return Ok(ActiveFault::Slow);
+                let limit = CpuLimit::begin(network, nodes.pid(victim), SLOW_CPU_PERCENT);
+                return limit.map(ActiveFault::Slow);
             }
             Self::Isolated => {
                 let others: Vec<u16> =
@@ -265,14 +264,9 @@ impl ActiveFault {
                 network.clear_all()?;
                 had_effect(dropped, "packet was dropped")
             }
-            Self::Long(link) => had_effect(link.end(network, [A, B])?, "packet took the slow link"),
-            Self::Slow => {
-                let group = network.slow_group();
-                write(&group.join("cpu.cfs_quota_us"), "-1")?;
-                had_effect(
-                    throttled(&read(&group.join("cpu.stat"))?),
-                    "processor time was withheld from the node",
-                )
+            Self::Long(link) => had_effect(link.end(network)?, "packet took the slow link"),
+            Self::Slow(limit) => {
+                had_effect(limit.end()?, "processor time was withheld from the node")
             }
             Self::Stopped => signal("CONT", nodes.pid(victim)),
             Self::RepeatedlyStopped(repeated_stop) => {
@@ -290,17 +284,8 @@ fn had_effect(count: u64, what: &str) -> Result<(), String> {
     if count > 0 { Ok(()) } else { Err(format!("the fault had no effect: no {what}")) }
 }
 
-/// How often a cgroup has used up its processor time.
-fn throttled(stat: &str) -> u64 {
-    stat.lines().find_map(|line| line.strip_prefix("nr_throttled ")?.parse().ok()).unwrap_or(0)
-}
-
 fn read(path: &Path) -> Result<String, String> {
     fs::read_to_string(path).map_err(|error| format!("{}: {error}", path.display()))
-}
-
-fn write(path: &Path, text: &str) -> Result<(), String> {
-    fs::write(path, text).map_err(|error| format!("{}: {error}", path.display()))
 }
 
 fn signal(name: &str, process: u32) -> Result<(), String> {
@@ -417,13 +402,8 @@ mod tests {
 
     #[test]
     fn a_fault_without_effect_is_an_error() {
-        assert_eq!(throttled("nr_periods 12\nnr_throttled 9\nthrottled_time 1\n"), 9);
         assert_eq!(had_effect(1, "packet was dropped"), Ok(()));
-        assert!(
-            had_effect(throttled(""), "packet was dropped")
-                .unwrap_err()
-                .contains("no packet was dropped")
-        );
+        assert!(had_effect(0, "packet was dropped").unwrap_err().contains("no packet was dropped"));
     }
 
     #[test]

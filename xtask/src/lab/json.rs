@@ -6,6 +6,11 @@ pub(crate) use serde_json::Value;
 pub(crate) trait Fields {
     fn at(&self, path: &str) -> Option<&Value>;
 
+    /// The items of a list. Empty if there is no list.
+    fn items(&self, path: &str) -> &[Value] {
+        self.at(path).and_then(Value::as_array).map_or(&[], Vec::as_slice)
+    }
+
     fn number(&self, path: &str) -> Result<f64, String> {
         let value = self.at(path);
         value.and_then(Value::as_f64).ok_or_else(|| format!("not a number at {path}: {value:?}"))

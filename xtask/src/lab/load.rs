@@ -111,12 +111,13 @@ impl Load {
     }
 }
 
-/// The response to a GET request.
-pub(crate) fn get(address: &str, path: &str) -> Option<String> {
+/// The response to a GET request with a bearer token.
+pub(crate) fn get(address: &str, path: &str, token: &str) -> Option<String> {
     let mut stream =
         TcpStream::connect_timeout(&address.parse().ok()?, Duration::from_millis(500)).ok()?;
     stream.set_read_timeout(Some(Duration::from_secs(5))).ok()?;
-    write!(stream, "GET {path} HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n").ok()?;
+    let headers = format!("Host: localhost\r\nAuthorization: Bearer {token}\r\nConnection: close");
+    write!(stream, "GET {path} HTTP/1.1\r\n{headers}\r\n\r\n").ok()?;
     let mut response = String::new();
     stream.read_to_string(&mut response).ok()?;
     Some(response)

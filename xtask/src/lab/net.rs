@@ -1,27 +1,25 @@
-//! The network of the lab: five network namespaces connected by a bridge in a separate one, and
-//! nftables rules that cut single links.
-//!
-//! The admin ports stay on loopback, and one address per machine is simplest. So each machine has
-//! an address of 127.0.0.0/8 on its network interface instead of on `lo`, and the kernel is
-//! configured to route such addresses. A node sees a loopback address, but its packets cross the
-//! virtual network.
+//! The network of the lab: a network namespace for each machine, connected by a bridge in a
+//! separate one, and nftables rules that cut single links.
 
 use std::{
     io::Write,
+    net::Ipv4Addr,
     path::{Path, PathBuf},
     process::{Child, Command, Stdio},
 };
 
-/// Number of machines, which are numbered from 1.
+/// Number of machines with a node, which are numbered from 1.
 pub(super) const MACHINES: u16 = 5;
+/// One more machine, for clients that are beside no node.
+pub(super) const CLIENTS: u16 = MACHINES + 1;
 /// Number of the namespace with the bridge, from which all machines are observed. No fault affects
 /// it.
-const HUB: u16 = 100;
+pub(super) const HUB: u16 = 100;
 /// Prefix of all names that the lab creates. The id of the creating process follows.
 const NAME: &str = "swlab";
 
 /// Waits until standard input ends, because the lab closed it or is gone. Then it ends all
-/// processes in the namespaces and removes them, the group of slow processes, and the directory.
+/// processes in the namespaces and removes them, the groups of slow processes, and the directory.
 const CLEAN_UP: &str = r#"
 cat >/dev/null
 names=$(ip netns list | cut -d ' ' -f 1 | grep "^$1-")
@@ -34,7 +32,7 @@ while [ "$tries" -lt 100 ]; do
   sleep 0.05
 done
 for name in $names; do ip netns del "$name"; done
-[ -d "$3" ] && rmdir -- "$3"
+[ -d "$3" ] && find "$3" -depth -type d -exec rmdir {} +
 rm -rf -- "$2"
 "#;
 
@@ -63,7 +61,7 @@ impl Network {
         format!("{}-{}", self.prefix, if machine == HUB { 0 } else { machine })
     }
 
-    /// The cgroup of processes with little processor time.
+    /// The parent of the cgroups of processes with little processor time.
     pub(super) fn slow_group(&self) -> PathBuf {
         Path::new("/sys/fs/cgroup/cpu").join(&self.prefix)
     }
@@ -88,14 +86,14 @@ impl Network {
     pub(super) fn make(&self) -> Result<(), String> {
         let hub = self.namespace(HUB);
         ip(&["netns", "add", &hub])?;
-        self.leave_loopback(HUB)?;
+        ip(&["-n", &hub, "link", "set", "lo", "up"])?;
         ip(&["-n", &hub, "link", "add", "br0", "type", "bridge"])?;
         ip(&["-n", &hub, "link", "set", "br0", "up"])?;
         self.give_addresses(HUB, "br0")?;
-        for machine in 1..=MACHINES {
+        for machine in 1..=CLIENTS {
             let (name, port) = (self.namespace(machine), format!("p{machine}"));
             ip(&["netns", "add", &name])?;
-            self.leave_loopback(machine)?;
+            ip(&["-n", &name, "link", "set", "lo", "up"])?;
             ip(&[
                 "-n", &hub, "link", "add", &port, "type", "veth", "peer", "name", "eth0", "netns",
                 &name,
@@ -108,15 +106,6 @@ impl Network {
         // anything runs.
         self.drop_on(1, &[Drop::From(2), Drop::Random { percent: 1 }])?;
         self.clear(1)
-    }
-
-    /// Removes 127.0.0.0/8 from `lo` and makes these addresses routable.
-    fn leave_loopback(&self, machine: u16) -> Result<(), String> {
-        let name = self.namespace(machine);
-        ip(&["-n", &name, "link", "set", "lo", "up"])?;
-        ip(&["-n", &name, "addr", "del", "127.0.0.1/8", "dev", "lo"])?;
-        let mut shell = self.on(machine, Path::new("sh"));
-        call(shell.args(["-c", "echo 1 >/proc/sys/net/ipv4/conf/all/route_localnet"])).map(drop)
     }
 
     fn give_addresses(&self, machine: u16, device: &str) -> Result<(), String> {
@@ -219,18 +208,18 @@ fn counted(ruleset: &str) -> u64 {
 }
 
 /// IP address of a machine.
-pub(super) fn address(machine: u16) -> String {
-    format!("127.77.0.{machine}")
+pub(super) fn address(machine: u16) -> Ipv4Addr {
+    Ipv4Addr::new(10, 78, 0, machine as u8)
 }
 
 /// IP address of a machine for VXLAN packets.
-pub(super) fn vxlan_address(machine: u16) -> String {
-    format!("10.77.0.{machine}")
+pub(super) fn vxlan_address(machine: u16) -> Ipv4Addr {
+    Ipv4Addr::new(10, 77, 0, machine as u8)
 }
 
-/// IP address of the bridge namespace for VXLAN packets.
-pub(super) fn hub_vxlan_address() -> String {
-    vxlan_address(HUB)
+/// The machine with this address of either kind.
+pub(super) fn machine_of(address: Ipv4Addr) -> u16 {
+    address.octets()[3].into()
 }
 
 /// Removes everything that a lab created, however the lab ends.
@@ -328,20 +317,19 @@ mod tests {
         assert!(rules.starts_with(&ruleset(&[])), "{rules}");
         let one = ruleset(&[Drop::RandomFrom { machine: 2, percent: 30 }]);
         assert!(
-            one.contains("ip saddr 127.77.0.2 numgen random mod 100 < 30 counter drop\n"),
+            one.contains("ip saddr 10.78.0.2 numgen random mod 100 < 30 counter drop\n"),
             "{one}"
         );
-        assert!(rules.contains("iifname \"eth0\" ip saddr 127.77.0.3 counter drop\n"), "{rules}");
+        assert!(rules.contains("iifname \"eth0\" ip saddr 10.78.0.3 counter drop\n"), "{rules}");
         assert!(
-            rules
-                .contains("ip saddr 127.77.0.1-127.77.0.5 numgen random mod 100 < 30 counter drop"),
+            rules.contains("ip saddr 10.78.0.1-10.78.0.5 numgen random mod 100 < 30 counter drop"),
             "random loss must not affect the bridge: {rules}"
         );
     }
 
     #[test]
     fn dropped_packets_are_counted() {
-        let listed = "  ip saddr 127.77.0.3 counter packets 12 bytes 720 drop\n  numgen random mod 100 < 30 counter packets 30 bytes 9 drop\n";
+        let listed = "  ip saddr 10.78.0.3 counter packets 12 bytes 720 drop\n  numgen random mod 100 < 30 counter packets 30 bytes 9 drop\n";
         assert_eq!(counted(listed), 42);
         assert_eq!(counted("table inet lab {\n}\n"), 0);
     }

@@ -1,4 +1,6 @@
-//! Five node processes, one on each machine of the network, and the load through two of them.
+//! Five node processes, one on each machine of the network, and the commands of their clients.
+//!
+//! `swarmmq cluster prepare` writes their files, as it does for an operator.
 
 use std::{
     fs::{self, File},
@@ -10,14 +12,14 @@ use std::{
 use super::{
     json::{self, Fields, Value},
     load::{Load, Running, get, metric},
-    net::{MACHINES, Network, address, call},
+    net::{HUB, MACHINES, Network, address, call},
 };
 
 /// Ports of every node.
 const CLIENT: u16 = 7420;
-const PEER: u16 = 7421;
-const GOSSIP: u16 = 7422;
 const ADMIN: u16 = 7423;
+/// Shards of a new cluster.
+pub(super) const SHARDS: u32 = 16;
 /// Replicas per shard in a cluster of this size.
 const COPIES: usize = 3;
 /// Time limit for anything that a cluster does by itself.
@@ -55,29 +57,21 @@ impl<'a> Nodes<'a> {
     /// are in sync.
     ///
     /// * `directory`: is created.
+    /// * `zones`: of each node, or none at all.
     pub(super) fn up(
         network: &'a Network,
         program: &'a Path,
         directory: PathBuf,
+        zones: &[&str],
     ) -> Result<Self, String> {
-        fs::create_dir_all(&directory)
-            .map_err(|error| format!("{}: {error}", directory.display()))?;
+        let host = |node: u16| match zones.get(usize::from(node) - 1) {
+            Some(zone) => format!("{}={zone}", address(node)),
+            None => address(node).to_string(),
+        };
+        let hosts = Vec::from_iter((1..=MACHINES).map(host)).join(",");
+        let prepare = ["cluster", "prepare", "--hosts", &hosts, "--data", "data", "--out"];
+        call(Command::new(program).args(prepare).arg(&directory))?;
         let mut nodes = Self { network, program, directory, processes: Vec::new() };
-        call(Command::new(program).args(["certs", "init", "--out"]).arg(&nodes.directory))?;
-        let keys = ["keys", "generate", "--out"];
-        let ca = nodes.directory.join("ca.pem");
-        call(Command::new(program).args(keys).arg(&nodes.directory).arg("--ca").arg(ca))?;
-        for node in 1..=MACHINES {
-            let mut issue = Command::new(program);
-            issue.args(["certs", "issue", "--ca"]).arg(&nodes.directory);
-            issue.args(["--node", &node.to_string(), "--hosts", &address(node).to_string()]);
-            call(&mut issue)?;
-            let folder = nodes.folder(node);
-            let written = fs::create_dir_all(&folder)
-                .and_then(|()| fs::write(nodes.config(node), config(node)));
-            written.map_err(|error| format!("{}: {error}", folder.display()))?;
-        }
-        call(Command::new(program).args(["init", "--open-join", "--config"]).arg(nodes.config(1)))?;
         for node in 1..=MACHINES {
             let running = nodes.start(node)?;
             nodes.processes.push(running);
@@ -96,16 +90,13 @@ impl<'a> Nodes<'a> {
         self.directory.join(format!("node-{node}"))
     }
 
-    fn config(&self, node: u16) -> PathBuf {
-        self.folder(node).join("node.toml")
-    }
-
     fn start(&self, node: u16) -> Result<Running, String> {
         let log = self.folder(node).join("node.log");
         let output = File::create(&log).map_err(|error| format!("{}: {error}", log.display()))?;
         let errors = output.try_clone().map_err(|error| format!("{}: {error}", log.display()))?;
         let mut command = self.network.on(node, self.program);
-        command.args(["node", "--config"]).arg(self.config(node)).env_remove("SWARMMQ_KEYRING");
+        command.args(["node", "--config"]).arg(self.folder(node).join("node.toml"));
+        command.env_remove("SWARMMQ_KEYRING");
         let child = command.stdout(output).stderr(errors).spawn();
         child.map(Running).map_err(|error| format!("cannot start node {node}: {error}"))
     }
@@ -116,18 +107,26 @@ impl<'a> Nodes<'a> {
         self.processes[usize::from(node) - 1].0.id()
     }
 
-    /// The cluster status. The request runs at the bridge, which no fault affects.
-    fn status(&self) -> Result<Value, String> {
-        let servers: Vec<String> = (1..=MACHINES).map(client).collect();
-        let mut command = Command::new(self.program);
-        command.args(["status", "--json", "--servers", &servers.join(","), "--keyring"]);
-        let output =
-            command.arg(self.keyring()).output().map_err(|error| format!("status: {error}"))?;
-        json::last_line(&String::from_utf8_lossy(&output.stdout))
+    /// The program on a machine, as root's client of these nodes, with results in JSON.
+    pub(super) fn client(&self, machine: u16, servers: impl Iterator<Item = u16>) -> Command {
+        let servers = Vec::from_iter(servers.map(|node| format!("{}:{CLIENT}", address(node))));
+        let mut command = self.network.on(machine, self.program);
+        command.arg("--json").env("SWARMMQ_SERVERS", servers.join(","));
+        command.env("SWARMMQ_KEYRING", self.directory.join("operator/client.keyring"));
+        command.env_remove("SWARMMQ_CONTEXT");
+        command
     }
 
-    fn keyring(&self) -> PathBuf {
-        self.directory.join("client.keyring")
+    /// The result of a command that must succeed. It runs at the bridge, which no fault affects.
+    pub(super) fn request(&self, words: &str) -> Result<Value, String> {
+        json::last_line(&call(self.client(HUB, 1..=MACHINES).args(words.split(' ')))?)
+    }
+
+    /// The status of the cluster, also of one that is not healthy.
+    fn status(&self) -> Result<Value, String> {
+        let output = self.client(HUB, 1..=MACHINES).arg("status").output();
+        let output = output.map_err(|error| format!("status: {error}"))?;
+        json::last_line(&String::from_utf8_lossy(&output.stdout))
     }
 
     /// Waits until all nodes are members, and every shard has a leader and all replicas in sync.
@@ -225,21 +224,14 @@ impl<'a> Nodes<'a> {
 
     fn metrics(&self, node: u16) -> Result<String, String> {
         let at = format!("{}:{ADMIN}", address(node));
-        get(&at, "/metrics").ok_or_else(|| format!("node {node} serves no metrics"))
+        let token = fs::read_to_string(self.folder(node).join("metrics.token"));
+        let token = token.map_err(|error| format!("the token of node {node}: {error}"))?;
+        get(&at, "/metrics", token.trim()).ok_or_else(|| format!("node {node} serves no metrics"))
     }
 
     /// Changes a cluster setting.
     pub(super) fn set(&self, name: &str, value: &str) -> Result<(), String> {
-        let servers: Vec<String> = (1..=MACHINES).map(client).collect();
-        let mut command = Command::new(self.program);
-        command.args([
-            "settings",
-            "set",
-            &format!("{name}={value}"),
-            "--servers",
-            &servers.join(","),
-        ]);
-        call(command.arg("--keyring").arg(self.keyring())).map(drop)
+        self.request(&format!("settings set {name}={value}")).map(drop)
     }
 
     /// Starts a load on the machine of a node and through that node, for `seconds`.
@@ -254,22 +246,12 @@ impl<'a> Nodes<'a> {
         order: &str,
         more: &[&str],
     ) -> Result<Load, String> {
-        let mut command = self.network.on(node, self.program);
-        command.args(["bench", "e2e", "--producers", "2", "--consumers", "2", "--size", "256"]);
-        command.args([
-            "--order",
-            order,
-            "--shards",
-            "16",
-            "--rate",
-            &rate.to_string(),
-            "--duration",
-            &seconds.to_string(),
-        ]);
-        command
-            .args(more)
-            .args(["--json", "--servers", &client(node), "--keyring"])
-            .arg(self.keyring());
+        let words = format!(
+            "bench e2e --producers 2 --consumers 2 --size 256 --order {order} --shards {SHARDS} \
+             --rate {rate} --duration {seconds}"
+        );
+        let mut command = self.client(node, node..=node);
+        command.args(words.split(' ')).args(more);
         Load::start(command)
     }
 
@@ -306,34 +288,8 @@ impl Drop for Nodes<'_> {
     }
 }
 
-fn client(node: u16) -> String {
-    format!("{}:{CLIENT}", address(node))
-}
-
-/// `node.toml` of a node. All other nodes are its seeds.
-fn config(node: u16) -> String {
-    let at = address(node);
-    let seeds: Vec<String> = (1..=MACHINES)
-        .filter(|other| *other != node)
-        .map(|other| format!("{}:{PEER}", address(other)))
-        .collect();
-    format!(
-        "[node]\nid = {node}\ndata = \"data\"\nkeyring = \"../node.keyring\"\n\n[listen]\nclient = \"{}\"\npeer = \"{at}:{PEER}\"\n\
-         gossip = \"{at}:{GOSSIP}\"\nadmin = \"{at}:{ADMIN}\"\n\n[tls]\ncertificate = \"../node-{node}.pem\"\nkey = \"../node-{node}.key\"\n\
-         ca = \"../ca.pem\"\n\n[cluster]\nseeds = {seeds:?}\n",
-        client(node)
-    )
-}
-
-fn items<'a>(value: &'a Value, path: &str) -> &'a [Value] {
-    match value.at(path) {
-        Some(Value::Array(items)) => items,
-        _ => &[],
-    }
-}
-
 fn shards(status: &Value) -> &[Value] {
-    items(status, "shards")
+    status.items("shards")
 }
 
 /// Number of shards that a node leads.
@@ -349,11 +305,11 @@ fn begun(status: &Value) -> f64 {
 
 /// Why a cluster is not fully healthy.
 fn missing(status: &Value) -> Option<String> {
-    let members = items(status, "nodes").len();
+    let members = status.items("nodes").len();
     if members != usize::from(MACHINES) {
         return Some(format!("the cluster has {members} members"));
     }
-    let copies = |shard: &&Value| items(shard, "in_sync").len() < COPIES;
+    let copies = |shard: &&Value| shard.items("in_sync").len() < COPIES;
     if let Some(shard) = shards(status).iter().find(copies) {
         return Some(format!("a shard lacks replicas: {shard:?}"));
     }
@@ -380,15 +336,5 @@ mod tests {
         assert!(missing(&status(true, 5, "1,2")).unwrap().contains("replicas"));
         assert!(missing(&status(false, 5, "1,2,3")).unwrap().contains("not healthy"));
         assert_eq!((leads(&status(true, 5, ""), 4), leads(&status(true, 5, ""), 1)), (1, 0));
-    }
-
-    #[test]
-    fn a_node_listens_on_its_machine_and_has_all_others_as_seeds() {
-        let text = config(2);
-        assert!(
-            text.contains("client = \"127.77.0.2:7420\"\npeer = \"127.77.0.2:7421\"\n"),
-            "{text}"
-        );
-        assert!(text.contains("[\"127.77.0.1:7421\", \"127.77.0.3:7421\","), "{text}");
     }
 }

@@ -143,13 +143,7 @@ pub(crate) fn run(command: &DevCommand, as_json: bool) -> Outcomes<u8> {
                 *nodes,
                 *base_port,
                 roles,
-                Make {
-                    insecure_plaintext: *insecure_plaintext,
-                    shards: *shards,
-                    backup,
-                    zones,
-                    is_relayed: false,
-                },
+                Make { insecure_plaintext: *insecure_plaintext, shards: *shards, backup, zones },
             )?;
             let otherwise = if *no_sqs { Wanted::Off } else { Wanted::AsBefore };
             front_end::set(dir, sqs.map_or(otherwise, |port| Wanted::On { port }))?

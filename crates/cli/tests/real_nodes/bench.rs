@@ -1,7 +1,6 @@
 //! The load tests of `swarmmq bench`: their output, their checks, and how they end.
 
 use std::{
-    fs,
     io::{BufRead, BufReader, Read},
     process::Stdio,
 };
@@ -208,29 +207,4 @@ fn many_connections_are_opened_and_kept_and_the_address_removed() {
         3,
         &["swarmmq dev up"],
     );
-}
-
-#[test]
-fn static_and_adaptive_clusters_are_compared_across_regions() {
-    let mut dev = Dev::nothing();
-    dev.reserve(5);
-    let words = "bench routing --situations regions --orders total --settle 1s --duration 1s \
-                 --plot plot.svg --json";
-    let words: Vec<&str> = words.split(' ').collect();
-    let output = dev.command(&words).env("TMPDIR", dev.path("")).output().unwrap();
-    ok(&output);
-    let compared = &last(&output)["comparisons"][0];
-    let (fixed, adaptive) = (&compared["static"][0], &compared["adaptive"][0]);
-    for side in [fixed, adaptive] {
-        let counts = ["published", "lost", "duplicated", "unacknowledged"].map(|it| &side[it]);
-        assert_eq!(counts, [1000, 0, 0, 0], "{side}");
-        // No majority is within one region, and the nearest other one is 30 ms away.
-        assert!(side["ack_ms"]["p50"].as_f64().unwrap() >= 30.0, "{side}");
-    }
-    assert_eq!(fixed["start"], adaptive["start"]);
-    // One leader is 80 ms from its client, and as far from every other replica.
-    assert!(fixed["settling_ack_ms"]["p99"].as_f64().unwrap() >= 160.0, "{fixed}");
-    assert!(fs::read_to_string(dev.path("plot.svg")).unwrap().contains("total, adaptive"));
-    assert_eq!(dev.processes(), [""; 0], "every process has ended");
-    assert_eq!(fs::read_dir(dev.path("")).unwrap().count(), 1, "only the plot is left");
 }

@@ -3,14 +3,12 @@
 //!
 //! Producers run on one thread and consumers on another, each with its own connection. During the
 //! load they share only counters for the progress line. Acknowledged and delivered messages are
-//! compared when all consumers are idle. `bench routing` runs this load on clusters of its
-//! own; `bench connections` is a separate test.
+//! compared when all consumers are idle. `bench connections` is a separate test.
 
 mod connections;
 mod consume;
 mod plan;
 mod publish;
-mod routing;
 mod samples;
 
 use std::{
@@ -49,8 +47,6 @@ const PROGRESS_PAUSE: Duration = Duration::from_secs(1);
 pub(crate) enum BenchCommand {
     /// Measure throughput and latency from producers to consumers
     E2e(E2eArgs),
-    /// Compare static with adaptive routing and placement, on temporary local clusters
-    Routing(routing::RoutingArgs),
     /// Open many connections, most of them idle
     Connections(connections::ConnectionsArgs),
 }
@@ -59,7 +55,6 @@ pub(crate) enum BenchCommand {
 pub(crate) fn run(command: &BenchCommand, target: &Target, as_json: bool) -> Outcomes<u8> {
     match command {
         BenchCommand::E2e(args) => run_e2e(args, target, as_json),
-        BenchCommand::Routing(args) => routing::run(args, as_json),
         BenchCommand::Connections(args) => connections::run(args, target, as_json),
     }
 }
@@ -215,7 +210,7 @@ fn run_e2e(args: &E2eArgs, target: &Target, as_json: bool) -> Outcomes<u8> {
     let plan = Arc::new(plan_of(args)?);
     let options = target.options(CONNECT_TIME_MAX)?;
     let shared = Arc::new(Shared::default());
-    let run = carry_out(&plan, options, &shared, attend(Arc::clone(&shared)));
+    let run = carry_out(&plan, options, &shared);
     let Run { report, published, delivered } = run.map_err(|failure| target.explain(failure))?;
     if let Some(file) = &args.samples {
         samples::write(file, &plan, &published, &delivered).map_err(|error| {
@@ -253,13 +248,8 @@ struct Run {
     delivered: Delivered,
 }
 
-/// Runs producers and consumers as planned. `beside` runs as long as the producers do.
-fn carry_out(
-    plan: &Arc<Plan>,
-    options: Options,
-    shared: &Arc<Shared>,
-    beside: impl Future<Output = ()> + Send + 'static,
-) -> Outcomes<Run> {
+/// Runs producers and consumers as planned.
+fn carry_out(plan: &Arc<Plan>, options: Options, shared: &Arc<Shared>) -> Outcomes<Run> {
     let (ready, joined) = std::sync::mpsc::channel();
     let (expected_sender, expected) = oneshot::channel();
     let consumers = {
@@ -278,7 +268,7 @@ fn carry_out(
     };
     // If the consumers cannot subscribe, their thread ends with the reason.
     let published = match joined.recv() {
-        Ok(()) => publish_all(plan, options, shared, expected_sender, beside),
+        Ok(()) => publish_all(plan, options, shared, expected_sender),
         Err(_) => Err(Error::Closed.into()),
     };
     let delivered = consumers.join().unwrap_or_else(|_| {
@@ -354,12 +344,11 @@ fn publish_all(
     options: Options,
     shared: &Arc<Shared>,
     expected_sender: oneshot::Sender<Vec<swarmmq_measure::Bitmap>>,
-    beside: impl Future<Output = ()> + Send + 'static,
 ) -> Outcomes<(Published, Duration)> {
     let cpu_before = cpu_time();
     plan.started.set(Instant::now()).expect("started once");
     let published = runtime()?.block_on(async {
-        tokio::spawn(beside);
+        tokio::spawn(attend(Arc::clone(shared)));
         publish::run(Arc::clone(plan), options, Arc::clone(shared)).await
     })?;
     // If the consumers have failed, their failure is reported instead.

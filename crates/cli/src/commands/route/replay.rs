@@ -66,7 +66,7 @@ pub(crate) async fn run(args: &ReplayArgs, target: &Target, as_json: bool) -> Ou
     show(&result, &total);
     if args.policy == Some(Policy::P2cEwma) {
         print_line(
-            "p2c-ewma chooses paths as least-cost does; they differ in how producers choose shards, which `swarmmq bench routing` compares",
+            "p2c-ewma chooses paths as least-cost does; they differ in how producers choose shards, which `swarmmq experiment` can compare",
         );
     }
     Ok(0)

@@ -263,7 +263,7 @@ impl Cluster {
             let roles =
                 roles.iter().find(|of| of.node == node.id).map_or(&ROLES[..], |of| &of.roles);
             let zone = make.zones.get(usize::from(node.id) - 1);
-            write_config(node, &all, (roles, zone), authority.as_ref(), make.is_relayed)?;
+            write_config(node, &all, (roles, zone), authority.as_ref())?;
         }
         Ok(all)
     }
@@ -309,7 +309,7 @@ impl Cluster {
         } else {
             None
         };
-        write_config(&node, &self.nodes, (roles, zone), authority.as_ref(), false)?;
+        write_config(&node, &self.nodes, (roles, zone), authority.as_ref())?;
         self.nodes.push(node);
         self.save(directory)?;
         Ok((id, block))
@@ -355,7 +355,6 @@ fn write_config(
     all: &[Node],
     (roles, zone): (&[&str], Option<&Zone>),
     authority: Option<&Authority>,
-    is_relayed: bool,
 ) -> Outcomes<()> {
     let folder = node.config.parent().unwrap_or(Path::new("."));
     fs::create_dir_all(folder).map_err(|error| local(folder, &error))?;
@@ -364,19 +363,11 @@ fn write_config(
     let mut text = format!("[node]\nid = {}\ndata = \"data\"\n{}", node.id, roles_line(roles));
     text.extend(zone.map(zone_line));
     text.push_str("keyring = \"../node.keyring\"\n\n");
-    let dialled = [("client", &node.client), ("peer", &node.peer), ("gossip", &node.gossip)];
-    let lines = |offset: u16| {
-        let port = |address| port_of(address).expect("`describe` wrote a port") + offset;
-        dialled
-            .map(|(name, address)| format!("{name} = \"127.0.0.1:{}\"\n", port(address)))
-            .concat()
-    };
-    if is_relayed {
-        writeln!(text, "[advertise]\n{}", lines(0)).expect("a string takes everything");
+    let Node { client, peer, gossip, admin, .. } = node;
+    text.push_str("[listen]\n");
+    for (name, at) in [("client", client), ("peer", peer), ("gossip", gossip), ("admin", admin)] {
+        writeln!(text, "{name} = \"{at}\"").expect("a string takes everything");
     }
-    let listens = lines(if is_relayed { ports::BEHIND_RELAY } else { 0 });
-    writeln!(text, "[listen]\n{listens}admin = \"{}\"", node.admin)
-        .expect("a string takes everything");
     match authority {
         None => text.push_str("insecure_plaintext = true\n"),
         Some(authority) => {

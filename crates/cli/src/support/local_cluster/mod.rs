@@ -37,9 +37,6 @@ pub(crate) struct Make<'a> {
     pub(crate) shards: Option<u32>,
     /// Zone of each node, or none at all.
     pub(crate) zones: &'a [Zone],
-    /// The caller's relay has the client, peer and gossip ports of each node, and the node listens
-    /// [`ports::BEHIND_RELAY`] higher.
-    pub(crate) is_relayed: bool,
 }
 
 /// The content of a new cluster.

@@ -13,8 +13,6 @@ pub(crate) const PER_NODE: u16 = 10;
 pub(crate) const CLIENT: u16 = 0;
 pub(crate) const PEER: u16 = 1;
 pub(crate) const GOSSIP: u16 = 2;
-/// Distance from each of these to the port where a node behind a relay listens.
-pub(crate) const BEHIND_RELAY: u16 = 4;
 /// Offset of the SQS front end, among the ports of the first node.
 pub(crate) const SQS: u16 = 7;
 /// Offset of the last port of each node. No node uses it; binding it reserves the others.
