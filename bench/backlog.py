@@ -12,12 +12,11 @@ import json
 import re
 import shutil
 import subprocess
-import tempfile
 import time
 import urllib.request
 from pathlib import Path
 
-from by_turns import Cluster, summary
+from by_turns import Cluster, by_turns, show
 
 # Longer than a node takes to publish its metrics.
 REPORT_S = 1.5
@@ -79,29 +78,21 @@ def fill(cluster, count, order, options, distinct):
 
 
 def beside(empty, full, turns):
-    results = {empty: [], full: []}
     with step(empty, "load without it"), step(full, "load beside it"):
-        for turn in range(turns):
-            for cluster in list(results)[:: 1 if turn % 2 else -1]:
-                results[cluster].append(cluster.measure(0, "total"))
-    for name in ["confirmed per second", "us of the nodes per message"]:
-        print(f"{name}:", summary(*([it[name] for it in results[of]] for of in (full, empty))))
+        figures = by_turns([empty, full], turns, lambda cluster: cluster.measure(0, "total"))
+    show(figures, ["without it", "beside it"])
 
 
 def beside_reader(empty, full, turns):
     """The reader takes processor time from both clusters, but the event loops of only one."""
     command = [full.program, "recv", "backlog"]
-    results = {empty: [], full: []}
     with open("/dev/null", "w") as out, subprocess.Popen(command, cwd=full.directory, stdout=out) as reader:
         try:
-            for turn in range(turns):
-                for cluster in list(results)[:: 1 if turn % 2 else -1]:
-                    results[cluster].append(cluster.measure(1000, "key"))
+            figures = by_turns([empty, full], turns, lambda cluster: cluster.measure(1000, "key"))
             assert reader.poll() is None, "the reader has ended"
         finally:
             reader.terminate()
-    for name in ["p50 of delivery, us", "p99 of delivery, us"]:
-        print(f"beside its reader, {name}:", summary(*([it[name] for it in results[of]] for of in (full, empty))))
+    show(figures, ["without its reader", "beside its reader"])
 
 
 def main():
@@ -116,14 +107,7 @@ def main():
     parser.add_argument("program")
     arguments = parser.parse_args()
     with contextlib.ExitStack() as stack:
-
-        def start():
-            directory = stack.enter_context(tempfile.TemporaryDirectory())
-            cluster = Cluster(arguments.program, directory, arguments.nodes)
-            stack.callback(cluster.run, "dev down")
-            return cluster
-
-        cluster, last = start(), arguments.nodes
+        cluster, last = Cluster(stack, arguments.program, arguments.nodes), arguments.nodes
         if arguments.addresses:
             with step(cluster, f"use {arguments.addresses:,} addresses"):
                 cluster.leave_idle(arguments.addresses, arguments.order)
@@ -137,7 +121,7 @@ def main():
                 cluster.run("group create backlog other --from start")
             cluster.run("group rm backlog other --yes")
         if arguments.turns:
-            empty = start()
+            empty = Cluster(stack, arguments.program, arguments.nodes)
             beside(empty, cluster, arguments.turns)
         for name in ["restart after kill -9"] + ["start with an empty disk"] * (last > 1):
             with step(cluster, name):

@@ -1,17 +1,23 @@
 #!/usr/bin/env python3
-"""Compares builds of swarmmq by turns: by_turns.py [--rate N] [--turns N] OLD NEW...
+"""Compares builds of swarmmq by turns: by_turns.py [OPTIONS] OLD NEW...
 
-Each build gets a cluster of three nodes, and short loads alternate between them, because a shared
-machine drifts by more than most changes. A result is the median, and the median ratio to the first
-build with its 95 % interval.
+A build is a file, `tree` for the working tree, `release` for the baseline, or one of the phases
+`one-node` (with --nodes 1), `replicated` and `routed`. Earlier builds stay in target/baselines.
+
+Each build gets a cluster and runs its own `bench e2e`. Short loads alternate between them, because
+a shared machine drifts by more than most changes. A result is the median, and the median ratio to
+the first build with its 95 % interval. The other scripts here measure in the same way.
 """
 
 import argparse
 import contextlib
 import json
 import math
+import os
+import shutil
 import statistics
 import subprocess
+import sys
 import tempfile
 import time
 from concurrent.futures import ThreadPoolExecutor
@@ -20,6 +26,36 @@ from pathlib import Path
 IDLE_S = 1
 PERIOD_US = 10_000
 ROOT = Path(__file__).resolve().parent.parent
+BUILD = ["cargo", "build", "--quiet", "--release", "--locked", "-p", "swarmmq-cli"]
+# The commits that ended the first three phases of the project. They had no TLS.
+PHASES = {"one-node": "97f6ab23", "replicated": "543cb9cb", "routed": "13dd4515"}
+# For each rate of `--check`: a figure, and the ratios to the first build that it accepts.
+CHECKS = {
+    0: ("confirmed per second", lambda ratio: ratio >= 0.9),
+    1000: ("p50 of delivery, us", lambda ratio: ratio <= 1.1),
+}
+
+
+def executable(build):
+    if build == "tree":
+        subprocess.run(BUILD, cwd=ROOT, check=True)
+        return ROOT / "target/release/swarmmq"
+    if build == "release":
+        last_recording = ["git", "log", "-1", "--format=%H", "--", "baseline/cluster.tar.gz"]
+        return built_from(subprocess.check_output(last_recording, cwd=ROOT, text=True)[:8])
+    return built_from(PHASES[build]) if build in PHASES else Path(build)
+
+
+def built_from(commit):
+    place = ROOT / "target/baselines"
+    if not (place / commit).is_file():
+        with tempfile.TemporaryDirectory() as source:
+            archive = subprocess.check_output(["git", "archive", commit], cwd=ROOT)
+            subprocess.run(["tar", "-xm"], input=archive, cwd=source, check=True)
+            own = dict.fromkeys(["CARGO_TARGET_DIR", "CARGO_BUILD_BUILD_DIR"], str(place / "build"))
+            subprocess.run(BUILD, cwd=source, env=os.environ | own, check=True)
+        shutil.copy(place / "build/release/swarmmq", place / commit)
+    return place / commit
 
 
 def used(pid):
@@ -43,9 +79,13 @@ def share(stack, name, percent):
 
 
 class Cluster:
-    def __init__(self, program, directory, nodes=3):
-        self.program, self.directory = Path(program).resolve(), directory
+    """The nodes of `swarmmq dev up`, until `stack` ends."""
+
+    def __init__(self, stack, program, nodes=3):
+        self.program = Path(program).resolve()
+        self.directory = stack.enter_context(tempfile.TemporaryDirectory())
         self.run(f"dev up --nodes {nodes}")
+        stack.callback(self.run, "dev down")
 
     def nodes(self):
         return json.loads(Path(self.directory, ".swarmmq/cluster.json").read_text())["nodes"]
@@ -78,47 +118,74 @@ class Cluster:
             report[name] += sum(other[name] for other in others)
         loaded = self.used()
         time.sleep(IDLE_S)
+        wake_ups = (self.used()[1] - loaded[1]) / IDLE_S / len(self.nodes())
         return {
             "us of the nodes per message": (loaded[0] - before[0]) / 1e3 / report["published"],
             "confirmed per second": report["publish_per_s"],
             "p50 of delivery, us": report["latency_us"]["p50"],
             "p99 of delivery, us": report["latency_us"]["p99"],
-            "wake-ups per second and node after the load": (self.used()[1] - loaded[1]) / IDLE_S / 3,
+            "wake-ups per second and node after the load": wake_ups,
         }
 
 
-def summary(values, first):
-    ratios = sorted(100 * (value / base - 1) for value, base in zip(values, first))
-    low = max(0, math.floor(len(ratios) / 2 - 0.98 * math.sqrt(len(ratios))))
-    change = f"{statistics.median(ratios):+.1f} % ({ratios[low]:+.1f} to {ratios[-1 - low]:+.1f})"
-    return f"{statistics.median(values):10.1f}  {'' if values == first else change}"
+def by_turns(clusters, turns, measure):
+    """Measures each cluster in each turn. Returns for each figure the values of each cluster."""
+    results = {cluster: [] for cluster in clusters}
+    for turn in range(turns):
+        for cluster in clusters[:: 1 if turn % 2 else -1]:
+            results[cluster].append(measure(cluster))
+    return {name: [[it[name] for it in of] for of in results.values()] for name in results[clusters[0]][0]}
+
+
+def show(figures, labels):
+    """Prints what `by_turns` returns, with a label for each cluster."""
+    for name, of_clusters in figures.items():
+        print(name)
+        for label, values in zip(labels, of_clusters):
+            against = "" if values is of_clusters[0] else change(values, of_clusters[0])
+            print(f"  {label:<20} {statistics.median(values):10.1f}  {against}", flush=True)
+
+
+def ratios(values, first):
+    return sorted(value / base for value, base in zip(values, first))
+
+
+def change(values, first):
+    percents = [100 * (ratio - 1) for ratio in ratios(values, first)]
+    low = max(0, math.floor(len(percents) / 2 - 0.98 * math.sqrt(len(percents))))
+    return f"{statistics.median(percents):+.1f} % ({percents[low]:+.1f} to {percents[-1 - low]:+.1f})"
 
 
 def main():
-    parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--rate", type=int, default=10_000, help="0 saturates")
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
+    rates = parser.add_mutually_exclusive_group()
+    rates.add_argument("--rate", type=int, default=10_000, help="0 saturates")
+    rates.add_argument("--check", action="store_true", help="fail if the last build is a tenth worse")
     parser.add_argument("--turns", type=int, default=25)
+    parser.add_argument("--nodes", type=int, default=3)
     parser.add_argument("--order", default="total")
     parser.add_argument("--load", default="", help="options for `bench e2e`")
     parser.add_argument("--idle-addresses", type=int, default=0, help="in the last cluster only")
-    parser.add_argument("programs", nargs="+")
-    arguments = parser.parse_args()
+    parser.add_argument("builds", nargs="+")
+    arguments, worse = parser.parse_args(), []
+    if arguments.check and len(arguments.builds) < 2:
+        parser.error("--check needs two builds")
+    programs = [executable(build) for build in arguments.builds]
     with contextlib.ExitStack() as stack:
-        results = {}
-        for program in arguments.programs:
-            cluster = Cluster(program, stack.enter_context(tempfile.TemporaryDirectory()))
-            stack.callback(cluster.run, "dev down")
-            results[cluster] = []
+        clusters = [Cluster(stack, program, arguments.nodes) for program in programs]
         if arguments.idle_addresses:
-            cluster.leave_idle(arguments.idle_addresses)
-        for turn in range(arguments.turns):
-            for cluster in list(results)[:: 1 if turn % 2 else -1]:
-                results[cluster].append(cluster.measure(arguments.rate, arguments.order, arguments.load))
-    first = next(iter(results.values()))
-    for name in first[0]:
-        print(name)
-        for cluster, turns in results.items():
-            print(f"  {cluster.program.name:<20}", summary(*([it[name] for it in of] for of in (turns, first))))
+            clusters[-1].leave_idle(arguments.idle_addresses)
+        for rate in CHECKS if arguments.check else [arguments.rate]:
+            load = (rate, arguments.order, arguments.load)
+            figures = by_turns(clusters, arguments.turns, lambda cluster: cluster.measure(*load))
+            print(f"--rate {rate}")
+            show(figures, [Path(build).name for build in arguments.builds])
+            if arguments.check:
+                name, accepts = CHECKS[rate]
+                if not accepts(statistics.median(ratios(figures[name][-1], figures[name][0]))):
+                    worse.append(name)
+    if worse:
+        sys.exit(f"a tenth worse than {arguments.builds[0]}: {'; '.join(worse)}")
 
 
 if __name__ == "__main__":

@@ -10,11 +10,10 @@ import argparse
 import contextlib
 import json
 import statistics
-import tempfile
 import time
 from concurrent.futures import ThreadPoolExecutor
 
-from by_turns import Cluster, share, summary, used
+from by_turns import Cluster, by_turns, share, show, used
 
 
 def wait_until_arranged(cluster):
@@ -52,24 +51,18 @@ def main():
     parser.add_argument("program")
     arguments = parser.parse_args()
     with contextlib.ExitStack() as groups, contextlib.ExitStack() as stack:
-        results = {}
-        for count in [3, arguments.nodes]:
-            directory = stack.enter_context(tempfile.TemporaryDirectory())
-            cluster = Cluster(arguments.program, directory, count)
-            stack.callback(cluster.run, "dev down")
+        counts, clusters = [3, arguments.nodes], []
+        for count in counts:
+            cluster = Cluster(stack, arguments.program, count)
             wait_until_arranged(cluster)
             for client in range(arguments.clients):
                 cluster.run(f"address create load.{client} --order {arguments.order} --shards {arguments.shards}")
             for node in cluster.nodes():
                 group = share(groups, node["pid"], arguments.percent)
                 (group / "cgroup.procs").write_text(str(node["pid"]))
-            results[cluster] = []
-        for turn in range(arguments.turns):
-            for cluster in list(results)[:: 1 if turn % 2 else -1]:
-                results[cluster].append(measure(cluster, arguments))
-    three, more = results.values()
-    for name in three[0]:
-        print(f"{name}:", summary(*([it[name] for it in of] for of in (more, three))))
+            clusters.append(cluster)
+        figures = by_turns(clusters, arguments.turns, lambda cluster: measure(cluster, arguments))
+    show(figures, [f"{count} nodes" for count in counts])
 
 
 if __name__ == "__main__":

@@ -9,10 +9,9 @@ turns. It needs root and control groups of version 1.
 import argparse
 import contextlib
 import os
-import tempfile
 from pathlib import Path
 
-from by_turns import Cluster, share, summary
+from by_turns import Cluster, by_turns, share, show
 
 
 def throttle(stack, pid, percent):
@@ -35,24 +34,18 @@ def main():
     parser.add_argument("program")
     arguments = parser.parse_args()
     with contextlib.ExitStack() as groups, contextlib.ExitStack() as stack:
-        results = {}
+        counts, clusters = [0, arguments.threads], []
         load = (arguments.rate, arguments.order, arguments.load, arguments.addresses)
-        for threads in [0, arguments.threads]:
+        for threads in counts:
             os.environ["SWARMMQ_IO_THREADS"] = str(threads)
-            directory = stack.enter_context(tempfile.TemporaryDirectory())
-            cluster = Cluster(arguments.program, directory, arguments.nodes)
-            stack.callback(cluster.run, "dev down")
+            cluster = Cluster(stack, arguments.program, arguments.nodes)
             # A cluster would take the leadership from a single slow node.
             for node in cluster.nodes():
                 throttle(groups, node["pid"], arguments.percent)
             cluster.measure(*load)
-            results[cluster] = []
-        for turn in range(arguments.turns):
-            for cluster in list(results)[:: 1 if turn % 2 else -1]:
-                results[cluster].append(cluster.measure(*load))
-    without, with_threads = results.values()
-    for name in without[0]:
-        print(f"{name}:", summary(*([it[name] for it in of] for of in (with_threads, without))))
+            clusters.append(cluster)
+        figures = by_turns(clusters, arguments.turns, lambda cluster: cluster.measure(*load))
+    show(figures, [f"{count} I/O threads" for count in counts])
 
 
 main()
