@@ -376,9 +376,14 @@ pub fn fails_as_json(output: &Output, exit: i32, code: &str, words: &[&str]) {
 #[track_caller]
 pub fn until(what: &str, limit: Duration, mut condition: impl FnMut() -> bool) {
     let deadline = Instant::now() + limit;
-    while !condition() {
+    loop {
+        let began = Instant::now();
+        if condition() {
+            return;
+        }
         assert!(Instant::now() < deadline, "{what}: not within {limit:?}");
-        pause(POLL_PAUSE);
+        // A look that starts a program takes a processor. Other tests get it for as long.
+        pause(began.elapsed().clamp(POLL_PAUSE, 5 * POLL_PAUSE));
     }
 }
 

@@ -14,8 +14,11 @@ use std::{
 
 use rustix::event::{Timespec, poll};
 
-/// Nodes of all tests that run at the same time. Five processes are enough for a small machine.
-const NODES_MAX: u16 = 5;
+/// Nodes of all tests that run at the same time. Two clusters of three fit, because they mostly
+/// wait. `build.rs` starts as many tests.
+const NODES_MAX: u16 = 6;
+/// A cluster of this size runs alone.
+const ALONE_FROM: u16 = 5;
 
 /// Who waits and what is free. Tests get their nodes in the order in which they asked.
 struct Queue {
@@ -42,7 +45,7 @@ impl Reservation {
         if RESERVED.get() > 0 {
             return Self(0);
         }
-        let nodes = nodes.min(NODES_MAX);
+        let nodes = if nodes >= ALONE_FROM { NODES_MAX } else { nodes };
         let mut queue = QUEUE.lock().unwrap_or_else(PoisonError::into_inner);
         let ticket = queue.next_ticket;
         queue.next_ticket += 1;
