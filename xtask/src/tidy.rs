@@ -66,10 +66,12 @@ impl Tree {
                 let entry = entry?;
                 let path = folder.join(entry.file_name());
                 let kind = entry.file_type()?;
+                // Also as a file: `.git` is one in a linked working tree.
+                if FOLDERS_SKIPPED.iter().any(|skipped| entry.file_name() == *skipped) {
+                    continue;
+                }
                 if kind.is_dir() {
-                    if !FOLDERS_SKIPPED.iter().any(|skipped| entry.file_name() == *skipped) {
-                        folders.push(path);
-                    }
+                    folders.push(path);
                 } else if kind.is_file()
                     && let Some(path) = path.to_str()
                 {
