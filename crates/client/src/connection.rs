@@ -31,7 +31,7 @@ use tokio::{
 
 use crate::{
     Error, Options,
-    driver::Clock,
+    clock::Clock,
     socket::{MemoryNetwork, Socket},
 };
 

@@ -13,7 +13,7 @@ use swarmmq_protocol::{
     limits::{DEAD_LETTERS_MAX, FRAME_BYTES_MAX},
 };
 
-use crate::{Error, Seen, SwarmMq, driver::Request, parse_address, parse_group};
+use crate::{Error, Seen, SwarmMq, commands::Request, parse_address, parse_group};
 
 /// A dead letter without its payload.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -362,7 +362,7 @@ mod tests {
     use tokio::sync::mpsc;
 
     use super::*;
-    use crate::driver::Command;
+    use crate::commands::Command;
 
     fn letter(offset: u64, origin: u64) -> DeadLetterInfo {
         DeadLetterInfo {

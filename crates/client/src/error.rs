@@ -4,6 +4,7 @@ use std::{convert::Infallible, fmt};
 
 use swarmmq_protocol::{
     error::{Code, Outcome},
+    frame::Response,
     id::NameError,
 };
 use swarmmq_seal::{OpenError, SealError};
@@ -213,6 +214,24 @@ impl std::error::Error for Error {
             | Self::WouldDiscard { .. }
             | Self::Closed => None,
         }
+    }
+}
+
+/// The error for a response other than ok.
+pub(crate) fn refusal(response: &Response) -> Error {
+    let code = Code::received(response.code);
+    let message = response.message.clone();
+    match response.outcome {
+        Outcome::Unknown => Error::Unknown { code, message },
+        _ => Error::Failed { code, message },
+    }
+}
+
+/// The message of an error at a deadline, with what the gateway could not serve then.
+pub(crate) fn during(outage: Option<&str>, message: &str) -> String {
+    match outage {
+        Some(outage) => format!("{message}: {outage}, and no other server does better"),
+        None => message.to_owned(),
     }
 }
 

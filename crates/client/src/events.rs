@@ -10,7 +10,9 @@ use std::{
 use futures_core::Stream;
 use tokio::sync::watch;
 
-use crate::{Error, SwarmMq};
+use crate::Error;
+#[cfg(doc)]
+use crate::SwarmMq;
 
 /// Number of states that are kept for slow readers.
 const STATES_MAX: usize = 64;
@@ -120,7 +122,11 @@ impl StateSender {
 type Next = Option<(ConnectionState, StateReceiver, usize)>;
 
 impl StateReceiver {
-    fn events(&self) -> ConnectionEvents {
+    pub(crate) fn latest(&self) -> ConnectionState {
+        self.0.borrow().states.back().cloned().expect("the log is never empty")
+    }
+
+    pub(crate) fn events(&self) -> ConnectionEvents {
         let log = self.0.borrow();
         let latest = log.first + log.states.len() - 1;
         ConnectionEvents { next: Some(Box::pin(self.clone().next(latest))) }
@@ -134,38 +140,6 @@ impl StateReceiver {
             (log.states[number - log.first].clone(), number)
         };
         Some((state, self, number + 1))
-    }
-}
-
-impl SwarmMq {
-    /// The state of the connection now. Never waits.
-    ///
-    /// ```
-    /// # swarmmq_testing::doctest(async |client| {
-    /// let status = if client.connection_state().is_connected() { 200 } else { 503 };
-    /// # assert_eq!(status, 200);
-    /// # Ok(()) });
-    /// ```
-    pub fn connection_state(&self) -> ConnectionState {
-        self.states.0.borrow().states.back().cloned().expect("the log is never empty")
-    }
-
-    /// Returns the state of the connection now, and then each change.
-    ///
-    /// ```
-    /// # swarmmq_testing::doctest(async |client| {
-    /// let mut events = client.connection_events();
-    /// let logging = tokio::spawn(async move {
-    ///     while let Some(state) = events.next().await {
-    ///         println!("swarmmq: {state:?}");
-    ///     }
-    /// });
-    /// client.close().await;
-    /// logging.await?;
-    /// # Ok(()) });
-    /// ```
-    pub fn connection_events(&self) -> ConnectionEvents {
-        self.states.events()
     }
 }
 

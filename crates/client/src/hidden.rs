@@ -34,7 +34,7 @@ mod tests {
 
     use crate::{
         Error, Job, Message, Options, Producer, ProducerOptions, Received, Seen, SubscribeOptions,
-        consumer::Settler,
+        received::Settler,
     };
 
     /// Unlikely to occur by chance, and readable, so that the test finds it in every byte format.
@@ -66,7 +66,7 @@ mod tests {
             redelivered: false,
             published_at: WallTime(0),
             dead_reason: String::new(),
-            settler: Settler::new(commands.clone(), 1, (1, handout)),
+            settler: Settler::new(commands.clone(), 1, (1, handout), false),
         };
         let seen = Seen {
             id: id(),

@@ -1,7 +1,6 @@
 //! Producers: messages, receipts, and the handle that a program publishes with.
 
 use std::{
-    fmt,
     future::Future,
     pin::Pin,
     sync::Arc,
@@ -9,15 +8,7 @@ use std::{
     time::Duration,
 };
 
-use bytes::Bytes;
-use swarmmq_protocol::{
-    delivery::{DeliveryOptions, Due, Priority},
-    error::Code,
-    id::{Address, MessageId, Offset, ShardId},
-    order::Order,
-    policy::Policy,
-    time::WallTime,
-};
+use swarmmq_protocol::error::Code;
 use tokio::{
     sync::{Mutex, MutexGuard, OwnedSemaphorePermit, Semaphore, mpsc, oneshot},
     task::unconstrained,
@@ -25,259 +16,14 @@ use tokio::{
 };
 
 use crate::{
-    Error, SendError,
-    driver::{Command, Identity, after},
-    hidden::{Hidden, HiddenHeaders},
-    options::setters,
+    Error, Message, ProducerOptions, Receipt, SendError,
+    clock::after,
+    commands::{Command, Identity, Submission},
     parse_address, spans,
 };
 
 /// Upper limit for [`ProducerOptions::in_flight`].
 const IN_FLIGHT_MAX: usize = 1 << 20;
-
-/// A message to publish.
-///
-/// The client encrypts key, headers and body. Nodes see the address, the length, the time, a keyed
-/// hash of the key, and delay, time to live and priority.
-///
-/// ```
-/// use swarmmq_client::Message;
-///
-/// let message = Message::new("shop.orders", "two apples").key("anna").header("source", "till-2");
-/// assert_eq!(message.body, "two apples");
-/// ```
-#[derive(Clone, PartialEq, Eq)]
-#[non_exhaustive]
-pub struct Message {
-    /// Destination, for example `shop.orders`.
-    pub address: String,
-    /// Messages with the same key keep their order if the address has order `key`. At most 256
-    /// bytes.
-    pub key: Option<Bytes>,
-    /// User headers, encrypted together with the body. At most 32, in total at most 8 KiB.
-    pub headers: Vec<(String, Bytes)>,
-    /// Payload. Together with the headers at most 1 MiB.
-    pub body: Bytes,
-    /// See [`Message::dedup_key`]. 1 to 256 bytes.
-    pub dedup_key: Option<Bytes>,
-    /// See [`Message::traced`].
-    pub is_traced: bool,
-    /// See [`Message::delay`], [`Message::at`], [`Message::ttl`] and [`Message::priority`].
-    pub delivery: DeliveryOptions,
-    /// Its deduplication key never comes with another key.
-    is_copy: bool,
-}
-
-impl Message {
-    /// A message without key and headers.
-    pub fn new(address: impl Into<String>, body: impl Into<Bytes>) -> Self {
-        Self {
-            address: address.into(),
-            key: None,
-            headers: Vec::new(),
-            body: body.into(),
-            dedup_key: None,
-            is_traced: false,
-            delivery: DeliveryOptions::default(),
-            is_copy: false,
-        }
-    }
-
-    /// Sets the message key.
-    #[must_use]
-    pub fn key(mut self, key: impl Into<Bytes>) -> Self {
-        self.key = Some(key.into());
-        self
-    }
-
-    /// Sets a deduplication key, an id that the application gives the message.
-    ///
-    /// Within its deduplication window, 24 hours unless the address has another one,
-    /// the address stores only the first message with this key, whichever process sends
-    /// it. Sending another one stores nothing and succeeds with [`Receipt::duplicate`].
-    ///
-    /// This makes an outbox safe. A process that crashed after sending, but before recording that,
-    /// can send again without storing the message twice. It must be unique in the whole address,
-    /// also across keys. An address with [several shards](crate::AddressOptions::shards) could not
-    /// check that, so there a message with both fails with code `order_conflict`.
-    /// Nodes see only a keyed hash.
-    ///
-    /// ```
-    /// # use swarmmq_client::Message;
-    /// # swarmmq_testing::doctest(async |client| {
-    /// # let producer = client.producer(Default::default());
-    /// let order = Message::new("shop.orders", "two apples").dedup_key("order-4711");
-    /// assert!(!producer.send(order.clone()).await?.duplicate);
-    /// assert!(producer.send(order).await?.duplicate);
-    /// # Ok(()) });
-    /// ```
-    #[must_use]
-    pub fn dedup_key(mut self, dedup_key: impl Into<Bytes>) -> Self {
-        self.dedup_key = Some(dedup_key.into());
-        self
-    }
-
-    /// For `restore`: sets a deduplication key that names another message, whose key this one has.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn copy_of(self, original: impl Into<Bytes>) -> Self {
-        Self { is_copy: true, ..self.dedup_key(original) }
-    }
-
-    /// Whether its key and its deduplication key could each demand another shard.
-    pub(crate) fn needs_one_shard(&self) -> bool {
-        self.key.is_some() && self.dedup_key.is_some() && !self.is_copy
-    }
-
-    /// Delivers the message no earlier than `delay` after it is stored; at most 366 days. It then
-    /// joins the order of its address at the tail. Zero overrules the default delay of the address.
-    ///
-    /// ```
-    /// # use std::time::Duration;
-    /// # use swarmmq_client::Message;
-    /// # swarmmq_testing::doctest(async |client| {
-    /// # let producer = client.producer(Default::default());
-    /// let reminder = Message::new("mail", "later").delay(Duration::from_millis(500));
-    /// producer.send(reminder).await?;
-    /// producer.send(Message::new("mail", "now")).await?;
-    /// let mut consumer = client.subscribe("mail", Default::default()).await?;
-    /// for expected in ["now", "later"] {
-    ///     let received = consumer.next().await.unwrap()?;
-    ///     assert_eq!(received.body, expected);
-    ///     received.ack().await?;
-    /// }
-    /// # Ok(()) });
-    /// ```
-    #[must_use]
-    pub fn delay(mut self, delay: Duration) -> Self {
-        self.delivery.due = Some(Due::After(delay));
-        self
-    }
-
-    /// Like [`Message::delay`], until this time of the cluster's clock. A past time: at once.
-    #[must_use]
-    pub fn at(mut self, time: WallTime) -> Self {
-        self.delivery.due = Some(Due::At(time));
-        self
-    }
-
-    /// Lets the message expire `ttl` after it is stored. No delivery begins after that. It must be
-    /// longer than the delay.
-    #[must_use]
-    pub fn ttl(mut self, ttl: Duration) -> Self {
-        self.delivery.ttl = Some(ttl);
-        self
-    }
-
-    /// Sets the priority, for an address of order `key` or `none`. It never reorders one key of
-    /// order `key`.
-    #[must_use]
-    pub fn priority(mut self, priority: Priority) -> Self {
-        self.delivery.priority = priority;
-        self
-    }
-
-    /// Asks the nodes to record each step of this message, for `swarmmq trace`.
-    #[must_use]
-    pub fn traced(mut self) -> Self {
-        self.is_traced = true;
-        self
-    }
-
-    /// Adds a header.
-    #[must_use]
-    pub fn header(mut self, name: impl Into<String>, value: impl Into<Bytes>) -> Self {
-        self.headers.push((name.into(), value.into()));
-        self
-    }
-}
-
-impl fmt::Debug for Message {
-    /// Prints sizes instead of contents, so that data to be encrypted stays out of logs.
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Message")
-            .field("address", &self.address)
-            .field("key", &self.key.as_ref().map(Hidden))
-            .field("headers", &HiddenHeaders(&self.headers))
-            .field("body", &Hidden(&self.body))
-            .field("dedup_key", &self.dedup_key.as_ref().map(Hidden))
-            .finish()
-    }
-}
-
-/// Confirms that a message is durable.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
-pub struct Receipt {
-    /// Message id, the same for every copy and every delivery.
-    pub id: MessageId,
-    /// Shard that stores the message.
-    pub shard: ShardId,
-    /// Position of the message in its shard. `None` for a copy of an old message.
-    pub offset: Option<Offset>,
-    /// True if the message was already stored, so that this call stored nothing.
-    ///
-    /// Either an earlier copy was stored and its response was lost, or another message has the same
-    /// [`dedup_key`](Message::dedup_key). In the second case `offset` is that of the other message,
-    /// and no message has this `id`.
-    pub duplicate: bool,
-}
-
-/// Limits and behaviour of a producer. Each field has a method of the same name that sets it.
-///
-/// ```
-/// use swarmmq_client::{Order, ProducerOptions};
-///
-/// # swarmmq_testing::doctest(async |client| {
-/// let producer = client.producer(ProducerOptions::default().order(Order::Key).in_flight(1024));
-/// # Ok(()) });
-/// ```
-#[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
-pub struct ProducerOptions {
-    /// Largest number of messages without an outcome. At this limit [`Producer::enqueue`] waits. 1
-    /// to 1,048,576, default 256. Their encrypted size is limited to 64 MiB; further messages wait
-    /// unencrypted in this process.
-    pub in_flight: usize,
-    /// Time from [`Producer::send`] or [`Producer::enqueue`] to the outcome of a message. Default
-    /// 30 s. After it, a message that was never sent has failed; otherwise its outcome is unknown.
-    pub deadline: Duration,
-    /// Order that addresses must have, or are created with. `None`: accept any order, and create
-    /// with `total`.
-    pub order: Option<Order>,
-    /// How the producer selects shards for messages that any shard can store (order `none`, or
-    /// order `key` without a key). `None`: as configured in the cluster. Set it to compare
-    /// policies, or to exclude a producer from a comparison.
-    pub policy: Option<Policy>,
-    /// Compress bodies before encryption where that makes them smaller. Default false.
-    ///
-    /// Nodes and network observers see lengths, and the compressed length reveals something about
-    /// the body. Do not use it for bodies that combine secrets with text that others choose.
-    /// Consumers of versions before this option cannot open compressed messages.
-    pub compress: bool,
-}
-
-impl Default for ProducerOptions {
-    fn default() -> Self {
-        Self {
-            in_flight: 256,
-            deadline: Duration::from_secs(30),
-            order: None,
-            policy: None,
-            compress: false,
-        }
-    }
-}
-
-impl ProducerOptions {
-    setters! {
-        in_flight: usize,
-        deadline: Duration,
-        order: into Option<Order>,
-        policy: into Option<Policy>,
-        compress: bool,
-    }
-}
 
 /// One producer session, created with [`SwarmMq::producer`](crate::SwarmMq::producer). Messages of
 /// one producer to one shard keep their order.
@@ -320,22 +66,6 @@ struct Session {
     /// use its permit while an earlier one has not been polled yet.
     handover: Mutex<()>,
     options: ProducerOptions,
-}
-
-/// Receives the outcome of a message.
-pub(crate) type SendReply = oneshot::Sender<Result<Receipt, SendError>>;
-
-/// A message on its way from the program to the driver.
-pub(crate) struct Submission {
-    pub(crate) producer: u64,
-    pub(crate) address: Address,
-    pub(crate) message: Message,
-    /// The trace context for the clear header.
-    pub(crate) context: Option<[u8; 25]>,
-    pub(crate) until: tokio::time::Instant,
-    pub(crate) reply: SendReply,
-    /// Frees a place in the in-flight window when the outcome is known.
-    pub(crate) _permit: OwnedSemaphorePermit,
 }
 
 impl Producer {

@@ -11,32 +11,13 @@ use swarmmq_protocol::{
     error::Code,
     frame::{LeaseReceipt, Pull, SettleAction, SettleReceipt},
     id::{Address, GroupName, PullId},
-    time::WallTime,
 };
 
 use crate::{
-    Error, Seen, SwarmMq,
-    driver::{PullCall, Request},
+    Error, Leased, SwarmMq,
+    commands::{PullCall, Request},
     parse_address, parse_group,
 };
-
-/// A message that [`Puller::receive`] has leased. Dropping it changes nothing.
-#[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
-pub struct Leased {
-    /// The message, decrypted.
-    pub message: Seen,
-    /// 1, plus one for each failed attempt.
-    pub attempt: u32,
-    /// The message was delivered to the group before.
-    pub redelivered: bool,
-    /// When its attempt 1 began, by the clock of the cluster. `None`: unknown.
-    pub first_leased_at: Option<WallTime>,
-    /// Time that the lease had left when the cluster responded.
-    pub lease: Duration,
-    /// Settles the message. `to_string` and `parse` carry it to another process.
-    pub receipt: LeaseReceipt,
-}
 
 /// What became of the use of a receipt.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -5,16 +5,14 @@
 
 use std::{
     collections::BTreeMap,
-    fmt,
     sync::{
-        Arc, Mutex, MutexGuard, PoisonError,
+        Arc, Mutex,
         atomic::{AtomicU64, Ordering::Relaxed},
     },
     time::Duration,
 };
 
 use bytes::Bytes;
-use swarmmq_admin::request::AdminRequest;
 use swarmmq_protocol::{
     error::Code,
     id::{Address, MessageId, ReplyParts},
@@ -27,41 +25,16 @@ use tokio::{
 };
 
 use crate::{
-    Consumer, Error, Job, Message, Producer, Received, SubscribeOptions, SwarmMq,
-    consumer::header,
-    driver::after,
-    hidden::{Hidden, HiddenHeaders},
+    Consumer, Error, Job, Message, Producer, Received, Reply, SubscribeOptions, SwarmMq,
+    clock::after,
+    message::header,
+    requesters::{Requester, Waiting, lock},
 };
 
 /// Header of a request: principal, id of the reply address and number, with dots between them.
 const REQUEST_HEADER: &str = "swarmmq-request";
 /// Header of a reply: the number of its request.
 const REPLY_HEADER: &str = "swarmmq-reply";
-/// Longest wait of a closing client for the removal of its reply addresses. They also expire.
-const REMOVAL_TIME_MAX: Duration = Duration::from_secs(1);
-
-/// The reply to a request, decrypted.
-#[derive(Clone, PartialEq, Eq)]
-#[non_exhaustive]
-pub struct Reply {
-    /// Id of the reply. It tells which producer has sent it.
-    pub id: MessageId,
-    /// User headers.
-    pub headers: Vec<(String, Bytes)>,
-    /// Payload.
-    pub body: Bytes,
-}
-
-impl fmt::Debug for Reply {
-    /// Prints sizes instead of contents, so that decrypted data stays out of logs.
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Reply")
-            .field("id", &self.id)
-            .field("headers", &HiddenHeaders(&self.headers))
-            .field("body", &Hidden(&self.body))
-            .finish()
-    }
-}
 
 /// Where the reply to a request goes, for [`Producer::reply`].
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -115,32 +88,6 @@ impl Producer {
     }
 }
 
-/// The calls that wait for a reply, by number. `None`: no more replies can come.
-type Waiting = Arc<Mutex<Option<BTreeMap<u64, oneshot::Sender<Reply>>>>>;
-
-/// The reply addresses of a client: one for each address that it sends requests to.
-#[derive(Debug, Default)]
-pub(crate) struct Requesters {
-    principal: String,
-    all: Mutex<BTreeMap<Address, Arc<OnceCell<Requester>>>>,
-}
-
-impl Requesters {
-    pub(crate) fn new(principal: &str) -> Self {
-        Self { principal: principal.to_owned(), all: Mutex::default() }
-    }
-}
-
-#[derive(Debug)]
-struct Requester {
-    address: Address,
-    producer: Producer,
-    next_number: AtomicU64,
-    waiting: Waiting,
-    /// Passes replies to their calls, until this is dropped.
-    _receiving: JoinSet<()>,
-}
-
 /// Forgets a call when it ends or is dropped.
 struct Call<'a>(&'a Waiting, u64);
 
@@ -148,11 +95,6 @@ impl Drop for Call<'_> {
     fn drop(&mut self) {
         lock(self.0).as_mut().and_then(|waiting| waiting.remove(&self.1));
     }
-}
-
-/// No code that can panic runs under these locks.
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 impl SwarmMq {
@@ -265,17 +207,6 @@ impl SwarmMq {
         receiving.spawn(receive(consumer, Arc::clone(&waiting)));
         let (producer, next_number) = (self.producer(Default::default()), AtomicU64::new(1));
         Ok(Requester { address, producer, next_number, waiting, _receiving: receiving })
-    }
-
-    pub(crate) async fn remove_reply_addresses(&self) {
-        let until = after(REMOVAL_TIME_MAX);
-        let all = std::mem::take(&mut *lock(&self.requesters.all));
-        for address in all.values().filter_map(|cell| Some(cell.get()?.address.clone())) {
-            let removal = self.admin(AdminRequest::AddressRemove { address, dry_run: false });
-            if !matches!(timeout_at(until, removal).await, Ok(Ok(_))) {
-                tracing::debug!("a reply address was not removed; it expires by itself");
-            }
-        }
     }
 }
 

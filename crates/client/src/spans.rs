@@ -46,7 +46,7 @@ pub(crate) fn send(message: &mut crate::Message) -> Span {
 }
 
 /// Records that the program takes a message, and begins the span of its processing.
-pub(crate) fn process(received: &crate::Received, group: &str) -> Span {
+pub(crate) fn process(received: &crate::Seen, group: &str) -> Span {
     let address = received.address.as_str();
     let receive = span!("receive", "client", "receive", address, group);
     let process = span!("process", "consumer", "process", address, group);
@@ -58,9 +58,9 @@ pub(crate) fn process(received: &crate::Received, group: &str) -> Span {
     process
 }
 
-pub(crate) fn settle(received: &crate::Received, name: &str) -> Span {
-    let span = span!("settle", "client", name, received.address.as_str(), Empty, received.span());
-    identify(&span, received.id);
+pub(crate) fn settle(process: &Span, address: &str, id: MessageId, name: &str) -> Span {
+    let span = span!("settle", "client", name, address, Empty, process);
+    identify(&span, id);
     span
 }
 
@@ -79,7 +79,7 @@ pub(crate) fn fail(span: &Span, error: &Error) {
 }
 
 fn header<'a>(headers: &'a Headers, name: &str) -> Option<&'a str> {
-    std::str::from_utf8(crate::consumer::header(headers, name)?).ok()
+    std::str::from_utf8(crate::message::header(headers, name)?).ok()
 }
 
 /// Trace id, span id and flags of the header `traceparent` (W3C Trace Context, 3.2).

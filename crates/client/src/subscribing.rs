@@ -14,7 +14,7 @@ use swarmmq_protocol::{
 
 use crate::{
     Consumer, Error, SubscribeOptions, SwarmMq,
-    driver::{Command, Request},
+    commands::{Command, Request},
     parse_address, parse_group,
 };
 
@@ -85,7 +85,7 @@ impl SwarmMq {
         let mut consumer =
             Consumer::join(client.commands.clone(), (named, matched), options).await?;
         if !wildcards.is_empty() {
-            consumer.watch(&client, wildcards);
+            consumer.watch(|number| watch(client.detached(), number, wildcards));
         }
         Ok(consumer)
     }
@@ -132,7 +132,7 @@ impl SwarmMq {
 }
 
 /// Keeps telling the driver which addresses the wildcards of consumer `number` stand for.
-pub(crate) async fn watch(client: SwarmMq, number: u64, wildcards: Vec<Address>) {
+async fn watch(client: SwarmMq, number: u64, wildcards: Vec<Address>) {
     while !client.commands.is_closed() {
         tokio::time::sleep(MATCH_PAUSE).await;
         match client.matching(&wildcards).await {

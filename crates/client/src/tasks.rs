@@ -8,8 +8,9 @@ use tokio::sync::{mpsc, oneshot};
 
 use crate::{
     Error, Options,
+    commands::Command,
     connection::Access,
-    driver::{Command, Driver},
+    driver::Driver,
     events::{self, StateReceiver},
 };
 
@@ -39,8 +40,8 @@ impl Tasks {
             // The driver drains the channel without waiting for the network.
             let (commands, inbox) = mpsc::unbounded_channel();
             let (ready, connected) = oneshot::channel();
-            let (access, weak) = (Access::new(options)?, commands.downgrade());
-            tokio::spawn(Driver::new(options.clone(), access, inbox, weak, ready, sender).run());
+            let access = Access::new(options)?;
+            tokio::spawn(Driver::new(options.clone(), access, inbox, ready, sender).run());
             tasks.all.push(commands);
             connecting.push(connected);
         }

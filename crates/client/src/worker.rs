@@ -26,8 +26,8 @@ use tracing::Instrument;
 
 use crate::{
     Consumer, Error, PendingAck, Received,
-    consumer::header,
     hidden::{Hidden, HiddenHeaders},
+    message::header,
 };
 
 /// A message for the handler of [`Consumer::run`]. The handler's result settles it.

@@ -1,11 +1,14 @@
-//! Checks that imports point down: the top-level modules of the engine form no cycle, and only
-//! `main.rs` of the executable imports commands.
+//! Checks that imports point down: the top-level modules of the engine form no cycle, neither do
+//! the files of the client, and only `main.rs` of the executable imports commands.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::{Finding, SourceFile, Tree};
 
 const SOURCES: &str = "crates/engine/src/";
+const CLIENT: &str = "crates/client/src/";
+/// The module of `lib.rs`.
+const ROOT: &str = "lib";
 const CLI: &str = "crates/cli/src/";
 
 /// For each module, the other modules that it imports.
@@ -13,7 +16,7 @@ type Imports<'a> = BTreeMap<&'a str, BTreeSet<&'a str>>;
 
 /// Tests may import what they like.
 pub(super) fn check(tree: &Tree) -> Vec<Finding> {
-    [engine_cycle(tree), imports_of_commands(tree)].concat()
+    [engine_cycle(tree), client_cycle(tree), imports_of_commands(tree)].concat()
 }
 
 /// Reports files that reach a command other than their own.
@@ -48,13 +51,117 @@ fn engine_cycle(tree: &Tree) -> Vec<Finding> {
             .or_default()
             .extend(imported(product(file)).filter(|it| *it != module));
     }
-    let cyclic = imports.keys().filter(|module| reaches_itself(&imports, module));
+    cycle_in(SOURCES, &imports)
+}
+
+/// Reports the files of the client that are part of a cycle. A file imports the modules that it
+/// declares, and a name that `lib.rs` or a `mod.rs` passes on counts for the file that has it.
+fn client_cycle(tree: &Tree) -> Vec<Finding> {
+    let files = tree.files().iter().filter(|file| !file.path.ends_with("tests.rs"));
+    let modules: BTreeMap<&str, String> = files
+        .filter_map(|file| {
+            let path = file.path.strip_prefix(CLIENT)?.strip_suffix(".rs")?;
+            Some((path.trim_end_matches("/mod"), code(product(file))))
+        })
+        .collect();
+    let imports = modules.iter().map(|(&module, text)| {
+        let children = modules.keys().copied().filter(|it| *it != ROOT && parent(it) == module);
+        let named = paths(text).into_iter().filter_map(|path| owner(&modules, module, &path));
+        (module, named.chain(children).filter(|other| *other != module).collect())
+    });
+    cycle_in(CLIENT, &imports.collect())
+}
+
+fn parent(module: &str) -> &str {
+    module.rsplit_once('/').map_or(ROOT, |(parent, _)| parent)
+}
+
+/// `text` without comments, and without imports that only links in comments need.
+fn code(text: &str) -> String {
+    let lines = text.lines().map(|line| line.split("//").next().unwrap_or_default());
+    let lines: Vec<&str> = lines.collect();
+    let text = lines.join("\n");
+    let mut parts = text.split("#[cfg(doc)]");
+    let first = parts.next();
+    first.into_iter().chain(parts.filter_map(|part| Some(part.split_once(';')?.1))).collect()
+}
+
+/// Every path in `code` that begins with `crate`, `super` or `self`, with its braces resolved.
+fn paths(code: &str) -> Vec<Vec<&str>> {
+    let mut all = Vec::new();
+    for start in ["crate::", "super::", "self::"] {
+        for (at, _) in code.match_indices(start).filter(|(at, _)| !code[..*at].ends_with("::")) {
+            // In a module within the file, `super` is the file itself.
+            let line = code[..at].rsplit('\n').next().unwrap_or_default();
+            if !(start == "super::" && line.starts_with(' ') && line.trim() == "use") {
+                read_paths(&code[at..], Vec::new(), &mut all);
+            }
+        }
+    }
+    all
+}
+
+/// Reads one path, or a tree of them, below `path`. Returns the rest of `text`.
+fn read_paths<'a>(text: &'a str, mut path: Vec<&'a str>, all: &mut Vec<Vec<&'a str>>) -> &'a str {
+    let text = text.trim_start();
+    if let Some(mut rest) = text.strip_prefix('{') {
+        loop {
+            rest = read_paths(rest, path.clone(), all);
+            let Some(end) = rest.find([',', '}']) else { return "" };
+            if rest[end..].starts_with('}') {
+                return &rest[end + 1..];
+            }
+            rest = &rest[end + 1..];
+        }
+    }
+    let (word, rest) = text.split_at(first_word(text).len());
+    path.push(word);
+    match rest.strip_prefix("::") {
+        Some(rest) => read_paths(rest, path, all),
+        None => {
+            all.extend((!word.is_empty()).then_some(path));
+            rest
+        }
+    }
+}
+
+/// The module that has what `path` names in the module `from`. `None`: another crate has it.
+fn owner<'a>(modules: &BTreeMap<&'a str, String>, from: &'a str, path: &[&str]) -> Option<&'a str> {
+    let mut module = from;
+    for &name in path {
+        let is_child = |it: &&str| parent(it) == module && it.rsplit('/').next() == Some(name);
+        module = match (name, modules.keys().copied().find(is_child)) {
+            ("crate", _) => ROOT,
+            ("super", _) => parent(module),
+            ("self", _) => module,
+            (_, Some(child)) => child,
+            (_, None) => {
+                let text = modules.get(module)?;
+                let defines = |kind| {
+                    let rests = text.split(kind).skip(1);
+                    rests.map(first_word).any(|it| it == name)
+                };
+                let kinds =
+                    ["struct ", "enum ", "trait ", "type ", "fn ", "const ", "macro_rules! "];
+                if kinds.into_iter().any(defines) || module == from {
+                    return Some(module);
+                }
+                let is_passed_on = |it: &Vec<&str>| it.len() > 2 && it.last() == Some(&name);
+                return owner(modules, module, &paths(text).into_iter().find(is_passed_on)?);
+            }
+        };
+    }
+    Some(module)
+}
+
+fn cycle_in(sources: &str, imports: &Imports<'_>) -> Vec<Finding> {
+    let cyclic = imports.keys().filter(|module| reaches_itself(imports, module));
     let names: Vec<&str> = cyclic.copied().collect();
     if names.is_empty() {
         return Vec::new();
     }
     let what = format!("these modules import each other: {}", names.join(", "));
-    vec![Finding::new(SOURCES, 0, what)]
+    vec![Finding::new(sources, 0, what)]
 }
 
 /// The modules that follow `crate::` outside of comments, alone or in braces.
@@ -122,6 +229,28 @@ mod tests {
         ] {
             let findings = check(&Tree::of(&[(&format!("{CLI}{path}"), text)]));
             assert_eq!(findings.len(), usize::from(is_found), "{path}: {text}");
+        }
+    }
+
+    #[test]
+    fn a_cycle_of_the_client_is_found_through_names_that_are_passed_on() {
+        let lib = "pub use self::{client::Client, error::Error};\npub use a::Code;\nfn parse() {}";
+        for (session, cycle) in [
+            ("use crate::{Code, Error};", ""),
+            ("#[cfg(doc)]\nuse crate::Client;\n/// [`crate::Client`]", ""),
+            ("use super::Driver;", "driver, driver/session"),
+            ("use crate::{error::{Error}, Client};", "client, driver, driver/session"),
+            ("fn f() { crate::parse() }", "client, driver, driver/session, lib"),
+        ] {
+            let found = lines(&check(&Tree::of(&[
+                ("crates/client/src/lib.rs", lib),
+                ("crates/client/src/client.rs", "use crate::driver::Driver; struct Client;"),
+                ("crates/client/src/error.rs", "enum Error {}"),
+                ("crates/client/src/driver/mod.rs", "mod session; struct Driver;"),
+                ("crates/client/src/driver/session.rs", session),
+            ])));
+            let found = found.first().and_then(|line| line.split("each other: ").nth(1));
+            assert_eq!(found.unwrap_or_default(), cycle, "{session}");
         }
     }
 

@@ -15,8 +15,7 @@ use swarmmq_protocol::{
     time::Instant,
 };
 
-use super::refusal;
-use crate::Error;
+use crate::{Error, error::refusal};
 
 /// First pause after a transient refusal; doubles up to [`PAUSE_MAX`].
 const PAUSE_FIRST: Duration = Duration::from_millis(20);

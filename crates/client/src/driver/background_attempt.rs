@@ -5,8 +5,8 @@ use swarmmq_session::reconnect::Attempt;
 use tokio::task::JoinSet;
 
 use crate::{
+    clock::Clock,
     connection::{Access, ConnectError, Connection},
-    driver::Clock,
 };
 
 /// Result of a connection attempt.

@@ -14,11 +14,11 @@ use swarmmq_protocol::{
 };
 use tokio::sync::oneshot::{self, error::TryRecvError};
 
-use super::{
-    requests::{Request, Requests},
-    respond,
+use super::requests::Requests;
+use crate::{
+    Error,
+    commands::{Request, SendReply, respond},
 };
-use crate::{Error, producer::SendReply};
 
 /// Timeout of the request. The program has already waited for its own deadline.
 const RESPONSE_TIME_MAX: Duration = Duration::from_secs(1);

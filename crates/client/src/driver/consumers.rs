@@ -10,7 +10,6 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    sync::Arc,
     time::Duration,
 };
 
@@ -22,7 +21,7 @@ use swarmmq_protocol::{
         self, Deliver, LeaseLost, Response, SettleAction, Settled, Subscribed, SubscriptionEnded,
         Unsubscribe,
     },
-    id::{Address, Attempt, ConsumerId, GroupName, KeyId, ShardId},
+    id::{Address, ConsumerId, GroupName, KeyId, ShardId},
     time::Instant,
 };
 use swarmmq_seal::{ClientKeyring, OpenError, Opened, Opener};
@@ -32,22 +31,14 @@ use swarmmq_session::consumer::{
 };
 use tokio::sync::{mpsc, oneshot, watch};
 
-use super::{
-    Command, Tags,
-    clock::Clock,
-    outbox::{OutboxTracker, TakenCounter},
-    respond,
-};
+use super::tags::Tags;
 use crate::{
-    Error, Lease, Received, SettleError, SubscribeOptions, Unopened,
-    consumer::{Handed, SettleReply, Settler},
+    Error, Lease, Seen, SettleError, SubscribeOptions, Unopened,
+    clock::Clock,
+    commands::{Handed, SettleReply, Settlement, Subscription, respond},
+    error::during,
+    outbox::OutboxTracker,
 };
-
-/// Largest number of messages that lie decrypted and ready for the program.
-///
-/// It is large enough that a program which takes messages in bursts rarely waits for the driver. It
-/// is small enough that few messages can lose their lease there unnoticed.
-pub(crate) const OUTBOX_MESSAGES: usize = 64;
 
 /// Longest wait of an unreadable message for a check of the keyring file. A hanging file system
 /// must not hold up the other messages.
@@ -62,33 +53,6 @@ const MISSING_PAUSE_MAX: Duration = Duration::from_secs(10);
 const MISSING_KEYS_MAX: usize = 1024;
 /// Ticket of settlements without a waiting caller.
 const NO_CALLER: u64 = 0;
-
-/// A consumer to open.
-pub(crate) struct Subscription {
-    pub(crate) number: u64,
-    /// The addresses and wildcards that the program has named.
-    pub(crate) named: Vec<Address>,
-    /// The other addresses that those wildcards stand for now.
-    pub(crate) matched: Vec<Address>,
-    pub(crate) group: GroupName,
-    pub(crate) options: SubscribeOptions,
-    /// Deadline for joining the group.
-    pub(crate) until: tokio::time::Instant,
-    pub(crate) outbox: mpsc::Sender<Handed>,
-    pub(crate) taken_counter: Arc<TakenCounter>,
-    /// Receives the reason if the cluster ends the subscription, before the outbox closes.
-    pub(crate) end: oneshot::Sender<Error>,
-    pub(crate) joined: oneshot::Sender<Result<(), Error>>,
-}
-
-/// A settlement to send.
-pub(crate) struct Settlement {
-    pub(crate) consumer: u64,
-    pub(crate) handout: Handout,
-    pub(crate) action: SettleAction,
-    pub(crate) reason: String,
-    pub(crate) reply: SettleReply,
-}
 
 struct State {
     sessions: MergedConsumer,
@@ -121,8 +85,6 @@ pub(super) struct Consumers {
     /// What the gateway cannot serve, for errors.
     pub(super) outage: Option<String>,
     clock: Clock,
-    /// For handles given to the program; does not keep the driver alive.
-    commands: mpsc::WeakUnboundedSender<Command>,
     keys: Keys,
     close_timeout: Duration,
     connected: bool,
@@ -137,15 +99,9 @@ pub(super) struct Consumers {
 
 impl Consumers {
     /// `close_timeout`: how long a closing consumer may take to release what it holds.
-    pub(super) fn new(
-        clock: Clock,
-        keyring: &ClientKeyring,
-        commands: mpsc::WeakUnboundedSender<Command>,
-        close_timeout: Duration,
-    ) -> Self {
+    pub(super) fn new(clock: Clock, keyring: &ClientKeyring, close_timeout: Duration) -> Self {
         Self {
             clock,
-            commands,
             keys: Keys {
                 opener: Opener::new(keyring),
                 has_file: keyring.source().is_some(),
@@ -439,7 +395,6 @@ impl Consumers {
     /// too.
     pub(super) fn notify(&mut self, tags: &mut Tags) {
         let now = self.clock.now();
-        let commands = self.commands.upgrade();
         let mut over = Vec::new();
         for (number, state) in &mut self.states {
             state.report_leases(self.clock);
@@ -459,8 +414,7 @@ impl Consumers {
                 if state.closing_until.is_none() && state.sessions.iter().all(|it| it.is_active()) {
                     respond(joined, Ok(()));
                 } else if until <= now {
-                    let message =
-                        super::quorum::during(self.outage.as_deref(), "no answer in time");
+                    let message = during(self.outage.as_deref(), "no answer in time");
                     let message = format!("{message}; a new group may have been made");
                     respond(joined, Err(Error::Failed { code: Code::Deadline, message }));
                     state.close(now + self.close_timeout);
@@ -471,8 +425,8 @@ impl Consumers {
             let is_closed = state.sessions.iter().next().is_none();
             if is_closed || state.closing_until.is_some_and(|until| until <= now) {
                 over.push(*number);
-            } else if let Some(commands) = &commands {
-                hand_out(now, *number, state, &mut self.keys, commands);
+            } else {
+                hand_out(now, state, &mut self.keys);
             }
         }
         for number in over {
@@ -664,13 +618,7 @@ impl Keys {
 }
 
 /// Decrypts deliveries and hands them to the program, as far as the outbox has free space.
-fn hand_out(
-    now: Instant,
-    number: u64,
-    state: &mut State,
-    keys: &mut Keys,
-    commands: &mpsc::UnboundedSender<Command>,
-) {
+fn hand_out(now: Instant, state: &mut State, keys: &mut Keys) {
     let State { outbox, outboxed, sessions, options, stuck, .. } = state;
     let SubscribeOptions { unopened, key_patience, .. } = options;
     // A full outbox is filled again when the program has taken messages. A closed one belongs to a
@@ -687,8 +635,9 @@ fn hand_out(
         match keys.check((since, now), address, (*unopened, *key_patience), &delivery) {
             OpenResult::Opened(opened) => {
                 outboxed.hand(now, handout);
-                let settler = Settler::new(commands.clone(), number, handout);
-                place.send(Handed::Message(received(address, delivery, opened, settler)))
+                let failures = delivery.failures;
+                let message = seen(address, delivery, opened);
+                place.send(Handed::Message { message, failures, handout })
             }
             OpenResult::CheckKeyring => {
                 keys.wants_keyring_check = true;
@@ -717,10 +666,10 @@ fn hand_out(
     }
 }
 
-fn received(address: &Address, delivery: Delivery, opened: Opened, settler: Settler) -> Received {
+fn seen(address: &Address, delivery: Delivery, opened: Opened) -> Seen {
     let (view, _) = envelope::split_sealed(&delivery.sealed).expect("it was opened");
     let header = view.header();
-    Received {
+    Seen {
         id: header.message_id(),
         address: address.as_str().to_owned(),
         key: opened.key,
@@ -728,12 +677,9 @@ fn received(address: &Address, delivery: Delivery, opened: Opened, settler: Sett
         body: opened.body,
         shard: delivery.id.shard,
         offset: delivery.id.offset,
-        attempt: delivery.failures.saturating_add(1),
-        redelivered: delivery.handout().attempt > Attempt(1),
-        settler,
         published_at: header.published_at(),
         dead_reason: delivery.reason,
-        span: tracing::Span::none(),
+        dedup_hash: header.dedup(),
     }
 }
 

@@ -24,8 +24,8 @@ use tokio::task::JoinSet;
 
 use super::{background_attempt::ConnectResult, producers::Producers, tags};
 use crate::{
+    clock::Clock,
     connection::{Access, Connection},
-    driver::Clock,
 };
 
 /// Result of a connection attempt.

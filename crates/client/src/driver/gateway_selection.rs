@@ -17,8 +17,8 @@ use swarmmq_session::{
 use super::background_attempt::{BackgroundAttempt, ConnectResult};
 use crate::{
     Error,
+    clock::Clock,
     connection::{Access, Connection},
-    driver::Clock,
 };
 
 /// How long a second connection waits for such a moment.

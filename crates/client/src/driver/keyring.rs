@@ -10,14 +10,14 @@ use std::{
 };
 
 use swarmmq_seal::{ClientKeyring, LoadError};
-use tokio::{sync::oneshot, task::JoinSet, time::Instant};
+use tokio::{task::JoinSet, time::Instant};
 
-use super::{
-    Driver,
-    clock::{after, wall},
-    respond,
+use crate::{
+    Error, Options,
+    clock::after,
+    commands::{ReloadReply, respond},
+    connection::Access,
 };
-use crate::{Error, KeyringState, Options, connection::Access};
 
 /// File metadata that changes with the content. A replaced file has another inode, a rewritten one
 /// has other times.
@@ -40,13 +40,10 @@ pub(super) enum FileCheck {
     Failed(String),
 }
 
-/// Receives the result of a reload: whether the client now uses different keys.
-pub(crate) type ReloadReply = oneshot::Sender<Result<bool, Error>>;
-
 /// A new keyring with its connection settings.
 pub(super) struct Adopted {
-    keyring: ClientKeyring,
-    access: Access,
+    pub(super) keyring: ClientKeyring,
+    pub(super) access: Access,
 }
 
 pub(super) struct Keyring {
@@ -237,46 +234,6 @@ impl Keyring {
         for reply in self.waiting.drain(..).chain(self.late.drain(..)) {
             respond(reply, Err(Error::Closed));
         }
-    }
-}
-
-impl Driver {
-    /// Handles the result of a check of the keyring file.
-    pub(super) fn on_keyring_check(&mut self, check: FileCheck) {
-        if let Some(adopted) = self.keyring.on_check(check, &self.access) {
-            self.take_keyring(adopted);
-        }
-        self.consumers.keyring_checked();
-    }
-
-    /// Uses another keyring for all further encryption, decryption and connections.
-    fn take_keyring(&mut self, Adopted { keyring, access }: Adopted) {
-        self.producers.take_keyring(&keyring);
-        self.consumers.take_keyring(&keyring);
-        self.requests.take_keyring(&keyring);
-        self.access = access;
-        self.options.keyring = keyring;
-    }
-
-    pub(super) fn keyring_state(&self) -> KeyringState {
-        let (keyring, replaced, problem) = self.keyring.report();
-        KeyringState {
-            sealing_key: keyring.sealing_key(wall()),
-            keys: keyring.payload_keys().collect(),
-            replaced,
-            problem,
-            undecryptable: self.consumers.undecryptable(),
-            missing: self.consumers.missing_keys().collect(),
-            rejected: self.reconnect.rejection().cloned(),
-        }
-    }
-
-    /// Uses a keyring that the program provides.
-    pub(super) fn use_keyring(&mut self, keyring: ClientKeyring, reply: ReloadReply) {
-        if let Some(adopted) = self.keyring.replace(keyring, &self.access, reply) {
-            self.take_keyring(adopted);
-        }
-        self.consumers.keyring_checked();
     }
 }
 

@@ -1,22 +1,21 @@
 //! The driver: the background task behind a [`crate::SwarmMq`]. It owns the gateway connection, the
 //! direct connections to leaders, and all sessions.
 //!
-//! This file connects, dispatches frames, keeps time, and shuts down. Each submodule owns one kind
-//! of session and the program's pending calls for it. `protocol::session` decides about
-//! connections, retries, reclaims and filtering.
+//! This file connects, dispatches frames, keeps time, and shuts down; `quorum` admits connections.
+//! Both work on `state`. Each module below that owns one kind of session and the program's pending
+//! calls for it. `swarmmq_session` decides about connections, retries, reclaims and filtering.
 
 mod addresses;
 mod background_attempt;
 mod backlogs;
-mod clock;
 mod consumers;
 mod direct;
 mod gateway_selection;
 mod keyring;
-mod outbox;
 mod producers;
 mod quorum;
 mod requests;
+mod state;
 mod tags;
 
 use std::{pin::pin, time::Duration};
@@ -25,112 +24,38 @@ use bytes::{Bytes, BytesMut};
 use swarmmq_admin::frame::Frame;
 use swarmmq_protocol::{
     error::{Code, Outcome},
-    frame::{self, FrameError, FrameHeader, FrameKind, Leaders, Response, WatchLeaders},
+    frame::{self, FrameError, FrameHeader, FrameKind, Leaders, WatchLeaders},
     handshake::ClientReady,
-    id::{ClusterId, NodeId, ShardId},
+    id::{NodeId, ShardId},
 };
 use swarmmq_session::{
     keepalive::Action,
     latency_reports::LatencyReports,
     producer_connections::Via,
     quorum_search::QuorumSearch,
-    reconnect::{Attempt, ConnectFailure, GiveUp, Reconnect, ReconnectConfig, Step},
+    reconnect::{Attempt, GiveUp, Step},
 };
-use tokio::{
-    sync::{mpsc, oneshot},
-    task::JoinSet,
-};
+use tokio::sync::oneshot;
 
 use self::{
-    background_attempt::{BackgroundAttempt, ConnectResult},
-    backlogs::Backlogs,
-    consumers::Consumers,
-    direct::{DirectConnections, DirectEvent},
-    gateway_selection::GatewaySelection,
-    keyring::Keyring,
-    producers::Producers,
-    requests::Requests,
-    tags::{Owner, Tags},
+    background_attempt::ConnectResult,
+    direct::DirectEvent,
+    state::{Closing, Gateway},
+    tags::Owner,
 };
 use crate::{
-    ClientKeyring, ConnectionState, Error, KeyringState, Options, ProducerOptions,
-    connection::{Access, ConnectError, Connection},
-    events::StateSender,
-    producer::Submission,
+    ConnectionState, Error,
+    clock::{self, after},
+    commands::{Command, respond},
+    connection::{ConnectError, Connection},
 };
 
-pub(crate) use self::{
-    clock::{Clock, after},
-    consumers::{OUTBOX_MESSAGES, Settlement, Subscription},
-    keyring::ReloadReply,
-    outbox::TakenCounter,
-    producers::Identity,
-    requests::{PullCall, Reply, Request},
-};
+pub(crate) use self::state::Driver;
 
 /// Largest number of commands taken before the sessions write their output.
 const COMMANDS_PER_ITERATION: usize = 8192;
 /// Longest sleep without a pending timer.
 const SLEEP_MAX: Duration = Duration::from_secs(1);
-
-/// Commands from the program's handles.
-pub(crate) enum Command {
-    OpenProducer {
-        number: u64,
-        options: ProducerOptions,
-        named: Option<Identity>,
-    },
-    Submit(Submission),
-    CloseProducer {
-        number: u64,
-        done: Option<oneshot::Sender<()>>,
-    },
-    OpenConsumer(Box<Subscription>),
-    /// The wildcards of a consumer stand for these addresses now.
-    Matched {
-        number: u64,
-        addresses: std::collections::BTreeSet<swarmmq_protocol::id::Address>,
-    },
-    Settle(Settlement),
-    /// The program took messages: its outbox has free space, or it has begun the first of them.
-    Taken,
-    /// The program waits for a message of this consumer, and none is ready.
-    Wait(u64),
-    /// A worker runs this many jobs of this consumer at a time.
-    JobSlots {
-        number: u64,
-        slots: u32,
-    },
-    /// The program wants to follow the lease of a message of this consumer.
-    WatchLease {
-        number: u64,
-        handout: swarmmq_session::consumer::MergedHandout,
-        reply: oneshot::Sender<crate::Lease>,
-    },
-    CloseConsumer {
-        number: u64,
-        done: Option<oneshot::Sender<()>>,
-    },
-    Request(Request, tokio::time::Instant),
-    /// Check the keyring file now.
-    ReloadKeyring(ReloadReply),
-    UseKeyring(ClientKeyring, ReloadReply),
-    KeyringState(oneshot::Sender<KeyringState>),
-    Close {
-        done: oneshot::Sender<()>,
-    },
-}
-
-/// Receives the result of the first connection: the id of the cluster.
-pub(crate) type First = oneshot::Sender<Result<ClusterId, Error>>;
-
-struct Closing {
-    until: tokio::time::Instant,
-    done: Vec<oneshot::Sender<()>>,
-}
-
-/// An open connection and what its node reported.
-type Gateway = (Connection, ClientReady);
 
 /// How serving a connection ended.
 enum Served {
@@ -142,81 +67,7 @@ enum Served {
     Done,
 }
 
-pub(crate) struct Driver {
-    options: Options,
-    access: Access,
-    inbox: mpsc::UnboundedReceiver<Command>,
-    /// All handles of the program are gone, so no more commands come.
-    abandoned: bool,
-    first: Option<First>,
-    /// Until when `first` may wait for a gateway with a majority, and what it gets then.
-    unreported: Option<(tokio::time::Instant, ClusterId)>,
-    cluster: Option<ClusterId>,
-    reconnect: Reconnect<Error>,
-    direct: DirectConnections,
-    /// Attempt to replace a gateway that does not respond.
-    failover: BackgroundAttempt,
-    quorum_search: QuorumSearch,
-    /// Attempt to replace a gateway without a majority.
-    quorum_attempt: BackgroundAttempt,
-    /// Connections that only carry a new generation to other servers.
-    visits: JoinSet<ConnectResult>,
-    gateway_selection: GatewaySelection,
-    clock: Clock,
-    tags: Tags,
-    producers: Producers,
-    consumers: Consumers,
-    requests: Requests,
-    backlogs: Backlogs,
-    keyring: Keyring,
-    states: StateSender,
-    closing: Option<Closing>,
-}
-
 impl Driver {
-    pub(crate) fn new(
-        options: Options,
-        access: Access,
-        inbox: mpsc::UnboundedReceiver<Command>,
-        commands: mpsc::WeakUnboundedSender<Command>,
-        first: First,
-        states: StateSender,
-    ) -> Self {
-        let clock = Clock::start();
-        let close_timeout = options.close_timeout;
-        let reconnect = ReconnectConfig {
-            servers: options.servers.clone(),
-            connect_timeout: options.connect_timeout,
-            keepalive_timeout: options.keepalive_timeout,
-            seed: u64::from_be_bytes(crate::random()),
-        };
-        Self {
-            clock,
-            abandoned: false,
-            first: Some(first),
-            cluster: None,
-            reconnect: Reconnect::new(clock.now(), reconnect),
-            direct: DirectConnections::new(),
-            failover: BackgroundAttempt::default(),
-            quorum_search: QuorumSearch::default(),
-            quorum_attempt: BackgroundAttempt::default(),
-            unreported: None,
-            visits: JoinSet::new(),
-            gateway_selection: GatewaySelection::new(),
-            tags: Tags::default(),
-            producers: Producers::new(clock, &options, tags::ORDERS),
-            consumers: Consumers::new(clock, &options.keyring, commands, close_timeout),
-            requests: Requests::new(tags::REQUESTS, &options.keyring),
-            backlogs: Backlogs::default(),
-            keyring: Keyring::new(&options),
-            states,
-            closing: None,
-            access,
-            options,
-            inbox,
-        }
-    }
-
     /// Runs until the program closes the client or drops every handle.
     pub(crate) async fn run(mut self) {
         self.connect_and_serve().await;
@@ -262,19 +113,6 @@ impl Driver {
         }
     }
 
-    /// Closes the direct connections if a quota refuses a gateway that is needed: they count
-    /// against it, and the client works without them. Returns the refusal.
-    fn yield_to_gateway(&mut self, result: &ConnectResult) -> Option<String> {
-        let Err(ConnectError(ConnectFailure::Refused { error, code: Some(Code::Quota) })) = result
-        else {
-            return None;
-        };
-        for node in self.direct.nodes() {
-            self.direct.disconnected(self.clock.now(), node, &mut self.producers);
-        }
-        Some(format!("the last connection was {error}"))
-    }
-
     /// Serves a gateway connection, and those that replace it, until one breaks. False: the program
     /// is done.
     async fn serve_gateways(&mut self, gateway: Gateway) -> bool {
@@ -316,17 +154,6 @@ impl Driver {
         };
         if let Some(first) = self.first.take() {
             respond(first, Err(error));
-        }
-    }
-
-    /// Rejects servers of another cluster: they would accept repeated messages as new ones.
-    fn same_cluster(&self, (connection, ready): Gateway) -> ConnectResult {
-        match self.cluster {
-            Some(ours) if ours != ready.cluster => Err(ConnectError::transient(format!(
-                "a server belongs to cluster {} and not to {ours}",
-                ready.cluster
-            ))),
-            _ => Ok((connection, ready)),
         }
     }
 
@@ -854,19 +681,4 @@ fn with_quorum(gateway: Gateway) -> ConnectResult {
         return Err(ConnectError::transient(availability.reason.clone()));
     }
     Ok(gateway)
-}
-
-/// Sends a result to the program, which may have stopped waiting.
-fn respond<T>(reply: oneshot::Sender<T>, result: T) {
-    let _dropped = reply.send(result).is_err();
-}
-
-/// The error for a response other than ok.
-fn refusal(response: &Response) -> Error {
-    let code = Code::received(response.code);
-    let message = response.message.clone();
-    match response.outcome {
-        Outcome::Unknown => Error::Unknown { code, message },
-        _ => Error::Failed { code, message },
-    }
 }

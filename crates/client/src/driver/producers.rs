@@ -31,11 +31,13 @@ use swarmmq_session::{
 };
 use tokio::sync::oneshot;
 
-use super::{Tags, addresses::Addresses, clock::Clock, quorum::during, respond};
+use super::{addresses::Addresses, tags::Tags};
 use crate::{
     Error, Message, Options, ProducerOptions, Receipt, SendError,
+    clock::Clock,
+    commands::{Identity, SendReply, Submission, respond},
     connection::Connection,
-    producer::{SendReply, Submission},
+    error::during,
 };
 
 /// Largest total size of one producer's encrypted messages without an outcome.
@@ -110,9 +112,6 @@ impl State {
         is_over.then_some(moved)
     }
 }
-
-/// Producer id and epoch of a named producer.
-pub(crate) type Identity = (ProducerId, ProducerEpoch);
 
 /// Limits of a connection: unanswered messages and their encrypted bytes.
 pub(super) type Window = (u32, u64);

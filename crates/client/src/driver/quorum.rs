@@ -5,14 +5,17 @@
 
 use std::time::Duration;
 
-use swarmmq_protocol::{frame::Availability, generation, id::ShardId};
+use swarmmq_protocol::{error::Code, frame::Availability, generation, id::ShardId};
 use swarmmq_session::{
     quorum_search::Needs,
-    reconnect::{ATTEMPT_TIMEOUT, Attempt},
+    reconnect::{ATTEMPT_TIMEOUT, Attempt, ConnectFailure},
 };
 use tokio::time::Instant;
 
-use super::{Driver, Gateway, background_attempt::ConnectResult};
+use super::{
+    background_attempt::ConnectResult,
+    state::{Driver, Gateway},
+};
 use crate::{
     ConnectionState,
     connection::{ConnectError, Connection},
@@ -31,6 +34,30 @@ impl Driver {
             return Err(ConnectError::transient(availability.reason.clone()));
         }
         Ok(gateway)
+    }
+
+    /// Closes the direct connections if a quota refuses a gateway that is needed: they count
+    /// against it, and the client works without them. Returns the refusal.
+    pub(super) fn yield_to_gateway(&mut self, result: &ConnectResult) -> Option<String> {
+        let Err(ConnectError(ConnectFailure::Refused { error, code: Some(Code::Quota) })) = result
+        else {
+            return None;
+        };
+        for node in self.direct.nodes() {
+            self.direct.disconnected(self.clock.now(), node, &mut self.producers);
+        }
+        Some(format!("the last connection was {error}"))
+    }
+
+    /// Rejects servers of another cluster: they would accept repeated messages as new ones.
+    fn same_cluster(&self, (connection, ready): Gateway) -> ConnectResult {
+        match self.cluster {
+            Some(ours) if ours != ready.cluster => Err(ConnectError::transient(format!(
+                "a server belongs to cluster {} and not to {ours}",
+                ready.cluster
+            ))),
+            _ => Ok((connection, ready)),
+        }
     }
 
     /// Remembers the generations that the node at `source` announces, and takes news to all other
@@ -129,13 +156,5 @@ impl Driver {
     pub(super) fn report_connected(&mut self) -> bool {
         let Some((_, connected)) = self.unreported.take() else { return true };
         self.first.take().is_none_or(|first| first.send(Ok(connected)).is_ok())
-    }
-}
-
-/// The message of an error at a deadline, with what the gateway could not serve then.
-pub(super) fn during(outage: Option<&str>, message: &str) -> String {
-    match outage {
-        Some(outage) => format!("{message}: {outage}, and no other server does better"),
-        None => message.to_owned(),
     }
 }

@@ -19,51 +19,21 @@ use swarmmq_protocol::{
     envelope,
     error::{Code, Outcome},
     frame::{
-        self, CancelPull, FrameError, LeaseReceipt, Peek, Peeked, Pull, Pulled, Resolve, Resolved,
-        Response, SettleAction, SettleReceipt,
+        self, CancelPull, FrameError, LeaseReceipt, Peeked, Pull, Pulled, Resolved, Response,
+        SettleAction, SettleReceipt,
     },
-    id::{Address, Attempt, ClusterId, Offset, ShardId},
+    id::{Address, Attempt, Offset, ShardId},
     time::Instant,
 };
 use swarmmq_seal::{ClientKeyring, Opener};
-use tokio::sync::oneshot;
 
-use super::{quorum::during, refusal, respond};
-use crate::{Error, Leased, Seen};
-
-/// Receives the result of a request.
-pub(crate) type Reply<T> = oneshot::Sender<Result<T, Error>>;
-
-/// Result of one peek request: messages or their errors, the next offset, and whether the shard
-/// ends there.
-pub(crate) type Page = (Vec<Result<Seen, Error>>, Offset, bool);
-
-/// A pending request with the receiver of its result.
-pub(crate) enum Request {
-    Admin(AdminRequest, Reply<Option<AdminResponse>>),
-    Resolve(Resolve, Reply<Resolved>),
-    Peek(Peek, Reply<Page>),
-    Pull(PullCall, Reply<Vec<Result<Leased, Error>>>),
-    /// `None`: the client releases a message by itself.
-    Receipt(SettleReceipt, Option<Reply<()>>),
-}
-
-/// A pull, over all connections on which it is sent.
-pub(crate) struct PullCall {
-    cluster: ClusterId,
-    frame: Pull,
-    /// The program knows the id, and can repeat the pull.
-    is_repeatable: bool,
-    /// End of the wait, once the pull was sent.
-    wait_until: Option<Instant>,
-    is_cancelled: bool,
-}
+use crate::{
+    Error, Leased, Seen,
+    commands::{PullCall, Request, respond},
+    error::{during, refusal},
+};
 
 impl PullCall {
-    pub(crate) fn new(cluster: ClusterId, frame: Pull, is_repeatable: bool) -> Self {
-        Self { cluster, frame, is_repeatable, wait_until: None, is_cancelled: false }
-    }
-
     /// The frame to send now: it waits only for what is left of the wait.
     fn frame(&mut self, now: Instant) -> Pull {
         let until = *self.wait_until.get_or_insert(now + self.frame.wait);
@@ -516,6 +486,7 @@ mod tests {
         id::Address,
         time::WallTime,
     };
+    use tokio::sync::oneshot;
 
     use super::*;
 

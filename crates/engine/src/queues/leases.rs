@@ -2,7 +2,7 @@
 //!
 //! This is part of [`State::apply`], so all replicas decide alike, and a new leader knows every
 //! holder, attempt and pause. Nodes cannot read headers: a consumer that wants another pause names
-//! it in its nack (`client/src/consumer.rs`).
+//! it in its nack (`client/src/received.rs`).
 
 use std::time::Duration;
 

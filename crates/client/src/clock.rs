@@ -18,7 +18,7 @@ pub(crate) fn after(duration: Duration) -> tokio::time::Instant {
 
 /// This machine's wall clock, for display. [`Clock::wall`] is for timestamps that the cluster
 /// compares.
-pub(super) fn wall() -> WallTime {
+pub(crate) fn wall() -> WallTime {
     WallTime(
         SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_millis() as u64),
     )
@@ -33,7 +33,7 @@ pub(crate) struct Clock {
 }
 
 impl Clock {
-    pub(super) fn start() -> Self {
+    pub(crate) fn start() -> Self {
         Self { started: tokio::time::Instant::now(), welcomed: None }
     }
 
@@ -43,17 +43,17 @@ impl Clock {
     }
 
     /// Stores the wall clock that a node reported.
-    pub(super) fn welcomed(&mut self, server_time: WallTime) {
+    pub(crate) fn welcomed(&mut self, server_time: WallTime) {
         self.welcomed = Some((server_time, self.now()));
     }
 
     /// The cluster's wall clock. This machine's own may be wrong.
-    pub(super) fn wall(self) -> WallTime {
+    pub(crate) fn wall(self) -> WallTime {
         self.welcomed.map_or_else(wall, |(time, at)| time.plus(self.now().since(at)))
     }
 
     /// Converts an instant of the runtime to the sessions' clock.
-    pub(super) fn of(self, at: tokio::time::Instant) -> Instant {
+    pub(crate) fn of(self, at: tokio::time::Instant) -> Instant {
         START + at.saturating_duration_since(self.started)
     }
 

@@ -35,7 +35,7 @@ impl TakenCounter {
 }
 
 /// The driver's end of an outbox.
-pub(super) struct OutboxTracker {
+pub(crate) struct OutboxTracker {
     shared: Arc<TakenCounter>,
     /// Messages in the outbox, or taken and not yet counted here; in order.
     handed: VecDeque<MergedHandout>,
@@ -47,12 +47,12 @@ pub(super) struct OutboxTracker {
 }
 
 impl OutboxTracker {
-    pub(super) fn new(shared: Arc<TakenCounter>) -> Self {
+    pub(crate) fn new(shared: Arc<TakenCounter>) -> Self {
         Self { shared, handed: VecDeque::new(), noticed: 0, poll_at: None, is_quick: false }
     }
 
     /// Records a message that is about to enter the outbox.
-    pub(super) fn hand(&mut self, now: Instant, handout: MergedHandout) {
+    pub(crate) fn hand(&mut self, now: Instant, handout: MergedHandout) {
         if self.handed.is_empty() {
             if self.is_quick {
                 self.poll_at = Some(now + POLL_PAUSE);
@@ -64,7 +64,7 @@ impl OutboxTracker {
     }
 
     /// Reports to the session which messages were taken since the last call.
-    pub(super) fn poll(&mut self, now: Instant, session: &mut MergedConsumer) {
+    pub(crate) fn poll(&mut self, now: Instant, session: &mut MergedConsumer) {
         let is_due = self.poll_at.is_some_and(|at| at <= now);
         if self.notice(now, session) {
             self.is_quick = true;
@@ -88,12 +88,12 @@ impl OutboxTracker {
     }
 
     /// Number of messages that the program has not taken, as far as known.
-    pub(super) fn untaken(&self) -> u32 {
+    pub(crate) fn untaken(&self) -> u32 {
         self.handed.len() as u32
     }
 
     /// When [`OutboxTracker::poll`] has something to do.
-    pub(super) fn next_poll(&self) -> Option<Instant> {
+    pub(crate) fn next_poll(&self) -> Option<Instant> {
         self.poll_at
     }
 }

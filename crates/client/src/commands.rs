@@ -1,0 +1,173 @@
+//! What the handles of a program and the driver send each other. Neither side imports the other.
+
+use std::{collections::BTreeSet, sync::Arc};
+
+use swarmmq_admin::{request::AdminRequest, response::AdminResponse};
+use swarmmq_protocol::{
+    frame::{Peek, Pull, Resolve, Resolved, SettleAction, SettleReceipt},
+    id::{Address, ClusterId, GroupName, MessageId, Offset, ProducerEpoch, ProducerId},
+    time::Instant,
+};
+use swarmmq_seal::{ClientKeyring, OpenError};
+use swarmmq_session::consumer::MergedHandout as Handout;
+use tokio::sync::{OwnedSemaphorePermit, mpsc, oneshot};
+
+use crate::{
+    Error, KeyringState, Lease, Leased, Message, ProducerOptions, Receipt, Seen, SendError,
+    SettleError, SubscribeOptions, outbox::TakenCounter,
+};
+
+/// Largest number of messages that lie decrypted and ready for the program.
+///
+/// It is large enough that a program which takes messages in bursts rarely waits for the driver. It
+/// is small enough that few messages can lose their lease there unnoticed.
+pub(crate) const OUTBOX_MESSAGES: usize = 64;
+
+/// Commands from the program's handles.
+pub(crate) enum Command {
+    OpenProducer {
+        number: u64,
+        options: ProducerOptions,
+        named: Option<Identity>,
+    },
+    Submit(Submission),
+    CloseProducer {
+        number: u64,
+        done: Option<oneshot::Sender<()>>,
+    },
+    OpenConsumer(Box<Subscription>),
+    /// The wildcards of a consumer stand for these addresses now.
+    Matched {
+        number: u64,
+        addresses: BTreeSet<Address>,
+    },
+    Settle(Settlement),
+    /// The program took messages: its outbox has free space, or it has begun the first of them.
+    Taken,
+    /// The program waits for a message of this consumer, and none is ready.
+    Wait(u64),
+    /// A worker runs this many jobs of this consumer at a time.
+    JobSlots {
+        number: u64,
+        slots: u32,
+    },
+    /// The program wants to follow the lease of a message of this consumer.
+    WatchLease {
+        number: u64,
+        handout: Handout,
+        reply: oneshot::Sender<Lease>,
+    },
+    CloseConsumer {
+        number: u64,
+        done: Option<oneshot::Sender<()>>,
+    },
+    Request(Request, tokio::time::Instant),
+    /// Check the keyring file now.
+    ReloadKeyring(ReloadReply),
+    UseKeyring(ClientKeyring, ReloadReply),
+    KeyringState(oneshot::Sender<KeyringState>),
+    Close {
+        done: oneshot::Sender<()>,
+    },
+}
+
+/// Producer id and epoch of a named producer.
+pub(crate) type Identity = (ProducerId, ProducerEpoch);
+
+/// Receives the outcome of a message.
+pub(crate) type SendReply = oneshot::Sender<Result<Receipt, SendError>>;
+
+/// A message on its way from the program to the driver.
+pub(crate) struct Submission {
+    pub(crate) producer: u64,
+    pub(crate) address: Address,
+    pub(crate) message: Message,
+    /// The trace context for the clear header.
+    pub(crate) context: Option<[u8; 25]>,
+    pub(crate) until: tokio::time::Instant,
+    pub(crate) reply: SendReply,
+    /// Frees a place in the in-flight window when the outcome is known.
+    pub(crate) _permit: OwnedSemaphorePermit,
+}
+
+/// A consumer to open.
+pub(crate) struct Subscription {
+    pub(crate) number: u64,
+    /// The addresses and wildcards that the program has named.
+    pub(crate) named: Vec<Address>,
+    /// The other addresses that those wildcards stand for now.
+    pub(crate) matched: Vec<Address>,
+    pub(crate) group: GroupName,
+    pub(crate) options: SubscribeOptions,
+    /// Deadline for joining the group.
+    pub(crate) until: tokio::time::Instant,
+    pub(crate) outbox: mpsc::Sender<Handed>,
+    pub(crate) taken_counter: Arc<TakenCounter>,
+    /// Receives the reason if the cluster ends the subscription, before the outbox closes.
+    pub(crate) end: oneshot::Sender<Error>,
+    pub(crate) joined: oneshot::Sender<Result<(), Error>>,
+}
+
+/// What the driver passes to a consumer.
+#[expect(
+    clippy::large_enum_variant,
+    reason = "nearly all are messages, and a box would cost each an allocation"
+)]
+pub(crate) enum Handed {
+    Message { message: Seen, failures: u32, handout: Handout },
+    Unopened { id: MessageId, delivery: Handout, error: OpenError },
+}
+
+/// Receives the result of a settlement.
+pub(crate) type SettleReply = oneshot::Sender<Result<(), SettleError>>;
+
+/// A settlement to send.
+pub(crate) struct Settlement {
+    pub(crate) consumer: u64,
+    pub(crate) handout: Handout,
+    pub(crate) action: SettleAction,
+    pub(crate) reason: String,
+    pub(crate) reply: SettleReply,
+}
+
+/// Receives the result of a request.
+pub(crate) type Reply<T> = oneshot::Sender<Result<T, Error>>;
+
+/// Result of one peek request: messages or their errors, the next offset, and whether the shard
+/// ends there.
+pub(crate) type Page = (Vec<Result<Seen, Error>>, Offset, bool);
+
+/// A pending request with the receiver of its result.
+pub(crate) enum Request {
+    Admin(AdminRequest, Reply<Option<AdminResponse>>),
+    Resolve(Resolve, Reply<Resolved>),
+    Peek(Peek, Reply<Page>),
+    Pull(PullCall, Reply<Vec<Result<Leased, Error>>>),
+    /// `None`: the client releases a message by itself.
+    Receipt(SettleReceipt, Option<Reply<()>>),
+}
+
+/// A pull, over all connections on which it is sent.
+pub(crate) struct PullCall {
+    pub(crate) cluster: ClusterId,
+    pub(crate) frame: Pull,
+    /// The program knows the id, and can repeat the pull.
+    pub(crate) is_repeatable: bool,
+    /// End of the wait, once the pull was sent.
+    pub(crate) wait_until: Option<Instant>,
+    pub(crate) is_cancelled: bool,
+}
+
+impl PullCall {
+    pub(crate) fn new(cluster: ClusterId, frame: Pull, is_repeatable: bool) -> Self {
+        Self { cluster, frame, is_repeatable, wait_until: None, is_cancelled: false }
+    }
+}
+
+/// Receives the result of a reload: whether the client now uses different keys.
+pub(crate) type ReloadReply = oneshot::Sender<Result<bool, Error>>;
+
+/// Sends a result to the program, which may have stopped waiting.
+pub(crate) fn respond<T>(reply: oneshot::Sender<T>, result: T) {
+    let _dropped = reply.send(result).is_err();
+}

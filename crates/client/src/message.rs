@@ -1,0 +1,268 @@
+//! Messages as plain values: one to publish, its receipt, and those that were read or pulled.
+
+use std::{fmt, time::Duration};
+
+use bytes::Bytes;
+use swarmmq_protocol::{
+    delivery::{DeliveryOptions, Due, Priority},
+    frame::LeaseReceipt,
+    id::{MessageId, Offset, ShardId},
+    time::WallTime,
+};
+
+#[cfg(doc)]
+use crate::Puller;
+use crate::hidden::{Hidden, HiddenHeaders};
+
+/// A message to publish.
+///
+/// The client encrypts key, headers and body. Nodes see the address, the length, the time, a keyed
+/// hash of the key, and delay, time to live and priority.
+///
+/// ```
+/// use swarmmq_client::Message;
+///
+/// let message = Message::new("shop.orders", "two apples").key("anna").header("source", "till-2");
+/// assert_eq!(message.body, "two apples");
+/// ```
+#[derive(Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Message {
+    /// Destination, for example `shop.orders`.
+    pub address: String,
+    /// Messages with the same key keep their order if the address has order `key`. At most 256
+    /// bytes.
+    pub key: Option<Bytes>,
+    /// User headers, encrypted together with the body. At most 32, in total at most 8 KiB.
+    pub headers: Vec<(String, Bytes)>,
+    /// Payload. Together with the headers at most 1 MiB.
+    pub body: Bytes,
+    /// See [`Message::dedup_key`]. 1 to 256 bytes.
+    pub dedup_key: Option<Bytes>,
+    /// See [`Message::traced`].
+    pub is_traced: bool,
+    /// See [`Message::delay`], [`Message::at`], [`Message::ttl`] and [`Message::priority`].
+    pub delivery: DeliveryOptions,
+    /// Its deduplication key never comes with another key.
+    is_copy: bool,
+}
+
+impl Message {
+    /// A message without key and headers.
+    pub fn new(address: impl Into<String>, body: impl Into<Bytes>) -> Self {
+        Self {
+            address: address.into(),
+            key: None,
+            headers: Vec::new(),
+            body: body.into(),
+            dedup_key: None,
+            is_traced: false,
+            delivery: DeliveryOptions::default(),
+            is_copy: false,
+        }
+    }
+
+    /// Sets the message key.
+    #[must_use]
+    pub fn key(mut self, key: impl Into<Bytes>) -> Self {
+        self.key = Some(key.into());
+        self
+    }
+
+    /// Sets a deduplication key, an id that the application gives the message.
+    ///
+    /// Within its deduplication window, 24 hours unless the address has another one,
+    /// the address stores only the first message with this key, whichever process sends
+    /// it. Sending another one stores nothing and succeeds with [`Receipt::duplicate`].
+    ///
+    /// This makes an outbox safe. A process that crashed after sending, but before recording that,
+    /// can send again without storing the message twice. It must be unique in the whole address,
+    /// also across keys. An address with [several shards](crate::AddressOptions::shards) could not
+    /// check that, so there a message with both fails with code `order_conflict`.
+    /// Nodes see only a keyed hash.
+    ///
+    /// ```
+    /// # use swarmmq_client::Message;
+    /// # swarmmq_testing::doctest(async |client| {
+    /// # let producer = client.producer(Default::default());
+    /// let order = Message::new("shop.orders", "two apples").dedup_key("order-4711");
+    /// assert!(!producer.send(order.clone()).await?.duplicate);
+    /// assert!(producer.send(order).await?.duplicate);
+    /// # Ok(()) });
+    /// ```
+    #[must_use]
+    pub fn dedup_key(mut self, dedup_key: impl Into<Bytes>) -> Self {
+        self.dedup_key = Some(dedup_key.into());
+        self
+    }
+
+    /// For `restore`: sets a deduplication key that names another message, whose key this one has.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn copy_of(self, original: impl Into<Bytes>) -> Self {
+        Self { is_copy: true, ..self.dedup_key(original) }
+    }
+
+    /// Whether its key and its deduplication key could each demand another shard.
+    pub(crate) fn needs_one_shard(&self) -> bool {
+        self.key.is_some() && self.dedup_key.is_some() && !self.is_copy
+    }
+
+    /// Delivers the message no earlier than `delay` after it is stored; at most 366 days. It then
+    /// joins the order of its address at the tail. Zero overrules the default delay of the address.
+    ///
+    /// ```
+    /// # use std::time::Duration;
+    /// # use swarmmq_client::Message;
+    /// # swarmmq_testing::doctest(async |client| {
+    /// # let producer = client.producer(Default::default());
+    /// let reminder = Message::new("mail", "later").delay(Duration::from_millis(500));
+    /// producer.send(reminder).await?;
+    /// producer.send(Message::new("mail", "now")).await?;
+    /// let mut consumer = client.subscribe("mail", Default::default()).await?;
+    /// for expected in ["now", "later"] {
+    ///     let received = consumer.next().await.unwrap()?;
+    ///     assert_eq!(received.body, expected);
+    ///     received.ack().await?;
+    /// }
+    /// # Ok(()) });
+    /// ```
+    #[must_use]
+    pub fn delay(mut self, delay: Duration) -> Self {
+        self.delivery.due = Some(Due::After(delay));
+        self
+    }
+
+    /// Like [`Message::delay`], until this time of the cluster's clock. A past time: at once.
+    #[must_use]
+    pub fn at(mut self, time: WallTime) -> Self {
+        self.delivery.due = Some(Due::At(time));
+        self
+    }
+
+    /// Lets the message expire `ttl` after it is stored. No delivery begins after that. It must be
+    /// longer than the delay.
+    #[must_use]
+    pub fn ttl(mut self, ttl: Duration) -> Self {
+        self.delivery.ttl = Some(ttl);
+        self
+    }
+
+    /// Sets the priority, for an address of order `key` or `none`. It never reorders one key of
+    /// order `key`.
+    #[must_use]
+    pub fn priority(mut self, priority: Priority) -> Self {
+        self.delivery.priority = priority;
+        self
+    }
+
+    /// Asks the nodes to record each step of this message, for `swarmmq trace`.
+    #[must_use]
+    pub fn traced(mut self) -> Self {
+        self.is_traced = true;
+        self
+    }
+
+    /// Adds a header.
+    #[must_use]
+    pub fn header(mut self, name: impl Into<String>, value: impl Into<Bytes>) -> Self {
+        self.headers.push((name.into(), value.into()));
+        self
+    }
+}
+
+impl fmt::Debug for Message {
+    /// Prints sizes instead of contents, so that data to be encrypted stays out of logs.
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Message")
+            .field("address", &self.address)
+            .field("key", &self.key.as_ref().map(Hidden))
+            .field("headers", &HiddenHeaders(&self.headers))
+            .field("body", &Hidden(&self.body))
+            .field("dedup_key", &self.dedup_key.as_ref().map(Hidden))
+            .finish()
+    }
+}
+
+/// Confirms that a message is durable.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Receipt {
+    /// Message id, the same for every copy and every delivery.
+    pub id: MessageId,
+    /// Shard that stores the message.
+    pub shard: ShardId,
+    /// Position of the message in its shard. `None` for a copy of an old message.
+    pub offset: Option<Offset>,
+    /// True if the message was already stored, so that this call stored nothing.
+    ///
+    /// Either an earlier copy was stored and its response was lost, or another message has the same
+    /// [`dedup_key`](Message::dedup_key). In the second case `offset` is that of the other message,
+    /// and no message has this `id`.
+    pub duplicate: bool,
+}
+
+/// A message as it is stored, decrypted.
+#[derive(Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Seen {
+    /// Message id.
+    pub id: MessageId,
+    /// Address that the message was sent to.
+    pub address: String,
+    /// Message key, decrypted.
+    pub key: Option<Bytes>,
+    /// User headers, decrypted.
+    pub headers: Vec<(String, Bytes)>,
+    /// Payload, decrypted.
+    pub body: Bytes,
+    /// Shard that stores the message.
+    pub shard: ShardId,
+    /// Position of the message in its shard.
+    pub offset: Offset,
+    /// When the message was encrypted, by the producer's clock.
+    pub published_at: WallTime,
+    /// Why the message is a dead letter; empty for other messages.
+    pub dead_reason: String,
+    /// Keyed hash of its [deduplication key](crate::Message::dedup_key), as nodes see it.
+    pub dedup_hash: Option<swarmmq_protocol::id::DedupHash>,
+}
+
+impl fmt::Debug for Seen {
+    /// Prints sizes instead of contents, so that decrypted data stays out of logs.
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Seen")
+            .field("id", &self.id)
+            .field("address", &self.address)
+            .field("key", &self.key.as_ref().map(Hidden))
+            .field("headers", &HiddenHeaders(&self.headers))
+            .field("body", &Hidden(&self.body))
+            .field("shard", &self.shard)
+            .field("offset", &self.offset)
+            .field("published_at", &self.published_at)
+            .field("dead_reason", &self.dead_reason)
+            .finish()
+    }
+}
+
+/// A message that [`Puller::receive`] has leased. Dropping it changes nothing.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Leased {
+    /// The message, decrypted.
+    pub message: Seen,
+    /// 1, plus one for each failed attempt.
+    pub attempt: u32,
+    /// The message was delivered to the group before.
+    pub redelivered: bool,
+    /// When its attempt 1 began, by the clock of the cluster. `None`: unknown.
+    pub first_leased_at: Option<WallTime>,
+    /// Time that the lease had left when the cluster responded.
+    pub lease: Duration,
+    /// Settles the message. `to_string` and `parse` carry it to another process.
+    pub receipt: LeaseReceipt,
+}
+
+pub(crate) fn header<'a>(headers: &'a [(String, Bytes)], name: &str) -> Option<&'a Bytes> {
+    headers.iter().find(|(known, _)| known == name).map(|(_, value)| value)
+}

@@ -1,0 +1,290 @@
+//! A message that a consumer holds, and its settlement.
+
+use std::{
+    fmt,
+    future::Future,
+    pin::Pin,
+    sync::atomic::{AtomicBool, Ordering::Relaxed},
+    task::{Context, Poll},
+    time::Duration,
+};
+
+use bytes::Bytes;
+use swarmmq_protocol::{
+    frame::SettleAction,
+    id::{Attempt, GroupName, MessageId, Offset, ShardId},
+    time::WallTime,
+};
+use swarmmq_session::consumer::MergedHandout as Handout;
+use tokio::sync::{
+    mpsc::{self, error::SendError as NotSent},
+    oneshot,
+};
+
+#[cfg(doc)]
+use crate::SubscribeOptions;
+use crate::{
+    Error, Lease, Seen, SettleError,
+    commands::{Command, Settlement},
+    hidden::{Hidden, HiddenHeaders},
+    message::header,
+    spans,
+};
+
+/// A message with its lease. Settle it once: with [`ack`](Received::ack),
+/// [`retry_in`](Received::retry_in), [`dead_letter`](Received::dead_letter) or
+/// [`release`](Received::release).
+///
+/// A settlement ends in one of three ways, at the latest at [`SubscribeOptions::deadline`]:
+///
+/// * `Ok`: the settlement is committed.
+/// * [`Error::LeaseLost`]: nothing was settled. The lease expired or the consumer was closed.
+///   Another consumer has or had the message.
+/// * [`Error::Unknown`]: the message may be settled. As long as the consumer exists, the client
+///   repeats the settlement, and the message is not delivered again.
+///
+/// Cancel safety: a settlement starts when its future is first polled, or when
+/// [`ack_later`](Received::ack_later) returns. Dropping the future discards only the result.
+///
+/// **Dropped** without a settlement, for instance by a panic, the message is retried as with
+/// [`retry_in`](Received::retry_in): see [`SubscribeOptions::retry_dropped`]. Like every handle it
+/// keeps the client open.
+///
+/// ```
+/// # use swarmmq_client::{Message, SubscribeOptions};
+/// # swarmmq_testing::doctest(async |client| {
+/// # client.producer(Default::default()).send(Message::new("shop.orders", "apples")).await?;
+/// let mut consumer = client.subscribe("shop.orders", SubscribeOptions::default()).await?;
+/// let first = consumer.next().await.unwrap()?;
+/// first.retry_in(None, "no stock").await?;
+///
+/// let second = consumer.next().await.unwrap()?;
+/// assert_eq!((second.id, second.attempt), (first.id, 2));
+/// second.ack().await?;
+/// # Ok(()) });
+/// ```
+pub struct Received {
+    /// Message id, the same in every delivery. Store it to make processing idempotent.
+    pub id: MessageId,
+    /// Address that the message comes from; `ADDRESS.dlq` for a dead letter.
+    pub address: String,
+    /// Message key, decrypted.
+    pub key: Option<Bytes>,
+    /// User headers, decrypted.
+    pub headers: Vec<(String, Bytes)>,
+    /// Payload, decrypted.
+    pub body: Bytes,
+    /// Shard that stores the message.
+    pub shard: ShardId,
+    /// Position of the message in its shard.
+    pub offset: Offset,
+    /// 1, plus one for each failed attempt.
+    pub attempt: u32,
+    /// The message was delivered to the group before. A consumer may have processed it, and newer
+    /// messages may have been delivered since.
+    pub redelivered: bool,
+    /// When the message was encrypted, by the producer's clock.
+    pub published_at: WallTime,
+    /// Why the message is a dead letter; empty for other messages.
+    pub dead_reason: String,
+    pub(crate) settler: Settler,
+    pub(crate) span: tracing::Span,
+}
+
+/// The part of a [`Received`] that settles it. If `Received` itself had a destructor, programs
+/// could not move its body out.
+pub(crate) struct Settler {
+    commands: mpsc::UnboundedSender<Command>,
+    consumer: u64,
+    handout: Handout,
+    /// The program has taken the message and has not settled it.
+    retries_when_dropped: AtomicBool,
+}
+
+impl Settler {
+    pub(crate) fn new(
+        commands: mpsc::UnboundedSender<Command>,
+        consumer: u64,
+        handout: Handout,
+        retries_when_dropped: bool,
+    ) -> Self {
+        Self { commands, consumer, handout, retries_when_dropped: retries_when_dropped.into() }
+    }
+
+    fn settle(&self, action: SettleAction, reason: &str) -> PendingAck {
+        self.retries_when_dropped.store(false, Relaxed);
+        settle(&self.commands, self.consumer, self.handout, action, reason.to_owned())
+    }
+}
+
+impl Drop for Settler {
+    fn drop(&mut self) {
+        if *self.retries_when_dropped.get_mut() {
+            // The result is ignored: if the settlement fails, the message comes again all the same.
+            drop(self.settle(SettleAction::Nack { delay: None }, "dropped without a settlement"));
+        }
+    }
+}
+
+impl fmt::Debug for Received {
+    /// Prints sizes instead of contents, so that decrypted data stays out of logs.
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Received")
+            .field("id", &self.id)
+            .field("address", &self.address)
+            .field("key", &self.key.as_ref().map(Hidden))
+            .field("headers", &HiddenHeaders(&self.headers))
+            .field("body", &Hidden(&self.body))
+            .field("shard", &self.shard)
+            .field("offset", &self.offset)
+            .field("attempt", &self.attempt)
+            .field("redelivered", &self.redelivered)
+            .field("published_at", &self.published_at)
+            .field("dead_reason", &self.dead_reason)
+            .finish_non_exhaustive()
+    }
+}
+
+impl Received {
+    /// Begins the processing of `message`, of which `failures` deliveries have failed.
+    pub(crate) fn new(message: Seen, failures: u32, settler: Settler, group: &GroupName) -> Self {
+        let span = spans::process(&message, group.as_str());
+        let Seen { id, address, key, headers, body, shard, offset, published_at, .. } = message;
+        Self {
+            id,
+            address,
+            key,
+            headers,
+            body,
+            shard,
+            offset,
+            attempt: failures.saturating_add(1),
+            redelivered: settler.handout.1.attempt > Attempt(1),
+            published_at,
+            dead_reason: message.dead_reason,
+            settler,
+            span,
+        }
+    }
+
+    pub(crate) fn settle(&self, action: SettleAction, reason: &str) -> PendingAck {
+        let name = match action {
+            SettleAction::Ack => "ack",
+            SettleAction::DeadLetter => "dead_letter",
+            SettleAction::Release => "release",
+            _ => "nack",
+        };
+        let span = spans::settle(&self.span, &self.address, self.id, name);
+        PendingAck { span, ..self.settler.settle(action, reason) }
+    }
+
+    /// The value of the first header with this name.
+    pub fn header(&self, name: &str) -> Option<&Bytes> {
+        header(&self.headers, name)
+    }
+
+    /// The span `process`, which ends when this value is dropped. Run your work within it.
+    pub fn span(&self) -> &tracing::Span {
+        &self.span
+    }
+
+    /// Starts to follow the lease, for work that must stop when it is lost: see [`Lease::lost`].
+    ///
+    /// Needs no connection. Cost: one comparison for each step of the client, until the lease ends.
+    pub async fn lease(&self) -> Lease {
+        let (reply, lease) = oneshot::channel();
+        let Settler { commands, consumer, handout, .. } = &self.settler;
+        let watch = Command::WatchLease { number: *consumer, handout: *handout, reply };
+        // The reply is dropped if the client, the consumer or the lease has ended.
+        let _gone = commands.send(watch).is_err();
+        lease.await.unwrap_or_else(|_| Lease::ended())
+    }
+
+    /// Acknowledges the message. Returns when the settlement is committed.
+    pub async fn ack(&self) -> Result<(), SettleError> {
+        self.ack_later().await
+    }
+
+    /// Acknowledges the message without waiting. The returned handle reports when the settlement is
+    /// committed. Use it to process the next message meanwhile.
+    pub fn ack_later(&self) -> PendingAck {
+        self.settle(SettleAction::Ack, "")
+    }
+
+    /// Requests another delivery after `delay`, or with `None` after the default back-off (1 s,
+    /// doubling to 60 s).
+    ///
+    /// This counts as a failed attempt. After the last attempt the message becomes a dead letter
+    /// with this reason. The first 256 bytes of the reason are kept, and are not encrypted.
+    pub async fn retry_in(&self, delay: Option<Duration>, reason: &str) -> Result<(), SettleError> {
+        self.settle(SettleAction::Nack { delay }, reason).await
+    }
+
+    /// Moves the message to `ADDRESS.dlq` with this reason, of which the first 256 bytes are kept.
+    /// The group does not get it again. The reason is not encrypted.
+    pub async fn dead_letter(&self, reason: &str) -> Result<(), SettleError> {
+        self.settle(SettleAction::DeadLetter, reason).await
+    }
+
+    /// Returns the message unprocessed. It is delivered again at once, perhaps to another consumer.
+    /// This does not count as a failed attempt.
+    pub async fn release(&self) -> Result<(), SettleError> {
+        self.settle(SettleAction::Release, "").await
+    }
+}
+
+pub(crate) fn settle(
+    commands: &mpsc::UnboundedSender<Command>,
+    consumer: u64,
+    handout: Handout,
+    action: SettleAction,
+    reason: String,
+) -> PendingAck {
+    let (reply, response) = oneshot::channel();
+    let settlement = Settlement { consumer, handout, action, reason, reply };
+    if let Err(NotSent(Command::Settle(settlement))) = commands.send(Command::Settle(settlement)) {
+        // The client has ended. The receiver is still held below, so this send succeeds.
+        let _dropped = settlement.reply.send(Err(Error::Closed)).is_err();
+    }
+    PendingAck { response, span: tracing::Span::none() }
+}
+
+/// A pending settlement. Await it for the result, which is described at [`Received`].
+///
+/// Cancel safe: it can be awaited by reference, and again. **Dropped**, the settlement still
+/// happens, but its result is lost.
+#[derive(Debug)]
+#[must_use = "a message is known to be settled only when this was awaited"]
+pub struct PendingAck {
+    span: tracing::Span,
+    response: oneshot::Receiver<Result<(), SettleError>>,
+}
+
+impl Future for PendingAck {
+    type Output = Result<(), SettleError>;
+
+    fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
+        let result = std::task::ready!(Pin::new(&mut self.response).poll(context))
+            .unwrap_or(Err(Error::cut_off()));
+        Poll::Ready(result.inspect_err(|error| spans::fail(&self.span, error)))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use swarmmq_session::consumer::DeliveryId;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_settlement_after_the_client_ended_fails_as_closed() {
+        let (commands, inbox) = mpsc::unbounded_channel();
+        let id = DeliveryId { shard: ShardId(0), offset: Offset(1) };
+        let id = (1, swarmmq_session::consumer::Handout { id, attempt: Attempt(1) });
+        let under_way = settle(&commands, 1, id, SettleAction::Ack, String::new());
+        drop(inbox);
+        let late = settle(&commands, 1, id, SettleAction::Ack, String::new());
+        assert_eq!(late.await, Err(Error::Closed));
+        assert!(matches!(under_way.await, Err(Error::Unknown { .. })), "it may have been sent");
+    }
+}

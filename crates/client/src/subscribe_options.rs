@@ -1,0 +1,124 @@
+//! The options of a consumer.
+
+use std::time::Duration;
+
+use swarmmq_admin::group::Lifetime;
+use swarmmq_protocol::frame::StartAt;
+
+use crate::options::setters;
+#[cfg(doc)]
+use crate::{Consumer, Received};
+
+/// What happens to a message that cannot be decrypted, after the program got the error.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Unopened {
+    /// The message becomes a dead letter with the error as reason. The group never gets it again.
+    ///
+    /// This happens at once if the message is corrupt or encrypted with another key, and after
+    /// [`SubscribeOptions::key_patience`] if the key is missing. A message of another address is
+    /// treated as with [`Unopened::Retry`], because the fault is the node's and not the message's.
+    #[default]
+    DeadLetter,
+    /// The delivery counts as a failed attempt. The message comes again after the usual back-off (1
+    /// s, doubling to 60 s), perhaps to a consumer with the right key. After the usual number of
+    /// attempts (10) it becomes a dead letter.
+    Retry,
+}
+
+/// How a consumer joins a group. Each field has a method of the same name that sets it.
+///
+/// ```
+/// use swarmmq_client::{StartAt, SubscribeOptions};
+///
+/// # swarmmq_testing::doctest(async |client| {
+/// let options = SubscribeOptions::default().group("billing").start(StartAt::Oldest);
+/// let consumer = client.subscribe("shop.orders", options).await?;
+/// # Ok(()) });
+/// ```
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct SubscribeOptions {
+    /// Name of the group, by default `default`. The group is created if it does not exist. Every
+    /// group gets all messages of an address; the consumers of one group share them.
+    pub group: String,
+    /// Where a new group starts; `None` for an existing group. By default the first group of an
+    /// address starts at the oldest message, later groups start at the end.
+    pub start: Option<StartAt>,
+    /// When a new group is removed automatically. By default never: the group keeps messages until
+    /// it is removed.
+    ///
+    /// Use [`Lifetime::Temporary`] for a short inspection, and [`Lifetime::Idle`] for consumers
+    /// that may not come back. For an existing group the value must match the group's.
+    pub lifetime: Lifetime,
+    /// Whether a message that a crashed consumer had worked on is handed out alone: after all
+    /// earlier ones are settled, and before any later one. Then only a message that crashes its
+    /// process becomes a dead letter, not those that ran beside it. Default false, because a
+    /// program that collects several messages before it settles one would wait for ever.
+    /// [`Consumer::run`] always isolates suspects.
+    pub isolate_suspects: bool,
+    /// Whether a [`Received`] that is dropped without a settlement counts as a failed attempt and
+    /// is retried. Default true.
+    ///
+    /// If false, the message stays leased until the consumer closes, which releases it. This suits
+    /// a program that drops messages only when it stops.
+    pub retry_dropped: bool,
+    /// Largest number of messages held at a time: delivered and not settled. Default 256. With 1,
+    /// the next message comes only after the previous settlement is committed.
+    pub credit_messages: u32,
+    /// Number of messages fetched before the program asks for them.
+    ///
+    /// `None` (default) adapts to the program's pace, up to [`SubscribeOptions::credit_messages`].
+    /// A program with long jobs gets one message at a time, and the group's other consumers get the
+    /// rest. `Some(0)` always fetches one at a time, even for a fast program that works on many
+    /// messages at once. [`Consumer::run`] ignores this, and fetches one for each free job slot.
+    pub prefetch: Option<u32>,
+    /// Largest number of encrypted bytes held at a time. Default 8 MiB. The last message may exceed
+    /// the limit.
+    pub credit_bytes: u64,
+    /// Timeout for joining and for each settlement. Default 30 s.
+    pub deadline: Duration,
+    /// What happens to messages that cannot be decrypted.
+    pub unopened: Unopened,
+    /// How long messages wait for a missing payload key. Default 30 s.
+    ///
+    /// Until then the consumer defers messages that need the key, and they come again a little
+    /// later. Waiting for a key is not a failed attempt, whatever the attempt limit of the address.
+    /// [`KeyringState::missing`](crate::KeyringState::missing) lists the missing keys. Applies only
+    /// with [`Unopened::DeadLetter`].
+    pub key_patience: Duration,
+}
+
+impl Default for SubscribeOptions {
+    fn default() -> Self {
+        Self {
+            group: "default".into(),
+            start: None,
+            lifetime: Lifetime::Permanent,
+            isolate_suspects: false,
+            retry_dropped: true,
+            credit_messages: 256,
+            prefetch: None,
+            credit_bytes: 8 << 20,
+            deadline: Duration::from_secs(30),
+            unopened: Unopened::default(),
+            key_patience: Duration::from_secs(30),
+        }
+    }
+}
+
+impl SubscribeOptions {
+    setters! {
+        group: into String,
+        start: into Option<StartAt>,
+        lifetime: Lifetime,
+        isolate_suspects: bool,
+        retry_dropped: bool,
+        credit_messages: u32,
+        prefetch: into Option<u32>,
+        credit_bytes: u64,
+        deadline: Duration,
+        unopened: Unopened,
+        key_patience: Duration,
+    }
+}
