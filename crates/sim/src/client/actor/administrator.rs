@@ -423,7 +423,7 @@ impl Administrator {
         if (matches!(task, Task::RemoveAddress) || ends_pauses) && outcome == Outcome::Unknown {
             self.next_at = self.calm_from.max(now + RETRY_PAUSE);
         }
-        let has_one_shard = self.addresses[address].order == Order::Total;
+        let has_one_shard = !self.addresses[address].is_spread;
         self.refused_moves += u64::from(has_one_shard && code == Some(Code::NotMovable));
         self.record(address, task, (sent_at, now), outcome, response);
     }
