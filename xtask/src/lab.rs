@@ -152,7 +152,8 @@ impl Arguments {
                     .ok_or_else(|| format!("--seconds needs a number, at least {SECONDS_MIN}"))?;
             }
             ("--rate", None) => {
-                let rate = value.parse().ok().filter(|rate| *rate > 0 && rate % 2 == 0);
+                let rate =
+                    value.parse().ok().filter(|rate: &u32| *rate > 0 && rate.is_multiple_of(2));
                 self.rate = rate.ok_or("--rate needs an even number")?;
             }
             ("--fault", None) => self.fault = Some(value.to_owned()),

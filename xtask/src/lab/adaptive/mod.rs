@@ -102,7 +102,7 @@ impl Lab<'_> {
 fn compare(trial: Trial<'_>, rounds: usize, earlier: usize) -> Result<[Vec<Measured>; 2], String> {
     let mut sides = [Vec::new(), Vec::new()];
     for pair in (earlier..).take(rounds) {
-        for is_adaptive in [pair % 2 == 1, pair % 2 == 0] {
+        for is_adaptive in [!pair.is_multiple_of(2), pair.is_multiple_of(2)] {
             let measured = Trial { is_adaptive, ..trial }.run()?;
             let side = if is_adaptive { "adaptive" } else { "static" };
             let (situation, order) = (trial.situation.name(), trial.order);
