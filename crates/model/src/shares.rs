@@ -61,8 +61,8 @@ pub(crate) fn check(operations: &[&Operation], order: Order) -> Vec<Broken> {
             let found = match span.call {
                 Call::Limited(_, limits) => vec![rate(leases, limits), per_key(leases, limits)],
                 Call::AllLeasesSeen { may_limit_keys, .. } => {
-                    let turns = Turns::new(leases, order, may_limit_keys);
-                    vec![turns.priorities(), turns.keys(), turns.retries()]
+                    let all = Succession::new(leases, order, may_limit_keys);
+                    vec![all.priorities(), all.keys(), all.retries()]
                 }
                 _ => unreachable!("matched above"),
             };
@@ -138,7 +138,7 @@ fn per_key(leases: &[Lease<'_>], limits: Limits) -> Option<Broken> {
 }
 
 /// All leases of a group in one shard, in their order.
-struct Turns<'a> {
+struct Succession<'a> {
     leases: &'a [Lease<'a>],
     order: Order,
     kinds: Vec<Kind>,
@@ -146,7 +146,7 @@ struct Turns<'a> {
     waiting: Vec<BTreeSet<usize>>,
 }
 
-impl<'a> Turns<'a> {
+impl<'a> Succession<'a> {
     fn new(leases: &'a [Lease<'a>], order: Order, may_limit_keys: bool) -> Self {
         let mut latest: BTreeMap<MessageId, &Lease<'_>> = BTreeMap::new();
         let mut readiness = |lease: &'a Lease<'a>| {
@@ -228,8 +228,8 @@ impl<'a> Turns<'a> {
                 && lease.key == other.key
                 && (self.order == Order::Key || lease.priority == other.priority)
         };
-        let turns = (0..self.leases.len()).filter(|at| self.kinds[*at] == Kind::New);
-        turns.filter(|_| self.order != Order::Total).find_map(|at| {
+        let new = (0..self.leases.len()).filter(|at| self.kinds[*at] == Kind::New);
+        new.filter(|_| self.order != Order::Total).find_map(|at| {
             let before = (0..at).rfind(|before| is_turn_of(*before, &self.leases[at]))?;
             // With order `key`, a message that was not processed may leave its key in its place.
             let is_unused = matches!(self.leases[before].end, Some((Settlement::Defer(_), ..)));

@@ -317,7 +317,7 @@ fn a_slow_worker_waits_for_a_distant_leader_and_not_for_one_without_messages() {
         cluster.slow = None;
         cluster.packets.extend(std::mem::take(&mut cluster.late));
     }
-    assert!(leaders.windows(3).all(|turns| turns.contains(&far)), "{leaders:?}");
+    assert!(leaders.windows(3).all(|three| three.contains(&far)), "{leaders:?}");
 
     // The leader whose turn it is has nothing left, and the others go on at once.
     cluster.pass(Duration::from_millis(600));
