@@ -158,7 +158,7 @@ impl Client {
         let (options, runtime) = (consumer::options(options)?, self.0.runtime);
         self.call(|client| async move {
             let group = options.group.clone();
-            let joined = client.subscribe_all(&addresses, options).await?;
+            let joined = client.subscribe_all(addresses.clone(), options).await?;
             Ok(Consumer::new(runtime, joined, consumer::Source { client, addresses, group }))
         })
     }

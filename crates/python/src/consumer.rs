@@ -72,7 +72,7 @@ impl Shared {
             Err(_) => {}
         }
         let source = lock(&self.source).clone().ok_or(Error::Closed)?;
-        let backlogs = source.client.backlogs(&source.addresses, &source.group).await;
+        let backlogs = source.client.backlogs(source.addresses.clone(), &source.group).await;
         match self.poll_next() {
             Poll::Ready(next) => {
                 self.changed.0.notify_waiters();
@@ -92,7 +92,11 @@ impl Shared {
 }
 
 impl Consumer {
-    pub(crate) fn new(runtime: &'static Runtime, consumer: client::Consumer, source: Source) -> Self {
+    pub(crate) fn new(
+        runtime: &'static Runtime,
+        consumer: client::Consumer,
+        source: Source,
+    ) -> Self {
         let (consumer, source) = (Mutex::new(Some(consumer)), Mutex::new(Some(Arc::new(source))));
         let shared = Shared { consumer, source, changed: Arc::default() };
         Self(Arc::new(Owned::new(runtime, Arc::new(shared))))

@@ -55,7 +55,7 @@ fn engine_cycle(tree: &Tree) -> Vec<Finding> {
 }
 
 /// Reports the files of the client that are part of a cycle. A file imports the modules that it
-/// declares, and a name that `lib.rs` or a `mod.rs` passes on counts for the file that has it.
+/// declares, and a name that `lib.rs` or a `mod.rs` exports counts for the file that has it.
 fn client_cycle(tree: &Tree) -> Vec<Finding> {
     let files = tree.files().iter().filter(|file| !file.path.ends_with("tests.rs"));
     let modules: BTreeMap<&str, String> = files
@@ -146,8 +146,8 @@ fn owner<'a>(modules: &BTreeMap<&'a str, String>, from: &'a str, path: &[&str]) 
                 if kinds.into_iter().any(defines) || module == from {
                     return Some(module);
                 }
-                let is_passed_on = |it: &Vec<&str>| it.len() > 2 && it.last() == Some(&name);
-                return owner(modules, module, &paths(text).into_iter().find(is_passed_on)?);
+                let is_exported = |it: &Vec<&str>| it.len() > 2 && it.last() == Some(&name);
+                return owner(modules, module, &paths(text).into_iter().find(is_exported)?);
             }
         };
     }
@@ -233,7 +233,7 @@ mod tests {
     }
 
     #[test]
-    fn a_cycle_of_the_client_is_found_through_names_that_are_passed_on() {
+    fn a_cycle_of_the_client_is_found_through_exported_names() {
         let lib = "pub use self::{client::Client, error::Error};\npub use a::Code;\nfn parse() {}";
         for (session, cycle) in [
             ("use crate::{Code, Error};", ""),

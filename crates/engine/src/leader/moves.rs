@@ -205,7 +205,7 @@ impl Leader {
         self.moves.request(cx, MoveTask { shard: ShardId::CLUSTER, ..task }, |_| ended);
     }
 
-    /// Opens a queue that has got keys, or discards them, once the catalog knows how its move ended.
+    /// Opens a queue that has got keys, or discards them, once the catalog knows the decision.
     fn continue_arrival(&mut self, cx: &mut Context, new: ShardIndex, task: MoveTask) {
         let catalog = &cx.shards.cluster_shard().state().catalog;
         if catalog.version(&task.address) < task.of.version {

@@ -20,7 +20,8 @@ fn move_to(to: ShardId) -> AdminRequest {
     AdminRequest::AddressMove { address: orders(), to }
 }
 
-/// Three nodes and `orders`, whose group has `count` messages to settle. Also its shard and another.
+/// Three nodes and `orders`, whose group has `count` messages to settle. Also two shards: its own
+/// and another.
 fn with_backlog(count: usize) -> (Cluster, Client, Sender, [ShardId; 2]) {
     let mut cluster = without_planner(3);
     let (client, mut sender) = (cluster.connect(NodeId(1)), Sender::new(1));
@@ -105,8 +106,8 @@ fn an_empty_address_ends_in_one_open_shard_at_whichever_moment_a_leader_dies() {
         cluster.until("ended", WITHIN, |cluster| cluster.end_of_move().is_some());
         cluster.pass(Duration::from_secs(3));
         let has_moved = cluster.end_of_move() == Some(MoveEnd::Moved);
-        let [home, other] = if has_moved { [to, from] } else { [from, to] };
-        assert_eq!(cluster.try_publish(&sender, home, 1), None);
+        let [target, other] = if has_moved { [to, from] } else { [from, to] };
+        assert_eq!(cluster.try_publish(&sender, target, 1), None);
         assert_eq!(cluster.try_publish(&sender, other, 1), Some(Code::Moved));
         ends.push(has_moved);
     }

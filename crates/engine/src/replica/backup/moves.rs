@@ -32,13 +32,13 @@ pub(super) fn end_moves(catalog: &mut Catalog, shards: &mut [Image]) {
         catalog.moves.iter().map(|(at, it)| (at, it.of, it.end == Some(MoveEnd::Moved)));
     let mut known: Vec<_> = of_queues.chain(of_catalog).collect();
     known.sort_by_key(|(_, of, has_moved)| (of.version, *has_moved));
-    let homes = known
+    let targets = known
         .into_iter()
         .map(|(address, of, has_moved)| (address.clone(), if has_moved { of.to } else { of.from }));
-    // A shard that was added during the backup is not in it. The last shard in the map wins.
-    let homes = homes.filter(|(_, home)| (home.0 as usize) < shards.len());
-    for (address, home) in homes.collect::<BTreeMap<_, _>>() {
-        gather(catalog, shards, &address, home);
+    // A shard that was added during the backup is not in it. Of the others, the latest wins.
+    let targets = targets.filter(|(_, target)| (target.0 as usize) < shards.len());
+    for (address, target) in targets.collect::<BTreeMap<_, _>>() {
+        gather(catalog, shards, &address, target);
     }
 }
 
@@ -46,29 +46,29 @@ fn is_current(catalog: &Catalog, queue: &Queue) -> bool {
     catalog.addresses.get(&queue.address).is_some_and(|entry| entry.revision == queue.revision)
 }
 
-/// Closes the queues of `address` in all shards but `home`, which gets the deduplication keys of
+/// Closes the queues of `address` in all shards but `target`, which gets the deduplication keys of
 /// all. Its leader then opens it, as after a move.
-fn gather(catalog: &mut Catalog, shards: &mut [Image], address: &Address, home: ShardId) {
+fn gather(catalog: &mut Catalog, shards: &mut [Image], address: &Address, target: ShardId) {
     catalog.revision += 1;
-    let of = AddressMove { version: catalog.revision, from: home, to: home };
+    let of = AddressMove { version: catalog.revision, from: target, to: target };
     catalog.moves.insert(address.clone(), LatestMove { of, end: None });
     catalog.end_move(address, of.version, MoveEnd::Moved);
 
-    let (mut keys, mut time) = (Vec::new(), shards[home.0 as usize].state.time);
+    let (mut keys, mut time) = (Vec::new(), shards[target.0 as usize].state.time);
     for (shard, Image { state, .. }) in (0..).map(ShardId).zip(&mut *shards) {
         if !state.queues.get(address).is_some_and(|queue| is_current(catalog, queue)) {
             continue;
         }
         keys.extend(state.dedup_keys.since(address, Offset(0)).map(|it| (it.at, it.key, it.owner)));
         time = time.max(state.time);
-        if shard != home {
+        if shard != target {
             for address in [Some(address.clone()), address.dead_letter()].into_iter().flatten() {
                 state.apply(state.time, NOWHERE, &Event::QueuePurged { address }, &mut Vec::new());
             }
-            state.enter(address, (of, Stage::Closed), home);
+            state.enter(address, (of, Stage::Closed), target);
         }
     }
-    let state = &mut shards[home.0 as usize].state;
+    let state = &mut shards[target.0 as usize].state;
     define_queues(catalog, state, address);
     // A key that was used again after its window counts from its latest use.
     let latest: BTreeMap<_, _> = {
@@ -179,13 +179,18 @@ mod tests {
                 [0, 1].map(|it| Image { state: stages[at[it]].1[it].clone(), term: 1 });
             end_moves(&mut catalog, &mut images);
 
-            let home = usize::from(at[0] >= 6 || at[2] >= 7 || at[1] >= 8);
-            assert_eq!(catalog.only_shard(&address), Some(ShardId(home as u32)), "{at:?}");
+            let target = usize::from(at[0] >= 6 || at[2] >= 7 || at[1] >= 8);
+            assert_eq!(catalog.only_shard(&address), Some(ShardId(target as u32)), "{at:?}");
             assert_eq!(catalog.pending_move(&address), None);
-            let (state, other) = (&images[home].state, images[1 - home].state.queues.get(&address));
+            let (state, other) =
+                (&images[target].state, images[1 - target].state.queues.get(&address));
             assert!(matches!(state.queues[&address].moved, None | Some((_, Stage::Copied))));
             assert!(state.dedup_keys.find(&address, &KEY).is_some(), "{at:?}");
-            assert_eq!(state.queues[&address].count(), u64::from(home == 0 && at[0] < 3), "{at:?}");
+            assert_eq!(
+                state.queues[&address].count(),
+                u64::from(target == 0 && at[0] < 3),
+                "{at:?}"
+            );
             let is_away = |it: &Queue| !it.takes_messages() || !it.shards.contains(ShardId(1));
             assert!(other.is_none_or(|it| it.count() == 0 && is_away(it)), "{at:?}");
         }
