@@ -34,7 +34,7 @@ const PATHS: &[(&str, &str)] = &[
     ("node output", "swarmmq_engine::node::Node::flush"),
     ("shard output", "swarmmq_engine::replica::Shard::flush"),
     ("consensus round", "swarmmq_engine::raft::consensus::Consensus::round"),
-    ("apply committed events", "swarmmq_engine::queues::state::State::apply"),
+    ("apply committed events", "swarmmq_queues::state::State::apply"),
     ("delivery", "swarmmq_engine::replica::Shard::deliver"),
     ("log record", "swarmmq_engine::log::writer::Writer::place"),
     ("message encryption", "swarmmq_seal::seal::Sealer::seal"),

@@ -39,16 +39,16 @@ struct Plant {
 const PLANTS: [Plant; 2] = [
     Plant {
         what: "a new kind of event",
-        file: "crates/engine/src/queues/event.rs",
-        replacements: &[("} = 2,\n        /// Closes", "} = 120,\n        /// Closes")],
+        file: "crates/queues/src/event.rs",
+        replacements: &[("} = 2,\n        /// Closes", "} = 60,\n        /// Closes")],
         symptom: "its checksum holds",
     },
     Plant {
         what: "another rule in apply",
-        file: "crates/engine/src/queues/state.rs",
+        file: "crates/queues/src/state/clock.rs",
         replacements: &[(
-            "self.time = self.time.max(time);",
-            "self.time.0 = self.time.0.max(time.0 | 1);",
+            "self.time = self.time.max(stamp);",
+            "self.time.0 = self.time.0.max(stamp.0 | 1);",
         )],
         symptom: "replicas differ",
     },

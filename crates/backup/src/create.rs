@@ -82,9 +82,9 @@ pub async fn create(
     if copies.iter().any(|copy| copy.image().state().catalog.shard_count > count) {
         return Err(Error::ShardsAdded);
     }
-    let confirmed = copies.iter().map(|copy| copy.image().state().deletion_time()).min();
+    let confirmed = copies.iter().map(|copy| copy.image().data().deletion_time()).min();
     let previous = repository.usable_manifest(number - 1).await?;
-    let queues = || copies.iter().flat_map(|copy| copy.image().state().queues.values());
+    let queues = || copies.iter().flat_map(|copy| copy.image().data().queues.values());
     let format = copies.iter().map(|copy| copy.image().state().format);
     let format = format.fold(Formats::THIS_BUILD.oldest, u8::max);
     let manifest = Manifest {
@@ -199,7 +199,7 @@ impl<'a> ShardCopy<'a> {
     }
 
     fn time(&self) -> WallTime {
-        self.image().state().time
+        self.image().data().time
     }
 
     /// Copies everything up to now, from whichever node leads. Returns whether entries lead there,
@@ -285,7 +285,7 @@ impl<'a> ShardCopy<'a> {
         let period = self.files.periods.last().expect("the shard was copied before");
         let bytes =
             |file: &u32| self.files.files.get(file).map_or(0, |file| file.bytes.max(BLOCK_BYTES));
-        let is_unused = |file: &&u32| !self.image().state().live_segments().contains_key(file);
+        let is_unused = |file: &&u32| !self.image().data().live_segments().contains_key(file);
         let saved: u64 =
             period.entries.iter().chain(period.payloads.iter().filter(is_unused)).map(bytes).sum();
         saved > bytes(&period.state) || period.entries.len() >= ENTRY_FILES_MAX
@@ -294,7 +294,7 @@ impl<'a> ShardCopy<'a> {
     /// Stores the current state.
     async fn begin_period(&mut self, continues: bool) -> Result<(), Error> {
         let (state, time) = (self.download.take_number(), self.time().0);
-        let payloads = self.image().state().live_segments().keys().copied().collect();
+        let payloads = self.image().data().live_segments().keys().copied().collect();
         let entries = Vec::new();
         self.files.periods.push(Period {
             from_ms: time,

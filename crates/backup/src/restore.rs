@@ -235,7 +235,7 @@ fn forget_later_addresses(images: &mut [Image], are_exact: &[bool]) {
     };
     let mut later = Vec::new();
     for (at, image) in images.iter().enumerate().filter(|(at, _)| !are_exact[*at]) {
-        for queue in image.state().queues.values() {
+        for queue in image.data().queues.values() {
             let address = &queue.address;
             if newest_proven(address).map_or(is_catalog_exact, |proven| proven < queue.revision) {
                 later.push((at, address.clone()));
@@ -252,7 +252,7 @@ fn unusable(shard: &ShardFiles, number: u32) -> impl Fn(CopyError) -> Error {
 impl RestorePoint<'_> {
     /// Number and sealed bytes of all messages.
     pub fn size(&self) -> (u64, u64) {
-        let queues = self.images.iter().flat_map(|image| image.state().queues.values());
+        let queues = self.images.iter().flat_map(|image| image.data().queues.values());
         queues.fold((0, 0), |(count, bytes), queue| (count + queue.count(), bytes + queue.bytes))
     }
 
@@ -260,7 +260,7 @@ impl RestorePoint<'_> {
     pub fn addresses(&self) -> BTreeMap<&Address, u64> {
         let defined = self.images.iter().flat_map(|image| image.state().catalog.addresses.keys());
         let mut addresses: BTreeMap<&Address, u64> = defined.map(|address| (address, 0)).collect();
-        for queue in self.images.iter().flat_map(|image| image.state().queues.values()) {
+        for queue in self.images.iter().flat_map(|image| image.data().queues.values()) {
             let address = &queue.address;
             *addresses.entry(address).or_default() += queue.count();
         }
@@ -270,7 +270,7 @@ impl RestorePoint<'_> {
 
     /// Order, settings and groups of an address. `None`: no shard has a queue for it.
     pub fn definition(&self, address: &Address) -> Option<(Order, Settings, BTreeSet<&GroupName>)> {
-        let queues = || self.images.iter().filter_map(|image| image.state().queues.get(address));
+        let queues = || self.images.iter().filter_map(|image| image.data().queues.get(address));
         let queue = queues().min_by_key(|queue| std::cmp::Reverse(queue.succession()))?;
         // An address without its groups would expire.
         let shards = Some(queue.shards.len()).filter(|count| *count > 1);
@@ -283,7 +283,7 @@ impl RestorePoint<'_> {
     pub fn messages(&self, address: &Address, group: Option<&GroupName>) -> Vec<Payloads<'_>> {
         let shards = self.manifest.shards.iter().zip(&self.images);
         let mut shards: Vec<_> = shards
-            .filter_map(|(files, it)| Some((it.state().queues.get(address)?.version(), files, it)))
+            .filter_map(|(files, it)| Some((it.data().queues.get(address)?.version(), files, it)))
             .collect();
         // A shard that was copied before a move has messages that were settled before the move.
         shards.sort_by_key(|(version, ..)| *version);
@@ -300,7 +300,7 @@ impl RestorePoint<'_> {
         payload: &Payload,
     ) -> impl Iterator<Item = (&GroupName, bool)> + Clone + use<'_> {
         let image = self.manifest.shards.iter().zip(&self.images).find(|(it, _)| it.id() == shard);
-        let queue = image.and_then(|(_, image)| image.state().queues.get(&payload.address));
+        let queue = image.and_then(|(_, image)| image.data().queues.get(&payload.address));
         let (groups, offset) = (queue.into_iter().flat_map(|queue| &queue.groups), payload.offset);
         let is_due = payload.due_at.is_none();
         groups.map(move |(name, group)| (name, is_due && !group.wants(offset)))

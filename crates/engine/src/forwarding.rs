@@ -9,15 +9,15 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use swarmmq_admin::dead_letter::DeadLetterRequest;
+use swarmmq_catalog::event::CatalogEvent;
 use swarmmq_protocol::{
     error::Code,
     id::{NodeId, Term},
     time::Instant,
 };
+use swarmmq_queues::{bug::Bug, event::Event, outcome::Outcome};
 
 use crate::{
-    bug::Bug,
-    catalog::event::CatalogEvent,
     context::{Context, leaders::Leader},
     messages::{
         action::{Action, Completed},
@@ -25,9 +25,7 @@ use crate::{
         purpose::{OperationId, Purpose},
         request::ShardRequest,
     },
-    outcome::Outcome,
-    queues::event::Event,
-    replica::{Response, delivery::SubscriberId, set::ShardIndex},
+    replica::{Response, delivery::SubscriberId, entry::Command, set::ShardIndex},
 };
 
 /// Time limit of a request without a response.
@@ -44,22 +42,24 @@ impl ShardRequest {
 
     /// Whether it removes a queue or group. Its revision protects what is created later.
     fn removes(&self) -> bool {
-        matches!(self, Self::Propose(Event::QueueRemoved { .. } | Event::GroupRemoved { .. }))
+        matches!(
+            self,
+            Self::Propose(Command::Queues(Event::QueueRemoved { .. } | Event::GroupRemoved { .. }))
+        )
     }
 
     /// Whether a repeated request has the same effect as a single one.
     fn is_repeatable(&self) -> bool {
         match self {
-            Self::Propose(event) => {
-                !matches!(
-                    event,
-                    Event::QueuePurged { .. }
-                        | Event::Cancelled(_)
-                        | Event::Catalog(CatalogEvent::GroupControlled { .. })
-                        | Event::GroupRepositioned { .. }
-                        | Event::Catalog(CatalogEvent::ProducerEpochIssued { .. })
-                ) && !matches!(event, Event::Catalog(CatalogEvent::Access(event)) if !event.is_repeatable())
-            }
+            Self::Propose(Command::Queues(event)) => !matches!(
+                event,
+                Event::QueuePurged { .. } | Event::Cancelled(_) | Event::GroupRepositioned { .. }
+            ),
+            Self::Propose(Command::Catalog(CatalogEvent::Access(event))) => event.is_repeatable(),
+            Self::Propose(Command::Catalog(event)) => !matches!(
+                event,
+                CatalogEvent::GroupControlled { .. } | CatalogEvent::ProducerEpochIssued { .. }
+            ),
             // The consumer has another subscriber id at the next leader.
             Self::Settle { .. } => false,
             // The second response would not count what the first request has moved.

@@ -12,6 +12,7 @@ use std::collections::BTreeSet;
 
 use bytes::{BufMut, Bytes, BytesMut};
 use swarmmq_admin::status::{Problem, Severity};
+use swarmmq_catalog::members::Members;
 use swarmmq_protocol::{
     codec::{DecodeError, Reader},
     generation::{Disk, EXPELLED_MAX, Generation, OVERRULED_MAX},
@@ -19,7 +20,6 @@ use swarmmq_protocol::{
 };
 
 use crate::{
-    catalog::members::Members,
     messages::{action::Expelled, io::Config},
     wording::name_nodes,
 };

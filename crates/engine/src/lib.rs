@@ -9,8 +9,6 @@
     allow(clippy::too_many_lines, reason = "a list of examples has one for each kind")
 )]
 
-pub mod bug;
-pub mod catalog;
 mod clients;
 mod clocks;
 mod context;
@@ -25,17 +23,13 @@ pub mod login_throttle;
 mod messages;
 mod metric;
 pub mod node;
-pub mod offset_map;
 mod operations;
-pub mod outcome;
 mod overrides;
 mod peers;
 mod placement;
-pub mod queues;
 pub mod raft;
 pub mod replica;
 mod reports;
-mod share;
 mod storage;
 #[cfg(test)]
 mod test_length;

@@ -16,10 +16,10 @@ use swarmmq_admin::{
     overrides::{Override, OverrideChange, OverrideList, OverrideState, Subject},
     status::{Problem, Severity},
 };
+use swarmmq_catalog::event::CatalogEvent;
 use swarmmq_protocol::{error::Code, id::NodeId, time::rfc3339};
 
 use crate::{
-    catalog::event::CatalogEvent,
     context::Context,
     messages::{
         action::{Action, Client},
@@ -27,7 +27,7 @@ use crate::{
         purpose::Purpose,
         request::ShardRequest,
     },
-    queues::event::Event,
+    replica::entry::Command,
     wire::packet::Class,
 };
 
@@ -98,7 +98,7 @@ impl Overrides {
 
     /// What overrides and settings restrict.
     pub(crate) fn in_force(&self, cx: &Context) -> BTreeSet<Subject> {
-        let mut all = &cx.shards.cluster_shard().state().catalog.restricted | &self.subjects();
+        let mut all = &cx.shards.catalog().restricted | &self.subjects();
         all.retain(|subject| self.state(*subject) != Some(OverrideState::Off));
         all
     }
@@ -214,7 +214,7 @@ impl Overrides {
     }
 
     fn check(&self, cx: &Context, change: OverrideChange) -> Result<(), (Code, String)> {
-        let (subject, catalog) = (change.subject, &cx.shards.cluster_shard().state().catalog);
+        let (subject, catalog) = (change.subject, cx.shards.catalog());
         let unknown =
             subject.nodes().into_iter().find(|node| !catalog.members.nodes.contains_key(node));
         if let Some(node) = unknown.filter(|_| !self.in_force(cx).contains(&subject)) {
@@ -252,7 +252,7 @@ impl Overrides {
         for subject in
             self.subjects().into_iter().filter(|it| !self.has_conflict(*it)).collect::<Vec<_>>()
         {
-            let catalog = &cx.shards.cluster_shard().state().catalog;
+            let catalog = cx.shards.catalog();
             let is_on = self.state(subject) == Some(OverrideState::On);
             if self.active(subject).all(|version| version.until_ms.is_some()) {
                 self.expire(cx, subject);
@@ -263,7 +263,7 @@ impl Overrides {
                 self.set(cx, subject, state, &principal.unwrap_or_default(), None);
             } else if let Some(setting) = catalog.restriction(subject, is_on) {
                 let (cluster, event) =
-                    (cx.shards.cluster(), Event::Catalog(CatalogEvent::set(&setting)));
+                    (cx.shards.cluster(), Command::Catalog(CatalogEvent::set(&setting)));
                 return cx.actions.request(cluster, ShardRequest::Propose(event), Purpose::Ignore);
             }
         }
@@ -323,7 +323,7 @@ impl Overrides {
 
     /// Conflicts, and overrides that differ from the settings, unless their node was removed.
     pub(crate) fn problems(&self, cx: &Context) -> Vec<Problem> {
-        let catalog = &cx.shards.cluster_shard().state().catalog;
+        let catalog = cx.shards.catalog();
         let restricted = &catalog.restricted;
         let has_effect = |subject: &Subject| {
             subject.nodes().iter().all(|node| catalog.members.nodes.contains_key(node))

@@ -9,8 +9,8 @@ use std::{
 };
 
 use swarmmq_admin::group::size;
+use swarmmq_catalog::replicas::replica_of;
 use swarmmq_engine::{
-    catalog::members::replica_of,
     log::{self, Append},
     node::log_id,
     replica::backup::NewLog,

@@ -8,9 +8,10 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use swarmmq_engine::{
-    log::{Append, Config as LogConfig, Position, Recovery, SegmentWrite, Verdict},
+    log::{Append, Config as LogConfig, Recovery, SegmentWrite, Verdict},
     node::{Config, Node, Now, ReplayError, bug::Bug},
 };
+use swarmmq_queues::payload::Position;
 
 use crate::rng::Rng;
 

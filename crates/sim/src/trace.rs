@@ -2,7 +2,7 @@
 
 use std::collections::VecDeque;
 
-use swarmmq_engine::log::crc32c;
+use swarmmq_queues::payload::crc32c;
 
 /// Number of steps that are kept for a report.
 const KEPT: usize = 30;

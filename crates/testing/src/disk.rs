@@ -4,9 +4,10 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use swarmmq_engine::{
-    log::{self, Append, Position, Recovery},
+    log::{self, Append, Recovery},
     node::{Config, Node, Now},
 };
+use swarmmq_queues::payload::Position;
 
 /// Size of a segment. It holds the largest record.
 pub(crate) const SEGMENT_BYTES: u32 = 24 << 20;

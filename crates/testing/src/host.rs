@@ -215,7 +215,7 @@ fn config(keyring: &ClientKeyring) -> Config {
         seed: 1,
         formats: Formats::THIS_BUILD,
         version: env!("CARGO_PKG_VERSION").to_owned(),
-        bugs: swarmmq_engine::bug::Bugs::NONE,
+        bugs: swarmmq_queues::bug::Bugs::NONE,
     }
 }
 

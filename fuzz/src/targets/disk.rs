@@ -11,9 +11,9 @@ use swarmmq_admin::{
 use swarmmq_engine::{
     log::{Recovery, Verdict},
     node::bug::Bugs,
-    queues::{
-        event::{Entry, EntryWriter},
-        state::State,
+    replica::{
+        entry::{Command, Entry, EntryWriter},
+        state::ReplicaState,
     },
 };
 use swarmmq_protocol::{
@@ -21,6 +21,7 @@ use swarmmq_protocol::{
     id::{Address, ConsumerId, GroupName},
     order::Order,
 };
+use swarmmq_queues::event::Event;
 
 use super::{Mark, magnitude};
 use crate::world::{Sender, World, log_config};
@@ -124,13 +125,13 @@ pub(super) fn entry(input: &[u8]) -> u64 {
     let mut mark = Mark::new();
     match Entry::read(&Bytes::copy_from_slice(input)) {
         Ok(entry) => {
-            mark.note(magnitude(entry.events.len()));
-            for event in &entry.events {
+            mark.note(magnitude(entry.commands.len()));
+            for event in &entry.commands {
                 mark.note(std::mem::discriminant(event));
             }
-            if !entry.events.is_empty() {
+            if !entry.commands.is_empty() {
                 let mut writer = EntryWriter::default();
-                for event in &entry.events {
+                for event in &entry.commands {
                     assert!(writer.push(event, usize::MAX).is_none(), "the segment has space");
                 }
                 let again = writer.finish(entry.format, entry.time);
@@ -146,8 +147,8 @@ pub(super) fn entry(input: &[u8]) -> u64 {
 
 /// An earlier event can be written shorter than it was read, which moves the messages.
 fn without_positions(mut entry: Entry) -> Entry {
-    for event in &mut entry.events {
-        if let swarmmq_engine::queues::event::Event::Published { at, .. } = event {
+    for event in &mut entry.commands {
+        if let Command::Queues(Event::Published { at, .. }) = event {
             *at = 0;
         }
     }
@@ -167,10 +168,10 @@ pub(super) fn snapshots() -> Vec<Vec<u8>> {
 /// and decoding.
 pub(super) fn snapshot(input: &[u8]) -> u64 {
     let mut mark = Mark::new();
-    match State::read_portable(input, Bugs::NONE) {
+    match ReplicaState::read_portable(input, Bugs::NONE) {
         Ok(state) => {
             let written = state.to_portable().concat();
-            let again = State::read_portable(&written, Bugs::NONE);
+            let again = ReplicaState::read_portable(&written, Bugs::NONE);
             let again = again.expect("written above").to_portable().concat();
             assert!(again == written, "a state changes as it is written and read");
             mark.note(magnitude(written.len()));

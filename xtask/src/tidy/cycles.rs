@@ -1,11 +1,12 @@
-//! Checks that imports point down: the top-level modules of the engine form no cycle, neither do
-//! the files of the client, and only `main.rs` of the executable imports commands.
+//! Checks that imports point down: the top-level modules of the engine and of the queues form no
+//! cycle, neither do the files of the client, and only `main.rs` of the binary imports commands.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::{Finding, SourceFile, Tree};
 
-const SOURCES: &str = "crates/engine/src/";
+/// Crates whose top-level modules are layers.
+const LAYERED: [&str; 2] = ["crates/engine/src/", "crates/queues/src/"];
 const CLIENT: &str = "crates/client/src/";
 /// The module of `lib.rs`.
 const ROOT: &str = "lib";
@@ -16,7 +17,8 @@ type Imports<'a> = BTreeMap<&'a str, BTreeSet<&'a str>>;
 
 /// Tests may import what they like.
 pub(super) fn check(tree: &Tree) -> Vec<Finding> {
-    [engine_cycle(tree), client_cycle(tree), imports_of_commands(tree)].concat()
+    let layers = LAYERED.map(|sources| module_cycle(tree, sources)).concat();
+    [layers, client_cycle(tree), imports_of_commands(tree)].concat()
 }
 
 /// Reports files that reach a command other than their own.
@@ -41,17 +43,17 @@ fn product(file: &SourceFile) -> &str {
 }
 
 /// Reports the modules that are part of a cycle.
-fn engine_cycle(tree: &Tree) -> Vec<Finding> {
+fn module_cycle(tree: &Tree, sources: &str) -> Vec<Finding> {
     let mut imports = Imports::new();
     for file in tree.files().iter().filter(|file| !file.path.ends_with("tests.rs")) {
-        let Some(path) = file.path.strip_prefix(SOURCES) else { continue };
+        let Some(path) = file.path.strip_prefix(sources) else { continue };
         let module = path.split(['/', '.']).next().unwrap_or(path);
         imports
             .entry(module)
             .or_default()
             .extend(imported(product(file)).filter(|it| *it != module));
     }
-    cycle_in(SOURCES, &imports)
+    cycle_in(sources, &imports)
 }
 
 /// Reports the files of the client that are part of a cycle. A file imports the modules that it

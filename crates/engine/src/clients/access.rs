@@ -10,12 +10,15 @@
 use swarmmq_admin::{
     access::{PrincipalInfo, Quota, Rules, Verb},
     dead_letter::DeadLetterRequest,
-    frame::Admin,
-    frame::Frame,
+    frame::{Admin, Frame},
     group::GroupRequest,
     message::{MessageRef, StoredMessage},
     request::AdminRequest,
     response::AdminResponse,
+};
+use swarmmq_catalog::{
+    access::{AccessEvent, Principal},
+    event::CatalogEvent,
 };
 use swarmmq_protocol::{
     error::Code,
@@ -30,18 +33,13 @@ use swarmmq_protocol::{
 
 use super::Clients;
 use crate::{
-    catalog::{
-        access::{AccessEvent, Principal},
-        event::CatalogEvent,
-    },
     context::Context,
     messages::{
         action::{Action, Identity},
         audit::Seen,
         io::ConnectionId,
     },
-    queues::event::Event,
-    replica::set::Shards,
+    replica::{entry::Command, set::Shards},
 };
 
 /// Verb in the audit log where a rule with any verb would have been enough.
@@ -233,15 +231,19 @@ impl Shards {
     }
 
     fn principal(&self, name: &PrincipalName) -> Option<&Principal> {
-        self.cluster_shard().state().catalog.access.principals.get(name)
+        self.cluster_shard().catalog().access.principals.get(name)
     }
 
     /// Wraps an event that an operation proposes for `maker`, so that new addresses and groups
     /// count against its quotas.
     ///
     /// `Err`: the principal has neither the rule nor a quota for it.
-    pub(crate) fn on_behalf(&self, maker: &PrincipalName, event: Event) -> Result<Event, Denied> {
-        let Event::Catalog(event) = event else { return Ok(event) };
+    pub(crate) fn on_behalf(
+        &self,
+        maker: &PrincipalName,
+        event: Command,
+    ) -> Result<Command, Denied> {
+        let Command::Catalog(event) = event else { return Ok(event) };
         let may = |address: &str, quota| {
             let Some(principal) = self.principal(maker) else { return false };
             self.rights(maker).allows(Verb::Admin, Some(address)) || principal.quotas.of(quota) > 0
@@ -264,7 +266,7 @@ impl Shards {
             }
             // A dead-letter queue is created with its address and needs no quota.
             CatalogEvent::AddressCreated { address, .. } if address.is_dead_letter() => {
-                return Ok(Event::Catalog(event));
+                return Ok(Command::Catalog(event));
             }
             CatalogEvent::AddressCreated { address, .. } if address.is_wildcard() => {
                 Some((address, Quota::Groups))
@@ -272,7 +274,7 @@ impl Shards {
             CatalogEvent::AddressCreated { address, .. } => Some((address, Quota::Addresses)),
             CatalogEvent::GroupDefined { address, .. } => Some((address, Quota::Groups)),
             CatalogEvent::ProducerEpochIssued { .. } => None,
-            _ => return Ok(Event::Catalog(event)),
+            _ => return Ok(Command::Catalog(event)),
         };
         if let Some((address, quota)) = made
             && !may(address.as_str(), quota)
@@ -283,12 +285,12 @@ impl Shards {
             });
         }
         let event = AccessEvent::RequestedBy { name: maker.clone(), event: Box::new(event) };
-        Ok(Event::Catalog(CatalogEvent::Access(event)))
+        Ok(Command::Catalog(CatalogEvent::Access(event)))
     }
 
     /// All principals, for administrators.
     pub(crate) fn principals(&self) -> AdminResponse {
-        let access = &self.cluster_shard().state().catalog.access;
+        let access = &self.cluster_shard().catalog().access;
         let one = |(name, principal): (&PrincipalName, &Principal)| PrincipalInfo {
             name: name.clone(),
             enabled: principal.enabled,

@@ -16,6 +16,7 @@ use swarmmq_protocol::{
     limits::{PLAINTEXT_BYTES_DEFAULT, SEQUENCE_MAX, sealed_bytes_max},
     principal::Source,
 };
+use swarmmq_queues::{bug::Bug, event::Event, outcome::Outcome};
 
 use super::{
     Clients,
@@ -24,7 +25,6 @@ use super::{
     subscriptions::Leaving,
 };
 use crate::{
-    bug::Bug,
     context::Context,
     messages::{
         action::{Action, Client, Identity, OperationRequest},
@@ -33,8 +33,6 @@ use crate::{
         purpose::Purpose,
         request::ShardRequest,
     },
-    outcome::Outcome,
-    queues::event::Event,
     replica::{Response, delivery::SubscriberId},
 };
 
@@ -119,7 +117,7 @@ impl Connection {
             Frame::Peek(frame) => &frame.address,
             _ => return Ok(()),
         };
-        let entry = cx.shards.cluster_shard().state().catalog.addresses.get(&address.base());
+        let entry = cx.shards.catalog().addresses.get(&address.base());
         let limit =
             entry.map_or(PLAINTEXT_BYTES_DEFAULT, |it| it.settings.message_bytes_max as usize);
         self.can_take(address, sealed_bytes_max(limit))
@@ -591,7 +589,7 @@ impl Clients {
         state.session_requests += 1;
         cx.actions.request(
             index,
-            ShardRequest::Propose(event.clone()),
+            ShardRequest::Propose(event.clone().into()),
             Purpose::Plain { connection, request },
         );
     }

@@ -10,9 +10,10 @@ use std::collections::BTreeMap;
 
 use swarmmq_admin::status::{Problem, Severity};
 use swarmmq_protocol::{error::Code, handshake::Purpose};
+use swarmmq_queues::share::Share;
 
 use super::Clients;
-use crate::{context::Context, messages::action::Identity, share::Share};
+use crate::{context::Context, messages::action::Identity};
 
 /// Message for clients that are refused at the limit.
 const FULL: &str = "the node has reached its limit of client connections: connect to another node, or try again later";

@@ -101,7 +101,7 @@ impl Clients {
     }
 
     fn list_leaders(&self, cx: &Context) -> Leaders {
-        let members = cx.shards.cluster_shard().state().catalog.members.nodes.iter();
+        let members = cx.shards.catalog().members.nodes.iter();
         let gateways = members
             .filter(|(_, member)| member.roles & ROLE_INGRESS != 0 && !member.client.is_empty());
         let data = cx.shards.data().map(|index| cx.leaders.of(index));

@@ -16,6 +16,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::BytesMut;
 use swarmmq_protocol::time::Instant;
+use swarmmq_queues::outcome::Outcome;
 
 use self::{
     connection::Connection, connection_slots::ConnectionSlots, leader_watchers::LeaderWatchers,
@@ -25,7 +26,6 @@ use crate::{
     context::Context,
     login_throttle::Guard,
     messages::{action::Completed, io::ConnectionId, purpose::Purpose},
-    outcome::Outcome,
     replica::{Response, delivery::SubscriberId, set::ShardIndex},
 };
 

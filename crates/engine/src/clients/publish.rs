@@ -10,6 +10,7 @@ use swarmmq_protocol::{
     frame::{Publish, Published, PublishedRun},
     limits::{FRAME_BYTES_MAX, PUBLISH_WINDOW_BYTES, PUBLISH_WINDOW_MESSAGES},
 };
+use swarmmq_queues::outcome::{Outcome, Placed};
 
 use super::{Clients, access::Denied};
 use crate::{
@@ -19,7 +20,6 @@ use crate::{
         purpose::{Purpose, Receipt},
         request::ShardRequest,
     },
-    outcome::{Outcome, Placed},
     replica::{Response, set::ShardIndex},
 };
 

@@ -16,16 +16,16 @@ use swarmmq_protocol::{
     order::Order,
     time::Instant,
 };
+use swarmmq_queues::{
+    event::Event,
+    lease::{ReceiptUse, Take},
+    outcome::Outcome as Applied,
+};
 
 use super::{Clients, connection::SESSION_REQUESTS_MAX};
 use crate::{
     context::{Context, why_learning},
     messages::{io::ConnectionId, peer::GroupKey, purpose::Purpose, request::ShardRequest},
-    outcome::Outcome as Applied,
-    queues::{
-        event::Event,
-        receipts::{ReceiptUse, Take},
-    },
     replica::{
         Response,
         delivery::{Offer, PullRequest, PullStep, Taken},
@@ -108,7 +108,7 @@ impl Pulls {
     }
 
     fn note_use(&mut self, cx: &Context, key: GroupKey) {
-        let expiring = &cx.shards.cluster_shard().state().catalog.expiring;
+        let expiring = &cx.shards.catalog().expiring;
         let of = [(key.0.base(), None), (key.0.clone(), Some(key.1.clone()))];
         if of.iter().any(|of| expiring.contains_key(of)) {
             self.used.insert(key);
@@ -157,7 +157,7 @@ impl Pulls {
         if let Some((last, ..)) = takes.last().filter(|_| pull.shards.len() > 1)
             && self.served.insert(pull.key(), *last).is_none()
         {
-            let catalog = &cx.shards.cluster_shard().state().catalog;
+            let catalog = cx.shards.catalog();
             self.served.retain(|(address, group), _| catalog.group(address, group).is_some());
         }
         for (shard, messages_max, bytes_max) in takes {
@@ -170,7 +170,7 @@ impl Pulls {
 
     /// Lets open pulls wait for the new shards of moved addresses.
     pub(super) fn follow_moves(&mut self, cx: &mut Context) {
-        let moves = &cx.shards.cluster_shard().state().catalog.moves;
+        let moves = &cx.shards.catalog().moves;
         let mut keys = BTreeSet::new();
         let open = self.open.values_mut().take_while(|_| !moves.is_empty());
         for pull in open.filter(|pull| moves.contains_key(&pull.frame.address.base())) {
@@ -258,7 +258,7 @@ impl Clients {
         request: u64,
         mut frame: Pull,
     ) -> Result<OpenPull, (Code, String)> {
-        let catalog = &cx.shards.cluster_shard().state().catalog;
+        let catalog = cx.shards.catalog();
         let (open, lease_max) = (&self.connections[&connection].pulls, cx.settings.lease_max);
         let refuse = |code, why: &str| Err((code, why.to_owned()));
         if cx.shards.is_learning() {
@@ -344,7 +344,7 @@ impl Clients {
             // The shard could not answer when the group was created, or has lost it since.
             Response::Refused(Code::NotOpen) | Response::Unknown(Code::NotOpen) => {
                 let Pull { address, group, .. } = &pull.frame;
-                let catalog = &cx.shards.cluster_shard().state().catalog;
+                let catalog = cx.shards.catalog();
                 let exists = catalog
                     .group(address, group)
                     .is_some_and(|known| known.revision == pull.revision);
@@ -406,7 +406,7 @@ impl Clients {
                 let event =
                     Event::ReceiptUsed { address, group, lease, usage: ReceiptUse::Abandon };
                 let shard = cx.shards.find(shard).expect("it has responded");
-                cx.actions.request(shard, ShardRequest::Propose(event), Purpose::Ignore);
+                cx.actions.request(shard, ShardRequest::Propose(event.into()), Purpose::Ignore);
             }
             return;
         };
@@ -424,7 +424,7 @@ impl Clients {
             });
             return self.send(connection, request, &Pulled { items });
         };
-        let addresses = &cx.shards.cluster_shard().state().catalog.addresses;
+        let addresses = &cx.shards.catalog().addresses;
         let (outcome, (code, message)) = match code {
             Code::NoSuchGroup | Code::NoSuchAddress => {
                 let has_address =
@@ -513,6 +513,6 @@ impl Clients {
         let usage = ReceiptUse::of(frame, cx.settings.lease_max);
         let event = Event::ReceiptUsed { address, group, lease: receipt.lease, usage };
         let purpose = Purpose::Receipt { connection, request };
-        cx.actions.request(index, ShardRequest::Propose(event), purpose);
+        cx.actions.request(index, ShardRequest::Propose(event.into()), purpose);
     }
 }

@@ -23,11 +23,10 @@ use swarmmq_protocol::{
     principal::PrincipalName,
     time::Instant,
 };
+use swarmmq_queues::{bug::Bug, share::Share};
 
 use super::Clients;
-use crate::{
-    bug::Bug, context::Context, messages::io::ConnectionId, replica::set::Shards, share::Share,
-};
+use crate::{context::Context, messages::io::ConnectionId, replica::set::Shards};
 
 /// Burst after a pause: as much as the rate allows in this time.
 const BURST: Duration = Duration::from_secs(1);
@@ -141,7 +140,7 @@ pub(crate) type Sessions = BTreeMap<ProducerId, BTreeSet<ShardId>>;
 
 impl Shards {
     fn quotas_of(&self, name: &PrincipalName) -> Quotas {
-        let principals = &self.cluster_shard().state().catalog.access.principals;
+        let principals = &self.cluster_shard().catalog().access.principals;
         principals.get(name).map(|principal| principal.quotas).unwrap_or_default()
     }
 }
@@ -340,7 +339,7 @@ impl Clients {
             release(&mut usage.producers, *producer);
         }
         // Rate debts stay with the principal. Otherwise a new connection would clear them.
-        let known = &cx.shards.cluster_shard().state().catalog.access.principals;
+        let known = &cx.shards.catalog().access.principals;
         if is_unused(&self.principals.principals[name]) && !known.contains_key(name) {
             self.principals.principals.remove(name);
         }

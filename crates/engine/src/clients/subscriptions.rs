@@ -10,6 +10,7 @@ use std::{
 };
 
 use bytes::Bytes;
+use swarmmq_catalog::expiry::Expiring;
 use swarmmq_protocol::{
     error::{Code, Outcome},
     frame::{
@@ -21,12 +22,12 @@ use swarmmq_protocol::{
     limits::{BATCH_MESSAGES_MAX, SUBSCRIPTIONS_PER_CONNECTION_MAX},
     time::{Instant, WallTime},
 };
+use swarmmq_queues::{
+    bug::Bug, event::Event, lease::Holder, offset_map::OffsetMap, settings::Start,
+};
 
 use super::{Clients, connection::OPEN_REQUESTS_MAX, consumer_info::Pace};
 use crate::{
-    bug::Bug,
-    catalog::event::Start,
-    catalog::expiry::Expiring,
     context::Context,
     messages::{
         action::{Action, Client, OperationRequest},
@@ -35,8 +36,6 @@ use crate::{
         purpose::Purpose,
         request::ShardRequest,
     },
-    offset_map::OffsetMap,
-    queues::{consumer_group::Holder, event::Event},
     replica::{
         Response,
         delivery::{Departure, SubscriberId},
@@ -307,7 +306,7 @@ impl Shards {
         group: &GroupName,
         since: WallTime,
     ) -> Option<ShardRequest> {
-        let catalog = &self.cluster_shard().state().catalog;
+        let catalog = self.cluster_shard().catalog();
         let (of, entry) =
             (catalog.addresses.get(&address.base())?, catalog.addresses.get(address)?);
         let known = catalog.group(address, group)?;
@@ -485,7 +484,7 @@ impl Clients {
             let why = "a rule that the subscription needs was removed";
             return self.fail(connection, request, Code::NotAllowed, why);
         }
-        let catalog = &cx.shards.cluster_shard().state().catalog;
+        let catalog = cx.shards.catalog();
         let Some(group) = catalog.group(&frame.address, &frame.group) else {
             self.fail(connection, request, Code::GroupRemoved, "the group was removed meanwhile");
             return;
@@ -610,7 +609,7 @@ impl Clients {
             Response::Refused(Code::Gap) | Response::Unknown(Code::Gap) => {
                 feed.joining = true;
                 let purpose = Purpose::Join { subscriber: id, shard: index };
-                cx.actions.request(index, ShardRequest::Propose(Event::Ticked), purpose);
+                cx.actions.request(index, ShardRequest::Propose(Event::Ticked.into()), purpose);
             }
             Response::Settled(_)
             | Response::Found(_)
@@ -1196,7 +1195,7 @@ impl Clients {
 
     /// Ends subscriptions to removed addresses and groups. Cost: O(subscriptions) for each removal.
     pub(crate) fn end_removed(&mut self, cx: &mut Context) {
-        let catalog = &cx.shards.cluster_shard().state().catalog;
+        let catalog = cx.shards.catalog();
         if self.removals_seen == catalog.removed_at {
             return;
         }
@@ -1217,7 +1216,7 @@ impl Clients {
     /// Joins the new shards of moved addresses, and leaves the old ones. Cost:
     /// O(subscriptions), if any address has moved.
     pub(crate) fn follow_moves(&mut self, cx: &mut Context) {
-        let moves = &cx.shards.cluster_shard().state().catalog.moves;
+        let moves = &cx.shards.catalog().moves;
         let mut new = Vec::new();
         let subscribers = self.subscribers.iter_mut().take_while(|_| !moves.is_empty());
         for (id, subscriber) in subscribers.filter(|(_, it)| moves.contains_key(&it.address.base()))
@@ -1269,14 +1268,14 @@ impl Clients {
     /// Groups and addresses that can expire and have consumers here, or pulled leases in shards led
     /// here.
     pub(crate) fn expiring_groups(&mut self, cx: &Context) -> Vec<Expiring> {
-        let expiring = &cx.shards.cluster_shard().state().catalog.expiring;
+        let expiring = &cx.shards.catalog().expiring;
         let keys = self.subscribers.values().map(|subscriber| {
             let (address, group, _) = subscriber.of();
             (address.clone(), group.clone())
         });
         let is_pulled = |(address, name): &&Expiring| {
             let led = cx.shards.iter().filter(|shard| shard.is_serving());
-            let queues = led.filter_map(|shard| shard.state().queues.get(address));
+            let queues = led.filter_map(|shard| shard.data().queues.get(address));
             let mut groups = queues.filter_map(|queue| queue.groups.get(name.as_ref()?));
             groups.any(|group| group.next_deadline().is_some())
         };

@@ -16,8 +16,9 @@ use std::time::Duration;
 
 use swarmmq_codec::record;
 use swarmmq_protocol::time::{Instant, WallTime};
+use swarmmq_queues::clock::Doubt;
 
-use crate::queues::clock::{Doubt, Logged};
+use crate::time::Logged;
 
 /// A larger difference to the wall clocks is a jump, in milliseconds.
 pub(super) const JUMP_MIN_MS: u64 = 60_000;

@@ -19,7 +19,7 @@ use swarmmq_protocol::{
 use self::cluster_time::{
     ClusterTime, JUMP_MIN_MS, Offset, PLAUSIBLE_FROM, TimeReport, offset_of, wall_at,
 };
-use crate::{queues::clock::Logged, time::Now};
+use crate::time::{Logged, Now};
 
 /// A clock is wrong if a majority differs from it by more than this.
 pub(crate) const CLOCK_DRIFT_MAX: Duration = Duration::from_millis(JUMP_MIN_MS);
@@ -307,7 +307,7 @@ mod tests {
 
     const LOGGED: Logged = Logged {
         time: NOON,
-        doubt: crate::queues::clock::Doubt { downtime: Duration::ZERO, jump_ms: 0 },
+        doubt: swarmmq_queues::clock::Doubt { downtime: Duration::ZERO, jump_ms: 0 },
     };
 
     fn at(seconds: u64, off_ms: i64) -> Now {

@@ -12,20 +12,23 @@ use swarmmq_admin::{
     group::size,
     status::{Problem, Severity},
 };
+use swarmmq_catalog::{access::Owned, replicas::node_of, summary::metadata_bytes};
 use swarmmq_protocol::{
     id::{Address, NodeId, ProducerId, ShardId},
     limits::{FRAME_BYTES_MAX, PRODUCERS_PER_SHARD_MAX},
     mac,
     principal::{PrincipalName, ROOT},
 };
+use swarmmq_queues::{
+    owner::Owner,
+    share::Share,
+    usage::{GROUP_MEMORY_BYTES, Overdrawn, Usage, Usages},
+};
 
 use super::{Context, reservations::Reservations};
 use crate::{
-    catalog::{access::Owned, members::node_of, owner::Owner, summary::metadata_bytes},
     messages::peer::{PeerMessage, UsageReport},
-    queues::usage::{GROUP_MEMORY_BYTES, Overdrawn, Usage, Usages},
     replica::Shard,
-    share::Share,
     wire::packet::Class,
     wording::shard_name,
 };
@@ -89,7 +92,7 @@ impl Context {
         };
         let mut seen = Usage::default();
         for shard in self.shards.iter().filter(is_there) {
-            seen += shard.state().usage(owner);
+            seen += shard.data().usage(owner);
             seen +=
                 self.capacity.entries.get(&shard.id()).map(|it| it.of(owner)).unwrap_or_default();
         }
@@ -120,7 +123,7 @@ impl Context {
     }
 
     pub(crate) fn stores(&self) -> impl Iterator<Item = NodeId> {
-        let nodes = self.shards.cluster_shard().state().catalog.members.nodes.iter();
+        let nodes = self.shards.catalog().members.nodes.iter();
         nodes.filter(|(_, member)| member.is_store()).map(|(node, _)| *node)
     }
 
@@ -131,7 +134,7 @@ impl Context {
     /// The memory for addresses, and the part of a principal in it. They get at most half of the
     /// smallest index, so that they never leave none for messages.
     fn address_memory(&self, creator: Option<&PrincipalName>) -> Share {
-        let used = &self.shards.cluster_shard().state().summary.sums.address_bytes;
+        let used = &self.shards.catalog().summary.sums.address_bytes;
         Share {
             max: ADDRESS_BYTES_MIN + self.least_budget() / 2,
             used: used.values().sum(),
@@ -148,7 +151,7 @@ impl Context {
 
     /// The same for new metadata, which counts for the creator of its address.
     pub(crate) fn admit_metadata(&self, address: &Address, length: usize) -> bool {
-        let catalog = &self.shards.cluster_shard().state().catalog;
+        let catalog = self.shards.catalog();
         let before = catalog.metadata.get(address).map_or(0, |it| it.content.len());
         let creator = catalog.access.owners.get(&Owned::Address(address.clone()));
         length <= before || self.admit_address(metadata_bytes(length - before), creator)
@@ -157,7 +160,7 @@ impl Context {
     /// Whether all nodes have memory for a new group of `address` that a principal creates, without
     /// what it [lists](Self::reserve). The first group always fits: it frees the messages.
     pub(crate) fn admit_group(&mut self, address: &Address, creator: Option<Owner>) -> bool {
-        let entry = self.shards.cluster_shard().state().catalog.addresses.get(address);
+        let entry = self.shards.catalog().addresses.get(address);
         let shards = self.shards.holding(address).len() as u64;
         entry.is_none_or(|entry| entry.groups.is_empty())
             || self.admit(GROUP_MEMORY_BYTES * shards, creator)
@@ -178,7 +181,7 @@ impl Context {
     /// Counts the groups before their time, if what new messages have added to them since could
     /// decide whether a principal gets `bytes` more. Cost: O(shards × nodes) unless it counts.
     pub(crate) fn count_groups_for(&mut self, owner: Option<Owner>, bytes: u64) {
-        let uncounted: u64 = self.shards.iter().map(|shard| shard.state().uncounted_bytes).sum();
+        let uncounted: u64 = self.shards.iter().map(|shard| shard.data().uncounted_bytes).sum();
         let more = uncounted.saturating_add(bytes);
         let fits = |node| self.memory_of(node, owner).plus(more, more).has_capacity();
         if uncounted > 0 && !self.stores().all(fits) {
@@ -189,7 +192,7 @@ impl Context {
 
     fn led_bytes(&self, owner: Owner) -> u64 {
         let led = self.shards.iter().filter(|shard| shard.is_serving());
-        led.map(|shard| shard.state().usage(Some(owner)).stored_bytes).sum()
+        led.map(|shard| shard.data().usage(Some(owner)).stored_bytes).sum()
     }
 
     /// Sealed bytes of a principal's messages in the whole cluster.
@@ -209,8 +212,8 @@ impl Context {
 
 /// Counts the groups and addresses on this node. Cost: O(active queues + their groups).
 fn count_groups(cx: &mut Context) {
-    let creators = &cx.shards.cluster_shard().state().catalog.access.owners;
-    let further = cx.shards.cluster_shard().state().summary.sums.further_groups.iter();
+    let creators = &cx.shards.catalog().access.owners;
+    let further = cx.shards.catalog().summary.sums.further_groups.iter();
     let mut by_creator: BTreeMap<Option<&PrincipalName>, u64> =
         further.map(|(creator, count)| (creator.as_ref(), count * GROUP_MEMORY_BYTES)).collect();
     // Addresses have shares of their own. After an upgrade or a restore there can be more than
@@ -221,7 +224,7 @@ fn count_groups(cx: &mut Context) {
     cx.capacity.entries.clear();
     for shard in cx.shards.iter() {
         let mut by_creator = BTreeMap::new();
-        for queue in shard.state().queues.active() {
+        for queue in shard.data().queues.active() {
             for (name, bytes) in queue.group_memory() {
                 let creator = creators.get(&Owned::Group(queue.address.clone(), name.clone()));
                 *by_creator.entry(creator).or_default() += bytes;
@@ -244,7 +247,7 @@ fn by_owner(by_creator: BTreeMap<Option<&PrincipalName>, u64>) -> Usages {
 
 /// Tells each shard for whose dead letters one of its replicas has no memory.
 fn limit_dead_letters(cx: &mut Context) {
-    let principals = cx.shards.cluster_shard().state().catalog.access.names().keys();
+    let principals = cx.shards.catalog().access.names().keys();
     let owners = [None].into_iter().chain(principals.copied().map(Some));
     let all = cx.stores().flat_map(|node| owners.clone().map(move |owner| (node, owner)));
     let overdrawn: Vec<_> =
@@ -254,7 +257,7 @@ fn limit_dead_letters(cx: &mut Context) {
         let has_replica = |node| shard.membership().members().any(|id| node_of(id) == node);
         let here = overdrawn.iter().filter(|(node, _)| has_replica(*node));
         let overdrawn = Overdrawn(here.map(|(_, owner)| *owner).collect());
-        if shard.state().overdrawn != overdrawn {
+        if shard.data().overdrawn != overdrawn {
             cx.shards.get_mut(index).set_overdrawn(overdrawn);
         }
     }
@@ -270,7 +273,7 @@ fn roughly(bytes: u64) -> u64 {
 pub(crate) fn announce(cx: &mut Context) {
     count_groups(cx);
     limit_dead_letters(cx);
-    let owners = cx.shards.cluster_shard().state().catalog.access.names();
+    let owners = cx.shards.catalog().access.names();
     let usage = |owner| (cx.usage_on(cx.me(), Some(owner)), cx.led_bytes(owner));
     let principals = owners.keys().map(|owner| (*owner, usage(*owner)));
     let report = UsageReport {
@@ -300,7 +303,7 @@ pub(crate) fn session_begun(cx: &mut Context, node: NodeId) {
 /// Limits that are near or reached: of this node's memory and disk, of the tables of the shards
 /// that it leads, and of what principals store.
 pub(crate) fn problems(cx: &Context) -> Vec<Problem> {
-    let catalog = &cx.shards.cluster_shard().state().catalog;
+    let catalog = cx.shards.catalog();
     let principals = catalog.access.names().iter();
     let principals = principals.map(|(owner, name)| (Some(*owner), format!("principal {name}")));
     let mut problems = Vec::new();
@@ -318,7 +321,7 @@ pub(crate) fn problems(cx: &Context) -> Vec<Problem> {
 }
 
 fn address_problem(cx: &Context, owner: Option<Owner>, who: &str) -> Option<Problem> {
-    let names = cx.shards.cluster_shard().state().catalog.access.names();
+    let names = cx.shards.catalog().access.names();
     let memory = cx.address_memory(owner.and_then(|owner| names.get(&owner)));
     let rule = owner.map_or("", |_| ", and a principal gets half of what the others leave");
     memory.is_nearly_used().then(|| Problem {
@@ -358,7 +361,7 @@ fn memory_problem(cx: &Context, owner: Option<Owner>, who: &str) -> Option<Probl
 }
 
 fn disk_problem(cx: &Context, owner: Owner, who: &str) -> Option<Problem> {
-    let quota = cx.shards.cluster_shard().state().catalog.access.quota(owner, Quota::StoredBytes);
+    let quota = cx.shards.catalog().access.quota(owner, Quota::StoredBytes);
     // A disk that is nearly full for all is one problem, and not one for each principal.
     cx.capacity.free_bytes.filter(|free| quota == 0 && *free >= cx.config.reserve_bytes)?;
     let disk = Some(cx.disk_of(cx.me(), owner)).filter(|disk| disk.is_nearly_used())?;
@@ -381,8 +384,8 @@ fn producers_problem(cx: &Context, owner: Owner, who: &str) -> Option<Problem> {
     let mut led = cx.shards.iter().filter(|shard| shard.is_serving());
     // Programs use all shards alike, and counting may take a millisecond for each.
     let (shard, sessions) = led.find_map(|shard| {
-        let times = (cx.now.wall, shard.state().deletion_time_at(cx.now.wall));
-        Some((shard.id(), shard.state().producers.crowded(times, owner, max)?))
+        let times = (cx.now.wall, shard.data().deletion_time_at(cx.now.wall));
+        Some((shard.id(), shard.data().producers.crowded(times, owner, max)?))
     })?;
     sessions.is_nearly_used().then(|| Problem {
         severity: Severity::Warning,
@@ -399,7 +402,7 @@ fn producers_problem(cx: &Context, owner: Owner, who: &str) -> Option<Problem> {
 fn dedup_problem(cx: &Context, owner: Option<Owner>, who: &str) -> Option<Problem> {
     let keys_max = cx.settings.dedup_keys_max;
     let led = cx.shards.iter().filter(|shard| shard.is_serving());
-    let shares = led.map(|shard| (shard.id(), shard.state().dedup_keys.share(keys_max, owner)));
+    let shares = led.map(|shard| (shard.id(), shard.data().dedup_keys.share(keys_max, owner)));
     let crowded = shares.filter(|(_, keys)| keys.is_nearly_used());
     let (shard, keys) = crowded.max_by_key(|(_, keys)| keys.used + keys.own.unwrap_or(0))?;
     let (left, then) = if keys.has_capacity() { ("little", "will be") } else { ("no", "are") };

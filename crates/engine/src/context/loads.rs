@@ -11,10 +11,10 @@ use swarmmq_protocol::{
     limits::MOVE_WAIT,
     time::Instant,
 };
+use swarmmq_queues::moves::Obstacle;
 
 use super::Context;
 use crate::{
-    catalog::address_moves::Obstacle,
     messages::peer::{LoadReport, PeerMessage},
     wire::packet::Class,
 };
@@ -98,7 +98,7 @@ impl Loads {
 /// the first. Busy is what would be half of [`BUSY_COST`] with one group.
 fn crowded(cx: &mut Context) -> Vec<(ShardId, Address)> {
     let millis = cx.now.monotonic.since(cx.loads.measured_at).as_millis() as u64;
-    let catalog = &cx.shards.cluster_shard().state().catalog;
+    let catalog = cx.shards.catalog();
     let published = std::mem::take(&mut cx.loads.published).into_iter();
     let busy = published.filter(|(_, cost)| cost * 1_000 / millis >= BUSY_COST / 4);
     let in_shard = |(name, cost): (String, u64)| {
@@ -118,7 +118,7 @@ fn crowded(cx: &mut Context) -> Vec<(ShardId, Address)> {
 /// Whether `address` would be empty within [`MOVE_WAIT`] if its publishes were held back now: its
 /// groups need less than half of that for a message.
 fn would_drain(cx: &Context, shard: ShardId, address: &Address) -> bool {
-    let Some(state) = cx.shards.find(shard).map(|index| cx.shards[index].state()) else {
+    let Some(state) = cx.shards.find(shard).map(|index| cx.shards[index].data()) else {
         return false;
     };
     let oldest = state.queues.get(address).and_then(|queue| queue.messages.first());

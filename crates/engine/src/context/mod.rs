@@ -19,6 +19,7 @@ use swarmmq_protocol::{
     split_mix::mix,
     time::{Instant, WallTime},
 };
+use swarmmq_queues::clock::Doubt;
 
 use self::{capacity::Capacity, leaders::Leaders, loads::Loads, reach::Reach};
 use crate::{
@@ -29,7 +30,6 @@ use crate::{
         peer::{Health, PeerMessage, TrialReport},
         purpose::Requester,
     },
-    queues::clock::Doubt,
     replica::{
         Response,
         set::{ShardIndex, Shards},

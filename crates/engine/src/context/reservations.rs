@@ -12,18 +12,15 @@ use swarmmq_protocol::{
     order::Order,
     time::Instant,
 };
+use swarmmq_queues::{
+    group::Group,
+    owner::Owner,
+    queue::Queue,
+    usage::{LISTED_BYTES_MAX, Usage, Usages},
+};
 
 use super::Context;
-use crate::{
-    catalog::owner::Owner,
-    messages::request::Reserve,
-    queues::{
-        consumer_group::Group,
-        queue::Queue,
-        usage::{LISTED_BYTES_MAX, Usage, Usages},
-    },
-    replica::set::ShardIndex,
-};
+use crate::{messages::request::Reserve, replica::set::ShardIndex};
 
 /// Time after which a change that has not arrived counts as refused by another node, or given up.
 const LIFETIME: Duration = Duration::from_secs(10);
@@ -88,7 +85,7 @@ impl Context {
     pub(crate) fn reserve(&mut self, request: Reserve) -> bool {
         let Reserve { address, group, owner, .. } = &request;
         let needed = self.shards.data().filter_map(|index| {
-            let listed = listed_after(self.shards[index].state().queues.get(address)?, &request);
+            let listed = listed_after(self.shards[index].data().queues.get(address)?, &request);
             (listed > 0).then_some((index, listed * LISTED_BYTES_MAX))
         });
         let bytes = BTreeMap::from_iter(needed);
@@ -99,7 +96,7 @@ impl Context {
         if more == 0 {
             return true;
         }
-        let entry = self.shards.cluster_shard().state().catalog.addresses.get(address);
+        let entry = self.shards.catalog().addresses.get(address);
         let defined = entry.into_iter().flat_map(|entry| entry.groups.keys());
         let mut groups = defined.chain(reserved.into_iter().flat_map(BTreeMap::keys));
         let is_only = earlier.is_some_and(|it| it.is_only) || groups.all(|name| name == group);

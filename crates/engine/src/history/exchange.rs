@@ -6,9 +6,9 @@
 use std::{collections::VecDeque, time::Duration};
 
 use swarmmq_protocol::{id::NodeId, time::Instant};
+use swarmmq_queues::bug::Bug;
 
 use crate::{
-    bug::Bug,
     context::Context,
     journal::{Batch, Command, Part, Stream},
     messages::peer::{HistoryMessage, PeerMessage},

@@ -10,8 +10,9 @@ use swarmmq_protocol::{
     id::{Address, GroupName},
     time::{Instant, WallTime},
 };
+use swarmmq_queues::queue::Queue;
 
-use crate::{context::Context, queues::queue::Queue};
+use crate::context::Context;
 
 const SHORT_MS: u64 = 10_000;
 const LONG_MS: u64 = 300_000;
@@ -72,7 +73,7 @@ fn take_rows(cx: &mut Context) -> Rows {
     let (mut rows, mut counted_left, now) = (Rows::new(), COUNTED_MAX, cx.now.wall);
     for index in cx.shards.indices() {
         let is_led = cx.shards[index].is_serving();
-        for queue in cx.shards[index].state().queues.active() {
+        for queue in cx.shards[index].data().queues.active() {
             if is_led && !queue.address.is_reserved() {
                 add_queue(&mut rows, queue, now, &mut counted_left);
             }

@@ -166,7 +166,7 @@ impl Measurements {
 fn add_groups(cx: &Context, measured: &mut Measurement) {
     let led = cx.shards.iter().filter(|shard| shard.is_serving());
     let queues =
-        led.flat_map(|shard| shard.state().queues.active().map(move |queue| (shard, queue)));
+        led.flat_map(|shard| shard.data().queues.active().map(move |queue| (shard, queue)));
     let queues = queues.filter(|(_, queue)| !queue.messages.is_empty());
     let groups = queues
         .flat_map(|(shard, queue)| queue.groups.iter().map(move |group| (shard, queue, group)));

@@ -22,6 +22,7 @@ use swarmmq_admin::{
     settings::ClusterSettings,
     status::{Problem, Severity},
 };
+use swarmmq_catalog::members::Members;
 use swarmmq_protocol::{
     error::Code,
     id::NodeId,
@@ -36,7 +37,6 @@ use self::{
     recorder::Recorder,
 };
 use crate::{
-    catalog::members::Members,
     clocks::ClockReading,
     context::Context,
     journal::{Command, Part, Response},
@@ -147,7 +147,7 @@ impl History {
 
     /// Records where the cluster comes from, if this is the first start after a restore.
     pub(crate) fn record_restore(&mut self, cx: &Context) {
-        let catalog = &cx.shards.cluster_shard().state().catalog;
+        let catalog = cx.shards.catalog();
         if cx.config.boot == 1
             && catalog.members.nodes.is_empty()
             && !catalog.restored_from.is_empty()
@@ -194,7 +194,7 @@ impl History {
 
     /// Most changes of the catalog concern addresses and groups, which the view does not have.
     pub(crate) fn catalog_changed(&mut self, cx: &Context) {
-        let catalog = &cx.shards.cluster_shard().state().catalog;
+        let catalog = cx.shards.catalog();
         let shown = Some((catalog.members.clone(), cx.settings.clone()));
         self.is_view_outdated |= shown != self.catalog;
         self.catalog = shown;

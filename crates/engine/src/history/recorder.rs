@@ -8,14 +8,9 @@ use swarmmq_protocol::{
     split_mix::mix,
     time::{Instant, WallTime},
 };
+use swarmmq_queues::bug::{Bug, Bugs};
 
-use crate::{
-    bug::{Bug, Bugs},
-    clocks::ClockReading,
-    journal::Batch,
-    messages::io::Config,
-    time::Now,
-};
+use crate::{clocks::ClockReading, journal::Batch, messages::io::Config, time::Now};
 
 /// Hybrid time stays at most this far ahead of the agreed time. Otherwise one wrong clock would
 /// spoil the times of all nodes for good. The vector clocks keep the order in that case.

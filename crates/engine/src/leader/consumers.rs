@@ -5,6 +5,7 @@ use swarmmq_protocol::{
     error::Code,
     id::{Address, Attempt, GroupName, NodeId, Offset},
 };
+use swarmmq_queues::lease::Holder;
 
 use super::Leader;
 use crate::{
@@ -15,7 +16,6 @@ use crate::{
         purpose::Requester,
         request::ShardRequest,
     },
-    queues::consumer_group::Holder,
     replica::{
         Response,
         credit::Refund,
@@ -82,7 +82,7 @@ impl Leader {
         let (of, holder) = ((address.clone(), group.clone()), Holder { consumer, order });
         if let Some(event) = cx.shards.get_mut(index).reclaim(cx.now, of, holder) {
             // The gateway joins again when it is committed.
-            return self.propose(cx, index, requester, &event);
+            return self.propose(cx, index, requester, event.into());
         }
         let gateway = requester.node(cx.me());
         let id = match self.consumer_ids.get(&(gateway, subscriber)) {

@@ -5,13 +5,12 @@ use bytes::BytesMut;
 use swarmmq_admin::dead_letter::DeadLetterRequest;
 use swarmmq_codec::Field;
 use swarmmq_protocol::error::Code;
+use swarmmq_queues::{event::Event, outcome::Outcome};
 
 use super::Leader;
 use crate::{
     context::Context,
     messages::purpose::Requester,
-    outcome::Outcome,
-    queues::event::Event,
     replica::{Response, set::ShardIndex},
 };
 
@@ -35,7 +34,7 @@ impl Leader {
                 return self.reply(cx, requester, Response::Found(page.freeze()));
             }
             DeadLetterRequest::Redrive { address, to_group, offsets, .. } => {
-                let queue = shard.state().queues.get(&address);
+                let queue = shard.data().queues.get(&address);
                 if queue.is_some_and(|queue| queue.bytes >= queue.settings.backlog_bytes_max) {
                     return self.reply(cx, requester, Response::Refused(Code::BacklogFull));
                 }
@@ -52,6 +51,6 @@ impl Leader {
         if count == 0 {
             return self.reply(cx, requester, Response::Committed(Outcome::Count(0)));
         }
-        self.propose(cx, index, requester, &event);
+        self.propose(cx, index, requester, event.into());
     }
 }

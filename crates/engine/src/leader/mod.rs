@@ -19,23 +19,24 @@ use swarmmq_protocol::{
     id::{Address, NodeId},
     time::Instant,
 };
+use swarmmq_queues::{
+    event::Event,
+    lease::ReceiptUse,
+    outcome::Outcome,
+    owner::Owner,
+    usage::{Usage, Usages},
+};
 
 use self::{
     ack_batcher::AckBatcher, consumers::RemoteConsumer, moves::Moves, peeks::PendingPeek,
     publish::Duplicates, removal::Removals, settlements::PendingSettle,
 };
 use crate::{
-    catalog::owner::Owner,
     context::Context,
     messages::{action::Action, purpose::Requester, request::ShardRequest},
-    outcome::Outcome,
-    queues::{
-        event::Event,
-        receipts::ReceiptUse,
-        usage::{Usage, Usages},
-    },
     replica::{
-        Response, Shard, Ticket, Work, credit::Credits, delivery::SubscriberId, set::ShardIndex,
+        Response, Shard, Ticket, Work, credit::Credits, delivery::SubscriberId, entry::Command,
+        set::ShardIndex,
     },
     views::{addresses, backlog},
     wire::packet::Class,
@@ -142,12 +143,14 @@ impl Leader {
                     Err(code) => self.responded(cx, ticket, Response::Refused(code)),
                 }
             }
-            ShardRequest::Propose(event) => match self.prepare_change(cx, shard, &event) {
-                Ok(()) => self.propose(cx, shard, requester, &event),
-                Err(code) => self.reply(cx, requester, Response::Refused(code)),
-            },
+            ShardRequest::Propose(command) => {
+                match command.event().map_or(Ok(()), |it| self.prepare_change(cx, shard, it)) {
+                    Ok(()) => self.propose(cx, shard, requester, command),
+                    Err(code) => self.reply(cx, requester, Response::Refused(code)),
+                }
+            }
             ShardRequest::Prepare { .. } => match self.prepare(cx, shard, request) {
-                Ok(Some(event)) => self.propose(cx, shard, requester, &event),
+                Ok(Some(event)) => self.propose(cx, shard, requester, event.into()),
                 Ok(None) => self.reply(cx, requester, Response::Committed(Outcome::Done)),
                 Err(code) => self.reply(cx, requester, Response::Refused(code)),
             },
@@ -193,7 +196,7 @@ impl Leader {
             ShardRequest::Search(id) => {
                 let now = cx.now.wall;
                 self.inspect(cx, shard, requester, |it| {
-                    Response::Found(Field::to_bytes(&it.state().search(id, now)))
+                    Response::Found(Field::to_bytes(&it.data().search(id, now)))
                 });
             }
             ShardRequest::Mark => self.inspect(cx, shard, requester, |shard| {
@@ -247,23 +250,27 @@ impl Leader {
         cx: &mut Context,
         shard: ShardIndex,
         requester: Requester,
-        event: &Event,
+        command: Command,
     ) {
-        let ticket = match event {
-            Event::ReceiptUsed { usage, .. } if !matches!(usage, ReceiptUse::Reschedule { .. }) => {
+        let ticket = match command.event() {
+            Some(Event::ReceiptUsed { usage, .. })
+                if !matches!(usage, ReceiptUse::Reschedule { .. }) =>
+            {
                 self.ticket(cx, Waiting::Receipt(requester))
             }
             _ => self.ticket_for(cx, requester),
         };
         let mut work = Work::default();
-        cx.shards.get_mut(shard).propose(event, Some(ticket), &mut work);
+        cx.shards.get_mut(shard).propose(command, Some(ticket), &mut work);
         self.carry_out(cx, shard, work);
     }
 
     /// Proposes events whose outcome does not matter.
     fn propose_all(&mut self, cx: &mut Context, shard: ShardIndex, events: &[Event]) {
         let mut work = Work::default();
-        events.iter().for_each(|event| cx.shards.get_mut(shard).propose(event, None, &mut work));
+        events.iter().for_each(|event| {
+            cx.shards.get_mut(shard).propose(event.clone().into(), None, &mut work)
+        });
         self.carry_out(cx, shard, work);
     }
 

@@ -7,31 +7,28 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
+use swarmmq_catalog::event::CatalogEvent;
 use swarmmq_protocol::{
     error::Code,
     id::{Address, ShardId},
     limits::MOVE_WAIT,
     time::Instant,
 };
+use swarmmq_queues::{
+    event::Event,
+    moves::{AddressMove, Keys, MoveEnd, MoveStep, Obstacle, Stage},
+    outcome::Outcome,
+    state::State,
+};
 
 use super::Leader;
 use crate::{
-    catalog::{
-        address_moves::{AddressMove, MoveEnd, Obstacle},
-        event::CatalogEvent,
-    },
     context::Context,
     messages::{
         purpose::{MoveTask, Purpose},
         request::ShardRequest,
     },
-    outcome::Outcome,
-    queues::{
-        event::Event,
-        moves::{Keys, MoveStep, Stage},
-        state::State,
-    },
-    replica::{Response, set::ShardIndex},
+    replica::{Response, entry::Command, set::ShardIndex},
 };
 
 /// Least time between two looks at all moves. A busy shard changes far more often.
@@ -95,7 +92,12 @@ impl Moves {
 
     /// Proposes an event in the shard of `task`, unless a request of the address is under way
     /// there.
-    fn request(&mut self, cx: &mut Context, task: MoveTask, event: impl FnOnce(&Context) -> Event) {
+    fn request(
+        &mut self,
+        cx: &mut Context,
+        task: MoveTask,
+        event: impl FnOnce(&Context) -> Command,
+    ) {
         let key = (task.address.clone(), task.shard);
         let is_free = !self.under_way.contains_key(&key);
         if let Some(index) = cx.shards.find(task.shard).filter(|_| is_free) {
@@ -107,7 +109,7 @@ impl Moves {
 
     fn propose(&mut self, cx: &mut Context, task: MoveTask, step: MoveStep) {
         let event = Event::Moved { address: task.address.clone(), of: task.of, step };
-        self.request(cx, task, |_| event);
+        self.request(cx, task, |_| event.into());
     }
 
     /// The next step for a held queue of the shard `old`.
@@ -115,15 +117,15 @@ impl Moves {
         let (now, address, of) = (cx.now.monotonic, task.address.clone(), task.of);
         let begun = Hold { of, progress: Progress::Draining, until: now + MOVE_WAIT };
         let hold = self.holds.entry(address.clone()).or_insert(begun);
-        hold.poll(now, cx.shards[old].state(), &address);
+        hold.poll(now, cx.shards[old].data(), &address);
         let Hold { progress, until, .. } = *hold;
         match progress {
             Progress::Ended(end) => return self.propose(cx, task, MoveStep::Decide(end)),
             Progress::Draining => {}
             Progress::Copying(offset) => {
                 self.request(cx, MoveTask { shard: of.to, ..task }, |cx| {
-                    let step = MoveStep::Copy(cx.shards[old].state().keys_from(&address, offset));
-                    Event::Moved { address, of, step }
+                    let step = MoveStep::Copy(cx.shards[old].data().keys_from(&address, offset));
+                    Event::Moved { address, of, step }.into()
                 })
             }
         }
@@ -135,7 +137,7 @@ impl Leader {
     /// Plans [`Leader::follow_moves`] if the catalog or a shard led here has changed.
     pub(crate) fn note_moves(&mut self, cx: &Context) {
         let moves = &mut self.moves;
-        if cx.shards.cluster_shard().state().catalog.moves.is_empty() {
+        if cx.shards.catalog().moves.is_empty() {
             return;
         }
         let followed = cx.shards.iter().filter(|it| it.is_serving() || it.is_clusters());
@@ -153,7 +155,7 @@ impl Leader {
         }
         moves.checked_at = now;
         moves.under_way.retain(|_, rest| rest.is_none_or(|until| now < until));
-        let catalog = &cx.shards.cluster_shard().state().catalog;
+        let catalog = cx.shards.catalog();
         let led = |shard| cx.shards.find(shard).filter(|index| cx.shards[*index].is_serving());
         moves.holds.retain(|address, hold| {
             catalog.pending_move(address) == Some(hold.of) && led(hold.of.from).is_some()
@@ -162,7 +164,7 @@ impl Leader {
         for (address, latest) in &catalog.moves {
             let AddressMove { from, to, .. } = latest.of;
             for index in [from, to].into_iter().filter_map(led) {
-                let queue = cx.shards[index].state().queues.get(address);
+                let queue = cx.shards[index].data().queues.get(address);
                 match queue.and_then(|queue| queue.moved) {
                     Some((of, Stage::Copying(_) | Stage::Copied)) => {
                         arrivals.push((index, address.clone(), of));
@@ -187,7 +189,7 @@ impl Leader {
 
     /// The next step in the old shard.
     fn continue_departure(&mut self, cx: &mut Context, old: ShardIndex, task: MoveTask) {
-        let queue = cx.shards[old].state().queues.get(&task.address);
+        let queue = cx.shards[old].data().queues.get(&task.address);
         let end = match queue.and_then(|queue| queue.stage_in(task.of)) {
             Some(Stage::Held) => return self.moves.continue_hold(cx, old, task),
             Some(Stage::Closed) => MoveEnd::Moved,
@@ -201,13 +203,13 @@ impl Leader {
             }
         };
         let (address, version) = (task.address.clone(), task.of.version);
-        let ended = Event::Catalog(CatalogEvent::AddressMoveEnded { address, version, end });
+        let ended = Command::Catalog(CatalogEvent::AddressMoveEnded { address, version, end });
         self.moves.request(cx, MoveTask { shard: ShardId::CLUSTER, ..task }, |_| ended);
     }
 
     /// Opens a queue that has got keys, or discards them, once the catalog knows the decision.
     fn continue_arrival(&mut self, cx: &mut Context, new: ShardIndex, task: MoveTask) {
-        let catalog = &cx.shards.cluster_shard().state().catalog;
+        let catalog = cx.shards.catalog();
         if catalog.version(&task.address) < task.of.version {
             return;
         }
@@ -227,7 +229,7 @@ impl Leader {
         (base, of): (&Address, AddressMove),
         keys: &Keys,
     ) -> Result<(), Code> {
-        let (state, catalog) = (cx.shards[new].state(), &cx.shards.cluster_shard().state().catalog);
+        let (state, catalog) = (cx.shards[new].data(), cx.shards.catalog());
         if !cx.shards[new].is_serving() {
             return Err(Code::NotLeader);
         }
@@ -240,7 +242,7 @@ impl Leader {
         if !state.has_space_for_keys(base, keys.count, cx.settings.dedup_keys_max) {
             return Err(Code::DedupFull);
         }
-        for (address, entry) in cx.shards.cluster_shard().state().catalog.queues_of(base) {
+        for (address, entry) in cx.shards.catalog().queues_of(base) {
             self.make_queue_of_catalog(cx, new, &address)?;
             // The queue of an earlier stay has missed the changes since.
             self.propose_all(cx, new, &[Event::QueueChanged { address, settings: entry.settings }]);
@@ -257,9 +259,9 @@ impl Leader {
         base: &Address,
     ) -> Result<bool, Code> {
         let mut is_prepared = true;
-        for (address, entry) in cx.shards.cluster_shard().state().catalog.queues_of(base) {
-            let revision = cx.shards.cluster_shard().state().catalog.addresses[base].revision;
-            let queue = cx.shards[shard].state().queues.get(&address);
+        for (address, entry) in cx.shards.catalog().queues_of(base) {
+            let revision = cx.shards.catalog().addresses[base].revision;
+            let queue = cx.shards[shard].data().queues.get(&address);
             let Some(queue) = queue.filter(|queue| queue.revision == revision) else {
                 self.make_queue_of_catalog(cx, shard, &address)?;
                 is_prepared = false;
@@ -274,11 +276,11 @@ impl Leader {
             for request in requests.collect::<Vec<_>>() {
                 events.extend(self.prepare(cx, shard, request)?);
             }
-            let groups = cx.shards[shard].state().queues.get(&address).map(|queue| &queue.groups);
+            let groups = cx.shards[shard].data().queues.get(&address).map(|queue| &queue.groups);
             for (name, known) in &entry.groups {
                 let own = groups.and_then(|groups| groups.get(name)).map(|it| it.controls.version);
                 let is_new = own.unwrap_or(0) < known.controls.version;
-                events.extend(is_new.then(|| Event::controls_of(&address, name, *known)));
+                events.extend(is_new.then(|| known.to_controls(&address, name)));
             }
             is_prepared &= events.is_empty();
             self.propose_all(cx, shard, &events);
@@ -293,7 +295,7 @@ impl Leader {
         shard: ShardIndex,
         address: &Address,
     ) -> Result<(), Code> {
-        let addresses = &cx.shards.cluster_shard().state().catalog.addresses;
+        let addresses = &cx.shards.catalog().addresses;
         let (entry, base) = (&addresses[address], &addresses[&address.base()]);
         let made = (entry.order, base.shards, entry.settings.clone(), base.revision);
         self.make_queue(cx, shard, address, made)

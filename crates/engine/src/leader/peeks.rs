@@ -6,13 +6,16 @@ use swarmmq_protocol::{
     frame::{Body, Peek, Peeked, PeekedItem},
     id::{NodeId, Offset},
 };
+use swarmmq_queues::{
+    index::Indexed,
+    queue::Queue,
+    settings::{Start, start_of},
+};
 
 use super::Leader;
 use crate::{
-    catalog::event::{Start, start_of},
     context::Context,
     messages::purpose::Requester,
-    queues::{index::Indexed, queue::Queue},
     replica::{Response, Work, set::ShardIndex},
 };
 
@@ -57,7 +60,7 @@ impl Leader {
             self.reply(cx, requester, Response::Refused(Code::Busy));
             return;
         }
-        let next_offset = cx.shards[index].state().next_offset;
+        let next_offset = cx.shards[index].data().next_offset;
         let mut items = Vec::new();
         let mut bytes = 0;
         let mut next = frame.from_offset.0;
@@ -65,7 +68,7 @@ impl Leader {
         let mut work = Work::default();
         let mut failed = None;
         let count_max = usize::from(frame.messages_max.clamp(1, 1024));
-        let queue = cx.shards[index].state().queues.get(&frame.address);
+        let queue = cx.shards[index].data().queues.get(&frame.address);
         let found: Vec<_> = queue
             .into_iter()
             .flat_map(|queue| peeked_messages(queue, &frame, next_offset))

@@ -2,6 +2,7 @@
 
 use bytes::Bytes;
 use swarmmq_admin::access::Quota;
+use swarmmq_catalog::{event::CatalogEvent, replicas::node_of};
 use swarmmq_protocol::{
     delivery::Priority,
     envelope::{self, HeaderView},
@@ -10,22 +11,24 @@ use swarmmq_protocol::{
     limits::{PLAINTEXT_BYTES_DEFAULT, SEQUENCE_MAX},
     mac,
 };
+use swarmmq_queues::{
+    bug::Bug,
+    dedup_keys::DedupLimit,
+    event::Event,
+    outcome::{Outcome, Placed, PlacedRun},
+    owner::Owner,
+    producers::Verdict,
+    share::Share,
+    usage::{DEDUP_KEY_MEMORY_BYTES, MESSAGE_MEMORY_BYTES, Usage, listing_bytes},
+};
 
 use super::Leader;
 use crate::{
-    bug::Bug,
-    catalog::{event::CatalogEvent, members::node_of, owner::Owner},
     context::Context,
     messages::request::ShardRequest,
-    outcome::{Outcome, Placed, PlacedRun},
-    queues::{
-        dedup::Verdict,
-        dedup_keys::DedupLimit,
-        event::Event,
-        usage::{DEDUP_KEY_MEMORY_BYTES, MESSAGE_MEMORY_BYTES, Usage, listing_bytes},
+    replica::{
+        Batch, Response, Ticket, Work, entry::Command, set::ShardIndex, traces::reason_to_trace,
     },
-    replica::{Batch, Response, Ticket, Work, set::ShardIndex, traces::reason_to_trace},
-    share::Share,
 };
 
 /// A batch that has reached a limit, and whose first messages are stored already.
@@ -146,13 +149,13 @@ impl Leader {
         limit: Option<Code>,
     ) -> Result<(), Code> {
         let owner = Owner::of(batch.producer);
-        let names = cx.shards.cluster_shard().state().catalog.access.names();
+        let names = cx.shards.catalog().access.names();
         batch.dedup.has_share = names.contains_key(&owner);
         // A copy of stored messages takes no capacity, and its producer must learn that they are
         // stored.
         if !cx.shards[index].has_stored(&batch) {
             let principal = batch.dedup.has_share.then_some(owner);
-            let access = &cx.shards.cluster_shard().state().catalog.access;
+            let access = &cx.shards.catalog().access;
             let quota = principal.map_or(0, |owner| access.quota(owner, Quota::StoredBytes));
             // The batch itself may exceed the limit, but not many times over.
             cx.count_groups_for(principal, self.promised.of(None).memory_bytes + listing_bytes);
@@ -182,8 +185,7 @@ impl Leader {
         batch: &Batch,
         limit: Code,
     ) -> Result<(), Code> {
-        let (state, catalog) =
-            (cx.shards[index].state(), &cx.shards.cluster_shard().state().catalog);
+        let (state, catalog) = (cx.shards[index].data(), cx.shards.catalog());
         let time = state.deletion_time_at(cx.now.wall.max(state.time));
         let Batch { producer, epoch, first, .. } = *batch;
         let (mut rest, mut offsets, mut taken) = (&batch.messages[..], Vec::new(), 0);
@@ -219,7 +221,7 @@ impl Leader {
         } else {
             let (skip, mut work) =
                 (Event::Skipped { producer, epoch, first, last }, Work::default());
-            cx.shards.get_mut(index).propose(&skip, Some(ticket), &mut work);
+            cx.shards.get_mut(index).propose(skip.into(), Some(ticket), &mut work);
             self.carry_out(cx, index, work);
         }
         Ok(())
@@ -276,8 +278,8 @@ impl Leader {
         if address.is_dead_letter() || address.is_wildcard() {
             return Err(Code::NotAllowed);
         }
-        let catalog = &cx.shards.cluster_shard().state().catalog;
-        let queue = cx.shards[index].state().queues.get(&address);
+        let catalog = cx.shards.catalog();
+        let queue = cx.shards[index].data().queues.get(&address);
         let queue = queue.filter(|queue| queue.revision > catalog.address_gone(&address));
         let entry = catalog.addresses.get(&address);
         let of_queue = queue.map(|queue| (queue.order, queue.shards));
@@ -341,7 +343,7 @@ fn check_next(header: &HeaderView<'_>, shard: ShardId, batch: &Batch) -> Result<
 
 /// Most memory that a message with a key or a priority takes in the groups of its address.
 fn bytes_in_groups(cx: &Context, address: &str) -> u64 {
-    let addresses = &cx.shards.cluster_shard().state().catalog.addresses;
+    let addresses = &cx.shards.catalog().addresses;
     let entry = Address::parse_any(address).ok().and_then(|address| addresses.get(&address));
     entry.map_or(0, |entry| listing_bytes(entry.order, entry.groups.len()))
 }
@@ -351,7 +353,7 @@ fn bytes_in_groups(cx: &Context, address: &str) -> u64 {
 fn wake(cx: &mut Context, address: Address) -> Code {
     let (cluster, of) = (cx.shards.cluster(), (address, None));
     if let Some((_, leader)) = cx.leaders.of(cluster) {
-        let used = Event::Catalog(CatalogEvent::Used { of, is_used: true });
+        let used = Command::Catalog(CatalogEvent::Used { of, is_used: true });
         cx.actions.notify(leader, cluster, ShardRequest::Propose(used));
     }
     Code::AddressUnknown
@@ -365,8 +367,8 @@ fn is_too_large(cx: &Context, index: ShardIndex, messages: &[u8]) -> bool {
         return false;
     }
     let Ok(address) = Address::parse_any(sealed.header().address()) else { return false };
-    let of_queue = cx.shards[index].state().queues.get(&address).map(|queue| &queue.settings);
-    let entry = cx.shards.cluster_shard().state().catalog.addresses.get(&address);
+    let of_queue = cx.shards[index].data().queues.get(&address).map(|queue| &queue.settings);
+    let entry = cx.shards.catalog().addresses.get(&address);
     of_queue.or(entry.map(|it| &it.settings)).is_some_and(|it| !it.takes(&sealed.header()))
 }
 

@@ -5,23 +5,24 @@
 
 use std::time::Duration;
 
+use swarmmq_catalog::Catalog;
 use swarmmq_protocol::{
     error::Code,
     id::{Address, GroupName},
     order::Order,
     shard_set::ShardSet,
 };
+use swarmmq_queues::{
+    bug::Bug,
+    event::Event,
+    moves::MoveStep,
+    settings::{Settings, Start},
+};
 
 use super::Leader;
 use crate::{
-    bug::Bug,
-    catalog::{
-        Catalog,
-        event::{Settings, Start},
-    },
     context::Context,
     messages::request::ShardRequest,
-    queues::{event::Event, moves::MoveStep},
     replica::set::{ShardIndex, Shards},
 };
 
@@ -42,7 +43,7 @@ impl Shards {
         gone: impl Fn(&Catalog) -> u64,
         code: Code,
     ) -> Result<(), Code> {
-        let catalog = &self.cluster_shard().state().catalog;
+        let catalog = self.cluster_shard().catalog();
         let removed = self[index].removed_revision();
         if revision <= gone(catalog) {
             return Err(code);
@@ -87,7 +88,7 @@ impl Leader {
         self.make_inherited(cx, index, (&address, revision), inherited)?;
         let gone = |catalog: &Catalog| catalog.group_gone(&address, &group);
         cx.shards.check_exists(index, group_revision, gone, Code::NoSuchGroup)?;
-        let queue = cx.shards[index].state().queues.get(&address);
+        let queue = cx.shards[index].data().queues.get(&address);
         match queue.and_then(|queue| queue.groups.get(&group)).map(|known| known.revision) {
             Some(known) if known >= group_revision => return Ok(None),
             Some(_) => {
@@ -113,7 +114,7 @@ impl Leader {
         if cx.config.bugs.has(Bug::InheritLate) {
             return Ok(());
         }
-        let queue = cx.shards[index].state().queues.get(address);
+        let queue = cx.shards[index].data().queues.get(address);
         let queue = queue.filter(|queue| queue.revision == revision);
         let mut events = Vec::new();
         for group in
@@ -147,7 +148,7 @@ impl Leader {
         if !address.is_dead_letter() || !cx.shards[index].is_serving() {
             return Ok(());
         }
-        let (catalog, base) = (&cx.shards.cluster_shard().state().catalog, address.base());
+        let (catalog, base) = (cx.shards.catalog(), address.base());
         let entry = catalog.addresses.get(&base).ok_or(Code::AddressUnknown)?;
         let made = (entry.order, entry.shards, settings.clone(), entry.revision);
         self.make_queue(cx, index, address, made)
@@ -172,7 +173,7 @@ impl Leader {
             |catalog| catalog.address_gone(&base),
             Code::NoSuchAddress,
         )?;
-        let queues = &cx.shards[index].state().queues;
+        let queues = &cx.shards[index].data().queues;
         if queues.get(address).is_some_and(|queue| queue.revision >= revision) {
             return Ok(());
         }

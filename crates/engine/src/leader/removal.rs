@@ -6,18 +6,15 @@
 
 use std::collections::BTreeMap;
 
+use swarmmq_catalog::{Catalog, Definition};
 use swarmmq_protocol::{
     id::{Address, Term},
     time::Instant,
 };
+use swarmmq_queues::{event::Event, queue::Queue};
 
 use super::Leader;
-use crate::{
-    catalog::{Catalog, Definition},
-    context::Context,
-    queues::{event::Event, queue::Queue},
-    replica::set::ShardIndex,
-};
+use crate::{context::Context, replica::set::ShardIndex};
 
 /// Pause between checks of shards that have not applied everything yet.
 const SWEEP_PAUSE: std::time::Duration = std::time::Duration::from_millis(250);
@@ -58,7 +55,7 @@ impl Removals {
 impl Leader {
     /// Drops from the shards led here what the catalog no longer has.
     pub(crate) fn sweep_removed(&mut self, cx: &mut Context) {
-        let catalog = &cx.shards.cluster_shard().state().catalog;
+        let catalog = cx.shards.catalog();
         let changed_at = catalog.changed_at();
         for (index, (last, at)) in std::mem::take(&mut self.removals.walks) {
             if cx.now.monotonic < at {
@@ -104,19 +101,19 @@ impl Leader {
 
     /// * `since`: the removal up to which this term has swept the shard.
     fn sweep(&mut self, cx: &mut Context, index: ShardIndex, since: Option<u64>) {
-        let cluster = cx.shards.cluster_shard().state();
-        let Some(changed) = since.and_then(|since| cluster.summary.changed_since(since)) else {
+        let catalog = cx.shards.catalog();
+        let Some(changed) = since.and_then(|since| catalog.summary.changed_since(since)) else {
             return self.walk(cx, index, None);
         };
-        let queues = changed.iter().filter_map(|it| cx.shards[index].state().queues.get(it));
-        let events = corrections(&cluster.catalog, queues);
+        let queues = changed.iter().filter_map(|it| cx.shards[index].data().queues.get(it));
+        let events = corrections(catalog, queues);
         self.propose_all(cx, index, &events);
     }
 
     /// Checks the next queues after `last`, and plans another step if there may be more.
     fn walk(&mut self, cx: &mut Context, index: ShardIndex, last: Option<&Address>) {
-        let mut queues = cx.shards[index].state().queues.after(last).take(WALKED_MAX);
-        let events = corrections(&cx.shards.cluster_shard().state().catalog, queues.clone());
+        let mut queues = cx.shards[index].data().queues.after(last).take(WALKED_MAX);
+        let events = corrections(cx.shards.catalog(), queues.clone());
         let next = queues
             .nth(WALKED_MAX - 1)
             .map(|last| (last.address.clone(), cx.now.monotonic + WALK_PAUSE));
@@ -144,7 +141,7 @@ fn corrections<'a>(catalog: &Catalog, queues: impl Iterator<Item = &'a Queue>) -
             } else {
                 let is_new = |it: &Definition| it.controls.version > group.controls.version;
                 let known = catalog.group(address, name).copied().filter(is_new);
-                events.extend(known.map(|known| Event::controls_of(address, name, known)));
+                events.extend(known.map(|known| known.to_controls(address, name)));
             }
         }
     }

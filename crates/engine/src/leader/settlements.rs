@@ -6,12 +6,12 @@ use swarmmq_protocol::{
     frame::{SettleAction, SettleItem},
     id::Offset,
 };
+use swarmmq_queues::outcome::Outcome;
 
 use super::{Leader, Waiting};
 use crate::{
     context::Context,
     messages::purpose::Requester,
-    outcome::Outcome,
     replica::{
         Response,
         delivery::{Settlement, SubscriberId},

@@ -17,24 +17,14 @@ mod tests;
 
 use bytes::Bytes;
 use swarmmq_codec::record;
+use swarmmq_queues::payload::Position;
 
 pub use self::{
-    record::{MAX_BODY_BYTES, RecordRef, crc32c},
+    record::{MAX_BODY_BYTES, RecordRef},
     recovery::{Recovery, Verdict},
     segment::SEGMENT_HEADER_BYTES,
     writer::Writer,
 };
-
-record! {
-    /// A position in the log: segment and byte.
-    #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
-    pub struct Position {
-        /// Number of the segment; counts from 1, never reused.
-        pub segment: u32,
-        /// Byte within the segment.
-        pub offset: u32,
-    }
-}
 
 record! {
     /// Consecutive bytes of one segment.

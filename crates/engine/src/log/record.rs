@@ -12,9 +12,10 @@
 //! continues from the previous record, so that no record can be exchanged for an older one from the
 //! same place.
 
-use crc_fast::{CrcAlgorithm, Digest, checksum};
+use crc_fast::{CrcAlgorithm, Digest};
+use swarmmq_queues::payload::Position;
 
-use super::{Extent, Position};
+use super::Extent;
 
 /// Size of a record before its body.
 pub const RECORD_HEADER_BYTES: usize = 40;
@@ -27,11 +28,6 @@ pub(crate) const ALIGN: usize = 8;
 pub(super) const KIND_BATCH: u8 = 0;
 /// Size of a batch record's body, which holds the number of the batch.
 pub(super) const BATCH_BODY_BYTES: usize = 8;
-
-/// CRC-32C (RFC 3720) of `bytes`.
-pub fn crc32c(bytes: &[u8]) -> u32 {
-    checksum(CrcAlgorithm::Crc32Iscsi, bytes) as u32
-}
 
 /// A record that recovery found whole and in its place.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

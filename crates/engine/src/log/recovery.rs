@@ -10,8 +10,10 @@
 //! order. They are skipped, so that a restart takes no longer with a backlog. The scrubber checks
 //! them afterwards.
 
+use swarmmq_queues::payload::Position;
+
 use super::{
-    Config, Position, Tail,
+    Config, Tail,
     record::{
         self, ALIGN, BATCH_BODY_BYTES, KIND_BATCH, RECORD_HEADER_BYTES, RecordRef, SegmentId,
         could_be_batch, could_be_record, next_chain, record_bytes,

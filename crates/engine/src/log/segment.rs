@@ -9,8 +9,7 @@
 //! ```
 
 use swarmmq_protocol::time::WallTime;
-
-use super::{Position, record::crc32c};
+use swarmmq_queues::payload::{Position, crc32c};
 
 /// Size of the block, which precedes the first record.
 pub const SEGMENT_HEADER_BYTES: u32 = 4096;

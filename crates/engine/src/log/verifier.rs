@@ -3,8 +3,10 @@
 //! It only finds where the chain of whole records ends. Every segment has such a place, because
 //! old bytes follow its last record. It is damage if something that is needed lies behind it.
 
+use swarmmq_queues::payload::Position;
+
 use super::{
-    Config, Extent, Position,
+    Config, Extent,
     record::{self, RECORD_HEADER_BYTES, RecordRef, SegmentId, next_chain},
     segment::{SEGMENT_HEADER_BYTES, SegmentHeader},
 };

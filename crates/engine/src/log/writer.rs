@@ -6,9 +6,10 @@
 
 use bytes::Bytes;
 use swarmmq_protocol::time::WallTime;
+use swarmmq_queues::payload::Position;
 
 use super::{
-    Append, Config, Position, SegmentWrite, Tail,
+    Append, Config, SegmentWrite, Tail,
     record::{
         self, KIND_BATCH, Label, MAX_BODY_BYTES, RECORD_HEADER_BYTES, SegmentId, next_chain,
         record_bytes,

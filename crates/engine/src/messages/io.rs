@@ -15,11 +15,12 @@ use swarmmq_protocol::{
     principal::Source,
     time::WallTime,
 };
+use swarmmq_queues::payload::Position;
 
 use super::audit::AuditRecord;
 use crate::{
     journal,
-    log::{Append, Position},
+    log::Append,
     wire::{handshake::PeerHello, packet::Packet},
 };
 
@@ -91,7 +92,7 @@ pub struct Config {
     /// Version shown in the node's status.
     pub version: String,
     /// Planted bugs. Always empty outside the simulator.
-    pub bugs: crate::bug::Bugs,
+    pub bugs: swarmmq_queues::bug::Bugs,
 }
 
 impl Config {
@@ -107,7 +108,7 @@ impl Config {
 
     /// Id of this node in consensus groups: node number and disk incarnation (safety rule 14).
     pub(crate) fn replica(&self) -> u64 {
-        crate::catalog::members::replica_of(self.node, self.incarnation)
+        swarmmq_catalog::replicas::replica_of(self.node, self.incarnation)
     }
 }
 

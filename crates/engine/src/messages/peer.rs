@@ -25,13 +25,12 @@ use swarmmq_protocol::{
     id::{Address, Attempt, GroupName, NodeId, Offset, ShardId, Term},
     time::{Instant, WallTime},
 };
+use swarmmq_queues::{message::MessageName, owner::Owner, usage::Usage};
 
 use super::{recovery::Query, request::ShardRequest};
 use crate::{
-    catalog::owner::Owner,
     clocks::cluster_time::TimeReport,
     journal::{Part, VersionVector},
-    queues::{state::MessageName, usage::Usage},
     replica::{
         Response,
         snapshot_receiver::{Payload, SnapshotPart},
@@ -394,16 +393,18 @@ record! {
 
 #[cfg(test)]
 mod tests {
-    use crate::wire::consensus::{Message, MessageKind};
     use swarmmq_admin::group::Keeper;
     use swarmmq_protocol::{
         error::{Code, Outcome as MessageOutcome},
         id::{Address, GroupName},
     };
+    use swarmmq_queues::outcome::{Outcome, Placed, PlacedRun};
 
     use super::*;
-    use crate::messages::{recovery::RecoveryAction, request::examples};
-    use crate::outcome::{Outcome, Placed, PlacedRun};
+    use crate::{
+        messages::{recovery::RecoveryAction, request::examples},
+        wire::consensus::{Message, MessageKind},
+    };
 
     fn responses() -> Vec<Response> {
         let run = |placed| PlacedRun { count: 1, placed };

@@ -4,12 +4,10 @@ use swarmmq_protocol::{
     id::{Address, MessageId, NodeId, ShardId},
     time::Instant,
 };
+use swarmmq_queues::moves::AddressMove;
 
 use super::{io::ConnectionId, peer::GroupKey};
-use crate::{
-    catalog::address_moves::AddressMove,
-    replica::{delivery::SubscriberId, set::ShardIndex},
-};
+use crate::replica::{delivery::SubscriberId, set::ShardIndex};
 
 /// What a request is for, and who gets its response.
 #[derive(Clone, Debug)]

@@ -10,14 +10,16 @@ use swarmmq_protocol::{
     order::Order,
     shard_set::ShardSet,
 };
+use swarmmq_queues::{
+    owner::Owner,
+    settings::{Settings, Start},
+};
 
 use crate::{
-    catalog::{
-        event::{Settings, Start},
-        owner::Owner,
+    replica::{
+        delivery::{Departure, PullRequest},
+        entry::Command,
     },
-    queues::event::Event,
-    replica::delivery::{Departure, PullRequest},
     wire::packet::Class,
 };
 
@@ -34,7 +36,7 @@ variants! {
             messages: Bytes,
         } = 1,
         /// Propose this event.
-        Propose(Event) = 2,
+        Propose(Command) = 2,
         /// Create the queue and the group if they do not exist.
         Prepare {
             address: Address,
@@ -141,11 +143,9 @@ pub(crate) fn examples() -> Vec<ShardRequest> {
         id::{PullId, ShardId, Term},
         time::WallTime,
     };
+    use swarmmq_queues::lease::{Holder, Take};
 
-    use crate::{
-        queues::{consumer_group::Holder, receipts::Take},
-        replica::delivery::PullStep,
-    };
+    use crate::replica::delivery::PullStep;
 
     let (a, g) = (Address::parse("a.b").unwrap(), GroupName::parse("g").unwrap());
     let item = |action| SettleItem {
@@ -168,7 +168,7 @@ pub(crate) fn examples() -> Vec<ShardRequest> {
     };
     vec![
         ShardRequest::Publish { count: 2, messages: Bytes::from_static(b"sealed") },
-        ShardRequest::Propose(Event::Ticked),
+        ShardRequest::Propose(swarmmq_queues::event::Event::Ticked.into()),
         ShardRequest::Prepare {
             address: a.clone(),
             order: Order::Key,

@@ -8,6 +8,10 @@ use swarmmq_admin::{
     overrides::{OverrideChange, Subject},
     settings::Setting,
 };
+use swarmmq_catalog::{
+    access::{AccessEvent, Ticket},
+    event::CatalogEvent,
+};
 use swarmmq_protocol::{
     frame::{CloseSession, Peek, Refused},
     mac::{DualKey, principal_token},
@@ -15,14 +19,7 @@ use swarmmq_protocol::{
 };
 
 use super::*;
-use crate::{
-    catalog::{
-        access::{AccessEvent, Ticket},
-        event::CatalogEvent,
-    },
-    queues::event::Event,
-    wire::handshake::PeerHello,
-};
+use crate::{replica::entry::Command, wire::handshake::PeerHello};
 
 #[path = "connection_slots_tests.rs"]
 mod connection_slots;
@@ -374,7 +371,7 @@ fn create_group(address: &str, group: &str, lifetime: Lifetime) -> Frame {
 
 fn has_group(world: &World, address: &str, group: &str) -> bool {
     let (address, group) = (Address::parse(address).unwrap(), GroupName::parse(group).unwrap());
-    world.node.context.shards.cluster_shard().state().catalog.group(&address, &group).is_some()
+    world.node.context.shards.catalog().group(&address, &group).is_some()
 }
 
 #[test]
@@ -683,18 +680,7 @@ fn a_node_joins_a_closed_cluster_with_a_token_once() {
     world.node.handle(world.now, Input::PeerUp { hello: Box::new(hello) });
     world.run();
     let members = |world: &World| -> Vec<u16> {
-        world
-            .node
-            .context
-            .shards
-            .cluster_shard()
-            .state()
-            .catalog
-            .members
-            .nodes
-            .keys()
-            .map(|node| node.0)
-            .collect()
+        world.node.context.shards.catalog().members.nodes.keys().map(|node| node.0).collect()
     };
     assert_eq!(members(&world), [1, 2]);
     assert_eq!(verdict(&world, 3, Some([7; 32])), Err(Code::JoinUnknown), "it is spent");
@@ -727,7 +713,7 @@ fn an_expired_join_token_is_rejected_and_a_valid_one_admits_only_one_node() {
     world.node.handle(world.now, Input::PeerUp { hello: Box::new(b) });
     world.hold_syncs = false;
     world.run();
-    let members = &world.node.context.shards.cluster_shard().state().catalog.members.nodes;
+    let members = &world.node.context.shards.catalog().members.nodes;
     assert_eq!(members.len(), 2, "{members:?}");
     let mut effects = Effects::default();
     world.now.monotonic = world.now.monotonic + Duration::from_secs(1);
@@ -747,7 +733,7 @@ fn a_member_with_a_new_disk_rejoins_without_a_token_and_a_removed_node_needs_one
     let mut work = Work::default();
     let cluster = world.node.context.shards.len() - 1;
     world.node.context.shards[cluster].propose(
-        &Event::Catalog(CatalogEvent::Access(event)),
+        Command::Catalog(CatalogEvent::Access(event)),
         None,
         &mut work,
     );

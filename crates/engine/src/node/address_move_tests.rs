@@ -1,12 +1,9 @@
 //! The move of an address in a running cluster, with faults at each of its steps.
 
 use swarmmq_admin::address;
+use swarmmq_queues::moves::{MoveEnd, Obstacle, Stage};
 
 use super::*;
-use crate::{
-    catalog::address_moves::{MoveEnd, Obstacle},
-    queues::moves::Stage,
-};
 
 type Client = (NodeId, ConnectionId);
 
@@ -36,7 +33,7 @@ impl Cluster {
     /// The stage of `orders` at the leader of `shard`.
     fn stage(&self, shard: ShardId) -> Option<Stage> {
         let mut replicas = self.hosts.values().filter_map(|host| host.node.as_ref()?.shard(shard));
-        let queue = replicas.find(|it| it.is_serving())?.state().queues.get(&orders())?;
+        let queue = replicas.find(|it| it.is_serving())?.data().queues.get(&orders())?;
         queue.moved.map(|(_, stage)| stage)
     }
 

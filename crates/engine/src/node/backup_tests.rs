@@ -3,9 +3,9 @@
 use swarmmq_admin::export::{ExportPart, ExportRequest, ExportStep, LogRanges};
 
 use super::*;
-use crate::{
-    queues::state::State,
-    replica::backup::{CopyError, Download, File, Image, NewLog, Stop, prepare_cluster},
+use crate::replica::{
+    backup::{CopyError, Download, File, Image, NewLog, Stop, prepare_cluster},
+    state::ReplicaState,
 };
 
 type Client = (NodeId, ConnectionId);
@@ -171,7 +171,7 @@ fn a_new_leader_sends_only_the_messages_that_have_not_arrived() {
     let copied: usize = story.files.iter().map(|file| file.bytes.len()).sum();
     assert_eq!(
         copied as u64,
-        story.image().state().queues.values().map(|queue| queue.bytes).sum::<u64>()
+        story.image().state().data.queues.values().map(|queue| queue.bytes).sum::<u64>()
     );
 }
 
@@ -276,7 +276,7 @@ fn without_entries_later_settlements_do_not_count() {
     story.back_up();
 
     let (image, _) = Image::between(None, &story.image(), time);
-    let queue = image.state().queues.values().next().unwrap();
+    let queue = image.state().data.queues.values().next().unwrap();
     let lags: Vec<u64> = queue.groups.values().map(|group| queue.lag(group)).collect();
     assert_eq!((story.offsets(&image), lags), (vec![0, 1], vec![2]));
 }
@@ -320,12 +320,13 @@ fn a_restored_cluster_continues_its_groups_even_with_an_older_catalog() {
     story.cluster.request(story.client, &settle(1, &[&received[0]], SettleAction::Ack));
     story.back_up();
 
-    let empty = || Image::read(&[&[0; 8][..], &State::default().to_bytes()].concat()).unwrap();
+    let empty =
+        || Image::read(&[&[0; 8][..], &ReplicaState::default().to_bytes()].concat()).unwrap();
     let (mut image, mut catalog, now) = (story.image(), empty(), story.cluster.now.wall);
     prepare_cluster(&mut catalog, std::slice::from_mut(&mut image), String::new(), now);
     assert_eq!(
         catalog.state().catalog.addresses,
-        story.leader().context.shards.cluster_shard().state().catalog.addresses
+        story.leader().context.shards.catalog().addresses
     );
     let mut restored = Cluster::new(1);
     restored.kill(NodeId(1));
@@ -365,7 +366,7 @@ fn damage_that_a_backup_has_met_is_repaired_for_the_next_one() {
     let mut story = Story::new(3);
     story.publish(3);
     let (shard, address) = (story.shard, Address::parse("orders").unwrap());
-    let queue = &story.leader().shard(shard).unwrap().state().queues[&address];
+    let queue = &story.leader().shard(shard).unwrap().data().queues[&address];
     let place = queue.messages.first().unwrap().1.place;
     let disk = &mut story.cluster.hosts.get_mut(&story.cluster.leader(shard)).unwrap().disk;
     disk.get_mut(&place.segment).unwrap()[place.offset as usize + 100] ^= 1;

@@ -114,10 +114,10 @@ fn a_wall_clock_that_is_set_back_never_decreases_log_timestamps() {
     let mut sender = Sender::new(1);
     sender.publish(&mut world, connection, "a", &[None], 10);
     let index = world.node.context.shards.find(sender.shard("a", None, false)).unwrap();
-    let before = world.node.context.shards[index].state().time;
+    let before = world.node.context.shards[index].data().time;
     world.now.wall = WallTime(before.0 - 200_000);
     sender.publish(&mut world, connection, "a", &[None], 10);
-    assert!(world.node.context.shards[index].state().time >= before);
+    assert!(world.node.context.shards[index].data().time >= before);
 }
 
 #[test]

@@ -22,7 +22,7 @@ impl Cluster {
     /// Latest timestamp in any log.
     fn latest_stamp(&self) -> WallTime {
         let nodes = self.hosts.values().filter_map(|host| host.node.as_ref());
-        nodes.flat_map(|node| &node.context.shards).map(|shard| shard.state().time).max().unwrap()
+        nodes.flat_map(|node| &node.context.shards).map(|shard| shard.data().time).max().unwrap()
     }
 
     /// Publishes to `address` with a new producer, whose session uses the time that the node
@@ -146,9 +146,9 @@ impl Aging {
     /// Messages, and groups that can expire.
     fn kept(&mut self) -> (usize, usize) {
         let shards = &self.cluster.node(NodeId(1)).context.shards;
-        let queues = shards.iter().flat_map(|shard| shard.state().queues.values());
+        let queues = shards.iter().flat_map(|shard| shard.data().queues.values());
         let messages = queues.map(|queue| queue.messages.len()).sum();
-        (messages, shards.cluster_shard().state().catalog.expiring.len())
+        (messages, shards.catalog().expiring.len())
     }
 
     /// Days by which the time of each node is ahead. It must be the same on all.
@@ -212,7 +212,7 @@ fn an_accepted_jump_back_keeps_the_age_of_messages() {
     story.publish(2);
     assert_eq!((story.kept(), story.days_ahead(), story.problems()), ((2, 1), -20, vec![]));
     let node = story.cluster.node(NodeId(1));
-    let queues = node.shards().iter().flat_map(|shard| shard.state().queues.values());
+    let queues = node.shards().iter().flat_map(|shard| shard.data().queues.values());
     let first = queues.flat_map(|queue| queue.messages.values()).next().unwrap();
     assert!((10..20).contains(&node.context.now.wall.since(first.published_at).as_secs()));
 }
@@ -234,7 +234,7 @@ fn after_downtime_deletions_wait_and_a_clock_that_returns_leaves_no_trace() {
         story.set_clocks(0);
         assert_eq!((story.kept(), story.days_ahead(), story.problems()), ((2, 1), 0, vec![]));
         let shards = story.cluster.node(NodeId(1)).shards();
-        let queues = shards.iter().flat_map(|shard| shard.state().queues.values());
+        let queues = shards.iter().flat_map(|shard| shard.data().queues.values());
         let last = queues.flat_map(|queue| queue.messages.values()).last().unwrap();
         assert!(last.published_at.0.abs_diff(published.0) < 1_000);
 

@@ -2,11 +2,11 @@
 //! crashes and shard moves.
 
 use swarmmq_admin::{roles::ROLE_INGRESS, status::NodeState};
+use swarmmq_catalog::replicas::node_of;
 use swarmmq_protocol::{frame::Availability, generation::Generation, handshake};
 
 use super::*;
 use crate::{
-    catalog::members::node_of,
     journal::{Journal, MemoryFiles},
     messages::peer::Health,
     wire::{handshake::PeerHello, packet::Class},
@@ -760,7 +760,7 @@ fn new_nodes_receive_replicas_with_all_their_messages() {
         .hosts
         .values()
         .flat_map(|host| &host.node.as_ref().unwrap().context.shards)
-        .map(|shard| shard.state().hole_count())
+        .map(|shard| shard.data().hole_count())
         .sum();
     assert_eq!(holes, 0);
     // The new replicas must also survive a restart.
@@ -810,7 +810,7 @@ fn publishes_stop_at_the_memory_of_the_smallest_replica_and_go_on_after_settleme
     cluster.join(client, "a", "g", 1, 10);
     let shard = sender.shard("a", None, false);
     let follower = [1, 2].map(NodeId).into_iter().find(|node| *node != cluster.leader(shard));
-    let budget_bytes = 2 * crate::queues::usage::MESSAGE_MEMORY_BYTES;
+    let budget_bytes = 2 * swarmmq_queues::usage::MESSAGE_MEMORY_BYTES;
     cluster.input(follower.unwrap(), Input::Memory { budget_bytes });
     cluster.pass(Duration::from_millis(1500));
     cluster.publish(client, &mut sender, "a");
@@ -968,7 +968,7 @@ fn a_late_join_from_an_older_subscription_does_not_release_messages() {
     };
     let attempt = |cluster: &mut Cluster| {
         cluster.pass(Duration::from_millis(20));
-        let queue = &cluster.node(leader).context.shards[shard.0 as usize].state().queues
+        let queue = &cluster.node(leader).context.shards[shard.0 as usize].data().queues
             [&Address::parse("a").unwrap()];
         queue.groups[&GroupName::parse("g").unwrap()].attempt(0)
     };

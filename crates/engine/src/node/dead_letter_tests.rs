@@ -5,9 +5,9 @@ use swarmmq_admin::{
     frame::AdminReply,
 };
 use swarmmq_protocol::frame::Unsubscribe;
+use swarmmq_queues::queue::Queue;
 
 use super::*;
-use crate::queues::queue::Queue;
 
 const KEY: Option<&str> = Some("anna");
 
@@ -128,7 +128,7 @@ impl Story {
 
     fn queues(&self) -> BTreeMap<Address, Queue> {
         let index = self.shard().0 as usize;
-        let queues = self.world.node.context.shards[index].state().queues.values();
+        let queues = self.world.node.context.shards[index].data().queues.values();
         queues.map(|queue| (queue.address.clone(), queue.clone())).collect()
     }
 }

@@ -2,9 +2,10 @@
 //! disconnect or may not settle.
 
 use swarmmq_protocol::frame::{Begun, LeaseLost, Unsubscribe};
+use swarmmq_queues::lease::Holder;
 
 use super::*;
-use crate::{queues::consumer_group::Holder, replica::delivery::Departure};
+use crate::replica::delivery::Departure;
 
 /// Queue in order `total` with `messages` messages and the given lease. Messages become dead
 /// letters after three failed attempts.
@@ -64,7 +65,7 @@ fn credit(world: &mut World, client: ConnectionId, consumer: u128, messages: u32
 fn dead_letters(world: &World) -> Vec<String> {
     let address = Address::parse("a.dlq").unwrap();
     let queues =
-        world.node.context.shards.iter().filter_map(|shard| shard.state().queues.get(&address));
+        world.node.context.shards.iter().filter_map(|shard| shard.data().queues.get(&address));
     let messages = queues.flat_map(|queue| queue.messages.values());
     messages
         .map(|message| message.dead.as_ref().expect("a dead letter").origin.0.to_string())

@@ -10,10 +10,10 @@ use swarmmq_protocol::{
     generation::{Disk, Generation},
     id::NodeId,
 };
+use swarmmq_queues::bug::Bug;
 
 use super::Node;
 use crate::{
-    bug::Bug,
     generations::Generations,
     messages::{
         action::{Client, Expelled, OperationRequest},
@@ -82,7 +82,7 @@ impl Node {
         if cx.config.bugs.has(Bug::IgnoreExpulsion) {
             return;
         }
-        let members = &cx.shards.cluster_shard().state().catalog.members;
+        let members = &cx.shards.catalog().members;
         let mut next = cx.generations.clone();
         shown.iter().for_each(|generation| next.learn(&cx.config, members, carrier, generation));
         self.set_generations(next);

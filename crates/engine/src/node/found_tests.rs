@@ -246,7 +246,7 @@ fn a_moved_dead_letter_is_found_after_a_restart() {
     world.request(connection, &settle(1, &[&items[0]], SettleAction::DeadLetter));
     let dead = Address::parse("a.dlq").unwrap();
     let place = |world: &World| {
-        let queue = &world.node.context.shards[index].state().queues[&dead];
+        let queue = &world.node.context.shards[index].data().queues[&dead];
         queue
             .messages
             .first()

@@ -17,10 +17,9 @@ fn create(world: &mut World, connection: ConnectionId, lifetime: Lifetime) -> Fr
 /// Whether group `g` of `a` exists. Checks that the cluster shard and the data shard agree.
 fn is_there(world: &World) -> bool {
     let (address, group) = (Address::parse("a").unwrap(), GroupName::parse("g").unwrap());
-    let is_defined =
-        world.node.context.shards.cluster_shard().state().catalog.group(&address, &group).is_some();
+    let is_defined = world.node.context.shards.catalog().group(&address, &group).is_some();
     let mut queues =
-        world.node.context.shards.iter().filter_map(|shard| shard.state().queues.get(&address));
+        world.node.context.shards.iter().filter_map(|shard| shard.data().queues.get(&address));
     assert_eq!(queues.any(|queue| queue.groups.contains_key(&group)), is_defined);
     is_defined
 }

@@ -350,10 +350,10 @@ fn a_principal_without_rules_cannot_change_anything() {
     siege.is_served();
     let remembered = |world: &World| {
         let shards = world.node.context.shards.iter().map(|shard| {
-            let state = shard.state();
+            let state = shard.data();
             let queues: Vec<usize> =
                 state.queues.values().map(|queue| queue.messages.len()).collect();
-            (state.catalog.clone(), queues, state.producers.clone())
+            (shard.catalog().clone(), queues, state.producers.clone())
         });
         shards.collect::<Vec<_>>()
     };

@@ -26,16 +26,16 @@ use swarmmq_admin::{
     status::StatusReport,
     trial::SettingsReport,
 };
+use swarmmq_catalog::replicas::node_of;
 use swarmmq_overlay::{Overlay, membership::failure_detector::Verdict};
 use swarmmq_protocol::{
     error::Code,
     id::{ConsumerId, NodeId, Offset, ShardId},
     time::{Instant, WallTime},
 };
+use swarmmq_queues::bug::Bug;
 
 use crate::{
-    bug::Bug,
-    catalog::members::node_of,
     clients::Clients,
     clocks::{CLOCK_DRIFT_MAX, Clocks},
     context::{Context, Numbers, capacity, leaders::Leaders, loads, reach::Reach},
@@ -69,7 +69,7 @@ use crate::{
     },
 };
 
-pub use crate::bug;
+pub use swarmmq_queues::bug;
 
 pub use self::replay::{Replay, ReplayError};
 pub use crate::{
@@ -428,7 +428,7 @@ impl Node {
     fn follow_settings(&mut self) {
         self.add_shards();
         let cx = &mut self.context;
-        let catalog = &cx.shards.cluster_shard().state().catalog;
+        let catalog = cx.shards.catalog();
         self.trials.follow(cx);
         let tried = self.trials.value().cloned();
         cx.settings = tried.into_iter().fold(catalog.settings(), ClusterSettings::with);
@@ -902,7 +902,7 @@ impl Node {
 
     /// Nodes of the cluster, as the cluster shard lists them.
     fn members(&self) -> Vec<NodeId> {
-        self.context.shards.cluster_shard().state().catalog.members.nodes.keys().copied().collect()
+        self.context.shards.catalog().members.nodes.keys().copied().collect()
     }
 
     /// Lets every changed shard decide, until none has changed.
@@ -1219,7 +1219,7 @@ impl Node {
     /// The hello that this node sends to others.
     pub fn hello(&self) -> PeerHello {
         let cx = &self.context;
-        let format = cx.shards.cluster_shard().state().catalog.members.format;
+        let format = cx.shards.catalog().members.format;
         PeerHello { generations: cx.generations.all(), ..join::hello(&cx.config, format) }
     }
 

@@ -243,7 +243,7 @@ fn a_large_snapshot_is_sent_a_few_parts_at_a_time() {
         };
         applied(lost) == applied(leader)
     });
-    let queues = &cluster.node(lost).context.shards[index].state().queues;
+    let queues = &cluster.node(lost).context.shards[index].data().queues;
     let messages = &queues[&Address::parse("a").unwrap()].messages;
     assert_eq!(messages.len(), frames as usize * per_frame as usize);
 }

@@ -21,7 +21,7 @@ fn requests_of_a_disconnected_client_are_not_started() {
     assert_eq!(administrate(&mut cluster, client, drain(true)), None);
     others.iter().for_each(|other| cluster.link(NodeId(4), *other));
     cluster.pass(Duration::from_secs(5));
-    let members = &cluster.node(NodeId(2)).context.shards.cluster_shard().state().catalog.members;
+    let members = &cluster.node(NodeId(2)).context.shards.catalog().members;
     assert!(members.nodes[&NodeId(5)].draining);
 }
 
@@ -86,15 +86,7 @@ fn a_temporary_group_with_a_consumer_outlives_the_leader_that_watched_it() {
     cluster.pass(Duration::from_secs(5));
     cluster.kill(watcher);
     let exists = |cluster: &mut Cluster| {
-        cluster
-            .node(other)
-            .context
-            .shards
-            .cluster_shard()
-            .state()
-            .catalog
-            .group(&address, &group)
-            .is_some()
+        cluster.node(other).context.shards.catalog().group(&address, &group).is_some()
     };
     cluster.pass(Duration::from_secs(60));
     assert!(exists(&mut cluster));
@@ -135,8 +127,8 @@ const BACKLOG: u64 = 400;
 /// Memory that the messages and the entries of groups take on the fullest node, in bytes.
 fn index_bytes(cluster: &Cluster) -> u64 {
     let of_shard = |shard: &Shard| {
-        let groups = shard.state().queues.active().flat_map(|queue| queue.group_memory());
-        shard.state().usage(None).memory_bytes + groups.map(|(_, bytes)| bytes).sum::<u64>()
+        let groups = shard.data().queues.active().flat_map(|queue| queue.group_memory());
+        shard.data().usage(None).memory_bytes + groups.map(|(_, bytes)| bytes).sum::<u64>()
     };
     let nodes = cluster.hosts.values().flat_map(|host| &host.node);
     nodes.map(|node| node.shards().iter().map(of_shard).sum()).max().unwrap()

@@ -1,13 +1,11 @@
 //! Zones, the planner and early elections in a running cluster.
 
 use swarmmq_admin::placement::{Goal, PlacementReport};
+use swarmmq_catalog::{event::CatalogEvent, members::NodeEvent};
 use swarmmq_protocol::id::Zone;
 
 use super::*;
-use crate::{
-    catalog::{event::CatalogEvent, members::NodeEvent},
-    queues::event::Event,
-};
+use crate::replica::entry::Command;
 
 const WITHIN: Duration = Duration::from_secs(30);
 
@@ -106,7 +104,8 @@ fn leaders_are_spread_evenly_then_follow_zones_and_pins_also_after_a_restart() {
     let before = cluster.settle();
     assert_eq!((cluster.leader(shard), before.shards[2].goal), (holders[1], Some(Goal::Pin)));
     let state = cluster.node(NodeId(1)).context.shards.cluster_shard().state();
-    let read = crate::queues::state::State::read(&state.to_bytes(), state.bugs).unwrap();
+    let read =
+        crate::replica::state::ReplicaState::read(&state.to_bytes(), state.data.bugs).unwrap();
     assert_eq!(read.catalog, state.catalog);
     (1..=5).for_each(|node| cluster.kill(NodeId(node)));
     (1..=5).for_each(|node| cluster.start(NodeId(node)));
@@ -240,7 +239,7 @@ fn no_shard_counts_on_a_removed_node_when_it_drops_a_replica() {
     // As if the request had been checked just before the two died.
     let leader = cluster.leader(ShardId::CLUSTER);
     let (now, event) = (cluster.now, CatalogEvent::Node(NodeEvent::Removed { node: removed }));
-    let request = ShardRequest::Propose(Event::Catalog(event));
+    let request = ShardRequest::Propose(Command::Catalog(event));
     cluster.node(leader).serve(now, SHARDS as usize, Requester::Local(0), request);
     cluster.pass(Duration::from_secs(1));
     assert!(cluster.node(NodeId(1)).status().shards.iter().all(|it| it.replicas.len() == 5));

@@ -138,18 +138,7 @@ fn a_restart_a_lost_link_and_a_lost_majority_move_no_replica() {
     }
     cluster.pass(PATIENCE * 2);
     for node in [1, 2].map(NodeId) {
-        assert!(
-            cluster
-                .node(node)
-                .context
-                .shards
-                .cluster_shard()
-                .state()
-                .catalog
-                .members
-                .lost
-                .is_empty()
-        );
+        assert!(cluster.node(node).context.shards.catalog().members.lost.is_empty());
     }
 }
 

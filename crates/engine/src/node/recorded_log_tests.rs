@@ -67,7 +67,7 @@ fn the_recorded_log_is_read_with_everything_in_it() {
     world.request(root, &subscribe("shop.orders.dlq", "repair", 8, 10, Vec::new()));
     world.request(root, &subscribe("app.logs", "all", 9, 10, Vec::new()));
     assert_eq!(sequences(world.deliveries(root)).len(), 2);
-    let catalog = &world.node.context.shards.cluster_shard().state().catalog;
+    let catalog = world.node.context.shards.catalog();
     assert_eq!(
         (catalog.settings().lease_max, catalog.members.format),
         (Duration::from_secs(3600), config().formats.newest)

@@ -1,7 +1,9 @@
 //! Removal of an address or a group in use: what its consumers and producers see.
 
+use swarmmq_catalog::event::CatalogEvent;
+
 use super::*;
-use crate::{catalog::event::CatalogEvent, queues::event::Event};
+use crate::replica::entry::Command;
 
 fn admin(world: &mut World, connection: ConnectionId, request: AdminRequest) -> Frame {
     world.request(connection, &Frame::Admin(Admin(request)))
@@ -137,13 +139,13 @@ fn a_shard_without_a_leader_drops_a_removed_address_later() {
     let (mut world, _, consumer, _) = at_work(Order::Total);
     let cluster = world.node.context.shards.len() - 1;
     let removed = CatalogEvent::AddressRemoved { address: Address::parse("a").unwrap() };
-    let request = ShardRequest::Propose(Event::Catalog(removed));
+    let request = ShardRequest::Propose(Command::Catalog(removed));
     world.node.serve(world.now, cluster, Requester::Local(0), request);
     world.run();
     assert_eq!(ends(&mut world, consumer), [Code::AddressRemoved]);
     world.pass(Duration::from_secs(1));
     let queues: usize =
-        world.node.context.shards.iter().map(|shard| shard.state().queues.len()).sum();
+        world.node.context.shards.iter().map(|shard| shard.data().queues.len()).sum();
     assert_eq!((depth(&world), queues), (0, 0));
 }
 
@@ -157,12 +159,12 @@ fn shards_drop_removed_addresses_among_many_idle_ones() {
         world.request(root, &subscribe(name, "g", consumer, 1, vec![]));
     }
     (0..25).for_each(|_| world.pass(Duration::from_secs(1)));
-    assert_eq!(world.node.context.shards[0].state().queues.active().count(), 0);
+    assert_eq!(world.node.context.shards[0].data().queues.active().count(), 0);
     for (left, name) in names.into_iter().enumerate().rev() {
         let removed = CatalogEvent::AddressRemoved { address: Address::parse(name).unwrap() };
-        let request = ShardRequest::Propose(Event::Catalog(removed));
+        let request = ShardRequest::Propose(Command::Catalog(removed));
         world.node.serve(world.now, SHARDS as usize, Requester::Local(0), request);
         (0..5).for_each(|_| world.pass(Duration::from_millis(100)));
-        assert_eq!(world.node.context.shards[0].state().queues.len(), left);
+        assert_eq!(world.node.context.shards[0].data().queues.len(), left);
     }
 }

@@ -1,9 +1,11 @@
 //! Disk damage on one replica, on several, and on all. Damaged data that another replica has is
 //! repaired, and data that no replica has is reported.
 
+use swarmmq_queues::payload::Position;
+
 use super::*;
 use crate::{
-    log::{Position, RecordRef},
+    log::RecordRef,
     replica::{RECORD_ENTRY, RECORD_INSTALLED, RECORD_NAMED, RECORD_SNAPSHOT},
 };
 
@@ -190,7 +192,7 @@ fn damage_messages(cluster: &mut Cluster, node: NodeId) {
 fn damage_first(cluster: &mut Cluster, node: NodeId, count: usize) -> Vec<Position> {
     let address = Address::parse("a").unwrap();
     let queues =
-        cluster.node(node).shards().iter().filter_map(|shard| shard.state().queues.get(&address));
+        cluster.node(node).shards().iter().filter_map(|shard| shard.data().queues.get(&address));
     let positions: Vec<Position> = queues
         .flat_map(|queue| queue.messages.values())
         .map(|message| message.place)
@@ -545,7 +547,7 @@ fn damaged_chunks_and_missing_segments_of_a_backlog_are_fetched() {
             let shards = &cluster.node(node).context.shards;
             let chunks =
                 Vec::from_iter(shards.iter().flat_map(Shard::chunk_segments).map(|it| it.0));
-            let live = shards.iter().flat_map(|shard| shard.state().live_segments().keys());
+            let live = shards.iter().flat_map(|shard| shard.data().live_segments().keys());
             let old = *live.filter(|segment| !chunks.contains(segment)).min().unwrap();
             cluster.kill(node);
             match is_chunk {
@@ -559,7 +561,7 @@ fn damaged_chunks_and_missing_segments_of_a_backlog_are_fetched() {
             cluster.pass(NAMED_WITHIN);
             let shards = &cluster.node(node).context.shards;
             assert!(
-                is_chunk || shards.iter().all(|it| !it.state().live_segments().contains_key(&old))
+                is_chunk || shards.iter().all(|it| !it.data().live_segments().contains_key(&old))
             );
         }
     }
@@ -569,7 +571,7 @@ fn damaged_chunks_and_missing_segments_of_a_backlog_are_fetched() {
 /// Places of the messages and chunks whose bytes on the disk of `node` are wrong.
 fn latent_damage(cluster: &Cluster, node: NodeId) -> Vec<Position> {
     let host = &cluster.hosts[&node];
-    let states = || host.node.iter().flat_map(Node::shards).map(Shard::state);
+    let states = || host.node.iter().flat_map(Node::shards).map(Shard::data);
     let messages = states().flat_map(|state| state.queues.values()).flat_map(|queue| queue.all());
     let messages = messages.map(|(_, it)| (it.place, it.length as usize, it.crc));
     let chunks = states()
@@ -578,7 +580,7 @@ fn latent_damage(cluster: &Cluster, node: NodeId) -> Vec<Position> {
     let is_wrong = |(place, length, crc): &(Position, usize, u32)| {
         let file = host.disk.get(&place.segment);
         let bytes = file.and_then(|file| file.get(place.offset as usize..)?.get(..*length));
-        bytes.is_none_or(|bytes| crate::log::crc32c(bytes) != *crc)
+        bytes.is_none_or(|bytes| swarmmq_queues::payload::crc32c(bytes) != *crc)
     };
     messages.chain(chunks).filter(is_wrong).map(|(place, ..)| place).collect()
 }
@@ -586,7 +588,7 @@ fn latent_damage(cluster: &Cluster, node: NodeId) -> Vec<Position> {
 /// Places of the messages, or of the chunks, in segments that a restart does not replay.
 fn old_places(node: &Node, of_chunks: bool) -> Vec<Position> {
     let end = node.shards().iter().map(Shard::floor_segment).min().unwrap();
-    let states = || node.shards().iter().map(Shard::state);
+    let states = || node.shards().iter().map(Shard::data);
     let messages = states().flat_map(|it| it.queues.values()).flat_map(|queue| queue.all());
     let mut places: Vec<Position> = match of_chunks {
         true => states().flat_map(|it| it.packed()).flat_map(|it| it.places()).collect(),
@@ -645,7 +647,7 @@ fn the_scrubber_leaves_a_whole_log_alone_and_keeps_its_rate() {
     let unchecked = |cluster: &mut Cluster| cluster.node(NodeId(1)).unchecked_segments();
     cluster.until("a pass begins", Duration::from_secs(2), |it| unchecked(it) > 0);
     let began = cluster.now.monotonic;
-    let live = cluster.node(NodeId(1)).shards().iter().flat_map(|it| it.state().live_segments());
+    let live = cluster.node(NodeId(1)).shards().iter().flat_map(|it| it.data().live_segments());
     let count = live.map(|it| it.0).collect::<std::collections::BTreeSet<_>>().len() as u32;
     cluster.until("it ends", Duration::from_secs(5), |it| unchecked(it) == 0);
     assert!(cluster.now.monotonic.since(began) >= (count - 2) * Duration::from_millis(31));
@@ -675,7 +677,7 @@ fn the_only_replica_reports_damage_in_its_backlog_and_changes_nothing() {
     assert_eq!(fetch_all(&mut cluster, "g"), 3 * (1 + 12 * 8));
     let said = problems(&mut cluster);
     assert!(said.contains("has either: 1 of a from "), "{said}");
-    assert_eq!(latent_damage(&cluster, node), [crate::queues::state::NOWHERE]);
+    assert_eq!(latent_damage(&cluster, node), [swarmmq_queues::payload::NOWHERE]);
 }
 
 /// Found bug: it was ready, so the next node could be stopped with the last whole copy.
@@ -728,7 +730,7 @@ fn each_node_can_lose_another_old_segment_at_the_same_time() {
         cluster.pass(NAMED_WITHIN);
         for node in nodes {
             let queues =
-                cluster.node(node).shards().iter().flat_map(|it| it.state().queues.values());
+                cluster.node(node).shards().iter().flat_map(|it| it.data().queues.values());
             assert_eq!(queues.map(|queue| queue.count()).sum::<u64>(), 1 + 120 * 8);
             assert_eq!(latent_damage(&cluster, node), [], "from segment {first}");
         }
@@ -832,7 +834,7 @@ fn the_only_replica_reports_known_damage_across_restarts_until_the_file_is_back(
     cluster.kill(node);
     cluster.hosts.get_mut(&node).unwrap().disk.insert(3, intact);
     cluster.start_alone(node);
-    assert!(cluster.node(node).shards().iter().any(|it| it.state().hole_count() > 0));
+    assert!(cluster.node(node).shards().iter().any(|it| it.data().hole_count() > 0));
     cluster
         .until("healthy", Duration::from_secs(30), |it| it.node(node).status().problems.is_empty());
     assert_eq!(latent_damage(&cluster, node), []);
@@ -875,7 +877,7 @@ fn with_random_losses_all_replicas_soon_lack_only_what_none_has() {
             BTreeSet::from_iter(everywhere.clone().chain(run(400)).chain(run(400).step_by(3)))
         });
         for (node, offsets) in (1..).map(NodeId).zip(&lost) {
-            let queue = cluster.node(node).shards()[shard].state().queues.values().next().unwrap();
+            let queue = cluster.node(node).shards()[shard].data().queues.values().next().unwrap();
             let places = Vec::from_iter(offsets.iter().map(|it| queue.messages.at(*it).place));
             for place in places {
                 let file = cluster.hosts.get_mut(&node).unwrap().disk.get_mut(&place.segment);
@@ -887,7 +889,7 @@ fn with_random_losses_all_replicas_soon_lack_only_what_none_has() {
         cluster.until("only the hopeless are missing", Duration::from_secs(10), |cluster| {
             (1..=3).all(|node| {
                 let replica = &cluster.node(NodeId(node)).shards()[shard];
-                replica.state().holes().iter().map(|it| &it.1).eq(&nowhere)
+                replica.data().holes().iter().map(|it| &it.1).eq(&nowhere)
                     && replica.lacks().is_some_and(|it| it.contains("no replica that answers"))
             })
         });
@@ -905,7 +907,7 @@ fn without_an_order_all_intact_messages_pass_those_that_no_replica_has() {
         (0..40).for_each(|_| _ = cluster.publish(client, &mut sender, "a"));
         cluster.pass(NAMED_WITHIN);
         for node in (1..=nodes).map(NodeId) {
-            let state = cluster.node(node).shards()[shard.0 as usize].state();
+            let state = cluster.node(node).shards()[shard.0 as usize].data();
             let messages = &state.queues.values().next().unwrap().messages;
             for place in Vec::from_iter((3..23).map(|offset| messages.at(offset).place)) {
                 let file = cluster.hosts.get_mut(&node).unwrap().disk.get_mut(&place.segment);
@@ -928,7 +930,7 @@ fn the_report_of_a_damaged_segment_counts_all_its_messages() {
     addresses.into_iter().for_each(|address| fill(&mut cluster, &mut sender, address, 0));
     fill(&mut cluster, &mut sender, "h", 40);
     let live =
-        cluster.node(node).shards().iter().filter_map(|it| it.state().live_segments().get(&1));
+        cluster.node(node).shards().iter().filter_map(|it| it.data().live_segments().get(&1));
     let stored: u64 = live.map(|it| it.messages).sum();
     cluster.hosts.get_mut(&node).unwrap().disk.get_mut(&1).unwrap()[0] ^= 1;
     scrub_every(&mut cluster, "1s");

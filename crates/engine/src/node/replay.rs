@@ -4,11 +4,11 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use swarmmq_protocol::{id::ShardId, limits::SHARDS_MAX};
+use swarmmq_queues::{bug::Bug, payload::Position};
 
 use super::Node;
 use crate::{
-    bug::Bug,
-    log::{Position, RecordRef, Recovery, Verdict, Writer},
+    log::{RecordRef, Recovery, Verdict, Writer},
     messages::io::Config,
     replica::{
         ENTRY_BYTES_MAX,
@@ -158,10 +158,7 @@ impl Node {
     pub(super) fn add_shards(&mut self) {
         let cx = &mut self.context;
         loop {
-            let (id, catalog) = (
-                ShardId(cx.shards.data().len() as u32),
-                &cx.shards.cluster_shard().state().catalog,
-            );
+            let (id, catalog) = (ShardId(cx.shards.data().len() as u32), cx.shards.catalog());
             if id.0 >= catalog.shard_count || cx.disk.has_stopped {
                 return;
             }

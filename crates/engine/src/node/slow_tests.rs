@@ -2,9 +2,9 @@
 //! nodes keep.
 
 use swarmmq_admin::roles::ROLE_INGRESS;
+use swarmmq_catalog::members::REPLICAS;
 
 use super::*;
-use crate::catalog::members::REPLICAS;
 
 const SLOW: Duration = Duration::from_millis(300);
 const LEAVES_WITHIN: Duration = Duration::from_secs(5);

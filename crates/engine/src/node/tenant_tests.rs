@@ -3,11 +3,10 @@
 
 use swarmmq_admin::group::{GroupRequest, Lifetime};
 use swarmmq_protocol::id::DedupHash;
+use swarmmq_queues::{settings::Start, usage::MESSAGE_MEMORY_BYTES};
 
 use super::*;
-use crate::{
-    catalog::event::Start, messages::request::Reserve, queues::usage::MESSAGE_MEMORY_BYTES,
-};
+use crate::{messages::request::Reserve, replica::entry::Command};
 
 /// A principal with an address of the same name, and one producer with a session in shard 0.
 struct Tenant {
@@ -107,7 +106,7 @@ fn a_forged_deduplication_hash_does_not_touch_another_address() {
 #[test]
 fn a_principal_fills_only_its_share_of_the_deduplication_keys_until_its_address_is_removed() {
     let (mut world, root, mut eve, mut bob) = eve_and_bob(&[]);
-    let set = ShardRequest::Propose(Event::Catalog(CatalogEvent::set(&Setting::DedupKeys(8))));
+    let set = ShardRequest::Propose(Command::Catalog(CatalogEvent::set(&Setting::DedupKeys(8))));
     world.node.serve(world.now, SHARDS as usize, Requester::Local(0), set);
     world.run();
     (0..3).for_each(|n| assert_eq!(eve.send_key(&mut world, n), Ok(false)));
@@ -123,7 +122,7 @@ fn a_principal_fills_only_its_share_of_the_deduplication_keys_until_its_address_
         root,
         AdminRequest::AddressRemove { address: eve.address(), dry_run: false },
     );
-    assert_eq!(world.node.shards()[0].state().dedup_keys.count(None), 1);
+    assert_eq!(world.node.shards()[0].data().dedup_keys.count(None), 1);
 }
 
 #[test]
@@ -270,7 +269,7 @@ fn a_principal_without_a_quota_leaves_connections_for_the_others() {
 fn a_principal_without_a_quota_fills_only_its_share_of_the_disk() {
     let (mut world, root, mut eve, mut bob) = eve_and_bob(&[]);
     let (space, reserve) = (20_000, config().reserve_bytes);
-    let used = |world: &World| world.node.shards()[0].state().usage(None).stored_bytes;
+    let used = |world: &World| world.node.shards()[0].data().usage(None).stored_bytes;
     let mut seen = BTreeSet::new();
     let refusal = (0..1000).find_map(|_| {
         let free_bytes = reserve + space - used(&world);
@@ -394,7 +393,7 @@ fn without_memory_messages_wait_instead_of_becoming_dead_letters() {
     assert_eq!(settle(&mut world, &items[1], nack), 0);
     items[2..].iter().for_each(|item| assert_eq!(settle(&mut world, item, SettleAction::Ack), 0));
     let dead = eve.address().dead_letter().unwrap();
-    let dead_letters = |world: &World| world.node.shards()[0].state().queues[&dead].messages.len();
+    let dead_letters = |world: &World| world.node.shards()[0].data().queues[&dead].messages.len();
     assert_eq!((dead_letters(&world), depth(&world)), (1, 2));
 
     world.pass(Duration::from_secs(61));

@@ -529,7 +529,7 @@ fn depth(world: &World) -> usize {
         .context
         .shards
         .iter()
-        .flat_map(|shard| shard.state().queues.values())
+        .flat_map(|shard| shard.data().queues.values())
         .map(|queue| queue.messages.len())
         .sum()
 }
@@ -975,7 +975,7 @@ fn digests(node: &Node) -> Vec<[u8; 32]> {
     for shard in &node.context.shards {
         // A restart adds the entries that open its term and tell the time. All else must be equal.
         let mut state = shard.state().clone();
-        (state.applied, state.time) = (0, WallTime(0));
+        (state.applied, state.data.time) = (0, WallTime(0));
         digests.push(state.digest());
     }
     digests

@@ -11,6 +11,10 @@
 use std::{collections::BTreeMap, ops::Bound, time::Duration};
 
 use swarmmq_admin::group::Lifetime;
+use swarmmq_catalog::{
+    event::CatalogEvent,
+    expiry::{Expiring, Usage},
+};
 use swarmmq_protocol::{
     id::{Address, GroupName, Offset, Term},
     time::Instant,
@@ -18,13 +22,9 @@ use swarmmq_protocol::{
 
 use super::Operations;
 use crate::{
-    catalog::{
-        event::CatalogEvent,
-        expiry::{Expiring, Usage},
-    },
     context::Context,
     messages::{peer::PeerMessage, request::ShardRequest},
-    queues::event::Event,
+    replica::entry::Command,
     wire::packet::Class,
 };
 
@@ -52,14 +52,14 @@ pub(crate) struct Expiries {
 impl Operations {
     /// Whether [`Operations::report_consumers`] is due. Never, if no group can expire.
     pub(crate) fn is_consumer_report_due(&self, cx: &Context) -> bool {
-        let is_needed = !cx.shards.cluster_shard().state().catalog.expiring.is_empty();
+        let is_needed = !cx.shards.catalog().expiring.is_empty();
         is_needed && cx.now.monotonic >= self.expiries.next_report
     }
 
     /// Reports what is in use at this node to the leader of the cluster shard.
     pub(crate) fn report_consumers(&mut self, cx: &mut Context, mut used: Vec<Expiring>) {
         self.expiries.next_report = cx.now.monotonic + REPORT_PAUSE;
-        let expiring = cx.shards.cluster_shard().state().catalog.expiring.keys();
+        let expiring = cx.shards.catalog().expiring.keys();
         used.extend(expiring.filter(|of| of.1.is_none() && is_stored(cx, &of.0)).cloned());
         let Some((_, leader)) = cx.leaders.of(cx.shards.cluster()) else { return };
         if leader == cx.me() {
@@ -96,7 +96,7 @@ impl Operations {
 
     /// When a report or a check is due.
     pub(super) fn expiry_wake(&self, cx: &Context) -> Option<Instant> {
-        let is_needed = !cx.shards.cluster_shard().state().catalog.expiring.is_empty();
+        let is_needed = !cx.shards.catalog().expiring.is_empty();
         is_needed.then(|| self.expiries.next_report.min(self.expiries.next_check))
     }
 
@@ -106,13 +106,13 @@ impl Operations {
         cx: &Context,
         used: impl Iterator<Item = Expiring>,
     ) {
-        let expiring = &cx.shards.cluster_shard().state().catalog.expiring;
+        let expiring = &cx.shards.catalog().expiring;
         let known = used.filter(|of| expiring.contains_key(of));
         self.expiries.reported_at.extend(known.map(|of| (of, cx.now.monotonic)));
     }
 
     /// Events for groups that gained or lost their consumers, or that have expired.
-    fn check_expiries(&mut self, cx: &Context) -> Vec<Event> {
+    fn check_expiries(&mut self, cx: &Context) -> Vec<Command> {
         let shard = &cx.shards[cx.shards.cluster()];
         let Expiries { leading_since, reported_at, .. } = &mut self.expiries;
         if !shard.is_serving() {
@@ -149,21 +149,21 @@ impl Operations {
                 (_, Some(_)) if is_silent => drop(reported_at.remove(key)),
                 (_, Some(_)) => events.push(CatalogEvent::Used { of, is_used: true }),
                 (_, None)
-                    if !is_new && expiry.is_over(shard.state().deletion_time_at(cx.now.wall)) =>
+                    if !is_new && expiry.is_over(shard.data().deletion_time_at(cx.now.wall)) =>
                 {
                     events.push(CatalogEvent::Expired(of));
                 }
                 (_, None) => {}
             }
         }
-        events.into_iter().map(Event::Catalog).collect()
+        events.into_iter().map(Command::Catalog).collect()
     }
 }
 
 /// Whether a shard led here has messages, dead letters or deduplication keys of `address`.
 fn is_stored(cx: &Context, address: &Address) -> bool {
     let led = cx.shards.holding(address).into_iter().filter(|it| cx.shards[*it].is_serving());
-    led.map(|shard| cx.shards[shard].state()).any(|state| {
+    led.map(|shard| cx.shards[shard].data()).any(|state| {
         let queues = [Some(address.clone()), address.dead_letter()].into_iter().flatten();
         queues.filter_map(|name| state.queues.get(&name)).any(|queue| queue.count() > 0)
             || state.dedup_keys.since(address, Offset(0)).len() > 0
@@ -173,7 +173,7 @@ fn is_stored(cx: &Context, address: &Address) -> bool {
 /// Whether the group is paused, or any group of the address. Its consumers may be stopped for that
 /// time, and an expiry would end the pause.
 fn is_paused(cx: &Context, (address, only): &Expiring) -> bool {
-    let entry = cx.shards.cluster_shard().state().catalog.addresses.get(address);
+    let entry = cx.shards.catalog().addresses.get(address);
     let names = only.as_ref().map_or(Bound::Unbounded, Bound::Included);
     let mut groups =
         entry.into_iter().flat_map(|it| it.groups.range::<GroupName, _>((names, names)));

@@ -9,6 +9,7 @@ use swarmmq_admin::{
     message::MessageRef,
     request::AdminRequest,
 };
+use swarmmq_catalog::{address_moves::LatestMove, event::CatalogEvent};
 use swarmmq_protocol::{
     error::Code,
     frame::{Resolve, Subscribe},
@@ -17,17 +18,17 @@ use swarmmq_protocol::{
     order::Order,
     shard_set::ShardSet,
 };
+use swarmmq_queues::{
+    event::Event,
+    moves::{MoveEnd, Obstacle},
+    settings::{Settings, Start},
+};
 
 use super::{NO_CHANGES, group::GroupGoal, requests::inspected};
 use crate::{
-    catalog::{
-        address_moves::{LatestMove, MoveEnd, Obstacle},
-        event::{CatalogEvent, Settings, Start},
-    },
     context::{Context, loads::BUSY_COST},
     messages::request::ShardRequest,
-    queues::event::Event,
-    replica::set::ShardIndex,
+    replica::{entry::Command, set::ShardIndex},
 };
 
 const SEVERAL_SHARDS: &str = "only an address with one shard can move\nnext: see `swarmmq placement ls` for the load of its shards";
@@ -115,7 +116,7 @@ pub(super) enum Phase {
 /// Next step of an operation.
 pub(super) enum Step {
     /// Propose these events and wait for the responses.
-    Propose(Vec<(ShardIndex, Event)>),
+    Propose(Vec<(ShardIndex, Command)>),
     /// Send these requests and wait for the responses.
     Send(Vec<(ShardIndex, ShardRequest)>),
     /// Catch up with the cluster shard first.
@@ -139,9 +140,9 @@ impl Step {
     fn propose_in(shards: Vec<ShardIndex>, event: &Event) -> Self {
         match shards.is_empty() {
             true => Self::Done,
-            false => {
-                Self::Propose(shards.into_iter().map(|shard| (shard, event.clone())).collect())
-            }
+            false => Self::Propose(
+                shards.into_iter().map(|shard| (shard, event.clone().into())).collect(),
+            ),
         }
     }
 }
@@ -203,7 +204,7 @@ impl Goal {
     /// * `is_fresh`: this node knows everything that the cluster shard had committed when the
     ///   operation began.
     pub(super) fn step(&mut self, cx: &Context, phase: &mut Phase, is_fresh: bool) -> Step {
-        let catalog = &cx.shards.cluster_shard().state().catalog;
+        let catalog = cx.shards.catalog();
         match self {
             _ if !is_fresh && self.changed_address().is_some_and(|it| may_move(cx, it)) => {
                 Step::Mark
@@ -234,7 +235,7 @@ impl Goal {
             Self::Cancel(message) => match cx.shards.find_data(message.id.shard) {
                 Err(code) => Step::Fail(code, "no such shard"),
                 Ok(_) if std::mem::replace(phase, Phase::Sent) == Phase::Sent => Step::Done,
-                Ok(shard) => Step::Propose(vec![(shard, Event::Cancelled(message.clone()))]),
+                Ok(shard) => Step::Propose(vec![(shard, Event::Cancelled(message.clone()).into())]),
             },
             Self::Purge { address } => purge(cx, address, phase),
             Self::Seek { address, group, start } => seek(cx, address, group, *start, phase),
@@ -246,7 +247,7 @@ impl Goal {
 
 /// Whether `address` can have moved without this node knowing it.
 fn may_move(cx: &Context, address: &Address) -> bool {
-    cx.shards.cluster_shard().state().catalog.only_shard(&address.base()).is_some()
+    cx.shards.catalog().only_shard(&address.base()).is_some()
 }
 
 /// Proposes `event` in all shards of `address`. If it has moved meanwhile, it was empty at a moment
@@ -259,7 +260,7 @@ fn in_all_shards(cx: &Context, address: &Address, event: &Event, phase: &mut Pha
 }
 
 fn move_address(cx: &Context, address: &Address, to: ShardId, phase: &mut Phase) -> Step {
-    let catalog = &cx.shards.cluster_shard().state().catalog;
+    let catalog = cx.shards.catalog();
     if !catalog.addresses.contains_key(address) {
         return Step::no_such_address();
     }
@@ -329,7 +330,7 @@ fn create(
     is_fresh: bool,
 ) -> Step {
     let count = shards.unwrap_or(1);
-    match cx.shards.cluster_shard().state().catalog.addresses.get(address) {
+    match cx.shards.catalog().addresses.get(address) {
         Some(entry) if entry.order != order => order_conflict(),
         Some(entry) if shards.is_some() && entry.shards.len() != count => {
             Step::Fail(Code::Exists, OTHER_SHARDS)
@@ -351,7 +352,7 @@ pub(super) fn make_address(
     (order, count): (Order, u32),
     settings: Settings,
 ) -> Step {
-    let base = cx.shards.cluster_shard().state().catalog.addresses.get(&address.base());
+    let base = cx.shards.catalog().addresses.get(&address.base());
     let shards = base.map_or_else(|| quiet_shards(cx, address, count), |base| base.shards);
     let address = address.clone();
     commit_in_catalog(cx, CatalogEvent::AddressCreated { address, order, shards, settings })
@@ -377,11 +378,11 @@ fn quiet_shards(cx: &Context, address: &Address, count: u32) -> ShardSet {
 }
 
 pub(super) fn commit_in_catalog(cx: &Context, event: CatalogEvent) -> Step {
-    Step::Propose(vec![(cx.shards.cluster(), Event::Catalog(event))])
+    Step::Propose(vec![(cx.shards.cluster(), Command::Catalog(event))])
 }
 
 fn resolve(cx: &Context, frame: &Resolve, is_fresh: bool) -> Step {
-    let catalog = &cx.shards.cluster_shard().state().catalog;
+    let catalog = cx.shards.catalog();
     let entry = catalog.addresses.get(&frame.address.base());
     if frame.address.is_dead_letter() && entry.is_none() {
         return Step::Fail(Code::NoSuchAddress, "no such address, and therefore no dead letters");
@@ -409,7 +410,7 @@ fn resolve(cx: &Context, frame: &Resolve, is_fresh: bool) -> Step {
 /// Asks the leaders of an address for their views.
 fn inspect(cx: &Context, request: &AdminRequest, phase: &mut Phase) -> Step {
     let Some((address, start)) = inspected(request) else { return Step::Done };
-    let catalog = &cx.shards.cluster_shard().state().catalog;
+    let catalog = cx.shards.catalog();
     if !catalog.addresses.contains_key(&address.base()) {
         return Step::no_such_address();
     }
@@ -432,7 +433,7 @@ fn commit(cx: &Context, event: &CatalogEvent, phase: &mut Phase, is_fresh: bool)
         if !is_fresh {
             return Step::Mark;
         }
-        let members = &cx.shards.cluster_shard().state().catalog.members;
+        let members = &cx.shards.catalog().members;
         if *phase == Phase::Begun && !members.may_go(event) {
             return Step::Fail(Code::NotAllowed, "it is the only node with the role store");
         }
@@ -445,7 +446,7 @@ fn commit(cx: &Context, event: &CatalogEvent, phase: &mut Phase, is_fresh: bool)
 
 fn dead_letters(cx: &Context, request: &DeadLetterRequest, phase: &mut Phase) -> Step {
     let (address, shard) = request.about();
-    if !cx.shards.cluster_shard().state().catalog.addresses.contains_key(address) {
+    if !cx.shards.catalog().addresses.contains_key(address) {
         return Step::no_such_address();
     }
     let shard = match cx.shards.find_data(shard) {
@@ -467,7 +468,7 @@ fn export(cx: &Context, request: &ExportRequest, phase: &mut Phase) -> Step {
         // entry rules that out, and its stamp tells up to when the export is complete.
         Phase::Begun if matches!(request.step, ExportStep::Begin { .. }) => {
             *phase = Phase::Confirmed;
-            Step::Propose(vec![(shard, Event::Ticked)])
+            Step::Propose(vec![(shard, Event::Ticked.into())])
         }
         Phase::Sent => Step::Done,
         _ => Step::Send(vec![(shard, ShardRequest::Export(request.clone()))]),
@@ -475,7 +476,7 @@ fn export(cx: &Context, request: &ExportRequest, phase: &mut Phase) -> Step {
 }
 
 fn change(cx: &Context, address: &Address, settings: &Settings, phase: &mut Phase) -> Step {
-    let addresses = &cx.shards.cluster_shard().state().catalog.addresses;
+    let addresses = &cx.shards.catalog().addresses;
     // A dead-letter queue enters the catalog with its first group or its own settings.
     if *phase == Phase::Begun
         && !addresses.contains_key(address)
@@ -503,7 +504,7 @@ fn control(
     change: ControlChange,
     phase: &mut Phase,
 ) -> Step {
-    let catalog = &cx.shards.cluster_shard().state().catalog;
+    let catalog = cx.shards.catalog();
     let Some(known) = catalog.group(address, group) else { return Step::no_such_group() };
     let order = catalog.addresses.get(&address.base()).map(|entry| entry.order);
     if change.key_limit.is_some_and(|limit| limit > 0) && order != Some(Order::None) {
@@ -523,9 +524,7 @@ fn control(
             let (address, group) = (address.clone(), group.clone());
             commit_in_catalog(cx, CatalogEvent::GroupControlled { address, group, change })
         }
-        Phase::InCatalog(_) => {
-            Step::propose_in(shards, &Event::controls_of(address, group, *known))
-        }
+        Phase::InCatalog(_) => Step::propose_in(shards, &known.to_controls(address, group)),
         _ => Step::Done,
     }
 }
@@ -541,7 +540,7 @@ fn search(cx: &Context, id: MessageId, phase: &mut Phase) -> Step {
         // A leader that was replaced without knowing it would miss confirmed messages.
         Phase::Begun if cx.refuses_writes().is_none() => {
             *phase = Phase::Confirmed;
-            Step::Propose(vec![(shard, Event::Ticked)])
+            Step::Propose(vec![(shard, Event::Ticked.into())])
         }
         Phase::Sent => Step::Done,
         _ => Step::Send(vec![(shard, ShardRequest::Search(id))]),
@@ -549,7 +548,7 @@ fn search(cx: &Context, id: MessageId, phase: &mut Phase) -> Step {
 }
 
 fn purge(cx: &Context, address: &Address, phase: &mut Phase) -> Step {
-    let addresses = &cx.shards.cluster_shard().state().catalog.addresses;
+    let addresses = &cx.shards.catalog().addresses;
     if *phase == Phase::Begun && !addresses.contains_key(&address.base()) {
         return Step::no_such_address();
     }
@@ -563,7 +562,7 @@ fn seek(
     start: Start,
     phase: &mut Phase,
 ) -> Step {
-    let addresses = &cx.shards.cluster_shard().state().catalog.addresses;
+    let addresses = &cx.shards.catalog().addresses;
     let exists = addresses.get(address).is_some_and(|entry| entry.groups.contains_key(group));
     if *phase == Phase::Begun && !exists {
         return Step::no_such_group();
@@ -573,7 +572,7 @@ fn seek(
 }
 
 fn remove(cx: &Context, address: &Address, phase: &mut Phase) -> Step {
-    let catalog = &cx.shards.cluster_shard().state().catalog;
+    let catalog = cx.shards.catalog();
     if *phase == Phase::Begun && !catalog.addresses.contains_key(address) {
         // A dead-letter queue without groups has only messages.
         return purge(cx, address, phase);
@@ -595,7 +594,7 @@ fn remove(cx: &Context, address: &Address, phase: &mut Phase) -> Step {
             let removed: Vec<Event> =
                 queues.map(|address| Event::QueueRemoved { address, revision }).collect();
             let events =
-                |shard: ShardIndex| removed.iter().map(move |event| (shard, event.clone()));
+                |shard: ShardIndex| removed.iter().map(move |event| (shard, event.clone().into()));
             Step::Propose(shards.into_iter().flat_map(events).collect())
         }
         _ => Step::Done,
@@ -603,7 +602,7 @@ fn remove(cx: &Context, address: &Address, phase: &mut Phase) -> Step {
 }
 
 fn remove_group(cx: &Context, address: &Address, group: &GroupName, phase: &mut Phase) -> Step {
-    let catalog = &cx.shards.cluster_shard().state().catalog;
+    let catalog = cx.shards.catalog();
     let names = || (address.clone(), group.clone());
     if *phase == Phase::Begun && catalog.group(address, group).is_none() {
         return Step::no_such_group();

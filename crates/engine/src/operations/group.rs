@@ -3,23 +3,17 @@
 use std::time::Duration;
 
 use swarmmq_admin::{address::UNLIMITED_ATTEMPTS, group::Lifetime};
+use swarmmq_catalog::{event::CatalogEvent, expiry::Usage};
 use swarmmq_protocol::{
     error::Code,
     frame::Subscribe,
     id::{Address, GroupName, ReplyParts},
     order::Order,
 };
+use swarmmq_queues::settings::{Settings, Start, start_of};
 
 use super::goal::{Step, commit_in_catalog, make_address};
-use crate::{
-    catalog::{
-        event::{CatalogEvent, Settings, Start, start_of},
-        expiry::Usage,
-    },
-    context::Context,
-    messages::request::ShardRequest,
-    replica::set::ShardIndex,
-};
+use crate::{context::Context, messages::request::ShardRequest, replica::set::ShardIndex};
 
 /// Time after which a reply that its requester does not read is deleted.
 const REPLY_AGE_MAX: Duration = Duration::from_secs(60);
@@ -107,7 +101,7 @@ impl GroupGoal {
 
     /// Finds out what is missing.
     pub(super) fn step(&mut self, cx: &Context) -> Step {
-        let catalog = &cx.shards.cluster_shard().state().catalog;
+        let catalog = cx.shards.catalog();
         let (address, name) = (&self.address, &self.name);
         let of = catalog.addresses.get(&address.base());
         let known = catalog.group(address, name);
@@ -184,7 +178,7 @@ impl GroupGoal {
 
     /// Compares an existing group with what is wanted. `None`: it fits.
     fn check_existing(&self, cx: &Context) -> Option<Step> {
-        let catalog = &cx.shards.cluster_shard().state().catalog;
+        let catalog = cx.shards.catalog();
         let (address, name) = (&self.address, &self.name);
         if let Reason::Consumer { .. } = self.reason {
             let is_idle =
@@ -220,7 +214,7 @@ impl GroupGoal {
 
 /// The settings of an address that its first group creates. Replies can be as large as requests.
 fn first_settings(cx: &Context, address: &Address) -> Settings {
-    let addresses = &cx.shards.cluster_shard().state().catalog.addresses;
+    let addresses = &cx.shards.catalog().addresses;
     let Some(parts) = address.reply_parts() else {
         return addresses
             .get(&address.base())

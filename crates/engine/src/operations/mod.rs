@@ -19,6 +19,7 @@ use bytes::Bytes;
 use swarmmq_admin::{
     frame::AdminReply, group::GroupRequest, request::AdminRequest, response::AdminResponse,
 };
+use swarmmq_catalog::{access::AccessEvent, event::CatalogEvent, summary::address_bytes};
 use swarmmq_codec::Field;
 use swarmmq_protocol::{
     error::{Code, Outcome as MessageOutcome},
@@ -28,6 +29,7 @@ use swarmmq_protocol::{
     order::Order,
     time::Instant,
 };
+use swarmmq_queues::{event::Event, outcome::Outcome, owner::Owner, settings::Start};
 
 use self::{
     expiry::Expiries,
@@ -36,12 +38,6 @@ use self::{
     survey::Survey,
 };
 use crate::{
-    catalog::{
-        access::AccessEvent,
-        event::{CatalogEvent, Start},
-        owner::Owner,
-        summary::address_bytes,
-    },
     clients::access::Denied,
     context::{Context, why_learning},
     messages::{
@@ -51,9 +47,7 @@ use crate::{
         recovery::{Query, RecoveryAction},
         request::{Reserve, ShardRequest},
     },
-    outcome::Outcome,
-    queues::event::Event,
-    replica::{Response, set::ShardIndex},
+    replica::{Response, entry::Command, set::ShardIndex},
     views::{
         addresses,
         tables::{self, Table},
@@ -378,17 +372,17 @@ impl Operation {
     }
 
     /// Whether the nodes have memory for what `events` create or move.
-    fn has_memory_for(&self, cx: &mut Context, events: &[(ShardIndex, Event)]) -> bool {
+    fn has_memory_for(&self, cx: &mut Context, events: &[(ShardIndex, Command)]) -> bool {
         let principal = self.client.identity.name();
         match events {
-            [(_, Event::Catalog(CatalogEvent::GroupDefined { address, .. }))] => {
+            [(_, Command::Catalog(CatalogEvent::GroupDefined { address, .. }))] => {
                 cx.admit_group(address, principal.map(Owner::named))
             }
             // Dead letters have their queues already, and must stay readable.
-            [(_, Event::Catalog(CatalogEvent::AddressCreated { address, shards, .. }))] => {
+            [(_, Command::Catalog(CatalogEvent::AddressCreated { address, shards, .. }))] => {
                 address.is_dead_letter() || cx.admit_address(address_bytes(shards.len()), principal)
             }
-            [(_, Event::Catalog(CatalogEvent::MetadataSet { address, metadata }))] => {
+            [(_, Command::Catalog(CatalogEvent::MetadataSet { address, metadata }))] => {
                 cx.admit_metadata(address, metadata.content.len())
             }
             _ => true,
@@ -396,17 +390,19 @@ impl Operation {
     }
 
     /// What to reserve, if `events` can make a group list a backlog.
-    fn reservation(&self, cx: &Context, events: &[(ShardIndex, Event)]) -> Option<Reserve> {
+    fn reservation(&self, cx: &Context, events: &[(ShardIndex, Command)]) -> Option<Reserve> {
         let (address, group, start) = match &events.first()?.1 {
-            Event::Catalog(CatalogEvent::GroupDefined { address, group, start, .. }) => {
+            Command::Catalog(CatalogEvent::GroupDefined { address, group, start, .. }) => {
                 (address, group, start.unwrap_or(Start::End))
             }
-            Event::GroupRepositioned { address, group, start } => (address, group, *start),
+            Command::Queues(Event::GroupRepositioned { address, group, start }) => {
+                (address, group, *start)
+            }
             _ => return None,
         };
-        let mut queues = cx.shards.iter().filter_map(|shard| shard.state().queues.get(address));
+        let mut queues = cx.shards.iter().filter_map(|shard| shard.data().queues.get(address));
         let lists = start != Start::End || queues.any(|queue| queue.listed_later() > 0);
-        let entry = cx.shards.cluster_shard().state().catalog.addresses.get(address)?;
+        let entry = cx.shards.catalog().addresses.get(address)?;
         (entry.order != Order::Total && lists).then(|| Reserve {
             address: address.clone(),
             group: group.clone(),
@@ -419,7 +415,7 @@ impl Operation {
     fn rounds(
         &self,
         cx: &Context,
-        events: Vec<(ShardIndex, Event)>,
+        events: Vec<(ShardIndex, Command)>,
     ) -> Result<VecDeque<Round>, Denied> {
         let mut rounds = VecDeque::new();
         if let Some(request) = self.reservation(cx, &events) {
@@ -436,7 +432,7 @@ impl Operation {
 
     /// The table that the operation adds to now.
     fn table(&self, cx: &Context) -> Option<Table> {
-        let catalog = &cx.shards.cluster_shard().state().catalog;
+        let catalog = cx.shards.catalog();
         match &self.goal {
             Goal::Subscribe { group, .. } | Goal::CreateGroup(group) => {
                 let groups =
@@ -450,7 +446,7 @@ impl Operation {
     }
 
     /// Requests that propose `events` for the principal of the client, within its quotas.
-    fn on_behalf(&self, cx: &Context, events: Vec<(ShardIndex, Event)>) -> Result<Round, Denied> {
+    fn on_behalf(&self, cx: &Context, events: Vec<(ShardIndex, Command)>) -> Result<Round, Denied> {
         let propose = |(shard, event)| match self.client.identity.name() {
             None => Ok((shard, ShardRequest::Propose(event))),
             Some(name) => Ok((shard, ShardRequest::Propose(cx.shards.on_behalf(name, event)?))),
@@ -574,7 +570,7 @@ impl Operation {
 
 /// Where clients find an existing address.
 fn resolved(cx: &Context, address: &Address) -> Resolved {
-    let catalog = &cx.shards.cluster_shard().state().catalog;
+    let catalog = cx.shards.catalog();
     let (entry, version) = (&catalog.addresses[address], catalog.version(address));
     Resolved {
         order: entry.order,

@@ -14,6 +14,7 @@ use std::{collections::BTreeSet, time::Duration};
 
 use bytes::Bytes;
 use swarmmq_admin::{frame::AdminReply, recovery::ShardRecovery, response::AdminResponse};
+use swarmmq_catalog::replicas::{node_of, replica_of};
 use swarmmq_codec::{Field, record};
 use swarmmq_protocol::{
     error::Code,
@@ -21,11 +22,10 @@ use swarmmq_protocol::{
     id::{NodeId, ShardId, Term},
     time::{Instant, WallTime},
 };
+use swarmmq_queues::bug::Bug;
 
 use super::Operations;
 use crate::{
-    bug::Bug,
-    catalog::members::{node_of, replica_of},
     context::Context,
     log::Writer,
     messages::{
@@ -99,7 +99,7 @@ impl Operations {
 
     /// Sends a recovery query to all members, on behalf of an administrator.
     pub(super) fn recover(&mut self, cx: &mut Context, client: Client, query: Query) {
-        let members = &cx.shards.cluster_shard().state().catalog.members;
+        let members = &cx.shards.catalog().members;
         let is_known = |node: &NodeId| {
             members.nodes.contains_key(node)
                 || members.removed.iter().any(|(removed, _)| removed == node)
@@ -235,7 +235,7 @@ impl ForcedRecovery {
 /// Whether `node` is reachable with the disk that the cluster knows. A node that was restarted with
 /// an empty disk has lost its replicas all the same.
 fn is_there(cx: &Context, node: NodeId) -> bool {
-    let member = cx.shards.cluster_shard().state().catalog.members.nodes.get(&node);
+    let member = cx.shards.catalog().members.nodes.get(&node);
     let has_known_disk = |disk| member.is_none_or(|member| member.incarnation == disk);
     node == cx.me() || cx.reach.disk_of(node).is_some_and(has_known_disk)
 }
@@ -248,8 +248,8 @@ fn copy_of(cx: &Context, index: ShardIndex) -> Option<StoredCopy> {
         leads: shard.is_serving(),
         is_whole: !shard.is_damaged() && shard.stopped().is_none(),
         last: shard.last_entry(),
-        written_at: shard.state().time,
-        messages: shard.state().queues.active().map(|queue| queue.count()).sum(),
+        written_at: shard.data().time,
+        messages: shard.data().queues.active().map(|queue| queue.count()).sum(),
         announced: cx.leaders.report(index).map_or(0, |report| report.applied),
         voters: membership.voters.clone(),
     })
@@ -263,7 +263,7 @@ fn continue_alone(
     lost: &[NodeId],
 ) -> Result<(), Code> {
     let index = cx.shards.find(shard).ok_or(Code::WrongShard)?;
-    let members = &cx.shards.cluster_shard().state().catalog.members;
+    let members = &cx.shards.catalog().members;
     let left = members.nodes.keys().filter(|node| !lost.contains(node));
     let left: Vec<u64> = left.filter_map(|node| members.replica(*node)).collect();
     let mut work = Work::default();
@@ -277,7 +277,7 @@ fn continue_alone(
 /// Disks that the shard at `index` continues without: those of `lost` nodes, those that were
 /// replaced, and those of its voters that were removed.
 fn lost_disks(cx: &Context, index: ShardIndex, lost: &[NodeId]) -> Expelled {
-    let members = &cx.shards.cluster_shard().state().catalog.members;
+    let members = &cx.shards.catalog().members;
     let gone = members.nodes.iter().filter(|(node, member)| {
         lost.contains(node) || cx.reach.disk_of(**node).is_some_and(|it| it != member.incarnation)
     });
@@ -298,7 +298,7 @@ fn recovery_plan(
     copies: &[(NodeId, StoredCopy)],
 ) -> Vec<ShardRecovery> {
     let cluster = cx.shards.cluster();
-    let members = &cx.shards.cluster_shard().state().catalog.members;
+    let members = &cx.shards.catalog().members;
     let is_left = |node: &NodeId| members.nodes.contains_key(node) && !lost.contains(node);
     // A node with a replaced disk holds nothing of what the old disk held.
     let is_kept = |voter: &u64| {

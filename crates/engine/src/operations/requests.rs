@@ -13,6 +13,13 @@ use swarmmq_admin::{
     settings::Setting,
     trial::TrialPlan,
 };
+use swarmmq_catalog::{
+    access::{AccessEvent, Ticket},
+    event::CatalogEvent,
+    members::NodeEvent,
+    replicas::node_of,
+    trials::TrialEvent,
+};
 use swarmmq_protocol::{
     error::Code,
     id::{Address, GroupName, NodeId, ShardId, Zone},
@@ -23,23 +30,14 @@ use swarmmq_protocol::{
     order::Order,
     time::format_duration,
 };
+use swarmmq_queues::settings::{Settings, Start, start_of};
 
 use super::{
     goal::{Goal, OTHER_SHARDS},
     group::GroupGoal,
     trials,
 };
-use crate::{
-    catalog::{
-        access::{AccessEvent, Ticket},
-        event::{CatalogEvent, Settings, Start, start_of},
-        members::{NodeEvent, node_of},
-        trials::TrialEvent,
-    },
-    context::Context,
-    replica::backup::restored,
-    wording::name_nodes,
-};
+use crate::{context::Context, replica::backup::restored, wording::name_nodes};
 
 /// Longest overlap in which the previous token stays valid, and longest validity of a join token.
 const TOKEN_TIME_MAX: std::time::Duration = std::time::Duration::from_secs(366 * 24 * 3600);
@@ -150,7 +148,7 @@ fn change_goal(
     address: Address,
     settings: &address::Settings,
 ) -> Result<Goal, (Code, String)> {
-    let addresses = &cx.shards.cluster_shard().state().catalog.addresses;
+    let addresses = &cx.shards.catalog().addresses;
     let own = addresses.get(&address).map(|entry| entry.settings.clone());
     let inherited = || Some(addresses.get(&address.base())?.settings.for_dead_letters());
     let old = own.or_else(inherited);
@@ -215,7 +213,7 @@ fn set(cx: &Context, name: &str, value: &str) -> Result<CatalogEvent, (Code, Str
 
 /// The event that starts a trial. For a repeated request it changes nothing.
 fn start(cx: &Context, plan: TrialPlan) -> Result<TrialEvent, (Code, String)> {
-    let latest = cx.shards.cluster_shard().state().catalog.trial.as_ref();
+    let latest = cx.shards.catalog().trial.as_ref();
     let repeated = latest.filter(|trial| trial.plan == plan).and_then(|trial| trial.setting());
     let setting = repeated.map_or_else(|| trials::check_start(cx, &plan), Ok)?;
     check_setting(cx, &setting)?;
@@ -230,7 +228,7 @@ fn shards_added(cx: &Context, count: u32) -> Result<CatalogEvent, (Code, String)
             "the cluster has {present} shards, and none can be removed"
         )));
     }
-    let members = &cx.shards.cluster_shard().state().catalog.members;
+    let members = &cx.shards.catalog().members;
     let founders: BTreeMap<ShardId, Vec<u64>> = (present..count)
         .map(|shard| (ShardId(shard), members.placement(ShardId(shard)).voters))
         .collect();
@@ -253,7 +251,7 @@ fn shards_added(cx: &Context, count: u32) -> Result<CatalogEvent, (Code, String)
 
 /// The move that pins `shard` to `node`, or lifts its pin.
 fn pin(cx: &Context, shard: ShardId, node: Option<NodeId>) -> Result<Move, (Code, String)> {
-    let members = &cx.shards.cluster_shard().state().catalog.members;
+    let members = &cx.shards.catalog().members;
     let mut holders: Vec<NodeId> =
         members.placement(shard).voters.into_iter().map(node_of).collect();
     let Some(from) = holders.first().copied().filter(|_| cx.shards.find_data(shard).is_ok()) else {
@@ -288,7 +286,7 @@ fn move_goal(cx: &Context, address: Address, to: ShardId) -> Result<Goal, (Code,
 }
 
 fn check_setting(cx: &Context, setting: &Setting) -> Result<(), (Code, String)> {
-    let catalog = &cx.shards.cluster_shard().state().catalog;
+    let catalog = cx.shards.catalog();
     match setting {
         Setting::Format(format) => check_format(cx, *format).map_err(|why| (Code::Version, why)),
         Setting::Replicas(wanted) => {
@@ -333,7 +331,7 @@ fn check_setting(cx: &Context, setting: &Setting) -> Result<(), (Code, String)> 
 
 /// Whether the cluster can write `format`. Only its leader decides; this is for the reason.
 fn check_format(cx: &Context, format: u8) -> Result<(), String> {
-    let members = &cx.shards.cluster_shard().state().catalog.members;
+    let members = &cx.shards.catalog().members;
     if format < members.format {
         return Err(format!(
             "the data format is {} and cannot fall: data may be written in it",

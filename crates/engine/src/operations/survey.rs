@@ -215,8 +215,7 @@ impl Operations {
             }
             Wanted::Explanation(_) => AdminResponse::RouteExplanation(survey.explanation),
             Wanted::Consumers(..) => {
-                let members =
-                    cx.shards.cluster_shard().state().catalog.members.nodes.keys().copied();
+                let members = cx.shards.catalog().members.nodes.keys().copied();
                 let silent = members.filter(|node| !survey.consumers.contains_key(node)).collect();
                 let consumers = survey.consumers.into_values().flatten().collect();
                 AdminResponse::Consumers(GroupConsumers { consumers, silent })
@@ -247,6 +246,6 @@ impl Operations {
 
 /// All nodes that packets may travel between, as far as this one knows.
 fn nodes(cx: &Context) -> BTreeSet<NodeId> {
-    let members = cx.shards.cluster_shard().state().catalog.members.nodes.keys().copied();
+    let members = cx.shards.catalog().members.nodes.keys().copied();
     members.chain(cx.reach.nodes()).chain([cx.me()]).collect()
 }

@@ -4,9 +4,10 @@ use swarmmq_admin::{
     settings::Setting,
     trial::{Trial, TrialEnd, TrialPlan, Verdict},
 };
+use swarmmq_catalog::trials::TrialEvent;
 use swarmmq_protocol::{error::Code, id::NodeId};
 
-use crate::{catalog::trials::TrialEvent, context::Context, trials::finding};
+use crate::{context::Context, trials::finding};
 
 type Refusal = (Code, String);
 
@@ -22,7 +23,7 @@ fn runs(trial: &Trial) -> Refusal {
 
 /// Whether `setting` fits the others, whichever way a running trial ends.
 pub(super) fn check_fit(cx: &Context, setting: &Setting) -> Result<(), Refusal> {
-    let catalog = &cx.shards.cluster_shard().state().catalog;
+    let catalog = cx.shards.catalog();
     let trial = catalog.running_trial();
     if let Some(trial) = trial.filter(|trial| trial.plan.name == setting.name()) {
         return Err(runs(trial));
@@ -37,7 +38,7 @@ pub(super) fn check_fit(cx: &Context, setting: &Setting) -> Result<(), Refusal> 
 
 /// Checks a plan against the cluster, and returns its setting.
 pub(super) fn check_start(cx: &Context, plan: &TrialPlan) -> Result<Setting, Refusal> {
-    let catalog = &cx.shards.cluster_shard().state().catalog;
+    let catalog = cx.shards.catalog();
     let setting = plan.check().map_err(|why| (Code::Malformed, why))?;
     match catalog.running_trial() {
         Some(trial) => Err(runs(trial)),
@@ -54,7 +55,7 @@ pub(super) fn order_of_nodes(cx: &Context) -> Vec<NodeId> {
         led.map(|shard| cx.loads.of(cx.shards[shard].id()).cost()).fold(0, u64::saturating_add)
     };
     let is_away = |node: NodeId| node != cx.me() && !cx.reach.reaches(node);
-    let members = &cx.shards.cluster_shard().state().catalog.members.nodes;
+    let members = &cx.shards.catalog().members.nodes;
     let mut nodes: Vec<NodeId> = members.keys().copied().collect();
     nodes.sort_by_cached_key(|node| {
         (is_away(*node), cx.leaders.is(cx.shards.cluster(), *node), std::cmp::Reverse(load(*node)))
@@ -65,7 +66,7 @@ pub(super) fn order_of_nodes(cx: &Context) -> Vec<NodeId> {
 /// The event that ends trial `number` now.
 pub(super) fn end(cx: &Context, number: u64, is_kept: bool) -> Result<TrialEvent, Refusal> {
     let refusal = |why: String| (Code::Exists, format!("{why}\nnext: `swarmmq settings status`"));
-    let catalog = &cx.shards.cluster_shard().state().catalog;
+    let catalog = cx.shards.catalog();
     let trial = catalog.trial.as_ref().filter(|trial| trial.number == number);
     let trial = trial.ok_or_else(|| refusal(format!("trial {number} is not the latest one")))?;
     let name = format!("{} {number}", trial.plan.kind());

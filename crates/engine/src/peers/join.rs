@@ -5,19 +5,18 @@
 //! with the cluster shard, it accepts the link. It checks again as soon as it has.
 
 use swarmmq_admin::settings::Setting;
+use swarmmq_catalog::{
+    access::AccessEvent,
+    event::CatalogEvent,
+    members::{Member, NodeEvent, REPLICAS},
+};
 use swarmmq_protocol::{error::Code, id::NodeId};
 
 use super::Peers;
 use crate::{
-    catalog::{
-        access::AccessEvent,
-        event::CatalogEvent,
-        members::{Member, NodeEvent, REPLICAS},
-    },
     context::Context,
     messages::{action::Action, audit::Seen, io::Config, purpose::Purpose, request::ShardRequest},
-    queues::event::Event,
-    replica::set::Shards,
+    replica::{entry::Command, set::Shards},
     time::Now,
     wire::handshake::PeerHello,
 };
@@ -70,7 +69,7 @@ fn member_of(hello: &PeerHello, draining: bool) -> Member {
 ///
 /// * `now`: with the wall clock that the nodes agree on.
 pub(crate) fn check_link(cx: &Context, now: Now, hello: &PeerHello) -> Result<(), (Code, String)> {
-    let members = &cx.shards.cluster_shard().state().catalog.members;
+    let members = &cx.shards.catalog().members;
     if hello.node == cx.config.node {
         return Err((Code::NodeConflict, format!("node {} is running already", hello.node.0)));
     }
@@ -109,7 +108,7 @@ impl Shards {
             return Ok(());
         }
         let hash = hello.join.as_ref().ok_or(Code::JoinRequired)?;
-        access.check(state.time.max(now.wall), hash, hello.node)
+        access.check(state.data.time.max(now.wall), hash, hello.node)
     }
 }
 
@@ -128,14 +127,18 @@ impl Peers {
         if !cx.shards.cluster_shard().is_current() {
             return;
         }
-        let known = cx.shards.cluster_shard().state().catalog.members.nodes.get(&node);
+        let known = cx.shards.catalog().members.nodes.get(&node);
         let member = member_of(hello, known.is_some_and(|known| known.draining));
         if known == Some(&member) {
             return;
         }
         let hello = hello.clone();
         let Some(event) = self.joining(cx, &hello, member) else { return };
-        cx.actions.request(cluster, ShardRequest::Propose(Event::Catalog(event)), Purpose::Ignore);
+        cx.actions.request(
+            cluster,
+            ShardRequest::Propose(Command::Catalog(event)),
+            Purpose::Ignore,
+        );
     }
 
     /// Event that makes the node that sent `hello` a member, or updates its addresses. `None`: it
@@ -151,7 +154,7 @@ impl Peers {
             self.unwanted.insert(hello.node);
             return None;
         }
-        let catalog = &cx.shards.cluster_shard().state().catalog;
+        let catalog = cx.shards.catalog();
         let is_known = catalog.members.nodes.contains_key(&hello.node);
         let needs_token =
             !is_known && !catalog.access.open_join && !catalog.members.nodes.is_empty();
@@ -191,7 +194,7 @@ pub(crate) fn keep_own_entry(cx: &mut Context) {
             let joined = CatalogEvent::Node(NodeEvent::Joined { node: cx.me(), member });
             cx.actions.request(
                 cluster,
-                ShardRequest::Propose(Event::Catalog(joined)),
+                ShardRequest::Propose(Command::Catalog(joined)),
                 Purpose::Ignore,
             );
         }
@@ -212,6 +215,10 @@ pub(crate) fn keep_own_entry(cx: &mut Context) {
     let shards = CatalogEvent::ShardsAdded { count, founders: Default::default() };
     let nodes = [copies, joined].map(CatalogEvent::Node);
     for event in [shards].into_iter().chain(open).chain(nodes).chain([format]) {
-        cx.actions.request(cluster, ShardRequest::Propose(Event::Catalog(event)), Purpose::Ignore);
+        cx.actions.request(
+            cluster,
+            ShardRequest::Propose(Command::Catalog(event)),
+            Purpose::Ignore,
+        );
     }
 }

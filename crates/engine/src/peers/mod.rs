@@ -15,6 +15,7 @@ use std::{
 };
 
 use swarmmq_admin::histogram::Histogram;
+use swarmmq_catalog::{members::Member, replicas::node_of};
 use swarmmq_codec::Field;
 use swarmmq_overlay::Overlay;
 use swarmmq_protocol::{
@@ -29,16 +30,15 @@ use self::{
     payload_transfer::{Fetch, Paced},
 };
 use crate::{
-    catalog::members::{Member, node_of},
     context::{Context, sessions::SessionMatch},
-    messages::peer::Unreadable,
     messages::{
         action::Action,
         io::{Config, Neighbour},
-        peer::{Health, LeaderReport, PeerMessage, SealedDelivery},
+        peer::{Health, LeaderReport, PeerMessage, SealedDelivery, Unreadable},
     },
-    replica::Response,
-    replica::{Shard, Work, credit::WINDOW_BYTES, set::ShardIndex, snapshot_receiver::Wanted},
+    replica::{
+        Response, Shard, Work, credit::WINDOW_BYTES, set::ShardIndex, snapshot_receiver::Wanted,
+    },
     time::Now,
     wire::{
         consensus::{Message, MessageKind},
@@ -412,7 +412,7 @@ impl Peers {
     /// Requests links with all members. Outdated membership is better than none: after a full
     /// restart, no leader exists until the members named in the log have connected.
     pub(crate) fn want_links(&mut self, cx: &Context) {
-        let members = &cx.shards.cluster_shard().state().catalog.members.nodes;
+        let members = &cx.shards.catalog().members.nodes;
         let wanted = |(node, member): (&NodeId, &Member)| {
             let (peer, gossip) = (member.peer.clone(), member.gossip.clone());
             (*node != cx.config.node).then_some(Neighbour { node: *node, peer, gossip })

@@ -20,10 +20,10 @@ use swarmmq_overlay::{
     tick,
 };
 use swarmmq_protocol::{codec::Reader, id::NodeId, time::Instant};
+use swarmmq_queues::bug::Bug;
 
 use super::Peers;
 use crate::{
-    bug::Bug,
     context::Context,
     messages::{
         io::{Config, Effects},
@@ -99,7 +99,7 @@ impl Peers {
 
     /// Updates the nodes to gossip with: members, and neighbours that are about to become members.
     pub(crate) fn register_members(&mut self, cx: &mut Context) {
-        let members = &cx.shards.cluster_shard().state().catalog.members.nodes;
+        let members = &cx.shards.catalog().members.nodes;
         let known = members.iter().filter_map(|(node, member)| {
             let incarnation = member.incarnation;
             Some((*node, KnownPeer { incarnation, key: member.key? }))
@@ -240,7 +240,7 @@ impl Peers {
         {
             return Some(linked.clone());
         }
-        let member = cx.shards.cluster_shard().state().catalog.members.nodes.get(&node)?;
+        let member = cx.shards.catalog().members.nodes.get(&node)?;
         Some(PeerHello {
             cluster: Some(cx.config.cluster),
             shard_count: cx.config.shard_count,

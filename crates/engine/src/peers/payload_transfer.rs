@@ -4,22 +4,22 @@
 use std::{collections::VecDeque, time::Duration};
 
 use bytes::Bytes;
+use swarmmq_catalog::{members::REPLICAS, replicas::node_of};
 use swarmmq_protocol::{
     id::{NodeId, ShardId},
     time::Instant,
 };
+use swarmmq_queues::{message::MessageName, payload::crc32c};
 
 use super::Peers;
 use crate::{
-    catalog::members::{REPLICAS, node_of},
     context::Context,
-    log::{Extent, crc32c},
+    log::Extent,
     messages::{
         action::Action,
         payload_read::{OnDisk, PayloadRead},
         peer::PeerMessage,
     },
-    queues::state::MessageName,
     replica::{
         set::ShardIndex,
         snapshot_receiver::{Payload, SnapshotPart},
@@ -185,8 +185,9 @@ fn is_move(cx: &Context, fetch: &Fetch) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use swarmmq_queues::payload::Position;
+
     use super::*;
-    use crate::log::Position;
 
     #[test]
     fn only_payloads_that_follow_closely_share_a_read() {

@@ -1,10 +1,9 @@
 //! Limits how many shards a leader copies to new replicas at a time. Clients need the links, too.
 
+use swarmmq_catalog::replicas::node_of;
+
 use super::NodeStates;
-use crate::{
-    catalog::members::node_of,
-    replica::set::{ShardIndex, Shards},
-};
+use crate::replica::set::{ShardIndex, Shards};
 
 /// Largest number of shards led by one node that are copied at the same time.
 const COPIES_MAX: usize = 2;
@@ -12,12 +11,12 @@ const COPIES_MAX: usize = 2;
 /// Shards led here that may not begin a copy yet, because enough others are copying. Those that
 /// have lost a replica go first. A shard without messages never waits.
 pub(super) fn waiting(shards: &Shards, nodes: &NodeStates) -> Vec<ShardIndex> {
-    let members = &shards.cluster_shard().state().catalog.members;
+    let members = &shards.catalog().members;
     let is_up = |replica: &u64| nodes.get(&node_of(*replica)).is_some_and(|state| state.is_up);
     let (mut copying, mut waiting) = (0, Vec::new());
     for index in shards.data().filter(|index| shards[*index].is_serving()) {
         let (shard, membership) = (&shards[index], shards[index].membership());
-        if shard.state().live_segments().is_empty() {
+        if shard.data().live_segments().is_empty() {
             continue;
         }
         let intended = members.placement(shard.id()).voters;

@@ -11,18 +11,18 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use swarmmq_admin::overrides::Subject;
+use swarmmq_catalog::{
+    event::CatalogEvent,
+    members::{Members, NodeEvent},
+    replicas::node_of,
+};
 use swarmmq_protocol::{id::NodeId, time::Instant};
 
 use super::NodeStates;
 use crate::{
-    catalog::{
-        event::CatalogEvent,
-        members::{Members, NodeEvent, node_of},
-    },
     context::Context,
     messages::{purpose::Purpose, request::ShardRequest},
-    queues::event::Event,
-    replica::set::ShardIndex,
+    replica::{entry::Command, set::ShardIndex},
 };
 
 /// Time for which a lost node must be reachable again before it gets replicas.
@@ -66,7 +66,8 @@ impl LostNodes {
         });
         if let Some(event) = changed {
             self.next_proposal = now + PROPOSE_PAUSE;
-            let (cluster, event) = (cx.shards.cluster(), Event::Catalog(CatalogEvent::Node(event)));
+            let (cluster, event) =
+                (cx.shards.cluster(), Command::Catalog(CatalogEvent::Node(event)));
             cx.actions.request(cluster, ShardRequest::Propose(event), Purpose::Ignore);
         }
     }
@@ -85,7 +86,7 @@ impl LostNodes {
 /// Counts the data shards that `node` would hold if no node were lost: those that still include it,
 /// and all of them.
 pub(crate) fn left_to_rebuild(cx: &Context, node: NodeId) -> (usize, usize) {
-    let mut whole: Members = cx.shards.cluster_shard().state().catalog.members.clone();
+    let mut whole: Members = cx.shards.catalog().members.clone();
     whole.lost.clear();
     let holds = |voters: &[u64]| voters.iter().any(|voter| node_of(*voter) == node);
     let should_hold = |index: &ShardIndex| holds(&whole.placement(cx.shards[*index].id()).voters);

@@ -9,7 +9,6 @@ mod copies;
 mod lost_nodes;
 mod planner;
 mod planning;
-mod replicas;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -17,12 +16,13 @@ use std::{
 };
 
 use swarmmq_admin::{history::TransferReason, overrides::Subject};
+use swarmmq_catalog::replicas::node_of;
 use swarmmq_protocol::{id::NodeId, time::Instant};
 
 use self::{lost_nodes::LostNodes, planning::Planning};
 use crate::{
-    catalog::members::node_of, context::Context, messages::peer::PeerMessage,
-    peers::ANNOUNCE_PAUSE, replica::set::ShardIndex, wire::packet::Class,
+    context::Context, messages::peer::PeerMessage, peers::ANNOUNCE_PAUSE, replica::set::ShardIndex,
+    wire::packet::Class,
 };
 
 pub(crate) use self::{lost_nodes::left_to_rebuild, planning::why_off};
@@ -242,7 +242,7 @@ impl Placement {
         self.planning.step(cx, nodes);
         let copied_later = copies::waiting(&cx.shards, nodes);
         // A removed node still answers for a moment, but no majority may count on it.
-        let members = &cx.shards.cluster_shard().state().catalog.members.nodes;
+        let members = &cx.shards.catalog().members.nodes;
         let up = nodes.iter().filter(|(node, state)| state.is_up && members.contains_key(node));
         let up: Vec<NodeId> = up.map(|(node, _)| *node).collect();
         let is_up = |node: NodeId| up.contains(&node);
@@ -258,7 +258,7 @@ impl Placement {
             if !cx.shards[shard].is_serving() || is_held {
                 continue;
             }
-            let members = &cx.shards.cluster_shard().state().catalog.members;
+            let members = &cx.shards.catalog().members;
             let intended = members.placement(cx.shards[shard].id());
             let waits = copied_later.contains(&shard) && !is_paused;
             if !waits && !cx.shards.quiet_mut(shard).steer(cx.now, &intended, &is_up, &may_lead) {
@@ -361,8 +361,9 @@ fn transfer_targets(cx: &Context, nodes: &NodeStates, index: ShardIndex) -> Vec<
 
 #[cfg(test)]
 mod tests {
+    use swarmmq_catalog::replicas::replica_of;
+
     use super::*;
-    use crate::catalog::members::replica_of;
 
     const ME: NodeId = NodeId(1);
 

@@ -1,9 +1,28 @@
 //! Tables of clusters, and the moves that the planner finds in them.
 
-use swarmmq_protocol::split_mix::mix;
+use swarmmq_admin::roles::ROLE_STORE;
+use swarmmq_catalog::{
+    members::{Member, Members},
+    replicas::node_of,
+};
+use swarmmq_protocol::{id::Zone, split_mix::mix};
 
 use super::*;
-use crate::placement::replicas::tests::{members, voters};
+
+/// One node for each letter, which names its zone; `-`: none.
+fn members(zones: &str) -> Members {
+    let member = |zone: char| Member {
+        roles: ROLE_STORE,
+        zone: (zone != '-').then(|| Zone::parse(&zone.to_string()).unwrap()),
+        ..Member::default()
+    };
+    let nodes = (1..).map(NodeId).zip(zones.chars().map(member)).collect();
+    Members { nodes, ..Members::default() }
+}
+
+fn voters(members: &Members, shard: u32) -> Vec<NodeId> {
+    members.placement(ShardId(shard)).voters.into_iter().map(node_of).collect()
+}
 
 /// Cost of 100 messages of 4 KiB in a second, published and delivered.
 const HOT: u64 = 1_024_000;

@@ -7,6 +7,7 @@ use swarmmq_admin::{
     overrides::Subject,
     placement::{Goal, Move},
 };
+use swarmmq_catalog::{event::CatalogEvent, replicas::node_of};
 use swarmmq_overlay::Overlay;
 use swarmmq_protocol::{id::NodeId, time::Instant};
 
@@ -15,11 +16,9 @@ use super::{
     planner::{Cluster, Node, Shard, rests},
 };
 use crate::{
-    catalog::{event::CatalogEvent, members::node_of},
     context::{Context, loads::MEASURE_PAUSE},
     messages::{purpose::Purpose, request::ShardRequest},
-    queues::event::Event,
-    replica::set::ShardIndex,
+    replica::{entry::Command, set::ShardIndex},
 };
 
 /// Time between two steps of the planner.
@@ -60,7 +59,7 @@ impl Planning {
             self.next_period = now + DISTANCE_PERIOD;
             self.round_trips_us[0] = std::mem::take(&mut self.round_trips_us[1]);
         }
-        let members = cx.shards.cluster_shard().state().catalog.members.nodes.keys();
+        let members = cx.shards.catalog().members.nodes.keys();
         let before = std::mem::take(&mut self.sampled_us);
         for report in members.filter_map(|node| overlay.report(*node)) {
             for link in report.links.iter().filter(|link| link.is_up) {
@@ -75,7 +74,7 @@ impl Planning {
 
     /// The input of the planner. Cost: O(shards × nodes + nodes²).
     pub(crate) fn cluster(&self, cx: &Context, states: &NodeStates) -> Cluster {
-        let catalog = &cx.shards.cluster_shard().state().catalog;
+        let catalog = cx.shards.catalog();
         let members = &catalog.members;
         let stores = members.nodes.iter().filter(|(id, member)| {
             member.is_store() && !member.draining && !members.lost.contains(id)
@@ -115,7 +114,7 @@ impl Planning {
             self.proposed_after = None;
             return;
         }
-        let request = ShardRequest::Propose(Event::Catalog(CatalogEvent::Moved(step)));
+        let request = ShardRequest::Propose(Command::Catalog(CatalogEvent::Moved(step)));
         cx.actions.request(cx.shards.cluster(), request, Purpose::Ignore);
     }
 
@@ -132,7 +131,7 @@ impl Planning {
 }
 
 fn add_shard(cx: &Context, cluster: &mut Cluster, index: ShardIndex) {
-    let (id, members) = (cx.shards[index].id(), &cx.shards.cluster_shard().state().catalog.members);
+    let (id, members) = (cx.shards[index].id(), &cx.shards.catalog().members);
     let intended = members.placement(id).voters;
     let voters = cx.voters(index);
     cluster.is_copying |=
@@ -151,7 +150,7 @@ fn add_shard(cx: &Context, cluster: &mut Cluster, index: ShardIndex) {
 
 /// Why the planner makes no moves at all, for people.
 pub(crate) fn why_off(cx: &Context) -> Option<&'static str> {
-    let members = &cx.shards.cluster_shard().state().catalog.members;
+    let members = &cx.shards.catalog().members;
     if cx.restricted.contains(&Subject::Placement) {
         Some("placement is paused: see `swarmmq override ls` and the setting placement.paused")
     } else if !members.uses_planner {

@@ -19,16 +19,14 @@ use raft::{
 };
 use swarmmq_codec::{DecodeError, Field, Reader};
 use swarmmq_protocol::{id::Term, split_mix::mix};
+use swarmmq_queues::bug::{Bug, Bugs};
 
 use super::{
     membership::{Change, Membership},
     memory::Memory,
     translate,
 };
-use crate::{
-    bug::{Bug, Bugs},
-    wire::consensus::{Message, MessageKind, SnapshotMark},
-};
+use crate::wire::consensus::{Message, MessageKind, SnapshotMark};
 
 pub use crate::wire::consensus::Entry as LogEntry;
 

@@ -10,21 +10,20 @@ use std::{
 };
 
 use swarmmq_admin::settings::ClusterSettings;
+use swarmmq_catalog::replicas::{Placement, node_of};
 use swarmmq_overlay::tick;
 use swarmmq_protocol::{
     id::{NodeId, ShardId, Term},
     time::Instant,
 };
+use swarmmq_queues::bug::{Bug, Bugs};
 
 use super::{
     consensus::{Consensus, Hard, Progress, Restored, Round},
-    membership::{Change, Membership, Placement, node_of},
+    membership::{Change, Membership},
     silence::{Silence, Timing},
 };
-use crate::{
-    bug::{Bug, Bugs},
-    wire::consensus::{Message, MessageKind},
-};
+use crate::wire::consensus::{Message, MessageKind};
 
 /// Index and term from which every consensus group starts. Later entries are in the log; earlier
 /// ones never existed.
@@ -601,7 +600,7 @@ impl RaftGroup {
         is_up: &dyn Fn(NodeId) -> bool,
         may_lead: &dyn Fn(NodeId) -> bool,
     ) -> Step {
-        if self.consensus.is_transferring() || placement.is_met(self.membership()) {
+        if self.consensus.is_transferring() || self.membership().meets(placement) {
             return Step::Done;
         }
         if self.consensus.is_changing() {

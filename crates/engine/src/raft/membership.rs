@@ -1,5 +1,6 @@
 //! Voters and learners of a consensus group, and the single steps that change them.
 
+use swarmmq_catalog::replicas::{Placement, node_of};
 use swarmmq_codec::{record, variants};
 use swarmmq_protocol::id::NodeId;
 
@@ -80,37 +81,19 @@ variants! {
     }
 }
 
-/// The replicas that should hold a shard.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Placement {
-    /// Replicas that should vote. The first one is the preferred leader.
-    pub voters: Vec<u64>,
-    /// Replicas that should store entries without a vote.
-    pub learners: Vec<u64>,
-}
-
-impl Placement {
-    /// Whether `membership` matches the placement.
-    pub fn is_met(&self, membership: &Membership) -> bool {
+impl Membership {
+    /// Whether it is what `placement` wants.
+    pub fn meets(&self, placement: &Placement) -> bool {
         let same =
             |a: &[u64], b: &[u64]| a.len() == b.len() && a.iter().all(|each| b.contains(each));
-        same(&self.voters, &membership.voters) && same(&self.learners, &membership.learners)
+        same(&placement.voters, &self.voters) && same(&placement.learners, &self.learners)
     }
-}
-
-/// Id of a node's replicas in consensus groups: the node's number and the incarnation of its disk
-/// (safety rule 14).
-pub fn replica_of(node: NodeId, incarnation: u64) -> u64 {
-    u64::from(node.0) << 48 | incarnation & 0xffff_ffff_ffff
-}
-
-/// The node of a replica.
-pub fn node_of(replica: u64) -> NodeId {
-    NodeId((replica >> 48) as u16)
 }
 
 #[cfg(test)]
 mod tests {
+    use swarmmq_catalog::replicas::replica_of;
+
     use super::*;
 
     #[test]

@@ -4,11 +4,9 @@
 use std::time::Duration;
 
 use swarmmq_protocol::time::Instant;
+use swarmmq_queues::queue::Queue;
 
-use crate::{
-    queues::{queue::Queue, state::State},
-    time::Now,
-};
+use crate::{replica::state::ReplicaState, time::Now};
 
 /// Interval between checks for messages that have reached their minimum age.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -33,28 +31,28 @@ impl Aging {
     }
 
     /// Whether something in `state` may have become old enough to forget.
-    pub(super) fn is_due(&mut self, now: Now, state: &State) -> bool {
+    pub(super) fn is_due(&mut self, now: Now, state: &ReplicaState) -> bool {
         if now.monotonic < self.next_check {
             return false;
         }
         self.next_check = now.monotonic + CHECK_INTERVAL;
-        let has_old_message = state.queues.active().any(|queue| {
+        let has_old_message = state.data.queues.active().any(|queue| {
             !queue.settings.min_age.is_zero()
                 && queue.messages.first().is_some_and(|(offset, message)| {
                     queue.settled_by_all(offset)
-                        && state.deletion_time_at(now.wall).since(message.published_at)
+                        && state.data.deletion_time_at(now.wall).since(message.published_at)
                             >= queue.settings.min_age
                 })
         });
-        let remembers = !state.producers.known.is_empty() || !state.dedup_keys.is_empty();
-        let expiries = [state.producers.next_expiry(), state.dedup_keys.next_expiry()];
+        let remembers = !state.data.producers.known.is_empty() || !state.data.dedup_keys.is_empty();
+        let expiries = [state.data.producers.next_expiry(), state.data.dedup_keys.next_expiry()];
         let has_expired =
-            expiries.into_iter().flatten().any(|at| at <= state.deletion_time_at(now.wall));
+            expiries.into_iter().flatten().any(|at| at <= state.data.deletion_time_at(now.wall));
         let is_due = has_old_message
             || now.monotonic >= self.expire_at && has_expired
             || now.monotonic >= self.forget_at && remembers;
         let ages = |queue: &Queue| !queue.settings.min_age.is_zero() && !queue.messages.is_empty();
-        self.quiet_at = (!state.queues.active().any(ages)).then_some(state.applied);
+        self.quiet_at = (!state.data.queues.active().any(ages)).then_some(state.applied);
         if is_due {
             self.expire_at = now.monotonic + EXPIRY_INTERVAL;
         }
@@ -65,7 +63,7 @@ impl Aging {
     }
 
     /// When messages have to be checked next. Cost: O(1), because every flush asks.
-    pub(super) fn next_wake(&self, state: &State) -> Option<Instant> {
+    pub(super) fn next_wake(&self, state: &ReplicaState) -> Option<Instant> {
         (self.quiet_at != Some(state.applied)).then_some(self.next_check)
     }
 }

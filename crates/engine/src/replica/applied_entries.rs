@@ -3,9 +3,11 @@
 
 use std::collections::VecDeque;
 
+use swarmmq_queues::payload::NOWHERE;
+
+use super::entry::ENTRY_HEADER_BYTES;
 use crate::{
     log::Extent,
-    queues::{event::ENTRY_HEADER_BYTES, state::NOWHERE},
     raft::{group::FOUNDING_INDEX, identifiers::Identifiers},
 };
 
@@ -76,8 +78,9 @@ impl AppliedEntries {
 
 #[cfg(test)]
 mod tests {
+    use swarmmq_queues::payload::Position;
+
     use super::*;
-    use crate::log::Position;
 
     fn body(segment: u32) -> Extent {
         Extent { place: Position { segment, offset: 64 }, length: 80 }

@@ -4,8 +4,7 @@
 use std::collections::VecDeque;
 
 use bytes::Bytes;
-
-use crate::log::Position;
+use swarmmq_queues::payload::Position;
 
 /// Memory of an entry beside its bytes: its place in the list, its reference count, and what the
 /// allocator adds. At low rates most entries are shorter than this.

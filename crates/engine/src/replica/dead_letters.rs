@@ -5,9 +5,9 @@ use swarmmq_protocol::{
     id::{Address, Offset},
     limits::DEAD_LETTERS_MAX,
 };
+use swarmmq_queues::{payload::NOWHERE, queue::Queue};
 
 use super::Shard;
-use crate::queues::{queue::Queue, state::NOWHERE};
 
 impl Shard {
     /// One page of the dead letters of `address` that match `filter`, starting at `from_offset`.
@@ -20,13 +20,13 @@ impl Shard {
         let mut page = DeadLetterPage {
             letters: Vec::new(),
             next_offset: None,
-            end_offset: Offset(self.state.next_offset),
+            end_offset: Offset(self.state.data.next_offset),
         };
-        let Some(queue) = address.dead_letter().and_then(|dead| self.state.queues.get(&dead))
+        let Some(queue) = address.dead_letter().and_then(|dead| self.state.data.queues.get(&dead))
         else {
             return page;
         };
-        let origin = self.state.queues.get(address);
+        let origin = self.state.data.queues.get(address);
         for (scanned, (offset, message)) in queue.messages.iter_from(from_offset.0).enumerate() {
             if scanned == SCANNED_MAX || page.letters.len() == DEAD_LETTERS_MAX {
                 page.next_offset = Some(Offset(offset));
@@ -55,7 +55,7 @@ impl Shard {
     /// Those of `offsets` that can leave the dead-letter queue of `address` now. A consumer may be
     /// processing the others, or their payloads are being repaired.
     pub fn free_dead_letters(&self, address: &Address, offsets: &[Offset]) -> Vec<Offset> {
-        let queue = address.dead_letter().and_then(|dead| self.state.queues.get(&dead));
+        let queue = address.dead_letter().and_then(|dead| self.state.data.queues.get(&dead));
         let Some(queue) = queue else { return Vec::new() };
         let is_free = |offset: &&Offset| is_free(queue, offset.0);
         offsets.iter().filter(is_free).copied().collect()

@@ -2,8 +2,7 @@
 
 use swarmmq_admin::history::{self, DeletionCause};
 use swarmmq_protocol::id::{GroupName, Offset, ShardId};
-
-use crate::queues::{fact::Deletion, index::Packed};
+use swarmmq_queues::{fact::Deletion, index::Packed};
 
 /// Runs of offsets in one event of the history.
 const RUNS_MAX: usize = 256;
@@ -94,20 +93,19 @@ mod tests {
         split_mix::mix,
         time::WallTime,
     };
+    use swarmmq_queues::{
+        bug::Bugs,
+        event::Event,
+        fact::Fact,
+        index::ChunkSize,
+        message::Message,
+        payload::NOWHERE,
+        queue::Queue,
+        settings::{Settings, Start},
+    };
 
     use super::*;
-    use crate::{
-        catalog::event::{Settings, Start},
-        queues::{
-            event::Event,
-            fact::Fact,
-            index::ChunkSize,
-            message::Message,
-            queue::Queue,
-            snapshot::portable::Decoder,
-            state::{NOWHERE, State},
-        },
-    };
+    use crate::replica::state::{Decoder, ReplicaState};
 
     fn random_event(draw: u64, address: Address, next_offset: u64) -> Event {
         let group = GroupName::parse(["g", "h"][draw as usize % 2]).unwrap();
@@ -144,8 +142,10 @@ mod tests {
         let layout = (Order::None, Default::default());
         let queues =
             [Queue::new(address.clone(), layout, Settings::default(), 1)].into_iter().collect();
-        let mut state = State { format: 2, chunk_size, queues, ..State::default() };
+        let mut replica = ReplicaState::default();
+        (replica.data.chunk_size, replica.data.queues) = (chunk_size, queues);
         let step = |step| {
+            let state = &mut replica.data;
             for _ in 0..120 {
                 let (at, draw) = (state.next_offset, mix(seed ^ state.next_offset));
                 let key = draw.is_multiple_of(150).then_some(KeyHash([1; 16]));
@@ -164,10 +164,11 @@ mod tests {
             deletion.iter().for_each(|it| assert_true(it, &before, &state.queues[&address]));
             state.check();
             let (mut decoder, part_bytes) = (Decoder::default(), 1_usize << (step % 12));
-            state.to_portable().concat().chunks(part_bytes).for_each(|part| decoder.add(part));
-            assert_eq!(decoder.finish(state.bugs).unwrap().digest(), state.digest());
-            state = State { chunk_size, ..State::read(&state.to_bytes(), state.bugs).unwrap() };
-            (outcome, deletion.and_then(|it| describe(it, ShardId(0))), state.digest())
+            replica.to_portable().concat().chunks(part_bytes).for_each(|part| decoder.add(part));
+            assert_eq!(decoder.finish(Bugs::NONE).unwrap().digest(), replica.digest());
+            replica = ReplicaState::read(&replica.to_bytes(), Bugs::NONE).unwrap();
+            replica.data.chunk_size = chunk_size;
+            (outcome, deletion.and_then(|it| describe(it, ShardId(0))), replica.digest())
         };
         ((0..30).map(step).collect(), packed)
     }

@@ -74,7 +74,7 @@ impl Shard {
 
     fn begin_group(&mut self, left: &[u64]) {
         if self.state.membership.is_empty() {
-            self.state.next_offset = FIRST_OFFSET_ANEW;
+            self.state.data.next_offset = FIRST_OFFSET_ANEW;
         }
         let replica = self.group.replica();
         let follows = |other: &u64| *other != replica && self.state.membership.contains(*other);
@@ -82,7 +82,7 @@ impl Shard {
         let membership = Membership { voters: vec![replica], learners }.sorted();
         let index = self.group.consensus().last_index() + 1;
         let term = self.group.consensus().term().0 + TERMS_AHEAD;
-        self.state.regroup(membership.clone());
+        self.state.membership = membership.clone();
         self.state.applied = index;
         self.records.replace_state(term, None);
         self.group.start_over(Restored {
@@ -94,6 +94,6 @@ impl Shard {
         });
         self.proposals.forget_sequences();
         self.snapshot_receiver = None;
-        self.repair.state_replaced(&self.state);
+        self.repair.state_replaced(&self.state.data);
     }
 }

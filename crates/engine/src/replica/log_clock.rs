@@ -6,15 +6,12 @@
 use std::time::Duration;
 
 use swarmmq_protocol::time::{Instant, WallTime};
+use swarmmq_queues::{clock::Doubt, event::Event, state::State};
 
+use super::entry::Entry;
 use crate::{
-    queues::{
-        clock::{Doubt, Logged},
-        event::{Entry, Event},
-        state::State,
-    },
     raft::consensus::LogEntry,
-    time::Now,
+    time::{Logged, Now},
     wire::consensus::EntryKind,
 };
 
@@ -157,7 +154,8 @@ mod tests {
     /// A replica that applied entry 2 with the stamp 1,000 s in its second 1, when its own time was
     /// `wall_s`.
     fn follower(wall_s: u64, doubt: Doubt) -> LogClock {
-        let state = State { time: WallTime(1_000_000), ..State::default() };
+        let mut state = State::default();
+        state.pass_time(WallTime(1_000_000));
         let entry =
             LogEntry { term: 1, index: 2, kind: EntryKind::Normal, data: [].to_vec().into() };
         let mut clock = LogClock { doubt, ..LogClock::default() };

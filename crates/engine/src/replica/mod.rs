@@ -13,8 +13,7 @@ pub mod credit;
 mod dead_letters;
 mod deletions;
 pub mod delivery;
-#[cfg(test)]
-mod expiry_tests;
+pub mod entry;
 mod force_quorum;
 mod log_clock;
 mod proposals;
@@ -26,6 +25,7 @@ mod replication;
 mod retention;
 pub(crate) mod set;
 pub mod snapshot_receiver;
+pub mod state;
 mod succession;
 pub(crate) mod traces;
 mod transfer;
@@ -34,6 +34,7 @@ use std::{collections::BTreeMap, time::Duration};
 
 use bytes::Bytes;
 use swarmmq_admin::{history::Body, settings::ClusterSettings};
+use swarmmq_catalog::{Catalog, replicas::node_of};
 use swarmmq_codec::variants;
 use swarmmq_protocol::{
     error::{Code, Outcome as MessageOutcome},
@@ -42,6 +43,18 @@ use swarmmq_protocol::{
         Term,
     },
     time::{Instant, WallTime},
+};
+use swarmmq_queues::{
+    bug::{Bug, Bugs},
+    clock::Doubt,
+    dedup_keys::DedupLimit,
+    event::Event,
+    lease::Holder,
+    outcome::{Outcome, Placed, PlacedRun},
+    payload::Position,
+    producers::Verdict,
+    state::State,
+    usage::Overdrawn,
 };
 
 use self::{
@@ -52,31 +65,22 @@ use self::{
         Delivered, Delivery, Departure, Expired, Joining, Leased, Offer, PullRequest, Settlement,
         SubscriberId, Taken,
     },
+    entry::Command,
     log_clock::LogClock,
     proposals::Proposals,
     removal_counts::RemovalCounts,
     repair::Repair,
     replica_log::ReplicaLog,
     snapshot_receiver::{SnapshotReceiver, Wanted},
+    state::ReplicaState,
     succession::Succession,
     traces::{Failures, Tracer},
 };
 use crate::{
-    bug::{Bug, Bugs},
     latency::Latency,
-    log::{Position, Writer},
-    outcome::{Outcome, Placed, PlacedRun},
-    queues::{
-        clock::{Doubt, Logged},
-        consumer_group::Holder,
-        dedup::Verdict,
-        dedup_keys::DedupLimit,
-        event::Event,
-        state::State,
-        usage::Overdrawn,
-    },
-    raft::{group::RaftGroup, membership::node_of, snapshot_transfer::SnapshotSenders},
-    time::Now,
+    log::Writer,
+    raft::{group::RaftGroup, snapshot_transfer::SnapshotSenders},
+    time::{Logged, Now},
     wire::consensus::Message,
 };
 
@@ -198,7 +202,7 @@ pub struct Shard {
     /// Events that are not committed yet.
     proposals: Proposals,
     /// The queues, as of the latest applied entry.
-    state: State,
+    state: ReplicaState,
     /// The deliveries of the current term, if this replica leads.
     delivery: Delivery,
     cache: Cache,
@@ -228,13 +232,23 @@ impl Shard {
     }
 
     /// The replicated state, as of the latest applied entry.
-    pub fn state(&self) -> &State {
+    pub fn state(&self) -> &ReplicaState {
         &self.state
+    }
+
+    /// Its queues.
+    pub fn data(&self) -> &State {
+        &self.state.data
+    }
+
+    /// The catalog, if this is the cluster shard. Otherwise an empty one.
+    pub fn catalog(&self) -> &Catalog {
+        &self.state.catalog
     }
 
     /// Catalog revision of the latest removal that was applied or proposed here.
     pub fn removed_revision(&self) -> u64 {
-        self.state.removed_revision.max(self.proposals.removed_revision())
+        self.state.data.removed_revision.max(self.proposals.removed_revision())
     }
 
     /// The index after which all pushed events are applied. `None`: some are not proposed yet.
@@ -277,7 +291,7 @@ impl Shard {
 
     /// Number of messages leased to consumers of `group`.
     pub fn leased(&self, address: &Address, group: &GroupName) -> u64 {
-        let group = self.state.queues.get(address).and_then(|queue| queue.groups.get(group));
+        let group = self.state.data.queues.get(address).and_then(|queue| queue.groups.get(group));
         group.map_or(0, |group| group.leases.len() as u64)
     }
 
@@ -297,18 +311,18 @@ impl Shard {
     }
 
     pub(crate) fn set_overdrawn(&mut self, overdrawn: Overdrawn) {
-        self.state.overdrawn = overdrawn;
+        self.state.data.overdrawn = overdrawn;
         self.delivery.activate_all();
     }
 
     /// The node has counted the memory of all groups.
     pub(crate) fn groups_counted(&mut self) {
-        self.state.uncounted_bytes = 0;
+        self.state.data.uncounted_bytes = 0;
     }
 
     /// Sets the tallies of all queues to zero, and lets the empty ones be idle.
     pub(crate) fn end_interval(&mut self) {
-        self.state.queues.end_interval();
+        self.state.data.queues.end_interval();
     }
 
     /// Steps of messages that were not recorded, because there were too many.
@@ -352,36 +366,39 @@ impl Shard {
         self.proposals.format <= self.newest_format
     }
 
-    /// Proposes `event`. The response carries `ticket`, if there is one.
+    /// Proposes `command`. The response carries `ticket`, if there is one.
     ///
-    /// Refused with [`Code::Version`] until the cluster has the data format of the event.
-    pub fn propose(&mut self, event: &Event, ticket: Option<Ticket>, work: &mut Work) {
+    /// Refused with [`Code::Version`] until the cluster has the data format of the command.
+    pub fn propose(&mut self, command: Command, ticket: Option<Ticket>, work: &mut Work) {
         if !self.is_serving() {
-            self.refuse(ticket, work);
-            return;
+            return self.refuse(ticket, work);
         }
-        if event.format() > self.format() {
-            return work.responses.extend(ticket.map(|it| (it, Response::Refused(Code::Version))));
-        }
-        if self.state.overdrawn.0.is_empty() {
-            return self.push(event, ticket);
-        }
-        let mut event = event.clone();
-        match self.state.overdrawn.check_receipt(&self.state, &mut event) {
-            Ok(()) => self.push(&event, ticket),
+        let data = &self.state.data;
+        let result = match command {
+            _ if command.format() > self.format() => Err(Code::Version),
+            Command::Catalog(_) if !self.is_clusters() => Err(Code::UnknownShard),
+            Command::Catalog(_) => return self.proposals.push(&command, ticket),
+            Command::Queues(event) if data.overdrawn.0.is_empty() => Ok(event),
+            Command::Queues(mut it) => data.overdrawn.check_receipt(data, &mut it).map(|()| it),
+        };
+        match result {
+            Ok(event) => self.push(event, ticket),
             Err(code) => work.responses.extend(ticket.map(|it| (it, Response::Refused(code)))),
         }
     }
 
-    fn push(&mut self, event: &Event, ticket: Option<Ticket>) {
-        self.delivery.proposed(&self.state, event);
-        self.proposals.push(event, ticket);
+    fn push(&mut self, event: Event, ticket: Option<Ticket>) {
+        self.delivery.proposed(&self.state.data, &event);
+        self.proposals.push(&event.into(), ticket);
     }
 
     /// Whether all sequences of `batch` are committed already.
     pub fn has_stored(&self, batch: &Batch) -> bool {
         let last = Sequence(batch.first.0 + u64::from(batch.count) - 1);
-        matches!(self.state.producers.classify(batch.producer, batch.epoch, last), Verdict::Seen(_))
+        matches!(
+            self.state.data.producers.classify(batch.producer, batch.epoch, last),
+            Verdict::Seen(_)
+        )
     }
 
     /// Accepts a batch of messages. Responds at once where the result does not depend on the log.
@@ -397,7 +414,7 @@ impl Shard {
                 .map(|n| {
                     let sequence = Sequence(batch.first.0 + n);
                     let Verdict::Seen(offset) =
-                        self.state.producers.classify(batch.producer, batch.epoch, sequence)
+                        self.state.data.producers.classify(batch.producer, batch.epoch, sequence)
                     else {
                         unreachable!("sequences below a seen one are seen");
                     };
@@ -407,7 +424,7 @@ impl Shard {
             work.responses.push((ticket, Response::Committed(Outcome::Placed(runs))));
             return;
         }
-        let durable = self.state.producers.last(batch.producer, batch.epoch);
+        let durable = self.state.data.producers.last(batch.producer, batch.epoch);
         let known = durable.max(self.proposals.last_sequence(batch.producer, batch.epoch));
         if known.is_some_and(|known| batch.first.0 > known.0 + 1) && !self.bugs.has(Bug::AcceptGaps)
         {
@@ -418,7 +435,7 @@ impl Shard {
         self.proposals.batch_proposed(batch.producer, batch.epoch, highest);
         self.tracer.proposed(ticket, batch.gateway, batch.has_traced);
         let event = Event::Published { messages: batch.messages, at: 0, dedup: batch.dedup };
-        self.push(&event, Some(ticket));
+        self.push(event, Some(ticket));
     }
 
     fn refuse(&self, ticket: Option<Ticket>, work: &mut Work) {
@@ -439,10 +456,10 @@ impl Shard {
         if joining.is_new && self.delivery.is_stale(joining) {
             return Err(Code::StaleSubscription);
         }
-        if joining.is_new && !joining.is_leader_confirmed && joining.is_ahead_of(&self.state) {
+        if joining.is_new && !joining.is_leader_confirmed && joining.is_ahead_of(&self.state.data) {
             return Err(Code::Gap);
         }
-        Ok(self.delivery.subscribe(now, &self.state, joining))
+        Ok(self.delivery.subscribe(now, &self.state.data, joining))
     }
 
     /// Handles one step of a pull. The response carries `ticket`.
@@ -453,13 +470,13 @@ impl Shard {
         if !self.is_serving() {
             return Err(Code::NotLeader);
         }
-        self.delivery.pull(&self.state, request, ticket)
+        self.delivery.pull(&self.state.data, request, ticket)
     }
 
     /// Offers its ready messages to the credit of `subscriber`, before a flush lets the shards
     /// compete for it. Returns whether the subscription gets any.
     pub fn plan_for(&mut self, now: Now, subscriber: SubscriberId, credits: &mut Credits) -> bool {
-        self.delivery.plan_for((now, &self.state), subscriber, credits)
+        self.delivery.plan_for((now, &self.state.data), subscriber, credits)
     }
 
     /// Ends the deliveries to a subscription. The messages that it has received stay leased.
@@ -473,17 +490,17 @@ impl Shard {
         if !self.is_serving() {
             return self.refuse(Some(ticket), work);
         }
-        let Some(event) = self.delivery.depart(now, &self.state, departure) else {
+        let Some(event) = self.delivery.depart(now, &self.state.data, departure) else {
             return work.responses.push((ticket, Response::Committed(Outcome::Done)));
         };
         self.push_needed();
-        self.push(&event, Some(ticket));
+        self.push(event, Some(ticket));
     }
 
     /// Lets a consumer that has departed keep its leases. Returns the event that must be committed
     /// before it is told so, if it had departed.
     pub fn reclaim(&mut self, now: Now, group: (Address, GroupName), by: Holder) -> Option<Event> {
-        self.delivery.reclaim(now, &self.state, group, by)
+        self.delivery.reclaim(now, &self.state.data, group, by)
     }
 
     /// The application of `subscriber` has begun these messages.
@@ -510,15 +527,18 @@ impl Shard {
             Settlement::Extend(duration) => &Settlement::Extend(lease_max.min(*duration)),
             other => other,
         };
-        let event = self.delivery.event_for(&self.state, subscriber, lease, capped);
-        if event.as_ref().is_some_and(|event| self.state.overdrawn.forbids(&self.state, event)) {
+        let event = self.delivery.event_for(&self.state.data, subscriber, lease, capped);
+        if event
+            .as_ref()
+            .is_some_and(|event| self.state.data.overdrawn.forbids(&self.state.data, event))
+        {
             return Err(Code::MemoryFull);
         }
         self.delivery.settle(now.monotonic, subscriber, lease, settlement, lease_max)?;
         let Some(mut event) = event else { return Ok(true) };
-        self.state.overdrawn.postpone(&self.state, &mut event);
+        self.state.data.overdrawn.postpone(&self.state.data, &mut event);
         let is_done = self.settles_early();
-        self.push(&event, (!is_done).then_some(ticket));
+        self.push(event, (!is_done).then_some(ticket));
         Ok(is_done)
     }
 
@@ -539,8 +559,8 @@ impl Shard {
         let alone = self.proposals.can_linger();
         let event = Event::Settled { address: address.clone(), group: group.clone(), ranges };
         let ticket = (!self.settles_early()).then_some(ticket);
-        self.push(&event, ticket);
-        let waits = may_wait && alone && self.delivery.is_drained(&self.state, address, group);
+        self.push(event, ticket);
+        let waits = may_wait && alone && self.delivery.is_drained(&self.state.data, address, group);
         self.proposals.linger(waits);
         waits
     }
@@ -635,17 +655,17 @@ impl Shard {
         if !self.delivery.is_serving() {
             return;
         }
-        self.delivery.wake(now, &self.state, self.state.overdrawn.0.is_empty());
+        self.delivery.wake(now, &self.state.data, self.state.data.overdrawn.0.is_empty());
         if self.aging.is_due(now, &self.state) {
-            self.proposals.push(&Event::Ticked, None);
+            self.proposals.push(&Event::Ticked.into(), None);
         }
     }
 
     /// Adds the events that the deliveries have requested to the open entry.
     fn push_needed(&mut self) {
         for mut event in self.delivery.needs.events.drain(..) {
-            self.state.overdrawn.postpone(&self.state, &mut event);
-            self.proposals.push(&event, None);
+            self.state.data.overdrawn.postpone(&self.state.data, &mut event);
+            self.proposals.push(&event.into(), None);
         }
     }
 
@@ -654,9 +674,9 @@ impl Shard {
         if !self.delivery.is_serving() {
             return;
         }
-        self.delivery.plan(now, &self.state, credits);
+        self.delivery.plan(now, &self.state.data, credits);
         let payloads = (&self.cache, self.missing_pause());
-        self.delivery.send((now, &self.state), payloads, credits, &mut self.tracer);
+        self.delivery.send((now, &self.state.data), payloads, credits, &mut self.tracer);
         self.push_needed();
         let needs = std::mem::take(&mut self.delivery.needs);
         work.delivered.extend(needs.delivered);

@@ -7,13 +7,10 @@ use swarmmq_protocol::{
     envelope,
     id::{ProducerEpoch, ProducerId, Sequence},
 };
+use swarmmq_queues::event::Event;
 
-use super::{Ticket, log_clock::LogClock};
-use crate::{
-    queues::event::{EntryWriter, Event},
-    raft::group::RaftGroup,
-    time::Now,
-};
+use super::{Ticket, entry::EntryWriter, log_clock::LogClock};
+use crate::{raft::group::RaftGroup, replica::entry::Command, time::Now};
 
 /// One slot per event of an entry, in order.
 type Tickets = Vec<Option<Ticket>>;
@@ -68,11 +65,12 @@ impl Proposals {
     }
 
     /// Adds `event` to the open entry. The response carries `ticket`, if there is one.
-    pub(super) fn push(&mut self, event: &Event, ticket: Option<Ticket>) {
+    pub(super) fn push(&mut self, event: &Command, ticket: Option<Ticket>) {
         // Requests are refused before. In the log, the event would stop every earlier release.
         assert!(event.format() <= self.format, "{event:?} in data format {}", self.format);
         self.lingers = false;
-        self.removed_revision = self.removed_revision.max(event.removed_revision());
+        self.removed_revision =
+            self.removed_revision.max(event.event().map_or(0, Event::removed_revision));
         if let Some(entry) = self.open.entry.push(event, self.entry_bytes_max) {
             let tickets = std::mem::take(&mut self.open.tickets);
             self.complete.push_back(Draft { entry, tickets });
@@ -84,7 +82,7 @@ impl Proposals {
     }
 
     /// Puts `event` into an entry of its own, before all that are not proposed yet.
-    pub(super) fn push_first(&mut self, event: &Event) {
+    pub(super) fn push_first(&mut self, event: &Command) {
         let mut entry = EntryWriter::default();
         entry.push(event, self.entry_bytes_max);
         self.complete.push_front(Draft { entry, tickets: vec![None] });

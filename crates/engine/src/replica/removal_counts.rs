@@ -7,8 +7,7 @@
 use std::collections::VecDeque;
 
 use swarmmq_protocol::id::{Address, GroupName};
-
-use crate::{outcome::Outcome, queues::event::Event};
+use swarmmq_queues::{event::Event, outcome::Outcome};
 
 /// Removals that are remembered. The request follows within a round trip.
 const REMEMBERED_MAX: usize = 256;

@@ -14,6 +14,10 @@ use bytes::Bytes;
 use swarmmq_admin::format::Formats;
 use swarmmq_codec::{DecodeError, Field, Reader};
 use swarmmq_protocol::id::{Address, Sequence, ShardId};
+use swarmmq_queues::{
+    bug::{Bug, Bugs},
+    payload::{NOWHERE, Position},
+};
 
 use super::{
     Shard, Status,
@@ -29,14 +33,10 @@ use super::{
         RECORD_INSTALLED, RECORD_MEMBERSHIP, RECORD_MOVED, RECORD_NAMED, RECORD_SNAPSHOT,
         ReplicaLog, Unapplied, chunk_bytes, events_of, read_moved_address,
     },
+    state::Unusable,
 };
 use crate::{
-    bug::{Bug, Bugs},
-    log::{Extent, Position, RecordRef},
-    queues::{
-        snapshot::Unusable,
-        state::{NOWHERE, State},
-    },
+    log::{Extent, RecordRef},
     raft::{
         consensus::{Hard, LogEntry, Restored},
         group::{FOUNDING_INDEX, RaftGroup},
@@ -44,10 +44,11 @@ use crate::{
         membership::{Change, Membership},
         snapshot_transfer::SnapshotSenders,
     },
+    replica::state::ReplicaState,
     wire::consensus::EntryKind,
 };
 
-pub use crate::queues::snapshot::ReadLog;
+pub use swarmmq_queues::snapshot::ReadLog;
 
 /// Why a shard could not be rebuilt. Nothing on disk changed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -123,7 +124,7 @@ impl Snapshot {
     }
 }
 
-/// State of one shard as far as its log records have been read.
+/// ReplicaState of one shard as far as its log records have been read.
 #[derive(Default)]
 pub struct ShardReplay {
     hard: Hard,
@@ -277,43 +278,44 @@ impl ShardReplay {
         if is_stateless || has_left {
             // Entries continue where the lost state ended.
             let membership = membership.clone().unwrap_or_default();
-            state = State { membership, bugs, ..State::default() };
+            state = ReplicaState { membership, ..ReplicaState::empty(bugs) };
             (index, term) = (lost_index, lost_term);
         }
         if bugs.has(Bug::ForgetDedupOnRestart) {
-            state.producers.known.values_mut().for_each(|known| known.last = Sequence(0));
+            state.data.producers.known.values_mut().for_each(|known| known.last = Sequence(0));
         }
-        let (chunks, first_move) = (chunk_bytes(&state), self.moves.first().map(|it| it.2.segment));
+        let (chunks, first_move) =
+            (chunk_bytes(&state.data), self.moves.first().map(|it| it.2.segment));
         for (address, offset, place) in std::mem::take(&mut self.moves) {
-            state.relocate(address, offset, place);
+            state.data.relocate(address, offset, place);
         }
         // Payloads that were already missing in the snapshot are known and do not prevent a start.
-        let before_damage = (state.hole_count() > 0).then(|| state.clone());
+        let before_damage = (state.data.hole_count() > 0).then(|| state.clone());
         if !cuts && !damage.is_empty() {
-            state.lose(damage);
+            state.data.lose(damage);
         }
         let membership = membership.unwrap_or_else(|| state.membership.clone());
         Ok(Base { state, index, term, is_stateless, membership, before_damage, chunks, first_move })
     }
 
-    /// State, index and term of the latest snapshot, or of the start of the shard. A snapshot
+    /// ReplicaState, index and term of the latest snapshot, or of the start of the shard. A snapshot
     /// without one of its chunks is lost as a whole.
     fn read_snapshot(
         &mut self,
         id: ShardId,
         replica: &Replica<'_>,
         read: &mut ReadLog<'_>,
-    ) -> Result<(State, u64, u64), ShardReplayError> {
+    ) -> Result<(ReplicaState, u64, u64), ShardReplayError> {
         let bugs = replica.bugs;
         let Some(Snapshot { index, term, bytes, place, .. }) = &self.snapshot else {
             return Ok(if replica.founders.contains(&replica.id) {
-                (State::founded(replica.founders, bugs), FOUNDING_INDEX, FOUNDING_INDEX)
+                (ReplicaState::founded(replica.founders, bugs), FOUNDING_INDEX, FOUNDING_INDEX)
             } else {
-                (State { bugs, ..State::default() }, 0, 0)
+                (ReplicaState::empty(bugs), 0, 0)
             });
         };
         let fail = |what: String| ShardReplayError::Inconsistent { shard: id, what };
-        let state = match State::read_logged(bytes, read, bugs) {
+        let state = match ReplicaState::read_logged(bytes, read, bugs) {
             Ok(state) => state,
             Err(Unusable::Malformed) => {
                 return Err(fail(format!("the snapshot at index {index} is malformed")));
@@ -322,7 +324,7 @@ impl ShardReplay {
                 self.lost_chunk = Some(chunk);
                 let later = self.named.take().filter(|(at, it)| at > place && !it.is_empty());
                 self.named = later.or(Some((*place, membership)));
-                return Ok((State { bugs, ..State::default() }, 0, 0));
+                return Ok((ReplicaState::empty(bugs), 0, 0));
             }
         };
         if state.applied != *index {
@@ -425,7 +427,7 @@ impl ShardReplay {
         let Base { state, index, term, before_damage, chunks, first_move, .. } = base;
         let is_ahead = bugs.has(Bug::WriteNewestFormat);
         let format = state.format.max(if is_ahead { formats.newest } else { formats.oldest });
-        let clock = LogClock::of_log(&state, &replayed.entries);
+        let clock = LogClock::of_log(&state.data, &replayed.entries);
         let first_entry = replayed.unapplied.front().map(|entry| entry.place.segment);
         let snapshot = self.snapshot.as_ref();
         let first_needed = [first_entry, first_move, snapshot.map(|it| it.place.segment)]
@@ -442,7 +444,7 @@ impl ShardReplay {
                 entry_bytes: replayed.bytes,
                 snapshot_bytes: snapshot.map_or(0, |snapshot| snapshot.bytes.len() as u64),
                 chunks,
-                holes: before_damage.map_or(0, |state| state.hole_count()),
+                holes: before_damage.map_or(0, |state| state.data.hole_count()),
                 floor_segment: first_needed.or(self.first_segment).unwrap_or(1),
             },
         );
@@ -471,7 +473,7 @@ impl ShardReplay {
             removal_counts: Default::default(),
             snapshot_receiver: None,
             snapshot_senders: SnapshotSenders::default(),
-            repair: Repair::new(damage, &state),
+            repair: Repair::new(damage, &state.data),
             succession: super::Succession::default(),
             tracer: super::Tracer::new(id),
             state,
@@ -482,7 +484,7 @@ impl ShardReplay {
 
 /// The state that a restart begins with.
 struct Base {
-    state: State,
+    state: ReplicaState,
     index: u64,
     term: u64,
     /// The state was lost. `state` has nothing but its membership.
@@ -490,7 +492,7 @@ struct Base {
     /// The latest membership that is known to have been in effect.
     membership: Membership,
     /// The state without the new damage, if it lacks payloads anyway.
-    before_damage: Option<State>,
+    before_damage: Option<ReplicaState>,
     chunks: ChunkBytes,
     /// Segment of the first copied payload that the snapshot may not include.
     first_move: Option<u32>,
@@ -529,14 +531,14 @@ impl Replayed {
 
     /// Number of missing payloads after a single replica has applied all its entries to `state`,
     /// which are all committed. Messages settled since the snapshot do not count.
-    fn missing_payloads(&self, state: &State) -> u64 {
-        if state.hole_count() == 0 {
+    fn missing_payloads(&self, state: &ReplicaState) -> u64 {
+        if state.data.hole_count() == 0 {
             return 0;
         }
         let mut state = state.clone();
         for (entry, Unapplied { place, .. }) in self.entries.iter().zip(&self.unapplied) {
             state.apply_entry(entry.index, events_of(entry).as_ref(), *place, |_, _| {});
         }
-        state.hole_count()
+        state.data.hole_count()
     }
 }

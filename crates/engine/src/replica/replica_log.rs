@@ -6,16 +6,20 @@ use std::collections::{BTreeMap, VecDeque};
 use bytes::BytesMut;
 use swarmmq_codec::{DecodeError, Field, Reader, put_name};
 use swarmmq_protocol::id::{Address, ShardId};
+use swarmmq_queues::{
+    payload::{Position, crc32c},
+    state::State,
+};
 
-use super::applied_entries::AppliedEntries;
+use super::{applied_entries::AppliedEntries, entry::Entry};
 use crate::{
-    log::{Extent, Position, Writer, crc32c, record::Label},
-    queues::{event::Entry, state::State},
+    log::{Extent, Writer, record::Label},
     raft::{
         consensus::{Hard, LogEntry},
         identifiers::Identifiers,
         membership::Membership,
     },
+    replica::state::ReplicaState,
     wire::consensus::EntryKind,
 };
 
@@ -55,7 +59,7 @@ pub(super) const ENTRY_OVERHEAD_BYTES: u64 = 64;
 pub(super) struct Unapplied {
     pub(super) index: u64,
     pub(super) term: u64,
-    /// [`NOWHERE`](crate::queues::state::NOWHERE) if the entry is lost.
+    /// [`NOWHERE`](swarmmq_queues::payload::NOWHERE) if the entry is lost.
     pub(super) place: Position,
 }
 
@@ -219,12 +223,12 @@ impl ReplicaLog {
     pub(super) fn append_snapshot(
         &mut self,
         kind: u8,
-        state: &mut State,
+        state: &mut ReplicaState,
         hard: Hard,
         log: &mut Writer,
     ) -> u32 {
-        let lacks_mirrors = !self.append_mirrors(state, log);
-        self.append_chunks(state, usize::MAX, log);
+        let lacks_mirrors = !self.append_mirrors(&mut state.data, log);
+        self.append_chunks(&mut state.data, usize::MAX, log);
         let bytes = state.to_logged();
         // A copy counts once it is synced, and after a restart once its entry is applied.
         let needed =
@@ -239,7 +243,7 @@ impl ReplicaLog {
             let body: [&[u8]; 4] = [&numbers, &hard.to_bytes(), position.as_flattened(), chunk];
             log.append(kind, self.shard.0, state.applied, self.applied_term, &body);
         }
-        self.chunks.push_back((log.tail().position, chunk_bytes(state)));
+        self.chunks.push_back((log.tail().position, chunk_bytes(&state.data)));
         if kind == RECORD_INSTALLED {
             self.identifiers = Identifiers::new(state.applied, self.applied_term);
         } else {
@@ -247,8 +251,11 @@ impl ReplicaLog {
         }
         self.applied.end_at(state.applied, self.applied_term);
         self.bytes_since_snapshot = 0;
-        self.snapshot =
-            LatestSnapshot { bytes: bytes.len() as u64, holes: state.hole_count(), lacks_mirrors };
+        self.snapshot = LatestSnapshot {
+            bytes: bytes.len() as u64,
+            holes: state.data.hole_count(),
+            lacks_mirrors,
+        };
         needed.segment
     }
 

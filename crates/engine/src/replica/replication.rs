@@ -5,33 +5,30 @@
 
 use bytes::Bytes;
 use swarmmq_admin::history::{Body, LeaderReason, TransferReason};
+use swarmmq_catalog::replicas::{Placement, node_of};
 use swarmmq_codec::Field;
 use swarmmq_protocol::{
     error::Code,
     id::{NodeId, Term},
     time::Instant,
 };
+use swarmmq_queues::{bug::Bug, event::Event, index::ChunkSize, outcome::Outcome};
 
 use super::{
     Response, Shard, Status, Work,
     log_clock::LogClock,
     replica_log::{RECORD_INSTALLED, events_of},
     snapshot_receiver::SnapshotReceiver,
+    state::Applied,
 };
 use crate::{
-    bug::Bug,
     log::Writer,
-    outcome::Outcome,
-    queues::{
-        event::Event,
-        index::ChunkSize,
-        state::{Applied, State},
-    },
     raft::{
         consensus::LogEntry,
         group::Step,
-        membership::{Change, Membership, Placement, node_of},
+        membership::{Change, Membership},
     },
+    replica::state::ReplicaState,
     time::Now,
     wire::consensus::{EntryKind, Message, MessageKind, SnapshotMark},
 };
@@ -108,7 +105,7 @@ impl Shard {
         }
         self.end_term(Code::NotLeader, work);
         self.group.retire();
-        self.state = State { bugs: self.bugs, ..State::default() };
+        self.state = ReplicaState::empty(self.bugs);
         self.records.replace_state(0, None);
         self.snapshot_receiver = None;
         self.repair.retired();
@@ -236,7 +233,7 @@ impl Shard {
         if self.is_serving()
             && let Some(event) = self.clock.notice(now)
         {
-            self.proposals.push_first(&event);
+            self.proposals.push_first(&event.into());
         }
         let refused = self.proposals.propose(now, &mut self.clock, &mut self.group);
         let refusal = Response::Refused(Code::NotLeader);
@@ -250,7 +247,7 @@ impl Shard {
             if let Some(mark) = &round.snapshot {
                 self.install(now, mark, log, work);
             }
-            self.state.chunk_size = ChunkSize::for_segments(log.segment_bytes());
+            self.state.data.chunk_size = ChunkSize::for_segments(log.segment_bytes());
             if let Some(hard) = round.hard {
                 self.records.append_hard(hard, log);
             }
@@ -284,16 +281,21 @@ impl Shard {
         if entry.kind == EntryKind::Membership {
             self.apply_membership(now, &entry.data, work);
         } else if events.is_none() {
-            self.state.plant_at_election();
+            self.state.data.plant_at_election();
         }
         let mut tickets = tickets.into_iter();
         self.state.apply_entry(entry.index, events.as_ref(), place, |state, applied| {
-            let Applied { event, entry, outcome, facts } = applied;
-            self.proposals.applied(event);
+            let Applied { command, entry, outcome, facts, changes } = applied;
+            let ticket = tickets.next().flatten();
             // Also before it serves: the previous leader may have ended before it applied this.
             if is_leader {
-                facts.iter().for_each(|fact| self.tracer.record_change(fact, entry));
+                self.tracer.events.extend(changes);
+                facts.iter().for_each(|fact| self.tracer.record_deletion(fact, entry));
             }
+            let Some(event) = command.event() else {
+                return work.responses.extend(ticket.map(|it| (it, Response::Committed(outcome))));
+            };
+            self.proposals.applied(event);
             if self.delivery.is_serving() {
                 self.delivery.committed(now, state, event);
                 for fact in facts {
@@ -307,23 +309,23 @@ impl Shard {
                 work.positioned.push((address.clone(), group.clone()));
             }
             let outcome = self.removal_counts.respond(event, outcome);
-            let Some(ticket) = tickets.next().flatten() else { return };
+            let Some(ticket) = ticket else { return };
             if let (Event::Published { messages, .. }, Outcome::Placed(runs)) = (event, &outcome) {
                 self.tracer.published(now, state, ticket, (messages, runs));
             }
             work.responses.push((ticket, Response::Committed(outcome)));
         });
         if events.is_some() {
-            self.clock.follow(now, entry, &self.state);
+            self.clock.follow(now, entry, &self.state.data);
         }
         self.group.applied(entry.index);
         let own =
             entry.term == self.group.consensus().term().0 || self.bugs.has(Bug::ServeBeforeOwnTerm);
         if self.is_leader() && own && !self.delivery.is_serving() {
             self.proposals.forget_sequences();
-            self.clock.begin(&self.state);
-            self.state.relocated.clear();
-            self.delivery.begin(now, &self.state);
+            self.clock.begin(&self.state.data);
+            self.state.data.relocated.clear();
+            self.delivery.begin(now, &self.state.data);
             self.aging.begin(now.monotonic);
             self.tracer.events.push(self.succession.leads(
                 self.id,
@@ -346,7 +348,7 @@ impl Shard {
                 new: nodes(&membership),
             });
         }
-        self.state.regroup(membership);
+        self.state.membership = membership;
         work.regrouped = true;
     }
 

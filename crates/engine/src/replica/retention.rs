@@ -6,13 +6,13 @@ use swarmmq_protocol::{
     error::Code,
     id::{Address, Offset},
 };
+use swarmmq_queues::{
+    bug::Bug,
+    payload::{NOWHERE, Position},
+};
 
 use super::{Shard, Status, Work, cache, replica_log::RECORD_SNAPSHOT};
-use crate::{
-    bug::Bug,
-    log::{Position, Writer},
-    queues::state::NOWHERE,
-};
+use crate::log::Writer;
 
 impl Shard {
     /// Oldest segment with records that this shard still needs, apart from live messages.
@@ -54,7 +54,7 @@ impl Shard {
     pub fn wants_snapshot(&self, interval_bytes: u64) -> bool {
         // A single replica can restart only if its snapshot lists the missing payloads.
         let is_alone = self.state.membership.members().count() == 1;
-        let is_news = is_alone && self.state.hole_count() > self.records.snapshot_holes();
+        let is_news = is_alone && self.state.data.hole_count() > self.records.snapshot_holes();
         self.can_write() && (self.records.snapshot_pays(interval_bytes) || is_news)
     }
 
@@ -101,7 +101,7 @@ impl Shard {
         &self,
         segment: u32,
     ) -> impl Iterator<Item = (Address, Offset, Position, u32)> {
-        self.state.queues.active().flat_map(move |queue| {
+        self.state.data.queues.active().flat_map(move |queue| {
             let there = queue.in_segments(move |it| it == segment);
             there.map(|(at, it)| (queue.address.clone(), Offset(at), it.place, it.length))
         })
@@ -114,21 +114,25 @@ impl Shard {
 
     /// Whether payloads or chunks lie in `segment`, misread ones included.
     pub(crate) fn has_data_in(&self, segment: u32) -> bool {
-        self.state.live_segments().contains_key(&segment)
+        self.state.data.live_segments().contains_key(&segment)
             || self.chunk_segments().any(|(it, _)| it == segment)
             || self.has_misread_in(segment)
     }
 
     /// Whether payloads or chunks lie behind `place`, a boundary of records, in the same segment.
     pub(crate) fn has_data_after(&self, place: Position) -> bool {
-        let mut chunks = self.state.packed().flat_map(|chunk| chunk.places());
-        self.state.overlapping(&[(place, Position { offset: u32::MAX, ..place })]).next().is_some()
+        let mut chunks = self.state.data.packed().flat_map(|chunk| chunk.places());
+        self.state
+            .data
+            .overlapping(&[(place, Position { offset: u32::MAX, ..place })])
+            .next()
+            .is_some()
             || chunks.any(|at| at.segment == place.segment && at > place)
     }
 
     /// Makes the next snapshot write the chunks again that lie in `segment`.
     pub(crate) fn forget_chunks_in(&mut self, segment: u32) {
-        for chunk in self.state.packed_mut() {
+        for chunk in self.state.data.packed_mut() {
             chunk.forget_places(|place| place.segment == segment);
         }
     }
@@ -140,7 +144,7 @@ impl Shard {
 
     /// Whether the message exists and its payload is at `place`.
     pub fn lies_at(&self, address: &Address, offset: Offset, place: Position) -> bool {
-        let message = self.state.queues.get(address).and_then(|queue| queue.stored(offset.0));
+        let message = self.state.data.queues.get(address).and_then(|queue| queue.stored(offset.0));
         message.is_some_and(|message| message.place == place)
     }
 
@@ -152,8 +156,8 @@ impl Shard {
         offset: Offset,
         sealed: &[u8],
     ) -> Option<Position> {
-        let message = self.state.queues.get(address)?.stored(offset.0)?;
-        if crate::log::crc32c(sealed) != message.crc {
+        let message = self.state.data.queues.get(address)?.stored(offset.0)?;
+        if swarmmq_queues::payload::crc32c(sealed) != message.crc {
             self.lose(address, offset);
             return None;
         }
@@ -162,7 +166,7 @@ impl Shard {
 
     /// The copy is synced. The message uses it from now on.
     pub fn moved(&mut self, address: &Address, offset: Offset, place: Position) {
-        self.state.moved(address, offset.0, place);
+        self.state.data.moved(address, offset.0, place);
     }
 
     /// Payload of a message for a reader outside any group. `None`: it is not in memory, and a read
@@ -179,7 +183,9 @@ impl Shard {
         }
         match self.cache.get(place, length) {
             cache::Fetched::Written(sealed) => Some(Ok(sealed)),
-            cache::Fetched::Read(sealed) if crate::log::crc32c(&sealed) == crc => Some(Ok(sealed)),
+            cache::Fetched::Read(sealed) if swarmmq_queues::payload::crc32c(&sealed) == crc => {
+                Some(Ok(sealed))
+            }
             cache::Fetched::Read(_) => {
                 self.lose_at(place);
                 Some(Err(Code::Corrupt))
@@ -207,11 +213,13 @@ impl Shard {
     /// Checks the messages within `bytes`, which were read at `place`.
     pub(crate) fn check_read(&mut self, place: Position, bytes: &[u8]) {
         let range = [(place, Position { offset: place.offset + bytes.len() as u32, ..place })];
-        let wrong = self.state.overlapping(&range).filter_map(|(address, (offset, message))| {
-            let from = message.place.offset.checked_sub(place.offset)? as usize;
-            let sealed = bytes.get(from..from + message.length as usize)?;
-            (crate::log::crc32c(sealed) != message.crc).then(|| (address.clone(), Offset(offset)))
-        });
+        let wrong =
+            self.state.data.overlapping(&range).filter_map(|(address, (offset, message))| {
+                let from = message.place.offset.checked_sub(place.offset)? as usize;
+                let sealed = bytes.get(from..from + message.length as usize)?;
+                (swarmmq_queues::payload::crc32c(sealed) != message.crc)
+                    .then(|| (address.clone(), Offset(offset)))
+            });
         for (address, offset) in Vec::from_iter(wrong) {
             self.lose(&address, offset);
         }
@@ -224,7 +232,7 @@ impl Shard {
 
     /// Drops what was read for messages that are gone.
     pub fn forget_reads(&mut self) {
-        self.cache.retain_read(|segment| self.state.live_segments().contains_key(&segment));
+        self.cache.retain_read(|segment| self.state.data.live_segments().contains_key(&segment));
     }
 
     /// Bytes of recently written entries in memory.

@@ -4,6 +4,7 @@
 
 use std::ops::{Index, IndexMut};
 
+use swarmmq_catalog::Catalog;
 use swarmmq_protocol::{
     error::Code,
     id::{Address, ShardId},
@@ -112,6 +113,11 @@ impl Shards {
         &self[self.cluster()]
     }
 
+    /// The catalog, as far as this node has applied it.
+    pub(crate) fn catalog(&self) -> &Catalog {
+        self.cluster_shard().catalog()
+    }
+
     /// Whether this node has not caught up with the cluster shard yet. Something missing is then no
     /// proof of absence.
     pub(crate) fn is_learning(&self) -> bool {
@@ -121,7 +127,7 @@ impl Shards {
 
     /// Positions of the shards that may hold `address`, according to the catalog of this node.
     pub(crate) fn holding(&self, address: &Address) -> Vec<ShardIndex> {
-        let (catalog, base) = (&self.cluster_shard().state().catalog, address.base());
+        let (catalog, base) = (self.cluster_shard().catalog(), address.base());
         let shards = catalog.addresses.get(&base).map(|entry| entry.shards).unwrap_or_default();
         shards.iter().filter_map(|shard| self.find(shard)).collect()
     }

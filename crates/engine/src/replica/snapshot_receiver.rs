@@ -15,22 +15,22 @@ use std::{
 };
 
 use bytes::Bytes;
+use swarmmq_catalog::replicas::node_of;
 use swarmmq_codec::record;
 use swarmmq_protocol::{
     id::{Address, NodeId},
     time::Instant,
 };
-
-use crate::{
+use swarmmq_queues::{
     bug::Bugs,
-    log::Position,
-    queues::{
-        message::Message as Stored,
-        snapshot::portable::Decoder,
-        state::{MessageName, NOWHERE, State},
-    },
-    raft::{membership::node_of, snapshot_transfer::ReceivedParts},
-    wire::consensus::Message,
+    message::{Message as Stored, MessageName},
+    payload::{NOWHERE, Position},
+    state::State,
+};
+
+use super::state::Decoder;
+use crate::{
+    raft::snapshot_transfer::ReceivedParts, replica::state::ReplicaState, wire::consensus::Message,
 };
 
 pub use crate::raft::snapshot_transfer::SnapshotPart;
@@ -103,7 +103,7 @@ enum Progress {
 /// A complete state without some of its payloads.
 #[derive(Debug)]
 struct MissingPayloads {
-    state: State,
+    state: ReplicaState,
     /// Term of the state's index.
     term: u64,
     /// What is not compared with the old state yet: an address, whether its delayed messages are
@@ -210,7 +210,7 @@ impl SnapshotReceiver {
         if let Progress::Payloads(held) = &mut self.progress
             && held.can_write_chunks()
         {
-            held.has_written_chunks = write(&mut held.state, STEP_CHUNKS);
+            held.has_written_chunks = write(&mut held.state.data, STEP_CHUNKS);
             self.heard_at = now;
         }
     }
@@ -316,7 +316,7 @@ impl SnapshotReceiver {
     }
 
     /// Returns the state and the term of its index. The state must be complete.
-    pub fn finish(self) -> (State, u64) {
+    pub fn finish(self) -> (ReplicaState, u64) {
         match self.progress {
             Progress::State(..) => unreachable!("only a complete snapshot is used"),
             Progress::Payloads(held) => (held.state, held.term),
@@ -325,8 +325,8 @@ impl SnapshotReceiver {
 }
 
 impl MissingPayloads {
-    fn new(state: State, term: u64) -> Self {
-        let filled = state.queues.values().filter(|queue| queue.count() > 0);
+    fn new(state: ReplicaState, term: u64) -> Self {
+        let filled = state.data.queues.values().filter(|queue| queue.count() > 0);
         let unchecked =
             filled.flat_map(|it| [false, true].map(|of| (it.address.clone(), of, 0))).collect();
         Self {
@@ -353,7 +353,7 @@ impl MissingPayloads {
         while left > 0
             && let Some((address, is_delayed, from)) = self.unchecked.pop_front()
         {
-            let (queue, mut held) = (&self.state.queues[&address], Vec::new());
+            let (queue, mut held) = (&self.state.data.queues[&address], Vec::new());
             let index = if is_delayed { &queue.delayed } else { &queue.messages };
             for (offset, message) in index.iter_from(from) {
                 if left == 0 {
@@ -367,7 +367,8 @@ impl MissingPayloads {
                     None => self.missing.push_back((address.clone(), offset)),
                 }
             }
-            held.into_iter().for_each(|(offset, place)| self.state.moved(&address, offset, place));
+            held.into_iter()
+                .for_each(|(offset, place)| self.state.data.moved(&address, offset, place));
         }
     }
 
@@ -377,7 +378,8 @@ impl MissingPayloads {
         while items.len() < WANTED_MAX
             && let Some((address, offset)) = self.missing.front()
         {
-            let message = self.state.queues[address].stored(*offset).expect("it is in this state");
+            let message =
+                self.state.data.queues[address].stored(*offset).expect("it is in this state");
             let length = u64::from(message.length);
             if !items.is_empty() && bytes + length > WANTED_BYTES_MAX {
                 break;
@@ -396,30 +398,32 @@ impl MissingPayloads {
             return;
         }
         let Some(sealed) = &payload.sealed else { return };
-        let message = self.state.queues.get(&key.0).and_then(|queue| queue.stored(key.1));
+        let message = self.state.data.queues.get(&key.0).and_then(|queue| queue.stored(key.1));
         let Some(message) = message else { return };
-        if crate::log::crc32c(sealed) != message.crc {
+        if swarmmq_queues::payload::crc32c(sealed) != message.crc {
             // Damaged at its source or in transit. It is requested again, possibly from another
             // leader.
             self.missing.push_back(key);
             return;
         }
         let place = store(payload, sealed);
-        self.state.moved(&key.0, key.1, place);
+        self.state.data.moved(&key.0, key.1, place);
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use swarmmq_protocol::id::Offset;
-
-    use swarmmq_protocol::{id::GroupName, order::Order, time::WallTime};
+    use swarmmq_protocol::{
+        id::{GroupName, Offset},
+        order::Order,
+        time::WallTime,
+    };
+    use swarmmq_queues::{
+        event::Event,
+        settings::{Settings, Start},
+    };
 
     use super::*;
-    use crate::{
-        catalog::event::{Settings, Start},
-        queues::event::Event,
-    };
 
     const PLACE: Position = Position { segment: 3, offset: 4096 };
 
@@ -464,13 +468,14 @@ mod tests {
     fn local_payloads_are_kept_although_their_message_was_dead_lettered_or_redriven() {
         for (ours, theirs) in (0..9).map(|pair| (pair / 3, pair % 3)) {
             let mut snapshot_receiver = SnapshotReceiver::new(Instant(1), Message::default());
-            let bytes = Bytes::from(state(theirs).to_portable().concat());
+            let sent = ReplicaState { data: state(theirs), ..ReplicaState::default() };
+            let bytes = Bytes::from(sent.to_portable().concat());
             let part = SnapshotPart { index: 9, term: 1, part: 0, parts: 1, bytes };
             assert!(snapshot_receiver.part(Instant(1), &part, &state(ours), Bugs::NONE));
             snapshot_receiver.write_chunks(Instant(1), |_, _| true);
             assert!(snapshot_receiver.is_whole(), "{ours} of {theirs}");
             let (taken, _) = snapshot_receiver.finish();
-            let places = taken.queues.values().flat_map(|queue| queue.messages.values());
+            let places = taken.data.queues.values().flat_map(|queue| queue.messages.values());
             assert_eq!(places.map(|message| message.place).collect::<Vec<_>>(), [PLACE]);
         }
     }

@@ -18,6 +18,14 @@ use swarmmq_protocol::{
     id::{Address, GroupName, MessageId, NodeId, Offset, ShardId},
     time::{Instant, WallTime},
 };
+use swarmmq_queues::{
+    fact::{End, Fact},
+    lease::Cause,
+    message::Excerpt,
+    outcome::{Placed, PlacedRun},
+    payload::Position,
+    state::State,
+};
 
 use super::{
     Ticket,
@@ -25,17 +33,7 @@ use super::{
     deletions,
     delivery::{Delivery, LeaseTrace},
 };
-use crate::{
-    latency::Latency,
-    log::Position,
-    outcome::{Placed, PlacedRun},
-    queues::{
-        event::Cause,
-        fact::{End, Excerpt, Fact},
-        state::State,
-    },
-    time::Now,
-};
+use crate::{latency::Latency, time::Now};
 
 /// Runs of accepted messages that are remembered: 768 KiB.
 const ARRIVALS_MAX: usize = 1 << 15;
@@ -250,16 +248,13 @@ impl Tracer {
         self.of_group(now, name, (message, Some(lease)), (TraceStep::Delivered, None));
     }
 
-    /// Records what an entry with this index and stamp has deleted, or changed in the catalog.
-    pub(super) fn record_change(&mut self, fact: &Fact, entry: (u64, WallTime)) {
-        match fact {
-            Fact::Deleted(deletion) => {
-                let Some(messages) = deletions::describe(deletion, self.shard) else { return };
-                self.deleted += messages.deleted;
-                self.events.push(Body::Deleted { messages, entry });
-            }
-            Fact::Catalog(change) => self.events.push((**change).clone()),
-            _ => {}
+    /// Records what an entry with this index and stamp has deleted.
+    pub(super) fn record_deletion(&mut self, fact: &Fact, entry: (u64, WallTime)) {
+        if let Fact::Deleted(deletion) = fact
+            && let Some(messages) = deletions::describe(deletion, self.shard)
+        {
+            self.deleted += messages.deleted;
+            self.events.push(Body::Deleted { messages, entry });
         }
     }
 

@@ -2,21 +2,19 @@
 
 use bytes::Bytes;
 use swarmmq_protocol::id::{Address, NodeId};
+use swarmmq_queues::{
+    bug::Bug,
+    message::MessageName,
+    payload::{NOWHERE, Position},
+    producers::Producers,
+};
 
 use super::{
     Shard, Work,
     cache::Fetched,
     snapshot_receiver::{Payload, SnapshotPart},
 };
-use crate::{
-    bug::Bug,
-    log::{Position, Writer},
-    queues::{
-        dedup::Producers,
-        state::{MessageName, NOWHERE, State},
-    },
-    time::Now,
-};
+use crate::{log::Writer, time::Now};
 
 impl Shard {
     /// Requests what a snapshot still lacks, and uses it once it is complete.
@@ -30,7 +28,7 @@ impl Shard {
         self.snapshot_receiver.take_if(|receiver| receiver.is_vain(now.monotonic));
         let Some(receiver) = &mut self.snapshot_receiver else { return };
         receiver.retry(now.monotonic);
-        receiver.compare(now.monotonic, &self.state);
+        receiver.compare(now.monotonic, &self.state.data);
         receiver
             .write_chunks(now.monotonic, |state, max| self.records.append_chunks(state, max, log));
         let source = receiver.source();
@@ -59,7 +57,7 @@ impl Shard {
         }
         let receiver = self.snapshot_receiver.as_mut().filter(|receiver| receiver.source() == from);
         let Some(receiver) = receiver else { return };
-        let is_here = receiver.part(now.monotonic, part, &self.state, self.bugs);
+        let is_here = receiver.part(now.monotonic, part, &self.state.data, self.bugs);
         if is_here && receiver.is_repair() && part.index < self.repaired_from() {
             // The source lacks the needed entries too. The transfer stops before any payload is
             // fetched, and another source or a later attempt can help.
@@ -95,7 +93,9 @@ impl Shard {
             return Vec::new();
         }
         let pieces = if self.bugs.has(Bug::SendSnapshotWithoutProducers) {
-            State { producers: Producers::default(), ..self.state.clone() }.to_portable()
+            let mut state = self.state.clone();
+            state.data.producers = Producers::default();
+            state.to_portable()
         } else {
             self.state.to_portable()
         };
@@ -128,7 +128,7 @@ impl Shard {
     /// A follower cannot always state that: it can have the payload in an entry that it does not
     /// know to be committed.
     pub fn is_without(&self, address: &Address, offset: u64) -> bool {
-        let queue = self.state.queues.get(address);
+        let queue = self.state.data.queues.get(address);
         let last = self.group.consensus().last_index();
         let has_applied_all = !self.is_damaged() && self.state.applied >= last;
         let is_known = queue.is_some_and(|queue| queue.stored(offset).is_some());
@@ -137,7 +137,7 @@ impl Shard {
 
     /// Finds the payload of a message: position, length and checksum.
     pub fn find_payload(&self, name: &MessageName) -> Option<(Position, u32, u32)> {
-        let there = self.state.copies(name).find(|message| message.place != NOWHERE)?;
+        let there = self.state.data.copies(name).find(|message| message.place != NOWHERE)?;
         Some((there.place, there.length, there.crc))
     }
 

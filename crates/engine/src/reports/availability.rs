@@ -10,6 +10,7 @@ use swarmmq_admin::{
     recovery::{MemberAddress, NodeIdentity},
     roles::ROLE_INGRESS,
 };
+use swarmmq_catalog::{members::Member, replicas::node_of};
 use swarmmq_protocol::{
     frame::Availability,
     id::{NodeId, ShardId},
@@ -18,7 +19,6 @@ use swarmmq_protocol::{
 
 use super::{node_view::NodeView, status::is_heard};
 use crate::{
-    catalog::members::{Member, node_of},
     context::Context,
     replica::set::ShardIndex,
     wording::{name_nodes, shard_name},
@@ -61,7 +61,7 @@ pub(crate) fn check(this: &NodeView<'_>) -> Availability {
         let reason = format!("node {} {}", me.0, problem.what);
         return Availability { is_fenced: true, without_quorum: Vec::new(), reason, generations };
     }
-    let members = &cx.shards.cluster_shard().state().catalog.members.nodes;
+    let members = &cx.shards.catalog().members.nodes;
     let away: Vec<NodeId> =
         members.keys().copied().filter(|node| !is_in_reach(this, *node)).collect();
     let mut without_quorum = Vec::new();
@@ -117,7 +117,7 @@ fn has_quorum(cx: &Context, index: ShardIndex, away: &[NodeId]) -> bool {
     match cx.leaders.report(index) {
         Some(report) if !shard.is_serving() => is_majority(&report.voters),
         None if shard.membership().is_empty() => {
-            let members = &cx.shards.cluster_shard().state().catalog.members;
+            let members = &cx.shards.catalog().members;
             is_majority(&members.placement(shard.id()).voters)
         }
         _ => is_majority(&shard.membership().voters),
@@ -135,7 +135,7 @@ pub(crate) fn identity(cx: &Context) -> NodeIdentity {
         },
         peer: member.peer.clone(),
     };
-    let members = &cx.shards.cluster_shard().state().catalog.members.nodes;
+    let members = &cx.shards.catalog().members.nodes;
     NodeIdentity {
         node: cx.me(),
         incarnation: cx.config.incarnation,

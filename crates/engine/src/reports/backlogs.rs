@@ -40,7 +40,7 @@ impl Shards {
     /// O(queues).
     pub(crate) fn largest_on_disk(&self) -> Option<String> {
         let mut sizes: BTreeMap<&Address, u64> = BTreeMap::new();
-        for queue in self.iter().flat_map(|shard| shard.state().queues.active()) {
+        for queue in self.iter().flat_map(|shard| shard.data().queues.active()) {
             *sizes.entry(&queue.address).or_default() += queue.bytes;
         }
         let (address, bytes) = sizes.into_iter().max_by_key(|(_, bytes)| *bytes)?;
@@ -58,7 +58,7 @@ impl Shards {
     fn own_backlogs(&self) -> Vec<Backlog> {
         let mut found = Vec::new();
         for shard in self.iter().filter(|shard| shard.is_serving()) {
-            for queue in shard.state().queues.active() {
+            for queue in shard.data().queues.active() {
                 // Most queues are far from their limit and cost only this check. Dead letters are
                 // never refused.
                 if queue.bytes < queue.settings.backlog_bytes_max / 2

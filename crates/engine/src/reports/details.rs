@@ -16,8 +16,8 @@ const LETTERS_MAX: usize = 2_048;
 /// The part of this node. Cost: O(subscriptions for each group).
 pub(crate) fn part(this: &NodeView<'_>, address: &Address) -> AddressDetails {
     let cx = this.context;
-    let led = || cx.shards.iter().filter(|shard| shard.is_serving()).map(|shard| shard.state());
-    let entry = cx.shards.cluster_shard().state().catalog.addresses.get(address);
+    let led = || cx.shards.iter().filter(|shard| shard.is_serving()).map(|shard| shard.data());
+    let entry = cx.shards.catalog().addresses.get(address);
     let mut consumers = Vec::new();
     for group in entry.into_iter().flat_map(|entry| entry.groups.keys()) {
         consumers.extend(this.clients.consumers_of(cx, address, group).into_iter().map(|it| {
@@ -52,7 +52,7 @@ pub(crate) fn combine(
     address: &Address,
     parts: &[&AddressDetails],
 ) -> AddressDetails {
-    let entry = cx.shards.cluster_shard().state().catalog.addresses.get(address);
+    let entry = cx.shards.catalog().addresses.get(address);
     let groups = entry.into_iter().flat_map(|entry| &entry.groups);
     let controls = groups.map(|(name, it)| {
         (name.to_string(), it.controls.controls.in_words(cx.now.wall).join(", "))

@@ -9,10 +9,12 @@ use std::{
 };
 
 use swarmmq_admin::status::{NodeState, NodeStatus, Severity};
+use swarmmq_catalog::replicas::node_of;
 use swarmmq_protocol::{
     id::{Address, GroupName, ShardId},
     time::WallTime,
 };
+use swarmmq_queues::message::Message;
 
 use super::{
     node_view::NodeView,
@@ -21,10 +23,8 @@ use super::{
     status::{heard_leader, is_heard, status},
 };
 use crate::{
-    catalog::members::node_of,
     latency::Latency,
     metric::{Labels, Metric},
-    queues::message::Message,
     replica::{Shard, set::Shards},
     views::addresses::{Figures, earlier},
 };
@@ -88,7 +88,7 @@ pub struct Report {
 impl Shards {
     fn queue_metrics(&self) -> Vec<Metric> {
         let serving = || self.iter().filter(|shard| shard.is_serving());
-        let queues = || serving().flat_map(|shard| shard.state().queues.active());
+        let queues = || serving().flat_map(|shard| shard.data().queues.active());
         let (mut depth, mut bytes, mut dead, mut oldest) = (0, 0, 0, None);
         let mut unread: BTreeMap<&Address, u64> = BTreeMap::new();
         for queue in queues() {
@@ -129,8 +129,8 @@ impl Shards {
         let mut seconds = Metric::new("swarmmq_group_lag_seconds");
         let mut leased = Metric::new("swarmmq_group_leased_messages");
         let mut dead = Metric::new("swarmmq_group_dead_lettered_messages");
-        let addresses = &self.cluster_shard().state().catalog.addresses;
-        let count = self.cluster_shard().state().summary.sums.groups;
+        let addresses = &self.cluster_shard().catalog().addresses;
+        let count = self.cluster_shard().catalog().summary.sums.groups;
         let groups = addresses
             .iter()
             .take(ADDRESSES_WALKED_MAX)
@@ -166,7 +166,7 @@ impl Shards {
         let queues = self
             .iter()
             .filter(|shard| shard.is_serving())
-            .flat_map(|shard| shard.state().queues.active());
+            .flat_map(|shard| shard.data().queues.active());
         let queues =
             queues.filter(|queue| queue.messages.values().next().as_ref().is_some_and(is_old));
         let groups = queues.flat_map(|queue| queue.groups.iter().map(move |group| (queue, group)));
@@ -194,7 +194,7 @@ impl Shards {
         let mut figures = Figures::default();
         for shard in self.iter().filter(|shard| shard.is_serving()) {
             if let Some(queue) =
-                shard.state().queues.get(address).filter(|it| it.groups.contains_key(group))
+                shard.data().queues.get(address).filter(|it| it.groups.contains_key(group))
             {
                 figures.add_within(shard, queue, group, budget);
             }
@@ -314,7 +314,7 @@ fn cluster_metrics(this: &NodeView<'_>) -> Vec<Metric> {
         let is_there = |voter: &&u64| in_sync.contains(voter) && is_heard(this, node_of(**voter));
         voters.iter().filter(is_there).count().saturating_sub(1) * 2 <= voters.len()
     };
-    let is_expected = expects_redundancy(&cx.shards.cluster_shard().state().catalog.members);
+    let is_expected = expects_redundancy(&cx.shards.catalog().members);
     let exposed = cx.shards.iter().filter(|it| is_expected && it.is_serving()).filter(is_exposed);
     vec![
         Metric::of("swarmmq_status", report.state() as u64),
@@ -349,7 +349,7 @@ fn gauges(this: &NodeView<'_>) -> Vec<Metric> {
         ),
         Metric::of(
             "swarmmq_backup_completed_at_seconds",
-            this.context.shards.cluster_shard().state().catalog.backup_at.0 / 1_000,
+            this.context.shards.catalog().backup_at.0 / 1_000,
         ),
         Metric::of("swarmmq_log_segments", segments),
         Metric::of(
@@ -391,10 +391,10 @@ fn stamp(since: Option<WallTime>) -> f64 {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
-    use crate::queues::queue::Queue;
-    use crate::{catalog::event::Settings, log::Position, queues::consumer_group::Group};
     use swarmmq_protocol::order::Order;
+    use swarmmq_queues::{group::Group, payload::Position, queue::Queue, settings::Settings};
+
+    use super::*;
 
     fn queue(offsets: std::ops::Range<u64>) -> Queue {
         let message = Message {
@@ -411,16 +411,10 @@ mod tests {
             timing: Default::default(),
         };
         let messages = offsets.map(|offset| (offset, message.clone())).collect();
-        Queue {
-            moved: None,
-            messages,
-            ..Queue::new(
-                Address::parse("a").unwrap(),
-                (Order::Total, Default::default()),
-                Settings::default(),
-                1,
-            )
-        }
+        let (address, layout) = (Address::parse("a").unwrap(), (Order::Total, Default::default()));
+        let mut queue = Queue::new(address, layout, Settings::default(), 1);
+        queue.messages = messages;
+        queue
     }
 
     #[test]

@@ -70,7 +70,7 @@ pub(crate) fn read(this: &NodeView<'_>, peaks: (Duration, Duration)) -> Reading 
         processor_ms: this.reports.processor_time.as_millis() as u64,
         connections: this.clients.connection_count() as u64,
         queued: led
-            .flat_map(|shard| shard.state().live_segments().values())
+            .flat_map(|shard| shard.data().live_segments().values())
             .map(|live| live.messages)
             .sum(),
         fsync_us: peaks.0.as_micros() as u64,

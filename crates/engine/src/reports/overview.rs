@@ -19,12 +19,12 @@ use swarmmq_protocol::{
     id::{Address, GroupName, NodeId},
     time::Instant,
 };
+use swarmmq_queues::{group::Group, queue::Queue};
 
 use super::{details, node_view::NodeView, status::status};
 use crate::{
     context::Context,
     messages::peer::{OverviewPart, PeerMessage},
-    queues::{consumer_group::Group, queue::Queue},
     replica::{Shard, set::ShardIndex},
     wire::packet::Class,
 };
@@ -157,9 +157,9 @@ pub(crate) fn part(this: &NodeView<'_>, search: &str) -> OverviewPart {
             AddressOverview { address: address.to_string(), ..AddressOverview::default() };
         let dead = address.dead_letter();
         for (shard, queue) in
-            led.iter().filter_map(|shard| Some((shard, shard.state().queues.get(&address)?)))
+            led.iter().filter_map(|shard| Some((shard, shard.data().queues.get(&address)?)))
         {
-            let dead = dead.as_ref().and_then(|dead| shard.state().queues.get(dead));
+            let dead = dead.as_ref().and_then(|dead| shard.data().queues.get(dead));
             let groups = queue
                 .groups
                 .iter()
@@ -191,7 +191,7 @@ pub(crate) fn part(this: &NodeView<'_>, search: &str) -> OverviewPart {
 
 /// The addresses that have waited longest here, and the first ones by name.
 fn important_addresses(cx: &Context, led: &[&Shard], search: &str) -> Vec<Address> {
-    let queues = led.iter().flat_map(|shard| shard.state().queues.active());
+    let queues = led.iter().flat_map(|shard| shard.data().queues.active());
     let filled = queues.filter(|queue| {
         !queue.messages.is_empty()
             && !queue.address.is_reserved()
@@ -210,7 +210,7 @@ fn important_addresses(cx: &Context, led: &[&Shard], search: &str) -> Vec<Addres
     while let Some(Reverse((_, address))) = ranked.pop().filter(|_| chosen.len() < ADDRESSES_MAX) {
         chosen.insert(address.base());
     }
-    let all = cx.shards.cluster_shard().state().catalog.addresses.keys();
+    let all = cx.shards.catalog().addresses.keys();
     chosen.extend(
         all.filter(|address| {
             !address.is_dead_letter() && !address.is_reserved() && matches(search, address)
@@ -276,7 +276,7 @@ fn keep_worst_groups(row: &mut AddressOverview, most: usize) {
 /// The overview from the latest reports. [`Overviews::request`] must have accepted the search.
 pub(crate) fn overview(this: &NodeView<'_>, search: &str) -> Overview {
     let (cx, status) = (this.context, status(this));
-    let (now, catalog) = (cx.now.monotonic, &cx.shards.cluster_shard().state().catalog);
+    let (now, catalog) = (cx.now.monotonic, cx.shards.catalog());
     let parts = &this.reports.overviews.0[search].parts;
     let of = |node: NodeId, age: Duration| {
         parts.get(&node).filter(|(at, _)| now.since(*at) < age).map(|(_, part)| part)
@@ -323,7 +323,7 @@ fn addresses(cx: &Context, parts: &[&OverviewPart], search: &str) -> Vec<Address
     let missing: Vec<ShardIndex> = cx.shards.data().filter(is_missing).collect();
     let complete = |(name, mut row): (&str, AddressOverview)| {
         let address = Address::parse_any(name).ok()?;
-        let entry = cx.shards.cluster_shard().state().catalog.addresses.get(&address)?;
+        let entry = cx.shards.catalog().addresses.get(&address)?;
         keep_worst_groups(&mut row, groups_max(search));
         let is_partial = !missing.is_empty()
             && cx.shards.holding(&address).iter().any(|shard| missing.contains(shard));
@@ -436,7 +436,7 @@ fn group_findings(cx: &Context, addresses: &[AddressOverview]) -> Vec<Problem> {
 }
 
 fn is_paused(cx: &Context, address: &str, group: &str) -> bool {
-    let catalog = &cx.shards.cluster_shard().state().catalog;
+    let catalog = cx.shards.catalog();
     let names = Address::parse_any(address).ok().zip(GroupName::parse(group).ok());
     let known = names.and_then(|(address, group)| catalog.group(&address, &group));
     known.is_some_and(|it| it.controls.controls.is_paused(cx.now.wall))

@@ -6,6 +6,10 @@ use swarmmq_admin::{
     placement::{AddressProposal, Load, NodePlacement, PlacementReport, ShardPlacement},
     status::{Problem, Severity},
 };
+use swarmmq_catalog::{
+    members::{Member, Members, REPLICAS},
+    replicas::node_of,
+};
 use swarmmq_protocol::id::{Address, NodeId, ShardId, Zone};
 
 use super::{
@@ -13,7 +17,6 @@ use super::{
     status::{heard_leader, is_heard},
 };
 use crate::{
-    catalog::members::{Member, Members, REPLICAS, node_of},
     context::Context,
     metric::Metric,
     placement::{NodeStates, why_off},
@@ -31,7 +34,7 @@ fn nodes_of(replicas: &[u64]) -> Vec<NodeId> {
 /// Nodes, shards and next moves. `plans`: whether to look for moves.
 pub(crate) fn report(this: &NodeView<'_>, states: &NodeStates, plans: bool) -> PlacementReport {
     let cx = this.context;
-    let members = &cx.shards.cluster_shard().state().catalog.members;
+    let members = &cx.shards.catalog().members;
     let cluster = this.placement.planning.cluster(cx, states);
     let shard = |index: ShardIndex| {
         let id = cx.shards[index].id();
@@ -92,7 +95,7 @@ pub(crate) fn report(this: &NodeView<'_>, states: &NodeStates, plans: bool) -> P
 /// Adds the addresses that only `address move` can part, each with a shard of its own that has less
 /// than a quarter of the load.
 fn with_proposals(cx: &Context, mut report: PlacementReport) -> PlacementReport {
-    let catalog = &cx.shards.cluster_shard().state().catalog;
+    let catalog = cx.shards.catalog();
     let mut taken: Vec<ShardId> = cx.loads.crowded.keys().copied().collect();
     for (from, address) in &cx.loads.crowded {
         let can_move = catalog.pending_move(address).is_none()
@@ -111,7 +114,7 @@ fn with_proposals(cx: &Context, mut report: PlacementReport) -> PlacementReport 
 /// Whether the new shard has space for the deduplication keys of `address`, as far as this node has
 /// replicas of the two.
 fn fits(cx: &Context, address: &Address, (from, to): (ShardId, ShardId)) -> bool {
-    let state = |shard| cx.shards.find(shard).map(|index| cx.shards[index].state());
+    let state = |shard| cx.shards.find(shard).map(|index| cx.shards[index].data());
     state(from).zip(state(to)).is_some_and(|(old, new)| {
         new.has_space_for_keys(address, old.key_count(address), cx.settings.dedup_keys_max)
     })
@@ -120,7 +123,7 @@ fn fits(cx: &Context, address: &Address, (from, to): (ShardId, ShardId)) -> bool
 /// Where zones and settings ask for more than the nodes allow.
 pub(super) fn problems(this: &NodeView<'_>) -> Vec<Problem> {
     let cx = this.context;
-    let catalog = &cx.shards.cluster_shard().state().catalog;
+    let catalog = cx.shards.catalog();
     let members = &catalog.members;
     let stores = || members.nodes.iter().filter(|(_, it)| it.is_store() && !it.draining);
     let zones = members.zones();

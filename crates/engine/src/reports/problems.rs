@@ -13,15 +13,15 @@ use swarmmq_admin::{
     overrides::Subject,
     status::{NodeState, NodeStatus, Problem, Severity, ShardStatus},
 };
+use swarmmq_catalog::members::{Member, Members, REPLICAS};
 use swarmmq_protocol::{
     id::{NodeId, ShardId},
     time::{Instant, format_duration},
 };
+use swarmmq_queues::bug::Bug;
 
 use super::{Reports, node_view::NodeView};
 use crate::{
-    bug::Bug,
-    catalog::members::{Member, Members, REPLICAS},
     clocks,
     context::Context,
     messages::peer::PeerMessage,
@@ -129,7 +129,7 @@ pub(crate) fn problems(
     };
     all.extend(nodes.iter().filter(is_only_slow).map(|node| slow(node.id)));
     let dead = nodes.iter().filter(|node| is_away(this, node)).map(|node| node.id);
-    let members = &this.context.shards.cluster_shard().state().catalog.members;
+    let members = &this.context.shards.catalog().members;
     let is_rebuilt = |node: &NodeId| members.lost.contains(node) && !is_needed(&troubles, *node);
     let (lost, absent): (Vec<NodeId>, Vec<NodeId>) = dead.partition(is_rebuilt);
     // If replicas are missing only because a node is gone, the problem belongs to that node.
@@ -196,7 +196,7 @@ fn is_paused(cx: &Context) -> bool {
 }
 
 fn is_drained(cx: &Context, node: NodeId) -> bool {
-    let members = &cx.shards.cluster_shard().state().catalog.members;
+    let members = &cx.shards.catalog().members;
     members.nodes.get(&node).is_some_and(|member| member.draining)
 }
 
@@ -237,7 +237,7 @@ fn in_order(mut all: Vec<Problem>) -> Vec<Problem> {
 /// Problems with wrong clocks, the same on every node.
 pub(crate) fn clock_problems(this: &NodeView<'_>) -> Vec<Problem> {
     let action = "correct the clock of that machine and enable a time service there (`timedatectl set-ntp true`); no restart is needed";
-    let members = this.context.shards.cluster_shard().state().catalog.members.nodes.keys();
+    let members = this.context.shards.catalog().members.nodes.keys();
     let wrong = members.filter_map(|node| Some((node, this.clocks.error_ms(*node)?)));
     let mut problems: Vec<Problem> = wrong
         .map(|(node, error_ms)| {
@@ -314,7 +314,7 @@ fn disk_problem(this: &NodeView<'_>) -> Option<Problem> {
         (Severity::Warning, "has a disk that is nearly full", then)
     };
     let (free_mib, reserve_mib) = (free >> 20, reserve >> 20);
-    let others = this.context.shards.cluster_shard().state().catalog.members.nodes.len() > 1;
+    let others = this.context.shards.catalog().members.nodes.len() > 1;
     let drain = match others {
         true => format!(
             "free space on that disk, or move its replicas away: `swarmmq node drain {}`",
@@ -358,7 +358,7 @@ pub(crate) fn own_problems(this: &NodeView<'_>) -> Vec<Problem> {
     problems.extend(crate::context::capacity::problems(this.context));
     let cluster = this.context.shards.cluster_shard();
     if cluster.is_serving() {
-        problems.extend(crate::views::tables::problems(cluster.state(), this.context.now.wall));
+        problems.extend(crate::views::tables::problems(cluster.catalog(), this.context.now.wall));
     }
     problems.extend(this.clients.principal_problems(this.context));
     problems.extend(not_joined(this));
@@ -377,7 +377,7 @@ pub(crate) fn own_problems(this: &NodeView<'_>) -> Vec<Problem> {
 
 /// Nodes that the cluster was planned with and that never joined.
 fn not_joined(this: &NodeView<'_>) -> Option<Problem> {
-    let members = &this.context.shards.cluster_shard().state().catalog.members;
+    let members = &this.context.shards.catalog().members;
     let is_missing = |node: &&NodeId| {
         !members.nodes.contains_key(node)
             && !members.removed.iter().any(|(removed, _)| removed == *node)

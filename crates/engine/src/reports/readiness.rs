@@ -8,10 +8,12 @@
 
 use std::time::Duration;
 
+use swarmmq_catalog::replicas::node_of;
 use swarmmq_protocol::id::{NodeId, ShardId};
+use swarmmq_queues::bug::Bug;
 
 use super::{node_view::NodeView, status::is_heard};
-use crate::{bug::Bug, catalog::members::node_of, replica::set::ShardIndex, wording::name_nodes};
+use crate::{replica::set::ShardIndex, wording::name_nodes};
 
 /// A disk that has not finished a write in this time does not answer.
 const WRITE_TIME_MAX: Duration = Duration::from_secs(2);
@@ -45,7 +47,7 @@ pub(crate) fn unready(this: &NodeView<'_>) -> Option<String> {
 /// Nodes that share a shard with this one, and that it reaches only via others.
 fn relayed_replicas(this: &NodeView<'_>) -> Vec<NodeId> {
     let (shards, me) = (&this.context.shards, this.context.me());
-    let members = &shards.cluster_shard().state().catalog.members;
+    let members = &shards.catalog().members;
     let has_link = |node| this.overlay().links().get(node).is_some_and(|link| link.is_usable());
     let shares_shard = |node| {
         shards.iter().any(|shard| {
@@ -81,7 +83,7 @@ pub(crate) fn is_in_sync(this: &NodeView<'_>) -> bool {
 /// cluster's metadata is not known yet. Cost: O(shards).
 fn replicas_behind(this: &NodeView<'_>) -> Option<(usize, usize)> {
     let (shards, me) = (&this.context.shards, this.context.me());
-    let members = &shards.cluster_shard().state().catalog.members;
+    let members = &shards.catalog().members;
     this.context.leaders.of(shards.cluster()).filter(|_| members.nodes.contains_key(&me))?;
     let is_mine = |index: &ShardIndex| {
         let intended = &members.placement(shards[*index].id()).voters;

@@ -5,6 +5,7 @@ use swarmmq_admin::{
     route::NodeRoutes,
     status::{NodeState, NodeStatus, ShardStatus, StatusReport},
 };
+use swarmmq_catalog::replicas::node_of;
 use swarmmq_codec::Field;
 use swarmmq_protocol::id::{NodeId, Term};
 
@@ -12,13 +13,13 @@ use super::{
     node_view::NodeView,
     problems::{ShardTrouble, ShardTroubleKind, problems},
 };
-use crate::{catalog::members::node_of, messages::peer::Wanted, replica::set::ShardIndex};
+use crate::{messages::peer::Wanted, replica::set::ShardIndex};
 
 /// The cluster as this node sees it: committed members, which of them are reachable, and the
 /// reports of leaders.
 pub(crate) fn status(this: &NodeView<'_>) -> StatusReport {
     let me = this.context.config.node;
-    let members = &this.context.shards.cluster_shard().state().catalog.members;
+    let members = &this.context.shards.catalog().members;
     let mut nodes: Vec<NodeStatus> = members
         .nodes
         .iter()
@@ -92,7 +93,7 @@ pub(super) fn is_heard(this: &NodeView<'_>, node: NodeId) -> bool {
 
 /// Members that are gone or silent.
 pub(crate) fn unheard(this: &NodeView<'_>) -> Vec<NodeId> {
-    let members = this.context.shards.cluster_shard().state().catalog.members.nodes.keys();
+    let members = this.context.shards.catalog().members.nodes.keys();
     members.copied().filter(|node| !is_heard(this, *node)).collect()
 }
 
@@ -125,7 +126,7 @@ fn shard_status(this: &NodeView<'_>, index: ShardIndex) -> (ShardStatus, Option<
         (voters, in_sync)
     };
     let in_sync: Vec<u16> = in_sync.into_iter().filter(|node| voters.contains(node)).collect();
-    let members = &this.context.shards.cluster_shard().state().catalog.members;
+    let members = &this.context.shards.catalog().members;
     let placement = &members.placement(shard.id()).voters;
     // The replica of a removed node never catches up: another node has to take its place.
     let is_member = |node: &u16| members.nodes.contains_key(&NodeId(*node));

@@ -6,11 +6,11 @@ use bytes::{Bytes, BytesMut};
 use swarmmq_admin::export::{ExportPart, ExportStep, LogRanges};
 use swarmmq_codec::Field;
 use swarmmq_protocol::{error::Code, id::Term, time::Instant};
+use swarmmq_queues::payload::Position;
 
 use super::{Reading, Storage};
 use crate::{
     context::Context,
-    log::Position,
     messages::purpose::Requester,
     replica::{Response, set::ShardIndex},
     wire::packet::Class,

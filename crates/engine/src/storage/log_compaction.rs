@@ -13,13 +13,11 @@ use std::{
 };
 
 use swarmmq_protocol::time::Instant;
+use swarmmq_queues::payload::Position;
 
-use crate::{
-    log::Position,
-    replica::{
-        SNAPSHOT_PAYS, Shard,
-        set::{ShardIndex, Shards},
-    },
+use crate::replica::{
+    SNAPSHOT_PAYS, Shard,
+    set::{ShardIndex, Shards},
 };
 
 /// Number of segments up to which cleaning is not worth the writes.
@@ -84,7 +82,7 @@ impl Space {
     /// The closed segments in order, also missing ones with payloads.
     pub(super) fn scrubbable(&self, shards: &Shards, synced_end: Position) -> VecDeque<u32> {
         let closed = 1..synced_end.segment;
-        let live = shards.iter().flat_map(|shard| shard.state().live_segments().keys());
+        let live = shards.iter().flat_map(|shard| shard.data().live_segments().keys());
         let all = BTreeSet::from_iter(live.chain(self.segments.keys()).copied());
         all.into_iter().filter(|segment| closed.contains(segment)).collect()
     }
@@ -121,7 +119,7 @@ impl Space {
     /// Whether the log is too short to pay for the snapshots of very many addresses.
     pub(crate) fn is_short(&self, shards: &Shards) -> bool {
         let states = shards.iter().map(Shard::state);
-        let count: usize = states.map(|it| it.queues.len() + it.catalog.addresses.len()).sum();
+        let count: usize = states.map(|it| it.data.queues.len() + it.catalog.addresses.len()).sum();
         self.segments.len() <= (count / ENCODED_PER_SEGMENT).min(POSTPONED_MAX)
     }
 
@@ -133,7 +131,7 @@ impl Space {
             return Cleaning::Nothing;
         }
         let mut costs: Vec<(u32, u64)> = self.segments.keys().map(|it| (*it, 0)).collect();
-        let messages = shards.iter().flat_map(|shard| shard.state().live_segments());
+        let messages = shards.iter().flat_map(|shard| shard.data().live_segments());
         let messages = messages.map(|(it, live)| (*it, live.bytes + live.messages * COPY_BYTES));
         for (segment, bytes) in messages.chain(shards.iter().flat_map(Shard::chunk_segments)) {
             if let Ok(at) = costs.binary_search_by_key(&segment, |it| it.0) {
@@ -188,19 +186,19 @@ fn has_records_in(shard: &Shard, segment: u32) -> bool {
 }
 
 fn lies_in(shard: &Shard, segment: u32) -> bool {
-    shard.state().live_segments().contains_key(&segment)
+    shard.data().live_segments().contains_key(&segment)
 }
 
 #[cfg(test)]
 mod tests {
-    use crate::wire::consensus::{Message, MessageKind, SnapshotMark};
     use swarmmq_protocol::{id::ShardId, time::WallTime};
+    use swarmmq_queues::bug::Bugs;
 
     use super::*;
     use crate::{
-        bug::Bugs,
         replica::replay::{Replica, ShardReplay},
         time::Now,
+        wire::consensus::{Message, MessageKind, SnapshotMark},
     };
 
     /// Found bug: the replica wrote its snapshot as fast as the disk synced, until the state had

@@ -20,6 +20,7 @@ use swarmmq_protocol::{
     id::{Address, Offset},
     time::Instant,
 };
+use swarmmq_queues::{bug::Bug, payload::Position};
 
 use self::{
     exports::{Export, ExportRead},
@@ -28,8 +29,7 @@ use self::{
     scrubber::Scrubber,
 };
 use crate::{
-    bug::Bug,
-    log::{Append, Extent, Position, Writer},
+    log::{Append, Extent, Writer},
     messages::{
         io::{Config, ReadRequest},
         payload_read::PayloadRead,
@@ -496,7 +496,7 @@ impl Storage {
             return None;
         }
         self.next_survey = now + Duration::from_millis(self.segments() / SURVEYED_PER_MS);
-        Some(self.oldest_kept(now, shards.cluster_shard().state().catalog.values.keep_log))
+        Some(self.oldest_kept(now, shards.catalog().values.keep_log))
     }
 
     /// Returns the segments below `kept` that hold nothing needed, and moves the start of the log.

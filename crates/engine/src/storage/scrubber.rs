@@ -22,10 +22,11 @@ use swarmmq_protocol::{
     split_mix::mix,
     time::{Instant, rfc3339},
 };
+use swarmmq_queues::payload::Position;
 
 use crate::{
     log::{
-        self, Extent, Position,
+        self, Extent,
         verifier::{PIECE_BYTES, Verifier},
     },
     replica::set::Shards,
@@ -202,7 +203,7 @@ impl Scrubber {
 fn endangered(shards: &Shards, from: Position) -> Vec<String> {
     let (mut by_address, rest) = (BTreeMap::new(), [(from, Position { offset: u32::MAX, ..from })]);
     let only = shards.iter().filter(|shard| shard.is_only_copy());
-    for (address, (_, message)) in only.flat_map(|shard| shard.state().overlapping(&rest)) {
+    for (address, (_, message)) in only.flat_map(|shard| shard.data().overlapping(&rest)) {
         let at = message.published_at;
         let (count, first, last) = by_address.entry(address).or_insert((0_u64, at, at));
         (*count, *first, *last) = (*count + 1, at.min(*first), at.max(*last));

@@ -18,6 +18,7 @@ use swarmmq_admin::{
     sign_test::Interval,
     trial::{Finding, SettingView, SettingsReport, Tally, Trial, TrialEnd, TrialView, Verdict},
 };
+use swarmmq_catalog::{Catalog, event::CatalogEvent, trials::TrialEvent};
 use swarmmq_overlay::tick;
 use swarmmq_protocol::{
     frame::Latencies,
@@ -30,14 +31,13 @@ use self::{
     watch::{Moment, Watch},
 };
 use crate::{
-    catalog::{Catalog, event::CatalogEvent, trials::TrialEvent},
     context::Context,
     messages::{
         peer::{PeerMessage, TrialReport, Vote},
         purpose::Purpose,
         request::ShardRequest,
     },
-    queues::event::Event,
+    replica::entry::Command,
     wire::packet::Class,
 };
 
@@ -102,7 +102,7 @@ pub(crate) struct Trials {
 }
 
 fn catalog(cx: &Context) -> &Catalog {
-    &cx.shards.cluster_shard().state().catalog
+    cx.shards.catalog()
 }
 
 fn evidence<'a>(cx: &'a Context, trial: &'a Trial) -> Evidence<'a> {
@@ -210,7 +210,7 @@ impl Trials {
             && let Some(event) = self.next_step(cx)
         {
             self.next_proposal = cx.now.monotonic + PROPOSE_PAUSE;
-            let request = ShardRequest::Propose(Event::Catalog(CatalogEvent::Trial(event)));
+            let request = ShardRequest::Propose(Command::Catalog(CatalogEvent::Trial(event)));
             cx.actions.request(cx.shards.cluster(), request, Purpose::Ignore);
         }
         has_changed

@@ -8,6 +8,7 @@ use swarmmq_admin::{
     request::AdminRequest,
     response::AdminResponse,
 };
+use swarmmq_catalog::Catalog;
 use swarmmq_codec::{Field, record};
 use swarmmq_protocol::{
     error::Code,
@@ -15,14 +16,10 @@ use swarmmq_protocol::{
     limits::ADDRESS_PAGE_MAX,
     time::WallTime,
 };
+use swarmmq_queues::{group::Group, queue::Queue, settings::Start};
 
 use super::backlog;
-use crate::{
-    catalog::{Catalog, event::Start},
-    context::Context,
-    queues::{consumer_group::Group, queue::Queue},
-    replica::Shard,
-};
+use crate::{context::Context, replica::Shard};
 
 record! {
     /// One shard's view of an address.
@@ -60,17 +57,17 @@ pub(crate) fn encoded(
         first_missing: Vec::new(),
         skipped: Vec::new(),
     };
-    if let Some(queue) = shard.state().queues.get(address) {
+    if let Some(queue) = shard.data().queues.get(address) {
         view.messages = queue.count();
         view.bytes = queue.bytes;
         view.delayed = queue.delayed.len() as u64;
         if let Some(start) = start {
-            let floor = queue.start_offset(start, shard.state().next_offset);
+            let floor = queue.start_offset(start, shard.data().next_offset);
             view.ahead = queue.lag(&Group { floor, ..Group::default() });
             let groups = queue.groups.values();
             view.skipped = groups.map(|group| queue.lag_below(group, floor)).collect();
         }
-        let has_holes = shard.state().hole_count() > 0;
+        let has_holes = shard.data().hole_count() > 0;
         for (name, group) in &queue.groups {
             let missing = has_holes.then(|| queue.first_missing(group)).flatten();
             view.first_missing.extend(missing.map(|time| (name.clone(), time)));
@@ -91,7 +88,7 @@ pub(crate) fn inspect(
 ) -> Result<AdminResponse, (Code, &'static str)> {
     match request {
         AdminRequest::AddressMatch { wildcard, after } => {
-            list(&cx.shards.cluster_shard().state().catalog, wildcard, after.as_ref(), is_visible)
+            list(cx.shards.catalog(), wildcard, after.as_ref(), is_visible)
         }
         _ => combine(cx, request, views).map_err(|code| (code, "no such address or group")),
     }
@@ -117,7 +114,7 @@ fn list(
 
 /// Combines the views of all shards of an address into one response.
 fn combine(cx: &Context, request: &AdminRequest, views: Vec<Bytes>) -> Result<AdminResponse, Code> {
-    let catalog = &cx.shards.cluster_shard().state().catalog;
+    let catalog = cx.shards.catalog();
     if let AdminRequest::MetadataGet { address } = request {
         catalog.addresses.get(address).ok_or(Code::NoSuchAddress)?;
         return Ok(AdminResponse::Metadata(
@@ -183,7 +180,7 @@ fn skipped(views: &[View], group: &GroupName) -> Option<u64> {
 }
 
 fn address_info(cx: &Context, address: &Address, views: Vec<View>) -> Result<AddressInfo, Code> {
-    let catalog = &cx.shards.cluster_shard().state().catalog;
+    let catalog = cx.shards.catalog();
     let addresses = &catalog.addresses;
     let entry = addresses
         .get(address)
@@ -289,10 +286,10 @@ pub(crate) fn earlier(a: Option<WallTime>, b: Option<WallTime>) -> Option<WallTi
 
 #[cfg(test)]
 mod tests {
+    use swarmmq_catalog::event::CatalogEvent;
     use swarmmq_protocol::{limits::ADDRESSES_MAX, order::Order};
 
     use super::*;
-    use crate::catalog::event::CatalogEvent;
 
     /// Found bug: the number of groups had one byte, so the views of larger addresses were refused.
     #[test]
@@ -321,8 +318,9 @@ mod tests {
                 Address::parse(&format!("{}.{number}", ["a", "a-", "b"][number % 3])).unwrap();
             let (order, (shards, settings)) = (Order::Total, Default::default());
             catalog.apply(
-                WallTime(1),
+                swarmmq_catalog::Stamp::default(),
                 &CatalogEvent::AddressCreated { address, order, shards, settings },
+                &mut Vec::new(),
             );
         }
         catalog

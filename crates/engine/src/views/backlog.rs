@@ -7,8 +7,9 @@ use swarmmq_admin::{
 };
 use swarmmq_codec::Field;
 use swarmmq_protocol::{error::Code, id::Address};
+use swarmmq_queues::queue::Queue;
 
-use crate::{queues::queue::Queue, replica::Shard};
+use crate::replica::Shard;
 
 /// Backlog of one queue, without the kept messages before it, which give way to new ones. `None`:
 /// it has none. Cost: O(groups + chunks).
@@ -52,7 +53,7 @@ fn keeper_of(shard: &Shard, queue: &Queue, first: u64) -> (Keeper, u64) {
 
 /// Backlog of `address` in a shard, as an encoded `Option`.
 pub(crate) fn encoded(shard: &Shard, address: &Address) -> Bytes {
-    shard.state().queues.get(address).and_then(|queue| backlog_of(shard, queue)).to_bytes()
+    shard.data().queues.get(address).and_then(|queue| backlog_of(shard, queue)).to_bytes()
 }
 
 /// Fullest of the backlogs that the leaders of an address returned.

@@ -5,6 +5,7 @@ use swarmmq_admin::{
     access::Quota,
     status::{Problem, Severity},
 };
+use swarmmq_catalog::{Catalog, access::AccessEvent, event::CatalogEvent};
 use swarmmq_protocol::{
     limits::{
         ADDRESSES_MAX, GROUPS_PER_ADDRESS_MAX, JOIN_TOKENS_MAX, NODES_MAX, PRINCIPALS_MAX,
@@ -12,12 +13,7 @@ use swarmmq_protocol::{
     },
     time::WallTime,
 };
-
-use crate::{
-    catalog::{access::AccessEvent, event::CatalogEvent},
-    queues::state::State,
-    share::Share,
-};
+use swarmmq_queues::share::Share;
 
 /// A table with a fixed size.
 #[derive(Clone, Copy, Debug)]
@@ -89,7 +85,7 @@ impl Table {
 }
 
 /// Tables that are three quarters full, in all or for a principal. Cost: O(principals).
-pub(crate) fn problems(State { catalog, summary, .. }: &State, now: WallTime) -> Vec<Problem> {
+pub(crate) fn problems(catalog: &Catalog, now: WallTime) -> Vec<Problem> {
     let access = &catalog.access;
     let (addresses, names) = (catalog.addresses.len(), catalog.producers.len());
     let tokens = access.tickets.values().filter(|ticket| now < ticket.expires_at).count();
@@ -102,7 +98,7 @@ pub(crate) fn problems(State { catalog, summary, .. }: &State, now: WallTime) ->
     ];
     let mut problems: Vec<Problem> =
         all.iter().filter_map(|(table, used)| table.problem("the cluster", *used, None)).collect();
-    if let Some((groups, address)) = summary.sums.crowded.last() {
+    if let Some((groups, address)) = catalog.summary.sums.crowded.last() {
         problems.extend(GROUPS.problem(&format!("address {address}"), *groups, None));
     }
     for (name, principal) in &access.principals {

@@ -19,7 +19,8 @@ use std::{
 
 use bytes::Bytes;
 use rustix::fs::{Advice, FallocateFlags, StatVfs, fadvise, fallocate, fstatvfs};
-use swarmmq_engine::log::{Append, Position, SEGMENT_HEADER_BYTES, SegmentWrite};
+use swarmmq_engine::log::{Append, SEGMENT_HEADER_BYTES, SegmentWrite};
+use swarmmq_queues::payload::Position;
 
 use super::direct::{self, Direct};
 use crate::{StartError, descriptors::is_shortage};

@@ -441,9 +441,11 @@ impl DiskThread {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use mio::{Events, Poll, Token};
-    use swarmmq_engine::log::{Position, SegmentWrite};
+    use swarmmq_engine::log::SegmentWrite;
+    use swarmmq_queues::payload::Position;
+
+    use super::*;
 
     /// Upper time limit for every step of these tests.
     const PATIENCE: Duration = Duration::from_secs(20);

@@ -184,7 +184,7 @@ const FAULTS: &[(Fault, u64)] = &[
 const RECOVERY_TIME: u64 = 5 * SECOND;
 
 /// Formats of a pretended next release. It differs only in that it can have an address called
-/// [`NEXT_FORMAT_ADDRESS`](swarmmq_engine::catalog::event::NEXT_FORMAT_ADDRESS).
+/// [`NEXT_FORMAT_ADDRESS`](swarmmq_catalog::event::NEXT_FORMAT_ADDRESS).
 pub const NEXT_RELEASE: Formats =
     Formats { oldest: Formats::THIS_BUILD.newest, newest: Formats::THIS_BUILD.newest + 1 };
 

@@ -501,7 +501,7 @@ impl Swarm {
     /// Failed attempts of a message, as the leader of its shard counts them.
     fn failures(&self, group: usize, id: DeliveryId) -> u32 {
         let name = GroupName::parse(&self.history.groups[group].name).expect("a good name");
-        let state = self.leader(id.shard).map(|(_, leader)| leader.state());
+        let state = self.leader(id.shard).map(|(_, leader)| leader.data());
         let queue = state.and_then(|state| state.queues.get(&self.address_of(group)));
         let retries = queue.and_then(|queue| queue.groups.get(&name)).map(|group| &group.retries);
         retries.and_then(|retries| retries.get(&id.offset.0)).map_or(0, |retry| retry.failures)

@@ -253,7 +253,7 @@ impl Swarm {
         let Ok(leaders) = self.leaders() else { return false };
         let of = |address: &Address, shard: &Shard| {
             let dead = address.dead_letter()?;
-            let queue = shard.state().queues.get(&dead)?;
+            let queue = shard.data().queues.get(&dead)?;
             (!queue.messages.is_empty()).then(|| (address.clone(), shard.id()))
         };
         let addresses = || self.plan.addresses.iter().map(|planned| &planned.address);

@@ -9,7 +9,7 @@
 
 use std::collections::BTreeMap;
 
-use swarmmq_engine::catalog::members::node_of;
+use swarmmq_catalog::replicas::node_of;
 use swarmmq_protocol::id::{ShardId, Term};
 
 use super::{Event, Phase, Swarm, host::node_id};

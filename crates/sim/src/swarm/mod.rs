@@ -269,7 +269,7 @@ pub struct Swarm {
     lost: Option<usize>,
     /// States of the leaders before all nodes lost power.
     states_before: Vec<[u8; 32]>,
-    assignments_before: swarmmq_engine::catalog::assignments::Assignments,
+    assignments_before: swarmmq_catalog::assignments::Assignments,
     connections: BTreeMap<u64, Connection>,
     next_connection: u64,
     clients: Vec<Client>,

@@ -13,10 +13,9 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use swarmmq_catalog::assignments::Assignments;
 use swarmmq_engine::{
-    catalog::assignments::Assignments,
     node::{Effects, Input, Node},
-    queues::state::NOWHERE,
     replica::Shard,
 };
 use swarmmq_protocol::{
@@ -25,6 +24,7 @@ use swarmmq_protocol::{
     id::{Attempt, Offset, ShardId, Term},
     time::WallTime,
 };
+use swarmmq_queues::payload::NOWHERE;
 
 use super::{Event, Phase, Swarm};
 use crate::{
@@ -135,7 +135,7 @@ impl Swarm {
     /// Records which messages a new leader already knows to be due again: it may deliver those
     /// without waiting for reclaims.
     fn note_returned(&mut self, leader: &Shard, term: Term) {
-        for queue in leader.state().queues.values() {
+        for queue in leader.data().queues.values() {
             let dead = queue.address.is_dead_letter();
             let of = |planned: &PlannedAddress| match dead {
                 true => {
@@ -178,12 +178,12 @@ impl Swarm {
     /// Checks that a node that received a shard's state has its messages, except those settled
     /// meanwhile. Runs with corruption are exempt.
     fn check_payloads(&mut self, host: usize, shard: &Shard) {
-        let holes = if self.had_corruption { Vec::new() } else { shard.state().holes() };
+        let holes = if self.had_corruption { Vec::new() } else { shard.data().holes() };
         let Some(leader) = self.leader(shard.id()).map(|(_, leader)| leader.state()) else {
             return;
         };
         let is_there = |(address, offset): &&(_, u64)| {
-            leader.queues.get(address).is_some_and(|queue| queue.messages.contains(*offset))
+            leader.data.queues.get(address).is_some_and(|queue| queue.messages.contains(*offset))
         };
         if let Some((address, offset)) = holes.iter().find(is_there) {
             let what = format!(
@@ -196,7 +196,7 @@ impl Swarm {
 
     /// Checks that a shard has neither messages nor dead letters of an address that is elsewhere.
     fn check_moves(&mut self, shard: &Shard) {
-        let queues = &shard.state().queues;
+        let queues = &shard.data().queues;
         for queue in queues.values().filter(|queue| queue.count() > 0) {
             let base = queues.get(&queue.address.base());
             if base.is_some_and(|base| base.moved.is_some() && !base.shards.contains(shard.id())) {
@@ -215,13 +215,13 @@ impl Swarm {
             return;
         }
         (state.has_latent_damage, state.is_damaged) = (false, true);
-        let queues = node.shards().iter().flat_map(|shard| shard.state().queues.values());
+        let queues = node.shards().iter().flat_map(|shard| shard.data().queues.values());
         let mut messages = queues.flat_map(|queue| queue.all().map(move |it| (queue, it)));
         let damaged = messages.find(|(_, (_, message))| {
             let read = state.disk.read(message.place, message.length);
             message.place != NOWHERE
                 && state.disk.skips(message.place.segment)
-                && !read.is_ok_and(|bytes| swarmmq_engine::log::crc32c(&bytes) == message.crc)
+                && !read.is_ok_and(|bytes| swarmmq_queues::payload::crc32c(&bytes) == message.crc)
         });
         if let Some((queue, (offset, _))) = damaged {
             let what = format!("node {} trusts message {offset} of {}", host + 1, queue.address);
@@ -233,7 +233,7 @@ impl Swarm {
     /// (safety rule 12).
     fn check_timestamps(&mut self, host: usize, shard: &Shard) {
         let latest = Clock::default().wall(self.at).plus(CLOCK_DRIFT_MAX);
-        let timestamp = shard.state().time;
+        let timestamp = shard.data().time;
         if timestamp > latest {
             let ahead = timestamp.since(latest).as_secs();
             let what = format!(
@@ -269,7 +269,7 @@ impl Swarm {
         while let Ok((sealed, after)) = envelope::split_sealed(rest) {
             let header = sealed.header();
             let nonce = (header.salt().0, header.shard().0, header.sequence().0);
-            let hash = swarmmq_engine::log::crc32c(sealed.bytes());
+            let hash = swarmmq_queues::payload::crc32c(sealed.bytes());
             let known = *self.history.nonces.entry(nonce).or_insert(hash);
             if known != hash {
                 self.history.violation(
@@ -350,7 +350,7 @@ impl Swarm {
     /// shard has no leader.
     pub(super) fn depth(&self) -> Result<(u64, String), String> {
         let leaders = self.leaders()?;
-        let queues = leaders.iter().flat_map(|(_, shard)| shard.state().queues.values());
+        let queues = leaders.iter().flat_map(|(_, shard)| shard.data().queues.values());
         let depth = queues.map(|queue| queue.messages.len() as u64).sum();
         let left = leaders.iter().find_map(|(host, shard)| leftover(*host, shard));
         Ok((depth, left.unwrap_or_else(|| "no queue has any".to_owned())))
@@ -426,7 +426,7 @@ impl Swarm {
                     .learners
                     .iter()
                     .all(|name| membership.contains(*name) || is_running(name));
-            (possible && !intended.is_met(membership)).then(|| {
+            (possible && !membership.meets(intended)).then(|| {
                 let (shard, has) = (leader.id().0, group_code(leader));
                 let wanted: Vec<u64> = intended.voters.iter().map(|voter| voter >> 48).collect();
                 format!(
@@ -594,7 +594,7 @@ fn group_code(shard: &Shard) -> u64 {
 
 /// Describes a queue that is not empty, and which of its messages the groups still need.
 fn leftover(host: usize, shard: &Shard) -> Option<String> {
-    let queue = shard.state().queues.values().find(|queue| !queue.messages.is_empty())?;
+    let queue = shard.data().queues.values().find(|queue| !queue.messages.is_empty())?;
     let (offset, _) = queue.messages.first().expect("the queue is not empty");
     let groups: Vec<String> = queue
         .groups
@@ -603,7 +603,7 @@ fn leftover(host: usize, shard: &Shard) -> Option<String> {
         .map(|(name, group)| {
             let leased = shard.leased(&queue.address, name);
             let pause = group.retries.get(&offset).and_then(|retry| retry.pause);
-            let pause = pause.map(|it| it.until.since(shard.state().time)).unwrap_or_default();
+            let pause = pause.map(|it| it.until.since(shard.data().time)).unwrap_or_default();
             let attempt = group.attempt(offset).0;
             format!("{name} needs it as attempt {attempt} in {pause:?}, leases {leased}")
         })
@@ -633,7 +633,8 @@ fn digest(shard: &Shard, before: &Assignments) -> [u8; 32] {
     }
     state.applied = 0;
     // A new leader may correct the time of the log, and with it the timestamps.
-    state.set_clock(WallTime(0), i64::MIN, Default::default());
+    let step = state.data.set_clock(WallTime(0), i64::MIN, Default::default());
+    state.catalog.step_clock(step.expect("it is a step back"));
     state.digest()
 }
 

@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 
 use swarmmq_admin::{request::AdminRequest, settings::Setting};
-use swarmmq_engine::catalog::members::node_of;
+use swarmmq_catalog::replicas::node_of;
 use swarmmq_protocol::id::{ShardId, Zone};
 
 use super::{Swarm, host::node_id};

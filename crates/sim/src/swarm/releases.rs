@@ -2,7 +2,8 @@
 //! stays open until the operator has finalized.
 
 use swarmmq_admin::format::Formats;
-use swarmmq_engine::{catalog::event::NEXT_FORMAT_ADDRESS, node::Node};
+use swarmmq_catalog::event::NEXT_FORMAT_ADDRESS;
+use swarmmq_engine::node::Node;
 
 use super::{Event, Swarm, host::Host, verbs::Director};
 use crate::{

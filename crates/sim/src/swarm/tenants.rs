@@ -7,10 +7,10 @@
 use std::time::Duration;
 
 use swarmmq_admin::{access::Quota, request::AdminRequest};
-use swarmmq_engine::{
-    catalog::owner::Owner,
-    node::Input,
-    queues::usage::{DEDUP_KEY_MEMORY_BYTES, MESSAGE_MEMORY_BYTES, Usage},
+use swarmmq_engine::node::Input;
+use swarmmq_queues::{
+    owner::Owner,
+    usage::{DEDUP_KEY_MEMORY_BYTES, MESSAGE_MEMORY_BYTES, Usage},
 };
 
 use super::{
@@ -74,7 +74,7 @@ impl Swarm {
         let owner = Some(Owner::named(&principal(name)));
         let usages = self.hosts.iter().flat_map(|host| &host.node).map(|node| {
             let mut sum = Usage::default();
-            node.shards().iter().for_each(|shard| sum += shard.state().usage(owner));
+            node.shards().iter().for_each(|shard| sum += shard.data().usage(owner));
             sum
         });
         usages.max_by_key(|usage| usage.memory_bytes).unwrap_or_default()

@@ -11,7 +11,6 @@ use swarmmq_admin::{
     address::Settings,
     request::AdminRequest,
 };
-use swarmmq_engine::queues::moves;
 use swarmmq_protocol::{
     id::{Address, GroupName, ProducerId},
     limits::MOVE_WAIT,
@@ -19,6 +18,7 @@ use swarmmq_protocol::{
     order::Order,
     principal::PrincipalName,
 };
+use swarmmq_queues::moves;
 use swarmmq_seal::{ClientKeyring, Opener};
 
 use super::{Event, Phase, Swarm, links::pair, recovery::Loss, tenants};
@@ -291,7 +291,7 @@ impl Swarm {
     /// Checks that no move holds publishes back for long. Returns when one last did.
     fn check_hold(&mut self, held: &mut (u64, u64, u64), steady_from: u64) -> u64 {
         let leaders = self.shard_ids().filter_map(|shard| Some(self.leader(shard)?.1));
-        let moves = leaders.flat_map(|it| it.state().queues.values()).filter_map(|it| it.moved);
+        let moves = leaders.flat_map(|it| it.data().queues.values()).filter_map(|it| it.moved);
         let holding = moves.filter(|(_, stage)| *stage == moves::Stage::Held);
         if let Some(version) = holding.map(|(of, _)| of.version).min() {
             let since = if held.0 == version { held.1 } else { self.at };
@@ -453,7 +453,7 @@ impl Swarm {
             .copy_from_slice(&mac::owned_by(keyring.principal(), producer).0.to_be_bytes());
         // The client library dates a session by the cluster's time.
         let shards = self.hosts.iter().flat_map(|host| &host.node).flat_map(|node| node.shards());
-        let stamps = shards.map(|shard| shard.state().time);
+        let stamps = shards.map(|shard| shard.data().time);
         ProducerProcess::new(
             keyring,
             to,

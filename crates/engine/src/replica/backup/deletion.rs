@@ -12,9 +12,10 @@ use swarmmq_protocol::{
     id::{Address, GroupName},
     time::WallTime,
 };
+use swarmmq_queues::{fact, state::State};
 
 use super::Image;
-use crate::queues::{fact, state::State};
+use crate::replica::state::ReplicaState;
 
 /// Largest difference between the stamps of consecutive parts of one command.
 pub const DELETION_SPREAD: Duration = Duration::from_secs(60);
@@ -79,13 +80,14 @@ impl Deletion<'_> {
                 && last < found.end_offset
         };
         if let Some(found) = self.found.as_mut().filter(continues) {
-            let all = found.image.state.queues.get_mut(self.address).expect("stored below");
+            let all = found.image.state.data.queues.get_mut(self.address).expect("stored below");
             all.messages.merge(&queue.messages);
             all.bytes += queue.bytes;
             (found.until, found.index) = (time, index);
         } else {
             let queues = [queue].into_iter().collect();
-            let image = Image { state: State { queues, ..State::default() }, term };
+            let mut image = Image { state: ReplicaState::default(), term };
+            image.state.data.queues = queues;
             let end_offset = after.next_offset;
             self.found = Some(Deleted { cause, from: time, until: time, index, image, end_offset });
         }

@@ -13,16 +13,16 @@ use swarmmq_protocol::{
     id::{Address, Offset},
     limits::EXPORT_RANGES_MAX,
 };
+use swarmmq_queues::{
+    bug::Bugs,
+    message::Message,
+    payload::{NOWHERE, Position, crc32c},
+};
 
 use super::{CopyError, Image, Listing, Step};
 use crate::{
-    bug::Bugs,
-    log::{Extent, Position, crc32c, record},
-    queues::{
-        message::Message,
-        state::{NOWHERE, State},
-    },
-    replica::{RECORD_ENTRY, RECORD_MEMBERSHIP},
+    log::{Extent, record},
+    replica::{RECORD_ENTRY, RECORD_MEMBERSHIP, state::ReplicaState},
 };
 
 /// Log that one read covers, in bytes, unless one entry is longer. The leader's next write waits
@@ -99,7 +99,7 @@ impl Download {
             }
             Listing::State { term, state } => {
                 super::image::check_format(&state)?;
-                self.begin_state(Image { term, state: State::read(&state, Bugs::NONE)? })
+                self.begin_state(Image { term, state: ReplicaState::read(&state, Bugs::NONE)? })
             }
         }
     }

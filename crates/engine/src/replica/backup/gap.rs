@@ -9,12 +9,10 @@ use swarmmq_protocol::{
     id::{Address, Offset},
     time::WallTime,
 };
+use swarmmq_queues::{dedup_keys::Taken, message::Message, queue::Queue, state::State};
 
 use super::Image;
-use crate::{
-    queues::{dedup_keys::Taken, message::Message, queue::Queue, state::State},
-    replica::force_quorum::TERMS_AHEAD,
-};
+use crate::replica::{force_quorum::TERMS_AHEAD, state::ReplicaState};
 
 impl Image {
     /// The state `earlier`, plus the messages of `later` that were published by `time`. No
@@ -23,14 +21,11 @@ impl Image {
     /// A message that neither state has is missing. Also returns an upper limit for their number.
     pub fn between(earlier: Option<Self>, later: &Self, time: WallTime) -> (Self, u64) {
         let mut image = earlier.unwrap_or_else(|| {
-            let state = State {
-                catalog: later.state.catalog.clone(),
-                summary: later.state.summary.clone(),
-                ..State::default()
-            };
+            let catalog = later.state.catalog.clone();
+            let state = ReplicaState { catalog, ..ReplicaState::default() };
             Self { state, term: later.term }
         });
-        let (first_new, since) = (image.state.next_offset, image.state.time);
+        let (first_new, since) = (image.state.data.next_offset, image.state.data.time);
         let is_new =
             |offset: Offset, at: WallTime| (offset.0 >= first_new || at > since) && at <= time;
         let added: BTreeMap<u64, (Address, Message)> = later
@@ -40,31 +35,31 @@ impl Image {
             .collect();
         // After `recover`, or after a disk was rolled back, a shard has used offsets a second time.
         let lowest = added.values().map(|(_, message)| message.accepted_as.0).min();
-        let shift = first_new.saturating_sub(lowest.unwrap_or(later.state.next_offset));
+        let shift = first_new.saturating_sub(lowest.unwrap_or(later.state.data.next_offset));
         let has_diverged = shift > 0 || later.term.saturating_sub(image.term) >= TERMS_AHEAD;
         let missing_max = later.missing_max(if has_diverged { 0 } else { first_new }, time);
 
-        let state = &mut image.state;
+        let state = &mut image.state.data;
         for (address, _) in added.values() {
             // It may have been removed and created again before this message was published.
-            let revision = later.state.queues.get(address).map_or(0, |queue| queue.revision);
+            let revision = later.state.data.queues.get(address).map_or(0, |queue| queue.revision);
             state.remove_queue(address, revision.saturating_sub(1), &mut Vec::new());
         }
-        later.state.queues.values().for_each(|queue| add_groups(state, queue));
+        later.state.data.queues.values().for_each(|queue| add_groups(state, queue));
         for (offset, (address, mut message)) in added {
             message.accepted_as.0 += shift;
             if state.queues.contains_key(&address) {
                 state.add(address, offset + shift, message);
             }
         }
-        let keys = later.state.dedup_keys.iter();
+        let keys = later.state.data.dedup_keys.iter();
         for (address, taken) in keys.filter(|(_, taken)| is_new(taken.offset, taken.at)) {
             if let Some(queue) = state.queues.get(address) {
                 let taken = Taken { offset: Offset(taken.offset.0 + shift), ..*taken };
                 state.dedup_keys.take(address, queue.settings.dedup_window, taken);
             }
         }
-        state.next_offset = first_new.max(later.state.next_offset + shift);
+        state.next_offset = first_new.max(later.state.data.next_offset + shift);
         state.time = time;
         (image, missing_max)
     }
@@ -73,7 +68,7 @@ impl Image {
     ///
     /// * `is_exact`: whether entries led to this image. Otherwise only a message proves it.
     pub fn proven_revision(&self, address: &Address, is_exact: bool) -> Option<u64> {
-        let queue = self.state.queues.get(address)?;
+        let queue = self.state.data.queues.get(address)?;
         (is_exact || queue.count() > 0).then_some(queue.revision)
     }
 
@@ -82,7 +77,7 @@ impl Image {
         let newer = self.messages().filter(|(_, _, message)| message.published_at > time);
         let end = newer
             .map(|(_, _, message)| message.accepted_as.0)
-            .fold(self.state.next_offset, u64::min);
+            .fold(self.state.data.next_offset, u64::min);
         let present =
             self.messages().filter(|(_, offset, _)| (first..end).contains(offset)).count();
         end.saturating_sub(first).saturating_sub(present as u64)
@@ -104,11 +99,8 @@ fn as_of(
 
 /// Creates the queue and the groups of `later` that `state` lacks. They have settled nothing.
 fn add_groups(state: &mut State, later: &Queue) {
-    let Queue { address, order, shards, settings, revision, .. } = later;
-    let empty = || Queue {
-        moved: later.moved,
-        ..Queue::new(address.clone(), (*order, *shards), settings.clone(), *revision)
-    };
+    let Queue { address, revision, .. } = later;
+    let empty = || later.outline(false);
     let queue = state.queues.get_or_create(address, empty);
     let is_same = queue.revision == *revision;
     for (name, group) in later.groups.iter().filter(|_| is_same) {

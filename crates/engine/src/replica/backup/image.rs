@@ -17,19 +17,23 @@ use swarmmq_protocol::{
     id::{Address, GroupName, Term},
     time::WallTime,
 };
+use swarmmq_queues::{
+    bug::Bugs,
+    clock::CHANGE_MIN,
+    event::Event,
+    fact::Fact,
+    message::Message,
+    payload::{Position, crc32c},
+    state::{State, live_segments},
+};
 
 use super::{CopyError, Deletion};
 use crate::{
-    bug::Bugs,
-    log::{Position, crc32c},
-    queues::{
-        clock::CHANGE_MIN,
-        event::{Entry, Event},
-        fact::Fact,
-        message::Message,
-        state::{State, live_segments},
-    },
     raft::group::FOUNDING_INDEX,
+    replica::{
+        entry::{Command, Entry},
+        state::ReplicaState,
+    },
 };
 
 /// Bytes before each entry in a file.
@@ -38,7 +42,7 @@ const ENTRY_HEAD_BYTES: usize = 20;
 /// A shard as of one entry of its log.
 #[derive(Clone, Debug)]
 pub struct Image {
-    pub(super) state: State,
+    pub(super) state: ReplicaState,
     /// Term of the latest applied entry.
     pub(super) term: u64,
 }
@@ -102,12 +106,14 @@ impl Image {
     pub fn read(file: &[u8]) -> Result<Self, CopyError> {
         let (term, state) = file.split_first_chunk().ok_or(CopyError::Malformed)?;
         check_format(state)?;
-        Ok(Self { term: u64::from_be_bytes(*term), state: State::read(state, Bugs::NONE)? })
+        Ok(Self { term: u64::from_be_bytes(*term), state: ReplicaState::read(state, Bugs::NONE)? })
     }
 
     /// The state that an added shard begins with. `time` is one before it was added.
     pub fn founded(time: WallTime) -> Self {
-        Self { term: FOUNDING_INDEX, state: State { time, ..State::founded(&[], Bugs::NONE) } }
+        let mut state = ReplicaState::founded(&[], Bugs::NONE);
+        state.data.time = time;
+        Self { term: FOUNDING_INDEX, state }
     }
 
     /// Encodes a state file.
@@ -116,8 +122,13 @@ impl Image {
     }
 
     /// Queues, groups and catalog.
-    pub fn state(&self) -> &State {
+    pub fn state(&self) -> &ReplicaState {
         &self.state
+    }
+
+    /// Its queues.
+    pub fn data(&self) -> &State {
+        &self.state.data
     }
 
     /// Index and term of the latest entry.
@@ -145,7 +156,7 @@ impl Image {
     /// the order in which it gets them.
     pub fn payloads_of(&self, address: &Address, group: Option<&GroupName>) -> Vec<Payload> {
         let mut all: Vec<Payload> = self.payloads().filter(|one| one.address == *address).collect();
-        let queue = self.state.queues.get(address);
+        let queue = self.state.data.queues.get(address);
         if let Some(group) = queue.zip(group).and_then(|(queue, name)| queue.groups.get(name)) {
             all.retain(|one| one.due_at.is_some() || group.wants(one.offset));
             all.sort_by_key(|one| (one.due_at.is_some(), group.position(one.offset)));
@@ -155,11 +166,11 @@ impl Image {
 
     /// Leaves out the queue of `address`.
     pub fn omit(&mut self, address: &Address) {
-        self.state.remove_queue(address, u64::MAX, &mut Vec::new());
+        self.state.data.remove_queue(address, u64::MAX, &mut Vec::new());
     }
 
     pub(super) fn messages(&self) -> impl Iterator<Item = (&Address, u64, Cow<'_, Message>)> {
-        self.state.queues.active().flat_map(|queue| {
+        self.state.data.queues.active().flat_map(|queue| {
             let address = &queue.address;
             queue.all().map(move |(offset, message)| (address, offset, message))
         })
@@ -167,11 +178,11 @@ impl Image {
 
     /// Gives every message another position.
     pub(super) fn relocate(&mut self, place_of: impl Fn(&Message) -> Position) {
-        for queue in self.state.queues.values_mut() {
+        for queue in self.state.data.queues.values_mut() {
             queue.change_all(|message| message.place = place_of(message));
-            self.state.usages.follow_packing(queue);
+            self.state.data.usages.follow_packing(queue);
         }
-        self.state.live = live_segments(&self.state.queues);
+        self.state.data.live = live_segments(&self.state.data.queues);
     }
 
     /// Applies the entries of file `number` up to `stop`. Returns whether it reached the end of the
@@ -209,7 +220,7 @@ impl Image {
     ) -> Result<Option<Step>, CopyError> {
         let entry = decode(data)?;
         if index <= self.state.applied {
-            let is_same = entry.is_none_or(|entry| entry.time == self.state.time);
+            let is_same = entry.is_none_or(|entry| entry.time == self.state.data.time);
             return if is_same { Ok(None) } else { Err(CopyError::Malformed) };
         }
         let place = Position { segment: number, offset: (file.len() + ENTRY_HEAD_BYTES) as u32 };
@@ -224,12 +235,14 @@ impl Image {
 
     /// The step that `entry` makes, if it is the next one.
     fn step_at(&self, index: u64, entry: &Entry) -> Option<Step> {
-        let [Event::ClockSet { step_ms, doubt }] = &entry.events[..] else { return None };
-        let downtime = doubt.downtime.saturating_sub(self.state.doubt.downtime);
+        let [Command::Queues(Event::ClockSet { step_ms, doubt })] = &entry.commands[..] else {
+            return None;
+        };
+        let downtime = doubt.downtime.saturating_sub(self.state.data.doubt.downtime);
         let ahead_ms =
             if *step_ms < 0 { *step_ms } else { (downtime.as_millis() as i64).max(*step_ms) };
         let from = WallTime(entry.time.0.saturating_add_signed(ahead_ms.saturating_neg()));
-        let step = Step { index, from: from.max(self.state.time), to: entry.time };
+        let step = Step { index, from: from.max(self.state.data.time), to: entry.time };
         (step.to < step.from || step.to.since(step.from) > CHANGE_MIN).then_some(step)
     }
 
@@ -268,7 +281,7 @@ fn decode(data: &Bytes) -> Result<Option<Entry>, CopyError> {
     }
     check_format(data)?;
     let entry = Entry::read(data)?;
-    for event in &entry.events {
+    for event in entry.commands.iter().filter_map(Command::event) {
         let Event::Published { messages, .. } = event else { continue };
         let mut rest = &messages[..];
         while !rest.is_empty() {

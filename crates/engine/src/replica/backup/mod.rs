@@ -18,9 +18,10 @@ use swarmmq_protocol::{
     id::{Address, Term},
     time::WallTime,
 };
+use swarmmq_queues::payload::NOWHERE;
 
 use super::Shard;
-use crate::{log::Extent, queues::state::NOWHERE};
+use crate::log::Extent;
 
 pub use self::{
     deletion::{DELETION_SPREAD, Deleted, Deletion},
@@ -76,7 +77,8 @@ impl Shard {
             let oldest = bodies.first().map(|body| body.place.segment);
             return (Field::to_bytes(&Listing::Entries { log_id, bodies }), oldest);
         }
-        let oldest = self.state.live.keys().copied().find(|segment| *segment != NOWHERE.segment);
+        let oldest =
+            self.state.data.live.keys().copied().find(|segment| *segment != NOWHERE.segment);
         let (term, state) = (self.records.applied_term(), self.state.to_bytes().into());
         (Field::to_bytes(&Listing::State { term, state }), oldest)
     }

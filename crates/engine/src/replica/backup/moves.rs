@@ -6,25 +6,15 @@
 
 use std::collections::BTreeMap;
 
+use swarmmq_catalog::{Catalog, address_moves::LatestMove};
 use swarmmq_protocol::id::{Address, Offset, ShardId};
+use swarmmq_queues::{event::Event, moves::{AddressMove, Keys, MoveEnd, MoveStep, Stage}, payload::NOWHERE, queue::Queue, state::State};
 
 use super::Image;
-use crate::{
-    catalog::{
-        Catalog,
-        address_moves::{AddressMove, LatestMove, MoveEnd},
-    },
-    queues::{
-        event::Event,
-        moves::{Keys, MoveStep, Stage},
-        queue::Queue,
-        state::{NOWHERE, State},
-    },
-};
 
 /// Ends all moves. `shards`: the data shards, by their numbers.
 pub(super) fn end_moves(catalog: &mut Catalog, shards: &mut [Image]) {
-    let queues = shards.iter().flat_map(|image| image.state.queues.values());
+    let queues = shards.iter().flat_map(|image| image.state.data.queues.values());
     let of_queues = queues.filter(|queue| is_current(catalog, queue)).filter_map(|queue| {
         queue.moved.map(|(of, _)| (&queue.address, of, queue.shards.contains(of.to)))
     });
@@ -54,8 +44,9 @@ fn gather(catalog: &mut Catalog, shards: &mut [Image], address: &Address, target
     catalog.moves.insert(address.clone(), LatestMove { of, end: None });
     catalog.end_move(address, of.version, MoveEnd::Moved);
 
-    let (mut keys, mut time) = (Vec::new(), shards[target.0 as usize].state.time);
-    for (shard, Image { state, .. }) in (0..).map(ShardId).zip(&mut *shards) {
+    let (mut keys, mut time) = (Vec::new(), shards[target.0 as usize].state.data.time);
+    for (shard, image) in (0..).map(ShardId).zip(&mut *shards) {
+        let state = &mut image.state.data;
         if !state.queues.get(address).is_some_and(|queue| is_current(catalog, queue)) {
             continue;
         }
@@ -68,7 +59,7 @@ fn gather(catalog: &mut Catalog, shards: &mut [Image], address: &Address, target
             state.enter(address, (of, Stage::Closed), target);
         }
     }
-    let state = &mut shards[target.0 as usize].state;
+    let state = &mut shards[target.0 as usize].state.data;
     define_queues(catalog, state, address);
     // A key that was used again after its window counts from its latest use.
     let latest: BTreeMap<_, _> = {
@@ -107,18 +98,15 @@ fn define_queues(catalog: &Catalog, state: &mut State, base: &Address) {
 
 #[cfg(test)]
 mod tests {
+    use crate::replica::{entry::Command, state::ReplicaState};
+    use swarmmq_catalog::Stamp;
+    use swarmmq_catalog::event::CatalogEvent;
     use swarmmq_protocol::{
         id::DedupHash, limits::DEDUP_WINDOW, order::Order, shard_set::ShardSet, time::WallTime,
     };
+    use swarmmq_queues::{dedup_keys::Taken, message::Message, owner::Owner, settings::Settings};
 
     use super::*;
-    use crate::{
-        catalog::{
-            event::{CatalogEvent, Settings},
-            owner::Owner,
-        },
-        queues::{dedup_keys::Taken, message::Message},
-    };
 
     const NOW: WallTime = WallTime(5);
     const KEY: DedupHash = DedupHash([1; 16]);
@@ -129,7 +117,7 @@ mod tests {
         let mut catalog = Catalog { shard_count: 2, ..Catalog::default() };
         let created =
             CatalogEvent::AddressCreated { address: address.clone(), order, shards, settings };
-        catalog.apply(NOW, &created);
+        catalog.apply(Stamp::default(), &created, &mut Vec::new());
         let (settings, revision) = (Settings::default(), catalog.revision);
         let queue =
             Event::QueueCreated { address: address.clone(), order, shards, settings, revision };
@@ -149,18 +137,18 @@ mod tests {
             CatalogEvent::AddressMoveEnded { address: address.clone(), version: of.version, end };
         let mut all = vec![(catalog.clone(), states.clone())];
         for (shard, event) in [
-            (0, Event::Catalog(begun)),
-            (0, step(MoveStep::Hold)),
-            (0, Event::QueuePurged { address: address.clone() }),
-            (1, queue),
-            (1, step(MoveStep::Copy(states[0].keys_from(&address, 0)))),
-            (0, step(MoveStep::Decide(end))),
-            (0, Event::Catalog(ended)),
-            (1, step(MoveStep::Open)),
+            (0, Command::Catalog(begun)),
+            (0, step(MoveStep::Hold).into()),
+            (0, Event::QueuePurged { address: address.clone() }.into()),
+            (1, queue.into()),
+            (1, step(MoveStep::Copy(states[0].keys_from(&address, 0))).into()),
+            (0, step(MoveStep::Decide(end)).into()),
+            (0, Command::Catalog(ended)),
+            (1, step(MoveStep::Open).into()),
         ] {
             match &event {
-                Event::Catalog(event) => catalog.apply(NOW, event),
-                _ => states[shard].apply(NOW, NOWHERE, &event, &mut Vec::new()),
+                Command::Catalog(event) => catalog.apply(Stamp::default(), event, &mut Vec::new()),
+                Command::Queues(event) => states[shard].apply(NOW, NOWHERE, event, &mut Vec::new()),
             };
             all.push((catalog.clone(), states.clone()));
         }
@@ -175,15 +163,17 @@ mod tests {
             (0..count * count * count).map(|n| [n % count, n / count % count, n / count / count])
         {
             let mut catalog = Catalog { revision: 9, ..stages[at[2]].0.clone() };
-            let mut images =
-                [0, 1].map(|it| Image { state: stages[at[it]].1[it].clone(), term: 1 });
+            let mut images = [0, 1].map(|it| stages[at[it]].1[it].clone()).map(|data| Image {
+                state: ReplicaState { data, ..ReplicaState::default() },
+                term: 1,
+            });
             end_moves(&mut catalog, &mut images);
 
             let target = usize::from(at[0] >= 6 || at[2] >= 7 || at[1] >= 8);
             assert_eq!(catalog.only_shard(&address), Some(ShardId(target as u32)), "{at:?}");
             assert_eq!(catalog.pending_move(&address), None);
             let (state, other) =
-                (&images[target].state, images[1 - target].state.queues.get(&address));
+                (&images[target].state.data, images[1 - target].state.data.queues.get(&address));
             assert!(matches!(state.queues[&address].moved, None | Some((_, Stage::Copied))));
             assert!(state.dedup_keys.find(&address, &KEY).is_some(), "{at:?}");
             assert_eq!(

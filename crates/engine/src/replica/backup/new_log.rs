@@ -5,15 +5,15 @@
 
 use std::collections::BTreeMap;
 
+use swarmmq_catalog::{
+    Catalog, Definition, Entry, expiry::Usage, members::Members, summary::Summary,
+};
 use swarmmq_protocol::{id::ShardId, time::WallTime};
+use swarmmq_queues::{payload::Position, producers::Producers, queue::Queue, settings::Start};
 
 use super::{Image, Payload, moves::end_moves};
 use crate::{
-    catalog::{
-        Catalog, Definition, Entry, event::Start, expiry::Usage, members::Members, summary::Summary,
-    },
-    log::{self, Append, Position, Tail, Writer},
-    queues::{dedup::Producers, queue::Queue},
+    log::{self, Append, Tail, Writer},
     raft::{consensus::Hard, group::FOUNDING_INDEX, membership::Membership},
     replica::{
         RECORD_INSTALLED,
@@ -44,11 +44,11 @@ pub fn prepare_cluster(cluster: &mut Image, shards: &mut [Image], origin: String
     catalog.expiring.values_mut().for_each(|expiry| expiry.usage = Usage::Unused(now));
     let known = catalog.revision;
     for shard in &*shards {
-        catalog.revision = catalog.revision.max(shard.state.removed_revision);
-        shard.state.queues.values().for_each(|queue| define(catalog, known, queue));
+        catalog.revision = catalog.revision.max(shard.state.data.removed_revision);
+        shard.state.data.queues.values().for_each(|queue| define(catalog, known, queue));
     }
     end_moves(catalog, shards);
-    cluster.state.summary = Summary::of(catalog);
+    catalog.summary = Summary::of(catalog);
 }
 
 /// Defines the address and groups of `queue` if they are newer than revision `known`. Leaders
@@ -116,11 +116,11 @@ impl NewLog {
         let places = std::mem::take(&mut self.places);
         image.relocate(|message| places[&message.place]);
         let mut state = image.state;
-        state.regroup(self.membership.clone());
+        state.membership = self.membership.clone();
         state.applied = HARD.commit;
         // Clients of the old cluster refuse the new one, so no session continues.
-        state.producers = Producers::default();
-        state.release_all();
+        state.data.producers = Producers::default();
+        state.data.release_all();
         records_of(&mut self.shards, shard).append_snapshot(
             RECORD_INSTALLED,
             &mut state,

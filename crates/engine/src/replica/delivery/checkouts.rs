@@ -8,15 +8,13 @@
 use std::collections::BTreeMap;
 
 use swarmmq_protocol::{id::Offset, order::Order, time::Instant};
+use swarmmq_queues::lease::{Holder, Returned};
 
 use super::{
     Round, SubscriberId,
     run::{Run, Watch},
 };
-use crate::{
-    queues::{consumer_group::Holder, event::Returned},
-    replica::credit::{Credits, Refund},
-};
+use crate::replica::credit::{Credits, Refund};
 
 /// A checkout that is not committed yet.
 #[derive(Clone, Copy, Debug)]

@@ -5,15 +5,13 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use swarmmq_protocol::{id::ConsumerId, time::Instant};
+use swarmmq_queues::{
+    bug::{Bug, Bugs},
+    lease::{Cause, Returned},
+    queue::Queue,
+};
 
 use super::run::{Ending, Run, Watch};
-use crate::{
-    bug::{Bug, Bugs},
-    queues::{
-        event::{Cause, Returned},
-        queue::Queue,
-    },
-};
 
 /// Leases ended in one step. No consumer has credit for more messages, so all its leases end in one
 /// step.

@@ -1,6 +1,6 @@
 //! Delivery of messages to consumers, by the leader of a shard.
 //!
-//! Leases are replicated state ([`crate::queues::consumer_group`]). This module holds only what a
+//! Leases are replicated state ([`swarmmq_queues::group`]). This module holds only what a
 //! new leader can do without: who is connected, when leases expire, and what is not sent yet. It
 //! changes leases by proposing events, and follows them when they are committed.
 //!
@@ -31,6 +31,18 @@ use swarmmq_protocol::{
     order::Order,
     time::{Instant, WallTime},
 };
+use swarmmq_queues::{
+    bug::{Bug, Bugs},
+    event::Event,
+    fact::{End, Fact, Lessee},
+    group::Group,
+    lease::{Cause, Holder, Returned, Tenure},
+    message::has_dead_letters,
+    moves::MoveStep,
+    payload::Position,
+    queue::Queue,
+    state::State,
+};
 
 use self::{
     bucket::{Bucket, Spacing},
@@ -44,20 +56,7 @@ use super::{
     credit::{Credits, Refund},
     traces::Tracer,
 };
-use crate::{
-    bug::{Bug, Bugs},
-    log::Position,
-    queues::{
-        consumer_group::{Group, Holder, Tenure},
-        event::{Cause, Event, Returned},
-        fact::{End, Fact, Lessee},
-        leases::has_dead_letters,
-        moves::MoveStep,
-        queue::Queue,
-        state::State,
-    },
-    time::Now,
-};
+use crate::time::Now;
 
 pub use self::pulls::{Offer, PullRequest, PullStep, Taken};
 
@@ -759,10 +758,9 @@ impl Delivery {
             Fact::Revoked { address, group } => {
                 self.revoked(state, (address.clone(), group.clone()))
             }
-            Fact::ClockSet => {
+            Fact::ClockSet(_) => {
                 state.queues.values().for_each(|queue| self.activate(now, state, &queue.address));
             }
-            Fact::Catalog(_) => {}
         }
     }
 

@@ -16,17 +16,15 @@ use swarmmq_protocol::{
     limits::{PULL_BYTES_MAX, PULL_MESSAGES_MAX},
     time::{Instant, WallTime},
 };
+use swarmmq_queues::{
+    event::Event,
+    group::Group,
+    lease::{Cause, Returned, Take, Tenure},
+    payload::NOWHERE,
+};
 
 use super::{ITEMS_MAX, LeaseTrace, Needs, Round, bucket::Bucket, sender::Sender};
-use crate::{
-    queues::{
-        consumer_group::{Group, Tenure},
-        event::{Cause, Event, Returned},
-        receipts::Take,
-        state::NOWHERE,
-    },
-    replica::{Response, Ticket},
-};
+use crate::replica::{Response, Ticket};
 
 /// Time after which a gateway that waits gets an empty offer. Well below its limit for requests.
 const AWAIT_TIME_MAX: Duration = Duration::from_secs(5);

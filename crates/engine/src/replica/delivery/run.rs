@@ -13,20 +13,18 @@ use swarmmq_protocol::{
     limits::RECLAIM_WINDOW,
     time::{Instant, WallTime},
 };
+use swarmmq_queues::{
+    bug::{Bug, Bugs},
+    group::Group,
+    lease::{Holder, Loss, Returned, Tenure},
+    offset_map::OffsetMap,
+};
 
 use super::{
     Departure, Joining, LeaseTrace, Settlement, SubscriberId, bucket::Bucket, checkouts::Pending,
     pace::Paces, pulls::Pulls,
 };
-use crate::{
-    bug::{Bug, Bugs},
-    offset_map::OffsetMap,
-    queues::{
-        consumer_group::{Group, Holder, Loss, Tenure},
-        event::Returned,
-    },
-    replica::credit::Refund,
-};
+use crate::replica::credit::Refund;
 
 /// Consumers of one group whose latest subscription is remembered. Beyond that, consumers without
 /// subscription and leases are forgotten.

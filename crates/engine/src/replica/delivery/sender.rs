@@ -5,20 +5,17 @@ use std::time::Duration;
 use bytes::Bytes;
 use swarmmq_admin::history::TraceReason;
 use swarmmq_protocol::{envelope, id::Offset, order::Order};
+use swarmmq_queues::{
+    bug::Bug,
+    lease::{Cause, Returned, Tenure},
+    payload::NOWHERE,
+};
 
 use super::{Delivered, LeaseTrace, Needs, Round, SubscriberId, run::Run};
-use crate::{
-    bug::Bug,
-    queues::{
-        consumer_group::Tenure,
-        event::{Cause, Returned},
-        state::NOWHERE,
-    },
-    replica::{
-        cache::{Cache, Fetched},
-        credit::Credits,
-        traces::{self, Tracer},
-    },
+use crate::replica::{
+    cache::{Cache, Fetched},
+    credit::Credits,
+    traces::{self, Tracer},
 };
 
 /// Sealed bytes after which a group's turn ends and the next group is served.
@@ -93,7 +90,7 @@ impl Sender<'_> {
             }
             Fetched::Written(sealed) => Some(sealed),
             Fetched::Read(sealed) => {
-                if crate::log::crc32c(&sealed) != message.crc
+                if swarmmq_queues::payload::crc32c(&sealed) != message.crc
                     && !self.round.state.bugs.has(Bug::SkipReadCheck)
                 {
                     self.needs.corrupt.push((self.round.queue.address.clone(), Offset(offset)));

@@ -12,12 +12,9 @@ use swarmmq_protocol::{
     id::Address,
     time::{Instant, WallTime},
 };
+use swarmmq_queues::{event::Event, queue::Queue, state::State};
 
-use crate::{
-    queues::{event::Event, queue::Queue, state::State},
-    replica::log_clock::LogClock,
-    time::Now,
-};
+use crate::{replica::log_clock::LogClock, time::Now};
 
 /// Messages become due at multiples of this many milliseconds, so that all shards share the write.
 const DUE_GRID_MS: u64 = 20;

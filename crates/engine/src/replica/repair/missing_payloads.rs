@@ -12,13 +12,14 @@ use swarmmq_protocol::{
     id::{Address, NodeId},
     time::Instant,
 };
+use swarmmq_queues::{
+    message::MessageName,
+    payload::{NOWHERE, Position, crc32c},
+    state::State,
+};
 
 use super::{LONG_PAUSE, PAUSE, log_damage::LEADER_WITHIN};
-use crate::{
-    log::{Position, crc32c},
-    queues::state::{MessageName, NOWHERE, State},
-    replica::snapshot_receiver::name,
-};
+use crate::replica::snapshot_receiver::name;
 
 /// Payloads in one request.
 const REQUEST_PAYLOADS_MAX: usize = 64;

@@ -18,9 +18,14 @@ mod salvage;
 
 use std::{collections::BTreeSet, time::Duration};
 
+use swarmmq_catalog::replicas::{Placement, node_of};
 use swarmmq_protocol::{
     id::{Address, NodeId, Offset},
     time::{Instant, WallTime, rfc3339},
+};
+use swarmmq_queues::{
+    payload::{NOWHERE, Position},
+    state::State,
 };
 
 use self::{
@@ -32,15 +37,7 @@ use super::{
     replica_log::{RECORD_INSTALLED, RECORD_SNAPSHOT},
     snapshot_receiver::{Payload, SnapshotReceiver, Wanted, name},
 };
-use crate::{
-    log::{Position, Writer},
-    queues::state::{NOWHERE, State},
-    raft::{
-        consensus::Restored,
-        membership::{Placement, node_of},
-    },
-    time::Now,
-};
+use crate::{log::Writer, raft::consensus::Restored, time::Now};
 
 pub(super) use self::log_damage::LogDamage;
 
@@ -103,7 +100,7 @@ impl Repair {
 impl Shard {
     /// What this replica lacks because of disk damage, for people. `None` if nothing is missing.
     pub fn lacks(&self) -> Option<String> {
-        let messages = self.state.hole_count();
+        let messages = self.state.data.hole_count();
         let messages = (messages > 0).then(|| {
             let which = || self.describe_missing().join(", ");
             let whose = match self.is_hopeless() {
@@ -131,9 +128,9 @@ impl Shard {
     pub(crate) fn describe_missing(&self) -> Vec<String> {
         let mut runs = Vec::<(&Address, u64, u64, [WallTime; 2])>::new();
         let range = [(NOWHERE, Position { offset: 1, ..NOWHERE })];
-        for (address, (offset, message)) in self.state.overlapping(&range) {
+        for (address, (offset, message)) in self.state.data.overlapping(&range) {
             let next_after =
-                |last: u64| self.state.queues[address].messages.iter_from(last + 1).next();
+                |last: u64| self.state.data.queues[address].messages.iter_from(last + 1).next();
             let follows =
                 |last| offset == last + 1 || next_after(last).is_none_or(|it| it.0 >= offset);
             let at = message.published_at;
@@ -164,7 +161,7 @@ impl Shard {
     pub fn awaits_repair(&self) -> bool {
         self.is_damaged()
             || self.repair.gaps.is_some()
-            || self.state.hole_count() > 0 && !self.has_given_up()
+            || self.state.data.hole_count() > 0 && !self.has_given_up()
     }
 
     fn has_asked_in_vain(&self) -> bool {
@@ -174,7 +171,7 @@ impl Shard {
     /// Time after which a message without payload is tried again, if others may pass it. It grows
     /// with their number, because each try is logged. `None`: a repair may be near.
     pub(super) fn missing_pause(&self) -> Option<Duration> {
-        let count = self.state.hole_count();
+        let count = self.state.data.hole_count();
         (count > 0 && (self.has_asked_in_vain() || self.is_only_copy()))
             .then(|| LONG_PAUSE * (1 + count / TRIES_PER_PAUSE) as u32)
     }
@@ -190,7 +187,7 @@ impl Shard {
     /// Whether a replica can be removed although payloads are missing here. It must not be the last
     /// one that has them. Unreachable replicas that the cluster will remove do not count.
     pub(super) fn may_let_go(&self, placement: &Placement, is_up: &dyn Fn(NodeId) -> bool) -> bool {
-        if self.state.hole_count() == 0 {
+        if self.state.data.hole_count() == 0 {
             return true;
         }
         let is_wanted = |replica: &u64| {
@@ -204,7 +201,7 @@ impl Shard {
 
     /// Whether this replica repairs something with the help of others.
     pub fn is_repairing(&self) -> bool {
-        self.is_damaged() || self.state.hole_count() > 0 && self.repair.missing.has_begun()
+        self.is_damaged() || self.state.data.hole_count() > 0 && self.repair.missing.has_begun()
     }
 
     /// Whether disk damage prevents this replica from applying its log.
@@ -290,10 +287,10 @@ impl Shard {
             self.lose_segments(&gaps);
         }
         // A missing message that was dead-lettered is missing at a new address and offset.
-        if self.repair.missing.is_outdated(now.monotonic, &self.state) {
-            self.repair.missing = MissingPayloads::new(&self.state);
+        if self.repair.missing.is_outdated(now.monotonic, &self.state.data) {
+            self.repair.missing = MissingPayloads::new(&self.state.data);
         }
-        if self.state.hole_count() == 0 {
+        if self.state.data.hole_count() == 0 {
             self.repair.misread.clear();
         }
         self.advance_salvage();
@@ -321,21 +318,22 @@ impl Shard {
         let is_missing = |segment: &u32| {
             gaps.iter().any(|(from, to)| from.segment < *segment && *segment < to.segment)
         };
-        let live = self.state.live_segments().keys().copied();
+        let live = self.state.data.live_segments().keys().copied();
         self.repair.suspect_segments.extend(live.filter(is_missing));
         match self.is_only_copy() {
-            true => self.state.lose_chunks(gaps),
-            false => self.state.lose(gaps),
+            true => self.state.data.lose_chunks(gaps),
+            false => self.state.data.lose(gaps),
         }
     }
 
     fn request_payloads(&mut self, now: Now, others: &[u64], work: &mut Work) {
         let Repair { missing, misread, .. } = &mut self.repair;
         if missing.is_vain(others.len()) && missing.begins_round() {
-            work.reads.extend(misread.next_reads(&self.state));
+            work.reads.extend(misread.next_reads(&self.state.data));
         }
         let nodes: Vec<NodeId> = others.iter().copied().map(node_of).collect();
-        if let Some((source, items)) = missing.next_request(now.monotonic, &nodes, &self.state) {
+        if let Some((source, items)) = missing.next_request(now.monotonic, &nodes, &self.state.data)
+        {
             work.wanted.push((source, Wanted::Payloads(items)));
         }
     }
@@ -359,12 +357,13 @@ impl Shard {
                 self.repair.missing.lacked_by(&key, from);
                 continue;
             };
-            let hole = self.state.hole(&key.0, offset);
-            let is_wanted = hole.is_some_and(|message| message.crc == crate::log::crc32c(&sealed));
+            let hole = self.state.data.hole(&key.0, offset);
+            let is_wanted =
+                hole.is_some_and(|message| message.crc == swarmmq_queues::payload::crc32c(&sealed));
             if is_wanted && self.repair.missing.arrived(&key) {
                 let place = self.records.append_moved(&key.0, offset, &sealed, log);
                 self.cache.wrote(place, sealed);
-                self.state.moved(&key.0, offset, place);
+                self.state.data.moved(&key.0, offset, place);
                 is_any = true;
             }
         }
@@ -376,18 +375,18 @@ impl Shard {
     /// read again. If no replica has it, it waits for an operator, with those that must follow it.
     pub(super) fn lose(&mut self, address: &Address, offset: Offset) {
         self.cache.distrust();
-        let message = self.state.queues.get(address).and_then(|queue| queue.stored(offset.0));
+        let message = self.state.data.queues.get(address).and_then(|queue| queue.stored(offset.0));
         if let Some(message) = message.filter(|message| message.place != NOWHERE) {
             self.repair.suspect_segments.insert(message.place.segment);
             self.repair.misread.add(message.place, name(address, offset.0, &message));
         }
-        self.state.moved(address, offset.0, NOWHERE);
+        self.state.data.moved(address, offset.0, NOWHERE);
         self.repair.missing.add(address.clone(), offset.0);
     }
 
     /// The disk has returned a misread payload once more.
     pub(super) fn read_again(&mut self, place: Position, sealed: &[u8]) {
-        self.repair.misread.read(place, sealed, &mut self.state);
+        self.repair.misread.read(place, sealed, &mut self.state.data);
     }
 
     /// A read has met damage somewhere in `segment`.
@@ -403,7 +402,7 @@ impl Shard {
     /// Marks all payloads at `place` as missing.
     pub fn lose_at(&mut self, place: Position) {
         let first_byte = (place, Position { offset: place.offset + 1, ..place });
-        for (address, offset) in self.state.lying_in(&[first_byte]) {
+        for (address, offset) in self.state.data.lying_in(&[first_byte]) {
             self.lose(&address, Offset(offset));
         }
     }
@@ -437,7 +436,7 @@ impl Shard {
             entries,
             only_follows: self.repair.damage.is_some(),
         });
-        self.repair.state_replaced(&state);
+        self.repair.state_replaced(&state.data);
         self.state = state;
         self.proposals.forget_sequences();
         self.restart_from_snapshot(kind, log, work);

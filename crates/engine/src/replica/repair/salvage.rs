@@ -9,11 +9,18 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use swarmmq_codec::Reader;
 use swarmmq_protocol::{envelope, id::Address};
+use swarmmq_queues::{
+    event::Event,
+    payload::{Position, crc32c},
+};
 
 use crate::{
-    log::{Position, RecordRef, crc32c},
-    queues::event::{Entry, Event},
-    replica::{RECORD_ENTRY, RECORD_MOVED, RECORD_NAMED, Shard, replica_log::read_moved_address},
+    log::RecordRef,
+    replica::{
+        RECORD_ENTRY, RECORD_MOVED, RECORD_NAMED, Shard,
+        entry::{Command, Entry},
+        replica_log::read_moved_address,
+    },
 };
 
 /// How far the search is for the present state.
@@ -29,24 +36,24 @@ pub(super) enum Progress {
 impl Shard {
     /// Whether it waits for the records of the log, for [`Shard::salvage`].
     pub(crate) fn is_salvaging(&self) -> bool {
-        matches!(self.repair.salvage, Progress::Running(_)) && self.state.hole_count() > 0
+        matches!(self.repair.salvage, Progress::Running(_)) && self.state.data.hole_count() > 0
     }
 
     /// Whether any segment can hold a missing payload.
     pub(crate) fn needs_salvage(&self) -> bool {
-        !matches!(self.repair.salvage, Progress::Done) && self.state.hole_count() > 0
+        !matches!(self.repair.salvage, Progress::Done) && self.state.data.hole_count() > 0
     }
 
     /// Begins the search once each other replica was asked.
     pub(super) fn advance_salvage(&mut self) {
-        if self.state.hole_count() == 0 && self.repair.gaps.is_none() {
+        if self.state.data.hole_count() == 0 && self.repair.gaps.is_none() {
             self.repair.salvage = Progress::Done;
         } else if matches!(self.repair.salvage, Progress::Pending)
             && self.repair.missing.has_asked_all(self.others().len())
         {
             let mut wanted: BTreeMap<u32, Vec<_>> = BTreeMap::new();
-            for (address, offset) in self.state.holes() {
-                let crc = self.state.hole(&address, offset).expect("it is listed").crc;
+            for (address, offset) in self.state.data.holes() {
+                let crc = self.state.data.hole(&address, offset).expect("it is listed").crc;
                 wanted.entry(crc).or_default().push((address, offset));
             }
             self.repair.salvage = Progress::Running(wanted);
@@ -68,9 +75,9 @@ impl Shard {
             RECORD_ENTRY => {
                 // The first entry of a term is empty.
                 let Ok(entry) = Entry::read(&Bytes::copy_from_slice(record.body)) else { return };
-                for event in entry.events {
+                for event in entry.commands.iter().filter_map(Command::event) {
                     if let Event::Published { messages, at: from, .. } = event {
-                        self.salvage_sealed(at(from as usize), &messages);
+                        self.salvage_sealed(at(*from as usize), messages);
                     }
                 }
             }
@@ -93,12 +100,12 @@ impl Shard {
             let crc = crc32c(bytes);
             for (address, offset) in wanted.get(&crc).into_iter().flatten() {
                 // Among millions of messages, checksums alone would collide.
-                let is_it = self.state.hole(address, *offset).is_some_and(|it| {
+                let is_it = self.state.data.hole(address, *offset).is_some_and(|it| {
                     (it.crc, it.length as usize) == (crc, bytes.len())
                         && it.fingerprint == id.fingerprint()
                 });
                 if is_it {
-                    self.state.moved(address, *offset, place);
+                    self.state.data.moved(address, *offset, place);
                 }
             }
             (place.offset, rest) = (place.offset + bytes.len() as u32, after);

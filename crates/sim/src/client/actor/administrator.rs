@@ -18,7 +18,7 @@ use swarmmq_admin::{
     response::AdminResponse,
     settings::Setting,
 };
-use swarmmq_engine::catalog::event::NEXT_FORMAT_ADDRESS;
+use swarmmq_catalog::event::NEXT_FORMAT_ADDRESS;
 use swarmmq_model::history::{Call, Limits, Outcome, Position, Start};
 use swarmmq_protocol::{
     envelope,
@@ -28,7 +28,6 @@ use swarmmq_protocol::{
     order::Order,
     time::{Instant, WallTime},
 };
-
 use swarmmq_seal::Opener;
 
 use super::{number_of, position, time_of};

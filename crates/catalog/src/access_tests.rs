@@ -1,0 +1,319 @@
+//! Tests of access control in the catalog: principals, quotas, ownership and join tokens.
+
+use swarmmq_admin::group::Lifetime;
+use swarmmq_codec::Field;
+use swarmmq_protocol::order::Order;
+use swarmmq_queues::settings::Settings;
+
+use super::*;
+use crate::{
+    Catalog,
+    members::{NodeEvent, REPLICAS},
+};
+
+fn name(text: &str) -> PrincipalName {
+    PrincipalName::parse(text).unwrap()
+}
+
+fn rules(texts: &[&str]) -> Rules {
+    let mut rules = Rules::default();
+    texts.iter().for_each(|text| rules.add(text).unwrap());
+    rules
+}
+
+fn quotas(of: &[(Quota, u64)]) -> Quotas {
+    let mut quotas = Quotas::default();
+    of.iter().for_each(|(quota, value)| quotas.set(*quota, *value));
+    quotas
+}
+
+fn address(text: &str) -> Address {
+    Address::parse(text).unwrap()
+}
+
+fn member(incarnation: u64) -> Member {
+    let at = |what: &str| format!("10.0.0.1:{what}");
+    Member {
+        incarnation,
+        roles: 7,
+        client: at("1"),
+        peer: at("2"),
+        gossip: at("3"),
+        admin: at("4"),
+        key: None,
+        draining: false,
+        format: swarmmq_admin::format::FIRST,
+        zone: None,
+    }
+}
+
+/// One or more events of every kind in this module.
+pub(crate) fn every_event() -> Vec<AccessEvent> {
+    let till = || name("till-7");
+    vec![
+        AccessEvent::Added {
+            name: till(),
+            rules: rules(&["use:shop", "admin:*"]),
+            quotas: quotas(&[(Quota::Groups, 3)]),
+        },
+        AccessEvent::Changed {
+            name: till(),
+            granted: rules(&["admin:a"]),
+            revoked: rules(&["publish:b"]),
+        },
+        AccessEvent::Bounded { name: till(), quotas: vec![(Quota::Bytes, 5), (Quota::Groups, 0)] },
+        AccessEvent::Rotated { name: till(), previous_until: WallTime(77) },
+        AccessEvent::Enabled { name: till(), enabled: false },
+        AccessEvent::Removed { name: till() },
+        AccessEvent::RequestedBy { name: till(), event: Box::new(made("shop.orders")) },
+        AccessEvent::JoinTokenIssued {
+            hash: [7; 32],
+            ticket: Ticket { node: Some(NodeId(4)), expires_at: WallTime(9) },
+        },
+        AccessEvent::JoinedWith { hash: [7; 32], node: NodeId(4), member: member(5) },
+    ]
+}
+
+fn made(text: &str) -> CatalogEvent {
+    CatalogEvent::AddressCreated {
+        shards: Default::default(),
+        address: address(text),
+        order: Order::Total,
+        settings: Settings::default(),
+    }
+}
+
+fn group(text: &str, group: &str) -> CatalogEvent {
+    let group = GroupName::parse(group).unwrap();
+    CatalogEvent::GroupDefined {
+        address: address(text),
+        group,
+        start: None,
+        lifetime: Lifetime::Permanent,
+    }
+}
+
+fn taken(text: &str) -> CatalogEvent {
+    CatalogEvent::ProducerEpochIssued { name: ProducerName::parse(text).unwrap() }
+}
+
+/// A catalog that returns the outcome of each event.
+#[derive(Default)]
+struct World(Catalog);
+
+impl World {
+    fn does(&mut self, event: AccessEvent) -> Outcome {
+        self.at(WallTime(1), event)
+    }
+
+    fn at(&mut self, time: WallTime, event: AccessEvent) -> Outcome {
+        self.0.execute(time, &CatalogEvent::Access(event))
+    }
+
+    fn add(&mut self, who: &str, of: &[(Quota, u64)]) -> Outcome {
+        self.does(AccessEvent::Added {
+            name: name(who),
+            rules: Rules::default(),
+            quotas: quotas(of),
+        })
+    }
+
+    fn by(&mut self, who: &str, event: CatalogEvent) -> Outcome {
+        self.does(AccessEvent::RequestedBy { name: name(who), event: Box::new(event) })
+    }
+}
+
+#[test]
+fn no_token_generation_is_issued_twice() {
+    let mut world = World::default();
+    assert_eq!(world.add("a", &[]), Outcome::Count(1));
+    assert_eq!(world.add("a", &[]), Outcome::Refused(Code::Exists));
+    assert_eq!(world.add("b", &[]), Outcome::Count(2));
+    let rotated = |who| AccessEvent::Rotated { name: name(who), previous_until: WallTime(50) };
+    assert_eq!(world.does(rotated("a")), Outcome::Count(3));
+    let principal = &world.0.access.principals[&name("a")];
+    assert_eq!((principal.generation, principal.previous), (3, Some((1, WallTime(50)))));
+    assert_eq!(world.does(AccessEvent::Removed { name: name("a") }), Outcome::Done);
+    assert_eq!(
+        world.add("a", &[]),
+        Outcome::Count(4),
+        "the tokens of before do not come back with the name"
+    );
+    assert_eq!(world.does(rotated("c")), Outcome::Refused(Code::NoSuchPrincipal));
+}
+
+#[test]
+fn a_new_principal_has_no_rules_and_rules_change_one_by_one() {
+    let mut world = World::default();
+    world.add("a", &[]);
+    assert_eq!(world.0.access.principals[&name("a")].rules, Rules::default());
+    let change = |granted: &[&str], revoked: &[&str]| AccessEvent::Changed {
+        name: name("a"),
+        granted: rules(granted),
+        revoked: rules(revoked),
+    };
+    assert_eq!(world.does(change(&["use:shop"], &[])), Outcome::Done);
+    assert_eq!(
+        world.does(change(&["admin:shop"], &["publish:shop", "settle:else"])),
+        Outcome::Done
+    );
+    let expected = rules(&["consume:shop", "settle:shop", "admin:shop"]);
+    assert_eq!(world.0.access.principals[&name("a")].rules, expected);
+    let many: Vec<String> = (0..RULES_MAX).map(|at| format!("admin:a{at}")).collect();
+    let many: Vec<&str> = many.iter().map(String::as_str).collect();
+    assert_eq!(world.does(change(&many, &[])), Outcome::Refused(Code::Limit));
+    assert_eq!(world.0.access.principals[&name("a")].rules, expected, "nothing of it");
+}
+
+#[test]
+fn the_number_of_principals_is_limited() {
+    let mut world = World::default();
+    for at in 0..PRINCIPALS_MAX {
+        assert!(matches!(world.add(&format!("p{at}"), &[]), Outcome::Count(_)));
+    }
+    assert_eq!(world.add("one-more", &[]), Outcome::Refused(Code::Limit));
+}
+
+#[test]
+fn created_things_count_against_the_quota_of_their_owner_until_deleted() {
+    let mut world = World::default();
+    world.add("a", &[(Quota::Addresses, 2), (Quota::Groups, 1), (Quota::Producers, 1)]);
+    for at in ["x", "y", "y"] {
+        assert_eq!(world.by("a", made(at)), Outcome::Done, "{at}");
+    }
+    assert_eq!(world.by("a", made("z")), Outcome::Refused(Code::Quota));
+    assert_eq!(world.by("a", group("x", "g")), Outcome::Done);
+    assert_eq!(world.by("a", group("x", "g")), Outcome::Done, "it exists");
+    assert_eq!(world.by("a", group("y", "h")), Outcome::Refused(Code::Quota));
+    assert_eq!(world.by("a", taken("till")), Outcome::Count(1));
+    assert_eq!(world.by("a", taken("till")), Outcome::Count(2), "its own, again");
+    assert_eq!(world.by("a", taken("desk")), Outcome::Refused(Code::Quota));
+    assert_eq!(world.0.access.made(&name("a")), [2, 1, 1]);
+
+    world.0.execute(WallTime(1), &CatalogEvent::AddressRemoved { address: address("x") });
+    assert_eq!(world.0.access.made(&name("a")), [1, 0, 1], "with its group");
+    assert_eq!(world.by("a", made("z")), Outcome::Done);
+    assert_eq!(world.by("nobody", made("w")), Outcome::Refused(Code::NotAllowed));
+}
+
+#[test]
+fn only_owned_things_count_and_each_principal_has_producer_names_of_its_own() {
+    let mut world = World::default();
+    world.add("a", &[(Quota::Addresses, 1)]);
+    world.add("b", &[(Quota::Addresses, 1)]);
+    world.0.execute(WallTime(1), &made("x"));
+    assert_eq!(world.by("a", made("x")), Outcome::Done);
+    assert_eq!(world.0.access.made(&name("a")), [0, 0, 0]);
+    assert_eq!(world.by("a", taken("till")), Outcome::Count(1));
+    assert_eq!(world.by("b", taken("till")), Outcome::Count(1), "it does not fence a");
+    assert_eq!(world.0.execute(WallTime(1), &taken("till")), Outcome::Count(1), "nor does root");
+    assert_eq!(world.by("a", taken("till")), Outcome::Count(2));
+    world.does(AccessEvent::Removed { name: name("b") });
+    world.does(AccessEvent::Removed { name: name("a") });
+    assert!(world.0.access.owners.is_empty());
+}
+
+#[test]
+fn a_join_token_lets_one_node_join_once() {
+    let mut world = World::default();
+    let join = |node: u16, incarnation| AccessEvent::JoinedWith {
+        hash: [7; 32],
+        node: NodeId(node),
+        member: member(incarnation),
+    };
+    let issue = |node: Option<u16>, until| AccessEvent::JoinTokenIssued {
+        hash: [7; 32],
+        ticket: Ticket { node: node.map(NodeId), expires_at: WallTime(until) },
+    };
+    assert_eq!(world.does(join(4, 1)), Outcome::Refused(Code::JoinUnknown), "never issued");
+    world.does(issue(None, 100));
+    assert_eq!(world.at(WallTime(100), join(4, 1)), Outcome::Refused(Code::JoinExpired));
+    assert_eq!(world.at(WallTime(99), join(4, 1)), Outcome::Done);
+    assert!(world.0.members.nodes.contains_key(&NodeId(4)));
+    assert_eq!(world.does(join(5, 1)), Outcome::Refused(Code::JoinUnknown), "spent");
+    assert!(!world.0.members.nodes.contains_key(&NodeId(5)));
+
+    world.does(issue(Some(5), 100));
+    assert_eq!(world.does(join(6, 1)), Outcome::Refused(Code::JoinOtherNode));
+    world.0.execute(WallTime(1), &CatalogEvent::Node(NodeEvent::Removed { node: NodeId(4) }));
+    world.does(issue(None, 100));
+    assert_eq!(
+        world.does(join(4, 1)),
+        Outcome::Refused(Code::Removed),
+        "that disk never comes back"
+    );
+    assert_eq!(world.does(join(4, 2)), Outcome::Done, "and the token was not spent by it");
+}
+
+#[test]
+fn join_tokens_are_limited_and_expired_ones_are_dropped_first() {
+    let mut world = World::default();
+    let issue = |at: usize, until| {
+        let mut hash = [0; 32];
+        hash[..8].copy_from_slice(&at.to_be_bytes());
+        AccessEvent::JoinTokenIssued {
+            hash,
+            ticket: Ticket { node: None, expires_at: WallTime(until) },
+        }
+    };
+    for at in 0..JOIN_TOKENS_MAX {
+        assert_eq!(world.does(issue(at, 10)), Outcome::Done);
+    }
+    assert_eq!(world.does(issue(JOIN_TOKENS_MAX, 10)), Outcome::Refused(Code::Limit));
+    assert_eq!(world.at(WallTime(10), issue(JOIN_TOKENS_MAX, 20)), Outcome::Done);
+    assert_eq!(world.0.access.tickets.len(), 1);
+}
+
+#[test]
+fn access_control_survives_encoding_and_truncated_bytes_are_malformed() {
+    let mut world = World::default();
+    world.add("a", &[(Quota::Addresses, 5), (Quota::InFlight, 9)]);
+    world.add("b", &[]);
+    world.by("a", made("x"));
+    world.by("a", group("x", "g"));
+    world.by("b", taken("till"));
+    for event in every_event() {
+        world.does(event);
+    }
+    world.does(AccessEvent::Rotated { name: name("a"), previous_until: WallTime(50) });
+    world.does(AccessEvent::JoinTokenIssued {
+        hash: [9; 32],
+        ticket: Ticket { node: None, expires_at: WallTime(9) },
+    });
+    world.0.access.open_join = true;
+    let bytes = world.0.access.to_bytes();
+    assert_eq!(Access::from_bytes(bytes.clone()), Ok(world.0.access.clone()));
+    assert_eq!(world.0.members.replicas, REPLICAS);
+    for length in 0..bytes.len() {
+        assert!(Access::from_bytes(bytes.slice(..length)).is_err(), "{length} bytes");
+    }
+}
+
+#[test]
+fn a_principal_without_a_quota_gets_half_of_the_addresses_and_producer_names() {
+    let mut world = World::default();
+    world.add("greedy", &[]);
+    world.add("other", &[]);
+    for (new, half) in [made, taken].into_iter().zip([50_000, 5000]) {
+        let refused = (0..).find(|n| {
+            world.by("greedy", new(&format!("n{n}"))) == Outcome::Refused(Code::Quota) || *n > half
+        });
+        assert_eq!(refused, Some(half));
+        assert!(!matches!(world.by("other", new("mine")), Outcome::Refused(_)));
+    }
+}
+
+/// Each line has an event, and the beginning of a hash of the catalog after it.
+#[test]
+fn events_of_access_and_the_catalogs_after_them_are_the_recorded_ones() {
+    use swarmmq_codec::Field;
+
+    let mut catalog = Catalog::default();
+    let lines = every_event().into_iter().map(CatalogEvent::Access).map(|event| {
+        catalog.execute(WallTime(5), &event);
+        assert_eq!(CatalogEvent::from_bytes(event.to_bytes()).as_ref(), Ok(&event));
+        let hash = swarmmq_protocol::mac::sha256(&[&catalog.to_bytes()]);
+        format!("{:x} {:x}\n", event.to_bytes(), hash.to_bytes().slice(..8))
+    });
+    swarmmq_codec::assert_recorded!("testdata/access_events.txt", String::from_iter(lines));
+}

@@ -1,0 +1,243 @@
+//! The facts of the catalog: which values an event has changed, from what to what.
+
+use swarmmq_admin::{
+    group::{Lifetime, size},
+    history::Body,
+    placement::Move,
+    settings::Setting,
+    trial::{Trial, TrialPlan},
+};
+use swarmmq_protocol::{
+    id::{Address, GroupName, NodeId},
+    principal::PrincipalName,
+    time::{WallTime, format_duration},
+};
+use swarmmq_queues::settings::Settings;
+
+use crate::{
+    Catalog, access::AccessEvent, event::CatalogEvent, expiry::Expiring, members::NodeEvent,
+    trials::TrialEvent,
+};
+
+/// Something in the catalog whose changes are recorded.
+#[derive(Clone, Copy)]
+enum Item<'a> {
+    Member(NodeId),
+    Assignment(&'a Move),
+    Setting(&'a str),
+    Trial,
+    Principal(&'a PrincipalName),
+    Address(&'a Address),
+    AddressSetting(&'a Address, usize),
+    /// The shard of an address of order `total`.
+    AddressShard(&'a Address),
+    Group(&'a Address, &'a GroupName),
+    /// The rule by which a group or an address expires.
+    Expiry(&'a Expiring),
+}
+
+/// The values that an event may change, before it is applied.
+pub(crate) struct OldValues<'a>(Vec<(Item<'a>, String)>);
+
+impl<'a> OldValues<'a> {
+    pub fn of(catalog: &Catalog, event: &'a CatalogEvent) -> Self {
+        Self(
+            items(event)
+                .into_iter()
+                .map(|item| (item, value(catalog, item).unwrap_or_default()))
+                .collect(),
+        )
+    }
+
+    /// One event for each value that differs now.
+    pub fn changes(self, catalog: &Catalog, entry: (u64, WallTime)) -> impl Iterator<Item = Body> {
+        self.0.into_iter().filter_map(move |(item, old)| {
+            let new = Some(value(catalog, item).unwrap_or_default()).filter(|new| *new != old)?;
+            Some(match item {
+                Item::Member(peer) => Body::Member { peer, old, new, entry },
+                Item::Assignment(step) => Body::Move { step: step.clone(), entry },
+                Item::Setting(name) => {
+                    Body::Setting { name: name.to_owned(), address: String::new(), old, new, entry }
+                }
+                Item::Trial => {
+                    let Trial { number, plan, old, end, .. } = catalog.trial.clone()?;
+                    Body::Trial { number, plan, old, end, entry }
+                }
+                Item::Principal(name) => {
+                    Body::Access { principal: name.to_string(), old, new, entry }
+                }
+                Item::Address(address) => Body::Address {
+                    address: address.to_string(),
+                    group: String::new(),
+                    old,
+                    new,
+                    entry,
+                },
+                Item::AddressSetting(address, _) | Item::AddressShard(address) => Body::Setting {
+                    name: match item {
+                        Item::AddressSetting(_, which) => ADDRESS_SETTINGS[which].0.to_owned(),
+                        _ => "shard".to_owned(),
+                    },
+                    address: address.to_string(),
+                    old,
+                    new,
+                    entry,
+                },
+                Item::Expiry((address, group)) => Body::Expired {
+                    address: address.to_string(),
+                    group: group.as_ref().map_or_else(String::new, GroupName::to_string),
+                    rule: old,
+                    entry,
+                },
+                Item::Group(address, group) => Body::Address {
+                    address: address.to_string(),
+                    group: group.to_string(),
+                    old,
+                    new,
+                    entry,
+                },
+            })
+        })
+    }
+}
+
+type AddressSetting = (&'static str, fn(&Settings) -> String);
+const ADDRESS_SETTINGS: [AddressSetting; 12] = [
+    ("lease", |settings| format_duration(settings.lease)),
+    ("attempts", |settings| settings.attempts_max.to_string()),
+    ("min-age", |settings| format_duration(settings.min_age)),
+    ("backlog-bytes", |settings| size(settings.backlog_bytes_max)),
+    ("dedup-window", |settings| format_duration(settings.dedup_window)),
+    ("delay", |settings| format_duration(settings.delay)),
+    ("max-age", |settings| format_duration(settings.max_age)),
+    ("expired", |it| if it.dead_letters_expired { "dead-letter" } else { "drop" }.to_owned()),
+    ("backoff", |settings| format_duration(settings.backoff_first)),
+    ("backoff-max", |settings| format_duration(settings.backoff_max)),
+    ("expire-after", |settings| format_duration(settings.expire_after)),
+    ("message-bytes", |settings| size(settings.message_bytes_max)),
+];
+/// The first of them are always named with a new address, the others unless they are the default.
+const ALWAYS_NAMED: usize = 5;
+
+fn items(event: &CatalogEvent) -> Vec<Item<'_>> {
+    match event {
+        CatalogEvent::Access(AccessEvent::RequestedBy { event, .. }) => items(event),
+        CatalogEvent::Access(AccessEvent::JoinedWith { node, .. })
+        | CatalogEvent::Node(
+            NodeEvent::Joined { node, .. }
+            | NodeEvent::Drained { node, .. }
+            | NodeEvent::Removed { node }
+            | NodeEvent::Lost { node, .. },
+        ) => vec![Item::Member(*node)],
+        CatalogEvent::Access(
+            AccessEvent::Added { name, .. }
+            | AccessEvent::Changed { name, .. }
+            | AccessEvent::Bounded { name, .. }
+            | AccessEvent::Rotated { name, .. }
+            | AccessEvent::Enabled { name, .. }
+            | AccessEvent::Removed { name },
+        ) => vec![Item::Principal(name)],
+        CatalogEvent::ShardsAdded { count, founders } if !founders.is_empty() => {
+            vec![Item::Setting(Setting::Shards(*count).name())]
+        }
+        CatalogEvent::Node(NodeEvent::ReplicaCountSet { replicas }) => {
+            vec![Item::Setting(Setting::Replicas(*replicas).name())]
+        }
+        CatalogEvent::Moved(step) => vec![Item::Assignment(step)],
+        CatalogEvent::Set { name, .. } => vec![Item::Setting(name)],
+        CatalogEvent::Trial(
+            TrialEvent::Started { plan: TrialPlan { name, .. }, .. }
+            | TrialEvent::Ended { name, .. },
+        ) => vec![Item::Trial, Item::Setting(name)],
+        CatalogEvent::AddressCreated { address, .. } | CatalogEvent::AddressRemoved { address } => {
+            vec![Item::Address(address)]
+        }
+        CatalogEvent::AddressChanged { address, .. } => {
+            (0..ADDRESS_SETTINGS.len()).map(|which| Item::AddressSetting(address, which)).collect()
+        }
+        CatalogEvent::AddressMoveEnded { address, .. } => vec![Item::AddressShard(address)],
+        CatalogEvent::GroupDefined { address, group, .. }
+        | CatalogEvent::GroupControlled { address, group, .. }
+        | CatalogEvent::GroupDropped { address, group } => vec![Item::Group(address, group)],
+        CatalogEvent::Expired(of) => match of {
+            (address, Some(group)) => vec![Item::Expiry(of), Item::Group(address, group)],
+            (address, None) => vec![Item::Expiry(of), Item::Address(address)],
+        },
+        CatalogEvent::Access(AccessEvent::JoinTokenIssued { .. })
+        | CatalogEvent::ShardsAdded { .. }
+        | CatalogEvent::Used { .. }
+        | CatalogEvent::Trial(TrialEvent::Advanced { .. })
+        | CatalogEvent::ClockAccepted { .. }
+        | CatalogEvent::BackupCompleted
+        | CatalogEvent::AddressRestored
+        | CatalogEvent::MetadataSet { .. }
+        | CatalogEvent::AddressMoveBegun { .. }
+        | CatalogEvent::ProducerEpochIssued { .. } => Vec::new(),
+    }
+}
+
+/// The item in words. `None`: it does not exist.
+fn value(catalog: &Catalog, item: Item<'_>) -> Option<String> {
+    let flag = |is_set: bool, name: &str| is_set.then(|| name.to_owned());
+    let parts: Vec<String> = match item {
+        Item::Member(node) => {
+            let member = catalog.members.nodes.get(&node)?;
+            let flags = [
+                member.zone.as_ref().map(|zone| format!("zone {zone}")),
+                flag(member.draining, "draining"),
+                flag(catalog.members.lost.contains(&node), "lost"),
+            ];
+            [member.peer.clone(), format!("disk {:016x}", member.incarnation)]
+                .into_iter()
+                .chain(flags.into_iter().flatten())
+                .collect()
+        }
+        Item::Assignment(step) => {
+            let assignment = catalog.members.assignments.of(step.shard)?;
+            vec![assignment.leader.0.to_string(), assignment.goal.name().to_owned()]
+        }
+        Item::Setting(name) => vec![catalog.settings().value(name)?],
+        Item::Trial => {
+            let trial = catalog.trial.as_ref()?;
+            vec![trial.number.to_string(), trial.end.is_some().to_string()]
+        }
+        Item::Principal(name) => {
+            let principal = catalog.access.principals.get(name)?;
+            let quotas =
+                principal.quotas.iter().map(|(quota, value)| format!("{}={value}", quota.text()));
+            let rules = principal.rules.0.iter().map(ToString::to_string);
+            let token = format!("token generation {}", principal.generation);
+            rules.chain(quotas).chain([token]).chain(flag(!principal.enabled, "disabled")).collect()
+        }
+        Item::Address(address) => {
+            let entry = catalog.addresses.get(address)?;
+            let named = ADDRESS_SETTINGS.iter().enumerate().filter(|(at, (_, value))| {
+                *at < ALWAYS_NAMED || value(&entry.settings) != value(&Settings::default())
+            });
+            let settings =
+                named.map(|(_, (name, value))| format!("{name} {}", value(&entry.settings)));
+            [format!("order {}", entry.order.text())].into_iter().chain(settings).collect()
+        }
+        Item::AddressSetting(address, which) => {
+            vec![ADDRESS_SETTINGS[which].1(&catalog.addresses.get(address)?.settings)]
+        }
+        Item::AddressShard(address) => {
+            catalog.addresses.get(address)?.shards.iter().map(|it| it.0.to_string()).collect()
+        }
+        Item::Expiry(of) => vec![match catalog.expiring.get(of)?.lifetime {
+            Lifetime::Permanent => return None,
+            Lifetime::Idle(time) if of.1.is_none() => {
+                format!("it had no message and no consumer for {}", format_duration(time))
+            }
+            Lifetime::Temporary => "it was temporary, and had no consumer".to_owned(),
+            Lifetime::Idle(time) => format!("it had no consumer for {}", format_duration(time)),
+        }],
+        Item::Group(address, group) => {
+            let controls = catalog.group(address, group)?.controls.controls;
+            let expires = catalog.lifetime(address, group) != Lifetime::Permanent;
+            let expiry = if expires { "an expiry" } else { "no expiry" }.to_owned();
+            [expiry].into_iter().chain(controls.in_words(WallTime(0))).collect()
+        }
+    };
+    Some(parts.join(", "))
+}

@@ -1,0 +1,58 @@
+//! What a step of the cluster's time does to the times that the catalog stores.
+
+use swarmmq_queues::clock::Step;
+
+use crate::{Catalog, expiry::Usage};
+
+impl Catalog {
+    /// Moves every time that the catalog stores. A new field with a time must be added here.
+    pub fn step_clock(&mut self, step: Step) {
+        for controls in self.controls_mut() {
+            controls.move_pause(|set_at, until| match step {
+                Step::Ahead(step) => step.period(set_at, until),
+                Step::Back(step) => step.period(set_at, until),
+            });
+        }
+        let Step::Back(step) = step else { return };
+        for expiry in self.expiring.values_mut() {
+            if let Usage::Unused(since) | Usage::Idle(since) = &mut expiry.usage {
+                step.stamp(since);
+            }
+        }
+        step.stamp(&mut self.backup_at);
+        self.access.tickets.values_mut().for_each(|ticket| step.deadline(&mut ticket.expires_at));
+        let overlaps = self.access.principals.values_mut().flat_map(|known| &mut known.previous);
+        overlaps.for_each(|(_, until)| step.deadline(until));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use swarmmq_protocol::time::WallTime;
+    use swarmmq_queues::{clock::Doubt, state::State};
+
+    use super::*;
+    use crate::access::Ticket;
+
+    #[test]
+    fn taking_a_downtime_back_moves_only_the_times_that_were_stored_since() {
+        let (hour, month) = (3_600_000, 30 * 86_400_000);
+        let stop = WallTime(100 * month);
+        let (mut state, mut catalog) = (State::default(), Catalog::default());
+        state.time = stop;
+        for (name, at) in [(1, stop.0 + hour), (2, stop.0 + month + 2 * hour)] {
+            let ticket = Ticket { node: None, expires_at: WallTime(at) };
+            catalog.access.tickets.insert([name; 32], ticket);
+        }
+        let doubt = Doubt { downtime: Duration::from_millis(month), ..Doubt::default() };
+        assert!(state.set_clock(WallTime(stop.0 + month), 0, doubt).is_none());
+        assert_eq!(state.deletion_time(), stop);
+        let step = state.set_clock(WallTime(stop.0 + 9), -(month as i64), Doubt::default());
+        catalog.step_clock(step.unwrap());
+        let tickets = catalog.access.tickets.values();
+        let left: Vec<u64> = tickets.map(|ticket| ticket.expires_at.0 - stop.0).collect();
+        assert_eq!((state.deletion_time().0 - stop.0, left), (9, vec![hour, 2 * hour]));
+    }
+}

@@ -1,0 +1,187 @@
+//! Events that change the catalog, and the definitions of addresses and groups in them.
+
+use std::collections::BTreeMap;
+
+use swarmmq_admin::{
+    address, format,
+    group::{ControlChange, Lifetime},
+    placement::Move,
+    settings::Setting,
+};
+use swarmmq_codec::variants;
+use swarmmq_protocol::{
+    id::{Address, GroupName, ProducerName, ShardId},
+    limits::SHARDS_MAX,
+    order::Order,
+    shard_set::ShardSet,
+    time::WallTime,
+};
+use swarmmq_queues::{
+    moves::MoveEnd,
+    settings::{Settings, Start},
+};
+
+use crate::{access::AccessEvent, expiry::Expiring, members::NodeEvent, trials::TrialEvent};
+
+variants! {
+    /// An event of the cluster shard.
+    #[derive(Clone, Debug, PartialEq, Eq)]
+    pub enum CatalogEvent {
+        /// An operator has confirmed the wall clocks.
+        ClockAccepted {
+            /// What they showed.
+            wall: WallTime,
+        } = 1,
+        /// A backup is complete.
+        BackupCompleted = 2,
+        /// Messages were restored into an address. It changes nothing here.
+        AddressRestored = 3,
+        /// A change of the cluster's nodes.
+        Node(NodeEvent) = 4,
+        /// The planner or an operator has chosen the leader of a shard.
+        Moved(Move) = 5,
+        /// A named producer starts its next epoch.
+        ProducerEpochIssued {
+            /// Name of the producer.
+            name: ProducerName,
+        } = 6,
+        /// The cluster has more data shards, or states how many it was created with.
+        ShardsAdded {
+            /// Number of data shards afterwards.
+            count: u32 [max SHARDS_MAX],
+            /// The replicas that each new shard begins with. The proposer chooses them, so the rule
+            /// of placement is no part of the data format.
+            founders: BTreeMap<ShardId, Vec<u64>>,
+        } = 7,
+        /// An address was created.
+        AddressCreated {
+            /// The new address.
+            address: Address,
+            /// Order of its messages. It never changes.
+            order: Order,
+            /// Shards that hold its messages, as the proposer chose them.
+            shards: ShardSet,
+            /// Initial settings.
+            settings: Settings,
+        } = 8,
+        /// The settings of an address changed.
+        AddressChanged {
+            /// The changed address.
+            address: Address,
+            /// All settings, changed or not.
+            settings: Settings,
+        } = 9,
+        /// An address is to get another shard. Its present shard decides whether it does.
+        AddressMoveBegun {
+            /// The address.
+            address: Address,
+            /// Its version before. With another one the event changes nothing.
+            after: u64,
+            /// The new shard.
+            to: ShardId [max SHARDS_MAX - 1],
+        } = 10,
+        /// The old shard has given the address up, or has refused to.
+        AddressMoveEnded {
+            /// The address.
+            address: Address,
+            /// Version of the move.
+            version: u64,
+            /// What the old shard has decided.
+            end: MoveEnd,
+        } = 11,
+        /// An address was removed.
+        AddressRemoved {
+            /// The removed address.
+            address: Address,
+        } = 12,
+        /// A group was defined. The shards of the address create it next.
+        GroupDefined {
+            /// Address that the group consumes.
+            address: Address,
+            /// Name of the group.
+            group: GroupName,
+            /// Where it starts. `None`: at the oldest message for the first group, at the end for
+            /// later ones.
+            start: Option<Start>,
+            /// When the group ends by itself.
+            lifetime: Lifetime,
+        } = 13,
+        /// The metadata of an address is replaced, if it still has this version.
+        MetadataSet {
+            /// The address.
+            address: Address,
+            /// The new content, and the version that it replaces.
+            metadata: address::Metadata,
+        } = 14,
+        /// A group was paused, resumed or limited. The shards of the address follow next.
+        GroupControlled {
+            /// Address that the group consumes.
+            address: Address,
+            /// Name of the group.
+            group: GroupName,
+            /// What changes.
+            change: ControlChange,
+        } = 15,
+        /// A group was removed.
+        GroupDropped {
+            /// Address that the group consumed.
+            address: Address,
+            /// Name of the group.
+            group: GroupName,
+        } = 16,
+        /// A group or an address that ends by itself came into use, or went out of use.
+        Used {
+            /// The group or the address.
+            of: Expiring,
+            /// Whether it is in use now.
+            is_used: bool,
+        } = 17,
+        /// A group or an address was not used for its whole idle time. It ends if that still holds
+        /// when this entry is applied.
+        Expired(Expiring) = 18,
+        /// A cluster setting changed. It is text, so that every release can apply it.
+        Set {
+            /// Name of the setting.
+            name: String,
+            /// Its new value.
+            value: String,
+        } = 19,
+        /// A trial or an experiment began, took a step or ended.
+        Trial(TrialEvent) = 20,
+        /// Principals, their rules or join tokens changed.
+        Access(AccessEvent) = 21,
+    }
+    check |event| match event {
+        Self::MetadataSet { metadata, .. } => metadata.content.len() <= address::METADATA_BYTES_MAX,
+        _ => true,
+    };
+}
+
+impl CatalogEvent {
+    /// The event that changes `setting`.
+    pub fn set(setting: &Setting) -> Self {
+        Self::Set { name: setting.name().to_owned(), value: setting.value() }
+    }
+
+    /// The first data format that has this event with these values.
+    pub fn format(&self) -> u8 {
+        match self {
+            Self::Set { name, value } => match Setting::parse(name, value) {
+                // A build reads only its own format and the one before, so none can be left out.
+                Ok(Setting::Format(next)) => next - 1,
+                _ => format::FIRST,
+            },
+            Self::Access(AccessEvent::RequestedBy { event, .. }) => event.format(),
+            #[cfg(feature = "planted-bugs")]
+            Self::AddressCreated { address, .. } if address.as_str() == NEXT_FORMAT_ADDRESS => {
+                swarmmq_admin::format::Formats::THIS_BUILD.newest + 1
+            }
+            _ => format::FIRST,
+        }
+    }
+}
+
+/// The simulator pretends that only the next data format can have an address of this name. So the
+/// gate has something to refuse while there is only one real format.
+#[cfg(feature = "planted-bugs")]
+pub const NEXT_FORMAT_ADDRESS: &str = "pretended.next-format";

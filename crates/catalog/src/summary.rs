@@ -1,0 +1,173 @@
+//! Sums over all addresses of the catalog, and the addresses that have changed lately. They follow
+//! each event, so that no periodic work has to walk the catalog.
+//!
+//! All of it is local: `apply` never decides by it, and snapshots do not store it.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+
+use swarmmq_protocol::{
+    id::Address, limits::GROUPS_PER_ADDRESS_MAX, principal::PrincipalName, time::WallTime,
+};
+use swarmmq_queues::outcome::Outcome;
+
+use crate::{
+    Catalog,
+    access::{AccessEvent, Owned},
+    event::CatalogEvent,
+};
+
+/// Memory for an address with its first group in bytes: in the catalog, and in each of its shards.
+const ADDRESS_MEMORY_BYTES: u64 = 2048;
+/// Copies of metadata at the peak: in the catalog, its extension, a snapshot and a batch.
+const METADATA_COPIES: u64 = 4;
+/// Changes that are remembered. A leader that is further behind walks all addresses.
+const CHANGES_MAX: usize = 4096;
+
+/// Memory of a node for an address without messages, in bytes.
+pub fn address_bytes(shards: u32) -> u64 {
+    ADDRESS_MEMORY_BYTES * (1 + u64::from(shards))
+}
+
+/// Memory of a node for metadata of this length, in bytes.
+pub fn metadata_bytes(length: usize) -> u64 {
+    METADATA_COPIES * length as u64
+}
+
+/// Sums by the principal that created something; `None`: root. No sum is zero.
+pub(crate) type ByCreator = BTreeMap<Option<PrincipalName>, u64>;
+
+/// Sums over all addresses.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Sums {
+    /// Groups of all addresses.
+    pub groups: usize,
+    /// Addresses with at least half of the groups that they can have, and that number.
+    pub crowded: BTreeSet<(usize, Address)>,
+    /// Memory of addresses and their metadata.
+    pub address_bytes: ByCreator,
+    /// Groups besides the first of their address, once for each shard.
+    pub further_groups: ByCreator,
+}
+
+/// What follows from the catalog.
+#[derive(Clone, Debug, Default, Eq)]
+pub struct Summary {
+    /// The sums as of the latest event.
+    pub sums: Sums,
+    /// The latest changes, each with [`Catalog::changed_at`] before it.
+    changes: VecDeque<(u64, Address)>,
+}
+
+impl PartialEq for Summary {
+    /// All are equal: they are no part of what replicas agree on.
+    fn eq(&self, _: &Self) -> bool {
+        true
+    }
+}
+
+impl Catalog {
+    /// Rises with each removal, pause and limit: what the shards have to follow.
+    pub fn changed_at(&self) -> u64 {
+        self.removed_at + self.controlled_at
+    }
+}
+
+impl Summary {
+    /// Cost: O(addresses + groups).
+    pub fn of(catalog: &Catalog) -> Self {
+        let mut sums = Sums::default();
+        catalog.addresses.keys().for_each(|address| sums.count(catalog, address, 1));
+        Self { sums, changes: VecDeque::new() }
+    }
+
+    /// Applies `event` to `catalog`, and follows what that changes.
+    pub(crate) fn apply(
+        &mut self,
+        catalog: &mut Catalog,
+        time: WallTime,
+        event: &CatalogEvent,
+    ) -> Outcome {
+        let (changed_at, principals) = (catalog.changed_at(), catalog.access.principals.len());
+        let base = address_of(event).map(Address::base);
+        let both = [base.clone(), base.as_ref().and_then(Address::dead_letter)];
+        both.iter().flatten().for_each(|address| self.sums.count(catalog, address, -1));
+        let outcome = catalog.execute(time, event);
+        both.iter().flatten().for_each(|address| self.sums.count(catalog, address, 1));
+        if catalog.access.principals.len() < principals {
+            self.sums = Self::of(catalog).sums;
+        }
+        if catalog.changed_at() != changed_at {
+            self.changes.drain(..self.changes.len().saturating_sub(CHANGES_MAX));
+            self.changes.push_back((changed_at, base.expect("such an event names its address")));
+        }
+        outcome
+    }
+
+    /// The addresses that have changed since [`Catalog::changed_at`] had this earlier value, and
+    /// those of their dead letters. `None`: that is no longer known.
+    pub fn changed_since(&self, changed_at: u64) -> Option<BTreeSet<Address>> {
+        let first = self.changes.binary_search_by_key(&changed_at, |(before, _)| *before).ok()?;
+        let changed = self.changes.range(first..);
+        Some(changed.flat_map(|(_, it)| [Some(it.clone()), it.dead_letter()]).flatten().collect())
+    }
+}
+
+impl Sums {
+    /// Adds an address, or subtracts it if `sign` is -1.
+    fn count(&mut self, catalog: &Catalog, address: &Address, sign: i8) {
+        let Some(entry) = catalog.addresses.get(address) else { return };
+        let add = |sums: &mut ByCreator, owned: Owned, amount: u64| {
+            let creator = catalog.access.owners.get(&owned).cloned();
+            let sum = sums.remove(&creator).unwrap_or(0);
+            let sum = if sign > 0 { sum + amount } else { sum - amount };
+            sums.extend((sum > 0).then_some((creator, sum)));
+        };
+        let (groups, shards) = (entry.groups.len(), entry.shards.len());
+        let metadata = catalog.metadata.get(address).map_or(0, |it| it.content.len());
+        let bytes = address_bytes(shards) + metadata_bytes(metadata);
+        add(&mut self.address_bytes, Owned::Address(address.clone()), bytes);
+        for name in entry.groups.keys().skip(1) {
+            add(
+                &mut self.further_groups,
+                Owned::Group(address.clone(), name.clone()),
+                shards.into(),
+            );
+        }
+        if sign > 0 {
+            let is_crowded = groups >= GROUPS_PER_ADDRESS_MAX / 2;
+            self.groups += groups;
+            self.crowded.extend(is_crowded.then(|| (groups, address.clone())));
+        } else {
+            self.groups -= groups;
+            self.crowded.remove(&(groups, address.clone()));
+        }
+    }
+}
+
+/// The only address that `event` can change, apart from that of its dead letters.
+fn address_of(event: &CatalogEvent) -> Option<&Address> {
+    match event {
+        CatalogEvent::Access(AccessEvent::RequestedBy { event, .. }) => address_of(event),
+        CatalogEvent::AddressCreated { address, .. }
+        | CatalogEvent::AddressChanged { address, .. }
+        | CatalogEvent::AddressMoveBegun { address, .. }
+        | CatalogEvent::AddressMoveEnded { address, .. }
+        | CatalogEvent::AddressRemoved { address }
+        | CatalogEvent::MetadataSet { address, .. }
+        | CatalogEvent::GroupDefined { address, .. }
+        | CatalogEvent::GroupControlled { address, .. }
+        | CatalogEvent::GroupDropped { address, .. }
+        | CatalogEvent::Used { of: (address, _), .. }
+        | CatalogEvent::Expired((address, _)) => Some(address),
+        CatalogEvent::ClockAccepted { .. }
+        | CatalogEvent::BackupCompleted
+        | CatalogEvent::AddressRestored
+        | CatalogEvent::Node(_)
+        | CatalogEvent::Moved(_)
+        | CatalogEvent::ProducerEpochIssued { .. }
+        | CatalogEvent::ShardsAdded { .. }
+        | CatalogEvent::Set { .. }
+        | CatalogEvent::Trial(_)
+        | CatalogEvent::Access(_) => None,
+    }
+}

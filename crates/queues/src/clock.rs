@@ -1,0 +1,123 @@
+//! Time in a shard: the stamps of its entries, and the time up to which deletions may act.
+//!
+//! Stamps are in the cluster's time (`clocks/cluster_time`), which rarely steps. When it does, or
+//! when its doubts change, the leader logs `Event::ClockSet` before any entry with the new time.
+//! Stamps decrease only there.
+//!
+//! No step shortens a pause (promise P2).
+
+use std::time::Duration;
+
+use swarmmq_codec::record;
+use swarmmq_protocol::time::WallTime;
+
+/// Smaller changes of a doubt are not logged.
+pub const CHANGE_MIN: Duration = Duration::from_secs(60);
+
+record! {
+    /// What the wall clocks claim, and the cluster does not believe yet.
+    #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+    pub struct Doubt {
+        /// Time for which no node ran. Stamps include it, and deletions do not count it.
+        pub downtime: Duration,
+        /// A jump of the wall clocks, in milliseconds; negative: back. Stamps do not include it,
+        /// also after a restart.
+        pub jump_ms: i64,
+    }
+}
+
+impl Doubt {
+    /// Whether the difference is more than one of measuring.
+    pub fn differs_from(self, other: Self) -> bool {
+        self.downtime.abs_diff(other.downtime) > CHANGE_MIN
+            || Duration::from_millis(self.jump_ms.abs_diff(other.jump_ms)) > CHANGE_MIN
+    }
+
+    /// The time up to which deletions may act at `time`.
+    pub fn deletion_time(self, time: WallTime) -> WallTime {
+        earlier(time, self.downtime)
+    }
+}
+
+fn earlier(time: WallTime, by: Duration) -> WallTime {
+    WallTime(time.0.saturating_sub(by.as_millis() as u64))
+}
+
+/// A step of the cluster's time, and what it does to the times that a machine stores.
+#[derive(Clone, Copy, Debug)]
+pub enum Step {
+    /// Pauses and delays last as long as before.
+    Ahead(StepAhead),
+    /// Ages stay the same, too.
+    Back(StepBack),
+}
+
+/// How stored times change when the cluster's time steps ahead.
+#[derive(Clone, Copy, Debug)]
+pub struct StepAhead {
+    /// The last stamp before the step.
+    pub(crate) before: WallTime,
+    pub(crate) by: Duration,
+    /// The time after the step.
+    pub(crate) now: WallTime,
+}
+
+impl StepAhead {
+    /// Moves a deadline that has not passed, and the time at which it was set.
+    pub fn period(self, set_at: &mut WallTime, until: &mut WallTime) {
+        if *until > self.before {
+            (*set_at, *until) = (self.now, until.plus(self.by));
+        }
+    }
+}
+
+/// How stored times change when the cluster's time steps back, so that ages and remaining
+/// durations stay the same.
+#[derive(Clone, Copy, Debug)]
+pub struct StepBack {
+    /// The last stamp before the clocks went wrong. What was stored until then stays as it is.
+    pub(crate) right_until: WallTime,
+    /// Deadlines before this time were set before the clocks went wrong.
+    pub(crate) wrong_from: WallTime,
+    pub(crate) by: Duration,
+    /// The time after the step.
+    pub(crate) now: WallTime,
+}
+
+impl StepBack {
+    /// Moves a time at which something will happen, and of which it is unknown when it was set.
+    pub fn deadline(self, time: &mut WallTime) {
+        if *time >= self.wrong_from {
+            *time = earlier(*time, self.by);
+        }
+    }
+
+    /// Moves a time at which something has happened.
+    pub fn stamp(self, time: &mut WallTime) {
+        if *time > self.right_until {
+            *time = earlier(*time, self.by);
+        }
+        *time = self.now.min(*time);
+    }
+
+    /// Moves a deadline that was set at exactly this time.
+    pub(crate) fn deadline_set_at(self, set_at: WallTime, until: &mut WallTime) {
+        if set_at > self.right_until {
+            *until = earlier(*until, self.by);
+        }
+    }
+
+    /// Moves a deadline that was set at `set_at` or later, and that time.
+    pub fn period(self, set_at: &mut WallTime, until: &mut WallTime) {
+        if *set_at > self.right_until || *until >= self.wrong_from {
+            *until = earlier(*until, self.by);
+        }
+        self.stamp(set_at);
+    }
+}
+
+/// The stamp from which `duration` has certainly passed since an entry stamped `time`. Stamps are
+/// cut to milliseconds, and nothing may end early.
+pub fn deadline(time: WallTime, duration: Duration) -> WallTime {
+    time.plus(duration + Duration::from_millis(1))
+}

@@ -1,0 +1,309 @@
+//! The events that change the queues of a shard. Their numbers are never reused.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use swarmmq_admin::message::MessageRef;
+use swarmmq_codec::variants;
+use swarmmq_protocol::{
+    frame::LeaseName,
+    id::{Address, Attempt, GroupName, Offset, ProducerEpoch, ProducerId, Salt, Sequence},
+    order::Order,
+    shard_set::ShardSet,
+};
+
+use crate::{
+    clock::Doubt,
+    dedup_keys::DedupLimit,
+    lease::{Holder, ReceiptUse, Returned, Take},
+    moves::{AddressMove, MoveStep},
+    settings::{Settings, Start, VersionedControls},
+};
+
+variants! {
+    /// One change of a shard's state.
+    #[derive(Clone, Debug, PartialEq, Eq)]
+    pub enum Event {
+        /// A producer opened a session.
+        Opened {
+            /// Producer of the session.
+            producer: ProducerId,
+            /// Epoch of the producer.
+            epoch: ProducerEpoch,
+            /// Salt of the session.
+            salt: Salt,
+            /// Age of the session when this shard opened it. The node with the producer's
+            /// connection measures it, because clocks of different machines are never compared.
+            age: Duration,
+            /// Producers that the shard may remember. The memory of the nodes can lower it.
+            producers_max: u32,
+        } = 1,
+        /// A producer closed its session.
+        Closed {
+            /// Producer of the session.
+            producer: ProducerId,
+            /// Epoch of the producer.
+            epoch: ProducerEpoch,
+        } = 2,
+        /// Closes sequences that will never carry a message.
+        Skipped {
+            /// Producer of the sequences.
+            producer: ProducerId,
+            /// Epoch of the producer.
+            epoch: ProducerEpoch,
+            /// First skipped sequence.
+            first: Sequence,
+            /// Last skipped sequence, inclusive.
+            last: Sequence,
+        } = 3,
+        /// A batch of sealed messages, one after the other.
+        Published {
+            /// Limit for their deduplication keys.
+            dedup: DedupLimit,
+            /// The sealed bytes, a slice of the entry. They end the encoded event.
+            messages: Bytes,
+            /// Position of the bytes within the entry. [`Entry::read`] sets it.
+            at: u32 = 0,
+        } = 4,
+        /// The shard created a queue for an address.
+        QueueCreated {
+            /// Address of the queue.
+            address: Address,
+            /// Order of the address in the catalog.
+            order: Order,
+            /// Shards of the address in the catalog.
+            shards: ShardSet,
+            /// Settings of the address in the catalog.
+            settings: Settings,
+            /// Catalog revision of the address.
+            revision: u64,
+        } = 5,
+        /// The settings of a queue changed.
+        QueueChanged {
+            /// Address of the queue.
+            address: Address,
+            /// All settings, changed or not.
+            settings: Settings,
+        } = 6,
+        /// A queue was removed with its messages.
+        QueueRemoved {
+            /// Address of the queue.
+            address: Address,
+            /// Highest catalog revision to remove. A queue created by a later revision stays.
+            revision: u64,
+        } = 7,
+        /// All messages of a queue were deleted.
+        QueuePurged {
+            /// Address of the queue.
+            address: Address,
+        } = 8,
+        /// The shard created a group.
+        GroupCreated {
+            /// Address of the queue.
+            address: Address,
+            /// Name of the group.
+            group: GroupName,
+            /// Where the group starts.
+            start: Start,
+            /// Catalog revision of the group.
+            revision: u64,
+        } = 9,
+        /// A group was removed.
+        GroupRemoved {
+            /// Address of the queue.
+            address: Address,
+            /// Name of the group.
+            group: GroupName,
+            /// Highest catalog revision to remove. A group created by a later revision stays.
+            revision: u64,
+        } = 10,
+        /// A group was moved to another position.
+        GroupRepositioned {
+            /// Address of the queue.
+            address: Address,
+            /// Name of the group.
+            group: GroupName,
+            /// New position.
+            start: Start,
+        } = 11,
+        /// Ends the pauses of a group that are over, and leases its first ready messages. The rule
+        /// that selects them belongs to this kind of event: another rule needs another kind.
+        Checkout {
+            /// Address of the queue.
+            address: Address,
+            /// Name of the group.
+            group: GroupName,
+            /// Consumer that gets the messages.
+            holder: Holder,
+            /// Most messages to lease. There may be fewer, or none.
+            max: u32,
+        } = 12,
+        /// Like [`Event::Checkout`], but the leases have a deadline and no subscription.
+        Pulled {
+            /// Address of the queue.
+            address: Address,
+            /// Name of the group.
+            group: GroupName,
+            /// The pull, and its limits.
+            take: Take,
+        } = 13,
+        /// The holder of a receipt settles its message, or moves the deadline.
+        ReceiptUsed {
+            /// Address of the queue.
+            address: Address,
+            /// Name of the group.
+            group: GroupName,
+            /// The lease. It may have ended.
+            lease: LeaseName,
+            /// What is requested.
+            usage: ReceiptUse,
+        } = 14,
+        /// A pushed lease is extended by more than it was granted for. Other extensions are not
+        /// logged.
+        Prolonged {
+            /// Address of the queue.
+            address: Address,
+            /// Name of the group.
+            group: GroupName,
+            /// The lease. It may have ended.
+            lease: (Offset, Attempt),
+            /// Length of the extension.
+            duration: Duration,
+        } = 15,
+        /// Applications have begun to work on leased messages.
+        Begun {
+            /// Address of the queue.
+            address: Address,
+            /// Name of the group.
+            group: GroupName,
+            /// The leases. Those that have ended are ignored.
+            items: Vec<(Offset, Attempt)>,
+        } = 16,
+        /// The subscription of a consumer has ended. Its leases end soon, unless it returns.
+        Departed {
+            /// Address of the queue.
+            address: Address,
+            /// Name of the group.
+            group: GroupName,
+            /// The consumer, and the subscription that has ended.
+            holder: Holder,
+            /// A message that it may have begun without reporting it.
+            presumed: Option<Offset>,
+            /// It had begun several messages, in any shards.
+            is_shared: bool,
+        } = 30,
+        /// A consumer that had departed has subscribed again, and keeps its leases.
+        Reclaimed {
+            /// Address of the queue.
+            address: Address,
+            /// Name of the group.
+            group: GroupName,
+            /// The consumer, and its new subscription.
+            holder: Holder,
+        } = 31,
+        /// A group settled messages.
+        Settled {
+            /// Address of the queue.
+            address: Address,
+            /// Name of the group.
+            group: GroupName,
+            /// First offset and length of each range.
+            ranges: Vec<(Offset, u32)>,
+        } = 17,
+        /// Messages returned to a group for redelivery.
+        Returned {
+            /// Address of the queue.
+            address: Address,
+            /// Name of the group.
+            group: GroupName,
+            /// The messages, each with its cause.
+            items: Vec<Returned>,
+        } = 18,
+        /// A group gave up a message.
+        DeadLettered {
+            /// Address of the queue.
+            address: Address,
+            /// Name of the group.
+            group: GroupName,
+            /// Offset of the message.
+            offset: Offset,
+            /// Reason given by the consumer.
+            reason: String,
+        } = 19,
+        /// Dead letters return to a group, with as many attempts left as new messages.
+        Redriven {
+            /// Address that the messages were published to.
+            address: Address,
+            /// Group that receives them. `None`: each message returns to the group that gave it up.
+            to_group: Option<GroupName>,
+            /// Offsets in the dead-letter queue, in the order of redelivery.
+            offsets: Vec<Offset>,
+        } = 20,
+        /// Dead letters were deleted.
+        DeadLettersPurged {
+            /// Address that the messages were published to.
+            address: Address,
+            /// Offsets in the dead-letter queue.
+            offsets: Vec<Offset>,
+        } = 21,
+        /// The delayed messages that are due join the order of their address.
+        Due {
+            /// Address of the queue.
+            address: Address,
+        } = 22,
+        /// Expired messages are deleted, or become dead letters.
+        Expired {
+            /// Address of the queue.
+            address: Address,
+            /// The messages. Those that have not expired, or are leased, stay.
+            offsets: Vec<Offset>,
+        } = 23,
+        /// Settled messages of a full queue give way.
+        Evicted {
+            /// Address of the queue.
+            address: Address,
+        } = 24,
+        /// A message and its dead letters are deleted, unless it is too late.
+        Cancelled(MessageRef) = 25,
+        /// A group follows the pause and the limits that the catalog has for it.
+        GroupControlled {
+            /// Address of the queue.
+            address: Address,
+            /// Name of the group.
+            group: GroupName,
+            /// Catalog revision of the group.
+            revision: u64,
+            /// Ignored unless they are newer than those of the group.
+            controls: VersionedControls,
+        } = 26,
+        /// One step of the move of an address.
+        Moved {
+            /// The address.
+            address: Address,
+            /// The move.
+            of: AddressMove,
+            /// What this shard does.
+            step: MoveStep,
+        } = 27,
+        /// Time passed: messages, producers or deduplication keys can be old enough to remove.
+        Ticked = 28,
+        /// The cluster's time stepped, or its doubts changed. After a step back, the stamp of this
+        /// entry becomes the shard's time although it is earlier.
+        ClockSet {
+            /// Milliseconds by which it stepped ahead; negative: back.
+            step_ms: i64,
+            /// What is in doubt from here on.
+            doubt: Doubt,
+        } = 29,
+    }
+}
+
+impl Event {
+    /// Catalog revision up to which the event removes something; 0 if it removes nothing.
+    pub fn removed_revision(&self) -> u64 {
+        match self {
+            Self::QueueRemoved { revision, .. } | Self::GroupRemoved { revision, .. } => *revision,
+            _ => 0,
+        }
+    }
+}

@@ -1,0 +1,692 @@
+//! The progress of one consumer group in one queue: which messages it wants, who holds them, and
+//! which come next. This is replicated state: only `apply` changes it.
+//!
+//! Invariant: a message that the group wants is in exactly one state: ready, leased, paused, or
+//! behind an earlier message of its key. Only a pull for batches leases one that is behind.
+//!
+//! The *position* of a message is its offset, unless it was redriven: then it is at the tail, or
+//! after a seek at its first offset. With order `total`, new messages are leased in the order of
+//! their positions. For priorities, and the turns of keys and retries, see `scheduling.rs`.
+
+pub mod line;
+mod scheduling;
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    ops::RangeInclusive,
+    time::Duration,
+};
+
+use swarmmq_admin::group::Controls;
+use swarmmq_codec::record;
+use swarmmq_protocol::{
+    delivery::Priority,
+    id::{Attempt, KeyHash, Offset, PullId},
+    order::Order,
+    time::WallTime,
+};
+
+use self::line::{Flow, Place, Rotation, Standing};
+use crate::{
+    index::{Indexed, MessageIndex},
+    lease::{Cause, Holder, Lease, Loss, Returned, Tenure},
+    message::Message,
+    offset_map::OffsetMap,
+    settings::VersionedControls,
+};
+
+/// The messages of a queue by offset, and the order of its address.
+pub(crate) type Messages<'a> = (&'a MessageIndex, Order);
+
+impl Group {
+    /// Whether the group still wants the existing message at `offset`.
+    pub fn wants(&self, offset: u64) -> bool {
+        (offset >= self.floor && !self.settled.contains(&offset))
+            || self.retries.contains_key(&offset)
+    }
+
+    /// A copy that only tells which messages it wants, and in which order.
+    pub(crate) fn outline(&self) -> Self {
+        let Self { revision, floor, attempts, .. } = *self;
+        let (settled, retries) = (self.settled.clone(), self.retries.clone());
+        Self { revision, floor, attempts, settled, retries, ..Self::default() }
+    }
+
+    /// Whether it remembers any single message at these offsets.
+    pub fn names(&self, offsets: RangeInclusive<u64>) -> bool {
+        self.settled.range(offsets.clone()).next().is_some()
+            || self.leases.range(offsets.clone()).next().is_some()
+            || self.retries.range(offsets).next().is_some()
+    }
+
+    /// Number of the current or next lease of `offset`.
+    pub fn attempt(&self, offset: u64) -> Attempt {
+        self.retries.get(&offset).map_or(self.first_attempt(offset), |retry| Attempt(retry.attempt))
+    }
+
+    /// Number of the first lease of `offset` since the latest seek.
+    pub(crate) fn first_attempt(&self, offset: u64) -> Attempt {
+        let Attempts { replayed_to, replayed_highest, .. } = self.attempts;
+        Attempt(if offset < replayed_to { replayed_highest.saturating_add(1) } else { 1 })
+    }
+
+    /// How many deliveries of `offset` failed.
+    pub fn failures(&self, offset: u64) -> u32 {
+        self.retries.get(&offset).map_or(0, |retry| retry.failures)
+    }
+
+    /// Start of the first failed lease of the leased message at `offset`, or of its present one.
+    pub fn first_leased_at(&self, offset: u64) -> WallTime {
+        let first = self.retries.get(&offset).and_then(|retry| retry.first_leased_at);
+        first.unwrap_or(self.leases[&offset].since)
+    }
+
+    /// Whether a consumer was lost while it worked on `offset`.
+    pub fn is_suspect(&self, offset: u64) -> bool {
+        self.retries.get(&offset).is_some_and(|retry| retry.is_suspect)
+    }
+
+    /// Number of entries in its maps and indexes, which its memory depends on.
+    pub(crate) fn entry_count(&self) -> usize {
+        let Schedule { line, keyed, flows, .. } = &self.schedule;
+        self.settled.len()
+            + self.leases.len()
+            + 2 * self.retries.len()
+            + line.len()
+            + flows.len()
+            + keyed.len()
+    }
+
+    /// Place of the wanted message at `offset` in the order of the group.
+    pub fn position(&self, offset: u64) -> u64 {
+        self.retries.get(&offset).map_or(offset, |retry| retry.position)
+    }
+
+    /// The highest position that differs from the offset of its message.
+    pub(crate) fn last_redriven(&self) -> Option<u64> {
+        self.schedule.moved.last_key_value().map(|(position, _)| *position)
+    }
+
+    pub(crate) fn offset_at(&self, position: u64) -> u64 {
+        self.schedule.moved.get(&position).copied().unwrap_or(position)
+    }
+
+    /// Offsets of the wanted messages of `key`, in their order. Empty without order `key`.
+    pub fn of_key(&self, key: KeyHash) -> impl Iterator<Item = u64> {
+        let positions = self.schedule.keyed.range((key, 0)..=(key, u64::MAX));
+        positions.map(|(_, position)| self.offset_at(*position))
+    }
+
+    /// Offset of the wanted message of `key` that follows the one at `offset`.
+    pub(crate) fn next_of_key(&self, key: KeyHash, offset: u64) -> Option<u64> {
+        let mut later =
+            self.schedule.keyed.range((key, self.position(offset) + 1)..=(key, u64::MAX));
+        later.next().map(|(_, position)| self.offset_at(*position))
+    }
+
+    /// Whether a settlement can make a message ready: one waits behind another of its key.
+    pub fn may_wait_for_key(&self) -> bool {
+        self.schedule.keyed.len() > self.leases.len() || !self.schedule.flows.is_empty()
+    }
+
+    /// The stored messages among which those are that no index lists.
+    pub(crate) fn maybe_unlisted<'a>(
+        &self,
+        (messages, order): Messages<'a>,
+    ) -> impl Iterator<Item = Indexed<'a>> + use<'a> {
+        messages.select(self.schedule.cursor.max(self.floor), order == Order::Total)
+    }
+
+    /// Whether one of [`Group::maybe_unlisted`] waits for its first lease.
+    pub(crate) fn is_unlisted(&self, offset: u64) -> bool {
+        let is_leased = offset < self.attempts.leased_to && self.leases.contains_key(&offset);
+        !(self.settled.contains(&offset) || self.retries.contains_key(&offset) || is_leased)
+    }
+
+    /// Messages that wait for their first lease, and that no index lists.
+    pub(crate) fn unlisted<'a>(
+        &'a self,
+        messages: Messages<'a>,
+    ) -> impl Iterator<Item = Indexed<'a>> {
+        self.maybe_unlisted(messages).filter(|(offset, _)| self.is_unlisted(*offset))
+    }
+
+    /// The first end of a pause after `time`: of a message, or of the whole group.
+    pub fn next_pause_end(&self, time: WallTime) -> Option<WallTime> {
+        match self.controls.controls.paused_until {
+            Controls::UNTIL_RESUMED => None,
+            end if time < end => Some(end),
+            _ => self.schedule.paused.range((time, u64::MAX)..).next().map(|(end, _)| *end),
+        }
+    }
+
+    /// The first deadline of a pulled lease.
+    pub fn next_deadline(&self) -> Option<WallTime> {
+        self.schedule.deadlines.first().map(|(until, _)| *until)
+    }
+
+    /// Offsets of the pulled leases whose deadlines have passed at `time`.
+    pub fn overdue(&self, time: WallTime) -> impl Iterator<Item = u64> {
+        self.schedule.deadlines.range(..=(time, u64::MAX)).map(|(_, offset)| *offset)
+    }
+
+    /// Offsets that `pull` has leased, in their order.
+    pub fn pulled_by(&self, pull: PullId) -> Vec<u64> {
+        let its = self.schedule.pulls.range((pull, 0)..=(pull, u64::MAX));
+        let mut offsets: Vec<u64> = its.map(|(_, offset)| *offset).collect();
+        offsets.sort_unstable_by_key(|offset| self.position(*offset));
+        offsets
+    }
+
+    /// The leased message at `offset`, and those of its `key` that `pull` has leased with it.
+    pub(crate) fn batch_of(&self, offset: u64, key: Option<KeyHash>, pull: PullId) -> Vec<u64> {
+        let is_of_key =
+            |at| key.is_some_and(|key| self.schedule.keyed.contains(&(key, self.position(at))));
+        self.pulled_by(pull).into_iter().filter(|at| *at == offset || is_of_key(*at)).collect()
+    }
+
+    /// Gives the pulled lease of `offset` another deadline.
+    pub(crate) fn reschedule(&mut self, offset: u64, deadline: WallTime) {
+        let mut lease = self.remove_lease(offset).expect("the caller found the lease");
+        let Tenure::Pulled { until, .. } = &mut lease.tenure else { unreachable!("it was pulled") };
+        *until = deadline;
+        self.insert_lease(offset, lease);
+    }
+
+    /// Notes in each pushed lease of a consumer whether it is lost. Cost: O(leases).
+    pub(crate) fn set_loss(&mut self, of: Holder, loss_of: impl Fn(u64) -> Option<Loss>) {
+        for offset in Vec::from_iter(self.leases.keys()) {
+            let lease = self.leases.get_mut(&offset).expect("it was listed");
+            if let Tenure::Pushed { holder, loss, .. } = &mut lease.tenure
+                && holder.consumer == of.consumer
+            {
+                *loss = loss_of(offset);
+                // No earlier subscription can reclaim it then, also under another leader.
+                holder.order = if loss.is_some() { of.order } else { holder.order };
+            }
+        }
+    }
+
+    /// Notes that a repetition of its pull has found the lease of `offset`.
+    pub(crate) fn repeat(&mut self, offset: u64) {
+        if let Some(Lease { tenure: Tenure::Pulled { is_repeated, .. }, .. }) =
+            self.leases.get_mut(&offset)
+        {
+            *is_repeated = true;
+        }
+    }
+
+    /// Moves the deadlines of all pulled leases.
+    pub(crate) fn move_deadlines(&mut self, change: impl Fn(&mut WallTime)) {
+        for (mut until, offset) in self.schedule.deadlines.clone() {
+            change(&mut until);
+            self.reschedule(offset, until);
+        }
+    }
+
+    pub(crate) fn insert_lease(&mut self, offset: u64, lease: Lease) {
+        self.schedule.index_lease(offset, lease);
+        assert!(self.leases.insert(offset, lease).is_none(), "a message has one lease per group");
+    }
+
+    fn remove_lease(&mut self, offset: u64) -> Option<Lease> {
+        let lease = self.leases.remove(&offset)?;
+        if let Tenure::Pulled { pull, until, .. } = lease.tenure {
+            self.schedule.deadlines.remove(&(until, offset));
+            self.schedule.pulls.remove(&(pull, offset));
+        }
+        Some(lease)
+    }
+
+    /// Moves the ends of all pauses that last beyond `time`, in the entry stamped `set_at`.
+    pub(crate) fn delay_pauses(&mut self, time: WallTime, by: Duration, set_at: WallTime) {
+        for (end, offset) in self.schedule.paused.split_off(&(time, u64::MAX)) {
+            let retry = self.retries.get_mut(&offset).expect("a pause belongs to a retry");
+            retry.pause = Some(Pause { until: end.plus(by), set_at });
+            self.schedule.paused.insert((end.plus(by), offset));
+        }
+    }
+
+    /// Ends the lease of `offset`, which the group still wants. `change` updates what the group
+    /// remembers of it. Unless that makes it a retry, the message keeps its place and its key.
+    pub(crate) fn put_back(
+        &mut self,
+        messages: Messages<'_>,
+        offset: u64,
+        change: impl FnOnce(&mut Retry),
+    ) {
+        assert!(self.remove_lease(offset).is_some(), "only a leased message comes back");
+        self.count_work(&messages.0.at(offset), -1);
+        let attempt = self.attempt(offset).0;
+        let retry = self.retries.entry(offset).or_insert(Retry::new(attempt, offset));
+        retry.attempt = attempt.saturating_add(1);
+        retry.standing = if messages.1 == Order::Key { Standing::New } else { Standing::Returned };
+        change(retry);
+        self.list_again(messages, offset);
+    }
+
+    /// Lists a message that has had a lease. After a batch, another one of its key can precede it.
+    /// Then only its pause is listed.
+    pub(crate) fn list_again(&mut self, messages: Messages<'_>, offset: u64) {
+        let first = messages.0.at(offset).key.and_then(|key| self.of_key(key).next());
+        if first.is_none_or(|first| first == offset) || self.has_pause(offset) {
+            self.list(messages, offset);
+        }
+    }
+
+    /// Sets [`Retry::renewed_at`] of a wanted message. It keeps its place, its pause and its lease.
+    pub(crate) fn renew(&mut self, messages: Messages<'_>, offset: u64, time: WallTime) {
+        self.leave_line(messages.1, offset, &messages.0.at(offset));
+        let attempt = self.attempt(offset).0;
+        let retry = self.retries.entry(offset).or_insert(Retry::new(attempt, offset));
+        (retry.renewed_at, retry.is_withheld) = (Some(time), false);
+        self.list_again(messages, offset);
+    }
+
+    pub(crate) fn has_pause(&self, offset: u64) -> bool {
+        self.retries.get(&offset).is_some_and(|retry| retry.pause.is_some())
+    }
+
+    /// Lists a message as paused, or as ready. No other one of its key precedes a ready one.
+    fn list(&mut self, messages: Messages<'_>, offset: u64) {
+        match self.retries.get(&offset) {
+            _ if self.leases.contains_key(&offset) => {}
+            Some(Retry { is_withheld: true, .. }) => {}
+            Some(Retry { pause: Some(pause), .. }) => {
+                self.schedule.paused.insert((pause.until, offset));
+            }
+            _ => self.enter_line(messages.1, offset, &messages.0.at(offset)),
+        }
+    }
+
+    /// Adds a stored message that the group wants from now on to the indexes.
+    pub(crate) fn enqueue(&mut self, messages: Messages<'_>, offset: u64, message: &Message) {
+        let position = self.position(offset);
+        if position != offset {
+            self.schedule.moved.insert(position, offset);
+        }
+        let is_listed = match (messages.1, message.key) {
+            (Order::Key, Some(key)) => {
+                let first = self.of_key(key).next();
+                let is_first = first.is_none_or(|first| position < self.position(first));
+                if let Some(passed) = first.filter(|_| is_first) {
+                    self.leave_line(Order::Key, passed, &messages.0.at(passed));
+                }
+                self.schedule.keyed.insert((key, position));
+                is_first || self.has_pause(offset)
+            }
+            _ => is_listed(messages.1, message) || self.retries.contains_key(&offset),
+        };
+        if is_listed {
+            self.list(messages, offset);
+        }
+    }
+
+    /// Forgets lease, pause and place of a message that is settled or deleted. The next message of
+    /// its key becomes ready.
+    pub(crate) fn dequeue(&mut self, messages: Messages<'_>, offset: u64, message: &Message) {
+        match self.remove_lease(offset) {
+            Some(_) => self.count_work(message, -1),
+            None => self.leave_line(messages.1, offset, message),
+        }
+        let retry = self.retries.remove(&offset);
+        let position = retry.map_or(offset, |retry| retry.position);
+        if let Some(retry) = retry {
+            self.schedule.moved.remove(&position);
+            if let Some(pause) = retry.pause {
+                self.schedule.paused.remove(&(pause.until, offset));
+            }
+        }
+        let key = message.key.filter(|key| self.schedule.keyed.remove(&(*key, position)));
+        let Some(key) = key else { return };
+        let next = self.of_key(key).next();
+        match next {
+            Some(next) => self.list(messages, next),
+            None => self.rotation.forget((key, Priority::Normal)),
+        }
+    }
+
+    /// The same for all messages at once.
+    pub(crate) fn forget_messages(&mut self) {
+        (self.settled, self.leases, self.retries, self.schedule) = Default::default();
+        self.rotation.forget_all();
+    }
+
+    /// Makes the group want all messages from `floor` on, as if they were new. All leases and
+    /// pauses end.
+    pub(crate) fn seek(&mut self, messages: Messages<'_>, floor: u64) {
+        let attempts = &mut self.attempts;
+        // A redriven message has had leases at its earlier offset.
+        for (offset, retry) in &self.retries {
+            attempts.leased_to = attempts.leased_to.max(offset + 1);
+            attempts.highest = attempts.highest.max(retry.attempt.saturating_sub(1));
+        }
+        (attempts.replayed_to, attempts.replayed_highest) = (attempts.leased_to, attempts.highest);
+        self.floor = floor;
+        self.settled.clear();
+        self.leases = OffsetMap::default();
+        let retries = std::mem::take(&mut self.retries).split_off(&floor);
+        self.rotation = Rotation::default();
+        self.start(messages);
+        for (offset, retry) in retries {
+            retry.renewed_at.into_iter().for_each(|time| self.renew(messages, offset, time));
+        }
+    }
+
+    /// Makes a group without progress ready. A message that was redriven to a new offset returns to
+    /// its first place: a replay must not depend on what other groups have given up (promise P3).
+    /// Cost: that of [`Group::reindex`].
+    pub(crate) fn start(&mut self, messages: Messages<'_>) {
+        let is_redriven =
+            |(offset, one): &Indexed<'_>| one.first_position() != *offset && one.dead.is_none();
+        let candidates = messages.0.scan(self.floor, |chunk| !chunk.is_ordinary());
+        for (offset, message) in candidates.filter(is_redriven) {
+            let (Attempt(attempt), position) = (self.attempt(offset), message.first_position());
+            self.retries.insert(offset, Retry::new(attempt, position));
+        }
+        self.reindex(messages);
+    }
+
+    /// Computes the [`Schedule`] anew. Cost: O(chunks + wanted messages that are not plain, or
+    /// have had a lease).
+    pub(crate) fn reindex(&mut self, messages: Messages<'_>) {
+        let (all, order) = messages;
+        self.schedule = Schedule::default();
+        for (offset, lease) in self.leases.clone().iter() {
+            self.schedule.index_lease(offset, *lease);
+            self.count_work(&all.at(offset), 1);
+        }
+        if order != Order::Total {
+            self.list_fresh(messages);
+        }
+        let others = self.retries.keys().copied().chain(self.leases.keys());
+        for (_, offset) in BTreeSet::from_iter(others.map(|at| (self.position(at), at))) {
+            self.enqueue(messages, offset, &all.at(offset));
+        }
+        let first = self.unlisted(messages).next().map(|(offset, _)| offset);
+        self.schedule.cursor = first.or(all.last_offset().map(|last| last + 1)).unwrap_or(0);
+    }
+
+    /// Asserts the invariants. Cost: O(messages).
+    pub fn check(&self, messages: Messages<'_>) {
+        for offset in
+            self.settled.iter().chain(self.retries.keys()).copied().chain(self.leases.keys())
+        {
+            assert!(messages.0.contains(offset), "the group remembers {offset}, which is gone");
+        }
+        for offset in self.retries.keys().copied().chain(self.leases.keys()) {
+            assert!(self.wants(offset) && !self.settled.contains(&offset), "{offset} is settled");
+        }
+        assert!(self.settled.first().is_none_or(|offset| *offset >= self.floor));
+        let mut anew = self.clone();
+        anew.reindex(messages);
+        let first = |group: &Self| group.unlisted(messages).next().map(|(offset, _)| offset);
+        assert_eq!(first(self), first(&anew), "the next message without a lease");
+        assert_eq!(anew.schedule, self.schedule, "the indexes follow from the stored state");
+    }
+
+    /// Whether `offset` is leased now, with this number.
+    pub fn is_leased(&self, offset: Offset, attempt: Attempt) -> bool {
+        self.leases.contains_key(&offset.0) && self.attempt(offset.0) == attempt
+    }
+
+    /// Whether `offset` has had a lease with this number since the latest seek, which has ended.
+    pub(crate) fn has_ended(&self, offset: Offset, attempt: Attempt) -> bool {
+        (self.first_attempt(offset.0)..self.attempt(offset.0)).contains(&attempt)
+    }
+
+    /// Whether `item` names a lease that it can end at `time`. A deadline may have been moved since
+    /// the leader saw it pass.
+    pub(crate) fn is_ended_by(&self, item: &Returned, time: WallTime) -> bool {
+        let is_due = |lease: &Lease| match (item.cause, lease.tenure) {
+            (Cause::Overdue { .. }, Tenure::Pulled { until, .. }) => until <= time,
+            _ => true,
+        };
+        self.leases.get(&item.offset.0).is_some_and(is_due)
+            && self.attempt(item.offset.0) == item.attempt
+    }
+}
+
+/// Whether groups list a message that has had no lease. They find the others by their cursor.
+pub(crate) fn is_listed(order: Order, message: &Message) -> bool {
+    order != Order::Total && message.is_marked()
+}
+
+record! {
+    /// The time for which a message is withheld.
+    #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+    pub struct Pause {
+        /// Its end.
+        pub until: WallTime,
+        /// Stamp of the entry that set the end. If the time steps back, it shows whether that was
+        /// before the clocks went wrong.
+        pub set_at: WallTime,
+    }
+}
+
+record! {
+    /// What a group remembers of a message that it has had before.
+    #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+    pub struct Retry {
+        /// Number of its current or next lease.
+        pub attempt: u32,
+        /// Number of refusals and expired leases. Giving a message back unprocessed does not count.
+        pub failures: u32,
+        /// `None`: it has no pause, or a checkout has ended it.
+        pub pause: Option<Pause>,
+        /// A consumer was lost while it worked on this message.
+        pub is_suspect: bool,
+        /// A checkout has found it expired. It waits for its deletion, or for the time to step
+        /// back.
+        pub is_withheld: bool,
+        /// Start of the first lease that failed. `None`: none has.
+        pub first_leased_at: Option<WallTime>,
+        /// When a redrive gave the group a message that the queue still had. For this group, it has
+        /// no time to live since, and its age counts from then.
+        pub renewed_at: Option<WallTime>,
+        /// Its place in the order of the group.
+        pub position: u64,
+        /// Where it waits in its line.
+        pub standing: Standing,
+    }
+}
+
+impl Retry {
+    /// A message without failures and pause.
+    pub fn new(attempt: u32, position: u64) -> Self {
+        Self {
+            attempt,
+            failures: 0,
+            pause: None,
+            is_suspect: false,
+            is_withheld: false,
+            first_leased_at: None,
+            renewed_at: None,
+            position,
+            standing: Standing::New,
+        }
+    }
+}
+
+record! {
+    /// Numbers of leases. They rise for each message, also over a seek.
+    #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+    pub struct Attempts {
+        /// No message from this offset on has had a lease.
+        pub leased_to: u64,
+        /// Highest number so far.
+        pub highest: u32,
+        /// `leased_to` at the latest seek.
+        pub replayed_to: u64,
+        /// `highest` at the latest seek.
+        pub replayed_highest: u32,
+    }
+}
+
+/// Indexes over the wanted messages of a group. They follow from the rest, and are not stored.
+#[derive(Clone, Debug, Default, Eq)]
+pub struct Schedule {
+    /// No message below this offset waits for its first lease without being listed.
+    pub(crate) cursor: u64,
+    /// The listed messages that can be leased next.
+    pub(crate) line: BTreeSet<Place>,
+    /// With order `none`: the ready messages that have a key, with their positions.
+    pub(crate) flows: BTreeSet<(Flow, Standing, u64)>,
+    /// With a limit per key: the number of leases of each key.
+    pub(crate) working: BTreeMap<KeyHash, u32>,
+    /// Ends of pauses, with their offsets.
+    pub(crate) paused: BTreeSet<(WallTime, u64)>,
+    /// With order `key`: key and position of every wanted message that has a key.
+    pub(crate) keyed: BTreeSet<(KeyHash, u64)>,
+    /// Offsets by position, where the two differ.
+    moved: BTreeMap<u64, u64>,
+    /// Deadlines of pulled leases, with their offsets.
+    deadlines: BTreeSet<(WallTime, u64)>,
+    /// Pulls and the offsets of their leases.
+    pulls: BTreeSet<(PullId, u64)>,
+}
+
+impl Schedule {
+    fn index_lease(&mut self, offset: u64, lease: Lease) {
+        if let Tenure::Pulled { pull, until, .. } = lease.tenure {
+            self.deadlines.insert((until, offset));
+            self.pulls.insert((pull, offset));
+        }
+    }
+}
+
+impl PartialEq for Schedule {
+    /// Ignores the cursor, which only says where a search starts.
+    fn eq(&self, other: &Self) -> bool {
+        (&self.line, &self.paused, &self.keyed, &self.moved)
+            == (&other.line, &other.paused, &other.keyed, &other.moved)
+            && (&self.flows, &self.working) == (&other.flows, &other.working)
+            && (&self.deadlines, &self.pulls) == (&other.deadlines, &other.pulls)
+    }
+}
+
+record! {
+    /// A named set of consumers and its progress in one queue.
+    #[derive(Clone, Debug, Default, PartialEq, Eq)]
+    pub struct Group {
+        /// Catalog revision of its definition.
+        pub revision: u64,
+        /// The group has settled or never wanted the messages below this offset, except redriven
+        /// ones.
+        pub floor: u64,
+        /// Settled messages at or above the floor that still exist.
+        pub settled: BTreeSet<u64>,
+        /// Leases by offset.
+        pub leases: OffsetMap<u64, Lease>,
+        /// Messages that came back, by offset. Those below the floor were redriven.
+        pub retries: BTreeMap<u64, Retry>,
+        /// Numbers of leases.
+        pub attempts: Attempts,
+        /// Number of messages dead-lettered so far.
+        pub dead_lettered: u64,
+        /// Messages that it has settled or given up.
+        pub finished: super::tally::Tally = Default::default(),
+        /// Its pause and its limits.
+        pub controls: VersionedControls,
+        /// Which keys and priorities come next.
+        pub rotation: Rotation,
+        /// Indexes over all of the above.
+        pub schedule: Schedule = Schedule::default(),
+    }
+}
+
+#[cfg(test)]
+pub(crate) mod tests {
+    use swarmmq_protocol::id::{Address, ConsumerId, GroupName, Offset};
+
+    use super::*;
+    use crate::{group::line::Rule, index::ChunkSize, queue::Queue, settings::Settings};
+
+    const HOLDER: Holder = Holder { consumer: ConsumerId(1), order: 1 };
+
+    /// A queue with group `g`, and one message for each key.
+    pub(crate) fn queue_of(order: Order, keys: impl IntoIterator<Item = u8>) -> (Queue, GroupName) {
+        let mut queue = Queue::new(
+            Address::parse("a").unwrap(),
+            (order, Default::default()),
+            Settings::default(),
+            1,
+        );
+        let name = GroupName::parse("g").unwrap();
+        queue.add_group(&name, 1, 0);
+        for (offset, key) in (0..).zip(keys) {
+            let key = Some(KeyHash([key; 16]));
+            let message = Message { length: 1, key, ..Message::blank(Offset(offset)) };
+            queue.insert(offset, message, Some(ChunkSize::for_segments(0)));
+        }
+        (queue, name)
+    }
+
+    pub(crate) fn check_out(queue: &mut Queue, name: &GroupName, at: u64) -> Vec<u64> {
+        let lease = Lease {
+            since: WallTime(at),
+            tenure: Tenure::Pushed {
+                holder: HOLDER,
+                is_begun: false,
+                duration: Duration::ZERO,
+                loss: None,
+            },
+        };
+        queue.groups.get_mut(name).unwrap().check_out(
+            (&queue.messages, queue.order),
+            lease,
+            (8, u32::MAX),
+            Rule { batches_keys: false, max_age: Duration::ZERO },
+        )
+    }
+
+    #[test]
+    fn a_key_with_a_long_backlog_holds_up_no_other_key() {
+        let (mut queue, name) = queue_of(Order::Key, std::iter::repeat_n(1, 70_000).chain([2]));
+        assert_eq!(check_out(&mut queue, &name, 1), [0, 70_000]);
+        assert!(queue.settle(&name, 0).is_some());
+        assert_eq!(check_out(&mut queue, &name, 1), [1]);
+    }
+
+    #[test]
+    fn a_paused_message_keeps_its_key_until_its_pause_ends() {
+        let (mut queue, name) = queue_of(Order::Key, [1, 1, 2]);
+        assert_eq!(check_out(&mut queue, &name, 1), [0, 2]);
+        let group = queue.groups.get_mut(&name).unwrap();
+        let pause = Pause { until: WallTime(50), set_at: WallTime(1) };
+        group.put_back((&queue.messages, queue.order), 0, |retry| retry.pause = Some(pause));
+        queue.check(3);
+        assert_eq!(check_out(&mut queue, &name, 49), []);
+        assert_eq!(check_out(&mut queue, &name, 50), [0]);
+    }
+
+    #[test]
+    fn a_seek_puts_a_message_that_was_redriven_back_in_its_first_place() {
+        for order in [Order::Key, Order::Total] {
+            let (mut queue, name) = queue_of(order, [1, 1, 1]);
+            let redriven = queue.remove(0).unwrap();
+            queue.insert(3, redriven, None);
+            queue.groups.get_mut(&name).unwrap().seek((&queue.messages, queue.order), 0);
+            assert_eq!(check_out(&mut queue, &name, 1)[0], 3);
+            assert!(queue.settle(&name, 3).is_some());
+            queue.check(4);
+        }
+    }
+
+    #[test]
+    fn a_seek_ends_leases_and_pauses_and_no_lease_number_repeats() {
+        let (mut queue, name) = queue_of(Order::Total, [1, 2]);
+        assert_eq!(check_out(&mut queue, &name, 1), [0, 1]);
+        queue
+            .groups
+            .get_mut(&name)
+            .unwrap()
+            .put_back((&queue.messages, queue.order), 0, |retry| retry.failures = 1);
+        assert_eq!(check_out(&mut queue, &name, 1), [0]);
+        queue.groups.get_mut(&name).unwrap().seek((&queue.messages, queue.order), 0);
+        assert_eq!(check_out(&mut queue, &name, 1), [0, 1]);
+        let group = &queue.groups[&name];
+        assert_eq!((group.attempt(0), group.failures(0)), (Attempt(3), 0));
+        queue.check(2);
+    }
+}

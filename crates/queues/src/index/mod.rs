@@ -1,0 +1,455 @@
+//! The messages of a queue by offset, in chunks. A few are open: the tail, and where messages
+//! change. All others are [packed](packed), and a snapshot only names their places in the log.
+//!
+//! Where chunks begin and which are packed is local. No result of `apply` depends on it. Reasons:
+//! docs/decisions/0039-packed-index.md.
+
+mod packed;
+#[cfg(test)]
+mod tests;
+
+use std::{
+    borrow::Cow,
+    collections::{BTreeMap, VecDeque, vec_deque},
+    ops::RangeInclusive,
+};
+
+pub use self::packed::Packed;
+use self::packed::Unpacking;
+use crate::{message::Message, owner::Owner, payload::Position};
+
+/// Messages in the largest chunk.
+const CHUNK_MESSAGES: usize = 1024;
+/// Chunks that stay open. They hold what is in work while consumers keep up.
+const OPEN_MAX: usize = 6;
+/// Of those, the first ones of the queue: consumers hold their messages, or get them next.
+const HEAD_CHUNKS: usize = 3;
+/// Chunks that one change packs. It bounds the time of that change.
+const PACKED_AT_ONCE: usize = 16;
+
+/// A message with its offset.
+pub type Indexed<'a> = (u64, Cow<'a, Message>);
+
+/// Messages in a full chunk.
+#[derive(Clone, Copy, Debug)]
+pub struct ChunkSize(usize);
+
+impl ChunkSize {
+    /// The size for a log with such segments. Small logs, as in simulations, have small chunks.
+    pub fn for_segments(segment_bytes: u32) -> Self {
+        Self((segment_bytes as usize >> 16).clamp(2, CHUNK_MESSAGES))
+    }
+}
+
+impl Default for ChunkSize {
+    fn default() -> Self {
+        Self(CHUNK_MESSAGES)
+    }
+}
+
+/// At least one message.
+#[derive(Clone, Debug)]
+pub enum Chunk {
+    /// Its messages with their offsets, which can change.
+    Open(VecDeque<(u64, Message)>),
+    /// Their records, which take little memory.
+    Packed(Box<Packed>),
+}
+
+impl Chunk {
+    /// `None`: it is open.
+    pub fn packed(&self) -> Option<&Packed> {
+        if let Self::Packed(packed) = self { Some(packed) } else { None }
+    }
+
+    /// Its messages from `offset` on.
+    pub fn iter_from(&self, offset: u64) -> impl Iterator<Item = Indexed<'_>> {
+        match self {
+            Self::Open(all) => Iter::Open(all.range(search(all, offset).unwrap_or_else(|it| it)..)),
+            Self::Packed(packed) => Iter::Packed(Box::new(packed.iter_from(offset))),
+        }
+    }
+}
+
+enum Iter<'a> {
+    Open(vec_deque::Iter<'a, (u64, Message)>),
+    Packed(Box<Unpacking<'a>>),
+}
+
+impl<'a> Iterator for Iter<'a> {
+    type Item = Indexed<'a>;
+
+    #[inline]
+    fn next(&mut self) -> Option<Self::Item> {
+        match self {
+            Self::Open(all) => all.next().map(|(at, message)| (*at, Cow::Borrowed(message))),
+            Self::Packed(all) => all.next().map(|(at, message)| (at, Cow::Owned(message))),
+        }
+    }
+}
+
+/// A binary search that first tries the place which `offset` has without gaps.
+#[inline]
+fn search(messages: &VecDeque<(u64, Message)>, offset: u64) -> Result<usize, usize> {
+    let guess = offset.checked_sub(messages[0].0).ok_or(0_usize)? as usize;
+    match messages.get(guess) {
+        Some((found, _)) if *found == offset => Ok(guess),
+        _ => messages.binary_search_by_key(&offset, |(offset, _)| *offset),
+    }
+}
+
+/// Messages by offset. A lookup costs O(log chunks), and up to 64 records of a packed chunk.
+#[derive(Clone, Debug, Default)]
+pub struct MessageIndex {
+    /// Each with its start: an offset above those of earlier chunks, and not above its own.
+    chunks: VecDeque<(u64, Chunk)>,
+    /// Starts of the open chunks, in the order in which they were opened.
+    open: VecDeque<u64>,
+    len: usize,
+    unmarked: usize,
+    /// See [`MessageIndex::take_savings`].
+    savings: Vec<(Owner, i64)>,
+}
+
+impl PartialEq for MessageIndex {
+    fn eq(&self, other: &Self) -> bool {
+        self.iter().eq(other.iter())
+    }
+}
+
+impl Eq for MessageIndex {}
+
+impl FromIterator<(u64, Message)> for MessageIndex {
+    /// The offsets must rise.
+    fn from_iter<I: IntoIterator<Item = (u64, Message)>>(messages: I) -> Self {
+        let mut index = Self::default();
+        messages.into_iter().for_each(|(offset, message)| index.push(offset, message, None));
+        index
+    }
+}
+
+impl MessageIndex {
+    /// Number of messages.
+    pub fn len(&self) -> usize {
+        self.len
+    }
+
+    /// Whether it has no message.
+    pub fn is_empty(&self) -> bool {
+        self.len == 0
+    }
+
+    /// Number of [marked](Message::is_marked) messages.
+    pub fn marked_count(&self) -> usize {
+        self.len - self.unmarked
+    }
+
+    /// Number of packed chunks.
+    pub fn packed_count(&self) -> usize {
+        self.chunks.len() - self.open.len()
+    }
+
+    /// The only chunk that can have `offset`. 0 if there is none.
+    #[inline]
+    fn chunk_of(&self, offset: u64) -> usize {
+        if self.chunks.get(1).is_none_or(|(second, _)| offset < *second) {
+            return 0;
+        }
+        self.chunks.partition_point(|(start, _)| *start <= offset) - 1
+    }
+
+    /// The message at `offset`.
+    #[inline]
+    pub fn get(&self, offset: u64) -> Option<Cow<'_, Message>> {
+        match &self.chunks.get(self.chunk_of(offset))?.1 {
+            Chunk::Open(all) => Some(Cow::Borrowed(&all[search(all, offset).ok()?].1)),
+            Chunk::Packed(packed) => packed.get(offset).map(Cow::Owned),
+        }
+    }
+
+    /// The message at `offset`. Panics if there is none.
+    #[inline]
+    #[track_caller]
+    pub fn at(&self, offset: u64) -> Cow<'_, Message> {
+        self.get(offset).expect("the message exists")
+    }
+
+    /// Whether there is a message at `offset`.
+    pub fn contains(&self, offset: u64) -> bool {
+        self.get(offset).is_some()
+    }
+
+    /// The message with the lowest offset.
+    pub fn first(&self) -> Option<Indexed<'_>> {
+        self.chunks.front()?.1.iter_from(0).next()
+    }
+
+    /// The highest offset. Cost: O(1), or one chunk if the last is packed.
+    pub fn last_offset(&self) -> Option<u64> {
+        match &self.chunks.back()?.1 {
+            Chunk::Open(all) => all.back().map(|(offset, _)| *offset),
+            chunk => chunk.iter_from(0).last().map(|(offset, _)| offset),
+        }
+    }
+
+    /// Whether a message or a chunk that begins at `offset` can be appended.
+    pub(crate) fn ends_before(&self, offset: u64) -> bool {
+        match self.chunks.back() {
+            Some((_, Chunk::Packed(packed))) => *packed.offsets().end() < offset,
+            _ => self.last_offset() < Some(offset),
+        }
+    }
+
+    /// All chunks, in order.
+    pub fn chunks(&self) -> impl DoubleEndedIterator<Item = &Chunk> {
+        self.chunks.iter().map(|(_, chunk)| chunk)
+    }
+
+    /// The packed chunks, to note where the log has them.
+    pub(crate) fn packed_mut(&mut self) -> impl Iterator<Item = &mut Packed> {
+        self.chunks.iter_mut().filter_map(|(_, chunk)| match chunk {
+            Chunk::Open(_) => None,
+            Chunk::Packed(packed) => Some(&mut **packed),
+        })
+    }
+
+    /// All messages, in order.
+    pub fn iter(&self) -> impl Iterator<Item = Indexed<'_>> {
+        self.iter_from(0)
+    }
+
+    /// All messages, in order, without their offsets.
+    pub fn values(&self) -> impl Iterator<Item = Cow<'_, Message>> {
+        self.iter().map(|(_, message)| message)
+    }
+
+    /// The messages from `offset` on.
+    pub fn iter_from(&self, offset: u64) -> impl Iterator<Item = Indexed<'_>> {
+        self.scan(offset, |_| true)
+    }
+
+    /// All messages, the last one first.
+    pub fn iter_back(&self) -> impl Iterator<Item = Indexed<'_>> {
+        self.chunks().rev().flat_map(|it| Vec::from_iter(it.iter_from(0)).into_iter().rev())
+    }
+
+    /// The messages from `offset` on, without the packed chunks for which `may_match` is false. The
+    /// caller still tests each message.
+    pub(crate) fn scan(
+        &self,
+        offset: u64,
+        may_match: impl Fn(&Packed) -> bool,
+    ) -> impl Iterator<Item = Indexed<'_>> {
+        let chunks = self.chunks.range(self.chunk_of(offset)..).map(|(_, chunk)| chunk);
+        let chunks = chunks.filter(move |chunk| chunk.packed().is_none_or(&may_match));
+        chunks.flat_map(move |chunk| chunk.iter_from(offset))
+    }
+
+    /// The messages from `offset` on that are not [plain](Message::is_plain).
+    pub fn detailed(&self, offset: u64) -> impl Iterator<Item = Indexed<'_>> {
+        self.scan(offset, |chunk| !chunk.is_plain()).filter(|(at, it)| !it.is_plain(*at))
+    }
+
+    /// The messages from `offset` on, the [marked](Message::is_marked) ones only `with_marked`.
+    pub(crate) fn select(
+        &self,
+        offset: u64,
+        with_marked: bool,
+    ) -> impl Iterator<Item = Indexed<'_>> {
+        let from = if with_marked || self.unmarked > 0 { offset } else { u64::MAX };
+        let some = self.scan(from, move |chunk| with_marked || chunk.unmarked() > 0);
+        some.filter(move |(_, message)| with_marked || !message.is_marked())
+    }
+
+    /// Numbers whose sum is that of the messages at these offsets: one for each whole packed chunk,
+    /// and one for each other message.
+    pub(crate) fn counts_within(
+        &self,
+        offsets: RangeInclusive<u64>,
+    ) -> impl Iterator<Item = usize> {
+        let (first, last) = offsets.into_inner();
+        let chunks = self.chunks.range(self.chunk_of(first)..);
+        chunks.take_while(move |(start, _)| *start <= last).flat_map(move |(start, chunk)| {
+            let whole = chunk.packed().filter(|it| first <= *start && *it.offsets().end() <= last);
+            let single = whole.is_none().then(|| chunk.iter_from(first)).into_iter().flatten();
+            single.take_while(move |it| it.0 <= last).map(|_| 1).chain(whole.map(Packed::len))
+        })
+    }
+
+    /// Sealed bytes of the messages below `end`. Cost: O(chunks + messages that are not packed).
+    pub fn bytes_below(&self, end: u64) -> u64 {
+        let bytes_of = |chunk: &Chunk| match chunk.packed() {
+            Some(packed) if *packed.offsets().end() < end => packed.payload_bytes(),
+            _ => chunk
+                .iter_from(0)
+                .take_while(|it| it.0 < end)
+                .map(|it| u64::from(it.1.length))
+                .sum(),
+        };
+        self.chunks.iter().take_while(|(start, _)| *start < end).map(|it| bytes_of(&it.1)).sum()
+    }
+
+    /// Number of messages that count as less memory because they are packed. Cost: O(chunks).
+    pub(crate) fn packed_plain_count(&self) -> u64 {
+        self.chunks().filter_map(Chunk::packed).map(Packed::plain_count).sum()
+    }
+
+    /// Stores a message after all others. Without a `size` it packs nothing.
+    pub(crate) fn push(&mut self, offset: u64, message: Message, size: Option<ChunkSize>) {
+        assert!(self.ends_before(offset), "offsets rise");
+        self.len += 1;
+        self.unmarked += usize::from(!message.is_marked());
+        match self.chunks.back_mut() {
+            Some((_, Chunk::Open(tail))) if tail.len() < size.unwrap_or_default().0 => {
+                tail.push_back((offset, message));
+            }
+            _ => {
+                self.chunks.push_back((offset, Chunk::Open([(offset, message)].into())));
+                self.open.push_back(offset);
+                if size.is_some() {
+                    self.pack_surplus();
+                }
+            }
+        }
+    }
+
+    /// Appends a message to a list that no queue has, and packs what is full.
+    pub(crate) fn keep(&mut self, offset: u64, message: Message) {
+        self.push(offset, message, Some(ChunkSize::default()));
+    }
+
+    /// Adds messages at other offsets. Cost: O(messages), unless all of them follow its own.
+    pub fn merge(&mut self, other: &Self) {
+        let follows = other.first().is_none_or(|(first, _)| self.ends_before(first));
+        let own = if follows { Self::default() } else { std::mem::take(self) };
+        let all = BTreeMap::from_iter(own.iter().chain(other.iter()));
+        all.into_iter().for_each(|(offset, it)| self.push(offset, it.into_owned(), None));
+    }
+
+    /// Appends a chunk of a snapshot.
+    pub(crate) fn push_packed(&mut self, packed: Packed) {
+        let start = *packed.offsets().start();
+        assert!(self.ends_before(start), "offsets rise");
+        self.len += packed.len();
+        self.unmarked += packed.unmarked();
+        self.chunks.push_back((start, Chunk::Packed(Box::new(packed))));
+    }
+
+    pub(crate) fn remove(&mut self, offset: u64) -> Option<Message> {
+        let at = self.chunk_of(offset);
+        let message = match &mut self.chunks.get_mut(at)?.1 {
+            // Consumers delete all of the first chunk, but perhaps only a few of another one.
+            Chunk::Packed(packed) if at > 0 && !packed.is_worn() => {
+                self.savings.extend(lost_savings(packed));
+                let message = packed.delete(offset);
+                self.savings.extend(packed.savings());
+                message?
+            }
+            Chunk::Packed(packed) if packed.get(offset).is_none() => return None,
+            _ => self.remove_unpacked(at, offset)?,
+        };
+        self.len -= 1;
+        self.unmarked -= usize::from(!message.is_marked());
+        Some(message)
+    }
+
+    fn remove_unpacked(&mut self, at: usize, offset: u64) -> Option<Message> {
+        let messages = self.unpack(at);
+        let (_, message) = match search(messages, offset).ok()? {
+            0 => messages.pop_front()?,
+            later => messages.remove(later)?,
+        };
+        if messages.is_empty() {
+            let (start, _) = self.chunks.remove(at).expect("it had the message");
+            self.open.retain(|open| *open != start);
+            (at..self.chunks.len().min(HEAD_CHUNKS)).for_each(|next| _ = self.unpack(next));
+        } else if messages.len() < messages.capacity() / 4 {
+            messages.shrink_to(2 * messages.len());
+        }
+        Some(message)
+    }
+
+    /// Removes whole packed chunks. Cost: O(chunks).
+    pub(crate) fn remove_chunks(&mut self, is_gone: impl Fn(&Packed) -> bool) -> Vec<Packed> {
+        let mut gone = Vec::new();
+        self.chunks.retain_mut(|(_, chunk)| match chunk {
+            Chunk::Packed(packed) if is_gone(packed) => {
+                self.savings.extend(lost_savings(packed));
+                self.len -= packed.len();
+                self.unmarked -= packed.unmarked();
+                gone.push(std::mem::take(&mut **packed));
+                false
+            }
+            _ => true,
+        });
+        gone
+    }
+
+    /// Gives the payload of a message another position. Returns the message as it was.
+    pub(crate) fn set_place(&mut self, offset: u64, place: Position) -> Option<Message> {
+        let old = self.get(offset)?.into_owned();
+        if old.place != place {
+            let messages = self.unpack(self.chunk_of(offset));
+            let at = search(messages, offset).expect("found above");
+            messages[at].1.place = place;
+        }
+        Some(old)
+    }
+
+    /// Changes times or positions of all messages. Cost: O(messages).
+    pub(crate) fn change_all(&mut self, change: impl Fn(&mut Message)) {
+        for (_, chunk) in &mut self.chunks {
+            match chunk {
+                Chunk::Open(all) => all.iter_mut().for_each(|(_, message)| change(message)),
+                Chunk::Packed(packed) => {
+                    let mut all = Vec::from_iter(packed.iter_from(0));
+                    all.iter_mut().for_each(|(_, message)| change(message));
+                    if packed.iter_from(0).zip(&all).any(|(old, new)| old != *new) {
+                        self.savings.extend(lost_savings(packed));
+                        **packed = Packed::of(all.iter());
+                        self.savings.extend(packed.savings());
+                    }
+                }
+            }
+        }
+    }
+
+    /// By how many bytes the [savings](Packed::savings) have changed since the last call.
+    #[inline]
+    pub(crate) fn take_savings(&mut self) -> Option<Vec<(Owner, i64)>> {
+        (!self.savings.is_empty()).then(|| std::mem::take(&mut self.savings))
+    }
+
+    #[inline]
+    fn unpack(&mut self, at: usize) -> &mut VecDeque<(u64, Message)> {
+        if let (start, Chunk::Packed(packed)) = &self.chunks[at] {
+            let mut messages = VecDeque::with_capacity(packed.len());
+            messages.extend(packed.iter_from(0));
+            self.savings.extend(lost_savings(packed));
+            self.open.push_back(*start);
+            self.chunks[at].1 = Chunk::Open(messages);
+            self.pack_surplus();
+        }
+        let Chunk::Open(messages) = &mut self.chunks[at].1 else { unreachable!("opened last") };
+        messages
+    }
+
+    /// Packs the chunks that have been open longest, but not the head and the tail.
+    fn pack_surplus(&mut self) {
+        for _ in 0..self.open.len().saturating_sub(OPEN_MAX).min(PACKED_AT_ONCE) {
+            let middle = self.chunks[HEAD_CHUNKS].0..self.chunks[self.chunks.len() - 1].0;
+            let inner = self.open.iter().position(|start| middle.contains(start));
+            let start =
+                inner.and_then(|at| self.open.remove(at)).expect("more are open than those");
+            let at = self.chunk_of(start);
+            let Chunk::Open(messages) = &self.chunks[at].1 else { unreachable!("listed as open") };
+            let packed = Packed::of(messages.iter());
+            self.savings.extend(packed.savings());
+            self.chunks[at].1 = Chunk::Packed(Box::new(packed));
+        }
+    }
+}
+
+fn lost_savings(packed: &Packed) -> impl Iterator<Item = (Owner, i64)> {
+    packed.savings().map(|(owner, bytes)| (owner, -bytes))
+}

@@ -1,0 +1,270 @@
+//! What a shard knows of a stored message.
+
+use std::time::Duration;
+
+use bytes::BufMut;
+use swarmmq_codec::{DecodeError, Reader, Source, put_name, put_text, record};
+use swarmmq_protocol::{
+    delivery::Priority,
+    id::{Address, GroupName, KeyHash, Offset},
+    time::WallTime,
+};
+
+use crate::{
+    clock::deadline,
+    owner::Owner,
+    payload::{Live, Position},
+};
+
+/// Where a dead letter comes from and why it was given up.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct DeadLetter {
+    /// Group that gave it up.
+    pub group: GroupName,
+    /// Offset in the queue that it comes from.
+    pub origin: Offset,
+    /// Reason given by the consumer, or by the shard when no attempts were left.
+    pub reason: String,
+    /// Number of deliveries to the group.
+    pub attempts: u32,
+    /// When the group gave it up.
+    pub at: WallTime,
+}
+
+/// A stored message without its payload, which is in the log.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Message {
+    /// Position of the sealed bytes in this node's log. Local: differs between replicas and stays
+    /// out of digests.
+    pub place: Position,
+    /// Length of the sealed bytes.
+    pub length: u32,
+    /// CRC32C of the sealed bytes, checked on every read from disk.
+    pub crc: u32,
+    /// When the shard stored it, by the leader's clock. Producers' clocks can be wrong.
+    pub published_at: WallTime,
+    /// Hash of its key. A message without key blocks no other.
+    pub key: Option<KeyHash>,
+    /// Principal that published it.
+    pub owner: Owner,
+    /// Details of a dead letter; set only in dead-letter queues.
+    pub dead: Option<Box<DeadLetter>>,
+    /// Offset at which the shard accepted it. Dead letters and redriven messages have a new offset.
+    /// Replicas that know a message at different offsets find its payload by this one.
+    pub accepted_as: Offset,
+    /// [Fingerprint](swarmmq_protocol::id::MessageId::fingerprint) of its id.
+    pub fingerprint: u64,
+    /// Always the normal one with order `total`.
+    pub priority: Priority,
+    /// `None`: it has neither a delay nor a time to live.
+    pub timing: Option<Box<Timing>>,
+}
+
+impl Live {
+    pub(crate) fn of(message: &Message) -> Self {
+        Self { messages: 1, bytes: message.length.into() }
+    }
+}
+
+impl Message {
+    /// A plain message without a payload.
+    pub fn blank(accepted_as: Offset) -> Self {
+        Self {
+            place: Position::default(),
+            length: 0,
+            crc: 0,
+            published_at: WallTime(0),
+            key: None,
+            owner: Owner::default(),
+            dead: None,
+            accepted_as,
+            fingerprint: 0,
+            priority: Priority::Normal,
+            timing: None,
+        }
+    }
+
+    /// Position after the last byte of its payload.
+    pub(crate) fn end(&self) -> Position {
+        Position { offset: self.place.offset.saturating_add(self.length), ..self.place }
+    }
+
+    /// Whether it has a key, or another priority than the normal one.
+    pub(crate) fn is_marked(&self) -> bool {
+        self.key.is_some() || self.priority != Priority::Normal
+    }
+
+    /// Whether the message at `offset` has none of the details that further indexes list.
+    pub(crate) fn is_plain(&self, offset: u64) -> bool {
+        self.is_ordinary(offset) && !self.is_marked()
+    }
+
+    /// Whether it is plain but for its key and priority, which only the groups that want it list.
+    pub(crate) fn is_ordinary(&self, offset: u64) -> bool {
+        self.dead.is_none() && self.accepted_as.0 == offset && self.timing.is_none()
+    }
+
+    /// Appends a byte of flags, and the optional fields that it names.
+    pub(crate) fn put_details(&self, out: &mut impl BufMut, offset: u64, with_fingerprint: bool) {
+        let moved = self.accepted_as.0 != offset;
+        let has_id = with_fingerprint && self.fingerprint != 0;
+        let present =
+            [self.key.is_some(), self.dead.is_some(), moved, self.timing.is_some(), has_id];
+        let flags = present.iter().enumerate().map(|(bit, set)| u8::from(*set) << bit).sum::<u8>();
+        out.put_u8(flags | self.priority.to_u8() << 5);
+        if let Some(key) = self.key {
+            out.put_slice(&key.0);
+        }
+        if let Some(dead) = &self.dead {
+            put_name(out, dead.group.as_str());
+            out.put_slice(&dead.origin.0.to_be_bytes());
+            put_text(out, &dead.reason);
+            out.put_slice(&dead.attempts.to_be_bytes());
+            out.put_slice(&dead.at.0.to_be_bytes());
+        }
+        if moved {
+            out.put_slice(&self.accepted_as.0.to_be_bytes());
+        }
+        self.timing.iter().for_each(|timing| timing.put(out));
+        if has_id {
+            out.put_slice(&self.fingerprint.to_be_bytes());
+        }
+    }
+
+    /// Adds what [`Message::put_details`] has written to a plain message.
+    pub(crate) fn read_details(&mut self, r: &mut Reader<impl Source>) -> Result<(), DecodeError> {
+        let flags = r.u8()?;
+        if flags & 1 != 0 {
+            self.key = Some(KeyHash(r.array()?));
+        }
+        if flags & 2 != 0 {
+            let group = r.name_as("group", |text| GroupName::parse(text).ok())?;
+            let (origin, reason) = (Offset(r.u64()?), r.text("reason")?);
+            let (attempts, at) = (r.u32()?, WallTime(r.u64()?));
+            self.dead = Some(Box::new(DeadLetter { group, origin, reason, attempts, at }));
+        }
+        if flags & 4 != 0 {
+            self.accepted_as = Offset(r.u64()?);
+        }
+        if flags & 8 != 0 {
+            self.timing = Some(Box::new(Timing::read(r)?));
+        }
+        if flags & 16 != 0 {
+            self.fingerprint = r.u64()?;
+        }
+        self.priority = Priority::from_u8(flags >> 5).ok_or(DecodeError::Invalid("priority"))?;
+        Ok(())
+    }
+
+    /// Where it first joined the order of its address.
+    pub(crate) fn first_position(&self) -> u64 {
+        self.timing.as_ref().and_then(|timing| timing.ready_as).unwrap_or(self.accepted_as.0)
+    }
+
+    /// Group and reason of a dead letter, for people. Empty for other messages.
+    pub fn dead_reason(&self) -> String {
+        self.dead
+            .as_ref()
+            .map_or_else(String::new, |dead| format!("group {}: {}", dead.group, dead.reason))
+    }
+
+    /// When it is due. `None`: it is not delayed, or not any more.
+    pub fn due_at(&self) -> Option<WallTime> {
+        self.timing.as_ref()?.due_at
+    }
+
+    /// When it reaches `max_age`. Zero: never.
+    pub(crate) fn aged_at(&self, max_age: Duration) -> Option<WallTime> {
+        let since = || self.dead.as_ref().map_or(self.published_at, |dead| dead.at);
+        (!max_age.is_zero()).then(|| deadline(self.due_at().unwrap_or_else(since), max_age))
+    }
+
+    /// When it expires, by its time to live or by `max_age`.
+    pub(crate) fn expires_at(&self, max_age: Duration) -> Option<WallTime> {
+        let by_ttl = self.timing.as_ref().and_then(|timing| timing.expires_at);
+        by_ttl.into_iter().chain(self.aged_at(max_age)).min()
+    }
+
+    /// The message as a dead letter keeps it: its time to live has no meaning any more.
+    pub(crate) fn without_ttl(mut self) -> Self {
+        self.timing.iter_mut().for_each(|timing| timing.expires_at = None);
+        self
+    }
+}
+
+/// Whether messages of `address` can become dead letters. Dead letters cannot, and neither can
+/// messages whose address is too long for the suffix `.dlq`. They return to their group instead.
+pub fn has_dead_letters(address: &Address) -> bool {
+    !address.is_dead_letter() && address.dead_letter().is_some()
+}
+
+/// The times of a message that has a delay or a time to live.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Timing {
+    /// Stamp of the entry that stored it.
+    pub set_at: WallTime,
+    /// When it joins the order of its address. `None`: it has.
+    pub due_at: Option<WallTime>,
+    /// The producer has named that time, so steps of the clock do not move it.
+    pub is_absolute: bool,
+    /// When its time to live ends.
+    pub expires_at: Option<WallTime>,
+    /// The offset that it got when it was due.
+    pub ready_as: Option<u64>,
+}
+
+impl Timing {
+    pub(crate) fn put(&self, out: &mut impl BufMut) {
+        let [due_at, expires_at] = [self.due_at, self.expires_at].map(|at| at.map(|it| it.0));
+        for number in [Some(self.set_at.0), due_at, expires_at, self.ready_as] {
+            out.put_slice(&number.unwrap_or(0).to_be_bytes());
+        }
+        out.put_u8(self.is_absolute.into());
+    }
+
+    /// None of the optional numbers can be 0: each follows a stamp or an offset.
+    pub(crate) fn read(r: &mut Reader<impl Source>) -> Result<Self, DecodeError> {
+        let set_at = WallTime(r.u64()?);
+        let [due_at, expires_at, ready_as] =
+            [r.u64()?, r.u64()?, r.u64()?].map(|it| (it > 0).then_some(it));
+        let (due_at, expires_at) = (due_at.map(WallTime), expires_at.map(WallTime));
+        Ok(Self { set_at, due_at, expires_at, ready_as, is_absolute: r.u8()? != 0 })
+    }
+}
+
+/// What a fact tells of a message, which may be gone by then.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Excerpt {
+    /// Its offset in the queue.
+    pub offset: u64,
+    /// See [`Message::accepted_as`].
+    pub accepted_as: Offset,
+    /// See [`Message::published_at`].
+    pub published_at: WallTime,
+    /// See [`Message::place`].
+    pub place: Position,
+    /// Length of the sealed bytes.
+    pub length: u32,
+}
+
+impl Excerpt {
+    /// Of the message at `offset`.
+    pub fn of(offset: u64, message: &Message) -> Self {
+        let Message { accepted_as, published_at, place, length, .. } = *message;
+        Self { offset, accepted_as, published_at, place, length }
+    }
+}
+
+record! {
+    /// Identifies a message between replicas.
+    #[derive(Clone, Debug, PartialEq, Eq)]
+    pub struct MessageName {
+        /// Address of its queue.
+        pub address: Address,
+        /// Offset in that queue.
+        pub offset: u64,
+        /// Offset at which the shard accepted it. It stays the same when the message is
+        /// dead-lettered or redriven.
+        pub accepted_as: Offset,
+    }
+}

@@ -1,0 +1,395 @@
+//! The messages of one address in one shard, and the progress of each group.
+//!
+//! Invariants:
+//! * A message exists while a group wants it, its minimum age has not passed, or the queue has no
+//!   group, unless it expires, is cancelled or gives way: see `expiry.rs`.
+//! * A group wants every message at or above its floor that is not in its `settled` set. Below the
+//!   floor it wants only messages that were redriven to it.
+//!
+//! This is durable state: only `apply` changes it.
+
+pub mod expiry;
+mod memory;
+pub mod retries;
+pub mod set;
+
+use std::{
+    borrow::Cow,
+    collections::{BTreeMap, BTreeSet},
+};
+
+use swarmmq_protocol::{
+    id::{Address, GroupName, Offset},
+    order::Order,
+    shard_set::ShardSet,
+    time::WallTime,
+};
+
+use crate::{
+    group::{Group, Messages, is_listed},
+    index::{Chunk, ChunkSize, Indexed, MessageIndex, Packed},
+    message::{Excerpt, Message},
+    moves::{AddressMove, Stage},
+    payload::{NOWHERE, Position},
+    settings::{Settings, Start},
+    tally::Tally,
+};
+
+/// The messages and groups of one address in this shard.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Queue {
+    /// Address that the queue belongs to.
+    pub address: Address,
+    /// Catalog revision of the address. A dead-letter queue has that of the original address.
+    pub revision: u64,
+    /// Order that the address promises.
+    pub order: Order,
+    /// Shards of the address. This one is among them, unless a move says otherwise.
+    pub shards: ShardSet,
+    /// The latest move of the address that this shard has taken part in.
+    pub moved: Option<(AddressMove, Stage)>,
+    /// Deduplication keys with a lower offset were copied here by a move, without their messages.
+    pub(crate) copied_below: u64,
+    /// Settings of the address.
+    pub settings: Settings,
+    /// Messages by offset.
+    pub messages: MessageIndex,
+    /// Messages that are not due yet, by the offset at which they were accepted. No group sees
+    /// them.
+    pub delayed: MessageIndex,
+    /// Index: when each delayed message is due, with its offset.
+    pub(crate) due_times: BTreeSet<(WallTime, u64)>,
+    /// Index: when the time to live of each other message ends, with its offset.
+    pub expiries: BTreeSet<(WallTime, u64)>,
+    /// Sealed bytes of all messages, the delayed ones included.
+    pub bytes: u64,
+    /// Groups by name. Boxed, because a map reserves room for eleven and most queues have one.
+    pub groups: BTreeMap<GroupName, Box<Group>>,
+    /// Messages that producers have added.
+    pub published: Tally,
+}
+
+impl Queue {
+    /// What the indexes of its groups refer to.
+    pub fn indexed(&self) -> Messages<'_> {
+        (&self.messages, self.order)
+    }
+
+    /// The message at `offset`, delayed or not.
+    pub fn stored(&self, offset: u64) -> Option<Cow<'_, Message>> {
+        self.messages.get(offset).or_else(|| self.delayed.get(offset))
+    }
+
+    /// All messages with their offsets, the delayed ones last.
+    pub fn all(&self) -> impl Iterator<Item = Indexed<'_>> {
+        self.messages.iter().chain(self.delayed.iter())
+    }
+
+    /// The chunks of all messages, those of the delayed ones last.
+    pub fn chunks(&self) -> impl Iterator<Item = &Chunk> {
+        self.messages.chunks().chain(self.delayed.chunks())
+    }
+
+    /// The messages whose payloads are in certain segments. Cost: O(chunks + these messages).
+    pub fn in_segments(
+        &self,
+        is_one: impl Fn(u32) -> bool + Copy,
+    ) -> impl Iterator<Item = Indexed<'_>> {
+        let has_any = move |chunk: &Packed| chunk.live().iter().any(|(it, _)| is_one(*it));
+        let some = self.messages.scan(0, has_any).chain(self.delayed.scan(0, has_any));
+        some.filter(move |(_, message)| is_one(message.place.segment))
+    }
+
+    /// Changes times or positions of all messages. The caller updates what depends on them.
+    pub fn change_all(&mut self, change: impl Fn(&mut Message)) {
+        self.messages.change_all(&change);
+        self.delayed.change_all(&change);
+    }
+
+    /// Number of messages, the delayed ones included.
+    pub fn count(&self) -> u64 {
+        (self.messages.len() + self.delayed.len()) as u64
+    }
+
+    /// Computes all indexes anew. Cost: O(chunks + messages that are not plain).
+    pub(crate) fn reindex(&mut self) {
+        (self.due_times, self.expiries) = self.time_indexes();
+        self.groups.values_mut().for_each(|group| group.reindex((&self.messages, self.order)));
+    }
+
+    /// Creates group `name` unless it exists. It wants the messages from `floor` on.
+    pub fn add_group(&mut self, name: &GroupName, revision: u64, floor: u64) {
+        self.groups.entry(name.clone()).or_insert_with(|| {
+            let mut group = Group { floor, revision, ..Group::default() };
+            group.start((&self.messages, self.order));
+            Box::new(group)
+        });
+    }
+
+    /// Stores a message after all others. `size`: see [`MessageIndex::push`].
+    pub(crate) fn insert(&mut self, offset: u64, message: Message, size: Option<ChunkSize>) {
+        self.bytes += u64::from(message.length);
+        self.published.0 += u64::from(message.accepted_as.0 == offset);
+        if let Some(timing) = &message.timing {
+            if let Some(due_at) = timing.due_at {
+                self.due_times.insert((due_at, offset));
+                self.delayed.push(offset, message, size);
+                return;
+            }
+            self.expiries.extend(timing.expires_at.map(|at| (at, offset)));
+        }
+        let order = self.order;
+        let is_listed = is_listed(order, &message) || message.accepted_as.0 != offset;
+        self.messages.push(offset, message, size);
+        for group in self.groups.values_mut().filter(|group| is_listed && group.wants(offset)) {
+            group.enqueue((&self.messages, order), offset, &self.messages.at(offset));
+        }
+    }
+
+    /// Whether a consumer of any group holds the message at `offset`.
+    pub fn is_leased(&self, offset: u64) -> bool {
+        self.groups.values().any(|group| group.leases.contains_key(&offset))
+    }
+
+    /// Creates a queue without messages and groups.
+    pub fn new(
+        address: Address,
+        (order, shards): (Order, ShardSet),
+        settings: Settings,
+        revision: u64,
+    ) -> Self {
+        Self {
+            address,
+            revision,
+            order,
+            shards,
+            moved: None,
+            copied_below: 0,
+            settings,
+            messages: MessageIndex::default(),
+            delayed: MessageIndex::default(),
+            due_times: BTreeSet::new(),
+            expiries: BTreeSet::new(),
+            bytes: 0,
+            groups: BTreeMap::new(),
+            published: Tally::default(),
+        }
+    }
+
+    /// A copy without messages. Its groups, if it is to have them, only tell what they want.
+    pub fn outline(&self, with_groups: bool) -> Self {
+        let (address, layout) = (self.address.clone(), (self.order, self.shards));
+        let groups = self.groups.iter().filter(|_| with_groups);
+        Self {
+            moved: self.moved,
+            groups: groups.map(|(name, it)| (name.clone(), Box::new(it.outline()))).collect(),
+            ..Self::new(address, layout, self.settings.clone(), self.revision)
+        }
+    }
+
+    /// Copies of the messages below `end` that `group` wants. `None`: a group that wants all.
+    /// Cost: O(chunks + messages in open chunks, and in those of which it names any).
+    pub(crate) fn wanted_below(&self, group: Option<&Group>, end: u64) -> MessageIndex {
+        let (floor, mut wanted) = (group.map_or(0, |it| it.floor), MessageIndex::default());
+        let is_named = |chunk: &Packed| group.is_some_and(|it| it.names(chunk.offsets()));
+        for chunk in self.messages.chunks() {
+            let uniform = chunk.packed().filter(|it| !is_named(it));
+            match uniform.map(|it| (it, it.offsets().into_inner())) {
+                Some((_, (first, last))) if last < floor || first >= end => {}
+                Some((all, (first, last))) if first >= floor && last < end => {
+                    wanted.push_packed(all.clone());
+                }
+                _ => {
+                    let below = chunk.iter_from(0).take_while(|(offset, _)| *offset < end);
+                    let some = below.filter(|(at, _)| group.is_none_or(|it| it.wants(*at)));
+                    some.for_each(|(offset, it)| wanted.keep(offset, it.into_owned()));
+                }
+            }
+        }
+        wanted
+    }
+
+    /// First offset that a group starting at `start` wants.
+    pub fn start_offset(&self, start: Start, next_offset: u64) -> u64 {
+        match start {
+            Start::Oldest => 0,
+            Start::End => next_offset,
+            Start::Time(time) => self
+                .messages
+                .scan(0, |chunk| chunk.times().1 >= time)
+                .find(|(_, message)| message.published_at >= time)
+                .map_or(next_offset, |(offset, _)| offset),
+        }
+    }
+
+    /// When the first message was stored that `group` wants and whose payload is missing here,
+    /// from its floor on. Cost: O(chunks + open messages).
+    pub fn first_missing(&self, group: &Group) -> Option<WallTime> {
+        let holes = (NOWHERE, Position { offset: 1, ..NOWHERE });
+        let mut some = self.messages.scan(group.floor, |chunk| chunk.may_overlap(holes));
+        let first = some.find(|(offset, it)| it.place == NOWHERE && group.wants(*offset));
+        first.map(|(_, message)| message.published_at)
+    }
+
+    /// Number of messages that `group` still wants. Cost: O(chunks) if groups differ in progress.
+    pub fn lag(&self, group: &Group) -> u64 {
+        self.bounded_lag(group, &mut { usize::MAX }).0
+    }
+
+    /// Like [`Queue::lag`], but takes at most half of `budget` steps and a few more, and
+    /// subtracts them. Also returns whether the result is only a lower limit.
+    pub fn bounded_lag(&self, group: &Group, budget: &mut usize) -> (u64, bool) {
+        let first = self.messages.first().map_or(u64::MAX, |(first, _)| first);
+        let (most, mut from_floor, mut is_cut) = (*budget / 2 + 16, self.messages.len(), false);
+        if first < group.floor {
+            let counts = self.messages.counts_within(group.floor..=u64::MAX).take(most);
+            let (steps, counted) = counts.fold((0, 0), |(steps, sum), it| (steps + 1, sum + it));
+            (*budget, is_cut) = (budget.saturating_sub(steps), steps == most);
+            // No more messages than offsets are below the floor.
+            from_floor = counted.max(from_floor.saturating_sub((group.floor - first) as usize));
+        }
+        let redriven = group.retries.range(..group.floor).take(most).count();
+        (
+            (from_floor.saturating_sub(group.settled.len()) + redriven) as u64,
+            is_cut || redriven == most,
+        )
+    }
+
+    /// Number of messages below `end` that `group` still wants. Cost: O(chunks + settled ones).
+    pub fn lag_below(&self, group: &Group, end: u64) -> u64 {
+        let redriven = group.retries.range(..group.floor.min(end)).count();
+        if end <= group.floor {
+            return redriven as u64;
+        }
+        let stored: usize = self.messages.counts_within(group.floor..=end - 1).sum();
+        (stored.saturating_sub(group.settled.range(..end).count()) + redriven) as u64
+    }
+
+    /// The oldest message that `group` still wants.
+    pub fn oldest_wanted(&self, group: &Group) -> Option<Cow<'_, Message>> {
+        let redriven = group
+            .retries
+            .range(..group.floor)
+            .next()
+            .and_then(|(offset, _)| self.messages.get(*offset));
+        redriven.or_else(|| {
+            let from_floor = self.messages.iter_from(group.floor);
+            from_floor
+                .into_iter()
+                .find(|(offset, _)| !group.settled.contains(offset))
+                .map(|(_, m)| m)
+        })
+    }
+
+    /// Marks `offset` as settled for group `name`. Returns the message, and whether it was leased.
+    /// `None`: the group did not want it any more.
+    pub(crate) fn settle(&mut self, name: &GroupName, offset: u64) -> Option<(Excerpt, bool)> {
+        let group = self.groups.get_mut(name)?;
+        let message = self.messages.get(offset).filter(|_| group.wants(offset))?;
+        let leases = group.leases.len();
+        group.dequeue((&self.messages, self.order), offset, &message);
+        group.finished.0 += 1;
+        if offset >= group.floor {
+            group.settled.insert(offset);
+        }
+        Some((Excerpt::of(offset, &message), group.leases.len() < leases))
+    }
+
+    /// Whether every group has settled `offset`. False if there is no group.
+    pub fn settled_by_all(&self, offset: u64) -> bool {
+        !self.groups.is_empty() && self.groups.values().all(|group| !group.wants(offset))
+    }
+
+    /// Removes the message at `offset` from the queue and from all groups.
+    pub(crate) fn remove(&mut self, offset: u64) -> Option<Message> {
+        let message = self.messages.remove(offset).or_else(|| self.delayed.remove(offset))?;
+        self.bytes -= u64::from(message.length);
+        if let Some(timing) = &message.timing {
+            if let Some(due_at) = timing.due_at {
+                self.due_times.remove(&(due_at, offset));
+                return Some(message);
+            }
+            timing.expires_at.iter().for_each(|at| _ = self.expiries.remove(&(*at, offset)));
+        }
+        for group in self.groups.values_mut() {
+            if group.wants(offset) {
+                group.dequeue((&self.messages, self.order), offset, &message);
+            }
+            group.settled.remove(&offset);
+        }
+        Some(message)
+    }
+
+    /// The group with the lowest floor.
+    pub(crate) fn slowest_group(&self) -> Option<&Group> {
+        self.groups.values().min_by_key(|group| group.floor).map(AsRef::as_ref)
+    }
+
+    /// Removes packed chunks for which `is_gone` is true, but only those that no other index names.
+    /// `is_gone` must hold only below the floors of all groups, where none lists keys.
+    pub(crate) fn remove_chunks(&mut self, is_gone: impl Fn(&Packed) -> bool) -> Vec<Packed> {
+        let is_named = |chunk: &Packed| self.groups.values().any(|it| it.names(chunk.offsets()));
+        let gone =
+            self.messages.remove_chunks(|it| it.is_ordinary() && is_gone(it) && !is_named(it));
+        self.bytes -= gone.iter().map(Packed::payload_bytes).sum::<u64>();
+        gone
+    }
+
+    /// Removes all messages, and returns the due ones and the delayed ones. Cost: O(groups).
+    pub(crate) fn purge(&mut self) -> (MessageIndex, MessageIndex) {
+        self.groups.values_mut().for_each(|group| group.forget_messages());
+        (self.due_times, self.expiries, self.bytes) = Default::default();
+        (std::mem::take(&mut self.messages), std::mem::take(&mut self.delayed))
+    }
+
+    /// Raises the floor of group `name` above all messages that it has settled, which keeps its
+    /// `settled` set small.
+    pub(crate) fn raise_floor(&mut self, name: &GroupName) {
+        let Some(group) = self.groups.get_mut(name) else { return };
+        if group.settled.is_empty() {
+            return;
+        }
+        let mut floor = group.floor;
+        for (offset, _) in self.messages.iter_from(group.floor) {
+            if !group.settled.remove(&offset) {
+                break;
+            }
+            floor = offset + 1;
+        }
+        group.floor = floor;
+    }
+
+    /// Asserts the invariants. Cost: O(messages).
+    pub(crate) fn check(&self, next_offset: u64) {
+        let bytes: u64 = self.all().map(|(_, message)| u64::from(message.length)).sum();
+        assert!((self.due_times.clone(), self.expiries.clone()) == self.time_indexes());
+        assert_eq!(bytes, self.bytes, "byte count of {}", self.address);
+        assert!(self.messages.last_offset().is_none_or(|last| last < next_offset));
+        self.groups.values().for_each(|group| group.check(self.indexed()));
+    }
+
+    /// [`Catalog::version`](swarmmq_catalog::Catalog::version) of its address, as far as it knows.
+    pub fn version(&self) -> u64 {
+        self.moved.map_or(self.revision, |(of, _)| of.version)
+    }
+
+    /// Sorts the queues of an address: those that it has left come before the one that it uses.
+    pub fn succession(&self) -> (bool, u64) {
+        (self.takes_messages() || matches!(self.moved, Some((_, Stage::Held))), self.version())
+    }
+
+    /// Its stage, if `of` is the latest move that it knows.
+    pub fn stage_in(&self, of: AddressMove) -> Option<Stage> {
+        self.moved.filter(|(known, _)| *known == of).map(|(_, stage)| stage)
+    }
+
+    /// Whether no move keeps new messages out.
+    pub fn takes_messages(&self) -> bool {
+        matches!(self.moved, None | Some((_, Stage::Open | Stage::Reopened(_))))
+    }
+
+    /// `offset` of a deduplication key, unless its message was stored in another shard.
+    pub fn own(&self, offset: Offset) -> Option<Offset> {
+        (offset.0 >= self.copied_below).then_some(offset)
+    }
+}

@@ -1,0 +1,162 @@
+//! What a step of the cluster's time does to the times that a shard stores.
+
+use std::time::Duration;
+
+use swarmmq_protocol::time::WallTime;
+
+use super::State;
+use crate::{
+    bug::Bug,
+    clock::{CHANGE_MIN, Doubt, Step, StepAhead, StepBack},
+    group::{Pause, Retry},
+    lease::{Lease, Tenure},
+};
+
+impl State {
+    /// Follows the stamp of an entry, which never sets the time back. Returns the time.
+    pub fn pass_time(&mut self, stamp: WallTime) -> WallTime {
+        self.time = self.time.max(stamp);
+        self.time
+    }
+
+    /// The time up to which deletions may act. Everything that deletes by age compares with this,
+    /// never with [`State::time`] (promise P7).
+    pub fn deletion_time(&self) -> WallTime {
+        self.deletion_time_at(self.time)
+    }
+
+    /// What [`State::deletion_time`] will be after an entry that is stamped `time`.
+    pub fn deletion_time_at(&self, time: WallTime) -> WallTime {
+        self.doubt.deletion_time(time)
+    }
+
+    /// Applies [`Event::ClockSet`] of an entry stamped `time`. Cost: O(state) for a step back.
+    pub fn set_clock(&mut self, time: WallTime, step_ms: i64, doubt: Doubt) -> Option<Step> {
+        let (by, mut step) = (Duration::from_millis(step_ms.unsigned_abs()), None);
+        if step_ms < 0 {
+            let is_taken_back =
+                !self.doubt.downtime.is_zero() && by <= self.doubt.downtime + CHANGE_MIN;
+            let (right_until, wrong_from) = if is_taken_back {
+                (self.down_since, self.down_since.plus(by.min(self.doubt.downtime)))
+            } else {
+                (time, time)
+            };
+            self.time = time;
+            let back = StepBack { right_until, wrong_from, by, now: time };
+            self.step_back(back);
+            step = Some(Step::Back(back));
+        } else if step_ms > 0 && !self.bugs.has(Bug::ShortenPausesAtStep) {
+            let groups = self.queues.values_mut().flat_map(|queue| queue.groups.values_mut());
+            for group in groups {
+                group.delay_pauses(self.time, by, time);
+                group.move_deadlines(|until| {
+                    *until = if *until > self.time { until.plus(by) } else { *until };
+                });
+            }
+            let ahead = StepAhead { before: self.time, by, now: time };
+            self.keep_remaining_delays(ahead);
+            step = Some(Step::Ahead(ahead));
+            // Producers that are at work must not count as silent.
+            let keep_age = |at: &mut WallTime| *at = at.plus(by).min(time);
+            self.producers.move_times(keep_age);
+        }
+        if self.doubt.downtime.is_zero() || doubt.downtime.is_zero() {
+            let is_down = !doubt.downtime.is_zero();
+            self.down_since = if is_down { self.time } else { WallTime(0) };
+        }
+        self.time = self.time.max(time);
+        self.doubt = doubt;
+        step
+    }
+
+    /// Lets delays of messages and pauses of groups last as long as before a step ahead.
+    fn keep_remaining_delays(&mut self, step: StepAhead) {
+        let postpone = |set_at: &mut WallTime, until: &mut WallTime| step.period(set_at, until);
+        for queue in self.queues.values_mut() {
+            queue.groups.values_mut().for_each(|group| group.controls.move_pause(postpone));
+            queue.delayed.change_all(|message| {
+                let Some(timing) = message.timing.as_mut().filter(|it| !it.is_absolute) else {
+                    return;
+                };
+                // Its time to live moves too, or it would expire before it is due.
+                for until in [&mut timing.due_at, &mut timing.expires_at].into_iter().flatten() {
+                    postpone(&mut timing.set_at, until);
+                }
+            });
+            self.usages.follow_packing(queue);
+            if !queue.delayed.is_empty() {
+                queue.reindex();
+            }
+        }
+    }
+
+    /// Moves every time that the state stores. A new field with a time must be added here.
+    pub(crate) fn step_back(&mut self, step: StepBack) {
+        self.producers.move_times(|time| step.stamp(time));
+        self.dedup_keys.move_times(|time| step.stamp(time));
+        for queue in self.queues.values_mut() {
+            for group in queue.groups.values_mut() {
+                group.controls.move_pause(|set_at, until| step.period(set_at, until));
+                let pauses = group.retries.values_mut().flat_map(|retry| &mut retry.pause);
+                pauses.for_each(|Pause { until, set_at }| step.period(set_at, until));
+                for Retry { first_leased_at, renewed_at, .. } in group.retries.values_mut() {
+                    first_leased_at.iter_mut().chain(renewed_at).for_each(|time| step.stamp(time));
+                }
+                for Lease { since, tenure } in group.leases.values_mut() {
+                    match tenure {
+                        Tenure::Pulled { until, .. } => step.period(since, until),
+                        Tenure::Pushed { .. } => step.stamp(since),
+                    }
+                }
+            }
+            queue.change_all(|message| {
+                step.stamp(&mut message.published_at);
+                message.dead.iter_mut().for_each(|dead| step.stamp(&mut dead.at));
+                if let Some(timing) = &mut message.timing {
+                    let due_at = timing.due_at.as_mut().filter(|_| !timing.is_absolute);
+                    for until in due_at.into_iter().chain(&mut timing.expires_at) {
+                        step.deadline_set_at(timing.set_at, until);
+                    }
+                    step.stamp(&mut timing.set_at);
+                }
+            });
+            self.usages.follow_packing(queue);
+            queue.release_withheld();
+            queue.reindex();
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use swarmmq_protocol::order::Order;
+
+    use super::*;
+    use crate::group::tests::{check_out, queue_of};
+
+    #[test]
+    fn a_pause_from_the_time_of_wrong_clocks_keeps_its_end_however_far_they_go_back() {
+        let (month, stop) = (30 * 86_400_000, 3_000 * 86_400_000);
+        // The clocks were wrong at two starts, or they now go back a little too far.
+        for (downtime_ms, step_ms) in [(month + 9_000, month + 9_000), (month, month + 28_000)] {
+            let mut state = State { time: WallTime(stop), ..State::default() };
+            let downtime = Duration::from_millis(downtime_ms);
+            state.set_clock(WallTime(stop + month), 0, Doubt { downtime, jump_ms: 0 });
+            let (mut queue, name) = queue_of(Order::None, [1]);
+            check_out(&mut queue, &name, stop + month);
+            let pause =
+                Pause { until: state.time.plus(Duration::from_secs(2)), set_at: state.time };
+            queue.groups.get_mut(&name).unwrap().put_back(
+                (&queue.messages, queue.order),
+                0,
+                |retry| retry.pause = Some(pause),
+            );
+            state.queues = [queue].into_iter().collect();
+            let now = stop + month - step_ms;
+            state.set_clock(WallTime(now), -(step_ms as i64), Doubt::default());
+            let queue = state.queues.values_mut().next().unwrap();
+            assert_eq!(check_out(queue, &name, now + 1_999), []);
+            assert_eq!(check_out(queue, &name, now + 2_000), [0]);
+        }
+    }
+}

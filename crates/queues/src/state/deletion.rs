@@ -1,0 +1,153 @@
+//! How messages leave a queue: settled by all groups and old enough, or purged.
+
+use std::time::Duration;
+
+use swarmmq_admin::history::DeletionCause;
+use swarmmq_protocol::{error::Code, id::Address};
+
+use super::{State, is_aged};
+use crate::{
+    bug::Bug,
+    fact::{Deletion, Fact},
+    index::{Chunk, MessageIndex, Packed},
+    message::Message,
+    outcome::Outcome,
+    payload::Live,
+    queue::Queue,
+    usage::Usage,
+};
+
+impl State {
+    /// Forgets producers, deduplication keys and messages that are old enough.
+    pub(crate) fn forget_old(&mut self) -> Outcome {
+        self.producers.forget(self.deletion_time());
+        self.dedup_keys.forget(self.deletion_time());
+        let ages = |queue: &&Queue| queue.settings.min_age > Duration::ZERO;
+        let aging: Vec<Address> =
+            self.queues.active().filter(ages).map(|queue| queue.address.clone()).collect();
+        let time = self.deletion_time();
+        for address in &aging {
+            // A young message before an old one only delays its deletion.
+            let queue = &self.queues[address];
+            let is_young = |at| !is_aged(time, at, queue.settings.min_age);
+            let candidates = queue.messages.scan(0, |chunk| is_young(chunk.times().1));
+            let young = { candidates }.find(|(_, it)| is_young(it.published_at));
+            self.drop_settled(address, young.map_or(u64::MAX, |(offset, _)| offset));
+        }
+        Outcome::Done
+    }
+
+    /// Deletes a message, and returns it.
+    pub(crate) fn drop_message(&mut self, address: &Address, offset: u64) -> Option<Message> {
+        let queue = self.queues.get_mut(address)?;
+        let removed = queue.remove(offset);
+        self.usages.follow_packing(queue);
+        let message = removed?;
+        self.renumbered.remove(&(message.accepted_as.0, offset));
+        self.usages.remove(message.owner, Usage::of(&message));
+        self.release(message.place.segment, Live::of(&message));
+        Some(message)
+    }
+
+    /// Deletes the messages at these rising offsets, as part of `deletion`.
+    pub(crate) fn delete(
+        &mut self,
+        deletion: &mut Deletion,
+        offsets: impl IntoIterator<Item = u64>,
+    ) {
+        let Queue { address, messages, delayed, .. } = &mut deletion.queue;
+        for offset in offsets {
+            let Some(message) = self.drop_message(address, offset) else { continue };
+            if message.due_at().is_some() { &mut *delayed } else { &mut *messages }
+                .keep(offset, message);
+        }
+    }
+
+    /// Stops counting a chunk that its queue has lost. What its packing saved is counted back.
+    pub(crate) fn release_chunk(&mut self, chunk: &Packed) {
+        chunk.usages().for_each(|(owner, usage)| self.usages.remove(owner, usage));
+        chunk.live().iter().for_each(|(segment, live)| self.release(*segment, *live));
+    }
+
+    pub(crate) fn release(&mut self, segment: u32, freed: Live) {
+        let live = self.live.get_mut(&segment).expect("every message is counted in its segment");
+        *live -= freed;
+        if live.messages == 0 {
+            self.live.remove(&segment);
+        }
+    }
+
+    /// Completes `deletion` with the messages that every group has settled now, and that have
+    /// reached their minimum age.
+    pub(crate) fn sweep(&mut self, mut deletion: Deletion, facts: &mut Vec<Fact>) {
+        self.raise_floors(&deletion.queue.address);
+        deletion.queue.messages = self.drop_settled(&deletion.queue.address, u64::MAX);
+        facts.push(deletion.into());
+    }
+
+    /// Deletes such messages below the offset `end`, and returns them. Cost: O(chunks + settled
+    /// messages that are named singly).
+    pub(crate) fn drop_settled(&mut self, address: &Address, end: u64) -> MessageIndex {
+        let (time, mut dropped) = (self.deletion_time(), MessageIndex::default());
+        let Some(queue) = self.queues.get_mut(address) else { return dropped };
+        let Some(slowest) = queue.slowest_group() else { return dropped };
+        let (floor, min_age) = (slowest.floor.min(end), queue.settings.min_age);
+        let is_old = |published_at| is_aged(time, published_at, min_age);
+        let whole = queue.remove_chunks(|it| *it.offsets().end() < floor && is_old(it.times().1));
+        self.usages.follow_packing(queue);
+
+        let passed =
+            queue.messages.scan(0, |it| is_old(it.times().0)).take_while(|it| it.0 < floor);
+        let settled = queue.slowest_group().into_iter().flat_map(|it| it.settled.range(..end));
+        let single: Vec<u64> = passed
+            .chain(settled.map(|offset| (*offset, queue.messages.at(*offset))))
+            .filter(|(offset, it)| is_old(it.published_at) && queue.settled_by_all(*offset))
+            .map(|(offset, _)| offset)
+            .collect();
+        whole.iter().for_each(|chunk| self.release_chunk(chunk));
+        let mut whole = whole.into_iter().peekable();
+        for offset in single {
+            while let Some(chunk) = whole.next_if(|it| *it.offsets().start() < offset) {
+                dropped.push_packed(chunk);
+            }
+            dropped.keep(offset, self.drop_message(address, offset).expect("it was found"));
+        }
+        whole.for_each(|chunk| dropped.push_packed(chunk));
+        dropped
+    }
+
+    /// Deletes all messages of a queue. Cost: O(chunks + open messages).
+    pub(crate) fn purge(
+        &mut self,
+        address: &Address,
+        cause: DeletionCause,
+        facts: &mut Vec<Fact>,
+    ) -> Outcome {
+        let Some(queue) = self.queues.get_mut(address) else {
+            return Outcome::Refused(Code::NoSuchAddress);
+        };
+        let mut count = queue.count();
+        if self.bugs.has(Bug::CountOnlyUnreadInPurge) {
+            count -= queue.messages.iter().filter(|it| queue.settled_by_all(it.0)).count() as u64;
+        }
+        let mut deletion = Deletion::of(queue, cause, None);
+        (deletion.queue.messages, deletion.queue.delayed) = queue.purge();
+        self.renumbered.retain(|_, of| of != address);
+        for chunk in deletion.queue.chunks() {
+            match chunk {
+                Chunk::Packed(packed) => {
+                    self.usages.unpack(packed);
+                    self.release_chunk(packed);
+                }
+                Chunk::Open(all) => all.iter().for_each(|(_, message)| {
+                    self.usages.remove(message.owner, Usage::of(message));
+                    self.release(message.place.segment, Live::of(message));
+                }),
+            }
+        }
+        let groups = deletion.queue.groups.keys().cloned();
+        facts.extend(groups.map(|group| Fact::Revoked { address: address.clone(), group }));
+        facts.push(deletion.into());
+        Outcome::Count(count)
+    }
+}

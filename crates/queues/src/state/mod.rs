@@ -1,0 +1,346 @@
+//! The state of a shard's queues. [`State::apply`] is its only writer, both in operation and in
+//! recovery. This file has the table of events; the others here each have the rules of a few.
+//!
+//! `apply` is deterministic: it reads only the event and the state. Positions of payloads in this
+//! node's log are passed beside the event. They differ between replicas and stay out of digests.
+
+mod clock;
+mod dead_letters;
+mod deletion;
+#[cfg(test)]
+mod expiry_tests;
+mod groups;
+mod leases;
+mod memory;
+mod moves;
+mod payloads;
+mod planted;
+mod publish;
+mod receipts;
+mod search;
+mod timing;
+
+use std::{collections::BTreeMap, time::Duration};
+
+use swarmmq_admin::history::DeletionCause;
+use swarmmq_protocol::{
+    error::Code,
+    id::{Address, GroupName, Offset},
+    order::Order,
+    shard_set::ShardSet,
+    time::WallTime,
+};
+
+use crate::{
+    bug::{Bug, Bugs},
+    clock::Doubt,
+    dedup_keys::DedupKeys,
+    event::Event,
+    fact::{Deletion, End, Fact},
+    index::{Chunk, ChunkSize},
+    lease::Loss,
+    message::{Excerpt, Message},
+    outcome::Outcome,
+    payload::{Live, Position},
+    producers::{Producers, Verdict},
+    queue::{Queue, set::Queues},
+    settings::Settings,
+    usage::{Overdrawn, Usage, Usages, listing_bytes},
+};
+
+/// What the messages of `queues` need of each segment. Cost: O(chunks + open messages).
+pub fn live_segments(queues: &Queues) -> BTreeMap<u32, Live> {
+    let mut all: BTreeMap<u32, Live> = BTreeMap::new();
+    let mut add = |(segment, live)| *all.entry(segment).or_default() += live;
+    for chunk in queues.active().flat_map(Queue::chunks) {
+        match chunk {
+            Chunk::Open(all) => {
+                all.iter().for_each(|(_, it)| add((it.place.segment, Live::of(it))))
+            }
+            Chunk::Packed(packed) => packed.live().iter().copied().for_each(&mut add),
+        }
+    }
+    all
+}
+
+/// The state of a shard: replicated facts, and a local index of payload positions.
+#[derive(Clone, Debug, Default)]
+pub struct State {
+    /// Stamp of the latest entry. It decreases only with [`Event::ClockSet`]. Deletions use
+    /// [`State::deletion_time`].
+    pub time: WallTime,
+    /// What the wall clocks claim, and the cluster does not believe yet.
+    pub doubt: Doubt,
+    /// Stamp of the last entry before the downtime that is in doubt.
+    pub(crate) down_since: WallTime,
+    /// Offset of the next message.
+    pub next_offset: u64,
+    /// Catalog revision of the latest removal in this shard. A leader with an older catalog cannot
+    /// tell what has been removed.
+    pub removed_revision: u64,
+    /// Sessions and sequences of producers.
+    pub producers: Producers,
+    /// Deduplication keys in use.
+    pub dedup_keys: DedupKeys,
+    /// Queues by address.
+    pub queues: Queues,
+    /// Local: what the messages of each principal take; follows from the queues.
+    pub usages: Usages,
+    /// Local: at most this much memory have new messages taken in groups since it was last counted.
+    pub uncounted_bytes: u64,
+    /// Local: segments with payloads of existing messages.
+    pub live: BTreeMap<u32, Live>,
+    /// Local: addresses of dead letters and redriven messages. The key is the offset at which the
+    /// shard accepted the message, then its current offset.
+    pub(crate) renumbered: BTreeMap<(u64, u64), Address>,
+    /// Local, while recovering: positions of payloads whose messages belong to entries that are not
+    /// applied yet.
+    pub relocated: BTreeMap<(Address, u64), Position>,
+    /// Local: how new messages are packed.
+    pub chunk_size: ChunkSize,
+    /// Local, and never read by `apply`.
+    pub overdrawn: Overdrawn,
+    /// Local: the planted bugs of a simulation.
+    pub bugs: Bugs,
+}
+
+impl State {
+    /// A state without queues, in which these bugs are planted.
+    pub fn new(bugs: Bugs) -> Self {
+        Self { bugs, ..Self::default() }
+    }
+
+    /// Applies one committed event of an entry stamped `time`.
+    ///
+    /// * `body`: position of the entry's bytes in this node's log. Message positions are relative
+    ///   to it.
+    /// * `facts`: gets what the event has done.
+    /// * Every committed event is applicable. An outdated one changes nothing.
+    #[expect(clippy::too_many_lines, reason = "a table with one arm for each event")]
+    pub fn apply(
+        &mut self,
+        time: WallTime,
+        body: Position,
+        event: &Event,
+        facts: &mut Vec<Fact>,
+    ) -> Outcome {
+        if !matches!(event, Event::ClockSet { .. }) {
+            self.pass_time(time);
+        }
+        self.removed_revision = self.removed_revision.max(event.removed_revision());
+        match event {
+            Event::Opened { producer, epoch, salt, age, producers_max } => {
+                let session = (*producer, *epoch, *salt);
+                let times = (self.time, self.deletion_time());
+                let opened = self.producers.open(times, session, *age, *producers_max as usize);
+                opened.map_or_else(|refusal| Outcome::Refused(refusal.code()), |()| Outcome::Done)
+            }
+            Event::Closed { producer, epoch } => {
+                self.producers.close(*producer, *epoch);
+                Outcome::Done
+            }
+            Event::Skipped { producer, epoch, first, last } => {
+                skipped(self.producers.skip(self.time, *producer, *epoch, *first, *last))
+            }
+            Event::Published { messages, at, dedup } => {
+                Outcome::Placed(self.publish(body, messages, *at, *dedup, facts))
+            }
+            Event::QueueCreated { address, order, shards, settings, revision } => {
+                self.make_queue(address, (*order, *shards), settings, *revision)
+            }
+            Event::QueueChanged { address, settings } => {
+                self.change_queue(address, settings, facts)
+            }
+            Event::QueueRemoved { address, revision } => {
+                self.remove_queue(address, *revision, facts)
+            }
+            Event::QueuePurged { address } => self.purge(address, DeletionCause::Purge, facts),
+            Event::GroupCreated { address, group, start, revision } => {
+                self.make_group((address, group), *start, *revision, facts)
+            }
+            Event::GroupRemoved { address, group, revision } => {
+                self.remove_group((address, group), *revision, facts)
+            }
+            Event::GroupRepositioned { address, group, start } => {
+                self.seek((address, group), *start, facts)
+            }
+            Event::Checkout { address, group, holder, max } => {
+                facts.extend(self.check_out((address, group), *holder, *max));
+                Outcome::Done
+            }
+            Event::Pulled { address, group, take } => {
+                facts.extend(self.pull(address, group, take));
+                Outcome::Done
+            }
+            Event::ReceiptUsed { address, group, lease, usage } => {
+                self.use_receipt((address, group), lease, usage, facts)
+            }
+            Event::Prolonged { address, group, lease, duration } => {
+                self.prolong((address, group), *lease, *duration)
+            }
+            Event::Begun { address, group, items } => self.begin(address, group, items),
+            Event::Departed { address, group, holder, presumed, is_shared } => {
+                let is_shared = *is_shared;
+                let loss =
+                    |at| Some(Loss { is_shared, is_presumed: *presumed == Some(Offset(at)) });
+                self.set_loss((address, group), *holder, loss)
+            }
+            Event::Reclaimed { address, group, holder } => {
+                self.set_loss((address, group), *holder, |_| None)
+            }
+            Event::Settled { address, group, ranges } => {
+                self.settle_ranges((address, group), ranges, facts)
+            }
+            Event::Returned { address, group, items } => {
+                let items = items.iter().filter_map(|it| self.give_back(address, group, it, facts));
+                let items = items.collect();
+                ended((address, group), items, facts)
+            }
+            Event::DeadLettered { address, group, offset, reason } => {
+                self.give_up((address, group), *offset, reason, facts)
+            }
+            Event::Redriven { address, to_group, offsets } => {
+                self.redrive(address, to_group.as_ref(), offsets, facts)
+            }
+            Event::DeadLettersPurged { address, offsets } => {
+                self.purge_dead_letters(address, offsets, facts)
+            }
+            Event::Due { address } => self.make_due(address, facts),
+            Event::Expired { address, offsets } => self.expire(address, offsets, facts),
+            Event::Evicted { address } => self.evict(address, facts),
+            Event::Cancelled(message) => self.cancel(message, facts),
+            Event::GroupControlled { address, group, revision, controls } => {
+                facts.push(Fact::Ready(address.clone()));
+                self.control_group((address, group), *revision, *controls)
+            }
+            Event::Moved { address, of, step } => self.step_move(address, *of, step),
+            Event::Ticked => self.forget_old(),
+            Event::ClockSet { step_ms, doubt } => {
+                facts.push(Fact::ClockSet(self.set_clock(time, *step_ms, *doubt)));
+                Outcome::Done
+            }
+        }
+    }
+
+    fn make_queue(
+        &mut self,
+        address: &Address,
+        (order, shards): (Order, ShardSet),
+        settings: &Settings,
+        revision: u64,
+    ) -> Outcome {
+        let order = if self.bugs.has(Bug::IgnoreKeyLocks) { Order::None } else { order };
+        let made = || Queue::new(address.clone(), (order, shards), settings.clone(), revision);
+        self.queues.get_or_create(address, made);
+        Outcome::Done
+    }
+
+    fn change_queue(
+        &mut self,
+        address: &Address,
+        settings: &Settings,
+        facts: &mut Vec<Fact>,
+    ) -> Outcome {
+        let Some(queue) = self.queues.get_mut(address) else {
+            return Outcome::Refused(Code::NoSuchAddress);
+        };
+        let deletion = Deletion::of(queue, DeletionCause::MinimumAge, None);
+        if std::mem::replace(&mut queue.settings, settings.clone()).max_age != settings.max_age {
+            queue.release_withheld();
+            queue.reindex();
+        }
+        self.dedup_keys.set_window(self.deletion_time(), address, settings.dedup_window);
+        self.sweep(deletion, facts);
+        Outcome::Done
+    }
+
+    /// Removes a queue with its messages, unless a later `revision` of the catalog has created it.
+    pub fn remove_queue(
+        &mut self,
+        address: &Address,
+        revision: u64,
+        facts: &mut Vec<Fact>,
+    ) -> Outcome {
+        if self.queues.get(address).is_none_or(|queue| queue.revision > revision) {
+            return Outcome::Refused(Code::NoSuchAddress);
+        }
+        self.dedup_keys.remove(address);
+        let outcome = self.purge(address, DeletionCause::AddressRemoval, facts);
+        self.queues.remove(address);
+        outcome
+    }
+
+    /// Stores a message after all others of its queue, which must exist. Besides `apply`, only a
+    /// restore uses it.
+    pub fn add(&mut self, address: Address, offset: u64, mut message: Message) {
+        if !self.relocated.is_empty()
+            && let Some(place) = self.relocated.remove(&(address.clone(), offset))
+        {
+            message.place = place;
+        }
+        *self.live.entry(message.place.segment).or_default() += Live::of(&message);
+        if message.accepted_as.0 != offset {
+            self.renumbered.insert((message.accepted_as.0, offset), address.clone());
+        }
+        let queue = self.queues.get_mut(&address).expect("the caller looked the queue up");
+        self.usages.add(message.owner, Usage::of(&message));
+        if message.is_marked() {
+            let bytes = listing_bytes(queue.order, queue.groups.len());
+            self.uncounted_bytes = self.uncounted_bytes.saturating_add(bytes);
+        }
+        queue.insert(offset, message, Some(self.chunk_size));
+        self.usages.follow_packing(queue);
+    }
+
+    /// Asserts the invariants of the state. Runs where debug assertions are on.
+    pub fn check(&self) {
+        assert_eq!(
+            renumbered(&self.queues),
+            self.renumbered,
+            "messages with another offset than their first"
+        );
+        self.queues.values().for_each(|queue| queue.check(self.next_offset));
+        self.queues.check();
+        let live = live_segments(&self.queues);
+        assert_eq!(live, self.live, "bytes counted per segment");
+        assert_eq!(Usages::count(&self.queues), self.usages, "usage counted per owner");
+    }
+}
+
+/// Computes [`State::renumbered`] from the queues.
+pub(crate) fn renumbered(queues: &Queues) -> BTreeMap<(u64, u64), Address> {
+    let of_queue = |queue: &'_ Queue| {
+        let moved =
+            queue.messages.detailed(0).filter(|(offset, message)| message.accepted_as.0 != *offset);
+        let named =
+            moved.map(|(offset, message)| ((message.accepted_as.0, offset), queue.address.clone()));
+        named.collect::<Vec<_>>()
+    };
+    queues.values().flat_map(of_queue).collect()
+}
+
+/// Reports the deliveries that an event has ended.
+fn ended(
+    (address, group): (&Address, &GroupName),
+    items: Vec<(Excerpt, End)>,
+    facts: &mut Vec<Fact>,
+) -> Outcome {
+    if !items.is_empty() {
+        facts.push(Fact::Ended { address: address.clone(), group: group.clone(), items });
+    }
+    Outcome::Done
+}
+
+fn skipped(verdict: Verdict) -> Outcome {
+    match verdict {
+        Verdict::New => Outcome::Done,
+        Verdict::Seen(_) => Outcome::Refused(Code::Exists),
+        Verdict::Gap => Outcome::Refused(Code::Gap),
+        Verdict::Fenced => Outcome::Refused(Code::Fenced),
+        Verdict::NotOpen => Outcome::Refused(Code::NotOpen),
+    }
+}
+
+fn is_aged(time: WallTime, published_at: WallTime, min_age: Duration) -> bool {
+    min_age.is_zero() || time.since(published_at) >= min_age
+}

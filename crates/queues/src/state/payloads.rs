@@ -1,0 +1,113 @@
+//! Where this replica has the payloads of its messages, and which it lacks. All of it is local.
+
+use std::{borrow::Cow, collections::BTreeMap};
+
+use swarmmq_protocol::id::Address;
+
+use super::State;
+use crate::{
+    index::{Indexed, Packed},
+    message::{Message, MessageName},
+    payload::{Live, NOWHERE, Position},
+};
+
+impl State {
+    /// Number of messages without payload on this replica.
+    pub fn hole_count(&self) -> u64 {
+        self.live.get(&NOWHERE.segment).map_or(0, |live| live.messages)
+    }
+
+    /// The message at `offset`, if this replica lacks its payload.
+    pub fn hole(&self, address: &Address, offset: u64) -> Option<Cow<'_, Message>> {
+        let message = self.queues.get(address)?.stored(offset)?;
+        (message.place == NOWHERE).then_some(message)
+    }
+
+    /// Messages whose payloads this replica lacks. Cost: O(1) if there are none.
+    pub fn holes(&self) -> Vec<(Address, u64)> {
+        self.lying_in(&[(NOWHERE, Position { offset: 1, ..NOWHERE })])
+    }
+
+    /// Messages with a byte of their payload in one of these ranges. Cost: O(chunks + open messages
+    /// + these), if a range touches a segment with messages.
+    pub fn overlapping<'a>(
+        &'a self,
+        ranges: &'a [(Position, Position)],
+    ) -> impl Iterator<Item = (&'a Address, Indexed<'a>)> {
+        let overlaps = move |start, end| ranges.iter().any(|(from, to)| start < *to && end > *from);
+        let is_touched =
+            |&segment| overlaps(Position { segment, offset: 0 }, Position { segment, offset: !0 });
+        let has_any = self.live.keys().any(is_touched);
+        self.queues.active().take_while(move |_| has_any).flat_map(move |queue| {
+            let may_overlap = move |chunk: &Packed| ranges.iter().any(|it| chunk.may_overlap(*it));
+            let some = [&queue.messages, &queue.delayed].map(|index| index.scan(0, may_overlap));
+            let there =
+                some.into_iter().flatten().filter(move |(_, it)| overlaps(it.place, it.end()));
+            there.map(|message| (&queue.address, message))
+        })
+    }
+
+    /// The same as a list of addresses and offsets.
+    pub fn lying_in(&self, ranges: &[(Position, Position)]) -> Vec<(Address, u64)> {
+        self.overlapping(ranges).map(|(address, (offset, _))| (address.clone(), offset)).collect()
+    }
+
+    /// Forgets the copies of chunks in these ranges.
+    pub fn lose_chunks(&mut self, ranges: &[(Position, Position)]) {
+        let is_lost = |place| ranges.iter().any(|(from, to)| (*from..*to).contains(&place));
+        self.packed_mut().for_each(|chunk| chunk.forget_places(is_lost));
+    }
+
+    /// The same, and marks the payloads there as missing.
+    pub fn lose(&mut self, ranges: &[(Position, Position)]) {
+        self.lose_chunks(ranges);
+        for (address, offset) in self.lying_in(ranges) {
+            self.moved(&address, offset, NOWHERE);
+        }
+    }
+
+    /// All messages here with the payload that another replica calls `name`.
+    ///
+    /// The other replica can be behind or ahead: it may not have applied that the message became a
+    /// dead letter or was redriven.
+    pub fn copies<'a>(&'a self, name: &'a MessageName) -> impl Iterator<Item = Cow<'a, Message>> {
+        let names = self.names_of_copies(name);
+        names.filter_map(|(address, offset)| self.queues.get(&address)?.stored(offset))
+    }
+
+    /// The addresses and offsets at which those can be.
+    pub fn names_of_copies(
+        &self,
+        MessageName { address, offset, accepted_as }: &MessageName,
+    ) -> impl Iterator<Item = (Address, u64)> {
+        let renumbered = self.renumbered.range((accepted_as.0, 0)..=(accepted_as.0, u64::MAX));
+        let renumbered = renumbered.map(|((_, offset), address)| (address.clone(), *offset));
+        [(address.clone(), *offset), (address.base(), accepted_as.0)].into_iter().chain(renumbered)
+    }
+
+    /// Points a message at another copy of its payload in the log, so that the old segment can be
+    /// reused. Local.
+    pub fn moved(&mut self, address: &Address, offset: u64, place: Position) {
+        let Some(queue) = self.queues.get_mut(address) else { return };
+        let old = queue.messages.set_place(offset, place);
+        let Some(old) = old.or_else(|| queue.delayed.set_place(offset, place)) else { return };
+        self.usages.follow_packing(queue);
+        *self.live.entry(place.segment).or_default() += Live::of(&old);
+        self.release(old.place.segment, Live::of(&old));
+    }
+
+    /// Applies a record of a copied payload. Its message can exist already or belong to an entry
+    /// that is applied later. The old position may no longer exist.
+    pub fn relocate(&mut self, address: Address, offset: u64, place: Position) {
+        if self.queues.get(&address).is_some_and(|queue| queue.stored(offset).is_some()) {
+            self.moved(&address, offset, place);
+        } else if offset >= self.next_offset {
+            self.relocated.insert((address, offset), place);
+        }
+    }
+
+    /// Segments with payloads of existing messages, in order.
+    pub fn live_segments(&self) -> &BTreeMap<u32, Live> {
+        &self.live
+    }
+}

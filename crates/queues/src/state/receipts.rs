@@ -1,0 +1,136 @@
+//! Pulled leases in the replicated state: how a pull takes them, and what a receipt can do.
+//!
+//! This is part of [`State::apply`]. A pulled lease has a committed deadline and no connection, so
+//! no leader and no gateway has to remember anything about it (promise P2).
+
+use swarmmq_protocol::{
+    error::Code,
+    frame::LeaseName,
+    id::{Address, GroupName, Offset},
+    time::WallTime,
+};
+
+use super::State;
+use crate::{
+    bug::Bug,
+    clock::deadline,
+    event::Event,
+    fact::{Fact, Lessee},
+    group::line::Rule,
+    lease::{Lease, ReceiptUse, Returned, Take, Tenure},
+    outcome::Outcome,
+    payload::NOWHERE,
+};
+
+impl State {
+    /// Leases ready messages until a deadline. If leases of this pull last, it returns those.
+    pub(crate) fn pull(
+        &mut self,
+        address: &Address,
+        name: &GroupName,
+        take: &Take,
+    ) -> Option<Fact> {
+        self.plant_at_pull();
+        let rule = self.rule_of(address)?;
+        let queue = self.queues.get_mut(address).expect("it has a rule");
+        let group = queue.groups.get_mut(name)?;
+        let mut leased = group.pulled_by(take.pull);
+        leased.iter().for_each(|offset| group.repeat(*offset));
+        if leased.is_empty() || self.bugs.has(Bug::RepeatedPullTakesMore) {
+            let Take { pull, gateway, messages_max, bytes_max, lease, batches_keys } = *take;
+            let rule = Rule { batches_keys, ..rule };
+            let tenure = Tenure::Pulled {
+                pull,
+                gateway,
+                until: deadline(self.time, lease),
+                is_repeated: false,
+            };
+            let (messages, limit) = ((&queue.messages, queue.order), (messages_max, bytes_max));
+            leased = group.check_out(messages, Lease { since: self.time, tenure }, limit, rule);
+        }
+        let (lessee, offsets) = (Lessee::Pull(take.pull), leased.into_iter().map(Offset).collect());
+        Some(Fact::Leased { address: address.clone(), group: name.clone(), lessee, offsets })
+    }
+
+    /// The settlement that the use of a receipt amounts to. `None`: the lease continues.
+    ///
+    /// * [`Code::MessageGone`]: the group does not want the message any more, or was removed.
+    /// * [`Code::LeaseLost`]: the lease has ended, and the group still wants the message.
+    pub(crate) fn settlement_of(
+        &self,
+        (address, name): (&Address, &GroupName),
+        lease: &LeaseName,
+        request: &ReceiptUse,
+    ) -> Result<Option<Event>, Code> {
+        let LeaseName { revision, offset, checksum, attempt, pull } = *lease;
+        let queue = self.queues.get(address).filter(|queue| {
+            queue.messages.get(offset.0).is_some_and(|message| message.crc == checksum)
+        });
+        let group = queue.and_then(|queue| queue.groups.get(name));
+        let group = group.filter(|group| group.revision == revision && group.wants(offset.0));
+        let group = group.ok_or(Code::MessageGone)?;
+        let is_valid = match group.leases.get(&offset.0).map(|lease| lease.tenure) {
+            Some(Tenure::Pulled { .. }) if self.bugs.has(Bug::AcceptOldReceipts) => true,
+            Some(Tenure::Pulled { is_repeated: true, .. }) if *request == ReceiptUse::Abandon => {
+                false
+            }
+            Some(Tenure::Pulled { pull: of, .. }) => of == pull && group.is_leased(offset, attempt),
+            Some(Tenure::Pushed { .. }) => false,
+            None => {
+                *request == ReceiptUse::Ack { is_late: true } && group.has_ended(offset, attempt)
+            }
+        };
+        if !is_valid {
+            return Err(Code::LeaseLost);
+        }
+        let (known, address, group) = (group, address.clone(), name.clone());
+        let attempt = known.attempt(offset.0);
+        Ok(match request.clone() {
+            ReceiptUse::Ack { .. } => {
+                Some(Event::Settled { address, group, ranges: vec![(offset, 1)] })
+            }
+            ReceiptUse::Return(cause, reason) => {
+                let items = vec![Returned { offset, attempt, cause, reason }];
+                Some(Event::Returned { address, group, items })
+            }
+            ReceiptUse::Abandon => {
+                let unprocessed = |offset| Returned::unprocessed(offset, known.attempt(offset));
+                let key = queue.and_then(|queue| queue.messages.at(offset.0).key);
+                let items =
+                    known.batch_of(offset.0, key, pull).into_iter().map(unprocessed).collect();
+                Some(Event::Returned { address, group, items })
+            }
+            ReceiptUse::DeadLetter(reason) => {
+                Some(Event::DeadLettered { address, group, offset, reason })
+            }
+            ReceiptUse::Reschedule { .. } => None,
+        })
+    }
+
+    /// Applies the use of a receipt. A refusal changes nothing.
+    pub(crate) fn use_receipt(
+        &mut self,
+        (address, name): (&Address, &GroupName),
+        lease: &LeaseName,
+        request: &ReceiptUse,
+        facts: &mut Vec<Fact>,
+    ) -> Outcome {
+        match (self.settlement_of((address, name), lease, request), request) {
+            (Err(code), _) => Outcome::Refused(code),
+            (Ok(Some(settlement)), _) => self.apply(self.time, NOWHERE, &settlement, facts),
+            (Ok(None), ReceiptUse::Reschedule { duration, total_max }) => {
+                let queue = self.queues.get_mut(address).expect("the lease was found");
+                let group = queue.groups.get_mut(name).expect("the lease was found");
+                let latest: WallTime = deadline(group.leases[&lease.offset.0].since, *total_max);
+                let until = deadline(self.time, *duration);
+                if until > latest {
+                    return Outcome::Refused(Code::Limit);
+                }
+                group.reschedule(lease.offset.0, until);
+                facts.push(Fact::Ready(address.clone()));
+                Outcome::Done
+            }
+            (Ok(None), _) => unreachable!("every other use is a settlement"),
+        }
+    }
+}

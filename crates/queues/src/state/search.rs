@@ -1,0 +1,143 @@
+//! Finds a message by its id, to describe it or to cancel it.
+
+use std::borrow::Cow;
+
+use swarmmq_admin::{
+    history::DeletionCause,
+    message::{GroupProgress, MessageRef, MessageState, StoredMessage},
+};
+use swarmmq_protocol::{
+    error::Code,
+    id::{MessageId, Offset},
+    time::WallTime,
+};
+
+use super::State;
+use crate::{
+    bug::Bug,
+    fact::{Deletion, Fact},
+    group::Group,
+    message::Message,
+    outcome::Outcome,
+    owner::Owner,
+    producers::Verdict,
+    queue::Queue,
+};
+
+/// A message with its queue and its offset.
+pub(crate) type Found<'a> = (&'a Queue, u64, Cow<'a, Message>);
+
+impl State {
+    /// Where the shard has the message that it accepted at this offset, and its dead letters.
+    pub(crate) fn places_of(&self, accepted_as: Offset) -> impl Iterator<Item = Found<'_>> {
+        let renumbered = self.renumbered.range((accepted_as.0, 0)..=(accepted_as.0, u64::MAX));
+        let renumbered = renumbered.map(|((_, offset), address)| (&self.queues[address], *offset));
+        let first = self.queues.active().map(move |queue| (queue, accepted_as.0));
+        let all =
+            first.chain(renumbered).filter_map(|(queue, at)| Some((queue, at, queue.stored(at)?)));
+        all.filter(move |(.., message)| message.accepted_as == accepted_as)
+    }
+
+    /// The offset at which the shard accepted `id`, if the session of its producer still tells.
+    pub(crate) fn offset_by_session(&self, id: MessageId) -> Option<Offset> {
+        match self.producers.classify(id.producer, id.epoch, id.sequence) {
+            Verdict::Seen(offset) => offset,
+            _ => None,
+        }
+    }
+
+    /// The places of a named message. Empty if another message is there.
+    pub fn places(&self, named: &MessageRef) -> Vec<Found<'_>> {
+        let is_it = |(queue, _, message): &Found<'_>| {
+            queue.address.base() == named.address
+                && message.owner == Owner::of_message(&queue.address, named.id.producer)
+                && (message.fingerprint == named.id.fingerprint()
+                    || self.offset_by_session(named.id) == Some(named.accepted_as))
+        };
+        self.places_of(named.accepted_as).filter(is_it).collect()
+    }
+
+    /// Describes the message with this id at `time`. Cost: O(queues), but O(messages) for an id
+    /// that its session has forgotten.
+    pub fn search(&self, id: MessageId, time: WallTime) -> Option<StoredMessage> {
+        let is_own = |queue: &Queue, it: &Message| {
+            it.owner == Owner::of_message(&queue.address, id.producer)
+        };
+        let scan = |fingerprint| {
+            self.queues.active().find_map(|queue| {
+                let found =
+                    queue.all().find(|(_, it)| it.fingerprint == fingerprint && is_own(queue, it));
+                found.map(|(_, it)| it.accepted_as)
+            })
+        };
+        let accepted_as = self.offset_by_session(id).or_else(|| scan(id.fingerprint()))?;
+        let mut found: Option<StoredMessage> = None;
+        let mut places: Vec<_> =
+            self.places_of(accepted_as).filter(|(queue, _, it)| is_own(queue, it)).collect();
+        places.sort_by_key(|(.., message)| message.dead.is_some());
+        for (queue, offset, message) in places {
+            let found = found.get_or_insert_with(|| StoredMessage {
+                address: queue.address.base(),
+                accepted_as,
+                offset: message.dead.is_none().then_some(Offset(offset)),
+                bytes: message.length,
+                stored_at: message.timing.as_ref().map_or(message.published_at, |it| it.set_at),
+                priority: message.priority,
+                due_at: message.due_at(),
+                expires_at: queue.first_expiry(offset, &message),
+                groups: Vec::new(),
+            });
+            let Some(dead) = &message.dead else {
+                found
+                    .groups
+                    .extend(queue.groups.keys().map(|name| queue.progress(name, offset, time)));
+                continue;
+            };
+            found.groups.retain(|it| (&it.group, it.state) != (&dead.group, MessageState::Settled));
+            found.groups.push(GroupProgress {
+                group: dead.group.clone(),
+                state: MessageState::DeadLetter,
+                attempts: dead.attempts,
+                retry_at: None,
+                dead_letter: Some((Offset(offset), dead.reason.clone())),
+            });
+        }
+        found
+    }
+
+    /// Deletes a message and its dead letters. Counts the groups that have had it.
+    pub(crate) fn cancel(&mut self, named: &MessageRef, facts: &mut Vec<Fact>) -> Outcome {
+        let places = self.places(named);
+        let is_kept = |(queue, at, it): &Found<'_>| {
+            it.due_at().is_none() && it.dead.is_none() && queue.settled_by_all(*at)
+        };
+        let is_held = places.iter().any(|(it, at, _)| it.is_leased(*at));
+        if places.is_empty() {
+            return Outcome::Refused(Code::MessageGone);
+        } else if places.iter().all(is_kept) || is_held && !self.bugs.has(Bug::CancelHeldMessages) {
+            return Outcome::Refused(Code::TooLate);
+        }
+        let groups = self.queues.get(&named.address).map(|queue| queue.groups.values());
+        let has_had = |group: &&Group| match places.iter().find(|(.., it)| it.dead.is_none()) {
+            Some((.., message)) if message.due_at().is_some() => false,
+            // It was gone before a redrive, and a seek can have hidden that.
+            Some((_, at, message)) if message.first_position() != *at => true,
+            Some((_, at, _)) => !group.wants(*at) || group.attempt(*at).0 > 1,
+            None => true,
+        };
+        let count = groups.into_iter().flatten().map(AsRef::as_ref).filter(has_had).count() as u64;
+        // It counts in one queue: its dead letters are no further messages.
+        let mut deletion = Deletion::of(places[0].0, DeletionCause::Cancellation, None);
+        let places: Vec<_> = places.iter().map(|(it, at, _)| (it.address.clone(), *at)).collect();
+        for (address, offset) in places {
+            match address == deletion.queue.address {
+                true => self.delete(&mut deletion, [offset]),
+                false => _ = self.drop_message(&address, offset),
+            }
+            self.raise_floors(&address);
+            facts.push(Fact::Ready(address));
+        }
+        facts.push(deletion.into());
+        Outcome::Count(count)
+    }
+}
