@@ -6,7 +6,7 @@
 use std::cmp::Reverse;
 
 use swarmmq_admin::history::{self, DeletionCause};
-use swarmmq_engine::replica::backup::{DELETION_SPREAD, Deleted, Deletion, Stop};
+use swarmmq_engine::replica::backup::{DELETION_SPREAD, Deleted, DeletionSearch, Stop};
 use swarmmq_protocol::{
     id::{Address, GroupName, ShardId},
     time::WallTime,
@@ -65,7 +65,7 @@ struct Part {
 /// What has happened in a shard after some entry.
 #[derive(Clone, Default)]
 struct Later {
-    /// See [`Deletion::idle`].
+    /// See [`DeletionSearch::idle`].
     idle: Vec<(DeletionCause, WallTime)>,
     /// The lowest time to which it was set back.
     set_back: Option<WallTime>,
@@ -187,7 +187,7 @@ impl Repository {
         later: &mut Later,
     ) -> Result<Option<Deleted>, Error> {
         let (mut search, mut found_at) =
-            (Deletion { address, group, found: None, idle: Vec::new() }, (0, 0));
+            (DeletionSearch { address, group, found: None, idle: Vec::new() }, (0, 0));
         for period in &shard.periods {
             let Some(end) = end.filter(|end| period.state <= end.state) else { break };
             let stop = if period.state == end.state { end.stop } else { Stop::NEVER };

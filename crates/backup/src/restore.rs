@@ -7,7 +7,7 @@ use swarmmq_admin::address::Settings;
 use swarmmq_engine::{
     log::Append,
     replica::backup::{
-        CopyError, Deletion, Image, NewLog, Payload, Stop, prepare_cluster, restored,
+        CopyError, DeletionSearch, Image, NewLog, Payload, Stop, prepare_cluster, restored,
     },
 };
 use swarmmq_protocol::{
@@ -61,7 +61,7 @@ impl Repository {
         shard: &ShardFiles,
         period: &Period,
         stop: Stop,
-        mut deletion: Option<&mut Deletion<'_>>,
+        mut deletion: Option<&mut DeletionSearch<'_>>,
     ) -> Result<Image, Error> {
         let state = self.file(shard, period.state).await?;
         let mut image = Image::read(&state).map_err(unusable(shard, period.state))?;

@@ -2,7 +2,7 @@
 
 use swarmmq_queues::clock::Step;
 
-use crate::{Catalog, expiry::Usage};
+use crate::{Catalog, expiry::Activity};
 
 impl Catalog {
     /// Moves every time that the catalog stores. A new field with a time must be added here.
@@ -15,7 +15,7 @@ impl Catalog {
         }
         let Step::Back(step) = step else { return };
         for expiry in self.expiring.values_mut() {
-            if let Usage::Unused(since) | Usage::Idle(since) = &mut expiry.usage {
+            if let Activity::Unused(since) | Activity::Idle(since) = &mut expiry.usage {
                 step.stamp(since);
             }
         }

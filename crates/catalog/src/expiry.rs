@@ -24,7 +24,7 @@ const FIRST_TIME: Duration = Duration::from_secs(3600);
 variants! {
     /// Whether a group has consumers.
     #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-    pub enum Usage {
+    pub enum Activity {
         /// It has not had any since its creation at this time.
         Unused(WallTime) = 1,
         /// It has consumers now.
@@ -41,7 +41,7 @@ record! {
         /// When the group ends; never [`Lifetime::Permanent`].
         pub lifetime: Lifetime,
         /// Usage as of the latest applied entry.
-        pub usage: Usage,
+        pub usage: Activity,
     }
 }
 
@@ -49,10 +49,12 @@ impl Expiry {
     /// Whether the group has been without consumers for its whole idle time.
     pub fn is_over(&self, now: WallTime) -> bool {
         let (since, bound) = match (self.usage, self.lifetime) {
-            (Usage::Used, _) | (_, Lifetime::Permanent) => return false,
-            (Usage::Unused(since), Lifetime::Temporary) => (since, FIRST_TIME),
-            (Usage::Idle(since), Lifetime::Temporary) => (since, RETURN_TIME),
-            (Usage::Unused(since) | Usage::Idle(since), Lifetime::Idle(idle)) => (since, idle),
+            (Activity::Used, _) | (_, Lifetime::Permanent) => return false,
+            (Activity::Unused(since), Lifetime::Temporary) => (since, FIRST_TIME),
+            (Activity::Idle(since), Lifetime::Temporary) => (since, RETURN_TIME),
+            (Activity::Unused(since) | Activity::Idle(since), Lifetime::Idle(idle)) => {
+                (since, idle)
+            }
         };
         now.since(since) >= bound
     }

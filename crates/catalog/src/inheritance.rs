@@ -14,7 +14,7 @@ use swarmmq_queues::settings::Start;
 
 use crate::{
     Catalog, Definition, Entry,
-    expiry::{Expiry, Usage},
+    expiry::{Activity, Expiry},
 };
 
 impl Entry {
@@ -44,7 +44,7 @@ impl Catalog {
             let of = (address.clone(), Some(name));
             self.expiring.remove(&of);
             if lifetime != Lifetime::Permanent {
-                self.expiring.insert(of, Expiry { lifetime, usage: Usage::Idle(time) });
+                self.expiring.insert(of, Expiry { lifetime, usage: Activity::Idle(time) });
             }
         }
     }

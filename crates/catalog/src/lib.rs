@@ -57,7 +57,7 @@ use crate::{
     address_moves::LatestMove,
     changes::OldValues,
     event::CatalogEvent,
-    expiry::{Expiring, Expiry, Usage},
+    expiry::{Activity, Expiring, Expiry},
     members::{Members, NodeEvent},
     summary::Summary,
 };
@@ -362,8 +362,8 @@ impl Catalog {
             return Outcome::Refused(Code::NoSuchGroup);
         };
         expiry.usage = match (expiry.usage, is_used) {
-            (_, true) => Usage::Used,
-            (Usage::Used, false) => Usage::Idle(time),
+            (_, true) => Activity::Used,
+            (Activity::Used, false) => Activity::Idle(time),
             (since, false) => since,
         };
         Outcome::Done
@@ -437,7 +437,7 @@ impl Catalog {
         let of = (address.clone(), None);
         self.expiring.remove(&of);
         if !idle.is_zero() {
-            let (lifetime, usage) = (Lifetime::Idle(idle), Usage::Unused(time));
+            let (lifetime, usage) = (Lifetime::Idle(idle), Activity::Unused(time));
             self.expiring.insert(of, Expiry { lifetime, usage });
         }
     }
@@ -489,7 +489,7 @@ impl Catalog {
         self.revision += 1;
         entry.groups.insert(group.clone(), Definition::new(self.revision, start));
         if lifetime != Lifetime::Permanent {
-            let expiry = Expiry { lifetime, usage: Usage::Unused(time) };
+            let expiry = Expiry { lifetime, usage: Activity::Unused(time) };
             self.expiring.insert((address.clone(), Some(group.clone())), expiry);
         }
         Outcome::Done
@@ -525,7 +525,7 @@ impl Catalog {
 
     /// Whether the idle time of an address runs.
     pub fn is_idle(&self, address: &Address) -> bool {
-        self.expiring.get(&(address.clone(), None)).is_some_and(|it| it.usage != Usage::Used)
+        self.expiring.get(&(address.clone(), None)).is_some_and(|it| it.usage != Activity::Used)
     }
 
     /// When a group ends by itself.

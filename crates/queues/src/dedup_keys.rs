@@ -34,7 +34,7 @@ record! {
 record! {
     /// One key and the message that has it.
     #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-    pub struct Taken {
+    pub struct UsedKey {
         /// When the message was stored.
         pub at: WallTime,
         /// Hash of the key.
@@ -52,7 +52,7 @@ record! {
     struct Table {
         window: Duration,
         /// Keys in the order in which they were taken. They are forgotten in this order.
-        taken: VecDeque<Taken>,
+        taken: VecDeque<UsedKey>,
         known: BTreeMap<DedupHash, Offset> = BTreeMap::new(),
     }
 }
@@ -98,7 +98,7 @@ impl DedupKeys {
         &self,
         address: &Address,
         offset: Offset,
-    ) -> impl ExactSizeIterator<Item = &Taken> {
+    ) -> impl ExactSizeIterator<Item = &UsedKey> {
         let taken = self.tables.get(address).map(|table| &table.taken);
         taken
             .map(|all| all.range(all.partition_point(|it| it.offset < offset)..))
@@ -122,7 +122,7 @@ impl DedupKeys {
 
     /// Remembers a key of an address with this `window`, unless it is known. The caller has checked
     /// the limit.
-    pub fn take(&mut self, address: &Address, window: Duration, taken: Taken) {
+    pub fn take(&mut self, address: &Address, window: Duration, taken: UsedKey) {
         let table = self.tables.entry(address.clone()).or_insert_with(|| {
             self.expiries.insert((taken.at.plus(window), address.clone()));
             Table { window, ..Table::default() }
@@ -205,7 +205,7 @@ impl DedupKeys {
     }
 
     /// All keys; those of one address oldest first.
-    pub fn iter(&self) -> impl Iterator<Item = (&Address, &Taken)> {
+    pub fn iter(&self) -> impl Iterator<Item = (&Address, &UsedKey)> {
         self.tables.iter().flat_map(|(of, table)| table.taken.iter().map(move |taken| (of, taken)))
     }
 }
@@ -230,7 +230,7 @@ mod tests {
     /// The same key in `long` for an hour, and ten seconds later in `short` for a minute.
     fn two_addresses() -> DedupKeys {
         let mut keys = DedupKeys::default();
-        let taken = |n: u8| Taken {
+        let taken = |n: u8| UsedKey {
             at: at(n.into()),
             key: KEY,
             offset: Offset(n.into()),

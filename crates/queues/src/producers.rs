@@ -49,7 +49,7 @@ pub const OPEN_AGE_MAX: Duration = Duration::from_secs(FORGET_AFTER.as_secs() / 
 record! {
     /// Consecutive sequences at consecutive offsets.
     #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-    pub(crate) struct Run {
+    pub(crate) struct SequenceRun {
         first: Sequence,
         offset: Offset,
         count: u64,
@@ -66,7 +66,7 @@ record! {
         pub last: Sequence,
         pub(crate) seen_at: WallTime,
         pub(crate) closed: bool,
-        pub(crate) recent: VecDeque<Run>,
+        pub(crate) recent: VecDeque<SequenceRun>,
         /// Sequences closed without a message: first and last of each range, in order and not
         /// adjacent.
         pub(crate) skipped: VecDeque<(Sequence, Sequence)>,
@@ -112,7 +112,7 @@ impl Producer {
         if self.recent.len() == RUNS_MAX {
             self.recent.pop_front();
         }
-        self.recent.push_back(Run { first: sequence, offset, count: 1 });
+        self.recent.push_back(SequenceRun { first: sequence, offset, count: 1 });
     }
 }
 

@@ -54,7 +54,7 @@ const TOO_MANY_SUBSCRIPTIONS: &str =
 const STOPPING: &str = "the node is stopping";
 
 #[derive(Debug)]
-enum Stage {
+enum ConnectionState {
     Handshake(Box<ServerHandshake>),
     Ready,
     Refused,
@@ -70,7 +70,7 @@ pub(crate) struct Publishing {
 /// State of one client connection.
 #[derive(Debug)]
 pub(crate) struct Connection {
-    stage: Stage,
+    stage: ConnectionState,
     /// Source address of the client.
     pub(crate) source: Source,
     /// Whether it counts as a client in
@@ -106,7 +106,7 @@ pub(crate) struct Connection {
 
 impl Connection {
     pub(crate) fn is_ready(&self) -> bool {
-        matches!(self.stage, Stage::Ready)
+        matches!(self.stage, ConnectionState::Ready)
     }
 
     /// Whether the client can take every message that `frame` may bring. `Err`: why not.
@@ -153,7 +153,7 @@ impl Clients {
 
     pub(crate) fn send<B: Body>(&mut self, connection: ConnectionId, request: u64, body: &B) {
         let Some(state) = self.connections.get_mut(&connection) else { return };
-        if matches!(state.stage, Stage::Refused) {
+        if matches!(state.stage, ConnectionState::Refused) {
             return;
         }
         frame::encode(body, request, &mut state.out);
@@ -209,7 +209,7 @@ impl Clients {
         self.connections.insert(
             connection,
             Connection {
-                stage: Stage::Handshake(Box::new(handshake)),
+                stage: ConnectionState::Handshake(Box::new(handshake)),
                 source,
                 takes_slot: false,
                 message_bytes_max: 0,
@@ -240,7 +240,7 @@ impl Clients {
     ) {
         self.totals.refused_connections += 1;
         let Some(state) = self.connections.get_mut(&connection) else { return };
-        (state.stage, state.closing) = (Stage::Refused, true);
+        (state.stage, state.closing) = (ConnectionState::Refused, true);
         self.unflushed.insert(connection);
         let source = Some(state.source);
         let (verb, address) = ("connect", "*".to_owned());
@@ -260,7 +260,8 @@ impl Clients {
         let Some(state) = self.connections.get_mut(&connection) else { return };
         let source = state.source;
         let certificate = state.certificate.clone();
-        let Stage::Handshake(mut handshake) = std::mem::replace(&mut state.stage, Stage::Refused)
+        let ConnectionState::Handshake(mut handshake) =
+            std::mem::replace(&mut state.stage, ConnectionState::Refused)
         else {
             return;
         };
@@ -287,9 +288,9 @@ impl Clients {
         state.out.extend_from_slice(&out);
         self.unflushed.insert(connection);
         match result {
-            Ok(None) => state.stage = Stage::Handshake(handshake),
+            Ok(None) => state.stage = ConnectionState::Handshake(handshake),
             Ok(Some(proven)) => {
-                state.stage = Stage::Ready;
+                state.stage = ConnectionState::Ready;
                 state.message_bytes_max = handshake.message_bytes_max();
                 state.takes_slot = self.connection_slots.take(purpose);
                 let (identity, access) = self.identity(cx, &proven, handshake.auth());
@@ -362,7 +363,7 @@ impl Clients {
         for (id, state) in self.connections.iter_mut().filter(|(_, state)| state.is_ready()) {
             frame::encode(availability, 0, &mut state.out);
             if availability.is_fenced {
-                (state.stage, state.closing) = (Stage::Refused, true);
+                (state.stage, state.closing) = (ConnectionState::Refused, true);
             }
             self.unflushed.insert(*id);
         }

@@ -17,7 +17,7 @@ const WINDOW: Duration = Duration::from_secs(10);
 
 /// Delivery rate of a consumer.
 #[derive(Debug)]
-pub(crate) struct Pace {
+pub(crate) struct DeliveryRate {
     /// When the consumer subscribed.
     began: WallTime,
     /// Start of the current window.
@@ -27,7 +27,7 @@ pub(crate) struct Pace {
     before: u64,
 }
 
-impl Pace {
+impl DeliveryRate {
     pub(crate) fn new(now: Now) -> Self {
         Self { began: now.wall, since: now.monotonic, count: 0, before: 0 }
     }
@@ -94,7 +94,7 @@ mod tests {
     #[test]
     fn the_delivery_rate_covers_only_the_last_seconds() {
         let at = |seconds: u64| Instant::from_millis(seconds * 1000);
-        let mut pace = Pace::new(Now { monotonic: at(0), wall: WallTime(0) });
+        let mut pace = DeliveryRate::new(Now { monotonic: at(0), wall: WallTime(0) });
         (0..30).for_each(|second| pace.sent(at(second), 5));
         let rate = pace.per_thousand_seconds(at(30));
         assert!((4_500..=5_500).contains(&rate), "{rate}");

@@ -78,7 +78,7 @@ impl Rate {
 
 /// What one principal uses of this node.
 #[derive(Debug, Default)]
-struct Usage {
+struct Consumption {
     connections: BTreeSet<ConnectionId>,
     in_flight_bytes: u64,
     /// Producers with open sessions, and the number of connections they use.
@@ -92,7 +92,7 @@ struct Usage {
     delayed_bytes: usize,
 }
 
-impl Usage {
+impl Consumption {
     fn paused_until(&self) -> Instant {
         self.messages.paid_until.max(self.bytes.paid_until)
     }
@@ -120,7 +120,7 @@ impl Usage {
 /// principals.
 #[derive(Debug, Default)]
 pub(crate) struct PrincipalUsage {
-    principals: BTreeMap<PrincipalName, Usage>,
+    principals: BTreeMap<PrincipalName, Consumption>,
     /// Sealed bytes in flight of all clients, root included.
     in_flight_bytes: u64,
     /// Bytes in flight of closed connections. They take memory until a shard responds, so a new
@@ -198,7 +198,8 @@ impl Clients {
         let now = cx.now.monotonic;
         let name = self.name_of(connection).cloned();
         let usage = name.and_then(|name| self.principals.principals.get_mut(&name));
-        let waits = |usage: &&mut Usage| !usage.delayed.is_empty() || usage.paused_until() > now;
+        let waits =
+            |usage: &&mut Consumption| !usage.delayed.is_empty() || usage.paused_until() > now;
         let Some(usage) = usage.filter(waits) else {
             return self.publish(cx, connection, request, &frame);
         };
@@ -243,7 +244,7 @@ impl Clients {
 
     /// When [`Clients::release_delayed`] has something to do.
     pub(crate) fn delayed_wake(&self) -> Option<Instant> {
-        self.principals.principals.values().filter_map(Usage::wake).min()
+        self.principals.principals.values().filter_map(Consumption::wake).min()
     }
 
     /// Whether the principal of a connection is within [`REQUESTS_PER_SECOND`]. If so, a request
@@ -256,7 +257,7 @@ impl Clients {
     ) -> bool {
         let name = self.name_of(connection).cloned();
         let usage = name.and_then(|name| self.principals.principals.get_mut(&name));
-        let Some(Usage { requests, .. }) = usage else { return true };
+        let Some(Consumption { requests, .. }) = usage else { return true };
         let is_within = requests.paid_until <= now;
         if is_within {
             requests.charge(now, (1 + bytes / REQUEST_BYTES) as u64, REQUESTS_PER_SECOND);
@@ -266,7 +267,7 @@ impl Clients {
 
     /// Subscriptions of a principal, its open pulls, and requests that may become a
     /// subscription. Cost: O(its connections).
-    fn subscriptions_of(&self, usage: &Usage) -> usize {
+    fn subscriptions_of(&self, usage: &Consumption) -> usize {
         let connections = usage.connections.iter().filter_map(|id| self.connections.get(id));
         connections
             .map(|state| state.subscriptions.len() + state.pulls.len() + state.operations)
@@ -403,7 +404,7 @@ impl Clients {
     }
 }
 
-fn is_unused(usage: &Usage) -> bool {
+fn is_unused(usage: &Consumption) -> bool {
     usage.connections.is_empty() && usage.in_flight_bytes == 0
 }
 

@@ -26,7 +26,7 @@ use swarmmq_queues::{
     bug::Bug, event::Event, lease::Holder, offset_map::OffsetMap, settings::Start,
 };
 
-use super::{Clients, connection::OPEN_REQUESTS_MAX, consumer_info::Pace};
+use super::{Clients, connection::OPEN_REQUESTS_MAX, consumer_info::DeliveryRate};
 use crate::{
     context::Context,
     messages::{
@@ -78,7 +78,7 @@ struct Feed {
 
 /// Credit of one leader, as last granted to it.
 #[derive(Clone, Copy, Debug, Default)]
-struct Share {
+struct Allowance {
     messages: i64,
     bytes: i64,
 }
@@ -98,12 +98,12 @@ struct Holding {
     attempt: Attempt,
     /// Increases with every message, in the order in which they are sent to the client.
     order: u64,
-    stage: Stage,
+    stage: Handling,
 }
 
 /// Progress of an application with a message, as its client reports it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Stage {
+enum Handling {
     /// The application has not taken the message yet.
     Waiting,
     Begun,
@@ -134,7 +134,7 @@ pub(crate) struct Subscriber {
     group: GroupName,
     /// Catalog revision of the group.
     revision: u64,
-    pub(crate) pace: Pace,
+    pub(crate) pace: DeliveryRate,
     feeds: BTreeMap<ShardIndex, Feed>,
     /// Messages sent to the client and not settled, and messages that wait here for credit.
     held: OffsetMap<(ShardIndex, u64), Holding>,
@@ -145,8 +145,8 @@ pub(crate) struct Subscriber {
     /// credit, each may still send one.
     parked: VecDeque<Parked>,
     /// Credit of the client.
-    capacity: Share,
-    shares: BTreeMap<NodeId, Share>,
+    capacity: Allowance,
+    shares: BTreeMap<NodeId, Allowance>,
     /// Leaders whose messages went back unprocessed. They have the next turns, or else the nearest
     /// leader would win every race for scarce credit (promise P3).
     owed: VecDeque<NodeId>,
@@ -208,7 +208,7 @@ impl Subscriber {
     /// Messages of the shard at `index` that the application has begun.
     fn begun_in(&self, index: ShardIndex) -> Vec<(Offset, Attempt)> {
         let held = self.held.range((index, 0)..=(index, u64::MAX));
-        let begun = held.filter(|(_, held)| held.stage == Stage::Begun);
+        let begun = held.filter(|(_, held)| held.stage == Handling::Begun);
         begun.map(|((_, offset), held)| (Offset(offset), held.attempt)).collect()
     }
 
@@ -216,10 +216,10 @@ impl Subscriber {
     /// Applications take messages in the order of arrival. `None`: another message is begun, or
     /// there is none.
     fn perhaps_begun(&self) -> Option<(ShardIndex, Offset)> {
-        if self.held.values().any(|held| held.stage == Stage::Begun) {
+        if self.held.values().any(|held| held.stage == Handling::Begun) {
             return None;
         }
-        let waiting = self.held.iter().filter(|(_, held)| held.stage == Stage::Waiting);
+        let waiting = self.held.iter().filter(|(_, held)| held.stage == Handling::Waiting);
         let ((index, offset), _) = waiting.min_by_key(|(_, held)| held.order)?;
         let is_parked =
             |parked: &Parked| parked.index == index && parked.sealed_delivery.offset.0 == offset;
@@ -248,7 +248,7 @@ impl Subscriber {
     }
 
     fn begun_count(&self) -> usize {
-        self.held.values().filter(|held| held.stage == Stage::Begun).count()
+        self.held.values().filter(|held| held.stage == Handling::Begun).count()
     }
 
     /// What the leader of each shard has to know when the subscription ends.
@@ -273,7 +273,7 @@ impl Subscriber {
 
     fn hold(&mut self, index: ShardIndex, offset: Offset, attempt: Attempt) {
         self.sent += 1;
-        let holding = Holding { attempt, order: self.sent, stage: Stage::Waiting };
+        let holding = Holding { attempt, order: self.sent, stage: Handling::Waiting };
         self.held.insert((index, offset.0), holding);
     }
 
@@ -504,13 +504,13 @@ impl Clients {
             address: frame.address.clone(),
             group: frame.group.clone(),
             revision,
-            pace: Pace::new(cx.now),
+            pace: DeliveryRate::new(cx.now),
             feeds: shards.iter().map(|index| (*index, feed(index))).collect(),
             held: OffsetMap::default(),
             sent: 0,
             reports_begun: frame.reports_begun,
             parked: VecDeque::new(),
-            capacity: Share {
+            capacity: Allowance {
                 messages: i64::from(frame.credit_messages),
                 bytes: i64::try_from(frame.credit_bytes).unwrap_or(i64::MAX),
             },
@@ -779,7 +779,7 @@ impl Clients {
         if capacity.messages <= 0 || capacity.bytes <= 0 {
             return;
         }
-        let target = Share {
+        let target = Allowance {
             messages: (capacity.messages / count.max(1)).max(1),
             bytes: (capacity.bytes / count.max(1)).max(1),
         };
@@ -1082,7 +1082,7 @@ impl Clients {
             pending.items.push((index, item.offset, item.attempt, ends));
             let Some(feed) = subscriber.feeds.get(&index) else { continue };
             match subscriber.held.get_mut(&(index, item.offset.0)) {
-                Some(held) if ends => held.stage = Stage::Settling,
+                Some(held) if ends => held.stage = Handling::Settling,
                 Some(_) => {}
                 None if has_bug => {}
                 None => continue,
@@ -1125,10 +1125,11 @@ impl Clients {
             let Some(index) = cx.shards.find(item.shard) else { continue };
             let Some(subscriber) = self.subscribers.get_mut(&id) else { return };
             let held = subscriber.held.get_mut(&(index, item.offset.0));
-            let waiting =
-                |held: &&mut Holding| held.attempt == item.attempt && held.stage == Stage::Waiting;
+            let waiting = |held: &&mut Holding| {
+                held.attempt == item.attempt && held.stage == Handling::Waiting
+            };
             if let Some(held) = held.filter(waiting) {
-                held.stage = Stage::Begun;
+                held.stage = Handling::Begun;
                 lists.entry(index).or_default().push((item.offset, item.attempt));
             }
         }

@@ -13,7 +13,7 @@ use std::{collections::BTreeMap, ops::Bound, time::Duration};
 use swarmmq_admin::group::Lifetime;
 use swarmmq_catalog::{
     event::CatalogEvent,
-    expiry::{Expiring, Usage},
+    expiry::{Activity, Expiring},
 };
 use swarmmq_protocol::{
     id::{Address, GroupName, Offset, Term},
@@ -140,12 +140,12 @@ impl Operations {
             match (expiry.usage, last) {
                 // A new leader gives the consumers as much time for a report as after an earlier
                 // report.
-                (Usage::Used, None) => drop(reported_at.insert(key.clone(), cx.now.monotonic)),
-                (Usage::Used, Some(_)) if is_silent => {
+                (Activity::Used, None) => drop(reported_at.insert(key.clone(), cx.now.monotonic)),
+                (Activity::Used, Some(_)) if is_silent => {
                     reported_at.remove(key);
                     events.push(CatalogEvent::Used { of, is_used: false });
                 }
-                (Usage::Used, Some(_)) => {}
+                (Activity::Used, Some(_)) => {}
                 (_, Some(_)) if is_silent => drop(reported_at.remove(key)),
                 (_, Some(_)) => events.push(CatalogEvent::Used { of, is_used: true }),
                 (_, None)

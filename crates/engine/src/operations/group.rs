@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use swarmmq_admin::{address::UNLIMITED_ATTEMPTS, group::Lifetime};
-use swarmmq_catalog::{event::CatalogEvent, expiry::Usage};
+use swarmmq_catalog::{event::CatalogEvent, expiry::Activity};
 use swarmmq_protocol::{
     error::Code,
     frame::Subscribe,
@@ -182,7 +182,7 @@ impl GroupGoal {
         let (address, name) = (&self.address, &self.name);
         if let Reason::Consumer { .. } = self.reason {
             let is_idle =
-                |of: &_| catalog.expiring.get(of).is_some_and(|it| it.usage != Usage::Used);
+                |of: &_| catalog.expiring.get(of).is_some_and(|it| it.usage != Activity::Used);
             let of = [(address.base(), None), (address.clone(), Some(name.clone()))];
             // Logged before the consumer joins, so that nothing expires under it.
             let of = of.into_iter().find(is_idle)?;

@@ -165,8 +165,8 @@ impl Shard {
     }
 
     /// The copy is synced. The message uses it from now on.
-    pub fn moved(&mut self, address: &Address, offset: Offset, place: Position) {
-        self.state.data.moved(address, offset.0, place);
+    pub fn set_place(&mut self, address: &Address, offset: Offset, place: Position) {
+        self.state.data.set_place(address, offset.0, place);
     }
 
     /// Payload of a message for a reader outside any group. `None`: it is not in memory, and a read

@@ -97,12 +97,12 @@ enum Purpose {
 #[derive(Debug)]
 enum Progress {
     State(ReceivedParts, Decoder),
-    Payloads(Box<MissingPayloads>),
+    Payloads(Box<IncompleteState>),
 }
 
 /// A complete state without some of its payloads.
 #[derive(Debug)]
-struct MissingPayloads {
+struct IncompleteState {
     state: ReplicaState,
     /// Term of the state's index.
     term: u64,
@@ -189,7 +189,7 @@ impl SnapshotReceiver {
         }
         // A malformed state is requested again, after the timeout.
         let Ok(state) = std::mem::take(decoder).finish(bugs) else { return false };
-        self.progress = Progress::Payloads(Box::new(MissingPayloads::new(state, part.term)));
+        self.progress = Progress::Payloads(Box::new(IncompleteState::new(state, part.term)));
         self.compare(now, own);
         true
     }
@@ -324,7 +324,7 @@ impl SnapshotReceiver {
     }
 }
 
-impl MissingPayloads {
+impl IncompleteState {
     fn new(state: ReplicaState, term: u64) -> Self {
         let filled = state.data.queues.values().filter(|queue| queue.count() > 0);
         let unchecked =
@@ -368,7 +368,7 @@ impl MissingPayloads {
                 }
             }
             held.into_iter()
-                .for_each(|(offset, place)| self.state.data.moved(&address, offset, place));
+                .for_each(|(offset, place)| self.state.data.set_place(&address, offset, place));
         }
     }
 
@@ -407,7 +407,7 @@ impl MissingPayloads {
             return;
         }
         let place = store(payload, sealed);
-        self.state.data.moved(&key.0, key.1, place);
+        self.state.data.set_place(&key.0, key.1, place);
     }
 }
 

@@ -218,7 +218,7 @@ mod tests {
         id::{DedupHash, Offset},
         limits::DEDUP_WINDOW,
     };
-    use swarmmq_queues::{dedup_keys::Taken, event::Event, owner::Owner, payload::NOWHERE};
+    use swarmmq_queues::{dedup_keys::UsedKey, event::Event, owner::Owner, payload::NOWHERE};
 
     use super::*;
     use crate::replica::entry::tests::every_event;
@@ -251,7 +251,7 @@ mod tests {
             (ReplicaState::default(), Entry { format: 1, time: WallTime(5), commands });
         state.apply_entry(1, Some(&entry), NOWHERE, |_, _| {});
         let (key, owner) = (DedupHash([7; 16]), Owner([8; 6]));
-        let taken = Taken { at: WallTime(5), key, offset: Offset(3), owner };
+        let taken = UsedKey { at: WallTime(5), key, offset: Offset(3), owner };
         let address = &state.data.queues.values().next().unwrap().address;
         state.data.dedup_keys.take(address, DEDUP_WINDOW, taken);
         assert!(!state.catalog.addresses.is_empty());

@@ -418,7 +418,7 @@ impl Storage {
             shards.get_mut(shard).snapshot_synced(floor);
         }
         for Copied { shard, address, offset, place } in promises.copies {
-            shards.quiet_mut(shard).moved(&address, offset, place);
+            shards.quiet_mut(shard).set_place(&address, offset, place);
         }
         true
     }

@@ -104,11 +104,11 @@ impl Group {
 
     /// The highest position that differs from the offset of its message.
     pub(crate) fn last_redriven(&self) -> Option<u64> {
-        self.schedule.moved.last_key_value().map(|(position, _)| *position)
+        self.schedule.offsets.last_key_value().map(|(position, _)| *position)
     }
 
     pub(crate) fn offset_at(&self, position: u64) -> u64 {
-        self.schedule.moved.get(&position).copied().unwrap_or(position)
+        self.schedule.offsets.get(&position).copied().unwrap_or(position)
     }
 
     /// Offsets of the wanted messages of `key`, in their order. Empty without order `key`.
@@ -303,7 +303,7 @@ impl Group {
     pub(crate) fn enqueue(&mut self, messages: Messages<'_>, offset: u64, message: &Message) {
         let position = self.position(offset);
         if position != offset {
-            self.schedule.moved.insert(position, offset);
+            self.schedule.offsets.insert(position, offset);
         }
         let is_listed = match (messages.1, message.key) {
             (Order::Key, Some(key)) => {
@@ -332,7 +332,7 @@ impl Group {
         let retry = self.retries.remove(&offset);
         let position = retry.map_or(offset, |retry| retry.position);
         if let Some(retry) = retry {
-            self.schedule.moved.remove(&position);
+            self.schedule.offsets.remove(&position);
             if let Some(pause) = retry.pause {
                 self.schedule.paused.remove(&(pause.until, offset));
             }
@@ -539,7 +539,7 @@ pub struct Schedule {
     /// With order `key`: key and position of every wanted message that has a key.
     pub(crate) keyed: BTreeSet<(KeyHash, u64)>,
     /// Offsets by position, where the two differ.
-    moved: BTreeMap<u64, u64>,
+    offsets: BTreeMap<u64, u64>,
     /// Deadlines of pulled leases, with their offsets.
     deadlines: BTreeSet<(WallTime, u64)>,
     /// Pulls and the offsets of their leases.
@@ -558,8 +558,8 @@ impl Schedule {
 impl PartialEq for Schedule {
     /// Ignores the cursor, which only says where a search starts.
     fn eq(&self, other: &Self) -> bool {
-        (&self.line, &self.paused, &self.keyed, &self.moved)
-            == (&other.line, &other.paused, &other.keyed, &other.moved)
+        (&self.line, &self.paused, &self.keyed, &self.offsets)
+            == (&other.line, &other.paused, &other.keyed, &other.offsets)
             && (&self.flows, &self.working) == (&other.flows, &other.working)
             && (&self.deadlines, &self.pulls) == (&other.deadlines, &other.pulls)
     }

@@ -19,7 +19,7 @@ use swarmmq_protocol::{
 use super::State;
 use crate::{
     bug::Bug,
-    dedup_keys::Taken,
+    dedup_keys::UsedKey,
     moves::{AddressMove, Keys, MoveEnd, MoveStep, Obstacle, Stage},
     outcome::Outcome,
 };
@@ -118,7 +118,7 @@ impl State {
             let (at, offset) = (at.min(self.time), Offset(self.next_offset));
             self.next_offset += 1;
             if !self.bugs.has(Bug::LeaveKeysBehind) {
-                self.dedup_keys.take(address, window, Taken { at, key, offset, owner });
+                self.dedup_keys.take(address, window, UsedKey { at, key, offset, owner });
             }
         }
         self.queues.get_mut(address).expect("found above").copied_below = self.next_offset;
@@ -181,7 +181,7 @@ mod tests {
         let mut state = shard();
         for number in 0..count {
             let (offset, owner) = (Offset(3 * number), Owner::default());
-            let taken = Taken { at: NOW, key: key(number), offset, owner };
+            let taken = UsedKey { at: NOW, key: key(number), offset, owner };
             state.dedup_keys.take(&address(), DEDUP_WINDOW, taken);
         }
         state

@@ -62,7 +62,7 @@ impl State {
     pub fn lose(&mut self, ranges: &[(Position, Position)]) {
         self.lose_chunks(ranges);
         for (address, offset) in self.lying_in(ranges) {
-            self.moved(&address, offset, NOWHERE);
+            self.set_place(&address, offset, NOWHERE);
         }
     }
 
@@ -87,7 +87,7 @@ impl State {
 
     /// Points a message at another copy of its payload in the log, so that the old segment can be
     /// reused. Local.
-    pub fn moved(&mut self, address: &Address, offset: u64, place: Position) {
+    pub fn set_place(&mut self, address: &Address, offset: u64, place: Position) {
         let Some(queue) = self.queues.get_mut(address) else { return };
         let old = queue.messages.set_place(offset, place);
         let Some(old) = old.or_else(|| queue.delayed.set_place(offset, place)) else { return };
@@ -100,7 +100,7 @@ impl State {
     /// that is applied later. The old position may no longer exist.
     pub fn relocate(&mut self, address: Address, offset: u64, place: Position) {
         if self.queues.get(&address).is_some_and(|queue| queue.stored(offset).is_some()) {
-            self.moved(&address, offset, place);
+            self.set_place(&address, offset, place);
         } else if offset >= self.next_offset {
             self.relocated.insert((address, offset), place);
         }

@@ -11,7 +11,7 @@ use super::State;
 use crate::{
     bug::Bug,
     clock::deadline,
-    dedup_keys::{DedupLimit, Taken},
+    dedup_keys::{DedupLimit, UsedKey},
     fact::Fact,
     message::{Message, Timing},
     outcome::{Placed, PlacedRun},
@@ -148,7 +148,7 @@ impl State {
             return Err(Code::DedupFull);
         }
         let queue = self.queues.get(address).expect("the caller looked the queue up");
-        let taken = Taken { at: self.time, key, offset: Offset(self.next_offset), owner };
+        let taken = UsedKey { at: self.time, key, offset: Offset(self.next_offset), owner };
         self.dedup_keys.take(address, queue.settings.dedup_window, taken);
         Ok(None)
     }

@@ -22,7 +22,7 @@ pub const DELETION_SPREAD: Duration = Duration::from_secs(60);
 
 /// The search for the latest deletion in one shard.
 #[derive(Debug)]
-pub struct Deletion<'a> {
+pub struct DeletionSearch<'a> {
     /// The address, or a dead-letter queue.
     pub address: &'a Address,
     /// The group whose losses are searched. `None`: those of the address.
@@ -50,7 +50,7 @@ pub struct Deleted {
     end_offset: u64,
 }
 
-impl Deletion<'_> {
+impl DeletionSearch<'_> {
     /// Follows a deletion in the entry with this index and term, which has led to `after`.
     pub(super) fn follow(
         &mut self,

@@ -9,7 +9,7 @@ use swarmmq_protocol::{
     id::{Address, Offset},
     time::WallTime,
 };
-use swarmmq_queues::{dedup_keys::Taken, message::Message, queue::Queue, state::State};
+use swarmmq_queues::{dedup_keys::UsedKey, message::Message, queue::Queue, state::State};
 
 use super::Image;
 use crate::replica::{force_quorum::TERMS_AHEAD, state::ReplicaState};
@@ -55,7 +55,7 @@ impl Image {
         let keys = later.state.data.dedup_keys.iter();
         for (address, taken) in keys.filter(|(_, taken)| is_new(taken.offset, taken.at)) {
             if let Some(queue) = state.queues.get(address) {
-                let taken = Taken { offset: Offset(taken.offset.0 + shift), ..*taken };
+                let taken = UsedKey { offset: Offset(taken.offset.0 + shift), ..*taken };
                 state.dedup_keys.take(address, queue.settings.dedup_window, taken);
             }
         }

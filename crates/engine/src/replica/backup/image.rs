@@ -27,7 +27,7 @@ use swarmmq_queues::{
     state::{State, live_segments},
 };
 
-use super::{CopyError, Deletion};
+use super::{CopyError, DeletionSearch};
 use crate::{
     raft::group::FOUNDING_INDEX,
     replica::{
@@ -192,7 +192,7 @@ impl Image {
         number: u32,
         file: &Bytes,
         stop: Stop,
-        mut deletion: Option<&mut Deletion<'_>>,
+        mut deletion: Option<&mut DeletionSearch<'_>>,
     ) -> Result<bool, CopyError> {
         let mut reader = Reader::new(file.clone());
         while reader.remaining() > 0 {
@@ -251,7 +251,7 @@ impl Image {
         (index, term): (u64, u64),
         place: Position,
         entry: Option<Entry>,
-        mut deletion: Option<&mut Deletion<'_>>,
+        mut deletion: Option<&mut DeletionSearch<'_>>,
     ) -> Result<(), CopyError> {
         if self.state.applied.checked_add(1) != Some(index) {
             return Err(CopyError::Malformed);

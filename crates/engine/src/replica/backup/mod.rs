@@ -24,7 +24,7 @@ use super::Shard;
 use crate::log::Extent;
 
 pub use self::{
-    deletion::{DELETION_SPREAD, Deleted, Deletion},
+    deletion::{DELETION_SPREAD, Deleted, DeletionSearch},
     download::{Download, File},
     image::{Image, Payload, Step, Stop},
     new_log::{NewLog, prepare_cluster},

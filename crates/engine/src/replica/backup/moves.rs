@@ -104,7 +104,7 @@ mod tests {
     use swarmmq_protocol::{
         id::DedupHash, limits::DEDUP_WINDOW, order::Order, shard_set::ShardSet, time::WallTime,
     };
-    use swarmmq_queues::{dedup_keys::Taken, message::Message, owner::Owner, settings::Settings};
+    use swarmmq_queues::{dedup_keys::UsedKey, message::Message, owner::Owner, settings::Settings};
 
     use super::*;
 
@@ -125,7 +125,7 @@ mod tests {
         states[0].apply(NOW, NOWHERE, &queue, &mut Vec::new());
         states[0].next_offset = 1;
         states[0].add(address.clone(), 0, Message::blank(Offset(0)));
-        let taken = Taken { at: NOW, key: KEY, offset: Offset(0), owner: Owner::default() };
+        let taken = UsedKey { at: NOW, key: KEY, offset: Offset(0), owner: Owner::default() };
         states[0].dedup_keys.take(address, DEDUP_WINDOW, taken);
 
         let of = AddressMove { version: revision + 1, from: ShardId(0), to: ShardId(1) };

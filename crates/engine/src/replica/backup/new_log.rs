@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 
 use swarmmq_catalog::{
-    Catalog, Definition, Entry, expiry::Usage, members::Members, summary::Summary,
+    Catalog, Definition, Entry, expiry::Activity, members::Members, summary::Summary,
 };
 use swarmmq_protocol::{id::ShardId, time::WallTime};
 use swarmmq_queues::{payload::Position, producers::Producers, queue::Queue, settings::Start};
@@ -41,7 +41,7 @@ pub fn prepare_cluster(cluster: &mut Image, shards: &mut [Image], origin: String
     // Tokens that were issued after the backup, and perhaps revoked, must not become valid again.
     catalog.access.generations = catalog.access.generations.max(now.0);
     // The time in the backup does not count as idle.
-    catalog.expiring.values_mut().for_each(|expiry| expiry.usage = Usage::Unused(now));
+    catalog.expiring.values_mut().for_each(|expiry| expiry.usage = Activity::Unused(now));
     let known = catalog.revision;
     for shard in &*shards {
         catalog.revision = catalog.revision.max(shard.state.data.removed_revision);

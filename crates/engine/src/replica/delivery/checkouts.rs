@@ -12,7 +12,7 @@ use swarmmq_queues::lease::{Holder, Returned};
 
 use super::{
     Round, SubscriberId,
-    run::{Run, Watch},
+    group::{GroupDelivery, Watch},
 };
 use crate::replica::credit::{Credits, Refund};
 
@@ -25,7 +25,7 @@ pub(super) struct Pending {
     of_ready: u32,
 }
 
-impl Run {
+impl GroupDelivery {
     /// Number of ready messages that uncommitted checkouts will take.
     pub(super) fn promised(&self) -> u32 {
         self.pending.iter().map(|pending| pending.of_ready).sum()

@@ -11,13 +11,13 @@ use swarmmq_queues::{
     queue::Queue,
 };
 
-use super::run::{Ending, Run, Watch};
+use super::group::{Ending, GroupDelivery, Watch};
 
 /// Leases ended in one step. No consumer has credit for more messages, so all its leases end in one
 /// step.
 const ENDED_MAX: usize = swarmmq_protocol::limits::CREDIT_MESSAGES_MAX as usize;
 
-impl Run {
+impl GroupDelivery {
     /// Ends the leases that have expired.
     pub(super) fn expire(&mut self, now: Instant, queue: &Queue, bugs: Bugs) -> Vec<Returned> {
         let mut ended: BTreeMap<ConsumerId, Vec<(u64, Watch)>> = BTreeMap::new();

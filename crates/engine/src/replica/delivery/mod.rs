@@ -9,9 +9,9 @@
 mod bucket;
 mod checkouts;
 mod expiry;
+mod group;
 mod pace;
 mod pulls;
-mod run;
 mod sender;
 mod timers;
 
@@ -46,7 +46,7 @@ use swarmmq_queues::{
 
 use self::{
     bucket::{Bucket, Spacing},
-    run::{Ending, Run},
+    group::{Ending, GroupDelivery},
     sender::Sender,
     timers::QueueTimers,
 };
@@ -338,27 +338,27 @@ impl<'a> Round<'a> {
 
 /// Groups that have subscriptions, leases or a rate limit.
 #[derive(Debug, Default)]
-struct Runs {
-    all: BTreeMap<Address, BTreeMap<GroupName, Run>>,
+struct GroupDeliveries {
+    all: BTreeMap<Address, BTreeMap<GroupName, GroupDelivery>>,
     /// What a group begins with. It was empty at the start of the term, and at the latest move.
     bucket: Bucket,
 }
 
-impl Runs {
-    fn get(&self, address: &Address, group: &GroupName) -> Option<&Run> {
+impl GroupDeliveries {
+    fn get(&self, address: &Address, group: &GroupName) -> Option<&GroupDelivery> {
         self.all.get(address)?.get(group)
     }
 
-    fn get_mut(&mut self, (address, group): &GroupKey) -> Option<&mut Run> {
+    fn get_mut(&mut self, (address, group): &GroupKey) -> Option<&mut GroupDelivery> {
         self.all.get_mut(address)?.get_mut(group)
     }
 
-    fn entry(&mut self, (address, group): &GroupKey) -> &mut Run {
-        let new = || Run { bucket: self.bucket, ..Run::default() };
+    fn entry(&mut self, (address, group): &GroupKey) -> &mut GroupDelivery {
+        let new = || GroupDelivery { bucket: self.bucket, ..GroupDelivery::default() };
         self.all.entry(address.clone()).or_default().entry(group.clone()).or_insert_with(new)
     }
 
-    fn remove(&mut self, (address, group): &GroupKey) -> Option<Run> {
+    fn remove(&mut self, (address, group): &GroupKey) -> Option<GroupDelivery> {
         let groups = self.all.get_mut(address)?;
         let run = groups.remove(group);
         if groups.is_empty() {
@@ -377,7 +377,7 @@ impl Runs {
 #[derive(Debug, Default)]
 pub(super) struct Delivery {
     is_serving: bool,
-    runs: Runs,
+    runs: GroupDeliveries,
     members: BTreeMap<SubscriberId, JoinedConsumer>,
     /// Groups that have changed, or have ready messages and wait for credit.
     active: BTreeSet<GroupKey>,
@@ -411,7 +411,10 @@ impl Delivery {
                 let key = (queue.address.clone(), name.clone());
                 let times = (now.monotonic, now.wall.max(state.time));
                 let run = self.runs.entry(&key);
-                *run = Run { bucket: run.bucket, ..Run::inherit(group, times, self.bugs) };
+                *run = GroupDelivery {
+                    bucket: run.bucket,
+                    ..GroupDelivery::inherit(group, times, self.bugs)
+                };
                 self.active.insert(key);
             }
         }
@@ -995,7 +998,7 @@ impl Delivery {
 }
 
 /// Moves the timer of `run` if that is too late. One that is too early costs a single wake.
-fn set_timer(timers: &mut BTreeSet<(Instant, GroupKey)>, key: &GroupKey, run: &mut Run) {
+fn set_timer(timers: &mut BTreeSet<(Instant, GroupKey)>, key: &GroupKey, run: &mut GroupDelivery) {
     if let Some(at) = run.next_wake().filter(|at| run.timer.is_none_or(|set| *at < set)) {
         if let Some(set) = run.timer.replace(at) {
             timers.remove(&(set, key.clone()));

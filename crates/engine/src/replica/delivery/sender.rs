@@ -11,7 +11,7 @@ use swarmmq_queues::{
     payload::NOWHERE,
 };
 
-use super::{Delivered, LeaseTrace, Needs, Round, SubscriberId, run::Run};
+use super::{Delivered, LeaseTrace, Needs, Round, SubscriberId, group::GroupDelivery};
 use crate::replica::{
     cache::{Cache, Fetched},
     credit::Credits,
@@ -34,7 +34,7 @@ pub(super) struct Sender<'a> {
 
 impl Sender<'_> {
     /// Sends messages from the outbox. Returns their bytes, and whether more could follow at once.
-    pub(super) fn send_some(&mut self, run: &mut Run) -> (u64, bool) {
+    pub(super) fn send_some(&mut self, run: &mut GroupDelivery) -> (u64, bool) {
         self.hand_out(&mut run.pulls);
         let (mut bytes, mut waiting, mut deferred) = (0, Vec::new(), Vec::new());
         while bytes < TURN_BYTES
@@ -102,7 +102,13 @@ impl Sender<'_> {
     }
 
     /// Sends a leased message. Its lease counts from now.
-    fn send(&mut self, run: &mut Run, subscriber: SubscriberId, offset: u64, sealed: Bytes) {
+    fn send(
+        &mut self,
+        run: &mut GroupDelivery,
+        subscriber: SubscriberId,
+        offset: u64,
+        sealed: Bytes,
+    ) {
         let Round { now, queue, group, members, .. } = self.round;
         let Tenure::Pushed { duration: lease, .. } = group.leases[&offset].tenure else {
             unreachable!("the outbox has only pushed leases");

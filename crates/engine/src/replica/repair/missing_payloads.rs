@@ -274,7 +274,7 @@ impl Misread {
         // Groups may have dead-lettered the message meanwhile. Those lack the same payload.
         for (address, offset) in state.names_of_copies(&name).collect::<Vec<_>>() {
             if state.hole(&address, offset).is_some_and(|it| it.crc == crc32c(sealed)) {
-                state.moved(&address, offset, place);
+                state.set_place(&address, offset, place);
             }
         }
     }

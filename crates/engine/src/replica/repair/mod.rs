@@ -363,7 +363,7 @@ impl Shard {
             if is_wanted && self.repair.missing.arrived(&key) {
                 let place = self.records.append_moved(&key.0, offset, &sealed, log);
                 self.cache.wrote(place, sealed);
-                self.state.data.moved(&key.0, offset, place);
+                self.state.data.set_place(&key.0, offset, place);
                 is_any = true;
             }
         }
@@ -380,7 +380,7 @@ impl Shard {
             self.repair.suspect_segments.insert(message.place.segment);
             self.repair.misread.add(message.place, name(address, offset.0, &message));
         }
-        self.state.data.moved(address, offset.0, NOWHERE);
+        self.state.data.set_place(address, offset.0, NOWHERE);
         self.repair.missing.add(address.clone(), offset.0);
     }
 

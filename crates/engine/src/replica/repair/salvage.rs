@@ -105,7 +105,7 @@ impl Shard {
                         && it.fingerprint == id.fingerprint()
                 });
                 if is_it {
-                    self.state.data.moved(address, *offset, place);
+                    self.state.data.set_place(address, *offset, place);
                 }
             }
             (place.offset, rest) = (place.offset + bytes.len() as u32, after);

@@ -112,7 +112,7 @@ pub(super) struct Consumer {
 
 /// One group under one leader.
 #[derive(Debug, Default)]
-pub(super) struct Run {
+pub(super) struct GroupDelivery {
     pub(super) consumers: BTreeMap<ConsumerId, Consumer>,
     /// Subscriptions that receive messages, the next one first.
     pub(super) rotation: VecDeque<SubscriberId>,
@@ -141,7 +141,7 @@ pub(super) struct Run {
     pub(super) timer: Option<Instant>,
 }
 
-impl Run {
+impl GroupDelivery {
     /// A group as a new leader finds it. Each pushed lease lasts for its full duration from now,
     /// because its last extension was not logged. A consumer that has departed has its time to
     /// return from now, because it could not return without a leader.
