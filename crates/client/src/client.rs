@@ -199,16 +199,6 @@ impl SwarmMq {
         self.call(deadline, |reply| Request::Resolve(resolve, reply)).await
     }
 
-    /// Reads all messages of an address without leasing them, oldest first in each shard. Changes
-    /// nothing.
-    ///
-    /// All messages are held in memory at once. For large addresses use [`SwarmMq::peek_first`] or
-    /// [`SwarmMq::peek_pages`].
-    ///
-    /// ```
-    /// # use swarmmq_client::Message;
-    /// # swarmmq_testing::doctest(async |client| {
-
     pub(crate) async fn call<T>(
         &self,
         deadline: Duration,

@@ -109,10 +109,6 @@ pub(crate) struct Subscription {
 }
 
 /// What the driver passes to a consumer.
-#[expect(
-    clippy::large_enum_variant,
-    reason = "nearly all are messages, and a box would cost each an allocation"
-)]
 pub(crate) enum Handed {
     Message { message: Seen, failures: u32, handout: Handout },
     Unopened { id: MessageId, delivery: Handout, error: OpenError },

@@ -15,6 +15,15 @@ use crate::{Error, Seen, SwarmMq, commands::Request, parse_address};
 const PEEK_MESSAGES: u16 = 256;
 
 impl SwarmMq {
+    /// Reads all messages of an address without leasing them, oldest first in each shard. Changes
+    /// nothing.
+    ///
+    /// All messages are held in memory at once. For large addresses use [`SwarmMq::peek_first`] or
+    /// [`SwarmMq::peek_pages`].
+    ///
+    /// ```
+    /// # use swarmmq_client::Message;
+    /// # swarmmq_testing::doctest(async |client| {
     /// # let producer = client.producer(Default::default());
     /// producer.send(Message::new("shop.orders", "two apples")).await?;
     /// assert_eq!(client.peek("shop.orders", None).await?[0].body, "two apples");

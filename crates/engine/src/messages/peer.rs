@@ -75,10 +75,6 @@ record! {
 variants! {
     /// Everything that one node can send to another.
     #[derive(Clone, Debug)]
-    #[expect(
-        clippy::large_enum_variant,
-        reason = "a box would cost each forwarded request an allocation"
-    )]
     pub(crate) enum PeerMessage {
         /// A request for the report of a node, with the addresses that match.
         OverviewWanted(String) = 52,

@@ -219,10 +219,9 @@ impl Node {
                 let rest = Config { zone, weight, ..cx.config.clone() };
                 cx.config = Config { addresses, cache_bytes_max, reserve_bytes, ..rest };
                 self.storage.set_reserve_bytes(reserve_bytes);
-                cx.capacity.free_bytes = self.storage.bytes_above_reserve();
-                cx.disk = self.storage.health();
                 // The leader of the cluster shard updates its own addresses.
                 cx.shards.mark(cx.shards.cluster());
+                self.follow_free_space();
             }
             Input::Certified { connection, name } => self.clients.certified(connection, name),
             Input::PeerRefused { source, node, code } => {
@@ -240,8 +239,7 @@ impl Node {
             Input::Read { ticket, result } => self.read(ticket, result),
             Input::DiskSpace { free_bytes } => {
                 self.storage.set_free_bytes(free_bytes);
-                cx.capacity.free_bytes = self.storage.bytes_above_reserve();
-                cx.disk = self.storage.health();
+                self.follow_free_space();
             }
             Input::Memory { budget_bytes } => {
                 cx.capacity.budget_bytes = Some(budget_bytes);
@@ -274,6 +272,11 @@ impl Node {
             Input::Woken => {}
         }
         self.run();
+    }
+
+    fn follow_free_space(&mut self) {
+        self.context.capacity.free_bytes = self.storage.bytes_above_reserve();
+        self.context.disk = self.storage.health();
     }
 
     /// Passes the actions of the components to each other until none is left.

@@ -300,6 +300,7 @@ impl Packed {
     }
 
     /// Number of messages.
+    #[expect(clippy::len_without_is_empty, reason = "a chunk has at least one message")]
     pub fn len(&self) -> usize {
         self.records - self.deleted.len()
     }

@@ -70,11 +70,10 @@ impl State {
             let message = queue.messages.get(offset).filter(|_| !queue.is_leased(offset));
             let Some(message) = message.filter(is_over).map(Cow::into_owned) else { continue };
             let renewals = queue.renewals(offset, time);
-            let loses = |(name, it): &(&GroupName, &Box<Group>)| {
-                it.wants(offset) && !renewals.contains_key(*name)
-            };
+            let loses =
+                |name: &GroupName, it: &Group| it.wants(offset) && !renewals.contains_key(name);
             let mut losers = Vec::new();
-            for (name, group) in queue.groups.iter().filter(loses) {
+            for (name, group) in queue.groups.iter().filter(|(name, it)| loses(name, it)) {
                 losers.extend(makes_letters.then(|| (name.clone(), group.attempt(offset).0 - 1)));
                 if !renewals.is_empty() {
                     let empty = || Deletion::of(queue, cause, Some(name));

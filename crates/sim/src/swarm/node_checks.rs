@@ -426,7 +426,7 @@ impl Swarm {
                     .learners
                     .iter()
                     .all(|name| membership.contains(*name) || is_running(name));
-            (possible && !membership.meets(intended)).then(|| {
+            (possible && !membership.meets(&intended)).then(|| {
                 let (shard, has) = (leader.id().0, group_code(leader));
                 let wanted: Vec<u64> = intended.voters.iter().map(|voter| voter >> 48).collect();
                 format!(

@@ -8,7 +8,13 @@ use std::collections::BTreeMap;
 
 use swarmmq_catalog::{Catalog, address_moves::LatestMove};
 use swarmmq_protocol::id::{Address, Offset, ShardId};
-use swarmmq_queues::{event::Event, moves::{AddressMove, Keys, MoveEnd, MoveStep, Stage}, payload::NOWHERE, queue::Queue, state::State};
+use swarmmq_queues::{
+    event::Event,
+    moves::{AddressMove, Keys, MoveEnd, MoveStep, Stage},
+    payload::NOWHERE,
+    queue::Queue,
+    state::State,
+};
 
 use super::Image;
 
