@@ -61,7 +61,7 @@ pub struct Config {
     pub open_join: bool,
     /// Nodes that the cluster was planned with. They need no join token.
     pub initial_nodes: Vec<NodeId>,
-    /// Roles as a sum of [`ROLE_INGRESS`](swarmmq_admin::roles::ROLE_INGRESS), [`ROLE_ROUTER`](swarmmq_admin::roles::ROLE_ROUTER) and [`ROLE_STORE`](swarmmq_admin::roles::ROLE_STORE).
+    /// Its [roles](swarmmq_admin::roles), as a sum of bits.
     pub roles: u8,
     /// Addresses that other nodes and clients use to reach it.
     pub addresses: Addresses,

@@ -637,6 +637,7 @@ impl Shard {
         }
         if cfg!(debug_assertions) && self.state.applied.is_multiple_of(64) {
             self.state.check();
+            self.delivery.check(&self.state.data);
         }
     }
 

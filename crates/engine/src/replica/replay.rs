@@ -124,7 +124,7 @@ impl Snapshot {
     }
 }
 
-/// ReplicaState of one shard as far as its log records have been read.
+/// State of one shard as far as its log records have been read.
 #[derive(Default)]
 pub struct ShardReplay {
     hard: Hard,
@@ -298,7 +298,7 @@ impl ShardReplay {
         Ok(Base { state, index, term, is_stateless, membership, before_damage, chunks, first_move })
     }
 
-    /// ReplicaState, index and term of the latest snapshot, or of the start of the shard. A snapshot
+    /// State, index and term of the latest snapshot, or of the start of the shard. A snapshot
     /// without one of its chunks is lost as a whole.
     fn read_snapshot(
         &mut self,

@@ -88,7 +88,7 @@ pub struct PeerHello {
     pub incarnation: u64,
     /// Boot of the node's process.
     pub boot: u64,
-    /// Sum of [`ROLE_INGRESS`](swarmmq_admin::roles::ROLE_INGRESS), [`ROLE_ROUTER`](swarmmq_admin::roles::ROLE_ROUTER) and [`ROLE_STORE`](swarmmq_admin::roles::ROLE_STORE).
+    /// Its [roles](swarmmq_admin::roles), as a sum of bits.
     pub roles: u8,
     /// Address for clients, host:port. This and the other texts have at most 255 bytes; longer ones
     /// are cut.

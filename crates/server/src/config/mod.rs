@@ -111,7 +111,7 @@ pub(crate) struct NodeConfig {
     pub(crate) node: NodeId,
     pub(crate) data: PathBuf,
     pub(crate) keyring: PathBuf,
-    /// Sum of [`ROLE_INGRESS`](swarmmq_admin::roles::ROLE_INGRESS), [`ROLE_ROUTER`](swarmmq_admin::roles::ROLE_ROUTER) and [`ROLE_STORE`](swarmmq_admin::roles::ROLE_STORE).
+    /// Its [roles](swarmmq_admin::roles), as a sum of bits.
     pub(crate) roles: u8,
     pub(crate) zone: Option<Zone>,
     pub(crate) weight: u16,

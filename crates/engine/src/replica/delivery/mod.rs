@@ -978,6 +978,24 @@ impl Delivery {
         }
     }
 
+    /// Asserts that the facts have told of every lease: the leader watches exactly the pushed
+    /// leases of `state`. Cost: O(groups + leases).
+    pub(super) fn check(&self, state: &State) {
+        if !self.is_serving || self.bugs != Bugs::NONE {
+            return;
+        }
+        for queue in state.queues.values() {
+            for (name, group) in &queue.groups {
+                let is_pushed = |tenure| matches!(tenure, Tenure::Pushed { .. });
+                let pushed = group.leases.iter().filter(|(_, lease)| is_pushed(lease.tenure));
+                let leased = pushed.map(|(offset, _)| (offset, group.attempt(offset)));
+                let watches = self.runs.get(&queue.address, name).map(|it| it.watches.iter());
+                let watched = watches.into_iter().flatten().map(|(at, it)| (at, it.attempt));
+                assert!(leased.eq(watched), "leases of {name} in {}", queue.address);
+            }
+        }
+    }
+
     /// Leases whose messages have reached a gateway, and that nothing is ending.
     pub(super) fn leases(&self) -> impl Iterator<Item = Leased<'_>> {
         let runs = self.runs.all.iter().flat_map(|(address, groups)| {
