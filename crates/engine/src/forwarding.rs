@@ -268,6 +268,12 @@ impl Forwarding {
         let perhaps = match response {
             Response::Refused(Code::NotLeader) => false,
             Response::Unknown(Code::NotLeader) => true,
+            // No client would repeat it at the next leader.
+            Response::Refused(Code::LogStopped) | Response::Unknown(Code::LogStopped)
+                if matches!(pending.purpose, Purpose::Departure) =>
+            {
+                true
+            }
             response => {
                 self.finish(cx, number, response);
                 return;

@@ -206,6 +206,15 @@ fn a_lost_consumer_stays_lost_under_the_next_leader() {
 }
 
 #[test]
+fn a_consumer_that_is_lost_as_the_log_of_the_leader_stops_stays_lost() {
+    let Scene { mut cluster, leader, gateway, client, item } = held_via_another_node();
+    cluster.arrive(gateway, Input::Disconnected { connection: client.1 });
+    cluster.input(leader, Input::DiskFailed { what: "a test".into() });
+    cluster.pass(Duration::from_secs(1));
+    assert_eq!(redelivered(&mut cluster, item.shard, Duration::from_secs(2)), [(2, 1)]);
+}
+
+#[test]
 fn a_consumer_that_is_lost_while_no_majority_runs_stays_lost() {
     let Scene { mut cluster, leader, gateway, client, item } = held_via_another_node();
     let others = Vec::from_iter(cluster.hosts.keys().copied().filter(|it| *it != gateway));
