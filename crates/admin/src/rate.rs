@@ -61,7 +61,13 @@ impl FromStr for Rate {
         let (count, period) = text.split_once('/').unwrap_or((text, "s"));
         let one = if period.starts_with(char::is_alphabetic) { "1" } else { "" };
         let period = parse_duration(&format!("{one}{period}")).ok_or(MALFORMED)?;
-        Self::new(count.parse().map_err(|_| MALFORMED)?, period).check()
+        match count.parse().map_err(|_| MALFORMED)? {
+            // It reads like "none at all", and would remove the limit (promise P9).
+            0 if text.contains('/') => {
+                Err("0 without a period is no limit; to stop a group, pause it")
+            }
+            count => Self::new(count, period).check(),
+        }
     }
 }
 
@@ -101,6 +107,7 @@ mod tests {
 
     #[test]
     fn what_is_no_rate_is_refused() {
+        assert!("0/5s".parse::<Rate>().is_err());
         for text in ["", "0.5", "-1", "1/", "/s", "1/5", "1/0", "1/0s", "1/2d", "1/week", "1/s/s"] {
             assert!(text.parse::<Rate>().is_err(), "{text}");
         }

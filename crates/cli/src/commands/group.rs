@@ -97,7 +97,7 @@ pub(crate) enum GroupCommand {
         #[command(flatten)]
         names: Names,
         /// Most deliveries in any such period, to all consumers together: 100 (a second), 12/min,
-        /// 1/5s; 0: no limit
+        /// 1/5s; 0: no limit. Each of N shards has 1/N of it, and its own spacing
         #[arg(long, value_name = "N[/PERIOD]", group = "limit")]
         rate: Option<swarmmq_admin::rate::Rate>,
         /// Most messages of one key in work at a time, for an address of order none; 0: no limit
