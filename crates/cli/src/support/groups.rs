@@ -231,13 +231,20 @@ pub(crate) async fn missing(client: &SwarmMq, address: &str, group: &str) -> Opt
 /// Says where `group` is held back or has messages left, so that nobody takes silence for their
 /// end. Returns the first stall at disk damage instead of saying it. Fails unless every shard of
 /// the addresses responds.
+///
+/// * `is_idle`: the caller holds no message, so all leases are those of others, running or lost.
 pub(crate) async fn note_waiting(
     client: &SwarmMq,
     addresses: &[String],
     group: &str,
+    is_idle: bool,
 ) -> Result<Option<Failure>, Error> {
     let mut first_stall = None;
     for (address, own) in client.backlogs(addresses, group).await? {
+        if is_idle && own.leased > 0 {
+            let leased = messages(own.leased);
+            note(format!("group {group} of {address} has {leased} leased and not settled"));
+        }
         let waiting = own.lag_messages.saturating_sub(own.leased);
         let limits = Controls { paused_until: Controls::default().paused_until, ..own.controls };
         let state = match stall(&address, group, own.lag_messages, own.first_missing) {

@@ -256,6 +256,19 @@ fn a_job_outlasts_the_end_of_a_token_that_its_worker_has_replaced() {
 }
 
 #[test]
+fn an_idle_worker_says_what_other_workers_hold() {
+    let dev = start(&[]);
+    json(&dev, "send jobs one");
+    let _holder = Running(dev.command(&["recv", "jobs", "--exec", "sleep 600"]).spawn().unwrap());
+    until("the job is leased", LONG, || {
+        json(&dev, "address info jobs")["groups"][0]["leased"] == 1
+    });
+    let idle = dev.run(&["recv", "jobs", "--idle-timeout", "1s"]);
+    let said = String::from_utf8_lossy(&idle.stderr);
+    assert!(idle.status.success() && said.contains("has 1 message leased"), "{said}");
+}
+
+#[test]
 fn a_timeout_without_a_connection_does_not_claim_that_nothing_is_left() {
     let disable = |dev: &Dev| ok(&dev.run(&["access", "disable", "shop"]));
     let kill = |dev: &Dev| signal(dev.pid(), Signal::KILL);

@@ -326,7 +326,8 @@ async fn check_silence(
 ) -> Option<Failure> {
     let why = match at_end {
         ConnectionState::Connected { .. } | ConnectionState::Degraded { .. } => {
-            match groups::note_waiting(client, &args.addresses, &args.group).await {
+            let is_idle = args.idle_timeout.is_some();
+            match groups::note_waiting(client, &args.addresses, &args.group, is_idle).await {
                 Ok(stall) => return stall,
                 Err(error) if Failure::from(error.clone()).exit == 4 => return Some(error.into()),
                 Err(error) => Failure::from(error).message,
