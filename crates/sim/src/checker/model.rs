@@ -392,13 +392,6 @@ impl Observed {
             let is_seek = |one: &&Record| matches!(one.call, Call::Seek(..));
             self.records.iter().filter(is_seek).any(|seek| running.contains(&seek.completed))
         };
-        let stored = self.publishes.iter().filter_map(|publish| match publish.call {
-            Call::Publish { position, .. } => position,
-            _ => None,
-        });
-        let mut stored: Vec<Position> = stored.collect();
-        stored.sort_unstable();
-        let duplicates = stored.windows(2).filter(|pair| pair[0] == pair[1]).count() as u64;
         let is_late = |one: &&Operation| {
             matches!(one.call, Call::Settle(_, Settlement::LateAck)) && one.outcome == Outcome::Done
         };
@@ -430,7 +423,7 @@ impl Observed {
             ("a late acknowledgement counted", self.pulls.iter().filter(is_late).count() as u64),
             ("a third attempt", jobs(&|job| job.attempt == 3)),
             ("a seek during a job", jobs(&is_sought)),
-            ("a duplicate was confirmed", duplicates),
+            ("a duplicate was confirmed", self.confirmed_duplicates()),
             ("a message was refused because its address had moved", refused(Code::Moved)),
             ("a move was refused, and its address reopened", self.refused_moves),
             ("a backlog was full", refused(Code::BacklogFull)),
@@ -447,6 +440,16 @@ impl Observed {
         ];
         situations.extend(self.rare_situations());
         situations
+    }
+
+    fn confirmed_duplicates(&self) -> u64 {
+        let stored = self.publishes.iter().filter_map(|publish| match publish.call {
+            Call::Publish { position, .. } => position,
+            _ => None,
+        });
+        let mut stored: Vec<Position> = stored.collect();
+        stored.sort_unstable();
+        stored.windows(2).filter(|pair| pair[0] == pair[1]).count() as u64
     }
 
     /// Whether a consumer got messages of two shards of an address that moves.

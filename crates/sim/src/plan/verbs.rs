@@ -270,12 +270,7 @@ impl Plan {
             }
         }
         if verbs.contains(&Verb::Upgrade) {
-            // All nodes are upgraded, and some go back while the operator finalizes.
-            plan.faults.push((faults_from, Fault::PowerCut));
-            for _ in 0..3 {
-                let latest = repair_at.min(faults_from + 4 * SECOND);
-                plan.faults.push((rng.between(faults_from, latest), Fault::Crash));
-            }
+            plan.draw_upgrade(faults_from, repair_at, &mut rng);
             tail = tail.max(Some(0));
         }
         plan.faults.sort_unstable();
@@ -328,6 +323,15 @@ impl Plan {
         self.addresses[0].is_spread = false;
         let settings = &mut self.addresses[0].settings;
         (settings.attempts_max, settings.backlog_bytes_max) = (Some(100), None);
+    }
+
+    /// All nodes are upgraded, and some go back while the operator finalizes.
+    fn draw_upgrade(&mut self, faults_from: u64, repair_at: u64, rng: &mut Rng) {
+        self.faults.push((faults_from, Fault::PowerCut));
+        for _ in 0..3 {
+            let latest = repair_at.min(faults_from + 4 * SECOND);
+            self.faults.push((rng.between(faults_from, latest), Fault::Crash));
+        }
     }
 
     /// Keeps one or two of the addresses, and draws their settings.

@@ -301,13 +301,18 @@ impl Administrator {
 
     /// Records the limits that `task` may end from now on.
     fn end_limits(&mut self, now: Instant, address: usize, task: &Task) {
-        let ends = |(of, name): &(usize, GroupName), _: &mut _| match task {
+        let ends = |(of, name): &(usize, GroupName)| match task {
             Task::Control(_, ControlChange { rate_limit: None, .. }) => false,
             Task::Control(group, _) | Task::RemoveGroup(group) => *of == address && group == name,
             Task::RemoveAddress => *of == address,
             _ => false,
         };
-        for ((_, name), (since, limits)) in self.limited.extract_if(.., ends) {
+        for (key, value) in std::mem::take(&mut self.limited) {
+            if !ends(&key) {
+                self.limited.insert(key, value);
+                continue;
+            }
+            let ((_, name), (since, limits)) = (key, value);
             self.records.push(Record {
                 address: self.addresses[address].address.to_string(),
                 call: Call::Limited(name.to_string(), limits),
@@ -594,15 +599,18 @@ fn frame_of(planned: &PlannedAddress, task: Task) -> Frame {
     })
 }
 
-fn request(planned: &PlannedAddress, task: Task) -> AdminRequest {
-    let (address, dry_run) = (planned.address.clone(), false);
-    let start_at = |start| match start {
+fn start_at(start: Start) -> StartAt {
+    match start {
         Start::Oldest => StartAt::Oldest,
         Start::End => StartAt::End,
         Start::Between(_, until) => {
             StartAt::Time(Clock::default().wall((until - CLOCK_ERROR).as_nanos() as u64))
         }
-    };
+    }
+}
+
+fn request(planned: &PlannedAddress, task: Task) -> AdminRequest {
+    let (address, dry_run) = (planned.address.clone(), false);
     let offsets = |letters: Vec<DeadLetterInfo>| letters.iter().map(|one| one.offset).collect();
     match task {
         Task::Peek(..) => unreachable!("it has a frame of its own"),
