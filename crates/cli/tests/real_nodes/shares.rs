@@ -9,7 +9,7 @@ use swarmmq_model::history::{
     self, Call, Delivery, History, Limits, Operation, Order, Outcome, Position, Settings,
     Settlement, Start, Suspects,
 };
-use swarmmq_protocol::{id::PullId, split_mix::mix};
+use swarmmq_protocol::{error::Code, id::PullId, split_mix::mix};
 
 use crate::{cluster::Dev, scheduling::run};
 
@@ -99,7 +99,17 @@ impl Driver {
             2 => (Settlement::Defer(now), self.client.release(receipt, now).await),
             _ => (Settlement::Ack, self.client.ack(receipt).await),
         };
-        assert_eq!(status.unwrap(), ReceiptStatus::Done);
+        // A request that is repeated at a new leader can find that its first copy was committed.
+        // Nothing else ends these leases: they last an hour, and there is no other consumer.
+        let is_committed = match &status {
+            Ok(ReceiptStatus::Done) => true,
+            Ok(ReceiptStatus::Gone) => settlement == Settlement::Ack,
+            Err(swarmmq_client::Error::Unknown { code: Code::LeaseLost, .. }) => {
+                settlement != Settlement::Ack
+            }
+            _ => false,
+        };
+        assert!(is_committed, "{settlement:?} of delivery {id}: {status:?}");
         self.acknowledged += u64::from(settlement == Settlement::Ack);
         self.record(Call::Settle(id, settlement), invoked);
     }
