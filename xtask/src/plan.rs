@@ -168,7 +168,7 @@ pub(crate) fn run(words: &[&str]) -> ExitCode {
 }
 
 impl Group {
-    /// How much of it runs, and why. `changed` is `None` if nobody can tell what has changed.
+    /// How much of it runs, and why. `changed` is `None` if the changes are not known.
     fn decide(
         &self,
         arguments: &Arguments<'_>,

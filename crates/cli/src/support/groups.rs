@@ -228,7 +228,7 @@ pub(crate) async fn missing(client: &SwarmMq, address: &str, group: &str) -> Opt
     }
 }
 
-/// Says where `group` is held back or has messages left, so that nobody takes silence for their
+/// Says where `group` is held back or has messages left, so that silence is not taken for their
 /// end. Returns the first stall at disk damage instead of saying it. Fails unless every shard of
 /// the addresses responds.
 ///
