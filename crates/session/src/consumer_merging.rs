@@ -15,9 +15,30 @@ use super::{Consumer, Delivery, Handout, Message, Stage};
 
 /// Time after which messages go back that the application has no room for.
 const SURPLUS_TIME_MAX: Duration = Duration::from_secs(1);
-/// Longest wait for an address that has given messages back. Without it, the address whose messages
-/// arrive first would get every turn.
-const OWED_TIME_MAX: Duration = Duration::from_millis(200);
+/// What the wait for an address that has given messages back allows beyond the way to its leader.
+const JITTER_MAX: Duration = Duration::from_millis(200);
+/// Time after which a leader that has not confirmed a release counts as unreachable (promise P6).
+const RELEASE_TIME_MAX: Duration = Duration::from_secs(2);
+
+/// A subscription that has given messages back, and so has one of the next turns. Without a wait
+/// for it, the address with the nearest leader would get every turn.
+#[derive(Clone, Copy, Debug)]
+struct Owed {
+    subscription: u32,
+    released_at: Instant,
+    /// How long the release took. Like the next delivery, it went to the leader and into its log.
+    round_trip: Option<Duration>,
+}
+
+impl Owed {
+    /// When it has no message, if none has come since the application asked at this time.
+    fn until(self, asked_at: Instant) -> Instant {
+        match self.round_trip {
+            Some(round_trip) => asked_at + round_trip.min(RELEASE_TIME_MAX) * 2 + JITTER_MAX,
+            None => self.released_at + RELEASE_TIME_MAX,
+        }
+    }
+}
 
 /// A handout, with the number of its subscription.
 pub type MergedHandout = (u32, Handout);
@@ -30,9 +51,9 @@ pub struct MergedConsumer {
     is_waiting: bool,
     /// The subscription from which on the next message is searched.
     cursor: u32,
-    /// Subscriptions that have given messages back, and so have the next turns.
-    owed: VecDeque<u32>,
-    owed_until: Option<Instant>,
+    owed: VecDeque<Owed>,
+    /// Since when the application waits for the first of them.
+    asked_at: Option<Instant>,
 }
 
 impl MergedConsumer {
@@ -99,13 +120,23 @@ impl MergedConsumer {
             let free = slots.saturating_sub(self.iter().map(Consumer::jobs).sum());
             self.iter_mut().for_each(|it| it.job_slots = Some(slots.min(it.jobs() + free)));
         }
+        for owed in self.owed.iter_mut().filter(|owed| owed.round_trip.is_none()) {
+            let mut held =
+                self.all.get(&owed.subscription).into_iter().flat_map(|it| it.held.values());
+            let is_confirmed = !held.any(|message| message.stage.is_release());
+            owed.round_trip = is_confirmed.then(|| now.since(owed.released_at));
+        }
         if self.next_wake().is_none_or(|at| at > now) {
             return;
         }
         for (number, consumer) in &mut self.all {
             if consumer.surplus_until().is_some_and(|until| until <= now) {
                 consumer.release_ready();
-                self.owed.extend(Some(*number).filter(|it| !self.owed.contains(it)));
+                let owed = Owed { subscription: *number, released_at: now, round_trip: None };
+                match self.owed.iter_mut().find(|it| it.subscription == *number) {
+                    Some(earlier) => *earlier = owed,
+                    None => self.owed.push_back(owed),
+                }
             }
         }
     }
@@ -123,7 +154,7 @@ impl MergedConsumer {
             None => self.iter().map(Consumer::window).max()?,
         };
         if capacity <= untaken {
-            self.owed_until = None;
+            self.asked_at = None;
             return None;
         }
         let number = self.choose(now)?;
@@ -143,24 +174,29 @@ impl MergedConsumer {
     /// The subscription that has the turn and a message.
     fn choose(&mut self, now: Instant) -> Option<u32> {
         let is_ready = |number: &u32| self.all.get(number).is_some_and(|it| !it.ready.is_empty());
-        if let Some(owed) = self.owed.front().copied() {
-            if *self.owed_until.get_or_insert(now + OWED_TIME_MAX) > now && !is_ready(&owed) {
+        while let Some(owed) = self.owed.front().copied() {
+            let asked_at = *self.asked_at.get_or_insert(now);
+            if !is_ready(&owed.subscription) && now < owed.until(asked_at) {
                 return None;
             }
-            self.owed_until = None;
-            if !is_ready(&owed) {
-                self.owed.retain(is_ready);
+            self.owed.pop_front();
+            if is_ready(&owed.subscription) {
+                self.asked_at = None;
+                return Some(owed.subscription);
             }
         }
+        self.asked_at = None;
         let from_cursor = self.all.range(self.cursor..).chain(self.all.range(..self.cursor));
-        self.owed.pop_front().or_else(|| from_cursor.map(|(number, _)| *number).find(is_ready))
+        from_cursor.map(|(number, _)| *number).find(is_ready)
     }
 
     /// When [`MergedConsumer::balance`] or [`MergedConsumer::next_delivery`] has something to do.
     pub fn next_wake(&self) -> Option<Instant> {
         let surplus =
             self.iter().filter(|_| self.all.len() > 1).filter_map(Consumer::surplus_until);
-        surplus.chain(self.owed_until.filter(|_| self.all.len() > 1)).min()
+        let owed =
+            self.owed.front().zip(self.asked_at).map(|(owed, asked_at)| owed.until(asked_at));
+        surplus.chain(owed.filter(|_| self.all.len() > 1)).min()
     }
 }
 
@@ -184,5 +220,114 @@ impl Consumer {
             message.stage = Stage::release();
             self.to_settle.push_back(id);
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use bytes::BytesMut;
+    use swarmmq_protocol::{
+        error::Outcome,
+        frame::{Frame, FrameReader, SettleAction, Settled, SettledRun, Subscribed},
+        id::Term,
+    };
+
+    use super::*;
+    use crate::consumer::{
+        ConsumerConfig,
+        tests::{LEASE, S, config, deliver},
+    };
+
+    /// The leader of an address with an endless backlog, and the frames on their way to it and back.
+    struct Leader {
+        round_trip: Duration,
+        frames: VecDeque<(Instant, u64, Frame)>,
+        delivered: u64,
+    }
+
+    impl Leader {
+        fn exchange(&mut self, now: Instant, consumer: &mut Consumer) {
+            let (mut bytes, mut reader) = (BytesMut::new(), FrameReader::new());
+            consumer.pump(now, &mut bytes);
+            reader.set_authenticated();
+            reader.buffer().extend_from_slice(&bytes);
+            while let Some((header, body)) = reader.next_frame().unwrap() {
+                let frame = Frame::decode(header.kind, body).unwrap();
+                self.frames.push_back((now + self.round_trip, header.request, frame));
+            }
+            while self.frames.front().is_some_and(|(at, ..)| *at <= now) {
+                let (_, request, frame) = self.frames.pop_front().unwrap();
+                for _ in 0..respond(now, request, frame, consumer) {
+                    self.delivered += 1;
+                    consumer.on_deliver(now, deliver(1, LEASE, &[(self.delivered, 1)]));
+                }
+            }
+        }
+    }
+
+    /// Returns the credit that `frame` gives.
+    fn respond(now: Instant, request: u64, frame: Frame, consumer: &mut Consumer) -> u32 {
+        match frame {
+            Frame::Subscribe(frame) => {
+                let subscribed = Subscribed { shards: vec![(S, Term(1))], lost: Vec::new() };
+                consumer.on_subscribed(request, &subscribed);
+                frame.credit_messages
+            }
+            Frame::Credit(frame) => frame.messages,
+            Frame::Begun(_) => 0,
+            Frame::Settle(frame) => {
+                let (count, outcome) = (frame.items.len() as u16, Outcome::Ok);
+                let runs = vec![SettledRun { count, outcome, code: 0 }];
+                consumer.on_settled(now, request, &Settled { runs });
+                0
+            }
+            other => panic!("a consumer does not send {other:?}"),
+        }
+    }
+
+    /// The addresses of the first jobs of a worker that needs 3 s for each.
+    fn jobs(round_trips_ms: [u64; 2]) -> Vec<u32> {
+        let (mut worker, mut now) = (MergedConsumer::default(), Instant::from_millis(1000));
+        let mut leaders = round_trips_ms.map(Duration::from_millis).map(|round_trip| Leader {
+            round_trip,
+            frames: VecDeque::new(),
+            delivered: 0,
+        });
+        worker.set_job_slots(1);
+        worker.wait(now);
+        for subscription in 0..2 {
+            let mut consumer = Consumer::new(ConsumerConfig { subscription, ..config() });
+            consumer.connected(now);
+            worker.insert(now, consumer);
+        }
+        let (mut begun, mut running) = (Vec::new(), None::<(Instant, MergedHandout)>);
+        while begun.len() < 8 {
+            now = now + Duration::from_millis(5);
+            if let Some((_, (of, handout))) = running.take_if(|(until, _)| *until <= now) {
+                worker.get_mut(of).unwrap().settle(handout, SettleAction::Ack, String::new(), 1);
+                worker.wait(now);
+            }
+            worker.balance(now);
+            leaders.iter_mut().zip(worker.iter_mut()).for_each(|(at, it)| at.exchange(now, it));
+            if let Some((of, Delivery { id, attempt, .. })) = worker.next_delivery(now, 0) {
+                let handout = (of, Handout { id, attempt });
+                worker.begin(now, handout);
+                running = Some((now + Duration::from_secs(3), handout));
+                begun.push(of);
+            }
+        }
+        begun
+    }
+
+    #[test]
+    fn a_slow_worker_gives_an_address_its_turn_however_far_its_leader_is() {
+        for round_trip_ms in [20, 150, 600] {
+            assert_eq!(jobs([10, round_trip_ms]), [0, 1].repeat(4), "{round_trip_ms} ms");
+        }
+    }
+
+    #[test]
+    fn a_leader_that_does_not_answer_holds_up_no_other_address() {
+        assert_eq!(jobs([10, 3_600_000]), [0; 8]);
     }
 }

@@ -12,10 +12,10 @@ use swarmmq_protocol::{
 };
 
 const TAG: u16 = 7;
-const S: ShardId = ShardId(1);
+pub(super) const S: ShardId = ShardId(1);
 /// Sealed bytes of every message.
 const BYTES: usize = 100;
-const LEASE: Duration = swarmmq_protocol::limits::LEASE;
+pub(super) const LEASE: Duration = swarmmq_protocol::limits::LEASE;
 const LOST: Option<Code> = Some(Code::LeaseLost);
 const START: StartAt = StartAt::Oldest;
 
@@ -79,20 +79,24 @@ fn handout(offset: u64, attempt: Attempt) -> Handout {
     Handout { id: DeliveryId { shard: S, offset: Offset(offset) }, attempt }
 }
 
+pub(super) fn config() -> ConsumerConfig {
+    ConsumerConfig {
+        tag: TAG,
+        subscription: 40,
+        consumer: ConsumerId(9),
+        address: Address::parse("shop.orders").unwrap(),
+        group: GroupName::parse("billing").unwrap(),
+        start: Some(START),
+        prefetch: Some(u32::MAX),
+        credit_messages: 10,
+        credit_bytes: 10 * BYTES as u64,
+        extend: false,
+    }
+}
+
 impl Rig {
     fn with(change: impl FnOnce(&mut ConsumerConfig)) -> Self {
-        let mut config = ConsumerConfig {
-            tag: TAG,
-            subscription: 40,
-            consumer: ConsumerId(9),
-            address: Address::parse("shop.orders").unwrap(),
-            group: GroupName::parse("billing").unwrap(),
-            start: Some(START),
-            prefetch: Some(u32::MAX),
-            credit_messages: 10,
-            credit_bytes: 10 * BYTES as u64,
-            extend: false,
-        };
+        let mut config = config();
         change(&mut config);
         let mut rig = Self {
             session: Consumer::new(config),
@@ -256,7 +260,7 @@ fn sealed(offset: u64) -> Bytes {
     vec![offset as u8; BYTES].into()
 }
 
-fn deliver(term: u64, lease: Duration, items: &[(u64, u32)]) -> Deliver {
+pub(super) fn deliver(term: u64, lease: Duration, items: &[(u64, u32)]) -> Deliver {
     let items = items.iter().map(|(offset, attempt)| DeliverItem {
         shard: S,
         offset: Offset(*offset),
