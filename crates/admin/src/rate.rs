@@ -1,6 +1,11 @@
 //! The rate limit of a group: a count for each period, such as `1/5s`.
 
-use std::{fmt, str::FromStr, time::Duration};
+use std::{
+    fmt,
+    num::{IntErrorKind, ParseIntError},
+    str::FromStr,
+    time::Duration,
+};
 
 use swarmmq_protocol::time::{format_duration, parse_duration};
 
@@ -60,8 +65,13 @@ impl FromStr for Rate {
             "a rate is a whole number for each period, as in 100, 12/min or 1/5s";
         let (count, period) = text.split_once('/').unwrap_or((text, "s"));
         let one = if period.starts_with(char::is_alphabetic) { "1" } else { "" };
-        let period = parse_duration(&format!("{one}{period}")).ok_or(MALFORMED)?;
-        match count.parse().map_err(|_| MALFORMED)? {
+        let period = parse_duration(&format!("{one}{period}"))
+            .ok_or("the period of a rate needs a unit, as in 12/min or 1/5s")?;
+        let explain = |error: ParseIntError| match error.kind() {
+            IntErrorKind::PosOverflow => "the count of a rate is at most 4294967295",
+            _ => MALFORMED,
+        };
+        match count.parse().map_err(explain)? {
             // It reads like "none at all", and would remove the limit (promise P9).
             0 if text.contains('/') => {
                 Err("0 without a period is no limit; to stop a group, pause it")

@@ -71,6 +71,8 @@ pub(crate) enum AddressCommand {
         settings: SettingArgs,
         #[command(flatten)]
         discard: Discard,
+        #[arg(long, hide = true)]
+        shards: Option<String>,
     },
     /// Move an empty address to another shard, to part it from a busy one
     ///
@@ -82,6 +84,9 @@ pub(crate) enum AddressCommand {
         /// Number of the new shard [default: the one with the least load]
         #[arg(long, value_name = "SHARD")]
         to: Option<u32>,
+        /// Only say where it would go, and how many messages its groups would have to settle
+        #[arg(long)]
+        dry_run: bool,
     },
     /// Delete an address with its messages, groups and dead letters
     Rm {
@@ -371,8 +376,12 @@ async fn move_to(
     client: &SwarmMq,
     address: &Address,
     to: Option<ShardId>,
+    dry_run: bool,
     as_json: bool,
 ) -> Outcomes<()> {
+    if address.is_wildcard() {
+        return Err(Failure::usage(format!("{address} is a wildcard"), "name each address"));
+    }
     let shards = info(client, address).await?.shards;
     let holding: Vec<ShardId> = shards.iter().map(|shard| shard.id).collect();
     let to = match to {
@@ -396,18 +405,24 @@ async fn move_to(
             report.quietest_shard(except).ok_or_else(none)?.id
         }
     };
-    client.admin(AdminRequest::AddressMove { address: address.clone(), to }).await?;
-    let from = holding.into_iter().find(|shard| *shard != to);
-    match from {
-        _ if as_json => {
-            print(
-                &json!({"address": address.as_str(), "shard": to.0, "from": from.map(|it| it.0)}),
-            );
-        }
-        Some(from) => {
-            print_line(format!("moved {address} from shard {} to shard {}", from.0, to.0))
-        }
-        None => print_line(format!("{address} is in shard {} already", to.0)),
+    let count: u64 = shards.iter().map(|shard| shard.messages).sum();
+    let mut result = json!({"address": address.as_str(), "shard": to.0, "dry_run": dry_run});
+    // Another command can move it meanwhile, so this one cannot tell where it came from.
+    let line = if dry_run {
+        result["messages"] = count.into();
+        format!(
+            "dry run: would try to move {address} to shard {}; it has {}",
+            to.0,
+            messages(count)
+        )
+    } else {
+        client.admin(AdminRequest::AddressMove { address: address.clone(), to }).await?;
+        format!("{address} is in shard {} now", to.0)
+    };
+    if as_json {
+        print(&result)
+    } else {
+        print_line(line)
     }
     Ok(())
 }
@@ -473,6 +488,10 @@ pub(crate) async fn run(command: &AddressCommand, target: &Target, as_json: bool
         | AddressCommand::Rm { address: name, .. }
         | AddressCommand::Purge { address: name, .. } => Some(address(name)?),
     };
+    if let AddressCommand::Set { shards: Some(_), .. } = command {
+        let hint = "create another address with `swarmmq address create NAME --shards N`";
+        return Err(Failure::usage("the number of shards of an address cannot be changed", hint));
+    }
     if let AddressCommand::Set { settings, .. } = command
         && settings.settings() == Settings::default()
     {
@@ -496,8 +515,8 @@ pub(crate) async fn run(command: &AddressCommand, target: &Target, as_json: bool
             }
             note_wildcard(&address);
         }
-        (AddressCommand::Move { to, .. }, Some(address)) => {
-            move_to(&client, &address, to.map(ShardId), as_json).await?;
+        (AddressCommand::Move { to, dry_run, .. }, Some(address)) => {
+            move_to(&client, &address, to.map(ShardId), *dry_run, as_json).await?;
         }
         (AddressCommand::Set { settings, discard, .. }, Some(address)) => {
             set(&client, &address, (settings.settings(), *discard), as_json).await?;

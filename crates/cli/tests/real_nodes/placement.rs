@@ -136,7 +136,11 @@ fn only_an_empty_address_moves_and_it_keeps_its_keys_also_in_a_backup() {
     stays(&["has delayed messages"]);
     json(&dev, &format!("message cancel {id}"));
 
-    assert_eq!(json(&dev, "address move a --to 0")["from"], 2);
+    assert_eq!(json(&dev, "address move a --to 0 --dry-run")["messages"], 0);
+    assert_eq!(shards_of(&dev, "a"), [2]);
+    fails(&run(&dev, "address move a.>"), 2, &["is a wildcard"]);
+    fails(&run(&dev, "address set a --shards 2"), 2, &["cannot be changed"]);
+    assert_eq!(json(&dev, "address move a --to 0")["shard"], 0);
     assert_eq!((shards_of(&dev, "a"), &send(&dev, "y")["duplicate"]), (vec![0], &true.into()));
     send(&dev, "new");
     json(&dev, "address create k --order key --shards 2");

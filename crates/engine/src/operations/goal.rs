@@ -505,6 +505,9 @@ fn control(
     phase: &mut Phase,
 ) -> Step {
     let catalog = cx.shards.catalog();
+    if !catalog.addresses.contains_key(&address.base()) {
+        return Step::no_such_address();
+    }
     let Some(known) = catalog.group(address, group) else { return Step::no_such_group() };
     let order = catalog.addresses.get(&address.base()).map(|entry| entry.order);
     if change.key_limit.is_some_and(|limit| limit > 0) && order != Some(Order::None) {
