@@ -301,9 +301,13 @@ impl RestorePoint<'_> {
     ) -> impl Iterator<Item = (&GroupName, bool)> + Clone + use<'_> {
         let image = self.manifest.shards.iter().zip(&self.images).find(|(it, _)| it.id() == shard);
         let queue = image.and_then(|(_, image)| image.data().queues.get(&payload.address));
-        let (groups, offset) = (queue.into_iter().flat_map(|queue| &queue.groups), payload.offset);
-        let is_due = payload.due_at.is_none();
-        groups.map(move |(name, group)| (name, is_due && !group.wants(offset)))
+        let groups =
+            queue.into_iter().flat_map(|queue| queue.groups.iter().map(move |it| (queue, it)));
+        let due =
+            queue.and_then(|queue| queue.messages.get(payload.offset)).map(|it| it.accepted_as);
+        groups.map(move |(queue, (name, group))| {
+            (name, due.is_some_and(|accepted_as| queue.wanted_offset(group, accepted_as).is_none()))
+        })
     }
 
     /// Reads and checks every message, as a restore would.

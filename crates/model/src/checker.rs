@@ -128,7 +128,7 @@ impl Message<'_> {
                 vec![seek(Start::End)]
             }
             Start::Between(..) => {
-                vec![seek(Start::End), Pending { is_optional: true, ..seek(Start::Oldest) }]
+                vec![seek(Start::Oldest), Pending { is_optional: true, ..seek(Start::End) }]
             }
             Start::Oldest | Start::End => vec![seek(start)],
         }
@@ -307,7 +307,13 @@ impl<'a> Address<'a> {
             };
             let states = || watched.iter().filter_map(|watched| watched.get(&index));
             let least = states().filter(|all| all.iter().all(|one| counts(*one))).count();
-            let most = states().filter(|all| all.iter().any(|one| counts(*one))).count();
+            let mut most = states().filter(|all| all.iter().any(|one| counts(*one))).count();
+            if matches!(operation.call, Call::Purge(_)) {
+                // Each redrive so far may have stored a message anew, for any group.
+                let redrives = self.messages.iter().flat_map(|message| &message.redrives);
+                let is_before = |at: usize| self.operations[at].invoked <= operation.completed;
+                most += redrives.filter(|(at, _)| is_before(*at)).count();
+            }
             if !(least as u64..=most as u64).contains(count) {
                 let (name, Operation { call, completed, .. }) = (self.name, operation);
                 let what =
@@ -433,7 +439,7 @@ impl<'a> Address<'a> {
             }
             Some(((_, until, _), (from, ..))) => until < from,
         };
-        // After a seek a redriven message is at its first place, whatever offset it has.
+        // After a seek a redriven message can be at its first place again.
         let may_be_back = self.is_reordered && !other.redrives.is_empty();
         // A later place is that of the same deduplication key, after the address was removed.
         let first = other.position.filter(|first| delivery.position.is_none_or(|at| *first <= at));

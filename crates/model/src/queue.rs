@@ -61,7 +61,7 @@ pub struct State {
     pub body: Option<MessageId>,
     /// Its place in the order. `None`: unknown.
     pub position: Option<Position>,
-    /// A redrive has put it at the tail. A seek brings it back to its place.
+    /// A redrive may have put it at the tail.
     pub is_redriven: bool,
     /// Failed attempts since the group began to want it.
     pub failures: u32,
@@ -71,8 +71,10 @@ pub struct State {
     pub expires_from: Option<Duration>,
     /// The group wants it since a redrive, which ends its time to live for this group.
     pub is_renewed: bool,
-    /// It was redriven to another group, so the address can keep it beyond its time to live.
-    pub is_renewed_elsewhere: bool,
+    /// The address has it only since a redrive, and no seek finds it once the group has passed it.
+    pub is_original_gone: bool,
+    /// It was redriven to a group that may be removed. The first new group then takes it over.
+    pub may_be_left: bool,
 }
 
 /// Something that happens at one instant, with the response that it got.
@@ -203,11 +205,15 @@ impl State {
             Step::LeaseLost(delivery) => only_if(!self.is_leased_as(delivery)),
 
             Step::CreateGroup(_) if self.has_group => Some(self),
-            Step::CreateGroup(start) => Some(Self { has_group: true, ..self }.moved_to(start)),
-            Step::Seek(start) => self.has_group.then(|| self.moved_to(start)),
-            Step::RemoveGroup => Some(Self { has_group: false, ..self }.moved_to(Start::End)),
+            Step::CreateGroup(start) => {
+                Some(Self { has_group: true, ..self }.moved_to(start, settings))
+            }
+            Step::Seek(start) => self.has_group.then(|| self.moved_to(start, settings)),
+            Step::RemoveGroup => {
+                Some(Self { has_group: false, ..self }.moved_to(Start::End, settings))
+            }
             Step::Purge if self.stage == Stage::Absent => Some(self),
-            Step::Purge => Some(Self { stage: Stage::Deleted, failures: 0, ..self }),
+            Step::Purge => Some(Self { may_be_left: false, ..self.deleted() }),
             // It is too late while a consumer holds the message.
             Step::Cancel if matches!(self.stage, Stage::Leased(_)) => None,
             Step::Cancel => Self { dead_letters: 0, ..self }.after(Step::Purge, now, settings),
@@ -215,16 +221,16 @@ impl State {
 
             Step::Redrive => Self { dead_letters: self.dead_letters.checked_sub(1)?, ..self }
                 .after(Step::RedriveFromOther, now, settings),
+            Step::RedriveFromOther if !self.has_group || self.stage == Stage::Absent => None,
+            // If the group waits for it already, it keeps its place, unless it can expire there.
+            Step::RedriveFromOther if self.is_wanted() && !self.can_expire() => Some(self),
+            Step::RedriveFromOther if matches!(self.stage, Stage::Leased(_)) => None,
             Step::RedriveFromOther => {
-                let state = Self { is_redriven: true, is_renewed: true, ..self };
-                (self.has_group && self.stage != Stage::Absent)
-                    .then(|| if self.is_wanted() { state } else { state.wanted(true) })
+                let is_original_gone = self.stage == Stage::Deleted;
+                Some(Self { is_original_gone, may_be_left: true, ..self }.redriven())
             }
-            // The address has the message again, so a seek finds it.
-            Step::RedriveToOther => {
-                let state = Self { is_redriven: true, is_renewed_elsewhere: true, ..self };
-                Some(if self.stage == Stage::Deleted { state.wanted(false) } else { state })
-            }
+            // What one group gives up and gets back changes nothing for the others.
+            Step::RedriveToOther => Some(Self { may_be_left: true, ..self }),
             Step::PurgeDeadLetter => {
                 Some(Self { dead_letters: self.dead_letters.checked_sub(1)?, ..self })
             }
@@ -252,12 +258,29 @@ impl State {
 
     /// The states that can follow at `now` without any request.
     pub fn by_itself(self, now: Duration, settings: Settings) -> Vec<Self> {
-        let is_free = matches!(self.stage, Stage::Ready(_) | Stage::Kept) && !self.is_renewed;
+        let is_free = matches!(self.stage, Stage::Ready(_) | Stage::Kept) && self.can_expire();
         let has_expired = is_free && self.expires_from.is_some_and(|from| from <= now);
-        let expired = has_expired.then_some(Self { stage: Stage::Deleted, failures: 0, ..self });
-        let is_skipped = has_expired && self.is_wanted() && self.is_renewed_elsewhere;
-        let skipped = is_skipped.then(|| self.wanted(false));
-        self.by_stage(now, settings).into_iter().chain(expired).chain(skipped).collect()
+        let is_original_gone = self.stage == Stage::Deleted;
+        let is_taken_over = is_original_gone || self.stage == Stage::Kept && self.can_expire();
+        let left = (self.may_be_left && !self.has_group && is_taken_over).then(|| Self {
+            stage: Stage::Kept,
+            is_original_gone,
+            ..self.redriven()
+        });
+        let expired = has_expired.then(|| self.deleted());
+        self.by_stage(now, settings).into_iter().chain(expired).chain(left).collect()
+    }
+
+    fn can_expire(self) -> bool {
+        self.expires_from.is_some() && !self.is_renewed
+    }
+
+    fn deleted(self) -> Self {
+        Self { stage: Stage::Deleted, is_original_gone: false, ..self.wanted(false) }
+    }
+
+    fn redriven(self) -> Self {
+        Self { is_redriven: true, is_renewed: true, ..self }.wanted(true)
     }
 
     fn by_stage(self, now: Duration, settings: Settings) -> Vec<Self> {
@@ -275,7 +298,7 @@ impl State {
                 }
             }
             // All other groups may have settled it too.
-            Stage::Kept if !settings.keeps_settled => vec![Self { stage: Stage::Deleted, ..self }],
+            Stage::Kept if !settings.keeps_settled => vec![self.deleted()],
             _ => Vec::new(),
         }
     }
@@ -296,15 +319,23 @@ impl State {
 
     /// The group wants the stored message from now on, with fresh counts, or does not want it.
     fn wanted(self, is_wanted: bool) -> Self {
-        let stage = if is_wanted { Stage::Ready(Duration::ZERO) } else { Stage::Kept };
-        Self { stage, failures: 0, is_renewed: self.is_renewed && is_wanted, ..self }
+        if is_wanted {
+            return Self { stage: Stage::Ready(Duration::ZERO), failures: 0, ..self };
+        }
+        let stage = if self.is_original_gone { Stage::Deleted } else { Stage::Kept };
+        let (is_redriven, is_renewed, is_original_gone) = (false, false, false);
+        Self { stage, failures: 0, is_redriven, is_renewed, is_original_gone, ..self }
     }
 
-    /// Moving a group ends its leases and pauses. It cannot bring back what is deleted.
-    fn moved_to(self, start: Start) -> Self {
+    /// Moving a group ends its leases and pauses. It cannot bring back what is deleted. A redriven
+    /// message returns to its first place if the original is kept there, and cannot expire.
+    fn moved_to(self, start: Start, settings: Settings) -> Self {
+        let is_back =
+            settings.keeps_settled && !self.is_original_gone && self.expires_from.is_none();
         match self.stage {
             Stage::Absent | Stage::Deleted | Stage::Delayed(_) => self,
-            _ => Self { is_redriven: false, ..self }.wanted(start == Start::Oldest),
+            _ => Self { is_redriven: self.is_redriven && !is_back, ..self }
+                .wanted(start == Start::Oldest),
         }
     }
 

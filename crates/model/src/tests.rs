@@ -205,6 +205,18 @@ fn a_dead_letter_for_another_group_reaches_that_group_and_no_other() {
 }
 
 #[test]
+fn a_replay_of_one_group_does_not_depend_on_what_another_gets_back() {
+    let redriven = Story::delivered()
+        .settle(1, Settlement::DeadLetter)
+        .then(Call::Purge(None))
+        .then(Call::CreateGroup("h".into(), Start::End))
+        .then(Call::RedriveTo("h".into(), letter()))
+        .then(Call::Seek("g".into(), Start::Oldest));
+    assert_eq!(redriven.clone().idle().rules(), ACCEPTED);
+    assert_eq!(redriven.deliver(2, 1, 1).rules(), ["delivery"]);
+}
+
+#[test]
 fn a_seek_to_a_time_skips_what_is_older_and_nothing_else() {
     let time = Duration::from_millis(3500);
     let seek = Call::Seek("g".into(), Start::Between(time, time));

@@ -49,9 +49,11 @@ pub struct Message {
     pub owner: Owner,
     /// Details of a dead letter; set only in dead-letter queues.
     pub dead: Option<Box<DeadLetter>>,
-    /// Offset at which the shard accepted it. Dead letters and redriven messages have a new offset.
-    /// Replicas that know a message at different offsets find its payload by this one.
+    /// Names its payload: the offset at which the shard accepted that. A message that is due, is
+    /// given up or is redriven is stored anew, with the same payload. This orders nothing.
     pub accepted_as: Offset,
+    /// A redrive has stored it, for one group alone: see `queue/redrives.rs`.
+    pub is_redriven: bool,
     /// [Fingerprint](swarmmq_protocol::id::MessageId::fingerprint) of its id.
     pub fingerprint: u64,
     /// Always the normal one with order `total`.
@@ -78,6 +80,7 @@ impl Message {
             owner: Owner::default(),
             dead: None,
             accepted_as,
+            is_redriven: false,
             fingerprint: 0,
             priority: Priority::Normal,
             timing: None,
@@ -111,7 +114,7 @@ impl Message {
         let present =
             [self.key.is_some(), self.dead.is_some(), moved, self.timing.is_some(), has_id];
         let flags = present.iter().enumerate().map(|(bit, set)| u8::from(*set) << bit).sum::<u8>();
-        out.put_u8(flags | self.priority.to_u8() << 5);
+        out.put_u8(flags | self.priority.to_u8() << 5 | u8::from(self.is_redriven) << 7);
         if let Some(key) = self.key {
             out.put_slice(&key.0);
         }
@@ -152,13 +155,10 @@ impl Message {
         if flags & 16 != 0 {
             self.fingerprint = r.u64()?;
         }
-        self.priority = Priority::from_u8(flags >> 5).ok_or(DecodeError::Invalid("priority"))?;
+        self.is_redriven = flags & 128 != 0;
+        let priority = Priority::from_u8(flags >> 5 & 3);
+        self.priority = priority.ok_or(DecodeError::Invalid("priority"))?;
         Ok(())
-    }
-
-    /// Where it first joined the order of its address.
-    pub(crate) fn first_position(&self) -> u64 {
-        self.timing.as_ref().and_then(|timing| timing.ready_as).unwrap_or(self.accepted_as.0)
     }
 
     /// Group and reason of a dead letter, for people. Empty for other messages.
@@ -185,6 +185,10 @@ impl Message {
         by_ttl.into_iter().chain(self.aged_at(max_age)).min()
     }
 
+    pub(crate) fn has_expired(&self, max_age: Duration, time: WallTime) -> bool {
+        self.expires_at(max_age).is_some_and(|at| at <= time)
+    }
+
     /// The message as a dead letter keeps it: its time to live has no meaning any more.
     pub(crate) fn without_ttl(mut self) -> Self {
         self.timing.iter_mut().for_each(|timing| timing.expires_at = None);
@@ -209,26 +213,22 @@ pub struct Timing {
     pub is_absolute: bool,
     /// When its time to live ends.
     pub expires_at: Option<WallTime>,
-    /// The offset that it got when it was due.
-    pub ready_as: Option<u64>,
 }
 
 impl Timing {
     pub(crate) fn put(&self, out: &mut impl BufMut) {
         let [due_at, expires_at] = [self.due_at, self.expires_at].map(|at| at.map(|it| it.0));
-        for number in [Some(self.set_at.0), due_at, expires_at, self.ready_as] {
+        for number in [Some(self.set_at.0), due_at, expires_at] {
             out.put_slice(&number.unwrap_or(0).to_be_bytes());
         }
         out.put_u8(self.is_absolute.into());
     }
 
-    /// None of the optional numbers can be 0: each follows a stamp or an offset.
+    /// Neither of the optional times can be 0: each follows a stamp.
     pub(crate) fn read(r: &mut Reader<impl Source>) -> Result<Self, DecodeError> {
         let set_at = WallTime(r.u64()?);
-        let [due_at, expires_at, ready_as] =
-            [r.u64()?, r.u64()?, r.u64()?].map(|it| (it > 0).then_some(it));
-        let (due_at, expires_at) = (due_at.map(WallTime), expires_at.map(WallTime));
-        Ok(Self { set_at, due_at, expires_at, ready_as, is_absolute: r.u8()? != 0 })
+        let [due_at, expires_at] = [r.u64()?, r.u64()?].map(|it| (it > 0).then_some(WallTime(it)));
+        Ok(Self { set_at, due_at, expires_at, is_absolute: r.u8()? != 0 })
     }
 }
 

@@ -530,7 +530,8 @@ async fn carry_out(
     let hint = if stay == orphaned {
         format!("put them into another group: swarmmq dlq redrive {of} --group OLD --to-group NEW")
     } else {
-        "run the command again when no consumer of the dead-letter queue holds them".to_owned()
+        "run the command again when no consumer holds these messages or their dead letters"
+            .to_owned()
     };
     // The outcome `failed` would say that nothing has changed.
     Err(Failure { unknown: moved > 0, ..Failure::new(1, "dead_letters_stay", message, hint) })

@@ -66,7 +66,7 @@ fn an_expired_message_becomes_a_dead_letter_that_can_be_redriven() {
     until("it is a dead letter", PATIENCE, || state(&dev, &id) == "dead_letter");
     assert_eq!(run(&dev, &format!("message redrive {id}"))["redriven"], 1);
     assert_eq!(receive(&dev, "a", 1), ["old"]);
-    fails_as_json(&dev.run(&["message", "cancel", &id, "--json"]), 1, "too_late", &[]);
+    fails_as_json(&dev.run(&["message", "cancel", &id, "--json"]), 1, "message_gone", &[]);
 }
 
 #[test]

@@ -183,7 +183,7 @@ fn a_redriven_message_returns_only_to_the_group_that_dead_lettered_it() {
 }
 
 #[test]
-fn redriving_reuses_the_original_message_if_another_group_still_needs_it() {
+fn a_redrive_changes_nothing_for_a_group_that_still_needs_the_original() {
     let mut story = Story::new(Order::Total, Settings::default());
     story.subscribe("a", "g", 1);
     story.subscribe_for("a", "h", 2, 0);
@@ -193,9 +193,9 @@ fn redriving_reuses_the_original_message_if_another_group_still_needs_it() {
     story.settle(1, &items[..1], SettleAction::DeadLetter);
     let letters = story.letters();
     assert_eq!(story.redrive(None, &offsets(&letters)), 1);
-    assert_eq!(depth(&story.world), 3, "it is there once");
+    assert_eq!(depth(&story.world), 4, "it is stored anew, beside the original");
     let again = story.deliveries(1);
-    assert_eq!(named(&again), [(0, 2)]);
+    assert_eq!(named(&again), [(4, 2)]);
 
     // A leader that knows only the log delivers the message to this group again, and to the other
     // group for the first time.
@@ -206,7 +206,7 @@ fn redriving_reuses_the_original_message_if_another_group_still_needs_it() {
     let mut again = story.subscribe("a", "g", 1);
     story.world.pass(Duration::from_secs(3));
     again.extend(story.deliveries(1));
-    assert_eq!(again.iter().map(|item| item.offset.0).collect::<Vec<_>>(), [0]);
+    assert_eq!(again.iter().map(|item| item.offset.0).collect::<Vec<_>>(), [4]);
     story.settle(1, &again, SettleAction::Ack);
     let others = story.subscribe("a", "h", 3);
     assert_eq!(named(&others), [(0, 1), (1, 1), (2, 1)]);
@@ -214,10 +214,9 @@ fn redriving_reuses_the_original_message_if_another_group_still_needs_it() {
     assert_eq!(depth(&story.world), 0);
 }
 
-/// Found bug: each redrive added the message to the queue again, so that a group that was created
-/// later received it twice.
+/// Found bug: a group that was created later received the message once for each redrive.
 #[test]
-fn a_message_that_two_groups_gave_up_returns_to_the_queue_once() {
+fn a_message_that_two_groups_gave_up_returns_to_each_once_and_to_no_other() {
     for at_once in [true, false] {
         let mut story = Story::new(Order::Total, Settings::default());
         story.subscribe("a", "g", 1);
@@ -231,17 +230,18 @@ fn a_message_that_two_groups_gave_up_returns_to_the_queue_once() {
         let letters = offsets(&story.letters());
         let requests = if at_once { vec![&letters[..]] } else { letters.chunks(1).collect() };
         assert_eq!(requests.iter().map(|letters| story.redrive(None, letters)).sum::<u64>(), 2);
-        assert_eq!(depth(&story.world), 1, "it is there once");
+        assert_eq!(depth(&story.world), 2, "one message for each group");
 
         let Frame::Subscribe(frame) = subscribe("a", "new", 3, 100, vec![]) else { unreachable!() };
         let frame = Frame::Subscribe(Subscribe { start: Some(StartAt::Oldest), ..frame });
         assert!(matches!(story.world.request(story.connection, &frame), Frame::Subscribed(_)));
-        assert_eq!(story.deliveries(3).len(), 1, "a new group receives it once");
+        assert_eq!(story.deliveries(3), [], "it was gone before the new group came");
         for consumer in [1, 2] {
             let items = story.deliveries(consumer);
-            assert_eq!(named(&items), [(3, 2)], "consumer {consumer}, at once: {at_once}");
+            assert_eq!(named(&items), [(2 + consumer as u64, 2)], "at once: {at_once}");
             story.settle(consumer, &items, SettleAction::Ack);
         }
+        assert_eq!(depth(&story.world), 0);
     }
 }
 
@@ -278,7 +278,7 @@ fn after_a_restart_a_redriven_message_waits_for_the_held_one_of_its_key() {
     story.world.pass(Duration::from_secs(5));
     assert_eq!(story.deliveries(1), [], "the newer message is not settled");
     story.settle(1, &held, SettleAction::Ack);
-    assert_eq!(story.deliveries(1).iter().map(|item| item.offset.0).collect::<Vec<_>>(), [0]);
+    assert_eq!(story.deliveries(1).iter().map(|item| item.offset.0).collect::<Vec<_>>(), [3]);
 }
 
 #[test]
@@ -446,8 +446,7 @@ fn a_redriven_message_waits_until_its_key_is_free() {
         assert!(items.len() <= 1);
         came.extend(named(&items));
     }
-    came.sort_unstable();
-    assert_eq!(came, [(0, 2), (2, 1)]);
+    assert_eq!(came, [(2, 1), (4, 2)]);
 }
 
 #[test]

@@ -406,6 +406,7 @@ mod tests {
             owner: Default::default(),
             dead: None,
             accepted_as: swarmmq_protocol::id::Offset(0),
+            is_redriven: false,
             fingerprint: Default::default(),
             priority: Default::default(),
             timing: Default::default(),

@@ -16,7 +16,7 @@ use swarmmq_protocol::{
     limits::ADDRESS_PAGE_MAX,
     time::WallTime,
 };
-use swarmmq_queues::{group::Group, queue::Queue, settings::Start};
+use swarmmq_queues::{queue::Queue, settings::Start};
 
 use super::backlog;
 use crate::{context::Context, replica::Shard};
@@ -28,14 +28,14 @@ record! {
         leader: NodeId,
         messages: u64,
         bytes: u64,
-        /// Number of messages that a group would get if it started where the request says.
+        /// Number of messages that a new group would get if it started where the request says.
         ahead: u64,
         groups: Vec<(GroupName, Figures)>,
         delayed: u64,
         /// See [`GroupInfo::first_missing`].
         first_missing: Vec<(GroupName, WallTime)>,
-        /// What each group would skip if it started where the request says, in their order.
-        skipped: Vec<u64>,
+        /// What each group would get and skip if it started there, in their order.
+        seeks: Vec<(u64, u64)>,
     }
 }
 
@@ -55,7 +55,7 @@ pub(crate) fn encoded(
         groups: Vec::new(),
         delayed: 0,
         first_missing: Vec::new(),
-        skipped: Vec::new(),
+        seeks: Vec::new(),
     };
     if let Some(queue) = shard.data().queues.get(address) {
         view.messages = queue.count();
@@ -63,9 +63,9 @@ pub(crate) fn encoded(
         view.delayed = queue.delayed.len() as u64;
         if let Some(start) = start {
             let floor = queue.start_offset(start, shard.data().next_offset);
-            view.ahead = queue.lag(&Group { floor, ..Group::default() });
-            let groups = queue.groups.values();
-            view.skipped = groups.map(|group| queue.lag_below(group, floor)).collect();
+            view.ahead = queue.lag_from(None, floor);
+            let seek = |group| (queue.lag_from(Some(group), floor), queue.lag_below(group, floor));
+            view.seeks = queue.groups.values().map(AsRef::as_ref).map(seek).collect();
         }
         let has_holes = shard.data().hole_count() > 0;
         for (name, group) in &queue.groups {
@@ -135,7 +135,6 @@ fn combine(cx: &Context, request: &AdminRequest, views: Vec<Bytes>) -> Result<Ad
         all.push(View::from_bytes(view).map_err(|_| Code::Malformed)?);
     }
     all.sort_by_key(|view| view.shard);
-    let ahead = all.iter().map(|view| view.ahead).sum();
     let messages = all.iter().map(|view| view.messages).sum();
     match request {
         AdminRequest::AddressInfo { address } => {
@@ -160,23 +159,23 @@ fn combine(cx: &Context, request: &AdminRequest, views: Vec<Bytes>) -> Result<Ad
                 .addresses
                 .get(address)
                 .is_none_or(|entry| entry.groups.is_empty() || entry.groups.contains_key(group));
-            if known {
-                Ok(AdminResponse::Count { messages: ahead, skipped: skipped(&all, group) })
-            } else {
-                Err(Code::NoSuchGroup)
-            }
+            if known { Ok(count_seek(&all, group)) } else { Err(Code::NoSuchGroup) }
         }
         _ => Err(Code::State),
     }
 }
 
-/// What `group` would skip in all shards. `None`: one of them has not counted.
-fn skipped(views: &[View], group: &GroupName) -> Option<u64> {
+/// What `group` would get in all shards, and what it would skip if all of them have counted that.
+fn count_seek(views: &[View], group: &GroupName) -> AdminResponse {
     let in_shard = |view: &View| match view.groups.iter().position(|(name, _)| name == group) {
-        Some(at) => view.skipped.get(at).copied(),
-        None => Some(0),
+        Some(at) => view.seeks.get(at).copied(),
+        None => Some((view.ahead, 0)),
     };
-    views.iter().map(in_shard).sum()
+    let counts = || views.iter().map(in_shard);
+    AdminResponse::Count {
+        messages: counts().flatten().map(|(ahead, _)| ahead).sum(),
+        skipped: counts().map(|counts| counts.map(|(_, skipped)| skipped)).sum(),
+    }
 }
 
 fn address_info(cx: &Context, address: &Address, views: Vec<View>) -> Result<AddressInfo, Code> {
@@ -305,7 +304,7 @@ mod tests {
             groups,
             delayed: 0,
             first_missing: Vec::new(),
-            skipped: Vec::new(),
+            seeks: Vec::new(),
         };
         assert_eq!(View::from_bytes(view.to_bytes()).unwrap().groups.len(), 300);
     }

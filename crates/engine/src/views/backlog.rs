@@ -15,8 +15,7 @@ use crate::replica::Shard;
 /// it has none. Cost: O(groups + chunks).
 pub(crate) fn backlog_of(shard: &Shard, queue: &Queue) -> Option<Backlog> {
     let bytes_max = queue.settings.backlog_bytes_max;
-    let wanted = queue.groups.values().flat_map(|it| it.retries.keys().take(1).chain([&it.floor]));
-    let from = wanted.min().copied().unwrap_or(0);
+    let from = queue.groups.values().map(|group| group.floor).min().unwrap_or(0);
     let mut bytes = queue.bytes - queue.messages.bytes_below(from);
     if bytes >= bytes_max && !queue.evictable().is_empty() {
         // It is not full: kept messages lie among the others too.

@@ -9,11 +9,8 @@ use std::{
 use swarmmq_codec::{record, variants};
 use swarmmq_protocol::{delivery::Priority, id::KeyHash};
 
-/// The line that is served next, while several wait: nine, three and one of thirteen.
-pub(crate) const PATTERN: [Priority; 13] = {
-    use Priority::{High as H, Low as L, Normal as N};
-    [H, H, N, H, H, N, H, H, L, H, H, N, H]
-};
+/// Turns after which the priorities repeat.
+pub(super) const CYCLE: usize = 13;
 
 /// Messages that take turns as one: those of a key, and with order `none` of one priority too.
 pub(crate) type Flow = (KeyHash, Priority);
@@ -23,15 +20,15 @@ pub(crate) type Flow = (KeyHash, Priority);
 pub(crate) struct Place {
     pub(super) priority: Priority,
     pub(super) standing: Standing,
-    /// A position, and a number that sorts the keys which went to the back after it.
+    /// An offset, and a number that sorts the keys which went to the back after it.
     pub(super) rank: (u64, u64),
-    pub(crate) position: u64,
+    pub(crate) offset: u64,
 }
 
 impl Place {
-    /// The place of a message that only its position decides about.
-    pub(crate) fn at(position: u64) -> Self {
-        Self { priority: Priority::Normal, standing: Standing::New, rank: (position, 0), position }
+    /// The place of a message that only its offset decides about.
+    pub(crate) fn at(offset: u64) -> Self {
+        Self { priority: Priority::Normal, standing: Standing::New, rank: (offset, 0), offset }
     }
 }
 
@@ -48,7 +45,7 @@ variants! {
     #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
     pub enum Standing {
         /// It came back unprocessed, or with order `total` from a lost consumer. Such messages are
-        /// first, by position, and use up no turn (safety rule 8).
+        /// first, by offset, and use up no turn (safety rule 8).
         Returned = 0,
         /// It has failed or was deferred. Retries go by this number, in the order in which they
         /// came back, so one that always fails holds up no other.
@@ -62,8 +59,8 @@ record! {
     /// What a group remembers of earlier checkouts.
     #[derive(Clone, Debug, Default, PartialEq, Eq)]
     pub struct Rotation {
-        /// Place in [`PATTERN`].
-        pub(crate) served: u8 [max PATTERN.len() - 1],
+        /// Place in the [`CYCLE`] of priorities.
+        pub(crate) served: u8 [max CYCLE - 1],
         /// Rank of the key that went to the back last. It only rises, also if the newest messages
         /// are deleted.
         pub(super) back: (u64, u64),
@@ -92,7 +89,7 @@ impl Rotation {
 
     /// Passes the turn on after a lease from `place`.
     pub(crate) fn advance(&mut self, place: Place, is_mixed: bool) {
-        self.served = if is_mixed { (self.served + 1) % PATTERN.len() as u8 } else { 0 };
+        self.served = if is_mixed { (self.served + 1) % CYCLE as u8 } else { 0 };
         match place.standing {
             Standing::Returned => {}
             Standing::Retry(_) => _ = self.after_retry.insert(place.priority),

@@ -4,9 +4,8 @@
 //! Invariant: a message that the group wants is in exactly one state: ready, leased, paused, or
 //! behind an earlier message of its key. Only a pull for batches leases one that is behind.
 //!
-//! The *position* of a message is its offset, unless it was redriven: then it is at the tail, or
-//! after a seek at its first offset. With order `total`, new messages are leased in the order of
-//! their positions. For priorities, and the turns of keys and retries, see `scheduling.rs`.
+//! The offset of a message is its place in the order of every group. For priorities, and the turns
+//! of keys and retries, see `scheduling.rs`.
 
 pub mod line;
 mod scheduling;
@@ -41,15 +40,13 @@ pub(crate) type Messages<'a> = (&'a MessageIndex, Order);
 impl Group {
     /// Whether the group still wants the existing message at `offset`.
     pub fn wants(&self, offset: u64) -> bool {
-        (offset >= self.floor && !self.settled.contains(&offset))
-            || self.retries.contains_key(&offset)
+        offset >= self.floor && !self.settled.contains(&offset)
     }
 
-    /// A copy that only tells which messages it wants, and in which order.
+    /// A copy that only tells which messages it wants.
     pub(crate) fn outline(&self) -> Self {
         let Self { revision, floor, attempts, .. } = *self;
-        let (settled, retries) = (self.settled.clone(), self.retries.clone());
-        Self { revision, floor, attempts, settled, retries, ..Self::default() }
+        Self { revision, floor, attempts, settled: self.settled.clone(), ..Self::default() }
     }
 
     /// Whether it remembers any single message at these offsets.
@@ -97,31 +94,14 @@ impl Group {
             + keyed.len()
     }
 
-    /// Place of the wanted message at `offset` in the order of the group.
-    pub fn position(&self, offset: u64) -> u64 {
-        self.retries.get(&offset).map_or(offset, |retry| retry.position)
-    }
-
-    /// The highest position that differs from the offset of its message.
-    pub(crate) fn last_redriven(&self) -> Option<u64> {
-        self.schedule.offsets.last_key_value().map(|(position, _)| *position)
-    }
-
-    pub(crate) fn offset_at(&self, position: u64) -> u64 {
-        self.schedule.offsets.get(&position).copied().unwrap_or(position)
-    }
-
     /// Offsets of the wanted messages of `key`, in their order. Empty without order `key`.
     pub fn of_key(&self, key: KeyHash) -> impl Iterator<Item = u64> {
-        let positions = self.schedule.keyed.range((key, 0)..=(key, u64::MAX));
-        positions.map(|(_, position)| self.offset_at(*position))
+        self.schedule.keyed.range((key, 0)..=(key, u64::MAX)).map(|(_, offset)| *offset)
     }
 
     /// Offset of the wanted message of `key` that follows the one at `offset`.
     pub(crate) fn next_of_key(&self, key: KeyHash, offset: u64) -> Option<u64> {
-        let mut later =
-            self.schedule.keyed.range((key, self.position(offset) + 1)..=(key, u64::MAX));
-        later.next().map(|(_, position)| self.offset_at(*position))
+        self.schedule.keyed.range((key, offset + 1)..=(key, u64::MAX)).next().map(|(_, next)| *next)
     }
 
     /// Whether a settlement can make a message ready: one waits behind another of its key.
@@ -172,16 +152,12 @@ impl Group {
 
     /// Offsets that `pull` has leased, in their order.
     pub fn pulled_by(&self, pull: PullId) -> Vec<u64> {
-        let its = self.schedule.pulls.range((pull, 0)..=(pull, u64::MAX));
-        let mut offsets: Vec<u64> = its.map(|(_, offset)| *offset).collect();
-        offsets.sort_unstable_by_key(|offset| self.position(*offset));
-        offsets
+        self.schedule.pulls.range((pull, 0)..=(pull, u64::MAX)).map(|(_, offset)| *offset).collect()
     }
 
     /// The leased message at `offset`, and those of its `key` that `pull` has leased with it.
     pub(crate) fn batch_of(&self, offset: u64, key: Option<KeyHash>, pull: PullId) -> Vec<u64> {
-        let is_of_key =
-            |at| key.is_some_and(|key| self.schedule.keyed.contains(&(key, self.position(at))));
+        let is_of_key = |at| key.is_some_and(|key| self.schedule.keyed.contains(&(key, at)));
         self.pulled_by(pull).into_iter().filter(|at| *at == offset || is_of_key(*at)).collect()
     }
 
@@ -225,6 +201,7 @@ impl Group {
     }
 
     pub(crate) fn insert_lease(&mut self, offset: u64, lease: Lease) {
+        debug_assert!(self.wants(offset), "{offset} is leased although it is settled");
         self.schedule.index_lease(offset, lease);
         assert!(self.leases.insert(offset, lease).is_none(), "a message has one lease per group");
     }
@@ -258,7 +235,7 @@ impl Group {
         assert!(self.remove_lease(offset).is_some(), "only a leased message comes back");
         self.count_work(&messages.0.at(offset), -1);
         let attempt = self.attempt(offset).0;
-        let retry = self.retries.entry(offset).or_insert(Retry::new(attempt, offset));
+        let retry = self.retries.entry(offset).or_insert(Retry::new(attempt));
         retry.attempt = attempt.saturating_add(1);
         retry.standing = if messages.1 == Order::Key { Standing::New } else { Standing::Returned };
         change(retry);
@@ -272,15 +249,6 @@ impl Group {
         if first.is_none_or(|first| first == offset) || self.has_pause(offset) {
             self.list(messages, offset);
         }
-    }
-
-    /// Sets [`Retry::renewed_at`] of a wanted message. It keeps its place, its pause and its lease.
-    pub(crate) fn renew(&mut self, messages: Messages<'_>, offset: u64, time: WallTime) {
-        self.leave_line(messages.1, offset, &messages.0.at(offset));
-        let attempt = self.attempt(offset).0;
-        let retry = self.retries.entry(offset).or_insert(Retry::new(attempt, offset));
-        (retry.renewed_at, retry.is_withheld) = (Some(time), false);
-        self.list_again(messages, offset);
     }
 
     pub(crate) fn has_pause(&self, offset: u64) -> bool {
@@ -301,18 +269,15 @@ impl Group {
 
     /// Adds a stored message that the group wants from now on to the indexes.
     pub(crate) fn enqueue(&mut self, messages: Messages<'_>, offset: u64, message: &Message) {
-        let position = self.position(offset);
-        if position != offset {
-            self.schedule.offsets.insert(position, offset);
-        }
+        debug_assert!(self.wants(offset), "{offset} is listed although it is settled");
         let is_listed = match (messages.1, message.key) {
             (Order::Key, Some(key)) => {
                 let first = self.of_key(key).next();
-                let is_first = first.is_none_or(|first| position < self.position(first));
+                let is_first = first.is_none_or(|first| offset < first);
                 if let Some(passed) = first.filter(|_| is_first) {
                     self.leave_line(Order::Key, passed, &messages.0.at(passed));
                 }
-                self.schedule.keyed.insert((key, position));
+                assert!(self.schedule.keyed.insert((key, offset)), "{offset} is listed once");
                 is_first || self.has_pause(offset)
             }
             _ => is_listed(messages.1, message) || self.retries.contains_key(&offset),
@@ -329,15 +294,10 @@ impl Group {
             Some(_) => self.count_work(message, -1),
             None => self.leave_line(messages.1, offset, message),
         }
-        let retry = self.retries.remove(&offset);
-        let position = retry.map_or(offset, |retry| retry.position);
-        if let Some(retry) = retry {
-            self.schedule.offsets.remove(&position);
-            if let Some(pause) = retry.pause {
-                self.schedule.paused.remove(&(pause.until, offset));
-            }
+        if let Some(pause) = self.retries.remove(&offset).and_then(|retry| retry.pause) {
+            self.schedule.paused.remove(&(pause.until, offset));
         }
-        let key = message.key.filter(|key| self.schedule.keyed.remove(&(*key, position)));
+        let key = message.key.filter(|key| self.schedule.keyed.remove(&(*key, offset)));
         let Some(key) = key else { return };
         let next = self.of_key(key).next();
         match next {
@@ -352,38 +312,19 @@ impl Group {
         self.rotation.forget_all();
     }
 
-    /// Makes the group want all messages from `floor` on, as if they were new. All leases and
-    /// pauses end.
-    pub(crate) fn seek(&mut self, messages: Messages<'_>, floor: u64) {
+    /// Makes the group want all messages from `floor` on but the `settled` ones, as if they were
+    /// new. All leases and pauses end. Cost: that of [`Group::reindex`].
+    pub(crate) fn seek(&mut self, messages: Messages<'_>, floor: u64, settled: BTreeSet<u64>) {
+        assert!(settled.first().is_none_or(|first| *first >= floor));
         let attempts = &mut self.attempts;
-        // A redriven message has had leases at its earlier offset.
+        // A redriven message has had leases before it was stored.
         for (offset, retry) in &self.retries {
             attempts.leased_to = attempts.leased_to.max(offset + 1);
             attempts.highest = attempts.highest.max(retry.attempt.saturating_sub(1));
         }
         (attempts.replayed_to, attempts.replayed_highest) = (attempts.leased_to, attempts.highest);
-        self.floor = floor;
-        self.settled.clear();
-        self.leases = OffsetMap::default();
-        let retries = std::mem::take(&mut self.retries).split_off(&floor);
-        self.rotation = Rotation::default();
-        self.start(messages);
-        for (offset, retry) in retries {
-            retry.renewed_at.into_iter().for_each(|time| self.renew(messages, offset, time));
-        }
-    }
-
-    /// Makes a group without progress ready. A message that was redriven to a new offset returns to
-    /// its first place: a replay must not depend on what other groups have given up (promise P3).
-    /// Cost: that of [`Group::reindex`].
-    pub(crate) fn start(&mut self, messages: Messages<'_>) {
-        let is_redriven =
-            |(offset, one): &Indexed<'_>| one.first_position() != *offset && one.dead.is_none();
-        let candidates = messages.0.scan(self.floor, |chunk| !chunk.is_ordinary());
-        for (offset, message) in candidates.filter(is_redriven) {
-            let (Attempt(attempt), position) = (self.attempt(offset), message.first_position());
-            self.retries.insert(offset, Retry::new(attempt, position));
-        }
+        (self.floor, self.settled) = (floor, settled);
+        (self.leases, self.retries, self.rotation) = Default::default();
         self.reindex(messages);
     }
 
@@ -399,8 +340,7 @@ impl Group {
         if order != Order::Total {
             self.list_fresh(messages);
         }
-        let others = self.retries.keys().copied().chain(self.leases.keys());
-        for (_, offset) in BTreeSet::from_iter(others.map(|at| (self.position(at), at))) {
+        for offset in BTreeSet::from_iter(self.retries.keys().copied().chain(self.leases.keys())) {
             self.enqueue(messages, offset, &all.at(offset));
         }
         let first = self.unlisted(messages).next().map(|(offset, _)| offset);
@@ -415,7 +355,7 @@ impl Group {
             assert!(messages.0.contains(offset), "the group remembers {offset}, which is gone");
         }
         for offset in self.retries.keys().copied().chain(self.leases.keys()) {
-            assert!(self.wants(offset) && !self.settled.contains(&offset), "{offset} is settled");
+            assert!(self.wants(offset), "{offset} is settled");
         }
         assert!(self.settled.first().is_none_or(|offset| *offset >= self.floor));
         let mut anew = self.clone();
@@ -481,11 +421,6 @@ record! {
         pub is_withheld: bool,
         /// Start of the first lease that failed. `None`: none has.
         pub first_leased_at: Option<WallTime>,
-        /// When a redrive gave the group a message that the queue still had. For this group, it has
-        /// no time to live since, and its age counts from then.
-        pub renewed_at: Option<WallTime>,
-        /// Its place in the order of the group.
-        pub position: u64,
         /// Where it waits in its line.
         pub standing: Standing,
     }
@@ -493,7 +428,7 @@ record! {
 
 impl Retry {
     /// A message without failures and pause.
-    pub fn new(attempt: u32, position: u64) -> Self {
+    pub fn new(attempt: u32) -> Self {
         Self {
             attempt,
             failures: 0,
@@ -501,8 +436,6 @@ impl Retry {
             is_suspect: false,
             is_withheld: false,
             first_leased_at: None,
-            renewed_at: None,
-            position,
             standing: Standing::New,
         }
     }
@@ -530,16 +463,14 @@ pub struct Schedule {
     pub(crate) cursor: u64,
     /// The listed messages that can be leased next.
     pub(crate) line: BTreeSet<Place>,
-    /// With order `none`: the ready messages that have a key, with their positions.
+    /// With order `none`: the ready messages that have a key, with their offsets.
     pub(crate) flows: BTreeSet<(Flow, Standing, u64)>,
     /// With a limit per key: the number of leases of each key.
     pub(crate) working: BTreeMap<KeyHash, u32>,
     /// Ends of pauses, with their offsets.
     pub(crate) paused: BTreeSet<(WallTime, u64)>,
-    /// With order `key`: key and position of every wanted message that has a key.
+    /// With order `key`: key and offset of every wanted message that has a key.
     pub(crate) keyed: BTreeSet<(KeyHash, u64)>,
-    /// Offsets by position, where the two differ.
-    offsets: BTreeMap<u64, u64>,
     /// Deadlines of pulled leases, with their offsets.
     deadlines: BTreeSet<(WallTime, u64)>,
     /// Pulls and the offsets of their leases.
@@ -558,8 +489,7 @@ impl Schedule {
 impl PartialEq for Schedule {
     /// Ignores the cursor, which only says where a search starts.
     fn eq(&self, other: &Self) -> bool {
-        (&self.line, &self.paused, &self.keyed, &self.offsets)
-            == (&other.line, &other.paused, &other.keyed, &other.offsets)
+        (&self.line, &self.paused, &self.keyed) == (&other.line, &other.paused, &other.keyed)
             && (&self.flows, &self.working) == (&other.flows, &other.working)
             && (&self.deadlines, &self.pulls) == (&other.deadlines, &other.pulls)
     }
@@ -571,14 +501,13 @@ record! {
     pub struct Group {
         /// Catalog revision of its definition.
         pub revision: u64,
-        /// The group has settled or never wanted the messages below this offset, except redriven
-        /// ones.
+        /// The group has settled or never wanted the messages below this offset.
         pub floor: u64,
         /// Settled messages at or above the floor that still exist.
         pub settled: BTreeSet<u64>,
         /// Leases by offset.
         pub leases: OffsetMap<u64, Lease>,
-        /// Messages that came back, by offset. Those below the floor were redriven.
+        /// Messages that came back, by offset.
         pub retries: BTreeMap<u64, Retry>,
         /// Numbers of leases.
         pub attempts: Attempts,
@@ -661,19 +590,6 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn a_seek_puts_a_message_that_was_redriven_back_in_its_first_place() {
-        for order in [Order::Key, Order::Total] {
-            let (mut queue, name) = queue_of(order, [1, 1, 1]);
-            let redriven = queue.remove(0).unwrap();
-            queue.insert(3, redriven, None);
-            queue.groups.get_mut(&name).unwrap().seek((&queue.messages, queue.order), 0);
-            assert_eq!(check_out(&mut queue, &name, 1)[0], 3);
-            assert!(queue.settle(&name, 3).is_some());
-            queue.check(4);
-        }
-    }
-
-    #[test]
     fn a_seek_ends_leases_and_pauses_and_no_lease_number_repeats() {
         let (mut queue, name) = queue_of(Order::Total, [1, 2]);
         assert_eq!(check_out(&mut queue, &name, 1), [0, 1]);
@@ -683,7 +599,11 @@ pub(crate) mod tests {
             .unwrap()
             .put_back((&queue.messages, queue.order), 0, |retry| retry.failures = 1);
         assert_eq!(check_out(&mut queue, &name, 1), [0]);
-        queue.groups.get_mut(&name).unwrap().seek((&queue.messages, queue.order), 0);
+        queue.groups.get_mut(&name).unwrap().seek(
+            (&queue.messages, queue.order),
+            0,
+            BTreeSet::new(),
+        );
         assert_eq!(check_out(&mut queue, &name, 1), [0, 1]);
         let group = &queue.groups[&name];
         assert_eq!((group.attempt(0), group.failures(0)), (Attempt(3), 0));

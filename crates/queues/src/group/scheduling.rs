@@ -18,9 +18,15 @@ use swarmmq_protocol::{delivery::Priority, id::KeyHash, order::Order, time::Wall
 
 use super::{
     Group, Messages, Retry,
-    line::{Flow, PATTERN, Place, Rule, Standing},
+    line::{CYCLE, Flow, Place, Rule, Standing},
 };
 use crate::{index::MessageIndex, lease::Lease, message::Message};
+
+/// The line that is served next, while several wait: nine, three and one of thirteen.
+const PATTERN: [Priority; CYCLE] = {
+    use Priority::{High as H, Low as L, Normal as N};
+    [H, H, N, H, H, N, H, H, L, H, H, N, H]
+};
 
 /// Expired messages that one checkout passes.
 const WITHHELD_MAX: usize = 4096;
@@ -45,14 +51,14 @@ impl Group {
     ) -> impl Iterator<Item = u32> {
         let (all, order) = messages;
         let listed = self.schedule.line.iter().flat_map(move |place| {
-            let first = all.at(self.offset_at(place.position));
+            let first = all.at(place.offset);
             let key = first.key.filter(|_| order == Order::None);
             let behind = key.into_iter().flat_map(move |key| {
                 let part = self.flow_from((key, place.priority), place.standing);
                 let is_same = |(it, _): &_| discriminant(it) == discriminant(&place.standing);
                 part.take_while(is_same).take(self.free_slots(key)).skip(1)
             });
-            let behind = behind.map(move |(_, position)| all.at(self.offset_at(position)).length);
+            let behind = behind.map(move |(_, offset)| all.at(offset).length);
             std::iter::once(first.length).chain(behind)
         });
         let due = self.schedule.paused.range(..=(time, u64::MAX)).map(move |(_, at)| all.at(*at));
@@ -88,9 +94,9 @@ impl Group {
             let Some((place, is_mixed)) = self.next_place(next_fresh) else { break };
             let unlisted = fresh.next_if(|(offset, _)| place == Place::at(*offset));
             let is_fresh = unlisted.is_some();
-            let listed = || Some(self.offset_at(place.position)).map(|at| (at, all.at(at)));
-            let Some((offset, message)) = unlisted.or_else(listed) else { break };
-            let is_expired = self.has_expired(offset, &message, rule.max_age, lease.since);
+            let (offset, message) =
+                unlisted.unwrap_or_else(|| (place.offset, all.at(place.offset)));
+            let is_expired = message.has_expired(rule.max_age, lease.since);
             bytes = bytes.saturating_add(if is_expired { 0 } else { message.length });
             if bytes > bytes_max {
                 break;
@@ -101,8 +107,7 @@ impl Group {
             }
             if is_expired {
                 let attempt = self.attempt(offset).0;
-                self.retries.entry(offset).or_insert(Retry::new(attempt, offset)).is_withheld =
-                    true;
+                self.retries.entry(offset).or_insert(Retry::new(attempt)).is_withheld = true;
                 withheld += 1;
                 continue;
             }
@@ -119,10 +124,13 @@ impl Group {
                 leased.extend(batch);
             }
         }
+        assert!(leased.len() <= messages_max as usize, "a checkout keeps to its credit");
         leased
     }
 
     fn begin_lease(&mut self, offset: u64, message: &Message, lease: Lease) {
+        debug_assert!(!self.has_pause(offset), "{offset} is leased during its pause");
+        debug_assert!(message.key.is_none_or(|key| self.free_slots(key) > 0), "limit per key");
         self.attempts.leased_to = self.attempts.leased_to.max(offset + 1);
         self.attempts.highest = self.attempts.highest.max(self.attempt(offset).0);
         self.insert_lease(offset, lease);
@@ -144,7 +152,7 @@ impl Group {
             && let Some(offset) = all.at(first).key.and_then(|key| self.next_of_key(key, last))
         {
             let message = all.at(offset);
-            let is_expired = self.has_expired(offset, &message, rule.max_age, lease.since);
+            let is_expired = message.has_expired(rule.max_age, lease.since);
             let is_withheld = self.retries.get(&offset).is_some_and(|retry| retry.is_withheld);
             let is_taken = self.leases.contains_key(&offset) || self.has_pause(offset);
             if is_expired || is_withheld || is_taken || message.length > bytes_left {
@@ -187,7 +195,7 @@ impl Group {
     /// The place that the line of `priority` serves next.
     fn first_of(&self, priority: Priority, unlisted: Option<Place>) -> Option<Place> {
         let first_from = |standing| {
-            let start = Place { priority, standing, rank: (0, 0), position: 0 };
+            let start = Place { priority, standing, rank: (0, 0), offset: 0 };
             let listed = self.schedule.line.range(start..).next().copied();
             listed.into_iter().chain(unlisted).filter(|it| it.priority == priority).min()
         };
@@ -229,9 +237,8 @@ impl Group {
     }
 
     fn rank_last(&mut self, all: &MessageIndex, flow: Flow) {
-        let (position, number) = self.rotation.back;
-        let last = all.last_offset().max(self.last_redriven()).unwrap_or(0);
-        self.rotation.back = (position.max(last), number + 1);
+        let (offset, number) = self.rotation.back;
+        self.rotation.back = (offset.max(all.last_offset().unwrap_or(0)), number + 1);
         self.rotation.of_flows.insert(flow, self.rotation.back);
     }
 
@@ -266,20 +273,22 @@ impl Group {
 
     /// Makes a ready message eligible.
     pub(crate) fn enter_line(&mut self, order: Order, offset: u64, message: &Message) {
-        let (standing, position) = self.standing(offset);
+        let standing = self.standing(offset);
         match message.key.filter(|_| order == Order::None).map(|key| (key, message.priority)) {
-            Some(flow) => self
-                .change_flow(flow, |it| _ = it.schedule.flows.insert((flow, standing, position))),
+            Some(flow) => {
+                self.change_flow(flow, |it| _ = it.schedule.flows.insert((flow, standing, offset)))
+            }
             None => _ = self.schedule.line.insert(self.place_of(order, offset, message)),
         }
     }
 
     /// Reverses [`Group::enter_line`]. Nothing happens if the message is not eligible.
     pub(crate) fn leave_line(&mut self, order: Order, offset: u64, message: &Message) {
-        let (standing, position) = self.standing(offset);
+        let standing = self.standing(offset);
         match message.key.filter(|_| order == Order::None).map(|key| (key, message.priority)) {
-            Some(flow) => self
-                .change_flow(flow, |it| _ = it.schedule.flows.remove(&(flow, standing, position))),
+            Some(flow) => {
+                self.change_flow(flow, |it| _ = it.schedule.flows.remove(&(flow, standing, offset)))
+            }
             None => _ = self.schedule.line.remove(&self.place_of(order, offset, message)),
         }
     }
@@ -290,29 +299,29 @@ impl Group {
     }
 
     fn place(&self, flow: Option<Flow>, priority: Priority, offset: u64) -> Place {
-        self.place_at(flow, priority, self.standing(offset))
+        self.place_at(flow, priority, (self.standing(offset), offset))
     }
 
     fn place_at(
         &self,
         flow: Option<Flow>,
         priority: Priority,
-        (standing, position): (Standing, u64),
+        (standing, offset): (Standing, u64),
     ) -> Place {
         let flow = flow.filter(|_| standing == Standing::New);
         let rank = flow.and_then(|flow| self.rotation.of_flows.get(&flow).copied());
-        Place { priority, standing, rank: rank.unwrap_or_default().max((position, 0)), position }
+        Place { priority, standing, rank: rank.unwrap_or_default().max((offset, 0)), offset }
     }
 
-    /// Standing and position of the wanted message at `offset`.
-    fn standing(&self, offset: u64) -> (Standing, u64) {
-        self.retries.get(&offset).map_or((Standing::New, offset), |it| (it.standing, it.position))
+    /// Of the wanted message at `offset`.
+    fn standing(&self, offset: u64) -> Standing {
+        self.retries.get(&offset).map_or(Standing::New, |it| it.standing)
     }
 
-    /// The same of the ready messages of a flow with order `none`, in their order from `first` on.
+    /// Standings and offsets of the ready messages of a flow with order `none`, from `first` on.
     fn flow_from(&self, flow: Flow, first: Standing) -> impl Iterator<Item = (Standing, u64)> {
         let entries = self.schedule.flows.range((flow, first, 0)..=(flow, Standing::New, u64::MAX));
-        entries.map(|(_, standing, position)| (*standing, *position))
+        entries.map(|(_, standing, offset)| (*standing, *offset))
     }
 
     /// The first message of a flow in each part of its line.
@@ -360,7 +369,8 @@ impl Group {
         let Some(key) = message.key.filter(|_| self.controls.controls.key_limit > 0) else {
             return;
         };
-        let count = self.schedule.working.remove(&key).unwrap_or(0).saturating_add_signed(change);
+        let count = self.schedule.working.remove(&key).unwrap_or(0).checked_add_signed(change);
+        let count = count.expect("a lease that ends was counted when it began");
         self.schedule.working.extend((count > 0).then_some((key, count)));
         for flow in Priority::ALL.map(|priority| (key, priority)) {
             if self.flow_from(flow, Standing::Returned).next().is_some() {

@@ -2,14 +2,15 @@
 //!
 //! Invariants:
 //! * A message exists while a group wants it, its minimum age has not passed, or the queue has no
-//!   group, unless it expires, is cancelled or gives way: see `expiry.rs`.
-//! * A group wants every message at or above its floor that is not in its `settled` set. Below the
-//!   floor it wants only messages that were redriven to it.
+//!   group, unless it expires, is cancelled or gives way: see `expiry.rs` and `eviction.rs`.
+//! * A group wants every message at or above its floor that is not in its `settled` set.
 //!
 //! This is durable state: only `apply` changes it.
 
+mod eviction;
 pub mod expiry;
 mod memory;
+mod redrives;
 pub mod retries;
 pub mod set;
 
@@ -61,6 +62,8 @@ pub struct Queue {
     pub(crate) due_times: BTreeSet<(WallTime, u64)>,
     /// Index: when the time to live of each other message ends, with its offset.
     pub expiries: BTreeSet<(WallTime, u64)>,
+    /// Index: [`Message::accepted_as`] and offset of each message for which the two differ.
+    stored_anew: BTreeSet<(Offset, u64)>,
     /// Sealed bytes of all messages, the delayed ones included.
     pub bytes: u64,
     /// Groups by name. Boxed, because a map reserves room for eleven and most queues have one.
@@ -114,22 +117,29 @@ impl Queue {
     /// Computes all indexes anew. Cost: O(chunks + messages that are not plain).
     pub(crate) fn reindex(&mut self) {
         (self.due_times, self.expiries) = self.time_indexes();
+        self.stored_anew = self.list_stored_anew();
         self.groups.values_mut().for_each(|group| group.reindex((&self.messages, self.order)));
     }
 
     /// Creates group `name` unless it exists. It wants the messages from `floor` on.
     pub fn add_group(&mut self, name: &GroupName, revision: u64, floor: u64) {
-        self.groups.entry(name.clone()).or_insert_with(|| {
-            let mut group = Group { floor, revision, ..Group::default() };
-            group.start((&self.messages, self.order));
-            Box::new(group)
-        });
+        if !self.groups.contains_key(name) {
+            let settled = self.passed_over(None, floor);
+            let mut group = Group { floor, revision, settled, ..Group::default() };
+            group.reindex(self.indexed());
+            self.groups.insert(name.clone(), Box::new(group));
+        }
     }
 
     /// Stores a message after all others. `size`: see [`MessageIndex::push`].
     pub(crate) fn insert(&mut self, offset: u64, message: Message, size: Option<ChunkSize>) {
         self.bytes += u64::from(message.length);
-        self.published.0 += u64::from(message.accepted_as.0 == offset);
+        let is_new = message.accepted_as.0 == offset;
+        debug_assert!(!(is_new && message.is_redriven), "a redrive stores {offset} anew");
+        self.published.0 += u64::from(is_new);
+        if !is_new {
+            self.stored_anew.insert((message.accepted_as, offset));
+        }
         if let Some(timing) = &message.timing {
             if let Some(due_at) = timing.due_at {
                 self.due_times.insert((due_at, offset));
@@ -139,7 +149,7 @@ impl Queue {
             self.expiries.extend(timing.expires_at.map(|at| (at, offset)));
         }
         let order = self.order;
-        let is_listed = is_listed(order, &message) || message.accepted_as.0 != offset;
+        let is_listed = is_listed(order, &message) || !is_new;
         self.messages.push(offset, message, size);
         for group in self.groups.values_mut().filter(|group| is_listed && group.wants(offset)) {
             group.enqueue((&self.messages, order), offset, &self.messages.at(offset));
@@ -170,6 +180,7 @@ impl Queue {
             delayed: MessageIndex::default(),
             due_times: BTreeSet::new(),
             expiries: BTreeSet::new(),
+            stored_anew: BTreeSet::new(),
             bytes: 0,
             groups: BTreeMap::new(),
             published: Tally::default(),
@@ -248,37 +259,22 @@ impl Queue {
             // No more messages than offsets are below the floor.
             from_floor = counted.max(from_floor.saturating_sub((group.floor - first) as usize));
         }
-        let redriven = group.retries.range(..group.floor).take(most).count();
-        (
-            (from_floor.saturating_sub(group.settled.len()) + redriven) as u64,
-            is_cut || redriven == most,
-        )
+        (from_floor.saturating_sub(group.settled.len()) as u64, is_cut)
     }
 
     /// Number of messages below `end` that `group` still wants. Cost: O(chunks + settled ones).
     pub fn lag_below(&self, group: &Group, end: u64) -> u64 {
-        let redriven = group.retries.range(..group.floor.min(end)).count();
         if end <= group.floor {
-            return redriven as u64;
+            return 0;
         }
         let stored: usize = self.messages.counts_within(group.floor..=end - 1).sum();
-        (stored.saturating_sub(group.settled.range(..end).count()) + redriven) as u64
+        stored.saturating_sub(group.settled.range(..end).count()) as u64
     }
 
     /// The oldest message that `group` still wants.
     pub fn oldest_wanted(&self, group: &Group) -> Option<Cow<'_, Message>> {
-        let redriven = group
-            .retries
-            .range(..group.floor)
-            .next()
-            .and_then(|(offset, _)| self.messages.get(*offset));
-        redriven.or_else(|| {
-            let from_floor = self.messages.iter_from(group.floor);
-            from_floor
-                .into_iter()
-                .find(|(offset, _)| !group.settled.contains(offset))
-                .map(|(_, m)| m)
-        })
+        let mut from_floor = self.messages.iter_from(group.floor);
+        from_floor.find(|(offset, _)| !group.settled.contains(offset)).map(|(_, message)| message)
     }
 
     /// Marks `offset` as settled for group `name`. Returns the message, and whether it was leased.
@@ -289,9 +285,7 @@ impl Queue {
         let leases = group.leases.len();
         group.dequeue((&self.messages, self.order), offset, &message);
         group.finished.0 += 1;
-        if offset >= group.floor {
-            group.settled.insert(offset);
-        }
+        assert!(group.settled.insert(offset), "{offset} is settled once");
         Some((Excerpt::of(offset, &message), group.leases.len() < leases))
     }
 
@@ -304,9 +298,12 @@ impl Queue {
     pub(crate) fn remove(&mut self, offset: u64) -> Option<Message> {
         let message = self.messages.remove(offset).or_else(|| self.delayed.remove(offset))?;
         self.bytes -= u64::from(message.length);
+        if message.accepted_as.0 != offset {
+            assert!(self.stored_anew.remove(&(message.accepted_as, offset)), "{offset} is listed");
+        }
         if let Some(timing) = &message.timing {
             if let Some(due_at) = timing.due_at {
-                self.due_times.remove(&(due_at, offset));
+                assert!(self.due_times.remove(&(due_at, offset)), "{offset} was waiting");
                 return Some(message);
             }
             timing.expires_at.iter().for_each(|at| _ = self.expiries.remove(&(*at, offset)));
@@ -338,7 +335,7 @@ impl Queue {
     /// Removes all messages, and returns the due ones and the delayed ones. Cost: O(groups).
     pub(crate) fn purge(&mut self) -> (MessageIndex, MessageIndex) {
         self.groups.values_mut().for_each(|group| group.forget_messages());
-        (self.due_times, self.expiries, self.bytes) = Default::default();
+        (self.due_times, self.expiries, self.stored_anew, self.bytes) = Default::default();
         (std::mem::take(&mut self.messages), std::mem::take(&mut self.delayed))
     }
 
@@ -356,6 +353,7 @@ impl Queue {
             }
             floor = offset + 1;
         }
+        debug_assert!(group.leases.first_key().is_none_or(|first| first >= floor));
         group.floor = floor;
     }
 
@@ -366,6 +364,7 @@ impl Queue {
         assert_eq!(bytes, self.bytes, "byte count of {}", self.address);
         assert!(self.messages.last_offset().is_none_or(|last| last < next_offset));
         self.groups.values().for_each(|group| group.check(self.indexed()));
+        self.check_redrives();
     }
 
     /// [`Catalog::version`](swarmmq_catalog::Catalog::version) of its address, as far as it knows.

@@ -15,7 +15,7 @@ use crate::{
     owner::Owner,
     payload::{NOWHERE, Position, crc32c},
     queue::{Queue, set::Queues},
-    state::{State, live_segments, renumbered},
+    state::{State, live_segments},
     usage::Usages,
 };
 
@@ -113,7 +113,6 @@ impl State {
             dedup_keys,
             usages: Usages::count(&queues),
             live: live_segments(&queues),
-            renumbered: renumbered(&queues),
             queues,
             ..Self::new(bugs)
         })
@@ -227,8 +226,9 @@ fn read_queue(
     }
     queue.groups = Field::read(r)?;
     let is_whole = queue.groups.values().all(|group| {
-        let others = group.retries.keys().chain(&group.settled).copied();
-        group.leases.keys().chain(others).all(|offset| queue.messages.contains(offset))
+        let mut open = group.leases.keys().chain(group.retries.keys().copied());
+        open.all(|offset| queue.messages.contains(offset) && group.wants(offset))
+            && group.settled.iter().all(|offset| queue.messages.contains(*offset))
     });
     if is_whole { Ok(queue) } else { Err(DecodeError::Invalid("offset in a group")) }
 }

@@ -99,8 +99,8 @@ impl State {
                 group.controls.move_pause(|set_at, until| step.period(set_at, until));
                 let pauses = group.retries.values_mut().flat_map(|retry| &mut retry.pause);
                 pauses.for_each(|Pause { until, set_at }| step.period(set_at, until));
-                for Retry { first_leased_at, renewed_at, .. } in group.retries.values_mut() {
-                    first_leased_at.iter_mut().chain(renewed_at).for_each(|time| step.stamp(time));
+                for Retry { first_leased_at, .. } in group.retries.values_mut() {
+                    first_leased_at.iter_mut().for_each(|time| step.stamp(time));
                 }
                 for Lease { since, tenure } in group.leases.values_mut() {
                     match tenure {

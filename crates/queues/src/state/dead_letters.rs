@@ -1,10 +1,7 @@
 //! Redriving and purging dead letters.
 //!
-//! A redrive is one event, so it happens once or not at all. If the queue still has the message, or
-//! has it again since a redrive to another group, the group wants it at that offset. Otherwise the
-//! message returns to the queue at a new offset and counts as settled for every other group. So a
-//! queue never has a message twice. Either way it joins the group's order at the tail. Its payload
-//! stays in place in the log, and it does not expire with the original.
+//! A redrive is one event, so it happens once or not at all. The payload stays in place in the log.
+//! `queue/redrives.rs` says what the message is then.
 //!
 //! A dead letter that a consumer holds is neither redriven nor purged.
 
@@ -28,7 +25,7 @@ use crate::{
 
 impl State {
     /// Returns dead letters to `to_group`, or each to the group that gave it up. Letters of removed
-    /// groups stay. Returns the number of redriven messages.
+    /// groups stay, and so does one whose message can expire while its group holds it. Returns the number of redriven messages.
     pub(crate) fn redrive(
         &mut self,
         address: &Address,
@@ -75,46 +72,45 @@ impl State {
         // Failures start at zero again, but attempts continue. The application can see that it may
         // have received the message before.
         let attempt = dead.attempts.saturating_add(1);
-        let next = self.next_offset;
-        let stored = self.stored_offset(address, message.accepted_as);
-        let queue = self.queues.get_mut(address)?;
-        let group = queue.groups.get_mut(name)?;
-        if let Some(stored) = stored {
-            // After a seek the group may want it already.
-            if !group.wants(stored) {
-                group.settled.remove(&stored);
-                let attempt = attempt.max(group.attempt(stored).0);
-                group.retries.insert(stored, Retry::new(attempt, next));
-                group.enqueue((&queue.messages, queue.order), stored, &queue.messages.at(stored));
-                self.next_offset += 1;
+        let queue = &self.queues[address];
+        // After a seek, or if another group gave it up, the group may wait for it already.
+        match queue.wanted_offset(queue.groups.get(name)?, message.accepted_as) {
+            Some(wanted) if !queue.can_expire(wanted) => {}
+            Some(wanted) if queue.groups[name].leases.contains_key(&wanted) => return None,
+            wanted => {
+                wanted.into_iter().for_each(|wanted| _ = self.settle(address, name, wanted));
+                self.store_for((address, name), message.clone(), attempt);
             }
-            if !self.bugs.has(Bug::ExpireRedriven) {
-                group.renew((&queue.messages, queue.order), stored, self.time);
-            }
-        } else {
-            group.retries.insert(next, Retry::new(attempt, next));
-            let others = queue.groups.iter_mut().filter(|(other, _)| *other != name);
-            for (_, other) in others.filter(|_| !self.bugs.has(Bug::RedriveToAll)) {
-                other.settled.insert(next);
-            }
-            self.next_offset += 1;
-            // Its age begins anew, or it could expire again at once.
-            let ages = !queue.settings.max_age.is_zero();
-            let published_at = if ages { self.time } else { message.published_at };
-            self.add(address.clone(), next, Message { dead: None, published_at, ..message });
         }
         self.drop_message(dead_address, offset).map(|letter| Excerpt::of(offset, &letter))
     }
 
-    /// Offset of a message in the queue of `address`, if the queue has it: the one at which it was
-    /// accepted, or a later one since a redrive.
-    fn stored_offset(&self, address: &Address, accepted_as: Offset) -> Option<u64> {
-        let queue = self.queues.get(address)?;
-        let renumbered = self.renumbered.range((accepted_as.0, 0)..=(accepted_as.0, u64::MAX));
-        let redriven = renumbered.filter(|(_, of)| *of == address).map(|((_, offset), _)| *offset);
-        std::iter::once(accepted_as.0)
-            .chain(redriven)
-            .find(|offset| queue.messages.contains(*offset))
+    /// Stores a dead letter anew at the tail of its queue, for one group.
+    fn store_for(
+        &mut self,
+        (address, name): (&Address, &GroupName),
+        letter: Message,
+        attempt: u32,
+    ) {
+        let (queue, next) =
+            (self.queues.get_mut(address).expect("it has the group"), self.next_offset);
+        for (other, group) in &mut queue.groups {
+            if other == name {
+                group.retries.insert(next, Retry::new(attempt));
+            } else if !self.bugs.has(Bug::RedriveToAll) {
+                group.settled.insert(next);
+            }
+        }
+        // Its age begins anew, or it could expire again at once.
+        let ages = !queue.settings.max_age.is_zero();
+        let published_at = if ages { self.time } else { letter.published_at };
+        let is_redriven = !self.bugs.has(Bug::RedriveToAll);
+        let mut message = Message { dead: None, is_redriven, published_at, ..letter };
+        if self.bugs.has(Bug::ExpireRedriven) {
+            message.timing.iter_mut().for_each(|timing| timing.expires_at = Some(self.time));
+        }
+        self.next_offset += 1;
+        self.add(address.clone(), next, message);
     }
 
     /// Deletes dead letters. Returns how many there were.
@@ -191,6 +187,116 @@ impl State {
         let next = self.next_offset;
         self.next_offset += 1;
         facts.push(Fact::Ready(dead_address.clone()));
-        self.add(dead_address, next, Message { dead: Some(Box::new(dead)), ..message });
+        let letter = Message { dead: Some(Box::new(dead)), is_redriven: false, ..message };
+        self.add(dead_address, next, letter);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use swarmmq_protocol::{id::ConsumerId, order::Order, time::WallTime};
+
+    use super::*;
+    use crate::{
+        event::Event,
+        lease::Holder,
+        payload::NOWHERE,
+        settings::{Settings, Start},
+    };
+
+    /// One address. Messages are named by the offsets at which they were accepted.
+    struct Story(State, Address);
+
+    fn name(group: &str) -> GroupName {
+        GroupName::parse(group).unwrap()
+    }
+
+    impl Story {
+        /// Group `g` has given up message 0 of three, and an operator has redriven it.
+        fn redriven(min_age: Duration) -> Self {
+            let address = Address::parse("a").unwrap();
+            let settings = Settings { min_age, ..Settings::default() };
+            let queue =
+                Queue::new(address.clone(), (Order::Total, Default::default()), settings, 1);
+            let queues = [queue].into_iter().collect();
+            let mut story =
+                Self(State { queues, next_offset: 3, ..State::default() }, address.clone());
+            (0..3).for_each(|at| story.0.add(address.clone(), at, Message::blank(Offset(at))));
+            story.create("g");
+            let (group, offset, reason) = (name("g"), Offset(0), String::new());
+            story.apply(Event::DeadLettered { address: address.clone(), group, offset, reason });
+            story.apply(Event::Redriven { address, to_group: None, offsets: vec![Offset(3)] });
+            story
+        }
+
+        fn apply(&mut self, event: Event) -> Vec<Fact> {
+            let mut facts = Vec::new();
+            self.0.apply(WallTime(1), NOWHERE, &event, &mut facts);
+            self.0.check();
+            facts
+        }
+
+        fn create(&mut self, group: &str) {
+            let (address, group) = (self.1.clone(), name(group));
+            self.apply(Event::GroupCreated { address, group, start: Start::Oldest, revision: 1 });
+        }
+
+        fn seek(&mut self, group: &str) {
+            let (address, group) = (self.1.clone(), name(group));
+            self.apply(Event::GroupRepositioned { address, group, start: Start::Oldest });
+        }
+
+        /// Leases and settles all that `group` gets.
+        fn drain(&mut self, group: &str) -> Vec<u64> {
+            let (address, group) = (self.1.clone(), name(group));
+            let holder = Holder { consumer: ConsumerId(1), order: 1 };
+            let checkout =
+                Event::Checkout { address: address.clone(), group: group.clone(), holder, max: 9 };
+            let Some(Fact::Leased { offsets, .. }) = self.apply(checkout).pop() else { panic!() };
+            let messages = &self.0.queues[&address].messages;
+            let names = offsets.iter().map(|at| messages.at(at.0).accepted_as.0).collect();
+            let ranges = offsets.into_iter().map(|at| (at, 1)).collect();
+            self.apply(Event::Settled { address, group, ranges });
+            names
+        }
+    }
+
+    const KEPT: Duration = Duration::from_secs(3600);
+
+    #[test]
+    fn a_redriven_message_joins_the_tail_of_its_group_and_changes_no_other() {
+        for (min_age, others) in [(KEPT, &[0, 1, 2][..]), (Duration::ZERO, &[1, 2])] {
+            let mut story = Story::redriven(min_age);
+            story.create("h");
+            story.seek("h");
+            assert_eq!((story.drain("h"), story.drain("g")), (others.to_vec(), vec![1, 2, 0]));
+            let kept = if min_age.is_zero() { 0 } else { 3 };
+            assert_eq!(story.0.queues[&story.1].count(), kept, "no minimum age keeps it twice");
+        }
+    }
+
+    #[test]
+    fn after_a_seek_it_comes_once_and_in_its_first_place_if_that_is_kept() {
+        for (min_age, replay) in [(KEPT, [0, 1, 2]), (Duration::ZERO, [1, 2, 0])] {
+            let mut story = Story::redriven(min_age);
+            story.seek("g");
+            assert_eq!((story.0.queues[&story.1].count(), story.drain("g")), (3, replay.to_vec()));
+        }
+    }
+
+    #[test]
+    fn it_waits_for_the_next_group_if_the_last_one_is_removed() {
+        for (min_age, taken) in [(KEPT, [0, 1, 2]), (Duration::ZERO, [1, 2, 0])] {
+            let mut story = Story::redriven(min_age);
+            story.apply(Event::GroupRemoved {
+                address: story.1.clone(),
+                group: name("g"),
+                revision: 1,
+            });
+            story.create("h");
+            assert_eq!(story.drain("h"), taken);
+        }
     }
 }

@@ -1,6 +1,6 @@
 //! How messages leave a queue: settled by all groups and old enough, or purged.
 
-use std::time::Duration;
+use std::{collections::BTreeSet, time::Duration};
 
 use swarmmq_admin::history::DeletionCause;
 use swarmmq_protocol::{error::Code, id::Address};
@@ -43,7 +43,6 @@ impl State {
         let removed = queue.remove(offset);
         self.usages.follow_packing(queue);
         let message = removed?;
-        self.renumbered.remove(&(message.accepted_as.0, offset));
         self.usages.remove(message.owner, Usage::of(&message));
         self.release(message.place.segment, Live::of(&message));
         Some(message)
@@ -99,10 +98,13 @@ impl State {
         let passed =
             queue.messages.scan(0, |it| is_old(it.times().0)).take_while(|it| it.0 < floor);
         let settled = queue.slowest_group().into_iter().flat_map(|it| it.settled.range(..end));
-        let single: Vec<u64> = passed
+        // Only commands end the wish for a redriven message without deleting it.
+        let redriven = queue.redriven().map(|(_, offset)| offset).take_while(|_| end == u64::MAX);
+        let single: BTreeSet<u64> = passed
             .chain(settled.map(|offset| (*offset, queue.messages.at(*offset))))
-            .filter(|(offset, it)| is_old(it.published_at) && queue.settled_by_all(*offset))
-            .map(|(offset, _)| offset)
+            .filter_map(|(offset, it)| is_old(it.published_at).then_some(offset))
+            .chain(redriven)
+            .filter(|offset| queue.settled_by_all(*offset))
             .collect();
         whole.iter().for_each(|chunk| self.release_chunk(chunk));
         let mut whole = whole.into_iter().peekable();
@@ -132,7 +134,6 @@ impl State {
         }
         let mut deletion = Deletion::of(queue, cause, None);
         (deletion.queue.messages, deletion.queue.delayed) = queue.purge();
-        self.renumbered.retain(|_, of| of != address);
         for chunk in deletion.queue.chunks() {
             match chunk {
                 Chunk::Packed(packed) => {

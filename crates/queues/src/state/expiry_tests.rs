@@ -3,6 +3,7 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
+use bytes::BytesMut;
 use swarmmq_protocol::{
     id::{Address, ConsumerId, GroupName, KeyHash, Offset},
     order::Order,
@@ -16,9 +17,10 @@ use crate::{
     fact::Fact,
     lease::Holder,
     message::{Message, Timing},
-    payload::NOWHERE,
+    payload::{NOWHERE, crc32c},
     queue::Queue,
     settings::{Settings, Start},
+    snapshot::Form,
 };
 
 const NEVER_MS: u64 = 1 << 40;
@@ -29,8 +31,6 @@ struct Story {
     max_age_ms: u64,
     /// When each message expires for each group that wants it. `None`: a seek has brought it back.
     owed: BTreeMap<(GroupName, Offset), Option<u64>>,
-    /// Messages that expired for one group and stayed for another.
-    skipped: u64,
 }
 
 impl Story {
@@ -44,7 +44,7 @@ impl Story {
         let mut queue = Queue::new(address.clone(), (order, Default::default()), settings, 1);
         groups.iter().for_each(|name| queue.add_group(name, 1, 0));
         let state = State { queues: [queue].into_iter().collect(), ..State::default() };
-        Self { state, address, max_age_ms, owed: BTreeMap::new(), skipped: 0 }
+        Self { state, address, max_age_ms, owed: BTreeMap::new() }
     }
 
     fn queue(&self) -> &Queue {
@@ -54,11 +54,6 @@ impl Story {
     fn apply(&mut self, event: &Event) -> Vec<Fact> {
         let mut facts = Vec::new();
         self.state.apply(self.state.time, NOWHERE, event, &mut facts);
-        for fact in &facts {
-            if let Fact::Deleted(deletion) = fact {
-                self.skipped += deletion.skipped.len() as u64;
-            }
-        }
         self.state.check();
         facts
     }
@@ -120,15 +115,16 @@ impl Story {
         self.apply(&Event::Redriven { address, to_group: Some(group), offsets });
     }
 
-    fn expire(&mut self) {
-        let (now, skipped) = (self.state.time, self.skipped);
+    /// Returns how many messages have expired for one group and stay for another.
+    fn expire(&mut self) -> usize {
+        let now = self.state.time;
         let offsets = self.queue().expired(now);
         self.apply(&Event::Expired { address: self.address.clone(), offsets });
         let wanted = self.wanted();
         let lost = Vec::from_iter(self.owed.extract_if(.., |owed, _| !wanted.contains(owed)));
         assert!(lost.iter().all(|(_, until)| *until <= Some(now.0)), "too early: {lost:?}");
         let stay = lost.iter().filter(|((_, id), _)| wanted.iter().any(|(_, other)| other == id));
-        assert_eq!(stay.count() as u64, self.skipped - skipped, "the history counts them");
+        stay.count()
     }
 
     fn seek(&mut self, group: GroupName) {
@@ -138,26 +134,43 @@ impl Story {
     }
 }
 
+/// Runs the story of `seed`, and shows `watch` every state. Returns how many messages have expired
+/// for one group and stayed for another.
+fn run(seed: u64, mut watch: impl FnMut(&State)) -> usize {
+    let groups = ["g", "h", "i"].map(|name| GroupName::parse(name).unwrap());
+    let (mut story, mut skipped) = (Story::new(seed, &groups), 0);
+    for step in 1..200 {
+        let draw = mix(seed << 16 | step);
+        let group = groups[(draw >> 8) as usize % 3].clone();
+        story.state.time = WallTime(step);
+        match draw % 13 {
+            0..2 => story.publish(mix(draw)),
+            2..7 => story.give_up(group),
+            7..10 => story.redrive(group),
+            10..12 => skipped += story.expire(),
+            _ => story.seek(group),
+        }
+        assert!(story.owed.keys().eq(&story.wanted()), "seed {seed}, step {step}");
+        story.state = story.state.reloaded();
+        watch(&story.state);
+    }
+    skipped
+}
+
 #[test]
 fn a_message_expires_for_each_group_at_its_own_time() {
-    let (groups, mut skipped) = (["g", "h", "i"].map(|name| GroupName::parse(name).unwrap()), 0);
-    for seed in 0..24 {
-        let mut story = Story::new(seed, &groups);
-        for step in 1..200 {
-            let draw = mix(seed << 16 | step);
-            let group = groups[(draw >> 8) as usize % 3].clone();
-            story.state.time = WallTime(step);
-            match draw % 13 {
-                0..2 => story.publish(mix(draw)),
-                2..7 => story.give_up(group),
-                7..10 => story.redrive(group),
-                10..12 => story.expire(),
-                _ => story.seek(group),
-            }
-            assert!(story.owed.keys().eq(&story.wanted()), "seed {seed}, step {step}");
-            story.state = story.state.reloaded();
-        }
-        skipped += story.skipped;
-    }
+    let skipped: usize = (0..24).map(|seed| run(seed, |_| {})).sum();
     assert!(skipped > 10, "{skipped}");
+}
+
+/// Another rule or other bytes need a new data format. Each line has a checksum of all states of a
+/// story, which have messages, retries and dead letters.
+#[test]
+fn the_states_of_the_stories_are_the_recorded_ones() {
+    let line = |seed| {
+        let mut states = BytesMut::new();
+        run(seed, |state| state.put(&mut states, Form::Canonical));
+        format!("{seed} {:08x}\n", crc32c(&states))
+    };
+    swarmmq_codec::assert_recorded!("testdata/states.txt", String::from_iter((0..6).map(line)));
 }

@@ -34,6 +34,7 @@ impl State {
             deletion.skipped = queue.wanted_below(None, floor);
         }
         queue.add_group(group, revision, floor);
+        self.drop_doubles(address, group);
         self.sweep(deletion, facts);
         Outcome::Done
     }
@@ -103,16 +104,31 @@ impl State {
         };
         let mut deletion = Deletion::of(queue, DeletionCause::Seek, Some(name));
         deletion.skipped = queue.wanted_below(Some(group), floor);
+        let settled = queue.passed_over(Some(group), floor);
         let group = queue.groups.get_mut(name).expect("found above");
         let kept = self.bugs.has(Bug::SeekKeepsFailures).then(|| group.retries.split_off(&floor));
-        group.seek((&queue.messages, queue.order), floor);
+        group.seek((&queue.messages, queue.order), floor, settled);
         if let Some(kept) = kept {
-            group.retries = kept;
+            group.retries = kept.into_iter().filter(|(offset, _)| group.wants(*offset)).collect();
             group.reindex((&queue.messages, queue.order));
         }
         let lag = queue.lag(&queue.groups[name]);
         facts.push(Fact::Revoked { address: address.clone(), group: name.clone() });
+        self.drop_doubles(address, name);
         self.sweep(deletion, facts);
         Outcome::Count(lag)
+    }
+
+    /// Drops the redriven messages that a group now wants in their first places. Nothing is lost
+    /// with them, so they are no part of a deletion.
+    fn drop_doubles(&mut self, address: &Address, name: &GroupName) {
+        let queue = &self.queues[address];
+        let doubles = queue.redriven().filter(|(accepted_as, offset)| {
+            queue.settled_by_all(*offset)
+                && queue.wanted_offset(&queue.groups[name], *accepted_as).is_some()
+        });
+        for (_, offset) in Vec::from_iter(doubles) {
+            self.drop_message(address, offset);
+        }
     }
 }

@@ -218,7 +218,8 @@ impl State {
         let queue = self.queues.get_mut(address)?;
         let (message, is_leased) = queue.settle(group, offset)?;
         let all = queue.settled_by_all(offset) || self.bugs.has(Bug::DeleteAtFirstSettle);
-        if all && is_aged(time, message.published_at, queue.settings.min_age) {
+        let is_old = || is_aged(time, message.published_at, queue.settings.min_age);
+        if all && (is_old() || queue.messages.at(offset).is_redriven) {
             self.drop_message(address, offset);
         }
         Some((message, is_leased))

@@ -90,9 +90,6 @@ pub struct State {
     pub uncounted_bytes: u64,
     /// Local: segments with payloads of existing messages.
     pub live: BTreeMap<u32, Live>,
-    /// Local: addresses of dead letters and redriven messages. The key is the offset at which the
-    /// shard accepted the message, then its current offset.
-    pub(crate) renumbered: BTreeMap<(u64, u64), Address>,
     /// Local, while recovering: positions of payloads whose messages belong to entries that are not
     /// applied yet.
     pub relocated: BTreeMap<(Address, u64), Position>,
@@ -279,9 +276,6 @@ impl State {
             message.place = place;
         }
         *self.live.entry(message.place.segment).or_default() += Live::of(&message);
-        if message.accepted_as.0 != offset {
-            self.renumbered.insert((message.accepted_as.0, offset), address.clone());
-        }
         let queue = self.queues.get_mut(&address).expect("the caller looked the queue up");
         self.usages.add(message.owner, Usage::of(&message));
         if message.is_marked() {
@@ -294,29 +288,12 @@ impl State {
 
     /// Asserts the invariants of the state. Runs where debug assertions are on.
     pub fn check(&self) {
-        assert_eq!(
-            renumbered(&self.queues),
-            self.renumbered,
-            "messages with another offset than their first"
-        );
         self.queues.values().for_each(|queue| queue.check(self.next_offset));
         self.queues.check();
         let live = live_segments(&self.queues);
         assert_eq!(live, self.live, "bytes counted per segment");
         assert_eq!(Usages::count(&self.queues), self.usages, "usage counted per owner");
     }
-}
-
-/// Computes [`State::renumbered`] from the queues.
-pub(crate) fn renumbered(queues: &Queues) -> BTreeMap<(u64, u64), Address> {
-    let of_queue = |queue: &'_ Queue| {
-        let moved =
-            queue.messages.detailed(0).filter(|(offset, message)| message.accepted_as.0 != *offset);
-        let named =
-            moved.map(|(offset, message)| ((message.accepted_as.0, offset), queue.address.clone()));
-        named.collect::<Vec<_>>()
-    };
-    queues.values().flat_map(of_queue).collect()
 }
 
 /// Reports the deliveries that an event has ended.

@@ -80,9 +80,11 @@ impl State {
         &self,
         MessageName { address, offset, accepted_as }: &MessageName,
     ) -> impl Iterator<Item = (Address, u64)> {
-        let renumbered = self.renumbered.range((accepted_as.0, 0)..=(accepted_as.0, u64::MAX));
-        let renumbered = renumbered.map(|((_, offset), address)| (address.clone(), *offset));
-        [(address.clone(), *offset), (address.base(), accepted_as.0)].into_iter().chain(renumbered)
+        let queues = [Some(address.base()), address.base().dead_letter()].into_iter().flatten();
+        let others = queues.filter_map(|it| self.queues.get(&it)).flat_map(|queue| {
+            queue.offsets_of(*accepted_as).map(|offset| (queue.address.clone(), offset))
+        });
+        std::iter::once((address.clone(), *offset)).chain(others)
     }
 
     /// Points a message at another copy of its payload in the log, so that the old segment can be

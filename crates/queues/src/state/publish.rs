@@ -176,7 +176,7 @@ impl State {
         let is_absolute = matches!(options.due, Some(Due::At(_)));
         let due_at = (!delay.is_zero()).then(|| deadline(self.time, delay));
         let expires_at = options.ttl.map(|ttl| deadline(self.time, ttl));
-        let timing = Timing { set_at: self.time, due_at, is_absolute, expires_at, ready_as: None };
+        let timing = Timing { set_at: self.time, due_at, is_absolute, expires_at };
         message.timing = due_at.or(expires_at).map(|_| Box::new(timing));
         message.priority = options.priority;
         Ok(())

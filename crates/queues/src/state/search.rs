@@ -30,12 +30,9 @@ pub(crate) type Found<'a> = (&'a Queue, u64, Cow<'a, Message>);
 impl State {
     /// Where the shard has the message that it accepted at this offset, and its dead letters.
     pub(crate) fn places_of(&self, accepted_as: Offset) -> impl Iterator<Item = Found<'_>> {
-        let renumbered = self.renumbered.range((accepted_as.0, 0)..=(accepted_as.0, u64::MAX));
-        let renumbered = renumbered.map(|((_, offset), address)| (&self.queues[address], *offset));
-        let first = self.queues.active().map(move |queue| (queue, accepted_as.0));
-        let all =
-            first.chain(renumbered).filter_map(|(queue, at)| Some((queue, at, queue.stored(at)?)));
-        all.filter(move |(.., message)| message.accepted_as == accepted_as)
+        self.queues.active().flat_map(move |queue| {
+            queue.offsets_of(accepted_as).filter_map(move |at| Some((queue, at, queue.stored(at)?)))
+        })
     }
 
     /// The offset at which the shard accepted `id`, if the session of its producer still tells.
@@ -74,7 +71,7 @@ impl State {
         let mut found: Option<StoredMessage> = None;
         let mut places: Vec<_> =
             self.places_of(accepted_as).filter(|(queue, _, it)| is_own(queue, it)).collect();
-        places.sort_by_key(|(.., message)| message.dead.is_some());
+        places.sort_by_key(|(queue, at, it)| (it.dead.is_some(), queue.settled_by_all(*at)));
         for (queue, offset, message) in places {
             let found = found.get_or_insert_with(|| StoredMessage {
                 address: queue.address.base(),
@@ -84,13 +81,15 @@ impl State {
                 stored_at: message.timing.as_ref().map_or(message.published_at, |it| it.set_at),
                 priority: message.priority,
                 due_at: message.due_at(),
-                expires_at: queue.first_expiry(offset, &message),
+                expires_at: message.expires_at(queue.settings.max_age),
                 groups: Vec::new(),
             });
             let Some(dead) = &message.dead else {
-                found
-                    .groups
-                    .extend(queue.groups.keys().map(|name| queue.progress(name, offset, time)));
+                let progress = |name| {
+                    let wanted = queue.wanted_offset(&queue.groups[name], accepted_as);
+                    queue.progress(name, wanted.unwrap_or(offset), time)
+                };
+                found.groups = queue.groups.keys().map(progress).collect();
                 continue;
             };
             found.groups.retain(|it| (&it.group, it.state) != (&dead.group, MessageState::Settled));
@@ -120,8 +119,8 @@ impl State {
         let groups = self.queues.get(&named.address).map(|queue| queue.groups.values());
         let has_had = |group: &&Group| match places.iter().find(|(.., it)| it.dead.is_none()) {
             Some((.., message)) if message.due_at().is_some() => false,
-            // It was gone before a redrive, and a seek can have hidden that.
-            Some((_, at, message)) if message.first_position() != *at => true,
+            // The original is gone.
+            Some((.., message)) if message.is_redriven => true,
             Some((_, at, _)) => !group.wants(*at) || group.attempt(*at).0 > 1,
             None => true,
         };

@@ -4,10 +4,7 @@
 //! joins the tail (promise P3). Its payload stays in place. No checkout leases an expired message,
 //! but it is deleted only by the time that deletions may use (P7), and never under a lease.
 
-use std::{
-    borrow::Cow,
-    collections::{BTreeMap, BTreeSet},
-};
+use std::{borrow::Cow, collections::BTreeSet};
 
 use swarmmq_admin::history::DeletionCause;
 use swarmmq_protocol::{
@@ -19,7 +16,6 @@ use super::State;
 use crate::{
     bug::Bug,
     fact::{Deletion, Fact},
-    group::{Group, Retry},
     message::Message,
     outcome::Outcome,
     queue::expiry::BATCH_MAX,
@@ -38,8 +34,7 @@ impl State {
         for offset in &due {
             let (mut message, next) =
                 (self.queues[address].delayed.at(*offset).into_owned(), self.next_offset);
-            let timing = message.timing.as_mut().expect("it is delayed");
-            (timing.due_at, timing.ready_as) = (None, Some(next));
+            message.timing.as_mut().expect("it is delayed").due_at = None;
             message.published_at = self.time;
             self.drop_message(address, *offset);
             self.next_offset += 1;
@@ -61,68 +56,29 @@ impl State {
         let cause =
             if makes_letters { DeletionCause::DeadLetterExpiry } else { DeletionCause::Expiry };
         let mut deletion = Deletion::of(queue, cause, None);
-        let (mut skips, mut count) = (BTreeMap::<GroupName, Deletion>::new(), 0);
         for Offset(offset) in BTreeSet::from_iter(offsets.iter().copied()) {
             let queue = &self.queues[address];
-            let is_over = |it: &Cow<'_, Message>| {
-                it.expires_at(queue.settings.max_age).is_some_and(|at| at <= time)
-            };
+            let is_over = |it: &Cow<'_, Message>| it.has_expired(queue.settings.max_age, time);
             let message = queue.messages.get(offset).filter(|_| !queue.is_leased(offset));
             let Some(message) = message.filter(is_over).map(Cow::into_owned) else { continue };
-            let renewals = queue.renewals(offset, time);
-            let loses =
-                |name: &GroupName, it: &Group| it.wants(offset) && !renewals.contains_key(name);
-            let mut losers = Vec::new();
-            for (name, group) in queue.groups.iter().filter(|(name, it)| loses(name, it)) {
-                losers.extend(makes_letters.then(|| (name.clone(), group.attempt(offset).0 - 1)));
-                if !renewals.is_empty() {
-                    let empty = || Deletion::of(queue, cause, Some(name));
-                    skips
-                        .entry(name.clone())
-                        .or_insert_with(empty)
-                        .skipped
-                        .keep(offset, message.clone());
-                }
-            }
+            let losers = queue.groups.iter().filter(|(_, it)| makes_letters && it.wants(offset));
+            let losers =
+                Vec::from_iter(losers.map(|(name, it)| (name.clone(), it.attempt(offset))));
             if makes_letters && queue.groups.is_empty() {
                 let name = GroupName::parse(NO_GROUP).expect("a valid name");
                 self.add_dead_letter((address, &name), offset, ("expired", 0), facts);
             }
-            for (name, attempts) in losers {
-                self.dead_letter_message((address, &name), offset, ("expired", attempts), facts);
+            for (name, next) in losers {
+                self.dead_letter_message((address, &name), offset, ("expired", next.0 - 1), facts);
             }
-            if renewals.is_empty() {
-                // The last dead letter may have deleted it already.
-                self.drop_message(address, offset);
-                deletion.queue.messages.keep(offset, message);
-            } else {
-                self.keep_for(address, offset, &renewals);
-            }
-            count += 1;
+            // The last dead letter may have deleted it already.
+            self.drop_message(address, offset);
+            deletion.queue.messages.keep(offset, message);
         }
         self.raise_floors(address);
-        facts.extend(skips.into_values().chain([deletion]).map(Fact::from));
+        let count = deletion.queue.count();
+        facts.push(deletion.into());
         Outcome::Count(count)
-    }
-
-    /// Moves an expired message to a new offset, as if it had been gone when it was redriven. So no
-    /// later search for expired messages passes it. Its groups keep its place and its attempts.
-    fn keep_for(&mut self, address: &Address, offset: u64, renewals: &BTreeMap<GroupName, Retry>) {
-        let mut message = self.queues[address].messages.at(offset).into_owned().without_ttl();
-        self.drop_message(address, offset);
-        let (queue, next) = (self.queues.get_mut(address).expect("it had it"), self.next_offset);
-        if !queue.settings.max_age.is_zero() {
-            let times = renewals.values().filter_map(|retry| retry.renewed_at);
-            message.published_at = times.max().expect("a group has renewed it");
-        }
-        for (name, group) in &mut queue.groups {
-            match renewals.get(name) {
-                Some(retry) => _ = group.retries.insert(next, *retry),
-                None => _ = group.settled.insert(next),
-            }
-        }
-        self.next_offset += 1;
-        self.add(address.clone(), next, message);
     }
 
     /// Deletes kept messages of a full queue.

@@ -93,7 +93,10 @@ fn as_of(
 ) -> (u64, (Address, Message)) {
     match &message.dead {
         Some(dead) if dead.at <= time => (offset, (address.clone(), message.clone())),
-        _ => (message.accepted_as.0, (address.base(), Message { dead: None, ..message.clone() })),
+        _ => {
+            let first = Message { dead: None, is_redriven: false, ..message.clone() };
+            (message.accepted_as.0, (address.base(), first))
+        }
     }
 }
 

@@ -156,10 +156,10 @@ impl Image {
     /// the order in which it gets them.
     pub fn payloads_of(&self, address: &Address, group: Option<&GroupName>) -> Vec<Payload> {
         let mut all: Vec<Payload> = self.payloads().filter(|one| one.address == *address).collect();
-        let queue = self.state.data.queues.get(address);
-        if let Some(group) = queue.zip(group).and_then(|(queue, name)| queue.groups.get(name)) {
-            all.retain(|one| one.due_at.is_some() || group.wants(one.offset));
-            all.sort_by_key(|one| (one.due_at.is_some(), group.position(one.offset)));
+        let Some(queue) = self.state.data.queues.get(address) else { return all };
+        match group.and_then(|name| queue.groups.get(name)) {
+            Some(group) => all.retain(|one| one.due_at.is_some() || group.wants(one.offset)),
+            None => all.retain(|one| !queue.is_double(one.offset)),
         }
         all
     }
