@@ -76,13 +76,8 @@ pub(crate) fn session_secret(address_key: &Secret, address: &str, session: &Sess
     let producer = session.producer.0.to_be_bytes();
     let epoch = session.epoch.0.to_be_bytes();
     let renewal = session.renewal.0.to_be_bytes();
-    // The first key of a session uses the derivation from before renewals existed, because messages
-    // encrypted with it are still stored.
-    let (label, renewal): (&[u8], &[u8]) = match session.renewal {
-        KeyRenewal(0) => (b"swarmmq/session/v1", &[]),
-        _ => (b"swarmmq/renewed/v1", &renewal),
-    };
-    let info = [label, &[address_len], address.as_bytes(), &producer, &epoch, renewal];
+    let label = b"swarmmq/session/v1";
+    let info = [label, &[address_len][..], address.as_bytes(), &producer, &epoch, &renewal];
     expand(&session.salt.0, address_key, &info)
 }
 

@@ -63,11 +63,7 @@ def seal(name, address=b"shop.orders", shard=3, key_id=1, producer=None, epoch=1
     salt = salt or secret("salt " + name)
 
     address_key = hkdf(b"swarmmq/address/v1", payload_key, address)
-    info = bytes([len(address)]) + address + producer + struct.pack(">Q", epoch)
-    if renewal == 0:
-        info = b"swarmmq/session/v1" + info
-    else:
-        info = b"swarmmq/renewed/v1" + info + struct.pack(">I", renewal)
+    info = b"swarmmq/session/v1" + bytes([len(address)]) + address + producer + struct.pack(">QI", epoch, renewal)
     session_key = hkdf(salt, address_key, info)
 
     plaintext = struct.pack(">H", len(headers))

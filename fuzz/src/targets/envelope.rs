@@ -105,11 +105,7 @@ fn session_cipher(keys: &Keys, header: &[u8]) -> Option<(Aes256Gcm, [u8; 12])> {
     Hkdf::<Sha256>::new(Some(b"swarmmq/address/v1"), &keys.payload)
         .expand(address, &mut address_key)
         .ok()?;
-    // The first key of a session, or a renewed one.
-    let (label, renewal): (&[u8], &[u8]) = match &header[20..24] {
-        [0, 0, 0, 0] => (b"swarmmq/session/v1", &[]),
-        renewal => (b"swarmmq/renewed/v1", renewal),
-    };
+    let (label, renewal) = (b"swarmmq/session/v1", &header[20..24]);
     let info = [label, &[header[3]][..], address, &header[24..48], renewal].concat();
     let mut session = [0; 32];
     Hkdf::<Sha256>::new(Some(&header[56..88]), &address_key).expand(&info, &mut session).ok()?;

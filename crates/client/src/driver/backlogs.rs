@@ -73,7 +73,7 @@ impl Backlogs {
                         backlog.action()
                     )
                 }
-                // An older node, missing permission, or no response in time.
+                // Missing permission, or no response in time.
                 _ => String::new(),
             };
             over.push((address.clone(), why));

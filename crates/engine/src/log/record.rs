@@ -192,10 +192,9 @@ impl<'a> Found<'a> {
         RecordRef { kind, shard, index, epoch, position, body: self.body }
     }
 
-    /// Whether this is a batch record that was written to another offset than `at`. Batch records
-    /// of earlier builds do not contain their offset.
+    /// Whether this is a batch record that was written to another offset than `at`.
     pub(super) fn was_moved(&self, at: usize) -> bool {
-        self.label.kind == KIND_BATCH && self.label.index != 0 && self.label.index != at as u64
+        self.label.kind == KIND_BATCH && self.label.index != at as u64
     }
 }
 

@@ -312,7 +312,12 @@ fn a_message_that_looks_like_a_batch_record_proves_nothing() {
     // The client knows everything except the log id; a crash tears its message.
     let forge = |log_id| {
         let mut forged = Vec::new();
-        let label = record::Label { kind: record::KIND_BATCH, shard: 0, index: 0, epoch: 0 };
+        let mut rehearsal = Writer::new(CONFIG, Tail::fresh());
+        rehearsal.append(1, 3, 1, 1, &[&[7; 64]]);
+        let batch = rehearsal.take(WallTime(1)).unwrap().batch;
+        rehearsal.synced(batch);
+        let index = rehearsal.append(1, 3, 1, 1, &[&[0]]).offset.into();
+        let label = record::Label { kind: record::KIND_BATCH, shard: 0, index, epoch: 0 };
         record::put(
             &mut forged,
             record::SegmentId { log_id, segment: 1 },

@@ -561,7 +561,7 @@ impl Consensus {
     ///
     /// A heartbeat carries the length of the leader's log. A follower whose log is complete and
     /// committed responds with its next tick. Its node then sends heartbeats of its own, and both
-    /// share a packet. Leaders of earlier versions send no length and get a response at once.
+    /// share a packet.
     pub fn take_messages(&mut self, out: &mut Vec<Message>) {
         let last = self.last_index();
         for mut message in self.outbox.drain(..) {

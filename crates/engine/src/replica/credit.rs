@@ -103,8 +103,8 @@ impl Credits {
 
     /// Handles a confirmation of `bytes` received bytes. Returns whether it opened a full window.
     ///
-    /// A node gets a window with its first confirmation. Nodes of earlier versions never confirm
-    /// and have no window.
+    /// A node gets a window with the first confirmation of a session. Nobody would confirm what
+    /// was sent without a session.
     pub fn arrived(&mut self, node: NodeId, bytes: u64) -> bool {
         let was_full = self.full.contains(&node);
         self.windows.entry(node).or_default();
