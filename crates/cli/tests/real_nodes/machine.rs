@@ -1,5 +1,4 @@
-//! Shares the machine between tests: a cluster of five nodes runs alone, small ones beside each
-//! other.
+//! Shares the machine between tests: it limits the nodes that run at the same time.
 
 use std::{
     cell::Cell,
@@ -14,10 +13,9 @@ use std::{
 
 use rustix::event::{Timespec, poll};
 
-/// Nodes of all tests that run at the same time. Two clusters of three fit, because they mostly
-/// wait. `build.rs` starts as many tests.
-const NODES_MAX: u16 = 6;
-/// A cluster of this size runs alone.
+/// Nodes of all tests that run at the same time. They mostly wait. `build.rs` starts as many tests.
+const NODES_MAX: u16 = 10;
+/// Among the long tests, which put nodes under load, a cluster of this size runs alone.
 const ALONE_FROM: u16 = 5;
 
 /// Who waits and what is free. Tests get their nodes in the order in which they asked.
@@ -45,7 +43,9 @@ impl Reservation {
         if RESERVED.get() > 0 {
             return Self(0);
         }
-        let nodes = if nodes >= ALONE_FROM { NODES_MAX } else { nodes };
+        let has_long_tests = std::env::args().any(|argument| argument.ends_with("-ignored"));
+        let nodes =
+            if has_long_tests && nodes >= ALONE_FROM { NODES_MAX } else { nodes.min(NODES_MAX) };
         let mut queue = QUEUE.lock().unwrap_or_else(PoisonError::into_inner);
         let ticket = queue.next_ticket;
         queue.next_ticket += 1;

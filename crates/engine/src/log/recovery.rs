@@ -267,11 +267,16 @@ fn find_link(segment_id: SegmentId, bytes: &[u8], mut from: usize, proof: usize)
 
 /// The first whole batch record of this segment at or after `from`.
 fn find_batch(segment_id: SegmentId, bytes: &[u8], from: usize) -> Option<usize> {
-    (from..bytes.len().saturating_sub(RECORD_HEADER_BYTES)).step_by(ALIGN).find(|at| {
-        could_be_batch(&bytes[*at..])
-            && record::read(segment_id, &bytes[*at..])
-                .is_some_and(|found| found.label.kind == KIND_BATCH)
-    })
+    // Most of the last segment was never written, and no record begins with a page of zeros.
+    let unwritten: usize =
+        bytes.rchunks(4096).take_while(|it| *it == [0; 4096]).map(<[u8]>::len).sum();
+    (from..bytes.len().saturating_sub(unwritten.max(RECORD_HEADER_BYTES))).step_by(ALIGN).find(
+        |at| {
+            could_be_batch(&bytes[*at..])
+                && record::read(segment_id, &bytes[*at..])
+                    .is_some_and(|found| found.label.kind == KIND_BATCH)
+        },
+    )
 }
 
 /// Whether no record was started here.
