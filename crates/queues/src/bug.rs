@@ -149,6 +149,8 @@ pub enum Bug {
     ExceedKeyLimit,
     /// Let a new leader begin with a full bucket.
     FillBucketAtElection,
+    /// Let a new leader wait for the whole leases of a consumer that has gone.
+    ForgetDeparturesAtElection,
 }
 
 /// All planted bugs, in the order of [`Bug`].
@@ -225,6 +227,7 @@ pub const ALL: &[Bug] = &[
     Bug::ForgetTurnsAtElection,
     Bug::ExceedKeyLimit,
     Bug::FillBucketAtElection,
+    Bug::ForgetDeparturesAtElection,
 ];
 
 /// The planted bugs of one run.

@@ -401,6 +401,7 @@ pub fn plan_for_bug(bug: Bug, seed: u64) -> Plan {
         | Bug::ForgetTurnsAtElection
         | Bug::ExceedKeyLimit
         | Bug::FillBucketAtElection
+        | Bug::ForgetDeparturesAtElection
         | Bug::ShortenPausesAtStep => Plan::with_verbs(seed, Bugs::NONE, Verb::ALL),
         Bug::AnnounceUnrecordedEvent | Bug::OnlyPushEvents => {
             among(3, seed, &[(Fault::Crash, 9 * SECOND)])

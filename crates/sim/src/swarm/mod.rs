@@ -35,7 +35,7 @@ use swarmmq_engine::{
     wire::{handshake::PeerHello, packet::Packet},
 };
 use swarmmq_protocol::{
-    id::{NodeId, ShardId},
+    id::{NodeId, ShardId, Term},
     time::WallTime,
 };
 use swarmmq_seal::{ClientKeyring, Opener};
@@ -296,6 +296,7 @@ pub struct Swarm {
     witnesses: std::collections::BTreeSet<usize>,
     /// No shard has had a leader since all nodes were down.
     is_after_downtime: bool,
+    departures: std::collections::BTreeMap<(ShardId, Term), node_checks::Departures>,
     releases: releases::Releases,
 }
 
@@ -350,6 +351,7 @@ impl Swarm {
             wrong_starts: Vec::new(),
             witnesses: Default::default(),
             is_after_downtime: false,
+            departures: Default::default(),
             releases: Default::default(),
             plan,
         };

@@ -5,12 +5,13 @@
 //!   and in the end all replicas are as far as their leader.
 //! * `replay`: a node that is rebuilt from its disk has the same state as before.
 //! * `moves`: an address that has moved has messages only in its shard.
+//! * `departures`: no leader keeps a lost consumer's messages beyond its time to return.
 //! * `scrubber`: after its pass, no message of a node is damaged without the node knowing it.
 //! * `timestamps`: no log has a time that all clocks but one contradict.
 //! * `nonces`: no two ciphertexts share a nonce.
 //! * `slow_leader`: leadership moves away from a slow node.
 
-use std::time::Duration;
+use std::{collections::BTreeMap, time::Duration};
 
 use bytes::Bytes;
 use swarmmq_catalog::assignments::Assignments;
@@ -21,10 +22,11 @@ use swarmmq_engine::{
 use swarmmq_protocol::{
     envelope,
     frame::{self, Publish},
-    id::{Attempt, Offset, ShardId, Term},
+    id::{Attempt, ConsumerId, Offset, ShardId, Term},
+    limits::RECLAIM_WINDOW,
     time::WallTime,
 };
-use swarmmq_queues::payload::NOWHERE;
+use swarmmq_queues::{lease::Tenure, payload::NOWHERE};
 
 use super::{Event, Phase, Swarm};
 use crate::{
@@ -45,6 +47,10 @@ const CLOCK_DRIFT_MAX: Duration = Duration::from_secs(60);
 /// Entries that a replica may be behind and still count as up to date during normal operation.
 const LAG_MAX: u64 = 50;
 
+/// Since when a leader has known each lease to be lost: by consumer, subscription, offset and
+/// attempt.
+pub(super) type Departures = BTreeMap<(ConsumerId, u64, u64, Attempt), u64>;
+
 impl Swarm {
     /// Checks a node after its tick: the shards that it reports as changed.
     pub(super) fn check_node(&mut self, host: usize, node: &Node, touched: &[ShardId]) {
@@ -60,6 +66,9 @@ impl Swarm {
             let index = cluster.min(id.0 as usize);
             let (shard, before) = (&node.shards()[index], &mut serving[index]);
             let (term, applied) = progress(shard);
+            if let Some(term) = term.filter(|_| self.plan.mix.is_some()) {
+                self.check_departures(shard, term);
+            }
             if (before.0, before.1) == (term, applied) {
                 continue;
             }
@@ -192,6 +201,30 @@ impl Swarm {
             );
             self.history.violation("replicas", what);
         }
+    }
+
+    /// Checks that the messages of a lost consumer return in time, whichever leader has logged its
+    /// departure (promise P2). Only the wait for a commit can delay them.
+    fn check_departures(&mut self, leader: &Shard, term: Term) {
+        let earlier = self.departures.remove(&(leader.id(), term)).unwrap_or_default();
+        let mut lost = Departures::new();
+        for group in leader.data().queues.active().flat_map(|queue| queue.groups.values()) {
+            for (offset, lease) in group.leases.iter() {
+                if let Tenure::Pushed { holder, loss: Some(_), .. } = lease.tenure {
+                    let key = (holder.consumer, holder.order, offset, group.attempt(offset));
+                    lost.insert(key, earlier.get(&key).copied().unwrap_or(self.at));
+                }
+            }
+        }
+        let Some(since) = lost.values().copied().min() else { return };
+        let is_late = self.at - since > RECLAIM_WINDOW.as_nanos() as u64 + 100 * MILLISECOND;
+        if is_late && leader.pushed_to() == Some(leader.state().applied) {
+            let (shard, since_ms) = (leader.id().0, since / MILLISECOND);
+            let what =
+                format!("shard {shard} still holds messages for a consumer lost at {since_ms} ms");
+            return self.history.violation("departures", what);
+        }
+        self.departures.insert((leader.id(), term), lost);
     }
 
     /// Checks that a shard has neither messages nor dead letters of an address that is elsewhere.

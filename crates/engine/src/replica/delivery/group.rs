@@ -146,9 +146,10 @@ impl GroupDelivery {
     /// because its last extension was not logged. A consumer that has departed has its time to
     /// return from now, because it could not return without a leader.
     pub(super) fn inherit(group: &Group, (now, time): (Instant, WallTime), bugs: Bugs) -> Self {
-        let mut run = Self { pulls: Pulls::inherit(group, now), ..Self::default() };
+        let mut run = Self { pulls: GroupPulls::inherit(group, now), ..Self::default() };
         for (offset, held) in group.leases.iter() {
             let Tenure::Pushed { holder, is_begun, duration, loss } = held.tenure else { continue };
+            let loss = loss.filter(|_| !bugs.has(Bug::ForgetDeparturesAtElection));
             let duration = if loss.is_some() { RECLAIM_WINDOW.min(duration) } else { duration };
             run.lost.extend(loss.map(|_| holder.consumer));
             let duration =
