@@ -18,7 +18,7 @@ use swarmmq_protocol::{
 use swarmmq_queues::{bug::Bug, event::Event, outcome::Outcome};
 
 use crate::{
-    context::{Context, leaders::Leader},
+    context::{Context, leaders::KnownLeader, timers::Timer},
     messages::{
         action::{Action, Completed},
         peer::LeaderReport,
@@ -87,7 +87,6 @@ struct PendingRequest {
 pub(crate) struct Forwarding {
     /// Requests sent to shard leaders and not answered yet, by number.
     pending: BTreeMap<u64, PendingRequest>,
-    next_check: Instant,
     /// Messages of clients that were forwarded to another node.
     pub(crate) forwarded_total: u64,
 }
@@ -119,7 +118,8 @@ impl Forwarding {
         let number = cx.numbers.next();
         let since = cx.now.monotonic;
         let pending = PendingRequest { shard, request, purpose, at: None, unsure: false, since };
-        self.pending.insert(number, pending);
+        assert!(self.pending.insert(number, pending).is_none(), "no number is used twice");
+        cx.timers.set_by(Timer::Requests, since + CHECK_PAUSE);
         self.dispatch(cx, number);
     }
 
@@ -138,7 +138,7 @@ impl Forwarding {
             (_, None) => return,
         };
         pending.at = Some(to);
-        cx.shards.quiet_mut(shard).requested(cx.now);
+        cx.shards.quiet_mut(shard).group.requested(cx.now.monotonic);
         if let ShardRequest::Publish { count, .. } = pending.request
             && to != cx.config.node
         {
@@ -153,7 +153,7 @@ impl Forwarding {
         if !cx.leaders.store_report(shard, report.clone()) {
             return;
         }
-        if cx.shards.quiet_mut(shard).superseded(report.term) {
+        if cx.shards.quiet_mut(shard).group.superseded(report.term) {
             cx.shards.mark(shard);
         }
         cx.shards.quiet_mut(shard).membership_announced(
@@ -201,7 +201,7 @@ impl Forwarding {
     ) {
         match cx.leaders.of(shard) {
             Some((known, of)) if known > term || (known == term && of == node) => return,
-            _ => cx.leaders.all[shard] = Leader::Known { term, node },
+            _ => cx.leaders.all[shard] = KnownLeader::Known { term, node },
         }
         // A leader of an earlier term no longer answers, or answers too late.
         for number in self.numbers(|pending| pending.shard == shard) {
@@ -213,7 +213,7 @@ impl Forwarding {
     /// Records that a shard has no known leader.
     pub(crate) fn leader_lost(&mut self, cx: &mut Context, shard: ShardIndex) {
         if cx.leaders.of(shard).is_some() {
-            cx.leaders.all[shard] = Leader::Unknown { since: cx.now.monotonic };
+            cx.leaders.all[shard] = KnownLeader::Unknown { since: cx.now.monotonic };
             cx.actions.push(Action::LeaderChanged(shard));
         }
     }
@@ -311,10 +311,7 @@ impl Forwarding {
     /// Ends requests over the time limit: no leader is known, or it does not answer.
     pub(crate) fn expire(&mut self, cx: &mut Context) {
         let now = cx.now.monotonic;
-        if now < self.next_check {
-            return;
-        }
-        self.next_check = now + CHECK_PAUSE;
+        cx.timers.set(Timer::Requests, (!self.pending.is_empty()).then_some(now + CHECK_PAUSE));
         let is_overdue = |pending: &PendingRequest| {
             now.since(pending.since) >= pending.request.time_max()
                 && !matches!(pending.purpose, Purpose::Departure)
@@ -360,11 +357,6 @@ impl Forwarding {
             .filter(|(_, pending)| is_meant(pending))
             .map(|(number, _)| *number)
             .collect()
-    }
-
-    /// When [`Forwarding::expire`] is due.
-    pub(crate) fn next_wake(&self) -> Option<Instant> {
-        (!self.pending.is_empty()).then_some(self.next_check)
     }
 
     /// Number of the latest request without a response.

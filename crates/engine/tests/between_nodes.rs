@@ -10,7 +10,9 @@ use swarmmq_admin::{
     roles::{ROLE_INGRESS, ROLE_ROUTER, ROLE_STORE},
 };
 use swarmmq_engine::wire::{
-    consensus::{Entry, EntryKind, Message, MessageKind, SnapshotMark, decode_batch, encode_batch},
+    consensus::{
+        EntryKind, LogEntry, Message, MessageKind, SnapshotMark, decode_batch, encode_batch,
+    },
     handshake::{PeerError, PeerHandshake, PeerHello, refuse},
     packet::{Arrived, Class, Packet, PacketReader, SessionId},
 };
@@ -139,8 +141,13 @@ fn recorded_messages_and_their_packet_survive_a_round_trip() {
         request_snapshot: 9,
         context: Bytes::from_static(b"why"),
         entries: vec![
-            Entry { index: 6, term: 3, kind: EntryKind::Normal, data: Bytes::from_static(b"one") },
-            Entry { index: 7, term: 3, kind: EntryKind::Membership, data: Bytes::new() },
+            LogEntry {
+                index: 6,
+                term: 3,
+                kind: EntryKind::Normal,
+                data: Bytes::from_static(b"one"),
+            },
+            LogEntry { index: 7, term: 3, kind: EntryKind::Membership, data: Bytes::new() },
         ],
         snapshot: Some(SnapshotMark { index: 10, term: 11, voters: vec![1, 2], learners: vec![3] }),
     };

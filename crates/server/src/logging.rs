@@ -7,7 +7,7 @@ use swarmmq_admin::{
     history::{Kind, Level, decode_events},
     json::json_object,
 };
-use swarmmq_engine::journal::Batch;
+use swarmmq_engine::journal::EventBatch;
 use tracing::{Metadata, level_filters::LevelFilter};
 use tracing_subscriber::{
     Layer as _, Registry, filter::Targets, fmt, layer::SubscriberExt as _, reload,
@@ -126,7 +126,7 @@ pub(crate) const RECORDED: [(Kind, &str); 8] = [
 ];
 
 /// Logs events that this process has recorded.
-pub(crate) fn recorded(batch: &Batch) {
+pub(crate) fn recorded(batch: &EventBatch) {
     for body in decode_events(batch.events.clone()).into_iter().flatten().map(|event| event.body) {
         let Some((_, event)) = RECORDED.iter().find(|(kind, _)| *kind == body.kind()) else {
             continue;

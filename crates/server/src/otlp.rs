@@ -17,7 +17,7 @@ use std::{
 use reqwest::{Url, header::CONTENT_TYPE};
 use swarmmq_admin::history::{Trace, TraceReason, TraceStep, decode_events, path_text};
 use swarmmq_admin::json::Json;
-use swarmmq_engine::{journal::Batch, node::Confirmed};
+use swarmmq_engine::{journal::EventBatch, node::Confirmed};
 use swarmmq_protocol::{
     codec::{Field, Reader},
     id::{MessageId, NodeId},
@@ -56,7 +56,7 @@ pub(crate) enum Steps {
     /// Of this node as a gateway.
     Confirmed(Box<Confirmed>),
     /// Of this node as a leader.
-    Recorded(Batch),
+    Recorded(EventBatch),
 }
 
 /// Spans that were sent, and that were dropped.

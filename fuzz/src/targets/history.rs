@@ -5,7 +5,7 @@ use swarmmq_admin::history::{
     Body, Event, EventId, Filter, Kind, Measurement, Origin, RouteInputs, RouteState, timeline,
     views_at,
 };
-use swarmmq_engine::journal::{Batch, Command, Journal, MemoryFiles, Part};
+use swarmmq_engine::journal::{Command, EventBatch, Journal, MemoryFiles, Part};
 use swarmmq_overlay::routing::replay::{Rules, replay};
 use swarmmq_protocol::{
     codec::Field,
@@ -46,7 +46,7 @@ pub(super) fn parts() -> Vec<Vec<u8>> {
     ];
     let batch = |(sequence, body)| {
         let id = EventId { process: PROCESS, sequence };
-        Batch::new(
+        EventBatch::new(
             sequence,
             &[Event {
                 id,

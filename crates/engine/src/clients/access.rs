@@ -28,12 +28,11 @@ use swarmmq_protocol::{
     limits::PUBLISH_WINDOW_BYTES,
     mac::{self, MacKey, certified_key, principal_token},
     principal::{PrincipalName, is_root},
-    time::Instant,
 };
 
 use super::Clients;
 use crate::{
-    context::Context,
+    context::{Context, timers::Timer},
     messages::{
         action::{Action, Identity},
         audit::Seen,
@@ -557,7 +556,6 @@ impl Clients {
     /// subscriptions that needed it.
     pub(crate) fn enforce_access(&mut self, cx: &mut Context) {
         let (mut ended, mut unsubscribed) = (Vec::new(), Vec::new());
-        let mut next_check: Option<Instant> = None;
         for (id, state) in &self.connections {
             let Some(Identity::Named(name, generation)) = &state.identity else { continue };
             if state.closing {
@@ -583,8 +581,7 @@ impl Clients {
                     ));
                     continue;
                 };
-                let at = cx.now.monotonic + until.since(cx.now.wall);
-                next_check = Some(next_check.map_or(at, |other| at.min(other)));
+                cx.timers.set_by(Timer::Access, cx.now.monotonic + until.since(cx.now.wall));
             }
             let consumes =
                 state.subscriptions.values().filter_map(|id| Some((*id, self.address_of(*id)?)));
@@ -593,7 +590,6 @@ impl Clients {
                 Some((id, format!("principal {name} may no longer {verb} {address}")))
             }));
         }
-        self.next_access_check = next_check;
         for (id, why) in unsubscribed {
             self.end_subscription(cx, id, Code::NotAllowed, &why);
         }

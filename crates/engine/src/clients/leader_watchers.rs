@@ -13,7 +13,10 @@ use swarmmq_admin::roles::ROLE_INGRESS;
 use swarmmq_protocol::{frame::Leaders, id::NodeId, time::Instant};
 
 use super::Clients;
-use crate::{context::Context, messages::io::ConnectionId};
+use crate::{
+    context::{Context, timers::Timer},
+    messages::io::ConnectionId,
+};
 
 /// Pause between two lists. During elections, one list then covers several changes.
 const ANNOUNCE_PAUSE: Duration = Duration::from_millis(100);
@@ -29,18 +32,14 @@ pub(crate) struct LeaderWatchers {
     facts: u64,
     /// The list may have changed since it was sent.
     is_outdated: bool,
-    next: Instant,
+    /// No list is sent before this time.
+    paused_until: Instant,
 }
 
 impl LeaderWatchers {
     /// Removes a closed connection.
     pub(super) fn unwatch(&mut self, connection: ConnectionId) {
         self.clients.remove(&connection);
-    }
-
-    /// When [`Clients::announce_leaders`] is due.
-    pub(super) fn next_wake(&self) -> Option<Instant> {
-        (self.is_outdated && !self.clients.is_empty()).then_some(self.next)
     }
 
     /// Records that a leader or a policy has changed.
@@ -81,10 +80,15 @@ impl Clients {
 
     /// Sends a new list if leaders have changed and the pause is over.
     pub(crate) fn announce_leaders(&mut self, cx: &mut Context) {
-        if self.leader_watchers.next_wake().is_some_and(|at| at <= cx.now.monotonic) {
-            self.leader_watchers.next = cx.now.monotonic + ANNOUNCE_PAUSE;
-            self.renew_leaders(cx);
+        let watchers = &mut self.leader_watchers;
+        if !watchers.is_outdated || watchers.clients.is_empty() {
+            return;
         }
+        if cx.now.monotonic < watchers.paused_until {
+            return cx.timers.set(Timer::LeaderList, watchers.paused_until);
+        }
+        watchers.paused_until = cx.now.monotonic + ANNOUNCE_PAUSE;
+        self.renew_leaders(cx);
     }
 
     /// Updates the list, and sends it to all watchers if it has changed.

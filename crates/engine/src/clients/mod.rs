@@ -15,7 +15,6 @@ mod subscriptions;
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::BytesMut;
-use swarmmq_protocol::time::Instant;
 use swarmmq_queues::outcome::Outcome;
 
 use self::{
@@ -36,7 +35,7 @@ use crate::messages::action::Client;
 
 /// Counts since the process started.
 #[derive(Debug, Default)]
-pub(crate) struct Totals {
+pub(crate) struct ClientTotals {
     pub(crate) accepted: u64,
     pub(crate) deduplicated: u64,
     /// Refused messages, by reason.
@@ -62,8 +61,6 @@ pub(crate) struct Clients {
     leader_watchers: LeaderWatchers,
     /// Index of the cluster shard up to which changes of principals have been enforced.
     access_seen: u64,
-    /// When the next token expires that an open connection uses.
-    next_access_check: Option<Instant>,
     /// Latest removal for which subscriptions were checked.
     removals_seen: u64,
     /// Connections with bytes to send.
@@ -71,12 +68,9 @@ pub(crate) struct Clients {
     subscribers: BTreeMap<SubscriberId, Subscriber>,
     pulls: pulls::Pulls,
     settlements: BTreeMap<u64, subscriptions::PendingFrame>,
-    /// When to check the deliveries that are parked here for their consumers. `None`: there are
-    /// none.
-    next_parked_check: Option<Instant>,
-    /// Joins that were refused, and when to repeat them.
-    rejoins: Option<(Instant, Vec<(SubscriberId, ShardIndex)>)>,
-    pub(crate) totals: Totals,
+    /// Joins that were refused, and wait for their repetition.
+    rejoins: Vec<(SubscriberId, ShardIndex)>,
+    pub(crate) totals: ClientTotals,
     pub(crate) confirmations: confirmations::Confirmations,
 }
 
@@ -140,31 +134,6 @@ impl Clients {
     pub(crate) fn leader_changed(&mut self, cx: &mut Context, shard: ShardIndex) {
         self.leader_watchers.outdated();
         self.follow_leader(cx, shard);
-    }
-
-    /// Does what has become due.
-    pub(crate) fn tick(&mut self, cx: &mut Context) {
-        self.give_back_parked(cx);
-        self.rejoin(cx);
-        self.end_waits(cx);
-        self.announce_leaders(cx);
-        if self.next_access_check.is_some_and(|at| at <= cx.now.monotonic) {
-            self.enforce_access(cx);
-        }
-        self.release_delayed(cx);
-    }
-
-    /// When [`Clients::tick`] has something to do.
-    pub(crate) fn next_wake(&self) -> Option<Instant> {
-        let all = [
-            self.next_parked_check,
-            self.rejoins.as_ref().map(|(at, _)| *at),
-            self.pulls.next_wake(),
-            self.leader_watchers.next_wake(),
-            self.next_access_check,
-            self.delayed_wake(),
-        ];
-        all.into_iter().flatten().min()
     }
 
     /// Bytes to send, by connection. Connections that were refused or have broken a rule are closed

@@ -24,7 +24,7 @@ use swarmmq_queues::{
 
 use super::{Clients, connection::SESSION_REQUESTS_MAX};
 use crate::{
-    context::{Context, why_learning},
+    context::{Context, timers::Timer, why_learning},
     messages::{io::ConnectionId, peer::GroupKey, purpose::Purpose, request::ShardRequest},
     replica::{
         Response,
@@ -95,10 +95,6 @@ pub(super) struct Pulls {
 impl Pulls {
     pub(super) fn open_count(&self) -> usize {
         self.open.len()
-    }
-
-    pub(super) fn next_wake(&self) -> Option<Instant> {
-        self.deadlines.first().map(|(at, _)| *at)
     }
 
     /// Groups that had a pull or a receipt since the last call, or have a waiting pull.
@@ -389,6 +385,7 @@ impl Clients {
             self.pulls.take(cx, id);
         } else if pull.items.is_empty() && pull.failure.is_none() && cx.now.monotonic < pull.until {
             let key = pull.key();
+            cx.timers.set_by(Timer::Pulls, pull.until);
             self.pulls.deadlines.insert((pull.until, id));
             self.pulls.lines.entry(key.clone()).or_default().pulls.push_back(id);
             self.pulls.watch(cx, &key);
@@ -473,13 +470,14 @@ impl Clients {
     }
 
     /// Responds to the pulls whose wait is over.
-    pub(super) fn end_waits(&mut self, cx: &mut Context) {
+    pub(crate) fn end_waits(&mut self, cx: &mut Context) {
         while let Some((at, id)) = self.pulls.deadlines.first().copied()
             && at <= cx.now.monotonic
         {
             self.pulls.leave_line(id);
             self.advance_pull(cx, id);
         }
+        cx.timers.set(Timer::Pulls, self.pulls.deadlines.first().map(|(at, _)| *at));
     }
 
     /// Proposes the use of a receipt. Only the log can tell whether its lease lasts.

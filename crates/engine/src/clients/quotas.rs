@@ -26,7 +26,11 @@ use swarmmq_protocol::{
 use swarmmq_queues::{bug::Bug, share::Share};
 
 use super::Clients;
-use crate::{context::Context, messages::io::ConnectionId, replica::set::Shards};
+use crate::{
+    context::{Context, timers::Timer},
+    messages::io::ConnectionId,
+    replica::set::Shards,
+};
 
 /// Burst after a pause: as much as the rate allows in this time.
 const BURST: Duration = Duration::from_secs(1);
@@ -107,11 +111,11 @@ impl Consumption {
 
     /// Takes the oldest delayed publish if the rate allows it or its time is over.
     fn next_due(&mut self, now: Instant) -> Option<Delayed> {
-        self.wake().filter(|at| *at <= now)?;
+        self.due_at().filter(|at| *at <= now)?;
         self.delayed.pop_front().inspect(|delayed| self.delayed_bytes -= delayed.bytes())
     }
 
-    fn wake(&self) -> Option<Instant> {
+    fn due_at(&self) -> Option<Instant> {
         self.delayed.front().map(|oldest| oldest.until.min(self.paused_until()))
     }
 }
@@ -225,12 +229,14 @@ impl Clients {
     /// Publishes the delayed frames that the rates allow now, and refuses those that are too late.
     pub(crate) fn release_delayed(&mut self, cx: &mut Context) {
         let now = cx.now.monotonic;
-        let waiting = self.principals.principals.iter().filter(|(_, usage)| usage.wake().is_some());
+        let waiting =
+            self.principals.principals.iter().filter(|(_, usage)| usage.due_at().is_some());
         for name in waiting.map(|(name, _)| name.clone()).collect::<Vec<_>>() {
             let quotas = cx.shards.quotas_of(&name);
             while let Some(usage) = self.principals.principals.get_mut(&name) {
                 usage.follow(&quotas);
                 let Some(Delayed { connection, request, frame, .. }) = usage.next_due(now) else {
+                    usage.due_at().into_iter().for_each(|at| cx.timers.set_by(Timer::Quotas, at));
                     break;
                 };
                 if usage.paused_until() > now {
@@ -240,11 +246,6 @@ impl Clients {
                 }
             }
         }
-    }
-
-    /// When [`Clients::release_delayed`] has something to do.
-    pub(crate) fn delayed_wake(&self) -> Option<Instant> {
-        self.principals.principals.values().filter_map(Consumption::wake).min()
     }
 
     /// Whether the principal of a connection is within [`REQUESTS_PER_SECOND`]. If so, a request

@@ -28,7 +28,7 @@ use swarmmq_queues::{
 
 use super::{Clients, connection::OPEN_REQUESTS_MAX, consumer_info::DeliveryRate};
 use crate::{
-    context::Context,
+    context::{Context, timers::Timer},
     messages::{
         action::{Action, Client, OperationRequest},
         io::ConnectionId,
@@ -648,16 +648,13 @@ impl Clients {
             self.opened(cx, id);
         }
         // A leader on this node refuses at once, so the node would do nothing else without a pause.
-        let first = || (cx.now.monotonic + REJOIN_PAUSE, Vec::new());
-        self.rejoins.get_or_insert_with(first).1.push((id, index));
+        cx.timers.set_by(Timer::Rejoins, cx.now.monotonic + REJOIN_PAUSE);
+        self.rejoins.push((id, index));
     }
 
     /// Repeats the joins that were refused, unless a new leader has caused that already.
     pub(crate) fn rejoin(&mut self, cx: &mut Context) {
-        let Some((_, feeds)) = self.rejoins.take_if(|(at, _)| *at <= cx.now.monotonic) else {
-            return;
-        };
-        for (id, index) in feeds {
+        for (id, index) in std::mem::take(&mut self.rejoins) {
             let feed = self.subscribers.get(&id).and_then(|it| it.feeds.get(&index));
             if feed.is_some_and(|feed| feed.from.is_none()) {
                 self.join(cx, id, index);
@@ -842,9 +839,6 @@ impl Clients {
     /// leaders may send one message more than there is credit for, and a consumer may be busy for
     /// hours.
     pub(crate) fn give_back_parked(&mut self, cx: &mut Context) {
-        if self.next_parked_check.is_none_or(|at| cx.now.monotonic < at) {
-            return;
-        }
         let mut back = Vec::new();
         let mut oldest: Option<Instant> = None;
         for (id, subscriber) in &mut self.subscribers {
@@ -875,7 +869,7 @@ impl Clients {
             }
         }
         let pause = cx.now.monotonic + PARKED_CHECK_PAUSE;
-        self.next_parked_check = oldest.map(|since| (since + PARKED_TIME_MAX).max(pause));
+        cx.timers.set(Timer::Parked, oldest.map(|since| (since + PARKED_TIME_MAX).max(pause)));
         for (id, node, parked) in back {
             let (index, items) = (parked.index, vec![cx.shards.release(&parked)]);
             cx.actions.notify(node, index, ShardRequest::Settle { subscriber: id.0, items });
@@ -960,7 +954,7 @@ impl Clients {
                 since,
             });
             subscriber.parked.extend(parked);
-            self.next_parked_check.get_or_insert(since + PARKED_TIME_MAX);
+            cx.timers.set_by(Timer::Parked, since + PARKED_TIME_MAX);
             self.unpark(cx, id);
         }
         // The client reports credit in large steps. The rest of it goes to leaders that have used

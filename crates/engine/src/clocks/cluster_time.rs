@@ -42,7 +42,7 @@ pub(super) fn wall_at(monotonic: Instant, offset: Offset) -> WallTime {
 
 /// A difference between clocks that does not count yet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Pending {
+pub(crate) struct PendingJump {
     /// Milliseconds by which the wall clocks are ahead.
     pub(crate) ahead_ms: i64,
     /// For how long it has lasted.
@@ -67,8 +67,8 @@ record! {
 pub(crate) struct ClusterTime {
     offset: Offset,
     /// The part of the time that only the wall clocks vouch for, because no node was running.
-    downtime: Option<Pending>,
-    jump: Option<Pending>,
+    downtime: Option<PendingJump>,
+    jump: Option<PendingJump>,
     /// The wall clocks were behind the log at the start, so the downtime is not known yet.
     lacks_downtime: bool,
     /// Counts the jumps and downtimes that were decided. Of two nodes, the higher one knows more.
@@ -115,18 +115,18 @@ impl ClusterTime {
     }
 
     /// The jump of the wall clocks that does not count yet.
-    pub(crate) fn jump(&self) -> Option<Pending> {
+    pub(crate) fn jump(&self) -> Option<PendingJump> {
         self.jump
     }
 
     /// The downtime that deletions do not count yet.
-    pub(crate) fn downtime(&self) -> Option<Pending> {
+    pub(crate) fn downtime(&self) -> Option<PendingJump> {
         self.downtime
     }
 
     /// What shards have to log.
     pub(crate) fn doubt(&self) -> Doubt {
-        let ahead_ms = |of: Option<Pending>| of.map_or(0, |pending| pending.ahead_ms);
+        let ahead_ms = |of: Option<PendingJump>| of.map_or(0, |pending| pending.ahead_ms);
         let downtime = Duration::from_millis(ahead_ms(self.downtime).max(0) as u64);
         Doubt { downtime, jump_ms: ahead_ms(self.jump) }
     }
@@ -188,7 +188,8 @@ impl ClusterTime {
     }
 
     pub(super) fn report(&self, now: Instant) -> TimeReport {
-        let age_ms = |of: Option<Pending>| of.map_or(0, |pending| pending.age.as_millis() as u64);
+        let age_ms =
+            |of: Option<PendingJump>| of.map_or(0, |pending| pending.age.as_millis() as u64);
         TimeReport {
             time: wall_at(now, self.offset),
             decisions: self.decisions,
@@ -224,8 +225,8 @@ impl ClusterTime {
     }
 }
 
-fn pending(ahead_ms: i64, age: Duration) -> Option<Pending> {
-    (ahead_ms.unsigned_abs() > JUMP_MIN_MS).then_some(Pending { ahead_ms, age })
+fn pending(ahead_ms: i64, age: Duration) -> Option<PendingJump> {
+    (ahead_ms.unsigned_abs() > JUMP_MIN_MS).then_some(PendingJump { ahead_ms, age })
 }
 
 #[cfg(test)]

@@ -13,7 +13,7 @@ use crate::{
 };
 
 #[derive(Clone, Copy, Debug)]
-pub(crate) enum Leader {
+pub(crate) enum KnownLeader {
     Known { term: Term, node: NodeId },
     Unknown { since: Instant },
 }
@@ -21,7 +21,7 @@ pub(crate) enum Leader {
 /// Known leader of each shard, and its latest report. Only hints: the logs of the shards decide.
 #[derive(Debug)]
 pub(crate) struct Leaders {
-    pub(crate) all: PerShard<Leader>,
+    pub(crate) all: PerShard<KnownLeader>,
     /// An older term never replaces a newer one.
     pub(crate) reports: BTreeMap<ShardIndex, LeaderReport>,
 }
@@ -29,20 +29,20 @@ pub(crate) struct Leaders {
 impl Leaders {
     pub(crate) fn new(shards: usize, now: Instant) -> Self {
         Self {
-            all: PerShard::new(Leader::Unknown { since: now }, shards),
+            all: PerShard::new(KnownLeader::Unknown { since: now }, shards),
             reports: BTreeMap::new(),
         }
     }
 
     pub(crate) fn add_shard(&mut self, now: Instant) {
-        self.all.add(Leader::Unknown { since: now });
+        self.all.add(KnownLeader::Unknown { since: now });
     }
 
     /// Leader of a shard, with its term.
     pub(crate) fn of(&self, shard: ShardIndex) -> Option<(Term, NodeId)> {
         match self.all[shard] {
-            Leader::Known { term, node } => Some((term, node)),
-            Leader::Unknown { .. } => None,
+            KnownLeader::Known { term, node } => Some((term, node)),
+            KnownLeader::Unknown { .. } => None,
         }
     }
 
@@ -71,8 +71,8 @@ impl Leaders {
     /// shards continue without the rest.
     pub(crate) fn responding(&self, now: Instant, shards: &[ShardIndex]) -> Vec<ShardIndex> {
         let can_respond = |shard: &ShardIndex| match self.all[*shard] {
-            Leader::Known { .. } => true,
-            Leader::Unknown { since } => now.since(since) < ELECTED_WITHIN,
+            KnownLeader::Known { .. } => true,
+            KnownLeader::Unknown { since } => now.since(since) < ELECTED_WITHIN,
         };
         let responding: Vec<ShardIndex> = shards.iter().copied().filter(can_respond).collect();
         if responding.is_empty() { shards.to_vec() } else { responding }

@@ -8,6 +8,7 @@ pub(crate) mod loads;
 pub(crate) mod reach;
 mod reservations;
 pub(crate) mod sessions;
+pub(crate) mod timers;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -21,7 +22,7 @@ use swarmmq_protocol::{
 };
 use swarmmq_queues::clock::Doubt;
 
-use self::{capacity::Capacity, leaders::Leaders, loads::Loads, reach::Reach};
+use self::{capacity::Capacity, leaders::Leaders, loads::Loads, reach::Reach, timers::Timers};
 use crate::{
     generations::Generations,
     messages::{
@@ -74,6 +75,8 @@ pub(crate) struct Context {
     pub(crate) generations: Generations,
     /// What this node cannot serve. Changed by `Node`, as `reports` finds it.
     pub(crate) availability: Availability,
+    /// Each timer is set by the component whose work it starts.
+    pub(crate) timers: Timers,
     pub(crate) numbers: Numbers,
     pub(crate) actions: Actions,
 }

@@ -265,7 +265,7 @@ impl PeerSessions {
     }
 
     /// Earliest time limit of a migration.
-    pub(crate) fn next_wake(&self) -> Option<Instant> {
+    pub(crate) fn first_time_limit(&self) -> Option<Instant> {
         self.peer_sessions
             .values()
             .filter_map(|session| Some(session.migration.as_ref()?.until))
@@ -541,14 +541,18 @@ mod tests {
             here.class_migrated(THERE, number, *class);
         }
         assert_eq!(here.ready().count(), 2);
-        assert_eq!((here.migrated, here.aborted, here.next_wake()), (1, 0, None));
+        assert_eq!((here.migrated, here.aborted, here.first_time_limit()), (1, 0, None));
         assert_eq!(goes(&mut here, Class::Consensus, b"free"), Some(ROUND.to_vec()));
     }
 
     #[test]
     fn a_migration_has_a_time_limit_and_a_limit_for_held_bytes() {
         let (mut here, number) = begin_migration();
-        assert_eq!(here.next_wake(), Some(later(80)), "four times what the earlier path takes");
+        assert_eq!(
+            here.first_time_limit(),
+            Some(later(80)),
+            "four times what the earlier path takes"
+        );
         assert_eq!(
             (here.overdue_migrations(later(79)), here.overdue_migrations(later(80))),
             (vec![], vec![THERE])

@@ -10,7 +10,7 @@ use swarmmq_queues::bug::Bug;
 
 use crate::{
     context::Context,
-    journal::{Batch, Command, Part, Stream},
+    journal::{Command, EventBatch, Part, Stream},
     messages::peer::{HistoryMessage, PeerMessage},
     wire::packet::Class,
 };
@@ -36,12 +36,12 @@ pub(super) struct Exchange {
 }
 
 impl Exchange {
-    pub(super) fn push(&mut self, cx: &mut Context, batches: &[Batch]) {
-        let mut fits = |batch: &&Batch| {
+    pub(super) fn push(&mut self, cx: &mut Context, batches: &[EventBatch]) {
+        let mut fits = |batch: &&EventBatch| {
             self.pushed_bytes += batch.events.len();
             self.pushed_bytes <= PUSH_BYTES_MAX
         };
-        let pushed: Vec<Batch> = batches.iter().take_while(&mut fits).cloned().collect();
+        let pushed: Vec<EventBatch> = batches.iter().take_while(&mut fits).cloned().collect();
         let part = Part { next: (pushed.len() < batches.len()).then_some(None), batches: pushed };
         Self::offer(cx, &part);
     }

@@ -38,11 +38,11 @@ const GROUPS_EXAMINED_MAX: usize = 10_000;
 
 /// A measurement whose counts are totals since the start of the process.
 #[derive(Debug, Default)]
-pub(crate) struct Reading(pub(crate) Measurement);
+pub(crate) struct ProcessTotals(pub(crate) Measurement);
 
 #[derive(Debug)]
 pub(super) struct Measurements {
-    previous: (Instant, Reading),
+    previous: (Instant, ProcessTotals),
     ring: VecDeque<(Instant, Measurement)>,
     details_until: Instant,
     /// The latest ones, for the dashboard.
@@ -54,7 +54,7 @@ pub(super) struct Measurements {
 
 impl Measurements {
     pub(super) fn new(now: Instant) -> Self {
-        let previous = (now, Reading::default());
+        let previous = (now, ProcessTotals::default());
         Self {
             previous,
             ring: VecDeque::new(),
@@ -66,7 +66,12 @@ impl Measurements {
     }
 
     /// Returns the events that follow from a reading.
-    pub(super) fn add(&mut self, cx: &mut Context, time: WallTime, reading: Reading) -> Vec<Body> {
+    pub(super) fn add(
+        &mut self,
+        cx: &mut Context,
+        time: WallTime,
+        reading: ProcessTotals,
+    ) -> Vec<Body> {
         let now = cx.now.monotonic;
         let mut measured = self.since_previous(now, reading);
         let mut events = if now >= self.next_failures { self.failures(cx) } else { Vec::new() };
@@ -98,9 +103,9 @@ impl Measurements {
         events
     }
 
-    fn since_previous(&mut self, now: Instant, reading: Reading) -> Measurement {
+    fn since_previous(&mut self, now: Instant, reading: ProcessTotals) -> Measurement {
         let mut new = reading.0.clone();
-        let (since, Reading(old)) = std::mem::replace(&mut self.previous, (now, reading));
+        let (since, ProcessTotals(old)) = std::mem::replace(&mut self.previous, (now, reading));
         for link in &mut new.links {
             link.bytes -= old.links.iter().find(|old| old.peer == link.peer).unwrap_or(link).bytes;
         }
@@ -123,7 +128,8 @@ impl Measurements {
     pub(super) fn failures(&mut self, cx: &mut Context) -> Vec<Body> {
         let mut all: BTreeMap<(Address, GroupName), Failures> = BTreeMap::new();
         for index in cx.shards.indices() {
-            for (name, failures) in cx.shards.quiet_mut(index).take_failures() {
+            for (name, failures) in std::mem::take(&mut cx.shards.quiet_mut(index).tracer.failures)
+            {
                 all.entry(name).or_default().add(failures);
                 self.next_failures = cx.now.monotonic + FAILURES_PAUSE;
             }

@@ -32,7 +32,7 @@ use swarmmq_protocol::{
 use self::{
     exchange::Exchange,
     flows::FlowRecorder,
-    measurements::{Measurements, Reading},
+    measurements::{Measurements, ProcessTotals},
     observer::{Observation, Observer},
     recorder::Recorder,
 };
@@ -215,7 +215,7 @@ impl History {
     }
 
     /// Takes the periodic measurements, and does the other periodic work.
-    pub(crate) fn sampled(&mut self, cx: &mut Context, reading: Reading) {
+    pub(crate) fn sampled(&mut self, cx: &mut Context, reading: ProcessTotals) {
         let now = cx.now.monotonic;
         let time = self.time(now);
         // Equal times on all nodes: their measurements reach a journal together.

@@ -10,7 +10,7 @@ use swarmmq_protocol::{
 };
 use swarmmq_queues::bug::{Bug, Bugs};
 
-use crate::{clocks::ClockReading, journal::Batch, messages::io::Config, time::Now};
+use crate::{clocks::ClockReading, journal::EventBatch, messages::io::Config, time::Now};
 
 /// Hybrid time stays at most this far ahead of the agreed time. Otherwise one wrong clock would
 /// spoil the times of all nodes for good. The vector clocks keep the order in that case.
@@ -172,13 +172,13 @@ impl Recorder {
     }
 
     /// Turns the events that have waited long enough, or all, into batches. Rare events come first.
-    pub(super) fn seal(&mut self, now: Instant, all: bool) -> Vec<Batch> {
+    pub(super) fn seal(&mut self, now: Instant, all: bool) -> Vec<EventBatch> {
         self.waits_until = None;
         let mut batches = Vec::new();
         for stream in &mut self.streams {
             if stream.due.take_if(|due| all || *due <= now).is_some() {
                 for events in std::mem::take(&mut stream.events).chunks(BATCH_EVENTS_MAX) {
-                    batches.push(Batch::new(stream.first, events));
+                    batches.push(EventBatch::new(stream.first, events));
                     stream.first += events.len() as u64;
                 }
             }

@@ -27,7 +27,7 @@ record! {
 record! {
     /// Consecutive events of one stream.
     #[derive(Clone, Debug, PartialEq, Eq)]
-    pub struct Batch {
+    pub struct EventBatch {
         /// Their stream.
         pub stream: Stream,
         /// Number of the first one.
@@ -41,7 +41,7 @@ record! {
     }
 }
 
-impl Batch {
+impl EventBatch {
     /// * `events`: at least one, all of one stream.
     pub fn new(first: u64, events: &[Event]) -> Self {
         let times = || events.iter().map(|event| event.time.wall());
@@ -148,7 +148,7 @@ record! {
     #[derive(Clone, Debug, Default, PartialEq, Eq)]
     pub struct Part {
         /// What it lacks.
-        pub batches: Vec<Batch>,
+        pub batches: Vec<EventBatch>,
         /// There is more: [`VersionVector::from`] of the next comparison.
         pub next: Option<Option<Stream>>,
     }

@@ -33,7 +33,7 @@ use swarmmq_protocol::{
 use self::space::Segments;
 
 pub use self::{
-    batch::{Batch, Part, Ranges, Stream, VersionVector},
+    batch::{EventBatch, Part, Ranges, Stream, VersionVector},
     files::{Files, MemoryFiles},
 };
 
@@ -51,7 +51,7 @@ pub enum Command {
     /// Reads the files. The first command of a process.
     Open(ClusterId, Origin),
     /// Stores batches of any node. Known ones are ignored.
-    Append(Vec<Batch>),
+    Append(Vec<EventBatch>),
     /// Replaces the stored overrides.
     SaveOverrides(Vec<Override>),
     /// Tells the request with this number whether the overrides are stored.
@@ -137,7 +137,7 @@ pub struct Journal<F> {
     is_disk_full: bool,
     /// Counts the segments that were checked.
     scrubbed: usize,
-    unwritten: Vec<Batch>,
+    unwritten: Vec<EventBatch>,
     overrides: Vec<Override>,
     are_overrides_saved: bool,
     failure: Option<String>,
@@ -305,7 +305,7 @@ impl<F: Files> Journal<F> {
         process.iter().fold(mix(rewrites), |hash, byte| mix(hash ^ u64::from(*byte)))
     }
 
-    fn append(&mut self, mut batches: Vec<Batch>) -> Result<(), String> {
+    fn append(&mut self, mut batches: Vec<EventBatch>) -> Result<(), String> {
         batches.retain(|batch| {
             batch.is_valid() && (!self.is_disk_full || is_rare(batch.stream.space))
         });

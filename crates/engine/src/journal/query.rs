@@ -7,7 +7,7 @@ use swarmmq_admin::history::{
     decode_events, encode_events, in_causal_order,
 };
 
-use super::{Batch, Files, Journal};
+use super::{EventBatch, Files, Journal};
 
 /// Segments read for one page. New events wait meanwhile.
 const SEGMENTS_MAX: usize = 16;
@@ -84,7 +84,7 @@ impl<F: Files> Journal<F> {
 }
 
 /// The events of a batch that match, after a gap if `missing` events come before them.
-fn matching(batch: &Batch, missing: u64, filter: &Filter) -> Vec<Event> {
+fn matching(batch: &EventBatch, missing: u64, filter: &Filter) -> Vec<Event> {
     if batch.times.0 > filter.until || batch.times.1 < filter.since {
         return Vec::new();
     }

@@ -15,7 +15,7 @@ use swarmmq_admin::history::{Origin, Space};
 use swarmmq_codec::{Field, record};
 use swarmmq_protocol::time::WallTime;
 
-use super::{Batch, Files, Ranges, Stream, VersionVector, is_rare};
+use super::{EventBatch, Files, Ranges, Stream, VersionVector, is_rare};
 use crate::log::record::{self, ALIGN, Label, SegmentId};
 
 /// Largest segment, but for its last batch. A segment is always read as a whole.
@@ -98,7 +98,7 @@ struct Segment {
 }
 
 impl Segment {
-    fn add(&mut self, batch: &Batch) {
+    fn add(&mut self, batch: &EventBatch) {
         let (ranges, latest) = self.contents.entry(batch.stream.process).or_default();
         ranges.insert(batch.numbers());
         *latest = batch.times.1.max(*latest);
@@ -179,13 +179,13 @@ impl Segments {
         &mut self,
         files: &mut dyn Files,
         number: u32,
-    ) -> Result<Vec<(u32, Batch)>, String> {
+    ) -> Result<Vec<(u32, EventBatch)>, String> {
         let (name, known) = (self.name(number), self.segments.get(&number));
         let mut bytes = files.read(&name)?;
         // Beyond it may be the rest of a write that failed.
         bytes.truncate(known.map_or(usize::MAX, |known| known.bytes as usize));
         let length = known.map_or(bytes.len() as u64, |known| known.bytes);
-        let belongs = |batch: &Batch| batch.stream.space == self.space && batch.is_valid();
+        let belongs = |batch: &EventBatch| batch.stream.space == self.space && batch.is_valid();
         let (batches, intact) = read_records(number, &bytes.into(), belongs);
         if known.is_some_and(|known| known.intact == intact) {
             return Ok(batches);
@@ -257,7 +257,7 @@ impl Segments {
     pub(super) fn append(
         &mut self,
         files: &mut dyn Files,
-        batches: &[Batch],
+        batches: &[EventBatch],
     ) -> Result<(), String> {
         let mut rest = batches.iter().filter(|batch| !self.has(batch)).collect::<Vec<_>>();
         rest.sort_by_key(|batch| std::cmp::Reverse((batch.times.0, batch.stream, batch.first)));
@@ -291,7 +291,7 @@ impl Segments {
         Ok(())
     }
 
-    fn has(&self, batch: &Batch) -> bool {
+    fn has(&self, batch: &EventBatch) -> bool {
         self.known.get(&batch.stream.process).is_some_and(|known| known.contains(&batch.numbers()))
     }
 
@@ -300,7 +300,7 @@ impl Segments {
     }
 
     /// Segment and offset at which to write `batch`.
-    fn end_for(&self, batch: &Batch) -> (u32, u64) {
+    fn end_for(&self, batch: &EventBatch) -> (u32, u64) {
         let takes = |(number, last): &(&u32, &Segment)| {
             let is_young = last
                 .times
@@ -365,7 +365,7 @@ impl Segments {
         files: &mut dyn Files,
         theirs: &VersionVector,
         bytes_left: &mut usize,
-        out: &mut Vec<Batch>,
+        out: &mut Vec<EventBatch>,
     ) -> Result<(), String> {
         let space = self.space;
         let is_lacked = |(process, (ranges, _)): (&Origin, &(Ranges, _))| {
@@ -408,7 +408,7 @@ impl Segments {
     }
 
     /// How many events are missing just before `batch`.
-    pub(super) fn gap_before(&self, batch: &Batch) -> u64 {
+    pub(super) fn gap_before(&self, batch: &EventBatch) -> u64 {
         self.known.get(&batch.stream.process).map_or(0, |known| known.missing_before(batch.first))
     }
 

@@ -36,10 +36,13 @@ fn restart(mut journal: Memory) -> (Memory, Vec<Response>) {
 }
 
 /// Event `number` of its stream, of node 1.
-fn batch(number: u64, time_ms: u64, body: Body) -> Batch {
+fn batch(number: u64, time_ms: u64, body: Body) -> EventBatch {
     let id = EventId { process: process(1, 1), sequence: number * 100 + body.kind() as u64 };
     let time = HybridTime::at(WallTime(time_ms));
-    Batch::new(number, &[Event { id, seen: VectorClock::default(), time, clock_ahead_ms: 0, body }])
+    EventBatch::new(
+        number,
+        &[Event { id, seen: VectorClock::default(), time, clock_ahead_ms: 0, body }],
+    )
 }
 
 fn rare(numbers: std::ops::Range<u64>) -> Command {
@@ -102,7 +105,7 @@ fn journals_converge_after_more_restarts_than_one_version_vector_holds() {
     let (mut whole, mut new) = (empty(), empty());
     let of_boot = |boot| {
         let batch = batch(0, boot, Body::Start { version: String::new(), boot });
-        Batch { stream: Stream { process: process(1, boot), ..batch.stream }, ..batch }
+        EventBatch { stream: Stream { process: process(1, boot), ..batch.stream }, ..batch }
     };
     step(&mut whole, Command::Append((0..5_000).map(of_boot).collect()));
     assert_eq!((pull(&mut new, &mut whole), pull(&mut new, &mut whole)), (5_000, 0));

@@ -27,7 +27,6 @@ pub(crate) struct AckBatcher {
     /// Number of further acknowledgements that must not wait.
     skips: u32,
     waiting: BTreeSet<ShardIndex>,
-    deadline: Option<Instant>,
 }
 
 impl AckBatcher {
@@ -54,31 +53,22 @@ impl AckBatcher {
         Some(self.latest? + self.linger_max.min(pause * 2))
     }
 
-    /// Adds a shard whose acknowledgements wait.
-    pub(crate) fn add(&mut self, shard: ShardIndex) {
+    /// Adds a shard whose acknowledgements may wait. Returns until when.
+    pub(crate) fn add(&mut self, shard: ShardIndex) -> Instant {
         self.waiting.insert(shard);
-        self.deadline = self.deadline.or(self.expected_by());
+        self.expected_by().expect("they wait only for expected messages")
     }
 
     /// Returns all shards with waiting acknowledgements. Called when something else is being
     /// written.
     pub(crate) fn take(&mut self) -> BTreeSet<ShardIndex> {
-        self.deadline = None;
         std::mem::take(&mut self.waiting)
     }
 
-    /// Like [`AckBatcher::take`], but only if no message has arrived in time. Empty before that.
-    pub(crate) fn take_overdue(&mut self, now: Instant) -> BTreeSet<ShardIndex> {
-        if self.deadline.is_none_or(|deadline| deadline > now) {
-            return BTreeSet::new();
-        }
+    /// Like [`AckBatcher::take`], when no message has arrived in time.
+    pub(crate) fn take_overdue(&mut self) -> BTreeSet<ShardIndex> {
         self.skips = SKIP_AFTER_MISS;
         self.take()
-    }
-
-    /// When [`AckBatcher::take_overdue`] has something to return.
-    pub(crate) fn next_wake(&self) -> Option<Instant> {
-        self.deadline
     }
 }
 
@@ -103,11 +93,9 @@ mod tests {
         ack_batcher.message_accepted(at(1_000));
         ack_batcher.message_accepted(at(1_000));
         assert!(ack_batcher.may_wait(at(1_500)));
-        ack_batcher.add(3.into());
-        assert_eq!(ack_batcher.next_wake(), Some(at(3_000)));
-        assert!(ack_batcher.take_overdue(at(2_900)).is_empty());
+        assert_eq!(ack_batcher.add(3.into()), at(3_000));
         assert_eq!(ack_batcher.take().into_iter().collect::<Vec<_>>(), [3.into()]);
-        assert_eq!(ack_batcher.next_wake(), None);
+        assert!(ack_batcher.take().is_empty());
     }
 
     #[test]
@@ -127,7 +115,7 @@ mod tests {
         ack_batcher.message_accepted(at(0));
         ack_batcher.message_accepted(at(1_000));
         ack_batcher.add(2.into());
-        assert_eq!(ack_batcher.take_overdue(at(3_000)).into_iter().collect::<Vec<_>>(), [2.into()]);
+        assert_eq!(ack_batcher.take_overdue().into_iter().collect::<Vec<_>>(), [2.into()]);
         for n in 0..u64::from(SKIP_AFTER_MISS) {
             ack_batcher.message_accepted(at(4_000 + n));
             assert!(!ack_batcher.may_wait(at(4_000 + n)));

@@ -80,7 +80,7 @@ impl Leader {
             return;
         }
         let (of, holder) = ((address.clone(), group.clone()), Holder { consumer, order });
-        if let Some(event) = cx.shards.get_mut(index).reclaim(cx.now, of, holder) {
+        if let Some(event) = cx.shards.get_mut(index).requests().reclaim(cx.now, of, holder) {
             // The gateway joins again when it is committed.
             return self.propose(cx, index, requester, event.into());
         }
@@ -125,7 +125,7 @@ impl Leader {
             reports_begun,
             held,
         };
-        let response = match shard.subscribe(cx.now, &joining) {
+        let response = match shard.requests().subscribe(cx.now, &joining) {
             Ok(lost) => Response::Joined { term: shard.term(), lost },
             Err(code) => Response::Refused(code),
         };
@@ -165,7 +165,8 @@ impl Leader {
         for id in std::mem::take(&mut self.granted) {
             let Some(consumer) = self.remote_consumers.get_mut(&id) else { continue };
             let credits = &mut self.credits;
-            let is_served = |it: &ShardIndex| cx.shards.quiet_mut(*it).plan_for(now, id, credits);
+            let is_served =
+                |it: &ShardIndex| cx.shards.quiet_mut(*it).requests().plan_for(now, id, credits);
             let (served, others): (Vec<_>, Vec<_>) = consumer.shards.drain(..).partition(is_served);
             let has_none = served.is_empty() && credits.is_left(id);
             consumer.shards.extend(others.into_iter().chain(served));
@@ -206,7 +207,7 @@ impl Leader {
         self.consumer_ids.remove(&(remote_consumer.gateway, remote_consumer.number));
         self.credits.remove(id);
         for index in remote_consumer.shards {
-            cx.shards.get_mut(index).unsubscribe(id);
+            cx.shards.get_mut(index).requests().unsubscribe(id);
         }
     }
 

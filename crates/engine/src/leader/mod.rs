@@ -32,7 +32,7 @@ use self::{
     publish::Duplicates, removal::Removals, settlements::PendingSettle,
 };
 use crate::{
-    context::Context,
+    context::{Context, timers::Timer},
     messages::{action::Action, purpose::Requester, request::ShardRequest},
     replica::{
         Response, Shard, Ticket, Work, credit::Credits, delivery::SubscriberId, entry::Command,
@@ -55,7 +55,7 @@ enum Waiting {
 
 /// Counts since the process started.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Totals {
+pub(crate) struct LeaderTotals {
     pub(crate) delivered: u64,
     pub(crate) redelivered: u64,
     pub(crate) expired: u64,
@@ -116,7 +116,7 @@ pub(crate) struct Leader {
     /// attempt.
     unknown: BTreeMap<Address, Instant>,
     responses: ResponseCounts,
-    pub(crate) totals: Totals,
+    pub(crate) totals: LeaderTotals,
 }
 
 impl Leader {
@@ -158,12 +158,12 @@ impl Leader {
             ShardRequest::Leave { subscriber } => self.leave(cx, requester, subscriber),
             ShardRequest::Depart(departure) => {
                 let (ticket, mut work) = (self.ticket_for(cx, requester), Work::default());
-                cx.shards.get_mut(shard).depart(cx.now, &departure, ticket, &mut work);
+                cx.shards.get_mut(shard).requests().depart(cx.now, &departure, ticket, &mut work);
                 self.carry_out(cx, shard, work);
             }
             ShardRequest::Begun { subscriber, items } => {
                 if let Some(id) = self.consumer(cx, requester, subscriber) {
-                    cx.shards.get_mut(shard).begun(cx.now, id, &items);
+                    cx.shards.get_mut(shard).requests().begun(cx.now, id, &items);
                 }
             }
             ShardRequest::Credit { subscriber, messages, bytes, is_awaited } => {
@@ -175,7 +175,7 @@ impl Leader {
             ShardRequest::Pull(request) => {
                 let ticket = Ticket(cx.numbers.next());
                 self.pulls.insert(ticket, requester);
-                if let Err(code) = cx.shards.get_mut(shard).pull(request, ticket) {
+                if let Err(code) = cx.shards.get_mut(shard).requests().pull(request, ticket) {
                     self.responded(cx, ticket, Response::Refused(code));
                 }
             }
@@ -261,7 +261,7 @@ impl Leader {
             _ => self.ticket_for(cx, requester),
         };
         let mut work = Work::default();
-        cx.shards.get_mut(shard).propose(command, Some(ticket), &mut work);
+        cx.shards.get_mut(shard).requests().propose(command, Some(ticket), &mut work);
         self.carry_out(cx, shard, work);
     }
 
@@ -269,7 +269,7 @@ impl Leader {
     fn propose_all(&mut self, cx: &mut Context, shard: ShardIndex, events: &[Event]) {
         let mut work = Work::default();
         events.iter().for_each(|event| {
-            cx.shards.get_mut(shard).propose(event.clone().into(), None, &mut work)
+            cx.shards.get_mut(shard).requests().propose(event.clone().into(), None, &mut work)
         });
         self.carry_out(cx, shard, work);
     }
@@ -292,7 +292,7 @@ impl Leader {
             }
             self.responded(cx, ticket, response);
         }
-        if let Some(why) = cx.shards[shard].stopped()
+        if let Some(why) = cx.shards[shard].store.stopped()
             && !cx.disk.has_stopped
         {
             cx.actions.push(Action::Problem(why.to_owned()));
@@ -369,16 +369,21 @@ impl Leader {
         self.has_written = true;
     }
 
-    /// Releases the acknowledgements that have waited for other writes: those that can share one
-    /// now, and those that have waited for too long.
+    /// Releases the acknowledgements that have waited for other writes, if they can share one now.
     pub(crate) fn release_acks(&mut self, cx: &mut Context) {
-        let mut due: BTreeSet<ShardIndex> = self.ack_batcher.take_overdue(cx.now.monotonic);
         if std::mem::take(&mut self.has_written) {
-            due.append(&mut self.ack_batcher.take());
+            cx.timers.set(Timer::Acks, None);
+            self.ack_batcher
+                .take()
+                .into_iter()
+                .for_each(|it| cx.shards.get_mut(it).requests().stop_lingering());
         }
-        for shard in due {
-            cx.shards.get_mut(shard).stop_lingering();
-        }
+    }
+
+    /// Releases them although no message has arrived in time.
+    pub(crate) fn release_overdue_acks(&mut self, cx: &mut Context) {
+        let shards = self.ack_batcher.take_overdue();
+        shards.into_iter().for_each(|shard| cx.shards.get_mut(shard).requests().stop_lingering());
     }
 
     /// Whether no request waits for a shard.
@@ -394,14 +399,6 @@ impl Leader {
     /// Responses since the last call.
     pub(crate) fn take_response_counts(&mut self) -> ResponseCounts {
         std::mem::take(&mut self.responses)
-    }
-
-    /// When [`Leader::release_acks`], [`Leader::sweep_removed`] or [`Leader::follow_moves`] is due.
-    pub(crate) fn next_wake(&self) -> Option<Instant> {
-        [self.ack_batcher.next_wake(), self.removals.next_wake(), self.moves.next_check]
-            .into_iter()
-            .flatten()
-            .min()
     }
 }
 

@@ -23,7 +23,7 @@ use swarmmq_queues::{
 
 use super::Leader;
 use crate::{
-    context::Context,
+    context::{Context, timers::Timer},
     messages::{
         purpose::{MoveTask, Purpose},
         request::ShardRequest,
@@ -38,7 +38,7 @@ const RETRY_PAUSE: Duration = Duration::from_millis(100);
 
 /// What the leader of a held queue waits for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Progress {
+enum HoldProgress {
     Draining,
     /// The new shard needs the keys from this offset on.
     Copying(u64),
@@ -49,23 +49,23 @@ enum Progress {
 #[derive(Debug)]
 struct Hold {
     of: AddressMove,
-    progress: Progress,
+    progress: HoldProgress,
     /// When the move is refused, unless it makes progress before.
     until: Instant,
 }
 
 impl Hold {
-    fn advance(&mut self, now: Instant, progress: Progress) {
-        if self.progress != progress && !matches!(self.progress, Progress::Ended(_)) {
+    fn advance(&mut self, now: Instant, progress: HoldProgress) {
+        if self.progress != progress && !matches!(self.progress, HoldProgress::Ended(_)) {
             (self.progress, self.until) = (progress, now + MOVE_WAIT);
         }
     }
 
     /// Follows the state of the old shard, and the time.
     fn poll(&mut self, now: Instant, state: &State, address: &Address) {
-        let refused = |obstacle| Progress::Ended(MoveEnd::Refused(obstacle));
+        let refused = |obstacle| HoldProgress::Ended(MoveEnd::Refused(obstacle));
         match (self.progress, state.obstacle(address)) {
-            (Progress::Draining, None) => self.advance(now, Progress::Copying(0)),
+            (HoldProgress::Draining, None) => self.advance(now, HoldProgress::Copying(0)),
             _ if now < self.until => {}
             (_, obstacle) => self.advance(now, refused(obstacle.unwrap_or(Obstacle::NoResponse))),
         }
@@ -82,14 +82,9 @@ pub(super) struct Moves {
     /// Sum over what the shards had applied at the last look.
     seen: u64,
     checked_at: Instant,
-    pub(super) next_check: Option<Instant>,
 }
 
 impl Moves {
-    fn check_by(&mut self, at: Instant) {
-        self.next_check = Some(self.next_check.map_or(at, |set| set.min(at)));
-    }
-
     /// Proposes an event in the shard of `task`, unless a request of the address is under way
     /// there.
     fn request(
@@ -115,27 +110,27 @@ impl Moves {
     /// The next step for a held queue of the shard `old`.
     fn continue_hold(&mut self, cx: &mut Context, old: ShardIndex, task: MoveTask) {
         let (now, address, of) = (cx.now.monotonic, task.address.clone(), task.of);
-        let begun = Hold { of, progress: Progress::Draining, until: now + MOVE_WAIT };
+        let begun = Hold { of, progress: HoldProgress::Draining, until: now + MOVE_WAIT };
         let hold = self.holds.entry(address.clone()).or_insert(begun);
         hold.poll(now, cx.shards[old].data(), &address);
         let Hold { progress, until, .. } = *hold;
         match progress {
-            Progress::Ended(end) => return self.propose(cx, task, MoveStep::Decide(end)),
-            Progress::Draining => {}
-            Progress::Copying(offset) => {
+            HoldProgress::Ended(end) => return self.propose(cx, task, MoveStep::Decide(end)),
+            HoldProgress::Draining => {}
+            HoldProgress::Copying(offset) => {
                 self.request(cx, MoveTask { shard: of.to, ..task }, |cx| {
                     let step = MoveStep::Copy(cx.shards[old].data().keys_from(&address, offset));
                     Event::Moved { address, of, step }.into()
                 })
             }
         }
-        self.check_by(until);
+        cx.timers.set_by(Timer::Moves, until);
     }
 }
 
 impl Leader {
     /// Plans [`Leader::follow_moves`] if the catalog or a shard led here has changed.
-    pub(crate) fn note_moves(&mut self, cx: &Context) {
+    pub(crate) fn note_moves(&mut self, cx: &mut Context) {
         let moves = &mut self.moves;
         if cx.shards.catalog().moves.is_empty() {
             return;
@@ -143,16 +138,13 @@ impl Leader {
         let followed = cx.shards.iter().filter(|it| it.is_serving() || it.is_clusters());
         let seen = followed.map(|shard| shard.state().applied).sum();
         if std::mem::replace(&mut moves.seen, seen) != seen {
-            moves.check_by(cx.now.monotonic.max(moves.checked_at + CHECK_PAUSE));
+            cx.timers.set_by(Timer::Moves, cx.now.monotonic.max(moves.checked_at + CHECK_PAUSE));
         }
     }
 
-    /// Takes the next steps of all moves, if that is due. Cost: O(addresses that have had a move).
+    /// Takes the next steps of all moves. Cost: O(addresses that have had a move).
     pub(crate) fn follow_moves(&mut self, cx: &mut Context) {
         let (moves, now) = (&mut self.moves, cx.now.monotonic);
-        if moves.next_check.take_if(|at| *at <= now).is_none() {
-            return;
-        }
         moves.checked_at = now;
         moves.under_way.retain(|_, rest| rest.is_none_or(|until| now < until));
         let catalog = cx.shards.catalog();
@@ -183,7 +175,7 @@ impl Leader {
             self.continue_departure(cx, old, MoveTask { address, of, shard: of.from });
         }
         if let Some(at) = self.moves.under_way.values().flatten().min().copied() {
-            self.moves.check_by(at);
+            cx.timers.set_by(Timer::Moves, at);
         }
     }
 
@@ -302,13 +294,13 @@ impl Leader {
     }
 
     /// Handles the response to a request of [`Leader::follow_moves`].
-    pub(crate) fn move_responded(&mut self, cx: &Context, task: MoveTask, response: &Response) {
+    pub(crate) fn move_responded(&mut self, cx: &mut Context, task: MoveTask, response: &Response) {
         let (moves, now) = (&mut self.moves, cx.now.monotonic);
         let progress = match response {
-            Response::Committed(Outcome::Done) => Some(Progress::Ended(MoveEnd::Moved)),
-            Response::Committed(Outcome::Count(next)) => Some(Progress::Copying(*next)),
+            Response::Committed(Outcome::Done) => Some(HoldProgress::Ended(MoveEnd::Moved)),
+            Response::Committed(Outcome::Count(next)) => Some(HoldProgress::Copying(*next)),
             Response::Refused(Code::DedupFull) => {
-                Some(Progress::Ended(MoveEnd::Refused(Obstacle::KeysDoNotFit)))
+                Some(HoldProgress::Ended(MoveEnd::Refused(Obstacle::KeysDoNotFit)))
             }
             _ => None,
         };
@@ -326,6 +318,6 @@ impl Leader {
             true => moves.under_way.insert(key, Some(now + RETRY_PAUSE)),
             false => moves.under_way.remove(&key),
         };
-        moves.check_by(now);
+        cx.timers.set_by(Timer::Moves, now);
     }
 }

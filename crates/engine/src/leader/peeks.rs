@@ -82,7 +82,7 @@ impl Leader {
                 end = false;
                 break;
             }
-            match cx.shards.quiet_mut(index).peek(place, length, crc, &mut work) {
+            match cx.shards.quiet_mut(index).store.peek(place, length, crc, &mut work) {
                 Some(Ok(sealed)) => {
                     bytes += length;
                     next = offset + 1;

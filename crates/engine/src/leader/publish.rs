@@ -153,7 +153,7 @@ impl Leader {
         batch.dedup.has_share = names.contains_key(&owner);
         // A copy of stored messages takes no capacity, and its producer must learn that they are
         // stored.
-        if !cx.shards[index].has_stored(&batch) {
+        if !batch.is_stored_in(cx.shards[index].data()) {
             let principal = batch.dedup.has_share.then_some(owner);
             let access = &cx.shards.catalog().access;
             let quota = principal.map_or(0, |owner| access.quota(owner, Quota::StoredBytes));
@@ -168,7 +168,7 @@ impl Leader {
             self.promised.add(owner, usage);
         }
         let mut work = Work::default();
-        cx.shards.get_mut(index).publish(batch, ticket, &mut work);
+        cx.shards.get_mut(index).requests().publish(batch, ticket, &mut work);
         self.carry_out(cx, index, work);
         Ok(())
     }
@@ -221,7 +221,7 @@ impl Leader {
         } else {
             let (skip, mut work) =
                 (Event::Skipped { producer, epoch, first, last }, Work::default());
-            cx.shards.get_mut(index).propose(skip.into(), Some(ticket), &mut work);
+            cx.shards.get_mut(index).requests().propose(skip.into(), Some(ticket), &mut work);
             self.carry_out(cx, index, work);
         }
         Ok(())

@@ -14,7 +14,10 @@ use swarmmq_protocol::{
 use swarmmq_queues::{event::Event, queue::Queue};
 
 use super::Leader;
-use crate::{context::Context, replica::set::ShardIndex};
+use crate::{
+    context::{Context, timers::Timer},
+    replica::set::ShardIndex,
+};
 
 /// Pause between checks of shards that have not applied everything yet.
 const SWEEP_PAUSE: std::time::Duration = std::time::Duration::from_millis(250);
@@ -42,14 +45,6 @@ pub(super) struct Removals {
     swept: BTreeMap<ShardIndex, (Term, u64)>,
     /// Shards whose queues are all being checked: the last one so far, and when to go on.
     walks: BTreeMap<ShardIndex, (Address, Instant)>,
-    next_sweep: Option<Instant>,
-}
-
-impl Removals {
-    /// When [`Leader::sweep_removed`] is due.
-    pub(super) fn next_wake(&self) -> Option<Instant> {
-        self.walks.values().map(|(_, at)| *at).chain(self.next_sweep).min()
-    }
 }
 
 impl Leader {
@@ -59,6 +54,7 @@ impl Leader {
         let changed_at = catalog.changed_at();
         for (index, (last, at)) in std::mem::take(&mut self.removals.walks) {
             if cx.now.monotonic < at {
+                cx.timers.set_by(Timer::Sweep, at);
                 self.removals.walks.insert(index, (last, at));
             } else if cx.shards[index].is_serving() {
                 self.walk(cx, index, Some(&last));
@@ -96,7 +92,9 @@ impl Leader {
                 self.sweep(cx, index, before.map(|it| it.1));
             }
         }
-        self.removals.next_sweep = is_waiting.then(|| cx.now.monotonic + SWEEP_PAUSE);
+        if is_waiting {
+            cx.timers.set_by(Timer::Sweep, cx.now.monotonic + SWEEP_PAUSE);
+        }
     }
 
     /// * `since`: the removal up to which this term has swept the shard.
@@ -118,6 +116,7 @@ impl Leader {
             .nth(WALKED_MAX - 1)
             .map(|last| (last.address.clone(), cx.now.monotonic + WALK_PAUSE));
         drop(queues);
+        next.iter().for_each(|(_, at)| cx.timers.set_by(Timer::Sweep, *at));
         self.removals.walks.extend(next.map(|next| (index, next)));
         self.propose_all(cx, index, &events);
     }

@@ -10,7 +10,7 @@ use swarmmq_queues::outcome::Outcome;
 
 use super::{Leader, Waiting};
 use crate::{
-    context::Context,
+    context::{Context, timers::Timer},
     messages::purpose::Requester,
     replica::{
         Response,
@@ -59,8 +59,12 @@ impl Leader {
                 // leases have ended.
                 Err(Code::NotLeader)
             } else if item.action == SettleAction::Ack {
-                let checked =
-                    cx.shards.get_mut(index).check_ack(cx.now, id, item.offset, item.attempt);
+                let checked = cx.shards.get_mut(index).requests().check_ack(
+                    cx.now,
+                    id,
+                    item.offset,
+                    item.attempt,
+                );
                 checked.map(|()| acks.push((item.offset, position as u16)))
             } else {
                 let waiting = Waiting::Settle { settlement: number, items: vec![position as u16] };
@@ -103,8 +107,14 @@ impl Leader {
         let lease_max = cx.settings.lease_max;
         let ticket = self.ticket(cx, waiting);
         let shard = cx.shards.get_mut(index);
-        let decided =
-            shard.settle(cx.now, id, (item.offset, item.attempt), &settlement, lease_max, ticket);
+        let decided = shard.requests().settle(
+            cx.now,
+            id,
+            (item.offset, item.attempt),
+            &settlement,
+            lease_max,
+            ticket,
+        );
         if decided != Ok(false) {
             self.waiting.remove(&ticket);
         }
@@ -129,10 +139,16 @@ impl Leader {
         let may_wait = !cx.is_draining && self.ack_batcher.may_wait(cx.now.monotonic);
         let consumer = &self.remote_consumers[&id];
         let shard = cx.shards.get_mut(index);
-        if shard.settle_ranges(&consumer.address, &consumer.group, ranges, ticket, may_wait) {
-            self.ack_batcher.add(index);
+        if shard.requests().settle_ranges(
+            &consumer.address,
+            &consumer.group,
+            ranges,
+            ticket,
+            may_wait,
+        ) {
+            cx.timers.set_by(Timer::Acks, self.ack_batcher.add(index));
         }
-        let is_decided = shard.settles_early();
+        let is_decided = shard.requests().settles_early();
         if is_decided {
             self.waiting.remove(&ticket);
         }

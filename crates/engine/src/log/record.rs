@@ -138,7 +138,7 @@ fn set_crc(segment_id: SegmentId, record: &mut [u8], rest: &[&[u8]]) -> u32 {
 
 /// A record with a valid checksum, whose chain was not checked.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Found<'a> {
+pub(crate) struct UnchainedRecord<'a> {
     pub label: Label,
     pub chain: u64,
     pub crc: u32,
@@ -155,7 +155,7 @@ pub(super) fn length_of(head: &[u8]) -> Option<usize> {
 
 /// Reads the record at the start of `bytes`. `None`: it is incomplete or its checksum does not
 /// match.
-pub(crate) fn read(segment_id: SegmentId, bytes: &[u8]) -> Option<Found<'_>> {
+pub(crate) fn read(segment_id: SegmentId, bytes: &[u8]) -> Option<UnchainedRecord<'_>> {
     let head = bytes.get(..RECORD_HEADER_BYTES)?;
     let number =
         |at: usize| u32::from_be_bytes(head[at..at + 4].try_into().expect("4 of 40 bytes"));
@@ -168,7 +168,7 @@ pub(crate) fn read(segment_id: SegmentId, bytes: &[u8]) -> Option<Found<'_>> {
     }
     let body = &record[RECORD_HEADER_BYTES..RECORD_HEADER_BYTES + body_bytes];
     let label = Label { kind: head[4], shard: number(8), index: long(16), epoch: long(24) };
-    Some(Found { label, chain: long(32), crc, body, bytes: total })
+    Some(UnchainedRecord { label, chain: long(32), crc, body, bytes: total })
 }
 
 /// The whole record that has this body. `None`: no record can have it.
@@ -184,7 +184,7 @@ pub(crate) fn verify(log_id: u128, place: Position, bytes: &[u8]) -> Option<Reco
     read(SegmentId { log_id, segment: place.segment }, bytes).map(|found| found.at(place))
 }
 
-impl<'a> Found<'a> {
+impl<'a> UnchainedRecord<'a> {
     /// The record for readers of the log. `place`: its first byte.
     pub(super) fn at(&self, place: Position) -> RecordRef<'a> {
         let Label { kind, shard, index, epoch } = self.label;

@@ -33,7 +33,7 @@ use crate::{
     journal::{Part, VersionVector},
     replica::{
         Response,
-        snapshot_receiver::{Payload, SnapshotPart},
+        snapshot_receiver::{SentPayload, SnapshotPart},
     },
     wire::{
         consensus::{Message, batch_bytes, decode_batch, encode_batch},
@@ -142,7 +142,7 @@ variants! {
         } = 9,
         Payloads {
             shard: ShardId,
-            items: Vec<Payload>,
+            items: Vec<SentPayload>,
         } = 10,
         /// A packet could not be forwarded to its destination because the relay's link to `next` is
         /// broken.
@@ -455,7 +455,7 @@ mod tests {
             bytes: Bytes::from_static(b"state"),
         };
         let name = |text| GroupName::parse(text).unwrap();
-        let payload = |sealed| Payload { address: address.clone(), offset: 1, sealed };
+        let payload = |sealed| SentPayload { address: address.clone(), offset: 1, sealed };
         let resume = RecoveryAction::Continue { shard, node: NodeId(4), last: (5, Term(6)) };
         let mut messages: Vec<PeerMessage> = examples()
             .into_iter()

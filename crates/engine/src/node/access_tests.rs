@@ -732,7 +732,7 @@ fn a_member_with_a_new_disk_rejoins_without_a_token_and_a_removed_node_needs_one
     };
     let mut work = Work::default();
     let cluster = world.node.context.shards.len() - 1;
-    world.node.context.shards[cluster].propose(
+    world.node.context.shards[cluster].requests().propose(
         Command::Catalog(CatalogEvent::Access(event)),
         None,
         &mut work,

@@ -291,7 +291,7 @@ fn an_unreadable_message_fails_the_peek_and_is_read_again_later() {
     let ticket = effects.reads[0].ticket;
     world.node.handle(world.now, Input::Read { ticket, result: Err("the disk says no".into()) });
     // Found bug: the bytes behind a message were unreadable, and it counted as lost.
-    assert_eq!(world.node.shard(shard).unwrap().lacks(), None);
+    assert_eq!(world.node.shard(shard).unwrap().store.lacks(), None);
     let mut again = Effects::default();
     world.node.flush(world.now, &mut again);
     assert!(again.reads[0].length < effects.reads[0].length);
@@ -301,14 +301,14 @@ fn an_unreadable_message_fails_the_peek_and_is_read_again_later() {
     let Some(Frame::Response(response)) = world.response(connection, 77) else { panic!() };
     assert_eq!(response.code, Code::Corrupt.number());
     let index = world.node.context.shards.find(shard).unwrap();
-    let lacks = |world: &World| world.node.context.shards[index].lacks();
+    let lacks = |world: &World| world.node.context.shards[index].store.lacks();
     assert!(
         lacks(&world).unwrap().starts_with("1 messages (the first of a, at offset 0"),
         "{:?}",
         lacks(&world)
     );
     // Nothing may be written now: after a restart, the log must still say where the message is.
-    assert!(!world.node.context.shards[index].can_write());
+    assert!(!world.node.context.shards[index].store.can_write());
     world.pass(Duration::from_secs(6));
     assert_eq!(lacks(&world), None);
     let Frame::Peeked(found) = world.request(connection, &Frame::Peek(peek)) else { panic!() };

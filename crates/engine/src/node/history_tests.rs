@@ -9,7 +9,7 @@ use swarmmq_overlay::routing::replay::{Rules, replay};
 use swarmmq_protocol::policy::Policy;
 
 use super::*;
-use crate::journal::{Batch, Command};
+use crate::journal::{Command, EventBatch};
 
 const SECOND: Duration = Duration::from_secs(1);
 
@@ -431,7 +431,7 @@ fn thirty_days_with_a_daily_incident_fit_and_keep_all_rare_events() {
             let number = numbers.entry((event.id.process, event.body.kind().space())).or_insert(0);
             *number += 1;
             let id = events::EventId { sequence: minute << 20 | event.id.sequence, ..event.id };
-            Batch::new(
+            EventBatch::new(
                 *number - 1,
                 &[Recorded { id, time: events::HybridTime::at(time), ..event.clone() }],
             )

@@ -7,6 +7,7 @@
 
 mod fencing;
 mod replay;
+mod timers;
 
 #[cfg(test)]
 mod tests;
@@ -31,14 +32,14 @@ use swarmmq_overlay::{Overlay, membership::failure_detector::Verdict};
 use swarmmq_protocol::{
     error::Code,
     id::{ConsumerId, NodeId, Offset, ShardId},
-    time::{Instant, WallTime},
+    time::WallTime,
 };
 use swarmmq_queues::bug::Bug;
 
 use crate::{
     clients::Clients,
     clocks::{CLOCK_DRIFT_MAX, Clocks},
-    context::{Context, Numbers, capacity, leaders::Leaders, loads, reach::Reach},
+    context::{Context, Numbers, capacity, leaders::Leaders, loads, reach::Reach, timers::Timer},
     forwarding::Forwarding,
     history::History,
     leader::Leader,
@@ -59,7 +60,7 @@ use crate::{
     },
     reports::{
         self, Reports, availability, details, metric_values, node_view::NodeView, observations,
-        overview, problems, readiness, status,
+        overview, status,
     },
     storage::{Reading, Storage},
     trials::{self, Counted, Trials},
@@ -161,6 +162,7 @@ impl Node {
                 restricted: Default::default(),
                 generations: Default::default(),
                 availability: Default::default(),
+                timers: timers::at_start(now.monotonic),
                 numbers: Numbers::new(&config),
                 actions: Actions::default(),
                 shards: Shards::new(shards),
@@ -454,7 +456,7 @@ impl Node {
         let restricted = self.overrides.in_force(cx);
         if restricted != cx.restricted {
             self.peers.overlay_mut().restrict(restricted.clone());
-            self.placement.check_soon(cx.now.monotonic);
+            cx.timers.set(Timer::Placement, cx.now.monotonic);
             cx.restricted = restricted;
         }
     }
@@ -732,7 +734,7 @@ impl Node {
         self.context.shards.mark_due(self.context.now.monotonic);
         self.tick(out);
         self.flush_shards(out);
-        self.leader.note_moves(&self.context);
+        self.leader.note_moves(&mut self.context);
         self.announce();
         self.write(out);
         self.observe(out);
@@ -741,6 +743,7 @@ impl Node {
         self.peers.pack(&mut self.context, out);
         self.run();
 
+        self.collect_timers();
         // What is due already is not late by the time since it became due.
         self.reports.load.plan(self.next_wake().map(|at| at.max(now.monotonic)));
         if std::mem::take(&mut self.has_new_generations) {
@@ -785,42 +788,33 @@ impl Node {
         self.peers.pack(&mut self.context, out);
     }
 
-    /// Does what has become due.
+    /// Measures, gossips, and does what has become due.
     fn tick(&mut self, out: &mut Effects) {
-        self.run_trials();
+        self.sample_for_trials();
         let cx = &mut self.context;
         self.history.set_clock(self.clocks.reading());
         if self.history.wants_sample(cx.now.monotonic) {
             self.overrides.tick(cx);
         }
-        self.forwarding.expire(cx);
-        self.clients.tick(cx);
-        self.operations.continue_surveys(cx);
-        self.operations.expire_recoveries(cx);
         self.reports.load.tick(cx.now.monotonic, self.leader.take_response_counts());
         let load = self.reports.load.report(self.leader.waiting_count(), cx.is_draining);
         self.peers.poll_overlay(cx, load, out);
-        self.peers
-            .overlay_mut()
-            .take_events()
-            .into_iter()
-            .for_each(|body| self.history.record(cx, body));
-        self.run();
-        self.rebalance();
-        let cx = &mut self.context;
-        self.leader.sweep_removed(cx);
-        self.leader.follow_moves(cx);
-        if self.operations.is_consumer_report_due(cx) {
-            let used = self.clients.expiring_groups(cx);
-            self.operations.report_consumers(cx, used);
+        for body in self.peers.overlay_mut().take_events() {
+            self.history.record(cx, body);
         }
-        self.operations.expire_groups(cx);
-        self.reports.report_backlogs(cx);
+        self.placement.announce_slowness(cx, self.peers.overlay().fitness().is_slow(cx.me()));
+        self.run();
+        self.run_timers();
+        if self.context.is_draining {
+            let nodes = self.node_states();
+            placement::hand_over_all(&mut self.context, &nodes);
+        }
+        self.clients.release_delayed(&mut self.context);
+        self.leader.sweep_removed(&mut self.context);
         self.run();
     }
 
-    /// Measures for trials, and follows the value that this node is to try.
-    fn run_trials(&mut self) {
+    fn sample_for_trials(&mut self) {
         let now = self.context.now.monotonic;
         if self.trials.wants_sample(now) {
             let (mut publishes, clients) = std::mem::take(&mut self.clients.confirmations.second);
@@ -828,38 +822,25 @@ impl Node {
             let totals = (self.leader.totals.delivered, self.leader.totals.expired);
             self.trials.sampled(&mut self.context, Counted { publishes, clients, totals });
         }
-        if self.trials.tick(&mut self.context) {
-            self.follow_settings();
-            self.history.outdate_view();
-        }
     }
 
     /// Moves the shards led here towards their intended replicas and leaders.
     fn rebalance(&mut self) {
-        let is_slow = self.peers.overlay().fitness().is_slow(self.context.me());
-        self.placement.announce_slowness(&mut self.context, is_slow);
-        if self.placement.is_due(self.context.now.monotonic) {
-            self.peers.register_members(&mut self.context);
-            self.peers.want_links(&self.context);
-            let (shards, is_narrow) =
-                (&mut self.context.shards, self.peers.overlay().links().is_backed_up());
-            shards.indices().for_each(|shard| shards.quiet_mut(shard).set_narrow(is_narrow));
-            loads::announce(&mut self.context);
-            self.placement.planning.measure(&self.context, self.peers.overlay());
-            let (nodes, me) = (self.node_states(), self.context.me());
-            let reasons = [
-                (nodes[&me].is_avoided, TransferReason::Avoided),
-                (is_slow, TransferReason::Slow),
-                (self.clocks.bars_from_leading(me), TransferReason::WrongClock),
-            ];
-            let unfit = reasons.into_iter().find_map(|(applies, reason)| applies.then_some(reason));
-            self.placement.rebalance(&mut self.context, &nodes, unfit);
-        }
-        if self.context.is_draining {
-            let nodes = self.node_states();
-            placement::hand_over_all(&mut self.context, &nodes);
-        }
-        self.run();
+        self.peers.register_members(&mut self.context);
+        self.peers.want_links(&self.context);
+        let (shards, is_narrow) =
+            (&mut self.context.shards, self.peers.overlay().links().is_backed_up());
+        shards.indices().for_each(|shard| shards.quiet_mut(shard).group.set_narrow(is_narrow));
+        loads::announce(&mut self.context);
+        self.placement.planning.measure(&self.context, self.peers.overlay());
+        let (nodes, me) = (self.node_states(), self.context.me());
+        let reasons = [
+            (nodes[&me].is_avoided, TransferReason::Avoided),
+            (self.peers.overlay().fitness().is_slow(me), TransferReason::Slow),
+            (self.clocks.bars_from_leading(me), TransferReason::WrongClock),
+        ];
+        let unfit = reasons.into_iter().find_map(|(applies, reason)| applies.then_some(reason));
+        self.placement.rebalance(&mut self.context, &nodes, unfit);
     }
 
     /// State of all members and of all nodes that can be reached, this one included.
@@ -940,11 +921,11 @@ impl Node {
         self.follow_format(index);
         let cx = &mut self.context;
         let mut work = Work::default();
-        let extent = cx.shards[index].extent();
+        let extent = cx.shards[index].store.extent();
         let stamped = self.clocks.stamp(cx.now);
         let (log, credits) = (&mut self.storage.writer, &mut self.leader.credits);
         cx.shards.quiet_mut(index).flush(stamped, log, credits, &mut work);
-        if cx.shards[index].extent() != extent {
+        if cx.shards[index].store.extent() != extent {
             self.storage.mark_changed();
         }
         cx.shards.flushed(index);
@@ -962,12 +943,12 @@ impl Node {
         if std::mem::take(&mut work.regrouped) {
             self.peers.announce_soon(index);
             self.history.outdate_view();
-            self.placement.check_soon(cx.now.monotonic);
+            cx.timers.set(Timer::Placement, cx.now.monotonic);
         }
         self.placement.shard_changed(cx, index);
         self.forwarding.follow_own_shard(cx, index);
         self.leader.carry_out(cx, index, work);
-        if cx.shards[index].has_lost_state() && !cx.disk.has_stopped {
+        if cx.shards[index].group.consensus().has_lost_state() && !cx.disk.has_stopped {
             self.lost_disk = true;
             self.disk_failed(
                 "the disk has lost what it had stored: it can only come back as a new one",
@@ -993,15 +974,7 @@ impl Node {
 
     /// Tells clients and other nodes what this flush has changed.
     fn announce(&mut self) {
-        let now = self.context.now.monotonic;
-        self.peers.announce(&mut self.context, || self.clocks.is_request_due(now));
-        if self.reports.checks_problems(now) {
-            self.reports.was_in_sync =
-                self.reports.was_in_sync || readiness::is_in_sync(&self.components());
-            let own = problems::own_problems(&self.components());
-            self.reports.announce_problems(&mut self.context, own);
-            capacity::announce(&mut self.context);
-        }
+        self.peers.announce_news(&mut self.context);
         if self.reports.availability.begin(&self.context) {
             self.announce_availability();
         }
@@ -1099,36 +1072,11 @@ impl Node {
                 }
             }
             Some(Reading::Shard { shard, place }) => {
-                cx.shards.get_mut(shard).read(place, result);
-                let is_readable = cx.shards[shard].stopped().is_none();
+                cx.shards.get_mut(shard).store.read(place, result);
+                let is_readable = cx.shards[shard].store.stopped().is_none();
                 self.leader.retry_peeks(cx, shard, is_readable);
             }
         }
-    }
-
-    /// When [`Node::flush`] has work without any input.
-    pub fn next_wake(&self) -> Option<Instant> {
-        let cx = &self.context;
-        // A node without a log still gossips, relays packets and reports routes.
-        if cx.disk.has_stopped {
-            return [self.operations.survey_wake(), self.peers.overlay_wake()]
-                .into_iter()
-                .flatten()
-                .min();
-        }
-        let all = [
-            cx.shards.next_wake(),
-            self.storage.next_wake(),
-            self.forwarding.next_wake(),
-            self.clients.next_wake(),
-            self.leader.next_wake(),
-            self.operations.next_wake(cx),
-            self.peers.next_wake(cx),
-            self.placement.next_wake(cx),
-            self.reports.next_wake(cx),
-            self.trials.next_wake(),
-        ];
-        all.into_iter().flatten().min()
     }
 
     /// All shards of the node: data shards in order, then the cluster shard.

@@ -66,7 +66,7 @@ fn lacking(cluster: &Cluster) -> Vec<String> {
         .values()
         .filter_map(|host| host.node.as_ref())
         .flat_map(|node| &node.context.shards);
-    shards.filter_map(Shard::lacks).collect()
+    shards.filter_map(|it| it.store.lacks()).collect()
 }
 
 /// Asserts that every replica has a timer. Otherwise no replica would call an election if all
@@ -214,7 +214,7 @@ fn flip_byte(cluster: &mut Cluster, node: NodeId, positions: &[Position]) {
 fn forget_payloads(cluster: &mut Cluster) {
     let all = cluster.hosts.values_mut().filter_map(|host| host.node.as_mut());
     all.flat_map(|node| node.context.shards.all_quiet_mut())
-        .for_each(|shard| shard.shrink_cache(0));
+        .for_each(|shard| shard.store.shrink_cache(0));
 }
 
 #[test]
@@ -225,7 +225,7 @@ fn what_was_read_for_a_backlog_is_freed_with_it() {
     assert_eq!(fetch_all(&mut cluster, "g"), sent);
     let read_bytes = |cluster: &Cluster| -> usize {
         let nodes = cluster.hosts.values().filter_map(|host| host.node.as_ref());
-        nodes.flat_map(|node| node.shards().iter()).map(|shard| shard.read_bytes()).sum()
+        nodes.flat_map(|node| node.shards().iter()).map(|shard| shard.store.read_bytes()).sum()
     };
     assert_ne!(read_bytes(&cluster), 0);
     let client = cluster.connect(NodeId(1));
@@ -259,7 +259,7 @@ fn a_message_damaged_everywhere_is_reported_and_stops_its_queue_until_an_operato
     assert_eq!(fetch_all(&mut cluster, "g"), sent - 10, "the other queues go on");
     cluster.pass(Duration::from_secs(2));
     let leader = cluster.leader(shard);
-    let lacks = cluster.node(leader).context.shards[shard.0 as usize].lacks().unwrap();
+    let lacks = cluster.node(leader).context.shards[shard.0 as usize].store.lacks().unwrap();
     assert!(lacks.contains("which no replica that answers has"), "{lacks}");
     let problems = cluster.node(leader).status().problems;
     assert!(problems.iter().any(|problem| problem.what.contains(&lacks)), "{problems:?}");
@@ -388,7 +388,7 @@ fn a_last_remaining_node_starts_without_messages_that_are_known_to_be_lost() {
     let leader = cluster.leader(shard);
     cluster.kill(leader);
     cluster.start(leader);
-    let lacks = cluster.node(leader).context.shards[shard.0 as usize].lacks();
+    let lacks = cluster.node(leader).context.shards[shard.0 as usize].store.lacks();
     assert!(lacks.as_ref().is_some_and(|lacks| lacks.starts_with("1 messages")), "{lacks:?}");
 }
 
@@ -446,7 +446,7 @@ fn a_single_replica_reads_a_misread_message_again_and_stops_only_its_queue() {
     let positions = damage_first(&mut cluster, node, 1);
     forget_payloads(&mut cluster);
     assert_eq!(fetch_all(&mut cluster, "g"), sent - 10, "its queue waits there");
-    assert!(cluster.node(node).shards().iter().all(|shard| shard.stopped().is_none()));
+    assert!(cluster.node(node).shards().iter().all(|shard| shard.store.stopped().is_none()));
     flip_byte(&mut cluster, node, &positions);
     cluster.until("whole", Duration::from_secs(10), |cluster| lacking(cluster).is_empty());
     assert_eq!(fetch_all(&mut cluster, "h"), sent);
@@ -545,8 +545,9 @@ fn damaged_chunks_and_missing_segments_of_a_backlog_are_fetched() {
     for is_chunk in [false, true] {
         for node in [1, 2, 3].map(NodeId) {
             let shards = &cluster.node(node).context.shards;
-            let chunks =
-                Vec::from_iter(shards.iter().flat_map(Shard::chunk_segments).map(|it| it.0));
+            let chunks = Vec::from_iter(
+                shards.iter().flat_map(|it| it.store.chunk_segments()).map(|it| it.0),
+            );
             let live = shards.iter().flat_map(|shard| shard.data().live_segments().keys());
             let old = *live.filter(|segment| !chunks.contains(segment)).min().unwrap();
             cluster.kill(node);
@@ -587,7 +588,7 @@ fn latent_damage(cluster: &Cluster, node: NodeId) -> Vec<Position> {
 
 /// Places of the messages, or of the chunks, in segments that a restart does not replay.
 fn old_places(node: &Node, of_chunks: bool) -> Vec<Position> {
-    let end = node.shards().iter().map(Shard::floor_segment).min().unwrap();
+    let end = node.shards().iter().map(|it| it.store.floor_segment()).min().unwrap();
     let states = || node.shards().iter().map(Shard::data);
     let messages = states().flat_map(|it| it.queues.values()).flat_map(|queue| queue.all());
     let mut places: Vec<Position> = match of_chunks {
@@ -700,7 +701,7 @@ fn a_restart_needs_few_segments_of_a_growing_backlog() {
     fill(&mut cluster, &mut sender, "a", 200);
     let node = cluster.node(NodeId(1));
     let (active, copies) = (node.storage.writer.active_segment(), node.storage.copies_total);
-    let floor = node.shards().iter().map(Shard::floor_segment).min().unwrap();
+    let floor = node.shards().iter().map(|it| it.store.floor_segment()).min().unwrap();
     assert!(active > 20 && active - floor <= 5 && copies == 0, "{floor} to {active}, {copies}");
 }
 
@@ -713,7 +714,8 @@ fn each_node_can_lose_another_old_segment_at_the_same_time() {
         fill(&mut cluster, &mut sender, "a", 120);
         cluster.pass(NAMED_WITHIN);
         let nodes = [1, 2, 3].map(NodeId);
-        let ends = nodes.map(|it| cluster.node(it).shards().iter().map(Shard::floor_segment).min());
+        let ends = nodes
+            .map(|it| cluster.node(it).shards().iter().map(|it| it.store.floor_segment()).min());
         stop_all(&mut cluster);
         for (node, end) in nodes.into_iter().zip(ends) {
             // Neighbours of different nodes can hold the same message.
@@ -768,9 +770,9 @@ fn the_only_replica_names_missing_files_until_they_are_put_back() {
 
     let shard = sender.shard("a", None, false);
     let shard = &mut cluster.node(node).context.shards[shard.0 as usize];
-    let places = Vec::from_iter(shard.messages_in(3).map(|(_, _, place, _)| place));
-    [0, 1, 9].into_iter().for_each(|at| shard.lose_at(places[at]));
-    let runs = shard.describe_missing();
+    let places = Vec::from_iter(shard.store.messages_in(3).map(|(_, _, place, _)| place));
+    [0, 1, 9].into_iter().for_each(|at| shard.store.lose_at(places[at]));
+    let runs = shard.store.describe_missing();
     assert_eq!(Vec::from_iter(runs.iter().map(|run| &run[..6])), ["2 of a", "1 of a"]);
 }
 
@@ -789,7 +791,7 @@ fn a_replica_without_its_state_finds_the_messages_that_all_others_lack() {
         let is_late_chunk = |it: &RecordRef<'_>| it.kind == RECORD_NAMED && it.position.segment > 6;
         assert!(damage_records(&mut cluster, NodeId(3), is_late_chunk) > 0);
         start_all(&mut cluster);
-        assert!(cluster.node(NodeId(3)).shards().iter().any(Shard::is_damaged));
+        assert!(cluster.node(NodeId(3)).shards().iter().any(|it| it.store.is_damaged()));
         cluster.until("ready", Duration::from_secs(60), |cluster| {
             let said = format!("{:?}", cluster.node(NodeId(3)).damage());
             assert!(!(has_them && said.contains("no replica that answers")), "{said}");
@@ -882,7 +884,7 @@ fn with_random_losses_all_replicas_soon_lack_only_what_none_has() {
             for place in places {
                 let file = cluster.hosts.get_mut(&node).unwrap().disk.get_mut(&place.segment);
                 file.unwrap()[place.offset as usize] ^= 1;
-                cluster.node(node).context.shards[shard].lose_at(place);
+                cluster.node(node).context.shards[shard].store.lose_at(place);
             }
         }
         let nowhere = Vec::from_iter(&(&lost[0] & &lost[1]) & &lost[2]);
@@ -890,7 +892,10 @@ fn with_random_losses_all_replicas_soon_lack_only_what_none_has() {
             (1..=3).all(|node| {
                 let replica = &cluster.node(NodeId(node)).shards()[shard];
                 replica.data().holes().iter().map(|it| &it.1).eq(&nowhere)
-                    && replica.lacks().is_some_and(|it| it.contains("no replica that answers"))
+                    && replica
+                        .store
+                        .lacks()
+                        .is_some_and(|it| it.contains("no replica that answers"))
             })
         });
     }

@@ -141,7 +141,7 @@ impl Replay {
             });
             let mut shard = shard?;
             if !self.config.bugs.has(Bug::OverlookMissingSegments) {
-                shard.check_gaps_after(tail.position, self.gaps());
+                shard.store.check_gaps_after(tail.position, self.gaps());
             }
             shards.push(shard);
         }
@@ -168,7 +168,7 @@ impl Node {
             let shard = ShardReplay::with(cx.config.bugs).finish(id, &replica, &[], no_log);
             let mut shard = shard.expect("nothing is read");
             if founders.first() == Some(&replica.id) {
-                shard.campaign_at(cx.now.monotonic + FOUNDING_PAUSE);
+                shard.group.campaign_at(cx.now.monotonic + FOUNDING_PAUSE);
             }
             shard.set_doubt(cx.doubt);
             let index = cx.shards.add(shard);

@@ -8,7 +8,7 @@ use swarmmq_admin::{
 };
 
 use super::*;
-use crate::messages::peer::Wanted;
+use crate::{context::timers::Timer, messages::peer::Wanted};
 
 fn routes(cluster: &mut Cluster, client: (NodeId, ConnectionId)) -> BTreeMap<u16, NodeRoutes> {
     let explained = cluster.request(client, &Frame::Admin(Admin(AdminRequest::Routes)));
@@ -106,7 +106,7 @@ fn a_node_that_does_not_respond_is_named() {
     assert_eq!((all.len(), silent), (5, vec![4]));
     assert_eq!(explain(&mut cluster, client, 4, 1), None);
     assert!(explain(&mut cluster, client, 1, 4).is_some(), "the way to it can be explained");
-    assert!(cluster.node(NodeId(1)).operations.survey_wake().is_none());
+    assert!(cluster.node(NodeId(1)).operations.surveys.is_empty());
 }
 
 #[test]
@@ -120,7 +120,7 @@ fn a_node_without_a_log_returns_its_routes_like_others() {
     cluster.node(NodeId(1)).survey_routes(now, client.1, 1);
     let node = cluster.node(NodeId(1));
     assert!(
-        node.next_wake().unwrap() <= node.operations.survey_wake().unwrap(),
+        node.next_wake().unwrap() <= node.context.timers.get(Timer::Surveys).unwrap(),
         "it asks again in time"
     );
     let began = cluster.now.monotonic;
@@ -176,6 +176,6 @@ fn a_survey_ends_with_its_connection_and_unexpected_responses_are_ignored() {
     cluster.node(NodeId(1)).receive(now, NodeId(2), unexpected);
     assert_eq!(cluster.node(NodeId(1)).operations.survey_tickets().len(), 1);
     cluster.input(NodeId(1), Input::Disconnected { connection: client.1 });
-    assert!(cluster.node(NodeId(1)).operations.survey_wake().is_none());
+    assert!(cluster.node(NodeId(1)).operations.surveys.is_empty());
     cluster.pass(Duration::from_secs(2));
 }

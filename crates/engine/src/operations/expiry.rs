@@ -22,7 +22,7 @@ use swarmmq_protocol::{
 
 use super::Operations;
 use crate::{
-    context::Context,
+    context::{Context, timers::Timer},
     messages::{peer::PeerMessage, request::ShardRequest},
     replica::entry::Command,
     wire::packet::Class,
@@ -38,11 +38,9 @@ const REPORTED_MAX: usize = 4096;
 /// Pause between two checks by the leader.
 const CHECK_PAUSE: Duration = Duration::from_secs(1);
 
-/// State of the reports: when they are due, and what this node received as the leader.
+/// The reports that this node has received as the leader.
 #[derive(Debug, Default)]
 pub(crate) struct Expiries {
-    next_report: Instant,
-    next_check: Instant,
     /// Term in which this node leads the cluster shard, and since when. `None`: it does not lead.
     leading_since: Option<(Term, Instant)>,
     /// When each was last reported to be in use.
@@ -50,15 +48,9 @@ pub(crate) struct Expiries {
 }
 
 impl Operations {
-    /// Whether [`Operations::report_consumers`] is due. Never, if no group can expire.
-    pub(crate) fn is_consumer_report_due(&self, cx: &Context) -> bool {
-        let is_needed = !cx.shards.catalog().expiring.is_empty();
-        is_needed && cx.now.monotonic >= self.expiries.next_report
-    }
-
     /// Reports what is in use at this node to the leader of the cluster shard.
     pub(crate) fn report_consumers(&mut self, cx: &mut Context, mut used: Vec<Expiring>) {
-        self.expiries.next_report = cx.now.monotonic + REPORT_PAUSE;
+        cx.timers.set(Timer::UseReport, cx.now.monotonic + REPORT_PAUSE);
         let expiring = cx.shards.catalog().expiring.keys();
         used.extend(expiring.filter(|of| of.1.is_none() && is_stored(cx, &of.0)).cloned());
         let Some((_, leader)) = cx.leaders.of(cx.shards.cluster()) else { return };
@@ -80,24 +72,12 @@ impl Operations {
 
     /// Checks groups as the leader of the cluster shard.
     pub(crate) fn expire_groups(&mut self, cx: &mut Context) {
-        let cluster = cx.shards.cluster_shard();
-        if cluster.state().catalog.expiring.is_empty()
-            || cx.now.monotonic < self.expiries.next_check
-        {
-            return;
-        }
-        self.expiries.next_check = cx.now.monotonic + CHECK_PAUSE;
+        cx.timers.set(Timer::UseExpiry, cx.now.monotonic + CHECK_PAUSE);
         for event in self.check_expiries(cx) {
             // Only this leader has received the reports. Another one must not log the event later.
             let (me, cluster) = (cx.me(), cx.shards.cluster());
             cx.actions.notify(me, cluster, ShardRequest::Propose(event));
         }
-    }
-
-    /// When a report or a check is due.
-    pub(super) fn expiry_wake(&self, cx: &Context) -> Option<Instant> {
-        let is_needed = !cx.shards.catalog().expiring.is_empty();
-        is_needed.then(|| self.expiries.next_report.min(self.expiries.next_check))
     }
 
     /// Takes a report of another node, or of this one.

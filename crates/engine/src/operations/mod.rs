@@ -27,7 +27,6 @@ use swarmmq_protocol::{
     id::{Address, ProducerEpoch},
     mac,
     order::Order,
-    time::Instant,
 };
 use swarmmq_queues::{event::Event, outcome::Outcome, owner::Owner, settings::Start};
 
@@ -102,7 +101,7 @@ pub(crate) struct Operations {
     expiries: Expiries,
     recoveries: BTreeMap<u64, ForcedRecovery>,
     /// Surveys that are still collecting responses.
-    surveys: BTreeMap<u64, Survey>,
+    pub(crate) surveys: BTreeMap<u64, Survey>,
 }
 
 impl Operations {
@@ -281,11 +280,6 @@ impl Operations {
         for (shard, request) in requests {
             cx.actions.request(shard, request, Purpose::Operation(id));
         }
-    }
-
-    /// When surveys, recoveries or group expiry are due.
-    pub(crate) fn next_wake(&self, cx: &Context) -> Option<Instant> {
-        [self.survey_wake(), self.recovery_wake(), self.expiry_wake(cx)].into_iter().flatten().min()
     }
 
     #[cfg(test)]

@@ -26,7 +26,7 @@ use swarmmq_queues::bug::Bug;
 
 use super::Operations;
 use crate::{
-    context::Context,
+    context::{Context, timers::Timer},
     log::Writer,
     messages::{
         action::{Action, Client, Expelled},
@@ -92,11 +92,6 @@ fn refuse(cx: &mut Context, client: &Client, code: Code, node: NodeId) {
 }
 
 impl Operations {
-    /// When [`Operations::expire_recoveries`] is due.
-    pub(super) fn recovery_wake(&self) -> Option<Instant> {
-        self.recoveries.values().map(|recovery| recovery.since + RESPONSE_TIME_MAX).min()
-    }
-
     /// Sends a recovery query to all members, on behalf of an administrator.
     pub(super) fn recover(&mut self, cx: &mut Context, client: Client, query: Query) {
         let members = &cx.shards.catalog().members;
@@ -142,6 +137,7 @@ impl Operations {
             }
         }
         let since = cx.now.monotonic;
+        cx.timers.set_by(Timer::Recoveries, cx.now.monotonic + RESPONSE_TIME_MAX);
         self.recoveries
             .insert(ticket, ForcedRecovery { client, query, since, open, copies: Vec::new() });
     }
@@ -214,6 +210,8 @@ impl Operations {
             let silent = *recovery.open.first().expect("it would be over");
             refuse(cx, &recovery.client, Code::NodeSilent, silent);
         }
+        let first = self.recoveries.values().map(|recovery| recovery.since).min();
+        cx.timers.set(Timer::Recoveries, first.map(|since| since + RESPONSE_TIME_MAX));
     }
 }
 
@@ -246,7 +244,7 @@ fn copy_of(cx: &Context, index: ShardIndex) -> Option<StoredCopy> {
     (!membership.is_empty()).then(|| StoredCopy {
         shard: shard.id(),
         leads: shard.is_serving(),
-        is_whole: !shard.is_damaged() && shard.stopped().is_none(),
+        is_whole: !shard.store.is_damaged() && shard.store.stopped().is_none(),
         last: shard.last_entry(),
         written_at: shard.data().time,
         messages: shard.data().queues.active().map(|queue| queue.count()).sum(),

@@ -26,7 +26,7 @@ use swarmmq_protocol::{
 
 use super::Operations;
 use crate::{
-    context::{Context, NOT_CAUGHT_UP},
+    context::{Context, NOT_CAUGHT_UP, timers::Timer},
     messages::{
         action::{Action, Client},
         peer::{PeerMessage, Wanted},
@@ -85,17 +85,12 @@ impl Survey {
         Ok(())
     }
 
-    fn wakes_at(&self) -> Instant {
+    fn due_at(&self) -> Instant {
         (self.sent_at + REQUEST_PAUSE).min(self.since + RESPONSE_TIME_MAX)
     }
 }
 
 impl Operations {
-    /// When [`Operations::continue_surveys`] is due.
-    pub(crate) fn survey_wake(&self) -> Option<Instant> {
-        self.surveys.values().map(Survey::wakes_at).min()
-    }
-
     pub(super) fn survey_routes(&mut self, cx: &mut Context, client: Client) {
         let nodes = nodes(cx);
         self.survey(cx, client, Wanted::Routes, nodes);
@@ -162,6 +157,7 @@ impl Operations {
     fn request_missing(&mut self, cx: &mut Context, ticket: u64) {
         let Some(survey) = self.surveys.get_mut(&ticket) else { return };
         survey.sent_at = cx.now.monotonic;
+        cx.timers.set_by(Timer::Surveys, survey.due_at());
         survey.open.retain(|node| *node == cx.me() || cx.reach.reaches(*node));
         for node in &survey.open {
             let wanted = survey.wanted.clone();
@@ -227,7 +223,7 @@ impl Operations {
     /// Repeats requests, and ends surveys whose time is over.
     pub(crate) fn continue_surveys(&mut self, cx: &mut Context) {
         let now = cx.now.monotonic;
-        let due = |survey: &Survey| survey.wakes_at() <= now;
+        let due = |survey: &Survey| survey.due_at() <= now;
         let due: Vec<u64> = self
             .surveys
             .iter()
@@ -241,6 +237,7 @@ impl Operations {
                 self.request_missing(cx, ticket);
             }
         }
+        cx.timers.set(Timer::Surveys, self.surveys.values().map(Survey::due_at).min());
     }
 }
 

@@ -18,10 +18,7 @@ use swarmmq_admin::histogram::Histogram;
 use swarmmq_catalog::{members::Member, replicas::node_of};
 use swarmmq_codec::Field;
 use swarmmq_overlay::Overlay;
-use swarmmq_protocol::{
-    id::{NodeId, ShardId},
-    time::Instant,
-};
+use swarmmq_protocol::id::{NodeId, ShardId};
 
 use self::{
     catch_up_window::{CatchUpWindows, is_heavy},
@@ -30,14 +27,15 @@ use self::{
     payload_transfer::{Fetch, Paced},
 };
 use crate::{
-    context::{Context, sessions::SessionMatch},
+    context::{Context, sessions::SessionMatch, timers::Timer},
     messages::{
         action::Action,
         io::{Config, Neighbour},
         peer::{Health, LeaderReport, PeerMessage, SealedDelivery, Unreadable},
     },
     replica::{
-        Response, Shard, Work, credit::WINDOW_BYTES, set::ShardIndex, snapshot_receiver::Wanted,
+        Response, Shard, Work, credit::WINDOW_BYTES, set::ShardIndex,
+        snapshot_receiver::SnapshotRequest,
     },
     time::Now,
     wire::{
@@ -93,7 +91,6 @@ pub(crate) struct Peers {
     probe_replies: ProbeReplies,
     /// Disk state that this node announced last.
     announced_health: Health,
-    next_announcement: Instant,
     /// Shards whose leader reports are sent at the next flush.
     news: BTreeSet<ShardIndex>,
     /// Malformed packets.
@@ -120,7 +117,6 @@ impl Peers {
             relaying: Relaying::default(),
             probe_replies: ProbeReplies::default(),
             announced_health: Health::default(),
-            next_announcement: Instant::default(),
             news: BTreeSet::new(),
             malformed: 0,
             received: BTreeMap::new(),
@@ -357,11 +353,11 @@ impl Peers {
         }
         for (to, wanted) in work.wanted.drain(..) {
             let message = match wanted {
-                Wanted::State => PeerMessage::SnapshotWanted { shard },
-                Wanted::Parts { index, term, received } => {
+                SnapshotRequest::State => PeerMessage::SnapshotWanted { shard },
+                SnapshotRequest::Parts { index, term, received } => {
                     PeerMessage::PartsReceived { shard, index, term, received }
                 }
-                Wanted::Payloads(items) => PeerMessage::PayloadsWanted { shard, items },
+                SnapshotRequest::Payloads(items) => PeerMessage::PayloadsWanted { shard, items },
             };
             self.send(cx, to, Class::Bulk, message);
         }
@@ -372,41 +368,33 @@ impl Peers {
         self.news.insert(shard);
     }
 
-    /// Announces the shards that this node leads: changes at once, everything every
-    /// [`ANNOUNCE_PAUSE`]. Also the state of its disk, if it has changed.
-    ///
-    /// * `wants_clocks`: the clocks of the other nodes are to be compared again.
-    pub(crate) fn announce(&mut self, cx: &mut Context, wants_clocks: impl FnOnce() -> bool) {
+    /// Announces the state of this node's disk and the shards that it leads, where these have
+    /// changed.
+    pub(crate) fn announce_news(&mut self, cx: &mut Context) {
         if cx.disk != self.announced_health {
             self.announced_health = cx.disk;
             self.broadcast(cx, &PeerMessage::Health(cx.disk));
         }
-        let all = cx.now.monotonic >= self.next_announcement && !cx.reach.links.is_empty();
-        if all {
-            self.outbox.catch_up.tick(cx.now.monotonic);
-            self.next_announcement = cx.now.monotonic + ANNOUNCE_PAUSE;
-            for node in cx.reach.links.keys().copied().collect::<Vec<_>>() {
-                self.ensure_member(cx, node);
-            }
-            if wants_clocks() {
-                self.broadcast(cx, &PeerMessage::ClockWanted { sent_at: cx.now.monotonic });
-            }
+        let reports = report_led(cx, std::mem::take(&mut self.news));
+        if !reports.is_empty() {
+            self.broadcast(cx, &PeerMessage::LeaderReports { reports, is_all: false });
         }
-        if !all && self.news.is_empty() {
-            return;
+    }
+
+    /// Announces all shards that this node leads, every [`ANNOUNCE_PAUSE`].
+    ///
+    /// * `wants_clocks`: the clocks of the other nodes are to be compared again.
+    pub(crate) fn announce_all(&mut self, cx: &mut Context, wants_clocks: bool) {
+        cx.timers.set(Timer::Leaderships, cx.now.monotonic + ANNOUNCE_PAUSE);
+        self.outbox.catch_up.tick(cx.now.monotonic);
+        for node in cx.reach.links.keys().copied().collect::<Vec<_>>() {
+            self.ensure_member(cx, node);
         }
-        let news = std::mem::take(&mut self.news);
-        let is_due =
-            |index: &ShardIndex| (all || news.contains(index)) && cx.shards[*index].is_serving();
-        let led: Vec<ShardIndex> = cx.shards.indices().filter(is_due).collect();
-        let reports: Vec<LeaderReport> =
-            led.iter().map(|index| leader_report(&cx.shards[*index])).collect();
-        for (index, report) in led.iter().zip(&reports) {
-            cx.leaders.store_report(*index, report.clone());
+        if wants_clocks {
+            self.broadcast(cx, &PeerMessage::ClockWanted { sent_at: cx.now.monotonic });
         }
-        if !reports.is_empty() || all {
-            self.broadcast(cx, &PeerMessage::LeaderReports { reports, is_all: all });
-        }
+        let reports = report_led(cx, cx.shards.indices());
+        self.broadcast(cx, &PeerMessage::LeaderReports { reports, is_all: true });
     }
 
     /// Requests links with all members. Outdated membership is better than none: after a full
@@ -423,15 +411,17 @@ impl Peers {
             self.links_changed = Some(links);
         }
     }
+}
 
-    /// Time of the next announcement, barrier, gossip or probe response.
-    pub(crate) fn next_wake(&self, cx: &Context) -> Option<Instant> {
-        let announcement = (!cx.reach.links.is_empty()).then_some(self.next_announcement);
-        [announcement, cx.reach.sessions.next_wake(), self.overlay_wake(), self.paced.next_wake()]
-            .into_iter()
-            .flatten()
-            .min()
+/// Reports on those of these shards that this node leads.
+fn report_led(cx: &mut Context, shards: impl IntoIterator<Item = ShardIndex>) -> Vec<LeaderReport> {
+    let mut reports = Vec::new();
+    for index in shards.into_iter().filter(|index| cx.shards[*index].is_serving()) {
+        let report = leader_report(&cx.shards[index]);
+        cx.leaders.store_report(index, report.clone());
+        reports.push(report);
     }
+    reports
 }
 
 /// What a leader tells all nodes about its shard.

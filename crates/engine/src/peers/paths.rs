@@ -24,7 +24,7 @@ use swarmmq_queues::bug::Bug;
 
 use super::Peers;
 use crate::{
-    context::Context,
+    context::{Context, timers::Timer},
     messages::{
         io::{Config, Effects},
         peer::PeerMessage,
@@ -73,7 +73,6 @@ pub(crate) struct Relaying {
 /// This saves one wake-up at either end.
 #[derive(Debug, Default)]
 pub(crate) struct ProbeReplies {
-    due: Option<Instant>,
     /// Neighbour, timestamp of its probe, and time of arrival.
     waiting: Vec<(NodeId, Instant, Instant)>,
 }
@@ -129,14 +128,14 @@ impl Peers {
         for node in sending.probes {
             self.notify_neighbour(cx, node, PROBE, cx.now.monotonic);
         }
-        if self.probe_replies.due.take_if(|due| *due <= cx.now.monotonic).is_some() {
-            for (node, stamp, came) in std::mem::take(&mut self.probe_replies.waiting) {
-                // Shifts the timestamp by the waiting time, so that the round trip does not include
-                // it.
-                self.notify_neighbour(cx, node, ECHO, stamp + cx.now.monotonic.since(came));
-            }
-        }
         self.reroute(cx);
+    }
+
+    pub(crate) fn reply_to_probes(&mut self, cx: &mut Context) {
+        for (node, stamp, came) in std::mem::take(&mut self.probe_replies.waiting) {
+            // Shifts the timestamp by the waiting time, so that the round trip does not include it.
+            self.notify_neighbour(cx, node, ECHO, stamp + cx.now.monotonic.since(came));
+        }
     }
 
     fn notify_neighbour(&mut self, cx: &Context, node: NodeId, kind: u8, stamp: Instant) {
@@ -273,7 +272,7 @@ impl Peers {
         match kind {
             PROBE if self.probe_replies.waiting.len() < ECHOES_MAX => {
                 let next = tick::after(cx.config.node, cx.now.monotonic);
-                self.probe_replies.due.get_or_insert(next);
+                cx.timers.set_by(Timer::ProbeReplies, next);
                 self.probe_replies.waiting.push((from, stamp, cx.now.monotonic));
             }
             PROBE => {}
@@ -367,11 +366,5 @@ impl Peers {
             ),
             Metric::histograms("swarmmq_hop_seconds", "node", hop_times),
         ]
-    }
-
-    /// Time of the next swarm tick or probe response.
-    pub(crate) fn overlay_wake(&self) -> Option<Instant> {
-        let own = self.overlay.has_peers().then(|| self.overlay.next_wake());
-        own.into_iter().chain(self.probe_replies.due).min()
     }
 }

@@ -13,7 +13,7 @@ use swarmmq_queues::{message::MessageName, payload::crc32c};
 
 use super::Peers;
 use crate::{
-    context::Context,
+    context::{Context, timers::Timer},
     log::Extent,
     messages::{
         action::Action,
@@ -22,7 +22,7 @@ use crate::{
     },
     replica::{
         set::ShardIndex,
-        snapshot_receiver::{Payload, SnapshotPart},
+        snapshot_receiver::{SentPayload, SnapshotPart},
     },
     wire::packet::Class,
 };
@@ -38,7 +38,7 @@ const PACE_SLACK: Duration = Duration::from_millis(10);
 pub(crate) struct Fetch {
     pub(crate) to: NodeId,
     shard: ShardIndex,
-    items: Vec<Payload>,
+    items: Vec<SentPayload>,
     outstanding: usize,
 }
 
@@ -48,12 +48,6 @@ pub(super) struct Paced {
     /// Numbers of their fetches.
     waiting: VecDeque<u64>,
     next: Instant,
-}
-
-impl Paced {
-    pub(super) fn next_wake(&self) -> Option<Instant> {
-        (!self.waiting.is_empty()).then_some(self.next)
-    }
 }
 
 impl Peers {
@@ -83,12 +77,12 @@ impl Peers {
         if self.fetches.len() >= FETCHES_MAX || !cx.shards[index].is_replica() {
             return;
         }
-        cx.shards.quiet_mut(index).pulled(cx.now, to);
+        cx.shards.quiet_mut(index).group.snapshot_requested(cx.now.monotonic, to);
         let number = cx.numbers.next();
         let mut items = Vec::with_capacity(wanted.len());
         let mut reads: Vec<PayloadRead> = Vec::new();
         for name in wanted {
-            let found = cx.shards[index].find_payload(&name);
+            let found = cx.shards[index].store.find_payload(&name);
             let MessageName { address, offset, .. } = name;
             if found.is_none() && !cx.shards[index].is_without(&address, offset) {
                 continue;
@@ -96,7 +90,7 @@ impl Peers {
             // Bytes that were read ahead are not verified yet. If their checksum is wrong, the disk
             // is read to find out whether its bytes are damaged as well.
             let sealed = found.and_then(|(place, length, crc)| {
-                cx.shards[index].cached(place, length).filter(|sealed| crc32c(sealed) == crc)
+                cx.shards[index].store.cached(place, length).filter(|sealed| crc32c(sealed) == crc)
             });
             if let (Some((place, length, crc)), None) = (found, &sealed) {
                 let payload = OnDisk { item: items.len(), extent: Extent { place, length }, crc };
@@ -104,7 +98,7 @@ impl Peers {
                     reads.push(PayloadRead::of(number, payload));
                 }
             }
-            items.push(Payload { address, offset, sealed });
+            items.push(SentPayload { address, offset, sealed });
         }
         let outstanding = reads.len();
         self.fetches.insert(number, Fetch { to, shard: index, items, outstanding });
@@ -129,14 +123,14 @@ impl Peers {
                 Ok(bytes) if bytes.get(range.clone()).map(crc32c) == Some(crc) => {
                     fetch.items[item].sealed = Some(bytes.slice(range))
                 }
-                Ok(_) => cx.shards.get_mut(fetch.shard).lose_at(extent.place),
+                Ok(_) => cx.shards.get_mut(fetch.shard).store.lose_at(extent.place),
                 // A bad sector must cost only its own payloads.
                 Err(_) if payload_read.payloads.len() > 1 => {
                     fetch.outstanding += 1;
                     cx.actions
                         .push(Action::ReadPayload(PayloadRead::of(payload_read.fetch, payload)));
                 }
-                Err(_) => cx.shards.get_mut(fetch.shard).lose_at(extent.place),
+                Err(_) => cx.shards.get_mut(fetch.shard).store.lose_at(extent.place),
             }
         }
         self.finish_fetch(cx, payload_read.fetch);
@@ -151,9 +145,9 @@ impl Peers {
     }
 
     /// Sends the payloads of moving replicas that `placement.copy_rate` allows by now.
-    pub(super) fn send_paced(&mut self, cx: &Context) {
+    pub(super) fn send_paced(&mut self, cx: &mut Context) {
         let now = cx.now.monotonic;
-        while self.paced.next_wake().is_some_and(|at| at <= now)
+        while self.paced.next <= now
             && let Some(number) = self.paced.waiting.pop_front()
         {
             let rate = cx.settings.copy_rate;
@@ -161,6 +155,7 @@ impl Peers {
             let earliest = Instant(now.0.saturating_sub(PACE_SLACK.as_nanos() as u64));
             self.paced.next = self.paced.next.max(earliest) + time;
         }
+        cx.timers.set(Timer::Copies, (!self.paced.waiting.is_empty()).then_some(self.paced.next));
     }
 
     /// Returns the bytes that were sent. A fetch is gone when its session has ended.

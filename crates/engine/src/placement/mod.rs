@@ -5,7 +5,7 @@
 //! commits preferred leaders there. Who should lead now also depends on the state of the nodes: see
 //! [`decide`].
 
-mod copies;
+mod copy_limit;
 mod lost_nodes;
 mod planner;
 mod planning;
@@ -21,7 +21,10 @@ use swarmmq_protocol::{id::NodeId, time::Instant};
 
 use self::{lost_nodes::LostNodes, planning::Planning};
 use crate::{
-    context::Context, messages::peer::PeerMessage, peers::ANNOUNCE_PAUSE, replica::set::ShardIndex,
+    context::{Context, timers::Timer},
+    messages::peer::PeerMessage,
+    peers::ANNOUNCE_PAUSE,
+    replica::set::ShardIndex,
     wire::packet::Class,
 };
 
@@ -157,7 +160,6 @@ impl Evacuation {
 /// Moves shards towards their intended replicas and leaders.
 #[derive(Debug, Default)]
 pub(crate) struct Placement {
-    next_check: Instant,
     /// Since when this node leads each shard.
     led_since: BTreeMap<ShardIndex, Instant>,
     evacuation: Evacuation,
@@ -168,21 +170,6 @@ pub(crate) struct Placement {
 }
 
 impl Placement {
-    /// Whether [`Placement::rebalance`] has anything to do.
-    pub(crate) fn is_due(&self, now: Instant) -> bool {
-        now >= self.next_check
-    }
-
-    /// Something has changed: the next flush checks all shards.
-    pub(crate) fn check_soon(&mut self, now: Instant) {
-        self.next_check = now;
-    }
-
-    /// When [`Placement::rebalance`] is due.
-    pub(crate) fn next_wake(&self, cx: &Context) -> Option<Instant> {
-        (!cx.reach.links().is_empty()).then_some(self.next_check)
-    }
-
     /// The leader of a shard has changed.
     pub(crate) fn leader_changed(&mut self, cx: &Context, shard: ShardIndex) {
         if cx.leaders.is(shard, cx.me()) {
@@ -204,7 +191,7 @@ impl Placement {
         if self.evacuation.is_announced {
             cx.actions.send(node, Class::Heartbeat, PeerMessage::Slow(true));
         }
-        self.next_check = cx.now.monotonic;
+        cx.timers.set(Timer::Placement, cx.now.monotonic);
     }
 
     /// Announces when this node becomes slow or recovers, so that no leadership is transferred to a
@@ -215,7 +202,7 @@ impl Placement {
         }
         let now = cx.now.monotonic;
         self.evacuation = Evacuation { is_announced: is_slow, next: now, ..Evacuation::default() };
-        self.next_check = now;
+        cx.timers.set(Timer::Placement, now);
         for node in cx.reach.nodes() {
             cx.actions.send(node, Class::Heartbeat, PeerMessage::Slow(is_slow));
         }
@@ -232,7 +219,7 @@ impl Placement {
         unfit: Option<TransferReason>,
     ) {
         let now = cx.now.monotonic;
-        self.next_check = now + CHECK_PAUSE;
+        cx.timers.set(Timer::Placement, now + CHECK_PAUSE);
         let cluster = cx.shards.cluster_shard();
         if !cluster.is_current() || cluster.state().catalog.members.nodes.is_empty() {
             return;
@@ -240,7 +227,7 @@ impl Placement {
         let is_paused = cx.restricted.contains(&Subject::Placement);
         self.lost_nodes.track(cx, nodes);
         self.planning.step(cx, nodes);
-        let copied_later = copies::waiting(&cx.shards, nodes);
+        let copied_later = copy_limit::waiting(&cx.shards, nodes);
         // A removed node still answers for a moment, but no majority may count on it.
         let members = &cx.shards.catalog().members.nodes;
         let up = nodes.iter().filter(|(node, state)| state.is_up && members.contains_key(node));
@@ -296,7 +283,7 @@ impl Placement {
             }
         }
         if is_steady || has_moved {
-            self.next_check = now + ANNOUNCE_PAUSE;
+            cx.timers.set(Timer::Placement, now + ANNOUNCE_PAUSE);
         }
     }
 

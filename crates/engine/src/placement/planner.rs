@@ -32,7 +32,7 @@ pub(crate) struct Node {
 
 /// A data shard.
 #[derive(Clone, Debug)]
-pub(crate) struct Shard {
+pub(crate) struct PlannedShard {
     pub(crate) id: ShardId,
     /// The preferred leader; while that one may not lead, the actual one.
     pub(crate) leader: NodeId,
@@ -48,7 +48,7 @@ pub(crate) struct Shard {
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Cluster {
     pub(crate) nodes: BTreeMap<NodeId, Node>,
-    pub(crate) shards: Vec<Shard>,
+    pub(crate) shards: Vec<PlannedShard>,
     /// Between two nodes, the lower one first, without queues.
     pub(crate) round_trips_us: BTreeMap<(NodeId, NodeId), u32>,
     /// It reads the zones that leaders are wanted in, the floor of the load, and the slack.
@@ -91,7 +91,7 @@ pub(crate) fn rests(goal: Goal) -> bool {
 
 /// What a node leads.
 #[derive(Clone, Copy, Debug, Default)]
-struct Led {
+struct LedLoad {
     count: usize,
     cost: u64,
     /// Cost of the busiest shard.
@@ -100,7 +100,7 @@ struct Led {
 
 struct Planner<'a> {
     cluster: &'a Cluster,
-    led: BTreeMap<NodeId, Led>,
+    led: BTreeMap<NodeId, LedLoad>,
     /// A leader is too far away if it needs twice as long as the best, and this much more.
     slack_us: u64,
     /// Cost below which a node counts as quiet.
@@ -109,7 +109,7 @@ struct Planner<'a> {
 
 impl<'a> Planner<'a> {
     fn new(cluster: &'a Cluster) -> Self {
-        let mut led: BTreeMap<NodeId, Led> = BTreeMap::new();
+        let mut led: BTreeMap<NodeId, LedLoad> = BTreeMap::new();
         for shard in &cluster.shards {
             let led = led.entry(shard.leader).or_default();
             led.count += 1;
@@ -120,7 +120,7 @@ impl<'a> Planner<'a> {
         Self { cluster, led, slack_us, floor: u64::from(cluster.settings.load_floor) << 10 }
     }
 
-    fn led(&self, node: NodeId) -> Led {
+    fn led(&self, node: NodeId) -> LedLoad {
         self.led.get(&node).copied().unwrap_or_default()
     }
 
@@ -139,7 +139,7 @@ impl<'a> Planner<'a> {
     }
 
     /// Round trip from `leader` to the nearest majority. `None`: a distance is not known.
-    fn commit_us(&self, shard: &Shard, leader: NodeId) -> Option<u64> {
+    fn commit_us(&self, shard: &PlannedShard, leader: NodeId) -> Option<u64> {
         let distance = |other: &NodeId| {
             self.cluster.round_trips_us.get(&(leader.min(*other), leader.max(*other))).copied()
         };
@@ -154,7 +154,7 @@ impl<'a> Planner<'a> {
 
     /// The nodes that may be given `shard`: in its best zone, and nearly as fast as the best there.
     /// That is stricter than [`Planner::for_latency`], so that jitter does not undo a move.
-    fn candidates(&self, shard: &Shard, may_copy: bool) -> Vec<NodeId> {
+    fn candidates(&self, shard: &PlannedShard, may_copy: bool) -> Vec<NodeId> {
         let fit = self.cluster.nodes.iter().filter(|(_, node)| node.may_lead).map(|(id, _)| *id);
         let mut nodes: Vec<NodeId> =
             fit.filter(|node| may_copy || shard.replicas.contains(node)).collect();
@@ -168,17 +168,17 @@ impl<'a> Planner<'a> {
         nodes
     }
 
-    fn quietest(&self, shard: &Shard, nodes: Vec<NodeId>) -> Option<NodeId> {
+    fn quietest(&self, shard: &PlannedShard, nodes: Vec<NodeId>) -> Option<NodeId> {
         let order =
             |node: &NodeId| (self.load(*node, shard.cost) / self.floor, self.led(*node).count);
         nodes.into_iter().min_by_key(order)
     }
 
-    fn unpinned(&self) -> impl Iterator<Item = &'a Shard> + use<'a> {
+    fn unpinned(&self) -> impl Iterator<Item = &'a PlannedShard> + use<'a> {
         self.cluster.shards.iter().filter(|shard| !shard.is_pinned)
     }
 
-    fn movable(&self) -> impl Iterator<Item = &'a Shard> + use<'a> {
+    fn movable(&self) -> impl Iterator<Item = &'a PlannedShard> + use<'a> {
         self.unpinned().filter(|shard| !shard.is_resting)
     }
 
@@ -205,7 +205,7 @@ impl<'a> Planner<'a> {
 
     /// Whether its leader would feel the loss of `shard`. Beside a dominant shard, small ones are
     /// not worth a move.
-    fn is_significant(&self, shard: &Shard) -> bool {
+    fn is_significant(&self, shard: &PlannedShard) -> bool {
         let led = self.led(shard.leader);
         shard.cost > 0 && shard.cost >= (led.cost / 5).min(led.cost_max / 2)
     }
@@ -213,8 +213,9 @@ impl<'a> Planner<'a> {
     /// The new leader must stay below two thirds of the old one. The move then is a gain even if
     /// one load is 20 % too high and the other 20 % too low.
     fn for_load(&self, may_copy: bool) -> Option<Move> {
-        let is_worth =
-            |shard: &&Shard| self.load(shard.leader, 0) >= self.floor && self.is_significant(shard);
+        let is_worth = |shard: &&PlannedShard| {
+            self.load(shard.leader, 0) >= self.floor && self.is_significant(shard)
+        };
         let options = self.movable().filter(is_worth).filter_map(|shard| {
             let to = self.quietest(shard, self.candidates(shard, may_copy))?;
             (self.load(to, shard.cost) / 2 < self.load(shard.leader, 0) / 3).then_some((shard, to))
@@ -233,7 +234,7 @@ impl<'a> Planner<'a> {
     }
 
     /// Whether `to` can take `shard` without a reason for [`Planner::for_load`] to answer.
-    fn keeps_load_even(&self, shard: &Shard, to: NodeId) -> bool {
+    fn keeps_load_even(&self, shard: &PlannedShard, to: NodeId) -> bool {
         let after = self.load(to, shard.cost);
         after < self.floor || self.is_significant(shard) && after < self.load(shard.leader, 0)
     }
@@ -280,7 +281,7 @@ impl<'a> Planner<'a> {
     }
 }
 
-fn step(shard: &Shard, to: NodeId, goal: Goal, why: String) -> Move {
+fn step(shard: &PlannedShard, to: NodeId, goal: Goal, why: String) -> Move {
     let copies = !shard.replicas.contains(&to);
     Move { shard: shard.id, from: shard.leader, to, goal, copies, why }
 }

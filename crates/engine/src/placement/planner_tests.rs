@@ -34,7 +34,7 @@ fn cluster(zones: &str) -> Cluster {
     let shard = |id| {
         let replicas = voters(&members, id);
         let (id, leader) = (ShardId(id), replicas[0]);
-        Shard { id, leader, replicas, cost: 0, is_pinned: false, is_resting: false }
+        PlannedShard { id, leader, replicas, cost: 0, is_pinned: false, is_resting: false }
     };
     let node = |zone: &Option<Zone>| Node { zone: zone.clone(), weight: WEIGHT, may_lead: true };
     Cluster {
@@ -66,7 +66,7 @@ fn settled(zones: &str) -> Cluster {
     cluster
 }
 
-fn led_by(cluster: &mut Cluster, node: u16) -> impl Iterator<Item = &mut Shard> {
+fn led_by(cluster: &mut Cluster, node: u16) -> impl Iterator<Item = &mut PlannedShard> {
     cluster.shards.iter_mut().filter(move |shard| shard.leader.0 == node)
 }
 

@@ -13,7 +13,7 @@ use swarmmq_protocol::{id::NodeId, time::Instant};
 
 use super::{
     NodeStates,
-    planner::{Cluster, Node, Shard, rests},
+    planner::{Cluster, Node, PlannedShard, rests},
 };
 use crate::{
     context::{Context, loads::MEASURE_PAUSE},
@@ -145,7 +145,7 @@ fn add_shard(cx: &Context, cluster: &mut Cluster, index: ShardIndex) {
     });
     let (leader, cost) = (actual.unwrap_or(preferred), cx.loads.of(id).cost());
     let is_pinned = members.assignments.pin(id).is_some();
-    cluster.shards.push(Shard { id, leader, replicas, cost, is_pinned, is_resting });
+    cluster.shards.push(PlannedShard { id, leader, replicas, cost, is_pinned, is_resting });
 }
 
 /// Why the planner makes no moves at all, for people.

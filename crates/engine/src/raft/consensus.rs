@@ -28,7 +28,7 @@ use super::{
 };
 use crate::wire::consensus::{Message, MessageKind, SnapshotMark};
 
-pub use crate::wire::consensus::Entry as LogEntry;
+pub use crate::wire::consensus::LogEntry;
 
 /// Ticks between heartbeats. The node ticks every [`tick::PAUSE`](swarmmq_overlay::tick::PAUSE).
 const HEARTBEAT_TICKS: usize = 1;

@@ -87,7 +87,7 @@ struct EarlyElection {
 
 /// Next step towards a placement.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Step {
+pub enum PlacementStep {
     /// Propose this membership change.
     Change(Change),
     /// Transfer leadership to this replica. Only the leader itself is left to remove.
@@ -599,15 +599,15 @@ impl RaftGroup {
         placement: &Placement,
         is_up: &dyn Fn(NodeId) -> bool,
         may_lead: &dyn Fn(NodeId) -> bool,
-    ) -> Step {
+    ) -> PlacementStep {
         if self.consensus.is_transferring() || self.membership().meets(placement) {
-            return Step::Done;
+            return PlacementStep::Done;
         }
         if self.consensus.is_changing() {
-            return Step::Wait;
+            return PlacementStep::Wait;
         }
         if let Some(change) = self.next_change(now, placement, is_up) {
-            return Step::Change(change);
+            return PlacementStep::Change(change);
         }
         if placement.voters.contains(&self.replica) {
             // A change can wait for as long as a node is down. Leadership may move meanwhile.
@@ -615,7 +615,7 @@ impl RaftGroup {
             let is_down = |replica: &u64| !is_up(node_of(*replica));
             let stays = placement.voters.iter().all(|it| voters.contains(it) || is_down(it))
                 && voters.iter().chain(&placement.voters).any(is_down);
-            return if stays { Step::Done } else { Step::Wait };
+            return if stays { PlacementStep::Done } else { PlacementStep::Wait };
         }
         // Only this replica itself is left to remove. Another one has to become leader first.
         let has_all = |replica: &u64| {
@@ -624,7 +624,7 @@ impl RaftGroup {
         let targets = || placement.voters.iter().copied().filter(has_all);
         let target =
             targets().find(|replica| may_lead(node_of(*replica))).or_else(|| targets().next());
-        target.map_or(Step::Wait, Step::Transfer)
+        target.map_or(PlacementStep::Wait, PlacementStep::Transfer)
     }
 
     /// The next membership change towards `placement`. `None`: none is possible now.

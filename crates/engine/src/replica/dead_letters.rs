@@ -20,13 +20,14 @@ impl Shard {
         let mut page = DeadLetterPage {
             letters: Vec::new(),
             next_offset: None,
-            end_offset: Offset(self.state.data.next_offset),
+            end_offset: Offset(self.store.state.data.next_offset),
         };
-        let Some(queue) = address.dead_letter().and_then(|dead| self.state.data.queues.get(&dead))
+        let Some(queue) =
+            address.dead_letter().and_then(|dead| self.store.state.data.queues.get(&dead))
         else {
             return page;
         };
-        let origin = self.state.data.queues.get(address);
+        let origin = self.store.state.data.queues.get(address);
         for (scanned, (offset, message)) in queue.messages.iter_from(from_offset.0).enumerate() {
             if scanned == SCANNED_MAX || page.letters.len() == DEAD_LETTERS_MAX {
                 page.next_offset = Some(Offset(offset));
@@ -55,7 +56,7 @@ impl Shard {
     /// Those of `offsets` that can leave the dead-letter queue of `address` now. A consumer may be
     /// processing the others, or their payloads are being repaired.
     pub fn free_dead_letters(&self, address: &Address, offsets: &[Offset]) -> Vec<Offset> {
-        let queue = address.dead_letter().and_then(|dead| self.state.data.queues.get(&dead));
+        let queue = address.dead_letter().and_then(|dead| self.store.state.data.queues.get(&dead));
         let Some(queue) = queue else { return Vec::new() };
         let is_free = |offset: &&Offset| is_free(queue, offset.0);
         offsets.iter().filter(is_free).copied().collect()

@@ -10,8 +10,9 @@
 use swarmmq_protocol::{error::Code, id::Term};
 
 use super::{
-    Shard, Status, Work,
+    Shard, Work,
     replica_log::{RECORD_INSTALLED, events_of},
+    store::Status,
 };
 use crate::{
     log::Writer,
@@ -31,7 +32,7 @@ impl Shard {
     /// Index and term of the last entry in the log.
     pub fn last_entry(&self) -> (u64, Term) {
         let last = self.group.consensus().last_index();
-        (last, Term(self.records.term(last)))
+        (last, Term(self.store.records.term(last)))
     }
 
     /// Continues alone after the entry `last`, with the replicas in `left` as learners. `Err`:
@@ -53,19 +54,21 @@ impl Shard {
         if self.is_leader() || self.last_entry() != last {
             return Err(Code::State);
         }
-        if self.is_stopped() || self.is_damaged() {
+        if self.store.is_stopped() || self.store.is_damaged() {
             return Err(Code::Corrupt);
         }
         // Rounds that are being written to disk belong to the old group.
-        if self.group.has_unsynced_rounds() || self.status == Status::Recovering {
+        if self.group.has_unsynced_rounds() || self.store.status == Status::Recovering {
             return Err(Code::Busy);
         }
-        let above =
-            self.group.consensus().entries_above(self.state.applied, self.records.applied_term());
+        let above = self
+            .group
+            .consensus()
+            .entries_above(self.store.state.applied, self.store.records.applied_term());
         for entry in above.ok_or(Code::State)? {
-            let place = self.records.place(entry.index);
+            let place = self.store.records.place(entry.index);
             let place = place.expect("every entry that is not applied has its place");
-            self.state.apply_entry(entry.index, events_of(&entry).as_ref(), place, |_, _| {});
+            self.store.state.apply_entry(entry.index, events_of(&entry).as_ref(), place, |_, _| {});
         }
         self.begin_group(left);
         self.restart_from_snapshot(RECORD_INSTALLED, log, work);
@@ -73,18 +76,19 @@ impl Shard {
     }
 
     fn begin_group(&mut self, left: &[u64]) {
-        if self.state.membership.is_empty() {
-            self.state.data.next_offset = FIRST_OFFSET_ANEW;
+        if self.store.state.membership.is_empty() {
+            self.store.state.data.next_offset = FIRST_OFFSET_ANEW;
         }
         let replica = self.group.replica();
-        let follows = |other: &u64| *other != replica && self.state.membership.contains(*other);
+        let follows =
+            |other: &u64| *other != replica && self.store.state.membership.contains(*other);
         let learners = left.iter().copied().filter(follows).collect();
         let membership = Membership { voters: vec![replica], learners }.sorted();
         let index = self.group.consensus().last_index() + 1;
         let term = self.group.consensus().term().0 + TERMS_AHEAD;
-        self.state.membership = membership.clone();
-        self.state.applied = index;
-        self.records.replace_state(term, None);
+        self.store.state.membership = membership.clone();
+        self.store.state.applied = index;
+        self.store.records.replace_state(term, None);
         self.group.start_over(Restored {
             hard: Hard { term, vote: 0, commit: index },
             snapshot_index: index,
@@ -93,7 +97,7 @@ impl Shard {
             ..Restored::default()
         });
         self.proposals.forget_sequences();
-        self.snapshot_receiver = None;
-        self.repair.state_replaced(&self.state.data);
+        self.store.snapshot_receiver = None;
+        self.store.repair.state_replaced(&self.store.state.data);
     }
 }

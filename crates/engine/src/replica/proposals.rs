@@ -121,6 +121,7 @@ impl Proposals {
     ) -> Vec<Ticket> {
         let mut refused = Vec::new();
         while let Some(Draft { entry, tickets }) = self.complete.pop_front() {
+            assert_eq!(tickets.len(), entry.count().into(), "each event has a slot for its ticket");
             match group.propose(entry.finish(self.format, clock.stamp(now))) {
                 Some(index) => self.uncommitted.push_back((index, tickets)),
                 None => refused.extend(tickets.into_iter().flatten()),
@@ -131,6 +132,8 @@ impl Proposals {
 
     /// The entry at `index` is committed. Returns its tickets; none if another replica proposed it.
     pub(super) fn committed(&mut self, index: u64) -> Tickets {
+        let oldest = self.uncommitted.front().map_or(index, |(first, _)| *first);
+        assert!(index <= oldest, "no proposed entry is passed without its responses");
         match self.uncommitted.front() {
             Some((first, _)) if *first == index => {
                 self.uncommitted.pop_front().expect("looked at above").1

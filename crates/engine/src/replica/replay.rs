@@ -20,7 +20,7 @@ use swarmmq_queues::{
 };
 
 use super::{
-    Shard, Status,
+    Shard,
     aging::Aging,
     applied_entries::AppliedEntries,
     cache::Cache,
@@ -29,11 +29,12 @@ use super::{
     proposals::Proposals,
     repair::{LogDamage, Repair},
     replica_log::{
-        ChunkBytes, ENTRY_OVERHEAD_BYTES, Found, RECORD_ENTRY, RECORD_HARD, RECORD_IDENTIFIERS,
+        ChunkBytes, ENTRY_OVERHEAD_BYTES, RECORD_ENTRY, RECORD_HARD, RECORD_IDENTIFIERS,
         RECORD_INSTALLED, RECORD_MEMBERSHIP, RECORD_MOVED, RECORD_NAMED, RECORD_SNAPSHOT,
-        ReplicaLog, Unapplied, chunk_bytes, events_of, read_moved_address,
+        RecoveredLog, ReplicaLog, Unapplied, chunk_bytes, events_of, read_moved_address,
     },
     state::Unusable,
+    store::{Status, Store},
 };
 use crate::{
     log::{Extent, RecordRef},
@@ -436,7 +437,7 @@ impl ShardReplay {
             .min();
         let records = ReplicaLog::new(
             id,
-            Found {
+            RecoveredLog {
                 applied: self.applied,
                 unapplied: replayed.unapplied,
                 applied_term: term,
@@ -461,22 +462,26 @@ impl ShardReplay {
         let announces_commits = id == ShardId::CLUSTER;
         Shard {
             id,
-            status: Status::Running,
             newest_format: formats.newest,
             group: RaftGroup::new(replica, restored, seed, announces_commits, bugs),
-            records,
             proposals: Proposals::new(entry_bytes_max, format),
             delivery: Delivery::new(bugs),
-            cache: replayed.cache,
             clock,
             aging: Aging::default(),
             removal_counts: Default::default(),
-            snapshot_receiver: None,
             snapshot_senders: SnapshotSenders::default(),
-            repair: Repair::new(damage, &state.data),
             succession: super::Succession::default(),
             tracer: super::Tracer::new(id),
-            state,
+            store: Store {
+                replica,
+                status: Status::Running,
+                repair: Repair::new(damage, &state.data),
+                state,
+                records,
+                cache: replayed.cache,
+                snapshot_receiver: None,
+                bugs,
+            },
             bugs,
         }
     }

@@ -115,7 +115,7 @@ pub(super) struct ReplicaLog {
 
 /// A replica's log as found after a restart.
 #[derive(Debug, Default)]
-pub(super) struct Found {
+pub(super) struct RecoveredLog {
     pub(super) applied: AppliedEntries,
     pub(super) unapplied: VecDeque<Unapplied>,
     pub(super) applied_term: u64,
@@ -128,7 +128,7 @@ pub(super) struct Found {
 }
 
 impl ReplicaLog {
-    pub(super) fn new(shard: ShardId, found: Found) -> Self {
+    pub(super) fn new(shard: ShardId, found: RecoveredLog) -> Self {
         Self {
             shard,
             applied: found.applied,
@@ -175,6 +175,8 @@ impl ReplicaLog {
         while self.unapplied.back().is_some_and(|last| last.index >= entry.index) {
             self.unapplied.pop_back();
         }
+        let before = self.unapplied.back().map_or(0, |last| last.term);
+        assert!(before <= entry.term, "terms rise along the log");
         let label = Label { kind, shard: self.shard.0, index: entry.index, epoch: entry.term };
         let place = log.append_shared(label, &entry.data);
         self.identifiers.appended(entry.index, entry.term);
@@ -201,6 +203,7 @@ impl ReplicaLog {
     pub(super) fn apply(&mut self, index: u64, length: u32) -> Position {
         loop {
             let entry = self.unapplied.pop_front().expect("a committed entry was appended before");
+            assert!(entry.index <= index, "the log has no gap before a committed entry");
             if entry.index == index {
                 self.applied_term = entry.term;
                 self.applied.push(index, entry.term, Extent { place: entry.place, length });
@@ -312,6 +315,7 @@ impl ReplicaLog {
     /// A snapshot is synced. Below `floor_segment` only live messages are needed. Returns whether
     /// all snapshots are synced.
     pub(super) fn snapshot_synced(&mut self, floor_segment: u32) -> bool {
+        assert!(self.snapshots_unsynced > 0, "only a snapshot that was written is synced");
         self.floor_segment = floor_segment;
         self.snapshots_unsynced -= 1;
         self.snapshots_unsynced == 0

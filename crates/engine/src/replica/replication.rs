@@ -10,22 +10,22 @@ use swarmmq_codec::Field;
 use swarmmq_protocol::{
     error::Code,
     id::{NodeId, Term},
-    time::Instant,
 };
 use swarmmq_queues::{bug::Bug, event::Event, index::ChunkSize, outcome::Outcome};
 
 use super::{
-    Response, Shard, Status, Work,
+    Response, Shard, Work,
     log_clock::LogClock,
     replica_log::{RECORD_INSTALLED, events_of},
     snapshot_receiver::SnapshotReceiver,
     state::Applied,
+    store::Status,
 };
 use crate::{
     log::Writer,
     raft::{
         consensus::LogEntry,
-        group::Step,
+        group::PlacementStep,
         membership::{Change, Membership},
     },
     replica::state::ReplicaState,
@@ -36,12 +36,12 @@ use crate::{
 impl Shard {
     /// The replicas of the shard, as of the latest applied entry.
     pub fn membership(&self) -> &Membership {
-        &self.state.membership
+        &self.store.state.membership
     }
 
     /// Whether this node holds a replica of the shard.
     pub fn is_replica(&self) -> bool {
-        self.state.membership.contains(self.group.replica())
+        self.store.state.membership.contains(self.group.replica())
     }
 
     /// Node of the current leader, as far as this replica knows.
@@ -58,20 +58,18 @@ impl Shard {
     /// exists.
     pub fn is_current(&self) -> bool {
         let (consensus, leader) = (self.group.consensus(), self.group.consensus().leader());
-        let follows =
-            leader != 0 && leader != self.group.replica() && !self.state.membership.is_empty();
+        let follows = leader != 0
+            && leader != self.group.replica()
+            && !self.store.state.membership.is_empty();
         self.is_serving()
-            || follows && !self.is_damaged() && self.state.applied >= consensus.committed()
+            || follows
+                && !self.store.is_damaged()
+                && self.store.state.applied >= consensus.committed()
     }
 
     /// Whether the current membership would survive a restart of all replicas.
     pub fn is_group_settled(&self) -> bool {
         self.is_serving() && self.group.is_membership_settled()
-    }
-
-    /// Whether a leader has shown that this replica lacks entries that it once promised to have.
-    pub fn has_lost_state(&self) -> bool {
-        self.group.consensus().has_lost_state()
     }
 
     /// Replicas that lack at most a few of the latest entries. Empty unless this replica serves as
@@ -94,7 +92,7 @@ impl Shard {
         applied: u64,
         is_settled: bool,
     ) {
-        let may_leave = is_settled && self.snapshot_receiver.is_none();
+        let may_leave = is_settled && self.store.snapshot_receiver.is_none();
         self.group.membership_announced(voters, learners, applied, may_leave);
     }
 
@@ -105,16 +103,16 @@ impl Shard {
         }
         self.end_term(Code::NotLeader, work);
         self.group.retire();
-        self.state = ReplicaState::empty(self.bugs);
-        self.records.replace_state(0, None);
-        self.snapshot_receiver = None;
-        self.repair.retired();
+        self.store.state = ReplicaState::empty(self.bugs);
+        self.store.records.replace_state(0, None);
+        self.store.snapshot_receiver = None;
+        self.store.repair.retired();
         self.put_snapshot(RECORD_INSTALLED, log);
         work.regrouped = true;
     }
 
     pub(super) fn tick(&mut self, now: Now, work: &mut Work) {
-        if self.status != Status::Running || !self.group.tick(now.monotonic, self.id) {
+        if self.store.status != Status::Running || !self.group.tick(now.monotonic, self.id) {
             return;
         }
         self.snapshot_senders.expire(now.monotonic);
@@ -125,14 +123,6 @@ impl Shard {
         if self.group.tick_leader(now.monotonic) {
             self.follow_term(work);
         }
-    }
-
-    /// Steps down if another replica leads in the later `term`. Returns whether it did.
-    ///
-    /// This replica may not have heard of the election itself. Messages that it still delivered
-    /// could already be delivered by the new leader.
-    pub fn superseded(&mut self, term: Term) -> bool {
-        self.group.superseded(term)
     }
 
     /// Detects that a term of this replica ended or started.
@@ -150,6 +140,7 @@ impl Shard {
     /// Ends the term: proposed requests get the outcome unknown, and others are refused.
     pub(super) fn end_term(&mut self, code: Code, work: &mut Work) {
         let (unproposed, unknown) = self.proposals.end_term();
+        debug_assert!(self.proposals.are_proposed(), "nothing is carried into the next term");
         self.tracer.end_term();
         work.responses
             .extend(unproposed.into_iter().map(|ticket| (ticket, Response::Refused(code))));
@@ -162,7 +153,7 @@ impl Shard {
 
     /// Handles a consensus message from another replica.
     pub fn step(&mut self, now: Now, message: Message) {
-        if self.status != Status::Running || message.to != self.group.replica() {
+        if self.store.status != Status::Running || message.to != self.group.replica() {
             return;
         }
         if message.kind == MessageKind::Append && !message.entries.is_empty() && self.is_full() {
@@ -182,12 +173,12 @@ impl Shard {
             }
         }
         let Some(announcement) = self.group.step(now.monotonic, message) else { return };
-        let new = match &mut self.snapshot_receiver {
+        let new = match &mut self.store.snapshot_receiver {
             Some(receiver) => receiver.announced_again(announcement),
             None => Some(announcement),
         };
         if let Some(announcement) = new {
-            self.snapshot_receiver = Some(SnapshotReceiver::new(now.monotonic, announcement));
+            self.store.snapshot_receiver = Some(SnapshotReceiver::new(now.monotonic, announcement));
         }
     }
 
@@ -200,23 +191,8 @@ impl Shard {
             self.succession.ends(node, LeaderReason::Ended);
         }
         self.group.lost_node(now.monotonic, node, gone, self.id);
-        self.snapshot_receiver.take_if(|receiver| receiver.source() == node);
+        self.store.snapshot_receiver.take_if(|receiver| receiver.source() == node);
         self.snapshot_senders.stop(node);
-    }
-
-    /// Notes that this node has passed a request to the leader.
-    pub(crate) fn requested(&mut self, now: Now) {
-        self.group.requested(now.monotonic);
-    }
-
-    /// Starts an election at this time, unless there is a leader by then.
-    pub(crate) fn campaign_at(&mut self, at: Instant) {
-        self.group.campaign_at(at);
-    }
-
-    /// A consensus round is synced. Confirms it and all later rounds that waited only for it.
-    pub fn persisted(&mut self, round: u64) {
-        self.group.persisted(round);
     }
 
     /// Proposes what was pushed.
@@ -247,19 +223,19 @@ impl Shard {
             if let Some(mark) = &round.snapshot {
                 self.install(now, mark, log, work);
             }
-            self.state.data.chunk_size = ChunkSize::for_segments(log.segment_bytes());
+            self.store.state.data.chunk_size = ChunkSize::for_segments(log.segment_bytes());
             if let Some(hard) = round.hard {
-                self.records.append_hard(hard, log);
+                self.store.records.append_hard(hard, log);
             }
             for entry in round.entries {
-                let place = self.records.append(&entry, log);
+                let place = self.store.records.append(&entry, log);
                 self.replaced(entry.index);
-                self.cache.wrote(place, entry.data);
+                self.store.cache.wrote(place, entry.data);
             }
             for entry in round.committed {
                 // Entries blocked by damage are returned again once another replica's state is
                 // installed.
-                if !self.is_blocked(entry.index) {
+                if !self.store.is_blocked(entry.index) {
                     self.apply(now, &entry, work);
                 }
             }
@@ -275,16 +251,18 @@ impl Shard {
 
     /// Applies a committed entry.
     fn apply(&mut self, now: Now, entry: &LogEntry, work: &mut Work) {
-        let place = self.records.apply(entry.index, entry.data.len() as u32);
+        let place = self.store.records.apply(entry.index, entry.data.len() as u32);
         let tickets = self.proposals.committed(entry.index);
         let (events, is_leader) = (events_of(entry), self.is_leader());
         if entry.kind == EntryKind::Membership {
             self.apply_membership(now, &entry.data, work);
         } else if events.is_none() {
-            self.state.data.plant_at_election();
+            self.store.state.data.plant_at_election();
         }
+        let count = events.as_ref().map_or(0, |entry| entry.commands.len());
+        assert!(tickets.is_empty() || tickets.len() == count, "this replica proposed that entry");
         let mut tickets = tickets.into_iter();
-        self.state.apply_entry(entry.index, events.as_ref(), place, |state, applied| {
+        self.store.state.apply_entry(entry.index, events.as_ref(), place, |state, applied| {
             let Applied { command, entry, outcome, facts, changes } = applied;
             let ticket = tickets.next().flatten();
             // Also before it serves: the previous leader may have ended before it applied this.
@@ -316,16 +294,16 @@ impl Shard {
             work.responses.push((ticket, Response::Committed(outcome)));
         });
         if events.is_some() {
-            self.clock.follow(now, entry, &self.state.data);
+            self.clock.follow(now, entry, &self.store.state.data);
         }
         self.group.applied(entry.index);
         let own =
             entry.term == self.group.consensus().term().0 || self.bugs.has(Bug::ServeBeforeOwnTerm);
         if self.is_leader() && own && !self.delivery.is_serving() {
             self.proposals.forget_sequences();
-            self.clock.begin(&self.state.data);
-            self.state.data.relocated.clear();
-            self.delivery.begin(now, &self.state.data);
+            self.clock.begin(&self.store.state.data);
+            self.store.state.data.relocated.clear();
+            self.delivery.begin(now, &self.store.state.data);
             self.aging.begin(now.monotonic);
             self.tracer.events.push(self.succession.leads(
                 self.id,
@@ -340,22 +318,22 @@ impl Shard {
         let change = Change::from_bytes(Bytes::copy_from_slice(data))
             .expect("this shard proposed it and its checksum holds");
         let membership = self.group.apply_change(now.monotonic, change);
-        if self.is_leader() && membership.voters != self.state.membership.voters {
+        if self.is_leader() && membership.voters != self.store.state.membership.voters {
             let nodes = |of: &Membership| of.voters.iter().map(|voter| node_of(*voter)).collect();
             self.tracer.events.push(Body::Replicas {
                 shard: self.id,
-                old: nodes(&self.state.membership),
+                old: nodes(&self.store.state.membership),
                 new: nodes(&membership),
             });
         }
-        self.state.membership = membership;
+        self.store.state.membership = membership;
         work.regrouped = true;
     }
 
     /// Replaces this replica's state by the received snapshot. All its payloads are in the log
     /// already.
     fn install(&mut self, now: Now, mark: &SnapshotMark, log: &mut Writer, work: &mut Work) {
-        let receiver = self.snapshot_receiver.take();
+        let receiver = self.store.snapshot_receiver.take();
         let receiver =
             receiver.expect("consensus is told of a snapshot only when its state is here");
         let (state, term) = receiver.finish();
@@ -364,9 +342,10 @@ impl Shard {
             (mark.index, mark.term),
             "the state that consensus was told of"
         );
-        self.repair.installed(now.monotonic);
-        self.state = state;
-        self.records.replace_state(term, None);
+        assert!(!self.delivery.is_serving(), "no state is replaced under a leader that serves");
+        self.store.repair.installed(now.monotonic);
+        self.store.state = state;
+        self.store.records.replace_state(term, None);
         self.proposals.forget_sequences();
         self.group.may_lead_again();
         self.put_snapshot(RECORD_INSTALLED, log);
@@ -388,12 +367,13 @@ impl Shard {
             return true;
         }
         match self.group.next_step(now.monotonic, placement, is_up, may_lead) {
-            Step::Done => return true,
-            Step::Wait => {}
+            PlacementStep::Done => return true,
+            PlacementStep::Wait => {}
             // The removed replica can be the last one with payloads that are missing here.
-            Step::Change(Change::Remove(_)) if !self.may_let_go(placement, is_up) => {}
-            Step::Change(change) => self.group.propose_change(change),
-            Step::Transfer(replica) => {
+            PlacementStep::Change(Change::Remove(_))
+                if !self.store.may_let_go(placement, is_up) => {}
+            PlacementStep::Change(change) => self.group.propose_change(change),
+            PlacementStep::Transfer(replica) => {
                 self.group.transfer(replica);
                 self.record_transfer(replica, TransferReason::Moving);
             }

@@ -80,15 +80,17 @@ impl Shards {
 
     /// Keeps cached payloads below the limit, and also the entries retained for lagging replicas.
     pub(crate) fn trim_caches(&mut self, bytes_max: usize) {
-        self.all.iter_mut().for_each(Shard::forget_reads);
-        trim(&mut self.all, bytes_max, Shard::cache_bytes, Shard::shrink_cache);
-        trim(&mut self.all, bytes_max, Shard::retained_bytes, Shard::shrink_retained);
+        self.all.iter_mut().for_each(|shard| shard.store.forget_reads());
+        let cached = |shard: &Shard| shard.store.cache_bytes();
+        trim(&mut self.all, bytes_max, cached, |shard, max| shard.store.shrink_cache(max));
+        let retained = |shard: &Shard| shard.group.consensus().retained_bytes() as usize;
+        trim(&mut self.all, bytes_max, retained, |shard, max| shard.group.shrink(max as u64));
     }
 
     /// What is missing from the shards here because of disk damage, as text.
     pub(crate) fn damage(&self) -> Vec<(ShardId, String)> {
-        let repairing = self.all.iter().filter(|shard| shard.is_repairing());
-        repairing.filter_map(|shard| Some((shard.id(), shard.lacks()?))).collect()
+        let repairing = self.all.iter().filter(|shard| shard.store.is_repairing());
+        repairing.filter_map(|shard| Some((shard.id(), shard.store.lacks()?))).collect()
     }
 
     /// Positions of all shards, the cluster's own last.
@@ -122,7 +124,7 @@ impl Shards {
     /// proof of absence.
     pub(crate) fn is_learning(&self) -> bool {
         let cluster = self.cluster_shard();
-        !cluster.is_current() && cluster.stopped().is_none()
+        !cluster.is_current() && cluster.store.stopped().is_none()
     }
 
     /// Positions of the shards that may hold `address`, according to the catalog of this node.

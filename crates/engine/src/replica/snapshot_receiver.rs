@@ -51,7 +51,7 @@ const PATIENCE: Duration = Duration::from_secs(2);
 record! {
     /// Response to a request for one payload.
     #[derive(Clone, Debug, PartialEq, Eq)]
-    pub struct Payload {
+    pub struct SentPayload {
         /// Address of the message's queue.
         pub address: Address,
         /// Offset of the message.
@@ -63,7 +63,7 @@ record! {
 
 /// What a snapshot receiver requests from its source.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Wanted {
+pub enum SnapshotRequest {
     /// The state.
     State,
     /// More parts of the state, after the first `come` ones.
@@ -85,7 +85,7 @@ pub(super) fn name(address: &Address, offset: u64, message: &Stored) -> MessageN
 
 /// Why a snapshot is received.
 #[derive(Debug)]
-enum Purpose {
+enum SnapshotPurpose {
     /// This replica lags, and its leader has announced a snapshot. Consensus gets the announcement
     /// once the snapshot is complete.
     CatchUp { announcement: Message },
@@ -95,7 +95,7 @@ enum Purpose {
 
 /// What has arrived so far.
 #[derive(Debug)]
-enum Progress {
+enum SnapshotProgress {
     State(ReceivedParts, Decoder),
     Payloads(Box<IncompleteState>),
 }
@@ -118,8 +118,8 @@ struct IncompleteState {
 /// A snapshot transfer in progress, on the receiving side.
 #[derive(Debug)]
 pub struct SnapshotReceiver {
-    purpose: Purpose,
-    progress: Progress,
+    purpose: SnapshotPurpose,
+    progress: SnapshotProgress,
     /// Requests in flight.
     requests: usize,
     heard_at: Instant,
@@ -130,29 +130,29 @@ pub struct SnapshotReceiver {
 impl SnapshotReceiver {
     /// Starts a transfer that a leader announced.
     pub fn new(now: Instant, announcement: Message) -> Self {
-        Self::with(now, Purpose::CatchUp { announcement })
+        Self::with(now, SnapshotPurpose::CatchUp { announcement })
     }
 
     /// Starts a transfer from `source` that repairs this replica's own log.
     pub fn repairing(now: Instant, source: NodeId) -> Self {
-        Self::with(now, Purpose::Repair { source })
+        Self::with(now, SnapshotPurpose::Repair { source })
     }
 
-    fn with(now: Instant, purpose: Purpose) -> Self {
-        let progress = Progress::State(ReceivedParts::default(), Decoder::default());
+    fn with(now: Instant, purpose: SnapshotPurpose) -> Self {
+        let progress = SnapshotProgress::State(ReceivedParts::default(), Decoder::default());
         Self { purpose, progress, requests: 0, heard_at: now, timeouts: 0 }
     }
 
     /// Whether the snapshot replaces damaged data.
     pub fn is_repair(&self) -> bool {
-        matches!(self.purpose, Purpose::Repair { .. })
+        matches!(self.purpose, SnapshotPurpose::Repair { .. })
     }
 
     /// Node that sends the snapshot.
     pub fn source(&self) -> NodeId {
         match &self.purpose {
-            Purpose::CatchUp { announcement } => node_of(announcement.from),
-            Purpose::Repair { source } => *source,
+            SnapshotPurpose::CatchUp { announcement } => node_of(announcement.from),
+            SnapshotPurpose::Repair { source } => *source,
         }
     }
 
@@ -160,7 +160,7 @@ impl SnapshotReceiver {
     /// outdated.
     pub fn announced_again(&mut self, message: Message) -> Option<Message> {
         match &mut self.purpose {
-            Purpose::CatchUp { announcement }
+            SnapshotPurpose::CatchUp { announcement }
                 if node_of(announcement.from) == node_of(message.from) =>
             {
                 if message.term >= announcement.term && message.from == announcement.from {
@@ -176,7 +176,7 @@ impl SnapshotReceiver {
     /// Returns whether the state is complete.
     pub fn part(&mut self, now: Instant, part: &SnapshotPart, own: &State, bugs: Bugs) -> bool {
         (self.heard_at, self.timeouts) = (now, 0);
-        let Progress::State(parts, decoder) = &mut self.progress else { return false };
+        let SnapshotProgress::State(parts, decoder) = &mut self.progress else { return false };
         if !parts.accept(part) {
             return false;
         }
@@ -189,14 +189,15 @@ impl SnapshotReceiver {
         }
         // A malformed state is requested again, after the timeout.
         let Ok(state) = std::mem::take(decoder).finish(bugs) else { return false };
-        self.progress = Progress::Payloads(Box::new(IncompleteState::new(state, part.term)));
+        self.progress =
+            SnapshotProgress::Payloads(Box::new(IncompleteState::new(state, part.term)));
         self.compare(now, own);
         true
     }
 
     /// Takes one step in finding the payloads that the log has already, because `own` has them too.
     pub fn compare(&mut self, now: Instant, own: &State) {
-        if let Progress::Payloads(held) = &mut self.progress
+        if let SnapshotProgress::Payloads(held) = &mut self.progress
             && held.can_compare()
         {
             held.compare(own);
@@ -207,7 +208,7 @@ impl SnapshotReceiver {
     /// Takes one step in writing the index, once it has the positions of all payloads. `write`
     /// appends up to a number of chunks, and returns whether those were the last.
     pub fn write_chunks(&mut self, now: Instant, write: impl FnOnce(&mut State, usize) -> bool) {
-        if let Progress::Payloads(held) = &mut self.progress
+        if let SnapshotProgress::Payloads(held) = &mut self.progress
             && held.can_write_chunks()
         {
             held.has_written_chunks = write(&mut held.state.data, STEP_CHUNKS);
@@ -218,7 +219,7 @@ impl SnapshotReceiver {
     /// When the receiver has work to do next.
     pub fn next_wake(&self) -> Instant {
         match &self.progress {
-            Progress::Payloads(held) if held.can_compare() || held.can_write_chunks() => {
+            SnapshotProgress::Payloads(held) if held.can_compare() || held.can_write_chunks() => {
                 self.heard_at + Duration::from_millis(1)
             }
             _ => self.retry_at(),
@@ -226,24 +227,24 @@ impl SnapshotReceiver {
     }
 
     /// Adds the requests to send now to `out`.
-    pub fn wants(&mut self, out: &mut Vec<Wanted>) {
+    pub fn wants(&mut self, out: &mut Vec<SnapshotRequest>) {
         match &mut self.progress {
-            Progress::State(parts, _) => {
+            SnapshotProgress::State(parts, _) => {
                 if parts.is_empty() && self.requests == 0 {
                     self.requests = 1;
-                    out.push(Wanted::State);
+                    out.push(SnapshotRequest::State);
                 }
                 if let Some((index, term, received)) = parts.confirm() {
-                    out.push(Wanted::Parts { index, term, received });
+                    out.push(SnapshotRequest::Parts { index, term, received });
                 }
             }
-            Progress::Payloads(payloads) => {
+            SnapshotProgress::Payloads(payloads) => {
                 if self.requests > REQUESTS_MAX {
                     self.requests = 0;
                 }
                 while self.requests < REQUESTS_MAX && !payloads.missing.is_empty() {
                     self.requests += 1;
-                    out.push(Wanted::Payloads(payloads.next_request()));
+                    out.push(SnapshotRequest::Payloads(payloads.next_request()));
                 }
             }
         }
@@ -253,10 +254,10 @@ impl SnapshotReceiver {
     pub fn payloads(
         &mut self,
         now: Instant,
-        payloads: Vec<Payload>,
-        store: &mut dyn FnMut(&Payload, &[u8]) -> Position,
+        payloads: Vec<SentPayload>,
+        store: &mut dyn FnMut(&SentPayload, &[u8]) -> Position,
     ) {
-        let Progress::Payloads(held) = &mut self.progress else { return };
+        let SnapshotProgress::Payloads(held) = &mut self.progress else { return };
         (self.heard_at, self.timeouts) = (now, 0);
         self.requests = self.requests.saturating_sub(1);
         payloads.iter().for_each(|payload| held.arrived(payload, store));
@@ -264,12 +265,12 @@ impl SnapshotReceiver {
 
     /// Whether the state is complete. Payloads can still be missing.
     pub fn has_state(&self) -> bool {
-        matches!(self.progress, Progress::Payloads(_))
+        matches!(self.progress, SnapshotProgress::Payloads(_))
     }
 
     /// Whether the state is complete, and the log has its chunks and all available payloads.
     pub fn is_whole(&self) -> bool {
-        matches!(&self.progress, Progress::Payloads(held) if held.has_written_chunks)
+        matches!(&self.progress, SnapshotProgress::Payloads(held) if held.has_written_chunks)
     }
 
     /// After a timeout, requests everything again that has not arrived.
@@ -281,8 +282,8 @@ impl SnapshotReceiver {
         self.timeouts += 1;
         self.requests = 0;
         match &mut self.progress {
-            Progress::State(parts, _) => parts.restart(),
-            Progress::Payloads(payloads) => {
+            SnapshotProgress::State(parts, _) => parts.restart(),
+            SnapshotProgress::Payloads(payloads) => {
                 payloads.missing.extend(std::mem::take(&mut payloads.requested));
             }
         }
@@ -303,8 +304,8 @@ impl SnapshotReceiver {
     /// The leader's announcement, with index, term and membership of the received state. `None` for
     /// a repair, or while the state is not complete.
     pub fn announcement(&self) -> Option<Message> {
-        let Purpose::CatchUp { announcement } = &self.purpose else { return None };
-        let Progress::Payloads(held) = &self.progress else { return None };
+        let SnapshotPurpose::CatchUp { announcement } = &self.purpose else { return None };
+        let SnapshotProgress::Payloads(held) = &self.progress else { return None };
         let mut message = announcement.clone();
         if let Some(mark) = &mut message.snapshot {
             mark.index = held.state.applied;
@@ -318,8 +319,8 @@ impl SnapshotReceiver {
     /// Returns the state and the term of its index. The state must be complete.
     pub fn finish(self) -> (ReplicaState, u64) {
         match self.progress {
-            Progress::State(..) => unreachable!("only a complete snapshot is used"),
-            Progress::Payloads(held) => (held.state, held.term),
+            SnapshotProgress::State(..) => unreachable!("only a complete snapshot is used"),
+            SnapshotProgress::Payloads(held) => (held.state, held.term),
         }
     }
 }
@@ -392,7 +393,11 @@ impl IncompleteState {
     }
 
     /// Handles a payload. `store` writes it to the log and returns its position.
-    fn arrived(&mut self, payload: &Payload, store: &mut dyn FnMut(&Payload, &[u8]) -> Position) {
+    fn arrived(
+        &mut self,
+        payload: &SentPayload,
+        store: &mut dyn FnMut(&SentPayload, &[u8]) -> Position,
+    ) {
         let key = (payload.address.clone(), payload.offset);
         if !self.requested.remove(&key) {
             return;

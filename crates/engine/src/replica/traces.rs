@@ -89,7 +89,7 @@ struct Arrival {
 type Traced = (Excerpt, Option<LeaseTrace>);
 
 /// One step, and the message that makes it.
-struct Step<'a> {
+struct MessageStep<'a> {
     step: TraceStep,
     reason: TraceReason,
     address: &'a Address,
@@ -100,7 +100,7 @@ struct Step<'a> {
 }
 
 #[derive(Debug)]
-pub(super) struct Tracer {
+pub(crate) struct Tracer {
     shard: ShardId,
     pub(super) settings: HistorySettings,
     /// Proposed publishes: ticket, gateway, and whether one of the messages is traced.
@@ -108,16 +108,16 @@ pub(super) struct Tracer {
     arrivals: VecDeque<Arrival>,
     /// For each of [`LIMITS`]: when its steps so far are paid for (generic cell rate algorithm).
     paid_at: [Instant; 4],
-    pub(super) dropped: u64,
-    pub(super) deleted: u64,
-    pub(super) failures: BTreeMap<(Address, GroupName), Failures>,
+    pub(crate) dropped: u64,
+    pub(crate) deleted: u64,
+    pub(crate) failures: BTreeMap<(Address, GroupName), Failures>,
     pub(super) events: Vec<Body>,
     /// Events without the id of their message, with place and length of its bytes.
     unnamed: Vec<(usize, Position, u32)>,
     /// From the log to the first delivery.
-    pub(super) deliver: Latency,
+    pub(crate) deliver: Latency,
     /// From a delivery to its committed settlement.
-    pub(super) settle: Latency,
+    pub(crate) settle: Latency,
 }
 
 impl Tracer {
@@ -206,7 +206,7 @@ impl Tracer {
             {
                 self.record(
                     now,
-                    &Step {
+                    &MessageStep {
                         step: TraceStep::Durable,
                         reason,
                         address,
@@ -323,7 +323,7 @@ impl Tracer {
             let reason = TraceReason::Failed;
             self.record(
                 now,
-                &Step { step, reason, address, group: None, message, id: None, lease: None },
+                &MessageStep { step, reason, address, group: None, message, id: None, lease: None },
             );
         }
     }
@@ -341,12 +341,12 @@ impl Tracer {
             let id = lease.and_then(|lease| lease.id);
             self.record(
                 now,
-                &Step { step, reason, address, group: Some(group), message, id, lease },
+                &MessageStep { step, reason, address, group: Some(group), message, id, lease },
             );
         }
     }
 
-    fn record(&mut self, now: Now, step: &Step<'_>) {
+    fn record(&mut self, now: Now, step: &MessageStep<'_>) {
         if !self.is_within_limit(now.monotonic, step.reason) {
             return self.dropped += 1;
         }

@@ -1,20 +1,15 @@
-//! Snapshots and payloads that replicas of a shard send each other.
+//! Snapshots of a replica: those that it writes, and those that replicas send each other.
 
-use bytes::Bytes;
 use swarmmq_protocol::id::{Address, NodeId};
-use swarmmq_queues::{
-    bug::Bug,
-    message::MessageName,
-    payload::{NOWHERE, Position},
-    producers::Producers,
-};
+use swarmmq_queues::{bug::Bug, producers::Producers};
 
 use super::{
     Shard, Work,
-    cache::Fetched,
-    snapshot_receiver::{Payload, SnapshotPart},
+    replica_log::{RECORD_INSTALLED, RECORD_SNAPSHOT},
+    snapshot_receiver::{SentPayload, SnapshotPart},
+    store::Status,
 };
-use crate::{log::Writer, time::Now};
+use crate::{log::Writer, raft::consensus::Restored, time::Now};
 
 impl Shard {
     /// Requests what a snapshot still lacks, and uses it once it is complete.
@@ -25,12 +20,13 @@ impl Shard {
         work: &mut Work,
     ) {
         // A source that cannot help is dropped, because others may be able to.
-        self.snapshot_receiver.take_if(|receiver| receiver.is_vain(now.monotonic));
-        let Some(receiver) = &mut self.snapshot_receiver else { return };
+        self.store.snapshot_receiver.take_if(|receiver| receiver.is_vain(now.monotonic));
+        let Some(receiver) = &mut self.store.snapshot_receiver else { return };
         receiver.retry(now.monotonic);
-        receiver.compare(now.monotonic, &self.state.data);
-        receiver
-            .write_chunks(now.monotonic, |state, max| self.records.append_chunks(state, max, log));
+        receiver.compare(now.monotonic, &self.store.state.data);
+        receiver.write_chunks(now.monotonic, |state, max| {
+            self.store.records.append_chunks(state, max, log)
+        });
         let source = receiver.source();
         let mut wanted = Vec::new();
         receiver.wants(&mut wanted);
@@ -43,7 +39,7 @@ impl Shard {
             None => self.adopt(log, work),
             Some(announcement) => {
                 if !self.group.snapshot_received(announcement) {
-                    self.snapshot_receiver = None;
+                    self.store.snapshot_receiver = None;
                 }
             }
         }
@@ -55,13 +51,14 @@ impl Shard {
         if format.is_some_and(|format| !self.learn_format(*format)) {
             return;
         }
-        let receiver = self.snapshot_receiver.as_mut().filter(|receiver| receiver.source() == from);
+        let receiver =
+            self.store.snapshot_receiver.as_mut().filter(|receiver| receiver.source() == from);
         let Some(receiver) = receiver else { return };
-        let is_here = receiver.part(now.monotonic, part, &self.state.data, self.bugs);
-        if is_here && receiver.is_repair() && part.index < self.repaired_from() {
+        let is_here = receiver.part(now.monotonic, part, &self.store.state.data, self.bugs);
+        if is_here && receiver.is_repair() && part.index < self.store.repaired_from() {
             // The source lacks the needed entries too. The transfer stops before any payload is
             // fetched, and another source or a later attempt can help.
-            self.snapshot_receiver = None;
+            self.store.snapshot_receiver = None;
         }
     }
 
@@ -70,36 +67,37 @@ impl Shard {
         &mut self,
         now: Now,
         from: NodeId,
-        payloads: Vec<Payload>,
+        payloads: Vec<SentPayload>,
         log: &mut Writer,
     ) {
-        let receiver = self.snapshot_receiver.as_mut().filter(|receiver| receiver.source() == from);
+        let receiver =
+            self.store.snapshot_receiver.as_mut().filter(|receiver| receiver.source() == from);
         let Some(receiver) = receiver else {
-            self.missing_payloads_received(now, from, payloads, log);
+            self.store.missing_payloads_received(now, from, payloads, log);
             return;
         };
         receiver.payloads(now.monotonic, payloads, &mut |payload, sealed| {
-            self.records.append_payload(payload.offset, sealed, log)
+            self.store.records.append_payload(payload.offset, sealed, log)
         });
     }
 
     /// Starts sending a snapshot to node `to` and returns the first parts.
     pub fn send_snapshot(&mut self, now: Now, to: NodeId) -> Vec<SnapshotPart> {
-        self.pulled(now, to);
+        self.group.snapshot_requested(now.monotonic, to);
         self.snapshot_senders.stop(to);
         // A follower's snapshot is as correct as the leader's, only older. A replica under repair
         // may have no other source.
-        if !self.is_replica() || self.is_stateless() {
+        if !self.is_replica() || self.store.is_stateless() {
             return Vec::new();
         }
         let pieces = if self.bugs.has(Bug::SendSnapshotWithoutProducers) {
-            let mut state = self.state.clone();
+            let mut state = self.store.state.clone();
             state.data.producers = Producers::default();
             state.to_portable()
         } else {
-            self.state.to_portable()
+            self.store.state.to_portable()
         };
-        let as_of = (self.state.applied, self.records.applied_term());
+        let as_of = (self.store.state.applied, self.store.records.applied_term());
         self.snapshot_senders.start(now.monotonic, to, as_of, pieces)
     }
 
@@ -113,13 +111,8 @@ impl Shard {
         as_of: (u64, u64),
         received: u32,
     ) -> Vec<SnapshotPart> {
-        self.pulled(now, to);
-        self.snapshot_senders.requested(now.monotonic, to, as_of, received)
-    }
-
-    /// Notes that node `to` is still catching up.
-    pub fn pulled(&mut self, now: Now, to: NodeId) {
         self.group.snapshot_requested(now.monotonic, to);
+        self.snapshot_senders.requested(now.monotonic, to, as_of, received)
     }
 
     /// Whether this replica can state that it lacks a payload, because the payload is lost or its
@@ -128,24 +121,96 @@ impl Shard {
     /// A follower cannot always state that: it can have the payload in an entry that it does not
     /// know to be committed.
     pub fn is_without(&self, address: &Address, offset: u64) -> bool {
-        let queue = self.state.data.queues.get(address);
+        let queue = self.store.state.data.queues.get(address);
         let last = self.group.consensus().last_index();
-        let has_applied_all = !self.is_damaged() && self.state.applied >= last;
+        let has_applied_all = !self.store.is_damaged() && self.store.state.applied >= last;
         let is_known = queue.is_some_and(|queue| queue.stored(offset).is_some());
         self.is_serving() || has_applied_all || is_known
     }
 
-    /// Finds the payload of a message: position, length and checksum.
-    pub fn find_payload(&self, name: &MessageName) -> Option<(Position, u32, u32)> {
-        let there = self.state.data.copies(name).find(|message| message.place != NOWHERE)?;
-        Some((there.place, there.length, there.crc))
+    /// Appends a snapshot of the state. Returns the oldest segment needed once it is synced. The
+    /// caller reports that with [`Store::snapshot_synced`](super::Store::snapshot_synced).
+    pub fn write_snapshot(&mut self, log: &mut Writer) -> u32 {
+        self.store.records.await_snapshot();
+        self.put_snapshot(RECORD_SNAPSHOT, log)
     }
 
-    /// Bytes of a payload, if they are in memory.
-    pub fn cached(&self, place: Position, length: u32) -> Option<Bytes> {
-        match self.cache.get(place, length) {
-            Fetched::Written(sealed) | Fetched::Read(sealed) => Some(sealed),
-            Fetched::Missing => None,
+    pub(super) fn put_snapshot(&mut self, kind: u8, log: &mut Writer) -> u32 {
+        self.store.records.append_snapshot(
+            kind,
+            &mut self.store.state,
+            self.group.consensus().hard(),
+            log,
+        )
+    }
+
+    /// Writes a snapshot of a state that replaces the previous one. Until it is synced, this
+    /// replica takes no part in consensus.
+    pub(super) fn restart_from_snapshot(&mut self, kind: u8, log: &mut Writer, work: &mut Work) {
+        self.store.status = Status::Recovering;
+        self.store.records.await_snapshot();
+        work.snapshot = Some(self.put_snapshot(kind, log));
+        work.regrouped = true;
+    }
+
+    /// Appends index and term of all entries, with hard state and membership.
+    pub fn write_identifiers(&self, log: &mut Writer) {
+        self.store.records.append_identifiers(
+            &self.store.state.membership,
+            self.group.consensus().hard(),
+            log,
+        );
+    }
+
+    /// The entry at `index` was written. All entries that were there from `index` on are void.
+    pub(super) fn replaced(&mut self, index: u64) {
+        if self.store.repair.damage.take_if(|damage| damage.replaced(index)).is_some() {
+            self.group.may_lead_again();
         }
+    }
+
+    /// Whether new entries are refused for now. Either too many wait already, or this replica is
+    /// about to restart from a complete snapshot.
+    pub(super) fn is_full(&mut self) -> bool {
+        let bytes = self.group.consensus().retained_bytes() as usize;
+        let receiver = self.store.snapshot_receiver.as_ref();
+        let is_ready = receiver.is_some_and(|receiver| receiver.is_repair() && receiver.is_whole());
+        let Some(damage) = &mut self.store.repair.damage else { return false };
+        is_ready || damage.is_full(bytes)
+    }
+
+    /// Continues from another replica's complete snapshot. Entries above it stay if they belong to
+    /// the same log.
+    ///
+    /// This resembles a restart: unsent messages to other replicas are lost, and none are handled
+    /// before the snapshot is synced.
+    pub(super) fn adopt(&mut self, log: &mut Writer, work: &mut Work) {
+        // Rounds that are being written to disk belong to the old state.
+        if self.group.has_unsynced_rounds() {
+            return;
+        }
+        let first = self.store.repaired_from();
+        let (state, term) = self.store.snapshot_receiver.take().expect("it is whole").finish();
+        let index = state.applied;
+        // Entries that arrived meanwhile may have replaced the missing ones.
+        let Some(damage) = self.store.repair.damage.take_if(|_| index >= first) else { return };
+        let above = self.group.consensus().entries_above(index, term);
+        let kind = if above.is_some() { RECORD_SNAPSHOT } else { RECORD_INSTALLED };
+        let entries = above.unwrap_or_default();
+        let keeps_entries = !entries.is_empty();
+        self.store.records.replace_state(term, keeps_entries.then_some(index));
+        self.store.repair.damage = damage.after_snapshot(index, keeps_entries);
+        self.group.restart(Restored {
+            hard: self.group.consensus().hard(),
+            snapshot_index: index,
+            snapshot_term: term,
+            membership: state.membership.clone(),
+            entries,
+            only_follows: self.store.repair.damage.is_some(),
+        });
+        self.store.repair.state_replaced(&state.data);
+        self.store.state = state;
+        self.proposals.forget_sequences();
+        self.restart_from_snapshot(kind, log, work);
     }
 }

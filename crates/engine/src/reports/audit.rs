@@ -66,7 +66,7 @@ impl Audit {
     }
 
     /// When [`Audit::take`] has new lines.
-    pub(crate) fn wake(&self) -> Option<Instant> {
+    pub(crate) fn next_lines_at(&self) -> Option<Instant> {
         let waits = !self.others.is_empty() || self.counted.values().any(|count| *count > 0);
         waits.then_some(self.since + WINDOW)
     }
@@ -124,15 +124,18 @@ mod tests {
             audit.take(at(0)),
             [AuditRecord { at: WallTime(50_000), seen: refused("till"), count: 1 }]
         );
-        assert_eq!(audit.wake(), None, "nothing is left to be said");
+        assert_eq!(audit.next_lines_at(), None, "nothing is left to be said");
         (1..=500).for_each(|ms| audit.note(at(ms), refused("till")));
-        assert_eq!((audit.take(at(500)), audit.wake()), (vec![], Some(at(1000).monotonic)));
+        assert_eq!(
+            (audit.take(at(500)), audit.next_lines_at()),
+            (vec![], Some(at(1000).monotonic))
+        );
         let lines = audit.take(at(1000));
         assert_eq!(
             lines,
             [AuditRecord { at: WallTime(51_000), seen: refused("till"), count: 500 }]
         );
-        assert_eq!((audit.take(at(2000)), audit.wake()), (vec![], None));
+        assert_eq!((audit.take(at(2000)), audit.next_lines_at()), (vec![], None));
         assert_eq!(audit.refusals["not_allowed"], 501);
     }
 

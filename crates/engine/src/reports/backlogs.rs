@@ -15,8 +15,11 @@ use swarmmq_protocol::{
 
 use super::Reports;
 use crate::{
-    context::Context, messages::peer::PeerMessage, replica::set::Shards,
-    views::backlog::backlog_of, wire::packet::Class,
+    context::{Context, timers::Timer},
+    messages::peer::PeerMessage,
+    replica::set::Shards,
+    views::backlog::backlog_of,
+    wire::packet::Class,
 };
 
 /// Pause between two reports of a node.
@@ -26,11 +29,10 @@ const REPORT_AGE_MAX: Duration = Duration::from_secs(7);
 /// Limit for the backlogs in one report. The fullest ones are reported.
 const REPORTED_MAX: usize = 100;
 
-/// Reports of other nodes, and when the next own report is due.
+/// Reports of other nodes.
 #[derive(Debug, Default)]
 pub(crate) struct Backlogs {
     received: BTreeMap<NodeId, (Instant, Vec<Backlog>)>,
-    next_report: Instant,
     /// The latest report named a backlog, so the next one is sent even if it is empty.
     has_reported: bool,
 }
@@ -88,10 +90,7 @@ impl Reports {
 
     /// Reports the nearly full backlogs of shards led here to all other nodes.
     pub(crate) fn report_backlogs(&mut self, cx: &mut Context) {
-        if cx.now.monotonic < self.backlogs.next_report {
-            return;
-        }
-        self.backlogs.next_report = cx.now.monotonic + REPORT_PAUSE;
+        cx.timers.set(Timer::Backlogs, cx.now.monotonic + REPORT_PAUSE);
         let own = cx.shards.own_backlogs();
         if !own.is_empty() || self.backlogs.has_reported {
             for node in cx.reach.nodes() {
@@ -99,11 +98,6 @@ impl Reports {
             }
         }
         self.backlogs.has_reported = !own.is_empty();
-    }
-
-    /// When [`Node::report_backlogs`] is due.
-    pub(crate) fn backlog_wake(&self, cx: &Context) -> Option<Instant> {
-        (!cx.reach.nodes().is_empty()).then_some(self.backlogs.next_report)
     }
 
     /// Nearly full backlogs of the whole cluster, as one problem for each address.

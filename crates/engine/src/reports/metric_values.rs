@@ -46,8 +46,11 @@ const COUNTED_MAX: usize = 1 << 15;
 
 /// Until the confirmation, the first delivery and the settlement.
 pub(crate) fn latencies(this: &NodeView<'_>) -> [Latency; 3] {
-    let of_shards =
-        |which: usize| Latency::sum(this.shards().iter().map(|shard| shard.latencies()[which]));
+    let of_shards = |which: usize| {
+        Latency::sum(
+            this.shards().iter().map(|shard| [&shard.tracer.deliver, &shard.tracer.settle][which]),
+        )
+    };
     [this.clients.confirmations.latency.clone(), of_shards(0), of_shards(1)]
 }
 
@@ -282,7 +285,7 @@ fn message_counters(this: &NodeView<'_>) -> Vec<Metric> {
         Metric::of("swarmmq_messages_settled_total", leader.settled),
         Metric::of(
             "swarmmq_messages_deleted_total",
-            this.shards().iter().map(Shard::deleted_total).sum(),
+            this.shards().iter().map(|it| it.tracer.deleted).sum(),
         ),
         Metric::of("swarmmq_leases_expired_total", leader.expired),
     ]
@@ -296,7 +299,7 @@ fn other_counters(this: &NodeView<'_>) -> Vec<Metric> {
         Metric::of("swarmmq_frames_malformed_total", clients.malformed),
         Metric::of(
             "swarmmq_traces_dropped_total",
-            this.shards().iter().map(Shard::traces_dropped).sum(),
+            this.shards().iter().map(|it| it.tracer.dropped).sum(),
         ),
         Metric::of("swarmmq_pauses_total", clients.pauses),
         Metric::of("swarmmq_log_snapshots_total", this.storage.snapshots_total),
@@ -329,8 +332,8 @@ fn cluster_metrics(this: &NodeView<'_>) -> Vec<Metric> {
 }
 
 fn gauges(this: &NodeView<'_>) -> Vec<Metric> {
-    let sum = |bytes: fn(&Shard) -> usize| this.context.shards.iter().map(bytes).sum::<usize>();
-    let cache = sum(Shard::cache_bytes) + sum(Shard::read_bytes);
+    let stores = this.context.shards.iter().map(|shard| &shard.store);
+    let cache: usize = stores.map(|store| store.cache_bytes() + store.read_bytes()).sum();
     let serving = this.context.shards.iter().filter(|shard| shard.is_serving()).count();
     let segments = this.storage.segments();
     let mut free = Metric::new("swarmmq_disk_free_bytes");
@@ -379,8 +382,9 @@ fn gauges(this: &NodeView<'_>) -> Vec<Metric> {
 /// Shards that lack data, or have some in a damaged segment.
 fn damaged_count(this: &NodeView<'_>) -> u64 {
     let segments = || this.storage.scrubber.known_damage();
-    let is_damaged =
-        |shard: &&Shard| shard.is_repairing() || segments().any(|it| shard.has_data_in(it));
+    let is_damaged = |shard: &&Shard| {
+        shard.store.is_repairing() || segments().any(|it| shard.store.has_data_in(it))
+    };
     this.context.shards.iter().filter(is_damaged).count() as u64
 }
 

@@ -17,10 +17,8 @@ pub(crate) mod readiness;
 pub(crate) mod status;
 
 use swarmmq_admin::status::Problem;
-use swarmmq_protocol::time::Instant;
 
 use self::{audit::Audit, backlogs::Backlogs, load::OwnLoad, problems::SharedProblems};
-use crate::context::Context;
 
 /// Faults, problems and measurements of this node, and what other nodes have reported.
 #[derive(Debug, Default)]
@@ -47,10 +45,5 @@ impl Reports {
         if !self.faults.contains(&what) {
             self.faults.push(what);
         }
-    }
-
-    /// When a report to the other nodes or a line of the audit log is due.
-    pub(crate) fn next_wake(&self, cx: &Context) -> Option<Instant> {
-        [self.backlog_wake(cx), self.audit.wake()].into_iter().flatten().min()
     }
 }

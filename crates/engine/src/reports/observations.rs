@@ -7,7 +7,7 @@ use swarmmq_overlay::routing::link_measurements::Link;
 use swarmmq_protocol::id::NodeId;
 
 use super::{metric_values::latencies, node_view::NodeView, status};
-use crate::history::{measurements::Reading, observer::Observation};
+use crate::history::{measurements::ProcessTotals, observer::Observation};
 
 /// The cluster as `this` sees it now.
 pub(crate) fn view(this: &NodeView<'_>) -> View {
@@ -44,7 +44,7 @@ pub(crate) fn observe(this: &NodeView<'_>) -> Observation {
 }
 
 /// * `peaks`: longest sync and longest delay of the event loop since the previous reading.
-pub(crate) fn read(this: &NodeView<'_>, peaks: (Duration, Duration)) -> Reading {
+pub(crate) fn read(this: &NodeView<'_>, peaks: (Duration, Duration)) -> ProcessTotals {
     let (overlay, clients, leader) = (this.overlay(), &this.clients.totals, this.leader.totals);
     let link = |(peer, link): (NodeId, &Link)| LinkMeasurement {
         peer,
@@ -58,7 +58,7 @@ pub(crate) fn read(this: &NodeView<'_>, peaks: (Duration, Duration)) -> Reading 
     };
     let led = this.shards().iter().filter(|shard| shard.is_serving());
     let [confirm, deliver, settle] = latencies(this).map(|latency| latency.all.histogram);
-    Reading(Measurement {
+    ProcessTotals(Measurement {
         confirm,
         deliver,
         settle,
@@ -66,7 +66,7 @@ pub(crate) fn read(this: &NodeView<'_>, peaks: (Duration, Duration)) -> Reading 
         refused: clients.refused.values().sum(),
         delivered: leader.delivered,
         settled: leader.settled,
-        traces_dropped: this.shards().iter().map(|shard| shard.traces_dropped()).sum(),
+        traces_dropped: this.shards().iter().map(|shard| shard.tracer.dropped).sum(),
         processor_ms: this.reports.processor_time.as_millis() as u64,
         connections: this.clients.connection_count() as u64,
         queued: led

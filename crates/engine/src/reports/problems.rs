@@ -23,7 +23,7 @@ use swarmmq_queues::bug::Bug;
 use super::{Reports, node_view::NodeView};
 use crate::{
     clocks,
-    context::Context,
+    context::{Context, timers::Timer},
     messages::peer::PeerMessage,
     placement::left_to_rebuild,
     time::Now,
@@ -46,7 +46,6 @@ const FILLING_RESERVES: u64 = 2;
 /// Problems exchanged between nodes.
 #[derive(Debug, Default)]
 pub(crate) struct SharedProblems {
-    next_check: Instant,
     /// Problems that this node sent last.
     sent: Vec<Problem>,
     /// Latest problems of other nodes, with their time of arrival.
@@ -76,14 +75,9 @@ impl Reports {
         self.problems.received.insert(from, (now.monotonic, problems));
     }
 
-    /// Whether [`Reports::announce_problems`] is due.
-    pub(crate) fn checks_problems(&self, now: Instant) -> bool {
-        now >= self.problems.next_check
-    }
-
     /// Sends the problems of this node to the others when they have changed.
     pub(crate) fn announce_problems(&mut self, cx: &mut Context, mut own: Vec<Problem>) {
-        self.problems.next_check = cx.now.monotonic + CHECK_PAUSE;
+        cx.timers.set(Timer::Problems, cx.now.monotonic + CHECK_PAUSE);
         own.sort_by_key(|problem| problem.severity);
         own.truncate(SENT_MAX);
         if own != self.problems.sent {
@@ -114,7 +108,7 @@ pub(crate) fn problems(
     let mut all = own_problems(this);
     for node in nodes.iter().filter(|node| node.id != this.context.config.node) {
         let Some((at, problems)) = this.reports.problems.received.get(&node.id) else { continue };
-        let age = this.reports.problems.next_check.since(*at).as_secs();
+        let age = this.context.now.monotonic.since(*at).as_secs();
         all.extend(problems.iter().cloned().map(|mut problem| {
             if node.state == NodeState::Dead {
                 problem.meaning += &format!(" (reported {age} s ago, before the node was lost)");
@@ -449,7 +443,7 @@ pub(crate) fn lacking(this: &NodeView<'_>) -> Option<Problem> {
     let damage = this.context.shards.damage();
     let lacks = damage.iter().map(|(shard, lacks)| format!("{} lacks {lacks}", shard_name(*shard)));
     let mut shards = this.context.shards.iter();
-    let meaning = match shards.all(|it| it.is_only_copy() || it.lacks().is_none()) {
+    let meaning = match shards.all(|it| it.store.is_only_copy() || it.store.lacks().is_none()) {
         true => "there is no other replica; a missing message holds up those that must follow it",
         false => {
             "data that other replicas have is repaired automatically, also what one of them still finds in its log; a missing message holds up those that must follow it"

@@ -94,7 +94,7 @@ fn replicas_behind(this: &NodeView<'_>) -> Option<(usize, usize)> {
     let is_behind = |index: &&ShardIndex| {
         let shard = &shards[**index];
         match this.context.leaders.report(**index) {
-            _ if shard.awaits_repair() => true,
+            _ if shard.store.awaits_repair() => true,
             _ if shard.is_serving() => false,
             Some(report) => !report.in_sync.contains(&own),
             None => true,

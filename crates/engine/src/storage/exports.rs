@@ -52,8 +52,8 @@ impl ExportRead {
         let (place, shard) =
             (Position { segment: self.ranges.segment, offset }, cx.shards.get_mut(self.shard));
         match &result {
-            Ok(bytes) => shard.check_read(place, bytes),
-            Err(_) => shard.suspect(place.segment),
+            Ok(bytes) => shard.store.check_read(place, bytes),
+            Err(_) => shard.store.suspect(place.segment),
         }
         let part = result.ok().and_then(|read| self.cut_from(&read)).ok_or(Code::Corrupt);
         respond(cx, self.requester, part);

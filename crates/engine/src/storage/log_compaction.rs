@@ -102,15 +102,15 @@ impl Space {
     fn checkpoint(&self, shards: &Shards, kept: u32, segment_bytes: u64) -> Cleaning {
         let floor = floor(shards, kept);
         let replayed = self.segments.range(floor..kept).count();
-        let snapshots: u64 = shards.iter().map(Shard::snapshot_bytes).sum();
+        let snapshots: u64 = shards.iter().map(|it| it.store.snapshot_bytes()).sum();
         let pays = replayed >= REPLAYED_MAX
             && replayed as u64 * segment_bytes >= SNAPSHOT_PAYS * snapshots;
         if !pays {
             return Cleaning::Nothing;
         }
-        let oldest = shards.indices().filter(|it| shards[*it].floor_segment() <= floor);
+        let oldest = shards.indices().filter(|it| shards[*it].store.floor_segment() <= floor);
         let oldest = Vec::from_iter(oldest);
-        match oldest.iter().all(|it| shards[*it].anchor() > floor) {
+        match oldest.iter().all(|it| shards[*it].store.anchor() > floor) {
             true => Cleaning::Checkpoint(oldest),
             false => Cleaning::Nothing,
         }
@@ -133,12 +133,14 @@ impl Space {
         let mut costs: Vec<(u32, u64)> = self.segments.keys().map(|it| (*it, 0)).collect();
         let messages = shards.iter().flat_map(|shard| shard.data().live_segments());
         let messages = messages.map(|(it, live)| (*it, live.bytes + live.messages * COPY_BYTES));
-        for (segment, bytes) in messages.chain(shards.iter().flat_map(Shard::chunk_segments)) {
+        for (segment, bytes) in
+            messages.chain(shards.iter().flat_map(|it| it.store.chunk_segments()))
+        {
             if let Ok(at) = costs.binary_search_by_key(&segment, |it| it.0) {
                 costs[at].1 += bytes;
             }
         }
-        let snapshots: u64 = shards.iter().map(Shard::snapshot_bytes).sum();
+        let snapshots: u64 = shards.iter().map(|it| it.store.snapshot_bytes()).sum();
         let live = costs.iter().map(|it| it.1).sum::<u64>() + snapshots;
         let mut old = costs.iter().take_while(|(segment, _)| *segment < kept);
         let chosen = if live * 2 <= segments as u64 * segment_bytes {
@@ -160,7 +162,7 @@ impl Space {
 
 /// Oldest segment whose records a restart or a backup needs.
 fn floor(shards: &Shards, kept: u32) -> u32 {
-    shards.iter().map(Shard::floor_segment).fold(kept, u32::min)
+    shards.iter().map(|it| it.store.floor_segment()).fold(kept, u32::min)
 }
 
 /// Next step to empty `segment`.
@@ -172,7 +174,7 @@ pub(super) fn next_step(shards: &Shards, segment: u32) -> Cleaning {
     // leader keeps it until the leader arrives. Anything written for them meanwhile would free
     // nothing, and would be written again and again.
     let pins = |shard: &Shard| has_records_in(shard, segment) || lies_in(shard, segment);
-    if shards.iter().any(|shard| shard.anchor() <= segment && pins(shard)) {
+    if shards.iter().any(|shard| shard.store.anchor() <= segment && pins(shard)) {
         return Cleaning::Nothing;
     }
     match which(has_records_in) {
@@ -182,7 +184,8 @@ pub(super) fn next_step(shards: &Shards, segment: u32) -> Cleaning {
 }
 
 fn has_records_in(shard: &Shard, segment: u32) -> bool {
-    shard.floor_segment() <= segment || shard.chunk_segments().any(|(it, _)| it == segment)
+    shard.store.floor_segment() <= segment
+        || shard.store.chunk_segments().any(|(it, _)| it == segment)
 }
 
 fn lies_in(shard: &Shard, segment: u32) -> bool {

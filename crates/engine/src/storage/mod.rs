@@ -272,12 +272,8 @@ impl Storage {
         self.in_flight.as_ref().map(|(batch, _)| *batch)
     }
 
-    /// When there is something to write or to read although no shard wants it.
-    pub(crate) fn next_wake(&self) -> Option<Instant> {
-        self.write_wake().into_iter().chain(self.scrubber.next_wake()).min()
-    }
-
-    fn write_wake(&self) -> Option<Instant> {
+    /// When there is something to write although no shard wants it.
+    pub(crate) fn next_write_at(&self) -> Option<Instant> {
         if self.in_flight.is_some() {
             return None;
         }
@@ -285,7 +281,7 @@ impl Storage {
         let paused_until = self.last_write + self.write_pause;
         let held = (self.writer.buffered_bytes() > 0 && !self.write_pause.is_zero())
             .then_some(paused_until);
-        [watermark, self.list_wake(), held]
+        [watermark, self.next_list_at(), held]
             .into_iter()
             .flatten()
             .min()
@@ -339,7 +335,8 @@ impl Storage {
 
     /// Tells the scrubber where the reads of shards have met damage. Returns what is new, in words.
     pub(crate) fn follow_misreads(&mut self, now: Instant, shards: &mut Shards) -> Vec<String> {
-        let segments = shards.data().flat_map(|it| shards.quiet_mut(it).take_suspect_segments());
+        let segments =
+            shards.data().flat_map(|it| shards.quiet_mut(it).store.take_suspect_segments());
         let segments = Vec::from_iter(segments).into_iter();
         let closed = || self.space.scrubbable(shards, self.writer.synced_end());
         let news = segments.filter(|segment| self.scrubber.suspect(now, *segment, closed));
@@ -411,14 +408,14 @@ impl Storage {
         self.writer.synced(batch);
         self.last_write = now;
         for (shard, round) in promises.rounds {
-            shards.get_mut(shard).persisted(round);
+            shards.get_mut(shard).group.persisted(round);
         }
         for (shard, floor) in promises.snapshots {
             self.snapshots_pending -= 1;
-            shards.get_mut(shard).snapshot_synced(floor);
+            shards.get_mut(shard).store.snapshot_synced(floor);
         }
         for Copied { shard, address, offset, place } in promises.copies {
-            shards.quiet_mut(shard).set_place(&address, offset, place);
+            shards.quiet_mut(shard).store.set_place(&address, offset, place);
         }
         true
     }
@@ -429,7 +426,7 @@ impl Storage {
     fn list_entries(&mut self, now: Instant, shards: &Shards) {
         let is_much = self.unlisted_bytes() >= LIST_INTERVAL_BYTES
             || now.since(self.listed.1) >= LIST_INTERVAL;
-        let is_quiet = self.list_wake().is_some_and(|at| at <= now);
+        let is_quiet = self.next_list_at().is_some_and(|at| at <= now);
         if is_quiet || is_much && self.writer.buffered_bytes() > 0 {
             shards.iter().for_each(|shard| shard.write_identifiers(&mut self.writer));
             self.listed = (self.writer.tail().position, now);
@@ -437,7 +434,7 @@ impl Storage {
     }
 
     /// When a list of entries is due although nothing else is written.
-    fn list_wake(&self) -> Option<Instant> {
+    fn next_list_at(&self) -> Option<Instant> {
         (self.unlisted_bytes() > WATERMARK_BYTES && !self.is_below_reserve())
             .then_some(self.last_write + LIST_PAUSE)
     }
@@ -457,17 +454,17 @@ impl Storage {
         let kept = self.begin_survey(now, shards);
         shards
             .indices()
-            .for_each(|index| shards.quiet_mut(index).synced_to(self.writer.synced_end()));
+            .for_each(|index| shards.quiet_mut(index).store.synced_to(self.writer.synced_end()));
         let released = kept.map_or_else(Vec::new, |kept| self.release(shards, kept));
         if self.snapshots_pending > 0 {
             return released;
         }
         let interval_bytes =
             snapshot_interval(self.memory_bytes, shards).min(self.segment_bytes.into());
-        self.write_snapshots(shards, |shard| shard.wants_snapshot(interval_bytes));
+        self.write_snapshots(shards, |shard| shard.store.wants_snapshot(interval_bytes));
         if is_last && !self.has_last_snapshots {
             self.has_last_snapshots = true;
-            self.write_snapshots(shards, |shard| shard.can_write());
+            self.write_snapshots(shards, |shard| shard.store.can_write());
         }
         if self.snapshots_pending > 0 {
             return released;
@@ -503,10 +500,14 @@ impl Storage {
     fn release(&mut self, shards: &mut Shards, kept: u32) -> Vec<u32> {
         let released = self.space.release(shards, kept);
         if let Some(segment) = released.last() {
-            shards.indices().for_each(|index| shards.quiet_mut(index).segment_released(*segment));
+            shards
+                .indices()
+                .for_each(|index| shards.quiet_mut(index).store.segment_released(*segment));
         }
         self.new_start = self.space.advance_start(shards, kept);
-        self.scrubber.damaged.retain(|it, _| shards.iter().any(|shard| shard.has_data_in(*it)));
+        self.scrubber
+            .damaged
+            .retain(|it, _| shards.iter().any(|shard| shard.store.has_data_in(*it)));
         released
     }
 
@@ -515,7 +516,7 @@ impl Storage {
         let damaged = self.scrubber.damaged.iter().filter(|_| !self.is_below_reserve());
         let mut steps = damaged.map(|(segment, endangered)| match next_step(shards, *segment) {
             Cleaning::Copy(segment, mut pinning) => {
-                pinning.retain(|it| endangered.is_empty() || !shards[*it].is_only_copy());
+                pinning.retain(|it| endangered.is_empty() || !shards[*it].store.is_only_copy());
                 if pinning.is_empty() {
                     Cleaning::Nothing
                 } else {
@@ -541,9 +542,9 @@ impl Storage {
     ) {
         let mut bytes = 0;
         for index in indices.iter().copied() {
-            emptied.into_iter().for_each(|it| shards.quiet_mut(index).forget_chunks_in(it));
+            emptied.into_iter().for_each(|it| shards.quiet_mut(index).store.forget_chunks_in(it));
             self.write_snapshot(shards, index);
-            bytes += shards[index].snapshot_bytes();
+            bytes += shards[index].store.snapshot_bytes();
             if bytes >= SNAPSHOT_STEP_BYTES {
                 break;
             }
@@ -603,7 +604,8 @@ impl Storage {
     /// Plans to copy messages of these shards out of `segment`.
     fn plan_copies(&mut self, shards: &Shards, segment: u32, pinning: &[ShardIndex]) {
         for shard in pinning.iter().copied() {
-            let some = shards[shard].messages_in(segment).take(PLANNED_MAX - self.to_copy.len());
+            let some =
+                shards[shard].store.messages_in(segment).take(PLANNED_MAX - self.to_copy.len());
             for (address, offset, place, length) in some {
                 self.to_copy.push_back((Copied { shard, address, offset, place }, length));
             }
@@ -617,7 +619,7 @@ impl Storage {
         {
             // Settled in the meantime: its segment may be gone.
             let place = copied.place;
-            if !shards[copied.shard].lies_at(&copied.address, copied.offset, place) {
+            if !shards[copied.shard].store.lies_at(&copied.address, copied.offset, place) {
                 continue;
             }
             self.copies_reading += 1;
@@ -638,13 +640,16 @@ impl Storage {
         let shard = shards.quiet_mut(copied.shard);
         match result {
             Ok(sealed) => {
-                if let Some(place) =
-                    shard.write_moved(&mut self.writer, &copied.address, copied.offset, &sealed)
-                {
+                if let Some(place) = shard.store.write_moved(
+                    &mut self.writer,
+                    &copied.address,
+                    copied.offset,
+                    &sealed,
+                ) {
                     self.promises.copies.push(Copied { place, ..copied });
                 }
             }
-            Err(_) => shard.lose_at(copied.place),
+            Err(_) => shard.store.lose_at(copied.place),
         }
     }
 }

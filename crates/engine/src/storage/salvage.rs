@@ -1,4 +1,4 @@
-//! Reads the whole log for shards that [search](crate::replica::Shard::is_salvaging) it for their
+//! Reads the whole log for shards that [search](crate::replica::|it| it.store.is_salvaging()) it for their
 //! missing payloads. It is not paced, because no segment is released until it ends.
 
 use std::collections::VecDeque;
@@ -22,7 +22,7 @@ pub(super) struct Salvage {
 impl Storage {
     /// Begins a pass if a shard waits for one.
     pub(crate) fn begin_salvage(&mut self, config: log::Config, shards: &Shards) {
-        let salvaging = Vec::from_iter(shards.data().filter(|it| shards[*it].is_salvaging()));
+        let salvaging = Vec::from_iter(shards.data().filter(|it| shards[*it].store.is_salvaging()));
         if self.salvage.is_none() && !salvaging.is_empty() {
             let mut waiting = VecDeque::from_iter(self.space.segments.keys().copied());
             let Some(first) = waiting.pop_front() else { return };
@@ -47,13 +47,16 @@ impl Storage {
         let mut salvage = self.salvage.take().expect("it has requested the read");
         let continues = salvage.current.push(&result.unwrap_or_default(), |record| {
             let index = salvage.shards.iter().find(|it| shards[**it].id().0 == record.shard);
-            index.into_iter().for_each(|index| shards.get_mut(*index).salvage(&record));
+            index.into_iter().for_each(|index| shards.get_mut(*index).store.salvage(&record));
         });
         // Without a search, the segments may be gone.
-        salvage.shards.retain(|index| shards[*index].is_salvaging());
+        salvage.shards.retain(|index| shards[*index].store.is_salvaging());
         if !continues {
             let Some(next) = salvage.waiting.pop_front() else {
-                return salvage.shards.iter().for_each(|it| shards.get_mut(*it).end_salvage());
+                return salvage
+                    .shards
+                    .iter()
+                    .for_each(|it| shards.get_mut(*it).store.end_salvage());
             };
             salvage.current = Verifier::new(config, next);
         }

@@ -143,7 +143,7 @@ impl Scrubber {
     }
 
     /// When the next read or the next pass is due.
-    pub(super) fn next_wake(&self) -> Option<Instant> {
+    pub(crate) fn next_read_at(&self) -> Option<Instant> {
         if self.is_idle() {
             return Some(self.pass_began + self.interval);
         }
@@ -158,13 +158,13 @@ impl Scrubber {
         shards: &Shards,
         closed: impl FnOnce() -> VecDeque<u32>,
     ) -> Option<Extent> {
-        self.next_wake().filter(|at| *at <= now)?;
+        self.next_read_at().filter(|at| *at <= now)?;
         if self.is_idle() {
             self.misread.clear();
             self.begin_pass(now, closed);
         }
         // Only a segment that is needed is certain to exist until the read has reached the disk.
-        let is_needed = |segment| shards.iter().any(|shard| shard.has_data_in(segment));
+        let is_needed = |segment| shards.iter().any(|shard| shard.store.has_data_in(segment));
         self.current.take_if(|verifier| !is_needed(verifier.end().segment));
         self.suspects.retain(|segment| is_needed(*segment));
         while self.current.is_none() {
@@ -188,7 +188,7 @@ impl Scrubber {
         let piece = result.unwrap_or_default();
         let end = self.current.take_if(|verifier| !verifier.push(&piece, |_| {}))?.end();
         self.suspects.remove(&end.segment);
-        if !shards.iter().any(|shard| shard.has_data_after(end)) {
+        if !shards.iter().any(|shard| shard.store.has_data_after(end)) {
             self.damaged.remove(&end.segment);
             return None;
         }
@@ -202,7 +202,7 @@ impl Scrubber {
 /// address their number, and the times between which a seek would skip them.
 fn endangered(shards: &Shards, from: Position) -> Vec<String> {
     let (mut by_address, rest) = (BTreeMap::new(), [(from, Position { offset: u32::MAX, ..from })]);
-    let only = shards.iter().filter(|shard| shard.is_only_copy());
+    let only = shards.iter().filter(|shard| shard.store.is_only_copy());
     for (address, (_, message)) in only.flat_map(|shard| shard.data().overlapping(&rest)) {
         let at = message.published_at;
         let (count, first, last) = by_address.entry(address).or_insert((0_u64, at, at));

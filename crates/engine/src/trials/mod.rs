@@ -31,7 +31,7 @@ use self::{
     watch::{Moment, Watch},
 };
 use crate::{
-    context::Context,
+    context::{Context, timers::Timer},
     messages::{
         peer::{PeerMessage, TrialReport, Vote},
         purpose::Purpose,
@@ -97,7 +97,6 @@ pub(crate) struct Trials {
     elections: u64,
     totals: (u64, u64),
     next_sample: Instant,
-    next_check: Instant,
     next_proposal: Instant,
 }
 
@@ -188,9 +187,9 @@ impl Trials {
         self.elections += u64::from(matches!(body, Body::Leader { reason: Timeout | Again, .. }));
     }
 
-    /// When [`Trials::tick`] is due. Without a trial it runs when the node is awake anyway.
-    pub(crate) fn next_wake(&self) -> Option<Instant> {
-        self.running.as_ref().map(|_| self.next_check)
+    /// Whether this node takes part in a trial.
+    pub(crate) fn is_running(&self) -> bool {
+        self.running.is_some()
     }
 
     pub(crate) fn wants_sample(&self, now: Instant) -> bool {
@@ -200,10 +199,7 @@ impl Trials {
     /// Follows the catalog, and proposes the next step if one is due. Returns whether
     /// [`Trials::value`] has changed.
     pub(crate) fn tick(&mut self, cx: &mut Context) -> bool {
-        if cx.now.monotonic < self.next_check {
-            return false;
-        }
-        self.next_check = cx.now.monotonic + tick::PAUSE;
+        cx.timers.set(Timer::Trial, cx.now.monotonic + tick::PAUSE);
         let has_changed = self.follow(cx);
         if cx.shards.cluster_shard().is_serving()
             && cx.now.monotonic >= self.next_proposal

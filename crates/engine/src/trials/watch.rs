@@ -135,12 +135,12 @@ pub(super) struct Moment<'a> {
 pub(super) struct Watch {
     /// The period before this one, this one, and its seconds. They rest while a trial runs.
     past: (Tally, Tally, u32),
-    pub(super) trial: Seen,
+    pub(super) trial: TrialObservations,
 }
 
 /// What a watch has seen of the running trial.
 #[derive(Debug, Default)]
-pub(super) struct Seen {
+pub(super) struct TrialObservations {
     /// All seconds with the new value.
     pub(super) during: Tally,
     /// The last two windows.
@@ -151,7 +151,7 @@ pub(super) struct Seen {
     signs: [Sign; 4],
 }
 
-impl Seen {
+impl TrialObservations {
     /// Whether the latest second was bad.
     pub(super) fn is_suspicious(&self) -> bool {
         self.signs.iter().any(Sign::is_bad_now)

@@ -105,7 +105,7 @@ numbered! {
 
 /// One entry of a shard's log.
 #[derive(Clone, Debug, PartialEq, Eq, Default)]
-pub struct Entry {
+pub struct LogEntry {
     /// Position in the log.
     pub index: u64,
     /// Term in which it was proposed.
@@ -158,7 +158,7 @@ pub struct Message {
     /// Opaque bytes that the response returns; at most 65,535.
     pub context: Bytes,
     /// Entries with consecutive indexes.
-    pub entries: Vec<Entry>,
+    pub entries: Vec<LogEntry>,
     /// Snapshot to continue from.
     pub snapshot: Option<SnapshotMark>,
 }
@@ -313,7 +313,7 @@ impl Message {
     }
 }
 
-fn follows(before: &Entry, after: &Entry) -> bool {
+fn follows(before: &LogEntry, after: &LogEntry) -> bool {
     before.index.checked_add(1) == Some(after.index)
 }
 
@@ -325,7 +325,7 @@ fn read_context(reader: &mut Reader) -> Result<Bytes, DecodeError> {
     reader.take(length.into())
 }
 
-fn read_entries(reader: &mut Reader) -> Result<Vec<Entry>, DecodeError> {
+fn read_entries(reader: &mut Reader) -> Result<Vec<LogEntry>, DecodeError> {
     let count = reader.u32()? as usize;
     if count == 0 {
         return Err(DecodeError::Invalid("entries"));
@@ -335,7 +335,7 @@ fn read_entries(reader: &mut Reader) -> Result<Vec<Entry>, DecodeError> {
         let term = reader.u64()?;
         let kind = EntryKind::from_u8(reader.u8()?).ok_or(DecodeError::Invalid("entry kind"))?;
         let length = reader.u32()? as usize;
-        Ok(Entry { index, term, kind, data: reader.take(length)? })
+        Ok(LogEntry { index, term, kind, data: reader.take(length)? })
     })?;
     if entries.windows(2).all(|pair| follows(&pair[0], &pair[1])) {
         Ok(entries)
@@ -396,8 +396,8 @@ pub fn decode_batch(body: Bytes) -> Result<Vec<(ShardId, Message)>, DecodeError>
 mod tests {
     use super::*;
 
-    fn entry(index: u64, data: &'static [u8]) -> Entry {
-        Entry { index, term: 3, kind: EntryKind::Normal, data: Bytes::from_static(data) }
+    fn entry(index: u64, data: &'static [u8]) -> LogEntry {
+        LogEntry { index, term: 3, kind: EntryKind::Normal, data: Bytes::from_static(data) }
     }
 
     fn heartbeat() -> Message {
@@ -426,7 +426,10 @@ mod tests {
             reject_hint: 8,
             request_snapshot: 9,
             context: Bytes::from_static(b"context"),
-            entries: vec![entry(6, b"one"), Entry { kind: EntryKind::Membership, ..entry(7, b"") }],
+            entries: vec![
+                entry(6, b"one"),
+                LogEntry { kind: EntryKind::Membership, ..entry(7, b"") },
+            ],
             snapshot: Some(SnapshotMark {
                 index: 10,
                 term: 11,

@@ -320,7 +320,7 @@ impl EventLoop<'_> {
     fn log_digests(&self, shards: &[ShardId]) {
         for shard in shards.iter().filter_map(|id| self.node.shard(*id)) {
             let state = shard.state();
-            if !shard.is_replica() || shard.is_damaged() {
+            if !shard.is_replica() || shard.store.is_damaged() {
                 continue;
             }
             let digest = u128::from_be_bytes(*state.digest().first_chunk().expect("32 bytes"));

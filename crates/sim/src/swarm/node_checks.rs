@@ -243,7 +243,8 @@ impl Swarm {
     /// Checks the payloads on a disk with latent damage, once its node has checked and repaired it.
     pub(super) fn check_scrubbed(&mut self, host: usize, node: &Node) {
         let state = &mut self.hosts[host];
-        let is_repairing = || node.shards().iter().any(|it| it.is_replica() && it.awaits_repair());
+        let is_repairing =
+            || node.shards().iter().any(|it| it.is_replica() && it.store.awaits_repair());
         if !state.has_latent_damage || node.unchecked_segments() > 0 || is_repairing() {
             return;
         }
@@ -419,8 +420,8 @@ impl Swarm {
                 Some((host, _)) if self.hosts[host].has_latent_damage => {
                     Some(format!("node {} has not scrubbed its disk", host + 1))
                 }
-                Some((host, replica)) if replica.lacks().is_some() => {
-                    let lacks = replica.lacks().unwrap_or_default();
+                Some((host, replica)) if replica.store.lacks().is_some() => {
+                    let lacks = replica.store.lacks().unwrap_or_default();
                     Some(format!("node {} lacks {lacks} of shard {shard}", host + 1))
                 }
                 Some((host, replica)) => {
@@ -540,7 +541,7 @@ impl Swarm {
     pub(super) fn check_replay(&mut self, host: usize, when: &str) {
         let state = &self.hosts[host];
         let Some(node) = &state.node else { return };
-        if node.shards().iter().any(|shard| shard.stopped().is_some()) {
+        if node.shards().iter().any(|shard| shard.store.stopped().is_some()) {
             // After a failed write the disk may hold records that the node never learned to be
             // durable.
             return;
@@ -600,7 +601,7 @@ fn run_alone(node: &mut Node, disk: &mut Disk, clock: Clock, from: u64) {
 
 /// Describes what a replica knows about its leadership.
 fn describe_leadership(shard: &Shard) -> String {
-    match (shard.stopped(), shard.leader()) {
+    match (shard.store.stopped(), shard.leader()) {
         (Some(why), _) => why.to_owned(),
         (None, Some(leader)) => format!("node {} leads in term {}", leader.0, shard.term().0),
         (None, None) => {
@@ -641,7 +642,8 @@ fn leftover(host: usize, shard: &Shard) -> Option<String> {
             format!("{name} needs it as attempt {attempt} in {pause:?}, leases {leased}")
         })
         .collect();
-    let lacks = shard.lacks().map_or_else(String::new, |lacks| format!(", which lacks {lacks}"));
+    let lacks =
+        shard.store.lacks().map_or_else(String::new, |lacks| format!(", which lacks {lacks}"));
     Some(format!(
         "first message {offset} of {} in shard {}, led by node {}{lacks}: {}",
         queue.address,

@@ -185,7 +185,7 @@ impl Swarm {
                 }
                 // A state that has just been received may lack messages: they were settled
                 // meanwhile.
-                if !self.had_corruption && node.shards().iter().any(Shard::is_damaged) {
+                if !self.had_corruption && node.shards().iter().any(|it| it.store.is_damaged()) {
                     let what = format!(
                         "node {} lacks {:?} although no disk had corruption",
                         host + 1,
@@ -241,5 +241,5 @@ impl Host {
 
 /// Whether a node lacks data that its shards should have.
 pub(super) fn lacks_something(node: &Node) -> bool {
-    node.shards().iter().any(|shard| shard.lacks().is_some())
+    node.shards().iter().any(|shard| shard.store.lacks().is_some())
 }

@@ -19,7 +19,7 @@ use swarmmq_queues::{
     payload::{NOWHERE, Position, crc32c},
 };
 
-use super::{CopyError, Image, Listing, Step};
+use super::{CopyError, Image, Listing, TimeStep};
 use crate::{
     log::{Extent, record},
     replica::{RECORD_ENTRY, RECORD_MEMBERSHIP, state::ReplicaState},
@@ -46,7 +46,7 @@ pub struct File {
     /// Content.
     pub bytes: Vec<u8>,
     /// The steps of the time among its entries, in order.
-    pub steps: Vec<Step>,
+    pub steps: Vec<TimeStep>,
 }
 
 /// What the current export still has to send, in this order.
@@ -67,7 +67,7 @@ pub struct Download {
     /// Number and content of the file that is being filled.
     file: (u32, Vec<u8>),
     /// See [`File::steps`].
-    steps: Vec<Step>,
+    steps: Vec<TimeStep>,
 }
 
 impl Download {

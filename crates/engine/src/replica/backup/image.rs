@@ -64,7 +64,7 @@ pub struct Payload {
     crc: u32,
 }
 
-/// Where a replay ends. Stamps rise only between two [`Step`]s, so a time alone does not tell.
+/// Where a replay ends. Stamps rise only between two [`TimeStep`]s, so a time alone does not tell.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Stop {
     /// Entries up to this index are applied whatever their stamps.
@@ -82,7 +82,7 @@ impl Stop {
 
 /// An entry at which the time went back, or skipped more than a minute by a jump or a downtime.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Step {
+pub struct TimeStep {
     /// Index of the entry.
     pub index: u64,
     /// The time just before it.
@@ -217,7 +217,7 @@ impl Image {
         (index, term): (u64, u64),
         data: &Bytes,
         (number, file): (u32, &mut Vec<u8>),
-    ) -> Result<Option<Step>, CopyError> {
+    ) -> Result<Option<TimeStep>, CopyError> {
         let entry = decode(data)?;
         if index <= self.state.applied {
             let is_same = entry.is_none_or(|entry| entry.time == self.state.data.time);
@@ -234,7 +234,7 @@ impl Image {
     }
 
     /// The step that `entry` makes, if it is the next one.
-    fn step_at(&self, index: u64, entry: &Entry) -> Option<Step> {
+    fn step_at(&self, index: u64, entry: &Entry) -> Option<TimeStep> {
         let [Command::Queues(Event::ClockSet { step_ms, doubt })] = &entry.commands[..] else {
             return None;
         };
@@ -242,7 +242,7 @@ impl Image {
         let ahead_ms =
             if *step_ms < 0 { *step_ms } else { (downtime.as_millis() as i64).max(*step_ms) };
         let from = WallTime(entry.time.0.saturating_add_signed(ahead_ms.saturating_neg()));
-        let step = Step { index, from: from.max(self.state.data.time), to: entry.time };
+        let step = TimeStep { index, from: from.max(self.state.data.time), to: entry.time };
         (step.to < step.from || step.to.since(step.from) > CHANGE_MIN).then_some(step)
     }
 

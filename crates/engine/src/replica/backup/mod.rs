@@ -26,7 +26,7 @@ use crate::log::Extent;
 pub use self::{
     deletion::{DELETION_SPREAD, Deleted, DeletionSearch},
     download::{Download, File},
-    image::{Image, Payload, Step, Stop},
+    image::{Image, Payload, Stop, TimeStep},
     new_log::{NewLog, prepare_cluster},
 };
 
@@ -72,14 +72,14 @@ impl Shard {
     /// that the listing names. Cost: O(entries), or O(state) if they are gone.
     pub fn listing(&self, log_id: u128, after: Option<(u64, Term)>) -> (Bytes, Option<u32>) {
         if let Some(bodies) =
-            after.and_then(|(index, term)| self.records.applied_since(index, term.0))
+            after.and_then(|(index, term)| self.store.records.applied_since(index, term.0))
         {
             let oldest = bodies.first().map(|body| body.place.segment);
             return (Field::to_bytes(&Listing::Entries { log_id, bodies }), oldest);
         }
         let oldest =
-            self.state.data.live.keys().copied().find(|segment| *segment != NOWHERE.segment);
-        let (term, state) = (self.records.applied_term(), self.state.to_bytes().into());
+            self.store.state.data.live.keys().copied().find(|segment| *segment != NOWHERE.segment);
+        let (term, state) = (self.store.records.applied_term(), self.store.state.to_bytes().into());
         (Field::to_bytes(&Listing::State { term, state }), oldest)
     }
 }

@@ -17,7 +17,7 @@ use crate::{
     raft::{consensus::Hard, group::FOUNDING_INDEX, membership::Membership},
     replica::{
         RECORD_INSTALLED,
-        replica_log::{Found, ReplicaLog},
+        replica_log::{RecoveredLog, ReplicaLog},
     },
 };
 
@@ -148,6 +148,8 @@ impl NewLog {
 }
 
 fn records_of(shards: &mut BTreeMap<ShardId, ReplicaLog>, shard: ShardId) -> &mut ReplicaLog {
-    let empty = || ReplicaLog::new(shard, Found { applied_term: HARD.term, ..Found::default() });
+    let empty = || {
+        ReplicaLog::new(shard, RecoveredLog { applied_term: HARD.term, ..RecoveredLog::default() })
+    };
     shards.entry(shard).or_insert_with(empty)
 }

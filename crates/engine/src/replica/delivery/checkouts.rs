@@ -11,14 +11,14 @@ use swarmmq_protocol::{id::Offset, order::Order, time::Instant};
 use swarmmq_queues::lease::{Holder, Returned};
 
 use super::{
-    Round, SubscriberId,
-    group::{GroupDelivery, Watch},
+    StepContext, SubscriberId,
+    group::{GroupDelivery, LeaseWatch},
 };
 use crate::replica::credit::{Credits, Refund};
 
 /// A checkout that is not committed yet.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Pending {
+pub(super) struct PendingCheckout {
     /// The credit that it holds.
     pub(super) held: Refund,
     /// How many of its messages were ready when it was proposed.
@@ -40,17 +40,18 @@ impl GroupDelivery {
     /// no credit.
     pub(super) fn plan(
         &mut self,
-        round: &Round<'_>,
+        round: &StepContext<'_>,
         credits: &mut Credits,
     ) -> (Vec<(Holder, u32)>, bool) {
         let (allowance, spacing) = (round.allowance(self.bucket), round.spacing());
-        let Round { now, time, queue, group, members, .. } = *round;
+        let StepContext { now, time, queue, group, members, .. } = *round;
         let pause_end = group.next_pause_end(time).filter(|_| !self.rotation.is_empty());
         self.retry_at = pause_end.map(|end| now.monotonic + end.since(time));
         // Messages of a lost consumer come back before newer ones are delivered.
         self.lost.retain(|lost| self.watches.values().any(|watch| watch.consumer == *lost));
         // So do those that an uncommitted checkout takes for a subscription that has ended.
-        let is_orphaned = |pending: &Pending| !self.rotation.contains(&pending.held.subscriber);
+        let is_orphaned =
+            |pending: &PendingCheckout| !self.rotation.contains(&pending.held.subscriber);
         let will_return = || !self.lost.is_empty() || self.pending.iter().any(is_orphaned);
         let is_paused = group.controls.controls.is_paused(time);
         if self.rotation.is_empty() || is_paused || queue.order == Order::Total && will_return() {
@@ -65,7 +66,7 @@ impl GroupDelivery {
         let mut expected = std::mem::take(&mut self.expected);
         // Such a message can turn out to be a duplicate, and a bucket takes nothing back.
         expected.retain(|_| spacing.is_none());
-        let mut planned: BTreeMap<SubscriberId, Pending> = BTreeMap::new();
+        let mut planned: BTreeMap<SubscriberId, PendingCheckout> = BTreeMap::new();
         let (mut has_more, mut is_throttled) = (false, false);
         let all = ready.map(|bytes| (bytes, 1)).chain(expected.drain(..).map(|bytes| (bytes, 0)));
         let mut count = 0;
@@ -82,7 +83,8 @@ impl GroupDelivery {
             credits.spend(subscriber, bytes);
             self.paces.sent(now.monotonic, members[&subscriber].holder.consumer);
             let held = Refund { subscriber, messages: 0, bytes: 0 };
-            let pending = planned.entry(subscriber).or_insert(Pending { held, of_ready: 0 });
+            let pending =
+                planned.entry(subscriber).or_insert(PendingCheckout { held, of_ready: 0 });
             pending.held.messages += 1;
             pending.held.bytes += i64::from(bytes);
             pending.of_ready += of_ready;
@@ -92,8 +94,10 @@ impl GroupDelivery {
         if let Some(at) = self.bucket.refilled_at(now.monotonic, spacing).filter(|_| is_throttled) {
             self.retry_by(at);
         }
+        assert_eq!(planned.values().map(|it| it.held.messages).sum::<u32>(), count);
         self.pending.extend(planned.values());
-        let checkout = |(id, pending): (&_, &Pending)| (members[id].holder, pending.held.messages);
+        let checkout =
+            |(id, pending): (&_, &PendingCheckout)| (members[id].holder, pending.held.messages);
         (planned.iter().map(checkout).collect(), has_more)
     }
 
@@ -103,7 +107,11 @@ impl GroupDelivery {
 
     /// The subscription that receives the next message, in rotation. Skips consumers that have
     /// enough messages while others make progress.
-    fn next_subscriber(&mut self, round: &Round<'_>, credits: &Credits) -> Option<SubscriberId> {
+    fn next_subscriber(
+        &mut self,
+        round: &StepContext<'_>,
+        credits: &Credits,
+    ) -> Option<SubscriberId> {
         let now = round.now.monotonic;
         let is_alone = self.rotation.len() < 2;
         let has_enough =
@@ -130,17 +138,18 @@ impl GroupDelivery {
     /// that it has not used, and the messages that go back because their subscription has ended.
     pub(super) fn checked_out(
         &mut self,
-        round: &Round<'_>,
+        round: &StepContext<'_>,
         holder: Holder,
         leased: &[Offset],
     ) -> (Option<Refund>, Vec<Returned>) {
-        let Round { now, queue, group, .. } = *round;
+        let StepContext { now, queue, group, .. } = *round;
         let mut held = self.pending.pop_front().map(|pending| pending.held);
         let receiver = self.subscriber_of(holder.consumer);
         let mut recalled = Vec::new();
         for Offset(offset) in leased {
+            debug_assert!(group.leases.contains_key(offset), "the fact names {offset} as leased");
             let (attempt, lease) = (group.attempt(*offset), queue.settings.lease);
-            let watch = Watch::new(holder.consumer, attempt, now.monotonic, lease);
+            let watch = LeaseWatch::new(holder.consumer, attempt, now.monotonic, lease);
             let Some(held) = held.as_mut().filter(|held| receiver == Some(held.subscriber)) else {
                 self.watch(*offset, watch);
                 recalled.push(self.recall(*offset));
@@ -150,7 +159,7 @@ impl GroupDelivery {
                 Refund { messages: 1, bytes: queue.messages.at(*offset).length.into(), ..*held };
             (held.messages, held.bytes) =
                 (held.messages.saturating_sub(1), held.bytes - paid.bytes);
-            self.watch(*offset, Watch { paid: Some(paid), ..watch });
+            self.watch(*offset, LeaseWatch { paid: Some(paid), ..watch });
             self.outbox.push_back(*offset);
         }
         self.paces.not_sent(holder.consumer, held.map_or(0, |unused| unused.messages));

@@ -11,7 +11,7 @@ use swarmmq_queues::{
     queue::Queue,
 };
 
-use super::group::{Ending, GroupDelivery, Watch};
+use super::group::{Ending, GroupDelivery, LeaseWatch};
 
 /// Leases ended in one step. No consumer has credit for more messages, so all its leases end in one
 /// step.
@@ -20,13 +20,13 @@ const ENDED_MAX: usize = swarmmq_protocol::limits::CREDIT_MESSAGES_MAX as usize;
 impl GroupDelivery {
     /// Ends the leases that have expired.
     pub(super) fn expire(&mut self, now: Instant, queue: &Queue, bugs: Bugs) -> Vec<Returned> {
-        let mut ended: BTreeMap<ConsumerId, Vec<(u64, Watch)>> = BTreeMap::new();
+        let mut ended: BTreeMap<ConsumerId, Vec<(u64, LeaseWatch)>> = BTreeMap::new();
         let mut count = 0;
         while let Some((at, offset)) = self.deadlines.first_key()
             && at <= now
             && count < ENDED_MAX
         {
-            let Watch { consumer, is_joint, .. } = self.watches[&offset];
+            let LeaseWatch { consumer, is_joint, .. } = self.watches[&offset];
             let may_wait = !is_joint && !bugs.has(Bug::ReturnOneByOne);
             if !(may_wait && self.waits_for_others(now, consumer, queue.settings.lease)) {
                 ended.entry(consumer).or_default().push((offset, self.end(offset, Ending::Time)));
@@ -36,7 +36,7 @@ impl GroupDelivery {
         let mut returned = Vec::new();
         for (consumer, leases) in ended {
             let presumed = self.presumed_begun(consumer);
-            let counts = |offset: u64, watch: &Watch| {
+            let counts = |offset: u64, watch: &LeaseWatch| {
                 watch.is_begun || presumed == Some(offset) || bugs.has(Bug::CountUnbegunAsFailed)
             };
             let is_connected = self.subscriber_of(consumer).is_some();
@@ -88,7 +88,7 @@ impl GroupDelivery {
             return None;
         }
         if self.lost.contains(&consumer) {
-            let is_presumed = |watch: &Watch| watch.loss.is_some_and(|loss| loss.is_presumed);
+            let is_presumed = |watch: &LeaseWatch| watch.loss.is_some_and(|loss| loss.is_presumed);
             return its.clone().find(|(_, watch)| is_presumed(watch)).map(|(offset, _)| offset);
         }
         let reports = self.consumers.get(&consumer).is_some_and(|known| known.reports_begun);

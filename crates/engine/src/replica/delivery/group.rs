@@ -21,8 +21,8 @@ use swarmmq_queues::{
 };
 
 use super::{
-    Departure, Joining, LeaseTrace, Settlement, SubscriberId, bucket::Bucket, checkouts::Pending,
-    pace::Paces, pulls::Pulls,
+    Departure, Joining, LeaseTrace, Settlement, SubscriberId, bucket::Bucket,
+    checkouts::PendingCheckout, pace::Paces, pulls::GroupPulls,
 };
 use crate::replica::credit::Refund;
 
@@ -34,7 +34,7 @@ const BEGUN_LINGER: Duration = Duration::from_millis(100);
 
 /// The leader's part of a lease. There is one for each pushed lease of the group.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Watch {
+pub(super) struct LeaseWatch {
     pub(super) consumer: ConsumerId,
     pub(super) attempt: Attempt,
     /// When this leader granted or found the lease, and how old it was then.
@@ -58,7 +58,7 @@ pub(super) struct Watch {
     pub(super) traced: Option<TraceReason>,
 }
 
-impl Watch {
+impl LeaseWatch {
     pub(super) fn new(
         consumer: ConsumerId,
         attempt: Attempt,
@@ -118,13 +118,13 @@ pub(super) struct GroupDelivery {
     pub(super) rotation: VecDeque<SubscriberId>,
     /// Consumers whose connections are closed and that can still return for their messages.
     pub(super) lost: BTreeSet<ConsumerId>,
-    pub(super) watches: OffsetMap<u64, Watch>,
+    pub(super) watches: OffsetMap<u64, LeaseWatch>,
     /// When leases expire. Leases that are being ended have no entry.
     pub(super) deadlines: OffsetMap<(Instant, u64), ()>,
     /// Lengths in bytes of the messages that events of the open entry will make ready.
     pub(super) expected: VecDeque<u32>,
     /// Checkouts that are not committed yet, in the order of the log.
-    pub(super) pending: VecDeque<Pending>,
+    pub(super) pending: VecDeque<PendingCheckout>,
     /// Leased messages that are not sent yet, in order.
     pub(super) outbox: VecDeque<u64>,
     /// The group is among those that take turns in sending.
@@ -132,7 +132,7 @@ pub(super) struct GroupDelivery {
     /// Begun messages that the log does not know as such, and when it has to.
     pub(super) unlogged: Option<(Instant, Vec<(Offset, Attempt)>)>,
     pub(super) paces: Paces,
-    pub(super) pulls: Pulls,
+    pub(super) pulls: GroupPulls,
     pub(super) bucket: Bucket,
     /// When checkouts can become possible without an input: a pause or the patience ends, or the
     /// bucket has the next delivery.
@@ -156,13 +156,13 @@ impl GroupDelivery {
                 if bugs.has(Bug::ExpireLeasesAtElection) { Duration::ZERO } else { duration };
             let consumer = run.consumers.entry(holder.consumer).or_default();
             consumer.order = consumer.order.max(holder.order);
-            let watch = Watch {
+            let watch = LeaseWatch {
                 since: (now, time.since(held.since)),
                 is_begun,
                 is_joint: loss.is_some(),
                 loss,
                 traced: Some(TraceReason::Failover),
-                ..Watch::new(holder.consumer, group.attempt(offset), now, duration)
+                ..LeaseWatch::new(holder.consumer, group.attempt(offset), now, duration)
             };
             run.watch(offset, watch);
         }
@@ -242,16 +242,17 @@ impl GroupDelivery {
         [deadline, unlogged, self.retry_at, self.pulls.wake_at].into_iter().flatten().min()
     }
 
-    pub(super) fn watch(&mut self, offset: u64, watch: Watch) {
+    pub(super) fn watch(&mut self, offset: u64, watch: LeaseWatch) {
         self.deadlines.insert((watch.expires_at, offset), ());
         assert!(self.watches.insert(offset, watch).is_none(), "a message has one lease per group");
     }
 
     /// Forgets a lease whose end is committed.
-    pub(super) fn unwatch(&mut self, offset: u64) -> Option<Watch> {
+    pub(super) fn unwatch(&mut self, offset: u64) -> Option<LeaseWatch> {
         let watch = self.watches.remove(&offset)?;
         if watch.ending.is_none() {
-            self.deadlines.remove(&(watch.expires_at, offset));
+            let deadline = self.deadlines.remove(&(watch.expires_at, offset));
+            assert!(deadline.is_some(), "a lease that is not ending has a deadline");
         }
         if watch.gateway.is_none() {
             self.outbox.retain(|unsent| *unsent != offset);
@@ -260,7 +261,12 @@ impl GroupDelivery {
     }
 
     /// Moves the expiry of a lease that nothing is ending.
-    pub(super) fn set_expiry(&mut self, offset: u64, at: Instant, is_joint: bool) -> &mut Watch {
+    pub(super) fn set_expiry(
+        &mut self,
+        offset: u64,
+        at: Instant,
+        is_joint: bool,
+    ) -> &mut LeaseWatch {
         let watch = self.watches.get_mut(&offset).expect("the caller found the lease");
         assert!(
             self.deadlines.remove(&(watch.expires_at, offset)).is_some(),
@@ -272,7 +278,7 @@ impl GroupDelivery {
     }
 
     /// Notes that an event that ends the lease is proposed.
-    pub(super) fn end(&mut self, offset: u64, ending: Ending) -> Watch {
+    pub(super) fn end(&mut self, offset: u64, ending: Ending) -> LeaseWatch {
         let watch = self.watches.get_mut(&offset).expect("the caller found the lease");
         assert!(self.deadlines.remove(&(watch.expires_at, offset)).is_some(), "a lease ends once");
         watch.ending = Some(ending);
@@ -280,8 +286,8 @@ impl GroupDelivery {
     }
 
     /// The leases of `consumer` that nothing is ending. Cost: O(leases of the group).
-    pub(super) fn held_by(&self, consumer: ConsumerId) -> Vec<(u64, Watch)> {
-        let open = |watch: &Watch| watch.consumer == consumer && watch.ending.is_none();
+    pub(super) fn held_by(&self, consumer: ConsumerId) -> Vec<(u64, LeaseWatch)> {
+        let open = |watch: &LeaseWatch| watch.consumer == consumer && watch.ending.is_none();
         let its = self.watches.iter().filter(|(_, watch)| open(watch));
         its.map(|(offset, watch)| (offset, *watch)).collect()
     }

@@ -290,7 +290,7 @@ struct JoinedConsumer {
 
 /// What one group's step reads.
 #[derive(Clone, Copy)]
-struct Round<'a> {
+struct StepContext<'a> {
     now: Now,
     /// The least stamp that the next entry can get.
     time: WallTime,
@@ -301,7 +301,7 @@ struct Round<'a> {
     members: &'a BTreeMap<SubscriberId, JoinedConsumer>,
 }
 
-impl<'a> Round<'a> {
+impl<'a> StepContext<'a> {
     /// Lengths of the messages to lease next. A lease or a pause takes many times the memory of a
     /// packed message, so a group cannot begin a whole backlog (promise P10).
     fn ready(&self) -> impl Iterator<Item = u32> + use<'a> {
@@ -485,7 +485,7 @@ impl Delivery {
             self.unsubscribe(subscriber);
         }
         self.members.insert(subscriber, member);
-        let Some(round) = Round::of(now, state, &key, &self.members) else { return all() };
+        let Some(round) = StepContext::of(now, state, &key, &self.members) else { return all() };
         self.active.insert(key.clone());
         let run = self.runs.entry(&key);
         if !run.is_superseded(consumer, order) || self.bugs.has(Bug::AcceptOldGateways) {
@@ -775,7 +775,7 @@ impl Delivery {
         lessee: Lessee,
         offsets: &[Offset],
     ) {
-        let round = Round::of(now, state, &key, &self.members).expect("the group has leased");
+        let round = StepContext::of(now, state, &key, &self.members).expect("the group has leased");
         match (lessee, self.runs.get_mut(&key)) {
             (Lessee::Holder(holder), _) => {
                 let (refund, recalled) = self.runs.entry(&key).checked_out(&round, holder, offsets);
@@ -870,7 +870,7 @@ impl Delivery {
         let Some(JoinedConsumer { key, holder, .. }) = self.members.get(&subscriber) else {
             return false;
         };
-        let round = Round::of(now, state, key, &self.members);
+        let round = StepContext::of(now, state, key, &self.members);
         let (Some(run), Some(round)) = (self.runs.get_mut(key), round) else { return false };
         if self.resets.contains(&key.0) {
             return false;
@@ -885,7 +885,7 @@ impl Delivery {
     /// Requests checkouts for the active groups, and sets their timers.
     pub(super) fn plan(&mut self, now: Now, state: &State, credits: &mut Credits) {
         for key in std::mem::take(&mut self.active) {
-            let round = Round::of(now, state, &key, &self.members);
+            let round = StepContext::of(now, state, &key, &self.members);
             let (Some(run), Some(round)) = (self.runs.get_mut(&key), round) else { continue };
             let is_reset = self.resets.contains(&key.0);
             if !is_reset {
@@ -926,7 +926,7 @@ impl Delivery {
         // Groups that had no turn because a link was full come first the next time.
         let (mut starved, mut served) = (VecDeque::new(), Vec::new());
         while let Some(key) = self.sending.pop_front() {
-            let round = Round::of(now, state, &key, &self.members);
+            let round = StepContext::of(now, state, &key, &self.members);
             let (Some(run), Some(round)) = (self.runs.get_mut(&key), round) else { continue };
             let needs = &mut self.needs;
             let mut sender = Sender { round, cache, credits, tracer, needs, missing_pause };

@@ -23,7 +23,7 @@ use swarmmq_queues::{
     payload::NOWHERE,
 };
 
-use super::{ITEMS_MAX, LeaseTrace, Needs, Round, bucket::Bucket, sender::Sender};
+use super::{ITEMS_MAX, LeaseTrace, Needs, StepContext, bucket::Bucket, sender::Sender};
 use crate::replica::{Response, Ticket};
 
 /// Time after which a gateway that waits gets an empty offer. Well below its limit for requests.
@@ -114,7 +114,7 @@ struct Handout {
 
 /// The pulls of one group under one leader.
 #[derive(Debug, Default)]
-pub(super) struct Pulls {
+pub(super) struct GroupPulls {
     /// Requests that the next step of the group serves.
     pub(super) new: Vec<(Ticket, PullStep)>,
     /// Gateways that wait for a ready message, with the end of their wait.
@@ -130,7 +130,7 @@ pub(super) struct Pulls {
     pub(super) wake_at: Option<Instant>,
 }
 
-impl Pulls {
+impl GroupPulls {
     /// The pulled leases of a group as a new leader finds them.
     pub(super) fn inherit(group: &Group, now: Instant) -> Self {
         let reason = Some(TraceReason::Failover);
@@ -168,12 +168,12 @@ impl Pulls {
     /// * `promised`: ready messages that uncommitted checkouts will take.
     pub(super) fn serve(
         &mut self,
-        round: &Round<'_>,
+        round: &StepContext<'_>,
         promised: u32,
         bucket: &mut Bucket,
         needs: &mut Needs,
     ) {
-        let Round { now, time, group, .. } = *round;
+        let StepContext { now, time, group, .. } = *round;
         for (ticket, step) in std::mem::take(&mut self.new) {
             match step {
                 PullStep::Query(pull, max) => {
@@ -212,13 +212,13 @@ impl Pulls {
     /// Proposes a pull, unless it would get nothing.
     fn take(
         &mut self,
-        round: &Round<'_>,
+        round: &StepContext<'_>,
         (ticket, mut take): (Ticket, Take),
         promised: u32,
         bucket: &mut Bucket,
         needs: &mut Needs,
     ) {
-        let Round { now, queue, name, group, .. } = *round;
+        let StepContext { now, queue, name, group, .. } = *round;
         let is_repeated = !group.pulled_by(take.pull).is_empty()
             || self.proposed.iter().any(|(_, earlier)| earlier.pull == take.pull);
         take.messages_max = take.messages_max.min(round.allowance(*bucket));
@@ -237,8 +237,8 @@ impl Pulls {
         needs.events.push(Event::Pulled { address, group, take });
     }
 
-    fn expire(&mut self, round: &Round<'_>, needs: &mut Needs) {
-        let Round { time, queue, name, group, .. } = *round;
+    fn expire(&mut self, round: &StepContext<'_>, needs: &mut Needs) {
+        let StepContext { time, queue, name, group, .. } = *round;
         if self.is_expiring || group.next_deadline().is_none_or(|deadline| deadline > time) {
             return;
         }
@@ -266,8 +266,8 @@ impl Pulls {
 }
 
 /// What `pull` has leased in the group, or else what is ready.
-fn offer(round: &Round<'_>, pull: PullId, messages_max: u32, allowance: u32) -> Offer {
-    let Round { queue, group, .. } = *round;
+fn offer(round: &StepContext<'_>, pull: PullId, messages_max: u32, allowance: u32) -> Offer {
+    let StepContext { queue, group, .. } = *round;
     let leased = group.pulled_by(pull);
     if leased.is_empty() {
         return Offer::of(round.ready(), messages_max.min(allowance));
@@ -285,7 +285,7 @@ fn trace(group: &Group, offset: u64, since: Instant) -> Option<LeaseTrace> {
 
 impl Sender<'_> {
     /// Responds to the committed pulls whose payloads are in memory.
-    pub(super) fn hand_out(&mut self, pulls: &mut Pulls) {
+    pub(super) fn hand_out(&mut self, pulls: &mut GroupPulls) {
         while let Some(handout) = pulls.handouts.front_mut() {
             let Some(is_whole) = self.collect(handout, &mut pulls.traces) else { return };
             let Handout { ticket, taken, first_leases, .. } =
@@ -307,7 +307,7 @@ impl Sender<'_> {
         handout: &mut Handout,
         traces: &mut BTreeMap<u64, LeaseTrace>,
     ) -> Option<bool> {
-        let Round { now, time, queue, name, group, .. } = self.round;
+        let StepContext { now, time, queue, name, group, .. } = self.round;
         let pull = handout.pull;
         let deadline = |offset: u64| match group.leases.get(&offset)?.tenure {
             Tenure::Pulled { pull: of, until, .. } if of == pull => Some(until),

@@ -11,7 +11,7 @@ use swarmmq_queues::{
     payload::NOWHERE,
 };
 
-use super::{Delivered, LeaseTrace, Needs, Round, SubscriberId, group::GroupDelivery};
+use super::{Delivered, LeaseTrace, Needs, StepContext, SubscriberId, group::GroupDelivery};
 use crate::replica::{
     cache::{Cache, Fetched},
     credit::Credits,
@@ -23,12 +23,12 @@ const TURN_BYTES: u64 = 64 << 10;
 
 /// One turn of one group.
 pub(super) struct Sender<'a> {
-    pub(super) round: Round<'a>,
+    pub(super) round: StepContext<'a>,
     pub(super) cache: &'a Cache,
     pub(super) credits: &'a mut Credits,
     pub(super) tracer: &'a mut Tracer,
     pub(super) needs: &'a mut Needs,
-    /// See [`Shard::missing_pause`](crate::replica::Shard::missing_pause).
+    /// See `Store::missing_pause`(crate::replica::|it| it.store.missing_pause()).
     pub(super) missing_pause: Option<Duration>,
 }
 
@@ -109,7 +109,7 @@ impl Sender<'_> {
         offset: u64,
         sealed: Bytes,
     ) {
-        let Round { now, queue, group, members, .. } = self.round;
+        let StepContext { now, queue, group, members, .. } = self.round;
         let Tenure::Pushed { duration: lease, .. } = group.leases[&offset].tenure else {
             unreachable!("the outbox has only pushed leases");
         };
@@ -131,7 +131,7 @@ impl Sender<'_> {
     /// Measures a delivery, and records it if there is a reason. Returns `lease` with that reason.
     #[inline]
     pub(super) fn trace_delivery(&mut self, lease: LeaseTrace, sealed: &[u8]) -> LeaseTrace {
-        let Round { now, state, name, queue, .. } = self.round;
+        let StepContext { now, state, name, queue, .. } = self.round;
         let message = queue.messages.at(lease.offset);
         let (named, tracing) = (envelope::identify(sealed), &self.tracer.settings);
         let chosen =
@@ -156,7 +156,7 @@ impl Sender<'_> {
     }
 
     fn emit(&mut self, subscriber: SubscriberId, offset: u64, lease: Duration, sealed: Bytes) {
-        let Round { queue, group, .. } = self.round;
+        let StepContext { queue, group, .. } = self.round;
         self.credits.choose(subscriber, sealed.len() as u32);
         let is_dead_letter = queue.address.is_dead_letter();
         self.needs.delivered.push(Delivered {

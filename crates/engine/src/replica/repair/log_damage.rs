@@ -81,7 +81,7 @@ impl LogDamage {
 
     /// The entry at `index` was written, so all entries that were there from `index` on are void.
     /// Returns whether nothing is missing any more.
-    pub(super) fn replaced(&mut self, index: u64) -> bool {
+    pub(in crate::replica) fn replaced(&mut self, index: u64) -> bool {
         self.entries.split_off(&index);
         !self.is_stateless && self.entries.is_empty()
     }
@@ -89,7 +89,11 @@ impl LogDamage {
     /// What is missing after a snapshot up to `index`.
     ///
     /// * `keeps_entries`: the entries above the snapshot stay.
-    pub(super) fn after_snapshot(mut self, index: u64, keeps_entries: bool) -> Option<Self> {
+    pub(in crate::replica) fn after_snapshot(
+        mut self,
+        index: u64,
+        keeps_entries: bool,
+    ) -> Option<Self> {
         let missing = self.entries.split_off(&(index + 1));
         Self::new(false, if keeps_entries { missing } else { BTreeSet::new() }, self.others)
     }
@@ -97,7 +101,7 @@ impl LogDamage {
     /// Whether too many entries wait already.
     ///
     /// * `bytes`: length of all entries in memory.
-    pub(super) fn is_full(&mut self, bytes: usize) -> bool {
+    pub(in crate::replica) fn is_full(&mut self, bytes: usize) -> bool {
         bytes > *self.bytes_at_first.get_or_insert(bytes) + WAITING_BYTES_MAX
     }
 

@@ -30,14 +30,14 @@ use swarmmq_queues::{
 
 use self::{
     missing_payloads::{Misread, MissingPayloads},
-    salvage::Progress,
+    salvage::SalvageProgress,
 };
 use super::{
-    Shard, Work,
-    replica_log::{RECORD_INSTALLED, RECORD_SNAPSHOT},
-    snapshot_receiver::{Payload, SnapshotReceiver, Wanted, name},
+    Work,
+    snapshot_receiver::{SentPayload, SnapshotReceiver, SnapshotRequest, name},
+    store::Store,
 };
-use crate::{log::Writer, raft::consensus::Restored, time::Now};
+use crate::{log::Writer, time::Now};
 
 pub(super) use self::log_damage::LogDamage;
 
@@ -56,13 +56,13 @@ const NAMED_MAX: usize = 3;
 #[derive(Debug)]
 pub(super) struct Repair {
     /// Why this replica cannot apply its log.
-    damage: Option<LogDamage>,
+    pub(super) damage: Option<LogDamage>,
     missing: MissingPayloads,
     misread: Misread,
-    salvage: Progress,
-    /// See [`Shard::take_suspect_segments`].
+    salvage: SalvageProgress,
+    /// See [`Store::take_suspect_segments`].
     suspect_segments: BTreeSet<u32>,
-    /// See [`Shard::check_gaps_after`].
+    /// See [`Store::check_gaps_after`].
     gaps: Option<(Position, Vec<(Position, Position)>)>,
 }
 
@@ -72,7 +72,7 @@ impl Repair {
             damage,
             missing: MissingPayloads::new(state),
             misread: Misread::default(),
-            salvage: Progress::Pending,
+            salvage: SalvageProgress::Pending,
             suspect_segments: BTreeSet::new(),
             gaps: None,
         }
@@ -82,13 +82,13 @@ impl Repair {
     pub(super) fn installed(&mut self, now: Instant) {
         self.damage = None;
         self.missing = MissingPayloads::later(now);
-        self.salvage = Progress::Pending;
+        self.salvage = SalvageProgress::Pending;
     }
 
     /// `state` has replaced the previous one.
     pub(super) fn state_replaced(&mut self, state: &State) {
         self.missing = MissingPayloads::new(state);
-        self.salvage = Progress::Pending;
+        self.salvage = SalvageProgress::Pending;
     }
 
     /// The replica was removed from the shard, so its damage does not matter any more.
@@ -97,7 +97,7 @@ impl Repair {
     }
 }
 
-impl Shard {
+impl Store {
     /// What this replica lacks because of disk damage, for people. `None` if nothing is missing.
     pub fn lacks(&self) -> Option<String> {
         let messages = self.state.data.hole_count();
@@ -223,28 +223,11 @@ impl Shard {
     fn others(&self) -> Vec<u64> {
         let known = self.repair.damage.iter().flat_map(LogDamage::others).copied();
         let others: BTreeSet<u64> = self.state.membership.members().chain(known).collect();
-        others.into_iter().filter(|replica| *replica != self.group.replica()).collect()
+        others.into_iter().filter(|replica| *replica != self.replica).collect()
     }
 
     fn other_nodes(&self) -> Vec<NodeId> {
         self.others().into_iter().map(node_of).collect()
-    }
-
-    /// The entry at `index` was written. All entries that were there from `index` on are void.
-    pub(super) fn replaced(&mut self, index: u64) {
-        if self.repair.damage.take_if(|damage| damage.replaced(index)).is_some() {
-            self.group.may_lead_again();
-        }
-    }
-
-    /// Whether new entries are refused for now. Either too many wait already, or this replica is
-    /// about to restart from a complete snapshot.
-    pub(super) fn is_full(&mut self) -> bool {
-        let bytes = self.retained_bytes();
-        let receiver = self.snapshot_receiver.as_ref();
-        let is_ready = receiver.is_some_and(|receiver| receiver.is_repair() && receiver.is_whole());
-        let Some(damage) = &mut self.repair.damage else { return false };
-        is_ready || damage.is_full(bytes)
     }
 
     /// The lowest index at which another replica's snapshot helps this one.
@@ -269,8 +252,8 @@ impl Shard {
         !self.repair.misread.is_empty() && self.is_only_copy()
     }
 
-    /// When [`Shard::repair`] has work to do next.
-    pub(super) fn repair_wake(&self) -> Option<Instant> {
+    /// When [`Store::repair`] has work to do next.
+    pub(super) fn next_repair_at(&self) -> Option<Instant> {
         let damage = self.repair.damage.as_ref().filter(|_| self.snapshot_receiver.is_none());
         damage.map(LogDamage::retry_at).into_iter().chain(self.repair.missing.next_wake()).min()
     }
@@ -281,8 +264,8 @@ impl Shard {
         self.repair.gaps = (!gaps.is_empty()).then_some((end, gaps));
     }
 
-    /// Requests missing data from other replicas.
-    pub(super) fn repair(&mut self, now: Now, work: &mut Work) {
+    /// Requests missing data from other replicas, from the `leader` first. 0: there is none.
+    pub(super) fn repair(&mut self, now: Now, leader: u64, work: &mut Work) {
         if let Some((_, gaps)) = self.repair.gaps.take_if(|it| self.records.has_applied_to(it.0)) {
             self.lose_segments(&gaps);
         }
@@ -298,8 +281,7 @@ impl Shard {
             return;
         }
         let others = self.others();
-        let leader = self.group.consensus().leader();
-        let leader = Some(leader).filter(|leader| ![0, self.group.replica()].contains(leader));
+        let leader = Some(leader).filter(|leader| ![0, self.replica].contains(leader));
         if let Some(damage) = &mut self.repair.damage
             && self.snapshot_receiver.is_none()
             && let Some(source) = damage.next_source(now.monotonic, leader, &others)
@@ -334,7 +316,7 @@ impl Shard {
         let nodes: Vec<NodeId> = others.iter().copied().map(node_of).collect();
         if let Some((source, items)) = missing.next_request(now.monotonic, &nodes, &self.state.data)
         {
-            work.wanted.push((source, Wanted::Payloads(items)));
+            work.wanted.push((source, SnapshotRequest::Payloads(items)));
         }
     }
 
@@ -344,14 +326,14 @@ impl Shard {
         &mut self,
         now: Now,
         from: NodeId,
-        payloads: Vec<Payload>,
+        payloads: Vec<SentPayload>,
         log: &mut Writer,
     ) {
         if !self.repair.missing.awaits(from) {
             return;
         }
         let mut is_any = false;
-        for Payload { address, offset, sealed } in payloads {
+        for SentPayload { address, offset, sealed } in payloads {
             let key = (address, offset);
             let Some(sealed) = sealed else {
                 self.repair.missing.lacked_by(&key, from);
@@ -405,40 +387,5 @@ impl Shard {
         for (address, offset) in self.state.data.lying_in(&[first_byte]) {
             self.lose(&address, Offset(offset));
         }
-    }
-
-    /// Continues from another replica's complete snapshot. Entries above it stay if they belong to
-    /// the same log.
-    ///
-    /// This resembles a restart: unsent messages to other replicas are lost, and none are handled
-    /// before the snapshot is synced.
-    pub(super) fn adopt(&mut self, log: &mut Writer, work: &mut Work) {
-        // Rounds that are being written to disk belong to the old state.
-        if self.group.has_unsynced_rounds() {
-            return;
-        }
-        let first = self.repaired_from();
-        let (state, term) = self.snapshot_receiver.take().expect("it is whole").finish();
-        let index = state.applied;
-        // Entries that arrived meanwhile may have replaced the missing ones.
-        let Some(damage) = self.repair.damage.take_if(|_| index >= first) else { return };
-        let above = self.group.consensus().entries_above(index, term);
-        let kind = if above.is_some() { RECORD_SNAPSHOT } else { RECORD_INSTALLED };
-        let entries = above.unwrap_or_default();
-        let keeps_entries = !entries.is_empty();
-        self.records.replace_state(term, keeps_entries.then_some(index));
-        self.repair.damage = damage.after_snapshot(index, keeps_entries);
-        self.group.restart(Restored {
-            hard: self.group.consensus().hard(),
-            snapshot_index: index,
-            snapshot_term: term,
-            membership: state.membership.clone(),
-            entries,
-            only_follows: self.repair.damage.is_some(),
-        });
-        self.repair.state_replaced(&state.data);
-        self.state = state;
-        self.proposals.forget_sequences();
-        self.restart_from_snapshot(kind, log, work);
     }
 }

@@ -17,15 +17,16 @@ use swarmmq_queues::{
 use crate::{
     log::RecordRef,
     replica::{
-        RECORD_ENTRY, RECORD_MOVED, RECORD_NAMED, Shard,
+        RECORD_ENTRY, RECORD_MOVED, RECORD_NAMED,
         entry::{Command, Entry},
         replica_log::read_moved_address,
+        store::Store,
     },
 };
 
 /// How far the search is for the present state.
 #[derive(Debug)]
-pub(super) enum Progress {
+pub(super) enum SalvageProgress {
     /// The other replicas are asked first.
     Pending,
     /// Addresses and offsets of the missing messages, by their checksums.
@@ -33,22 +34,23 @@ pub(super) enum Progress {
     Done,
 }
 
-impl Shard {
-    /// Whether it waits for the records of the log, for [`Shard::salvage`].
+impl Store {
+    /// Whether it waits for the records of the log, for [`Store::salvage`].
     pub(crate) fn is_salvaging(&self) -> bool {
-        matches!(self.repair.salvage, Progress::Running(_)) && self.state.data.hole_count() > 0
+        matches!(self.repair.salvage, SalvageProgress::Running(_))
+            && self.state.data.hole_count() > 0
     }
 
     /// Whether any segment can hold a missing payload.
     pub(crate) fn needs_salvage(&self) -> bool {
-        !matches!(self.repair.salvage, Progress::Done) && self.state.data.hole_count() > 0
+        !matches!(self.repair.salvage, SalvageProgress::Done) && self.state.data.hole_count() > 0
     }
 
     /// Begins the search once each other replica was asked.
     pub(super) fn advance_salvage(&mut self) {
         if self.state.data.hole_count() == 0 && self.repair.gaps.is_none() {
-            self.repair.salvage = Progress::Done;
-        } else if matches!(self.repair.salvage, Progress::Pending)
+            self.repair.salvage = SalvageProgress::Done;
+        } else if matches!(self.repair.salvage, SalvageProgress::Pending)
             && self.repair.missing.has_asked_all(self.others().len())
         {
             let mut wanted: BTreeMap<u32, Vec<_>> = BTreeMap::new();
@@ -56,13 +58,13 @@ impl Shard {
                 let crc = self.state.data.hole(&address, offset).expect("it is listed").crc;
                 wanted.entry(crc).or_default().push((address, offset));
             }
-            self.repair.salvage = Progress::Running(wanted);
+            self.repair.salvage = SalvageProgress::Running(wanted);
         }
     }
 
     /// It has seen all records.
     pub(crate) fn end_salvage(&mut self) {
-        self.repair.salvage = Progress::Done;
+        self.repair.salvage = SalvageProgress::Done;
     }
 
     /// Takes the missing payloads in a verified record of this shard. They stay where they are.
@@ -94,7 +96,7 @@ impl Shard {
 
     /// The same for sealed messages that lie one after the other, from `place` on.
     fn salvage_sealed(&mut self, mut place: Position, mut rest: &[u8]) {
-        let Progress::Running(wanted) = &self.repair.salvage else { return };
+        let SalvageProgress::Running(wanted) = &self.repair.salvage else { return };
         while let Ok((sealed, after)) = envelope::split_sealed(rest) {
             let (bytes, id) = (&rest[..rest.len() - after.len()], sealed.header().message_id());
             let crc = crc32c(bytes);

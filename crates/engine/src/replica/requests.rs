@@ -1,0 +1,294 @@
+//! What the leader of a shard does with requests: it checks them, and proposes their events.
+//!
+//! Nothing here changes the state, the log or the consensus group. The next flush of the shard
+//! takes the proposals there.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use swarmmq_protocol::{
+    error::Code,
+    id::{Address, Attempt, GroupName, NodeId, Offset, ProducerEpoch, ProducerId, Sequence},
+};
+use swarmmq_queues::{
+    bug::{Bug, Bugs},
+    dedup_keys::DedupLimit,
+    event::Event,
+    lease::Holder,
+    outcome::{Outcome, Placed, PlacedRun},
+    producers::Verdict,
+    state::State,
+};
+
+use super::{
+    Response, Ticket, Work,
+    credit::Credits,
+    delivery::{Delivery, Departure, Joining, PullRequest, Settlement, SubscriberId},
+    entry::Command,
+    proposals::Proposals,
+    traces::Tracer,
+};
+use crate::time::Now;
+
+/// Consecutive messages of one producer, already checked by the node.
+#[derive(Clone, Debug)]
+pub struct Batch {
+    /// Producer that sent them.
+    pub producer: ProducerId,
+    /// Epoch of the producer.
+    pub epoch: ProducerEpoch,
+    /// Sequence of the first message; the others follow without gaps.
+    pub first: Sequence,
+    /// Number of messages.
+    pub count: u32,
+    /// Sealed messages, one after the other.
+    pub messages: Bytes,
+    /// Node that the producer is connected to.
+    pub gateway: NodeId,
+    /// One of the messages is traced.
+    pub has_traced: bool,
+    /// Limit for their deduplication keys.
+    pub dedup: DedupLimit,
+}
+
+impl Batch {
+    /// Whether all its sequences are committed already.
+    pub fn is_stored_in(&self, state: &State) -> bool {
+        let last = Sequence(self.first.0 + u64::from(self.count) - 1);
+        matches!(state.producers.classify(self.producer, self.epoch, last), Verdict::Seen(_))
+    }
+}
+
+/// The part of a shard that serves requests.
+pub struct Requests<'a> {
+    /// Why this replica serves none. `None`: it leads.
+    pub(super) refusal: Option<Code>,
+    pub(super) is_clusters: bool,
+    pub(super) state: &'a State,
+    pub(super) proposals: &'a mut Proposals,
+    pub(super) delivery: &'a mut Delivery,
+    pub(super) tracer: &'a mut Tracer,
+    pub(super) bugs: Bugs,
+}
+
+impl Requests<'_> {
+    /// Proposes `command`. The response carries `ticket`, if there is one.
+    ///
+    /// Refused with [`Code::Version`] until the cluster has the data format of the command.
+    pub fn propose(&mut self, command: Command, ticket: Option<Ticket>, work: &mut Work) {
+        if self.refusal.is_some() {
+            return self.refuse(ticket, work);
+        }
+        let data = self.state;
+        let result = match command {
+            _ if command.format() > self.proposals.format => Err(Code::Version),
+            Command::Catalog(_) if !self.is_clusters => Err(Code::UnknownShard),
+            Command::Catalog(_) => return self.proposals.push(&command, ticket),
+            Command::Queues(event) if data.overdrawn.0.is_empty() => Ok(event),
+            Command::Queues(mut it) => data.overdrawn.check_receipt(data, &mut it).map(|()| it),
+        };
+        match result {
+            Ok(event) => self.push(event, ticket),
+            Err(code) => work.responses.extend(ticket.map(|it| (it, Response::Refused(code)))),
+        }
+    }
+
+    fn push(&mut self, event: Event, ticket: Option<Ticket>) {
+        assert!(self.refusal.is_none(), "only a leader that serves proposes events");
+        self.delivery.proposed(self.state, &event);
+        self.proposals.push(&event.into(), ticket);
+    }
+
+    /// Accepts a batch of messages. Responds at once where the result does not depend on the log.
+    pub fn publish(&mut self, batch: Batch, ticket: Ticket, work: &mut Work) {
+        if self.refusal.is_some() {
+            self.refuse(Some(ticket), work);
+            return;
+        }
+        let last = Sequence(batch.first.0 + u64::from(batch.count) - 1);
+        if batch.is_stored_in(self.state) {
+            // All of it is committed already: `apply` would return the same for every message.
+            let runs = (0..u64::from(batch.count))
+                .map(|n| {
+                    let sequence = Sequence(batch.first.0 + n);
+                    let Verdict::Seen(offset) =
+                        self.state.producers.classify(batch.producer, batch.epoch, sequence)
+                    else {
+                        unreachable!("sequences below a seen one are seen");
+                    };
+                    PlacedRun { count: 1, placed: Placed::Seen(offset) }
+                })
+                .collect();
+            work.responses.push((ticket, Response::Committed(Outcome::Placed(runs))));
+            return;
+        }
+        let durable = self.state.producers.last(batch.producer, batch.epoch);
+        let known = durable.max(self.proposals.last_sequence(batch.producer, batch.epoch));
+        if known.is_some_and(|known| batch.first.0 > known.0 + 1) && !self.bugs.has(Bug::AcceptGaps)
+        {
+            work.responses.push((ticket, Response::Refused(Code::Gap)));
+            return;
+        }
+        let highest = known.unwrap_or(Sequence(0)).max(last);
+        self.proposals.batch_proposed(batch.producer, batch.epoch, highest);
+        self.tracer.proposed(ticket, batch.gateway, batch.has_traced);
+        let event = Event::Published { messages: batch.messages, at: 0, dedup: batch.dedup };
+        self.push(event, Some(ticket));
+    }
+
+    fn refuse(&self, ticket: Option<Ticket>, work: &mut Work) {
+        work.responses.extend(ticket.zip(self.refusal.map(Response::Refused)));
+    }
+
+    /// Adds a consumer to its group and returns which of its `held` messages are lost.
+    ///
+    /// Fails with [`Code::NotLeader`] unless this replica serves, and with
+    /// [`Code::StaleSubscription`] if the consumer has a later subscription. [`Code::Gap`]: it
+    /// holds a lease that this log has not reached, so this leader may be deposed.
+    pub fn subscribe(&mut self, now: Now, joining: &Joining<'_>) -> Result<Vec<Offset>, Code> {
+        if self.refusal.is_some() {
+            return Err(Code::NotLeader);
+        }
+        if joining.is_new && self.delivery.is_stale(joining) {
+            return Err(Code::StaleSubscription);
+        }
+        if joining.is_new && !joining.is_leader_confirmed && joining.is_ahead_of(self.state) {
+            return Err(Code::Gap);
+        }
+        Ok(self.delivery.subscribe(now, self.state, joining))
+    }
+
+    /// Handles one step of a pull. The response carries `ticket`.
+    ///
+    /// Fails with [`Code::NotOpen`] if the shard lacks the group, and with [`Code::NoSuchGroup`] if
+    /// it has a later one of that name.
+    pub fn pull(&mut self, request: PullRequest, ticket: Ticket) -> Result<(), Code> {
+        if self.refusal.is_some() {
+            return Err(Code::NotLeader);
+        }
+        self.delivery.pull(self.state, request, ticket)
+    }
+
+    /// Offers its ready messages to the credit of `subscriber`, before a flush lets the shards
+    /// compete for it. Returns whether the subscription gets any.
+    pub fn plan_for(&mut self, now: Now, subscriber: SubscriberId, credits: &mut Credits) -> bool {
+        self.delivery.plan_for((now, self.state), subscriber, credits)
+    }
+
+    /// Ends the deliveries to a subscription. The messages that it has received stay leased.
+    pub fn unsubscribe(&mut self, subscriber: SubscriberId) {
+        self.delivery.unsubscribe(subscriber);
+    }
+
+    /// Handles the end of a subscription: its messages return, at once or unless its consumer does.
+    /// The response carries `ticket`, and waits until every later leader knows it (promise P2).
+    pub fn depart(&mut self, now: Now, departure: &Departure, ticket: Ticket, work: &mut Work) {
+        if self.refusal.is_some() {
+            return self.refuse(Some(ticket), work);
+        }
+        let Some(event) = self.delivery.depart(now, self.state, departure) else {
+            return work.responses.push((ticket, Response::Committed(Outcome::Done)));
+        };
+        self.push_needed();
+        self.push(event, Some(ticket));
+    }
+
+    /// Lets a consumer that has departed keep its leases. Returns the event that must be committed
+    /// before it is told so, if it had departed.
+    pub fn reclaim(&mut self, now: Now, group: (Address, GroupName), by: Holder) -> Option<Event> {
+        self.delivery.reclaim(now, self.state, group, by)
+    }
+
+    /// The application of `subscriber` has begun these messages.
+    pub fn begun(&mut self, now: Now, subscriber: SubscriberId, items: &[(Offset, Attempt)]) {
+        self.delivery.begun(now, subscriber, items);
+    }
+
+    /// Settles one message. `Ok(true)`: done. `Ok(false)`: the response follows with `ticket`.
+    ///
+    /// * `lease_max`: longest time from delivery for which a lease can be extended.
+    pub fn settle(
+        &mut self,
+        now: Now,
+        subscriber: SubscriberId,
+        lease: (Offset, Attempt),
+        settlement: &Settlement,
+        lease_max: Duration,
+        ticket: Ticket,
+    ) -> Result<bool, Code> {
+        if self.refusal.is_some() {
+            return Err(Code::LeaseLost);
+        }
+        let capped = match settlement {
+            Settlement::Extend(duration) => &Settlement::Extend(lease_max.min(*duration)),
+            other => other,
+        };
+        let event = self.delivery.event_for(self.state, subscriber, lease, capped);
+        if event.as_ref().is_some_and(|event| self.state.overdrawn.forbids(self.state, event)) {
+            return Err(Code::MemoryFull);
+        }
+        self.delivery.settle(now.monotonic, subscriber, lease, settlement, lease_max)?;
+        let Some(mut event) = event else { return Ok(true) };
+        self.state.overdrawn.postpone(self.state, &mut event);
+        let is_done = self.settles_early();
+        self.push(event, (!is_done).then_some(ticket));
+        Ok(is_done)
+    }
+
+    /// Proposes the acknowledgements of many messages at once. The caller has checked each with
+    /// [`Requests::check_ack`].
+    ///
+    /// With `may_wait` they can wait for other events, or for [`Requests::stop_lingering`], so that
+    /// they share a disk write. They wait only if no consumer in the group needs what they free.
+    /// Returns whether they wait.
+    pub fn settle_ranges(
+        &mut self,
+        address: &Address,
+        group: &GroupName,
+        ranges: Vec<(Offset, u32)>,
+        ticket: Ticket,
+        may_wait: bool,
+    ) -> bool {
+        debug_assert!(ranges.is_sorted(), "the caller has sorted the acknowledgements");
+        let alone = self.proposals.can_linger();
+        let event = Event::Settled { address: address.clone(), group: group.clone(), ranges };
+        let ticket = (!self.settles_early()).then_some(ticket);
+        self.push(event, ticket);
+        let waits = may_wait && alone && self.delivery.is_drained(self.state, address, group);
+        self.proposals.linger(waits);
+        waits
+    }
+
+    /// Writes waiting acknowledgements with the next flush.
+    pub fn stop_lingering(&mut self) {
+        self.proposals.linger(false);
+    }
+
+    /// Checks that `subscriber` may acknowledge `offset`. Its lease then waits for the settlement.
+    pub fn check_ack(
+        &mut self,
+        now: Now,
+        subscriber: SubscriberId,
+        offset: Offset,
+        attempt: Attempt,
+    ) -> Result<(), Code> {
+        if self.refusal.is_some() {
+            return Err(Code::LeaseLost);
+        }
+        let (lease, ack) = ((offset, attempt), &Settlement::Ack);
+        self.delivery.settle(now.monotonic, subscriber, lease, ack, Duration::ZERO)
+    }
+
+    /// Whether acknowledgements are confirmed before they are committed: a planted bug.
+    pub fn settles_early(&self) -> bool {
+        self.bugs.has(Bug::SettleBeforeCommit)
+    }
+
+    /// Adds the events that the deliveries have requested to the open entry.
+    pub(super) fn push_needed(&mut self) {
+        for mut event in self.delivery.needs.events.drain(..) {
+            self.state.overdrawn.postpone(self.state, &mut event);
+            self.proposals.push(&event.into(), None);
+        }
+    }
+}
