@@ -205,7 +205,11 @@ impl Overlay {
             }
         }
         self.has_link_changed |= self.routing.is_outdated();
-        self.routing.reroute(now, &self.membership.peer_states(), is_sample)
+        let routes = self.choices().count();
+        let changes = self.routing.reroute(now, &self.membership.peer_states(), is_sample);
+        // The route to a node that has left ends without an event.
+        self.has_link_changed |= self.choices().count() < routes;
+        changes
     }
 
     /// Changes of routes and their inputs, since the last call.
