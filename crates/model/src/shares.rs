@@ -48,6 +48,8 @@ struct Lease<'a> {
     stored_by: Duration,
     /// The confirmed settlement that ended it, with the earliest and the latest time.
     end: Option<(Settlement, Duration, Duration)>,
+    /// Its holder has tried to give it back unprocessed.
+    is_released: bool,
 }
 
 /// Returns the first breach of each rule in each shard. `operations` are those of one address.
@@ -81,7 +83,11 @@ fn leases_by_shard<'a>(
 ) -> BTreeMap<u32, Vec<Lease<'a>>> {
     let mut published: BTreeMap<MessageId, _> = BTreeMap::new();
     let mut ends: BTreeMap<DeliveryId, _> = BTreeMap::new();
+    let mut released = BTreeSet::new();
     for Operation { call, invoked, completed, outcome, .. } in operations {
+        if let Call::Settle(id, Settlement::Defer(Duration::ZERO)) = call {
+            released.insert(*id);
+        }
         match call {
             Call::Publish { message, key, priority, .. } => {
                 let stored_by = if *outcome == Outcome::Done { *completed } else { Duration::MAX };
@@ -103,20 +109,23 @@ fn leases_by_shard<'a>(
             && let Some(&(key, priority, stored_by)) = published.get(&delivery.message)
         {
             let end = ends.get(&delivery.id).copied();
-            let lease = Lease { delivery, invoked, completed, key, priority, stored_by, end };
+            let is_released = released.contains(&delivery.id);
+            let lease =
+                Lease { delivery, invoked, completed, key, priority, stored_by, end, is_released };
             leases.entry(position.shard).or_default().push(lease);
         }
     }
     leases
 }
 
-/// No period has more leases than its count.
+/// No period has more leases than its count. A message that
+/// is given back unprocessed need not count.
 fn rate(leases: &[Lease<'_>], limits: Limits) -> Option<Broken> {
     let (count, period) = limits.rate?;
     leases.iter().find_map(|first| {
         let is_within =
             |it: &&Lease<'_>| first.invoked <= it.invoked && it.completed < first.invoked + period;
-        let begun = leases.iter().filter(is_within).count();
+        let begun = leases.iter().filter(|it| !it.is_released).filter(is_within).count();
         let what =
             || format!("{begun} leases, not {count}, in {period:?} from {:?}", first.invoked);
         (begun > count as usize).then(|| ("rate", what()))

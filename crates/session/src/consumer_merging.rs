@@ -238,7 +238,7 @@ mod tests {
         tests::{LEASE, S, config, deliver},
     };
 
-    /// The leader of an address with an endless backlog, and the frames on their way to it and back.
+    /// The leader of an endless backlog, and the frames on their way to it and back.
     struct Leader {
         round_trip: Duration,
         frames: VecDeque<(Instant, u64, Frame)>,

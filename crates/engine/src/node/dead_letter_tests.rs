@@ -3,6 +3,7 @@
 use swarmmq_admin::{
     dead_letter::{DeadLetterFilter, DeadLetterInfo, DeadLetterPage, DeadLetterRequest},
     frame::AdminReply,
+    group::{ControlChange, GroupRequest},
 };
 use swarmmq_protocol::frame::Unsubscribe;
 use swarmmq_queues::queue::Queue;
@@ -549,5 +550,26 @@ fn redriving_needs_admin_rights_and_listing_needs_only_consume_rights() {
         let not_allowed = |response: Frame| access_rules::code(&response) == Some(Code::NotAllowed);
         assert_eq!(!not_allowed(story.admin(list())), may_list, "{who}");
         assert_eq!(!not_allowed(story.admin(redrive())), may_redrive, "{who}");
+    }
+}
+
+/// Found bug: what a busy worker gave back used up the rate, so its other addresses got every turn.
+#[test]
+fn a_message_that_is_given_back_untouched_keeps_its_slot_of_the_rate() {
+    for (action, again) in [(SettleAction::Release, &[(0, 2)][..]), (SettleAction::Ack, &[])] {
+        let mut story = Story::new(Order::Total, Settings::default());
+        story.subscribe("a", "g", 1);
+        let (group, rate_limit) = (GroupName::parse("g").unwrap(), "1/2s".parse().ok());
+        let change = ControlChange { pause_ms: None, key_limit: None, rate_limit };
+        let limit =
+            AdminRequest::Group(GroupRequest::Control { address: address(), group, change });
+        story.world.request(story.connection, &Frame::Admin(Admin(limit)));
+        story.world.pass(Duration::from_secs(3));
+        story.publish(&[None; 2]);
+        let first = story.deliveries(1);
+        assert_eq!(named(&first), [(0, 1)]);
+        story.settle(1, &first, action);
+        story.world.pass(Duration::from_secs(1));
+        assert_eq!(named(&story.deliveries(1)), again);
     }
 }

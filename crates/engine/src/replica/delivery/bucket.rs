@@ -36,10 +36,14 @@ impl Spacing {
 }
 
 /// Time that has passed and is not spent yet. It does not depend on the rate, which may change.
-#[derive(Clone, Copy, Debug, Default)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Bucket {
     spent_until: Instant,
 }
+
+/// A bucket before and after it has paid for a single delivery.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Payment([Bucket; 2]);
 
 impl Bucket {
     pub(super) fn empty(now: Instant) -> Self {
@@ -56,12 +60,26 @@ impl Bucket {
         count.and_then(|count| count.try_into().ok()).unwrap_or(u32::MAX)
     }
 
-    /// Pays for `count` deliveries, at most the allowance.
-    pub(super) fn spend(&mut self, now: Instant, spacing: Option<Spacing>, count: u32) {
-        let Some(spacing) = spacing.filter(|_| count > 0) else { return };
+    /// Pays for `count` deliveries, at most the allowance. A single one can be refunded.
+    pub(super) fn spend(
+        &mut self,
+        now: Instant,
+        spacing: Option<Spacing>,
+        count: u32,
+    ) -> Option<Payment> {
+        let (before, spacing) = (*self, spacing.filter(|_| count > 0)?);
         let cost_ns = u64::from(count) * spacing.interval_ns;
         let left_ns = self.level_ns(now, spacing).checked_sub(cost_ns);
         self.spent_until = Instant(now.0 - left_ns.expect("the caller kept to the allowance"));
+        (count == 1).then_some(Payment([before, *self]))
+    }
+
+    /// Takes back the payment for a message that no application has begun, if it was the latest.
+    /// After a later one, the next delivery would follow that too closely.
+    pub(super) fn refund(&mut self, Payment([before, after]): Payment) {
+        if *self == after {
+            *self = before;
+        }
     }
 
     /// When the next delivery may begin. `None`: at `now`.
@@ -86,6 +104,17 @@ mod tests {
             all.extend((0..count).map(|_| now));
         }
         all
+    }
+
+    #[test]
+    fn only_the_latest_payment_is_refunded() {
+        let (spacing, at) = (Spacing::of("1/2s".parse().unwrap(), 1), Instant::from_millis);
+        let mut bucket = Bucket::empty(at(0));
+        let [first, second] = [3000, 6000].map(|ms| bucket.spend(at(ms), spacing, 1).unwrap());
+        bucket.refund(first);
+        assert_eq!(bucket.allowance(at(6100), spacing), 0);
+        bucket.refund(second);
+        assert_eq!(bucket.allowance(at(6100), spacing), 1);
     }
 
     #[test]

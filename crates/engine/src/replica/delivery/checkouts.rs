@@ -12,6 +12,7 @@ use swarmmq_queues::lease::{Holder, Returned};
 
 use super::{
     StepContext, SubscriberId,
+    bucket::Payment,
     group::{GroupDelivery, LeaseWatch},
 };
 use crate::replica::credit::{Credits, Refund};
@@ -23,6 +24,8 @@ pub(super) struct PendingCheckout {
     pub(super) held: Refund,
     /// How many of its messages were ready when it was proposed.
     of_ready: u32,
+    /// What the rate has paid, if it is for one message.
+    payment: Option<Payment>,
 }
 
 impl GroupDelivery {
@@ -64,7 +67,7 @@ impl GroupDelivery {
         }
         let ready = round.ready().skip(self.promised() as usize);
         let mut expected = std::mem::take(&mut self.expected);
-        // Such a message can turn out to be a duplicate, and a bucket takes nothing back.
+        // Such a message can turn out to be a duplicate, and the bucket would have paid for it.
         expected.retain(|_| spacing.is_none());
         let mut planned: BTreeMap<SubscriberId, PendingCheckout> = BTreeMap::new();
         let (mut has_more, mut is_throttled) = (false, false);
@@ -83,14 +86,18 @@ impl GroupDelivery {
             credits.spend(subscriber, bytes);
             self.paces.sent(now.monotonic, members[&subscriber].holder.consumer);
             let held = Refund { subscriber, messages: 0, bytes: 0 };
-            let pending =
-                planned.entry(subscriber).or_insert(PendingCheckout { held, of_ready: 0 });
+            let pending = planned.entry(subscriber).or_insert(PendingCheckout {
+                held,
+                of_ready: 0,
+                payment: None,
+            });
             pending.held.messages += 1;
             pending.held.bytes += i64::from(bytes);
             pending.of_ready += of_ready;
         }
         self.expected = expected;
-        self.bucket.spend(now.monotonic, spacing, count);
+        let payment = self.bucket.spend(now.monotonic, spacing, count);
+        planned.values_mut().for_each(|pending| pending.payment = payment);
         if let Some(at) = self.bucket.refilled_at(now.monotonic, spacing).filter(|_| is_throttled) {
             self.retry_by(at);
         }
@@ -143,7 +150,9 @@ impl GroupDelivery {
         leased: &[Offset],
     ) -> (Option<Refund>, Vec<Returned>) {
         let StepContext { now, queue, group, .. } = *round;
-        let mut held = self.pending.pop_front().map(|pending| pending.held);
+        let pending = self.pending.pop_front();
+        self.refundable = leased.first().copied().zip(pending.and_then(|it| it.payment));
+        let mut held = pending.map(|pending| pending.held);
         let receiver = self.subscriber_of(holder.consumer);
         let mut recalled = Vec::new();
         for Offset(offset) in leased {

@@ -21,8 +21,11 @@ use swarmmq_queues::{
 };
 
 use super::{
-    Departure, Joining, LeaseTrace, Settlement, SubscriberId, bucket::Bucket,
-    checkouts::PendingCheckout, pace::Paces, pulls::GroupPulls,
+    Departure, Joining, LeaseTrace, Settlement, SubscriberId,
+    bucket::{Bucket, Payment},
+    checkouts::PendingCheckout,
+    pace::Paces,
+    pulls::GroupPulls,
 };
 use crate::replica::credit::Refund;
 
@@ -134,6 +137,8 @@ pub(super) struct GroupDelivery {
     pub(super) paces: Paces,
     pub(super) pulls: GroupPulls,
     pub(super) bucket: Bucket,
+    /// The latest message that was leased under a rate, and what that has cost.
+    pub(super) refundable: Option<(Offset, Payment)>,
     /// When checkouts can become possible without an input: a pause or the patience ends, or the
     /// bucket has the next delivery.
     pub(super) retry_at: Option<Instant>,

@@ -614,6 +614,13 @@ impl Delivery {
             (None, _) => {
                 run.end(offset.0, ending);
                 run.paces.progressed(now, holder.consumer, !watch.is_begun);
+                // A busy worker of several addresses gives back what it has no room for. If that
+                // used up the rate, the address would have nothing at its turn (promise P3).
+                let is_unused = matches!(settlement, Settlement::Release) && !watch.is_begun;
+                if let Some((_, payment)) = run.refundable.take_if(|it| is_unused && it.0 == offset)
+                {
+                    run.bucket.refund(payment);
+                }
             }
             // Repeating the same settlement is allowed. A different one comes too late.
             (Some(earlier), _) if earlier == ending => {}

@@ -28,7 +28,7 @@ pub(super) struct Sender<'a> {
     pub(super) credits: &'a mut Credits,
     pub(super) tracer: &'a mut Tracer,
     pub(super) needs: &'a mut Needs,
-    /// See `Store::missing_pause`(crate::replica::|it| it.store.missing_pause()).
+    /// See [`Store::missing_pause`](crate::replica::Store::missing_pause).
     pub(super) missing_pause: Option<Duration>,
 }
 
