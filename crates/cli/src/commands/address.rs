@@ -405,16 +405,17 @@ async fn move_to(
             report.quietest_shard(except).ok_or_else(none)?.id
         }
     };
-    let count: u64 = shards.iter().map(|shard| shard.messages).sum();
     let mut result = json!({"address": address.as_str(), "shard": to.0, "dry_run": dry_run});
     // Another command can move it meanwhile, so this one cannot tell where it came from.
     let line = if dry_run {
-        result["messages"] = count.into();
-        format!(
-            "dry run: would try to move {address} to shard {}; it has {}",
-            to.0,
-            messages(count)
-        )
+        let [only] = &shards[..] else {
+            let why = "only an address with one shard can move";
+            return Err(Failure::new(1, Code::NotMovable.text(), why, "create another address"));
+        };
+        let (stored, dead) = (only.messages, dead_letter_count(client, address).await?);
+        (result["messages"], result["dead_letters"]) = (stored.into(), dead.into());
+        let has = format!("it has {} and {}", messages(stored), counted(dead, "dead letter"));
+        format!("dry run: {address} would go to shard {} if it gets empty; {has}", to.0)
     } else {
         client.admin(AdminRequest::AddressMove { address: address.clone(), to }).await?;
         format!("{address} is in shard {} now", to.0)
@@ -477,17 +478,8 @@ async fn list(client: &SwarmMq, sort: Option<SortBy>, as_json: bool) -> Outcomes
     Ok(())
 }
 
-/// Runs `address`.
-pub(crate) async fn run(command: &AddressCommand, target: &Target, as_json: bool) -> Outcomes<u8> {
-    let name = match command {
-        AddressCommand::Ls { .. } => None,
-        AddressCommand::Create { address: name, .. } => Some(sendable(name)?),
-        AddressCommand::Info { address: name }
-        | AddressCommand::Set { address: name, .. }
-        | AddressCommand::Move { address: name, .. }
-        | AddressCommand::Rm { address: name, .. }
-        | AddressCommand::Purge { address: name, .. } => Some(address(name)?),
-    };
+/// Refuses an `address set` that cannot change anything.
+fn check_set(command: &AddressCommand) -> Outcomes<()> {
     if let AddressCommand::Set { shards: Some(_), .. } = command {
         let hint = "create another address with `swarmmq address create NAME --shards N`";
         return Err(Failure::usage("the number of shards of an address cannot be changed", hint));
@@ -500,6 +492,21 @@ pub(crate) async fn run(command: &AddressCommand, target: &Target, as_json: bool
             "`swarmmq address set --help` lists them",
         ));
     }
+    Ok(())
+}
+
+/// Runs `address`.
+pub(crate) async fn run(command: &AddressCommand, target: &Target, as_json: bool) -> Outcomes<u8> {
+    let name = match command {
+        AddressCommand::Ls { .. } => None,
+        AddressCommand::Create { address: name, .. } => Some(sendable(name)?),
+        AddressCommand::Info { address: name }
+        | AddressCommand::Set { address: name, .. }
+        | AddressCommand::Move { address: name, .. }
+        | AddressCommand::Rm { address: name, .. }
+        | AddressCommand::Purge { address: name, .. } => Some(address(name)?),
+    };
+    check_set(command)?;
     let client = target.connect(CONNECT_TIME_MAX).await?;
     match (command, name) {
         (AddressCommand::Create { order, shards, settings, .. }, Some(address)) => {

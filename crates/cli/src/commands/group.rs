@@ -7,6 +7,7 @@ use clap::Subcommand;
 use serde::Serialize;
 use serde_json::json;
 use swarmmq_admin::{
+    address::AddressInfo,
     group::{ConsumerInfo, ControlChange, GroupRequest, Lifetime},
     request::AdminRequest,
     response::AdminResponse,
@@ -137,9 +138,8 @@ async fn control(
     let (address, group) = (address(&names.address)?, name(&names.group)?);
     let client = target.connect(CONNECT_TIME_MAX).await?;
     client.control_group(address.as_str(), group.as_str(), change).await?;
-    let response = client.admin(AdminRequest::GroupList { address: address.clone() }).await?;
+    let AddressInfo { groups, shards, .. } = addresses::info(&client, &address).await?;
     client.close().await;
-    let Some(AdminResponse::Groups(groups)) = response else { return Err(unexpected()) };
     let found = groups.iter().find(|info| info.name == group);
     let found = found.ok_or(Error::Failed { code: Code::NoSuchGroup, message: String::new() })?;
     match found.controls.in_words(parse::now()).join(", ") {
@@ -148,6 +148,12 @@ async fn control(
             print_line(format!("group {group} of {address}: not paused, no limits"))
         }
         words => print_line(format!("group {group} of {address}: {words}")),
+    }
+    if found.controls.rate_limit.is_limited() && shards.len() > 1 {
+        let count = shards.len();
+        note(format!(
+            "each of its {count} shards has 1/{count} of that rate, and all can deliver at once"
+        ));
     }
     Ok(())
 }

@@ -144,7 +144,9 @@ fn only_an_empty_address_moves_and_it_keeps_its_keys_also_in_a_backup() {
     assert_eq!((shards_of(&dev, "a"), &send(&dev, "y")["duplicate"]), (vec![0], &true.into()));
     send(&dev, "new");
     json(&dev, "address create k --order key --shards 2");
-    fails(&run(&dev, "address move k"), 1, &["only an address with one shard"]);
+    for line in ["address move k", "address move k --dry-run"] {
+        fails(&run(&dev, line), 1, &["only an address with one shard"]);
+    }
     json(&dev, "backup create --to backups");
     json(&dev, "restore --from backups --address a --as copy");
     assert_eq!([stored(&dev, "a"), stored(&dev, "copy")], [["new"]; 2]);
