@@ -307,13 +307,10 @@ impl<'a> Address<'a> {
             };
             let states = || watched.iter().filter_map(|watched| watched.get(&index));
             let least = states().filter(|all| all.iter().all(|one| counts(*one))).count();
-            let mut most = states().filter(|all| all.iter().any(|one| counts(*one))).count();
-            if matches!(operation.call, Call::Purge(_)) {
-                // Each redrive so far may have stored a message anew, for any group.
-                let redrives = self.messages.iter().flat_map(|message| &message.redrives);
-                let is_before = |at: usize| self.operations[at].invoked <= operation.completed;
-                most += redrives.filter(|(at, _)| is_before(*at)).count();
-            }
+            // The address may have a message only because it was redriven to another group.
+            let is_purge = matches!(operation.call, Call::Purge(_));
+            let may_count = |one: &State| counts(*one) || is_purge && one.may_be_left;
+            let most = states().filter(|all| all.iter().any(may_count)).count();
             if !(least as u64..=most as u64).contains(count) {
                 let (name, Operation { call, completed, .. }) = (self.name, operation);
                 let what =

@@ -222,9 +222,9 @@ impl State {
             Step::Redrive => Self { dead_letters: self.dead_letters.checked_sub(1)?, ..self }
                 .after(Step::RedriveFromOther, now, settings),
             Step::RedriveFromOther if !self.has_group || self.stage == Stage::Absent => None,
-            // If the group waits for it already, it keeps its place, unless it can expire there.
-            Step::RedriveFromOther if self.is_wanted() && !self.can_expire() => Some(self),
-            Step::RedriveFromOther if matches!(self.stage, Stage::Leased(_)) => None,
+            // If the group waits for it already, it keeps its place. If it can expire there, the
+            // dead letter stays.
+            Step::RedriveFromOther if self.is_wanted() => only_if(!self.can_expire()),
             Step::RedriveFromOther => {
                 let is_original_gone = self.stage == Stage::Deleted;
                 Some(Self { is_original_gone, may_be_left: true, ..self }.redriven())

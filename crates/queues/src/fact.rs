@@ -126,7 +126,8 @@ fn is_command(cause: DeletionCause) -> bool {
 }
 
 impl From<Deletion> for Fact {
-    fn from(deletion: Deletion) -> Self {
+    fn from(mut deletion: Deletion) -> Self {
+        deletion.queue.index_payloads();
         Self::Deleted(Box::new(deletion))
     }
 }

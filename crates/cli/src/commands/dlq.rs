@@ -530,7 +530,7 @@ async fn carry_out(
     let hint = if stay == orphaned {
         format!("put them into another group: swarmmq dlq redrive {of} --group OLD --to-group NEW")
     } else {
-        "run the command again when no consumer holds these messages or their dead letters"
+        "run the command again when no consumer holds these dead letters, and their group no longer waits for their messages"
             .to_owned()
     };
     // The outcome `failed` would say that nothing has changed.

@@ -205,7 +205,7 @@ impl Missing {
     pub(crate) fn note_backlog(self, address: &str, group: &str) {
         if let Self::Group { backlog: backlog @ 1.. } = self {
             note(format!(
-                "group {group} begins at the end, after the {} that another group has yet to settle\n  next: if it needs them too: `swarmmq group seek {address} {group} --to start`, which also repeats what it has settled by then and is still stored",
+                "group {group} begins at the end, after the {} that another group has yet to settle\n  next: if it needs earlier messages: `swarmmq group seek {address} {group} --to start`, which also repeats what it has settled by then and is still stored",
                 messages(backlog)
             ));
         }

@@ -271,6 +271,35 @@ fn a_repeated_append_tells_stored_consumed_and_deleted_copies_apart() {
 }
 
 #[test]
+fn a_redriven_message_counts_once_and_is_restored_after_each_kind_of_deletion() {
+    let dev = Dev::up();
+    json(&dev, "settings set backup.keep_log=1h");
+    json(&dev, "backup create --to backups");
+    let cases = [
+        ("1h", "address purge orders"),
+        ("0s", "address purge orders"),
+        ("0s", "group seek orders default --to end --discard"),
+        ("0s", "group rm orders default"),
+    ];
+    for (min_age, deletion) in cases {
+        json(&dev, &format!("address create orders --attempts 1 --min-age {min_age}"));
+        json(&dev, "group create orders default");
+        json(&dev, "group create orders other");
+        send(&dev, 0..1);
+        run(&dev, "recv orders -n 1 --exec false");
+        json(&dev, "recv orders -n 1 --group other");
+        json(&dev, "dlq redrive orders");
+        assert_eq!(stored(&dev, "orders"), bodies(0..1), "{deletion}");
+        json(&dev, deletion);
+        json(&dev, "backup create --to backups");
+        let added =
+            json(&dev, "restore --from backups --before-deletion --address orders --append");
+        assert_eq!([&added["messages"], &added["settled"]], [1, 0], "{deletion}");
+        assert_eq!(json(&dev, "address rm orders")["messages"], 1, "{deletion}");
+    }
+}
+
+#[test]
 fn an_append_adds_what_a_group_is_owed_and_nothing_that_all_had_settled() {
     let dev = Dev::up_with(1, &["--shards", "2"]);
     json(&dev, "settings set backup.keep_log=1h");

@@ -36,11 +36,12 @@ fn peeked_messages<'a>(
     frame: &Peek,
     next_offset: u64,
 ) -> impl Iterator<Item = Indexed<'a>> + use<'a> {
-    if frame.is_delayed {
-        return queue.delayed.iter_from(frame.from_offset.0);
-    }
-    let start = queue.start_offset(frame.start.map_or(Start::Oldest, start_of), next_offset);
-    queue.messages.iter_from(frame.from_offset.0.max(start))
+    let (index, start) = match frame.start.map_or(Start::Oldest, start_of) {
+        _ if frame.is_delayed => (&queue.delayed, 0),
+        start => (&queue.messages, queue.start_offset(start, next_offset)),
+    };
+    let all = index.iter_from(frame.from_offset.0.max(start));
+    all.filter(|(offset, message)| !(message.is_redriven && queue.is_double(*offset)))
 }
 
 impl Leader {

@@ -231,7 +231,7 @@ fn a_message_that_two_groups_gave_up_returns_to_each_once_and_to_no_other() {
         let letters = offsets(&story.letters());
         let requests = if at_once { vec![&letters[..]] } else { letters.chunks(1).collect() };
         assert_eq!(requests.iter().map(|letters| story.redrive(None, letters)).sum::<u64>(), 2);
-        assert_eq!(depth(&story.world), 2, "one message for each group");
+        assert_eq!(depth(&story.world), 2, "one entry for each group");
 
         let Frame::Subscribe(frame) = subscribe("a", "new", 3, 100, vec![]) else { unreachable!() };
         let frame = Frame::Subscribe(Subscribe { start: Some(StartAt::Oldest), ..frame });

@@ -1,4 +1,4 @@
-//! Reads the whole log for shards that [search](crate::replica::|it| it.store.is_salvaging()) it for their
+//! Reads the whole log for shards that [search](crate::replica::Store::is_salvaging) it for their
 //! missing payloads. It is not paced, because no segment is released until it ends.
 
 use std::collections::VecDeque;

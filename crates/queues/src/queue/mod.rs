@@ -64,6 +64,8 @@ pub struct Queue {
     pub expiries: BTreeSet<(WallTime, u64)>,
     /// Index: [`Message::accepted_as`] and offset of each message for which the two differ.
     stored_anew: BTreeSet<(Offset, u64)>,
+    /// Number of messages for which [`Queue::is_double`] holds.
+    doubles: u64,
     /// Sealed bytes of all messages, the delayed ones included.
     pub bytes: u64,
     /// Groups by name. Boxed, because a map reserves room for eleven and most queues have one.
@@ -109,15 +111,15 @@ impl Queue {
         self.delayed.change_all(&change);
     }
 
-    /// Number of messages, the delayed ones included.
+    /// Number of messages, the delayed ones included. One that is stored twice counts once.
     pub fn count(&self) -> u64 {
-        (self.messages.len() + self.delayed.len()) as u64
+        (self.messages.len() + self.delayed.len()) as u64 - self.doubles
     }
 
     /// Computes all indexes anew. Cost: O(chunks + messages that are not plain).
     pub(crate) fn reindex(&mut self) {
         (self.due_times, self.expiries) = self.time_indexes();
-        self.stored_anew = self.list_stored_anew();
+        self.index_payloads();
         self.groups.values_mut().for_each(|group| group.reindex((&self.messages, self.order)));
     }
 
@@ -138,6 +140,7 @@ impl Queue {
         debug_assert!(!(is_new && message.is_redriven), "a redrive stores {offset} anew");
         self.published.0 += u64::from(is_new);
         if !is_new {
+            self.doubles += u64::from(message.is_redriven && self.has_payload(message.accepted_as));
             self.stored_anew.insert((message.accepted_as, offset));
         }
         if let Some(timing) = &message.timing {
@@ -181,6 +184,7 @@ impl Queue {
             due_times: BTreeSet::new(),
             expiries: BTreeSet::new(),
             stored_anew: BTreeSet::new(),
+            doubles: 0,
             bytes: 0,
             groups: BTreeMap::new(),
             published: Tally::default(),
@@ -301,6 +305,7 @@ impl Queue {
         if message.accepted_as.0 != offset {
             assert!(self.stored_anew.remove(&(message.accepted_as, offset)), "{offset} is listed");
         }
+        self.doubles -= u64::from(self.doubles > 0 && self.has_payload(message.accepted_as));
         if let Some(timing) = &message.timing {
             if let Some(due_at) = timing.due_at {
                 assert!(self.due_times.remove(&(due_at, offset)), "{offset} was waiting");
@@ -329,13 +334,17 @@ impl Queue {
         let gone =
             self.messages.remove_chunks(|it| it.is_ordinary() && is_gone(it) && !is_named(it));
         self.bytes -= gone.iter().map(Packed::payload_bytes).sum::<u64>();
+        if self.doubles > 0 && !gone.is_empty() {
+            self.doubles = self.count_doubles();
+        }
         gone
     }
 
     /// Removes all messages, and returns the due ones and the delayed ones. Cost: O(groups).
     pub(crate) fn purge(&mut self) -> (MessageIndex, MessageIndex) {
         self.groups.values_mut().for_each(|group| group.forget_messages());
-        (self.due_times, self.expiries, self.stored_anew, self.bytes) = Default::default();
+        (self.due_times, self.expiries, self.stored_anew) = Default::default();
+        (self.doubles, self.bytes) = (0, 0);
         (std::mem::take(&mut self.messages), std::mem::take(&mut self.delayed))
     }
 

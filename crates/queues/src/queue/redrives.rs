@@ -4,8 +4,9 @@
 //! what they get, and in which order, does not depend on it (promise P3). No minimum age keeps it.
 //! The queue may still have the original, for other groups or for its minimum age.
 //!
-//! Invariant: no group wants two messages with one payload. Where a seek or a redrive would lead to
-//! that, the earlier one keeps its place, unless it can expire: a redrive ends a time to live.
+//! Invariant: no group wants two messages with one payload. A seek puts a redriven message back in
+//! its first place, unless it can expire there: a redrive ends a time to live. For the same reason
+//! a dead letter stays while its group waits for an original that can expire.
 
 use std::collections::BTreeSet;
 
@@ -65,14 +66,32 @@ impl Queue {
         self.lag(&Group { floor, settled: self.passed_over(group, floor), ..Group::default() })
     }
 
-    /// Computes [`Queue::stored_anew`].
-    pub(super) fn list_stored_anew(&self) -> BTreeSet<(Offset, u64)> {
-        let all = self.messages.detailed(0).chain(self.delayed.detailed(0));
-        all.map(|(at, it)| (it.accepted_as, at)).filter(|(first, at)| first.0 != *at).collect()
+    pub(super) fn has_payload(&self, accepted_as: Offset) -> bool {
+        self.offsets_of(accepted_as).next().is_some()
+    }
+
+    /// Finds the messages that share a payload, after [`Queue::messages`] was filled directly.
+    /// Cost: O(chunks + messages that are not ordinary).
+    pub fn index_payloads(&mut self) {
+        self.stored_anew = self.list_stored_anew();
+        self.doubles = self.count_doubles();
+    }
+
+    fn list_stored_anew(&self) -> BTreeSet<(Offset, u64)> {
+        let all =
+            [&self.messages, &self.delayed].map(|it| it.scan(0, |chunk| !chunk.is_ordinary()));
+        let named =
+            all.into_iter().flatten().map(|(offset, message)| (message.accepted_as, offset));
+        named.filter(|(accepted_as, offset)| accepted_as.0 != *offset).collect()
+    }
+
+    pub(super) fn count_doubles(&self) -> u64 {
+        self.redriven().filter(|(_, offset)| self.is_double(*offset)).count() as u64
     }
 
     pub(super) fn check_redrives(&self) {
         assert_eq!(self.stored_anew, self.list_stored_anew(), "messages that were stored anew");
+        assert_eq!(self.doubles, self.count_doubles(), "messages that are stored twice");
         for (accepted_as, offset) in self.redriven() {
             let mut wanting = self.groups.values().filter(|group| group.wants(offset));
             let wanted = wanting.next().and_then(|group| self.wanted_offset(group, accepted_as));

@@ -25,7 +25,8 @@ use crate::{
 
 impl State {
     /// Returns dead letters to `to_group`, or each to the group that gave it up. Letters of removed
-    /// groups stay, and so does one whose message can expire while its group holds it. Returns the number of redriven messages.
+    /// groups stay, and those whose group waits for an original that can expire. Returns the number
+    /// of redriven messages.
     pub(crate) fn redrive(
         &mut self,
         address: &Address,
@@ -67,7 +68,7 @@ impl State {
     ) -> Option<Excerpt> {
         let letters = self.queues.get(dead_address).filter(|queue| !queue.is_leased(offset))?;
         let message = letters.messages.get(offset)?.into_owned();
-        let dead = message.dead.as_deref()?;
+        let dead = message.dead.clone()?;
         let name = to_group.unwrap_or(&dead.group);
         // Failures start at zero again, but attempts continue. The application can see that it may
         // have received the message before.
@@ -75,12 +76,9 @@ impl State {
         let queue = &self.queues[address];
         // After a seek, or if another group gave it up, the group may wait for it already.
         match queue.wanted_offset(queue.groups.get(name)?, message.accepted_as) {
-            Some(wanted) if !queue.can_expire(wanted) => {}
-            Some(wanted) if queue.groups[name].leases.contains_key(&wanted) => return None,
-            wanted => {
-                wanted.into_iter().for_each(|wanted| _ = self.settle(address, name, wanted));
-                self.store_for((address, name), message.clone(), attempt);
-            }
+            Some(at) if queue.can_expire(at) && !queue.messages.at(at).is_redriven => return None,
+            Some(_) => {}
+            None => self.store_for((address, name), message, attempt),
         }
         self.drop_message(dead_address, offset).map(|letter| Excerpt::of(offset, &letter))
     }
@@ -271,9 +269,14 @@ mod tests {
             let mut story = Story::redriven(min_age);
             story.create("h");
             story.seek("h");
+            assert_eq!(story.0.queues[&story.1].count(), 3, "it counts once");
             assert_eq!((story.drain("h"), story.drain("g")), (others.to_vec(), vec![1, 2, 0]));
             let kept = if min_age.is_zero() { 0 } else { 3 };
-            assert_eq!(story.0.queues[&story.1].count(), kept, "no minimum age keeps it twice");
+            assert_eq!(
+                story.0.queues[&story.1].messages.len(),
+                kept,
+                "no minimum age keeps it twice"
+            );
         }
     }
 
@@ -282,7 +285,10 @@ mod tests {
         for (min_age, replay) in [(KEPT, [0, 1, 2]), (Duration::ZERO, [1, 2, 0])] {
             let mut story = Story::redriven(min_age);
             story.seek("g");
-            assert_eq!((story.0.queues[&story.1].count(), story.drain("g")), (3, replay.to_vec()));
+            assert_eq!(
+                (story.0.queues[&story.1].messages.len(), story.drain("g")),
+                (3, replay.to_vec())
+            );
         }
     }
 

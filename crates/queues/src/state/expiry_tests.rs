@@ -109,10 +109,13 @@ impl Story {
         let Some((offset, letter)) = letters.and_then(|it| it.messages.iter().last()) else {
             return;
         };
-        let until = self.state.time.0 + self.max_age_ms + 1;
-        self.owed.insert((group.clone(), letter.accepted_as), Some(until));
+        let (until, id) = (self.state.time.0 + self.max_age_ms + 1, letter.accepted_as);
         let (address, offsets) = (self.address.clone(), vec![Offset(offset)]);
-        self.apply(&Event::Redriven { address, to_group: Some(group), offsets });
+        self.apply(&Event::Redriven { address, to_group: Some(group.clone()), offsets });
+        // All messages here can expire, so a letter stays while its group waits for the original.
+        let letters = &self.state.queues[&self.address.dead_letter().unwrap()];
+        assert!(!letters.messages.contains(offset) || self.owed.contains_key(&(group.clone(), id)));
+        self.owed.entry((group, id)).or_insert(Some(until));
     }
 
     /// Returns how many messages have expired for one group and stay for another.

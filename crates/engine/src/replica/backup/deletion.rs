@@ -67,6 +67,7 @@ impl DeletionSearch<'_> {
         // The messages that a first group skips were never its own.
         if self.group.is_some_and(|own| queue.groups.contains_key(own)) {
             queue.messages.merge(&skipped);
+            queue.index_payloads();
         }
         let Some(last) = queue.messages.last_offset().max(queue.delayed.last_offset()) else {
             return self.idle.push((cause, time));
@@ -82,6 +83,7 @@ impl DeletionSearch<'_> {
         if let Some(found) = self.found.as_mut().filter(continues) {
             let all = found.image.state.data.queues.get_mut(self.address).expect("stored below");
             all.messages.merge(&queue.messages);
+            all.index_payloads();
             all.bytes += queue.bytes;
             (found.until, found.index) = (time, index);
         } else {
