@@ -128,7 +128,7 @@ impl Message<'_> {
                 vec![seek(Start::End)]
             }
             Start::Between(..) => {
-                vec![seek(Start::Oldest), Pending { is_optional: true, ..seek(Start::End) }]
+                vec![seek(start), Pending { is_optional: true, ..seek(Start::End) }]
             }
             Start::Oldest | Start::End => vec![seek(start)],
         }

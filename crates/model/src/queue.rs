@@ -328,14 +328,16 @@ impl State {
     }
 
     /// Moving a group ends its leases and pauses. It cannot bring back what is deleted. A redriven
-    /// message returns to its first place if the original is kept there, and cannot expire.
+    /// message returns to its first place if the original is kept there, and cannot expire. A start
+    /// at a time can lie between the two.
     fn moved_to(self, start: Start, settings: Settings) -> Self {
-        let is_back =
+        let is_kept =
             settings.keeps_settled && !self.is_original_gone && self.expires_from.is_none();
+        let is_back = is_kept && start == Start::Oldest;
         match self.stage {
             Stage::Absent | Stage::Deleted | Stage::Delayed(_) => self,
             _ => Self { is_redriven: self.is_redriven && !is_back, ..self }
-                .wanted(start == Start::Oldest),
+                .wanted(start != Start::End),
         }
     }
 

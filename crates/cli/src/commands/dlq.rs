@@ -530,7 +530,7 @@ async fn carry_out(
     let hint = if stay == orphaned {
         format!("put them into another group: swarmmq dlq redrive {of} --group OLD --to-group NEW")
     } else {
-        "run the command again when no consumer holds these dead letters, and their group no longer waits for their messages"
+        "run the command again later: a dead letter stays while a consumer holds it, or while its group waits for an original that can expire"
             .to_owned()
     };
     // The outcome `failed` would say that nothing has changed.

@@ -66,7 +66,7 @@ impl Queue {
         self.lag(&Group { floor, settled: self.passed_over(group, floor), ..Group::default() })
     }
 
-    pub(super) fn has_payload(&self, accepted_as: Offset) -> bool {
+    pub(crate) fn has_payload(&self, accepted_as: Offset) -> bool {
         self.offsets_of(accepted_as).next().is_some()
     }
 

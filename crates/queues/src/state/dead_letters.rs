@@ -293,6 +293,18 @@ mod tests {
     }
 
     #[test]
+    fn skipping_it_deletes_nothing_while_the_original_is_kept() {
+        for (min_age, deleted) in [(KEPT, 0), (Duration::ZERO, 3)] {
+            let mut story = Story::redriven(min_age);
+            let (address, group) = (story.1.clone(), name("g"));
+            let mut facts =
+                story.apply(Event::GroupRepositioned { address, group, start: Start::End });
+            let Some(Fact::Deleted(deletion)) = facts.pop() else { panic!("{facts:?}") };
+            assert_eq!((deletion.skipped.len(), deletion.queue.count()), (3, deleted));
+        }
+    }
+
+    #[test]
     fn it_waits_for_the_next_group_if_the_last_one_is_removed() {
         for (min_age, taken) in [(KEPT, [0, 1, 2]), (Duration::ZERO, [1, 2, 0])] {
             let mut story = Story::redriven(min_age);

@@ -112,7 +112,11 @@ impl State {
             while let Some(chunk) = whole.next_if(|it| *it.offsets().start() < offset) {
                 dropped.push_packed(chunk);
             }
-            dropped.keep(offset, self.drop_message(address, offset).expect("it was found"));
+            let message = self.drop_message(address, offset).expect("it was found");
+            // A redriven message is not deleted while the queue has its original.
+            if !(message.is_redriven && self.queues[address].has_payload(message.accepted_as)) {
+                dropped.keep(offset, message);
+            }
         }
         whole.for_each(|chunk| dropped.push_packed(chunk));
         dropped

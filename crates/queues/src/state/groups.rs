@@ -34,7 +34,6 @@ impl State {
             deletion.skipped = queue.wanted_below(None, floor);
         }
         queue.add_group(group, revision, floor);
-        self.drop_doubles(address, group);
         self.sweep(deletion, facts);
         Outcome::Done
     }
@@ -114,21 +113,7 @@ impl State {
         }
         let lag = queue.lag(&queue.groups[name]);
         facts.push(Fact::Revoked { address: address.clone(), group: name.clone() });
-        self.drop_doubles(address, name);
         self.sweep(deletion, facts);
         Outcome::Count(lag)
-    }
-
-    /// Drops the redriven messages that a group now wants in their first places. Nothing is lost
-    /// with them, so they are no part of a deletion.
-    fn drop_doubles(&mut self, address: &Address, name: &GroupName) {
-        let queue = &self.queues[address];
-        let doubles = queue.redriven().filter(|(accepted_as, offset)| {
-            queue.settled_by_all(*offset)
-                && queue.wanted_offset(&queue.groups[name], *accepted_as).is_some()
-        });
-        for (_, offset) in Vec::from_iter(doubles) {
-            self.drop_message(address, offset);
-        }
     }
 }
