@@ -64,7 +64,7 @@ fn acknowledged_messages_are_delivered_exactly_once_after_a_kill() {
 
     let rest = dev.run(&["recv", "shop.orders", "-n", "6", "--timeout", "20s", "--json"]);
     ok(&rest);
-    let nothing = dev.run(&["recv", "shop.orders", "-n", "1", "--timeout", "300ms", "--json"]);
+    let nothing = dev.run(&["recv", "shop.orders", "-n", "1", "--timeout", "3s", "--json"]);
     exits(&nothing, 8);
     assert_eq!(last(&nothing)["error"]["code"], "timeout");
 
@@ -250,7 +250,7 @@ fn groups_start_where_requested_and_peeking_consumes_nothing() {
     ok(&again);
     assert_eq!(column(&recv(&["--group", "first", "-n", "1"]), "body"), ["new"]);
     fails_as_json(
-        &dev.run(&["recv", "a", "-n", "1", "--timeout", "100ms", "--json"]),
+        &dev.run(&["recv", "a", "-n", "1", "--timeout", "3s", "--json"]),
         8,
         "timeout",
         &["0 of 1"],
@@ -272,7 +272,7 @@ fn messages_within_their_minimum_age_can_be_replayed() {
     ok(&dev.run(&["group", "seek", "a", "default", "--to", "-10m"]));
     assert_eq!(lines(&dev.run(&recv)).len(), 3, "sought to before they were sent");
     ok(&dev.run(&["group", "seek", "a", "default", "--to", "end"]));
-    exits(&dev.run(&["recv", "a", "-n", "1", "--timeout", "100ms"]), 8);
+    exits(&dev.run(&["recv", "a", "-n", "1", "--timeout", "3s"]), 8);
 }
 
 #[test]
