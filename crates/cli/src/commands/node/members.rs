@@ -321,16 +321,24 @@ async fn remove(
     }))
 }
 
-/// Confirms a removal without a response. A request sent through the removed node gets none,
-/// because its connection closes.
+/// Completes a removal without a response. A request gets none if its gateway is removed: the node
+/// itself, or another one at the same time. It is repeated only while the node drains, which a new
+/// node with that number would not.
 async fn confirm_removal(client: &SwarmMq, node: u16, failure: Failure) -> Outcomes<()> {
     let deadline = Instant::now() + CONFIRM_TIME_MAX;
     while Instant::now() < deadline {
-        if status(client)
-            .await
-            .is_ok_and(|report| report.nodes.iter().all(|known| known.id.0 != node))
-        {
-            return Ok(());
+        let state = |report: StatusReport| {
+            report.nodes.iter().find(|known| known.id.0 == node).map(|known| known.state)
+        };
+        match status(client).await.map(state) {
+            Ok(None) => return Ok(()),
+            Ok(Some(NodeState::Draining)) => {
+                let again = AdminRequest::NodeRemove { node: NodeId(node) };
+                if send_request(client, node, again).await.is_ok() {
+                    return Ok(());
+                }
+            }
+            Ok(Some(_)) | Err(_) => {}
         }
         tokio::time::sleep(POLL_PAUSE).await;
     }
