@@ -55,7 +55,8 @@ impl State {
     /// The settlement that the use of a receipt amounts to. `None`: the lease continues.
     ///
     /// * [`Code::MessageGone`]: the group does not want the message any more, or was removed.
-    /// * [`Code::LeaseLost`]: the lease has ended, and the group still wants the message.
+    /// * [`Code::LeaseLost`]: the lease has ended, and the group still wants the message. Or a
+    ///   seek has ended it.
     pub(crate) fn settlement_of(
         &self,
         (address, name): (&Address, &GroupName),
@@ -63,12 +64,15 @@ impl State {
         request: &ReceiptUse,
     ) -> Result<Option<Event>, Code> {
         let LeaseName { revision, offset, checksum, attempt, pull } = *lease;
-        let queue = self.queues.get(address).filter(|queue| {
-            queue.messages.get(offset.0).is_some_and(|message| message.crc == checksum)
-        });
-        let group = queue.and_then(|queue| queue.groups.get(name));
-        let group = group.filter(|group| group.revision == revision && group.wants(offset.0));
+        let queue = self.queues.get(address).ok_or(Code::MessageGone)?;
+        let group = queue.groups.get(name).filter(|group| group.revision == revision);
         let group = group.ok_or(Code::MessageGone)?;
+        // After a seek the group may want a redriven message in its first place.
+        if attempt < group.first_attempt(offset.0) && !self.bugs.has(Bug::AcceptOldReceipts) {
+            return Err(Code::LeaseLost);
+        }
+        let message = queue.messages.get(offset.0).filter(|it| it.crc == checksum);
+        let message = message.filter(|_| group.wants(offset.0)).ok_or(Code::MessageGone)?;
         let is_valid = match group.leases.get(&offset.0).map(|lease| lease.tenure) {
             Some(Tenure::Pulled { .. }) if self.bugs.has(Bug::AcceptOldReceipts) => true,
             Some(Tenure::Pulled { is_repeated: true, .. }) if *request == ReceiptUse::Abandon => {
@@ -95,9 +99,11 @@ impl State {
             }
             ReceiptUse::Abandon => {
                 let unprocessed = |offset| Returned::unprocessed(offset, known.attempt(offset));
-                let key = queue.and_then(|queue| queue.messages.at(offset.0).key);
-                let items =
-                    known.batch_of(offset.0, key, pull).into_iter().map(unprocessed).collect();
+                let items = known
+                    .batch_of(offset.0, message.key, pull)
+                    .into_iter()
+                    .map(unprocessed)
+                    .collect();
                 Some(Event::Returned { address, group, items })
             }
             ReceiptUse::DeadLetter(reason) => {
