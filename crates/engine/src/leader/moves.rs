@@ -110,8 +110,9 @@ impl Moves {
     /// The next step for a held queue of the shard `old`.
     fn continue_hold(&mut self, cx: &mut Context, old: ShardIndex, task: MoveTask) {
         let (now, address, of) = (cx.now.monotonic, task.address.clone(), task.of);
-        let begun = Hold { of, progress: HoldProgress::Draining, until: now + MOVE_WAIT };
-        let hold = self.holds.entry(address.clone()).or_insert(begun);
+        // A new leader does not let the producers wait for the groups again (promise P2).
+        let inherited = Hold { of, progress: HoldProgress::Draining, until: now };
+        let hold = self.holds.entry(address.clone()).or_insert(inherited);
         hold.poll(now, cx.shards[old].data(), &address);
         let Hold { progress, until, .. } = *hold;
         match progress {
@@ -189,6 +190,9 @@ impl Leader {
             _ => {
                 // An error ends when this node's catalog has caught up, which causes another look.
                 if self.prepare_groups(cx, old, &task.address) == Ok(true) {
+                    let until = cx.now.monotonic + MOVE_WAIT;
+                    let begun = Hold { of: task.of, progress: HoldProgress::Draining, until };
+                    self.moves.holds.insert(task.address.clone(), begun);
                     self.moves.propose(cx, task, MoveStep::Hold);
                 }
                 return;

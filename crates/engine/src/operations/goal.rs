@@ -305,7 +305,7 @@ fn refuse_move(obstacle: Obstacle) -> Step {
             "only an empty address moves, and this one has messages that no group reads\nnext: start a consumer, or move another address of its shard"
         }
         Obstacle::Backlog => {
-            "only an empty address moves, and a group did not settle all messages within 2 s\nnext: try again when `swarmmq address info` shows no lag, or move another address of its shard"
+            "only an empty address moves, and a group did not settle all messages in time\nnext: try again when `swarmmq address info` shows no lag, or move another address of its shard"
         }
         Obstacle::KeysDoNotFit => {
             let why = "that shard has no space for the deduplication keys of the address\nnext: choose another shard, or raise the setting dedup.max_keys";
