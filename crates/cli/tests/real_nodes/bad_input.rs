@@ -228,7 +228,15 @@ fn a_wrong_token_is_refused_by_every_command() {
         throttled += u32::from(is_throttled);
         ok(&dev.run(&["address", "ls"]));
     }
-    assert!((1..=5).contains(&throttled), "{throttled} of 7");
+    assert!(throttled <= 5, "{throttled} of 7");
+    // On a slow machine the throttle forgets between two commands, so these come together.
+    let guess = |_| {
+        dev.command(&["status", "--json", "--keyring", &keyring]).stdout(Stdio::piped()).spawn()
+    };
+    let guesses = Vec::from_iter((0..20).map(guess)).into_iter();
+    let responses =
+        Vec::from_iter(guesses.map(|it| last(&it.unwrap().wait_with_output().unwrap())));
+    assert!(responses.iter().any(|it| it["error"]["code"] == "throttled"), "{responses:?}");
     assert_eq!(
         last(&dev.run(&["recv", "a", "-n", "1", "--timeout", "20s", "--json"]))["body"],
         "kept"
@@ -362,7 +370,8 @@ fn a_corrupt_log_stops_the_start_and_changes_nothing() {
     let segment = data.join("log/00000001.seg");
     let good = fs::read(&segment).unwrap();
     let mut bad = good.clone();
-    bad[9000] ^= 1;
+    // Many records, because the node can do without some, such as a vote that a later one replaces.
+    (8192..12_288).step_by(24).for_each(|at| bad[at] ^= 1);
     fs::write(&segment, &bad).unwrap();
     let before = contents(&data);
     fails(

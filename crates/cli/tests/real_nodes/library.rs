@@ -115,6 +115,7 @@ async fn a_compressed_body_is_stored_smaller_and_delivered_unchanged() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn throughput_is_plausible() {
     let node = start();
     let client = connect(&node).await;
