@@ -103,8 +103,8 @@ impl Credits {
 
     /// Handles a confirmation of `bytes` received bytes. Returns whether it opened a full window.
     ///
-    /// A node gets a window with the first confirmation of a session. Nobody would confirm what
-    /// was sent without a session.
+    /// A window begins with the first confirmation of a peer session, because a gateway never
+    /// confirms bytes that were sent without one.
     pub fn arrived(&mut self, node: NodeId, bytes: u64) -> bool {
         let was_full = self.full.contains(&node);
         self.windows.entry(node).or_default();

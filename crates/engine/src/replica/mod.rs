@@ -2,8 +2,8 @@
 //!
 //! A shard accepts each message once, leases it to consumers and forgets it when it is settled.
 //! This file only connects the parts. Events go to consensus, entries to the log, committed entries
-//! to the state, and their results to deliveries and waiting requests. Each user gets only the part
-//! that it needs: the [`Store`], the [`RaftGroup`], or the [`Requests`] that a leader serves.
+//! to the state, and their results to deliveries and waiting requests. Callers name the part
+//! that they need: the [`Store`], the [`RaftGroup`], or the [`Requests`] that a leader serves.
 
 mod aging;
 mod applied_entries;

@@ -98,12 +98,12 @@ impl State {
         let passed =
             queue.messages.scan(0, |it| is_old(it.times().0)).take_while(|it| it.0 < floor);
         let settled = queue.slowest_group().into_iter().flat_map(|it| it.settled.range(..end));
-        // Only commands end the wish for a redriven message without deleting it.
-        let redriven = queue.redriven().map(|(_, offset)| offset).take_while(|_| end == u64::MAX);
+        // Only commands leave a redriven message that no group wants, and they have no `end`.
+        let redriven = (end == u64::MAX).then(|| queue.redriven()).into_iter().flatten();
         let single: BTreeSet<u64> = passed
             .chain(settled.map(|offset| (*offset, queue.messages.at(*offset))))
             .filter_map(|(offset, it)| is_old(it.published_at).then_some(offset))
-            .chain(redriven)
+            .chain(redriven.map(|(_, offset)| offset))
             .filter(|offset| queue.settled_by_all(*offset))
             .collect();
         whole.iter().for_each(|chunk| self.release_chunk(chunk));
