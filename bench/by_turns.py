@@ -110,17 +110,18 @@ class Cluster:
 
     def measure(self, rate, order, options="", addresses=1):
         """With several addresses, the latencies are those of the first."""
-        before = self.used()
+        before, children = self.used(), sum(os.times()[2:4])
         load = f"bench e2e --rate {rate} --order {order} --duration 3 --json {options}"
         with ThreadPoolExecutor(addresses) as pool:
             report, *others = map(json.loads, pool.map(self.run, [load] * addresses))
         for name in ["published", "publish_per_s"]:
             report[name] += sum(other[name] for other in others)
-        loaded = self.used()
+        loaded, clients_s = self.used(), sum(os.times()[2:4]) - children
         time.sleep(IDLE_S)
         wake_ups = (self.used()[1] - loaded[1]) / IDLE_S / len(self.nodes())
         return {
             "us of the nodes per message": (loaded[0] - before[0]) / 1e3 / report["published"],
+            "us of the clients per message": clients_s * 1e6 / report["published"],
             "confirmed per second": report["publish_per_s"],
             "p50 of delivery, us": report["latency_us"]["p50"],
             "p99 of delivery, us": report["latency_us"]["p99"],

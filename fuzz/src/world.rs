@@ -1,7 +1,7 @@
 //! A single node that is run step by step, with a disk in memory. The `node` target runs its
 //! programs here, and the seeds for logs, entries and snapshots come from here.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use bytes::{Bytes, BytesMut};
 use swarmmq_admin::frame::Frame;
@@ -10,13 +10,10 @@ use swarmmq_engine::{
     node::{Addresses, Config, ConnectionId, Effects, Input, Node, Now, bug::Bugs},
 };
 use swarmmq_protocol::{
-    envelope::Header,
-    frame::{FrameReader, OpenSession, Publish},
+    envelope::{Head, RowHeader, samples},
+    frame::{FrameReader, OpenLane, Publish},
     handshake::ClientHandshake,
-    id::{
-        Address, ClusterId, KeyId, KeyRenewal, NodeId, ProducerEpoch, ProducerId, Salt, Sequence,
-        ShardId,
-    },
+    id::{Address, ClusterId, NodeId, ProducerId, Sequence, ShardId},
     mac::{self, MacKey},
     node_key::NodeSecret,
     principal::{ROOT, Source},
@@ -307,46 +304,24 @@ impl Sender {
         mac::ring(&Address::parse("a").expect("an address"), None, SHARDS)
     }
 
-    /// The frame that opens its session.
-    pub fn open(&self) -> Frame {
-        Frame::OpenSession(OpenSession {
-            shard: Self::shard(),
-            producer: self.producer,
-            epoch: ProducerEpoch(1),
-            salt: Salt([self.producer.0 as u8; 32]),
-            created_at: WallTime(1_000_000),
-            deadline: DEADLINE,
-        })
+    fn head(&self) -> Arc<Head> {
+        samples::head(samples::lane(self.producer.0, "a"))
     }
 
-    /// The frame with its next message, whose body has `bytes` bytes.
+    /// The frame that opens its lane.
+    pub fn open(&self) -> Frame {
+        let Head { ref lane, salt, .. } = *self.head();
+        let (first, version, created_at) = (Sequence(1), u64::MAX, WallTime(1_000_000));
+        let (shard, lane) = (Self::shard(), lane.clone());
+        Frame::OpenLane(OpenLane { shard, lane, salt, first, version, created_at })
+    }
+
+    /// The frame with its next messages, one to three, whose bodies have `bytes` bytes.
     pub fn publish(&mut self, bytes: usize) -> Frame {
-        self.sequence += 1;
-        let header = Header {
-            address: "a",
-            shard: Self::shard(),
-            key_id: KeyId(1),
-            renewal: KeyRenewal(0),
-            producer: self.producer,
-            epoch: ProducerEpoch(1),
-            sequence: Sequence(self.sequence),
-            salt: Salt([self.producer.0 as u8; 32]),
-            published_at: WallTime(1_000_000),
-            key_hash: None,
-            trace: None,
-            dedup: None,
-            options: Default::default(),
-        };
-        let mut sealed = Vec::new();
-        header.encode(bytes as u32 + 16, &mut sealed);
-        sealed.extend((0..bytes + 16).map(|at| at as u8));
-        let mac = MacKey::new([2; 32]).sign(&[&sealed]);
-        sealed.extend(mac);
-        Frame::Publish(Publish {
-            shard: Self::shard(),
-            deadline: DEADLINE,
-            count: 1,
-            messages: sealed.into(),
-        })
+        let first = self.sequence + 1;
+        self.sequence += 1 + bytes as u64 % 3;
+        let header = |sequence| RowHeader::plain(Sequence(sequence), WallTime(1_000_000));
+        let batch = samples::batch(self.head(), (first..=self.sequence).map(header), bytes);
+        Frame::Publish(Publish::signed(Self::shard(), DEADLINE, batch, &MacKey::new([2; 32])))
     }
 }

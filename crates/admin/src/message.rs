@@ -2,7 +2,7 @@
 
 use swarmmq_protocol::{
     delivery::Priority,
-    id::{Address, GroupName, MessageId, Offset},
+    id::{Address, GroupName, MessageId, Offset, ShardId},
     time::WallTime,
 };
 
@@ -44,6 +44,8 @@ view! {
     pub struct StoredMessage {
         /// Address that it was sent to.
         pub address: Address,
+        /// Shard that has it.
+        pub shard: ShardId,
         /// Offset at which the shard accepted it.
         pub accepted_as: Offset,
         /// Its present offset in the address. `None`: only dead letters of it are left.
@@ -71,6 +73,8 @@ view! {
         pub id: MessageId,
         /// Address that it was sent to.
         pub address: Address,
+        /// Shard that has it.
+        pub shard: ShardId,
         /// Offset at which the shard accepted it.
         pub accepted_as: Offset,
     }

@@ -11,6 +11,7 @@ use swarmmq_engine::{
     },
 };
 use swarmmq_protocol::{
+    envelope::Batch,
     id::{Address, GroupName, ShardId},
     order::Order,
     time::WallTime,
@@ -333,7 +334,7 @@ impl RestorePoint<'_> {
         for (shard, image) in self.manifest.shards.iter().zip(self.images) {
             let mut payloads = Payloads::by_file(self.repository, shard, &image);
             while let Some((payload, sealed)) = payloads.next().await? {
-                log.put_payload(shard.id(), &payload, sealed);
+                log.put_payload(shard.id(), &payload, sealed.bytes());
                 log.take_batch(BATCH_BYTES, now).iter().try_for_each(&mut write)?;
             }
             log.put_state(shard.id(), image);
@@ -370,7 +371,7 @@ impl<'a> Payloads<'a> {
     }
 
     /// The next message with its sealed bytes, checked against its checksum.
-    pub async fn next(&mut self) -> Result<Option<(Payload, &[u8])>, Error> {
+    pub async fn next(&mut self) -> Result<Option<(Payload, Batch)>, Error> {
         let Some(payload) = self.left.next() else { return Ok(None) };
         let number = payload.place.segment;
         let cached = self.files.iter().position(|(cached, _)| *cached == number);
@@ -378,7 +379,7 @@ impl<'a> Payloads<'a> {
             self.files.truncate(CACHED_FILES - 1);
             self.files.push_front((number, self.repository.file(self.shard, number).await?));
         }
-        let sealed = payload.cut_from(&self.files[cached.unwrap_or(0)].1);
+        let sealed = payload.sealed(&self.files[cached.unwrap_or(0)].1);
         Ok(Some((payload, sealed.map_err(unusable(self.shard, number))?)))
     }
 }

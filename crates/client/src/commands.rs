@@ -10,18 +10,19 @@ use swarmmq_protocol::{
 };
 use swarmmq_seal::{ClientKeyring, OpenError};
 use swarmmq_session::consumer::MergedHandout as Handout;
-use tokio::sync::{OwnedSemaphorePermit, mpsc, oneshot};
+use tokio::sync::{mpsc, oneshot};
 
 use crate::{
-    Error, KeyringState, Lease, Leased, Message, ProducerOptions, Receipt, Seen, SendError,
-    SettleError, SubscribeOptions, outbox::TakenCounter,
+    Error, KeyringState, Lease, Leased, Message, ProducerOptions, Receipt, Seen, SubscribeOptions,
+    handover::{Consecutive, Replies},
+    outbox::TakenCounter,
 };
 
 /// Largest number of messages that lie decrypted and ready for the program.
 ///
 /// It is large enough that a program which takes messages in bursts rarely waits for the driver. It
 /// is small enough that few messages can lose their lease there unnoticed.
-pub(crate) const OUTBOX_MESSAGES: usize = 64;
+pub(crate) const OUTBOX_MESSAGES: u32 = 256;
 
 /// Commands from the program's handles.
 pub(crate) enum Command {
@@ -30,7 +31,12 @@ pub(crate) enum Command {
         options: ProducerOptions,
         named: Option<Identity>,
     },
-    Submit(Submission),
+    /// A producer has begun a batch of messages to one address.
+    Submit {
+        producer: u64,
+        address: Address,
+        replies: SendReply,
+    },
     CloseProducer {
         number: u64,
         done: Option<oneshot::Sender<()>>,
@@ -41,7 +47,11 @@ pub(crate) enum Command {
         number: u64,
         addresses: BTreeSet<Address>,
     },
-    Settle(Settlement),
+    /// A consumer has begun a batch of settlements.
+    Settle {
+        consumer: u64,
+        replies: SettleReply,
+    },
     /// The program took messages: its outbox has free space, or it has begun the first of them.
     Taken,
     /// The program waits for a message of this consumer, and none is ready.
@@ -74,20 +84,23 @@ pub(crate) enum Command {
 /// Producer id and epoch of a named producer.
 pub(crate) type Identity = (ProducerId, ProducerEpoch);
 
-/// Receives the outcome of a message.
-pub(crate) type SendReply = oneshot::Sender<Result<Receipt, SendError>>;
+/// Receives the outcomes of messages.
+pub(crate) type SendReply = Replies<Outgoing, Receipt>;
 
 /// A message on its way from the program to the driver.
-pub(crate) struct Submission {
-    pub(crate) producer: u64,
-    pub(crate) address: Address,
+pub(crate) struct Outgoing {
     pub(crate) message: Message,
     /// The trace context for the clear header.
     pub(crate) context: Option<[u8; 25]>,
-    pub(crate) until: tokio::time::Instant,
-    pub(crate) reply: SendReply,
-    /// Frees a place in the in-flight window when the outcome is known.
-    pub(crate) _permit: OwnedSemaphorePermit,
+    /// Its deadline. `None`: that of its producer, from when the driver takes it.
+    pub(crate) until: Option<tokio::time::Instant>,
+}
+
+impl Consecutive for Receipt {
+    fn plus(&self, count: u32) -> Self {
+        let offset = self.offset.map(|first| Offset(first.0.wrapping_add(count.into())));
+        Self { id: self.id.plus(count.into()), offset, ..*self }
+    }
 }
 
 /// A consumer to open.
@@ -101,7 +114,7 @@ pub(crate) struct Subscription {
     pub(crate) options: SubscribeOptions,
     /// Deadline for joining the group.
     pub(crate) until: tokio::time::Instant,
-    pub(crate) outbox: mpsc::Sender<Handed>,
+    pub(crate) outbox: mpsc::UnboundedSender<Vec<Handed>>,
     pub(crate) taken_counter: Arc<TakenCounter>,
     /// Receives the reason if the cluster ends the subscription, before the outbox closes.
     pub(crate) end: oneshot::Sender<Error>,
@@ -114,16 +127,14 @@ pub(crate) enum Handed {
     Unopened { id: MessageId, delivery: Handout, error: OpenError },
 }
 
-/// Receives the result of a settlement.
-pub(crate) type SettleReply = oneshot::Sender<Result<(), SettleError>>;
+/// Receives the results of settlements.
+pub(crate) type SettleReply = Replies<Settlement, ()>;
 
-/// A settlement to send.
+/// The same settlement for consecutive messages.
 pub(crate) struct Settlement {
-    pub(crate) consumer: u64,
     pub(crate) handout: Handout,
     pub(crate) action: SettleAction,
     pub(crate) reason: String,
-    pub(crate) reply: SettleReply,
 }
 
 /// Receives the result of a request.

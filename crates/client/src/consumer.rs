@@ -23,15 +23,15 @@ use crate::SwarmMq;
 use crate::{
     Error, Received, SubscribeOptions, Unopened,
     clock::after,
-    commands::{Command, Handed, OUTBOX_MESSAGES, Subscription},
+    commands::{Command, Handed, OUTBOX_MESSAGES, Settlement, Subscription},
     outbox::TakenCounter,
     parse_group,
-    received::{Settler, settle},
+    received::{Settlements, Settler},
 };
 
 /// Number of messages taken from the outbox before the driver is notified of free space. Half of
 /// the outbox, so that neither side waits for the other while messages flow.
-const TAKEN_MESSAGES: usize = OUTBOX_MESSAGES / 2;
+const TAKEN_MESSAGES: u32 = OUTBOX_MESSAGES / 2;
 
 /// The reason stored with the dead letter.
 fn why_unopened(error: &OpenError) -> String {
@@ -79,16 +79,28 @@ pub struct Consumer {
     number: u64,
     /// Bounded by [`OUTBOX_MESSAGES`]. Further deliveries wait in the session, bounded by the
     /// credit.
-    inbox: mpsc::Receiver<Handed>,
+    inbox: mpsc::UnboundedReceiver<Vec<Handed>>,
+    /// What is left of the latest list from the inbox.
+    arrived: Arrived,
+    settlements: Arc<Settlements>,
     taken_counter: Arc<TakenCounter>,
     end: oneshot::Receiver<Error>,
     /// The driver knows that the program waits for a message.
     waits: bool,
-    taken: usize,
+    taken: u32,
     unopened: Unopened,
     retries_dropped: bool,
     /// Looks for new addresses below its wildcards, until this is dropped.
     watching: JoinSet<()>,
+}
+
+/// Decrypted messages, which stay out of logs.
+struct Arrived(std::vec::IntoIter<Handed>);
+
+impl std::fmt::Debug for Arrived {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "{} messages", self.0.len())
+    }
 }
 
 impl Consumer {
@@ -99,7 +111,7 @@ impl Consumer {
     ) -> Result<Self, Error> {
         let group = parse_group(&options.group)?;
         let number = u64::from_be_bytes(crate::random());
-        let (outbox, inbox) = mpsc::channel(OUTBOX_MESSAGES);
+        let (outbox, inbox) = mpsc::unbounded_channel();
         let (why, end) = oneshot::channel();
         let (reply, joined) = oneshot::channel();
         let until = after(options.deadline);
@@ -122,6 +134,8 @@ impl Consumer {
         // too and leaves the group.
         let consumer = Self {
             group,
+            settlements: Settlements::new(commands.clone(), number),
+            arrived: Arrived(Vec::new().into_iter()),
             commands,
             number,
             inbox,
@@ -160,13 +174,14 @@ impl Consumer {
     /// Returns the next message if one is already fetched. Otherwise it returns `None` and makes
     /// the client fetch one.
     pub fn try_next(&mut self) -> Option<Result<Received, Error>> {
-        match self.inbox.try_recv() {
-            Ok(handed) => Some(self.take(handed)),
-            Err(_) => {
+        while self.arrived.0.len() == 0 {
+            let Ok(more) = self.inbox.try_recv() else {
                 self.wait();
-                None
-            }
+                return None;
+            };
+            self.arrived.0 = more.into_iter();
         }
+        self.arrived.0.next().map(|handed| self.take(handed))
     }
 
     /// For a worker loop of your own: from now on, fetches one message for each of `slots` that
@@ -196,8 +211,7 @@ impl Consumer {
         }
         match handed {
             Handed::Message { message, failures, handout } => {
-                let commands = self.commands.clone();
-                let settler = Settler::new(commands, self.number, handout, self.retries_dropped);
+                let settler = Settler::new(self.settlements.clone(), handout, self.retries_dropped);
                 Ok(Received::new(message, failures, settler, &self.group))
             }
             Handed::Unopened { id, delivery, error } => {
@@ -211,7 +225,7 @@ impl Consumer {
                     Unopened::DeadLetter | Unopened::Retry => SettleAction::Nack { delay: None },
                 };
                 // The result is ignored: if the settlement fails, the message comes again.
-                drop(settle(&self.commands, self.number, delivery, action, reason));
+                drop(self.settlements.add(Settlement { handout: delivery, action, reason }));
                 Err(Error::Open { id: id.to_string(), error })
             }
         }
@@ -240,14 +254,20 @@ impl Stream for Consumer {
     type Item = Result<Received, Error>;
 
     fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
-        match self.inbox.poll_recv(context) {
-            Poll::Ready(Some(handed)) => Poll::Ready(Some(self.take(handed))),
-            Poll::Ready(None) => Poll::Ready(self.end.try_recv().ok().map(Err)),
-            Poll::Pending => {
-                self.wait();
-                Poll::Pending
+        // A task that always finds a message still has to let others run.
+        let budget = std::task::ready!(tokio::task::coop::poll_proceed(context));
+        while self.arrived.0.len() == 0 {
+            match self.inbox.poll_recv(context) {
+                Poll::Ready(Some(more)) => self.arrived.0 = more.into_iter(),
+                Poll::Ready(None) => return Poll::Ready(self.end.try_recv().ok().map(Err)),
+                Poll::Pending => {
+                    self.wait();
+                    return Poll::Pending;
+                }
             }
         }
+        budget.made_progress();
+        Poll::Ready(self.arrived.0.next().map(|handed| self.take(handed)))
     }
 }
 

@@ -93,10 +93,13 @@ impl SwarmMq {
     /// # Ok(()) });
     /// ```
     pub async fn cancel_message(&self, id: MessageId) -> Result<Cancellation, Error> {
-        let Some(StoredMessage { address, accepted_as, .. }) = self.find_message(id).await? else {
+        let Some(StoredMessage { address, shard, accepted_as, .. }) = self.find_message(id).await?
+        else {
             return Ok(Cancellation::NotStored);
         };
-        match self.admin(AdminRequest::MessageCancel(MessageRef { id, address, accepted_as })).await
+        match self
+            .admin(AdminRequest::MessageCancel(MessageRef { id, address, shard, accepted_as }))
+            .await
         {
             Ok(Some(AdminResponse::Count { messages, .. })) => {
                 Ok(Cancellation::Cancelled { groups_reached: messages })

@@ -25,16 +25,17 @@ impl fmt::Debug for HiddenHeaders<'_> {
 #[cfg(test)]
 mod tests {
     use swarmmq_protocol::{
-        id::{Attempt, MessageId, Offset, ProducerEpoch, ProducerId, Sequence, ShardId},
+        id::{Attempt, LaneId, MessageId, Offset, ProducerEpoch, ProducerId, Sequence, ShardId},
         time::WallTime,
     };
+
     use swarmmq_seal::ClientKeyring;
     use swarmmq_session::consumer::{DeliveryId, Handout};
     use tokio::sync::mpsc;
 
     use crate::{
         Error, Job, Message, Options, Producer, ProducerOptions, Received, Seen, SubscribeOptions,
-        received::Settler,
+        received::{Settlements, Settler},
     };
 
     /// Unlikely to occur by chance, and readable, so that the test finds it in every byte format.
@@ -42,7 +43,7 @@ mod tests {
 
     fn id() -> MessageId {
         let (producer, epoch) = (ProducerId(1), ProducerEpoch(1));
-        MessageId { producer, epoch, shard: ShardId(0), sequence: Sequence(1) }
+        MessageId { producer, epoch, lane: LaneId(0), sequence: Sequence(1) }
     }
 
     /// Everything public of this crate that holds a program's bytes, a key or a token.
@@ -52,7 +53,7 @@ mod tests {
             Message::new("a", CANARY).key(CANARY).header(CANARY, CANARY).dedup_key(CANARY);
         let (commands, _inbox) = mpsc::unbounded_channel();
         let delivery = DeliveryId { shard: ShardId(0), offset: Offset(0) };
-        let handout = Handout { id: delivery, attempt: Attempt(1) };
+        let handout = Handout { id: delivery, count: 1, attempt: Attempt(1) };
         let received = Received {
             span: tracing::Span::none(),
             id: id(),
@@ -66,7 +67,7 @@ mod tests {
             redelivered: false,
             published_at: WallTime(0),
             dead_reason: String::new(),
-            settler: Settler::new(commands.clone(), 1, (1, handout), false),
+            settler: Settler::new(Settlements::new(commands.clone(), 1), (1, handout), false),
         };
         let seen = Seen {
             id: id(),

@@ -72,6 +72,7 @@ mod dead_letters;
 mod driver;
 mod error;
 mod events;
+mod handover;
 mod hidden;
 #[cfg(feature = "json")]
 mod json;

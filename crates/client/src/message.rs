@@ -5,10 +5,14 @@ use std::{fmt, time::Duration};
 use bytes::Bytes;
 use swarmmq_protocol::{
     delivery::{DeliveryOptions, Due, Priority},
+    envelope::Row,
     frame::LeaseReceipt,
-    id::{MessageId, Offset, ShardId},
+    id::{Address, MessageId, Offset, ShardId},
     time::WallTime,
 };
+
+use swarmmq_seal::Opened;
+use swarmmq_session::consumer::DeliveryId;
 
 #[cfg(doc)]
 use crate::Puller;
@@ -226,6 +230,29 @@ pub struct Seen {
     pub dead_reason: String,
     /// Keyed hash of its [deduplication key](crate::Message::dedup_key), as nodes see it.
     pub dedup_hash: Option<swarmmq_protocol::id::DedupHash>,
+}
+
+impl Seen {
+    /// The message with this row and content, at its place in `address`.
+    pub(crate) fn of(
+        (address, DeliveryId { shard, offset }): (&Address, DeliveryId),
+        (id, row): (MessageId, Row<'_>),
+        opened: Opened,
+        dead_reason: String,
+    ) -> Self {
+        Self {
+            id,
+            address: address.as_str().to_owned(),
+            key: opened.key,
+            headers: opened.headers.into_iter().map(|header| (header.name, header.value)).collect(),
+            body: opened.body,
+            shard,
+            offset,
+            published_at: row.published_at(),
+            dead_reason,
+            dedup_hash: row.dedup(),
+        }
+    }
 }
 
 impl fmt::Debug for Seen {

@@ -39,6 +39,8 @@ pub(crate) struct OutboxTracker {
     shared: Arc<TakenCounter>,
     /// Messages in the outbox, or taken and not yet counted here; in order.
     handed: VecDeque<MergedHandout>,
+    /// Number of those.
+    untaken: u32,
     noticed: u64,
     /// When to read the counter next. `None`: the program notifies the driver, or the outbox is
     /// empty.
@@ -48,10 +50,17 @@ pub(crate) struct OutboxTracker {
 
 impl OutboxTracker {
     pub(crate) fn new(shared: Arc<TakenCounter>) -> Self {
-        Self { shared, handed: VecDeque::new(), noticed: 0, poll_at: None, is_quick: false }
+        Self {
+            shared,
+            handed: VecDeque::new(),
+            untaken: 0,
+            noticed: 0,
+            poll_at: None,
+            is_quick: false,
+        }
     }
 
-    /// Records a message that is about to enter the outbox.
+    /// Records messages that are about to enter the outbox.
     pub(crate) fn hand(&mut self, now: Instant, handout: MergedHandout) {
         if self.handed.is_empty() {
             if self.is_quick {
@@ -60,6 +69,7 @@ impl OutboxTracker {
                 self.shared.is_awaited.store(true, SeqCst);
             }
         }
+        self.untaken += handout.1.count;
         self.handed.push_back(handout);
     }
 
@@ -81,15 +91,24 @@ impl OutboxTracker {
 
     fn notice(&mut self, now: Instant, session: &mut MergedConsumer) -> bool {
         let taken = self.shared.taken.load(SeqCst);
-        let count = (taken - self.noticed).min(self.handed.len() as u64);
-        self.handed.drain(..count as usize).for_each(|handout| session.begin(now, handout));
-        self.noticed += count;
+        let count = (taken - self.noticed).min(self.untaken.into()) as u32;
+        let mut left = count;
+        while left > 0 {
+            let (subscription, handout) = self.handed.pop_front().expect("it has so many");
+            let begun = left.min(handout.count);
+            session.begin(now, (subscription, handout.part(0, begun)));
+            if begun < handout.count {
+                self.handed.push_front((subscription, handout.part(begun, handout.count - begun)));
+            }
+            left -= begun;
+        }
+        (self.noticed, self.untaken) = (self.noticed + u64::from(count), self.untaken - count);
         count > 0
     }
 
     /// Number of messages that the program has not taken, as far as known.
     pub(crate) fn untaken(&self) -> u32 {
-        self.handed.len() as u32
+        self.untaken
     }
 
     /// When [`OutboxTracker::poll`] has something to do.

@@ -8,9 +8,9 @@ use std::{
     time::Duration,
 };
 
-use swarmmq_protocol::error::Code;
+use swarmmq_protocol::{error::Code, id::Address};
 use tokio::{
-    sync::{Mutex, MutexGuard, OwnedSemaphorePermit, Semaphore, mpsc, oneshot},
+    sync::{Mutex, MutexGuard, Semaphore, mpsc, oneshot},
     task::unconstrained,
     time::timeout_at,
 };
@@ -18,7 +18,8 @@ use tokio::{
 use crate::{
     Error, Message, ProducerOptions, Receipt, SendError,
     clock::after,
-    commands::{Command, Identity, Submission},
+    commands::{Command, Identity, Outgoing},
+    handover::{Appender, Outcome},
     parse_address, spans,
 };
 
@@ -26,7 +27,7 @@ use crate::{
 const IN_FLIGHT_MAX: usize = 1 << 20;
 
 /// One producer session, created with [`SwarmMq::producer`](crate::SwarmMq::producer). Messages of
-/// one producer to one shard keep their order.
+/// one producer to one shard of an address keep their order.
 ///
 /// The producer repeats unanswered messages with the same bytes. It repeats them at once after a
 /// broken connection. After a transient refusal it waits with growing pauses, within a retry
@@ -64,9 +65,21 @@ struct Session {
     window: Arc<Semaphore>,
     /// Held until the handover. The window grants its permits in order too, but a later call could
     /// use its permit while an earlier one has not been polled yet.
-    handover: Mutex<()>,
+    handover: Mutex<Option<OpenBatch>>,
     options: ProducerOptions,
 }
+
+/// The latest batch of a producer. The driver may have taken it.
+#[derive(Debug)]
+struct OpenBatch {
+    address: Address,
+    appender: Appender<Outgoing, Receipt>,
+    /// Bytes of bodies that it still takes.
+    free_bytes: usize,
+}
+
+/// Bytes of bodies after which a new batch begins.
+const BATCH_BYTES: usize = 256 << 10;
 
 impl Producer {
     pub(crate) fn new(
@@ -81,7 +94,7 @@ impl Producer {
         let open = Command::OpenProducer { number, options: options.clone(), named };
         let _gone = commands.send(open).is_err();
         let session =
-            Arc::new(Session { commands, number, window, handover: Mutex::new(()), options });
+            Arc::new(Session { commands, number, window, handover: Mutex::new(None), options });
         Self { session, revealed: Vec::new() }
     }
 
@@ -141,52 +154,48 @@ impl Producer {
         mut message: Message,
         time: Duration,
     ) -> Result<Pending, SendError> {
-        let address = parse_address(&message.address)?;
-        if address.is_wildcard() {
-            return Err(Error::Name {
-                given: message.address,
-                error: crate::NameError::Character('>'),
-            });
-        }
+        let Session { handover, window, options, .. } = &*self.session;
+        let free = handover.try_lock().ok();
+        let latest = free.as_ref().and_then(|it| it.as_ref()).map(|open| &open.address);
+        let address = match latest.filter(|it| it.as_str() == message.address) {
+            Some(address) => address.clone(),
+            None => sendable(&message.address)?,
+        };
         let span = spans::send(&mut message);
         let context = spans::clear_context(
             &message.headers,
             self.revealed.contains(&message.address),
             message.is_traced,
         );
-        let until = after(self.session.options.deadline.min(time));
-        let (_handover, permit) =
-            self.wait_for_permit(until).await.inspect_err(|error| spans::fail(&span, error))?;
-        let (reply, response) = oneshot::channel();
-        let submission = Submission {
-            producer: self.session.number,
-            address,
-            message,
-            context,
-            until,
-            reply,
-            _permit: permit,
+        let is_shorter = time < options.deadline;
+        let mut until = is_shorter.then(|| after(time));
+        let mut open = match free.filter(|_| window.try_acquire().map(|it| it.forget()).is_ok()) {
+            Some(open) => open,
+            None => {
+                let until = *until.get_or_insert_with(|| after(options.deadline));
+                self.wait_for_permit(until).await.inspect_err(|error| spans::fail(&span, error))?
+            }
         };
-        self.session.commands.send(Command::Submit(submission)).map_err(|_| Error::Closed)?;
-        Ok(Pending { response, span })
+        // Deadlines rise within a batch.
+        open.take_if(|open| open.address != address || open.free_bytes == 0 || is_shorter);
+        let outcome =
+            self.session.append(&mut open, address, Outgoing { message, context, until })?;
+        Ok(Pending { outcome, span })
     }
 
+    /// Takes a permit, which the driver gives back with the outcome.
     async fn wait_for_permit(
         &self,
         until: tokio::time::Instant,
-    ) -> Result<(MutexGuard<'_, ()>, OwnedSemaphorePermit), SendError> {
+    ) -> Result<MutexGuard<'_, Option<OpenBatch>>, SendError> {
         let Session { handover, window, .. } = &*self.session;
-        if let Ok(handover) = handover.try_lock()
-            && let Ok(permit) = Arc::clone(window).try_acquire_owned()
-        {
-            return Ok((handover, permit));
-        }
         // A task that has used up its budget would yield before it has a place in the line.
-        let both = async {
-            (unconstrained(handover.lock()).await, Arc::clone(window).acquire_owned().await)
-        };
+        let both = async { (unconstrained(handover.lock()).await, window.acquire().await) };
         match timeout_at(until, both).await {
-            Ok((handover, permit)) => Ok((handover, permit.map_err(|_| Error::Closed)?)),
+            Ok((handover, permit)) => {
+                permit.map_err(|_| Error::Closed)?.forget();
+                Ok(handover)
+            }
             Err(_) => Err(Error::Failed {
                 code: Code::Deadline,
                 message: format!(
@@ -224,6 +233,35 @@ impl Producer {
     }
 }
 
+fn sendable(text: &str) -> Result<Address, Error> {
+    let error = || Error::Name { given: text.to_owned(), error: crate::NameError::Character('>') };
+    Some(parse_address(text)?).filter(|address| !address.is_wildcard()).ok_or_else(error)
+}
+
+impl Session {
+    /// Adds a message that has its permit to the `open` batch, or begins the next one.
+    fn append(
+        &self,
+        open: &mut Option<OpenBatch>,
+        address: Address,
+        mut outgoing: Outgoing,
+    ) -> Result<Outcome<Outgoing, Receipt>, Error> {
+        let bytes = outgoing.message.body.len();
+        if let Some(OpenBatch { appender, free_bytes, .. }) = open {
+            *free_bytes = free_bytes.saturating_sub(bytes);
+            match appender.append(outgoing, Vec::push) {
+                Ok(outcome) => return Ok(outcome),
+                Err(back) => outgoing = back,
+            }
+        }
+        let (appender, replies, outcome) = Appender::begin(outgoing, Some(self.window.clone()));
+        let free_bytes = BATCH_BYTES.saturating_sub(bytes);
+        *open = Some(OpenBatch { address: address.clone(), appender, free_bytes });
+        let submit = Command::Submit { producer: self.number, address, replies };
+        self.commands.send(submit).map(|()| outcome).map_err(|_| Error::Closed)
+    }
+}
+
 impl Drop for Session {
     fn drop(&mut self) {
         // Closing twice is harmless, and a driver that has ended needs no notification.
@@ -241,17 +279,16 @@ impl Drop for Session {
 #[must_use = "a message is known to be stored only when this was awaited"]
 pub struct Pending {
     span: tracing::Span,
-    response: oneshot::Receiver<Result<Receipt, SendError>>,
+    outcome: Outcome<Outgoing, Receipt>,
 }
 
 impl Future for Pending {
     type Output = Result<Receipt, SendError>;
 
-    fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
-        let result = std::task::ready!(Pin::new(&mut self.response).poll(context))
-            .unwrap_or(Err(Error::cut_off()));
+    fn poll(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
+        let result = std::task::ready!(self.outcome.poll(context));
         match &result {
-            Ok(receipt) => spans::identify(&self.span, receipt.id),
+            Ok(receipt) => spans::identify(&self.span, receipt.id, receipt.shard),
             Err(error) => spans::fail(&self.span, error),
         }
         Poll::Ready(result)
@@ -277,12 +314,14 @@ mod tests {
         Message::new("a.b", "x")
     }
 
-    /// The submissions that the driver received.
-    fn handed(inbox: &mut mpsc::UnboundedReceiver<Command>) -> Vec<Submission> {
+    /// The first bytes of the messages that the driver has received. It drops them.
+    fn handed(inbox: &mut mpsc::UnboundedReceiver<Command>) -> Vec<u8> {
         let commands = std::iter::from_fn(|| inbox.try_recv().ok());
-        commands
-            .filter_map(|command| if let Command::Submit(one) = command { Some(one) } else { None })
-            .collect()
+        let messages = commands.flat_map(|command| match command {
+            Command::Submit { mut replies, .. } => replies.take_items(),
+            _ => Vec::new(),
+        });
+        messages.map(|it| it.message.body[0]).collect()
     }
 
     #[tokio::test]
@@ -302,10 +341,8 @@ mod tests {
         let mut next = Box::pin(producer.enqueue(message()));
         let mut context = Context::from_waker(Waker::noop());
         assert!(next.as_mut().poll(&mut context).is_pending());
-        let submission = handed(&mut inbox).remove(0);
-        submission.reply.send(Err(Error::LeaseLost)).unwrap();
-        drop(submission._permit);
-        assert_eq!(first.await, Err(Error::LeaseLost));
+        assert_eq!(handed(&mut inbox).len(), 1);
+        assert!(first.await.is_err());
         drop(next.await.unwrap());
     }
 
@@ -321,7 +358,7 @@ mod tests {
             let digits = (0..6).map(|place| 2 + schedule / 4_usize.pow(place) % 4);
             for step in [0, 1].into_iter().chain(digits).chain((2..6).cycle().take(24)) {
                 match calls.get_mut(step) {
-                    None => sent.extend(handed(&mut inbox).iter().map(|it| it.message.body[0])),
+                    None => sent.extend(handed(&mut inbox)),
                     Some(call) => {
                         called.extend((!called.contains(&(step as u8))).then_some(step as u8));
                         call.take_if(|call| call.as_mut().poll(&mut context).is_ready());

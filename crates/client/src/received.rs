@@ -4,7 +4,10 @@ use std::{
     fmt,
     future::Future,
     pin::Pin,
-    sync::atomic::{AtomicBool, Ordering::Relaxed},
+    sync::{
+        Arc, Mutex, PoisonError,
+        atomic::{AtomicBool, Ordering::Relaxed},
+    },
     task::{Context, Poll},
     time::Duration,
 };
@@ -26,6 +29,7 @@ use crate::SubscribeOptions;
 use crate::{
     Error, Lease, Seen, SettleError,
     commands::{Command, Settlement},
+    handover::{Appender, Outcome},
     hidden::{Hidden, HiddenHeaders},
     message::header,
     spans,
@@ -72,7 +76,8 @@ pub struct Received {
     pub key: Option<Bytes>,
     /// User headers, decrypted.
     pub headers: Vec<(String, Bytes)>,
-    /// Payload, decrypted.
+    /// Payload, decrypted. Messages that have arrived together share one buffer of about 64 KiB:
+    /// copy a small body that is kept for long.
     pub body: Bytes,
     /// Shard that stores the message.
     pub shard: ShardId,
@@ -94,8 +99,7 @@ pub struct Received {
 /// The part of a [`Received`] that settles it. If `Received` itself had a destructor, programs
 /// could not move its body out.
 pub(crate) struct Settler {
-    commands: mpsc::UnboundedSender<Command>,
-    consumer: u64,
+    settlements: Arc<Settlements>,
     handout: Handout,
     /// The program has taken the message and has not settled it.
     retries_when_dropped: AtomicBool,
@@ -103,17 +107,20 @@ pub(crate) struct Settler {
 
 impl Settler {
     pub(crate) fn new(
-        commands: mpsc::UnboundedSender<Command>,
-        consumer: u64,
+        settlements: Arc<Settlements>,
         handout: Handout,
         retries_when_dropped: bool,
     ) -> Self {
-        Self { commands, consumer, handout, retries_when_dropped: retries_when_dropped.into() }
+        Self { settlements, handout, retries_when_dropped: retries_when_dropped.into() }
     }
 
     fn settle(&self, action: SettleAction, reason: &str) -> PendingAck {
         self.retries_when_dropped.store(false, Relaxed);
-        settle(&self.commands, self.consumer, self.handout, action, reason.to_owned())
+        self.settlements.add(Settlement {
+            handout: self.handout,
+            action,
+            reason: reason.to_owned(),
+        })
     }
 }
 
@@ -174,7 +181,7 @@ impl Received {
             SettleAction::Release => "release",
             _ => "nack",
         };
-        let span = spans::settle(&self.span, &self.address, self.id, name);
+        let span = spans::settle(&self.span, &self.address, (self.id, self.shard), name);
         PendingAck { span, ..self.settler.settle(action, reason) }
     }
 
@@ -193,7 +200,8 @@ impl Received {
     /// Needs no connection. Cost: one comparison for each step of the client, until the lease ends.
     pub async fn lease(&self) -> Lease {
         let (reply, lease) = oneshot::channel();
-        let Settler { commands, consumer, handout, .. } = &self.settler;
+        let Settler { settlements, handout, .. } = &self.settler;
+        let Settlements { commands, consumer, .. } = &**settlements;
         let watch = Command::WatchLease { number: *consumer, handout: *handout, reply };
         // The reply is dropped if the client, the consumer or the lease has ended.
         let _gone = commands.send(watch).is_err();
@@ -233,20 +241,52 @@ impl Received {
     }
 }
 
-pub(crate) fn settle(
-    commands: &mpsc::UnboundedSender<Command>,
+/// The way of a consumer's settlements to the driver. Its messages share it.
+#[derive(Debug)]
+pub(crate) struct Settlements {
+    commands: mpsc::UnboundedSender<Command>,
     consumer: u64,
-    handout: Handout,
-    action: SettleAction,
-    reason: String,
-) -> PendingAck {
-    let (reply, response) = oneshot::channel();
-    let settlement = Settlement { consumer, handout, action, reason, reply };
-    if let Err(NotSent(Command::Settle(settlement))) = commands.send(Command::Settle(settlement)) {
-        // The client has ended. The receiver is still held below, so this send succeeds.
-        let _dropped = settlement.reply.send(Err(Error::Closed)).is_err();
+    /// The latest batch. The driver may have taken it.
+    open: Mutex<Option<Appender<Settlement, ()>>>,
+}
+
+impl Settlements {
+    pub(crate) fn new(commands: mpsc::UnboundedSender<Command>, consumer: u64) -> Arc<Self> {
+        Arc::new(Self { commands, consumer, open: Mutex::new(None) })
     }
-    PendingAck { response, span: tracing::Span::none() }
+
+    /// Adds the settlement of one message to the open batch, or begins the next one.
+    pub(crate) fn add(&self, mut settlement: Settlement) -> PendingAck {
+        let span = tracing::Span::none();
+        let mut open = self.open.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(appender) = &*open {
+            match appender.append(settlement, join_acks) {
+                Ok(outcome) => return PendingAck { outcome, span },
+                Err(back) => settlement = back,
+            }
+        }
+        let (appender, replies, outcome) = Appender::begin(settlement, None);
+        *open = Some(appender);
+        let sent = self.commands.send(Command::Settle { consumer: self.consumer, replies });
+        if let Err(NotSent(Command::Settle { replies, .. })) = sent {
+            replies.refuse(Error::Closed);
+        }
+        PendingAck { outcome, span }
+    }
+}
+
+/// Appends `next`. An acknowledgement that continues the last one only makes that longer.
+fn join_acks(all: &mut Vec<Settlement>, next: Settlement) {
+    let (subscription, handout) = next.handout;
+    let is_continued = |last: &&mut Settlement| {
+        [last.action, next.action] == [SettleAction::Ack; 2]
+            && (last.handout.0, last.handout.1.part(last.handout.1.count, 1))
+                == (subscription, handout)
+    };
+    match all.last_mut().filter(is_continued) {
+        Some(last) => last.handout.1.count += 1,
+        None => all.push(next),
+    }
 }
 
 /// A pending settlement. Await it for the result, which is described at [`Received`].
@@ -257,15 +297,14 @@ pub(crate) fn settle(
 #[must_use = "a message is known to be settled only when this was awaited"]
 pub struct PendingAck {
     span: tracing::Span,
-    response: oneshot::Receiver<Result<(), SettleError>>,
+    outcome: Outcome<Settlement, ()>,
 }
 
 impl Future for PendingAck {
     type Output = Result<(), SettleError>;
 
-    fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
-        let result = std::task::ready!(Pin::new(&mut self.response).poll(context))
-            .unwrap_or(Err(Error::cut_off()));
+    fn poll(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
+        let result = std::task::ready!(self.outcome.poll(context));
         Poll::Ready(result.inspect_err(|error| spans::fail(&self.span, error)))
     }
 }
@@ -280,10 +319,11 @@ mod tests {
     async fn a_settlement_after_the_client_ended_fails_as_closed() {
         let (commands, inbox) = mpsc::unbounded_channel();
         let id = DeliveryId { shard: ShardId(0), offset: Offset(1) };
-        let id = (1, swarmmq_session::consumer::Handout { id, attempt: Attempt(1) });
-        let under_way = settle(&commands, 1, id, SettleAction::Ack, String::new());
+        let handout = (1, swarmmq_session::consumer::Handout { id, count: 1, attempt: Attempt(1) });
+        let settler = Settler::new(Settlements::new(commands, 1), handout, false);
+        let under_way = settler.settle(SettleAction::Ack, "");
         drop(inbox);
-        let late = settle(&commands, 1, id, SettleAction::Ack, String::new());
+        let late = settler.settle(SettleAction::Ack, "");
         assert_eq!(late.await, Err(Error::Closed));
         assert!(matches!(under_way.await, Err(Error::Unknown { .. })), "it may have been sent");
     }

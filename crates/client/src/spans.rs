@@ -5,7 +5,7 @@
 //! the W3C trace context travels in the encrypted headers `traceparent` and `tracestate`.
 
 use bytes::Bytes;
-use swarmmq_protocol::id::MessageId;
+use swarmmq_protocol::id::{MessageId, ShardId};
 use tracing::{
     Span,
     field::{Empty, display},
@@ -53,22 +53,27 @@ pub(crate) fn process(received: &crate::Seen, group: &str) -> Span {
     for span in [&receive, &process] {
         #[cfg(feature = "opentelemetry")]
         context::link_sender(span, &received.headers);
-        identify(span, received.id);
+        identify(span, received.id, received.shard);
     }
     process
 }
 
-pub(crate) fn settle(process: &Span, address: &str, id: MessageId, name: &str) -> Span {
+pub(crate) fn settle(
+    process: &Span,
+    address: &str,
+    (id, shard): (MessageId, ShardId),
+    name: &str,
+) -> Span {
     let span = span!("settle", "client", name, address, Empty, process);
-    identify(&span, id);
+    identify(&span, id, shard);
     span
 }
 
 /// Names the message of a span, and links the spans that nodes have for it.
-pub(crate) fn identify(span: &Span, id: MessageId) {
+pub(crate) fn identify(span: &Span, id: MessageId, shard: ShardId) {
     if !span.is_disabled() {
         span.record("messaging.message.id", display(id))
-            .record("messaging.destination.partition.id", display(id.shard.0));
+            .record("messaging.destination.partition.id", display(shard.0));
         #[cfg(feature = "opentelemetry")]
         context::link_nodes(span, id);
     }

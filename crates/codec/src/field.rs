@@ -104,6 +104,14 @@ impl<const N: usize> Field for [u8; N] {
     }
 }
 
+impl Field for () {
+    fn put(&self, _: &mut BytesMut) {}
+
+    fn read(_: &mut Reader) -> Result<Self, DecodeError> {
+        Ok(())
+    }
+}
+
 impl Field for Bytes {
     #[inline]
     fn put(&self, out: &mut BytesMut) {

@@ -20,6 +20,7 @@
 
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 
+pub mod counts;
 mod declare;
 mod field;
 mod reader;

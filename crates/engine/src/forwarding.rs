@@ -99,10 +99,10 @@ impl Forwarding {
         into: &mut swarmmq_protocol::frame::Latencies,
     ) {
         for pending in self.pending.values() {
-            if let ShardRequest::Publish { count, .. } = pending.request
+            if let ShardRequest::Publish(batch) = &pending.request
                 && now.since(pending.since) > Duration::from_secs(1)
             {
-                into.add(now.since(pending.since), count.into());
+                into.add(now.since(pending.since), batch.count().into());
             }
         }
     }
@@ -139,10 +139,10 @@ impl Forwarding {
         };
         pending.at = Some(to);
         cx.shards.quiet_mut(shard).group.requested(cx.now.monotonic);
-        if let ShardRequest::Publish { count, .. } = pending.request
+        if let ShardRequest::Publish(batch) = &pending.request
             && to != cx.config.node
         {
-            self.forwarded_total += u64::from(count);
+            self.forwarded_total += u64::from(batch.count());
         }
         cx.actions.push(Action::Dispatch { to, shard, number, request: pending.request.clone() });
     }

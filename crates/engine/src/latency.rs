@@ -74,18 +74,19 @@ impl Latency {
         self.by_address.iter().map(|(address, _)| address).find(|address| address.as_str() == name)
     }
 
-    /// Counts one message. `traced`: its id and the current time, if it is traced.
+    /// Counts messages. `traced`: the id of one that is traced, and the current time.
     #[inline]
     pub(crate) fn add(
         &mut self,
         address: Option<&Address>,
         time: Duration,
+        count: u64,
         traced: Option<(MessageId, WallTime)>,
     ) {
-        self.all.add(time, 1, traced);
+        self.all.add(time, count, traced);
         if let Some((_, own)) = self.by_address.iter_mut().find(|(known, _)| Some(known) == address)
         {
-            own.add(time, 1, traced);
+            own.add(time, count, traced);
         }
     }
 

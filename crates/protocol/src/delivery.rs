@@ -100,12 +100,14 @@ impl DeliveryOptions {
     }
 
     /// Whether the header needs no options for these.
+    #[inline]
     pub fn is_default(&self) -> bool {
         *self == Self::default()
     }
 
     /// The delay of a message that is stored at `now`, in an address with this order and this
     /// default delay.
+    #[inline]
     pub fn delay(
         &self,
         now: WallTime,

@@ -9,8 +9,9 @@ use crate::{
     frame::{Availability, Latencies, LeaseName, Peek},
     generation::Generation,
     id::{
-        Address, Attempt, ClusterId, ConsumerId, DedupHash, GroupName, KeyHash, NodeId, Offset,
-        ProducerEpoch, ProducerId, ProducerName, PullId, Salt, Sequence, ShardId, Term, Zone,
+        Address, Attempt, ClusterId, ConsumerId, DedupHash, GroupName, KeyHash, LaneId, NodeId,
+        Offset, ProducerEpoch, ProducerId, ProducerName, PullId, Salt, Sequence, ShardId, Term,
+        Zone,
     },
     mac::BackupKey,
     node_key::{NODE_KEY_BYTES, NodeKey},
@@ -21,7 +22,7 @@ use crate::{
 };
 
 wrappers! {
-    Attempt, ClusterId, ConsumerId, DedupHash, Instant, KeyHash, NodeId, Offset, ProducerEpoch,
+    Attempt, ClusterId, ConsumerId, DedupHash, Instant, KeyHash, LaneId, NodeId, Offset, ProducerEpoch,
     ProducerId, PullId, Salt, Sequence, ShardId, Source, Term, WallTime,
 }
 

@@ -30,12 +30,16 @@ pub struct ClusterId(pub u128);
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ProducerId(pub u128);
 
-/// Epoch of a producer. A higher epoch fences the lower ones in the shards where it opens a
-/// session.
+/// Epoch of a producer. A higher epoch fences the lower ones at the addresses where it opens a
+/// lane.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ProducerEpoch(pub u64);
 
-/// Number of a message within one epoch and shard of its producer. Counts from 1 without gaps.
+/// Number of a lane within one epoch of its producer. A later lane has a higher one.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct LaneId(pub u32);
+
+/// Number of a message within its lane. Counts from 1 without gaps.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Sequence(pub u64);
 
@@ -99,6 +103,30 @@ pub struct Salt(pub [u8; 32]);
 pub struct Attempt(pub u32);
 
 record! {
+    /// Names a lane: the messages of one producer to one address, or to one part of an address with
+    /// several shards. It names no shard, so it stays the same when the address moves.
+    #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+    pub struct LaneName {
+        /// Producer that sends the messages.
+        pub producer: ProducerId,
+        /// Epoch of the producer.
+        pub epoch: ProducerEpoch,
+        /// Number that the producer has given the lane.
+        pub id: LaneId,
+        /// Address that the messages are sent to.
+        pub address: Address,
+    }
+}
+
+impl LaneName {
+    /// Id of its message with this sequence.
+    #[inline]
+    pub fn message(&self, sequence: Sequence) -> MessageId {
+        MessageId { producer: self.producer, epoch: self.epoch, lane: self.id, sequence }
+    }
+}
+
+record! {
     /// Unique id of a message. It is the same in every copy and on every node, and never changes.
     #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
     pub struct MessageId {
@@ -106,9 +134,9 @@ record! {
         pub producer: ProducerId,
         /// Epoch of the producer.
         pub epoch: ProducerEpoch,
-        /// Shard that stores the message.
-        pub shard: ShardId,
-        /// Number of the message within its epoch and shard.
+        /// Lane of the message.
+        pub lane: LaneId,
+        /// Number of the message within its lane.
         pub sequence: Sequence,
     }
 }
@@ -116,7 +144,7 @@ record! {
 impl MessageId {
     /// Parses an id as it is displayed. `None`: any other text.
     pub fn parse(text: &str) -> Option<Self> {
-        let [producer, epoch, shard, sequence] = text.split('-').collect::<Vec<_>>()[..] else {
+        let [producer, epoch, lane, sequence] = text.split('-').collect::<Vec<_>>()[..] else {
             return None;
         };
         Some(Self {
@@ -124,29 +152,38 @@ impl MessageId {
                 u128::from_str_radix(producer, 16).ok().filter(|_| producer.len() == 32)?,
             ),
             epoch: ProducerEpoch(epoch.parse().ok()?),
-            shard: ShardId(shard.parse().ok()?),
+            lane: LaneId(lane.parse().ok()?),
             sequence: Sequence(sequence.parse().ok()?),
         })
+    }
+
+    /// Id of the message that is `count` later in its lane.
+    #[inline]
+    pub fn plus(self, count: u64) -> Self {
+        Self { sequence: Sequence(self.sequence.0 + count), ..self }
     }
 
     /// Whether the message belongs to a sample of one in `one_in`. Zero: no sample. Clients and
     /// nodes get the same result.
     pub fn is_sampled(self, one_in: u32) -> bool {
-        one_in > 0 && self.hash().is_multiple_of(one_in.into())
+        self.sampled(1, one_in).next().is_some()
     }
 
-    /// Tells this message from the others of its principal in its shard. Never 0. It is stored, so
-    /// it never changes. It counts up within a session, so that an index need not store each one.
-    pub fn fingerprint(self) -> u64 {
-        let session = mix(mix(self.producer.0 as u64) ^ (self.producer.0 >> 64) as u64);
-        mix(session ^ self.epoch.0).wrapping_add(self.sequence.0).max(1)
+    /// Positions of the sampled ones among `count` consecutive messages that begin with this one. A
+    /// lane has one at a fixed distance, from a start that looks random. Cost: O(1) for each.
+    pub fn sampled(self, count: u32, one_in: u32) -> impl Iterator<Item = u32> {
+        let phase = self.sequence.0.wrapping_add(mix(self.lane_hash()) >> 1);
+        let past = phase.checked_rem(one_in.into());
+        let first = past.map_or(count, |past| (one_in - past as u32) % one_in);
+        (first..count).step_by(one_in.max(1) as usize)
+    }
+
+    fn lane_hash(self) -> u64 {
+        self.producer.0 as u64 ^ self.epoch.0.rotate_left(48) ^ mix(self.lane.0.into())
     }
 
     fn hash(self) -> u64 {
-        let session = self.producer.0 as u64
-            ^ self.epoch.0.rotate_left(48)
-            ^ u64::from(self.shard.0).rotate_left(36);
-        mix(session.wrapping_add(self.sequence.0))
+        mix(self.lane_hash().wrapping_add(self.sequence.0))
     }
 
     /// Id of the first span in the trace of this message: that of its gateway.
@@ -162,7 +199,7 @@ impl MessageId {
 
 impl fmt::Display for MessageId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{:032x}-{}-{}-{}", self.producer.0, self.epoch.0, self.shard.0, self.sequence.0)
+        write!(f, "{:032x}-{}-{}-{}", self.producer.0, self.epoch.0, self.lane.0, self.sequence.0)
     }
 }
 

@@ -27,6 +27,7 @@ pub mod node_key;
 pub mod order;
 pub mod policy;
 pub mod principal;
+pub mod range_map;
 pub mod shard_set;
 pub mod size;
 pub mod split_mix;

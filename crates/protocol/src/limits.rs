@@ -25,10 +25,10 @@ pub const TAG_BYTES: usize = 16;
 /// Admission MAC, in bytes.
 pub const MAC_BYTES: usize = 32;
 /// Bytes that the plaintext format adds to body and user headers: counts, lengths and the key.
-pub const PLAINTEXT_FRAMING_BYTES_MAX: usize = KEY_BYTES_MAX + 2 + 1 + 2 + USER_HEADERS_MAX * 4;
+pub const PLAINTEXT_FRAMING_BYTES_MAX: usize = KEY_BYTES_MAX + 2 + 1 + 1 + USER_HEADERS_MAX * 4;
 /// Ciphertext with tag, in bytes.
 pub const CIPHERTEXT_BYTES_MAX: usize = ciphertext_bytes_max(PLAINTEXT_BYTES_MAX);
-/// One sealed message: clear header, ciphertext with tag, admission MAC.
+/// One sealed message as a batch of its own, with the admission MAC.
 pub const SEALED_BYTES_MAX: usize = sealed_bytes_max(PLAINTEXT_BYTES_MAX);
 /// The same with the default limit.
 pub const SEALED_BYTES_DEFAULT: usize = sealed_bytes_max(PLAINTEXT_BYTES_DEFAULT);
@@ -71,10 +71,10 @@ pub const GROUPS_PER_ADDRESS_MAX: usize = 100;
 pub const WILDCARD_GROUPS_MAX: usize = GROUPS_PER_ADDRESS_MAX / 2;
 /// Named producers in a cluster.
 pub const PRODUCER_NAMES_MAX: usize = 10_000;
-/// Producers that one shard remembers.
+/// Lanes that one shard remembers: one for each producer and address.
 pub const PRODUCERS_PER_SHARD_MAX: usize = 100_000;
-/// Producers of one principal that one shard remembers. The limit keeps one principal from using up
-/// the shard's memory.
+/// Lanes of one principal that one shard remembers. The limit keeps one principal from using up the
+/// shard's memory.
 pub const PRODUCERS_PER_PRINCIPAL_MAX: usize = 20_000;
 /// Deduplication keys that one shard remembers. The setting `dedup.max_keys` overrides it.
 pub const DEDUP_KEYS_PER_SHARD_MAX: u32 = 2_000_000;
@@ -127,9 +127,8 @@ pub const PULL_MESSAGES_MAX: u16 = 1024;
 pub const PULL_BYTES_MAX: u32 = 3 << 20;
 /// Pulls without a response on one connection.
 pub const PULLS_PER_CONNECTION_MAX: usize = 256;
-/// Highest sequence of a session in one shard. It is far above what one session key may encrypt and
-/// far below the end of `u64`.
-pub const SEQUENCE_MAX: u64 = 1 << 48;
+/// Highest sequence of a lane. It is far above what one session may encrypt.
+pub const SEQUENCE_MAX: u64 = (1 << 48) - 1;
 /// Time without activity after which a shard forgets a producer.
 pub const FORGET_AFTER: Duration = Duration::from_secs(7 * 24 * 3600);
 /// Time that a consumer whose connection has closed has to reclaim its leases on another one.
@@ -182,7 +181,7 @@ const _: () =
 // of the cluster.
 const _: () = assert!(DEAD_LETTERS_MAX * (512 + ADDRESS_BYTES_MAX) < FRAME_BYTES_MAX);
 const _: () = assert!(SEALED_BYTES_DEFAULT <= PULL_BYTES_MAX as usize);
-const _: () = assert!(PULL_BYTES_MAX as usize + PULL_MESSAGES_MAX as usize * 512 < FRAME_BYTES_MAX);
+const _: () = assert!(PULL_BYTES_MAX as usize + PULL_MESSAGES_MAX as usize * 768 < FRAME_BYTES_MAX);
 const _: () = assert!(HOPS_MAX < u8::MAX as usize);
 const _: () = assert!(REPLICAS_MAX <= u8::MAX as usize);
 const _: () = assert!(ADDRESS_BYTES_MAX <= u8::MAX as usize);

@@ -48,6 +48,24 @@ impl MacKey {
         context.sign().as_ref().try_into().expect("HMAC-SHA256 has 32 bytes")
     }
 
+    /// The same for many short parts. They are gathered, because each call of the hash costs more
+    /// than a copy.
+    pub fn sign_many<'a>(&self, parts: impl Iterator<Item = &'a [u8]>) -> [u8; 32] {
+        let mut context = hmac::Context::with_key(&self.inner.key);
+        let (mut gathered, mut used) = ([0; 1024], 0);
+        for part in parts {
+            if let Some(free) = gathered.get_mut(used..used + part.len()) {
+                free.copy_from_slice(part);
+                used += part.len();
+            } else {
+                context.update(&gathered[..std::mem::take(&mut used)]);
+                context.update(part);
+            }
+        }
+        context.update(&gathered[..used]);
+        context.sign().as_ref().try_into().expect("HMAC-SHA256 has 32 bytes")
+    }
+
     /// Whether `mac` is the HMAC of `parts`. Compares in constant time.
     #[must_use]
     pub fn verify(&self, parts: &[&[u8]], mac: &[u8]) -> bool {

@@ -27,6 +27,11 @@ impl ShardSet {
         self.0.get(shard.0 as usize / 64).is_some_and(|word| word >> (shard.0 % 64) & 1 == 1)
     }
 
+    /// Adds a shard. Panics at a number from [`SHARDS_MAX`] on.
+    pub fn insert(&mut self, shard: ShardId) {
+        self.0[shard.0 as usize / 64] |= 1 << (shard.0 % 64);
+    }
+
     /// Number of shards.
     pub fn len(&self) -> u32 {
         self.0.iter().map(|word| word.count_ones()).sum()
@@ -86,7 +91,7 @@ impl FromIterator<ShardId> for ShardSet {
     /// Panics at a number from [`SHARDS_MAX`] on.
     fn from_iter<I: IntoIterator<Item = ShardId>>(shards: I) -> Self {
         let mut set = Self::default();
-        shards.into_iter().for_each(|shard| set.0[shard.0 as usize / 64] |= 1 << (shard.0 % 64));
+        shards.into_iter().for_each(|shard| set.insert(shard));
         set
     }
 }

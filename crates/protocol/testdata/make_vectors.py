@@ -14,7 +14,7 @@ from struct import pack
 
 CLUSTER = bytes.fromhex("00112233445566778899aabbccddeeff")
 TIME_MS = 1_700_000_000_000
-SEALED_BYTES_MAX = 16781749
+SEALED_BYTES_MAX = 16781748
 
 
 def name(text):
@@ -134,7 +134,7 @@ def admin():
         ("TrialEnd", 71, 2, 1),
         ("SettingCheck", 72, "routing.policy", "p2c-ewma"),
         ("MessageFind", 76, message),
-        ("MessageCancel", 77, message, address, 5),
+        ("MessageCancel", 77, message, address, 3, 5),
         ("NodeRemoveCheck", 78, 4),
         ("AddressMatch", 79, "shop.>", some(address)),
         ("MetadataGet", 80, address),
@@ -164,7 +164,7 @@ def admin():
         ("BackupKey", 65, bytes(range(32))),
         ("Placement", 66, 3, [], [], [], [], ""),
         ("SettingsReport", 69, 3, [], [], 0, none),
-        ("Message", 76, some(address, 5, none, 300, TIME_MS, 0, none, some(TIME_MS), [progress])),
+        ("Message", 76, some(address, 3, 5, none, 300, TIME_MS, 0, none, some(TIME_MS), [progress])),
         ("Metadata", 80, 3, "content"),
     ]
 

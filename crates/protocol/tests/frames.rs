@@ -23,52 +23,38 @@ use swarmmq_admin::{
 };
 use swarmmq_protocol::{
     codec::DecodeError,
-    envelope::Header,
+    envelope::{Batch, RowHeader, samples},
     error::{Code, Outcome},
     extension::Features,
     frame::*,
     id::{
-        Address, Attempt, ClusterId, ConsumerId, GroupName, KeyHash, KeyId, KeyRenewal, NodeId,
-        Offset, ProducerEpoch, ProducerId, ProducerName, Salt, Sequence, ShardId, Term,
+        Address, Attempt, ClusterId, ConsumerId, GroupName, KeyHash, NodeId, Offset, ProducerEpoch,
+        ProducerId, ProducerName, Salt, Sequence, ShardId, Term,
     },
     limits::FRAME_BYTES_MAX,
+    mac::MacKey,
     order::Order,
     policy::Policy,
     principal::Source,
     time::WallTime,
 };
 
-fn sealed(sequence: u64, address: &str) -> Bytes {
-    let header = Header {
-        address,
-        shard: ShardId(3),
-        key_id: KeyId(1),
-        renewal: KeyRenewal(0),
-        producer: ProducerId(7),
-        epoch: ProducerEpoch(1),
-        sequence: Sequence(sequence),
-        salt: Salt([5; 32]),
-        published_at: WallTime(1_700_000_000_000),
-        key_hash: Some(KeyHash([6; 16])),
-        trace: None,
-        dedup: None,
-        options: Default::default(),
-    };
-    let mut bytes = Vec::new();
-    header.encode(20, &mut bytes);
-    bytes.extend([0xcc; 20 + 32]);
-    Bytes::from(bytes)
+fn sealed(count: u64) -> Batch {
+    let plain = |sequence| RowHeader::plain(Sequence(sequence), WallTime(1_700_000_000_000));
+    let header = |sequence| RowHeader { key_hash: Some(KeyHash([6; 16])), ..plain(sequence) };
+    samples::batch(samples::head(samples::lane(7, "shop.orders")), (1..=count).map(header), 4)
 }
 
 /// One example of every frame with its request number.
 fn examples() -> Vec<(u64, Frame)> {
     let address = || Address::parse("shop.orders").unwrap();
     let group = || GroupName::parse("billing").unwrap();
-    let (producer, epoch, shard) = (ProducerId(7), ProducerEpoch(1), ShardId(3));
+    let (lane, shard) = (|| samples::lane(7, "shop.orders"), ShardId(3));
     let deadline = Duration::from_secs(30);
     let settle = |action, reason: &str| SettleItem {
         shard,
         offset: Offset(9),
+        count: if action == SettleAction::Ack { 2 } else { 1 },
         term: Term(2),
         attempt: Attempt(1),
         action,
@@ -114,25 +100,20 @@ fn examples() -> Vec<(u64, Frame)> {
             shards: [ShardId(3), ShardId(17)].into_iter().collect(),
             message_bytes_max: 1 << 20,
         }),
-        Frame::OpenSession(OpenSession {
+        Frame::OpenLane(OpenLane {
             shard,
-            producer,
-            epoch,
-            salt: Salt([5; 32]),
+            lane: lane(),
+            salt: Salt([7; 32]),
+            first: Sequence(1),
+            version: 4,
             created_at: WallTime(1_700_000_000_000),
-            deadline,
         }),
         Frame::Response(Response {
             outcome: Outcome::Failed,
             code: 11,
             message: "stale_session".into(),
         }),
-        Frame::Publish(Publish {
-            shard,
-            deadline,
-            count: 2,
-            messages: [sealed(1, "shop.orders"), sealed(2, "shop.orders")].concat().into(),
-        }),
+        Frame::Publish(Publish::signed(shard, deadline, sealed(2), &MacKey::new([2; 32]))),
         Frame::Published(Published {
             runs: vec![
                 PublishedRun {
@@ -151,15 +132,8 @@ fn examples() -> Vec<(u64, Frame)> {
                 },
             ],
         }),
-        Frame::Skip(Skip {
-            shard,
-            producer,
-            epoch,
-            first: Sequence(3),
-            last: Sequence(4),
-            deadline,
-        }),
-        Frame::CloseSession(CloseSession { shard, producer, epoch }),
+        Frame::Skip(Skip { shard, lane: lane(), first: Sequence(3), last: Sequence(4) }),
+        Frame::CloseLane(CloseLane { shard, lane: lane() }),
         Frame::Subscribe(Subscribe {
             subscription: 1,
             consumer: ConsumerId(8),
@@ -190,7 +164,7 @@ fn examples() -> Vec<(u64, Frame)> {
                 is_suspect: false,
                 lease: deadline,
                 reason: "group billing: poison".into(),
-                sealed: sealed(1, "shop.orders"),
+                batch: sealed(2),
             }],
         }),
         Frame::Settle(Settle {
@@ -225,11 +199,7 @@ fn examples() -> Vec<(u64, Frame)> {
         Frame::Peeked(Peeked {
             next_offset: Offset(10),
             end: true,
-            items: vec![PeekedItem {
-                offset: Offset(9),
-                reason: String::new(),
-                sealed: sealed(1, "shop.orders"),
-            }],
+            items: vec![PeekedItem { offset: Offset(9), reason: String::new(), sealed: sealed(1) }],
         }),
         Frame::Admin(Admin(AdminRequest::GroupSeek {
             address: address(),
@@ -302,7 +272,7 @@ fn pull_examples() -> [Frame; 5] {
         (ShardId(3), swarmmq_protocol::id::PullId(7), Duration::from_secs(20));
     let lease =
         LeaseName { revision: 5, offset: Offset(4), checksum: 6, attempt: Attempt(2), pull };
-    let (cluster, sealed) = (swarmmq_protocol::id::ClusterId(9), sealed(1, "shop.orders"));
+    let (cluster, sealed) = (swarmmq_protocol::id::ClusterId(9), sealed(1));
     let receipt =
         LeaseReceipt { cluster, address: address.clone(), group: group.clone(), shard, lease };
     let item = PulledItem {
@@ -625,9 +595,6 @@ fn a_truncated_frame_waits_for_more_bytes_or_is_refused() {
                 short[..4].copy_from_slice(&((cut - FRAME_HEADER_BYTES) as u32).to_be_bytes());
                 match read(&short) {
                     Err(FrameError::Body(..)) => {}
-                    // The decoder does not look into the messages of a publish frame. The node
-                    // checks them one by one.
-                    Ok(Some((_, Frame::Publish(_)))) => {}
                     other => panic!("{frame:?} shortened to {cut}: {other:?}"),
                 }
             }
@@ -783,6 +750,7 @@ fn reasons_above_the_limit_are_refused() {
     let item = |reason: String| SettleItem {
         shard: ShardId(3),
         offset: Offset(9),
+        count: 1,
         term: Term(2),
         attempt: Attempt(1),
         action: SettleAction::DeadLetter,

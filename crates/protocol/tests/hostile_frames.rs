@@ -16,11 +16,9 @@ use bytes::{BufMut, Bytes, BytesMut};
 use swarmmq_admin::frame::Frame;
 use swarmmq_protocol::{
     codec::{DecodeError, Field},
-    envelope::Header,
+    envelope::samples,
     frame::{FRAME_HEADER_BYTES, FrameError, FrameKind, FrameReader},
-    id::{KeyId, KeyRenewal, ProducerEpoch, ProducerId, Salt, Sequence, ShardId},
     limits::{BATCH_MESSAGES_MAX, FRAME_BYTES_MAX, UNAUTHENTICATED_BYTES_MAX},
-    time::WallTime,
 };
 
 /// Memory that hostile bytes may cost in addition to their own size.
@@ -207,29 +205,6 @@ fn body(prefix: &[&[u8]], item: &[u8], count: usize, suffix: &[u8]) -> Bytes {
     body.freeze()
 }
 
-/// The smallest sealed message.
-fn sealed() -> Vec<u8> {
-    let header = Header {
-        address: "a",
-        shard: ShardId(0),
-        key_id: KeyId(1),
-        renewal: KeyRenewal(0),
-        producer: ProducerId(7),
-        epoch: ProducerEpoch(1),
-        sequence: Sequence(1),
-        salt: Salt([5; 32]),
-        published_at: WallTime(1),
-        key_hash: None,
-        trace: None,
-        dedup: None,
-        options: Default::default(),
-    };
-    let mut bytes = Vec::new();
-    header.encode(16, &mut bytes);
-    bytes.extend([0xcc; 16 + 32]);
-    bytes
-}
-
 /// Bodies that consist of one long list, as long as `bytes_max` and the count field allow. They are
 /// valid except for the bytes `behind`.
 fn lists(bytes_max: usize, behind: &[u8]) -> Vec<(&'static str, FrameKind, Bytes)> {
@@ -247,10 +222,13 @@ fn lists(bytes_max: usize, behind: &[u8]) -> Vec<(&'static str, FrameKind, Bytes
         (what, kind, body(&[&prefix.concat(), &number[4 - count_bytes..]], item, count, &suffix))
     };
     let u16_max = usize::from(u16::MAX);
-    let sealed = sealed();
+    let sealed = samples::plain("a", 1..2, 0).to_bytes();
+    let settled = [&[0; 13][..], &[1], &[0; 19]].concat();
+    let rows = (bytes_max / 32 - 5).min(BATCH_MESSAGES_MAX) as u64;
+    let publish = [&[0; 40][..], &samples::plain("a", 1..1 + rows, 0).to_bytes(), behind].concat();
     let delivery = [&[0; 32][..], &[0], &sealed].concat();
     let peeked = [&[0; 8][..], &[0], &sealed].concat();
-    let reason = [&[0; 29][..], &[1, 0], &[b'x'; 256]].concat();
+    let reason = [&settled[..31], &[1, 0], &[b'x'; 256]].concat();
     let admin = |what, prefix: &[u8], item: &[u8], suffix: &[u8]| {
         let count = (bytes_max - prefix.len() - suffix.len() - 4) / item.len();
         let (number, suffix) = ((count as u64).to_bytes(), [suffix, behind].concat());
@@ -259,7 +237,7 @@ fn lists(bytes_max: usize, behind: &[u8]) -> Vec<(&'static str, FrameKind, Bytes
     let status = [&[10][..], &[0; 16]].concat();
     use FrameKind as Kind;
     vec![
-        make(Kind::Publish, "messages", &[&[0; 8], &[0, 1]], 0, &sealed, usize::MAX, &[]),
+        ("rows", Kind::Publish, publish.into()),
         make(Kind::Published, "runs", &[], 2, &[0; 14], u16_max, &[]),
         make(
             Kind::Subscribe,
@@ -273,7 +251,7 @@ fn lists(bytes_max: usize, behind: &[u8]) -> Vec<(&'static str, FrameKind, Bytes
         make(Kind::Subscribed, "shards", &[], 2, &[0; 12], u16_max, &[0; 4]),
         make(Kind::Subscribed, "lost", &[&[0; 2]], 4, &[0; 12], usize::MAX, &[]),
         make(Kind::Deliver, "items", &[&[0; 4]], 2, &delivery, u16_max, &[]),
-        make(Kind::Settle, "items", &[&[0; 8]], 2, &[0; 31], BATCH_MESSAGES_MAX, &[]),
+        make(Kind::Settle, "items", &[&[0; 8]], 2, &settled, BATCH_MESSAGES_MAX, &[]),
         make(Kind::Settle, "reasons", &[&[0; 8]], 2, &reason, BATCH_MESSAGES_MAX, &[]),
         make(Kind::Settled, "runs", &[], 2, &[0; 5], u16_max, &[]),
         make(Kind::LeaseLost, "items", &[&[0; 4]], 2, &[0; 16], u16_max, &[]),
@@ -297,19 +275,15 @@ fn a_malformed_frame_costs_only_its_bytes_even_if_the_error_is_at_the_end() {
             let body = body.slice(..body.len() - cut);
             let length = body.len();
             let (result, grown) = peak_growth(|| Frame::decode(kind, body));
-            // The decoder does not look into the messages of a publish frame. The node checks them
-            // one by one.
-            if kind != FrameKind::Publish {
-                assert!(
-                    matches!(
-                        result,
-                        Err(DecodeError::TrailingBytes(1)
-                            | DecodeError::Truncated
-                            | DecodeError::TooLarge(_))
-                    ),
-                    "{kind:?} of {what}: {result:?}"
-                );
-            }
+            assert!(
+                matches!(
+                    result,
+                    Err(DecodeError::TrailingBytes(1)
+                        | DecodeError::Truncated
+                        | DecodeError::TooLarge(_))
+                ),
+                "{kind:?} of {what}: {result:?}"
+            );
             assert!(
                 grown <= BESIDE_BYTES + COUNTING_BYTES,
                 "{kind:?} of {length} bytes of {what}: {grown} more"

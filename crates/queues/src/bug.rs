@@ -10,6 +10,8 @@ pub enum Bug {
     ForgetDedupOnRestart,
     /// Accept a publish whose sequence leaves a gap.
     AcceptGaps,
+    /// Take a whole batch for a copy if its first message is one.
+    TakeBatchForCopy,
     /// End all leases when a new leader takes over.
     ExpireLeasesAtElection,
     /// Confirm an acknowledgement whose lease has ended.
@@ -158,6 +160,7 @@ pub const ALL: &[Bug] = &[
     Bug::AckBeforeSync,
     Bug::ForgetDedupOnRestart,
     Bug::AcceptGaps,
+    Bug::TakeBatchForCopy,
     Bug::ExpireLeasesAtElection,
     Bug::AckWithoutLease,
     Bug::SettleBeforeCommit,

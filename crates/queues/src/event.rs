@@ -2,12 +2,13 @@
 
 use std::time::Duration;
 
-use bytes::Bytes;
 use swarmmq_admin::message::MessageRef;
 use swarmmq_codec::variants;
 use swarmmq_protocol::{
+    envelope::Batch,
     frame::LeaseName,
-    id::{Address, Attempt, GroupName, Offset, ProducerEpoch, ProducerId, Salt, Sequence},
+    id::{Address, Attempt, GroupName, LaneName, Offset, Sequence},
+    limits::SEQUENCE_MAX,
     order::Order,
     shard_set::ShardSet,
 };
@@ -17,6 +18,7 @@ use crate::{
     dedup_keys::DedupLimit,
     lease::{Holder, ReceiptUse, Returned, Take},
     moves::{AddressMove, MoveStep},
+    producers::Opening,
     settings::{Settings, Start, VersionedControls},
 };
 
@@ -24,45 +26,26 @@ variants! {
     /// One change of a shard's state.
     #[derive(Clone, Debug, PartialEq, Eq)]
     pub enum Event {
-        /// A producer opened a session.
-        Opened {
-            /// Producer of the session.
-            producer: ProducerId,
-            /// Epoch of the producer.
-            epoch: ProducerEpoch,
-            /// Salt of the session.
-            salt: Salt,
-            /// Age of the session when this shard opened it. The node with the producer's
-            /// connection measures it, because clocks of different machines are never compared.
-            age: Duration,
-            /// Producers that the shard may remember. The memory of the nodes can lower it.
-            producers_max: u32,
-        } = 1,
-        /// A producer closed its session.
-        Closed {
-            /// Producer of the session.
-            producer: ProducerId,
-            /// Epoch of the producer.
-            epoch: ProducerEpoch,
-        } = 2,
+        /// A producer opened a lane.
+        Opened(Opening) = 1,
+        /// A producer closed a lane.
+        Closed(LaneName) = 2,
         /// Closes sequences that will never carry a message.
         Skipped {
-            /// Producer of the sequences.
-            producer: ProducerId,
-            /// Epoch of the producer.
-            epoch: ProducerEpoch,
+            /// Lane of the sequences.
+            lane: LaneName,
             /// First skipped sequence.
-            first: Sequence,
+            first: Sequence [max SEQUENCE_MAX],
             /// Last skipped sequence, inclusive.
-            last: Sequence,
+            last: Sequence [max SEQUENCE_MAX],
         } = 3,
-        /// A batch of sealed messages, one after the other.
+        /// Sealed messages.
         Published {
             /// Limit for their deduplication keys.
             dedup: DedupLimit,
-            /// The sealed bytes, a slice of the entry. They end the encoded event.
-            messages: Bytes,
-            /// Position of the bytes within the entry. [`Entry::read`] sets it.
+            /// The messages. Their rows are a slice of the entry, and end the encoded event.
+            batch: Batch,
+            /// Position of the rows within the entry. [`Entry::read`] sets it.
             at: u32 = 0,
         } = 4,
         /// The shard created a queue for an address.

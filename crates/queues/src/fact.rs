@@ -3,8 +3,10 @@
 //!
 //! Facts follow from the state and the event, so all replicas get the same ones.
 
+use std::ops::Range;
+
 use swarmmq_admin::history::DeletionCause;
-use swarmmq_protocol::id::{Address, GroupName, Offset, PullId};
+use swarmmq_protocol::id::{Address, GroupName, PullId};
 
 use crate::{
     clock::Step,
@@ -28,15 +30,15 @@ pub enum Fact {
         /// Who has asked for them.
         lessee: Lessee,
         /// The messages, in the order of their delivery.
-        offsets: Vec<Offset>,
+        offsets: Vec<Range<u64>>,
     },
-    /// Deliveries have ended one by one, and their leases with them.
+    /// Deliveries have ended, and their leases with them.
     Ended {
         /// Address of the queue.
         address: Address,
         /// Name of the group.
         group: GroupName,
-        /// At least one message, and how its delivery has ended.
+        /// At least one run of messages, and how their deliveries have ended.
         items: Vec<(Excerpt, End)>,
     },
     /// A seek, a purge or a removal has ended all leases of a group.

@@ -24,7 +24,6 @@ pub mod index;
 pub mod lease;
 pub mod message;
 pub mod moves;
-pub mod offset_map;
 pub mod outcome;
 pub mod owner;
 pub mod payload;

@@ -1,12 +1,13 @@
 //! What a shard knows of a stored message.
 
-use std::time::Duration;
+use std::{ops::Range, sync::Arc, time::Duration};
 
-use bytes::BufMut;
+use bytes::{BufMut, Bytes};
 use swarmmq_codec::{DecodeError, Reader, Source, put_name, put_text, record};
 use swarmmq_protocol::{
     delivery::Priority,
-    id::{Address, GroupName, KeyHash, Offset},
+    envelope::{Batch, Head},
+    id::{Address, GroupName, KeyHash, MessageId, Offset, Sequence},
     time::WallTime,
 };
 
@@ -34,12 +35,12 @@ pub struct DeadLetter {
 /// A stored message without its payload, which is in the log.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Message {
-    /// Position of the sealed bytes in this node's log. Local: differs between replicas and stays
+    /// Position of the sealed row in this node's log. Local: differs between replicas and stays
     /// out of digests.
     pub place: Position,
-    /// Length of the sealed bytes.
+    /// Length of the sealed row.
     pub length: u32,
-    /// CRC32C of the sealed bytes, checked on every read from disk.
+    /// CRC32C of the sealed row, checked on every read from disk.
     pub crc: u32,
     /// When the shard stored it, by the leader's clock. Producers' clocks can be wrong.
     pub published_at: WallTime,
@@ -54,8 +55,10 @@ pub struct Message {
     pub accepted_as: Offset,
     /// A redrive has stored it, for one group alone: see `queue/redrives.rs`.
     pub is_redriven: bool,
-    /// [Fingerprint](swarmmq_protocol::id::MessageId::fingerprint) of its id.
-    pub fingerprint: u64,
+    /// What it shares with the others of its batch. The log has only its row at `place`.
+    pub head: Arc<Head>,
+    /// Number within its lane.
+    pub sequence: Sequence,
     /// Always the normal one with order `total`.
     pub priority: Priority,
     /// `None`: it has neither a delay nor a time to live.
@@ -70,7 +73,8 @@ impl Live {
 
 impl Message {
     /// A plain message without a payload.
-    pub fn blank(accepted_as: Offset) -> Self {
+    #[inline]
+    pub fn blank(accepted_as: Offset, head: Arc<Head>, sequence: Sequence) -> Self {
         Self {
             place: Position::default(),
             length: 0,
@@ -81,10 +85,35 @@ impl Message {
             dead: None,
             accepted_as,
             is_redriven: false,
-            fingerprint: 0,
+            head,
+            sequence,
             priority: Priority::Normal,
             timing: None,
         }
+    }
+
+    /// A blank message of one producer that has sent all, for tests.
+    pub fn sample(offset: u64) -> Self {
+        use swarmmq_protocol::envelope::samples;
+        Self::blank(Offset(offset), samples::head(samples::lane(7, "a")), Sequence(offset + 1))
+    }
+
+    /// Its id.
+    #[inline]
+    pub fn id(&self) -> MessageId {
+        self.head.lane.message(self.sequence)
+    }
+
+    /// The message as a batch of one. `None`: `row` is not its row.
+    pub fn sealed(&self, row: Bytes) -> Option<Batch> {
+        let batch = Batch::new(self.head.clone(), row).ok();
+        batch.filter(|it| it.count() == 1 && it.last_sequence() == self.sequence)
+    }
+
+    /// Whether the row of `next` follows its own in the log, and in one batch.
+    #[inline]
+    pub fn is_followed_by(&self, next: &Self) -> bool {
+        (self.end(), self.sequence.0 + 1) == (next.place, next.sequence.0) && self.head == next.head
     }
 
     /// Position after the last byte of its payload.
@@ -108,11 +137,9 @@ impl Message {
     }
 
     /// Appends a byte of flags, and the optional fields that it names.
-    pub(crate) fn put_details(&self, out: &mut impl BufMut, offset: u64, with_fingerprint: bool) {
+    pub(crate) fn put_details(&self, out: &mut impl BufMut, offset: u64) {
         let moved = self.accepted_as.0 != offset;
-        let has_id = with_fingerprint && self.fingerprint != 0;
-        let present =
-            [self.key.is_some(), self.dead.is_some(), moved, self.timing.is_some(), has_id];
+        let present = [self.key.is_some(), self.dead.is_some(), moved, self.timing.is_some()];
         let flags = present.iter().enumerate().map(|(bit, set)| u8::from(*set) << bit).sum::<u8>();
         out.put_u8(flags | self.priority.to_u8() << 5 | u8::from(self.is_redriven) << 7);
         if let Some(key) = self.key {
@@ -129,9 +156,6 @@ impl Message {
             out.put_slice(&self.accepted_as.0.to_be_bytes());
         }
         self.timing.iter().for_each(|timing| timing.put(out));
-        if has_id {
-            out.put_slice(&self.fingerprint.to_be_bytes());
-        }
     }
 
     /// Adds what [`Message::put_details`] has written to a plain message.
@@ -153,7 +177,7 @@ impl Message {
             self.timing = Some(Box::new(Timing::read(r)?));
         }
         if flags & 16 != 0 {
-            self.fingerprint = r.u64()?;
+            return Err(DecodeError::Invalid("flags of a message"));
         }
         self.is_redriven = flags & 128 != 0;
         let priority = Priority::from_u8(flags >> 5 & 3);
@@ -232,26 +256,53 @@ impl Timing {
     }
 }
 
-/// What a fact tells of a message, which may be gone by then.
+/// What a fact tells of consecutive messages that were stored together. They may be gone by then.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Excerpt {
-    /// Its offset in the queue.
+    /// Offset of the first one in the queue.
     pub offset: u64,
-    /// See [`Message::accepted_as`].
+    /// Their number; at least 1.
+    pub count: u64,
+    /// See [`Message::accepted_as`]; of the first one.
     pub accepted_as: Offset,
+    /// Id of the first one.
+    pub id: MessageId,
     /// See [`Message::published_at`].
     pub published_at: WallTime,
-    /// See [`Message::place`].
-    pub place: Position,
-    /// Length of the sealed bytes.
-    pub length: u32,
 }
 
 impl Excerpt {
     /// Of the message at `offset`.
+    #[inline]
     pub fn of(offset: u64, message: &Message) -> Self {
-        let Message { accepted_as, published_at, place, length, .. } = *message;
-        Self { offset, accepted_as, published_at, place, length }
+        let Message { accepted_as, published_at, .. } = *message;
+        Self { offset, count: 1, accepted_as, id: message.id(), published_at }
+    }
+
+    /// The offsets of its messages.
+    pub fn offsets(&self) -> Range<u64> {
+        self.offset..self.offset + self.count
+    }
+
+    /// Of the one among its messages, or of the next one, that has `offset`.
+    #[inline]
+    pub fn single(&self, offset: u64) -> Self {
+        let ahead = offset - self.offset;
+        let (accepted_as, id) = (Offset(self.accepted_as.0 + ahead), self.id.plus(ahead));
+        Self { offset, count: 1, accepted_as, id, ..*self }
+    }
+
+    /// Of those among its messages that have `offsets`.
+    pub fn part(&self, offsets: Range<u64>) -> Self {
+        Self { count: offsets.end - offsets.start, ..self.single(offsets.start) }
+    }
+
+    /// Includes a single message if it is the next one. Returns whether it is.
+    #[inline]
+    pub(crate) fn extend(&mut self, next: &Self) -> bool {
+        let is_next = self.single(self.offset + self.count) == *next;
+        self.count += u64::from(is_next);
+        is_next
     }
 }
 

@@ -2,12 +2,15 @@
 
 use swarmmq_codec::{record, variants};
 use swarmmq_protocol::{
-    id::{DedupHash, ShardId},
+    id::{DedupHash, ProducerId, ShardId},
     limits::SHARDS_MAX,
     time::WallTime,
 };
 
-use crate::owner::Owner;
+use crate::{owner::Owner, producers::KnownLane};
+
+/// Where the lanes begin in the order in which a move copies: behind all offsets.
+pub const LANES_BEGIN: u64 = 1 << 63;
 
 record! {
     /// One attempt to move an address that has one shard.
@@ -74,10 +77,11 @@ variants! {
 }
 
 record! {
-    /// Deduplication keys on their way to the new shard, oldest first.
+    /// Deduplication keys on their way to the new shard, oldest first, and behind them the lanes.
     #[derive(Clone, Debug, PartialEq, Eq)]
     pub struct Keys {
-        /// Offset in the old shard at which they begin.
+        /// Offset in the old shard at which they begin, or [`LANES_BEGIN`] plus the serial of a
+        /// lane.
         pub from_offset: u64,
         /// Where the next ones begin. `None`: these are the last.
         pub next_offset: Option<u64>,
@@ -87,6 +91,8 @@ record! {
         pub time: WallTime,
         /// When each was taken, and by whom.
         pub keys: Vec<(WallTime, DedupHash, Owner)>,
+        /// Lanes with their producers.
+        pub lanes: Vec<(ProducerId, KnownLane)>,
     }
 }
 

@@ -41,3 +41,17 @@ record! {
         pub placed: Placed,
     }
 }
+
+/// Adds the result of `count` further messages.
+#[inline]
+pub fn extend_runs(runs: &mut Vec<PlacedRun>, placed: Placed, count: u32) {
+    let next = |run: &PlacedRun| match run.placed {
+        Placed::New(first) => Placed::New(Offset(first.0 + u64::from(run.count))),
+        Placed::Seen(Some(first)) => Placed::Seen(Some(Offset(first.0 + u64::from(run.count)))),
+        other => other,
+    };
+    match runs.last_mut() {
+        Some(run) if next(run) == placed => run.count += count,
+        _ => runs.extend((count > 0).then_some(PlacedRun { count, placed })),
+    }
+}

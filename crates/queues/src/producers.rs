@@ -1,50 +1,76 @@
-//! Deduplication of published messages: one watermark per producer, kept as long as the shard
-//! remembers the producer.
+//! Deduplication of published messages: one watermark per lane, kept as long as the shard remembers
+//! the lane. A producer has at most one lane for an address in a shard. Lanes move with their
+//! address, and end with it.
 //!
 //! There is no time window. A sequence at or below the watermark is a copy, and one above the next
-//! is a gap. A forgotten producer must open a new session. This is durable state: only `apply`
-//! changes it, and it is part of every snapshot.
+//! is a gap. A forgotten lane must be opened again. This is durable state: only `apply` changes it,
+//! and it is part of every snapshot.
 //!
 //! Not here: access control and message contents.
 
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
+    ops::Bound,
     time::Duration,
 };
 
-use swarmmq_codec::record;
 use swarmmq_protocol::{
+    codec::record,
+    envelope::Batch,
     error::Code,
-    id::{Offset, ProducerEpoch, ProducerId, Salt, Sequence},
-    limits::{FORGET_AFTER, PRODUCERS_PER_PRINCIPAL_MAX, PRODUCERS_PER_SHARD_MAX},
-    mac::OWNER_SHIFT,
+    id::{Address, LaneId, LaneName, MessageId, Offset, ProducerEpoch, ProducerId, Salt, Sequence},
+    limits::{FORGET_AFTER, PRODUCERS_PER_PRINCIPAL_MAX, PRODUCERS_PER_SHARD_MAX, SEQUENCE_MAX},
     time::WallTime,
 };
 
-use crate::{owner::Owner, share::Share};
+use crate::{
+    outcome::{Placed, PlacedRun, extend_runs},
+    owner::Owner,
+    share::Share,
+};
 
-/// Runs of recent messages kept per producer, so that a repeated publish gets its offset.
+/// Runs of recent messages kept per lane, so that a repeated publish gets its offset.
 const RUNS_MAX: usize = 32;
-/// Ranges of skipped sequences kept per producer: far more than a window of unconfirmed messages
+/// Ranges of skipped sequences kept per lane: far more than a window of unconfirmed messages
 /// can hold. Older ones count as taken, so a skip that is repeated later than that is refused.
 const SKIPPED_MAX: usize = 1024;
 
 /// One principal has at most one in this many places of the table.
 const PRINCIPAL_PARTS: usize = PRODUCERS_PER_SHARD_MAX / PRODUCERS_PER_PRINCIPAL_MAX;
-/// Sessions checked for each new one of a principal at its limit, to find some that have ended.
+/// Lanes checked for each new one of a principal at its limit, to find some that have ended.
 const LOOKED_AT: usize = 256;
-/// Time for which a session without messages is kept after it was opened.
+/// Time for which a lane without messages is kept after it was opened.
 const EMPTY_KEPT: Duration = Duration::from_secs(1);
-/// Time for which a closed session is kept after its last message. Copies of its messages can still
+/// Time for which a closed lane is kept after its last message. Copies of its messages can still
 /// be in flight.
 const CLOSED_KEPT: Duration = Duration::from_secs(60);
-/// Time for which a silent session is kept after its last message. Its process has probably ended
+/// Time for which a silent lane is kept after its last message. Its process has probably ended
 /// without closing it.
 const SILENT_KEPT: Duration = Duration::from_secs(3600);
 
-/// Largest age of a session that is opened. An older one could have been forgotten already and is
+/// Largest age of a lane that is opened. An older one could have been forgotten already and is
 /// refused.
 pub const OPEN_AGE_MAX: Duration = Duration::from_secs(FORGET_AFTER.as_secs() / 2);
+
+record! {
+    /// A request to open a lane.
+    #[derive(Clone, Debug, PartialEq, Eq)]
+    pub struct Opening {
+        /// The lane.
+        pub lane: LaneName,
+        /// Salt of its session.
+        pub salt: Salt,
+        /// Sequence of its next message. All below count as seen.
+        pub first: Sequence [max SEQUENCE_MAX],
+        /// Version of the address by which the client has chosen this shard.
+        pub version: u64,
+        /// Age of the request. The node with the producer's connection measures it, because clocks
+        /// of different machines are never compared.
+        pub age: Duration,
+        /// Lanes that the shard may remember. The memory of the nodes can lower it.
+        pub lanes_max: u32,
+    }
+}
 
 record! {
     /// Consecutive sequences at consecutive offsets.
@@ -57,23 +83,35 @@ record! {
 }
 
 record! {
-    /// What the shard knows about one producer.
+    /// What the shard knows about one lane.
     #[derive(Clone, Debug, PartialEq, Eq)]
-    pub struct Producer {
-        pub(crate) epoch: ProducerEpoch,
+    pub struct KnownLane {
+        epoch: ProducerEpoch,
+        id: LaneId,
         pub(crate) salt: Salt,
         /// Its highest sequence that was stored or skipped.
-        pub last: Sequence,
-        pub(crate) seen_at: WallTime,
-        pub(crate) closed: bool,
-        pub(crate) recent: VecDeque<SequenceRun>,
+        pub last: Sequence [max SEQUENCE_MAX],
+        seen_at: WallTime,
+        pub(crate) is_closed: bool,
+        /// Rises with each lane that the shard takes. A move copies lanes in this order.
+        serial: u64,
+        recent: VecDeque<SequenceRun>,
         /// Sequences closed without a message: first and last of each range, in order and not
         /// adjacent.
-        pub(crate) skipped: VecDeque<(Sequence, Sequence)>,
+        skipped: VecDeque<(Sequence, Sequence)>,
     }
 }
 
-impl Producer {
+impl KnownLane {
+    /// Whether it is the lane `name`, or which of them is the earlier one.
+    fn check(&self, name: &LaneName) -> Result<(), Code> {
+        match (name.epoch, name.id).cmp(&(self.epoch, self.id)) {
+            std::cmp::Ordering::Less => Err(Code::Fenced),
+            std::cmp::Ordering::Equal => Ok(()),
+            std::cmp::Ordering::Greater => Err(Code::NotOpen),
+        }
+    }
+
     fn offset_of(&self, sequence: Sequence) -> Option<Offset> {
         self.recent
             .iter()
@@ -88,20 +126,29 @@ impl Producer {
         self.skipped.iter().rev().any(|(from, to)| *from <= first && last <= *to)
     }
 
-    fn remember_skipped(&mut self, first: Sequence, last: Sequence) {
-        if let Some((_, to)) = self.skipped.back_mut()
-            && to.0 + 1 == first.0
-        {
-            *to = last;
+    /// Closes all sequences up to `last` that have no message.
+    fn skip_to(&mut self, last: Sequence) {
+        let first = Sequence(self.last.0 + 1);
+        if last < first {
             return;
         }
-        if self.skipped.len() == SKIPPED_MAX {
+        match self.skipped.back_mut() {
+            Some((_, to)) if *to == self.last => *to = last,
+            _ => self.skipped.push_back((first, last)),
+        }
+        if self.skipped.len() > SKIPPED_MAX {
             self.skipped.pop_front();
         }
-        self.skipped.push_back((first, last));
+        self.last = last;
     }
 
-    fn remember(&mut self, sequence: Sequence, offset: Offset) {
+    /// Records the next message. `offset`: where it or the message that it duplicates is stored,
+    /// unless that is in another shard.
+    #[inline]
+    pub(crate) fn take(&mut self, sequence: Sequence, offset: Option<Offset>) {
+        assert_eq!(sequence.0, self.last.0 + 1, "only the next sequence is new");
+        self.last = sequence;
+        let Some(offset) = offset else { return };
         if let Some(run) = self.recent.back_mut()
             && run.first.0 + run.count == sequence.0
             && run.offset.0 + run.count == offset.0
@@ -114,308 +161,301 @@ impl Producer {
         }
         self.recent.push_back(SequenceRun { first: sequence, offset, count: 1 });
     }
-}
 
-/// Meaning of a message's producer, epoch and sequence.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Verdict {
-    /// The next sequence: accept it.
-    New,
-    /// A copy of a stored or skipped message. Holds its offset if that is still known.
-    Seen(Option<Offset>),
-    /// An earlier sequence is missing. Nothing changes.
-    Gap,
-    /// The session is closed or a later epoch has fenced it. Nothing changes.
-    Fenced,
-    /// No session is open; it may have been forgotten. Nothing changes.
-    NotOpen,
-}
-
-/// Why a session was not opened. Nothing changed.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum OpenRefusal {
-    /// Created too long ago, or its epoch is not above the known one. Blame: client, or a replay.
-    Stale,
-    /// The principal has its share of the table. Blame: client, which opens more sessions than it
-    /// closes.
-    PrincipalFull,
-}
-
-impl OpenRefusal {
-    /// Error code for the client.
-    pub fn code(self) -> Code {
-        match self {
-            Self::Stale => Code::StaleSession,
-            Self::PrincipalFull => Code::TooManyProducers,
-        }
-    }
-}
-
-record! {
-    /// Every producer that this shard remembers.
-    #[derive(Clone, Debug, Default, PartialEq, Eq)]
-    pub struct Producers {
-        /// Producers by id.
-        pub known: BTreeMap<ProducerId, Producer>,
-        counts: BTreeMap<Owner, usize> = BTreeMap::new(),
-        /// Producers by [`expiry_of`] their last activity.
-        expiries: BTreeSet<(WallTime, ProducerId)> = BTreeSet::new(),
-    }
-    restore |producers| *producers = Self::of(std::mem::take(&mut producers.known));
-}
-
-/// When a producer is forgotten that is silent since `seen_at`. Whole seconds, so that a busy
-/// producer moves in [`Producers::expiries`] once a second and not with every message.
-fn expiry_of(seen_at: WallTime) -> WallTime {
-    WallTime(seen_at.0 / 1000 * 1000).plus(FORGET_AFTER + Duration::from_secs(1))
-}
-
-impl Producer {
-    fn see(
-        &mut self,
-        id: ProducerId,
-        time: WallTime,
-        expiries: &mut BTreeSet<(WallTime, ProducerId)>,
-    ) {
-        if time.0 / 1000 != self.seen_at.0 / 1000 {
-            expiries.remove(&(expiry_of(self.seen_at), id));
-            expiries.insert((expiry_of(time), id));
-        }
-        self.seen_at = time;
-    }
-
-    /// Whether the session can be forgotten early. Silence counts only up to `deletion_time`,
-    /// because its process may still run.
+    /// Whether the lane can be forgotten early. Silence counts only up to `deletion_time`, because
+    /// its process may still run.
     ///
-    /// No forgotten session can lead to messages stored twice:
-    /// * A session without messages has nothing to repeat.
-    /// * A client closes a session only when all its requests have a response.
-    /// * A client whose session was forgotten after it had stored messages does not open it again.
-    ///   It starts another and reports the outcome of unconfirmed messages as unknown.
+    /// No forgotten lane can lead to messages stored twice:
+    /// * A client closes a lane only when all its requests have a response.
+    /// * A client that opens a lane again begins behind every message that may have been stored,
+    ///   and reports the outcome of those as unknown.
     ///
-    /// Sessions of named producers stay, because only this table fences their earlier epochs.
+    /// Lanes of named producers stay, because only this table fences their earlier epochs.
     fn has_ended(&self, (time, deletion_time): (WallTime, WallTime)) -> bool {
         let (time, kept) = match () {
             () if self.last == Sequence(0) => (time, EMPTY_KEPT),
-            () if self.closed => (time, CLOSED_KEPT),
+            () if self.is_closed => (time, CLOSED_KEPT),
             () => (deletion_time, SILENT_KEPT),
         };
         self.epoch <= ProducerEpoch(1) && time.since(self.seen_at) >= kept
     }
+
+    /// How much it adds to an event, in units of about 20 bytes.
+    pub(crate) fn weight(&self) -> usize {
+        4 + self.skipped.len()
+    }
+}
+
+/// The place of a lane in the table.
+type Slot = (ProducerId, Address);
+
+fn slot_of(name: &LaneName) -> Slot {
+    (name.producer, name.address.clone())
+}
+
+/// The bound before all lanes of `producer`.
+fn start_of(producer: ProducerId) -> (Bound<Slot>, Bound<Slot>) {
+    let lowest = Address::parse("-").expect("no valid address sorts before it");
+    (Bound::Included((producer, lowest)), Bound::Unbounded)
+}
+
+record! {
+    /// Every lane that this shard remembers.
+    #[derive(Clone, Debug, Default, PartialEq, Eq)]
+    pub struct Producers {
+        /// Lanes by producer and address.
+        pub known: BTreeMap<Slot, KnownLane>,
+        /// The latest [`KnownLane::serial`].
+        serial: u64,
+        counts: BTreeMap<Owner, usize> = BTreeMap::new(),
+        /// Lanes by [`expiry_of`] their last activity.
+        expiries: BTreeSet<(WallTime, Slot)> = BTreeSet::new(),
+        /// The producers of each address, by serial.
+        by_address: BTreeMap<(Address, u64), ProducerId> = BTreeMap::new(),
+    }
+    restore |producers| {
+        let known = std::mem::take(&mut producers.known);
+        known.into_iter().for_each(|(slot, lane)| producers.index(slot, lane));
+    };
+}
+
+/// When a lane is forgotten that is silent since `seen_at`. Whole seconds, so that a busy lane
+/// moves in [`Producers::expiries`] once a second and not with every message.
+fn expiry_of(seen_at: WallTime) -> WallTime {
+    WallTime(seen_at.0 / 1000 * 1000).plus(FORGET_AFTER + Duration::from_secs(1))
+}
+
+fn see(lane: &mut KnownLane, slot: &Slot, time: WallTime, all: &mut BTreeSet<(WallTime, Slot)>) {
+    if time.0 / 1000 != lane.seen_at.0 / 1000 {
+        all.remove(&(expiry_of(lane.seen_at), slot.clone()));
+        all.insert((expiry_of(time), slot.clone()));
+    }
+    lane.seen_at = time;
 }
 
 impl Producers {
-    /// Builds the table from the producers in a snapshot.
-    pub fn of(known: BTreeMap<ProducerId, Producer>) -> Self {
-        let mut producers = Self::default();
-        known.into_iter().for_each(|(id, producer)| producers.insert(id, producer));
-        producers
+    fn insert(&mut self, slot: Slot, lane: KnownLane) {
+        self.remove(&slot);
+        self.serial += 1;
+        self.index(slot, KnownLane { serial: self.serial, ..lane });
     }
 
-    fn insert(&mut self, id: ProducerId, producer: Producer) {
-        self.remove(id);
-        *self.counts.entry(Owner::of(id)).or_default() += 1;
-        self.expiries.insert((expiry_of(producer.seen_at), id));
-        self.known.insert(id, producer);
+    fn index(&mut self, slot: Slot, lane: KnownLane) {
+        *self.counts.entry(Owner::of(slot.0)).or_default() += 1;
+        self.expiries.insert((expiry_of(lane.seen_at), slot.clone()));
+        self.by_address.insert((slot.1.clone(), lane.serial), slot.0);
+        self.known.insert(slot, lane);
     }
 
-    fn remove(&mut self, id: ProducerId) {
-        let Some(producer) = self.known.remove(&id) else { return };
-        self.expiries.remove(&(expiry_of(producer.seen_at), id));
-        let count = self.counts.get_mut(&Owner::of(id)).expect("every producer is counted");
+    fn remove(&mut self, slot: &Slot) {
+        let Some(lane) = self.known.remove(slot) else { return };
+        self.expiries.remove(&(expiry_of(lane.seen_at), slot.clone()));
+        self.by_address.remove(&(slot.1.clone(), lane.serial));
+        let count = self.counts.get_mut(&Owner::of(slot.0)).expect("every lane is counted");
         *count -= 1;
         if *count == 0 {
-            self.counts.remove(&Owner::of(id));
+            self.counts.remove(&Owner::of(slot.0));
         }
     }
 
-    /// Checks a sequence without changing anything.
-    pub fn classify(
-        &self,
-        producer: ProducerId,
-        epoch: ProducerEpoch,
-        sequence: Sequence,
-    ) -> Verdict {
-        let Some(known) = self.known.get(&producer) else { return Verdict::NotOpen };
-        if epoch < known.epoch {
-            return Verdict::Fenced;
-        }
-        if epoch > known.epoch {
-            return Verdict::NotOpen;
-        }
-        if sequence <= known.last {
-            return Verdict::Seen(known.offset_of(sequence));
-        }
-        if known.closed {
-            return Verdict::Fenced;
-        }
-        if sequence.0 == known.last.0 + 1 { Verdict::New } else { Verdict::Gap }
+    fn get(&self, name: &LaneName) -> Option<&KnownLane> {
+        self.known.get(&slot_of(name)).filter(|known| known.check(name).is_ok())
     }
 
-    /// Whether `salt` is that of the known session. The message key is derived from it, so it must
-    /// match.
-    pub fn salt_matches(&self, producer: ProducerId, salt: &Salt) -> bool {
-        self.known.get(&producer).is_some_and(|known| known.salt == *salt)
+    /// The lane `name`, which is heard of at `time`.
+    ///
+    /// * [`Code::Fenced`]: a later epoch or lane has taken its place.
+    /// * [`Code::NotOpen`]: it was not opened, or is forgotten.
+    pub(crate) fn visit(
+        &mut self,
+        time: WallTime,
+        name: &LaneName,
+    ) -> Result<&mut KnownLane, Code> {
+        let slot = slot_of(name);
+        let known = self.known.get_mut(&slot).ok_or(Code::NotOpen)?;
+        known.check(name)?;
+        see(known, &slot, time, &mut self.expiries);
+        Ok(known)
     }
 
-    /// Highest sequence taken in an open session; `None` if there is no such session.
-    pub fn last(&self, producer: ProducerId, epoch: ProducerEpoch) -> Option<Sequence> {
-        self.known
-            .get(&producer)
-            .filter(|known| known.epoch == epoch && !known.closed)
-            .map(|known| known.last)
+    /// The results for those first messages of `batch` that were stored or skipped before.
+    pub fn seen(&self, batch: &Batch) -> Vec<PlacedRun> {
+        let mut runs = Vec::new();
+        if let Some(known) = self.get(batch.lane()) {
+            for sequence in batch.id().sequence.0..=known.last.min(batch.last_sequence()).0 {
+                extend_runs(&mut runs, Placed::Seen(known.offset_of(Sequence(sequence))), 1);
+            }
+        }
+        runs
     }
 
-    /// Opens a session. Succeeds too if it is open already.
+    /// Highest sequence that was stored or skipped in a lane. `None`: the shard does not know it.
+    pub fn last(&self, name: &LaneName) -> Option<Sequence> {
+        self.get(name).map(|known| known.last)
+    }
+
+    /// The offset at which the shard accepted `id`, if its lane still tells. Cost: O(lanes of its
+    /// producer).
+    pub(crate) fn offset_of(&self, id: MessageId) -> Option<Offset> {
+        let own = self.known.range(start_of(id.producer)).take_while(|(it, _)| it.0 == id.producer);
+        let (_, known) = { own }.find(|(_, it)| (it.epoch, it.id) == (id.epoch, id.lane))?;
+        known.offset_of(id.sequence)
+    }
+
+    /// Opens a lane. Succeeds too if it is open already.
     ///
     /// * `times`: the time of the shard, and that up to which deletions may act.
-    /// * `max`: size of the table.
+    /// * [`Code::StaleSession`]: the request is too old, or a later epoch or lane is known.
+    /// * [`Code::TooManyProducers`]: the principal has its share of the table.
     pub(crate) fn open(
         &mut self,
         times: (WallTime, WallTime),
-        (producer, epoch, salt): (ProducerId, ProducerEpoch, Salt),
-        age: Duration,
-        max: usize,
-    ) -> Result<(), OpenRefusal> {
-        if let Some(known) = self.known.get(&producer) {
-            if known.epoch == epoch && known.salt == salt && !known.closed {
-                return Ok(());
-            }
-            if epoch <= known.epoch {
-                return Err(OpenRefusal::Stale);
+        opening: &Opening,
+    ) -> Result<(), Code> {
+        let Opening { lane: ref name, salt, first, age, lanes_max, .. } = *opening;
+        let (slot, before) = (slot_of(name), Sequence(first.0.saturating_sub(1)));
+        if let Some(known) = self.known.get_mut(&slot) {
+            let is_of_other_session = known.epoch == name.epoch && known.salt != salt;
+            match known.check(name) {
+                Ok(()) if !is_of_other_session && !known.is_closed => {
+                    known.skip_to(before);
+                    return Ok(());
+                }
+                Err(Code::NotOpen) if !is_of_other_session => {}
+                _ => return Err(Code::StaleSession),
             }
         }
         if age > OPEN_AGE_MAX {
-            return Err(OpenRefusal::Stale);
+            return Err(Code::StaleSession);
         }
-        if !self.known.contains_key(&producer) && !self.find_place(times, producer, max) {
-            return Err(OpenRefusal::PrincipalFull);
+        if !self.known.contains_key(&slot) && !self.find_place(times, slot.0, lanes_max as usize) {
+            return Err(Code::TooManyProducers);
         }
-        self.insert(
-            producer,
-            Producer {
-                epoch,
-                salt,
-                last: Sequence(0),
-                seen_at: times.0,
-                closed: false,
-                recent: VecDeque::new(),
-                skipped: VecDeque::new(),
-            },
-        );
+        let lane = KnownLane {
+            epoch: name.epoch,
+            id: name.id,
+            salt,
+            last: before,
+            seen_at: times.0,
+            is_closed: false,
+            serial: 0,
+            recent: VecDeque::new(),
+            skipped: VecDeque::new(),
+        };
+        self.insert(slot, lane);
         Ok(())
     }
 
-    /// Records a message that [`Producers::classify`] has found to be new. `offset`: where it
-    /// or the message that it duplicates is stored, unless that is in another shard.
-    pub(crate) fn take(
-        &mut self,
-        time: WallTime,
-        producer: ProducerId,
-        sequence: Sequence,
-        offset: impl Into<Option<Offset>>,
-    ) {
-        let known = self.known.get_mut(&producer).expect("checked new, so a session is open");
-        debug_assert_eq!(sequence.0, known.last.0 + 1, "only the next sequence is new");
-        known.last = sequence;
-        known.see(producer, time, &mut self.expiries);
-        offset.into().into_iter().for_each(|offset| known.remember(sequence, offset));
-    }
-
-    /// Closes `first..=last` without messages, so that copies of them count as seen.
+    /// Closes `first..=last` without messages, so that copies of them count as seen. Repeating a
+    /// skip is harmless.
     ///
-    /// Closes none of them if a message was stored with one of these sequences. Repeating a skip is
-    /// harmless.
+    /// [`Code::Exists`]: a message was stored with one of these sequences. None is closed.
     pub(crate) fn skip(
         &mut self,
         time: WallTime,
-        producer: ProducerId,
-        epoch: ProducerEpoch,
+        name: &LaneName,
         first: Sequence,
         last: Sequence,
-    ) -> Verdict {
-        let verdict = self.classify(producer, epoch, first);
-        if !matches!(verdict, Verdict::New | Verdict::Seen(_)) {
-            return verdict;
-        }
-        let known = self.known.get_mut(&producer).expect("classified as known above");
-        let fresh = if verdict == Verdict::New { first } else { Sequence(known.last.0 + 1) };
+    ) -> Result<(), Code> {
+        let known = self.visit(time, name)?;
         // At or below the watermark every sequence was either taken or skipped.
-        if first < fresh && !known.was_skipped(first, last.min(known.last)) {
-            return verdict;
-        }
-        if known.closed && fresh <= last {
-            return Verdict::Fenced;
-        }
-        known.see(producer, time, &mut self.expiries);
-        if fresh <= last {
-            known.remember_skipped(fresh, last);
-            known.last = last;
-        }
-        Verdict::New
-    }
-
-    /// Closes a session. Its watermark is kept until the producer is forgotten, so that late copies
-    /// are still recognised.
-    pub(crate) fn close(&mut self, producer: ProducerId, epoch: ProducerEpoch) {
-        if let Some(known) = self.known.get_mut(&producer)
-            && known.epoch == epoch
-        {
-            known.closed = true;
-            known.recent = VecDeque::new();
-            known.skipped = VecDeque::new();
+        if first <= known.last && !known.was_skipped(first, last.min(known.last)) {
+            Err(Code::Exists)
+        } else if known.is_closed && known.last < last {
+            Err(Code::Fenced)
+        } else if first.0 > known.last.0 + 1 {
+            Err(Code::Gap)
+        } else {
+            known.skip_to(last);
+            Ok(())
         }
     }
 
-    /// Follows a step of the time: `change` moves the time at which each producer was last heard.
+    /// Closes a lane. Its watermark is kept until it is forgotten, so that late copies are still
+    /// recognised.
+    pub(crate) fn close(&mut self, name: &LaneName) {
+        let known = self.known.get_mut(&slot_of(name));
+        if let Some(known) = known.filter(|known| known.check(name).is_ok()) {
+            (known.is_closed, known.recent, known.skipped) = (true, [].into(), [].into());
+        }
+    }
+
+    /// The lanes of `address` from this serial on, as another shard takes them, with their serials.
+    pub(crate) fn of_address(
+        &self,
+        address: &Address,
+        serial: u64,
+    ) -> impl Iterator<Item = (u64, ProducerId, KnownLane)> {
+        let all = self.by_address.range((address.clone(), serial)..=(address.clone(), u64::MAX));
+        all.map(|((address, serial), producer)| {
+            let known = &self.known[&(*producer, address.clone())];
+            // Offsets mean nothing there.
+            (*serial, *producer, KnownLane { recent: VecDeque::new(), ..known.clone() })
+        })
+    }
+
+    /// Takes a lane of an address that moves here at `time`.
+    pub(crate) fn adopt(&mut self, time: WallTime, slot: Slot, lane: KnownLane) {
+        self.insert(slot, KnownLane { seen_at: time, ..lane });
+    }
+
+    /// Forgets the lanes of `address`. Cost: O(these).
+    pub(crate) fn remove_address(&mut self, address: &Address) {
+        let all = self.by_address.range((address.clone(), 0)..=(address.clone(), u64::MAX));
+        for producer in Vec::from_iter(all.map(|(_, producer)| *producer)) {
+            self.remove(&(producer, address.clone()));
+        }
+    }
+
+    /// Follows a step of the time: `change` moves the time at which each lane was last heard.
     pub(crate) fn move_times(&mut self, change: impl Fn(&mut WallTime)) {
-        for (id, known) in &mut self.known {
+        for (slot, known) in &mut self.known {
             let mut seen_at = known.seen_at;
             change(&mut seen_at);
-            known.see(*id, seen_at, &mut self.expiries);
+            see(known, slot, seen_at, &mut self.expiries);
         }
     }
 
-    /// The earliest time at which [`Producers::forget`] forgets a producer.
+    /// The earliest time at which [`Producers::forget`] forgets a lane.
     pub fn next_expiry(&self) -> Option<WallTime> {
         self.expiries.first().map(|(at, _)| *at)
     }
 
-    /// Forgets producers that were silent for [`FORGET_AFTER`]. Cost: O(forgotten producers).
+    /// Forgets lanes that were silent for [`FORGET_AFTER`]. Cost: O(forgotten lanes).
     pub(crate) fn forget(&mut self, time: WallTime) {
-        while let Some((_, id)) = self.expiries.first().copied().filter(|(at, _)| *at <= time) {
-            self.remove(id);
+        while let Some((_, slot)) = self.expiries.first().filter(|(at, _)| *at <= time).cloned() {
+            self.remove(&slot);
         }
     }
 
-    /// The sessions of `owner` that cannot be forgotten early at `times`, and how many it can have
-    /// in a table of `max` places. `None`: all its sessions are less than three quarters of that.
-    /// Cost: O(its sessions) beyond three quarters.
+    /// The lanes of `owner` that cannot be forgotten early at `times`, and how many it can have in
+    /// a table of `max` places. `None`: all its lanes are less than three quarters of that. Cost:
+    /// O(its lanes) beyond three quarters.
     pub fn crowded(&self, times: (WallTime, WallTime), owner: Owner, max: usize) -> Option<Share> {
         let own = *self.counts.get(&owner)?;
         let most = (max / PRINCIPAL_PARTS).min(max.saturating_sub(self.known.len() - own) / 2);
         let share = |used: usize| Share { max: most as u64, used: used as u64, own: None };
         share(own).is_nearly_used().then(|| {
-            let its = self.known.range(owner.first_producer()..).take(own);
+            let its = self.known.range(start_of(owner.first_producer())).take(own);
             share(its.filter(|(_, known)| !known.has_ended(times)).count())
         })
     }
 
-    /// Finds a place for a new producer in a table of `max` places. Returns whether there is one.
+    /// Finds a place for a new lane in a table of `max` places. Returns whether there is one.
     ///
-    /// A principal that has its share frees a place with its own ended sessions. Of other
-    /// principals only closed sessions can go, which their clients never use again.
+    /// A principal that has its share frees a place with its own ended lanes. Of other principals
+    /// only closed lanes can go, which their clients never use again.
     ///
-    /// A search covers only a few sessions, starting at a place that the new id gives. Ids are
-    /// random, and a principal that opens thousands of sessions must not make each of them
-    /// expensive.
+    /// A search covers only a few lanes, starting at a place that the producer's id gives. Ids are
+    /// random, and a principal that opens thousands of lanes must not make each of them expensive.
     fn find_place(
         &mut self,
         times: (WallTime, WallTime),
         newcomer: ProducerId,
         max: usize,
     ) -> bool {
-        let own = self.counts.get(&Owner::of(newcomer)).copied().unwrap_or_default();
+        let owner = Owner::of(newcomer);
+        let own = self.counts.get(&owner).copied().unwrap_or_default();
         let is_greedy = own >= max / PRINCIPAL_PARTS;
         let share = Share { max: max as u64, used: self.known.len() as u64, own: Some(own as u64) };
         if !is_greedy && share.has_capacity() {
@@ -426,259 +466,255 @@ impl Producers {
             self.forget(deletion_time);
             return self.find_place(times, newcomer, max);
         }
-        let first = ProducerId(newcomer.0 >> OWNER_SHIFT << OWNER_SHIFT);
-        let last = ProducerId(first.0 | ((1 << OWNER_SHIFT) - 1));
-        let own = self.known.range(newcomer..=last).chain(self.known.range(first..newcomer));
-        let start = ProducerId(newcomer.0.reverse_bits());
-        let all = self.known.range(start..).chain(self.known.range(..start));
+        let from = |producer| self.known.range(start_of(producer));
+        let later = from(newcomer).take_while(|(slot, _)| Owner::of(slot.0) == owner);
+        let own = later.chain(from(owner.first_producer())).take(own.min(LOOKED_AT));
+        let all = from(ProducerId(newcomer.0.reverse_bits())).chain(&self.known);
         let closed =
-            all.take(if is_greedy { 0 } else { LOOKED_AT }).filter(|(_, known)| known.closed);
-        let ended = own.take(LOOKED_AT).chain(closed).filter(|(_, known)| known.has_ended(times));
-        let ended: Vec<ProducerId> = ended.map(|(id, _)| *id).collect();
-        ended.iter().for_each(|id| self.remove(*id));
+            all.take(if is_greedy { 0 } else { LOOKED_AT }).filter(|(_, known)| known.is_closed);
+        let ended = own.chain(closed).filter(|(_, known)| known.has_ended(times));
+        let ended: Vec<Slot> = ended.map(|(slot, _)| slot.clone()).collect();
+        ended.iter().for_each(|slot| self.remove(slot));
         !ended.is_empty()
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use swarmmq_protocol::{
+        codec::Field,
+        envelope::{RowHeader, samples},
+        mac::OWNER_SHIFT,
+    };
+
     use super::*;
 
-    const P: ProducerId = ProducerId(7);
-    const E: ProducerEpoch = ProducerEpoch(1);
     const T: WallTime = WallTime(1_000_000_000);
-    const MAX: usize = PRODUCERS_PER_SHARD_MAX;
-    const NEW: Duration = Duration::ZERO;
+    const FULL: Result<(), Code> = Err(Code::TooManyProducers);
+    const STALE: Result<(), Code> = Err(Code::StaleSession);
+
+    fn lane() -> LaneName {
+        of(0, 7)
+    }
+
+    fn of(principal: u128, number: usize) -> LaneName {
+        samples::lane(principal << OWNER_SHIFT | number as u128, "a")
+    }
+
+    fn named(lane: LaneName) -> LaneName {
+        LaneName { epoch: ProducerEpoch(2), ..lane }
+    }
+
+    fn opening(lane: LaneName) -> Opening {
+        let (salt, lanes_max) = (Salt([1; 32]), PRODUCERS_PER_SHARD_MAX as u32);
+        Opening { lane, salt, first: Sequence(1), version: 1, age: Duration::ZERO, lanes_max }
+    }
 
     fn opened() -> Producers {
         let mut producers = Producers::default();
-        producers.open((T, T), (P, E, Salt([1; 32])), NEW, MAX).unwrap();
+        producers.opens(T, lane()).unwrap();
         producers
+    }
+
+    impl Producers {
+        fn opens(&mut self, time: WallTime, lane: LaneName) -> Result<(), Code> {
+            self.open((time, time), &opening(lane))
+        }
+
+        fn takes(&mut self, lane: &LaneName, sequence: u64, offset: u64) {
+            self.visit(T, lane).unwrap().take(Sequence(sequence), Some(Offset(offset)));
+        }
+
+        fn skips(&mut self, first: u64, last: u64) -> Result<(), Code> {
+            self.skip(T, &lane(), Sequence(first), Sequence(last))
+        }
+
+        fn watermark(&self, lane: &LaneName) -> Result<u64, Code> {
+            self.clone().visit(T, lane).map(|known| known.last.0)
+        }
+
+        /// The offset that a copy of this message is told. `None`: it is no copy.
+        fn copy_of(&self, sequence: u64) -> Option<Option<u64>> {
+            let header = RowHeader::plain(Sequence(sequence), T);
+            let runs = self.seen(&samples::batch(samples::head(lane()), [header], 0));
+            let offset = self.offset_of(lane().message(Sequence(sequence)));
+            let mut expected = Vec::new();
+            extend_runs(&mut expected, Placed::Seen(offset), 1);
+            assert!(runs.is_empty() || runs == expected, "{runs:?}");
+            (!runs.is_empty()).then_some(offset.map(|it| it.0))
+        }
     }
 
     #[test]
     fn a_sequence_is_new_once_and_seen_afterwards() {
         let mut producers = opened();
-        assert_eq!(producers.classify(P, E, Sequence(1)), Verdict::New);
-        producers.take(T, P, Sequence(1), Offset(10));
-        assert_eq!(producers.classify(P, E, Sequence(1)), Verdict::Seen(Some(Offset(10))));
-        assert_eq!(producers.classify(P, E, Sequence(2)), Verdict::New);
-        assert_eq!(producers.classify(P, E, Sequence(3)), Verdict::Gap);
+        assert_eq!(producers.copy_of(1), None);
+        producers.takes(&lane(), 1, 10);
+        assert_eq!([1, 2].map(|it| producers.copy_of(it)), [Some(Some(10)), None]);
     }
 
     #[test]
-    fn a_higher_epoch_fences_the_lower_one_and_starts_at_sequence_one() {
+    fn a_later_epoch_or_lane_fences_the_earlier_one_for_its_address() {
+        for later in [named(lane()), LaneName { id: LaneId(2), ..lane() }] {
+            let (mut producers, other) =
+                (opened(), LaneName { id: LaneId(1), ..samples::lane(7, "b") });
+            producers.opens(T, other.clone()).unwrap();
+            producers.takes(&lane(), 1, 0);
+            assert_eq!(producers.watermark(&later), Err(Code::NotOpen));
+            producers.opens(T, later.clone()).unwrap();
+            let watermarks = [lane(), later, other].map(|it| producers.watermark(&it));
+            assert_eq!(watermarks, [Err(Code::Fenced), Ok(0), Ok(0)]);
+            assert_eq!(producers.opens(T, lane()), STALE);
+        }
+    }
+
+    #[test]
+    fn opening_a_lane_again_never_lowers_its_watermark() {
         let mut producers = opened();
-        producers.take(T, P, Sequence(1), Offset(0));
-        producers.open((T, T), (P, ProducerEpoch(2), Salt([2; 32])), NEW, MAX).unwrap();
-        assert_eq!(producers.classify(P, E, Sequence(2)), Verdict::Fenced);
-        assert_eq!(producers.classify(P, ProducerEpoch(2), Sequence(1)), Verdict::New);
-        assert_eq!(
-            producers.open((T, T), (P, E, Salt([1; 32])), NEW, MAX),
-            Err(OpenRefusal::Stale)
-        );
+        producers.takes(&lane(), 1, 0);
+        for (first, watermark) in [(1, 1), (5, 4), (2, 4)] {
+            producers.open((T, T), &Opening { first: Sequence(first), ..opening(lane()) }).unwrap();
+            assert_eq!(producers.watermark(&lane()), Ok(watermark));
+        }
+        let clone = Opening { salt: Salt([9; 32]), ..opening(lane()) };
+        assert_eq!(producers.open((T, T), &clone), STALE, "same epoch, other salt");
     }
 
     #[test]
-    fn opening_the_same_session_again_changes_nothing() {
+    fn a_forgotten_lane_is_not_opened_by_a_late_copy_of_its_request() {
         let mut producers = opened();
-        producers.take(T, P, Sequence(1), Offset(0));
-        producers.open((T, T), (P, E, Salt([1; 32])), NEW, MAX).unwrap();
-        assert_eq!(producers.classify(P, E, Sequence(2)), Verdict::New);
-        assert_eq!(
-            producers.open((T, T), (P, E, Salt([9; 32])), NEW, MAX),
-            Err(OpenRefusal::Stale),
-            "same epoch, other salt"
-        );
-    }
-
-    #[test]
-    fn a_session_created_too_long_ago_is_refused() {
-        let mut producers = Producers::default();
-        let old = OPEN_AGE_MAX + Duration::from_secs(1);
-        assert_eq!(
-            producers.open((T, T), (P, E, Salt([1; 32])), old, MAX),
-            Err(OpenRefusal::Stale)
-        );
-    }
-
-    #[test]
-    fn a_forgotten_producer_is_refused_instead_of_storing_its_messages_again() {
-        let mut producers = opened();
-        producers.take(T, P, Sequence(1), Offset(0));
+        producers.takes(&lane(), 1, 0);
         let late = T.plus(FORGET_AFTER + Duration::from_secs(1));
         producers.forget(late);
-        assert_eq!(producers.classify(P, E, Sequence(1)), Verdict::NotOpen);
-        assert_eq!(
-            producers.open((late, late), (P, E, Salt([1; 32])), late.since(T), MAX),
-            Err(OpenRefusal::Stale)
-        );
+        assert_eq!(producers.watermark(&lane()), Err(Code::NotOpen));
+        let age = OPEN_AGE_MAX + Duration::from_secs(1);
+        assert_eq!(producers.open((late, late), &Opening { age, ..opening(lane()) }), STALE);
     }
 
     #[test]
-    fn a_principal_at_its_session_limit_blocks_no_others_and_reuses_its_ended_sessions() {
-        let of = |principal: u128, n: usize| ProducerId(principal << OWNER_SHIFT | n as u128);
-        let open = |producers: &mut Producers, time: WallTime, id| {
-            producers.open((time, time), (id, E, Salt([1; 32])), NEW, MAX)
-        };
+    fn a_principal_at_its_limit_blocks_no_others_and_reuses_its_ended_lanes() {
         let mut producers = Producers::default();
         for n in 0..PRODUCERS_PER_PRINCIPAL_MAX {
-            open(&mut producers, T, of(1, n)).unwrap();
-            producers.take(T, of(1, n), Sequence(1), Offset(n as u64));
+            producers.opens(T, of(1, n)).unwrap();
+            producers.takes(&of(1, n), 1, n as u64);
         }
-        let (another, newcomer) =
-            (of(1, PRODUCERS_PER_PRINCIPAL_MAX), of(1, PRODUCERS_PER_PRINCIPAL_MAX + 1));
-        assert_eq!(open(&mut producers, T, newcomer), Err(OpenRefusal::PrincipalFull));
-        assert_eq!(open(&mut producers, T, of(2, 0)), Ok(()), "others are not affected");
-        assert_eq!(open(&mut producers, T, of(1, 7)), Ok(()), "nor are sessions that are open");
+        let [another, newcomer] = [0, 1].map(|n| move || of(1, PRODUCERS_PER_PRINCIPAL_MAX + n));
+        assert_eq!(producers.opens(T, newcomer()), FULL);
+        assert_eq!(producers.opens(T, of(2, 0)), Ok(()), "others are not affected");
+        assert_eq!(producers.opens(T, of(1, 7)), Ok(()), "nor are lanes that are open");
 
-        // Closed sessions are dropped after a minute, sessions without messages after
-        // [`EMPTY_KEPT`].
-        producers.close(of(1, 0), E);
-        assert_eq!(open(&mut producers, T, newcomer), Err(OpenRefusal::PrincipalFull));
+        producers.close(&of(1, 0));
+        assert_eq!(producers.opens(T, newcomer()), FULL);
         let later = T.plus(CLOSED_KEPT);
-        assert_eq!(open(&mut producers, later, newcomer), Ok(()));
-        assert_eq!(producers.classify(of(1, 0), E, Sequence(1)), Verdict::NotOpen);
-        assert_eq!(open(&mut producers, later, another), Err(OpenRefusal::PrincipalFull));
-        assert_eq!(open(&mut producers, later.plus(EMPTY_KEPT), another), Ok(()));
-        assert_eq!(producers.classify(newcomer, E, Sequence(1)), Verdict::NotOpen);
-        assert_eq!(Producers::of(producers.known.clone()), producers);
+        assert_eq!(producers.opens(later, newcomer()), Ok(()));
+        assert_eq!(producers.watermark(&of(1, 0)), Err(Code::NotOpen));
+        assert_eq!(producers.opens(later, another()), FULL);
+        assert_eq!(producers.opens(later.plus(EMPTY_KEPT), another()), Ok(()));
+        assert_eq!(producers.watermark(&newcomer()), Err(Code::NotOpen));
+        assert_eq!(Producers::from_bytes(producers.to_bytes()), Ok(producers));
     }
 
     #[test]
     fn the_epoch_of_a_named_producer_is_not_forgotten_early() {
         let mut producers = Producers::default();
-        for n in 0..PRODUCERS_PER_PRINCIPAL_MAX as u128 {
-            producers
-                .open((T, T), (ProducerId(n), ProducerEpoch(2), Salt([1; 32])), NEW, MAX)
-                .unwrap();
+        for n in 0..PRODUCERS_PER_PRINCIPAL_MAX {
+            producers.opens(T, named(of(0, n))).unwrap();
         }
-        let late = T.plus(SILENT_KEPT);
-        let newcomer = producers.open(
-            (late, late),
-            (ProducerId(u128::from(u32::MAX)), E, Salt([1; 32])),
-            NEW,
-            MAX,
-        );
-        assert_eq!(newcomer, Err(OpenRefusal::PrincipalFull));
+        assert_eq!(producers.opens(T.plus(SILENT_KEPT), of(0, u32::MAX as usize)), FULL);
     }
 
     #[test]
-    fn in_a_full_table_only_closed_sessions_without_an_earlier_epoch_give_way_to_others() {
-        let of = |principal: u128| ProducerId(principal << OWNER_SHIFT);
-        let open = |producers: &mut Producers, time, principal, epoch| {
-            producers.open(
-                (time, time),
-                (of(principal), ProducerEpoch(epoch), Salt([1; 32])),
-                NEW,
-                10,
-            )
+    fn in_a_full_table_only_closed_lanes_without_an_earlier_epoch_give_way_to_others() {
+        let open = |producers: &mut Producers, time, lane| {
+            producers.open((time, time), &Opening { lanes_max: 10, ..opening(lane) })
         };
         let mut producers = Producers::default();
-        for principal in 0..10 {
-            open(&mut producers, T, principal, 1 + u64::from(principal == 3)).unwrap();
+        for lane in (0..10).map(|it| if it == 3 { named(of(it, 0)) } else { of(it, 0) }) {
+            open(&mut producers, T, lane).unwrap();
         }
         let later = T.plus(SILENT_KEPT);
-        producers.close(of(3), ProducerEpoch(2));
-        assert_eq!(open(&mut producers, later, 10, 1), Err(OpenRefusal::PrincipalFull));
-        producers.close(of(7), E);
-        assert_eq!(open(&mut producers, later, 10, 1), Ok(()));
-        assert_eq!(producers.classify(of(7), E, Sequence(1)), Verdict::NotOpen);
-        assert_eq!(producers.classify(of(3), E, Sequence(1)), Verdict::Fenced);
+        producers.close(&named(of(3, 0)));
+        assert_eq!(open(&mut producers, later, of(10, 0)), FULL);
+        producers.close(&of(7, 0));
+        assert_eq!(open(&mut producers, later, of(10, 0)), Ok(()));
+        assert_eq!(producers.watermark(&of(7, 0)), Err(Code::NotOpen));
+        assert_eq!(producers.watermark(&of(3, 0)), Err(Code::Fenced));
         let late = producers.next_expiry().unwrap();
-        assert_eq!(open(&mut producers, late, 11, 1), Ok(()), "the silent are forgotten");
+        assert_eq!(open(&mut producers, late, of(11, 0)), Ok(()), "the silent are forgotten");
         assert_eq!(producers.known.len(), 2);
     }
 
     #[test]
     fn five_greedy_principals_leave_capacity_for_another() {
         let mut producers = Producers::default();
-        let taken = [1, 2, 3, 4, 5, 6].map(|principal: u128| {
-            let session = |n: u128| (ProducerId(principal << OWNER_SHIFT | n), E, Salt([1; 32]));
-            (0..).take_while(|n| producers.open((T, T), session(*n), NEW, 100).is_ok()).count()
+        let taken = [1, 2, 3, 4, 5, 6].map(|principal| {
+            let lane = |n| Opening { lanes_max: 100, ..opening(of(principal, n)) };
+            (0..).take_while(|n| producers.open((T, T), &lane(*n)).is_ok()).count()
         });
         assert_eq!(taken, [20, 20, 20, 20, 10, 5]);
     }
 
     #[test]
-    fn a_skip_closes_sequences_for_good() {
+    fn a_skip_closes_sequences_for_good_and_can_be_repeated_and_extended() {
         let mut producers = opened();
-        assert_eq!(producers.skip(T, P, E, Sequence(1), Sequence(3)), Verdict::New);
-        assert_eq!(producers.classify(P, E, Sequence(2)), Verdict::Seen(None));
-        assert_eq!(producers.classify(P, E, Sequence(4)), Verdict::New);
-        assert_eq!(producers.skip(T, P, E, Sequence(6), Sequence(6)), Verdict::Gap);
-    }
-
-    #[test]
-    fn a_skip_can_be_repeated_and_extended() {
-        let mut producers = opened();
-        producers.skip(T, P, E, Sequence(1), Sequence(3));
-        assert_eq!(producers.skip(T, P, E, Sequence(1), Sequence(3)), Verdict::New);
-        assert_eq!(producers.skip(T, P, E, Sequence(2), Sequence(5)), Verdict::New);
-        assert_eq!(producers.classify(P, E, Sequence(6)), Verdict::New);
-        assert_eq!(producers.known[&P].skipped, [(Sequence(1), Sequence(5))]);
+        assert_eq!(producers.skips(1, 3), Ok(()));
+        assert_eq!([2, 4].map(|it| producers.copy_of(it)), [Some(None), None]);
+        assert_eq!(producers.skips(5, 5), Err(Code::Gap));
+        assert_eq!([producers.skips(1, 3), producers.skips(2, 5)], [Ok(()), Ok(())]);
+        assert_eq!(producers.get(&lane()).unwrap().skipped, [(Sequence(1), Sequence(5))]);
     }
 
     #[test]
     fn a_skip_of_a_stored_message_changes_nothing() {
         let mut producers = opened();
-        producers.take(T, P, Sequence(1), Offset(9));
+        producers.takes(&lane(), 1, 9);
         let before = producers.clone();
-        assert_eq!(
-            producers.skip(T, P, E, Sequence(1), Sequence(4)),
-            Verdict::Seen(Some(Offset(9)))
-        );
+        assert_eq!(producers.skips(1, 4), Err(Code::Exists));
         assert_eq!(producers, before);
-        producers.skip(T, P, E, Sequence(2), Sequence(2));
-        producers.take(T, P, Sequence(3), Offset(10));
-        assert_eq!(producers.skip(T, P, E, Sequence(2), Sequence(3)), Verdict::Seen(None));
-        assert_eq!(producers.skip(T, P, E, Sequence(2), Sequence(2)), Verdict::New);
+        producers.skips(2, 2).unwrap();
+        producers.takes(&lane(), 3, 10);
+        assert_eq!([producers.skips(2, 3), producers.skips(2, 2)], [Err(Code::Exists), Ok(())]);
     }
 
     #[test]
     fn forgotten_skips_count_as_taken() {
         let mut producers = opened();
         for n in 0..=SKIPPED_MAX as u64 {
-            producers.skip(T, P, E, Sequence(2 * n + 1), Sequence(2 * n + 1));
-            producers.take(T, P, Sequence(2 * n + 2), Offset(n));
+            producers.skips(2 * n + 1, 2 * n + 1).unwrap();
+            producers.takes(&lane(), 2 * n + 2, n);
         }
-        assert_eq!(producers.known[&P].skipped.len(), SKIPPED_MAX);
-        assert!(matches!(producers.skip(T, P, E, Sequence(1), Sequence(1)), Verdict::Seen(_)));
-        assert_eq!(producers.skip(T, P, E, Sequence(3), Sequence(3)), Verdict::New);
+        assert_eq!(producers.get(&lane()).unwrap().skipped.len(), SKIPPED_MAX);
+        assert_eq!([producers.skips(1, 1), producers.skips(3, 3)], [Err(Code::Exists), Ok(())]);
     }
 
     #[test]
-    fn a_closed_session_accepts_no_messages_and_cannot_be_reopened() {
+    fn a_closed_lane_knows_its_copies_and_cannot_be_reopened() {
         let mut producers = opened();
-        producers.take(T, P, Sequence(1), Offset(0));
-        producers.close(P, E);
-        assert!(matches!(producers.classify(P, E, Sequence(1)), Verdict::Seen(_)));
-        assert_eq!(producers.classify(P, E, Sequence(2)), Verdict::Fenced);
-        assert_eq!(
-            producers.open((T, T), (P, E, Salt([1; 32])), NEW, MAX),
-            Err(OpenRefusal::Stale)
-        );
+        producers.takes(&lane(), 1, 0);
+        producers.close(&lane());
+        assert_eq!(producers.copy_of(1), Some(None));
+        assert_eq!(producers.skips(2, 2), Err(Code::Fenced));
+        assert_eq!(producers.opens(T, lane()), STALE);
     }
 
     #[test]
     fn offsets_of_recent_messages_are_kept_in_runs() {
         let mut producers = opened();
         for n in 1..=100 {
-            producers.take(T, P, Sequence(n), Offset(if n <= 50 { n } else { n + 5 }));
+            producers.takes(&lane(), n, if n <= 50 { n } else { n + 5 });
         }
-        assert_eq!(producers.known[&P].recent.len(), 2);
-        assert_eq!(producers.classify(P, E, Sequence(50)), Verdict::Seen(Some(Offset(50))));
-        assert_eq!(producers.classify(P, E, Sequence(51)), Verdict::Seen(Some(Offset(56))));
+        assert_eq!(producers.get(&lane()).unwrap().recent.len(), 2);
+        assert_eq!([50, 51].map(|it| producers.copy_of(it)), [Some(Some(50)), Some(Some(56))]);
     }
 
     #[test]
     fn a_full_table_forgets_no_silent_producer_for_a_downtime_that_is_in_doubt() {
+        let only = |lane| Opening { lanes_max: PRINCIPAL_PARTS as u32, ..opening(lane) };
         let mut producers = Producers::default();
-        producers.open((T, T), (P, E, Salt([1; 32])), NEW, PRINCIPAL_PARTS).unwrap();
-        producers.take(T, P, Sequence(1), Offset(0));
-        let (late, next) = (T.plus(2 * FORGET_AFTER), (ProducerId(8), E, Salt([1; 32])));
-        let mut open = |times| producers.open(times, next, NEW, PRINCIPAL_PARTS);
-        assert_eq!(open((late, T)), Err(OpenRefusal::PrincipalFull));
-        assert_eq!(open((late, late)), Ok(()));
+        producers.open((T, T), &only(lane())).unwrap();
+        producers.takes(&lane(), 1, 0);
+        let late = T.plus(2 * FORGET_AFTER);
+        assert_eq!(producers.open((late, T), &only(of(0, 8))), FULL);
+        assert_eq!(producers.open((late, late), &only(of(0, 8))), Ok(()));
     }
 }

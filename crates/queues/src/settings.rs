@@ -6,7 +6,6 @@ use std::time::Duration;
 use swarmmq_admin::{address, group::Controls};
 use swarmmq_codec::{record, variants};
 use swarmmq_protocol::{
-    envelope::HeaderView,
     frame::StartAt,
     limits::{
         ATTEMPTS_MAX, BACKOFF_FIRST, BACKOFF_MAX, DEDUP_WINDOW, LEASE, PLAINTEXT_BYTES_DEFAULT,
@@ -75,8 +74,9 @@ impl Settings {
     }
 
     /// Whether a message is within the limit of size, as far as its ciphertext shows that.
-    pub fn takes(&self, header: &HeaderView<'_>) -> bool {
-        header.ciphertext_bytes() <= ciphertext_bytes_max(self.message_bytes_max as usize)
+    #[inline]
+    pub fn takes(&self, ciphertext_bytes: usize) -> bool {
+        ciphertext_bytes <= ciphertext_bytes_max(self.message_bytes_max as usize)
     }
 
     /// All settings, as operators see them.

@@ -11,7 +11,7 @@ use std::{
 use swarmmq_codec::record;
 use swarmmq_protocol::order::Order;
 
-use crate::{message::Message, owner::Owner};
+use crate::{message::Message, owner::Owner, payload::Live};
 
 /// Memory for one stored message, in bytes. Packing saves most of it.
 pub const MESSAGE_MEMORY_BYTES: u64 = 512;
@@ -38,6 +38,11 @@ record! {
 }
 
 impl Usage {
+    /// What messages that are no dead letters take while they are not packed.
+    pub fn of_published(Live { messages, bytes }: Live) -> Self {
+        Self { memory_bytes: messages * MESSAGE_MEMORY_BYTES, stored_bytes: bytes }
+    }
+
     /// What one message takes while it is not packed.
     pub fn of(message: &Message) -> Self {
         let memory_bytes =

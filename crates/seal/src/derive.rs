@@ -16,8 +16,7 @@ use ring::{
     hkdf::{self, HKDF_SHA256},
 };
 use swarmmq_protocol::{
-    envelope,
-    id::{KeyId, KeyRenewal, ProducerEpoch, ProducerId, Salt, Sequence, ShardId},
+    id::{KeyId, KeyRenewal, ProducerEpoch, ProducerId, Salt},
     limits::{ADDRESS_BYTES_MAX, TAG_BYTES},
 };
 use zeroize::Zeroize;
@@ -103,38 +102,32 @@ impl SessionKey {
         Self(Box::new(expanded(secret.bytes())))
     }
 
-    /// Encrypts `in_out` in place and returns the tag. The caller ensures that (shard, sequence)
-    /// was never used with this key.
+    /// Encrypts `text` in place and returns the tag. The caller ensures that `nonce` was never used
+    /// with this key.
     pub(crate) fn seal(
         &self,
-        shard: ShardId,
-        sequence: Sequence,
-        header: &[u8],
-        in_out: &mut [u8],
+        nonce: [u8; 12],
+        associated: &[u8],
+        text: &mut [u8],
     ) -> [u8; TAG_BYTES] {
-        let nonce = Nonce::assume_unique_for_key(envelope::nonce(shard, sequence));
+        let nonce = Nonce::assume_unique_for_key(nonce);
         let tag = self
             .0
-            .seal_in_place_separate_tag(nonce, Aad::from(header), in_out)
+            .seal_in_place_separate_tag(nonce, Aad::from(associated), text)
             .expect("a plaintext is far below the 64 GiB of one nonce");
         tag.as_ref().try_into().expect("a GCM tag has 16 bytes")
     }
 
-    /// Decrypts `ciphertext` into `out`, which has the same length. After an error the caller must
-    /// not release `out`.
+    /// Decrypts `text` in place. After an error the caller must not release it.
     pub(crate) fn open(
         &self,
-        shard: ShardId,
-        sequence: Sequence,
-        header: &[u8],
-        ciphertext: &[u8],
+        nonce: [u8; 12],
+        associated: &[u8],
         tag: &[u8],
-        out: &mut [u8],
+        text: &mut [u8],
     ) -> Result<(), Unspecified> {
-        let nonce = Nonce::assume_unique_for_key(envelope::nonce(shard, sequence));
-        out.copy_from_slice(ciphertext);
-        let tag = Tag::try_from(tag)?;
-        self.0.open_in_place_separate_tag(nonce, Aad::from(header), tag, out, 0..).map(|_| ())
+        let (nonce, tag) = (Nonce::assume_unique_for_key(nonce), Tag::try_from(tag)?);
+        self.0.open_in_place_separate_tag(nonce, Aad::from(associated), tag, text, 0..).map(|_| ())
     }
 }
 
@@ -179,18 +172,6 @@ impl SessionKeys {
     pub(crate) fn clear(&mut self) {
         self.young.clear();
         self.old.clear();
-    }
-
-    /// Key with this name. If it is not cached, `derive` computes it, and it is cached.
-    pub(crate) fn find_or_insert(
-        &mut self,
-        name: &[u8],
-        derive: impl FnOnce() -> SessionKey,
-    ) -> &SessionKey {
-        if self.find(name).is_none() {
-            self.insert(name.into(), derive());
-        }
-        self.young.get(name).expect("found or inserted above")
     }
 
     /// Caches `key` under `name`.

@@ -30,4 +30,4 @@ pub use keyring::{
 pub use lifecycle::{ChangeError, Imported, KeyState, PayloadKeyInfo};
 pub use node_keyring::{NodeKey, NodeKeyring, StepError};
 pub use plaintext::{ContentError, Opened, UserHeader};
-pub use seal::{Draft, OpenError, Opener, SESSION_MESSAGES_MAX, SealError, Sealer};
+pub use seal::{Draft, OpenError, Opener, SealError, Sealer};

@@ -7,11 +7,10 @@ use std::{
     time::Duration,
 };
 
-use bytes::Bytes;
 use ring::rand::{SecureRandom, SystemRandom};
 use swarmmq_protocol::{
-    envelope::split_sealed,
-    id::{Address, KeyId, ProducerEpoch, ProducerId, Salt, Sequence, ShardId},
+    envelope::{Batch, Head, nonce},
+    id::{Address, KeyId, LaneId, ProducerEpoch, ProducerId, Salt, Sequence},
     limits::TAG_BYTES,
     time::WallTime,
 };
@@ -36,7 +35,7 @@ fn fill(out: &mut [u8]) {
 fn draft<'a>(address: &'a Address, place: (u32, u64), now: u64, body: &'a [u8]) -> Draft<'a> {
     Draft {
         address,
-        shard: ShardId(place.0),
+        lane: LaneId(place.0),
         sequence: Sequence(place.1),
         key: None,
         headers: &[],
@@ -47,6 +46,11 @@ fn draft<'a>(address: &'a Address, place: (u32, u64), now: u64, body: &'a [u8]) 
         dedup_key: None,
         options: Default::default(),
     }
+}
+
+fn session_of(sealed: &Batch) -> Session {
+    let Head { ref lane, renewal, salt, .. } = **sealed.head();
+    Session { producer: lane.producer, epoch: lane.epoch, salt, renewal }
 }
 
 /// Values of all encrypted messages that must not repeat.
@@ -61,23 +65,17 @@ struct Log {
 impl Log {
     /// Records the derived key and the nonce. Computes them from the clear header alone, as a
     /// receiver does.
-    fn note(&mut self, keyring: &ClientKeyring, sealed: &Bytes) {
-        let (message, _) = split_sealed(sealed).unwrap();
-        let header = message.header();
-        let session = Session {
-            producer: header.producer(),
-            epoch: header.epoch(),
-            salt: header.salt(),
-            renewal: header.renewal(),
-        };
-        let payload_key = keyring.payload_key(header.key_id()).expect("it sealed just now");
+    fn note(&mut self, keyring: &ClientKeyring, sealed: &Batch) {
+        let (Head { lane, key_id, .. }, row) = (&**sealed.head(), sealed.first());
+        let payload_key = keyring.payload_key(*key_id).expect("it sealed just now");
+        let address = lane.address.as_str();
         let secret =
-            session_secret(&address_key(payload_key, header.address()), header.address(), &session);
+            session_secret(&address_key(payload_key, address), address, &session_of(sealed));
         *self.session_keys.entry(*secret.bytes()).or_default() += 1;
-        self.repeats += u64::from(!self.used.insert((*secret.bytes(), header.nonce())));
+        let nonce = nonce(lane.id, row.sequence());
+        self.repeats += u64::from(!self.used.insert((*secret.bytes(), nonce)));
         // All bodies are equal, so a repeated ciphertext shows a repeated key and nonce.
-        let ciphertext = message.ciphertext();
-        let text = ciphertext[..ciphertext.len() - TAG_BYTES].to_vec();
+        let text = row.bytes()[row.header().len() + TAG_BYTES..].to_vec();
         self.repeats += u64::from(!self.ciphertexts.insert(text));
     }
 }
@@ -116,16 +114,16 @@ fn no_nonce_repeats_in_a_thousand_restarts_clones_crashes_and_rotations() {
             // A crash ends the session after a random number of messages.
             let length = u64::from(random::<1>()[0]) % 40;
             for n in 0..length {
-                let shard = (n % 3) as usize;
+                let lane = (n % 3) as usize;
                 let address = &addresses[random::<1>()[0] as usize % addresses.len()];
-                let one = draft(address, (shard as u32, next[shard]), now, &BODY);
-                let sealed = sealer.seal(&one).unwrap();
+                let one = draft(address, (lane as u32, next[lane]), now, &BODY);
+                let sealed = sealer.seal_single(&one).unwrap();
                 log.note(&own, &sealed);
                 sealed_messages += 1;
                 // Encrypting again under the same sequence is refused, whatever happened to the
                 // first message.
-                assert!(matches!(sealer.seal(&one), Err(SealError::SequenceSpent { .. })));
-                next[shard] += 1;
+                assert!(matches!(sealer.seal_single(&one), Err(SealError::SequenceSpent { .. })));
+                next[lane] += 1;
                 now += 37;
                 if n == 20 {
                     // The session gets a new keyring while it runs, and later the old one again.
@@ -167,7 +165,7 @@ fn the_search_detects_a_repeated_nonce() {
     for _ in 0..2 {
         // Two sessions with the same salt, which callers must never create.
         let mut sealer = Sealer::new(&keyring, ProducerId(1), ProducerEpoch(1), Salt([7; 32]));
-        log.note(&keyring, &sealer.seal(&draft(&address, (0, 1), 5, b"body")).unwrap());
+        log.note(&keyring, &sealer.seal_single(&draft(&address, (0, 1), 5, b"body")).unwrap());
     }
     assert_eq!(log.repeats, 2, "the nonce, and with it the ciphertext");
 }
@@ -179,8 +177,8 @@ fn zero_swapped_and_wrong_keys_are_refused() {
     let keyring = keyring.rotated(WallTime(2), WallTime(2), &mut fill).unwrap().0;
     let address = Address::parse("a").unwrap();
     let mut sealer = Sealer::new(&keyring, ProducerId(1), ProducerEpoch(1), Salt(random()));
-    let sealed = sealer.seal(&draft(&address, (0, 1), 5, b"body")).unwrap();
-    assert_eq!(split_sealed(&sealed).unwrap().0.header().key_id(), KeyId(2));
+    let sealed = sealer.seal_single(&draft(&address, (0, 1), 5, b"body")).unwrap();
+    assert_eq!(sealed.head().key_id, KeyId(2));
     assert!(Opener::new(&keyring).open(&sealed).is_ok());
 
     let text = keyring.to_text();
@@ -201,13 +199,7 @@ fn zero_swapped_and_wrong_keys_are_refused() {
 
     // Even an all-zero payload key gives no all-zero session key, because the derivation is in
     // between.
-    let header = split_sealed(&sealed).unwrap().0.header();
-    let session = Session {
-        producer: header.producer(),
-        epoch: header.epoch(),
-        salt: header.salt(),
-        renewal: header.renewal(),
-    };
+    let session = session_of(&sealed);
     let nothing = Secret::filled(|_| ());
     let of_nothing = session_secret(&address_key(&nothing, "a"), "a", &session);
     assert!(!of_nothing.is_zero());
@@ -225,12 +217,13 @@ fn a_session_changes_its_key_and_keeps_its_sequences() {
     let mut sequence = 0;
     let mut seal = |sealer: &mut Sealer, now: u64, body: &[u8]| {
         sequence += 1;
-        let sealed = sealer.seal(&draft(&address, (0, sequence), now, body)).unwrap();
-        let (message, _) = split_sealed(&sealed).unwrap();
-        let header = message.header();
-        assert_eq!((header.sequence(), header.producer()), (Sequence(sequence), ProducerId(1)));
+        let sealed = sealer.seal_single(&draft(&address, (0, sequence), now, body)).unwrap();
+        assert_eq!(
+            (sealed.id().sequence, sealed.id().producer),
+            (Sequence(sequence), ProducerId(1))
+        );
         assert_eq!(&opener.open(&sealed).unwrap().body[..], body);
-        (header.key_id().0, header.renewal().0)
+        (sealed.head().key_id.0, sealed.head().renewal.0)
     };
     let of_messages: Vec<_> = (0..7).map(|_| seal(&mut sealer, 2_000, b"x")).collect();
     assert_eq!(of_messages, [(1, 0), (1, 0), (1, 0), (1, 1), (1, 1), (1, 1), (1, 2)], "three each");
@@ -254,9 +247,8 @@ fn a_session_changes_its_key_and_keeps_its_sequences() {
     // Another key with the same number: the sealer must not use the removed key any more.
     let other = first.rotated(WallTime(1_000), WallTime(9_000), &mut fill).unwrap().0;
     sealer.take_keyring(&other);
-    let sealed = sealer.seal(&draft(&address, (0, 99), 9_000 + 7_200_002, b"x")).unwrap();
-    let (message, _) = split_sealed(&sealed).unwrap();
-    assert_eq!((message.header().key_id().0, message.header().renewal().0), (2, 7));
+    let sealed = sealer.seal_single(&draft(&address, (0, 99), 9_000 + 7_200_002, b"x")).unwrap();
+    assert_eq!((sealed.head().key_id.0, sealed.head().renewal.0), (2, 7));
     assert_eq!(Opener::new(&second).open(&sealed), Err(OpenError::Forged));
     assert!(Opener::new(&other).open(&sealed).is_ok());
 }
@@ -268,7 +260,7 @@ fn an_opener_uses_added_keys_and_drops_removed_ones() {
     let second = first.rotated(WallTime(2), WallTime(2), &mut fill).unwrap().0;
     let seal = |keyring: &ClientKeyring| {
         let mut sealer = Sealer::new(keyring, ProducerId(1), ProducerEpoch(1), Salt(random()));
-        sealer.seal(&draft(&address, (0, 1), 5, b"body")).unwrap()
+        sealer.seal_single(&draft(&address, (0, 1), 5, b"body")).unwrap()
     };
     let (old, new) = (seal(&first), seal(&second));
     let mut opener = Opener::new(&first);

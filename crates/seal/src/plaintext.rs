@@ -1,11 +1,11 @@
 //! Plaintext of a message: user headers, key and body, with their limits and encoding.
 //!
 //! ```text
-//! | header_count u16 | { name_len u16 | name | value_len u16 | value } * |
-//! | form u8 | [ key_len u16 | key ] | body |
+//! | form u8 | [ count u8 | { name_len u16 | name | value_len u16 | value } * ] |
+//! | [ key_len u16 | key ] | body |
 //! ```
 //! `form` is a sum: 1 = the message has a key, 2 = the body is compressed (see
-//! [`crate::compression`]).
+//! [`crate::compression`]), 4 = it has user headers.
 
 use std::fmt;
 
@@ -24,6 +24,8 @@ use crate::compression;
 const KEYED: u8 = 1;
 /// Form bit: the body is compressed.
 const COMPRESSED: u8 = 2;
+/// Form bit: the message has at least one user header.
+const HEADERS: u8 = 4;
 
 /// A header that the application adds to a message. It is encrypted, so nodes cannot read it.
 #[derive(Clone, PartialEq, Eq)]
@@ -72,7 +74,11 @@ impl Opened {
     /// compressed.
     fn read_stored(plaintext: Bytes, has_key_hash: bool) -> Result<(Self, bool), DecodeError> {
         let mut reader = Reader::new(plaintext);
-        let count = usize::from(reader.u16()?);
+        let form = reader.u8()?;
+        let count = if form & HEADERS != 0 { usize::from(reader.u8()?) } else { 0 };
+        if form & !(KEYED | COMPRESSED | HEADERS) != 0 || form & HEADERS != 0 && count == 0 {
+            return Err(DecodeError::Invalid("form"));
+        }
         if count > USER_HEADERS_MAX {
             return Err(DecodeError::TooLarge("user headers"));
         }
@@ -81,10 +87,6 @@ impl Opened {
             let name = reader.text("user header name")?;
             let value_bytes = usize::from(reader.u16()?);
             headers.push(UserHeader { name, value: reader.take(value_bytes)? });
-        }
-        let form = reader.u8()?;
-        if form & !(KEYED | COMPRESSED) != 0 {
-            return Err(DecodeError::Invalid("form"));
         }
         let key = if form & KEYED != 0 {
             let key_bytes = usize::from(reader.u16()?);
@@ -145,7 +147,8 @@ impl Plaintext<'_> {
         if key > KEY_BYTES_MAX {
             return Err(ContentError::KeyTooLong { bytes: key, max: KEY_BYTES_MAX });
         }
-        let framing = 2 + 4 * self.headers.len() + 1 + if self.key.is_some() { 2 } else { 0 };
+        let count = self.headers.len();
+        let framing = 1 + count.min(1) + 4 * count + if self.key.is_some() { 2 } else { 0 };
         let (bytes, max) = (framing + key + content, CIPHERTEXT_BYTES_MAX - TAG_BYTES);
         if bytes > max {
             return Err(ContentError::TooLarge { bytes, max });
@@ -178,16 +181,20 @@ impl Plaintext<'_> {
     }
 
     /// Appends the encoded plaintext. [`Plaintext::bytes`] must have accepted it.
-    pub(crate) fn write(&self, out: &mut Vec<u8>) {
-        out.put_u16(self.headers.len() as u16);
+    pub(crate) fn write(&self, out: &mut impl BufMut) {
+        let has_headers = !self.headers.is_empty();
+        let form =
+            [(self.key.is_some(), KEYED), (self.is_compressed, COMPRESSED), (has_headers, HEADERS)];
+        out.put_u8(form.into_iter().filter(|(is, _)| *is).map(|(_, bit)| bit).sum());
+        if has_headers {
+            out.put_u8(self.headers.len() as u8);
+        }
         for header in self.headers {
             out.put_u16(header.name.len() as u16);
             out.put_slice(header.name.as_bytes());
             out.put_u16(header.value.len() as u16);
             out.put_slice(&header.value);
         }
-        let form = [(self.key.is_some(), KEYED), (self.is_compressed, COMPRESSED)];
-        out.put_u8(form.into_iter().filter(|(is, _)| *is).map(|(_, bit)| bit).sum());
         if let Some(key) = self.key {
             out.put_u16(key.len() as u16);
             out.put_slice(key);
@@ -313,29 +320,27 @@ mod tests {
         };
         let name = Err(DecodeError::Invalid("user header name"));
         assert_eq!(read(b"", false), Err(DecodeError::Truncated));
-        assert_eq!(read(&[0, 0], false), Err(DecodeError::Truncated));
-        assert_eq!(read(&[0, 33], false), Err(DecodeError::TooLarge("user headers")));
-        assert_eq!(read(&[0, 1, 0xff, 0xff, 1], false), Err(DecodeError::Truncated));
-        assert_eq!(read(&[0, 1, 0, 1, 0xff, 0, 0, 0], false), name);
-        assert_eq!(read(&[0, 1, 0, 0, 0, 0, 0], false), name);
-        assert_eq!(read(&[0, 2, 0, 1, b'h', 0, 0, 0, 1, b'h', 0, 0, 0], false), name);
-        assert_eq!(read(&[0, 0, 4], false), Err(DecodeError::Invalid("form")));
-        assert_eq!(read(&[0, 0, 2], false), Err(DecodeError::Truncated));
+        assert_eq!(read(&[4], false), Err(DecodeError::Truncated));
+        assert_eq!(read(&[4, 33], false), Err(DecodeError::TooLarge("user headers")));
+        assert_eq!(read(&[4, 1, 0xff, 0xff, 1], false), Err(DecodeError::Truncated));
+        assert_eq!(read(&[4, 1, 0, 1, 0xff, 0, 0], false), name);
+        assert_eq!(read(&[4, 1, 0, 0, 0, 0], false), name);
+        assert_eq!(read(&[4, 2, 0, 1, b'h', 0, 0, 0, 1, b'h', 0, 0], false), name);
+        assert_eq!(read(&[8], false), Err(DecodeError::Invalid("form")));
+        assert_eq!(read(&[4, 0], false), Err(DecodeError::Invalid("form")));
+        assert_eq!(read(&[2], false), Err(DecodeError::Truncated));
+        assert_eq!(read(&[2, 0, 0, 0, 9, 1], false), Err(DecodeError::Invalid("compressed body")));
+        assert_eq!(read(&[2, 1, 0, 0, 1], false), Err(DecodeError::TooLarge("body")));
+        assert_eq!(read(&[2], true), Err(DecodeError::Invalid("key flag")));
+        assert_eq!(read(&[0], true), Err(DecodeError::Invalid("key flag")));
+        assert_eq!(read(&[1, 0, 1, 7], false), Err(DecodeError::Invalid("key flag")));
         assert_eq!(
-            read(&[0, 0, 2, 0, 0, 0, 9, 1], false),
-            Err(DecodeError::Invalid("compressed body"))
-        );
-        assert_eq!(read(&[0, 0, 2, 1, 0, 0, 1], false), Err(DecodeError::TooLarge("body")));
-        assert_eq!(read(&[0, 0, 2], true), Err(DecodeError::Invalid("key flag")));
-        assert_eq!(read(&[0, 0, 0], true), Err(DecodeError::Invalid("key flag")));
-        assert_eq!(read(&[0, 0, 1, 0, 1, 7], false), Err(DecodeError::Invalid("key flag")));
-        assert_eq!(
-            read(&[&[0, 0, 1, 1, 1][..], &[7; 257]].concat(), true),
+            read(&[&[1, 1, 1][..], &[7; 257]].concat(), true),
             Err(DecodeError::TooLarge("key"))
         );
-        let body = vec![0; 3 + PLAINTEXT_BYTES_MAX + 1];
+        let body = vec![0; 1 + PLAINTEXT_BYTES_MAX + 1];
         assert_eq!(read(&body, false), Err(DecodeError::TooLarge("body")));
-        assert_eq!(read(&[0, 0, 1, 0, 1, 7], true).unwrap().key.as_deref(), Some(&[7][..]));
+        assert_eq!(read(&[1, 0, 1, 7], true).unwrap().key.as_deref(), Some(&[7][..]));
     }
 
     proptest! {
@@ -343,7 +348,7 @@ mod tests {
 
         #[test]
         fn every_valid_plaintext_has_exactly_one_encoding(
-            plaintext in proptest::collection::vec(0..4u8, 0..40),
+            plaintext in proptest::collection::vec(0..8u8, 0..40),
             keyed: bool,
         ) {
             if let Ok((opened, is_compressed)) = Opened::read_stored(Bytes::from(plaintext.clone()), keyed) {

@@ -1,23 +1,23 @@
 //! Encrypts and decrypts messages: one [`Sealer`] per producer session, one [`Opener`] per
 //! receiver.
 //!
-//! Invariant: a sealer never uses a (shard, sequence) twice, so no nonce repeats under any of its
+//! Invariant: a sealer never uses a (lane, sequence) twice, so no nonce repeats under any of its
 //! keys.
 //!
 //! Not here: retries. They send the same encrypted bytes again.
 
-use std::{collections::BTreeMap, fmt};
+use std::{collections::BTreeMap, fmt, sync::Arc};
 
-use bytes::Bytes;
+use bytes::{Bytes, BytesMut};
 use swarmmq_protocol::{
     codec::DecodeError,
     delivery::DeliveryOptions,
-    envelope::{self, Header},
+    envelope::{self, Batch, Head, RowHeader},
     id::{
-        Address, DedupHash, KeyHash, KeyId, KeyRenewal, ProducerEpoch, ProducerId, Salt, Sequence,
-        ShardId,
+        Address, DedupHash, KeyHash, KeyId, KeyRenewal, LaneId, LaneName, ProducerEpoch,
+        ProducerId, Salt, Sequence,
     },
-    limits::{KEY_BYTES_MAX, MAC_BYTES, TAG_BYTES},
+    limits::{KEY_BYTES_MAX, SEQUENCE_MAX, TAG_BYTES},
     mac::{self, MacKey},
     time::WallTime,
 };
@@ -30,23 +30,14 @@ use crate::{
     plaintext::{ContentError, Opened, Plaintext, UserHeader},
 };
 
-/// Most messages that one session may encrypt, over all shards and addresses.
-///
-/// Keys do not limit the number, because they are replaced long before; see [`KeyLimits`]. But
-/// nodes accept no sequence above 2^48, and half of that is enough.
-pub const SESSION_MESSAGES_MAX: u64 = 1 << 47;
-
-/// Most shards that one session may encrypt for. A cluster has far fewer.
-const SHARDS_MAX: usize = 1 << 16;
-
 /// A message to encrypt.
 #[derive(Clone, Copy)]
 pub struct Draft<'a> {
     /// Address that the message is sent to.
     pub address: &'a Address,
-    /// Shard that stores the message. It never changes.
-    pub shard: ShardId,
-    /// Number within session and shard. It must be higher than all earlier ones for that shard.
+    /// Lane of the message.
+    pub lane: LaneId,
+    /// Number within the lane. It must be higher than all earlier ones there.
     pub sequence: Sequence,
     /// Key of the message, if it has one; at most 256 bytes.
     pub key: Option<&'a [u8]>,
@@ -76,17 +67,52 @@ impl<'a> Draft<'a> {
     }
 }
 
+/// What seals the messages of one lane while their key stays the same.
+struct LaneKey {
+    head: Arc<Head>,
+    key: SessionKey,
+    associated: AssociatedData,
+}
+
+/// The encoded head, and room for the header of one row behind it.
+struct AssociatedData {
+    bytes: Vec<u8>,
+    head_bytes: usize,
+}
+
+impl AssociatedData {
+    fn of(head: &Head) -> Self {
+        let mut bytes = Vec::with_capacity(256);
+        head.put(&mut bytes);
+        Self { head_bytes: bytes.len(), bytes }
+    }
+
+    fn with(&mut self, row_header: &[u8]) -> &[u8] {
+        self.bytes.truncate(self.head_bytes);
+        self.bytes.extend_from_slice(row_header);
+        &self.bytes
+    }
+}
+
+/// A lane that a sealer has used.
+#[derive(Default)]
+struct Lane {
+    last: u64,
+    key: Option<LaneKey>,
+}
+
 /// Encrypts the messages of one producer session.
 pub struct Sealer {
     keyring: ClientKeyring,
     limits: KeyLimits,
     key_schedule: KeySchedule,
     session: Session,
-    admission: MacKey,
     routing: MacKey,
-    keys: SessionKeys,
-    spent: BTreeMap<ShardId, Sequence>,
-    sealed: u64,
+    /// The lane of the latest message, so that a batch needs one lookup.
+    latest: Option<(LaneId, Lane)>,
+    others: BTreeMap<LaneId, Lane>,
+    /// The highest lane that was forgotten. None up to it can begin any more.
+    forgotten: Option<LaneId>,
 }
 
 impl Sealer {
@@ -104,11 +130,10 @@ impl Sealer {
             limits: KeyLimits::default(),
             key_schedule: KeySchedule::new(),
             session: Session { producer, epoch, salt, renewal: KeyRenewal(0) },
-            admission: keyring.admission_key(),
             routing: keyring.routing_key(),
-            keys: SessionKeys::default(),
-            spent: BTreeMap::new(),
-            sealed: 0,
+            latest: None,
+            others: BTreeMap::new(),
+            forgotten: None,
             keyring: keyring.clone(),
         }
     }
@@ -123,7 +148,7 @@ impl Sealer {
     /// Uses the keys of `keyring` from the next message on. Messages that are already encrypted do
     /// not change.
     ///
-    /// Takes the payload keys and the admission key. The caller first checks
+    /// Takes the payload keys. The caller first checks
     /// [`ClientKeyring::is_of_same_cluster`].
     pub fn take_keyring(&mut self, keyring: &ClientKeyring) {
         let is_same = |id: KeyId| match (self.keyring.payload_key(id), keyring.payload_key(id)) {
@@ -132,7 +157,6 @@ impl Sealer {
         };
         let must_leave = self.key_schedule.key_id().is_some_and(|id| !is_same(id));
         self.key_schedule.keyring_replaced(must_leave);
-        self.admission = keyring.admission_key();
         self.keyring = keyring.clone();
     }
 
@@ -158,18 +182,13 @@ impl Sealer {
         self.session.renewal = renewal;
     }
 
-    /// Number of messages that this session may still encrypt.
-    pub fn remaining(&self) -> u64 {
-        SESSION_MESSAGES_MAX - self.sealed
-    }
-
-    /// Encrypts `draft`. The result belongs to its sequence for ever; a retry sends the same bytes
-    /// again.
+    /// Encrypts `draft`, appends its row to `rows`, and returns the head of that row. The row
+    /// belongs to its sequence for ever; a retry sends the same bytes again.
     ///
-    /// * If the draft is refused, its sequence is still unused.
-    /// * Cost: one allocation; about 1 us for 1 KiB, most of it for the MAC. With compression: one
-    ///   more allocation.
-    pub fn seal(&mut self, draft: &Draft<'_>) -> Result<Bytes, SealError> {
+    /// * If the draft is refused, nothing is appended and its sequence is still unused.
+    /// * Cost: about 0.1 us, and 0.2 us for each KiB. It allocates only for a new head, and for
+    ///   compression.
+    pub fn seal(&mut self, draft: &Draft<'_>, rows: &mut BytesMut) -> Result<Arc<Head>, SealError> {
         if let Some(dedup_key) = draft.dedup_key
             && !(1..=KEY_BYTES_MAX).contains(&dedup_key.len())
         {
@@ -178,90 +197,85 @@ impl Sealer {
             );
         }
         let mut plaintext = draft.plaintext();
-        let mut plaintext_bytes = plaintext.bytes()?;
+        let mut text_bytes = plaintext.bytes()?;
         let compressed = draft.compress.then(|| compression::compress(draft.body)).flatten();
         if let Some(body) = &compressed {
             plaintext = Plaintext { body, is_compressed: true, ..plaintext };
-            plaintext_bytes = plaintext.bytes()?;
+            text_bytes = plaintext.bytes()?;
         }
-        self.check(draft.shard, draft.sequence)?;
-
-        let address = draft.address.as_str();
-        let mut header = Header {
-            address,
-            shard: draft.shard,
-            key_id: KeyId(0),
-            renewal: KeyRenewal(0),
-            producer: self.session.producer,
-            epoch: self.session.epoch,
+        let header = RowHeader {
             sequence: draft.sequence,
-            salt: self.session.salt,
             published_at: draft.published_at,
             key_hash: draft.key.map(|key| self.key_hash(draft.address, key)),
-            trace: draft.trace,
             dedup: draft.dedup_key.map(|key| self.dedup_hash(draft.address, key)),
+            trace: draft.trace,
             options: draft.options,
         };
-        let header_bytes = header.encoded_bytes();
-        let ciphertext_bytes = plaintext_bytes + TAG_BYTES;
-        let total = header_bytes + ciphertext_bytes + MAC_BYTES;
-        (header.key_id, header.renewal) =
-            self.next_key(draft.published_at, (header_bytes + ciphertext_bytes) as u64)?;
-        self.spent.insert(draft.shard, draft.sequence);
-        self.sealed += 1;
+        let LaneKey { head, key, associated } = self.spend(draft, text_bytes)?;
 
-        let mut sealed = Vec::with_capacity(total);
-        header.encode(ciphertext_bytes as u32, &mut sealed);
-        plaintext.write(&mut sealed);
-        assert_eq!(
-            sealed.len(),
-            header_bytes + plaintext_bytes,
-            "lengths computed and written differ"
-        );
-
-        let key_id = header.key_id;
-        let (header, text) = sealed.split_at_mut(header_bytes);
-        let tag = self.key(key_id, address).seal(draft.shard, draft.sequence, header, text);
-        sealed.extend_from_slice(&tag);
-        let mac = envelope::admission_mac(&self.admission, &sealed);
-        sealed.extend_from_slice(&mac);
-        assert_eq!(sealed.len(), total, "a sealed message fills its buffer");
-        Ok(sealed.into())
+        let start = rows.len();
+        header.put(text_bytes, rows);
+        let header_bytes = rows.len() - start;
+        rows.extend_from_slice(&[0; TAG_BYTES]);
+        plaintext.write(rows);
+        let (header, sealed) = rows[start..].split_at_mut(header_bytes);
+        let (tag, text) = sealed.split_at_mut(TAG_BYTES);
+        assert_eq!(text.len(), text_bytes, "lengths computed and written differ");
+        let nonce = envelope::nonce(draft.lane, draft.sequence);
+        tag.copy_from_slice(&key.seal(nonce, associated.with(header), text));
+        Ok(head.clone())
     }
 
-    /// Checks that the sequence may be used. It counts as used before anything is encrypted under
-    /// it.
-    fn check(&self, shard: ShardId, sequence: Sequence) -> Result<(), SealError> {
-        if self.sealed >= SESSION_MESSAGES_MAX {
+    /// The same as a batch of one.
+    pub fn seal_single(&mut self, draft: &Draft<'_>) -> Result<Batch, SealError> {
+        let mut row = BytesMut::new();
+        let head = self.seal(draft, &mut row)?;
+        Ok(Batch::new(head, row.freeze()).expect("it was just written"))
+    }
+
+    /// Drops the key of a lane that has ended. From now on a new lane needs a higher number.
+    pub fn forget(&mut self, lane: LaneId) {
+        self.latest.take_if(|(latest, _)| *latest == lane);
+        self.others.remove(&lane);
+        self.forgotten = self.forgotten.max(Some(lane));
+    }
+
+    /// Marks the sequence of `draft` as used, before anything is encrypted under it. Returns the
+    /// key for its `text_bytes`, and renews that if necessary.
+    fn spend(&mut self, draft: &Draft<'_>, text_bytes: usize) -> Result<&mut LaneKey, SealError> {
+        let Draft { address, lane: id, sequence, .. } = *draft;
+        if sequence.0 > SEQUENCE_MAX {
             return Err(SealError::Exhausted);
         }
-        let last = self.spent.get(&shard).copied().unwrap_or(Sequence(0));
-        if sequence <= last {
-            return Err(SealError::SequenceSpent { shard, sequence, last });
+        if self.latest.as_ref().is_none_or(|(latest, _)| *latest != id) {
+            let new = || (Some(id) > self.forgotten).then(Lane::default);
+            let lane = self.others.remove(&id).or_else(new).ok_or(SealError::LaneEnded(id))?;
+            self.others.extend(self.latest.replace((id, lane)));
         }
-        if last == Sequence(0) && self.spent.len() >= SHARDS_MAX {
-            return Err(SealError::TooManyShards { max: SHARDS_MAX });
+        let (_, lane) = self.latest.as_mut().expect("set above");
+        if sequence.0 <= lane.last {
+            return Err(SealError::SequenceSpent { lane: id, sequence, last: Sequence(lane.last) });
         }
-        Ok(())
-    }
-
-    /// Key for one more message of `bytes` bytes. Renews the session key if necessary.
-    fn next_key(&mut self, now: WallTime, bytes: u64) -> Result<(KeyId, KeyRenewal), SealError> {
-        let is_new = self.key_schedule.before_message(&self.keyring, &self.limits, now, bytes);
+        // The associated data count for the limit of a key too.
+        let bytes = (text_bytes + TAG_BYTES + address.as_str().len() + 128) as u64;
+        let schedule = &mut self.key_schedule;
+        let is_new =
+            schedule.before_message(&self.keyring, &self.limits, draft.published_at, bytes);
         if is_new.map_err(|NoMoreKeys| SealError::Exhausted)? {
-            self.keys.clear();
-            self.session.renewal = self.key_schedule.renewal();
+            self.others.values_mut().chain([&mut *lane]).for_each(|lane| lane.key = None);
+            self.session.renewal = schedule.renewal();
         }
-        Ok((self.key_schedule.key_id().expect("selected above"), self.session.renewal))
-    }
-
-    fn key(&mut self, key_id: KeyId, address: &str) -> &SessionKey {
-        let Self { keyring, session, keys, .. } = self;
-        keys.find_or_insert(address.as_bytes(), || {
-            let payload_key =
-                keyring.payload_key(key_id).expect("a keyring has the key that it selects");
-            SessionKey::derive(payload_key, address, session)
-        })
+        lane.last = sequence.0;
+        lane.key.take_if(|key| key.head.lane.address != *address);
+        Ok(lane.key.get_or_insert_with(|| {
+            let Session { producer, epoch, salt, renewal } = self.session;
+            let key_id = schedule.key_id().expect("selected above");
+            let secret = self.keyring.payload_key(key_id).expect("it has the key that it selects");
+            let lane = LaneName { producer, epoch, id, address: address.clone() };
+            let head = Arc::new(Head { lane, key_id, renewal, salt });
+            let key = SessionKey::derive(secret, address.as_str(), &self.session);
+            LaneKey { associated: AssociatedData::of(&head), head, key }
+        }))
     }
 }
 
@@ -271,7 +285,6 @@ impl fmt::Debug for Sealer {
             .field("producer", &self.session.producer)
             .field("epoch", &self.session.epoch)
             .field("key_schedule", &self.key_schedule)
-            .field("sealed", &self.sealed)
             .finish_non_exhaustive()
     }
 }
@@ -295,65 +308,78 @@ impl Opener {
         self.keys.clear();
     }
 
-    /// Decrypts a message that a node delivered for `address` and `shard`, and checks that it
-    /// belongs there. A node that mixes up messages, by mistake or on purpose, is detected.
+    /// Decrypts the messages of a batch that a node has delivered for `address`, up to the first
+    /// that cannot be opened, and appends them to `opened`. `Err`: the reason for that one.
     ///
-    /// Dead letters are encrypted for their original address.
-    pub fn open_from(
-        &mut self,
-        address: &Address,
-        shard: ShardId,
-        sealed: &[u8],
-    ) -> Result<Opened, OpenError> {
-        let opened = self.open(sealed)?;
-        let (message, _) = envelope::split_sealed(sealed).map_err(OpenError::Malformed)?;
-        let header = message.header();
-        if header.address() != address.base().as_str() || header.shard() != shard {
-            return Err(OpenError::Misplaced);
-        }
-        Ok(opened)
-    }
-
-    /// Decrypts one message. `sealed` must end with the message.
-    ///
-    /// * Does not verify the admission MAC, because any node could forge it. The cipher
-    ///   authenticates the header too.
+    /// * A node that mixes up addresses, by mistake or on purpose, is detected. Dead letters are
+    ///   encrypted for their original address.
     /// * Caches a session key only after it has decrypted a message, so that forged messages cannot
     ///   evict keys in use.
-    /// * Cost: one allocation of the plaintext's size; about 0.3 us for 1 KiB if the session key is
-    ///   cached.
-    pub fn open(&mut self, sealed: &[u8]) -> Result<Opened, OpenError> {
-        let (message, rest) = envelope::split_sealed(sealed).map_err(OpenError::Malformed)?;
-        if !rest.is_empty() {
-            return Err(OpenError::Malformed(DecodeError::TrailingBytes(rest.len())));
+    /// * Cost: one buffer for all messages, which lives as long as any of them. About 0.1 us for
+    ///   each, and 0.2 us for each KiB.
+    pub fn open_all(
+        &mut self,
+        address: &Address,
+        batch: &Batch,
+        opened: &mut Vec<Opened>,
+    ) -> Result<(), OpenError> {
+        let Head { ref lane, key_id, renewal, salt } = **batch.head();
+        if lane.address != address.base() {
+            return Err(OpenError::Misplaced);
         }
-        let header = message.header();
-        let key_id = header.key_id();
         let payload_key = self.keyring.payload_key(key_id).ok_or(OpenError::UnknownKey(key_id))?;
-        let session = Session {
-            producer: header.producer(),
-            epoch: header.epoch(),
-            salt: header.salt(),
-            renewal: header.renewal(),
-        };
-        let name = SessionName::new(key_id, header.address(), &session);
-
-        let (text, tag) = message.ciphertext().split_at(message.ciphertext().len() - TAG_BYTES);
-        let mut plaintext = vec![0; text.len()];
-        let mut open = |key: &SessionKey| {
-            key.open(header.shard(), header.sequence(), header.bytes(), text, tag, &mut plaintext)
-                .map_err(|_| OpenError::Forged)
-        };
-        match self.keys.find(name.bytes()) {
-            Some(key) => open(key)?,
+        let session = Session { producer: lane.producer, epoch: lane.epoch, salt, renewal };
+        let name = SessionName::new(key_id, lane.address.as_str(), &session);
+        let (buffer, count) = match self.keys.find(name.bytes()) {
+            Some(key) => decrypt(key, batch),
             None => {
-                let key = SessionKey::derive(payload_key, header.address(), &session);
-                open(&key)?;
-                self.keys.insert(name.bytes().into(), key);
+                let key = SessionKey::derive(payload_key, lane.address.as_str(), &session);
+                let (buffer, count) = decrypt(&key, batch);
+                if count > 0 {
+                    self.keys.insert(name.bytes().into(), key);
+                }
+                (buffer, count)
             }
+        };
+        let mut end = 0;
+        for row in batch.rows().take(count) {
+            end += row.bytes().len();
+            let text = buffer.slice(end + TAG_BYTES - row.ciphertext_bytes()..end);
+            opened
+                .push(Opened::read(text, row.key_hash().is_some()).map_err(OpenError::Malformed)?);
         }
-        Opened::read(plaintext.into(), header.key_hash().is_some()).map_err(OpenError::Malformed)
+        if count == batch.count() as usize { Ok(()) } else { Err(OpenError::Forged) }
     }
+
+    /// The same for a batch of one.
+    pub fn open_from(&mut self, address: &Address, single: &Batch) -> Result<Opened, OpenError> {
+        assert_eq!(single.count(), 1, "the caller has one message");
+        let mut opened = Vec::with_capacity(1);
+        self.open_all(address, single, &mut opened)?;
+        Ok(opened.pop().expect("it was opened"))
+    }
+
+    /// Decrypts a batch of one, whatever its address.
+    pub fn open(&mut self, single: &Batch) -> Result<Opened, OpenError> {
+        self.open_from(&single.lane().address, single)
+    }
+}
+
+/// A copy of the rows of `batch`, in which the returned number of the first ones have their
+/// plaintexts. The rest must not be released.
+fn decrypt(key: &SessionKey, batch: &Batch) -> (Bytes, usize) {
+    let (mut buffer, mut associated) = (batch.bytes().to_vec(), AssociatedData::of(batch.head()));
+    let (mut end, mut count) = (0, 0);
+    for row in batch.rows() {
+        end += row.bytes().len();
+        let (tag, text) = buffer[end - row.ciphertext_bytes()..end].split_at_mut(TAG_BYTES);
+        let nonce = envelope::nonce(batch.lane().id, row.sequence());
+        if key.open(nonce, associated.with(row.header()), tag, text).is_err() {
+            break;
+        }
+        count += 1;
+    }
+    (buffer.into(), count)
 }
 
 impl fmt::Debug for Opener {
@@ -368,25 +394,22 @@ pub enum SealError {
     /// Key, headers or body are not allowed.
     #[error("{0}")]
     Content(ContentError),
-    /// The sequence is zero, or not higher than the last one for this shard. Encrypting would use a
+    /// The sequence is zero, or not higher than the last one of its lane. Encrypting would use a
     /// nonce twice.
-    #[error("sequence {} of shard {} must be higher than {}, the last one used", .sequence.0, .shard.0, .last.0)]
+    #[error("sequence {} of lane {} must be higher than {}, the last one used", .sequence.0, .lane.0, .last.0)]
     SequenceSpent {
-        /// Shard of the draft.
-        shard: ShardId,
+        /// Lane of the draft.
+        lane: LaneId,
         /// Refused sequence.
         sequence: Sequence,
-        /// Last sequence used for the shard; 0 if there is none.
+        /// Last sequence used in the lane; 0 if there is none.
         last: Sequence,
     },
-    /// The session has used more shards than any cluster has. Blame: the node that named the shard.
-    #[error("a session can encrypt for at most {max} shards")]
-    TooManyShards {
-        /// Most allowed shards.
-        max: usize,
-    },
-    /// The session has encrypted [`SESSION_MESSAGES_MAX`] messages or used 2^32 keys. Open a new
-    /// session with a new salt.
+    /// The lane, or a higher one, was [forgotten](Sealer::forget). Its nonces could repeat.
+    #[error("lane {} has ended", .0.0)]
+    LaneEnded(LaneId),
+    /// The lane has had 2^48 messages, or the session 2^32 keys. Open a new session with a new
+    /// salt.
     #[error("the session has reached its message limit; open a new one")]
     Exhausted,
 }
@@ -408,20 +431,21 @@ pub enum OpenError {
     /// Blame: configuration.
     #[error("encrypted with payload key {}, which the keyring does not have", .0.0)]
     UnknownKey(KeyId),
-    /// The bytes are not a sealed message (blame: node or network), or the authentic plaintext is
-    /// invalid (blame: sender).
+    /// The authentic plaintext is invalid. Blame: sender.
     #[error("malformed message: {0}")]
     Malformed(#[source] DecodeError),
-    /// The message is authentic but belongs to another address or shard. Blame: the node, which may
-    /// be hostile.
-    #[error("the node delivered a message of another address or shard")]
+    /// The message belongs to another address. Blame: the node, which may be hostile.
+    #[error("the node delivered a message of another address")]
     Misplaced,
 }
 
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;
-    use swarmmq_protocol::limits::{KEY_BYTES_MAX, PLAINTEXT_BYTES_MAX, USER_HEADERS_BYTES_MAX};
+    use swarmmq_protocol::{
+        codec::Field,
+        limits::{PLAINTEXT_BYTES_MAX, USER_HEADERS_BYTES_MAX},
+    };
 
     use super::*;
 
@@ -451,7 +475,7 @@ mod tests {
     fn draft<'a>(address: &'a Address, sequence: u64, body: &'a [u8]) -> Draft<'a> {
         Draft {
             address,
-            shard: ShardId(3),
+            lane: LaneId(3),
             sequence: Sequence(sequence),
             key: None,
             headers: &[],
@@ -468,10 +492,13 @@ mod tests {
         UserHeader { name: name.into(), value: Bytes::copy_from_slice(value) }
     }
 
-    fn is_accepted(sealed: &[u8]) -> bool {
-        envelope::split_sealed(sealed).is_ok_and(|(message, rest)| {
-            rest.is_empty() && message.verify(&keyring(0xa0).admission_key())
-        })
+    fn mac_of(batch: &Batch) -> [u8; 32] {
+        envelope::admission_mac(&keyring(0xa0).admission_key(), batch.head(), batch.bytes())
+    }
+
+    /// Tag and ciphertext.
+    fn seal_of(single: &Batch) -> &[u8] {
+        &single.bytes()[single.first().header().len()..]
     }
 
     #[test]
@@ -479,69 +506,61 @@ mod tests {
         let address = address("shop.orders");
         let headers = [header("content-type", b"text/plain")];
         let sealed = sealer()
-            .seal(&Draft {
+            .seal_single(&Draft {
                 key: Some(b"customer-17"),
                 headers: &headers,
                 trace: Some([9; 25]),
                 ..draft(&address, 1, &[0x42; 64])
             })
             .unwrap();
-        assert!((280..=320).contains(&sealed.len()), "{}", sealed.len());
-        assert!(is_accepted(&sealed));
         let mut opener = opener();
-        let whole = opener.open(&sealed).unwrap();
-        let (message, _) = envelope::split_sealed(&sealed).unwrap();
-        // The tag stands for the rest of the ciphertext, which only receivers can check.
-        let text = message.header().bytes().len()..sealed.len() - MAC_BYTES - TAG_BYTES;
-        for bit in 0..sealed.len() * 8 {
-            let mut forged = sealed.to_vec();
+        let (whole, bytes) = (opener.open(&sealed).unwrap(), sealed.to_bytes());
+        // The tag stands for the ciphertext, which only receivers can check.
+        let text = bytes.len() + TAG_BYTES - seal_of(&sealed).len()..bytes.len();
+        for bit in 0..bytes.len() * 8 {
+            let mut forged = bytes.to_vec();
             forged[bit / 8] ^= 1 << (bit % 8);
-            assert_eq!(is_accepted(&forged), text.contains(&(bit / 8)), "bit {bit} at admission");
-            match opener.open(&forged) {
-                // The receiver relies on the cipher. Only nodes verify the MAC.
-                Ok(opened) => {
-                    assert!(
-                        bit / 8 >= sealed.len() - MAC_BYTES && opened == whole,
-                        "bit {bit} opened"
-                    )
-                }
-                Err(_) => {
-                    assert!(bit / 8 < sealed.len() - MAC_BYTES, "bit {bit} of the MAC mattered")
-                }
-            }
+            let forged = Batch::from_bytes(forged.into());
+            let is_admitted = forged.as_ref().is_ok_and(|it| mac_of(it) == mac_of(&sealed));
+            assert_eq!(is_admitted, text.contains(&(bit / 8)), "bit {bit} at admission");
+            assert!(!forged.is_ok_and(|it| opener.open(&it).is_ok()), "bit {bit} opened");
         }
         assert_eq!(opener.open(&sealed), Ok(whole));
     }
 
     #[test]
-    fn a_message_delivered_for_another_address_or_shard_is_detected() {
-        let sealed = sealer().seal(&draft(&address("shop.orders"), 1, b"body")).unwrap();
-        let from = |name: &str, shard| {
-            opener().open_from(&address(name), ShardId(shard), &sealed).map(|_| ())
-        };
-        assert_eq!(from("shop.orders", 3), Ok(()));
-        assert_eq!(from("shop.orders.dlq", 3), Ok(()), "its dead letters are sealed as it was");
-        for (name, shard) in
-            [("shop.others", 3), ("shop.orders", 4), ("shop", 3), ("shop.others.dlq", 3)]
-        {
-            assert_eq!(from(name, shard), Err(OpenError::Misplaced), "{name} {shard}");
+    fn a_message_delivered_for_another_address_is_detected() {
+        let sealed = sealer().seal_single(&draft(&address("shop.orders"), 1, b"body")).unwrap();
+        let from = |name: &str| opener().open_from(&address(name), &sealed).map(|_| ());
+        assert_eq!(from("shop.orders"), Ok(()));
+        assert_eq!(from("shop.orders.dlq"), Ok(()), "its dead letters are sealed as it was");
+        for name in ["shop.others", "shop", "shop.others.dlq"] {
+            assert_eq!(from(name), Err(OpenError::Misplaced), "{name}");
         }
     }
 
     #[test]
-    fn a_shortened_or_extended_message_cannot_be_decrypted() {
-        let sealed = sealer().seal(&draft(&address("a"), 1, b"body")).unwrap();
-        for length in 0..sealed.len() {
-            assert_eq!(
-                opener().open(&sealed[..length]),
-                Err(OpenError::Malformed(DecodeError::Truncated))
-            );
+    fn a_batch_opens_wherever_it_is_cut_and_up_to_a_damaged_message() {
+        let (address, mut sealer, mut rows) = (address("a"), sealer(), BytesMut::new());
+        let bodies = [&b"one"[..], b"", b"three", b"four"];
+        let heads =
+            (1..).zip(bodies).map(|(at, body)| sealer.seal(&draft(&address, at, body), &mut rows));
+        let head = heads.last().unwrap().unwrap();
+        let open = |batch: &Batch| {
+            let mut opened = Vec::new();
+            let result = opener().open_all(&address, batch, &mut opened);
+            (Vec::from_iter(opened.into_iter().map(|it| it.body)), result)
+        };
+        for cut in 1..4 {
+            let mut first = Batch::new(head.clone(), rows.clone().freeze()).unwrap();
+            let rest = first.split_off(cut).unwrap();
+            assert_eq!([open(&first).0, open(&rest).0].concat(), bodies);
         }
-        let longer = [&sealed[..], b"x"].concat();
-        assert_eq!(
-            opener().open(&longer),
-            Err(OpenError::Malformed(DecodeError::TrailingBytes(1)))
-        );
+        let end_of_third = rows.len() - 37;
+        rows[end_of_third - 1] ^= 1;
+        let mut damaged = Batch::new(head, rows.freeze()).unwrap();
+        assert_eq!(open(&damaged), (vec!["one".into(), "".into()], Err(OpenError::Forged)));
+        assert_eq!(open(&damaged.split_off(3).unwrap()), (vec!["four".into()], Ok(())));
     }
 
     #[test]
@@ -549,26 +568,20 @@ mod tests {
         let (orders, returns) = (address("shop.orders"), address("shop.return"));
         let mut sealer = sealer();
         let mut other_session = Sealer::new(&keyring(0xa0), ProducerId(7), ProducerEpoch(2), SALT);
-        let seal = |sealer: &mut Sealer, draft: &Draft<'_>| sealer.seal(draft).unwrap().to_vec();
+        let seal = |sealer: &mut Sealer, draft: &Draft<'_>| sealer.seal_single(draft).unwrap();
         let messages = [
             seal(&mut sealer, &draft(&orders, 1, b"body")),
             seal(&mut sealer, &draft(&orders, 2, b"body")),
             seal(&mut sealer, &draft(&returns, 3, b"body")),
-            seal(&mut sealer, &Draft { shard: ShardId(4), ..draft(&orders, 1, b"body") }),
+            seal(&mut sealer, &Draft { lane: LaneId(4), ..draft(&orders, 1, b"body") }),
             seal(&mut sealer, &Draft { published_at: WallTime(1), ..draft(&orders, 4, b"body") }),
             seal(&mut other_session, &draft(&orders, 1, b"body")),
         ];
-        let admission = keyring(0xa0).admission_key();
         let mut opener = opener();
         for (i, head) in messages.iter().enumerate() {
             for (j, tail) in messages.iter().enumerate() {
-                let (head, _) = envelope::split_sealed(head).unwrap();
-                let (tail, _) = envelope::split_sealed(tail).unwrap();
-                let mut joined = [head.header().bytes(), tail.ciphertext()].concat();
-                // A node, or a client with the admission key, could compute this MAC.
-                let mac = envelope::admission_mac(&admission, &joined);
-                joined.extend_from_slice(&mac);
-                assert!(is_accepted(&joined));
+                let row = [head.first().header(), seal_of(tail)].concat();
+                let joined = Batch::new(head.head().clone(), row.into()).unwrap();
                 assert_eq!(
                     opener.open(&joined).is_ok(),
                     i == j,
@@ -580,7 +593,7 @@ mod tests {
 
     #[test]
     fn another_keyring_cannot_decrypt_the_message() {
-        let sealed = sealer().seal(&draft(&address("a"), 1, b"body")).unwrap();
+        let sealed = sealer().seal_single(&draft(&address("a"), 1, b"body")).unwrap();
         assert_eq!(Opener::new(&keyring(0xb0)).open(&sealed), Err(OpenError::Forged));
         let text = keyring(0xa0)
             .to_text()
@@ -592,7 +605,7 @@ mod tests {
 
     #[test]
     fn messages_of_an_older_key_can_be_decrypted_after_a_rotation() {
-        let sealed = sealer().seal(&draft(&address("a"), 1, b"old")).unwrap();
+        let sealed = sealer().seal_single(&draft(&address("a"), 1, b"old")).unwrap();
         let mut text = keyring(0xa0).to_text().replace("current_key = 1", "current_key = 2");
         text.push_str(&format!(
             "\n[[payload_keys]]\nid = 2\ncreated_at_ms = 2\nkey = \"{}\"\n",
@@ -602,48 +615,58 @@ mod tests {
         let mut opener = Opener::new(&rotated);
         assert_eq!(&opener.open(&sealed).unwrap().body[..], b"old");
         let newer = Sealer::new(&rotated, ProducerId(7), ProducerEpoch(2), Salt([1; 32]))
-            .seal(&draft(&address("a"), 1, b"new"))
+            .seal_single(&draft(&address("a"), 1, b"new"))
             .unwrap();
         assert_eq!(&opener.open(&newer).unwrap().body[..], b"new");
         assert_eq!(self::opener().open(&newer), Err(OpenError::UnknownKey(KeyId(2))));
     }
 
     #[test]
-    fn sequences_must_increase_within_a_shard() {
+    fn sequences_must_increase_within_a_lane() {
         let address = address("a");
         let mut sealer = sealer();
         let spent = |sequence, last| {
             Err(SealError::SequenceSpent {
-                shard: ShardId(3),
+                lane: LaneId(3),
                 sequence: Sequence(sequence),
                 last: Sequence(last),
             })
         };
-        assert_eq!(sealer.seal(&draft(&address, 0, b"")), spent(0, 0));
-        sealer.seal(&draft(&address, 5, b"one")).unwrap();
-        assert_eq!(sealer.seal(&draft(&address, 5, b"one")), spent(5, 5));
-        assert_eq!(sealer.seal(&draft(&address, 4, b"two")), spent(4, 5));
-        // Sequences belong to the shard, not to the address.
-        assert_eq!(sealer.seal(&draft(&self::address("b"), 5, b"one")), spent(5, 5));
-        assert!(sealer.seal(&Draft { shard: ShardId(4), ..draft(&address, 5, b"one") }).is_ok());
-        assert!(sealer.seal(&draft(&address, 6, b"two")).is_ok());
+        assert_eq!(sealer.seal_single(&draft(&address, 0, b"")), spent(0, 0));
+        sealer.seal_single(&draft(&address, 5, b"one")).unwrap();
+        assert_eq!(sealer.seal_single(&draft(&address, 5, b"one")), spent(5, 5));
+        assert_eq!(sealer.seal_single(&draft(&address, 4, b"two")), spent(4, 5));
+        // The nonce has the lane, and not the address.
+        assert_eq!(sealer.seal_single(&draft(&self::address("b"), 5, b"one")), spent(5, 5));
+        assert!(
+            sealer.seal_single(&Draft { lane: LaneId(4), ..draft(&address, 5, b"one") }).is_ok()
+        );
+        assert!(sealer.seal_single(&draft(&address, 6, b"two")).is_ok());
+
+        sealer.forget(LaneId(3));
+        let mut first_of = |id| {
+            sealer.seal_single(&Draft { lane: LaneId(id), ..draft(&address, 7, b"") }).map(|_| ())
+        };
+        assert_eq!(
+            [2, 3].map(&mut first_of),
+            [2, 3].map(|id| Err(SealError::LaneEnded(LaneId(id))))
+        );
+        assert_eq!([4, 5].map(first_of), [Ok(()), Ok(())]);
     }
 
     #[test]
     fn a_session_ends_at_its_limit() {
         let address = address("a");
         let mut sealer = sealer();
-        sealer.sealed = SESSION_MESSAGES_MAX - 1;
-        assert!(sealer.seal(&draft(&address, 1, b"last")).is_ok());
-        assert_eq!(sealer.remaining(), 0);
-        assert_eq!(sealer.seal(&draft(&address, 2, b"more")), Err(SealError::Exhausted));
+        assert!(sealer.seal_single(&draft(&address, SEQUENCE_MAX, b"last")).is_ok());
+        let more = sealer.seal_single(&draft(&address, SEQUENCE_MAX + 1, b"more"));
+        assert_eq!(more, Err(SealError::Exhausted));
 
         let once = KeyLimits { messages: 1, ..KeyLimits::default() };
         let mut sealer = self::sealer().with_limits(once);
-        sealer.seal(&draft(&address, 1, b"first")).unwrap();
+        sealer.seal_single(&draft(&address, 1, b"first")).unwrap();
         sealer.key_schedule.renewed_before(KeyRenewal(u32::MAX));
-        assert_eq!(sealer.seal(&draft(&address, 2, b"more")), Err(SealError::Exhausted));
-        assert_eq!(sealer.remaining(), SESSION_MESSAGES_MAX - 1, "nothing was spent");
+        assert_eq!(sealer.seal_single(&draft(&address, 2, b"more")), Err(SealError::Exhausted));
     }
 
     #[test]
@@ -652,16 +675,13 @@ mod tests {
         let mut sealer = sealer();
         let mut fresh = Sealer::new(&keyring(0xa0), ProducerId(7), ProducerEpoch(1), Salt([1; 32]));
         let sealed = [
-            sealer.seal(&draft(&address, 1, &[0; 64])).unwrap(),
-            sealer.seal(&draft(&address, 2, &[0; 64])).unwrap(),
-            sealer.seal(&draft(&self::address("b"), 3, &[0; 64])).unwrap(),
-            sealer.seal(&Draft { shard: ShardId(4), ..draft(&address, 1, &[0; 64]) }).unwrap(),
-            fresh.seal(&draft(&address, 1, &[0; 64])).unwrap(),
+            sealer.seal_single(&draft(&address, 1, &[0; 64])).unwrap(),
+            sealer.seal_single(&draft(&address, 2, &[0; 64])).unwrap(),
+            sealer.seal_single(&draft(&self::address("b"), 3, &[0; 64])).unwrap(),
+            sealer.seal_single(&Draft { lane: LaneId(4), ..draft(&address, 1, &[0; 64]) }).unwrap(),
+            fresh.seal_single(&draft(&address, 1, &[0; 64])).unwrap(),
         ];
-        let texts: Vec<&[u8]> = sealed
-            .iter()
-            .map(|sealed| envelope::split_sealed(sealed).unwrap().0.ciphertext())
-            .collect();
+        let texts = Vec::from_iter(sealed.iter().map(|it| &seal_of(it)[TAG_BYTES..]));
         for (i, text) in texts.iter().enumerate() {
             assert!(texts[..i].iter().all(|other| other[..16] != text[..16]), "{i}");
         }
@@ -672,9 +692,9 @@ mod tests {
         let address = address("a");
         let mut sealer = sealer();
         let refused =
-            sealer.seal(&Draft { headers: &[header("", b"")], ..draft(&address, 1, b"") });
+            sealer.seal_single(&Draft { headers: &[header("", b"")], ..draft(&address, 1, b"") });
         assert_eq!(refused, Err(SealError::Content(ContentError::EmptyHeaderName)));
-        assert!(sealer.seal(&draft(&address, 1, b"")).is_ok());
+        assert!(sealer.seal_single(&draft(&address, 1, b"")).is_ok());
     }
 
     #[test]
@@ -688,7 +708,7 @@ mod tests {
             Draft { key: Some(&[7; KEY_BYTES_MAX]), ..draft(&address, 1, &body) },
             Draft { headers: &headers, ..draft(&address, 2, &body[USER_HEADERS_BYTES_MAX..]) },
         ] {
-            let opened = opener().open(&sealer.seal(&draft).unwrap()).unwrap();
+            let opened = opener().open(&sealer.seal_single(&draft).unwrap()).unwrap();
             assert_eq!(opened.body, draft.body);
             assert_eq!(opened.key.as_deref(), draft.key);
             assert_eq!(opened.headers, draft.headers);
@@ -716,7 +736,7 @@ mod tests {
         ] {
             let mut sealer =
                 Sealer::new(keyring, ProducerId(producer), ProducerEpoch(epoch), Salt([salt; 32]));
-            let sealed = sealer.seal(&draft(&address(to), 1, b"body")).unwrap();
+            let sealed = sealer.seal_single(&draft(&address(to), 1, b"body")).unwrap();
             assert_eq!(&opener.open(&sealed).unwrap().body[..], b"body");
         }
         assert_eq!(opener.keys.len(), 6);
@@ -724,11 +744,11 @@ mod tests {
 
     #[test]
     fn forged_sessions_cannot_evict_cached_keys() {
-        let sealed = sealer().seal(&draft(&address("a"), 1, b"body")).unwrap();
+        let sealed = sealer().seal_single(&draft(&address("a"), 1, b"body")).unwrap();
         let mut opener = opener();
         for salt in 0..=255 {
-            let mut forged = sealed.to_vec();
-            forged[56] = salt;
+            let head = Head { salt: Salt([salt; 32]), ..(**sealed.head()).clone() };
+            let forged = Batch::new(head.into(), sealed.bytes().clone()).unwrap();
             assert_eq!(opener.open(&forged).is_ok(), salt == SALT.0[0]);
         }
         assert_eq!(opener.keys.len(), 1);
@@ -740,7 +760,7 @@ mod tests {
         let mut opener = opener();
         let headers = [header("canary", b"canary")];
         let sealed = sealer
-            .seal(&Draft { headers: &headers, ..draft(&address("a"), 1, b"canary") })
+            .seal_single(&Draft { headers: &headers, ..draft(&address("a"), 1, b"canary") })
             .unwrap();
         let opened = opener.open(&sealed).unwrap();
         let (producer, epoch) = (ProducerId(7), ProducerEpoch(1));
@@ -783,12 +803,12 @@ mod tests {
         #[test]
         fn any_message_survives_a_round_trip(
             name in "[a-z0-9]{1,60}(\\.[A-Za-z0-9-]{1,60}){0,2}",
-            shard: u32,
-            sequence in 1..=u64::MAX,
+            lane: u32,
+            sequence in 1..=SEQUENCE_MAX,
             key in proptest::option::of(proptest::collection::vec(any::<u8>(), 0..=256)),
             headers in user_headers(),
             body in prop_oneof![proptest::collection::vec(any::<u8>(), 0..3000), proptest::collection::vec(0..3_u8, 0..3000)],
-            published_at: u64,
+            published_at in 0..1_u64 << 48,
             trace: Option<[u8; 25]>,
             compress: bool,
             dedup_key in proptest::option::of(proptest::collection::vec(any::<u8>(), 1..=256)),
@@ -798,9 +818,9 @@ mod tests {
         ) {
             let address = address(&name);
             let mut sealer = Sealer::new(&keyring(0xa0), ProducerId(producer), ProducerEpoch(epoch), Salt(salt));
-            let sealed = sealer.seal(&Draft {
+            let sealed = sealer.seal_single(&Draft {
                 address: &address,
-                shard: ShardId(shard),
+                lane: LaneId(lane),
                 sequence: Sequence(sequence),
                 key: key.as_deref(),
                 headers: &headers,
@@ -809,10 +829,9 @@ mod tests {
                 trace,
                 compress,
                 dedup_key: dedup_key.as_deref(), options: Default::default()}).unwrap();
-            prop_assert!(is_accepted(&sealed));
-            let (message, _) = envelope::split_sealed(&sealed).unwrap();
-            let header = message.header();
-            prop_assert_eq!(header.address(), &name);
+            let sealed = Batch::from_bytes(sealed.to_bytes()).unwrap();
+            let header = sealed.first();
+            prop_assert_eq!(&sealed.lane().address, &address);
             prop_assert_eq!(header.published_at(), WallTime(published_at));
             prop_assert_eq!(header.trace(), trace);
             prop_assert_eq!(header.key_hash(), key.as_deref().map(|key| sealer.key_hash(&address, key)));
@@ -821,11 +840,5 @@ mod tests {
             prop_assert_eq!(opened.headers, headers);
             prop_assert_eq!(opened.body, body);
         }
-
-        #[test]
-        fn arbitrary_bytes_never_cause_a_panic(bytes in proptest::collection::vec(any::<u8>(), 0..600)) {
-            prop_assert!(opener().open(&bytes).is_err());
-        }
-
     }
 }

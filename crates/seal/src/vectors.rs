@@ -3,8 +3,12 @@
 
 use serde::Deserialize;
 use swarmmq_protocol::{
-    envelope,
-    id::{Address, KeyHash, KeyId, KeyRenewal, ProducerEpoch, ProducerId, Salt, Sequence, ShardId},
+    codec::Reader,
+    envelope::{self, Batch, Head},
+    id::{
+        Address, KeyHash, KeyId, KeyRenewal, LaneId, ProducerEpoch, ProducerId, Salt, Sequence,
+        ShardId,
+    },
     limits::SHARDS_MAX,
     mac::{pinned_shard, ring},
     shard_set::ShardSet,
@@ -28,7 +32,7 @@ struct Vectors {
 struct Case {
     name: String,
     address: String,
-    shard: u32,
+    lane: u32,
     key_id: u32,
     #[serde(default)]
     renewal: u32,
@@ -46,8 +50,10 @@ struct Case {
     session_key: String,
     nonce: String,
     key_hash: String,
+    head: String,
     header: String,
     plaintext: String,
+    tag: String,
     ciphertext: String,
     mac: String,
     ring_by_address: Vec<u32>,
@@ -73,6 +79,10 @@ impl Case {
              [[payload_keys]]\nid = {key_id}\ncreated_at_ms = 1\nkey = \"{payload_key}\"\n"
         ))
         .expect("the vectors hold a valid keyring")
+    }
+
+    fn row(&self) -> String {
+        format!("{}{}{}", self.header, self.tag, self.ciphertext)
     }
 
     fn session(&self) -> Session {
@@ -103,11 +113,11 @@ fn hex(bytes: &[u8]) -> String {
 
 fn vectors() -> Vectors {
     let read = |text| toml::from_str::<Vectors>(text).expect("the vectors parse");
-    let mut vectors = read(include_str!("../testdata/envelope_v1.toml"));
+    let mut vectors = read(include_str!("../testdata/envelope.toml"));
     let more = [
-        (include_str!("../testdata/envelope_v1_renewed.toml"), 3),
-        (include_str!("../testdata/envelope_v1_dedup.toml"), 2),
-        (include_str!("../testdata/envelope_v1_compressed.toml"), 2),
+        (include_str!("../testdata/envelope_renewed.toml"), 3),
+        (include_str!("../testdata/envelope_dedup.toml"), 2),
+        (include_str!("../testdata/envelope_compressed.toml"), 2),
     ];
     assert_eq!(vectors.case.len(), 9);
     for (text, count) in more {
@@ -131,15 +141,15 @@ fn every_step_matches_the_second_implementation() {
         let keyring = case.keyring(&vectors);
         let session = case.session();
         let address = Address::parse(&case.address).unwrap();
-        let (shard, sequence) =
-            (ShardId(case.shard), Sequence(u64::from_be_bytes(array(&case.sequence))));
+        let (lane, sequence) =
+            (LaneId(case.lane), Sequence(u64::from_be_bytes(array(&case.sequence))));
 
         let payload_key = Secret::filled(|out| *out = array(&case.payload_key));
         let address_key = address_key(&payload_key, &case.address);
         assert_eq!(hex(address_key.bytes()), case.address_key, "{name}: address key");
         let session_key = session_secret(&address_key, &case.address, &session);
         assert_eq!(hex(session_key.bytes()), case.session_key, "{name}: session key");
-        assert_eq!(hex(&envelope::nonce(shard, sequence)), case.nonce, "{name}: nonce");
+        assert_eq!(hex(&envelope::nonce(lane, sequence)), case.nonce, "{name}: nonce");
 
         let mut sealer = Sealer::new(&keyring, session.producer, session.epoch, session.salt);
         sealer.begin_at(session.renewal);
@@ -187,15 +197,11 @@ fn every_step_matches_the_second_implementation() {
             .map(|(name, value)| UserHeader { name: name.clone(), value: unhex(value).into() })
             .collect();
         let body = unhex(&case.body);
-        let trace = case.trace.as_deref().map(|trace| {
-            let [trace @ .., last] = array::<26>(trace);
-            assert_eq!(last, 0);
-            trace
-        });
+        let trace = case.trace.as_deref().map(array);
         let sealed = sealer
-            .seal(&Draft {
+            .seal_single(&Draft {
                 address: &address,
-                shard,
+                lane,
                 sequence,
                 key: key.as_deref(),
                 headers: &headers,
@@ -207,16 +213,12 @@ fn every_step_matches_the_second_implementation() {
                 options: Default::default(),
             })
             .unwrap();
-        let (message, rest) = envelope::split_sealed(&sealed).unwrap();
-        assert!(rest.is_empty());
-        assert_eq!(hex(message.header().bytes()), case.header, "{name}: header");
-        assert_eq!(hex(message.ciphertext()), case.ciphertext, "{name}: ciphertext");
-        assert_eq!(hex(&sealed[sealed.len() - 32..]), case.mac, "{name}: mac");
-        assert_eq!(
-            message.ciphertext().len(),
-            case.plaintext.len() / 2 + 16,
-            "{name}: plaintext length"
-        );
+        let mut head = Vec::new();
+        sealed.head().put(&mut head);
+        assert_eq!(hex(&head), case.head, "{name}: head");
+        assert_eq!(hex(sealed.first().header()), case.header, "{name}: header");
+        assert_eq!(hex(sealed.bytes()), case.row(), "{name}: row");
+        assert_eq!(case.ciphertext.len(), case.plaintext.len(), "{name}: plaintext length");
     }
 }
 
@@ -226,12 +228,13 @@ fn every_message_of_the_second_implementation_can_be_decrypted() {
     for case in &vectors.case {
         let name = &case.name;
         let keyring = case.keyring(&vectors);
-        let sealed = unhex(&format!("{}{}{}", case.header, case.ciphertext, case.mac));
-        let (message, _) = envelope::split_sealed(&sealed).unwrap();
-        assert!(message.verify(&keyring.admission_key()), "{name}");
-        assert_eq!(message.header().key_id(), KeyId(case.key_id), "{name}");
-        assert_eq!(message.header().address(), case.address, "{name}");
-        assert_eq!(message.header().renewal(), KeyRenewal(case.renewal), "{name}");
+        let head = Head::read(&mut Reader::new(bytes::Bytes::from(unhex(&case.head)))).unwrap();
+        let sealed = Batch::new(head.into(), unhex(&case.row()).into()).unwrap();
+        let mac = envelope::admission_mac(&keyring.admission_key(), sealed.head(), sealed.bytes());
+        assert_eq!(hex(&mac), case.mac, "{name}");
+        assert_eq!(sealed.head().key_id, KeyId(case.key_id), "{name}");
+        assert_eq!(sealed.lane().address.as_str(), case.address, "{name}");
+        assert_eq!(sealed.head().renewal, KeyRenewal(case.renewal), "{name}");
 
         let opened = Opener::new(&keyring).open(&sealed).unwrap();
         assert_eq!(opened.key.as_deref(), case.key.as_deref().map(unhex).as_deref(), "{name}");

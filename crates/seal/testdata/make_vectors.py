@@ -55,7 +55,7 @@ def lz4_repeat(unit, count):
     return bytes([token]) + unit + struct.pack("<H", len(unit)) + rest + bytes([5 << 4]) + (unit * count)[-5:]
 
 
-def seal(name, address=b"shop.orders", shard=3, key_id=1, producer=None, epoch=1, sequence=1, salt=None,
+def seal(name, address=b"shop.orders", lane=3, key_id=1, producer=None, epoch=1, sequence=1, salt=None,
          published_at_ms=1763964000123, key=None, trace=None, headers=(), body=b"hello", renewal=0,
          dedup_key=None, block=None):
     payload_key = secret("payload key %d" % key_id)
@@ -66,12 +66,12 @@ def seal(name, address=b"shop.orders", shard=3, key_id=1, producer=None, epoch=1
     info = b"swarmmq/session/v1" + bytes([len(address)]) + address + producer + struct.pack(">QI", epoch, renewal)
     session_key = hkdf(salt, address_key, info)
 
-    plaintext = struct.pack(">H", len(headers))
+    form = (1 if key is not None else 0) | (2 if block is not None else 0) | (4 if headers else 0)
+    plaintext = bytes([form, len(headers)] if headers else [form])
     for header_name, value in headers:
         header_name = header_name.encode()
         plaintext += struct.pack(">H", len(header_name)) + header_name
         plaintext += struct.pack(">H", len(value)) + value
-    plaintext += bytes([(1 if key is not None else 0) | (2 if block is not None else 0)])
     plaintext += b"" if key is None else struct.pack(">H", len(key)) + key
     plaintext += body if block is None else struct.pack(">I", len(body)) + block
 
@@ -83,22 +83,23 @@ def seal(name, address=b"shop.orders", shard=3, key_id=1, producer=None, epoch=1
     if dedup_key is not None:
         dedup_hash = hmac_sha256(ROUTING_KEY, b"swarmmq/dedup/v1" + bytes([len(address)]) + address + dedup_key)[:16]
 
-    flags = (1 if key is not None else 0) | (2 if trace is not None else 0) | (4 if dedup_key is not None else 0)
-    header_len = 112 + (26 if trace is not None else 0) + (16 if dedup_key is not None else 0) + len(address)
-    header = struct.pack(">BBBBHHIIII", 1, 1, flags, len(address), header_len, 0, len(plaintext) + 16, shard, key_id, renewal)
-    header += producer + struct.pack(">QQ", epoch, sequence) + salt + struct.pack(">Q", published_at_ms) + key_hash
-    header += (trace or b"") + (dedup_hash or b"") + address
-    assert len(header) == header_len
+    head = bytes([2, 1]) + producer + struct.pack(">QIII", epoch, lane, key_id, renewal) + salt
+    head += bytes([len(address)]) + address
+    flags = (1 if key is not None else 0) | (2 if dedup_key is not None else 0) | (4 if trace is not None else 0)
+    optional = (key_hash if key is not None else b"") + (dedup_hash or b"") + (trace or b"")
+    header = struct.pack(">I", flags << 28 | 16 + len(optional) + 16 + len(plaintext))
+    header += sequence.to_bytes(6, "big") + published_at_ms.to_bytes(6, "big") + optional
 
-    nonce = struct.pack(">IQ", shard, sequence)
-    ciphertext = AESGCM(session_key).encrypt(nonce, plaintext, header)
-    mac = hmac_sha256(ADMISSION_KEY, header + ciphertext[-16:])
+    nonce = struct.pack(">IQ", lane, sequence)
+    encrypted = AESGCM(session_key).encrypt(nonce, plaintext, head + header)
+    ciphertext, tag = encrypted[:-16], encrypted[-16:]
+    mac = hmac_sha256(ADMISSION_KEY, b"swarmmq/batch/v1" + head + header + tag)
 
     keyed = key_hash if key is not None else b""
     print("\n[[case]]")
     print('name = "%s"' % name)
     print('address = "%s"' % address.decode())
-    print("shard = %d\nkey_id = %d" % (shard, key_id))
+    print("lane = %d\nkey_id = %d" % (lane, key_id))
     if renewal != 0:
         print("renewal = %d" % renewal)
     for field, value in [
@@ -113,7 +114,7 @@ def seal(name, address=b"shop.orders", shard=3, key_id=1, producer=None, epoch=1
     print('body = "%s"' % body.hex())
     for field, value in [
         ("address_key", address_key), ("session_key", session_key), ("nonce", nonce), ("key_hash", key_hash),
-        ("header", header), ("plaintext", plaintext), ("ciphertext", ciphertext), ("mac", mac),
+        ("head", head), ("header", header), ("plaintext", plaintext), ("tag", tag), ("ciphertext", ciphertext), ("mac", mac),
     ]:
         print('%s = "%s"' % (field, value.hex()))
     print("ring_by_address = %s" % [ring(address, b"", count) for count in SHARD_COUNTS])
@@ -124,7 +125,7 @@ def seal(name, address=b"shop.orders", shard=3, key_id=1, producer=None, epoch=1
         print("compressed = true")
 
 
-TRACE = secret("trace", 16 + 8) + b"\1\0"
+TRACE = secret("trace", 16 + 8) + b"\1"
 HEADERS = [("content-type", b"application/json"), ("größe", b"\xff\0"), ("empty", b"")]
 LONG_ADDRESS = b".".join([b"a" * 64, b"b" * 64, b"c" * 64, b"d" * 60])
 
@@ -135,8 +136,8 @@ print("shard_counts = %s" % SHARD_COUNTS)
 if sys.argv[1:] == ["renewed"]:
     seal("renewed once", renewal=1, sequence=4194305)
     seal("renewed for another payload key", renewal=2, key_id=2, key=b"customer-17", trace=TRACE, headers=HEADERS)
-    seal("renewed as often as can be", address=LONG_ADDRESS, shard=2**32 - 1, key_id=2**32 - 1, producer=b"\xff" * 16,
-         epoch=2**64 - 1, sequence=2**64 - 1, salt=b"\xff" * 32, renewal=2**32 - 1)
+    seal("renewed as often as can be", address=LONG_ADDRESS, lane=2**32 - 1, key_id=2**32 - 1, producer=b"\xff" * 16,
+         epoch=2**64 - 1, sequence=2**48 - 1, salt=b"\xff" * 32, renewal=2**32 - 1)
     sys.exit()
 if sys.argv[1:] == ["dedup"]:
     seal("with a deduplication key", dedup_key=b"order-4711")
@@ -154,5 +155,5 @@ seal("empty body", body=b"")
 seal("empty key", key=b"")
 seal("longest key", key=secret("key", 256), address=b"a")
 seal("1 KiB with everything", key=b"customer-17", trace=TRACE, headers=HEADERS, body=secret("body", 1024), key_id=2)
-seal("largest numbers", address=LONG_ADDRESS, shard=2**32 - 1, key_id=2**32 - 1, producer=b"\xff" * 16, epoch=2**64 - 1,
-     sequence=2**64 - 1, salt=b"\xff" * 32, published_at_ms=2**64 - 1, key=b"k", trace=b"\xff" * 25 + b"\0")
+seal("largest numbers", address=LONG_ADDRESS, lane=2**32 - 1, key_id=2**32 - 1, producer=b"\xff" * 16, epoch=2**64 - 1,
+     sequence=2**48 - 1, salt=b"\xff" * 32, published_at_ms=2**48 - 1, key=b"k", trace=b"\xff" * 25)

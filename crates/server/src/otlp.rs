@@ -20,10 +20,11 @@ use swarmmq_admin::json::Json;
 use swarmmq_engine::{journal::EventBatch, node::Confirmed};
 use swarmmq_protocol::{
     codec::{Field, Reader},
-    id::{MessageId, NodeId},
+    id::{MessageId, NodeId, ShardId},
     split_mix::mix,
     time::WallTime,
 };
+
 use tokio::sync::mpsc;
 
 use crate::{StartError, VERSION};
@@ -184,6 +185,7 @@ impl Exporter {
             let took = Duration::from_millis(trace.durable_within_ms.unwrap_or(0).into());
             let span = Span {
                 id,
+                shard: trace.shard,
                 address,
                 name: "committed",
                 own: committed,
@@ -210,12 +212,19 @@ impl Exporter {
             } else {
                 ("delivered", delivery.held_ms)
             };
-            let span = Span { id, address: &trace.address, name, own, parent: Some(committed) }
-                .encode(now, Duration::from_millis(held_ms))
-                .with("messaging.consumer.group.name", &trace.group)
-                .with("messaging.client.id", &format!("{:032x}", delivery.consumer.0))
-                .with("swarmmq.attempt", &delivery.attempt.json())
-                .with("swarmmq.outcome", trace.step.name());
+            let span = Span {
+                id,
+                shard: trace.shard,
+                address: &trace.address,
+                name,
+                own,
+                parent: Some(committed),
+            }
+            .encode(now, Duration::from_millis(held_ms))
+            .with("messaging.consumer.group.name", &trace.group)
+            .with("messaging.client.id", &format!("{:032x}", delivery.consumer.0))
+            .with("swarmmq.attempt", &delivery.attempt.json())
+            .with("swarmmq.outcome", trace.step.name());
             out.push(if matches!(trace.step, TraceStep::Acknowledged | TraceStep::Released) {
                 span
             } else {
@@ -239,9 +248,10 @@ fn root_cause(error: &dyn std::error::Error) -> String {
 }
 
 fn gateway_spans(confirmed: &Confirmed, out: &mut Vec<Message>) {
-    let Confirmed { id, ref address, at, took, ref path, context, failure } = *confirmed;
+    let Confirmed { id, shard, ref address, at, took, ref path, context, failure } = *confirmed;
     let mut accepted =
-        Span { id, address, name: "accepted", own: id.span_id(), parent: None }.encode(at, took);
+        Span { id, shard, address, name: "accepted", own: id.span_id(), parent: None }
+            .encode(at, took);
     if let Some(context) = context.filter(|context| context[..16] != [0; 16]) {
         accepted = accepted
             .bytes(13, Message::default().bytes(1, &context[..16]).bytes(2, &context[16..24]).0);
@@ -250,6 +260,7 @@ fn gateway_spans(confirmed: &Confirmed, out: &mut Vec<Message>) {
     if !path.is_empty() {
         let forwarded = Span {
             id,
+            shard,
             address,
             name: "forwarded",
             own: span_id(id, "forwarded"),
@@ -266,6 +277,7 @@ fn span_id(id: MessageId, name: &str) -> u64 {
 
 struct Span<'a> {
     id: MessageId,
+    shard: ShardId,
     address: &'a str,
     name: &'a str,
     own: u64,
@@ -287,7 +299,7 @@ impl Span<'_> {
             .fixed(8, end_ns)
             .with("messaging.system", "swarmmq")
             .with("messaging.destination.name", self.address)
-            .with("messaging.destination.partition.id", &self.id.shard.json())
+            .with("messaging.destination.partition.id", &self.shard.json())
             .with("messaging.message.id", &self.id.to_string())
     }
 }

@@ -7,20 +7,24 @@
 
 use std::{
     collections::{BTreeMap, VecDeque},
+    ops::Range,
     time::Duration,
 };
 
-use bytes::{Bytes, BytesMut};
+use bytes::BytesMut;
 
 use super::prefetch::Prefetch;
 use swarmmq_protocol::{
+    envelope::Batch,
     error::{Code, Outcome},
     frame::{
-        self, Begun, Credit, Deliver, Held, LeaseLost, Response, Settle, SettleAction, SettleItem,
-        Settled, StartAt, Subscribe, Subscribed, SubscriptionEnded, Unsubscribe,
+        self, Begun, Credit, Deliver, DeliverItem, Held, LeaseLost, Response, Settle, SettleAction,
+        SettleItem, Settled, SettledRun, SettledRuns, StartAt, Subscribe, Subscribed,
+        SubscriptionEnded, Unsubscribe,
     },
     id::{Address, Attempt, ConsumerId, GroupName, Offset, ShardId, Term},
     limits::{BATCH_MESSAGES_MAX, LEASE_MIN},
+    range_map::{Key, RangeMap, count_of, keys_of},
     time::Instant,
 };
 
@@ -31,8 +35,6 @@ const EXTEND_CHECK_SHARE: u32 = 6;
 const BEGUN_LINGER: Duration = Duration::from_millis(5);
 /// First pause before a refused subscription is tried again.
 const RESUBSCRIBE_PAUSE: Duration = Duration::from_millis(50);
-/// Ticket of settlements that the application did not request.
-const NO_CALLER: u64 = u64::MAX;
 /// Time that the node may take to respond.
 const DEADLINE: Duration = Duration::from_secs(30);
 
@@ -71,37 +73,70 @@ pub struct DeliveryId {
     pub offset: Offset,
 }
 
-/// One handout of a message to the application.
+impl Key for DeliveryId {
+    #[inline]
+    fn offset(self) -> u64 {
+        self.offset.0
+    }
+
+    #[inline]
+    fn at(self, offset: u64) -> Self {
+        Self { offset: Offset(offset), ..self }
+    }
+}
+
+/// One handout of consecutive messages to the application.
 ///
 /// When its lease is lost and the message is handed out again, that is a new handout. Settlements
 /// of the first one do not apply to the second.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Handout {
-    /// Message that was handed out.
+    /// The first message that was handed out.
     pub id: DeliveryId,
-    /// Number of its delivery at the time of the handout.
+    /// Number of messages; at least 1.
+    pub count: u32,
+    /// Number of their delivery at the time of the handout.
     pub attempt: Attempt,
 }
 
-/// A message for the application.
+impl Handout {
+    /// Its messages.
+    pub fn ids(self) -> Range<DeliveryId> {
+        self.id.span(self.count.into())
+    }
+
+    /// The handout of `count` of its messages, behind the first `skipped`.
+    #[must_use]
+    pub fn part(self, skipped: u32, count: u32) -> Self {
+        Self { id: self.id.span(skipped.into()).end, count, ..self }
+    }
+}
+
+/// Consecutive messages for the application.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Delivery {
-    /// Shard and offset of the message.
+    /// Shard and offset of the first one.
     pub id: DeliveryId,
-    /// Which delivery of it to the group. Names the lease.
+    /// Which delivery of each to the group. Names its lease.
     pub attempt: Attempt,
     /// Earlier deliveries that failed.
     pub failures: u32,
     /// Why it is a dead letter; empty if it is none.
     pub reason: String,
-    /// The message as its producer sealed it.
-    pub sealed: Bytes,
+    /// The messages as their producer sealed them.
+    pub sealed: Batch,
 }
 
 impl Delivery {
     /// Handout that the application settles later.
     pub fn handout(&self) -> Handout {
-        Handout { id: self.id, attempt: self.attempt }
+        Handout { id: self.id, count: self.sealed.count(), attempt: self.attempt }
+    }
+
+    /// Cuts it after `count` messages, at least one, and returns the others if there are any.
+    pub fn split_off(&mut self, count: u32) -> Option<Self> {
+        let (sealed, id) = (self.sealed.split_off(count)?, self.id.span(count.into()).end);
+        Some(Self { id, sealed, reason: self.reason.clone(), ..*self })
     }
 }
 
@@ -118,13 +153,22 @@ pub enum SettleResult {
     Unknown,
 }
 
-/// Outcome of one settlement, for its caller.
+/// Outcome of the settlements of messages with consecutive tickets, for their caller.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SettleResolution {
-    /// Ticket that the caller passed to [`Consumer::settle`].
+    /// Ticket that the first one has got in [`Consumer::settle`].
     pub ticket: u64,
+    /// Number of messages.
+    pub count: u64,
     /// Outcome of the settlement.
     pub result: SettleResult,
+}
+
+impl SettleResolution {
+    /// A resolution for each message.
+    pub fn singles(self) -> impl Iterator<Item = Self> {
+        (0..self.count).map(move |it| Self { ticket: self.ticket + it, count: 1, ..self })
+    }
 }
 
 /// Reason why a subscription ended for good.
@@ -142,7 +186,9 @@ enum Stage {
     WithApplication,
     /// A settlement waits to be sent, or for its response.
     Settling {
-        ticket: u64,
+        /// What its ticket is ahead of its offset, so that a run has one value. `None`: the
+        /// application did not request it.
+        ticket: Option<u64>,
         action: SettleAction,
         reason: String,
         /// A copy is sent and not answered.
@@ -153,12 +199,12 @@ enum Stage {
 }
 
 impl Stage {
-    fn settling(ticket: u64, action: SettleAction, reason: String) -> Self {
+    fn settling(ticket: Option<u64>, action: SettleAction, reason: String) -> Self {
         Self::Settling { ticket, action, reason, is_in_flight: false, may_be_settled: false }
     }
 
     fn release() -> Self {
-        Self::settling(NO_CALLER, SettleAction::Release, String::new())
+        Self::settling(None, SettleAction::Release, String::new())
     }
 
     fn is_release(&self) -> bool {
@@ -169,6 +215,12 @@ impl Stage {
         matches!(self, Self::Settling { is_in_flight: true, .. })
     }
 
+    fn send_copy(&mut self) {
+        if let Self::Settling { is_in_flight, .. } = self {
+            *is_in_flight = true;
+        }
+    }
+
     /// Stops waiting for the response to the current copy. Returns false if no copy is in flight.
     fn give_up_copy(&mut self) -> bool {
         let Self::Settling { is_in_flight, may_be_settled, .. } = self else { return false };
@@ -177,12 +229,14 @@ impl Stage {
     }
 }
 
-#[derive(Debug)]
+/// What the consumer knows of a held message. Those that have arrived together share it.
+#[derive(Clone, Debug, PartialEq, Eq)]
 struct Message {
     attempt: Attempt,
     /// Attempt that the application has or will get. Later deliveries only renewed the lease.
     handed_as: Attempt,
     term: Term,
+    /// Its even part of the bytes of its batch.
     bytes: u64,
     expires_at: Instant,
     stage: Stage,
@@ -218,10 +272,10 @@ pub struct Consumer {
     has_joined: bool,
     /// The current subscription was made with credit, so messages may be on their way.
     may_receive: bool,
-    held: BTreeMap<DeliveryId, Message>,
+    held: RangeMap<DeliveryId, Message>,
     ready: VecDeque<Delivery>,
     /// Messages to settle, in order.
-    to_settle: VecDeque<DeliveryId>,
+    to_settle: VecDeque<Range<DeliveryId>>,
     to_extend: Vec<DeliveryId>,
     pending_requests: BTreeMap<u64, PendingRequest>,
     next_request: u64,
@@ -265,18 +319,18 @@ enum PendingRequest {
     Settle(Vec<PendingItem>),
 }
 
-/// A request about one lease. Its response is ignored if the message is held under a later lease by
-/// then.
-#[derive(Clone, Copy, Debug)]
+/// A request about one lease, or an acknowledgement of several. Its response is ignored if the
+/// message is held under a later lease by then.
+#[derive(Clone, Debug)]
 struct PendingItem {
-    id: DeliveryId,
+    ids: Range<DeliveryId>,
     attempt: Attempt,
     /// New duration of the lease, from now. `None`: the request is a settlement.
     extension: Option<Duration>,
     /// Set if the message was being given back and was delivered again before the response. The
     /// response is then only reported to the caller. Contains the ticket, and whether an earlier
     /// copy has no certain outcome.
-    overtaken: Option<(u64, bool)>,
+    overtaken: Option<(Option<u64>, bool)>,
 }
 
 impl Consumer {
@@ -296,7 +350,7 @@ impl Consumer {
             start_confirmed: false,
             has_joined: false,
             may_receive: false,
-            held: BTreeMap::new(),
+            held: RangeMap::default(),
             ready: VecDeque::new(),
             to_settle: VecDeque::new(),
             to_extend: Vec::new(),
@@ -348,8 +402,18 @@ impl Consumer {
     }
 
     /// Messages that the consumer holds.
-    pub fn held(&self) -> impl ExactSizeIterator<Item = &DeliveryId> {
+    pub fn held(&self) -> impl Iterator<Item = DeliveryId> {
         self.held.keys()
+    }
+
+    /// Whether it holds any message.
+    pub fn holds_any(&self) -> bool {
+        !self.held.is_empty()
+    }
+
+    /// What it knows of the held messages, once for each run.
+    fn runs(&self) -> impl Iterator<Item = &Message> {
+        self.held.ranges().map(|(_, message)| message)
     }
 
     /// When the lease of a handout ends unless it is extended. `None`: it has ended.
@@ -385,13 +449,14 @@ impl Consumer {
         self.state = SubscriptionState::Disconnected;
         for pending in std::mem::take(&mut self.pending_requests).into_values() {
             let PendingRequest::Settle(which) = pending else { continue };
-            let overtaken = which.into_iter().filter_map(|item| item.overtaken);
-            overtaken.for_each(|(ticket, _)| self.resolve(ticket, SettleResult::Unknown));
+            for (ids, (ticket, _)) in
+                which.into_iter().filter_map(|it| Some((it.ids, it.overtaken?)))
+            {
+                self.resolve(ids, ticket, SettleResult::Unknown);
+            }
         }
         self.to_extend.clear();
-        for message in self.held.values_mut() {
-            message.stage.give_up_copy();
-        }
+        self.held.update_all(|_, message| _ = message.stage.give_up_copy());
     }
 
     /// From now on a message that a lost consumer had worked on is handed out alone: when the
@@ -414,7 +479,7 @@ impl Consumer {
     fn window(&self) -> u32 {
         let Some(slots) = self.job_slots else { return self.prefetch.window() };
         // A suspect runs alone, so other consumers can start further messages sooner.
-        if self.held.values().any(|held| held.is_suspect) {
+        if self.runs().any(|held| held.is_suspect) {
             return 0;
         }
         slots.saturating_sub(self.jobs())
@@ -424,19 +489,20 @@ impl Consumer {
     /// crash before their settlements are committed would count against them too.
     fn must_wait(&self, next: DeliveryId) -> bool {
         let is_suspect = self.held.get(&next).is_some_and(|message| message.is_suspect);
-        let mut in_work = self.held.values().filter(|held| held.stage != Stage::Buffered);
+        let mut in_work = self.runs().filter(|held| held.stage != Stage::Buffered);
         in_work.any(|other| is_suspect || other.is_suspect)
     }
 
-    /// Takes the next message for the application.
-    pub fn next_delivery(&mut self) -> Option<Delivery> {
+    /// Takes the next messages for the application: at least one, and at most `count_max`.
+    pub fn next_delivery(&mut self, count_max: u32) -> Option<Delivery> {
         if self.isolates_suspects && self.must_wait(self.ready.front()?.id) {
             return None;
         }
-        let delivery = self.ready.pop_front()?;
-        if let Some(message) = self.held.get_mut(&delivery.id) {
-            message.stage = Stage::WithApplication;
+        let mut delivery = self.ready.pop_front()?;
+        if let Some(rest) = delivery.split_off(if self.isolates_suspects { 1 } else { count_max }) {
+            self.ready.push_front(rest);
         }
+        self.held.update(delivery.handout().ids(), |_, it| it.stage = Stage::WithApplication);
         Some(delivery)
     }
 
@@ -446,41 +512,45 @@ impl Consumer {
         self.prefetch.on_wait(now);
     }
 
-    /// Notes that the application has taken a message and begins to work on it.
+    /// Notes that the application has taken messages and begins to work on them.
     ///
     /// The consumer reports this to the cluster soon, unless the message is settled before. If this
     /// process ends, only begun messages count a failed attempt.
     pub fn begin(&mut self, now: Instant, handout: Handout) {
-        let Some(message) = self.held.get_mut(&handout.id) else { return };
-        if message.is_untaken && message.handed_as == handout.attempt {
-            message.is_untaken = false;
-            self.untaken -= 1;
-            self.prefetch.on_taken(now, now.since(message.arrived_at));
-            self.begun.push_back((now, handout));
-        }
+        self.held.update(handout.ids(), |ids, message| {
+            if message.is_untaken && message.handed_as == handout.attempt {
+                let count = count_of(&ids) as u32;
+                message.is_untaken = false;
+                self.untaken -= count;
+                self.prefetch.on_taken(now, now.since(message.arrived_at), count);
+                self.begun.push_back((now, Handout { id: ids.start, count, ..handout }));
+            }
+        });
     }
 
-    /// Settles a message that the application holds. The outcome is reported with `ticket`.
+    /// Settles messages that the application holds. Their outcomes are reported with the tickets
+    /// from `ticket` on.
     ///
     /// Not for [`SettleAction::Extend`]: the consumer extends the leases of held messages by
     /// itself.
     pub fn settle(&mut self, handout: Handout, action: SettleAction, reason: String, ticket: u64) {
-        let id = handout.id;
-        match self.held.get_mut(&id) {
-            Some(message)
-                if message.stage == Stage::WithApplication
-                    && message.handed_as == handout.attempt =>
-            {
-                message.stage = Stage::settling(ticket, action, reason);
-                self.untaken -= u32::from(std::mem::take(&mut message.is_untaken));
-                self.has_settled = true;
-                self.to_settle.push_back(id);
-                self.credit_early(id);
+        let (mut ids, ticket) = (handout.ids(), Some(ticket.wrapping_sub(handout.id.offset.0)));
+        let is_its =
+            |it: &Message| it.stage == Stage::WithApplication && it.handed_as == handout.attempt;
+        while let Some((its, _)) = { self.held.within(ids.clone()).find(|(_, it)| is_its(it)) } {
+            self.resolve(ids.start..its.start, ticket, SettleResult::LeaseLost);
+            let (credited, mut message) = self.held.take_first(its.clone()).expect("found above");
+            message.stage = Stage::settling(ticket, action, reason.clone());
+            self.untaken -=
+                u32::from(std::mem::take(&mut message.is_untaken)) * count_of(&its) as u32;
+            self.hold_settling(credited, message);
+            match self.to_settle.back_mut() {
+                Some(last) if last.end == its.start => last.end = its.end,
+                _ => self.to_settle.push_back(its.clone()),
             }
-            _ => {
-                self.resolutions.push(SettleResolution { ticket, result: SettleResult::LeaseLost })
-            }
+            (ids.start, self.has_settled) = (its.end, true);
         }
+        self.resolve(ids, ticket, SettleResult::LeaseLost);
     }
 
     /// Releases everything that is held, then leaves the group.
@@ -496,13 +566,13 @@ impl Consumer {
     /// also without a connection.
     pub fn release_all(&mut self) {
         self.ready.clear();
-        for (id, message) in &mut self.held {
+        self.held.update_all(|ids, message| {
             if matches!(message.stage, Stage::Buffered | Stage::WithApplication) {
                 message.stage = Stage::release();
                 message.is_untaken = false;
-                self.to_settle.push_back(*id);
+                self.to_settle.push_back(ids);
             }
-        }
+        });
         self.untaken = 0;
     }
 
@@ -544,7 +614,7 @@ impl Consumer {
                     let request = self.request(PendingRequest::Unsubscribe);
                     // Messages on their way to this consumer may be released at once, but not if
                     // messages still wait for another settlement.
-                    let gives_back = self.held.values().all(|message| message.stage.is_release());
+                    let gives_back = self.runs().all(|message| message.stage.is_release());
                     let leave = Unsubscribe { subscription: self.config.subscription, gives_back };
                     frame::encode(&leave, request, out);
                     return;
@@ -577,7 +647,7 @@ impl Consumer {
             })
             .collect();
         let held_messages = self.held.len() as u32 - self.credited_early_messages;
-        let held_bytes = self.held.values().map(|message| message.bytes).sum::<u64>()
+        let held_bytes = self.held.ranges().map(|(ids, it)| count_of(&ids) * it.bytes).sum::<u64>()
             - self.credited_early_bytes;
         let free = if self.closing {
             0
@@ -614,7 +684,7 @@ impl Consumer {
     fn only_awaits_responses(&self) -> bool {
         self.closing
             && !self.held.is_empty()
-            && self.held.values().all(|message| message.stage.is_under_way())
+            && self.runs().all(|message| message.stage.is_under_way())
     }
 
     fn check_extensions(&mut self, now: Instant) {
@@ -623,73 +693,59 @@ impl Consumer {
         }
         self.next_extension_check = now + self.lease / EXTEND_CHECK_SHARE;
         let soon = now + self.lease / 2;
-        for (id, message) in &mut self.held {
+        for (ids, message) in self.held.ranges() {
             if message.expires_at <= soon
                 && matches!(message.stage, Stage::Buffered | Stage::WithApplication)
             {
-                self.to_extend.push(*id);
+                self.to_extend.extend(keys_of(ids));
             }
         }
     }
 
     fn send_settlements(&mut self, out: &mut BytesMut) {
         while !self.to_settle.is_empty() || !self.to_extend.is_empty() {
-            let mut items = Vec::new();
-            let mut which = Vec::new();
-            while items.len() < BATCH_MESSAGES_MAX
-                && let Some(id) = self.to_settle.pop_front()
+            let (mut items, mut which) = (Vec::new(), Vec::new());
+            let mut add = |ids: Range<DeliveryId>, message: &Message, action, reason: &str| {
+                let (DeliveryId { shard, offset }, count) = (ids.start, count_of(&ids) as u16);
+                let (term, attempt, reason) = (message.term, message.attempt, reason.to_owned());
+                items.push(SettleItem { shard, offset, count, term, attempt, action, reason });
+                let extension = matches!(action, SettleAction::Extend { .. }).then_some(self.lease);
+                which.push(PendingItem { ids, attempt, extension, overtaken: None });
+            };
+            let mut free = BATCH_MESSAGES_MAX as u64;
+            while free > 0
+                && let Some(all) = self.to_settle.pop_front()
             {
-                let Some(message) = self.held.get_mut(&id) else { continue };
-                let Stage::Settling { action, reason, is_in_flight: is_in_flight @ false, .. } =
-                    &mut message.stage
-                else {
-                    continue;
-                };
-                *is_in_flight = true;
-                which.push(PendingItem {
-                    id,
-                    attempt: message.attempt,
-                    extension: None,
-                    overtaken: None,
-                });
-                items.push(SettleItem {
-                    shard: id.shard,
-                    offset: id.offset,
-                    term: message.term,
-                    attempt: message.attempt,
-                    action: *action,
-                    reason: reason.clone(),
-                });
-            }
-            while items.len() < BATCH_MESSAGES_MAX
-                && let Some(id) = self.to_extend.pop()
-            {
-                let Some(message) = self.held.get_mut(&id) else { continue };
-                if matches!(message.stage, Stage::Settling { .. }) {
-                    continue;
+                let some = all.start.span(count_of(&all).min(free));
+                free -= count_of(&some);
+                if some.end < all.end {
+                    self.to_settle.push_front(some.end..all.end);
                 }
-                which.push(PendingItem {
-                    id,
-                    attempt: message.attempt,
-                    extension: Some(self.lease),
-                    overtaken: None,
-                });
-                items.push(SettleItem {
-                    shard: id.shard,
-                    offset: id.offset,
-                    term: message.term,
-                    attempt: message.attempt,
-                    action: SettleAction::Extend { duration: self.lease },
-                    reason: String::new(),
+                self.held.update(some, |ids, message| {
+                    let Stage::Settling { action, ref reason, is_in_flight: false, .. } =
+                        message.stage
+                    else {
+                        return;
+                    };
+                    match action {
+                        SettleAction::Ack => add(ids, message, action, reason),
+                        _ => keys_of(ids).for_each(|id| add(id.span(1), message, action, reason)),
+                    }
+                    message.stage.send_copy();
                 });
             }
-            if items.is_empty() {
-                return;
+            for id in std::iter::from_fn(|| self.to_extend.pop()).take(free as usize) {
+                let message =
+                    self.held.get(&id).filter(|it| !matches!(it.stage, Stage::Settling { .. }));
+                let action = SettleAction::Extend { duration: self.lease };
+                message.into_iter().for_each(|message| add(id.span(1), message, action, ""));
             }
-            let request = self.request(PendingRequest::Settle(which));
-            let settle =
-                Settle { subscription: self.config.subscription, deadline: DEADLINE, items };
-            frame::encode(&settle, request, out);
+            if !items.is_empty() {
+                let request = self.request(PendingRequest::Settle(which));
+                let settle =
+                    Settle { subscription: self.config.subscription, deadline: DEADLINE, items };
+                frame::encode(&settle, request, out);
+            }
         }
     }
 
@@ -700,20 +756,17 @@ impl Consumer {
         if self.begun.front().is_none_or(|(at, _)| *at + linger > now) {
             return;
         }
-        let held = &self.held;
-        let is_at_work = |handout: &Handout| {
-            held.get(&handout.id).is_some_and(|message| {
-                message.stage == Stage::WithApplication && message.handed_as == handout.attempt
-            })
-        };
-        let begun = self.begun.drain(..).map(|(_, handout)| handout).filter(is_at_work);
-        let items: Vec<Held> = begun
-            .map(|Handout { id, .. }| Held {
-                shard: id.shard,
-                offset: id.offset,
-                attempt: held[&id].attempt,
-            })
-            .collect();
+        let mut items = Vec::new();
+        for (_, handout) in self.begun.drain(..) {
+            for (ids, Message { stage, handed_as, attempt, .. }) in self.held.within(handout.ids())
+            {
+                if *stage == Stage::WithApplication && *handed_as == handout.attempt {
+                    let attempt = *attempt;
+                    let held = |DeliveryId { shard, offset }| Held { shard, offset, attempt };
+                    items.extend(keys_of(ids).map(held));
+                }
+            }
+        }
         for items in items.chunks(BATCH_MESSAGES_MAX) {
             let begun = Begun { subscription: self.config.subscription, items: items.to_vec() };
             frame::encode(&begun, 0, out);
@@ -749,102 +802,104 @@ impl Consumer {
         }
     }
 
-    fn free_credit(&mut self, bytes: u64) {
-        self.unsent_credit_messages += 1;
+    fn free_credit(&mut self, count: u64, bytes: u64) {
+        self.unsent_credit_messages += count as u32;
         self.unsent_credit_bytes += bytes;
     }
 
-    /// Returns the credit of a message before its settlement is committed, so that the commit time
-    /// does not limit the rate.
+    /// Holds messages that are being settled. Returns their credit before the settlement is
+    /// committed, so that the commit time does not limit the rate.
     ///
     /// Almost the full credit can be returned ahead in this way. A consumer with credit for one
     /// message gets the next one only after the previous settlement is committed.
-    fn credit_early(&mut self, id: DeliveryId) {
-        let Some(message) = self.held.get_mut(&id).filter(|message| !message.is_credited_early)
-        else {
-            return;
-        };
-        let bytes = message.bytes;
-        let fits = self.credited_early_messages + 1 < self.config.credit_messages
-            && self.credited_early_bytes.saturating_add(bytes) <= self.config.credit_bytes;
-        if fits {
-            message.is_credited_early = true;
-            self.credited_early_messages += 1;
-            self.credited_early_bytes += bytes;
-            self.free_credit(bytes);
+    fn hold_settling(&mut self, ids: Range<DeliveryId>, message: Message) {
+        let messages = self.config.credit_messages.saturating_sub(self.credited_early_messages + 1);
+        let bytes = self.config.credit_bytes.saturating_sub(self.credited_early_bytes);
+        let fitting = count_of(&ids).min(messages.into()).min(bytes / message.bytes.max(1));
+        let early = ids.start.span(if message.is_credited_early { 0 } else { fitting });
+        let (count, bytes) = (count_of(&early), count_of(&early) * message.bytes);
+        self.credited_early_messages += count as u32;
+        self.credited_early_bytes += bytes;
+        self.free_credit(count, bytes);
+        if early.end < ids.end {
+            self.held.insert(early.end..ids.end, message.clone());
         }
+        self.held.insert(early, Message { is_credited_early: true, ..message });
     }
 
-    /// Removes a message that is no longer held, and frees its credit.
-    fn forget(&mut self, id: DeliveryId) -> Option<Message> {
-        let message = self.held.remove(&id)?;
-        self.untaken -= u32::from(message.is_untaken);
+    /// Removes the first run among `ids`, which is no longer held, and frees its credit.
+    fn forget(&mut self, ids: Range<DeliveryId>) -> Option<(Range<DeliveryId>, Message)> {
+        let (ids, message) = self.held.take_first(ids)?;
+        let count = count_of(&ids);
+        self.untaken -= u32::from(message.is_untaken) * count as u32;
         if message.is_credited_early {
-            self.credited_early_messages -= 1;
-            self.credited_early_bytes -= message.bytes;
+            self.credited_early_messages -= count as u32;
+            self.credited_early_bytes -= count * message.bytes;
         } else {
-            self.free_credit(message.bytes);
+            self.free_credit(count, count * message.bytes);
         }
-        Some(message)
+        Some((ids, message))
     }
 
     /// Handles delivered messages. Messages that are already held are not handed out again.
     pub fn on_deliver(&mut self, now: Instant, frame: Deliver) {
-        self.granted = self.granted.saturating_sub(frame.items.len() as u32);
         for item in frame.items {
-            let id = DeliveryId { shard: item.shard, offset: item.offset };
-            let bytes = item.sealed.len() as u64;
-            let expires_at = now + item.lease;
+            self.granted = self.granted.saturating_sub(item.batch.count());
             self.lease = self.lease.max(item.lease);
             // The current pause may have been computed from a longer lease.
             self.next_extension_check =
                 self.next_extension_check.min(now + item.lease / EXTEND_CHECK_SHARE);
-            let known = self.held.get(&id);
-            let (is_held, is_credited_early) =
-                (known.is_some(), known.is_some_and(|message| message.is_credited_early));
-            if is_held {
-                self.free_credit(bytes);
-            }
-            if is_held && !self.was_given_back(id, item.attempt) {
-                // The message is already held; only its lease is new.
-                let message = self.held.get_mut(&id).expect("looked at above");
-                message.attempt = item.attempt;
-                message.term = item.term;
-                message.expires_at = expires_at;
-                if message.stage.give_up_copy() {
-                    self.to_settle.push_back(id);
-                }
-                continue;
-            }
-            let mut stage = Stage::Buffered;
-            if self.closing {
-                stage = Stage::release();
-                self.to_settle.push_back(id);
+            let id = DeliveryId { shard: item.shard, offset: item.offset };
+            if self.held.within(id.span(item.batch.count().into())).next().is_none() {
+                self.hold(now, item, None);
             } else {
-                self.ready.push_back(Delivery {
-                    id,
-                    attempt: item.attempt,
-                    failures: item.failures,
-                    reason: item.reason,
-                    sealed: item.sealed,
-                });
+                item.singles().for_each(|item| self.hold_again(now, item));
             }
-            self.untaken += u32::from(!self.closing);
-            self.held.insert(
-                id,
-                Message {
-                    attempt: item.attempt,
-                    handed_as: item.attempt,
-                    term: item.term,
-                    bytes,
-                    expires_at,
-                    stage,
-                    is_credited_early,
-                    is_untaken: !self.closing,
-                    is_suspect: item.is_suspect,
-                    arrived_at: now,
-                },
-            );
+        }
+    }
+
+    /// Takes a single message that may be held already.
+    fn hold_again(&mut self, now: Instant, item: DeliverItem) {
+        let id = DeliveryId { shard: item.shard, offset: item.offset };
+        let Some(known) = self.held.get(&id).cloned() else { return self.hold(now, item, None) };
+        self.free_credit(1, item.batch.bytes().len() as u64);
+        if self.was_given_back(id, item.attempt) {
+            return self.hold(now, item, Some(known));
+        }
+        // Only its lease is new.
+        self.held.update(id.span(1), |ids, message| {
+            (message.attempt, message.term) = (item.attempt, item.term);
+            message.expires_at = now + item.lease;
+            self.to_settle.extend(message.stage.give_up_copy().then_some(ids));
+        });
+    }
+
+    /// Takes messages for the application. `earlier`: the delivery whose credit a single one keeps.
+    fn hold(&mut self, now: Instant, item: DeliverItem, earlier: Option<Message>) {
+        let DeliverItem {
+            shard, offset, term, attempt, failures, is_suspect, reason, batch, ..
+        } = item;
+        let (id, count) = (DeliveryId { shard, offset }, u64::from(batch.count()));
+        let bytes = batch.bytes().len() as u64;
+        self.free_credit(0, bytes % count);
+        let message = Message {
+            attempt,
+            handed_as: attempt,
+            term,
+            bytes: earlier.as_ref().map_or(bytes / count, |it| it.bytes),
+            expires_at: now + item.lease,
+            stage: if self.closing { Stage::release() } else { Stage::Buffered },
+            is_credited_early: earlier.is_some_and(|it| it.is_credited_early),
+            is_untaken: !self.closing,
+            is_suspect,
+            arrived_at: now,
+        };
+        self.held.insert(id.span(count), message);
+        if self.closing {
+            self.to_settle.push_back(id.span(count));
+        } else {
+            self.untaken += count as u32;
+            self.ready.push_back(Delivery { id, attempt, failures, reason, sealed: batch });
         }
     }
 
@@ -869,7 +924,7 @@ impl Consumer {
             return false;
         }
         let pending = |item: &&mut PendingItem| {
-            item.id == id && item.attempt == message.attempt && item.extension.is_none()
+            item.ids == id.span(1) && item.attempt == message.attempt && item.extension.is_none()
         };
         let mut items = self.pending_requests.values_mut().filter_map(|pending| match pending {
             PendingRequest::Settle(which) => Some(which),
@@ -877,7 +932,7 @@ impl Consumer {
         });
         match items.find_map(|which| which.iter_mut().find(pending)) {
             Some(item) => item.overtaken = Some((ticket, may_be_settled)),
-            None => self.resolve(ticket, SettleResult::Unknown),
+            None => self.resolve(id.span(1), ticket, SettleResult::Unknown),
         }
         true
     }
@@ -892,41 +947,56 @@ impl Consumer {
         self.start_confirmed = true;
         self.has_joined = true;
         for (shard, offset) in &frame.lost {
-            self.lose_lease(DeliveryId { shard: *shard, offset: *offset });
+            self.lose_leases(DeliveryId { shard: *shard, offset: *offset }.span(1));
         }
         let terms: BTreeMap<ShardId, Term> = frame.shards.iter().copied().collect();
         self.to_settle.clear();
         self.begun.clear();
-        for (id, message) in &mut self.held {
-            if let Some(term) = terms.get(&id.shard) {
-                message.term = *term;
-            }
+        self.held.update_all(|ids, message| {
+            message.term = terms.get(&ids.start.shard).copied().unwrap_or(message.term);
             match message.stage {
-                Stage::Settling { is_in_flight: false, .. } => self.to_settle.push_back(*id),
+                Stage::Settling { is_in_flight: false, .. } => self.to_settle.push_back(ids),
                 Stage::WithApplication if !message.is_untaken => {
+                    let (id, count) = (ids.start, count_of(&ids) as u32);
                     self.begun
-                        .push_back((Instant(0), Handout { id: *id, attempt: message.handed_as }));
+                        .push_back((Instant(0), Handout { id, count, attempt: message.handed_as }));
                 }
                 _ => {}
             }
-        }
+        });
         // The credit in the subscribe frame covered what was free at that time. Messages lost since
         // then have freed more.
     }
 
-    /// Handles the loss of a lease.
-    fn lose_lease(&mut self, id: DeliveryId) {
-        let Some(message) = self.forget(id) else { return };
-        match message.stage {
-            Stage::Buffered => self.ready.retain(|delivery| delivery.id != id),
-            Stage::WithApplication => {}
-            Stage::Settling { ticket, is_in_flight, may_be_settled, .. } => {
-                let result = if is_in_flight || may_be_settled {
-                    SettleResult::Unknown
-                } else {
-                    SettleResult::LeaseLost
-                };
-                self.resolve(ticket, result);
+    /// Handles the loss of the leases that it has among `all`.
+    fn lose_leases(&mut self, all: Range<DeliveryId>) {
+        while let Some((ids, message)) = self.forget(all.clone()) {
+            match message.stage {
+                Stage::Buffered => self.withdraw(&ids),
+                Stage::WithApplication => {}
+                Stage::Settling { ticket, is_in_flight, may_be_settled, .. } => {
+                    let is_unknown = is_in_flight || may_be_settled;
+                    let result =
+                        if is_unknown { SettleResult::Unknown } else { SettleResult::LeaseLost };
+                    self.resolve(ids, ticket, result);
+                }
+            }
+        }
+    }
+
+    /// Takes these messages out of those that wait for the application.
+    fn withdraw(&mut self, ids: &Range<DeliveryId>) {
+        let overlaps = |it: &Delivery| it.id < ids.end && ids.start < it.handout().ids().end;
+        while let Some(at) = self.ready.iter().position(overlaps) {
+            let delivery = &mut self.ready[at];
+            if let Some(rest) =
+                delivery.split_off(count_of(&(delivery.id..ids.end)).min(u32::MAX.into()) as u32)
+            {
+                self.ready.insert(at + 1, rest);
+            }
+            match ids.start.offset.0.saturating_sub(self.ready[at].id.offset.0) {
+                0 => drop(self.ready.remove(at)),
+                kept => drop(self.ready[at].split_off(kept as u32)),
             }
         }
     }
@@ -936,7 +1006,7 @@ impl Consumer {
         for item in &frame.items {
             let id = DeliveryId { shard: item.shard, offset: item.offset };
             if self.held.get(&id).is_some_and(|message| message.attempt == item.attempt) {
-                self.lose_lease(id);
+                self.lose_leases(id.span(1));
             }
         }
     }
@@ -944,80 +1014,86 @@ impl Consumer {
     /// Handles the end of the subscription by the node. Nothing is held any more, and no more
     /// messages come.
     pub fn on_subscription_ended(&mut self, frame: &SubscriptionEnded) {
-        let held: Vec<DeliveryId> = self.held.keys().copied().collect();
-        held.into_iter().for_each(|id| self.lose_lease(id));
+        while let Some(first) = self.held.first_key() {
+            self.lose_leases(first.span(u64::MAX));
+        }
         let code = Code::received(frame.code);
         self.refusal = Some(Refusal { code, message: frame.message.clone() });
         self.state = SubscriptionState::Ended;
     }
 
-    fn resolve(&mut self, ticket: u64, result: SettleResult) {
-        if ticket != NO_CALLER {
-            self.resolutions.push(SettleResolution { ticket, result });
+    /// `ticket`: see [`Stage::Settling`].
+    fn resolve(&mut self, ids: Range<DeliveryId>, ticket: Option<u64>, result: SettleResult) {
+        if let Some(ahead) = ticket.filter(|_| !ids.is_empty()) {
+            let (ticket, count) = (ahead.wrapping_add(ids.start.offset.0), count_of(&ids));
+            self.resolutions.push(SettleResolution { ticket, count, result });
         }
     }
 
     /// Handles the response to settlements.
     pub fn on_settled(&mut self, now: Instant, request: u64, frame: &Settled) {
-        let Some(PendingRequest::Settle(which)) = self.pending_requests.remove(&request) else {
-            return;
-        };
-        let outcomes = frame
-            .runs
-            .iter()
-            .flat_map(|run| std::iter::repeat_n((run.outcome, run.code), run.count.into()));
-        self.apply_outcomes(now, which.into_iter().zip(outcomes));
+        if let Some(PendingRequest::Settle(which)) = self.pending_requests.remove(&request) {
+            self.apply_outcomes(now, which, &frame.runs);
+        }
     }
 
-    fn apply_outcomes(
-        &mut self,
-        now: Instant,
-        outcomes: impl Iterator<Item = (PendingItem, (Outcome, u16))>,
-    ) {
-        for (pending, (outcome, code)) in outcomes {
-            let id = pending.id;
-            if let Some((ticket, may_be_settled)) = pending.overtaken {
-                let result = match outcome {
-                    Outcome::Ok => SettleResult::Done,
-                    Outcome::Failed if !may_be_settled => SettleResult::LeaseLost,
-                    _ => SettleResult::Unknown,
-                };
-                self.resolve(ticket, result);
-                continue;
+    fn apply_outcomes(&mut self, now: Instant, which: Vec<PendingItem>, runs: &[SettledRun]) {
+        let mut runs = SettledRuns::new(runs);
+        for mut pending in which {
+            while let Some((ids, run)) = runs.take(&mut pending.ids) {
+                self.apply_outcome(now, PendingItem { ids, ..pending }, run);
             }
-            let Some(message) = self.held.get_mut(&id) else { continue };
-            if message.attempt != pending.attempt {
-                continue;
-            }
-            let lost = outcome == Outcome::Failed && code == Code::LeaseLost.number();
-            if let Some(duration) = pending.extension {
-                if outcome == Outcome::Ok {
-                    message.expires_at = message.expires_at.max(now + duration);
-                } else if lost {
-                    self.lose_lease(id);
-                }
-                continue;
-            }
-            let Stage::Settling { ticket, is_in_flight, may_be_settled, .. } = &mut message.stage
-            else {
-                continue;
+        }
+    }
+
+    fn apply_outcome(&mut self, now: Instant, pending: PendingItem, run: SettledRun) {
+        let PendingItem { mut ids, attempt, extension, overtaken } = pending;
+        let outcome = run.outcome;
+        if let Some((ticket, may_be_settled)) = overtaken {
+            let result = match outcome {
+                Outcome::Ok => SettleResult::Done,
+                Outcome::Failed if !may_be_settled => SettleResult::LeaseLost,
+                _ => SettleResult::Unknown,
             };
-            if outcome == Outcome::Ok || lost {
-                let result = match (lost, *may_be_settled) {
-                    (false, _) => SettleResult::Done,
-                    (true, true) => SettleResult::Unknown,
-                    (true, false) => SettleResult::LeaseLost,
-                };
-                let ticket = *ticket;
-                self.forget(id);
-                self.resolve(ticket, result);
-            } else {
+            return self.resolve(ids, ticket, result);
+        }
+        let is_lost = outcome == Outcome::Failed && run.code == Code::LeaseLost.number();
+        while let Some((its, message)) =
+            { self.held.within(ids.clone()).find(|it| it.1.attempt == attempt) }
+        {
+            ids.start = its.end;
+            match (extension, &message.stage) {
+                (Some(_), _) if is_lost => self.lose_leases(its),
+                (Some(duration), _) if outcome == Outcome::Ok => {
+                    self.held
+                        .update(its, |_, it| it.expires_at = it.expires_at.max(now + duration));
+                }
+                (None, &Stage::Settling { ticket, may_be_settled, .. })
+                    if outcome == Outcome::Ok || is_lost =>
+                {
+                    let result = match (is_lost, may_be_settled) {
+                        (false, _) => SettleResult::Done,
+                        (true, true) => SettleResult::Unknown,
+                        (true, false) => SettleResult::LeaseLost,
+                    };
+                    self.forget(its.clone());
+                    self.resolve(its, ticket, result);
+                }
                 // A transient refusal, or an unknown outcome: send the same settlement again after
                 // a pause.
-                *is_in_flight = false;
-                *may_be_settled |= outcome == Outcome::Unknown;
-                self.to_settle.push_back(id);
-                self.retry_at = now + RESUBSCRIBE_PAUSE;
+                (None, Stage::Settling { .. }) => {
+                    self.held.update(its.clone(), |_, message| {
+                        if let Stage::Settling { is_in_flight, may_be_settled, .. } =
+                            &mut message.stage
+                        {
+                            *is_in_flight = false;
+                            *may_be_settled |= outcome == Outcome::Unknown;
+                        }
+                    });
+                    self.to_settle.push_back(its);
+                    self.retry_at = now + RESUBSCRIBE_PAUSE;
+                }
+                _ => {}
             }
         }
     }
@@ -1051,8 +1127,8 @@ impl Consumer {
             }
             Some(PendingRequest::Settle(which)) => {
                 // A general response to settlements applies to all of them.
-                let outcome = (response.outcome, response.code);
-                self.apply_outcomes(now, which.into_iter().zip(std::iter::repeat(outcome)));
+                let (outcome, code) = (response.outcome, response.code);
+                self.apply_outcomes(now, which, &[SettledRun { count: u16::MAX, outcome, code }]);
             }
             None => {}
         }

@@ -108,7 +108,7 @@ fn a_closing_consumer_grants_no_credit() {
     let release = rig.step(Input::Subscribed(request(&subscribe), 5, &[]));
     let outcomes = [(6, Done, None), (1, Failed, Some(Code::NotLeader))];
     assert_eq!(rig.step(Input::Outcomes(request(&release), &outcomes)), []);
-    assert_eq!(rig.session.held().len(), 1);
+    assert_eq!(rig.session.held().count(), 1);
 }
 
 #[test]

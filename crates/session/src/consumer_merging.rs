@@ -9,7 +9,7 @@ use std::{
     time::Duration,
 };
 
-use swarmmq_protocol::time::Instant;
+use swarmmq_protocol::{range_map::count_of, time::Instant};
 
 use super::{Consumer, Delivery, Handout, Message, Stage};
 
@@ -121,8 +121,7 @@ impl MergedConsumer {
             self.iter_mut().for_each(|it| it.job_slots = Some(slots.min(it.jobs() + free)));
         }
         for owed in self.owed.iter_mut().filter(|owed| owed.round_trip.is_none()) {
-            let mut held =
-                self.all.get(&owed.subscription).into_iter().flat_map(|it| it.held.values());
+            let mut held = self.all.get(&owed.subscription).into_iter().flat_map(Consumer::runs);
             let is_confirmed = !held.any(|message| message.stage.is_release());
             owed.round_trip = is_confirmed.then(|| now.since(owed.released_at));
         }
@@ -141,13 +140,20 @@ impl MergedConsumer {
         }
     }
 
-    /// Takes the next message for the application, and the number of its subscription.
+    /// Takes the next messages for the application, and the number of their subscription. Several
+    /// addresses take turns message by message.
     ///
     /// * `untaken`: messages that were returned before, and that the application has not begun.
-    pub fn next_delivery(&mut self, now: Instant, untaken: u32) -> Option<(u32, Delivery)> {
+    /// * `count_max`: at least 1.
+    pub fn next_delivery(
+        &mut self,
+        now: Instant,
+        untaken: u32,
+        count_max: u32,
+    ) -> Option<(u32, Delivery)> {
         if self.all.len() == 1 {
             let (number, only) = self.all.iter_mut().next()?;
-            return Some((*number, only.next_delivery()?));
+            return Some((*number, only.next_delivery(count_max)?));
         }
         let capacity = match self.job_slots {
             Some(slots) => slots.saturating_sub(self.iter().map(Consumer::jobs).sum()),
@@ -161,14 +167,14 @@ impl MergedConsumer {
         let next = &self.all[&number];
         if next.isolates_suspects {
             let is_suspect = next.held.get(&next.ready[0].id).is_some_and(|it| it.is_suspect);
-            let held = self.iter().flat_map(|consumer| consumer.held.values());
+            let held = self.iter().flat_map(Consumer::runs);
             if held.filter(|it| it.stage != Stage::Buffered).any(|it| is_suspect || it.is_suspect) {
                 self.cursor = number;
                 return None;
             }
         }
         self.cursor = number + 1;
-        Some((number, self.get_mut(number)?.next_delivery()?))
+        Some((number, self.get_mut(number)?.next_delivery(1)?))
     }
 
     /// The subscription that has the turn and a message.
@@ -203,8 +209,12 @@ impl MergedConsumer {
 impl Consumer {
     /// Number of messages that the application has begun and not settled.
     pub(super) fn jobs(&self) -> u32 {
-        let is_running = |it: &&Message| it.stage == Stage::WithApplication && !it.is_untaken;
-        self.held.values().filter(is_running).count() as u32
+        let is_running = |it: &Message| it.stage == Stage::WithApplication && !it.is_untaken;
+        self.held
+            .ranges()
+            .filter(|(_, it)| is_running(it))
+            .map(|(ids, _)| count_of(&ids) as u32)
+            .sum()
     }
 
     /// When the waiting messages go back. `None`: the application wants them.
@@ -214,11 +224,13 @@ impl Consumer {
     }
 
     fn release_ready(&mut self) {
-        for Delivery { id, .. } in self.ready.drain(..) {
-            let Some(message) = self.held.get_mut(&id) else { continue };
-            self.untaken -= u32::from(std::mem::take(&mut message.is_untaken));
-            message.stage = Stage::release();
-            self.to_settle.push_back(id);
+        for delivery in self.ready.drain(..) {
+            self.held.update(delivery.handout().ids(), |ids, message| {
+                let was_untaken = std::mem::take(&mut message.is_untaken);
+                self.untaken -= u32::from(was_untaken) * count_of(&ids) as u32;
+                message.stage = Stage::release();
+                self.to_settle.push_back(ids);
+            });
         }
     }
 }
@@ -309,8 +321,8 @@ mod tests {
             }
             worker.balance(now);
             leaders.iter_mut().zip(worker.iter_mut()).for_each(|(at, it)| at.exchange(now, it));
-            if let Some((of, Delivery { id, attempt, .. })) = worker.next_delivery(now, 0) {
-                let handout = (of, Handout { id, attempt });
+            if let Some((of, Delivery { id, attempt, .. })) = worker.next_delivery(now, 0, 1) {
+                let handout = (of, Handout { id, count: 1, attempt });
                 worker.begin(now, handout);
                 running = Some((now + Duration::from_secs(3), handout));
                 begun.push(of);

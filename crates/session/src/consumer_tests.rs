@@ -3,6 +3,7 @@
 
 use super::*;
 use swarmmq_protocol::{
+    envelope::samples,
     error::Outcome::{Failed, Ok as Done, Unknown},
     frame::{
         DeliverItem, Frame, FrameReader,
@@ -76,7 +77,7 @@ struct Rig {
 }
 
 fn handout(offset: u64, attempt: Attempt) -> Handout {
-    Handout { id: DeliveryId { shard: S, offset: Offset(offset) }, attempt }
+    Handout { id: DeliveryId { shard: S, offset: Offset(offset) }, count: 1, attempt }
 }
 
 pub(super) fn config() -> ConsumerConfig {
@@ -152,10 +153,11 @@ impl Rig {
                 self.session.on_deliver(self.now, deliver(term, lease, items));
             }
             Input::Take => {
-                while let Some(delivery) = self.session.next_delivery() {
-                    assert_eq!(delivery.sealed, sealed(delivery.id.offset.0));
-                    self.handed.insert(delivery.id.offset.0, delivery.attempt);
-                    out.push(Out::Handed(delivery.id.offset.0, delivery.attempt.0));
+                while let Some(delivery) = self.session.next_delivery(u32::MAX) {
+                    let offsets = delivery.id.offset.0..delivery.handout().ids().end.offset.0;
+                    assert_eq!(delivery.sealed, sealed(offsets.clone()));
+                    self.handed.extend(offsets.clone().map(|offset| (offset, delivery.attempt)));
+                    out.extend(offsets.map(|offset| Out::Handed(offset, delivery.attempt.0)));
                 }
             }
             Input::Settle(offset, action, ticket) => {
@@ -192,6 +194,7 @@ impl Rig {
         out.extend(
             resolutions
                 .into_iter()
+                .flat_map(SettleResolution::singles)
                 .map(|resolution| Out::Reported(resolution.ticket, resolution.result)),
         );
         out
@@ -223,11 +226,14 @@ impl Rig {
                 }
                 Frame::Settle(frame) => {
                     assert_eq!(frame.subscription, 40);
-                    assert!(frame.items.len() <= BATCH_MESSAGES_MAX);
-                    let item = |item: &SettleItem| {
-                        (item.offset.0, item.term.0, item.attempt.0, item.action)
+                    let singles = |SettleItem { offset, count, term, attempt, action, .. }| {
+                        (offset.0..)
+                            .take(count.into())
+                            .map(move |it| (it, term.0, attempt.0, action))
                     };
-                    Out::Settle { request, items: frame.items.iter().map(item).collect() }
+                    let items = Vec::from_iter(frame.items.into_iter().flat_map(singles));
+                    assert!(items.len() <= BATCH_MESSAGES_MAX);
+                    Out::Settle { request, items }
                 }
                 Frame::Credit(frame) => {
                     assert_eq!((frame.subscription, request), (40, 0));
@@ -256,21 +262,23 @@ impl Rig {
     }
 }
 
-fn sealed(offset: u64) -> Bytes {
-    vec![offset as u8; BYTES].into()
+fn sealed(offsets: Range<u64>) -> Batch {
+    samples::plain("shop.orders", offsets.start + 1..offsets.end + 1, BYTES - 32)
 }
 
+/// Neighbours with the same attempt come as one batch.
 pub(super) fn deliver(term: u64, lease: Duration, items: &[(u64, u32)]) -> Deliver {
-    let items = items.iter().map(|(offset, attempt)| DeliverItem {
+    let runs = items.chunk_by(|a, b| (a.0 + 1, a.1) == *b);
+    let items = runs.flat_map(|run| run.chunks(BATCH_MESSAGES_MAX)).map(|run| DeliverItem {
         shard: S,
-        offset: Offset(*offset),
+        offset: Offset(run[0].0),
         term: Term(term),
-        attempt: Attempt(*attempt),
+        attempt: Attempt(run[0].1),
         failures: 0,
         is_suspect: false,
         lease,
         reason: String::new(),
-        sealed: sealed(*offset),
+        batch: sealed(run[0].0..run[0].0 + run.len() as u64),
     });
     Deliver { subscription: 40, items: items.collect() }
 }
@@ -384,18 +392,18 @@ fn messages_are_handed_out_once_and_in_order() {
     let handed = [Out::Handed(3, 1), Out::Handed(1, 2), Out::Handed(2, 1)];
     assert_eq!(rig.step(Input::Take), handed);
     assert_eq!(rig.step(Input::Take), []);
-    assert_eq!(rig.session.held().len(), 3);
+    assert_eq!(rig.session.held().count(), 3);
 }
 
 #[test]
 fn a_held_message_is_not_handed_out_again_and_is_settled_under_its_newest_lease() {
     let mut rig = Rig::active();
     rig.step(Input::Deliver(&[(1, 1), (2, 1)]));
-    assert_eq!(rig.session.next_delivery().map(|delivery| delivery.id.offset), Some(Offset(1)));
+    assert_eq!(rig.session.next_delivery(1).map(|delivery| delivery.id.offset), Some(Offset(1)));
     // The application has the first message; the second one waits for it.
     rig.step(Input::DeliverAs { term: 6, lease: LEASE, items: &[(1, 2), (2, 2)] });
     assert_eq!(rig.step(Input::Take), [Out::Handed(2, 1)]);
-    assert_eq!(rig.session.held().len(), 2);
+    assert_eq!(rig.session.held().count(), 2);
     let mut out = rig.step(Input::Settle(1, Ack, 70));
     assert_eq!(
         out.pop(),
@@ -411,12 +419,12 @@ fn a_settlement_succeeds_only_when_it_is_confirmed() {
     let ack = rig.step(Input::Settle(1, Ack, 70));
     assert_settles(&ack, &[(1, 5, 1, Ack)]);
     assert_settles(&rig.step(Input::Settle(2, DeadLetter, 71)), &[(2, 5, 1, DeadLetter)]);
-    assert_eq!(rig.session.held().len(), 2);
+    assert_eq!(rig.session.held().count(), 2);
     assert_eq!(
         rig.step(Input::Outcomes(request(&ack), &[(1, Done, None)])),
         [Out::Reported(70, SettleResult::Done)]
     );
-    assert_eq!(rig.session.held().len(), 1);
+    assert_eq!(rig.session.held().count(), 1);
 }
 
 #[test]
@@ -510,7 +518,7 @@ fn a_lost_lease_is_unknown_only_if_an_earlier_copy_may_have_settled() {
     let ack = rig.step(Input::Settle(1, Ack, 70));
     let reported = rig.step(Input::Outcomes(request(&ack), &[(1, Failed, LOST)]));
     assert_eq!(reported, [Out::Reported(70, SettleResult::LeaseLost)]);
-    assert_eq!(rig.session.held().len(), 0);
+    assert_eq!(rig.session.held().count(), 0);
 
     for (outcome, result) in [(Failed, SettleResult::LeaseLost), (Unknown, SettleResult::Unknown)] {
         let mut rig = Rig::holding(&[1]);
@@ -546,7 +554,7 @@ fn a_lost_lease_removes_its_message_in_every_stage() {
     );
     assert_eq!(rig.step(Input::Take), []);
     assert_eq!(rig.step(Input::Settle(4, Ack, 72)), [Out::Reported(72, SettleResult::LeaseLost)]);
-    assert_eq!(rig.session.held().len(), 0);
+    assert_eq!(rig.session.held().count(), 0);
     assert_eq!(rig.step(Input::Wait(RESUBSCRIBE_PAUSE)), [], "nothing is left to be settled");
     assert_eq!(rig.step(Input::Lose(&[8])), [], "others are none of ours");
 }
@@ -557,7 +565,7 @@ fn after_a_reconnect_held_messages_are_reclaimed_in_the_new_term() {
     rig.step(Input::Deliver(&[(3, 2)]));
     rig.step(Input::Settle(2, Ack, 70));
     rig.step(Input::Disconnect);
-    assert_eq!((rig.session.is_active(), rig.session.held().len()), (false, 3));
+    assert_eq!((rig.session.is_active(), rig.session.held().count()), (false, 3));
     let out = rig.step(Input::Connect);
     // Settled messages use no credit, so two of ten are in use.
     let [Out::Subscribe { request, held, credit: 8, start: None }] = &out[..] else {
@@ -605,7 +613,7 @@ fn stale_responses_and_responses_to_other_sessions_are_ignored() {
     let others = new & 0xffff_ffff_ffff | u64::from(TAG + 1) << 48;
     assert!(!rig.session.owns(others));
     assert_eq!(rig.step(Input::Outcomes(others, &[(1, Done, None)])), []);
-    assert_eq!(rig.session.held().len(), 1);
+    assert_eq!(rig.session.held().count(), 1);
 }
 
 #[test]
@@ -615,7 +623,7 @@ fn a_late_response_about_an_earlier_lease_does_not_end_the_new_one() {
     assert_eq!(rig.step(Input::Lose(&[1])), [Out::Reported(70, SettleResult::Unknown)]);
     rig.step(Input::Deliver(&[(1, 2)]));
     assert_eq!(rig.step(Input::Outcomes(request(&ack), &[(1, Failed, LOST)])), []);
-    assert_eq!(rig.session.held().len(), 1);
+    assert_eq!(rig.session.held().count(), 1);
     assert_eq!(rig.step(Input::Take), [Out::Handed(1, 2)]);
     assert_settles(&rig.step(Input::Settle(1, Ack, 71)), &[(1, 5, 2, Ack)]);
 
@@ -625,7 +633,7 @@ fn a_late_response_about_an_earlier_lease_does_not_end_the_new_one() {
     let extension = rig.step(Input::Wait(LEASE / 2));
     rig.step(Input::Deliver(&[(1, 2)]));
     rig.step(Input::Outcomes(request(&extension), &[(1, Failed, LOST)]));
-    assert_eq!(rig.session.held().len(), 1);
+    assert_eq!(rig.session.held().count(), 1);
 }
 
 #[test]
@@ -669,8 +677,8 @@ fn leases_are_extended_while_messages_are_held_but_not_while_they_are_settled() 
     let mut rig = Rig::extending();
     rig.step(Input::Deliver(&[(1, 1), (2, 1), (3, 1)]));
     let extend = SettleAction::Extend { duration: LEASE };
-    assert_eq!(rig.session.next_delivery().map(|delivery| delivery.id.offset), Some(Offset(1)));
-    assert_eq!(rig.session.next_delivery().map(|delivery| delivery.id.offset), Some(Offset(2)));
+    assert_eq!(rig.session.next_delivery(1).map(|delivery| delivery.id.offset), Some(Offset(1)));
+    assert_eq!(rig.session.next_delivery(1).map(|delivery| delivery.id.offset), Some(Offset(2)));
     rig.step(Input::Settle(2, Ack, 70));
     let start = rig.now;
     let mut extended = Vec::new();
@@ -774,7 +782,7 @@ fn a_final_refusal_of_an_extension_loses_the_message_and_a_transient_one_is_retr
     let [Out::Settle { request, items }] = &out[..] else { panic!("{out:?}") };
     assert_eq!(items.iter().map(|item| item.0).collect::<Vec<_>>(), [2, 1]);
     rig.step(Input::Outcomes(*request, &[(1, Failed, LOST), (1, Failed, Some(Code::NotLeader))]));
-    assert_eq!(rig.session.held().len(), 1);
+    assert_eq!(rig.session.held().count(), 1);
     assert_settles(&rig.wake(), &[(1, 5, 1, SettleAction::Extend { duration: LEASE })]);
     assert_eq!(rig.step(Input::Take), [Out::Handed(1, 1)]);
 }
@@ -835,7 +843,7 @@ fn unanswered_settlements_free_less_than_the_full_credit_in_advance() {
     rig.step(Input::Take);
     let second: u32 =
         (11..20).map(|offset| given(rig.step(Input::Settle(offset, Ack, offset)))).sum();
-    assert_eq!((second, rig.session.held().len()), (0, 19));
+    assert_eq!((second, rig.session.held().count()), (0, 19));
 }
 
 #[test]

@@ -1,13 +1,17 @@
-//! A lane: the messages of one producer for one shard, starting with the first one whose outcome is
-//! not certain.
+//! A lane: the messages of one producer for one address in one shard, starting with the first one
+//! whose outcome is not certain.
 
-use std::{collections::VecDeque, time::Duration};
+use std::{collections::VecDeque, ops::Range, sync::Arc, time::Duration};
 
-use bytes::Bytes;
+use bytes::{Buf, BytesMut};
 
-use super::{congestion_window::CongestionWindow, producer_connections::Via};
+use super::{congestion_window::CongestionWindow, producer::SendResult, producer_connections::Via};
 use swarmmq_protocol::{
+    envelope::{Head, Row},
     error::Code,
+    id::{LaneName, ShardId},
+    mac::pinned_shard,
+    shard_set::ShardSet,
     time::{Instant, WallTime},
 };
 
@@ -29,7 +33,9 @@ pub(super) enum Stage {
 #[derive(Debug)]
 pub(super) struct Item {
     pub(super) ticket: u64,
-    pub(super) sealed: Bytes,
+    pub(super) head: Arc<Head>,
+    /// Where its row is among all bytes that the lane has had.
+    pub(super) row: Range<usize>,
     /// When the caller submitted the message.
     pub(super) submitted_at: Instant,
     pub(super) deadline: Instant,
@@ -44,7 +50,7 @@ pub(super) struct Item {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum SessionState {
+pub(super) enum LaneState {
     Unopened,
     Opening,
     Open,
@@ -54,8 +60,16 @@ pub(super) enum SessionState {
 
 #[derive(Debug)]
 pub(super) struct Lane {
-    pub(super) session: SessionState,
-    /// When the session was first opened. Nothing in it can be older.
+    pub(super) name: LaneName,
+    /// Shard that has its address, and the version of the address that says so.
+    pub(super) shard: ShardId,
+    pub(super) version: u64,
+    /// The first sequence that may belong to another shard: see [`Lane::go_to_next_shard`].
+    pub(super) shard_end: u64,
+    pub(super) state: LaneState,
+    /// It takes no more messages, and is closed once all have an outcome.
+    pub(super) is_retired: bool,
+    /// When the request to open it was first sent. Nothing in it can be older.
     pub(super) created_at: Option<WallTime>,
     /// Connection that the latest frame was sent over.
     pub(super) via: Via,
@@ -64,6 +78,9 @@ pub(super) struct Lane {
     /// Sequence of the first item.
     pub(super) first: u64,
     pub(super) items: VecDeque<Item>,
+    /// The rows of the items, one after the other, and the bytes that were before them.
+    pub(super) rows: BytesMut,
+    pub(super) rows_start: usize,
     /// Hint for searches: no item before this index is pending.
     pub(super) search_from: usize,
     pub(super) pending: usize,
@@ -83,9 +100,16 @@ pub(super) struct Lane {
 }
 
 impl Lane {
-    pub(super) fn new() -> Self {
+    pub(super) fn new(name: LaneName, shard: ShardId, version: u64) -> Self {
         Self {
-            session: SessionState::Unopened,
+            name,
+            shard,
+            version,
+            shard_end: u64::MAX,
+            is_retired: false,
+            rows: BytesMut::new(),
+            rows_start: 0,
+            state: LaneState::Unopened,
             created_at: None,
             via: Via::Gateway,
             unanswered: 0,
@@ -104,34 +128,84 @@ impl Lane {
         }
     }
 
-    /// Handles the response that the shard does not know the session. Returns whether the session
-    /// may be opened again, and prepares that.
-    ///
-    /// A session may not be opened again if the shard may have stored a message under it. The shard
-    /// has forgotten that message and would store it a second time.
-    pub(super) fn prepare_reopen(&mut self) -> bool {
-        let is_blank = |item: &Item| !item.may_be_stored && item.stage != Stage::Done;
-        let is_new = self.first == 1 && self.items.iter().all(is_blank);
-        if is_new && self.session == SessionState::Open {
-            self.session = SessionState::Unopened;
-        }
-        is_new
+    /// Whether it has messages, waits for a response, or has to be closed.
+    pub(super) fn is_active(&self) -> bool {
+        !self.items.is_empty() || self.unanswered > 0 || self.is_retired
     }
 
     /// Whether there is something to send, now or after a pause. Most lanes only wait for responses
     /// or for new messages.
     pub(super) fn has_work(&self) -> bool {
-        self.pending > 0
-            || self.to_skip > 0
-            || self.session == SessionState::Unopened && !self.items.is_empty()
+        self.pending > 0 || self.to_skip > 0 || self.is_retired && self.items.is_empty()
     }
 
-    /// Gives up every message that waits to be sent. A skip decides whether it was stored.
-    pub(super) fn give_up_pending(&mut self, code: Code) {
-        for item in self.items.iter_mut().filter(|item| item.stage == Stage::Pending) {
-            item.stage = Stage::NeedsSkip(code);
+    /// Whether it is retired, and no shard has to be told.
+    pub(super) fn has_ended(&self) -> bool {
+        let is_closed = self.state == LaneState::Closed || self.created_at.is_none();
+        self.is_retired && is_closed && self.items.is_empty() && self.unanswered == 0
+    }
+
+    /// The rows of these items.
+    pub(super) fn rows_of(&self, items: Range<usize>) -> &[u8] {
+        let (first, last) = (&self.items[items.start], &self.items[items.end - 1]);
+        &self.rows[first.row.start - self.rows_start..last.row.end - self.rows_start]
+    }
+
+    /// Turns to the shard of its first message, for as many messages as belong there. That is how a
+    /// lane ends whose address was created again with another number of `shards`: its messages have
+    /// keys of several, and are never sealed anew. Cost: a hash for each of those messages.
+    pub(super) fn go_to_next_shard(&mut self, shards: &ShardSet) {
+        let shard_of = |at: usize| {
+            let (row, _) =
+                Row::split(self.rows_of(at..at + 1)).expect("this process has sealed it");
+            let (key, dedup) = (row.key_hash(), row.dedup());
+            pinned_shard(&self.name.address, key.as_ref(), dedup.as_ref(), shards)
+        };
+        let shard = shard_of(0).or(shards.iter().next()).expect("an address has a shard");
+        let fits = |at: &usize| shard_of(*at).is_none_or(|it| it == shard);
+        let count = (0..self.items.len()).take_while(fits).count();
+        (self.shard, self.shard_end) = (shard, self.first + count as u64);
+        (self.state, self.created_at) = (LaneState::Unopened, None);
+    }
+
+    /// Removes finished messages from the front. Returns their number and their bytes.
+    pub(super) fn remove_finished(&mut self) -> (usize, usize) {
+        let count = self.items.iter().take_while(|item| item.stage == Stage::Done).count();
+        let bytes = if count == 0 { 0 } else { self.rows_of(0..count).len() };
+        self.items.drain(..count);
+        self.rows.advance(bytes);
+        (self.first, self.rows_start) = (self.first + count as u64, self.rows_start + bytes);
+        self.search_from = self.search_from.saturating_sub(count);
+        if self.items.is_empty() {
+            self.next_deadline = Instant(u64::MAX);
         }
-        self.to_skip += std::mem::take(&mut self.pending);
+        (count, bytes)
+    }
+
+    /// Ends the first `count` messages without a skip, because none of them is sent again. Reports
+    /// what is certain about each, with `code` as the reason unless it has its own.
+    pub(super) fn give_up(
+        &mut self,
+        count: usize,
+        code: Code,
+        mut report: impl FnMut(u64, SendResult),
+    ) {
+        for item in self.items.range_mut(..count) {
+            let is_unknown = item.may_be_stored || item.stage == Stage::InFlight;
+            let result = match std::mem::replace(&mut item.stage, Stage::Done) {
+                Stage::NeedsSkip(own) | Stage::Skipping(own) => {
+                    self.to_skip -= 1;
+                    SendResult::Failed(own)
+                }
+                stage => {
+                    self.pending -= usize::from(stage == Stage::Pending);
+                    SendResult::Failed(code)
+                }
+            };
+            if !std::mem::replace(&mut item.is_reported, true) {
+                report(item.ticket, if is_unknown { SendResult::Unknown(code) } else { result });
+            }
+        }
     }
 
     /// Pauses the lane after a transient refusal.
@@ -145,9 +219,9 @@ impl Lane {
     pub(super) fn requeue_unanswered(&mut self, may_be_stored: bool) {
         self.unanswered = 0;
         self.congestion.reset();
-        self.session = match self.session {
-            SessionState::Opening => SessionState::Unopened,
-            SessionState::Closing => SessionState::Open,
+        self.state = match self.state {
+            LaneState::Opening => LaneState::Unopened,
+            LaneState::Closing => LaneState::Open,
             other => other,
         };
         self.skipping = false;

@@ -22,4 +22,5 @@ pub mod producer;
 pub mod producer_connections;
 pub mod quorum_search;
 pub mod reconnect;
+mod routes;
 mod shard_selection;

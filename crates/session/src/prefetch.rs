@@ -64,14 +64,14 @@ impl Prefetch {
     }
 
     /// Notes that the application took a message that had waited here for `waited`.
-    pub(super) fn on_taken(&mut self, now: Instant, waited: Duration) {
+    pub(super) fn on_taken(&mut self, now: Instant, waited: Duration, count: u32) {
         (self.has_begun, self.is_waiting) = (true, false);
         if now.since(self.round_began) > ROUND {
             (self.round_began, self.round_taken) = (now, 0);
         }
-        self.round_taken = self.round_taken.saturating_add(1);
+        self.round_taken = self.round_taken.saturating_add(count);
         if !self.is_fixed && waited > WAIT_MAX {
-            self.window -= self.window.div_ceil(8);
+            (0..count).for_each(|_| self.window -= self.window.div_ceil(8));
         }
     }
 }
@@ -91,7 +91,7 @@ mod tests {
         for hour in 0..5 {
             prefetch.on_wait(at(hour * 3_600_000));
             assert_eq!(prefetch.window(), 1);
-            prefetch.on_taken(at(hour * 3_600_000 + 1), Duration::ZERO);
+            prefetch.on_taken(at(hour * 3_600_000 + 1), Duration::ZERO, 1);
             assert_eq!(prefetch.window(), 0, "other consumers can begin the next message");
         }
     }
@@ -103,12 +103,12 @@ mod tests {
         while prefetch.window() < 256 {
             prefetch.on_wait(at(2 * round_trips));
             (0..prefetch.window())
-                .for_each(|_| prefetch.on_taken(at(2 * round_trips + 1), Duration::ZERO));
+                .for_each(|_| prefetch.on_taken(at(2 * round_trips + 1), Duration::ZERO, 1));
             round_trips += 1;
             assert!(round_trips < 12);
         }
         // The application becomes slow, so prefetched messages wait.
-        (0..40).for_each(|n| prefetch.on_taken(at(1000 * n), Duration::from_secs(9)));
+        (0..40).for_each(|n| prefetch.on_taken(at(1000 * n), Duration::from_secs(9), 1));
         assert_eq!(prefetch.window(), 0);
     }
 
@@ -116,7 +116,7 @@ mod tests {
     fn a_fixed_window_does_not_change() {
         let mut prefetch = Prefetch::new(Some(20), 256);
         prefetch.on_wait(at(0));
-        prefetch.on_taken(at(1), Duration::from_secs(9));
+        prefetch.on_taken(at(1), Duration::from_secs(9), 1);
         assert_eq!(prefetch.window(), 20);
     }
 }

@@ -1,8 +1,8 @@
 //! A producer session: numbers messages, keeps their sealed bytes until the outcome is known, and
 //! retries with exactly those bytes.
 //!
-//! There is one lane per shard. A message is pinned to its lane and its sequence before it is first
-//! sent. Invariants:
+//! There is one lane for each shard of each address. A message is pinned to its lane and its
+//! sequence before it is first sent, and a lane follows its address to another shard. Invariants:
 //!
 //! - The sequences of a lane have no gaps.
 //! - A message sealed under a sequence is never replaced by another one.
@@ -14,26 +14,33 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
+    sync::Arc,
     time::Duration,
 };
 
-use bytes::{Bytes, BytesMut};
+use bytes::BytesMut;
 
 use super::{
-    lane::{BACKOFF_FIRST, BACKOFF_MAX, Item, Lane, SessionState, Stage},
+    lane::{BACKOFF_FIRST, BACKOFF_MAX, Item, Lane, LaneState, Stage},
     producer_connections::{Connections, Via},
+    routes::Routes,
     shard_selection::{Queued, ShardSelector},
 };
 use swarmmq_protocol::{
+    envelope::Head,
     error::{Code, Outcome},
     frame::{
-        self, CloseSession, Latencies, OpenSession, Publish, Published, PublishedRun, Response,
+        self, CloseLane, Latencies, OpenLane, Publish, Published, PublishedRun, Resolved, Response,
         Skip,
     },
-    id::{MessageId, NodeId, Offset, ProducerEpoch, ProducerId, Salt, Sequence, ShardId},
-    limits::{BATCH_MESSAGES_MAX, PUBLISH_BYTES_MAX},
+    id::{
+        Address, LaneId, LaneName, MessageId, NodeId, Offset, ProducerEpoch, ProducerId, Salt,
+        Sequence, ShardId,
+    },
+    limits::{BATCH_MESSAGES_MAX, PUBLISH_BYTES_MAX, SEQUENCE_MAX},
+    mac::MacKey,
+    order::Order,
     policy::Policy,
-    shard_set::ShardSet,
     time::{Instant, WallTime},
 };
 
@@ -58,6 +65,12 @@ pub struct ProducerConfig {
     pub salt: Salt,
     /// Time when the session was created.
     pub created_at: WallTime,
+    /// Key for the admission MACs of its batches.
+    pub admission: MacKey,
+    /// Whether an address that was removed is created again.
+    pub creates: bool,
+    /// The order that its addresses must have. `None`: any.
+    pub order: Option<Order>,
     /// How to choose a shard for messages that any shard may take. `None`: the cluster's policy.
     pub policy: Option<Policy>,
     /// Most messages without a known outcome.
@@ -92,6 +105,8 @@ pub enum SendResult {
     Stored {
         /// Unique id of the message.
         id: MessageId,
+        /// Shard that has stored it.
+        shard: ShardId,
         /// Offset of the message in its shard. `None` for a copy of an old message.
         offset: Option<Offset>,
         /// Whether the shard had already stored an earlier copy.
@@ -103,32 +118,75 @@ pub enum SendResult {
     Unknown(Code),
 }
 
-/// Outcome of one message, for its caller.
+impl SendResult {
+    /// The same outcome for the message that is `count` later in its lane.
+    #[must_use]
+    pub fn plus(mut self, count: u64) -> Self {
+        if let Self::Stored { id, offset, .. } = &mut self {
+            (*id, *offset) = (id.plus(count), offset.map(|it| Offset(it.0.wrapping_add(count))));
+        }
+        self
+    }
+}
+
+/// Outcome of messages with consecutive tickets, for their caller.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Resolution {
-    /// Ticket that the caller passed to [`Producer::submit`].
+    /// Ticket that the first one has got in [`Producer::submit`].
     pub ticket: u64,
-    /// Outcome of the send.
+    /// Number of messages.
+    pub count: u64,
+    /// Outcome of the first. [`SendResult::plus`] gives those of the others.
     pub result: SendResult,
 }
 
-#[derive(Clone, Copy, Debug)]
-enum PendingRequest {
-    Open(ShardId),
-    Publish { shard: ShardId, first: u64, count: u16, bytes: usize, at: Instant },
-    Skip(ShardId),
-    Close(ShardId),
+impl Resolution {
+    /// A resolution for each message.
+    pub fn singles(self) -> impl Iterator<Item = Self> {
+        let Self { ticket, count, result } = self;
+        (0..count).map(move |it| Self { ticket: ticket + it, count: 1, result: result.plus(it) })
+    }
 }
 
-impl PendingRequest {
-    fn shard(&self) -> ShardId {
-        match *self {
-            Self::Open(shard)
-            | Self::Publish { shard, .. }
-            | Self::Skip(shard)
-            | Self::Close(shard) => shard,
+#[inline]
+fn report(all: &mut Vec<Resolution>, ticket: u64, result: SendResult) {
+    match all.last_mut() {
+        Some(last)
+            if last.ticket + last.count == ticket && last.result.plus(last.count) == result =>
+        {
+            last.count += 1;
         }
+        _ => all.push(Resolution { ticket, count: 1, result }),
     }
+}
+
+/// A message whose row has just been appended to its lane.
+#[derive(Clone, Debug)]
+pub struct Sealed {
+    /// Names it in its [`Resolution`].
+    pub ticket: u64,
+    /// When its caller stops waiting.
+    pub deadline: Instant,
+    /// Head of its row.
+    pub head: Arc<Head>,
+}
+
+/// What a lane has asked.
+#[derive(Clone, Copy, Debug)]
+enum PendingRequest {
+    Open,
+    Publish(Frame),
+    Skip,
+    Close,
+}
+
+/// A publish frame without a response.
+#[derive(Clone, Copy, Debug)]
+struct Frame {
+    first: u64,
+    count: u16,
+    bytes: usize,
+    at: Instant,
 }
 
 /// What the outcomes of one publish frame mean for its lane.
@@ -136,12 +194,10 @@ impl PendingRequest {
 struct RunEffects {
     /// Number of messages to send again.
     retries: u64,
-    /// Refusal that ends the session.
-    fenced_by: Option<Code>,
-    /// The shard does not know the session.
-    is_not_open: bool,
-    /// Longest time from the submission of a message until it was stored.
-    slowest: Option<Duration>,
+    /// A refusal that concerns the whole lane.
+    refusal: Option<Code>,
+    /// Earliest submission of a message that was stored.
+    oldest: Option<Instant>,
     /// Number of messages that were stored.
     stored: u64,
 }
@@ -150,8 +206,14 @@ struct RunEffects {
 #[derive(Debug)]
 pub struct Producer {
     config: ProducerConfig,
-    lanes: BTreeMap<ShardId, Lane>,
-    pending_requests: BTreeMap<u64, PendingRequest>,
+    routes: Routes,
+    lanes: BTreeMap<LaneId, Lane>,
+    /// The lanes that can be [active](Lane::is_active). No step looks at the others.
+    active: BTreeSet<LaneId>,
+    next_lane: u32,
+    /// See [`Producer::take_ended_lanes`].
+    ended: Vec<LaneId>,
+    pending_requests: BTreeMap<u64, (LaneId, PendingRequest)>,
     next_request: u64,
     connections: Connections,
     shard_selector: ShardSelector,
@@ -161,8 +223,6 @@ pub struct Producer {
     resolutions: Vec<Resolution>,
     /// See [`Producer::take_latencies`].
     latencies: Latencies,
-    /// Shards whose messages are being taken back, see [`Producer::is_moving`].
-    moving: BTreeSet<ShardId>,
     fenced: Option<Code>,
     closing: bool,
     jitter: u64,
@@ -180,7 +240,11 @@ impl Producer {
             jitter: config.seed,
             wall: config.created_at,
             config,
+            routes: Routes::default(),
             lanes: BTreeMap::new(),
+            active: BTreeSet::new(),
+            next_lane: 0,
+            ended: Vec::new(),
             pending_requests: BTreeMap::new(),
             next_request,
             connections: Connections::default(),
@@ -190,7 +254,6 @@ impl Producer {
             retry_budget_thousandths: RETRY_FLOOR_THOUSANDTHS,
             resolutions: Vec::new(),
             latencies: Latencies::default(),
-            moving: BTreeSet::new(),
             fenced: None,
             closing: false,
         }
@@ -198,8 +261,8 @@ impl Producer {
 
     /// Sets the wall clock.
     ///
-    /// Shards refuse sessions that are days old. A session that is opened in another shard after
-    /// days therefore reports the time of that opening.
+    /// Shards refuse requests that are days old. A lane that is opened after days therefore reports
+    /// the time of that opening.
     pub fn set_wall_clock(&mut self, wall: WallTime) {
         self.wall = wall;
     }
@@ -214,22 +277,16 @@ impl Producer {
         (self.config.producer, self.config.epoch, self.config.salt)
     }
 
-    /// Whether one more message of `bytes` sealed bytes may be submitted now.
-    pub fn has_capacity(&self, bytes: usize) -> bool {
-        self.fenced.is_none()
-            && !self.closing
-            && !self.is_moving()
-            && self.open_messages < self.config.window_messages
-            && (self.open_messages == 0 || self.open_bytes + bytes <= self.config.window_bytes)
+    /// Signs batches with this key from now on, also those that are sent again.
+    pub fn set_admission_key(&mut self, admission: MacKey) {
+        self.config.admission = admission;
     }
 
-    /// Whether messages are being taken back from a shard after `moved` or `no_such_address`.
-    ///
-    /// All its open messages then fail with [`Code::Moved`] in their order, unless one turns out to
-    /// be stored. The caller may seal them anew (safety rule 7). Until then the session takes no
-    /// message, because it could overtake them.
-    pub fn is_moving(&self) -> bool {
-        !self.moving.is_empty()
+    /// Whether `count` more messages with `bytes` sealed bytes in all may be submitted now.
+    pub fn has_capacity(&self, count: usize, bytes: usize) -> bool {
+        let fits = self.open_messages + count <= self.config.window_messages
+            && self.open_bytes + bytes <= self.config.window_bytes;
+        self.fenced.is_none() && !self.closing && (fits || self.open_messages == 0)
     }
 
     /// Number of messages without a known outcome.
@@ -237,19 +294,44 @@ impl Producer {
         self.open_messages
     }
 
-    /// Shards that have messages of this session without an outcome.
-    pub fn busy_shards(&self) -> impl Iterator<Item = ShardId> + '_ {
-        self.lanes.iter().filter(|(_, lane)| !lane.items.is_empty()).map(|(shard, _)| *shard)
+    fn active_lanes(&self) -> impl Iterator<Item = &Lane> {
+        self.active.iter().map(|id| &self.lanes[id])
     }
 
-    /// Shard for the next message, which any of `among` may take. Cost: O(shards) for one message
-    /// of 32, else O(1).
-    pub fn choose_shard(&mut self, now: Instant, among: &ShardSet) -> ShardId {
-        let lanes = &self.lanes;
-        self.shard_selector.choose(now, among, |shard| {
-            lanes.get(&shard).map_or_else(Queued::default, |lane| Queued {
-                messages: lane.items.len(),
-                since: lane.items.front().map(|item| item.submitted_at),
+    /// Shards that have messages of this session without an outcome.
+    pub fn busy_shards(&self) -> impl Iterator<Item = ShardId> + '_ {
+        self.active_lanes().filter(|lane| !lane.items.is_empty()).map(|lane| lane.shard)
+    }
+
+    /// Order and shards by which this session sends to `address`. `None`: see [`Producer::learn`].
+    pub fn resolved(&self, address: &Address) -> Option<&Resolved> {
+        self.routes.get(address).map(|route| &route.resolved)
+    }
+
+    /// Takes what a node has reported about an address. Of a known one it takes only the limit of
+    /// size: the session asks by itself when a shard sends it away.
+    pub fn learn(&mut self, now: Instant, address: &Address, resolved: Resolved) {
+        let is_idle = |id: LaneId| !self.lanes[&id].is_active();
+        for id in self.routes.learn(now, address, resolved, is_idle) {
+            self.retire(id);
+        }
+    }
+
+    /// The lanes that have ended since the last call. Their keys are not needed any more.
+    pub fn take_ended_lanes(&mut self) -> impl Iterator<Item = LaneId> {
+        self.ended.drain(..)
+    }
+
+    /// Shard for the next message to a known `address`, which any of its shards may take. Cost:
+    /// O(shards) for one message of 32, else O(1).
+    pub fn choose_shard(&mut self, now: Instant, address: &Address) -> ShardId {
+        let route = self.routes.get(address).expect("the caller knows the address");
+        self.shard_selector.choose(now, &route.resolved.shards, |shard| {
+            route.lane_in(shard).map(|id| &self.lanes[&id]).map_or_else(Queued::default, |lane| {
+                Queued {
+                    messages: lane.items.len(),
+                    since: lane.items.front().map(|item| item.submitted_at),
+                }
             })
         })
     }
@@ -264,37 +346,62 @@ impl Producer {
         }
     }
 
-    /// Pins a message to `shard` under the next sequence. The caller has checked
-    /// [`Producer::has_capacity`].
+    /// Pins messages to the lane of a known `address` in `shard`, under its next sequences. The
+    /// caller has checked [`Producer::has_capacity`].
     ///
-    /// `seal` encrypts the message for that sequence. If it fails, nothing has changed.
-    pub fn submit<E>(
+    /// `seal` encrypts the next message for a lane and a sequence, and appends its row. It is
+    /// called until it has no more.
+    pub fn submit(
         &mut self,
-        ticket: u64,
-        shard: ShardId,
-        (now, deadline): (Instant, Instant),
-        seal: impl FnOnce(Sequence) -> Result<Bytes, E>,
-    ) -> Result<Sequence, E> {
-        let lane = self.lanes.entry(shard).or_insert_with(Lane::new);
-        let sequence = Sequence(lane.first + lane.items.len() as u64);
-        let sealed = seal(sequence)?;
-        self.open_messages += 1;
-        self.open_bytes += sealed.len();
-        lane.pending += 1;
-        lane.next_deadline = lane.next_deadline.min(deadline);
-        let item = Item {
-            ticket,
-            sealed,
-            submitted_at: now,
-            deadline,
-            stage: Stage::Pending,
-            ever_sent: false,
-            may_be_stored: false,
-            refusal: None,
-            is_reported: false,
-        };
-        lane.items.push_back(item);
-        Ok(sequence)
+        now: Instant,
+        (address, shard): (&Address, ShardId),
+        mut seal: impl FnMut(LaneId, Sequence, &mut BytesMut) -> Option<Sealed>,
+    ) {
+        let route = self.routes.visit(now, address).expect("the caller knows the address");
+        let id = route.lane_in(shard).unwrap_or(LaneId(self.next_lane));
+        let ProducerConfig { producer, epoch, .. } = self.config;
+        let lane = self.lanes.entry(id).or_insert_with(|| {
+            let name = LaneName { producer, epoch, id, address: address.clone() };
+            Lane::new(name, shard, route.resolved.version)
+        });
+        let (items_before, bytes_before) = (lane.items.len(), lane.rows.len());
+        loop {
+            let sequence = Sequence(lane.first + lane.items.len() as u64);
+            let start = lane.rows_start + lane.rows.len();
+            let Some(Sealed { ticket, deadline, head }) = seal(id, sequence, &mut lane.rows) else {
+                break;
+            };
+            lane.next_deadline = lane.next_deadline.min(deadline);
+            lane.items.push_back(Item {
+                ticket,
+                head,
+                row: start..lane.rows_start + lane.rows.len(),
+                submitted_at: now,
+                deadline,
+                stage: Stage::Pending,
+                ever_sent: false,
+                may_be_stored: false,
+                refusal: None,
+                is_reported: false,
+            });
+        }
+        let count = lane.items.len() - items_before;
+        lane.pending += count;
+        self.open_messages += count;
+        self.open_bytes += lane.rows.len() - bytes_before;
+        if id.0 == self.next_lane {
+            // Lanes begin in the order of their numbers, each with a message.
+            if count == 0 {
+                return drop(self.lanes.remove(&id));
+            }
+            route.set_lane(shard, id);
+            self.next_lane += 1;
+        }
+        self.active.insert(id);
+        // That takes years, at a million messages a second.
+        if self.next_lane == u32::MAX || self.lanes[&id].first > SEQUENCE_MAX / 2 {
+            self.fence(Code::Limit);
+        }
     }
 
     /// Uses connections that are already open.
@@ -336,7 +443,7 @@ impl Producer {
 
     /// Whether everything sent over this connection is answered.
     pub fn is_drained(&self, via: Via) -> bool {
-        self.lanes.values().all(|lane| lane.via != via || lane.unanswered == 0)
+        self.active_lanes().all(|lane| lane.via != via || lane.unanswered == 0)
     }
 
     /// Handles the loss of all connections.
@@ -348,7 +455,10 @@ impl Producer {
     pub fn disconnected(&mut self, via: Via) {
         self.connections.disconnected(via);
         let lanes = &self.lanes;
-        self.pending_requests.retain(|_, pending| lanes[&pending.shard()].via != via);
+        self.pending_requests.retain(|_, (id, _)| lanes[id].via != via);
+        if via == Via::Gateway {
+            self.routes.disconnected();
+        }
         let forgets =
             PlantedBug::ForgetLostCopies.is(self.config.planted_bug) && via != Via::Gateway;
         for lane in self.lanes.values_mut().filter(|lane| lane.via == via) {
@@ -357,20 +467,25 @@ impl Producer {
         }
     }
 
-    /// Stops accepting messages. When all outcomes are known, the session is closed in its shards.
+    /// Stops accepting messages. Each lane is closed when all its outcomes are known.
     pub fn close(&mut self) {
-        self.closing = true;
+        if !std::mem::replace(&mut self.closing, true) {
+            Vec::from_iter(self.lanes.keys().copied()).into_iter().for_each(|id| self.retire(id));
+        }
+    }
+
+    fn retire(&mut self, id: LaneId) {
+        self.lane(id).is_retired = true;
+        self.active.insert(id);
+    }
+
+    fn lane(&mut self, id: LaneId) -> &mut Lane {
+        self.lanes.get_mut(&id).expect("a lane stays while anything names it")
     }
 
     /// Whether closing is complete.
     pub fn is_closed(&self) -> bool {
-        self.closing
-            && self.open_messages == 0
-            && self.lanes.values().all(|lane| {
-                lane.items.is_empty()
-                    && matches!(lane.session, SessionState::Closed | SessionState::Unopened)
-                    || self.fenced.is_some()
-            })
+        self.closing && (self.fenced.is_some() || self.lanes.values().all(Lane::has_ended))
     }
 
     /// The times from submission until stored, since the last call. All messages of a frame count
@@ -387,24 +502,34 @@ impl Producer {
     /// Writes the frames that can be sent over this connection now, with as many messages per frame
     /// as possible.
     pub fn pump(&mut self, now: Instant, via: Via, out: &mut BytesMut) {
-        self.expire(now);
-        if !self.connections.is_open(via) || self.fenced.is_some() {
-            return;
-        }
-        let busy = self.lanes.iter().filter(|(_, lane)| self.closing || lane.has_work());
-        let shards: Vec<ShardId> = busy.map(|(shard, _)| *shard).collect();
-        for shard in shards {
-            if self.connection_for(shard) == Some(via) {
-                self.pump_lane(now, shard, out);
+        let is_open = self.connections.is_open(via) && self.fenced.is_none();
+        let mut next = self.active.first().copied();
+        while let Some(id) = next {
+            next = self.active.range(LaneId(id.0 + 1)..).next().copied();
+            self.expire(now, id);
+            let lane = &self.lanes[&id];
+            if lane.has_ended() {
+                self.routes.remove_lane(&lane.name.address, id);
+                self.lanes.remove(&id);
+                self.active.remove(&id);
+                self.ended.push(id);
+            } else if !lane.is_active() {
+                self.active.remove(&id);
+            } else if is_open && lane.has_work() && self.connection_for(id) == Some(via) {
+                self.pump_lane(now, id, out);
             }
+        }
+        if is_open && via == Via::Gateway {
+            let is_drained = |id: LaneId| self.lanes[&id].unanswered == 0;
+            self.routes.pump(now, &self.config, is_drained, &mut self.next_request, out);
         }
     }
 
     /// Connection that the lane uses now. `None`: there is none, or the lane has to wait for
     /// responses before it changes.
-    fn connection_for(&mut self, shard: ShardId) -> Option<Via> {
-        let best = self.connections.best(shard)?;
-        let lane = self.lanes.get_mut(&shard).expect("listed by the caller");
+    fn connection_for(&mut self, id: LaneId) -> Option<Via> {
+        let lane = self.lanes.get_mut(&id).expect("listed by the caller");
+        let best = self.connections.best(lane.shard)?;
         if lane.via != best
             && lane.unanswered > 0
             && !PlantedBug::MoveUndrained.is(self.config.planted_bug)
@@ -415,71 +540,83 @@ impl Producer {
         Some(best)
     }
 
-    fn request(&mut self, pending: PendingRequest) -> u64 {
+    fn request(&mut self, id: LaneId, pending: PendingRequest) -> u64 {
         let request = self.next_request;
         self.next_request += 1;
-        self.pending_requests.insert(request, pending);
-        self.lanes.get_mut(&pending.shard()).expect("requests belong to a lane").unanswered += 1;
+        self.pending_requests.insert(request, (id, pending));
+        self.lane(id).unanswered += 1;
         request
     }
 
-    /// Removes and returns the request that was answered.
-    fn take_pending(&mut self, request: u64) -> Option<PendingRequest> {
-        let pending = self.pending_requests.remove(&request)?;
-        self.lanes.get_mut(&pending.shard()).expect("lanes are never removed").unanswered -= 1;
-        Some(pending)
+    /// Removes and returns the request that was answered, and frees its part of the window.
+    fn take_pending(&mut self, request: u64) -> Option<(LaneId, PendingRequest)> {
+        let (id, pending) = self.pending_requests.remove(&request)?;
+        let lane = self.lanes.get_mut(&id).expect("a lane stays until it has its responses");
+        lane.unanswered -= 1;
+        if let PendingRequest::Publish(frame) = pending
+            && let Some(window) = self.connections.window(lane.via)
+        {
+            window.messages += u32::from(frame.count);
+            window.bytes += frame.bytes as u64;
+        }
+        Some((id, pending))
     }
 
-    fn pump_lane(&mut self, now: Instant, shard: ShardId, out: &mut BytesMut) {
-        let lane = self.lanes.get_mut(&shard).expect("listed by the caller");
-        if lane.retry_at > now {
+    fn pump_lane(&mut self, now: Instant, id: LaneId, out: &mut BytesMut) {
+        let lane = self.lanes.get_mut(&id).expect("listed by the caller");
+        if lane.items.is_empty() {
+            if lane.unanswered == 0 {
+                lane.state = LaneState::Closing;
+                let close = CloseLane { shard: lane.shard, lane: lane.name.clone() };
+                frame::encode(&close, self.request(id, PendingRequest::Close), out);
+            }
             return;
         }
-        let (producer, epoch) = (self.config.producer, self.config.epoch);
-        let deadline = Duration::from_secs(30);
-        match lane.session {
-            SessionState::Unopened if !lane.items.is_empty() => {
-                lane.session = SessionState::Opening;
-                let open = OpenSession {
-                    shard,
-                    producer,
-                    epoch,
-                    salt: self.config.salt,
-                    created_at: *lane.created_at.get_or_insert(self.wall),
-                    deadline,
-                };
-                let request = self.request(PendingRequest::Open(shard));
-                frame::encode(&open, request, out);
-                return;
-            }
-            SessionState::Open if lane.items.is_empty() && self.closing => {
-                lane.session = SessionState::Closing;
-                let request = self.request(PendingRequest::Close(shard));
-                frame::encode(&CloseSession { shard, producer, epoch }, request, out);
-                return;
-            }
-            SessionState::Open => {}
-            _ => return,
-        }
-        if self.moving.contains(&shard) {
-            // A frame that is still under way would be stored once the gap before it is closed.
+        let shards = self.routes.shards_for(&lane.name.address, id);
+        let Some(shards) = shards.filter(|_| lane.retry_at <= now) else { return };
+        if lane.first >= lane.shard_end {
             if lane.unanswered > 0 {
                 return;
             }
-            lane.give_up_pending(Code::Moved);
+            lane.go_to_next_shard(shards);
         }
-        if !lane.skipping
-            && matches!(lane.items.front().map(|item| item.stage), Some(Stage::NeedsSkip(_)))
-        {
-            self.send_skip(shard, deadline, out);
+        match lane.state {
+            LaneState::Unopened if lane.unanswered == 0 => return self.open(id, out),
+            LaneState::Open => {}
+            _ => return,
         }
-        while self.publish(now, shard, out) {}
+        if !lane.skipping && matches!(lane.items[0].stage, Stage::NeedsSkip(_)) {
+            self.send_skip(id, out);
+        }
+        while self.publish(now, id, out) {}
+    }
+
+    /// Opens a lane, for the first time or because its shard does not know it any more.
+    ///
+    /// Such a shard cannot tell a copy from a new message. So the lane begins behind every message
+    /// that may have been stored, and the outcome of those stays unknown.
+    fn open(&mut self, id: LaneId, out: &mut BytesMut) {
+        let lane = self.lanes.get_mut(&id).expect("listed by the caller");
+        let is_in_doubt = |item: &Item| item.may_be_stored || item.stage == Stage::Done;
+        let count = lane.items.iter().rposition(is_in_doubt).map_or(0, |last| last + 1);
+        lane.give_up(count, Code::NotOpen, |ticket, it| report(&mut self.resolutions, ticket, it));
+        self.remove_finished(id);
+        let (salt, wall, lane) = (self.config.salt, self.wall, self.lane(id));
+        lane.state = LaneState::Opening;
+        let open = OpenLane {
+            shard: lane.shard,
+            lane: lane.name.clone(),
+            salt,
+            first: Sequence(lane.first),
+            version: lane.version,
+            created_at: *lane.created_at.get_or_insert(wall),
+        };
+        frame::encode(&open, self.request(id, PendingRequest::Open), out);
     }
 
     /// Closes the sequences of all messages at the front of a lane that need a skip.
-    fn send_skip(&mut self, shard: ShardId, deadline: Duration, out: &mut BytesMut) {
-        let lane = self.lanes.get_mut(&shard).expect("checked by the caller");
-        let mut count = 0;
+    fn send_skip(&mut self, id: LaneId, out: &mut BytesMut) {
+        let (lane, mut count) = (self.lane(id), 0);
         let count_max = if lane.skip_one_by_one { 1 } else { usize::MAX };
         for item in lane.items.iter_mut().take(count_max) {
             let Stage::NeedsSkip(code) = item.stage else { break };
@@ -488,15 +625,14 @@ impl Producer {
         }
         lane.skipping = true;
         let (first, last) = (Sequence(lane.first), Sequence(lane.first + count - 1));
-        let (producer, epoch) = (self.config.producer, self.config.epoch);
-        let request = self.request(PendingRequest::Skip(shard));
-        frame::encode(&Skip { shard, producer, epoch, first, last, deadline }, request, out);
+        let skip = Skip { shard: lane.shard, lane: lane.name.clone(), first, last };
+        frame::encode(&skip, self.request(id, PendingRequest::Skip), out);
     }
 
-    /// Sends the next run of pending messages. Returns false if there is none or the window is
-    /// full.
-    fn publish(&mut self, now: Instant, shard: ShardId, out: &mut BytesMut) -> bool {
-        let lane = self.lanes.get_mut(&shard).expect("listed by the caller");
+    /// Sends the next run of pending messages as one batch. Returns false if there is none or the
+    /// window is full.
+    fn publish(&mut self, now: Instant, id: LaneId, out: &mut BytesMut) -> bool {
+        let lane = self.lanes.get_mut(&id).expect("listed by the caller");
         let Some(window) = self.connections.window(lane.via) else { return false };
         let frame_bytes_max = lane.congestion.available_bytes().min(BATCH_BYTES);
         if lane.pending == 0 || window.messages == 0 || frame_bytes_max == 0 {
@@ -512,58 +648,37 @@ impl Producer {
         else {
             return false;
         };
-        let mut count = 0usize;
-        let mut bytes = 0usize;
-        let mut deadline = now;
-        for item in lane.items.iter().skip(from) {
-            let fits = count < BATCH_MESSAGES_MAX
-                && (count as u32) < window.messages
-                && bytes + item.sealed.len() <= frame_bytes_max
-                && (bytes + item.sealed.len()) as u64 <= window.bytes;
-            if item.stage != Stage::Pending
-                || !(fits || count == 0 && item.sealed.len() as u64 <= window.bytes)
-            {
+        let head = lane.items[from].head.clone();
+        let (mut count, mut bytes, mut new, mut deadline) = (0, 0, 0, now);
+        let in_shard = lane.shard_end.saturating_sub(lane.first + from as u64);
+        let count_max = BATCH_MESSAGES_MAX.min(in_shard.min(window.messages.into()) as usize);
+        for item in lane.items.range_mut(from..).take(count_max) {
+            let total = bytes + item.row.len();
+            let fits = (count == 0 || total <= frame_bytes_max) && total as u64 <= window.bytes;
+            if item.stage != Stage::Pending || !fits || item.head != head {
                 break;
             }
-            count += 1;
-            bytes += item.sealed.len();
-            deadline = deadline.max(item.deadline);
+            (count, bytes, deadline) = (count + 1, total, deadline.max(item.deadline));
+            new += u64::from(!std::mem::replace(&mut item.ever_sent, true));
+            item.stage = Stage::InFlight;
         }
         if count == 0 {
             return false;
         }
-        let mut messages = BytesMut::with_capacity(bytes);
-        for item in lane.items.iter_mut().skip(from).take(count) {
-            messages.extend_from_slice(&item.sealed);
-            if !item.ever_sent {
-                self.retry_budget_thousandths = (self.retry_budget_thousandths
-                    + RETRY_SHARE_THOUSANDTHS)
-                    .min(RETRY_FLOOR_THOUSANDTHS * 64);
-            }
-            item.ever_sent = true;
-            item.stage = Stage::InFlight;
-        }
+        self.retry_budget_thousandths = (self.retry_budget_thousandths
+            + new * RETRY_SHARE_THOUSANDTHS)
+            .min(RETRY_FLOOR_THOUSANDTHS * 64);
         lane.pending -= count;
         lane.search_from = from + count;
         window.messages -= count as u32;
         window.bytes -= bytes as u64;
         lane.congestion.on_send(bytes);
-        let publish = Publish {
-            shard,
-            deadline: deadline.since(now).max(Duration::from_millis(100)),
-            count: count as u16,
-            messages: messages.freeze(),
-        };
-        let first = lane.first + from as u64;
-        self.connections.want_leader(shard);
-        let request = self.request(PendingRequest::Publish {
-            shard,
-            first,
-            count: count as u16,
-            bytes,
-            at: now,
-        });
-        frame::encode(&publish, request, out);
+        self.connections.want_leader(lane.shard);
+        let to = (lane.shard, deadline.since(now).max(Duration::from_millis(100)));
+        let frame = Frame { first: lane.first + from as u64, count: count as u16, bytes, at: now };
+        let request = self.request(id, PendingRequest::Publish(frame));
+        let rows = self.lanes[&id].rows_of(from..from + count);
+        Publish::encode_signed(to, (&head, rows), &self.config.admission, request, out);
         true
     }
 
@@ -574,136 +689,106 @@ impl Producer {
 
     /// Handles the response to a publish frame.
     pub fn on_published(&mut self, now: Instant, request: u64, response: &Published) {
-        if let Some(PendingRequest::Publish { shard, first, count, bytes, at }) =
-            self.take_pending(request)
+        let Some((id, PendingRequest::Publish(frame))) = self.take_pending(request) else { return };
+        let Lane { shard, via, .. } = self.lanes[&id];
+        if self.shard_selector.is_adaptive()
+            && response.runs.iter().all(|run| run.outcome == Outcome::Ok)
         {
-            let lane = self.lanes.get_mut(&shard).expect("lanes are never removed");
-            lane.congestion.on_response(now, bytes, now.since(at));
-            if self.shard_selector.is_adaptive()
-                && response.runs.iter().all(|run| run.outcome == Outcome::Ok)
-            {
-                let via = self.lanes[&shard].via;
-                for shard in self.connections.on_response(now, shard, via, now.since(at)) {
-                    self.shard_selector.reset(shard);
-                }
+            for shard in self.connections.on_response(now, shard, via, now.since(frame.at)) {
+                self.shard_selector.reset(shard);
             }
-            self.apply_runs(now, shard, first, count, response);
         }
+        self.apply_runs(now, id, frame, &response.runs);
     }
 
-    /// Applies the outcomes of one publish frame to `count` messages of a lane.
-    fn apply_runs(
-        &mut self,
-        now: Instant,
-        shard: ShardId,
-        first: u64,
-        count: u16,
-        response: &Published,
-    ) {
+    /// Applies the outcomes of one publish frame to its messages.
+    fn apply_runs(&mut self, now: Instant, id: LaneId, frame: Frame, runs: &[PublishedRun]) {
+        let lane = self.lanes.get_mut(&id).expect("it has sent the frame");
+        lane.congestion.on_response(now, frame.bytes, now.since(frame.at));
         let mut effects = RunEffects::default();
-        let (mut sequence, end) = (first, first + u64::from(count));
-        for run in &response.runs {
-            for n in 0..u64::from(run.count).min(end - sequence) {
-                let offset = run.first_offset.map(|offset| Offset(offset.0 + n));
-                self.apply_outcome(now, (shard, sequence), run, offset, &mut effects);
-                sequence += 1;
+        let mut sequences = frame.first..frame.first + u64::from(frame.count);
+        for run in runs {
+            for (sequence, n) in sequences.by_ref().take(run.count.into()).zip(0..) {
+                let first_offset = run.first_offset.map(|offset| Offset(offset.0.wrapping_add(n)));
+                let run = PublishedRun { first_offset, ..*run };
+                apply_outcome(lane, sequence, run, &mut effects, &mut self.resolutions);
             }
         }
-        let lane = self.lanes.get_mut(&shard).expect("lanes are never removed");
-        if effects.is_not_open && !lane.prepare_reopen() {
-            effects.fenced_by.get_or_insert(Code::NotOpen);
-        }
-        if let Some(slowest) = effects.slowest {
-            self.shard_selector.on_response(now, shard, slowest);
+        if let Some(slowest) = effects.oldest.map(|oldest| now.since(oldest)) {
+            self.shard_selector.on_response(now, lane.shard, slowest);
             self.latencies.add(slowest, effects.stored);
         }
-        if effects.retries > 0 && !self.moving.contains(&shard) {
-            self.pause_retries(now, shard, effects.retries);
-        }
-        match effects.fenced_by {
-            Some(code) => self.fence(code),
-            None => self.remove_finished(shard),
+        self.remove_finished(id);
+        if effects.refusal.is_none_or(|code| !self.on_lane_refused(id, code)) && effects.retries > 0
+        {
+            self.pause_retries(now, id, effects.retries);
         }
     }
 
-    /// Applies the outcome of one message. `offset`: where it is stored, if the shard said so.
-    fn apply_outcome(
+    /// Handles a refusal if it concerns a whole lane. Returns whether the next request of that lane
+    /// needs no pause.
+    fn on_lane_refused(&mut self, id: LaneId, code: Code) -> bool {
+        let lane = self.lanes.get_mut(&id).expect("it has asked");
+        lane.search_from = 0;
+        match code {
+            Code::Fenced | Code::StaleSession => self.fence(code),
+            // A removed address comes back with the next resolution, perhaps in other shards.
+            Code::Moved | Code::NoSuchAddress | Code::AddressUnknown => {
+                self.routes.outdate(&lane.name.address)
+            }
+            Code::NotOpen if lane.state == LaneState::Open => {
+                (lane.state, lane.created_at) = (LaneState::Unopened, Some(self.wall));
+            }
+            _ => return false,
+        }
+        true
+    }
+
+    /// Handles the response to its question about an address that a shard has refused. Returns that
+    /// address. `None`: it has not asked.
+    pub fn on_resolved(
         &mut self,
         now: Instant,
-        (shard, sequence): (ShardId, u64),
-        run: &PublishedRun,
-        offset: Option<Offset>,
-        effects: &mut RunEffects,
-    ) {
-        let lane = self.lanes.get_mut(&shard).expect("lanes are never removed");
-        let index = sequence.checked_sub(lane.first).map(|index| index as usize);
-        let Some(item) = index.and_then(|index| lane.items.get_mut(index)) else { return };
-        if let Some(window) = self.connections.window(lane.via) {
-            window.messages += 1;
-            window.bytes += item.sealed.len() as u64;
+        request: u64,
+        resolved: Resolved,
+    ) -> Option<Address> {
+        let (address, route) = self.routes.resolved(request, resolved)?;
+        let present = route.lanes.iter().zip(resolved.shards.iter());
+        let present = present.filter_map(|(id, shard)| Some(((*id)?, Some(shard))));
+        for (id, shard) in present.chain(route.earlier.iter().map(|id| (*id, None))) {
+            let lane = self.lanes.get_mut(&id).expect("its route names it");
+            match shard {
+                Some(shard) => lane.shard = shard,
+                None => (lane.shard_end, lane.is_retired) = (0, true),
+            }
+            match std::mem::replace(&mut lane.version, resolved.version) == resolved.version {
+                true => lane.pause(now),
+                false => lane.retry_at = now,
+            }
+            self.active.insert(id);
         }
-        let code = Code::received(run.code);
-        match run.outcome {
-            Outcome::Ok => {
-                if !item.is_reported {
-                    let (producer, epoch) = (self.config.producer, self.config.epoch);
-                    let id = MessageId { producer, epoch, shard, sequence: Sequence(sequence) };
-                    let result = SendResult::Stored { id, offset, duplicate: run.duplicate };
-                    self.resolutions.push(Resolution { ticket: item.ticket, result });
-                    item.is_reported = true;
-                }
-                item.stage = Stage::Done;
-                effects.stored += 1;
-                effects.slowest = effects.slowest.max(Some(now.since(item.submitted_at)));
-                lane.backoff = BACKOFF_FIRST;
-                // The messages behind this one have lost their time to that refusal all the same.
-                if let Some(code) = lane.refusal.take() {
-                    let waiting = lane.items.iter_mut().filter(|item| {
-                        item.stage == Stage::Pending
-                            && item.refusal.is_none_or(|it| it == Code::Gap)
-                    });
-                    waiting.for_each(|item| item.refusal = Some(code));
-                }
-            }
-            Outcome::Failed if code == Code::Fenced || code == Code::StaleSession => {
-                effects.fenced_by = Some(code);
-                item.stage = Stage::Pending;
-                lane.pending += 1;
-            }
-            // A removed address comes back with the next resolution, perhaps in other shards. And
-            // the refusal does not say which address of the frame it means.
-            Outcome::Failed if code == Code::Moved || code == Code::NoSuchAddress => {
-                item.stage = Stage::NeedsSkip(Code::Moved);
-                lane.to_skip += 1;
-                self.moving.insert(shard);
-            }
-            Outcome::Failed if !code.is_transient() => {
-                item.stage = Stage::NeedsSkip(code);
-                lane.to_skip += 1;
-            }
-            Outcome::Failed | Outcome::Unknown => {
-                item.stage = Stage::Pending;
-                match run.outcome {
-                    Outcome::Failed if code == Code::Gap => item.refusal = Some(code),
-                    Outcome::Failed => (item.refusal, lane.refusal) = (Some(code), Some(code)),
-                    _ => item.may_be_stored = true,
-                }
-                lane.pending += 1;
-                // Deadlines of messages in flight are not watched, so this one may have passed
-                // already.
-                lane.next_deadline = lane.next_deadline.min(item.deadline);
-                effects.retries += 1;
-                effects.is_not_open |= code == Code::NotOpen;
-            }
-        }
+        Some(address)
+    }
+
+    /// Ends a lane that has all its responses, and its messages with `code`.
+    fn abandon(&mut self, id: LaneId, code: Code) {
+        let lane = self.lanes.get_mut(&id).expect("the caller found it");
+        let is_drained = lane.items.is_empty() || lane.unanswered == 0;
+        assert!(is_drained, "no copy is under way of what is reported as failed");
+        lane.give_up(lane.items.len(), code, |ticket, it| {
+            report(&mut self.resolutions, ticket, it)
+        });
+        self.routes.remove_lane(&lane.name.address, id);
+        self.remove_finished(id);
+        self.retire(id);
     }
 
     /// Pauses a lane before its refused messages are sent again.
     ///
     /// Retries beyond the budget get the longest pause, so that they do not add load to a
     /// struggling node.
-    fn pause_retries(&mut self, now: Instant, shard: ShardId, retries: u64) {
-        let lane = self.lanes.get_mut(&shard).expect("lanes are never removed");
+    fn pause_retries(&mut self, now: Instant, id: LaneId, retries: u64) {
+        let lane = self.lanes.get_mut(&id).expect("it has sent them");
         lane.search_from = 0;
         let is_affordable = self.retry_budget_thousandths >= retries * 1000;
         self.retry_budget_thousandths =
@@ -723,90 +808,73 @@ impl Producer {
 
     /// Handles a general response.
     pub fn on_response(&mut self, now: Instant, request: u64, response: &Response) {
-        let Some(pending) = self.take_pending(request) else { return };
-        let code = Code::received(response.code);
+        let (outcome, code) = (response.outcome, Code::received(response.code));
+        let Some((id, pending)) = self.take_pending(request) else {
+            let lanes = self.routes.refused(now, request, (outcome, code), self.config.order);
+            return lanes.into_iter().for_each(|id| self.abandon(id, code));
+        };
         match pending {
-            PendingRequest::Open(shard) => {
-                self.on_open_response(now, shard, response.outcome, code)
-            }
-            PendingRequest::Skip(shard) => {
-                self.on_skip_response(now, shard, response.outcome, code)
-            }
-            PendingRequest::Close(shard) => {
-                let lane = self.lanes.get_mut(&shard).expect("lanes are never removed");
-                // The outcome does not matter: after a failure the shard forgets the session by
-                // itself, only later.
-                lane.session = SessionState::Closed;
-            }
-            PendingRequest::Publish { shard, first, count, bytes, at } => {
-                let lane = self.lanes.get_mut(&shard).expect("lanes are never removed");
-                lane.congestion.on_response(now, bytes, now.since(at));
-                // A general response to a publish frame applies to all of its messages.
-                let run = PublishedRun {
-                    count,
-                    outcome: response.outcome,
-                    code: response.code,
-                    duplicate: false,
-                    first_offset: None,
-                };
-                self.apply_runs(now, shard, first, count, &Published { runs: vec![run] });
+            PendingRequest::Open => self.on_open_response(now, id, outcome, code),
+            PendingRequest::Skip => self.on_skip_response(now, id, outcome, code),
+            // The outcome does not matter: after a failure the shard forgets the lane by itself,
+            // only later.
+            PendingRequest::Close => self.lane(id).state = LaneState::Closed,
+            // A general response to a publish frame applies to all of its messages.
+            PendingRequest::Publish(frame @ Frame { count, .. }) => {
+                let (code, duplicate, first_offset) = (response.code, false, None);
+                let run = PublishedRun { count, outcome, code, duplicate, first_offset };
+                self.apply_runs(now, id, frame, &[run]);
             }
         }
     }
 
-    fn on_open_response(&mut self, now: Instant, shard: ShardId, outcome: Outcome, code: Code) {
-        let lane = self.lanes.get_mut(&shard).expect("lanes are never removed");
+    fn on_open_response(&mut self, now: Instant, id: LaneId, outcome: Outcome, code: Code) {
+        let lane = self.lane(id);
+        lane.state = if outcome == Outcome::Ok { LaneState::Open } else { LaneState::Unopened };
         match outcome {
-            Outcome::Ok => lane.session = SessionState::Open,
-            Outcome::Failed if !code.is_transient() => self.fence(code),
-            outcome => {
-                lane.session = SessionState::Unopened;
-                if outcome == Outcome::Failed {
-                    lane.items.iter_mut().for_each(|item| item.refusal = Some(code));
+            Outcome::Ok => {}
+            Outcome::Unknown => lane.pause(now),
+            Outcome::Failed => {
+                lane.refusal = Some(code);
+                match self.on_lane_refused(id, code) {
+                    true => {}
+                    false if code.is_transient() => self.lane(id).pause(now),
+                    false => self.abandon(id, code),
                 }
-                lane.pause(now);
             }
         }
     }
 
-    fn on_skip_response(&mut self, now: Instant, shard: ShardId, outcome: Outcome, code: Code) {
+    fn on_skip_response(&mut self, now: Instant, id: LaneId, outcome: Outcome, code: Code) {
         let is_skipped = outcome == Outcome::Ok;
         // The message is already in the log: the shard had stored a copy that was thought refused.
         let is_stored = outcome == Outcome::Failed && code == Code::Exists;
-        self.finish_skip(shard, is_skipped, is_stored);
+        self.finish_skip(id, is_skipped, is_stored);
+        self.remove_finished(id);
         // Everything before the skip is answered, and the shard checks a skip against committed
         // entries. A gap therefore means that the shard lost messages that it had acknowledged, and
-        // it accepts nothing of this session any more.
+        // it accepts nothing of this lane any more.
         //
         // `NotAllowed` ends the session too: the keyring now belongs to another principal, which
         // may not use this producer.
-        if matches!(code, Code::Fenced | Code::StaleSession | Code::Gap | Code::NotAllowed) {
+        if matches!(code, Code::Gap | Code::NotAllowed) {
             self.fence(code);
-            return;
+        } else if !is_skipped && !is_stored && !self.on_lane_refused(id, code) {
+            self.lane(id).pause(now);
         }
-        let lane = self.lanes.get_mut(&shard).expect("lanes are never removed");
-        if !is_skipped && !is_stored {
-            if code == Code::NotOpen && !lane.prepare_reopen() {
-                self.fence(code);
-                return;
-            }
-            lane.pause(now);
-        }
-        self.remove_finished(shard);
     }
 
     /// Applies the response to a skip to the messages in it. `is_stored`: the shard has stored one
     /// of them.
-    fn finish_skip(&mut self, shard: ShardId, is_skipped: bool, is_stored: bool) {
-        let lane = self.lanes.get_mut(&shard).expect("lanes are never removed");
+    fn finish_skip(&mut self, id: LaneId, is_skipped: bool, is_stored: bool) {
+        let lane = self.lanes.get_mut(&id).expect("it has asked");
         lane.skipping = false;
         let count =
             lane.items.iter().filter(|item| matches!(item.stage, Stage::Skipping(_))).count();
         // For a range, the response does not say which message is stored.
         let is_only_one = is_stored && count == 1;
         lane.skip_one_by_one = is_stored && count > 1 || lane.skip_one_by_one && lane.to_skip > 1;
-        let (producer, epoch) = (self.config.producer, self.config.epoch);
-        for (index, item) in lane.items.iter_mut().enumerate() {
+        for (sequence, item) in (lane.first..).zip(&mut lane.items) {
             let Stage::Skipping(why) = item.stage else { continue };
             if !is_skipped && !is_only_one {
                 item.stage = Stage::NeedsSkip(why);
@@ -814,113 +882,82 @@ impl Producer {
             }
             item.stage = Stage::Done;
             lane.to_skip -= 1;
-            if item.is_reported {
-                continue;
+            if !std::mem::replace(&mut item.is_reported, true) {
+                let (id, shard) = (lane.name.message(Sequence(sequence)), lane.shard);
+                let stored = SendResult::Stored { id, shard, offset: None, duplicate: true };
+                let result = if is_skipped { SendResult::Failed(why) } else { stored };
+                report(&mut self.resolutions, item.ticket, result);
             }
-            item.is_reported = true;
-            let sequence = Sequence(lane.first + index as u64);
-            let id = MessageId { producer, epoch, shard, sequence };
-            let stored = SendResult::Stored { id, offset: None, duplicate: true };
-            let result = if is_skipped { SendResult::Failed(why) } else { stored };
-            self.resolutions.push(Resolution { ticket: item.ticket, result });
         }
     }
 
-    /// Removes finished messages from the front of a lane.
-    fn remove_finished(&mut self, shard: ShardId) {
-        let lane = self.lanes.get_mut(&shard).expect("lanes are never removed");
-        while lane.items.front().is_some_and(|item| item.stage == Stage::Done) {
-            let item = lane.items.pop_front().expect("looked at above");
-            lane.first += 1;
-            lane.search_from = lane.search_from.saturating_sub(1);
-            self.open_messages -= 1;
-            self.open_bytes -= item.sealed.len();
-        }
-        if lane.items.is_empty() {
-            lane.next_deadline = Instant(u64::MAX);
-            self.moving.remove(&shard);
-        }
+    fn remove_finished(&mut self, id: LaneId) {
+        let (count, bytes) = self.lane(id).remove_finished();
+        self.open_messages -= count;
+        self.open_bytes -= bytes;
     }
 
     fn fence(&mut self, code: Code) {
         self.fenced = Some(code);
-        for lane in self.lanes.values_mut() {
-            for item in lane.items.drain(..) {
-                // No response will be handled for this message, so its part of the window is free
-                // for the next session on this connection.
-                if item.stage == Stage::InFlight
-                    && let Some(window) = self.connections.window(lane.via)
-                {
-                    window.messages += 1;
-                    window.bytes += item.sealed.len() as u64;
-                }
-                if !item.is_reported {
-                    // If every copy was refused, nothing is stored.
-                    let is_refused = item.stage == Stage::Pending
-                        && !item.may_be_stored
-                        && item.refusal.is_some();
-                    let result = if item.ever_sent && !is_refused {
-                        SendResult::Unknown(code)
-                    } else {
-                        SendResult::Failed(code)
-                    };
-                    self.resolutions.push(Resolution { ticket: item.ticket, result });
-                }
-            }
-            lane.pending = 0;
-            lane.to_skip = 0;
+        // No response will be handled any more, so the window is free for the next session.
+        while let Some(request) = self.pending_requests.keys().next().copied() {
+            self.take_pending(request);
         }
-        self.open_messages = 0;
-        self.open_bytes = 0;
+        for id in self.active.clone() {
+            let lane = self.lanes.get_mut(&id).expect("it is active");
+            lane.give_up(lane.items.len(), code, |ticket, it| {
+                report(&mut self.resolutions, ticket, it)
+            });
+            self.remove_finished(id);
+        }
     }
 
-    /// Reports messages whose deadline has passed.
-    fn expire(&mut self, now: Instant) {
-        for lane in self.lanes.values_mut() {
-            if lane.next_deadline > now {
+    /// Reports the messages of a lane whose deadline has passed.
+    fn expire(&mut self, now: Instant, id: LaneId) {
+        let lane = self.lanes.get_mut(&id).expect("listed by the caller");
+        if lane.next_deadline > now {
+            return;
+        }
+        lane.next_deadline = Instant(u64::MAX);
+        for item in &mut lane.items {
+            if item.stage == Stage::Done {
                 continue;
             }
-            lane.next_deadline = Instant(u64::MAX);
-            for item in &mut lane.items {
-                if item.stage == Stage::Done {
-                    continue;
-                }
-                if item.deadline > now {
-                    lane.next_deadline = lane.next_deadline.min(item.deadline);
-                    continue;
-                }
-                if item.is_reported {
-                    // The retry time after *unknown* is over: give the sequence up.
-                    if item.stage == Stage::Pending {
-                        item.stage = Stage::NeedsSkip(Code::Deadline);
-                        lane.pending -= 1;
-                        lane.to_skip += 1;
-                    }
-                    continue;
-                }
-                item.is_reported = true;
-                let result = match item.stage {
-                    // Never sent, or every copy was refused. The last refusal is the reason: its
-                    // own, or that of the message that it waited behind.
-                    Stage::Pending if !item.may_be_stored => {
-                        let own = item.refusal.filter(|code| *code != Code::Gap);
-                        let code = own.or(lane.refusal).or(item.refusal).unwrap_or(Code::Deadline);
-                        item.stage = Stage::NeedsSkip(code);
-                        lane.pending -= 1;
-                        lane.to_skip += 1;
-                        SendResult::Failed(code)
-                    }
-                    Stage::NeedsSkip(code) | Stage::Skipping(code) if !item.may_be_stored => {
-                        SendResult::Failed(code)
-                    }
-                    _ => {
-                        item.deadline = now + RETRY_AFTER_UNKNOWN;
-                        lane.next_deadline = lane.next_deadline.min(item.deadline);
-                        SendResult::Unknown(Code::Deadline)
-                    }
-                };
-                self.resolutions.push(Resolution { ticket: item.ticket, result });
+            if item.deadline > now {
+                lane.next_deadline = lane.next_deadline.min(item.deadline);
+                continue;
             }
+            if item.is_reported {
+                // The retry time after *unknown* is over: give the sequence up.
+                if item.stage == Stage::Pending {
+                    item.stage = Stage::NeedsSkip(Code::Deadline);
+                    lane.pending -= 1;
+                    lane.to_skip += 1;
+                }
+                continue;
+            }
+            item.is_reported = true;
+            let result = match item.stage {
+                // Never sent, or every copy was refused. The last refusal is the reason: its
+                // own, or that of the message that it waited behind.
+                Stage::Pending if !item.may_be_stored => {
+                    let own = item.refusal.filter(|code| *code != Code::Gap);
+                    let code = own.or(lane.refusal).or(item.refusal).unwrap_or(Code::Deadline);
+                    item.stage = Stage::NeedsSkip(code);
+                    lane.pending -= 1;
+                    lane.to_skip += 1;
+                    SendResult::Failed(code)
+                }
+                Stage::NeedsSkip(code) | Stage::Skipping(code) if !item.may_be_stored => {
+                    SendResult::Failed(code)
+                }
+                _ => {
+                    item.deadline = now + RETRY_AFTER_UNKNOWN;
+                    lane.next_deadline = lane.next_deadline.min(item.deadline);
+                    SendResult::Unknown(Code::Deadline)
+                }
+            };
+            report(&mut self.resolutions, item.ticket, result);
         }
     }
 
@@ -929,8 +966,9 @@ impl Producer {
         if self.fenced.is_some() {
             return None;
         }
-        self.lanes
-            .values()
+        let refresh =
+            self.routes.next_wake().filter(|at| *at > now && !self.connections.is_empty());
+        self.active_lanes()
             .flat_map(|lane| {
                 let deadline = Some(lane.next_deadline).filter(|at| at.0 != u64::MAX);
                 let retry =
@@ -938,9 +976,69 @@ impl Producer {
                         .then_some(lane.retry_at);
                 [deadline, retry]
             })
+            .chain([refresh])
             .flatten()
             .min()
     }
+}
+
+/// Applies the outcome of the message of `lane` that has `sequence`.
+#[inline]
+fn apply_outcome(
+    lane: &mut Lane,
+    sequence: u64,
+    PublishedRun { outcome, code, duplicate, first_offset: offset, .. }: PublishedRun,
+    effects: &mut RunEffects,
+    resolutions: &mut Vec<Resolution>,
+) {
+    let index = sequence.checked_sub(lane.first).map(|index| index as usize);
+    let Some(item) = index.and_then(|index| lane.items.get_mut(index)) else { return };
+    if outcome == Outcome::Ok {
+        if !std::mem::replace(&mut item.is_reported, true) {
+            let (id, shard) = (lane.name.message(Sequence(sequence)), lane.shard);
+            report(resolutions, item.ticket, SendResult::Stored { id, shard, offset, duplicate });
+        }
+        item.stage = Stage::Done;
+        effects.stored += 1;
+        effects.oldest.get_or_insert(item.submitted_at);
+        lane.backoff = BACKOFF_FIRST;
+        // The messages behind this one have lost their time to that refusal all the same.
+        if let Some(code) = lane.refusal.take() {
+            let waiting = lane.items.iter_mut().filter(|item| {
+                item.stage == Stage::Pending && item.refusal.is_none_or(|it| it == Code::Gap)
+            });
+            waiting.for_each(|item| item.refusal = Some(code));
+        }
+        return;
+    }
+    let code = Code::received(code);
+    let is_of_lane = matches!(
+        code,
+        Code::Fenced
+            | Code::StaleSession
+            | Code::Moved
+            | Code::NoSuchAddress
+            | Code::AddressUnknown
+            | Code::NotOpen
+    );
+    effects.refusal = effects.refusal.or(is_of_lane.then_some(code));
+    match outcome {
+        Outcome::Failed if !code.is_transient() && !is_of_lane => {
+            item.stage = Stage::NeedsSkip(code);
+            lane.to_skip += 1;
+            return;
+        }
+        Outcome::Failed if code == Code::Gap => item.refusal = Some(code),
+        // The session cures that itself, so it is not why a message is late.
+        Outcome::Failed if code == Code::NotOpen => {}
+        Outcome::Failed => (item.refusal, lane.refusal) = (Some(code), Some(code)),
+        _ => item.may_be_stored = true,
+    }
+    item.stage = Stage::Pending;
+    lane.pending += 1;
+    // Deadlines of messages in flight are not watched, so this one may have passed already.
+    lane.next_deadline = lane.next_deadline.min(item.deadline);
+    effects.retries += 1;
 }
 
 /// Sealed bytes after which a new publish frame begins. Large enough to amortise the cost of a

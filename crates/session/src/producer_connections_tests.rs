@@ -184,16 +184,16 @@ fn sending_requests_direct_connections_to_the_leaders() {
 #[test]
 fn a_message_that_cannot_be_encrypted_uses_no_sequence() {
     let mut rig = Rig::open();
-    let refused = rig.session.submit(1, A, (rig.now, rig.now + DEADLINE), Err::<Bytes, _>);
-    assert_eq!(refused, Err(Sequence(2)));
+    for shard in [A, B] {
+        rig.session.submit(rig.now, (&address(), shard), |_, _, _| None);
+    }
     assert_eq!(rig.session.open_messages(), 0);
     assert_eq!(published(&rig.step(Input::Send(&[2]))), [(2, 2)]);
 }
 
 #[test]
 fn free_messages_avoid_a_slow_shard_and_try_its_next_leader() {
-    let mut rig = Rig::open();
-    let both = swarmmq_protocol::shard_set::ShardSet::first(2);
+    let (mut rig, both) = (Rig::with(&[ShardId(0), A], 100, 1 << 20).opened(), address());
     let other = ShardId(1 - A.0);
     // The rig has sent one message to A and got an immediate response.
     rig.submit(1, A, BYTES, DEADLINE);

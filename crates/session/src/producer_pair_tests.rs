@@ -23,7 +23,7 @@ enum ShardMode {
     LosesLog,
 }
 
-/// State of a shard for one producer. It follows the rules of the engine's `dedup.rs`.
+/// State of a shard for one producer. It follows the rules of `producers.rs` in the queues.
 #[derive(Default)]
 struct Shard {
     open: bool,
@@ -60,7 +60,7 @@ impl Shard {
             Out::Skip { .. } if mode == ShardMode::Busy => vec![(1, Failed, Some(Code::NotLeader))],
             Out::Skip { first, last, .. } => vec![self.skip(first, last)],
             Out::Close { .. } => vec![(1, Taken, None)],
-            Out::Reported(..) => unreachable!("only frames travel"),
+            Out::Reported(..) | Out::Resolve { .. } => unreachable!("no shard gets that"),
         };
         (request, verdict)
     }
@@ -289,8 +289,8 @@ fn a_session_ends_when_its_producer_belongs_to_another_principal() {
     );
     assert_eq!(
         out,
-        [Out::Reported(1, SendResult::Unknown(Code::NotAllowed))],
-        "its skip was not committed"
+        [Out::Reported(1, SendResult::Failed(Code::NotAllowed))],
+        "its only copy was refused"
     );
 }
 

@@ -3,15 +3,22 @@
 
 use std::collections::VecDeque;
 
+use bytes::Bytes;
+
 use super::*;
 use swarmmq_protocol::{
+    envelope::{RowHeader, samples},
     error::Outcome::{Failed, Ok as Taken, Unknown},
     frame::{Frame, FrameReader, PublishedRun},
+    id::KeyHash,
+    mac::pinned_shard,
+    shard_set::ShardSet,
 };
 
 const TAG: u16 = 7;
 /// Sealed bytes of a message unless a test sets another size.
 const BYTES: usize = 100;
+const ROW_MIN: usize = 32;
 const A: ShardId = ShardId(1);
 const B: ShardId = ShardId(2);
 /// Shard whose session is opened after the wall clock has advanced.
@@ -37,6 +44,8 @@ enum Input<'a> {
     /// Response to a publish frame: numbers of messages with their outcomes.
     Outcomes(u64, &'a [(u16, Outcome, Option<Code>)]),
     Response(u64, Outcome, Option<Code>),
+    /// Response to a question about the address: its shards and its version.
+    Resolved(u64, &'a [ShardId], u64),
     Close,
     Wait(Duration),
 }
@@ -44,9 +53,14 @@ enum Input<'a> {
 /// Output of a session.
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Out {
+    /// Question about the address.
+    Resolve {
+        request: u64,
+    },
     Open {
         request: u64,
         shard: ShardId,
+        first: u64,
     },
     /// First and last sequence.
     Publish {
@@ -72,7 +86,20 @@ enum Out {
 struct Rig {
     session: Producer,
     now: Instant,
-    sealed: BTreeMap<(ShardId, u64), Bytes>,
+    sealed: BTreeMap<(LaneId, u64), Bytes>,
+}
+
+fn address() -> Address {
+    Address::parse("a").unwrap()
+}
+
+fn lane(id: LaneId) -> LaneName {
+    LaneName { producer: ProducerId(9), epoch: ProducerEpoch(3), id, address: address() }
+}
+
+fn resolved(shards: &[ShardId], version: u64) -> Resolved {
+    let shards = ShardSet::from_iter(shards.iter().copied());
+    Resolved { order: Order::None, shards, version, message_bytes_max: 1 << 20 }
 }
 
 impl Rig {
@@ -80,25 +107,42 @@ impl Rig {
         Self::with_window(1 << 20, 64 << 20)
     }
 
+    /// Connected, with an open lane in shard A, which is the only one of the address.
+    fn in_one_shard() -> Self {
+        Self::with(&[A], 1 << 20, 64 << 20).opened()
+    }
+
     fn with_window(window_messages: usize, window_bytes: usize) -> Self {
-        let session = Producer::new(ProducerConfig {
+        Self::with(&[ShardId(0), A, B, LATER], window_messages, window_bytes)
+    }
+
+    fn with(shards: &[ShardId], window_messages: usize, window_bytes: usize) -> Self {
+        let mut session = Producer::new(ProducerConfig {
             policy: None,
             tag: TAG,
             producer: ProducerId(9),
             epoch: ProducerEpoch(3),
             salt: Salt([4; 32]),
             created_at: WallTime(5),
+            admission: MacKey::new([2; 32]),
+            creates: true,
+            order: None,
             window_messages,
             window_bytes,
             seed: 11,
             planted_bug: None,
         });
+        session.learn(Instant(0), &address(), resolved(shards, 1));
         Self { session, now: Instant::from_millis(1000), sealed: BTreeMap::new() }
     }
 
-    /// Connected, with an open session in shard A.
+    /// Connected, with an open lane in shard A.
     fn open() -> Self {
-        let mut rig = Self::new();
+        Self::new().opened()
+    }
+
+    fn opened(self) -> Self {
+        let mut rig = self;
         rig.step(Input::Connect);
         let open =
             rig.step(Input::SendTo { ticket: 0, shard: A, bytes: BYTES, deadline: DEADLINE });
@@ -108,19 +152,14 @@ impl Rig {
     }
 
     fn submit(&mut self, ticket: u64, shard: ShardId, bytes: usize, deadline: Duration) {
-        let sealed = &mut self.sealed;
-        let sequence =
-            self.session.submit(ticket, shard, (self.now, self.now + deadline), |sequence| {
-                let mut message = sequence.0.to_be_bytes().to_vec();
-                message.extend((bytes as u64).to_be_bytes());
-                message.extend(ticket.to_be_bytes());
-                message.resize(bytes, ticket as u8);
-                let message = Bytes::from(message);
-                let before = sealed.insert((shard, sequence.0), message.clone());
-                assert_eq!(before, None, "a sequence is sealed once");
-                Ok::<_, ()>(message)
-            });
-        assert!(sequence.is_ok());
+        let (mut ticket, deadline) = (Some(ticket), self.now + deadline);
+        self.session.submit(self.now, (&address(), shard), |id, sequence, rows| {
+            let (ticket, start) = (ticket.take()?, rows.len());
+            samples::put_row(&RowHeader::plain(sequence, WallTime(ticket)), bytes - ROW_MIN, rows);
+            let before = self.sealed.insert((id, sequence.0), rows[start..].to_vec().into());
+            assert_eq!(before, None, "a sequence is sealed once");
+            Some(Sealed { ticket, deadline, head: samples::head(lane(id)) })
+        });
     }
 
     /// The only function that calls the session's interface.
@@ -152,6 +191,9 @@ impl Rig {
                 let response = Response { outcome, code, message: String::new() };
                 self.session.on_response(self.now, request, &response);
             }
+            Input::Resolved(request, shards, version) => {
+                self.session.on_resolved(self.now, request, resolved(shards, version)).unwrap();
+            }
             Input::Close => self.session.close(),
             Input::Wait(duration) => self.now = self.now + duration,
         }
@@ -163,6 +205,7 @@ impl Rig {
         out.extend(
             resolutions
                 .into_iter()
+                .flat_map(Resolution::singles)
                 .map(|resolution| Out::Reported(resolution.ticket, resolution.result)),
         );
         out
@@ -177,19 +220,23 @@ impl Rig {
             let request = header.request;
             assert!(self.session.owns(request));
             out.push(match Frame::decode(header.kind, body).unwrap() {
-                Frame::OpenSession(open) => {
-                    assert_eq!((open.producer, open.epoch, open.salt), self.session.identity());
+                Frame::OpenLane(open) => {
+                    assert_eq!(
+                        (open.lane.producer, open.lane.epoch, open.salt),
+                        self.session.identity()
+                    );
                     let created_at = if open.shard == LATER { WallTime(6) } else { WallTime(5) };
                     assert_eq!(open.created_at, created_at);
-                    Out::Open { request, shard: open.shard }
+                    Out::Open { request, shard: open.shard, first: open.first.0 }
                 }
+                Frame::Resolve(_) => Out::Resolve { request },
                 Frame::Publish(publish) => self.read_publish(request, &publish),
                 Frame::Skip(skip) => {
-                    assert_eq!((skip.producer, skip.epoch), (ProducerId(9), ProducerEpoch(3)));
+                    assert_eq!(skip.lane, lane(skip.lane.id));
                     Out::Skip { request, shard: skip.shard, first: skip.first.0, last: skip.last.0 }
                 }
-                Frame::CloseSession(close) => {
-                    assert_eq!((close.producer, close.epoch), (ProducerId(9), ProducerEpoch(3)));
+                Frame::CloseLane(close) => {
+                    assert_eq!(close.lane, lane(close.lane.id));
                     Out::Close { request, shard: close.shard }
                 }
                 other => panic!("a producer does not send {other:?}"),
@@ -201,21 +248,13 @@ impl Rig {
     /// Checks safety rule 1 for every publish frame of every test: each sequence has the bytes that
     /// were sealed under it.
     fn read_publish(&self, request: u64, publish: &Publish) -> Out {
-        let shard = publish.shard;
-        let first = u64::from_be_bytes(publish.messages[..8].try_into().unwrap());
-        let mut at = 0;
-        for sequence in first..first + u64::from(publish.count) {
-            let sealed = &self.sealed[&(shard, sequence)];
-            assert_eq!(
-                &publish.messages[at..at + sealed.len()],
-                sealed,
-                "bytes of sequence {sequence}"
-            );
-            at += sealed.len();
+        let Publish { shard, deadline, ref batch, .. } = *publish;
+        for row in batch.rows() {
+            assert_eq!(row.bytes(), self.sealed[&(batch.lane().id, row.sequence().0)], "{row:?}");
         }
-        assert_eq!(at, publish.messages.len());
-        assert!(publish.deadline >= Duration::from_millis(100));
-        Out::Publish { request, shard, first, last: first + u64::from(publish.count) - 1 }
+        assert!(publish.is_signed_with(&MacKey::new([2; 32])));
+        assert!(deadline >= Duration::from_millis(100));
+        Out::Publish { request, shard, first: batch.id().sequence.0, last: batch.last_sequence().0 }
     }
 
     /// Sends messages in an open session and responds to the first frame with `outcomes`.
@@ -245,6 +284,7 @@ fn request(out: &[Out]) -> u64 {
 fn request_of(out: &Out) -> Option<u64> {
     match out {
         Out::Open { request, .. }
+        | Out::Resolve { request }
         | Out::Publish { request, .. }
         | Out::Skip { request, .. }
         | Out::Close { request, .. } => Some(*request),
@@ -267,16 +307,14 @@ fn stored(out: &[Out]) -> Input<'static> {
 }
 
 fn id(sequence: u64) -> MessageId {
-    MessageId {
-        producer: ProducerId(9),
-        epoch: ProducerEpoch(3),
-        shard: A,
-        sequence: Sequence(sequence),
-    }
+    lane(LaneId(0)).message(Sequence(sequence))
 }
 
 fn stored_result(ticket: u64, sequence: u64) -> Out {
-    Out::Reported(ticket, SendResult::Stored { id: id(sequence), offset: None, duplicate: false })
+    Out::Reported(
+        ticket,
+        SendResult::Stored { id: id(sequence), shard: A, offset: None, duplicate: false },
+    )
 }
 
 fn failed_result(ticket: u64, code: Code) -> Out {
@@ -336,7 +374,7 @@ fn a_stored_message_reports_its_id_its_offset_and_whether_it_was_a_copy() {
     rig.session.on_published(rig.now, request(&out), &Published { runs });
     let notify = |ticket, sequence, offset, duplicate| {
         let (id, offset) = (id(sequence), Some(Offset(offset)));
-        Out::Reported(ticket, SendResult::Stored { id, offset, duplicate })
+        Out::Reported(ticket, SendResult::Stored { id, shard: A, offset, duplicate })
     };
     assert_eq!(
         rig.step(Input::Wait(millis(0))),
@@ -441,21 +479,92 @@ fn an_unknown_session_is_opened_again_and_the_same_bytes_are_resent() {
     rig.step(Input::Connect);
     let open = rig.step(Input::Send(&[1, 2]));
     let sent = rig.step(Input::Response(request(&open), Taken, None));
-    rig.step(Input::Outcomes(request(&sent), &[(2, Failed, Some(Code::NotOpen))]));
-    let open = rig.wake();
+    let open = rig.step(Input::Outcomes(request(&sent), &[(2, Failed, Some(Code::NotOpen))]));
     assert!(matches!(open[..], [Out::Open { .. }]), "{open:?}");
     let again = rig.step(Input::Response(request(&open), Taken, None));
     assert_eq!(published(&again), [(1, 2)]);
 }
 
-/// If the session were opened again, it would start at sequence 1. Later messages would be gaps for
-/// ever, and a copy of the first message would count as new.
+/// A shard that has forgotten a lane would take a copy for a new message.
 #[test]
-fn a_session_ends_if_the_shard_forgot_it_after_storing_a_message() {
+fn a_forgotten_lane_begins_again_behind_all_that_may_have_been_stored() {
     let mut rig = Rig::open();
-    let reported = rig.send_and_respond(&[1, 2], &[(2, Failed, Some(Code::NotOpen))]);
-    assert_eq!(reported, [failed_result(1, Code::NotOpen), failed_result(2, Code::NotOpen)]);
-    assert_eq!(rig.session.fenced(), Some(Code::NotOpen));
+    rig.step(Input::Send(&[1]));
+    rig.step(Input::Disconnect);
+    rig.step(Input::Send(&[2]));
+    let both = rig.step(Input::Connect);
+    let out = rig.step(Input::Outcomes(request(&both), &[(2, Failed, Some(Code::NotOpen))]));
+    assert!(matches!(out[0], Out::Open { first: 3, .. }), "{out:?}");
+    assert_eq!(out[1..], [unknown_result(1, Code::NotOpen)]);
+    assert_eq!(published(&rig.step(stored(&out))), [(3, 3)]);
+    assert_eq!(rig.session.fenced(), None);
+}
+
+#[test]
+fn a_lane_follows_its_address_with_the_same_bytes_once_it_has_all_its_responses() {
+    let mut rig = Rig::in_one_shard();
+    let (first, second) = (rig.step(Input::Send(&[1])), rig.step(Input::Send(&[2])));
+    assert_eq!(rig.step(Input::Response(request(&first), Failed, Some(Code::Moved))), []);
+    assert_eq!(rig.step(Input::Send(&[3])), []);
+    let resolve = rig.step(Input::Response(request(&second), Failed, Some(Code::Moved)));
+    assert!(matches!(resolve[..], [Out::Resolve { .. }]), "{resolve:?}");
+    let again = rig.step(Input::Resolved(request(&resolve), &[B], 2));
+    assert!(matches!(again[..], [Out::Publish { shard: B, first: 2, last: 4, .. }]), "{again:?}");
+    let result = SendResult::Stored { id: id(2), shard: B, offset: None, duplicate: false };
+    assert_eq!(rig.step(stored(&again))[0], Out::Reported(1, result));
+}
+
+#[test]
+fn a_lane_ends_with_its_address() {
+    let mut rig = Rig::in_one_shard();
+    rig.step(Input::Send(&[1]));
+    rig.step(Input::Disconnect);
+    rig.step(Input::Send(&[2]));
+    let (both, code) = (rig.step(Input::Connect), Code::NoSuchAddress);
+    let resolve = request(&rig.step(Input::Response(request(&both), Failed, Some(code))));
+    let out = rig.step(Input::Response(resolve, Failed, Some(code)));
+    assert!(matches!(out[0], Out::Close { .. }), "{out:?}");
+    assert_eq!(out[1..], [unknown_result(1, code), failed_result(2, code)]);
+    rig.step(stored(&out));
+    assert_eq!(Vec::from_iter(rig.session.take_ended_lanes()), [LaneId(0)]);
+    rig.session.learn(rig.now, &address(), resolved(&[A, B], 9));
+    let next = rig.step(Input::Send(&[3]));
+    assert!(matches!(next[..], [Out::Open { first: 1, .. }]), "another lane: {next:?}");
+}
+
+#[test]
+fn with_another_number_of_shards_a_lane_visits_those_of_its_keys_before_new_lanes_begin() {
+    let (mut rig, wide) = (Rig::in_one_shard(), resolved(&[A, B], 9).shards);
+    let key_in = |shard| {
+        let is_there =
+            |key: &KeyHash| pinned_shard(&address(), Some(key), None, &wide) == Some(shard);
+        (0..).map(|it| KeyHash([it; 16])).find(is_there)
+    };
+    let mut keys = (1..).zip([B, B, A].map(key_in));
+    rig.session.submit(rig.now, (&address(), A), |id, sequence, rows| {
+        let ((ticket, key_hash), start) = (keys.next()?, rows.len());
+        samples::put_row(
+            &RowHeader { key_hash, ..RowHeader::plain(sequence, WallTime(1)) },
+            1,
+            rows,
+        );
+        rig.sealed.insert((id, sequence.0), rows[start..].to_vec().into());
+        Some(Sealed { ticket, deadline: rig.now + DEADLINE, head: samples::head(lane(id)) })
+    });
+    let sent = request(&rig.step(Input::Wait(Duration::ZERO)));
+    let resolve = request(&rig.step(Input::Response(sent, Failed, Some(Code::Moved))));
+    let mut out = rig.step(Input::Resolved(resolve, &[A, B], 9));
+    assert_eq!(rig.step(Input::Send(&[4])), []);
+    for (shard, first, last) in [(B, 2, 3), (A, 4, 4)] {
+        let open = request(&out);
+        assert_eq!(out[0], Out::Open { request: open, shard, first });
+        let sent = rig.step(Input::Response(open, Taken, None));
+        assert_eq!(sent, [Out::Publish { request: request(&sent), shard, first, last }]);
+        out = rig.step(stored(&sent));
+    }
+    assert!(matches!(out[0], Out::Close { .. }), "{out:?}");
+    let next = rig.step(stored(&out[..1]));
+    assert!(matches!(next[..], [Out::Open { shard: A, first: 1, .. }]), "{next:?}");
 }
 
 #[test]
@@ -493,7 +602,7 @@ fn a_skip_that_is_too_late_shows_that_the_message_is_stored() {
     let mut rig = Rig::open();
     let skip = rig.send_and_respond(&[1], &[(1, Failed, Some(Code::Malformed))]);
     let reported = rig.step(Input::Response(request(&skip), Failed, Some(Code::Exists)));
-    let stored = SendResult::Stored { id: id(2), offset: None, duplicate: true };
+    let stored = SendResult::Stored { id: id(2), shard: A, offset: None, duplicate: true };
     assert_eq!(reported, [Out::Reported(1, stored)]);
     assert_eq!(rig.session.open_messages(), 0);
 }
@@ -509,7 +618,7 @@ fn sequences_are_skipped_one_by_one_if_one_of_them_is_stored() {
         "nothing reported yet: {single:?}"
     );
     let next = rig.step(Input::Response(request(&single), Failed, Some(Code::Exists)));
-    let stored = SendResult::Stored { id: id(2), offset: None, duplicate: true };
+    let stored = SendResult::Stored { id: id(2), shard: A, offset: None, duplicate: true };
     assert_eq!(next.last(), Some(&Out::Reported(1, stored)));
     let next = rig.step(Input::Response(request(&next), Taken, None));
     assert_eq!(next.last(), Some(&failed_result(2, Code::Malformed)));
@@ -740,7 +849,7 @@ fn a_frame_has_limits_for_messages_and_bytes() {
 
     let mut rig = Rig::open();
     for ticket in 1..=5000 {
-        rig.submit(ticket, A, 24, DEADLINE);
+        rig.submit(ticket, A, ROW_MIN, DEADLINE);
     }
     let many = BATCH_MESSAGES_MAX as u64;
     assert_eq!(published(&rig.step(Input::Wait(millis(0)))), [(2, many + 1), (many + 2, 5001)]);
@@ -770,22 +879,22 @@ fn no_more_is_in_flight_than_the_connection_allows() {
 fn the_window_limits_messages_and_bytes_but_always_allows_one_message() {
     let mut rig = Rig::with_window(3, 250);
     assert!(
-        rig.session.has_capacity(1000),
+        rig.session.has_capacity(1, 1000),
         "one that is larger than the window must still be possible"
     );
     rig.step(Input::Send(&[1]));
-    assert!(rig.session.has_capacity(150));
-    assert!(!rig.session.has_capacity(151));
+    assert!(rig.session.has_capacity(1, 150));
+    assert!(!rig.session.has_capacity(1, 151));
     rig.step(Input::Send(&[2]));
     let open = rig.step(Input::Connect);
-    assert!(!rig.session.has_capacity(100));
+    assert!(!rig.session.has_capacity(1, 100));
     let both = rig.step(stored(&open));
     rig.step(stored(&both));
-    assert!(rig.session.has_capacity(250));
+    assert!(rig.session.has_capacity(1, 250));
     for ticket in 3..6 {
-        rig.submit(ticket, A, 24, DEADLINE);
+        rig.submit(ticket, A, ROW_MIN, DEADLINE);
     }
-    assert!(!rig.session.has_capacity(1), "three messages are all");
+    assert!(!rig.session.has_capacity(1, 1), "three messages are all");
 }
 
 #[test]
@@ -806,17 +915,23 @@ fn a_fenced_session_reports_unknown_or_failed_outcomes_and_sends_nothing_more() 
     for code in [Code::Fenced, Code::StaleSession] {
         let mut rig = Rig::open();
         rig.step(Input::Disconnect);
-        rig.step(Input::ConnectWith { messages: 2, bytes: 1 << 20 });
-        let out = rig.step(Input::Send(&[1, 2, 3]));
-        assert_eq!(published(&out), [(2, 3)]);
+        rig.step(Input::ConnectWith { messages: 3, bytes: 1 << 20 });
+        let out = rig.step(Input::Send(&[1, 2]));
+        let unanswered = rig.step(Input::Send(&[3, 4]));
+        assert_eq!((published(&out), published(&unanswered)), (vec![(2, 3)], vec![(4, 4)]));
         let reported =
             rig.step(Input::Outcomes(request(&out), &[(1, Taken, None), (1, Failed, Some(code))]));
         assert_eq!(
             reported,
-            [stored_result(1, 2), unknown_result(2, code), failed_result(3, code)]
+            [
+                stored_result(1, 2),
+                failed_result(2, code),
+                unknown_result(3, code),
+                failed_result(4, code)
+            ]
         );
         assert_eq!(rig.session.fenced(), Some(code));
-        assert!(!rig.session.has_capacity(1));
+        assert!(!rig.session.has_capacity(1, 1));
         assert_eq!(rig.session.next_wake(rig.now), None);
         assert_eq!(rig.step(Input::Wait(RETRY_AFTER_UNKNOWN)), []);
         rig.step(Input::Disconnect);
@@ -836,7 +951,7 @@ fn a_refused_open_frame_or_a_fenced_skip_ends_the_session() {
     let mut rig = Rig::open();
     let skip = rig.send_and_respond(&[1], &[(1, Failed, Some(Code::Forged))]);
     let reported = rig.step(Input::Response(request(&skip), Failed, Some(Code::Fenced)));
-    assert_eq!(reported, [unknown_result(1, Code::Fenced)], "its skip was not committed");
+    assert_eq!(reported, [failed_result(1, Code::Forged)], "its only copy was refused");
     assert_eq!(rig.session.fenced(), Some(Code::Fenced));
 }
 
@@ -862,7 +977,7 @@ fn closing_waits_for_all_outcomes_and_then_closes_the_session_in_every_shard() {
     let last = rig.step(stored(&open));
     let close = rig.step(Input::Close);
     assert!(matches!(close[..], [Out::Close { shard: A, .. }]), "shard B is not done: {close:?}");
-    assert!(!rig.session.has_capacity(1), "no more messages are taken");
+    assert!(!rig.session.has_capacity(1, 1), "no more messages are taken");
     let close_b = rig.step(stored(&last));
     assert!(matches!(close_b[0], Out::Close { shard: B, .. }), "{close_b:?}");
     assert!(!rig.session.is_closed());
@@ -885,11 +1000,7 @@ fn a_session_that_never_opened_or_was_fenced_is_closed_at_once() {
     rig.step(Input::Close);
     assert!(!rig.session.is_closed());
     let reported = rig.step(Input::Response(request(&out), Failed, Some(Code::Fenced)));
-    assert_eq!(
-        reported,
-        [unknown_result(1, Code::Fenced)],
-        "there is no session left to be closed"
-    );
+    assert_eq!(reported, [failed_result(1, Code::Fenced)], "there is no session left to be closed");
     assert!(rig.session.is_closed());
 }
 

@@ -24,6 +24,8 @@ pub enum PublishOutcome {
 pub struct Sent {
     /// Index of its address in the plan.
     pub address: usize,
+    /// Shard that it was sent to.
+    pub shard: ShardId,
     /// Key of the message, if it has one.
     pub key: Option<u64>,
     /// Deduplication key of the message, if it has one.

@@ -9,8 +9,9 @@ use hkdf::Hkdf;
 use hmac::{Hmac, Mac};
 use sha2::Sha256;
 use swarmmq_protocol::{
-    envelope::split_sealed,
-    id::{Address, ProducerEpoch, ProducerId, Salt, Sequence, ShardId},
+    codec::Field,
+    envelope::{self, Batch},
+    id::{Address, LaneId, ProducerEpoch, ProducerId, Salt, Sequence},
     mac::MacKey,
     time::WallTime,
 };
@@ -41,36 +42,32 @@ fn keys() -> Keys {
     Keys { keyring, payload: [4; 32], admission: [2; 32] }
 }
 
-/// Encrypted messages. The first byte says what is corrected after mutation: 0 nothing, 1 the MAC,
-/// 2 the encryption too.
+/// Batches of one, two and three messages. The first byte is odd if the seals are corrected after
+/// mutation; its other bits say where the batch is cut.
 pub(super) fn messages() -> Vec<Vec<u8>> {
     let keys = keys();
     let mut sealer = Sealer::new(&keys.keyring, ProducerId(7), ProducerEpoch(1), Salt([5; 32]));
     let address = Address::parse("orders.eu").expect("an address");
     let headers = [UserHeader { name: "kind".into(), value: bytes::Bytes::from_static(b"test") }];
-    let mut rng = Rng::new(1);
-    let mut seeds = Vec::new();
-    for (sequence, (key, headers, trace)) in
-        [(None, &headers[..0], None), (Some(&b"customer"[..]), &headers[..], Some([1; 25]))]
-            .into_iter()
-            .enumerate()
-    {
-        let body: Vec<u8> = (0..40).map(|_| rng.next() as u8).collect();
+    let (mut rng, mut rows, mut seeds) = (Rng::new(1), bytes::BytesMut::new(), Vec::new());
+    for sequence in 1..=3 {
+        let (body, is_plain) = (Vec::from_iter((0..20).map(|_| rng.next() as u8)), sequence != 2);
         let draft = Draft {
             address: &address,
-            shard: ShardId(3),
-            sequence: Sequence(sequence as u64 + 1),
-            key,
-            headers,
+            lane: LaneId(3),
+            sequence: Sequence(sequence),
+            key: (!is_plain).then_some(b"customer"),
+            headers: if is_plain { &[] } else { &headers },
             body: &body,
             published_at: WallTime(1_000),
-            trace,
+            trace: (!is_plain).then_some([1; 25]),
             compress: false,
             dedup_key: None,
             options: Default::default(),
         };
-        let sealed = sealer.seal(&draft).expect("a good draft");
-        seeds.extend((0..3).map(|mode| [&[mode], &sealed[..]].concat()));
+        let head = sealer.seal(&draft, &mut rows).expect("a good draft");
+        let batch = Batch::new(head, rows.clone().freeze()).expect("it was sealed").to_bytes();
+        seeds.extend((0..4).map(|mode| [&[mode], &batch[..]].concat()));
     }
     seeds
 }
@@ -83,118 +80,119 @@ fn hmac(key: &[u8], parts: &[&[u8]]) -> [u8; 32] {
     mac.finalize().into_bytes().into()
 }
 
-fn u32_at(bytes: &[u8], at: usize) -> usize {
-    u32::from_be_bytes(bytes[at..at + 4].try_into().expect("four bytes")) as usize
-}
+/// Where the parts of a row are: its start, its tag and its end.
+type RowLayout = (usize, usize, usize);
 
-/// Lengths of header and ciphertext, if the message is consistent and long enough.
-fn layout(bytes: &[u8]) -> Option<(usize, usize)> {
-    if bytes.len() < 16 {
-        return None;
-    }
-    let header = usize::from(u16::from_be_bytes([bytes[4], bytes[5]]));
-    let ciphertext = u32_at(bytes, 8);
-    let end = header.checked_add(ciphertext)?.checked_add(32)?;
-    (header >= 113 && ciphertext >= 16 && bytes.len() >= end).then_some((header, ciphertext))
-}
-
-fn session_cipher(keys: &Keys, header: &[u8]) -> Option<(Aes256Gcm, [u8; 12])> {
-    let address_len = usize::from(header[3]);
-    let address = &header[header.len().checked_sub(address_len)?..];
-    let mut address_key = [0; 32];
-    Hkdf::<Sha256>::new(Some(b"swarmmq/address/v1"), &keys.payload)
-        .expand(address, &mut address_key)
-        .ok()?;
-    let (label, renewal) = (b"swarmmq/session/v1", &header[20..24]);
-    let info = [label, &[header[3]][..], address, &header[24..48], renewal].concat();
-    let mut session = [0; 32];
-    Hkdf::<Sha256>::new(Some(&header[56..88]), &address_key).expand(&info, &mut session).ok()?;
-    let mut nonce = [0; 12];
-    nonce[..4].copy_from_slice(&header[12..16]);
-    nonce[4..].copy_from_slice(&header[48..56]);
-    Some((Aes256Gcm::new_from_slice(&session).expect("32 bytes"), nonce))
-}
-
-/// The admission MAC of a message with these lengths: over its header and the tag.
-fn admission_mac(keys: &Keys, bytes: &[u8], (header, ciphertext): (usize, usize)) -> [u8; 32] {
-    let end = header + ciphertext;
-    hmac(&keys.admission, &[&bytes[..header], &bytes[end - 16..end]])
-}
-
-/// Decrypts exactly as the documentation says. Returns the plaintext if encryption and MAC are
-/// valid.
-fn reference_decrypt(keys: &Keys, bytes: &[u8]) -> Option<Vec<u8>> {
-    let (header, ciphertext) = layout(bytes)?;
-    let (covered, mac) = bytes.split_at(header + ciphertext);
-    if admission_mac(keys, bytes, (header, ciphertext)) != mac[..32] || u32_at(covered, 16) != 1 {
-        return None;
-    }
-    let (cipher, nonce) = session_cipher(keys, &covered[..header])?;
-    let payload = Payload { msg: &covered[header..], aad: &covered[..header] };
-    cipher.decrypt(&nonce.into(), payload).ok()
-}
-
-/// Makes encryption or MAC valid for the present content, as an attacker with the keys could.
-fn make_good(keys: &Keys, bytes: &mut Vec<u8>, seal: bool) {
-    let Some((header, ciphertext)) = layout(bytes) else { return };
-    bytes.truncate(header + ciphertext + 32);
-    if seal && let Some((cipher, nonce)) = session_cipher(keys, &bytes[..header]) {
-        // The bytes in place of the ciphertext are used as plaintext.
-        let plain = bytes[header..header + ciphertext - 16].to_vec();
-        let payload = Payload { msg: &plain, aad: &bytes[..header] };
-        if let Ok(sealed) = cipher.encrypt(&nonce.into(), payload) {
-            bytes[header..header + ciphertext].copy_from_slice(&sealed);
+/// The length of the head and the rows, if they fill `bytes` exactly.
+fn layout(bytes: &[u8]) -> Option<(usize, Vec<RowLayout>)> {
+    let head = 71 + usize::from(*bytes.get(70)?);
+    let mut at = head + bytes.get(head..)?.iter().position(|byte| *byte < 0x80)? + 1;
+    let mut rows = Vec::new();
+    while at < bytes.len() {
+        let first = u32::from_be_bytes(*bytes[at..].first_chunk()?) as usize;
+        let (flags, end) = (first >> 28, at + (first & 0x0fff_ffff));
+        let mut tag = at + 16 + 16 * (flags & 1) + 16 * (flags >> 1 & 1) + 25 * (flags >> 2 & 1);
+        if flags & 8 != 0 {
+            tag += 1 + usize::from(*bytes.get(tag)?);
         }
+        if tag + 16 > end || end > bytes.len() {
+            return None;
+        }
+        rows.push((std::mem::replace(&mut at, end), tag, end));
     }
-    let mac = admission_mac(keys, bytes, (header, ciphertext));
-    bytes[header + ciphertext..].copy_from_slice(&mac);
+    Some((head, rows))
 }
 
-/// Decrypts any message. The second implementation must decrypt what the product decrypts, with the
-/// same result. Where the MAC is wrong for the second one, the product must refuse it too.
+fn session_cipher(keys: &Keys, head: &[u8]) -> Aes256Gcm {
+    let (mut address_key, mut session) = ([0; 32], [0; 32]);
+    let of_address = Hkdf::<Sha256>::new(Some(b"swarmmq/address/v1"), &keys.payload);
+    of_address.expand(&head[71..], &mut address_key).expect("32 bytes");
+    let info = [b"swarmmq/session/v1", &head[70..], &head[2..26], &head[34..38]].concat();
+    let of_session = Hkdf::<Sha256>::new(Some(&head[38..70]), &address_key);
+    of_session.expand(&info, &mut session).expect("32 bytes");
+    Aes256Gcm::new_from_slice(&session).expect("32 bytes")
+}
+
+/// Nonce and associated data of a row.
+fn inputs(bytes: &[u8], head: usize, (start, tag, _): RowLayout) -> ([u8; 12], Vec<u8>) {
+    let nonce = [&bytes[26..30], &[0, 0], &bytes[start + 4..start + 10]].concat();
+    (nonce.try_into().expect("12 bytes"), [&bytes[..head], &bytes[start..tag]].concat())
+}
+
+/// Decrypts each row exactly as the documentation says. `None`: its seal does not hold.
+fn reference_decrypt(keys: &Keys, bytes: &[u8]) -> Vec<Option<Vec<u8>>> {
+    let (head, rows) = layout(bytes).expect("the second implementation sees the same parts");
+    let cipher = session_cipher(keys, &bytes[..head]);
+    let decrypt = |row @ (_, tag, end): RowLayout| {
+        let (nonce, aad) = inputs(bytes, head, row);
+        let msg = [&bytes[tag + 16..end], &bytes[tag..tag + 16]].concat();
+        let plain = cipher.decrypt(&nonce.into(), Payload { msg: &msg, aad: &aad }).ok();
+        plain.filter(|_| bytes[30..34] == [0, 0, 0, 1])
+    };
+    rows.into_iter().map(decrypt).collect()
+}
+
+fn reference_mac(keys: &Keys, bytes: &[u8]) -> [u8; 32] {
+    let (head, rows) = layout(bytes).expect("the second implementation sees the same parts");
+    let covered = rows.into_iter().map(|(start, tag, _)| &bytes[start..tag + 16]);
+    hmac(
+        &keys.admission,
+        &Vec::from_iter([b"swarmmq/batch/v1", &bytes[..head]].into_iter().chain(covered)),
+    )
+}
+
+/// Makes the seals valid for the present content, as an attacker with the keys could. The bytes in
+/// place of each ciphertext are used as plaintext.
+fn seal_again(keys: &Keys, bytes: &mut [u8]) {
+    let Some((head, rows)) = layout(bytes) else { return };
+    let cipher = session_cipher(keys, &bytes[..head]);
+    for row @ (_, tag, end) in rows {
+        let (nonce, aad) = inputs(bytes, head, row);
+        let payload = Payload { msg: &bytes[tag + 16..end], aad: &aad };
+        let mut sealed = cipher.encrypt(&nonce.into(), payload).expect("it is short");
+        sealed.rotate_right(16);
+        bytes[tag..end].copy_from_slice(&sealed);
+    }
+}
+
+/// Cuts any batch in two, and decrypts both parts. The second implementation must have the same
+/// MACs for them, and must decrypt what the product decrypts, with the same result.
 pub(super) fn open(input: &[u8]) -> u64 {
     let mut mark = Mark::new();
     let Some((mode, bytes)) = input.split_first() else { return mark.done() };
-    let keys = keys();
-    let mut bytes = bytes.to_vec();
-    if *mode > 0 {
-        make_good(&keys, &mut bytes, *mode > 1);
+    let (keys, mut bytes) = (keys(), bytes.to_vec());
+    if mode & 1 == 1 {
+        seal_again(&keys, &mut bytes);
     }
-    let second = reference_decrypt(&keys, &bytes);
-    match split_sealed(&bytes) {
-        Ok((message, rest)) => {
-            let is_accepted = message.verify(&MacKey::new(keys.admission));
-            let (header, ciphertext) =
-                layout(&bytes).expect("the second implementation sees the same parts");
-            assert_eq!(message.bytes().len(), header + ciphertext + 32, "both see the same end");
-            let expected = admission_mac(&keys, &bytes, (header, ciphertext));
-            assert_eq!(
-                is_accepted,
-                expected == bytes[header + ciphertext..header + ciphertext + 32],
-                "the MAC"
-            );
-            mark.note((is_accepted, rest.is_empty()));
-            if rest.is_empty() {
-                match Opener::new(&keys.keyring).open(&bytes) {
-                    Ok(opened) => {
-                        if is_accepted {
-                            let plain = second.expect("the second implementation decrypts it too");
-                            assert!(
-                                plain.ends_with(&opened.body),
-                                "both decrypt it to the same plaintext"
-                            );
-                        }
-                        mark.note((
-                            opened.key.is_some(),
-                            opened.headers.len(),
-                            magnitude(opened.body.len()),
-                        ));
-                    }
-                    Err(error) => mark.error(&error),
-                }
-            }
+    let mut batch = match Batch::from_bytes(bytes.clone().into()) {
+        Ok(batch) => batch,
+        Err(error) => {
+            mark.error(&error);
+            return mark.done();
         }
-        Err(error) => mark.error(&error),
+    };
+    let mut plaintexts = reference_decrypt(&keys, &bytes).into_iter();
+    let rest = batch.split_off(1 + u32::from(mode >> 1));
+    for part in [batch].into_iter().chain(rest) {
+        let mac = envelope::admission_mac(&MacKey::new(keys.admission), part.head(), part.bytes());
+        assert_eq!(mac, reference_mac(&keys, &part.to_bytes()), "the MAC");
+        let (expected, mut opened) =
+            (Vec::from_iter(plaintexts.by_ref().take(part.count() as usize)), Vec::new());
+        let result = Opener::new(&keys.keyring).open_all(&part.lane().address, &part, &mut opened);
+        for (opened, plain) in opened.iter().zip(&expected) {
+            let plain = plain.as_ref().expect("the second implementation decrypts it too");
+            let is_compressed = plain[0] & 2 != 0;
+            assert!(is_compressed || plain.ends_with(&opened.body), "both have the same plaintext");
+            mark.note((opened.key.is_some(), opened.headers.len(), magnitude(opened.body.len())));
+        }
+        if let Err(error) = result {
+            let is_sealed = expected[opened.len()].is_some();
+            assert!(
+                !is_sealed || error != swarmmq_seal::OpenError::Forged,
+                "a good seal is refused"
+            );
+            mark.error(&error);
+        }
     }
     mark.done()
 }

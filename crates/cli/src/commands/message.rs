@@ -66,7 +66,7 @@ pub(crate) async fn run(command: &MessageCommand, target: &Target, as_json: bool
         MessageCommand::Show { .. } if as_json => {
             print_line(json_object(&[("id", id.json()), ("message", message.json())]));
         }
-        MessageCommand::Show { .. } => show(*id, &message),
+        MessageCommand::Show { .. } => show(&message),
         MessageCommand::Cancel { consent, .. } => {
             consent.confirm(format!("delete 1 message of {}", message.address)).await?;
             cancel(&client, *id, as_json).await?;
@@ -90,10 +90,10 @@ fn not_stored(id: MessageId) -> Failure {
     )
 }
 
-fn show(id: MessageId, message: &StoredMessage) {
+fn show(message: &StoredMessage) {
     let StoredMessage { address, bytes, stored_at, priority, due_at, expires_at, groups, .. } =
         message;
-    let (shard, priority) = (id.shard.0, priority.text());
+    let (shard, priority) = (message.shard.0, priority.text());
     print_line(format!("{address}, shard {shard}: {bytes} sealed bytes, priority {priority}"));
     let times = [("stored", Some(*stored_at)), ("due", *due_at), ("expires", *expires_at)];
     let times = times.into_iter().filter_map(|(what, at)| Some(format!("{what} {}", rfc3339(at?))));
@@ -148,7 +148,7 @@ async fn cancel(client: &SwarmMq, id: MessageId, as_json: bool) -> Outcomes<()> 
 async fn redrive(
     client: &SwarmMq,
     id: MessageId,
-    StoredMessage { address, groups, .. }: StoredMessage,
+    StoredMessage { address, shard, groups, .. }: StoredMessage,
     to_group: Option<&str>,
     as_json: bool,
 ) -> Outcomes<()> {
@@ -174,7 +174,7 @@ async fn redrive(
     }
     let to_group = to_group.map(groups::name).transpose()?;
     groups::note_unread(client, address.as_str(), wanted).await?;
-    let request = DeadLetterRequest::Redrive { address, shard: id.shard, to_group, offsets };
+    let request = DeadLetterRequest::Redrive { address, shard, to_group, offsets };
     let Some(AdminResponse::Count { messages, .. }) =
         client.admin(AdminRequest::DeadLetters(request)).await?
     else {

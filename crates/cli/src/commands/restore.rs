@@ -24,7 +24,6 @@ use swarmmq_client::{
 };
 use swarmmq_protocol::{
     delivery::{DeliveryOptions, Due},
-    envelope,
     id::{DedupHash, MessageId},
     limits::DEDUP_WINDOW_MIN,
     limits::PLAINTEXT_BYTES_DEFAULT,
@@ -301,10 +300,8 @@ impl Source<'_> {
         for mut payloads in self.point.messages(self.address, self.group) {
             let shard = payloads.shard();
             while let Some((payload, sealed)) = payloads.next().await? {
-                let opened =
-                    self.opener.open_from(self.address, shard, sealed).map_err(undecryptable)?;
-                let header = envelope::split_sealed(sealed).expect("it was opened").0.header();
-                let id = header.message_id();
+                let opened = self.opener.open_from(self.address, &sealed).map_err(undecryptable)?;
+                let (id, header) = (sealed.id(), sealed.first());
                 // Each group that gives a message up makes a dead letter of it.
                 if self.address.is_dead_letter() && !letters.insert(id) {
                     continue;

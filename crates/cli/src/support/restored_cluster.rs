@@ -67,7 +67,7 @@ pub(crate) async fn check_keys(point: &RestorePoint<'_>, keyring: &ClientKeyring
     }
     for mut payloads in point.addresses().keys().flat_map(|address| point.messages(address, None)) {
         if let Some((_, sealed)) = payloads.next().await? {
-            return Opener::new(keyring).open(sealed).map(drop).map_err(undecryptable);
+            return Opener::new(keyring).open(&sealed).map(drop).map_err(undecryptable);
         }
     }
     Ok(())

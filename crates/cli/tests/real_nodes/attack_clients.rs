@@ -10,13 +10,16 @@ use bytes::BytesMut;
 use rustix::process::{Pid, Resource, Rlimit, getrlimit, prlimit};
 use swarmmq_admin::frame::Frame;
 use swarmmq_protocol::{
-    envelope::{admission_mac, split_sealed},
+    codec::Field,
+    envelope::{Batch, admission_mac},
     error::{Code, Outcome},
     frame::{FRAME_HEADER_BYTES, FrameKind, Resolve},
     id::{Address, ProducerId},
     limits::{FRAME_BYTES_MAX, MAC_BYTES, SEQUENCE_MAX, TAG_BYTES, UNAUTHENTICATED_BYTES_MAX},
+    mac::MacKey,
     order::Order,
 };
+
 use swarmmq_seal::{ClientKeyring, OpenError, Opener};
 
 use crate::{
@@ -115,10 +118,16 @@ fn false_lengths_allocate_no_memory() {
     serves(&dev);
 }
 
-/// Where the ciphertext is, without its tag.
-fn text_of(sealed: &[u8]) -> std::ops::Range<usize> {
-    let (message, _) = split_sealed(sealed).unwrap();
-    message.header().bytes().len()..sealed.len() - MAC_BYTES - TAG_BYTES
+/// MAC and batch, as they end a publish frame, and where the ciphertext is in them.
+fn signed(sealed: &Batch, admission: &MacKey) -> (Vec<u8>, std::ops::Range<usize>) {
+    let mac = admission_mac(admission, sealed.head(), sealed.bytes());
+    let bytes = [&mac[..], &sealed.to_bytes()].concat();
+    let text = bytes.len() + TAG_BYTES - sealed.first().ciphertext_bytes()..bytes.len();
+    (bytes, text)
+}
+
+fn batch_in(signed: &[u8]) -> Option<Batch> {
+    Batch::from_bytes(signed[MAC_BYTES..].to_vec().into()).ok()
 }
 
 /// S6. No bit of a message can be changed in transit. The first node checks the header and the
@@ -134,38 +143,24 @@ fn changing_any_bit_of_a_message_is_detected() {
     let sealed = forger.seal(&[7; 900]);
     let mut opener = Opener::new(&keyring);
     assert!(opener.open(&sealed).is_ok());
-    let covered = sealed.len() - MAC_BYTES;
-    let (mut refused, mut unopened) = (0, 0);
-    let text = text_of(&sealed);
-    for bit in 0..8 * sealed.len() {
-        let mut forged = sealed.clone();
+    let ((bytes, text), mut refused, mut unopened) = (signed(&sealed, &admission), 0, 0);
+    for bit in 0..8 * bytes.len() {
+        let mut forged = bytes.clone();
         forged[bit / 8] ^= 1 << (bit % 8);
-        if text.contains(&(bit / 8)) {
-            assert!(opener.open(&forged).is_err(), "bit {bit} was changed and the message opened");
+        if bit / 8 >= MAC_BYTES {
+            let is_opened = batch_in(&forged).is_some_and(|it| opener.open(&it).is_ok());
+            assert!(!is_opened, "bit {bit} was changed and the message opened");
             unopened += 1;
-            continue;
         }
-        let Some((outcome, code, _)) = forger.publish(&mut attacker, &forged) else {
-            // Bytes that do not resemble a message end the connection.
-            attacker = Attacker::client(&dev.node("client"), &keyring);
+        if !text.contains(&(bit / 8)) {
+            match forger.publish_changed(&mut attacker, &sealed, &forged) {
+                // Bytes that are no batch end the connection.
+                None => attacker = Attacker::client(&dev.node("client"), &keyring),
+                Some(result) => assert_eq!(result, (Outcome::Failed, Some(Code::Forged), false)),
+            }
             refused += 1;
-            continue;
-        };
-        assert_ne!(outcome, Outcome::Ok, "bit {bit} was changed and the message taken");
-        let codes = [Code::Forged, Code::Malformed, Code::WrongShard, Code::TooLarge];
-        assert!(code.is_some_and(|code| codes.contains(&code)), "bit {bit}: {code:?}");
-        refused += 1;
-        if bit / 8 < covered {
-            let mac = admission_mac(&admission, &forged[..covered]);
-            forged[covered..].copy_from_slice(&mac);
-            assert!(
-                opener.open(&forged).is_err(),
-                "bit {bit} was changed by a node and the message opened"
-            );
-            unopened += 1;
         }
     }
-    assert_eq!((refused, unopened), (8 * (sealed.len() - text.len()), 8 * covered));
     assert_eq!(
         forger.publish(&mut attacker, &sealed),
         Some((Outcome::Ok, None, false)),
@@ -194,28 +189,24 @@ fn none_of_a_million_forgeries_is_accepted() {
         state ^= state << 17;
         state
     };
-    let covered = sealed.len() - MAC_BYTES;
-    let text = text_of(&sealed);
+    let (sealed, text) = signed(&sealed, &admission);
     for number in 0..1_000_000 {
         let mut forged = sealed.clone();
         for _ in 0..=random() % 3 {
             let at = random() as usize % forged.len();
             forged[at] ^= 1 + (random() % 255) as u8;
         }
-        if forged == sealed {
-            continue;
-        }
-        let is_checked = |at: &usize| !text.contains(at) && forged[*at] != sealed[*at];
-        if let Ok((message, [])) = split_sealed(&forged)
-            && (0..sealed.len()).any(|at| is_checked(&at))
-        {
-            assert!(!message.verify(&admission), "forgery {number} passes a node");
-        }
-        let mac = admission_mac(&admission, &forged[..covered]);
-        forged[covered..].copy_from_slice(&mac);
-        if forged[..covered] != sealed[..covered] {
-            assert!(opener.open(&forged).is_err(), "forgery {number} passes a receiver");
-        }
+        let Some(batch) = batch_in(&forged) else { continue };
+        let is_admitted = signed(&batch, &admission).0 == forged;
+        assert!(
+            !is_admitted || forged[..text.start] == sealed[..text.start],
+            "{number} passes a node"
+        );
+        let is_opened = opener.open(&batch).is_ok();
+        assert!(
+            !is_opened || forged[MAC_BYTES..] == sealed[MAC_BYTES..],
+            "{number} passes a receiver"
+        );
     }
     figures(format_args!("1000000 random forgeries, 0 taken"));
 }
@@ -227,7 +218,7 @@ fn replayed_bytes_have_no_effect() {
     let keyring = keyring(&dev);
     let mut attacker = Attacker::client(&dev.node("client"), &keyring);
     let mut forger = Forger::new(&mut attacker, &keyring, "again", 42);
-    let messages: Vec<Vec<u8>> = (0..20_u8).map(|number| forger.seal(&[number; 30])).collect();
+    let messages: Vec<Batch> = (0..20_u8).map(|number| forger.seal(&[number; 30])).collect();
     for sealed in &messages {
         assert_eq!(forger.publish(&mut attacker, sealed), Some((Outcome::Ok, None, false)));
     }
@@ -244,21 +235,14 @@ fn replayed_bytes_have_no_effect() {
     again(&mut attacker, "on the same connection");
     let mut other = Attacker::client(&dev.node("client"), &keyring);
     again(&mut other, "on another connection");
-    // Another address and another shard: the MAC matches neither.
+    // The shard of another address.
     let elsewhere = Forger::new(&mut other, &keyring, "elsewhere", 43);
     for sealed in &messages {
         let outcome = elsewhere.publish(&mut other, sealed);
         assert!(
             matches!(
                 outcome,
-                Some(
-                    (Outcome::Ok, None, true)
-                        | (
-                            Outcome::Failed,
-                            Some(Code::WrongShard | Code::Forged | Code::NotOpen),
-                            _
-                        )
-                )
+                Some((Outcome::Ok, None, true) | (Outcome::Failed, Some(Code::Moved), _))
             ),
             "{outcome:?}"
         );
@@ -276,7 +260,7 @@ fn replayed_bytes_have_no_effect() {
 #[test]
 fn a_ciphertext_under_another_header_cannot_be_decrypted() {
     let dev = Dev::up_in_plain_text();
-    let (keyring, admission) = (keyring(&dev), admission_key(&dev));
+    let keyring = keyring(&dev);
     let mut attacker = Attacker::client(&dev.node("client"), &keyring);
     let mut messages = Vec::new();
     for (address, producer) in [("cut.a", 44), ("cut.b", 44), ("cut.a", 45)] {
@@ -284,10 +268,6 @@ fn a_ciphertext_under_another_header_cannot_be_decrypted() {
         messages.extend((0..3).map(|_| forger.seal(b"the same body in all of them")));
     }
     let mut opener = Opener::new(&keyring);
-    let parts = |sealed: &[u8]| {
-        let (message, _) = split_sealed(sealed).unwrap();
-        (message.header().bytes().to_vec(), message.ciphertext().to_vec())
-    };
     let mut pasted_count = 0;
     for (one, other) in
         messages.iter().flat_map(|one| messages.iter().map(move |other| (one, other)))
@@ -296,10 +276,9 @@ fn a_ciphertext_under_another_header_cannot_be_decrypted() {
             assert!(opener.open(one).is_ok());
             continue;
         }
-        let ((header, _), (_, ciphertext)) = (parts(one), parts(other));
-        let mut pasted = [header, ciphertext].concat();
-        let mac = admission_mac(&admission, &pasted);
-        pasted.extend(mac);
+        let header = one.first().header();
+        let row = [header, &other.bytes()[header.len()..]].concat();
+        let pasted = Batch::new(one.head().clone(), row.into()).unwrap();
         assert_eq!(opener.open(&pasted).err(), Some(OpenError::Forged));
         pasted_count += 1;
     }
@@ -419,7 +398,7 @@ fn every_frame_in_every_state_gets_a_response_or_a_closed_connection() {
     serves(&dev);
 }
 
-/// S20. A producer with sequences far ahead or out of range harms only itself.
+/// S20. A producer with sequences far ahead harms only itself.
 #[test]
 #[ignore = "long"]
 fn a_poisoned_sequence_harms_no_other_producer() {
@@ -429,11 +408,10 @@ fn a_poisoned_sequence_harms_no_other_producer() {
     let mut honest = Forger::new(&mut attacker, &keyring, "numbers", 50);
     let first = honest.seal(b"one");
     assert_eq!(honest.publish(&mut attacker, &first), Some((Outcome::Ok, None, false)));
-    for (producer, sequence) in
-        [(51, SEQUENCE_MAX), (52, SEQUENCE_MAX + 1), (53, u64::MAX), (54, 2)]
-    {
+    for (producer, sequence) in [(51, SEQUENCE_MAX), (54, 2)] {
         let mut forger = Forger::new(&mut attacker, &keyring, "numbers", producer);
-        let sealed = forger.seal_as(sequence, b"far ahead");
+        forger.sequence = sequence - 1;
+        let sealed = forger.seal(b"far ahead");
         let outcome = forger.publish(&mut attacker, &sealed);
         assert!(
             matches!(

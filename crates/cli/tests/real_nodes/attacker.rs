@@ -11,14 +11,16 @@ use std::{
 use bytes::BytesMut;
 use swarmmq_admin::frame::Frame;
 use swarmmq_protocol::{
+    envelope::Batch,
     error::{Code, Outcome},
-    frame::{FrameReader, OpenSession, Publish, Published, Resolve},
+    frame::{FrameReader, OpenLane, Publish, Published, Resolve},
     handshake::{ClientHandshake, HandshakeError},
-    id::{Address, ProducerEpoch, ProducerId, Salt, Sequence, ShardId},
+    id::{Address, LaneId, LaneName, ProducerEpoch, ProducerId, Salt, Sequence, ShardId},
     mac::MacKey,
     order::Order,
     time::WallTime,
 };
+
 use swarmmq_seal::{ClientKeyring, Draft, Sealer};
 
 use crate::cluster::Dev;
@@ -93,10 +95,17 @@ impl Attacker {
 
     /// Sends a frame and waits for the response. `None`: the node closed the connection.
     pub fn request(&mut self, frame: &Frame) -> Option<Frame> {
+        self.request_ending_in(frame, &[])
+    }
+
+    /// The same with `end` in the place of the frame's last bytes.
+    fn request_ending_in(&mut self, frame: &Frame, end: &[u8]) -> Option<Frame> {
         let request = self.next;
         self.next += 1;
         let mut bytes = BytesMut::new();
         frame.encode(request, &mut bytes);
+        bytes.truncate(bytes.len() - end.len());
+        bytes.extend_from_slice(end);
         if !self.bytes(&bytes) {
             return None;
         }
@@ -114,8 +123,11 @@ pub struct Forger {
     pub address: Address,
     pub shard: ShardId,
     pub producer: ProducerId,
+    lane: LaneId,
+    admission: MacKey,
     sealer: Sealer,
-    sequence: u64,
+    /// That of its latest message.
+    pub sequence: u64,
 }
 
 impl Forger {
@@ -140,9 +152,11 @@ impl Forger {
         let shard = resolved.shards.iter().next().expect("an address has a shard");
         let producer = ProducerId(producer);
         let (epoch, salt) = (ProducerEpoch(1), Salt([producer.0 as u8; 32]));
-        let open =
-            OpenSession { shard, producer, epoch, salt, created_at: now(), deadline: DEADLINE };
-        let response = attacker.request(&Frame::OpenSession(open));
+        let id = LaneId(address.as_str().bytes().map(u32::from).sum());
+        let lane = LaneName { producer, epoch, id, address: address.clone() };
+        let (first, version) = (Sequence(1), resolved.version);
+        let open = OpenLane { shard, lane, salt, first, version, created_at: now() };
+        let response = attacker.request(&Frame::OpenLane(open));
         assert!(
             matches!(&response, Some(Frame::Response(response)) if response.code == 0),
             "{response:?}"
@@ -151,23 +165,20 @@ impl Forger {
             address,
             shard,
             producer,
+            lane: id,
+            admission: keyring.admission_key(),
             sealer: Sealer::new(keyring, producer, epoch, salt),
             sequence: 0,
         }
     }
 
     /// Encrypts the next message.
-    pub fn seal(&mut self, body: &[u8]) -> Vec<u8> {
+    pub fn seal(&mut self, body: &[u8]) -> Batch {
         self.sequence += 1;
-        self.seal_as(self.sequence, body)
-    }
-
-    /// Encrypts a message with any sequence.
-    pub fn seal_as(&mut self, sequence: u64, body: &[u8]) -> Vec<u8> {
         let draft = Draft {
             address: &self.address,
-            shard: self.shard,
-            sequence: Sequence(sequence),
+            lane: self.lane,
+            sequence: Sequence(self.sequence),
             key: None,
             headers: &[],
             body,
@@ -177,7 +188,7 @@ impl Forger {
             dedup_key: None,
             options: Default::default(),
         };
-        self.sealer.seal(&draft).unwrap().to_vec()
+        self.sealer.seal_single(&draft).unwrap()
     }
 
     /// Sends one encrypted message. Returns its outcome, the error code, and whether it is a
@@ -185,12 +196,21 @@ impl Forger {
     pub fn publish(
         &self,
         attacker: &mut Attacker,
-        sealed: &[u8],
+        sealed: &Batch,
     ) -> Option<(Outcome, Option<Code>, bool)> {
-        let messages = bytes::Bytes::copy_from_slice(sealed);
-        let frame =
-            Frame::Publish(Publish { shard: self.shard, deadline: DEADLINE, count: 1, messages });
-        match attacker.request(&frame)? {
+        self.publish_changed(attacker, sealed, &[])
+    }
+
+    /// The same with `end` in the place of the last bytes of its MAC and its batch.
+    pub fn publish_changed(
+        &self,
+        attacker: &mut Attacker,
+        sealed: &Batch,
+        end: &[u8],
+    ) -> Option<(Outcome, Option<Code>, bool)> {
+        let publish = Publish::signed(self.shard, DEADLINE, sealed.clone(), &self.admission);
+        match attacker.request_ending_in(&Frame::Publish(publish), end)? {
+            Frame::Refused(_) => None,
             Frame::Published(Published { runs }) => {
                 Some((runs[0].outcome, Code::from_number(runs[0].code), runs[0].duplicate))
             }

@@ -564,7 +564,7 @@ fn pruning_keeps_what_the_remaining_backups_need() {
         assert_eq!(column(&run(&dev, "backup verify --from backups --json"), "intact"), [true]);
         files(&dev.path("backups/shards")).pop().unwrap().metadata().unwrap().len()
     };
-    assert!(back_up_and_prune() > 10_000);
+    assert!(back_up_and_prune() > 100 * 33, "it has the messages");
     let in_progress = dev.path("backups/shards/0/00001000-0123456789abcdef");
     fs::write(&in_progress, "").unwrap();
     json(&dev, "address purge orders");

@@ -73,7 +73,7 @@ fn an_expired_message_becomes_a_dead_letter_that_can_be_redriven() {
 fn settled_messages_give_way_in_a_full_address_and_unread_ones_do_not() {
     let dev = Dev::up();
     run(&dev, "address create a --min-age 1h --backlog-bytes 1000");
-    let body = "x".repeat(400);
+    let body = "x".repeat(500);
     for _ in 0..5 {
         send(&dev, &format!("a {body} --deadline 5s"));
         assert_eq!(receive(&dev, "a", 1), [body.as_str()]);

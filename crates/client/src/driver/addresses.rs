@@ -23,6 +23,9 @@ const PAUSE_MAX: Duration = Duration::from_secs(1);
 /// Time the node may take to respond.
 const DEADLINE: Duration = Duration::from_secs(30);
 
+/// Number of addresses from which on those of replies are forgotten.
+const ADDRESSES_KEPT: usize = 4096;
+
 #[derive(Debug)]
 struct Wanted {
     /// Order for creating a missing address. `None`: the cluster decides.
@@ -88,8 +91,17 @@ impl Addresses {
         }
     }
 
-    /// Forgets all reply addresses.
+    /// Takes what a session has learned after a shard had sent it away.
+    pub(super) fn update(&mut self, address: Address, resolved: Resolved) {
+        self.known.insert(address, resolved);
+    }
+
+    /// Forgets all reply addresses if it knows many addresses. They come and go with their
+    /// requesters.
     pub(super) fn forget_replies(&mut self) {
+        if self.known.len() < ADDRESSES_KEPT {
+            return;
+        }
         self.known.retain(|address, _| !address.is_reserved());
         self.outdated.retain(|address, _| !address.is_reserved());
     }

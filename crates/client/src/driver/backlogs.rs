@@ -17,7 +17,7 @@ use tokio::sync::oneshot::{self, error::TryRecvError};
 use super::requests::Requests;
 use crate::{
     Error,
-    commands::{Request, SendReply, respond},
+    commands::{Request, SendReply},
 };
 
 /// Timeout of the request. The program has already waited for its own deadline.
@@ -45,7 +45,7 @@ impl Backlogs {
         self.known.retain(|_, (at, _)| now.since(*at) < RESPONSE_AGE_MAX);
         for (address, reply) in refusals {
             if let Some((_, why)) = self.known.get(&address) {
-                respond(reply, Err(full(why)));
+                reply.respond(Err(full(why)));
                 continue;
             }
             let (_, waiting) = self.pending.entry(address).or_insert_with_key(|address| {
@@ -80,7 +80,7 @@ impl Backlogs {
         }
         for (address, why) in over {
             let (_, waiting) = self.pending.remove(&address).expect("listed above");
-            waiting.into_iter().for_each(|reply| respond(reply, Err(full(&why))));
+            waiting.into_iter().for_each(|reply| reply.respond(Err(full(&why))));
             self.known.insert(address, (now, why));
         }
     }
@@ -89,7 +89,7 @@ impl Backlogs {
     pub(super) fn end(&mut self) {
         let waiting =
             std::mem::take(&mut self.pending).into_values().flat_map(|(_, waiting)| waiting);
-        waiting.for_each(|reply| respond(reply, Err(full(""))));
+        waiting.for_each(|reply| reply.respond(Err(full(""))));
     }
 }
 

@@ -15,7 +15,6 @@ use std::{
 
 use bytes::BytesMut;
 use swarmmq_protocol::{
-    envelope,
     error::Code,
     frame::{
         self, Deliver, LeaseLost, Response, SettleAction, Settled, Subscribed, SubscriptionEnded,
@@ -35,8 +34,10 @@ use super::tags::Tags;
 use crate::{
     Error, Lease, Seen, SettleError, SubscribeOptions, Unopened,
     clock::Clock,
+    commands::OUTBOX_MESSAGES,
     commands::{Handed, SettleReply, Settlement, Subscription, respond},
     error::during,
+    handover::Tickets,
     outbox::OutboxTracker,
 };
 
@@ -51,7 +52,7 @@ const MISSING_PAUSE_MAX: Duration = Duration::from_secs(10);
 /// Largest number of missing keys that are remembered. Further ones share the age of the newest, so
 /// that forged key ids cannot make messages wait forever.
 const MISSING_KEYS_MAX: usize = 1024;
-/// Ticket of settlements without a waiting caller.
+/// Ticket of a single settlement without a waiting caller. No call gets it.
 const NO_CALLER: u64 = 0;
 
 struct State {
@@ -65,16 +66,16 @@ struct State {
     options: SubscribeOptions,
     /// Why the cluster has ended the consumer.
     refusal: Option<Error>,
-    /// A message that could not be decrypted, and since when it waits for a check of the keyring
-    /// file.
+    /// Messages of which the first could not be decrypted, and since when they wait for a check of
+    /// the keyring file.
     stuck: Option<((u32, Delivery), Instant)>,
-    outbox: mpsc::Sender<Handed>,
+    outbox: mpsc::UnboundedSender<Vec<Handed>>,
     outboxed: OutboxTracker,
     end: oneshot::Sender<Error>,
     joined: Option<(Instant, oneshot::Sender<Result<(), Error>>)>,
     /// Settlements without a result, with their deadlines. All have the same timeout, so the first
     /// one expires first.
-    waiting: BTreeMap<u64, (Instant, SettleReply)>,
+    waiting: Tickets<Settlement, (), Instant>,
     /// Leases that the program follows, with the end that it knows.
     watched: Vec<(Handout, watch::Sender<tokio::time::Instant>)>,
     closing_until: Option<Instant>,
@@ -89,7 +90,6 @@ pub(super) struct Consumers {
     close_timeout: Duration,
     connected: bool,
     states: BTreeMap<u64, State>,
-    next_ticket: u64,
     /// Subscriptions that ended here but not yet at the node.
     unsubscribes: Vec<u64>,
     settlements: Vec<SettleResolution>,
@@ -114,7 +114,6 @@ impl Consumers {
             outage: None,
             connected: false,
             states: BTreeMap::new(),
-            next_ticket: 1,
             unsubscribes: Vec::new(),
             settlements: Vec::new(),
             new_watches: Vec::new(),
@@ -204,7 +203,7 @@ impl Consumers {
             outboxed: OutboxTracker::new(subscription.taken_counter),
             end: subscription.end,
             joined: Some((self.clock.of(until), subscription.joined)),
-            waiting: BTreeMap::new(),
+            waiting: Tickets::default(),
             watched: Vec::new(),
             closing_until: None,
             done: Vec::new(),
@@ -235,20 +234,23 @@ impl Consumers {
         }
     }
 
-    pub(super) fn settle(&mut self, settlement: Settlement) {
-        let Settlement { consumer, handout, action, reason, reply } = settlement;
-        let state = self.states.get_mut(&consumer);
-        let Some(state) = state.filter(|state| state.sessions.get(handout.0).is_some()) else {
-            // A subscription that has ended has released all its messages.
-            respond(reply, Err(Error::LeaseLost));
-            return;
+    /// Takes a batch of settlements from the program.
+    pub(super) fn settle(&mut self, consumer: u64, mut replies: SettleReply) {
+        // A subscription that has ended has released all its messages.
+        let Some(state) = self.states.get_mut(&consumer) else {
+            return replies.refuse(Error::LeaseLost);
         };
-        self.next_ticket += 1;
-        let until = self.clock.now() + state.options.deadline;
-        state.waiting.insert(self.next_ticket, (until, reply));
-        state.outboxed.poll(self.clock.now(), &mut state.sessions);
-        let session = state.sessions.get_mut(handout.0).expect("looked up above");
-        session.settle(handout.1, action, reason, self.next_ticket);
+        let (now, settlements) = (self.clock.now(), replies.take_items());
+        let mut ticket = state.waiting.issue(replies, now + state.options.deadline);
+        state.outboxed.poll(now, &mut state.sessions);
+        for Settlement { handout: (subscription, handout), action, reason } in settlements {
+            let tickets = ticket..ticket + u64::from(handout.count);
+            ticket = tickets.end;
+            match state.sessions.get_mut(subscription) {
+                Some(session) => session.settle(handout, action, reason, tickets.start),
+                None => state.waiting.redeem(tickets, |it, _, _| it.respond(Err(Error::LeaseLost))),
+            }
+        }
     }
 
     /// Notes that the program wants to follow a lease. [`Consumers::start_watches`] replies.
@@ -314,7 +316,7 @@ impl Consumers {
 
     /// Whether no consumer holds a message.
     pub(super) fn is_quiet(&self) -> bool {
-        self.states.values().flat_map(|state| state.sessions.iter()).all(|it| it.held().len() == 0)
+        self.states.values().flat_map(|state| state.sessions.iter()).all(|it| !it.holds_any())
     }
 
     /// Shards that deliver to the consumers.
@@ -329,7 +331,7 @@ impl Consumers {
                 .states
                 .values()
                 .flat_map(|state| state.sessions.iter())
-                .all(|session| session.is_active() && session.held().len() == 0)
+                .all(|session| session.is_active() && !session.holds_any())
     }
 
     pub(super) fn delivered(&mut self, number: u64, deliver: Deliver) {
@@ -399,15 +401,11 @@ impl Consumers {
         for (number, state) in &mut self.states {
             state.report_leases(self.clock);
             state.sessions.iter_mut().for_each(|it| it.take_resolutions(&mut self.settlements));
-            for SettleResolution { ticket, result } in self.settlements.drain(..) {
-                if let Some((_, reply)) = state.waiting.remove(&ticket) {
-                    respond(reply, end(result));
-                }
+            for SettleResolution { ticket, count, result } in self.settlements.drain(..) {
+                state.waiting.redeem(ticket..ticket + count, |it, _, _| it.respond(end(result)));
             }
-            while let Some(first) = state.waiting.first_entry()
-                && first.get().0 <= now
-            {
-                respond(first.remove().1, Err(unknown("no answer in time")));
+            while state.waiting.oldest().is_some_and(|until| *until <= now) {
+                state.waiting.fail_oldest(unknown("no answer in time"));
             }
             state.drop_closed(tags, now + self.close_timeout);
             if let Some((until, joined)) = state.joined.take() {
@@ -442,7 +440,7 @@ impl Consumers {
     /// When [`Consumers::pump`] or [`Consumers::notify`] has something to do without any input.
     pub(super) fn next_wake(&self) -> Option<Instant> {
         let wakes = self.states.values().flat_map(|state| {
-            let settlement = state.waiting.first_key_value().map(|(_, (until, _))| *until);
+            let settlement = state.waiting.oldest().copied();
             let joined = state.joined.as_ref().map(|(until, _)| *until);
             let sessions = state.sessions.iter().filter_map(consumer::Consumer::next_wake);
             let session =
@@ -529,7 +527,7 @@ impl State {
     }
 
     /// Ends the program's pending calls with what is certain about them.
-    fn finish(self) {
+    fn finish(mut self) {
         let refusal = self.refusal;
         if let Some((_, joined)) = self.joined {
             respond(joined, Err(refusal.unwrap_or(Error::Closed)));
@@ -537,8 +535,8 @@ impl State {
             // The program may have dropped its handle.
             let _dropped = self.end.send(refusal).is_err();
         }
-        for (_, reply) in self.waiting.into_values() {
-            respond(reply, Err(unknown("the consumer ended before the answer")));
+        while !self.waiting.is_empty() {
+            self.waiting.fail_oldest(unknown("the consumer ended before the answer"));
         }
         for done in self.done {
             let _dropped = done.send(()).is_err();
@@ -558,9 +556,8 @@ struct Keys {
     undecryptable: u64,
 }
 
-/// What to do with a delivery.
+/// What to do with a message that cannot be decrypted.
 enum OpenResult {
-    Opened(Opened),
     /// Check the keyring file first: it may contain the key.
     CheckKeyring,
     /// The key is missing. Defer the message for this time.
@@ -574,15 +571,9 @@ impl Keys {
     fn check(
         &mut self,
         (since, now): (Instant, Instant),
-        address: &Address,
         (unopened, patience): (Unopened, Duration),
-        delivery: &Delivery,
+        error: OpenError,
     ) -> OpenResult {
-        let opened = self.opener.open_from(address, delivery.id.shard, &delivery.sealed);
-        let error = match opened {
-            Ok(opened) => return OpenResult::Opened(opened),
-            Err(error) => error,
-        };
         // Another keyring helps if the key is missing, or if it has another key under the same id.
         let may_help = matches!(error, OpenError::UnknownKey(_) | OpenError::Forged);
         if may_help && self.has_file && self.checked_until.is_none_or(|until| until < since) {
@@ -620,67 +611,74 @@ impl Keys {
 /// Decrypts deliveries and hands them to the program, as far as the outbox has free space.
 fn hand_out(now: Instant, state: &mut State, keys: &mut Keys) {
     let State { outbox, outboxed, sessions, options, stuck, .. } = state;
-    let SubscribeOptions { unopened, key_patience, .. } = options;
+    let SubscribeOptions { unopened, key_patience, .. } = *options;
+    let (mut handed, mut opened) = (Vec::new(), Vec::new());
+    outboxed.poll(now, sessions);
     // A full outbox is filled again when the program has taken messages. A closed one belongs to a
     // dropped consumer, whose close command is on its way.
-    while let Ok(place) = outbox.try_reserve() {
-        let next = || Some((sessions.next_delivery(now, outboxed.untaken())?, now));
-        let Some(((subscription, delivery), since)) = stuck.take().or_else(next) else { break };
+    while let free @ 1.. = OUTBOX_MESSAGES.saturating_sub(outboxed.untaken())
+        && !outbox.is_closed()
+    {
+        let next = || Some((sessions.next_delivery(now, outboxed.untaken(), free)?, now));
+        let Some(((subscription, mut delivery), since)) = stuck.take().or_else(next) else { break };
         let Some(session) = sessions.get_mut(subscription) else { continue };
-        let (address, handout) = (session.address(), (subscription, delivery.handout()));
         if since + KEYRING_CHECK_TIME_MAX <= now {
             // The check takes too long, and the next one may as well.
             keys.checked_until = Some(now + KEYRING_CHECK_PAUSE);
         }
-        match keys.check((since, now), address, (*unopened, *key_patience), &delivery) {
-            OpenResult::Opened(opened) => {
-                outboxed.hand(now, handout);
-                let failures = delivery.failures;
-                let message = seen(address, delivery, opened);
-                place.send(Handed::Message { message, failures, handout })
+        let result = keys.opener.open_all(session.address(), &delivery.sealed, &mut opened);
+        let failure = result.err().filter(|_| opened.is_empty());
+        let failure =
+            failure.map(|error| keys.check((since, now), (unopened, key_patience), error));
+        if matches!(failure, Some(OpenResult::CheckKeyring)) {
+            keys.wants_keyring_check = true;
+            *stuck = Some(((subscription, delivery), since));
+            break;
+        }
+        // A message that cannot be opened is dealt with alone.
+        let rest = delivery.split_off(opened.len().max(1) as u32);
+        *stuck = rest.map(|rest| ((subscription, rest), since));
+        let handout = (subscription, delivery.handout());
+        match failure {
+            // Deferring is not a failed attempt. Otherwise an address with few attempts would give
+            // up before `key_patience` ends.
+            Some(OpenResult::Defer(delay)) => {
+                session.settle(handout.1, SettleAction::Defer { delay }, String::new(), NO_CALLER);
+                continue;
             }
-            OpenResult::CheckKeyring => {
-                keys.wants_keyring_check = true;
-                *stuck = Some(((subscription, delivery), since));
-                break;
+            Some(OpenResult::Unopened(error)) => {
+                keys.undecryptable += u64::from(unopened == Unopened::DeadLetter);
+                handed.push(Handed::Unopened {
+                    id: delivery.sealed.id(),
+                    delivery: handout,
+                    error,
+                });
             }
-            OpenResult::Defer(delay) => {
-                // Deferring is not a failed attempt. Otherwise an address with few attempts would
-                // give up before `key_patience` ends.
-                session.settle(
-                    delivery.handout(),
-                    SettleAction::Defer { delay },
-                    String::new(),
-                    NO_CALLER,
-                );
-            }
-            OpenResult::Unopened(error) => {
-                keys.undecryptable += u64::from(*unopened == Unopened::DeadLetter);
-                let (view, _) = envelope::split_sealed(&delivery.sealed)
-                    .expect("checked when the frame was read");
-                let id = view.header().message_id();
-                outboxed.hand(now, handout);
-                place.send(Handed::Unopened { id, delivery: handout, error });
+            _ => {
+                handed.extend(seen((subscription, session.address()), &delivery, opened.drain(..)))
             }
         }
+        outboxed.hand(now, handout);
+    }
+    if !handed.is_empty() {
+        // The program may have dropped its handle.
+        let _dropped = outbox.send(handed).is_err();
     }
 }
 
-fn seen(address: &Address, delivery: Delivery, opened: Opened) -> Seen {
-    let (view, _) = envelope::split_sealed(&delivery.sealed).expect("it was opened");
-    let header = view.header();
-    Seen {
-        id: header.message_id(),
-        address: address.as_str().to_owned(),
-        key: opened.key,
-        headers: opened.headers.into_iter().map(|header| (header.name, header.value)).collect(),
-        body: opened.body,
-        shard: delivery.id.shard,
-        offset: delivery.id.offset,
-        published_at: header.published_at(),
-        dead_reason: delivery.reason,
-        dedup_hash: header.dedup(),
-    }
+/// The messages of `delivery`, given their contents.
+fn seen(
+    (subscription, address): (u32, &Address),
+    delivery: &Delivery,
+    opened: impl Iterator<Item = Opened>,
+) -> impl Iterator<Item = Handed> {
+    let (mut rows, failures) = (delivery.sealed.rows(), delivery.failures);
+    opened.zip(0..).map(move |(opened, at)| {
+        let (handout, row) = (delivery.handout().part(at, 1), rows.next().expect("it was opened"));
+        let sealed = (delivery.sealed.id().plus(at.into()), row);
+        let message = Seen::of((address, handout.id), sealed, opened, delivery.reason.clone());
+        Handed::Message { message, failures, handout: (subscription, handout) }
+    })
 }
 
 fn end(result: SettleResult) -> Result<(), SettleError> {

@@ -473,7 +473,9 @@ impl Driver {
             Command::OpenProducer { number, options, named } => {
                 self.producers.open(&mut self.tags, number, options, named);
             }
-            Command::Submit(submission) => self.producers.submit(submission),
+            Command::Submit { producer, address, replies } => {
+                self.producers.submit(producer, address, replies)
+            }
             Command::CloseProducer { number, done } => self.producers.close(number, done),
             Command::OpenConsumer(subscription) => {
                 self.consumers.open(&mut self.tags, *subscription)
@@ -481,7 +483,7 @@ impl Driver {
             Command::Matched { number, addresses } => {
                 self.consumers.add(&mut self.tags, number, addresses)
             }
-            Command::Settle(settlement) => self.consumers.settle(settlement),
+            Command::Settle { consumer, replies } => self.consumers.settle(consumer, replies),
             // The next loop iteration fills the free space of the outbox.
             Command::Taken => {}
             Command::Wait(number) => self.consumers.wait(number),
@@ -523,8 +525,7 @@ impl Driver {
                 return false;
             }
         };
-        let request = header.request;
-        let tag = request >> 48;
+        let (request, tag) = (header.request, header.request >> 48);
         let owner = self.tags.owner(tag);
         match frame {
             Frame::Deliver(deliver) => {
@@ -561,8 +562,11 @@ impl Driver {
             Frame::Response(response) => self.responded(request, &response),
             Frame::Resolved(mut resolved) => {
                 resolved.read_extensions(connection.extensions());
-                match tag {
-                    tags::ORDERS => self.producers.resolved(request, resolved),
+                match (tag, owner) {
+                    (_, Some(Owner::Producer(number))) => {
+                        self.producers.moved(number, request, resolved)
+                    }
+                    (tags::ORDERS, _) => self.producers.resolved(request, resolved),
                     _ => self.requests.resolved(request, resolved),
                 }
             }
@@ -576,9 +580,7 @@ impl Driver {
             // The node is stopping. Unanswered requests are repeated at another node, or here when
             // it is back.
             Frame::GoAway(_) => return !self.reconnect.has_other_node(),
-            Frame::Availability(availability) => {
-                self.on_availability(connection.server(), availability)
-            }
+            Frame::Availability(news) => self.on_availability(connection.server(), news),
             Frame::Leaders(leaders) => return self.on_leaders(leaders, connection.extensions()),
             Frame::Refused(refused) => {
                 self.on_refused(request, refused);
@@ -638,11 +640,11 @@ impl Driver {
         self.inbox.close();
         while let Ok(command) = self.inbox.try_recv() {
             match command {
-                Command::Submit(submission) => respond(submission.reply, Err(Error::Closed)),
+                Command::Submit { replies, .. } => replies.refuse(Error::Closed),
                 Command::OpenConsumer(subscription) => {
                     respond(subscription.joined, Err(Error::Closed))
                 }
-                Command::Settle(settlement) => respond(settlement.reply, Err(Error::Closed)),
+                Command::Settle { replies, .. } => replies.refuse(Error::Closed),
                 Command::Request(request, _) => request.fail(Error::Closed),
                 Command::ReloadKeyring(reply) | Command::UseKeyring(_, reply) => {
                     respond(reply, Err(Error::Closed));

@@ -3,9 +3,8 @@
 //!
 //! A message waits here unencrypted while the order of its address is unknown or its session is
 //! full. If its deadline passes meanwhile, it has failed, because nothing was sent. Once in the
-//! session it keeps its shard, sequence and bytes, unless an address has moved or was removed: then
-//! it returns here and is encrypted anew. The producers' in-flight permits bound the number of
-//! messages: each is held until the outcome is known.
+//! session it keeps its lane, sequence and bytes. The producers' in-flight permits bound the number
+//! of messages: each is held until the outcome is known.
 
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
@@ -18,14 +17,15 @@ use swarmmq_protocol::{
     error::Code,
     frame::{Published, Resolved, Response},
     id::{Address, NodeId, ProducerEpoch, ProducerId, Salt, ShardId},
-    limits::{ADDRESS_BYTES_MAX, MAC_BYTES, PLAINTEXT_FRAMING_BYTES_MAX, SHARDS_MAX, TAG_BYTES},
+    limits::{PLAINTEXT_FRAMING_BYTES_MAX, SHARDS_MAX, TAG_BYTES},
     mac,
     policy::Policy,
     time::{Instant, WallTime},
 };
-use swarmmq_seal::{ClientKeyring, Draft, KeyLimits, SESSION_MESSAGES_MAX, Sealer, UserHeader};
+use swarmmq_seal::{ClientKeyring, Draft, KeyLimits, Sealer, UserHeader};
 use swarmmq_session::{
     latency_reports::LatencyReports,
+    producer::Sealed,
     producer::{self, ProducerConfig, Resolution, SendResult},
     producer_connections::{Connections, Via},
 };
@@ -34,10 +34,11 @@ use tokio::sync::oneshot;
 use super::{addresses::Addresses, tags::Tags};
 use crate::{
     Error, Message, Options, ProducerOptions, Receipt, SendError,
-    clock::Clock,
-    commands::{Identity, SendReply, Submission, respond},
+    clock::{Clock, after},
+    commands::{Identity, Outgoing, SendReply},
     connection::Connection,
     error::during,
+    handover::Tickets,
 };
 
 /// Largest total size of one producer's encrypted messages without an outcome.
@@ -46,40 +47,62 @@ const WINDOW_BYTES: usize = 64 << 20;
 /// as unknown and still repeats.
 const WINDOW_FACTOR: usize = 2;
 /// Upper limit for the bytes that encryption adds to headers, key and body.
-const SEALING_BYTES_MAX: usize = envelope::FIXED_BYTES
-    + envelope::DEDUP_BYTES
-    + envelope::OPTIONS_BYTES_MAX
-    + ADDRESS_BYTES_MAX
-    + PLAINTEXT_FRAMING_BYTES_MAX
-    + TAG_BYTES
-    + MAC_BYTES;
-
-/// Number of addresses from which on a producer forgets those of replies.
-const REPLY_ADDRESSES_MAX: usize = 4096;
+const SEALING_BYTES_MAX: usize =
+    envelope::ROW_HEADER_BYTES_MAX + PLAINTEXT_FRAMING_BYTES_MAX + TAG_BYTES;
 
 const KEY_AND_DEDUP_KEY: &str = "a message to an address with several shards can have a key or a deduplication key, but not both\nnext: leave one out, or use an address with one shard";
+
+/// Messages of one producer to one address that the program has handed over together.
+struct Submission {
+    producer: u64,
+    address: Address,
+    /// At least one, with rising deadlines.
+    messages: VecDeque<Outgoing>,
+    /// Deadline of those that have none of their own.
+    until: Instant,
+    replies: SendReply,
+    /// An upper bound of their encrypted size, and the content of the longest.
+    sealed_bytes: usize,
+    longest: usize,
+}
+
+impl Submission {
+    fn deadline_of(&self, outgoing: &Outgoing, clock: Clock) -> Instant {
+        outgoing.until.map_or(self.until, |until| clock.of(until))
+    }
+
+    /// Fails the messages whose deadline has passed. Returns the next one, if any message is left.
+    fn expire(&mut self, (now, clock): (Instant, Clock), outage: Option<&str>) -> Option<Instant> {
+        loop {
+            let until = self.deadline_of(self.messages.front()?, clock);
+            if until > now {
+                return Some(until);
+            }
+            self.messages.pop_front();
+            self.replies.take_first().respond(Err(not_sent(outage)));
+        }
+    }
+
+    fn fail(self, error: Error) {
+        self.replies.respond(Err(error));
+    }
+}
 
 struct State {
     tag: u64,
     session: producer::Producer,
     sealer: Sealer,
-    /// Number of messages that this session may still encrypt.
-    seals_left: u64,
     options: ProducerOptions,
     /// Identity of a named producer. Its session is never renewed automatically, because another
     /// process may have taken over the name.
     named: Option<Identity>,
     /// Why a named producer can send nothing more.
     over: Option<Code>,
-    /// Messages in the session, by ticket.
-    waiting: BTreeMap<u64, Submission>,
-    /// Messages that the session has no space for, in order. Those that a shard has given back come
-    /// first, and have no shards yet.
-    backlog: VecDeque<(Submission, Option<Resolved>)>,
-    /// The shards that this producer uses. They change only when it has no message under way to
-    /// the old ones, which a later message could overtake.
-    resolved: BTreeMap<Address, Resolved>,
-    /// Number of messages that wait for the order of their address.
+    /// Messages in the session, with their addresses.
+    waiting: Tickets<Outgoing, Receipt, Address>,
+    /// Messages that the session has no space for, in order, with what is known of their address.
+    backlog: VecDeque<(Submission, Resolved)>,
+    /// Number of submissions that wait for the order of their address.
     unplaced: usize,
     closing: bool,
     /// All outcomes are known. Until then the shards may be notified that the session ended.
@@ -93,23 +116,9 @@ impl State {
         self.waiting.is_empty() && self.backlog.is_empty() && self.unplaced == 0
     }
 
-    fn has_capacity(&self, message: &Message) -> bool {
-        self.seals_left > 0 && self.session.has_capacity(sealed_bytes_max(message))
-    }
-
-    /// Number of messages that shards have given back.
-    fn returned(&self) -> usize {
-        self.backlog.partition_point(|(_, resolved)| resolved.is_none())
-    }
-
-    /// The addresses whose messages were given back, once none of theirs is under way any more.
-    fn moved_addresses(&self) -> Option<BTreeSet<Address>> {
-        let returned = self.backlog.range(..self.returned());
-        let moved: BTreeSet<Address> = returned.map(|(it, _)| it.address.clone()).collect();
-        let is_over = !moved.is_empty()
-            && !self.session.is_moving()
-            && !self.waiting.values().any(|waiting| moved.contains(&waiting.address));
-        is_over.then_some(moved)
+    fn has_capacity(&self, submission: &Submission) -> bool {
+        let count = submission.messages.len();
+        self.session.has_capacity(count, submission.sealed_bytes)
     }
 }
 
@@ -122,7 +131,6 @@ pub(super) struct Producers {
     key_limits: KeyLimits,
     /// How long a closing producer may take to end its session.
     close_timeout: Duration,
-    session_messages_max: u64,
     /// The open connections, for new sessions.
     connections: Connections,
     /// How the cluster distributes messages that any shard can store.
@@ -137,7 +145,8 @@ pub(super) struct Producers {
     parked: BTreeMap<Address, Vec<Submission>>,
     /// No waiting message reaches its deadline before this time.
     next_expiry: Instant,
-    next_ticket: u64,
+    /// Whether a missing address is created.
+    creates: bool,
     resolutions: Vec<Resolution>,
     /// Messages refused for good because their address is full. `backlogs` adds the reason and
     /// reports them.
@@ -154,7 +163,6 @@ impl Producers {
             keyring: options.keyring.clone(),
             key_limits: options.key_limits,
             close_timeout: options.close_timeout,
-            session_messages_max: SESSION_MESSAGES_MAX,
             connections: Connections::default(),
             policy: Policy::default(),
             has_gateway: false,
@@ -164,7 +172,7 @@ impl Producers {
             addresses: Addresses::new(orders_tag, options.sends_create),
             parked: BTreeMap::new(),
             next_expiry: Instant(u64::MAX),
-            next_ticket: 1,
+            creates: options.sends_create,
             resolutions: Vec::new(),
             full: Vec::new(),
             outage: None,
@@ -191,7 +199,10 @@ impl Producers {
     /// another and no session is fenced.
     pub(super) fn take_keyring(&mut self, keyring: &ClientKeyring) {
         self.keyring = keyring.clone();
-        self.states.values_mut().for_each(|state| state.sealer.take_keyring(keyring));
+        for state in self.states.values_mut() {
+            state.sealer.take_keyring(keyring);
+            state.session.set_admission_key(keyring.admission_key());
+        }
     }
 
     pub(super) fn welcomed(&mut self, server_time: WallTime) {
@@ -256,13 +267,11 @@ impl Producers {
             tag,
             session,
             sealer,
-            seals_left: self.session_messages_max,
             options,
             named,
             over: None,
-            waiting: BTreeMap::new(),
+            waiting: Tickets::default(),
             backlog: VecDeque::new(),
-            resolved: BTreeMap::new(),
             unplaced: 0,
             closing: false,
             close_deadline: None,
@@ -291,6 +300,9 @@ impl Producers {
             epoch,
             salt,
             created_at: self.clock.wall(),
+            admission: self.keyring.admission_key(),
+            creates: self.creates,
+            order: options.order,
             policy: options.policy,
             window_messages: options.in_flight.max(1).saturating_mul(WINDOW_FACTOR),
             window_bytes: WINDOW_BYTES,
@@ -302,7 +314,7 @@ impl Producers {
         (session, Sealer::new(&self.keyring, producer, epoch, salt).with_limits(self.key_limits))
     }
 
-    /// Replaces a session that was fenced, expired, or encrypted as many messages as its key may.
+    /// Replaces a session that was fenced.
     fn renew(&mut self, tags: &mut Tags, number: u64) {
         let (old, options) = (self.states[&number].tag, self.states[&number].options.clone());
         // A new tag, so that late responses to the old session are ignored.
@@ -318,136 +330,102 @@ impl Producers {
             "a session ends when all of its outcomes are known"
         );
         (state.tag, state.session, state.sealer) = (tag, session, sealer);
-        state.seals_left = self.session_messages_max;
     }
 
-    /// Accepts a message from the program.
-    pub(super) fn submit(&mut self, submission: Submission) {
-        let Some(state) = self.states.get_mut(&submission.producer).filter(|state| !state.closing)
-        else {
-            let error = if self.rejected.contains(&submission.producer) {
+    /// Takes a batch of messages from the program.
+    pub(super) fn submit(&mut self, producer: u64, address: Address, mut replies: SendReply) {
+        let Some(state) = self.states.get(&producer).filter(|state| !state.closing) else {
+            return replies.refuse(if self.rejected.contains(&producer) {
                 let message = "too many producers and consumers on one connection".into();
                 Error::Failed { code: Code::Limit, message }
             } else {
                 Error::Closed
-            };
-            respond(submission.reply, Err(error));
-            return;
+            });
         };
-        let own = state.resolved.get(&submission.address);
-        let known = own.copied().or_else(|| self.addresses.get(&submission.address));
-        match own {
+        let (messages, mut sealed_bytes, mut longest) =
+            (VecDeque::from(replies.take_items()), 0, 0);
+        for Outgoing { message, .. } in &messages {
+            let bytes = content_bytes(message);
+            sealed_bytes +=
+                bytes + message.key.as_ref().map_or(0, |key| key.len()) + SEALING_BYTES_MAX;
+            longest = bytes.max(longest);
+        }
+        let until = self.clock.of(after(state.options.deadline));
+        let known =
+            state.session.resolved(&address).copied().or_else(|| self.addresses.get(&address));
+        let submission =
+            Submission { producer, address, messages, until, replies, sealed_bytes, longest };
+        match known {
             // Later messages stay behind a parked one.
             _ if self.parked.contains_key(&submission.address) => self.park(submission),
             // The limit may have been raised since.
-            _ if known.is_some_and(|it| {
-                content_bytes(&submission.message) > it.message_bytes_max as usize
-            }) =>
-            {
-                self.addresses.forget(&submission.address, known.map_or(0, |it| it.version));
+            Some(known) if submission.longest > known.message_bytes_max as usize => {
+                self.addresses.forget(&submission.address, known.version);
                 self.park(submission);
             }
-            Some(&resolved) => self.place(submission, resolved),
+            Some(known) => self.place(submission, known),
             None => {
-                // Replies have no order, and their addresses come and go with the requesters.
-                if submission.address.is_reserved() && state.resolved.len() >= REPLY_ADDRESSES_MAX {
-                    state.resolved.retain(|address, _| !address.is_reserved());
+                if submission.address.is_reserved() {
                     self.addresses.forget_replies();
                 }
-                self.resolve(submission);
+                self.park(submission);
             }
         }
     }
 
-    /// Places a message whose producer has no shards for its address, or lets it wait for them.
-    fn resolve(&mut self, submission: Submission) {
-        let Some(state) = self.states.get_mut(&submission.producer) else {
-            return respond(submission.reply, Err(Error::Closed));
-        };
-        let own = state.resolved.get(&submission.address).copied();
-        match own.or_else(|| self.addresses.get(&submission.address)) {
-            Some(resolved) => {
-                state.resolved.insert(submission.address.clone(), resolved);
-                self.place(submission, resolved);
-            }
-            None => self.park(submission),
-        }
-    }
-
-    /// Lets a message wait until the node has described its address.
+    /// Lets messages wait until the node has described their address.
     fn park(&mut self, submission: Submission) {
         let state = self.states.get_mut(&submission.producer).expect("the caller found it");
         state.unplaced += 1;
         self.addresses.request(&submission.address, state.options.order);
-        self.next_expiry = self.next_expiry.min(self.clock.of(submission.until));
+        self.watch_deadline(&submission);
         self.parked.entry(submission.address.clone()).or_default().push(submission);
     }
 
-    /// Places a message whose address has a known order: into the session, or behind the messages
-    /// that wait for it.
+    fn watch_deadline(&mut self, submission: &Submission) {
+        let first = submission.deadline_of(&submission.messages[0], self.clock);
+        self.next_expiry = self.next_expiry.min(first);
+    }
+
+    /// Places messages whose address has a known order: into the session, or behind those that wait
+    /// for it.
     fn place(&mut self, submission: Submission, resolved: Resolved) {
         let Some(state) = self.states.get_mut(&submission.producer) else {
-            respond(submission.reply, Err(Error::Closed));
-            return;
+            return submission.fail(Error::Closed);
         };
         if let Some(code) = state.over {
-            respond(submission.reply, Err(is_over(code)));
-            return;
+            return submission.fail(is_over(code));
         }
         if state.options.order.is_some_and(|wanted| wanted != resolved.order) {
             let message = format!("{} has order {}", submission.address, resolved.order.text());
-            respond(submission.reply, Err(Error::Failed { code: Code::OrderConflict, message }));
-            return;
+            return submission.fail(Error::Failed { code: Code::OrderConflict, message });
         }
-        let (bytes, max) =
-            (content_bytes(&submission.message), resolved.message_bytes_max as usize);
-        if bytes > max {
-            let message = format!(
-                "the message has {bytes} bytes, and {} takes {max} (its setting message-bytes)",
-                submission.address
-            );
-            return respond(submission.reply, Err(Error::Failed { code: Code::TooLarge, message }));
+        if state.backlog.is_empty() && state.has_capacity(&submission) {
+            return submit_to_session(state, submission, resolved, self.clock);
         }
-        if resolved.shards.len() > 1 && submission.message.needs_one_shard() {
-            let (code, message) = (Code::OrderConflict, KEY_AND_DEDUP_KEY.to_owned());
-            return respond(submission.reply, Err(Error::Failed { code, message }));
-        }
-        let options = submission.message.delivery;
-        if !options.is_default()
-            && let Err(error) = options.check(resolved.order)
-        {
-            let (code, message) = (Code::BadDelivery, error.to_string());
-            return respond(submission.reply, Err(Error::Failed { code, message }));
-        }
-        if !state.backlog.is_empty() || !state.has_capacity(&submission.message) {
-            self.next_expiry = self.next_expiry.min(self.clock.of(submission.until));
-            state.backlog.push_back((submission, Some(resolved)));
-            return;
-        }
-        self.next_ticket += 1;
-        submit_to_session(state, submission, &resolved, self.next_ticket, self.clock);
+        let producer = submission.producer;
+        self.watch_deadline(&submission);
+        self.states
+            .get_mut(&producer)
+            .expect("found above")
+            .backlog
+            .push_back((submission, resolved));
     }
 
     /// The node reported the order of an address. Ignored if no request of this module is pending.
     pub(super) fn resolved(&mut self, request: u64, resolved: Resolved) {
         let Some(address) = self.addresses.resolved(request, resolved) else { return };
-        for own in self.states.values_mut().filter_map(|state| state.resolved.get_mut(&address)) {
-            own.message_bytes_max = resolved.message_bytes_max;
-        }
-        self.unpark(&address).into_iter().for_each(|submission| self.resolve(submission));
+        self.unpark(&address).into_iter().for_each(|submission| self.place(submission, resolved));
     }
 
-    /// Places the messages that shards have given back anew, and behind them those that waited.
-    fn follow_moves(&mut self) {
-        let mut again = Vec::new();
-        for state in self.states.values_mut() {
-            let Some(moved) = state.moved_addresses() else { continue };
-            for (address, old) in moved.iter().filter_map(|it| state.resolved.remove_entry(it)) {
-                self.addresses.forget(&address, old.version);
-            }
-            again.extend(state.backlog.drain(..).map(|(submission, _)| submission));
+    /// The node has told a session where an address is that a shard has refused.
+    pub(super) fn moved(&mut self, number: u64, request: u64, resolved: Resolved) {
+        let session = self.states.get_mut(&number).map(|state| &mut state.session);
+        if let Some(address) =
+            session.and_then(|it| it.on_resolved(self.clock.now(), request, resolved))
+        {
+            self.addresses.update(address, resolved);
         }
-        again.into_iter().for_each(|submission| self.resolve(submission));
     }
 
     /// The node refused to report the order of an address.
@@ -456,9 +434,7 @@ impl Producers {
         else {
             return;
         };
-        for submission in self.unpark(&address) {
-            respond(submission.reply, Err(error.clone()));
-        }
+        self.unpark(&address).into_iter().for_each(|submission| submission.fail(error.clone()));
     }
 
     fn unpark(&mut self, address: &Address) -> Vec<Submission> {
@@ -519,14 +495,10 @@ impl Producers {
         let wall = self.clock.wall();
         self.report_outcomes(now, tags);
         self.expire(now);
-        self.follow_moves();
         for state in self.states.values_mut() {
-            while let Some(&(ref next, Some(resolved))) = state.backlog.front()
-                && state.has_capacity(&next.message)
-            {
-                let (submission, _) = state.backlog.pop_front().expect("looked at above");
-                self.next_ticket += 1;
-                submit_to_session(state, submission, &resolved, self.next_ticket, self.clock);
+            while state.backlog.front().is_some_and(|(next, _)| state.has_capacity(next)) {
+                let (submission, resolved) = state.backlog.pop_front().expect("looked at above");
+                submit_to_session(state, submission, resolved, self.clock);
             }
             if state.closing && state.unplaced == 0 && state.backlog.is_empty() {
                 state.session.close();
@@ -552,35 +524,24 @@ impl Producers {
             return;
         }
         self.next_expiry = Instant(u64::MAX);
-        let clock = self.clock;
-        for (address, submissions) in &mut self.parked {
-            for submission in std::mem::take(submissions) {
-                let late = clock.of(submission.until);
-                if late > now {
-                    self.next_expiry = self.next_expiry.min(late);
-                    submissions.push(submission);
-                    continue;
-                }
-                if let Some(state) = self.states.get_mut(&submission.producer) {
-                    state.unplaced -= 1;
-                }
-                respond(submission.reply, Err(not_sent(self.outage.as_deref())));
-            }
+        let mut stays = |submission: &mut Submission| {
+            let next = submission.expire((now, self.clock), self.outage.as_deref());
+            next.inspect(|next| self.next_expiry = self.next_expiry.min(*next)).is_some()
+        };
+        self.parked.retain(|address, submissions| {
+            submissions.retain_mut(|submission| {
+                let stays = stays(submission);
+                let state = self.states.get_mut(&submission.producer).filter(|_| !stays);
+                state.into_iter().for_each(|state| state.unplaced -= 1);
+                stays
+            });
             if submissions.is_empty() {
                 self.addresses.cancel(address);
             }
-        }
-        self.parked.retain(|_, submissions| !submissions.is_empty());
+            !submissions.is_empty()
+        });
         for state in self.states.values_mut() {
-            for (submission, resolved) in std::mem::take(&mut state.backlog) {
-                let late = clock.of(submission.until);
-                if late > now {
-                    self.next_expiry = self.next_expiry.min(late);
-                    state.backlog.push_back((submission, resolved));
-                } else {
-                    respond(submission.reply, Err(not_sent(self.outage.as_deref())));
-                }
-            }
+            state.backlog.retain_mut(|(submission, _)| stays(submission));
         }
     }
 
@@ -589,27 +550,26 @@ impl Producers {
         let (mut ended, mut over) = (Vec::new(), Vec::new());
         for (number, state) in &mut self.states {
             state.session.take_resolutions(&mut self.resolutions);
-            for Resolution { ticket, result } in self.resolutions.drain(..) {
-                let Some(waiting) = state.waiting.remove(&ticket) else { continue };
-                match result {
-                    SendResult::Failed(Code::Moved) => {
-                        self.next_expiry = self.next_expiry.min(self.clock.of(waiting.until));
-                        state.backlog.insert(state.returned(), (waiting, None));
-                    }
-                    SendResult::Failed(Code::BacklogFull) => {
-                        self.full.push((waiting.address, waiting.reply));
-                    }
-                    _ => respond(waiting.reply, send_result(result, self.outage.as_deref())),
-                }
+            for Resolution { ticket, count, result } in self.resolutions.drain(..) {
+                state.waiting.redeem(
+                    ticket..ticket + count,
+                    |replies, ahead, address| match result {
+                        SendResult::Failed(Code::BacklogFull) => {
+                            self.full.push((address.clone(), replies))
+                        }
+                        _ => {
+                            replies.respond(send_result(result.plus(ahead), self.outage.as_deref()))
+                        }
+                    },
+                );
             }
+            state.session.take_ended_lanes().for_each(|lane| state.sealer.forget(lane));
             if state.closing && state.is_quiet() {
                 let until = *state.close_deadline.get_or_insert(now + self.close_timeout);
                 if state.session.is_closed() || until <= now {
                     over.push(*number);
                 }
-            } else if state.session.fenced().is_some()
-                || state.seals_left == 0 && state.session.open_messages() == 0
-            {
+            } else if state.session.fenced().is_some() {
                 ended.push(*number);
             }
         }
@@ -618,11 +578,9 @@ impl Producers {
             if state.named.is_none() {
                 self.renew(tags, number);
             } else if state.over.is_none() {
-                let code = state.session.fenced().unwrap_or(Code::Limit);
+                let code = state.session.fenced().expect("listed for that");
                 state.over = Some(code);
-                for (submission, _) in state.backlog.drain(..) {
-                    respond(submission.reply, Err(is_over(code)));
-                }
+                state.backlog.drain(..).for_each(|(submission, _)| submission.fail(is_over(code)));
             }
         }
         for number in over {
@@ -656,69 +614,89 @@ impl Producers {
             state.session.all_disconnected();
             state.session.pump(Instant(u64::MAX), Via::Gateway, &mut discarded);
             state.session.take_resolutions(&mut self.resolutions);
-            for Resolution { ticket, result } in self.resolutions.drain(..) {
-                let Some(waiting) = state.waiting.remove(&ticket) else { continue };
-                let result = match result {
-                    SendResult::Failed(Code::Deadline) => Err(Error::Closed),
-                    SendResult::Unknown(code) => Err(Error::Unknown {
-                        code,
-                        message: "the client was closed before the answer".into(),
-                    }),
-                    known => send_result(known, None),
-                };
-                respond(waiting.reply, result);
+            for Resolution { ticket, count, result } in self.resolutions.drain(..) {
+                state.waiting.redeem(ticket..ticket + count, |replies, ahead, _| {
+                    replies.respond(match result {
+                        SendResult::Failed(Code::Deadline) => Err(Error::Closed),
+                        SendResult::Unknown(code) => Err(Error::Unknown {
+                            code,
+                            message: "the client was closed before the answer".into(),
+                        }),
+                        known => send_result(known.plus(ahead), None),
+                    })
+                });
             }
-            for (submission, _) in std::mem::take(&mut state.backlog) {
-                respond(submission.reply, Err(Error::Closed));
-            }
+            state.backlog.drain(..).for_each(|(submission, _)| submission.fail(Error::Closed));
         }
-        for submission in std::mem::take(&mut self.parked).into_values().flatten() {
-            respond(submission.reply, Err(Error::Closed));
-        }
+        let parked = std::mem::take(&mut self.parked).into_values().flatten();
+        parked.for_each(|submission| submission.fail(Error::Closed));
     }
 }
 
-/// Assigns a shard and a sequence to a message, and encrypts it for them.
-fn submit_to_session(
-    state: &mut State,
-    submission: Submission,
-    resolved: &Resolved,
-    ticket: u64,
-    clock: Clock,
-) {
-    let Submission { address, message, context, until, .. } = &submission;
-    let key = message.key.as_deref();
-    let dedup_key = message.dedup_key.as_deref();
-    let hash = key.map(|key| state.sealer.key_hash(address, key));
-    let dedup = dedup_key.map(|key| state.sealer.dedup_hash(address, key));
-    let shards = &resolved.shards;
-    let pinned = mac::pinned_shard(address, hash.as_ref(), dedup.as_ref(), shards);
-    let shard = pinned.unwrap_or_else(|| state.session.choose_shard(clock.now(), shards));
-    let headers: Vec<UserHeader> =
-        message.headers.iter().cloned().map(|(name, value)| UserHeader { name, value }).collect();
-    let (sealer, compress) = (&mut state.sealer, state.options.compress);
-    let sealed = state.session.submit(ticket, shard, (clock.now(), clock.of(*until)), |sequence| {
-        sealer.seal(&Draft {
-            address,
-            shard,
-            sequence,
-            key,
-            headers: &headers,
-            body: &message.body,
-            published_at: clock.wall(),
-            trace: *context,
-            compress,
-            dedup_key,
-            options: message.delivery,
-        })
-    });
-    match sealed {
-        Ok(_) => {
-            state.seals_left -= 1;
-            state.waiting.insert(ticket, submission);
-        }
-        Err(error) => respond(submission.reply, Err(Error::Seal(error))),
+/// Assigns lanes and sequences to messages, and encrypts them for those.
+fn submit_to_session(state: &mut State, submission: Submission, resolved: Resolved, clock: Clock) {
+    let Submission { address, messages, until, replies, .. } = submission;
+    let State { session, sealer, waiting, options, .. } = state;
+    let (now, published_at, address) = (clock.now(), clock.wall(), &address);
+    session.learn(now, address, resolved);
+    let resolved = *session.resolved(address).expect("it was just learned");
+    let mut messages = (waiting.issue(replies, address.clone())..).zip(&messages).peekable();
+    while let Some((_, Outgoing { message, .. })) = messages.peek() {
+        let is_wide = resolved.shards.len() > 1;
+        let key = message.key.as_ref().filter(|_| is_wide).map(|it| sealer.key_hash(address, it));
+        let dedup = message.dedup_key.as_ref().filter(|_| is_wide);
+        let dedup = dedup.map(|it| sealer.dedup_hash(address, it));
+        let pinned = mac::pinned_shard(address, key.as_ref(), dedup.as_ref(), &resolved.shards);
+        let shard = pinned.unwrap_or_else(|| session.choose_shard(now, address));
+        // The only shard of an address takes all at once.
+        let mut run = messages.by_ref().take(if is_wide { 1 } else { usize::MAX });
+        session.submit(now, (address, shard), |lane, sequence, rows| {
+            run.find_map(|(ticket, Outgoing { message, context, until: own })| {
+                let user = |(name, value)| UserHeader { name, value };
+                let draft = Draft {
+                    address,
+                    lane,
+                    sequence,
+                    key: message.key.as_deref(),
+                    headers: &Vec::from_iter(message.headers.iter().cloned().map(user)),
+                    body: &message.body,
+                    published_at,
+                    trace: *context,
+                    compress: options.compress,
+                    dedup_key: message.dedup_key.as_deref(),
+                    options: message.delivery,
+                };
+                let sealed = check(message, address, &resolved)
+                    .and_then(|()| sealer.seal(&draft, rows).map_err(Error::Seal));
+                let fail = |error: Error| {
+                    waiting.redeem(ticket..ticket + 1, |it, _, _| it.respond(Err(error.clone())));
+                };
+                let head = sealed.map_err(fail).ok()?;
+                Some(Sealed { ticket, deadline: own.map_or(until, |it| clock.of(it)), head })
+            })
+        });
     }
+}
+
+/// Whether `address` takes this message, as far as a client can know.
+fn check(message: &Message, address: &Address, resolved: &Resolved) -> Result<(), Error> {
+    let (bytes, max) = (content_bytes(message), resolved.message_bytes_max as usize);
+    let (code, message) = if bytes > max {
+        let why = "its setting message-bytes";
+        (
+            Code::TooLarge,
+            format!("the message has {bytes} bytes, and {address} takes {max} ({why})"),
+        )
+    } else if message.needs_one_shard() && resolved.shards.len() > 1 {
+        (Code::OrderConflict, KEY_AND_DEDUP_KEY.to_owned())
+    } else if !message.delivery.is_default()
+        && let Err(error) = message.delivery.check(resolved.order)
+    {
+        (Code::BadDelivery, error.to_string())
+    } else {
+        return Ok(());
+    };
+    Err(Error::Failed { code, message })
 }
 
 /// * `outage`: what the gateway cannot serve.
@@ -730,8 +708,8 @@ fn send_result(result: SendResult, outage: Option<&str>) -> Result<Receipt, Send
         _ => String::new(),
     };
     match result {
-        SendResult::Stored { id, offset, duplicate } => {
-            Ok(Receipt { id, shard: id.shard, offset, duplicate })
+        SendResult::Stored { id, shard, offset, duplicate } => {
+            Ok(Receipt { id, shard, offset, duplicate })
         }
         SendResult::Failed(code) => Err(Error::Failed {
             code,
@@ -788,11 +766,6 @@ fn content_bytes(message: &Message) -> usize {
     message.body.len() + headers
 }
 
-/// An upper bound of the encrypted size, so that the byte limit can be checked before encryption.
-fn sealed_bytes_max(message: &Message) -> usize {
-    content_bytes(message) + message.key.as_ref().map_or(0, bytes::Bytes::len) + SEALING_BYTES_MAX
-}
-
 #[cfg(test)]
 mod tests {
     use std::sync::Arc;
@@ -805,9 +778,18 @@ mod tests {
     };
     use tokio::sync::Semaphore;
 
-    use super::{super::clock::after, *};
+    use super::*;
+    use crate::handover::{self, Appender};
 
     const NUMBER: u64 = 7;
+
+    type Pending = handover::Outcome<Outgoing, Receipt>;
+
+    fn result(pending: &Pending) -> Result<Receipt, SendError> {
+        let context = std::task::Context::from_waker(std::task::Waker::noop());
+        let std::task::Poll::Ready(result) = pending.poll(&context) else { panic!("no outcome") };
+        result
+    }
 
     struct Fixture {
         producers: Producers,
@@ -816,9 +798,8 @@ mod tests {
     }
 
     impl Fixture {
-        /// One producer on an open connection, with sessions of at most `session_messages_max`
-        /// messages.
-        fn new(options: ProducerOptions, session_messages_max: u64) -> Self {
+        /// One producer on an open connection.
+        fn new() -> Self {
             let mut next = 0;
             let keyring = ClientKeyring::generate(WallTime(1), &mut |out| {
                 next += 1;
@@ -828,26 +809,32 @@ mod tests {
             let mut with = Options::new(Vec::new(), keyring);
             with.close_timeout = Duration::from_secs(60);
             let mut producers = Producers::new(Clock::start(), &with, super::super::tags::ORDERS);
-            producers.session_messages_max = session_messages_max;
             producers.welcomed(WallTime(1_800_000_000_000));
             producers.connected(Via::Gateway, (100, 1 << 30));
             let mut tags = Tags::default();
-            producers.open(&mut tags, NUMBER, options, None);
-            Self { producers, tags, permits: Arc::new(Semaphore::new(100)) }
+            producers.open(&mut tags, NUMBER, ProducerOptions::default(), None);
+            Self { producers, tags, permits: Arc::new(Semaphore::new(0)) }
         }
 
-        fn submit(&mut self, body: usize) -> oneshot::Receiver<Result<Receipt, SendError>> {
-            let (reply, outcome) = oneshot::channel();
-            self.producers.submit(Submission {
-                context: None,
-                producer: NUMBER,
-                address: Address::parse("a.b").unwrap(),
+        fn submit(&mut self, body: usize) -> Pending {
+            self.submit_to(NUMBER, &[body]).remove(0)
+        }
+
+        /// One batch with bodies of these lengths.
+        fn submit_to(&mut self, producer: u64, bodies: &[usize]) -> Vec<Pending> {
+            let outgoing = |body| Outgoing {
                 message: Message::new("a.b", vec![7; body]),
-                until: after(Duration::from_secs(60)),
-                reply,
-                _permit: Arc::clone(&self.permits).try_acquire_owned().unwrap(),
-            });
-            outcome
+                context: None,
+                until: None,
+            };
+            let (appender, replies, first) =
+                Appender::begin(outgoing(bodies[0]), Some(self.permits.clone()));
+            let others = bodies[1..]
+                .iter()
+                .map(|it| appender.append(outgoing(*it), Vec::push).ok().unwrap());
+            let all = [first].into_iter().chain(others).collect();
+            self.producers.submit(producer, Address::parse("a.b").unwrap(), replies);
+            all
         }
 
         fn pump(&mut self) -> Vec<(u64, Frame)> {
@@ -862,8 +849,8 @@ mod tests {
         }
 
         /// Answers all requests with success until none are left. Returns how many messages each
-        /// session was sent.
-        fn run(&mut self) -> Vec<u16> {
+        /// batch had.
+        fn run(&mut self) -> Vec<u32> {
             let mut sent = Vec::new();
             loop {
                 let frames = self.pump();
@@ -873,14 +860,13 @@ mod tests {
                 for (request, frame) in frames {
                     match frame {
                         Frame::Resolve(_) => self.producers.resolved(request, in_shard(0)),
-                        Frame::OpenSession(_) => {
-                            sent.push(0);
+                        Frame::OpenLane(_) => {
                             self.producers.responded(NUMBER, request, &Response::ok());
                         }
                         Frame::Publish(publish) => {
-                            *sent.last_mut().unwrap() += publish.count;
+                            sent.push(publish.batch.count());
                             let run = PublishedRun {
-                                count: publish.count,
+                                count: publish.batch.count() as u16,
                                 outcome: Outcome::Ok,
                                 code: 0,
                                 duplicate: false,
@@ -912,7 +898,7 @@ mod tests {
 
     #[test]
     fn messages_follow_an_address_that_has_moved_in_their_order() {
-        let mut fixture = Fixture::new(ProducerOptions::default(), 1000);
+        let mut fixture = Fixture::new();
         drop(fixture.submit(1));
         fixture.run();
         let refusal = |code: Code| Response {
@@ -926,68 +912,62 @@ mod tests {
         let [(second, Frame::Publish(_))] = fixture.pump()[..] else { panic!() };
         fixture.producers.responded(NUMBER, first, &refusal(Code::Moved));
         outcomes.push(fixture.submit(1));
-        assert_eq!(fixture.pump(), [], "a skip would let the second frame into the old shard");
+        assert_eq!(fixture.pump(), [], "the second frame could still reach the old shard");
         fixture.producers.responded(NUMBER, second, &refusal(Code::Gap));
-        let [(request, Frame::Skip(ref skip))] = fixture.pump()[..] else { panic!() };
-        assert_eq!((skip.first.0, skip.last.0), (2, 3));
-        fixture.producers.responded(NUMBER, request, &Response::ok());
         let [(request, Frame::Resolve(ref resolve))] = fixture.pump()[..] else { panic!() };
         assert_eq!(resolve.outdated, 1);
         outcomes.push(fixture.submit(1));
-        fixture.producers.resolved(request, in_shard(9));
+        fixture.producers.moved(NUMBER, request, in_shard(9));
         assert_eq!(fixture.run(), [4]);
-        let ids = outcomes.iter_mut().map(|outcome| outcome.try_recv().unwrap().unwrap().id);
-        let places: Vec<_> = ids.map(|id| (id.shard.0, id.sequence.0)).collect();
-        assert_eq!(places, [(9, 1), (9, 2), (9, 3), (9, 4)]);
+        let receipts = outcomes.iter().map(|outcome| result(outcome).unwrap());
+        let places = Vec::from_iter(receipts.map(|it| (it.shard.0, it.id.sequence.0)));
+        assert_eq!(places, [(9, 2), (9, 3), (9, 4), (9, 5)]);
     }
 
     #[test]
-    fn a_session_is_replaced_after_encrypting_its_maximum_of_messages() {
-        let mut fixture = Fixture::new(ProducerOptions::default(), 2);
-        let outcomes: Vec<_> = (0..5).map(|_| fixture.submit(1)).collect();
-        assert_eq!(fixture.run(), [2, 2, 1]);
-        let ids: Vec<_> = outcomes
-            .into_iter()
-            .map(|mut outcome| outcome.try_recv().unwrap().unwrap().id)
-            .collect();
-        assert_eq!(ids.iter().map(|id| id.sequence.0).collect::<Vec<_>>(), [1, 2, 1, 2, 1]);
-        assert_ne!(ids[1].producer, ids[2].producer, "never two sessions under one key");
-        assert_eq!(fixture.permits.available_permits(), 100);
+    fn a_message_that_is_too_large_fails_alone_and_uses_no_sequence() {
+        let mut fixture = Fixture::new();
+        let outcomes = fixture.submit_to(NUMBER, &[1, 2, 2 << 20, 3]);
+        assert_eq!(fixture.run(), [3]);
+        let sequences = outcomes.iter().map(|it| result(it).ok().map(|it| it.id.sequence.0));
+        assert_eq!(Vec::from_iter(sequences), [Some(1), Some(2), None, Some(3)]);
+        assert_eq!(fixture.permits.available_permits(), 4);
     }
 
     #[test]
     fn large_messages_beyond_the_byte_limit_wait_unencrypted() {
-        let mut fixture = Fixture::new(ProducerOptions::default(), 1000);
+        let mut fixture = Fixture::new();
         let outcomes: Vec<_> = (0..70).map(|_| fixture.submit(1 << 20)).collect();
         assert!(matches!(fixture.pump()[..], [(request, Frame::Resolve(_))] if {
             fixture.producers.resolved(request, in_shard(0));
             true
         }));
         let state = &fixture.producers.states[&NUMBER];
-        assert!((60..64).contains(&state.waiting.len()), "{}", state.waiting.len());
-        assert_eq!(state.waiting.len() + state.backlog.len(), 70);
-        assert_eq!(fixture.run(), [70]);
-        assert!(outcomes.into_iter().all(|mut outcome| outcome.try_recv().unwrap().is_ok()));
+        let sealed = state.session.open_messages();
+        assert!((60..64).contains(&sealed), "{sealed}");
+        assert_eq!(sealed + state.backlog.len(), 70);
+        assert_eq!(fixture.run(), [1; 70]);
+        assert!(outcomes.iter().all(|outcome| result(outcome).is_ok()));
     }
 
     #[test]
     fn closing_waits_for_all_outcomes_and_then_at_most_the_close_timeout() {
-        let mut fixture = Fixture::new(ProducerOptions::default(), 1000);
-        let mut outcome = fixture.submit(1);
+        let mut fixture = Fixture::new();
+        let outcome = fixture.submit(1);
         let (done, mut closed) = oneshot::channel();
         fixture.producers.close(NUMBER, Some(done));
         fixture.pump();
         assert!(!fixture.producers.is_idle(), "its message has no outcome yet");
         assert!(closed.try_recv().is_err());
         fixture.producers.end();
-        assert_eq!(outcome.try_recv().unwrap(), Err(Error::Closed), "it never left");
+        assert_eq!(result(&outcome), Err(Error::Closed), "it never left");
 
-        let mut fixture = Fixture::new(ProducerOptions::default(), 1000);
+        let mut fixture = Fixture::new();
         drop(fixture.submit(1));
         fixture.run();
         let (done, mut closed) = oneshot::channel();
         fixture.producers.close(NUMBER, Some(done));
-        assert!(matches!(fixture.pump()[..], [(_, Frame::CloseSession(_))]));
+        assert!(matches!(fixture.pump()[..], [(_, Frame::CloseLane(_))]));
         assert!(!fixture.producers.is_idle(), "the shard has not answered");
         fixture.producers.report_outcomes(Instant(u64::MAX), &mut fixture.tags);
         assert!(fixture.producers.is_idle());
@@ -996,21 +976,11 @@ mod tests {
 
     #[test]
     fn a_producer_is_refused_when_all_tags_are_in_use() {
-        let mut fixture = Fixture::new(ProducerOptions::default(), 1000);
+        let mut fixture = Fixture::new();
         while fixture.tags.producer(1).is_some() {}
         fixture.producers.close(NUMBER, None);
         fixture.producers.open(&mut fixture.tags, NUMBER + 1, ProducerOptions::default(), None);
-        let (reply, mut outcome) = oneshot::channel();
-        fixture.producers.submit(Submission {
-            context: None,
-            producer: NUMBER + 1,
-            address: Address::parse("a.b").unwrap(),
-            message: Message::new("a.b", "x"),
-            until: after(Duration::from_secs(60)),
-            reply,
-            _permit: Arc::clone(&fixture.permits).try_acquire_owned().unwrap(),
-        });
-        let error = outcome.try_recv().unwrap().unwrap_err();
+        let error = result(&fixture.submit_to(NUMBER + 1, &[1])[0]).unwrap_err();
         assert!(matches!(error, Error::Failed { code: Code::Limit, .. }), "{error:?}");
     }
 }

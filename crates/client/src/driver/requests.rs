@@ -10,13 +10,13 @@ use std::{
     time::Duration,
 };
 
-use bytes::{Bytes, BytesMut};
+use bytes::BytesMut;
 use swarmmq_admin::{
     access::AccessRequest, dead_letter::DeadLetterRequest, frame::Admin, group::GroupRequest,
     request::AdminRequest, response::AdminResponse,
 };
 use swarmmq_protocol::{
-    envelope,
+    envelope::Batch,
     error::{Code, Outcome},
     frame::{
         self, CancelPull, FrameError, LeaseReceipt, Peeked, Pull, Pulled, Resolved, Response,
@@ -25,7 +25,10 @@ use swarmmq_protocol::{
     id::{Address, Attempt, Offset, ShardId},
     time::Instant,
 };
+
 use swarmmq_seal::{ClientKeyring, Opener};
+
+use swarmmq_session::consumer::DeliveryId;
 
 use crate::{
     Error, Leased, Seen,
@@ -453,29 +456,12 @@ impl Requests {
         (address, shard): (&Address, ShardId),
         offset: Offset,
         reason: String,
-        sealed: &Bytes,
+        sealed: &Batch,
     ) -> Result<Seen, Error> {
-        let (view, _) = envelope::split_sealed(sealed).map_err(|_| Error::Failed {
-            code: Code::Malformed,
-            message: "the node sent no message".into(),
-        })?;
-        let header = view.header();
-        let opened = self
-            .opener
-            .open_from(address, shard, sealed)
-            .map_err(|error| Error::Open { id: header.message_id().to_string(), error })?;
-        Ok(Seen {
-            id: header.message_id(),
-            address: header.address().to_owned(),
-            key: opened.key,
-            headers: opened.headers.into_iter().map(|header| (header.name, header.value)).collect(),
-            body: opened.body,
-            shard,
-            offset,
-            published_at: header.published_at(),
-            dead_reason: reason,
-            dedup_hash: header.dedup(),
-        })
+        let (id, opened) = (sealed.id(), self.opener.open_from(address, sealed));
+        let opened = opened.map_err(|error| Error::Open { id: id.to_string(), error })?;
+        let place = (&sealed.lane().address, DeliveryId { shard, offset });
+        Ok(Seen::of(place, (id, sealed.first()), opened, reason))
     }
 }
 

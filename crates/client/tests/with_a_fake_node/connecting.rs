@@ -97,7 +97,7 @@ async fn repeated_messages_never_go_to_another_cluster() {
 
     let mut peer = node.accept().await;
     let (request, again) = peer.publish().await;
-    assert_eq!(again.messages, first.messages);
+    assert_eq!(again.batch, first.batch);
     peer.stored(request, 1).await;
     soon(pending).await.unwrap();
 }
@@ -157,7 +157,7 @@ async fn closing_the_client_ends_its_sessions_and_subscriptions() {
     for _ in 0..2 {
         let (request, frame) = peer.next().await.unwrap();
         match frame {
-            Frame::CloseSession(_) => frames.push("session"),
+            Frame::CloseLane(_) => frames.push("session"),
             Frame::Unsubscribe(_) => frames.push("group"),
             other => panic!("{other:?}"),
         }
@@ -201,7 +201,7 @@ async fn the_client_moves_to_another_node_when_its_node_stops_or_dies() {
         }
         std::mem::swap(&mut at, &mut other);
         let (_, again) = peer.publish().await;
-        assert_eq!(again.messages, first.messages, "what had no answer is repeated there");
+        assert_eq!(again.batch, first.batch, "what had no answer is repeated there");
     }
     drop((pending, client));
 }
@@ -220,7 +220,7 @@ async fn a_running_client_leaves_a_node_that_loses_its_majority_and_repeats_its_
     peer.send(0, &Availability { without_quorum, ..Availability::default() }).await;
 
     let (_, again) = nodes.1.accept().await.publish().await;
-    assert_eq!(again.messages, first.messages);
+    assert_eq!(again.batch, first.batch);
 }
 
 #[tokio::test]

@@ -60,7 +60,7 @@ async fn an_ack_of_a_lost_lease_returns_an_error() {
     // Both are requested before the driver runs, so they are sent together.
     let (late, in_time) = (lost.ack_later(), kept.ack_later());
     let (request, settle) = fixture.peer.expect_settle().await;
-    assert_eq!(settle.items.len(), 2);
+    assert_eq!((settle.items.len(), settle.items[0].count), (1, 2));
     fixture
         .peer
         .settled(request, &[(Outcome::Failed, Some(Code::LeaseLost)), (Outcome::Ok, None)])
@@ -179,9 +179,8 @@ async fn a_consumer_unsubscribes_even_if_its_release_gets_no_response() {
 async fn a_message_encrypted_with_another_key_is_reported_and_dead_lettered_at_once() {
     let mut fixture = start(SubscribeOptions::default()).await;
     // The node accepts messages with the right admission MAC; only the payload key differs.
-    let strange = vec![(0, sealed(&keyring(50), 0)), (1, sealed(&keyring(50), 1))];
-    fixture.peer.deliver(fixture.subscription, strange).await;
-    fixture.deliver([2]).await;
+    let batch = [(0, 50), (1, 50), (2, 1)].map(|(at, seed)| (at, sealed(&keyring(seed), at)));
+    fixture.peer.deliver(fixture.subscription, batch.into()).await;
     fixture.peer.settle_down().await;
 
     let error = soon(fixture.consumer.next()).await.unwrap().unwrap_err();

@@ -53,7 +53,7 @@ async fn messages_go_to_the_leader_and_via_the_gateway_when_it_is_gone() {
     let (_, sent) = direct.publish().await;
     drop(direct);
     let (request, again) = at_gateway.publish().await;
-    assert_eq!(again.messages, sent.messages, "the same bytes");
+    assert_eq!(again.batch, sent.batch, "the same bytes");
     at_gateway.refuse(request, Code::NotLeader).await;
     let (request, _) = at_gateway.publish().await;
     at_gateway.stored(request, 1).await;

@@ -6,6 +6,7 @@ use bytes::{Bytes, BytesMut};
 use swarmmq_admin::frame::Frame;
 use swarmmq_client::{ClientKeyring, Options, SwarmMq, Trust};
 use swarmmq_protocol::{
+    envelope::Batch,
     error::{Code, Outcome},
     frame::{
         self, Body, Deliver, DeliverItem, FrameReader, Publish, Published, PublishedRun, Resolved,
@@ -13,13 +14,14 @@ use swarmmq_protocol::{
     },
     handshake::{Candidates, ServerHandshake},
     id::{
-        Address, Attempt, ClusterId, NodeId, Offset, ProducerEpoch, ProducerId, Salt, Sequence,
-        ShardId, Term,
+        Address, Attempt, ClusterId, LaneId, NodeId, Offset, ProducerEpoch, ProducerId, Salt,
+        Sequence, ShardId, Term,
     },
     order::Order,
     shard_set::ShardSet,
     time::WallTime,
 };
+
 use swarmmq_seal::{Draft, Sealer};
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
@@ -122,6 +124,7 @@ pub(crate) struct Peer {
 
 impl Peer {
     fn new(stream: TcpStream) -> Self {
+        stream.set_nodelay(true).unwrap();
         Self { stream, reader: FrameReader::new(), watched: false, responds_to_pings: true }
     }
 
@@ -234,7 +237,7 @@ impl Peer {
     /// Expects a request to open a session, and accepts it.
     pub(crate) async fn open_session(&mut self) {
         match self.next().await.unwrap() {
-            (request, Frame::OpenSession(_)) => self.ok(request).await,
+            (request, Frame::OpenLane(_)) => self.ok(request).await,
             other => panic!("{other:?}"),
         }
     }
@@ -275,19 +278,24 @@ impl Peer {
         subscribe
     }
 
-    pub(crate) async fn deliver(&mut self, subscription: u32, messages: Vec<(u64, Bytes)>) {
+    /// Neighbours come as one batch.
+    pub(crate) async fn deliver(&mut self, subscription: u32, messages: Vec<(u64, Batch)>) {
+        let joined = |run: &[(u64, Batch)]| {
+            let rows = run.iter().flat_map(|(_, single)| single.bytes().to_vec());
+            Batch::new(run[0].1.head().clone(), rows.collect()).unwrap()
+        };
         let items = messages
-            .into_iter()
-            .map(|(offset, sealed)| DeliverItem {
+            .chunk_by(|a, b| (a.0 + 1, a.1.id().plus(1), a.1.head()) == (b.0, b.1.id(), b.1.head()))
+            .map(|run| DeliverItem {
                 shard: ShardId(0),
-                offset: Offset(offset),
+                offset: Offset(run[0].0),
                 term: Term(1),
                 attempt: Attempt(1),
                 failures: 0,
                 is_suspect: false,
                 lease: Duration::from_secs(30),
                 reason: String::new(),
-                sealed,
+                batch: joined(run),
             })
             .collect();
         self.send(0, &Deliver { subscription, items }).await;
@@ -312,13 +320,13 @@ impl Peer {
 }
 
 /// A message as its producer encrypted it. `number` is its sequence and its body.
-pub(crate) fn sealed(keyring: &ClientKeyring, number: u64) -> Bytes {
+pub(crate) fn sealed(keyring: &ClientKeyring, number: u64) -> Batch {
     let address = Address::parse("shop.orders").unwrap();
     let mut sealer = Sealer::new(keyring, ProducerId(3), ProducerEpoch(1), Salt([9; 32]));
     sealer
-        .seal(&Draft {
+        .seal_single(&Draft {
             address: &address,
-            shard: ShardId(0),
+            lane: LaneId(0),
             sequence: Sequence(number + 1),
             key: None,
             headers: &[],
@@ -333,7 +341,7 @@ pub(crate) fn sealed(keyring: &ClientKeyring, number: u64) -> Bytes {
 }
 
 /// Messages that the client can decrypt, with these numbers as offsets.
-pub(crate) fn messages(numbers: impl IntoIterator<Item = u64>) -> Vec<(u64, Bytes)> {
+pub(crate) fn messages(numbers: impl IntoIterator<Item = u64>) -> Vec<(u64, Batch)> {
     let keyring = keyring(1);
     numbers.into_iter().map(|number| (number, sealed(&keyring, number))).collect()
 }

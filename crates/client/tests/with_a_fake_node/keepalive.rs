@@ -55,7 +55,7 @@ async fn a_client_moves_all_its_sessions_away_from_a_stalled_gateway() {
         }
     }
     let (request, again) = published.unwrap();
-    assert_eq!(again.messages, first.messages, "the same bytes");
+    assert_eq!(again.batch, first.batch, "the same bytes");
     moved.stored(request, 1).await;
     soon(pending).await.unwrap();
     while peer.next().await.is_some() {}
@@ -102,7 +102,7 @@ async fn messages_for_a_stalled_leader_go_via_the_gateway() {
     let began = Instant::now();
     let (request, again) = at_gateway.publish().await;
     assert!(began.elapsed() < BEFORE_LONG, "{:?}", began.elapsed());
-    assert_eq!(again.messages, sent.messages, "the same bytes");
+    assert_eq!(again.batch, sent.batch, "the same bytes");
     // The other copy may still arrive, so a refusal of this one is not final.
     at_gateway.refuse(request, Code::NotLeader).await;
     let (request, _) = at_gateway.publish().await;

@@ -7,13 +7,12 @@ use std::{
     time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
-use bytes::Bytes;
 use swarmmq_client::{
     ClientKeyring, Consumer, Error, KeyId, KeyLimits, Message, Options, Order, Producer,
     ProducerOptions, SubscribeOptions, SwarmMq, WallTime,
 };
 use swarmmq_protocol::{
-    envelope::split_sealed,
+    envelope::{Batch, Head},
     error::Outcome,
     frame::{Publish, SettleAction},
     id::{Offset, Salt},
@@ -65,15 +64,8 @@ impl Drop for File {
 
 /// Fields of the clear headers of a publish: key, renewal, sequence, salt.
 fn headers(publish: &Publish) -> Vec<(u32, u32, u64, Salt)> {
-    let mut rest: &[u8] = &publish.messages;
-    let mut headers = Vec::new();
-    while !rest.is_empty() {
-        let (message, behind) = split_sealed(rest).unwrap();
-        let header = message.header();
-        headers.push((header.key_id().0, header.renewal().0, header.sequence().0, header.salt()));
-        rest = behind;
-    }
-    headers
+    let Head { key_id, renewal, salt, .. } = **publish.batch.head();
+    publish.batch.rows().map(|row| (key_id.0, renewal.0, row.sequence().0, salt)).collect()
 }
 
 async fn enqueue(producer: &Producer) -> swarmmq_client::Pending {
@@ -84,7 +76,7 @@ async fn enqueue(producer: &Producer) -> swarmmq_client::Pending {
 async fn send(producer: &Producer, peer: &mut Peer) -> (u32, u32) {
     let pending = enqueue(producer).await;
     let (request, publish) = peer.publish().await;
-    peer.stored(request, publish.count).await;
+    peer.stored(request, publish.batch.count() as u16).await;
     soon(pending).await.unwrap();
     let (key, renewal, ..) = headers(&publish)[0];
     (key, renewal)
@@ -113,13 +105,14 @@ async fn a_session_continues_with_a_new_key_and_repeats_encrypted_messages_uncha
     drop(peer);
 
     let mut peer = node.accept().await;
-    let (request, again) = peer.publish().await;
-    let both = [&before.messages[..], &after.messages].concat();
-    assert_eq!(again.messages, both, "in order, byte for byte");
+    for sent in [&before, &after] {
+        let (request, again) = peer.publish().await;
+        assert_eq!(again.batch, sent.batch, "in order, byte for byte");
+        peer.stored(request, 2).await;
+    }
     let salt = headers(&before)[0].3;
     let expected = [(1, 0, 1, salt), (1, 0, 2, salt), (2, 1, 3, salt), (2, 1, 4, salt)];
-    assert_eq!(headers(&again), expected, "one session, one row of sequences");
-    peer.stored(request, 4).await;
+    assert_eq!([headers(&before), headers(&after)].concat(), expected, "one lane");
     for pending in old.into_iter().chain(new) {
         soon(pending).await.unwrap();
     }
@@ -138,17 +131,14 @@ async fn an_exhausted_session_key_is_renewed_within_the_same_session() {
     for _ in 0..8 {
         pending.push(enqueue(&producer).await);
     }
-    let (request, publish) = peer.first_publish().await;
-    let keys: Vec<_> = headers(&publish)
-        .iter()
-        .map(|(key, renewal, sequence, _)| (*key, *renewal, *sequence))
-        .collect();
-    let renewals = [0, 0, 0, 1, 1, 1, 2, 2];
-    assert_eq!(
-        keys,
-        renewals.iter().zip(1..).map(|(renewal, n)| (1, *renewal, n)).collect::<Vec<_>>()
-    );
-    peer.stored(request, 8).await;
+    peer.send_order(Order::Total).await;
+    peer.open_session().await;
+    for (renewal, sequences) in [(0, 1..4), (1, 4..7), (2, 7..9)] {
+        let (request, publish) = peer.publish().await;
+        let keys = Vec::from_iter(headers(&publish).iter().map(|it| (it.0, it.1, it.2)));
+        assert_eq!(keys, Vec::from_iter(sequences.map(|sequence| (1, renewal, sequence))));
+        peer.stored(request, keys.len() as u16).await;
+    }
     for one in pending {
         soon(one).await.unwrap();
     }
@@ -236,7 +226,7 @@ async fn consume(
     (client, peer, consumer.unwrap(), subscribe.subscription)
 }
 
-fn new_message(number: u64) -> (u64, Bytes) {
+fn new_message(number: u64) -> (u64, Batch) {
     (number, sealed(&rotated(), number))
 }
 
@@ -337,16 +327,16 @@ async fn no_nonce_repeats_over_a_thousand_producers_of_real_clients() {
                 peer.send_order(Order::Total).await;
             }
             peer.open_session().await;
-            let (request, publish) = peer.publish().await;
-            for (key, renewal, sequence, salt) in headers(&publish) {
-                // Salt and renewal determine the key, shard and sequence the nonce. The producer id
-                // has no influence.
-                assert!(
-                    used.insert((key, renewal, salt, publish.shard, sequence)),
-                    "a nonce repeats"
-                );
+            for _key in 0..2 {
+                let (request, publish) = peer.publish().await;
+                for (key, renewal, sequence, salt) in headers(&publish) {
+                    // Salt and renewal determine the key, lane and sequence the nonce. The producer
+                    // id has no influence.
+                    let nonce = (publish.batch.lane().id, sequence);
+                    assert!(used.insert((key, renewal, salt, nonce)), "a nonce repeats");
+                }
+                peer.stored(request, publish.batch.count() as u16).await;
             }
-            peer.stored(request, publish.count).await;
             for one in pending {
                 soon(one).await.unwrap();
             }

@@ -44,13 +44,13 @@ async fn a_reconnect_repeats_the_same_bytes() {
     let producer = client.producer(ProducerOptions::default());
     let pending = [enqueue(&producer).await, enqueue(&producer).await];
     let (_, first) = peer.first_publish().await;
-    assert_eq!(first.count, 2);
+    assert_eq!(first.batch.count(), 2);
     drop(peer);
 
     let mut peer = node.accept().await;
     let (request, again) = peer.publish().await;
-    assert_eq!((again.shard, again.count), (first.shard, first.count));
-    assert_eq!(again.messages, first.messages);
+    assert_eq!((again.shard, again.batch.count()), (first.shard, first.batch.count()));
+    assert_eq!(again.batch, first.batch);
     let run = PublishedRun {
         count: 2,
         outcome: Outcome::Ok,
@@ -150,7 +150,7 @@ async fn a_removed_address_is_created_again_for_the_refused_message() {
     let producer = client.producer(ProducerOptions::default());
     warm_up(&producer, &mut peer).await;
     let pending = enqueue(&producer).await;
-    let (request, _) = peer.publish().await;
+    let (request, refused) = peer.publish().await;
     let gone = PublishedRun {
         count: 1,
         outcome: Outcome::Failed,
@@ -159,12 +159,9 @@ async fn a_removed_address_is_created_again_for_the_refused_message() {
         first_offset: None,
     };
     peer.send(request, &Published { runs: vec![gone] }).await;
-    match peer.next().await.unwrap() {
-        (request, Frame::Skip(_)) => peer.ok(request).await,
-        other => panic!("{other:?}"),
-    }
     peer.send_order(Order::Total).await;
-    let (request, _) = peer.publish().await;
+    let (request, again) = peer.publish().await;
+    assert_eq!(again.batch, refused.batch, "it is not sealed anew");
     peer.stored(request, 1).await;
     soon(pending).await.unwrap();
 }
@@ -178,7 +175,7 @@ async fn a_dropped_producer_still_sends_the_messages_handed_over() {
     let (request, _) = peer.first_publish().await;
     peer.stored(request, 1).await;
     soon(pending).await.unwrap();
-    assert!(matches!(peer.next().await.unwrap(), (_, Frame::CloseSession(_))));
+    assert!(matches!(peer.next().await.unwrap(), (_, Frame::CloseLane(_))));
 }
 
 #[tokio::test]
@@ -196,7 +193,7 @@ async fn a_producer_continues_with_a_new_session_after_being_fenced() {
         first_offset: None,
     };
     peer.send(request, &Published { runs: vec![fenced] }).await;
-    assert_eq!(error_of(pending).await.outcome(), Outcome::Unknown);
+    assert_eq!(error_of(pending).await.outcome(), Outcome::Failed, "its only copy was refused");
 
     let pending = enqueue(&producer).await;
     peer.open_session().await;
@@ -263,7 +260,7 @@ async fn flush_returns_when_every_outcome_is_known() {
         () = producer.flush() => panic!("two messages have no outcome yet"),
         () = peer.settle_down() => {}
     }
-    peer.stored(request, publish.count).await;
+    peer.stored(request, publish.batch.count() as u16).await;
     soon(producer.flush()).await;
     for one in pending {
         // The result is already there, because `flush` returned after the responses.

@@ -453,9 +453,9 @@ impl Clients {
     ) -> Result<(), Denied> {
         let Some(rules) = self.rules_of(cx, connection) else { return Ok(()) };
         let producer = match frame {
-            Frame::OpenSession(open) => Some(open.producer),
-            Frame::Skip(skip) => Some(skip.producer),
-            Frame::CloseSession(close) => Some(close.producer),
+            Frame::OpenLane(open) => Some(open.lane.producer),
+            Frame::Skip(skip) => Some(skip.lane.producer),
+            Frame::CloseLane(close) => Some(close.lane.producer),
             _ => None,
         };
         if producer.is_some_and(|producer| !self.may_be(connection, producer)) {
@@ -464,7 +464,9 @@ impl Clients {
         }
         let need = match frame {
             Frame::Resolve(resolve) => Need::Any(resolve.address.as_str()),
-            Frame::OpenSession(_) | Frame::Skip(_) | Frame::CloseSession(_) => {
+            Frame::OpenLane(open) => Need::Rule(Verb::Publish, Some(open.lane.address.as_str())),
+            // A producer can end what it has begun under a rule that is gone.
+            Frame::Skip(_) | Frame::CloseLane(_) => {
                 if rules.publishes_or_replies() {
                     Need::Nothing
                 } else {

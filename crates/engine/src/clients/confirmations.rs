@@ -4,10 +4,10 @@ use std::collections::BTreeMap;
 
 use swarmmq_admin::trial::Tally;
 use swarmmq_protocol::{
-    envelope::HeaderView,
+    envelope::Row,
     error::Code,
-    frame::{Latencies, PublishedRun},
-    id::{Address, NodeId},
+    frame::{Latencies, Publish, PublishedRun},
+    id::NodeId,
     mac,
     principal::PrincipalName,
 };
@@ -17,9 +17,8 @@ use crate::{
     latency::Latency,
     messages::{
         io::{Confirmed, ConnectionId},
-        purpose::{Noted, Receipt},
+        purpose::Receipt,
     },
-    replica::traces::reason_to_trace,
 };
 
 #[derive(Debug, Default)]
@@ -49,60 +48,43 @@ impl Confirmations {
         self.second.1.entry(voter).or_default().merge(latencies);
     }
 
-    /// Adds the next message of a frame to its receipt.
-    pub(super) fn note(
-        &self,
-        cx: &Context,
-        receipt: &mut Receipt,
-        header: &HeaderView<'_>,
-        address: &str,
-    ) {
-        let (id, settings) = (header.message_id(), &cx.settings.history());
-        let traced =
-            reason_to_trace(id, header.wants_trace(), settings).map(|_| (id, header.trace()));
-        if let Some(address) = self
-            .latency
-            .followed(address)
-            .cloned()
-            .or_else(|| traced.and_then(|_| Address::parse_any(address).ok()))
-        {
-            receipt.noted.push(Noted { position: receipt.count, address, traced });
-        }
-        receipt.count = receipt.count.saturating_add(1);
-    }
-
     pub(super) fn responded(
         &mut self,
         cx: &Context,
         from: NodeId,
-        receipt: Receipt,
+        Receipt { at, shard, address, traced }: Receipt,
         runs: &[PublishedRun],
     ) {
-        let (took, at) = (cx.now.monotonic.since(receipt.at), cx.now.wall);
-        let (mut noted, mut end) = (receipt.noted.into_iter().peekable(), 0);
+        let (took, at) = (cx.now.monotonic.since(at), cx.now.wall);
+        let (mut traced, mut end) = (traced.into_iter().peekable(), 0);
         for run in runs {
-            let mut others = u64::from(run.count);
-            end += others;
-            while let Some(Noted { address, traced, .. }) =
-                noted.next_if(|it| u64::from(it.position) < end)
-            {
-                others = others.saturating_sub(1);
-                if run.code == 0 {
-                    self.latency.add(Some(&address), took, traced.map(|(id, _)| (id, at)));
-                }
-                let Some((id, context)) = traced else { continue };
+            end += u32::from(run.count);
+            let mut exemplar = None;
+            while let Some((_, id, context)) = traced.next_if(|(position, ..)| *position < end) {
                 let (address, failure) = (address.to_string(), Code::from_number(run.code));
+                let path = Vec::new();
                 self.traced.push((
                     from,
-                    Confirmed { id, address, context, at, took, path: Vec::new(), failure },
+                    Confirmed { id, shard, address, context, at, took, path, failure },
                 ));
+                exemplar = Some((id, at));
             }
             if run.code == 0 {
-                self.latency.all.histogram.add(took, others);
+                self.latency.add(Some(&address), took, run.count.into(), exemplar);
                 self.second.0.latencies.add(took, run.count.into());
             } else {
                 self.second.0.failed += u64::from(run.count);
             }
         }
     }
+}
+
+/// What to remember of a frame that has just arrived.
+pub(super) fn receipt(cx: &Context, Publish { shard, batch, .. }: &Publish) -> Receipt {
+    let traced = batch.traced(cx.settings.history().trace_sample);
+    let named = |(at, row): (u32, Option<Row<'_>>)| {
+        (at, batch.id().plus(at.into()), row.and_then(Row::trace))
+    };
+    let address = batch.lane().address.clone();
+    Receipt { at: cx.now.monotonic, shard: *shard, address, traced: traced.map(named).collect() }
 }

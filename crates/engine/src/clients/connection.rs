@@ -8,15 +8,16 @@ use swarmmq_protocol::{
     codec::DecodeError,
     error::{Code, Outcome as MessageOutcome},
     frame::{
-        self, Availability, Body, FrameError, FrameHeader, FrameKind, GoAway, Pong, Publish,
-        Refused, Response as Reply,
+        self, Availability, Body, CloseLane, FrameError, FrameHeader, FrameKind, GoAway, OpenLane,
+        Pong, Publish, Refused, Response as Reply, Skip,
     },
     handshake::{HandshakeError, ServerHandshake},
     id::{Address, ShardId},
-    limits::{PLAINTEXT_BYTES_DEFAULT, SEQUENCE_MAX, sealed_bytes_max},
+    limits::{PLAINTEXT_BYTES_DEFAULT, sealed_bytes_max},
     principal::Source,
 };
-use swarmmq_queues::{bug::Bug, event::Event, outcome::Outcome};
+
+use swarmmq_queues::{bug::Bug, event::Event, outcome::Outcome, producers::Opening};
 
 use super::{
     Clients,
@@ -448,42 +449,28 @@ impl Clients {
                 self.operate(cx, connection, request, OperationRequest::Resolve(resolve));
             }
             Frame::Publish(publish) => self.throttle(cx, connection, request, publish),
-            Frame::OpenSession(open) if !self.was_issued(cx, open.producer, open.epoch) => {
+            Frame::OpenLane(open) if !self.was_issued(cx, open.lane.producer, open.lane.epoch) => {
                 let what = "the cluster has not given out this epoch of the producer, as far as this node knows";
                 self.fail(connection, request, Code::UnknownEpoch, what);
             }
-            Frame::OpenSession(open) if !self.opens(cx, connection, open.producer, open.shard) => {
+            Frame::OpenLane(open) if !self.opens(cx, connection, &open.lane) => {
                 let (verb, address) = ("publish", "*".to_owned());
                 let why = "as many producers of this principal have sessions as may";
                 let denied = Denied { verb, address, code: Code::Quota, why };
                 self.deny(cx, connection, request, &denied);
             }
-            Frame::OpenSession(open) => {
-                let event = Event::Opened {
-                    producer: open.producer,
-                    epoch: open.epoch,
-                    salt: open.salt,
-                    age: cx.now.wall.since(open.created_at),
-                    producers_max: cx.producers_max(),
-                };
-                self.propose_plain(cx, connection, request, open.shard, &event);
+            Frame::OpenLane(OpenLane { shard, lane, salt, first, version, created_at }) => {
+                let (age, lanes_max) = (cx.now.wall.since(created_at), cx.producers_max());
+                let opening = Opening { lane, salt, first, version, age, lanes_max };
+                self.propose_plain(cx, connection, request, shard, Event::Opened(opening));
             }
-            Frame::Skip(skip) if skip.last.0 > SEQUENCE_MAX => {
-                self.fail(connection, request, Code::Malformed, "no session has so many messages");
+            Frame::Skip(Skip { shard, lane, first, last }) => {
+                let event = Event::Skipped { lane, first, last };
+                self.propose_plain(cx, connection, request, shard, event);
             }
-            Frame::Skip(skip) => {
-                let event = Event::Skipped {
-                    producer: skip.producer,
-                    epoch: skip.epoch,
-                    first: skip.first,
-                    last: skip.last,
-                };
-                self.propose_plain(cx, connection, request, skip.shard, &event);
-            }
-            Frame::CloseSession(close) => {
-                self.closes(connection, close.producer, close.shard);
-                let event = Event::Closed { producer: close.producer, epoch: close.epoch };
-                self.propose_plain(cx, connection, request, close.shard, &event);
+            Frame::CloseLane(CloseLane { shard, lane }) => {
+                self.closes(connection, &lane);
+                self.propose_plain(cx, connection, request, shard, Event::Closed(lane));
             }
             Frame::Peek(peek) => self.peek(cx, connection, request, peek),
             Frame::Admin(admin) => {
@@ -568,12 +555,12 @@ impl Clients {
         connection: ConnectionId,
         request: u64,
         shard: ShardId,
-        event: &Event,
+        event: Event,
     ) {
-        // Draining refuses new sessions. Skipping sequences and closing sessions stay possible.
+        // Draining refuses new lanes. Skipping sequences and closing lanes stay possible.
         let refused = cx
             .refuses_writes()
-            .filter(|code| *code != Code::Draining || matches!(event, Event::Opened { .. }));
+            .filter(|code| *code != Code::Draining || matches!(event, Event::Opened(_)));
         if let Some(code) = refused {
             self.fail(connection, request, code, "this node takes no changes now");
             return;
@@ -590,7 +577,7 @@ impl Clients {
         state.session_requests += 1;
         cx.actions.request(
             index,
-            ShardRequest::Propose(event.clone().into()),
+            ShardRequest::Propose(event.into()),
             Purpose::Plain { connection, request },
         );
     }
@@ -607,9 +594,9 @@ fn is_rate_limited(kind: FrameKind) -> bool {
     matches!(
         kind,
         FrameKind::Resolve
-            | FrameKind::OpenSession
+            | FrameKind::OpenLane
             | FrameKind::Skip
-            | FrameKind::CloseSession
+            | FrameKind::CloseLane
             | FrameKind::Subscribe
             | FrameKind::Pull
             | FrameKind::Peek
@@ -623,9 +610,9 @@ pub(crate) fn is_for_node(kind: FrameKind) -> bool {
         kind,
         FrameKind::Resolve
             | FrameKind::Publish
-            | FrameKind::OpenSession
+            | FrameKind::OpenLane
             | FrameKind::Skip
-            | FrameKind::CloseSession
+            | FrameKind::CloseLane
             | FrameKind::Subscribe
             | FrameKind::Unsubscribe
             | FrameKind::Credit

@@ -104,7 +104,9 @@ impl Clients {
             Purpose::Join { subscriber, shard } => {
                 self.joined(cx, subscriber, shard, from, response)
             }
-            Purpose::Settle { settlement, items } => self.settled(settlement, &items, &response),
+            Purpose::Settle { settlement, positions } => {
+                self.settled(settlement, &positions, &response)
+            }
             Purpose::Peek { connection, request } => self.peeked(connection, request, response),
             Purpose::Operation(_) | Purpose::Move(_) => {}
             Purpose::Departure | Purpose::Ignore => {}

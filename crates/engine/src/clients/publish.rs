@@ -1,11 +1,9 @@
 //! Publishing: the checks before a shard gets the messages, and the response to the client.
 //!
-//! The admission MAC is verified before anything else is done with a message (safety rule 5). All
-//! messages of a frame come from one producer and have consecutive sequences, so that a shard can
-//! check the frame as a whole.
+//! The admission MAC is verified before anything else is done with a batch (safety rule 5). No other
+//! node gets it.
 
 use swarmmq_protocol::{
-    envelope,
     error::{Code, Outcome as MessageOutcome},
     frame::{Publish, Published, PublishedRun},
     limits::{FRAME_BYTES_MAX, PUBLISH_WINDOW_BYTES, PUBLISH_WINDOW_MESSAGES},
@@ -15,11 +13,7 @@ use swarmmq_queues::outcome::{Outcome, Placed};
 use super::{Clients, access::Denied};
 use crate::{
     context::Context,
-    messages::{
-        io::ConnectionId,
-        purpose::{Purpose, Receipt},
-        request::ShardRequest,
-    },
+    messages::{io::ConnectionId, purpose::Purpose, request::ShardRequest},
     replica::{Response, set::ShardIndex},
 };
 
@@ -31,38 +25,29 @@ impl Clients {
         cx: &mut Context,
         connection: ConnectionId,
         request: u64,
-        frame: &Publish,
+        frame: Publish,
     ) {
         self.totals.publish_frames += 1;
-        let bytes = frame.messages.len() as u64;
-        match self.admit(cx, connection, frame) {
-            Ok((index, received)) => {
-                self.charge(cx, connection, frame.count.into(), bytes);
+        let (count, bytes) = (frame.batch.count() as u16, frame.batch.bytes().len() as u64);
+        match self.admit(cx, connection, &frame) {
+            Ok(index) => {
+                self.charge(cx, connection, count.into(), bytes);
                 self.count_in_flight(connection, bytes, 0);
-                let state = &mut self
-                    .connections
-                    .get_mut(&connection)
-                    .expect("it sent this frame")
-                    .publishing;
-                state.messages += u32::from(frame.count);
-                state.bytes += bytes;
-                let purpose =
-                    Purpose::Publish { connection, request, count: frame.count, bytes, received };
-                let shard_request =
-                    ShardRequest::Publish { count: frame.count, messages: frame.messages.clone() };
-                cx.actions.request(index, shard_request, purpose);
+                let state = self.connections.get_mut(&connection).expect("it sent this frame");
+                state.publishing.messages += u32::from(count);
+                state.publishing.bytes += bytes;
+                let received = super::confirmations::receipt(cx, &frame);
+                let purpose = Purpose::Publish { connection, request, count, bytes, received };
+                cx.actions.request(index, ShardRequest::Publish(frame.batch), purpose);
             }
             Err(code) => {
                 if matches!(code, Code::NotAllowed | Code::Quota) {
-                    let address = first_address(&frame.messages);
+                    let address = frame.batch.lane().address.to_string();
                     let why = "no rule of this principal allows it, or the producer is another's";
-                    self.audit_denied(
-                        cx,
-                        connection,
-                        &Denied { verb: "publish", address, code, why },
-                    );
+                    let denied = Denied { verb: "publish", address, code, why };
+                    self.audit_denied(cx, connection, &denied);
                 }
-                self.refuse_publish(connection, request, frame.count, code);
+                self.refuse_publish(connection, request, count, code);
             }
         }
     }
@@ -79,48 +64,35 @@ impl Clients {
         self.send(connection, request, &Published { runs: vec![refused(count, code)] });
     }
 
-    /// Checks what does not depend on a shard: limits, rules, and the admission MAC of every
-    /// message.
+    /// Checks what does not depend on a shard: limits, the admission MAC, and rules.
     fn admit(
         &self,
         cx: &Context,
         connection: ConnectionId,
         frame: &Publish,
-    ) -> Result<(ShardIndex, Receipt), Code> {
+    ) -> Result<ShardIndex, Code> {
         if let Some(code) = cx.refuses_writes() {
             return Err(code);
         }
-        if frame.count > 1 && frame.messages.len() > FRAME_BYTES_MAX {
+        let (lane, count, bytes) =
+            (frame.batch.lane(), frame.batch.count(), frame.batch.bytes().len());
+        if count > 1 && bytes > FRAME_BYTES_MAX {
             return Err(Code::TooLarge);
         }
         let publishing = &self.connections[&connection].publishing;
-        if publishing.messages + u32::from(frame.count) > PUBLISH_WINDOW_MESSAGES
-            || publishing.bytes + frame.messages.len() as u64 > PUBLISH_WINDOW_BYTES
+        if publishing.messages + count > PUBLISH_WINDOW_MESSAGES
+            || publishing.bytes + bytes as u64 > PUBLISH_WINDOW_BYTES
+            || !self.has_capacity_in_flight(cx, connection, bytes as u64)
         {
             return Err(Code::Busy);
         }
-        if !self.has_capacity_in_flight(cx, connection, frame.messages.len() as u64) {
-            return Err(Code::Busy);
-        }
         let index = cx.shards.find_data(frame.shard)?;
-        let mut rest: &[u8] = &frame.messages;
-        let (mut allowed, mut speaker) = ("", None);
-        let mut receipt = Receipt::new(cx.now.monotonic);
-        while !rest.is_empty() {
-            let (sealed, after) = envelope::split_sealed(rest).map_err(|_| Code::Malformed)?;
-            if !cx.config.admission_key.all().any(|key| sealed.verify(key)) {
-                return Err(Code::Forged);
-            }
-            let (address, producer) = (sealed.header().address(), sealed.header().producer());
-            if address != allowed && !self.may_publish(cx, connection, address)
-                || speaker != Some(producer) && !self.may_be(connection, producer)
-            {
-                return Err(Code::NotAllowed);
-            }
-            self.confirmations.note(cx, &mut receipt, &sealed.header(), address);
-            (allowed, speaker, rest) = (address, Some(producer), after);
+        if !cx.config.admission_key.all().any(|key| frame.is_signed_with(key)) {
+            return Err(Code::Forged);
         }
-        Ok((index, receipt))
+        let is_allowed = self.may_publish(cx, connection, lane.address.as_str())
+            && self.may_be(connection, lane.producer);
+        if is_allowed { Ok(index) } else { Err(Code::NotAllowed) }
     }
 
     /// The outcomes of the `count` messages of a frame, which are also added to the totals.
@@ -190,13 +162,6 @@ impl Clients {
         state.publishing.bytes -= bytes;
         self.send(connection, request, &Published { runs });
     }
-}
-
-/// Address for the audit log. If a frame has messages for several addresses, the first one is
-/// enough.
-fn first_address(messages: &[u8]) -> String {
-    envelope::split_sealed(messages)
-        .map_or_else(|_| String::new(), |(sealed, _)| sealed.header().address().to_owned())
 }
 
 fn refused(count: u16, code: Code) -> PublishedRun {

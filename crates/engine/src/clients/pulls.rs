@@ -416,8 +416,8 @@ impl Clients {
             let mut bytes = 0;
             items.truncate(frame.messages_max.into());
             items.retain(|item| {
-                bytes += item.sealed.len();
-                bytes <= PULL_BYTES_MAX as usize || bytes == item.sealed.len()
+                bytes += item.sealed.bytes().len();
+                bytes <= PULL_BYTES_MAX as usize || bytes == item.sealed.bytes().len()
             });
             return self.send(connection, request, &Pulled { items });
         };

@@ -10,7 +10,6 @@ use std::{
     time::Duration,
 };
 
-use bytes::Bytes;
 use swarmmq_admin::{
     access::{Quota, Quotas},
     status::{Problem, Severity},
@@ -18,11 +17,12 @@ use swarmmq_admin::{
 use swarmmq_protocol::{
     error::Code,
     frame::{Publish, Settle, SettleAction},
-    id::{ProducerId, ShardId},
+    id::{LaneId, LaneName, ProducerId},
     limits::SUBSCRIPTIONS_PER_PRINCIPAL_MAX,
     principal::PrincipalName,
     time::Instant,
 };
+
 use swarmmq_queues::{bug::Bug, share::Share};
 
 use super::Clients;
@@ -54,7 +54,7 @@ struct Delayed {
 
 impl Delayed {
     fn bytes(&self) -> usize {
-        size_of::<Self>() + self.frame.messages.len()
+        size_of::<Self>() + self.frame.batch.bytes().len()
     }
 }
 
@@ -140,7 +140,7 @@ impl PrincipalUsage {
 }
 
 /// Producers of one connection with open sessions, and the shards of these.
-pub(crate) type Sessions = BTreeMap<ProducerId, BTreeSet<ShardId>>;
+pub(crate) type Sessions = BTreeMap<ProducerId, BTreeSet<LaneId>>;
 
 impl Shards {
     fn quotas_of(&self, name: &PrincipalName) -> Quotas {
@@ -172,18 +172,17 @@ impl Clients {
         }
     }
 
-    /// Removes a closed session.
+    /// Removes a closed lane.
     pub(crate) fn closes(
         &mut self,
         connection: ConnectionId,
-        producer: ProducerId,
-        shard: ShardId,
+        &LaneName { producer, id: lane, .. }: &LaneName,
     ) {
         let Some(name) = self.name_of(connection).cloned() else { return };
         let Some(state) = self.connections.get_mut(&connection) else { return };
-        let Some(shards) = state.sessions.get_mut(&producer) else { return };
-        shards.remove(&shard);
-        if shards.is_empty() {
+        let Some(lanes) = state.sessions.get_mut(&producer) else { return };
+        lanes.remove(&lane);
+        if lanes.is_empty() {
             state.sessions.remove(&producer);
             if let Some(usage) = self.principals.principals.get_mut(&name) {
                 release(&mut usage.producers, producer);
@@ -205,14 +204,19 @@ impl Clients {
         let waits =
             |usage: &&mut Consumption| !usage.delayed.is_empty() || usage.paused_until() > now;
         let Some(usage) = usage.filter(waits) else {
-            return self.publish(cx, connection, request, &frame);
+            return self.publish(cx, connection, request, frame);
         };
         if usage.delayed_bytes >= DELAYED_BYTES_MAX {
-            return self.refuse_publish(connection, request, frame.count, Code::Busy);
+            return self.refuse_publish(
+                connection,
+                request,
+                frame.batch.count() as u16,
+                Code::Busy,
+            );
         }
         self.totals.pauses += u64::from(usage.delayed.is_empty());
         // A slice would keep the whole buffer of the connection alive.
-        frame.messages = Bytes::copy_from_slice(&frame.messages);
+        frame.batch = frame.batch.copied();
         let delayed = Delayed { connection, request, until: now + frame.deadline, frame };
         usage.delayed_bytes += delayed.bytes();
         usage.delayed.push_back(delayed);
@@ -240,9 +244,14 @@ impl Clients {
                     break;
                 };
                 if usage.paused_until() > now {
-                    self.refuse_publish(connection, request, frame.count, Code::Busy);
+                    self.refuse_publish(
+                        connection,
+                        request,
+                        frame.batch.count() as u16,
+                        Code::Busy,
+                    );
                 } else {
-                    self.publish(cx, connection, request, &frame);
+                    self.publish(cx, connection, request, frame);
                 }
             }
         }
@@ -378,13 +387,12 @@ impl Clients {
         Share { max, used, own }.has_capacity() && (quota == 0 || own.unwrap_or(0) + bytes <= quota)
     }
 
-    /// Whether a connection may open a session of `producer`. If so, the session is counted.
+    /// Whether a connection may open a lane. If so, its producer is counted.
     pub(crate) fn opens(
         &mut self,
         cx: &mut Context,
         connection: ConnectionId,
-        producer: ProducerId,
-        shard: ShardId,
+        &LaneName { producer, id: lane, .. }: &LaneName,
     ) -> bool {
         let Some(name) = self.name_of(connection).cloned() else { return true };
         let max = cx.shards.quotas_of(&name).of(Quota::Producers);
@@ -400,7 +408,7 @@ impl Clients {
         if !state.sessions.contains_key(&producer) {
             *usage.producers.entry(producer).or_default() += 1;
         }
-        state.sessions.entry(producer).or_default().insert(shard);
+        state.sessions.entry(producer).or_default().insert(lane);
         true
     }
 }

@@ -6,6 +6,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque, btree_map::Entry},
+    ops::Range,
     time::Duration,
 };
 
@@ -14,17 +15,16 @@ use swarmmq_catalog::expiry::Expiring;
 use swarmmq_protocol::{
     error::{Code, Outcome},
     frame::{
-        Begun, Body, Credit, DeliverHeader, DeliverWriter, Held, LeaseLost, Peek, Peeked,
-        Response as Reply, Settle, SettleAction, SettleItem, Settled, SettledRun, Subscribe,
+        Begun, Body, Credit, Deliver, DeliverItem, Held, LeaseLost, Peek, Peeked,
+        Response as Reply, Settle, SettleAction, SettleItem, Settled, SettledRuns, Subscribe,
         Subscribed, SubscriptionEnded,
     },
     id::{Address, Attempt, ConsumerId, GroupName, NodeId, Offset, ShardId, Term},
     limits::{BATCH_MESSAGES_MAX, SUBSCRIPTIONS_PER_CONNECTION_MAX},
+    range_map::{Key, RangeMap, count_of, keys_of, push_range},
     time::{Instant, WallTime},
 };
-use swarmmq_queues::{
-    bug::Bug, event::Event, lease::Holder, offset_map::OffsetMap, settings::Start,
-};
+use swarmmq_queues::{bug::Bug, event::Event, lease::Holder, settings::Start};
 
 use super::{Clients, connection::OPEN_REQUESTS_MAX, consumer_info::DeliveryRate};
 use crate::{
@@ -32,8 +32,7 @@ use crate::{
     messages::{
         action::{Action, Client, OperationRequest},
         io::ConnectionId,
-        peer::SealedDelivery,
-        purpose::Purpose,
+        purpose::{Purpose, SettleOutcomes},
         request::ShardRequest,
     },
     replica::{
@@ -87,16 +86,16 @@ struct Allowance {
 #[derive(Debug)]
 struct Parked {
     index: ShardIndex,
-    term: Term,
-    sealed_delivery: SealedDelivery,
+    /// Of a single message.
+    item: DeliverItem,
     since: Instant,
 }
 
 /// A message that was sent to a client and is not settled.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Holding {
     attempt: Attempt,
-    /// Increases with every message, in the order in which they are sent to the client.
+    /// Increases with every batch, in the order in which they are sent to the client.
     order: u64,
     stage: Handling,
 }
@@ -137,8 +136,8 @@ pub(crate) struct Subscriber {
     pub(crate) pace: DeliveryRate,
     feeds: BTreeMap<ShardIndex, Feed>,
     /// Messages sent to the client and not settled, and messages that wait here for credit.
-    held: OffsetMap<(ShardIndex, u64), Holding>,
-    /// Messages sent so far, including those reclaimed at the start.
+    held: RangeMap<(ShardIndex, u64), Holding>,
+    /// Batches sent so far, including those reclaimed at the start.
     sent: u64,
     reports_begun: bool,
     /// Messages that arrived before the client had credit for them. If there are more leaders than
@@ -166,8 +165,9 @@ pub(crate) struct PendingFrame {
     connection: ConnectionId,
     request: u64,
     subscriber: SubscriberId,
-    items: Vec<(ShardIndex, Offset, Attempt, bool)>,
-    results: Vec<(Outcome, Option<Code>)>,
+    /// The leases that it names, and whether it ends them.
+    items: Vec<(Range<(ShardIndex, u64)>, Attempt, bool)>,
+    outcomes: SettleOutcomes,
     outstanding: usize,
 }
 
@@ -201,28 +201,30 @@ impl Subscriber {
 
     /// Messages to reclaim at a leader of the shard at `index`.
     pub(crate) fn held_in(&self, index: ShardIndex) -> Vec<(Offset, Attempt)> {
-        let held = self.held.range((index, 0)..=(index, u64::MAX));
-        held.map(|((_, offset), held)| (Offset(offset), held.attempt)).collect()
+        self.listed(index, |_| true)
     }
 
     /// Messages of the shard at `index` that the application has begun.
     fn begun_in(&self, index: ShardIndex) -> Vec<(Offset, Attempt)> {
-        let held = self.held.range((index, 0)..=(index, u64::MAX));
-        let begun = held.filter(|(_, held)| held.stage == Handling::Begun);
-        begun.map(|((_, offset), held)| (Offset(offset), held.attempt)).collect()
+        self.listed(index, |held| held.stage == Handling::Begun)
+    }
+
+    fn listed(&self, index: ShardIndex, is_it: fn(&Holding) -> bool) -> Vec<(Offset, Attempt)> {
+        let some = self.held.within((index, 0).span(u64::MAX)).filter(|(_, held)| is_it(held));
+        some.flat_map(|(keys, held)| keys_of(keys).map(|(_, at)| (Offset(at), held.attempt)))
+            .collect()
     }
 
     /// The message that the application may have begun before its client could report it.
     /// Applications take messages in the order of arrival. `None`: another message is begun, or
     /// there is none.
     fn perhaps_begun(&self) -> Option<(ShardIndex, Offset)> {
-        if self.held.values().any(|held| held.stage == Handling::Begun) {
+        if self.begun_count() > 0 {
             return None;
         }
         let waiting = self.held.iter().filter(|(_, held)| held.stage == Handling::Waiting);
         let ((index, offset), _) = waiting.min_by_key(|(_, held)| held.order)?;
-        let is_parked =
-            |parked: &Parked| parked.index == index && parked.sealed_delivery.offset.0 == offset;
+        let is_parked = |parked: &Parked| parked.index == index && parked.item.offset.0 == offset;
         (!self.parked.iter().any(is_parked)).then_some((index, Offset(offset)))
     }
 
@@ -248,7 +250,8 @@ impl Subscriber {
     }
 
     fn begun_count(&self) -> usize {
-        self.held.values().filter(|held| held.stage == Handling::Begun).count()
+        let begun = self.held.ranges().filter(|(_, held)| held.stage == Handling::Begun);
+        begun.map(|(keys, _)| count_of(&keys) as usize).sum()
     }
 
     /// What the leader of each shard has to know when the subscription ends.
@@ -271,29 +274,48 @@ impl Subscriber {
         })
     }
 
-    fn hold(&mut self, index: ShardIndex, offset: Offset, attempt: Attempt) {
+    fn hold(&mut self, keys: Range<(ShardIndex, u64)>, attempt: Attempt) {
         self.sent += 1;
         let holding = Holding { attempt, order: self.sent, stage: Handling::Waiting };
-        self.held.insert((index, offset.0), holding);
+        self.held.insert(keys, holding);
     }
 
     /// Removes messages whose leases are lost. Returns those that the client has.
     fn revoke(&mut self, index: ShardIndex, shard: ShardId, lost: &[Offset]) -> Vec<Held> {
         let mut revoked = Vec::new();
         for offset in lost {
-            let held = self.held.remove(&(index, offset.0));
-            revoked.extend(held.map(|held| Held { shard, offset: *offset, attempt: held.attempt }));
-            self.parked
-                .retain(|parked| parked.index != index || parked.sealed_delivery.offset != *offset);
+            let held = self.held.take_first((index, offset.0).span(1));
+            revoked.extend(held.map(|(_, held)| Held {
+                shard,
+                offset: *offset,
+                attempt: held.attempt,
+            }));
+            self.parked.retain(|parked| parked.index != index || parked.item.offset != *offset);
         }
         revoked
     }
 
-    /// Removes a message, unless it is held under another attempt.
-    fn forget_held(&mut self, index: ShardIndex, offset: Offset, attempt: Attempt) {
-        if self.held.get(&(index, offset.0)).is_some_and(|held| held.attempt == attempt) {
-            self.held.remove(&(index, offset.0));
+    /// Removes messages, unless they are held under another attempt.
+    fn forget_held(&mut self, mut keys: Range<(ShardIndex, u64)>, attempt: Attempt) {
+        while let Some((its, _)) =
+            { self.held.within(keys.clone()).find(|it| it.1.attempt == attempt) }
+        {
+            keys.start = its.end;
+            self.held.remove(its);
         }
+    }
+
+    /// Notes that the client settles the first of `keys`. Returns the end of those that are alike,
+    /// and whether they are held.
+    fn begin_settling(&mut self, keys: Range<(ShardIndex, u64)>, ends: bool) -> (u64, bool) {
+        let held = self.held.within(keys.clone()).next().map_or(keys.end.span(0), |(it, _)| it);
+        if held.start > keys.start {
+            return (held.start.1, false);
+        }
+        if ends {
+            self.held.update(held.clone(), |_, held| held.stage = Handling::Settling);
+        }
+        (held.end.1, true)
     }
 }
 
@@ -326,16 +348,14 @@ impl Shards {
             inherited: entry.inherited().collect(),
         })
     }
+}
 
-    fn release(&self, parked: &Parked) -> SettleItem {
-        SettleItem {
-            shard: self[parked.index].id(),
-            offset: parked.sealed_delivery.offset,
-            term: parked.term,
-            attempt: parked.sealed_delivery.attempt,
-            action: SettleAction::Release,
-            reason: String::new(),
-        }
+impl Parked {
+    /// Gives it back to the leader of `term`.
+    fn release(&self, term: Term) -> SettleItem {
+        let DeliverItem { shard, offset, attempt, .. } = self.item;
+        let (action, reason) = (SettleAction::Release, String::new());
+        SettleItem { shard, offset, count: 1, term, attempt, action, reason }
     }
 }
 
@@ -353,18 +373,26 @@ impl Clients {
         self.connections.get(&connection)?.subscriptions.get(&number).copied()
     }
 
-    pub(crate) fn settled(&mut self, settlement: u64, items: &[u16], response: &Response) {
+    /// A leader has responded for the messages at these `positions` of a settle frame.
+    pub(crate) fn settled(
+        &mut self,
+        settlement: u64,
+        positions: &[Range<u64>],
+        response: &Response,
+    ) {
         let Some(pending) = self.settlements.get_mut(&settlement) else { return };
-        for (position, item) in items.iter().enumerate() {
-            pending.results[usize::from(*item)] = match response {
-                Response::Settled(results) => results
-                    .get(position)
-                    .copied()
-                    .unwrap_or((Outcome::Unknown, Some(Code::Malformed))),
-                Response::Refused(code) => (Outcome::Failed, Some(*code)),
-                Response::Unknown(code) => (Outcome::Unknown, Some(*code)),
-                _ => (Outcome::Unknown, Some(Code::Malformed)),
-            };
+        let (runs, (outcome, code)) = match response {
+            Response::Settled(runs) => (&runs[..], (Outcome::Unknown, Code::Malformed)),
+            Response::Refused(code) => (&[][..], (Outcome::Failed, *code)),
+            Response::Unknown(code) => (&[][..], (Outcome::Unknown, *code)),
+            _ => (&[][..], (Outcome::Unknown, Code::Malformed)),
+        };
+        let mut runs = SettledRuns::new(runs);
+        for mut positions in positions.iter().cloned() {
+            while let Some((some, run)) = runs.take(&mut positions) {
+                pending.outcomes.set(some, run.outcome, run.code);
+            }
+            pending.outcomes.set(positions, outcome, code.number());
         }
         pending.outstanding -= 1;
         self.finish_settle(settlement);
@@ -376,34 +404,18 @@ impl Clients {
         }
         let done = self.settlements.remove(&settlement).expect("looked at above");
         self.connections.entry(done.connection).and_modify(|state| state.settles -= 1);
+        let runs = done.outcomes.runs();
         if let Some(subscriber) = self.subscribers.get_mut(&done.subscriber) {
-            for ((index, offset, attempt, ends), (outcome, code)) in
-                done.items.iter().zip(&done.results)
-            {
-                let over = (*outcome == Outcome::Ok && *ends) || *code == Some(Code::LeaseLost);
-                if over {
-                    subscriber.forget_held(*index, *offset, *attempt);
+            let mut runs = SettledRuns::new(&runs);
+            for (mut keys, attempt, ends) in done.items {
+                while let Some((some, run)) = runs.take(&mut keys) {
+                    if run.outcome == Outcome::Ok && ends || run.code == Code::LeaseLost.number() {
+                        subscriber.forget_held(some, attempt);
+                    }
                 }
             }
         }
-        self.respond_to_settle(done.connection, done.request, &done.results);
-    }
-
-    fn respond_to_settle(
-        &mut self,
-        connection: ConnectionId,
-        request: u64,
-        results: &[(Outcome, Option<Code>)],
-    ) {
-        let runs = results
-            .chunk_by(|a, b| a == b)
-            .map(|run| SettledRun {
-                count: run.len() as u16,
-                outcome: run[0].0,
-                code: run[0].1.map_or(0, Code::number),
-            })
-            .collect();
-        self.send(connection, request, &Settled { runs });
+        self.send(done.connection, done.request, &Settled { runs });
     }
 
     pub(crate) fn peeked(&mut self, connection: ConnectionId, request: u64, response: Response) {
@@ -506,7 +518,7 @@ impl Clients {
             revision,
             pace: DeliveryRate::new(cx.now),
             feeds: shards.iter().map(|index| (*index, feed(index))).collect(),
-            held: OffsetMap::default(),
+            held: RangeMap::default(),
             sent: 0,
             reports_begun: frame.reports_begun,
             parked: VecDeque::new(),
@@ -522,7 +534,8 @@ impl Clients {
         };
         for (index, shard) in shards.iter().zip(&known) {
             let of_shard = frame.held.iter().filter(|held| held.shard == *shard);
-            of_shard.for_each(|held| subscriber.hold(*index, held.offset, held.attempt));
+            of_shard
+                .for_each(|held| subscriber.hold((*index, held.offset.0).span(1), held.attempt));
         }
         self.subscribers.insert(id, subscriber);
         let state = self.connections.get_mut(&connection).expect("looked at above");
@@ -810,29 +823,18 @@ impl Clients {
 
     fn unpark(&mut self, cx: &mut Context, id: SubscriberId) {
         let Some(subscriber) = self.subscribers.get_mut(&id) else { return };
-        let mut ready: Vec<Parked> = Vec::new();
+        let mut ready = Vec::new();
         while subscriber.capacity.messages > 0
             && subscriber.capacity.bytes > 0
-            && let Some(mut parked) = subscriber.parked.pop_front()
+            && let Some(Parked { item, since, .. }) = subscriber.parked.pop_front()
         {
             subscriber.capacity.messages -= 1;
-            subscriber.capacity.bytes -= parked.sealed_delivery.sealed.len() as i64;
+            subscriber.capacity.bytes -= item.batch.bytes().len() as i64;
             // The consumer gets the remaining time of its lease.
-            let waited = cx.now.monotonic.since(parked.since).as_millis() as u32;
-            parked.sealed_delivery.lease_millis =
-                parked.sealed_delivery.lease_millis.saturating_sub(waited);
-            ready.push(parked);
+            let lease = item.lease.saturating_sub(cx.now.monotonic.since(since));
+            ready.push(DeliverItem { lease, ..item });
         }
-        for sealed_deliveries in ready.chunk_by(|a, b| (a.index, a.term) == (b.index, b.term)) {
-            let (index, term) = (sealed_deliveries[0].index, sealed_deliveries[0].term);
-            self.write_deliveries(
-                cx,
-                id,
-                index,
-                term,
-                sealed_deliveries.iter().map(|parked| &parked.sealed_delivery),
-            );
-        }
+        self.write_deliveries(id, &ready);
     }
 
     /// Returns messages that have waited too long for their consumer's credit. Each of several
@@ -844,7 +846,7 @@ impl Clients {
         for (id, subscriber) in &mut self.subscribers {
             // Later messages of a shard go back with a late one, or they would overtake it.
             let mut late = BTreeSet::new();
-            for mut parked in std::mem::take(&mut subscriber.parked) {
+            for parked in std::mem::take(&mut subscriber.parked) {
                 if cx.now.monotonic.since(parked.since) >= PARKED_TIME_MAX {
                     late.insert(parked.index);
                 }
@@ -858,20 +860,15 @@ impl Clients {
                     subscriber.parked.push_back(parked);
                     continue;
                 };
-                subscriber.forget_held(
-                    parked.index,
-                    parked.sealed_delivery.offset,
-                    parked.sealed_delivery.attempt,
-                );
-                parked.term = term;
+                subscriber
+                    .forget_held((parked.index, parked.item.offset.0).span(1), parked.item.attempt);
                 subscriber.owe(node);
-                back.push((*id, node, parked));
+                back.push((*id, node, parked.index, vec![parked.release(term)]));
             }
         }
         let pause = cx.now.monotonic + PARKED_CHECK_PAUSE;
         cx.timers.set(Timer::Parked, oldest.map(|since| (since + PARKED_TIME_MAX).max(pause)));
-        for (id, node, parked) in back {
-            let (index, items) = (parked.index, vec![cx.shards.release(&parked)]);
+        for (id, node, index, items) in back {
             cx.actions.notify(node, index, ShardRequest::Settle { subscriber: id.0, items });
         }
     }
@@ -887,9 +884,7 @@ impl Clients {
     ) -> bool {
         let mine = self.subscribers.values().filter(|subscriber| subscriber.consumer == consumer);
         let mut parked = mine.flat_map(|subscriber| &subscriber.parked);
-        parked.any(|parked| {
-            cx.shards[parked.index].id() == shard && parked.sealed_delivery.offset == offset
-        })
+        parked.any(|parked| cx.shards[parked.index].id() == shard && parked.item.offset == offset)
     }
 
     /// Handles messages from a leader for a consumer of this node. Without any, the leader passes
@@ -900,30 +895,29 @@ impl Clients {
         id: SubscriberId,
         index: ShardIndex,
         from: (NodeId, Term),
-        sealed_deliveries: Vec<SealedDelivery>,
+        deliveries: Vec<DeliverItem>,
     ) {
         let Some(subscriber) = self.subscribers.get_mut(&id) else { return };
-        let bytes: i64 = sealed_deliveries
-            .iter()
-            .map(|sealed_delivery| sealed_delivery.sealed.len() as i64)
-            .sum();
+        let (mut count, mut bytes, mut longest) = (0, 0, 0);
+        for DeliverItem { batch, .. } in &deliveries {
+            (count, bytes) = (count + i64::from(batch.count()), bytes + batch.bytes().len() as i64);
+            longest = batch.longest().max(longest);
+        }
         // The sender counts all of them against its credit, whatever happens to them here.
         if let Some(share) = subscriber.shares.get_mut(&from.0) {
-            share.messages -= sealed_deliveries.len() as i64;
+            share.messages -= count;
             share.bytes -= bytes;
         }
         let was_awaited = subscriber.awaited.take_if(|node| *node == from.0).is_some();
         let is_fed = subscriber.feeds.get(&index).is_some_and(|feed| feed.from == Some(from));
-        if sealed_deliveries.is_empty() || !is_fed {
+        if deliveries.is_empty() || !is_fed {
             self.share(cx, id);
             return;
         }
-        let term = from.1;
-        subscriber.pace.sent(cx.now.monotonic, sealed_deliveries.len());
-        for sealed_delivery in &sealed_deliveries {
-            subscriber.hold(index, sealed_delivery.offset, sealed_delivery.attempt);
+        subscriber.pace.sent(cx.now.monotonic, count as usize);
+        for item in &deliveries {
+            subscriber.hold((index, item.offset.0).span(item.batch.count().into()), item.attempt);
         }
-        let longest = sealed_deliveries.iter().map(|it| it.sealed.len()).max().unwrap_or(0);
         let connection = self.connections.get(&subscriber.connection);
         if let Some(Err(why)) = connection.map(|it| it.can_take(&subscriber.address, longest)) {
             return self.end_subscription(cx, id, Code::TooLarge, &why);
@@ -932,27 +926,18 @@ impl Clients {
             // A message that was lost has been delivered again before the client was told of the
             // loss.
             let shard = cx.shards[index].id();
-            lost.retain(|(of, offset)| {
-                *of != shard
-                    || !sealed_deliveries
-                        .iter()
-                        .any(|sealed_delivery| sealed_delivery.offset == *offset)
-            });
+            let is_here =
+                |offset: Offset| deliveries.iter().any(|it| it.offsets().contains(&offset.0));
+            lost.retain(|(of, offset)| *of != shard || !is_here(*offset));
         }
-        let fits = subscriber.parked.is_empty()
-            && subscriber.capacity.messages >= sealed_deliveries.len() as i64;
-        if fits {
-            subscriber.capacity.messages -= sealed_deliveries.len() as i64;
+        if subscriber.parked.is_empty() && subscriber.capacity.messages >= count {
+            subscriber.capacity.messages -= count;
             subscriber.capacity.bytes -= bytes;
-            self.write_deliveries(cx, id, index, term, sealed_deliveries.iter());
+            self.write_deliveries(id, &deliveries);
         } else {
             let since = cx.now.monotonic;
-            let parked = sealed_deliveries.into_iter().map(|sealed_delivery| Parked {
-                index,
-                term,
-                sealed_delivery,
-                since,
-            });
+            let singles = deliveries.iter().flat_map(DeliverItem::singles);
+            let parked = singles.map(|item| Parked { index, item, since });
             subscriber.parked.extend(parked);
             cx.timers.set_by(Timer::Parked, since + PARKED_TIME_MAX);
             self.unpark(cx, id);
@@ -970,37 +955,12 @@ impl Clients {
         }
     }
 
-    fn write_deliveries<'a>(
-        &mut self,
-        cx: &Context,
-        id: SubscriberId,
-        index: ShardIndex,
-        term: Term,
-        sealed_deliveries: impl Iterator<Item = &'a SealedDelivery>,
-    ) {
+    fn write_deliveries(&mut self, id: SubscriberId, items: &[DeliverItem]) {
         let subscriber = &self.subscribers[&id];
-        let Some(connection) = self.connections.get_mut(&subscriber.connection) else { return };
+        let connection = self.connections.get_mut(&subscriber.connection);
+        let Some(connection) = connection.filter(|_| !items.is_empty()) else { return };
         self.unflushed.insert(subscriber.connection);
-        let shard = cx.shards[index].id();
-        let mut writer = DeliverWriter::begin(&mut connection.out, subscriber.number);
-        for sealed_delivery in sealed_deliveries {
-            if writer.is_full(sealed_delivery.sealed.len(), DELIVER_FRAME_BYTES) {
-                writer.finish();
-                writer = DeliverWriter::begin(&mut connection.out, subscriber.number);
-            }
-            let header = DeliverHeader {
-                shard,
-                offset: sealed_delivery.offset,
-                term,
-                attempt: sealed_delivery.attempt,
-                failures: sealed_delivery.failures,
-                is_suspect: sealed_delivery.is_suspect,
-                lease: Duration::from_millis(u64::from(sealed_delivery.lease_millis)),
-                reason: &sealed_delivery.reason,
-            };
-            writer.push(&header, &sealed_delivery.sealed);
-        }
-        writer.finish();
+        Deliver::encode_all(subscriber.number, items, DELIVER_FRAME_BYTES, &mut connection.out);
     }
 
     /// Handles a leader's report that leases of a consumer of this node have expired. Only the
@@ -1021,12 +981,10 @@ impl Clients {
         let shard = cx.shards[index].id();
         let mut revoked = Vec::new();
         for (offset, attempt) in items {
-            subscriber.forget_held(index, *offset, *attempt);
+            subscriber.forget_held((index, offset.0).span(1), *attempt);
             let parked = subscriber.parked.len();
-            subscriber.parked.retain(|Parked { index: of, sealed_delivery, .. }| {
-                *of != index
-                    || sealed_delivery.offset != *offset
-                    || sealed_delivery.attempt != *attempt
+            subscriber.parked.retain(|Parked { index: of, item, .. }| {
+                *of != index || item.offset != *offset || item.attempt != *attempt
             });
             if subscriber.parked.len() == parked {
                 revoked.push(Held { shard, offset: *offset, attempt: *attempt });
@@ -1046,68 +1004,60 @@ impl Clients {
         request: u64,
         frame: &Settle,
     ) {
-        let count = frame.items.len();
+        let count = frame.items.iter().map(|item| item.count).sum();
+        let (mut outcomes, lost) = (SettleOutcomes::all_ok(count), Code::LeaseLost.number());
         let Some(id) = self.subscription(connection, frame.subscription) else {
-            self.respond_to_settle(
-                connection,
-                request,
-                &vec![(Outcome::Failed, Some(Code::LeaseLost)); count],
-            );
-            return;
+            outcomes.set(0..count.into(), Outcome::Failed, lost);
+            return self.send(connection, request, &Settled { runs: outcomes.runs() });
         };
-        // No subscription is fed by the cluster's own shard.
-        let no_feed = cx.shards.cluster();
-        let shards = frame.items.iter().map(|item| cx.shards.find(item.shard).unwrap_or(no_feed));
-        let shards: Vec<ShardIndex> = shards.collect();
         let subscriber =
             self.subscribers.get_mut(&id).expect("a connection's subscriptions are known");
-        let has_bug = cx.config.bugs.has(Bug::AckWithoutLease);
-        let mut pending = PendingFrame {
-            connection,
-            request,
-            subscriber: id,
-            items: Vec::with_capacity(count),
-            results: vec![(Outcome::Failed, Some(Code::LeaseLost)); count],
-            outstanding: 0,
-        };
-        let mut lists: BTreeMap<ShardIndex, (NodeId, Vec<SettleItem>, Vec<u16>)> = BTreeMap::new();
-        for ((position, item), index) in frame.items.iter().enumerate().zip(shards) {
+        let (mut items, mut positions) = (Vec::with_capacity(frame.items.len()), 0_u64..0);
+        let mut lists: BTreeMap<ShardIndex, (Vec<SettleItem>, Vec<Range<u64>>)> = BTreeMap::new();
+        for item in &frame.items {
+            // No subscription is fed by the cluster's own shard.
+            let index = cx.shards.find(item.shard).unwrap_or(cx.shards.cluster());
             let ends = !matches!(item.action, SettleAction::Extend { .. });
-            pending.items.push((index, item.offset, item.attempt, ends));
-            let Some(feed) = subscriber.feeds.get(&index) else { continue };
-            match subscriber.held.get_mut(&(index, item.offset.0)) {
-                Some(held) if ends => held.stage = Handling::Settling,
-                Some(_) => {}
-                None if has_bug => {}
-                None => continue,
+            let mut keys = (index, item.offset.0).span(item.count.into());
+            items.push((keys.clone(), item.attempt, ends));
+            while !keys.is_empty() {
+                let (end, is_held) = subscriber.begin_settling(keys.clone(), ends);
+                let (offset, count) = (Offset(keys.start.1), end - keys.start.1);
+                (keys.start.1, positions) = (end, positions.end.span(count));
+                let is_held = is_held || cx.config.bugs.has(Bug::AckWithoutLease);
+                match subscriber.feeds.get(&index).filter(|_| is_held).map(|feed| feed.from) {
+                    None => outcomes.set(positions.clone(), Outcome::Failed, lost),
+                    // The shard has no leader now. The held messages will be reclaimed.
+                    Some(None) => {
+                        outcomes.set(positions.clone(), Outcome::Failed, Code::NotLeader.number())
+                    }
+                    Some(Some((node, term))) => {
+                        if item.action == SettleAction::Release {
+                            subscriber.owe(node);
+                        }
+                        let (items, at) = lists.entry(index).or_default();
+                        // The lease was reclaimed in this term, whatever term the consumer has.
+                        items.push(SettleItem {
+                            offset,
+                            count: count as u16,
+                            term,
+                            ..item.clone()
+                        });
+                        push_range(at, positions.clone());
+                    }
+                }
             }
-            let Some((node, term)) = feed.from else {
-                // The shard has no leader now. The held messages will be reclaimed.
-                pending.results[position] = (Outcome::Failed, Some(Code::NotLeader));
-                continue;
-            };
-            if item.action == SettleAction::Release {
-                subscriber.owe(node);
-            }
-            let (_, items, positions) =
-                lists.entry(index).or_insert_with(|| (node, Vec::new(), Vec::new()));
-            // The lease was reclaimed in this term, whatever term the consumer has for it.
-            items.push(SettleItem { term, ..item.clone() });
-            positions.push(position as u16);
         }
-        let number = cx.numbers.next();
-        pending.outstanding = lists.len();
-        self.settlements.insert(number, pending);
+        let (settlement, outstanding) = (cx.numbers.next(), lists.len());
+        let pending =
+            PendingFrame { connection, request, subscriber: id, items, outcomes, outstanding };
+        self.settlements.insert(settlement, pending);
         self.connections.entry(connection).and_modify(|state| state.settles += 1);
-        for (index, (_, items, positions)) in lists {
+        for (index, (items, positions)) in lists {
             let shard_request = ShardRequest::Settle { subscriber: id.0, items };
-            cx.actions.request(
-                index,
-                shard_request,
-                Purpose::Settle { settlement: number, items: positions },
-            );
+            cx.actions.request(index, shard_request, Purpose::Settle { settlement, positions });
         }
-        self.finish_settle(number);
+        self.finish_settle(settlement);
     }
 
     /// Reports begun messages to their leaders. If the consumer is lost, these count as failed
@@ -1118,12 +1068,11 @@ impl Clients {
         for item in &frame.items {
             let Some(index) = cx.shards.find(item.shard) else { continue };
             let Some(subscriber) = self.subscribers.get_mut(&id) else { return };
-            let held = subscriber.held.get_mut(&(index, item.offset.0));
-            let waiting = |held: &&mut Holding| {
-                held.attempt == item.attempt && held.stage == Handling::Waiting
-            };
-            if let Some(held) = held.filter(waiting) {
-                held.stage = Handling::Begun;
+            let key = (index, item.offset.0);
+            let is_waiting =
+                |it: &Holding| (it.attempt, it.stage) == (item.attempt, Handling::Waiting);
+            if subscriber.held.get(&key).is_some_and(is_waiting) {
+                subscriber.held.update(key.span(1), |_, held| held.stage = Handling::Begun);
                 lists.entry(index).or_default().push((item.offset, item.attempt));
             }
         }
@@ -1150,12 +1099,12 @@ impl Clients {
             cx.actions.request(index, ShardRequest::Depart(departure), purpose);
         }
         let mut back: BTreeMap<ShardIndex, Vec<SettleItem>> = BTreeMap::new();
-        for mut parked in subscriber.parked {
+        for parked in subscriber.parked {
             let feed = subscriber.feeds.get(&parked.index).and_then(|feed| feed.from);
             // Another leader may have taken over the lease since the message arrived, in a later
             // term.
-            parked.term = feed.map_or(parked.term, |(_, term)| term);
-            back.entry(parked.index).or_default().push(cx.shards.release(&parked));
+            let term = feed.map_or(parked.item.term, |(_, term)| term);
+            back.entry(parked.index).or_default().push(parked.release(term));
         }
         // A reclaim that arrived later would hold messages without a consumer.
         let leaders: BTreeSet<NodeId> = subscriber.shares.into_keys().collect();
@@ -1219,7 +1168,9 @@ impl Clients {
             let Subscriber { address, feeds, held, opening, .. } = subscriber;
             let shards = cx.shards.holding(address);
             let is_in_use = |index: &ShardIndex, feed: &Feed| {
-                feed.joining || opening.is_some() || held.keys().any(|(of, _)| of == *index)
+                feed.joining
+                    || opening.is_some()
+                    || held.ranges().any(|(it, _)| it.start.0 == *index)
             };
             feeds.retain(|index, feed| shards.contains(index) || is_in_use(index, feed));
             for index in shards {

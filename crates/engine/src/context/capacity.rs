@@ -33,7 +33,7 @@ use crate::{
     wording::shard_name,
 };
 
-/// Memory for one remembered producer, in bytes.
+/// Memory for one remembered lane, in bytes.
 const PRODUCER_MEMORY_BYTES: u64 = 1024;
 /// Producers that a shard remembers however little memory there is.
 const PRODUCERS_MIN: u64 = 1000;

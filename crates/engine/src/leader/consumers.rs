@@ -3,19 +3,16 @@
 
 use swarmmq_protocol::{
     error::Code,
+    frame::{Deliver, DeliverItem},
     id::{Address, Attempt, GroupName, NodeId, Offset},
 };
+
 use swarmmq_queues::lease::Holder;
 
 use super::Leader;
 use crate::{
     context::Context,
-    messages::{
-        action::Action,
-        peer::{PeerMessage, SealedDelivery},
-        purpose::Requester,
-        request::ShardRequest,
-    },
+    messages::{action::Action, peer::PeerMessage, purpose::Requester, request::ShardRequest},
     replica::{
         Response,
         credit::Refund,
@@ -228,49 +225,30 @@ impl Leader {
         index: ShardIndex,
         mut delivered: Vec<Delivered>,
     ) {
-        let bytes = delivered.iter().map(|delivery| delivery.sealed.len()).sum();
-        cx.loads.count(cx.shards[index].id(), delivered.len(), bytes);
         delivered.sort_by_key(|delivery| delivery.subscriber);
-        for deliveries in delivered.chunk_by(|a, b| a.subscriber == b.subscriber) {
-            let Some(consumer) = self.remote_consumers.get_mut(&deliveries[0].subscriber) else {
-                continue;
-            };
+        let mut delivered = delivered.into_iter().peekable();
+        while let Some(Delivered { subscriber, item }) = delivered.next() {
+            let same = std::iter::from_fn(|| delivered.next_if(|it| it.subscriber == subscriber));
+            let mut items = Vec::from_iter([item].into_iter().chain(same.map(|it| it.item)));
+            let Some(consumer) = self.remote_consumers.get_mut(&subscriber) else { continue };
             consumer.is_awaited = false;
-            let gateway = consumer.gateway;
-            self.totals.delivered += deliveries.len() as u64;
-            self.totals.redelivered +=
-                deliveries.iter().filter(|delivery| delivery.attempt > Attempt(1)).count() as u64;
-            let sealed_delivery = |delivery: &Delivered| SealedDelivery {
-                offset: delivery.offset,
-                attempt: delivery.attempt,
-                failures: delivery.failures,
-                is_suspect: delivery.is_suspect,
-                lease_millis: delivery.lease.as_millis() as u32,
-                reason: delivery.reason.clone(),
-                sealed: delivery.sealed.clone(),
-            };
-            if gateway == cx.config.node {
-                send_deliveries(
-                    cx,
-                    consumer,
-                    index,
-                    deliveries.iter().map(sealed_delivery).collect(),
-                );
-                continue;
+            let (mut count, mut bytes) = (0, 0);
+            for DeliverItem { attempt, batch, .. } in &items {
+                (count, bytes) = (count + batch.count(), bytes + batch.bytes().len());
+                self.totals.redelivered += u64::from(batch.count()) * u64::from(attempt.0 > 1);
             }
-            let mut sealed_deliveries: Vec<SealedDelivery> = Vec::new();
-            let (mut bytes, mut before) = (0, 0);
-            for delivery in deliveries {
-                if bytes > before && bytes - before + delivery.sealed.len() > DELIVERY_BYTES_MAX {
-                    send_deliveries(cx, consumer, index, std::mem::take(&mut sealed_deliveries));
-                    before = bytes;
-                }
-                bytes += delivery.sealed.len();
-                sealed_deliveries.push(sealed_delivery(delivery));
+            self.totals.delivered += u64::from(count);
+            cx.loads.count(cx.shards[index].id(), count as usize, bytes);
+            let window_bytes: usize = items.iter().map(DeliverItem::bytes_max).sum();
+            let is_remote = consumer.gateway != cx.me();
+            while is_remote && !items.is_empty() {
+                let rest = items.split_off(Deliver::fitting(&items, DELIVERY_BYTES_MAX));
+                send_deliveries(cx, consumer, index, std::mem::replace(&mut items, rest));
             }
-            send_deliveries(cx, consumer, index, sealed_deliveries);
-            if cx.reach.reaches(gateway) {
-                self.credits.sent(gateway, bytes as u64);
+            if !is_remote {
+                send_deliveries(cx, consumer, index, items);
+            } else if cx.reach.reaches(consumer.gateway) {
+                self.credits.sent(consumer.gateway, window_bytes as u64);
             }
         }
         self.credits.chosen_is_over();
@@ -326,16 +304,15 @@ fn send_deliveries(
     cx: &mut Context,
     consumer: &RemoteConsumer,
     index: ShardIndex,
-    sealed_deliveries: Vec<SealedDelivery>,
+    deliveries: Vec<DeliverItem>,
 ) {
     let RemoteConsumer { gateway, number: subscriber, .. } = *consumer;
     let (shard, term) = (cx.shards[index].id(), cx.shards[index].term());
     if gateway == cx.me() {
         let (subscriber, from) = (SubscriberId(subscriber), (gateway, term));
-        let deliveries = sealed_deliveries;
         cx.actions.push(Action::Deliver { subscriber, shard: index, from, deliveries });
     } else {
-        let message = PeerMessage::Deliver { subscriber, shard, term, sealed_deliveries };
+        let message = PeerMessage::Deliver { subscriber, shard, term, deliveries };
         cx.actions.send(gateway, Class::Delivery, message);
     }
 }

@@ -11,7 +11,10 @@ mod queues;
 mod removal;
 mod settlements;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    ops::Range,
+};
 
 use swarmmq_codec::Field;
 use swarmmq_protocol::{
@@ -49,8 +52,8 @@ enum Waiting {
     Reply(Requester),
     /// A receipt that ends its lease.
     Receipt(Requester),
-    /// Part of a list of settlements.
-    Settle { settlement: u64, items: Vec<u16> },
+    /// The messages at these positions in a list of settlements.
+    Settle { settlement: u64, positions: Vec<Range<u64>> },
 }
 
 /// Counts since the process started.
@@ -136,9 +139,9 @@ impl Leader {
         request: ShardRequest,
     ) {
         match request {
-            ShardRequest::Publish { count, messages } => {
+            ShardRequest::Publish(batch) => {
                 let ticket = self.ticket_for(cx, requester);
-                match self.publish(cx, shard, (ticket, requester.node(cx.me())), count, &messages) {
+                match self.publish(cx, shard, (ticket, requester.node(cx.me())), batch) {
                     Ok(()) => self.ack_batcher.message_accepted(cx.now.monotonic),
                     Err(code) => self.responded(cx, ticket, Response::Refused(code)),
                 }
@@ -196,7 +199,7 @@ impl Leader {
             ShardRequest::Search(id) => {
                 let now = cx.now.wall;
                 self.inspect(cx, shard, requester, |it| {
-                    Response::Found(Field::to_bytes(&it.data().search(id, now)))
+                    Response::Found(Field::to_bytes(&it.data().search(it.id(), id, now)))
                 });
             }
             ShardRequest::Mark => self.inspect(cx, shard, requester, |shard| {
@@ -287,7 +290,7 @@ impl Leader {
         }
         for (ticket, response) in responses {
             if let Response::Taken(taken, _) = &response {
-                let bytes = taken.iter().map(|taken| taken.sealed.len()).sum();
+                let bytes = taken.iter().map(|taken| taken.sealed.bytes().len()).sum();
                 cx.loads.count(cx.shards[shard].id(), taken.len(), bytes);
             }
             self.responded(cx, ticket, response);
@@ -343,8 +346,8 @@ impl Leader {
                 self.reply(cx, requester, response);
             }
             Some(Waiting::Reply(requester)) => self.reply(cx, requester, response),
-            Some(Waiting::Settle { settlement, items }) => {
-                self.settled(cx, settlement, &items, &response)
+            Some(Waiting::Settle { settlement, positions }) => {
+                self.settled(cx, settlement, &positions, &response)
             }
         }
     }

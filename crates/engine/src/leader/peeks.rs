@@ -8,6 +8,7 @@ use swarmmq_protocol::{
 };
 use swarmmq_queues::{
     index::Indexed,
+    message::Message,
     queue::Queue,
     settings::{Start, start_of},
 };
@@ -74,20 +75,26 @@ impl Leader {
             .into_iter()
             .flat_map(|queue| peeked_messages(queue, &frame, next_offset))
             .take(count_max + 1)
-            .map(|(offset, it)| (offset, it.place, it.length, it.crc, it.dead_reason()))
+            .map(|(offset, it)| (offset, it.into_owned()))
             .collect();
-        for (offset, place, length, crc, reason) in found {
+        for (offset, message) in found {
+            let Message { place, length, crc, .. } = message;
             let full = items.len() == count_max
                 || (bytes > 0 && bytes + length > frame.bytes_max.min(2 << 20));
             if full {
                 end = false;
                 break;
             }
-            match cx.shards.quiet_mut(index).store.peek(place, length, crc, &mut work) {
+            let row = cx.shards.quiet_mut(index).store.peek(place, length, crc, &mut work);
+            match row.map(|row| message.sealed(row?).ok_or(Code::Corrupt)) {
                 Some(Ok(sealed)) => {
                     bytes += length;
                     next = offset + 1;
-                    items.push(PeekedItem { offset: Offset(offset), reason, sealed });
+                    items.push(PeekedItem {
+                        offset: Offset(offset),
+                        reason: message.dead_reason(),
+                        sealed,
+                    });
                 }
                 Some(Err(code)) => {
                     failed = Some(code);

@@ -1,43 +1,40 @@
 //! Publishing at the leader: the checks that only the leader of a shard can make.
 
-use bytes::Bytes;
 use swarmmq_admin::access::Quota;
 use swarmmq_catalog::{event::CatalogEvent, replicas::node_of};
 use swarmmq_protocol::{
     delivery::Priority,
-    envelope::{self, HeaderView},
+    envelope::{Batch, Row},
     error::Code,
-    id::{Address, DedupHash, KeyHash, NodeId, Offset, Sequence, ShardId},
-    limits::{PLAINTEXT_BYTES_DEFAULT, SEQUENCE_MAX},
+    id::{Address, NodeId},
+    limits::PLAINTEXT_BYTES_DEFAULT,
     mac,
 };
 use swarmmq_queues::{
     bug::Bug,
     dedup_keys::DedupLimit,
     event::Event,
-    outcome::{Outcome, Placed, PlacedRun},
+    outcome::{Outcome, Placed, PlacedRun, extend_runs},
     owner::Owner,
-    producers::Verdict,
+    payload::Live,
     share::Share,
-    usage::{DEDUP_KEY_MEMORY_BYTES, MESSAGE_MEMORY_BYTES, Usage, listing_bytes},
+    usage::{DEDUP_KEY_MEMORY_BYTES, Usage, listing_bytes},
 };
 
 use super::Leader;
+use swarmmq_queues::queue::Queue;
+
 use crate::{
     context::Context,
     messages::request::ShardRequest,
-    replica::{
-        Batch, Response, Ticket, Work, entry::Command, set::ShardIndex, traces::reason_to_trace,
-    },
+    replica::{Response, Ticket, Work, entry::Command, set::ShardIndex},
 };
 
 /// A batch that has reached a limit, and whose first messages are stored already.
 #[derive(Debug)]
 pub(super) struct Duplicates {
-    /// Where those are stored, if that is known.
-    offsets: Vec<Option<Offset>>,
-    /// All messages of the batch.
-    count: u32,
+    /// The results for all its messages.
+    runs: Vec<PlacedRun>,
     limit: Code,
 }
 
@@ -45,116 +42,50 @@ impl Duplicates {
     /// The response to the batch, given the one to the skip of their sequences.
     pub(super) fn response(self, skipped: Response) -> Response {
         match skipped {
-            Response::Committed(Outcome::Done) => {}
-            Response::Committed(_) => return Response::Refused(self.limit),
-            other => return other,
+            Response::Committed(Outcome::Done) => Response::Committed(Outcome::Placed(self.runs)),
+            Response::Committed(_) => Response::Refused(self.limit),
+            other => other,
         }
-        let rest = self.count - self.offsets.len() as u32;
-        let rest =
-            (rest > 0).then_some(PlacedRun { count: rest, placed: Placed::Refused(self.limit) });
-        let seen = |offset| PlacedRun { count: 1, placed: Placed::Seen(offset) };
-        Response::Committed(Outcome::Placed(
-            self.offsets.into_iter().map(seen).chain(rest).collect(),
-        ))
     }
 }
 
 impl Leader {
-    /// Passes the messages of a request to their shard, which responds with `ticket`.
+    /// Passes a batch to its shard, which responds with `ticket`.
     pub(super) fn publish(
         &mut self,
         cx: &mut Context,
         index: ShardIndex,
         (ticket, gateway): (Ticket, NodeId),
-        count: u16,
-        messages: &Bytes,
+        batch: Batch,
     ) -> Result<(), Code> {
         // Safety rule 19.
         let has_space = holds_for_majority(cx, index, |node| !cx.has_full_disk(node));
         let mut limit = (!has_space).then_some(Code::DiskFull);
-        let shard = cx.shards[index].id();
         if !cx.shards[index].is_serving() {
             return Err(limit.unwrap_or(Code::NotLeader));
         }
-        let (tracing, keys_max) = (cx.settings.history(), cx.settings.dedup_keys_max);
-        let mut usage = Usage { memory_bytes: 0, stored_bytes: messages.len() as u64 };
-        // Memory in further groups: of one message of the latest address, and of all.
-        let (mut each_bytes, mut listing_bytes) = (0, 0);
-        let mut rest: &[u8] = messages;
-        let mut batch: Option<Batch> = None;
-        let mut checked: Option<(String, Option<KeyHash>, Option<DedupHash>)> = None;
-        while !rest.is_empty() {
-            let (sealed, after) = envelope::split_sealed(rest).map_err(|_| Code::Malformed)?;
-            rest = after;
-            let header = sealed.header();
-            let batch = batch.get_or_insert_with(|| Batch {
-                producer: header.producer(),
-                epoch: header.epoch(),
-                first: header.sequence(),
-                count: 0,
-                messages: Bytes::new(),
-                gateway,
-                has_traced: false,
-                dedup: DedupLimit { keys_max, has_share: false },
-            });
-            check_next(&header, shard, batch)?;
-            batch.count += 1;
-            batch.has_traced |=
-                reason_to_trace(header.message_id(), header.wants_trace(), &tracing).is_some();
-            let (key, dedup) = (header.key_hash(), header.dedup());
-            usage.memory_bytes +=
-                MESSAGE_MEMORY_BYTES + dedup.map_or(0, |_| DEDUP_KEY_MEMORY_BYTES);
-            let is_like = |(address, of, id): &(String, _, _)| {
-                address == header.address() && *of == key && *id == dedup
-            };
-            if !checked.as_ref().is_some_and(is_like) {
-                match self.check_address(cx, index, header.address(), key, dedup) {
-                    Err(code @ (Code::BacklogFull | Code::Moved | Code::Moving)) => {
-                        limit = limit.or(Some(code))
-                    }
-                    other => other.map_err(|code| limit.unwrap_or(code))?,
-                }
-                if checked.as_ref().is_none_or(|(address, ..)| address != header.address()) {
-                    each_bytes = bytes_in_groups(cx, header.address());
-                }
-                checked = Some((header.address().to_owned(), key, dedup));
+        let (lane, bytes) = (batch.lane(), batch.bytes().len());
+        let checked = self.check_address(cx, index, &lane.address, batch.detailed_rows());
+        match checked.and_then(|()| self.check_backlog(cx, index, &lane.address)) {
+            Err(code @ (Code::BacklogFull | Code::Moved | Code::Moving)) => {
+                limit = limit.or(Some(code))
             }
-            if each_bytes > 0 && (key.is_some() || header.options().priority != Priority::Normal) {
-                listing_bytes += each_bytes;
-            }
+            other => other.map_err(|code| limit.unwrap_or(code))?,
         }
-        let mut batch = batch.ok_or(Code::Malformed)?;
-        if batch.count != u32::from(count) {
-            return Err(Code::Malformed);
-        }
-        batch.messages = messages.clone();
-        if is_too_large(cx, index, messages) {
+        if is_too_large(cx, index, &batch) {
             limit = Some(Code::TooLarge);
         }
-        cx.loads.count(shard, count.into(), messages.len());
-        // Batches with several addresses count for the last one, which varies with their shares.
-        if let Some((address, ..)) = checked.filter(|_| limit.is_none()) {
-            cx.loads.count_published(&address, count.into(), usage.stored_bytes);
+        cx.loads.count(cx.shards[index].id(), batch.count() as usize, bytes);
+        if limit.is_none() {
+            cx.loads.count_published(lane.address.as_str(), batch.count().into(), bytes as u64);
         }
-        self.admit(cx, index, ticket, (batch, usage, listing_bytes), limit)
-    }
-
-    /// Passes a valid batch to its shard, unless it reaches `limit` or another one.
-    fn admit(
-        &mut self,
-        cx: &mut Context,
-        index: ShardIndex,
-        ticket: Ticket,
-        (mut batch, mut usage, listing_bytes): (Batch, Usage, u64),
-        limit: Option<Code>,
-    ) -> Result<(), Code> {
-        let owner = Owner::of(batch.producer);
-        let names = cx.shards.catalog().access.names();
-        batch.dedup.has_share = names.contains_key(&owner);
+        let owner = Owner::of(lane.producer);
+        let has_share = cx.shards.catalog().access.names().contains_key(&owner);
         // A copy of stored messages takes no capacity, and its producer must learn that they are
         // stored.
-        if !batch.is_stored_in(cx.shards[index].data()) {
-            let principal = batch.dedup.has_share.then_some(owner);
+        if cx.shards[index].data().producers.last(lane) < Some(batch.last_sequence()) {
+            let (principal, (usage, listing_bytes)) =
+                (has_share.then_some(owner), needs(cx, &batch));
             let access = &cx.shards.catalog().access;
             let quota = principal.map_or(0, |owner| access.quota(owner, Quota::StoredBytes));
             // The batch itself may exceed the limit, but not many times over.
@@ -163,12 +94,12 @@ impl Leader {
             if let Some(code) = limit.or_else(check) {
                 return self.confirm_duplicates(cx, index, ticket, &batch, code);
             }
-            usage.memory_bytes += listing_bytes;
             self.admitted.insert(ticket, (owner, usage));
             self.promised.add(owner, usage);
         }
+        let dedup = DedupLimit { keys_max: cx.settings.dedup_keys_max, has_share };
         let mut work = Work::default();
-        cx.shards.get_mut(index).requests().publish(batch, ticket, &mut work);
+        cx.shards.get_mut(index).requests().publish((batch, dedup), (ticket, gateway), &mut work);
         self.carry_out(cx, index, work);
         Ok(())
     }
@@ -185,42 +116,33 @@ impl Leader {
         batch: &Batch,
         limit: Code,
     ) -> Result<(), Code> {
-        let (state, catalog) = (cx.shards[index].data(), cx.shards.catalog());
+        let (state, lane) = (cx.shards[index].data(), batch.lane());
         let time = state.deletion_time_at(cx.now.wall.max(state.time));
-        let Batch { producer, epoch, first, .. } = *batch;
-        let (mut rest, mut offsets, mut taken) = (&batch.messages[..], Vec::new(), 0);
-        while let Ok((sealed, after)) = envelope::split_sealed(rest) {
-            let header = sealed.header();
-            let by_key = || {
-                let (key, address) = (header.dedup()?, Address::parse_any(header.address()).ok()?);
-                let queue = state.queues.get(&address).filter(|queue| queue.takes_messages())?;
-                let is_current = queue.revision > catalog.address_gone(&address);
-                let first = state.dedup_keys.find_at(time, &address, &key).filter(|_| is_current);
-                first.map(|first| queue.own(first))
-            };
-            match state.producers.classify(producer, epoch, header.sequence()) {
-                Verdict::Seen(offset) => {
-                    offsets.push(offset);
-                    taken += 1;
-                }
-                _ => match by_key() {
-                    Some(offset) => offsets.push(offset),
-                    None => break,
-                },
-            }
-            rest = after;
+        let gone = cx.shards.catalog().address_gone(&lane.address);
+        let queue = state.queues.get(&lane.address);
+        let queue = queue.filter(|queue| queue.takes_messages() && queue.revision > gone);
+        let mut runs = state.producers.seen(batch);
+        let seen: u32 = runs.iter().map(|run| run.count).sum();
+        let by_key = |row: Row<'_>| {
+            let first = state.dedup_keys.find_at(time, &lane.address, &row.dedup()?)?;
+            Some(Placed::Seen(queue?.own(first)))
+        };
+        let mut known = seen;
+        for placed in batch.rows().skip(seen as usize).map_while(by_key) {
+            extend_runs(&mut runs, placed, 1);
+            known += 1;
         }
-        if offsets.is_empty() {
+        if known == 0 {
             return Err(limit);
         }
-        let last = Sequence(first.0 + offsets.len() as u64 - 1);
-        let first = Sequence(first.0 + taken);
-        self.duplicates.insert(ticket, Duplicates { offsets, count: batch.count, limit });
-        if first > last {
+        extend_runs(&mut runs, Placed::Refused(limit), batch.count() - known);
+        self.duplicates.insert(ticket, Duplicates { runs, limit });
+        if known == seen {
             self.responded(cx, ticket, Response::Committed(Outcome::Done));
         } else {
+            let [first, last] = [seen, known - 1].map(|at| batch.id().plus(at.into()).sequence);
             let (skip, mut work) =
-                (Event::Skipped { producer, epoch, first, last }, Work::default());
+                (Event::Skipped { lane: lane.clone(), first, last }, Work::default());
             cx.shards.get_mut(index).requests().propose(skip.into(), Some(ticket), &mut work);
             self.carry_out(cx, index, work);
         }
@@ -264,88 +186,103 @@ impl Leader {
         }
     }
 
-    /// Whether messages of `address` with `key` and `dedup` belong to this shard and can be
-    /// accepted. Creates a missing queue.
-    fn check_address(
+    /// Whether `address` takes messages in this shard, and these `rows` belong there. Creates a
+    /// missing queue.
+    pub(super) fn check_address<'a>(
         &mut self,
         cx: &mut Context,
         index: ShardIndex,
-        text: &str,
-        key: Option<KeyHash>,
-        dedup: Option<DedupHash>,
+        address: &Address,
+        mut rows: impl Iterator<Item = Row<'a>>,
     ) -> Result<(), Code> {
-        let address = Address::parse_any(text).map_err(|_| Code::Malformed)?;
         if address.is_dead_letter() || address.is_wildcard() {
             return Err(Code::NotAllowed);
         }
         let catalog = cx.shards.catalog();
-        let queue = cx.shards[index].data().queues.get(&address);
-        let queue = queue.filter(|queue| queue.revision > catalog.address_gone(&address));
-        let entry = catalog.addresses.get(&address);
+        let queue = cx.shards[index].data().queues.get(address);
+        let queue = queue.filter(|queue| queue.revision > catalog.address_gone(address));
+        let entry = catalog.addresses.get(address);
         let of_queue = queue.map(|queue| (queue.order, queue.shards));
         let of_entry = || entry.map(|entry| (entry.order, entry.shards));
         let Some((order, shards)) = of_queue.or_else(of_entry) else {
-            return Err(self.refuse_unknown(cx, &address));
+            return Err(self.refuse_unknown(cx, address));
         };
+        check_move(cx, index, address)?;
         let shard = cx.shards[index].id();
-        if let Some(queue) = queue.filter(|queue| !queue.takes_messages()) {
-            // A client that is sent away must find the other shard in the catalog.
-            let has_left = queue.version() <= catalog.version(&address)
-                && entry.is_some_and(|entry| !entry.shards.contains(shard));
-            return Err(if has_left { Code::Moved } else { Code::Moving });
-        }
-        let pinned = mac::pinned_shard(&address, key.as_ref(), dedup.as_ref(), &shards);
-        if pinned.map_or(!shards.contains(shard), |pinned| pinned != shard) {
+        let is_misplaced = |row: Row<'_>| {
+            let (key, dedup) = (row.key_hash(), row.dedup());
+            let pinned = mac::pinned_shard(address, key.as_ref(), dedup.as_ref(), &shards);
+            pinned.is_some_and(|pinned| pinned != shard)
+        };
+        if !shards.contains(shard) || shards.len() > 1 && rows.any(is_misplaced) {
             return Err(Code::Moved);
         }
         if entry.is_some_and(|entry| !entry.settings.expire_after.is_zero())
-            && catalog.is_idle(&address)
+            && catalog.is_idle(address)
         {
-            return Err(wake(cx, address));
+            return Err(wake(cx, address.clone()));
         }
+        let Some(entry) = entry.filter(|_| queue.is_none()) else { return Ok(()) };
+        let made = (order, shards, entry.settings.clone(), entry.revision);
+        let (revision, inherited) = (entry.revision, entry.inherited().collect());
+        self.make_queue(cx, index, address, made)?;
+        self.make_inherited(cx, index, (address, revision), inherited)
+    }
+
+    /// Whether the backlog of `address` has room, or can make some.
+    fn check_backlog(
+        &mut self,
+        cx: &mut Context,
+        index: ShardIndex,
+        address: &Address,
+    ) -> Result<(), Code> {
+        let catalog = cx.shards.catalog();
         // Its quota stops only the requests of a requester: a refused reply delays those to others.
         let requester =
-            Owner::of_replies(&address).filter(|it| catalog.access.names().contains_key(it));
+            Owner::of_replies(address).filter(|it| catalog.access.names().contains_key(it));
         if requester.is_some() && self.check_capacity(cx, index, (requester, 0), 0).is_err() {
             return Err(Code::BacklogFull);
         }
-        match (queue, entry) {
-            // Only the size limits the backlog. Messages may wait for any time (safety rule 9).
-            (Some(queue), _) if queue.bytes >= queue.settings.backlog_bytes_max => {
-                if queue.evictable().is_empty() {
-                    return Err(Code::BacklogFull);
-                }
-                self.propose_all(cx, index, &[Event::Evicted { address }]);
-                Ok(())
-            }
-            (None, Some(entry)) => {
-                let made = (order, shards, entry.settings.clone(), entry.revision);
-                let (revision, inherited) = (entry.revision, entry.inherited().collect());
-                self.make_queue(cx, index, &address, made)?;
-                self.make_inherited(cx, index, (&address, revision), inherited)
-            }
-            _ => Ok(()),
+        // Only the size limits the backlog. Messages may wait for any time (safety rule 9).
+        let is_full = |queue: &&Queue| {
+            queue.bytes >= queue.settings.backlog_bytes_max
+                && queue.revision > catalog.address_gone(address)
+        };
+        let Some(full) = cx.shards[index].data().queues.get(address).filter(is_full) else {
+            return Ok(());
+        };
+        if full.evictable().is_empty() {
+            return Err(Code::BacklogFull);
         }
+        self.propose_all(cx, index, &[Event::Evicted { address: address.clone() }]);
+        Ok(())
     }
 }
 
-/// Whether the message with `header` can be the next one of `batch` in `shard`.
-fn check_next(header: &HeaderView<'_>, shard: ShardId, batch: &Batch) -> Result<(), Code> {
-    if header.shard() != shard {
-        return Err(Code::WrongShard);
-    }
-    let follows = (1..=SEQUENCE_MAX).contains(&header.sequence().0)
-        && header.producer() == batch.producer
-        && header.epoch() == batch.epoch
-        && header.sequence().0 == batch.first.0 + u64::from(batch.count);
-    if follows { Ok(()) } else { Err(Code::Malformed) }
+/// Refuses if a move keeps messages out of the queue that `address` has in this shard.
+pub(super) fn check_move(cx: &Context, index: ShardIndex, address: &Address) -> Result<(), Code> {
+    let (catalog, shard) = (cx.shards.catalog(), &cx.shards[index]);
+    let is_shut = |it: &&Queue| !it.takes_messages() && it.revision > catalog.address_gone(address);
+    let Some(queue) = shard.data().queues.get(address).filter(is_shut) else { return Ok(()) };
+    // A client that is sent away must find the other shard in the catalog.
+    let has_left = queue.version() <= catalog.version(address)
+        && catalog.addresses.get(address).is_some_and(|it| !it.shards.contains(shard.id()));
+    Err(if has_left { Code::Moved } else { Code::Moving })
 }
 
-/// Most memory that a message with a key or a priority takes in the groups of its address.
-fn bytes_in_groups(cx: &Context, address: &str) -> u64 {
-    let addresses = &cx.shards.catalog().addresses;
-    let entry = Address::parse_any(address).ok().and_then(|address| addresses.get(&address));
-    entry.map_or(0, |entry| listing_bytes(entry.order, entry.groups.len()))
+/// What the messages of `batch` will take at most, and the part of that memory which is in the
+/// further groups of their address.
+fn needs(cx: &Context, batch: &Batch) -> (Usage, u64) {
+    let live = Live { messages: batch.count().into(), bytes: batch.bytes().len() as u64 };
+    let (mut usage, mut marked) = (Usage::of_published(live), 0);
+    for row in batch.detailed_rows() {
+        usage.memory_bytes += row.dedup().map_or(0, |_| DEDUP_KEY_MEMORY_BYTES);
+        marked += u64::from(row.key_hash().is_some() || row.options().priority != Priority::Normal);
+    }
+    let entry = (marked > 0).then(|| cx.shards.catalog().addresses.get(&batch.lane().address));
+    let each = entry.flatten().map_or(0, |entry| listing_bytes(entry.order, entry.groups.len()));
+    usage.memory_bytes += marked * each;
+    (usage, marked * each)
 }
 
 /// Asks the cluster shard to count an idle address as used. Until it does, the address could expire
@@ -361,15 +298,14 @@ fn wake(cx: &mut Context, address: Address) -> Code {
 
 /// Whether the only message of a batch exceeds the limit of its address. It is refused before it is
 /// logged; those of other batches when their entry is applied.
-fn is_too_large(cx: &Context, index: ShardIndex, messages: &[u8]) -> bool {
-    let Ok((sealed, [])) = envelope::split_sealed(messages) else { return false };
-    if messages.len() <= PLAINTEXT_BYTES_DEFAULT {
+fn is_too_large(cx: &Context, index: ShardIndex, batch: &Batch) -> bool {
+    if batch.count() > 1 || batch.longest() <= PLAINTEXT_BYTES_DEFAULT {
         return false;
     }
-    let Ok(address) = Address::parse_any(sealed.header().address()) else { return false };
-    let of_queue = cx.shards[index].data().queues.get(&address).map(|queue| &queue.settings);
-    let entry = cx.shards.catalog().addresses.get(&address);
-    of_queue.or(entry.map(|it| &it.settings)).is_some_and(|it| !it.takes(&sealed.header()))
+    let address = &batch.lane().address;
+    let of_queue = cx.shards[index].data().queues.get(address).map(|queue| &queue.settings);
+    let settings = of_queue.or(cx.shards.catalog().addresses.get(address).map(|it| &it.settings));
+    settings.is_some_and(|it| !it.takes(batch.first().ciphertext_bytes()))
 }
 
 /// Whether `test` holds for the nodes of a majority of the voters of a shard.

@@ -132,20 +132,30 @@ impl Leader {
         Ok(())
     }
 
-    /// Creates the queues that `event` needs: those of an address that is about to move here, or
-    /// the dead-letter queue whose settings it changes. Its first letter would create that one with
-    /// the settings of the address.
+    /// Creates the queues that `event` needs: that of a new lane, those of an address that is about
+    /// to move here, or the dead-letter queue whose settings it changes. Its first letter would
+    /// create that one with the settings of the address.
     pub(super) fn prepare_change(
         &mut self,
         cx: &mut Context,
         index: ShardIndex,
         event: &Event,
     ) -> Result<(), Code> {
-        if let Event::Moved { address, of, step: MoveStep::Copy(keys) } = event {
-            return self.prepare_copy(cx, index, (address, *of), keys);
-        }
-        let Event::QueueChanged { address, settings } = event else { return Ok(()) };
-        if !address.is_dead_letter() || !cx.shards[index].is_serving() {
+        let (address, settings) = match event {
+            Event::Moved { address, of, step: MoveStep::Copy(keys) } => {
+                return self.prepare_copy(cx, index, (address, *of), keys);
+            }
+            _ if !cx.shards[index].is_serving() => return Ok(()),
+            Event::Opened(opening) => {
+                return self.check_address(cx, index, &opening.lane.address, std::iter::empty());
+            }
+            Event::Skipped { lane, .. } => {
+                return super::publish::check_move(cx, index, &lane.address);
+            }
+            Event::QueueChanged { address, settings } => (address, settings),
+            _ => return Ok(()),
+        };
+        if !address.is_dead_letter() {
             return Ok(());
         }
         let (catalog, base) = (cx.shards.catalog(), address.base());

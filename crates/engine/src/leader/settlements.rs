@@ -1,17 +1,22 @@
-//! Settlements of deliveries: checks them one by one, and responds when the shard has decided on
+//! Settlements of deliveries: checks them, and responds when the shard has decided on
 //! all.
+
+use std::ops::Range;
 
 use swarmmq_protocol::{
     error::{Code, Outcome as MessageOutcome},
     frame::{SettleAction, SettleItem},
     id::Offset,
+    range_map::{Key, count_of, push_range},
 };
+
 use swarmmq_queues::outcome::Outcome;
 
 use super::{Leader, Waiting};
 use crate::{
     context::{Context, timers::Timer},
     messages::purpose::Requester,
+    messages::purpose::SettleOutcomes,
     replica::{
         Response,
         delivery::{Settlement, SubscriberId},
@@ -23,12 +28,12 @@ use crate::{
 #[derive(Debug)]
 pub(super) struct PendingSettle {
     requester: Requester,
-    results: Vec<(MessageOutcome, Option<Code>)>,
+    outcomes: SettleOutcomes,
     outstanding: usize,
 }
 
 impl Leader {
-    /// Checks settlements one by one. Acknowledgements share one event.
+    /// Checks settlements. Acknowledgements go by range, and share one event.
     pub(super) fn settle(
         &mut self,
         cx: &mut Context,
@@ -37,51 +42,67 @@ impl Leader {
         subscriber: u64,
         items: &[SettleItem],
     ) {
+        let Ok(count) = items.iter().map(|item| u64::from(item.count)).sum::<u64>().try_into()
+        else {
+            return self.reply(cx, requester, Response::Refused(Code::TooLarge));
+        };
         let id = self.consumer(cx, requester, subscriber);
         let id = id.filter(|id| self.remote_consumers[id].shards.contains(&index));
         let Some(id) = id.filter(|_| cx.shards[index].is_serving()) else {
             // Says nothing about the leases: this node does not lead the shard, or does not know
             // the consumer yet.
             let code = if cx.disk.has_stopped { Code::LogStopped } else { Code::NotLeader };
-            let results = vec![(MessageOutcome::Failed, Some(code)); items.len()];
-            return self.reply(cx, requester, Response::Settled(results));
+            return self.reply(cx, requester, Response::Refused(code));
         };
         if items.iter().any(|item| item.action == SettleAction::Release) {
             self.remote_consumers.get_mut(&id).expect("it has an id").regain_turn(index);
         }
-        let number = cx.numbers.next();
-        let results = vec![(MessageOutcome::Ok, None); items.len()];
-        let mut pending = PendingSettle { requester, results, outstanding: 0 };
-        let mut acks: Vec<(Offset, u16)> = Vec::new();
-        for (position, item) in items.iter().enumerate() {
-            let outcome = if item.term != cx.shards[index].term() {
-                // The consumer's node has not joined in this term yet. It does not know which
-                // leases have ended.
-                Err(Code::NotLeader)
-            } else if item.action == SettleAction::Ack {
-                let checked = cx.shards.get_mut(index).requests().check_ack(
-                    cx.now,
-                    id,
-                    item.offset,
-                    item.attempt,
-                );
-                checked.map(|()| acks.push((item.offset, position as u16)))
-            } else {
-                let waiting = Waiting::Settle { settlement: number, items: vec![position as u16] };
-                let decided = self.settle_one(cx, index, id, item, waiting);
-                decided.map(|is_decided| pending.outstanding += usize::from(!is_decided))
-            };
-            if let Err(code) = outcome {
-                pending.results[position] = (MessageOutcome::Failed, Some(code));
+        let (settlement, outcomes) = (cx.numbers.next(), SettleOutcomes::all_ok(count));
+        let mut pending = PendingSettle { requester, outcomes, outstanding: 0 };
+        let (mut acks, mut acked, mut positions) = (Vec::new(), Vec::new(), 0_u64..0);
+        for item in items {
+            let mut offsets = item.offsets();
+            while !offsets.is_empty() {
+                let first = offsets.start;
+                let (end, checked) = if item.term != cx.shards[index].term() {
+                    // The consumer's node has not joined in this term yet. It does not know which
+                    // leases have ended.
+                    (offsets.end, Err(Code::NotLeader))
+                } else if item.action == SettleAction::Ack {
+                    let leases = (offsets.clone(), item.attempt);
+                    cx.shards.get_mut(index).requests().check_ack(cx.now, id, leases)
+                } else {
+                    let waiting =
+                        Waiting::Settle { settlement, positions: [positions.end.span(1)].into() };
+                    let decided = self.settle_one(cx, index, id, (Offset(first), item), waiting);
+                    (
+                        first + 1,
+                        decided.map(|is_decided| pending.outstanding += usize::from(!is_decided)),
+                    )
+                };
+                (offsets.start, positions) = (end, positions.end.span(end - first));
+                match checked {
+                    Err(code) => pending.outcomes.set(
+                        positions.clone(),
+                        MessageOutcome::Failed,
+                        code.number(),
+                    ),
+                    Ok(()) if item.action == SettleAction::Ack => {
+                        push_range(&mut acks, first..end);
+                        push_range(&mut acked, positions.clone());
+                    }
+                    Ok(()) => {}
+                }
             }
         }
-        if !acks.is_empty() && !self.settle_acks(cx, index, id, number, acks) {
+        let waiting = Waiting::Settle { settlement, positions: acked };
+        if !acks.is_empty() && !self.settle_acks(cx, index, id, acks, waiting) {
             pending.outstanding += 1;
         }
         if pending.outstanding == 0 {
-            self.reply(cx, requester, Response::Settled(pending.results));
+            self.reply(cx, requester, Response::Settled(pending.outcomes.runs()));
         } else {
-            self.settles.insert(number, pending);
+            self.settles.insert(settlement, pending);
         }
     }
 
@@ -92,7 +113,7 @@ impl Leader {
         cx: &mut Context,
         index: ShardIndex,
         id: SubscriberId,
-        item: &SettleItem,
+        (offset, item): (Offset, &SettleItem),
         waiting: Waiting,
     ) -> Result<bool, Code> {
         let settlement = match &item.action {
@@ -110,7 +131,7 @@ impl Leader {
         let decided = shard.requests().settle(
             cx.now,
             id,
-            (item.offset, item.attempt),
+            (offset, item.attempt),
             &settlement,
             lease_max,
             ticket,
@@ -122,20 +143,22 @@ impl Leader {
     }
 
     /// Passes acknowledgements to their shard as one event. Returns whether it has decided already.
-    ///
-    /// * `acks`: offset of each message, and its position in the request.
     fn settle_acks(
         &mut self,
         cx: &mut Context,
         index: ShardIndex,
         id: SubscriberId,
-        settlement: u64,
-        mut acks: Vec<(Offset, u16)>,
+        mut acks: Vec<Range<u64>>,
+        waiting: Waiting,
     ) -> bool {
-        acks.sort_unstable();
-        let items = acks.iter().map(|(_, position)| *position).collect();
-        let ticket = self.ticket(cx, Waiting::Settle { settlement, items });
-        let ranges = to_ranges(acks.iter().map(|(offset, _)| *offset));
+        acks.sort_unstable_by_key(|offsets| (offsets.start, offsets.end));
+        acks.dedup_by(|next, last| {
+            let continues = next.start <= last.end;
+            last.end = if continues { last.end.max(next.end) } else { last.end };
+            continues
+        });
+        let ranges = acks.iter().map(|it| (Offset(it.start), count_of(it) as u32)).collect();
+        let ticket = self.ticket(cx, waiting);
         let may_wait = !cx.is_draining && self.ack_batcher.may_wait(cx.now.monotonic);
         let consumer = &self.remote_consumers[&id];
         let shard = cx.shards.get_mut(index);
@@ -161,40 +184,27 @@ impl Leader {
         &mut self,
         cx: &mut Context,
         settlement: u64,
-        items: &[u16],
+        positions: &[Range<u64>],
         response: &Response,
     ) {
         let Some(pending) = self.settles.get_mut(&settlement) else { return };
-        let outcome = match response {
+        let (outcome, code) = match response {
             Response::Committed(Outcome::Refused(code)) | Response::Refused(code) => {
-                (MessageOutcome::Failed, Some(*code))
+                (MessageOutcome::Failed, code.number())
             }
-            Response::Unknown(code) => (MessageOutcome::Unknown, Some(*code)),
-            _ => (MessageOutcome::Ok, None),
+            Response::Unknown(code) => (MessageOutcome::Unknown, code.number()),
+            _ => (MessageOutcome::Ok, 0),
         };
-        if outcome.0 == MessageOutcome::Ok {
-            self.totals.settled += items.len() as u64;
-        }
-        for item in items {
-            pending.results[usize::from(*item)] = outcome;
+        match outcome {
+            MessageOutcome::Ok => {
+                self.totals.settled += positions.iter().map(count_of).sum::<u64>()
+            }
+            _ => positions.iter().for_each(|it| pending.outcomes.set(it.clone(), outcome, code)),
         }
         pending.outstanding -= 1;
         if pending.outstanding == 0 {
             let done = self.settles.remove(&settlement).expect("found above");
-            self.reply(cx, done.requester, Response::Settled(done.results));
+            self.reply(cx, done.requester, Response::Settled(done.outcomes.runs()));
         }
     }
-}
-
-/// Converts sorted offsets to ranges of first offset and count.
-fn to_ranges(offsets: impl Iterator<Item = Offset>) -> Vec<(Offset, u32)> {
-    let mut ranges: Vec<(Offset, u32)> = Vec::new();
-    for offset in offsets {
-        match ranges.last_mut() {
-            Some((first, count)) if first.0 + u64::from(*count) == offset.0 => *count += 1,
-            Some((first, count)) if offset.0 < first.0 + u64::from(*count) => {}
-            _ => ranges.push((offset, 1)),
-        }
-    }
-    ranges
 }

@@ -14,7 +14,7 @@ use swarmmq_admin::{
 };
 use swarmmq_protocol::{
     error::{Code, Outcome},
-    frame::{self, Body, Resolve, Response as Reply, Subscribe},
+    frame::{self, Body, DeliverItem, Resolve, Response as Reply, Subscribe},
     generation::{Disk, Generation},
     id::{Attempt, NodeId, Offset, Term},
     principal::{PrincipalName, ROOT, Source},
@@ -24,7 +24,7 @@ use super::{
     audit::Seen,
     io::ConnectionId,
     payload_read::PayloadRead,
-    peer::{PeerMessage, SealedDelivery, Wanted},
+    peer::{PeerMessage, Wanted},
     purpose::{OperationId, Purpose, Requester},
     recovery::Query,
     request::ShardRequest,
@@ -78,7 +78,7 @@ pub(crate) enum Action {
         subscriber: SubscriberId,
         shard: ShardIndex,
         from: (NodeId, Term),
-        deliveries: Vec<SealedDelivery>,
+        deliveries: Vec<DeliverItem>,
     },
     /// `clients`: leases of a consumer of this node have expired.
     ExpireLeases {

@@ -368,6 +368,8 @@ pub struct Effects {
 pub struct Confirmed {
     /// The message.
     pub id: MessageId,
+    /// Shard that it was sent to.
+    pub shard: ShardId,
     /// Its address.
     pub address: String,
     /// The sender's W3C trace context, if it is in the clear header.

@@ -20,11 +20,12 @@ use swarmmq_admin::{
 use swarmmq_codec::{DecodeError, Field, Reader, record, variants};
 use swarmmq_protocol::{
     error::Code,
-    frame::Latencies,
+    frame::{DeliverItem, Latencies},
     generation::Generation,
     id::{Address, Attempt, GroupName, NodeId, Offset, ShardId, Term},
     time::{Instant, WallTime},
 };
+
 use swarmmq_queues::{message::MessageName, owner::Owner, usage::Usage};
 
 use super::{recovery::Query, request::ShardRequest};
@@ -40,21 +41,6 @@ use crate::{
         packet::Class,
     },
 };
-
-record! {
-    /// A message that the leader delivers to the node of its consumer.
-    #[derive(Clone, Debug, PartialEq, Eq)]
-    pub(crate) struct SealedDelivery {
-        pub(crate) offset: Offset,
-        pub(crate) attempt: Attempt,
-        /// Failed deliveries so far.
-        pub(crate) failures: u32,
-        pub(crate) is_suspect: bool,
-        pub(crate) lease_millis: u32,
-        pub(crate) reason: String,
-        pub(crate) sealed: Bytes,
-    }
-}
 
 record! {
     /// What a leader reports about its shard.
@@ -102,7 +88,7 @@ variants! {
             subscriber: u64,
             shard: ShardId,
             term: Term,
-            sealed_deliveries: Vec<SealedDelivery>,
+            deliveries: Vec<DeliverItem>,
         } = 4,
         Expired {
             subscriber: u64,
@@ -391,9 +377,12 @@ record! {
 mod tests {
     use swarmmq_admin::group::Keeper;
     use swarmmq_protocol::{
+        envelope::samples,
         error::{Code, Outcome as MessageOutcome},
+        frame::SettledRun,
         id::{Address, GroupName},
     };
+
     use swarmmq_queues::outcome::{Outcome, Placed, PlacedRun};
 
     use super::*;
@@ -418,8 +407,12 @@ mod tests {
             Response::Unknown(Code::QuorumLost),
             Response::Joined { term: Term(1), lost: vec![Offset(2)] },
             Response::Settled(vec![
-                (MessageOutcome::Ok, None),
-                (MessageOutcome::Failed, Some(Code::LeaseLost)),
+                SettledRun { count: 3, outcome: MessageOutcome::Ok, code: 0 },
+                SettledRun {
+                    count: 1,
+                    outcome: MessageOutcome::Failed,
+                    code: Code::LeaseLost.number(),
+                },
             ]),
             Response::Found(Bytes::from_static(b"view")),
         ]
@@ -429,14 +422,16 @@ mod tests {
         let (shard, address) = (ShardId(3), Address::parse("a").unwrap());
         let message =
             Message { kind: MessageKind::Heartbeat, from: 1, to: 2, term: 3, ..Message::default() };
-        let sealed_delivery = SealedDelivery {
+        let item = DeliverItem {
             offset: Offset(1),
             attempt: Attempt(2),
             failures: 1,
             is_suspect: true,
-            lease_millis: 3,
+            shard,
+            term: Term(4),
+            lease: std::time::Duration::from_millis(3),
             reason: "dead".to_owned(),
-            sealed: Bytes::from_static(b"sealed"),
+            batch: samples::plain("a", 1..3, 2),
         };
         let report = LeaderReport {
             shard,
@@ -466,12 +461,7 @@ mod tests {
         );
         messages.extend([
             PeerMessage::Consensus(ConsensusBatch(vec![(shard, message)])),
-            PeerMessage::Deliver {
-                subscriber: 1,
-                shard,
-                term: Term(2),
-                sealed_deliveries: vec![sealed_delivery],
-            },
+            PeerMessage::Deliver { subscriber: 1, shard, term: Term(2), deliveries: vec![item] },
             PeerMessage::Expired {
                 subscriber: 1,
                 shard,

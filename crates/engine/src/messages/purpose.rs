@@ -1,9 +1,15 @@
 //! Where the response to a request for a shard goes: to which node, and there to whom.
 
+use std::ops::Range;
+
 use swarmmq_protocol::{
+    error::Outcome,
+    frame::SettledRun,
     id::{Address, MessageId, NodeId, ShardId},
+    range_map::{RangeMap, count_of},
     time::Instant,
 };
+
 use swarmmq_queues::moves::AddressMove;
 
 use super::{io::ConnectionId, peer::GroupKey};
@@ -31,7 +37,8 @@ pub(crate) enum Purpose {
     },
     Settle {
         settlement: u64,
-        items: Vec<u16>,
+        /// Positions of its messages in that frame.
+        positions: Vec<Range<u64>>,
     },
     Peek {
         connection: ConnectionId,
@@ -93,23 +100,47 @@ pub(crate) enum Requester {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct OperationId(pub(crate) u64);
 
-/// When a publish frame came, and those of its messages that are traced or measured by address.
+/// What a gateway remembers of a batch, to measure its publish.
 #[derive(Clone, Debug)]
 pub(crate) struct Receipt {
     pub(crate) at: Instant,
-    pub(crate) count: u16,
-    pub(crate) noted: Vec<Noted>,
-}
-
-impl Receipt {
-    pub(crate) fn new(at: Instant) -> Self {
-        Self { at, count: 0, noted: Vec::new() }
-    }
-}
-
-#[derive(Clone, Debug)]
-pub(crate) struct Noted {
-    pub(crate) position: u16,
+    pub(crate) shard: ShardId,
     pub(crate) address: Address,
-    pub(crate) traced: Option<(MessageId, Option<[u8; 25]>)>,
+    /// Position, id and trace context of each traced message.
+    pub(crate) traced: Vec<(u32, MessageId, Option<[u8; 25]>)>,
+}
+
+/// Outcomes of the messages in a list of settlements, by their positions.
+#[derive(Debug)]
+pub(crate) struct SettleOutcomes {
+    count: u16,
+    /// Outcome and code of those that are not ok.
+    others: RangeMap<u64, (Outcome, u16)>,
+}
+
+impl SettleOutcomes {
+    pub(crate) fn all_ok(count: u16) -> Self {
+        Self { count, others: RangeMap::default() }
+    }
+
+    pub(crate) fn set(&mut self, positions: Range<u64>, outcome: Outcome, code: u16) {
+        if outcome != Outcome::Ok {
+            self.others.insert(positions, (outcome, code));
+        }
+    }
+
+    pub(crate) fn runs(&self) -> Vec<SettledRun> {
+        let run = |count: u64, (outcome, code)| SettledRun { count: count as u16, outcome, code };
+        let (mut runs, mut end) = (Vec::new(), 0);
+        for (positions, other) in self.others.ranges() {
+            runs.extend([
+                run(positions.start - end, (Outcome::Ok, 0)),
+                run(count_of(&positions), *other),
+            ]);
+            end = positions.end;
+        }
+        runs.push(run(u64::from(self.count) - end, (Outcome::Ok, 0)));
+        runs.retain(|run| run.count > 0);
+        runs
+    }
 }

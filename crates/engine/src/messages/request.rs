@@ -1,15 +1,16 @@
 //! Requests to a shard's leader, and their encoding. They travel in a peer message, or stay within
 //! one node.
 
-use bytes::Bytes;
 use swarmmq_admin::{dead_letter::DeadLetterRequest, export::ExportRequest};
 use swarmmq_codec::{record, variants};
 use swarmmq_protocol::{
+    envelope::Batch,
     frame::{Peek, SettleItem},
     id::{Address, Attempt, ConsumerId, GroupName, MessageId, NodeId, Offset},
     order::Order,
     shard_set::ShardSet,
 };
+
 use swarmmq_queues::{
     owner::Owner,
     settings::{Settings, Start},
@@ -28,13 +29,8 @@ variants! {
     /// leader's own node.
     #[derive(Clone, Debug)]
     pub(crate) enum ShardRequest {
-        /// Store these messages. The node that received them has verified their admission MACs.
-        Publish {
-            /// Number of messages.
-            count: u16,
-            /// Sealed messages, one after the other.
-            messages: Bytes,
-        } = 1,
+        /// Store these messages. The node that received them has verified their admission MAC.
+        Publish(Batch) = 1,
         /// Propose this event.
         Propose(Command) = 2,
         /// Create the queue and the group if they do not exist.
@@ -126,7 +122,7 @@ impl ShardRequest {
     /// Class of the packets that carry it.
     pub(crate) fn class(&self) -> Class {
         match self {
-            Self::Publish { .. } => Class::Publish,
+            Self::Publish(_) => Class::Publish,
             _ => Class::Settlement,
         }
     }
@@ -151,6 +147,7 @@ pub(crate) fn examples() -> Vec<ShardRequest> {
     let item = |action| SettleItem {
         shard: ShardId(3),
         offset: Offset(4),
+        count: 2,
         term: Term(5),
         attempt: Attempt(6),
         action,
@@ -167,7 +164,7 @@ pub(crate) fn examples() -> Vec<ShardRequest> {
         })
     };
     vec![
-        ShardRequest::Publish { count: 2, messages: Bytes::from_static(b"sealed") },
+        ShardRequest::Publish(swarmmq_protocol::envelope::samples::plain("a.b", 1..3, 6)),
         ShardRequest::Propose(swarmmq_queues::event::Event::Ticked.into()),
         ShardRequest::Prepare {
             address: a.clone(),

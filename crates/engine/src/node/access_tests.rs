@@ -13,7 +13,7 @@ use swarmmq_catalog::{
     event::CatalogEvent,
 };
 use swarmmq_protocol::{
-    frame::{CloseSession, Peek, Refused},
+    frame::{CloseLane, Peek, Refused},
     mac::{DualKey, principal_token},
     principal::PrincipalName,
 };
@@ -231,16 +231,13 @@ fn each_verb_allows_only_its_own_requests_at_its_own_addresses() {
             };
             let here = |wanted: Verb| covers && verb == wanted;
 
-            // Publishing: a session needs the verb for any address, a message needs it for its own.
-            // Workers need sessions for their replies.
+            // Publishing: a lane needs the verb for its address, and so does each batch.
             let sender = Sender::of("p", 7);
             let shard = sender.shard("shop.a", None, false);
-            let has_sessions = matches!(verb, Verb::Publish | Verb::Settle);
-            assert_eq!(refused(&mut world, &sender.open(shard)), !has_sessions, "{rule}");
-            if !has_sessions {
-                world.request(root, &sender.open(shard));
-            }
-            let message = sender.frame(shard, 1, sender.seal(shard, "shop.a", None, 1, 10));
+            let open = sender.open(shard, "shop.a");
+            assert_eq!(refused(&mut world, &open), !here(Verb::Publish), "{rule}");
+            world.request(root, &open);
+            let message = publish(shard, [sender.seal(shard, "shop.a", None, 1, 10)]);
             assert_eq!(refused(&mut world, &message), !here(Verb::Publish), "{rule}");
 
             // Consuming and reading.
@@ -306,20 +303,6 @@ fn a_subscription_needs_the_rule_to_settle_and_ends_with_it() {
     assert_eq!(ended.code, Code::NotAllowed.number());
     let ack = outcomes(world.request(p, &settle(1, &[&items[0]], SettleAction::Ack)));
     assert_eq!(ack, [(Outcome::Failed, Code::LeaseLost.number())], "it went back with the rule");
-}
-
-#[test]
-fn one_message_for_a_forbidden_address_gets_the_whole_batch_refused() {
-    let (mut world, root) = shop();
-    let generation = add(&mut world, root, "p", &["publish:shop"], &[]);
-    let p = enter_as(&mut world, "p", generation);
-    let sender = Sender::of("p", 7);
-    let shard = sender.shard("shop.a", None, false);
-    world.request(p, &sender.open(shard));
-    let both = [sender.seal(shard, "shop.a", None, 1, 10), sender.seal(shard, "else", None, 2, 10)]
-        .concat();
-    assert_eq!(code(&world.request(p, &sender.frame(shard, 2, both))), Some(Code::NotAllowed));
-    assert_eq!(depth(&world), 1, "what root sent");
 }
 
 #[test]
@@ -521,17 +504,17 @@ fn connections_and_producers_over_quota_are_refused_until_others_end() {
     let (first, second) = (Sender::of("p", 7), Sender::of("p", 8));
     let shard = first.shard("shop.a", None, false);
     let ok = Frame::Response(Response::ok());
-    assert_eq!(world.request(one, &first.open(shard)), ok);
+    assert_eq!(world.request(one, &first.open(shard, "shop.a")), ok);
     assert_eq!(
-        world.request(two, &first.open(shard)),
+        world.request(two, &first.open(shard, "shop.a")),
         ok,
         "the same producer over another connection"
     );
-    assert_eq!(code(&world.request(two, &second.open(shard))), Some(Code::Quota));
-    let close = CloseSession { shard, producer: first.producer, epoch: ProducerEpoch(1) };
-    assert_eq!(world.request(one, &Frame::CloseSession(close)), ok);
+    assert_eq!(code(&world.request(two, &second.open(shard, "shop.a"))), Some(Code::Quota));
+    let close = CloseLane { shard, lane: first.lane(shard, "shop.a") };
+    assert_eq!(world.request(one, &Frame::CloseLane(close)), ok);
     world.node.handle(world.now, Input::Disconnected { connection: two });
-    assert_eq!(world.request(one, &second.open(shard)), ok);
+    assert_eq!(world.request(one, &second.open(shard, "shop.a")), ok);
     enter_as(&mut world, "p", generation);
 }
 
@@ -542,10 +525,9 @@ fn publishes_over_the_in_flight_quota_are_refused_until_earlier_ones_are_answere
     let p = enter_as(&mut world, "p", generation);
     let sender = Sender::of("p", 7);
     let shard = sender.shard("shop.a", None, false);
-    world.request(p, &sender.open(shard));
+    world.request(p, &sender.open(shard, "shop.a"));
     world.hold_syncs = true;
-    let message =
-        |sequence| sender.frame(shard, 1, sender.seal(shard, "shop.a", None, sequence, 800));
+    let message = |sequence| publish(shard, [sender.seal(shard, "shop.a", None, sequence, 800)]);
     let first = world.send(p, &message(1));
     assert_eq!(code(&world.request(p, &message(2))), Some(Code::Busy));
     world.hold_syncs = false;
@@ -941,6 +923,6 @@ fn after_an_admission_key_is_replaced_messages_with_the_old_one_are_refused() {
     }
     keys(&mut world, (1, None), (7, None));
     let shard = sender.shard("a", None, false);
-    let late = sender.frame(shard, 1, sender.seal(shard, "a", None, 4, 10));
+    let late = publish(shard, [sender.seal(shard, "a", None, 4, 10)]);
     assert_eq!(code(&world.request(client, &late)), Some(Code::Forged));
 }

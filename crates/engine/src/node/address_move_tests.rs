@@ -42,13 +42,24 @@ impl Cluster {
         nodes.find_map(|it| it.shard(ShardId::CLUSTER)?.state().catalog.moves.get(&orders())?.end)
     }
 
-    /// The code for message `sequence` of `sender` in `shard`. `None`: it is stored.
-    fn try_publish(&mut self, sender: &Sender, shard: ShardId, sequence: u64) -> Option<Code> {
+    /// The result of message `sequence` of a lane that began in `from`, and is sent to `shard`.
+    /// `Ok(true)`: it is a copy.
+    fn try_publish(
+        &mut self,
+        sender: &Sender,
+        [from, shard]: [ShardId; 2],
+        sequence: u64,
+    ) -> Result<bool, Code> {
         let client = self.connect(self.leader(shard));
-        self.request(client, &sender.open(shard));
-        let frame = sender.frame(shard, 1, sender.seal(shard, "orders", None, sequence, 10));
+        if sender.last.is_empty() {
+            self.request(
+                client,
+                &Frame::OpenLane(OpenLane { shard, ..sender.opening(from, "orders") }),
+            );
+        }
+        let frame = publish(shard, [sender.seal(from, "orders", None, sequence, 10)]);
         let Frame::Published(Published { runs }) = self.request(client, &frame) else { panic!() };
-        Code::from_number(runs[0].code)
+        Code::from_number(runs[0].code).map_or(Ok(runs[0].duplicate), Err)
     }
 }
 
@@ -58,8 +69,12 @@ fn publishes_are_held_back_until_the_group_is_through_and_the_consumer_follows()
     let operator = cluster.connect(NodeId(2));
     let request = cluster.send(operator, &Frame::Admin(Admin(move_to(to))));
     cluster.until("held", WITHIN, |cluster| cluster.stage(from) == Some(Stage::Held));
-    assert_eq!(cluster.try_publish(&sender, from, 2), Some(Code::Moving));
-    assert_eq!(cluster.try_publish(&sender, from, 1), None, "a copy of a stored message");
+    assert_eq!(cluster.try_publish(&sender, [from, from], 2), Err(Code::Moving));
+    assert_eq!(
+        cluster.try_publish(&sender, [from, from], 1),
+        Ok(true),
+        "a copy of a stored message"
+    );
     let settings = address::Settings { attempts_max: Some(3), ..Default::default() };
     let change = AdminRequest::AddressSet { address: orders(), settings };
     assert_eq!(administrate(&mut cluster, client, change), Some(Code::Moving));
@@ -68,8 +83,9 @@ fn publishes_are_held_back_until_the_group_is_through_and_the_consumer_follows()
     cluster.request(client, &settle(1, &[&received[0]], SettleAction::Ack));
     assert_eq!(cluster.wait_for(operator, request), Some(Frame::Response(Response::ok())));
     cluster.until("open", WITHIN, |cluster| cluster.stage(to) == Some(Stage::Open));
-    assert_eq!(cluster.try_publish(&sender, from, 2), Some(Code::Moved));
-    assert_eq!(cluster.try_publish(&sender, to, 1), None);
+    assert_eq!(cluster.try_publish(&sender, [from, from], 2), Err(Code::Moved));
+    assert_eq!(cluster.try_publish(&sender, [from, to], 1), Ok(true), "the lane has moved too");
+    assert_eq!(cluster.try_publish(&sender, [from, to], 2), Ok(false));
     cluster.pass(Duration::from_millis(200));
     assert_eq!(cluster.deliveries(client).len(), 1);
 }
@@ -85,7 +101,7 @@ fn an_address_with_a_backlog_is_reopened_although_the_requester_and_a_leader_die
         cluster.kill(victim);
         cluster.until("ended", WITHIN, |cluster| cluster.end_of_move().is_some());
         assert_eq!(cluster.end_of_move(), Some(MoveEnd::Refused(Obstacle::Backlog)));
-        assert_eq!(cluster.try_publish(&sender, from, 2), None);
+        assert_eq!(cluster.try_publish(&sender, [from, from], 2), Ok(false));
     }
 }
 
@@ -104,8 +120,8 @@ fn an_empty_address_ends_in_one_open_shard_at_whichever_moment_a_leader_dies() {
         cluster.pass(Duration::from_secs(3));
         let has_moved = cluster.end_of_move() == Some(MoveEnd::Moved);
         let [target, other] = if has_moved { [to, from] } else { [from, to] };
-        assert_eq!(cluster.try_publish(&sender, target, 1), None);
-        assert_eq!(cluster.try_publish(&sender, other, 1), Some(Code::Moved));
+        assert_eq!(cluster.try_publish(&sender, [from, target], 1), Ok(false));
+        assert_eq!(cluster.try_publish(&sender, [from, other], 1), Err(Code::Moved));
         ends.push(has_moved);
     }
     assert!(ends.contains(&true));

@@ -224,7 +224,7 @@ fn wrong_bytes_never_enter_a_backup() {
         story.publish(1);
         let read = story.begin().remove(0);
         let mut bytes = story.export(read).unwrap().bytes.to_vec();
-        bytes[100] ^= 1;
+        bytes[20] ^= 1;
         assert_eq!(story.download.receive(bytes.into()), Err(expected));
         story.read(&[]);
         story.back_up();
@@ -357,7 +357,7 @@ fn a_restored_cluster_continues_its_groups_even_with_an_older_catalog() {
     restored.pass(Duration::from_secs(5));
     let again = restored.deliveries(client);
     assert_eq!(again.iter().map(|item| item.offset.0).collect::<Vec<_>>(), [1, 2, 3, 4]);
-    assert_eq!((&again[0].sealed, again[0].attempt), (&received[1].sealed, Attempt(2)));
+    assert_eq!((&again[0].batch, again[0].attempt), (&received[1].batch, Attempt(2)));
 }
 
 /// Found bug: the leader passed the damage on unseen, so every later backup failed too.
@@ -369,7 +369,7 @@ fn damage_that_a_backup_has_met_is_repaired_for_the_next_one() {
     let queue = &story.leader().shard(shard).unwrap().data().queues[&address];
     let place = queue.messages.first().unwrap().1.place;
     let disk = &mut story.cluster.hosts.get_mut(&story.cluster.leader(shard)).unwrap().disk;
-    disk.get_mut(&place.segment).unwrap()[place.offset as usize + 100] ^= 1;
+    disk.get_mut(&place.segment).unwrap()[place.offset as usize + 35] ^= 1;
     let reads = story.begin();
     let part = story.export(reads[0].clone()).unwrap();
     assert_eq!(story.download.receive(part.bytes), Err(CopyError::Payload(address)));

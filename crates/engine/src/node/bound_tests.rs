@@ -7,12 +7,12 @@ use super::*;
 fn try_publish(world: &mut World, connection: ConnectionId, number: u128) -> (Outcome, u16) {
     let sender = Sender::new(number);
     let shard = sender.shard("a", None, false);
-    let mut open = sender.open(shard);
-    if let Frame::OpenSession(open) = &mut open {
+    let mut open = sender.open(shard, "a");
+    if let Frame::OpenLane(open) = &mut open {
         open.created_at = world.now.wall;
     }
     assert_eq!(world.request(connection, &open), Frame::Response(Response::ok()));
-    let frame = sender.frame(shard, 1, sender.seal(shard, "a", None, 1, 10));
+    let frame = publish(shard, [sender.seal(shard, "a", None, 1, 10)]);
     let Frame::Published(published) = world.request(connection, &frame) else { panic!() };
     (published.runs[0].outcome, published.runs[0].code)
 }
@@ -47,7 +47,7 @@ fn a_full_backlog_refuses_publishes_until_messages_are_settled() {
     let mut world = World::new();
     let connection = world.connect();
     let address = Address::parse("a").unwrap();
-    let settings = Settings { backlog_bytes_max: Some(200), ..Settings::default() };
+    let settings = Settings { backlog_bytes_max: Some(50), ..Settings::default() };
     let create = AdminRequest::AddressCreate { address, order: Order::Total, settings };
     assert_eq!(
         world.request(connection, &Frame::Admin(Admin(create))),
@@ -129,7 +129,7 @@ fn a_copy_is_acknowledged_only_after_the_original_is_synced() {
     sender.publish(&mut world, connection, "a", &[None], 10);
     let shard = sender.shard("a", None, false);
     world.hold_syncs = true;
-    let frame = sender.frame(shard, 1, sender.seal(shard, "a", None, 2, 10));
+    let frame = publish(shard, [sender.seal(shard, "a", None, 2, 10)]);
     let (original, copy) = (world.send(connection, &frame), world.send(connection, &frame));
     assert_eq!(
         (world.response(connection, original), world.response(connection, copy)),
@@ -155,7 +155,7 @@ fn a_full_disk_refuses_publishes_and_still_accepts_settlements() {
     sender.publish(&mut world, connection, "a", &[None], 10);
     world.node.handle(world.now, Input::DiskSpace { free_bytes: 10 });
     let shard = sender.shard("a", None, false);
-    let frame = sender.frame(shard, 1, sender.seal(shard, "a", None, 2, 10));
+    let frame = publish(shard, [sender.seal(shard, "a", None, 2, 10)]);
     let Frame::Published(refused) = world.request(connection, &frame) else { panic!() };
     assert_eq!(
         (refused.runs[0].outcome, refused.runs[0].code),
@@ -195,7 +195,7 @@ fn an_ack_that_nothing_depends_on_shares_a_write_with_the_next_message() {
     world.now.monotonic = world.now.monotonic + Duration::from_millis(1);
     let shard = sender.shard("a", None, false);
     world.hold_syncs = true;
-    world.send(connection, &sender.frame(shard, 1, sender.seal(shard, "a", None, 3, 10)));
+    world.send(connection, &publish(shard, [sender.seal(shard, "a", None, 3, 10)]));
     let batch = world.in_flight.clone().unwrap().batch;
     world.sync();
     world.run();

@@ -1,7 +1,7 @@
 //! Tests of reclaims: after a change of leaders or gateways, a consumer keeps the messages that it
 //! holds or learns that they are lost.
 
-use swarmmq_protocol::frame::{LeaseLost, Unsubscribe};
+use swarmmq_protocol::frame::{LeaseLost, SettledRun, Unsubscribe};
 
 use super::*;
 
@@ -125,7 +125,11 @@ fn a_reclaim_lists_the_messages_held_when_it_is_sent() {
         now,
         settling,
         leader,
-        crate::replica::Response::Settled(vec![(Outcome::Failed, Some(Code::LeaseLost))]),
+        crate::replica::Response::Settled(vec![SettledRun {
+            count: 1,
+            outcome: Outcome::Failed,
+            code: Code::LeaseLost.number(),
+        }]),
     );
     cluster.kill(leader);
     cluster.pass(Duration::from_secs(1));

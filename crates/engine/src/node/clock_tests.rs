@@ -30,12 +30,12 @@ impl Cluster {
     fn newcomer_publishes(&mut self, client: (NodeId, ConnectionId), number: u128, address: &str) {
         let mut sender = Sender::new(number);
         let shard = sender.shard(address, None, false);
-        let Frame::OpenSession(open) = sender.open(shard) else { unreachable!() };
         let created_at = self.node(client.0).context.now.wall;
-        let open = Frame::OpenSession(OpenSession { created_at, ..open });
+        let open = Frame::OpenLane(OpenLane { created_at, ..sender.opening(shard, address) });
         assert_eq!(self.request(client, &open), Frame::Response(Response::ok()));
-        sender.next.insert(shard, 1);
-        self.publish(client, &mut sender, address);
+        let frame = sender.next_frames(address, None, 10).1;
+        let Frame::Published(Published { runs }) = self.request(client, &frame) else { panic!() };
+        assert_eq!(runs[0].outcome, Outcome::Ok, "{runs:?}");
     }
 }
 
@@ -259,7 +259,7 @@ fn a_clock_briefly_set_ahead_does_not_expire_deduplication_state() {
     cluster.newcomer_publishes(client, 2, "b");
     cluster.set_clock(NodeId(1), 0);
     cluster.pass(Duration::from_secs(3));
-    let again = sender.frame(shard, 1, sender.seal(shard, "a", None, 1, 10));
+    let again = publish(shard, [sender.seal(shard, "a", None, 1, 10)]);
     let Frame::Published(Published { runs }) = cluster.request(client, &again) else { panic!() };
     assert!(runs[0].duplicate, "it would be stored twice: {runs:?}");
 }

@@ -417,7 +417,7 @@ impl Cluster {
         let frames = self.take(client).into_iter();
         frames
             .flat_map(|(_, frame)| {
-                if let Frame::Deliver(Deliver { items, .. }) = frame { items } else { Vec::new() }
+                if let Frame::Deliver(deliver) = frame { singles(&deliver) } else { Vec::new() }
             })
             .collect()
     }
@@ -461,21 +461,12 @@ impl Cluster {
         address: &str,
         key: Option<&str>,
     ) -> bool {
-        let shard = sender.shard(address, key, true);
-        let next = match sender.next.get(&shard) {
-            Some(next) => *next,
-            None => {
-                assert_eq!(
-                    self.request(client, &sender.open(shard)),
-                    Frame::Response(Response::ok())
-                );
-                1
-            }
-        };
-        let frame = sender.frame(shard, 1, sender.seal(shard, address, key, next, 10));
+        let (open, frame) = sender.next_frames(address, key, 10);
+        if let Some(open) = open {
+            assert_eq!(self.request(client, &open), Frame::Response(Response::ok()));
+        }
         let Frame::Published(Published { runs }) = self.request(client, &frame) else { panic!() };
         assert_eq!(runs[0].outcome, Outcome::Ok, "{runs:?}");
-        sender.next.insert(shard, next + 1);
         runs[0].duplicate
     }
 }
@@ -673,8 +664,8 @@ fn an_isolated_leader_commits_nothing_and_the_majority_continues() {
     for other in others {
         cluster.cut(leader, other);
     }
-    let next = sender.next[&shard];
-    let frame = sender.frame(shard, 1, sender.seal(shard, "a", None, next, 10));
+    let next = sender.upcoming(shard, "a");
+    let frame = publish(shard, [sender.seal(shard, "a", None, next, 10)]);
     let lost = cluster.send(inside, &frame);
     cluster.publish(outside, &mut sender, "a");
     cluster.pass(Duration::from_secs(15));
@@ -815,7 +806,7 @@ fn publishes_stop_at_the_memory_of_the_smallest_replica_and_go_on_after_settleme
     cluster.pass(Duration::from_millis(1500));
     cluster.publish(client, &mut sender, "a");
     cluster.publish(client, &mut sender, "a");
-    let frame = sender.frame(shard, 1, sender.seal(shard, "a", None, sender.next[&shard], 10));
+    let frame = publish(shard, [sender.seal(shard, "a", None, sender.upcoming(shard, "a"), 10)]);
     let Frame::Published(published) = cluster.request(client, &frame) else { panic!() };
     assert_eq!(published.runs[0].code, Code::MemoryFull.number());
     let held = cluster.deliveries(client);
@@ -829,10 +820,10 @@ fn a_group_begins_no_more_of_a_packed_backlog_while_memory_is_overdrawn() {
     let (mut cluster, sender) = (healthy(3), Sender::new(1));
     let (client, shard) = (cluster.connect(NodeId(1)), sender.shard("a", None, false));
     cluster.make(client, "a");
-    cluster.request(client, &sender.open(shard));
+    cluster.request(client, &sender.open(shard, "a"));
     for first in (1..5_000).step_by(250) {
-        let sealed = (first..first + 250).flat_map(|it| sender.seal(shard, "a", None, it, 0));
-        cluster.request(client, &sender.frame(shard, 250, sealed.collect()));
+        let sealed = (first..first + 250).map(|it| sender.seal(shard, "a", None, it, 0));
+        cluster.request(client, &publish(shard, sealed));
     }
     cluster.request(client, &subscribe("a", "g", 1, 4_500, vec![]));
     let delivered_with = |cluster: &mut Cluster, budget_bytes| {
@@ -864,8 +855,8 @@ fn publishes_need_free_disk_space_on_a_majority_and_settlements_do_not() {
     cluster.publish(client, &mut sender, "a");
     cluster.input(followers[1], Input::DiskSpace { free_bytes: 10 });
     cluster.run();
-    let next = sender.next[&shard];
-    let frame = sender.frame(shard, 1, sender.seal(shard, "a", None, next, 10));
+    let next = sender.upcoming(shard, "a");
+    let frame = publish(shard, [sender.seal(shard, "a", None, next, 10)]);
     let Frame::Published(published) = cluster.request(client, &frame) else { panic!() };
     assert_eq!(
         (published.runs[0].outcome, published.runs[0].code),

@@ -31,7 +31,7 @@ fn at_the_client_limit_a_node_refuses_clients_reports_it_and_accepts_operators()
     assert!(problem.meaning.contains("19 connections belong to principal root at"), "{problem:?}");
     // A connection for administration cannot be used for anything else.
     let sender = Sender::new(99);
-    let request = world.send(operator, &sender.open(ShardId(0)));
+    let request = world.send(operator, &sender.open(ShardId(0), "a"));
     assert!(matches!(world.response(operator, request), Some(Frame::Refused(_))));
 
     for (leaving, left) in [(&clients[..3], &warning[..]), (&clients[3..6], &[])] {

@@ -174,7 +174,7 @@ fn a_redriven_message_returns_only_to_the_group_that_dead_lettered_it() {
     assert_eq!(story.redrive(None, &offsets(&letters)), 1);
     let again = story.deliveries(1);
     assert_eq!(named(&again), [(2, 2)], "flagged, because it was delivered before");
-    assert_eq!(again[0].sealed, first[0].sealed, "the same bytes");
+    assert_eq!(again[0].batch, first[0].batch, "the same bytes");
     assert_eq!(again[0].reason, "", "it is no dead letter any more");
     assert_eq!(story.redrive(None, &offsets(&letters)), 0, "a repeated request moves nothing");
     assert_eq!((story.deliveries(1), story.letters()), (vec![], vec![]));
@@ -414,8 +414,7 @@ fn a_redriven_message_joins_at_the_tail_also_if_another_group_still_needs_it() {
         for _ in 0..4 {
             story.grant(1, 1);
             let items = story.deliveries(1);
-            let (sealed, _) = envelope::split_sealed(&items[0].sealed).unwrap();
-            sequences.push(sealed.header().sequence().0);
+            sequences.push(items[0].batch.id().sequence.0);
             story.settle(1, &items, SettleAction::Ack);
         }
         assert_eq!(sequences, [2, 3, 1, 4], "{order:?}");
@@ -465,15 +464,15 @@ fn redriven_messages_keep_the_requested_order_behind_waiting_messages() {
     letters.sort_by_key(|letter| letter.origin);
     assert_eq!(story.redrive(None, &offsets(&letters)), 3);
     let again = story.subscribe("a", "g", 1);
-    let sealed: Vec<&Bytes> = again.iter().map(|item| &item.sealed).collect();
-    assert_eq!(sealed[1..], [&items[0].sealed, &items[1].sealed, &items[2].sealed]);
+    let sealed: Vec<&Batch> = again.iter().map(|item| &item.batch).collect();
+    assert_eq!(sealed[1..], [&items[0].batch, &items[1].batch, &items[2].batch]);
     assert_eq!(again[0].attempt, Attempt(1));
 }
 
 #[test]
 fn a_full_backlog_refuses_to_redrive_dead_letters() {
     let mut story =
-        Story::new(Order::Total, Settings { backlog_bytes_max: Some(200), ..Settings::default() });
+        Story::new(Order::Total, Settings { backlog_bytes_max: Some(50), ..Settings::default() });
     story.publish(&[None]);
     let items = story.subscribe("a", "g", 1);
     story.settle(1, &items, SettleAction::DeadLetter);
@@ -495,7 +494,7 @@ fn a_copy_of_a_redriven_message_is_still_a_duplicate() {
     let of = offsets(&story.letters());
     assert_eq!(story.redrive(None, &of), 1);
     let shard = story.shard();
-    let copy = story.sender.frame(shard, 1, story.sender.seal(shard, "a", None, 1, 10));
+    let copy = publish(shard, [story.sender.seal(shard, "a", None, 1, 10)]);
     let Frame::Published(published) = story.world.request(story.connection, &copy) else {
         panic!()
     };

@@ -13,10 +13,10 @@ fn send(
     key: &str,
 ) -> u64 {
     let shard = sender.shard("a", None, false);
-    world.send(connection, &sender.frame(shard, 1, sealed(sender, shard, sequence, key)))
+    world.send(connection, &publish(shard, [sealed(sender, shard, sequence, key)]))
 }
 
-fn sealed(sender: &Sender, shard: ShardId, sequence: u64, key: &str) -> Vec<u8> {
+fn sealed(sender: &Sender, shard: ShardId, sequence: u64, key: &str) -> Batch {
     let address = Address::parse("a").unwrap();
     let dedup = mac::dedup_hash(&MacKey::new(ROUTING), &address, key.as_bytes());
     sender.seal_as(shard, "a", None, Some(dedup), sequence, 10)
@@ -102,9 +102,8 @@ fn a_duplicate_within_one_batch_is_stored_once() {
     let (mut world, connection, [one, _]) = two_processes();
     let shard = one.shard("a", None, false);
     let keys = ["x", "x", "y"].into_iter().zip(2..);
-    let batch: Vec<u8> =
-        keys.flat_map(|(key, sequence)| sealed(&one, shard, sequence, key)).collect();
-    let request = world.send(connection, &one.frame(shard, 3, batch));
+    let batch = keys.map(|(key, sequence)| sealed(&one, shard, sequence, key));
+    let request = world.send(connection, &publish(shard, batch));
     let expected = [
         (Outcome::Ok, false, Some(Offset(2))),
         (Outcome::Ok, true, Some(Offset(2))),
@@ -132,7 +131,8 @@ fn a_deduplication_key_survives_purges_and_restarts_but_not_its_address() {
     let remove = AdminRequest::AddressRemove { address: a(), dry_run: false };
     world.request(connection, &Frame::Admin(Admin(remove)));
     make(&mut world, connection, "a", Order::Total);
-    let third = send(&mut world, connection, &two, 3, "order 7");
+    world.request(connection, &two.open(two.shard("a", None, false), "a"));
+    let third = send(&mut world, connection, &two, 1, "order 7");
     assert_eq!(
         outcomes_of(world.response(connection, third)),
         [(Outcome::Ok, false, Some(Offset(3)))]
@@ -153,8 +153,8 @@ fn without_order_the_deduplication_key_determines_the_shard() {
         &ShardSet::first(SHARDS),
     );
     for shard in (0..SHARDS).map(ShardId) {
-        world.request(connection, &sender.open(shard));
-        let frame = sender.frame(shard, 1, sealed(&sender, shard, 1, "order 7"));
+        world.request(connection, &sender.open(shard, "a"));
+        let frame = publish(shard, [sealed(&sender, shard, 1, "order 7")]);
         let Frame::Published(published) = world.request(connection, &frame) else { panic!() };
         let expected = if Some(shard) == right { 0 } else { Code::Moved.number() };
         assert_eq!(published.runs[0].code, expected, "{shard:?}");
@@ -177,8 +177,8 @@ fn a_limit_refuses_only_messages_that_would_be_stored() {
         }
         let shard = one.shard("a", None, false);
         let publish = |world: &mut World, sender: &Sender, first: u64, keys: &[&str]| {
-            let batch = keys.iter().zip(first..).flat_map(|(key, n)| sealed(sender, shard, n, key));
-            let frame = sender.frame(shard, keys.len() as u16, batch.collect());
+            let batch = keys.iter().zip(first..).map(|(key, n)| sealed(sender, shard, n, key));
+            let frame = publish(shard, batch);
             let Frame::Published(published) = world.request(connection, &frame) else { panic!() };
             let runs = published.runs.iter();
             runs.map(|run| (run.duplicate, run.first_offset, run.code)).collect::<Vec<_>>()

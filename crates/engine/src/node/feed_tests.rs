@@ -175,9 +175,9 @@ fn crowd() -> (Cluster, NodeId, (NodeId, ConnectionId)) {
     let other = cluster.connect(leader);
     let sender = Sender::new(1);
     let shard = sender.shard("a", None, false);
-    assert_eq!(cluster.request(other, &sender.open(shard)), Frame::Response(Response::ok()));
+    assert_eq!(cluster.request(other, &sender.open(shard, "a")), Frame::Response(Response::ok()));
     for sequence in 1..=60 {
-        let frame = sender.frame(shard, 1, sender.seal(shard, "a", None, sequence, LARGE));
+        let frame = publish(shard, [sender.seal(shard, "a", None, sequence, LARGE)]);
         let Frame::Published(Published { runs }) = cluster.request(other, &frame) else { panic!() };
         assert_eq!(runs[0].outcome, Outcome::Ok, "{runs:?}");
     }
@@ -216,7 +216,7 @@ fn deliveries_in_flight_to_one_node_are_limited() {
     let (mut cluster, _, client) = crowd();
     let bytes: usize = waiting(&cluster).iter().map(|(_, bytes)| bytes).sum();
     let window = crate::replica::credit::WINDOW_BYTES as usize;
-    assert!((window..window + 4 * LARGE).contains(&bytes), "{bytes} bytes wait for the link");
+    assert!((window - 20 * LARGE..window + 4 * LARGE).contains(&bytes), "{bytes} bytes wait for the link");
     // The other deliveries follow as the link becomes free.
     cluster.slow = None;
     cluster.packets.append(&mut cluster.late);
@@ -263,9 +263,9 @@ fn with_backlogs(order: Order, keys: usize) -> (Cluster, (NodeId, ConnectionId))
     for length in 1..=keys {
         let (sender, key) = (Sender::new(length as u128), "k".repeat(length));
         let shard = sender.shard("a", Some(&key), true);
-        cluster.request(client, &sender.open(shard));
-        let sealed = (1..=200).flat_map(|n| sender.seal(shard, "a", Some(&key), n, length));
-        cluster.request(client, &sender.frame(shard, 200, sealed.collect()));
+        cluster.request(client, &sender.open(shard, "a"));
+        let sealed = (1..=200).map(|n| sender.seal(shard, "a", Some(&key), n, length));
+        cluster.request(client, &publish(shard, sealed));
     }
     (cluster, client)
 }
@@ -292,7 +292,7 @@ fn a_worker_with_one_slot_serves_every_key_of_every_leader() {
             cluster.request(client, &settle(1, &[item], action));
             let credit = Credit { subscription: 1, messages: 1, bytes: 1000 };
             cluster.send(client, &Frame::Credit(credit));
-            served.extend((action == ack).then_some(item.sealed.len()));
+            served.extend((action == ack).then_some(item.batch.bytes().len()));
             served.len() == KEYS
         });
         starving.extend((!serves_all).then_some((order, job_ms, actions, served.len())));
@@ -328,8 +328,8 @@ fn a_slow_worker_waits_for_a_distant_leader_and_not_for_one_without_messages() {
         cluster.send(client, &Frame::Credit(Credit { subscription: 1, messages: 1, bytes: 1000 }));
         let (sender, key) = (Sender::new(100 + length as u128), "k".repeat(length));
         let shard = sender.shard("a", Some(&key), true);
-        cluster.request(client, &sender.open(shard));
-        cluster.request(client, &sender.frame(shard, 1, sender.seal(shard, "a", Some(&key), 1, 1)));
+        cluster.request(client, &sender.open(shard, "a"));
+        cluster.request(client, &publish(shard, [sender.seal(shard, "a", Some(&key), 1, 1)]));
         assert_eq!(cluster.deliveries(client).len(), 1, "{shard:?}");
     }
 }

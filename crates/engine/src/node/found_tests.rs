@@ -11,7 +11,7 @@ fn publish_one(
     body: usize,
 ) -> u64 {
     let shard = sender.shard("a", None, false);
-    let frame = sender.frame(shard, 1, sender.seal(shard, "a", None, sequence, body));
+    let frame = publish(shard, [sender.seal(shard, "a", None, sequence, body)]);
     world.send(connection, &frame)
 }
 
@@ -72,14 +72,9 @@ fn read_ahead_ends_at_the_end_of_the_synced_log() {
 fn a_repeated_skip_is_still_a_skip() {
     let (mut world, connection, sender) = world_with(Order::Total);
     let skip = |first, last| {
-        Frame::Skip(Skip {
-            shard: sender.shard("a", None, false),
-            producer: sender.producer,
-            epoch: ProducerEpoch(1),
-            first: Sequence(first),
-            last: Sequence(last),
-            deadline: DEADLINE,
-        })
+        let shard = sender.shard("a", None, false);
+        let (first, last) = (Sequence(first), Sequence(last));
+        Frame::Skip(Skip { shard, lane: sender.lane(shard, "a"), first, last })
     };
     for _ in 0..2 {
         assert_eq!(world.request(connection, &skip(2, 3)), Frame::Response(Response::ok()));
@@ -205,7 +200,7 @@ fn an_entry_always_fits_into_a_segment() {
     let mut bytes = BytesMut::new();
     for sequence in 2..20 {
         let message = sender.seal(shard, "a", None, sequence, SEGMENT as usize / 8);
-        sender.frame(shard, 1, message).encode(900 + sequence, &mut bytes);
+        publish(shard, [message]).encode(900 + sequence, &mut bytes);
     }
     world.deliver_bytes(connection, &mut bytes);
     assert_eq!(depth(&world), 19);
@@ -237,7 +232,7 @@ fn messages_that_a_reconnecting_consumer_does_not_reclaim_are_redelivered() {
 /// was looked up in the old segment, which was gone.
 #[test]
 fn a_moved_dead_letter_is_found_after_a_restart() {
-    let (mut world, connection, mut sender) = world_with(Order::Total);
+    let (mut world, connection, _) = world_with(Order::Total);
     world.request(connection, &subscribe("a", "g", 1, 1, vec![]));
     let items = world.deliveries(connection);
     let index = world.node.context.shards.find(items[0].shard).unwrap();
@@ -261,7 +256,6 @@ fn a_moved_dead_letter_is_found_after_a_restart() {
     assert_ne!(before, after);
     let world = world.crash();
     assert_eq!(place(&world), (offset, after, length));
-    sender.next.clear();
 }
 
 /// An unreadable position was read again endlessly. Later the whole shard stopped until a restart.

@@ -2,10 +2,10 @@
 //! frame, keep no state of these clients, and serve all others.
 
 use swarmmq_protocol::{
-    codec::DecodeError,
+    codec::{DecodeError, Field},
     frame::{self, FRAME_HEADER_BYTES, FrameKind, Peek, Ping, Pong, Refused, Unsubscribe},
     id::Offset,
-    limits::{FRAME_BYTES_MAX, MAC_BYTES, SEQUENCE_MAX},
+    limits::{FRAME_BYTES_MAX, SEQUENCE_MAX},
 };
 
 use super::*;
@@ -89,15 +89,10 @@ impl Siege {
     fn furnish(&mut self) {
         let (world, liar) = (&mut self.world, self.liar);
         make(world, liar, "shop.orders", Order::Key);
-        let open = OpenSession {
-            shard: ShardId(3),
-            producer: ProducerId(7),
-            epoch: ProducerEpoch(1),
-            salt: Salt([5; 32]),
-            created_at: world.now.wall,
-            deadline: DEADLINE,
-        };
-        assert_eq!(world.request(liar, &Frame::OpenSession(open)), Frame::Response(Response::ok()));
+        let (lane, created_at) = (samples::lane(7, "shop.orders"), world.now.wall);
+        let open =
+            OpenLane { lane, created_at, ..Sender::new(7).opening(ShardId(3), "shop.orders") };
+        assert_eq!(world.request(liar, &Frame::OpenLane(open)), Frame::Response(Response::ok()));
         self.subscribe();
     }
 
@@ -207,10 +202,10 @@ fn expected(bytes: &[u8]) -> Option<Taken> {
             ) => Some(Taken::Open(Vec::new())),
             Ok(
                 Frame::Resolve(_)
-                | Frame::OpenSession(_)
+                | Frame::OpenLane(_)
                 | Frame::Publish(_)
                 | Frame::Skip(_)
-                | Frame::CloseSession(_)
+                | Frame::CloseLane(_)
                 | Frame::Subscribe(_)
                 | Frame::Unsubscribe(_)
                 | Frame::Settle(_)
@@ -466,23 +461,19 @@ fn signed_messages_with_boundary_values_in_any_field_do_not_harm_the_node() {
     let insider = Sender::new(6);
     let shard = insider.shard("shop.orders", Some("k"), true);
     // Changes everything that the MAC covers, and signs it again.
-    let seal = |sequence| {
-        let mut sealed = insider.seal(shard, "shop.orders", Some("k"), sequence, 10);
-        sealed.truncate(sealed.len() - MAC_BYTES);
-        sealed
-    };
+    let seal = |sequence| insider.seal(shard, "shop.orders", Some("k"), sequence, 10).to_bytes();
     let numbers: Vec<usize> = selected((0..forgeries(&seal(1)).len()).collect(), 5).collect();
     let mut codes = BTreeMap::new();
     for few in numbers.chunks(100) {
         let mut siege = Siege::new();
-        let opened = siege.world.request(siege.liar, &insider.open(shard));
+        let opened = siege.world.request(siege.liar, &insider.open(shard, "shop.orders"));
         assert_eq!(opened, Frame::Response(Response::ok()));
         let mut next = 1;
         for number in few {
-            let mut message = forgeries(&seal(next)).swap_remove(*number);
-            message.extend(envelope::admission_mac(&MacKey::new([2; 32]), &message));
+            let forged = forgeries(&seal(next)).swap_remove(*number);
+            let Ok(batch) = Batch::from_bytes(forged.into()) else { continue };
             let mut bytes = BytesMut::new();
-            insider.frame(shard, 1, message).encode(7, &mut bytes);
+            publish(shard, [batch]).encode(7, &mut bytes);
             let Taken::Open(frames) = siege.send(&bytes) else { panic!("closed") };
             let runs = frames.into_iter().find_map(|frame| match frame {
                 Frame::Published(published) => Some(published.runs),
@@ -501,54 +492,47 @@ fn signed_messages_with_boundary_values_in_any_field_do_not_harm_the_node() {
         assert!(siege.world.crash().node.report().ready);
     }
     assert!(codes[&0] > 20, "{codes:?}");
-    for code in [Code::Malformed, Code::WrongShard, Code::NotOpen, Code::Gap, Code::NoSuchAddress] {
+    for code in [Code::Fenced, Code::NotOpen, Code::Gap, Code::NoSuchAddress] {
         assert!(codes.contains_key(&code.number()), "{code}: {codes:?}");
     }
 }
 
 #[test]
-fn a_publish_with_a_wrong_count_or_mixed_producers_is_refused_as_a_whole() {
-    let mut siege = Siege::new();
-    let (insider, other) = (Sender::new(6), Sender::new(8));
+fn a_batch_with_a_wrong_length_sequence_or_mac_is_refused_as_a_whole() {
+    let (mut siege, insider) = (Siege::new(), Sender::new(6));
     let shard = insider.shard("shop.orders", Some("k"), true);
-    let world = &mut siege.world;
-    for producer in [&insider, &other] {
-        assert_eq!(
-            world.request(siege.liar, &producer.open(shard)),
-            Frame::Response(Response::ok())
-        );
+    siege.world.request(siege.liar, &insider.open(shard, "shop.orders"));
+    let two = [1, 2].map(|sequence| insider.seal(shard, "shop.orders", Some("k"), sequence, 10));
+    let row_bytes = two[1].bytes().len();
+    let mut bytes = BytesMut::new();
+    publish(shard, two).encode(7, &mut bytes);
+    // The last byte of the second row's length, of its sequence, and of its time.
+    for (at, code) in [(3, Code::Malformed), (9, Code::Malformed), (15, Code::Forged)] {
+        let mut changed = bytes.to_vec();
+        changed[bytes.len() - row_bytes + at] ^= 1;
+        match siege.send_and_return(&changed) {
+            Taken::Closed(why) => assert_eq!(why, code),
+            Taken::Open(frames) => {
+                let [Frame::Published(Published { runs })] = &frames[..] else {
+                    panic!("{frames:?}")
+                };
+                assert_eq!((runs.len(), runs[0].count, runs[0].code), (1, 2, code.number()));
+            }
+        }
+        assert_eq!(depth(&siege.world), 0);
     }
-    let seal = |from: &Sender, sequence| from.seal(shard, "shop.orders", Some("k"), sequence, 10);
-    let two = [seal(&insider, 1), seal(&insider, 2)].concat();
-    let mixed = [seal(&insider, 1), seal(&other, 1)].concat();
-    let jumping = [seal(&insider, 1), seal(&insider, 3)].concat();
-    for (count, messages) in
-        [(1, &two), (3, &two), (4096, &two), (2, &mixed), (2, &jumping), (1, &vec![])]
-    {
-        let response = world.request(siege.liar, &insider.frame(shard, count, messages.clone()));
-        let Frame::Published(Published { runs }) = response else { panic!("{response:?}") };
-        let [run] = runs[..] else { panic!("{runs:?}") };
-        assert_eq!(
-            (run.count, run.outcome, run.code),
-            (count, Outcome::Failed, Code::Malformed.number())
-        );
-        assert_eq!(depth(world), 0);
-    }
-    assert!(matches!(
-        world.request(siege.liar, &insider.frame(shard, 2, two)),
-        Frame::Published(_)
-    ));
-    assert_eq!(depth(world), 2);
+    siege.send(&bytes);
+    assert_eq!(depth(&siege.world), 2);
 }
 
 #[test]
 fn requests_with_extreme_values_get_a_response_and_harm_no_other_client() {
     let mut siege = Siege::new();
     let address = || Address::parse("shop.orders").unwrap();
-    let (shard, producer, epoch) = (ShardId(3), ProducerId(7), ProducerEpoch(1));
+    let shard = ShardId(3);
     let skip = |first, last| {
         let (first, last) = (Sequence(first), Sequence(last));
-        Frame::Skip(Skip { shard, producer, epoch, first, last, deadline: Duration::MAX })
+        Frame::Skip(Skip { shard, lane: samples::lane(7, "shop.orders"), first, last })
     };
     let set = |min_age, attempts_max, lease, backlog_bytes_max| {
         let (min_age, lease) = (Duration::from_millis(min_age), Duration::from_millis(lease));
@@ -593,9 +577,6 @@ fn requests_with_extreme_values_get_a_response_and_harm_no_other_client() {
     };
     let wishes = [
         skip(1, SEQUENCE_MAX),
-        skip(1, SEQUENCE_MAX + 1),
-        skip(SEQUENCE_MAX, u64::MAX),
-        skip(1, u64::MAX),
         skip(SEQUENCE_MAX, SEQUENCE_MAX),
         set(u64::MAX, u32::MAX, u32::MAX.into(), u64::MAX),
         set(0, 0, 0, 0),

@@ -44,7 +44,7 @@ impl World {
 
     fn publish(&mut self, sequence: u64) -> u64 {
         let sealed = self.sender.seal(self.shard, "a", None, sequence, 10);
-        let frame = self.sender.frame(self.shard, 1, sealed);
+        let frame = publish(self.shard, [sealed]);
         self.cluster.send(self.client, &frame)
     }
 

@@ -526,11 +526,11 @@ impl Node {
             PeerMessage::Response { ticket, response } => {
                 self.forwarding.responded(cx, ticket, from, response)
             }
-            PeerMessage::Deliver { subscriber, shard, term, sealed_deliveries } => {
+            PeerMessage::Deliver { subscriber, shard, term, deliveries } => {
                 let Some(index) = cx.shards.find(shard) else { return };
-                self.peers.deliveries_arrived(cx, from, &sealed_deliveries);
+                self.peers.deliveries_arrived(cx, from, &deliveries);
                 let subscriber = SubscriberId(subscriber);
-                self.clients.deliver(cx, subscriber, index, (from, term), sealed_deliveries);
+                self.clients.deliver(cx, subscriber, index, (from, term), deliveries);
             }
             PeerMessage::Arrived(bytes) => self.leader.window_moves(cx, from, bytes),
             PeerMessage::Confirmed(bytes) => self.peers.confirmed(from, bytes),

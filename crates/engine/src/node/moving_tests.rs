@@ -196,14 +196,12 @@ fn a_large_snapshot_is_sent_a_few_parts_at_a_time() {
     let lost = (1..=3).map(NodeId).find(|node| *node != leader).unwrap();
     let client = cluster.connect(leader);
     cluster.make(client, "a");
-    assert_eq!(cluster.request(client, &sender.open(shard)), Frame::Response(Response::ok()));
+    assert_eq!(cluster.request(client, &sender.open(shard, "a")), Frame::Response(Response::ok()));
     cluster.kill(lost);
-    let (frames, per_frame) = (92, 250);
+    let (frames, per_frame) = (46, 250);
     for first in (0..frames).map(|frame| 1 + frame * per_frame) {
-        let sealed =
-            (first..first + per_frame).flat_map(|n| sender.seal(shard, "a", None, n, 0)).collect();
-        let Frame::Published(Published { runs }) =
-            cluster.request(client, &sender.frame(shard, per_frame as u16, sealed))
+        let sealed = (first..first + per_frame).map(|n| sender.seal(shard, "a", None, n, 0));
+        let Frame::Published(Published { runs }) = cluster.request(client, &publish(shard, sealed))
         else {
             panic!()
         };

@@ -40,7 +40,7 @@ fn every_node_reports_a_full_backlog_and_notifies_its_consumers_of_a_removal() {
     let mut cluster = healthy(3);
     let clients = [1, 2, 3].map(|node| cluster.connect(NodeId(node)));
     let (address, group) = (Address::parse("a").unwrap(), GroupName::parse("g").unwrap());
-    let settings = Settings { backlog_bytes_max: Some(200), ..Settings::default() };
+    let settings = Settings { backlog_bytes_max: Some(50), ..Settings::default() };
     let make =
         AdminRequest::AddressCreate { address: address.clone(), order: Order::Total, settings };
     assert_eq!(administrate(&mut cluster, clients[0], make), None);
@@ -54,7 +54,7 @@ fn every_node_reports_a_full_backlog_and_notifies_its_consumers_of_a_removal() {
     // Nodes exchange their backlogs every two seconds.
     cluster.pass(Duration::from_secs(5));
     let all = clients.map(|client| backlogs(&mut cluster, client));
-    assert_eq!(all[0], ["backlog of a is full (limit 200 bytes): group g has no consumer"]);
+    assert_eq!(all[0], ["backlog of a is full (limit 50 bytes): group g has no consumer"]);
     assert!(all.iter().all(|one| *one == all[0]), "{all:?}");
 
     (1..).zip(clients).for_each(|(consumer, client)| cluster.join(client, "a", "g", consumer, 0));
@@ -239,15 +239,15 @@ fn random_keyed_publishes_to_many_groups_stay_within_the_memory() {
             let keys = Vec::from_iter((0..=below(8)).map(|_| below(1 << 32).to_string()));
             let shard = sender.shard("a", Some(&keys[0]), true);
             let keys = keys.iter().filter(|key| sender.shard("a", Some(key), true) == shard);
-            let sealed = keys.zip(sender.next[&shard]..);
+            let sealed = keys.zip(sender.upcoming(shard, "a")..);
             let sealed = sealed.map(|(key, next)| sender.seal(shard, "a", Some(key), next, 10));
             let sealed = Vec::from_iter(sealed);
-            let frame = sender.frame(shard, sealed.len() as u16, sealed.concat());
+            let frame = publish(shard, sealed.clone());
             let Frame::Published(Published { runs }) = cluster.request(client, &frame) else {
                 panic!()
             };
             if runs[0].outcome == Outcome::Ok {
-                *sender.next.get_mut(&shard).unwrap() += sealed.len() as u64;
+                sender.next(shard, "a", sealed.len() as u64);
             }
         }
         for group in 0..10 {

@@ -2,7 +2,7 @@
 //! sessions or use up their sequences.
 
 use swarmmq_admin::frame::AdminReply;
-use swarmmq_protocol::id::ProducerName;
+use swarmmq_protocol::id::{LaneName, ProducerName};
 
 use super::*;
 
@@ -17,14 +17,13 @@ fn a_principal_cannot_act_for_the_producer_of_another() {
     sender.publish(&mut world, till, "shop.a", &[None; 2], 10);
 
     // Attempts to end the session, to leave a gap, and to have the next message rejected as a copy.
-    let (shard, producer) = (sender.shard("shop.a", None, false), sender.producer);
-    let (epoch, first, last) = (ProducerEpoch(1), Sequence(3), Sequence(3));
-    let Frame::OpenSession(open) = sender.open(shard) else { panic!() };
+    let shard = sender.shard("shop.a", None, false);
+    let (open, lane) = (sender.opening(shard, "shop.a"), || sender.lane(shard, "shop.a"));
     let attempts = [
-        Frame::OpenSession(OpenSession { epoch: ProducerEpoch(2), ..open }),
-        Frame::CloseSession(CloseSession { shard, producer, epoch }),
-        Frame::Skip(Skip { shard, producer, epoch, first, last, deadline: DEADLINE }),
-        sender.frame(shard, 1, sender.seal(shard, "shop.a", None, 3, 10)),
+        Frame::OpenLane(OpenLane { lane: LaneName { epoch: ProducerEpoch(2), ..lane() }, ..open }),
+        Frame::CloseLane(CloseLane { shard, lane: lane() }),
+        Frame::Skip(Skip { shard, lane: lane(), first: Sequence(3), last: Sequence(3) }),
+        publish(shard, [sender.seal(shard, "shop.a", None, 3, 10)]),
     ];
     for attempt in &attempts {
         assert_eq!(code(&world.request(thief, attempt)), Some(Code::NotAllowed), "{attempt:?}");
@@ -72,8 +71,10 @@ fn an_epoch_that_was_never_issued_opens_no_session() {
         (producer, epoch)
     };
     let open = |(producer, epoch): (ProducerId, ProducerEpoch)| {
-        let Frame::OpenSession(open) = Sender::new(producer.0).open(ShardId(0)) else { panic!() };
-        Frame::OpenSession(OpenSession { epoch, ..open })
+        let sender = Sender::new(producer.0);
+        let mut open = sender.opening(sender.shard("shop.a", None, false), "shop.a");
+        open.lane.epoch = epoch;
+        Frame::OpenLane(open)
     };
     let (producer, first) = taken(&mut world);
     for epoch in [first.0 + 1, u64::MAX] {

@@ -58,10 +58,7 @@ fn the_recorded_log_is_read_with_everything_in_it() {
     world.request(root, &subscribe("shop.orders", "billing", 7, 10, Vec::new()));
     world.pass(Duration::from_secs(5));
     let sequences = |items: Vec<DeliverItem>| -> Vec<u64> {
-        items
-            .iter()
-            .map(|item| envelope::split_sealed(&item.sealed).unwrap().0.header().sequence().0)
-            .collect()
+        items.iter().map(|item| item.batch.id().sequence.0).collect()
     };
     assert_eq!(sequences(world.deliveries(root)), [3, 4], "one is settled, one is a dead letter");
     world.request(root, &subscribe("shop.orders.dlq", "repair", 8, 10, Vec::new()));

@@ -191,20 +191,7 @@ fn a_new_group_first_reads_the_shards_with_a_majority_and_the_others_later() {
     cluster.make_spread(client, "k", Order::Key);
     let keys: Vec<String> = (0..40).map(|number| format!("key{number}")).collect();
     for key in &keys {
-        let shard = sender.shard("k", Some(key), true);
-        let next = *sender.next.entry(shard).or_insert(0) + 1;
-        if next == 1 {
-            assert_eq!(
-                cluster.request(client, &sender.open(shard)),
-                Frame::Response(Response::ok())
-            );
-        }
-        let frame = sender.frame(shard, 1, sender.seal(shard, "k", Some(key), next, 10));
-        let Frame::Published(Published { runs }) = cluster.request(client, &frame) else {
-            panic!()
-        };
-        assert_eq!(runs[0].outcome, Outcome::Ok);
-        sender.next.insert(shard, next);
+        cluster.publish_with(client, &mut sender, "k", Some(key));
     }
     cluster.pass(Duration::from_secs(1));
     let lost = partners(&mut cluster);

@@ -117,8 +117,8 @@ fn an_address_can_be_created_again_with_another_order_and_starts_empty() {
     assert_eq!(ends(&mut world, consumer), [Code::AddressRemoved; 2]);
     let sender = Sender::new(2);
     let shard = sender.shard("a", None, false);
-    world.request(root, &sender.open(shard));
-    let frame = sender.frame(shard, 1, sender.seal(shard, "a", None, 1, 10));
+    world.request(root, &sender.open(shard, "a"));
+    let frame = publish(shard, [sender.seal(shard, "a", None, 1, 10)]);
     let Frame::Published(published) = world.request(root, &frame) else { panic!() };
     assert_eq!(
         published.runs[0].code,
@@ -127,6 +127,7 @@ fn an_address_can_be_created_again_with_another_order_and_starts_empty() {
     );
 
     make(&mut world, root, "a", Order::Key);
+    world.request(root, &sender.open(shard, "a"));
     let Frame::Published(published) = world.request(root, &frame) else { panic!() };
     assert_eq!((published.runs[0].outcome, depth(&world)), (Outcome::Ok, 1));
     world.request(consumer, &subscribe("a", "g", 3, 10, vec![]));

@@ -206,7 +206,7 @@ fn damage_first(cluster: &mut Cluster, node: NodeId, count: usize) -> Vec<Positi
 fn flip_byte(cluster: &mut Cluster, node: NodeId, positions: &[Position]) {
     let disk = &mut cluster.hosts.get_mut(&node).unwrap().disk;
     for Position { segment, offset } in positions {
-        disk.get_mut(segment).unwrap()[*offset as usize + 100] ^= 1;
+        disk.get_mut(segment).unwrap()[*offset as usize + 35] ^= 1;
     }
 }
 
@@ -497,11 +497,9 @@ fn fill(cluster: &mut Cluster, sender: &mut Sender, address: &str, batches: usiz
     cluster.make(client, address);
     cluster.publish(client, sender, address);
     for _ in 0..batches {
-        let next = sender.next[&shard];
-        sender.next.insert(shard, next + 8);
         let messages =
-            (next..next + 8).flat_map(|it| sender.seal(shard, address, None, it, 1024)).collect();
-        cluster.request(client, &sender.frame(shard, 8, messages));
+            sender.next(shard, address, 8).map(|it| sender.seal(shard, address, None, it, 1024));
+        cluster.request(client, &publish(shard, messages));
     }
 }
 

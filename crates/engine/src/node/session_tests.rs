@@ -3,7 +3,7 @@
 
 use std::fmt::Write as _;
 
-use swarmmq_protocol::frame::{CloseSession, Unsubscribe};
+use swarmmq_protocol::frame::{CloseLane, Unsubscribe};
 
 use super::*;
 
@@ -55,7 +55,7 @@ impl Tape {
 
 fn delivered(frames: Vec<Frame>) -> Vec<DeliverItem> {
     let items =
-        |frame| if let Frame::Deliver(Deliver { items, .. }) = frame { items } else { Vec::new() };
+        |frame| if let Frame::Deliver(deliver) = frame { singles(&deliver) } else { Vec::new() };
     frames.into_iter().flat_map(items).collect()
 }
 
@@ -71,7 +71,7 @@ fn a_session_with_a_reconnect_is_the_recorded_one() {
 
     tape.note("A session with a reconnect, frame by frame: connection, direction (> from the client, < from the node), name, bytes in hex.");
     tape.note("The sealed messages show the layout; their ciphertext is filler. Made by a node.");
-    tape.note("Connection 1, after the handshake. The client resolves the address, then opens a session and publishes");
+    tape.note("Connection 1, after the handshake. The client resolves the address, then opens a lane and publishes");
     tape.note("without waiting in between.");
     let address = Address::parse("shop.orders").unwrap();
     tape.send(&[Frame::Resolve(Resolve {
@@ -81,24 +81,17 @@ fn a_session_with_a_reconnect_is_the_recorded_one() {
         outdated: 0,
         deadline: DEADLINE,
     })]);
-    tape.send(&[sender.open(shard), sender.frame(shard, 1, message(1))]);
+    tape.send(&[sender.open(shard, "shop.orders"), publish(shard, [message(1)])]);
     tape.note("A consumer in a new group gets messages 1 to 3.");
     let mut items = delivered(tape.send(&[subscribe(Vec::new())]));
-    items.extend(delivered(tape.send(&[sender.frame(
-        shard,
-        2,
-        [message(2), message(3)].concat(),
-    )])));
+    items.extend(delivered(tape.send(&[publish(shard, [message(2), message(3)])])));
     assert_eq!(items.len(), 3);
 
     tape.note("It acknowledges message 1, and publishes message 4. The connection breaks before any answer is read.");
-    tape.break_after(&[
-        settle(7, &[&items[0]], SettleAction::Ack),
-        sender.frame(shard, 1, message(4)),
-    ]);
+    tape.break_after(&[settle(7, &[&items[0]], SettleAction::Ack), publish(shard, [message(4)])]);
 
     tape.note("Connection 2, after the handshake. The client sends the same bytes of message 4 again: it was stored.");
-    tape.send(&[sender.frame(shard, 1, message(4))]);
+    tape.send(&[publish(shard, [message(4)])]);
     tape.note("It subscribes with the same consumer id and a higher request number, and names what it holds and did not");
     tape.note("see settled. Message 1 comes back as lost: most likely settled. Message 4 went to the connection that broke, so");
     tape.note("it comes again, as attempt 2.");
@@ -108,9 +101,9 @@ fn a_session_with_a_reconnect_is_the_recorded_one() {
     items.extend(again);
     tape.note("It acknowledges the others, and leaves.");
     tape.send(&[settle(7, &[&items[1], &items[2], &items[3]], SettleAction::Ack)]);
-    let close = CloseSession { shard, producer: sender.producer, epoch: ProducerEpoch(1) };
+    let close = CloseLane { shard, lane: sender.lane(shard, "shop.orders") };
     tape.send(&[
-        Frame::CloseSession(close),
+        Frame::CloseLane(close),
         Frame::Unsubscribe(Unsubscribe { subscription: 7, gives_back: false }),
     ]);
 

@@ -30,15 +30,15 @@ impl Tenant {
         let generation =
             add(world, root, name, &[&format!("use:{name}"), &format!("admin:{name}")], quotas);
         let (connection, sender) = (enter_as(world, name, generation), Sender::of(name, 7));
-        assert_eq!(code(&world.request(connection, &sender.open(SHARD))), None);
+        assert_eq!(code(&world.request(connection, &sender.open(SHARD, name))), None);
         Self { name, connection, generation, sender, stored: 0 }
     }
 
     /// A frame with `count` messages that follow `after` others.
     fn frame(&self, after: u64, count: u16) -> Frame {
         let sequences = after + 1..=after + u64::from(count);
-        let sealed = sequences.flat_map(|n| self.sender.seal(SHARD, self.name, None, n, 10));
-        self.sender.frame(SHARD, count, sealed.collect())
+        let sealed = sequences.map(|n| self.sender.seal(SHARD, self.name, None, n, 10));
+        publish(SHARD, sealed)
     }
 
     fn send(&mut self, world: &mut World) -> Option<Code> {
@@ -63,7 +63,7 @@ impl Tenant {
         };
         let hash = (0u128..).map(|n| DedupHash(n.to_be_bytes())).filter(is_here).nth(n);
         let sealed = self.sender.seal_as(SHARD, self.name, None, hash, self.stored + 1, 10);
-        let response = world.request(self.connection, &self.sender.frame(SHARD, 1, sealed));
+        let response = world.request(self.connection, &publish(SHARD, [sealed]));
         code(&response).map_or(Ok(()), Err)?;
         self.stored += 1;
         let Frame::Published(published) = response else { panic!("{response:?}") };
@@ -226,8 +226,8 @@ fn stored_bytes_count_over_all_shards_and_restarts_until_the_messages_are_gone()
     let mut world = world.crash();
     eve.connection = enter_as(&mut world, "eve", eve.generation);
     let other = ShardId(1);
-    world.request(eve.connection, &eve.sender.open(other));
-    let elsewhere = eve.sender.frame(other, 1, eve.sender.seal(other, "eve", None, 1, 10));
+    world.request(eve.connection, &eve.sender.open(other, "eve"));
+    let elsewhere = publish(other, [eve.sender.seal(other, "eve", None, 1, 10)]);
     assert_eq!(code(&world.request(eve.connection, &elsewhere)), Some(Code::StorageQuota));
     let purge = AdminRequest::AddressPurge { address: eve.address(), dry_run: false };
     request_admin(&mut world, eve.connection, purge);
@@ -247,9 +247,9 @@ fn unread_replies_stop_the_requests_of_their_requester_and_not_the_responder() {
         assert_eq!(request_admin(&mut world, root, request), None);
     }
     let (shard, responder) = (mac::ring(&address, None, SHARDS), Sender::of("eve", 8));
-    world.request(eve.connection, &responder.open(shard));
+    world.request(eve.connection, &responder.open(shard, replies));
     for sequence in 1..=10 {
-        let reply = responder.frame(shard, 1, responder.seal(shard, replies, None, sequence, 500));
+        let reply = publish(shard, [responder.seal(shard, replies, None, sequence, 500)]);
         assert_eq!(code(&world.request(eve.connection, &reply)), None);
     }
     assert_eq!((eve.send(&mut world), bob.send(&mut world)), (None, Some(Code::StorageQuota)));
@@ -438,7 +438,8 @@ fn open_sessions_bring_a_warning_before_new_producers_are_refused() {
     world.node.handle(world.now, Input::Memory { budget_bytes: 1 << 20 });
     for n in 1..=200 {
         assert_eq!(problems(&world).is_empty(), n < 150);
-        let refusal = code(&world.request(eve.connection, &Sender::of("eve", 100 + n).open(SHARD)));
+        let refusal =
+            code(&world.request(eve.connection, &Sender::of("eve", 100 + n).open(SHARD, "eve")));
         assert_eq!(refusal, (n == 200).then_some(Code::TooManyProducers));
     }
 }

@@ -3,6 +3,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
+    ops::Range,
     time::Duration,
 };
 
@@ -14,16 +15,16 @@ use swarmmq_admin::{
     response::AdminResponse,
 };
 use swarmmq_protocol::{
-    envelope::{self, Header},
+    envelope::{Batch, RowHeader, samples},
     error::{Code, Outcome},
     frame::{
-        Credit, Deliver, DeliverItem, FrameReader, Held, OpenSession, Publish, Published, Resolve,
+        Credit, Deliver, DeliverItem, FrameReader, Held, OpenLane, Publish, Published, Resolve,
         Response, Settle, SettleAction, SettleItem, Skip, StartAt, Subscribe, Subscribed,
     },
     handshake::ClientHandshake,
     id::{
-        Address, Attempt, ClusterId, ConsumerId, DedupHash, GroupName, KeyId, KeyRenewal, NodeId,
-        Offset, ProducerEpoch, ProducerId, Salt, Sequence, ShardId, Term,
+        Address, Attempt, ClusterId, ConsumerId, DedupHash, GroupName, LaneId, LaneName, NodeId,
+        Offset, ProducerEpoch, ProducerId, Sequence, ShardId, Term,
     },
     mac::{self, MacKey},
     node_key::NodeSecret,
@@ -326,12 +327,16 @@ impl World {
         self.take(connection)
             .into_iter()
             .flat_map(|(_, frame)| match frame {
-                Frame::Deliver(Deliver { items, .. }) => items,
+                Frame::Deliver(deliver) => singles(&deliver),
                 Frame::LeaseLost(_) => Vec::new(),
                 other => panic!("{other:?} among deliveries"),
             })
             .collect()
     }
+}
+
+fn singles(deliver: &Deliver) -> Vec<DeliverItem> {
+    deliver.items.iter().flat_map(DeliverItem::singles).collect()
 }
 
 fn restore(disk: &BTreeMap<u32, Vec<u8>>, now: Now) -> Result<Node, ReplayError> {
@@ -354,27 +359,41 @@ fn restore(disk: &BTreeMap<u32, Vec<u8>>, now: Now) -> Result<Node, ReplayError>
 /// A producer that counts its own sequences.
 struct Sender {
     producer: ProducerId,
-    next: BTreeMap<ShardId, u64>,
+    /// The latest sequence of each lane.
+    last: BTreeMap<LaneName, u64>,
 }
 
 impl Sender {
     fn new(number: u128) -> Self {
-        Self { producer: ProducerId(number), next: BTreeMap::new() }
+        Self { producer: ProducerId(number), last: BTreeMap::new() }
     }
 
-    fn salt(&self) -> Salt {
-        Salt([self.producer.0 as u8; 32])
+    /// Its lane for the part of `address` that began in `shard`.
+    fn lane(&self, shard: ShardId, address: &str) -> LaneName {
+        let id = LaneId(swarmmq_queues::payload::crc32c(address.as_bytes()) << 8 | shard.0);
+        LaneName { id, ..samples::lane(self.producer.0, address) }
     }
 
-    fn open(&self, shard: ShardId) -> Frame {
-        Frame::OpenSession(OpenSession {
-            shard,
-            producer: self.producer,
-            epoch: ProducerEpoch(1),
-            salt: self.salt(),
-            created_at: WallTime(1_000_000),
-            deadline: DEADLINE,
-        })
+    /// Takes the next `count` sequences of a lane.
+    fn next(&mut self, shard: ShardId, address: &str, count: u64) -> Range<u64> {
+        let last = self.last.entry(self.lane(shard, address)).or_default();
+        *last += count;
+        *last + 1 - count..*last + 1
+    }
+
+    /// The sequence that its next message will have.
+    fn upcoming(&self, shard: ShardId, address: &str) -> u64 {
+        self.last[&self.lane(shard, address)] + 1
+    }
+
+    fn opening(&self, shard: ShardId, address: &str) -> OpenLane {
+        let (lane, created_at) = (self.lane(shard, address), WallTime(1_000_000));
+        let salt = samples::head(lane.clone()).salt;
+        OpenLane { shard, lane, salt, first: Sequence(1), version: u64::MAX, created_at }
+    }
+
+    fn open(&self, shard: ShardId, address: &str) -> Frame {
+        Frame::OpenLane(self.opening(shard, address))
     }
 
     fn seal(
@@ -384,7 +403,7 @@ impl Sender {
         key: Option<&str>,
         sequence: u64,
         body: usize,
-    ) -> Vec<u8> {
+    ) -> Batch {
         self.seal_as(shard, address, key, None, sequence, body)
     }
 
@@ -396,32 +415,28 @@ impl Sender {
         dedup: Option<DedupHash>,
         sequence: u64,
         body: usize,
-    ) -> Vec<u8> {
-        let parsed = Address::parse_any(address).unwrap();
-        let header = Header {
-            address,
-            shard,
-            key_id: KeyId(1),
-            renewal: KeyRenewal(0),
-            producer: self.producer,
-            epoch: ProducerEpoch(1),
-            sequence: Sequence(sequence),
-            salt: self.salt(),
-            published_at: WallTime(1_000_000 + sequence),
-            key_hash: key.map(|key| mac::key_hash(&MacKey::new([8; 32]), &parsed, key.as_bytes())),
-            trace: None,
-            dedup,
-            options: Default::default(),
-        };
-        let mut bytes = Vec::new();
-        header.encode(body as u32 + 16, &mut bytes);
-        bytes.extend((0..body + 16).map(|n| (n as u64 + sequence * 13) as u8));
-        let mac = envelope::admission_mac(&MacKey::new([2; 32]), &bytes);
-        bytes.extend(mac);
-        bytes
+    ) -> Batch {
+        let lane = self.lane(shard, address);
+        let hash = |key: &str| mac::key_hash(&MacKey::new([8; 32]), &lane.address, key.as_bytes());
+        let plain = RowHeader::plain(Sequence(sequence), WallTime(1_000_000 + sequence));
+        let header = RowHeader { key_hash: key.map(hash), dedup, ..plain };
+        samples::batch(samples::head(lane), [header], body)
     }
 
-    /// Publishes `count` messages and expects them to be stored.
+    /// The frames that publish its next message: first that which opens its lane, if that is new.
+    fn next_frames(
+        &mut self,
+        address: &str,
+        key: Option<&str>,
+        body: usize,
+    ) -> (Option<Frame>, Frame) {
+        let shard = self.shard(address, key, key.is_some());
+        let next = self.next(shard, address, 1).start;
+        let open = (next == 1).then(|| self.open(shard, address));
+        (open, publish(shard, [self.seal(shard, address, key, next, body)]))
+    }
+
+    /// Publishes a message for each of `keys`, and expects them to be stored.
     fn publish(
         &mut self,
         world: &mut World,
@@ -431,28 +446,15 @@ impl Sender {
         body: usize,
     ) {
         for key in keys {
-            let shard = self.shard(address, *key, key.is_some());
-            let next = match self.next.get(&shard) {
-                Some(next) => *next,
-                None => {
-                    assert_eq!(
-                        world.request(connection, &self.open(shard)),
-                        Frame::Response(Response::ok())
-                    );
-                    1
-                }
-            };
-            let frame = self.frame(shard, 1, self.seal(shard, address, *key, next, body));
+            let (open, frame) = self.next_frames(address, *key, body);
+            if let Some(open) = open {
+                assert_eq!(world.request(connection, &open), Frame::Response(Response::ok()));
+            }
             let Frame::Published(Published { runs }) = world.request(connection, &frame) else {
                 panic!()
             };
             assert_eq!((runs[0].outcome, runs[0].duplicate), (Outcome::Ok, false), "{runs:?}");
-            self.next.insert(shard, next + 1);
         }
-    }
-
-    fn frame(&self, shard: ShardId, count: u16, messages: Vec<u8>) -> Frame {
-        Frame::Publish(Publish { shard, deadline: DEADLINE, count, messages: messages.into() })
     }
 
     fn shard(&self, address: &str, key: Option<&str>, by_key: bool) -> ShardId {
@@ -462,6 +464,14 @@ impl Sender {
             .map(|key| mac::key_hash(&MacKey::new([8; 32]), &address, key.as_bytes()));
         mac::ring(&address, hash.as_ref(), SHARDS)
     }
+}
+
+/// The frame that publishes consecutive messages of one lane as one batch.
+fn publish(shard: ShardId, parts: impl IntoIterator<Item = Batch>) -> Frame {
+    let parts = Vec::from_iter(parts);
+    let rows = Bytes::from_iter(parts.iter().flat_map(|part| part.bytes().to_vec()));
+    let batch = Batch::new(parts[0].head().clone(), rows).unwrap();
+    Frame::Publish(Publish::signed(shard, DEADLINE, batch, &MacKey::new([2; 32])))
 }
 
 /// Creates an address. Unless its order is `total`, it has all shards.
@@ -509,6 +519,7 @@ fn settle(consumer: u128, items: &[&DeliverItem], action: SettleAction) -> Frame
         .map(|item| SettleItem {
             shard: item.shard,
             offset: item.offset,
+            count: item.batch.count() as u16,
             term: item.term,
             attempt: item.attempt,
             action,
@@ -547,8 +558,7 @@ fn a_publish_is_answered_only_after_it_is_synced() {
     sender.publish(&mut world, connection, "a", &[None], 10);
     world.hold_syncs = true;
     let shard = sender.shard("a", None, false);
-    let request =
-        world.send(connection, &sender.frame(shard, 1, sender.seal(shard, "a", None, 2, 10)));
+    let request = world.send(connection, &publish(shard, [sender.seal(shard, "a", None, 2, 10)]));
     assert_eq!(world.response(connection, request), None);
     world.hold_syncs = false;
     world.run();
@@ -563,9 +573,8 @@ fn copies_gaps_forgeries_and_wrong_shards_get_distinct_outcomes() {
     let mut sender = Sender::new(1);
     sender.publish(&mut world, connection, "a", &[None, None], 10);
     let shard = sender.shard("a", None, false);
-    let run = |world: &mut World, messages: Vec<u8>, shard: ShardId| {
-        let Frame::Published(published) =
-            world.request(connection, &sender.frame(shard, 1, messages))
+    let run = |world: &mut World, messages: Batch, shard: ShardId| {
+        let Frame::Published(published) = world.request(connection, &publish(shard, [messages]))
         else {
             panic!()
         };
@@ -578,9 +587,10 @@ fn copies_gaps_forgeries_and_wrong_shards_get_distinct_outcomes() {
     );
     let gap = run(&mut world, sender.seal(shard, "a", None, 9, 10), shard);
     assert_eq!((gap.outcome, gap.code), (Outcome::Failed, Code::Gap.number()));
-    let mut forged = sender.seal(shard, "a", None, 3, 10);
-    forged[90] ^= 1;
-    assert_eq!(run(&mut world, forged, shard).code, Code::Forged.number());
+    let batch = sender.seal(shard, "a", None, 3, 10);
+    let forged = Frame::Publish(Publish::signed(shard, DEADLINE, batch, &MacKey::new([3; 32])));
+    let Frame::Published(refused) = world.request(connection, &forged) else { panic!() };
+    assert_eq!(refused.runs[0].code, Code::Forged.number());
     let other = ShardId((shard.0 + 1) % SHARDS);
     assert_eq!(
         run(&mut world, sender.seal(other, "a", None, 3, 10), other).code,
@@ -597,14 +607,7 @@ fn copies_gaps_forgeries_and_wrong_shards_get_distinct_outcomes() {
     );
     assert_eq!(depth(&world), 2);
 
-    let skip = Skip {
-        shard,
-        producer: sender.producer,
-        epoch: ProducerEpoch(1),
-        first: Sequence(3),
-        last: Sequence(3),
-        deadline: DEADLINE,
-    };
+    let skip = Skip { shard, lane: sender.lane(shard, "a"), first: Sequence(3), last: Sequence(3) };
     assert_eq!(world.request(connection, &Frame::Skip(skip)), Frame::Response(Response::ok()));
     assert!(
         run(&mut world, sender.seal(shard, "a", None, 3, 10), shard).duplicate,
@@ -624,7 +627,7 @@ fn an_acknowledged_message_is_gone_and_an_ack_without_a_lease_fails() {
     let items: Vec<DeliverItem> = frames[1..]
         .iter()
         .flat_map(|(_, frame)| match frame {
-            Frame::Deliver(deliver) => deliver.items.clone(),
+            Frame::Deliver(deliver) => singles(deliver),
             other => panic!("{other:?}"),
         })
         .collect();
@@ -762,7 +765,7 @@ fn attempts_and_deduplication_survive_a_restart() {
     let connection = world.connect();
     let shard = sender.shard("a", None, false);
     let Frame::Published(copy) =
-        world.request(connection, &sender.frame(shard, 1, sender.seal(shard, "a", None, 2, 10)))
+        world.request(connection, &publish(shard, [sender.seal(shard, "a", None, 2, 10)]))
     else {
         panic!()
     };
@@ -805,10 +808,7 @@ fn a_key_has_one_message_in_flight_and_blocks_no_other_key() {
     let x = sender.shard("k", Some("x"), true);
     let of_x = |items: &[DeliverItem]| -> Vec<u64> {
         let mine = items.iter().filter(|item| item.shard == x);
-        mine.map(|item| {
-            swarmmq_protocol::envelope::split_sealed(&item.sealed).unwrap().0.header().sequence().0
-        })
-        .collect()
+        mine.map(|item| item.batch.id().sequence.0).collect()
     };
     let held: Vec<&DeliverItem> =
         first.iter().filter(|item| of_x(std::slice::from_ref(item)) == [1]).collect();
@@ -839,9 +839,7 @@ fn a_message_is_deleted_when_every_group_has_settled_it() {
         frames
             .iter()
             .flat_map(|(_, frame)| match frame {
-                Frame::Deliver(deliver) if deliver.subscription == subscription => {
-                    deliver.items.clone()
-                }
+                Frame::Deliver(deliver) if deliver.subscription == subscription => singles(deliver),
                 _ => Vec::new(),
             })
             .collect()
@@ -906,14 +904,13 @@ fn a_failed_sync_stops_the_log_and_waiting_publishes_end_as_unknown() {
     sender.publish(&mut world, connection, "a", &[None], 10);
     world.hold_syncs = true;
     let shard = sender.shard("a", None, false);
-    let request =
-        world.send(connection, &sender.frame(shard, 1, sender.seal(shard, "a", None, 2, 10)));
+    let request = world.send(connection, &publish(shard, [sender.seal(shard, "a", None, 2, 10)]));
     world.node.handle(world.now, Input::DiskFailed { what: "EIO".into() });
     world.in_flight = None;
     world.run();
     let Some(Frame::Published(unknown)) = world.response(connection, request) else { panic!() };
     assert_eq!(unknown.runs[0].outcome, Outcome::Unknown);
-    let frame = sender.frame(shard, 1, sender.seal(shard, "a", None, 2, 10));
+    let frame = publish(shard, [sender.seal(shard, "a", None, 2, 10)]);
     let Frame::Published(refused) = world.request(connection, &frame) else { panic!() };
     assert_eq!(
         (refused.runs[0].outcome, refused.runs[0].code),
@@ -995,7 +992,7 @@ fn draining_refuses_new_work_and_ends_when_running_work_is_done() {
     assert!(effects.drained);
     assert!(world.take(connection).iter().any(|(_, frame)| matches!(frame, Frame::GoAway(_))));
     let shard = sender.shard("a", None, false);
-    let frame = sender.frame(shard, 1, sender.seal(shard, "a", None, 2, 10));
+    let frame = publish(shard, [sender.seal(shard, "a", None, 2, 10)]);
     let Frame::Published(refused) = world.request(connection, &frame) else { panic!() };
     assert_eq!(refused.runs[0].code, Code::Draining.number());
     let mut world = world.crash();

@@ -38,11 +38,9 @@ impl Loaded {
     fn pass(&mut self, time: Duration) {
         for _ in 0..time.as_millis() / 100 {
             if self.is_sending && self.cluster.hosts[&self.client.0].node.is_some() {
-                let (shard, first) = (self.shard, self.sender.next[&self.shard]);
-                let sealed =
-                    (first..first + 5).flat_map(|it| self.sender.seal(shard, "a", None, it, 10));
-                let frame = self.sender.frame(shard, 5, sealed.collect());
-                self.sender.next.insert(shard, first + 5);
+                let sequences = self.sender.next(self.shard, "a", 5);
+                let sealed = sequences.map(|it| self.sender.seal(self.shard, "a", None, it, 10));
+                let frame = publish(self.shard, sealed);
                 self.cluster.send(self.client, &frame);
                 self.cluster.take(self.client);
             }

@@ -232,7 +232,7 @@ impl Goal {
                 control(cx, (address, group), *change, phase)
             }
             Self::Search(id) => search(cx, *id, phase),
-            Self::Cancel(message) => match cx.shards.find_data(message.id.shard) {
+            Self::Cancel(message) => match cx.shards.find_data(message.shard) {
                 Err(code) => Step::Fail(code, "no such shard"),
                 Ok(_) if std::mem::replace(phase, Phase::Sent) == Phase::Sent => Step::Done,
                 Ok(shard) => Step::Propose(vec![(shard, Event::Cancelled(message.clone()).into())]),
@@ -532,21 +532,16 @@ fn control(
     }
 }
 
+/// Asks all shards: an id names none, because its message can move.
 fn search(cx: &Context, id: MessageId, phase: &mut Phase) -> Step {
-    let Ok(shard) = cx.shards.find_data(id.shard) else {
-        return Step::Fail(
-            Code::WrongShard,
-            "the id names a shard that this cluster does not have",
-        );
-    };
     match std::mem::replace(phase, Phase::Sent) {
         // A leader that was replaced without knowing it would miss confirmed messages.
         Phase::Begun if cx.refuses_writes().is_none() => {
             *phase = Phase::Confirmed;
-            Step::Propose(vec![(shard, Event::Ticked.into())])
+            Step::propose_in(cx.shards.data().collect(), &Event::Ticked)
         }
         Phase::Sent => Step::Done,
-        _ => Step::Send(vec![(shard, ShardRequest::Search(id))]),
+        _ => Step::Send(cx.shards.data().map(|shard| (shard, ShardRequest::Search(id))).collect()),
     }
 }
 

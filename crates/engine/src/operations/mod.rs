@@ -17,7 +17,8 @@ use std::collections::{BTreeMap, VecDeque};
 
 use bytes::Bytes;
 use swarmmq_admin::{
-    frame::AdminReply, group::GroupRequest, request::AdminRequest, response::AdminResponse,
+    frame::AdminReply, group::GroupRequest, message::StoredMessage, request::AdminRequest,
+    response::AdminResponse,
 };
 use swarmmq_catalog::{access::AccessEvent, event::CatalogEvent, summary::address_bytes};
 use swarmmq_codec::Field;
@@ -304,6 +305,7 @@ impl Operation {
         is_lost
             && match &self.goal {
                 Goal::Subscribe { group, .. } => group.may_skip_shard(cx),
+                Goal::Search(_) => true,
                 Goal::Inspect(request) => {
                     !requests::counts_messages(request)
                         && (self.outstanding > 1 || !self.views.is_empty())
@@ -325,6 +327,7 @@ impl Operation {
             Response::Committed(Outcome::Refused(Code::OrderConflict))
                 if matches!(self.goal, Goal::Resolve(_)) => {}
             _ if may_skip => {
+                self.is_count_partial |= matches!(self.goal, Goal::Search(_));
                 // Repeats the request to the shards that can answer, without this one.
                 if let Goal::Subscribe { group, .. } = &mut self.goal {
                     group.prepare_again();
@@ -522,12 +525,18 @@ impl Operation {
                 return self.forward(cx, AdminResponse::DeadLetters);
             }
             Goal::Search(id) => {
-                let found = self.views.pop().and_then(|view| Field::from_bytes(view).ok());
-                let Some(found) = found else {
+                let views = self.views.into_iter().map(Option::<Box<StoredMessage>>::from_bytes);
+                let Ok(views) = views.collect::<Result<Vec<_>, _>>() else {
                     let why = "the leader's response cannot be read";
                     return cx.actions.fail(&self.client, Code::Malformed, why);
                 };
-                AdminResponse::Message(cx.shards.visible_message(&self.client.identity, id, found))
+                let found = views.into_iter().flatten().next();
+                let found = cx.shards.visible_message(&self.client.identity, id, found);
+                if found.is_none() && self.is_count_partial {
+                    let why = "a shard without a majority may have the message; the others do not";
+                    return cx.actions.fail(&self.client, Code::QuorumLost, why);
+                }
+                AdminResponse::Message(found)
             }
             Goal::Export(_) => return self.forward(cx, AdminResponse::Export),
             Goal::Catalog(CatalogEvent::ProducerEpochIssued { name }) => {

@@ -18,7 +18,10 @@ use swarmmq_admin::histogram::Histogram;
 use swarmmq_catalog::{members::Member, replicas::node_of};
 use swarmmq_codec::Field;
 use swarmmq_overlay::Overlay;
-use swarmmq_protocol::id::{NodeId, ShardId};
+use swarmmq_protocol::{
+    frame::DeliverItem,
+    id::{NodeId, ShardId},
+};
 
 use self::{
     catch_up_window::{CatchUpWindows, is_heavy},
@@ -31,7 +34,7 @@ use crate::{
     messages::{
         action::Action,
         io::{Config, Neighbour},
-        peer::{Health, LeaderReport, PeerMessage, SealedDelivery, Unreadable},
+        peer::{Health, LeaderReport, PeerMessage, Unreadable},
     },
     replica::{
         Response, Shard, Work, credit::WINDOW_BYTES, set::ShardIndex,
@@ -79,7 +82,7 @@ pub(crate) struct Peers {
     outbox: Outbox,
     fetches: BTreeMap<u64, Fetch>,
     paced: Paced,
-    /// Sealed bytes of deliveries received from each leader and not yet confirmed to it.
+    /// Bytes of deliveries received from each leader and not yet confirmed to it.
     arrived: BTreeMap<NodeId, u64>,
     /// Nodes that the server was last asked to keep links with.
     requested_links: Vec<Neighbour>,
@@ -308,10 +311,11 @@ impl Peers {
         &mut self,
         cx: &Context,
         from: NodeId,
-        deliveries: &[SealedDelivery],
+        deliveries: &[DeliverItem],
     ) {
         let arrived = self.arrived.entry(from).or_default();
-        *arrived += deliveries.iter().map(|delivery| delivery.sealed.len() as u64).sum::<u64>();
+        *arrived +=
+            deliveries.iter().map(|delivery| delivery.bytes_max() as u64).sum::<u64>();
         if *arrived >= WINDOW_BYTES / 4 {
             let bytes = std::mem::take(arrived);
             self.send(cx, from, Class::Settlement, PeerMessage::Arrived(bytes));

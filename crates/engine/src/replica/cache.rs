@@ -38,13 +38,14 @@ struct Chunk {
 }
 
 impl Chunk {
+    /// Its bytes from `place` on, if those are at least `length`.
     fn slice(&self, place: Position, length: u32) -> Option<Bytes> {
         if place.segment != self.at.segment || place.offset < self.at.offset {
             return None;
         }
         let from = (place.offset - self.at.offset) as usize;
         let to = from.checked_add(length as usize)?;
-        (to <= self.bytes.len()).then(|| self.bytes.slice(from..to))
+        (to <= self.bytes.len()).then(|| self.bytes.slice(from..))
     }
 }
 
@@ -134,6 +135,15 @@ impl Cache {
 
     /// The payload at `place`. Cost: O(log entries).
     pub fn get(&self, place: Position, length: u32) -> Fetched {
+        let mut fetched = self.get_from(place, length);
+        if let Fetched::Written(bytes) | Fetched::Read(bytes) = &mut fetched {
+            bytes.truncate(length as usize);
+        }
+        fetched
+    }
+
+    /// The same with all bytes that follow it in memory.
+    pub fn get_from(&self, place: Position, length: u32) -> Fetched {
         let after = self.written.partition_point(|chunk| chunk.at <= place);
         if let Some(sealed) =
             after.checked_sub(1).and_then(|index| self.written[index].slice(place, length))

@@ -10,7 +10,7 @@ use swarmmq_protocol::id::NodeId;
 
 use super::delivery::SubscriberId;
 
-/// Sealed bytes in flight from a leader to one other node. The last message can exceed it.
+/// Bytes of deliveries in flight from a leader to one other node. The last batch can exceed it.
 ///
 /// It is far below the capacity of a link, even if a relay carries the windows of several leaders
 /// on one link. It suffices for 80 MB/s at a round trip of 100 ms.
@@ -48,7 +48,19 @@ pub struct Refund {
     pub bytes: i64,
 }
 
-/// Sealed bytes for one node.
+impl Refund {
+    pub(super) fn is_empty(self) -> bool {
+        (self.messages, self.bytes) == (0, 0)
+    }
+
+    /// Leaves what is not `used`.
+    pub(super) fn subtract(&mut self, used: Self) {
+        self.messages = self.messages.saturating_sub(used.messages);
+        self.bytes -= used.bytes;
+    }
+}
+
+/// Bytes of deliveries for one node.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 struct Window {
     /// Chosen for the next packets, but not sent yet.
@@ -96,7 +108,7 @@ impl Credits {
         self.full.retain(|node| !self.windows[node].is_open());
     }
 
-    /// Adds `bytes` sealed bytes sent to `node`.
+    /// Adds `bytes` sent to `node`.
     pub fn sent(&mut self, node: NodeId, bytes: u64) {
         self.change(node, |window| window.under_way += bytes);
     }
@@ -147,11 +159,16 @@ impl Credits {
         self.full.is_empty() || at().is_none_or(|node| !self.full.contains(&node))
     }
 
-    /// Takes the credit for one message of this length.
-    pub(super) fn spend(&mut self, subscriber: SubscriberId, bytes: u32) {
-        if let Some(credit) = self.credits.get_mut(&subscriber) {
-            credit.messages -= 1;
-            credit.bytes -= i64::from(bytes);
+    /// The messages and bytes that `subscriber` can take. The last message may exceed the bytes.
+    pub(super) fn left(&self, subscriber: SubscriberId) -> (u32, i64) {
+        self.credits.get(&subscriber).map_or((0, 0), |it| (it.messages.max(0) as u32, it.bytes))
+    }
+
+    /// Takes this credit.
+    pub(super) fn spend(&mut self, cost: Refund) {
+        if let Some(credit) = self.credits.get_mut(&cost.subscriber) {
+            credit.messages -= i64::from(cost.messages);
+            credit.bytes -= cost.bytes;
         }
     }
 
@@ -164,7 +181,7 @@ impl Credits {
         was_out
     }
 
-    /// Counts a message that is about to be sent against the window of its node.
+    /// Counts messages that are about to be sent against the window of its node.
     pub(super) fn choose(&mut self, subscriber: SubscriberId, bytes: u32) {
         if let Some(node) = self.credits.get(&subscriber).and_then(|credit| credit.at) {
             self.change(node, |window| window.chosen += u64::from(bytes));

@@ -149,8 +149,7 @@ mod tests {
             for _ in 0..120 {
                 let (at, draw) = (state.next_offset, mix(seed ^ state.next_offset));
                 let key = draw.is_multiple_of(150).then_some(KeyHash([1; 16]));
-                let message =
-                    Message { key, published_at: WallTime(at), ..Message::blank(Offset(at)) };
+                let message = Message { key, published_at: WallTime(at), ..Message::sample(at) };
                 state.add(address.clone(), at, message);
                 state.next_offset += 1 + draw % (1 + seed % 3);
             }

@@ -89,8 +89,8 @@ impl Entry {
         let count = reader.u16()?;
         let commands = reader.list(count.into(), 1, "events", |reader| {
             let mut event = Command::read(reader)?;
-            if let Command::Queues(Event::Published { messages, at, .. }) = &mut event {
-                *at = (reader.position() - messages.len()) as u32;
+            if let Command::Queues(Event::Published { batch, at, .. }) = &mut event {
+                *at = (reader.position() - batch.bytes().len()) as u32;
             }
             Ok(event)
         })?;
@@ -164,18 +164,21 @@ pub(crate) mod tests {
 
     use swarmmq_admin::{group::Lifetime, message::MessageRef, settings::Setting};
     use swarmmq_protocol::{
+        envelope::samples,
         frame::LeaseName,
         id::{
-            Address, Attempt, ConsumerId, GroupName, MessageId, Offset, ProducerEpoch, ProducerId,
-            ProducerName, PullId, Salt, Sequence,
+            Address, Attempt, ConsumerId, GroupName, MessageId, Offset, ProducerId, ProducerName,
+            PullId, Salt, Sequence, ShardId,
         },
         limits::LEASE,
         order::Order,
         shard_set::ShardSet,
     };
+
     use swarmmq_queues::{
         dedup_keys::DedupLimit,
         lease::{Cause, Holder, ReceiptUse, Returned, Take},
+        producers::Opening,
         settings::{Settings, Start, VersionedControls},
     };
 
@@ -205,6 +208,7 @@ pub(crate) mod tests {
             Command::from(Event::Cancelled(MessageRef {
                 id,
                 address: a(),
+                shard: ShardId(2),
                 accepted_as: Offset(5),
             })),
             Command::from(Event::GroupControlled {
@@ -225,25 +229,21 @@ pub(crate) mod tests {
         let address = Address::parse("shop.orders").unwrap();
         let group = GroupName::parse("billing").unwrap();
         let settings = Settings::default();
-        let (producer, epoch) = (ProducerId(7), ProducerEpoch(2));
+        let lane = || samples::lane(7, "shop.orders");
         let (a, g) = (|| address.clone(), || group.clone());
         let returned =
             |cause| Returned { offset: Offset(5), attempt: Attempt(3), cause, reason: "no".into() };
         vec![
-            Command::from(Event::Opened {
-                producer,
-                epoch,
+            Command::from(Event::Opened(Opening {
+                lane: lane(),
                 salt: Salt([3; 32]),
+                first: Sequence(2),
+                version: 5,
                 age: Duration::from_millis(9),
-                producers_max: 8,
-            }),
-            Command::from(Event::Closed { producer, epoch }),
-            Command::from(Event::Skipped {
-                producer,
-                epoch,
-                first: Sequence(1),
-                last: Sequence(4),
-            }),
+                lanes_max: 8,
+            })),
+            Command::from(Event::Closed(lane())),
+            Command::from(Event::Skipped { lane: lane(), first: Sequence(1), last: Sequence(4) }),
             Command::from(Event::QueueCreated {
                 shards: ShardSet::first(9),
                 address: a(),
@@ -411,18 +411,16 @@ pub(crate) mod tests {
         let mut writer = EntryWriter::default();
         writer.push(&Event::Ticked.into(), 100);
         let dedup = DedupLimit { keys_max: 9, has_share: true };
-        writer.push(
-            &Event::Published { messages: Bytes::from_static(b"sealed"), at: 0, dedup }.into(),
-            100,
-        );
+        let sent = samples::plain("a", 1..3, 5);
+        writer.push(&Event::Published { batch: sent.clone(), at: 0, dedup }.into(), 1000);
         let data = Bytes::from(writer.finish(1, WallTime(1)));
         let entry = Entry::read(&data).unwrap();
-        let Command::Queues(Event::Published { messages, at, dedup: limit }) = &entry.commands[1]
+        let Command::Queues(Event::Published { batch, at, dedup: limit }) = &entry.commands[1]
         else {
             panic!("a publish was written")
         };
-        assert_eq!((&messages[..], *limit), (&b"sealed"[..], dedup));
-        assert_eq!(&data[*at as usize..*at as usize + 6], b"sealed");
+        assert_eq!((batch, *limit), (&sent, dedup));
+        assert_eq!(data[*at as usize..], sent.bytes()[..]);
     }
 
     #[test]

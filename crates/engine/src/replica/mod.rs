@@ -37,10 +37,12 @@ use swarmmq_admin::{history::Body, settings::ClusterSettings};
 use swarmmq_catalog::{Catalog, replicas::node_of};
 use swarmmq_codec::variants;
 use swarmmq_protocol::{
-    error::{Code, Outcome as MessageOutcome},
+    error::Code,
+    frame::SettledRun,
     id::{Address, GroupName, NodeId, Offset, ShardId, Term},
     time::{Instant, WallTime},
 };
+
 use swarmmq_queues::{
     bug::Bugs, clock::Doubt, event::Event, outcome::Outcome, payload::Position, state::State,
     usage::Overdrawn,
@@ -72,7 +74,7 @@ pub use self::replica_log::{
     RECORD_ENTRY, RECORD_HARD, RECORD_IDENTIFIERS, RECORD_INSTALLED, RECORD_MEMBERSHIP,
     RECORD_MOVED, RECORD_NAMED, RECORD_SNAPSHOT,
 };
-pub use self::{requests::Batch, store::Store};
+pub use self::store::Store;
 
 /// Largest entry, in bytes. One longer event still gets an entry. Log segments can lower the limit.
 pub const ENTRY_BYTES_MAX: usize = 1 << 20;
@@ -97,8 +99,8 @@ variants! {
             /// Messages that the consumer reported as held but has no lease on any more.
             lost: Vec<Offset>,
         } = 4,
-        /// Outcome of each settlement in a list, with an error code where it failed.
-        Settled(Vec<(MessageOutcome, Option<Code>)>) = 5,
+        /// Outcomes of the messages in a list of settlements.
+        Settled(Vec<SettledRun>) = 5,
         /// Messages that a pull could take.
         Offered(Offer) = 7,
         /// Messages that a pull has leased, and when attempt 1 of each began.
@@ -234,7 +236,7 @@ impl Shard {
 
     /// Events for the history since the last call.
     pub(crate) fn take_events(&mut self) -> Vec<Body> {
-        self.tracer.take_events(&self.store.cache)
+        std::mem::take(&mut self.tracer.events)
     }
 
     pub(crate) fn set_overdrawn(&mut self, overdrawn: Overdrawn) {
@@ -370,7 +372,8 @@ impl Shard {
         }
         self.delivery.plan(now, &self.store.state.data, credits);
         let payloads = (&self.store.cache, self.store.missing_pause());
-        self.delivery.send((now, &self.store.state.data), payloads, credits, &mut self.tracer);
+        let at = (now, &self.store.state.data, (self.id, self.term()));
+        self.delivery.send(at, payloads, credits, &mut self.tracer);
         self.requests().push_needed();
         let needs = std::mem::take(&mut self.delivery.needs);
         work.delivered.extend(needs.delivered);

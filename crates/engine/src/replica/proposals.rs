@@ -3,10 +3,8 @@
 
 use std::collections::{BTreeMap, VecDeque, btree_map::Entry};
 
-use swarmmq_protocol::{
-    envelope,
-    id::{ProducerEpoch, ProducerId, Sequence},
-};
+use swarmmq_protocol::id::{LaneName, Sequence};
+
 use swarmmq_queues::event::Event;
 
 use super::{Ticket, entry::EntryWriter, log_clock::LogClock};
@@ -21,10 +19,9 @@ struct Draft {
     tickets: Tickets,
 }
 
-/// The batches of one producer that are not applied yet.
+/// The batches of one lane that are not applied yet.
 #[derive(Debug)]
 struct Proposed {
-    epoch: ProducerEpoch,
     last: Sequence,
     batches: u32,
 }
@@ -43,8 +40,8 @@ pub(super) struct Proposals {
     complete: VecDeque<Draft>,
     /// Tickets of proposed entries, by index.
     uncommitted: VecDeque<(u64, Tickets)>,
-    /// Producers with batches that are not applied yet.
-    sequences: BTreeMap<ProducerId, Proposed>,
+    /// Lanes with batches that are not applied yet.
+    sequences: BTreeMap<LaneName, Proposed>,
     /// Catalog revision of the latest removal that was proposed.
     removed_revision: u64,
 }
@@ -155,34 +152,23 @@ impl Proposals {
         (unproposed, unknown)
     }
 
-    /// Highest sequence that `producer` has proposed, while some of its batches are not applied.
-    pub(super) fn last_sequence(
-        &self,
-        producer: ProducerId,
-        epoch: ProducerEpoch,
-    ) -> Option<Sequence> {
-        let proposed = self.sequences.get(&producer).filter(|proposed| proposed.epoch == epoch);
-        proposed.map(|proposed| proposed.last)
+    /// Highest sequence that `lane` has proposed, while some of its batches are not applied.
+    pub(super) fn last_sequence(&self, lane: &LaneName) -> Option<Sequence> {
+        self.sequences.get(lane).map(|proposed| proposed.last)
     }
 
-    /// `producer` has proposed one more batch, and all messages up to `last`.
-    pub(super) fn batch_proposed(
-        &mut self,
-        producer: ProducerId,
-        epoch: ProducerEpoch,
-        last: Sequence,
-    ) {
-        let batches = self.sequences.get(&producer).map_or(0, |proposed| proposed.batches) + 1;
-        self.sequences.insert(producer, Proposed { epoch, last, batches });
+    /// `lane` has proposed one more batch, and all messages up to `last`.
+    pub(super) fn batch_proposed(&mut self, lane: &LaneName, last: Sequence) {
+        let proposed = self.sequences.entry(lane.clone()).or_insert(Proposed { last, batches: 0 });
+        *proposed = Proposed { last, batches: proposed.batches + 1 };
     }
 
-    /// Forgets a producer once all its batches are applied. Clients choose the ids, so nothing may
-    /// stay here for an id that has no place in the state.
+    /// Forgets a lane once all its batches are applied. Clients choose the names, so nothing may
+    /// stay here for one that has no place in the state.
     pub(super) fn applied(&mut self, event: &Event) {
-        if let Event::Published { messages, .. } = event
+        if let Event::Published { batch, .. } = event
             && !self.sequences.is_empty()
-            && let Ok((first, _)) = envelope::split_sealed(messages)
-            && let Entry::Occupied(mut proposed) = self.sequences.entry(first.header().producer())
+            && let Entry::Occupied(mut proposed) = self.sequences.entry(batch.lane().clone())
         {
             proposed.get_mut().batches -= 1;
             if proposed.get().batches == 0 {

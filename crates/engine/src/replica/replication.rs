@@ -288,8 +288,8 @@ impl Shard {
             }
             let outcome = self.removal_counts.respond(event, outcome);
             let Some(ticket) = ticket else { return };
-            if let (Event::Published { messages, .. }, Outcome::Placed(runs)) = (event, &outcome) {
-                self.tracer.published(now, state, ticket, (messages, runs));
+            if let (Event::Published { batch, .. }, Outcome::Placed(runs)) = (event, &outcome) {
+                self.tracer.published((now, state.time), ticket, batch, runs);
             }
             work.responses.push((ticket, Response::Committed(outcome)));
         });

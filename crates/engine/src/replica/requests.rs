@@ -3,20 +3,21 @@
 //! Nothing here changes the state, the log or the consensus group. The next flush of the shard
 //! takes the proposals there.
 
-use std::time::Duration;
+use std::{ops::Range, time::Duration};
 
-use bytes::Bytes;
 use swarmmq_protocol::{
+    envelope::Batch,
     error::Code,
-    id::{Address, Attempt, GroupName, NodeId, Offset, ProducerEpoch, ProducerId, Sequence},
+    id::{Address, Attempt, GroupName, NodeId, Offset},
+    range_map::Key,
 };
+
 use swarmmq_queues::{
     bug::{Bug, Bugs},
     dedup_keys::DedupLimit,
     event::Event,
     lease::Holder,
-    outcome::{Outcome, Placed, PlacedRun},
-    producers::Verdict,
+    outcome::Outcome,
     state::State,
 };
 
@@ -29,35 +30,6 @@ use super::{
     traces::Tracer,
 };
 use crate::time::Now;
-
-/// Consecutive messages of one producer, already checked by the node.
-#[derive(Clone, Debug)]
-pub struct Batch {
-    /// Producer that sent them.
-    pub producer: ProducerId,
-    /// Epoch of the producer.
-    pub epoch: ProducerEpoch,
-    /// Sequence of the first message; the others follow without gaps.
-    pub first: Sequence,
-    /// Number of messages.
-    pub count: u32,
-    /// Sealed messages, one after the other.
-    pub messages: Bytes,
-    /// Node that the producer is connected to.
-    pub gateway: NodeId,
-    /// One of the messages is traced.
-    pub has_traced: bool,
-    /// Limit for their deduplication keys.
-    pub dedup: DedupLimit,
-}
-
-impl Batch {
-    /// Whether all its sequences are committed already.
-    pub fn is_stored_in(&self, state: &State) -> bool {
-        let last = Sequence(self.first.0 + u64::from(self.count) - 1);
-        matches!(state.producers.classify(self.producer, self.epoch, last), Verdict::Seen(_))
-    }
-}
 
 /// The part of a shard that serves requests.
 pub struct Requests<'a> {
@@ -99,41 +71,34 @@ impl Requests<'_> {
         self.proposals.push(&event.into(), ticket);
     }
 
-    /// Accepts a batch of messages. Responds at once where the result does not depend on the log.
-    pub fn publish(&mut self, batch: Batch, ticket: Ticket, work: &mut Work) {
+    /// Accepts a batch that the node has checked. Responds at once where the result does not depend
+    /// on the log.
+    ///
+    /// * `gateway`: node that the producer is connected to.
+    pub fn publish(
+        &mut self,
+        (batch, dedup): (Batch, DedupLimit),
+        (ticket, gateway): (Ticket, NodeId),
+        work: &mut Work,
+    ) {
         if self.refusal.is_some() {
-            self.refuse(Some(ticket), work);
-            return;
+            return self.refuse(Some(ticket), work);
         }
-        let last = Sequence(batch.first.0 + u64::from(batch.count) - 1);
-        if batch.is_stored_in(self.state) {
-            // All of it is committed already: `apply` would return the same for every message.
-            let runs = (0..u64::from(batch.count))
-                .map(|n| {
-                    let sequence = Sequence(batch.first.0 + n);
-                    let Verdict::Seen(offset) =
-                        self.state.producers.classify(batch.producer, batch.epoch, sequence)
-                    else {
-                        unreachable!("sequences below a seen one are seen");
-                    };
-                    PlacedRun { count: 1, placed: Placed::Seen(offset) }
-                })
-                .collect();
-            work.responses.push((ticket, Response::Committed(Outcome::Placed(runs))));
-            return;
+        let (lane, last) = (batch.lane(), batch.last_sequence());
+        let durable = self.state.producers.last(lane);
+        if durable >= Some(last) {
+            // All of it is committed already: `apply` would return the same.
+            let outcome = Outcome::Placed(self.state.producers.seen(&batch));
+            return work.responses.push((ticket, Response::Committed(outcome)));
         }
-        let durable = self.state.producers.last(batch.producer, batch.epoch);
-        let known = durable.max(self.proposals.last_sequence(batch.producer, batch.epoch));
-        if known.is_some_and(|known| batch.first.0 > known.0 + 1) && !self.bugs.has(Bug::AcceptGaps)
-        {
-            work.responses.push((ticket, Response::Refused(Code::Gap)));
-            return;
+        let known = durable.max(self.proposals.last_sequence(lane));
+        let is_gap = known.is_some_and(|known| batch.id().sequence.0 > known.0 + 1);
+        if is_gap && !self.bugs.has(Bug::AcceptGaps) {
+            return work.responses.push((ticket, Response::Refused(Code::Gap)));
         }
-        let highest = known.unwrap_or(Sequence(0)).max(last);
-        self.proposals.batch_proposed(batch.producer, batch.epoch, highest);
-        self.tracer.proposed(ticket, batch.gateway, batch.has_traced);
-        let event = Event::Published { messages: batch.messages, at: 0, dedup: batch.dedup };
-        self.push(event, Some(ticket));
+        self.proposals.batch_proposed(lane, known.map_or(last, |known| known.max(last)));
+        self.tracer.proposed(ticket, gateway);
+        self.push(Event::Published { batch, at: 0, dedup }, Some(ticket));
     }
 
     fn refuse(&self, ticket: Option<Ticket>, work: &mut Work) {
@@ -227,7 +192,8 @@ impl Requests<'_> {
         if event.as_ref().is_some_and(|event| self.state.overdrawn.forbids(self.state, event)) {
             return Err(Code::MemoryFull);
         }
-        self.delivery.settle(now.monotonic, subscriber, lease, settlement, lease_max)?;
+        let single = (lease.0.0.span(1), lease.1);
+        self.delivery.settle(now.monotonic, subscriber, single, settlement, lease_max).1?;
         let Some(mut event) = event else { return Ok(true) };
         self.state.overdrawn.postpone(self.state, &mut event);
         let is_done = self.settles_early();
@@ -264,19 +230,18 @@ impl Requests<'_> {
         self.proposals.linger(false);
     }
 
-    /// Checks that `subscriber` may acknowledge `offset`. Its lease then waits for the settlement.
+    /// Checks that `subscriber` may acknowledge the first of `offsets`. Its lease then waits for the
+    /// settlement. Also returns the end of those that have the same result.
     pub fn check_ack(
         &mut self,
         now: Now,
         subscriber: SubscriberId,
-        offset: Offset,
-        attempt: Attempt,
-    ) -> Result<(), Code> {
+        leases: (Range<u64>, Attempt),
+    ) -> (u64, Result<(), Code>) {
         if self.refusal.is_some() {
-            return Err(Code::LeaseLost);
+            return (leases.0.end, Err(Code::LeaseLost));
         }
-        let (lease, ack) = ((offset, attempt), &Settlement::Ack);
-        self.delivery.settle(now.monotonic, subscriber, lease, ack, Duration::ZERO)
+        self.delivery.settle(now.monotonic, subscriber, leases, &Settlement::Ack, Duration::ZERO)
     }
 
     /// Whether acknowledgements are confirmed before they are committed: a planted bug.

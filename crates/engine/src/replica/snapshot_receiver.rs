@@ -448,7 +448,7 @@ mod tests {
         });
         let (of, name) = (address.clone(), group.clone());
         apply(Event::GroupCreated { address: of, group: name, start: Start::Oldest, revision: 2 });
-        let message = Stored { place: PLACE, length: 10, crc: 77, ..Stored::blank(Offset(0)) };
+        let message = Stored { place: PLACE, length: 10, crc: 77, ..Stored::sample(0) };
         state.add(address.clone(), 0, message);
         state.next_offset = 1;
         let offsets = vec![Offset(1)];

@@ -1,7 +1,7 @@
 //! Follows messages through a shard, for `swarmmq trace` and for latencies. Only the leader does.
 //!
 //! Whether a message is worth a trace may show only when a delivery fails. So the leader remembers
-//! for all recent messages where they came from, and each lease remembers its message. Reasons that
+//! for all recent messages where they came from. Reasons that
 //! consumers give are left out, because they may quote the content.
 
 use std::{
@@ -14,23 +14,21 @@ use swarmmq_admin::{
     settings::HistorySettings,
 };
 use swarmmq_protocol::{
-    envelope,
-    id::{Address, GroupName, MessageId, NodeId, Offset, ShardId},
+    envelope::{Batch, Row},
+    id::{Address, GroupName, NodeId, Offset, ShardId},
+    range_map::{Key, RangeMap, count_of},
     time::{Instant, WallTime},
 };
+
 use swarmmq_queues::{
     fact::{End, Fact},
     lease::Cause,
     message::Excerpt,
     outcome::{Placed, PlacedRun},
-    payload::Position,
-    state::State,
 };
 
 use super::{
-    Ticket,
-    cache::{Cache, Fetched},
-    deletions,
+    Ticket, deletions,
     delivery::{Delivery, LeaseTrace},
 };
 use crate::{latency::Latency, time::Now};
@@ -41,19 +39,6 @@ const ARRIVALS_MAX: usize = 1 << 15;
 const QUICK_MS: u32 = 10;
 /// Steps per second and at once: requested, failed, sampled, slow. Others are only counted.
 const LIMITS: [(u64, u64); 4] = [(2_000, 30_000), (2_000, 30_000), (1_000, 10_000), (20, 1_000)];
-
-/// Why a message is traced whatever happens to it.
-pub(crate) fn reason_to_trace(
-    id: MessageId,
-    is_requested: bool,
-    settings: &HistorySettings,
-) -> Option<TraceReason> {
-    if is_requested {
-        Some(TraceReason::Requested)
-    } else {
-        id.is_sampled(settings.trace_sample).then_some(TraceReason::Sampled)
-    }
-}
 
 /// Whether a step that took `time` is slow.
 pub(super) fn slow(time: Duration, settings: &HistorySettings) -> Option<TraceReason> {
@@ -85,7 +70,7 @@ struct Arrival {
     durable_within_ms: u32,
 }
 
-/// A message, and its lease if this leader has sent it or found it at a gateway.
+/// Messages, and their lease if this leader has sent them or found them at a gateway.
 type Traced = (Excerpt, Option<LeaseTrace>);
 
 /// One step, and the message that makes it.
@@ -95,7 +80,6 @@ struct MessageStep<'a> {
     address: &'a Address,
     group: Option<&'a GroupName>,
     message: Excerpt,
-    id: Option<MessageId>,
     lease: Option<LeaseTrace>,
 }
 
@@ -103,8 +87,8 @@ struct MessageStep<'a> {
 pub(crate) struct Tracer {
     shard: ShardId,
     pub(super) settings: HistorySettings,
-    /// Proposed publishes: ticket, gateway, and whether one of the messages is traced.
-    proposed: VecDeque<(Ticket, NodeId, bool)>,
+    /// Proposed publishes: ticket and gateway.
+    proposed: VecDeque<(Ticket, NodeId)>,
     arrivals: VecDeque<Arrival>,
     /// For each of [`LIMITS`]: when its steps so far are paid for (generic cell rate algorithm).
     paid_at: [Instant; 4],
@@ -112,8 +96,6 @@ pub(crate) struct Tracer {
     pub(crate) deleted: u64,
     pub(crate) failures: BTreeMap<(Address, GroupName), Failures>,
     pub(super) events: Vec<Body>,
-    /// Events without the id of their message, with place and length of its bytes.
-    unnamed: Vec<(usize, Position, u32)>,
     /// From the log to the first delivery.
     pub(crate) deliver: Latency,
     /// From a delivery to its committed settlement.
@@ -134,87 +116,69 @@ impl Tracer {
             settle: Latency::default(),
             failures: BTreeMap::new(),
             events: Vec::new(),
-            unnamed: Vec::new(),
         }
     }
 
-    pub(super) fn proposed(&mut self, ticket: Ticket, gateway: NodeId, has_traced: bool) {
-        self.proposed.push_back((ticket, gateway, has_traced));
+    pub(super) fn proposed(&mut self, ticket: Ticket, gateway: NodeId) {
+        self.proposed.push_back((ticket, gateway));
     }
 
-    /// The events since the last call. A message that the previous leader delivered gets its id
-    /// from `cache`: a trace is not worth a read from disk.
-    pub(super) fn take_events(&mut self, cache: &Cache) -> Vec<Body> {
-        while let Some((at, place, length)) = self.unnamed.pop() {
-            if let Body::Trace { message } | Body::Sample { message } = &mut self.events[at]
-                && let Fetched::Written(sealed) = cache.get(place, length)
-            {
-                message.id = envelope::identify(&sealed).map(|(id, _)| id);
-            }
+    /// Why the messages of `batch` are traced, by their numbers from `first` on. `of_all`: a reason
+    /// that all have. It gives way to a stronger one. Usually the result is empty.
+    pub(super) fn reasons(
+        &self,
+        batch: &Batch,
+        first: u64,
+        of_all: Option<TraceReason>,
+    ) -> RangeMap<u64, TraceReason> {
+        let mut reasons = RangeMap::default();
+        of_all.inspect(|reason| _ = reasons.insert(first.span(batch.count().into()), *reason));
+        for (at, row) in batch.traced(self.settings.trace_sample) {
+            let is_requested = row.is_some_and(Row::wants_trace);
+            let own = if is_requested { TraceReason::Requested } else { TraceReason::Sampled };
+            reasons.insert((first + u64::from(at)).span(1), of_all.map_or(own, |it| it.min(own)));
         }
-        std::mem::take(&mut self.events)
+        reasons
     }
 
     pub(super) fn end_term(&mut self) {
         self.proposed.clear();
     }
 
-    /// The publish with `ticket` was applied to `state`, with this result for its messages.
+    /// The publish with `ticket` was applied at `time`, with this result for its messages.
     pub(super) fn published(
         &mut self,
-        now: Now,
-        state: &State,
+        (now, time): (Now, WallTime),
         ticket: Ticket,
-        (messages, runs): (&[u8], &[PlacedRun]),
+        batch: &Batch,
+        runs: &[PlacedRun],
     ) {
         // Tickets before it were refused.
         let found =
-            std::iter::from_fn(|| self.proposed.pop_front()).find(|(known, ..)| *known == ticket);
-        let Some((_, gateway, has_traced)) = found else { return };
-        let took = now.wall.since(state.time);
+            std::iter::from_fn(|| self.proposed.pop_front()).find(|(known, _)| *known == ticket);
+        let Some((_, gateway)) = found else { return };
+        let took = now.wall.since(time);
+        // Both times are cut to milliseconds.
+        let durable_within_ms = (took.as_millis() as u32).saturating_add(1);
+        let reasons = self.reasons(batch, 0, slow(took, &self.settings));
+        let is_exact = reasons.ranges().any(|(_, reason)| *reason != TraceReason::Slow);
+        let mut positions = 0_u64..0;
         for run in runs {
-            if let Placed::New(Offset(first)) = run.placed {
-                // Both times are cut to milliseconds.
-                let durable_within_ms = (took.as_millis() as u32).saturating_add(1);
-                self.arrived(
-                    Arrival {
-                        first,
-                        end: first + u64::from(run.count),
-                        gateway,
-                        durable_within_ms,
-                    },
-                    has_traced,
-                );
-            }
-        }
-        let slow = slow(took, &self.settings);
-        if !has_traced && slow.is_none() {
-            return;
-        }
-        let mut rest = messages;
-        for (placed, number) in
-            runs.iter().flat_map(|run| (0..u64::from(run.count)).map(|n| (run.placed, n)))
-        {
-            let Ok((sealed, after)) = envelope::split_sealed(rest) else { return };
-            rest = after;
-            let (header, id) = (sealed.header(), sealed.header().message_id());
-            if let Placed::New(first) = placed
-                && let Some(reason) =
-                    reason_to_trace(id, header.wants_trace(), &self.settings).or(slow)
-                && let Ok(address) = &Address::parse_any(header.address())
-                && let Some(message) = find(state, address, first.0 + number)
-            {
+            positions = positions.end.span(run.count.into());
+            let Placed::New(accepted_as @ Offset(first)) = run.placed else { continue };
+            let (count, id) = (run.count.into(), batch.id().plus(positions.start));
+            self.arrived(
+                Arrival { first, end: first + count, gateway, durable_within_ms },
+                is_exact,
+            );
+            let all = Excerpt { offset: first, count, accepted_as, id, published_at: time };
+            for (part, &reason) in reasons.within(positions.clone()) {
+                let message =
+                    all.part((first + part.start - positions.start).span(count_of(&part)));
+                let (step, address) = (TraceStep::Durable, &batch.lane().address);
                 self.record(
                     now,
-                    &MessageStep {
-                        step: TraceStep::Durable,
-                        reason,
-                        address,
-                        group: None,
-                        message,
-                        id: Some(id),
-                        lease: None,
-                    },
+                    &MessageStep { step, reason, address, group: None, message, lease: None },
                 );
             }
         }
@@ -236,16 +200,15 @@ impl Tracer {
         self.arrivals.push_back(new);
     }
 
-    /// A message with a reason to be traced was leased.
+    /// Messages with a reason to be traced were leased.
     pub(super) fn delivered(
         &mut self,
         now: Now,
-        state: &State,
         name: (&Address, &GroupName),
+        messages: Excerpt,
         lease: LeaseTrace,
     ) {
-        let Some(message) = find(state, name.0, lease.offset) else { return };
-        self.of_group(now, name, (message, Some(lease)), (TraceStep::Delivered, None));
+        self.of_group(now, name, (messages, Some(lease)), (TraceStep::Delivered, None));
     }
 
     /// Records what an entry with this index and stamp has deleted.
@@ -263,8 +226,13 @@ impl Tracer {
         match fact {
             Fact::Ended { address, group, items } => {
                 let lease_at = delivery.lease_traces(address, group);
-                for (message, end) in items {
-                    self.ended(now, (address, group), (*message, lease_at(message.offset)), *end);
+                for (messages, end) in items {
+                    let mut offsets = messages.offsets();
+                    while !offsets.is_empty() {
+                        let (next, lease) = lease_at(offsets.clone());
+                        let part = messages.part(std::mem::replace(&mut offsets.start, next)..next);
+                        self.ended(now, (address, group), (part, lease), *end);
+                    }
                 }
             }
             Fact::Redriven { address, letters } => {
@@ -280,7 +248,11 @@ impl Tracer {
 
     #[inline]
     fn ended(&mut self, now: Now, name: (&Address, &GroupName), of: Traced, end: End) {
-        let held = of.1.map(|lease| (now.monotonic.since(lease.since), lease.exemplar(now)));
+        // Only a message whose trace is certainly recorded is an exemplar. Those of slow ones are few.
+        let is_exemplar =
+            |lease: LeaseTrace| lease.reason.is_some_and(|it| it != TraceReason::Slow);
+        let exemplar = of.1.is_some_and(is_exemplar).then_some((of.0.id, now.wall));
+        let held = of.1.map(|lease| now.monotonic.since(lease.since));
         let step = match end {
             End::Acknowledged { .. } => TraceStep::Acknowledged,
             End::DeadLettered => TraceStep::DeadLettered,
@@ -291,11 +263,11 @@ impl Tracer {
             End::Returned { .. } => TraceStep::Expired,
         };
         let is_settled = !matches!(step, TraceStep::Released | TraceStep::Expired);
-        if let Some((time, exemplar)) = held.filter(|_| is_settled) {
-            self.settle.add(Some(name.0), time, exemplar);
+        if let Some(time) = held.filter(|_| is_settled) {
+            self.settle.add(Some(name.0), time, of.0.count, exemplar);
         }
         if end == (End::Acknowledged { is_late: false }) {
-            let slow = held.and_then(|(time, _)| slow(time, &self.settings));
+            let slow = held.and_then(|time| slow(time, &self.settings));
             return self.of_group(now, name, of, (step, slow));
         }
         let is_last = matches!(end, End::Returned { is_last: true, .. });
@@ -323,7 +295,7 @@ impl Tracer {
             let reason = TraceReason::Failed;
             self.record(
                 now,
-                &MessageStep { step, reason, address, group: None, message, id: None, lease: None },
+                &MessageStep { step, reason, address, group: None, message, lease: None },
             );
         }
     }
@@ -338,24 +310,30 @@ impl Tracer {
         (step, reason): (TraceStep, Option<TraceReason>),
     ) {
         if let Some(reason) = reason.into_iter().chain(lease.and_then(|lease| lease.reason)).min() {
-            let id = lease.and_then(|lease| lease.id);
             self.record(
                 now,
-                &MessageStep { step, reason, address, group: Some(group), message, id, lease },
+                &MessageStep { step, reason, address, group: Some(group), message, lease },
             );
         }
     }
 
+    /// Records a step for each of its messages, as far as the limits allow.
     fn record(&mut self, now: Now, step: &MessageStep<'_>) {
-        if !self.is_within_limit(now.monotonic, step.reason) {
-            return self.dropped += 1;
+        for offset in step.message.offsets() {
+            if !self.is_within_limit(now.monotonic, step.reason) {
+                return self.dropped += step.message.offsets().end - offset;
+            }
+            self.record_single(now, &MessageStep { message: step.message.single(offset), ..*step });
         }
+    }
+
+    fn record_single(&mut self, now: Now, step: &MessageStep<'_>) {
         let offset = step.message.accepted_as;
         let arrival =
             self.arrivals.get(self.arrivals.partition_point(|arrival| arrival.end <= offset.0));
         let arrival = arrival.filter(|arrival| arrival.first <= offset.0);
         let message = Trace {
-            id: step.id,
+            id: Some(step.message.id),
             shard: self.shard,
             offset,
             address: step.address.to_string(),
@@ -373,9 +351,6 @@ impl Tracer {
                 held_ms: now.monotonic.since(lease.since).as_millis() as u64,
             }),
         };
-        if step.id.is_none() {
-            self.unnamed.push((self.events.len(), step.message.place, step.message.length));
-        }
         self.events.push(if step.reason < TraceReason::Sampled {
             Body::Trace { message }
         } else {
@@ -397,8 +372,4 @@ impl Tracer {
         }
         is_within
     }
-}
-
-fn find(state: &State, address: &Address, offset: u64) -> Option<Excerpt> {
-    state.queues.get(address)?.stored(offset).map(|message| Excerpt::of(offset, &message))
 }

@@ -396,25 +396,12 @@ fn stamp(since: Option<WallTime>) -> f64 {
 #[cfg(test)]
 mod tests {
     use swarmmq_protocol::order::Order;
-    use swarmmq_queues::{group::Group, payload::Position, queue::Queue, settings::Settings};
+    use swarmmq_queues::{group::Group, queue::Queue, settings::Settings};
 
     use super::*;
 
     fn queue(offsets: std::ops::Range<u64>) -> Queue {
-        let message = Message {
-            place: Position { segment: 1, offset: 0 },
-            length: 0,
-            crc: 0,
-            published_at: WallTime(1),
-            key: None,
-            owner: Default::default(),
-            dead: None,
-            accepted_as: swarmmq_protocol::id::Offset(0),
-            is_redriven: false,
-            fingerprint: Default::default(),
-            priority: Default::default(),
-            timing: Default::default(),
-        };
+        let message = Message { published_at: WallTime(1), ..Message::sample(0) };
         let messages = offsets.map(|offset| (offset, message.clone())).collect();
         let (address, layout) = (Address::parse("a").unwrap(), (Order::Total, Default::default()));
         let mut queue = Queue::new(address, layout, Settings::default(), 1);

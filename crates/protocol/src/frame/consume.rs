@@ -1,19 +1,20 @@
 //! Frames of consumers: subscriptions, credit, deliveries, settlements and peeks.
 
-use std::time::Duration;
+use std::{ops::Range, time::Duration};
 
-use bytes::{BufMut, Bytes, BytesMut};
+use bytes::{BufMut, BytesMut};
 
 use super::{
-    FRAME_HEADER_BYTES, FrameKind, begin, finish, millis, put_millis, read_address, read_group,
-    read_millis, read_outcome, read_sealed,
+    FrameKind, begin, finish, millis, put_millis, read_address, read_group, read_millis,
+    read_outcome, read_single,
 };
 use crate::{
-    codec::{DecodeError, Reader, cut_at, put_name, put_text, record, variants},
-    envelope,
+    codec::{DecodeError, Field, Reader, cut_at, put_name, put_text, record, variants},
+    envelope::{self, Batch},
     error::Outcome,
     id::{Address, Attempt, ConsumerId, GroupName, Offset, ShardId, Term},
     limits::{BATCH_MESSAGES_MAX, REASON_BYTES_MAX},
+    range_map::{Key, count_of},
     time::WallTime,
 };
 
@@ -92,7 +93,7 @@ impl Subscribe {
         out.put_u128(self.consumer.0);
         put_name(out, self.address.as_str());
         put_name(out, self.group.as_str());
-        self.start.put(out);
+        put_start(self.start, out);
         out.put_u8(self.resumes.into());
         out.put_u32(self.credit_messages);
         out.put_u64(self.credit_bytes);
@@ -107,7 +108,7 @@ impl Subscribe {
         let consumer = ConsumerId(reader.u128()?);
         let address = read_address(reader)?;
         let group = read_group(reader)?;
-        let start = Option::<StartAt>::read(reader)?;
+        let start = read_start(reader)?;
         let resumes = reader.flag("resumes")?;
         let credit_messages = reader.u32()?;
         let credit_bytes = reader.u64()?;
@@ -239,27 +240,75 @@ impl Credit {
     }
 }
 
-/// One message for a consumer.
+/// Messages for a consumer, at consecutive offsets and with equal leases.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DeliverItem {
-    /// Shard of the message.
+    /// Shard of the messages.
     pub shard: ShardId,
-    /// Offset of the message in its shard.
+    /// Offset of the first one in its shard.
     pub offset: Offset,
-    /// Leader's term in which the lease was granted.
+    /// Leader's term in which the leases were granted.
     pub term: Term,
-    /// Which delivery of it. Names the lease.
+    /// Which delivery of each. Names its lease.
     pub attempt: Attempt,
     /// Earlier deliveries that failed. One that the application never began does not count.
     pub failures: u32,
     /// A consumer was lost while it worked on this message. A worker runs it alone.
     pub is_suspect: bool,
-    /// Length of the lease.
+    /// Length of the leases.
     pub lease: Duration,
     /// Reason why the message is a dead letter; empty if it is not one.
     pub reason: String,
-    /// The message as its producer sealed it.
-    pub sealed: Bytes,
+    /// The messages as their producer sealed them.
+    pub batch: Batch,
+}
+
+/// The bit above the count of failures that marks a suspect.
+const SUSPECT: u32 = 1 << 31;
+
+impl DeliverItem {
+    /// Most bytes of an item beside the rows of its batch.
+    pub const OVERHEAD_BYTES_MAX: usize = 33 + 255 + envelope::HEAD_BYTES_MAX + 4;
+
+    /// The offsets of its messages.
+    pub fn offsets(&self) -> Range<u64> {
+        self.offset.0..self.offset.0 + u64::from(self.batch.count())
+    }
+
+    /// Most bytes that it takes on the wire.
+    pub fn bytes_max(&self) -> usize {
+        Self::OVERHEAD_BYTES_MAX + self.batch.bytes().len()
+    }
+
+    /// An item for each message.
+    pub fn singles(&self) -> impl Iterator<Item = Self> {
+        let all = self.offsets().map(Offset).zip(self.batch.singles());
+        all.map(|(offset, batch)| Self { offset, batch, reason: self.reason.clone(), ..*self })
+    }
+}
+
+impl Field for DeliverItem {
+    fn put(&self, out: &mut BytesMut) {
+        out.put_u32(self.shard.0);
+        out.put_u64(self.offset.0);
+        out.put_u64(self.term.0);
+        out.put_u32(self.attempt.0);
+        out.put_u32(self.failures.min(!SUSPECT) | if self.is_suspect { SUSPECT } else { 0 });
+        put_millis(out, self.lease);
+        put_name(out, &self.reason);
+        self.batch.put(out);
+    }
+
+    fn read(reader: &mut Reader) -> Result<Self, DecodeError> {
+        let (shard, offset) = (ShardId(reader.u32()?), Offset(reader.u64()?));
+        let (term, attempt, failures) =
+            (Term(reader.u64()?), Attempt(reader.u32()?), reader.u32()?);
+        let (failures, is_suspect) = (failures & !SUSPECT, failures & SUSPECT != 0);
+        let (lease, reason) = (read_millis(reader)?, reader.name("reason")?);
+        let batch = Batch::read(reader)?;
+        offset.0.checked_add(batch.count().into()).ok_or(DecodeError::TooLarge("offset"))?;
+        Ok(Self { shard, offset, term, attempt, failures, is_suspect, lease, reason, batch })
+    }
 }
 
 /// Messages for a consumer.
@@ -271,128 +320,50 @@ pub struct Deliver {
     pub items: Vec<DeliverItem>,
 }
 
-/// The bit above the count of failures that marks a suspect.
-const SUSPECT: u32 = 1 << 31;
-const DELIVER_ITEM_BYTES_MIN: usize = 33 + envelope::FIXED_BYTES;
-
 impl Deliver {
-    pub(super) fn put(&self, out: &mut BytesMut) {
-        out.put_u32(self.subscription);
-        out.put_u16(self.items.len() as u16);
-        for item in &self.items {
-            let header = DeliverHeader {
-                shard: item.shard,
-                offset: item.offset,
-                term: item.term,
-                attempt: item.attempt,
-                failures: item.failures,
-                is_suspect: item.is_suspect,
-                lease: item.lease,
-                reason: &item.reason,
-            };
-            header.put(out);
-            out.put_slice(&item.sealed);
+    /// Appends as many frames as `items` need. One has more than `frame_bytes` only for a single
+    /// item.
+    pub fn encode_all(
+        subscription: u32,
+        mut items: &[DeliverItem],
+        frame_bytes: usize,
+        out: &mut BytesMut,
+    ) {
+        while !items.is_empty() {
+            let start = begin(out, FrameKind::Deliver, 0);
+            let (some, rest) = items.split_at(Self::fitting(items, frame_bytes));
+            put_deliveries(subscription, some, out);
+            finish(out, start);
+            items = rest;
         }
     }
 
+    /// How many of the first `items` fit into `bytes_max`; at least one.
+    pub fn fitting(items: &[DeliverItem], bytes_max: usize) -> usize {
+        let mut bytes = 0;
+        let fits = |item: &&DeliverItem| {
+            bytes += item.bytes_max();
+            bytes <= bytes_max
+        };
+        items.iter().take(BATCH_MESSAGES_MAX).take_while(fits).count().max(1)
+    }
+
+    pub(super) fn put(&self, out: &mut BytesMut) {
+        put_deliveries(self.subscription, &self.items, out);
+    }
+
     pub(super) fn read(reader: &mut Reader) -> Result<Self, DecodeError> {
-        let subscription = reader.u32()?;
-        let count = usize::from(reader.u16()?);
-        let items = reader.list(count, DELIVER_ITEM_BYTES_MIN, "items", |reader| {
-            let shard = ShardId(reader.u32()?);
-            let offset = Offset(reader.u64()?);
-            let term = Term(reader.u64()?);
-            let (attempt, failures) = (Attempt(reader.u32()?), reader.u32()?);
-            let (failures, is_suspect) = (failures & !SUSPECT, failures & SUSPECT != 0);
-            let lease = read_millis(reader)?;
-            let reason = reader.name("reason")?;
-            let sealed = read_sealed(reader)?;
-            Ok(DeliverItem {
-                shard,
-                offset,
-                term,
-                attempt,
-                failures,
-                is_suspect,
-                lease,
-                reason,
-                sealed,
-            })
-        })?;
+        let (subscription, count) = (reader.u32()?, usize::from(reader.u16()?));
+        let items =
+            reader.list(count, 33 + envelope::BATCH_BYTES_MIN, "items", DeliverItem::read)?;
         Ok(Self { subscription, items })
     }
 }
 
-/// Fields of a [`DeliverItem`] without the sealed message.
-#[derive(Clone, Copy, Debug)]
-pub struct DeliverHeader<'a> {
-    /// Shard of the message.
-    pub shard: ShardId,
-    /// Offset of the message in its shard.
-    pub offset: Offset,
-    /// Leader's term in which the lease was granted.
-    pub term: Term,
-    /// Number of this delivery within the group.
-    pub attempt: Attempt,
-    /// Earlier deliveries that failed.
-    pub failures: u32,
-    /// A consumer was lost while it worked on this message.
-    pub is_suspect: bool,
-    /// Length of the lease.
-    pub lease: Duration,
-    /// Reason why the message is a dead letter; empty if it is not one.
-    pub reason: &'a str,
-}
-
-impl DeliverHeader<'_> {
-    pub(super) fn put(&self, out: &mut BytesMut) {
-        out.put_u32(self.shard.0);
-        out.put_u64(self.offset.0);
-        out.put_u64(self.term.0);
-        out.put_u32(self.attempt.0);
-        out.put_u32(self.failures.min(!SUSPECT) | if self.is_suspect { SUSPECT } else { 0 });
-        put_millis(out, self.lease);
-        put_name(out, self.reason);
-    }
-}
-
-/// Writes a deliver frame message by message, directly into the output buffer of a connection.
-#[derive(Debug)]
-pub struct DeliverWriter<'a> {
-    out: &'a mut BytesMut,
-    start: usize,
-    count: u16,
-}
-
-impl<'a> DeliverWriter<'a> {
-    /// Starts a frame.
-    pub fn begin(out: &'a mut BytesMut, subscription: u32) -> Self {
-        let start = begin(out, FrameKind::Deliver, 0);
-        out.put_u32(subscription);
-        out.put_u16(0);
-        Self { out, start, count: 0 }
-    }
-
-    /// Whether the frame is full, so that a message of `bytes` bytes should go into the next one.
-    pub fn is_full(&self, bytes: usize, frame_bytes: usize) -> bool {
-        self.count > 0
-            && (self.out.len() - self.start + bytes + 512 > frame_bytes
-                || usize::from(self.count) == BATCH_MESSAGES_MAX)
-    }
-
-    /// Appends a message.
-    pub fn push(&mut self, header: &DeliverHeader<'_>, sealed: &[u8]) {
-        header.put(self.out);
-        self.out.put_slice(sealed);
-        self.count += 1;
-    }
-
-    /// Completes the frame: writes the number of messages and the length.
-    pub fn finish(self) {
-        let at = self.start + FRAME_HEADER_BYTES + 4;
-        self.out[at..at + 2].copy_from_slice(&self.count.to_be_bytes());
-        finish(self.out, self.start);
-    }
+fn put_deliveries(subscription: u32, items: &[DeliverItem], out: &mut BytesMut) {
+    out.put_u32(subscription);
+    out.put_u16(items.len() as u16);
+    items.iter().for_each(|item| item.put(out));
 }
 
 variants! {
@@ -455,13 +426,15 @@ impl SettleAction {
 }
 
 record! {
-    /// Settlement of one message.
+    /// The same settlement for messages at consecutive offsets.
     #[derive(Clone, Debug, PartialEq, Eq)]
     pub struct SettleItem {
-        /// Shard of the message.
+        /// Shard of the messages.
         pub shard: ShardId,
-        /// Offset of the message in its shard.
+        /// Offset of the first one in its shard.
         pub offset: Offset,
+        /// Number of messages; at least 1.
+        pub count: u16 [max BATCH_MESSAGES_MAX],
         /// Leader's term in which the lease was granted.
         pub term: Term,
         /// Attempt that is settled.
@@ -473,6 +446,13 @@ record! {
     }
 }
 
+impl SettleItem {
+    /// The offsets of its messages.
+    pub fn offsets(&self) -> Range<u64> {
+        self.offset.0..self.offset.0.saturating_add(self.count.into())
+    }
+}
+
 /// Settlements of a consumer.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Settle {
@@ -480,7 +460,7 @@ pub struct Settle {
     pub subscription: u32,
     /// Time that the client waits for the response.
     pub deadline: Duration,
-    /// Settlements, one per message.
+    /// Settlements of at most [`BATCH_MESSAGES_MAX`] messages in all.
     pub items: Vec<SettleItem>,
 }
 
@@ -492,6 +472,7 @@ impl Settle {
         for item in &self.items {
             out.put_u32(item.shard.0);
             out.put_u64(item.offset.0);
+            out.put_u16(item.count);
             out.put_u64(item.term.0);
             out.put_u32(item.attempt.0);
             item.action.put(out);
@@ -506,34 +487,71 @@ impl Settle {
         if count > BATCH_MESSAGES_MAX {
             return Err(DecodeError::TooLarge("items"));
         }
-        let items = reader.list(count, 31, "items", |reader| {
+        let mut messages = 0;
+        let items = reader.list(count, 33, "items", |reader| {
             let shard = ShardId(reader.u32()?);
-            let offset = Offset(reader.u64()?);
+            let (offset, count) = (Offset(reader.u64()?), reader.u16()?);
+            messages += usize::from(count);
+            if count == 0 || offset.0.checked_add(count.into()).is_none() {
+                return Err(DecodeError::Invalid("count"));
+            }
+            if messages > BATCH_MESSAGES_MAX {
+                return Err(DecodeError::TooLarge("count"));
+            }
             let term = Term(reader.u64()?);
             let attempt = Attempt(reader.u32()?);
             let action = SettleAction::read(reader)?;
             let reason = reader.text_within(REASON_BYTES_MAX, "reason")?;
-            Ok(SettleItem { shard, offset, term, attempt, action, reason })
+            Ok(SettleItem { shard, offset, count, term, attempt, action, reason })
         })?;
         Ok(Self { subscription, deadline, items })
     }
 }
 
-/// Outcome of `count` consecutive settlements.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct SettledRun {
-    /// Number of settlements.
-    pub count: u16,
-    /// Outcome that they share.
-    pub outcome: Outcome,
-    /// Number of the error code; 0 for success.
-    pub code: u16,
+record! {
+    /// Outcome of the settlements of `count` consecutive messages of a frame.
+    #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+    pub struct SettledRun {
+        /// Number of messages.
+        pub count: u16,
+        /// Outcome that they share.
+        pub outcome: Outcome,
+        /// Number of the error code; 0 for success.
+        pub code: u16,
+    }
+}
+
+/// Goes through the outcomes of a frame in steps of any size.
+#[derive(Clone, Debug)]
+pub struct SettledRuns<'a> {
+    runs: &'a [SettledRun],
+    /// Messages of the first run that are passed.
+    passed: u16,
+}
+
+impl<'a> SettledRuns<'a> {
+    /// Starts at the first message.
+    pub fn new(runs: &'a [SettledRun]) -> Self {
+        Self { runs, passed: 0 }
+    }
+
+    /// Takes the outcome of the first of `keys`, which stand for the next messages, and of as many
+    /// more as share it. Removes those from `keys`. `None`: either is used up.
+    pub fn take<K: Key>(&mut self, keys: &mut Range<K>) -> Option<(Range<K>, SettledRun)> {
+        while self.runs.first()?.count == self.passed {
+            (self.runs, self.passed) = (&self.runs[1..], 0);
+        }
+        let count = count_of(keys).min((self.runs[0].count - self.passed).into());
+        let taken = Some(keys.start.span(count)).filter(|_| count > 0)?;
+        (keys.start, self.passed) = (taken.end, self.passed + count as u16);
+        Some((taken, SettledRun { count: count as u16, ..self.runs[0] }))
+    }
 }
 
 /// Response to [`Settle`]: outcomes in the order of the settlements.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Settled {
-    /// Outcomes that together cover every settlement.
+    /// Outcomes that together cover every message.
     pub runs: Vec<SettledRun>,
 }
 
@@ -638,7 +656,7 @@ impl Peek {
     pub(super) fn put(&self, out: &mut BytesMut) {
         put_name(out, self.address.as_str());
         out.put_u32(self.shard.0);
-        self.start.put(out);
+        put_start(self.start, out);
         out.put_u64(self.from_offset.0);
         out.put_u16(self.messages_max);
         out.put_u32(
@@ -648,7 +666,7 @@ impl Peek {
 
     pub(super) fn read(reader: &mut Reader) -> Result<Self, DecodeError> {
         let (address, shard) = (read_address(reader)?, ShardId(reader.u32()?));
-        let (start, from_offset) = (Option::<StartAt>::read(reader)?, Offset(reader.u64()?));
+        let (start, from_offset) = (read_start(reader)?, Offset(reader.u64()?));
         let (messages_max, bytes) = (reader.u16()?, reader.u32()?);
         let (bytes_max, is_delayed) = (bytes & !PEEK_DELAYED, bytes & PEEK_DELAYED != 0);
         Ok(Self { address, shard, start, from_offset, messages_max, bytes_max, is_delayed })
@@ -662,8 +680,8 @@ pub struct PeekedItem {
     pub offset: Offset,
     /// Reason why the message is a dead letter; empty if it is not one.
     pub reason: String,
-    /// The message as its producer sealed it.
-    pub sealed: Bytes,
+    /// The message as its producer sealed it: a batch of one.
+    pub sealed: Batch,
 }
 
 /// Response to [`Peek`].
@@ -685,7 +703,7 @@ impl Peeked {
         for item in &self.items {
             out.put_u64(item.offset.0);
             put_name(out, &item.reason);
-            out.put_slice(&item.sealed);
+            item.sealed.put(out);
         }
     }
 
@@ -693,44 +711,33 @@ impl Peeked {
         let next_offset = Offset(reader.u64()?);
         let end = reader.flag("end")?;
         let count = usize::from(reader.u16()?);
-        let items = reader.list(count, 9 + envelope::FIXED_BYTES, "items", |reader| {
+        let items = reader.list(count, 9 + envelope::BATCH_BYTES_MIN, "items", |reader| {
             let offset = Offset(reader.u64()?);
             let reason = reader.name("reason")?;
-            Ok(PeekedItem { offset, reason, sealed: read_sealed(reader)? })
+            Ok(PeekedItem { offset, reason, sealed: read_single(reader)? })
         })?;
         Ok(Self { next_offset, end, items })
     }
 }
 
-/// The encoding of a start that may be left to the cluster.
-trait PutStart: Sized {
-    /// Appends it.
-    fn put(&self, out: &mut BytesMut);
-    /// Reads it back.
-    fn read(reader: &mut Reader) -> Result<Self, DecodeError>;
+/// Appends a start that may be left to the cluster.
+fn put_start(start: Option<StartAt>, out: &mut BytesMut) {
+    let (kind, time) = match start {
+        None => (0, 0),
+        Some(StartAt::Oldest) => (1, 0),
+        Some(StartAt::End) => (2, 0),
+        Some(StartAt::Time(time)) => (3, time.0),
+    };
+    out.put_u8(kind);
+    out.put_u64(time);
 }
 
-impl PutStart for Option<StartAt> {
-    fn put(&self, out: &mut BytesMut) {
-        let (kind, time) = match self {
-            None => (0, 0),
-            Some(StartAt::Oldest) => (1, 0),
-            Some(StartAt::End) => (2, 0),
-            Some(StartAt::Time(time)) => (3, time.0),
-        };
-        out.put_u8(kind);
-        out.put_u64(time);
-    }
-
-    fn read(reader: &mut Reader) -> Result<Self, DecodeError> {
-        let kind = reader.u8()?;
-        let time = reader.u64()?;
-        match (kind, time) {
-            (0, 0) => Ok(None),
-            (1, 0) => Ok(Some(StartAt::Oldest)),
-            (2, 0) => Ok(Some(StartAt::End)),
-            (3, _) => Ok(Some(StartAt::Time(crate::time::WallTime(time)))),
-            _ => Err(DecodeError::Invalid("start")),
-        }
+fn read_start(reader: &mut Reader) -> Result<Option<StartAt>, DecodeError> {
+    match (reader.u8()?, reader.u64()?) {
+        (0, 0) => Ok(None),
+        (1, 0) => Ok(Some(StartAt::Oldest)),
+        (2, 0) => Ok(Some(StartAt::End)),
+        (3, time) => Ok(Some(StartAt::Time(WallTime(time)))),
+        _ => Err(DecodeError::Invalid("start")),
     }
 }

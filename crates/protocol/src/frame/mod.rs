@@ -21,8 +21,8 @@ use std::{ops::RangeInclusive, time::Duration};
 use bytes::{BufMut, Bytes, BytesMut};
 
 use crate::{
-    codec::{DecodeError, Reader, put_text},
-    envelope,
+    codec::{DecodeError, Field, Reader, put_text},
+    envelope::Batch,
     error::{Code, Outcome},
     extension,
     id::{Address, GroupName},
@@ -32,16 +32,15 @@ use crate::{
 pub use self::{
     availability::Availability,
     consume::{
-        Begun, Credit, Deliver, DeliverHeader, DeliverItem, DeliverWriter, Held, LeaseLost, Peek,
-        Peeked, PeekedItem, Settle, SettleAction, SettleItem, Settled, SettledRun, StartAt,
-        Subscribe, Subscribed, SubscriptionEnded, Unsubscribe,
+        Begun, Credit, Deliver, DeliverItem, Held, LeaseLost, Peek, Peeked, PeekedItem, Settle,
+        SettleAction, SettleItem, Settled, SettledRun, SettledRuns, StartAt, Subscribe, Subscribed,
+        SubscriptionEnded, Unsubscribe,
     },
     hello::{ClientHello, ClientProof, Refused, ServerHello, Welcome},
     latencies::Latencies,
     leaders::{Leaders, put_node_ips, read_node_ips},
     publish::{
-        CloseSession, OpenSession, Publish, Published, PublishedRun, Resolve, Resolved, Response,
-        Skip,
+        CloseLane, OpenLane, Publish, Published, PublishedRun, Resolve, Resolved, Response, Skip,
     },
     pull::{LeaseName, LeaseReceipt, Pull, Pulled, PulledItem, ReceiptError, SettleReceipt},
 };
@@ -115,8 +114,8 @@ kinds! {
     Resolve = 0x10;
     /// Response to `Resolve`.
     Resolved = 0x11, extended by put_size;
-    /// Opens a producer session in a shard.
-    OpenSession = 0x12;
+    /// Opens a lane of a producer in a shard.
+    OpenLane = 0x12;
     /// General response with the outcome of a request.
     Response = 0x13;
     /// Sealed messages for one shard.
@@ -125,8 +124,8 @@ kinds! {
     Published = 0x15;
     /// Closes sequences that will never be used.
     Skip = 0x16;
-    /// Closes a producer session in a shard.
-    CloseSession = 0x17;
+    /// Closes a lane of a producer.
+    CloseLane = 0x17;
     /// Adds a consumer to a group.
     Subscribe = 0x20;
     /// Response to `Subscribe`: the consumer is a member of the group.
@@ -464,12 +463,9 @@ impl GoAway {
     }
 }
 
-fn read_sealed(reader: &mut Reader) -> Result<Bytes, DecodeError> {
-    let length = {
-        let (sealed, _) = envelope::split_sealed(reader.peek())?;
-        sealed.bytes().len()
-    };
-    reader.take(length)
+/// Reads a batch of one.
+fn read_single(reader: &mut Reader) -> Result<Batch, DecodeError> {
+    Some(Batch::read(reader)?).filter(|it| it.count() == 1).ok_or(DecodeError::Invalid("count"))
 }
 
 fn read_address(reader: &mut Reader) -> Result<Address, DecodeError> {

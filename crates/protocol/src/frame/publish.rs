@@ -1,17 +1,20 @@
-//! Frames of producers: sessions, sealed messages and skipped sequences. Also `Response`, the
+//! Frames of producers: lanes, sealed messages and skipped sequences. Also `Response`, the
 //! general response to any request.
 
 use std::time::Duration;
 
-use bytes::{BufMut, Bytes, BytesMut};
+use bytes::{BufMut, BytesMut};
+use subtle::ConstantTimeEq;
 
-use super::{put_millis, read_address, read_millis, read_outcome};
+use super::{FrameKind, begin, finish, put_millis, read_address, read_millis, read_outcome};
 use crate::{
-    codec::{DecodeError, Reader, put_name, put_text},
+    codec::{DecodeError, Field, Reader, put_name, put_text},
+    envelope::{self, Batch, Head},
     error::Outcome,
     extension,
-    id::{Address, Offset, ProducerEpoch, ProducerId, Salt, Sequence, ShardId},
-    limits::{BATCH_MESSAGES_MAX, PLAINTEXT_BYTES_DEFAULT},
+    id::{Address, LaneId, LaneName, Offset, ProducerEpoch, ProducerId, Salt, Sequence, ShardId},
+    limits::{MAC_BYTES, PLAINTEXT_BYTES_DEFAULT, SEQUENCE_MAX},
+    mac::MacKey,
     order::Order,
     shard_set::ShardSet,
     time::WallTime,
@@ -102,43 +105,56 @@ impl Resolved {
     }
 }
 
-/// Opens a producer session in a shard.
+/// Opens a lane in the shard that has its address. The shard then takes the messages of that lane.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct OpenSession {
-    /// Shard to open the session in.
+pub struct OpenLane {
+    /// Shard to open the lane in.
     pub shard: ShardId,
-    /// Producer that the session belongs to.
-    pub producer: ProducerId,
-    /// Epoch of the producer.
-    pub epoch: ProducerEpoch,
-    /// Salt of the session.
+    /// The lane. It ends those of its producer and address in that shard with a lower number.
+    pub lane: LaneName,
+    /// Salt of the producer session.
     pub salt: Salt,
-    /// Time when the client created the session.
+    /// Sequence of its next message. Above 1 if the shard has forgotten the lane.
+    pub first: Sequence,
+    /// [`Resolved::version`] by which the client has chosen the shard.
+    pub version: u64,
+    /// Time when the client first sent this request.
     pub created_at: WallTime,
-    /// Time that the client waits for the response.
-    pub deadline: Duration,
 }
 
-impl OpenSession {
+impl OpenLane {
     pub(super) fn put(&self, out: &mut BytesMut) {
-        out.put_u32(self.shard.0);
-        out.put_u128(self.producer.0);
-        out.put_u64(self.epoch.0);
+        put_lane(out, self.shard, &self.lane);
         out.put_slice(&self.salt.0);
+        out.put_u64(self.first.0);
+        out.put_u64(self.version);
         out.put_u64(self.created_at.0);
-        put_millis(out, self.deadline);
     }
 
     pub(super) fn read(reader: &mut Reader) -> Result<Self, DecodeError> {
-        Ok(Self {
-            shard: ShardId(reader.u32()?),
-            producer: ProducerId(reader.u128()?),
-            epoch: ProducerEpoch(reader.u64()?),
-            salt: Salt(reader.array()?),
-            created_at: WallTime(reader.u64()?),
-            deadline: read_millis(reader)?,
-        })
+        let ((shard, lane), salt) = (read_lane(reader)?, Salt(reader.array()?));
+        let (first, version) = (read_sequence(reader)?, reader.u64()?);
+        Ok(Self { shard, lane, salt, first, version, created_at: WallTime(reader.u64()?) })
     }
+}
+
+fn put_lane(out: &mut BytesMut, shard: ShardId, lane: &LaneName) {
+    out.put_u32(shard.0);
+    out.put_u128(lane.producer.0);
+    out.put_u64(lane.epoch.0);
+    out.put_u32(lane.id.0);
+    put_name(out, lane.address.as_str());
+}
+
+fn read_lane(reader: &mut Reader) -> Result<(ShardId, LaneName), DecodeError> {
+    let (shard, producer) = (ShardId(reader.u32()?), ProducerId(reader.u128()?));
+    let (epoch, id) = (ProducerEpoch(reader.u64()?), LaneId(reader.u32()?));
+    Ok((shard, LaneName { producer, epoch, id, address: read_address(reader)? }))
+}
+
+fn read_sequence(reader: &mut Reader) -> Result<Sequence, DecodeError> {
+    let sequence = Some(reader.u64()?).filter(|it| (1..=SEQUENCE_MAX).contains(it));
+    sequence.map(Sequence).ok_or(DecodeError::Invalid("sequences"))
 }
 
 /// General response with the outcome of a request.
@@ -173,38 +189,59 @@ impl Response {
     }
 }
 
-/// Sealed messages of one producer for one shard, with consecutive sequences.
+/// A batch of sealed messages for the shard in which their lane is open.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Publish {
     /// Shard that stores the messages.
     pub shard: ShardId,
     /// Time that the client waits for the response.
     pub deadline: Duration,
-    /// Number of messages.
-    pub count: u16,
-    /// The sealed messages, one directly after the other.
-    pub messages: Bytes,
+    /// The [admission MAC](envelope::admission_mac) of the batch.
+    pub mac: [u8; MAC_BYTES],
+    /// The messages.
+    pub batch: Batch,
 }
 
 impl Publish {
+    /// The frame for `batch`, with its MAC under `admission`.
+    pub fn signed(shard: ShardId, deadline: Duration, batch: Batch, admission: &MacKey) -> Self {
+        let mac = envelope::admission_mac(admission, batch.head(), batch.bytes());
+        Self { shard, deadline, mac, batch }
+    }
+
+    /// Appends the same frame for rows that this process has sealed, without a copy in between.
+    pub fn encode_signed(
+        (shard, deadline): (ShardId, Duration),
+        (head, rows): (&Head, &[u8]),
+        admission: &MacKey,
+        request: u64,
+        out: &mut BytesMut,
+    ) {
+        let start = begin(out, FrameKind::Publish, request);
+        out.put_u32(shard.0);
+        put_millis(out, deadline);
+        out.put_slice(&envelope::admission_mac(admission, head, rows));
+        Batch::put_parts(head, rows, out);
+        finish(out, start);
+    }
+
+    /// Whether its MAC was made with `admission`. Compares in constant time.
+    #[must_use]
+    pub fn is_signed_with(&self, admission: &MacKey) -> bool {
+        let expected = envelope::admission_mac(admission, self.batch.head(), self.batch.bytes());
+        expected.ct_eq(&self.mac).into()
+    }
+
     pub(super) fn put(&self, out: &mut BytesMut) {
         out.put_u32(self.shard.0);
         put_millis(out, self.deadline);
-        out.put_u16(self.count);
-        out.put_slice(&self.messages);
+        out.put_slice(&self.mac);
+        self.batch.put(out);
     }
 
     pub(super) fn read(reader: &mut Reader) -> Result<Self, DecodeError> {
-        let shard = ShardId(reader.u32()?);
-        let deadline = read_millis(reader)?;
-        let count = reader.u16()?;
-        if count == 0 {
-            return Err(DecodeError::Invalid("count"));
-        }
-        if usize::from(count) > BATCH_MESSAGES_MAX {
-            return Err(DecodeError::TooLarge("count"));
-        }
-        Ok(Self { shard, deadline, count, messages: reader.rest() })
+        let (shard, deadline) = (ShardId(reader.u32()?), read_millis(reader)?);
+        Ok(Self { shard, deadline, mac: reader.array()?, batch: Batch::read(reader)? })
     }
 }
 
@@ -260,69 +297,48 @@ impl Published {
 /// Closes sequences that will never be used.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Skip {
-    /// Shard of the sequences.
+    /// Shard in which the lane is open.
     pub shard: ShardId,
-    /// Producer that the sequences belong to.
-    pub producer: ProducerId,
-    /// Epoch of the producer.
-    pub epoch: ProducerEpoch,
+    /// Lane that the sequences belong to.
+    pub lane: LaneName,
     /// First sequence to close.
     pub first: Sequence,
     /// Last sequence to close, inclusive.
     pub last: Sequence,
-    /// Time that the client waits for the response.
-    pub deadline: Duration,
 }
 
 impl Skip {
     pub(super) fn put(&self, out: &mut BytesMut) {
-        out.put_u32(self.shard.0);
-        out.put_u128(self.producer.0);
-        out.put_u64(self.epoch.0);
+        put_lane(out, self.shard, &self.lane);
         out.put_u64(self.first.0);
         out.put_u64(self.last.0);
-        put_millis(out, self.deadline);
     }
 
     pub(super) fn read(reader: &mut Reader) -> Result<Self, DecodeError> {
-        let skip = Self {
-            shard: ShardId(reader.u32()?),
-            producer: ProducerId(reader.u128()?),
-            epoch: ProducerEpoch(reader.u64()?),
-            first: Sequence(reader.u64()?),
-            last: Sequence(reader.u64()?),
-            deadline: read_millis(reader)?,
-        };
-        if skip.first.0 == 0 || skip.first > skip.last {
+        let (shard, lane) = read_lane(reader)?;
+        let (first, last) = (read_sequence(reader)?, read_sequence(reader)?);
+        if first > last {
             return Err(DecodeError::Invalid("sequences"));
         }
-        Ok(skip)
+        Ok(Self { shard, lane, first, last })
     }
 }
 
-/// Closes a producer session in a shard.
+/// Closes a lane for good.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct CloseSession {
-    /// Shard to close the session in.
+pub struct CloseLane {
+    /// Shard in which the lane is open.
     pub shard: ShardId,
-    /// Producer that the session belongs to.
-    pub producer: ProducerId,
-    /// Epoch of the producer.
-    pub epoch: ProducerEpoch,
+    /// The lane.
+    pub lane: LaneName,
 }
 
-impl CloseSession {
+impl CloseLane {
     pub(super) fn put(&self, out: &mut BytesMut) {
-        out.put_u32(self.shard.0);
-        out.put_u128(self.producer.0);
-        out.put_u64(self.epoch.0);
+        put_lane(out, self.shard, &self.lane);
     }
 
     pub(super) fn read(reader: &mut Reader) -> Result<Self, DecodeError> {
-        Ok(Self {
-            shard: ShardId(reader.u32()?),
-            producer: ProducerId(reader.u128()?),
-            epoch: ProducerEpoch(reader.u64()?),
-        })
+        read_lane(reader).map(|(shard, lane)| Self { shard, lane })
     }
 }

@@ -5,10 +5,11 @@ use std::{fmt, str::FromStr, time::Duration};
 
 use bytes::{BufMut, Bytes, BytesMut};
 
-use super::{SettleAction, put_millis, read_address, read_group, read_millis, read_sealed};
+use super::{SettleAction, put_millis, read_address, read_group, read_millis, read_single};
 use crate::{
-    codec::{DecodeError, Reader, cut_at, put_name, put_text},
-    envelope, extension,
+    codec::{DecodeError, Field, Reader, cut_at, put_name, put_text},
+    envelope::{self, Batch},
+    extension,
     id::{Address, Attempt, ClusterId, GroupName, Offset, PullId, ShardId},
     limits::{PULL_MESSAGES_MAX, REASON_BYTES_MAX},
     mac::sha256,
@@ -124,8 +125,8 @@ pub struct PulledItem {
     pub first_leased_at: Option<WallTime>,
     /// Reason why the message is a dead letter; empty if it is not one.
     pub reason: String,
-    /// The message as its producer sealed it.
-    pub sealed: Bytes,
+    /// The message as its producer sealed it: a batch of one.
+    pub sealed: Batch,
 }
 
 /// Response to [`Pull`].
@@ -160,7 +161,7 @@ impl Pulled {
             put_millis(out, item.remaining);
             out.put_u32(item.failures);
             put_name(out, &item.reason);
-            out.put_slice(&item.sealed);
+            item.sealed.put(out);
         }
     }
 
@@ -169,7 +170,7 @@ impl Pulled {
         if count > PULL_MESSAGES_MAX {
             return Err(DecodeError::TooLarge("items"));
         }
-        let bytes_min = 13 + LeaseName::BYTES + envelope::FIXED_BYTES;
+        let bytes_min = 13 + LeaseName::BYTES + envelope::BATCH_BYTES_MIN;
         let items = reader.list(count.into(), bytes_min, "items", |reader| {
             Ok(PulledItem {
                 shard: ShardId(reader.u32()?),
@@ -178,7 +179,7 @@ impl Pulled {
                 failures: reader.u32()?,
                 first_leased_at: None,
                 reason: reader.name("reason")?,
-                sealed: read_sealed(reader)?,
+                sealed: read_single(reader)?,
             })
         })?;
         Ok(Self { items })

@@ -20,7 +20,7 @@ use swarmmq_admin::{
 };
 use swarmmq_protocol::{
     codec::Field,
-    id::{MessageId, NodeId, ProducerEpoch, ProducerId, Sequence, ShardId},
+    id::{LaneId, MessageId, NodeId, ProducerEpoch, ProducerId, Sequence},
 };
 
 use super::{PAGE, rows, without_remarks};
@@ -114,7 +114,7 @@ impl Writer {
             "MessageId" => MessageId {
                 producer: ProducerId(ID),
                 epoch: ProducerEpoch(number("epoch").into()),
-                shard: ShardId(number("shard").into()),
+                lane: LaneId(number("lane").into()),
                 sequence: Sequence(number("sequence").into()),
             }
             .json(),

@@ -65,10 +65,6 @@ impl Unread<'_> {
             "empty" => 0,
             "name" => self.number(1)?,
             "text" => self.number(2)?,
-            "message" if head.trim() == "sealed message" => {
-                let (header, ciphertext) = (self.peek(4, 2)?, self.peek(8, 4)?);
-                header + ciphertext + 32
-            }
             // `compact.rs` checks these values.
             _ if head.starts_with("structure ") => self.0.len(),
             word => match width(word) {
@@ -77,10 +73,6 @@ impl Unread<'_> {
             },
         };
         self.take(length).map(drop)
-    }
-
-    fn peek(&self, at: usize, bytes: usize) -> Result<usize, String> {
-        Unread(self.0.get(at..).unwrap_or_default()).number(bytes)
     }
 }
 

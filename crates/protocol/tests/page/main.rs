@@ -252,9 +252,9 @@ fn the_page_lists_the_limits_of_the_code() {
             limits::DEDUP_KEYS_PER_SHARD_MAX.into(),
         ),
         ("names of producers in a cluster", limits::PRODUCER_NAMES_MAX as u64),
-        ("producers a shard remembers", limits::PRODUCERS_PER_SHARD_MAX as u64),
-        ("of these, producers of one principal", limits::PRODUCERS_PER_PRINCIPAL_MAX as u64),
-        ("until a silent producer is forgotten, milliseconds", millis(limits::FORGET_AFTER)),
+        ("lanes a shard remembers", limits::PRODUCERS_PER_SHARD_MAX as u64),
+        ("of these, lanes of one principal", limits::PRODUCERS_PER_PRINCIPAL_MAX as u64),
+        ("until a silent lane is forgotten, milliseconds", millis(limits::FORGET_AFTER)),
         ("lease, milliseconds, unless set", millis(limits::LEASE)),
         ("lease with extensions, milliseconds", millis(limits::LEASE_TOTAL_MAX)),
         ("nodes in a list of leaders", limits::NODES_MAX as u64),
@@ -271,7 +271,7 @@ fn the_page_lists_the_limits_of_the_code() {
 fn the_page_names_every_file_of_vectors() {
     let linked: Vec<&str> = rows("| content | file |").into_iter().map(|row| row[1]).collect();
     for file in
-        ["frames_v1.txt", "handshake_v1.txt", "admin_v1.txt", "nodes_v1.txt", "envelope_v1.toml"]
+        ["frames_v1.txt", "handshake_v1.txt", "admin_v1.txt", "nodes_v1.txt", "envelope.toml"]
     {
         assert!(linked.iter().any(|link| link.contains(file)), "{file} is not linked");
     }

@@ -12,7 +12,7 @@ mod scheduling;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    ops::RangeInclusive,
+    ops::{Range, RangeInclusive},
     time::Duration,
 };
 
@@ -22,6 +22,7 @@ use swarmmq_protocol::{
     delivery::Priority,
     id::{Attempt, KeyHash, Offset, PullId},
     order::Order,
+    range_map::RangeMap,
     time::WallTime,
 };
 
@@ -30,7 +31,6 @@ use crate::{
     index::{Indexed, MessageIndex},
     lease::{Cause, Holder, Lease, Loss, Returned, Tenure},
     message::Message,
-    offset_map::OffsetMap,
     settings::VersionedControls,
 };
 
@@ -51,9 +51,27 @@ impl Group {
 
     /// Whether it remembers any single message at these offsets.
     pub fn names(&self, offsets: RangeInclusive<u64>) -> bool {
-        self.settled.range(offsets.clone()).next().is_some()
-            || self.leases.range(offsets.clone()).next().is_some()
-            || self.retries.range(offsets).next().is_some()
+        self.next_named(*offsets.start()) <= *offsets.end()
+    }
+
+    /// The first offset from `from` on that is settled, leased or has come back.
+    pub(crate) fn next_named(&self, from: u64) -> u64 {
+        let settled = self.settled.within(from..u64::MAX).next().map(|(it, _)| it.start);
+        let leased = self.leases.within(from..u64::MAX).next().map(|(it, _)| it.start);
+        let retried = self.retries.range(from..).next().map(|(offset, _)| *offset);
+        [settled, leased, retried].into_iter().flatten().min().unwrap_or(u64::MAX)
+    }
+
+    /// Cuts `offsets` where attempt, failures or suspicion can differ.
+    pub fn alike(&self, mut offsets: Range<u64>) -> impl Iterator<Item = Range<u64>> {
+        std::iter::from_fn(move || {
+            let first = offsets.clone().next()?;
+            let retried = self.retries.range(offsets.clone()).next().map(|(at, _)| *at);
+            let replayed = Some(self.attempts.replayed_to).filter(|to| *to > first);
+            let end = retried.into_iter().chain(replayed).fold(offsets.end, u64::min);
+            offsets.start = end.max(first + 1);
+            Some(first..offsets.start)
+        })
     }
 
     /// Number of the current or next lease of `offset`.
@@ -119,7 +137,7 @@ impl Group {
 
     /// Whether one of [`Group::maybe_unlisted`] waits for its first lease.
     pub(crate) fn is_unlisted(&self, offset: u64) -> bool {
-        let is_leased = offset < self.attempts.leased_to && self.leases.contains_key(&offset);
+        let is_leased = offset < self.attempts.leased_to && self.leases.contains(&offset);
         !(self.settled.contains(&offset) || self.retries.contains_key(&offset) || is_leased)
     }
 
@@ -166,30 +184,35 @@ impl Group {
         let mut lease = self.remove_lease(offset).expect("the caller found the lease");
         let Tenure::Pulled { until, .. } = &mut lease.tenure else { unreachable!("it was pulled") };
         *until = deadline;
-        self.insert_lease(offset, lease);
+        self.insert_leases(offset..offset + 1, lease);
     }
 
     /// Notes in each pushed lease of a consumer whether it is lost. Cost: O(leases).
     pub(crate) fn set_loss(&mut self, of: Holder, loss_of: impl Fn(u64) -> Option<Loss>) {
-        for offset in Vec::from_iter(self.leases.keys()) {
-            let lease = self.leases.get_mut(&offset).expect("it was listed");
-            if let Tenure::Pushed { holder, loss, .. } = &mut lease.tenure
-                && holder.consumer == of.consumer
-            {
+        let is_its = |lease: &Lease| matches!(lease.tenure, Tenure::Pushed { holder, .. } if holder.consumer == of.consumer);
+        let its = self.leases.iter().filter(|(_, lease)| is_its(lease));
+        for offset in Vec::from_iter(its.map(|(offset, _)| offset)) {
+            self.change_tenure(offset, |tenure| {
+                let Tenure::Pushed { holder, loss, .. } = tenure else { return };
                 *loss = loss_of(offset);
                 // No earlier subscription can reclaim it then, also under another leader.
                 holder.order = if loss.is_some() { of.order } else { holder.order };
-            }
+            });
         }
+    }
+
+    /// Changes the lease of `offset`, if there is one, but neither its kind nor its deadline.
+    pub(crate) fn change_tenure(&mut self, offset: u64, mut change: impl FnMut(&mut Tenure)) {
+        self.leases.update(offset..offset + 1, |_, lease| change(&mut lease.tenure));
     }
 
     /// Notes that a repetition of its pull has found the lease of `offset`.
     pub(crate) fn repeat(&mut self, offset: u64) {
-        if let Some(Lease { tenure: Tenure::Pulled { is_repeated, .. }, .. }) =
-            self.leases.get_mut(&offset)
-        {
-            *is_repeated = true;
-        }
+        self.change_tenure(offset, |tenure| {
+            if let Tenure::Pulled { is_repeated, .. } = tenure {
+                *is_repeated = true;
+            }
+        });
     }
 
     /// Moves the deadlines of all pulled leases.
@@ -200,14 +223,14 @@ impl Group {
         }
     }
 
-    pub(crate) fn insert_lease(&mut self, offset: u64, lease: Lease) {
-        debug_assert!(self.wants(offset), "{offset} is leased although it is settled");
-        self.schedule.index_lease(offset, lease);
-        assert!(self.leases.insert(offset, lease).is_none(), "a message has one lease per group");
+    pub(crate) fn insert_leases(&mut self, offsets: Range<u64>, lease: Lease) {
+        debug_assert!(offsets.clone().all(|it| self.wants(it)), "{offsets:?} are settled");
+        self.schedule.index_leases(offsets.clone(), lease);
+        assert_eq!(self.leases.insert(offsets, lease), 0, "a message has one lease per group");
     }
 
     fn remove_lease(&mut self, offset: u64) -> Option<Lease> {
-        let lease = self.leases.remove(&offset)?;
+        let (_, lease) = self.leases.take_first(offset..offset + 1)?;
         if let Tenure::Pulled { pull, until, .. } = lease.tenure {
             self.schedule.deadlines.remove(&(until, offset));
             self.schedule.pulls.remove(&(pull, offset));
@@ -258,7 +281,7 @@ impl Group {
     /// Lists a message as paused, or as ready. No other one of its key precedes a ready one.
     fn list(&mut self, messages: Messages<'_>, offset: u64) {
         match self.retries.get(&offset) {
-            _ if self.leases.contains_key(&offset) => {}
+            _ if self.leases.contains(&offset) => {}
             Some(Retry { is_withheld: true, .. }) => {}
             Some(Retry { pause: Some(pause), .. }) => {
                 self.schedule.paused.insert((pause.until, offset));
@@ -306,6 +329,20 @@ impl Group {
         }
     }
 
+    /// The same for stored messages that all have one lease, or all have none.
+    pub(crate) fn dequeue_all(&mut self, messages: Messages<'_>, offsets: Range<u64>) {
+        let is_pushed = |lease: &Lease| matches!(lease.tenure, Tenure::Pushed { .. });
+        let is_only_leased = self.leases.get(&offsets.start).is_some_and(is_pushed)
+            && self.schedule.keyed.is_empty()
+            && self.schedule.working.is_empty()
+            && self.retries.range(offsets.clone()).next().is_none();
+        if is_only_leased {
+            self.leases.remove(offsets);
+        } else {
+            messages.0.within(offsets).for_each(|(offset, it)| self.dequeue(messages, offset, &it));
+        }
+    }
+
     /// The same for all messages at once.
     pub(crate) fn forget_messages(&mut self) {
         (self.settled, self.leases, self.retries, self.schedule) = Default::default();
@@ -314,8 +351,8 @@ impl Group {
 
     /// Makes the group want all messages from `floor` on but the `settled` ones, as if they were
     /// new. All leases and pauses end. Cost: that of [`Group::reindex`].
-    pub(crate) fn seek(&mut self, messages: Messages<'_>, floor: u64, settled: BTreeSet<u64>) {
-        assert!(settled.first().is_none_or(|first| *first >= floor));
+    pub(crate) fn seek(&mut self, messages: Messages<'_>, floor: u64, settled: RangeMap<u64, ()>) {
+        assert!(settled.first_key().is_none_or(|first| first >= floor));
         let attempts = &mut self.attempts;
         // A redriven message has had leases before it was stored.
         for (offset, retry) in &self.retries {
@@ -334,7 +371,7 @@ impl Group {
         let (all, order) = messages;
         self.schedule = Schedule::default();
         for (offset, lease) in self.leases.clone().iter() {
-            self.schedule.index_lease(offset, *lease);
+            self.schedule.index_leases(offset..offset + 1, *lease);
             self.count_work(&all.at(offset), 1);
         }
         if order != Order::Total {
@@ -350,14 +387,14 @@ impl Group {
     /// Asserts the invariants. Cost: O(messages).
     pub fn check(&self, messages: Messages<'_>) {
         for offset in
-            self.settled.iter().chain(self.retries.keys()).copied().chain(self.leases.keys())
+            self.settled.keys().chain(self.retries.keys().copied()).chain(self.leases.keys())
         {
             assert!(messages.0.contains(offset), "the group remembers {offset}, which is gone");
         }
         for offset in self.retries.keys().copied().chain(self.leases.keys()) {
             assert!(self.wants(offset), "{offset} is settled");
         }
-        assert!(self.settled.first().is_none_or(|offset| *offset >= self.floor));
+        assert!(self.settled.first_key().is_none_or(|offset| offset >= self.floor));
         let mut anew = self.clone();
         anew.reindex(messages);
         let first = |group: &Self| group.unlisted(messages).next().map(|(offset, _)| offset);
@@ -367,7 +404,7 @@ impl Group {
 
     /// Whether `offset` is leased now, with this number.
     pub fn is_leased(&self, offset: Offset, attempt: Attempt) -> bool {
-        self.leases.contains_key(&offset.0) && self.attempt(offset.0) == attempt
+        self.leases.contains(&offset.0) && self.attempt(offset.0) == attempt
     }
 
     /// Whether `offset` has had a lease with this number since the latest seek, which has ended.
@@ -478,10 +515,10 @@ pub struct Schedule {
 }
 
 impl Schedule {
-    fn index_lease(&mut self, offset: u64, lease: Lease) {
+    fn index_leases(&mut self, offsets: Range<u64>, lease: Lease) {
         if let Tenure::Pulled { pull, until, .. } = lease.tenure {
-            self.deadlines.insert((until, offset));
-            self.pulls.insert((pull, offset));
+            self.deadlines.extend(offsets.clone().map(|offset| (until, offset)));
+            self.pulls.extend(offsets.map(|offset| (pull, offset)));
         }
     }
 }
@@ -504,9 +541,9 @@ record! {
         /// The group has settled or never wanted the messages below this offset.
         pub floor: u64,
         /// Settled messages at or above the floor that still exist.
-        pub settled: BTreeSet<u64>,
+        pub settled: RangeMap<u64, ()>,
         /// Leases by offset.
-        pub leases: OffsetMap<u64, Lease>,
+        pub leases: RangeMap<u64, Lease>,
         /// Messages that came back, by offset.
         pub retries: BTreeMap<u64, Retry>,
         /// Numbers of leases.
@@ -526,7 +563,7 @@ record! {
 
 #[cfg(test)]
 pub(crate) mod tests {
-    use swarmmq_protocol::id::{Address, ConsumerId, GroupName, Offset};
+    use swarmmq_protocol::id::{Address, ConsumerId, GroupName};
 
     use super::*;
     use crate::{group::line::Rule, index::ChunkSize, queue::Queue, settings::Settings};
@@ -545,7 +582,7 @@ pub(crate) mod tests {
         queue.add_group(&name, 1, 0);
         for (offset, key) in (0..).zip(keys) {
             let key = Some(KeyHash([key; 16]));
-            let message = Message { length: 1, key, ..Message::blank(Offset(offset)) };
+            let message = Message { length: 1, key, ..Message::sample(offset) };
             queue.insert(offset, message, Some(ChunkSize::for_segments(0)));
         }
         (queue, name)
@@ -561,19 +598,26 @@ pub(crate) mod tests {
                 loss: None,
             },
         };
-        queue.groups.get_mut(name).unwrap().check_out(
-            (&queue.messages, queue.order),
-            lease,
-            (8, u32::MAX),
-            Rule { batches_keys: false, max_age: Duration::ZERO },
-        )
+        queue
+            .groups
+            .get_mut(name)
+            .unwrap()
+            .check_out(
+                (&queue.messages, queue.order),
+                lease,
+                (8, u32::MAX),
+                Rule { batches_keys: false, max_age: Duration::ZERO },
+            )
+            .into_iter()
+            .flatten()
+            .collect()
     }
 
     #[test]
     fn a_key_with_a_long_backlog_holds_up_no_other_key() {
         let (mut queue, name) = queue_of(Order::Key, std::iter::repeat_n(1, 70_000).chain([2]));
         assert_eq!(check_out(&mut queue, &name, 1), [0, 70_000]);
-        assert!(queue.settle(&name, 0).is_some());
+        assert!(queue.settle_first(&name, 0..1, |_, _| ()).is_some());
         assert_eq!(check_out(&mut queue, &name, 1), [1]);
     }
 
@@ -602,7 +646,7 @@ pub(crate) mod tests {
         queue.groups.get_mut(&name).unwrap().seek(
             (&queue.messages, queue.order),
             0,
-            BTreeSet::new(),
+            RangeMap::default(),
         );
         assert_eq!(check_out(&mut queue, &name, 1), [0, 1]);
         let group = &queue.groups[&name];

@@ -12,9 +12,15 @@
 //!
 //! Source: "On packet switches with infinite storage", Nagle, RFC 970.
 
-use std::mem::discriminant;
+use std::{mem::discriminant, ops::Range};
 
-use swarmmq_protocol::{delivery::Priority, id::KeyHash, order::Order, time::WallTime};
+use swarmmq_protocol::{
+    delivery::Priority,
+    id::KeyHash,
+    order::Order,
+    range_map::{count_of, push_range},
+    time::WallTime,
+};
 
 use super::{
     Group, Messages, Retry,
@@ -69,16 +75,17 @@ impl Group {
     }
 
     /// Ends the pauses that are over at `lease.since`, and leases the next ready messages, within
-    /// both limits. Returns their offsets. Cost: O(log messages) for each.
+    /// both limits. Returns their offsets. Cost: O(log messages) for each that is listed, and
+    /// for each run of others.
     pub(crate) fn check_out(
         &mut self,
         messages: Messages<'_>,
         lease: Lease,
         (messages_max, bytes_max): (u32, u32),
         rule: Rule,
-    ) -> Vec<u64> {
+    ) -> Vec<Range<u64>> {
         let (all, order) = messages;
-        let mut leased = Vec::new();
+        let (mut leased, mut left) = (Vec::new(), u64::from(messages_max));
         if self.controls.controls.is_paused(lease.since) {
             return leased;
         }
@@ -86,7 +93,7 @@ impl Group {
         let mut fresh = self.maybe_unlisted(messages).peekable();
         let (mut bytes, mut withheld) = (0_u32, 0);
         let end = all.last_offset().map_or(0, |last| last + 1);
-        while leased.len() < messages_max as usize && withheld < WITHHELD_MAX {
+        while left > 0 && withheld < WITHHELD_MAX {
             while fresh.next_if(|(offset, _)| !self.is_unlisted(*offset)).is_some() {}
             let next_fresh = fresh.peek().map(|(offset, _)| *offset);
             // So that the next search does not pass the same listed messages.
@@ -112,29 +119,51 @@ impl Group {
                 continue;
             }
             self.rotation.advance(place, is_mixed);
-            self.begin_lease(offset, &message, lease);
+            let mut run = offset..offset + 1;
+            // While nothing is listed, no rule can choose another message than the next one.
+            if is_fresh && self.schedule.line.is_empty() && !self.counts_keys(rule) {
+                let end = self.next_named(run.end).min(offset + left);
+                while let Some((_, next)) = fresh.next_if(|(at, it)| {
+                    let fits = bytes.saturating_add(it.length) <= bytes_max;
+                    *at == run.end
+                        && *at < end
+                        && fits
+                        && !it.has_expired(rule.max_age, lease.since)
+                }) {
+                    (run.end, bytes) = (run.end + 1, bytes.saturating_add(next.length));
+                }
+                self.schedule.cursor = run.end;
+            }
+            self.begin_leases(run.clone(), &message, lease);
             if let Some(key) = message.key.filter(|_| place.standing == Standing::New) {
                 self.go_to_back(messages, (key, message.priority));
             }
-            leased.push(offset);
+            left -= count_of(&run);
+            push_range(&mut leased, run);
             if rule.batches_keys {
-                let capacity = (messages_max as usize - leased.len(), bytes_max - bytes);
-                let batch = self.lease_behind(messages, offset, lease, capacity, rule);
-                bytes += batch.iter().map(|offset| all.at(*offset).length).sum::<u32>();
-                leased.extend(batch);
+                let capacity = (left as usize, bytes_max - bytes);
+                for offset in self.lease_behind(messages, offset, lease, capacity, rule) {
+                    (left, bytes) = (left - 1, bytes + all.at(offset).length);
+                    push_range(&mut leased, offset..offset + 1);
+                }
             }
         }
-        assert!(leased.len() <= messages_max as usize, "a checkout keeps to its credit");
         leased
     }
 
-    fn begin_lease(&mut self, offset: u64, message: &Message, lease: Lease) {
-        debug_assert!(!self.has_pause(offset), "{offset} is leased during its pause");
-        debug_assert!(message.key.is_none_or(|key| self.free_slots(key) > 0), "limit per key");
-        self.attempts.leased_to = self.attempts.leased_to.max(offset + 1);
-        self.attempts.highest = self.attempts.highest.max(self.attempt(offset).0);
-        self.insert_lease(offset, lease);
-        self.count_work(message, 1);
+    /// Whether a lease can concern other messages of its key.
+    fn counts_keys(&self, rule: Rule) -> bool {
+        rule.batches_keys || self.controls.controls.key_limit > 0
+    }
+
+    /// Leases `first`, and the messages behind it at `offsets`, which have had no lease.
+    fn begin_leases(&mut self, offsets: Range<u64>, first: &Message, lease: Lease) {
+        debug_assert!(!self.has_pause(offsets.start), "{offsets:?} is leased during its pause");
+        debug_assert!(first.key.is_none_or(|key| self.free_slots(key) > 0), "limit per key");
+        self.attempts.leased_to = self.attempts.leased_to.max(offsets.end);
+        self.attempts.highest = self.attempts.highest.max(self.attempt(offsets.start).0);
+        self.insert_leases(offsets, lease);
+        self.count_work(first, 1);
     }
 
     /// Leases the messages that follow `first` in its key, up to one that is leased, paused,
@@ -154,11 +183,11 @@ impl Group {
             let message = all.at(offset);
             let is_expired = message.has_expired(rule.max_age, lease.since);
             let is_withheld = self.retries.get(&offset).is_some_and(|retry| retry.is_withheld);
-            let is_taken = self.leases.contains_key(&offset) || self.has_pause(offset);
+            let is_taken = self.leases.contains(&offset) || self.has_pause(offset);
             if is_expired || is_withheld || is_taken || message.length > bytes_left {
                 break;
             }
-            self.begin_lease(offset, &message, lease);
+            self.begin_leases(offset..offset + 1, &message, lease);
             batch.push(offset);
             (last, bytes_left) = (offset, bytes_left - message.length);
         }
@@ -415,7 +444,7 @@ mod tests {
         let leased =
             queue.groups.get_mut(name).unwrap().check_out(messages, lease, (max, 99), rule);
         queue.check(99);
-        leased
+        leased.into_iter().flatten().collect()
     }
 
     #[test]
@@ -434,7 +463,9 @@ mod tests {
         [2, 0].into_iter().for_each(|offset| put_back(&mut queue, offset, None));
         assert_eq!(pull_batch(&mut queue, &name, 5, 9), [0, 2]);
         assert_eq!(pull_batch(&mut queue, &name, 6, 9), []);
-        assert!(queue.settle(&name, 0).is_some() && queue.settle(&name, 2).is_some());
+        assert!(
+            [0..1, 2..3].into_iter().all(|it| queue.settle_first(&name, it, |_, _| ()).is_some())
+        );
         assert_eq!(pull_batch(&mut queue, &name, 7, 9), [3, 4]);
     }
 

@@ -11,12 +11,13 @@ mod tests;
 use std::{
     borrow::Cow,
     collections::{BTreeMap, VecDeque, vec_deque},
-    ops::RangeInclusive,
+    ops::{Range, RangeInclusive},
 };
 
 pub use self::packed::Packed;
 use self::packed::Unpacking;
 use crate::{message::Message, owner::Owner, payload::Position};
+use swarmmq_codec::counts::Step;
 
 /// Messages in the largest chunk.
 const CHUNK_MESSAGES: usize = 1024;
@@ -152,6 +153,7 @@ impl MessageIndex {
     /// The only chunk that can have `offset`. 0 if there is none.
     #[inline]
     fn chunk_of(&self, offset: u64) -> usize {
+        Step::Lookup.count();
         if self.chunks.get(1).is_none_or(|(second, _)| offset < *second) {
             return 0;
         }
@@ -185,6 +187,7 @@ impl MessageIndex {
     }
 
     /// The highest offset. Cost: O(1), or one chunk if the last is packed.
+    #[inline]
     pub fn last_offset(&self) -> Option<u64> {
         match &self.chunks.back()?.1 {
             Chunk::Open(all) => all.back().map(|(offset, _)| *offset),
@@ -192,7 +195,14 @@ impl MessageIndex {
         }
     }
 
+    /// The last message, unless it is packed.
+    pub(crate) fn last_open(&self) -> Option<&Message> {
+        let Chunk::Open(tail) = &self.chunks.back()?.1 else { return None };
+        tail.back().map(|(_, message)| message)
+    }
+
     /// Whether a message or a chunk that begins at `offset` can be appended.
+    #[inline]
     pub(crate) fn ends_before(&self, offset: u64) -> bool {
         match self.chunks.back() {
             Some((_, Chunk::Packed(packed))) => *packed.offsets().end() < offset,
@@ -226,6 +236,11 @@ impl MessageIndex {
     /// The messages from `offset` on.
     pub fn iter_from(&self, offset: u64) -> impl Iterator<Item = Indexed<'_>> {
         self.scan(offset, |_| true)
+    }
+
+    /// The messages at these offsets.
+    pub fn within(&self, offsets: Range<u64>) -> impl Iterator<Item = Indexed<'_>> {
+        self.iter_from(offsets.start).take_while(move |(offset, _)| *offset < offsets.end)
     }
 
     /// All messages, the last one first.
@@ -295,6 +310,7 @@ impl MessageIndex {
     }
 
     /// Stores a message after all others. Without a `size` it packs nothing.
+    #[inline]
     pub(crate) fn push(&mut self, offset: u64, message: Message, size: Option<ChunkSize>) {
         assert!(self.ends_before(offset), "offsets rise");
         self.len += 1;
@@ -355,18 +371,47 @@ impl MessageIndex {
 
     fn remove_unpacked(&mut self, at: usize, offset: u64) -> Option<Message> {
         let messages = self.unpack(at);
-        let (_, message) = match search(messages, offset).ok()? {
-            0 => messages.pop_front()?,
-            later => messages.remove(later)?,
-        };
+        let (_, message) = messages.remove(search(messages, offset).ok()?)?;
+        self.shrink(at);
+        Some(message)
+    }
+
+    /// Removes the messages at these offsets, which all exist, and shows each to `removed`.
+    pub(crate) fn remove_all(
+        &mut self,
+        offsets: Range<u64>,
+        mut removed: impl FnMut(u64, &Message),
+    ) {
+        let mut next = offsets.start;
+        while next < offsets.end {
+            // A single message is not worth unpacking its chunk.
+            if next + 1 == offsets.end {
+                return removed(next, &self.remove(next).expect("the message exists"));
+            }
+            let (at, mut unmarked) = (self.chunk_of(next), 0);
+            let messages = self.unpack(at);
+            let from = search(messages, next).expect("the message exists");
+            let count = (messages.len() - from).min((offsets.end - next) as usize);
+            for (offset, message) in messages.drain(from..from + count) {
+                assert_eq!(offset, next, "the messages exist");
+                removed(offset, &message);
+                (next, unmarked) = (next + 1, unmarked + usize::from(!message.is_marked()));
+            }
+            (self.len, self.unmarked) = (self.len - count, self.unmarked - unmarked);
+            self.shrink(at);
+        }
+    }
+
+    /// Gives back what an open chunk has lost.
+    fn shrink(&mut self, at: usize) {
+        let messages = self.unpack(at);
         if messages.is_empty() {
-            let (start, _) = self.chunks.remove(at).expect("it had the message");
+            let (start, _) = self.chunks.remove(at).expect("it had a message");
             self.open.retain(|open| *open != start);
             (at..self.chunks.len().min(HEAD_CHUNKS)).for_each(|next| _ = self.unpack(next));
         } else if messages.len() < messages.capacity() / 4 {
             messages.shrink_to(2 * messages.len());
         }
-        Some(message)
     }
 
     /// Removes whole packed chunks. Cost: O(chunks).

@@ -1,13 +1,23 @@
 //! Consecutive messages of a queue in a few bytes each.
 //!
+//! A chunk begins with the different heads of its messages, which records name by their number.
+//! Only the first has the address.
+//!
 //! A record has a byte of flags, the fields that its predecessor does not predict, and the checksum
 //! of its payload. Every 64th record has no predecessor, so that a lookup can start there.
 //!
 //! Source: the restart points of LevelDB's blocks.
 
+use std::{collections::BTreeMap, sync::Arc};
+
 use bytes::Bytes;
 use swarmmq_codec::{DecodeError, Reader, put_number};
-use swarmmq_protocol::{id::Offset, time::WallTime};
+use swarmmq_protocol::{
+    envelope::Head,
+    id::{Address, MessageId, Offset, Sequence},
+    limits::SEQUENCE_MAX,
+    time::WallTime,
+};
 
 use crate::{
     message::Message,
@@ -28,9 +38,10 @@ const STRIDE: u8 = 1;
 const GAP: u8 = 2;
 const LENGTH: u8 = 4;
 const TIME: u8 = 8;
-const FINGERPRINT: u8 = 16;
+const SEQUENCE: u8 = 16;
 const OWNER: u8 = 32;
 const DETAILS: u8 = 64;
+const HEAD: u8 = 128;
 
 /// A message as it is packed. All arithmetic wraps.
 #[derive(Clone, Copy, Debug, Default)]
@@ -45,7 +56,9 @@ struct Record<'a> {
     length: u32,
     crc: u32,
     time: u64,
-    fingerprint: u64,
+    /// Number of its head in the chunk.
+    head: u64,
+    sequence: u64,
     owner: Owner,
     /// Empty for a [plain](Message::is_plain) message.
     details: &'a [u8],
@@ -65,8 +78,9 @@ impl<'a> Record<'a> {
     }
 
     /// Appends the successor of this record, and becomes it.
-    fn put_next(&mut self, out: &mut Vec<u8>, offset: u64, message: &Message) {
-        let Message { place, length, crc, published_at, fingerprint, owner, .. } = *message;
+    fn put_next(&mut self, out: &mut Vec<u8>, offset: u64, message: &Message, head: u64) {
+        let Message { place, length, crc, published_at, owner, .. } = *message;
+        let sequence = message.sequence.0;
         let place = u64::from(place.segment) << 32 | u64::from(place.offset);
         let (stride, gap, time) =
             (offset - self.offset, place.wrapping_sub(self.end()), published_at.0);
@@ -77,15 +91,13 @@ impl<'a> Record<'a> {
             (GAP, gap != self.gap, zigzag(gap)),
             (LENGTH, length != self.length, length.into()),
             (TIME, time != self.time, zigzag(time.wrapping_sub(self.time))),
+            (HEAD, head != self.head, head),
+            (SEQUENCE, sequence != self.sequence.wrapping_add(1), sequence),
         ] {
             if differs {
                 flags |= flag;
                 put_number(out, number);
             }
-        }
-        if fingerprint != self.fingerprint.wrapping_add(1) {
-            flags |= FINGERPRINT;
-            out.extend_from_slice(&fingerprint.to_be_bytes());
         }
         if owner != self.owner {
             flags |= OWNER;
@@ -94,20 +106,21 @@ impl<'a> Record<'a> {
         if !message.is_plain(offset) {
             flags |= DETAILS;
             let mut details = Vec::with_capacity(64);
-            message.put_details(&mut details, offset, false);
+            message.put_details(&mut details, offset);
             put_number(out, details.len() as u64);
             out.extend_from_slice(&details);
         }
         out.extend_from_slice(&crc.to_be_bytes());
         out[start] = flags;
-        *self = Self { offset, stride, place, gap, length, crc, time, fingerprint, owner, ..*self };
+        *self =
+            Self { offset, stride, place, gap, length, crc, time, head, sequence, owner, ..*self };
     }
 
     /// Becomes its successor.
     #[inline]
     fn read_next(&mut self, r: &mut Reader<&'a [u8]>) -> Result<(), DecodeError> {
         let (flags, end) = (r.u8()?, self.end());
-        (self.fingerprint, self.details) = (self.fingerprint.wrapping_add(1), &[]);
+        (self.sequence, self.details) = (self.sequence.wrapping_add(1), &[]);
         if flags != 0 {
             self.read_fields(flags, r)?;
         }
@@ -129,8 +142,11 @@ impl<'a> Record<'a> {
         if flags & TIME != 0 {
             self.time = self.time.wrapping_add(unzigzag(r.number()?));
         }
-        if flags & FINGERPRINT != 0 {
-            self.fingerprint = r.u64()?;
+        if flags & HEAD != 0 {
+            self.head = r.number()?;
+        }
+        if flags & SEQUENCE != 0 {
+            self.sequence = r.number()?;
         }
         if flags & OWNER != 0 {
             self.owner = Owner(r.array()?);
@@ -139,11 +155,11 @@ impl<'a> Record<'a> {
             let length = r.number()?.try_into().map_err(|_| MALFORMED)?;
             self.details = r.slice(length)?;
         }
-        if flags < 2 * DETAILS { Ok(()) } else { Err(MALFORMED) }
+        if self.sequence <= SEQUENCE_MAX { Ok(()) } else { Err(MALFORMED) }
     }
 
     #[inline]
-    fn message(&self, has_place: bool) -> Result<Message, DecodeError> {
+    fn message(&self, has_place: bool, head: Arc<Head>) -> Result<Message, DecodeError> {
         let place = Position { segment: (self.place >> 32) as u32, offset: self.place as u32 };
         let mut message = Message {
             place: if has_place { place } else { NOWHERE },
@@ -151,8 +167,7 @@ impl<'a> Record<'a> {
             crc: self.crc,
             published_at: WallTime(self.time),
             owner: self.owner,
-            fingerprint: self.fingerprint,
-            ..Message::blank(Offset(self.offset))
+            ..Message::blank(Offset(self.offset), head, Sequence(self.sequence))
         };
         if !self.details.is_empty() {
             message.read_details(&mut Reader::new(self.details))?;
@@ -180,6 +195,10 @@ pub struct Packed {
     pub stored: Option<(Position, u32)>,
     /// Local: where it has them once more, in another segment. Never set without `stored`.
     pub mirror: Option<Position>,
+    /// That of its heads.
+    address: Option<Address>,
+    /// First byte of each head.
+    heads: Vec<u32>,
     /// Offset and first byte of each record without a predecessor.
     blocks: Vec<(u64, u32)>,
     records: usize,
@@ -207,24 +226,48 @@ fn slot<K: PartialEq, V: Default>(list: &mut Vec<(K, V)>, key: K) -> &mut V {
 impl Packed {
     /// Packs at least one message. Their offsets rise.
     pub(super) fn of<'a>(messages: impl ExactSizeIterator<Item = &'a (u64, Message)>) -> Self {
-        let (mut bytes, mut record) = (Vec::with_capacity(messages.len() * 8), Record::default());
-        for (number, (offset, message)) in messages.enumerate() {
-            if number.is_multiple_of(BLOCK_MESSAGES) {
+        let (mut records, mut record) = (Vec::with_capacity(messages.len() * 8), Record::default());
+        let (mut chunk, mut bytes, mut numbers) = (Self::empty(true), vec![0; 2], BTreeMap::new());
+        let mut latest: Option<(&Arc<Head>, u64)> = None;
+        for (offset, message) in messages {
+            if chunk.records.is_multiple_of(BLOCK_MESSAGES) {
                 record = Record::default();
+                chunk.blocks.push((*offset, records.len() as u32));
             }
-            record.put_next(&mut bytes, *offset, message);
+            latest.take_if(|(head, _)| **head != message.head);
+            let (head, number) = *latest.get_or_insert_with(|| {
+                let next = numbers.len() as u64;
+                (&message.head, *numbers.entry(&message.head).or_insert(next))
+            });
+            if number == chunk.heads.len() as u64 {
+                chunk.heads.push(bytes.len() as u32);
+                let address = chunk.address.get_or_insert_with(|| head.lane.address.clone());
+                assert_eq!(*address, head.lane.address, "a queue has messages of one address");
+                if number == 0 { head.put(&mut bytes) } else { head.put_fixed(&mut bytes) }
+            }
+            record.put_next(&mut records, *offset, message, number);
+            chunk.add(*offset, message);
         }
-        Self::read(Bytes::copy_from_slice(&bytes), true, &[]).expect("it was just written")
+        bytes[..2].copy_from_slice(&(chunk.heads.len() as u16).to_be_bytes());
+        chunk.blocks.iter_mut().for_each(|(_, at)| *at += bytes.len() as u32);
+        Self { bytes: [bytes, records].concat().into(), ..chunk }
+    }
+
+    fn empty(has_places: bool) -> Self {
+        Self { has_places, times: (WallTime(u64::MAX), WallTime(0)), ..Self::default() }
     }
 
     /// Checks all records, so that no later access can fail.
     pub fn read(bytes: Bytes, has_places: bool, deleted: &[u64]) -> Result<Self, DecodeError> {
-        if bytes.is_empty() {
-            return Err(MALFORMED);
-        }
-        let times = (WallTime(u64::MAX), WallTime(0));
-        let mut chunk = Self { bytes: bytes.clone(), has_places, times, ..Self::default() };
+        let mut chunk = Self { bytes: bytes.clone(), ..Self::empty(has_places) };
         let (mut r, mut record) = (Reader::new(&bytes[..]), Record::default());
+        let mut heads = Vec::new();
+        for _ in 0..r.u16()? {
+            chunk.heads.push(r.position() as u32);
+            let head = Head::read_fixed(&mut r, chunk.address.as_ref())?;
+            chunk.address = Some(head.lane.address.clone());
+            heads.push(Arc::new(head));
+        }
         while r.remaining() > 0 {
             let (at, starts_block) = (r.position(), chunk.records.is_multiple_of(BLOCK_MESSAGES));
             if starts_block {
@@ -236,7 +279,11 @@ impl Packed {
                 return Err(MALFORMED);
             }
             chunk.blocks.extend(starts_block.then_some((record.offset, at as u32)));
-            chunk.add(record.offset, &record.message(has_places)?);
+            let head = heads.get(record.head as usize).ok_or(MALFORMED)?;
+            chunk.add(record.offset, &record.message(has_places, head.clone())?);
+        }
+        if chunk.records == 0 {
+            return Err(MALFORMED);
         }
         deleted.iter().try_for_each(|offset| chunk.delete(*offset).map(drop)).ok_or(MALFORMED)?;
         if chunk.len() > 0 { Ok(chunk) } else { Err(MALFORMED) }
@@ -279,7 +326,24 @@ impl Packed {
     pub fn iter_from(&self, offset: u64) -> Unpacking<'_> {
         let block = self.blocks.partition_point(|(first, _)| *first <= offset).saturating_sub(1);
         let reader = Reader::new(&self.bytes[self.blocks[block].1 as usize..]);
-        Unpacking { chunk: self, reader, record: Record::default(), count: 0, from: offset }
+        Unpacking {
+            chunk: self,
+            reader,
+            record: Record::default(),
+            head: None,
+            count: 0,
+            from: offset,
+        }
+    }
+
+    fn head(&self, number: u64) -> Head {
+        let bytes = &self.bytes[self.heads[number as usize] as usize..];
+        Head::read_fixed(&mut Reader::new(bytes), self.address.as_ref()).expect("it was checked")
+    }
+
+    /// Whether it can have the message with this id. Cost: O(heads).
+    pub(crate) fn may_have(&self, id: MessageId) -> bool {
+        (0..self.heads.len() as u64).any(|it| self.head(it).lane.message(id.sequence) == id)
     }
 
     /// Where the log has its bytes.
@@ -369,12 +433,13 @@ impl Packed {
     }
 }
 
-/// The messages of a chunk with their offsets.
 /// The messages of a chunk, decoded one by one.
 pub struct Unpacking<'a> {
     chunk: &'a Packed,
     reader: Reader<&'a [u8]>,
     record: Record<'a>,
+    /// The latest head that was decoded, with its number.
+    head: Option<(u64, Arc<Head>)>,
     count: usize,
     from: u64,
 }
@@ -391,7 +456,11 @@ impl Iterator for Unpacking<'_> {
             self.record.read_next(&mut self.reader).expect("it was checked");
             let offset = self.record.offset;
             if offset >= self.from && self.chunk.deleted.binary_search(&offset).is_err() {
-                let message = self.record.message(self.chunk.has_places);
+                let number = self.record.head;
+                self.head.take_if(|(latest, _)| *latest != number);
+                let decoded = || (number, Arc::new(self.chunk.head(number)));
+                let (_, head) = self.head.get_or_insert_with(decoded);
+                let message = self.record.message(self.chunk.has_places, head.clone());
                 return Some((offset, message.expect("it was checked")));
             }
         }

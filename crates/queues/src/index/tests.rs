@@ -2,7 +2,9 @@
 
 use swarmmq_protocol::{
     delivery::Priority,
-    id::{KeyHash, Offset},
+    envelope::samples,
+    id::{KeyHash, Offset, Sequence},
+    limits::SEQUENCE_MAX,
     split_mix::mix,
     time::WallTime,
 };
@@ -17,8 +19,7 @@ fn regular(offset: u64) -> Message {
         crc: mix(offset) as u32,
         published_at: WallTime(1_800_000_000_000),
         owner: Owner([7; 6]),
-        fingerprint: mix(1).wrapping_add(offset),
-        ..Message::blank(Offset(offset))
+        ..Message::sample(offset)
     }
 }
 
@@ -30,7 +31,8 @@ fn irregular(offset: u64, draw: u64) -> Message {
         1 => message.length = number as u32,
         2 => message.published_at = WallTime(number),
         3 => message.owner = Owner([number as u8; 6]),
-        4 => message.fingerprint = number,
+        4 => message.sequence = Sequence(number & SEQUENCE_MAX),
+        9 => message.head = samples::head(samples::lane((number % 5).into(), "a")),
         5 => message.key = Some(KeyHash([number as u8; 16])),
         6 => message.priority = Priority::High,
         7 => message.accepted_as = Offset(number),

@@ -15,7 +15,7 @@ impl Queue {
         let slowest = self.slowest_group();
         let Some(slowest) = slowest.filter(|_| self.bytes >= max) else { return Vec::new() };
         let passed = self.messages.iter().map(|it| it.0).take_while(|at| *at < slowest.floor);
-        let kept = passed.chain(slowest.settled.iter().copied()).take(EVICTION_SCAN_MAX);
+        let kept = passed.chain(slowest.settled.keys()).take(EVICTION_SCAN_MAX);
         let mut left = self.bytes;
         let is_needed = |offset: &u64| {
             let before = left;

@@ -74,7 +74,7 @@ impl Queue {
         let state = match () {
             () if message.is_none() => MessageState::Delayed,
             () if !group.wants(offset) => MessageState::Settled,
-            () if group.leases.contains_key(&offset) => MessageState::Leased,
+            () if group.leases.contains(&offset) => MessageState::Leased,
             () if message.as_deref().is_some_and(has_expired) => MessageState::Expired,
             () if retry_at.is_some() => MessageState::Retrying,
             () => MessageState::Ready,

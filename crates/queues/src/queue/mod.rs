@@ -17,11 +17,15 @@ pub mod set;
 use std::{
     borrow::Cow,
     collections::{BTreeMap, BTreeSet},
+    ops::Range,
+    sync::Arc,
 };
 
 use swarmmq_protocol::{
-    id::{Address, GroupName, Offset},
+    envelope::Head,
+    id::{Address, GroupName, LaneName, Offset},
     order::Order,
+    range_map::count_of,
     shard_set::ShardSet,
     time::WallTime,
 };
@@ -134,6 +138,7 @@ impl Queue {
     }
 
     /// Stores a message after all others. `size`: see [`MessageIndex::push`].
+    #[inline]
     pub(crate) fn insert(&mut self, offset: u64, message: Message, size: Option<ChunkSize>) {
         self.bytes += u64::from(message.length);
         let is_new = message.accepted_as.0 == offset;
@@ -154,14 +159,16 @@ impl Queue {
         let order = self.order;
         let is_listed = is_listed(order, &message) || !is_new;
         self.messages.push(offset, message, size);
-        for group in self.groups.values_mut().filter(|group| is_listed && group.wants(offset)) {
-            group.enqueue((&self.messages, order), offset, &self.messages.at(offset));
+        if is_listed {
+            for group in self.groups.values_mut().filter(|group| group.wants(offset)) {
+                group.enqueue((&self.messages, order), offset, &self.messages.at(offset));
+            }
         }
     }
 
     /// Whether a consumer of any group holds the message at `offset`.
     pub fn is_leased(&self, offset: u64) -> bool {
-        self.groups.values().any(|group| group.leases.contains_key(&offset))
+        self.groups.values().any(|group| group.leases.contains(&offset))
     }
 
     /// Creates a queue without messages and groups.
@@ -189,6 +196,15 @@ impl Queue {
             groups: BTreeMap::new(),
             published: Tally::default(),
         }
+    }
+
+    /// A head equal to this one that takes no memory for its address, or none at all.
+    pub(crate) fn share(&self, head: &Head) -> Arc<Head> {
+        let latest = self.messages.last_open().map(|it| &it.head).filter(|it| ***it == *head);
+        latest.cloned().unwrap_or_else(|| {
+            let lane = LaneName { address: self.address.clone(), ..head.lane };
+            Arc::new(Head { lane, ..*head })
+        })
     }
 
     /// A copy without messages. Its groups, if it is to have them, only tell what they want.
@@ -272,7 +288,7 @@ impl Queue {
             return 0;
         }
         let stored: usize = self.messages.counts_within(group.floor..=end - 1).sum();
-        stored.saturating_sub(group.settled.range(..end).count()) as u64
+        (stored as u64).saturating_sub(group.settled.within(0..end).map(|it| count_of(&it.0)).sum())
     }
 
     /// The oldest message that `group` still wants.
@@ -281,16 +297,50 @@ impl Queue {
         from_floor.find(|(offset, _)| !group.settled.contains(offset)).map(|(_, message)| message)
     }
 
-    /// Marks `offset` as settled for group `name`. Returns the message, and whether it was leased.
-    /// `None`: the group did not want it any more.
-    pub(crate) fn settle(&mut self, name: &GroupName, offset: u64) -> Option<(Excerpt, bool)> {
+    /// Marks the first run among `offsets` that group `name` wants as settled, and shows it to
+    /// `settled` with whether it was leased. Returns its offsets. `None`: it wants none of them.
+    pub(crate) fn settle_first(
+        &mut self,
+        name: &GroupName,
+        offsets: Range<u64>,
+        mut settled: impl FnMut(Excerpt, bool),
+    ) -> Option<Range<u64>> {
         let group = self.groups.get_mut(name)?;
-        let message = self.messages.get(offset).filter(|_| group.wants(offset))?;
-        let leases = group.leases.len();
-        group.dequeue((&self.messages, self.order), offset, &message);
-        group.finished.0 += 1;
-        assert!(group.settled.insert(offset), "{offset} is settled once");
-        Some((Excerpt::of(offset, &message), group.leases.len() < leases))
+        let mut messages = self.messages.within(offsets.clone());
+        let (first, message) = messages.find(|(offset, _)| group.wants(*offset))?;
+        let leased = group.leases.range_of(first).map(|(leased, _)| leased.end.min(offsets.end));
+        let run = first..leased.unwrap_or(first + 1);
+        let mut excerpt = Excerpt::of(first, &message);
+        for (offset, message) in messages.take((run.end - first - 1) as usize) {
+            let next = Excerpt::of(offset, &message);
+            if !excerpt.extend(&next) {
+                settled(std::mem::replace(&mut excerpt, next), true);
+            }
+        }
+        settled(excerpt, leased.is_some());
+        group.dequeue_all((&self.messages, self.order), run.clone());
+        group.finished.0 += count_of(&run);
+        assert_eq!(group.settled.insert(run.clone(), ()), 0, "{run:?} are settled once");
+        Some(run)
+    }
+
+    /// The first run among `offsets` that every group has settled, given that one has settled all.
+    pub(crate) fn first_settled_by_all(&self, offsets: Range<u64>) -> Option<Range<u64>> {
+        let mut from = offsets.start;
+        'search: loop {
+            let mut end = offsets.end;
+            for group in self.groups.values() {
+                let passed = (from < group.floor).then_some(from..group.floor);
+                let run =
+                    passed.or_else(|| Some(group.settled.within(from..offsets.end).next()?.0))?;
+                if run.start > from {
+                    from = run.start;
+                    continue 'search;
+                }
+                end = end.min(run.end);
+            }
+            return (from < end).then_some(from..end);
+        }
     }
 
     /// Whether every group has settled `offset`. False if there is no group.
@@ -317,9 +367,29 @@ impl Queue {
             if group.wants(offset) {
                 group.dequeue((&self.messages, self.order), offset, &message);
             }
-            group.settled.remove(&offset);
+            group.settled.remove(offset..offset + 1);
         }
         Some(message)
+    }
+
+    /// Whether no other index names a message at these offsets, once all groups have settled it.
+    pub(crate) fn are_ordinary(&self, offsets: Range<u64>) -> bool {
+        let has_none = self.stored_anew.is_empty() && self.expiries.is_empty();
+        let is_ordinary = |(offset, it): Indexed<'_>| it.is_ordinary(offset);
+        has_none || self.doubles == 0 && self.messages.within(offsets).all(is_ordinary)
+    }
+
+    /// Removes such messages, and shows each to `removed`.
+    pub(crate) fn remove_ordinary(
+        &mut self,
+        offsets: Range<u64>,
+        mut removed: impl FnMut(&Message),
+    ) {
+        self.messages.remove_all(offsets.clone(), |_, message| {
+            self.bytes -= u64::from(message.length);
+            removed(message);
+        });
+        self.groups.values_mut().for_each(|group| _ = group.settled.remove(offsets.clone()));
     }
 
     /// The group with the lowest floor.
@@ -352,18 +422,13 @@ impl Queue {
     /// `settled` set small.
     pub(crate) fn raise_floor(&mut self, name: &GroupName) {
         let Some(group) = self.groups.get_mut(name) else { return };
-        if group.settled.is_empty() {
-            return;
+        while let Some((run, ())) = { group.settled.ranges().next() }
+            && self.messages.within(group.floor..run.start).next().is_none()
+        {
+            group.floor = run.end;
+            group.settled.remove(run);
         }
-        let mut floor = group.floor;
-        for (offset, _) in self.messages.iter_from(group.floor) {
-            if !group.settled.remove(&offset) {
-                break;
-            }
-            floor = offset + 1;
-        }
-        debug_assert!(group.leases.first_key().is_none_or(|first| first >= floor));
-        group.floor = floor;
+        debug_assert!(group.leases.first_key().is_none_or(|first| first >= group.floor));
     }
 
     /// Asserts the invariants. Cost: O(messages).

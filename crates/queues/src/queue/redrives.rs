@@ -10,7 +10,7 @@
 
 use std::collections::BTreeSet;
 
-use swarmmq_protocol::id::Offset;
+use swarmmq_protocol::{id::Offset, range_map::RangeMap};
 
 use super::Queue;
 use crate::group::Group;
@@ -47,7 +47,7 @@ impl Queue {
 
     /// The messages from `floor` on that `group` does not get if it starts there. `None`: a new
     /// group. The first one takes over what was redriven to a group that is gone.
-    pub(crate) fn passed_over(&self, group: Option<&Group>, floor: u64) -> BTreeSet<u64> {
+    pub(crate) fn passed_over(&self, group: Option<&Group>, floor: u64) -> RangeMap<u64, ()> {
         let mut passed = BTreeSet::new();
         for (accepted_as, offset) in self.redriven().filter(|(_, offset)| *offset >= floor) {
             let is_own = group.map_or(self.groups.is_empty(), |group| group.wants(offset));
@@ -58,7 +58,7 @@ impl Queue {
                 _ => _ = passed.insert(offset),
             }
         }
-        passed
+        passed.into_iter().collect()
     }
 
     /// Number of messages that `group` gets if it starts at `floor`. `None`: a new group.

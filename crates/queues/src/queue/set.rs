@@ -9,6 +9,7 @@ use std::{
     ops::{Bound, Index},
 };
 
+use swarmmq_codec::counts::Step;
 use swarmmq_protocol::id::Address;
 
 use super::Queue;
@@ -34,6 +35,7 @@ impl Queues {
     /// The queue of `address`.
     #[inline]
     pub fn get(&self, address: &Address) -> Option<&Queue> {
+        Step::Lookup.count();
         self.active.get(address).or_else(|| self.idle.get(address)).map(AsRef::as_ref)
     }
 
@@ -45,6 +47,7 @@ impl Queues {
     /// The queue of `address`, which is active from now on.
     #[inline]
     pub fn get_mut(&mut self, address: &Address) -> Option<&mut Queue> {
+        Step::Lookup.count();
         if !self.idle.is_empty() && !self.active.contains_key(address) {
             self.active.extend(self.idle.remove_entry(address));
         }

@@ -4,9 +4,11 @@
 
 pub mod portable;
 
+use std::sync::Arc;
+
 use bytes::{BufMut, Bytes, BytesMut};
 use swarmmq_codec::{DecodeError, Field, Reader, put_number};
-use swarmmq_protocol::{id::Offset, time::WallTime};
+use swarmmq_protocol::{envelope::Head, id::Offset, limits::SEQUENCE_MAX, time::WallTime};
 
 use crate::{
     bug::Bugs,
@@ -121,7 +123,7 @@ impl State {
     /// Appends the state. Cost: O(state), but O(1) for a packed chunk that is only named.
     pub fn put(&self, out: &mut BytesMut, form: Form) {
         let bytes = |chunk: &Chunk| match chunk {
-            Chunk::Open(messages) => messages.len() * 56,
+            Chunk::Open(messages) => messages.len() * 64,
             Chunk::Packed(packed) if matches!(form, Form::Whole | Form::Canonical) => {
                 32 + packed.encoded().0.len()
             }
@@ -145,6 +147,7 @@ fn put_queue(out: &mut BytesMut, queue: &Queue, form: Form) {
     queue.settings.put(out);
     let (count_at, mut count) = (out.len(), 0_u32);
     out.extend_from_slice(&[0; 4]);
+    let mut head = None;
     for chunk in queue.chunks() {
         if let Some(packed) = chunk.packed().filter(|_| form != Form::Canonical) {
             put_chunk(out, packed, form);
@@ -152,7 +155,7 @@ fn put_queue(out: &mut BytesMut, queue: &Queue, form: Form) {
             continue;
         }
         for (offset, message) in chunk.iter_from(0) {
-            put_message(out, offset, &message, form);
+            put_message(out, offset, &message, form, &mut head);
             count += 1;
         }
     }
@@ -160,8 +163,20 @@ fn put_queue(out: &mut BytesMut, queue: &Queue, form: Form) {
     queue.groups.put(out);
 }
 
-fn put_message(out: &mut BytesMut, offset: u64, message: &Message, form: Form) {
+/// * `head`: that of the previous message which was written singly. It is not repeated.
+fn put_message(
+    out: &mut BytesMut,
+    offset: u64,
+    message: &Message,
+    form: Form,
+    head: &mut Option<Arc<Head>>,
+) {
     out.put_u64(offset);
+    let is_new = head.as_ref() != Some(&message.head);
+    (message.sequence, is_new).put(out);
+    if is_new {
+        head.insert(message.head.clone()).put(out);
+    }
     if form.has_places() {
         out.put_u32(message.place.segment);
         out.put_u32(message.place.offset);
@@ -170,7 +185,7 @@ fn put_message(out: &mut BytesMut, offset: u64, message: &Message, form: Form) {
     out.put_u32(message.crc);
     out.put_u64(message.published_at.0);
     message.owner.put(out);
-    message.put_details(out, offset, true);
+    message.put_details(out, offset);
 }
 
 fn put_chunk(out: &mut BytesMut, packed: &Packed, form: Form) {
@@ -211,6 +226,7 @@ fn read_queue(
     let (address, (revision, order, shards, moved), copied_below, settings) = Field::read(r)?;
     let mut queue = Queue::new(address, (order, shards), settings, revision);
     (queue.moved, queue.copied_below) = (moved, copied_below);
+    let mut head = None;
     for _ in 0..r.u32()? {
         let offset = r.u64()?;
         if offset == CHUNK_FOLLOWS {
@@ -219,7 +235,7 @@ fn read_queue(
             queue.bytes += packed.payload_bytes();
             index_for(&mut queue, *packed.offsets().start(), &first)?.push_packed(packed);
         } else {
-            let message = read_message(r, offset, form)?;
+            let message = read_message(r, offset, form, &mut head)?;
             queue.bytes += u64::from(message.length);
             index_for(&mut queue, offset, &message)?.push(offset, message, None);
         }
@@ -228,7 +244,7 @@ fn read_queue(
     let is_whole = queue.groups.values().all(|group| {
         let mut open = group.leases.keys().chain(group.retries.keys().copied());
         open.all(|offset| queue.messages.contains(offset) && group.wants(offset))
-            && group.settled.iter().all(|offset| queue.messages.contains(*offset))
+            && group.settled.keys().all(|offset| queue.messages.contains(offset))
     });
     if is_whole { Ok(queue) } else { Err(DecodeError::Invalid("offset in a group")) }
 }
@@ -247,7 +263,18 @@ fn index_for<'a>(
     }
 }
 
-fn read_message(r: &mut Reader, offset: u64, form: Form) -> Result<Message, DecodeError> {
+fn read_message(
+    r: &mut Reader,
+    offset: u64,
+    form: Form,
+    head: &mut Option<Arc<Head>>,
+) -> Result<Message, DecodeError> {
+    r.limit(SEQUENCE_MAX, "sequence")?;
+    let (sequence, is_new) = Field::read(r)?;
+    if is_new {
+        *head = Some(Arc::new(Head::read(r)?));
+    }
+    let head = head.clone().ok_or(DecodeError::Invalid("head"))?;
     let has_place = form.has_places();
     let mut message = Message {
         place: if has_place { Position { segment: r.u32()?, offset: r.u32()? } } else { NOWHERE },
@@ -255,7 +282,7 @@ fn read_message(r: &mut Reader, offset: u64, form: Form) -> Result<Message, Deco
         crc: r.u32()?,
         published_at: WallTime(r.u64()?),
         owner: Owner(r.array()?),
-        ..Message::blank(Offset(offset))
+        ..Message::blank(Offset(offset), head, sequence)
     };
     message.read_details(r)?;
     Ok(message)

@@ -102,12 +102,10 @@ impl State {
                 for Retry { first_leased_at, .. } in group.retries.values_mut() {
                     first_leased_at.iter_mut().for_each(|time| step.stamp(time));
                 }
-                for Lease { since, tenure } in group.leases.values_mut() {
-                    match tenure {
-                        Tenure::Pulled { until, .. } => step.period(since, until),
-                        Tenure::Pushed { .. } => step.stamp(since),
-                    }
-                }
+                group.leases.update_all(|_, Lease { since, tenure }| match tenure {
+                    Tenure::Pulled { until, .. } => step.period(since, until),
+                    Tenure::Pushed { .. } => step.stamp(since),
+                });
             }
             queue.change_all(|message| {
                 step.stamp(&mut message.published_at);

@@ -96,7 +96,7 @@ impl State {
             if other == name {
                 group.retries.insert(next, Retry::new(attempt));
             } else if !self.bugs.has(Bug::RedriveToAll) {
-                group.settled.insert(next);
+                group.settled.insert(next..next + 1, ());
             }
         }
         // Its age begins anew, or it could expire again at once.
@@ -158,9 +158,10 @@ impl State {
         let group = queue.groups.get_mut(name).filter(|group| is_stored && group.wants(offset))?;
         group.dead_lettered += 1;
         self.add_dead_letter((address, name), offset, (reason, attempts), facts);
-        let (message, _) = self.settle(address, name, offset).expect("the group wants it");
+        let mut message = None;
+        self.settle((address, name), offset..offset + 1, |it, _| message = Some(it));
         self.queues.get_mut(address).expect("found above").raise_floor(name);
-        Some(message)
+        Some(message.expect("the group wants it"))
     }
 
     /// Stores a dead letter of the message at `offset`. The caller has checked that it can have
@@ -221,7 +222,7 @@ mod tests {
             let queues = [queue].into_iter().collect();
             let mut story =
                 Self(State { queues, next_offset: 3, ..State::default() }, address.clone());
-            (0..3).for_each(|at| story.0.add(address.clone(), at, Message::blank(Offset(at))));
+            (0..3).for_each(|at| story.0.add(address.clone(), at, Message::sample(at)));
             story.create("g");
             let (group, offset, reason) = (name("g"), Offset(0), String::new());
             story.apply(Event::DeadLettered { address: address.clone(), group, offset, reason });
@@ -254,8 +255,9 @@ mod tests {
                 Event::Checkout { address: address.clone(), group: group.clone(), holder, max: 9 };
             let Some(Fact::Leased { offsets, .. }) = self.apply(checkout).pop() else { panic!() };
             let messages = &self.0.queues[&address].messages;
-            let names = offsets.iter().map(|at| messages.at(at.0).accepted_as.0).collect();
-            let ranges = offsets.into_iter().map(|at| (at, 1)).collect();
+            let names =
+                offsets.iter().cloned().flatten().map(|at| messages.at(at).accepted_as.0).collect();
+            let ranges = offsets.into_iter().flatten().map(|at| (Offset(at), 1)).collect();
             self.apply(Event::Settled { address, group, ranges });
             names
         }

@@ -1,6 +1,6 @@
 //! How messages leave a queue: settled by all groups and old enough, or purged.
 
-use std::{collections::BTreeSet, time::Duration};
+use std::{collections::BTreeSet, ops::Range, time::Duration};
 
 use swarmmq_admin::history::DeletionCause;
 use swarmmq_protocol::{error::Code, id::Address};
@@ -12,6 +12,7 @@ use crate::{
     index::{Chunk, MessageIndex, Packed},
     message::Message,
     outcome::Outcome,
+    owner::Owner,
     payload::Live,
     queue::Queue,
     usage::Usage,
@@ -46,6 +47,28 @@ impl State {
         self.usages.remove(message.owner, Usage::of(&message));
         self.release(message.place.segment, Live::of(&message));
         Some(message)
+    }
+
+    /// Deletes the messages at these offsets, which all groups have settled.
+    pub(crate) fn drop_run(&mut self, address: &Address, offsets: Range<u64>) {
+        let queue = self.queues.get_mut(address).expect("it has the messages");
+        if !queue.are_ordinary(offsets.clone()) {
+            return offsets.for_each(|offset| _ = self.drop_message(address, offset));
+        }
+        // One sum for each owner and segment in a row. The first needs no allocation.
+        let (mut latest, mut earlier) = (None::<((Owner, u32), Usage, Live)>, Vec::new());
+        queue.remove_ordinary(offsets, |message| {
+            let of = (message.owner, message.place.segment);
+            earlier.extend(latest.take_if(|(known, ..)| *known != of));
+            let (_, usage, live) = latest.get_or_insert((of, Usage::default(), Live::default()));
+            *usage += Usage::of(message);
+            *live += Live::of(message);
+        });
+        self.usages.follow_packing(queue);
+        for ((owner, segment), usage, live) in earlier.into_iter().chain(latest) {
+            self.usages.remove(owner, usage);
+            self.release(segment, live);
+        }
     }
 
     /// Deletes the messages at these rising offsets, as part of `deletion`.
@@ -97,11 +120,12 @@ impl State {
 
         let passed =
             queue.messages.scan(0, |it| is_old(it.times().0)).take_while(|it| it.0 < floor);
-        let settled = queue.slowest_group().into_iter().flat_map(|it| it.settled.range(..end));
+        let settled = queue.slowest_group().into_iter().flat_map(|it| it.settled.within(0..end));
+        let settled = settled.flat_map(|(offsets, ())| offsets);
         // Only commands leave a redriven message that no group wants, and they have no `end`.
         let redriven = (end == u64::MAX).then(|| queue.redriven()).into_iter().flatten();
         let single: BTreeSet<u64> = passed
-            .chain(settled.map(|offset| (*offset, queue.messages.at(*offset))))
+            .chain(settled.map(|offset| (offset, queue.messages.at(offset))))
             .filter_map(|(offset, it)| is_old(it.published_at).then_some(offset))
             .chain(redriven.map(|(_, offset)| offset))
             .filter(|offset| queue.settled_by_all(*offset))

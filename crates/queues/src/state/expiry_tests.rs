@@ -74,7 +74,7 @@ impl Story {
         let timing = Timing { set_at: now, expires_at: Some(expires_at), ..Timing::default() };
         let key = Some(KeyHash([(draw >> 8) as u8 % 3; 16])).filter(|key| key.0[0] > 0);
         let timing = Some(Box::new(timing));
-        let message = Message { key, published_at: now, timing, ..Message::blank(offset) };
+        let message = Message { key, published_at: now, timing, ..Message::sample(offset.0) };
         self.state.add(self.address.clone(), offset.0, message);
         self.state.next_offset += 1;
         let until = Some(expires_at.0.min(now.0 + self.max_age_ms + 1));
@@ -92,7 +92,7 @@ impl Story {
             panic!("no checkout")
         };
         let now = self.state.time.0;
-        let Some(offset) = leased.first().copied() else {
+        let Some(offset) = leased.first().map(|run| Offset(run.start)) else {
             // With order `key`, an expired message holds up its key until it is deleted.
             let is_alive =
                 self.owed.iter().any(|((of, _), until)| *of == group && *until > Some(now));

@@ -4,13 +4,13 @@
 //! holder, attempt and pause. Nodes cannot read headers: a consumer that wants another pause names
 //! it in its nack (`client/src/received.rs`).
 
-use std::time::Duration;
+use std::{ops::Range, time::Duration};
 
 use swarmmq_protocol::{
     error::Code,
     id::{Address, Attempt, GroupName, Offset},
-    limits::BATCH_MESSAGES_MAX,
     order::Order,
+    range_map::Key,
 };
 
 use super::{State, ended, is_aged};
@@ -20,7 +20,7 @@ use crate::{
     fact::{End, Fact, Lessee},
     group::{Pause, line::Rule},
     lease::{Cause, Holder, Lease, Loss, Returned, Tenure},
-    message::Excerpt,
+    message::{Excerpt, Message},
     outcome::Outcome,
     queue::retries::back_off,
 };
@@ -45,8 +45,8 @@ impl State {
                 loss: None,
             },
         };
-        let leased = group.check_out((&queue.messages, queue.order), lease, (max, u32::MAX), rule);
-        let (lessee, offsets) = (Lessee::Holder(holder), leased.into_iter().map(Offset).collect());
+        let offsets = group.check_out((&queue.messages, queue.order), lease, (max, u32::MAX), rule);
+        let lessee = Lessee::Holder(holder);
         Some(Fact::Leased { address: address.clone(), group: name.clone(), lessee, offsets })
     }
 
@@ -65,12 +65,14 @@ impl State {
     ) -> Outcome {
         let queue = self.queues.get_mut(address);
         if let Some(group) = queue.and_then(|queue| queue.groups.get_mut(name)) {
-            for (offset, attempt) in items {
-                if group.is_leased(*offset, *attempt)
-                    && let Some(lease) = group.leases.get_mut(&offset.0)
-                    && let Tenure::Pushed { is_begun, .. } = &mut lease.tenure
-                {
+            let begin = |tenure: &mut Tenure| {
+                if let Tenure::Pushed { is_begun, .. } = tenure {
                     *is_begun = true;
+                }
+            };
+            for (offset, attempt) in items {
+                if group.is_leased(*offset, *attempt) {
+                    group.change_tenure(offset.0, begin);
                 }
             }
         }
@@ -97,14 +99,15 @@ impl State {
         longer: Duration,
     ) -> Outcome {
         let group = self.queues.get_mut(address).and_then(|queue| queue.groups.get_mut(name));
-        let group = group.filter(|group| group.is_leased(offset, attempt));
-        match group.and_then(|group| group.leases.get_mut(&offset.0)) {
-            Some(Lease { tenure: Tenure::Pushed { duration, .. }, .. }) => {
-                *duration = longer.max(*duration);
-                Outcome::Done
-            }
-            _ => Outcome::Refused(Code::LeaseLost),
+        let mut outcome = Outcome::Refused(Code::LeaseLost);
+        if let Some(group) = group.filter(|group| group.is_leased(offset, attempt)) {
+            group.change_tenure(offset.0, |tenure| {
+                if let Tenure::Pushed { duration, .. } = tenure {
+                    (*duration, outcome) = (longer.max(*duration), Outcome::Done);
+                }
+            });
         }
+        outcome
     }
 
     /// Ends the lease that `item` names, counts the attempt, and sets the time of the next one.
@@ -193,13 +196,9 @@ impl State {
     ) -> Outcome {
         let mut items = Vec::new();
         for (first, count) in ranges {
-            items.reserve(BATCH_MESSAGES_MAX.min(*count as usize));
-            for offset in first.0..first.0.saturating_add(u64::from(*count)) {
-                let settled = self.settle(address, group, offset);
-                items.extend(
-                    settled.map(|(it, is_leased)| (it, End::Acknowledged { is_late: !is_leased })),
-                );
-            }
+            self.settle((address, group), first.0.span((*count).into()), |excerpt, is_leased| {
+                items.push((excerpt, End::Acknowledged { is_late: !is_leased }));
+            });
         }
         if let Some(queue) = self.queues.get_mut(address) {
             queue.raise_floor(group);
@@ -207,21 +206,45 @@ impl State {
         ended((address, group), items, facts)
     }
 
-    /// See [`Queue::settle`]. Also deletes the message if that was all it waited for.
+    /// Settles what a group wants of `offsets`, as [`Queue::settle_first`] does. Also deletes the
+    /// messages that have waited for nothing else.
     pub(crate) fn settle(
         &mut self,
-        address: &Address,
-        group: &GroupName,
-        offset: u64,
-    ) -> Option<(Excerpt, bool)> {
-        let time = self.deletion_time();
-        let queue = self.queues.get_mut(address)?;
-        let (message, is_leased) = queue.settle(group, offset)?;
-        let all = queue.settled_by_all(offset) || self.bugs.has(Bug::DeleteAtFirstSettle);
-        let is_old = || is_aged(time, message.published_at, queue.settings.min_age);
-        if all && (is_old() || queue.messages.at(offset).is_redriven) {
-            self.drop_message(address, offset);
+        (address, group): (&Address, &GroupName),
+        mut offsets: Range<u64>,
+        mut settled: impl FnMut(Excerpt, bool),
+    ) {
+        while !offsets.is_empty()
+            && let Some(queue) = self.queues.get_mut(address)
+            && let Some(run) = queue.settle_first(group, offsets.clone(), &mut settled)
+        {
+            offsets.start = run.end;
+            self.drop_if_done(address, run);
         }
-        Some((message, is_leased))
+    }
+
+    /// Deletes those of these stored messages that all groups have settled, and that no minimum age
+    /// keeps.
+    fn drop_if_done(&mut self, address: &Address, mut offsets: Range<u64>) {
+        let time = self.deletion_time();
+        while !offsets.is_empty() {
+            let queue = &self.queues[address];
+            let is_hasty = self.bugs.has(Bug::DeleteAtFirstSettle);
+            let hasty = is_hasty.then_some(offsets.start..offsets.start + 1);
+            let Some(run) = hasty.or_else(|| queue.first_settled_by_all(offsets.clone())) else {
+                return;
+            };
+            offsets.start = run.end;
+            let min_age = queue.settings.min_age;
+            if min_age.is_zero() && !is_hasty {
+                self.drop_run(address, run);
+                continue;
+            }
+            let is_done = |it: &Message| it.is_redriven || is_aged(time, it.published_at, min_age);
+            let done = queue.messages.within(run).filter(|(_, it)| is_done(it)).map(|it| it.0);
+            Vec::from_iter(done)
+                .into_iter()
+                .for_each(|offset| _ = self.drop_message(address, offset));
+        }
     }
 }

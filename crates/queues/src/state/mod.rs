@@ -42,7 +42,7 @@ use crate::{
     message::{Excerpt, Message},
     outcome::Outcome,
     payload::{Live, Position},
-    producers::{Producers, Verdict},
+    producers::Producers,
     queue::{Queue, set::Queues},
     settings::Settings,
     usage::{Overdrawn, Usage, Usages, listing_bytes},
@@ -78,7 +78,7 @@ pub struct State {
     /// Catalog revision of the latest removal in this shard. A leader with an older catalog cannot
     /// tell what has been removed.
     pub removed_revision: u64,
-    /// Sessions and sequences of producers.
+    /// Lanes of producers, and their sequences.
     pub producers: Producers,
     /// Deduplication keys in use.
     pub dedup_keys: DedupKeys,
@@ -126,21 +126,15 @@ impl State {
         }
         self.removed_revision = self.removed_revision.max(event.removed_revision());
         match event {
-            Event::Opened { producer, epoch, salt, age, producers_max } => {
-                let session = (*producer, *epoch, *salt);
-                let times = (self.time, self.deletion_time());
-                let opened = self.producers.open(times, session, *age, *producers_max as usize);
-                opened.map_or_else(|refusal| Outcome::Refused(refusal.code()), |()| Outcome::Done)
-            }
-            Event::Closed { producer, epoch } => {
-                self.producers.close(*producer, *epoch);
+            Event::Opened(opening) => self.open_lane(opening),
+            Event::Closed(lane) => {
+                self.producers.close(lane);
                 Outcome::Done
             }
-            Event::Skipped { producer, epoch, first, last } => {
-                skipped(self.producers.skip(self.time, *producer, *epoch, *first, *last))
-            }
-            Event::Published { messages, at, dedup } => {
-                Outcome::Placed(self.publish(body, messages, *at, *dedup, facts))
+            Event::Skipped { lane, first, last } => self.skip(lane, *first, *last),
+            Event::Published { batch, at, dedup } => {
+                let place = Position { offset: body.offset + at, ..body };
+                Outcome::Placed(self.publish(place, batch, *dedup, facts))
             }
             Event::QueueCreated { address, order, shards, settings, revision } => {
                 self.make_queue(address, (*order, *shards), settings, *revision)
@@ -261,7 +255,7 @@ impl State {
         if self.queues.get(address).is_none_or(|queue| queue.revision > revision) {
             return Outcome::Refused(Code::NoSuchAddress);
         }
-        self.dedup_keys.remove(address);
+        self.forget_arrivals(address);
         let outcome = self.purge(address, DeletionCause::AddressRemoval, facts);
         self.queues.remove(address);
         outcome
@@ -306,16 +300,6 @@ fn ended(
         facts.push(Fact::Ended { address: address.clone(), group: group.clone(), items });
     }
     Outcome::Done
-}
-
-fn skipped(verdict: Verdict) -> Outcome {
-    match verdict {
-        Verdict::New => Outcome::Done,
-        Verdict::Seen(_) => Outcome::Refused(Code::Exists),
-        Verdict::Gap => Outcome::Refused(Code::Gap),
-        Verdict::Fenced => Outcome::Refused(Code::Fenced),
-        Verdict::NotOpen => Outcome::Refused(Code::NotOpen),
-    }
 }
 
 fn is_aged(time: WallTime, published_at: WallTime, min_age: Duration) -> bool {

@@ -20,7 +20,7 @@ use super::State;
 use crate::{
     bug::Bug,
     dedup_keys::UsedKey,
-    moves::{AddressMove, Keys, MoveEnd, MoveStep, Obstacle, Stage},
+    moves::{AddressMove, Keys, LANES_BEGIN, MoveEnd, MoveStep, Obstacle, Stage},
     outcome::Outcome,
 };
 
@@ -43,14 +43,17 @@ impl State {
                 self.enter(address, (of, Stage::Held), of.from);
             }
             (MoveStep::Decide(end), Some(Stage::Held)) => match (*end, self.obstacle(address)) {
-                (MoveEnd::Moved, None) => self.enter(address, (of, Stage::Closed), of.to),
+                (MoveEnd::Moved, None) => {
+                    self.producers.remove_address(address);
+                    self.enter(address, (of, Stage::Closed), of.to);
+                }
                 (MoveEnd::Refused(obstacle), _) | (MoveEnd::Moved, Some(obstacle)) => {
                     self.enter(address, (of, Stage::Reopened(obstacle)), of.from);
                 }
             },
             (MoveStep::Copy(keys), None) if is_new && keys.from_offset == 0 => {
                 // The old shard has those keys of an earlier stay that still count.
-                self.dedup_keys.remove(address);
+                self.forget_arrivals(address);
                 return self.copy_keys(address, of, keys);
             }
             (MoveStep::Copy(keys), Some(Stage::Copying(next))) if keys.from_offset == next => {
@@ -60,7 +63,7 @@ impl State {
             (MoveStep::Copy(_), Some(Stage::Copied)) => {}
             (MoveStep::Open, Some(Stage::Copied)) => self.enter(address, (of, Stage::Open), of.to),
             (MoveStep::Discard, Some(Stage::Copying(_) | Stage::Copied)) => {
-                self.dedup_keys.remove(address);
+                self.forget_arrivals(address);
                 self.enter(address, (of, Stage::Closed), of.from);
             }
             _ => return Outcome::Refused(Code::Moved),
@@ -121,17 +124,33 @@ impl State {
                 self.dedup_keys.take(address, window, UsedKey { at, key, offset, owner });
             }
         }
+        for (producer, lane) in &keys.lanes {
+            self.producers.adopt(self.time, (*producer, address.clone()), lane.clone());
+        }
         self.queues.get_mut(address).expect("found above").copied_below = self.next_offset;
         self.enter(address, (of, keys.next_offset.map_or(Stage::Copied, Stage::Copying)), of.from);
         keys.next_offset.map_or(Outcome::Done, Outcome::Count)
     }
 
-    /// The next keys of `address` for its new shard. Cost: O(log keys), and what it returns.
+    /// The next keys and lanes of `address` for its new shard. Cost: O(log keys), and what it
+    /// returns.
     pub fn keys_from(&self, address: &Address, from_offset: u64) -> Keys {
         let mut all = self.dedup_keys.since(address, Offset(from_offset));
-        let keys = all.by_ref().take(KEYS_PER_STEP).map(|it| (it.at, it.key, it.owner)).collect();
-        let (next_offset, count) = (all.next().map(|it| it.offset.0), self.key_count(address));
-        Keys { from_offset, next_offset, count, time: self.time, keys }
+        let keys = all.by_ref().take(KEYS_PER_STEP).map(|it| (it.at, it.key, it.owner));
+        let (keys, mut lanes) = (Vec::from_iter(keys), Vec::new());
+        let (mut next_offset, mut weight) = (all.next().map(|it| it.offset.0), keys.len());
+        for (serial, producer, lane) in
+            self.producers.of_address(address, from_offset.saturating_sub(LANES_BEGIN))
+        {
+            if weight >= KEYS_PER_STEP {
+                next_offset.get_or_insert(LANES_BEGIN + serial);
+                break;
+            }
+            weight += lane.weight();
+            lanes.push((producer, lane));
+        }
+        let count = self.key_count(address);
+        Keys { from_offset, next_offset, count, time: self.time, keys, lanes }
     }
 }
 
@@ -221,7 +240,8 @@ mod tests {
         let (right, wrong) = (WallTime(9_000), WallTime(9_000).plus(downtime));
         new.set_clock(wrong, 0, Doubt { downtime, jump_ms: 0 });
         let keys = vec![(WallTime(8_000), DedupHash([1; 16]), Owner::default())];
-        let keys = Keys { from_offset: 0, next_offset: None, count: 1, time: wrong, keys };
+        let keys =
+            Keys { from_offset: 0, next_offset: None, count: 1, time: wrong, keys, lanes: vec![] };
         step(&mut new, MOVE, MoveStep::Copy(keys));
         new.set_clock(right, -(downtime.as_millis() as i64), Doubt::default());
         assert_eq!(new.dedup_keys.since(&address, Offset(0)).next().unwrap().at, WallTime(8_000));
@@ -245,7 +265,7 @@ mod tests {
     fn a_queue_with_a_message_is_reopened_whatever_its_leader_decides() {
         let mut old = shard();
         old.next_offset = 1;
-        old.add(address(), 0, Message::blank(Offset(0)));
+        old.add(address(), 0, Message::sample(0));
         step(&mut old, MOVE, MoveStep::Hold);
         step(&mut old, MOVE, MoveStep::Decide(MoveEnd::Moved));
         let stage = old.queues[&address()].stage_in(MOVE);

@@ -1,138 +1,251 @@
-//! Accepts each message once: by the sequence of its producer, and by its deduplication key.
+//! Accepts each message once: by the sequence of its lane, and by its deduplication key.
+
+use std::sync::Arc;
 
 use swarmmq_protocol::{
     delivery::Due,
-    envelope::{self, HeaderView},
+    envelope::{Batch, Head, Row},
     error::Code,
-    id::{Address, DedupHash, KeyHash, Offset, ProducerId, Sequence},
+    id::{Address, DedupHash, KeyHash, LaneName, Offset, Sequence},
+    time::WallTime,
 };
 
 use super::State;
 use crate::{
-    bug::Bug,
+    bug::{Bug, Bugs},
     clock::deadline,
-    dedup_keys::{DedupLimit, UsedKey},
+    dedup_keys::{DedupKeys, DedupLimit, UsedKey},
     fact::Fact,
+    index::ChunkSize,
     message::{Message, Timing},
-    outcome::{Placed, PlacedRun},
+    outcome::{Outcome, Placed, PlacedRun, extend_runs},
     owner::Owner,
-    payload::{Position, crc32c},
-    producers::Verdict,
+    payload::{Live, Position, crc32c},
+    producers::{KnownLane, Opening},
+    queue::Queue,
+    usage::{Usage, listing_bytes},
 };
 
+/// What stores the new messages of one batch. Queue and lane are looked up once.
+struct Arrival<'a> {
+    queue: &'a mut Queue,
+    lane: &'a mut KnownLane,
+    /// That of the batch, in memory that it shares with the queue.
+    head: Arc<Head>,
+    dedup_keys: &'a mut DedupKeys,
+    next_offset: &'a mut u64,
+    time: WallTime,
+    deletion_time: WallTime,
+    owner: Owner,
+    limit: DedupLimit,
+    chunk_size: ChunkSize,
+    bugs: Bugs,
+    /// What the stored messages take.
+    live: Live,
+    marked: u64,
+}
+
 impl State {
+    /// Whether the queue of `address` takes messages. Only then can its lanes change: a move takes
+    /// them along.
+    fn accepting(&self, address: &Address) -> Result<&Queue, Code> {
+        let queue = self.queues.get(address).ok_or(Code::NoSuchAddress)?;
+        if queue.takes_messages() { Ok(queue) } else { Err(Code::Moving) }
+    }
+
+    pub(crate) fn open_lane(&mut self, opening: &Opening) -> Outcome {
+        let opened = match self.accepting(&opening.lane.address) {
+            Err(code) => Err(code),
+            // The client has chosen this shard for an earlier address of that name.
+            Ok(queue) if opening.version < queue.revision => Err(Code::Moved),
+            Ok(_) => self.producers.open((self.time, self.deletion_time()), opening),
+        };
+        opened.map_or_else(Outcome::Refused, |()| Outcome::Done)
+    }
+
+    pub(crate) fn skip(&mut self, lane: &LaneName, first: Sequence, last: Sequence) -> Outcome {
+        let skipped = match self.accepting(&lane.address) {
+            Err(Code::Moving) => Err(Code::Moving),
+            _ => self.producers.skip(self.time, lane, first, last),
+        };
+        skipped.map_or_else(Outcome::Refused, |()| Outcome::Done)
+    }
+
+    /// Forgets what has arrived at `address`: its lanes and its deduplication keys.
+    pub(crate) fn forget_arrivals(&mut self, address: &Address) {
+        self.producers.remove_address(address);
+        self.dedup_keys.remove(address);
+    }
+
+    /// Stores what is new in `batch`, whose rows are at `place`. Its first messages can be copies.
+    /// Those behind a refused one are gaps.
     pub(crate) fn publish(
         &mut self,
-        body: Position,
-        messages: &[u8],
-        at: u32,
-        dedup: DedupLimit,
+        place: Position,
+        batch: &Batch,
+        limit: DedupLimit,
         facts: &mut Vec<Fact>,
     ) -> Vec<PlacedRun> {
-        let mut runs: Vec<PlacedRun> = Vec::new();
-        let mut rest = messages;
-        let mut address: Result<Address, Code> = Err(Code::NoSuchAddress);
-        let same_key = self.bugs.has(Bug::LockAllKeysTogether).then_some(KeyHash([0; 16]));
-        while !rest.is_empty() {
-            let from = at + (messages.len() - rest.len()) as u32;
-            let Ok((sealed, after)) = envelope::split_sealed(rest) else {
-                unreachable!("the leader proposes only batches that it has parsed");
-            };
-            let length = (rest.len() - after.len()) as u32;
-            let bytes = &rest[..length as usize];
-            rest = after;
-
-            let header = sealed.header();
-            let known = address.as_ref().is_ok_and(|known| known.as_str() == header.address());
-            if !known {
-                address = self.accepting(header.address());
-                facts.extend(address.iter().cloned().map(Fact::Ready));
+        let (name, mut runs) = (batch.lane(), self.producers.seen(batch));
+        let seen: u32 = runs.iter().map(|run| run.count).sum();
+        if seen == batch.count() {
+            return runs;
+        }
+        if seen > 0 && self.bugs.has(Bug::TakeBatchForCopy) {
+            extend_runs(&mut runs, Placed::Seen(None), batch.count() - seen);
+            return runs;
+        }
+        let (first_offset, mut left) = (self.next_offset, batch.count() - seen);
+        let mut arrival = match self.arrival(batch, batch.id().plus(seen.into()).sequence, limit) {
+            Ok(arrival) => arrival,
+            Err(code) => {
+                extend_runs(&mut runs, Placed::Refused(code), left);
+                return runs;
             }
-            let mut verdict =
-                self.producers.classify(header.producer(), header.epoch(), header.sequence());
-            if verdict == Verdict::Gap && self.bugs.has(Bug::AcceptGaps) {
-                self.accept_gap(header.producer(), header.sequence());
-                verdict = Verdict::New;
-            }
-            let placed = match verdict {
-                Verdict::Seen(offset) => Placed::Seen(offset),
-                Verdict::Gap => Placed::Refused(Code::Gap),
-                Verdict::Fenced => Placed::Refused(Code::Fenced),
-                Verdict::NotOpen => Placed::Refused(Code::NotOpen),
-                Verdict::New if !self.producers.salt_matches(header.producer(), &header.salt()) => {
-                    Placed::Refused(Code::NotOpen)
+        };
+        let mut next = place;
+        for (number, row) in (0..).zip(batch.rows()) {
+            let place = next;
+            next.offset += row.bytes().len() as u32;
+            if number >= seen {
+                let placed = arrival.place(row, place);
+                extend_runs(&mut runs, placed.unwrap_or_else(Placed::Refused), 1);
+                left -= 1;
+                if placed.is_err() {
+                    extend_runs(&mut runs, Placed::Refused(Code::Gap), left);
+                    break;
                 }
-                Verdict::New => match &address {
-                    Err(code) => Placed::Refused(*code),
-                    Ok(address) => {
-                        let message = Message {
-                            place: Position { segment: body.segment, offset: body.offset + from },
-                            length,
-                            crc: crc32c(bytes),
-                            published_at: self.time,
-                            key: header.key_hash().map(|key| same_key.unwrap_or(key)),
-                            owner: Owner::of_message(address, header.producer()),
-                            ..Message::blank(Offset(self.next_offset))
-                        };
-                        self.place(address, &header, message, dedup)
-                    }
-                },
-            };
-            extend_runs(&mut runs, placed);
+            }
+        }
+        let Arrival { owner, live, marked, .. } = arrival;
+        if live.messages > 0 {
+            self.count_arrived(&name.address, (owner, place.segment), live, marked);
+            self.follow_relocations(&name.address, first_offset);
+            facts.push(Fact::Ready(name.address.clone()));
         }
         runs
     }
 
-    /// The address with this name, if its queue here takes messages.
-    pub(crate) fn accepting(&self, name: &str) -> Result<Address, Code> {
-        let address = Address::parse_any(name).map_err(|_| Code::NoSuchAddress)?;
-        match self.queues.get(&address) {
-            None => Err(Code::NoSuchAddress),
-            Some(queue) if !queue.takes_messages() => Err(Code::Moving),
-            Some(_) => Ok(address),
-        }
-    }
-
-    /// Gives a message the next offset, unless an earlier one has its deduplication key.
-    pub(crate) fn place(
+    /// `Err`: why the message of `batch` with the sequence `next` cannot be stored.
+    fn arrival(
         &mut self,
-        address: &Address,
-        header: &HeaderView<'_>,
-        mut message: Message,
-        dedup: DedupLimit,
-    ) -> Placed {
-        if let Err(code) = self.schedule(address, header, &mut message) {
-            return Placed::Refused(code);
-        }
-        let (producer, sequence) = (header.producer(), header.sequence());
-        let offset = Offset(self.next_offset);
-        match header.dedup().map(|key| self.take_dedup_key(address, key, message.owner, dedup)) {
-            Some(Err(code)) => return Placed::Refused(code),
-            Some(Ok(Some(first))) => {
-                // The sequence still counts as used: the next one is no gap, and copies get the
-                // same response.
-                let first = self.queues[address].own(first);
-                self.producers.take(self.time, producer, sequence, first);
-                return Placed::Seen(first);
-            }
-            Some(Ok(None)) | None => {}
-        }
-        self.next_offset += 1;
-        self.producers.take(self.time, producer, sequence, offset);
-        self.add(address.clone(), offset.0, message);
-        Placed::New(offset)
-    }
-
-    /// Reserves `key` for the next message, or returns the offset of the message that has
-    /// it.
-    pub(crate) fn take_dedup_key(
-        &mut self,
-        address: &Address,
-        key: DedupHash,
-        owner: Owner,
+        batch: &Batch,
+        next: Sequence,
         limit: DedupLimit,
-    ) -> Result<Option<Offset>, Code> {
-        self.dedup_keys.forget(self.deletion_time());
+    ) -> Result<Arrival<'_>, Code> {
+        let (name, deletion_time) = (batch.lane(), self.deletion_time());
+        let queue = self.queues.get_mut(&name.address).ok_or(Code::NoSuchAddress)?;
+        if !queue.takes_messages() {
+            return Err(Code::Moving);
+        }
+        let lane = self.producers.visit(self.time, name)?;
+        if lane.is_closed {
+            return Err(Code::Fenced);
+        }
+        // The session key is derived from the salt.
+        if lane.salt != batch.head().salt {
+            return Err(Code::NotOpen);
+        }
+        if self.bugs.has(Bug::AcceptGaps) {
+            lane.last = Sequence(next.0 - 1);
+        }
+        if next.0 != lane.last.0 + 1 {
+            return Err(Code::Gap);
+        }
+        Ok(Arrival {
+            head: queue.share(batch.head()),
+            owner: Owner::of_message(&name.address, name.producer),
+            queue,
+            lane,
+            dedup_keys: &mut self.dedup_keys,
+            next_offset: &mut self.next_offset,
+            time: self.time,
+            deletion_time,
+            limit,
+            chunk_size: self.chunk_size,
+            bugs: self.bugs,
+            live: Live::default(),
+            marked: 0,
+        })
+    }
+
+    /// Counts new messages of one owner in one segment, of which `marked` have a key or a priority.
+    fn count_arrived(
+        &mut self,
+        address: &Address,
+        (owner, segment): (Owner, u32),
+        live: Live,
+        marked: u64,
+    ) {
+        let queue = self.queues.get_mut(address).expect("it has taken them");
+        *self.live.entry(segment).or_default() += live;
+        self.usages.add(owner, Usage::of_published(live));
+        self.usages.follow_packing(queue);
+        let listed_bytes = marked * listing_bytes(queue.order, queue.groups.len());
+        self.uncounted_bytes = self.uncounted_bytes.saturating_add(listed_bytes);
+    }
+
+    /// Points the new messages from `first` on at the copies that a recovery has found earlier.
+    fn follow_relocations(&mut self, address: &Address, first: u64) {
+        if self.relocated.is_empty() {
+            return;
+        }
+        for offset in first..self.next_offset {
+            if let Some(place) = self.relocated.remove(&(address.clone(), offset)) {
+                self.set_place(address, offset, place);
+            }
+        }
+    }
+}
+
+impl Arrival<'_> {
+    /// Gives the next message of the lane an offset, unless an earlier one has its deduplication
+    /// key.
+    #[inline]
+    fn place(&mut self, row: Row<'_>, place: Position) -> Result<Placed, Code> {
+        let (offset, options) = (Offset(*self.next_offset), row.options());
+        let Queue { settings, order, .. } = &*self.queue;
+        if !settings.takes(row.ciphertext_bytes()) {
+            return Err(Code::TooLarge);
+        }
+        let delay = options.delay(self.time, *order, settings.delay);
+        let delay = delay.map_err(|_| Code::BadDelivery)?;
+        if let Some(first) = row.dedup().map(|key| self.take_dedup_key(key)).transpose()?.flatten()
+        {
+            // The sequence still counts as used: the next one is no gap, and copies get the same
+            // response.
+            let first = self.queue.own(first);
+            self.lane.take(row.sequence(), first);
+            return Ok(Placed::Seen(first));
+        }
+        let is_absolute = matches!(options.due, Some(Due::At(_)));
+        let due_at = (!delay.is_zero()).then(|| deadline(self.time, delay));
+        let expires_at = options.ttl.map(|ttl| deadline(self.time, ttl));
+        let timing = || Box::new(Timing { set_at: self.time, due_at, is_absolute, expires_at });
+        let same_key = self.bugs.has(Bug::LockAllKeysTogether).then_some(KeyHash([0; 16]));
+        let message = Message {
+            place,
+            length: row.bytes().len() as u32,
+            crc: crc32c(row.bytes()),
+            published_at: self.time,
+            key: row.key_hash().map(|key| same_key.unwrap_or(key)),
+            owner: self.owner,
+            priority: options.priority,
+            timing: due_at.or(expires_at).map(|_| timing()),
+            ..Message::blank(offset, self.head.clone(), row.sequence())
+        };
+        self.live += Live::of(&message);
+        self.marked += u64::from(message.is_marked());
+        *self.next_offset += 1;
+        self.lane.take(row.sequence(), Some(offset));
+        self.queue.insert(offset.0, message, Some(self.chunk_size));
+        Ok(Placed::New(offset))
+    }
+
+    /// Reserves `key` for the next message, or returns the offset of the message that has it.
+    fn take_dedup_key(&mut self, key: DedupHash) -> Result<Option<Offset>, Code> {
+        let (address, owner) = (&self.queue.address, self.owner);
+        self.dedup_keys.forget(self.deletion_time);
         if let Some(first) = self.dedup_keys.find(address, &key)
             && !self.bugs.has(Bug::IgnoreDedupKeys)
         {
@@ -143,57 +256,12 @@ impl State {
         {
             return Ok(Some(taken.offset));
         }
-        let has_share = limit.has_share && !self.bugs.has(Bug::IgnoreDedupShares);
-        if !self.dedup_keys.share(limit.keys_max, has_share.then_some(owner)).has_capacity() {
+        let has_share = self.limit.has_share && !self.bugs.has(Bug::IgnoreDedupShares);
+        if !self.dedup_keys.share(self.limit.keys_max, has_share.then_some(owner)).has_capacity() {
             return Err(Code::DedupFull);
         }
-        let queue = self.queues.get(address).expect("the caller looked the queue up");
-        let taken = UsedKey { at: self.time, key, offset: Offset(self.next_offset), owner };
-        self.dedup_keys.take(address, queue.settings.dedup_window, taken);
+        let taken = UsedKey { at: self.time, key, offset: Offset(*self.next_offset), owner };
+        self.dedup_keys.take(address, self.queue.settings.dedup_window, taken);
         Ok(None)
     }
-
-    pub(crate) fn accept_gap(&mut self, producer: ProducerId, sequence: Sequence) {
-        if let Some(known) = self.producers.known.get_mut(&producer) {
-            known.last = Sequence(sequence.0 - 1);
-        }
-    }
-
-    /// Gives a new message what its header and its address say about its delivery.
-    pub(crate) fn schedule(
-        &self,
-        address: &Address,
-        header: &HeaderView<'_>,
-        message: &mut Message,
-    ) -> Result<(), Code> {
-        message.fingerprint = header.message_id().fingerprint();
-        let (queue, options) = (&self.queues[address], header.options());
-        if !queue.settings.takes(header) {
-            return Err(Code::TooLarge);
-        }
-        let delay = options.delay(self.time, queue.order, queue.settings.delay);
-        let delay = delay.map_err(|_| Code::BadDelivery)?;
-        let is_absolute = matches!(options.due, Some(Due::At(_)));
-        let due_at = (!delay.is_zero()).then(|| deadline(self.time, delay));
-        let expires_at = options.ttl.map(|ttl| deadline(self.time, ttl));
-        let timing = Timing { set_at: self.time, due_at, is_absolute, expires_at };
-        message.timing = due_at.or(expires_at).map(|_| Box::new(timing));
-        message.priority = options.priority;
-        Ok(())
-    }
-}
-
-pub(crate) fn extend_runs(runs: &mut Vec<PlacedRun>, placed: Placed) {
-    if let Some(run) = runs.last_mut() {
-        let next = match run.placed {
-            Placed::New(first) => Placed::New(Offset(first.0 + u64::from(run.count))),
-            Placed::Seen(Some(first)) => Placed::Seen(Some(Offset(first.0 + u64::from(run.count)))),
-            other => other,
-        };
-        if next == placed {
-            run.count += 1;
-            return;
-        }
-    }
-    runs.push(PlacedRun { count: 1, placed });
 }

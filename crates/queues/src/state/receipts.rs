@@ -6,7 +6,8 @@
 use swarmmq_protocol::{
     error::Code,
     frame::LeaseName,
-    id::{Address, GroupName, Offset},
+    id::{Address, GroupName},
+    range_map::push_range,
     time::WallTime,
 };
 
@@ -34,9 +35,12 @@ impl State {
         let rule = self.rule_of(address)?;
         let queue = self.queues.get_mut(address).expect("it has a rule");
         let group = queue.groups.get_mut(name)?;
-        let mut leased = group.pulled_by(take.pull);
-        leased.iter().for_each(|offset| group.repeat(*offset));
-        if leased.is_empty() || self.bugs.has(Bug::RepeatedPullTakesMore) {
+        let mut offsets = Vec::new();
+        for offset in group.pulled_by(take.pull) {
+            group.repeat(offset);
+            push_range(&mut offsets, offset..offset + 1);
+        }
+        if offsets.is_empty() || self.bugs.has(Bug::RepeatedPullTakesMore) {
             let Take { pull, gateway, messages_max, bytes_max, lease, batches_keys } = *take;
             let rule = Rule { batches_keys, ..rule };
             let tenure = Tenure::Pulled {
@@ -46,9 +50,9 @@ impl State {
                 is_repeated: false,
             };
             let (messages, limit) = ((&queue.messages, queue.order), (messages_max, bytes_max));
-            leased = group.check_out(messages, Lease { since: self.time, tenure }, limit, rule);
+            offsets = group.check_out(messages, Lease { since: self.time, tenure }, limit, rule);
         }
-        let (lessee, offsets) = (Lessee::Pull(take.pull), leased.into_iter().map(Offset).collect());
+        let lessee = Lessee::Pull(take.pull);
         Some(Fact::Leased { address: address.clone(), group: name.clone(), lessee, offsets })
     }
 

@@ -8,7 +8,7 @@ use swarmmq_admin::{
 };
 use swarmmq_protocol::{
     error::Code,
-    id::{MessageId, Offset},
+    id::{MessageId, Offset, ShardId},
     time::WallTime,
 };
 
@@ -20,7 +20,6 @@ use crate::{
     message::Message,
     outcome::Outcome,
     owner::Owner,
-    producers::Verdict,
     queue::Queue,
 };
 
@@ -35,39 +34,29 @@ impl State {
         })
     }
 
-    /// The offset at which the shard accepted `id`, if the session of its producer still tells.
-    pub(crate) fn offset_by_session(&self, id: MessageId) -> Option<Offset> {
-        match self.producers.classify(id.producer, id.epoch, id.sequence) {
-            Verdict::Seen(offset) => offset,
-            _ => None,
-        }
-    }
-
     /// The places of a named message. Empty if another message is there.
     pub fn places(&self, named: &MessageRef) -> Vec<Found<'_>> {
         let is_it = |(queue, _, message): &Found<'_>| {
             queue.address.base() == named.address
                 && message.owner == Owner::of_message(&queue.address, named.id.producer)
-                && (message.fingerprint == named.id.fingerprint()
-                    || self.offset_by_session(named.id) == Some(named.accepted_as))
+                && (message.id() == named.id
+                    || self.producers.offset_of(named.id) == Some(named.accepted_as))
         };
         self.places_of(named.accepted_as).filter(is_it).collect()
     }
 
-    /// Describes the message with this id at `time`. Cost: O(queues), but O(messages) for an id
-    /// that its session has forgotten.
-    pub fn search(&self, id: MessageId, time: WallTime) -> Option<StoredMessage> {
+    /// Describes the message with this id at `time`. Cost: O(queues). For an id that its lane has
+    /// forgotten: O(chunks + messages in open chunks, and in those that have its lane).
+    pub fn search(&self, shard: ShardId, id: MessageId, time: WallTime) -> Option<StoredMessage> {
         let is_own = |queue: &Queue, it: &Message| {
             it.owner == Owner::of_message(&queue.address, id.producer)
         };
-        let scan = |fingerprint| {
-            self.queues.active().find_map(|queue| {
-                let found =
-                    queue.all().find(|(_, it)| it.fingerprint == fingerprint && is_own(queue, it));
-                found.map(|(_, it)| it.accepted_as)
-            })
+        let scan = || {
+            let indexes = self.queues.active().flat_map(|queue| [&queue.messages, &queue.delayed]);
+            let mut candidates = indexes.flat_map(|index| index.scan(0, |it| it.may_have(id)));
+            candidates.find(|(_, it)| it.id() == id).map(|(_, it)| it.accepted_as)
         };
-        let accepted_as = self.offset_by_session(id).or_else(|| scan(id.fingerprint()))?;
+        let accepted_as = self.producers.offset_of(id).or_else(scan)?;
         let mut found: Option<StoredMessage> = None;
         let mut places: Vec<_> =
             self.places_of(accepted_as).filter(|(queue, _, it)| is_own(queue, it)).collect();
@@ -75,6 +64,7 @@ impl State {
         for (queue, offset, message) in places {
             let found = found.get_or_insert_with(|| StoredMessage {
                 address: queue.address.base(),
+                shard,
                 accepted_as,
                 offset: message.dead.is_none().then_some(Offset(offset)),
                 bytes: message.length,

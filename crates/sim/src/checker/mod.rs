@@ -65,7 +65,7 @@ impl<'a> Case<'a> {
             same.entry(key).or_default().push(*id);
         }
         let reported = history.sent.iter().filter_map(|(id, sent)| match sent.outcome {
-            PublishOutcome::Stored(Some(offset)) => Some(((id.shard, offset), *id)),
+            PublishOutcome::Stored(Some(offset)) => Some(((sent.shard, offset), *id)),
             _ => None,
         });
         let seen = history
@@ -121,7 +121,7 @@ impl<'a> Case<'a> {
 
 fn same_key(history: &History, id: &MessageId) -> Option<SameKey> {
     let sent = history.sent.get(id)?;
-    Some((sent.address, id.shard, sent.dedup_key?))
+    Some((sent.address, sent.shard, sent.dedup_key?))
 }
 
 /// A checker: its name, and the function that finds violations.
@@ -165,8 +165,9 @@ pub fn check_all(plan: &Plan, history: &History) -> Vec<Violation> {
 pub(crate) mod tests {
     use swarmmq_engine::node::bug::Bugs;
     use swarmmq_protocol::id::{
-        Attempt, Offset, ProducerEpoch, ProducerId, Sequence, ShardId, Term,
+        Attempt, LaneId, Offset, ProducerEpoch, ProducerId, Sequence, ShardId, Term,
     };
+
     use swarmmq_session::consumer::SettleResult;
 
     use super::*;
@@ -177,7 +178,7 @@ pub(crate) mod tests {
         MessageId {
             producer: ProducerId(7),
             epoch: ProducerEpoch(1),
-            shard: ShardId(0),
+            lane: LaneId(0),
             sequence: Sequence(n),
         }
     }
@@ -225,7 +226,15 @@ pub(crate) mod tests {
             let outcome = PublishOutcome::Stored(Some(Offset(n)));
             history.sent.insert(
                 id(n),
-                Sent { address, key: Some(1), dedup_key: None, hash: n, at: 0, outcome },
+                Sent {
+                    address,
+                    shard: ShardId(0),
+                    key: Some(1),
+                    dedup_key: None,
+                    hash: n,
+                    at: 0,
+                    outcome,
+                },
             );
             history.delivered.push(acked(n));
         }

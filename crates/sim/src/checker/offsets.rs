@@ -11,7 +11,7 @@ pub(super) fn check(case: &Case<'_>) -> Vec<String> {
     let mut contradictions = Vec::new();
     let mut places: BTreeMap<(ShardId, Offset), (MessageId, &str)> = BTreeMap::new();
     let reported = case.history.sent.iter().filter_map(|(id, sent)| match sent.outcome {
-        PublishOutcome::Stored(Some(offset)) => Some((id.shard, offset, (*id, "reported"))),
+        PublishOutcome::Stored(Some(offset)) => Some((sent.shard, offset, (*id, "reported"))),
         _ => None,
     });
     let delivered = case

@@ -98,14 +98,14 @@ impl ConsumerProcess {
 
     /// Number of messages held.
     pub fn held(&self) -> usize {
-        self.subscriptions.iter().map(|subscription| subscription.session.held().len()).sum()
+        self.subscriptions.iter().map(|subscription| subscription.session.held().count()).sum()
     }
 
     /// Whether it holds a message of the group with this index, as far as it knows.
     pub fn holds(&self, group: usize, id: DeliveryId) -> bool {
         let mut of =
             self.subscriptions.iter().filter(|subscription| subscription.wanted.number == group);
-        of.any(|subscription| subscription.session.held().any(|held| *held == id))
+        of.any(|subscription| subscription.session.held().any(|held| held == id))
     }
 
     /// Whether this process is `consumer`.
@@ -121,7 +121,7 @@ impl ConsumerProcess {
         self.consumer == leased.consumer
             && fed.any(|Subscription { wanted, session, .. }| {
                 (&wanted.address, &wanted.group) == (leased.address, leased.group)
-                    && !session.held().any(|held| *held == id)
+                    && !session.held().any(|held| held == id)
             })
     }
 
@@ -158,14 +158,14 @@ impl ConsumerProcess {
         let session = &mut subscription.session;
         match frame {
             Frame::Deliver(deliver) => {
-                let items = deliver.items.iter();
+                let items = deliver.items.iter().flat_map(DeliverItem::singles);
                 let origin = |item: &DeliverItem| Origin {
                     term: item.term,
                     lease: item.lease,
                     arrival: Arrival::default(),
                 };
                 let origins = items.map(|item| {
-                    (DeliveryId { shard: item.shard, offset: item.offset }, origin(item))
+                    (DeliveryId { shard: item.shard, offset: item.offset }, origin(&item))
                 });
                 subscription.origins.extend(origins);
                 session.on_deliver(now, deliver);
@@ -212,7 +212,7 @@ impl ConsumerProcess {
             return None;
         }
         let next = self.subscriptions.iter_mut().enumerate().find_map(|(index, subscription)| {
-            let Some(delivery) = subscription.session.next_delivery() else {
+            let Some(delivery) = subscription.session.next_delivery(1) else {
                 subscription.origins.clear();
                 subscription.session.wait(now);
                 return None;

@@ -2,20 +2,21 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use bytes::{Bytes, BytesMut};
+use bytes::BytesMut;
 use swarmmq_admin::frame::Frame;
 use swarmmq_protocol::{
     delivery::DeliveryOptions,
-    error::Code,
     frame::{self, Resolve, Resolved, Welcome},
-    id::{Address, MessageId, ProducerEpoch, ProducerId, Salt},
+    id::{Address, MessageId, ProducerEpoch, ProducerId, Salt, ShardId},
     mac,
     order::Order,
     time::{Instant, WallTime},
 };
+
 use swarmmq_seal::{ClientKeyring, Draft, Sealer};
 use swarmmq_session::{
     latency_reports::LatencyReports,
+    producer::Sealed,
     producer::{PlantedBug, Producer, ProducerConfig, Resolution, SendResult},
     producer_connections::Via,
 };
@@ -38,12 +39,10 @@ pub struct ProducerProcess {
     pub latency_reports: LatencyReports,
     sealer: Sealer,
     addresses: Vec<Address>,
-    resolved: BTreeMap<usize, Resolved>,
+    pub(super) resolved: BTreeMap<usize, Resolved>,
     resolve_at: Option<Instant>,
-    /// Highest version of an address that a shard has refused.
-    outdated: u64,
     next_ticket: u64,
-    tickets: BTreeMap<u64, MessageId>,
+    tickets: BTreeMap<u64, (MessageId, ShardId)>,
 }
 
 /// One message to send.
@@ -83,6 +82,9 @@ impl ProducerProcess {
         let seed = u64::from_be_bytes(entropy[48..].try_into().expect("8 bytes"));
         let epoch = ProducerEpoch(1);
         let session = Producer::new(ProducerConfig {
+            admission: keyring.admission_key(),
+            creates: false,
+            order: None,
             policy: None,
             tag: SESSION_TAG,
             producer,
@@ -101,7 +103,6 @@ impl ProducerProcess {
             addresses,
             resolved: BTreeMap::new(),
             resolve_at: None,
-            outdated: 0,
             next_ticket: 0,
             tickets: BTreeMap::new(),
         }
@@ -122,7 +123,7 @@ impl ProducerProcess {
                     address: address.clone(),
                     create: false,
                     order: None,
-                    outdated: self.outdated,
+                    outdated: 0,
                     deadline: Duration::from_secs(5),
                 };
                 frame::encode(&resolve, CONTROL_TAG << 48 | index as u64, out);
@@ -135,6 +136,11 @@ impl ProducerProcess {
         match frame {
             Frame::Resolved(resolved) if control => {
                 self.resolved.insert((request & 0xffff) as usize, resolved);
+            }
+            Frame::Resolved(resolved) => {
+                let address = self.session.on_resolved(now, request, resolved);
+                let index = self.addresses.iter().position(|it| Some(it) == address.as_ref());
+                self.resolved.extend(index.map(|index| (index, resolved)));
             }
             Frame::Response(_) if control => self.resolve_at = Some(now + RESOLVE_PAUSE),
             Frame::Response(response) => self.session.on_response(now, request, &response),
@@ -156,12 +162,12 @@ impl ProducerProcess {
 
     /// Whether a message to this address can be sent now.
     pub fn can_send(&self, address: usize, body_bytes: usize) -> bool {
-        self.resolved.contains_key(&address) && self.session.has_capacity(body_bytes + 512)
+        self.resolved.contains_key(&address) && self.session.has_capacity(1, body_bytes + 512)
     }
 
-    /// Encrypts one message and fixes its shard and sequence. Returns its id.
-    pub fn send(&mut self, item: &Item<'_>) -> MessageId {
-        self.send_altered(item, |sealed| sealed)
+    /// Encrypts one message and fixes its lane and sequence. Returns its id and its first shard.
+    pub fn send(&mut self, item: &Item<'_>) -> (MessageId, ShardId) {
+        self.send_altered(item, |_| {})
     }
 
     /// The options that `item` is sent with. An address of order `total` has no priorities.
@@ -171,16 +177,17 @@ impl ProducerProcess {
         DeliveryOptions { priority, ..item.options }
     }
 
-    /// Sends what `alter` makes of the sealed message.
+    /// Sends what `alter` makes of the sealed row.
     pub fn send_altered(
         &mut self,
         item: &Item<'_>,
-        alter: impl FnOnce(Bytes) -> Bytes,
-    ) -> MessageId {
+        alter: impl FnOnce(&mut [u8]),
+    ) -> (MessageId, ShardId) {
         let address = &self.addresses[item.address];
         let key = item.key.map(|key| format!("key-{key}"));
         let key = key.as_deref().map(str::as_bytes);
-        let Resolved { shards, .. } = self.resolved[&item.address];
+        self.session.learn(item.now, address, self.resolved[&item.address]);
+        let shards = self.session.resolved(address).expect("it was just learned").shards;
         let dedup_key = item.dedup_key.map(u64::to_be_bytes);
         let dedup_key = dedup_key.as_ref().map(|key| &key[..]);
         let hash = key.map(|key| self.sealer.key_hash(address, key));
@@ -190,50 +197,42 @@ impl ProducerProcess {
             Some(spread) => {
                 shards.iter().nth((spread % u64::from(shards.len())) as usize).expect("it is one")
             }
-            None => self.session.choose_shard(item.now, &shards),
+            None => self.session.choose_shard(item.now, address),
         });
         let options = self.options_of(item);
         let ticket = self.next_ticket;
         self.next_ticket += 1;
-        let sealer = &mut self.sealer;
-        let sequence = self
-            .session
-            .submit(ticket, shard, (item.now, item.deadline), |sequence| {
-                sealer
-                    .seal(&Draft {
-                        address,
-                        shard,
-                        sequence,
-                        key,
-                        headers: &[],
-                        body: item.body,
-                        published_at: item.wall,
-                        trace: None,
-                        compress: false,
-                        dedup_key,
-                        options,
-                    })
-                    .map(alter)
-            })
-            .expect("the session never repeats a sequence");
-        let (producer, epoch, _) = self.session.identity();
-        let id = MessageId { producer, epoch, shard, sequence };
-        self.tickets.insert(ticket, id);
-        id
+        let mut alter = Some(alter);
+        self.session.submit(item.now, (address, shard), |lane, sequence, rows| {
+            let (alter, start) = (alter.take()?, rows.len());
+            let draft = Draft {
+                address,
+                lane,
+                sequence,
+                key,
+                headers: &[],
+                body: item.body,
+                published_at: item.wall,
+                trace: None,
+                compress: false,
+                dedup_key,
+                options,
+            };
+            let head =
+                self.sealer.seal(&draft, rows).expect("the session never repeats a sequence");
+            alter(&mut rows[start..]);
+            self.tickets.insert(ticket, (head.lane.message(sequence), shard));
+            Some(Sealed { ticket, deadline: item.deadline, head })
+        });
+        self.tickets[&ticket]
     }
 
-    /// Outcomes of messages since the last call.
-    pub fn take_outcomes(&mut self) -> Vec<(MessageId, Resolution)> {
+    /// Outcomes of messages since the last call, each with the shard that it was first sent to.
+    pub fn take_outcomes(&mut self) -> Vec<((MessageId, ShardId), SendResult)> {
         let mut resolutions = Vec::new();
         self.session.take_resolutions(&mut resolutions);
-        if resolutions.iter().any(|it| it.result == SendResult::Failed(Code::Moved)) {
-            let versions = std::mem::take(&mut self.resolved).into_values().map(|it| it.version);
-            (self.outdated, self.resolve_at) =
-                (versions.fold(self.outdated, u64::max), Some(Instant(0)));
-        }
-        resolutions
-            .into_iter()
-            .filter_map(|resolution| Some((self.tickets.remove(&resolution.ticket)?, resolution)))
-            .collect()
+        self.session.take_ended_lanes().for_each(|lane| self.sealer.forget(lane));
+        let singles = resolutions.into_iter().flat_map(Resolution::singles);
+        singles.filter_map(|it| Some((self.tickets.remove(&it.ticket)?, it.result))).collect()
     }
 }

@@ -362,7 +362,9 @@ pub fn plan_for_bug(bug: Bug, seed: u64) -> Plan {
         Bug::TrustSkippedSegments | Bug::OverlookMissingSegments => corrupt_backlog(seed),
         Bug::RedriveToAll => redriven(seed),
         // Short runs find these sooner.
-        Bug::AckWithoutLease | Bug::AcceptGaps => Plan::with_verbs(seed, Bugs::NONE, Verb::ALL),
+        Bug::AckWithoutLease | Bug::AcceptGaps | Bug::TakeBatchForCopy => {
+            Plan::with_verbs(seed, Bugs::NONE, Verb::ALL)
+        }
         // The faults of the promises get the random verbs of any seed, and no help.
         Bug::ForgetPausesAtElection
         | Bug::ForgetFailuresAtElection

@@ -9,6 +9,7 @@ use swarmmq_protocol::{
     id::{Address, Attempt, ConsumerId, GroupName, MessageId, Offset, ShardId},
     limits::RECLAIM_WINDOW,
 };
+use swarmmq_session::consumer::SettleResolution;
 use swarmmq_session::{
     consumer::{DeliveryId, Handout},
     producer::{PlantedBug, SendResult},
@@ -205,8 +206,8 @@ impl Swarm {
                     let code = producer.session.fenced();
                     self.history.violation("sessions", format!("a producer was fenced: {code:?}"));
                 }
-                for (id, resolution) in outcomes {
-                    let outcome = match resolution.result {
+                for ((id, shard), result) in outcomes {
+                    let outcome = match result {
                         SendResult::Stored { offset, .. } => PublishOutcome::Stored(offset),
                         SendResult::Failed(_) => PublishOutcome::Failed,
                         SendResult::Unknown(_) => PublishOutcome::Unknown,
@@ -214,18 +215,18 @@ impl Swarm {
                     self.trace.step(
                         self.at,
                         "outcome",
-                        [client as u64, id.sequence.0, u64::from(id.shard.0)],
+                        [client as u64, id.sequence.0, u64::from(shard.0)],
                     );
                     let Some(sent) = self.history.sent.get_mut(&id) else { continue };
                     sent.outcome = outcome;
                     let sent_at = sent.at;
-                    self.record_masked_outcome(client, id.shard, sent_at, outcome);
+                    self.record_masked_outcome(client, shard, sent_at, outcome);
                 }
             }
             Role::Consumer(consumer) => {
                 let mut resolutions = Vec::new();
                 consumer.take_resolutions(&mut resolutions);
-                for resolution in resolutions {
+                for resolution in resolutions.into_iter().flat_map(SettleResolution::singles) {
                     if let Some(delivered) =
                         self.history.delivered.get_mut(resolution.ticket as usize)
                     {
@@ -266,13 +267,8 @@ impl Swarm {
             let term = origin.term;
             let id = delivery.id;
             let address = self.address_of(group);
-            let opened = self.opener.open_from(&address, id.shard, &delivery.sealed).ok();
-            let header = swarmmq_protocol::envelope::split_sealed(&delivery.sealed)
-                .map(|(sealed, _)| sealed.header().message_id());
-            let Ok(message) = header else {
-                self.history.violation("integrity", format!("{id:?} is not a sealed message"));
-                continue;
-            };
+            let opened = self.opener.open_from(&address, &delivery.sealed).ok();
+            let message = delivery.sealed.id();
             if delivery.attempt > Attempt(1) {
                 self.note_lost(client, group, id, message);
             }
@@ -411,7 +407,8 @@ impl Swarm {
         self.trace.step(self.at, "handled", [client as u64, delivered as u64, settlement as u64]);
         self.history.delivered[delivered].settlement = Some((self.trace.steps(), settlement));
         if let Role::Consumer(consumer) = &mut self.clients[client].role {
-            let handout = Handout { id, attempt: self.history.delivered[delivered].attempt };
+            let handout =
+                Handout { id, count: 1, attempt: self.history.delivered[delivered].attempt };
             consumer.settle(subscription, handout, action, delivered as u64);
         }
         self.pump(client);
@@ -463,16 +460,17 @@ impl Swarm {
         if let Role::Producer(producer) = &mut self.clients[client].role
             && producer.can_send(address, body.len())
         {
-            let id = producer.send(&item);
+            let (id, shard) = producer.send(&item);
             let sent = Sent {
                 address,
+                shard,
                 key,
                 dedup_key,
                 hash: hash(&body),
                 at: self.at,
                 outcome: PublishOutcome::NotReported,
             };
-            self.trace.step(self.at, "send", [client as u64, id.sequence.0, u64::from(id.shard.0)]);
+            self.trace.step(self.at, "send", [client as u64, id.sequence.0, u64::from(shard.0)]);
             self.history.sent.insert(id, sent);
             self.pump(client);
         }

@@ -151,17 +151,18 @@ impl Swarm {
             if !producer.can_send(0, item.body.len()) {
                 continue;
             }
-            let id = producer.send(&item);
-            *self.mask_mut().open.get_mut(&(client, id.shard)).expect("made above") += 1;
+            let (id, shard) = producer.send(&item);
+            *self.mask_mut().open.get_mut(&(client, shard)).expect("made above") += 1;
             let sent = Sent {
                 address: 0,
+                shard,
                 key: None,
                 dedup_key: None,
                 hash: 0,
                 at: self.at,
                 outcome: PublishOutcome::NotReported,
             };
-            self.trace.step(self.at, "send", [client as u64, id.sequence.0, u64::from(id.shard.0)]);
+            self.trace.step(self.at, "send", [client as u64, id.sequence.0, u64::from(shard.0)]);
             self.history.sent.insert(id, sent);
         }
         self.pump(client);

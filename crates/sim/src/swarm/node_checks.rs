@@ -20,7 +20,6 @@ use swarmmq_engine::{
     replica::Shard,
 };
 use swarmmq_protocol::{
-    envelope,
     frame::{self, Publish},
     id::{Attempt, ConsumerId, Offset, ShardId, Term},
     limits::RECLAIM_WINDOW,
@@ -299,19 +298,15 @@ impl Swarm {
     /// Records the nonces of published messages and checks that none is repeated.
     pub(super) fn check_nonces(&mut self, body: &Bytes) {
         let Ok(publish) = frame::decode::<Publish>(body.clone()) else { return };
-        let mut rest: &[u8] = &publish.messages;
-        while let Ok((sealed, after)) = envelope::split_sealed(rest) {
-            let header = sealed.header();
-            let nonce = (header.salt().0, header.shard().0, header.sequence().0);
-            let hash = swarmmq_queues::payload::crc32c(sealed.bytes());
-            let known = *self.history.nonces.entry(nonce).or_insert(hash);
-            if known != hash {
-                self.history.violation(
-                    "nonces",
-                    format!("two ciphertexts under the nonce of {}", header.message_id()),
-                );
+        let head = publish.batch.head();
+        for row in publish.batch.rows() {
+            let nonce = (head.salt.0, head.lane.id.0, row.sequence().0);
+            let hash = swarmmq_queues::payload::crc32c(row.bytes());
+            if *self.history.nonces.entry(nonce).or_insert(hash) != hash {
+                let id = head.lane.message(row.sequence());
+                self.history
+                    .violation("nonces", format!("two ciphertexts under the nonce of {id}"));
             }
-            rest = after;
         }
     }
 

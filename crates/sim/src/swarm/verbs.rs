@@ -36,7 +36,10 @@ use crate::{
         producer::ProducerProcess,
     },
     clock::{Clock, MILLISECOND, SECOND, instant, virtual_time},
-    plan::verbs::{FLOODS, GROUPS, Mix, Verb, WAITS},
+    plan::{
+        Fault,
+        verbs::{FLOODS, GROUPS, Mix, Verb, WAITS},
+    },
     rng::{Rng, Stream},
 };
 
@@ -195,6 +198,12 @@ impl Swarm {
             .filter(|_| !is_noticed)
             .map(|at| Duration::from_nanos(*at))
             .collect()
+    }
+
+    /// Whether all nodes can start with wrong clocks. They cannot know their downtime then.
+    fn may_start_wrong(&self, mix: &Mix) -> bool {
+        let cuts_power = self.plan.faults.iter().any(|(_, fault)| *fault == Fault::PowerCut);
+        mix.has(Verb::WrongStart) || mix.has(Verb::ClockJump) && cuts_power
     }
 
     fn administrator(&mut self) -> &mut Administrator {
@@ -420,7 +429,7 @@ impl Swarm {
                 competes: mix.has(Verb::Compete),
                 delays: !is_hostile && mix.has(Verb::Delay),
                 // A wrong clock at the start withholds them, which the model does not describe.
-                expires: !is_hostile && mix.has(Verb::Expire) && !mix.has(Verb::WrongStart),
+                expires: !is_hostile && mix.has(Verb::Expire) && !self.may_start_wrong(mix),
                 opens_sessions: (floods && mix.has(Verb::TinyMemory)).then_some(HOSTILE),
                 open_max: if is_hostile { tenants::BATCH_MAX as usize } else { usize::MAX },
                 until,

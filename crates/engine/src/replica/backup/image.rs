@@ -6,17 +6,18 @@
 //! ```
 //! Entries that change only the membership have length 0: a copy has no replicas.
 
-use std::borrow::Cow;
+use std::{borrow::Cow, sync::Arc};
 
 use bytes::Bytes;
 use swarmmq_admin::format::Formats;
 use swarmmq_codec::Reader;
 use swarmmq_protocol::{
     delivery::Priority,
-    envelope,
+    envelope::{Batch, Head},
     id::{Address, GroupName, Term},
     time::WallTime,
 };
+
 use swarmmq_queues::{
     bug::Bugs,
     clock::CHANGE_MIN,
@@ -60,6 +61,7 @@ pub struct Payload {
     pub due_at: Option<WallTime>,
     /// Its priority.
     pub priority: Priority,
+    head: Arc<Head>,
     length: u32,
     crc: u32,
 }
@@ -92,7 +94,13 @@ pub struct TimeStep {
 }
 
 impl Payload {
-    /// The sealed message, if the content of its file has it intact.
+    /// The message as a batch of one, if the content of its file has it intact.
+    pub fn sealed(&self, file: &[u8]) -> Result<Batch, CopyError> {
+        let row = Bytes::copy_from_slice(self.cut_from(file)?);
+        Ok(Batch::new(self.head.clone(), row)?)
+    }
+
+    /// The same for its row alone.
     pub fn cut_from<'a>(&self, file: &'a [u8]) -> Result<&'a [u8], CopyError> {
         let from = self.place.offset as usize;
         let sealed =
@@ -146,6 +154,7 @@ impl Image {
                 place,
                 due_at: message.due_at(),
                 priority,
+                head: message.head.clone(),
                 length,
                 crc,
             }
@@ -274,19 +283,11 @@ pub(super) fn check_format(bytes: &[u8]) -> Result<(), CopyError> {
     later.map_or(Ok(()), |format| Err(CopyError::Format(*format)))
 }
 
-/// Decodes an entry, and checks what `apply` trusts a leader to have checked.
+/// Decodes an entry. `None`: it has no events.
 fn decode(data: &Bytes) -> Result<Option<Entry>, CopyError> {
     if data.is_empty() {
         return Ok(None);
     }
     check_format(data)?;
-    let entry = Entry::read(data)?;
-    for event in entry.commands.iter().filter_map(Command::event) {
-        let Event::Published { messages, .. } = event else { continue };
-        let mut rest = &messages[..];
-        while !rest.is_empty() {
-            (_, rest) = envelope::split_sealed(rest).map_err(|_| CopyError::Malformed)?;
-        }
-    }
-    Ok(Some(entry))
+    Ok(Some(Entry::read(data)?))
 }

@@ -73,7 +73,9 @@ fn gather(catalog: &mut Catalog, shards: &mut [Image], address: &Address, target
         keys.iter().map(|(at, key, _)| (*key, *at)).collect()
     };
     keys.retain(|(at, key, _)| latest[key] == *at);
-    let keys = Keys { from_offset: 0, next_offset: None, count: keys.len() as u64, time, keys };
+    // No producer continues in a restored cluster.
+    let (count, lanes) = (keys.len() as u64, Vec::new());
+    let keys = Keys { from_offset: 0, next_offset: None, count, time, keys, lanes };
     let step = MoveStep::Copy(keys);
     state.apply(
         time,
@@ -130,7 +132,7 @@ mod tests {
         let mut states = [State::default(), State::default()];
         states[0].apply(NOW, NOWHERE, &queue, &mut Vec::new());
         states[0].next_offset = 1;
-        states[0].add(address.clone(), 0, Message::blank(Offset(0)));
+        states[0].add(address.clone(), 0, Message::sample(0));
         let taken = UsedKey { at: NOW, key: KEY, offset: Offset(0), owner: Owner::default() };
         states[0].dedup_keys.take(address, DEDUP_WINDOW, taken);
 

@@ -5,17 +5,20 @@
 //! messages ready, so a delivery needs no further round and no further sync. Until the commit it
 //! holds the credit for as many messages as it expects.
 
-use std::collections::BTreeMap;
+use std::{collections::VecDeque, ops::Range};
 
-use swarmmq_protocol::{id::Offset, order::Order, time::Instant};
+use swarmmq_protocol::{id::Offset, order::Order, range_map::count_of, time::Instant};
 use swarmmq_queues::lease::{Holder, Returned};
 
 use super::{
     StepContext, SubscriberId,
     bucket::Payment,
-    group::{GroupDelivery, LeaseWatch},
+    group::{GroupDelivery, LeaseWatch, Unsent},
 };
 use crate::replica::credit::{Credits, Refund};
+
+/// Most messages in one turn of a consumer that is not alone.
+const SHARE_MAX: usize = 128;
 
 /// A checkout that is not committed yet.
 #[derive(Clone, Copy, Debug)]
@@ -51,7 +54,7 @@ impl GroupDelivery {
         let pause_end = group.next_pause_end(time).filter(|_| !self.rotation.is_empty());
         self.retry_at = pause_end.map(|end| now.monotonic + end.since(time));
         // Messages of a lost consumer come back before newer ones are delivered.
-        self.lost.retain(|lost| self.watches.values().any(|watch| watch.consumer == *lost));
+        self.lost.retain(|lost| self.watches.ranges().any(|(_, it)| it.consumer == *lost));
         // So do those that an uncommitted checkout takes for a subscription that has ended.
         let is_orphaned =
             |pending: &PendingCheckout| !self.rotation.contains(&pending.held.subscriber);
@@ -65,47 +68,77 @@ impl GroupDelivery {
             self.expected.clear();
             return (Vec::new(), round.ready().next().is_some());
         }
-        let ready = round.ready().skip(self.promised() as usize);
         let mut expected = std::mem::take(&mut self.expected);
         // Such a message can turn out to be a duplicate, and the bucket would have paid for it.
         expected.retain(|_| spacing.is_none());
-        let mut planned: BTreeMap<SubscriberId, PendingCheckout> = BTreeMap::new();
-        let (mut has_more, mut is_throttled) = (false, false);
-        let all = ready.map(|bytes| (bytes, 1)).chain(expected.drain(..).map(|bytes| (bytes, 0)));
-        let mut count = 0;
-        for (bytes, of_ready) in all {
-            if count == allowance {
-                is_throttled = true;
-                break;
-            }
-            let Some(subscriber) = self.next_subscriber(round, credits) else {
-                has_more = true;
-                break;
-            };
-            count += 1;
-            credits.spend(subscriber, bytes);
-            self.paces.sent(now.monotonic, members[&subscriber].holder.consumer);
-            let held = Refund { subscriber, messages: 0, bytes: 0 };
-            let pending = planned.entry(subscriber).or_insert(PendingCheckout {
-                held,
-                of_ready: 0,
-                payment: None,
-            });
-            pending.held.messages += 1;
-            pending.held.bytes += i64::from(bytes);
-            pending.of_ready += of_ready;
-        }
+        let (mut planned, has_more) = self.divide(round, credits, &expected, allowance);
+        expected.clear();
         self.expected = expected;
+        let count = planned.iter().map(|it| it.held.messages).sum();
         let payment = self.bucket.spend(now.monotonic, spacing, count);
-        planned.values_mut().for_each(|pending| pending.payment = payment);
+        let is_throttled = has_more && count == allowance;
         if let Some(at) = self.bucket.refilled_at(now.monotonic, spacing).filter(|_| is_throttled) {
             self.retry_by(at);
         }
-        assert_eq!(planned.values().map(|it| it.held.messages).sum::<u32>(), count);
-        self.pending.extend(planned.values());
+        planned.sort_unstable_by_key(|it| it.held.subscriber);
+        self.pending.extend(planned.iter().map(|it| PendingCheckout { payment, ..*it }));
         let checkout =
-            |(id, pending): (&_, &PendingCheckout)| (members[id].holder, pending.held.messages);
-        (planned.iter().map(checkout).collect(), has_more)
+            |it: PendingCheckout| (members[&it.held.subscriber].holder, it.held.messages);
+        (planned.into_iter().map(checkout).collect(), has_more && !is_throttled)
+    }
+
+    /// Gives up to `allowance` of the ready and the `expected` messages to the consumers, in turns.
+    /// Returns what each gets, and whether messages are left.
+    ///
+    /// A turn is one message until each consumer has had one. Then it is an even part of the rest.
+    fn divide(
+        &mut self,
+        round: &StepContext<'_>,
+        credits: &mut Credits,
+        expected: &VecDeque<u32>,
+        mut allowance: u32,
+    ) -> (Vec<PendingCheckout>, bool) {
+        let (promised, consumers) = (self.promised() as usize, self.rotation.len());
+        let all = || {
+            let ready = round.ready().skip(promised).map(|bytes| (bytes, 1));
+            ready.chain(expected.iter().map(|bytes| (*bytes, 0)))
+        };
+        let (mut waiting, mut planned) = (all().peekable(), Vec::<PendingCheckout>::new());
+        let (mut share, mut served) = (if consumers == 1 { u32::MAX } else { 1 }, 0);
+        while waiting.peek().is_some() && allowance > 0 {
+            let Some(subscriber) = self.next_subscriber(round, credits) else { break };
+            if served == consumers && consumers > 1 {
+                let rest = all().skip(served).take(consumers * SHARE_MAX).count();
+                share = (rest / consumers).max(1) as u32;
+            }
+            let consumer = round.members[&subscriber].holder.consumer;
+            // An idle consumer starts with a small window again.
+            self.paces.sent(round.now.monotonic, consumer, 0);
+            let room = Some(self.paces.room(consumer)).filter(|room| consumers > 1 && *room > 0);
+            let (messages_max, bytes_max) = credits.left(subscriber);
+            let messages_max = messages_max.min(share).min(allowance).min(room.unwrap_or(share));
+            let (mut taken, mut of_ready) = (Refund { subscriber, messages: 0, bytes: 0 }, 0);
+            while taken.messages < messages_max
+                && taken.bytes < bytes_max
+                && let Some((bytes, is_ready)) = waiting.next()
+            {
+                (taken.messages, taken.bytes) =
+                    (taken.messages + 1, taken.bytes + i64::from(bytes));
+                of_ready += is_ready;
+            }
+            credits.spend(taken);
+            self.paces.sent(round.now.monotonic, consumer, taken.messages);
+            (allowance, served) = (allowance - taken.messages, served + 1);
+            match planned.iter_mut().find(|it| it.held.subscriber == subscriber) {
+                Some(earlier) => {
+                    earlier.held.messages += taken.messages;
+                    earlier.held.bytes += taken.bytes;
+                    earlier.of_ready += of_ready;
+                }
+                None => planned.push(PendingCheckout { held: taken, of_ready, payment: None }),
+            }
+        }
+        (planned, waiting.peek().is_some())
     }
 
     fn retry_by(&mut self, latest: Instant) {
@@ -147,31 +180,32 @@ impl GroupDelivery {
         &mut self,
         round: &StepContext<'_>,
         holder: Holder,
-        leased: &[Offset],
+        leased: &[Range<u64>],
     ) -> (Option<Refund>, Vec<Returned>) {
         let StepContext { now, queue, group, .. } = *round;
         let pending = self.pending.pop_front();
-        self.refundable = leased.first().copied().zip(pending.and_then(|it| it.payment));
+        self.refundable =
+            leased.first().map(|it| Offset(it.start)).zip(pending.and_then(|it| it.payment));
         let mut held = pending.map(|pending| pending.held);
         let receiver = self.subscriber_of(holder.consumer);
         let mut recalled = Vec::new();
-        for Offset(offset) in leased {
-            debug_assert!(group.leases.contains_key(offset), "the fact names {offset} as leased");
-            let (attempt, lease) = (group.attempt(*offset), queue.settings.lease);
-            let watch = LeaseWatch::new(holder.consumer, attempt, now.monotonic, lease);
+        for offsets in leased.iter().flat_map(|offsets| group.alike(offsets.clone())) {
+            debug_assert!(group.leases.contains(&offsets.start), "{offsets:?} are leased");
+            let (consumer, attempt) = (holder.consumer, group.attempt(offsets.start));
+            let watch = LeaseWatch::new(consumer, attempt, now.monotonic, queue.settings.lease);
+            self.watch(offsets.clone(), watch);
             let Some(held) = held.as_mut().filter(|held| receiver == Some(held.subscriber)) else {
-                self.watch(*offset, watch);
-                recalled.push(self.recall(*offset));
+                recalled.extend(offsets.map(|offset| self.recall(offset)));
                 continue;
             };
+            let lengths =
+                queue.messages.within(offsets.clone()).map(|(_, it)| i64::from(it.length));
             let paid =
-                Refund { messages: 1, bytes: queue.messages.at(*offset).length.into(), ..*held };
-            (held.messages, held.bytes) =
-                (held.messages.saturating_sub(1), held.bytes - paid.bytes);
-            self.watch(*offset, LeaseWatch { paid: Some(paid), ..watch });
-            self.outbox.push_back(*offset);
+                Refund { messages: count_of(&offsets) as u32, bytes: lengths.sum(), ..*held };
+            held.subtract(paid);
+            self.outbox.push_back(Unsent { offsets, consumer, attempt, paid: Some(paid) });
         }
         self.paces.not_sent(holder.consumer, held.map_or(0, |unused| unused.messages));
-        (held.filter(|unused| (unused.messages, unused.bytes) != (0, 0)), recalled)
+        (held.filter(|unused| !unused.is_empty()), recalled)
     }
 }

@@ -4,7 +4,7 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use swarmmq_protocol::{id::ConsumerId, time::Instant};
+use swarmmq_protocol::{id::ConsumerId, range_map::Key, time::Instant};
 use swarmmq_queues::{
     bug::{Bug, Bugs},
     lease::{Cause, Returned},
@@ -29,7 +29,8 @@ impl GroupDelivery {
             let LeaseWatch { consumer, is_joint, .. } = self.watches[&offset];
             let may_wait = !is_joint && !bugs.has(Bug::ReturnOneByOne);
             if !(may_wait && self.waits_for_others(now, consumer, queue.settings.lease)) {
-                ended.entry(consumer).or_default().push((offset, self.end(offset, Ending::Time)));
+                self.end(offset.span(1), Ending::Time);
+                ended.entry(consumer).or_default().push((offset, self.watches[&offset]));
                 count += 1;
             }
         }
@@ -71,7 +72,9 @@ impl GroupDelivery {
         its.retain(|(_, watch)| watch.expires_at <= now + lease);
         let latest = its.iter().map(|(_, watch)| watch.expires_at).max();
         let Some(latest) = latest.filter(|latest| *latest > now) else { return false };
-        its.into_iter().for_each(|(offset, _)| _ = self.set_expiry(offset, latest, true));
+        for (offset, _) in its {
+            self.change(offset.span(1), |it| (it.expires_at, it.is_joint) = (latest, true));
+        }
         true
     }
 

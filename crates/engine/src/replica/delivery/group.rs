@@ -4,20 +4,22 @@
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
     mem::Discriminant,
+    ops::Range,
     time::Duration,
 };
 
 use swarmmq_admin::history::TraceReason;
 use swarmmq_protocol::{
-    id::{Attempt, ConsumerId, MessageId, NodeId, Offset},
+    id::{Attempt, ConsumerId, NodeId, Offset},
     limits::RECLAIM_WINDOW,
+    range_map::{Key, RangeMap, count_of},
     time::{Instant, WallTime},
 };
+
 use swarmmq_queues::{
     bug::{Bug, Bugs},
     group::Group,
     lease::{Holder, Loss, Returned, Tenure},
-    offset_map::OffsetMap,
 };
 
 use super::{
@@ -36,7 +38,7 @@ const CONSUMERS_MAX: usize = 4096;
 const BEGUN_LINGER: Duration = Duration::from_millis(100);
 
 /// The leader's part of a lease. There is one for each pushed lease of the group.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct LeaseWatch {
     pub(super) consumer: ConsumerId,
     pub(super) attempt: Attempt,
@@ -45,8 +47,6 @@ pub(super) struct LeaseWatch {
     pub(super) expires_at: Instant,
     /// Gateway that has the message: this leader sent it there, or the gateway reported it.
     pub(super) gateway: Option<NodeId>,
-    /// Credit that is spent for the message while it is not sent yet.
-    pub(super) paid: Option<Refund>,
     /// The application has taken the message. The log may not say so yet.
     pub(super) is_begun: bool,
     /// Ends together with the other leases of its consumer.
@@ -55,8 +55,6 @@ pub(super) struct LeaseWatch {
     pub(super) loss: Option<Loss>,
     /// What ends the lease: proposed, but not committed yet.
     pub(super) ending: Option<Ending>,
-    /// `None`: this leader has not sent the message.
-    pub(super) id: Option<MessageId>,
     /// Why the steps of the message are recorded, if they are.
     pub(super) traced: Option<TraceReason>,
 }
@@ -74,20 +72,48 @@ impl LeaseWatch {
             since: (now, Duration::ZERO),
             expires_at: now + lease,
             gateway: None,
-            paid: None,
             is_begun: false,
             is_joint: false,
             loss: None,
             ending: None,
-            id: None,
             traced: None,
         }
     }
 
+    /// Lets the lease last at least `until` then, and end by itself.
+    pub(super) fn renew(&mut self, until: Instant) {
+        (self.expires_at, self.is_joint) = (self.expires_at.max(until), false);
+    }
+
     /// `None`: the message has not reached a gateway.
-    pub(super) fn trace(&self, offset: u64) -> Option<LeaseTrace> {
-        let Self { id, traced: reason, consumer, attempt, since: (since, _), .. } = *self;
-        Some(LeaseTrace { offset, id, reason, consumer, gateway: self.gateway?, attempt, since })
+    pub(super) fn trace(&self) -> Option<LeaseTrace> {
+        let Self { traced: reason, consumer, attempt, since: (since, _), .. } = *self;
+        Some(LeaseTrace { reason, consumer, gateway: self.gateway?, attempt, since })
+    }
+
+    /// The entries that it has among the deadlines for `offsets`. None while it is being ended.
+    fn deadlines(&self, offsets: &Range<u64>) -> Range<(Instant, u64)> {
+        let count = if self.ending.is_none() { count_of(offsets) } else { 0 };
+        (self.expires_at, offsets.start).span(count)
+    }
+}
+
+/// Leased messages that are not sent yet. A lease that has ended meanwhile is passed over.
+#[derive(Clone, Debug)]
+pub(super) struct Unsent {
+    pub(super) offsets: Range<u64>,
+    pub(super) consumer: ConsumerId,
+    pub(super) attempt: Attempt,
+    /// What is left of the credit that was spent for them. `None`: they are sent again.
+    pub(super) paid: Option<Refund>,
+}
+
+impl Unsent {
+    /// Whether `watch` is that of a message which it has to send.
+    pub(super) fn is_of(&self, watch: &LeaseWatch) -> bool {
+        (watch.consumer, watch.attempt) == (self.consumer, self.attempt)
+            && watch.ending.is_none()
+            && watch.gateway.is_none()
     }
 }
 
@@ -121,15 +147,15 @@ pub(super) struct GroupDelivery {
     pub(super) rotation: VecDeque<SubscriberId>,
     /// Consumers whose connections are closed and that can still return for their messages.
     pub(super) lost: BTreeSet<ConsumerId>,
-    pub(super) watches: OffsetMap<u64, LeaseWatch>,
+    pub(super) watches: RangeMap<u64, LeaseWatch>,
     /// When leases expire. Leases that are being ended have no entry.
-    pub(super) deadlines: OffsetMap<(Instant, u64), ()>,
+    pub(super) deadlines: RangeMap<(Instant, u64), ()>,
     /// Lengths in bytes of the messages that events of the open entry will make ready.
     pub(super) expected: VecDeque<u32>,
     /// Checkouts that are not committed yet, in the order of the log.
     pub(super) pending: VecDeque<PendingCheckout>,
     /// Leased messages that are not sent yet, in order.
-    pub(super) outbox: VecDeque<u64>,
+    pub(super) outbox: VecDeque<Unsent>,
     /// The group is among those that take turns in sending.
     pub(super) is_sending: bool,
     /// Begun messages that the log does not know as such, and when it has to.
@@ -169,7 +195,7 @@ impl GroupDelivery {
                 traced: Some(TraceReason::Failover),
                 ..LeaseWatch::new(holder.consumer, group.attempt(offset), now, duration)
             };
-            run.watch(offset, watch);
+            run.watch(offset..offset + 1, watch);
         }
         run
     }
@@ -195,11 +221,12 @@ impl GroupDelivery {
         items: &[(Offset, Attempt)],
     ) {
         for (offset, attempt) in items {
-            let watch = self.watches.get_mut(&offset.0).filter(|watch| !watch.is_begun);
-            let its = watch.filter(|watch| (watch.consumer, watch.attempt) == (consumer, *attempt));
-            let Some(watch) = its else { continue };
-            watch.is_begun = true;
-            self.paces.progressed(now, consumer, true);
+            let watch = self.watches.get(&offset.0).filter(|watch| !watch.is_begun);
+            if watch.is_none_or(|watch| (watch.consumer, watch.attempt) != (consumer, *attempt)) {
+                continue;
+            }
+            self.change(offset.0.span(1), |watch| watch.is_begun = true);
+            self.paces.progressed(now, consumer, 1, true);
             let (_, unlogged) = self.unlogged.get_or_insert((now + BEGUN_LINGER, Vec::new()));
             unlogged.push((*offset, *attempt));
         }
@@ -225,7 +252,9 @@ impl GroupDelivery {
         self.mark_begun(now, consumer, &departure.begun);
         for (offset, _) in self.held_by(consumer) {
             let loss = Loss { is_shared, is_presumed: presumed == Some(Offset(offset)) };
-            self.set_expiry(offset, until, true).loss = Some(loss);
+            self.change(offset.span(1), |watch| {
+                (watch.expires_at, watch.is_joint, watch.loss) = (until, true, Some(loss));
+            });
             self.lost.insert(consumer);
         }
         self.take_unlogged(now + BEGUN_LINGER)
@@ -235,8 +264,11 @@ impl GroupDelivery {
     pub(super) fn reclaim(&mut self, Holder { consumer, order }: Holder, until: Instant) {
         assert!(self.lost.remove(&consumer), "only a lost consumer returns");
         self.consumers.entry(consumer).or_default().order = order;
-        for (offset, watch) in self.held_by(consumer) {
-            self.set_expiry(offset, watch.expires_at.max(until), false).loss = None;
+        for (offset, _) in self.held_by(consumer) {
+            self.change(offset.span(1), |watch| {
+                watch.renew(until);
+                watch.loss = None;
+            });
         }
     }
 
@@ -247,59 +279,54 @@ impl GroupDelivery {
         [deadline, unlogged, self.retry_at, self.pulls.wake_at].into_iter().flatten().min()
     }
 
-    pub(super) fn watch(&mut self, offset: u64, watch: LeaseWatch) {
-        self.deadlines.insert((watch.expires_at, offset), ());
-        assert!(self.watches.insert(offset, watch).is_none(), "a message has one lease per group");
+    pub(super) fn watch(&mut self, offsets: Range<u64>, watch: LeaseWatch) {
+        self.deadlines.insert(watch.deadlines(&offsets), ());
+        assert_eq!(self.watches.insert(offsets, watch), 0, "a message has one lease per group");
     }
 
-    /// Forgets a lease whose end is committed.
-    pub(super) fn unwatch(&mut self, offset: u64) -> Option<LeaseWatch> {
-        let watch = self.watches.remove(&offset)?;
-        if watch.ending.is_none() {
-            let deadline = self.deadlines.remove(&(watch.expires_at, offset));
-            assert!(deadline.is_some(), "a lease that is not ending has a deadline");
-        }
-        if watch.gateway.is_none() {
-            self.outbox.retain(|unsent| *unsent != offset);
-        }
-        Some(watch)
+    /// Forgets the first run of leases among `offsets`, whose end is committed.
+    pub(super) fn unwatch(&mut self, offsets: Range<u64>) -> Option<(Range<u64>, LeaseWatch)> {
+        let (offsets, watch) = self.watches.take_first(offsets)?;
+        self.deadlines.remove(watch.deadlines(&offsets));
+        Some((offsets, watch))
     }
 
-    /// Moves the expiry of a lease that nothing is ending.
-    pub(super) fn set_expiry(
-        &mut self,
-        offset: u64,
-        at: Instant,
-        is_joint: bool,
-    ) -> &mut LeaseWatch {
-        let watch = self.watches.get_mut(&offset).expect("the caller found the lease");
-        assert!(
-            self.deadlines.remove(&(watch.expires_at, offset)).is_some(),
-            "the lease is not ending"
-        );
-        (watch.expires_at, watch.is_joint) = (at, is_joint);
-        self.deadlines.insert((at, offset), ());
-        watch
+    /// Changes the leases at `offsets`. Their deadlines follow.
+    pub(super) fn change(&mut self, offsets: Range<u64>, mut change: impl FnMut(&mut LeaseWatch)) {
+        self.watches.update(offsets, |offsets, watch| {
+            let before = watch.deadlines(&offsets);
+            change(watch);
+            if watch.deadlines(&offsets) != before {
+                let count = count_of(&before);
+                assert_eq!(self.deadlines.remove(before), count, "a lease has its deadline");
+                self.deadlines.insert(watch.deadlines(&offsets), ());
+            }
+        });
     }
 
-    /// Notes that an event that ends the lease is proposed.
-    pub(super) fn end(&mut self, offset: u64, ending: Ending) -> LeaseWatch {
-        let watch = self.watches.get_mut(&offset).expect("the caller found the lease");
-        assert!(self.deadlines.remove(&(watch.expires_at, offset)).is_some(), "a lease ends once");
-        watch.ending = Some(ending);
-        *watch
+    /// Notes that an event that ends these leases is proposed.
+    pub(super) fn end(&mut self, offsets: Range<u64>, ending: Ending) {
+        self.change(offsets, |it| {
+            assert!(it.ending.replace(ending).is_none(), "a lease ends once")
+        });
+    }
+
+    /// Whether `consumer` has a lease, or one that is being ended. Cost: O(runs of leases).
+    pub(super) fn is_holder(&self, consumer: ConsumerId) -> bool {
+        self.watches.ranges().any(|(_, watch)| watch.consumer == consumer)
     }
 
     /// The leases of `consumer` that nothing is ending. Cost: O(leases of the group).
     pub(super) fn held_by(&self, consumer: ConsumerId) -> Vec<(u64, LeaseWatch)> {
         let open = |watch: &LeaseWatch| watch.consumer == consumer && watch.ending.is_none();
-        let its = self.watches.iter().filter(|(_, watch)| open(watch));
-        its.map(|(offset, watch)| (offset, *watch)).collect()
+        let its = self.watches.ranges().filter(|(_, watch)| open(watch));
+        its.flat_map(|(offsets, watch)| offsets.map(|offset| (offset, *watch))).collect()
     }
 
     /// Takes back a leased message as unprocessed.
     pub(super) fn recall(&mut self, offset: u64) -> Returned {
-        Returned::unprocessed(offset, self.end(offset, Ending::Recall).attempt)
+        self.end(offset.span(1), Ending::Recall);
+        Returned::unprocessed(offset, self.watches[&offset].attempt)
     }
 
     /// Takes back all messages of `consumer`.
@@ -328,10 +355,11 @@ impl GroupDelivery {
         joining: &Joining<'_>,
         group: &Group,
         renewed: Instant,
+        refunds: &mut Vec<Refund>,
     ) -> Vec<Returned> {
         let Joining { subscriber, consumer, order, reports_begun, gateway, .. } = *joining;
         if self.consumers.len() >= CONSUMERS_MAX {
-            let holders: BTreeSet<_> = self.watches.values().map(|watch| watch.consumer).collect();
+            let holders: BTreeSet<_> = self.watches.ranges().map(|(_, it)| it.consumer).collect();
             self.consumers.retain(|id, known| known.subscriber.is_some() || holders.contains(id));
         }
         let new = Consumer { order, subscriber: Some(subscriber), reports_begun };
@@ -339,7 +367,7 @@ impl GroupDelivery {
             self.rotation.retain(|other| *other != old);
         }
         self.rotation.push_back(subscriber);
-        self.outbox.retain(|offset| self.watches[offset].consumer != consumer);
+        self.take_unsent(consumer, refunds);
         let reported: BTreeSet<&(Offset, Attempt)> = joining.held.iter().collect();
         let mut recalled = Vec::new();
         for (offset, watch) in self.held_by(consumer) {
@@ -349,27 +377,44 @@ impl GroupDelivery {
                 recalled.push(self.recall(offset));
                 continue;
             }
-            self.set_expiry(offset, watch.expires_at.max(renewed), false).gateway =
-                has_it.then_some(gateway);
+            self.change(offset.span(1), |watch| {
+                watch.renew(renewed);
+                watch.gateway = has_it.then_some(gateway);
+            });
             if !has_it {
-                self.outbox.push_back(offset);
+                let (offsets, attempt) = (offset.span(1), watch.attempt);
+                self.outbox.push_back(Unsent { offsets, consumer, attempt, paid: None });
             }
         }
         recalled
     }
 
     /// Stops the deliveries to `consumer`. Returns the messages that were not sent yet.
-    pub(super) fn disconnect(&mut self, consumer: ConsumerId) -> Vec<Returned> {
+    pub(super) fn disconnect(
+        &mut self,
+        consumer: ConsumerId,
+        refunds: &mut Vec<Refund>,
+    ) -> Vec<Returned> {
         let known = self.consumers.get_mut(&consumer);
         let Some(subscriber) = known.and_then(|known| known.subscriber.take()) else {
             return Vec::new();
         };
         self.rotation.retain(|other| *other != subscriber);
         self.paces.forget(consumer);
-        let (mut its, others): (VecDeque<u64>, _) =
-            self.outbox.iter().partition(|offset| self.watches[*offset].consumer == consumer);
-        self.outbox = others;
-        its.retain(|offset| self.watches[offset].ending.is_none());
-        its.into_iter().map(|offset| self.recall(offset)).collect()
+        self.take_unsent(consumer, refunds).into_iter().map(|offset| self.recall(offset)).collect()
+    }
+
+    /// Takes the messages for `consumer` out of the outbox, and gives their credit back.
+    fn take_unsent(&mut self, consumer: ConsumerId, refunds: &mut Vec<Refund>) -> Vec<u64> {
+        let mut offsets = Vec::new();
+        self.outbox.retain(|unsent| {
+            if unsent.consumer == consumer {
+                let leases = self.watches.within(unsent.offsets.clone());
+                offsets.extend(leases.filter(|(_, it)| unsent.is_of(it)).flat_map(|(it, _)| it));
+                refunds.extend(unsent.paid);
+            }
+            unsent.consumer != consumer
+        });
+        offsets
     }
 }

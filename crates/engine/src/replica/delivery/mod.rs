@@ -17,20 +17,23 @@ mod timers;
 
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
+    ops::Range,
     time::Duration,
 };
 
-use bytes::Bytes;
 use swarmmq_admin::history::TraceReason;
 use swarmmq_codec::record;
 use swarmmq_protocol::{
-    envelope,
+    envelope::{Batch, Row},
     error::Code,
-    id::{Address, Attempt, ConsumerId, GroupName, MessageId, NodeId, Offset},
+    frame::DeliverItem,
+    id::{Address, Attempt, ConsumerId, GroupName, NodeId, Offset, ShardId, Term},
     limits::RECLAIM_WINDOW,
     order::Order,
+    range_map::count_of,
     time::{Instant, WallTime},
 };
+
 use swarmmq_queues::{
     bug::{Bug, Bugs},
     event::Event,
@@ -72,8 +75,6 @@ pub struct SubscriberId(pub u64);
 /// What a lease contributes to the trace of its message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct LeaseTrace {
-    pub(super) offset: u64,
-    pub(super) id: Option<MessageId>,
     pub(super) reason: Option<TraceReason>,
     pub(super) consumer: ConsumerId,
     pub(super) gateway: NodeId,
@@ -81,37 +82,13 @@ pub(super) struct LeaseTrace {
     pub(super) since: Instant,
 }
 
-impl LeaseTrace {
-    /// The message as an exemplar, if its trace is certainly recorded. Those of slow ones are few.
-    pub(super) fn exemplar(
-        &self,
-        now: Now,
-    ) -> Option<(MessageId, swarmmq_protocol::time::WallTime)> {
-        self.id
-            .filter(|_| self.reason.is_some_and(|reason| reason != TraceReason::Slow))
-            .map(|id| (id, now.wall))
-    }
-}
-
-/// A message to send to a consumer.
+/// Messages to send to a consumer.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Delivered {
-    /// Subscription that receives it.
+    /// Subscription that receives them.
     pub subscriber: SubscriberId,
-    /// Offset of the message.
-    pub offset: Offset,
-    /// Number of this delivery.
-    pub attempt: Attempt,
-    /// Earlier deliveries that failed.
-    pub failures: u32,
-    /// A consumer was lost while it worked on this message.
-    pub is_suspect: bool,
-    /// Length of its lease.
-    pub lease: Duration,
-    /// Group and reason of a dead letter; empty for other messages.
-    pub reason: String,
-    /// The message as its producer sealed it.
-    pub sealed: Bytes,
+    /// The messages with their leases.
+    pub item: DeliverItem,
 }
 
 /// A request to join a group, from a consumer or from its node.
@@ -436,7 +413,7 @@ impl Delivery {
         let Self { mut needs, runs, .. } = std::mem::replace(self, Self::new(self.bugs));
         for run in runs.all.into_values().flat_map(BTreeMap::into_values) {
             needs.refunds.extend(run.pending.iter().map(|pending| pending.held));
-            needs.refunds.extend(run.watches.values().filter_map(|watch| watch.paid));
+            needs.refunds.extend(run.outbox.iter().filter_map(|unsent| unsent.paid));
             needs.responses.extend(run.pulls.end(code));
         }
         needs
@@ -491,7 +468,8 @@ impl Delivery {
         if !run.is_superseded(consumer, order) || self.bugs.has(Bug::AcceptOldGateways) {
             run.paces.consumer_active(now.monotonic, consumer);
             let renewed = now.monotonic + round.queue.settings.lease;
-            self.needs.give_back(&key, &run.join(joining, round.group, renewed));
+            let recalled = run.join(joining, round.group, renewed, &mut self.needs.refunds);
+            self.needs.give_back(&key, &recalled);
         }
         let is_kept = |offset: &Offset, attempt: &Attempt| {
             run.watches.get(&offset.0).is_some_and(|watch| {
@@ -510,7 +488,8 @@ impl Delivery {
         };
         let Some(run) = self.runs.get_mut(&key) else { return };
         if run.subscriber_of(holder.consumer) == Some(subscriber) {
-            self.needs.give_back(&key, &run.disconnect(holder.consumer));
+            let unsent = run.disconnect(holder.consumer, &mut self.needs.refunds);
+            self.needs.give_back(&key, &unsent);
         }
         self.active.insert(key);
     }
@@ -529,7 +508,8 @@ impl Delivery {
         let key = (departure.address.clone(), departure.group.clone());
         let run = self.runs.get_mut(&key).filter(|run| !run.is_superseded(consumer, order))?;
         let until = now.monotonic + RECLAIM_WINDOW.min(state.queues.get(&key.0)?.settings.lease);
-        self.needs.give_back(&key, &run.disconnect(consumer));
+        let unsent = run.disconnect(consumer, &mut self.needs.refunds);
+        self.needs.give_back(&key, &unsent);
         if departure.gives_back {
             self.needs.give_back(&key, &run.recall_all(consumer));
         } else if !self.bugs.has(Bug::ReturnOneByOne) {
@@ -537,8 +517,7 @@ impl Delivery {
         }
         self.active.insert(key.clone());
         // Also if its leases are ending: that may never be committed.
-        let may_hold =
-            !run.pending.is_empty() || run.watches.values().any(|it| it.consumer == consumer);
+        let may_hold = !run.pending.is_empty() || run.is_holder(consumer);
         let (address, group) = key;
         may_hold.then_some(Event::Departed { address, group, holder, presumed, is_shared })
     }
@@ -577,8 +556,9 @@ impl Delivery {
         self.active.insert(key.clone());
     }
 
-    /// Checks a settlement. If it passes, its event must be proposed. Unless it is an extension,
-    /// the lease waits for it.
+    /// Checks a settlement of the first of `offsets`, and of as many more as have the same result.
+    /// Returns where those end. If they pass, their event must be proposed. Unless it is an
+    /// extension, the leases wait for it.
     ///
     /// * [`Code::LeaseLost`]: the lease has ended, or belongs to another consumer.
     /// * [`Code::Busy`]: the lease may be ending, but that is not committed yet.
@@ -587,46 +567,49 @@ impl Delivery {
         &mut self,
         now: Instant,
         subscriber: SubscriberId,
-        (offset, attempt): (Offset, Attempt),
+        (offsets, attempt): (Range<u64>, Attempt),
         settlement: &Settlement,
         lease_max: Duration,
-    ) -> Result<(), Code> {
-        let JoinedConsumer { key, holder, .. } =
-            self.members.get(&subscriber).ok_or(Code::LeaseLost)?;
-        let run = self.runs.get_mut(key).ok_or(Code::LeaseLost)?;
-        let watch = match run.watches.get(&offset.0) {
-            Some(watch) if (watch.consumer, watch.attempt) == (holder.consumer, attempt) => *watch,
-            _ if self.bugs.has(Bug::AckWithoutLease) => return Ok(()),
-            _ => return Err(Code::LeaseLost),
+    ) -> (u64, Result<(), Code>) {
+        let lost = if self.bugs.has(Bug::AckWithoutLease) { Ok(()) } else { Err(Code::LeaseLost) };
+        let member = self.members.get(&subscriber);
+        let Some((member, run)) = member.and_then(|it| Some((it, self.runs.get_mut(&it.key)?)))
+        else {
+            return (offsets.end, Err(Code::LeaseLost));
         };
-        let ending = Ending::Settlement(std::mem::discriminant(settlement));
+        let consumer = member.holder.consumer;
+        let (offsets, watch) = match { run.watches.within(offsets.clone()).next() } {
+            None => return (offsets.end, lost),
+            Some((leased, _)) if leased.start > offsets.start => return (leased.start, lost),
+            Some((leased, it)) if (it.consumer, it.attempt) == (consumer, attempt) => (leased, *it),
+            Some((leased, _)) => return (leased.end, lost),
+        };
+        let (end, ending) = (offsets.end, Ending::Settlement(std::mem::discriminant(settlement)));
         match (watch.ending, settlement) {
-            (Some(Ending::Time | Ending::Recall), _) => return Err(Code::Busy),
+            (Some(Ending::Time | Ending::Recall), _) => return (end, Err(Code::Busy)),
             (Some(_), Settlement::Extend(_)) => {}
             (None, Settlement::Extend(duration)) => {
                 // The lease can last longer than its consumer knows, so this never shortens it.
                 let (since, age) = watch.since;
                 let wished = (now + *duration).min(since + lease_max.saturating_sub(age));
-                run.set_expiry(offset.0, watch.expires_at.max(wished), false);
-                run.paces.consumer_active(now, holder.consumer);
+                run.change(offsets, |watch| watch.renew(wished));
+                run.paces.consumer_active(now, consumer);
             }
-            _ if self.resets.contains(&key.0) => return Err(Code::Busy),
+            _ if self.resets.contains(&member.key.0) => return (end, Err(Code::Busy)),
             (None, _) => {
-                run.end(offset.0, ending);
-                run.paces.progressed(now, holder.consumer, !watch.is_begun);
+                run.end(offsets.clone(), ending);
+                run.paces.progressed(now, consumer, count_of(&offsets) as u32, !watch.is_begun);
                 // A busy worker of several addresses gives back what it has no room for. If that
                 // used up the rate, the address would have nothing at its turn (promise P3).
                 let is_unused = matches!(settlement, Settlement::Release) && !watch.is_begun;
-                if let Some((_, payment)) = run.refundable.take_if(|it| is_unused && it.0 == offset)
-                {
-                    run.bucket.refund(payment);
-                }
+                let paid = run.refundable.take_if(|(it, _)| is_unused && offsets.contains(&it.0));
+                paid.into_iter().for_each(|(_, payment)| run.bucket.refund(payment));
             }
             // Repeating the same settlement is allowed. A different one comes too late.
             (Some(earlier), _) if earlier == ending => {}
-            (Some(_), _) => return Err(Code::LeaseLost),
+            (Some(_), _) => return (end, Err(Code::LeaseLost)),
         }
-        Ok(())
+        (end, Ok(()))
     }
 
     /// The event for a settlement that [`Delivery::settle`] passes. `None`: it needs none.
@@ -672,7 +655,7 @@ impl Delivery {
     /// Notes an event that goes into the open entry, and the messages that it will make ready.
     pub(super) fn proposed(&mut self, state: &State, event: &Event) {
         match event {
-            Event::Published { messages, .. } => self.expect_published(state, messages),
+            Event::Published { batch, .. } => self.expect_published(state, batch),
             Event::Settled { address, group, ranges } => {
                 let queue = state.queues.get(address).filter(|queue| queue.order == Order::Key);
                 let Some((queue, known)) = queue.and_then(|it| Some((it, it.groups.get(group)?)))
@@ -690,29 +673,17 @@ impl Delivery {
         }
     }
 
-    fn expect_published(&mut self, state: &State, mut messages: &[u8]) {
-        let mut addresses: Vec<Address> = Vec::new();
-        let mut sealed = Vec::new();
-        while let Ok((one, rest)) = envelope::split_sealed(messages) {
-            let header = one.header();
-            if addresses.last().is_none_or(|last| last.as_str() != header.address()) {
-                addresses.extend(Address::parse_any(header.address()));
-            }
-            let (length, is_due) =
-                ((messages.len() - rest.len()) as u32, header.options().due.is_none());
-            sealed.push((addresses.len(), header.key_hash(), is_due.then_some(length)));
-            messages = rest;
-        }
-        for (address, sealed) in addresses.iter().zip(sealed.chunk_by(|a, b| a.0 == b.0)) {
-            let queue = state.queues.get(address).filter(|queue| queue.settings.delay.is_zero());
-            let Some(queue) = queue else { continue };
-            for (name, run) in self.runs.all.get_mut(address).into_iter().flatten() {
-                let Some(group) = queue.groups.get(name) else { continue };
-                let is_free = |key| group.of_key(key).next().is_none();
-                let ready = sealed.iter().filter(|(_, key, _)| key.is_none_or(is_free));
-                run.expected.extend(ready.filter_map(|(.., length)| *length));
-                self.active.insert((address.clone(), name.clone()));
-            }
+    fn expect_published(&mut self, state: &State, batch: &Batch) {
+        let address = &batch.lane().address;
+        let queue = state.queues.get(address).filter(|queue| queue.settings.delay.is_zero());
+        let Some(queue) = queue else { return };
+        for (name, run) in self.runs.all.get_mut(address).into_iter().flatten() {
+            let Some(group) = queue.groups.get(name) else { continue };
+            let is_free = |key| group.of_key(key).next().is_none();
+            let is_ready =
+                |row: &Row<'_>| row.options().due.is_none() && row.key_hash().is_none_or(is_free);
+            run.expected.extend(batch.rows().filter(is_ready).map(|row| row.bytes().len() as u32));
+            self.active.insert((address.clone(), name.clone()));
         }
     }
 
@@ -762,7 +733,7 @@ impl Delivery {
                     matches!(end, End::Returned { cause: Cause::Overdue { .. }, .. })
                 };
                 self.needs.overdue += items.iter().filter(is_overdue).count() as u64;
-                let offsets = items.iter().map(|(message, _)| message.offset);
+                let offsets = items.iter().map(|(messages, _)| messages.offsets());
                 self.unwatch((address.clone(), group.clone()), offsets, true);
             }
             Fact::Revoked { address, group } => {
@@ -780,7 +751,7 @@ impl Delivery {
         state: &State,
         key: GroupKey,
         lessee: Lessee,
-        offsets: &[Offset],
+        offsets: &[Range<u64>],
     ) {
         let round = StepContext::of(now, state, &key, &self.members).expect("the group has leased");
         match (lessee, self.runs.get_mut(&key)) {
@@ -802,18 +773,21 @@ impl Delivery {
     }
 
     /// Forgets leases that have ended. With `notifies`, tells the holders that did not end them.
-    fn unwatch(&mut self, key: GroupKey, offsets: impl IntoIterator<Item = u64>, notifies: bool) {
+    fn unwatch(&mut self, key: GroupKey, ended: impl Iterator<Item = Range<u64>>, notifies: bool) {
         let Some(run) = self.runs.get_mut(&key) else { return };
-        for offset in offsets {
-            run.pulls.traces.remove(&offset);
-            let Some(watch) = run.unwatch(offset) else { continue };
-            self.needs.refunds.extend(watch.paid);
-            if notifies
-                && matches!(watch.ending, None | Some(Ending::Time))
-                && let Some(subscriber) = run.subscriber_of(watch.consumer)
-            {
-                let (offset, attempt) = (Offset(offset), watch.attempt);
-                self.needs.expired.push(Expired { subscriber, offset, attempt });
+        for offsets in ended {
+            while let Some((&pulled, _)) = run.pulls.traces.range(offsets.clone()).next() {
+                run.pulls.traces.remove(&pulled);
+            }
+            while let Some((offsets, watch)) = run.unwatch(offsets.clone()) {
+                if notifies
+                    && matches!(watch.ending, None | Some(Ending::Time))
+                    && let Some(subscriber) = run.subscriber_of(watch.consumer)
+                {
+                    let attempt = watch.attempt;
+                    let expired = |offset| Expired { subscriber, offset: Offset(offset), attempt };
+                    self.needs.expired.extend(offsets.map(expired));
+                }
             }
         }
         self.active.insert(key);
@@ -822,10 +796,8 @@ impl Delivery {
     /// Forgets all leases of a group, and the group if it is gone. Its consumers then learn that
     /// from the end of their subscriptions.
     fn revoked(&mut self, state: &State, key: GroupKey) {
-        let Some(run) = self.runs.get_mut(&key) else { return };
-        let offsets = Vec::from_iter(run.watches.keys().chain(run.pulls.traces.keys().copied()));
         let exists = state.queues.get(&key.0).is_some_and(|it| it.groups.contains_key(&key.1));
-        self.unwatch(key.clone(), offsets, exists);
+        self.unwatch(key.clone(), std::iter::once(0..u64::MAX), exists);
         if !exists {
             self.drop_run(&key);
         }
@@ -836,6 +808,7 @@ impl Delivery {
         if let Some(at) = run.timer {
             self.timers.remove(&(at, key.clone()));
         }
+        self.needs.refunds.extend(run.outbox.iter().filter_map(|unsent| unsent.paid));
         self.needs.responses.extend(run.pulls.end(Code::NoSuchGroup));
     }
 
@@ -925,7 +898,7 @@ impl Delivery {
     /// turns.
     pub(super) fn send(
         &mut self,
-        (now, state): (Now, &State),
+        (now, state, from): (Now, &State, (ShardId, Term)),
         (cache, missing_pause): (&Cache, Option<Duration>),
         credits: &mut Credits,
         tracer: &mut Tracer,
@@ -936,7 +909,7 @@ impl Delivery {
             let round = StepContext::of(now, state, &key, &self.members);
             let (Some(run), Some(round)) = (self.runs.get_mut(&key), round) else { continue };
             let needs = &mut self.needs;
-            let mut sender = Sender { round, cache, credits, tracer, needs, missing_pause };
+            let mut sender = Sender { round, from, cache, credits, tracer, needs, missing_pause };
             let (bytes, has_more) = sender.send_some(run);
             run.is_sending = run.has_unsent();
             set_timer(&mut self.timers, &key, run);
@@ -972,16 +945,17 @@ impl Delivery {
             .map_or(0, |run| run.rotation.len() as u64 + u64::from(run.pulls.is_in_use()))
     }
 
-    /// Finds the leases of a group by offset, if their messages have reached a gateway.
+    /// Finds the lease of the first of some offsets in a group, if its message has reached a
+    /// gateway, and the end of those that have the same.
     pub(super) fn lease_traces<'a>(
         &'a self,
         address: &Address,
         group: &GroupName,
-    ) -> impl Fn(u64) -> Option<LeaseTrace> + use<'a> {
+    ) -> impl Fn(Range<u64>) -> (u64, Option<LeaseTrace>) + use<'a> {
         let run = self.runs.get(address, group);
-        move |offset| match run?.watches.get(&offset) {
-            Some(watch) => watch.trace(offset),
-            None => run?.pulls.traces.get(&offset).copied(),
+        move |Range { start, end }| match run.and_then(|run| run.watches.range_of(start)) {
+            Some((watched, watch)) => (watched.end.min(end), watch.trace()),
+            None => (start + 1, run.and_then(|run| run.pulls.traces.get(&start).copied())),
         }
     }
 

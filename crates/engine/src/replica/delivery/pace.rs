@@ -56,8 +56,8 @@ impl Paces {
         self.by_consumer.get(&consumer).is_none_or(|pace| now.since(pace.heard_at) >= time)
     }
 
-    /// Counts a message sent to `consumer`.
-    pub(super) fn sent(&mut self, now: Instant, consumer: ConsumerId) {
+    /// Counts messages sent to `consumer`.
+    pub(super) fn sent(&mut self, now: Instant, consumer: ConsumerId, count: u32) {
         let Some(pace) = self.by_consumer.get_mut(&consumer) else { return };
         if pace.waiting == 0 {
             if now.since(pace.progress_at) >= IDLE {
@@ -65,7 +65,7 @@ impl Paces {
             }
             pace.progress_at = now;
         }
-        pace.waiting += 1;
+        pace.waiting += count;
     }
 
     /// Takes back `count` messages that were counted as sent.
@@ -75,14 +75,20 @@ impl Paces {
         }
     }
 
-    /// `consumer` has begun or settled a message.
+    /// `consumer` has begun or settled `count` messages.
     ///
-    /// * `waited`: the application had not begun the message before.
-    pub(super) fn progressed(&mut self, now: Instant, consumer: ConsumerId, waited: bool) {
+    /// * `waited`: the application had not begun them before.
+    pub(super) fn progressed(
+        &mut self,
+        now: Instant,
+        consumer: ConsumerId,
+        count: u32,
+        waited: bool,
+    ) {
         let Some(pace) = self.by_consumer.get_mut(&consumer) else { return };
-        let over = std::mem::take(&mut pace.expired) + u32::from(waited);
+        let over = std::mem::take(&mut pace.expired) + if waited { count } else { 0 };
         pace.waiting = pace.waiting.saturating_sub(over);
-        pace.window = (pace.window + 1).min(WINDOW_MAX);
+        pace.window = (pace.window + count).min(WINDOW_MAX);
         (pace.progress_at, pace.heard_at) = (now, now);
     }
 
@@ -99,6 +105,11 @@ impl Paces {
             let is_stuck = pace.waiting > 0 && now.since(pace.progress_at) >= PATIENCE;
             is_stuck || pace.waiting >= pace.window
         })
+    }
+
+    /// How many more messages `consumer` gets until it has enough.
+    pub(super) fn room(&self, consumer: ConsumerId) -> u32 {
+        self.by_consumer.get(&consumer).map_or(u32::MAX, |it| it.window.saturating_sub(it.waiting))
     }
 
     /// Until when messages should wait for a consumer that made progress recently. `None`: all
@@ -120,10 +131,10 @@ mod tests {
         let at = Instant::from_millis;
         let mut paces = Paces::default();
         paces.consumer_active(at(0), ANN);
-        (0..FIRST_WINDOW).for_each(|_| paces.sent(at(0), ANN));
+        (0..FIRST_WINDOW).for_each(|_| paces.sent(at(0), ANN, 1));
         assert!(paces.has_enough(at(1), ANN));
-        (0..FIRST_WINDOW).for_each(|_| paces.progressed(at(2), ANN, true));
-        (0..2 * FIRST_WINDOW - 1).for_each(|_| paces.sent(at(3), ANN));
+        (0..FIRST_WINDOW).for_each(|_| paces.progressed(at(2), ANN, 1, true));
+        (0..2 * FIRST_WINDOW - 1).for_each(|_| paces.sent(at(3), ANN, 1));
         assert!(!paces.has_enough(at(3), ANN), "twice as many");
         assert!(paces.has_enough(at(3) + PATIENCE, ANN), "no progress");
         assert_eq!(paces.patience_ends(at(3) + PATIENCE), None);
@@ -134,10 +145,10 @@ mod tests {
         let at = Instant::from_millis;
         let mut paces = Paces::default();
         paces.consumer_active(at(0), ANN);
-        (0..3).for_each(|_| paces.sent(at(0), ANN));
+        (0..3).for_each(|_| paces.sent(at(0), ANN, 1));
         (0..2).for_each(|_| paces.expired(ANN));
         assert!(paces.has_enough(at(60_000), ANN));
-        paces.progressed(at(60_000), ANN, true);
+        paces.progressed(at(60_000), ANN, 1, true);
         assert!(!paces.has_enough(at(120_000), ANN), "nothing waits there");
     }
 }

@@ -3,19 +3,21 @@
 
 use std::{
     collections::{BTreeMap, VecDeque},
+    ops::Range,
     time::Duration,
 };
 
-use bytes::Bytes;
 use swarmmq_admin::history::TraceReason;
 use swarmmq_codec::{record, variants};
 use swarmmq_protocol::{
+    envelope::Batch,
     error::Code,
     frame::LeaseName,
     id::{Address, ConsumerId, GroupName, Offset, PullId},
     limits::{PULL_BYTES_MAX, PULL_MESSAGES_MAX},
     time::{Instant, WallTime},
 };
+
 use swarmmq_queues::{
     event::Event,
     group::Group,
@@ -97,7 +99,7 @@ record! {
         /// Group and reason of a dead letter; empty for other messages.
         pub reason: String,
         /// The message as its producer sealed it.
-        pub sealed: Bytes,
+        pub sealed: Batch,
     }
 }
 
@@ -252,9 +254,9 @@ impl GroupPulls {
     }
 
     /// The oldest proposed pull is committed, and has these leases.
-    pub(super) fn pulled(&mut self, pull: PullId, leased: &[Offset]) {
+    pub(super) fn pulled(&mut self, pull: PullId, leased: &[Range<u64>]) {
         let Some((ticket, _)) = self.proposed.pop_front() else { return };
-        let missing = leased.iter().copied().collect();
+        let missing = leased.iter().cloned().flatten().map(Offset).collect();
         self.handouts.push_back(Handout {
             ticket,
             pull,
@@ -280,7 +282,7 @@ fn offer(round: &StepContext<'_>, pull: PullId, messages_max: u32, allowance: u3
 fn trace(group: &Group, offset: u64, since: Instant) -> Option<LeaseTrace> {
     let Tenure::Pulled { pull, gateway, .. } = group.leases[&offset].tenure else { return None };
     let (consumer, attempt) = (ConsumerId(pull.0), group.attempt(offset));
-    Some(LeaseTrace { offset, id: None, reason: None, consumer, gateway, attempt, since })
+    Some(LeaseTrace { reason: None, consumer, gateway, attempt, since })
 }
 
 impl Sender<'_> {
@@ -322,10 +324,13 @@ impl Sender<'_> {
                 self.needs.give_back(&(queue.address.clone(), name.clone()), &items);
                 return Some(false);
             }
-            let sealed = self.fetch(offset)?;
+            let (excerpt, sealed) = self.fetch(offset..offset + 1)?;
             handout.missing.pop_front();
             let trace = trace(group, offset, now.monotonic).expect("it has a deadline");
-            traces.entry(offset).or_insert_with(|| self.trace_delivery(trace, &sealed));
+            traces.entry(offset).or_insert_with(|| {
+                let reason = self.trace_delivery(trace, &excerpt, &sealed).get(&offset).copied();
+                LeaseTrace { reason, ..trace }
+            });
             let (revision, checksum, attempt) = (group.revision, message.crc, trace.attempt);
             handout.first_leases.push(group.first_leased_at(offset));
             handout.taken.push(Taken {

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use swarmmq_codec::Reader;
-use swarmmq_protocol::{envelope, id::Address};
+use swarmmq_protocol::{envelope::Row, id::Address};
 use swarmmq_queues::{
     event::Event,
     payload::{Position, crc32c},
@@ -78,8 +78,8 @@ impl Store {
                 // The first entry of a term is empty.
                 let Ok(entry) = Entry::read(&Bytes::copy_from_slice(record.body)) else { return };
                 for event in entry.commands.iter().filter_map(Command::event) {
-                    if let Event::Published { messages, at: from, .. } = event {
-                        self.salvage_sealed(at(*from as usize), messages);
+                    if let Event::Published { batch, at: from, .. } = event {
+                        self.salvage_sealed(at(*from as usize), batch.bytes());
                     }
                 }
             }
@@ -94,17 +94,17 @@ impl Store {
         }
     }
 
-    /// The same for sealed messages that lie one after the other, from `place` on.
+    /// The same for rows that lie one after the other, from `place` on.
     fn salvage_sealed(&mut self, mut place: Position, mut rest: &[u8]) {
         let SalvageProgress::Running(wanted) = &self.repair.salvage else { return };
-        while let Ok((sealed, after)) = envelope::split_sealed(rest) {
-            let (bytes, id) = (&rest[..rest.len() - after.len()], sealed.header().message_id());
+        while let Ok((row, after)) = Row::split(rest) {
+            let bytes = row.bytes();
             let crc = crc32c(bytes);
             for (address, offset) in wanted.get(&crc).into_iter().flatten() {
                 // Among millions of messages, checksums alone would collide.
                 let is_it = self.state.data.hole(address, *offset).is_some_and(|it| {
                     (it.crc, it.length as usize) == (crc, bytes.len())
-                        && it.fingerprint == id.fingerprint()
+                        && it.sequence == row.sequence()
                 });
                 if is_it {
                     self.state.data.set_place(address, *offset, place);

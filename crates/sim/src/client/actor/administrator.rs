@@ -21,7 +21,6 @@ use swarmmq_admin::{
 use swarmmq_catalog::event::NEXT_FORMAT_ADDRESS;
 use swarmmq_model::history::{Call, Limits, Outcome, Position, Start};
 use swarmmq_protocol::{
-    envelope,
     error::{self, Code},
     frame::{Peek, PeekedItem, StartAt},
     id::{Address, GroupName, MessageId, NodeId, Offset, ShardId},
@@ -396,14 +395,12 @@ impl Administrator {
 
     /// Looks for one of these messages next.
     fn peeked(&mut self, now: Instant, items: &[PeekedItem]) {
-        let Some(&(address, Task::Peek(shard, _))) = self.tasks.front() else { return };
+        let Some(&(address, Task::Peek(..))) = self.tasks.front() else { return };
         self.finish(now, Outcome::Done, None, None);
         let Some(item) = items.get(self.rng.below(items.len() as u64 + 1) as usize) else { return };
-        let opened = self.opener.open_from(&self.addresses[address].address, shard, &item.sealed);
+        let opened = self.opener.open_from(&self.addresses[address].address, &item.sealed);
         let number = number_of(&opened.expect("a stored message can be decrypted").body);
-        let id =
-            envelope::split_sealed(&item.sealed).expect("it was opened").0.header().message_id();
-        self.tasks.push_front((address, Task::Find(id, number)));
+        self.tasks.push_front((address, Task::Find(item.sealed.id(), number)));
     }
 
     /// Ends the first task, or keeps it for another try.
@@ -487,6 +484,7 @@ impl Administrator {
                 let named = |it: &StoredMessage| MessageRef {
                     id,
                     address: it.address.clone(),
+                    shard: it.shard,
                     accepted_as: it.accepted_as,
                 };
                 found.iter().for_each(|it| {

@@ -43,7 +43,7 @@ pub enum Actor {
 impl Actor {
     pub(super) fn opened(&mut self, now: Instant, welcome: &Welcome, out: &mut BytesMut) {
         match self {
-            Self::Publisher(publisher) => publisher.process.opened(Via::Gateway, welcome, out),
+            Self::Publisher(publisher) => publisher.opened(welcome, out),
             Self::Worker(worker) => worker.session.connected(now),
             Self::Puller(_) | Self::Administrator(_) => {}
         }

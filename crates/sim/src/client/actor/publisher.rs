@@ -3,21 +3,21 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use bytes::{Bytes, BytesMut};
+use bytes::BytesMut;
 use swarmmq_admin::frame::Frame;
 use swarmmq_model::history::{self, Call, Operation, Outcome, Timing};
 use swarmmq_protocol::{
     delivery::{DeliveryOptions, Due, Priority},
-    envelope,
+    envelope::Row,
     error::Code,
-    frame::{self, OpenSession},
-    id::{Address, MessageId, ProducerEpoch, ProducerId, Salt, ShardId},
-    limits::MAC_BYTES,
+    frame::{self, OpenLane, Welcome},
+    id::{Address, LaneId, LaneName, MessageId, ProducerEpoch, ProducerId, Salt, Sequence},
     mac,
     time::Instant,
 };
+
 use swarmmq_seal::ClientKeyring;
-use swarmmq_session::producer::SendResult;
+use swarmmq_session::{producer::SendResult, producer_connections::Via};
 
 use super::{position, time_of};
 use crate::{
@@ -118,6 +118,15 @@ impl Publisher {
         self.process.session.fenced() == Some(Code::StaleSession)
     }
 
+    /// Some connections get a small window, so that a retry cuts its batches anywhere.
+    pub(super) fn opened(&mut self, welcome: &Welcome, out: &mut BytesMut) {
+        let mut welcome = welcome.clone();
+        if !self.is_flooding() && self.rng.chance(400) {
+            welcome.publish_window_messages = self.rng.between(2, 6) as u32;
+        }
+        self.process.opened(Via::Gateway, &welcome, out);
+    }
+
     pub(super) fn frame(&mut self, now: Instant, request: u64, frame: Frame) {
         match frame {
             Frame::Response(response) if request >> 48 == FLOOD_TAG => {
@@ -128,24 +137,31 @@ impl Publisher {
     }
 
     fn open_sessions(&mut self, now: Instant, principal: &str, out: &mut BytesMut) {
+        let (address, resolved) = (&self.behaviour.addresses[0], self.process.resolved[&0]);
+        let shard = resolved.shards.iter().next().expect("an address has a shard");
         for number in 0..FLOOD_SESSIONS {
-            let open = OpenSession {
-                shard: ShardId(0),
-                producer: mac::owned_by(
-                    principal,
-                    ProducerId(u128::from_be_bytes(self.rng.bytes())),
-                ),
-                epoch: ProducerEpoch(1),
+            let producer =
+                mac::owned_by(principal, ProducerId(u128::from_be_bytes(self.rng.bytes())));
+            let open = OpenLane {
+                shard,
+                lane: LaneName {
+                    producer,
+                    epoch: ProducerEpoch(1),
+                    id: LaneId(0),
+                    address: address.clone(),
+                },
                 salt: Salt([0; 32]),
+                first: Sequence(1),
+                version: resolved.version,
                 created_at: Clock::default().wall(virtual_time(now)),
-                deadline: Duration::from_secs(1),
             };
             frame::encode(&open, FLOOD_TAG << 48 | number, out);
         }
     }
 
     pub(super) fn pump(&mut self, now: Instant, is_open: bool, out: &mut BytesMut) {
-        if let Some(principal) = self.behaviour.opens_sessions.take_if(|_| is_open) {
+        let can_flood = is_open && self.process.resolved.contains_key(&0);
+        if let Some(principal) = self.behaviour.opens_sessions.take_if(|_| can_flood) {
             self.open_sessions(now, principal, out);
         }
         if now >= self.behaviour.until {
@@ -154,24 +170,25 @@ impl Publisher {
             let longest = if self.is_flooding() || self.rng.chance(300) { 5 } else { 900 };
             self.send_at = now + Duration::from_millis(self.rng.between(1, longest));
             self.waits_since.get_or_insert(now);
-            self.publish(now);
+            let at_once = if self.rng.chance(100) { self.rng.between(2, 8) } else { 1 };
+            (0..at_once).for_each(|_| self.publish(now));
         }
         self.process.pump(now, is_open, out);
-        for (id, resolution) in self.process.take_outcomes() {
+        for ((id, _), result) in self.process.take_outcomes() {
             let index = self.open.remove(&id).expect("each message has one outcome");
             let operation = &mut self.operations[index];
-            match (resolution.result, &mut operation.call) {
-                (SendResult::Stored { offset, .. }, Call::Publish { position: place, .. }) => {
-                    *place = offset.map(|offset| position(id.shard, offset));
+            match (result, &mut operation.call) {
+                (
+                    SendResult::Stored { shard, offset, .. },
+                    Call::Publish { position: place, .. },
+                ) => {
+                    *place = offset.map(|offset| position(shard, offset));
                     (operation.outcome, operation.completed) = (Outcome::Done, time_of(now));
                     self.waits_since = None;
                 }
                 (SendResult::Failed(code), _) => {
                     (operation.outcome, operation.completed) = (Outcome::Failed, time_of(now));
                     self.refusals.push((index, code));
-                    // The library would seal it anew at once. This process sends its next one
-                    // later.
-                    self.waits_since.take_if(|_| code == Code::Moved);
                 }
                 _ => {}
             }
@@ -238,9 +255,8 @@ impl Publisher {
             Priority::Low => history::Priority::Low,
         };
         let (address, victim) = (&self.behaviour.addresses[address], &self.behaviour.victim);
-        let id = self.process.send_altered(&item, |sealed| match victim {
-            Some((victim, keyring)) => forge(&sealed, &item, victim, keyring),
-            None => sealed,
+        let (id, _) = self.process.send_altered(&item, |row| {
+            victim.iter().for_each(|(victim, keyring)| forge(row, &item, victim, keyring));
         });
         self.open.insert(id, self.operations.len());
         let text = |number: Option<u64>| number.map(|number| number.to_string());
@@ -268,21 +284,17 @@ impl Publisher {
 
 /// Replaces the hashes of key and deduplication key by those that `victim` has for the same keys.
 /// Every principal can do that: routing key and admission key are common to all.
-fn forge(sealed: &[u8], item: &Item<'_>, victim: &Address, keyring: &ClientKeyring) -> Bytes {
-    let (parsed, _) = envelope::split_sealed(sealed).expect("it was sealed here");
-    let (header, routing) = (parsed.header(), keyring.routing_key());
+fn forge(bytes: &mut [u8], item: &Item<'_>, victim: &Address, keyring: &ClientKeyring) {
+    let (header, _) = Row::split(bytes).expect("it was sealed here");
+    let routing = keyring.routing_key();
     let key = item.key.map(|key| mac::key_hash(&routing, victim, format!("key-{key}").as_bytes()));
     let dedup = item.dedup_key.map(|key| mac::dedup_hash(&routing, victim, &key.to_be_bytes()));
     let pairs = [
         header.key_hash().zip(key).map(|(own, forged)| (own.0, forged.0)),
         header.dedup().zip(dedup).map(|(own, forged)| (own.0, forged.0)),
     ];
-    let mut bytes = sealed[..sealed.len() - MAC_BYTES].to_vec();
     for (own, forged) in pairs.into_iter().flatten() {
         let at = bytes.windows(own.len()).position(|window| window == own);
         bytes[at.expect("the header contains it")..][..own.len()].copy_from_slice(&forged);
     }
-    let admission = envelope::admission_mac(&keyring.admission_key(), &bytes);
-    bytes.extend_from_slice(&admission);
-    bytes.into()
 }

@@ -275,7 +275,7 @@ impl Puller {
         assert!(items.len() <= pull.what.messages_max.into(), "a pull got too many messages");
         for item in items {
             let Behaviour { address, group, mix, .. } = &self.behaviour;
-            let opened = self.opener.open_from(address, item.shard, &item.sealed);
+            let opened = self.opener.open_from(address, &item.sealed);
             let body = opened.expect("a delivered message can be decrypted").body;
             let id = self.name * 1_000_000_000 + self.deadlines.len() as u64;
             let promised = (during.end + item.remaining).saturating_sub(REACTION_TIME);

@@ -7,13 +7,16 @@ use bytes::BytesMut;
 use swarmmq_admin::frame::Frame;
 use swarmmq_model::history::{MessageId, Outcome, Position, Settlement};
 use swarmmq_protocol::{
-    frame::SettleAction,
+    frame::{DeliverItem, SettleAction},
     id::{Address, ConsumerId, GroupName},
     limits::BACKOFF_FIRST,
     time::Instant,
 };
+
 use swarmmq_seal::Opener;
-use swarmmq_session::consumer::{Consumer, ConsumerConfig, Delivery, Handout, SettleResult};
+use swarmmq_session::consumer::{
+    Consumer, ConsumerConfig, Delivery, Handout, SettleResolution, SettleResult,
+};
 
 use super::{position, time_of};
 use crate::{
@@ -119,14 +122,14 @@ impl Worker {
     /// Whether it is subscribed, holds nothing, and has done nothing since `since`.
     pub fn is_idle_since(&self, since: Duration) -> bool {
         let is_old = |job: &Job| job.resolved.is_some_and(|(_, at)| at <= since);
-        self.session.is_active() && self.session.held().len() == 0 && self.jobs.iter().all(is_old)
+        self.session.is_active() && !self.session.holds_any() && self.jobs.iter().all(is_old)
     }
 
     pub(super) fn frame(&mut self, now: Instant, request: u64, frame: Frame) {
         let session = &mut self.session;
         match frame {
             Frame::Deliver(deliver) => {
-                for item in &deliver.items {
+                for item in deliver.items.iter().flat_map(DeliverItem::singles) {
                     let waited = self.behaviour.lease.saturating_sub(item.lease);
                     self.parked.insert(position(item.shard, item.offset), waited);
                 }
@@ -149,7 +152,7 @@ impl Worker {
             self.session.settle(handout, action, String::new(), index as u64);
         }
         while self.running.len() < self.behaviour.parallel {
-            let Some(delivery) = self.session.next_delivery() else {
+            let Some(delivery) = self.session.next_delivery(1) else {
                 self.buffered_since = None;
                 self.session.wait(now);
                 break;
@@ -161,7 +164,7 @@ impl Worker {
         }
         let mut resolutions = Vec::new();
         self.session.take_resolutions(&mut resolutions);
-        for resolution in resolutions {
+        for resolution in resolutions.into_iter().flat_map(SettleResolution::singles) {
             let outcome = match resolution.result {
                 SettleResult::Done => Outcome::Done,
                 SettleResult::LeaseLost => Outcome::Failed,
@@ -173,7 +176,7 @@ impl Worker {
 
     fn begin(&mut self, now: Instant, delivery: &Delivery) {
         let Behaviour { address, lease, mix, until, .. } = &self.behaviour;
-        let opened = self.opener.open_from(address, delivery.id.shard, &delivery.sealed);
+        let opened = self.opener.open_from(address, &delivery.sealed);
         let body = opened.expect("a delivered message can be decrypted").body;
         let longest = lease.as_millis() as u64;
         let millis = match self.rng.below(20) {
