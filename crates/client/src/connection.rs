@@ -2,7 +2,7 @@
 
 use std::{
     collections::{BTreeMap, VecDeque},
-    io::{self, Read, Write},
+    io::{self, Write},
     net::{IpAddr, SocketAddr},
     pin::pin,
     sync::Arc,
@@ -35,7 +35,8 @@ use crate::{
     socket::{MemoryNetwork, Socket},
 };
 
-const READ_BYTES: usize = 128 << 10;
+/// Most bytes that are read before their frames are handled.
+const READ_BYTES: usize = 512 << 10;
 /// How long one address of a name may be silent before the next one is tried as well (RFC 8305, 5).
 const NEXT_ADDRESS_AFTER: Duration = Duration::from_millis(250);
 /// How long a known address waits for the lookup of its name, which mostly yields the same one and
@@ -260,7 +261,6 @@ pub(crate) struct Connection {
     reader: FrameReader,
     /// Bytes waiting to be written. Windows, credit and pending requests bound them.
     pub(crate) out: BytesMut,
-    scratch: Vec<u8>,
     clock: Clock,
     keepalive: Keepalive,
 }
@@ -303,7 +303,6 @@ impl Connection {
             stream,
             reader: FrameReader::new(),
             out: BytesMut::new(),
-            scratch: vec![0; READ_BYTES],
             clock,
             keepalive: Keepalive::new(clock.now()),
         };
@@ -405,23 +404,14 @@ impl Connection {
 
     /// Reads available bytes. False: the peer closed the connection.
     pub(crate) fn read(&mut self) -> io::Result<bool> {
-        loop {
-            match self.stream.read(&mut self.scratch) {
-                Ok(0) => return Ok(false),
-                Ok(count) => {
-                    self.keepalive.on_bytes(self.clock.now());
-                    self.reader.buffer().extend_from_slice(&self.scratch[..count]);
-                    if count < self.scratch.len() {
-                        return Ok(true);
-                    }
-                    if self.reader.buffer().len() > 4 * READ_BYTES {
-                        return Ok(true);
-                    }
-                }
-                Err(error) if error.kind() == io::ErrorKind::WouldBlock => return Ok(true),
-                Err(error) => return Err(error),
-            }
+        let buffer = self.reader.buffer();
+        match self.stream.read_pieces(READ_BYTES, |piece| buffer.extend_from_slice(piece)) {
+            Ok(0) => return Ok(false),
+            Ok(_) => self.keepalive.on_bytes(self.clock.now()),
+            Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
+            Err(error) => return Err(error),
         }
+        Ok(true)
     }
 
     /// Returns the next complete frame from the read buffer.

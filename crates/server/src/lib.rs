@@ -10,6 +10,7 @@ mod descriptors;
 mod disk;
 mod endpoint;
 mod event_loop;
+mod framer;
 #[cfg(test)]
 mod generated;
 mod generations;

@@ -11,7 +11,9 @@ use swarmmq_protocol::{
     limits::UNAUTHENTICATED_BYTES_MAX,
 };
 
-use crate::buffers::UNIT_BYTES;
+use swarmmq_tls::Stream;
+
+use crate::{buffers::UNIT_BYTES, framer::Pieces};
 
 /// Largest number of bytes read from one connection per iteration.
 pub(crate) const READ_BUDGET_BYTES: usize = 1 << 20;
@@ -19,6 +21,8 @@ pub(crate) const READ_BUDGET_BYTES: usize = 1 << 20;
 /// much.
 pub(crate) const UNAUTHENTICATED_BUDGET_BYTES: usize = UNAUTHENTICATED_BYTES_MAX + 1;
 const SLICES_MAX: usize = 32;
+/// Places for parts that an empty outbox keeps.
+const PARTS_KEPT: usize = 4;
 
 /// Result of a read.
 #[derive(Debug, PartialEq, Eq)]
@@ -32,11 +36,8 @@ pub(crate) enum ReadState {
 }
 
 /// How to read.
-pub(crate) struct Reading<'a> {
-    /// Bytes read in the latest iteration. This much space is reserved at once, because growing
-    /// costs a copy.
-    pub(crate) burst: &'a mut usize,
-    pub(crate) scratch: &'a mut [u8],
+#[derive(Clone, Copy)]
+pub(crate) struct Reading {
     /// Most bytes.
     pub(crate) budget: usize,
     /// The peer sends no more. Then only the end of the stream shows that everything was read.
@@ -45,8 +46,8 @@ pub(crate) struct Reading<'a> {
 
 /// What carries the bytes of a link. It never waits for the peer.
 pub(crate) trait Transport {
-    /// Appends what has arrived to `buffer`. Returns the number of bytes.
-    fn fill(&mut self, buffer: &mut BytesMut, reading: Reading<'_>) -> (ReadState, usize);
+    /// Appends what has arrived to `pieces`. Returns the number of bytes.
+    fn fill(&mut self, pieces: &mut Pieces, reading: Reading) -> (ReadState, usize);
     /// Takes bytes from the front of `out`. Returns how many.
     fn send(&mut self, out: &mut Outbox) -> io::Result<usize>;
     /// Passes on what it has taken. `WouldBlock`: call again when the socket is writable.
@@ -61,9 +62,11 @@ pub(crate) trait Transport {
     }
 }
 
+/// Fake sockets, each read of which is a piece.
+#[cfg(test)]
 impl<S: Read + Write> Transport for S {
-    fn fill(&mut self, buffer: &mut BytesMut, reading: Reading<'_>) -> (ReadState, usize) {
-        fill(self, buffer, reading)
+    fn fill(&mut self, pieces: &mut Pieces, reading: Reading) -> (ReadState, usize) {
+        fill(&mut Stream::plain(self), reading, |piece| pieces.push(piece.into()))
     }
 
     fn send(&mut self, out: &mut Outbox) -> io::Result<usize> {
@@ -75,7 +78,7 @@ impl<S: Read + Write> Transport for S {
     }
 }
 
-/// Bytes waiting for a socket. Holds no buffer while empty.
+/// Bytes waiting for a socket. Holds none of their buffers while empty.
 #[derive(Debug, Default)]
 pub(crate) struct Outbox {
     parts: VecDeque<Bytes>,
@@ -141,15 +144,9 @@ impl Outbox {
             }
         }
         if self.parts.is_empty() {
-            self.parts = VecDeque::new();
+            self.parts.shrink_to(PARTS_KEPT);
         }
         Ok(count)
-    }
-
-    /// Memory in use, in bytes.
-    #[cfg(test)]
-    pub(crate) fn capacity(&self) -> usize {
-        self.parts.capacity()
     }
 }
 
@@ -158,8 +155,7 @@ impl Outbox {
 pub(crate) struct Link<S> {
     pub(crate) stream: S,
     reader: FrameReader,
-    /// Number of bytes read in the latest iteration. The next one is likely to bring as many.
-    burst: usize,
+    input: Pieces,
     out: Outbox,
     /// The latest result of [`Link::recount`].
     counted_bytes: usize,
@@ -179,7 +175,7 @@ impl<S: Transport> Link<S> {
         Self {
             stream,
             reader: FrameReader::new(),
-            burst: 0,
+            input: Pieces::default(),
             out: Outbox::default(),
             counted_bytes: 0,
             authenticated: false,
@@ -204,30 +200,24 @@ impl<S: Transport> Link<S> {
     /// Accepts no more frames from now on.
     pub(crate) fn begin_closing(&mut self) {
         self.closing = true;
-        self.reader = FrameReader::new();
+        (self.reader, self.input) = Default::default();
     }
 
-    /// Reads available bytes via `scratch`. Returns how many.
-    pub(crate) fn read(&mut self, scratch: &mut [u8]) -> (ReadState, usize) {
+    /// Reads available bytes. Returns how many.
+    pub(crate) fn read(&mut self) -> (ReadState, usize) {
         let budget =
             if self.authenticated { READ_BUDGET_BYTES } else { UNAUTHENTICATED_BUDGET_BYTES };
-        let reading = Reading { burst: &mut self.burst, scratch, budget, ended: self.ended };
-        self.stream.fill(self.reader.buffer(), reading)
+        self.stream.fill(&mut self.input, Reading { budget, ended: self.ended })
     }
 
     /// Returns the next complete frame from the read buffer.
     pub(crate) fn next_frame(&mut self) -> Result<Option<(FrameHeader, Bytes)>, FrameError> {
-        let next = self.reader.next_frame();
-        if matches!(next, Ok(None)) {
-            let buffer = self.reader.buffer();
-            if buffer.is_empty() {
-                *buffer = BytesMut::new();
-            } else {
-                let missing = self.reader.missing();
-                self.reader.buffer().reserve(missing);
+        loop {
+            let next = self.reader.next_frame();
+            if !matches!(next, Ok(None)) || !self.input.move_first(self.reader.buffer()) {
+                return next;
             }
         }
-        next
     }
 
     /// See [`FrameReader::next_request`].
@@ -243,8 +233,8 @@ impl<S: Transport> Link<S> {
     /// Size of its input buffer and unsent output in bytes, cut to whole units. `None`: it has not
     /// changed since the last call.
     pub(crate) fn recount(&mut self) -> Option<usize> {
-        let unsent = self.out.len() + self.stream.held_bytes();
-        let bytes = (self.reader.buffer().capacity() + unsent) / UNIT_BYTES * UNIT_BYTES;
+        let others = self.input.len() + self.out.len() + self.stream.held_bytes();
+        let bytes = (self.reader.buffer().capacity() + others) / UNIT_BYTES * UNIT_BYTES;
         (std::mem::replace(&mut self.counted_bytes, bytes) != bytes).then_some(bytes)
     }
 
@@ -273,31 +263,24 @@ impl<S: Transport> Link<S> {
     /// Size of this connection's buffers in bytes.
     #[cfg(test)]
     fn buffered_bytes(&mut self) -> usize {
-        self.reader.buffer().capacity() + self.out.len() + self.out.capacity()
+        self.reader.buffer().capacity() + self.out.len()
     }
 }
 
-/// Reads from `stream` until it is empty or `budget` bytes were read, and appends them to `buffer`
-/// via `scratch`. Returns the number of bytes.
-fn fill(
-    stream: &mut impl Read,
-    buffer: &mut BytesMut,
-    Reading { burst, scratch, budget, ended }: Reading<'_>,
+/// Reads from `stream` until it is empty or `budget` bytes were read, and shows them to `take`.
+/// Returns the number of bytes.
+pub(crate) fn fill(
+    stream: &mut Stream<impl Read + Write>,
+    Reading { budget, ended }: Reading,
+    mut take: impl FnMut(&[u8]),
 ) -> (ReadState, usize) {
-    let expected = std::mem::take(burst);
     let mut taken = 0;
     while taken < budget {
-        let free_bytes = scratch.len().min(budget - taken);
-        match stream.read(&mut scratch[..free_bytes]) {
+        match stream.read_pieces(budget - taken, &mut take) {
             Ok(0) => return (ReadState::Closed, taken),
             Ok(count) => {
-                if taken == 0 {
-                    buffer.reserve(count.max(expected));
-                }
-                buffer.extend_from_slice(&scratch[..count]);
                 taken += count;
-                *burst = taken;
-                if count < free_bytes && !ended {
+                if taken < budget && !ended {
                     // A short read means that the socket is empty. The next event signals new data.
                     return (ReadState::Drained, taken);
                 }
@@ -367,11 +350,10 @@ mod tests {
     fn a_fragmented_frame_is_returned_when_complete_and_frees_its_buffer() {
         let bytes = ping();
         let mut link = link(&bytes[..5]);
-        let mut scratch = [0; 64];
-        assert_eq!(link.read(&mut scratch), (ReadState::Drained, 5));
+        assert_eq!(link.read(), (ReadState::Drained, 5));
         assert!(link.next_frame().unwrap().is_none());
         link.stream.incoming.extend(&bytes[5..]);
-        assert_eq!(link.read(&mut scratch).0, ReadState::Drained);
+        assert_eq!(link.read().0, ReadState::Drained);
         assert_eq!(link.next_frame().unwrap().unwrap().0.request, 7);
         assert!(link.next_frame().unwrap().is_none());
         assert_eq!(link.buffered_bytes(), 0);
@@ -382,18 +364,17 @@ mod tests {
         let mut link = link(&ping());
         link.stream.ended = true;
         link.ended = true;
-        assert_eq!(link.read(&mut [0; 64]), (ReadState::Closed, 16));
+        assert_eq!(link.read(), (ReadState::Closed, 16));
         assert!(link.next_frame().unwrap().is_some());
     }
 
     #[test]
     fn no_more_than_the_allowance_is_read_from_an_unauthenticated_client() {
         let mut link = link(&vec![0; 1 << 20]);
-        let mut scratch = vec![0; 256 << 10];
-        assert_eq!(link.read(&mut scratch), (ReadState::More, UNAUTHENTICATED_BUDGET_BYTES));
+        assert_eq!(link.read(), (ReadState::More, UNAUTHENTICATED_BUDGET_BYTES));
         link.set_authenticated();
         link.stream.incoming.extend(&vec![0; 1 << 20]);
-        assert_eq!(link.read(&mut scratch), (ReadState::More, READ_BUDGET_BYTES));
+        assert_eq!(link.read(), (ReadState::More, READ_BUDGET_BYTES));
     }
 
     #[test]

@@ -114,10 +114,23 @@ enum Next {
     Ended,
 }
 
-/// Destination of decrypted bytes: first the caller's buffer, then the session's own.
+/// Destination of decrypted bytes: first the caller, then the session's own buffer.
 struct Sink<'a> {
-    buffer: &'a mut [u8],
+    take: &'a mut dyn FnMut(&[u8]),
+    bytes_max: usize,
     filled: usize,
+}
+
+impl Sink<'_> {
+    /// Passes on as many of `bytes` as the caller wants. Returns how many.
+    fn put(&mut self, bytes: &[u8]) -> usize {
+        let count = bytes.len().min(self.bytes_max - self.filled);
+        if count > 0 {
+            (self.take)(&bytes[..count]);
+        }
+        self.filled += count;
+        count
+    }
 }
 
 impl<S> Stream<S> {
@@ -193,6 +206,33 @@ impl<S> Stream<S> {
 }
 
 impl<S: Read + Write> Stream<S> {
+    /// Like [`Read::read`], but shows the bytes to `take` where they are decrypted, in pieces. So
+    /// they are copied once, to wherever they are to stay. `take` must not use any stream.
+    pub fn read_pieces(
+        &mut self,
+        bytes_max: usize,
+        mut take: impl FnMut(&[u8]),
+    ) -> io::Result<usize> {
+        let mut sink = Sink { take: &mut take, bytes_max, filled: 0 };
+        SCRATCH.with_borrow_mut(|Scratch { incoming, .. }| {
+            incoming.resize(READ_BYTES, 0);
+            if let Some(session) = &mut self.session {
+                return session.read(&mut self.socket, sink, incoming);
+            }
+            loop {
+                let space = READ_BYTES.min(bytes_max - sink.filled);
+                let count = match self.socket.read(&mut incoming[..space]) {
+                    Err(error) if sink.filled == 0 => return Err(error),
+                    Err(error) if error.kind() == io::ErrorKind::Interrupted => continue,
+                    result => result.unwrap_or(0),
+                };
+                if sink.put(&incoming[..count]) < READ_BYTES || sink.filled == bytes_max {
+                    return Ok(sink.filled);
+                }
+            }
+        })
+    }
+
     /// Continues the handshake as far as the socket allows, without reading application data.
     /// Returns whether it is complete.
     pub fn handshake(&mut self) -> io::Result<bool> {
@@ -235,9 +275,9 @@ impl<S: Read + Write> Stream<S> {
 
 impl<S: Read + Write> Read for Stream<S> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        let Some(session) = &mut self.session else { return self.socket.read(buffer) };
-        SCRATCH.with_borrow_mut(|scratch| {
-            session.read(&mut self.socket, buffer, &mut scratch.incoming)
+        let (bytes_max, mut free) = (buffer.len(), buffer);
+        self.read_pieces(bytes_max, |piece| {
+            free.split_off_mut(..piece.len()).expect("it fits").copy_from_slice(piece);
         })
     }
 }
@@ -298,14 +338,12 @@ impl Session {
     fn read(
         &mut self,
         socket: &mut (impl Read + Write),
-        buffer: &mut [u8],
-        incoming: &mut Vec<u8>,
+        mut sink: Sink<'_>,
+        incoming: &mut [u8],
     ) -> io::Result<usize> {
-        incoming.resize(READ_BYTES, 0);
-        let mut sink = Sink { buffer, filled: 0 };
         self.read_spill(&mut sink);
         self.begin();
-        while (sink.filled < sink.buffer.len() || !self.is_established)
+        while (sink.filled < sink.bytes_max || !self.is_established)
             && !self.is_ended
             && self.failure.is_none()
             && self.broken.is_none()
@@ -375,11 +413,7 @@ impl Session {
     }
 
     fn read_spill(&mut self, sink: &mut Sink<'_>) {
-        let left = &self.spill[self.spill_read..];
-        let count = left.len().min(sink.buffer.len());
-        sink.buffer[..count].copy_from_slice(&left[..count]);
-        sink.filled = count;
-        self.spill_read += count;
+        self.spill_read += sink.put(&self.spill[self.spill_read..]);
         if self.spill_read == self.spill.len() {
             self.spill = Vec::new();
             self.spill_read = 0;
@@ -442,20 +476,23 @@ impl Session {
             return Err(io::ErrorKind::WouldBlock.into());
         }
         let Scratch { gathered, outgoing, .. } = scratch;
-        let first = slices.iter().find(|slice| !slice.is_empty());
-        let piece = match first {
-            None => return Ok(0),
-            Some(slice) if slice.len() >= WHOLE_BYTES => &slice[..slice.len().min(PIECE_BYTES)],
-            Some(_) => {
-                gathered.clear();
-                for slice in slices {
-                    let space = PIECE_BYTES - gathered.len();
-                    gathered.extend_from_slice(&slice[..slice.len().min(space)]);
-                }
-                gathered.as_slice()
+        let (mut taken, mut count) = (0, 0);
+        gathered.clear();
+        for slice in slices {
+            let piece = &slice[..slice.len().min(PIECE_BYTES - taken)];
+            taken += piece.len();
+            if piece.len() < WHOLE_BYTES && slices.len() > 1 {
+                gathered.extend_from_slice(piece);
+                continue;
             }
-        };
-        let count = self.encrypt(piece, outgoing)?;
+            count = self.encrypt(gathered, outgoing, count)?;
+            count = self.encrypt(piece, outgoing, count)?;
+            gathered.clear();
+        }
+        let count = self.encrypt(gathered, outgoing, count)?;
+        if taken == 0 {
+            return Ok(0);
+        }
         let records = &outgoing[..count];
         let written = match socket.write(records) {
             Ok(0) => return Err(io::ErrorKind::WriteZero.into()),
@@ -472,23 +509,33 @@ impl Session {
         };
         // The bytes count as written, because the same data must not be encrypted twice.
         self.unsent.extend_from_slice(&records[written..]);
-        Ok(piece.len())
+        Ok(taken)
     }
 
     /// Creates the first handshake message of a client.
     fn begin(&mut self) {
         if !self.is_established && self.failure.is_none() {
             let mut kept = std::mem::take(&mut self.partial);
-            let used = self.process_records(&mut kept, &mut Sink { buffer: &mut [], filled: 0 });
+            let used = self.process_records(
+                &mut kept,
+                &mut Sink { take: &mut |_| (), bytes_max: 0, filled: 0 },
+            );
             kept.drain(..used);
             self.partial = kept;
         }
     }
 
-    /// Encrypts `piece` as records at the start of `outgoing`. Returns their length.
-    fn encrypt(&mut self, piece: &[u8], outgoing: &mut Vec<u8>) -> io::Result<usize> {
-        outgoing.resize(outgoing.len().max(PIECE_BYTES + OVERHEAD_BYTES), 0);
-        let mut at = 0;
+    /// Encrypts `piece` as records from `at` on in `outgoing`. Returns where they end.
+    fn encrypt(
+        &mut self,
+        piece: &[u8],
+        outgoing: &mut Vec<u8>,
+        mut at: usize,
+    ) -> io::Result<usize> {
+        if piece.is_empty() {
+            return Ok(at);
+        }
+        outgoing.resize(outgoing.len().max(at + piece.len() + OVERHEAD_BYTES), 0);
         // The TLS library may have to send its own messages before it can encrypt data.
         loop {
             // Every call gets the incomplete record too, because the library expects to find the
@@ -549,11 +596,7 @@ fn take<D>(
             match records.next_record() {
                 Some(Ok(record)) => {
                     discard += record.discard;
-                    let space = &mut sink.buffer[sink.filled..];
-                    let fits = record.payload.len().min(space.len());
-                    space[..fits].copy_from_slice(&record.payload[..fits]);
-                    sink.filled += fits;
-                    spill.extend_from_slice(&record.payload[fits..]);
+                    spill.extend_from_slice(&record.payload[sink.put(record.payload)..]);
                 }
                 Some(Err(error)) => break Err(error),
                 None => break Ok(Next::Again),

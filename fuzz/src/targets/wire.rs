@@ -106,7 +106,7 @@ pub(super) fn packet(input: &[u8]) -> u64 {
                 }
             }
             Ok(None) => {
-                mark.note(reader.missing() > 0);
+                mark.note(reader.buffer().is_empty());
                 return mark.done();
             }
             Err(error) => {

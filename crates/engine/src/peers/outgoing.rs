@@ -6,10 +6,16 @@ use swarmmq_protocol::{id::ShardId, limits::PACKET_BYTES_MAX};
 use super::{Peers, catch_up_window::is_heavy};
 use crate::{
     context::Context,
-    messages::peer::ConsensusBatch,
-    messages::{action::Action, io::Effects, peer::PeerMessage},
+    messages::{
+        action::Action,
+        io::Effects,
+        peer::{ConsensusBatch, PeerMessage},
+    },
     raft::consensus::APPEND_BYTES_NARROW,
-    wire::{consensus::Message, packet::Class},
+    wire::{
+        consensus::Message,
+        packet::{Class, OWN_BUFFER_BYTES},
+    },
 };
 
 /// Largest size of the consensus messages in one packet, in bytes. A single longer message gets its
@@ -104,8 +110,9 @@ pub(crate) fn has_entries(messages: &[(ShardId, Message)]) -> bool {
 fn fitting(messages: &[(ShardId, Message)], bytes_max: usize) -> usize {
     let mut bytes = 0;
     let fits = |(_, message): &&(ShardId, Message)| {
-        let first = bytes == 0;
-        bytes += message.encoded_bytes();
+        let (first, own) = (bytes == 0, message.encoded_bytes());
+        // A long one travels alone, so that its receiver can keep the buffer of the packet.
+        bytes += if own >= OWN_BUFFER_BYTES { bytes_max + 1 } else { own };
         first || bytes <= bytes_max
     };
     messages.iter().take_while(fits).count()

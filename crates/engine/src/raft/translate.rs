@@ -8,7 +8,10 @@ use raft::eraftpb::{
 };
 
 use super::{consensus::LogEntry, membership::Change};
-use crate::wire::consensus::{EntryKind, Message, MessageKind, SnapshotMark};
+use crate::wire::{
+    consensus::{EntryKind, Message, MessageKind, SnapshotMark},
+    packet::OWN_BUFFER_BYTES,
+};
 
 /// Converts one membership change.
 pub(super) fn change_to_raft(change: Change) -> ConfChangeV2 {
@@ -95,6 +98,8 @@ const KINDS: [(MessageKind, MessageType); 11] = [
 pub(super) fn message_to_raft(message: Message) -> eraftpb::Message {
     let kind =
         KINDS.iter().find(|(ours, _)| *ours == message.kind).expect("only these kinds travel").1;
+    // Others share their buffer with what is dropped much earlier or later.
+    let has_own_buffer = message.encoded_bytes() >= OWN_BUFFER_BYTES;
     let mut raft = eraftpb::Message {
         msg_type: kind,
         from: message.from,
@@ -111,7 +116,7 @@ pub(super) fn message_to_raft(message: Message) -> eraftpb::Message {
         entries: message
             .entries
             .into_iter()
-            .map(|entry| to_raft(apart(entry)))
+            .map(|entry| to_raft(if has_own_buffer { entry } else { apart(entry) }))
             .collect::<Vec<_>>()
             .into(),
         ..eraftpb::Message::default()

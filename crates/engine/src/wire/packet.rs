@@ -26,13 +26,13 @@ use swarmmq_protocol::{
 /// Version of the layout that this code implements. Version 1 had no peer sessions.
 pub const PACKET_VERSION: u8 = 1;
 /// Bytes of the length prefix.
-const LENGTH_BYTES: usize = 4;
+pub const LENGTH_BYTES: usize = 4;
 /// Bytes of version, class, hop, number of nodes and peer session.
 const FIXED_BYTES: usize = 16;
 /// Largest value of the length prefix, for the longest path and the largest body.
 const LENGTH_MAX: usize = FIXED_BYTES + 2 * (HOPS_MAX + 1) + PACKET_BYTES_MAX;
-/// Most buffer space that is allocated in advance for bytes that a peer has announced but not sent.
-const RESERVED_AHEAD_BYTES: usize = 32 << 10;
+/// A received packet of at least this size has a buffer of its own, which its parts may keep.
+pub const OWN_BUFFER_BYTES: usize = 16 << 10;
 
 const _: () = assert!(LENGTH_MAX <= u32::MAX as usize);
 
@@ -344,17 +344,6 @@ impl PacketReader {
         Packet::decode(packet.freeze()).map(Some)
     }
 
-    /// Bytes to reserve in the buffer: what the current packet still lacks, if that is at most 32
-    /// KiB.
-    ///
-    /// Returns 0 for longer packets and before a packet has begun. For long packets the buffer
-    /// grows as the bytes arrive.
-    pub fn missing(&self) -> usize {
-        let Some(length) = self.length() else { return 0 };
-        let lacking = (LENGTH_BYTES + length).saturating_sub(self.buffer.len());
-        if lacking <= RESERVED_AHEAD_BYTES { lacking } else { 0 }
-    }
-
     fn length(&self) -> Option<usize> {
         let head = self.buffer.get(..LENGTH_BYTES)?;
         Some(u32::from_be_bytes(head.try_into().expect("4 bytes")) as usize)
@@ -505,7 +494,6 @@ mod tests {
             reader.buffer().put_u8(*byte);
             assert_eq!(reader.next(), Ok(None));
         }
-        assert_eq!(reader.missing(), 1);
         reader.buffer().put_slice(&[good[good.len() - 1], 0, 0]);
         assert_eq!(reader.next(), Ok(Some(along(&[1, 2, 3]))));
         assert_eq!(reader.next(), Ok(None));
@@ -519,7 +507,7 @@ mod tests {
         assert_eq!(reader.next(), Err(PacketError::TooLarge));
         let mut reader = PacketReader::new();
         reader.buffer().put_u32(LENGTH_MAX as u32);
-        assert_eq!((reader.next(), reader.missing()), (Ok(None), 0));
+        assert_eq!(reader.next(), Ok(None));
         assert!(reader.buffer().capacity() < 1024);
     }
 

@@ -12,13 +12,16 @@ use std::{
 use bytes::BytesMut;
 use mio::{Interest, Registry, Token, event::Event, unix::SourceFd};
 use swarmmq_engine::node::{ConnectionId, Input, Node, Now};
-use swarmmq_protocol::{limits::UNAUTHENTICATED_TIME_MAX, principal::ROOT, time::Instant};
+use swarmmq_protocol::{
+    frame::FRAME_HEADER_BYTES, limits::UNAUTHENTICATED_TIME_MAX, principal::ROOT, time::Instant,
+};
 use swarmmq_tls::Name;
 
 use crate::{
     buffers::Buffers,
     clock,
     config::Limits,
+    framer::Framer,
     io_threads::{Pool, Socket},
     link::{Link, ReadState},
     listener::{Listener, source_of},
@@ -39,7 +42,6 @@ const SLOT_PAUSE: Duration = Duration::from_millis(20);
 /// If the process did not run for this long, it or its machine was suspended. Its clients have
 /// moved to other nodes.
 const SUSPENDED_TIME_MIN: Duration = Duration::from_secs(15);
-const SCRATCH_BYTES: usize = 256 << 10;
 
 /// The client port and its connections. A connection's number is its token.
 pub(super) struct ClientPort {
@@ -61,7 +63,6 @@ pub(super) struct ClientPort {
     closing: VecDeque<(Instant, usize)>,
     /// Connections with unread bytes, because the read budget was used up.
     unread: VecDeque<usize>,
-    scratch: Vec<u8>,
     /// Failed TLS sessions.
     failures: Failures,
     /// Connections that were closed to make room for others.
@@ -88,7 +89,6 @@ impl ClientPort {
             unauthenticated: VecDeque::new(),
             closing: VecDeque::new(),
             unread: VecDeque::new(),
-            scratch: vec![0; SCRATCH_BYTES],
             failures: Failures::default(),
             shed: 0,
         }
@@ -279,7 +279,12 @@ impl ClientPort {
             let source = source_of(&stream).unwrap_or_default();
             match certificates.security().accept_client(stream) {
                 Ok(stream) => {
-                    let socket = Socket::new(stream, connection, self.io_threads.clone());
+                    let socket = Socket::new(
+                        stream,
+                        Framer::new(FRAME_HEADER_BYTES),
+                        connection,
+                        self.io_threads.clone(),
+                    );
                     self.links.insert(connection, Link::new(socket))
                 }
                 Err(error) => {
@@ -346,8 +351,7 @@ impl ClientPort {
             }
             return;
         }
-        let (state, taken) =
-            if *budget > 0 { link.read(&mut self.scratch) } else { (ReadState::More, 0) };
+        let (state, taken) = if *budget > 0 { link.read() } else { (ReadState::More, 0) };
         *budget = budget.saturating_sub(taken);
         if !self.take_frames(now, connection, node) {
             return;

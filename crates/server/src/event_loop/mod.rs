@@ -107,6 +107,7 @@ pub(crate) fn run(
         watch,
         clock,
         shares: Shares::now(),
+        emptied: Effects::default(),
         drain_until: None,
         disk_lost: false,
         fatal: None,
@@ -134,6 +135,8 @@ struct EventLoop<'a> {
     clock: Clock,
     /// How the limit of open files is divided.
     shares: Shares,
+    /// No effects, with the lists that nearly every flush fills.
+    emptied: Effects,
     drain_until: Option<Instant>,
     disk_lost: bool,
     fatal: Option<StartError>,
@@ -286,7 +289,7 @@ impl EventLoop<'_> {
     fn step(&mut self, mut now: Now) -> bool {
         let mut waits = 0;
         loop {
-            let mut effects = Effects::default();
+            let mut effects = std::mem::take(&mut self.emptied);
             if self.node.is_measurement_due(now) {
                 self.node.handle(now, Input::ProcessorTime(clock::processor_time()));
             }
@@ -349,6 +352,9 @@ impl EventLoop<'_> {
         for connection in effects.closes {
             self.clients.finish(now, connection, node);
         }
+        effects.touched.clear();
+        let Effects { sends, packets, touched, .. } = effects;
+        self.emptied = Effects { sends, packets, touched, ..Effects::default() };
         effects.drained
     }
 

@@ -1,12 +1,12 @@
-//! Threads that read, decrypt, encrypt and write for the busiest connections, while the event loop
-//! decides.
+//! Threads that read, decrypt, frame, encrypt and write for the busiest connections, while the
+//! event loop decides.
 //!
 //! The event loop keeps every socket and gets all its events. While a [`Socket`] is busy, its reads
 //! and writes only exchange buffers with a thread. A quiet one does them at once, because waking a
 //! thread takes longer. Reasons: docs/decisions/0004-event-loop-on-mio.md.
 //!
-//! Invariants: at most one thread serves a socket at a time, and it never holds both of its locks.
-//! Bytes keep their order when the carrier changes.
+//! Invariants: at most one thread serves a socket at a time, and it never holds its pipe and its
+//! stream. Bytes keep their order when the carrier changes.
 
 #[cfg(test)]
 mod tests;
@@ -22,11 +22,13 @@ use std::{
     time::{Duration, Instant},
 };
 
-use bytes::BytesMut;
 use mio::{Waker, net::TcpStream};
 use swarmmq_tls::Stream;
 
-use crate::link::{Outbox, READ_BUDGET_BYTES, ReadState, Reading, Transport};
+use crate::{
+    framer::{Framer, Pieces},
+    link::{self, Outbox, READ_BUDGET_BYTES, ReadState, Reading, Transport},
+};
 
 /// A socket is busy for one interval after it has carried [`BUSY_BYTES`] in one.
 const INTERVAL: Duration = Duration::from_millis(100);
@@ -34,7 +36,6 @@ const INTERVAL: Duration = Duration::from_millis(100);
 const BUSY_BYTES: usize = 400 << 10;
 /// Output that a thread has or is to get. A heartbeat waits behind it.
 const OUTPUT_BYTES_MAX: usize = 1 << 20;
-const SCRATCH_BYTES: usize = 256 << 10;
 const NO_POISON: &str = "a panic ends the process";
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
@@ -102,9 +103,8 @@ impl Pool {
     }
 
     fn run(&self) {
-        let mut scratch = vec![0; SCRATCH_BYTES];
         while let Some(socket) = self.next() {
-            let has_news = socket.write() | socket.read(&mut scratch);
+            let has_news = socket.write() | socket.read();
             // Before it is left, so that no news follow a recall.
             let wakes = has_news && lock(&self.ready).insert(socket.token);
             let mut pipe = lock(&socket.pipe);
@@ -142,8 +142,9 @@ struct Pipe {
     wants_read: bool,
     /// See [`Reading::ended`].
     ended: bool,
-    burst: usize,
-    input: BytesMut,
+    input: Pieces,
+    /// See [`Framer::held_bytes`].
+    reserved_bytes: usize,
     /// No input follows.
     is_closed: bool,
     output: Outbox,
@@ -160,6 +161,8 @@ struct Pipe {
 struct Shared {
     token: usize,
     stream: Mutex<Stream<TcpStream>>,
+    /// Only who reads locks it.
+    framer: Mutex<Framer>,
     pipe: Mutex<Pipe>,
     /// Notified when it is no longer scheduled.
     is_left: Condvar,
@@ -192,20 +195,26 @@ impl Shared {
 
     /// Returns whether the event loop has to read. Only that asks for the next read, which bounds
     /// the input.
-    fn read(&self, scratch: &mut [u8]) -> bool {
+    fn read(&self) -> bool {
         let mut pipe = lock(&self.pipe);
         if !take(&mut pipe.wants_read) {
             return false;
         }
-        let (mut input, mut burst, ended) = (BytesMut::new(), pipe.burst, pipe.ended);
+        let (mut input, ended) = (Pieces::default(), pipe.ended);
         drop(pipe);
-        let reading = Reading { burst: &mut burst, scratch, budget: READ_BUDGET_BYTES, ended };
-        let (state, taken) = lock(&self.stream).fill(&mut input, reading);
+        let (state, taken) = self.fill(&mut input, Reading { budget: READ_BUDGET_BYTES, ended });
         let mut pipe = lock(&self.pipe);
-        pipe.input.unsplit(input);
-        pipe.burst = burst;
+        pipe.input.append(&mut input);
         pipe.is_closed |= state == ReadState::Closed;
         taken > 0 || pipe.is_closed
+    }
+
+    fn fill(&self, pieces: &mut Pieces, reading: Reading) -> (ReadState, usize) {
+        let (mut stream, mut framer) = (lock(&self.stream), lock(&self.framer));
+        let result = link::fill(&mut stream, reading, |bytes| framer.push(bytes, pieces));
+        drop(stream);
+        lock(&self.pipe).reserved_bytes = framer.held_bytes();
+        result
     }
 }
 
@@ -222,9 +231,15 @@ pub(crate) struct Socket {
 
 impl Socket {
     /// * `token`: what [`IoThreads::take_ready`] calls it.
-    pub(crate) fn new(stream: Stream<TcpStream>, token: usize, pool: Option<Arc<Pool>>) -> Self {
+    pub(crate) fn new(
+        stream: Stream<TcpStream>,
+        framer: Framer,
+        token: usize,
+        pool: Option<Arc<Pool>>,
+    ) -> Self {
         let (descriptor, (pipe, is_left)) = (stream.socket().as_raw_fd(), Default::default());
-        let shared = Arc::new(Shared { token, stream: Mutex::new(stream), pipe, is_left });
+        let shared =
+            Arc::new(Shared { token, stream: stream.into(), framer: framer.into(), pipe, is_left });
         Self { shared, pool, descriptor, carried: (Instant::now(), 0), is_busy: false }
     }
 
@@ -312,9 +327,10 @@ impl Socket {
 }
 
 impl Transport for Socket {
-    fn fill(&mut self, buffer: &mut BytesMut, reading: Reading<'_>) -> (ReadState, usize) {
+    fn fill(&mut self, pieces: &mut Pieces, reading: Reading) -> (ReadState, usize) {
         let mut pipe = lock(&self.shared.pipe);
-        let input = take(&mut pipe.input);
+        let before = pipe.input.len();
+        pieces.append(&mut pipe.input);
         let known = if pipe.is_closed {
             drop(pipe);
             Some(ReadState::Closed)
@@ -326,11 +342,7 @@ impl Transport for Socket {
             drop(pipe);
             None
         };
-        let before = input.len();
-        if before > 0 {
-            buffer.unsplit(input);
-        }
-        let (state, more) = known.map_or_else(|| self.lock().fill(buffer, reading), |it| (it, 0));
+        let (state, more) = known.map_or_else(|| self.shared.fill(pieces, reading), |it| (it, 0));
         self.count(before + more);
         (state, before + more)
     }
@@ -350,6 +362,6 @@ impl Transport for Socket {
 
     fn held_bytes(&self) -> usize {
         let pipe = lock(&self.shared.pipe);
-        pipe.output.len() + pipe.writing_bytes + pipe.input.len()
+        pipe.output.len() + pipe.writing_bytes + pipe.input.len() + pipe.reserved_bytes
     }
 }

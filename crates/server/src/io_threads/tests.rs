@@ -2,7 +2,7 @@
 
 use std::{io::Read, net};
 
-use bytes::Bytes;
+use bytes::{Bytes, BytesMut};
 use mio::{Events, Interest, Poll, Token};
 use swarmmq_protocol::split_mix::mix;
 
@@ -32,10 +32,10 @@ fn exchange(mut draw: u64, sent: &Bytes) -> BytesMut {
     let (peer, count) = (listener.accept().unwrap().0, sent.len());
     std::thread::spawn(move || echo(peer, count));
 
-    let mut socket = Socket::new(Stream::plain(own), 1, threads.pool());
+    let mut socket = Socket::new(Stream::plain(own), Framer::new(4), 1, threads.pool());
     let (mut out, mut received) = (Outbox::default(), BytesMut::new());
     sent.chunks(10_007).for_each(|part| out.push(sent.slice_ref(part)));
-    let (scratch, mut ended) = (&mut vec![0; 1 << 16], false);
+    let (mut pieces, mut ended) = (Pieces::default(), false);
     loop {
         poll.poll(&mut events, Some(Duration::from_secs(60))).unwrap();
         assert!(!events.is_empty(), "stuck after {} bytes", received.len());
@@ -53,8 +53,9 @@ fn exchange(mut draw: u64, sent: &Bytes) -> BytesMut {
             assert_eq!(error.kind(), io::ErrorKind::WouldBlock);
         }
         assert!(socket.held_bytes() <= OUTPUT_BYTES_MAX + 2 * READ_BUDGET_BYTES);
-        let reading = Reading { burst: &mut 0, scratch, budget: usize::MAX, ended };
-        if socket.fill(&mut received, reading).0 == ReadState::Closed {
+        let (state, _) = socket.fill(&mut pieces, Reading { budget: usize::MAX, ended });
+        while pieces.move_first(&mut received) {}
+        if state == ReadState::Closed {
             socket.recall();
             assert_eq!(socket.take_sent(0), sent.len());
             return received;

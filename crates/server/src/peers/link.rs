@@ -13,6 +13,7 @@ use swarmmq_engine::wire::{
 };
 use swarmmq_protocol::time::Instant;
 
+use crate::framer::Pieces;
 use crate::link::{
     Outbox, READ_BUDGET_BYTES, ReadState, Reading, Transport, UNAUTHENTICATED_BUDGET_BYTES,
 };
@@ -78,8 +79,7 @@ pub(crate) struct PeerLink<S> {
     /// `None` once both ends are authenticated.
     handshake: Option<PeerHandshake>,
     reader: PacketReader,
-    /// Number of bytes read in the latest iteration.
-    burst: usize,
+    input: Pieces,
     /// Handshake messages waiting to be sent.
     handshake_output: BytesMut,
     /// Serialized output: handshake messages or whole packets.
@@ -104,7 +104,7 @@ impl<S: Transport> PeerLink<S> {
             stream,
             handshake: Some(handshake),
             reader: PacketReader::new(),
-            burst: 0,
+            input: Pieces::default(),
             handshake_output: first,
             wire: Outbox::default(),
             queues: Default::default(),
@@ -121,18 +121,18 @@ impl<S: Transport> PeerLink<S> {
         self.handshake.is_none()
     }
 
-    /// Reads available bytes via `scratch`. Returns how many.
-    pub(crate) fn read(&mut self, scratch: &mut [u8]) -> (ReadState, usize) {
+    /// Reads available bytes. Returns how many.
+    pub(crate) fn read(&mut self) -> (ReadState, usize) {
         let budget =
             if self.is_authenticated() { READ_BUDGET_BYTES } else { UNAUTHENTICATED_BUDGET_BYTES };
-        let reading = Reading { burst: &mut self.burst, scratch, budget, ended: self.ended };
-        self.stream.fill(self.reader.buffer(), reading)
+        self.stream.fill(&mut self.input, Reading { budget, ended: self.ended })
     }
 
     /// Continues the handshake. `Some`: it is complete, and this describes the peer. Responses are
     /// queued for sending.
     pub(crate) fn advance_handshake(&mut self) -> Result<Option<PeerHello>, PeerError> {
         let Some(handshake) = &mut self.handshake else { return Ok(None) };
+        while self.input.move_first(self.reader.buffer()) {}
         let met = handshake.advance(self.reader.buffer(), &mut self.handshake_output)?;
         if met.is_some() {
             self.handshake = None;
@@ -153,17 +153,12 @@ impl<S: Transport> PeerLink<S> {
 
     /// Returns the next complete packet from the read buffer. An idle link holds no buffer.
     pub(crate) fn next_packet(&mut self) -> Result<Option<Packet>, PacketError> {
-        let next = self.reader.next();
-        if matches!(next, Ok(None)) {
-            let missing = self.reader.missing();
-            let buffer = self.reader.buffer();
-            if buffer.is_empty() {
-                *buffer = BytesMut::new();
-            } else {
-                buffer.reserve(missing);
+        loop {
+            let next = self.reader.next();
+            if !matches!(next, Ok(None)) || !self.input.move_first(self.reader.buffer()) {
+                return next;
             }
         }
-        next
     }
 
     /// Queues a packet. False: the peer reads too slowly and the limit is reached.
@@ -362,11 +357,7 @@ mod tests {
         assert!(link.write(NOW).unwrap());
         assert_eq!(marks(&mut link), [10, 11, 40, 50, 51, 1, 52]);
         assert!(!link.is_blocked() && !link.has_output());
-        assert_eq!(
-            (link.queued_bytes, link.wire.capacity()),
-            (0, 0),
-            "an idle link holds no buffer"
-        );
+        assert_eq!((link.queued_bytes, link.wire.len()), (0, 0), "an idle link holds no buffer");
     }
 
     #[test]
@@ -447,7 +438,7 @@ mod tests {
         let handshake = PeerHandshake::accept(MacKey::new([1; 32]), hello(1), [1; 32]);
         let mut link = PeerLink::new(Socket::default(), handshake, BytesMut::new());
         link.stream.incoming.extend(std::iter::repeat_n(0, 1 << 20));
-        let (state, taken) = link.read(&mut vec![0; 256 << 10]);
+        let (state, taken) = link.read();
         assert_eq!((state, taken), (ReadState::More, UNAUTHENTICATED_BUDGET_BYTES));
         assert!(link.advance_handshake().is_err());
     }

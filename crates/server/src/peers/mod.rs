@@ -52,12 +52,14 @@ use self::{
 use crate::{
     StartError, clock,
     endpoint::Endpoint,
+    framer::Framer,
     io_threads::{Pool, Socket},
     link::ReadState,
     listener::{Listener, source_of},
     resolver::Resolver,
     tls::{Failures, Security, is_certified},
 };
+use swarmmq_engine::wire::packet::LENGTH_BYTES;
 
 /// Event tokens from here on belong to links; the first one is the listener's.
 pub(crate) const FIRST_TOKEN: usize = usize::MAX / 2;
@@ -74,7 +76,6 @@ const CROSSING_TIME_MAX: Duration = Duration::from_secs(4);
 const _: () = assert!(CROSSING_TIME_MAX.as_millis() >= 2 * UNAUTHENTICATED_TIME_MAX.as_millis());
 /// Shortest time between repeated log lines.
 const LOG_PAUSE: Duration = Duration::from_secs(5);
-const SCRATCH_BYTES: usize = 256 << 10;
 
 /// What the owner of the links is notified of.
 #[derive(Debug, PartialEq, Eq)]
@@ -201,7 +202,6 @@ pub(crate) struct Peers {
     /// Failed TLS sessions.
     failures: Failures,
     next_token: usize,
-    scratch: Vec<u8>,
     /// Since when other nodes report that this node's number is taken, and the time of the latest
     /// report.
     conflict: Option<(Instant, Instant)>,
@@ -250,7 +250,6 @@ impl Peers {
             security,
             failures: Failures::default(),
             next_token: FIRST_TOKEN + 1,
-            scratch: vec![0; SCRATCH_BYTES],
             conflict: None,
             fatal: None,
             cluster_mismatch: None,
@@ -380,12 +379,11 @@ impl Peers {
 
     /// Sends queued packets, the most urgent first.
     pub(crate) fn flush(&mut self, now: Now, owner: &mut dyn Owner) {
-        let ready = self
-            .links
-            .iter()
-            .filter(|(_, entry)| entry.link.has_output() && !entry.link.is_blocked());
-        for token in ready.map(|(token, _)| *token).collect::<Vec<_>>() {
+        let is_ready = |entry: &Entry| entry.link.has_output() && !entry.link.is_blocked();
+        let mut from = 0;
+        while let Some((&token, _)) = self.links.range(from..).find(|(_, entry)| is_ready(entry)) {
             self.write(now, token, owner);
+            from = token + 1;
         }
     }
 
@@ -517,8 +515,11 @@ impl Peers {
         sockopt::set_socket_send_buffer_size(&*socket, SEND_BUFFER_BYTES)?;
         sockopt::set_tcp_user_timeout(&*socket, UNCONFIRMED_MS_MAX)?;
         self.registry.register(socket, Token(token), Interest::READABLE | Interest::WRITABLE)?;
-        let link =
-            PeerLink::new(Socket::new(stream, token, self.io_threads.clone()), handshake, first);
+        let link = PeerLink::new(
+            Socket::new(stream, Framer::new(LENGTH_BYTES), token, self.io_threads.clone()),
+            handshake,
+            first,
+        );
         self.links
             .insert(token, Entry { link, origin, since: now.monotonic, peer: None, ip: None });
         self.unauthenticated.push_back((now.monotonic + UNAUTHENTICATED_TIME_MAX, token));
@@ -554,8 +555,7 @@ impl Peers {
 
     fn read(&mut self, now: Now, token: usize, budget: &mut usize, owner: &mut dyn Owner) {
         let Some(entry) = self.links.get_mut(&token) else { return };
-        let (state, taken) =
-            if *budget > 0 { entry.link.read(&mut self.scratch) } else { (ReadState::More, 0) };
+        let (state, taken) = if *budget > 0 { entry.link.read() } else { (ReadState::More, 0) };
         *budget = budget.saturating_sub(taken);
         if !entry.link.is_authenticated() {
             match entry.link.advance_handshake() {
