@@ -212,6 +212,11 @@ impl Overlay {
         changes
     }
 
+    /// Whether [`Overlay::reroute`] has to follow a change of a link.
+    pub fn is_outdated(&self) -> bool {
+        self.routing.is_outdated()
+    }
+
     /// Changes of routes and their inputs, since the last call.
     pub fn take_events(&mut self) -> Vec<Body> {
         self.routing.take_events()

@@ -18,6 +18,11 @@ pub fn after(node: NodeId, now: Instant) -> Instant {
     Instant((now.0 + NANOS - phase) / NANOS * NANOS + phase)
 }
 
+/// The last tick of `node` within `pause` from `now`, which is at least [`PAUSE`].
+pub fn within(node: NodeId, now: Instant, pause: Duration) -> Instant {
+    after(node, now + (pause - PAUSE))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

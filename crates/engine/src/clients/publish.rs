@@ -1,7 +1,7 @@
 //! Publishing: the checks before a shard gets the messages, and the response to the client.
 //!
-//! The admission MAC is verified before anything else is done with a batch (safety rule 5). No other
-//! node gets it.
+//! The admission MAC is verified before anything else is done with a batch (safety rule 5). No
+//! other node gets it.
 
 use swarmmq_protocol::{
     error::{Code, Outcome as MessageOutcome},

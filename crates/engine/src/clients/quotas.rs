@@ -220,6 +220,7 @@ impl Clients {
         let delayed = Delayed { connection, request, until: now + frame.deadline, frame };
         usage.delayed_bytes += delayed.bytes();
         usage.delayed.push_back(delayed);
+        cx.timers.set_by(Timer::Quotas, now);
     }
 
     /// Whether the planted bug [`Bug::ThrottleExtensions`] strikes.

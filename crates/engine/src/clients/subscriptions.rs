@@ -159,6 +159,9 @@ pub(crate) struct Subscriber {
     opening: Option<(u64, Vec<(ShardId, Offset)>)>,
 }
 
+/// Consecutive offsets in one shard.
+type Places = Range<(ShardIndex, u64)>;
+
 /// One settle frame that waits for responses of its shards.
 #[derive(Debug)]
 pub(crate) struct PendingFrame {
@@ -166,7 +169,7 @@ pub(crate) struct PendingFrame {
     request: u64,
     subscriber: SubscriberId,
     /// The leases that it names, and whether it ends them.
-    items: Vec<(Range<(ShardIndex, u64)>, Attempt, bool)>,
+    items: Vec<(Places, Attempt, bool)>,
     outcomes: SettleOutcomes,
     outstanding: usize,
 }

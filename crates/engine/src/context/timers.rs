@@ -18,6 +18,10 @@ macro_rules! timers {
 }
 
 timers! {
+    /// All that a flush leaves out while only messages flow. See `Node::flush`.
+    Upkeep,
+    /// The one heartbeat for all shards that sleep.
+    Heartbeat,
     /// The next step of a trial.
     Trial,
     /// Requests that no leader answers.

@@ -135,6 +135,22 @@ pub(crate) enum Action {
     ConfirmOverrides(Box<(Client, OverrideList)>),
 }
 
+impl Action {
+    /// See [`Input::is_flow`](super::io::Input::is_flow).
+    pub(crate) fn is_flow(&self) -> bool {
+        use Action::*;
+        matches!(
+            self,
+            Request { .. }
+                | Dispatch { .. }
+                | Respond { .. }
+                | Complete(_)
+                | Deliver { .. }
+                | Send { .. }
+        )
+    }
+}
+
 /// A request that has ended.
 #[derive(Debug)]
 pub(crate) struct Completed {

@@ -286,6 +286,22 @@ pub enum Input {
     Woken,
 }
 
+impl Input {
+    /// Whether it can belong to the flow of messages, which needs no upkeep of the node.
+    pub(crate) fn is_flow(&self) -> bool {
+        use swarmmq_protocol::frame::FrameKind::*;
+        match self {
+            Self::Frame { header, .. } => {
+                matches!(
+                    header.kind,
+                    Publish | Credit | Begun | Settle | Pull | SettleReceipt | Ping
+                )
+            }
+            _ => matches!(self, Self::Packet { .. } | Self::Synced { .. } | Self::Woken),
+        }
+    }
+}
+
 /// A read of log bytes that are needed and not in memory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ReadRequest {

@@ -23,6 +23,7 @@ use swarmmq_protocol::{
     frame::{DeliverItem, Latencies},
     generation::Generation,
     id::{Address, Attempt, GroupName, NodeId, Offset, ShardId, Term},
+    shard_set::ShardSet,
     time::{Instant, WallTime},
 };
 
@@ -75,6 +76,7 @@ variants! {
         /// Generation of the sender, and one that fences it.
         Generations(Vec<Generation>) = 54,
         Consensus(ConsensusBatch) = 1,
+        Heartbeat(Heartbeat) = 61,
         Request {
             ticket: u64,
             shard: ShardId,
@@ -208,6 +210,17 @@ record! {
     }
 }
 
+record! {
+    /// What a node tells another at each tick, in the place of a heartbeat for each shard.
+    #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+    pub(crate) struct Heartbeat {
+        /// The shards of the receiver that sleep under the lead of the sender.
+        pub(crate) asleep: ShardSet,
+        /// The shards in which the sender follows the receiver.
+        pub(crate) followed: ShardSet,
+    }
+}
+
 impl PeerMessage {
     /// The request or response that `bytes` begin with, which could not be decoded for `error`.
     pub(crate) fn unreadable(bytes: Bytes, error: &DecodeError) -> Option<Unreadable> {
@@ -219,6 +232,13 @@ impl PeerMessage {
             3 => Some(Unreadable::Response { ticket, code }),
             _ => None,
         }
+    }
+
+    /// See [`Input::is_flow`](super::io::Input::is_flow).
+    pub(crate) fn is_flow(&self) -> bool {
+        use PeerMessage::*;
+        matches!(self, Consensus(_) | Heartbeat(_) | Arrived(_) | Confirmed(_))
+            || matches!(self, Request { .. } | Response { .. } | Deliver { .. })
     }
 
     /// Like [`Field::to_bytes`], but never has to grow its buffer for entries.

@@ -39,6 +39,12 @@ impl Story {
         WallTime(self.cluster.now.wall.0 - 10)
     }
 
+    fn kill_leader(&mut self) {
+        let leader = self.cluster.leader(self.shard);
+        self.client = self.cluster.connect(NodeId(leader.0 % 3 + 1));
+        self.cluster.kill(leader);
+    }
+
     fn admin(&mut self, request: AdminRequest) -> Frame {
         self.cluster.request(self.client, &Frame::Admin(Admin(request)))
     }
@@ -141,7 +147,7 @@ fn entries_continue_at_another_leader_and_after_restarts() {
     let mut story = Story::new(3);
     story.back_up();
     story.publish(2);
-    story.cluster.kill(story.cluster.leader(story.shard));
+    story.kill_leader();
     story.publish(2);
     assert!(story.back_up());
 
@@ -164,7 +170,7 @@ fn a_new_leader_sends_only_the_messages_that_have_not_arrived() {
     story.publish(400);
     let reads = story.begin();
     story.read(&reads[..1]);
-    story.cluster.kill(story.cluster.leader(story.shard));
+    story.kill_leader();
     story.cluster.pass(Duration::from_secs(2));
     assert_eq!(story.export(reads[1].clone()), Err(Code::State));
     story.back_up();

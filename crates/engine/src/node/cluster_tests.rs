@@ -48,6 +48,9 @@ struct Cluster {
     slow: Option<(NodeId, NodeId)>,
     late: VecDeque<(NodeId, NodeId, Packet)>,
     next: u64,
+    segment_bytes: u32,
+    /// What the nodes have done, without what carries it.
+    counts: counts::Counts,
 }
 
 fn pair(a: NodeId, b: NodeId) -> (NodeId, NodeId) {
@@ -56,6 +59,10 @@ fn pair(a: NodeId, b: NodeId) -> (NodeId, NodeId) {
 
 impl Cluster {
     fn new(count: u16) -> Self {
+        Self::with_segments(count, SEGMENT)
+    }
+
+    fn with_segments(count: u16, segment_bytes: u32) -> Self {
         let now = Now { monotonic: Instant(1_000_000_000), wall: WallTime(1_000_000) };
         let mut cluster = Self {
             hosts: BTreeMap::new(),
@@ -66,6 +73,8 @@ impl Cluster {
             slow: None,
             late: VecDeque::new(),
             next: 1,
+            segment_bytes,
+            counts: Default::default(),
         };
         for node in 1..=count {
             cluster.add(node, 7);
@@ -85,6 +94,7 @@ impl Cluster {
             seed: 7 + u64::from(number),
             addresses: Addresses { client: format!("client{number}"), ..Addresses::default() },
             cache_bytes_max: 1 << 20,
+            segment_bytes: self.segment_bytes,
             ..config()
         };
         let (disk, inboxes) = (BTreeMap::new(), BTreeMap::new());
@@ -171,7 +181,8 @@ impl Cluster {
 
     fn input(&mut self, node: NodeId, input: Input) {
         let now = self.hosts[&node].clocks(self.now);
-        self.node(node).handle(now, input);
+        let node = self.hosts.get_mut(&node).unwrap().node.as_mut().expect("it runs");
+        self.counts.add(|| node.handle(now, input));
     }
 
     /// Passes an input to a node. It waits if the node is busy, and is lost if the node is down.
@@ -180,7 +191,7 @@ impl Cluster {
         let now = host.clocks(self.now);
         match &mut host.node {
             Some(_) if host.next_iteration > self.now.monotonic => host.waiting.push(input),
-            Some(runs) => runs.handle(now, input),
+            Some(runs) => self.counts.add(|| runs.handle(now, input)),
             None => {}
         }
     }
@@ -198,7 +209,7 @@ impl Cluster {
                 host.next_iteration = self.now.monotonic + host.iteration_time;
                 host.waiting.drain(..).for_each(|input| node.handle(now, input));
                 let mut effects = Effects::default();
-                node.flush(now, &mut effects);
+                self.counts.add(|| node.flush(now, &mut effects));
                 host.generations = effects.generations.or(host.generations.take());
                 effects.damaged_segments.into_iter().for_each(|it| host.damaged_segments = it);
                 for (to, packet) in effects.packets {
@@ -216,11 +227,11 @@ impl Cluster {
                         let file = host
                             .disk
                             .entry(write.segment)
-                            .or_insert_with(|| vec![0; SEGMENT as usize]);
+                            .or_insert_with(|| vec![0; self.segment_bytes as usize]);
                         file[write.offset as usize..write.offset as usize + write.length()]
                             .copy_from_slice(&write.to_bytes());
                     }
-                    node.handle(now, Input::Synced { batch: append.batch });
+                    self.counts.add(|| node.handle(now, Input::Synced { batch: append.batch }));
                 }
                 let mut responses = Vec::new();
                 effects
@@ -979,6 +990,8 @@ mod backup;
 mod claim;
 #[path = "clock_tests.rs"]
 mod clock;
+#[path = "count_tests.rs"]
+mod counts;
 #[path = "feed_tests.rs"]
 mod feed;
 #[path = "handover_tests.rs"]
@@ -1003,6 +1016,8 @@ mod recover;
 mod relay;
 #[path = "repair_tests.rs"]
 mod repair;
+#[path = "sleep_tests.rs"]
+mod sleep;
 #[path = "slow_tests.rs"]
 mod slow;
 #[path = "survey_tests.rs"]

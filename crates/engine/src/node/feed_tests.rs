@@ -216,7 +216,10 @@ fn deliveries_in_flight_to_one_node_are_limited() {
     let (mut cluster, _, client) = crowd();
     let bytes: usize = waiting(&cluster).iter().map(|(_, bytes)| bytes).sum();
     let window = crate::replica::credit::WINDOW_BYTES as usize;
-    assert!((window - 20 * LARGE..window + 4 * LARGE).contains(&bytes), "{bytes} bytes wait for the link");
+    assert!(
+        (window - 20 * LARGE..window + 4 * LARGE).contains(&bytes),
+        "{bytes} bytes wait for the link"
+    );
     // The other deliveries follow as the link becomes free.
     cluster.slow = None;
     cluster.packets.append(&mut cluster.late);

@@ -67,6 +67,7 @@ impl Node {
             || !matches!(
                 message,
                 PeerMessage::Consensus(_)
+                    | PeerMessage::Heartbeat(_)
                     | PeerMessage::Request { .. }
                     | PeerMessage::RecoveryQuery { .. }
             )

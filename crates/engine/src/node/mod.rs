@@ -28,11 +28,11 @@ use swarmmq_admin::{
     trial::SettingsReport,
 };
 use swarmmq_catalog::replicas::node_of;
-use swarmmq_overlay::{Overlay, membership::failure_detector::Verdict};
+use swarmmq_overlay::{Overlay, membership::failure_detector::Verdict, tick};
 use swarmmq_protocol::{
     error::Code,
     id::{ConsumerId, NodeId, Offset, ShardId},
-    time::WallTime,
+    time::{Instant, WallTime},
 };
 use swarmmq_queues::bug::Bug;
 
@@ -113,6 +113,8 @@ pub struct Node {
     trials: Trials,
     /// Index of the cluster shard whose settings the components have.
     followed: u64,
+    /// From this time on no flush leaves out the upkeep.
+    next_upkeep: Instant,
     /// Other nodes know of entries that this node's disk no longer has.
     lost_disk: bool,
     /// The generations have changed since the last flush.
@@ -170,6 +172,7 @@ impl Node {
             },
             storage,
             followed: 0,
+            next_upkeep: now.monotonic,
             lost_disk: false,
             has_new_generations: false,
         };
@@ -195,6 +198,7 @@ impl Node {
             cx.doubt = doubt;
             cx.shards.indices().for_each(|shard| cx.shards.get_mut(shard).set_doubt(doubt));
             self.history.outdate_view();
+            self.want_upkeep();
         }
         if has_stepped {
             self.clients.time_stepped();
@@ -204,6 +208,14 @@ impl Node {
     /// Takes one input. Cheap; [`Node::flush`] collects the effects.
     pub fn handle(&mut self, now: Now, input: Input) {
         self.keep_time(now);
+        if !input.is_flow() {
+            self.want_upkeep();
+        }
+        self.take(input);
+        self.run();
+    }
+
+    fn take(&mut self, input: Input) {
         let cx = &mut self.context;
         match input {
             Input::Connected { connection, nonce, source } => {
@@ -273,7 +285,6 @@ impl Node {
             Input::Record(body) => self.history.record(cx, *body),
             Input::Woken => {}
         }
-        self.run();
     }
 
     fn follow_free_space(&mut self) {
@@ -287,6 +298,9 @@ impl Node {
         while let Some(action) = self.context.actions.next() {
             count += 1;
             assert!(count < ACTIONS_MAX, "components keep each other busy without an input");
+            if !action.is_flow() {
+                self.want_upkeep();
+            }
             self.dispatch(action);
         }
     }
@@ -501,6 +515,9 @@ impl Node {
         // The packet may have begun a new session. What that has ended must be over before.
         self.run();
         if let Some((from, message)) = message.filter(|(_, it)| self.accepts(it)) {
+            if !message.is_flow() {
+                self.want_upkeep();
+            }
             self.peer_message(from, message);
         }
     }
@@ -518,6 +535,7 @@ impl Node {
                     }
                 }
             }
+            PeerMessage::Heartbeat(heartbeat) => self.peers.heartbeat(cx, from, heartbeat),
             PeerMessage::Request { ticket, shard, request } => {
                 if let Some(index) = cx.shards.find(shard) {
                     self.leader.serve(cx, index, Requester::Remote(from, ticket), request);
@@ -729,21 +747,39 @@ impl Node {
 
     /// Collects the effects of a burst of inputs. All log records share one batch, all frames of a
     /// connection one write.
+    ///
+    /// A wake-up runs cold, and costs as much as it touches. So while only messages flow, it leaves
+    /// out the upkeep: gossip, reports, history and cleaning. Any other input and any timer bring
+    /// that at once, and otherwise the next tick does.
     pub fn flush(&mut self, now: Now, out: &mut Effects) {
         self.keep_time(now);
-        self.context.shards.mark_due(self.context.now.monotonic);
-        self.tick(out);
+        let time = self.context.now.monotonic;
+        let ticks = self.next_upkeep <= time
+            || self.context.is_draining
+            || self.peers.overlay().is_outdated()
+            || self.next_wake().is_some_and(|at| at <= time);
+        if ticks {
+            self.next_upkeep = tick::after(self.context.me(), time);
+            self.tick(out);
+        }
+        self.context.shards.mark_due(time);
         self.flush_shards(out);
+        let has_upkeep = ticks || self.context.timers.is_due(Timer::Upkeep, time);
         self.leader.note_moves(&mut self.context);
-        self.announce();
-        self.write(out);
-        self.observe(out);
+        if has_upkeep {
+            self.announce();
+        }
+        self.write(has_upkeep, out);
+        if has_upkeep || !self.clients.confirmations.traced.is_empty() {
+            self.observe(out);
+        }
         self.clients.flush(&mut self.context, &mut out.sends, &mut out.closes);
         self.run();
         self.peers.pack(&mut self.context, out);
         self.run();
 
-        self.collect_timers();
+        self.context.timers.set(Timer::Upkeep, (!ticks).then_some(self.next_upkeep));
+        self.collect_timers(has_upkeep);
         // What is due already is not late by the time since it became due.
         self.reports.load.plan(self.next_wake().map(|at| at.max(now.monotonic)));
         if std::mem::take(&mut self.has_new_generations) {
@@ -932,10 +968,12 @@ impl Node {
         for body in cx.shards.quiet_mut(index).take_events() {
             self.trials.note(&body);
             self.history.record(cx, body);
+            cx.timers.set(Timer::Upkeep, cx.now.monotonic);
         }
         if !work.rounds.is_empty() && cx.shards[index].is_leader() {
             self.leader.has_written();
         }
+        self.storage.promise(index, &mut work);
         // Deliveries go first: a consumer that rejoins because of a later message must know its
         // latest leases.
         self.leader.notify_consumers(cx, index, &mut work);
@@ -944,6 +982,7 @@ impl Node {
             self.peers.announce_soon(index);
             self.history.outdate_view();
             cx.timers.set(Timer::Placement, cx.now.monotonic);
+            cx.timers.set(Timer::Upkeep, cx.now.monotonic);
         }
         self.placement.shard_changed(cx, index);
         self.forwarding.follow_own_shard(cx, index);
@@ -959,6 +998,7 @@ impl Node {
             if std::mem::replace(&mut self.followed, applied) != applied {
                 self.follow_settings();
                 self.follow_format(index);
+                self.want_upkeep();
             }
             self.cluster_shard_flushed();
         }
@@ -983,10 +1023,10 @@ impl Node {
     }
 
     /// Hands the next batch to the disk, with reads and segments that are not needed any more.
-    fn write(&mut self, out: &mut Effects) {
+    fn write(&mut self, has_upkeep: bool, out: &mut Effects) {
         let cx = &mut self.context;
         // Cleaning examines every shard. It runs only after progress, and once per batch.
-        let has_changed = self.storage.take_changed(cx.now.monotonic) || cx.is_draining;
+        let has_changed = self.storage.take_changed(cx.now.monotonic, has_upkeep) || cx.is_draining;
         if !cx.disk.has_stopped {
             if has_changed {
                 for what in self.storage.follow_misreads(cx.now.monotonic, &mut cx.shards) {
@@ -995,9 +1035,11 @@ impl Node {
                 let is_last = cx.is_draining && self.leader.is_idle();
                 out.release.extend(self.storage.clean(cx.now.monotonic, &mut cx.shards, is_last));
             }
-            self.storage.begin_salvage(cx.config.log(), &cx.shards);
-            self.storage.scrub(cx.now.monotonic, &cx.shards);
-            out.damaged_segments = self.storage.scrubber.take_new_damage();
+            if has_upkeep || has_changed {
+                self.storage.begin_salvage(cx.config.log(), &cx.shards);
+                self.storage.scrub(cx.now.monotonic, &cx.shards);
+                out.damaged_segments = self.storage.scrubber.take_new_damage();
+            }
             out.log_start = self.storage.take_new_start();
             out.format = self.storage.take_new_format();
             out.append = self.storage.write(cx.now, &cx.shards);

@@ -170,6 +170,11 @@ fn damage_in_different_places_of_all_nodes_loses_nothing() {
 #[test]
 fn a_state_that_most_replicas_have_lost_is_restored_from_the_one_that_has_it() {
     let (mut cluster, sent) = laden(3);
+    cluster.until("all entries are named", Duration::from_secs(30), |cluster| {
+        let before = written(cluster, NodeId(1));
+        cluster.pass(NAMED_WITHIN);
+        written(cluster, NodeId(1)) == before
+    });
     stop_all(&mut cluster);
     for node in [1, 3].map(NodeId) {
         let kinds = [RECORD_ENTRY, RECORD_INSTALLED, RECORD_SNAPSHOT];
@@ -851,8 +856,11 @@ fn a_log_that_is_too_long_for_a_survey_after_each_batch_is_freed_by_a_purge() {
     let now = cluster.now.monotonic;
     let Node { storage, context, .. } = cluster.node(node);
     (0..2).for_each(|_| assert_eq!(storage.clean(now, &mut context.shards, false), [0; 0]));
-    storage.take_changed(now);
-    assert!(!storage.take_changed(now) && storage.take_changed(now + Duration::from_millis(10)));
+    storage.take_changed(now, true);
+    assert!(
+        !storage.take_changed(now, true)
+            && storage.take_changed(now + Duration::from_millis(10), true)
+    );
     let (address, client) = (Address::parse("a").unwrap(), cluster.connect(node));
     let purge = AdminRequest::AddressPurge { address, dry_run: false };
     cluster.request(client, &Frame::Admin(Admin(purge)));

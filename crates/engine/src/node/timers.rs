@@ -22,9 +22,9 @@ enum Urgency {
 }
 
 /// The timers that never stop.
-const PERIODIC: [Timer; 7] = {
+const PERIODIC: [Timer; 8] = {
     use Timer::*;
-    [Trial, Placement, UseReport, UseExpiry, Backlogs, Problems, Leaderships]
+    [Heartbeat, Trial, Placement, UseReport, UseExpiry, Backlogs, Problems, Leaderships]
 };
 
 /// The timers of a node that starts.
@@ -50,7 +50,7 @@ impl Node {
         let cx = &self.context;
         match timer {
             UseReport | UseExpiry if cx.shards.catalog().expiring.is_empty() => Urgency::Suspended,
-            Leaderships if cx.reach.links().is_empty() => Urgency::Suspended,
+            Heartbeat | Leaderships if cx.reach.links().is_empty() => Urgency::Suspended,
             // A node without a log still gossips, relays packets and reports routes.
             Overlay | ProbeReplies | Surveys => Urgency::Wakes,
             _ if cx.disk.has_stopped => Urgency::Deferrable,
@@ -59,6 +59,11 @@ impl Node {
             Problems => Urgency::Deferrable,
             _ => Urgency::Wakes,
         }
+    }
+
+    /// Something else than the flow of messages has happened: the next flush does everything.
+    pub(super) fn want_upkeep(&mut self) {
+        self.context.timers.set(Timer::Upkeep, self.context.now.monotonic);
     }
 
     /// Does the work of those timers that are due.
@@ -76,6 +81,7 @@ impl Node {
     fn fire(&mut self, timer: Timer) {
         let cx = &mut self.context;
         match timer {
+            Timer::Heartbeat => self.peers.send_heartbeats(cx),
             Timer::Trial => self.continue_trial(),
             Timer::Requests => self.forwarding.expire(cx),
             Timer::Parked => self.clients.give_back_parked(cx),
@@ -99,22 +105,25 @@ impl Node {
                 self.peers.announce_all(cx, wants_clocks);
             }
             Timer::Acks => self.leader.release_overdue_acks(cx),
-            // Inputs cause this work too, so every flush does it and sets these again.
+            // Inputs cause this work too, so every upkeep does it and sets these again.
             Timer::LeaderList | Timer::Quotas | Timer::Sweep | Timer::Overlay => {}
             Timer::Migrations | Timer::Shards | Timer::Write | Timer::Scrub => {}
-            Timer::Copies | Timer::Audit => {}
+            Timer::Copies | Timer::Audit | Timer::Upkeep => {}
         }
     }
 
     /// Ends a flush: sets the timers of the parts that know no [`Timers`].
-    pub(super) fn collect_timers(&mut self) {
+    pub(super) fn collect_timers(&mut self, had_upkeep: bool) {
         let (cx, overlay) = (&mut self.context, self.peers.overlay());
+        cx.timers.set(Timer::Shards, cx.shards.next_wake());
+        cx.timers.set(Timer::Write, self.storage.next_write_at());
+        if !had_upkeep {
+            return;
+        }
         let is_set = |timer: &Timer| cx.timers.get(*timer).is_some();
         debug_assert!(PERIODIC.iter().all(is_set), "periodic timers set themselves again");
         cx.timers.set(Timer::Overlay, overlay.has_peers().then(|| overlay.next_wake()));
         cx.timers.set(Timer::Migrations, cx.reach.sessions.first_time_limit());
-        cx.timers.set(Timer::Shards, cx.shards.next_wake());
-        cx.timers.set(Timer::Write, self.storage.next_write_at());
         cx.timers.set(Timer::Scrub, self.storage.scrubber.next_read_at());
         cx.timers.set(Timer::Audit, self.reports.audit.next_lines_at());
     }

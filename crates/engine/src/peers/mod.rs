@@ -4,6 +4,7 @@
 //! them.
 
 pub(crate) mod catch_up_window;
+mod heartbeats;
 pub(crate) mod join;
 pub(crate) mod outgoing;
 pub(crate) mod paths;
@@ -17,7 +18,7 @@ use std::{
 use swarmmq_admin::histogram::Histogram;
 use swarmmq_catalog::{members::Member, replicas::node_of};
 use swarmmq_codec::Field;
-use swarmmq_overlay::Overlay;
+use swarmmq_overlay::{Overlay, tick};
 use swarmmq_protocol::{
     frame::DeliverItem,
     id::{NodeId, ShardId},
@@ -90,6 +91,7 @@ pub(crate) struct Peers {
     links_changed: Option<Vec<Neighbour>>,
     /// Nodes that have a link but were rejected as members.
     unwanted: BTreeSet<NodeId>,
+    followers: heartbeats::Followers,
     relaying: Relaying,
     probe_replies: ProbeReplies,
     /// Disk state that this node announced last.
@@ -117,6 +119,7 @@ impl Peers {
             requested_links: Vec::new(),
             links_changed: None,
             unwanted: BTreeSet::new(),
+            followers: BTreeMap::new(),
             relaying: Relaying::default(),
             probe_replies: ProbeReplies::default(),
             announced_health: Health::default(),
@@ -205,6 +208,7 @@ impl Peers {
         self.outbox.lost(node);
         self.fetches.retain(|_, fetch| fetch.to != node);
         self.arrived.remove(&node);
+        self.followers.remove(&node);
         cx.actions.push(Action::SessionEnded { node, gone });
     }
 
@@ -314,8 +318,7 @@ impl Peers {
         deliveries: &[DeliverItem],
     ) {
         let arrived = self.arrived.entry(from).or_default();
-        *arrived +=
-            deliveries.iter().map(|delivery| delivery.bytes_max() as u64).sum::<u64>();
+        *arrived += deliveries.iter().map(|delivery| delivery.bytes_max() as u64).sum::<u64>();
         if *arrived >= WINDOW_BYTES / 4 {
             let bytes = std::mem::take(arrived);
             self.send(cx, from, Class::Settlement, PeerMessage::Arrived(bytes));
@@ -389,7 +392,7 @@ impl Peers {
     ///
     /// * `wants_clocks`: the clocks of the other nodes are to be compared again.
     pub(crate) fn announce_all(&mut self, cx: &mut Context, wants_clocks: bool) {
-        cx.timers.set(Timer::Leaderships, cx.now.monotonic + ANNOUNCE_PAUSE);
+        cx.timers.set(Timer::Leaderships, tick::within(cx.me(), cx.now.monotonic, ANNOUNCE_PAUSE));
         self.outbox.catch_up.tick(cx.now.monotonic);
         for node in cx.reach.links.keys().copied().collect::<Vec<_>>() {
             self.ensure_member(cx, node);

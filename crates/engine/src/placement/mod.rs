@@ -17,6 +17,7 @@ use std::{
 
 use swarmmq_admin::{history::TransferReason, overrides::Subject};
 use swarmmq_catalog::replicas::node_of;
+use swarmmq_overlay::tick;
 use swarmmq_protocol::{id::NodeId, time::Instant};
 
 use self::{lost_nodes::LostNodes, planning::Planning};
@@ -283,7 +284,7 @@ impl Placement {
             }
         }
         if is_steady || has_moved {
-            cx.timers.set(Timer::Placement, now + ANNOUNCE_PAUSE);
+            cx.timers.set(Timer::Placement, tick::within(cx.me(), now, ANNOUNCE_PAUSE));
         }
     }
 

@@ -289,6 +289,34 @@ impl Consensus {
         self.reseed();
     }
 
+    /// Whether this leader has nothing to tell: every replica has all entries, and knows that they
+    /// are committed.
+    pub fn is_settled(&self) -> bool {
+        let last = self.last_index();
+        let mut others = self.raw.raft.prs().iter().filter(|(id, _)| **id != self.raw.raft.id);
+        self.committed() == last
+            && !self.is_transferring()
+            && others.all(|(_, it)| [it.matched, it.committed_index] == [last; 2])
+    }
+
+    /// Does what a heartbeat and its responses would do. The next tick comes late, and only if that
+    /// is missing, so it counts for more.
+    pub fn sleep(&mut self) {
+        let raft = &mut self.raw.raft;
+        raft.election_elapsed = 1;
+        if raft.state == StateRole::Leader {
+            // The next tick begins a new check of the majority.
+            raft.election_elapsed = ELECTION_TICKS - 1;
+            raft.mut_prs().iter_mut().for_each(|(_, progress)| progress.recent_active = true);
+        }
+    }
+
+    /// Number of ticks so far.
+    #[cfg(test)]
+    pub(crate) fn ticks(&self) -> u64 {
+        self.ticks
+    }
+
     fn is_alone(&self) -> bool {
         let voters = self.raw.raft.prs().conf().voters().ids();
         voters.len() == 1 && voters.contains(self.raw.raft.id)

@@ -45,6 +45,8 @@ const SNAPSHOT_SILENCE_MAX: Duration = Duration::from_secs(5);
 const RETURN_TIME: Duration = Duration::from_secs(10);
 /// Time during which a replica that refused leadership is not chosen again.
 const REFUSAL_TIME: Duration = Duration::from_secs(5);
+/// Time by which a heartbeat postpones a tick: until the next one is half a tick late.
+const SLEEP_TIME: Duration = tick::PAUSE.saturating_mul(3).checked_div(2).unwrap();
 /// Entries that a follower can lack and still count as caught up.
 const CAUGHT_UP_ENTRIES: u64 = 64;
 
@@ -266,6 +268,22 @@ impl RaftGroup {
             self.early_election =
                 (attempts_left > 0).then_some(EarlyElection { at, attempts_left, ..due });
         }
+    }
+
+    /// Postpones the next tick, because the heartbeat of a node stands for that of this group: of
+    /// its leader, or of all its followers.
+    pub fn sleep(&mut self, now: Instant) {
+        self.consensus.sleep();
+        self.silence.tick();
+        if !self.consensus.is_leader() {
+            self.silence.heard(now, self.consensus.leader(), true);
+        }
+        self.next_tick = now + SLEEP_TIME;
+    }
+
+    /// Makes a tick due, if it was postponed.
+    pub fn wake(&mut self, now: Instant) {
+        self.next_tick = self.next_tick.min(now);
     }
 
     /// Passes time. Returns whether a tick was due.

@@ -69,6 +69,11 @@ impl SnapshotSender {
 }
 
 impl SnapshotSenders {
+    /// Whether no transfer is under way.
+    pub fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
     /// Starts sending the concatenation of `pieces` to node `to`, and returns the first parts.
     pub fn start(
         &mut self,

@@ -167,8 +167,8 @@ pub(crate) mod tests {
         envelope::samples,
         frame::LeaseName,
         id::{
-            Address, Attempt, ConsumerId, GroupName, MessageId, Offset, ProducerId, ProducerName,
-            PullId, Salt, Sequence, ShardId,
+            Address, Attempt, ConsumerId, GroupName, MessageId, Offset, ProducerName, PullId, Salt,
+            Sequence, ShardId,
         },
         limits::LEASE,
         order::Order,

@@ -67,6 +67,15 @@ impl Shard {
                 && self.store.state.applied >= consensus.committed()
     }
 
+    /// Whether its ticks do nothing but keep its leader in place.
+    pub(crate) fn may_sleep(&self) -> bool {
+        self.store.status == Status::Running
+            && self.store.snapshot_receiver.is_none()
+            && self.snapshot_senders.is_empty()
+            && self.is_replica()
+            && self.is_current()
+    }
+
     /// Whether the current membership would survive a restart of all replicas.
     pub fn is_group_settled(&self) -> bool {
         self.is_serving() && self.group.is_membership_settled()

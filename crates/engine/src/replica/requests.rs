@@ -230,8 +230,8 @@ impl Requests<'_> {
         self.proposals.linger(false);
     }
 
-    /// Checks that `subscriber` may acknowledge the first of `offsets`. Its lease then waits for the
-    /// settlement. Also returns the end of those that have the same result.
+    /// Checks that `subscriber` may acknowledge the first of `offsets`. Its lease then waits for
+    /// the settlement. Also returns the end of those that have the same result.
     pub fn check_ack(
         &mut self,
         now: Now,

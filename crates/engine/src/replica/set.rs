@@ -195,6 +195,13 @@ impl Shards {
         self.wakes[at] = self.all[at].next_wake();
     }
 
+    /// See [`RaftGroup::sleep`](crate::raft::group::RaftGroup::sleep). That leaves nothing to
+    /// flush.
+    pub(crate) fn sleep(&mut self, index: ShardIndex, now: Instant) {
+        self.quiet_mut(index).group.sleep(now);
+        self.flushed(index);
+    }
+
     /// The order in which this round looks at shards; `None`: none has changed. Room on links
     /// goes to the shard that comes first, so each data shard is the first one in its turn. The
     /// cluster's own shard is always the last.

@@ -248,7 +248,8 @@ impl Tracer {
 
     #[inline]
     fn ended(&mut self, now: Now, name: (&Address, &GroupName), of: Traced, end: End) {
-        // Only a message whose trace is certainly recorded is an exemplar. Those of slow ones are few.
+        // Only a message whose trace is certainly recorded is an exemplar. Those of slow ones are
+        // few.
         let is_exemplar =
             |lease: LeaseTrace| lease.reason.is_some_and(|it| it != TraceReason::Slow);
         let exemplar = of.1.is_some_and(is_exemplar).then_some((of.0.id, now.wall));

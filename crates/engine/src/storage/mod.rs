@@ -58,6 +58,8 @@ const LIST_PAUSE: Duration = Duration::from_secs(1);
 const COPIES_MAX: usize = 64;
 /// Bytes of snapshots after which cleaning leaves the other shards to the next batch.
 const SNAPSHOT_STEP_BYTES: u64 = 512 << 10;
+/// Growth of the log after which it is cleaned, and the caches are trimmed, at the latest.
+const CLEANING_STEP_BYTES: u64 = 1 << 20;
 /// Copies that are planned at once.
 const PLANNED_MAX: usize = 16_384;
 /// Log that could go is kept only while this multiple of the reserve is free.
@@ -147,6 +149,8 @@ pub(crate) struct Storage {
     snapshots_pending: usize,
     /// A shard, a batch or a read made progress since the last cleaning.
     has_changed: bool,
+    /// Length of the log from which on that leads to a cleaning.
+    clean_from_bytes: u64,
     has_last_snapshots: bool,
     /// Shard snapshots written since the start.
     pub(crate) snapshots_total: u64,
@@ -199,6 +203,7 @@ impl Storage {
             copies_reading: 0,
             snapshots_pending: 0,
             has_changed: true,
+            clean_from_bytes: 0,
             has_last_snapshots: false,
             snapshots_total: 0,
             copies_total: 0,
@@ -306,10 +311,19 @@ impl Storage {
         self.has_changed = true;
     }
 
-    /// Whether it is time to [clean](Self::clean): only after progress, and once per batch.
-    pub(crate) fn take_changed(&mut self, now: Instant) -> bool {
+    /// Whether it is time to [clean](Self::clean): only after progress, and between two batches.
+    /// Without an upkeep of the node, the log must have grown by a step.
+    pub(crate) fn take_changed(&mut self, now: Instant, has_upkeep: bool) -> bool {
         self.has_changed |= self.clean_at.take_if(|at| *at <= now).is_some();
-        self.in_flight.is_none() && std::mem::take(&mut self.has_changed)
+        let end = self.bytes_before(self.writer.tail().position);
+        if has_upkeep {
+            self.clean_from_bytes = 0;
+        }
+        if self.in_flight.is_some() || end < self.clean_from_bytes {
+            return false;
+        }
+        self.clean_from_bytes = end + u64::from(self.segment_bytes / 8).min(CLEANING_STEP_BYTES);
+        std::mem::take(&mut self.has_changed)
     }
 
     /// Requests a read from disk.
@@ -405,6 +419,9 @@ impl Storage {
         let Some((expected, promises)) = self.in_flight.take() else { return false };
         assert_eq!(expected, batch, "batches are synced one after the other");
         self.has_changed = true;
+        if !promises.snapshots.is_empty() || !promises.copies.is_empty() {
+            self.clean_from_bytes = 0;
+        }
         self.writer.synced(batch);
         self.last_write = now;
         for (shard, round) in promises.rounds {
@@ -441,10 +458,11 @@ impl Storage {
 
     /// Bytes of log since the latest list of entries.
     fn unlisted_bytes(&self) -> u64 {
-        let segment_bytes = u64::from(self.segment_bytes);
-        let at =
-            |place: Position| u64::from(place.segment) * segment_bytes + u64::from(place.offset);
-        at(self.writer.tail().position) - at(self.listed.0)
+        self.bytes_before(self.writer.tail().position) - self.bytes_before(self.listed.0)
+    }
+
+    fn bytes_before(&self, place: Position) -> u64 {
+        u64::from(place.segment) * u64::from(self.segment_bytes) + u64::from(place.offset)
     }
 
     /// Returns segments that hold nothing needed, oldest first. Copies the live messages of

@@ -578,7 +578,8 @@ impl Delivery {
             return (offsets.end, Err(Code::LeaseLost));
         };
         let consumer = member.holder.consumer;
-        let (offsets, watch) = match { run.watches.within(offsets.clone()).next() } {
+        let first = run.watches.within(offsets.clone()).next();
+        let (offsets, watch) = match first {
             None => return (offsets.end, lost),
             Some((leased, _)) if leased.start > offsets.start => return (leased.start, lost),
             Some((leased, it)) if (it.consumer, it.attempt) == (consumer, attempt) => (leased, *it),
