@@ -1,0 +1,71 @@
+//! What a message costs three nodes together, in counts. Those do not drift as times do.
+
+use swarmmq_codec::counts::Step;
+
+use super::*;
+
+const NAMES: [&str; 4] = ["allocations", "allocated bytes", "parses", "lookups"];
+/// Another version of the standard library allocates a little differently.
+const TOLERANCE: f64 = 1.05;
+
+/// In the order of [`NAMES`]. The engine copies bytes only into memory that it has just allocated.
+#[derive(Debug, Default)]
+pub(super) struct Counts(Option<[u64; 4]>);
+
+impl Counts {
+    /// Does `work`, and counts it if a test wants that.
+    pub(super) fn add(&mut self, work: impl FnOnce()) {
+        let Some(sums) = &mut self.0 else { return work() };
+        let steps = || [Step::Parse, Step::Lookup].map(Step::total);
+        let (before, info, after) = (steps(), allocation_counter::measure(work), steps());
+        let more = [info.count_total, info.bytes_total, after[0] - before[0], after[1] - before[1]];
+        sums.iter_mut().zip(more).for_each(|(sum, more)| *sum += more);
+    }
+}
+
+/// Sends, delivers and acknowledges a batch of `count` bodies of 1 KiB each millisecond.
+fn assert_costs(count: u64, batches: u64, expected: [f64; 4]) {
+    let (mut cluster, mut sender) = (Cluster::with_segments(3, 64 << 20), Sender::new(1));
+    cluster.until("healthy", Duration::from_secs(30), |it| it.is_healthy());
+    cluster.pass(Duration::from_secs(10));
+    let shard = sender.shard("a", None, false);
+    let client = cluster.connect(cluster.leader(shard));
+    cluster.make(client, "a");
+    cluster.join(client, "a", "g", 1, 1024);
+    cluster.request(client, &sender.open(shard, "a"));
+    cluster.counts.0 = Some([0; 4]);
+    let mut delivered = 0;
+    for _ in 0..batches {
+        let Now { monotonic, wall } = cluster.now;
+        let pause = Duration::from_millis(1);
+        cluster.now = Now { monotonic: monotonic + pause, wall: wall.plus(pause) };
+        let rows = sender.next(shard, "a", count).map(|it| sender.seal(shard, "a", None, it, 1024));
+        cluster.send(client, &publish(shard, rows));
+        for (_, frame) in cluster.take(client) {
+            let Frame::Deliver(Deliver { items, .. }) = frame else { continue };
+            let messages = items.iter().map(|item| item.batch.count()).sum();
+            cluster.send(client, &settle(1, &Vec::from_iter(&items), SettleAction::Ack));
+            cluster
+                .send(client, &Frame::Credit(Credit { subscription: 1, messages, bytes: 1 << 20 }));
+            delivered += u64::from(messages);
+        }
+    }
+    assert_eq!(delivered, count * batches);
+    let counted = cluster.counts.0.unwrap().map(|sum| sum as f64 / delivered as f64);
+    for ((name, now), expected) in NAMES.into_iter().zip(counted).zip(expected) {
+        assert!(now <= expected * TOLERANCE, "{name} have risen: {counted:.3?}");
+        assert!(now >= expected / 1.25, "{name} have fallen, so expect less: {counted:.3?}");
+    }
+}
+
+#[test]
+#[cfg(debug_assertions)]
+fn a_message_in_a_batch_costs_no_more_than_it_did() {
+    assert_costs(256, 40, [0.97, 4360.0, 11.0, 0.22]);
+}
+
+#[test]
+#[cfg(debug_assertions)]
+fn a_single_message_costs_no_more_than_it_did() {
+    assert_costs(1, 1000, [168.0, 43_600.0, 15.0, 51.0]);
+}
