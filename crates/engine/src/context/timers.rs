@@ -56,6 +56,8 @@ timers! {
     Leaderships,
     /// Acknowledgements that have waited for a message in vain.
     Acks,
+    /// Appends that have waited for more, because no commit needs them.
+    SpareCopies,
     /// The list of leaders for clients.
     LeaderList,
     /// Publishes that a quota has delayed.

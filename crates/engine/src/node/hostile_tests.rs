@@ -268,7 +268,7 @@ fn besiege(attack: impl Fn(&[u8]) -> Vec<Vec<u8>>) -> (usize, usize) {
 #[test]
 fn frames_truncated_at_any_byte_do_not_disturb_other_clients() {
     let (open, closed) = besiege(cuts);
-    assert!(open > 0 && closed > 500, "{open} {closed}");
+    assert!(open == 0 && closed > 500, "no frame ends early: {open} {closed}");
 }
 
 #[test]

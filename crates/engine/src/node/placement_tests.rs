@@ -55,7 +55,8 @@ fn a_cluster_that_gets_zones_survives_the_loss_of_each() {
     });
     cluster.label("aabbb");
     cluster.settle();
-    assert!(cluster.problems()[0].contains("add a node in a third zone"));
+    let problems = cluster.problems();
+    assert!(problems[0].contains("add a node in a third zone"), "{problems:?}");
     cluster.label("aabbc");
     for zone in [&[3, 4][..], &[5], &[1, 2]] {
         cluster.settle();

@@ -1,4 +1,4 @@
-//! Quiet shards sleep, and that delays nothing.
+//! Quiet shards sleep, spare copies are gathered, and neither delays anything.
 
 use super::*;
 
@@ -71,4 +71,82 @@ fn a_sleeping_leader_steps_down_when_its_followers_are_silent() {
     }
     let within = 2 * ClusterSettings::default().election_timeout;
     cluster.until("stepped down", within, |it| !it.node(leader).shards()[0].is_leader());
+}
+
+const MILLISECOND: Duration = Duration::from_millis(1);
+
+/// Publishes to one address, once in every millisecond.
+struct Trickle {
+    cluster: Cluster,
+    sender: Sender,
+    client: (NodeId, ConnectionId),
+    address: String,
+    shard: usize,
+}
+
+impl Trickle {
+    fn new(shard: ShardId) -> Self {
+        let (mut cluster, mut sender) = (asleep(), Sender::new(1));
+        let is_there = |address: &String| sender.shard(address, None, false) == shard;
+        let address = (0..).map(|number| format!("a{number}")).find(is_there).unwrap();
+        let client = cluster.connect(cluster.leader(shard));
+        cluster.make(client, &address);
+        cluster.publish(client, &mut sender, &address);
+        Self { cluster, sender, client, address, shard: shard.0 as usize }
+    }
+
+    /// Returns the milliseconds until its confirmation.
+    fn publish(&mut self) -> u32 {
+        let (cluster, (_, frame)) =
+            (&mut self.cluster, self.sender.next_frames(&self.address, None, 10));
+        let request = cluster.send(self.client, &frame);
+        let confirms = |_: &u32| {
+            cluster.run();
+            cluster.now.monotonic = cluster.now.monotonic + MILLISECOND;
+            cluster.response(self.client, request).is_some()
+        };
+        (0..100).find(confirms).expect("it is confirmed")
+    }
+
+    /// The followers with the entries that each lacks, the one with most first.
+    fn lags(&mut self) -> Vec<(u64, NodeId)> {
+        let mut last =
+            |it| self.cluster.node(it).shards()[self.shard].group.consensus().last_index();
+        let (leader, all) = (self.client.0, last(self.client.0));
+        let followers = (1..=3).map(NodeId).filter(|node| *node != leader);
+        let mut lags = Vec::from_iter(followers.map(|node| (all - last(node), node)));
+        lags.sort_unstable_by(|a, b| b.cmp(a));
+        lags
+    }
+}
+
+#[test]
+fn one_follower_gets_a_trickle_in_bulk_and_at_once_when_the_other_is_late() {
+    let (mut trickle, mut most) = (Trickle::new(SHARD), 0);
+    for _ in 0..50 {
+        assert_eq!(trickle.publish(), 0);
+        let lags = trickle.lags();
+        assert_eq!(lags[1].0, 0, "a majority has it");
+        most = most.max(lags[0].0);
+    }
+    assert!((7..=9).contains(&most), "{most} entries have waited");
+    let first = trickle.lags().into_iter().map(|(_, node)| node).min().unwrap();
+    freeze(&mut trickle.cluster, first, SECOND);
+    let waits = Vec::from_iter((0..50).map(|_| trickle.publish()));
+    assert_eq!(waits.iter().sum::<u32>(), 2, "the other takes its place: {waits:?}");
+}
+
+#[test]
+fn a_candidate_that_lacks_the_latest_entries_does_not_delay_the_election() {
+    // The shard decides which follower campaigns first.
+    for shard in 0..2 {
+        let mut trickle = Trickle::new(ShardId(shard));
+        while trickle.lags()[0].0 < 2 {
+            trickle.publish();
+        }
+        let (complete, shard) = (trickle.lags()[1].1, trickle.shard);
+        trickle.cluster.kill(trickle.client.0);
+        let leads = |it: &mut Cluster| it.node(complete).shards()[shard].is_serving();
+        trickle.cluster.until("elected", 10 * MILLISECOND, leads);
+    }
 }

@@ -1,7 +1,7 @@
 //! How other nodes are reached: links, sessions, paths, and the messages in both directions.
 //!
 //! `paths` follows the choice of routes, `session` numbers and orders the packets, `outgoing` packs
-//! them.
+//! them. `heartbeats` and `spare_copies` make fewer of them.
 
 pub(crate) mod catch_up_window;
 mod heartbeats;
@@ -9,6 +9,7 @@ pub(crate) mod join;
 pub(crate) mod outgoing;
 pub(crate) mod paths;
 pub(crate) mod payload_transfer;
+mod spare_copies;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -59,6 +60,7 @@ struct Outbox {
     /// Consensus messages to be packed. The emptied lists stay and keep their capacity, because
     /// nearly every wake-up fills some.
     consensus: BTreeMap<(NodeId, Class), Vec<(ShardId, Message)>>,
+    spare_copies: BTreeMap<NodeId, spare_copies::SpareCopies>,
     /// Log entries that wait because the catch-up window of their node is full.
     waiting: BTreeMap<NodeId, Vec<(ShardId, Message)>>,
     catch_up: CatchUpWindows,
@@ -71,6 +73,7 @@ impl Outbox {
     fn lost(&mut self, node: NodeId) {
         self.messages.retain(|(to, _, _)| *to != node);
         self.consensus.retain(|(to, _), _| *to != node);
+        self.spare_copies.remove(&node);
         self.waiting.remove(&node);
         self.catch_up.lost(node);
     }

@@ -1,11 +1,14 @@
 //! Packs everything for other nodes into packets after each event. The catch-up window limits log
 //! entries, snapshots and payloads.
 
-use swarmmq_protocol::{id::ShardId, limits::PACKET_BYTES_MAX};
+use swarmmq_protocol::{
+    id::{NodeId, ShardId},
+    limits::PACKET_BYTES_MAX,
+};
 
-use super::{Peers, catch_up_window::is_heavy};
+use super::{Outbox, Peers, catch_up_window::is_heavy};
 use crate::{
-    context::Context,
+    context::{Context, timers::Timer},
     messages::{
         action::Action,
         io::Effects,
@@ -29,6 +32,8 @@ impl Peers {
     /// Moves all pending messages for other nodes into packets.
     pub(crate) fn pack(&mut self, cx: &mut Context, out: &mut Effects) {
         self.send_paced(cx);
+        self.outbox.resume_waiting();
+        let waits = self.outbox.spared(cx);
         let (peer_sessions, links) = (&mut cx.reach.sessions, &cx.reach.links);
         let mut too_long = false;
         let is_narrow = self.overlay.links().is_backed_up();
@@ -50,15 +55,9 @@ impl Peers {
             bytes
         };
         let catch_up = &mut self.outbox.catch_up;
-        for (to, waited) in &mut self.outbox.waiting {
-            if !waited.is_empty() && catch_up.is_open(*to) {
-                let later = self.outbox.consensus.entry((*to, Class::Consensus)).or_default();
-                waited.append(later);
-                std::mem::swap(waited, later);
-            }
-        }
         for ((to, class), messages) in &mut self.outbox.consensus {
-            while !messages.is_empty() {
+            let is_due = *class != Class::Consensus || !waits.contains(to);
+            while is_due && !messages.is_empty() {
                 if !catch_up.is_open(*to) {
                     let all = std::mem::take(messages).into_iter();
                     let (entries, others) =
@@ -98,6 +97,36 @@ impl Peers {
             .extend(self.outbox.relayed.drain(..).filter(|(next, _)| links.contains_key(next)));
         out.peers = self.links_changed.take();
         out.unwanted.extend(std::mem::take(&mut self.unwanted));
+    }
+}
+
+impl Outbox {
+    /// Puts the entries that have waited for an open catch-up window before the later ones.
+    fn resume_waiting(&mut self) {
+        for (to, waited) in &mut self.waiting {
+            if !waited.is_empty() && self.catch_up.is_open(*to) {
+                let later = self.consensus.entry((*to, Class::Consensus)).or_default();
+                waited.append(later);
+                std::mem::swap(waited, later);
+            }
+        }
+    }
+
+    /// The nodes whose appends wait for more.
+    fn spared(&mut self, cx: &mut Context) -> Vec<NodeId> {
+        let mut nodes = Vec::new();
+        cx.timers.set(Timer::SpareCopies, None);
+        for ((to, class), messages) in &self.consensus {
+            if *class == Class::Consensus
+                && !messages.is_empty()
+                && let Some(until) =
+                    self.spare_copies.entry(*to).or_default().wait_until(cx, messages)
+            {
+                cx.timers.set_by(Timer::SpareCopies, until);
+                nodes.push(*to);
+            }
+        }
+        nodes
     }
 }
 

@@ -440,10 +440,12 @@ impl RaftGroup {
             self.silence.give_up();
             // The candidate may lack entries that this replica has.
             self.campaign_at(now + CAMPAIGN_TIME);
-        } else if let Some(own) = &mut self.early_election
-            && message.index >= self.consensus.last_index()
-        {
-            own.at = own.at.max(now + STAGGER);
+        } else if let Some(own) = &mut self.early_election {
+            // A candidate that lacks entries cannot get this vote, so its turn is over.
+            own.at = match message.index < self.consensus.last_index() {
+                true => now + own.at.since(now + STAGGER),
+                false => own.at.max(now + STAGGER),
+            };
         }
     }
 

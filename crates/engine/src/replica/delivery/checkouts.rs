@@ -114,9 +114,11 @@ impl GroupDelivery {
             let consumer = round.members[&subscriber].holder.consumer;
             // An idle consumer starts with a small window again.
             self.paces.sent(round.now.monotonic, consumer, 0);
-            let room = Some(self.paces.room(consumer)).filter(|room| consumers > 1 && *room > 0);
+            let capacity = Some(self.paces.capacity(consumer))
+                .filter(|capacity| consumers > 1 && *capacity > 0);
             let (messages_max, bytes_max) = credits.left(subscriber);
-            let messages_max = messages_max.min(share).min(allowance).min(room.unwrap_or(share));
+            let messages_max =
+                messages_max.min(share).min(allowance).min(capacity.unwrap_or(share));
             let (mut taken, mut of_ready) = (Refund { subscriber, messages: 0, bytes: 0 }, 0);
             while taken.messages < messages_max
                 && taken.bytes < bytes_max

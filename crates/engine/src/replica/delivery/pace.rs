@@ -108,7 +108,7 @@ impl Paces {
     }
 
     /// How many more messages `consumer` gets until it has enough.
-    pub(super) fn room(&self, consumer: ConsumerId) -> u32 {
+    pub(super) fn capacity(&self, consumer: ConsumerId) -> u32 {
         self.by_consumer.get(&consumer).map_or(u32::MAX, |it| it.window.saturating_sub(it.waiting))
     }
 
