@@ -104,6 +104,8 @@ record! {
         /// When the first of its unsettled messages was stored that a leader lacks because of disk
         /// damage. It waits until it is repaired or skipped, and so do those that must follow it.
         pub first_missing: Option<WallTime>,
+        /// The bound that keeps it from beginning new messages in a shard.
+        pub limit_reached: Option<crate::group::GroupLimit>,
     }
 }
 

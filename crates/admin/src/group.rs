@@ -73,6 +73,52 @@ impl Controls {
     }
 }
 
+variants! {
+    /// A bound that keeps a group from beginning new messages. It continues with those that it has
+    /// begun.
+    #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+    pub enum GroupLimit {
+        /// It has as many leases as `consumer.max_active` allows.
+        Leases = 1,
+        /// As many of its keys have messages that wait behind another.
+        BlockedKeys = 2,
+        /// Its leases, retries and blocked keys take all memory that it can get.
+        Memory = 3,
+    }
+}
+
+impl GroupLimit {
+    /// Its name in JSON.
+    pub const fn name(self) -> &'static str {
+        match self {
+            Self::Leases => "leases",
+            Self::BlockedKeys => "blocked_keys",
+            Self::Memory => "memory",
+        }
+    }
+
+    /// Why the group begins nothing new.
+    pub const fn meaning(self) -> &'static str {
+        match self {
+            Self::Leases => "its consumers hold as many messages as consumer.max_active allows",
+            Self::BlockedKeys => "as many of its keys are blocked as consumer.max_active allows",
+            Self::Memory => "its leases, retries and blocked keys take its share of the memory",
+        }
+    }
+
+    /// What helps.
+    pub const fn action(self) -> &'static str {
+        match self {
+            Self::Leases | Self::BlockedKeys => {
+                "let its consumers settle what they have begun, or raise `swarmmq settings set consumer.max_active=NUMBER`"
+            }
+            Self::Memory => {
+                "repair what makes its messages fail, delete dead letters, or give the nodes more memory"
+            }
+        }
+    }
+}
+
 view! {
     /// A change of the [`Controls`] of a group. Absent ones stay as they are.
     #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

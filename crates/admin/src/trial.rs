@@ -326,7 +326,7 @@ mod tests {
             (plan("cluster.format", "2", 60), "it only rises"),
             (plan("routing.samples", "5", 4), "the trial lasts from 5s to 1d"),
             (experiment(plan("routing.samples", "5", 479)), "with this window 8m to 1000m"),
-            (experiment(plan("dedup.max_keys", "5", 600)), "cannot alternate"),
+            (experiment(plan("consumer.max_active", "5", 600)), "cannot alternate"),
         ];
         for (plan, words) in refused {
             assert!(plan.check().unwrap_err().contains(words), "{:?}", plan.check());

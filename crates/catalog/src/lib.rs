@@ -49,6 +49,7 @@ use swarmmq_protocol::{
 use swarmmq_queues::{
     event::Event,
     outcome::Outcome,
+    owner::Owner,
     settings::{Settings, Start, VersionedControls},
 };
 
@@ -532,6 +533,13 @@ impl Catalog {
     pub fn lifetime(&self, address: &Address, group: &GroupName) -> Lifetime {
         let expiry = self.expiring.get(&(address.clone(), Some(group.clone())));
         expiry.map_or(Lifetime::Permanent, |expiry| expiry.lifetime)
+    }
+
+    /// Whose share the memory of a group counts for. Groups of root and inherited ones have the
+    /// default.
+    pub fn owner_of(&self, address: &Address, group: &GroupName) -> Owner {
+        let creator = self.access.owners.get(&Owned::Group(address.clone(), group.clone()));
+        creator.map(Owner::named).unwrap_or_default()
     }
 
     /// Definition of a group, if it exists.

@@ -157,6 +157,8 @@ pub struct GroupInfo {
     /// When the first of its unsettled messages was stored that a leader lacks because of disk
     /// damage. It waits until it is repaired or skipped, and so do those that must follow it.
     pub first_missing: Option<crate::WallTime>,
+    /// The bound that keeps it from beginning new messages in a shard.
+    pub limit_reached: Option<swarmmq_admin::group::GroupLimit>,
 }
 
 impl GroupInfo {
@@ -171,6 +173,7 @@ impl GroupInfo {
             lifetime: group.lifetime,
             controls: group.controls,
             first_missing: group.first_missing,
+            limit_reached: group.limit_reached,
         }
     }
 }

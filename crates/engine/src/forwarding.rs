@@ -30,16 +30,10 @@ use crate::{
 
 /// Time limit of a request without a response.
 const REQUEST_TIME_MAX: Duration = Duration::from_secs(10);
-/// The same for a reservation: no election replaces a frozen node that has one.
-const RESERVE_TIME_MAX: Duration = Duration::from_secs(2);
 /// Pause between checks for requests over the time limit.
 const CHECK_PAUSE: Duration = Duration::from_millis(250);
 
 impl ShardRequest {
-    fn time_max(&self) -> Duration {
-        if matches!(self, Self::Reserve { .. }) { RESERVE_TIME_MAX } else { REQUEST_TIME_MAX }
-    }
-
     /// Whether it removes a queue or group. Its revision protects what is created later.
     fn removes(&self) -> bool {
         matches!(
@@ -127,16 +121,7 @@ impl Forwarding {
     fn dispatch(&mut self, cx: &mut Context, number: u64) {
         let Some(pending) = self.pending.get_mut(&number) else { return };
         let shard = pending.shard;
-        let to = match (&pending.request, cx.leaders.of(shard)) {
-            (&ShardRequest::Reserve { node, .. }, _) => {
-                if node != cx.me() && !cx.reach.reaches(node) {
-                    return self.finish(cx, number, Response::Refused(Code::NotLeader));
-                }
-                node
-            }
-            (_, Some((_, leader))) => leader,
-            (_, None) => return,
-        };
+        let Some((_, to)) = cx.leaders.of(shard) else { return };
         pending.at = Some(to);
         cx.shards.quiet_mut(shard).group.requested(cx.now.monotonic);
         if let ShardRequest::Publish(batch) = &pending.request
@@ -313,7 +298,7 @@ impl Forwarding {
         let now = cx.now.monotonic;
         cx.timers.set(Timer::Requests, (!self.pending.is_empty()).then_some(now + CHECK_PAUSE));
         let is_overdue = |pending: &PendingRequest| {
-            now.since(pending.since) >= pending.request.time_max()
+            now.since(pending.since) >= REQUEST_TIME_MAX
                 && !matches!(pending.purpose, Purpose::Departure)
         };
         for number in self.numbers(is_overdue) {

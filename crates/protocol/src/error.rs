@@ -152,9 +152,6 @@ codes! {
     NodeAnswers = 72, "node_answers";
     /// A node that was not reported as lost does not respond.
     NodeSilent = 73, "node_silent";
-    /// The shard remembers as many deduplication keys as `dedup.max_keys` allows, of all
-    /// principals or of this one.
-    DedupFull = 75, "dedup_full";
     /// A replica of the shard has no memory for more messages, groups or dead letters, of any
     /// principal or of this one.
     MemoryFull = 76, "memory_full";

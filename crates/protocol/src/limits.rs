@@ -76,8 +76,9 @@ pub const PRODUCERS_PER_SHARD_MAX: usize = 100_000;
 /// Lanes of one principal that one shard remembers. The limit keeps one principal from using up the
 /// shard's memory.
 pub const PRODUCERS_PER_PRINCIPAL_MAX: usize = 20_000;
-/// Deduplication keys that one shard remembers. The setting `dedup.max_keys` overrides it.
-pub const DEDUP_KEYS_PER_SHARD_MAX: u32 = 2_000_000;
+/// Leases of one group in a shard, and its blocked keys. The setting `consumer.max_active`
+/// overrides it.
+pub const GROUP_ACTIVE_MAX: u32 = 100_000;
 /// Time for which an address remembers a deduplication key, unless it has a window of its own.
 pub const DEDUP_WINDOW: Duration = Duration::from_secs(24 * 3600);
 /// Shortest deduplication window.

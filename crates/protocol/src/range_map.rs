@@ -104,6 +104,11 @@ impl<K: Key, V> RangeMap<K, V> {
         self.len as usize
     }
 
+    /// Number of ranges.
+    pub fn range_count(&self) -> usize {
+        self.ranges.len()
+    }
+
     /// Whether it has no key.
     pub fn is_empty(&self) -> bool {
         self.len == 0

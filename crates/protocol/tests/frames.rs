@@ -222,6 +222,7 @@ fn examples() -> Vec<(u64, Frame)> {
                 lifetime: Lifetime::Temporary,
                 controls: Default::default(),
                 first_missing: None,
+                limit_reached: None,
             }],
             delayed: 0,
         }))),

@@ -83,8 +83,6 @@ pub enum Bug {
     CountOnlyUnreadInPurge,
     /// Look for a deduplication key in all addresses of the shard.
     ShareDedupKeys,
-    /// Let one principal fill the table of deduplication keys.
-    IgnoreDedupShares,
     /// Drop the lease extensions of a principal that publishes beyond its rate.
     ThrottleExtensions,
     /// Accept publishes beyond the quota for stored bytes.
@@ -196,7 +194,6 @@ pub const ALL: &[Bug] = &[
     Bug::RedriveInReverse,
     Bug::CountOnlyUnreadInPurge,
     Bug::ShareDedupKeys,
-    Bug::IgnoreDedupShares,
     Bug::ThrottleExtensions,
     Bug::IgnoreStorageQuota,
     Bug::IgnoreMemoryLimit,

@@ -3,137 +3,179 @@
 //!
 //! Nodes cannot verify the hash of a key, so it counts only within its address (safety rule 29).
 //! An address remembers a key for its deduplication window, whatever happens to the message. No key
-//! is forgotten earlier: at the limit new ones are refused. This is durable state: only `apply`
+//! is forgotten earlier: without memory, new ones are refused. This is durable state: only `apply`
 //! changes it.
+//!
+//! A key is kept as a *stub*: the record of a message without a payload, with the hash as its key.
+//! So it is packed, written, sent and found as messages are.
 
 use std::{
-    collections::{BTreeMap, BTreeSet, VecDeque},
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
     time::Duration,
 };
 
-use swarmmq_codec::record;
 use swarmmq_protocol::{
-    id::{Address, DedupHash, Offset},
+    delivery::Priority,
+    envelope::Head,
+    id::{
+        Address, DedupHash, KeyHash, KeyId, KeyRenewal, LaneId, LaneName, Offset, ProducerEpoch,
+        ProducerId, Salt, Sequence,
+    },
     time::WallTime,
 };
 
-use crate::{owner::Owner, share::Share};
+use crate::{
+    index::{ChunkSize, Indexed, Listing, MessageIndex},
+    message::Message,
+    owner::Owner,
+    usage::{MESSAGE_MEMORY_BYTES, Usage, Usages},
+};
 
-record! {
-    /// Limit for the keys of one publish. Its entry carries it, because `apply` cannot read the
-    /// catalog.
-    #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-    pub struct DedupLimit {
-        /// The setting `dedup.max_keys`.
-        pub keys_max: u32,
-        /// The producer belongs to a principal, which gets only its share of the table.
-        pub has_share: bool,
+/// One key and the message that has it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct UsedKey {
+    /// When the message was stored.
+    pub at: WallTime,
+    /// Hash of the key.
+    pub key: DedupHash,
+    /// Offset of the message.
+    pub offset: Offset,
+    /// Whose share it counts for.
+    pub owner: Owner,
+}
+
+impl UsedKey {
+    fn of((offset, stub): Indexed<'_>) -> Self {
+        let key = DedupHash(stub.key.map(|key| key.0).unwrap_or_default());
+        Self { at: stub.published_at, key, offset: Offset(offset), owner: stub.owner }
     }
 }
 
-record! {
-    /// One key and the message that has it.
-    #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-    pub struct UsedKey {
-        /// When the message was stored.
-        pub at: WallTime,
-        /// Hash of the key.
-        pub key: DedupHash,
-        /// Offset of the message.
-        pub offset: Offset,
-        /// Whose share it counts for.
-        pub owner: Owner,
-    }
+/// Memory that so many keys of one address take, if they were taken in batches.
+pub fn memory_bytes_of(count: u64) -> u64 {
+    let open = count.min(MessageIndex::OPEN_MESSAGES_MAX as u64);
+    (open * MESSAGE_MEMORY_BYTES).saturating_add((count - open).saturating_mul(80))
 }
 
-record! {
-    /// The keys of one address; at least one.
-    #[derive(Clone, Debug, Default, PartialEq, Eq)]
-    struct Table {
-        window: Duration,
-        /// Keys in the order in which they were taken. They are forgotten in this order.
-        taken: VecDeque<UsedKey>,
-        known: BTreeMap<DedupHash, Offset> = BTreeMap::new(),
-    }
+/// The keys of one address; at least one.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Table {
+    pub(crate) window: Duration,
+    /// In the order in which the keys were taken. They are forgotten in this order.
+    pub(crate) stubs: MessageIndex,
 }
 
 impl Table {
     fn expiry(&self) -> Option<WallTime> {
-        self.taken.front().map(|oldest| oldest.at.plus(self.window))
+        self.stubs.first().map(|(_, oldest)| oldest.published_at.plus(self.window))
+    }
+
+    fn find(&self, key: &DedupHash) -> Option<UsedKey> {
+        self.stubs.of_key((KeyHash(key.0), Priority::Normal), 0, |_| true).next().map(UsedKey::of)
+    }
+
+    /// Forgets the keys before the first one whose window lasts beyond `time`.
+    fn forget(&mut self, time: WallTime, usages: &mut Usages) {
+        let (window, stubs) = (self.window, &mut self.stubs);
+        let lasts = |at: WallTime| time < at.plus(window);
+        let first = stubs.scan(0, |it| lasts(it.times().1)).find(|it| lasts(it.1.published_at));
+        let end = first.map_or(u64::MAX, |(offset, _)| offset);
+        let mut gone = Vec::new();
+        if stubs.counts_within(0..=end).any(|count| count > 1) {
+            let whole = stubs.remove_chunks(|chunk| *chunk.offsets().end() < end);
+            gone.extend(whole.iter().flat_map(|chunk| chunk.usages()));
+        }
+        stubs.remove_below(end, |_, stub| gone.push((stub.owner, Usage::of(stub))));
+        usages.follow(stubs);
+        gone.into_iter().for_each(|(owner, usage)| usages.remove(owner, usage));
     }
 }
 
-record! {
-    /// All deduplication keys that a shard remembers.
-    #[derive(Clone, Debug, Default, PartialEq, Eq)]
-    pub struct DedupKeys {
-        tables: BTreeMap<Address, Table>,
-        /// When the oldest key of each address expires.
-        expiries: BTreeSet<(WallTime, Address)> = BTreeSet::new(),
-        counts: BTreeMap<Owner, u64> = BTreeMap::new(),
-        total: u64 = 0,
-    }
-    restore |keys| {
-        for (address, Table { window, taken, .. }) in std::mem::take(&mut keys.tables) {
-            taken.into_iter().for_each(|taken| keys.take(&address, window, taken));
+/// The head of the stubs of `address`. They have no use for one.
+fn blank_head(address: &Address) -> Arc<Head> {
+    let (producer, epoch, id) = (ProducerId(0), ProducerEpoch(1), LaneId(0));
+    let lane = LaneName { producer, epoch, id, address: address.clone() };
+    Arc::new(Head { lane, key_id: KeyId(1), renewal: KeyRenewal(0), salt: Salt([0; 32]) })
+}
+
+/// All deduplication keys that a shard remembers.
+#[derive(Clone, Debug, Default)]
+pub struct DedupKeys {
+    pub(crate) tables: BTreeMap<Address, Table>,
+    /// When the oldest key of each address expires.
+    expiries: BTreeSet<(WallTime, Address)>,
+    /// Local: what the keys of each principal take.
+    pub(crate) usages: Usages,
+}
+
+impl FromIterator<(Address, Table)> for DedupKeys {
+    fn from_iter<I: IntoIterator<Item = (Address, Table)>>(tables: I) -> Self {
+        let mut keys = Self::default();
+        for (address, table) in BTreeMap::from_iter(tables) {
+            table.stubs.chunks().for_each(|chunk| keys.usages.add_chunk(chunk));
+            keys.attach(address, table);
         }
-    };
+        keys
+    }
 }
 
 impl DedupKeys {
     /// Offset of the message to `address` with `key`.
     pub fn find(&self, address: &Address, key: &DedupHash) -> Option<Offset> {
-        self.tables.get(address)?.known.get(key).copied()
+        self.tables.get(address)?.find(key).map(|taken| taken.offset)
     }
 
     /// Like [`DedupKeys::find`] after [`DedupKeys::forget`] at `time`. Cost: O(log keys).
     pub fn find_at(&self, time: WallTime, address: &Address, key: &DedupHash) -> Option<Offset> {
-        let (table, offset) = (self.tables.get(address)?, self.find(address, key)?);
-        let position = table.taken.binary_search_by_key(&offset, |taken| taken.offset).ok()?;
-        (time < table.taken[position].at.plus(table.window)).then_some(offset)
+        let table = self.tables.get(address)?;
+        table.find(key).filter(|taken| time < taken.at.plus(table.window)).map(|it| it.offset)
     }
 
     /// The keys of `address` from this offset on, oldest first.
-    pub fn since(
-        &self,
-        address: &Address,
-        offset: Offset,
-    ) -> impl ExactSizeIterator<Item = &UsedKey> {
-        let taken = self.tables.get(address).map(|table| &table.taken);
-        taken
-            .map(|all| all.range(all.partition_point(|it| it.offset < offset)..))
-            .unwrap_or_default()
+    pub fn since(&self, address: &Address, offset: Offset) -> impl Iterator<Item = UsedKey> {
+        let table = self.tables.get(address).into_iter();
+        table.flat_map(move |table| table.stubs.iter_from(offset.0)).map(UsedKey::of)
     }
 
-    /// Number of keys of one owner. `None`: of all.
-    pub fn count(&self, owner: Option<Owner>) -> u64 {
-        owner.map_or(self.total, |owner| self.counts.get(&owner).copied().unwrap_or(0))
+    /// Number of the keys of `address`.
+    pub fn count(&self, address: &Address) -> u64 {
+        self.tables.get(address).map_or(0, |table| table.stubs.len() as u64)
     }
 
     /// Whether no key is remembered.
     pub fn is_empty(&self) -> bool {
-        self.total == 0
+        self.tables.is_empty()
     }
 
-    /// The part that a principal has of a table with `keys_max` places. `None`: root.
-    pub fn share(&self, keys_max: u32, owner: Option<Owner>) -> Share {
-        Share { max: keys_max.into(), used: self.total, own: owner.map(|_| self.count(owner)) }
-    }
-
-    /// Remembers a key of an address with this `window`, unless it is known. The caller has checked
-    /// the limit.
-    pub fn take(&mut self, address: &Address, window: Duration, taken: UsedKey) {
-        let table = self.tables.entry(address.clone()).or_insert_with(|| {
-            self.expiries.insert((taken.at.plus(window), address.clone()));
-            Table { window, ..Table::default() }
-        });
-        if table.known.contains_key(&taken.key) {
-            return;
+    /// Remembers a key of an address with this `window` behind all others, unless it is known.
+    pub fn take(&mut self, address: &Address, window: Duration, taken: UsedKey, size: ChunkSize) {
+        if self.find(address, &taken.key).is_none() {
+            let last = self.tables.get(address).and_then(|table| table.stubs.last_offset());
+            let offset = last.map_or(taken.offset, |last| taken.offset.max(Offset(last + 1)));
+            self.take_new(address, window, UsedKey { offset, ..taken }, size);
         }
-        table.known.insert(taken.key, taken.offset);
-        table.taken.push_back(taken);
-        *self.counts.entry(taken.owner).or_default() += 1;
-        self.total += 1;
+    }
+
+    /// The same for a key that is not known, and whose offset is higher than all others.
+    pub(crate) fn take_new(
+        &mut self,
+        address: &Address,
+        window: Duration,
+        UsedKey { at, key, offset, owner }: UsedKey,
+        size: ChunkSize,
+    ) {
+        let Table { stubs, .. } = self.tables.entry(address.clone()).or_insert_with(|| {
+            self.expiries.insert((at.plus(window), address.clone()));
+            Table { window, stubs: MessageIndex::new(Listing::DistinctKeys) }
+        });
+        let head = stubs.last_open().map_or_else(|| blank_head(address), |it| it.head.clone());
+        // A sequence that rises with the offsets takes no byte.
+        let blank = Message::blank(offset, head, Sequence(u64::from(offset.0 as u32)));
+        let stub = Message { key: Some(KeyHash(key.0)), published_at: at, owner, ..blank };
+        self.usages.add(owner, Usage::of(&stub));
+        stubs.push(offset.0, stub, Some(size));
+        self.usages.follow(stubs);
     }
 
     /// The earliest time at which [`DedupKeys::forget`] forgets a key. Cost: O(log addresses).
@@ -146,14 +188,7 @@ impl DedupKeys {
         while let Some((_, address)) = self.expiries.first().filter(|(at, _)| *at <= time).cloned()
         {
             let mut table = self.detach(&address).expect("every expiry has a table");
-            while table.expiry().is_some_and(|at| at <= time) {
-                let oldest = table.taken.pop_front().expect("it has an expiry");
-                table.known.remove(&oldest.key);
-                self.uncount(oldest.owner);
-            }
-            if table.taken.len() < table.taken.capacity() / 4 {
-                table.taken.shrink_to(2 * table.taken.len());
-            }
+            table.forget(time, &mut self.usages);
             self.attach(address, table);
         }
     }
@@ -167,17 +202,19 @@ impl DedupKeys {
         }
     }
 
-    /// Forgets all keys of an address. Cost: O(its keys).
+    /// Forgets all keys of an address. Cost: O(its chunks).
     pub(crate) fn remove(&mut self, address: &Address) {
-        let taken = self.detach(address).into_iter().flat_map(|table| table.taken);
-        taken.for_each(|taken| self.uncount(taken.owner));
+        if let Some(table) = self.detach(address) {
+            table.stubs.chunks().for_each(|chunk| self.usages.remove_chunk(chunk));
+        }
     }
 
     /// Follows a step of the time: `change` moves the time at which each key was taken.
     pub(crate) fn move_times(&mut self, change: impl Fn(&mut WallTime)) {
         self.expiries.clear();
         for (address, mut table) in std::mem::take(&mut self.tables) {
-            table.taken.iter_mut().for_each(|taken| change(&mut taken.at));
+            table.stubs.change_all(|stub| change(&mut stub.published_at));
+            self.usages.follow(&mut table.stubs);
             self.attach(address, table);
         }
     }
@@ -195,25 +232,24 @@ impl DedupKeys {
         }
     }
 
-    fn uncount(&mut self, owner: Owner) {
-        let count = self.counts.get_mut(&owner).expect("every key is counted");
-        *count -= 1;
-        if *count == 0 {
-            self.counts.remove(&owner);
-        }
-        self.total -= 1;
+    /// All keys; those of one address oldest first.
+    pub fn iter(&self) -> impl Iterator<Item = (&Address, UsedKey)> {
+        self.tables.keys().flat_map(|of| self.since(of, Offset(0)).map(move |taken| (of, taken)))
     }
 
-    /// All keys; those of one address oldest first.
-    pub fn iter(&self) -> impl Iterator<Item = (&Address, &UsedKey)> {
-        self.tables.iter().flat_map(|(of, table)| table.taken.iter().map(move |taken| (of, taken)))
+    /// Asserts the invariants. Cost: O(keys).
+    pub(crate) fn check(&self) {
+        let mut usages = Usages::default();
+        for Table { stubs, .. } in self.tables.values() {
+            stubs.check();
+            stubs.chunks().for_each(|chunk| usages.add_chunk(chunk));
+        }
+        assert_eq!(usages, self.usages, "deduplication keys counted per owner");
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use swarmmq_codec::Field;
-
     use super::*;
 
     const KEY: DedupHash = DedupHash([1; 16]);
@@ -236,8 +272,8 @@ mod tests {
             offset: Offset(n.into()),
             owner: Owner([n; 6]),
         };
-        keys.take(&address("long"), 60 * MINUTE, taken(0));
-        keys.take(&address("short"), MINUTE, taken(10));
+        keys.take(&address("long"), 60 * MINUTE, taken(0), ChunkSize::default());
+        keys.take(&address("short"), MINUTE, taken(10), ChunkSize::default());
         keys
     }
 
@@ -254,7 +290,7 @@ mod tests {
         keys.forget(at(70));
         assert_eq!((found(&keys), keys.next_expiry()), ([Some(0), None], Some(at(3600))));
         keys.forget(at(3600));
-        assert_eq!(keys, DedupKeys::default());
+        assert!(keys.is_empty() && keys.usages == Usages::default());
     }
 
     #[test]
@@ -270,7 +306,8 @@ mod tests {
     fn a_removed_address_frees_its_places_at_once() {
         let mut keys = two_addresses();
         keys.remove(&address("short"));
-        assert_eq!((keys.count(None), keys.count(Some(Owner([10; 6])))), (1, 0));
+        let memory = |owner| keys.usages.of(owner).memory_bytes;
+        assert_eq!([None, Some(Owner([10; 6]))].map(memory), [MESSAGE_MEMORY_BYTES, 0]);
         assert_eq!(keys.next_expiry(), Some(at(3600)));
     }
 
@@ -282,8 +319,20 @@ mod tests {
     }
 
     #[test]
-    fn keys_survive_encoding_and_decoding() {
-        let keys = two_addresses();
-        assert_eq!(DedupKeys::from_bytes(keys.to_bytes()), Ok(keys));
+    fn packed_keys_survive_a_snapshot_and_are_forgotten_one_by_one_or_by_chunks() {
+        let (mut state, a) = (crate::state::State::default(), address("a"));
+        let key = |number: u64| DedupHash(u128::from(number).to_le_bytes());
+        for number in 0..500 {
+            let (offset, owner) = (Offset(2 * number), Owner([number as u8 % 3; 6]));
+            let taken = UsedKey { at: at(number), key: key(number), offset, owner };
+            state.dedup_keys.take(&a, MINUTE, taken, ChunkSize::for_segments(1 << 20));
+        }
+        let mut keys = state.reloaded().dedup_keys;
+        for forgotten in [0, 1, 20, 21, 300, 499, 500] {
+            keys.forget(at(59 + forgotten));
+            keys.check();
+            let found = |number| keys.find(&a, &key(number));
+            assert!((0..500).all(|it| found(it) == (it >= forgotten).then_some(Offset(2 * it))));
+        }
     }
 }

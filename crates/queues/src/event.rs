@@ -15,9 +15,10 @@ use swarmmq_protocol::{
 
 use crate::{
     clock::Doubt,
-    dedup_keys::DedupLimit,
+    group::bounds::Bounds,
     lease::{Holder, ReceiptUse, Returned, Take},
     moves::{AddressMove, MoveStep},
+    owner::Owner,
     producers::Opening,
     settings::{Settings, Start, VersionedControls},
 };
@@ -41,8 +42,6 @@ variants! {
         } = 3,
         /// Sealed messages.
         Published {
-            /// Limit for their deduplication keys.
-            dedup: DedupLimit,
             /// The messages. Their rows are a slice of the entry, and end the encoded event.
             batch: Batch,
             /// Position of the rows within the entry. [`Entry::read`] sets it.
@@ -90,6 +89,8 @@ variants! {
             start: Start,
             /// Catalog revision of the group.
             revision: u64,
+            /// Principal that has created it.
+            owner: Owner,
         } = 9,
         /// A group was removed.
         GroupRemoved {
@@ -120,6 +121,8 @@ variants! {
             holder: Holder,
             /// Most messages to lease. There may be fewer, or none.
             max: u32,
+            /// What the group may take.
+            bounds: Bounds,
         } = 12,
         /// Like [`Event::Checkout`], but the leases have a deadline and no subscription.
         Pulled {
@@ -129,6 +132,8 @@ variants! {
             group: GroupName,
             /// The pull, and its limits.
             take: Take,
+            /// What the group may take.
+            bounds: Bounds,
         } = 13,
         /// The holder of a receipt settles its message, or moves the deadline.
         ReceiptUsed {
@@ -282,6 +287,28 @@ variants! {
 }
 
 impl Event {
+    /// The address whose groups it can give or take entries, and whether it concerns those of its
+    /// dead letters too.
+    pub(crate) fn address_of_groups(&self) -> Option<(&Address, bool)> {
+        match self {
+            Self::QueueChanged { address, .. }
+            | Self::GroupCreated { address, .. }
+            | Self::GroupRemoved { address, .. }
+            | Self::GroupRepositioned { address, .. }
+            | Self::ReceiptUsed { address, .. }
+            | Self::Settled { address, .. }
+            | Self::Returned { address, .. }
+            | Self::DeadLettered { address, .. }
+            | Self::Expired { address, .. }
+            | Self::Evicted { address } => Some((address, false)),
+            Self::Redriven { address, .. }
+            | Self::DeadLettersPurged { address, .. }
+            | Self::Cancelled(MessageRef { address, .. }) => Some((address, true)),
+            // Checkouts, pulls, purges and ticks count by themselves.
+            _ => None,
+        }
+    }
+
     /// Catalog revision up to which the event removes something; 0 if it removes nothing.
     pub fn removed_revision(&self) -> u64 {
         match self {

@@ -107,7 +107,8 @@ pub struct Deletion {
 impl Deletion {
     /// Nothing of `queue` so far. Cost for a command: O(messages that groups name singly).
     pub(crate) fn of(queue: &Queue, cause: DeletionCause, group: Option<&GroupName>) -> Self {
-        let queue = queue.outline(is_command(cause));
+        let mut queue = queue.outline(is_command(cause));
+        (queue.messages, queue.delayed) = Default::default();
         Self { cause, queue, group: group.cloned(), skipped: MessageIndex::default() }
     }
 

@@ -32,6 +32,22 @@ pub struct DeadLetter {
     pub at: WallTime,
 }
 
+impl DeadLetter {
+    pub(crate) fn put(&self, out: &mut impl BufMut) {
+        put_name(out, self.group.as_str());
+        out.put_slice(&self.origin.0.to_be_bytes());
+        put_text(out, &self.reason);
+        out.put_slice(&self.attempts.to_be_bytes());
+        out.put_slice(&self.at.0.to_be_bytes());
+    }
+
+    pub(crate) fn read(r: &mut Reader<impl Source>) -> Result<Self, DecodeError> {
+        let group = r.name_as("group", |text| GroupName::parse(text).ok())?;
+        let (origin, reason) = (Offset(r.u64()?), r.text("reason")?);
+        Ok(Self { group, origin, reason, attempts: r.u32()?, at: WallTime(r.u64()?) })
+    }
+}
+
 /// A stored message without its payload, which is in the log.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Message {
@@ -121,19 +137,11 @@ impl Message {
         Position { offset: self.place.offset.saturating_add(self.length), ..self.place }
     }
 
-    /// Whether it has a key, or another priority than the normal one.
-    pub(crate) fn is_marked(&self) -> bool {
-        self.key.is_some() || self.priority != Priority::Normal
-    }
-
-    /// Whether the message at `offset` has none of the details that further indexes list.
+    /// Whether no [list](crate::index::Listing) has the message at `offset`.
+    #[inline]
     pub(crate) fn is_plain(&self, offset: u64) -> bool {
-        self.is_ordinary(offset) && !self.is_marked()
-    }
-
-    /// Whether it is plain but for its key and priority, which only the groups that want it list.
-    pub(crate) fn is_ordinary(&self, offset: u64) -> bool {
-        self.dead.is_none() && self.accepted_as.0 == offset && self.timing.is_none()
+        let is_first = self.accepted_as.0 == offset && !self.is_redriven;
+        is_first && self.key.is_none() && self.timing.is_none()
     }
 
     /// Appends a byte of flags, and the optional fields that it names.
@@ -145,13 +153,7 @@ impl Message {
         if let Some(key) = self.key {
             out.put_slice(&key.0);
         }
-        if let Some(dead) = &self.dead {
-            put_name(out, dead.group.as_str());
-            out.put_slice(&dead.origin.0.to_be_bytes());
-            put_text(out, &dead.reason);
-            out.put_slice(&dead.attempts.to_be_bytes());
-            out.put_slice(&dead.at.0.to_be_bytes());
-        }
+        self.dead.iter().for_each(|dead| dead.put(out));
         if moved {
             out.put_slice(&self.accepted_as.0.to_be_bytes());
         }
@@ -165,10 +167,7 @@ impl Message {
             self.key = Some(KeyHash(r.array()?));
         }
         if flags & 2 != 0 {
-            let group = r.name_as("group", |text| GroupName::parse(text).ok())?;
-            let (origin, reason) = (Offset(r.u64()?), r.text("reason")?);
-            let (attempts, at) = (r.u32()?, WallTime(r.u64()?));
-            self.dead = Some(Box::new(DeadLetter { group, origin, reason, attempts, at }));
+            self.dead = Some(Box::new(DeadLetter::read(r)?));
         }
         if flags & 4 != 0 {
             self.accepted_as = Offset(r.u64()?);

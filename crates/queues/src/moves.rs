@@ -50,7 +50,7 @@ variants! {
         NoGroup = 4,
         /// A group has not settled all messages.
         Backlog = 5,
-        /// The new shard has no space for the deduplication keys.
+        /// The new shard has no memory for the deduplication keys.
         KeysDoNotFit = 6,
         /// The new shard did not confirm the deduplication keys in time.
         NoResponse = 7,

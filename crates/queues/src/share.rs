@@ -25,10 +25,20 @@ impl Share {
         self.own.unwrap_or(0) < self.max.saturating_sub(self.used)
     }
 
-    /// Whether it has exceeded its limit by an eighth of the whole. Only what is not refused at
-    /// the limit can do that.
+    /// How much more the one who asks can take.
+    pub fn left(self) -> u64 {
+        let free = self.max.saturating_sub(self.used);
+        self.own.map_or(free, |own| free.saturating_sub(own) / 2)
+    }
+
+    /// The share of what is not refused at the limit: it may exceed that by an eighth of the whole.
+    pub fn overdraft(self) -> Self {
+        Self { max: self.max.saturating_add(self.max / 8), ..self }
+    }
+
+    /// Whether it has used that up too.
     pub fn is_overdrawn(self) -> bool {
-        !Self { max: self.max.saturating_add(self.max / 8), ..self }.has_capacity()
+        !self.overdraft().has_capacity()
     }
 
     /// The share after the one who asks has taken `more`, and all principals together `all_more`.

@@ -9,23 +9,22 @@ use std::{
 };
 
 use swarmmq_codec::record;
-use swarmmq_protocol::order::Order;
 
 use crate::{message::Message, owner::Owner, payload::Live};
 
-/// Memory for one stored message, in bytes. Packing saves most of it.
+/// Memory for one stored message or deduplication key, in bytes. Packing saves most of it.
 pub const MESSAGE_MEMORY_BYTES: u64 = 512;
 /// Memory for one dead letter with the longest reason, in bytes.
 const DEAD_LETTER_MEMORY_BYTES: u64 = 4 * MESSAGE_MEMORY_BYTES;
-/// Memory for one deduplication key, in bytes.
-pub const DEDUP_KEY_MEMORY_BYTES: u64 = 256;
 
-/// Memory for a group in one shard, without its entries, in bytes.
+/// Memory for a group in one shard, with its first entry, in bytes.
 pub const GROUP_MEMORY_BYTES: u64 = 1024;
-/// Memory for what a group remembers of one message, in bytes.
-pub(crate) const GROUP_ENTRY_MEMORY_BYTES: u64 = 128;
-/// Most memory for a message that a group lists: one entry under its key, and one in a line.
-pub const LISTED_BYTES_MAX: u64 = 2 * GROUP_ENTRY_MEMORY_BYTES;
+/// Memory for an entry of a group, in bytes: a lease, the retry that it can become, or a blocked
+/// key.
+pub const GROUP_ENTRY_MEMORY_BYTES: u64 = 512;
+/// Memory for a run of messages that a group has settled out of order, in bytes.
+pub(crate) const SETTLED_RUN_MEMORY_BYTES: u64 = 48;
+
 record! {
     /// What messages and deduplication keys take.
     #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -81,6 +80,14 @@ impl Usages {
         }
     }
 
+    /// Counts that something of `owner` takes `after` bytes of memory in place of `before`.
+    #[inline]
+    pub(crate) fn change(&mut self, owner: Owner, before: u64, after: u64) {
+        if before != after {
+            self.save([(owner, before as i64 - after as i64)]);
+        }
+    }
+
     /// Usage of one owner. `None`: of all.
     pub fn of(&self, owner: Option<Owner>) -> Usage {
         owner.map_or(self.total, |owner| self.owners.get(&owner).copied().unwrap_or_default())
@@ -101,11 +108,6 @@ impl Usages {
             self.owners.remove(&owner);
         }
     }
-}
-
-/// Most memory that a message with a key or a priority takes in all `groups` but the first.
-pub fn listing_bytes(order: Order, groups: usize) -> u64 {
-    if order == Order::Total { 0 } else { LISTED_BYTES_MAX * groups.saturating_sub(1) as u64 }
 }
 
 /// Principals whose messages must not become dead letters, because a replica has no memory for

@@ -198,6 +198,7 @@ pub fn shard_count_of(data: &Path) -> Result<Option<u32>, StartError> {
 /// * `token`: lets the node join a cluster if it is not a member yet. If `None`,
 ///   `cluster.join_token_file` applies.
 pub fn run(config_path: &Path, token: Option<JoinToken>) -> Result<(), StartError> {
+    swarmmq_queues::index::scatter_keys(u128::from_le_bytes(clock::random()));
     // First of all: systemd may reload the node while it reads its log, and does not restart a
     // process that SIGHUP has ended.
     let reload = Reload::catch()?;

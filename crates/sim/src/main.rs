@@ -560,7 +560,6 @@ fn first_seed(bug: Bug) -> u64 {
         Bug::AcceptOldGateways => 44,
         Bug::MigrateUndrained => 58,
         Bug::RedriveInReverse => 387,
-        Bug::IgnoreDedupShares => 47,
         Bug::ThrottleExtensions => 1164,
         Bug::IgnoreMemoryLimit => 41,
         Bug::IgnoreExpulsion => 59,

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use swarmmq_protocol::{
     id::{Address, Zone},
-    limits::{DEDUP_KEYS_PER_SHARD_MAX, LEASE_MIN, LEASE_TOTAL_LIMIT, LEASE_TOTAL_MAX, SHARDS_MAX},
+    limits::{GROUP_ACTIVE_MAX, LEASE_MIN, LEASE_TOTAL_LIMIT, LEASE_TOTAL_MAX, SHARDS_MAX},
     policy::Policy,
     time::format_duration,
 };
@@ -301,9 +301,9 @@ settings! {
     "consumer.lease_max" => LeaseMax, lease_max: Duration = LEASE_TOTAL_MAX,
         Time(LEASE_MIN, LEASE_TOTAL_LIMIT), Revert::ByEntry,
         "Up to when a consumer can extend its lease of one message. It does not cut the `--lease` of an existing address";
-    "dedup.max_keys" => DedupKeys, dedup_keys_max: u32 = DEDUP_KEYS_PER_SHARD_MAX,
-        Number(2, 100_000_000), Revert::ByEntry,
-        "Deduplication keys that one shard remembers. A principal gets a share";
+    "consumer.max_active" => ActiveMax, active_max: u32 = GROUP_ACTIVE_MAX,
+        Number(1, 1_000_000), Revert::ByEntry,
+        "Leases that a group can have in one shard, and as many keys with messages that wait behind another";
     "election.silence" => ElectionSilence, election_silence: Duration = ms(180),
         Time(ms(120), secs(5)), Revert::ByNode,
         "Least silence after which the leader of a busy shard is replaced. Measured delays lengthen it";

@@ -612,6 +612,7 @@ mod tests {
                 lifetime: Lifetime::Permanent,
                 controls: Default::default(),
                 first_missing: None,
+                limit_reached: None,
             }],
             delayed: 0,
         };

@@ -51,6 +51,9 @@ pub(crate) struct Group<'a> {
     /// Only after disk damage: when the first missing message was stored.
     #[serde(skip_serializing_if = "Option::is_none")]
     first_missing: Option<String>,
+    /// Only while a bound keeps it from beginning new messages.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    limit_reached: Option<&'static str>,
 }
 
 impl<'a> From<&'a GroupInfo> for Group<'a> {
@@ -82,6 +85,7 @@ impl<'a> From<&'a GroupInfo> for Group<'a> {
                 .filter(|it| it.is_limited())
                 .map(|it| it.to_string()),
             first_missing: info.first_missing.map(parse::rfc3339),
+            limit_reached: info.limit_reached.map(|limit| limit.name()),
         }
     }
 }
@@ -116,6 +120,10 @@ pub(crate) fn group_table(address: &Address, groups: &[GroupInfo]) {
         let controls = group.controls.in_words(parse::now());
         if !controls.is_empty() {
             print_line(format!("group {}: {}", group.name, controls.join(", ")));
+        }
+        if let Some(limit) = group.limit_reached {
+            let (name, meaning, action) = (&group.name, limit.meaning(), limit.action());
+            print_line(format!("group {name} begins no new messages: {meaning}\n  next: {action}"));
         }
         if let Some(Failure { message, hint, .. }) =
             stall(address.as_str(), group.name.as_str(), group.lag_messages, group.first_missing)
@@ -258,7 +266,9 @@ pub(crate) async fn note_waiting(
             }
             None if own.controls.is_paused(parse::now()) => "is paused, with",
             None if waiting == 0 => continue,
-            None if limits != Controls::default() => "has a limit, and still",
+            None if limits != Controls::default() || own.limit_reached.is_some() => {
+                "has a limit, and still"
+            }
             None => "still has",
         };
         note(format!("group {group} of {address} {state} {} waiting", messages(waiting)));

@@ -42,7 +42,6 @@ fn exit_code(error: &Error) -> u8 {
             | Code::TooManyProducers
             | Code::TooLarge
             | Code::BacklogFull
-            | Code::DedupFull
             | Code::MemoryFull
             | Code::StorageQuota
             | Code::DiskFull
@@ -167,9 +166,6 @@ fn next_step(code: Code) -> &'static str {
         }
         Code::BadDelivery => {
             "correct --delay, --at, --ttl or --priority; `swarmmq address info ADDRESS` shows the order and the default delay"
-        }
-        Code::DedupFull => {
-            "wait until keys expire, shorten `swarmmq address set ADDRESS --dedup-window TIME`, or raise `swarmmq settings set dedup.max_keys=NUMBER`"
         }
         Code::MemoryFull => {
             "let consumers catch up, shorten --min-age, or give the node more memory; `swarmmq status` names the node"

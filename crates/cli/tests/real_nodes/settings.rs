@@ -136,16 +136,6 @@ fn taken_back_beside(script: &str, value: &str) -> String {
 
 #[test]
 #[ignore = "long"]
-fn too_few_deduplication_keys_are_taken_back() {
-    let script = r#"n=0; until [ -e stop ]; do
-        n=$((n + 1)); $S send a m --dedup-key k$n --deadline 1 >/dev/null 2>&1
-        [ $n -lt 50 ] || touch ready
-    done"#;
-    assert!(taken_back_beside(script, "dedup.max_keys=2").contains("publishes failed"));
-}
-
-#[test]
-#[ignore = "long"]
 fn a_limit_that_ends_the_leases_of_jobs_is_taken_back() {
     let script = r#"$S address create a --order none --lease 500ms --attempts 100 >/dev/null
         seq 2000 | $S send a - >/dev/null

@@ -722,11 +722,8 @@ fn send_result(result: SendResult, outage: Option<&str>) -> Result<Receipt, Send
 /// The limit behind a refusal, with the setting that changes it. `None` for other codes.
 fn limit_of(code: Code) -> Option<&'static str> {
     Some(match code {
-        Code::DedupFull => {
-            "the shard remembers as many deduplication keys as the setting dedup.max_keys allows, in all or for this principal"
-        }
         Code::MemoryFull => {
-            "waiting messages fill the memory of a node (limits.memory_mib), or this principal's share of it"
+            "waiting messages and deduplication keys fill the memory of a node (limits.memory_mib), or this principal's share of it"
         }
         Code::BadDelivery => {
             "by the cluster's clock and the default delay of its address, the message would expire before it is due, or wait for more than 366 days"

@@ -348,6 +348,7 @@ impl Shards {
                 start => start,
             },
             group_revision: known.revision,
+            owner: catalog.owner_of(address, group),
             inherited: entry.inherited().collect(),
         })
     }

@@ -14,21 +14,24 @@ use swarmmq_admin::{
 };
 use swarmmq_catalog::{access::Owned, replicas::node_of, summary::metadata_bytes};
 use swarmmq_protocol::{
-    id::{Address, NodeId, ProducerId, ShardId},
+    id::{Address, NodeId, ProducerId},
     limits::{FRAME_BYTES_MAX, PRODUCERS_PER_SHARD_MAX},
     mac,
     principal::{PrincipalName, ROOT},
 };
 use swarmmq_queues::{
+    dedup_keys::memory_bytes_of,
+    group::bounds::Bounds,
     owner::Owner,
     share::Share,
+    state::Grants,
     usage::{GROUP_MEMORY_BYTES, Overdrawn, Usage, Usages},
 };
 
-use super::{Context, reservations::Reservations};
+use super::Context;
 use crate::{
     messages::peer::{PeerMessage, UsageReport},
-    replica::Shard,
+    replica::{Shard, set::ShardIndex},
     wire::packet::Class,
     wording::shard_name,
 };
@@ -39,6 +42,10 @@ const PRODUCER_MEMORY_BYTES: u64 = 1024;
 const PRODUCERS_MIN: u64 = 1000;
 /// Memory for addresses that a node has besides its index, in bytes.
 const ADDRESS_BYTES_MIN: u64 = 4 << 20;
+/// The same for the entries of groups.
+const GROUP_BYTES_MIN: u64 = 8 << 20;
+/// Groups at a bound that `status` names.
+const LIMITED_GROUPS_MAX: usize = 8;
 
 /// The memory of this node, and the reports of the others.
 #[derive(Debug, Default)]
@@ -47,12 +54,8 @@ pub(crate) struct Capacity {
     pub(crate) budget_bytes: Option<u64>,
     /// Free disk space above the reserve. `None`: unknown.
     pub(crate) free_bytes: Option<u64>,
-    /// Memory of addresses, of groups without their entries, and of what is promised to groups, as
-    /// of the latest count.
+    /// Memory of addresses, and of groups without their entries, as of the latest count.
     groups: Usages,
-    /// Memory of the entries of groups in each shard, by their creator, as of the latest count.
-    entries: BTreeMap<ShardId, Usages>,
-    pub(crate) reservations: Reservations,
     sent: UsageReport,
     received: BTreeMap<NodeId, UsageReport>,
 }
@@ -93,8 +96,6 @@ impl Context {
         let mut seen = Usage::default();
         for shard in self.shards.iter().filter(is_there) {
             seen += shard.data().usage(owner);
-            seen +=
-                self.capacity.entries.get(&shard.id()).map(|it| it.of(owner)).unwrap_or_default();
         }
         if node == self.me() {
             seen += self.capacity.groups.of(owner);
@@ -157,37 +158,27 @@ impl Context {
         length <= before || self.admit_address(metadata_bytes(length - before), creator)
     }
 
-    /// Whether all nodes have memory for a new group of `address` that a principal creates, without
-    /// what it [lists](Self::reserve). The first group always fits: it frees the messages.
+    /// Whether all nodes have memory for a new group of `address` that a principal creates. If so,
+    /// it counts from now on. The first group always fits: it frees the messages.
     pub(crate) fn admit_group(&mut self, address: &Address, creator: Option<Owner>) -> bool {
-        let entry = self.shards.catalog().addresses.get(address);
-        let shards = self.shards.holding(address).len() as u64;
-        entry.is_none_or(|entry| entry.groups.is_empty())
-            || self.admit(GROUP_MEMORY_BYTES * shards, creator)
-    }
-
-    /// Whether all nodes have `bytes` more for groups. If so, they count until the next report.
-    pub(super) fn admit(&mut self, bytes: u64, owner: Option<Owner>) -> bool {
-        self.count_groups_for(owner, bytes);
-        let fits = |node| self.memory_of(node, owner).plus(bytes, bytes).has_capacity();
+        if self.shards.catalog().addresses.get(address).is_none_or(|it| it.groups.is_empty()) {
+            return true;
+        }
+        let bytes = GROUP_MEMORY_BYTES * self.shards.holding(address).len() as u64;
+        let fits = |node| self.memory_of(node, creator).plus(bytes, bytes).has_capacity();
         let is_admitted = self.stores().all(fits);
         if is_admitted {
             let usage = Usage { memory_bytes: bytes, stored_bytes: 0 };
-            self.capacity.groups.add(owner.unwrap_or_default(), usage);
+            self.capacity.groups.add(creator.unwrap_or_default(), usage);
         }
         is_admitted
     }
 
-    /// Counts the groups before their time, if what new messages have added to them since could
-    /// decide whether a principal gets `bytes` more. Cost: O(shards × nodes) unless it counts.
-    pub(crate) fn count_groups_for(&mut self, owner: Option<Owner>, bytes: u64) {
-        let uncounted: u64 = self.shards.iter().map(|shard| shard.data().uncounted_bytes).sum();
-        let more = uncounted.saturating_add(bytes);
-        let fits = |node| self.memory_of(node, owner).plus(more, more).has_capacity();
-        if uncounted > 0 && !self.stores().all(fits) {
-            count_groups(self);
-            self.capacity.reservations.add_to(&mut self.capacity.groups);
-        }
+    /// Whether all replicas of a shard have memory for `count` more deduplication keys.
+    pub(crate) fn has_memory_for_keys(&self, shard: ShardIndex, count: u64) -> bool {
+        let bytes = memory_bytes_of(count);
+        let fits = |id| self.memory_of(node_of(id), None).plus(bytes, bytes).has_capacity();
+        count == 0 || self.shards[shard].membership().members().all(fits)
     }
 
     fn led_bytes(&self, owner: Owner) -> u64 {
@@ -210,9 +201,8 @@ impl Context {
     }
 }
 
-/// Counts the groups and addresses on this node. Cost: O(active queues + their groups).
+/// Counts the groups and addresses on this node. Cost: O(principals).
 fn count_groups(cx: &mut Context) {
-    let creators = &cx.shards.catalog().access.owners;
     let further = cx.shards.catalog().summary.sums.further_groups.iter();
     let mut by_creator: BTreeMap<Option<&PrincipalName>, u64> =
         further.map(|(creator, count)| (creator.as_ref(), count * GROUP_MEMORY_BYTES)).collect();
@@ -220,47 +210,67 @@ fn count_groups(cx: &mut Context) {
     // would be admitted, and consuming would never end the refusals.
     let addresses = cx.address_memory(None).used.saturating_sub(ADDRESS_BYTES_MIN);
     *by_creator.entry(None).or_default() += addresses.min(cx.budget_of(cx.me()) / 2);
-    cx.capacity.groups = by_owner(by_creator);
-    cx.capacity.entries.clear();
-    for shard in cx.shards.iter() {
-        let mut by_creator = BTreeMap::new();
-        for queue in shard.data().queues.active() {
-            for (name, bytes) in queue.group_memory() {
-                let creator = creators.get(&Owned::Group(queue.address.clone(), name.clone()));
-                *by_creator.entry(creator).or_default() += bytes;
-            }
-        }
-        let has_any = !by_creator.is_empty();
-        cx.capacity.entries.extend(has_any.then(|| (shard.id(), by_owner(by_creator))));
-    }
-    cx.shards.data().for_each(|index| cx.shards.quiet_mut(index).groups_counted());
-}
-
-fn by_owner(by_creator: BTreeMap<Option<&PrincipalName>, u64>) -> Usages {
     let mut usages = Usages::default();
     for (creator, memory_bytes) in by_creator {
         let owner = creator.map(Owner::named).unwrap_or_default();
         usages.add(owner, Usage { memory_bytes, stored_bytes: 0 });
     }
-    usages
+    cx.capacity.groups = usages;
 }
 
-/// Tells each shard for whose dead letters one of its replicas has no memory.
-fn limit_dead_letters(cx: &mut Context) {
+/// The memory of each node, and the part of each principal in it. `None`: of all.
+type Shares = BTreeMap<(NodeId, Option<Owner>), Share>;
+
+/// Tells each shard what its groups may take, and for whose dead letters a replica has no memory.
+pub(crate) fn grant(cx: &mut Context) {
     let principals = cx.shards.catalog().access.names().keys();
     let owners = [None].into_iter().chain(principals.copied().map(Some));
     let all = cx.stores().flat_map(|node| owners.clone().map(move |owner| (node, owner)));
-    let overdrawn: Vec<_> =
-        all.filter(|(node, owner)| cx.memory_of(*node, *owner).is_overdrawn()).collect();
+    let shares: Shares = all.map(|(node, of)| ((node, of), cx.memory_of(node, of))).collect();
     for index in cx.shards.data() {
         let shard = &cx.shards[index];
         let has_replica = |node| shard.membership().members().any(|id| node_of(id) == node);
-        let here = overdrawn.iter().filter(|(node, _)| has_replica(*node));
-        let overdrawn = Overdrawn(here.map(|(_, owner)| *owner).collect());
+        let here = shares.iter().filter(|((node, _), _)| has_replica(*node));
+        let here = here.map(|((_, owner), share)| (*owner, *share));
+        let overdrawn = here.clone().filter(|(_, share)| share.is_overdrawn()).map(|it| it.0);
+        let (overdrawn, grants) = (Overdrawn(overdrawn.collect()), grants(cx, shard, here));
         if shard.data().overdrawn != overdrawn {
             cx.shards.get_mut(index).set_overdrawn(overdrawn);
         }
+        if cx.shards.quiet_mut(index).set_grants(grants) {
+            cx.shards.mark(index);
+        }
     }
+}
+
+/// What the groups of `shard` may take, given the `shares` on the nodes of its replicas.
+///
+/// Each shard gets an equal part of what is free, so all together stay within it although their
+/// leaders decide alone. A busy one gets another part each second. One group stops where it holds
+/// as much as its owner can still get, which leaves as much to the owner's other groups.
+fn grants(
+    cx: &Context,
+    shard: &Shard,
+    shares: impl Iterator<Item = (Option<Owner>, Share)>,
+) -> Grants {
+    let mut free = BTreeMap::new();
+    for (owner, share) in shares {
+        // Beyond what messages can take: consuming must go on when they have filled the memory.
+        let max = share.overdraft().max.saturating_add(GROUP_BYTES_MIN);
+        let left = Share { max, ..share }.left();
+        free.entry(owner).and_modify(|it: &mut u64| *it = left.min(*it)).or_insert(left);
+    }
+    let (parts, data) = (cx.shards.data().len() as u64, shard.data());
+    let part = |owner, free: u64| data.group_bytes(owner).saturating_add(roughly(free / parts));
+    let of_all = free.remove(&None).unwrap_or(u64::MAX);
+    let bounds = |owner, free| Bounds {
+        active_max: cx.settings.active_max,
+        group_bytes_max: roughly(free),
+        owner_bytes_max: part(owner, free),
+        shard_bytes_max: part(None, of_all),
+    };
+    let of_principals = free.into_iter().filter_map(|(of, free)| Some((of?, bounds(of, free))));
+    Grants { of_root: bounds(None, of_all), of_principals: of_principals.collect() }
 }
 
 /// `bytes` cut to its six highest bits, so that not every write changes a report.
@@ -272,7 +282,7 @@ fn roughly(bytes: u64) -> u64 {
 /// Counts anew, and sends the report of this node to the others if it has changed.
 pub(crate) fn announce(cx: &mut Context) {
     count_groups(cx);
-    limit_dead_letters(cx);
+    grant(cx);
     let owners = cx.shards.catalog().access.names();
     let usage = |owner| (cx.usage_on(cx.me(), Some(owner)), cx.led_bytes(owner));
     let principals = owners.keys().map(|owner| (*owner, usage(*owner)));
@@ -282,9 +292,6 @@ pub(crate) fn announce(cx: &mut Context) {
         free_bytes: cx.capacity.free_bytes.filter(|_| !owners.is_empty()).map_or(u64::MAX, roughly),
         principals: principals.filter(|(_, (usage, _))| *usage != Usage::default()).collect(),
     };
-    // They are not reported: the other nodes are asked for the same memory.
-    cx.capacity.reservations.expire(cx.now.monotonic);
-    cx.capacity.reservations.add_to(&mut cx.capacity.groups);
     if report != cx.capacity.sent {
         cx.capacity.sent = report;
         for node in cx.reach.nodes() {
@@ -309,7 +316,6 @@ pub(crate) fn problems(cx: &Context) -> Vec<Problem> {
     let mut problems = Vec::new();
     for (owner, who) in [(None, "all principals".to_owned())].into_iter().chain(principals) {
         problems.extend(memory_problem(cx, owner, &who));
-        problems.extend(dedup_problem(cx, owner, &who));
         problems.extend(address_problem(cx, owner, &who));
         let Some(owner) = owner else { continue };
         problems.extend(quota_problem(cx, owner, &who));
@@ -317,6 +323,7 @@ pub(crate) fn problems(cx: &Context) -> Vec<Problem> {
         problems.extend(producers_problem(cx, owner, &who));
     }
     problems.extend(producers_problem(cx, Owner::of(mac::owned_by(ROOT, ProducerId(0))), ROOT));
+    problems.extend(limited_groups(cx).take(LIMITED_GROUPS_MAX));
     problems
 }
 
@@ -352,11 +359,11 @@ fn memory_problem(cx: &Context, owner: Option<Owner>, who: &str) -> Option<Probl
         node: Some(cx.me()),
         what: format!("has {left} memory left for the messages of {who}"),
         meaning: format!(
-            "their index counts as {} of {}, and one principal gets half of what the others leave: publishes to its shards and further groups {then} refused; consuming and deleting continue{dead_letters}",
+            "their index, deduplication keys and groups count as {} of {}, and one principal gets half of what the others leave: publishes to its shards and further groups {then} refused; consuming and deleting continue{dead_letters}",
             size(memory.own.unwrap_or(memory.used)),
             size(memory.max)
         ),
-        action: "let consumers catch up (`swarmmq address ls --sort messages`), delete dead letters and groups that are not needed, or give the node more memory and raise `limits.memory_mib` if it is set".to_owned(),
+        action: "let consumers catch up (`swarmmq address ls --sort messages`), delete dead letters and groups that are not needed, shorten `--dedup-window`, or give the node more memory and raise `limits.memory_mib` if it is set".to_owned(),
     })
 }
 
@@ -399,22 +406,22 @@ fn producers_problem(cx: &Context, owner: Owner, who: &str) -> Option<Problem> {
     })
 }
 
-fn dedup_problem(cx: &Context, owner: Option<Owner>, who: &str) -> Option<Problem> {
-    let keys_max = cx.settings.dedup_keys_max;
-    let led = cx.shards.iter().filter(|shard| shard.is_serving());
-    let shares = led.map(|shard| (shard.id(), shard.data().dedup_keys.share(keys_max, owner)));
-    let crowded = shares.filter(|(_, keys)| keys.is_nearly_used());
-    let (shard, keys) = crowded.max_by_key(|(_, keys)| keys.used + keys.own.unwrap_or(0))?;
-    let (left, then) = if keys.has_capacity() { ("little", "will be") } else { ("no", "are") };
-    Some(Problem {
-        severity: Severity::Warning,
-        node: None,
-        what: format!("{} has {left} capacity left for the deduplication keys of {who}", shard_name(shard)),
-        meaning: format!(
-            "they take {} of {keys_max} places, and one principal gets half of what the others leave: messages with a new key {then} refused",
-            keys.own.unwrap_or(keys.used)
-        ),
-        action: "raise `swarmmq settings set dedup.max_keys=NUMBER`, or shorten `swarmmq address set ADDRESS --dedup-window TIME`".to_owned(),
+/// The groups in shards led here that a bound keeps from new messages. Cost: O(active groups) in
+/// the shards where any has an entry.
+fn limited_groups(cx: &Context) -> impl Iterator<Item = Problem> {
+    let led = cx.shards.iter().filter(|it| it.is_serving() && it.data().group_bytes(None) > 0);
+    let queues = led.flat_map(|shard| shard.data().queues.active().map(move |it| (shard, it)));
+    queues.flat_map(|(shard, queue)| {
+        queue.groups.iter().filter_map(move |(name, group)| {
+            let limit = shard.data().limit_reached(queue, group)?;
+            Some(Problem {
+                severity: Severity::Warning,
+                node: None,
+                what: format!("group {name} of {} begins no new messages", queue.address),
+                meaning: format!("in {}, {}", shard_name(shard.id()), limit.meaning()),
+                action: limit.action().to_owned(),
+            })
+        })
     })
 }
 

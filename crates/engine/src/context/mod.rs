@@ -6,7 +6,6 @@ pub(crate) mod capacity;
 pub(crate) mod leaders;
 pub(crate) mod loads;
 pub(crate) mod reach;
-mod reservations;
 pub(crate) mod sessions;
 pub(crate) mod timers;
 

@@ -189,13 +189,6 @@ impl Leader {
             ShardRequest::Export(request) => {
                 cx.actions.push(Action::Export { shard, requester, step: request.step })
             }
-            ShardRequest::Reserve { request, .. } => {
-                let response = match cx.reserve(request) {
-                    true => Response::Committed(Outcome::Done),
-                    false => Response::Refused(Code::MemoryFull),
-                };
-                self.reply(cx, requester, response);
-            }
             ShardRequest::Search(id) => {
                 let now = cx.now.wall;
                 self.inspect(cx, shard, requester, |it| {
@@ -282,9 +275,6 @@ impl Leader {
     pub(crate) fn carry_out(&mut self, cx: &mut Context, shard: ShardIndex, mut work: Work) {
         self.notify_consumers(cx, shard, &mut work);
         let responses = std::mem::take(&mut work.responses);
-        for (address, group) in work.positioned.drain(..) {
-            cx.capacity.reservations.applied(shard, &address, &group);
-        }
         if !work.rounds.is_empty() || !work.reads.is_empty() || work.snapshot.is_some() {
             cx.actions.push(Action::Store { shard, work: Box::new(work) });
         }

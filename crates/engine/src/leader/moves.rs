@@ -235,8 +235,8 @@ impl Leader {
         if catalog.pending_move(base) != Some(of) {
             return Err(Code::AddressUnknown);
         }
-        if !state.has_space_for_keys(base, keys.count, cx.settings.dedup_keys_max) {
-            return Err(Code::DedupFull);
+        if !cx.has_memory_for_keys(new, keys.count) {
+            return Err(Code::MemoryFull);
         }
         for (address, entry) in cx.shards.catalog().queues_of(base) {
             self.make_queue_of_catalog(cx, new, &address)?;
@@ -303,7 +303,7 @@ impl Leader {
         let progress = match response {
             Response::Committed(Outcome::Done) => Some(HoldProgress::Ended(MoveEnd::Moved)),
             Response::Committed(Outcome::Count(next)) => Some(HoldProgress::Copying(*next)),
-            Response::Refused(Code::DedupFull) => {
+            Response::Refused(Code::MemoryFull) => {
                 Some(HoldProgress::Ended(MoveEnd::Refused(Obstacle::KeysDoNotFit)))
             }
             _ => None,

@@ -3,7 +3,6 @@
 use swarmmq_admin::access::Quota;
 use swarmmq_catalog::{event::CatalogEvent, replicas::node_of};
 use swarmmq_protocol::{
-    delivery::Priority,
     envelope::{Batch, Row},
     error::Code,
     id::{Address, NodeId},
@@ -12,13 +11,12 @@ use swarmmq_protocol::{
 };
 use swarmmq_queues::{
     bug::Bug,
-    dedup_keys::DedupLimit,
     event::Event,
     outcome::{Outcome, Placed, PlacedRun, extend_runs},
     owner::Owner,
     payload::Live,
     share::Share,
-    usage::{DEDUP_KEY_MEMORY_BYTES, Usage, listing_bytes},
+    usage::{MESSAGE_MEMORY_BYTES, Usage},
 };
 
 use super::Leader;
@@ -84,22 +82,18 @@ impl Leader {
         // A copy of stored messages takes no capacity, and its producer must learn that they are
         // stored.
         if cx.shards[index].data().producers.last(lane) < Some(batch.last_sequence()) {
-            let (principal, (usage, listing_bytes)) =
-                (has_share.then_some(owner), needs(cx, &batch));
+            let (principal, usage) = (has_share.then_some(owner), needs(&batch));
             let access = &cx.shards.catalog().access;
             let quota = principal.map_or(0, |owner| access.quota(owner, Quota::StoredBytes));
-            // The batch itself may exceed the limit, but not many times over.
-            cx.count_groups_for(principal, self.promised.of(None).memory_bytes + listing_bytes);
-            let check = || self.check_capacity(cx, index, (principal, listing_bytes), quota).err();
+            let check = || self.check_capacity(cx, index, principal, quota).err();
             if let Some(code) = limit.or_else(check) {
                 return self.confirm_duplicates(cx, index, ticket, &batch, code);
             }
             self.admitted.insert(ticket, (owner, usage));
             self.promised.add(owner, usage);
         }
-        let dedup = DedupLimit { keys_max: cx.settings.dedup_keys_max, has_share };
         let mut work = Work::default();
-        cx.shards.get_mut(index).requests().publish((batch, dedup), (ticket, gateway), &mut work);
+        cx.shards.get_mut(index).requests().publish(batch, (ticket, gateway), &mut work);
         self.carry_out(cx, index, work);
         Ok(())
     }
@@ -149,14 +143,14 @@ impl Leader {
         Ok(())
     }
 
-    /// Whether every replica of the shard has `listing_bytes` of memory and some more for a batch
+    /// Whether every replica of the shard has memory for a batch
     /// of a principal, and its quota of `max` bytes, or with 0 its share of most disks, allows one.
     /// `None`: of root.
     fn check_capacity(
         &self,
         cx: &Context,
         index: ShardIndex,
-        (owner, listing_bytes): (Option<Owner>, u64),
+        owner: Option<Owner>,
         max: u64,
     ) -> Result<(), Code> {
         let (all, own) = (self.promised.of(None), self.promised.of(owner));
@@ -176,7 +170,7 @@ impl Leader {
             }
         }
         let has_capacity = cx.shards[index].membership().members().all(|replica| {
-            let memory = cx.memory_of(node_of(replica), owner).plus(listing_bytes, listing_bytes);
+            let memory = cx.memory_of(node_of(replica), owner);
             memory.plus(own.memory_bytes, all.memory_bytes).has_capacity()
         });
         if has_capacity || cx.config.bugs.has(Bug::IgnoreMemoryLimit) {
@@ -240,7 +234,7 @@ impl Leader {
         // Its quota stops only the requests of a requester: a refused reply delays those to others.
         let requester =
             Owner::of_replies(address).filter(|it| catalog.access.names().contains_key(it));
-        if requester.is_some() && self.check_capacity(cx, index, (requester, 0), 0).is_err() {
+        if requester.is_some() && self.check_capacity(cx, index, requester, 0).is_err() {
             return Err(Code::BacklogFull);
         }
         // Only the size limits the backlog. Messages may wait for any time (safety rule 9).
@@ -270,19 +264,13 @@ pub(super) fn check_move(cx: &Context, index: ShardIndex, address: &Address) -> 
     Err(if has_left { Code::Moved } else { Code::Moving })
 }
 
-/// What the messages of `batch` will take at most, and the part of that memory which is in the
-/// further groups of their address.
-fn needs(cx: &Context, batch: &Batch) -> (Usage, u64) {
+/// What the messages of `batch` and their deduplication keys will take at most.
+fn needs(batch: &Batch) -> Usage {
     let live = Live { messages: batch.count().into(), bytes: batch.bytes().len() as u64 };
-    let (mut usage, mut marked) = (Usage::of_published(live), 0);
-    for row in batch.detailed_rows() {
-        usage.memory_bytes += row.dedup().map_or(0, |_| DEDUP_KEY_MEMORY_BYTES);
-        marked += u64::from(row.key_hash().is_some() || row.options().priority != Priority::Normal);
-    }
-    let entry = (marked > 0).then(|| cx.shards.catalog().addresses.get(&batch.lane().address));
-    let each = entry.flatten().map_or(0, |entry| listing_bytes(entry.order, entry.groups.len()));
-    usage.memory_bytes += marked * each;
-    (usage, marked * each)
+    let keys = batch.detailed_rows().filter(|row| row.dedup().is_some()).count() as u64;
+    let mut usage = Usage::of_published(live);
+    usage.memory_bytes += keys * MESSAGE_MEMORY_BYTES;
+    usage
 }
 
 /// Asks the cluster shard to count an idle address as used. Until it does, the address could expire

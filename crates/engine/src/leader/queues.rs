@@ -76,6 +76,7 @@ impl Leader {
             group,
             start,
             group_revision,
+            owner,
             inherited,
         } = request
         else {
@@ -99,7 +100,7 @@ impl Leader {
             }
             None => {}
         }
-        Ok(Some(Event::GroupCreated { address, group, start, revision: group_revision }))
+        Ok(Some(Event::GroupCreated { address, group, start, revision: group_revision, owner }))
     }
 
     /// Creates the groups that an address of this revision has inherited, unless they exist or were
@@ -126,7 +127,8 @@ impl Leader {
                 other => other?,
             }
             let (address, start) = (address.clone(), Start::Oldest);
-            events.push(Event::GroupCreated { address, group, start, revision });
+            let owner = Default::default();
+            events.push(Event::GroupCreated { address, group, start, revision, owner });
         }
         self.propose_all(cx, index, &events);
         Ok(())

@@ -2,11 +2,11 @@
 //! one node.
 
 use swarmmq_admin::{dead_letter::DeadLetterRequest, export::ExportRequest};
-use swarmmq_codec::{record, variants};
+use swarmmq_codec::variants;
 use swarmmq_protocol::{
     envelope::Batch,
     frame::{Peek, SettleItem},
-    id::{Address, Attempt, ConsumerId, GroupName, MessageId, NodeId, Offset},
+    id::{Address, Attempt, ConsumerId, GroupName, MessageId, Offset},
     order::Order,
     shard_set::ShardSet,
 };
@@ -45,6 +45,8 @@ variants! {
             start: Start,
             /// Catalog revision of the group.
             group_revision: u64,
+            /// Principal that has created the group.
+            owner: Owner,
             /// The groups that the address has inherited. They are created first.
             inherited: Vec<GroupName>,
         } = 3,
@@ -101,20 +103,6 @@ variants! {
         Export(ExportRequest) = 39,
         /// Describe the message with this id.
         Search(MessageId) = 42,
-        /// Reserve memory on a node. It goes to that node, not to a leader.
-        Reserve { node: NodeId, request: Reserve } = 43,
-    }
-}
-
-record! {
-    /// A group that is about to be created at `start`, or to seek there.
-    #[derive(Clone, Debug)]
-    pub(crate) struct Reserve {
-        pub(crate) address: Address,
-        pub(crate) group: GroupName,
-        pub(crate) start: Start,
-        /// The principal that requests it. `None`: root.
-        pub(crate) owner: Option<Owner>,
     }
 }
 
@@ -175,6 +163,7 @@ pub(crate) fn examples() -> Vec<ShardRequest> {
             group: g.clone(),
             start: Start::Time(WallTime(7)),
             group_revision: 9,
+            owner: Owner([3; 6]),
             inherited: Default::default(),
         },
         ShardRequest::Join {
@@ -194,7 +183,7 @@ pub(crate) fn examples() -> Vec<ShardRequest> {
         pull(PullStep::Await),
         pull(PullStep::Take(Take {
             pull: PullId(1),
-            gateway: NodeId(2),
+            gateway: swarmmq_protocol::id::NodeId(2),
             messages_max: 3,
             bytes_max: 4,
             lease: second,
@@ -225,15 +214,6 @@ pub(crate) fn examples() -> Vec<ShardRequest> {
             ],
         },
         ShardRequest::Mark,
-        ShardRequest::Reserve {
-            node: NodeId(2),
-            request: Reserve {
-                address: a.clone(),
-                group: group.clone(),
-                start: Start::Oldest,
-                owner: Some(Owner::default()),
-            },
-        },
         ShardRequest::Search(MessageId::parse(&format!("{:032x}-1-2-3", 4)).unwrap()),
         ShardRequest::Inspect { address: a.clone(), start: None },
         ShardRequest::Backlog { address: a.clone() },

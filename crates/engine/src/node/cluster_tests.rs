@@ -812,7 +812,9 @@ fn publishes_stop_at_the_memory_of_the_smallest_replica_and_go_on_after_settleme
     cluster.join(client, "a", "g", 1, 10);
     let shard = sender.shard("a", None, false);
     let follower = [1, 2].map(NodeId).into_iter().find(|node| *node != cluster.leader(shard));
-    let budget_bytes = 2 * swarmmq_queues::usage::MESSAGE_MEMORY_BYTES;
+    // Two messages, and the lease of the first.
+    let budget_bytes = 2 * swarmmq_queues::usage::MESSAGE_MEMORY_BYTES
+        + swarmmq_queues::usage::GROUP_ENTRY_MEMORY_BYTES;
     cluster.input(follower.unwrap(), Input::Memory { budget_bytes });
     cluster.pass(Duration::from_millis(1500));
     cluster.publish(client, &mut sender, "a");
@@ -827,26 +829,25 @@ fn publishes_stop_at_the_memory_of_the_smallest_replica_and_go_on_after_settleme
 }
 
 #[test]
-fn a_group_begins_no_more_of_a_packed_backlog_while_memory_is_overdrawn() {
+fn a_group_leases_only_what_every_replica_has_memory_for() {
     let (mut cluster, sender) = (healthy(3), Sender::new(1));
     let (client, shard) = (cluster.connect(NodeId(1)), sender.shard("a", None, false));
     cluster.make(client, "a");
     cluster.request(client, &sender.open(shard, "a"));
-    for first in (1..5_000).step_by(250) {
+    for first in (1..12_000).step_by(250) {
         let sealed = (first..first + 250).map(|it| sender.seal(shard, "a", None, it, 0));
         cluster.request(client, &publish(shard, sealed));
     }
-    cluster.request(client, &subscribe("a", "g", 1, 4_500, vec![]));
     let delivered_with = |cluster: &mut Cluster, budget_bytes| {
         cluster.input(NodeId(3), Input::Memory { budget_bytes });
-        cluster.pass(Duration::from_secs(3));
+        cluster.pass(Duration::from_secs(8));
         cluster.deliveries(client).len()
     };
-    assert_eq!(delivered_with(&mut cluster, 100_000), 4_500);
-    let more = swarmmq_protocol::frame::Credit { subscription: 1, messages: 100, bytes: 100_000 };
-    cluster.send(client, &Frame::Credit(more));
-    assert_eq!(delivered_with(&mut cluster, 100_000), 0);
-    assert_eq!(delivered_with(&mut cluster, 1 << 30), 100);
+    delivered_with(&mut cluster, 100_000);
+    cluster.request(client, &subscribe("a", "g", 1, 12_000, vec![]));
+    let first = delivered_with(&mut cluster, 100_000);
+    assert!((1_000..=8_192).contains(&first), "{first}");
+    assert_eq!(delivered_with(&mut cluster, 1 << 30), 12_000 - first);
 }
 
 #[test]

@@ -67,5 +67,5 @@ fn a_message_in_a_batch_costs_no_more_than_it_did() {
 #[test]
 #[cfg(debug_assertions)]
 fn a_single_message_costs_no_more_than_it_did() {
-    assert_costs(1, 1000, [168.0, 43_600.0, 15.0, 51.0]);
+    assert_costs(1, 1000, [151.0, 42_900.0, 15.0, 51.0]);
 }

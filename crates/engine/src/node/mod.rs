@@ -450,6 +450,7 @@ impl Node {
         let catalog = cx.shards.catalog();
         self.trials.follow(cx);
         let tried = self.trials.value().cloned();
+        let active_max = cx.settings.active_max;
         cx.settings = tried.into_iter().fold(catalog.settings(), ClusterSettings::with);
         let settings = &cx.settings;
         let is_credulous = cx.config.bugs.has(Bug::BelieveClockJumps);
@@ -464,6 +465,9 @@ impl Node {
             let shard = cx.shards.quiet_mut(index);
             shard.tune(settings);
             shard.learn_format(settings.format);
+        }
+        if active_max != cx.settings.active_max {
+            capacity::grant(cx);
         }
         self.overrides.follow_settings(cx);
         self.history.catalog_changed(cx);

@@ -3,10 +3,10 @@
 
 use swarmmq_admin::group::{GroupRequest, Lifetime};
 use swarmmq_protocol::id::DedupHash;
-use swarmmq_queues::{settings::Start, usage::MESSAGE_MEMORY_BYTES};
+use swarmmq_queues::usage::MESSAGE_MEMORY_BYTES;
 
 use super::*;
-use crate::{messages::request::Reserve, replica::entry::Command};
+use crate::replica::entry::Command;
 
 /// A principal with an address of the same name, and one producer with a session in shard 0.
 struct Tenant {
@@ -104,25 +104,20 @@ fn a_forged_deduplication_hash_does_not_touch_another_address() {
 }
 
 #[test]
-fn a_principal_fills_only_its_share_of_the_deduplication_keys_until_its_address_is_removed() {
+fn deduplication_keys_fill_only_a_share_of_the_memory_until_their_address_is_removed() {
     let (mut world, root, mut eve, mut bob) = eve_and_bob(&[]);
-    let set = ShardRequest::Propose(Command::Catalog(CatalogEvent::set(&Setting::DedupKeys(8))));
-    world.node.serve(world.now, SHARDS as usize, Requester::Local(0), set);
-    world.run();
-    (0..3).for_each(|n| assert_eq!(eve.send_key(&mut world, n), Ok(false)));
-    let warning = "shard 0 has little capacity left for the deduplication keys of principal eve";
-    assert_eq!(problems(&world), [warning]);
-    assert_eq!(
-        [3, 4, 0].map(|n| eve.send_key(&mut world, n)),
-        [Ok(false), Err(Code::DedupFull), Ok(true)]
-    );
+    world.node.handle(world.now, Input::Memory { budget_bytes: 16 * MESSAGE_MEMORY_BYTES });
+    let purge = AdminRequest::AddressPurge { address: eve.address(), dry_run: false };
+    for n in 0..8 {
+        assert_eq!(eve.send_key(&mut world, n), Ok(false));
+        request_admin(&mut world, root, purge.clone());
+    }
+    assert_eq!(problems(&world), ["node 1 has no memory left for the messages of principal eve"]);
+    assert_eq!([8, 0].map(|n| eve.send_key(&mut world, n)), [Err(Code::MemoryFull), Ok(true)]);
     assert_eq!(bob.send_key(&mut world, 0), Ok(false));
-    request_admin(
-        &mut world,
-        root,
-        AdminRequest::AddressRemove { address: eve.address(), dry_run: false },
-    );
-    assert_eq!(world.node.shards()[0].data().dedup_keys.count(None), 1);
+    let remove = AdminRequest::AddressRemove { address: eve.address(), dry_run: false };
+    request_admin(&mut world, root, remove);
+    assert_eq!(world.node.shards()[0].data().usage(None).memory_bytes, 2 * MESSAGE_MEMORY_BYTES);
 }
 
 #[test]
@@ -334,44 +329,41 @@ fn groups_count_against_the_memory_of_their_creator_and_a_first_one_is_never_ref
 }
 
 #[test]
-fn a_seek_is_refused_if_its_group_has_no_memory_to_list_the_keys() {
+fn a_new_group_or_a_seek_takes_no_memory_for_the_keys_of_a_backlog() {
     let mut world = World::new();
     let (root, address) = (world.connect(), Address::parse("a").unwrap());
     make(&mut world, root, "a", Order::Key);
     Sender::new(1).publish(&mut world, root, "a", &[Some("k"); 100], 1);
-    for (consumer, group) in (1..).zip(["g", "h", "i"]) {
-        world.request(root, &subscribe("a", group, consumer, 1, vec![]));
+    for name in ["g", "h", "i"] {
+        let (address, group) = (address.clone(), GroupName::parse(name).unwrap());
+        let (start, lifetime) = (StartAt::Oldest, Lifetime::Permanent);
+        let (of, name) = (address.clone(), group.clone());
+        let create = GroupRequest::Create { address: of, group: name, start: None, lifetime };
+        let seek = AdminRequest::GroupSeek { address, group, start, dry_run: false };
+        for request in [AdminRequest::Group(create), seek] {
+            assert_eq!(request_admin(&mut world, root, request), None);
+        }
     }
-    world.node.handle(world.now, Input::Memory { budget_bytes: 175 * MESSAGE_MEMORY_BYTES });
-    let codes = [("h", StartAt::Oldest), ("i", StartAt::Oldest), ("h", StartAt::End)].map(
-        |(name, start)| {
-            let (address, group) = (address.clone(), GroupName::parse(name).unwrap());
-            let seek = AdminRequest::GroupSeek { address, group, start, dry_run: false };
-            code(&world.request(root, &Frame::Admin(Admin(seek))))
-        },
-    );
-    assert_eq!(codes, [None, Some(Code::MemoryFull), None]);
+    let used = world.node.shards().iter().map(|it| it.data().usage(None).memory_bytes);
+    assert_eq!(used.sum::<u64>(), 100 * MESSAGE_MEMORY_BYTES);
 }
 
 #[test]
-fn a_reservation_ends_when_its_group_is_there_or_never_comes() {
-    let mut world = World::new();
-    let (root, address) = (world.connect(), Address::parse("a").unwrap());
-    make(&mut world, root, "a", Order::Key);
-    Sender::new(1).publish(&mut world, root, "a", &[Some("k"); 100], 1);
-    world.request(root, &subscribe("a", "first", 1, 1, vec![]));
-    world.node.handle(world.now, Input::Memory { budget_bytes: 200 * MESSAGE_MEMORY_BYTES });
-    let group = GroupName::parse("never").unwrap();
-    let lost = Reserve { address: address.clone(), group, start: Start::Oldest, owner: None };
-    assert!(world.node.context.reserve(lost));
-    let codes = [(2, "g"), (10, "g"), (2, "h"), (2, "i")].map(|(seconds, name)| {
-        world.pass(Duration::from_secs(seconds));
-        let (address, group) = (address.clone(), GroupName::parse(name).unwrap());
-        let (start, lifetime) = (Some(StartAt::Oldest), Lifetime::Permanent);
-        let create = GroupRequest::Create { address, group, start, lifetime };
-        request_admin(&mut world, root, AdminRequest::Group(create))
-    });
-    assert_eq!(codes, [Some(Code::MemoryFull), None, None, Some(Code::MemoryFull)]);
+fn a_group_at_its_limit_of_leases_says_so_and_continues_when_one_ends() {
+    let (mut world, _, mut eve, _) = eve_and_bob(&[]);
+    let set = ShardRequest::Propose(Command::Catalog(CatalogEvent::set(&Setting::ActiveMax(2))));
+    world.node.serve(world.now, SHARDS as usize, Requester::Local(0), set);
+    world.run();
+    (0..3).for_each(|_| assert_eq!(eve.send(&mut world), None));
+    world.request(eve.connection, &subscribe("eve", "g", 7, 100, Vec::new()));
+    let items = world.deliveries(eve.connection);
+    assert_eq!(items.len(), 2);
+    assert_eq!(problems(&world), ["group g of eve begins no new messages"]);
+    let list = Frame::Admin(Admin(AdminRequest::GroupList { address: eve.address() }));
+    let listed = format!("{:?}", world.request(eve.connection, &list));
+    assert!(listed.contains("limit_reached: Some(Leases)"), "{listed}");
+    world.request(eve.connection, &settle(7, &[&items[0]], SettleAction::Ack));
+    assert_eq!((world.deliveries(eve.connection).len(), problems(&world).len()), (1, 0));
 }
 
 #[test]

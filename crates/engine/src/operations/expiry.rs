@@ -16,7 +16,7 @@ use swarmmq_catalog::{
     expiry::{Activity, Expiring},
 };
 use swarmmq_protocol::{
-    id::{Address, GroupName, Offset, Term},
+    id::{Address, GroupName, Term},
     time::Instant,
 };
 
@@ -146,7 +146,7 @@ fn is_stored(cx: &Context, address: &Address) -> bool {
     led.map(|shard| cx.shards[shard].data()).any(|state| {
         let queues = [Some(address.clone()), address.dead_letter()].into_iter().flatten();
         queues.filter_map(|name| state.queues.get(&name)).any(|queue| queue.count() > 0)
-            || state.dedup_keys.since(address, Offset(0)).len() > 0
+            || state.dedup_keys.count(address) > 0
     })
 }
 

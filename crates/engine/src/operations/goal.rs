@@ -308,8 +308,8 @@ fn refuse_move(obstacle: Obstacle) -> Step {
             "only an empty address moves, and a group did not settle all messages in time\nnext: try again when `swarmmq address info` shows no lag, or move another address of its shard"
         }
         Obstacle::KeysDoNotFit => {
-            let why = "that shard has no space for the deduplication keys of the address\nnext: choose another shard, or raise the setting dedup.max_keys";
-            return Step::Fail(Code::DedupFull, why);
+            let why = "the nodes of that shard have no memory for the deduplication keys of the address\nnext: choose another shard, or shorten its --dedup-window";
+            return Step::Fail(Code::MemoryFull, why);
         }
         Obstacle::NoResponse => {
             "the new shard did not respond within 2 s, so the address stays where it is\nnext: see `swarmmq status`, and try again"

@@ -152,6 +152,7 @@ impl GroupGoal {
                 group: name.clone(),
                 start: group.start,
                 group_revision: group.revision,
+                owner: catalog.owner_of(address, name),
                 inherited: entry.inherited().collect(),
             };
             (shard, request)

@@ -13,7 +13,7 @@ mod requests;
 pub(crate) mod survey;
 mod trials;
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use swarmmq_admin::{
@@ -27,9 +27,8 @@ use swarmmq_protocol::{
     frame::{Resolved, Response as Reply},
     id::{Address, ProducerEpoch},
     mac,
-    order::Order,
 };
-use swarmmq_queues::{event::Event, outcome::Outcome, owner::Owner, settings::Start};
+use swarmmq_queues::{outcome::Outcome, owner::Owner};
 
 use self::{
     expiry::Expiries,
@@ -45,7 +44,7 @@ use crate::{
         io::ConnectionId,
         purpose::{OperationId, Purpose},
         recovery::{Query, RecoveryAction},
-        request::{Reserve, ShardRequest},
+        request::ShardRequest,
     },
     replica::{Response, entry::Command, set::ShardIndex},
     views::{
@@ -55,7 +54,7 @@ use crate::{
     wording::why_gone,
 };
 
-const NO_MEMORY: &str = "a node has no memory for this address or group (memory_full)\nnext: if groups were just created, moved or removed, try again in 10 s; otherwise let consumers catch up, remove addresses and groups that are not needed, or give the node more memory and raise `limits.memory_mib` if it is set";
+const NO_MEMORY: &str = "a node has no memory for this address or group (memory_full)\nnext: let consumers catch up, remove addresses and groups that are not needed, or give the node more memory and raise `limits.memory_mib` if it is set";
 const MOVE_PENDING: &str = "the move has begun and ends by itself, but this node cannot tell how\nnext: `swarmmq address info` shows the shard of the address";
 const NO_CHANGES: &str = "this node accepts no changes at the moment";
 
@@ -71,8 +70,6 @@ struct Operation {
     goal: Goal,
     phase: Phase,
     outstanding: usize,
-    /// Rounds of the current step that follow once the one under way has reserved memory.
-    deferred: VecDeque<Round>,
     /// Sum of the counts that shards returned.
     count: u64,
     /// Encoded responses of shards that were asked for information.
@@ -158,7 +155,6 @@ impl Operations {
             goal,
             phase: Phase::Begun,
             outstanding: 0,
-            deferred: VecDeque::new(),
             count: 0,
             views: Vec::new(),
             committed: false,
@@ -188,15 +184,6 @@ impl Operations {
                     return;
                 }
             }
-            Response::Refused(Code::MemoryFull) | Response::Unknown(Code::MemoryFull)
-                if !operation.deferred.is_empty() =>
-            {
-                cx.actions.fail(&operation.client, Code::MemoryFull, NO_MEMORY);
-                self.running.remove(&id);
-                return;
-            }
-            // A node that does not respond must not stop the majority (promise P6).
-            _ if !operation.deferred.is_empty() => {}
             response => operation.take(response, may_skip),
         }
         if operation.outstanding == 0 {
@@ -251,11 +238,8 @@ impl Operations {
             Step::Propose(events) if !operation.has_memory_for(cx, &events) => {
                 return cx.actions.fail(&operation.client, Code::MemoryFull, NO_MEMORY);
             }
-            Step::Propose(events) => match operation.rounds(cx, events) {
-                Ok(rounds) => {
-                    operation.deferred = rounds;
-                    operation.deferred.pop_front().expect("the last round has the events")
-                }
+            Step::Propose(events) => match operation.on_behalf(cx, events) {
+                Ok(requests) => requests,
                 Err(denied) => {
                     let Denied { verb, address, code, why } = denied;
                     cx.actions.audit(&operation.client, verb, address, Some(code));
@@ -353,9 +337,6 @@ impl Operation {
     }
 
     fn next_step(&mut self, cx: &Context) -> Step {
-        if let Some(round) = self.deferred.pop_front() {
-            return Step::Send(round);
-        }
         let leads = cx.shards.cluster_shard().is_serving();
         if std::mem::take(&mut self.awaits_cluster) && !leads {
             return Step::Mark;
@@ -368,7 +349,7 @@ impl Operation {
         }
     }
 
-    /// Whether the nodes have memory for what `events` create or move.
+    /// Whether the nodes have memory for what `events` create.
     fn has_memory_for(&self, cx: &mut Context, events: &[(ShardIndex, Command)]) -> bool {
         let principal = self.client.identity.name();
         match events {
@@ -384,47 +365,6 @@ impl Operation {
             }
             _ => true,
         }
-    }
-
-    /// What to reserve, if `events` can make a group list a backlog.
-    fn reservation(&self, cx: &Context, events: &[(ShardIndex, Command)]) -> Option<Reserve> {
-        let (address, group, start) = match &events.first()?.1 {
-            Command::Catalog(CatalogEvent::GroupDefined { address, group, start, .. }) => {
-                (address, group, start.unwrap_or(Start::End))
-            }
-            Command::Queues(Event::GroupRepositioned { address, group, start }) => {
-                (address, group, *start)
-            }
-            _ => return None,
-        };
-        let mut queues = cx.shards.iter().filter_map(|shard| shard.data().queues.get(address));
-        let lists = start != Start::End || queues.any(|queue| queue.listed_later() > 0);
-        let entry = cx.shards.catalog().addresses.get(address)?;
-        (entry.order != Order::Total && lists).then(|| Reserve {
-            address: address.clone(),
-            group: group.clone(),
-            start,
-            owner: self.client.identity.name().map(Owner::named),
-        })
-    }
-
-    /// The rounds that reserve memory for `events`, and then propose them.
-    fn rounds(
-        &self,
-        cx: &Context,
-        events: Vec<(ShardIndex, Command)>,
-    ) -> Result<VecDeque<Round>, Denied> {
-        let mut rounds = VecDeque::new();
-        if let Some(request) = self.reservation(cx, &events) {
-            let nodes = cx.stores().filter(|node| *node == cx.me() || cx.reach.reaches(*node));
-            let reserve = |node| ShardRequest::Reserve { node, request: request.clone() };
-            let mut all = nodes.map(|node| (cx.shards.cluster(), reserve(node)));
-            // One node chooses first. Otherwise each could admit other groups, and none succeed.
-            let both = [Round::from_iter(all.next()), all.collect()];
-            rounds.extend(both.into_iter().filter(|round| !round.is_empty()));
-        }
-        rounds.push_back(self.on_behalf(cx, events)?);
-        Ok(rounds)
     }
 
     /// The table that the operation adds to now.

@@ -7,7 +7,7 @@ use swarmmq_queues::{fact::Deletion, index::Packed};
 /// Runs of offsets in one event of the history.
 const RUNS_MAX: usize = 256;
 
-/// `None`: it has taken nothing. Cost: O(chunks + other than ordinary messages).
+/// `None`: it has taken nothing. Cost: O(chunks + messages that were stored anew).
 pub(super) fn describe(deletion: &Deletion, shard: ShardId) -> Option<history::Deletion> {
     let Deletion { cause, queue, group, skipped } = deletion;
     // From there on, some group had neither had nor skipped a message, so none was missing.
@@ -21,9 +21,10 @@ pub(super) fn describe(deletion: &Deletion, shard: ShardId) -> Option<history::D
         (_, None) => Vec::from_iter(queue.chunks()),
     };
     for chunk in listed {
-        match chunk.packed().filter(|it| it.is_ordinary()) {
-            Some(ordinary) => runs.add_chunk(ordinary),
-            None => chunk.iter_from(0).for_each(|(offset, it)| runs.add(offset, it.accepted_as)),
+        match chunk.packed().map(|it| (it, it.stored_anew())) {
+            Some((all, 0)) => runs.add_chunk(all),
+            Some((all, count)) if runs.is_full && count == all.len() => {}
+            _ => chunk.iter_from(0).for_each(|(offset, it)| runs.add(offset, it.accepted_as)),
         }
     }
     (queue.count() > 0 || !skipped.is_empty()).then(|| history::Deletion {
@@ -53,14 +54,14 @@ impl Runs {
         self.add_run((accepted_as, accepted_as), is_complete);
     }
 
-    fn add_chunk(&mut self, ordinary: &Packed) {
-        let ((first, last), count) = (ordinary.offsets().into_inner(), ordinary.len() as u64);
+    fn add_chunk(&mut self, chunk: &Packed) {
+        let ((first, last), count) = (chunk.offsets().into_inner(), chunk.len() as u64);
         let is_complete = first >= self.complete_from;
-        let is_run = last - first + 1 == count || self.is_full && ordinary.encoded().2.is_empty();
+        let is_run = last - first + 1 == count || self.is_full && chunk.encoded().2.is_empty();
         if is_run && (is_complete || last < self.complete_from) {
             self.add_run((Offset(first), Offset(last)), is_complete);
         } else {
-            ordinary.iter_from(0).for_each(|(offset, _)| self.add(offset, Offset(offset)));
+            chunk.iter_from(0).for_each(|(offset, _)| self.add(offset, Offset(offset)));
         }
     }
 
@@ -117,7 +118,13 @@ mod tests {
             0 => Event::QueuePurged { address },
             1 => Event::QueueChanged { address, settings },
             2 => Event::GroupRemoved { address, group, revision: 1 },
-            3 | 4 => Event::GroupCreated { address, group, start, revision: 1 },
+            3 | 4 => Event::GroupCreated {
+                address,
+                group,
+                start,
+                revision: 1,
+                owner: Default::default(),
+            },
             5 | 6 => Event::GroupRepositioned { address, group, start },
             7 => Event::Ticked,
             _ => Event::Settled { address, group, ranges: vec![(Offset(any), 3)] },

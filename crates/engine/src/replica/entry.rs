@@ -176,8 +176,9 @@ pub(crate) mod tests {
     };
 
     use swarmmq_queues::{
-        dedup_keys::DedupLimit,
+        group::bounds::Bounds,
         lease::{Cause, Holder, ReceiptUse, Returned, Take},
+        owner::Owner,
         producers::Opening,
         settings::{Settings, Start, VersionedControls},
     };
@@ -259,6 +260,7 @@ pub(crate) mod tests {
                 group: g(),
                 start: Start::Time(WallTime(77)),
                 revision: 9,
+                owner: Owner([3; 6]),
             }),
             Command::from(Event::GroupRemoved { address: a(), group: g(), revision: 10 }),
             Command::from(Event::GroupRepositioned { address: a(), group: g(), start: Start::End }),
@@ -267,10 +269,12 @@ pub(crate) mod tests {
                 group: g(),
                 holder: Holder { consumer: ConsumerId(4), order: 5 },
                 max: 6,
+                bounds: Bounds::default(),
             }),
             Command::from(Event::Pulled {
                 address: a(),
                 group: g(),
+                bounds: Bounds { active_max: 7, group_bytes_max: 8, ..Bounds::default() },
                 take: Take {
                     pull: PullId(1),
                     gateway: swarmmq_protocol::id::NodeId(2),
@@ -410,16 +414,14 @@ pub(crate) mod tests {
     fn a_published_event_knows_the_position_of_its_messages_in_the_entry() {
         let mut writer = EntryWriter::default();
         writer.push(&Event::Ticked.into(), 100);
-        let dedup = DedupLimit { keys_max: 9, has_share: true };
         let sent = samples::plain("a", 1..3, 5);
-        writer.push(&Event::Published { batch: sent.clone(), at: 0, dedup }.into(), 1000);
+        writer.push(&Event::Published { batch: sent.clone(), at: 0 }.into(), 1000);
         let data = Bytes::from(writer.finish(1, WallTime(1)));
         let entry = Entry::read(&data).unwrap();
-        let Command::Queues(Event::Published { batch, at, dedup: limit }) = &entry.commands[1]
-        else {
+        let Command::Queues(Event::Published { batch, at }) = &entry.commands[1] else {
             panic!("a publish was written")
         };
-        assert_eq!((batch, *limit), (&sent, dedup));
+        assert_eq!(batch, &sent);
         assert_eq!(data[*at as usize..], sent.bytes()[..]);
     }
 

@@ -44,8 +44,8 @@ use swarmmq_protocol::{
 };
 
 use swarmmq_queues::{
-    bug::Bugs, clock::Doubt, event::Event, outcome::Outcome, payload::Position, state::State,
-    usage::Overdrawn,
+    bug::Bugs, clock::Doubt, event::Event, outcome::Outcome, payload::Position, state::Grants,
+    state::State, usage::Overdrawn,
 };
 
 use self::{
@@ -121,8 +121,6 @@ pub struct Work {
     pub expired: Vec<Expired>,
     /// Number of pulled leases that have run out.
     pub overdue: u64,
-    /// Groups that were created, or moved by a seek.
-    pub positioned: Vec<(Address, GroupName)>,
     /// Credit that checkouts have held and not used.
     pub refunds: Vec<Refund>,
     /// Log ranges to read: position and length in bytes.
@@ -244,9 +242,15 @@ impl Shard {
         self.delivery.activate_all();
     }
 
-    /// The node has counted the memory of all groups.
-    pub(crate) fn groups_counted(&mut self) {
-        self.store.state.data.uncounted_bytes = 0;
+    /// Gives the next checkouts other bounds. Returns whether a group may have waited for them.
+    pub(crate) fn set_grants(&mut self, grants: Grants) -> bool {
+        let data = &mut self.store.state.data;
+        let is_news = data.grants != grants && data.group_bytes(None) > 0;
+        data.grants = grants;
+        if is_news {
+            self.delivery.activate_all();
+        }
+        is_news && self.delivery.is_serving()
     }
 
     /// Sets the tallies of all queues to zero, and lets the empty ones be idle.

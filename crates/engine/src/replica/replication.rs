@@ -290,11 +290,6 @@ impl Shard {
                     self.delivery.follow(now, state, fact);
                 }
             }
-            if let Event::GroupCreated { address, group, .. }
-            | Event::GroupRepositioned { address, group, .. } = event
-            {
-                work.positioned.push((address.clone(), group.clone()));
-            }
             let outcome = self.removal_counts.respond(event, outcome);
             let Some(ticket) = ticket else { return };
             if let (Event::Published { batch, .. }, Outcome::Placed(runs)) = (event, &outcome) {

@@ -14,7 +14,6 @@ use swarmmq_protocol::{
 
 use swarmmq_queues::{
     bug::{Bug, Bugs},
-    dedup_keys::DedupLimit,
     event::Event,
     lease::Holder,
     outcome::Outcome,
@@ -75,12 +74,7 @@ impl Requests<'_> {
     /// on the log.
     ///
     /// * `gateway`: node that the producer is connected to.
-    pub fn publish(
-        &mut self,
-        (batch, dedup): (Batch, DedupLimit),
-        (ticket, gateway): (Ticket, NodeId),
-        work: &mut Work,
-    ) {
+    pub fn publish(&mut self, batch: Batch, (ticket, gateway): (Ticket, NodeId), work: &mut Work) {
         if self.refusal.is_some() {
             return self.refuse(Some(ticket), work);
         }
@@ -98,7 +92,7 @@ impl Requests<'_> {
         }
         self.proposals.batch_proposed(lane, known.map_or(last, |known| known.max(last)));
         self.tracer.proposed(ticket, gateway);
-        self.push(Event::Published { batch, at: 0, dedup }, Some(ticket));
+        self.push(Event::Published { batch, at: 0 }, Some(ticket));
     }
 
     fn refuse(&self, ticket: Option<Ticket>, work: &mut Work) {

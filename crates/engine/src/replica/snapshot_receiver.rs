@@ -447,7 +447,13 @@ mod tests {
             revision: 1,
         });
         let (of, name) = (address.clone(), group.clone());
-        apply(Event::GroupCreated { address: of, group: name, start: Start::Oldest, revision: 2 });
+        apply(Event::GroupCreated {
+            address: of,
+            group: name,
+            start: Start::Oldest,
+            revision: 2,
+            owner: Default::default(),
+        });
         let message = Stored { place: PLACE, length: 10, crc: 77, ..Stored::sample(0) };
         state.add(address.clone(), 0, message);
         state.next_offset = 1;

@@ -253,7 +253,7 @@ mod tests {
         let (key, owner) = (DedupHash([7; 16]), Owner([8; 6]));
         let taken = UsedKey { at: WallTime(5), key, offset: Offset(3), owner };
         let address = &state.data.queues.values().next().unwrap().address;
-        state.data.dedup_keys.take(address, DEDUP_WINDOW, taken);
+        state.data.dedup_keys.take(address, DEDUP_WINDOW, taken, Default::default());
         assert!(!state.catalog.addresses.is_empty());
         let bytes = state.to_bytes();
         assert_eq!(ReplicaState::read(&bytes, Bugs::NONE).unwrap().to_bytes(), bytes);

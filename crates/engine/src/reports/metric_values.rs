@@ -412,11 +412,8 @@ mod tests {
     #[test]
     fn counting_visits_messages_only_where_groups_differ_in_progress() {
         let queue = queue(10..1000);
-        let group = |floor, settled: &[u64]| Group {
-            floor,
-            settled: settled.iter().copied().collect(),
-            ..Group::default()
-        };
+        let group =
+            |floor, settled: &[u64]| Group::starting_at(floor, settled.iter().copied().collect());
         let count = |group, mut budget| (queue.bounded_lag(&group, &mut budget), budget);
         assert_eq!(count(group(10, &[]), 100), ((990, false), 100), "the slowest group of all");
         assert_eq!(count(group(0, &[11, 12]), 100), ((988, false), 100));

@@ -111,12 +111,11 @@ fn with_proposals(cx: &Context, mut report: PlacementReport) -> PlacementReport 
     report
 }
 
-/// Whether the new shard has space for the deduplication keys of `address`, as far as this node has
+/// Whether the new shard has memory for the deduplication keys of `address`, as far as this node has
 /// replicas of the two.
 fn fits(cx: &Context, address: &Address, (from, to): (ShardId, ShardId)) -> bool {
-    let state = |shard| cx.shards.find(shard).map(|index| cx.shards[index].data());
-    state(from).zip(state(to)).is_some_and(|(old, new)| {
-        new.has_space_for_keys(address, old.key_count(address), cx.settings.dedup_keys_max)
+    cx.shards.find(from).zip(cx.shards.find(to)).is_some_and(|(old, new)| {
+        cx.has_memory_for_keys(new, cx.shards[old].data().dedup_keys.count(address))
     })
 }
 

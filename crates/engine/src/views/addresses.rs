@@ -5,6 +5,7 @@ use std::{collections::BTreeMap, ops::Bound};
 use bytes::Bytes;
 use swarmmq_admin::{
     address::{AddressInfo, GroupInfo, ShardInfo},
+    group::GroupLimit,
     request::AdminRequest,
     response::AdminResponse,
 };
@@ -73,6 +74,7 @@ pub(crate) fn encoded(
             view.first_missing.extend(missing.map(|time| (name.clone(), time)));
             let mut figures = Figures::default();
             figures.add(shard, queue, name);
+            figures.limit_reached = shard.data().limit_reached(queue, group);
             view.groups.push((name.clone(), figures));
         }
     }
@@ -203,6 +205,7 @@ fn address_info(cx: &Context, address: &Address, views: Vec<View>) -> Result<Add
             sum.leased += figures.leased;
             sum.dead_lettered += figures.dead_lettered;
             sum.consumers = sum.consumers.max(figures.consumers);
+            sum.limit_reached = sum.limit_reached.max(figures.limit_reached);
         }
     }
     // Shards that cannot answer now are listed as well.
@@ -218,6 +221,7 @@ fn address_info(cx: &Context, address: &Address, views: Vec<View>) -> Result<Add
                 .map(|it| it.controls.controls)
                 .unwrap_or_default(),
             consumers: figures.consumers,
+            limit_reached: figures.limit_reached,
             first_missing: missing.iter().filter(|it| it.0 == name).map(|it| it.1).min(),
             name,
             lag_messages: figures.lag,
@@ -252,6 +256,7 @@ record! {
         /// The highest number in one shard. Every consumer takes part in all shards of its address,
         /// so a sum would count it several times.
         pub(crate) consumers: u64,
+        pub(crate) limit_reached: Option<GroupLimit>,
     }
 }
 

@@ -247,10 +247,7 @@ fn the_page_lists_the_limits_of_the_code() {
         ("reason of a settlement, bytes", limits::REASON_BYTES_MAX as u64),
         ("addresses in a cluster", limits::ADDRESSES_MAX as u64),
         ("groups of an address", limits::GROUPS_PER_ADDRESS_MAX as u64),
-        (
-            "deduplication keys a shard remembers, unless set",
-            limits::DEDUP_KEYS_PER_SHARD_MAX.into(),
-        ),
+        ("leases of a group in a shard, unless set", limits::GROUP_ACTIVE_MAX.into()),
         ("names of producers in a cluster", limits::PRODUCER_NAMES_MAX as u64),
         ("lanes a shard remembers", limits::PRODUCERS_PER_SHARD_MAX as u64),
         ("of these, lanes of one principal", limits::PRODUCERS_PER_PRINCIPAL_MAX as u64),

@@ -7,13 +7,26 @@ use std::{
 };
 
 use swarmmq_codec::{record, variants};
-use swarmmq_protocol::{delivery::Priority, id::KeyHash};
+use swarmmq_protocol::{delivery::Priority, id::KeyHash, order::Order};
+
+use super::bounds::Limits;
+use crate::message::Message;
 
 /// Turns after which the priorities repeat.
 pub(super) const CYCLE: usize = 13;
 
 /// Messages that take turns as one: those of a key, and with order `none` of one priority too.
 pub(crate) type Flow = (KeyHash, Priority);
+
+/// `None`: the key of `message` decides nothing, or it has none.
+#[inline]
+pub(crate) fn flow_of(order: Order, message: &Message) -> Option<Flow> {
+    match order {
+        Order::Total => None,
+        Order::Key => Some((message.key?, Priority::Normal)),
+        Order::None => Some((message.key?, message.priority)),
+    }
+}
 
 /// Place of a message in the lines. Sorted by line, then from its front to its back.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -27,8 +40,8 @@ pub(crate) struct Place {
 
 impl Place {
     /// The place of a message that only its offset decides about.
-    pub(crate) fn at(offset: u64) -> Self {
-        Self { priority: Priority::Normal, standing: Standing::New, rank: (offset, 0), offset }
+    pub(crate) fn at(priority: Priority, offset: u64) -> Self {
+        Self { priority, standing: Standing::New, rank: (offset, 0), offset }
     }
 }
 
@@ -38,6 +51,7 @@ pub(crate) struct Rule {
     /// With order `key`: a leased message is followed by the next one of its key.
     pub(crate) batches_keys: bool,
     pub(crate) max_age: Duration,
+    pub(crate) limits: Limits,
 }
 
 variants! {

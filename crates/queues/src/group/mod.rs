@@ -5,10 +5,13 @@
 //! behind an earlier message of its key. Only a pull for batches leases one that is behind.
 //!
 //! The offset of a message is its place in the order of every group. For priorities, and the turns
-//! of keys and retries, see `scheduling.rs`.
+//! of keys and retries, see `scheduling.rs`. A group remembers only the messages that it has
+//! *touched*, by a lease or a redrive. `search.rs` finds the others, and `bounds.rs` limits both.
 
+pub mod bounds;
 pub mod line;
 mod scheduling;
+mod search;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -26,18 +29,28 @@ use swarmmq_protocol::{
     time::WallTime,
 };
 
-use self::line::{Flow, Place, Rotation, Standing};
+use self::{
+    line::{Flow, Place, Rotation, Standing, flow_of},
+    search::Cursors,
+};
 use crate::{
-    index::{Indexed, MessageIndex},
+    index::MessageIndex,
     lease::{Cause, Holder, Lease, Loss, Returned, Tenure},
     message::Message,
+    owner::Owner,
     settings::VersionedControls,
+    tally::Tally,
 };
 
 /// The messages of a queue by offset, and the order of its address.
 pub(crate) type Messages<'a> = (&'a MessageIndex, Order);
 
 impl Group {
+    /// A group that wants the messages from `floor` on but the `settled` ones.
+    pub fn starting_at(floor: u64, settled: RangeMap<u64, ()>) -> Self {
+        Self { floor, settled, ..Self::default() }
+    }
+
     /// Whether the group still wants the existing message at `offset`.
     pub fn wants(&self, offset: u64) -> bool {
         offset >= self.floor && !self.settled.contains(&offset)
@@ -101,52 +114,32 @@ impl Group {
         self.retries.get(&offset).is_some_and(|retry| retry.is_suspect)
     }
 
-    /// Number of entries in its maps and indexes, which its memory depends on.
-    pub(crate) fn entry_count(&self) -> usize {
-        let Schedule { line, keyed, flows, .. } = &self.schedule;
-        self.settled.len()
-            + self.leases.len()
-            + 2 * self.retries.len()
-            + line.len()
-            + flows.len()
-            + keyed.len()
-    }
-
-    /// Offsets of the wanted messages of `key`, in their order. Empty without order `key`.
+    /// Offsets of the listed messages of `key`, in their order. Empty without order `key`.
     pub fn of_key(&self, key: KeyHash) -> impl Iterator<Item = u64> {
         self.schedule.keyed.range((key, 0)..=(key, u64::MAX)).map(|(_, offset)| *offset)
     }
 
-    /// Offset of the wanted message of `key` that follows the one at `offset`.
+    /// Offset of the listed message of `key` that follows the one at `offset`.
     pub(crate) fn next_of_key(&self, key: KeyHash, offset: u64) -> Option<u64> {
         self.schedule.keyed.range((key, offset + 1)..=(key, u64::MAX)).next().map(|(_, next)| *next)
     }
 
+    /// Length in bytes of the message that becomes ready when the leased one at `offset` is settled.
+    pub fn length_behind(&self, messages: Messages<'_>, offset: u64) -> Option<u32> {
+        let flow = flow_of(messages.1, &*messages.0.get(offset)?)?;
+        match self.of_key(flow.0).nth(1) {
+            Some(next) => Some(messages.0.at(next).length),
+            None => self.first_untouched(messages, flow, offset + 1).map(|(_, it)| it.length),
+        }
+    }
+
     /// Whether a settlement can make a message ready: one waits behind another of its key.
-    pub fn may_wait_for_key(&self) -> bool {
-        self.schedule.keyed.len() > self.leases.len() || !self.schedule.flows.is_empty()
-    }
-
-    /// The stored messages among which those are that no index lists.
-    pub(crate) fn maybe_unlisted<'a>(
-        &self,
-        (messages, order): Messages<'a>,
-    ) -> impl Iterator<Item = Indexed<'a>> + use<'a> {
-        messages.select(self.schedule.cursor.max(self.floor), order == Order::Total)
-    }
-
-    /// Whether one of [`Group::maybe_unlisted`] waits for its first lease.
-    pub(crate) fn is_unlisted(&self, offset: u64) -> bool {
-        let is_leased = offset < self.attempts.leased_to && self.leases.contains(&offset);
-        !(self.settled.contains(&offset) || self.retries.contains_key(&offset) || is_leased)
-    }
-
-    /// Messages that wait for their first lease, and that no index lists.
-    pub(crate) fn unlisted<'a>(
-        &'a self,
-        messages: Messages<'a>,
-    ) -> impl Iterator<Item = Indexed<'a>> {
-        self.maybe_unlisted(messages).filter(|(offset, _)| self.is_unlisted(*offset))
+    pub fn may_wait_for_key(&self, messages: Messages<'_>) -> bool {
+        let Schedule { keyed, flows, working, .. } = &self.schedule;
+        let has_busy_key = !keyed.is_empty() || !working.is_empty();
+        keyed.len() > self.leases.len()
+            || !flows.is_empty()
+            || has_busy_key && self.has_unseen(messages)
     }
 
     /// The first end of a pause after `time`: of a message, or of the whole group.
@@ -290,29 +283,39 @@ impl Group {
         }
     }
 
-    /// Adds a stored message that the group wants from now on to the indexes.
-    pub(crate) fn enqueue(&mut self, messages: Messages<'_>, offset: u64, message: &Message) {
+    /// Adds a stored message to the indexes: a touched one, or the first of a blocked key.
+    fn enqueue(&mut self, messages: Messages<'_>, offset: u64, message: &Message) {
         debug_assert!(self.wants(offset), "{offset} is listed although it is settled");
-        let is_listed = match (messages.1, message.key) {
-            (Order::Key, Some(key)) => {
-                let first = self.of_key(key).next();
-                let is_first = first.is_none_or(|first| offset < first);
-                if let Some(passed) = first.filter(|_| is_first) {
-                    self.leave_line(Order::Key, passed, &messages.0.at(passed));
-                }
-                assert!(self.schedule.keyed.insert((key, offset)), "{offset} is listed once");
-                is_first || self.has_pause(offset)
+        if let (Order::Key, Some(key)) = (messages.1, message.key) {
+            let first = self.of_key(key).next();
+            let is_first = first.is_none_or(|first| offset < first);
+            if let Some(passed) = first.filter(|_| is_first) {
+                self.leave_line(Order::Key, passed, &messages.0.at(passed));
             }
-            _ => is_listed(messages.1, message) || self.retries.contains_key(&offset),
-        };
-        if is_listed {
-            self.list(messages, offset);
+            assert!(self.schedule.keyed.insert((key, offset)), "{offset} is listed once");
+            if !is_first && !self.has_pause(offset) {
+                return;
+            }
         }
+        self.list(messages, offset);
+    }
+
+    /// Adds a message that a redrive has just stored for this group.
+    pub(crate) fn readmit(&mut self, messages: Messages<'_>, offset: u64) {
+        let message = messages.0.at(offset);
+        // It must not pass an earlier message of its key that no search has seen yet.
+        if let Some(flow) = flow_of(messages.1, &message).filter(|_| messages.1 == Order::Key)
+            && !self.blocked.contains_key(&flow)
+        {
+            self.block(messages, flow, 0);
+        }
+        self.enqueue(messages, offset, &message);
     }
 
     /// Forgets lease, pause and place of a message that is settled or deleted. The next message of
     /// its key becomes ready.
     pub(crate) fn dequeue(&mut self, messages: Messages<'_>, offset: u64, message: &Message) {
+        self.pass_on(messages, offset, message);
         match self.remove_lease(offset) {
             Some(_) => self.count_work(message, -1),
             None => self.leave_line(messages.1, offset, message),
@@ -346,12 +349,13 @@ impl Group {
     /// The same for all messages at once.
     pub(crate) fn forget_messages(&mut self) {
         (self.settled, self.leases, self.retries, self.schedule) = Default::default();
+        self.blocked.clear();
         self.rotation.forget_all();
     }
 
     /// Makes the group want all messages from `floor` on but the `settled` ones, as if they were
-    /// new. All leases and pauses end. Cost: that of [`Group::reindex`].
-    pub(crate) fn seek(&mut self, messages: Messages<'_>, floor: u64, settled: RangeMap<u64, ()>) {
+    /// new. All leases and pauses end. Cost: O(retries).
+    pub(crate) fn seek(&mut self, floor: u64, settled: RangeMap<u64, ()>) {
         assert!(settled.first_key().is_none_or(|first| first >= floor));
         let attempts = &mut self.attempts;
         // A redriven message has had leases before it was stored.
@@ -362,43 +366,49 @@ impl Group {
         (attempts.replayed_to, attempts.replayed_highest) = (attempts.leased_to, attempts.highest);
         (self.floor, self.settled) = (floor, settled);
         (self.leases, self.retries, self.rotation) = Default::default();
-        self.reindex(messages);
+        (self.cursors, self.blocked, self.schedule) = Default::default();
     }
 
-    /// Computes the [`Schedule`] anew. Cost: O(chunks + wanted messages that are not plain, or
-    /// have had a lease).
+    /// Computes the [`Schedule`] anew. Cost: O(leases + retries + blocked keys).
     pub(crate) fn reindex(&mut self, messages: Messages<'_>) {
-        let (all, order) = messages;
+        let all = messages.0;
         self.schedule = Schedule::default();
         for (offset, lease) in self.leases.clone().iter() {
             self.schedule.index_leases(offset..offset + 1, *lease);
             self.count_work(&all.at(offset), 1);
         }
-        if order != Order::Total {
-            self.list_fresh(messages);
-        }
-        for offset in BTreeSet::from_iter(self.retries.keys().copied().chain(self.leases.keys())) {
+        // A flow that has listed no new message would lose its rank.
+        let listed = self.listed().map(|offset| (self.standing(offset) != Standing::New, offset));
+        for (_, offset) in BTreeSet::from_iter(listed) {
             self.enqueue(messages, offset, &all.at(offset));
         }
-        let first = self.unlisted(messages).next().map(|(offset, _)| offset);
-        self.schedule.cursor = first.or(all.last_offset().map(|last| last + 1)).unwrap_or(0);
+    }
+
+    /// Offsets of the touched messages, and of the first of each blocked key. Some come twice.
+    fn listed(&self) -> impl Iterator<Item = u64> {
+        self.retries.keys().chain(self.blocked.values()).copied().chain(self.leases.keys())
+    }
+
+    /// Whether all messages that it names are stored, and are what it takes them for.
+    pub(crate) fn fits(&self, (all, order): Messages<'_>) -> bool {
+        let is_first = |(flow, offset): (&Flow, &u64)| {
+            self.is_untouched(*offset) && flow_of(order, &all.at(*offset)) == Some(*flow)
+        };
+        self.listed().all(|offset| all.contains(offset) && self.wants(offset))
+            && self.settled.ranges().all(|(run, ())| {
+                let stored: usize = all.counts_within(run.start..=run.end - 1).sum();
+                stored as u64 == run.end - run.start
+            })
+            && self.blocked.iter().all(is_first)
     }
 
     /// Asserts the invariants. Cost: O(messages).
     pub fn check(&self, messages: Messages<'_>) {
-        for offset in
-            self.settled.keys().chain(self.retries.keys().copied()).chain(self.leases.keys())
-        {
-            assert!(messages.0.contains(offset), "the group remembers {offset}, which is gone");
-        }
-        for offset in self.retries.keys().copied().chain(self.leases.keys()) {
-            assert!(self.wants(offset), "{offset} is settled");
-        }
+        assert!(self.fits(messages), "the group names a message that is gone or settled");
         assert!(self.settled.first_key().is_none_or(|offset| offset >= self.floor));
         let mut anew = self.clone();
         anew.reindex(messages);
-        let first = |group: &Self| group.unlisted(messages).next().map(|(offset, _)| offset);
-        assert_eq!(first(self), first(&anew), "the next message without a lease");
+        self.check_cursors(messages);
         assert_eq!(anew.schedule, self.schedule, "the indexes follow from the stored state");
     }
 
@@ -422,11 +432,6 @@ impl Group {
         self.leases.get(&item.offset.0).is_some_and(is_due)
             && self.attempt(item.offset.0) == item.attempt
     }
-}
-
-/// Whether groups list a message that has had no lease. They find the others by their cursor.
-pub(crate) fn is_listed(order: Order, message: &Message) -> bool {
-    order != Order::Total && message.is_marked()
 }
 
 record! {
@@ -493,11 +498,9 @@ record! {
     }
 }
 
-/// Indexes over the wanted messages of a group. They follow from the rest, and are not stored.
-#[derive(Clone, Debug, Default, Eq)]
+/// Indexes over the listed messages of a group. They follow from the rest, and are not stored.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Schedule {
-    /// No message below this offset waits for its first lease without being listed.
-    pub(crate) cursor: u64,
     /// The listed messages that can be leased next.
     pub(crate) line: BTreeSet<Place>,
     /// With order `none`: the ready messages that have a key, with their offsets.
@@ -506,7 +509,7 @@ pub struct Schedule {
     pub(crate) working: BTreeMap<KeyHash, u32>,
     /// Ends of pauses, with their offsets.
     pub(crate) paused: BTreeSet<(WallTime, u64)>,
-    /// With order `key`: key and offset of every wanted message that has a key.
+    /// With order `key`: key and offset of every listed message that has a key.
     pub(crate) keyed: BTreeSet<(KeyHash, u64)>,
     /// Deadlines of pulled leases, with their offsets.
     deadlines: BTreeSet<(WallTime, u64)>,
@@ -523,21 +526,14 @@ impl Schedule {
     }
 }
 
-impl PartialEq for Schedule {
-    /// Ignores the cursor, which only says where a search starts.
-    fn eq(&self, other: &Self) -> bool {
-        (&self.line, &self.paused, &self.keyed) == (&other.line, &other.paused, &other.keyed)
-            && (&self.flows, &self.working) == (&other.flows, &other.working)
-            && (&self.deadlines, &self.pulls) == (&other.deadlines, &other.pulls)
-    }
-}
-
 record! {
     /// A named set of consumers and its progress in one queue.
     #[derive(Clone, Debug, Default, PartialEq, Eq)]
     pub struct Group {
         /// Catalog revision of its definition.
         pub revision: u64,
+        /// Principal that has created it. Its entries count for that one.
+        pub owner: Owner,
         /// The group has settled or never wanted the messages below this offset.
         pub floor: u64,
         /// Settled messages at or above the floor that still exist.
@@ -546,12 +542,20 @@ record! {
         pub leases: RangeMap<u64, Lease>,
         /// Messages that came back, by offset.
         pub retries: BTreeMap<u64, Retry>,
+        /// Where it searches for messages that it has not touched.
+        cursors: Cursors,
+        /// The first such message of each key that a cursor may pass.
+        blocked: BTreeMap<Flow, u64>,
+        /// [`Bounds::active_max`](bounds::Bounds::active_max) of the latest checkout.
+        active_max: u32,
         /// Numbers of leases.
         pub attempts: Attempts,
         /// Number of messages dead-lettered so far.
         pub dead_lettered: u64,
         /// Messages that it has settled or given up.
-        pub finished: super::tally::Tally = Default::default(),
+        pub finished: Tally = Tally::default(),
+        /// The memory that its shard has counted for it, in bytes.
+        pub(crate) counted_bytes: Tally = Tally::default(),
         /// Its pause and its limits.
         pub controls: VersionedControls,
         /// Which keys and priorities come next.
@@ -579,13 +583,18 @@ pub(crate) mod tests {
             1,
         );
         let name = GroupName::parse("g").unwrap();
-        queue.add_group(&name, 1, 0);
+        queue.add_group(&name, (1, Owner::default()), 0);
         for (offset, key) in (0..).zip(keys) {
             let key = Some(KeyHash([key; 16]));
             let message = Message { length: 1, key, ..Message::sample(offset) };
             queue.insert(offset, message, Some(ChunkSize::for_segments(0)));
         }
         (queue, name)
+    }
+
+    pub(crate) fn rule(batches_keys: bool) -> Rule {
+        let limits = Group::default().limits(bounds::Bounds::default(), &Default::default());
+        Rule { batches_keys, max_age: Duration::ZERO, limits }
     }
 
     pub(crate) fn check_out(queue: &mut Queue, name: &GroupName, at: u64) -> Vec<u64> {
@@ -602,12 +611,7 @@ pub(crate) mod tests {
             .groups
             .get_mut(name)
             .unwrap()
-            .check_out(
-                (&queue.messages, queue.order),
-                lease,
-                (8, u32::MAX),
-                Rule { batches_keys: false, max_age: Duration::ZERO },
-            )
+            .check_out((&queue.messages, queue.order), lease, (8, u32::MAX), rule(false))
             .into_iter()
             .flatten()
             .collect()
@@ -643,11 +647,7 @@ pub(crate) mod tests {
             .unwrap()
             .put_back((&queue.messages, queue.order), 0, |retry| retry.failures = 1);
         assert_eq!(check_out(&mut queue, &name, 1), [0]);
-        queue.groups.get_mut(&name).unwrap().seek(
-            (&queue.messages, queue.order),
-            0,
-            RangeMap::default(),
-        );
+        queue.groups.get_mut(&name).unwrap().seek(0, RangeMap::default());
         assert_eq!(check_out(&mut queue, &name, 1), [0, 1]);
         let group = &queue.groups[&name];
         assert_eq!((group.attempt(0), group.failures(0)), (Attempt(3), 0));

@@ -24,7 +24,9 @@ use swarmmq_protocol::{
 
 use super::{
     Group, Messages, Retry,
-    line::{CYCLE, Flow, Place, Rule, Standing},
+    bounds::Limits,
+    line::{CYCLE, Flow, Place, Rule, Standing, flow_of},
+    search::{BLOCK_STEPS, CHECKOUT_STEPS, Finding, Search},
 };
 use crate::{index::MessageIndex, lease::Lease, message::Message};
 
@@ -34,126 +36,190 @@ const PATTERN: [Priority; CYCLE] = {
     [H, H, N, H, H, N, H, H, L, H, H, N, H]
 };
 
-/// Expired messages that one checkout passes.
-const WITHHELD_MAX: usize = 4096;
+/// Expired messages that one checkout passes, and pauses that it ends.
+const EXCEPTIONS_MAX: usize = 4096;
+
+/// One checkout in progress.
+struct Checkout<'a> {
+    messages: Messages<'a>,
+    lease: Lease,
+    rule: Rule,
+    /// For each priority.
+    searches: [Search<'a>; 3],
+    /// What the searches may still pass.
+    steps: usize,
+    /// The offset behind the last message.
+    end: u64,
+    messages_left: u64,
+    bytes_left: u32,
+    leased: Vec<Range<u64>>,
+}
+
+impl Checkout<'_> {
+    fn has_expired(&self, message: &Message) -> bool {
+        message.has_expired(self.rule.max_age, self.lease.since)
+    }
+}
 
 impl Group {
     /// Lengths in bytes of the messages that a checkout at `time` can lease, in no certain order.
-    /// A pause of the group does not count here.
+    /// It may miss some that a long search would find; then it has a 0 in their place. A pause of
+    /// the group does not count here.
     pub fn ready<'a>(
         &'a self,
         messages: Messages<'a>,
         time: WallTime,
-    ) -> impl Iterator<Item = u32> {
-        self.ready_below(messages, time, u64::MAX)
-    }
-
-    /// The same, with unlisted messages only below the offset `fresh_to`.
-    pub fn ready_below<'a>(
-        &'a self,
-        messages: Messages<'a>,
-        time: WallTime,
-        fresh_to: u64,
+        limits: Limits,
     ) -> impl Iterator<Item = u32> {
         let (all, order) = messages;
-        let listed = self.schedule.line.iter().flat_map(move |place| {
+        let entries_left = self.entries_left(limits);
+        let is_open = move |it: &&Place| {
+            entries_left > 0 || order != Order::None || it.standing != Standing::New
+        };
+        let listed = self.schedule.line.iter().filter(is_open).flat_map(move |place| {
             let first = all.at(place.offset);
-            let key = first.key.filter(|_| order == Order::None);
-            let behind = key.into_iter().flat_map(move |key| {
-                let part = self.flow_from((key, place.priority), place.standing);
-                let is_same = |(it, _): &_| discriminant(it) == discriminant(&place.standing);
-                part.take_while(is_same).take(self.free_slots(key)).skip(1)
-            });
-            let behind = behind.map(move |(_, offset)| all.at(offset).length);
-            std::iter::once(first.length).chain(behind)
+            let key = first.key.filter(|_| order == Order::None).into_iter();
+            std::iter::once(first.length)
+                .chain(key.flat_map(move |it| self.behind(messages, it, place)))
         });
         let due = self.schedule.paused.range(..=(time, u64::MAX)).map(move |(_, at)| all.at(*at));
         let due = due.filter(|it| it.key.is_none_or(|key| self.free_slots(key) > 0));
-        let due = due.map(|message| message.length);
-        let unlisted = self.unlisted(messages).take_while(move |(offset, _)| *offset < fresh_to);
-        listed.chain(due).chain(unlisted.map(|(_, message)| message.length))
+        let priorities = Priority::ALL.into_iter().filter(|it| all.has_any(*it));
+        let found = priorities.flat_map(move |it| self.look_ahead(messages, it, limits));
+        let all = listed.chain(due.map(|it| it.length)).chain(found.take(entries_left));
+        all.take(self.leases_left(limits))
+    }
+
+    /// With order `none`: lengths of the ready messages that have the key and standing of `first`.
+    fn behind<'a>(
+        &'a self,
+        messages: Messages<'a>,
+        key: KeyHash,
+        first: &'a Place,
+    ) -> impl Iterator<Item = u32> {
+        let flow = (key, first.priority);
+        let is_same = |(it, _): &_| discriminant(it) == discriminant(&first.standing);
+        let listed = self.flow_from(flow, first.standing).take_while(is_same);
+        let next = self.blocked.get(&flow).filter(|_| first.standing == Standing::New);
+        let others = next.into_iter().flat_map(move |at| self.untouched(messages, flow, at + 1));
+        let all = listed.map(move |(_, at)| messages.0.at(at)).chain(others.map(|(_, it)| it));
+        all.take(self.free_slots(key)).skip(1).map(|message| message.length)
+    }
+
+    /// Whether no lease or pause can end, and no retry waits in a line.
+    pub(super) fn has_nothing_in_work(&self) -> bool {
+        let is_new = |it: Place| it.standing == Standing::New;
+        let has_no_retry = |it| self.first_from(it, Standing::Returned).is_none_or(is_new);
+        self.leases.is_empty()
+            && self.schedule.paused.is_empty()
+            && Priority::ALL.into_iter().all(has_no_retry)
+            && (self.retries.is_empty() || self.schedule.keyed.is_empty())
     }
 
     /// Ends the pauses that are over at `lease.since`, and leases the next ready messages, within
-    /// both limits. Returns their offsets. Cost: O(log messages) for each that is listed, and
-    /// for each run of others.
+    /// both limits. Returns their offsets. Cost: O(log messages) for each that has a key or has
+    /// come back, and for each run of others; and a search of bounded length.
     pub(crate) fn check_out(
         &mut self,
         messages: Messages<'_>,
         lease: Lease,
-        (messages_max, bytes_max): (u32, u32),
+        (messages_max, bytes_left): (u32, u32),
         rule: Rule,
     ) -> Vec<Range<u64>> {
-        let (all, order) = messages;
-        let (mut leased, mut left) = (Vec::new(), u64::from(messages_max));
         if self.controls.controls.is_paused(lease.since) {
-            return leased;
+            return Vec::new();
         }
+        self.active_max = rule.limits.active_max;
         self.end_pauses(messages, lease.since);
-        let mut fresh = self.maybe_unlisted(messages).peekable();
-        let (mut bytes, mut withheld) = (0_u32, 0);
-        let end = all.last_offset().map_or(0, |last| last + 1);
-        while left > 0 && withheld < WITHHELD_MAX {
-            while fresh.next_if(|(offset, _)| !self.is_unlisted(*offset)).is_some() {}
-            let next_fresh = fresh.peek().map(|(offset, _)| *offset);
-            // So that the next search does not pass the same listed messages.
-            self.schedule.cursor = next_fresh.unwrap_or(end);
-            let Some((place, is_mixed)) = self.next_place(next_fresh) else { break };
-            let unlisted = fresh.next_if(|(offset, _)| place == Place::at(*offset));
-            let is_fresh = unlisted.is_some();
-            let (offset, message) =
-                unlisted.unwrap_or_else(|| (place.offset, all.at(place.offset)));
-            let is_expired = message.has_expired(rule.max_age, lease.since);
-            bytes = bytes.saturating_add(if is_expired { 0 } else { message.length });
-            if bytes > bytes_max {
-                break;
-            }
-            match is_fresh {
-                true => self.schedule.cursor = offset + 1,
-                false => self.leave_line(order, offset, &message),
-            }
-            if is_expired {
+        let mut checkout = Checkout {
+            messages,
+            lease,
+            rule,
+            searches: Priority::ALL.map(|priority| self.search(messages, priority)),
+            steps: CHECKOUT_STEPS,
+            end: messages.0.last_offset().map_or(0, |last| last + 1),
+            messages_left: u64::from(messages_max).min(self.leases_left(rule.limits) as u64),
+            bytes_left,
+            leased: Vec::new(),
+        };
+        let mut withheld = 0;
+        while checkout.messages_left > 0
+            && withheld < EXCEPTIONS_MAX
+            && let Some((place, is_mixed)) = self.next_place(&mut checkout)
+        {
+            let (offset, search) = (place.offset, &mut checkout.searches[place.priority as usize]);
+            let head = search.head.as_ref().filter(|(at, _)| *at == offset).map(|(_, it)| it);
+            let message = head.cloned().unwrap_or_else(|| messages.0.at(offset));
+            if checkout.has_expired(&message) {
+                self.take(&mut checkout, offset, &message);
                 let attempt = self.attempt(offset).0;
                 self.retries.entry(offset).or_insert(Retry::new(attempt)).is_withheld = true;
                 withheld += 1;
-                continue;
-            }
-            self.rotation.advance(place, is_mixed);
-            let mut run = offset..offset + 1;
-            // While nothing is listed, no rule can choose another message than the next one.
-            if is_fresh && self.schedule.line.is_empty() && !self.counts_keys(rule) {
-                let end = self.next_named(run.end).min(offset + left);
-                while let Some((_, next)) = fresh.next_if(|(at, it)| {
-                    let fits = bytes.saturating_add(it.length) <= bytes_max;
-                    *at == run.end
-                        && *at < end
-                        && fits
-                        && !it.has_expired(rule.max_age, lease.since)
-                }) {
-                    (run.end, bytes) = (run.end + 1, bytes.saturating_add(next.length));
-                }
-                self.schedule.cursor = run.end;
-            }
-            self.begin_leases(run.clone(), &message, lease);
-            if let Some(key) = message.key.filter(|_| place.standing == Standing::New) {
-                self.go_to_back(messages, (key, message.priority));
-            }
-            left -= count_of(&run);
-            push_range(&mut leased, run);
-            if rule.batches_keys {
-                let capacity = (left as usize, bytes_max - bytes);
-                for offset in self.lease_behind(messages, offset, lease, capacity, rule) {
-                    (left, bytes) = (left - 1, bytes + all.at(offset).length);
-                    push_range(&mut leased, offset..offset + 1);
-                }
+            } else if message.length <= checkout.bytes_left {
+                self.rotation.advance(place, is_mixed);
+                self.serve(&mut checkout, place, &message, is_mixed);
+            } else {
+                break;
             }
         }
-        leased
+        checkout.leased
     }
 
-    /// Whether a lease can concern other messages of its key.
-    fn counts_keys(&self, rule: Rule) -> bool {
-        rule.batches_keys || self.controls.controls.key_limit > 0
+    /// Takes a ready message from its line, or from its cursor. Returns whether it was not listed.
+    fn take(&mut self, checkout: &mut Checkout<'_>, offset: u64, message: &Message) -> bool {
+        let (messages, search) =
+            (checkout.messages, &mut checkout.searches[message.priority as usize]);
+        let is_listed =
+            self.pass_on(messages, offset, message) || self.retries.contains_key(&offset);
+        if is_listed {
+            self.leave_line(messages.1, offset, message);
+            return false;
+        }
+        assert!(search.advance().is_some_and(|(at, _)| at == offset), "a search has found it");
+        self.follow(search, checkout.end);
+        let key = message.key.filter(|_| messages.1 == Order::Key);
+        self.schedule.keyed.extend(key.map(|key| (key, offset)));
+        true
+    }
+
+    /// Leases the message at `place`, and those that come with it.
+    fn serve(&mut self, checkout: &mut Checkout<'_>, place: Place, of: &Message, is_mixed: bool) {
+        let Checkout { messages, lease, rule, .. } = *checkout;
+        let is_unlisted = self.take(checkout, place.offset, of);
+        let (mut run, flow) = (place.offset..place.offset + 1, flow_of(messages.1, of));
+        checkout.bytes_left -= of.length;
+        // While nothing else waits, no rule can choose another message than the next one.
+        if is_unlisted && flow.is_none() && !is_mixed && self.schedule.line.is_empty() {
+            run.end = self.continue_run(checkout, run.start);
+        }
+        self.begin_leases(run.clone(), of, lease);
+        checkout.messages_left -= count_of(&run);
+        push_range(&mut checkout.leased, run);
+        if let Some(flow) = flow.filter(|_| place.standing == Standing::New) {
+            self.go_to_back(messages, flow, self.may_block(rule.limits));
+        }
+        if let Some((key, _)) = flow.filter(|_| rule.batches_keys) {
+            self.lease_behind(checkout, key, place.offset);
+        }
+    }
+
+    /// Takes the untouched messages without a key that directly follow `first`. Returns their end.
+    fn continue_run(&mut self, checkout: &mut Checkout<'_>, first: u64) -> u64 {
+        let Checkout { messages: (_, order), lease, rule, messages_left, .. } = *checkout;
+        let count_max = messages_left.min(self.entries_left(rule.limits) as u64);
+        let (mut next, end) = (first + 1, self.next_named(first + 1).min(first + count_max));
+        let search = &mut checkout.searches[Priority::Normal as usize];
+        while let Some((offset, message)) = &search.head
+            && (*offset, flow_of(order, message)) == (next, None)
+            && next < end
+            && message.length <= checkout.bytes_left
+            && !message.has_expired(rule.max_age, lease.since)
+        {
+            (next, checkout.bytes_left) = (next + 1, checkout.bytes_left - message.length);
+            search.advance();
+        }
+        self.follow(search, checkout.end);
+        next
     }
 
     /// Leases `first`, and the messages behind it at `offsets`, which have had no lease.
@@ -166,67 +232,88 @@ impl Group {
         self.count_work(first, 1);
     }
 
-    /// Leases the messages that follow `first` in its key, up to one that is leased, paused,
-    /// expired or beyond a limit. They are in no line.
-    fn lease_behind(
-        &mut self,
-        (all, _): Messages<'_>,
-        first: u64,
-        lease: Lease,
-        (messages_max, mut bytes_left): (usize, u32),
-        rule: Rule,
-    ) -> Vec<u64> {
-        let (mut batch, mut last) = (Vec::new(), first);
-        while batch.len() < messages_max
-            && let Some(offset) = all.at(first).key.and_then(|key| self.next_of_key(key, last))
+    /// Leases the messages of `key` that follow `last`, up to one that is leased, paused, expired
+    /// or beyond a limit. They are in no line.
+    fn lease_behind(&mut self, checkout: &mut Checkout<'_>, key: KeyHash, mut last: u64) {
+        while checkout.messages_left > 0
+            && self.entries_left(checkout.rule.limits) > 0
+            && let Some(offset) = self.next_of_key(key, last)
         {
-            let message = all.at(offset);
-            let is_expired = message.has_expired(rule.max_age, lease.since);
+            let message = checkout.messages.0.at(offset);
             let is_withheld = self.retries.get(&offset).is_some_and(|retry| retry.is_withheld);
-            let is_taken = self.leases.contains(&offset) || self.has_pause(offset);
-            if is_expired || is_withheld || is_taken || message.length > bytes_left {
+            let is_taken = is_withheld || self.leases.contains(&offset) || self.has_pause(offset);
+            if is_taken || checkout.has_expired(&message) || message.length > checkout.bytes_left {
                 break;
             }
-            self.begin_leases(offset..offset + 1, &message, lease);
-            batch.push(offset);
-            (last, bytes_left) = (offset, bytes_left - message.length);
+            self.pass_on(checkout.messages, offset, &message);
+            self.begin_leases(offset..offset + 1, &message, checkout.lease);
+            push_range(&mut checkout.leased, offset..offset + 1);
+            (last, checkout.messages_left) = (offset, checkout.messages_left - 1);
+            checkout.bytes_left -= message.length;
         }
-        batch
     }
 
     fn end_pauses(&mut self, messages: Messages<'_>, time: WallTime) {
-        while let Some((end, offset)) = self.schedule.paused.first().copied()
-            && end <= time
-        {
+        for _ in 0..EXCEPTIONS_MAX {
+            let first = self.schedule.paused.first().filter(|(end, _)| *end <= time);
+            let Some(&(_, offset)) = first else { return };
             self.schedule.paused.pop_first();
             self.retries.get_mut(&offset).expect("a pause belongs to a retry").pause = None;
             self.list_again(messages, offset);
         }
     }
 
+    /// Moves a cursor to its next ready message, and returns its offset. `Err`: the search is cut.
+    #[inline]
+    fn next_found(&mut self, checkout: &mut Checkout<'_>, of: Priority) -> Result<Option<u64>, ()> {
+        let Checkout { messages, rule, searches, steps, end, .. } = checkout;
+        let search = &mut searches[of as usize];
+        loop {
+            let finding = self.find(*messages, search, steps);
+            self.follow(search, *end);
+            match finding {
+                Finding::Ready(offset) => return Ok(Some(offset)),
+                Finding::Waits(flow, first) if self.may_block(rule.limits) => {
+                    *steps = steps.checked_sub(BLOCK_STEPS).ok_or(())?;
+                    self.block(*messages, flow, first);
+                }
+                Finding::Waits(..) | Finding::End => return Ok(None),
+                Finding::Cut => return Err(()),
+            }
+        }
+    }
+
     /// The place that is served next, and whether any has another priority than the normal one.
-    fn next_place(&self, unlisted: Option<u64>) -> Option<(Place, bool)> {
+    /// `None`: there is none, or only a longer search can tell which.
+    fn next_place(&mut self, checkout: &mut Checkout<'_>) -> Option<(Place, bool)> {
+        let (mut found, may_begin) = ([None; 3], self.entries_left(checkout.rule.limits) > 0);
+        for priority in Priority::ALL.into_iter().filter(|_| may_begin) {
+            let offset = self.next_found(checkout, priority).ok()?;
+            found[priority as usize] = offset.map(|offset| Place::at(priority, offset));
+        }
+        // Only with order `none` can one blocked key become any number of retries.
+        let takes_new = may_begin || checkout.messages.1 != Order::None;
+        let first = |priority| self.first_of(priority, found[priority as usize], takes_new);
         let line = &self.schedule.line;
-        let unlisted = unlisted.map(Place::at);
-        let is_normal =
-            |place: Option<&Place>| place.is_none_or(|it| it.priority == Priority::Normal);
-        if line.is_empty() {
-            return unlisted.map(|it| (it, false));
+        let ends = [line.first().copied(), line.last().copied()].into_iter().chain(found);
+        if ends.flatten().all(|place| place.priority == Priority::Normal) {
+            return first(Priority::Normal).map(|it| (it, false));
         }
-        if is_normal(line.first()) && is_normal(line.last()) {
-            return self.first_of(Priority::Normal, unlisted).map(|it| (it, false));
-        }
-        let first = |priority| self.first_of(priority, unlisted);
         let preferred = PATTERN[usize::from(self.rotation.served)];
         [preferred].into_iter().chain(Priority::ALL).find_map(first).map(|it| (it, true))
     }
 
-    /// The place that the line of `priority` serves next.
-    fn first_of(&self, priority: Priority, unlisted: Option<Place>) -> Option<Place> {
+    /// The first place in the line of `priority` with this standing or a later one.
+    fn first_from(&self, priority: Priority, standing: Standing) -> Option<Place> {
+        let start = Place { priority, standing, rank: (0, 0), offset: 0 };
+        self.schedule.line.range(start..).next().filter(|it| it.priority == priority).copied()
+    }
+
+    /// The place that the line of `priority` serves next, if its cursor has `found` one or none.
+    fn first_of(&self, priority: Priority, found: Option<Place>, takes_new: bool) -> Option<Place> {
         let first_from = |standing| {
-            let start = Place { priority, standing, rank: (0, 0), offset: 0 };
-            let listed = self.schedule.line.range(start..).next().copied();
-            listed.into_iter().chain(unlisted).filter(|it| it.priority == priority).min()
+            let first = self.first_from(priority, standing).into_iter().chain(found).min();
+            first.filter(|it| takes_new || it.standing != Standing::New)
         };
         let first = first_from(Standing::Returned)?;
         let gives_way = matches!(first.standing, Standing::Retry(_))
@@ -235,13 +322,17 @@ impl Group {
         Some(new.unwrap_or(first))
     }
 
-    /// Sends a key whose message was just leased behind all that waits now, if it has more.
-    fn go_to_back(&mut self, (all, order): Messages<'_>, (key, priority): Flow) {
-        let back = |group: &mut Self, flow| group.rank_last(all, flow);
-        match order {
-            Order::Key if self.of_key(key).nth(1).is_some() => back(self, (key, Priority::Normal)),
-            Order::None if self.flow_from((key, priority), Standing::New).next().is_some() => {
-                self.change_flow((key, priority), |group| back(group, (key, priority)));
+    /// Sends a key whose message was just leased behind all that waits now, if it has more. One
+    /// that cannot be blocked keeps the places of its messages.
+    fn go_to_back(&mut self, messages: Messages<'_>, flow: Flow, may_block: bool) {
+        if may_block && !self.blocked.contains_key(&flow) {
+            self.block(messages, flow, 0);
+        }
+        let back = |group: &mut Self| group.rank_last(messages.0, flow);
+        match messages.1 {
+            Order::Key if self.of_key(flow.0).nth(1).is_some() => back(self),
+            Order::None if self.flow_from(flow, Standing::New).next().is_some() => {
+                self.change_flow(flow, back);
             }
             _ => {}
         }
@@ -249,11 +340,14 @@ impl Group {
 
     /// Sends the key of a leased message that has failed behind all that waits now, if that is its
     /// first. Else a key that fails at once would take every turn (promise P3).
-    pub(crate) fn lose_turn(&mut self, (all, _): Messages<'_>, offset: u64) {
-        if let Some(key) = all.at(offset).key.filter(|key| self.of_key(*key).next() == Some(offset))
-        {
-            self.rank_last(all, (key, Priority::Normal));
+    pub(crate) fn lose_turn(&mut self, messages: Messages<'_>, offset: u64) {
+        let key = messages.0.at(offset).key.filter(|key| self.of_key(*key).next() == Some(offset));
+        let Some(flow) = key.map(|key| (key, Priority::Normal)) else { return };
+        // The rank must outlast this message if another one waits.
+        if self.blocked.len() < self.active_max as usize && !self.blocked.contains_key(&flow) {
+            self.block(messages, flow, 0);
         }
+        self.rank_last(messages.0, flow);
     }
 
     /// Takes back [`Group::go_to_back`] for a leased message that was not processed, if it is the
@@ -269,35 +363,6 @@ impl Group {
         let (offset, number) = self.rotation.back;
         self.rotation.back = (offset.max(all.last_offset().unwrap_or(0)), number + 1);
         self.rotation.of_flows.insert(flow, self.rotation.back);
-    }
-
-    /// Fills an empty schedule with the marked messages that wait for their first lease. Sorting
-    /// them is several times faster than [`Group::enqueue`] for each.
-    pub(crate) fn list_fresh(&mut self, (all, order): Messages<'_>) {
-        let (mut keyed, mut line) = (Vec::new(), Vec::new());
-        for (offset, message) in all.detailed(self.floor).filter(|it| self.is_unlisted(it.0)) {
-            match (message.key, message.priority) {
-                (Some(key), priority) => keyed.push((key, priority, offset)),
-                (None, Priority::Normal) => {}
-                (None, priority) => line.push(self.place(None, priority, offset)),
-            }
-        }
-        let flow_of = |(key, priority, _): &(KeyHash, Priority, u64)| match order {
-            Order::Key => (*key, Priority::Normal),
-            _ => (*key, *priority),
-        };
-        keyed.sort_unstable_by_key(|it| (flow_of(it), it.2));
-        let heads = keyed.chunk_by(|a, b| flow_of(a) == flow_of(b)).map(|flow| &flow[0]);
-        let heads = heads.filter(|(key, ..)| order == Order::Key || self.free_slots(*key) > 0);
-        line.extend(heads.map(|it| self.place(Some(flow_of(it)), it.1, it.2)));
-        self.schedule.line = line.into_iter().collect();
-        match order {
-            Order::Key => self.schedule.keyed = keyed.into_iter().map(|it| (it.0, it.2)).collect(),
-            _ => {
-                let entry = |it: (KeyHash, Priority, u64)| (flow_of(&it), Standing::New, it.2);
-                self.schedule.flows = keyed.into_iter().map(entry).collect();
-            }
-        }
     }
 
     /// Makes a ready message eligible.
@@ -343,7 +408,7 @@ impl Group {
     }
 
     /// Of the wanted message at `offset`.
-    fn standing(&self, offset: u64) -> Standing {
+    pub(super) fn standing(&self, offset: u64) -> Standing {
         self.retries.get(&offset).map_or(Standing::New, |it| it.standing)
     }
 
@@ -371,7 +436,7 @@ impl Group {
     }
 
     /// How many more messages of `key` can be leased.
-    fn free_slots(&self, key: KeyHash) -> usize {
+    pub(super) fn free_slots(&self, key: KeyHash) -> usize {
         match self.controls.controls.key_limit {
             0 => usize::MAX,
             max => max.saturating_sub(*self.schedule.working.get(&key).unwrap_or(&0)) as usize,
@@ -411,8 +476,6 @@ impl Group {
 
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
-
     use swarmmq_protocol::{
         id::{GroupName, NodeId, PullId},
         split_mix::mix,
@@ -438,7 +501,7 @@ mod tests {
     fn pull_batch(queue: &mut Queue, name: &GroupName, at: u64, max: u32) -> Vec<u64> {
         let (pull, gateway, until) = (PullId(at.into()), NodeId(1), WallTime(at + 9));
         let tenure = Tenure::Pulled { pull, gateway, until, is_repeated: false };
-        let rule = Rule { batches_keys: true, max_age: Duration::ZERO };
+        let rule = crate::group::tests::rule(true);
         let (messages, lease) =
             ((&queue.messages, queue.order), Lease { since: WallTime(at), tenure });
         let leased =
@@ -537,7 +600,7 @@ mod tests {
             queue.messages = queue.messages.iter().map(vary).collect();
             let limit = if order == Order::Key { 1 } else { 1 + draw(3) };
             queue.groups.get_mut(&name).unwrap().controls.controls.key_limit = limit as u32;
-            queue.reindex();
+            queue.messages.list(crate::index::Listing::Keys);
             while let Some(any) =
                 { queue.messages.iter().nth(draw(queue.messages.len().max(1))).map(|it| it.0) }
             {

@@ -1,10 +1,14 @@
 //! The messages of a queue by offset, in chunks. A few are open: the tail, and where messages
 //! change. All others are [packed](packed), and a snapshot only names their places in the log.
 //!
+//! One [packed set](sorted) [lists](listing) them by key, by time and by payload.
+//!
 //! Where chunks begin and which are packed is local. No result of `apply` depends on it. Reasons:
 //! docs/decisions/0039-packed-index.md.
 
+mod listing;
 mod packed;
+mod sorted;
 #[cfg(test)]
 mod tests;
 
@@ -14,10 +18,23 @@ use std::{
     ops::{Range, RangeInclusive},
 };
 
-pub use self::packed::Packed;
-use self::packed::Unpacking;
-use crate::{message::Message, owner::Owner, payload::Position};
 use swarmmq_codec::counts::Step;
+use swarmmq_protocol::{delivery::Priority, id::KeyHash};
+
+pub use self::{
+    listing::{Listing, scatter_keys},
+    packed::Packed,
+};
+use self::{
+    packed::{Counts, Unpacking},
+    sorted::SortedSet,
+};
+use crate::{
+    message::Message,
+    owner::Owner,
+    payload::Position,
+    usage::{Usage, Usages},
+};
 
 /// Messages in the largest chunk.
 const CHUNK_MESSAGES: usize = 1024;
@@ -27,6 +44,8 @@ const OPEN_MAX: usize = 6;
 const HEAD_CHUNKS: usize = 3;
 /// Chunks that one change packs. It bounds the time of that change.
 const PACKED_AT_ONCE: usize = 16;
+/// Removing a single entry from the lists takes about as long as passing so many.
+const REMOVAL_COST: usize = 50;
 
 /// A message with its offset.
 pub type Indexed<'a> = (u64, Cow<'a, Message>);
@@ -65,6 +84,10 @@ impl Chunk {
 
     /// Its messages from `offset` on.
     pub fn iter_from(&self, offset: u64) -> impl Iterator<Item = Indexed<'_>> {
+        self.named_iter_from(offset)
+    }
+
+    fn named_iter_from(&self, offset: u64) -> Iter<'_> {
         match self {
             Self::Open(all) => Iter::Open(all.range(search(all, offset).unwrap_or_else(|it| it)..)),
             Self::Packed(packed) => Iter::Packed(Box::new(packed.iter_from(offset))),
@@ -89,6 +112,35 @@ impl<'a> Iterator for Iter<'a> {
     }
 }
 
+/// The messages of one priority, in order.
+pub(crate) struct OfPriority<'a> {
+    priority: Priority,
+    from: u64,
+    current: Option<Iter<'a>>,
+    later: vec_deque::Iter<'a, (u64, Chunk)>,
+}
+
+impl<'a> OfPriority<'a> {
+    /// The next message. Those with the key `unwanted` may be left out.
+    #[inline]
+    pub(crate) fn next(&mut self, unwanted: Option<KeyHash>) -> Option<Indexed<'a>> {
+        let priority = self.priority;
+        loop {
+            if let Some(current) = &mut self.current
+                && let Some(found) = current.find(|(_, it)| it.priority == priority)
+            {
+                return Some(found);
+            }
+            let may_match = |it: &Packed| {
+                it.counts.by_priority[priority as usize] > 0
+                    && (unwanted.is_none() || it.sole_key != unwanted)
+            };
+            let (_, chunk) = self.later.find(|(_, chunk)| chunk.packed().is_none_or(may_match))?;
+            self.current = Some(chunk.named_iter_from(self.from));
+        }
+    }
+}
+
 /// A binary search that first tries the place which `offset` has without gaps.
 #[inline]
 fn search(messages: &VecDeque<(u64, Message)>, offset: u64) -> Result<usize, usize> {
@@ -107,7 +159,9 @@ pub struct MessageIndex {
     /// Starts of the open chunks, in the order in which they were opened.
     open: VecDeque<u64>,
     len: usize,
-    unmarked: usize,
+    counts: Counts,
+    listing: Listing,
+    sorted: SortedSet,
     /// See [`MessageIndex::take_savings`].
     savings: Vec<(Owner, i64)>,
 }
@@ -130,6 +184,59 @@ impl FromIterator<(u64, Message)> for MessageIndex {
 }
 
 impl MessageIndex {
+    /// Most messages that are not packed.
+    pub(crate) const OPEN_MESSAGES_MAX: usize = OPEN_MAX * CHUNK_MESSAGES;
+
+    /// An index without messages.
+    pub(crate) fn new(listing: Listing) -> Self {
+        Self { listing, ..Self::default() }
+    }
+
+    /// Makes its lists anew. Cost: that of sorting the messages that are not plain.
+    pub(crate) fn list(&mut self, listing: Listing) {
+        (self.listing, self.sorted) = (listing, SortedSet::default());
+        self.sorted = SortedSet::of(self.entries());
+    }
+
+    fn entries(&self) -> Vec<sorted::Entry> {
+        let mut entries = Vec::new();
+        for (offset, message) in self.scan(0, Packed::has_entries) {
+            entries.extend(self.listing.entries(offset, &message));
+        }
+        entries
+    }
+
+    /// Takes the lists of an index with the same packed chunks and no others, and adds its open
+    /// messages. Returns whether `packed` is such an index, as far as that shows at once.
+    pub(crate) fn take_lists(&mut self, packed: Self, listing: Listing) -> bool {
+        (self.listing, self.sorted) = (listing, packed.sorted);
+        let is_same = packed.listing == listing && packed.chunks.len() == self.packed_count();
+        let open = self.chunks.iter().filter(|(_, chunk)| is_same && chunk.packed().is_none());
+        for (offset, message) in open.flat_map(|(_, chunk)| chunk.iter_from(0)) {
+            listing.entries(offset, &message).for_each(|entry| self.sorted.insert(entry));
+        }
+        is_same
+    }
+
+    /// What it lists.
+    pub(crate) fn listing(&self) -> Listing {
+        self.listing
+    }
+
+    /// Removes all messages, and returns them with their lists.
+    pub(crate) fn take(&mut self) -> Self {
+        std::mem::replace(self, Self::new(self.listing))
+    }
+
+    /// Asserts that lists and counts follow from the messages. Cost: O(messages).
+    pub(crate) fn check(&self) {
+        let (mut entries, mut counts) = (self.entries(), Counts::default());
+        entries.sort_unstable();
+        assert!(self.sorted.iter_from((0, 0)).eq(entries), "the lists of an index");
+        self.iter().for_each(|(offset, message)| counts.count(offset, &message, 1));
+        assert_eq!(counts, self.counts, "the counts of an index");
+    }
+
     /// Number of messages.
     pub fn len(&self) -> usize {
         self.len
@@ -140,9 +247,15 @@ impl MessageIndex {
         self.len == 0
     }
 
-    /// Number of [marked](Message::is_marked) messages.
-    pub fn marked_count(&self) -> usize {
-        self.len - self.unmarked
+    /// Whether it has a message of `priority`.
+    #[inline]
+    pub(crate) fn has_any(&self, priority: Priority) -> bool {
+        self.counts.by_priority[priority as usize] > 0
+    }
+
+    /// Whether a redrive has stored one of its messages.
+    pub(crate) fn has_redriven(&self) -> bool {
+        self.counts.redriven > 0
     }
 
     /// Number of packed chunks.
@@ -215,6 +328,11 @@ impl MessageIndex {
         self.chunks.iter().map(|(_, chunk)| chunk)
     }
 
+    /// The chunk with this number.
+    pub(crate) fn chunk(&self, number: usize) -> Option<&Chunk> {
+        self.chunks.get(number).map(|(_, chunk)| chunk)
+    }
+
     /// The packed chunks, to note where the log has them.
     pub(crate) fn packed_mut(&mut self) -> impl Iterator<Item = &mut Packed> {
         self.chunks.iter_mut().filter_map(|(_, chunk)| match chunk {
@@ -260,20 +378,11 @@ impl MessageIndex {
         chunks.flat_map(move |chunk| chunk.iter_from(offset))
     }
 
-    /// The messages from `offset` on that are not [plain](Message::is_plain).
-    pub fn detailed(&self, offset: u64) -> impl Iterator<Item = Indexed<'_>> {
-        self.scan(offset, |chunk| !chunk.is_plain()).filter(|(at, it)| !it.is_plain(*at))
-    }
-
-    /// The messages from `offset` on, the [marked](Message::is_marked) ones only `with_marked`.
-    pub(crate) fn select(
-        &self,
-        offset: u64,
-        with_marked: bool,
-    ) -> impl Iterator<Item = Indexed<'_>> {
-        let from = if with_marked || self.unmarked > 0 { offset } else { u64::MAX };
-        let some = self.scan(from, move |chunk| with_marked || chunk.unmarked() > 0);
-        some.filter(move |(_, message)| with_marked || !message.is_marked())
+    /// The messages of `priority` from the offset `from` on.
+    #[inline]
+    pub(crate) fn of_priority(&self, priority: Priority, from: u64) -> OfPriority<'_> {
+        let first = if self.has_any(priority) { self.chunk_of(from) } else { self.chunks.len() };
+        OfPriority { priority, from, current: None, later: self.chunks.range(first..) }
     }
 
     /// Numbers whose sum is that of the messages at these offsets: one for each whole packed chunk,
@@ -304,17 +413,13 @@ impl MessageIndex {
         self.chunks.iter().take_while(|(start, _)| *start < end).map(|it| bytes_of(&it.1)).sum()
     }
 
-    /// Number of messages that count as less memory because they are packed. Cost: O(chunks).
-    pub(crate) fn packed_plain_count(&self) -> u64 {
-        self.chunks().filter_map(Chunk::packed).map(Packed::plain_count).sum()
-    }
-
     /// Stores a message after all others. Without a `size` it packs nothing.
     #[inline]
     pub(crate) fn push(&mut self, offset: u64, message: Message, size: Option<ChunkSize>) {
         assert!(self.ends_before(offset), "offsets rise");
         self.len += 1;
-        self.unmarked += usize::from(!message.is_marked());
+        self.counts.count(offset, &message, 1);
+        self.listing.entries(offset, &message).for_each(|entry| self.sorted.insert(entry));
         match self.chunks.back_mut() {
             Some((_, Chunk::Open(tail))) if tail.len() < size.unwrap_or_default().0 => {
                 tail.push_back((offset, message));
@@ -337,7 +442,7 @@ impl MessageIndex {
     /// Adds messages at other offsets. Cost: O(messages), unless all of them follow its own.
     pub fn merge(&mut self, other: &Self) {
         let follows = other.first().is_none_or(|(first, _)| self.ends_before(first));
-        let own = if follows { Self::default() } else { std::mem::take(self) };
+        let own = if follows { Self::default() } else { self.take() };
         let all = BTreeMap::from_iter(own.iter().chain(other.iter()));
         all.into_iter().for_each(|(offset, it)| self.push(offset, it.into_owned(), None));
     }
@@ -347,7 +452,12 @@ impl MessageIndex {
         let start = *packed.offsets().start();
         assert!(self.ends_before(start), "offsets rise");
         self.len += packed.len();
-        self.unmarked += packed.unmarked();
+        self.counts.count_all(packed.counts, 1);
+        if self.listing != Listing::Nothing && packed.has_entries() {
+            for (offset, message) in packed.iter_from(0) {
+                self.listing.entries(offset, &message).for_each(|entry| self.sorted.insert(entry));
+            }
+        }
         self.chunks.push_back((start, Chunk::Packed(Box::new(packed))));
     }
 
@@ -365,7 +475,8 @@ impl MessageIndex {
             _ => self.remove_unpacked(at, offset)?,
         };
         self.len -= 1;
-        self.unmarked -= usize::from(!message.is_marked());
+        self.counts.count(offset, &message, -1);
+        self.listing.entries(offset, &message).for_each(|entry| self.sorted.remove(entry));
         Some(message)
     }
 
@@ -388,18 +499,37 @@ impl MessageIndex {
             if next + 1 == offsets.end {
                 return removed(next, &self.remove(next).expect("the message exists"));
             }
-            let (at, mut unmarked) = (self.chunk_of(next), 0);
+            let at = self.chunk_of(next);
             let messages = self.unpack(at);
             let from = search(messages, next).expect("the message exists");
             let count = (messages.len() - from).min((offsets.end - next) as usize);
-            for (offset, message) in messages.drain(from..from + count) {
+            self.drain(at, from..from + count, |offset, message| {
                 assert_eq!(offset, next, "the messages exist");
-                removed(offset, &message);
-                (next, unmarked) = (next + 1, unmarked + usize::from(!message.is_marked()));
-            }
-            (self.len, self.unmarked) = (self.len - count, self.unmarked - unmarked);
-            self.shrink(at);
+                removed(offset, message);
+                next += 1;
+            });
         }
+    }
+
+    /// Removes the messages below the offset `end`, and shows each to `removed`.
+    pub(crate) fn remove_below(&mut self, end: u64, mut removed: impl FnMut(u64, &Message)) {
+        while self.first().is_some_and(|(first, _)| first < end) {
+            let count = search(self.unpack(0), end).unwrap_or_else(|at| at);
+            self.drain(0, 0..count, &mut removed);
+        }
+    }
+
+    /// Removes the messages at these `places` of an open chunk.
+    #[inline]
+    fn drain(&mut self, at: usize, places: Range<usize>, mut removed: impl FnMut(u64, &Message)) {
+        let Chunk::Open(messages) = &mut self.chunks[at].1 else { unreachable!("it is open") };
+        self.len -= places.len();
+        for (offset, message) in messages.drain(places) {
+            self.counts.count(offset, &message, -1);
+            self.listing.entries(offset, &message).for_each(|entry| self.sorted.remove(entry));
+            removed(offset, &message);
+        }
+        self.shrink(at);
     }
 
     /// Gives back what an open chunk has lost.
@@ -414,19 +544,36 @@ impl MessageIndex {
         }
     }
 
-    /// Removes whole packed chunks. Cost: O(chunks).
+    /// Removes whole packed chunks. Cost: O(chunks), and at most one pass over the lists.
     pub(crate) fn remove_chunks(&mut self, is_gone: impl Fn(&Packed) -> bool) -> Vec<Packed> {
-        let mut gone = Vec::new();
-        self.chunks.retain_mut(|(_, chunk)| match chunk {
-            Chunk::Packed(packed) if is_gone(packed) => {
-                self.savings.extend(lost_savings(packed));
-                self.len -= packed.len();
-                self.unmarked -= packed.unmarked();
-                gone.push(std::mem::take(&mut **packed));
-                false
+        let (mut gone, mut ranges, mut follows) = (Vec::new(), Vec::<Range<u64>>::new(), false);
+        let before = self.len;
+        self.chunks.retain_mut(|(_, chunk)| {
+            let packed = if let Chunk::Packed(packed) = chunk { Some(packed) } else { None };
+            let Some(packed) = packed.filter(|it| is_gone(it)) else {
+                follows = false;
+                return true;
+            };
+            let (first, last) = packed.offsets().into_inner();
+            match ranges.last_mut().filter(|_| follows) {
+                Some(range) => range.end = last + 1,
+                None => ranges.push(first..last + 1),
             }
-            _ => true,
+            follows = true;
+            self.savings.extend(lost_savings(packed));
+            self.len -= packed.len();
+            self.counts.count_all(packed.counts, -1);
+            gone.push(std::mem::take(&mut **packed));
+            false
         });
+        let listed = gone.iter().filter(|chunk| chunk.has_entries());
+        if listed.clone().map(Packed::len).sum::<usize>() * REMOVAL_COST > before {
+            self.sorted.remove_offsets(&ranges);
+        } else {
+            for (offset, message) in listed.flat_map(|chunk| chunk.iter_from(0)) {
+                self.listing.entries(offset, &message).for_each(|entry| self.sorted.remove(entry));
+            }
+        }
         gone
     }
 
@@ -457,6 +604,7 @@ impl MessageIndex {
                 }
             }
         }
+        self.list(self.listing);
     }
 
     /// By how many bytes the [savings](Packed::savings) have changed since the last call.
@@ -491,6 +639,37 @@ impl MessageIndex {
             let packed = Packed::of(messages.iter());
             self.savings.extend(packed.savings());
             self.chunks[at].1 = Chunk::Packed(Box::new(packed));
+        }
+    }
+}
+
+impl Usages {
+    pub(crate) fn add_chunk(&mut self, chunk: &Chunk) {
+        match chunk {
+            Chunk::Open(all) => all.iter().for_each(|(_, it)| self.add(it.owner, Usage::of(it))),
+            Chunk::Packed(packed) => {
+                packed.usages().for_each(|(owner, usage)| self.add(owner, usage));
+                self.save(packed.savings());
+            }
+        }
+    }
+
+    /// Takes back what [`Usages::add_chunk`] has counted.
+    pub(crate) fn remove_chunk(&mut self, chunk: &Chunk) {
+        match chunk {
+            Chunk::Open(all) => all.iter().for_each(|(_, it)| self.remove(it.owner, Usage::of(it))),
+            Chunk::Packed(packed) => {
+                self.save(lost_savings(packed));
+                packed.usages().for_each(|(owner, usage)| self.remove(owner, usage));
+            }
+        }
+    }
+
+    /// Counts what `index` has packed and unpacked. Messages are added before, and removed after.
+    #[inline]
+    pub(crate) fn follow(&mut self, index: &mut MessageIndex) {
+        if let Some(savings) = index.take_savings() {
+            self.save(savings);
         }
     }
 }

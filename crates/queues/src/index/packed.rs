@@ -4,7 +4,7 @@
 //! Only the first has the address.
 //!
 //! A record has a byte of flags, the fields that its predecessor does not predict, and the checksum
-//! of its payload. Every 64th record has no predecessor, so that a lookup can start there.
+//! of its payload, if it has one. Every 64th record has no predecessor, so that a lookup can start there.
 //!
 //! Source: the restart points of LevelDB's blocks.
 
@@ -13,14 +13,15 @@ use std::{collections::BTreeMap, sync::Arc};
 use bytes::Bytes;
 use swarmmq_codec::{DecodeError, Reader, put_number};
 use swarmmq_protocol::{
+    delivery::Priority,
     envelope::Head,
-    id::{Address, MessageId, Offset, Sequence},
+    id::{Address, KeyHash, MessageId, Offset, Sequence},
     limits::SEQUENCE_MAX,
     time::WallTime,
 };
 
 use crate::{
-    message::Message,
+    message::{DeadLetter, Message, Timing},
     owner::Owner,
     payload::{Live, NOWHERE, Position},
     usage::{MESSAGE_MEMORY_BYTES, Usage},
@@ -28,8 +29,10 @@ use crate::{
 
 const MALFORMED: DecodeError = DecodeError::Invalid("packed chunk");
 const BLOCK_MESSAGES: usize = 64;
-/// Copies of the bytes that exist at the peak: while a snapshot is sent or received.
-const PEAK_COPIES: u64 = 4;
+/// Copies of the bytes that exist at the peak: while a snapshot is received, or a backup made.
+const PEAK_COPIES: u64 = 3;
+/// Memory of an entry in a list at that peak.
+const ENTRY_BYTES: u64 = 12;
 /// Memory of a chunk beside its bytes.
 const OVERHEAD_BYTES: u64 = 640;
 
@@ -42,6 +45,125 @@ const SEQUENCE: u8 = 16;
 const OWNER: u8 = 32;
 const DETAILS: u8 = 64;
 const HEAD: u8 = 128;
+
+// The second byte of flags. The lowest bits belong to [`Details::distances`].
+const MARKS: u8 = 16;
+const KEY: u8 = 32;
+const DEAD: u8 = 64;
+
+// Marks: what a message has, or is. The highest bits are its priority.
+const HAS_KEY: u8 = 1;
+const HAS_TIMING: u8 = 2;
+const HAS_DUE_TIME: u8 = 4;
+const HAS_EXPIRY: u8 = 8;
+const IS_ABSOLUTE: u8 = 16;
+const IS_REDRIVEN: u8 = 32;
+
+/// The fields that most messages lack. One that a message lacks stays as its predecessor has it.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+struct Details {
+    marks: u8,
+    key: [u8; 16],
+    /// From `accepted_as` to the offset, from `set_at` to `published_at`, and from `set_at` to the
+    /// due time and to the expiry. They are mostly the same in a batch.
+    distances: [u64; 4],
+}
+
+impl Details {
+    /// Those of the next message.
+    #[inline]
+    fn of_next(self, offset: u64, message: &Message) -> Self {
+        let [_, mut age, mut delay, mut ttl] = self.distances;
+        let mut marks = message.priority.to_u8() << 6;
+        let mut mark = |bit: u8, is_set: bool| marks |= if is_set { bit } else { 0 };
+        mark(HAS_KEY, message.key.is_some());
+        mark(IS_REDRIVEN, message.is_redriven);
+        if let Some(&Timing { set_at, due_at, is_absolute, expires_at }) = message.timing.as_deref()
+        {
+            mark(HAS_TIMING, true);
+            mark(HAS_DUE_TIME, due_at.is_some());
+            mark(HAS_EXPIRY, expires_at.is_some());
+            mark(IS_ABSOLUTE, is_absolute);
+            age = message.published_at.0.wrapping_sub(set_at.0);
+            delay = due_at.map_or(delay, |at| at.0.wrapping_sub(set_at.0));
+            ttl = expires_at.map_or(ttl, |at| at.0.wrapping_sub(set_at.0));
+        }
+        let distances = [offset.wrapping_sub(message.accepted_as.0), age, delay, ttl];
+        Self { marks, key: message.key.map_or(self.key, |key| key.0), distances }
+    }
+
+    /// Appends what differs from `before`.
+    fn put(&self, out: &mut Vec<u8>, before: &Self, dead: Option<&DeadLetter>) {
+        let start = out.len();
+        out.push(0);
+        for (bit, (own, before)) in self.distances.into_iter().zip(before.distances).enumerate() {
+            if own != before {
+                out[start] |= 1 << bit;
+                put_number(out, zigzag(own.wrapping_sub(before)));
+            }
+        }
+        if self.marks != before.marks {
+            out[start] |= MARKS;
+            out.push(self.marks);
+        }
+        if self.key != before.key {
+            out[start] |= KEY;
+            out.extend_from_slice(&self.key);
+        }
+        if let Some(dead) = dead {
+            let mut bytes = Vec::with_capacity(64);
+            dead.put(&mut bytes);
+            out[start] |= DEAD;
+            put_number(out, bytes.len() as u64);
+            out.extend_from_slice(&bytes);
+        }
+    }
+
+    /// Becomes those of the next message. Returns the bytes of its dead letter, if it is one.
+    #[inline]
+    fn read_next<'a>(&mut self, r: &mut Reader<&'a [u8]>) -> Result<&'a [u8], DecodeError> {
+        let flags = r.u8()?;
+        if flags % MARKS != 0 {
+            for (bit, distance) in self.distances.iter_mut().enumerate() {
+                if flags & 1 << bit != 0 {
+                    *distance = distance.wrapping_add(unzigzag(r.number()?));
+                }
+            }
+        }
+        if flags & MARKS != 0 {
+            self.marks = r.u8()?;
+        }
+        if flags & KEY != 0 {
+            self.key = r.array()?;
+        }
+        if flags & DEAD == 0 {
+            return Ok(&[]);
+        }
+        let length = r.number()?.try_into().map_err(|_| MALFORMED)?;
+        r.slice(length)
+    }
+
+    /// Adds them to a blank message.
+    #[inline]
+    fn add_to(&self, message: &mut Message) -> Result<(), DecodeError> {
+        let ([moved, age, delay, ttl], has) = (self.distances, |bit| self.marks & bit != 0);
+        message.accepted_as.0 = message.accepted_as.0.wrapping_sub(moved);
+        message.key = has(HAS_KEY).then_some(KeyHash(self.key));
+        message.is_redriven = has(IS_REDRIVEN);
+        message.priority = Priority::from_u8(self.marks >> 6).ok_or(MALFORMED)?;
+        if has(HAS_TIMING) {
+            let set_at = message.published_at.0.wrapping_sub(age);
+            let after = |bit, distance| has(bit).then(|| WallTime(set_at.wrapping_add(distance)));
+            message.timing = Some(Box::new(Timing {
+                set_at: WallTime(set_at),
+                due_at: after(HAS_DUE_TIME, delay),
+                is_absolute: has(IS_ABSOLUTE),
+                expires_at: after(HAS_EXPIRY, ttl),
+            }));
+        }
+        Ok(())
+    }
+}
 
 /// A message as it is packed. All arithmetic wraps.
 #[derive(Clone, Copy, Debug, Default)]
@@ -60,8 +182,9 @@ struct Record<'a> {
     head: u64,
     sequence: u64,
     owner: Owner,
-    /// Empty for a [plain](Message::is_plain) message.
-    details: &'a [u8],
+    details: Details,
+    /// Empty unless it is a dead letter.
+    dead: &'a [u8],
 }
 
 fn zigzag(difference: u64) -> u64 {
@@ -103,29 +226,30 @@ impl<'a> Record<'a> {
             flags |= OWNER;
             out.extend_from_slice(&owner.0);
         }
-        if !message.is_plain(offset) {
+        let details = self.details.of_next(offset, message);
+        if details != self.details || message.dead.is_some() {
             flags |= DETAILS;
-            let mut details = Vec::with_capacity(64);
-            message.put_details(&mut details, offset);
-            put_number(out, details.len() as u64);
-            out.extend_from_slice(&details);
+            details.put(out, &self.details, message.dead.as_deref());
         }
-        out.extend_from_slice(&crc.to_be_bytes());
+        if length > 0 {
+            out.extend_from_slice(&crc.to_be_bytes());
+        }
         out[start] = flags;
-        *self =
-            Self { offset, stride, place, gap, length, crc, time, head, sequence, owner, ..*self };
+        (self.details, self.owner) = (details, owner);
+        *self = Self { offset, stride, place, gap, length, crc, time, head, sequence, ..*self };
     }
 
     /// Becomes its successor.
     #[inline]
     fn read_next(&mut self, r: &mut Reader<&'a [u8]>) -> Result<(), DecodeError> {
         let (flags, end) = (r.u8()?, self.end());
-        (self.sequence, self.details) = (self.sequence.wrapping_add(1), &[]);
+        (self.sequence, self.dead) = (self.sequence.wrapping_add(1), &[]);
         if flags != 0 {
             self.read_fields(flags, r)?;
         }
         self.offset = self.offset.wrapping_add(self.stride);
-        (self.place, self.crc) = (end.wrapping_add(self.gap), r.u32()?);
+        self.place = end.wrapping_add(self.gap);
+        self.crc = if self.length > 0 { r.u32()? } else { 0 };
         Ok(())
     }
 
@@ -152,8 +276,7 @@ impl<'a> Record<'a> {
             self.owner = Owner(r.array()?);
         }
         if flags & DETAILS != 0 {
-            let length = r.number()?.try_into().map_err(|_| MALFORMED)?;
-            self.details = r.slice(length)?;
+            self.dead = self.details.read_next(r)?;
         }
         if self.sequence <= SEQUENCE_MAX { Ok(()) } else { Err(MALFORMED) }
     }
@@ -169,8 +292,9 @@ impl<'a> Record<'a> {
             owner: self.owner,
             ..Message::blank(Offset(self.offset), head, Sequence(self.sequence))
         };
-        if !self.details.is_empty() {
-            message.read_details(&mut Reader::new(self.details))?;
+        self.details.add_to(&mut message)?;
+        if !self.dead.is_empty() {
+            message.dead = Some(Box::new(DeadLetter::read(&mut Reader::new(self.dead))?));
         }
         Ok(message)
     }
@@ -180,7 +304,38 @@ impl<'a> Record<'a> {
 #[derive(Clone, Copy, Debug, Default)]
 struct Part {
     unpacked: Usage,
-    plain: u64,
+    /// Those that are no dead letters.
+    alive: u64,
+}
+
+/// How many of some messages there are of each kind that a search asks for.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) struct Counts {
+    pub(super) by_priority: [usize; 3],
+    stored_anew: usize,
+    pub(super) redriven: usize,
+}
+
+impl Counts {
+    /// Counts a message that comes, or with -1 one that goes.
+    #[inline]
+    pub(super) fn count(&mut self, offset: u64, message: &Message, change: isize) {
+        let add = |count: &mut usize| *count = count.wrapping_add_signed(change);
+        add(&mut self.by_priority[message.priority as usize]);
+        if message.accepted_as.0 != offset {
+            add(&mut self.stored_anew);
+        }
+        if message.is_redriven {
+            add(&mut self.redriven);
+        }
+    }
+
+    /// The same for all that `other` has counted.
+    pub(super) fn count_all(&mut self, other: Self, change: isize) {
+        let own = self.by_priority.iter_mut().chain([&mut self.stored_anew, &mut self.redriven]);
+        let others = other.by_priority.into_iter().chain([other.stored_anew, other.redriven]);
+        own.zip(others).for_each(|(own, it)| *own = own.wrapping_add_signed(change * it as isize));
+    }
 }
 
 /// A chunk of immutable records, with sums that let a search pass it without decoding it.
@@ -207,8 +362,11 @@ pub struct Packed {
     span: (Position, Position),
     /// Earliest and latest `published_at` of the records.
     times: (WallTime, WallTime),
-    unmarked: usize,
-    ordinary: usize,
+    pub(super) counts: Counts,
+    /// The key that all records have.
+    pub(super) sole_key: Option<KeyHash>,
+    /// Most entries that lists have for the records.
+    entries: u64,
     live: Vec<(u32, Live)>,
     parts: Vec<(Owner, Part)>,
 }
@@ -295,25 +453,27 @@ impl Packed {
         self.span = (start, self.span.1.max(message.end()));
         let time = message.published_at;
         self.times = (self.times.0.min(time), self.times.1.max(time));
-        self.ordinary += usize::from(message.is_ordinary(offset));
-        self.unmarked += usize::from(!message.is_marked());
+        self.counts.count(offset, message, 1);
+        self.sole_key = message.key.filter(|key| self.records == 1 || self.sole_key == Some(*key));
+        let is_anew = message.accepted_as.0 != offset;
+        let lists = [message.key.is_some(), message.timing.is_some(), is_anew, message.is_redriven];
+        self.entries += lists.map(u64::from).iter().sum::<u64>();
         *slot(&mut self.live, message.place.segment) += Live::of(message);
         let part = slot(&mut self.parts, message.owner);
         part.unpacked += Usage::of(message);
-        part.plain += u64::from(message.is_plain(offset));
+        part.alive += u64::from(message.dead.is_none());
     }
 
     /// Deletes a message, and leaves its record.
     pub(super) fn delete(&mut self, offset: u64) -> Option<Message> {
         let message = self.get(offset)?;
         self.deleted.insert(self.deleted.partition_point(|it| *it < offset), offset);
-        self.ordinary -= usize::from(message.is_ordinary(offset));
-        self.unmarked -= usize::from(!message.is_marked());
+        self.counts.count(offset, &message, -1);
         *slot(&mut self.live, message.place.segment) -= Live::of(&message);
         self.live.retain(|(_, live)| live.messages > 0);
         let part = slot(&mut self.parts, message.owner);
         part.unpacked -= Usage::of(&message);
-        part.plain -= u64::from(message.is_plain(offset));
+        part.alive -= u64::from(message.dead.is_none());
         self.parts.retain(|(_, part)| part.unpacked != Usage::default());
         Some(message)
     }
@@ -385,22 +545,19 @@ impl Packed {
         self.times
     }
 
-    pub(super) fn unmarked(&self) -> usize {
-        self.unmarked
+    /// Number of the messages whose payloads the shard has accepted at other offsets.
+    pub fn stored_anew(&self) -> usize {
+        self.counts.stored_anew
     }
 
-    pub(super) fn plain_count(&self) -> u64 {
-        self.parts.iter().map(|(_, part)| part.plain).sum()
+    /// Whether a list can have one of its messages.
+    pub(super) fn has_entries(&self) -> bool {
+        self.entries > 0
     }
 
-    /// Whether all its messages are [plain](Message::is_plain).
-    pub fn is_plain(&self) -> bool {
-        self.plain_count() == self.len() as u64
-    }
-
-    /// Whether all its messages are [ordinary](Message::is_ordinary).
-    pub fn is_ordinary(&self) -> bool {
-        self.ordinary == self.len()
+    /// Whether a redrive has stored one of its messages.
+    pub(crate) fn has_redriven(&self) -> bool {
+        self.counts.redriven > 0
     }
 
     /// Whether a payload can have a byte between `from` and `to`.
@@ -424,12 +581,13 @@ impl Packed {
         self.parts.iter().map(|(owner, part)| (*owner, part.unpacked))
     }
 
-    /// Bytes of memory that packing saves each principal. Only plain messages save any: the others
-    /// are in further indexes.
+    /// Bytes of memory that packing saves each principal. A dead letter saves none: its group
+    /// will remember it singly after a redrive.
     pub(crate) fn savings(&self) -> impl Iterator<Item = (Owner, i64)> {
-        let peak_bytes = PEAK_COPIES * (self.bytes.len() as u64 + OVERHEAD_BYTES);
+        let own_bytes = self.bytes.len() as u64 + OVERHEAD_BYTES;
+        let peak_bytes = PEAK_COPIES * own_bytes + ENTRY_BYTES * self.entries;
         let each = MESSAGE_MEMORY_BYTES.saturating_sub(peak_bytes.div_ceil(self.records as u64));
-        self.parts.iter().map(move |(owner, part)| (*owner, (part.plain * each) as i64))
+        self.parts.iter().map(move |(owner, part)| (*owner, (part.alive * each) as i64))
     }
 }
 

@@ -3,13 +3,14 @@
 use swarmmq_protocol::{
     delivery::Priority,
     envelope::samples,
-    id::{KeyHash, Offset, Sequence},
+    id::{GroupName, KeyHash, Offset, Sequence},
     limits::SEQUENCE_MAX,
     split_mix::mix,
     time::WallTime,
 };
 
 use super::*;
+use crate::message::{DeadLetter, Timing};
 
 /// One of a batch of equal messages.
 fn regular(offset: u64) -> Message {
@@ -28,7 +29,7 @@ fn irregular(offset: u64, draw: u64) -> Message {
     let (mut message, number) = (regular(offset), mix(draw) >> (draw >> 58));
     match draw % 20 {
         0 => message.place = Position { segment: number as u32, offset: draw as u32 },
-        1 => message.length = number as u32,
+        1 => message.length = number as u32 | 1,
         2 => message.published_at = WallTime(number),
         3 => message.owner = Owner([number as u8; 6]),
         4 => message.sequence = Sequence(number & SEQUENCE_MAX),
@@ -36,7 +37,18 @@ fn irregular(offset: u64, draw: u64) -> Message {
         5 => message.key = Some(KeyHash([number as u8; 16])),
         6 => message.priority = Priority::High,
         7 => message.accepted_as = Offset(number),
-        8 => message.timing = Some(Box::default()),
+        8 | 10 | 11 => {
+            let time = |bit: u64| (draw >> bit & 1 == 0).then_some(WallTime(number >> bit));
+            let (set_at, is_absolute) = (WallTime(number), draw >> 9 & 1 == 0);
+            let timing = Timing { set_at, due_at: time(7), is_absolute, expires_at: time(8) };
+            message.timing = Some(Box::new(timing));
+        }
+        12 => (message.length, message.crc, message.is_redriven) = (0, 0, true),
+        13 => {
+            let (group, reason) = (GroupName::parse("g").unwrap(), number.to_string());
+            let (origin, at) = (Offset(number), WallTime(draw));
+            message.dead = Some(Box::new(DeadLetter { group, origin, reason, attempts: 3, at }));
+        }
         _ => {}
     }
     message
@@ -46,8 +58,13 @@ fn assert_equal(index: &MessageIndex, map: &BTreeMap<u64, Message>, from: u64) {
     let expected = || map.range(from..).map(|(offset, it)| (*offset, Cow::Borrowed(it)));
     assert!(index.iter_from(from).eq(expected()));
     assert!(index.iter_back().take_while(|(at, _)| *at >= from).eq(expected().rev()));
-    assert!(index.detailed(from).eq(expected().filter(|(at, it)| !it.is_plain(*at))));
-    assert!(index.select(from, false).eq(expected().filter(|(_, it)| !it.is_marked())));
+    let mut urgent = index.of_priority(Priority::High, from);
+    let urgent = std::iter::from_fn(|| urgent.next(None));
+    assert!(urgent.eq(expected().filter(|(_, it)| it.priority == Priority::High)));
+    let key = KeyHash([0; 16]);
+    let found = index.of_key((key, Priority::Normal), from, |_| true);
+    assert!(found.eq(expected().filter(|(_, it)| it.key == Some(key))));
+    index.check();
     assert_eq!(
         index.counts_within(from..=from + 300).sum::<usize>(),
         map.range(from..=from + 300).count()
@@ -59,7 +76,7 @@ fn assert_equal(index: &MessageIndex, map: &BTreeMap<u64, Message>, from: u64) {
 #[test]
 fn random_changes_have_the_results_of_a_map() {
     for size in [2, 5, 24, 70, 130] {
-        let (mut index, mut map) = (MessageIndex::default(), BTreeMap::new());
+        let (mut index, mut map) = (MessageIndex::new(Listing::Keys), BTreeMap::new());
         let (mut next, mut saved, mut most_packed) = (0, 0, 0);
         for step in 0..size * 100 {
             let draw = mix(size << 32 | step);
@@ -101,9 +118,20 @@ fn random_changes_have_the_results_of_a_map() {
 }
 
 #[test]
-fn a_message_of_a_batch_takes_less_than_six_bytes() {
-    let messages = Vec::from_iter((0..1024).map(|offset| (offset, regular(offset))));
-    assert!(Packed::of(messages.iter()).encoded().0.len() < 6 * 1024);
+fn a_message_of_a_batch_takes_six_bytes_and_those_of_its_own_key() {
+    let bytes = |change: fn(u64, &mut Message)| {
+        let mut messages = Vec::from_iter((0..1024).map(|offset| (offset, regular(offset))));
+        messages.iter_mut().for_each(|(offset, message)| change(*offset, message));
+        Packed::of(messages.iter()).encoded().0.len().div_ceil(1024)
+    };
+    assert_eq!(bytes(|_, _| {}), 6);
+    assert_eq!(bytes(|_, it| it.key = Some(KeyHash([1; 16]))), 6);
+    assert_eq!(bytes(|at, it| it.key = Some(KeyHash([at as u8; 16]))), 23);
+    let delay = |_, it: &mut Message| {
+        let (set_at, due_at) = (it.published_at, Some(WallTime(it.published_at.0 + 86_400_000)));
+        it.timing = Some(Box::new(Timing { set_at, due_at, ..Timing::default() }));
+    };
+    assert_eq!(bytes(delay), 6);
 }
 
 #[test]

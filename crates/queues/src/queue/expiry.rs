@@ -1,6 +1,6 @@
 //! When the messages of a queue are due, and when they expire.
 
-use std::{collections::BTreeSet, time::Duration};
+use std::collections::BTreeSet;
 
 use swarmmq_admin::message::{GroupProgress, MessageState};
 use swarmmq_protocol::{
@@ -14,34 +14,22 @@ use crate::message::{Message, has_dead_letters};
 /// Messages that one event makes due, or lets expire.
 pub const BATCH_MAX: usize = 4096;
 
-pub(crate) type TimeIndex = BTreeSet<(WallTime, u64)>;
-
 impl Queue {
-    /// Computes `due_times` and `expiries`.
-    pub(crate) fn time_indexes(&self) -> (TimeIndex, TimeIndex) {
-        let due = self.delayed.iter().filter_map(|(at, it)| Some((it.due_at()?, at)));
-        let expiring = self
-            .messages
-            .detailed(0)
-            .filter_map(|(at, it)| Some((it.expires_at(Duration::ZERO)?, at)));
-        (due.collect(), expiring.collect())
-    }
-
     /// Whether a message can become due or expire.
     pub fn has_timers(&self) -> bool {
         let ages = !self.settings.max_age.is_zero() && !self.messages.is_empty();
-        ages || !self.due_times.is_empty() || !self.expiries.is_empty()
+        ages || !self.delayed.is_empty() || self.messages.by_expiry().next().is_some()
     }
 
     /// When the first delayed message is due.
     pub fn next_due(&self) -> Option<WallTime> {
-        self.due_times.first().map(|(at, _)| *at)
+        self.delayed.by_due_time().next().map(|(at, _)| at)
     }
 
     /// When the first message expires, or has expired.
     pub fn next_expiry(&self) -> Option<WallTime> {
         let oldest = self.messages.values().next().and_then(|it| it.aged_at(self.settings.max_age));
-        self.expiries.first().map(|(at, _)| *at).into_iter().chain(oldest).min()
+        self.messages.by_expiry().next().map(|(at, _)| at).into_iter().chain(oldest).min()
     }
 
     /// Up to [`BATCH_MAX`] messages that an entry can let expire at `time`. A young message before
@@ -49,7 +37,8 @@ impl Queue {
     pub fn expired(&self, time: WallTime) -> Vec<Offset> {
         let is_old = |it: &Message| it.aged_at(self.settings.max_age).is_some_and(|at| at <= time);
         let old = self.messages.iter().take_while(|(_, it)| is_old(it)).map(|(at, _)| at);
-        let all = self.expiries.range(..=(time, u64::MAX)).map(|(_, at)| *at).chain(old);
+        let over = self.messages.by_expiry().take_while(|(at, _)| *at <= time);
+        let all = over.map(|(_, offset)| offset).chain(old);
         let free: BTreeSet<u64> = all.filter(|at| !self.is_leased(*at)).take(BATCH_MAX).collect();
         free.into_iter().map(Offset).collect()
     }

@@ -14,12 +14,7 @@ mod redrives;
 pub mod retries;
 pub mod set;
 
-use std::{
-    borrow::Cow,
-    collections::{BTreeMap, BTreeSet},
-    ops::Range,
-    sync::Arc,
-};
+use std::{borrow::Cow, collections::BTreeMap, ops::Range, sync::Arc};
 
 use swarmmq_protocol::{
     envelope::Head,
@@ -31,10 +26,11 @@ use swarmmq_protocol::{
 };
 
 use crate::{
-    group::{Group, Messages, is_listed},
-    index::{Chunk, ChunkSize, Indexed, MessageIndex, Packed},
+    group::{Group, Messages},
+    index::{Chunk, ChunkSize, Indexed, Listing, MessageIndex, Packed},
     message::{Excerpt, Message},
     moves::{AddressMove, Stage},
+    owner::Owner,
     payload::{NOWHERE, Position},
     settings::{Settings, Start},
     tally::Tally,
@@ -62,12 +58,6 @@ pub struct Queue {
     /// Messages that are not due yet, by the offset at which they were accepted. No group sees
     /// them.
     pub delayed: MessageIndex,
-    /// Index: when each delayed message is due, with its offset.
-    pub(crate) due_times: BTreeSet<(WallTime, u64)>,
-    /// Index: when the time to live of each other message ends, with its offset.
-    pub expiries: BTreeSet<(WallTime, u64)>,
-    /// Index: [`Message::accepted_as`] and offset of each message for which the two differ.
-    stored_anew: BTreeSet<(Offset, u64)>,
     /// Number of messages for which [`Queue::is_double`] holds.
     doubles: u64,
     /// Sealed bytes of all messages, the delayed ones included.
@@ -120,20 +110,23 @@ impl Queue {
         (self.messages.len() + self.delayed.len()) as u64 - self.doubles
     }
 
-    /// Computes all indexes anew. Cost: O(chunks + messages that are not plain).
+    /// What the index of the messages that are due lists, and that of the delayed ones.
+    pub(crate) fn listings(order: Order) -> [Listing; 2] {
+        [if order == Order::Total { Listing::Times } else { Listing::Keys }, Listing::Times]
+    }
+
+    /// Computes the indexes of its groups anew.
     pub(crate) fn reindex(&mut self) {
-        (self.due_times, self.expiries) = self.time_indexes();
-        self.index_payloads();
         self.groups.values_mut().for_each(|group| group.reindex((&self.messages, self.order)));
     }
 
-    /// Creates group `name` unless it exists. It wants the messages from `floor` on.
-    pub fn add_group(&mut self, name: &GroupName, revision: u64, floor: u64) {
+    /// Creates group `name` with this revision and owner, unless it exists. It wants the messages
+    /// from `floor` on. Cost: O(redriven messages).
+    pub fn add_group(&mut self, name: &GroupName, (revision, owner): (u64, Owner), floor: u64) {
         if !self.groups.contains_key(name) {
-            let settled = self.passed_over(None, floor);
-            let mut group = Group { floor, revision, settled, ..Group::default() };
-            group.reindex(self.indexed());
-            self.groups.insert(name.clone(), Box::new(group));
+            let mut group = Box::new(Group::starting_at(floor, self.passed_over(None, floor)));
+            (group.revision, group.owner) = (revision, owner);
+            self.groups.insert(name.clone(), group);
         }
     }
 
@@ -144,24 +137,14 @@ impl Queue {
         let is_new = message.accepted_as.0 == offset;
         debug_assert!(!(is_new && message.is_redriven), "a redrive stores {offset} anew");
         self.published.0 += u64::from(is_new);
-        if !is_new {
-            self.doubles += u64::from(message.is_redriven && self.has_payload(message.accepted_as));
-            self.stored_anew.insert((message.accepted_as, offset));
+        self.doubles += u64::from(message.is_redriven && self.has_payload(message.accepted_as));
+        if message.due_at().is_some() {
+            return self.delayed.push(offset, message, size);
         }
-        if let Some(timing) = &message.timing {
-            if let Some(due_at) = timing.due_at {
-                self.due_times.insert((due_at, offset));
-                self.delayed.push(offset, message, size);
-                return;
-            }
-            self.expiries.extend(timing.expires_at.map(|at| (at, offset)));
-        }
-        let order = self.order;
-        let is_listed = is_listed(order, &message) || !is_new;
         self.messages.push(offset, message, size);
-        if is_listed {
-            for group in self.groups.values_mut().filter(|group| group.wants(offset)) {
-                group.enqueue((&self.messages, order), offset, &self.messages.at(offset));
+        if !is_new {
+            for group in self.groups.values_mut().filter(|it| it.retries.contains_key(&offset)) {
+                group.readmit((&self.messages, self.order), offset);
             }
         }
     }
@@ -178,6 +161,7 @@ impl Queue {
         settings: Settings,
         revision: u64,
     ) -> Self {
+        let [messages, delayed] = Self::listings(order).map(MessageIndex::new);
         Self {
             address,
             revision,
@@ -186,11 +170,8 @@ impl Queue {
             moved: None,
             copied_below: 0,
             settings,
-            messages: MessageIndex::default(),
-            delayed: MessageIndex::default(),
-            due_times: BTreeSet::new(),
-            expiries: BTreeSet::new(),
-            stored_anew: BTreeSet::new(),
+            messages,
+            delayed,
             doubles: 0,
             bytes: 0,
             groups: BTreeMap::new(),
@@ -352,16 +333,9 @@ impl Queue {
     pub(crate) fn remove(&mut self, offset: u64) -> Option<Message> {
         let message = self.messages.remove(offset).or_else(|| self.delayed.remove(offset))?;
         self.bytes -= u64::from(message.length);
-        if message.accepted_as.0 != offset {
-            assert!(self.stored_anew.remove(&(message.accepted_as, offset)), "{offset} is listed");
-        }
         self.doubles -= u64::from(self.doubles > 0 && self.has_payload(message.accepted_as));
-        if let Some(timing) = &message.timing {
-            if let Some(due_at) = timing.due_at {
-                assert!(self.due_times.remove(&(due_at, offset)), "{offset} was waiting");
-                return Some(message);
-            }
-            timing.expires_at.iter().for_each(|at| _ = self.expiries.remove(&(*at, offset)));
+        if message.due_at().is_some() {
+            return Some(message);
         }
         for group in self.groups.values_mut() {
             if group.wants(offset) {
@@ -372,15 +346,14 @@ impl Queue {
         Some(message)
     }
 
-    /// Whether no other index names a message at these offsets, once all groups have settled it.
-    pub(crate) fn are_ordinary(&self, offsets: Range<u64>) -> bool {
-        let has_none = self.stored_anew.is_empty() && self.expiries.is_empty();
-        let is_ordinary = |(offset, it): Indexed<'_>| it.is_ordinary(offset);
-        has_none || self.doubles == 0 && self.messages.within(offsets).all(is_ordinary)
+    /// Whether a message is stored twice.
+    pub(crate) fn has_doubles(&self) -> bool {
+        self.doubles > 0
     }
 
-    /// Removes such messages, and shows each to `removed`.
-    pub(crate) fn remove_ordinary(
+    /// Removes messages that all groups have settled, and shows each to `removed`. None is stored
+    /// twice.
+    pub(crate) fn remove_settled(
         &mut self,
         offsets: Range<u64>,
         mut removed: impl FnMut(&Message),
@@ -397,12 +370,12 @@ impl Queue {
         self.groups.values().min_by_key(|group| group.floor).map(AsRef::as_ref)
     }
 
-    /// Removes packed chunks for which `is_gone` is true, but only those that no other index names.
+    /// Removes packed chunks for which `is_gone` is true, but only those that no group names.
     /// `is_gone` must hold only below the floors of all groups, where none lists keys.
     pub(crate) fn remove_chunks(&mut self, is_gone: impl Fn(&Packed) -> bool) -> Vec<Packed> {
         let is_named = |chunk: &Packed| self.groups.values().any(|it| it.names(chunk.offsets()));
         let gone =
-            self.messages.remove_chunks(|it| it.is_ordinary() && is_gone(it) && !is_named(it));
+            self.messages.remove_chunks(|it| !it.has_redriven() && is_gone(it) && !is_named(it));
         self.bytes -= gone.iter().map(Packed::payload_bytes).sum::<u64>();
         if self.doubles > 0 && !gone.is_empty() {
             self.doubles = self.count_doubles();
@@ -413,9 +386,8 @@ impl Queue {
     /// Removes all messages, and returns the due ones and the delayed ones. Cost: O(groups).
     pub(crate) fn purge(&mut self) -> (MessageIndex, MessageIndex) {
         self.groups.values_mut().for_each(|group| group.forget_messages());
-        (self.due_times, self.expiries, self.stored_anew) = Default::default();
         (self.doubles, self.bytes) = (0, 0);
-        (std::mem::take(&mut self.messages), std::mem::take(&mut self.delayed))
+        (self.messages.take(), self.delayed.take())
     }
 
     /// Raises the floor of group `name` above all messages that it has settled, which keeps its
@@ -434,7 +406,7 @@ impl Queue {
     /// Asserts the invariants. Cost: O(messages).
     pub(crate) fn check(&self, next_offset: u64) {
         let bytes: u64 = self.all().map(|(_, message)| u64::from(message.length)).sum();
-        assert!((self.due_times.clone(), self.expiries.clone()) == self.time_indexes());
+        [&self.messages, &self.delayed].into_iter().for_each(MessageIndex::check);
         assert_eq!(bytes, self.bytes, "byte count of {}", self.address);
         assert!(self.messages.last_offset().is_none_or(|last| last < next_offset));
         self.groups.values().for_each(|group| group.check(self.indexed()));

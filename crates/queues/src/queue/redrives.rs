@@ -13,14 +13,15 @@ use std::collections::BTreeSet;
 use swarmmq_protocol::{id::Offset, range_map::RangeMap};
 
 use super::Queue;
-use crate::group::Group;
+use crate::{group::Group, index::Listing};
 
 impl Queue {
     /// Rising offsets of the messages whose payload the shard accepted at this offset.
     pub fn offsets_of(&self, accepted_as: Offset) -> impl Iterator<Item = u64> {
         let first = self.stored(accepted_as.0).filter(|it| it.accepted_as == accepted_as);
-        let later = self.stored_anew.range((accepted_as, 0)..=(accepted_as, u64::MAX));
-        first.map(|_| accepted_as.0).into_iter().chain(later.map(|(_, offset)| *offset))
+        let later =
+            self.messages.stored_anew(accepted_as).chain(self.delayed.stored_anew(accepted_as));
+        first.map(|_| accepted_as.0).into_iter().chain(later)
     }
 
     /// Offset of the message with this payload that `group` wants.
@@ -39,17 +40,12 @@ impl Queue {
         self.messages.at(offset).expires_at(self.settings.max_age).is_some()
     }
 
-    /// The redriven messages, by payload and then by offset. Cost: O(messages stored anew).
-    pub(crate) fn redriven(&self) -> impl Iterator<Item = (Offset, u64)> {
-        let is_redriven = |at| self.messages.get(at).is_some_and(|it| it.is_redriven);
-        self.stored_anew.iter().copied().filter(move |(_, offset)| is_redriven(*offset))
-    }
-
     /// The messages from `floor` on that `group` does not get if it starts there. `None`: a new
     /// group. The first one takes over what was redriven to a group that is gone.
     pub(crate) fn passed_over(&self, group: Option<&Group>, floor: u64) -> RangeMap<u64, ()> {
         let mut passed = BTreeSet::new();
-        for (accepted_as, offset) in self.redriven().filter(|(_, offset)| *offset >= floor) {
+        for (accepted_as, offset) in self.messages.redriven().filter(|(_, offset)| *offset >= floor)
+        {
             let is_own = group.map_or(self.groups.is_empty(), |group| group.wants(offset));
             let is_taken = |at: &u64| (floor..offset).contains(at) && !passed.contains(at);
             match self.offsets_of(accepted_as).find(is_taken) {
@@ -63,7 +59,7 @@ impl Queue {
 
     /// Number of messages that `group` gets if it starts at `floor`. `None`: a new group.
     pub fn lag_from(&self, group: Option<&Group>, floor: u64) -> u64 {
-        self.lag(&Group { floor, settled: self.passed_over(group, floor), ..Group::default() })
+        self.lag(&Group::starting_at(floor, self.passed_over(group, floor)))
     }
 
     pub(crate) fn has_payload(&self, accepted_as: Offset) -> bool {
@@ -71,28 +67,21 @@ impl Queue {
     }
 
     /// Finds the messages that share a payload, after [`Queue::messages`] was filled directly.
-    /// Cost: O(chunks + messages that are not ordinary).
+    /// Cost: O(1) without redriven messages, or if it has its lists. Else that of making them.
     pub fn index_payloads(&mut self) {
-        self.stored_anew = self.list_stored_anew();
+        if self.messages.has_redriven() && self.messages.listing() == Listing::Nothing {
+            self.messages.list(Listing::Times);
+        }
         self.doubles = self.count_doubles();
     }
 
-    fn list_stored_anew(&self) -> BTreeSet<(Offset, u64)> {
-        let all =
-            [&self.messages, &self.delayed].map(|it| it.scan(0, |chunk| !chunk.is_ordinary()));
-        let named =
-            all.into_iter().flatten().map(|(offset, message)| (message.accepted_as, offset));
-        named.filter(|(accepted_as, offset)| accepted_as.0 != *offset).collect()
-    }
-
     pub(super) fn count_doubles(&self) -> u64 {
-        self.redriven().filter(|(_, offset)| self.is_double(*offset)).count() as u64
+        self.messages.redriven().filter(|(_, offset)| self.is_double(*offset)).count() as u64
     }
 
     pub(super) fn check_redrives(&self) {
-        assert_eq!(self.stored_anew, self.list_stored_anew(), "messages that were stored anew");
         assert_eq!(self.doubles, self.count_doubles(), "messages that are stored twice");
-        for (accepted_as, offset) in self.redriven() {
+        for (accepted_as, offset) in self.messages.redriven() {
             let mut wanting = self.groups.values().filter(|group| group.wants(offset));
             let wanted = wanting.next().and_then(|group| self.wanted_offset(group, accepted_as));
             assert!(wanting.next().is_none(), "{offset} was redriven to several groups");

@@ -10,9 +10,11 @@ use bytes::{BufMut, Bytes, BytesMut};
 use swarmmq_codec::{DecodeError, Field, Reader, put_number};
 use swarmmq_protocol::{envelope::Head, id::Offset, limits::SEQUENCE_MAX, time::WallTime};
 
+use self::portable::Chunks;
 use crate::{
     bug::Bugs,
-    index::{Chunk, MessageIndex, Packed},
+    dedup_keys::Table,
+    index::{Chunk, Listing, MessageIndex, Packed},
     message::Message,
     owner::Owner,
     payload::{NOWHERE, Position, crc32c},
@@ -48,13 +50,19 @@ pub type ReadLog<'a> = dyn FnMut(Position, u32) -> Result<Bytes, String> + 'a;
 
 /// Reads the chunk with this position, length and CRC32C.
 type ReadStored<'a> = dyn FnMut(Position, u32, u32) -> Option<Bytes> + 'a;
-/// Gives the chunk for a [`CHUNK_FOLLOWS`].
-type ReadChunk<'a> = dyn FnMut(&mut Reader) -> Result<Packed, DecodeError> + 'a;
+
+/// Where the chunk for a [`CHUNK_FOLLOWS`] comes from.
+enum ChunkSource<'a, 'b> {
+    /// It follows, or is named.
+    Log(&'a mut ReadStored<'b>),
+    /// It has arrived before.
+    Transfer(&'a mut Chunks),
+}
 
 impl State {
     /// Decodes a state in [`Form::Whole`].
     pub fn read(r: &mut Reader, bugs: Bugs) -> Result<Self, DecodeError> {
-        Self::read_with(r, Form::Whole, &mut |r| read_chunk(r, &mut |_, _, _| None), bugs)
+        Self::read_with(r, Form::Whole, &mut ChunkSource::Log(&mut |_, _, _| None), bugs)
     }
 
     /// Decodes a state in [`Form::Logged`], and reads the chunks that it names.
@@ -71,8 +79,7 @@ impl State {
             lost = chunk.is_none().then(|| lost.unwrap_or(place));
             chunk
         };
-        Self::read_with(r, Form::Logged, &mut |r| read_chunk(r, &mut stored), bugs)
-            .map_err(|_| lost)
+        Self::read_with(r, Form::Logged, &mut ChunkSource::Log(&mut stored), bugs).map_err(|_| lost)
     }
 
     /// The state as a restart would find it.
@@ -83,28 +90,42 @@ impl State {
         Self::read(&mut Reader::new(out.freeze()), self.bugs).unwrap()
     }
 
-    /// The packed chunks of all queues, to note where the log has them.
+    /// All packed chunks, to note where the log has them.
     pub fn packed_mut(&mut self) -> impl Iterator<Item = &mut Packed> {
-        let queues = self.queues.active_mut();
-        queues.flat_map(|queue| queue.messages.packed_mut().chain(queue.delayed.packed_mut()))
+        let stubs = self.dedup_keys.tables.values_mut().map(|table| &mut table.stubs);
+        let messages = self.queues.active_mut().flat_map(|it| [&mut it.messages, &mut it.delayed]);
+        stubs.chain(messages).flat_map(MessageIndex::packed_mut)
     }
 
-    /// The packed chunks of all queues.
+    /// All packed chunks.
     pub fn packed(&self) -> impl Iterator<Item = &Packed> {
-        self.queues.active().flat_map(Queue::chunks).filter_map(Chunk::packed)
+        self.indexes().flat_map(MessageIndex::chunks).filter_map(Chunk::packed)
+    }
+
+    /// All indexes that can have a chunk, in the order of their encoding.
+    fn indexes(&self) -> impl Iterator<Item = &MessageIndex> {
+        let stubs = self.dedup_keys.tables.values().map(|table| &table.stubs);
+        stubs.chain(self.queues.active().flat_map(|queue| [&queue.messages, &queue.delayed]))
     }
 
     fn read_with(
         r: &mut Reader,
         form: Form,
-        chunks: &mut ReadChunk<'_>,
+        chunks: &mut ChunkSource<'_, '_>,
         bugs: Bugs,
     ) -> Result<Self, DecodeError> {
         let (time, down_since, doubt) = Field::read(r)?;
-        let (next_offset, removed_revision, producers, dedup_keys) = Field::read(r)?;
+        let (next_offset, removed_revision, producers) = Field::read(r)?;
+        let mut read_table = |r: &mut Reader| {
+            let (address, window) = Field::read(r)?;
+            let stubs = read_index(r, form, chunks, Listing::DistinctKeys)?;
+            Ok((address, Table { window, stubs }))
+        };
+        let dedup_keys = (0..r.length()?).map(|_| read_table(r)).collect::<Result<_, _>>()?;
         let mut queues: Queues =
             (0..r.length()?).map(|_| read_queue(r, form, chunks)).collect::<Result<_, _>>()?;
-        queues.active_mut().for_each(Queue::reindex);
+        let mut group_usages = Usages::default();
+        queues.active_mut().for_each(|queue| queue.count_groups(&mut group_usages));
         Ok(Self {
             time,
             doubt,
@@ -114,6 +135,7 @@ impl State {
             producers,
             dedup_keys,
             usages: Usages::count(&queues),
+            group_usages,
             live: live_segments(&queues),
             queues,
             ..Self::new(bugs)
@@ -129,12 +151,17 @@ impl State {
             }
             Chunk::Packed(_) => 32,
         };
-        let bytes: usize = self.queues.active().flat_map(Queue::chunks).map(bytes).sum();
+        let bytes: usize = self.indexes().flat_map(MessageIndex::chunks).map(bytes).sum();
         out.reserve(256 + bytes + bytes / 16);
         (self.time, self.down_since, self.doubt).put(out);
         (self.next_offset, self.removed_revision).put(out);
         self.producers.put(out);
-        self.dedup_keys.put(out);
+        put_number(out, self.dedup_keys.tables.len() as u64);
+        for (address, Table { window, stubs }) in &self.dedup_keys.tables {
+            address.put(out);
+            window.put(out);
+            put_index(out, stubs, form);
+        }
         put_number(out, self.queues.len() as u64);
         self.queues.values().for_each(|queue| put_queue(out, queue, form));
     }
@@ -145,22 +172,24 @@ fn put_queue(out: &mut BytesMut, queue: &Queue, form: Form) {
     (queue.revision, queue.order, queue.shards, queue.moved).put(out);
     queue.copied_below.put(out);
     queue.settings.put(out);
-    let (count_at, mut count) = (out.len(), 0_u32);
-    out.extend_from_slice(&[0; 4]);
+    put_index(out, &queue.messages, form);
+    put_index(out, &queue.delayed, form);
+    queue.groups.put(out);
+}
+
+fn put_index(out: &mut BytesMut, index: &MessageIndex, form: Form) {
+    let whole = |chunk| Chunk::packed(chunk).filter(|_| form != Form::Canonical);
+    let in_chunks: usize = index.chunks().filter_map(whole).map(|it| it.len() - 1).sum();
+    put_number(out, (index.len() - in_chunks) as u64);
     let mut head = None;
-    for chunk in queue.chunks() {
-        if let Some(packed) = chunk.packed().filter(|_| form != Form::Canonical) {
-            put_chunk(out, packed, form);
-            count += 1;
-            continue;
-        }
-        for (offset, message) in chunk.iter_from(0) {
-            put_message(out, offset, &message, form, &mut head);
-            count += 1;
+    for chunk in index.chunks() {
+        match whole(chunk) {
+            Some(packed) => put_chunk(out, packed, form),
+            None => {
+                chunk.iter_from(0).for_each(|it| put_message(out, it.0, &it.1, form, &mut head))
+            }
         }
     }
-    out[count_at..][..4].copy_from_slice(&count.to_be_bytes());
-    queue.groups.put(out);
 }
 
 /// * `head`: that of the previous message which was written singly. It is not repeated.
@@ -217,50 +246,59 @@ fn read_chunk(r: &mut Reader, stored: &mut ReadStored<'_>) -> Result<Packed, Dec
     Ok(packed)
 }
 
-/// Reads a queue without its indexes. Refuses a group that names a message which the queue lacks.
+/// Refuses a queue with a group that names a message which it lacks.
 fn read_queue(
     r: &mut Reader,
     form: Form,
-    chunks: &mut ReadChunk<'_>,
+    chunks: &mut ChunkSource<'_, '_>,
 ) -> Result<Queue, DecodeError> {
     let (address, (revision, order, shards, moved), copied_below, settings) = Field::read(r)?;
     let mut queue = Queue::new(address, (order, shards), settings, revision);
     (queue.moved, queue.copied_below) = (moved, copied_below);
-    let mut head = None;
-    for _ in 0..r.u32()? {
-        let offset = r.u64()?;
-        if offset == CHUNK_FOLLOWS {
-            let packed = chunks(r)?;
-            let (_, first) = packed.iter_from(0).next().ok_or(DecodeError::Invalid("chunk"))?;
-            queue.bytes += packed.payload_bytes();
-            index_for(&mut queue, *packed.offsets().start(), &first)?.push_packed(packed);
-        } else {
-            let message = read_message(r, offset, form, &mut head)?;
-            queue.bytes += u64::from(message.length);
-            index_for(&mut queue, offset, &message)?.push(offset, message, None);
-        }
+    for index in [&mut queue.messages, &mut queue.delayed] {
+        *index = read_index(r, form, chunks, index.listing())?;
+        queue.bytes += index.bytes_below(u64::MAX);
     }
     queue.groups = Field::read(r)?;
-    let is_whole = queue.groups.values().all(|group| {
-        let mut open = group.leases.keys().chain(group.retries.keys().copied());
-        open.all(|offset| queue.messages.contains(offset) && group.wants(offset))
-            && group.settled.keys().all(|offset| queue.messages.contains(offset))
-    });
-    if is_whole { Ok(queue) } else { Err(DecodeError::Invalid("offset in a group")) }
+    if queue.messages.by_due_time().next().is_some() {
+        return Err(DecodeError::Invalid("delayed message"));
+    }
+    if !queue.groups.values().all(|group| group.fits(queue.indexed())) {
+        return Err(DecodeError::Invalid("offset in a group"));
+    }
+    queue.index_payloads();
+    queue.reindex();
+    Ok(queue)
 }
 
-/// The index that takes `message`, if `offset` is beyond its end.
-fn index_for<'a>(
-    queue: &'a mut Queue,
-    offset: u64,
-    message: &Message,
-) -> Result<&'a mut MessageIndex, DecodeError> {
-    let index = if message.due_at().is_some() { &mut queue.delayed } else { &mut queue.messages };
-    if index.ends_before(offset) {
-        Ok(index)
-    } else {
-        Err(DecodeError::Invalid("order of messages"))
+fn read_index(
+    r: &mut Reader,
+    form: Form,
+    chunks: &mut ChunkSource<'_, '_>,
+    listing: Listing,
+) -> Result<MessageIndex, DecodeError> {
+    let (mut index, mut head, mut arrived) = (MessageIndex::default(), None, None);
+    for _ in 0..r.length()? {
+        let offset = r.u64()?;
+        let packed = match &mut *chunks {
+            _ if offset != CHUNK_FOLLOWS => None,
+            ChunkSource::Log(stored) => Some(read_chunk(r, *stored)?),
+            ChunkSource::Transfer(all) => Some(all.next(&mut arrived, index.packed_count())?),
+        };
+        if !index.ends_before(packed.as_ref().map_or(offset, |it| *it.offsets().start())) {
+            return Err(DecodeError::Invalid("order of messages"));
+        }
+        match packed {
+            Some(packed) => index.push_packed(packed),
+            None => index.push(offset, read_message(r, offset, form, &mut head)?, None),
+        }
     }
+    match arrived.map(|arrived| index.take_lists(arrived, listing)) {
+        None => index.list(listing),
+        Some(true) => {}
+        Some(false) => return Err(DecodeError::Invalid("number of chunks")),
+    }
+    Ok(index)
 }
 
 fn read_message(

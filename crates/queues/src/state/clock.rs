@@ -84,9 +84,6 @@ impl State {
                 }
             });
             self.usages.follow_packing(queue);
-            if !queue.delayed.is_empty() {
-                queue.reindex();
-            }
         }
     }
 

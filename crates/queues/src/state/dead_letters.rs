@@ -239,7 +239,13 @@ mod tests {
 
         fn create(&mut self, group: &str) {
             let (address, group) = (self.1.clone(), name(group));
-            self.apply(Event::GroupCreated { address, group, start: Start::Oldest, revision: 1 });
+            self.apply(Event::GroupCreated {
+                address,
+                group,
+                start: Start::Oldest,
+                revision: 1,
+                owner: Default::default(),
+            });
         }
 
         fn seek(&mut self, group: &str) {
@@ -251,8 +257,13 @@ mod tests {
         fn drain(&mut self, group: &str) -> Vec<u64> {
             let (address, group) = (self.1.clone(), name(group));
             let holder = Holder { consumer: ConsumerId(1), order: 1 };
-            let checkout =
-                Event::Checkout { address: address.clone(), group: group.clone(), holder, max: 9 };
+            let checkout = Event::Checkout {
+                address: address.clone(),
+                group: group.clone(),
+                holder,
+                max: 9,
+                bounds: Default::default(),
+            };
             let Some(Fact::Leased { offsets, .. }) = self.apply(checkout).pop() else { panic!() };
             let messages = &self.0.queues[&address].messages;
             let names =

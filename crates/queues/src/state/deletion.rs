@@ -34,6 +34,7 @@ impl State {
             let candidates = queue.messages.scan(0, |chunk| is_young(chunk.times().1));
             let young = { candidates }.find(|(_, it)| is_young(it.published_at));
             self.drop_settled(address, young.map_or(u64::MAX, |(offset, _)| offset));
+            self.count_groups(address);
         }
         Outcome::Done
     }
@@ -52,12 +53,12 @@ impl State {
     /// Deletes the messages at these offsets, which all groups have settled.
     pub(crate) fn drop_run(&mut self, address: &Address, offsets: Range<u64>) {
         let queue = self.queues.get_mut(address).expect("it has the messages");
-        if !queue.are_ordinary(offsets.clone()) {
+        if queue.has_doubles() {
             return offsets.for_each(|offset| _ = self.drop_message(address, offset));
         }
         // One sum for each owner and segment in a row. The first needs no allocation.
         let (mut latest, mut earlier) = (None::<((Owner, u32), Usage, Live)>, Vec::new());
-        queue.remove_ordinary(offsets, |message| {
+        queue.remove_settled(offsets, |message| {
             let of = (message.owner, message.place.segment);
             earlier.extend(latest.take_if(|(known, ..)| *known != of));
             let (_, usage, live) = latest.get_or_insert((of, Usage::default(), Live::default()));
@@ -123,7 +124,7 @@ impl State {
         let settled = queue.slowest_group().into_iter().flat_map(|it| it.settled.within(0..end));
         let settled = settled.flat_map(|(offsets, ())| offsets);
         // Only commands leave a redriven message that no group wants, and they have no `end`.
-        let redriven = (end == u64::MAX).then(|| queue.redriven()).into_iter().flatten();
+        let redriven = (end == u64::MAX).then(|| queue.messages.redriven()).into_iter().flatten();
         let single: BTreeSet<u64> = passed
             .chain(settled.map(|offset| (offset, queue.messages.at(offset))))
             .filter_map(|(offset, it)| is_old(it.published_at).then_some(offset))
@@ -162,16 +163,14 @@ impl State {
         }
         let mut deletion = Deletion::of(queue, cause, None);
         (deletion.queue.messages, deletion.queue.delayed) = queue.purge();
+        queue.count_groups(&mut self.group_usages);
         for chunk in deletion.queue.chunks() {
+            self.usages.remove_chunk(chunk);
             match chunk {
-                Chunk::Packed(packed) => {
-                    self.usages.unpack(packed);
-                    self.release_chunk(packed);
+                Chunk::Packed(it) => it.live().iter().for_each(|it| self.release(it.0, it.1)),
+                Chunk::Open(all) => {
+                    all.iter().for_each(|(_, it)| self.release(it.place.segment, Live::of(it)));
                 }
-                Chunk::Open(all) => all.iter().for_each(|(_, message)| {
-                    self.usages.remove(message.owner, Usage::of(message));
-                    self.release(message.place.segment, Live::of(message));
-                }),
             }
         }
         let groups = deletion.queue.groups.keys().cloned();

@@ -42,7 +42,7 @@ impl Story {
             Settings { max_age, dead_letters_expired: seed % 4 < 2, ..Settings::default() };
         let order = [Order::Total, Order::Key, Order::None][seed as usize % 3];
         let mut queue = Queue::new(address.clone(), (order, Default::default()), settings, 1);
-        groups.iter().for_each(|name| queue.add_group(name, 1, 0));
+        groups.iter().for_each(|name| queue.add_group(name, (1, Default::default()), 0));
         let state = State { queues: [queue].into_iter().collect(), ..State::default() };
         Self { state, address, max_age_ms, owed: BTreeMap::new() }
     }
@@ -86,8 +86,13 @@ impl Story {
     fn give_up(&mut self, group: GroupName) {
         let (address, holder) =
             (self.address.clone(), Holder { consumer: ConsumerId(1), order: 1 });
-        let checkout =
-            Event::Checkout { address: address.clone(), group: group.clone(), holder, max: 1 };
+        let checkout = Event::Checkout {
+            address: address.clone(),
+            group: group.clone(),
+            holder,
+            max: 1,
+            bounds: Default::default(),
+        };
         let Some(Fact::Leased { offsets: leased, .. }) = self.apply(&checkout).pop() else {
             panic!("no checkout")
         };

@@ -12,6 +12,7 @@ use crate::{
     bug::Bug,
     fact::{Deletion, Fact},
     outcome::Outcome,
+    owner::Owner,
     settings::{Start, VersionedControls},
 };
 
@@ -20,7 +21,7 @@ impl State {
         &mut self,
         (address, group): (&Address, &GroupName),
         start: Start,
-        revision: u64,
+        origin: (u64, Owner),
         facts: &mut Vec<Fact>,
     ) -> Outcome {
         let next_offset = self.next_offset;
@@ -33,7 +34,7 @@ impl State {
         if queue.groups.is_empty() {
             deletion.skipped = queue.wanted_below(None, floor);
         }
-        queue.add_group(group, revision, floor);
+        queue.add_group(group, origin, floor);
         self.sweep(deletion, facts);
         Outcome::Done
     }
@@ -79,6 +80,7 @@ impl State {
         }
         let mut deletion = Deletion::of(queue, DeletionCause::GroupRemoval, Some(group));
         let removed = queue.groups.remove(group).expect("looked at above");
+        self.group_usages.change(removed.owner, removed.counted_bytes.0, 0);
         deletion.skipped = queue.wanted_below(Some(&removed), u64::MAX);
         let lag = deletion.skipped.len() as u64;
         debug_assert_eq!(lag, queue.lag(&removed), "a removed group skips its whole lag");
@@ -106,7 +108,7 @@ impl State {
         let settled = queue.passed_over(Some(group), floor);
         let group = queue.groups.get_mut(name).expect("found above");
         let kept = self.bugs.has(Bug::SeekKeepsFailures).then(|| group.retries.split_off(&floor));
-        group.seek((&queue.messages, queue.order), floor, settled);
+        group.seek(floor, settled);
         if let Some(kept) = kept {
             group.retries = kept.into_iter().filter(|(offset, _)| group.wants(*offset)).collect();
             group.reindex((&queue.messages, queue.order));

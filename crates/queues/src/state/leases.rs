@@ -18,7 +18,7 @@ use crate::{
     bug::Bug,
     clock::deadline,
     fact::{End, Fact, Lessee},
-    group::{Pause, line::Rule},
+    group::{Pause, bounds::Bounds},
     lease::{Cause, Holder, Lease, Loss, Returned, Tenure},
     message::{Excerpt, Message},
     outcome::Outcome,
@@ -32,9 +32,10 @@ impl State {
         (address, name): (&Address, &GroupName),
         holder: Holder,
         max: u32,
+        bounds: Bounds,
     ) -> Option<Fact> {
-        let rule = self.rule_of(address)?;
-        let queue = self.queues.get_mut(address).expect("it has a rule");
+        let queue = self.queues.get_mut(address)?;
+        let rule = queue.rule_of(name, bounds, &self.group_usages)?;
         let group = queue.groups.get_mut(name)?;
         let lease = Lease {
             since: self.time,
@@ -46,14 +47,9 @@ impl State {
             },
         };
         let offsets = group.check_out((&queue.messages, queue.order), lease, (max, u32::MAX), rule);
+        group.count(&mut self.group_usages);
         let lessee = Lessee::Holder(holder);
         Some(Fact::Leased { address: address.clone(), group: name.clone(), lessee, offsets })
-    }
-
-    /// How checkouts select the messages of `address`. `None`: it has no queue here.
-    pub(crate) fn rule_of(&self, address: &Address) -> Option<Rule> {
-        let max_age = self.queues.get(address)?.settings.max_age;
-        Some(Rule { batches_keys: false, max_age })
     }
 
     /// Marks the leases in `items` as begun.
@@ -185,6 +181,7 @@ impl State {
                     group.put_back((&queue.messages, queue.order), offset, |_| {});
                 }
             }
+            queue.count_groups(&mut self.group_usages);
         }
     }
 

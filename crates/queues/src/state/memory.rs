@@ -1,25 +1,70 @@
 //! What a shard's state takes, and what its leader does not propose while memory is short.
 
-use std::time::Duration;
+use std::{collections::BTreeMap, time::Duration};
 
-use swarmmq_protocol::{error::Code, id::Offset};
+use swarmmq_admin::group::GroupLimit;
+use swarmmq_protocol::{
+    error::Code,
+    id::{Address, Offset},
+};
 
 use super::State;
 use crate::{
     event::Event,
-    group::Group,
+    group::{
+        Group,
+        bounds::{Bounds, Limits},
+    },
     lease::{Cause, ReceiptUse},
     owner::Owner,
     queue::Queue,
-    usage::{DEDUP_KEY_MEMORY_BYTES, Overdrawn, Usage},
+    usage::{Overdrawn, Usage},
 };
 
+/// The bounds that a leader gives its checkouts. Its node divides the free memory among the shards
+/// anew each second.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Grants {
+    /// For the groups of root.
+    pub of_root: Bounds,
+    /// For those of each principal.
+    pub of_principals: BTreeMap<Owner, Bounds>,
+}
+
 impl State {
-    /// What the messages and deduplication keys of one owner take here. `None`: those of all.
+    /// What the messages, deduplication keys and groups of one owner take here. `None`: of all.
     pub fn usage(&self, owner: Option<Owner>) -> Usage {
         let mut usage = self.usages.of(owner);
-        usage.memory_bytes += self.dedup_keys.count(owner) * DEDUP_KEY_MEMORY_BYTES;
+        usage += self.dedup_keys.usages.of(owner);
+        usage += self.group_usages.of(owner);
         usage
+    }
+
+    /// The part of that memory which the entries of groups take, in bytes.
+    pub fn group_bytes(&self, owner: Option<Owner>) -> u64 {
+        self.group_usages.of(owner).memory_bytes
+    }
+
+    /// The bounds for the next checkout of `group`.
+    pub fn bounds_of(&self, group: &Group) -> Bounds {
+        self.grants.of_principals.get(&group.owner).copied().unwrap_or(self.grants.of_root)
+    }
+
+    /// What they amount to now.
+    pub fn next_limits(&self, group: &Group) -> Limits {
+        group.limits(self.bounds_of(group), &self.group_usages)
+    }
+
+    /// The bound that keeps `group` from beginning new messages of `queue`.
+    pub fn limit_reached(&self, queue: &Queue, group: &Group) -> Option<GroupLimit> {
+        group.limit_reached(queue.indexed(), self.next_limits(group))
+    }
+
+    /// Counts the entries of the groups of `address` anew. Cost: O(its groups).
+    pub(crate) fn count_groups(&mut self, address: &Address) {
+        if let Some(queue) = self.queues.get_mut(address) {
+            queue.count_groups(&mut self.group_usages);
+        }
     }
 }
 
@@ -27,13 +72,6 @@ impl Overdrawn {
     pub(crate) fn refuses(&self, queue: &Queue, offset: Offset) -> bool {
         let owner = queue.messages.get(offset.0).map(|message| message.owner);
         self.0.contains(&None) || self.0.contains(&owner)
-    }
-
-    /// Whether `group` holds or retries so much of a packed backlog that it gets no more of it.
-    pub fn holds_back(&self, queue: &Queue, group: &Group) -> bool {
-        queue.messages.packed_count() > 0
-            && group.leases.len() + group.retries.len() >= IN_WORK_MIN
-            && queue.messages.first().is_some_and(|(first, _)| self.refuses(queue, Offset(first)))
     }
 
     /// Whether `event` would make a dead letter that there is no memory for.
@@ -78,9 +116,6 @@ impl Overdrawn {
         }
     }
 }
-
-/// Messages that a group can hold or retry in a queue, however short memory is.
-pub(crate) const IN_WORK_MIN: usize = 4096;
 
 /// Pause of a message that cannot become a dead letter for lack of memory.
 pub(crate) const POSTPONEMENT: Duration = Duration::from_secs(60);

@@ -16,6 +16,8 @@ mod moves;
 mod payloads;
 mod planted;
 mod publish;
+#[cfg(test)]
+mod random_tests;
 mod receipts;
 mod search;
 mod timing;
@@ -31,6 +33,7 @@ use swarmmq_protocol::{
     time::WallTime,
 };
 
+pub use self::memory::Grants;
 use crate::{
     bug::{Bug, Bugs},
     clock::Doubt,
@@ -45,7 +48,7 @@ use crate::{
     producers::Producers,
     queue::{Queue, set::Queues},
     settings::Settings,
-    usage::{Overdrawn, Usage, Usages, listing_bytes},
+    usage::{Overdrawn, Usage, Usages},
 };
 
 /// What the messages of `queues` need of each segment. Cost: O(chunks + open messages).
@@ -86,8 +89,8 @@ pub struct State {
     pub queues: Queues,
     /// Local: what the messages of each principal take; follows from the queues.
     pub usages: Usages,
-    /// Local: at most this much memory have new messages taken in groups since it was last counted.
-    pub uncounted_bytes: u64,
+    /// What the entries of the groups of each principal take; follows from the queues.
+    pub(crate) group_usages: Usages,
     /// Local: segments with payloads of existing messages.
     pub live: BTreeMap<u32, Live>,
     /// Local, while recovering: positions of payloads whose messages belong to entries that are not
@@ -97,6 +100,8 @@ pub struct State {
     pub chunk_size: ChunkSize,
     /// Local, and never read by `apply`.
     pub overdrawn: Overdrawn,
+    /// Local, and never read by `apply`.
+    pub grants: Grants,
     /// Local: the planted bugs of a simulation.
     pub bugs: Bugs,
 }
@@ -113,7 +118,6 @@ impl State {
     ///   to it.
     /// * `facts`: gets what the event has done.
     /// * Every committed event is applicable. An outdated one changes nothing.
-    #[expect(clippy::too_many_lines, reason = "a table with one arm for each event")]
     pub fn apply(
         &mut self,
         time: WallTime,
@@ -125,6 +129,25 @@ impl State {
             self.pass_time(time);
         }
         self.removed_revision = self.removed_revision.max(event.removed_revision());
+        let outcome = self.dispatch(time, body, event, facts);
+        if let Some((address, has_letters)) = event.address_of_groups() {
+            self.count_groups(address);
+            has_letters
+                .then(|| address.dead_letter())
+                .flatten()
+                .inspect(|it| self.count_groups(it));
+        }
+        outcome
+    }
+
+    #[expect(clippy::too_many_lines, reason = "a table with one arm for each event")]
+    fn dispatch(
+        &mut self,
+        time: WallTime,
+        body: Position,
+        event: &Event,
+        facts: &mut Vec<Fact>,
+    ) -> Outcome {
         match event {
             Event::Opened(opening) => self.open_lane(opening),
             Event::Closed(lane) => {
@@ -132,9 +155,9 @@ impl State {
                 Outcome::Done
             }
             Event::Skipped { lane, first, last } => self.skip(lane, *first, *last),
-            Event::Published { batch, at, dedup } => {
+            Event::Published { batch, at } => {
                 let place = Position { offset: body.offset + at, ..body };
-                Outcome::Placed(self.publish(place, batch, *dedup, facts))
+                Outcome::Placed(self.publish(place, batch, facts))
             }
             Event::QueueCreated { address, order, shards, settings, revision } => {
                 self.make_queue(address, (*order, *shards), settings, *revision)
@@ -146,8 +169,8 @@ impl State {
                 self.remove_queue(address, *revision, facts)
             }
             Event::QueuePurged { address } => self.purge(address, DeletionCause::Purge, facts),
-            Event::GroupCreated { address, group, start, revision } => {
-                self.make_group((address, group), *start, *revision, facts)
+            Event::GroupCreated { address, group, start, revision, owner } => {
+                self.make_group((address, group), *start, (*revision, *owner), facts)
             }
             Event::GroupRemoved { address, group, revision } => {
                 self.remove_group((address, group), *revision, facts)
@@ -155,12 +178,12 @@ impl State {
             Event::GroupRepositioned { address, group, start } => {
                 self.seek((address, group), *start, facts)
             }
-            Event::Checkout { address, group, holder, max } => {
-                facts.extend(self.check_out((address, group), *holder, *max));
+            Event::Checkout { address, group, holder, max, bounds } => {
+                facts.extend(self.check_out((address, group), *holder, *max, *bounds));
                 Outcome::Done
             }
-            Event::Pulled { address, group, take } => {
-                facts.extend(self.pull(address, group, take));
+            Event::Pulled { address, group, take, bounds } => {
+                facts.extend(self.pull((address, group), take, *bounds));
                 Outcome::Done
             }
             Event::ReceiptUsed { address, group, lease, usage } => {
@@ -272,10 +295,6 @@ impl State {
         *self.live.entry(message.place.segment).or_default() += Live::of(&message);
         let queue = self.queues.get_mut(&address).expect("the caller looked the queue up");
         self.usages.add(message.owner, Usage::of(&message));
-        if message.is_marked() {
-            let bytes = listing_bytes(queue.order, queue.groups.len());
-            self.uncounted_bytes = self.uncounted_bytes.saturating_add(bytes);
-        }
         queue.insert(offset, message, Some(self.chunk_size));
         self.usages.follow_packing(queue);
     }
@@ -287,6 +306,12 @@ impl State {
         let live = live_segments(&self.queues);
         assert_eq!(live, self.live, "bytes counted per segment");
         assert_eq!(Usages::count(&self.queues), self.usages, "usage counted per owner");
+        self.dedup_keys.check();
+        let mut of_groups = Usages::default();
+        for group in self.queues.values().flat_map(|queue| queue.groups.values()) {
+            of_groups.change(group.owner, 0, group.memory_bytes());
+        }
+        assert_eq!(of_groups, self.group_usages, "entries of groups counted per owner");
     }
 }
 

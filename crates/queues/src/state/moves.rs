@@ -86,18 +86,6 @@ impl State {
         }
     }
 
-    /// Whether a table of `keys_max` deduplication keys has space for `count` of `address`, in
-    /// place of those that it has now.
-    pub fn has_space_for_keys(&self, address: &Address, count: u64, keys_max: u32) -> bool {
-        let others = self.dedup_keys.count(None) - self.key_count(address);
-        count == 0 || others.saturating_add(count) <= keys_max.into()
-    }
-
-    /// Number of the deduplication keys of `address`.
-    pub fn key_count(&self, address: &Address) -> u64 {
-        self.dedup_keys.since(address, Offset(0)).len() as u64
-    }
-
     /// Gives an existing queue its next stage, at which the address is in `shard`.
     pub fn enter(&mut self, address: &Address, stage: (AddressMove, Stage), shard: ShardId) {
         let queue = self.queues.get_mut(address).expect("the caller found it");
@@ -121,7 +109,8 @@ impl State {
             let (at, offset) = (at.min(self.time), Offset(self.next_offset));
             self.next_offset += 1;
             if !self.bugs.has(Bug::LeaveKeysBehind) {
-                self.dedup_keys.take(address, window, UsedKey { at, key, offset, owner });
+                let taken = UsedKey { at, key, offset, owner };
+                self.dedup_keys.take(address, window, taken, self.chunk_size);
             }
         }
         for (producer, lane) in &keys.lanes {
@@ -149,7 +138,7 @@ impl State {
             weight += lane.weight();
             lanes.push((producer, lane));
         }
-        let count = self.key_count(address);
+        let count = self.dedup_keys.count(address);
         Keys { from_offset, next_offset, count, time: self.time, keys, lanes }
     }
 }
@@ -201,7 +190,7 @@ mod tests {
         for number in 0..count {
             let (offset, owner) = (Offset(3 * number), Owner::default());
             let taken = UsedKey { at: NOW, key: key(number), offset, owner };
-            state.dedup_keys.take(&address(), DEDUP_WINDOW, taken);
+            state.dedup_keys.take(&address(), DEDUP_WINDOW, taken, state.chunk_size);
         }
         state
     }
@@ -224,7 +213,7 @@ mod tests {
         }
         step(&mut new, MOVE, MoveStep::Open);
         assert!(new.queues[&address].takes_messages());
-        assert_eq!(new.dedup_keys.count(None), count);
+        assert_eq!(new.dedup_keys.count(&address), count);
 
         let back = AddressMove { version: 8, from: MOVE.to, to: MOVE.from };
         step(&mut new, back, MoveStep::Hold);

@@ -14,7 +14,7 @@ use super::State;
 use crate::{
     bug::{Bug, Bugs},
     clock::deadline,
-    dedup_keys::{DedupKeys, DedupLimit, UsedKey},
+    dedup_keys::{DedupKeys, UsedKey},
     fact::Fact,
     index::ChunkSize,
     message::{Message, Timing},
@@ -23,7 +23,7 @@ use crate::{
     payload::{Live, Position, crc32c},
     producers::{KnownLane, Opening},
     queue::Queue,
-    usage::{Usage, listing_bytes},
+    usage::Usage,
 };
 
 /// What stores the new messages of one batch. Queue and lane are looked up once.
@@ -37,12 +37,10 @@ struct Arrival<'a> {
     time: WallTime,
     deletion_time: WallTime,
     owner: Owner,
-    limit: DedupLimit,
     chunk_size: ChunkSize,
     bugs: Bugs,
     /// What the stored messages take.
     live: Live,
-    marked: u64,
 }
 
 impl State {
@@ -83,7 +81,6 @@ impl State {
         &mut self,
         place: Position,
         batch: &Batch,
-        limit: DedupLimit,
         facts: &mut Vec<Fact>,
     ) -> Vec<PlacedRun> {
         let (name, mut runs) = (batch.lane(), self.producers.seen(batch));
@@ -96,7 +93,7 @@ impl State {
             return runs;
         }
         let (first_offset, mut left) = (self.next_offset, batch.count() - seen);
-        let mut arrival = match self.arrival(batch, batch.id().plus(seen.into()).sequence, limit) {
+        let mut arrival = match self.arrival(batch, batch.id().plus(seen.into()).sequence) {
             Ok(arrival) => arrival,
             Err(code) => {
                 extend_runs(&mut runs, Placed::Refused(code), left);
@@ -117,9 +114,9 @@ impl State {
                 }
             }
         }
-        let Arrival { owner, live, marked, .. } = arrival;
+        let Arrival { owner, live, .. } = arrival;
         if live.messages > 0 {
-            self.count_arrived(&name.address, (owner, place.segment), live, marked);
+            self.count_arrived(&name.address, (owner, place.segment), live);
             self.follow_relocations(&name.address, first_offset);
             facts.push(Fact::Ready(name.address.clone()));
         }
@@ -127,12 +124,7 @@ impl State {
     }
 
     /// `Err`: why the message of `batch` with the sequence `next` cannot be stored.
-    fn arrival(
-        &mut self,
-        batch: &Batch,
-        next: Sequence,
-        limit: DedupLimit,
-    ) -> Result<Arrival<'_>, Code> {
+    fn arrival(&mut self, batch: &Batch, next: Sequence) -> Result<Arrival<'_>, Code> {
         let (name, deletion_time) = (batch.lane(), self.deletion_time());
         let queue = self.queues.get_mut(&name.address).ok_or(Code::NoSuchAddress)?;
         if !queue.takes_messages() {
@@ -161,28 +153,18 @@ impl State {
             next_offset: &mut self.next_offset,
             time: self.time,
             deletion_time,
-            limit,
             chunk_size: self.chunk_size,
             bugs: self.bugs,
             live: Live::default(),
-            marked: 0,
         })
     }
 
-    /// Counts new messages of one owner in one segment, of which `marked` have a key or a priority.
-    fn count_arrived(
-        &mut self,
-        address: &Address,
-        (owner, segment): (Owner, u32),
-        live: Live,
-        marked: u64,
-    ) {
+    /// Counts new messages of one owner in one segment.
+    fn count_arrived(&mut self, address: &Address, (owner, segment): (Owner, u32), live: Live) {
         let queue = self.queues.get_mut(address).expect("it has taken them");
         *self.live.entry(segment).or_default() += live;
         self.usages.add(owner, Usage::of_published(live));
         self.usages.follow_packing(queue);
-        let listed_bytes = marked * listing_bytes(queue.order, queue.groups.len());
-        self.uncounted_bytes = self.uncounted_bytes.saturating_add(listed_bytes);
     }
 
     /// Points the new messages from `first` on at the copies that a recovery has found earlier.
@@ -210,8 +192,7 @@ impl Arrival<'_> {
         }
         let delay = options.delay(self.time, *order, settings.delay);
         let delay = delay.map_err(|_| Code::BadDelivery)?;
-        if let Some(first) = row.dedup().map(|key| self.take_dedup_key(key)).transpose()?.flatten()
-        {
+        if let Some(first) = row.dedup().and_then(|key| self.take_dedup_key(key)) {
             // The sequence still counts as used: the next one is no gap, and copies get the same
             // response.
             let first = self.queue.own(first);
@@ -235,7 +216,6 @@ impl Arrival<'_> {
             ..Message::blank(offset, self.head.clone(), row.sequence())
         };
         self.live += Live::of(&message);
-        self.marked += u64::from(message.is_marked());
         *self.next_offset += 1;
         self.lane.take(row.sequence(), Some(offset));
         self.queue.insert(offset.0, message, Some(self.chunk_size));
@@ -243,25 +223,22 @@ impl Arrival<'_> {
     }
 
     /// Reserves `key` for the next message, or returns the offset of the message that has it.
-    fn take_dedup_key(&mut self, key: DedupHash) -> Result<Option<Offset>, Code> {
+    fn take_dedup_key(&mut self, key: DedupHash) -> Option<Offset> {
         let (address, owner) = (&self.queue.address, self.owner);
         self.dedup_keys.forget(self.deletion_time);
         if let Some(first) = self.dedup_keys.find(address, &key)
             && !self.bugs.has(Bug::IgnoreDedupKeys)
         {
-            return Ok(Some(first));
+            return Some(first);
         }
         if self.bugs.has(Bug::ShareDedupKeys)
             && let Some((_, taken)) = self.dedup_keys.iter().find(|(_, taken)| taken.key == key)
         {
-            return Ok(Some(taken.offset));
-        }
-        let has_share = self.limit.has_share && !self.bugs.has(Bug::IgnoreDedupShares);
-        if !self.dedup_keys.share(self.limit.keys_max, has_share.then_some(owner)).has_capacity() {
-            return Err(Code::DedupFull);
+            return Some(taken.offset);
         }
         let taken = UsedKey { at: self.time, key, offset: Offset(*self.next_offset), owner };
-        self.dedup_keys.take(address, self.queue.settings.dedup_window, taken);
-        Ok(None)
+        let window = self.queue.settings.dedup_window;
+        self.dedup_keys.take_new(address, window, taken, self.chunk_size);
+        None
     }
 }

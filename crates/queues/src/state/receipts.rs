@@ -17,7 +17,7 @@ use crate::{
     clock::deadline,
     event::Event,
     fact::{Fact, Lessee},
-    group::line::Rule,
+    group::{bounds::Bounds, line::Rule},
     lease::{Lease, ReceiptUse, Returned, Take, Tenure},
     outcome::Outcome,
     payload::NOWHERE,
@@ -27,13 +27,13 @@ impl State {
     /// Leases ready messages until a deadline. If leases of this pull last, it returns those.
     pub(crate) fn pull(
         &mut self,
-        address: &Address,
-        name: &GroupName,
+        (address, name): (&Address, &GroupName),
         take: &Take,
+        bounds: Bounds,
     ) -> Option<Fact> {
         self.plant_at_pull();
-        let rule = self.rule_of(address)?;
-        let queue = self.queues.get_mut(address).expect("it has a rule");
+        let queue = self.queues.get_mut(address)?;
+        let rule = queue.rule_of(name, bounds, &self.group_usages)?;
         let group = queue.groups.get_mut(name)?;
         let mut offsets = Vec::new();
         for offset in group.pulled_by(take.pull) {
@@ -51,6 +51,7 @@ impl State {
             };
             let (messages, limit) = ((&queue.messages, queue.order), (messages_max, bytes_max));
             offsets = group.check_out(messages, Lease { since: self.time, tenure }, limit, rule);
+            group.count(&mut self.group_usages);
         }
         let lessee = Lessee::Pull(take.pull);
         Some(Fact::Leased { address: address.clone(), group: name.clone(), lessee, offsets })
@@ -127,7 +128,7 @@ impl State {
     ) -> Outcome {
         match (self.settlement_of((address, name), lease, request), request) {
             (Err(code), _) => Outcome::Refused(code),
-            (Ok(Some(settlement)), _) => self.apply(self.time, NOWHERE, &settlement, facts),
+            (Ok(Some(settlement)), _) => self.dispatch(self.time, NOWHERE, &settlement, facts),
             (Ok(None), ReceiptUse::Reschedule { duration, total_max }) => {
                 let queue = self.queues.get_mut(address).expect("the lease was found");
                 let group = queue.groups.get_mut(name).expect("the lease was found");

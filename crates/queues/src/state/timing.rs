@@ -29,8 +29,8 @@ impl State {
     pub(crate) fn make_due(&mut self, address: &Address, facts: &mut Vec<Fact>) -> Outcome {
         let Some(queue) = self.queues.get(address) else { return Outcome::Count(0) };
         let time = if self.bugs.has(Bug::MakeAllDue) { WallTime(u64::MAX) } else { self.time };
-        let due = queue.due_times.range(..=(time, u64::MAX)).take(BATCH_MAX);
-        let due: Vec<u64> = due.map(|(_, offset)| *offset).collect();
+        let due = queue.delayed.by_due_time().take_while(|(at, _)| *at <= time).take(BATCH_MAX);
+        let due: Vec<u64> = due.map(|(_, offset)| offset).collect();
         for offset in &due {
             let (mut message, next) =
                 (self.queues[address].delayed.at(*offset).into_owned(), self.next_offset);

@@ -145,7 +145,7 @@ impl Observed {
         for (publish, code) in self.refusals.iter().filter(|(one, _)| is_planned(plan, one)) {
             let has_reason = match code {
                 // Only the hostile principal comes near these limits, whatever fails (P4).
-                Code::DedupFull | Code::StorageQuota | Code::TooManyProducers => false,
+                Code::StorageQuota | Code::TooManyProducers => false,
                 Code::MemoryFull => {
                     self.crowded_at.is_some_and(|at| at <= publish.completed + REACTION_TIME)
                 }
@@ -427,7 +427,6 @@ impl Observed {
             ("a message was refused because its address had moved", refused(Code::Moved)),
             ("a move was refused, and its address reopened", self.refused_moves),
             ("a backlog was full", refused(Code::BacklogFull)),
-            ("a principal had its share of the deduplication keys", refused(Code::DedupFull)),
             ("a principal had its share of the memory", refused(Code::MemoryFull)),
             ("a principal had its quota of stored bytes", refused(Code::StorageQuota)),
             ("a redrive", records(Outcome::Done, |call| matches!(call, Call::Redrive(_)))),

@@ -66,8 +66,9 @@ pub enum Verb {
     SeekToTime,
     /// Redrive dead letters to a named group.
     RedriveToGroup,
-    /// A shard remembers only a few deduplication keys, and the other principal floods it.
-    TinyKeyTable,
+    /// A group can have only a few leases and blocked keys, and the other principal floods the
+    /// deduplication keys.
+    TinyGroups,
     /// The nodes have memory for only a few messages. The other principal floods them, and the
     /// table of producers.
     TinyMemory,
@@ -131,7 +132,7 @@ impl Verb {
         Self::WrongStart,
         Self::SeekToTime,
         Self::RedriveToGroup,
-        Self::TinyKeyTable,
+        Self::TinyGroups,
         Self::TinyMemory,
         Self::StorageQuota,
         Self::CutLink,
@@ -162,7 +163,7 @@ pub const WAITS: [Verb; 3] = [Verb::RemoveAddress, Verb::TinyBacklog, Verb::Quot
 const KEEPS: [Verb; 6] =
     [Verb::Retry, Verb::RetryLate, Verb::DeadLetter, Verb::Overrun, Verb::Pull, Verb::Delay];
 /// Verbs with which the hostile principal floods the cluster.
-pub const FLOODS: [Verb; 3] = [Verb::TinyKeyTable, Verb::TinyMemory, Verb::StorageQuota];
+pub const FLOODS: [Verb; 3] = [Verb::TinyGroups, Verb::TinyMemory, Verb::StorageQuota];
 
 /// The faults of these runs, and for how many seconds each can act after everything is repaired.
 const FAULTS: &[(Fault, u64)] = &[

@@ -374,7 +374,6 @@ pub fn plan_for_bug(bug: Bug, seed: u64) -> Plan {
         | Bug::RedriveInReverse
         | Bug::CountOnlyUnreadInPurge
         | Bug::ShareDedupKeys
-        | Bug::IgnoreDedupShares
         | Bug::ThrottleExtensions
         | Bug::IgnoreStorageQuota
         | Bug::IgnoreMemoryLimit

@@ -10,7 +10,7 @@ use swarmmq_admin::{access::Quota, request::AdminRequest};
 use swarmmq_engine::node::Input;
 use swarmmq_queues::{
     owner::Owner,
-    usage::{DEDUP_KEY_MEMORY_BYTES, MESSAGE_MEMORY_BYTES, Usage},
+    usage::{MESSAGE_MEMORY_BYTES, Usage},
 };
 
 use super::{
@@ -26,8 +26,8 @@ pub(super) const BATCH_MAX: u64 = 8;
 const SEALED_BYTES_MAX: u64 = 256;
 /// Its quota for stored bytes.
 const STORED_BYTES_MAX: u64 = 4000;
-/// Places for deduplication keys in a shard: four times what the applications use.
-const DEDUP_KEYS_MAX: u64 = 64;
+/// Leases and blocked keys of a group.
+const ACTIVE_MAX: u64 = 4;
 /// Memory of a node for its index, in bytes.
 const MEMORY_BYTES: u64 = 96 << 10;
 /// Below this the applications must not be refused: a quarter of the memory is theirs, less what
@@ -39,8 +39,8 @@ pub(super) fn hostile_quotas(mix: &Mix) -> Vec<(Quota, u64)> {
 }
 
 pub(super) fn setting(mix: &Mix) -> Option<AdminRequest> {
-    let (name, value) = ("dedup.max_keys".to_owned(), DEDUP_KEYS_MAX.to_string());
-    mix.has(Verb::TinyKeyTable).then_some(AdminRequest::SettingSet { name, value })
+    let (name, value) = ("consumer.max_active".to_owned(), ACTIVE_MAX.to_string());
+    mix.has(Verb::TinyGroups).then_some(AdminRequest::SettingSet { name, value })
 }
 
 impl Swarm {
@@ -59,8 +59,7 @@ impl Swarm {
             director.observed.crowded_at.get_or_insert(Duration::from_nanos(self.at));
         }
         let usage = self.largest_usage(HOSTILE);
-        let memory_max =
-            MEMORY_BYTES / 2 + BATCH_MAX * (MESSAGE_MEMORY_BYTES + DEDUP_KEY_MEMORY_BYTES);
+        let memory_max = MEMORY_BYTES / 2 + BATCH_MAX * 2 * MESSAGE_MEMORY_BYTES;
         if has_memory && usage.memory_bytes > memory_max
             || has_quota && usage.stored_bytes > STORED_BYTES_MAX + BATCH_MAX * SEALED_BYTES_MAX
         {

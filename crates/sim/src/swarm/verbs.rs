@@ -423,7 +423,7 @@ impl Swarm {
             let floods = matches!(part, Part::Flooder);
             let behaviour = publisher::Behaviour {
                 addresses,
-                deduplicates: mix.has(if floods { Verb::TinyKeyTable } else { Verb::Deduplicate }),
+                deduplicates: mix.has(if floods { Verb::TinyGroups } else { Verb::Deduplicate }),
                 victim,
                 floods,
                 competes: mix.has(Verb::Compete),

@@ -55,8 +55,9 @@ impl Image {
         let keys = later.state.data.dedup_keys.iter();
         for (address, taken) in keys.filter(|(_, taken)| is_new(taken.offset, taken.at)) {
             if let Some(queue) = state.queues.get(address) {
-                let taken = UsedKey { offset: Offset(taken.offset.0 + shift), ..*taken };
-                state.dedup_keys.take(address, queue.settings.dedup_window, taken);
+                let taken = UsedKey { offset: Offset(taken.offset.0 + shift), ..taken };
+                let window = queue.settings.dedup_window;
+                state.dedup_keys.take(address, window, taken, state.chunk_size);
             }
         }
         state.next_offset = first_new.max(later.state.data.next_offset + shift);
@@ -107,6 +108,6 @@ fn add_groups(state: &mut State, later: &Queue) {
     let queue = state.queues.get_or_create(address, empty);
     let is_same = queue.revision == *revision;
     for (name, group) in later.groups.iter().filter(|_| is_same) {
-        queue.add_group(name, group.revision, 0);
+        queue.add_group(name, (group.revision, group.owner), 0);
     }
 }

@@ -134,7 +134,7 @@ mod tests {
         states[0].next_offset = 1;
         states[0].add(address.clone(), 0, Message::sample(0));
         let taken = UsedKey { at: NOW, key: KEY, offset: Offset(0), owner: Owner::default() };
-        states[0].dedup_keys.take(address, DEDUP_WINDOW, taken);
+        states[0].dedup_keys.take(address, DEDUP_WINDOW, taken, Default::default());
 
         let of = AddressMove { version: revision + 1, from: ShardId(0), to: ShardId(1) };
         let step = |step| Event::Moved { address: address.clone(), of, step };

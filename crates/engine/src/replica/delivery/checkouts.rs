@@ -186,8 +186,9 @@ impl GroupDelivery {
     ) -> (Option<Refund>, Vec<Returned>) {
         let StepContext { now, queue, group, .. } = *round;
         let pending = self.pending.pop_front();
-        self.refundable =
-            leased.first().map(|it| Offset(it.start)).zip(pending.and_then(|it| it.payment));
+        let payment = pending.and_then(|it| it.payment);
+        self.refundable = leased.first().map(|it| Offset(it.start)).zip(payment);
+        payment.filter(|_| leased.is_empty()).into_iter().for_each(|it| self.bucket.refund(it));
         let mut held = pending.map(|pending| pending.held);
         let receiver = self.subscriber_of(holder.consumer);
         let mut recalled = Vec::new();

@@ -231,12 +231,13 @@ pub(super) struct Needs {
 }
 
 impl Needs {
-    fn check_out(&mut self, (address, group): &GroupKey, checkouts: Vec<(Holder, u32)>) {
+    fn check_out(&mut self, round: &StepContext<'_>, checkouts: Vec<(Holder, u32)>) {
         self.events.extend(checkouts.into_iter().map(|(holder, max)| Event::Checkout {
-            address: address.clone(),
-            group: group.clone(),
+            address: round.queue.address.clone(),
+            group: round.name.clone(),
             holder,
             max,
+            bounds: round.state.bounds_of(round.group),
         }));
     }
 
@@ -279,12 +280,9 @@ struct StepContext<'a> {
 }
 
 impl<'a> StepContext<'a> {
-    /// Lengths of the messages to lease next. A lease or a pause takes many times the memory of a
-    /// packed message, so a group cannot begin a whole backlog (promise P10).
+    /// Lengths of the messages to lease next, within the bounds of the group.
     fn ready(&self) -> impl Iterator<Item = u32> + use<'a> {
-        let Self { time, state, queue, group, .. } = *self;
-        let is_held = state.overdrawn.holds_back(queue, group);
-        group.ready_below(queue.indexed(), time, if is_held { 0 } else { u64::MAX })
+        self.group.ready(self.queue.indexed(), self.time, self.state.next_limits(self.group))
     }
 
     /// This shard's part of the rate limit of the group. `None`: it has none.
@@ -665,9 +663,8 @@ impl Delivery {
                 };
                 let key = (address.clone(), group.clone());
                 let Some(run) = self.runs.get_mut(&key) else { return };
-                let next = |offset: u64| known.of_key(queue.messages.get(offset)?.key?).nth(1);
-                let freed = offsets_of(ranges).filter_map(next);
-                run.expected.extend(freed.map(|offset| queue.messages.at(offset).length));
+                let next = |offset| known.length_behind(queue.indexed(), offset);
+                run.expected.extend(offsets_of(ranges).filter_map(next));
                 self.active.insert(key);
             }
             _ => self.resets.extend(reset_of(event).cloned()),
@@ -761,7 +758,9 @@ impl Delivery {
                 self.needs.refunds.extend(refund);
                 self.needs.give_back(&key, &recalled);
             }
-            (Lessee::Pull(pull), Some(run)) => run.pulls.pulled(pull, offsets),
+            (Lessee::Pull(pull), Some(run)) => {
+                run.pulls.pulled(&round, pull, offsets, &mut run.bucket)
+            }
             (Lessee::Pull(_), None) => {}
         }
         self.active.insert(key);
@@ -858,7 +857,7 @@ impl Delivery {
         }
         let (checkouts, _) = run.plan(&round, credits);
         let is_served = checkouts.iter().any(|(to, _)| to == holder);
-        self.needs.check_out(key, checkouts);
+        self.needs.check_out(&round, checkouts);
         self.active.insert(key.clone());
         is_served
     }
@@ -884,7 +883,7 @@ impl Delivery {
             } else {
                 run.plan(&round, credits)
             };
-            self.needs.check_out(&key, checkouts);
+            self.needs.check_out(&round, checkouts);
             set_timer(&mut self.timers, &key, run);
             if run.has_unsent() && !std::mem::replace(&mut run.is_sending, true) {
                 self.sending.push_back(key.clone());
@@ -935,8 +934,8 @@ impl Delivery {
         };
         // Leases with a settlement in progress have no deadline.
         run.deadlines.is_empty()
-            && !group.may_wait_for_key()
-            && group.ready(queue.indexed(), state.time).next().is_none()
+            && !group.may_wait_for_key(queue.indexed())
+            && group.ready(queue.indexed(), state.time, state.next_limits(group)).next().is_none()
     }
 
     /// Number of subscriptions of `group`. All clients that pull count as one more.

@@ -25,7 +25,11 @@ use swarmmq_queues::{
     payload::NOWHERE,
 };
 
-use super::{ITEMS_MAX, LeaseTrace, Needs, StepContext, bucket::Bucket, sender::Sender};
+use super::{
+    ITEMS_MAX, LeaseTrace, Needs, StepContext,
+    bucket::{Bucket, Payment},
+    sender::Sender,
+};
 use crate::replica::{Response, Ticket};
 
 /// Time after which a gateway that waits gets an empty offer. Well below its limit for requests.
@@ -122,7 +126,7 @@ pub(super) struct GroupPulls {
     /// Gateways that wait for a ready message, with the end of their wait.
     waiting: VecDeque<(Ticket, Instant)>,
     /// Pulls that are not committed yet, in the order of the log.
-    proposed: VecDeque<(Ticket, Take)>,
+    proposed: VecDeque<(Ticket, Take, Option<Payment>)>,
     handouts: VecDeque<Handout>,
     /// An event that ends overdue leases is not committed yet.
     pub(super) is_expiring: bool,
@@ -159,7 +163,7 @@ impl GroupPulls {
     pub(super) fn end(self, code: Code) -> impl Iterator<Item = (Ticket, Response)> {
         let new = self.new.into_iter().map(|(ticket, _)| ticket);
         let refused = new.chain(self.waiting.into_iter().map(|(ticket, _)| ticket));
-        let proposed = self.proposed.into_iter().map(|(ticket, _)| ticket);
+        let proposed = self.proposed.into_iter().map(|(ticket, ..)| ticket);
         let unknown = proposed.chain(self.handouts.into_iter().map(|handout| handout.ticket));
         let refused = refused.map(move |ticket| (ticket, Response::Refused(code)));
         refused.chain(unknown.map(move |ticket| (ticket, Response::Unknown(code))))
@@ -208,7 +212,7 @@ impl GroupPulls {
 
     /// Most ready messages that uncommitted pulls will take.
     fn promised(&self) -> u32 {
-        self.proposed.iter().map(|(_, take)| take.messages_max).sum()
+        self.proposed.iter().map(|(_, take, _)| take.messages_max).sum()
     }
 
     /// Proposes a pull, unless it would get nothing.
@@ -222,7 +226,7 @@ impl GroupPulls {
     ) {
         let StepContext { now, queue, name, group, .. } = *round;
         let is_repeated = !group.pulled_by(take.pull).is_empty()
-            || self.proposed.iter().any(|(_, earlier)| earlier.pull == take.pull);
+            || self.proposed.iter().any(|(_, earlier, _)| earlier.pull == take.pull);
         take.messages_max = take.messages_max.min(round.allowance(*bucket));
         if round.spacing().is_some() {
             // A bucket takes nothing back, so it pays only for messages that are there.
@@ -233,10 +237,11 @@ impl GroupPulls {
         if !is_repeated && (take.messages_max == 0 || round.ready().next().is_none()) {
             return needs.responses.push((ticket, Response::Taken(Vec::new(), Default::default())));
         }
-        bucket.spend(now.monotonic, round.spacing(), take.messages_max);
-        self.proposed.push_back((ticket, take));
+        let payment = bucket.spend(now.monotonic, round.spacing(), take.messages_max);
+        self.proposed.push_back((ticket, take, payment));
+        let bounds = round.state.bounds_of(group);
         let (address, group) = (queue.address.clone(), name.clone());
-        needs.events.push(Event::Pulled { address, group, take });
+        needs.events.push(Event::Pulled { address, group, take, bounds });
     }
 
     fn expire(&mut self, round: &StepContext<'_>, needs: &mut Needs) {
@@ -254,8 +259,22 @@ impl GroupPulls {
     }
 
     /// The oldest proposed pull is committed, and has these leases.
-    pub(super) fn pulled(&mut self, pull: PullId, leased: &[Range<u64>]) {
-        let Some((ticket, _)) = self.proposed.pop_front() else { return };
+    pub(super) fn pulled(
+        &mut self,
+        round: &StepContext<'_>,
+        pull: PullId,
+        leased: &[Range<u64>],
+        bucket: &mut Bucket,
+    ) {
+        let Some((ticket, take, payment)) = self.proposed.pop_front() else { return };
+        let StepContext { state, queue, group, .. } = *round;
+        if leased.is_empty() {
+            payment.into_iter().for_each(|payment| bucket.refund(payment));
+            // An empty response would say that nothing is ready (promise P8).
+            if group.is_searching(queue.indexed(), state.next_limits(group)) {
+                return self.new.push((ticket, PullStep::Take(take)));
+            }
+        }
         let missing = leased.iter().cloned().flatten().map(Offset).collect();
         self.handouts.push_back(Handout {
             ticket,

@@ -1,0 +1,141 @@
+//! Under which sort keys an index lists its messages, and the searches that this allows.
+//!
+//! The lists follow from the messages. They are never stored, so none can be damaged or missing.
+
+use std::sync::OnceLock;
+
+use swarmmq_protocol::{
+    delivery::Priority,
+    id::{KeyHash, Offset},
+    time::WallTime,
+};
+
+use super::{MessageIndex, sorted::Entry};
+use crate::message::Message;
+
+/// Bits of a sort key below its [`List`].
+const VALUE_BITS: u32 = 60;
+const VALUE_MAX: u64 = (1 << VALUE_BITS) - 1;
+
+static MULTIPLIER: OnceLock<u128> = OnceLock::new();
+
+/// Makes it unpredictable which keys share their place in an index. Clients choose the hashes of
+/// their keys, and could otherwise make each search walk all of them.
+///
+/// A process that serves clients calls it before it has any queue. No result depends on `random`.
+pub fn scatter_keys(random: u128) {
+    MULTIPLIER.get_or_init(|| random | 1);
+}
+
+/// What an index lists.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Listing {
+    /// Nothing: it is only read in order.
+    #[default]
+    Nothing,
+    /// Times, and messages that were stored anew.
+    Times,
+    /// Those, and keys.
+    Keys,
+    /// The same, where no two messages have one key. Fewer bits tell them apart well enough.
+    DistinctKeys,
+}
+
+/// The highest bits of a sort key.
+#[derive(Clone, Copy, Debug)]
+enum List {
+    Key,
+    Due,
+    Expiry,
+    StoredAnew,
+    Redriven,
+}
+
+impl List {
+    #[inline]
+    fn sort_key(self, value: u64) -> u64 {
+        (self as u64) << VALUE_BITS | value.min(VALUE_MAX)
+    }
+}
+
+impl Listing {
+    /// `None`: keys are not listed.
+    ///
+    /// Source: multiply-shift, in "A reliable randomized algorithm for the closest-pair problem",
+    /// Dietzfelbinger and others, 1997.
+    #[inline]
+    fn sort_key(self, key: KeyHash, priority: Priority) -> Option<u64> {
+        let multiplier = *MULTIPLIER.get_or_init(|| 0x9e37_79b9_7f4a_7c15_f39c_c060_5ced_c835);
+        let hash = u128::from_le_bytes(key.0).wrapping_mul(multiplier);
+        match self {
+            Self::Nothing | Self::Times => None,
+            Self::Keys => Some((hash >> 92) as u64 | (priority as u64) << 36),
+            Self::DistinctKeys => Some((hash >> 100) as u64),
+        }
+        .map(|value| List::Key.sort_key(value))
+    }
+
+    /// The entries of the message at `offset`.
+    #[inline]
+    pub(super) fn entries(self, offset: u64, message: &Message) -> impl Iterator<Item = Entry> {
+        let Message { key, priority, accepted_as, is_redriven, .. } = *message;
+        let keys = (self != Self::Nothing && !message.is_plain(offset)).then(|| {
+            let timing = message.timing.as_deref().copied().unwrap_or_default();
+            let due = timing.due_at.map(|at| List::Due.sort_key(at.0));
+            [
+                key.filter(|_| due.is_none()).and_then(|key| self.sort_key(key, priority)),
+                due.or(timing.expires_at.map(|at| List::Expiry.sort_key(at.0))),
+                (accepted_as.0 != offset).then(|| List::StoredAnew.sort_key(accepted_as.0)),
+                is_redriven.then(|| List::Redriven.sort_key(accepted_as.0)),
+            ]
+        });
+        keys.into_iter().flatten().flatten().map(move |key| (key, offset))
+    }
+}
+
+impl MessageIndex {
+    /// Values and offsets of one list, from `first` on.
+    #[inline]
+    fn list_from(&self, list: List, first: Entry) -> impl Iterator<Item = Entry> {
+        let all = self.sorted.iter_from((list.sort_key(first.0), first.1));
+        let own = all.take_while(move |(key, _)| key >> VALUE_BITS == list as u64);
+        own.map(|(key, offset)| (key & VALUE_MAX, offset))
+    }
+
+    /// The messages with `key` and `priority` from `from` on, whose offsets `is_chosen`.
+    #[inline]
+    pub(crate) fn of_key(
+        &self,
+        (key, priority): (KeyHash, Priority),
+        from: u64,
+        is_chosen: impl Fn(u64) -> bool,
+    ) -> impl Iterator<Item = super::Indexed<'_>> {
+        let sort_key = self.listing.sort_key(key, priority).filter(|_| self.has_any(priority));
+        let listed = sort_key.into_iter().flat_map(move |sort_key| {
+            self.sorted.iter_from((sort_key, from)).take_while(move |it| it.0 == sort_key)
+        });
+        let chosen = listed.filter(move |(_, at)| is_chosen(*at)).map(|(_, at)| (at, self.at(at)));
+        chosen.filter(move |(_, message)| message.key == Some(key))
+    }
+
+    /// The delayed messages, by the time at which they are due.
+    pub(crate) fn by_due_time(&self) -> impl Iterator<Item = (WallTime, u64)> {
+        self.list_from(List::Due, (0, 0)).map(|(time, offset)| (WallTime(time), offset))
+    }
+
+    /// The other messages with a time to live, by its end.
+    pub fn by_expiry(&self) -> impl Iterator<Item = (WallTime, u64)> {
+        self.list_from(List::Expiry, (0, 0)).map(|(time, offset)| (WallTime(time), offset))
+    }
+
+    /// Rising offsets of the messages whose payload the shard has accepted at another offset.
+    pub(crate) fn stored_anew(&self, accepted_as: Offset) -> impl Iterator<Item = u64> {
+        let all = self.list_from(List::StoredAnew, (accepted_as.0, 0));
+        all.take_while(move |(of, _)| *of == accepted_as.0).map(|(_, offset)| offset)
+    }
+
+    /// The redriven messages, by payload and then by offset.
+    pub(crate) fn redriven(&self) -> impl Iterator<Item = (Offset, u64)> {
+        self.list_from(List::Redriven, (0, 0)).map(|(of, offset)| (Offset(of), offset))
+    }
+}

@@ -1,0 +1,264 @@
+//! An ordered set of offsets under sort keys, in about six bytes each.
+//!
+//! It is a B-tree whose leaves are pages of bit-packed entries. A change touches one page, so no
+//! operation waits for a merge, and nothing is left behind to collect later.
+//!
+//! Source: frame of reference, in "Compressing relations and indexes", Goldstein, Ramakrishnan and
+//! Shaft, 1998.
+
+use std::{collections::BTreeMap, ops::Range};
+
+/// A sort key and an offset.
+pub(crate) type Entry = (u64, u64);
+
+/// Most entries in a page.
+const PAGE_ENTRIES: usize = 256;
+/// A page with fewer joins the one before it, if both leave that many places free.
+const SPARSE_ENTRIES: usize = PAGE_ENTRIES / 8;
+/// Entries by which the memory of a page grows.
+const SPARE_ENTRIES: usize = 8;
+
+/// At least one entry. Each is a number of `width` bytes: the distance of its key from that of
+/// `base`, and in the low `offset_bits` the distance of its offset.
+#[derive(Clone, Debug)]
+struct Page {
+    base: Entry,
+    /// No offset is higher.
+    offset_max: u64,
+    offset_bits: u8,
+    width: u8,
+    bytes: Vec<u8>,
+}
+
+fn bits_of(number: u64) -> u32 {
+    u64::BITS - number.leading_zeros()
+}
+
+impl Page {
+    /// Packs entries that are in order.
+    fn of(entries: &[Entry]) -> Self {
+        let offsets = entries.iter().map(|(_, offset)| *offset);
+        let (low, offset_max) =
+            offsets.fold((u64::MAX, 0), |(low, high), it| (it.min(low), it.max(high)));
+        let base = (entries[0].0, low);
+        let key_bits = bits_of(entries[entries.len() - 1].0 - base.0);
+        let needed = bits_of(offset_max - low).max(8);
+        let width = (key_bits + needed).div_ceil(8);
+        // Offsets only rise, so they get the bits that are left over.
+        let offset_bits = (8 * width - key_bits).min(u64::BITS) as u8;
+        let bytes = Vec::with_capacity(entries.len() * width as usize);
+        let mut page = Self { base, offset_max, offset_bits, width: width as u8, bytes };
+        for entry in entries {
+            let number = page.number_of(*entry).expect("the page is wide enough");
+            page.bytes.extend_from_slice(&number.to_le_bytes()[..width as usize]);
+        }
+        page
+    }
+
+    /// `None`: it does not fit this page.
+    #[inline]
+    fn number_of(&self, (key, offset): Entry) -> Option<u128> {
+        let (key, offset) = (key.checked_sub(self.base.0)?, offset.checked_sub(self.base.1)?);
+        let offset_bits = u32::from(self.offset_bits);
+        (bits_of(offset) <= offset_bits && bits_of(key) + offset_bits <= 8 * u32::from(self.width))
+            .then(|| u128::from(key) << offset_bits | u128::from(offset))
+    }
+
+    #[inline]
+    fn len(&self) -> usize {
+        self.bytes.len() / usize::from(self.width)
+    }
+
+    #[inline]
+    fn get(&self, at: usize) -> Entry {
+        let width = usize::from(self.width);
+        let rest = &self.bytes[at * width..];
+        let number = match rest.first_chunk() {
+            Some(bytes) => u128::from_le_bytes(*bytes) & u128::MAX >> (128 - 8 * width),
+            None => rest[..width].iter().rev().fold(0, |all, byte| all << 8 | u128::from(*byte)),
+        };
+        let offset = number & ((1 << self.offset_bits) - 1);
+        (self.base.0 + (number >> self.offset_bits) as u64, self.base.1 + offset as u64)
+    }
+
+    /// Where `entry` is, or belongs.
+    #[inline]
+    fn search(&self, entry: Entry) -> Result<usize, usize> {
+        let (mut low, mut high) = (0, self.len());
+        while low < high {
+            let middle = low.midpoint(high);
+            match self.get(middle).cmp(&entry) {
+                std::cmp::Ordering::Less => low = middle + 1,
+                std::cmp::Ordering::Equal => return Ok(middle),
+                std::cmp::Ordering::Greater => high = middle,
+            }
+        }
+        Err(low)
+    }
+
+    fn iter_from(&self, at: usize) -> impl Iterator<Item = Entry> {
+        (at..self.len()).map(|at| self.get(at))
+    }
+
+    /// Returns whether `entry` fits.
+    fn insert(&mut self, at: usize, entry: Entry) -> bool {
+        let Some(number) = self.number_of(entry).filter(|_| self.len() < PAGE_ENTRIES) else {
+            return false;
+        };
+        let (width, end) = (usize::from(self.width), self.bytes.len());
+        if end + width > self.bytes.capacity() {
+            self.bytes.reserve_exact(SPARE_ENTRIES * width);
+        }
+        self.bytes.resize(end + width, 0);
+        self.bytes.copy_within(at * width..end, (at + 1) * width);
+        self.bytes[at * width..][..width].copy_from_slice(&number.to_le_bytes()[..width]);
+        self.offset_max = self.offset_max.max(entry.1);
+        true
+    }
+
+    fn remove(&mut self, at: usize) {
+        let width = usize::from(self.width);
+        self.bytes.drain(at * width..(at + 1) * width);
+        if self.bytes.capacity() - self.bytes.len() > SPARSE_ENTRIES * width {
+            self.bytes.shrink_to(self.bytes.len() + SPARE_ENTRIES * width);
+        }
+    }
+}
+
+/// A set of entries. An operation on one of them costs O(log entries), and at most one page.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct SortedSet {
+    /// Each under a bound: above the entries of earlier pages, and not above its own.
+    pages: BTreeMap<Entry, Page>,
+}
+
+impl SortedSet {
+    /// The set of entries that all differ. Cost: that of sorting them.
+    pub(crate) fn of(mut entries: Vec<Entry>) -> Self {
+        entries.sort_unstable_by_key(|(key, offset)| u128::from(*key) << 64 | u128::from(*offset));
+        let pages = entries.chunks(PAGE_ENTRIES - SPARSE_ENTRIES).map(|it| (it[0], Page::of(it)));
+        Self { pages: pages.collect() }
+    }
+
+    /// The entries from `first` on, in order.
+    #[inline]
+    pub(crate) fn iter_from(&self, first: Entry) -> impl Iterator<Item = Entry> {
+        let page = self.pages.range(..=first).next_back().map(|(_, page)| page);
+        let own = page.map(|page| page.iter_from(page.search(first).unwrap_or_else(|at| at)));
+        // Most searches end in their first page.
+        let later = std::iter::once(()).flat_map(move |()| {
+            self.pages.range((std::ops::Bound::Excluded(first), std::ops::Bound::Unbounded))
+        });
+        own.into_iter().flatten().chain(later.flat_map(|(_, page)| page.iter_from(0)))
+    }
+
+    /// Adds an entry that it does not have.
+    pub(crate) fn insert(&mut self, entry: Entry) {
+        let Some((_, page)) = self.pages.range_mut(..=entry).next_back() else {
+            self.pages.insert((0, 0), Page::of(&[entry]));
+            return;
+        };
+        let at = page.search(entry).expect_err("an entry is inserted once");
+        if page.insert(at, entry) {
+            return;
+        }
+        let mut all = Vec::from_iter(page.iter_from(0));
+        all.insert(at, entry);
+        let (own, rest) = all.split_at(match at {
+            _ if all.len() <= PAGE_ENTRIES => all.len(),
+            // Times and the offsets of one key mostly come in order.
+            PAGE_ENTRIES => PAGE_ENTRIES,
+            _ => PAGE_ENTRIES / 2,
+        });
+        *page = Page::of(own);
+        self.pages.extend(rest.first().map(|bound| (*bound, Page::of(rest))));
+    }
+
+    /// Removes an entry that it has.
+    pub(crate) fn remove(&mut self, entry: Entry) {
+        let mut pages = self.pages.range_mut(..=entry).rev();
+        let (&bound, page) = pages.next().expect("the entry is in a page");
+        page.remove(page.search(entry).expect("the entry was inserted"));
+        let count = page.len();
+        if count >= SPARSE_ENTRIES {
+            return;
+        }
+        match pages.next().filter(|(_, it)| it.len() + count <= PAGE_ENTRIES - SPARSE_ENTRIES) {
+            _ if count == 0 => {}
+            Some((_, before)) => {
+                *before = Page::of(&Vec::from_iter(before.iter_from(0).chain(page.iter_from(0))));
+            }
+            None => return,
+        }
+        self.pages.remove(&bound);
+    }
+
+    /// Removes the entries whose offsets are in these ranges, which are in order and apart. Cost:
+    /// O(pages + entries of the pages that are not within one range).
+    pub(crate) fn remove_offsets(&mut self, ranges: &[Range<u64>]) {
+        let next = |offset: u64| ranges.get(ranges.partition_point(|it| it.end <= offset));
+        let mut left = Vec::new();
+        let mut pages = Vec::new();
+        for (_, page) in std::mem::take(&mut self.pages) {
+            match next(page.base.1) {
+                Some(it) if it.start <= page.base.1 && page.offset_max < it.end => {}
+                _ => {
+                    let stays = |(_, at): &Entry| next(*at).is_none_or(|it| *at < it.start);
+                    left.extend(page.iter_from(0).filter(stays));
+                }
+            }
+            while left.len() >= PAGE_ENTRIES / 2 {
+                let count = left.len().min(PAGE_ENTRIES);
+                pages.push((left[0], Page::of(&left[..count])));
+                left.drain(..count);
+            }
+        }
+        pages.extend(left.first().map(|bound| (*bound, Page::of(&left))));
+        self.pages = pages.into_iter().collect();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use swarmmq_protocol::split_mix::mix;
+
+    use super::*;
+
+    #[test]
+    fn it_agrees_with_a_plain_set() {
+        for (key_shift, offset_shift) in [(0, 0), (62, 50), (30, 44), (55, 0)] {
+            let (mut set, mut plain) = (SortedSet::default(), BTreeSet::new());
+            for step in 0..16_000 {
+                let any = (mix(3 * step) >> key_shift, mix(3 * step + 1) >> offset_shift);
+                let is_removal = mix(3 * step + 2) % 8 < if step % 8000 < 4000 { 1 } else { 7 };
+                if !is_removal && plain.insert(any) {
+                    set.insert(any);
+                } else if let Some(found) = plain.range(any..).next().copied() {
+                    plain.remove(&found);
+                    set.remove(found);
+                }
+                if step == 3000 {
+                    let part = (u64::MAX >> offset_shift) / 8;
+                    let ranges = [0..part, 2 * part..5 * part];
+                    plain.retain(|(_, at)| !ranges.iter().any(|it| it.contains(at)));
+                    set.remove_offsets(&ranges);
+                } else if step == 11_000 {
+                    set = SortedSet::of(plain.iter().rev().copied().collect());
+                }
+                let count = if step % 200 == 0 { usize::MAX } else { 2 };
+                assert!(set.iter_from(any).take(count).eq(plain.range(any..).take(count).copied()));
+            }
+            assert!(set.iter_from((0, 0)).eq(plain));
+        }
+    }
+
+    #[test]
+    fn an_entry_with_a_random_key_takes_less_than_seven_bytes() {
+        let mut set = SortedSet::default();
+        (0..50_000).for_each(|offset| set.insert((mix(offset) >> 26, offset)));
+        let bytes = set.pages.values().map(|it| it.bytes.capacity() + size_of::<(Entry, Page)>());
+        assert!(bytes.sum::<usize>() < 7 * 50_000);
+    }
+}
