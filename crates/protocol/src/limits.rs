@@ -76,6 +76,9 @@ pub const PRODUCERS_PER_SHARD_MAX: usize = 100_000;
 /// Lanes of one principal that one shard remembers. The limit keeps one principal from using up the
 /// shard's memory.
 pub const PRODUCERS_PER_PRINCIPAL_MAX: usize = 20_000;
+/// Sealed bytes of one response to a peek, unless its only message is larger.
+pub const PEEK_BYTES_MAX: u32 = 2 << 20;
+
 /// Leases of one group in a shard, and its blocked keys. The setting `consumer.max_active`
 /// overrides it.
 pub const GROUP_ACTIVE_MAX: u32 = 100_000;

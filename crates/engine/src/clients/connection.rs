@@ -37,8 +37,7 @@ use crate::{
     replica::{Response, delivery::SubscriberId},
 };
 
-/// Limit for the open operations of one connection, and separately for its peeks that wait for the
-/// disk.
+/// Limit for the open operations of one connection, and separately for its peeks.
 pub(super) const OPEN_REQUESTS_MAX: usize = 256;
 
 /// Message that replaces the exact error after too many wrong tokens from one source address.
@@ -334,6 +333,9 @@ impl Clients {
         }
         self.close_subscriptions(cx, &gone.subscriptions.into_values().collect::<Vec<_>>());
         gone.pulls.into_values().for_each(|id| self.pulls.abandon(id));
+        if gone.peeks > 0 {
+            self.peeks.abandon(connection);
+        }
         self.leader_watchers.unwatch(connection);
         if gone.operations > 0 {
             cx.actions.push(Action::Abandon(connection));

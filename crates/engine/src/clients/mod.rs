@@ -7,6 +7,7 @@ mod connection_slots;
 mod consumer_info;
 mod leader_watchers;
 mod named_producers;
+mod peeks;
 mod publish;
 mod pulls;
 mod quotas;
@@ -67,6 +68,7 @@ pub(crate) struct Clients {
     unflushed: BTreeSet<ConnectionId>,
     subscribers: BTreeMap<SubscriberId, Subscriber>,
     pulls: pulls::Pulls,
+    peeks: peeks::Peeks,
     settlements: BTreeMap<u64, subscriptions::PendingFrame>,
     /// Joins that were refused, and wait for their repetition.
     rejoins: Vec<(SubscriberId, ShardIndex)>,
@@ -107,7 +109,7 @@ impl Clients {
             Purpose::Settle { settlement, positions } => {
                 self.settled(settlement, &positions, &response)
             }
-            Purpose::Peek { connection, request } => self.peeked(connection, request, response),
+            Purpose::Peek(of) => self.peeked(of, response),
             Purpose::Operation(_) | Purpose::Move(_) => {}
             Purpose::Departure | Purpose::Ignore => {}
         }
@@ -146,6 +148,7 @@ impl Clients {
         sends: &mut Vec<(ConnectionId, BytesMut)>,
         closes: &mut Vec<ConnectionId>,
     ) {
+        self.peeks.flushed(cx);
         for id in std::mem::take(&mut self.unflushed) {
             let Some(connection) = self.connections.get_mut(&id) else { continue };
             if !connection.out.is_empty() {

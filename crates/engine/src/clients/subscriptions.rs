@@ -10,14 +10,12 @@ use std::{
     time::Duration,
 };
 
-use bytes::Bytes;
 use swarmmq_catalog::expiry::Expiring;
 use swarmmq_protocol::{
     error::{Code, Outcome},
     frame::{
-        Begun, Body, Credit, Deliver, DeliverItem, Held, LeaseLost, Peek, Peeked,
-        Response as Reply, Settle, SettleAction, SettleItem, Settled, SettledRuns, Subscribe,
-        Subscribed, SubscriptionEnded,
+        Begun, Credit, Deliver, DeliverItem, Held, LeaseLost, Settle, SettleAction, SettleItem,
+        Settled, SettledRuns, Subscribe, Subscribed, SubscriptionEnded,
     },
     id::{Address, Attempt, ConsumerId, GroupName, NodeId, Offset, ShardId, Term},
     limits::{BATCH_MESSAGES_MAX, SUBSCRIPTIONS_PER_CONNECTION_MAX},
@@ -26,7 +24,7 @@ use swarmmq_protocol::{
 };
 use swarmmq_queues::{bug::Bug, event::Event, lease::Holder, settings::Start};
 
-use super::{Clients, connection::OPEN_REQUESTS_MAX, consumer_info::DeliveryRate};
+use super::{Clients, consumer_info::DeliveryRate};
 use crate::{
     context::{Context, timers::Timer},
     messages::{
@@ -420,32 +418,6 @@ impl Clients {
             }
         }
         self.send(done.connection, done.request, &Settled { runs });
-    }
-
-    pub(crate) fn peeked(&mut self, connection: ConnectionId, request: u64, response: Response) {
-        let Some(state) = self.connections.get_mut(&connection) else { return };
-        state.peeks -= 1;
-        match response {
-            Response::Found(body) => match read_peeked(body) {
-                Some(peeked) => self.send(connection, request, &peeked),
-                None => self.fail(
-                    connection,
-                    request,
-                    Code::Malformed,
-                    "the leader's answer makes no sense",
-                ),
-            },
-            Response::Refused(code) => self.fail(connection, request, code, code.text()),
-            _ => {
-                let code = Code::NotLeader;
-                let reply = Reply {
-                    outcome: Outcome::Unknown,
-                    code: code.number(),
-                    message: code.text().to_owned(),
-                };
-                self.send(connection, request, &reply);
-            }
-        }
     }
 
     /// Checks a subscribe request. `operations` then creates what is missing.
@@ -1236,37 +1208,4 @@ impl Clients {
         let used: BTreeSet<Expiring> = keys.filter(|key| expiring.contains_key(key)).collect();
         used.into_iter().collect()
     }
-
-    /// Reads messages without leasing them, from any shard.
-    pub(crate) fn peek(
-        &mut self,
-        cx: &mut Context,
-        connection: ConnectionId,
-        request: u64,
-        frame: Peek,
-    ) {
-        let index = match cx.shards.find_data(frame.shard) {
-            Ok(index) => index,
-            Err(code) => return self.fail(connection, request, code, "no such shard"),
-        };
-        let Some(state) = self.connections.get_mut(&connection) else { return };
-        if state.peeks >= OPEN_REQUESTS_MAX {
-            self.fail(
-                connection,
-                request,
-                Code::Busy,
-                "too many pending requests on this connection",
-            );
-            return;
-        }
-        state.peeks += 1;
-        cx.actions.request(index, ShardRequest::Peek(frame), Purpose::Peek { connection, request });
-    }
-}
-
-fn read_peeked(body: Bytes) -> Option<Peeked> {
-    let mut reader = swarmmq_protocol::codec::Reader::new(body);
-    let peeked = Peeked::read(&mut reader).ok()?;
-    reader.end().ok()?;
-    Some(peeked)
 }

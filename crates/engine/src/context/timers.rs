@@ -32,6 +32,8 @@ timers! {
     Rejoins,
     /// The end of a pull's wait.
     Pulls,
+    /// Peeks that have waited for the bytes of others.
+    Peeks,
     /// The end of a replaced token.
     Access,
     /// Nodes that have not responded to a survey.

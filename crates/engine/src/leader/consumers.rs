@@ -257,13 +257,15 @@ impl Leader {
     /// Frees `bytes` of the delivery window of `gateway`, which has received them. Its other
     /// consumers may then get messages.
     pub(crate) fn window_moves(&mut self, cx: &mut Context, gateway: NodeId, bytes: u64) {
-        if !self.credits.arrived(gateway, bytes) {
-            return;
+        if self.credits.arrived(gateway, bytes) {
+            cx.shards.data().for_each(|shard| cx.shards.mark(shard));
         }
-        for (_, id) in self.consumer_ids.range((gateway, 0)..=(gateway, u64::MAX)) {
-            for shard in &self.remote_consumers[id].shards {
-                cx.shards.mark(*shard);
-            }
+    }
+
+    /// The same for the clients of this node, at the start of a flush.
+    pub(crate) fn reopen_own_window(&mut self, cx: &mut Context) {
+        if self.credits.reopen_own() {
+            cx.shards.data().for_each(|shard| cx.shards.mark(shard));
         }
     }
 

@@ -5,6 +5,7 @@ use swarmmq_protocol::{
     error::Code,
     frame::{Body, Peek, Peeked, PeekedItem},
     id::{NodeId, Offset},
+    limits::PEEK_BYTES_MAX,
 };
 use swarmmq_queues::{
     index::Indexed,
@@ -19,9 +20,6 @@ use crate::{
     messages::purpose::Requester,
     replica::{Response, Work, set::ShardIndex},
 };
-
-/// Limit for peeks that wait for the disk.
-const PEEKS_MAX: usize = 4096;
 
 /// A peek that waits for bytes from disk.
 #[derive(Debug)]
@@ -58,10 +56,6 @@ impl Leader {
             self.reply(cx, requester, Response::Refused(Code::NotLeader));
             return;
         }
-        if self.peeks.len() >= PEEKS_MAX {
-            self.reply(cx, requester, Response::Refused(Code::Busy));
-            return;
-        }
         let next_offset = cx.shards[index].data().next_offset;
         let mut items = Vec::new();
         let mut bytes = 0;
@@ -80,7 +74,7 @@ impl Leader {
         for (offset, message) in found {
             let Message { place, length, crc, .. } = message;
             let full = items.len() == count_max
-                || (bytes > 0 && bytes + length > frame.bytes_max.min(2 << 20));
+                || (bytes > 0 && bytes + length > frame.bytes_max.min(PEEK_BYTES_MAX));
             if full {
                 end = false;
                 break;

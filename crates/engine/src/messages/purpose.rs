@@ -10,7 +10,7 @@ use swarmmq_protocol::{
     time::Instant,
 };
 
-use swarmmq_queues::moves::AddressMove;
+use swarmmq_queues::{moves::AddressMove, owner::Owner};
 
 use super::{io::ConnectionId, peer::GroupKey};
 use crate::replica::{delivery::SubscriberId, set::ShardIndex};
@@ -23,7 +23,7 @@ pub(crate) enum Purpose {
         request: u64,
         count: u16,
         bytes: u64,
-        received: crate::messages::purpose::Receipt,
+        received: Receipt,
     },
     /// A request whose response is only an outcome.
     Plain {
@@ -40,10 +40,7 @@ pub(crate) enum Purpose {
         /// Positions of its messages in that frame.
         positions: Vec<Range<u64>>,
     },
-    Peek {
-        connection: ConnectionId,
-        request: u64,
-    },
+    Peek(PeekRequest),
     /// One step of the pull with this number.
     Pull {
         pull: u64,
@@ -143,4 +140,13 @@ impl SettleOutcomes {
         runs.retain(|run| run.count > 0);
         runs
     }
+}
+
+/// A peek of a client, with what it has taken from the share of its principal.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct PeekRequest {
+    pub(crate) connection: ConnectionId,
+    pub(crate) request: u64,
+    pub(crate) owner: Owner,
+    pub(crate) bytes: u64,
 }

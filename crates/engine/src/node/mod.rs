@@ -54,8 +54,9 @@ use crate::{
     peers::{Peers, join},
     placement::{self, NodeStates, Placement},
     replica::{
-        Shard, Work,
+        Response, Shard, Work,
         delivery::SubscriberId,
+        delivery::Taken,
         set::{ShardIndex, Shards},
     },
     reports::{
@@ -545,12 +546,11 @@ impl Node {
                     self.leader.serve(cx, index, Requester::Remote(from, ticket), request);
                 }
             }
-            PeerMessage::Response { ticket, response } => {
-                self.forwarding.responded(cx, ticket, from, response)
-            }
+            PeerMessage::Response { ticket, response } => self.responded(from, ticket, response),
             PeerMessage::Deliver { subscriber, shard, term, deliveries } => {
                 let Some(index) = cx.shards.find(shard) else { return };
-                self.peers.deliveries_arrived(cx, from, &deliveries);
+                let bytes = deliveries.iter().map(|it| it.bytes_max() as u64).sum();
+                self.peers.deliveries_arrived(cx, from, bytes);
                 let subscriber = SubscriberId(subscriber);
                 self.clients.deliver(cx, subscriber, index, (from, term), deliveries);
             }
@@ -596,6 +596,14 @@ impl Node {
             | PeerMessage::Barrier { .. }
             | PeerMessage::BarrierReached { .. } => self.path_message(from, message),
         }
+    }
+
+    fn responded(&mut self, from: NodeId, ticket: u64, response: Response) {
+        let cx = &mut self.context;
+        if let Response::Taken(taken, _) = &response {
+            self.peers.deliveries_arrived(cx, from, Taken::window_bytes(taken));
+        }
+        self.forwarding.responded(cx, ticket, from, response);
     }
 
     /// Takes what another node reports about itself from time to time.
@@ -767,6 +775,7 @@ impl Node {
             self.tick(out);
         }
         self.context.shards.mark_due(time);
+        self.leader.reopen_own_window(&mut self.context);
         self.flush_shards(out);
         let has_upkeep = ticks || self.context.timers.is_due(Timer::Upkeep, time);
         self.leader.note_moves(&mut self.context);
@@ -784,6 +793,9 @@ impl Node {
 
         self.context.timers.set(Timer::Upkeep, (!ticks).then_some(self.next_upkeep));
         self.collect_timers(has_upkeep);
+        if self.leader.credits.is_own_full() {
+            self.context.timers.set(Timer::Shards, time);
+        }
         // What is due already is not late by the time since it became due.
         self.reports.load.plan(self.next_wake().map(|at| at.max(now.monotonic)));
         if std::mem::take(&mut self.has_new_generations) {

@@ -435,3 +435,67 @@ fn open_sessions_bring_a_warning_before_new_producers_are_refused() {
         assert_eq!(refusal, (n == 200).then_some(Code::TooManyProducers));
     }
 }
+
+/// Sends `frames` at once, which must bring at least `bytes`. Returns the most bytes of one flush.
+fn largest_flush(
+    world: &mut World,
+    frames: &[Frame],
+    connection: ConnectionId,
+    bytes: usize,
+) -> usize {
+    for (request, frame) in (1000..).zip(frames) {
+        let mut encoded = BytesMut::new();
+        frame.encode(request, &mut encoded);
+        world.hand_over(connection, &mut encoded);
+    }
+    world.flushed_bytes.clear();
+    world.pass(Duration::from_millis(100));
+    let all = &world.flushed_bytes;
+    assert!(all.iter().sum::<usize>() >= bytes, "{all:?} for {:?}", frames[0]);
+    world.flushed_bytes.iter().copied().max().unwrap()
+}
+
+/// Found bug: a few kilobytes of requests made a node build gigabytes of responses at once.
+#[test]
+fn no_flush_builds_more_than_a_window_of_deliveries_pulls_or_peeks() {
+    const GROUPS: u32 = 40;
+    const MESSAGE_BYTES: usize = 60_000;
+    const BYTES: usize = 16 * MESSAGE_BYTES * GROUPS as usize;
+    let frames: [fn(u32) -> Frame; 3] = [
+        |n| subscribe("eve", &format!("g{n}"), (n + 1).into(), 1000, Vec::new()),
+        |n| {
+            Frame::Pull(swarmmq_protocol::frame::Pull {
+                address: Address::parse("eve").unwrap(),
+                group: GroupName::parse(&format!("g{n}")).unwrap(),
+                id: swarmmq_protocol::id::PullId(n.into()),
+                messages_max: 100,
+                lease: None,
+                wait: Duration::ZERO,
+                batches_keys: false,
+            })
+        },
+        |_| {
+            Frame::Peek(swarmmq_protocol::frame::Peek {
+                is_delayed: false,
+                address: Address::parse("eve").unwrap(),
+                shard: SHARD,
+                from_offset: Offset(0),
+                start: None,
+                messages_max: 100,
+                bytes_max: u32::MAX,
+            })
+        },
+    ];
+    // A peek returns early with what the cache has, so it takes more of them.
+    for (frame, count) in frames.into_iter().zip([GROUPS, GROUPS, 250]) {
+        let (mut world, _, eve, _) = eve_and_bob(&[]);
+        (0..GROUPS).for_each(|n| _ = create_group(&mut world, &eve, &format!("g{n}")));
+        for n in 1..=16 {
+            let sealed = eve.sender.seal(SHARD, "eve", None, n, MESSAGE_BYTES);
+            assert_eq!(code(&world.request(eve.connection, &publish(SHARD, [sealed]))), None);
+        }
+        let frames = Vec::from_iter((0..count).map(frame));
+        let largest = largest_flush(&mut world, &frames, eve.connection, BYTES);
+        assert!(largest < 10 << 20, "{largest} bytes for {:?}", frames[0]);
+    }
+}

@@ -155,6 +155,8 @@ struct World {
     inboxes: BTreeMap<ConnectionId, (FrameReader, VecDeque<(u64, Frame)>)>,
     closed: Vec<ConnectionId>,
     audit: Vec<AuditRecord>,
+    /// Bytes for all clients, of each flush that had any.
+    flushed_bytes: Vec<usize>,
     next_connection: u64,
     next_request: u64,
 }
@@ -174,6 +176,7 @@ impl World {
             disk,
             in_flight: None,
             hold_syncs: false,
+            flushed_bytes: Vec::new(),
             now,
             inboxes: BTreeMap::new(),
             closed: Vec::new(),
@@ -234,6 +237,8 @@ impl World {
             for segment in effects.release {
                 self.disk.remove(&segment);
             }
+            let bytes: usize = effects.sends.iter().map(|(_, bytes)| bytes.len()).sum();
+            self.flushed_bytes.extend((bytes > 0).then_some(bytes));
             for (connection, bytes) in effects.sends {
                 let (reader, inbox) = self.inboxes.get_mut(&connection).unwrap();
                 reader.set_authenticated();
@@ -268,13 +273,18 @@ impl World {
     }
 
     fn deliver_bytes(&mut self, connection: ConnectionId, bytes: &mut BytesMut) {
+        self.hand_over(connection, bytes);
+        self.run();
+    }
+
+    /// Gives the node frames without a flush.
+    fn hand_over(&mut self, connection: ConnectionId, bytes: &mut BytesMut) {
         let mut reader = FrameReader::new();
         reader.set_authenticated();
         reader.buffer().extend_from_slice(&bytes.split());
         while let Some((header, body)) = reader.next_frame().unwrap() {
             self.node.handle(self.now, Input::Frame { connection, header, body });
         }
-        self.run();
     }
 
     fn connect(&mut self) -> ConnectionId {

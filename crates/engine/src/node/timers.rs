@@ -52,7 +52,7 @@ impl Node {
             UseReport | UseExpiry if cx.shards.catalog().expiring.is_empty() => Urgency::Suspended,
             Heartbeat | Leaderships if cx.reach.links().is_empty() => Urgency::Suspended,
             // A node without a log still gossips, relays packets and reports routes.
-            Overlay | ProbeReplies | Surveys => Urgency::Wakes,
+            Overlay | ProbeReplies | Surveys | Peeks => Urgency::Wakes,
             _ if cx.disk.has_stopped => Urgency::Deferrable,
             Placement | Backlogs if cx.reach.links().is_empty() => Urgency::Deferrable,
             Trial if !self.trials.is_running() => Urgency::Deferrable,
@@ -87,6 +87,7 @@ impl Node {
             Timer::Parked => self.clients.give_back_parked(cx),
             Timer::Rejoins => self.clients.rejoin(cx),
             Timer::Pulls => self.clients.end_waits(cx),
+            Timer::Peeks => self.clients.resume_peeks(cx),
             Timer::Access => self.clients.enforce_access(cx),
             Timer::Surveys => self.operations.continue_surveys(cx),
             Timer::Recoveries => self.operations.expire_recoveries(cx),

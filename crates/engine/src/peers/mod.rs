@@ -20,10 +20,7 @@ use swarmmq_admin::histogram::Histogram;
 use swarmmq_catalog::{members::Member, replicas::node_of};
 use swarmmq_codec::Field;
 use swarmmq_overlay::{Overlay, tick};
-use swarmmq_protocol::{
-    frame::DeliverItem,
-    id::{NodeId, ShardId},
-};
+use swarmmq_protocol::id::{NodeId, ShardId};
 
 use self::{
     catch_up_window::{CatchUpWindows, is_heavy},
@@ -314,14 +311,9 @@ impl Peers {
     }
 
     /// Confirms received deliveries to the leader, a quarter of its window at a time.
-    pub(crate) fn deliveries_arrived(
-        &mut self,
-        cx: &Context,
-        from: NodeId,
-        deliveries: &[DeliverItem],
-    ) {
+    pub(crate) fn deliveries_arrived(&mut self, cx: &Context, from: NodeId, bytes: u64) {
         let arrived = self.arrived.entry(from).or_default();
-        *arrived += deliveries.iter().map(|delivery| delivery.bytes_max() as u64).sum::<u64>();
+        *arrived += bytes;
         if *arrived >= WINDOW_BYTES / 4 {
             let bytes = std::mem::take(arrived);
             self.send(cx, from, Class::Settlement, PeerMessage::Arrived(bytes));

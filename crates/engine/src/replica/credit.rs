@@ -2,7 +2,9 @@
 //!
 //! Credit limits what one subscription can take. Many subscriptions on one node together can have
 //! more credit than a link can queue. All deliveries to a node therefore share a window. Without it
-//! an overfull link would be closed, and all its messages delivered again.
+//! an overfull link would be closed, and all its messages delivered again. Pulled messages use the
+//! same window. The clients of this node have one too, for each flush: their output is bounded only
+//! once it is built, so no flush may build much of it (promise P10).
 
 use std::collections::BTreeMap;
 
@@ -24,6 +26,8 @@ pub struct Credits {
     /// Nodes with a full window. Usually there are none, and this is checked often for every
     /// subscription.
     full: Vec<NodeId>,
+    /// Bytes for the clients of this node since its last flush.
+    own_bytes: u64,
 }
 
 /// Messages and bytes that a subscription can take.
@@ -153,10 +157,33 @@ impl Credits {
         })
     }
 
-    /// Whether the link to the node of `subscriber` takes another message.
+    /// Whether the way to the client of `subscriber` takes another message.
     pub(super) fn has_capacity(&self, subscriber: SubscriberId) -> bool {
         let at = || self.credits.get(&subscriber).and_then(|credit| credit.at);
-        self.full.is_empty() || at().is_none_or(|node| !self.full.contains(&node))
+        self.full.is_empty() && !self.is_own_full() || self.is_open(at())
+    }
+
+    /// The same for any client of `node`. One without a window counts as this node.
+    pub(super) fn is_open(&self, node: Option<NodeId>) -> bool {
+        node.and_then(|it| self.windows.get(&it)).map_or(!self.is_own_full(), |it| it.is_open())
+    }
+
+    /// Counts the response to a pull at `node`, which is on its way.
+    pub(super) fn handed_out(&mut self, node: NodeId, bytes: u64) {
+        match self.windows.contains_key(&node) {
+            true => self.sent(node, bytes),
+            false => self.own_bytes += bytes,
+        }
+    }
+
+    /// Whether the clients of this node get no more before the next flush.
+    pub fn is_own_full(&self) -> bool {
+        self.own_bytes >= WINDOW_BYTES
+    }
+
+    /// Begins a flush. Returns whether messages may have waited for it.
+    pub fn reopen_own(&mut self) -> bool {
+        std::mem::take(&mut self.own_bytes) >= WINDOW_BYTES
     }
 
     /// The messages and bytes that `subscriber` can take. The last message may exceed the bytes.
@@ -183,8 +210,9 @@ impl Credits {
 
     /// Counts messages that are about to be sent against the window of its node.
     pub(super) fn choose(&mut self, subscriber: SubscriberId, bytes: u32) {
-        if let Some(node) = self.credits.get(&subscriber).and_then(|credit| credit.at) {
-            self.change(node, |window| window.chosen += u64::from(bytes));
+        match self.credits.get(&subscriber).and_then(|credit| credit.at) {
+            Some(node) => self.change(node, |window| window.chosen += u64::from(bytes)),
+            None => self.own_bytes += u64::from(bytes),
         }
     }
 }

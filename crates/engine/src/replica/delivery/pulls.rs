@@ -13,7 +13,7 @@ use swarmmq_protocol::{
     envelope::Batch,
     error::Code,
     frame::LeaseName,
-    id::{Address, ConsumerId, GroupName, Offset, PullId},
+    id::{Address, ConsumerId, GroupName, NodeId, Offset, PullId},
     limits::{PULL_BYTES_MAX, PULL_MESSAGES_MAX},
     time::{Instant, WallTime},
 };
@@ -107,11 +107,20 @@ record! {
     }
 }
 
+impl Taken {
+    /// What a response with these messages takes of a window.
+    pub(crate) fn window_bytes(all: &[Self]) -> u64 {
+        // Each has a head and a receipt of its own.
+        all.iter().map(|it| (it.sealed.bytes().len() + it.reason.len() + 256) as u64).sum()
+    }
+}
+
 /// A committed pull whose payloads are being collected.
 #[derive(Debug)]
 struct Handout {
     ticket: Ticket,
     pull: PullId,
+    gateway: NodeId,
     missing: VecDeque<Offset>,
     taken: Vec<Taken>,
     /// [`Group::first_leased_at`] of each that is taken.
@@ -279,6 +288,7 @@ impl GroupPulls {
         self.handouts.push_back(Handout {
             ticket,
             pull,
+            gateway: take.gateway,
             missing,
             taken: Vec::new(),
             first_leases: Vec::new(),
@@ -305,18 +315,28 @@ fn trace(group: &Group, offset: u64, since: Instant) -> Option<LeaseTrace> {
 }
 
 impl Sender<'_> {
-    /// Responds to the committed pulls whose payloads are in memory.
-    pub(super) fn hand_out(&mut self, pulls: &mut GroupPulls) {
-        while let Some(handout) = pulls.handouts.front_mut() {
-            let Some(is_whole) = self.collect(handout, &mut pulls.traces) else { return };
-            let Handout { ticket, taken, first_leases, .. } =
-                pulls.handouts.pop_front().expect("seen above");
+    /// Responds to the committed pulls whose payloads are in memory, as far as the windows of their
+    /// gateways allow. Returns the bytes of the responses.
+    pub(super) fn hand_out(&mut self, pulls: &mut GroupPulls) -> u64 {
+        let (mut at, mut bytes) = (0, 0);
+        while let Some(handout) = pulls.handouts.get_mut(at) {
+            if !self.credits.is_open(Some(handout.gateway)) {
+                at += 1;
+                continue;
+            }
+            let Some(is_whole) = self.collect(handout, &mut pulls.traces) else { break };
+            let Handout { ticket, gateway, taken, first_leases, .. } =
+                pulls.handouts.remove(at).expect("seen above");
+            let own = Taken::window_bytes(&taken);
+            self.credits.handed_out(gateway, own);
+            bytes += own;
             let response = match taken.is_empty() && !is_whole {
                 true => Response::Refused(Code::Corrupt),
                 false => Response::Taken(taken, first_leases),
             };
             self.needs.responses.push((ticket, response));
         }
+        bytes
     }
 
     /// Adds payloads to `handout`. Returns whether none was damaged. `None`: it waits for the disk.

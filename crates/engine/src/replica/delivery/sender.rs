@@ -54,7 +54,7 @@ enum Sent {
 impl Sender<'_> {
     /// Sends messages from the outbox. Returns their bytes, and whether more could follow at once.
     pub(super) fn send_some(&mut self, run: &mut GroupDelivery) -> (u64, bool) {
-        self.hand_out(&mut run.pulls);
+        let pulled_bytes = self.hand_out(&mut run.pulls);
         let (mut bytes, mut waiting) = (0, Vec::new());
         while bytes < TURN_BYTES
             && let Some(mut unsent) = run.outbox.pop_front()
@@ -77,7 +77,7 @@ impl Sender<'_> {
         }
         let has_more = bytes >= TURN_BYTES && !run.outbox.is_empty();
         waiting.into_iter().rev().for_each(|unsent| run.outbox.push_front(unsent));
-        (bytes, has_more)
+        (pulled_bytes + bytes, has_more)
     }
 
     /// Sends as many of the first messages of `unsent` as make one batch, and removes them from it.
