@@ -294,12 +294,13 @@ impl Producers {
         self.get(name).map(|known| known.last)
     }
 
-    /// The offset at which the shard accepted `id`, if its lane still tells. Cost: O(lanes of its
-    /// producer).
-    pub(crate) fn offset_of(&self, id: MessageId) -> Option<Offset> {
+    /// The address of `id` and the offset at which it was accepted, if its lane still tells. Cost:
+    /// O(lanes of its producer).
+    pub(crate) fn offset_of(&self, id: MessageId) -> Option<(&Address, Offset)> {
         let own = self.known.range(start_of(id.producer)).take_while(|(it, _)| it.0 == id.producer);
-        let (_, known) = { own }.find(|(_, it)| (it.epoch, it.id) == (id.epoch, id.lane))?;
-        known.offset_of(id.sequence)
+        let ((_, address), known) =
+            { own }.find(|(_, it)| (it.epoch, it.id) == (id.epoch, id.lane))?;
+        Some((address, known.offset_of(id.sequence)?))
     }
 
     /// Opens a lane. Succeeds too if it is open already.
@@ -537,7 +538,7 @@ mod tests {
         fn copy_of(&self, sequence: u64) -> Option<Option<u64>> {
             let header = RowHeader::plain(Sequence(sequence), T);
             let runs = self.seen(&samples::batch(samples::head(lane()), [header], 0));
-            let offset = self.offset_of(lane().message(Sequence(sequence)));
+            let offset = self.offset_of(lane().message(Sequence(sequence))).map(|it| it.1);
             let mut expected = Vec::new();
             extend_runs(&mut expected, Placed::Seen(offset), 1);
             assert!(runs.is_empty() || runs == expected, "{runs:?}");

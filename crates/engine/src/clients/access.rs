@@ -212,6 +212,20 @@ impl Shards {
         move |address| rules.as_ref().is_none_or(|rules| rules.touch(address.as_str()))
     }
 
+    /// Beginnings of the addresses whose messages a client may be shown. None begins with another.
+    pub(crate) fn searchable(&self, identity: &Identity) -> Vec<String> {
+        let Some(rights) = self.rules_of(identity) else { return vec![String::new()] };
+        let patterns = rights.rules.0.iter().map(|rule| rule.pattern.as_str().replace('*', ""));
+        let replies = match rights.rules.have(Verb::Settle) {
+            true => "_reply.".to_owned(),
+            false => format!("_reply.{}.", rights.name),
+        };
+        let mut all = Vec::from_iter(patterns.chain([replies]));
+        all.sort();
+        all.dedup_by(|later, earlier| later.starts_with(earlier.as_str()));
+        all
+    }
+
     /// Hides a message unless the client has sent it, or may read or observe its address.
     pub(crate) fn visible_message(
         &self,

@@ -189,10 +189,14 @@ impl Leader {
             ShardRequest::Export(request) => {
                 cx.actions.push(Action::Export { shard, requester, step: request.step })
             }
-            ShardRequest::Search(id) => {
+            ShardRequest::Search(id, prefixes) => {
                 let now = cx.now.wall;
                 self.inspect(cx, shard, requester, |it| {
-                    Response::Found(Field::to_bytes(&it.data().search(it.id(), id, now)))
+                    Response::Found(Field::to_bytes(&it.data().search(
+                        it.id(),
+                        (id, &prefixes),
+                        now,
+                    )))
                 });
             }
             ShardRequest::Mark => self.inspect(cx, shard, requester, |shard| {

@@ -101,8 +101,8 @@ variants! {
         Backlog { address: Address } = 34,
         /// One step of a backup.
         Export(ExportRequest) = 39,
-        /// Describe the message with this id.
-        Search(MessageId) = 42,
+        /// Describe the message with this id, if its address begins with one of the prefixes.
+        Search(MessageId, Vec<String>) = 42,
     }
 }
 
@@ -214,7 +214,10 @@ pub(crate) fn examples() -> Vec<ShardRequest> {
             ],
         },
         ShardRequest::Mark,
-        ShardRequest::Search(MessageId::parse(&format!("{:032x}-1-2-3", 4)).unwrap()),
+        ShardRequest::Search(
+            MessageId::parse(&format!("{:032x}-1-2-3", 4)).unwrap(),
+            vec!["a".into()],
+        ),
         ShardRequest::Inspect { address: a.clone(), start: None },
         ShardRequest::Backlog { address: a.clone() },
         ShardRequest::DeadLetters(DeadLetterRequest::Purge {

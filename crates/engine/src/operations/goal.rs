@@ -95,7 +95,7 @@ pub(super) enum Goal {
         group: GroupName,
         change: ControlChange,
     },
-    Search(MessageId),
+    Search(MessageId, Vec<String>),
     Cancel(MessageRef),
     DeadLetters(DeadLetterRequest),
     Export(ExportRequest),
@@ -160,7 +160,7 @@ impl Goal {
             Self::Resolve(_)
                 | Self::Inspect(_)
                 | Self::Export(_)
-                | Self::Search(_)
+                | Self::Search(..)
                 | Self::DeadLetters(DeadLetterRequest::List { .. })
         )
     }
@@ -231,7 +231,7 @@ impl Goal {
             Self::Control { address, group, change } => {
                 control(cx, (address, group), *change, phase)
             }
-            Self::Search(id) => search(cx, *id, phase),
+            Self::Search(id, prefixes) => search(cx, *id, prefixes, phase),
             Self::Cancel(message) => match cx.shards.find_data(message.shard) {
                 Err(code) => Step::Fail(code, "no such shard"),
                 Ok(_) if std::mem::replace(phase, Phase::Sent) == Phase::Sent => Step::Done,
@@ -533,7 +533,8 @@ fn control(
 }
 
 /// Asks all shards: an id names none, because its message can move.
-fn search(cx: &Context, id: MessageId, phase: &mut Phase) -> Step {
+fn search(cx: &Context, id: MessageId, prefixes: &[String], phase: &mut Phase) -> Step {
+    let request = |shard| (shard, ShardRequest::Search(id, prefixes.to_vec()));
     match std::mem::replace(phase, Phase::Sent) {
         // A leader that was replaced without knowing it would miss confirmed messages.
         Phase::Begun if cx.refuses_writes().is_none() => {
@@ -541,7 +542,7 @@ fn search(cx: &Context, id: MessageId, phase: &mut Phase) -> Step {
             Step::propose_in(cx.shards.data().collect(), &Event::Ticked)
         }
         Phase::Sent => Step::Done,
-        _ => Step::Send(cx.shards.data().map(|shard| (shard, ShardRequest::Search(id))).collect()),
+        _ => Step::Send(cx.shards.data().map(request).collect()),
     }
 }
 

@@ -139,7 +139,7 @@ impl Operations {
             }
             OperationRequest::Admin(request) => {
                 let change = requests::change_of(&request);
-                match requests::goal_of(cx, request) {
+                match requests::goal_of(cx, &client.identity, request) {
                     Ok(goal) => (goal, change),
                     Err((code, why)) => return cx.actions.fail(&client, code, &why),
                 }
@@ -289,7 +289,7 @@ impl Operation {
         is_lost
             && match &self.goal {
                 Goal::Subscribe { group, .. } => group.may_skip_shard(cx),
-                Goal::Search(_) => true,
+                Goal::Search(..) => true,
                 Goal::Inspect(request) => {
                     !requests::counts_messages(request)
                         && (self.outstanding > 1 || !self.views.is_empty())
@@ -311,7 +311,7 @@ impl Operation {
             Response::Committed(Outcome::Refused(Code::OrderConflict))
                 if matches!(self.goal, Goal::Resolve(_)) => {}
             _ if may_skip => {
-                self.is_count_partial |= matches!(self.goal, Goal::Search(_));
+                self.is_count_partial |= matches!(self.goal, Goal::Search(..));
                 // Repeats the request to the shards that can answer, without this one.
                 if let Goal::Subscribe { group, .. } = &mut self.goal {
                     group.prepare_again();
@@ -464,7 +464,7 @@ impl Operation {
             Goal::DeadLetters(_) if !self.views.is_empty() => {
                 return self.forward(cx, AdminResponse::DeadLetters);
             }
-            Goal::Search(id) => {
+            Goal::Search(id, _) => {
                 let views = self.views.into_iter().map(Option::<Box<StoredMessage>>::from_bytes);
                 let Ok(views) = views.collect::<Result<Vec<_>, _>>() else {
                     let why = "the leader's response cannot be read";

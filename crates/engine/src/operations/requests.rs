@@ -37,13 +37,19 @@ use super::{
     group::GroupGoal,
     trials,
 };
-use crate::{context::Context, replica::backup::restored, wording::name_nodes};
+use crate::{
+    context::Context, messages::action::Identity, replica::backup::restored, wording::name_nodes,
+};
 
 /// Longest overlap in which the previous token stays valid, and longest validity of a join token.
 const TOKEN_TIME_MAX: std::time::Duration = std::time::Duration::from_secs(366 * 24 * 3600);
 
 /// What the operator wants to achieve. `Err`: the request is invalid, with the reason.
-pub(super) fn goal_of(cx: &Context, request: AdminRequest) -> Result<Goal, (Code, String)> {
+pub(super) fn goal_of(
+    cx: &Context,
+    identity: &Identity,
+    request: AdminRequest,
+) -> Result<Goal, (Code, String)> {
     let node = |event| Goal::Catalog(CatalogEvent::Node(event));
     check_reserved(&request)?;
     Ok(match request {
@@ -74,7 +80,7 @@ pub(super) fn goal_of(cx: &Context, request: AdminRequest) -> Result<Goal, (Code
         AdminRequest::AddressMatch { .. } | AdminRequest::MetadataGet { .. } => {
             Goal::Inspect(request)
         }
-        AdminRequest::MessageFind(id) => Goal::Search(id),
+        AdminRequest::MessageFind(id) => Goal::Search(id, cx.shards.searchable(identity)),
         AdminRequest::MessageCancel(it) => Goal::Cancel(it),
         AdminRequest::ProducerTakeOver { name } => {
             Goal::Catalog(CatalogEvent::ProducerEpochIssued { name })

@@ -6,7 +6,7 @@ use std::sync::OnceLock;
 
 use swarmmq_protocol::{
     delivery::Priority,
-    id::{KeyHash, Offset},
+    id::{KeyHash, MessageId, Offset},
     time::WallTime,
 };
 
@@ -25,6 +25,15 @@ static MULTIPLIER: OnceLock<u128> = OnceLock::new();
 /// A process that serves clients calls it before it has any queue. No result depends on `random`.
 pub fn scatter_keys(random: u128) {
     MULTIPLIER.get_or_init(|| random | 1);
+}
+
+/// A hash of `value` in its highest bits.
+///
+/// Source: multiply-shift, in "A reliable randomized algorithm for the closest-pair problem",
+/// Dietzfelbinger and others, 1997.
+#[inline]
+pub(super) fn scatter(value: u128) -> u128 {
+    value.wrapping_mul(*MULTIPLIER.get_or_init(|| 0x9e37_79b9_7f4a_7c15_f39c_c060_5ced_c835))
 }
 
 /// What an index lists.
@@ -60,13 +69,9 @@ impl List {
 
 impl Listing {
     /// `None`: keys are not listed.
-    ///
-    /// Source: multiply-shift, in "A reliable randomized algorithm for the closest-pair problem",
-    /// Dietzfelbinger and others, 1997.
     #[inline]
     fn sort_key(self, key: KeyHash, priority: Priority) -> Option<u64> {
-        let multiplier = *MULTIPLIER.get_or_init(|| 0x9e37_79b9_7f4a_7c15_f39c_c060_5ced_c835);
-        let hash = u128::from_le_bytes(key.0).wrapping_mul(multiplier);
+        let hash = scatter(u128::from_le_bytes(key.0));
         match self {
             Self::Nothing | Self::Times => None,
             Self::Keys => Some((hash >> 92) as u64 | (priority as u64) << 36),
@@ -116,6 +121,13 @@ impl MessageIndex {
         });
         let chosen = listed.filter(move |(_, at)| is_chosen(*at)).map(|(_, at)| (at, self.at(at)));
         chosen.filter(move |(_, message)| message.key == Some(key))
+    }
+
+    /// A message with this id. Cost: O(chunks + open messages), and the few chunks near it.
+    pub(crate) fn with_id(&self, id: MessageId) -> Option<super::Indexed<'_>> {
+        let fingerprint = super::packed::fingerprint(id);
+        let mut candidates = self.scan(0, move |chunk| chunk.may_have(fingerprint));
+        candidates.find(|(_, it)| it.sequence == id.sequence && it.id() == id)
     }
 
     /// The delayed messages, by the time at which they are due.

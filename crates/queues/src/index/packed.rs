@@ -20,6 +20,7 @@ use swarmmq_protocol::{
     time::WallTime,
 };
 
+use super::listing::scatter;
 use crate::{
     message::{DeadLetter, Message, Timing},
     owner::Owner,
@@ -29,6 +30,8 @@ use crate::{
 
 const MALFORMED: DecodeError = DecodeError::Invalid("packed chunk");
 const BLOCK_MESSAGES: usize = 64;
+/// Low bits of a sequence that a fingerprint ignores.
+const SEQUENCE_BITS: u32 = 10;
 /// Copies of the bytes that exist at the peak: while a snapshot is received, or a backup made.
 const PEAK_COPIES: u64 = 3;
 /// Memory of an entry in a list at that peak.
@@ -365,10 +368,19 @@ pub struct Packed {
     pub(super) counts: Counts,
     /// The key that all records have.
     pub(super) sole_key: Option<KeyHash>,
+    /// The [fingerprints](fingerprint) of the ids of its records, in order.
+    ids: Vec<u32>,
     /// Most entries that lists have for the records.
     entries: u64,
     live: Vec<(u32, Live)>,
     parts: Vec<(Owner, Part)>,
+}
+
+/// The same for up to 1,024 consecutive messages of a lane, and hardly for any other.
+pub(crate) fn fingerprint(MessageId { producer, epoch, lane, sequence }: MessageId) -> u32 {
+    let rest = u128::from(epoch.0) << 64 | u128::from(sequence.0 >> SEQUENCE_BITS);
+    let mix = |all: u128, part: u128| scatter(all.rotate_left(64) ^ part);
+    ([producer.0, rest, lane.0.into()].into_iter().fold(0, mix) >> 96) as u32
 }
 
 /// The value of `key` in a short list.
@@ -386,7 +398,7 @@ impl Packed {
     pub(super) fn of<'a>(messages: impl ExactSizeIterator<Item = &'a (u64, Message)>) -> Self {
         let (mut records, mut record) = (Vec::with_capacity(messages.len() * 8), Record::default());
         let (mut chunk, mut bytes, mut numbers) = (Self::empty(true), vec![0; 2], BTreeMap::new());
-        let mut latest: Option<(&Arc<Head>, u64)> = None;
+        let (mut latest, mut before): (Option<(&Arc<Head>, u64)>, _) = (None, None);
         for (offset, message) in messages {
             if chunk.records.is_multiple_of(BLOCK_MESSAGES) {
                 record = Record::default();
@@ -405,10 +417,11 @@ impl Packed {
             }
             record.put_next(&mut records, *offset, message, number);
             chunk.add(*offset, message);
+            chunk.add_id(message, number, &mut before);
         }
         bytes[..2].copy_from_slice(&(chunk.heads.len() as u16).to_be_bytes());
         chunk.blocks.iter_mut().for_each(|(_, at)| *at += bytes.len() as u32);
-        Self { bytes: [bytes, records].concat().into(), ..chunk }
+        Self { bytes: [bytes, records].concat().into(), ..chunk }.with_sorted_ids()
     }
 
     fn empty(has_places: bool) -> Self {
@@ -419,7 +432,7 @@ impl Packed {
     pub fn read(bytes: Bytes, has_places: bool, deleted: &[u64]) -> Result<Self, DecodeError> {
         let mut chunk = Self { bytes: bytes.clone(), ..Self::empty(has_places) };
         let (mut r, mut record) = (Reader::new(&bytes[..]), Record::default());
-        let mut heads = Vec::new();
+        let (mut heads, mut before) = (Vec::new(), None);
         for _ in 0..r.u16()? {
             chunk.heads.push(r.position() as u32);
             let head = Head::read_fixed(&mut r, chunk.address.as_ref())?;
@@ -438,13 +451,15 @@ impl Packed {
             }
             chunk.blocks.extend(starts_block.then_some((record.offset, at as u32)));
             let head = heads.get(record.head as usize).ok_or(MALFORMED)?;
-            chunk.add(record.offset, &record.message(has_places, head.clone())?);
+            let message = record.message(has_places, head.clone())?;
+            chunk.add(record.offset, &message);
+            chunk.add_id(&message, record.head, &mut before);
         }
         if chunk.records == 0 {
             return Err(MALFORMED);
         }
         deleted.iter().try_for_each(|offset| chunk.delete(*offset).map(drop)).ok_or(MALFORMED)?;
-        if chunk.len() > 0 { Ok(chunk) } else { Err(MALFORMED) }
+        if chunk.len() > 0 { Ok(chunk.with_sorted_ids()) } else { Err(MALFORMED) }
     }
 
     fn add(&mut self, offset: u64, message: &Message) {
@@ -501,9 +516,25 @@ impl Packed {
         Head::read_fixed(&mut Reader::new(bytes), self.address.as_ref()).expect("it was checked")
     }
 
-    /// Whether it can have the message with this id. Cost: O(heads).
-    pub(crate) fn may_have(&self, id: MessageId) -> bool {
-        (0..self.heads.len() as u64).any(|it| self.head(it).lane.message(id.sequence) == id)
+    /// Whether it can have a message whose id has this [`fingerprint`]. Cost: O(log batches).
+    pub(crate) fn may_have(&self, fingerprint: u32) -> bool {
+        self.ids.binary_search(&fingerprint).is_ok()
+    }
+
+    /// Notes the id of a record. The one `before` it mostly has the same fingerprint.
+    #[inline]
+    fn add_id(&mut self, message: &Message, head: u64, before: &mut Option<(u64, u64)>) {
+        let own = Some((head, message.sequence.0 >> SEQUENCE_BITS));
+        if std::mem::replace(before, own) != own {
+            self.ids.push(fingerprint(message.id()));
+        }
+    }
+
+    fn with_sorted_ids(mut self) -> Self {
+        self.ids.sort_unstable();
+        self.ids.dedup();
+        self.ids.shrink_to_fit();
+        self
     }
 
     /// Where the log has its bytes.
@@ -584,7 +615,7 @@ impl Packed {
     /// Bytes of memory that packing saves each principal. A dead letter saves none: its group
     /// will remember it singly after a redrive.
     pub(crate) fn savings(&self) -> impl Iterator<Item = (Owner, i64)> {
-        let own_bytes = self.bytes.len() as u64 + OVERHEAD_BYTES;
+        let own_bytes = (self.bytes.len() + size_of_val(&self.ids[..])) as u64 + OVERHEAD_BYTES;
         let peak_bytes = PEAK_COPIES * own_bytes + ENTRY_BYTES * self.entries;
         let each = MESSAGE_MEMORY_BYTES.saturating_sub(peak_bytes.div_ceil(self.records as u64));
         self.parts.iter().map(move |(owner, part)| (*owner, (part.alive * each) as i64))

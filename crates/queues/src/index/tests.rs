@@ -65,6 +65,9 @@ fn assert_equal(index: &MessageIndex, map: &BTreeMap<u64, Message>, from: u64) {
     let found = index.of_key((key, Priority::Normal), from, |_| true);
     assert!(found.eq(expected().filter(|(_, it)| it.key == Some(key))));
     index.check();
+    for id in expected().step_by(50).map(|(_, it)| it.id()) {
+        assert_eq!(index.with_id(id).map(|(_, it)| it.id()), Some(id));
+    }
     assert_eq!(
         index.counts_within(from..=from + 300).sum::<usize>(),
         map.range(from..=from + 300).count()

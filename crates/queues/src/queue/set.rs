@@ -99,6 +99,12 @@ impl Queues {
         self.active.values().map(AsRef::as_ref)
     }
 
+    /// Those of them whose addresses begin with `prefix`. Cost: O(log queues + these).
+    pub(crate) fn active_with(&self, prefix: &str) -> impl Iterator<Item = &Queue> {
+        let from = self.active.range::<str, _>((Bound::Included(prefix), Bound::Unbounded));
+        from.take_while(move |(it, _)| it.as_str().starts_with(prefix)).map(|(_, it)| &**it)
+    }
+
     pub(crate) fn active_mut(&mut self) -> impl Iterator<Item = &mut Queue> {
         self.active.values_mut().map(AsMut::as_mut)
     }

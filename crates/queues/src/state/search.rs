@@ -8,7 +8,7 @@ use swarmmq_admin::{
 };
 use swarmmq_protocol::{
     error::Code,
-    id::{MessageId, Offset, ShardId},
+    id::{Address, MessageId, Offset, ShardId},
     time::WallTime,
 };
 
@@ -27,9 +27,15 @@ use crate::{
 pub(crate) type Found<'a> = (&'a Queue, u64, Cow<'a, Message>);
 
 impl State {
-    /// Where the shard has the message that it accepted at this offset, and its dead letters.
-    pub(crate) fn places_of(&self, accepted_as: Offset) -> impl Iterator<Item = Found<'_>> {
-        self.queues.active().flat_map(move |queue| {
+    /// Where the shard has the message to `address` that it accepted at this offset, and its dead
+    /// letters.
+    fn places_of(
+        &self,
+        address: &Address,
+        accepted_as: Offset,
+    ) -> impl Iterator<Item = Found<'_>> + use<'_> {
+        let both = [Some(address.base()), address.base().dead_letter()].into_iter().flatten();
+        both.filter_map(|it| self.queues.get(&it)).flat_map(move |queue| {
             queue.offsets_of(accepted_as).filter_map(move |at| Some((queue, at, queue.stored(at)?)))
         })
     }
@@ -40,26 +46,40 @@ impl State {
             queue.address.base() == named.address
                 && message.owner == Owner::of_message(&queue.address, named.id.producer)
                 && (message.id() == named.id
-                    || self.producers.offset_of(named.id) == Some(named.accepted_as))
+                    || self
+                        .producers
+                        .offset_of(named.id)
+                        .is_some_and(|(_, it)| it == named.accepted_as))
         };
-        self.places_of(named.accepted_as).filter(is_it).collect()
+        self.places_of(&named.address, named.accepted_as).filter(is_it).collect()
     }
 
-    /// Describes the message with this id at `time`. Cost: O(queues). For an id that its lane has
-    /// forgotten: O(chunks + messages in open chunks, and in those that have its lane).
-    pub fn search(&self, shard: ShardId, id: MessageId, time: WallTime) -> Option<StoredMessage> {
+    /// Describes the message with this id at `time`. Unless its lane still tells where it is, only
+    /// addresses that begin with one of `prefixes` are searched.
+    ///
+    /// Cost then: O(their queues, chunks and open messages), and nothing for other addresses.
+    pub fn search(
+        &self,
+        shard: ShardId,
+        (id, prefixes): (MessageId, &[String]),
+        time: WallTime,
+    ) -> Option<StoredMessage> {
         let is_own = |queue: &Queue, it: &Message| {
             it.owner == Owner::of_message(&queue.address, id.producer)
         };
         let scan = || {
-            let indexes = self.queues.active().flat_map(|queue| [&queue.messages, &queue.delayed]);
-            let mut candidates = indexes.flat_map(|index| index.scan(0, |it| it.may_have(id)));
-            candidates.find(|(_, it)| it.id() == id).map(|(_, it)| it.accepted_as)
+            prefixes.iter().flat_map(|it| self.queues.active_with(it)).find_map(|queue| {
+                let (_, message) =
+                    queue.messages.with_id(id).or_else(|| queue.delayed.with_id(id))?;
+                Some((&queue.address, message.accepted_as))
+            })
         };
-        let accepted_as = self.producers.offset_of(id).or_else(scan)?;
+        let (address, accepted_as) = self.producers.offset_of(id).or_else(scan)?;
         let mut found: Option<StoredMessage> = None;
-        let mut places: Vec<_> =
-            self.places_of(accepted_as).filter(|(queue, _, it)| is_own(queue, it)).collect();
+        let mut places: Vec<_> = self
+            .places_of(address, accepted_as)
+            .filter(|(queue, _, it)| is_own(queue, it))
+            .collect();
         places.sort_by_key(|(queue, at, it)| (it.dead.is_some(), queue.settled_by_all(*at)));
         for (queue, offset, message) in places {
             let found = found.get_or_insert_with(|| StoredMessage {
