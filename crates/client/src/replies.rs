@@ -77,12 +77,13 @@ impl Job {
 }
 
 impl Producer {
-    /// Sends a reply. Returns false if its requester has gone, which no retry would change. Fails
-    /// like [`Producer::send`]. A requester takes the first reply to a request, and drops others.
+    /// Sends a reply. Returns false if it is dropped: its requester has gone, or has filled its
+    /// share of the nodes with what it has not read. Fails like [`Producer::send`]. A requester
+    /// takes the first reply to a request, and drops others.
     pub async fn reply(&self, to: &ReplyTo, body: impl Into<Bytes>) -> Result<bool, Error> {
         match self.send(to.message(body)).await {
             Ok(_) => Ok(true),
-            Err(Error::Failed { code: Code::NoSuchAddress, .. }) => Ok(false),
+            Err(Error::Failed { code: Code::NoSuchAddress | Code::BacklogFull, .. }) => Ok(false),
             Err(error) => Err(error),
         }
     }

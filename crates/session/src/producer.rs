@@ -1022,8 +1022,10 @@ fn apply_outcome(
             | Code::NotOpen
     );
     effects.refusal = effects.refusal.or(is_of_lane.then_some(code));
+    // A requester that reads no replies must not keep its responder from all others (promise P4).
+    let is_dropped = code == Code::BacklogFull && lane.name.address.reply_parts().is_some();
     match outcome {
-        Outcome::Failed if !code.is_transient() && !is_of_lane => {
+        Outcome::Failed if is_dropped || !code.is_transient() && !is_of_lane => {
             item.stage = Stage::NeedsSkip(code);
             lane.to_skip += 1;
             return;

@@ -85,6 +85,8 @@ enum Out {
 /// A session with its clock, and the sealed bytes under each sequence.
 struct Rig {
     session: Producer,
+    /// Where it sends to.
+    address: Address,
     now: Instant,
     sealed: BTreeMap<(LaneId, u64), Bytes>,
 }
@@ -133,7 +135,12 @@ impl Rig {
             planted_bug: None,
         });
         session.learn(Instant(0), &address(), resolved(shards, 1));
-        Self { session, now: Instant::from_millis(1000), sealed: BTreeMap::new() }
+        Self {
+            session,
+            address: address(),
+            now: Instant::from_millis(1000),
+            sealed: BTreeMap::new(),
+        }
     }
 
     /// Connected, with an open lane in shard A.
@@ -151,14 +158,19 @@ impl Rig {
         rig
     }
 
+    fn lane(&self, id: LaneId) -> LaneName {
+        LaneName { address: self.address.clone(), ..lane(id) }
+    }
+
     fn submit(&mut self, ticket: u64, shard: ShardId, bytes: usize, deadline: Duration) {
         let (mut ticket, deadline) = (Some(ticket), self.now + deadline);
-        self.session.submit(self.now, (&address(), shard), |id, sequence, rows| {
+        self.session.submit(self.now, (&self.address, shard), |id, sequence, rows| {
             let (ticket, start) = (ticket.take()?, rows.len());
             samples::put_row(&RowHeader::plain(sequence, WallTime(ticket)), bytes - ROW_MIN, rows);
             let before = self.sealed.insert((id, sequence.0), rows[start..].to_vec().into());
             assert_eq!(before, None, "a sequence is sealed once");
-            Some(Sealed { ticket, deadline, head: samples::head(lane(id)) })
+            let lane = LaneName { address: self.address.clone(), ..lane(id) };
+            Some(Sealed { ticket, deadline, head: samples::head(lane) })
         });
     }
 
@@ -232,11 +244,11 @@ impl Rig {
                 Frame::Resolve(_) => Out::Resolve { request },
                 Frame::Publish(publish) => self.read_publish(request, &publish),
                 Frame::Skip(skip) => {
-                    assert_eq!(skip.lane, lane(skip.lane.id));
+                    assert_eq!(skip.lane, self.lane(skip.lane.id));
                     Out::Skip { request, shard: skip.shard, first: skip.first.0, last: skip.last.0 }
                 }
                 Frame::CloseLane(close) => {
-                    assert_eq!(close.lane, lane(close.lane.id));
+                    assert_eq!(close.lane, self.lane(close.lane.id));
                     Out::Close { request, shard: close.shard }
                 }
                 other => panic!("a producer does not send {other:?}"),
@@ -703,6 +715,19 @@ fn a_message_that_waits_behind_a_refused_one_fails_for_the_same_reason() {
     rig.step(Input::Outcomes(request(&sent), &[(1, Failed, Some(Code::BacklogFull))]));
     rig.step(Input::SendTo { ticket: 2, shard: A, bytes: BYTES, deadline: millis(1) });
     assert_eq!(rig.step(Input::Wait(millis(2))), [failed_result(2, Code::BacklogFull)]);
+}
+
+#[test]
+fn a_reply_that_its_requester_has_no_space_for_fails_at_once() {
+    let mut rig = Rig::new();
+    rig.address = Address::parse_any("_reply.eve.1.a").unwrap();
+    rig.session.learn(rig.now, &rig.address, resolved(&[A], 1));
+    let mut rig = rig.opened();
+    let sent = rig.step(Input::Send(&[1]));
+    let skip = rig.step(Input::Outcomes(request(&sent), &[(1, Failed, Some(Code::BacklogFull))]));
+    assert!(skip.iter().any(|it| matches!(it, Out::Skip { first: 2, last: 2, .. })), "{skip:?}");
+    let all = [rig.step(stored(&skip)), skip].concat();
+    assert!(all.contains(&failed_result(1, Code::BacklogFull)), "{all:?}");
 }
 
 #[test]

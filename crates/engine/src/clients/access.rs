@@ -264,6 +264,15 @@ impl Shards {
         let has_rule =
             |verb, address: &Address| self.rights(maker).allows(verb, Some(address.as_str()));
         let made = match &event {
+            // Its messages count for the requester.
+            CatalogEvent::AddressCreated { address, .. }
+                if address.reply_parts().is_some_and(|it| it.requester != maker.as_str()) =>
+            {
+                return Err(Denied {
+                    why: "only the principal that a reply address names can create it",
+                    ..Denied::rule(Verb::Admin, Some(address.as_str()))
+                });
+            }
             // A group decides which messages its address keeps, also for other principals.
             CatalogEvent::GroupDefined { address, .. }
             | CatalogEvent::AddressCreated { address, .. }

@@ -73,10 +73,6 @@ impl Leader {
         if is_too_large(cx, index, &batch) {
             limit = Some(Code::TooLarge);
         }
-        cx.loads.count(cx.shards[index].id(), batch.count() as usize, bytes);
-        if limit.is_none() {
-            cx.loads.count_published(lane.address.as_str(), batch.count().into(), bytes as u64);
-        }
         let owner = Owner::of(lane.producer);
         let has_share = cx.shards.catalog().access.names().contains_key(&owner);
         // A copy of stored messages takes no capacity, and its producer must learn that they are
@@ -91,6 +87,9 @@ impl Leader {
             }
             self.admitted.insert(ticket, (owner, usage));
             self.promised.add(owner, usage);
+            // What is refused is no load, or any principal could steer the planner.
+            cx.loads.count(cx.shards[index].id(), batch.count() as usize, bytes);
+            cx.loads.count_published(lane.address.as_str(), batch.count().into(), bytes as u64);
         }
         let mut work = Work::default();
         cx.shards.get_mut(index).requests().publish(batch, (ticket, gateway), &mut work);

@@ -499,3 +499,19 @@ fn no_flush_builds_more_than_a_window_of_deliveries_pulls_or_peeks() {
         assert!(largest < 10 << 20, "{largest} bytes for {:?}", frames[0]);
     }
 }
+
+/// Found bug: a responder could fill the quota of any requester.
+#[test]
+fn only_its_owner_creates_a_reply_address() {
+    let (mut world, _, eve, _) = eve_and_bob(&[(Quota::Addresses, 9), (Quota::Groups, 9)]);
+    let codes = ["_reply.bob.1.eve", "_reply.nobody.1.eve", "_reply.eve.1.eve"].map(|name| {
+        let (address, group) = (Address::parse_any(name).unwrap(), GroupName::parse("requester"));
+        let (group, lifetime) = (group.unwrap(), Lifetime::Temporary);
+        let create =
+            GroupRequest::Create { address: address.clone(), group, start: None, lifetime };
+        let code = request_admin(&mut world, eve.connection, AdminRequest::Group(create));
+        (code, world.node.context.shards.catalog().addresses.contains_key(&address))
+    });
+    let refused = (Some(Code::NotAllowed), false);
+    assert_eq!(codes, [refused, refused, (None, true)]);
+}
