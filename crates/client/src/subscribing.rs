@@ -20,6 +20,8 @@ use crate::{
 
 /// Pause between two requests for the addresses below a wildcard. Their messages wait meanwhile.
 const MATCH_PAUSE: Duration = Duration::from_millis(500);
+/// So many addresses below its wildcards a consumer subscribes to at once, as a rule.
+const MATCHED_AT_ONCE: usize = 64;
 
 impl SwarmMq {
     /// Joins a group of an address and creates the group if it does not exist. Returns when the
@@ -43,10 +45,11 @@ impl SwarmMq {
     ///
     /// A wildcard such as `shop.>` stands for all addresses below `shop`, without dead letters. An
     /// address that is created later has the group from its first message on, also while no
-    /// consumer runs. One that is removed drops out. The principal needs its rules for all of
+    /// consumer runs. One that is removed, or loses the group, drops out. The principal needs its rules for all of
     /// `shop`.
     ///
-    /// Cost: one subscription for each address, of which a client can have 1,024.
+    /// Cost: one subscription for each address, of which a client can have 1,024. With a permanent
+    /// group, further addresses below a wildcard take turns with those that have no messages.
     ///
     /// ```
     /// # use swarmmq_client::{Message, SubscribeOptions};
@@ -75,7 +78,8 @@ impl SwarmMq {
         }
         // Every address that is not listed now inherits the group.
         let matched: Vec<Address> = self.matching(&wildcards).await?.into_iter().collect();
-        if options.lifetime != Lifetime::Permanent {
+        // One that has to wait for its subscription must have the group meanwhile.
+        if options.lifetime != Lifetime::Permanent || matched.len() > MATCHED_AT_ONCE {
             let start = options.start.take();
             for address in named.iter().chain(&matched).filter(|it| !it.is_wildcard()) {
                 self.ensure_group(address, &group, start, &options).await?;

@@ -14,6 +14,7 @@ use std::{
 };
 
 use bytes::BytesMut;
+use swarmmq_admin::group::Lifetime;
 use swarmmq_protocol::{
     error::Code,
     frame::{
@@ -21,6 +22,7 @@ use swarmmq_protocol::{
         Unsubscribe,
     },
     id::{Address, ConsumerId, GroupName, KeyId, ShardId},
+    limits::SUBSCRIPTIONS_PER_CONNECTION_MAX,
     time::Instant,
 };
 use swarmmq_seal::{ClientKeyring, OpenError, Opened, Opener};
@@ -55,6 +57,9 @@ const MISSING_KEYS_MAX: usize = 1024;
 /// Ticket of a single settlement without a waiting caller. No call gets it.
 const NO_CALLER: u64 = 0;
 
+/// Subscriptions of a connection that wildcards leave to consumers which come later.
+const SPARE_SUBSCRIPTIONS: usize = 64;
+
 struct State {
     sessions: MergedConsumer,
     /// Shards that deliver to this consumer.
@@ -62,6 +67,8 @@ struct State {
     id: ConsumerId,
     /// If the subscription to one of these ends, the consumer ends.
     named: Vec<Address>,
+    /// The address below a wildcard that got a subscription last.
+    latest: Option<Address>,
     group: GroupName,
     options: SubscribeOptions,
     /// Why the cluster has ended the consumer.
@@ -173,6 +180,19 @@ impl Consumers {
         }
     }
 
+    /// The subscriptions that each consumer of wildcards may have, and how many the connection has
+    /// left.
+    fn places(&self) -> (usize, usize) {
+        let (mut fixed, mut used, mut takers) = (0, 0, 0);
+        for state in self.states.values() {
+            let count = state.sessions.iter().count();
+            (used, takers) = (used + count, takers + usize::from(state.can_take_turns()));
+            fixed += if state.can_take_turns() { 0 } else { count };
+        }
+        let shared = (SUBSCRIPTIONS_PER_CONNECTION_MAX - SPARE_SUBSCRIPTIONS).saturating_sub(fixed);
+        ((shared / takers.max(1)).max(1), SUBSCRIPTIONS_PER_CONNECTION_MAX.saturating_sub(used))
+    }
+
     pub(super) fn disconnected(&mut self) {
         self.connected = false;
         self.unsubscribes.clear();
@@ -195,6 +215,7 @@ impl Consumers {
             shards: BTreeSet::new(),
             id: ConsumerId(u128::from_be_bytes(crate::random())),
             named: named.clone(),
+            latest: None,
             group: subscription.group,
             options: subscription.options,
             refusal: None,
@@ -209,18 +230,18 @@ impl Consumers {
             done: Vec::new(),
         };
         self.states.insert(number, state);
-        self.add(tags, number, named.into_iter().chain(matched).collect());
+        self.add(tags, number, matched.into_iter().collect());
     }
 
-    /// Subscribes a consumer to those of `addresses` that it lacks.
-    pub(super) fn add(&mut self, tags: &mut Tags, number: u64, mut addresses: BTreeSet<Address>) {
-        let now = self.clock.now();
+    /// Subscribes a consumer to the addresses that it names, and to those of `matched` that it
+    /// lacks.
+    pub(super) fn add(&mut self, tags: &mut Tags, number: u64, matched: BTreeSet<Address>) {
+        let (now, places) = (self.clock.now(), self.places());
         let Some(state) = self.states.get_mut(&number).filter(|it| it.closing_until.is_none())
         else {
             return;
         };
-        state.sessions.iter().for_each(|session| _ = addresses.remove(session.address()));
-        for address in addresses {
+        for address in state.next_addresses(matched, places) {
             let Some(tag) = tags.consumer(number) else {
                 let message = "too many producers and consumers on one connection".into();
                 state.refusal = Some(Error::Failed { code: Code::Limit, message });
@@ -467,6 +488,43 @@ fn lease_end(sessions: &MergedConsumer, (subscription, handout): Handout) -> Opt
 }
 
 impl State {
+    /// Whether it may leave an address below a wildcard for a while. A group that can expire needs
+    /// its subscription.
+    fn can_take_turns(&self) -> bool {
+        self.options.lifetime == Lifetime::Permanent && self.named.iter().any(Address::is_wildcard)
+    }
+
+    /// The addresses to subscribe to now. If the `matched` ones are more than it has places for,
+    /// those without messages give way, and the others get them in turn. So no principal can end
+    /// this consumer by creating addresses (promise P4).
+    fn next_addresses(
+        &mut self,
+        mut matched: BTreeSet<Address>,
+        (max, free): (usize, usize),
+    ) -> Vec<Address> {
+        let mut named = BTreeSet::from_iter(self.named.iter().cloned());
+        matched.retain(|address| !named.contains(address));
+        let mut own = 0;
+        for address in self.sessions.iter().map(consumer::Consumer::address) {
+            own += 1;
+            _ = (named.remove(address), matched.remove(address));
+        }
+        let places =
+            if self.can_take_turns() { max.saturating_sub(own).min(free) } else { usize::MAX };
+        let places = places.saturating_sub(named.len());
+        let lacking = matched.len().saturating_sub(places);
+        let idle = self.sessions.iter_mut().filter(|it| it.is_active() && !it.holds_any());
+        let idle = idle.filter(|session| !self.named.contains(session.address()));
+        let surplus =
+            if lacking > 0 { own.saturating_sub(max) + lacking.min(max.div_ceil(2)) } else { 0 };
+        idle.take(surplus).for_each(consumer::Consumer::close);
+        let later =
+            self.latest.as_ref().map(|latest| matched.split_off(latest)).unwrap_or_default();
+        let chosen = Vec::from_iter(later.into_iter().chain(matched).take(places));
+        self.latest = chosen.last().cloned().or(self.latest.take());
+        named.into_iter().chain(chosen).collect()
+    }
+
     fn new_session(&self, tag: u64, address: Address) -> consumer::Consumer {
         let is_later = self.joined.is_none();
         let mut session = consumer::Consumer::new(ConsumerConfig {
@@ -497,12 +555,12 @@ impl State {
     }
 
     /// Forgets the subscriptions that have ended. A refusal closes the others too, unless it only
-    /// says that an address below a wildcard was removed.
+    /// says that an address below a wildcard was removed, or has lost the group: its owner can do both.
     fn drop_closed(&mut self, tags: &mut Tags, close_until: Instant) {
         self.sessions.remove(|session| {
             let is_named = || self.named.contains(session.address());
-            let refusal =
-                session.refusal().filter(|it| it.code != Code::AddressRemoved || is_named());
+            let is_removal = |code| matches!(code, Code::AddressRemoved | Code::GroupRemoved);
+            let refusal = session.refusal().filter(|it| !is_removal(it.code) || is_named());
             if let Some(consumer::Refusal { code, message }) = refusal.cloned() {
                 self.refusal.get_or_insert(Error::Failed { code, message });
             }

@@ -8,7 +8,7 @@ use std::{
     },
 };
 
-use swarmmq_client::{Message, SubscribeOptions};
+use swarmmq_client::{Message, Order, SubscribeOptions};
 use swarmmq_testing::TestCluster;
 
 use super::{seconds, soon, take};
@@ -83,4 +83,25 @@ async fn a_busy_worker_leaves_the_messages_of_its_other_addresses_to_an_idle_one
         assert_eq!(soon(idle.next()).await.unwrap().unwrap().attempt, 1);
     }
     assert_eq!(begun.load(Relaxed), 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_wildcard_outlasts_an_address_that_loses_its_group_and_more_than_it_can_subscribe_to() {
+    let cluster = TestCluster::start().await;
+    let client = cluster.connect().await;
+    let mut consumer = client.subscribe("tenants.>", audit()).await.unwrap();
+    cluster.send(Message::new("tenants.eve", "first")).await;
+    assert_eq!(take(&mut consumer).await, "first");
+    client.remove_group("tenants.eve", "audit").unwrap().execute().await.unwrap();
+    let creations = (0..1100).map(|number| format!("tenants.eve.{number}")).collect::<Vec<_>>();
+    for some in creations.chunks(100) {
+        let create =
+            some.iter().map(|it| client.create_address(it, Order::Key, Default::default()));
+        futures_util::future::try_join_all(create).await.unwrap();
+    }
+    cluster.advance(seconds(1)).await;
+    for address in ["tenants.shop", "tenants.eve.0"] {
+        cluster.send(Message::new(address, address)).await;
+        assert_eq!(take(&mut consumer).await, address);
+    }
 }
