@@ -409,9 +409,19 @@ impl Driver {
 
     /// Tries another node because the gateway does not respond.
     fn start_failover(&mut self) {
-        if let Some(attempt) = self.reconnect.fail_over(self.clock.now()) {
+        if !self.must_stay()
+            && let Some(attempt) = self.reconnect.fail_over(self.clock.now())
+        {
             self.failover.start(attempt, &self.access, self.clock);
         }
+    }
+
+    /// Whether the client waits only for responses that no other node can give. It then keeps a
+    /// slow gateway until that counts as dead.
+    fn must_stay(&self) -> bool {
+        self.requests.are_bound()
+            && self.consumers.is_idle()
+            && self.producers.busy_shards().next().is_none()
     }
 
     /// Handles input from the gateway connection, which may end a failover.

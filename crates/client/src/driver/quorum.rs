@@ -135,7 +135,10 @@ impl Driver {
             return;
         }
         // An operator who names one node wants the view of that node.
-        let others = self.reconnect.other_servers(self.options.administration);
+        let mut others = self.reconnect.other_servers(self.options.administration);
+        if self.must_stay() {
+            others.clear();
+        }
         let needs = self.needs();
         if let Some(attempt) = self.quorum_search.poll(self.clock.now(), &needs, &others) {
             self.quorum_attempt.start(attempt, &self.access, self.clock);

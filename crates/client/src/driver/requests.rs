@@ -239,6 +239,11 @@ impl Requests {
         self.opener.take_keyring(keyring);
     }
 
+    /// Whether there are requests, and another connection could only leave their outcomes unknown.
+    pub(super) fn are_bound(&self) -> bool {
+        !self.is_idle() && self.pending.values().all(|it| it.sent && !it.request.may_repeat())
+    }
+
     /// Whether no request is pending.
     pub(super) fn is_idle(&self) -> bool {
         self.pending.is_empty()
