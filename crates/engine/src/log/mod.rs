@@ -8,6 +8,7 @@
 
 pub mod record;
 pub mod recovery;
+pub(crate) mod scanner;
 pub mod segment;
 pub(crate) mod verifier;
 pub mod writer;

@@ -439,7 +439,7 @@ fn verified_to(file: &[u8], piece_bytes: usize) -> usize {
     let mut verifier = verifier::Verifier::new(CONFIG, 1);
     loop {
         let rest = &file[verifier.next_piece().place.offset as usize..];
-        if !verifier.push(&rest[..piece_bytes.min(rest.len())], |_| {}) {
+        if !verifier.push(&rest[..piece_bytes.min(rest.len())]) {
             return verifier.end().offset as usize;
         }
     }
@@ -457,6 +457,43 @@ fn the_verifier_ends_at_the_last_record_or_before_any_wrong_or_missing_byte() {
         assert!(verified_to(file, 1000) <= at, "byte {at}");
         file[at] ^= 0x10;
     }
+}
+
+/// Indexes of the records that a [`Scanner`](scanner::Scanner) finds in the first segment.
+fn scanned(file: &[u8], piece_bytes: usize) -> Vec<u64> {
+    let (mut scanner, mut found) = (scanner::Scanner::new(CONFIG, 1), Vec::new());
+    loop {
+        let rest = &file[scanner.next_piece().place.offset as usize..];
+        let piece = &rest[..piece_bytes.min(rest.len())];
+        scanner.push(piece, |it| found.extend((it.kind == 1).then_some(it.index)));
+        if piece.is_empty() {
+            return found;
+        }
+    }
+}
+
+#[test]
+fn a_wrong_byte_hides_only_its_own_record_from_the_scanner() {
+    let (mut disk, last, _, writer) = write(&[vec![1, 300], vec![0, 2000, 17]]);
+    disk.apply(&last);
+    let end = writer.tail().position.offset as usize;
+    let file = &mut disk.0.get_mut(&1).unwrap()[..end];
+    assert_eq!([1, 7, 4096].map(|piece| scanned(file, piece)), [[0, 1, 2, 3, 4]; 3]);
+    for at in 0..end {
+        file[at] ^= 0x10;
+        assert!(scanned(file, 1000).len() >= 4, "byte {at}");
+        file[at] ^= 0x10;
+    }
+}
+
+#[test]
+fn false_headers_cost_the_scanner_the_rest_of_their_batch_at_most() {
+    let (mut disk, last, records, _) = write(&[vec![8000, 300], vec![2000, 17]]);
+    disk.apply(&last);
+    let file = disk.0.get_mut(&1).unwrap();
+    let from = file.windows(8000).position(|it| it == records[0].1).unwrap();
+    file[from..from + 8000].copy_from_slice(&[0, 0, 0, 88, 1, 0, 0, 0].repeat(1000));
+    assert_eq!(scanned(file, 4096), [2, 3]);
 }
 
 #[test]

@@ -7,7 +7,7 @@ use swarmmq_queues::payload::Position;
 
 use super::{
     Config, Extent,
-    record::{self, RECORD_HEADER_BYTES, RecordRef, SegmentId, next_chain},
+    record::{self, RECORD_HEADER_BYTES, SegmentId, next_chain},
     segment::{SEGMENT_HEADER_BYTES, SegmentHeader},
 };
 
@@ -42,9 +42,8 @@ impl Verifier {
         Extent { place, length: PIECE_BYTES.min(self.config.segment_bytes - place.offset) }
     }
 
-    /// Checks the next piece, and visits the records that end in it. Returns whether the chain can
-    /// continue in a further one.
-    pub(crate) fn push(&mut self, piece: &[u8], mut visit: impl FnMut(RecordRef<'_>)) -> bool {
+    /// Checks the next piece. Returns whether the chain can continue in a further one.
+    pub(crate) fn push(&mut self, piece: &[u8]) -> bool {
         let mut rest = std::mem::take(&mut self.rest);
         rest.extend_from_slice(piece);
         let mut at = 0;
@@ -54,7 +53,7 @@ impl Verifier {
                 self.rest = rest;
                 return !piece.is_empty();
             };
-            let Some(chain) = self.chain_after(bytes, &mut visit) else { break };
+            let Some(chain) = self.chain_after(bytes) else { break };
             (self.chain, at) = (Some(chain), at + length);
             self.end.offset += length as u32;
         }
@@ -72,14 +71,13 @@ impl Verifier {
         (length <= (self.config.segment_bytes - self.end.offset) as usize).then_some(length)
     }
 
-    fn chain_after(&self, bytes: &[u8], visit: impl FnOnce(RecordRef<'_>)) -> Option<u64> {
+    fn chain_after(&self, bytes: &[u8]) -> Option<u64> {
         let (log_id, segment) = (self.config.log_id, self.end.segment);
         let Some(chain) = self.chain else {
             return Some(SegmentHeader::read(bytes, log_id, segment)?.chain);
         };
         let found =
             record::read(SegmentId { log_id, segment }, bytes).filter(|it| it.chain == chain)?;
-        visit(found.at(self.end));
         Some(next_chain(chain, found.crc))
     }
 }

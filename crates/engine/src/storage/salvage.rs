@@ -7,7 +7,7 @@ use bytes::Bytes;
 
 use super::{Reading, Storage};
 use crate::{
-    log::{self, Extent, verifier::Verifier},
+    log::{self, Extent, scanner::Scanner},
     replica::set::{ShardIndex, Shards},
 };
 
@@ -15,7 +15,7 @@ use crate::{
 #[derive(Debug)]
 pub(super) struct Salvage {
     shards: Vec<ShardIndex>,
-    current: Verifier,
+    current: Scanner,
     waiting: VecDeque<u32>,
 }
 
@@ -26,7 +26,7 @@ impl Storage {
         if self.salvage.is_none() && !salvaging.is_empty() {
             let mut waiting = VecDeque::from_iter(self.space.segments.keys().copied());
             let Some(first) = waiting.pop_front() else { return };
-            let current = Verifier::new(config, first);
+            let current = Scanner::new(config, first);
             self.read_next(Salvage { shards: salvaging, current, waiting });
         }
     }
@@ -37,7 +37,7 @@ impl Storage {
         self.salvage = Some(salvage);
     }
 
-    /// Passes the records of a piece to their shards. A segment is read up to its first damage.
+    /// Passes the records of a piece to their shards. A piece that cannot be read has none.
     pub(crate) fn salvaged(
         &mut self,
         config: log::Config,
@@ -45,20 +45,24 @@ impl Storage {
         result: Result<Bytes, String>,
     ) {
         let mut salvage = self.salvage.take().expect("it has requested the read");
-        let continues = salvage.current.push(&result.unwrap_or_default(), |record| {
+        let piece = result.unwrap_or_else(|_| {
+            let Extent { place, length } = salvage.current.next_piece();
+            vec![0; self.writer.readable(place, length) as usize].into()
+        });
+        salvage.current.push(&piece, |record| {
             let index = salvage.shards.iter().find(|it| shards[**it].id().0 == record.shard);
             index.into_iter().for_each(|index| shards.get_mut(*index).store.salvage(&record));
         });
         // Without a search, the segments may be gone.
         salvage.shards.retain(|index| shards[*index].store.is_salvaging());
-        if !continues {
+        if piece.is_empty() {
             let Some(next) = salvage.waiting.pop_front() else {
                 return salvage
                     .shards
                     .iter()
                     .for_each(|it| shards.get_mut(*it).store.end_salvage());
             };
-            salvage.current = Verifier::new(config, next);
+            salvage.current = Scanner::new(config, next);
         }
         if !salvage.shards.is_empty() {
             self.read_next(salvage);

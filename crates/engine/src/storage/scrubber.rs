@@ -186,7 +186,7 @@ impl Scrubber {
         self.read_ended = Some(now);
         // After a failed read the chain ends too.
         let piece = result.unwrap_or_default();
-        let end = self.current.take_if(|verifier| !verifier.push(&piece, |_| {}))?.end();
+        let end = self.current.take_if(|verifier| !verifier.push(&piece))?.end();
         self.suspects.remove(&end.segment);
         if !shards.iter().any(|shard| shard.store.has_data_after(end)) {
             self.damaged.remove(&end.segment);
