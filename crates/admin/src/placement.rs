@@ -4,7 +4,10 @@ use std::{fmt, ops::RangeInclusive};
 
 use swarmmq_protocol::id::{NodeId, ShardId};
 
-use crate::json::{names, view};
+use crate::{
+    group::size,
+    json::{names, view},
+};
 
 /// Weight of a node that states none.
 pub const WEIGHT: u16 = 100;
@@ -88,6 +91,8 @@ view! {
         pub moves: Vec<Move>,
         /// What the planner proposes, and leaves to the operator.
         pub address_moves: Vec<AddressProposal>,
+        /// The intended replicas that their nodes have no space for.
+        pub misfits: Vec<Misfit>,
         /// Why the planner does nothing, or less than usual, for people. Empty: nothing holds it
         /// back.
         pub held_back: String,
@@ -102,6 +107,50 @@ impl PlacementReport {
         let others = self.shards.iter().filter(|shard| !except.contains(&shard.id));
         let led = others.filter_map(|shard| Some((shard, load_of(shard.leader)?)));
         led.min_by_key(|(shard, node)| (shard.load.cost(), node.cost())).map(|(shard, _)| shard)
+    }
+}
+
+names! {
+    /// What a replica takes of its node.
+    Resource {
+        Disk = 0, "disk", "disk space above its reserve";
+        Memory = 1, "memory", "memory for the index";
+    }
+}
+
+view! {
+    /// A new replica that does not fit on its node. Its shard keeps the replicas that it has.
+    #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+    pub struct Misfit {
+        /// A data shard.
+        pub shard: ShardId,
+        /// Where the replica belongs.
+        pub node: NodeId,
+        /// What that has too little of.
+        pub lacks: Resource,
+        /// What the replica takes of it.
+        pub needed_bytes: u64,
+        /// What the replicas that fit leave of it.
+        pub free_bytes: u64,
+    }
+}
+
+impl Misfit {
+    /// What is wrong with its node, for people.
+    pub fn what(&self) -> String {
+        format!("has too little {} for a replica of shard {}", self.lacks.name(), self.shard.0)
+    }
+
+    /// By how much, for people.
+    pub fn figures(&self) -> String {
+        let [needed, free] = [self.needed_bytes, self.free_bytes].map(size);
+        format!("it needs {needed}, and the node has {free} of {} left", self.lacks.meaning())
+    }
+}
+
+impl fmt::Display for Misfit {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "node {} {}: {}", self.node.0, self.what(), self.figures())
     }
 }
 

@@ -208,7 +208,10 @@ variants! {
         /// Asks for the key that authenticates backups.
         BackupKey = 65,
         /// Asks for zones, leaders, loads and the next moves. Needs no quorum.
-        Placement = 66,
+        Placement {
+            /// List the replicas that would not fit if this node were drained.
+            without: Option<NodeId>,
+        } = 66,
         /// Chooses the leader of a shard against the planner, or lifts that.
         Pin {
             /// A data shard.

@@ -388,13 +388,15 @@ async fn move_to(
         Some(to) => to,
         None => {
             let response =
-                client.admin(AdminRequest::Placement).await.map_err(|error| match error {
-                    // The rule for looking would not do for the move.
-                    swarmmq_client::Error::Failed { code: Code::NotAllowed, .. } => {
-                        let why = "moving an address needs the rule admin:*";
-                        Failure::new(4, "not_allowed", why, "use root's keyring")
+                client.admin(AdminRequest::Placement { without: None }).await.map_err(|error| {
+                    match error {
+                        // The rule for looking would not do for the move.
+                        swarmmq_client::Error::Failed { code: Code::NotAllowed, .. } => {
+                            let why = "moving an address needs the rule admin:*";
+                            Failure::new(4, "not_allowed", why, "use root's keyring")
+                        }
+                        error => error.into(),
                     }
-                    error => error.into(),
                 })?;
             let Some(AdminResponse::Placement(report)) = response else { return Err(unexpected()) };
             // Where it has several shards, the cluster says why it cannot move.

@@ -71,12 +71,13 @@ async fn pin(client: &SwarmMq, shard: u32, node: Option<u16>, as_json: bool) -> 
 }
 
 fn plan(report: &PlacementReport, as_json: bool) {
-    let PlacementReport { seen_by, moves, address_moves, held_back, .. } = report;
+    let PlacementReport { seen_by, moves, address_moves, misfits, held_back, .. } = report;
     if as_json {
         let fields = [
             ("seen_by", seen_by.json()),
             ("moves", moves.json()),
             ("address_moves", address_moves.json()),
+            ("misfits", misfits.json()),
             ("held_back", held_back.json()),
         ];
         return print_line(json_object(&fields));
@@ -98,6 +99,7 @@ fn plan(report: &PlacementReport, as_json: bool) {
         let shards = counted(count, "shard");
         print_line(format!("replicas of {shards} are still to move: see `swarmmq placement ls`"));
     }
+    misfits.iter().for_each(|misfit| print_line(format!("does not fit: {misfit}")));
     if !held_back.is_empty() {
         print_line(held_back);
     }

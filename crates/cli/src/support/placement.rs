@@ -5,13 +5,24 @@ use swarmmq_admin::{
     placement::{PlacementReport, ShardPlacement},
 };
 use swarmmq_client::{AdminRequest, AdminResponse, SwarmMq};
-use swarmmq_protocol::{id::ShardId, order::Order};
+use swarmmq_protocol::{
+    id::{NodeId, ShardId},
+    order::Order,
+};
 
 use super::{addresses, output::Outcomes, reasons::unexpected};
 
 /// The placement as one node sees it.
 pub(crate) async fn report(client: &SwarmMq) -> Outcomes<PlacementReport> {
-    match client.admin(AdminRequest::Placement).await? {
+    report_without(client, None).await
+}
+
+/// The same, with the replicas that would not fit if a node were drained.
+pub(crate) async fn report_without(
+    client: &SwarmMq,
+    without: Option<NodeId>,
+) -> Outcomes<PlacementReport> {
+    match client.admin(AdminRequest::Placement { without }).await? {
         Some(AdminResponse::Placement(report)) => Ok(*report),
         _ => Err(unexpected()),
     }

@@ -89,7 +89,7 @@ impl Request {
                 | AdminRequest::AddressInfo { .. }
                 | AdminRequest::GroupList { .. }
                 | AdminRequest::Routes
-                | AdminRequest::Placement
+                | AdminRequest::Placement { .. }
                 | AdminRequest::RouteExplain { .. }
                 | AdminRequest::SettingList
                 | AdminRequest::SettingCheck { .. }

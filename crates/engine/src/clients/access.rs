@@ -123,7 +123,7 @@ fn need_of_request(request: &AdminRequest) -> Need<'_> {
         AdminRequest::ProducerTakeOver { .. } => Need::Somewhere(Verb::Publish),
         AdminRequest::Status
         | AdminRequest::Routes
-        | AdminRequest::Placement
+        | AdminRequest::Placement { .. }
         | AdminRequest::History(_)
         | AdminRequest::Overview(_)
         | AdminRequest::Identify

@@ -14,7 +14,7 @@ use swarmmq_admin::{
 };
 use swarmmq_catalog::{access::Owned, replicas::node_of, summary::metadata_bytes};
 use swarmmq_protocol::{
-    id::{Address, NodeId, ProducerId},
+    id::{Address, NodeId, ProducerId, ShardId},
     limits::{FRAME_BYTES_MAX, PRODUCERS_PER_SHARD_MAX},
     mac,
     principal::{PrincipalName, ROOT},
@@ -28,7 +28,10 @@ use swarmmq_queues::{
     usage::{GROUP_MEMORY_BYTES, Overdrawn, Usage, Usages},
 };
 
-use super::Context;
+use super::{
+    Context,
+    copies::{self, Copies},
+};
 use crate::{
     messages::peer::{PeerMessage, UsageReport},
     replica::{Shard, set::ShardIndex},
@@ -56,6 +59,7 @@ pub(crate) struct Capacity {
     pub(crate) free_bytes: Option<u64>,
     /// Memory of addresses, and of groups without their entries, as of the latest count.
     groups: Usages,
+    pub(super) copies: Copies,
     sent: UsageReport,
     received: BTreeMap<NodeId, UsageReport>,
 }
@@ -63,6 +67,7 @@ pub(crate) struct Capacity {
 impl Capacity {
     /// Replaces the report of another node.
     pub(crate) fn reported(&mut self, from: NodeId, report: UsageReport) {
+        self.copies.sizes.extend(report.sizes.iter().copied());
         self.received.insert(from, report);
     }
 
@@ -99,6 +104,7 @@ impl Context {
         }
         if node == self.me() {
             seen += self.capacity.groups.of(owner);
+            seen.memory_bytes += owner.map_or(self.capacity.copies.reserved.memory_bytes, |_| 0);
         }
         let Some(report) = self.capacity.received.get(&node) else { return seen };
         let all = Usage { memory_bytes: report.memory_bytes, stored_bytes: 0 };
@@ -115,12 +121,32 @@ impl Context {
         Share { max: self.budget_of(node), used: memory(None), own: owner.map(|_| memory(owner)) }
     }
 
+    /// Disk space of `node` that is neither taken nor reserved.
+    fn free_disk_of(&self, node: NodeId) -> u64 {
+        let Capacity { free_bytes, copies, received, .. } = &self.capacity;
+        let own = || free_bytes.map(|free| free.saturating_sub(copies.reserved.stored_bytes));
+        if node == self.me() { own() } else { received.get(&node).map(|it| it.free_bytes) }
+            .unwrap_or(u64::MAX)
+    }
+
     /// The part of a principal in the disk of `node`. The whole is what others have left.
     pub(crate) fn disk_of(&self, node: NodeId, owner: Owner) -> Share {
-        let reported = || self.capacity.received.get(&node).map(|report| report.free_bytes);
-        let free = if node == self.me() { self.capacity.free_bytes } else { reported() };
         let own = self.usage_on(node, Some(owner)).stored_bytes;
-        Share { max: free.unwrap_or(u64::MAX).saturating_add(own), used: own, own: Some(own) }
+        Share { max: self.free_disk_of(node).saturating_add(own), used: own, own: Some(own) }
+    }
+
+    /// What `node` has left for new replicas. They may take all that a replica can come to hold, so
+    /// that a full node can be replaced by an equal one.
+    pub(crate) fn space_of(&self, node: NodeId) -> Usage {
+        let memory_bytes = for_consuming(self.memory_of(node, None)).left();
+        Usage { memory_bytes, stored_bytes: self.free_disk_of(node) }
+    }
+
+    /// Whether `node` has reserved space for a replica of `shard`. `None`: it has not decided.
+    pub(super) fn verdict_of(&self, node: NodeId, shard: ShardId) -> Option<bool> {
+        let Capacity { copies, received, .. } = &self.capacity;
+        let all = if node == self.me() { &copies.verdicts } else { &received.get(&node)?.copies };
+        all.iter().find(|(id, _)| *id == shard).map(|(_, fits)| *fits)
     }
 
     pub(crate) fn stores(&self) -> impl Iterator<Item = NodeId> {
@@ -255,9 +281,7 @@ fn grants(
 ) -> Grants {
     let mut free = BTreeMap::new();
     for (owner, share) in shares {
-        // Beyond what messages can take: consuming must go on when they have filled the memory.
-        let max = share.overdraft().max.saturating_add(GROUP_BYTES_MIN);
-        let left = Share { max, ..share }.left();
+        let left = for_consuming(share).left();
         free.entry(owner).and_modify(|it: &mut u64| *it = left.min(*it)).or_insert(left);
     }
     let (parts, data) = (cx.shards.data().len() as u64, shard.data());
@@ -273,8 +297,13 @@ fn grants(
     Grants { of_root: bounds(None, of_all), of_principals: of_principals.collect() }
 }
 
+/// More than messages can take: consuming must go on when they have filled the memory.
+fn for_consuming(share: Share) -> Share {
+    Share { max: share.overdraft().max.saturating_add(GROUP_BYTES_MIN), ..share }
+}
+
 /// `bytes` cut to its six highest bits, so that not every write changes a report.
-fn roughly(bytes: u64) -> u64 {
+pub(super) fn roughly(bytes: u64) -> u64 {
     let cut = bytes.checked_ilog2().unwrap_or(0).saturating_sub(5);
     bytes >> cut << cut
 }
@@ -282,6 +311,7 @@ fn roughly(bytes: u64) -> u64 {
 /// Counts anew, and sends the report of this node to the others if it has changed.
 pub(crate) fn announce(cx: &mut Context) {
     count_groups(cx);
+    copies::reserve(cx);
     grant(cx);
     let owners = cx.shards.catalog().access.names();
     let usage = |owner| (cx.usage_on(cx.me(), Some(owner)), cx.led_bytes(owner));
@@ -289,7 +319,9 @@ pub(crate) fn announce(cx: &mut Context) {
     let report = UsageReport {
         budget_bytes: cx.budget_of(cx.me()),
         memory_bytes: cx.capacity.budget_bytes.map_or(0, |_| cx.memory_of(cx.me(), None).used),
-        free_bytes: cx.capacity.free_bytes.filter(|_| !owners.is_empty()).map_or(u64::MAX, roughly),
+        free_bytes: cx.capacity.free_bytes.map_or(u64::MAX, |_| roughly(cx.free_disk_of(cx.me()))),
+        sizes: copies::sizes(cx),
+        copies: cx.capacity.copies.verdicts.clone(),
         principals: principals.filter(|(_, (usage, _))| *usage != Usage::default()).collect(),
     };
     if report != cx.capacity.sent {
@@ -324,6 +356,7 @@ pub(crate) fn problems(cx: &Context) -> Vec<Problem> {
     }
     problems.extend(producers_problem(cx, Owner::of(mac::owned_by(ROOT, ProducerId(0))), ROOT));
     problems.extend(limited_groups(cx).take(LIMITED_GROUPS_MAX));
+    problems.extend(copies::problems(cx));
     problems
 }
 

@@ -3,6 +3,7 @@
 //! It gets this with each message, and appends its [`Actions`] to it.
 
 pub(crate) mod capacity;
+mod copies;
 pub(crate) mod leaders;
 pub(crate) mod loads;
 pub(crate) mod reach;

@@ -357,8 +357,12 @@ record! {
         pub(crate) budget_bytes: u64,
         /// Memory that it takes; 0 if there is no limit.
         pub(crate) memory_bytes: u64,
-        /// Free disk space above the reserve. Unlimited while there are no principals to share it.
+        /// Free disk space above the reserve, less what new replicas will take.
         pub(crate) free_bytes: u64,
+        /// For each shard that it leads: what a new replica takes.
+        pub(crate) sizes: Vec<(ShardId, Usage)>,
+        /// For each replica that it is to get: whether it has reserved that.
+        pub(crate) copies: Vec<(ShardId, bool)>,
         /// For each principal: what it has on this node, and its bytes in the shards that the node
         /// leads.
         pub(crate) principals: Vec<(Owner, (Usage, u64))>,
@@ -371,6 +375,8 @@ impl Default for UsageReport {
             budget_bytes: u64::MAX,
             memory_bytes: 0,
             free_bytes: u64::MAX,
+            sizes: Vec::new(),
+            copies: Vec::new(),
             principals: Vec::new(),
         }
     }

@@ -33,7 +33,7 @@ pub(super) fn is_allowed(request: &OperationRequest) -> bool {
                 | AdminRequest::History(_)
                 | AdminRequest::Overview(_)
                 | AdminRequest::Routes
-                | AdminRequest::Placement
+                | AdminRequest::Placement { .. }
                 | AdminRequest::SettingsReport
                 | AdminRequest::RouteExplain { .. }
                 | AdminRequest::ChooseGeneration

@@ -409,8 +409,12 @@ impl Node {
                 let status = AdminResponse::Status(self.status());
                 self.context.actions.respond(&client, &AdminReply(status));
             }
-            OperationRequest::Admin(AdminRequest::Placement) => {
-                let report = AdminResponse::Placement(Box::new(self.placement(true)));
+            OperationRequest::Admin(AdminRequest::Placement { without }) => {
+                let mut report = self.placement(true);
+                if let Some(node) = without {
+                    report.misfits = reports::placement::misfits_without(&self.context, node);
+                }
+                let report = AdminResponse::Placement(Box::new(report));
                 self.context.actions.respond(&client, &AdminReply(report));
             }
             OperationRequest::Admin(AdminRequest::SettingsReport) => {

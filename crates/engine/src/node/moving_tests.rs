@@ -245,3 +245,51 @@ fn a_large_snapshot_is_sent_a_few_parts_at_a_time() {
     let messages = &queues[&Address::parse("a").unwrap()].messages;
     assert_eq!(messages.len(), frames as usize * per_frame as usize);
 }
+
+/// Found bug: a copy filled a small disk, and the good replica was given up for it.
+#[test]
+fn a_replica_that_does_not_fit_is_named_and_waits_and_its_shard_keeps_the_others() {
+    let small = |is_disk| match is_disk {
+        true => Input::DiskSpace { free_bytes: config().reserve_bytes + (1 << 20) },
+        false => Input::Memory { budget_bytes: 100_000 },
+    };
+    for (is_disk, lacks) in [(true, "disk"), (false, "memory")] {
+        let (mut cluster, sender) = (healthy(3), Sender::new(1));
+        let (client, shard) = (cluster.connect(NodeId(1)), sender.shard("a", None, false));
+        cluster.make(client, "a");
+        cluster.request(client, &sender.open(shard, "a"));
+        for first in (1..=20_000).step_by(250) {
+            let sealed = (first..first + 250).map(|it| sender.seal(shard, "a", None, it, 0));
+            cluster.request(client, &publish(shard, sealed));
+        }
+        // Their leases count as 10 MB.
+        cluster.request(client, &subscribe("a", "g", 1, 20_000, vec![]));
+        let index = cluster.node(NodeId(1)).context.shards.find(shard).unwrap();
+        cluster.pass(Duration::from_secs(2));
+        cluster.add(4, 7);
+        cluster.input(NodeId(4), small(is_disk));
+        cluster.pass(Duration::from_secs(5));
+        let drain = |draining| AdminRequest::NodeDrain { node: NodeId(3), draining };
+        let foreseen =
+            reports::placement::misfits_without(&cluster.node(NodeId(2)).context, NodeId(3));
+        assert_eq!(
+            Vec::from_iter(foreseen.iter().map(|it| (it.shard, it.node))),
+            [(shard, NodeId(4))]
+        );
+        assert_eq!(administrate(&mut cluster, client, drain(true)), None);
+        let held = |cluster: &mut Cluster| {
+            let shards = cluster.node(NodeId(1)).status().shards;
+            Vec::from_iter(shards.iter().filter(|it| it.replicas.contains(&3)).map(|it| it.id))
+        };
+        for _ in 0..1000 {
+            cluster.pass(Duration::from_millis(10));
+            assert!(cluster.node(NodeId(4)).context.shards[index].membership().is_empty());
+        }
+        assert_eq!(held(&mut cluster), [shard]);
+        let what = format!("has too little {lacks} for a replica of shard {}", shard.0);
+        assert!(cluster.node(NodeId(1)).status().problems.iter().any(|it| it.what == what));
+        cluster.input(NodeId(4), Input::DiskSpace { free_bytes: 1 << 40 });
+        cluster.input(NodeId(4), Input::Memory { budget_bytes: 1 << 30 });
+        cluster.until("node 3 is empty", Duration::from_secs(10), |it| held(it).is_empty());
+    }
+}

@@ -228,7 +228,7 @@ impl Placement {
         let is_paused = cx.restricted.contains(&Subject::Placement);
         self.lost_nodes.track(cx, nodes);
         self.planning.step(cx, nodes);
-        let copied_later = copy_limit::waiting(&cx.shards, nodes);
+        let copied_later = copy_limit::waiting(cx, nodes);
         // A removed node still answers for a moment, but no majority may count on it.
         let members = &cx.shards.catalog().members.nodes;
         let up = nodes.iter().filter(|(node, state)| state.is_up && members.contains_key(node));
@@ -247,8 +247,12 @@ impl Placement {
                 continue;
             }
             let members = &cx.shards.catalog().members;
-            let intended = members.placement(cx.shards[shard].id());
-            let waits = copied_later.contains(&shard) && !is_paused;
+            let (intended, waits) =
+                (members.placement(cx.shards[shard].id()), copied_later.contains(&shard));
+            let feasible = cx.feasible(shard, &intended, &is_up);
+            is_steady &= feasible.is_some();
+            let waits = feasible.is_none() || waits && !is_paused;
+            let intended = feasible.unwrap_or(intended);
             if !waits && !cx.shards.quiet_mut(shard).steer(cx.now, &intended, &is_up, &may_lead) {
                 is_steady = false;
                 cx.shards.mark(shard);

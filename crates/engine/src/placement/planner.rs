@@ -37,6 +37,8 @@ pub(crate) struct PlannedShard {
     /// The preferred leader; while that one may not lead, the actual one.
     pub(crate) leader: NodeId,
     pub(crate) replicas: Vec<NodeId>,
+    /// Nodes that have no space for a replica.
+    pub(crate) too_small: Vec<NodeId>,
     /// See [`Load::cost`](swarmmq_admin::placement::Load::cost).
     pub(crate) cost: u64,
     pub(crate) is_pinned: bool,
@@ -158,6 +160,7 @@ impl<'a> Planner<'a> {
         let fit = self.cluster.nodes.iter().filter(|(_, node)| node.may_lead).map(|(id, _)| *id);
         let mut nodes: Vec<NodeId> =
             fit.filter(|node| may_copy || shard.replicas.contains(node)).collect();
+        nodes.retain(|node| !shard.too_small.contains(node));
         let best_zone = nodes.iter().map(|node| self.zone_rank(*node)).min();
         nodes.retain(|node| Some(self.zone_rank(*node)) == best_zone);
         let holders = nodes.iter().filter(|node| shard.replicas.contains(node));

@@ -34,7 +34,15 @@ fn cluster(zones: &str) -> Cluster {
     let shard = |id| {
         let replicas = voters(&members, id);
         let (id, leader) = (ShardId(id), replicas[0]);
-        PlannedShard { id, leader, replicas, cost: 0, is_pinned: false, is_resting: false }
+        PlannedShard {
+            id,
+            leader,
+            replicas,
+            too_small: Vec::new(),
+            cost: 0,
+            is_pinned: false,
+            is_resting: false,
+        }
     };
     let node = |zone: &Option<Zone>| Node { zone: zone.clone(), weight: WEIGHT, may_lead: true };
     Cluster {

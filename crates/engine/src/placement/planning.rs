@@ -10,6 +10,7 @@ use swarmmq_admin::{
 use swarmmq_catalog::{event::CatalogEvent, replicas::node_of};
 use swarmmq_overlay::Overlay;
 use swarmmq_protocol::{id::NodeId, time::Instant};
+use swarmmq_queues::usage::Usage;
 
 use super::{
     NodeStates,
@@ -89,7 +90,8 @@ impl Planning {
             let least = cluster.round_trips_us.entry(*pair).or_insert(*us);
             *least = (*us).min(*least);
         }
-        cx.shards.data().for_each(|index| add_shard(cx, &mut cluster, index));
+        let spaces = Vec::from_iter(cx.stores().map(|node| (node, cx.space_of(node))));
+        cx.shards.data().for_each(|index| add_shard(cx, &mut cluster, index, &spaces));
         cluster
     }
 
@@ -130,7 +132,7 @@ impl Planning {
     }
 }
 
-fn add_shard(cx: &Context, cluster: &mut Cluster, index: ShardIndex) {
+fn add_shard(cx: &Context, cluster: &mut Cluster, index: ShardIndex, spaces: &[(NodeId, Usage)]) {
     let (id, members) = (cx.shards[index].id(), &cx.shards.catalog().members);
     let intended = members.placement(id).voters;
     let voters = cx.voters(index);
@@ -145,7 +147,16 @@ fn add_shard(cx: &Context, cluster: &mut Cluster, index: ShardIndex) {
     });
     let (leader, cost) = (actual.unwrap_or(preferred), cx.loads.of(id).cost());
     let is_pinned = members.assignments.pin(id).is_some();
-    cluster.shards.push(PlannedShard { id, leader, replicas, cost, is_pinned, is_resting });
+    let too_small = cx.too_small_for(index, spaces);
+    cluster.shards.push(PlannedShard {
+        id,
+        leader,
+        replicas,
+        too_small,
+        cost,
+        is_pinned,
+        is_resting,
+    });
 }
 
 /// Why the planner makes no moves at all, for people.

@@ -24,7 +24,7 @@ use swarmmq_protocol::{
 use swarmmq_queues::{
     bug::Bugs,
     message::{Message as Stored, MessageName},
-    payload::{NOWHERE, Position},
+    payload::{Live, NOWHERE, Position},
     state::State,
 };
 
@@ -125,6 +125,8 @@ pub struct SnapshotReceiver {
     heard_at: Instant,
     /// Number of consecutive timeouts.
     timeouts: u32,
+    /// The payloads that it has handed to the log.
+    pub(super) fetched: Live,
 }
 
 impl SnapshotReceiver {
@@ -140,7 +142,14 @@ impl SnapshotReceiver {
 
     fn with(now: Instant, purpose: SnapshotPurpose) -> Self {
         let progress = SnapshotProgress::State(ReceivedParts::default(), Decoder::default());
-        Self { purpose, progress, requests: 0, heard_at: now, timeouts: 0 }
+        Self {
+            purpose,
+            progress,
+            requests: 0,
+            heard_at: now,
+            timeouts: 0,
+            fetched: Live::default(),
+        }
     }
 
     /// Whether the snapshot replaces damaged data.
@@ -260,7 +269,11 @@ impl SnapshotReceiver {
         let SnapshotProgress::Payloads(held) = &mut self.progress else { return };
         (self.heard_at, self.timeouts) = (now, 0);
         self.requests = self.requests.saturating_sub(1);
-        payloads.iter().for_each(|payload| held.arrived(payload, store));
+        let mut store = |payload: &SentPayload, sealed: &[u8]| {
+            self.fetched += Live { messages: 1, bytes: sealed.len() as u64 };
+            store(payload, sealed)
+        };
+        payloads.iter().for_each(|payload| held.arrived(payload, &mut store));
     }
 
     /// Whether the state is complete. Payloads can still be missing.

@@ -1,7 +1,7 @@
 //! Snapshots of a replica: those that it writes, and those that replicas send each other.
 
 use swarmmq_protocol::id::{Address, NodeId};
-use swarmmq_queues::{bug::Bug, producers::Producers};
+use swarmmq_queues::{bug::Bug, producers::Producers, usage::Usage};
 
 use super::{
     Shard, Work,
@@ -9,9 +9,36 @@ use super::{
     snapshot_receiver::{SentPayload, SnapshotPart},
     store::Status,
 };
-use crate::{log::Writer, raft::consensus::Restored, time::Now};
+use crate::{
+    log::{
+        Writer,
+        record::{ALIGN, RECORD_HEADER_BYTES},
+    },
+    raft::consensus::Restored,
+    time::Now,
+};
+
+/// What the record of a copied payload takes beside it, at most.
+const RECORD_BYTES: u64 = (RECORD_HEADER_BYTES + ALIGN) as u64;
 
 impl Shard {
+    /// Memory and disk space of a new replica with this state. Cost: O(segments).
+    pub(crate) fn copy_size(&self) -> Usage {
+        let Usage { memory_bytes, stored_bytes } = self.data().usage(None);
+        let messages: u64 = self.data().live_segments().values().map(|it| it.messages).sum();
+        // The log has the index twice, which is less than it counts as in memory.
+        Usage { memory_bytes, stored_bytes: stored_bytes + RECORD_BYTES * messages + memory_bytes }
+    }
+
+    /// The part of a copy that this replica has already.
+    pub(crate) fn copied(&self) -> Usage {
+        let mut own = self.copy_size();
+        if let Some(fetched) = self.store.snapshot_receiver.as_ref().map(|it| it.fetched) {
+            own.stored_bytes += fetched.bytes + RECORD_BYTES * fetched.messages;
+        }
+        own
+    }
+
     /// Requests what a snapshot still lacks, and uses it once it is complete.
     pub(super) fn advance_snapshot_receiver(
         &mut self,

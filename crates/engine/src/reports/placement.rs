@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use swarmmq_admin::{
-    placement::{AddressProposal, Load, NodePlacement, PlacementReport, ShardPlacement},
+    placement::{AddressProposal, Load, Misfit, NodePlacement, PlacementReport, ShardPlacement},
     status::{Problem, Severity},
 };
 use swarmmq_catalog::{
@@ -88,8 +88,18 @@ pub(crate) fn report(this: &NodeView<'_>, states: &NodeStates, plans: bool) -> P
     };
     let listed = if plans && off.is_none() { MOVES_LISTED_MAX } else { 0 };
     let moves = cluster.plan().take(listed).collect();
-    let (seen_by, address_moves) = (cx.me(), Vec::new());
-    with_proposals(cx, PlacementReport { seen_by, nodes, shards, moves, address_moves, held_back })
+    let (seen_by, address_moves, misfits) = (cx.me(), Vec::new(), cx.misfits(members));
+    with_proposals(
+        cx,
+        PlacementReport { seen_by, nodes, shards, moves, address_moves, misfits, held_back },
+    )
+}
+
+/// The replicas that would not fit if `node` were drained.
+pub(crate) fn misfits_without(cx: &Context, node: NodeId) -> Vec<Misfit> {
+    let mut members = cx.shards.catalog().members.clone();
+    members.nodes.entry(node).and_modify(|member| member.draining = true);
+    cx.misfits(&members)
 }
 
 /// Adds the addresses that only `address move` can part, each with a shard of its own that has less

@@ -13,7 +13,7 @@ use swarmmq_admin::{
     json::{Json, json_object},
     overrides::{OverrideChange, OverrideList, OverrideState},
     overview::Overview,
-    placement::{Goal, PlacementReport},
+    placement::{Goal, PlacementReport, Resource},
     route::RouteWhy,
     status::{NodeState, Severity},
     trial::{SettingsReport, Verdict},
@@ -222,6 +222,7 @@ fn the_page_lists_every_value_of_every_enumeration() {
         ("Severity", known::<Severity>()),
         ("OverrideState", known::<OverrideState>()),
         ("Goal", known::<Goal>()),
+        ("Resource", known::<Resource>()),
         ("Verdict", known::<Verdict>()),
     ];
     assert_eq!(rows("| enumeration | values |").len(), all.len());

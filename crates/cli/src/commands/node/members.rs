@@ -123,7 +123,11 @@ pub(crate) async fn run(command: &MemberCommand, target: &Target, as_json: bool)
         MemberCommand::Token { expires, node } => token(&client, *expires, *node, as_json).await,
         MemberCommand::Drain { node, undo: true, .. } => undo(&client, *node, as_json).await,
         MemberCommand::Drain { node, force, timeout, .. } => {
-            let drained = drain(&client, *node, *force, *timeout).await;
+            let drained = async {
+                name_misfits(&client, *node).await?;
+                drain(&client, *node, *force, *timeout).await
+            };
+            let drained = drained.await;
             drained.map(|()| print_result(as_json, &json!({"node": node, "draining": true, "shards": 0}), || {
                 format!("node {node} is empty; `swarmmq node remove {node}` removes it, `swarmmq node drain {node} --undo` keeps it")
             }))
@@ -179,6 +183,13 @@ async fn undo(client: &SwarmMq, node: u16, as_json: bool) -> Outcomes<u8> {
     Ok(print_result(as_json, &json!({"node": node, "draining": false}), || {
         format!("node {node} can hold replicas again")
     }))
+}
+
+/// Says which replicas would not fit if `node` were drained, and returns their number.
+async fn name_misfits(client: &SwarmMq, node: u16) -> Outcomes<usize> {
+    let misfits = placement::report_without(client, Some(NodeId(node))).await?.misfits;
+    misfits.iter().for_each(|misfit| note(format!("does not fit without node {node}: {misfit}")));
+    Ok(misfits.len())
 }
 
 /// Drains a node and waits until it is empty.
@@ -237,6 +248,7 @@ async fn wait_until_empty(client: &SwarmMq, node: u16, timeout: Duration) -> Out
 async fn why_waiting(client: &SwarmMq, plan: &Plan) -> String {
     match placement::report(client).await {
         Ok(report) if report.held_back.contains("paused") => format!("; {}", report.held_back),
+        Ok(report) if !report.misfits.is_empty() => format!("; {}", report.misfits[0]),
         _ if plan.down > 0 => {
             "; those that belong on a dead node wait until it is back, lost or removed".to_owned()
         }
@@ -272,12 +284,14 @@ async fn check_removal(client: &SwarmMq, node: u16, force: bool) -> Outcomes<Pla
 
 async fn preview_removal(client: &SwarmMq, node: u16, force: bool, as_json: bool) -> Outcomes<u8> {
     let plan = check_removal(client, node, force).await?;
+    let misfits = name_misfits(client, node).await?;
     let object = json!({
         "node": node,
         "dry_run": true,
         "shards": plan.shards,
         "copies": plan.copies_now,
         "copies_after": plan.copies_after,
+        "misfits": misfits,
     });
     Ok(print_result(as_json, &object, || {
         let outcome = if force { "be given up at once" } else { "move to other nodes first" };
@@ -296,6 +310,7 @@ async fn remove(
     as_json: bool,
 ) -> Outcomes<u8> {
     let plan = check_removal(client, node, force).await?;
+    name_misfits(client, node).await?;
     let replicas = counted(plan.shards as u64, "replica");
     let verb = if force { "give up" } else { "first move" };
     consent.confirm(format!("remove node {node} permanently, and {verb} its {replicas}")).await?;
