@@ -77,6 +77,14 @@ variants! {
             /// Whether to only count the messages.
             dry_run: bool,
         } = 6,
+        /// Removes up to 4,096 messages of an address in each shard that disk damage has taken from
+        /// all replicas.
+        AddressPurgeLost {
+            /// Their address.
+            address: Address,
+            /// Whether to only count them, all of them.
+            dry_run: bool,
+        } = 82,
         /// Lists the groups of an address.
         GroupList {
             /// Address of the groups.

@@ -58,6 +58,7 @@ impl ShardRequest {
             Self::Settle { .. } => false,
             // The second response would not count what the first request has moved.
             Self::DeadLetters(request) => matches!(request, DeadLetterRequest::List { .. }),
+            Self::PurgeLost { dry_run, .. } => *dry_run,
             _ => true,
         }
     }

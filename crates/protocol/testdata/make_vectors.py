@@ -72,7 +72,7 @@ def admin():
     none = 0
     address, group, till = "shop.orders", "billing", "till-7"
     settings = (some(60_000), some(3), some(5_000), some(1 << 30), none, some(9), none, some(1), none, none, none, some(4096), some(3))
-    groups = [(group, 10, 1500, 2, 1, 3, (2, 3_600_000), TIME_MS, 4, (200, 1000), some(TIME_MS))]
+    groups = [(group, 10, 1500, 2, 1, 3, (2, 3_600_000), TIME_MS, 4, (200, 1000), some(TIME_MS), some(2))]
     producer = hashlib.sha256(b"swarmmq/producer/v1" + CLUSTER + till.encode()).digest()[:16]
     message = (producer, 2, 3, 77)
     route = (2, [1, 3, 2], some(1900), [1, 2], (2, 9000, 2000), 5000, 2)
@@ -139,6 +139,7 @@ def admin():
         ("AddressMatch", 79, "shop.>", some(address)),
         ("MetadataGet", 80, address),
         ("MetadataSet", 81, address, 3, "content"),
+        ("AddressPurgeLost", 82, address, 1),
     ]
     answers = [
         ("Addresses", 79, [("a", 0), (address, 2)]),

@@ -253,6 +253,13 @@ variants! {
         } = 24,
         /// A message and its dead letters are deleted, unless it is too late.
         Cancelled(MessageRef) = 25,
+        /// Messages whose payloads no replica has are deleted, also if they are leased.
+        Lost {
+            /// Address of the queue.
+            address: Address,
+            /// Their offsets, rising.
+            offsets: Vec<Offset>,
+        } = 32,
         /// A group follows the pause and the limits that the catalog has for it.
         GroupControlled {
             /// Address of the queue.
@@ -300,6 +307,7 @@ impl Event {
             | Self::Returned { address, .. }
             | Self::DeadLettered { address, .. }
             | Self::Expired { address, .. }
+            | Self::Lost { address, .. }
             | Self::Evicted { address } => Some((address, false)),
             Self::Redriven { address, .. }
             | Self::DeadLettersPurged { address, .. }

@@ -124,7 +124,7 @@ fn is_command(cause: DeletionCause) -> bool {
     match cause {
         Purge | AddressRemoval | GroupRemoval | Seek | FirstGroup | MinimumAge => true,
         DeadLetterPurge => true,
-        Expiry | DeadLetterExpiry | Eviction | Cancellation => false,
+        Expiry | DeadLetterExpiry | Eviction | Cancellation | Loss => false,
     }
 }
 

@@ -114,6 +114,7 @@ names! {
         DeadLetterExpiry = 8, "expiry_to_dlq", "it expired, and became a dead letter of each group that had not settled it";
         Eviction = 9, "eviction", "it was settled, and gave way to new messages in a full address";
         Cancellation = 10, "cancellation", "it was cancelled";
+        Loss = 11, "loss", "it was damaged on all replicas, and an operator gave it up";
     }
 }
 

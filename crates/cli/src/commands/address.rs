@@ -11,7 +11,7 @@ use swarmmq_admin::{
     request::AdminRequest,
     response::AdminResponse,
 };
-use swarmmq_client::SwarmMq;
+use swarmmq_client::{Error, SwarmMq};
 use swarmmq_protocol::{
     error::Code,
     id::{Address, ShardId},
@@ -102,6 +102,9 @@ pub(crate) enum AddressCommand {
     Purge {
         /// Name of the address
         address: String,
+        /// Only those that disk damage has taken from all replicas
+        #[arg(long)]
+        lost: bool,
         /// Only count the messages; change nothing
         #[arg(long)]
         dry_run: bool,
@@ -543,6 +546,9 @@ pub(crate) async fn run(command: &AddressCommand, target: &Target, as_json: bool
             let removal = Removal { target, line, dead_letters: dead };
             remove(&client, as_json, removal, request, (*dry_run, *consent)).await?;
         }
+        (AddressCommand::Purge { lost: true, dry_run, consent, .. }, Some(address)) => {
+            purge_lost(&client, &address, (*dry_run, *consent), as_json).await?;
+        }
         (AddressCommand::Purge { dry_run, consent, .. }, Some(address)) => {
             let request =
                 |dry_run| AdminRequest::AddressPurge { address: address.clone(), dry_run };
@@ -558,6 +564,46 @@ pub(crate) async fn run(command: &AddressCommand, target: &Target, as_json: bool
     }
     client.close().await;
     Ok(0)
+}
+
+/// Gives up the messages that no replica has. One request takes only some of them.
+async fn purge_lost(
+    client: &SwarmMq,
+    address: &Address,
+    (dry_run, consent): (bool, Consent),
+    as_json: bool,
+) -> Outcomes<()> {
+    let request = async |dry_run| {
+        let address = address.clone();
+        match client.admin(AdminRequest::AddressPurgeLost { address, dry_run }).await {
+            Ok(Some(AdminResponse::Count { messages, .. })) => Ok(messages),
+            Ok(_) => Err(unexpected()),
+            Err(Error::Failed { code: Code::Corrupt, .. }) => Err(Failure::new(
+                1,
+                Code::Corrupt.text(),
+                "a replica may still have or find a damaged message, so it was not given up",
+                "start all nodes that hold the address, and try again when `swarmmq status` says that no replica has it",
+            )),
+            Err(error) => Err(Failure::from(error)),
+        }
+    };
+    let (found, mut removed) = (request(true).await?, 0);
+    let with = |count| format!("{} of {address} that no replica has", messages(count));
+    if !dry_run && found > 0 {
+        consent.confirm(format!("remove {}", with(found))).await?;
+        while removed < found
+            && let count @ 1.. = request(false).await?
+        {
+            removed += count;
+        }
+    }
+    let (count, verb) =
+        if dry_run { (found, "dry run: would remove") } else { (removed, "removed") };
+    match as_json {
+        true => print(&json!({"address": address.as_str(), "messages": count, "dry_run": dry_run})),
+        false => print_line(format!("{verb} {}", with(count))),
+    }
+    Ok(())
 }
 
 async fn set(

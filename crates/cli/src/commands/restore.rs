@@ -650,9 +650,10 @@ async fn refuse_outdated(
         it.address == address.as_str() && (it.deleted > 0 || group.is_some()) && !is_by_rule
     };
     if let Some(((_, time), deletion)) = later.iter().rfind(|(_, it)| has_lost(it)) {
-        if deletion.cause == DeletionCause::Cancellation {
+        if matches!(deletion.cause, DeletionCause::Cancellation | DeletionCause::Loss) {
             let message = format!(
-                "the latest deletion in {address} is a cancellation at {}, which --before-deletion does not undo; nothing was changed",
+                "the latest deletion in {address} is a {} at {}, which --before-deletion does not undo; nothing was changed",
+                deletion.cause.name(),
                 rfc3339(*time)
             );
             let hint = format!(

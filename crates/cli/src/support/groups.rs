@@ -136,7 +136,6 @@ pub(crate) fn group_table(address: &Address, groups: &[GroupInfo]) {
 /// Where disk damage holds up the delivery to `group`, if it does.
 fn stall(address: &str, name: &str, lag: u64, first_missing: Option<WallTime>) -> Option<Failure> {
     let stored_at = first_missing?;
-    let after = parse::rfc3339(stored_at.plus(Duration::from_millis(1)));
     Some(Failure::new(
         1,
         Code::Corrupt.text(),
@@ -146,7 +145,7 @@ fn stall(address: &str, name: &str, lag: u64, first_missing: Option<WallTime>) -
             parse::rfc3339(stored_at)
         ),
         format!(
-            "if another replica has it, it is repaired: try again. `swarmmq status` says if none has, and what can save it. To give up, first receive all that still arrives. With order none, skip the rest while nothing is sent or retried: `swarmmq group seek {address} {name} --to end --dry-run`. With other orders, pass its millisecond: the same with `--to {after}`; if a whole file is gone, with the end of the range that `status` gives for it"
+            "if another replica has it, it is repaired: try again. `swarmmq status` says if none has, and what can save it. To give up exactly what is lost: `swarmmq address purge {address} --lost`"
         ),
     ))
 }

@@ -74,6 +74,7 @@ impl Request {
                 }
                 AdminRequest::AddressRemove { dry_run, .. }
                 | AdminRequest::AddressPurge { dry_run, .. }
+                | AdminRequest::AddressPurgeLost { dry_run, .. }
                 | AdminRequest::GroupSeek { dry_run, .. }
                 | AdminRequest::GroupRemove { dry_run, .. } => !dry_run,
                 AdminRequest::AddressMatch { .. }

@@ -101,6 +101,7 @@ fn need_of_request(request: &AdminRequest) -> Need<'_> {
         | AdminRequest::MetadataSet { address, .. }
         | AdminRequest::AddressRemove { address, .. }
         | AdminRequest::AddressPurge { address, .. }
+        | AdminRequest::AddressPurgeLost { address, .. }
         | AdminRequest::GroupSeek { address, .. }
         | AdminRequest::Group(GroupRequest::Control { address, .. })
         | AdminRequest::MessageCancel(MessageRef { address, .. })

@@ -149,6 +149,12 @@ impl Context {
         all.iter().find(|(id, _)| *id == shard).map(|(_, fits)| *fits)
     }
 
+    /// Whether another node may still find a payload of a shard in its log, or cannot say.
+    pub(crate) fn is_repairing(&self, node: NodeId, shard: ShardIndex) -> bool {
+        let report = self.capacity.received.get(&node).filter(|_| self.reach.reaches(node));
+        node != self.me() && report.is_none_or(|it| it.repairing.contains(&self.shards[shard].id()))
+    }
+
     pub(crate) fn stores(&self) -> impl Iterator<Item = NodeId> {
         let nodes = self.shards.catalog().members.nodes.iter();
         nodes.filter(|(_, member)| member.is_store()).map(|(node, _)| *node)
@@ -322,6 +328,7 @@ pub(crate) fn announce(cx: &mut Context) {
         free_bytes: cx.capacity.free_bytes.map_or(u64::MAX, |_| roughly(cx.free_disk_of(cx.me()))),
         sizes: copies::sizes(cx),
         copies: cx.capacity.copies.verdicts.clone(),
+        repairing: cx.shards.iter().filter(|it| it.store.may_find_more()).map(Shard::id).collect(),
         principals: principals.filter(|(_, (usage, _))| *usage != Usage::default()).collect(),
     };
     if report != cx.capacity.sent {

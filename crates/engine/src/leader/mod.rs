@@ -4,6 +4,7 @@
 mod ack_batcher;
 mod consumers;
 mod dead_letters;
+mod lost;
 mod moves;
 mod peeks;
 mod publish;
@@ -185,6 +186,9 @@ impl Leader {
             ShardRequest::Peek(frame) => self.peek(cx, shard, requester, frame),
             ShardRequest::DeadLetters(request) => {
                 self.serve_dead_letters(cx, shard, requester, request)
+            }
+            ShardRequest::PurgeLost { address, dry_run } => {
+                self.purge_lost(cx, shard, requester, address, dry_run)
             }
             ShardRequest::Export(request) => {
                 cx.actions.push(Action::Export { shard, requester, step: request.step })

@@ -363,6 +363,8 @@ record! {
         pub(crate) sizes: Vec<(ShardId, Usage)>,
         /// For each replica that it is to get: whether it has reserved that.
         pub(crate) copies: Vec<(ShardId, bool)>,
+        /// The shards in which it may still find a payload that it lacks.
+        pub(crate) repairing: Vec<ShardId>,
         /// For each principal: what it has on this node, and its bytes in the shards that the node
         /// leads.
         pub(crate) principals: Vec<(Owner, (Usage, u64))>,
@@ -377,6 +379,7 @@ impl Default for UsageReport {
             free_bytes: u64::MAX,
             sizes: Vec::new(),
             copies: Vec::new(),
+            repairing: Vec::new(),
             principals: Vec::new(),
         }
     }

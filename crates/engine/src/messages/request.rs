@@ -99,6 +99,8 @@ variants! {
         DeadLetters(DeadLetterRequest) = 38,
         /// Return the size of an address's backlog and its cause.
         Backlog { address: Address } = 34,
+        /// Delete the messages of an address that no replica has, or only count them.
+        PurgeLost { address: Address, dry_run: bool } = 43,
         /// One step of a backup.
         Export(ExportRequest) = 39,
         /// Describe the message with this id, if its address begins with one of the prefixes.
@@ -220,6 +222,7 @@ pub(crate) fn examples() -> Vec<ShardRequest> {
         ),
         ShardRequest::Inspect { address: a.clone(), start: None },
         ShardRequest::Backlog { address: a.clone() },
+        ShardRequest::PurgeLost { address: a.clone(), dry_run: true },
         ShardRequest::DeadLetters(DeadLetterRequest::Purge {
             address: a,
             shard: ShardId(3),

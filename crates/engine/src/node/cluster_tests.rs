@@ -472,7 +472,14 @@ impl Cluster {
         address: &str,
         key: Option<&str>,
     ) -> bool {
-        let (open, frame) = sender.next_frames(address, key, 10);
+        self.publish_frames(client, sender.next_frames(address, key, 10))
+    }
+
+    fn publish_frames(
+        &mut self,
+        client: (NodeId, ConnectionId),
+        (open, frame): (Option<Frame>, Frame),
+    ) -> bool {
         if let Some(open) = open {
             assert_eq!(self.request(client, &open), Frame::Response(Response::ok()));
         }

@@ -94,8 +94,9 @@ fn laden(nodes: u16) -> (Cluster, usize) {
         cluster.make(client, address);
     }
     for round in 0..10 {
-        for address in ADDRESSES {
-            cluster.publish(client, &mut sender, address);
+        // Samples are not sealed, so those of one size would be copies of each other.
+        for (bytes, address) in (10..).zip(ADDRESSES) {
+            cluster.publish_frames(client, sender.next_frames(address, None, bytes));
         }
         cluster.pass(Duration::from_millis(10 * round));
     }
@@ -275,6 +276,41 @@ fn a_message_damaged_everywhere_is_reported_and_stops_its_queue_until_an_operato
     assert!(matches!(response, Frame::AdminReply(_)), "{response:?}");
     cluster.publish(client, &mut Sender::new(2), "a");
     cluster.pass(Duration::from_secs(6));
+    assert_eq!(lacking(&cluster), Vec::<String>::new());
+}
+
+#[test]
+fn exactly_the_lost_messages_are_given_up_and_only_when_all_replicas_have_said_so() {
+    let (mut cluster, sent) = laden(3);
+    cluster.pass(Duration::from_secs(5));
+    let leader = cluster.leader(Sender::new(1).shard("a", None, false));
+    let away = NodeId(leader.0 % 3 + 1);
+    (1..=3).for_each(|node| _ = damage_first(&mut cluster, NodeId(node), 3));
+    forget_payloads(&mut cluster);
+    assert_eq!(fetch_all(&mut cluster, "g"), sent - 10);
+    let client = cluster.connect(leader);
+    let purge = |cluster: &mut Cluster, dry_run| {
+        let address = Address::parse("a").unwrap();
+        let request = Admin(AdminRequest::AddressPurgeLost { address, dry_run });
+        match cluster.request(client, &Frame::Admin(request)) {
+            Frame::AdminReply(AdminReply(AdminResponse::Count { messages, .. })) => Ok(messages),
+            Frame::Response(refusal) => Err(refusal.code),
+            other => panic!("{other:?}"),
+        }
+    };
+    let consumer = cluster.connect(leader);
+    let Frame::Subscribe(join) = subscribe("a", "h", 9, 100, vec![]) else { unreachable!() };
+    cluster
+        .request(consumer, &Frame::Subscribe(Subscribe { start: Some(StartAt::Oldest), ..join }));
+    cluster.kill(away);
+    cluster.pass(Duration::from_secs(5));
+    assert_eq!(purge(&mut cluster, false), Err(Code::Corrupt.number()));
+    cluster.start(away);
+    cluster.until("all is found", Duration::from_secs(60), |it| purge(it, true) == Ok(3));
+    assert_eq!(cluster.deliveries(consumer).len(), 0);
+    assert_eq!([false, false].map(|dry_run| purge(&mut cluster, dry_run)), [Ok(3), Ok(0)]);
+    cluster.pass(Duration::from_secs(6));
+    assert_eq!(cluster.deliveries(consumer).len(), 7);
     assert_eq!(lacking(&cluster), Vec::<String>::new());
 }
 

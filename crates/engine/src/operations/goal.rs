@@ -79,6 +79,10 @@ pub(super) enum Goal {
     Purge {
         address: Address,
     },
+    PurgeLost {
+        address: Address,
+        dry_run: bool,
+    },
     Seek {
         address: Address,
         group: GroupName,
@@ -161,6 +165,7 @@ impl Goal {
                 | Self::Inspect(_)
                 | Self::Export(_)
                 | Self::Search(..)
+                | Self::PurgeLost { dry_run: true, .. }
                 | Self::DeadLetters(DeadLetterRequest::List { .. })
         )
     }
@@ -193,6 +198,7 @@ impl Goal {
             | Self::Move { address, .. }
             | Self::Remove { address }
             | Self::Purge { address }
+            | Self::PurgeLost { address, .. }
             | Self::Seek { address, .. }
             | Self::RemoveGroup { address, .. } => Some(address),
             _ => None,
@@ -238,6 +244,7 @@ impl Goal {
                 Ok(shard) => Step::Propose(vec![(shard, Event::Cancelled(message.clone()).into())]),
             },
             Self::Purge { address } => purge(cx, address, phase),
+            Self::PurgeLost { address, dry_run } => purge_lost(cx, address, *dry_run, phase),
             Self::Seek { address, group, start } => seek(cx, address, group, *start, phase),
             Self::Remove { address } => remove(cx, address, phase),
             Self::RemoveGroup { address, group } => remove_group(cx, address, group, phase),
@@ -552,6 +559,17 @@ fn purge(cx: &Context, address: &Address, phase: &mut Phase) -> Step {
         return Step::no_such_address();
     }
     in_all_shards(cx, address, &Event::QueuePurged { address: address.clone() }, phase)
+}
+
+fn purge_lost(cx: &Context, address: &Address, dry_run: bool, phase: &mut Phase) -> Step {
+    let request = ShardRequest::PurgeLost { address: address.clone(), dry_run };
+    match (std::mem::replace(phase, Phase::Sent), cx.shards.holding(address)) {
+        (Phase::Sent, _) => Step::Done,
+        _ if !cx.shards.catalog().addresses.contains_key(&address.base()) => {
+            Step::no_such_address()
+        }
+        (_, shards) => Step::Send(shards.into_iter().map(|it| (it, request.clone())).collect()),
+    }
 }
 
 fn seek(

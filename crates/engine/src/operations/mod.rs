@@ -25,7 +25,7 @@ use swarmmq_codec::Field;
 use swarmmq_protocol::{
     error::{Code, Outcome as MessageOutcome},
     frame::{Resolved, Response as Reply},
-    id::{Address, ProducerEpoch},
+    id::{Address, MessageId, ProducerEpoch},
     mac,
 };
 use swarmmq_queues::{outcome::Outcome, owner::Owner};
@@ -303,7 +303,11 @@ impl Operation {
         match response {
             Response::Committed(Outcome::Count(count)) => {
                 self.count += count;
-                self.committed = true;
+                // A shard without lost messages commits nothing.
+                self.committed |= match self.goal {
+                    Goal::PurgeLost { dry_run, .. } => !dry_run && count > 0,
+                    _ => true,
+                };
             }
             Response::Committed(Outcome::Refused(Code::NoSuchAddress | Code::NoSuchGroup))
                 if self.goal.may_be_missing() => {}
@@ -436,6 +440,22 @@ impl Operation {
         }
     }
 
+    /// Responds to the client with the message that a shard has found, if it may see that.
+    fn found(self, cx: &mut Context, id: MessageId) {
+        let views = self.views.into_iter().map(Option::<Box<StoredMessage>>::from_bytes);
+        let Ok(views) = views.collect::<Result<Vec<_>, _>>() else {
+            let why = "the leader's response cannot be read";
+            return cx.actions.fail(&self.client, Code::Malformed, why);
+        };
+        let found = views.into_iter().flatten().next();
+        let found = cx.shards.visible_message(&self.client.identity, id, found);
+        if found.is_none() && self.is_count_partial {
+            let why = "a shard without a majority may have the message; the others do not";
+            return cx.actions.fail(&self.client, Code::QuorumLost, why);
+        }
+        cx.actions.respond(&self.client, &AdminReply(AdminResponse::Message(found)));
+    }
+
     /// Responds to the client: nothing is missing any more.
     fn finish(mut self, cx: &mut Context) {
         let existed = match &self.goal {
@@ -464,20 +484,7 @@ impl Operation {
             Goal::DeadLetters(_) if !self.views.is_empty() => {
                 return self.forward(cx, AdminResponse::DeadLetters);
             }
-            Goal::Search(id, _) => {
-                let views = self.views.into_iter().map(Option::<Box<StoredMessage>>::from_bytes);
-                let Ok(views) = views.collect::<Result<Vec<_>, _>>() else {
-                    let why = "the leader's response cannot be read";
-                    return cx.actions.fail(&self.client, Code::Malformed, why);
-                };
-                let found = views.into_iter().flatten().next();
-                let found = cx.shards.visible_message(&self.client.identity, id, found);
-                if found.is_none() && self.is_count_partial {
-                    let why = "a shard without a majority may have the message; the others do not";
-                    return cx.actions.fail(&self.client, Code::QuorumLost, why);
-                }
-                AdminResponse::Message(found)
-            }
+            Goal::Search(id, _) => return self.found(cx, id),
             Goal::Export(_) => return self.forward(cx, AdminResponse::Export),
             Goal::Catalog(CatalogEvent::ProducerEpochIssued { name }) => {
                 let producer = mac::producer_of(cx.config.cluster, &name);
@@ -502,6 +509,7 @@ impl Operation {
             _ if self.is_count_partial => return cx.actions.respond(&self.client, &Reply::ok()),
             Goal::Remove { .. }
             | Goal::Purge { .. }
+            | Goal::PurgeLost { .. }
             | Goal::Seek { .. }
             | Goal::Cancel(_)
             | Goal::RemoveGroup { .. }

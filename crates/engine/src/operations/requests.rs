@@ -65,6 +65,7 @@ pub(super) fn goal_of(
         AdminRequest::AddressSet { address, settings } => change_goal(cx, address, &settings)?,
         AdminRequest::AddressRemove { address, dry_run: false } => Goal::Remove { address },
         AdminRequest::AddressPurge { address, dry_run: false } => Goal::Purge { address },
+        AdminRequest::AddressPurgeLost { address, dry_run } => Goal::PurgeLost { address, dry_run },
         AdminRequest::GroupRemove { address, group, dry_run: false } => {
             Goal::RemoveGroup { address, group }
         }
@@ -426,6 +427,9 @@ pub(super) fn change_of(request: &AdminRequest) -> Option<(&'static str, String)
         }
         AdminRequest::AddressPurge { address, dry_run: false } => {
             ("address purge", address.to_string())
+        }
+        AdminRequest::AddressPurgeLost { address, dry_run: false } => {
+            ("address purge lost", address.to_string())
         }
         AdminRequest::GroupSeek { address, group, dry_run: false, .. } => {
             ("group seek", format!("{address} {group}"))

@@ -206,6 +206,7 @@ pub(crate) mod tests {
             Command::from(Event::Due { address: a() }),
             Command::from(Event::Expired { address: a(), offsets: vec![Offset(3)] }),
             Command::from(Event::Evicted { address: a() }),
+            Command::from(Event::Lost { address: a(), offsets: vec![Offset(3)] }),
             Command::from(Event::Cancelled(MessageRef {
                 id,
                 address: a(),

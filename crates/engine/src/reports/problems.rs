@@ -454,7 +454,7 @@ pub(crate) fn lacking(this: &NodeView<'_>) -> Option<Problem> {
         node: Some(this.context.me()),
         what: format!("had damage on its disk: {}", lacks.collect::<Vec<_>>().join("; ")),
         meaning: meaning.to_owned(),
-        action: "check the disk, and start any other nodes that hold the shard; if no node has a message any more, put back an intact copy of its file, which `swarmmq events` names, or restore a backup; or, once no node asks or searches any more, give it up: `swarmmq group ls ADDRESS` says how for each group (docs/operate/damaged-disks.md)"
+        action: "check the disk, and start any other nodes that hold the shard; if no node has a message any more, put back an intact copy of its file, which `swarmmq events` names, or restore a backup; or give it up: `swarmmq address purge ADDRESS --lost` (docs/operate/damaged-disks.md)"
             .to_owned(),
     })
 }

@@ -3,14 +3,18 @@
 use std::{collections::BTreeSet, ops::Range, time::Duration};
 
 use swarmmq_admin::history::DeletionCause;
-use swarmmq_protocol::{error::Code, id::Address};
+use swarmmq_protocol::{
+    error::Code,
+    id::{Address, Offset},
+};
 
 use super::{State, is_aged};
 use crate::{
     bug::Bug,
-    fact::{Deletion, Fact},
+    fact::{Deletion, End, Fact},
     index::{Chunk, MessageIndex, Packed},
-    message::Message,
+    lease::Cause,
+    message::{Excerpt, Message},
     outcome::Outcome,
     owner::Owner,
     payload::Live,
@@ -145,6 +149,35 @@ impl State {
         }
         whole.for_each(|chunk| dropped.push_packed(chunk));
         dropped
+    }
+
+    /// Deletes the messages at `offsets` whatever their state, and counts them. No consumer can
+    /// have got them, so their leases end without a failure.
+    pub(crate) fn purge_lost(
+        &mut self,
+        address: &Address,
+        offsets: &[Offset],
+        facts: &mut Vec<Fact>,
+    ) -> Outcome {
+        let Some(queue) = self.queues.get(address) else {
+            return Outcome::Refused(Code::NoSuchAddress);
+        };
+        let offsets = BTreeSet::from_iter(offsets.iter().map(|offset| offset.0));
+        let end = End::Returned { cause: Cause::Released, is_last: false };
+        for (name, group) in &queue.groups {
+            let leased = offsets.iter().filter(|offset| group.leases.get(offset).is_some());
+            let items =
+                Vec::from_iter(leased.map(|at| (Excerpt::of(*at, &queue.messages.at(*at)), end)));
+            if !items.is_empty() {
+                facts.push(Fact::Ended { address: address.clone(), group: name.clone(), items });
+            }
+        }
+        let mut deletion = Deletion::of(queue, DeletionCause::Loss, None);
+        self.delete(&mut deletion, offsets);
+        self.raise_floors(address);
+        let count = deletion.queue.count();
+        facts.push(deletion.into());
+        Outcome::Count(count)
     }
 
     /// Deletes all messages of a queue. Cost: O(chunks + open messages).

@@ -124,7 +124,7 @@ impl Store {
     }
 
     /// The first missing messages, for people: runs of consecutive ones, with the times between
-    /// which a seek would skip them.
+    /// which they were stored.
     pub(crate) fn describe_missing(&self) -> Vec<String> {
         let mut runs = Vec::<(&Address, u64, u64, [WallTime; 2])>::new();
         let range = [(NOWHERE, Position { offset: 1, ..NOWHERE })];
@@ -152,6 +152,17 @@ impl Store {
         named.chain(more).collect()
     }
 
+    /// The messages of `address` whose payloads no replica has. `None`: some are missing here, and
+    /// a replica has not answered or this one still searches.
+    pub(crate) fn lost(&self, address: &Address) -> Option<Vec<Offset>> {
+        let range = [(NOWHERE, Position { offset: 1, ..NOWHERE })];
+        let own = self.state.data.overlapping(&range).filter(|(of, _)| *of == address);
+        let offsets = Vec::from_iter(own.map(|(_, (offset, _))| Offset(offset)));
+        let is_counted = self.repair.missing.count() as u64 >= self.state.data.hole_count();
+        let is_certain = is_counted && self.has_given_up() && self.is_hopeless();
+        (offsets.is_empty() || is_certain).then_some(offsets)
+    }
+
     /// Whether no other replica could repair this one.
     pub(crate) fn is_only_copy(&self) -> bool {
         self.others().is_empty()
@@ -162,6 +173,11 @@ impl Store {
         self.is_damaged()
             || self.repair.gaps.is_some()
             || self.state.data.hole_count() > 0 && !self.has_given_up()
+    }
+
+    /// Whether its log may have payloads that it does not know of yet.
+    pub(crate) fn may_find_more(&self) -> bool {
+        self.is_damaged() || self.needs_salvage()
     }
 
     fn has_asked_in_vain(&self) -> bool {
