@@ -104,8 +104,8 @@ class Cluster:
         self.run_example("idle_addresses", f"{addresses} {order}")
 
     def run_example(self, name, words):
-        subprocess.run(f"cargo build --quiet --workspace --example {name}".split(), cwd=ROOT, check=True)
-        program = ROOT / "target/debug/examples" / name
+        subprocess.run(f"cargo build --quiet --release -p swarmmq-client --example {name}".split(), cwd=ROOT, check=True)
+        program = ROOT / "target/release/examples" / name
         subprocess.run(f"{self.run('dev env')}'{program}' {words}", shell=True, check=True)
 
     def measure(self, rate, order, options="", addresses=1):
