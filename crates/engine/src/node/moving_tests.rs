@@ -211,7 +211,7 @@ fn a_large_snapshot_is_sent_a_few_parts_at_a_time() {
     let shards = &mut cluster.node(leader).context.shards;
     let given = shards[index].send_snapshot(now, lost);
     let (of, parts) = ((given[0].index, given[0].term), given[0].parts);
-    assert!((9..=12).contains(&parts), "{parts} parts");
+    assert!((18..=24).contains(&parts), "{parts} parts");
     let numbers = |parts: Vec<SnapshotPart>| parts.iter().map(|part| part.part).collect::<Vec<_>>();
     assert_eq!(numbers(given), [0, 1, 2, 3]);
     assert_eq!(
@@ -230,10 +230,8 @@ fn a_large_snapshot_is_sent_a_few_parts_at_a_time() {
         [],
         "another one"
     );
-    assert_eq!(
-        numbers(shards[index].send_more_parts(now, lost, of, 9)),
-        (9..parts).collect::<Vec<_>>()
-    );
+    let rest = (9..parts).step_by(4).map(|got| shards[index].send_more_parts(now, lost, of, got));
+    assert_eq!(numbers(rest.flatten().collect()), Vec::from_iter(9..parts));
     cluster.start(lost);
     cluster.until("it has all of it", Duration::from_secs(10), |cluster| {
         let applied = |node: NodeId| {
@@ -286,8 +284,9 @@ fn a_replica_that_does_not_fit_is_named_and_waits_and_its_shard_keeps_the_others
             assert!(cluster.node(NodeId(4)).context.shards[index].membership().is_empty());
         }
         assert_eq!(held(&mut cluster), [shard]);
-        let what = format!("has too little {lacks} for a replica of shard {}", shard.0);
-        assert!(cluster.node(NodeId(1)).status().problems.iter().any(|it| it.what == what));
+        let what = format!("node 4 has too little {lacks} for a replica of shard {}", shard.0);
+        let problems = cluster.node(NodeId(1)).status().problems;
+        assert!(problems.iter().any(|it| it.what == what), "{problems:?}");
         cluster.input(NodeId(4), Input::DiskSpace { free_bytes: 1 << 40 });
         cluster.input(NodeId(4), Input::Memory { budget_bytes: 1 << 30 });
         cluster.until("node 3 is empty", Duration::from_secs(10), |it| held(it).is_empty());

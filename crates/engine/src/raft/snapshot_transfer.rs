@@ -10,8 +10,9 @@ use bytes::{Bytes, BytesMut};
 use swarmmq_codec::record;
 use swarmmq_protocol::{id::NodeId, time::Instant};
 
-/// Bytes in one part. Small in tests, so that small snapshots have several parts.
-const PART_BYTES: usize = if cfg!(test) { 1 << 16 } else { 1 << 20 };
+/// Bytes in one part. The receiver lists the keys of all parts in flight in one step, which takes
+/// about 10 ms.
+const PART_BYTES: usize = 32 << 10;
 /// Parts in flight. All parts of a large snapshot would be more than a link can queue.
 const PARTS_AHEAD: u32 = 4;
 /// Time without requests after which a transfer is forgotten.

@@ -230,7 +230,7 @@ impl ReplicaLog {
         hard: Hard,
         log: &mut Writer,
     ) -> u32 {
-        let lacks_mirrors = !self.append_mirrors(&mut state.data, log);
+        let lacks_mirrors = !self.append_mirrors(&mut state.data, MIRRORS_MAX, log);
         self.append_chunks(&mut state.data, usize::MAX, log);
         let bytes = state.to_logged();
         // A copy counts once it is synced, and after a restart once its entry is applied.
@@ -284,12 +284,17 @@ impl ReplicaLog {
 
     /// Appends a second copy of chunks that lie in an earlier segment, and returns whether those
     /// were all. Without one chunk the whole state is lost, so one segment must not decide that.
-    fn append_mirrors(&self, state: &mut State, log: &mut Writer) -> bool {
+    pub(super) fn append_mirrors(
+        &self,
+        state: &mut State,
+        count_max: usize,
+        log: &mut Writer,
+    ) -> bool {
         let active = log.active_segment();
         let is_old = |(place, _): (Position, u32)| place.segment < active;
         let mut lacking =
             state.packed_mut().filter(|it| it.mirror.is_none() && it.stored.is_some_and(is_old));
-        for chunk in lacking.by_ref().take(MIRRORS_MAX) {
+        for chunk in lacking.by_ref().take(count_max) {
             chunk.mirror = Some(log.append(RECORD_NAMED, self.shard.0, 0, 0, &[chunk.encoded().0]));
         }
         lacking.next().is_none()

@@ -155,6 +155,13 @@ impl Shard {
         self.is_serving() || has_applied_all || is_known
     }
 
+    /// Appends up to `count_max` of the chunks that the next snapshot would have to write, and as
+    /// many second copies. Returns whether none is left.
+    pub fn prepare_snapshot(&mut self, count_max: usize, log: &mut Writer) -> bool {
+        let (records, state) = (&self.store.records, &mut self.store.state.data);
+        records.append_mirrors(state, count_max, log) & records.append_chunks(state, count_max, log)
+    }
+
     /// Appends a snapshot of the state. Returns the oldest segment needed once it is synced. The
     /// caller reports that with [`Store::snapshot_synced`](super::Store::snapshot_synced).
     pub fn write_snapshot(&mut self, log: &mut Writer) -> u32 {

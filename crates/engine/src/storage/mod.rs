@@ -58,6 +58,8 @@ const LIST_PAUSE: Duration = Duration::from_secs(1);
 const COPIES_MAX: usize = 64;
 /// Bytes of snapshots after which cleaning leaves the other shards to the next batch.
 const SNAPSHOT_STEP_BYTES: u64 = 512 << 10;
+/// Chunks that one batch takes ahead of their snapshot: up to 2 MB.
+const STEP_CHUNKS: usize = 64;
 /// Growth of the log after which it is cleaned, and the caches are trimmed, at the latest.
 const CLEANING_STEP_BYTES: u64 = 1 << 20;
 /// Copies that are planned at once.
@@ -479,12 +481,17 @@ impl Storage {
         }
         let interval_bytes =
             snapshot_interval(self.memory_bytes, shards).min(self.segment_bytes.into());
-        self.write_snapshots(shards, |shard| shard.store.wants_snapshot(interval_bytes));
-        if is_last && !self.has_last_snapshots {
-            self.has_last_snapshots = true;
-            self.write_snapshots(shards, |shard| shard.store.can_write());
+        let ends = is_last && !std::mem::replace(&mut self.has_last_snapshots, true);
+        let mut is_preparing = false;
+        for index in shards.indices() {
+            let store = &shards[index].store;
+            if ends && store.can_write() {
+                self.write_snapshot(shards, index);
+            } else if store.wants_snapshot(interval_bytes) && !is_preparing {
+                is_preparing = !self.write_snapshot_in_steps(shards, index);
+            }
         }
-        if self.snapshots_pending > 0 {
+        if self.snapshots_pending > 0 || is_preparing {
             return released;
         }
         self.copy_messages(shards);
@@ -560,8 +567,12 @@ impl Storage {
     ) {
         let mut bytes = 0;
         for index in indices.iter().copied() {
-            emptied.into_iter().for_each(|it| shards.quiet_mut(index).store.forget_chunks_in(it));
-            self.write_snapshot(shards, index);
+            if let Some(segment) = emptied {
+                shards.quiet_mut(index).store.forget_chunks_in(segment);
+            }
+            if !self.write_snapshot_in_steps(shards, index) {
+                break;
+            }
             bytes += shards[index].store.snapshot_bytes();
             if bytes >= SNAPSHOT_STEP_BYTES {
                 break;
@@ -592,16 +603,14 @@ impl Storage {
         self.has_last_snapshots
     }
 
-    fn write_snapshots(
-        &mut self,
-        shards: &mut Shards,
-        wants: impl Fn(&crate::replica::Shard) -> bool,
-    ) {
-        for index in shards.indices() {
-            if wants(&shards[index]) {
-                self.write_snapshot(shards, index);
-            }
+    /// Writes a snapshot, or some of its chunks if those would stall the event loop. Returns whether
+    /// it is written. Otherwise the next step follows when this one is synced.
+    fn write_snapshot_in_steps(&mut self, shards: &mut Shards, index: ShardIndex) -> bool {
+        let is_ready = shards.quiet_mut(index).prepare_snapshot(STEP_CHUNKS, &mut self.writer);
+        if is_ready {
+            self.write_snapshot(shards, index);
         }
+        is_ready
     }
 
     pub(crate) fn write_snapshot(&mut self, shards: &mut Shards, index: ShardIndex) {
