@@ -158,7 +158,7 @@ pub struct GroupInfo {
     /// damage. It waits until it is repaired or skipped, and so do those that must follow it.
     pub first_missing: Option<crate::WallTime>,
     /// The bound that keeps it from beginning new messages in a shard.
-    pub limit_reached: Option<swarmmq_admin::group::GroupLimit>,
+    pub limit_reached: Option<crate::group::GroupLimit>,
 }
 
 impl GroupInfo {

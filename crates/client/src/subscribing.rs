@@ -45,8 +45,8 @@ impl SwarmMq {
     ///
     /// A wildcard such as `shop.>` stands for all addresses below `shop`, without dead letters. An
     /// address that is created later has the group from its first message on, also while no
-    /// consumer runs. One that is removed, or loses the group, drops out. The principal needs its rules for all of
-    /// `shop`.
+    /// consumer runs. One that is removed, or loses the group, drops out. The principal needs its
+    /// rules for all of `shop`.
     ///
     /// Cost: one subscription for each address, of which a client can have 1,024. With a permanent
     /// group, further addresses below a wildcard take turns with those that have no messages.

@@ -555,7 +555,8 @@ impl State {
     }
 
     /// Forgets the subscriptions that have ended. A refusal closes the others too, unless it only
-    /// says that an address below a wildcard was removed, or has lost the group: its owner can do both.
+    /// says that an address below a wildcard was removed, or has lost the group: its owner can do
+    /// both.
     fn drop_closed(&mut self, tags: &mut Tags, close_until: Instant) {
         self.sessions.remove(|session| {
             let is_named = || self.named.contains(session.address());

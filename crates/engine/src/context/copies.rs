@@ -79,7 +79,8 @@ impl Context {
         misfits.map(|it| it.node).filter(is_open).collect()
     }
 
-    /// The replicas that `members` want, and that their nodes would refuse. Cost: O(shards × nodes).
+    /// The replicas that `members` want, and that their nodes would refuse. Cost: O(shards ×
+    /// nodes).
     pub(crate) fn misfits(&self, members: &Members) -> Vec<Misfit> {
         let (mut free, mut misfits) = (BTreeMap::new(), Vec::new());
         for index in self.shards.data() {

@@ -121,8 +121,8 @@ fn with_proposals(cx: &Context, mut report: PlacementReport) -> PlacementReport 
     report
 }
 
-/// Whether the new shard has memory for the deduplication keys of `address`, as far as this node has
-/// replicas of the two.
+/// Whether the new shard has memory for the deduplication keys of `address`, as far as this node
+/// has replicas of the two.
 fn fits(cx: &Context, address: &Address, (from, to): (ShardId, ShardId)) -> bool {
     cx.shards.find(from).zip(cx.shards.find(to)).is_some_and(|(old, new)| {
         cx.has_memory_for_keys(new, cx.shards[old].data().dedup_keys.count(address))

@@ -603,8 +603,8 @@ impl Storage {
         self.has_last_snapshots
     }
 
-    /// Writes a snapshot, or some of its chunks if those would stall the event loop. Returns whether
-    /// it is written. Otherwise the next step follows when this one is synced.
+    /// Writes a snapshot, or some of its chunks if those would stall the event loop. Returns
+    /// whether it is written. Otherwise the next step follows when this one is synced.
     fn write_snapshot_in_steps(&mut self, shards: &mut Shards, index: ShardIndex) -> bool {
         let is_ready = shards.quiet_mut(index).prepare_snapshot(STEP_CHUNKS, &mut self.writer);
         if is_ready {

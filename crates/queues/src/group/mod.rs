@@ -124,7 +124,8 @@ impl Group {
         self.schedule.keyed.range((key, offset + 1)..=(key, u64::MAX)).next().map(|(_, next)| *next)
     }
 
-    /// Length in bytes of the message that becomes ready when the leased one at `offset` is settled.
+    /// Length in bytes of the message that becomes ready when the leased one at `offset` is
+    /// settled.
     pub fn length_behind(&self, messages: Messages<'_>, offset: u64) -> Option<u32> {
         let flow = flow_of(messages.1, &*messages.0.get(offset)?)?;
         match self.of_key(flow.0).nth(1) {

@@ -4,7 +4,8 @@
 //! Only the first has the address.
 //!
 //! A record has a byte of flags, the fields that its predecessor does not predict, and the checksum
-//! of its payload, if it has one. Every 64th record has no predecessor, so that a lookup can start there.
+//! of its payload, if it has one. Every 64th record has no predecessor, so that a lookup can start
+//! there.
 //!
 //! Source: the restart points of LevelDB's blocks.
 

@@ -30,8 +30,8 @@ impl Queue {
         self.groups.values_mut().for_each(|group| group.count(usages));
     }
 
-    /// How a checkout selects the messages of a group, beside the `usages` of all groups. `None`: it
-    /// does not exist.
+    /// How a checkout selects the messages of a group, beside the `usages` of all groups. `None`:
+    /// it does not exist.
     pub(crate) fn rule_of(
         &self,
         name: &GroupName,

@@ -1,8 +1,9 @@
 //! The bytes of a state on their way to another replica, which neither side handles all at once.
 //!
 //! First come the packed chunks, which are nearly all of a backlog: the sender does not copy them,
-//! and the receiver checks and lists each as it arrives. Each begins with the number [`CHUNK_FOLLOWS`], with
-//! which the bytes after the last one must not begin. The state then only marks their places.
+//! and the receiver checks and lists each as it arrives. Each begins with the number
+//! [`CHUNK_FOLLOWS`], with which the bytes after the last one must not begin. The state then only
+//! marks their places.
 
 use std::collections::VecDeque;
 
@@ -72,7 +73,8 @@ impl Chunks {
     }
 }
 
-/// The chunk that `bytes` begin with, between its listing and its length. `None`: they begin with the state.
+/// The chunk that `bytes` begin with, between its listing and its length. `None`: they begin with
+/// the state.
 fn first_chunk(bytes: &[u8]) -> Result<Option<(Listing, Packed, usize)>, DecodeError> {
     let mut r = Reader::new(bytes);
     let CHUNK_FOLLOWS = r.number()? else { return Ok(None) };
