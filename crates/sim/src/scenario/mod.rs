@@ -353,6 +353,9 @@ fn slow(seed: u64, by: u64) -> Plan {
     plan
 }
 
+/// Verbs that end leases. Most others let a message vanish, which hides a false confirmation.
+const LEASE_VERBS: [Verb; 4] = [Verb::Overrun, Verb::Retry, Verb::Release, Verb::Seek];
+
 /// The plan that exposes a planted bug, if the usual mix rarely does.
 pub fn plan_for_bug(bug: Bug, seed: u64) -> Plan {
     let mut plan = match bug {
@@ -361,10 +364,9 @@ pub fn plan_for_bug(bug: Bug, seed: u64) -> Plan {
         Bug::SkipLostEntries => corruption(seed, 1),
         Bug::TrustSkippedSegments | Bug::OverlookMissingSegments => corrupt_backlog(seed),
         Bug::RedriveToAll => redriven(seed),
+        Bug::AckWithoutLease => Plan::with_verbs(seed, Bugs::NONE, &LEASE_VERBS),
         // Short runs find these sooner.
-        Bug::AckWithoutLease | Bug::AcceptGaps | Bug::TakeBatchForCopy => {
-            Plan::with_verbs(seed, Bugs::NONE, Verb::ALL)
-        }
+        Bug::AcceptGaps | Bug::TakeBatchForCopy => Plan::with_verbs(seed, Bugs::NONE, Verb::ALL),
         // The faults of the promises get the random verbs of any seed, and no help.
         Bug::ForgetPausesAtElection
         | Bug::ForgetFailuresAtElection
