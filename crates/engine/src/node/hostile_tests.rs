@@ -430,15 +430,18 @@ fn settlements_with_boundary_values_in_any_field_lose_no_message() {
                         frames.into_iter().find(|frame| matches!(frame, Frame::Settled(_)));
                     let outcomes =
                         outcomes(response.unwrap_or_else(|| panic!("no answer to {requested:?}")));
-                    assert_eq!(outcomes.len(), requested.items.len());
+                    let named = Vec::from_iter(requested.items.iter().flat_map(|item| {
+                        (0..item.count).map(move |at| (item, item.offset.0.wrapping_add(at.into())))
+                    }));
+                    assert_eq!(outcomes.len(), named.len());
                     for outcome in &outcomes {
                         *outcomes_seen.entry(outcome.1).or_insert(0) += 1;
                     }
                     // Both items may name the same message.
-                    let acks = requested.items.iter().zip(outcomes).filter(|(item, outcome)| {
+                    let acks = named.into_iter().zip(outcomes).filter(|((item, _), outcome)| {
                         item.action == SettleAction::Ack && outcome.0 == Outcome::Ok
                     });
-                    acks.map(|(item, _)| (item.shard, item.offset)).collect::<BTreeSet<_>>().len()
+                    BTreeSet::from_iter(acks.map(|((item, offset), _)| (item.shard, offset))).len()
                 }
                 other => panic!("{other:?}"),
             };
