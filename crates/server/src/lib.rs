@@ -566,8 +566,7 @@ impl Log {
             Ok(mut node) => {
                 node.restore_damaged_segments(files.damaged());
                 if let Verdict::Corrupt { ranges, .. } = &verdict {
-                    let what = format!("{} ranges of its log fail their checksums", ranges.len());
-                    record_damage(&mut node, clock, what);
+                    record_damage(&mut node, clock, disk::describe_damage(ranges));
                 }
                 Opened::Ready(Box::new(node), files)
             }

@@ -44,6 +44,16 @@ pub(crate) fn segment_name(sequence: u32) -> String {
     format!("{sequence:08x}.seg")
 }
 
+/// Names the files in which these damaged ranges begin, for people.
+pub(crate) fn describe_damage(ranges: &[(Position, Position)]) -> String {
+    const NAMED_MAX: usize = 16;
+    let mut segments = Vec::from_iter(ranges.iter().map(|(from, _)| from.segment));
+    segments.dedup();
+    let more = if segments.len() > NAMED_MAX { " and further files" } else { "" };
+    let names = Vec::from_iter(segments.into_iter().take(NAMED_MAX).map(segment_name));
+    format!("records fail their checksums in {}{more}", names.join(", "))
+}
+
 /// Why a batch is not durable.
 #[derive(Debug)]
 pub(crate) enum AppendError {

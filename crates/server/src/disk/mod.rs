@@ -33,7 +33,7 @@ use mio::Waker;
 use swarmmq_engine::{log::Append, node::ReadRequest};
 
 use self::files::Preparation;
-pub(crate) use self::files::{AppendError, SegmentFiles, segment_name};
+pub(crate) use self::files::{AppendError, SegmentFiles, describe_damage, segment_name};
 use crate::{clock::Stopwatch, descriptors::is_shortage};
 
 /// Largest number of queued commands. A node has one batch, one read per shard and 64 copies in
