@@ -38,6 +38,7 @@ mod resolver;
 mod restore;
 mod service;
 mod shutdown;
+mod time_slices;
 mod tls;
 
 use std::{fmt, path::Path, time::Duration};

@@ -168,6 +168,8 @@ pub(crate) struct Link<S> {
     pub(crate) ended: bool,
     /// Queued for another read.
     pub(crate) unread: bool,
+    /// Its time ended while it may have had complete frames. They come before any further read.
+    pub(crate) is_interrupted: bool,
 }
 
 impl<S: Transport> Link<S> {
@@ -183,6 +185,7 @@ impl<S: Transport> Link<S> {
             closing: false,
             ended: false,
             unread: false,
+            is_interrupted: false,
         }
     }
 

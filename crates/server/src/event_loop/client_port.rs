@@ -1,5 +1,5 @@
 //! The connections of clients: accepts them, passes their frames to the node, writes its output,
-//! and bounds their number and their buffers.
+//! and bounds their number, their buffers and their time.
 //!
 //! Absent here: what frames mean.
 
@@ -19,12 +19,13 @@ use swarmmq_tls::Name;
 
 use crate::{
     buffers::Buffers,
-    clock,
+    clock::{self, Stopwatch},
     config::Limits,
     framer::Framer,
     io_threads::{Pool, Socket},
     link::{Link, ReadState},
     listener::{Listener, source_of},
+    time_slices::TimeSlices,
     tls::{Certificates, Failures},
 };
 
@@ -61,8 +62,7 @@ pub(super) struct ClientPort {
     unauthenticated: VecDeque<(Instant, usize)>,
     /// Closing connections with remaining output, oldest first.
     closing: VecDeque<(Instant, usize)>,
-    /// Connections with unread bytes, because the read budget was used up.
-    unread: VecDeque<usize>,
+    slices: TimeSlices,
     /// Failed TLS sessions.
     failures: Failures,
     /// Connections that were closed to make room for others.
@@ -88,7 +88,7 @@ impl ClientPort {
             buffer_bytes_max: Limits::buffer_bytes(0),
             unauthenticated: VecDeque::new(),
             closing: VecDeque::new(),
-            unread: VecDeque::new(),
+            slices: TimeSlices::default(),
             failures: Failures::default(),
             shed: 0,
         }
@@ -124,7 +124,7 @@ impl ClientPort {
 
     /// Whether input is left that no event will announce.
     pub(super) fn has_more(&self) -> bool {
-        !self.unread.is_empty() || self.has_queue
+        self.slices.has_waiting() || self.has_queue
     }
 
     /// When [`Self::poll`] has something to do by itself.
@@ -177,11 +177,12 @@ impl ClientPort {
         self.limit_buffers(now, connection, node);
     }
 
-    /// Continues with the connections whose bytes the last iteration had no budget for.
+    /// Begins an iteration, with the connections that the last one had no budget or no time for.
     pub(super) fn read_unread(&mut self, now: Now, budget: &mut usize, node: &mut Node) {
-        for _ in 0..self.unread.len() {
-            let Some(connection) = self.unread.pop_front() else { break };
-            if let Some(link) = self.links.get_mut(&connection) {
+        for (principal, count) in self.slices.renew() {
+            for _ in 0..count {
+                let Some(connection) = self.slices.next_waiting(&principal) else { break };
+                let Some(link) = self.links.get_mut(&connection) else { continue };
                 link.unread = false;
                 self.read(now, connection, budget, node);
                 self.limit_buffers(now, connection, node);
@@ -351,18 +352,21 @@ impl ClientPort {
             }
             return;
         }
-        let (state, taken) = if *budget > 0 { link.read() } else { (ReadState::More, 0) };
+        let id = ConnectionId(connection as u64);
+        let time = self.slices.left(principal_of(node, id)).map(|left| (Stopwatch::start(), left));
+        let is_over = || time.is_some_and(|(began, left)| began.elapsed() >= left);
+        let reads = *budget > 0 && !link.is_interrupted && !is_over();
+        let (state, taken) = if reads { link.read() } else { (ReadState::More, 0) };
         *budget = budget.saturating_sub(taken);
-        if !self.take_frames(now, connection, node) {
-            return;
-        }
-        let Some(link) = self.links.get_mut(&connection) else { return };
-        match state {
+        let is_open = !reads && is_over() || take_frames(now, (id, link), node, is_over);
+        time.inspect(|(began, _)| self.slices.spend(principal_of(node, id), began.elapsed()));
+        match if link.is_interrupted { ReadState::More } else { state } {
+            _ if !is_open => return,
             ReadState::Drained => {}
             ReadState::More if link.unread => {}
             ReadState::More => {
                 link.unread = true;
-                self.unread.push_back(connection);
+                self.slices.postpone(principal_of(node, id), connection);
             }
             ReadState::Closed => {
                 let failure = link.stream.lock().failure().cloned();
@@ -377,37 +381,6 @@ impl ClientPort {
         // blocked.
         if link.stream.has_unsent() || link.blocked {
             self.write(now, connection, node);
-        }
-    }
-
-    /// Passes all complete frames to the node. False: stop reading for now.
-    fn take_frames(&mut self, now: Now, connection: usize, node: &mut Node) -> bool {
-        let Some(link) = self.links.get_mut(&connection) else { return false };
-        let id = ConnectionId(connection as u64);
-        loop {
-            match link.next_frame() {
-                Ok(Some((header, body))) => {
-                    if !link.is_authenticated()
-                        && let Some(Name::Client(name)) = link.stream.lock().peer()
-                    {
-                        let name = name.to_string();
-                        node.handle(now, Input::Certified { connection: id, name });
-                    }
-                    node.handle(now, Input::Frame { connection: id, header, body });
-                    if !link.is_authenticated() && node.is_authenticated(id) {
-                        link.set_authenticated();
-                        link.stream.lock().trust();
-                    }
-                }
-                Ok(None) => return true,
-                Err(error) => {
-                    link.stream.recall();
-                    link.begin_closing();
-                    let request = link.next_request();
-                    node.handle(now, Input::Malformed { connection: id, request, error });
-                    return false;
-                }
-            }
         }
     }
 
@@ -451,7 +424,7 @@ impl ClientPort {
             return false;
         };
         let id = ConnectionId(connection as u64);
-        self.buffers.set(connection, bytes, || node.principal_of(id).unwrap_or(ROOT).to_owned());
+        self.buffers.set(connection, bytes, || principal_of(node, id).to_owned());
         true
     }
 
@@ -487,4 +460,45 @@ impl ClientPort {
         }
         node.handle(now, Input::Disconnected { connection: ConnectionId(connection as u64) });
     }
+}
+
+/// Connections that have not authenticated count as root's. They have small limits of their own.
+fn principal_of(node: &Node, connection: ConnectionId) -> &str {
+    node.principal_of(connection).unwrap_or(ROOT)
+}
+
+/// Passes complete frames to the node until the time `is_over`, but at least one. False: the
+/// connection has sent something else.
+fn take_frames(
+    now: Now,
+    (id, link): (ConnectionId, &mut Link<Socket>),
+    node: &mut Node,
+    is_over: impl Fn() -> bool,
+) -> bool {
+    link.is_interrupted = false;
+    while !link.is_interrupted {
+        let (header, body) = match link.next_frame() {
+            Ok(Some(frame)) => frame,
+            Ok(None) => break,
+            Err(error) => {
+                link.stream.recall();
+                link.begin_closing();
+                let request = link.next_request();
+                node.handle(now, Input::Malformed { connection: id, request, error });
+                return false;
+            }
+        };
+        if !link.is_authenticated()
+            && let Some(Name::Client(name)) = link.stream.lock().peer()
+        {
+            node.handle(now, Input::Certified { connection: id, name: name.to_string() });
+        }
+        node.handle(now, Input::Frame { connection: id, header, body });
+        if !link.is_authenticated() && node.is_authenticated(id) {
+            link.set_authenticated();
+            link.stream.lock().trust();
+        }
+        link.is_interrupted = is_over();
+    }
+    true
 }
