@@ -4,16 +4,20 @@
 //! Invariant: such a group has the revision of its address, and a shard creates it before any other
 //! group. So no message is settled by all groups before it has had that message.
 
+use std::ops::Bound;
+
 use swarmmq_admin::group::Lifetime;
 use swarmmq_protocol::{
     id::{Address, GroupName, ReplyParts},
     limits::WILDCARD_GROUPS_MAX,
+    principal::PrincipalName,
     time::WallTime,
 };
-use swarmmq_queues::settings::Start;
+use swarmmq_queues::{settings::Start, share::Share};
 
 use crate::{
     Catalog, Definition, Entry,
+    access::Owned,
     expiry::{Activity, Expiry},
 };
 
@@ -26,13 +30,18 @@ impl Entry {
 }
 
 impl Catalog {
+    /// The groups that a new address would inherit from wildcards, and their lifetimes.
+    pub fn inheritance(&self, address: &Address) -> impl Iterator<Item = (GroupName, Lifetime)> {
+        let above = wildcards_above(address).filter(|wildcard| wildcard.matches(address));
+        above.flat_map(move |wildcard| {
+            let names = self.addresses.get(&wildcard).into_iter().flat_map(|it| it.groups.keys());
+            names.map(move |name| (name.clone(), self.lifetime(&wildcard, name)))
+        })
+    }
+
     /// Defines the groups of a new address.
     pub(crate) fn inherit_groups(&mut self, time: WallTime, address: &Address) {
-        let mut groups = Vec::new();
-        for wildcard in wildcards_above(address).filter(|wildcard| wildcard.matches(address)) {
-            let names = self.addresses.get(&wildcard).into_iter().flat_map(|it| it.groups.keys());
-            groups.extend(names.map(|name| (name.clone(), self.lifetime(&wildcard, name))));
-        }
+        let mut groups = Vec::from_iter(self.inheritance(address));
         if address.reply_parts().is_some() {
             let name = GroupName::parse(ReplyParts::GROUP).expect("a constant");
             groups.push((name, Lifetime::Temporary));
@@ -49,15 +58,27 @@ impl Catalog {
         }
     }
 
-    /// Whether `address` is a wildcard that can have no further group, because a new address might
-    /// inherit too many. Cost: O(addresses) for a wildcard.
-    pub(crate) fn is_crowded(&self, address: &Address) -> bool {
-        let Some(own) = address.wildcard_prefix() else { return false };
-        let overlaps = |other: &Address| {
-            other.wildcard_prefix().is_some_and(|it| it.starts_with(own) || own.starts_with(it))
-        };
-        let overlapping = self.addresses.iter().filter(|(other, _)| overlaps(other));
-        overlapping.map(|(_, entry)| entry.groups.len()).sum::<usize>() >= WILDCARD_GROUPS_MAX
+    /// Whether `address` is a wildcard that can have no further group of `creator`, because a new
+    /// address might inherit too many, or more than the share of that principal. `None`: of root.
+    /// Cost: O(addresses below it) for a wildcard.
+    pub(crate) fn is_crowded(&self, address: &Address, creator: Option<&PrincipalName>) -> bool {
+        let Some(prefix) = address.wildcard_prefix() else { return false };
+        let from = self.addresses.range::<str, _>((Bound::Included(prefix), Bound::Unbounded));
+        let below = from.map(|(it, _)| it).take_while(|it| it.as_str().starts_with(prefix));
+        below.filter(|it| it.is_wildcard()).chain([address]).any(|longest| {
+            let mut share =
+                Share { max: WILDCARD_GROUPS_MAX as u64, used: 0, own: creator.map(|_| 0) };
+            for wildcard in wildcards_above(longest) {
+                for name in
+                    self.addresses.get(&wildcard).into_iter().flat_map(|it| it.groups.keys())
+                {
+                    let owner =
+                        self.access.owners.get(&Owned::Group(wildcard.clone(), name.clone()));
+                    share = share.plus((owner == creator).into(), 1);
+                }
+            }
+            !share.has_capacity()
+        })
     }
 }
 

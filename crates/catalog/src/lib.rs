@@ -473,7 +473,7 @@ impl Catalog {
         start: Option<Start>,
         lifetime: Lifetime,
     ) -> Outcome {
-        let is_crowded = self.is_crowded(address);
+        let is_crowded = self.is_crowded(address, None);
         let Some(entry) = self.addresses.get_mut(address) else {
             return Outcome::Refused(Code::NoSuchAddress);
         };
@@ -538,8 +538,16 @@ impl Catalog {
     /// Whose share the memory of a group counts for. Groups of root and inherited ones have the
     /// default.
     pub fn owner_of(&self, address: &Address, group: &GroupName) -> Owner {
-        let creator = self.access.owners.get(&Owned::Group(address.clone(), group.clone()));
-        creator.map(Owner::named).unwrap_or_default()
+        self.creator_of(address, group).map(Owner::named).unwrap_or_default()
+    }
+
+    /// The principal that created a group, or the address that has inherited it. `None`: root.
+    fn creator_of(&self, address: &Address, group: &GroupName) -> Option<&PrincipalName> {
+        let entry = self.addresses.get(address)?;
+        self.access.owners.get(&match entry.groups.get(group)?.revision == entry.revision {
+            true => Owned::Address(address.clone()),
+            false => Owned::Group(address.clone(), group.clone()),
+        })
     }
 
     /// Definition of a group, if it exists.
@@ -591,7 +599,10 @@ impl Catalog {
             Owned::Producer(..) => Some((self.producers.len(), PRODUCER_NAMES_MAX)),
             Owned::Group(..) => None,
         };
-        if !exists && let Err(code) = self.access.may_own(name, &owned, table) {
+        let is_crowded =
+            || matches!(&owned, Owned::Group(of, _) if self.is_crowded(of, Some(name)));
+        let has_share = |()| if is_crowded() { Err(Code::Limit) } else { Ok(()) };
+        if !exists && let Err(code) = self.access.may_own(name, &owned, table).and_then(has_share) {
             if let Owned::Group(address, _) = &owned {
                 self.drop_if_empty(address);
             }
@@ -636,6 +647,37 @@ mod tests {
             catalog.execute(WallTime(1), &made(Order::Total)),
             Outcome::Refused(Code::OrderConflict)
         );
+    }
+
+    #[test]
+    fn a_principal_leaves_half_of_the_groups_that_an_address_can_inherit() {
+        let (mut catalog, time) = (Catalog::default(), WallTime(1));
+        let mut add_all = |creator: Option<&str>, wildcard: &str| {
+            let name = creator.map(|name| PrincipalName::parse(name).unwrap());
+            if let Some(name) = name.clone() {
+                let (rules, quotas) = Default::default();
+                catalog.access.apply(time, &AccessEvent::Added { name, rules, quotas });
+            }
+            let address = Address::parse_any(wildcard).unwrap();
+            let (order, shards, settings) = (Order::Total, ShardSet::first(1), Settings::default());
+            let created =
+                CatalogEvent::AddressCreated { address: address.clone(), order, shards, settings };
+            assert_eq!(catalog.execute(time, &created), Outcome::Done);
+            let is_added = |number: &u32| {
+                let (address, group) = (address.clone(), GroupName::parse(&format!("g{number}")));
+                let (group, lifetime) = (group.unwrap(), Lifetime::Permanent);
+                let event = CatalogEvent::GroupDefined { address, group, start: None, lifetime };
+                Outcome::Done
+                    == match &name {
+                        Some(name) => catalog.requested_by(time, name, &event),
+                        None => catalog.execute(time, &event),
+                    }
+            };
+            (0..).take_while(is_added).count()
+        };
+        let tenants = [("eve", "t.eve.>"), ("bob", "t.bob.>"), ("audit", "t.>")];
+        assert_eq!(tenants.map(|(name, wildcard)| add_all(Some(name), wildcard)), [25, 25, 13]);
+        assert_eq!(add_all(None, ">"), 12);
     }
 
     #[test]

@@ -116,8 +116,8 @@ impl Sums {
     /// Adds an address, or subtracts it if `sign` is -1.
     fn count(&mut self, catalog: &Catalog, address: &Address, sign: i8) {
         let Some(entry) = catalog.addresses.get(address) else { return };
-        let add = |sums: &mut ByCreator, owned: Owned, amount: u64| {
-            let creator = catalog.access.owners.get(&owned).cloned();
+        let add = |sums: &mut ByCreator, creator: Option<&PrincipalName>, amount: u64| {
+            let creator = creator.cloned();
             let sum = sums.remove(&creator).unwrap_or(0);
             let sum = if sign > 0 { sum + amount } else { sum - amount };
             sums.extend((sum > 0).then_some((creator, sum)));
@@ -125,13 +125,13 @@ impl Sums {
         let (groups, shards) = (entry.groups.len(), entry.shards.len());
         let metadata = catalog.metadata.get(address).map_or(0, |it| it.content.len());
         let bytes = address_bytes(shards) + metadata_bytes(metadata);
-        add(&mut self.address_bytes, Owned::Address(address.clone()), bytes);
+        add(
+            &mut self.address_bytes,
+            catalog.access.owners.get(&Owned::Address(address.clone())),
+            bytes,
+        );
         for name in entry.groups.keys().skip(1) {
-            add(
-                &mut self.further_groups,
-                Owned::Group(address.clone(), name.clone()),
-                shards.into(),
-            );
+            add(&mut self.further_groups, catalog.creator_of(address, name), shards.into());
         }
         if sign > 0 {
             let is_crowded = groups >= GROUPS_PER_ADDRESS_MAX / 2;

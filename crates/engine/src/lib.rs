@@ -9,6 +9,7 @@
     allow(clippy::too_many_lines, reason = "a list of examples has one for each kind")
 )]
 
+mod budget;
 mod clients;
 mod clocks;
 mod context;

@@ -107,6 +107,8 @@ pub struct DedupKeys {
     expiries: BTreeSet<(WallTime, Address)>,
     /// Local: what the keys of each principal take.
     pub(crate) usages: Usages,
+    /// Local: tables that need [`DedupKeys::sweep`].
+    unswept: BTreeSet<Address>,
 }
 
 impl FromIterator<(Address, Table)> for DedupKeys {
@@ -189,7 +191,20 @@ impl DedupKeys {
         {
             let mut table = self.detach(&address).expect("every expiry has a table");
             table.forget(time, &mut self.usages);
+            self.unswept.extend(table.stubs.needs_sweep().then(|| address.clone()));
             self.attach(address, table);
+        }
+    }
+
+    pub(crate) fn needs_sweep(&self) -> bool {
+        !self.unswept.is_empty()
+    }
+
+    /// See [`MessageIndex::sweep`].
+    pub(crate) fn sweep(&mut self) {
+        let Some(address) = self.unswept.pop_first() else { return };
+        if self.tables.get_mut(&address).is_some_and(|table| table.stubs.sweep()) {
+            self.unswept.insert(address);
         }
     }
 

@@ -40,6 +40,16 @@ variants! {
             /// Last skipped sequence, inclusive.
             last: Sequence [max SEQUENCE_MAX],
         } = 3,
+        /// The deduplication keys of these messages are in use. A leader at a limit logs this in
+        /// their place.
+        Deduplicated {
+            /// Lane of the messages.
+            lane: LaneName,
+            /// First sequence.
+            first: Sequence [max SEQUENCE_MAX],
+            /// Last sequence, inclusive.
+            last: Sequence [max SEQUENCE_MAX],
+        } = 33,
         /// Sealed messages.
         Published {
             /// The messages. Their rows are a slice of the entry, and end the encoded event.

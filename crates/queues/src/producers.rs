@@ -31,9 +31,6 @@ use crate::{
 
 /// Runs of recent messages kept per lane, so that a repeated publish gets its offset.
 const RUNS_MAX: usize = 32;
-/// Ranges of skipped sequences kept per lane: far more than a window of unconfirmed messages
-/// can hold. Older ones count as taken, so a skip that is repeated later than that is refused.
-const SKIPPED_MAX: usize = 1024;
 
 /// One principal has at most one in this many places of the table.
 const PRINCIPAL_PARTS: usize = PRODUCERS_PER_SHARD_MAX / PRODUCERS_PER_PRINCIPAL_MAX;
@@ -96,9 +93,9 @@ record! {
         /// Rises with each lane that the shard takes. A move copies lanes in this order.
         serial: u64,
         recent: VecDeque<SequenceRun>,
-        /// Sequences closed without a message: first and last of each range, in order and not
-        /// adjacent.
-        skipped: VecDeque<(Sequence, Sequence)>,
+        /// First and last of the latest sequences that its producer has closed without a message. A
+        /// producer has one skip open at a time, so it repeats no earlier one.
+        skipped: Option<(Sequence, Sequence)>,
     }
 }
 
@@ -120,26 +117,18 @@ impl KnownLane {
             .map(|run| Offset(run.offset.0 + (sequence.0 - run.first.0)))
     }
 
-    /// Whether all of `first..=last` was skipped. Adjacent ranges are merged, so one range must
-    /// contain it.
+    /// Whether all of `first..=last` is in the latest skip.
     fn was_skipped(&self, first: Sequence, last: Sequence) -> bool {
-        self.skipped.iter().rev().any(|(from, to)| *from <= first && last <= *to)
+        self.skipped.is_some_and(|(from, to)| from <= first && last <= to)
     }
 
     /// Closes all sequences up to `last` that have no message.
     fn skip_to(&mut self, last: Sequence) {
-        let first = Sequence(self.last.0 + 1);
-        if last < first {
-            return;
+        if last > self.last {
+            let adjacent = self.skipped.filter(|(_, to)| *to == self.last);
+            let first = adjacent.map_or(Sequence(self.last.0 + 1), |(first, _)| first);
+            (self.skipped, self.last) = (Some((first, last)), last);
         }
-        match self.skipped.back_mut() {
-            Some((_, to)) if *to == self.last => *to = last,
-            _ => self.skipped.push_back((first, last)),
-        }
-        if self.skipped.len() > SKIPPED_MAX {
-            self.skipped.pop_front();
-        }
-        self.last = last;
     }
 
     /// Records the next message. `offset`: where it or the message that it duplicates is stored,
@@ -178,11 +167,6 @@ impl KnownLane {
             () => (deletion_time, SILENT_KEPT),
         };
         self.epoch <= ProducerEpoch(1) && time.since(self.seen_at) >= kept
-    }
-
-    /// How much it adds to an event, in units of about 20 bytes.
-    pub(crate) fn weight(&self) -> usize {
-        4 + self.skipped.len()
     }
 }
 
@@ -341,7 +325,7 @@ impl Producers {
             is_closed: false,
             serial: 0,
             recent: VecDeque::new(),
-            skipped: VecDeque::new(),
+            skipped: None,
         };
         self.insert(slot, lane);
         Ok(())
@@ -372,12 +356,27 @@ impl Producers {
         }
     }
 
+    /// Takes `first..=last` for messages that are stored under other sequences. It fails as
+    /// [`Producers::skip`] does.
+    pub(crate) fn take_duplicates(
+        &mut self,
+        time: WallTime,
+        name: &LaneName,
+        first: Sequence,
+        last: Sequence,
+    ) -> Result<(), Code> {
+        let skipped = self.visit(time, name)?.skipped;
+        self.skip(time, name, first, last)?;
+        self.visit(time, name)?.skipped = skipped;
+        Ok(())
+    }
+
     /// Closes a lane. Its watermark is kept until it is forgotten, so that late copies are still
     /// recognised.
     pub(crate) fn close(&mut self, name: &LaneName) {
         let known = self.known.get_mut(&slot_of(name));
         if let Some(known) = known.filter(|known| known.check(name).is_ok()) {
-            (known.is_closed, known.recent, known.skipped) = (true, [].into(), [].into());
+            (known.is_closed, known.recent, known.skipped) = (true, [].into(), None);
         }
     }
 
@@ -662,7 +661,7 @@ mod tests {
         assert_eq!([2, 4].map(|it| producers.copy_of(it)), [Some(None), None]);
         assert_eq!(producers.skips(5, 5), Err(Code::Gap));
         assert_eq!([producers.skips(1, 3), producers.skips(2, 5)], [Ok(()), Ok(())]);
-        assert_eq!(producers.get(&lane()).unwrap().skipped, [(Sequence(1), Sequence(5))]);
+        assert_eq!(producers.get(&lane()).unwrap().skipped, Some((Sequence(1), Sequence(5))));
     }
 
     #[test]
@@ -678,14 +677,13 @@ mod tests {
     }
 
     #[test]
-    fn forgotten_skips_count_as_taken() {
+    fn only_a_later_skip_of_its_producer_makes_a_lane_forget_one() {
         let mut producers = opened();
-        for n in 0..=SKIPPED_MAX as u64 {
-            producers.skips(2 * n + 1, 2 * n + 1).unwrap();
-            producers.takes(&lane(), 2 * n + 2, n);
-        }
-        assert_eq!(producers.get(&lane()).unwrap().skipped.len(), SKIPPED_MAX);
-        assert_eq!([producers.skips(1, 1), producers.skips(3, 3)], [Err(Code::Exists), Ok(())]);
+        producers.skips(1, 1).unwrap();
+        producers.takes(&lane(), 2, 0);
+        producers.take_duplicates(T, &lane(), Sequence(3), Sequence(3)).unwrap();
+        assert_eq!([producers.skips(1, 1), producers.skips(3, 3)], [Ok(()), Err(Code::Exists)]);
+        assert_eq!([producers.skips(4, 4), producers.skips(1, 1)], [Ok(()), Err(Code::Exists)]);
     }
 
     #[test]

@@ -36,11 +36,6 @@ impl Share {
         Self { max: self.max.saturating_add(self.max / 8), ..self }
     }
 
-    /// Whether it has used that up too.
-    pub fn is_overdrawn(self) -> bool {
-        !self.overdraft().has_capacity()
-    }
-
     /// The share after the one who asks has taken `more`, and all principals together `all_more`.
     pub fn plus(self, more: u64, all_more: u64) -> Self {
         let own = self.own.map(|own| own.saturating_add(more));

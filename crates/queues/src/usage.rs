@@ -4,7 +4,7 @@
 //! or read at a restart, an item exists as encoded bytes and in a list beside its place in a map.
 
 use std::{
-    collections::{BTreeMap, BTreeSet},
+    collections::BTreeMap,
     ops::{AddAssign, SubAssign},
 };
 
@@ -15,7 +15,7 @@ use crate::{message::Message, owner::Owner, payload::Live};
 /// Memory for one stored message or deduplication key, in bytes. Packing saves most of it.
 pub const MESSAGE_MEMORY_BYTES: u64 = 512;
 /// Memory for one dead letter with the longest reason, in bytes.
-const DEAD_LETTER_MEMORY_BYTES: u64 = 4 * MESSAGE_MEMORY_BYTES;
+pub(crate) const DEAD_LETTER_MEMORY_BYTES: u64 = 4 * MESSAGE_MEMORY_BYTES;
 
 /// Memory for a group in one shard, with its first entry, in bytes.
 pub const GROUP_MEMORY_BYTES: u64 = 1024;
@@ -109,8 +109,3 @@ impl Usages {
         }
     }
 }
-
-/// Principals whose messages must not become dead letters, because a replica has no memory for
-/// that. `None` among them: all. It decides only what the leader proposes.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Overdrawn(pub BTreeSet<Option<Owner>>);

@@ -26,6 +26,7 @@ use super::{
     subscriptions::Leaving,
 };
 use crate::{
+    budget::{Account, Budget, Reservation},
     context::Context,
     messages::{
         action::{Action, Client, Identity, OperationRequest},
@@ -44,12 +45,10 @@ pub(super) const OPEN_REQUESTS_MAX: usize = 256;
 const THROTTLED: &str =
     "the token is wrong, and too many such attempts came from this address: use the right keyring";
 
-/// Limit for the open requests of one connection that open, skip in or close a session, or use a
-/// receipt. Its settle frames have the same limit.
-pub(super) const SESSION_REQUESTS_MAX: usize = 4096;
+/// What a request holds for each byte of its frame: decoded, on its way to a leader, and there.
+const REQUEST_COPIES: u64 = 8;
 
-const TOO_MANY_SUBSCRIPTIONS: &str =
-    "this principal has as many subscriptions and open pulls at this node as it may";
+const TOO_MANY_REQUESTS: &str = "the open requests of this principal take its share of the node's memory for that\nnext: wait for responses, or raise `limits.memory_mib`";
 
 const STOPPING: &str = "the node is stopping";
 
@@ -65,6 +64,14 @@ enum ConnectionState {
 pub(crate) struct Publishing {
     pub(crate) messages: u32,
     pub(crate) bytes: u64,
+}
+
+/// A request without a response, and the memory that it may hold.
+#[derive(Debug)]
+pub(crate) struct Request {
+    pub(super) connection: ConnectionId,
+    pub(super) number: u64,
+    pub(super) reserved: Reservation,
 }
 
 /// State of one client connection.
@@ -86,17 +93,15 @@ pub(crate) struct Connection {
     pub(crate) access: Option<u32>,
     /// Identity, once authenticated.
     pub(crate) identity: Option<Identity>,
+    /// That of its principal.
+    pub(crate) account: Account,
     pub(crate) out: BytesMut,
     pub(crate) closing: bool,
     pub(crate) publishing: Publishing,
     /// Requests in progress that need more than one step.
     pub(crate) operations: usize,
-    /// Requests in progress that open, skip in or close a session, or use a receipt.
-    pub(crate) session_requests: usize,
     /// Numbers of the pulls in progress, by request.
     pub(crate) pulls: BTreeMap<u64, u64>,
-    /// Settle frames in progress.
-    pub(crate) settles: usize,
     /// Peeks in progress.
     pub(crate) peeks: usize,
     pub(crate) subscriptions: BTreeMap<u32, SubscriberId>,
@@ -216,13 +221,12 @@ impl Clients {
                 certificate: None,
                 access: None,
                 identity: None,
+                account: self.principals.root.clone(),
                 out: BytesMut::new(),
                 closing: false,
                 publishing: Publishing::default(),
                 operations: 0,
-                session_requests: 0,
                 pulls: BTreeMap::new(),
-                settles: 0,
                 peeks: 0,
                 subscriptions: BTreeMap::new(),
                 sessions: Sessions::new(),
@@ -323,13 +327,7 @@ impl Clients {
             self.connection_slots.free();
         }
         if let Some(name) = gone.identity.as_ref().and_then(Identity::name) {
-            self.principal_disconnected(
-                cx,
-                connection,
-                name,
-                gone.publishing.bytes,
-                &gone.sessions,
-            );
+            self.principal_disconnected(cx, connection, name, &gone.sessions);
         }
         self.close_subscriptions(cx, &gone.subscriptions.into_values().collect::<Vec<_>>());
         gone.pulls.into_values().for_each(|id| self.pulls.abandon(id));
@@ -422,8 +420,16 @@ impl Clients {
                 format!("this principal sends more than {REQUESTS_PER_SECOND} requests a second");
             return self.fail(connection, header.request, Code::Busy, &why);
         }
+        let (max, bytes) = (cx.capacity.requests_bytes_max(), REQUEST_COPIES * body.len() as u64);
+        let max = if holds_nothing(header.kind) { u64::MAX } else { max };
+        let account = &self.connections[&connection].account;
+        let Some(reserved) = account.reserve(Budget::Requests, max, bytes) else {
+            return self.fail(connection, header.request, Code::Busy, TOO_MANY_REQUESTS);
+        };
         match Frame::decode(header.kind, body) {
-            Ok(frame) => self.dispatch(cx, connection, header.request, frame),
+            Ok(frame) => {
+                self.dispatch(cx, Request { connection, number: header.request, reserved }, frame)
+            }
             Err(DecodeError::Unsupported(what, number)) => {
                 let why = format!(
                     "node {} runs release {}, which does not know {what} {number}\nnext: upgrade it, \
@@ -439,7 +445,8 @@ impl Clients {
         }
     }
 
-    fn dispatch(&mut self, cx: &mut Context, connection: ConnectionId, request: u64, frame: Frame) {
+    fn dispatch(&mut self, cx: &mut Context, open: Request, frame: Frame) {
+        let (connection, request) = (open.connection, open.number);
         if let Err(denied) = self.check_frame(cx, connection, &frame) {
             return self.deny(cx, connection, request, &denied);
         }
@@ -448,14 +455,14 @@ impl Clients {
         }
         match frame {
             Frame::Resolve(resolve) => {
-                self.operate(cx, connection, request, OperationRequest::Resolve(resolve));
+                self.operate(cx, open, OperationRequest::Resolve(resolve));
             }
             Frame::Publish(publish) => self.throttle(cx, connection, request, publish),
-            Frame::OpenLane(open) if !self.was_issued(cx, open.lane.producer, open.lane.epoch) => {
+            Frame::OpenLane(it) if !self.was_issued(cx, it.lane.producer, it.lane.epoch) => {
                 let what = "the cluster has not given out this epoch of the producer, as far as this node knows";
                 self.fail(connection, request, Code::UnknownEpoch, what);
             }
-            Frame::OpenLane(open) if !self.opens(cx, connection, &open.lane) => {
+            Frame::OpenLane(it) if !self.opens(cx, connection, &it.lane) => {
                 let (verb, address) = ("publish", "*".to_owned());
                 let why = "as many producers of this principal have sessions as may";
                 let denied = Denied { verb, address, code: Code::Quota, why };
@@ -464,19 +471,19 @@ impl Clients {
             Frame::OpenLane(OpenLane { shard, lane, salt, first, version, created_at }) => {
                 let (age, lanes_max) = (cx.now.wall.since(created_at), cx.producers_max());
                 let opening = Opening { lane, salt, first, version, age, lanes_max };
-                self.propose_plain(cx, connection, request, shard, Event::Opened(opening));
+                self.propose_plain(cx, open, shard, Event::Opened(opening));
             }
             Frame::Skip(Skip { shard, lane, first, last }) => {
                 let event = Event::Skipped { lane, first, last };
-                self.propose_plain(cx, connection, request, shard, event);
+                self.propose_plain(cx, open, shard, event);
             }
             Frame::CloseLane(CloseLane { shard, lane }) => {
                 self.closes(connection, &lane);
-                self.propose_plain(cx, connection, request, shard, Event::Closed(lane));
+                self.propose_plain(cx, open, shard, Event::Closed(lane));
             }
             Frame::Peek(peek) => self.peek(cx, connection, request, peek),
             Frame::Admin(admin) => {
-                self.operate(cx, connection, request, OperationRequest::Admin(admin.0));
+                self.operate(cx, open, OperationRequest::Admin(admin.0));
             }
             Frame::WatchLeaders(_) => self.watch_leaders(cx, connection, request),
             Frame::Ping(_) => self.send(connection, request, &Pong),
@@ -485,22 +492,14 @@ impl Clients {
                 let name = self.connections[&connection].identity.as_ref().and_then(Identity::name);
                 self.confirmations.client_reported((cx.me(), connection), name, &latencies);
             }
-            frame => self.dispatch_consuming(cx, connection, request, frame),
+            frame => self.dispatch_consuming(cx, open, frame),
         }
     }
 
-    fn dispatch_consuming(
-        &mut self,
-        cx: &mut Context,
-        connection: ConnectionId,
-        request: u64,
-        frame: Frame,
-    ) {
+    fn dispatch_consuming(&mut self, cx: &mut Context, open: Request, frame: Frame) {
+        let (connection, request) = (open.connection, open.number);
         match frame {
-            Frame::Subscribe(_) | Frame::Pull(_) if !self.may_subscribe(connection) => {
-                self.fail(connection, request, Code::Limit, TOO_MANY_SUBSCRIPTIONS);
-            }
-            Frame::Subscribe(subscribe) => self.subscribe(cx, connection, request, subscribe),
+            Frame::Subscribe(subscribe) => self.subscribe(cx, open, subscribe),
             Frame::Unsubscribe(frame) => {
                 let state = self.connections.get_mut(&connection).expect("it sent this frame");
                 if let Some(id) = state.subscriptions.remove(&frame.subscription) {
@@ -511,25 +510,17 @@ impl Clients {
             Frame::Credit(credit) => self.credit(cx, connection, &credit),
             Frame::Begun(begun) => self.begun(cx, connection, &begun),
             Frame::Settle(settle) if self.drops_extensions(cx, connection, &settle) => {}
-            Frame::Settle(_) if self.connections[&connection].settles >= SESSION_REQUESTS_MAX => {
-                self.fail(connection, request, Code::Busy, "too many pending settlements");
-            }
-            Frame::Settle(settle) => self.settle(cx, connection, request, &settle),
+            Frame::Settle(settle) => self.settle(cx, open, &settle),
             Frame::Pull(pull) => self.pull(cx, connection, request, pull),
             Frame::CancelPull(_) => self.cancel_pull(cx, connection, request),
-            Frame::SettleReceipt(frame) => self.settle_receipt(cx, connection, request, &frame),
+            Frame::SettleReceipt(frame) => self.settle_receipt(cx, open, &frame),
             _ => self.stray(connection, request),
         }
     }
 
     /// Passes a request that takes several steps to `operations`.
-    pub(super) fn operate(
-        &mut self,
-        cx: &mut Context,
-        connection: ConnectionId,
-        request: u64,
-        operation: OperationRequest,
-    ) {
+    pub(super) fn operate(&mut self, cx: &mut Context, open: Request, operation: OperationRequest) {
+        let Request { connection, number: request, reserved } = open;
         let Some(state) = self.connections.get_mut(&connection) else { return };
         let Some(identity) = state.identity.clone() else { return };
         if state.operations >= OPEN_REQUESTS_MAX {
@@ -537,7 +528,8 @@ impl Clients {
             return self.fail(connection, request, Code::Busy, why);
         }
         state.operations += 1;
-        let client = Client { connection, request, identity, source: state.source };
+        let (source, reserved) = (state.source, reserved.into());
+        let client = Client { connection, request, identity, source, reserved };
         cx.actions.push(Action::Operate { client, request: operation });
     }
 
@@ -551,14 +543,8 @@ impl Clients {
         self.unflushed.insert(connection);
     }
 
-    fn propose_plain(
-        &mut self,
-        cx: &mut Context,
-        connection: ConnectionId,
-        request: u64,
-        shard: ShardId,
-        event: Event,
-    ) {
+    fn propose_plain(&mut self, cx: &mut Context, open: Request, shard: ShardId, event: Event) {
+        let Request { connection, number: request, reserved: _reserved } = open;
         // Draining refuses new lanes. Skipping sequences and closing lanes stay possible.
         let refused = cx
             .refuses_writes()
@@ -571,18 +557,18 @@ impl Clients {
             Ok(index) => index,
             Err(code) => return self.fail(connection, request, code, "no such shard"),
         };
-        let state = self.connections.get_mut(&connection).expect("it sent this frame");
-        if state.session_requests >= SESSION_REQUESTS_MAX {
-            let why = "too many pending requests on this connection";
-            return self.fail(connection, request, Code::Busy, why);
-        }
-        state.session_requests += 1;
-        cx.actions.request(
-            index,
-            ShardRequest::Propose(event.into()),
-            Purpose::Plain { connection, request },
-        );
+        let purpose = Purpose::Plain { connection, request, _reserved };
+        cx.actions.request(index, ShardRequest::Propose(event.into()), purpose);
     }
+}
+
+/// Whether a frame of this kind is done with at once, or frees memory. No budget refuses it.
+fn holds_nothing(kind: FrameKind) -> bool {
+    use FrameKind::*;
+    matches!(
+        kind,
+        Unsubscribe | Credit | Begun | CancelPull | Ping | Pong | Latencies | WatchLeaders
+    )
 }
 
 /// Whether a connection that only administrates may send frames of this kind.

@@ -81,14 +81,15 @@ impl Clients {
     pub(crate) fn completed(&mut self, cx: &mut Context, completed: Completed) {
         let Completed { purpose, from, response, is_unsure } = completed;
         match purpose {
-            Purpose::Publish { connection, request, count, bytes, received } => {
+            Purpose::Publish { connection, request, count, bytes, received, .. } => {
                 let runs = self.outcomes(count, is_unsure, &response);
                 self.confirmations.responded(cx, from, received, &runs);
                 self.published(connection, request, (count, bytes), runs);
             }
             Purpose::Pull { pull, shard } => self.pull_responded(cx, pull, shard, response),
             Purpose::Await { group, shard } => self.line_woken(cx, &group, shard, &response),
-            Purpose::Plain { connection, request } | Purpose::Receipt { connection, request } => {
+            Purpose::Plain { connection, request, .. }
+            | Purpose::Receipt { connection, request, .. } => {
                 let response = match (purpose, response) {
                     // An earlier copy of the request may be what has ended the lease.
                     (Purpose::Receipt { .. }, Response::Committed(Outcome::Refused(code)))
@@ -98,9 +99,6 @@ impl Clients {
                     }
                     (_, response) => response,
                 };
-                if let Some(state) = self.connections.get_mut(&connection) {
-                    state.session_requests -= 1;
-                }
                 self.plain(connection, request, &response);
             }
             Purpose::Join { subscriber, shard } => {
@@ -202,7 +200,14 @@ impl Clients {
         let state = self.connections.get_mut(&connection).expect("a connected client");
         state.operations += 1;
         let identity = state.identity.clone().expect("an authenticated client");
-        Client { connection, request, identity, source: state.source }
+        let reserved = state.account.reserve(crate::budget::Budget::Requests, u64::MAX, 0);
+        Client {
+            connection,
+            request,
+            identity,
+            source: state.source,
+            reserved: reserved.unwrap().into(),
+        }
     }
 
     /// Whether no request waits for a response, and nothing is left to be sent.

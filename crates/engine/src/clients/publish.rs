@@ -12,6 +12,7 @@ use swarmmq_queues::outcome::{Outcome, Placed};
 
 use super::{Clients, access::Denied};
 use crate::{
+    budget::Reservation,
     context::Context,
     messages::{io::ConnectionId, purpose::Purpose, request::ShardRequest},
     replica::{Response, set::ShardIndex},
@@ -30,14 +31,14 @@ impl Clients {
         self.totals.publish_frames += 1;
         let (count, bytes) = (frame.batch.count() as u16, frame.batch.bytes().len() as u64);
         match self.admit(cx, connection, &frame) {
-            Ok(index) => {
+            Ok((index, _reserved)) => {
                 self.charge(cx, connection, count.into(), bytes);
-                self.count_in_flight(connection, bytes, 0);
                 let state = self.connections.get_mut(&connection).expect("it sent this frame");
                 state.publishing.messages += u32::from(count);
                 state.publishing.bytes += bytes;
                 let received = super::confirmations::receipt(cx, &frame);
-                let purpose = Purpose::Publish { connection, request, count, bytes, received };
+                let purpose =
+                    Purpose::Publish { connection, request, count, bytes, received, _reserved };
                 cx.actions.request(index, ShardRequest::Publish(frame.batch), purpose);
             }
             Err(code) => {
@@ -70,7 +71,7 @@ impl Clients {
         cx: &Context,
         connection: ConnectionId,
         frame: &Publish,
-    ) -> Result<ShardIndex, Code> {
+    ) -> Result<(ShardIndex, Reservation), Code> {
         if let Some(code) = cx.refuses_writes() {
             return Err(code);
         }
@@ -82,17 +83,17 @@ impl Clients {
         let publishing = &self.connections[&connection].publishing;
         if publishing.messages + count > PUBLISH_WINDOW_MESSAGES
             || publishing.bytes + bytes as u64 > PUBLISH_WINDOW_BYTES
-            || !self.has_capacity_in_flight(cx, connection, bytes as u64)
         {
             return Err(Code::Busy);
         }
+        let reserved = self.reserve_publish(cx, connection, bytes as u64).ok_or(Code::Busy)?;
         let index = cx.shards.find_data(frame.shard)?;
         if !cx.config.admission_key.all().any(|key| frame.is_signed_with(key)) {
             return Err(Code::Forged);
         }
         let is_allowed = self.may_publish(cx, connection, lane.address.as_str())
             && self.may_be(connection, lane.producer);
-        if is_allowed { Ok(index) } else { Err(Code::NotAllowed) }
+        if is_allowed { Ok((index, reserved)) } else { Err(Code::NotAllowed) }
     }
 
     /// The outcomes of the `count` messages of a frame, which are also added to the totals.
@@ -156,7 +157,6 @@ impl Clients {
         (count, bytes): (u16, u64),
         runs: Vec<PublishedRun>,
     ) {
-        self.count_in_flight(connection, 0, bytes);
         let Some(state) = self.connections.get_mut(&connection) else { return };
         state.publishing.messages -= u32::from(count);
         state.publishing.bytes -= bytes;

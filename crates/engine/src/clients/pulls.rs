@@ -22,8 +22,9 @@ use swarmmq_queues::{
     outcome::Outcome as Applied,
 };
 
-use super::{Clients, connection::SESSION_REQUESTS_MAX};
+use super::{Clients, connection::Request};
 use crate::{
+    budget::Reservation,
     context::{Context, timers::Timer, why_learning},
     messages::{io::ConnectionId, peer::GroupKey, purpose::Purpose, request::ShardRequest},
     replica::{
@@ -52,6 +53,7 @@ struct OpenPull {
     offers: Vec<(ShardIndex, Offer)>,
     items: Vec<PulledItem>,
     failure: Option<(Outcome, Code)>,
+    _reserved: Reservation,
 }
 
 impl OpenPull {
@@ -93,10 +95,6 @@ pub(super) struct Pulls {
 }
 
 impl Pulls {
-    pub(super) fn open_count(&self) -> usize {
-        self.open.len()
-    }
-
     /// Groups that had a pull or a receipt since the last call, or have a waiting pull.
     pub(super) fn take_used(&mut self) -> impl Iterator<Item = GroupKey> {
         let waiting = self.lines.iter().filter(|(_, line)| !line.pulls.is_empty());
@@ -277,11 +275,14 @@ impl Clients {
         };
         frame.lease.get_or_insert(entry.settings.lease);
         frame.batches_keys &= entry.order == Order::Key;
+        let shards = cx.shards.holding(&frame.address);
+        let reserved = self.reserve_consumer(cx, connection, shards.len());
         Ok(OpenPull {
+            _reserved: reserved.map_err(|why| (Code::Limit, why))?,
             connection,
             request,
             revision: group.revision,
-            shards: cx.shards.holding(&frame.address),
+            shards,
             until: cx.now.monotonic + frame.wait,
             frame,
             outstanding: 0,
@@ -484,10 +485,10 @@ impl Clients {
     pub(super) fn settle_receipt(
         &mut self,
         cx: &mut Context,
-        connection: ConnectionId,
-        request: u64,
+        open: Request,
         frame: &SettleReceipt,
     ) {
+        let Request { connection, number: request, reserved: _reserved } = open;
         let receipt = &frame.receipt;
         if receipt.cluster != cx.config.cluster {
             let why = "the receipt is from another cluster";
@@ -500,17 +501,11 @@ impl Clients {
         if cx.shards.is_learning() {
             return self.fail(connection, request, Code::NotLeader, why_learning(cx));
         }
-        let state = self.connections.get_mut(&connection).expect("it sent this frame");
-        if state.session_requests >= SESSION_REQUESTS_MAX {
-            let why = "too many pending requests on this connection";
-            return self.fail(connection, request, Code::Busy, why);
-        }
-        state.session_requests += 1;
         let (address, group) = (receipt.address.clone(), receipt.group.clone());
         self.pulls.note_use(cx, (address.clone(), group.clone()));
         let usage = ReceiptUse::of(frame, cx.settings.lease_max);
         let event = Event::ReceiptUsed { address, group, lease: receipt.lease, usage };
-        let purpose = Purpose::Receipt { connection, request };
+        let purpose = Purpose::Receipt { connection, request, _reserved };
         cx.actions.request(index, ShardRequest::Propose(event.into()), purpose);
     }
 }

@@ -27,6 +27,7 @@ use swarmmq_queues::{bug::Bug, share::Share};
 
 use super::Clients;
 use crate::{
+    budget::{Account, Budget, Reservation},
     context::{Context, timers::Timer},
     messages::io::ConnectionId,
     replica::set::Shards,
@@ -41,6 +42,9 @@ const DELAYED_BYTES_MAX: usize = 4 << 20;
 pub(crate) const REQUESTS_PER_SECOND: u64 = 10_000;
 /// A request counts once more for each of this many bytes.
 const REQUEST_BYTES: usize = 1024;
+/// Memory of a consumer at its gateway, and for each of its shards at a leader, in bytes.
+const CONSUMER_BYTES: u64 = 2048;
+const FEED_BYTES: u64 = 512;
 
 /// A publish that waits until the rate of its principal allows it. Nothing of it is checked yet.
 #[derive(Debug)]
@@ -84,7 +88,7 @@ impl Rate {
 #[derive(Debug, Default)]
 struct Consumption {
     connections: BTreeSet<ConnectionId>,
-    in_flight_bytes: u64,
+    account: Account,
     /// Producers with open sessions, and the number of connections they use.
     producers: BTreeMap<ProducerId, u32>,
     messages: Rate,
@@ -125,11 +129,7 @@ impl Consumption {
 #[derive(Debug, Default)]
 pub(crate) struct PrincipalUsage {
     principals: BTreeMap<PrincipalName, Consumption>,
-    /// Sealed bytes in flight of all clients, root included.
-    in_flight_bytes: u64,
-    /// Bytes in flight of closed connections. They take memory until a shard responds, so a new
-    /// connection must not clear them.
-    orphans: BTreeMap<ConnectionId, (PrincipalName, u64)>,
+    pub(super) root: Account,
 }
 
 impl PrincipalUsage {
@@ -152,24 +152,11 @@ impl Shards {
 impl Clients {
     /// Counts a new connection of a principal.
     pub(crate) fn principal_connected(&mut self, connection: ConnectionId, name: &PrincipalName) {
-        self.principals.principals.entry(name.clone()).or_default().connections.insert(connection);
-    }
-
-    /// Adds `more` to the bytes in flight and subtracts `less`.
-    pub(crate) fn count_in_flight(&mut self, connection: ConnectionId, more: u64, less: u64) {
-        self.principals.in_flight_bytes = self.principals.in_flight_bytes + more - less;
-        let name = match self.principals.orphans.remove(&connection) {
-            Some((name, bytes)) if bytes > less => {
-                self.principals.orphans.insert(connection, (name.clone(), bytes - less));
-                Some(name)
-            }
-            Some((name, _)) => Some(name),
-            None => self.name_of(connection).cloned(),
-        };
-        let Some(name) = name else { return };
-        if let Some(usage) = self.principals.principals.get_mut(&name) {
-            usage.in_flight_bytes = usage.in_flight_bytes + more - less;
-        }
+        let PrincipalUsage { principals, root } = &mut self.principals;
+        let new = || Consumption { account: root.open_another(), ..Consumption::default() };
+        let usage = principals.entry(name.clone()).or_insert_with(new);
+        usage.connections.insert(connection);
+        self.connections.entry(connection).and_modify(|it| it.account = usage.account.clone());
     }
 
     /// Removes a closed lane.
@@ -276,29 +263,28 @@ impl Clients {
         is_within
     }
 
-    /// Subscriptions of a principal, its open pulls, and requests that may become a
-    /// subscription. Cost: O(its connections).
-    fn subscriptions_of(&self, usage: &Consumption) -> usize {
-        let connections = usage.connections.iter().filter_map(|id| self.connections.get(id));
-        connections
-            .map(|state| state.subscriptions.len() + state.pulls.len() + state.operations)
-            .sum()
-    }
-
-    /// Whether the principal of a connection may have one more subscription here.
-    pub(crate) fn may_subscribe(&self, connection: ConnectionId) -> bool {
-        let usage = self.name_of(connection).and_then(|name| self.principals.principals.get(name));
-        self.subscribers.len() + self.pulls.open_count() < SUBSCRIPTIONS_PER_PRINCIPAL_MAX
-            || usage.is_none_or(|it| self.subscriptions_of(it) < SUBSCRIPTIONS_PER_PRINCIPAL_MAX)
+    /// Takes the memory for a subscription or a pull in so many shards. `Err`: why there is none.
+    pub(super) fn reserve_consumer(
+        &self,
+        cx: &Context,
+        connection: ConnectionId,
+        shards: usize,
+    ) -> Result<Reservation, String> {
+        let account = &self.connections[&connection].account;
+        let (count, _) = account.held(Budget::Consumers);
+        // One node may lead the shards for the consumers of all nodes.
+        let feeds = (shards * cx.shards.catalog().members.nodes.len()) as u64;
+        let bytes = CONSUMER_BYTES + FEED_BYTES * feeds;
+        let reserved = account.reserve(Budget::Consumers, cx.consumers_bytes_max(), bytes);
+        reserved.filter(|_| count < SUBSCRIPTIONS_PER_PRINCIPAL_MAX as u64).ok_or_else(|| {
+            format!(
+                "this principal has as many subscriptions and open pulls at this node as it may: its share of the memory for them, and at most {SUBSCRIPTIONS_PER_PRINCIPAL_MAX}\nnext: spread its consumers over more nodes, or raise `limits.memory_mib` on all nodes"
+            )
+        })
     }
 
     /// Principals with three quarters of the connections or subscriptions that they can get here.
     pub(crate) fn principal_problems(&self, cx: &Context) -> Vec<Problem> {
-        let subscriptions = |count: usize| Share {
-            max: SUBSCRIPTIONS_PER_PRINCIPAL_MAX as u64,
-            used: count as u64,
-            own: None,
-        };
         let mut problems = Vec::new();
         for (name, usage) in &self.principals.principals {
             let mut warn = |items: &str, count: usize, action: &str| {
@@ -319,11 +305,11 @@ impl Clients {
                 let action = "replace its share by `swarmmq access quota NAME connections=NUMBER`";
                 warn("connections", connections, action);
             }
-            if subscriptions(self.subscribers.len()).is_nearly_used()
-                && let count = self.subscriptions_of(usage)
-                && subscriptions(count).is_nearly_used()
-            {
-                warn("subscriptions", count, "spread its consumers over more nodes");
+            let (used, _) = usage.account.held(Budget::Consumers);
+            let places = Share { max: SUBSCRIPTIONS_PER_PRINCIPAL_MAX as u64, used, own: None };
+            let memory = usage.account.share(Budget::Consumers, cx.consumers_bytes_max());
+            if places.is_nearly_used() || memory.is_nearly_used() {
+                warn("subscriptions", used as usize, "spread its consumers over more nodes");
             }
         }
         problems
@@ -337,22 +323,18 @@ impl Clients {
         cx: &Context,
         connection: ConnectionId,
         name: &PrincipalName,
-        bytes: u64,
         sessions: &Sessions,
     ) {
         let Some(usage) = self.principals.principals.get_mut(name) else { return };
         usage.connections.remove(&connection);
         usage.delayed.retain(|delayed| delayed.connection != connection);
         usage.delayed_bytes = usage.delayed.iter().map(Delayed::bytes).sum();
-        if bytes > 0 {
-            self.principals.orphans.insert(connection, (name.clone(), bytes));
-        }
         for producer in sessions.keys() {
             release(&mut usage.producers, *producer);
         }
         // Rate debts stay with the principal. Otherwise a new connection would clear them.
         let known = &cx.shards.catalog().access.principals;
-        if is_unused(&self.principals.principals[name]) && !known.contains_key(name) {
+        if usage.connections.is_empty() && !known.contains_key(name) {
             self.principals.principals.remove(name);
         }
     }
@@ -372,20 +354,19 @@ impl Clients {
         usage.bytes.charge(cx.now.monotonic, bytes, usage.rates[1]);
     }
 
-    /// Whether a client may have `bytes` more in flight here: within its quota, and within its
+    /// Takes the memory for a publish of `bytes`: within the quota of its principal, and within its
     /// share of the node's memory for that.
-    pub(crate) fn has_capacity_in_flight(
+    pub(super) fn reserve_publish(
         &self,
         cx: &Context,
         connection: ConnectionId,
         bytes: u64,
-    ) -> bool {
-        let name = self.name_of(connection);
-        let usage = name.and_then(|name| self.principals.principals.get(name));
-        let own = usage.map(|usage| usage.in_flight_bytes);
+    ) -> Option<Reservation> {
+        let (account, name) = (&self.connections[&connection].account, self.name_of(connection));
         let quota = name.map_or(0, |name| cx.shards.quotas_of(name).of(Quota::InFlight));
-        let (max, used) = (cx.capacity.in_flight_bytes_max(), self.principals.in_flight_bytes);
-        Share { max, used, own }.has_capacity() && (quota == 0 || own.unwrap_or(0) + bytes <= quota)
+        let (_, held_bytes) = account.held(Budget::Publishes);
+        let reserved = account.reserve(Budget::Publishes, cx.capacity.in_flight_bytes_max(), bytes);
+        reserved.filter(|_| quota == 0 || held_bytes + bytes <= quota)
     }
 
     /// Whether a connection may open a lane. If so, its producer is counted.
@@ -412,10 +393,6 @@ impl Clients {
         state.sessions.entry(producer).or_default().insert(lane);
         true
     }
-}
-
-fn is_unused(usage: &Consumption) -> bool {
-    usage.connections.is_empty() && usage.in_flight_bytes == 0
 }
 
 fn release(producers: &mut BTreeMap<ProducerId, u32>, producer: ProducerId) {

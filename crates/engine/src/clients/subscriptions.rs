@@ -7,6 +7,7 @@
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque, btree_map::Entry},
     ops::Range,
+    sync::Arc,
     time::Duration,
 };
 
@@ -18,14 +19,17 @@ use swarmmq_protocol::{
         Settled, SettledRuns, Subscribe, Subscribed, SubscriptionEnded,
     },
     id::{Address, Attempt, ConsumerId, GroupName, NodeId, Offset, ShardId, Term},
-    limits::{BATCH_MESSAGES_MAX, SUBSCRIPTIONS_PER_CONNECTION_MAX},
+    limits::{
+        BATCH_MESSAGES_MAX, CREDIT_BYTES_MAX, CREDIT_MESSAGES_MAX, SUBSCRIPTIONS_PER_CONNECTION_MAX,
+    },
     range_map::{Key, RangeMap, count_of, keys_of, push_range},
     time::{Instant, WallTime},
 };
 use swarmmq_queues::{bug::Bug, event::Event, lease::Holder, settings::Start};
 
-use super::{Clients, consumer_info::DeliveryRate};
+use super::{Clients, connection::Request, consumer_info::DeliveryRate};
 use crate::{
+    budget::Reservation,
     context::{Context, timers::Timer},
     messages::{
         action::{Action, Client, OperationRequest},
@@ -152,9 +156,18 @@ pub(crate) struct Subscriber {
     awaited: Option<NodeId>,
     /// Number of the subscribe request. It increases for each consumer, over all its connections.
     order: u64,
-    /// The request to answer once all feeds have joined for the first time, and the messages lost
-    /// until then.
-    opening: Option<(u64, Vec<(ShardId, Offset)>)>,
+    /// Until all feeds have joined for the first time.
+    opening: Option<Opening>,
+    _reserved: Reservation,
+}
+
+/// A subscribe request that waits for shards.
+#[derive(Debug)]
+struct Opening {
+    request: u64,
+    /// Messages that the consumer has reported, and has no lease for.
+    lost: Vec<(ShardId, Offset)>,
+    _reserved: Arc<Reservation>,
 }
 
 /// Consecutive offsets in one shard.
@@ -163,8 +176,7 @@ type Places = Range<(ShardIndex, u64)>;
 /// One settle frame that waits for responses of its shards.
 #[derive(Debug)]
 pub(crate) struct PendingFrame {
-    connection: ConnectionId,
-    request: u64,
+    request: Request,
     subscriber: SubscriberId,
     /// The leases that it names, and whether it ends them.
     items: Vec<(Places, Attempt, bool)>,
@@ -197,7 +209,7 @@ impl Subscriber {
 
     /// The subscribe request, while it waits for all shards to join.
     pub(crate) fn opening_request(&self) -> Option<u64> {
-        self.opening.as_ref().map(|(request, _)| *request)
+        self.opening.as_ref().map(|opening| opening.request)
     }
 
     /// Messages to reclaim at a leader of the shard at `index`.
@@ -405,7 +417,6 @@ impl Clients {
             return;
         }
         let done = self.settlements.remove(&settlement).expect("looked at above");
-        self.connections.entry(done.connection).and_modify(|state| state.settles -= 1);
         let runs = done.outcomes.runs();
         if let Some(subscriber) = self.subscribers.get_mut(&done.subscriber) {
             let mut runs = SettledRuns::new(&runs);
@@ -417,17 +428,20 @@ impl Clients {
                 }
             }
         }
-        self.send(done.connection, done.request, &Settled { runs });
+        self.send(done.request.connection, done.request.number, &Settled { runs });
     }
 
     /// Checks a subscribe request. `operations` then creates what is missing.
-    pub(super) fn subscribe(
-        &mut self,
-        cx: &mut Context,
-        connection: ConnectionId,
-        request: u64,
-        frame: Subscribe,
-    ) {
+    pub(super) fn subscribe(&mut self, cx: &mut Context, open: Request, frame: Subscribe) {
+        let (connection, request) = (open.connection, open.number);
+        if frame.held.len() > CREDIT_MESSAGES_MAX as usize {
+            let why = format!("a subscription can reclaim at most {CREDIT_MESSAGES_MAX} messages");
+            return self.fail(connection, request, Code::Limit, &why);
+        }
+        // Nothing is to be created for a subscription that cannot open.
+        if let Err(why) = self.reserve_consumer(cx, connection, 1) {
+            return self.fail(connection, request, Code::Limit, &why);
+        }
         let subscriptions = &self.connections[&connection].subscriptions;
         if subscriptions.len() >= SUBSCRIPTIONS_PER_CONNECTION_MAX {
             let why = format!(
@@ -443,7 +457,7 @@ impl Clients {
                 "this subscription number is in use",
             );
         }
-        self.operate(cx, connection, request, OperationRequest::Subscribe(frame));
+        self.operate(cx, open, OperationRequest::Subscribe(frame));
     }
 
     /// Opens a subscription whose address and group exist, and joins its shards.
@@ -474,11 +488,19 @@ impl Clients {
         }
         let catalog = cx.shards.catalog();
         let Some(group) = catalog.group(&frame.address, &frame.group) else {
-            self.fail(connection, request, Code::GroupRemoved, "the group was removed meanwhile");
-            return;
+            return self.fail(
+                connection,
+                request,
+                Code::GroupRemoved,
+                "the group was removed meanwhile",
+            );
         };
         let revision = group.revision;
         let shards = cx.shards.holding(&frame.address);
+        let _reserved = match self.reserve_consumer(cx, connection, shards.len()) {
+            Ok(reserved) => reserved,
+            Err(why) => return self.fail(connection, request, Code::Limit, &why),
+        };
         let known: Vec<ShardId> = shards.iter().map(|index| cx.shards[*index].id()).collect();
         let foreign = frame.held.iter().filter(|held| !known.contains(&held.shard));
         let lost = foreign.map(|held| (held.shard, held.offset)).collect();
@@ -506,7 +528,8 @@ impl Clients {
             owed: VecDeque::new(),
             awaited: None,
             order: request,
-            opening: Some((request, lost)),
+            opening: Some(Opening { request, lost, _reserved: Arc::clone(&client.reserved) }),
+            _reserved,
         };
         for (index, shard) in shards.iter().zip(&known) {
             let of_shard = frame.held.iter().filter(|held| held.shard == *shard);
@@ -616,7 +639,7 @@ impl Clients {
         let Some(subscriber) = self.subscribers.get_mut(&id) else { return };
         let is_fed = subscriber.feeds.values().any(|feed| feed.from.is_some());
         let is_over = !is_fed || code == Code::StaleSubscription;
-        if let Some((request, _)) = subscriber.opening.take_if(|_| is_over) {
+        if let Some(Opening { request, .. }) = subscriber.opening.take_if(|_| is_over) {
             let (connection, number) = (subscriber.connection, subscriber.number);
             let gone = why_gone(&subscriber.address, &subscriber.group, code == Code::NoSuchGroup);
             self.close_subscriptions(cx, &[id]);
@@ -674,7 +697,7 @@ impl Clients {
         let begun = subscriber.begun_in(index);
         let is_complete = subscriber.is_complete();
         match &mut subscriber.opening {
-            Some((_, all)) => {
+            Some(Opening { lost: all, .. }) => {
                 all.extend(lost.iter().map(|offset| (shard, *offset)));
                 if is_complete {
                     self.opened(cx, id);
@@ -700,7 +723,7 @@ impl Clients {
     /// Tells the client that its subscription works.
     fn opened(&mut self, cx: &mut Context, id: SubscriberId) {
         let subscriber = self.subscribers.get_mut(&id).expect("the caller looked it up");
-        let Some((request, lost)) = subscriber.opening.take() else { return };
+        let Some(Opening { request, lost, .. }) = subscriber.opening.take() else { return };
         let connection = subscriber.connection;
         let terms =
             subscriber.feeds.iter().filter_map(|(index, feed)| Some((*index, feed.from?.1)));
@@ -785,7 +808,6 @@ impl Clients {
     }
 
     pub(crate) fn credit(&mut self, cx: &mut Context, connection: ConnectionId, frame: &Credit) {
-        use swarmmq_protocol::limits::{CREDIT_BYTES_MAX, CREDIT_MESSAGES_MAX};
         let Some(id) = self.subscription(connection, frame.subscription) else { return };
         let Some(subscriber) = self.subscribers.get_mut(&id) else { return };
         let capacity = &mut subscriber.capacity;
@@ -898,7 +920,7 @@ impl Clients {
         if let Some(Err(why)) = connection.map(|it| it.can_take(&subscriber.address, longest)) {
             return self.end_subscription(cx, id, Code::TooLarge, &why);
         }
-        if let Some((_, lost)) = &mut subscriber.opening {
+        if let Some(Opening { lost, .. }) = &mut subscriber.opening {
             // A message that was lost has been delivered again before the client was told of the
             // loss.
             let shard = cx.shards[index].id();
@@ -973,13 +995,8 @@ impl Clients {
     }
 
     /// Sends each item of a settle frame to the leader of its shard.
-    pub(crate) fn settle(
-        &mut self,
-        cx: &mut Context,
-        connection: ConnectionId,
-        request: u64,
-        frame: &Settle,
-    ) {
+    pub(super) fn settle(&mut self, cx: &mut Context, open: Request, frame: &Settle) {
+        let (connection, request) = (open.connection, open.number);
         let count = frame.items.iter().map(|item| item.count).sum();
         let (mut outcomes, lost) = (SettleOutcomes::all_ok(count), Code::LeaseLost.number());
         let Some(id) = self.subscription(connection, frame.subscription) else {
@@ -1025,10 +1042,8 @@ impl Clients {
             }
         }
         let (settlement, outstanding) = (cx.numbers.next(), lists.len());
-        let pending =
-            PendingFrame { connection, request, subscriber: id, items, outcomes, outstanding };
+        let pending = PendingFrame { request: open, subscriber: id, items, outcomes, outstanding };
         self.settlements.insert(settlement, pending);
-        self.connections.entry(connection).and_modify(|state| state.settles += 1);
         for (index, (items, positions)) in lists {
             let shard_request = ShardRequest::Settle { subscriber: id.0, items };
             cx.actions.request(index, shard_request, Purpose::Settle { settlement, positions });

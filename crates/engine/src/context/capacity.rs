@@ -12,9 +12,14 @@ use swarmmq_admin::{
     group::size,
     status::{Problem, Severity},
 };
-use swarmmq_catalog::{access::Owned, replicas::node_of, summary::metadata_bytes};
+use swarmmq_catalog::{
+    access::{AccessEvent, Owned},
+    event::CatalogEvent,
+    replicas::node_of,
+    summary::{address_bytes, metadata_bytes},
+};
 use swarmmq_protocol::{
-    id::{Address, NodeId, ProducerId, ShardId},
+    id::{NodeId, ProducerId, ShardId},
     limits::{FRAME_BYTES_MAX, PRODUCERS_PER_SHARD_MAX},
     mac,
     principal::{PrincipalName, ROOT},
@@ -24,8 +29,8 @@ use swarmmq_queues::{
     group::bounds::Bounds,
     owner::Owner,
     share::Share,
-    state::Grants,
-    usage::{GROUP_MEMORY_BYTES, Overdrawn, Usage, Usages},
+    state::{DeadLetterGrants, Grants},
+    usage::{GROUP_MEMORY_BYTES, Usage, Usages},
 };
 
 use super::{
@@ -47,6 +52,10 @@ const PRODUCERS_MIN: u64 = 1000;
 const ADDRESS_BYTES_MIN: u64 = 4 << 20;
 /// The same for the entries of groups.
 const GROUP_BYTES_MIN: u64 = 8 << 20;
+/// The same for subscriptions and pulls: half of it holds those of one connection.
+const CONSUMER_BYTES_MIN: u64 = 10 << 20;
+/// What a shard gets for dead letters while that much is free, however many shards there are.
+const LETTER_BYTES_MIN: u64 = 64 << 10;
 /// Groups at a bound that `status` names.
 const LIMITED_GROUPS_MAX: usize = 8;
 
@@ -82,6 +91,11 @@ impl Capacity {
     pub(crate) fn in_flight_bytes_max(&self) -> u64 {
         (self.budget_bytes.unwrap_or(u64::MAX) / 8).max(2 * FRAME_BYTES_MAX as u64)
     }
+
+    /// Memory for their other open requests. Timers walk those, so more memory allows no more.
+    pub(crate) fn requests_bytes_max(&self) -> u64 {
+        self.in_flight_bytes_max().min(64 << 20)
+    }
 }
 
 impl Context {
@@ -102,8 +116,8 @@ impl Context {
         for shard in self.shards.iter().filter(is_there) {
             seen += shard.data().usage(owner);
         }
+        seen += self.capacity.groups.of(owner);
         if node == self.me() {
-            seen += self.capacity.groups.of(owner);
             seen.memory_bytes += owner.map_or(self.capacity.copies.reserved.memory_bytes, |_| 0);
         }
         let Some(report) = self.capacity.received.get(&node) else { return seen };
@@ -164,6 +178,11 @@ impl Context {
         self.stores().map(|node| self.budget_of(node)).min().unwrap_or(u64::MAX)
     }
 
+    /// Memory for the subscriptions and pulls of this node's clients, which any node may serve.
+    pub(crate) fn consumers_bytes_max(&self) -> u64 {
+        (self.least_budget() / 8).max(CONSUMER_BYTES_MIN)
+    }
+
     /// The memory for addresses, and the part of a principal in it. They get at most half of the
     /// smallest index, so that they never leave none for messages.
     fn address_memory(&self, creator: Option<&PrincipalName>) -> Share {
@@ -175,31 +194,52 @@ impl Context {
         }
     }
 
-    /// Whether all nodes have `bytes` more for the addresses of a principal.
-    pub(crate) fn admit_address(&self, bytes: u64, creator: Option<&PrincipalName>) -> bool {
+    /// Whether all nodes have memory for what `event` creates for a principal. Only the leader of
+    /// the cluster shard may decide that, or each gateway would hand out the same memory.
+    pub(crate) fn admit(&mut self, event: &CatalogEvent, creator: Option<&PrincipalName>) -> bool {
+        let (catalog, owner) = (self.shards.catalog(), creator.map(Owner::named));
+        match event {
+            CatalogEvent::Access(AccessEvent::RequestedBy { name, event }) => {
+                self.admit(event, Some(name))
+            }
+            // Dead letters have their queues already, and must stay readable.
+            CatalogEvent::AddressCreated { address, shards, .. }
+                if !address.is_dead_letter() && !catalog.addresses.contains_key(address) =>
+            {
+                let further = catalog.inheritance(address).count().saturating_sub(1) as u64;
+                self.admit_address(address_bytes(shards.len()), creator)
+                    && self.admit_groups(further * u64::from(shards.len()), owner)
+            }
+            // The first group always fits: it frees the messages.
+            CatalogEvent::GroupDefined { address, group, .. } => {
+                let groups = catalog.addresses.get(address).map(|entry| &entry.groups);
+                groups.is_none_or(|all| all.is_empty() || all.contains_key(group))
+                    || self.admit_groups(self.shards.holding(address).len() as u64, owner)
+            }
+            // It counts for the creator of its address.
+            CatalogEvent::MetadataSet { address, metadata } => {
+                let before = catalog.metadata.get(address).map_or(0, |it| it.content.len());
+                let more = metadata.content.len().saturating_sub(before);
+                let creator = catalog.access.owners.get(&Owned::Address(address.clone()));
+                more == 0 || self.admit_address(metadata_bytes(more), creator)
+            }
+            _ => true,
+        }
+    }
+
+    fn admit_address(&self, bytes: u64, creator: Option<&PrincipalName>) -> bool {
         let after = self.address_memory(creator).plus(bytes, bytes);
         let has_index = || self.stores().all(|node| self.memory_of(node, None).has_capacity());
         after.has_capacity() && (after.used <= ADDRESS_BYTES_MIN || has_index())
     }
 
-    /// The same for new metadata, which counts for the creator of its address.
-    pub(crate) fn admit_metadata(&self, address: &Address, length: usize) -> bool {
-        let catalog = self.shards.catalog();
-        let before = catalog.metadata.get(address).map_or(0, |it| it.content.len());
-        let creator = catalog.access.owners.get(&Owned::Address(address.clone()));
-        length <= before || self.admit_address(metadata_bytes(length - before), creator)
-    }
-
-    /// Whether all nodes have memory for a new group of `address` that a principal creates. If so,
-    /// it counts from now on. The first group always fits: it frees the messages.
-    pub(crate) fn admit_group(&mut self, address: &Address, creator: Option<Owner>) -> bool {
-        if self.shards.catalog().addresses.get(address).is_none_or(|it| it.groups.is_empty()) {
-            return true;
-        }
-        let bytes = GROUP_MEMORY_BYTES * self.shards.holding(address).len() as u64;
+    /// Whether all nodes have memory for so many groups, each in one shard. If so, they count from
+    /// now on.
+    fn admit_groups(&mut self, count: u64, creator: Option<Owner>) -> bool {
+        let bytes = GROUP_MEMORY_BYTES * count;
         let fits = |node| self.memory_of(node, creator).plus(bytes, bytes).has_capacity();
-        let is_admitted = self.stores().all(fits);
-        if is_admitted {
+        let is_admitted = count == 0 || self.stores().all(fits);
+        if is_admitted && count > 0 {
             let usage = Usage { memory_bytes: bytes, stored_bytes: 0 };
             self.capacity.groups.add(creator.unwrap_or_default(), usage);
         }
@@ -253,7 +293,7 @@ fn count_groups(cx: &mut Context) {
 /// The memory of each node, and the part of each principal in it. `None`: of all.
 type Shares = BTreeMap<(NodeId, Option<Owner>), Share>;
 
-/// Tells each shard what its groups may take, and for whose dead letters a replica has no memory.
+/// Tells each shard what its groups and its new dead letters may take.
 pub(crate) fn grant(cx: &mut Context) {
     let principals = cx.shards.catalog().access.names().keys();
     let owners = [None].into_iter().chain(principals.copied().map(Some));
@@ -264,11 +304,8 @@ pub(crate) fn grant(cx: &mut Context) {
         let has_replica = |node| shard.membership().members().any(|id| node_of(id) == node);
         let here = shares.iter().filter(|((node, _), _)| has_replica(*node));
         let here = here.map(|((_, owner), share)| (*owner, *share));
-        let overdrawn = here.clone().filter(|(_, share)| share.is_overdrawn()).map(|it| it.0);
-        let (overdrawn, grants) = (Overdrawn(overdrawn.collect()), grants(cx, shard, here));
-        if shard.data().overdrawn != overdrawn {
-            cx.shards.get_mut(index).set_overdrawn(overdrawn);
-        }
+        let (letters, grants) = (letter_grants(cx, here.clone()), grants(cx, shard, here));
+        cx.shards.quiet_mut(index).letters = letters;
         if cx.shards.quiet_mut(index).set_grants(grants) {
             cx.shards.mark(index);
         }
@@ -301,6 +338,20 @@ fn grants(
     };
     let of_principals = free.into_iter().filter_map(|(of, free)| Some((of?, bounds(of, free))));
     Grants { of_root: bounds(None, of_all), of_principals: of_principals.collect() }
+}
+
+/// The same for dead letters.
+fn letter_grants(
+    cx: &Context,
+    shares: impl Iterator<Item = (Option<Owner>, Share)>,
+) -> DeadLetterGrants {
+    let mut grants = BTreeMap::new();
+    for (owner, share) in shares.map(|(owner, share)| (owner, share.overdraft())) {
+        let left = share.left().max(share.has_capacity().into());
+        let part = (left / cx.shards.data().len() as u64).max(left.min(LETTER_BYTES_MIN));
+        grants.entry(owner).and_modify(|it: &mut u64| *it = part.min(*it)).or_insert(part);
+    }
+    DeadLetterGrants(grants)
 }
 
 /// More than messages can take: consuming must go on when they have filled the memory.
@@ -390,9 +441,9 @@ fn memory_problem(cx: &Context, owner: Option<Owner>, who: &str) -> Option<Probl
     let memory = Some(cx.memory_of(cx.me(), owner)).filter(|memory| memory.is_nearly_used())?;
     let (left, then) = if memory.has_capacity() { ("little", "will be") } else { ("no", "are") };
     let is_critical = owner.is_none() && !memory.has_capacity();
-    let dead_letters = match memory.is_overdrawn() {
-        true => "; no more of them become dead letters, they are retried each minute",
-        false => "",
+    let dead_letters = match memory.overdraft().has_capacity() {
+        true => "",
+        false => "; no more of them become dead letters, they are retried each minute",
     };
     Some(Problem {
         severity: if is_critical { Severity::Critical } else { Severity::Warning },

@@ -66,6 +66,8 @@ timers! {
     Quotas,
     /// Queues that the catalog no longer has.
     Sweep,
+    /// The next step that frees the lists of deleted messages.
+    Lists,
     /// Gossip and probes.
     Overlay,
     /// The time limit for a change of path.

@@ -147,6 +147,11 @@ impl Leader {
                     Err(code) => self.responded(cx, ticket, Response::Refused(code)),
                 }
             }
+            ShardRequest::Propose(Command::Catalog(event))
+                if cx.shards[shard].is_serving() && !cx.admit(&event, None) =>
+            {
+                self.reply(cx, requester, Response::Refused(Code::MemoryFull));
+            }
             ShardRequest::Propose(command) => {
                 match command.event().map_or(Ok(()), |it| self.prepare_change(cx, shard, it)) {
                     Ok(()) => self.propose(cx, shard, requester, command),

@@ -99,7 +99,7 @@ impl Leader {
 
     /// Refuses a batch with `limit`, except for its first messages if they are stored already.
     ///
-    /// Their sequences are skipped, which writes no payload. The commit of that also proves that
+    /// Only their sequences are logged, and no payload. The commit of that also proves that
     /// this replica was the leader when it looked up the keys.
     fn confirm_duplicates(
         &mut self,
@@ -135,7 +135,7 @@ impl Leader {
         } else {
             let [first, last] = [seen, known - 1].map(|at| batch.id().plus(at.into()).sequence);
             let (skip, mut work) =
-                (Event::Skipped { lane: lane.clone(), first, last }, Work::default());
+                (Event::Deduplicated { lane: lane.clone(), first, last }, Work::default());
             cx.shards.get_mut(index).requests().propose(skip.into(), Some(ticket), &mut work);
             self.carry_out(cx, index, work);
         }
@@ -219,7 +219,7 @@ impl Leader {
         let made = (order, shards, entry.settings.clone(), entry.revision);
         let (revision, inherited) = (entry.revision, entry.inherited().collect());
         self.make_queue(cx, index, address, made)?;
-        self.make_inherited(cx, index, (address, revision), inherited)
+        self.make_inherited(cx, index, (address, revision), (inherited, Owner::default()))
     }
 
     /// Whether the backlog of `address` has room, or can make some.

@@ -16,6 +16,7 @@ use swarmmq_queues::{
     bug::Bug,
     event::Event,
     moves::MoveStep,
+    owner::Owner,
     settings::{Settings, Start},
 };
 
@@ -86,7 +87,7 @@ impl Leader {
             return Err(Code::NotLeader);
         }
         self.make_queue(cx, index, &address, (order, shards, settings, revision))?;
-        self.make_inherited(cx, index, (&address, revision), inherited)?;
+        self.make_inherited(cx, index, (&address, revision), (inherited, owner))?;
         let gone = |catalog: &Catalog| catalog.group_gone(&address, &group);
         cx.shards.check_exists(index, group_revision, gone, Code::NoSuchGroup)?;
         let queue = cx.shards[index].data().queues.get(&address);
@@ -104,13 +105,13 @@ impl Leader {
     }
 
     /// Creates the groups that an address of this revision has inherited, unless they exist or were
-    /// removed.
+    /// removed. They belong to `owner` if the catalog here does not have them yet.
     pub(super) fn make_inherited(
         &mut self,
         cx: &mut Context,
         index: ShardIndex,
         (address, revision): (&Address, u64),
-        groups: Vec<GroupName>,
+        (groups, owner): (Vec<GroupName>, Owner),
     ) -> Result<(), Code> {
         if cx.config.bugs.has(Bug::InheritLate) {
             return Ok(());
@@ -127,7 +128,9 @@ impl Leader {
                 other => other?,
             }
             let (address, start) = (address.clone(), Start::Oldest);
-            let owner = Default::default();
+            let catalog = cx.shards.catalog();
+            let known = catalog.group(&address, &group).map(|_| catalog.owner_of(&address, &group));
+            let owner = known.unwrap_or(owner);
             events.push(Event::GroupCreated { address, group, start, revision, owner });
         }
         self.propose_all(cx, index, &events);
@@ -151,7 +154,7 @@ impl Leader {
             Event::Opened(opening) => {
                 return self.check_address(cx, index, &opening.lane.address, std::iter::empty());
             }
-            Event::Skipped { lane, .. } => {
+            Event::Skipped { lane, .. } | Event::Deduplicated { lane, .. } => {
                 return super::publish::check_move(cx, index, &lane.address);
             }
             Event::QueueChanged { address, settings } => (address, settings),

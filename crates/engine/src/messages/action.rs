@@ -42,6 +42,8 @@ pub(crate) struct Client {
     pub(crate) request: u64,
     pub(crate) identity: Identity,
     pub(crate) source: Source,
+    /// What its request holds.
+    pub(crate) reserved: std::sync::Arc<crate::budget::Reservation>,
 }
 
 /// A client's request that takes several steps.

@@ -13,10 +13,13 @@ use swarmmq_protocol::{
 use swarmmq_queues::{moves::AddressMove, owner::Owner};
 
 use super::{io::ConnectionId, peer::GroupKey};
-use crate::replica::{delivery::SubscriberId, set::ShardIndex};
+use crate::{
+    budget::Reservation,
+    replica::{delivery::SubscriberId, set::ShardIndex},
+};
 
 /// What a request is for, and who gets its response.
-#[derive(Clone, Debug)]
+#[derive(Debug)]
 pub(crate) enum Purpose {
     Publish {
         connection: ConnectionId,
@@ -24,11 +27,13 @@ pub(crate) enum Purpose {
         count: u16,
         bytes: u64,
         received: Receipt,
+        _reserved: Reservation,
     },
     /// A request whose response is only an outcome.
     Plain {
         connection: ConnectionId,
         request: u64,
+        _reserved: Reservation,
     },
     Operation(OperationId),
     Join {
@@ -55,6 +60,7 @@ pub(crate) enum Purpose {
     Receipt {
         connection: ConnectionId,
         request: u64,
+        _reserved: Reservation,
     },
     /// A step in the move of an address.
     Move(Box<MoveTask>),

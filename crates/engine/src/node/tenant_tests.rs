@@ -515,3 +515,71 @@ fn only_its_owner_creates_a_reply_address() {
     let refused = (Some(Code::NotAllowed), false);
     assert_eq!(codes, [refused, refused, (None, true)]);
 }
+
+/// Found bug: messages that expired together became dead letters of any size within a second.
+#[test]
+fn expiring_messages_become_only_as_many_dead_letters_as_there_is_memory_for() {
+    const BUDGET_BYTES: u64 = 1000 * MESSAGE_MEMORY_BYTES;
+    let (mut world, root, mut eve, mut bob) = eve_and_bob(&[]);
+    world.node.handle(world.now, Input::Memory { budget_bytes: BUDGET_BYTES });
+    (0..10).for_each(|n| _ = create_group(&mut world, &eve, &format!("g{n}")));
+    (0..200).for_each(|_| _ = eve.send(&mut world));
+    world.pass(Duration::from_secs(2));
+    let (max_age, dead_letters_expired) = (Some(Duration::from_secs(1)), Some(true));
+    let settings = Settings { max_age, dead_letters_expired, ..Settings::default() };
+    request_admin(&mut world, root, AdminRequest::AddressSet { address: eve.address(), settings });
+    world.pass(Duration::from_secs(30));
+    let used = world.node.shards()[0].data().usage(None).memory_bytes;
+    assert!((BUDGET_BYTES / 2..BUDGET_BYTES * 3 / 4).contains(&used), "{used}");
+    bob.flood(&mut world);
+    assert!(bob.stored > 100, "{}", bob.stored);
+}
+
+#[test]
+fn subscriptions_end_at_a_share_of_the_memory_and_give_it_back() {
+    let (mut world, _, eve, bob) = eve_and_bob(&[]);
+    world.node.handle(world.now, Input::Memory { budget_bytes: 16 << 20 });
+    let subscribe_all = |world: &mut World, tenant: &Tenant| {
+        let mut connections = Vec::new();
+        let refusal = (0..).find_map(|n| {
+            if n % 1000 == 0 {
+                connections.push(access_rules::enter_as(world, tenant.name, tenant.generation));
+            }
+            let frame = subscribe(tenant.name, "g", n + 1, 0, Vec::new());
+            code(&world.request(*connections.last().unwrap(), &frame)).map(|code| (n, code))
+        });
+        (refusal.unwrap(), connections)
+    };
+    let (refusal, connections) = subscribe_all(&mut world, &eve);
+    assert_eq!(
+        [refusal, subscribe_all(&mut world, &bob).0],
+        [(1138, Code::Limit), (569, Code::Limit)]
+    );
+    for connection in connections {
+        world.node.handle(world.now, Input::Disconnected { connection });
+    }
+    assert_eq!(subscribe_all(&mut world, &eve).0, (854, Code::Limit));
+}
+
+#[test]
+fn open_requests_count_for_their_principal_also_when_their_connection_has_closed() {
+    let (mut world, _, mut eve, bob) = eve_and_bob(&[]);
+    world.node.handle(world.now, Input::Memory { budget_bytes: 16 << 20 });
+    world.hold_syncs = true;
+    let skip = |tenant: &Tenant| {
+        let (lane, first) = (tenant.sender.lane(SHARD, tenant.name), Sequence(1));
+        Frame::Skip(Skip { shard: SHARD, lane, first, last: first })
+    };
+    let refusal = |world: &mut World, tenant: &Tenant| {
+        let request = world.send(tenant.connection, &skip(tenant));
+        world.response(tenant.connection, request).as_ref().and_then(code)
+    };
+    let accepted = (0..9000).take_while(|_| refusal(&mut world, &eve).is_none()).count();
+    assert!((4000..5000).contains(&accepted), "{accepted}");
+    world.node.handle(world.now, Input::Disconnected { connection: eve.connection });
+    eve.connection = access_rules::enter_as(&mut world, eve.name, eve.generation);
+    assert_eq!([&eve, &bob].map(|it| refusal(&mut world, it)), [Some(Code::Busy), None]);
+    world.hold_syncs = false;
+    world.run();
+    assert_eq!(code(&world.request(eve.connection, &skip(&eve))), None);
+}

@@ -21,6 +21,9 @@ enum Urgency {
     Suspended,
 }
 
+/// Time from one step of a sweep to the next.
+const SWEEP_PAUSE: std::time::Duration = std::time::Duration::from_millis(10);
+
 /// The timers that never stop.
 const PERIODIC: [Timer; 8] = {
     use Timer::*;
@@ -108,6 +111,7 @@ impl Node {
             Timer::Acks => self.leader.release_overdue_acks(cx),
             // Inputs cause this work too, so every upkeep does it and sets these again.
             Timer::LeaderList | Timer::Quotas | Timer::Sweep | Timer::Overlay => {}
+            Timer::Lists => self.sweep_lists(),
             Timer::Migrations | Timer::Shards | Timer::Write | Timer::Scrub => {}
             Timer::Copies | Timer::Audit | Timer::Upkeep | Timer::SpareCopies => {}
         }
@@ -126,7 +130,17 @@ impl Node {
         cx.timers.set(Timer::Overlay, overlay.has_peers().then(|| overlay.next_wake()));
         cx.timers.set(Timer::Migrations, cx.reach.sessions.first_time_limit());
         cx.timers.set(Timer::Scrub, self.storage.scrubber.next_read_at());
+        if cx.shards.iter().any(|shard| shard.data().needs_sweep()) {
+            cx.timers.set_by(Timer::Lists, cx.now.monotonic + SWEEP_PAUSE);
+        }
         cx.timers.set(Timer::Audit, self.reports.audit.next_lines_at());
+    }
+
+    fn sweep_lists(&mut self) {
+        let shards = &mut self.context.shards;
+        if let Some(index) = shards.data().find(|index| shards[*index].data().needs_sweep()) {
+            shards.quiet_mut(index).sweep_lists();
+        }
     }
 
     fn continue_trial(&mut self) {

@@ -20,7 +20,7 @@ use swarmmq_admin::{
     frame::AdminReply, group::GroupRequest, message::StoredMessage, request::AdminRequest,
     response::AdminResponse,
 };
-use swarmmq_catalog::{access::AccessEvent, event::CatalogEvent, summary::address_bytes};
+use swarmmq_catalog::{access::AccessEvent, event::CatalogEvent};
 use swarmmq_codec::Field;
 use swarmmq_protocol::{
     error::{Code, Outcome as MessageOutcome},
@@ -28,7 +28,7 @@ use swarmmq_protocol::{
     id::{Address, MessageId, ProducerEpoch},
     mac,
 };
-use swarmmq_queues::{outcome::Outcome, owner::Owner};
+use swarmmq_queues::outcome::Outcome;
 
 use self::{
     expiry::Expiries,
@@ -235,9 +235,6 @@ impl Operations {
         let requests = match operation.next_step(cx) {
             Step::Fail(code, what) => return cx.actions.fail(&operation.client, code, what),
             Step::Done => return operation.finish(cx),
-            Step::Propose(events) if !operation.has_memory_for(cx, &events) => {
-                return cx.actions.fail(&operation.client, Code::MemoryFull, NO_MEMORY);
-            }
             Step::Propose(events) => match operation.on_behalf(cx, events) {
                 Ok(requests) => requests,
                 Err(denied) => {
@@ -353,24 +350,6 @@ impl Operation {
         }
     }
 
-    /// Whether the nodes have memory for what `events` create.
-    fn has_memory_for(&self, cx: &mut Context, events: &[(ShardIndex, Command)]) -> bool {
-        let principal = self.client.identity.name();
-        match events {
-            [(_, Command::Catalog(CatalogEvent::GroupDefined { address, .. }))] => {
-                cx.admit_group(address, principal.map(Owner::named))
-            }
-            // Dead letters have their queues already, and must stay readable.
-            [(_, Command::Catalog(CatalogEvent::AddressCreated { address, shards, .. }))] => {
-                address.is_dead_letter() || cx.admit_address(address_bytes(shards.len()), principal)
-            }
-            [(_, Command::Catalog(CatalogEvent::MetadataSet { address, metadata }))] => {
-                cx.admit_metadata(address, metadata.content.len())
-            }
-            _ => true,
-        }
-    }
-
     /// The table that the operation adds to now.
     fn table(&self, cx: &Context) -> Option<Table> {
         let catalog = cx.shards.catalog();
@@ -415,6 +394,8 @@ impl Operation {
                 MessageOutcome::Unknown,
                 "a shard did not confirm the change, others have applied it".into(),
             )
+        } else if self.awaits_cluster && code == Code::MemoryFull {
+            (outcome, NO_MEMORY.into())
         } else {
             // Clients explain the other codes.
             let full = self.table(cx).filter(|_| code == Code::Limit);

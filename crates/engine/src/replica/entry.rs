@@ -207,6 +207,11 @@ pub(crate) mod tests {
             Command::from(Event::Expired { address: a(), offsets: vec![Offset(3)] }),
             Command::from(Event::Evicted { address: a() }),
             Command::from(Event::Lost { address: a(), offsets: vec![Offset(3)] }),
+            Command::from(Event::Deduplicated {
+                lane: samples::lane(7, "shop.orders"),
+                first: Sequence(2),
+                last: Sequence(3),
+            }),
             Command::from(Event::Cancelled(MessageRef {
                 id,
                 address: a(),

@@ -44,8 +44,13 @@ use swarmmq_protocol::{
 };
 
 use swarmmq_queues::{
-    bug::Bugs, clock::Doubt, event::Event, outcome::Outcome, payload::Position, state::Grants,
-    state::State, usage::Overdrawn,
+    bug::Bugs,
+    clock::Doubt,
+    event::Event,
+    outcome::Outcome,
+    payload::Position,
+    state::Grants,
+    state::{DeadLetterGrants, State},
 };
 
 use self::{
@@ -154,6 +159,7 @@ pub struct Shard {
     delivery: Delivery,
     clock: LogClock,
     aging: Aging,
+    pub(crate) letters: DeadLetterGrants,
     removal_counts: RemovalCounts,
     /// Snapshot transfers to other replicas.
     snapshot_senders: SnapshotSenders,
@@ -237,9 +243,8 @@ impl Shard {
         std::mem::take(&mut self.tracer.events)
     }
 
-    pub(crate) fn set_overdrawn(&mut self, overdrawn: Overdrawn) {
-        self.store.state.data.overdrawn = overdrawn;
-        self.delivery.activate_all();
+    pub(crate) fn sweep_lists(&mut self) {
+        self.store.state.data.sweep_lists();
     }
 
     /// Gives the next checkouts other bounds. Returns whether a group may have waited for them.
@@ -285,6 +290,7 @@ impl Shard {
             refusal: (!self.is_serving()).then_some(refusal),
             is_clusters: self.is_clusters(),
             state: &self.store.state.data,
+            letters: &mut self.letters,
             proposals: &mut self.proposals,
             delivery: &mut self.delivery,
             tracer: &mut self.tracer,
@@ -359,11 +365,7 @@ impl Shard {
         if !self.delivery.is_serving() {
             return;
         }
-        self.delivery.wake(
-            now,
-            &self.store.state.data,
-            self.store.state.data.overdrawn.0.is_empty(),
-        );
+        self.delivery.wake(now, &self.store.state.data, &mut self.letters);
         if self.aging.is_due(now, &self.store.state) {
             self.proposals.push(&Event::Ticked.into(), None);
         }

@@ -468,6 +468,7 @@ impl ShardReplay {
             delivery: Delivery::new(bugs),
             clock,
             aging: Aging::default(),
+            letters: Default::default(),
             removal_counts: Default::default(),
             snapshot_senders: SnapshotSenders::default(),
             succession: super::Succession::default(),

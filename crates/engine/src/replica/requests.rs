@@ -17,7 +17,7 @@ use swarmmq_queues::{
     event::Event,
     lease::Holder,
     outcome::Outcome,
-    state::State,
+    state::{DeadLetterGrants, State},
 };
 
 use super::{
@@ -36,6 +36,7 @@ pub struct Requests<'a> {
     pub(super) refusal: Option<Code>,
     pub(super) is_clusters: bool,
     pub(super) state: &'a State,
+    pub(super) letters: &'a mut DeadLetterGrants,
     pub(super) proposals: &'a mut Proposals,
     pub(super) delivery: &'a mut Delivery,
     pub(super) tracer: &'a mut Tracer,
@@ -55,8 +56,7 @@ impl Requests<'_> {
             _ if command.format() > self.proposals.format => Err(Code::Version),
             Command::Catalog(_) if !self.is_clusters => Err(Code::UnknownShard),
             Command::Catalog(_) => return self.proposals.push(&command, ticket),
-            Command::Queues(event) if data.overdrawn.0.is_empty() => Ok(event),
-            Command::Queues(mut it) => data.overdrawn.check_receipt(data, &mut it).map(|()| it),
+            Command::Queues(mut it) => self.letters.check_receipt(data, &mut it).map(|()| it),
         };
         match result {
             Ok(event) => self.push(event, ticket),
@@ -183,13 +183,13 @@ impl Requests<'_> {
             other => other,
         };
         let event = self.delivery.event_for(self.state, subscriber, lease, capped);
-        if event.as_ref().is_some_and(|event| self.state.overdrawn.forbids(self.state, event)) {
+        if event.as_ref().is_some_and(|event| self.letters.forbids(self.state, event)) {
             return Err(Code::MemoryFull);
         }
         let single = (lease.0.0.span(1), lease.1);
         self.delivery.settle(now.monotonic, subscriber, single, settlement, lease_max).1?;
         let Some(mut event) = event else { return Ok(true) };
-        self.state.overdrawn.postpone(self.state, &mut event);
+        self.letters.postpone(self.state, &mut event);
         let is_done = self.settles_early();
         self.push(event, (!is_done).then_some(ticket));
         Ok(is_done)
@@ -246,7 +246,7 @@ impl Requests<'_> {
     /// Adds the events that the deliveries have requested to the open entry.
     pub(super) fn push_needed(&mut self) {
         for mut event in self.delivery.needs.events.drain(..) {
-            self.state.overdrawn.postpone(self.state, &mut event);
+            self.letters.postpone(self.state, &mut event);
             self.proposals.push(&event.into(), None);
         }
     }

@@ -33,7 +33,7 @@ pub(crate) const ADDRESSES: Table =
 pub(crate) const GROUPS: Table =
     table("groups", GROUPS_PER_ADDRESS_MAX, "remove unused ones: `swarmmq group rm ADDRESS GROUP`");
 pub(crate) const INHERITED: Table = table(
-    "groups of the wildcards above and below this one",
+    "groups that an address inherits, of which a principal gets half of what others leave,",
     WILDCARD_GROUPS_MAX,
     "`swarmmq export` lists them; remove unused ones: `swarmmq group rm 'PREFIX.>' GROUP`",
 );

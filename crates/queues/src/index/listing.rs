@@ -2,7 +2,7 @@
 //!
 //! The lists follow from the messages. They are never stored, so none can be damaged or missing.
 
-use std::sync::OnceLock;
+use std::{ops::RangeInclusive, sync::OnceLock};
 
 use swarmmq_protocol::{
     delivery::Priority,
@@ -99,11 +99,11 @@ impl Listing {
 }
 
 impl MessageIndex {
-    /// Values and offsets of one list, from `first` on.
+    /// These values of one list, with their offsets.
     #[inline]
-    fn list_from(&self, list: List, first: Entry) -> impl Iterator<Item = Entry> {
-        let all = self.sorted.iter_from((list.sort_key(first.0), first.1));
-        let own = all.take_while(move |(key, _)| key >> VALUE_BITS == list as u64);
+    fn listed(&self, list: List, values: RangeInclusive<u64>) -> impl Iterator<Item = Entry> {
+        let (first, last) = values.into_inner();
+        let own = self.sorted.iter_from((list.sort_key(first), 0), list.sort_key(last));
         own.map(|(key, offset)| (key & VALUE_MAX, offset))
     }
 
@@ -116,9 +116,7 @@ impl MessageIndex {
         is_chosen: impl Fn(u64) -> bool,
     ) -> impl Iterator<Item = super::Indexed<'_>> {
         let sort_key = self.listing.sort_key(key, priority).filter(|_| self.has_any(priority));
-        let listed = sort_key.into_iter().flat_map(move |sort_key| {
-            self.sorted.iter_from((sort_key, from)).take_while(move |it| it.0 == sort_key)
-        });
+        let listed = sort_key.into_iter().flat_map(move |it| self.sorted.iter_from((it, from), it));
         let chosen = listed.filter(move |(_, at)| is_chosen(*at)).map(|(_, at)| (at, self.at(at)));
         chosen.filter(move |(_, message)| message.key == Some(key))
     }
@@ -132,22 +130,21 @@ impl MessageIndex {
 
     /// The delayed messages, by the time at which they are due.
     pub(crate) fn by_due_time(&self) -> impl Iterator<Item = (WallTime, u64)> {
-        self.list_from(List::Due, (0, 0)).map(|(time, offset)| (WallTime(time), offset))
+        self.listed(List::Due, 0..=VALUE_MAX).map(|(time, offset)| (WallTime(time), offset))
     }
 
     /// The other messages with a time to live, by its end.
     pub fn by_expiry(&self) -> impl Iterator<Item = (WallTime, u64)> {
-        self.list_from(List::Expiry, (0, 0)).map(|(time, offset)| (WallTime(time), offset))
+        self.listed(List::Expiry, 0..=VALUE_MAX).map(|(time, offset)| (WallTime(time), offset))
     }
 
     /// Rising offsets of the messages whose payload the shard has accepted at another offset.
     pub(crate) fn stored_anew(&self, accepted_as: Offset) -> impl Iterator<Item = u64> {
-        let all = self.list_from(List::StoredAnew, (accepted_as.0, 0));
-        all.take_while(move |(of, _)| *of == accepted_as.0).map(|(_, offset)| offset)
+        self.listed(List::StoredAnew, accepted_as.0..=accepted_as.0).map(|(_, offset)| offset)
     }
 
     /// The redriven messages, by payload and then by offset.
     pub(crate) fn redriven(&self) -> impl Iterator<Item = (Offset, u64)> {
-        self.list_from(List::Redriven, (0, 0)).map(|(of, offset)| (Offset(of), offset))
+        self.listed(List::Redriven, 0..=VALUE_MAX).map(|(of, offset)| (Offset(of), offset))
     }
 }

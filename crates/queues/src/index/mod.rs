@@ -44,8 +44,8 @@ const OPEN_MAX: usize = 6;
 const HEAD_CHUNKS: usize = 3;
 /// Chunks that one change packs. It bounds the time of that change.
 const PACKED_AT_ONCE: usize = 16;
-/// Removing a single entry from the lists takes about as long as passing so many.
-const REMOVAL_COST: usize = 50;
+/// Most messages of whole chunks whose entries are removed one by one. More are swept later.
+const UNLISTED_AT_ONCE: usize = if cfg!(test) { 16 } else { 8 * CHUNK_MESSAGES };
 
 /// A message with its offset.
 pub type Indexed<'a> = (u64, Cow<'a, Message>);
@@ -232,7 +232,7 @@ impl MessageIndex {
     pub(crate) fn check(&self) {
         let (mut entries, mut counts) = (self.entries(), Counts::default());
         entries.sort_unstable();
-        assert!(self.sorted.iter_from((0, 0)).eq(entries), "the lists of an index");
+        assert!(self.sorted.iter_from((0, 0), u64::MAX).eq(entries), "the lists of an index");
         self.iter().for_each(|(offset, message)| counts.count(offset, &message, 1));
         assert_eq!(counts, self.counts, "the counts of an index");
     }
@@ -544,10 +544,9 @@ impl MessageIndex {
         }
     }
 
-    /// Removes whole packed chunks. Cost: O(chunks), and at most one pass over the lists.
+    /// Removes whole packed chunks. Cost: O(chunks). It may leave work for [`Self::sweep`].
     pub(crate) fn remove_chunks(&mut self, is_gone: impl Fn(&Packed) -> bool) -> Vec<Packed> {
         let (mut gone, mut ranges, mut follows) = (Vec::new(), Vec::<Range<u64>>::new(), false);
-        let before = self.len;
         self.chunks.retain_mut(|(_, chunk)| {
             let packed = if let Chunk::Packed(packed) = chunk { Some(packed) } else { None };
             let Some(packed) = packed.filter(|it| is_gone(it)) else {
@@ -567,14 +566,27 @@ impl MessageIndex {
             false
         });
         let listed = gone.iter().filter(|chunk| chunk.has_entries());
-        if listed.clone().map(Packed::len).sum::<usize>() * REMOVAL_COST > before {
-            self.sorted.remove_offsets(&ranges);
+        if listed.clone().map(Packed::len).sum::<usize>() > UNLISTED_AT_ONCE {
+            self.sorted.remove_offsets(ranges);
         } else {
             for (offset, message) in listed.flat_map(|chunk| chunk.iter_from(0)) {
                 self.listing.entries(offset, &message).for_each(|entry| self.sorted.remove(entry));
             }
         }
         gone
+    }
+
+    /// Whether its lists still take memory for chunks that it has lost.
+    pub(crate) fn needs_sweep(&self) -> bool {
+        self.sorted.has_hidden()
+    }
+
+    /// Frees a part of that memory, in a step of bounded size. Returns whether more is left.
+    pub(crate) fn sweep(&mut self) -> bool {
+        if self.needs_sweep() {
+            self.sorted.sweep();
+        }
+        self.needs_sweep()
     }
 
     /// Gives the payload of a message another position. Returns the message as it was.

@@ -1,12 +1,15 @@
 //! An ordered set of offsets under sort keys, in about six bytes each.
 //!
 //! It is a B-tree whose leaves are pages of bit-packed entries. A change touches one page, so no
-//! operation waits for a merge, and nothing is left behind to collect later.
+//! operation waits for a merge. Whole ranges of offsets are hidden at once, and swept in steps.
 //!
 //! Source: frame of reference, in "Compressing relations and indexes", Goldstein, Ramakrishnan and
 //! Shaft, 1998.
 
-use std::{collections::BTreeMap, ops::Range};
+use std::{
+    collections::BTreeMap,
+    ops::{Bound, Range},
+};
 
 /// A sort key and an offset.
 pub(crate) type Entry = (u64, u64);
@@ -17,6 +20,8 @@ const PAGE_ENTRIES: usize = 256;
 const SPARSE_ENTRIES: usize = PAGE_ENTRIES / 8;
 /// Entries by which the memory of a page grows.
 const SPARE_ENTRIES: usize = 8;
+/// Pages in one step of a sweep, which takes about 2 ms. Tests need several steps for small sets.
+const SWEPT_PAGES: usize = if cfg!(test) { 2 } else { 256 };
 
 /// At least one entry. Each is a number of `width` bytes: the distance of its key from that of
 /// `base`, and in the low `offset_bits` the distance of its offset.
@@ -130,6 +135,11 @@ impl Page {
 pub(crate) struct SortedSet {
     /// Each under a bound: above the entries of earlier pages, and not above its own.
     pages: BTreeMap<Entry, Page>,
+    /// Offsets whose entries are removed but may still be in pages. In order and apart.
+    hidden: Vec<Range<u64>>,
+    /// Where the sweep continues, and how often it has to reach the end until none is left.
+    swept_to: Entry,
+    passes_left: u8,
 }
 
 impl SortedSet {
@@ -137,19 +147,29 @@ impl SortedSet {
     pub(crate) fn of(mut entries: Vec<Entry>) -> Self {
         entries.sort_unstable_by_key(|(key, offset)| u128::from(*key) << 64 | u128::from(*offset));
         let pages = entries.chunks(PAGE_ENTRIES - SPARSE_ENTRIES).map(|it| (it[0], Page::of(it)));
-        Self { pages: pages.collect() }
+        Self { pages: pages.collect(), ..Self::default() }
     }
 
-    /// The entries from `first` on, in order.
+    /// The entries from `first` on whose keys are not above `key_max`, in order.
     #[inline]
-    pub(crate) fn iter_from(&self, first: Entry) -> impl Iterator<Item = Entry> {
+    pub(crate) fn iter_from(&self, first: Entry, key_max: u64) -> impl Iterator<Item = Entry> {
         let page = self.pages.range(..=first).next_back().map(|(_, page)| page);
         let own = page.map(|page| page.iter_from(page.search(first).unwrap_or_else(|at| at)));
         // Most searches end in their first page.
         let later = std::iter::once(()).flat_map(move |()| {
-            self.pages.range((std::ops::Bound::Excluded(first), std::ops::Bound::Unbounded))
+            let pages = self.pages.range((Bound::Excluded(first), Bound::Unbounded));
+            let pages = pages.take_while(move |(bound, _)| bound.0 <= key_max);
+            pages.filter(|(_, page)| !self.hides(page.base.1, page.offset_max))
         });
-        own.into_iter().flatten().chain(later.flat_map(|(_, page)| page.iter_from(0)))
+        let all = own.into_iter().flatten().chain(later.flat_map(|(_, page)| page.iter_from(0)));
+        all.take_while(move |(key, _)| *key <= key_max).filter(|(_, at)| !self.hides(*at, *at))
+    }
+
+    /// Whether one hidden range has the offsets from `first` to `last`.
+    #[inline]
+    fn hides(&self, first: u64, last: u64) -> bool {
+        let next = self.hidden.get(self.hidden.partition_point(|it| it.end <= first));
+        next.is_some_and(|it| it.start <= first && last < it.end)
     }
 
     /// Adds an entry that it does not have.
@@ -193,28 +213,43 @@ impl SortedSet {
         self.pages.remove(&bound);
     }
 
-    /// Removes the entries whose offsets are in these ranges, which are in order and apart. Cost:
-    /// O(pages + entries of the pages that are not within one range).
-    pub(crate) fn remove_offsets(&mut self, ranges: &[Range<u64>]) {
-        let next = |offset: u64| ranges.get(ranges.partition_point(|it| it.end <= offset));
+    /// Removes the entries at these offsets, which are never used again. Their memory stays until
+    /// they are [swept](Self::sweep). Cost: O(ranges).
+    pub(crate) fn remove_offsets(&mut self, ranges: Vec<Range<u64>>) {
+        self.hidden.extend(ranges);
+        self.hidden.sort_by_key(|range| range.start);
+        self.hidden.dedup_by(|later, earlier| {
+            let touches = later.start <= earlier.end;
+            earlier.end = if touches { earlier.end.max(later.end) } else { earlier.end };
+            touches
+        });
+        // Beginning anew would never reach the last pages while ranges keep coming.
+        self.passes_left = if self.swept_to == (0, 0) { 1 } else { 2 };
+    }
+
+    /// Whether [`Self::sweep`] has anything to do.
+    pub(crate) fn has_hidden(&self) -> bool {
+        !self.hidden.is_empty()
+    }
+
+    /// Frees what is hidden in the next [`SWEPT_PAGES`] pages.
+    pub(crate) fn sweep(&mut self) {
+        let mut bounds = self.pages.range(self.swept_to..).map(|(bound, _)| *bound);
+        let (some, next) = (Vec::from_iter(bounds.by_ref().take(SWEPT_PAGES)), bounds.next());
         let mut left = Vec::new();
-        let mut pages = Vec::new();
-        for (_, page) in std::mem::take(&mut self.pages) {
-            match next(page.base.1) {
-                Some(it) if it.start <= page.base.1 && page.offset_max < it.end => {}
-                _ => {
-                    let stays = |(_, at): &Entry| next(*at).is_none_or(|it| *at < it.start);
-                    left.extend(page.iter_from(0).filter(stays));
-                }
-            }
-            while left.len() >= PAGE_ENTRIES / 2 {
-                let count = left.len().min(PAGE_ENTRIES);
-                pages.push((left[0], Page::of(&left[..count])));
-                left.drain(..count);
+        for bound in some {
+            let page = self.pages.remove(&bound).expect("listed above");
+            if !self.hides(page.base.1, page.offset_max) {
+                left.extend(page.iter_from(0).filter(|(_, at)| !self.hides(*at, *at)));
             }
         }
-        pages.extend(left.first().map(|bound| (*bound, Page::of(&left))));
-        self.pages = pages.into_iter().collect();
+        let pages = left.chunks(PAGE_ENTRIES - SPARSE_ENTRIES).map(|it| (it[0], Page::of(it)));
+        self.pages.extend(pages);
+        self.swept_to = next.unwrap_or_default();
+        self.passes_left -= u8::from(next.is_none());
+        if self.passes_left == 0 {
+            self.hidden = Vec::new();
+        }
     }
 }
 
@@ -230,27 +265,34 @@ mod tests {
     fn it_agrees_with_a_plain_set() {
         for (key_shift, offset_shift) in [(0, 0), (62, 50), (30, 44), (55, 0)] {
             let (mut set, mut plain) = (SortedSet::default(), BTreeSet::new());
+            let (part, mut gone) = ((u64::MAX >> offset_shift) / 8, Vec::<Range<u64>>::new());
             for step in 0..16_000 {
                 let any = (mix(3 * step) >> key_shift, mix(3 * step + 1) >> offset_shift);
                 let is_removal = mix(3 * step + 2) % 8 < if step % 8000 < 4000 { 1 } else { 7 };
-                if !is_removal && plain.insert(any) {
+                let is_free = !gone.iter().any(|it| it.contains(&any.1));
+                if !is_removal && is_free && plain.insert(any) {
                     set.insert(any);
                 } else if let Some(found) = plain.range(any..).next().copied() {
                     plain.remove(&found);
                     set.remove(found);
                 }
-                if step == 3000 {
-                    let part = (u64::MAX >> offset_shift) / 8;
-                    let ranges = [0..part, 2 * part..5 * part];
-                    plain.retain(|(_, at)| !ranges.iter().any(|it| it.contains(at)));
-                    set.remove_offsets(&ranges);
+                if let 3000 | 3100 = step {
+                    let shift = if step == 3000 { 0 } else { part / 2 };
+                    gone.extend([shift..part + shift, 2 * part + shift..3 * part + shift]);
+                    plain.retain(|(_, at)| !gone.iter().any(|it| it.contains(at)));
+                    set.remove_offsets(gone[gone.len() - 2..].to_vec());
                 } else if step == 11_000 {
+                    assert!(!set.has_hidden());
                     set = SortedSet::of(plain.iter().rev().copied().collect());
+                } else if step % 40 == 0 && set.has_hidden() {
+                    set.sweep();
                 }
                 let count = if step % 200 == 0 { usize::MAX } else { 2 };
-                assert!(set.iter_from(any).take(count).eq(plain.range(any..).take(count).copied()));
+                let key_max = any.0.saturating_add(mix(step) >> key_shift);
+                let expected = plain.range(any..=(key_max, u64::MAX)).take(count).copied();
+                assert!(set.iter_from(any, key_max).take(count).eq(expected));
             }
-            assert!(set.iter_from((0, 0)).eq(plain));
+            assert!(set.iter_from((0, 0), u64::MAX).eq(plain));
         }
     }
 

@@ -43,6 +43,20 @@ impl State {
         Outcome::Done
     }
 
+    /// Whether [`State::sweep_lists`] has anything to do.
+    pub fn needs_sweep(&self) -> bool {
+        !self.unswept.is_empty() || self.dedup_keys.needs_sweep()
+    }
+
+    /// Frees memory that the deletion of many messages has left in the lists of an index, in a step
+    /// of bounded size. No result of `apply` depends on it.
+    pub fn sweep_lists(&mut self) {
+        let Some(address) = self.unswept.pop_first() else { return self.dedup_keys.sweep() };
+        if self.queues.get_mut(&address).is_some_and(|queue| queue.messages.sweep()) {
+            self.unswept.insert(address);
+        }
+    }
+
     /// Deletes a message, and returns it.
     pub(crate) fn drop_message(&mut self, address: &Address, offset: u64) -> Option<Message> {
         let queue = self.queues.get_mut(address)?;
@@ -122,6 +136,7 @@ impl State {
         let is_old = |published_at| is_aged(time, published_at, min_age);
         let whole = queue.remove_chunks(|it| *it.offsets().end() < floor && is_old(it.times().1));
         self.usages.follow_packing(queue);
+        self.unswept.extend(queue.messages.needs_sweep().then(|| address.clone()));
 
         let passed =
             queue.messages.scan(0, |it| is_old(it.times().0)).take_while(|it| it.0 < floor);

@@ -6,6 +6,7 @@ use swarmmq_admin::group::GroupLimit;
 use swarmmq_protocol::{
     error::Code,
     id::{Address, Offset},
+    time::WallTime,
 };
 
 use super::State;
@@ -17,8 +18,8 @@ use crate::{
     },
     lease::{Cause, ReceiptUse},
     owner::Owner,
-    queue::Queue,
-    usage::{Overdrawn, Usage},
+    queue::{Queue, expiry::BATCH_MAX},
+    usage::{DEAD_LETTER_MEMORY_BYTES, Usage},
 };
 
 /// The bounds that a leader gives its checkouts. Its node divides the free memory among the shards
@@ -68,20 +69,47 @@ impl State {
     }
 }
 
-impl Overdrawn {
-    pub(crate) fn refuses(&self, queue: &Queue, offset: Offset) -> bool {
+/// Memory that new dead letters may still take in a shard, by the owner of their messages. `None`:
+/// all together. The leader takes it when it proposes one, and its node grants it anew each second.
+/// What is not listed has no limit.
+#[derive(Clone, Debug, Default)]
+pub struct DeadLetterGrants(pub BTreeMap<Option<Owner>, u64>);
+
+impl DeadLetterGrants {
+    /// Takes the memory for `count` letters of the message at `offset`, if any is left.
+    fn take(&mut self, queue: &Queue, offset: Offset, count: usize) -> bool {
         let owner = queue.messages.get(offset.0).map(|message| message.owner);
-        self.0.contains(&None) || self.0.contains(&owner)
+        let is_granted = [None, owner].iter().all(|of| self.0.get(of) != Some(&0));
+        for of in [None].into_iter().chain(owner.map(Some)).filter(|_| is_granted) {
+            let bytes = count as u64 * DEAD_LETTER_MEMORY_BYTES;
+            self.0.entry(of).and_modify(|left| *left = left.saturating_sub(bytes));
+        }
+        is_granted
+    }
+
+    /// The messages that one entry can let expire at `time`. Each can become a dead letter of every
+    /// group.
+    pub fn expired(&mut self, queue: &Queue, time: WallTime) -> Vec<Offset> {
+        if !queue.dead_letters_expired() {
+            return queue.expired(time);
+        }
+        // A leader looks again and again while it waits for memory.
+        if !queue.messages.first().is_some_and(|(first, _)| self.take(queue, Offset(first), 0)) {
+            return Vec::new();
+        }
+        let letters = queue.groups.len().max(1);
+        let some = queue.expired(time).into_iter().take(BATCH_MAX / letters);
+        some.filter(|offset| self.take(queue, *offset, letters)).collect()
     }
 
     /// Whether `event` would make a dead letter that there is no memory for.
-    pub fn forbids(&self, state: &State, event: &Event) -> bool {
+    pub fn forbids(&mut self, state: &State, event: &Event) -> bool {
         let Event::DeadLettered { address, offset, .. } = event else { return false };
-        state.queues.get(address).is_some_and(|queue| self.refuses(queue, *offset))
+        state.queues.get(address).is_some_and(|queue| !self.take(queue, *offset, 1))
     }
 
     /// Does both for the use of a receipt. `Err`: it is forbidden.
-    pub fn check_receipt(&self, state: &State, event: &mut Event) -> Result<(), Code> {
+    pub fn check_receipt(&mut self, state: &State, event: &mut Event) -> Result<(), Code> {
         let Event::ReceiptUsed { address, group, lease, usage } = event else { return Ok(()) };
         let Ok(Some(mut settlement)) = state.settlement_of((address, group), lease, usage) else {
             return Ok(());
@@ -97,14 +125,13 @@ impl Overdrawn {
     }
 
     /// Turns the last failures of such messages in `event` into pauses that count no failure.
-    pub fn postpone(&self, state: &State, event: &mut Event) {
-        if !self.0.is_empty()
-            && let Event::Returned { address, group, items } = event
+    pub fn postpone(&mut self, state: &State, event: &mut Event) {
+        if let Event::Returned { address, group, items } = event
             && let Some(queue) = state.queues.get(address)
             && let Some(group) = queue.groups.get(group)
         {
             for item in items {
-                if queue.is_last_failure(group, item) && self.refuses(queue, item.offset) {
+                if queue.is_last_failure(group, item) && !self.take(queue, item.offset, 1) {
                     item.cause = match item.cause {
                         Cause::Overdue { .. } => {
                             Cause::Overdue { postponement: Some(POSTPONEMENT) }

@@ -33,7 +33,7 @@ use swarmmq_protocol::{
     time::WallTime,
 };
 
-pub use self::memory::Grants;
+pub use self::memory::{DeadLetterGrants, Grants};
 use crate::{
     bug::{Bug, Bugs},
     clock::Doubt,
@@ -48,7 +48,7 @@ use crate::{
     producers::Producers,
     queue::{Queue, set::Queues},
     settings::Settings,
-    usage::{Overdrawn, Usage, Usages},
+    usage::{Usage, Usages},
 };
 
 /// What the messages of `queues` need of each segment. Cost: O(chunks + open messages).
@@ -96,10 +96,10 @@ pub struct State {
     /// Local, while recovering: positions of payloads whose messages belong to entries that are not
     /// applied yet.
     pub relocated: BTreeMap<(Address, u64), Position>,
+    /// Local: queues that need [`State::sweep_lists`].
+    pub(crate) unswept: std::collections::BTreeSet<Address>,
     /// Local: how new messages are packed.
     pub chunk_size: ChunkSize,
-    /// Local, and never read by `apply`.
-    pub overdrawn: Overdrawn,
     /// Local, and never read by `apply`.
     pub grants: Grants,
     /// Local: the planted bugs of a simulation.
@@ -154,7 +154,12 @@ impl State {
                 self.producers.close(lane);
                 Outcome::Done
             }
-            Event::Skipped { lane, first, last } => self.skip(lane, *first, *last),
+            Event::Skipped { lane, first, last } => {
+                self.close_sequences(lane, |it, time| it.skip(time, lane, *first, *last))
+            }
+            Event::Deduplicated { lane, first, last } => {
+                self.close_sequences(lane, |it, time| it.take_duplicates(time, lane, *first, *last))
+            }
             Event::Published { batch, at } => {
                 let place = Position { offset: body.offset + at, ..body };
                 Outcome::Placed(self.publish(place, batch, facts))

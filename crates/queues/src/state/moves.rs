@@ -27,6 +27,9 @@ use crate::{
 /// Deduplication keys in one event: 240 KiB.
 const KEYS_PER_STEP: usize = 8192;
 
+/// A lane adds as much to an event as so many deduplication keys.
+const KEYS_PER_LANE: usize = 5;
+
 impl State {
     pub(crate) fn step_move(
         &mut self,
@@ -135,7 +138,7 @@ impl State {
                 next_offset.get_or_insert(LANES_BEGIN + serial);
                 break;
             }
-            weight += lane.weight();
+            weight += KEYS_PER_LANE;
             lanes.push((producer, lane));
         }
         let count = self.dedup_keys.count(address);

@@ -21,6 +21,7 @@ use crate::{
     outcome::{Outcome, Placed, PlacedRun, extend_runs},
     owner::Owner,
     payload::{Live, Position, crc32c},
+    producers::Producers,
     producers::{KnownLane, Opening},
     queue::Queue,
     usage::Usage,
@@ -61,10 +62,15 @@ impl State {
         opened.map_or_else(Outcome::Refused, |()| Outcome::Done)
     }
 
-    pub(crate) fn skip(&mut self, lane: &LaneName, first: Sequence, last: Sequence) -> Outcome {
+    /// Lets a lane pass sequences without messages, unless a move is copying it.
+    pub(crate) fn close_sequences(
+        &mut self,
+        lane: &LaneName,
+        close: impl FnOnce(&mut Producers, WallTime) -> Result<(), Code>,
+    ) -> Outcome {
         let skipped = match self.accepting(&lane.address) {
             Err(Code::Moving) => Err(Code::Moving),
-            _ => self.producers.skip(self.time, lane, first, last),
+            _ => close(&mut self.producers, self.time),
         };
         skipped.map_or_else(Outcome::Refused, |()| Outcome::Done)
     }

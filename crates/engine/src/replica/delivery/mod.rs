@@ -816,8 +816,13 @@ impl Delivery {
     /// Also logs which are due or have expired.
     ///
     /// * `has_memory`: whether the replicas have memory for more dead letters.
-    pub(super) fn wake(&mut self, now: Now, state: &State, has_memory: bool) {
-        self.queue_timers.wake(now, state, has_memory, &mut self.needs.events);
+    pub(super) fn wake(
+        &mut self,
+        now: Now,
+        state: &State,
+        letters: &mut swarmmq_queues::state::DeadLetterGrants,
+    ) {
+        self.queue_timers.wake(now, state, letters, &mut self.needs.events);
         let now = now.monotonic;
         while self.timers.first().is_some_and(|(at, _)| *at <= now) {
             let (_, key) = self.timers.pop_first().expect("looked at above");

@@ -12,7 +12,11 @@ use swarmmq_protocol::{
     id::Address,
     time::{Instant, WallTime},
 };
-use swarmmq_queues::{event::Event, queue::Queue, state::State};
+use swarmmq_queues::{
+    event::Event,
+    queue::Queue,
+    state::{DeadLetterGrants, State},
+};
 
 use crate::{replica::log_clock::LogClock, time::Now};
 
@@ -73,13 +77,11 @@ impl QueueTimers {
     }
 
     /// Adds the events that are due to `events`.
-    ///
-    /// * `has_memory`: whether the replicas have memory for more dead letters.
     pub(super) fn wake(
         &mut self,
         now: Now,
         state: &State,
-        has_memory: bool,
+        letters: &mut DeadLetterGrants,
         events: &mut Vec<Event>,
     ) {
         let time = now.wall.max(state.time);
@@ -91,8 +93,7 @@ impl QueueTimers {
             if queue.and_then(Queue::next_due).is_some_and(|at| at <= time) {
                 events.push(Event::Due { address: address.clone() });
             }
-            let queue = queue.filter(|queue| has_memory || !queue.dead_letters_expired());
-            let expired = queue.map(|queue| queue.expired(state.deletion_time_at(time)));
+            let expired = queue.map(|queue| letters.expired(queue, state.deletion_time_at(time)));
             if let Some(offsets) = expired.filter(|offsets| !offsets.is_empty()) {
                 events.push(Event::Expired { address: address.clone(), offsets });
             }
