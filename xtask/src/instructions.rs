@@ -29,7 +29,7 @@ const SEED: &str = "1";
 
 /// The counted paths: a name for people, and the function, which includes everything it calls.
 const PATHS: &[(&str, &str)] = &[
-    ("whole run", "swarmmq_sim::run::run"),
+    ("whole run", "swarmmq_sim::run::finish"),
     ("node input", "swarmmq_engine::node::Node::handle"),
     ("node output", "swarmmq_engine::node::Node::flush"),
     ("shard output", "swarmmq_engine::replica::Shard::flush"),

@@ -18,6 +18,7 @@
 
 mod attack;
 mod chaos;
+mod greed;
 mod instructions;
 mod lab;
 mod observe;
@@ -49,6 +50,7 @@ commands:
   tidy          check the source tree: imports, forbidden calls, links, wire numbers, terms
   sim ARGS      run the simulator in a release build, e.g. `cargo x sim --seeds 200`
   masks ARGS    simulate five nodes with every set of cut links
+  greed ARGS    let a principal take all it can of simulated nodes, or with `--real SECONDS` of real ones
   chaos ARGS    kill, stop and damage real nodes under load
   soak ARGS     use real nodes for hours, with a fault a minute, e.g. `cargo x soak --hours 2`
   lab ARGS      cut, slow down and isolate real nodes in network namespaces; needs root
@@ -74,6 +76,7 @@ fn main() -> ExitCode {
         ["tidy"] => step::tidy(),
         ["sim", rest @ ..] => step::simulate(rest),
         ["masks", rest @ ..] => step::masks(rest),
+        ["greed", rest @ ..] => greed::run(rest),
         ["instructions", rest @ ..] => instructions::run(rest),
         ["chaos", "--help" | "-h"] => {
             print!("{}", chaos::USAGE);

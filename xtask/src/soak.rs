@@ -22,14 +22,6 @@ pub(crate) fn run(words: &[&str]) -> ExitCode {
         eprint!("{USAGE}");
         return ExitCode::from(crate::EXIT_USAGE);
     };
-    let Ok(program) = step::program(program).inspect_err(|why| eprintln!("{why}")) else {
-        return ExitCode::FAILURE;
-    };
-    step::exit_code_of(
-        step::cargo_command()
-            .args("test --workspace --test real_nodes soak:: -- --ignored".split(' '))
-            .env("SWARMMQ_TEST_SECONDS", time.as_secs().to_string())
-            .env("SWARMMQ_SOAK", step::target().join("soak"))
-            .env("SWARMMQ_SOAK_PROGRAM", program),
-    )
+    let directory = [("SWARMMQ_SOAK", step::target().join("soak"))];
+    step::test_by_hand("soak::", time.as_secs(), program, &directory)
 }

@@ -92,6 +92,25 @@ pub(crate) fn program(given: Option<&Path>) -> Result<PathBuf, String> {
     program.canonicalize().map_err(|error| format!("{}: {error}", program.display()))
 }
 
+/// Runs the long tests of one `module` with real nodes for `seconds`, on a [`program`].
+pub(crate) fn test_by_hand(
+    module: &str,
+    seconds: u64,
+    given: Option<&Path>,
+    variables: &[(&str, PathBuf)],
+) -> ExitCode {
+    let Ok(program) = program(given).inspect_err(|why| eprintln!("{why}")) else {
+        return ExitCode::FAILURE;
+    };
+    exit_code_of(
+        cargo_command()
+            .args(["test", "--workspace", "--test", "real_nodes", module, "--", "--ignored"])
+            .env("SWARMMQ_TEST_SECONDS", seconds.to_string())
+            .env("SWARMMQ_TEST_PROGRAM", program)
+            .envs(variables.iter().cloned()),
+    )
+}
+
 /// Runs a script with a network of its own, and with processes that end with it.
 pub(crate) fn isolated_python(script: &Path) -> Command {
     let mut command = Command::new("unshare");
@@ -101,7 +120,7 @@ pub(crate) fn isolated_python(script: &Path) -> Command {
 }
 
 /// Builds and runs a program of [`build_tool`]. Returns its exit code.
-fn run_tool(name: &str, arguments: &[&str]) -> ExitCode {
+pub(crate) fn run_tool(name: &str, arguments: &[&str]) -> ExitCode {
     let built = build_tool(name);
     if built != ExitCode::SUCCESS {
         return built;

@@ -11,6 +11,7 @@ pub mod checker;
 mod client;
 mod clock;
 mod disk;
+pub mod greed;
 pub mod history;
 pub mod plan;
 mod rng;

@@ -22,6 +22,8 @@ pub enum Stream {
     Verbs,
     /// Zones and weights of nodes.
     Placement,
+    /// What a greedy principal sends.
+    Greed,
 }
 
 /// xoshiro256**, seeded through SplitMix64.

@@ -8,7 +8,7 @@ use std::{
 
 use swarmmq_engine::node::bug::Bug;
 
-pub use crate::swarm::journals::Compared;
+pub use crate::swarm::{gauge::Meter, greed::Extremes, journals::Compared};
 use crate::{
     checker,
     clock::{MILLISECOND, SECOND},
@@ -55,6 +55,8 @@ pub struct Outcome {
     pub compared: Compared,
     /// Traffic and leaders during the fault phase.
     pub costs: Costs,
+    /// What a greedy principal has cost the nodes.
+    pub extremes: Extremes,
     /// How close each checker of routes came to its limit: the longest time in nanoseconds that
     /// something was wrong, or the number of unexplained path changes.
     pub margins: BTreeMap<&'static str, u64>,
@@ -70,8 +72,18 @@ pub struct Outcome {
 
 /// Runs `plan` to its end and checks it.
 pub fn run(plan: Plan, trace_everything: bool) -> Outcome {
-    let seed = plan.seed;
-    let mut swarm = Swarm::new(plan, trace_everything);
+    finish(Swarm::new(plan, trace_everything))
+}
+
+/// Runs the attacks of a greedy principal that follow from `seed`, and checks the nodes.
+pub fn run_greed(seed: u64, meter: Meter) -> Outcome {
+    let mut swarm = Swarm::new(Plan::small_nodes(seed), false);
+    swarm.invite_greed(meter);
+    finish(swarm)
+}
+
+fn finish(mut swarm: Swarm) -> Outcome {
+    let seed = swarm.plan.seed;
     // A broken invariant of the code under test is a violation, not the end of the simulator.
     if let Err(panic) = catch_unwind(AssertUnwindSafe(|| swarm.run())) {
         swarm.history.violation("assertion", words_of(&*panic));
@@ -100,6 +112,7 @@ pub fn run(plan: Plan, trace_everything: bool) -> Outcome {
         replays: swarm.replays,
         compared: swarm.compared,
         costs: swarm.costs.clone(),
+        extremes: swarm.extremes(),
         margins: swarm.margins().clone(),
         seconds: swarm.at as f64 / SECOND as f64,
         trace_hash: swarm.trace.hash(),

@@ -27,6 +27,7 @@ mod demo;
 mod dev_sqs;
 mod disk;
 mod five_nodes;
+mod greed;
 mod history;
 mod io_threads;
 mod joining;

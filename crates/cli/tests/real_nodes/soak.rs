@@ -134,7 +134,7 @@ mod by_hand {
         let setting = |name| std::env::var(name).expect("`cargo x soak` runs this test");
         let time = Duration::from_secs(setting("SWARMMQ_TEST_SECONDS").parse().unwrap());
         let (mut dev, began) = (Dev::kept_in(setting("SWARMMQ_SOAK").into()), Instant::now());
-        dev.program = setting("SWARMMQ_SOAK_PROGRAM").into();
+        dev.program = setting("SWARMMQ_TEST_PROGRAM").into();
         if !dev.path("rounds.csv").exists() {
             fs::write(dev.path("rounds.csv"), COLUMNS.join(",") + "\n").unwrap();
         }

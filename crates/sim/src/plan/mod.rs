@@ -248,6 +248,14 @@ impl Plan {
         Self { shards: 64, chaos_time_max: 10 * SECOND, quiet: Vec::new(), ..plan }
     }
 
+    /// The load of [`Plan::busy`] on three or four machines, with the log and the cache of real
+    /// ones. Used beside a greedy principal.
+    pub fn small_nodes(seed: u64) -> Self {
+        let mut plan = Self::busy(seed).with_hosts(3 + usize::from(seed.is_multiple_of(4)));
+        (plan.segment_bytes, plan.cache_bytes) = (16 << 20, crate::swarm::greed::CACHE_BYTES);
+        plan
+    }
+
     /// Five machines, four shards and one address, without faults. Used for runs with a mask.
     pub fn calm(seed: u64) -> Self {
         let plan = Self::new(seed, Bugs::NONE).with_hosts(5).without_zones();

@@ -6,8 +6,9 @@ use swarmmq_admin::dead_letter::DeadLetterInfo;
 use swarmmq_engine::node::bug::Bug;
 use swarmmq_protocol::{
     frame::{SettleAction, StartAt},
-    id::{Address, Attempt, ConsumerId, GroupName, MessageId, Offset, ShardId},
+    id::{Address, Attempt, ConsumerId, GroupName, MessageId, Offset, ProducerId, ShardId},
     limits::RECLAIM_WINDOW,
+    mac::owned_by,
 };
 use swarmmq_session::consumer::SettleResolution;
 use swarmmq_session::{
@@ -94,7 +95,11 @@ impl Swarm {
 
     pub(super) fn producer_process(&mut self, clock: Clock) -> ProducerProcess {
         let addresses = self.plan.addresses.iter().map(|planned| planned.address.clone()).collect();
-        let entropy = self.entropy.bytes();
+        let mut entropy: [u8; 56] = self.entropy.bytes();
+        if self.greed.is_some() {
+            let any = ProducerId(u128::from(self.entropy.bits()));
+            entropy[..16].copy_from_slice(&owned_by(self.keyring.principal(), any).0.to_be_bytes());
+        }
         let bugs = [
             (Bug::MoveUndrained, PlantedBug::MoveUndrained),
             (Bug::ForgetLostCopies, PlantedBug::ForgetLostCopies),
@@ -212,6 +217,9 @@ impl Swarm {
                         SendResult::Failed(_) => PublishOutcome::Failed,
                         SendResult::Unknown(_) => PublishOutcome::Unknown,
                     };
+                    if self.greed.is_some() && !matches!(outcome, PublishOutcome::Stored(_)) {
+                        self.fail_honest(format!("an honest publish: {result:?}"));
+                    }
                     self.trace.step(
                         self.at,
                         "outcome",
@@ -364,10 +372,15 @@ impl Swarm {
         settings.lease.map_or(SECOND, |lease| lease.as_nanos() as u64)
     }
 
+    /// Whether applications acknowledge every message soon.
+    fn is_in_a_hurry(&self) -> bool {
+        matches!(self.phase, Phase::Drain { .. }) || self.greed.is_some()
+    }
+
     fn handling_time(&mut self, client: usize, group: usize) -> u64 {
         let planned = self.plan.consumers.get(client.wrapping_sub(1));
         let usual = planned.map_or(10 * MILLISECOND, |planned| planned.handling);
-        if matches!(self.phase, Phase::Drain { .. }) {
+        if self.is_in_a_hurry() {
             return self.workload.between(MILLISECOND / 2, 20 * MILLISECOND);
         }
         match self.workload.below(100) {
@@ -391,9 +404,8 @@ impl Swarm {
         if self.clients[client].generation != generation {
             return;
         }
-        let draining = matches!(self.phase, Phase::Drain { .. });
         let dead = self.history.groups[self.history.delivered[delivered].group].dead;
-        let draw = if draining || dead { 0 } else { self.workload.below(100) };
+        let draw = if self.is_in_a_hurry() || dead { 0 } else { self.workload.below(100) };
         let (settlement, action) = match draw {
             0..88 => (Settlement::Ack, SettleAction::Ack),
             88..91 => (Settlement::Nack, SettleAction::Nack { delay: None }),
@@ -434,6 +446,7 @@ impl Swarm {
         let mut body = vec![0; size as usize];
         self.workload.fill(&mut body);
         let patience = match self.workload.below(10) {
+            _ if self.greed.is_some() => 2000,
             0 => self.workload.between(20, 1000),
             _ if self.plan.short_deadlines => self.workload.between(20, 1000),
             _ => self.workload.between(1000, 30_000),

@@ -20,7 +20,7 @@ use swarmmq_protocol::{
 };
 use swarmmq_seal::ClientKeyring;
 
-use super::{Event, Phase, Swarm, network::Slowness, process::lacks_something};
+use super::{Event, Phase, Swarm, gauge::Gauge, network::Slowness, process::lacks_something};
 use crate::{
     clock::{Clock, MILLISECOND, SECOND, virtual_time},
     disk::{Disk, Flip},
@@ -127,6 +127,7 @@ pub(super) struct Host {
     pub(super) inbox: Vec<Arrival>,
     /// Ticks that contained late deliveries, and when those were sent.
     pub(super) slow_ticks: VecDeque<(u64, u64)>,
+    pub(super) gauge: Gauge,
 }
 
 impl Host {
@@ -197,6 +198,7 @@ impl Host {
             rng: Rng::new(plan.seed ^ (index as u64) << 32, Stream::Disk),
             inbox: Vec::new(),
             slow_ticks: VecDeque::new(),
+            gauge: Gauge::default(),
         }
     }
 
@@ -251,27 +253,20 @@ impl Swarm {
         let now = state.clock.now(self.at);
         let mut arrivals = std::mem::take(&mut state.inbox);
         self.note("tick", host as u64, arrivals.len() as u64, now.wall.0);
-        if arrivals.is_empty() {
-            node.handle(now, Input::Woken);
-        }
         // Forwarded deliveries were sent earlier.
-        let mut since = self.at;
-        for arrival in arrivals.drain(..) {
-            if let Arrival::Packet { since: sent_at, input: Input::Packet { packet, .. } } =
-                &arrival
-                && packet.class == Class::Delivery
-            {
-                since = since.min(*sent_at);
+        let sent_at = arrivals.iter().filter_map(|arrival| match arrival {
+            Arrival::Packet { since, input: Input::Packet { packet, .. } } => {
+                (packet.class == Class::Delivery).then_some(*since)
             }
-            self.pass_input(&mut node, now, arrival);
-        }
+            _ => None,
+        });
+        let since = sent_at.fold(self.at, u64::min);
+        let effects = self.decide(host, &mut node, now, &mut arrivals);
         if since + MILLISECOND < self.at {
             let ticks = &mut self.hosts[host].slow_ticks;
             ticks.push_back((self.at, since));
             ticks.retain(|(at, _)| at + SLOW_TICK_KEPT > self.at);
         }
-        let mut effects = Effects::default();
-        node.flush(now, &mut effects);
         self.check_node(host, &node, &effects.touched);
         self.check_formats(host, &node);
         self.check_scrubbed(host, &node);
@@ -300,6 +295,30 @@ impl Swarm {
         state.busy_until = Some(until);
         let boot = state.boot;
         self.push(until, Event::TickEnds { host, boot, decided: Box::new(decided) });
+    }
+
+    /// Gives `node` all arrivals, and collects its effects.
+    fn decide(
+        &mut self,
+        host: usize,
+        node: &mut Node,
+        now: Now,
+        all: &mut Vec<Arrival>,
+    ) -> Effects {
+        let (mut gauge, mut effects) =
+            (std::mem::take(&mut self.hosts[host].gauge), Effects::default());
+        gauge.hand_in(all);
+        gauge.count_tick(|| {
+            if all.is_empty() {
+                node.handle(now, Input::Woken);
+            }
+            all.drain(..).for_each(|arrival| self.pass_input(node, now, arrival));
+            node.flush(now, &mut effects);
+        });
+        let mut effects = gauge.hand_out(effects);
+        self.hosts[host].gauge = gauge;
+        self.greed.iter_mut().for_each(|greed| greed.receive(&mut effects));
+        effects
     }
 
     /// Ends a tick that took long, unless its process died before. The effects of a paused process
@@ -354,8 +373,11 @@ impl Swarm {
                     }
                     match state.reader.next_frame() {
                         Ok(None) => return,
-                        Ok(Some((header, body))) => {
-                            if header.kind == FrameKind::Publish {
+                        Ok(Some((header, mut body))) => {
+                            if self.greed.is_some() {
+                                // The gauge has not seen the buffer being allocated.
+                                body = Bytes::copy_from_slice(&body);
+                            } else if header.kind == FrameKind::Publish {
                                 self.check_nonces(&body);
                             }
                             node.handle(now, Input::Frame { connection: id, header, body });

@@ -182,7 +182,8 @@ impl Swarm {
             steps.push((latest.sequence, self.at));
         }
         let (watched, from, views) = &mut all.watched;
-        if self.at < *from || self.mask.is_some() || !matches!(self.phase, Phase::Chaos { .. }) {
+        let is_special = self.mask.is_some() || self.greed.is_some();
+        if self.at < *from || is_special || !matches!(self.phase, Phase::Chaos { .. }) {
             return;
         }
         if *watched == host {

@@ -10,6 +10,8 @@ mod apps;
 mod claims;
 pub mod costs;
 mod faults;
+pub mod gauge;
+pub mod greed;
 mod host;
 pub mod journals;
 mod links;
@@ -202,6 +204,8 @@ enum Event {
     Fault(Fault),
     /// Links are cut as the mask says, or the effect of that is checked.
     Mask,
+    /// The greedy principal acts.
+    Greed,
     CheckPhase,
 }
 
@@ -290,6 +294,7 @@ pub struct Swarm {
     /// Links to cut; such a run has no other faults and its own clients.
     pub mask: Option<Mask>,
     director: Option<Box<Director>>,
+    greed: Option<Box<greed::Greed>>,
     /// When a node started while no other ran, and most clocks were ahead.
     wrong_starts: Vec<u64>,
     /// Hosts whose process has started while most clocks were right. They can see a jump.
@@ -348,6 +353,7 @@ impl Swarm {
             holds_dead_letters: plan.redrives(),
             mask: None,
             director: None,
+            greed: None,
             wrong_starts: Vec::new(),
             witnesses: Default::default(),
             is_after_downtime: false,
@@ -362,14 +368,8 @@ impl Swarm {
         }
         let requests = swarm.setup_requests();
         let config = swarm.reconnect_config(swarm.servers());
-        let operator = Role::Operator(Operator::new(requests));
-        swarm.clients.push(Client::new(
-            operator,
-            Clock::default(),
-            1,
-            instant(MILLISECOND),
-            config,
-        ));
+        let (operator, start) = (Role::Operator(Operator::new(requests)), instant(MILLISECOND));
+        swarm.clients.push(Client::new(operator, Clock::default(), 1, start, config));
         swarm.pump(0);
         swarm.push(PHASE_CHECK_PAUSE, Event::CheckPhase);
         swarm
@@ -491,6 +491,7 @@ impl Swarm {
                 }
             }
             Event::Mask => self.mask_step(),
+            Event::Greed => self.step_greed(),
             Event::CheckPhase => self.check_phase(),
         }
     }
@@ -503,6 +504,7 @@ impl Swarm {
                 let created =
                     matches!(&self.clients[0].role, Role::Operator(operator) if operator.is_done());
                 if created && self.clients.len() == 1 {
+                    self.begin_greed();
                     if self.mask.is_some() {
                         self.start_masked_clients()
                     } else {
@@ -519,7 +521,8 @@ impl Swarm {
                     self.phase = Phase::Over;
                 }
             }
-            Phase::Chaos { .. } if self.mask.is_some() => {}
+            Phase::Chaos { .. } if self.mask.is_some() || self.greed.is_some() => {}
+            Phase::Drain { since, .. } if self.greed.is_some() => self.check_after_greed(since),
             Phase::Chaos { since } => {
                 let long = self.at - since >= CHAOS_TIME_MIN;
                 let much = self.history.sent.len() as u64 >= MESSAGES_MIN;
@@ -601,6 +604,9 @@ impl Swarm {
         if self.mask.is_some() {
             self.begin_masked();
         }
+        if self.greed.is_some() {
+            self.after(0, Event::Greed);
+        }
         for (at, fault) in self.plan.faults.clone() {
             self.after(at, Event::Fault(fault));
         }
@@ -681,8 +687,8 @@ impl Swarm {
         self.phase = Phase::Restart { since: self.at };
     }
 
-    /// What still keeps the drain phase from ending.
-    fn unfinished(&self) -> Option<String> {
+    /// What the applications and the operator still wait for.
+    fn unfinished_messages(&self) -> Option<String> {
         let mut open = 0;
         let mut held = 0;
         for client in &self.clients {
@@ -704,10 +710,17 @@ impl Swarm {
         if matches!(&self.clients[0].role, Role::Operator(operator) if !operator.is_done()) {
             return Some("the operator has no response".to_owned());
         }
-        if open > 0 || held > 0 || depth > 0 {
-            return Some(format!(
+        (open > 0 || held > 0 || depth > 0).then(|| {
+            format!(
                 "{open} messages without outcome, {held} held by consumers, {depth} in queues; {left}"
-            ));
+            )
+        })
+    }
+
+    /// What still keeps the drain phase from ending.
+    fn unfinished(&self) -> Option<String> {
+        if let Some(what) = self.unfinished_messages() {
+            return Some(what);
         }
         if self.plan.loses_one && self.lost.is_none() {
             return Some(format!(

@@ -112,8 +112,8 @@ impl Swarm {
 
     /// Examines the cluster and runs the checkers.
     pub(super) fn check_invariants(&mut self) {
-        // Runs with verbs are many and short, and routes are not their subject.
-        if self.phase == Phase::Verbs {
+        // Runs with verbs or greed are many and short, and routes are not their subject.
+        if self.phase == Phase::Verbs || self.greed.is_some() {
             return;
         }
         let cluster = self.observe();

@@ -90,7 +90,9 @@ impl Swarm {
             if self.plan.mix.as_ref().is_some_and(|mix| mix.has(Verb::Move)) {
                 self.check_moves(shard);
             }
-            if applied != before.1 && applied.is_multiple_of(COMPARED_EVERY) {
+            // A greedy principal makes states too large to hash that often.
+            if applied != before.1 && applied.is_multiple_of(COMPARED_EVERY) && self.greed.is_none()
+            {
                 self.compare(host, shard);
             }
             let group = group_code(shard);
@@ -380,6 +382,8 @@ impl Swarm {
     pub(super) fn depth(&self) -> Result<(u64, String), String> {
         let leaders = self.leaders()?;
         let queues = leaders.iter().flat_map(|(_, shard)| shard.data().queues.values());
+        let is_honest = |address| self.plan.addresses.iter().any(|it| it.address == address);
+        let queues = queues.filter(|queue| self.greed.is_none() || is_honest(queue.address.base()));
         let depth = queues.map(|queue| queue.messages.len() as u64).sum();
         let left = leaders.iter().find_map(|(host, shard)| leftover(*host, shard));
         Ok((depth, left.unwrap_or_else(|| "no queue has any".to_owned())))

@@ -100,7 +100,7 @@ impl Swarm {
 
     pub(super) fn stop(&mut self, host: usize) {
         let state = &mut self.hosts[host];
-        state.node = None;
+        state.gauge.count(|| state.node = None);
         state.serving.clear();
         state.inbox.clear();
         state.paused_until = 0;
@@ -171,7 +171,7 @@ impl Swarm {
         // A node that knows no others joins through the first host.
         let seed = usize::from(host == 0);
         state.wanted = if many { BTreeSet::from([seed]) } else { BTreeSet::new() };
-        match state.disk.restore(&state.config, now) {
+        match state.gauge.count(|| state.disk.restore(&state.config, now)) {
             Ok((mut node, verdict)) => {
                 if let Some(stored) = state.generations.clone() {
                     node.restore_generations(stored).expect("the node wrote these bytes");

@@ -46,8 +46,10 @@ pub(super) fn setting(mix: &Mix) -> Option<AdminRequest> {
 impl Swarm {
     /// Tells a node that starts how little memory it has.
     pub(super) fn limit_memory(&mut self, host: usize) {
-        if self.plan.mix.as_ref().is_some_and(|mix| mix.has(Verb::TinyMemory)) {
-            self.arrive(host, Arrival::Input(Input::Memory { budget_bytes: MEMORY_BYTES }));
+        let tiny = self.plan.mix.as_ref().filter(|mix| mix.has(Verb::TinyMemory));
+        let beside_greed = self.greed.as_ref().map(|greed| greed.index_bytes(host));
+        if let Some(budget_bytes) = tiny.map(|_| MEMORY_BYTES).or(beside_greed) {
+            self.arrive(host, Arrival::Input(Input::Memory { budget_bytes }));
         }
     }
 
