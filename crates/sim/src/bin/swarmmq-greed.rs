@@ -3,9 +3,10 @@
 
 #![expect(clippy::print_stdout, reason = "a command line tool answers on standard output")]
 
-use std::{process::ExitCode, time::Duration};
+use std::{collections::BTreeMap, process::ExitCode, sync::LazyLock, time::Duration};
 
 use rustix::time::{ClockId, clock_gettime};
+use swarmmq_protocol::split_mix::mix;
 use swarmmq_sim::run::{Meter, Outcome, run_greed};
 
 const USAGE: &str = "\
@@ -15,8 +16,17 @@ usage: greed [--seeds N] [--seed S]
   --seed S     the first seed (default 1)
 ";
 
-/// Most processor time of one tick, in which a node gets up to 64 frames of the principal.
-const TICK_TIME_MAX: Duration = Duration::from_millis(100);
+/// Most processor time of one tick, in which a node gets up to 64 frames of the principal. It is
+/// that of 500,000 insertions into maps, so that a slow machine has the same verdicts.
+static TICK_TIME_MAX: LazyLock<Duration> = LazyLock::new(|| {
+    let began = (METER.time)();
+    for _ in 0..5 {
+        let mut map = BTreeMap::new();
+        (0..100_000).for_each(|number| _ = map.insert(mix(number), number));
+        std::hint::black_box(map);
+    }
+    (METER.time)() - began
+});
 
 const METER: Meter = Meter {
     allocated: |work| {
@@ -33,7 +43,7 @@ fn longest_tick(outcome: &Outcome) -> Duration {
 /// Runs a seed, and prints it if it fails. Returns whether it has passed.
 fn check(seed: u64) -> (bool, Outcome) {
     let mut outcome = run_greed(seed, METER);
-    if longest_tick(&outcome) > TICK_TIME_MAX {
+    if longest_tick(&outcome) > *TICK_TIME_MAX {
         // The same steps again. What the machine has added to one run is not in both.
         let again = run_greed(seed, METER).extremes.ticks;
         outcome
@@ -43,7 +53,7 @@ fn check(seed: u64) -> (bool, Outcome) {
             .zip(again)
             .for_each(|(it, other)| it.1 = other.1.min(it.1));
     }
-    let is_good = outcome.violations.is_empty() && longest_tick(&outcome) <= TICK_TIME_MAX;
+    let is_good = outcome.violations.is_empty() && longest_tick(&outcome) <= *TICK_TIME_MAX;
     if !is_good {
         let mut lines = vec![format!("FAILED: cargo x greed --seed {seed}")];
         lines.extend(outcome.violations.iter().map(|it| format!("{}: {}", it.checker, it.what)));
@@ -81,11 +91,12 @@ fn main() -> ExitCode {
     let outcomes = results.iter().map(|(_, outcome)| outcome);
     println!(
         "{} greedy frames beside {} honest messages; the fullest node had {} % of its memory, and \
-         the longest tick took {:.0?}",
+         the longest tick took {:.0?} of {:.0?}",
         outcomes.clone().map(|it| it.extremes.frames).sum::<u64>(),
         outcomes.clone().map(|it| it.sent).sum::<u64>(),
         outcomes.clone().map(|it| it.extremes.memory_percent).max().unwrap_or(0),
         outcomes.map(longest_tick).max().unwrap_or_default(),
+        *TICK_TIME_MAX,
     );
     let failed = results.iter().filter(|(is_good, _)| !is_good).count();
     println!("{} passed, {failed} failed", results.len() - failed);
