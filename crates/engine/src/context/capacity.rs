@@ -297,7 +297,9 @@ type Shares = BTreeMap<(NodeId, Option<Owner>), Share>;
 pub(crate) fn grant(cx: &mut Context) {
     let principals = cx.shards.catalog().access.names().keys();
     let owners = [None].into_iter().chain(principals.copied().map(Some));
-    let all = cx.stores().flat_map(|node| owners.clone().map(move |owner| (node, owner)));
+    // A founder leads before the catalog lists it.
+    let nodes = cx.stores().filter(|node| *node != cx.me()).chain([cx.me()]);
+    let all = nodes.flat_map(|node| owners.clone().map(move |owner| (node, owner)));
     let shares: Shares = all.map(|(node, of)| ((node, of), cx.memory_of(node, of))).collect();
     for index in cx.shards.data() {
         let shard = &cx.shards[index];
@@ -329,15 +331,18 @@ fn grants(
     }
     let (parts, data) = (cx.shards.data().len() as u64, shard.data());
     let part = |owner, free: u64| data.group_bytes(owner).saturating_add(roughly(free / parts));
-    let of_all = free.remove(&None).unwrap_or(u64::MAX);
+    let of_all = *free.entry(None).or_insert(u64::MAX);
     let bounds = |owner, free| Bounds {
         active_max: cx.settings.active_max,
         group_bytes_max: roughly(free),
         owner_bytes_max: part(owner, free),
         shard_bytes_max: part(None, of_all),
     };
-    let of_principals = free.into_iter().filter_map(|(of, free)| Some((of?, bounds(of, free))));
-    Grants { of_root: bounds(None, of_all), of_principals: of_principals.collect() }
+    let by_owner = free.into_iter().map(|(of, free)| (of.unwrap_or_default(), bounds(of, free)));
+    // The share of a principal that holds nothing.
+    let of_others =
+        Bounds { owner_bytes_max: roughly(of_all / 2 / parts), ..bounds(None, of_all / 2) };
+    Grants { by_owner: by_owner.collect(), of_others }
 }
 
 /// The same for dead letters.

@@ -68,6 +68,8 @@ timers! {
     Sweep,
     /// The next step that frees the lists of deleted messages.
     Lists,
+    /// The bounds of memory for shards that this node has begun to lead.
+    Grants,
     /// Gossip and probes.
     Overlay,
     /// The time limit for a change of path.
@@ -85,8 +87,14 @@ timers! {
 }
 
 /// When each timer is due. Every operation on one takes O(1).
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(crate) struct Timers([Option<Instant>; Timer::ALL.len()]);
+
+impl Default for Timers {
+    fn default() -> Self {
+        Self([None; Timer::ALL.len()])
+    }
+}
 
 impl Timers {
     /// `None`: it is stopped.

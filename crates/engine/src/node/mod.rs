@@ -257,7 +257,9 @@ impl Node {
                 self.follow_free_space();
             }
             Input::Memory { budget_bytes } => {
-                cx.capacity.budget_bytes = Some(budget_bytes);
+                if cx.capacity.budget_bytes.replace(budget_bytes) != Some(budget_bytes) {
+                    capacity::grant(cx);
+                }
                 self.storage.memory_bytes = budget_bytes;
             }
             Input::Host { problems } => self.reports.host = problems,
@@ -502,6 +504,8 @@ impl Node {
         self.placement.leader_changed(cx, shard);
         if cx.leaders.is(shard, cx.me()) {
             self.peers.announce_soon(shard);
+            // A new shard or state has no bounds of memory, and must not wait a second for them.
+            cx.timers.set(Timer::Grants, cx.now.monotonic);
         }
         self.clients.leader_changed(cx, shard);
     }

@@ -112,6 +112,7 @@ impl Node {
             // Inputs cause this work too, so every upkeep does it and sets these again.
             Timer::LeaderList | Timer::Quotas | Timer::Sweep | Timer::Overlay => {}
             Timer::Lists => self.sweep_lists(),
+            Timer::Grants => capacity::grant(cx),
             Timer::Migrations | Timer::Shards | Timer::Write | Timer::Scrub => {}
             Timer::Copies | Timer::Audit | Timer::Upkeep | Timer::SpareCopies => {}
         }

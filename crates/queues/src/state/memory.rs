@@ -26,10 +26,10 @@ use crate::{
 /// anew each second.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Grants {
-    /// For the groups of root.
-    pub of_root: Bounds,
-    /// For those of each principal.
-    pub of_principals: BTreeMap<Owner, Bounds>,
+    /// For the groups of each principal, and for those of root under the default owner.
+    pub by_owner: BTreeMap<Owner, Bounds>,
+    /// For those of a principal that was added or removed since.
+    pub of_others: Bounds,
 }
 
 impl State {
@@ -48,7 +48,7 @@ impl State {
 
     /// The bounds for the next checkout of `group`.
     pub fn bounds_of(&self, group: &Group) -> Bounds {
-        self.grants.of_principals.get(&group.owner).copied().unwrap_or(self.grants.of_root)
+        self.grants.by_owner.get(&group.owner).copied().unwrap_or(self.grants.of_others)
     }
 
     /// What they amount to now.

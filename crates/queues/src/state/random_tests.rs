@@ -49,7 +49,7 @@ impl Story {
         (0..2).for_each(|it| queue.add_group(&name(it), (1, Owner::default()), 0));
         let queues = [queue].into_iter().collect();
         let mut state = State { queues, chunk_size, time: WallTime(1000), ..State::default() };
-        state.grants.of_root = bounds;
+        state.grants.of_others = bounds;
         Self { state, address, seed, draws: 0, leased: Vec::new() }
     }
 
