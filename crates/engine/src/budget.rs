@@ -95,6 +95,20 @@ pub(crate) struct Reservation {
     bytes: u64,
 }
 
+impl Reservation {
+    /// Counts what has come with it and cannot be refused. Further requests are, if it is too much.
+    pub(crate) fn grow(&mut self, bytes: u64) {
+        self.bytes += bytes;
+        self.account.sums(self.budget).for_each(|sum| _ = sum.bytes.fetch_add(bytes, Relaxed));
+    }
+
+    /// Gives back bytes by which it has grown.
+    pub(crate) fn shrink(&mut self, bytes: u64) {
+        self.bytes -= bytes;
+        self.account.sums(self.budget).for_each(|sum| _ = sum.bytes.fetch_sub(bytes, Relaxed));
+    }
+}
+
 impl Drop for Reservation {
     fn drop(&mut self) {
         for sum in self.account.sums(self.budget) {

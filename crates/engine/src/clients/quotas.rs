@@ -278,7 +278,7 @@ impl Clients {
         let reserved = account.reserve(Budget::Consumers, cx.consumers_bytes_max(), bytes);
         reserved.filter(|_| count < SUBSCRIPTIONS_PER_PRINCIPAL_MAX as u64).ok_or_else(|| {
             format!(
-                "this principal has as many subscriptions and open pulls at this node as it may: its share of the memory for them, and at most {SUBSCRIPTIONS_PER_PRINCIPAL_MAX}\nnext: spread its consumers over more nodes, or raise `limits.memory_mib` on all nodes"
+                "this principal has as many subscriptions and open pulls at this node as it may: its share of the memory for them and their unsettled messages, and at most {SUBSCRIPTIONS_PER_PRINCIPAL_MAX}\nnext: spread its consumers over more nodes, or raise `limits.memory_mib` on all nodes"
             )
         })
     }

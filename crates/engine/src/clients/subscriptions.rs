@@ -48,6 +48,9 @@ use crate::{
 /// Size of a deliver frame in bytes after which a new one begins.
 const DELIVER_FRAME_BYTES: usize = 1 << 20;
 
+/// Memory for a held message that is not in a range with others, in bytes.
+const HELD_BYTES: u64 = 96;
+
 /// Time that a message waits here for a consumer without credit. Then it goes back, because other
 /// consumers may have credit.
 const PARKED_TIME_MAX: Duration = Duration::from_millis(500);
@@ -158,7 +161,9 @@ pub(crate) struct Subscriber {
     order: u64,
     /// Until all feeds have joined for the first time.
     opening: Option<Opening>,
-    _reserved: Reservation,
+    /// It includes `held`. The bounds of groups do not cover that: a subscription whose consumer
+    /// has subscribed again is not told that its leases end.
+    reserved: Reservation,
 }
 
 /// A subscribe request that waits for shards.
@@ -290,7 +295,8 @@ impl Subscriber {
     fn hold(&mut self, keys: Range<(ShardIndex, u64)>, attempt: Attempt) {
         self.sent += 1;
         let holding = Holding { attempt, order: self.sent, stage: Handling::Waiting };
-        self.held.insert(keys, holding);
+        let added = count_of(&keys) - self.held.insert(keys, holding);
+        self.reserved.grow(added * HELD_BYTES);
     }
 
     /// Removes messages whose leases are lost. Returns those that the client has.
@@ -305,6 +311,7 @@ impl Subscriber {
             }));
             self.parked.retain(|parked| parked.index != index || parked.item.offset != *offset);
         }
+        self.reserved.shrink(revoked.len() as u64 * HELD_BYTES);
         revoked
     }
 
@@ -314,7 +321,7 @@ impl Subscriber {
             { self.held.within(keys.clone()).find(|it| it.1.attempt == attempt) }
         {
             keys.start = its.end;
-            self.held.remove(its);
+            self.reserved.shrink(self.held.remove(its) * HELD_BYTES);
         }
     }
 
@@ -438,7 +445,7 @@ impl Clients {
             let why = format!("a subscription can reclaim at most {CREDIT_MESSAGES_MAX} messages");
             return self.fail(connection, request, Code::Limit, &why);
         }
-        // Nothing is to be created for a subscription that cannot open.
+        // The gateway refuses before an operation creates the address or the group.
         if let Err(why) = self.reserve_consumer(cx, connection, 1) {
             return self.fail(connection, request, Code::Limit, &why);
         }
@@ -497,7 +504,7 @@ impl Clients {
         };
         let revision = group.revision;
         let shards = cx.shards.holding(&frame.address);
-        let _reserved = match self.reserve_consumer(cx, connection, shards.len()) {
+        let reserved = match self.reserve_consumer(cx, connection, shards.len()) {
             Ok(reserved) => reserved,
             Err(why) => return self.fail(connection, request, Code::Limit, &why),
         };
@@ -529,7 +536,7 @@ impl Clients {
             awaited: None,
             order: request,
             opening: Some(Opening { request, lost, _reserved: Arc::clone(&client.reserved) }),
-            _reserved,
+            reserved,
         };
         for (index, shard) in shards.iter().zip(&known) {
             let of_shard = frame.held.iter().filter(|held| held.shard == *shard);

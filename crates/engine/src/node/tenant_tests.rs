@@ -349,6 +349,23 @@ fn a_new_group_or_a_seek_takes_no_memory_for_the_keys_of_a_backlog() {
 }
 
 #[test]
+fn the_groups_of_a_new_principal_have_its_share_before_the_node_counts_again() {
+    let mut world = World::new();
+    let root = world.connect();
+    make(&mut world, root, "eve", Order::Total);
+    let mut sender = Sender::new(1);
+    (0..24).for_each(|_| _ = sender.publish(&mut world, root, "eve", &[None; 250], 1));
+    world.node.handle(world.now, Input::Memory { budget_bytes: 4 << 20 });
+    let generation = add(&mut world, root, "eve", &["use:eve", "admin:eve"], &[]);
+    let eve = enter_as(&mut world, "eve", generation);
+    let response = world.request(eve, &subscribe("eve", "g", 7, 6000, Vec::new()));
+    assert_eq!(code(&response), None, "{response:?}");
+    // Between 9 and 10 MiB are free for leases of 512 bytes. It gets half, in parts for the shards.
+    let bytes = world.deliveries(eve).len() * 512 * 2 * SHARDS as usize;
+    assert!((9 << 20..10 << 20).contains(&bytes), "{bytes}");
+}
+
+#[test]
 fn a_group_at_its_limit_of_leases_says_so_and_continues_when_one_ends() {
     let (mut world, _, mut eve, _) = eve_and_bob(&[]);
     let set = ShardRequest::Propose(Command::Catalog(CatalogEvent::set(&Setting::ActiveMax(2))));
@@ -559,6 +576,24 @@ fn subscriptions_end_at_a_share_of_the_memory_and_give_it_back() {
         world.node.handle(world.now, Input::Disconnected { connection });
     }
     assert_eq!(subscribe_all(&mut world, &eve).0, (854, Code::Limit));
+}
+
+#[test]
+fn messages_count_for_each_subscription_that_has_had_them_under_one_consumer() {
+    let (mut world, root, eve, bob) = eve_and_bob(&[]);
+    let mut sender = Sender::new(1);
+    (0..4).for_each(|_| _ = sender.publish(&mut world, root, "eve", &[None; 250], 1));
+    world.node.handle(world.now, Input::Memory { budget_bytes: 64 << 20 });
+    let refusal = (1..100).find_map(|subscription| {
+        let Frame::Subscribe(frame) = subscribe("eve", "g", 7, 1000, Vec::new()) else { panic!() };
+        let again = Frame::Subscribe(Subscribe { subscription, ..frame });
+        let refusal = code(&world.request(eve.connection, &again));
+        world.take(eve.connection);
+        refusal
+    });
+    assert_eq!(refusal, Some(Code::Limit));
+    let of_bob = subscribe("bob", "g", 8, 1, Vec::new());
+    assert_eq!(code(&world.request(bob.connection, &of_bob)), None);
 }
 
 #[test]
