@@ -65,6 +65,11 @@ impl Context {
         intended
     }
 
+    /// Whether this node has no space for the replica of a shard that belongs on it.
+    pub(crate) fn refuses(&self, index: ShardIndex) -> bool {
+        self.verdict_of(self.me(), self.shards[index].id()) == Some(false)
+    }
+
     /// The nodes without a replica of a data shard whose space is too small for one.
     pub(crate) fn too_small_for(
         &self,

@@ -87,7 +87,8 @@ fn replicas_behind(this: &NodeView<'_>) -> Option<(usize, usize)> {
     this.context.leaders.of(shards.cluster()).filter(|_| members.nodes.contains_key(&me))?;
     let is_mine = |index: &ShardIndex| {
         let intended = &members.placement(shards[*index].id()).voters;
-        intended.iter().any(|replica| node_of(*replica) == me)
+        // The shard of a refused replica keeps its others, and does not count on this node.
+        intended.iter().any(|replica| node_of(*replica) == me) && !this.context.refuses(*index)
     };
     let mine: Vec<ShardIndex> = shards.indices().filter(is_mine).collect();
     let own = this.context.config.replica();
