@@ -354,7 +354,7 @@ fn the_groups_of_a_new_principal_have_its_share_before_the_node_counts_again() {
     let root = world.connect();
     make(&mut world, root, "eve", Order::Total);
     let mut sender = Sender::new(1);
-    (0..24).for_each(|_| _ = sender.publish(&mut world, root, "eve", &[None; 250], 1));
+    (0..24).for_each(|_| sender.publish(&mut world, root, "eve", &[None; 250], 1));
     world.node.handle(world.now, Input::Memory { budget_bytes: 4 << 20 });
     let generation = add(&mut world, root, "eve", &["use:eve", "admin:eve"], &[]);
     let eve = enter_as(&mut world, "eve", generation);
@@ -582,7 +582,7 @@ fn subscriptions_end_at_a_share_of_the_memory_and_give_it_back() {
 fn messages_count_for_each_subscription_that_has_had_them_under_one_consumer() {
     let (mut world, root, eve, bob) = eve_and_bob(&[]);
     let mut sender = Sender::new(1);
-    (0..4).for_each(|_| _ = sender.publish(&mut world, root, "eve", &[None; 250], 1));
+    (0..4).for_each(|_| sender.publish(&mut world, root, "eve", &[None; 250], 1));
     world.node.handle(world.now, Input::Memory { budget_bytes: 64 << 20 });
     let refusal = (1..100).find_map(|subscription| {
         let Frame::Subscribe(frame) = subscribe("eve", "g", 7, 1000, Vec::new()) else { panic!() };
