@@ -276,15 +276,13 @@ fn nothing_is_lost_when_all_nodes_are_killed_at_once() {
 
 #[test]
 #[ignore = "long"]
-fn node_add_names_the_replicas_that_its_node_has_no_memory_for() {
+fn a_new_node_with_too_little_memory_for_its_replicas_becomes_ready() {
     let dev = Dev::up_with(3, &[]);
     ok(&dev.run(&["address", "create", "a", "--order", "none", "--shards", "16"]));
     ok(&dev.run(&["send", "a", "x", "--count", "90000"]));
     let mut add = std::process::Command::new("sh");
     add.args(["-c", "ulimit -d 90000 && exec \"$0\" node add"]).arg(&dev.program);
-    let added = add.current_dir(dev.path("")).output().unwrap();
-    ok(&added);
-    assert!(errors(&added).contains("does not fit: node 4 has too little memory"), "{added:?}");
+    ok(&add.current_dir(dev.path("")).output().unwrap());
 }
 
 #[test]
