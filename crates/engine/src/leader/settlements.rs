@@ -48,16 +48,21 @@ impl Leader {
         };
         let id = self.consumer(cx, requester, subscriber);
         let id = id.filter(|id| self.remote_consumers[id].shards.contains(&index));
-        let Some(id) = id.filter(|_| cx.shards[index].is_serving()) else {
-            // Says nothing about the leases: this node does not lead the shard, or does not know
-            // the consumer yet.
+        if !cx.shards[index].is_serving() {
             let code = if cx.disk.has_stopped { Code::LogStopped } else { Code::NotLeader };
             return self.reply(cx, requester, Response::Refused(code));
+        }
+        let mut outcomes = SettleOutcomes::all_ok(count);
+        let Some(id) = id else {
+            // It has not joined here, and may never. A refusal would make its gateway forget this
+            // leader, for all tenants.
+            outcomes.set(0..count.into(), MessageOutcome::Failed, Code::NotLeader.number());
+            return self.reply(cx, requester, Response::Settled(outcomes.runs()));
         };
         if items.iter().any(|item| item.action == SettleAction::Release) {
             self.remote_consumers.get_mut(&id).expect("it has an id").regain_turn(index);
         }
-        let (settlement, outcomes) = (cx.numbers.next(), SettleOutcomes::all_ok(count));
+        let settlement = cx.numbers.next();
         let mut pending = PendingSettle { requester, outcomes, outstanding: 0 };
         let (mut acks, mut acked, mut positions) = (Vec::new(), Vec::new(), 0_u64..0);
         for item in items {

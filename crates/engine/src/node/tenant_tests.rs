@@ -618,3 +618,17 @@ fn open_requests_count_for_their_principal_also_when_their_connection_has_closed
     world.run();
     assert_eq!(code(&world.request(eve.connection, &skip(&eve))), None);
 }
+
+/// Found bug: the gateway forgot the leader and repeated the requests of all tenants, for 10 s.
+#[test]
+fn a_settlement_for_a_subscription_that_the_leader_lacks_does_not_depose_it() {
+    let (mut world, ..) = eve_and_bob(&[]);
+    let cx = &mut world.node.context;
+    let index = cx.shards.find(SHARD).unwrap();
+    let (term, action, reason) = (cx.shards[index].term(), SettleAction::Ack, String::new());
+    let (shard, offset, attempt) = (SHARD, Offset(1), Attempt(1));
+    let items = vec![SettleItem { shard, offset, count: 1, term, attempt, action, reason }];
+    cx.actions.request(index, ShardRequest::Settle { subscriber: 999, items }, Purpose::Ignore);
+    world.node.run();
+    assert_eq!(world.node.context.leaders.of(index), Some((term, NodeId(1))));
+}
