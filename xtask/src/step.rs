@@ -179,6 +179,10 @@ pub(crate) fn from_shell(program: impl AsRef<OsStr>) -> Command {
 /// Runs a command in the workspace root.
 pub(crate) fn exit_code_of(command: &mut Command) -> ExitCode {
     match command.current_dir(root()).status() {
+        Ok(status) if status.code().is_none() => {
+            eprintln!("{} has ended by {status}", command.get_program().display());
+            ExitCode::FAILURE
+        }
         Ok(status) => exit_code(status),
         Err(error) => {
             eprintln!("cannot run {}: {error}", command.get_program().display());
