@@ -150,9 +150,13 @@ impl Context {
     }
 
     /// What `node` has left for new replicas. They may take all that a replica can come to hold, so
-    /// that a full node can be replaced by an equal one.
+    /// that a full node can be replaced by an equal one. Not so on a node that cannot hold what
+    /// any other admits: there they would stop the publishes of shards that work.
     pub(crate) fn space_of(&self, node: NodeId) -> Usage {
-        let memory_bytes = for_consuming(self.memory_of(node, None)).left();
+        let memory = self.memory_of(node, None);
+        let is_larger = |other| other == node || self.budget_of(other) > memory.overdraft().max;
+        let is_small = self.stores().all(is_larger);
+        let memory_bytes = if is_small { memory } else { for_consuming(memory) }.left();
         Usage { memory_bytes, stored_bytes: self.free_disk_of(node) }
     }
 

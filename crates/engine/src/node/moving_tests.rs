@@ -247,11 +247,13 @@ fn a_large_snapshot_is_sent_a_few_parts_at_a_time() {
 /// Found bug: a copy filled a small disk, and the good replica was given up for it.
 #[test]
 fn a_replica_that_does_not_fit_is_named_and_waits_and_its_shard_keeps_the_others() {
-    let small = |is_disk| match is_disk {
-        true => Input::DiskSpace { free_bytes: config().reserve_bytes + (1 << 20) },
-        false => Input::Memory { budget_bytes: 100_000 },
-    };
-    for (is_disk, lacks) in [(true, "disk"), (false, "memory")] {
+    let small = [
+        (Input::DiskSpace { free_bytes: config().reserve_bytes + (1 << 20) }, "disk"),
+        (Input::Memory { budget_bytes: 100_000 }, "memory"),
+        // It could hold the replica, but would refuse its publishes.
+        (Input::Memory { budget_bytes: 8 << 20 }, "memory"),
+    ];
+    for (small, lacks) in small {
         let (mut cluster, sender) = (healthy(3), Sender::new(1));
         let (client, shard) = (cluster.connect(NodeId(1)), sender.shard("a", None, false));
         cluster.make(client, "a");
@@ -265,7 +267,7 @@ fn a_replica_that_does_not_fit_is_named_and_waits_and_its_shard_keeps_the_others
         let index = cluster.node(NodeId(1)).context.shards.find(shard).unwrap();
         cluster.pass(Duration::from_secs(2));
         cluster.add(4, 7);
-        cluster.input(NodeId(4), small(is_disk));
+        cluster.input(NodeId(4), small);
         cluster.pass(Duration::from_secs(5));
         let drain = |draining| AdminRequest::NodeDrain { node: NodeId(3), draining };
         let foreseen =
