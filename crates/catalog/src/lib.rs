@@ -681,6 +681,40 @@ mod tests {
     }
 
     #[test]
+    fn the_sums_follow_any_sequence_of_changes_to_groups() {
+        let (mut catalog, mut state) = (Catalog::default(), 0);
+        let mut below = |count: usize| {
+            state += 1;
+            swarmmq_protocol::split_mix::mix(state) as usize % count
+        };
+        let names = ["eve", "bob"].map(|name| PrincipalName::parse(name).unwrap());
+        for name in names.clone() {
+            let (rules, quotas) = Default::default();
+            catalog.access.apply(WallTime(1), &AccessEvent::Added { name, rules, quotas });
+        }
+        for _ in 0..5000 {
+            let address = Address::parse_any(["t.a", "t.a.dlq", "t.>"][below(3)]).unwrap();
+            let group = GroupName::parse(["a", "b", "c", "d"][below(4)]).unwrap();
+            let (order, shards, settings) = (Order::Total, ShardSet::first(2), Settings::default());
+            let lifetime = Lifetime::Permanent;
+            let event = match below(16) {
+                0 => CatalogEvent::AddressRemoved { address },
+                1..4 => CatalogEvent::AddressCreated { address, order, shards, settings },
+                4..9 => CatalogEvent::GroupDropped { address, group },
+                _ => CatalogEvent::GroupDefined { address, group, start: None, lifetime },
+            };
+            let event = match names.get(below(4)).cloned() {
+                Some(name) => {
+                    CatalogEvent::Access(AccessEvent::RequestedBy { name, event: Box::new(event) })
+                }
+                None => event,
+            };
+            catalog.apply(Stamp::default(), &event, &mut Vec::new());
+            catalog.check();
+        }
+    }
+
+    #[test]
     fn a_shard_keeps_the_founders_that_were_committed_first() {
         let mut catalog = Catalog { shard_count: 1, ..Catalog::default() };
         for (count, voter) in [(2, 7), (3, 8), (2, 9)] {

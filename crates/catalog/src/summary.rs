@@ -6,7 +6,10 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use swarmmq_protocol::{
-    id::Address, limits::GROUPS_PER_ADDRESS_MAX, principal::PrincipalName, time::WallTime,
+    id::{Address, GroupName},
+    limits::GROUPS_PER_ADDRESS_MAX,
+    principal::PrincipalName,
+    time::WallTime,
 };
 use swarmmq_queues::outcome::Outcome;
 
@@ -76,7 +79,7 @@ impl Summary {
     /// Cost: O(addresses + groups).
     pub fn of(catalog: &Catalog) -> Self {
         let mut sums = Sums::default();
-        catalog.addresses.keys().for_each(|address| sums.count(catalog, address, 1));
+        catalog.addresses.keys().for_each(|address| sums.count(catalog, (address, None), 1));
         Self { sums, changes: VecDeque::new() }
     }
 
@@ -88,11 +91,20 @@ impl Summary {
         event: &CatalogEvent,
     ) -> Outcome {
         let (changed_at, principals) = (catalog.changed_at(), catalog.access.principals.len());
-        let base = address_of(event).map(Address::base);
-        let both = [base.clone(), base.as_ref().and_then(Address::dead_letter)];
-        both.iter().flatten().for_each(|address| self.sums.count(catalog, address, -1));
+        let subject = subject_of(event);
+        let base = subject.map(|(address, _)| address.base());
+        let changeable = match subject {
+            // A reserved address ends with its last group.
+            Some((address, Some(group))) if !address.is_reserved() => {
+                [Some((address.clone(), Some(group))), None]
+            }
+            _ => [base.clone(), base.as_ref().and_then(Address::dead_letter)]
+                .map(|address| Some((address?, None))),
+        };
+        let changeable = changeable.iter().flatten().map(|(address, group)| (address, *group));
+        changeable.clone().for_each(|it| self.sums.count(catalog, it, -1));
         let outcome = catalog.execute(time, event);
-        both.iter().flatten().for_each(|address| self.sums.count(catalog, address, 1));
+        changeable.for_each(|it| self.sums.count(catalog, it, 1));
         if catalog.access.principals.len() < principals {
             self.sums = Self::of(catalog).sums;
         }
@@ -113,8 +125,9 @@ impl Summary {
 }
 
 impl Sums {
-    /// Adds an address, or subtracts it if `sign` is -1.
-    fn count(&mut self, catalog: &Catalog, address: &Address, sign: i8) {
+    /// Adds an address, or subtracts it if `sign` is -1. With a `group`, it leaves out the groups
+    /// that count the same with that one and without it.
+    fn count(&mut self, catalog: &Catalog, (address, group): Subject<'_>, sign: i8) {
         let Some(entry) = catalog.addresses.get(address) else { return };
         let add = |sums: &mut ByCreator, creator: Option<&PrincipalName>, amount: u64| {
             let creator = creator.cloned();
@@ -130,7 +143,11 @@ impl Sums {
             catalog.access.owners.get(&Owned::Address(address.clone())),
             bytes,
         );
-        for name in entry.groups.keys().skip(1) {
+        let (first, next) = (entry.groups.keys().next(), entry.groups.keys().nth(1));
+        let further = entry.groups.keys().skip(1).filter(|name| {
+            group.is_none_or(|group| *name == group || first == Some(group) && Some(*name) == next)
+        });
+        for name in further {
             add(&mut self.further_groups, catalog.creator_of(address, name), shards.into());
         }
         if sign > 0 {
@@ -144,21 +161,25 @@ impl Sums {
     }
 }
 
-/// The only address that `event` can change, apart from that of its dead letters.
-fn address_of(event: &CatalogEvent) -> Option<&Address> {
+/// An address, and one of its groups.
+type Subject<'a> = (&'a Address, Option<&'a GroupName>);
+
+/// The only address that `event` can change, apart from that of its dead letters, and the group
+/// that it names.
+fn subject_of(event: &CatalogEvent) -> Option<Subject<'_>> {
     match event {
-        CatalogEvent::Access(AccessEvent::RequestedBy { event, .. }) => address_of(event),
+        CatalogEvent::Access(AccessEvent::RequestedBy { event, .. }) => subject_of(event),
         CatalogEvent::AddressCreated { address, .. }
         | CatalogEvent::AddressChanged { address, .. }
         | CatalogEvent::AddressMoveBegun { address, .. }
         | CatalogEvent::AddressMoveEnded { address, .. }
         | CatalogEvent::AddressRemoved { address }
-        | CatalogEvent::MetadataSet { address, .. }
-        | CatalogEvent::GroupDefined { address, .. }
-        | CatalogEvent::GroupControlled { address, .. }
-        | CatalogEvent::GroupDropped { address, .. }
-        | CatalogEvent::Used { of: (address, _), .. }
-        | CatalogEvent::Expired((address, _)) => Some(address),
+        | CatalogEvent::MetadataSet { address, .. } => Some((address, None)),
+        CatalogEvent::GroupDefined { address, group, .. }
+        | CatalogEvent::GroupControlled { address, group, .. }
+        | CatalogEvent::GroupDropped { address, group } => Some((address, Some(group))),
+        CatalogEvent::Used { of: (address, group), .. }
+        | CatalogEvent::Expired((address, group)) => Some((address, group.as_ref())),
         CatalogEvent::ClockAccepted { .. }
         | CatalogEvent::BackupCompleted
         | CatalogEvent::AddressRestored
