@@ -299,6 +299,17 @@ impl Subscriber {
         self.reserved.grow(added * HELD_BYTES);
     }
 
+    /// Holds those of `reported` that are in `shard`, by range.
+    fn reclaim(&mut self, index: ShardIndex, shard: ShardId, reported: &[Held]) {
+        let follows = |a: &Held, b: &Held| {
+            (a.shard, a.attempt) == (b.shard, b.attempt)
+                && a.offset.0.checked_add(1) == Some(b.offset.0)
+        };
+        for run in reported.chunk_by(follows).filter(|run| run[0].shard == shard) {
+            self.hold((index, run[0].offset.0).span(run.len() as u64), run[0].attempt);
+        }
+    }
+
     /// Removes messages whose leases are lost. Returns those that the client has.
     fn revoke(&mut self, index: ShardIndex, shard: ShardId, lost: &[Offset]) -> Vec<Held> {
         let mut revoked = Vec::new();
@@ -539,9 +550,7 @@ impl Clients {
             reserved,
         };
         for (index, shard) in shards.iter().zip(&known) {
-            let of_shard = frame.held.iter().filter(|held| held.shard == *shard);
-            of_shard
-                .for_each(|held| subscriber.hold((*index, held.offset.0).span(1), held.attempt));
+            subscriber.reclaim(*index, *shard, &frame.held);
         }
         self.subscribers.insert(id, subscriber);
         let state = self.connections.get_mut(&connection).expect("looked at above");
