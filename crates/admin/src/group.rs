@@ -82,7 +82,7 @@ variants! {
         Leases = 1,
         /// As many of its keys have messages that wait behind another.
         BlockedKeys = 2,
-        /// Its leases, retries and blocked keys take all memory that it can get.
+        /// Its leases, retries, blocked keys or expired messages take all memory that they can get.
         Memory = 3,
     }
 }
@@ -102,7 +102,9 @@ impl GroupLimit {
         match self {
             Self::Leases => "its consumers hold as many messages as consumer.max_active allows",
             Self::BlockedKeys => "as many of its keys are blocked as consumer.max_active allows",
-            Self::Memory => "its leases, retries and blocked keys take its share of the memory",
+            Self::Memory => {
+                "its leases, retries, blocked keys or expired messages take its share of the memory"
+            }
         }
     }
 
@@ -113,7 +115,7 @@ impl GroupLimit {
                 "let its consumers settle what they have begun, or raise `swarmmq settings set consumer.max_active=NUMBER`"
             }
             Self::Memory => {
-                "repair what makes its messages fail, delete dead letters, or give the nodes more memory"
+                "let its consumers settle, repair what makes its messages fail, delete dead letters, let expired messages go with `swarmmq address set ADDRESS --expired drop --discard`, or give the nodes more memory"
             }
         }
     }

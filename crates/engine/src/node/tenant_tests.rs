@@ -552,6 +552,42 @@ fn expiring_messages_become_only_as_many_dead_letters_as_there_is_memory_for() {
     assert!(bob.stored > 100, "{}", bob.stored);
 }
 
+/// Found bug: each expired message that a consumer passed took memory, without end.
+#[test]
+fn a_group_passes_few_expired_messages_while_they_wait_to_become_dead_letters() {
+    let (mut world, root, eve, _) = eve_and_bob(&[]);
+    create_group(&mut world, &eve, "g");
+    let mut sender = Sender::new(1);
+    (0..12).for_each(|_| sender.publish(&mut world, root, "eve", &[None; 250], 1));
+    world.node.handle(world.now, Input::Memory { budget_bytes: 2 << 20 });
+    let (max_age, dead_letters_expired) = (Some(Duration::from_secs(1)), Some(true));
+    let settings = Settings { max_age, dead_letters_expired, ..Settings::default() };
+    request_admin(&mut world, root, AdminRequest::AddressSet { address: eve.address(), settings });
+    world.pass(Duration::from_secs(10));
+    world.request(eve.connection, &subscribe("eve", "g", 1, 1000, Vec::new()));
+    world.pass(Duration::from_secs(5));
+    let waiting = |world: &World| {
+        let queues =
+            world.node.shards().iter().filter_map(|it| it.data().queues.get(&eve.address()));
+        queues.map(|queue| queue.messages.len()).sum::<usize>()
+    };
+    let bytes: u64 = world.node.shards().iter().map(|it| it.data().group_bytes(None)).sum();
+    assert!(waiting(&world) > 1000 && (1..200_000).contains(&bytes), "{bytes}");
+    let problems = world.node.status().problems;
+    assert!(problems.iter().any(|it| it.what == "group g of eve begins no new messages"));
+
+    let address = eve.address().dead_letter().unwrap();
+    for _ in 0..10 {
+        request_admin(
+            &mut world,
+            root,
+            AdminRequest::AddressPurge { address: address.clone(), dry_run: false },
+        );
+        world.pass(Duration::from_secs(5));
+    }
+    assert_eq!(waiting(&world), 0);
+}
+
 #[test]
 fn subscriptions_end_at_a_share_of_the_memory_and_give_it_back() {
     let (mut world, _, eve, bob) = eve_and_bob(&[]);

@@ -10,6 +10,10 @@ use swarmmq_protocol::limits::GROUP_ACTIVE_MAX;
 use super::{Group, Messages};
 use crate::usage::{GROUP_ENTRY_MEMORY_BYTES, SETTLED_RUN_MEMORY_BYTES, Usages};
 
+/// A group passes expired messages with one such part of the memory that it can still get. They may
+/// wait to become dead letters, which need the rest.
+const WITHHELD_PARTS: usize = 16;
+
 record! {
     /// The bounds of one checkout or pull. Its entry carries them, because `apply` can read neither
     /// the catalog nor the reports of nodes.
@@ -41,6 +45,8 @@ pub struct Limits {
     pub(super) active_max: u32,
     /// With so many entries it begins no message, and blocks no key.
     entries_max: usize,
+    /// Expired messages that it may still pass. At least one.
+    pub(super) passes_max: usize,
 }
 
 impl Group {
@@ -67,10 +73,15 @@ impl Group {
             .min(bounds.owner_bytes_max.saturating_sub(of_owner))
             .min(bounds.shard_bytes_max.saturating_sub(of_all));
         let free = usize::try_from(free_bytes / GROUP_ENTRY_MEMORY_BYTES).unwrap_or(usize::MAX);
-        // Consuming frees memory, so it never ends for lack of it.
-        let free = if free == 0 { usize::from(self.has_nothing_in_work()) } else { free };
+        let passes_left = (free / WITHHELD_PARTS).max(1).saturating_sub(self.schedule.withheld);
+        let free = match free {
+            _ if passes_left == 0 => 0,
+            // Consuming frees memory, so it never ends for lack of it.
+            0 => usize::from(self.has_nothing_in_work()),
+            free => free,
+        };
         let entries_max = self.entry_count().saturating_add(free);
-        Limits { active_max: bounds.active_max, entries_max }
+        Limits { active_max: bounds.active_max, entries_max, passes_max: passes_left.max(1) }
     }
 
     /// Number of messages that it may still lease.

@@ -321,7 +321,9 @@ impl Group {
             Some(_) => self.count_work(message, -1),
             None => self.leave_line(messages.1, offset, message),
         }
-        if let Some(pause) = self.retries.remove(&offset).and_then(|retry| retry.pause) {
+        let retry = self.retries.remove(&offset);
+        self.schedule.withheld -= usize::from(retry.is_some_and(|retry| retry.is_withheld));
+        if let Some(pause) = retry.and_then(|retry| retry.pause) {
             self.schedule.paused.remove(&(pause.until, offset));
         }
         let key = message.key.filter(|key| self.schedule.keyed.remove(&(*key, offset)));
@@ -373,7 +375,8 @@ impl Group {
     /// Computes the [`Schedule`] anew. Cost: O(leases + retries + blocked keys).
     pub(crate) fn reindex(&mut self, messages: Messages<'_>) {
         let all = messages.0;
-        self.schedule = Schedule::default();
+        let withheld = self.retries.values().filter(|retry| retry.is_withheld).count();
+        self.schedule = Schedule { withheld, ..Schedule::default() };
         for (offset, lease) in self.leases.clone().iter() {
             self.schedule.index_leases(offset..offset + 1, *lease);
             self.count_work(&all.at(offset), 1);
@@ -516,6 +519,8 @@ pub struct Schedule {
     deadlines: BTreeSet<(WallTime, u64)>,
     /// Pulls and the offsets of their leases.
     pulls: BTreeSet<(PullId, u64)>,
+    /// Number of messages that are [withheld](Retry::is_withheld).
+    withheld: usize,
 }
 
 impl Schedule {

@@ -144,7 +144,7 @@ impl Group {
         };
         let mut withheld = 0;
         while checkout.messages_left > 0
-            && withheld < EXCEPTIONS_MAX
+            && withheld < EXCEPTIONS_MAX.min(rule.limits.passes_max)
             && let Some((place, is_mixed)) = self.next_place(&mut checkout)
         {
             let (offset, search) = (place.offset, &mut checkout.searches[place.priority as usize]);
@@ -154,6 +154,7 @@ impl Group {
                 self.take(&mut checkout, offset, &message);
                 let attempt = self.attempt(offset).0;
                 self.retries.entry(offset).or_insert(Retry::new(attempt)).is_withheld = true;
+                self.schedule.withheld += 1;
                 withheld += 1;
             } else if message.length <= checkout.bytes_left {
                 self.rotation.advance(place, is_mixed);
