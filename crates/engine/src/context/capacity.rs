@@ -151,12 +151,13 @@ impl Context {
 
     /// What `node` has left for new replicas. They may take all that a replica can come to hold, so
     /// that a full node can be replaced by an equal one. Not so on a node that cannot hold what
-    /// any other admits: there they would stop the publishes of shards that work.
+    /// any other admits: it keeps a quarter, or it would stop the publishes of shards that work.
     pub(crate) fn space_of(&self, node: NodeId) -> Usage {
         let memory = self.memory_of(node, None);
         let is_larger = |other| other == node || self.budget_of(other) > memory.overdraft().max;
         let is_small = self.stores().all(is_larger);
-        let memory_bytes = if is_small { memory } else { for_consuming(memory) }.left();
+        let max = if is_small { memory.max / 4 * 3 } else { for_consuming(memory).max };
+        let memory_bytes = max.saturating_sub(memory.used);
         Usage { memory_bytes, stored_bytes: self.free_disk_of(node) }
     }
 

@@ -250,8 +250,8 @@ fn a_replica_that_does_not_fit_is_named_and_waits_and_its_shard_keeps_the_others
     let small = [
         (Input::DiskSpace { free_bytes: config().reserve_bytes + (1 << 20) }, "disk"),
         (Input::Memory { budget_bytes: 100_000 }, "memory"),
-        // It could hold the replica, but would refuse its publishes.
-        (Input::Memory { budget_bytes: 8 << 20 }, "memory"),
+        // It could hold the replica, but would soon refuse its publishes.
+        (Input::Memory { budget_bytes: 12 << 20 }, "memory"),
     ];
     for (small, lacks) in small {
         let (mut cluster, sender) = (healthy(3), Sender::new(1));
