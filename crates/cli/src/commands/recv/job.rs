@@ -130,7 +130,10 @@ pub(super) async fn run(
         output.take(PLAINTEXT_BYTES_MAX as u64 + 1).read_to_end(&mut body)?;
         match replier.reply(&to, body).await {
             Ok(true) => {}
-            Ok(false) => note(format!("message {}: its requester has gone", message.id)),
+            Ok(false) => note(format!(
+                "message {}: the reply is dropped: its requester has gone, or has filled its share of the nodes",
+                message.id
+            )),
             Err(error) => exit.stop = Some(Stop::Unreplied(error.code())),
         }
     }
