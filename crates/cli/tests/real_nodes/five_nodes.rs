@@ -276,13 +276,20 @@ fn nothing_is_lost_when_all_nodes_are_killed_at_once() {
 
 #[test]
 #[ignore = "long"]
-fn a_new_node_with_too_little_memory_for_its_replicas_becomes_ready() {
+fn node_add_names_the_replicas_that_do_not_fit_and_waits_for_none_that_cannot_come() {
     let dev = Dev::up_with(3, &[]);
     ok(&dev.run(&["address", "create", "a", "--order", "none", "--shards", "16"]));
     ok(&dev.run(&["send", "a", "x", "--count", "90000"]));
+    // It would give those replicas to other nodes.
+    ok(&dev.run(&["settings", "set", "placement.planner=false"]));
     let mut add = std::process::Command::new("sh");
     add.args(["-c", "ulimit -d 90000 && exec \"$0\" node add"]).arg(&dev.program);
-    ok(&add.current_dir(dev.path("")).output().unwrap());
+    let added = add.current_dir(dev.path("")).output().unwrap();
+    ok(&added);
+    assert!(errors(&added).contains("does not fit: node 4 has too little memory"), "{added:?}");
+
+    ok(&dev.run(&["override", "pause-placement"]));
+    ok(&dev.run(&["node", "add"]));
 }
 
 #[test]

@@ -8,6 +8,7 @@
 
 use std::time::Duration;
 
+use swarmmq_admin::overrides::Subject;
 use swarmmq_catalog::replicas::node_of;
 use swarmmq_protocol::id::{NodeId, ShardId};
 use swarmmq_queues::bug::Bug;
@@ -85,10 +86,16 @@ fn replicas_behind(this: &NodeView<'_>) -> Option<(usize, usize)> {
     let (shards, me) = (&this.context.shards, this.context.me());
     let members = &shards.catalog().members;
     this.context.leaders.of(shards.cluster()).filter(|_| members.nodes.contains_key(&me))?;
+    let is_here = |replicas: &[u64]| replicas.iter().any(|replica| node_of(*replica) == me);
+    let is_paused = this.context.restricted.contains(&Subject::Placement);
     let is_mine = |index: &ShardIndex| {
-        let intended = &members.placement(shards[*index].id()).voters;
-        // The shard of a refused replica keeps its others, and does not count on this node.
-        intended.iter().any(|replica| node_of(*replica) == me) && !this.context.refuses(*index)
+        let voters = this.context.voters(*index);
+        let is_held_back =
+            is_paused && *index != shards.cluster() && !voters.is_empty() && !is_here(voters);
+        // The shard of such a replica, or of a refused one, does not count on this node.
+        is_here(&members.placement(shards[*index].id()).voters)
+            && !is_held_back
+            && !this.context.refuses(*index)
     };
     let mine: Vec<ShardIndex> = shards.indices().filter(is_mine).collect();
     let own = this.context.config.replica();

@@ -104,6 +104,9 @@ pub(crate) fn add(dir: &Path, roles: &str, zone: Option<&Zone>, as_json: bool) -
     })?;
     let (cluster, id) = local_cluster::add(dir, &roles, zone)?;
     let node = cluster.node(id)?;
+    for misfit in local_cluster::misfits_of(&cluster, id)? {
+        note(format!("does not fit: {misfit}"));
+    }
     if as_json {
         print(node);
     } else {

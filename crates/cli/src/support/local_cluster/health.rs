@@ -7,6 +7,7 @@ use std::{
 };
 
 use swarmmq_admin::{
+    placement::Misfit,
     request::AdminRequest,
     response::AdminResponse,
     status::{NodeState, Problem, Severity, StatusReport},
@@ -21,6 +22,7 @@ use super::{
 use crate::support::{
     discover::load_keyring,
     output::{Failure, Outcomes, note},
+    placement,
     runtime::runtime,
 };
 
@@ -121,6 +123,31 @@ pub(crate) fn wait_member(cluster: &Cluster, id: u16) -> Outcomes<()> {
             ),
             "start the stopped nodes, or run `swarmmq recover` if they are lost; the node then joins automatically",
         ))
+    })
+}
+
+/// The replicas that belong on the new member `id`, and that it has no space for. It knows that
+/// before the others do, so it is asked itself if it takes clients.
+pub(crate) fn misfits_of(cluster: &Cluster, id: u16) -> Outcomes<Vec<Misfit>> {
+    let itself = Some(cluster.node(id)?).filter(|node| takes_clients(node));
+    let servers = itself.map_or_else(|| cluster.servers(), |node| vec![node.client.clone()]);
+    let mut options = Options::new(servers, load_keyring(&cluster.keyring.to_string_lossy())?);
+    options.connect_timeout = START_TIME_MAX;
+    runtime()?.block_on(async {
+        let client = SwarmMq::connect(options).await?;
+        let deadline = tokio::time::Instant::now() + START_TIME_MAX;
+        let mut report = placement::report(&client).await?;
+        while !report.nodes.iter().any(|node| node.id.0 == id) {
+            if tokio::time::Instant::now() > deadline {
+                let what = format!("node {id} has joined, but has not received the metadata yet");
+                return Err(Failure::new(3, "not_ready", what, "`swarmmq status` shows why"));
+            }
+            tokio::time::sleep(POLL_PAUSE).await;
+            report = placement::report(&client).await?;
+        }
+        client.close().await;
+        report.misfits.retain(|misfit| misfit.node.0 == id);
+        Ok(report.misfits)
     })
 }
 

@@ -26,6 +26,7 @@ use super::output::{Failure, Outcomes};
 
 pub(crate) use self::{
     directory::{Cluster, parse_roles},
+    health::misfits_of,
     temporary::Temporary,
 };
 
