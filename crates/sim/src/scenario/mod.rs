@@ -133,6 +133,13 @@ fn among(hosts: usize, seed: u64, faults: &[(Fault, u64)]) -> Plan {
     plan
 }
 
+fn lanes_that_move(seed: u64) -> Plan {
+    let faults =
+        [(Fault::Cut, SECOND / 4), (Fault::SlowLink, SECOND / 3), (Fault::CrashLeader, 5 * SECOND)];
+    let plan = among(3, seed, &faults);
+    Plan { direct: plan.producers, quiet: Vec::new(), ..plan }
+}
+
 fn backlog_behind_a_small_cache() -> Plan {
     let mut plan = only(101, &[(Fault::ConsumerCrash, 4 * SECOND), (Fault::CutAll, 9 * SECOND)]);
     plan.cache_bytes = 4 << 10;
@@ -190,6 +197,14 @@ fn corrupt_backlog(seed: u64) -> Plan {
     let mut plan = among(3, seed, &[(Fault::BitFlip, 3 * SECOND), (Fault::Crash, 7 * SECOND)]);
     plan.segment_bytes = 128 << 10;
     plan.addresses.iter_mut().for_each(|it| it.settings.min_age = Some(Duration::from_secs(15)));
+    plan
+}
+
+/// Restarts with small segments, of which kept messages hold some while later ones are released.
+fn gaps_in_the_log(seed: u64) -> Plan {
+    let mut plan = among(3, seed, &[(Fault::Crash, 2 * SECOND)]);
+    (plan.segment_bytes, plan.shards) = (128 << 10, 16);
+    plan.addresses.iter_mut().for_each(|it| it.settings.min_age = Some(Duration::from_secs(5)));
     plan
 }
 
@@ -363,6 +378,7 @@ pub fn plan_for_bug(bug: Bug, seed: u64) -> Plan {
         Bug::ForgetVoteOnRestart => killed_voters(seed),
         Bug::SkipLostEntries => corruption(seed, 1),
         Bug::TrustSkippedSegments | Bug::OverlookMissingSegments => corrupt_backlog(seed),
+        Bug::ForgetLogStart => gaps_in_the_log(seed),
         Bug::RedriveToAll => redriven(seed),
         Bug::AckWithoutLease => Plan::with_verbs(seed, Bugs::NONE, &LEASE_VERBS),
         // Short runs find these sooner.
@@ -433,6 +449,8 @@ pub fn plan_for_bug(bug: Bug, seed: u64) -> Plan {
             plan.quiet.clear();
             plan
         }
+        // Needs a lane that has a reason to leave a slow connection.
+        Bug::MoveUndrained => lanes_that_move(seed),
         _ => Plan::new(seed, Bugs::NONE),
     };
     plan.bugs = Bugs::only(bug);

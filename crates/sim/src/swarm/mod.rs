@@ -295,6 +295,8 @@ pub struct Swarm {
     pub mask: Option<Mask>,
     director: Option<Box<Director>>,
     greed: Option<Box<greed::Greed>>,
+    /// By client and lane: the slow connection that has its messages, and when they arrive.
+    slow_lanes: BTreeMap<(usize, swarmmq_protocol::id::LaneName), (u64, u64)>,
     /// When a node started while no other ran, and most clocks were ahead.
     wrong_starts: Vec<u64>,
     /// Hosts whose process has started while most clocks were right. They can see a jump.
@@ -354,6 +356,7 @@ impl Swarm {
             mask: None,
             director: None,
             greed: None,
+            slow_lanes: BTreeMap::new(),
             wrong_starts: Vec::new(),
             witnesses: Default::default(),
             is_after_downtime: false,

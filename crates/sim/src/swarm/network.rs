@@ -1,7 +1,7 @@
 //! Simulated client connections: ordered byte streams with random delays, and their failures.
 
 use bytes::BytesMut;
-use swarmmq_protocol::frame::FrameReader;
+use swarmmq_protocol::frame::{self, FrameKind, FrameReader, Publish};
 use swarmmq_session::reconnect::Attempt;
 
 use super::{Event, Swarm, host::Arrival};
@@ -140,8 +140,37 @@ impl Swarm {
         let at = self.at + latency;
         let Some(state) = self.connections.get_mut(&connection) else { return };
         state.to_node_at = state.to_node_at.max(at + state.to_node_slow.at(self.at));
-        let at = state.to_node_at;
+        let (at, client) = (state.to_node_at, state.client);
+        self.check_lanes((client, connection), &bytes, at);
         self.push(at, Event::ToNode { connection, bytes });
+    }
+
+    /// Checks that no lane leaves an open connection on which its messages are still under way.
+    /// Only slow connections are watched, because decoding takes time.
+    fn check_lanes(&mut self, (client, connection): (usize, u64), bytes: &[u8], arrival: u64) {
+        self.slow_lanes.retain(|_, (_, arrival)| *arrival > self.at);
+        let is_slow = arrival > self.at + SECOND / 10;
+        if !is_slow && self.slow_lanes.is_empty() {
+            return;
+        }
+        let mut reader = FrameReader::new();
+        reader.set_authenticated();
+        reader.buffer().extend_from_slice(bytes);
+        while let Ok(Some((header, body))) = reader.next_frame() {
+            let is_publish = header.kind == FrameKind::Publish;
+            let Some(Ok(Publish { batch, .. })) = is_publish.then(|| frame::decode(body)) else {
+                continue;
+            };
+            let lane = (client, batch.lane().clone());
+            if let Some((old, _)) = self.slow_lanes.get(&lane)
+                && *old != connection
+                && self.clients[client].purpose(*old).is_some()
+            {
+                let what = format!("{:?} has left connection {old} too early", lane.1);
+                self.history.violation("lanes", what);
+            }
+            self.slow_lanes.extend(is_slow.then_some((lane, (connection, arrival))));
+        }
     }
 
     /// Sends bytes to a client. `times`: when the leader of the shard sent the content, and when
