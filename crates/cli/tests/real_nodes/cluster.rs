@@ -3,12 +3,13 @@
 
 use std::{
     cell::Cell,
+    collections::BTreeMap,
     fs,
     io::{Read, Write},
-    net::TcpStream,
+    net::{TcpListener, TcpStream},
     path::{Path, PathBuf},
     process::{Child, Command, Output, Stdio},
-    sync::Once,
+    sync::{Mutex, Once},
     time::{Duration, Instant},
 };
 
@@ -67,6 +68,9 @@ pub struct Dev {
     pub program: PathBuf,
     /// What nodes log, as in `SWARMMQ_LOG`. `None`: the default.
     pub log_filter: Option<&'static str>,
+    /// The last port of each node's block, by number. `dev up` passes over a block in which it is
+    /// bound, so no other test takes the ports of a node that is down.
+    held_ports: Mutex<BTreeMap<u16, TcpListener>>,
     /// Dropped last: other tests start their nodes then.
     reservation: Option<Reservation>,
 }
@@ -128,7 +132,14 @@ impl Dev {
     pub fn kept_in(root: PathBuf) -> Self {
         remember_failures();
         fs::create_dir_all(&root).unwrap();
-        Self { root, temporary: None, program: SWARMMQ.into(), log_filter: None, reservation: None }
+        Self {
+            root,
+            temporary: None,
+            program: SWARMMQ.into(),
+            log_filter: None,
+            held_ports: Mutex::default(),
+            reservation: None,
+        }
     }
 
     /// Waits until the machine has room for this many nodes.
@@ -175,7 +186,24 @@ impl Dev {
 
     /// Runs a command to its end.
     pub fn run(&self, words: &[&str]) -> Output {
-        self.command(words).output().unwrap()
+        let output = self.command(words).output().unwrap();
+        if words.first() == Some(&"dev") {
+            self.hold_ports();
+        }
+        output
+    }
+
+    fn hold_ports(&self) {
+        let mut held = self.held_ports.lock().unwrap();
+        for node in self.cluster()["nodes"].as_array().into_iter().flatten() {
+            let (_, first) = node["client"].as_str().unwrap().rsplit_once(':').unwrap();
+            let last = first.parse::<u16>().unwrap() + 9;
+            // Another `dev up` binds it for a moment when it tries the block.
+            until("the last port of a node's block", PATIENCE, || {
+                held.extend(TcpListener::bind(("127.0.0.1", last)).map(|bound| (last, bound)));
+                held.contains_key(&last)
+            });
+        }
     }
 
     /// Runs a command to its end with `input` as standard input.
