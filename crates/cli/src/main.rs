@@ -23,6 +23,10 @@ use crate::{
     },
 };
 
+/// It gives freed memory back, which that of glibc keeps: docs/decisions/0046-bounds.md.
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+
 /// A replicated message queue: end-to-end encrypted, every acknowledged message delivered exactly
 /// once.
 ///
