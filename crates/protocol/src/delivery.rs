@@ -40,6 +40,7 @@ impl Priority {
     }
 
     /// Priority for a number on the wire or on disk. `None`: unknown number.
+    #[inline]
     pub fn from_u8(number: u8) -> Option<Self> {
         Self::ALL.into_iter().find(|priority| priority.to_u8() == number)
     }

@@ -80,21 +80,22 @@ impl Listing {
         .map(|value| List::Key.sort_key(value))
     }
 
-    /// The entries of the message at `offset`.
+    /// Shows `each` the entries of the message at `offset`.
     #[inline]
-    pub(super) fn entries(self, offset: u64, message: &Message) -> impl Iterator<Item = Entry> {
+    pub(super) fn each_entry(self, offset: u64, message: &Message, mut each: impl FnMut(Entry)) {
+        if self == Self::Nothing || message.is_plain(offset) {
+            return;
+        }
         let Message { key, priority, accepted_as, is_redriven, .. } = *message;
-        let keys = (self != Self::Nothing && !message.is_plain(offset)).then(|| {
-            let timing = message.timing.as_deref().copied().unwrap_or_default();
-            let due = timing.due_at.map(|at| List::Due.sort_key(at.0));
-            [
-                key.filter(|_| due.is_none()).and_then(|key| self.sort_key(key, priority)),
-                due.or(timing.expires_at.map(|at| List::Expiry.sort_key(at.0))),
-                (accepted_as.0 != offset).then(|| List::StoredAnew.sort_key(accepted_as.0)),
-                is_redriven.then(|| List::Redriven.sort_key(accepted_as.0)),
-            ]
-        });
-        keys.into_iter().flatten().flatten().map(move |key| (key, offset))
+        let timing = message.timing.as_deref().copied().unwrap_or_default();
+        let due = timing.due_at.map(|at| List::Due.sort_key(at.0));
+        let keys = [
+            key.filter(|_| due.is_none()).and_then(|key| self.sort_key(key, priority)),
+            due.or(timing.expires_at.map(|at| List::Expiry.sort_key(at.0))),
+            (accepted_as.0 != offset).then(|| List::StoredAnew.sort_key(accepted_as.0)),
+            is_redriven.then(|| List::Redriven.sort_key(accepted_as.0)),
+        ];
+        keys.iter().flatten().for_each(|key| each((*key, offset)));
     }
 }
 

@@ -16,6 +16,7 @@ use std::{
     borrow::Cow,
     collections::{BTreeMap, VecDeque, vec_deque},
     ops::{Range, RangeInclusive},
+    sync::Arc,
 };
 
 use swarmmq_codec::counts::Step;
@@ -72,13 +73,18 @@ impl Default for ChunkSize {
 pub enum Chunk {
     /// Its messages with their offsets, which can change.
     Open(VecDeque<(u64, Message)>),
-    /// Their records, which take little memory.
-    Packed(Box<Packed>),
+    /// Their records, which take little memory. Copies of an index share them.
+    Packed(Arc<Packed>),
 }
 
 impl Chunk {
     /// `None`: it is open.
     pub fn packed(&self) -> Option<&Packed> {
+        self.shared().map(AsRef::as_ref)
+    }
+
+    /// The same, for a copy of its index.
+    pub(crate) fn shared(&self) -> Option<&Arc<Packed>> {
         if let Self::Packed(packed) = self { Some(packed) } else { None }
     }
 
@@ -200,8 +206,13 @@ impl MessageIndex {
 
     fn entries(&self) -> Vec<sorted::Entry> {
         let mut entries = Vec::new();
-        for (offset, message) in self.scan(0, Packed::has_entries) {
-            entries.extend(self.listing.entries(offset, &message));
+        let mut add =
+            |offset, it: &Message| self.listing.each_entry(offset, it, |it| entries.push(it));
+        for chunk in self.chunks() {
+            match chunk {
+                Chunk::Open(all) => all.iter().for_each(|(offset, it)| add(*offset, it)),
+                Chunk::Packed(packed) => packed.each_listed(&mut add),
+            }
         }
         entries
     }
@@ -213,7 +224,7 @@ impl MessageIndex {
         let is_same = packed.listing == listing && packed.chunks.len() == self.packed_count();
         let open = self.chunks.iter().filter(|(_, chunk)| is_same && chunk.packed().is_none());
         for (offset, message) in open.flat_map(|(_, chunk)| chunk.iter_from(0)) {
-            listing.entries(offset, &message).for_each(|entry| self.sorted.insert(entry));
+            listing.each_entry(offset, &message, |entry| self.sorted.insert(entry));
         }
         is_same
     }
@@ -337,7 +348,7 @@ impl MessageIndex {
     pub(crate) fn packed_mut(&mut self) -> impl Iterator<Item = &mut Packed> {
         self.chunks.iter_mut().filter_map(|(_, chunk)| match chunk {
             Chunk::Open(_) => None,
-            Chunk::Packed(packed) => Some(&mut **packed),
+            Chunk::Packed(packed) => Some(Arc::make_mut(packed)),
         })
     }
 
@@ -419,7 +430,7 @@ impl MessageIndex {
         assert!(self.ends_before(offset), "offsets rise");
         self.len += 1;
         self.counts.count(offset, &message, 1);
-        self.listing.entries(offset, &message).for_each(|entry| self.sorted.insert(entry));
+        self.listing.each_entry(offset, &message, |entry| self.sorted.insert(entry));
         match self.chunks.back_mut() {
             Some((_, Chunk::Open(tail))) if tail.len() < size.unwrap_or_default().0 => {
                 tail.push_back((offset, message));
@@ -448,17 +459,17 @@ impl MessageIndex {
     }
 
     /// Appends a chunk of a snapshot.
-    pub(crate) fn push_packed(&mut self, packed: Packed) {
+    pub(crate) fn push_packed(&mut self, packed: Arc<Packed>) {
         let start = *packed.offsets().start();
         assert!(self.ends_before(start), "offsets rise");
         self.len += packed.len();
         self.counts.count_all(packed.counts, 1);
-        if self.listing != Listing::Nothing && packed.has_entries() {
-            for (offset, message) in packed.iter_from(0) {
-                self.listing.entries(offset, &message).for_each(|entry| self.sorted.insert(entry));
-            }
+        if self.listing != Listing::Nothing {
+            packed.each_listed(|offset, message| {
+                self.listing.each_entry(offset, message, |entry| self.sorted.insert(entry));
+            });
         }
-        self.chunks.push_back((start, Chunk::Packed(Box::new(packed))));
+        self.chunks.push_back((start, Chunk::Packed(packed)));
     }
 
     pub(crate) fn remove(&mut self, offset: u64) -> Option<Message> {
@@ -467,7 +478,7 @@ impl MessageIndex {
             // Consumers delete all of the first chunk, but perhaps only a few of another one.
             Chunk::Packed(packed) if at > 0 && !packed.is_worn() => {
                 self.savings.extend(lost_savings(packed));
-                let message = packed.delete(offset);
+                let message = Arc::make_mut(packed).delete(offset);
                 self.savings.extend(packed.savings());
                 message?
             }
@@ -476,7 +487,7 @@ impl MessageIndex {
         };
         self.len -= 1;
         self.counts.count(offset, &message, -1);
-        self.listing.entries(offset, &message).for_each(|entry| self.sorted.remove(entry));
+        self.listing.each_entry(offset, &message, |entry| self.sorted.remove(entry));
         Some(message)
     }
 
@@ -526,7 +537,7 @@ impl MessageIndex {
         self.len -= places.len();
         for (offset, message) in messages.drain(places) {
             self.counts.count(offset, &message, -1);
-            self.listing.entries(offset, &message).for_each(|entry| self.sorted.remove(entry));
+            self.listing.each_entry(offset, &message, |entry| self.sorted.remove(entry));
             removed(offset, &message);
         }
         self.shrink(at);
@@ -545,7 +556,7 @@ impl MessageIndex {
     }
 
     /// Removes whole packed chunks. Cost: O(chunks). It may leave work for [`Self::sweep`].
-    pub(crate) fn remove_chunks(&mut self, is_gone: impl Fn(&Packed) -> bool) -> Vec<Packed> {
+    pub(crate) fn remove_chunks(&mut self, is_gone: impl Fn(&Packed) -> bool) -> Vec<Arc<Packed>> {
         let (mut gone, mut ranges, mut follows) = (Vec::new(), Vec::<Range<u64>>::new(), false);
         self.chunks.retain_mut(|(_, chunk)| {
             let packed = if let Chunk::Packed(packed) = chunk { Some(packed) } else { None };
@@ -562,15 +573,15 @@ impl MessageIndex {
             self.savings.extend(lost_savings(packed));
             self.len -= packed.len();
             self.counts.count_all(packed.counts, -1);
-            gone.push(std::mem::take(&mut **packed));
+            gone.push(Arc::clone(packed));
             false
         });
         let listed = gone.iter().filter(|chunk| chunk.has_entries());
-        if listed.clone().map(Packed::len).sum::<usize>() > UNLISTED_AT_ONCE {
+        if listed.clone().map(|it| it.len()).sum::<usize>() > UNLISTED_AT_ONCE {
             self.sorted.remove_offsets(ranges);
         } else {
             for (offset, message) in listed.flat_map(|chunk| chunk.iter_from(0)) {
-                self.listing.entries(offset, &message).for_each(|entry| self.sorted.remove(entry));
+                self.listing.each_entry(offset, &message, |entry| self.sorted.remove(entry));
             }
         }
         gone
@@ -610,7 +621,7 @@ impl MessageIndex {
                     all.iter_mut().for_each(|(_, message)| change(message));
                     if packed.iter_from(0).zip(&all).any(|(old, new)| old != *new) {
                         self.savings.extend(lost_savings(packed));
-                        **packed = Packed::of(all.iter());
+                        *packed = Arc::new(Packed::of(all.iter()));
                         self.savings.extend(packed.savings());
                     }
                 }
@@ -650,7 +661,7 @@ impl MessageIndex {
             let Chunk::Open(messages) = &self.chunks[at].1 else { unreachable!("listed as open") };
             let packed = Packed::of(messages.iter());
             self.savings.extend(packed.savings());
-            self.chunks[at].1 = Chunk::Packed(Box::new(packed));
+            self.chunks[at].1 = Chunk::Packed(Arc::new(packed));
         }
     }
 }

@@ -147,9 +147,9 @@ impl Details {
         r.slice(length)
     }
 
-    /// Adds them to a blank message.
+    /// Writes them over those of a message that is accepted as its offset.
     #[inline]
-    fn add_to(&self, message: &mut Message) -> Result<(), DecodeError> {
+    fn write_to(&self, message: &mut Message) -> Result<(), DecodeError> {
         let ([moved, age, delay, ttl], has) = (self.distances, |bit| self.marks & bit != 0);
         message.accepted_as.0 = message.accepted_as.0.wrapping_sub(moved);
         message.key = has(HAS_KEY).then_some(KeyHash(self.key));
@@ -158,12 +158,14 @@ impl Details {
         if has(HAS_TIMING) {
             let set_at = message.published_at.0.wrapping_sub(age);
             let after = |bit, distance| has(bit).then(|| WallTime(set_at.wrapping_add(distance)));
-            message.timing = Some(Box::new(Timing {
+            **message.timing.get_or_insert_default() = Timing {
                 set_at: WallTime(set_at),
                 due_at: after(HAS_DUE_TIME, delay),
                 is_absolute: has(IS_ABSOLUTE),
                 expires_at: after(HAS_EXPIRY, ttl),
-            }));
+            };
+        } else {
+            message.timing = None;
         }
         Ok(())
     }
@@ -285,23 +287,24 @@ impl<'a> Record<'a> {
         if self.sequence <= SEQUENCE_MAX { Ok(()) } else { Err(MALFORMED) }
     }
 
+    /// Writes it over all of `message` but its head. A walk so needs only one message.
     #[inline]
-    fn message(&self, has_place: bool, head: Arc<Head>) -> Result<Message, DecodeError> {
+    fn write_to(&self, message: &mut Message, has_place: bool) -> Result<(), DecodeError> {
         let place = Position { segment: (self.place >> 32) as u32, offset: self.place as u32 };
-        let mut message = Message {
-            place: if has_place { place } else { NOWHERE },
-            length: self.length,
-            crc: self.crc,
-            published_at: WallTime(self.time),
-            owner: self.owner,
-            ..Message::blank(Offset(self.offset), head, Sequence(self.sequence))
+        message.place = if has_place { place } else { NOWHERE };
+        (message.length, message.crc, message.owner) = (self.length, self.crc, self.owner);
+        (message.accepted_as, message.sequence) = (Offset(self.offset), Sequence(self.sequence));
+        message.published_at = WallTime(self.time);
+        message.dead = match self.dead {
+            [] => None,
+            bytes => Some(Box::new(DeadLetter::read(&mut Reader::new(bytes))?)),
         };
-        self.details.add_to(&mut message)?;
-        if !self.dead.is_empty() {
-            message.dead = Some(Box::new(DeadLetter::read(&mut Reader::new(self.dead))?));
-        }
-        Ok(message)
+        self.details.write_to(message)
     }
+}
+
+fn blank(head: Arc<Head>) -> Message {
+    Message::blank(Offset(0), head, Sequence(0))
 }
 
 /// What the messages of one principal in a chunk take.
@@ -385,6 +388,7 @@ pub(crate) fn fingerprint(MessageId { producer, epoch, lane, sequence }: Message
 }
 
 /// The value of `key` in a short list.
+#[inline]
 fn slot<K: PartialEq, V: Default>(list: &mut Vec<(K, V)>, key: K) -> &mut V {
     let at = list.iter().rposition(|(known, _)| *known == key).unwrap_or_else(|| {
         list.reserve_exact(1);
@@ -440,6 +444,7 @@ impl Packed {
             chunk.address = Some(head.lane.address.clone());
             heads.push(Arc::new(head));
         }
+        let mut message = blank(heads.first().ok_or(MALFORMED)?.clone());
         while r.remaining() > 0 {
             let (at, starts_block) = (r.position(), chunk.records.is_multiple_of(BLOCK_MESSAGES));
             if starts_block {
@@ -452,7 +457,10 @@ impl Packed {
             }
             chunk.blocks.extend(starts_block.then_some((record.offset, at as u32)));
             let head = heads.get(record.head as usize).ok_or(MALFORMED)?;
-            let message = record.message(has_places, head.clone())?;
+            if !Arc::ptr_eq(head, &message.head) {
+                message.head = head.clone();
+            }
+            record.write_to(&mut message, has_places)?;
             chunk.add(record.offset, &message);
             chunk.add_id(&message, record.head, &mut before);
         }
@@ -463,6 +471,7 @@ impl Packed {
         if chunk.len() > 0 { Ok(chunk.with_sorted_ids()) } else { Err(MALFORMED) }
     }
 
+    #[inline]
     fn add(&mut self, offset: u64, message: &Message) {
         (self.records, self.last_offset) = (self.records + 1, offset);
         let start = if self.records == 1 { message.place } else { self.span.0.min(message.place) };
@@ -509,6 +518,18 @@ impl Packed {
             head: None,
             count: 0,
             from: offset,
+        }
+    }
+
+    /// Shows `each` its messages, unless no list can have one. Their heads are not their own.
+    #[inline]
+    pub(super) fn each_listed(&self, mut each: impl FnMut(u64, &Message)) {
+        if self.has_entries() {
+            let (mut records, mut message) = (self.iter_from(0), blank(Arc::new(self.head(0))));
+            while let Some(record) = records.next_record() {
+                record.write_to(&mut message, self.has_places).expect("it was checked");
+                each(record.offset, &message);
+            }
         }
     }
 
@@ -634,10 +655,9 @@ pub struct Unpacking<'a> {
     from: u64,
 }
 
-impl Iterator for Unpacking<'_> {
-    type Item = (u64, Message);
-
-    fn next(&mut self) -> Option<Self::Item> {
+impl<'a> Unpacking<'a> {
+    #[inline]
+    fn next_record(&mut self) -> Option<&Record<'a>> {
         while self.reader.remaining() > 0 {
             if self.count.is_multiple_of(BLOCK_MESSAGES) {
                 self.record = Record::default();
@@ -646,14 +666,23 @@ impl Iterator for Unpacking<'_> {
             self.record.read_next(&mut self.reader).expect("it was checked");
             let offset = self.record.offset;
             if offset >= self.from && self.chunk.deleted.binary_search(&offset).is_err() {
-                let number = self.record.head;
-                self.head.take_if(|(latest, _)| *latest != number);
-                let decoded = || (number, Arc::new(self.chunk.head(number)));
-                let (_, head) = self.head.get_or_insert_with(decoded);
-                let message = self.record.message(self.chunk.has_places, head.clone());
-                return Some((offset, message.expect("it was checked")));
+                return Some(&self.record);
             }
         }
         None
+    }
+}
+
+impl Iterator for Unpacking<'_> {
+    type Item = (u64, Message);
+
+    fn next(&mut self) -> Option<Self::Item> {
+        let number = self.next_record()?.head;
+        self.head.take_if(|(latest, _)| *latest != number);
+        let (_, head) =
+            self.head.get_or_insert_with(|| (number, Arc::new(self.chunk.head(number))));
+        let mut message = blank(head.clone());
+        self.record.write_to(&mut message, self.chunk.has_places).expect("it was checked");
+        Some((self.record.offset, message))
     }
 }

@@ -205,7 +205,7 @@ impl Queue {
         let (floor, mut wanted) = (group.map_or(0, |it| it.floor), MessageIndex::default());
         let is_named = |chunk: &Packed| group.is_some_and(|it| it.names(chunk.offsets()));
         for chunk in self.messages.chunks() {
-            let uniform = chunk.packed().filter(|it| !is_named(it));
+            let uniform = chunk.shared().filter(|it| !is_named(it));
             match uniform.map(|it| (it, it.offsets().into_inner())) {
                 Some((_, (first, last))) if last < floor || first >= end => {}
                 Some((all, (first, last))) if first >= floor && last < end => {
@@ -372,11 +372,11 @@ impl Queue {
 
     /// Removes packed chunks for which `is_gone` is true, but only those that no group names.
     /// `is_gone` must hold only below the floors of all groups, where none lists keys.
-    pub(crate) fn remove_chunks(&mut self, is_gone: impl Fn(&Packed) -> bool) -> Vec<Packed> {
+    pub(crate) fn remove_chunks(&mut self, is_gone: impl Fn(&Packed) -> bool) -> Vec<Arc<Packed>> {
         let is_named = |chunk: &Packed| self.groups.values().any(|it| it.names(chunk.offsets()));
         let gone =
             self.messages.remove_chunks(|it| !it.has_redriven() && is_gone(it) && !is_named(it));
-        self.bytes -= gone.iter().map(Packed::payload_bytes).sum::<u64>();
+        self.bytes -= gone.iter().map(|it| it.payload_bytes()).sum::<u64>();
         if self.doubles > 0 && !gone.is_empty() {
             self.doubles = self.count_doubles();
         }

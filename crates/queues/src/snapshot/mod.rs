@@ -282,7 +282,7 @@ fn read_index(
         let offset = r.u64()?;
         let packed = match &mut *chunks {
             _ if offset != CHUNK_FOLLOWS => None,
-            ChunkSource::Log(stored) => Some(read_chunk(r, *stored)?),
+            ChunkSource::Log(stored) => Some(Arc::new(read_chunk(r, *stored)?)),
             ChunkSource::Transfer(all) => Some(all.next(&mut arrived, index.packed_count())?),
         };
         if !index.ends_before(packed.as_ref().map_or(offset, |it| *it.offsets().start())) {

@@ -5,7 +5,7 @@
 //! [`CHUNK_FOLLOWS`], with which the bytes after the last one must not begin. The state then only
 //! marks their places.
 
-use std::collections::VecDeque;
+use std::{collections::VecDeque, sync::Arc};
 
 use bytes::{Buf, Bytes, BytesMut};
 use swarmmq_codec::{DecodeError, Reader, put_number};
@@ -48,7 +48,7 @@ impl Chunks {
             self.0.extend((listing != Listing::Nothing).then(|| MessageIndex::new(listing)));
             let index = self.0.back_mut().filter(|it| it.ends_before(*chunk.offsets().start()));
             let Some(index) = index else { return };
-            index.push_packed(chunk);
+            index.push_packed(Arc::new(chunk));
             bytes.advance(length);
         }
     }
@@ -59,9 +59,9 @@ impl Chunks {
         &mut self,
         arrived: &mut Option<MessageIndex>,
         number: usize,
-    ) -> Result<Packed, DecodeError> {
+    ) -> Result<Arc<Packed>, DecodeError> {
         *arrived = arrived.take().or_else(|| self.0.pop_front());
-        let chunk = arrived.as_ref().and_then(|index| index.chunk(number)?.packed());
+        let chunk = arrived.as_ref().and_then(|index| index.chunk(number)?.shared());
         chunk.cloned().ok_or(MISCOUNTED)
     }
 
