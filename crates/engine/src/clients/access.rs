@@ -407,7 +407,7 @@ impl Clients {
     /// The client has used one of the tokens of [`Node::candidates`], or a certificate.
     pub(crate) fn identity(
         &self,
-        cx: &Context,
+        cx: &mut Context,
         proven: &Proven,
         auth: Auth,
     ) -> (Identity, Option<u32>) {
@@ -419,11 +419,14 @@ impl Clients {
             return (Identity::Named(name, None), None);
         }
         let is_current = proven.token.is_multiple_of(2);
-        let generation =
-            cx.shards.principal(&name).map_or(0, |principal| match principal.previous {
-                Some((before, _)) if !is_current => before,
-                _ => principal.generation,
-            });
+        let principal = cx.shards.principal(&name).map(|it| (it.generation, it.previous));
+        let generation = match principal.unwrap_or_default() {
+            (_, Some((before, until))) if !is_current => {
+                cx.timers.set_by(Timer::Access, cx.now.monotonic + until.since(cx.now.wall));
+                before
+            }
+            (current, _) => current,
+        };
         (Identity::Named(name, Some(generation)), access)
     }
 
@@ -582,6 +585,7 @@ impl Clients {
     /// subscriptions that needed it.
     pub(crate) fn enforce_access(&mut self, cx: &mut Context) {
         let (mut ended, mut unsubscribed) = (Vec::new(), Vec::new());
+        let has_new_rules = self.principals.take_new_rules(&cx.shards);
         for (id, state) in &self.connections {
             let Some(Identity::Named(name, generation)) = &state.identity else { continue };
             if state.closing {
@@ -609,8 +613,10 @@ impl Clients {
                 };
                 cx.timers.set_by(Timer::Access, cx.now.monotonic + until.since(cx.now.wall));
             }
-            let consumes =
-                state.subscriptions.values().filter_map(|id| Some((*id, self.address_of(*id)?)));
+            // Any principal can change the catalog, which must not cost a walk over these.
+            let doubtful = has_new_rules.contains(name).then(|| state.subscriptions.values());
+            let doubtful = doubtful.into_iter().flatten();
+            let consumes = doubtful.filter_map(|id| Some((*id, self.address_of(*id)?)));
             unsubscribed.extend(consumes.filter_map(|(id, address)| {
                 let verb = cx.shards.rights(name).lacks_to_lease(address)?.text();
                 Some((id, format!("principal {name} may no longer {verb} {address}")))

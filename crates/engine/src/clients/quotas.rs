@@ -11,7 +11,7 @@ use std::{
 };
 
 use swarmmq_admin::{
-    access::{Quota, Quotas},
+    access::{Quota, Quotas, Rules},
     status::{Problem, Severity},
 };
 use swarmmq_protocol::{
@@ -98,6 +98,8 @@ struct Consumption {
     rates: [u64; 2],
     delayed: VecDeque<Delayed>,
     delayed_bytes: usize,
+    /// The rules that its subscriptions were last checked against.
+    rules: Option<Rules>,
 }
 
 impl Consumption {
@@ -136,6 +138,18 @@ impl PrincipalUsage {
     /// Number of connections that a principal has here.
     pub(crate) fn connections(&self, name: &PrincipalName) -> u64 {
         self.principals.get(name).map_or(0, |usage| usage.connections.len() as u64)
+    }
+
+    /// The principals whose rules may differ from those at the previous call.
+    pub(super) fn take_new_rules(&mut self, shards: &Shards) -> BTreeSet<PrincipalName> {
+        let changed = self.principals.iter_mut().filter_map(|(name, usage)| {
+            let rules = shards.catalog().access.principals.get(name).map(|it| &it.rules);
+            (usage.rules.as_ref() != rules).then(|| {
+                usage.rules = rules.cloned();
+                name.clone()
+            })
+        });
+        changed.collect()
     }
 }
 

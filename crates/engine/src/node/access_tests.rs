@@ -478,6 +478,17 @@ fn a_rotated_token_stays_valid_until_its_overlap_ends() {
 }
 
 #[test]
+fn the_overlap_also_ends_if_no_client_was_connected_at_the_rotation() {
+    let (mut world, root) = shop();
+    let old = add(&mut world, root, "p", &[], &[]);
+    let overlap = Duration::from_secs(60);
+    world.request(root, &admin(AccessRequest::Rotate { name: name("p"), overlap }));
+    let late = enter_as(&mut world, "p", old);
+    world.pass(overlap + Duration::from_secs(1));
+    assert!(world.closed.contains(&late));
+}
+
+#[test]
 fn principals_survive_a_crash_and_only_administrators_can_list_them() {
     let (mut world, root) = shop();
     let generation = add(&mut world, root, "p", &["use:shop"], &[(Quota::Connections, 2)]);
