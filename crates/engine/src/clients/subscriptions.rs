@@ -1226,17 +1226,16 @@ impl Clients {
             let (address, group, _) = subscriber.of();
             (address.clone(), group.clone())
         });
-        let is_pulled = |(address, name): &&Expiring| {
-            let led = cx.shards.iter().filter(|shard| shard.is_serving());
-            let queues = led.filter_map(|shard| shard.data().queues.get(address));
-            let mut groups = queues.filter_map(|queue| queue.groups.get(name.as_ref()?));
-            groups.any(|group| group.next_deadline().is_some())
-        };
+        let led = cx.shards.iter().filter(|it| it.is_serving() && it.data().group_bytes(None) > 0);
+        let pulled = led.flat_map(|shard| shard.data().queues.active()).flat_map(|queue| {
+            let groups = queue.groups.iter().filter(|(_, it)| it.next_deadline().is_some());
+            groups.map(|(name, _)| (queue.address.clone(), Some(name.clone())))
+        });
         let keys = keys.chain(self.pulls.take_used());
         let keys =
             keys.flat_map(|(address, group)| [(address.base(), None), (address, Some(group))]);
-        let keys = keys.chain(expiring.keys().filter(is_pulled).cloned());
-        let used: BTreeSet<Expiring> = keys.filter(|key| expiring.contains_key(key)).collect();
+        let used: BTreeSet<Expiring> =
+            keys.chain(pulled).filter(|key| expiring.contains_key(key)).collect();
         used.into_iter().collect()
     }
 }

@@ -4,7 +4,7 @@
 //! Catalog revisions distinguish an address or group from an earlier one of the same name. So a
 //! node with an outdated catalog never removes anything that exists.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use swarmmq_catalog::{Catalog, Definition};
 use swarmmq_protocol::{
@@ -67,7 +67,7 @@ impl Leader {
         if changed_at == 0 {
             return;
         }
-        let mut is_waiting = false;
+        let (mut is_waiting, mut changes) = (false, BTreeMap::new());
         for index in cx.shards.data() {
             let shard = &cx.shards[index];
             if !shard.is_serving() {
@@ -89,7 +89,12 @@ impl Leader {
             self.removals.sweeps.insert(index, (key, sweep));
             if is_due {
                 let before = self.removals.swept.insert(index, key).filter(|it| it.0 == key.0);
-                self.sweep(cx, index, before.map(|it| it.1));
+                // The shards have mostly swept up to the same removal.
+                let changed = before.and_then(|(_, since)| {
+                    let list = || cx.shards.catalog().summary.changed_since(since);
+                    changes.entry(since).or_insert_with(list).as_ref()
+                });
+                self.sweep(cx, index, changed);
             }
         }
         if is_waiting {
@@ -97,14 +102,11 @@ impl Leader {
         }
     }
 
-    /// * `since`: the removal up to which this term has swept the shard.
-    fn sweep(&mut self, cx: &mut Context, index: ShardIndex, since: Option<u64>) {
-        let catalog = cx.shards.catalog();
-        let Some(changed) = since.and_then(|since| catalog.summary.changed_since(since)) else {
-            return self.walk(cx, index, None);
-        };
+    /// * `changed`: the addresses since this term last swept the shard. `None`: they are not known.
+    fn sweep(&mut self, cx: &mut Context, index: ShardIndex, changed: Option<&BTreeSet<Address>>) {
+        let Some(changed) = changed else { return self.walk(cx, index, None) };
         let queues = changed.iter().filter_map(|it| cx.shards[index].data().queues.get(it));
-        let events = corrections(catalog, queues);
+        let events = corrections(cx.shards.catalog(), queues);
         self.propose_all(cx, index, &events);
     }
 

@@ -37,6 +37,10 @@ const SILENCE_MAX: Duration = Duration::from_secs(7);
 const REPORTED_MAX: usize = 4096;
 /// Pause between two checks by the leader.
 const CHECK_PAUSE: Duration = Duration::from_secs(1);
+/// Groups and addresses in one step of a check: below a millisecond.
+const CHECKED_MAX: usize = if cfg!(test) { 2 } else { 256 };
+/// Pause between two such steps.
+const STEP_PAUSE: Duration = Duration::from_millis(5);
 
 /// The reports that this node has received as the leader.
 #[derive(Debug, Default)]
@@ -45,6 +49,8 @@ pub(crate) struct Expiries {
     leading_since: Option<(Term, Instant)>,
     /// When each was last reported to be in use.
     reported_at: BTreeMap<Expiring, Instant>,
+    /// The last one that a check has reached. `None`: none is under way.
+    checked_to: Option<Expiring>,
 }
 
 impl Operations {
@@ -72,8 +78,10 @@ impl Operations {
 
     /// Checks groups as the leader of the cluster shard.
     pub(crate) fn expire_groups(&mut self, cx: &mut Context) {
-        cx.timers.set(Timer::UseExpiry, cx.now.monotonic + CHECK_PAUSE);
-        for event in self.check_expiries(cx) {
+        let events = self.check_expiries(cx);
+        let pause = if self.expiries.checked_to.is_some() { STEP_PAUSE } else { CHECK_PAUSE };
+        cx.timers.set(Timer::UseExpiry, cx.now.monotonic + pause);
+        for event in events {
             // Only this leader has received the reports. Another one must not log the event later.
             let (me, cluster) = (cx.me(), cx.shards.cluster());
             cx.actions.notify(me, cluster, ShardRequest::Propose(event));
@@ -91,10 +99,11 @@ impl Operations {
         self.expiries.reported_at.extend(known.map(|of| (of, cx.now.monotonic)));
     }
 
-    /// Events for groups that gained or lost their consumers, or that have expired.
+    /// Events for the next groups that gained or lost their consumers, or that have expired.
     fn check_expiries(&mut self, cx: &Context) -> Vec<Command> {
         let shard = &cx.shards[cx.shards.cluster()];
-        let Expiries { leading_since, reported_at, .. } = &mut self.expiries;
+        let Expiries { leading_since, reported_at, checked_to } = &mut self.expiries;
+        let from = checked_to.take().map_or(Bound::Unbounded, Bound::Excluded);
         if !shard.is_serving() {
             *leading_since = None;
             return Vec::new();
@@ -106,9 +115,15 @@ impl Operations {
         let is_new =
             leading_since.is_some_and(|(_, since)| cx.now.monotonic.since(since) < SILENCE_MAX);
         let expiring = &shard.state().catalog.expiring;
-        reported_at.retain(|key, _| expiring.contains_key(key));
+        let mut keys = expiring.range((from.as_ref(), Bound::Unbounded)).map(|(key, _)| key);
+        *checked_to = keys.nth(CHECKED_MAX - 1).filter(|_| keys.next().is_some()).cloned();
+        let step = (from.as_ref(), checked_to.as_ref().map_or(Bound::Unbounded, Bound::Included));
+        let gone = reported_at.range(step).filter(|(key, _)| !expiring.contains_key(key));
+        for key in Vec::from_iter(gone.map(|(key, _)| key.clone())) {
+            reported_at.remove(&key);
+        }
         let mut events = Vec::new();
-        for (key, expiry) in expiring {
+        for (key, expiry) in expiring.range(step) {
             if key.1.is_none() && !is_reported(cx, &key.0)
                 || expiry.lifetime != Lifetime::Temporary && is_paused(cx, key)
             {
