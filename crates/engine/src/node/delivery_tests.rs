@@ -409,3 +409,25 @@ fn a_new_leader_waits_as_long_as_a_lease_was_granted_or_extended_for() {
         assert_eq!(world.deliveries(other).len(), 1);
     }
 }
+
+#[test]
+fn with_order_key_a_large_credit_is_used_in_several_steps() {
+    let mut world = World::new();
+    let (root, address) = (world.connect(), Address::parse("a").unwrap());
+    let (order, settings) = (Order::Key, Settings::default());
+    world.request(
+        root,
+        &Frame::Admin(Admin(AdminRequest::AddressCreate { address, order, settings })),
+    );
+    Sender::new(1).publish(&mut world, root, "a", &[None; 1100], 10);
+    let consumer = join(&mut world, 1, 0);
+    world.hold_syncs = true;
+    credit(&mut world, consumer, 1, 5000);
+    for leased in [1024, 1100] {
+        world.sync();
+        world.run();
+        let queues = world.node.context.shards.iter().flat_map(|it| it.data().queues.values());
+        let groups = queues.flat_map(|queue| queue.groups.values());
+        assert_eq!(groups.map(|group| group.leases.len()).sum::<usize>(), leased);
+    }
+}

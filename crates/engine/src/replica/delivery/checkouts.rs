@@ -19,6 +19,9 @@ use crate::replica::credit::{Credits, Refund};
 
 /// Most messages in one turn of a consumer that is not alone.
 const SHARE_MAX: usize = 128;
+/// Most messages in the uncommitted checkouts of a group with order `key`. Every replica looks up
+/// the key of each in one step: some 5 ms for so many, beside a backlog of millions.
+const KEYED_PENDING_MAX: u32 = 1024;
 
 /// A checkout that is not committed yet.
 #[derive(Clone, Copy, Debug)]
@@ -37,6 +40,13 @@ impl GroupDelivery {
         self.pending.iter().map(|pending| pending.of_ready).sum()
     }
 
+    /// Number of messages that new checkouts may have. The commit of one lets the group plan again.
+    fn allowance(&self, round: &StepContext<'_>) -> u32 {
+        let max = if round.queue.order == Order::Key { KEYED_PENDING_MAX } else { u32::MAX };
+        let pending = self.pending.iter().map(|pending| pending.held.messages);
+        round.allowance(self.bucket).min(pending.fold(max, u32::saturating_sub))
+    }
+
     fn has_credit(&self, credits: &Credits) -> bool {
         self.rotation.iter().any(|subscriber| credits.allows(*subscriber))
     }
@@ -49,7 +59,7 @@ impl GroupDelivery {
         round: &StepContext<'_>,
         credits: &mut Credits,
     ) -> (Vec<(Holder, u32)>, bool) {
-        let (allowance, spacing) = (round.allowance(self.bucket), round.spacing());
+        let (allowance, spacing) = (self.allowance(round), round.spacing());
         let StepContext { now, time, queue, group, members, .. } = *round;
         let pause_end = group.next_pause_end(time).filter(|_| !self.rotation.is_empty());
         self.retry_at = pause_end.map(|end| now.monotonic + end.since(time));
