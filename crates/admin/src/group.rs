@@ -335,6 +335,11 @@ pub fn grouped(number: u64) -> String {
     out
 }
 
+/// Formats a number with its noun: `1 shard`, `2 shards`.
+pub fn counted(count: u64, noun: &str) -> String {
+    format!("{count} {noun}{}", if count == 1 { "" } else { "s" })
+}
+
 /// Formats an age such as `8 days`, in the largest unit of which there are at least two.
 fn age(age: Duration) -> String {
     let seconds = age.as_secs();

@@ -114,8 +114,8 @@ impl Problem {
     /// [`Problem::what`] while one of several zones has a majority of a shard's replicas. It is a
     /// warning if the nodes allow nothing better.
     pub const CRITICAL_ZONE: &str = "the loss of one zone would stop shards";
-    /// Part of [`Problem::what`] for a table that is three quarters full.
-    pub const NEAR_LIMIT: &'static str = "is near its limit of";
+    /// Part of [`Problem::what`] for a table that is at least three quarters full.
+    pub const LIMIT: &'static str = "its limit of";
 }
 
 record! {

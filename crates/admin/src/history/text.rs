@@ -9,6 +9,7 @@ use swarmmq_protocol::{
 
 use super::{Body, Deletion, LeaderReason, Level, LinkState, Measurement, Trace};
 use crate::{
+    group::counted,
     overrides::OverrideState,
     route::RouteWhy,
     status::{NodeState, Severity},
@@ -309,9 +310,10 @@ impl fmt::Display for Body {
 fn deletion_text(deletion: &Deletion, shards: &str) -> String {
     let Deletion { address, group, cause, deleted, skipped, .. } = deletion;
     let what = if group.is_empty() {
-        format!("deleted {deleted} messages of {address}")
+        format!("deleted {} of {address}", counted(*deleted, "message"))
     } else {
-        format!("skipped {skipped} messages for group {group} of {address}, and deleted {deleted},")
+        let skipped = counted(*skipped, "message");
+        format!("skipped {skipped} for group {group} of {address}, and deleted {deleted},")
     };
     format!("{what} in {shards}: {}", cause.meaning())
 }

@@ -146,7 +146,7 @@ impl View {
         let lasts = |it: &Problem| {
             it.what == Problem::ONE_COPY
                 || it.what == Problem::CRITICAL_ZONE && it.severity == Severity::Warning
-                || it.node.is_none() && it.what.contains(Problem::NEAR_LIMIT)
+                || it.node.is_none() && it.what.contains(Problem::LIMIT)
         };
         let first = problems.iter().find(|it| !lasts(it));
         if let Some(problem) = of_dead_node.or(first) {

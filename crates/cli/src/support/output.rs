@@ -14,6 +14,7 @@ use rustix::{
     io::Errno,
 };
 use serde::Serialize;
+pub(crate) use swarmmq_admin::group::counted;
 use swarmmq_server::StartError;
 
 /// The first error of a write to standard output, other than a closed pipe.
@@ -176,11 +177,6 @@ pub(crate) fn draw(line: &str) {
     if IS_DRAWN.swap(!line.is_empty(), Relaxed) || !line.is_empty() {
         let _closed = write!(io::stderr().lock(), "\r\x1b[K{line}").is_err();
     }
-}
-
-/// `1 shard`, `2 shards`.
-pub(crate) fn counted(count: u64, noun: &str) -> String {
-    format!("{count} {noun}{}", if count == 1 { "" } else { "s" })
 }
 
 /// Prints a table with aligned columns.

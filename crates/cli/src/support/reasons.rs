@@ -168,7 +168,7 @@ fn next_step(code: Code) -> &'static str {
             "correct --delay, --at, --ttl or --priority; `swarmmq address info ADDRESS` shows the order and the default delay"
         }
         Code::MemoryFull => {
-            "let consumers catch up, shorten --min-age, or give the node more memory; `swarmmq status` names the node"
+            "let consumers catch up, wait until delayed messages are due and consumed, or have an operator run `swarmmq status`, which names the node and what frees its memory"
         }
         Code::StorageQuota => {
             "let consumers catch up, delete dead letters, or raise the quota, which also replaces the share of the disk: `swarmmq access quota NAME stored-bytes=SIZE`"

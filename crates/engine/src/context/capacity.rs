@@ -464,7 +464,7 @@ fn memory_problem(cx: &Context, owner: Option<Owner>, who: &str) -> Option<Probl
             size(memory.own.unwrap_or(memory.used)),
             size(memory.max)
         ),
-        action: "let consumers catch up (`swarmmq address ls --sort messages`), delete dead letters and groups that are not needed, shorten `--dedup-window`, or give the node more memory and raise `limits.memory_mib` if it is set".to_owned(),
+        action: "let consumers catch up (`swarmmq address ls --sort messages`), delete messages that are not needed, also delayed and expired ones (`swarmmq address purge ADDRESS`), dead letters and groups, shorten `--min-age` or `--dedup-window`, or give the node more memory and raise `limits.memory_mib` if it is set".to_owned(),
     })
 }
 

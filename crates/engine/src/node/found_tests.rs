@@ -297,7 +297,7 @@ fn an_unreadable_message_fails_the_peek_and_is_read_again_later() {
     let index = world.node.context.shards.find(shard).unwrap();
     let lacks = |world: &World| world.node.context.shards[index].store.lacks();
     assert!(
-        lacks(&world).unwrap().starts_with("1 messages (the first of a, at offset 0"),
+        lacks(&world).unwrap().starts_with("1 message (the first of a, at offset 0"),
         "{:?}",
         lacks(&world)
     );

@@ -370,10 +370,7 @@ fn a_damaged_only_copy_is_noticed_although_the_state_refers_to_an_older_position
     alone.kill(NodeId(1));
     let host = &alone.hosts[&NodeId(1)];
     let error = restore_as(host.config.clone(), &host.disk, alone.now).map(|_| ()).unwrap_err();
-    assert!(
-        error.to_string().contains("1 messages lost, and there is no other replica"),
-        "{error}"
-    );
+    assert!(error.to_string().contains("1 message lost, and there is no other replica"), "{error}");
 }
 
 /// Found bug: the node restarted as if it were still the only replica, as it had been when it
@@ -430,7 +427,7 @@ fn a_last_remaining_node_starts_without_messages_that_are_known_to_be_lost() {
     cluster.kill(leader);
     cluster.start(leader);
     let lacks = cluster.node(leader).context.shards[shard.0 as usize].store.lacks();
-    assert!(lacks.as_ref().is_some_and(|lacks| lacks.starts_with("1 messages")), "{lacks:?}");
+    assert!(lacks.as_ref().is_some_and(|lacks| lacks.starts_with("1 message (")), "{lacks:?}");
 }
 
 /// Found bug: the node started and waited for others for ever, because the names of its entries
@@ -501,10 +498,10 @@ fn data_that_the_only_replica_has_lost_is_still_reported_after_a_restart() {
     forget_payloads(&mut cluster);
     assert_eq!(fetch_all(&mut cluster, "g"), sent - 10);
     cluster.pass(Duration::from_secs(20));
-    assert!(lacking(&cluster)[0].starts_with("1 messages"), "{:?}", lacking(&cluster));
+    assert!(lacking(&cluster)[0].starts_with("1 message ("), "{:?}", lacking(&cluster));
     cluster.kill(node);
     cluster.start(node);
-    assert!(lacking(&cluster)[0].starts_with("1 messages"), "{:?}", lacking(&cluster));
+    assert!(lacking(&cluster)[0].starts_with("1 message ("), "{:?}", lacking(&cluster));
     assert_eq!(fetch_all(&mut cluster, "h"), sent - 10);
 }
 

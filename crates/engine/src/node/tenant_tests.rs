@@ -433,10 +433,11 @@ fn requests_beyond_the_rate_of_a_principal_are_refused_and_its_settlements_are_n
 fn a_table_of_the_catalog_warns_at_three_quarters_and_its_refusal_names_the_limit() {
     let (mut world, _, eve, _) = eve_and_bob(&[]);
     for n in 0..100 {
-        assert_eq!(problems(&world).is_empty(), n < 75);
+        let warning = (n >= 75).then_some("address eve is near its limit of groups");
+        assert_eq!(problems(&world), warning.as_slice());
         assert_eq!(code(&create_group(&mut world, &eve, &format!("g{n}"))), None);
     }
-    assert_eq!(problems(&world), ["address eve is near its limit of groups"]);
+    assert_eq!(problems(&world), ["address eve has reached its limit of groups"]);
     let refusal = format!("{:?}", create_group(&mut world, &eve, "more"));
     assert!(refusal.contains("the limit of 100 groups is reached"), "{refusal}");
 }

@@ -11,7 +11,7 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use bytes::Bytes;
-use swarmmq_admin::format::Formats;
+use swarmmq_admin::{format::Formats, group::counted};
 use swarmmq_codec::{DecodeError, Field, Reader};
 use swarmmq_protocol::id::{Address, Sequence, ShardId};
 use swarmmq_queues::{
@@ -406,7 +406,7 @@ impl ShardReplay {
         if damage.is_none() && missing == 0 {
             return Ok(None);
         }
-        let messages = (missing > 0).then(|| format!("{missing} messages"));
+        let messages = (missing > 0).then(|| counted(missing, "message"));
         let lacks: Vec<String> = damage.iter().map(LogDamage::in_words).chain(messages).collect();
         let mut what = format!("{} lost, and there is no other replica", lacks.join(" and "));
         if let Some(Position { segment, offset }) = self.lost_chunk {

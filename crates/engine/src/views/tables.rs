@@ -71,10 +71,11 @@ impl Table {
         let share = Share { max: max as u64, used: used as u64, own: own.map(u64::from) };
         let rule = own
             .map_or("", |_| ", and a principal without a quota gets half of what the others leave");
+        let how = if share.has_capacity() { "is near" } else { "has reached" };
         share.is_nearly_used().then(|| Problem {
             severity: Severity::Warning,
             node: None,
-            what: format!("{who} {} {items}", Problem::NEAR_LIMIT),
+            what: format!("{who} {how} {} {items}", Problem::LIMIT),
             meaning: format!(
                 "it has {} of {max}{rule}: beyond that, new ones are refused",
                 share.own.unwrap_or(share.used)

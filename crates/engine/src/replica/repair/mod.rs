@@ -18,6 +18,7 @@ mod salvage;
 
 use std::{collections::BTreeSet, time::Duration};
 
+use swarmmq_admin::group::counted;
 use swarmmq_catalog::replicas::{Placement, node_of};
 use swarmmq_protocol::{
     id::{Address, NodeId, Offset},
@@ -116,7 +117,7 @@ impl Store {
             let such = first.map(|(address, offset)| {
                 format!(" (the first of {address}, at offset {offset} of the shard)")
             });
-            format!("{messages} messages{}{whose}", such.unwrap_or_default())
+            format!("{}{}{whose}", counted(messages, "message"), such.unwrap_or_default())
         });
         let damage = self.repair.damage.iter().map(LogDamage::in_words);
         let lacks: Vec<String> = damage.chain(messages).collect();
