@@ -1,25 +1,27 @@
 #!/usr/bin/env python3
 """Measures what a backlog of 16-byte messages costs: backlog.py [OPTIONS] PROGRAM
 
-Its memory, the stalls of the event loops, the throughput beside it by turns with an empty cluster,
-a restart, the copy to an empty disk, consuming, and a purge. With --addresses, idle addresses take the
+Its memory, the longest step of an event loop, the throughput beside it by turns with an empty cluster,
+a restart, the copy to an empty disk, consuming, a seek and a purge. With --addresses, idle addresses take the
 place of the backlog.
 """
 
 import argparse
 import contextlib
 import json
+import os
 import re
 import shutil
 import subprocess
+import tempfile
 import time
-import urllib.request
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 from by_turns import Cluster, by_turns, show
 
-# Longer than a node takes to publish its metrics.
-REPORT_S = 1.5
+# For the work that follows a command, such as freeing memory in steps.
+AFTERMATH_S = 3
 
 
 def megabytes(cluster, field):
@@ -27,27 +29,27 @@ def megabytes(cluster, field):
     return max(int(re.search(rf"{field}:\s+(\d+)", text)[1]) for text in texts) * 1024 / 1e6
 
 
-def lags(cluster):
-    """For each process and bound in seconds: how often the event loop was later than that."""
-    later = {}
-    for node in cluster.nodes():
-        text = urllib.request.urlopen(f"http://{node['admin']}/metrics").read().decode()
-        buckets = re.findall(r'swarmmq_loop_lag_seconds_bucket\{le="(.*?)"\} (\d+)', text)
-        later |= {(node["pid"], float(bound)): int(buckets[-1][1]) - int(n) for bound, n in buckets}
-    return later
+def record_long_steps(stack):
+    """In all processes that start from now on."""
+    directory = Path(stack.enter_context(tempfile.TemporaryDirectory()))
+    source, library = Path(__file__).with_name("long_steps.c"), directory / "long_steps.so"
+    subprocess.run(["cc", "-O2", "-shared", "-fPIC", "-o", library, source], check=True)
+    os.environ |= {"LD_PRELOAD": str(library), "LONG_STEPS": str(directory / "steps")}
 
 
 @contextlib.contextmanager
 def step(cluster, name):
-    before, began = lags(cluster), time.monotonic()
+    steps = Path(os.environ["LONG_STEPS"])
+    steps.write_text("")
+    began = time.monotonic()
     yield
     seconds = time.monotonic() - began
-    time.sleep(REPORT_S)
-    after = lags(cluster)
-    exceeded = {bound for (pid, bound), n in after.items() if n > before.get((pid, bound), 0)}
-    stall = min(bound for _, bound in after if bound not in exceeded)
+    time.sleep(AFTERMATH_S)
+    pids = {str(node["pid"]) for node in cluster.nodes()}
+    lines = [line.split() for line in steps.read_text().splitlines()]
+    longest = max([2] + [float(used) for pid, _, used in lines if pid in pids])
     memory = f"{megabytes(cluster, 'VmRSS'):.0f} MB, at most {megabytes(cluster, 'VmHWM'):.0f} MB"
-    print(f"{name}: {seconds:.1f} s, stalls below {stall * 1e3:g} ms, {memory}", flush=True)
+    print(f"{name}: {seconds:.1f} s, no step above {longest:.0f} ms, {memory}", flush=True)
 
 
 def wait_until_whole(cluster):
@@ -56,18 +58,20 @@ def wait_until_whole(cluster):
     while True:
         command = [cluster.program, "status", "--json"]
         status = json.loads(subprocess.run(command, cwd=cluster.directory, capture_output=True).stdout)
-        if "problems" in status and all("near its limit" in it["what"] for it in status["problems"]):
+        if "problems" in status and all("its limit of" in it["what"] for it in status["problems"]):
             return
         assert time.monotonic() < deadline, status
         time.sleep(0.1)
 
 
 def fill(cluster, count, order, options, distinct):
-    """The first half also fills the caches, so only the second one shows what a message takes."""
+    """The first half also fills the caches, so only the second one shows what a message takes.
+    Returns when that began, in seconds since 1970."""
     cluster.run(f"address create backlog --order {order}")
     cluster.run("group create backlog default")
-    used = []
+    used, starts = [], []
     for _ in range(2):
+        starts.append(int(time.time()))
         with step(cluster, f"send {count // 2:,}"):
             if distinct:
                 cluster.run_example("keyed_backlog", f"{count // 2} {distinct}")
@@ -75,6 +79,7 @@ def fill(cluster, count, order, options, distinct):
                 cluster.run(f"send backlog 0123456789abcdef --count {count // 2} {options}")
         used.append(megabytes(cluster, "VmRSS"))
     print(f"memory of a message: {(used[1] - used[0]) * 2e6 / count:.1f} B")
+    return starts[1]
 
 
 def beside(empty, full, turns):
@@ -95,6 +100,14 @@ def beside_reader(empty, full, turns):
     show(figures, ["without its reader", "beside its reader"])
 
 
+def receive_all(cluster, count, groups):
+    names = ["default"] + [f"other-{number}" for number in range(1, groups)]
+    for name in names[1:]:
+        cluster.run(f"group create backlog {name} --from start")
+    with step(cluster, f"{groups} groups receive all"), ThreadPoolExecutor(groups) as pool:
+        list(pool.map(lambda name: cluster.run_example("read_backlog", f"{count} {name}"), names))
+
+
 def main():
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--messages", type=int, default=10_000_000)
@@ -104,9 +117,11 @@ def main():
     parser.add_argument("--order", default="total")
     parser.add_argument("--send", default="", help="options for `send`, such as '--delay 1d'")
     parser.add_argument("--distinct", choices=["key", "dedup-key"], help="one for each message")
+    parser.add_argument("--groups", type=int, help="so many receive all, instead of seek and purge")
     parser.add_argument("program")
     arguments = parser.parse_args()
     with contextlib.ExitStack() as stack:
+        record_long_steps(stack)
         cluster, last = Cluster(stack, arguments.program, arguments.nodes), arguments.nodes
         if arguments.addresses:
             with step(cluster, f"use {arguments.addresses:,} addresses"):
@@ -116,10 +131,11 @@ def main():
             with step(cluster, "address rm"):
                 cluster.run("address rm idle.0 --yes")
         else:
-            fill(cluster, arguments.messages, arguments.order, arguments.send, arguments.distinct)
+            middle = fill(cluster, arguments.messages, arguments.order, arguments.send, arguments.distinct)
             with step(cluster, "a new group"):
                 cluster.run("group create backlog other --from start")
-            cluster.run("group rm backlog other --yes")
+            with step(cluster, "its removal"):
+                cluster.run("group rm backlog other --yes")
         if arguments.turns:
             empty = Cluster(stack, arguments.program, arguments.nodes)
             beside(empty, cluster, arguments.turns)
@@ -132,11 +148,15 @@ def main():
                 wait_until_whole(cluster)
         if arguments.addresses:
             return
+        if arguments.groups:
+            return receive_all(cluster, arguments.messages, arguments.groups)
         if not arguments.send:
             if arguments.turns:
                 beside_reader(empty, cluster, arguments.turns)
             with step(cluster, f"receive {arguments.messages // 50:,}"):
                 cluster.run(f"recv backlog -n {arguments.messages // 50}")
+            with step(cluster, "a seek over half of them"):
+                cluster.run(f"group seek backlog default --to {middle} --discard --yes")
         with step(cluster, "purge"):
             cluster.run("address purge backlog --yes")
 
