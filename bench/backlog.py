@@ -117,7 +117,7 @@ def main():
     parser.add_argument("--order", default="total")
     parser.add_argument("--send", default="", help="options for `send`, such as '--delay 1d'")
     parser.add_argument("--distinct", choices=["key", "dedup-key"], help="one for each message")
-    parser.add_argument("--groups", type=int, help="so many receive all, instead of seek and purge")
+    parser.add_argument("--groups", type=int, help="so many receive all, and nothing follows")
     parser.add_argument("program")
     arguments = parser.parse_args()
     with contextlib.ExitStack() as stack:
@@ -136,6 +136,8 @@ def main():
                 cluster.run("group create backlog other --from start")
             with step(cluster, "its removal"):
                 cluster.run("group rm backlog other --yes")
+        if arguments.groups:
+            return receive_all(cluster, arguments.messages, arguments.groups)
         if arguments.turns:
             empty = Cluster(stack, arguments.program, arguments.nodes)
             beside(empty, cluster, arguments.turns)
@@ -148,8 +150,6 @@ def main():
                 wait_until_whole(cluster)
         if arguments.addresses:
             return
-        if arguments.groups:
-            return receive_all(cluster, arguments.messages, arguments.groups)
         if not arguments.send:
             if arguments.turns:
                 beside_reader(empty, cluster, arguments.turns)
