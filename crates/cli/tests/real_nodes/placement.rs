@@ -87,23 +87,30 @@ fn zones_are_lost_and_replicas_are_added_under_load() {
 #[test]
 #[ignore = "long"]
 fn busy_shards_of_one_leader_are_parted_and_the_history_says_why() {
-    let dev = Dev::up_with(3, &["--shards", "2"]);
-    (0..2).for_each(|shard| drop(json(&dev, &format!("placement pin {shard} 1"))));
+    // Two idle shards make the counts even. Else those part the leaders if the load ever dips.
+    let dev = Dev::up_with(3, &["--shards", "4"]);
+    for (shard, node) in [(0, 1), (1, 1), (2, 2), (3, 3)] {
+        json(&dev, &format!("placement pin {shard} {node}"));
+    }
+    let loads = [("a", 0), ("b", 1)].map(|(address, shard)| {
+        json(&dev, &format!("address create {address}"));
+        json(&dev, &format!("address move {address} --to {shard}"));
+        dev.load(&format!("--rate 15 --size 32KiB --address {address}"))
+    });
     let leaders = |report: &Value| -> BTreeSet<Option<u64>> {
-        items(report, "shards").iter().map(|shard| shard["leader"].as_u64()).collect()
+        items(report, "shards")[..2].iter().map(|shard| shard["leader"].as_u64()).collect()
     };
-    let load = dev.load("--rate 20 --size 32KiB --order key --shards 2");
     wait_placed(&dev, "node 1 leads both under load", |report| {
         let bytes = report["nodes"][0]["load"]["bytes_per_second"].as_u64();
         leaders(report) == BTreeSet::from([Some(1)]) && bytes > Some(600 << 10)
     });
     (0..2).for_each(|shard| drop(json(&dev, &format!("placement unpin {shard}"))));
-    wait_placed(&dev, "they are parted", |report| leaders(report).iter().flatten().count() == 2);
-    until("the move is in the history", PATIENCE, || {
+    until("the move is in the history", PATIENCE * 2, || {
         let events = lines(&run(&dev, "events --kind move --json"));
         events.iter().any(|event| event["fields"]["step"]["goal"] == "load")
     });
-    load.finish();
+    wait_placed(&dev, "they are parted", |report| leaders(report).iter().flatten().count() == 2);
+    loads.into_iter().for_each(|load| drop(load.finish()));
 }
 
 fn shards_of(dev: &Dev, address: &str) -> Vec<u64> {
