@@ -91,6 +91,9 @@ impl PeerSession {
 pub(crate) struct PeerSessions {
     process: u32,
     peer_sessions: BTreeMap<NodeId, PeerSession>,
+    /// Tag and session number of a process whose packets came before this node had heard of it.
+    /// They are lost, so that session must not count as shared.
+    missed: BTreeMap<NodeId, (u32, u32)>,
     /// Packets to send before all others, each with its next hop.
     ready: Vec<(NodeId, Packet)>,
     /// Completed migrations since the start.
@@ -120,7 +123,8 @@ impl PeerSessions {
     /// Sessions of a node that has just started.
     pub(crate) fn new(incarnation: u64, boot: u64) -> Self {
         let process = process_tag(incarnation, boot);
-        Self { process, peer_sessions: BTreeMap::new(), ready: Vec::new(), migrated: 0, aborted: 0 }
+        let (peer_sessions, missed) = Default::default();
+        Self { process, peer_sessions, missed, ready: Vec::new(), migrated: 0, aborted: 0 }
     }
 
     /// Whether there is a path to `node`.
@@ -170,7 +174,8 @@ impl PeerSessions {
             self.peer_sessions.get(&hello.node).filter(|session| session.process == process);
         let (number, migrations) =
             known.map_or((0, 0), |session| (session.number, session.migrations));
-        let number = number + 1;
+        let missed = self.missed.remove(&hello.node).filter(|(of, _)| *of == process);
+        let number = missed.map_or(number, |(_, missed)| number.max(missed)).saturating_add(1);
         self.peer_sessions.insert(
             hello.node,
             PeerSession {
@@ -321,12 +326,16 @@ impl PeerSessions {
         origin: NodeId,
         received: SessionId,
     ) -> SessionMatch {
-        let Some(session) = self.peer_sessions.get_mut(&origin) else {
-            return SessionMatch::Unknown;
-        };
-        if received.destination != self.process || received.origin != session.process {
+        if received.destination != self.process {
             return SessionMatch::Unknown;
         }
+        let known = self.peer_sessions.get_mut(&origin).filter(|it| it.process == received.origin);
+        let Some(session) = known else {
+            let before = self.missed.get(&origin).filter(|(of, _)| *of == received.origin);
+            let number = before.map_or(0, |(_, number)| *number).max(received.number);
+            self.missed.insert(origin, (received.origin, number));
+            return SessionMatch::Unknown;
+        };
         if received.number > session.number {
             session.number = received.number;
             // Without a path back there is no session to renew. Whichever end finds a path starts a
@@ -429,6 +438,20 @@ mod tests {
             here.classify(NOW, THERE, next_session(&mut there, HERE)),
             SessionMatch::Current
         );
+    }
+
+    /// Found bug: what a restarted node said first was lost, so its old problems stayed in `status`.
+    #[test]
+    fn a_session_whose_first_packets_were_dropped_is_not_continued() {
+        for (mut here, boot) in [(PeerSessions::new(5, 1), 2), (pair().0, 3)] {
+            let mut there = PeerSessions::new(5, boot);
+            there.open(hello(HERE, 1), vec![THERE, NodeId(3), HERE]);
+            let early = next_session(&mut there, HERE);
+            assert_eq!(here.classify(NOW, THERE, early), SessionMatch::Unknown);
+            here.open(hello(THERE, boot), vec![HERE, NodeId(3), THERE]);
+            let first = next_session(&mut here, THERE);
+            assert_eq!(there.classify(NOW, HERE, first), SessionMatch::Renewed);
+        }
     }
 
     #[test]
