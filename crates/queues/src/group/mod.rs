@@ -250,21 +250,22 @@ impl Group {
         change: impl FnOnce(&mut Retry),
     ) {
         assert!(self.remove_lease(offset).is_some(), "only a leased message comes back");
-        self.count_work(&messages.0.at(offset), -1);
+        let message = messages.0.at(offset);
+        self.count_work(&message, -1);
         let attempt = self.attempt(offset).0;
         let retry = self.retries.entry(offset).or_insert(Retry::new(attempt));
         retry.attempt = attempt.saturating_add(1);
         retry.standing = if messages.1 == Order::Key { Standing::New } else { Standing::Returned };
         change(retry);
-        self.list_again(messages, offset);
+        self.list_again(messages.1, offset, &message);
     }
 
     /// Lists a message that has had a lease. After a batch, another one of its key can precede it.
     /// Then only its pause is listed.
-    pub(crate) fn list_again(&mut self, messages: Messages<'_>, offset: u64) {
-        let first = messages.0.at(offset).key.and_then(|key| self.of_key(key).next());
+    pub(crate) fn list_again(&mut self, order: Order, offset: u64, message: &Message) {
+        let first = message.key.and_then(|key| self.of_key(key).next());
         if first.is_none_or(|first| first == offset) || self.has_pause(offset) {
-            self.list(messages, offset);
+            self.list(order, offset, message);
         }
     }
 
@@ -273,14 +274,14 @@ impl Group {
     }
 
     /// Lists a message as paused, or as ready. No other one of its key precedes a ready one.
-    fn list(&mut self, messages: Messages<'_>, offset: u64) {
+    fn list(&mut self, order: Order, offset: u64, message: &Message) {
         match self.retries.get(&offset) {
             _ if self.leases.contains(&offset) => {}
             Some(Retry { is_withheld: true, .. }) => {}
             Some(Retry { pause: Some(pause), .. }) => {
                 self.schedule.paused.insert((pause.until, offset));
             }
-            _ => self.enter_line(messages.1, offset, &messages.0.at(offset)),
+            _ => self.enter_line(order, offset, message),
         }
     }
 
@@ -298,7 +299,7 @@ impl Group {
                 return;
             }
         }
-        self.list(messages, offset);
+        self.list(messages.1, offset, message);
     }
 
     /// Adds a message that a redrive has just stored for this group.
@@ -316,10 +317,11 @@ impl Group {
     /// Forgets lease, pause and place of a message that is settled or deleted. The next message of
     /// its key becomes ready.
     pub(crate) fn dequeue(&mut self, messages: Messages<'_>, offset: u64, message: &Message) {
-        self.pass_on(messages, offset, message);
-        match self.remove_lease(offset) {
-            Some(_) => self.count_work(message, -1),
-            None => self.leave_line(messages.1, offset, message),
+        if self.remove_lease(offset).is_some() {
+            self.count_work(message, -1);
+        } else {
+            self.pass_on(messages, offset, message);
+            self.leave_line(messages.1, offset, message);
         }
         let retry = self.retries.remove(&offset);
         self.schedule.withheld -= usize::from(retry.is_some_and(|retry| retry.is_withheld));
@@ -330,7 +332,7 @@ impl Group {
         let Some(key) = key else { return };
         let next = self.of_key(key).next();
         match next {
-            Some(next) => self.list(messages, next),
+            Some(next) => self.list(messages.1, next, &messages.0.at(next)),
             None => self.rotation.forget((key, Priority::Normal)),
         }
     }

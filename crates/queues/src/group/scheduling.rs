@@ -260,7 +260,7 @@ impl Group {
             let Some(&(_, offset)) = first else { return };
             self.schedule.paused.pop_first();
             self.retries.get_mut(&offset).expect("a pause belongs to a retry").pause = None;
-            self.list_again(messages, offset);
+            self.list_again(messages.1, offset, &messages.0.at(offset));
         }
     }
 
@@ -341,8 +341,8 @@ impl Group {
 
     /// Sends the key of a leased message that has failed behind all that waits now, if that is its
     /// first. Else a key that fails at once would take every turn (promise P3).
-    pub(crate) fn lose_turn(&mut self, messages: Messages<'_>, offset: u64) {
-        let key = messages.0.at(offset).key.filter(|key| self.of_key(*key).next() == Some(offset));
+    pub(crate) fn lose_turn(&mut self, messages: Messages<'_>, offset: u64, message: &Message) {
+        let key = message.key.filter(|key| self.of_key(*key).next() == Some(offset));
         let Some(flow) = key.map(|key| (key, Priority::Normal)) else { return };
         // The rank must outlast this message if another one waits.
         if self.blocked.len() < self.active_max as usize && !self.blocked.contains_key(&flow) {
@@ -353,9 +353,8 @@ impl Group {
 
     /// Takes back [`Group::go_to_back`] for a leased message that was not processed, if it is the
     /// first of its key. Else a consumer that gives every other message back could starve a key.
-    pub(crate) fn regain_place(&mut self, (all, _): Messages<'_>, offset: u64) {
-        if let Some(key) = all.at(offset).key.filter(|key| self.of_key(*key).next() == Some(offset))
-        {
+    pub(crate) fn regain_place(&mut self, offset: u64, message: &Message) {
+        if let Some(key) = message.key.filter(|key| self.of_key(*key).next() == Some(offset)) {
             self.rotation.forget((key, Priority::Normal));
         }
     }

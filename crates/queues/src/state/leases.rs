@@ -136,10 +136,11 @@ impl State {
         let (until, set_at) = (deadline(self.time, pause), self.time);
         let first_leased_at = group.first_leased_at(offset);
         let group = queue.groups.get_mut(name).expect("found above");
+        let message = queue.messages.at(offset);
         if item.cause.is_failure() {
-            group.lose_turn((&queue.messages, queue.order), offset);
+            group.lose_turn((&queue.messages, queue.order), offset, &message);
         } else if item.cause == Cause::Released {
-            group.regain_place((&queue.messages, queue.order), offset);
+            group.regain_place(offset, &message);
         }
         let is_retry = match queue.order {
             Order::Key => false,
@@ -159,7 +160,7 @@ impl State {
                 retry.first_leased_at = Some(first_leased_at);
             }
         });
-        let message = Excerpt::of(offset, &queue.messages.at(offset));
+        let message = Excerpt::of(offset, &message);
         if is_last {
             let last = match item.cause {
                 Cause::Lost { .. } => "its consumer was lost",
