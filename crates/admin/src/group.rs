@@ -115,7 +115,7 @@ impl GroupLimit {
                 "let its consumers settle what they have begun, or raise `swarmmq settings set consumer.max_active=NUMBER`"
             }
             Self::Memory => {
-                "let its consumers settle, repair what makes its messages fail, delete dead letters, let expired messages go with `swarmmq address set ADDRESS --expired drop --discard`, or give the nodes more memory"
+                "let its consumers and those of its creator's other groups settle, repair or `swarmmq message cancel` what fails, delete dead letters, let expired messages go with `swarmmq address set ADDRESS --expired drop --discard`, or give the nodes more memory"
             }
         }
     }

@@ -221,7 +221,7 @@ pub(crate) async fn problem(client: &SwarmMq) -> String {
             None => "the cluster reports no problem".to_owned(),
         },
         Err(Error::Failed { code: Code::NotAllowed, .. }) => {
-            "a quota or a full backlog can be the reason; this principal has no rule to read the cluster's status".to_owned()
+            "a quota, a full backlog, or its share of the memory or of the producers can be the reason; this principal has no rule to read the cluster's status".to_owned()
         }
         _ => "the cluster does not respond".to_owned(),
     }

@@ -68,6 +68,8 @@ pub(crate) struct Capacity {
     pub(crate) free_bytes: Option<u64>,
     /// Memory of addresses, and of groups without their entries, as of the latest count.
     groups: Usages,
+    /// How much less of that memory there would be without the addresses of a principal.
+    addresses: BTreeMap<Owner, u64>,
     pub(super) copies: Copies,
     sent: UsageReport,
     received: BTreeMap<NodeId, UsageReport>,
@@ -117,6 +119,7 @@ impl Context {
             seen += shard.data().usage(owner);
         }
         seen += self.capacity.groups.of(owner);
+        seen.memory_bytes += owner.and_then(|it| self.capacity.addresses.get(&it)).unwrap_or(&0);
         if node == self.me() {
             seen.memory_bytes += owner.map_or(self.capacity.copies.reserved.memory_bytes, |_| 0);
         }
@@ -213,38 +216,40 @@ impl Context {
             {
                 let further = catalog.inheritance(address).count().saturating_sub(1) as u64;
                 self.admit_address(address_bytes(shards.len()), creator)
-                    && self.admit_groups(further * u64::from(shards.len()), owner)
+                    && self
+                        .admit_bytes(GROUP_MEMORY_BYTES * further * u64::from(shards.len()), owner)
             }
             // The first group always fits: it frees the messages.
             CatalogEvent::GroupDefined { address, group, .. } => {
                 let groups = catalog.addresses.get(address).map(|entry| &entry.groups);
                 groups.is_none_or(|all| all.is_empty() || all.contains_key(group))
-                    || self.admit_groups(self.shards.holding(address).len() as u64, owner)
+                    || self.admit_bytes(
+                        GROUP_MEMORY_BYTES * self.shards.holding(address).len() as u64,
+                        owner,
+                    )
             }
             // It counts for the creator of its address.
             CatalogEvent::MetadataSet { address, metadata } => {
                 let before = catalog.metadata.get(address).map_or(0, |it| it.content.len());
                 let more = metadata.content.len().saturating_sub(before);
-                let creator = catalog.access.owners.get(&Owned::Address(address.clone()));
-                more == 0 || self.admit_address(metadata_bytes(more), creator)
+                let creator = catalog.access.owners.get(&Owned::Address(address.clone())).cloned();
+                more == 0 || self.admit_address(metadata_bytes(more), creator.as_ref())
             }
             _ => true,
         }
     }
 
-    fn admit_address(&self, bytes: u64, creator: Option<&PrincipalName>) -> bool {
+    fn admit_address(&mut self, bytes: u64, creator: Option<&PrincipalName>) -> bool {
         let after = self.address_memory(creator).plus(bytes, bytes);
-        let has_index = || self.stores().all(|node| self.memory_of(node, None).has_capacity());
-        after.has_capacity() && (after.used <= ADDRESS_BYTES_MIN || has_index())
+        let of_index = after.used.saturating_sub(ADDRESS_BYTES_MIN).min(bytes);
+        after.has_capacity() && self.admit_bytes(of_index, creator.map(Owner::named))
     }
 
-    /// Whether all nodes have memory for so many groups, each in one shard. If so, they count from
-    /// now on.
-    fn admit_groups(&mut self, count: u64, creator: Option<Owner>) -> bool {
-        let bytes = GROUP_MEMORY_BYTES * count;
+    /// Whether all nodes have so much memory for groups or addresses. If so, it counts from now on.
+    fn admit_bytes(&mut self, bytes: u64, creator: Option<Owner>) -> bool {
         let fits = |node| self.memory_of(node, creator).plus(bytes, bytes).has_capacity();
-        let is_admitted = count == 0 || self.stores().all(fits);
-        if is_admitted && count > 0 {
+        let is_admitted = bytes == 0 || self.stores().all(fits);
+        if is_admitted && bytes > 0 {
             let usage = Usage { memory_bytes: bytes, stored_bytes: 0 };
             self.capacity.groups.add(creator.unwrap_or_default(), usage);
         }
@@ -253,9 +258,13 @@ impl Context {
 
     /// Whether all replicas of a shard have memory for `count` more deduplication keys.
     pub(crate) fn has_memory_for_keys(&self, shard: ShardIndex, count: u64) -> bool {
-        let bytes = memory_bytes_of(count);
+        self.has_memory(shard, memory_bytes_of(count))
+    }
+
+    /// The same for any `bytes`.
+    pub(crate) fn has_memory(&self, shard: ShardIndex, bytes: u64) -> bool {
         let fits = |id| self.memory_of(node_of(id), None).plus(bytes, bytes).has_capacity();
-        count == 0 || self.shards[shard].membership().members().all(fits)
+        bytes == 0 || self.shards[shard].membership().members().all(fits)
     }
 
     fn led_bytes(&self, owner: Owner) -> u64 {
@@ -283,10 +292,16 @@ fn count_groups(cx: &mut Context) {
     let further = cx.shards.catalog().summary.sums.further_groups.iter();
     let mut by_creator: BTreeMap<Option<&PrincipalName>, u64> =
         further.map(|(creator, count)| (creator.as_ref(), count * GROUP_MEMORY_BYTES)).collect();
-    // Addresses have shares of their own. After an upgrade or a restore there can be more than
-    // would be admitted, and consuming would never end the refusals.
+    // After an upgrade or a restore there can be more addresses than would be admitted, and
+    // consuming would never end the refusals.
     let addresses = cx.address_memory(None).used.saturating_sub(ADDRESS_BYTES_MIN);
-    *by_creator.entry(None).or_default() += addresses.min(cx.budget_of(cx.me()) / 2);
+    let addresses = addresses.min(cx.budget_of(cx.me()) / 2);
+    *by_creator.entry(None).or_default() += addresses;
+    let created = cx.shards.catalog().summary.sums.address_bytes.iter();
+    let own = |(name, bytes): (&Option<_>, &u64)| {
+        Some((Owner::named(name.as_ref()?), addresses.min(*bytes)))
+    };
+    cx.capacity.addresses = created.filter_map(own).collect();
     let mut usages = Usages::default();
     for (creator, memory_bytes) in by_creator {
         let owner = creator.map(Owner::named).unwrap_or_default();
@@ -432,10 +447,12 @@ fn address_problem(cx: &Context, owner: Option<Owner>, who: &str) -> Option<Prob
     let names = cx.shards.catalog().access.names();
     let memory = cx.address_memory(owner.and_then(|owner| names.get(&owner)));
     let rule = owner.map_or("", |_| ", and a principal gets half of what the others leave");
+    let one = address_bytes(1);
+    let left = if memory.plus(one, one).has_capacity() { "little" } else { "no" };
     memory.is_nearly_used().then(|| Problem {
         severity: Severity::Warning,
         node: None,
-        what: format!("little memory is left for the addresses of {who}"),
+        what: format!("{left} memory is left for the addresses of {who}"),
         meaning: format!(
             "they take {} of {}{rule}: beyond that, new ones are refused (memory_full)",
             size(memory.own.unwrap_or(memory.used)),
@@ -453,18 +470,20 @@ fn memory_problem(cx: &Context, owner: Option<Owner>, who: &str) -> Option<Probl
     let is_critical = owner.is_none() && !memory.has_capacity();
     let dead_letters = match memory.overdraft().has_capacity() {
         true => "",
-        false => "; no more of them become dead letters, they are retried each minute",
+        false => {
+            "; no more of them become dead letters, they are retried each minute, and can keep their group from new messages"
+        }
     };
     Some(Problem {
         severity: if is_critical { Severity::Critical } else { Severity::Warning },
         node: Some(cx.me()),
         what: format!("has {left} memory left for the messages of {who}"),
         meaning: format!(
-            "their index, deduplication keys and groups count as {} of {}, and one principal gets half of what the others leave: publishes to its shards and further groups {then} refused; consuming and deleting continue{dead_letters}",
+            "their index, deduplication keys, groups and addresses count as {} of {}, and one principal gets half of what the others leave: publishes to its shards and further groups {then} refused; consuming and deleting continue{dead_letters}",
             size(memory.own.unwrap_or(memory.used)),
             size(memory.max)
         ),
-        action: "let consumers catch up (`swarmmq address ls --sort messages`), delete messages that are not needed, also delayed and expired ones (`swarmmq address purge ADDRESS`), dead letters and groups, shorten `--min-age` or `--dedup-window`, or give the node more memory and raise `limits.memory_mib` if it is set".to_owned(),
+        action: "let consumers catch up (`swarmmq address ls --sort messages`), delete messages that are not needed, also delayed and expired ones (`swarmmq address purge ADDRESS`), dead letters, groups and addresses, shorten `--min-age` or `--dedup-window`, or give the node more memory and raise `limits.memory_mib` if it is set".to_owned(),
     })
 }
 

@@ -40,6 +40,9 @@ impl Leader {
                 }
                 let offsets = shard.free_dead_letters(&address, &offsets);
                 let count = offsets.len();
+                if !cx.has_memory(index, queue.map_or(0, |it| it.redrive_bytes(count as u64))) {
+                    return self.reply(cx, requester, Response::Refused(Code::MemoryFull));
+                }
                 (Event::Redriven { address, to_group, offsets }, count)
             }
             DeadLetterRequest::Purge { address, offsets, .. } => {

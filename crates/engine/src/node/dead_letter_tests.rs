@@ -399,6 +399,20 @@ fn a_consumer_does_not_get_a_dead_letter_that_is_being_redriven() {
 }
 
 #[test]
+fn a_redrive_that_takes_more_memory_than_it_frees_is_refused_at_the_limit() {
+    let mut story = Story::new(Order::Total, Settings::default());
+    (1..=30).for_each(|consumer| drop(story.subscribe("a", &format!("g{consumer}"), consumer)));
+    story.publish(&[None; 3]);
+    let items = story.deliveries(1);
+    story.settle(1, &items, SettleAction::DeadLetter);
+    let letters = offsets(&story.letters());
+    story.world.node.handle(story.world.now, Input::Memory { budget_bytes: 1000 });
+    let Frame::Response(refusal) = story.try_redrive(None, &letters[..1]) else { panic!() };
+    assert_eq!(refusal.code, Code::MemoryFull.number());
+    assert_eq!(story.redrive(None, &letters), 3);
+}
+
+#[test]
 fn a_redriven_message_joins_at_the_tail_also_if_another_group_still_needs_it() {
     for order in [Order::Total, Order::Key] {
         let mut story = Story::new(order, Settings::default());

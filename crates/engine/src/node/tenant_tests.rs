@@ -296,12 +296,43 @@ fn addresses_fill_only_a_share_of_the_memory_and_leave_capacity_for_messages() {
     };
     assert_eq!((0..1000).find_map(|it| create(&mut world, &eve, it)), Some(Code::MemoryFull));
     world.pass(Duration::from_secs(2));
-    assert_eq!(problems(&world), ["little memory is left for the addresses of principal eve"]);
+    assert_eq!(problems(&world), ["no memory is left for the addresses of principal eve"]);
     assert_eq!((create(&mut world, &bob, 0), eve.send(&mut world)), (None, None));
     for address in ["eve.0", "bob.0"].map(|it| Address::parse(it).unwrap()) {
         request_admin(&mut world, root, AdminRequest::AddressRemove { address, dry_run: false });
     }
     assert_eq!(create(&mut world, &eve, 1000), None);
+}
+
+/// Found by a trial: empty addresses were a second share, which came out of that of the others.
+#[test]
+fn addresses_and_messages_of_a_principal_fill_one_share() {
+    const ADDRESS_BYTES: u64 = 2048 * (1 + SHARDS as u64);
+    for begins_with_messages in [true, false] {
+        let (mut world, root, mut eve, _) = eve_and_bob(&[]);
+        let create = |world: &mut World, connection, name: String| {
+            code(&world.request(connection, &create_spread(&name, Order::None)))
+        };
+        for number in 0..(4 << 20) / ADDRESS_BYTES {
+            assert_eq!(create(&mut world, root, format!("root.{number}")), None);
+        }
+        world.node.handle(world.now, Input::Memory { budget_bytes: 192 << 10 });
+        let connection = eve.connection;
+        for is_for_messages in [begins_with_messages, !begins_with_messages] {
+            world.pass(Duration::from_secs(2));
+            let refusal = match is_for_messages {
+                true => (0..9999).find_map(|it| {
+                    code(&create_group(&mut world, &eve, &format!("g{it}")))
+                        .or_else(|| eve.send(&mut world))
+                }),
+                false => (0..99).find_map(|it| create(&mut world, connection, format!("eve.{it}"))),
+            };
+            assert_eq!(refusal, Some(Code::MemoryFull));
+        }
+        world.pass(Duration::from_secs(2));
+        let used = world.node.context.memory_of(world.node.context.me(), None).used;
+        assert!((80 << 10..=(96 << 10) + ADDRESS_BYTES).contains(&used), "{used}");
+    }
 }
 
 fn create_group(world: &mut World, tenant: &Tenant, name: &str) -> Frame {

@@ -54,7 +54,7 @@ use crate::{
     wording::why_gone,
 };
 
-const NO_MEMORY: &str = "a node has no memory for this address or group (memory_full)\nnext: let consumers catch up, remove addresses and groups that are not needed, or give the node more memory and raise `limits.memory_mib` if it is set";
+const NO_MEMORY: &str = "this address or group does not fit the memory of a node, or the share that this principal has of it (memory_full)\nnext: let consumers catch up, remove addresses and groups that are not needed, or give the node more memory and raise `limits.memory_mib` if it is set";
 const MOVE_PENDING: &str = "the move has begun and ends by itself, but this node cannot tell how\nnext: `swarmmq address info` shows the shard of the address";
 const NO_CHANGES: &str = "this node accepts no changes at the moment";
 

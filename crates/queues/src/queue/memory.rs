@@ -5,7 +5,10 @@ use swarmmq_protocol::id::GroupName;
 use super::{Queue, set::Queues};
 use crate::{
     group::{bounds::Bounds, line::Rule},
-    usage::Usages,
+    usage::{
+        DEAD_LETTER_MEMORY_BYTES, GROUP_ENTRY_MEMORY_BYTES, MESSAGE_MEMORY_BYTES,
+        SETTLED_RUN_MEMORY_BYTES, Usages,
+    },
 };
 
 impl Usages {
@@ -25,6 +28,14 @@ impl Usages {
 }
 
 impl Queue {
+    /// Most bytes by which a redrive of `count` dead letters can exceed the memory that they free.
+    /// All groups but one note each as settled, and those in a row as one run.
+    pub fn redrive_bytes(&self, count: u64) -> u64 {
+        let freed = DEAD_LETTER_MEMORY_BYTES - MESSAGE_MEMORY_BYTES - GROUP_ENTRY_MEMORY_BYTES;
+        let runs = if count == 0 { 0 } else { self.groups.len() as u64 + count };
+        (runs * SETTLED_RUN_MEMORY_BYTES).saturating_sub(count * freed)
+    }
+
     /// Adds to `usages` by how much the entries of its groups have changed since the last call.
     pub(crate) fn count_groups(&mut self, usages: &mut Usages) {
         self.groups.values_mut().for_each(|group| group.count(usages));

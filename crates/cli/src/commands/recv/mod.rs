@@ -381,7 +381,7 @@ fn conclude(args: &RecvArgs, end: End, tally: Tally, mut left: Option<Failure>) 
             "command_failed",
             format!("the command failed in {failed} of {done} runs, the first: {first}"),
             format!(
-                "failed messages are redelivered unless they expire; after the last attempt they are dead-lettered: `swarmmq dlq ls {}`",
+                "failed messages are redelivered unless they expire; after the last attempt they are dead-lettered, once the nodes have memory for that: `swarmmq dlq ls {}`",
                 match &args.addresses[..] {
                     [only] if !only.ends_with('>') => only,
                     _ => "ADDRESS",
