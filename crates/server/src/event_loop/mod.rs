@@ -47,6 +47,8 @@ const LISTENER: Token = Token(0);
 const GOSSIP: Token = Token(2);
 /// Largest number of batches that this thread writes itself before it handles events again.
 const WAITS_PER_ITERATION: usize = 4;
+/// After this much of an iteration it writes none: applying each can take as long as the last did.
+const WAITS_TIME_MAX: Duration = Duration::from_millis(5);
 /// Largest number of bytes read from all connections before the engine decides. It limits memory
 /// and latency.
 const BURST_BYTES_MAX: usize = 32 << 20;
@@ -287,7 +289,7 @@ impl EventLoop<'_> {
 
     /// Lets the engine decide and carries out its effects. Returns whether the node has drained.
     fn step(&mut self, mut now: Now) -> bool {
-        let mut waits = 0;
+        let (mut waits, waits_end) = (0, now.monotonic + WAITS_TIME_MAX);
         loop {
             let mut effects = std::mem::take(&mut self.emptied);
             if self.node.is_measurement_due(now) {
@@ -299,9 +301,8 @@ impl EventLoop<'_> {
             }
             let links = (self.clients.open_links(), self.others.peers.lost());
             // Followers get their data before this thread waits for the disk.
-            let quick = effects
-                .append
-                .take_if(|append| waits < WAITS_PER_ITERATION && self.data.disk.is_quick(append));
+            let may_wait = || waits < WAITS_PER_ITERATION && self.clock.now().monotonic < waits_end;
+            let quick = effects.append.take_if(|it| self.data.disk.is_quick(it) && may_wait());
             let drained = self.carry_out(now, effects);
             if let Some(append) = quick {
                 waits += 1;
