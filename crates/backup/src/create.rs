@@ -19,6 +19,7 @@ use swarmmq_protocol::{id::ShardId, mac::MacKey, time::WallTime};
 use crate::{
     Error, Manifest, Repository,
     manifest::{Period, ShardFiles, Step, shard_ids},
+    repository::{MESSAGE_BYTES, STATE_COPIES},
 };
 
 /// A file is complete above this length. One read more than that is in memory.
@@ -241,15 +242,21 @@ impl<'a> ShardCopy<'a> {
         let mut part = request(client, shard, ExportStep::Begin { after }).await?;
         let (export, mut listing) = (part.export, BytesMut::from(&part.bytes[..]));
         while part.has_more {
+            self.repository.check_memory(2 * listing.len() as u64)?;
             part =
                 request(client, shard, ExportStep::Listing { export, from: listing.len() as u64 })
                     .await?;
             listing.extend_from_slice(&part.bytes);
         }
-        let reads = self.download.begin(listing.freeze()).map_err(wrong_bytes(shard))?;
+        self.repository.check_memory(STATE_COPIES * listing.len() as u64)?;
+        let messages = self.download.begin(listing.freeze()).map_err(wrong_bytes(shard))?;
+        self.repository.check_memory(MESSAGE_BYTES * messages)?;
+        let reads = self.download.reads().map_err(wrong_bytes(shard))?;
         let read = |ranges| request(client, shard, ExportStep::Read { export, ranges });
         let mut parts = stream::iter(reads).map(read).buffered(READS_MAX);
         while let Some(part) = parts.next().await {
+            // Entries let the index grow.
+            self.repository.check_memory(0)?;
             self.download.receive(part?.bytes).map_err(wrong_bytes(shard))?;
             self.store_file(FILE_BYTES).await?;
         }
@@ -293,6 +300,7 @@ impl<'a> ShardCopy<'a> {
 
     /// Stores the current state.
     async fn begin_period(&mut self, continues: bool) -> Result<(), Error> {
+        self.repository.check_memory(self.image().data().usage(None).memory_bytes)?;
         let (state, time) = (self.download.take_number(), self.time().0);
         let payloads = self.image().data().live_segments().keys().copied().collect();
         let entries = Vec::new();

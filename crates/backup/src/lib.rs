@@ -12,6 +12,7 @@ mod repository;
 mod restore;
 mod timeline;
 
+use swarmmq_admin::group::size;
 use swarmmq_protocol::{id::ShardId, time::WallTime};
 
 pub use self::{
@@ -37,6 +38,14 @@ pub enum Error {
     /// Reading or writing failed. Blame: disk, network or credentials.
     #[error("the storage of the backups failed: {0}")]
     Storage(#[from] object_store::Error),
+    /// The next step does not fit the memory of this process, and was not begun.
+    #[error("the next step needs {} of memory, {} more than this process has left", size(*.needed), size(.needed - .free))]
+    Memory {
+        /// Bytes that the step may take.
+        needed: u64,
+        /// Bytes that the process can still take.
+        free: u64,
+    },
     /// The location has no manifest.
     #[error("{0} has no complete backup")]
     Empty(String),

@@ -31,6 +31,14 @@ use crate::{
 pub(crate) const CLOCK_LEAD_MAX: Duration = Duration::from_secs(60);
 /// An empty object in a bucket, which shows whether the service refuses to replace it.
 const PROBE: &str = "conditional-writes";
+/// Memory that must stay free for the file or the batch that is being written.
+const SPARE_BYTES: u64 = 32 << 20;
+/// Memory for each message whose payload is copied, with the peaks of its lists, in bytes.
+pub(crate) const MESSAGE_BYTES: u64 = 160;
+/// Memory that decoding a state takes beside its bytes, as a multiple of their length.
+pub(crate) const STATE_COPIES: u64 = 8;
+/// The same for applying a file of entries.
+pub(crate) const ENTRY_COPIES: u64 = 3;
 
 /// A directory, or a prefix in a bucket.
 #[derive(Debug)]
@@ -39,6 +47,7 @@ pub struct Repository {
     location: String,
     /// See [`Repository::trusting`].
     keys: Option<Vec<MacKey>>,
+    free_memory: fn() -> Option<u64>,
 }
 
 /// What [`Repository::prune`] removes.
@@ -54,7 +63,12 @@ impl Repository {
     /// * `location`: a directory, or `s3://BUCKET/PREFIX` with the usual `AWS_*` variables in the
     ///   environment.
     /// * `creates`: whether a missing directory is created.
-    pub fn open(location: &str, creates: bool) -> Result<Self, Error> {
+    /// * `free_memory`: how many more bytes the process can take, if that is known.
+    pub fn open(
+        location: &str,
+        creates: bool,
+        free_memory: fn() -> Option<u64>,
+    ) -> Result<Self, Error> {
         let store = match location.split_once("://") {
             None if location.starts_with("s3:") => Err("a bucket begins with s3://".to_owned()),
             None => open_directory(location, creates),
@@ -63,7 +77,7 @@ impl Repository {
         };
         let location = location.to_owned();
         match store {
-            Ok(store) => Ok(Self { store, location, keys: None }),
+            Ok(store) => Ok(Self { store, location, keys: None, free_memory }),
             Err(why) => Err(Error::Location { location, why }),
         }
     }
@@ -73,6 +87,15 @@ impl Repository {
     #[must_use]
     pub fn trusting(self, keys: Option<Vec<MacKey>>) -> Self {
         Self { keys, ..self }
+    }
+
+    /// Refuses with [`Error::Memory`] unless the process can take `bytes` more (promise P10).
+    pub fn check_memory(&self, bytes: u64) -> Result<(), Error> {
+        let needed = bytes.saturating_add(SPARE_BYTES);
+        match (self.free_memory)() {
+            Some(free) if free < needed => Err(Error::Memory { needed, free }),
+            _ => Ok(()),
+        }
     }
 
     /// Whether manifests are authenticated.
@@ -221,6 +244,18 @@ impl Repository {
         shard.next_file = number + 1;
         self.store.put(&shard.path(number).into(), bytes.into()).await?;
         Ok(())
+    }
+
+    /// Reads a file if there is memory for it, and for so many `copies` of it.
+    pub(crate) async fn file_with_copies(
+        &self,
+        shard: &ShardFiles,
+        number: u32,
+        copies: u64,
+    ) -> Result<Bytes, Error> {
+        let bytes = shard.files.get(&number).map_or(0, |file| file.bytes);
+        self.check_memory(bytes.saturating_mul(1 + copies))?;
+        self.file(shard, number).await
     }
 
     /// Reads a file and checks its hash.

@@ -20,7 +20,7 @@ use swarmmq_protocol::{
 use crate::{
     Error, Manifest, Repository, Undone,
     manifest::{Period, ShardFiles},
-    repository::CLOCK_LEAD_MAX,
+    repository::{CLOCK_LEAD_MAX, ENTRY_COPIES, MESSAGE_BYTES, STATE_COPIES},
     timeline::{Moment, Place},
 };
 
@@ -42,7 +42,8 @@ pub struct Gap {
 /// All shards of a backup as of one time.
 #[derive(Debug)]
 pub struct RestorePoint<'a> {
-    repository: &'a Repository,
+    /// Where its files are.
+    pub repository: &'a Repository,
     /// The backup that has this time.
     pub manifest: Manifest,
     /// Entries that were stamped later are left out.
@@ -64,10 +65,11 @@ impl Repository {
         stop: Stop,
         mut deletion: Option<&mut DeletionSearch<'_>>,
     ) -> Result<Image, Error> {
-        let state = self.file(shard, period.state).await?;
+        let state = self.file_with_copies(shard, period.state, STATE_COPIES).await?;
         let mut image = Image::read(&state).map_err(unusable(shard, period.state))?;
+        drop(state);
         for number in period.entries.iter().copied() {
-            let file = self.file(shard, number).await?;
+            let file = self.file_with_copies(shard, number, ENTRY_COPIES).await?;
             let replayed = image.replay(number, &file, stop, deletion.as_deref_mut());
             if !replayed.map_err(unusable(shard, number))? {
                 break;
@@ -170,6 +172,8 @@ impl Repository {
             are_exact.push(after.is_none());
             let mut image = self.image_at(shard, before).await?;
             if let Some(later) = self.image_at(shard, after).await? {
+                // It unpacks the messages.
+                self.check_memory(3 * MESSAGE_BYTES * later.count())?;
                 let (between, missing_max) = Image::between(image, &later, time);
                 image = Some(between);
                 gap.shards += 1;
@@ -203,6 +207,7 @@ impl Repository {
         for shard in &manifest.shards {
             for period in &shard.periods {
                 let image = self.replay(shard, period, Stop::NEVER, None).await?;
+                self.check_memory(MESSAGE_BYTES * image.count())?;
                 let mut by_file: BTreeMap<u32, Vec<Payload>> =
                     period.payloads.iter().map(|number| (*number, Vec::new())).collect();
                 image
@@ -255,6 +260,26 @@ impl RestorePoint<'_> {
     pub fn size(&self) -> (u64, u64) {
         let queues = self.images.iter().flat_map(|image| image.data().queues.values());
         queues.fold((0, 0), |(count, bytes), queue| (count + queue.count(), bytes + queue.bytes))
+    }
+
+    /// Refuses unless the process has memory to read the messages of `address`, or with `None` all.
+    /// Reading checks nothing more, so that it does not stop after a first change.
+    pub fn check_memory(&self, address: Option<&Address>) -> Result<(), Error> {
+        let count = |image: &Image| match address {
+            Some(address) => image.data().queues.get(address).map_or(0, |queue| queue.count()),
+            None => image.count(),
+        };
+        // The lists of one address are made for all its shards at once.
+        let counts = self.images.iter().map(count);
+        let messages = if address.is_some() { counts.sum() } else { counts.max().unwrap_or(0) };
+        let cached = |(shard, image): (&ShardFiles, &Image)| {
+            let used = image.data().live_segments().keys().filter_map(|it| shard.files.get(it));
+            let mut lengths = Vec::from_iter(used.map(|file| file.bytes));
+            lengths.sort_unstable();
+            lengths.into_iter().rev().take(CACHED_FILES).sum::<u64>()
+        };
+        let read = self.manifest.shards.iter().zip(&self.images).filter(|(_, it)| count(it) > 0);
+        self.repository.check_memory(MESSAGE_BYTES * messages + read.map(cached).max().unwrap_or(0))
     }
 
     /// Number of messages of each address, dead-letter queues included.

@@ -73,6 +73,7 @@ pub use swarmmq_overlay::routing::replay;
 pub use self::{
     journal::JournalReader,
     keyring::is_exposed,
+    memory::free_memory_bytes,
     restore::{RestorePlan, RestoredDisk},
 };
 

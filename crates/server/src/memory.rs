@@ -7,19 +7,32 @@ use rustix::process::{Resource, getrlimit};
 
 /// The limit in bytes. `None`: the system tells of none. Cost: reads a few small files.
 pub(crate) fn limit_bytes() -> Option<u64> {
-    // A system that lacks one of the files has no such limit.
-    let read = |path: &Path| fs::read_to_string(path).ok();
-    least(&read, getrlimit(Resource::Data).current, getrlimit(Resource::As).current)
+    least(&read_file, getrlimit(Resource::Data).current, getrlimit(Resource::As).current)
+}
+
+/// Bytes of memory that this process can still take: what it has left of its limit, unless the
+/// machine has less. `None`: the system does not tell. Cost: reads a few small files.
+pub fn free_memory_bytes() -> Option<u64> {
+    let used = bytes_in(&read_file, "/proc/self/status", "RssAnon:").unwrap_or(0);
+    let left = limit_bytes().map(|limit| limit.saturating_sub(used));
+    left.into_iter().chain(bytes_in(&read_file, "/proc/meminfo", "MemAvailable:")).min()
 }
 
 type Read<'a> = &'a dyn Fn(&Path) -> Option<String>;
 
+/// A system that lacks one of the files has no such limit.
+fn read_file(path: &Path) -> Option<String> {
+    fs::read_to_string(path).ok()
+}
+
+fn bytes_in(read: Read<'_>, path: &str, name: &str) -> Option<u64> {
+    let text = read(Path::new(path))?;
+    let value = text.lines().find_map(|line| line.strip_prefix(name))?;
+    value.trim().strip_suffix(" kB")?.parse::<u64>().ok().map(|kib| kib << 10)
+}
+
 fn least(read: Read<'_>, data: Option<u64>, address_space: Option<u64>) -> Option<u64> {
-    let field = |path: &str, name: &str| {
-        let text = read(Path::new(path))?;
-        let value = text.lines().find_map(|line| line.strip_prefix(name))?;
-        value.trim().strip_suffix(" kB")?.parse::<u64>().ok().map(|kib| kib << 10)
-    };
+    let field = |path, name| bytes_in(read, path, name);
     // Code, and what the allocator has reserved for threads, use addresses without holding data.
     let usable = |limit: u64| {
         let [all, data] = ["VmSize:", "VmData:"].map(|name| field("/proc/self/status", name));

@@ -8,6 +8,7 @@ use serde_json::{Value, json};
 use swarmmq_admin::group::size;
 use swarmmq_backup::{CopyError, Error, Manifest, Options, Repository};
 use swarmmq_client::AdminRequest;
+use swarmmq_server::free_memory_bytes;
 
 use crate::support::{
     backup_key::{self, Trust},
@@ -67,15 +68,17 @@ pub(crate) enum BackupCommand {
 pub(crate) async fn run(command: &BackupCommand, target: &Target, as_json: bool) -> Outcomes<u8> {
     match command {
         BackupCommand::Create { to, full } => create(to, *full, target, as_json).await?,
-        BackupCommand::Ls { from } => list(&Repository::open(from, false)?, as_json).await?,
+        BackupCommand::Ls { from } => {
+            list(&Repository::open(from, false, free_memory_bytes)?, as_json).await?
+        }
         BackupCommand::Verify { from, backup, trust } => {
-            let repository = Repository::open(from, false)?;
+            let repository = Repository::open(from, false, free_memory_bytes)?;
             let keys = trust.keys(target, None, true).await?;
             verify(&repository.trusting(keys), *backup, as_json).await?
         }
         BackupCommand::Prune { from, keep, dry_run, consent } => {
             let now = parse::now();
-            let repository = Repository::open(from, false)?;
+            let repository = Repository::open(from, false, free_memory_bytes)?;
             if !dry_run && consent.is_needed() {
                 let (all, old) =
                     (repository.numbers().await?, repository.prune(now, *keep, true).await?);
@@ -118,7 +121,8 @@ async fn create(location: &str, is_full: bool, target: &Target, as_json: bool) -
     };
     // The storage library creates files with the mode that the mask leaves.
     rustix::process::umask(rustix::fs::Mode::from_raw_mode(0o077));
-    let repository = Repository::open(location, true)?.trusting(Some(vec![key.clone()]));
+    let repository =
+        Repository::open(location, true, free_memory_bytes)?.trusting(Some(vec![key.clone()]));
     if !repository.has_conditional_writes().await? {
         note(
             "warning: this service ignores conditional writes: never run two `backup create` at the same time",
@@ -254,6 +258,11 @@ impl From<Error> for Failure {
                 7,
                 "backup_storage",
                 "check permissions and free space; for s3:// the bucket and the AWS_* variables (docs/operate/backup.md)".into(),
+            ),
+            Error::Memory { .. } => (
+                6,
+                "memory_full",
+                "run this with more memory: about 250 bytes for each message (docs/operate/backup.md)".into(),
             ),
             Error::Empty(_) => (
                 7,

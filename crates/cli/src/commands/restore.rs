@@ -31,6 +31,7 @@ use swarmmq_protocol::{
     time::format_duration,
 };
 use swarmmq_seal::{Opened, Opener};
+use swarmmq_server::free_memory_bytes;
 
 use crate::support::{
     backup_key::Trust,
@@ -93,13 +94,14 @@ pub(crate) struct RestoreArgs {
 
 /// Runs `restore`.
 pub(crate) async fn run(args: &RestoreArgs, target: &Target, as_json: bool) -> Outcomes<u8> {
-    let repository = Repository::open(&args.from, false)?;
+    let repository = Repository::open(&args.from, false, free_memory_bytes)?;
     let keys = args.trust.keys(target, args.config.as_deref(), args.dry_run).await?;
     let repository = repository.trusting(keys);
     let point = match args.address.as_ref().filter(|_| args.before_deletion) {
         Some(address) => repository.before_deletion(address, args.group.as_ref(), args.at).await?,
         None => repository.restore_point(args.backup, args.at, parse::now()).await?,
     };
+    point.check_memory(args.address.as_ref())?;
     warn_of_gap(&point.gap);
     let (number, time) = (point.manifest.number, rfc3339(point.time));
     let mut result = json!({
@@ -234,7 +236,12 @@ struct Stored {
 impl Stored {
     /// Reads the address and its dead letters. If those are the `source`, one that is there says
     /// nothing about another group's letter of the same message: only `follows_moves` reads them.
-    async fn read(&mut self, source: &Address, follows_moves: bool) -> Outcomes<()> {
+    async fn read(
+        &mut self,
+        backups: &Repository,
+        source: &Address,
+        follows_moves: bool,
+    ) -> Outcomes<()> {
         let (client, name) = (&self.client, &self.address);
         let dead = name.dead_letter().filter(|dead| dead != source || follows_moves);
         // In the order in which a message moves, so that none is missed on its way.
@@ -247,6 +254,7 @@ impl Stored {
         }
         for mut peeking in parts {
             while let Some(page) = peeking.next_page().await? {
+                backups.check_memory(0)?;
                 for message in page {
                     let message = message?;
                     let place = (message.offset.0, !message.dead_reason.is_empty());
@@ -434,7 +442,7 @@ impl Source<'_> {
         let mut duplicates = self.publish_all(client, purpose).await?;
         if !duplicates.is_empty() {
             // A message of this run is a duplicate too if its first response was lost.
-            self.present.read(self.address, self.follows_moves).await?;
+            self.present.read(self.point.repository, self.address, self.follows_moves).await?;
             duplicates.retain(|(_, receipt)| !self.present.ids.contains_key(&receipt.id));
         }
         let (there, gone): (Vec<_>, Vec<_>) =
@@ -497,7 +505,7 @@ async fn restore_address(
         is_in_use = !is_unfinished(&info.settings);
         // What a deletion has taken cannot have moved since.
         follows_moves = point.undone.is_none() && groups.len().max(info.groups.len()) <= 1;
-        present.read(address, follows_moves).await?;
+        present.read(point.repository, address, follows_moves).await?;
         readers.extend(info.groups.iter().map(|group| group.name.to_string()));
     }
     let (group, omits_settled) = (args.group.as_ref(), is_in_use);

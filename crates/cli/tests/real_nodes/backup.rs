@@ -77,6 +77,27 @@ fn restored(old: &Dev, nodes: u16, more: &[&str]) -> Dev {
 }
 
 #[test]
+fn a_command_that_lacks_memory_is_refused_and_changes_nothing() {
+    let dev = Dev::up_with(1, &["--shards", "1"]);
+    send(&dev, 0..3);
+    json(&dev, "backup create --to backups");
+    let before = files(&dev.path("backups"));
+    for line in [
+        "backup create --to backups",
+        "backup verify --from backups",
+        "restore --from backups --dry-run",
+        "restore --from backups --address orders --as copy",
+    ] {
+        let mut shell = Command::new("sh");
+        shell.args(["-c", &format!("ulimit -d 32768 && exec \"$0\" {line}")]).arg(&dev.program);
+        shell.current_dir(dev.path(".")).env("XDG_CONFIG_HOME", dev.path("config"));
+        fails(&shell.output().unwrap(), 6, &["more than this process has left", "more memory"]);
+    }
+    assert_eq!(files(&dev.path("backups")), before);
+    fails(&run(&dev, "address info copy"), 1, &["no such address"]);
+}
+
+#[test]
 fn a_new_cluster_has_the_messages_groups_and_principals_of_the_chosen_moment() {
     let old = Dev::up_with(3, &["--shards", "4", "--insecure-plaintext"]);
     json(&old, "address create orders --attempts 7");

@@ -75,7 +75,8 @@ impl Story {
     fn begin(&mut self) -> Vec<ExportStep> {
         let after = self.download.image().map(Image::last_entry);
         let ExportPart { export, bytes, .. } = self.export(ExportStep::Begin { after }).unwrap();
-        let reads = self.download.begin(bytes).unwrap();
+        self.download.begin(bytes).unwrap();
+        let reads = self.download.reads().unwrap();
         reads.into_iter().map(|ranges| ExportStep::Read { export, ranges }).collect()
     }
 
@@ -122,6 +123,20 @@ impl Story {
             .map(|one| one.cut_from(self.file(one.place.segment)).map(|_| one.offset));
         checked.collect::<Result<_, _>>().unwrap()
     }
+}
+
+/// Found bug: each export kept a copy of the index, and four of them could kill their node.
+#[test]
+fn an_export_shares_the_packed_index_with_its_leader() {
+    let mut story = Story::new(1);
+    story.publish(60);
+    let shard = story.shard;
+    let shard = story.leader().shard(shard).unwrap();
+    let (pieces, _) = shard.listing(0, None);
+    let chunks = Vec::from_iter(shard.data().packed().map(|it| it.encoded().0.as_ptr()));
+    assert!(!chunks.is_empty());
+    assert!(chunks.iter().all(|chunk| pieces.iter().any(|piece| piece.as_ptr() == *chunk)));
+    story.back_up();
 }
 
 #[test]

@@ -118,7 +118,12 @@ impl ReplicaState {
 
     /// Encodes the state with payload positions, for [`ReplicaState::read`].
     pub fn to_bytes(&self) -> Vec<u8> {
-        self.encode(Form::Whole).into()
+        self.to_pieces().concat()
+    }
+
+    /// The same bytes in pieces. Cost: O(chunks), and all that is not packed.
+    pub(crate) fn to_pieces(&self) -> Vec<Bytes> {
+        self.data.pieces_after(self.encode_head())
     }
 
     /// Encodes the state for [`ReplicaState::read_logged`] on this node.
@@ -134,12 +139,17 @@ impl ReplicaState {
     }
 
     fn encode(&self, form: Form) -> BytesMut {
+        let mut out = self.encode_head();
+        self.data.put(&mut out, form);
+        out
+    }
+
+    fn encode_head(&self) -> BytesMut {
         let mut out = BytesMut::new();
         out.put_u8(self.format);
         self.applied.put(&mut out);
         self.membership.put(&mut out);
         self.catalog.put(&mut out);
-        self.data.put(&mut out, form);
         out
     }
 

@@ -29,7 +29,7 @@ const PART_BYTES: usize = 1 << 20;
 #[derive(Debug)]
 pub(super) struct Export {
     shard: ShardIndex,
-    listing: Bytes,
+    listing: Vec<Bytes>,
     /// The log stays from this segment on: it holds what is listed, and all later entries.
     pub(super) oldest_segment: u32,
     used_at: Instant,
@@ -74,6 +74,19 @@ fn respond(cx: &mut Context, requester: Requester, part: Result<ExportPart, Code
     let response = part.map_or_else(Response::Refused, |part| Response::Found(part.to_bytes()));
     // Settlements and deliveries go first.
     cx.respond(requester, Class::Publish, response);
+}
+
+/// Up to `length_max` bytes of `pieces` after the first `from`, and whether more follow. `None`:
+/// they are shorter than `from`.
+fn cut(pieces: &[Bytes], mut from: usize, length_max: usize) -> Option<(Bytes, bool)> {
+    let left = pieces.iter().map(Bytes::len).sum::<usize>().checked_sub(from)?;
+    let mut part = BytesMut::with_capacity(left.min(length_max));
+    for piece in pieces {
+        let rest = piece.get(from..).unwrap_or_default();
+        part.extend_from_slice(&rest[..rest.len().min(length_max - part.len())]);
+        from = from.saturating_sub(piece.len());
+    }
+    Some((part.freeze(), left > length_max))
 }
 
 impl Storage {
@@ -134,12 +147,9 @@ impl Storage {
 
     fn listing_part(&mut self, now: Instant, export: u64, from: u64) -> Result<ExportPart, Code> {
         let listing = &self.use_export(now, export)?.listing;
-        let from = usize::try_from(from)
-            .ok()
-            .filter(|from| *from <= listing.len())
-            .ok_or(Code::Malformed)?;
-        let to = listing.len().min(from + PART_BYTES);
-        Ok(ExportPart { export, has_more: to < listing.len(), bytes: listing.slice(from..to) })
+        let part = usize::try_from(from).ok().and_then(|from| cut(listing, from, PART_BYTES));
+        let (bytes, has_more) = part.ok_or(Code::Malformed)?;
+        Ok(ExportPart { export, has_more, bytes })
     }
 
     fn read_export(&mut self, now: Instant, read: ExportRead) -> Result<(), Code> {
@@ -166,5 +176,20 @@ impl Storage {
     /// Ends the exports that are not used any more.
     pub(super) fn expire_exports(&mut self, now: Instant) {
         self.exports.retain(|_, export| now.since(export.used_at) < IDLE_TIME_MAX);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_part_of_a_listing_can_begin_and_end_anywhere() {
+        let (whole, pieces) = ("abcdefgh", ["abc", "", "d", "efgh"].map(Bytes::from));
+        for (from, length) in (0..=8).flat_map(|from| (1..10).map(move |length| (from, length))) {
+            let expected = (whole[from..8.min(from + length)].into(), from + length < 8);
+            assert_eq!(cut(&pieces, from, length), Some(expected));
+        }
+        assert_eq!(cut(&pieces, 9, 1), None);
     }
 }

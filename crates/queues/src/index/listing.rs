@@ -10,12 +10,19 @@ use swarmmq_protocol::{
     time::WallTime,
 };
 
-use super::{MessageIndex, sorted::Entry};
+use super::{
+    MessageIndex,
+    sorted::{Entry, Loader},
+};
 use crate::message::Message;
 
 /// Bits of a sort key below its [`List`].
 const VALUE_BITS: u32 = 60;
 const VALUE_MAX: u64 = (1 << VALUE_BITS) - 1;
+/// Bits of a sort key for the hash of a key. Two for its priority are above them.
+const KEY_BITS: u32 = 36;
+/// The same for [`Listing::DistinctKeys`].
+const DISTINCT_KEY_BITS: u32 = 28;
 
 static MULTIPLIER: OnceLock<u128> = OnceLock::new();
 
@@ -67,6 +74,25 @@ impl List {
     }
 }
 
+/// The lists of an index, while its messages are read.
+#[derive(Debug)]
+pub(crate) struct Lists {
+    pub(super) listing: Listing,
+    pub(super) loader: Loader,
+}
+
+impl Lists {
+    pub(crate) fn new(listing: Listing) -> Self {
+        let hash_bits = if listing == Listing::Keys { KEY_BITS + 2 } else { DISTINCT_KEY_BITS };
+        Self { listing, loader: Loader::new(hash_bits) }
+    }
+
+    #[inline]
+    pub(crate) fn add(&mut self, offset: u64, message: &Message) {
+        self.listing.each_entry(offset, message, |entry| self.loader.add(entry));
+    }
+}
+
 impl Listing {
     /// `None`: keys are not listed.
     #[inline]
@@ -74,8 +100,8 @@ impl Listing {
         let hash = scatter(u128::from_le_bytes(key.0));
         match self {
             Self::Nothing | Self::Times => None,
-            Self::Keys => Some((hash >> 92) as u64 | (priority as u64) << 36),
-            Self::DistinctKeys => Some((hash >> 100) as u64),
+            Self::Keys => Some((hash >> (128 - KEY_BITS)) as u64 | (priority as u64) << KEY_BITS),
+            Self::DistinctKeys => Some((hash >> (128 - DISTINCT_KEY_BITS)) as u64),
         }
         .map(|value| List::Key.sort_key(value))
     }

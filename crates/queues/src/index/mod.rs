@@ -22,6 +22,7 @@ use std::{
 use swarmmq_codec::counts::Step;
 use swarmmq_protocol::{delivery::Priority, id::KeyHash};
 
+pub(crate) use self::listing::Lists;
 pub use self::{
     listing::{Listing, scatter_keys},
     packed::Packed,
@@ -200,21 +201,25 @@ impl MessageIndex {
 
     /// Makes its lists anew. Cost: that of sorting the messages that are not plain.
     pub(crate) fn list(&mut self, listing: Listing) {
-        (self.listing, self.sorted) = (listing, SortedSet::default());
-        self.sorted = SortedSet::of(self.entries());
+        self.sorted = SortedSet::default();
+        let mut lists = Lists::new(listing);
+        self.each_listed(|offset, message| lists.add(offset, message));
+        self.set_lists(lists);
     }
 
-    fn entries(&self) -> Vec<sorted::Entry> {
-        let mut entries = Vec::new();
-        let mut add =
-            |offset, it: &Message| self.listing.each_entry(offset, it, |it| entries.push(it));
+    /// Takes lists that have seen all its messages.
+    pub(crate) fn set_lists(&mut self, lists: Lists) {
+        (self.listing, self.sorted) = (lists.listing, lists.loader.finish());
+    }
+
+    /// Shows `each` the messages that a list can have, and some others.
+    fn each_listed(&self, mut each: impl FnMut(u64, &Message)) {
         for chunk in self.chunks() {
             match chunk {
-                Chunk::Open(all) => all.iter().for_each(|(offset, it)| add(*offset, it)),
-                Chunk::Packed(packed) => packed.each_listed(&mut add),
+                Chunk::Open(all) => all.iter().for_each(|(offset, it)| each(*offset, it)),
+                Chunk::Packed(packed) => packed.each_listed(&mut each),
             }
         }
-        entries
     }
 
     /// Takes the lists of an index with the same packed chunks and no others, and adds its open
@@ -241,7 +246,8 @@ impl MessageIndex {
 
     /// Asserts that lists and counts follow from the messages. Cost: O(messages).
     pub(crate) fn check(&self) {
-        let (mut entries, mut counts) = (self.entries(), Counts::default());
+        let (mut entries, mut counts) = (Vec::new(), Counts::default());
+        self.each_listed(|offset, it| self.listing.each_entry(offset, it, |it| entries.push(it)));
         entries.sort_unstable();
         assert!(self.sorted.iter_from((0, 0), u64::MAX).eq(entries), "the lists of an index");
         self.iter().for_each(|(offset, message)| counts.count(offset, &message, 1));

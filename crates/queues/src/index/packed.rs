@@ -434,7 +434,12 @@ impl Packed {
     }
 
     /// Checks all records, so that no later access can fail.
-    pub fn read(bytes: Bytes, has_places: bool, deleted: &[u64]) -> Result<Self, DecodeError> {
+    ///
+    /// * `each`: sees its messages, also before an error.
+    pub(crate) fn read(
+        (bytes, has_places, deleted): (Bytes, bool, &[u64]),
+        mut each: impl FnMut(u64, &Message),
+    ) -> Result<Self, DecodeError> {
         let mut chunk = Self { bytes: bytes.clone(), ..Self::empty(has_places) };
         let (mut r, mut record) = (Reader::new(&bytes[..]), Record::default());
         let (mut heads, mut before) = (Vec::new(), None);
@@ -463,8 +468,11 @@ impl Packed {
             record.write_to(&mut message, has_places)?;
             chunk.add(record.offset, &message);
             chunk.add_id(&message, record.head, &mut before);
+            if deleted.binary_search(&record.offset).is_err() {
+                each(record.offset, &message);
+            }
         }
-        if chunk.records == 0 {
+        if chunk.records == 0 || !deleted.is_sorted() {
             return Err(MALFORMED);
         }
         deleted.iter().try_for_each(|offset| chunk.delete(*offset).map(drop)).ok_or(MALFORMED)?;
@@ -571,7 +579,7 @@ impl Packed {
         self.mirror = left.next();
     }
 
-    /// The arguments of [`Packed::read`].
+    /// Its bytes, whether their positions are those of this replica, and the deleted offsets.
     pub fn encoded(&self) -> (&Bytes, bool, &[u64]) {
         (&self.bytes, self.has_places, &self.deleted)
     }

@@ -22,6 +22,12 @@ const SPARSE_ENTRIES: usize = PAGE_ENTRIES / 8;
 const SPARE_ENTRIES: usize = 8;
 /// Pages in one step of a sweep, which takes about 2 ms. Tests need several steps for small sets.
 const SWEPT_PAGES: usize = if cfg!(test) { 2 } else { 256 };
+/// Entries from which on a [`Loader`] uses buckets.
+const BUCKETED_MIN: usize = if cfg!(test) { 8 } else { 4096 };
+/// Highest bits of a hash, which choose its bucket.
+const BUCKET_BITS: u32 = 10;
+/// Bits for the offset of an entry in a bucket. The others have the rest of its hash.
+const BUCKETED_OFFSET_BITS: u32 = 36;
 
 /// At least one entry. Each is a number of `width` bytes: the distance of its key from that of
 /// `base`, and in the low `offset_bits` the distance of its offset.
@@ -32,6 +38,7 @@ struct Page {
     offset_max: u64,
     offset_bits: u8,
     width: u8,
+    len: u16,
     bytes: Vec<u8>,
 }
 
@@ -52,7 +59,8 @@ impl Page {
         // Offsets only rise, so they get the bits that are left over.
         let offset_bits = (8 * width - key_bits).min(u64::BITS) as u8;
         let bytes = Vec::with_capacity(entries.len() * width as usize);
-        let mut page = Self { base, offset_max, offset_bits, width: width as u8, bytes };
+        let len = entries.len() as u16;
+        let mut page = Self { base, offset_max, offset_bits, width: width as u8, len, bytes };
         for entry in entries {
             let number = page.number_of(*entry).expect("the page is wide enough");
             page.bytes.extend_from_slice(&number.to_le_bytes()[..width as usize]);
@@ -71,34 +79,42 @@ impl Page {
 
     #[inline]
     fn len(&self) -> usize {
-        self.bytes.len() / usize::from(self.width)
+        self.len.into()
+    }
+
+    #[inline]
+    fn number(&self, at: usize) -> u128 {
+        let width = usize::from(self.width);
+        let rest = &self.bytes[at * width..];
+        match rest.first_chunk() {
+            Some(bytes) => u128::from_le_bytes(*bytes) & u128::MAX >> (128 - 8 * width),
+            None => rest[..width].iter().rev().fold(0, |all, byte| all << 8 | u128::from(*byte)),
+        }
     }
 
     #[inline]
     fn get(&self, at: usize) -> Entry {
-        let width = usize::from(self.width);
-        let rest = &self.bytes[at * width..];
-        let number = match rest.first_chunk() {
-            Some(bytes) => u128::from_le_bytes(*bytes) & u128::MAX >> (128 - 8 * width),
-            None => rest[..width].iter().rev().fold(0, |all, byte| all << 8 | u128::from(*byte)),
-        };
+        let number = self.number(at);
         let offset = number & ((1 << self.offset_bits) - 1);
         (self.base.0 + (number >> self.offset_bits) as u64, self.base.1 + offset as u64)
     }
 
-    /// Where `entry` is, or belongs.
-    #[inline]
-    fn search(&self, entry: Entry) -> Result<usize, usize> {
-        let (mut low, mut high) = (0, self.len());
-        while low < high {
-            let middle = low.midpoint(high);
-            match self.get(middle).cmp(&entry) {
-                std::cmp::Ordering::Less => low = middle + 1,
-                std::cmp::Ordering::Equal => return Ok(middle),
-                std::cmp::Ordering::Greater => high = middle,
-            }
+    /// Number of its entries below `entry`.
+    ///
+    /// A page of a backlog is in no cache, so each step has three loads that do not wait for each
+    /// other. Source: "k-ary search on modern processors", Schlegel, Gemulla and Lehner, 2009.
+    fn rank(&self, (key, offset): Entry) -> usize {
+        let Some(key) = key.checked_sub(self.base.0) else { return 0 };
+        let offset = u128::from(offset.saturating_sub(self.base.1)).min(1 << self.offset_bits);
+        let bound = (u128::from(key) << self.offset_bits).saturating_add(offset);
+        let below = |at: usize| usize::from(self.number(at) < bound);
+        let (mut low, mut count) = (0, self.len());
+        while count >= 4 {
+            let part = count / 4;
+            low += part * (1..4).map(|it| below(low + it * part - 1)).sum::<usize>();
+            count -= 3 * part;
         }
-        Err(low)
+        low + (low..low + count).map(below).sum::<usize>()
     }
 
     fn iter_from(&self, at: usize) -> impl Iterator<Item = Entry> {
@@ -117,13 +133,14 @@ impl Page {
         self.bytes.resize(end + width, 0);
         self.bytes.copy_within(at * width..end, (at + 1) * width);
         self.bytes[at * width..][..width].copy_from_slice(&number.to_le_bytes()[..width]);
-        self.offset_max = self.offset_max.max(entry.1);
+        (self.offset_max, self.len) = (self.offset_max.max(entry.1), self.len + 1);
         true
     }
 
     fn remove(&mut self, at: usize) {
         let width = usize::from(self.width);
         self.bytes.drain(at * width..(at + 1) * width);
+        self.len -= 1;
         if self.bytes.capacity() - self.bytes.len() > SPARSE_ENTRIES * width {
             self.bytes.shrink_to(self.bytes.len() + SPARE_ENTRIES * width);
         }
@@ -143,18 +160,11 @@ pub(crate) struct SortedSet {
 }
 
 impl SortedSet {
-    /// The set of entries that all differ. Cost: that of sorting them.
-    pub(crate) fn of(mut entries: Vec<Entry>) -> Self {
-        entries.sort_unstable_by_key(|(key, offset)| u128::from(*key) << 64 | u128::from(*offset));
-        let pages = entries.chunks(PAGE_ENTRIES - SPARSE_ENTRIES).map(|it| (it[0], Page::of(it)));
-        Self { pages: pages.collect(), ..Self::default() }
-    }
-
     /// The entries from `first` on whose keys are not above `key_max`, in order.
     #[inline]
     pub(crate) fn iter_from(&self, first: Entry, key_max: u64) -> impl Iterator<Item = Entry> {
         let page = self.pages.range(..=first).next_back().map(|(_, page)| page);
-        let own = page.map(|page| page.iter_from(page.search(first).unwrap_or_else(|at| at)));
+        let own = page.map(|page| page.iter_from(page.rank(first)));
         // Most searches end in their first page.
         let later = std::iter::once(()).flat_map(move |()| {
             let pages = self.pages.range((Bound::Excluded(first), Bound::Unbounded));
@@ -178,7 +188,8 @@ impl SortedSet {
             self.pages.insert((0, 0), Page::of(&[entry]));
             return;
         };
-        let at = page.search(entry).expect_err("an entry is inserted once");
+        let at = page.rank(entry);
+        assert!(page.iter_from(at).next() != Some(entry), "an entry is inserted once");
         if page.insert(at, entry) {
             return;
         }
@@ -198,7 +209,9 @@ impl SortedSet {
     pub(crate) fn remove(&mut self, entry: Entry) {
         let mut pages = self.pages.range_mut(..=entry).rev();
         let (&bound, page) = pages.next().expect("the entry is in a page");
-        page.remove(page.search(entry).expect("the entry was inserted"));
+        let at = page.rank(entry);
+        assert!(page.iter_from(at).next() == Some(entry), "the entry was inserted");
+        page.remove(at);
         let count = page.len();
         if count >= SPARSE_ENTRIES {
             return;
@@ -253,6 +266,66 @@ impl SortedSet {
     }
 }
 
+/// Makes a set of entries that all differ, and come in any order.
+///
+/// Millions of hashes sort faster, and in half the memory, if their highest bits first
+/// divide them into buckets that fit the processor's cache.
+#[derive(Debug)]
+pub(crate) struct Loader {
+    /// The keys below 2 to this power are hashes.
+    hash_bits: u32,
+    /// Each entry as the rest of its hash, and its distance from the offset of the first.
+    buckets: Vec<Vec<u64>>,
+    others: Vec<Entry>,
+}
+
+impl Loader {
+    pub(crate) fn new(hash_bits: u32) -> Self {
+        assert!(hash_bits <= BUCKET_BITS + u64::BITS - BUCKETED_OFFSET_BITS, "an entry fits");
+        Self { hash_bits, buckets: Vec::new(), others: Vec::new() }
+    }
+
+    fn rest_bits(&self) -> u32 {
+        self.hash_bits.saturating_sub(BUCKET_BITS)
+    }
+
+    #[inline]
+    pub(crate) fn add(&mut self, entry @ (key, offset): Entry) {
+        let distance = self.others.first().map_or(0, |(_, first)| offset.wrapping_sub(*first));
+        let fits = key >> self.hash_bits == 0 && distance >> BUCKETED_OFFSET_BITS == 0;
+        if !fits || self.others.len() < BUCKETED_MIN {
+            return self.others.push(entry);
+        }
+        self.buckets.resize_with(1 << BUCKET_BITS, Vec::new);
+        let (bucket, rest) = (key >> self.rest_bits(), key % (1 << self.rest_bits()));
+        self.buckets[bucket as usize].push(rest << BUCKETED_OFFSET_BITS | distance);
+    }
+
+    pub(crate) fn finish(self) -> SortedSet {
+        let (rest_bits, Self { hash_bits, buckets, mut others }) = (self.rest_bits(), self);
+        let first = others.first().map_or(0, |(_, first)| *first);
+        others.sort_unstable_by_key(|(key, offset)| u128::from(*key) << 64 | u128::from(*offset));
+        let is_among_buckets = |(key, _): &Entry| !buckets.is_empty() && key >> hash_bits == 0;
+        let (among, after) = others.split_at(others.partition_point(is_among_buckets));
+        let hashed = buckets.into_iter().zip(0..).flat_map(|(mut all, bucket): (_, u64)| {
+            all.sort_unstable();
+            all.into_iter().map(move |it| {
+                let offset = first.wrapping_add(it % (1 << BUCKETED_OFFSET_BITS));
+                (bucket << rest_bits | it >> BUCKETED_OFFSET_BITS, offset)
+            })
+        });
+        let (mut all, mut some) = (hashed.chain(after.iter().copied()), Vec::new());
+        let pages = std::iter::from_fn(|| {
+            some.clear();
+            some.extend(all.by_ref().take(PAGE_ENTRIES - SPARSE_ENTRIES));
+            some.first().map(|bound| (*bound, Page::of(&some)))
+        });
+        let mut set = SortedSet { pages: pages.collect(), ..SortedSet::default() };
+        among.iter().for_each(|entry| set.insert(*entry));
+        set
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use std::collections::BTreeSet;
@@ -283,7 +356,11 @@ mod tests {
                     set.remove_offsets(gone[gone.len() - 2..].to_vec());
                 } else if step == 11_000 {
                     assert!(!set.has_hidden());
-                    set = SortedSet::of(plain.iter().rev().copied().collect());
+                    let mut loader = Loader::new(33);
+                    let mut all = Vec::from_iter(plain.iter().copied());
+                    all.sort_by_key(|(key, offset)| mix(key ^ offset));
+                    all.into_iter().for_each(|entry| loader.add(entry));
+                    set = loader.finish();
                 } else if step % 40 == 0 && set.has_hidden() {
                     set.sweep();
                 }

@@ -144,10 +144,12 @@ fn changed_bytes_are_refused_or_can_be_used() {
     for bit in 0..bytes.len() * 8 {
         let mut changed = bytes.to_vec();
         changed[bit / 8] ^= 1 << (bit % 8);
-        if let Ok(packed) = Packed::read(changed.into(), true, &[3]) {
+        if let Ok(packed) = Packed::read((changed.into(), true, &[3]), |_, _| {}) {
             assert_eq!(packed.iter_from(0).count(), packed.len());
         }
     }
-    assert!(Packed::read(bytes, true, &[3, 3]).is_err());
-    assert!(Packed::read(Default::default(), true, &[0]).is_err());
+    for (bytes, deleted) in [(bytes.clone(), [3, 3]), (bytes, [4, 3]), (Default::default(), [0, 1])]
+    {
+        assert!(Packed::read((bytes, true, &deleted), |_, _| {}).is_err());
+    }
 }

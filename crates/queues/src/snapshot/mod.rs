@@ -14,7 +14,7 @@ use self::portable::Chunks;
 use crate::{
     bug::Bugs,
     dedup_keys::Table,
-    index::{Chunk, Listing, MessageIndex, Packed},
+    index::{Chunk, Listing, Lists, MessageIndex, Packed},
     message::Message,
     owner::Owner,
     payload::{NOWHERE, Position, crc32c},
@@ -50,6 +50,9 @@ pub type ReadLog<'a> = dyn FnMut(Position, u32) -> Result<Bytes, String> + 'a;
 
 /// Reads the chunk with this position, length and CRC32C.
 type ReadStored<'a> = dyn FnMut(Position, u32, u32) -> Option<Bytes> + 'a;
+
+/// Appends the bytes of a packed chunk.
+type PutChunk<'a> = dyn FnMut(&mut BytesMut, &Bytes) + 'a;
 
 /// Where the chunk for a [`CHUNK_FOLLOWS`] comes from.
 enum ChunkSource<'a, 'b> {
@@ -144,11 +147,24 @@ impl State {
 
     /// Appends the state. Cost: O(state), but O(1) for a packed chunk that is only named.
     pub fn put(&self, out: &mut BytesMut, form: Form) {
+        self.put_with(out, form, &mut |out, chunk| out.extend_from_slice(chunk));
+    }
+
+    /// The bytes of `out`, and then the state in [`Form::Whole`]. The pieces share the packed
+    /// chunks. Cost: O(chunks), and all that is not packed.
+    pub fn pieces_after(&self, mut out: BytesMut) -> Vec<Bytes> {
+        let mut pieces = Vec::new();
+        self.put_with(&mut out, Form::Whole, &mut |out, chunk| {
+            pieces.extend([out.split().freeze(), chunk.clone()]);
+        });
+        pieces.push(out.freeze());
+        pieces
+    }
+
+    fn put_with(&self, out: &mut BytesMut, form: Form, chunks: &mut PutChunk<'_>) {
         let bytes = |chunk: &Chunk| match chunk {
             Chunk::Open(messages) => messages.len() * 64,
-            Chunk::Packed(packed) if matches!(form, Form::Whole | Form::Canonical) => {
-                32 + packed.encoded().0.len()
-            }
+            Chunk::Packed(packed) if form == Form::Canonical => packed.encoded().0.len(),
             Chunk::Packed(_) => 32,
         };
         let bytes: usize = self.indexes().flat_map(MessageIndex::chunks).map(bytes).sum();
@@ -160,31 +176,31 @@ impl State {
         for (address, Table { window, stubs }) in &self.dedup_keys.tables {
             address.put(out);
             window.put(out);
-            put_index(out, stubs, form);
+            put_index(out, stubs, form, chunks);
         }
         put_number(out, self.queues.len() as u64);
-        self.queues.values().for_each(|queue| put_queue(out, queue, form));
+        self.queues.values().for_each(|queue| put_queue(out, queue, form, chunks));
     }
 }
 
-fn put_queue(out: &mut BytesMut, queue: &Queue, form: Form) {
+fn put_queue(out: &mut BytesMut, queue: &Queue, form: Form, chunks: &mut PutChunk<'_>) {
     queue.address.put(out);
     (queue.revision, queue.order, queue.shards, queue.moved).put(out);
     queue.copied_below.put(out);
     queue.settings.put(out);
-    put_index(out, &queue.messages, form);
-    put_index(out, &queue.delayed, form);
+    put_index(out, &queue.messages, form, chunks);
+    put_index(out, &queue.delayed, form, chunks);
     queue.groups.put(out);
 }
 
-fn put_index(out: &mut BytesMut, index: &MessageIndex, form: Form) {
+fn put_index(out: &mut BytesMut, index: &MessageIndex, form: Form, chunks: &mut PutChunk<'_>) {
     let whole = |chunk| Chunk::packed(chunk).filter(|_| form != Form::Canonical);
     let in_chunks: usize = index.chunks().filter_map(whole).map(|it| it.len() - 1).sum();
     put_number(out, (index.len() - in_chunks) as u64);
     let mut head = None;
     for chunk in index.chunks() {
         match whole(chunk) {
-            Some(packed) => put_chunk(out, packed, form),
+            Some(packed) => put_chunk(out, packed, form, chunks),
             None => {
                 chunk.iter_from(0).for_each(|it| put_message(out, it.0, &it.1, form, &mut head))
             }
@@ -217,7 +233,7 @@ fn put_message(
     message.put_details(out, offset);
 }
 
-fn put_chunk(out: &mut BytesMut, packed: &Packed, form: Form) {
+fn put_chunk(out: &mut BytesMut, packed: &Packed, form: Form, chunks: &mut PutChunk<'_>) {
     out.put_u64(CHUNK_FOLLOWS);
     if form == Form::Portable {
         return;
@@ -225,23 +241,29 @@ fn put_chunk(out: &mut BytesMut, packed: &Packed, form: Form) {
     let (bytes, has_places, deleted) = packed.encoded();
     let stored = packed.stored.filter(|_| form == Form::Logged);
     (has_places, deleted.to_vec(), stored).put(out);
+    put_number(out, bytes.len() as u64);
     match stored {
-        Some(_) => (bytes.len() as u32, packed.mirror).put(out),
-        None => bytes.put(out),
+        Some(_) => packed.mirror.put(out),
+        None => chunks(out, bytes),
     }
 }
 
-fn read_chunk(r: &mut Reader, stored: &mut ReadStored<'_>) -> Result<Packed, DecodeError> {
+fn read_chunk(
+    r: &mut Reader,
+    stored: &mut ReadStored<'_>,
+    lists: &mut Lists,
+) -> Result<Packed, DecodeError> {
     let (has_places, deleted, named): (bool, Vec<u64>, Option<(Position, u32)>) = Field::read(r)?;
+    let mut read = |bytes| Packed::read((bytes, has_places, &deleted), |at, it| lists.add(at, it));
     let Some((place, crc)) = named else {
         // A copy, because the chunk would keep the whole snapshot in memory.
-        return Packed::read(Bytes::copy_from_slice(&Bytes::read(r)?), has_places, &deleted);
+        return read(Bytes::copy_from_slice(&Bytes::read(r)?));
     };
     let (length, mirror): (u32, Option<Position>) = Field::read(r)?;
     let mut places = [place].into_iter().chain(mirror);
     let found = places.find_map(|at| Some((at, stored(at, length, crc)?)));
     let (place, bytes) = found.ok_or(DecodeError::Invalid("position of a chunk"))?;
-    let mut packed = Packed::read(bytes, has_places, &deleted)?;
+    let mut packed = read(bytes)?;
     (packed.stored, packed.mirror) = (Some((place, crc)), places.next());
     Ok(packed)
 }
@@ -278,11 +300,12 @@ fn read_index(
     listing: Listing,
 ) -> Result<MessageIndex, DecodeError> {
     let (mut index, mut head, mut arrived) = (MessageIndex::default(), None, None);
+    let mut lists = Lists::new(listing);
     for _ in 0..r.length()? {
         let offset = r.u64()?;
         let packed = match &mut *chunks {
             _ if offset != CHUNK_FOLLOWS => None,
-            ChunkSource::Log(stored) => Some(Arc::new(read_chunk(r, *stored)?)),
+            ChunkSource::Log(stored) => Some(Arc::new(read_chunk(r, *stored, &mut lists)?)),
             ChunkSource::Transfer(all) => Some(all.next(&mut arrived, index.packed_count())?),
         };
         if !index.ends_before(packed.as_ref().map_or(offset, |it| *it.offsets().start())) {
@@ -290,11 +313,15 @@ fn read_index(
         }
         match packed {
             Some(packed) => index.push_packed(packed),
-            None => index.push(offset, read_message(r, offset, form, &mut head)?, None),
+            None => {
+                let message = read_message(r, offset, form, &mut head)?;
+                lists.add(offset, &message);
+                index.push(offset, message, None);
+            }
         }
     }
     match arrived.map(|arrived| index.take_lists(arrived, listing)) {
-        None => index.list(listing),
+        None => index.set_lists(lists),
         Some(true) => {}
         Some(false) => return Err(DecodeError::Invalid("number of chunks")),
     }

@@ -82,6 +82,7 @@ fn first_chunk(bytes: &[u8]) -> Result<Option<(Listing, Packed, usize)>, DecodeE
     let count = r.length()?;
     let deleted = r.list(count, 1, "deleted", Reader::number)?;
     let length = r.length()?;
-    let chunk = Packed::read(Bytes::copy_from_slice(r.slice(length)?), false, &deleted)?;
+    let chunk =
+        Packed::read((Bytes::copy_from_slice(r.slice(length)?), false, &deleted), |_, _| {})?;
     Ok(Some((listing, chunk, r.position())))
 }

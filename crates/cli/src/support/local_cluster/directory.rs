@@ -216,9 +216,12 @@ impl Cluster {
             Some(backup) => wait(async {
                 let keyring = keyrings::of_root(backup.keys_from)?;
                 let trusted = Some(vec![crate::support::backup_key::of_root(&keyring)]);
-                let repository = Repository::open(backup.location, false)?.trusting(trusted);
+                let repository =
+                    Repository::open(backup.location, false, swarmmq_server::free_memory_bytes)?
+                        .trusting(trusted);
                 let point =
                     repository.restore_point(None, backup.at, crate::support::parse::now()).await?;
+                point.check_memory(None)?;
                 restored_cluster::check_keys(&point, &keyring).await?;
                 // A failure after the first file would block the next attempt.
                 repository.verify(&point.manifest, &mut Default::default()).await?;

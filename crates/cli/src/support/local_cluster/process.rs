@@ -102,7 +102,10 @@ impl Log {
         let line = |mark: &str| {
             log.lines().find_map(|line| line.trim().strip_prefix(mark).map(str::to_owned))
         };
-        let message = line("error: ").unwrap_or_else(|| format!("exit code {code:?}"));
+        let message = line("error: ").unwrap_or_else(|| match code {
+            Some(code) => format!("exit code {code}"),
+            None => "a signal ended it, as the system does when memory runs out".to_owned(),
+        });
         let hint =
             line("next: ").unwrap_or_else(|| format!("read its log: {}", self.path.display()));
         let exit = code.and_then(|code| u8::try_from(code).ok()).unwrap_or(1);

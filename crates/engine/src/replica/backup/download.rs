@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, VecDeque};
 
 use bytes::Bytes;
 use swarmmq_admin::export::LogRanges;
-use swarmmq_codec::Field;
+use swarmmq_codec::{Field, Reader};
 use swarmmq_protocol::{
     id::{Address, Offset},
     limits::EXPORT_RANGES_MAX,
@@ -83,28 +83,38 @@ impl Download {
         self.image.as_ref()
     }
 
-    /// Starts with the listing of an export. Returns the reads, whose responses must go to
-    /// [`Download::receive`] in this order. The file of the previous export must have been taken.
-    pub fn begin(&mut self, listing: Bytes) -> Result<Vec<LogRanges>, CopyError> {
+    /// Starts with the listing of an export. The file of the previous one must have been taken.
+    ///
+    /// Returns the number of messages for which [`Download::reads`] will take memory.
+    pub fn begin(&mut self, listing: Bytes) -> Result<u64, CopyError> {
         assert!(self.file.1.is_empty(), "a file holds entries or payloads, not both");
-        match Field::from_bytes(listing).map_err(|_| CopyError::Malformed)? {
-            Listing::Entries { .. } if self.image.is_none() => Err(CopyError::Malformed),
-            Listing::Entries { log_id, bodies } => {
-                let records: Option<VecDeque<Extent>> =
-                    bodies.into_iter().map(record::around).collect();
+        let r = &mut Reader::new(listing);
+        match (Listing::read(r)?, r.peek()) {
+            (Listing::Entries { log_id, bodies }, []) if self.image.is_some() => {
+                let records = bodies.into_iter().map(record::around).collect::<Option<_>>();
                 let records = records.ok_or(CopyError::Malformed)?;
-                let reads = reads(records.iter().copied());
                 self.missing = Missing::Entries { log_id, records };
-                Ok(reads)
+                Ok(0)
             }
-            Listing::State { term, state } => {
-                super::image::check_format(&state)?;
-                self.begin_state(Image { term, state: ReplicaState::read(&state, Bugs::NONE)? })
+            (Listing::State { term, length }, state) if state.len() as u64 == length => {
+                super::image::check_format(state)?;
+                let of = Box::new(Image { term, state: ReplicaState::read(state, Bugs::NONE)? });
+                // Those that it has take only one of the three lists.
+                let count = of.count() + self.image.as_ref().map_or(0, Image::count) / 3;
+                self.missing = Missing::Payloads { of, payloads: VecDeque::new() };
+                Ok(count)
             }
+            _ => Err(CopyError::Malformed),
         }
     }
 
-    fn begin_state(&mut self, of: Image) -> Result<Vec<LogRanges>, CopyError> {
+    /// The reads of the export, whose responses must go to [`Download::receive`] in this order.
+    pub fn reads(&mut self) -> Result<Vec<LogRanges>, CopyError> {
+        let (of, payloads) = match &mut self.missing {
+            Missing::Nothing => return Ok(Vec::new()),
+            Missing::Entries { records, .. } => return Ok(reads(records.iter().copied())),
+            Missing::Payloads { of, payloads } => (of, payloads),
+        };
         let stored = self.image.iter().flat_map(Image::messages);
         self.stored.extend(stored.map(|(_, _, message)| (id_of(&message), message.place)));
         // A dead letter can share its position with the original.
@@ -118,8 +128,7 @@ impl Download {
         }
         let reads =
             reads(missing.iter().map(|(place, (id, _))| Extent { place: *place, length: id.1 }));
-        self.missing =
-            Missing::Payloads { of: Box::new(of), payloads: missing.into_values().collect() };
+        *payloads = missing.into_values().collect();
         Ok(reads)
     }
 

@@ -139,6 +139,11 @@ impl Image {
         &self.state.data
     }
 
+    /// Number of its messages.
+    pub fn count(&self) -> u64 {
+        self.state.data.queues.active().map(|queue| queue.count()).sum()
+    }
+
     /// Index and term of the latest entry.
     pub fn last_entry(&self) -> (u64, Term) {
         (self.state.applied, Term(self.term))

@@ -62,24 +62,28 @@ variants! {
         /// The last stamped entry of the copy, and all after it. The checksums of their records
         /// cover `log_id`.
         Entries { log_id: u128, bodies: Vec<Extent> } = 1,
-        /// The whole state, and the term of its last entry.
-        State { term: u64, state: Bytes } = 2,
+        /// The term of the last entry. The whole state follows in `length` bytes.
+        State { term: u64, length: u64 } = 2,
     }
 }
 
 impl Shard {
     /// Lists what a copy lacks that ends with the entry `after`. Also returns the oldest segment
-    /// that the listing names. Cost: O(entries), or O(state) if they are gone.
-    pub fn listing(&self, log_id: u128, after: Option<(u64, Term)>) -> (Bytes, Option<u32>) {
+    /// that the listing names. It is in pieces, so that a backlog is not copied.
+    ///
+    /// Cost: O(entries). If they are gone: O(chunks), and all that is not packed.
+    pub fn listing(&self, log_id: u128, after: Option<(u64, Term)>) -> (Vec<Bytes>, Option<u32>) {
         if let Some(bodies) =
             after.and_then(|(index, term)| self.store.records.applied_since(index, term.0))
         {
             let oldest = bodies.first().map(|body| body.place.segment);
-            return (Field::to_bytes(&Listing::Entries { log_id, bodies }), oldest);
+            return (vec![Field::to_bytes(&Listing::Entries { log_id, bodies })], oldest);
         }
         let oldest =
             self.store.state.data.live.keys().copied().find(|segment| *segment != NOWHERE.segment);
-        let (term, state) = (self.store.records.applied_term(), self.store.state.to_bytes().into());
-        (Field::to_bytes(&Listing::State { term, state }), oldest)
+        let (term, mut pieces) = (self.store.records.applied_term(), self.store.state.to_pieces());
+        let length = pieces.iter().map(|piece| piece.len() as u64).sum();
+        pieces.insert(0, Field::to_bytes(&Listing::State { term, length }));
+        (pieces, oldest)
     }
 }
