@@ -6,7 +6,10 @@
 use std::ops::Range;
 
 use swarmmq_admin::history::DeletionCause;
-use swarmmq_protocol::id::{Address, GroupName, PullId};
+use swarmmq_protocol::{
+    id::{Address, GroupName, PullId},
+    range_map::count_of,
+};
 
 use crate::{
     clock::Step,
@@ -125,6 +128,13 @@ fn is_command(cause: DeletionCause) -> bool {
         Purge | AddressRemoval | GroupRemoval | Seek | FirstGroup | MinimumAge => true,
         DeadLetterPurge => true,
         Expiry | DeadLetterExpiry | Eviction | Cancellation | Loss => false,
+    }
+}
+
+impl Fact {
+    /// Number of messages that it has leased.
+    pub fn leased_count(&self) -> u64 {
+        if let Self::Leased { offsets, .. } = self { offsets.iter().map(count_of).sum() } else { 0 }
     }
 }
 

@@ -69,3 +69,22 @@ fn a_message_in_a_batch_costs_no_more_than_it_did() {
 fn a_single_message_costs_no_more_than_it_did() {
     assert_costs(1, 1000, [151.0, 42_900.0, 15.0, 51.0]);
 }
+
+/// Found bug: a group could read millions within a megabyte of log, which a restart applied again.
+#[test]
+fn many_leases_lead_to_a_snapshot_although_their_log_is_short() {
+    let (mut cluster, mut sender) = (Cluster::with_segments(1, 64 << 20), Sender::new(1));
+    cluster.until("healthy", Duration::from_secs(30), |it| it.is_healthy());
+    let (shard, client) = (sender.shard("a", None, false), cluster.connect(NodeId(1)));
+    cluster.make(client, "a");
+    cluster.request(client, &sender.open(shard, "a"));
+    let mut snapshots = Vec::new();
+    (1..=32).for_each(|it| cluster.join(client, "a", &format!("g{it}"), it, 1024));
+    for _ in 0..4 {
+        let rows = sender.next(shard, "a", 256).map(|it| sender.seal(shard, "a", None, it, 1));
+        cluster.send(client, &publish(shard, rows));
+        cluster.pass(Duration::from_secs(1));
+        snapshots.push(cluster.node(NodeId(1)).storage.snapshots_total);
+    }
+    assert_eq!(Vec::from_iter(snapshots.iter().map(|it| it - snapshots[0])), [0, 0, 0, 1]);
+}

@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use bytes::BytesMut;
+use bytes::{Bytes, BytesMut};
 use swarmmq_codec::{DecodeError, Field, Reader, put_name};
 use swarmmq_protocol::id::{Address, ShardId};
 use swarmmq_queues::{
@@ -51,6 +51,9 @@ const MIRRORS_MAX: usize = 1024;
 /// Log written between snapshots, as a multiple of the latest snapshot's length. Snapshots then add
 /// at most a quarter to the log. In return, a restart reads up to this much more log.
 pub(crate) const SNAPSHOT_PAYS: u64 = 4;
+/// Messages stored or leased between two snapshots, which a restart applies again. With keys that
+/// takes up to a second. Bytes would not tell: one short checkout leases a thousand.
+const REPLAYED_MESSAGES_MAX: u64 = if cfg!(test) { 1 << 15 } else { 1 << 18 };
 /// Bytes of an entry's record in addition to its data, estimated.
 pub(super) const ENTRY_OVERHEAD_BYTES: u64 = 64;
 
@@ -109,6 +112,8 @@ pub(super) struct ReplicaLog {
     /// Snapshots that are not synced yet.
     snapshots_unsynced: u32,
     bytes_since_snapshot: u64,
+    /// Messages that were stored or leased since.
+    pub(super) messages_since_snapshot: u64,
     /// Oldest segment that this shard needs, apart from segments with live messages.
     floor_segment: u32,
 }
@@ -143,6 +148,7 @@ impl ReplicaLog {
             chunks: [(Position::default(), found.chunks)].into(),
             snapshots_unsynced: 0,
             bytes_since_snapshot: found.entry_bytes,
+            messages_since_snapshot: 0,
             floor_segment: found.floor_segment,
         }
     }
@@ -253,7 +259,7 @@ impl ReplicaLog {
             self.identifiers.included(state.applied, self.applied_term);
         }
         self.applied.end_at(state.applied, self.applied_term);
-        self.bytes_since_snapshot = 0;
+        (self.bytes_since_snapshot, self.messages_since_snapshot) = (0, 0);
         self.snapshot = LatestSnapshot {
             bytes: bytes.len() as u64,
             holes: state.data.hole_count(),
@@ -276,8 +282,7 @@ impl ReplicaLog {
             .filter(|it| it.stored.is_none() && it.encoded().0.len() <= bytes_max);
         for chunk in lacking.by_ref().take(count_max) {
             let (bytes, ..) = chunk.encoded();
-            let place = log.append(RECORD_NAMED, self.shard.0, 0, 0, &[bytes]);
-            chunk.stored = Some((place, crc32c(bytes)));
+            chunk.stored = Some((self.append_chunk(bytes, log), crc32c(bytes)));
         }
         lacking.next().is_none()
     }
@@ -295,9 +300,14 @@ impl ReplicaLog {
         let mut lacking =
             state.packed_mut().filter(|it| it.mirror.is_none() && it.stored.is_some_and(is_old));
         for chunk in lacking.by_ref().take(count_max) {
-            chunk.mirror = Some(log.append(RECORD_NAMED, self.shard.0, 0, 0, &[chunk.encoded().0]));
+            chunk.mirror = Some(self.append_chunk(chunk.encoded().0, log));
         }
         lacking.next().is_none()
+    }
+
+    fn append_chunk(&self, bytes: &Bytes, log: &mut Writer) -> Position {
+        let label = Label { kind: RECORD_NAMED, shard: self.shard.0, index: 0, epoch: 0 };
+        log.append_shared(label, bytes)
     }
 
     /// The log is synced up to `end`. Only the latest snapshot before that can still be used.
@@ -392,11 +402,13 @@ impl ReplicaLog {
         self.snapshot.holes
     }
 
-    /// Whether the log has grown so much that a snapshot pays, or mirrors wait for one.
+    /// Whether a restart would replay so much that a snapshot pays, or mirrors wait for one.
     ///
     /// * `interval_bytes`: smallest log between two snapshots.
     pub(super) fn snapshot_pays(&self, interval_bytes: u64) -> bool {
         self.bytes_since_snapshot > interval_bytes.max(self.snapshot.bytes * SNAPSHOT_PAYS)
+            || self.messages_since_snapshot
+                > REPLAYED_MESSAGES_MAX.max(self.snapshot.bytes / SNAPSHOT_PAYS)
             || self.snapshot.lacks_mirrors
     }
 }

@@ -11,7 +11,7 @@ use swarmmq_protocol::{
     error::Code,
     id::{NodeId, Term},
 };
-use swarmmq_queues::{bug::Bug, event::Event, index::ChunkSize, outcome::Outcome};
+use swarmmq_queues::{bug::Bug, event::Event, fact::Fact, index::ChunkSize, outcome::Outcome};
 
 use super::{
     Response, Shard, Work,
@@ -271,9 +271,11 @@ impl Shard {
         let count = events.as_ref().map_or(0, |entry| entry.commands.len());
         assert!(tickets.is_empty() || tickets.len() == count, "this replica proposed that entry");
         let mut tickets = tickets.into_iter();
+        let (first_offset, mut leased) = (self.store.state.data.next_offset, 0);
         self.store.state.apply_entry(entry.index, events.as_ref(), place, |state, applied| {
             let Applied { command, entry, outcome, facts, changes } = applied;
             let ticket = tickets.next().flatten();
+            leased += facts.iter().map(Fact::leased_count).sum::<u64>();
             // Also before it serves: the previous leader may have ended before it applied this.
             if is_leader {
                 self.tracer.events.extend(changes);
@@ -297,6 +299,8 @@ impl Shard {
             }
             work.responses.push((ticket, Response::Committed(outcome)));
         });
+        self.store.records.messages_since_snapshot +=
+            self.store.state.data.next_offset - first_offset + leased;
         if events.is_some() {
             self.clock.follow(now, entry, &self.store.state.data);
         }

@@ -20,6 +20,9 @@ use crate::{
 
 /// What the record of a copied payload takes beside it, at most.
 const RECORD_BYTES: u64 = (RECORD_HEADER_BYTES + ALIGN) as u64;
+/// While this much log waits for the disk, a received index adds no more. All shards of the node
+/// would wait for its sync.
+const WAITING_BYTES_MAX: usize = 2 << 20;
 
 impl Shard {
     /// Memory and disk space of a new replica with this state. Cost: O(segments).
@@ -52,6 +55,7 @@ impl Shard {
         receiver.retry(now.monotonic);
         receiver.compare(now.monotonic, &self.store.state.data);
         receiver.write_chunks(now.monotonic, |state, max| {
+            let max = if log.buffered_bytes() < WAITING_BYTES_MAX { max } else { 0 };
             self.store.records.append_chunks(state, max, log)
         });
         let source = receiver.source();

@@ -106,8 +106,8 @@ impl NewLog {
     /// Appends the sealed bytes of a message.
     pub fn put_payload(&mut self, shard: ShardId, payload: &Payload, sealed: &[u8]) {
         let records = records_of(&mut self.shards, shard);
-        let write =
-            || records.append_moved(&payload.address, payload.offset, sealed, &mut self.writer);
+        // Not as a moved one: a start would hold all those in memory until it meets the snapshot.
+        let write = || records.append_payload(payload.offset, sealed, &mut self.writer);
         self.places.entry(payload.place).or_insert_with(write);
     }
 
