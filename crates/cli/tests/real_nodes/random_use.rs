@@ -194,7 +194,7 @@ impl Run {
             let keeps_settled = run.below(2) == 0;
             let settings = Settings { order, attempts_max: ATTEMPTS, keeps_settled };
             run.history.addresses.insert(address.to_owned(), settings);
-            ok(&run.cli(&format!("access add {address} --allow use:{address} --out {address}")));
+            run.add_principal(address);
             run.create(address);
         }
         assert!(run.abandoned.is_empty());
@@ -214,6 +214,20 @@ impl Run {
         let jobs = files.filter(|file| file.file_name().to_string_lossy().starts_with("job"));
         jobs.for_each(|job| fs::remove_file(job.path()).unwrap());
         Self::start(dev, seed).await
+    }
+
+    /// An election, which a stall of the disk can cause, leaves the outcome unknown. Then it does
+    /// what an operator must: nobody has the keyring of that principal, so it is made anew.
+    fn add_principal(&self, name: &str) {
+        let add =
+            |out: &str| self.cli(&format!("access add {name} --allow use:{name} --out {out}"));
+        let added = add(name);
+        if added.status.code() != Some(5) {
+            return ok(&added);
+        }
+        self.cli(&format!("access remove {name}"));
+        ok(&add("anew"));
+        fs::rename(self.dev.path("anew"), self.dev.path(name)).unwrap();
     }
 
     fn verb_without_restarts(&mut self) -> Verb {
