@@ -18,6 +18,8 @@ pub(super) struct Releases {
     keeps_permille: u64,
     /// Highest data format that a catalog has had.
     format: u8,
+    /// A node of the earlier release has run since, perhaps only between two steps.
+    has_run_late: bool,
 }
 
 impl Swarm {
@@ -40,12 +42,12 @@ impl Swarm {
             self.die(host);
             self.after(pause, Event::Start { host });
         }
+        if std::mem::take(&mut self.releases.has_run_late) {
+            director.observed.reach("an earlier release ran after the upgrade was final");
+        }
         for host in 0..self.hosts.len() {
             if self.hosts[host].config.formats == NEXT_RELEASE || !self.hosts[host].is_up() {
                 continue;
-            }
-            if self.releases.format == NEXT_RELEASE.newest {
-                director.observed.reach("an earlier release ran after the upgrade was final");
             }
             if is_over {
                 self.die(host);
@@ -74,6 +76,7 @@ impl Swarm {
         }
         let cluster = node.shards().last().expect("the cluster shard");
         self.releases.format = self.releases.format.max(cluster.state().catalog.members.format);
+        self.releases.has_run_late |= self.hosts[host].config.formats.newest < self.releases.format;
         if cluster.state().catalog.addresses.contains_key(NEXT_FORMAT_ADDRESS)
             && cluster.state().format < NEXT_RELEASE.newest
         {
