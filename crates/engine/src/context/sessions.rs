@@ -440,7 +440,7 @@ mod tests {
         );
     }
 
-    /// Found bug: what a restarted node said first was lost, so its old problems stayed in `status`.
+    /// Found bug: what a restarted node said first was lost, and its old problems stayed.
     #[test]
     fn a_session_whose_first_packets_were_dropped_is_not_continued() {
         for (mut here, boot) in [(PeerSessions::new(5, 1), 2), (pair().0, 3)] {
