@@ -216,8 +216,8 @@ impl Run {
         Self::start(dev, seed).await
     }
 
-    /// An election, which a stall of the disk can cause, leaves the outcome unknown. Then it does
-    /// what an operator must: nobody has the keyring of that principal, so it is made anew.
+    /// A slow sync can cause an election, which leaves the outcome unknown. The principal may then
+    /// exist without a keyring, so the driver removes it and adds it again.
     fn add_principal(&self, name: &str) {
         let add =
             |out: &str| self.cli(&format!("access add {name} --allow use:{name} --out {out}"));
