@@ -243,6 +243,27 @@ fn what_was_read_for_a_backlog_is_freed_with_it() {
     assert_eq!(read_bytes(&cluster), 0);
 }
 
+/// Under load a follower always has an entry that it does not know to be committed. A replica that
+/// takes its snapshot would wait for ever for the payloads of messages that were settled meanwhile.
+#[test]
+fn a_follower_with_unapplied_entries_states_that_it_lacks_a_deleted_message() {
+    let (mut cluster, _) = laden(3);
+    let mut sender = Sender::new(2);
+    let (address, shard) = (Address::parse("a").unwrap(), sender.shard("a", None, false));
+    let follower = NodeId(cluster.leader(shard).0 % 3 + 1);
+    let data = cluster.node(follower).context.shards[shard.0 as usize].data();
+    let deleted = data.queues[&address].messages.first().unwrap().0;
+    let client = cluster.connect(NodeId(1));
+    let purge = AdminRequest::AddressPurge { address: address.clone(), dry_run: false };
+    cluster.request(client, &Frame::Admin(Admin(purge)));
+    cluster.pass(NAMED_WITHIN);
+    cluster.publish_frames(client, sender.next_frames("a", None, 10));
+    let replica = &cluster.node(follower).context.shards[shard.0 as usize];
+    assert!(replica.state().applied < replica.group.consensus().last_index());
+    assert!(replica.is_without(deleted));
+    assert!(!replica.is_without(replica.data().next_offset), "it has that one in its log");
+}
+
 #[test]
 fn a_leader_with_a_damaged_message_gets_it_from_the_others_and_keeps_leading() {
     let (mut cluster, sent) = laden(3);

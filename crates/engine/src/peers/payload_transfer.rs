@@ -84,7 +84,7 @@ impl Peers {
         for name in wanted {
             let found = cx.shards[index].store.find_payload(&name);
             let MessageName { address, offset, .. } = name;
-            if found.is_none() && !cx.shards[index].is_without(&address, offset) {
+            if found.is_none() && !cx.shards[index].is_without(offset) {
                 continue;
             }
             // Bytes that were read ahead are not verified yet. If their checksum is wrong, the disk

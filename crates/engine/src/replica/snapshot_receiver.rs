@@ -267,7 +267,9 @@ impl SnapshotReceiver {
         store: &mut dyn FnMut(&SentPayload, &[u8]) -> Position,
     ) {
         let SnapshotProgress::Payloads(held) = &mut self.progress else { return };
-        (self.heard_at, self.timeouts) = (now, 0);
+        if !payloads.is_empty() {
+            (self.heard_at, self.timeouts) = (now, 0);
+        }
         self.requests = self.requests.saturating_sub(1);
         let mut store = |payload: &SentPayload, sealed: &[u8]| {
             self.fetched += Live { messages: 1, bytes: sealed.len() as u64 };
@@ -502,6 +504,24 @@ mod tests {
             let places = taken.data.queues.values().flat_map(|queue| queue.messages.values());
             assert_eq!(places.map(|message| message.place).collect::<Vec<_>>(), [PLACE]);
         }
+    }
+
+    #[test]
+    fn a_source_that_responds_without_the_payloads_is_given_up() {
+        let mut receiver = SnapshotReceiver::repairing(Instant(1), NodeId(2));
+        let sent = ReplicaState { data: state(0), ..ReplicaState::default() };
+        let bytes = Bytes::from(sent.to_portable().concat());
+        let part = SnapshotPart { index: 9, term: 1, part: 0, parts: 1, bytes };
+        assert!(receiver.part(Instant(1), &part, &State::default(), Bugs::NONE));
+        let is_vain = [1, 2, 3].map(|count| {
+            let now = Instant(1) + PATIENCE * count;
+            let is_vain = receiver.is_vain(now);
+            receiver.retry(now);
+            receiver.wants(&mut Vec::new());
+            receiver.payloads(now, Vec::new(), &mut |_, _| PLACE);
+            is_vain
+        });
+        assert_eq!(is_vain, [false, false, true]);
     }
 
     /// The replica that receives the request may have dead-lettered or redriven the message

@@ -1,6 +1,6 @@
 //! Snapshots of a replica: those that it writes, and those that replicas send each other.
 
-use swarmmq_protocol::id::{Address, NodeId};
+use swarmmq_protocol::id::NodeId;
 use swarmmq_queues::{bug::Bug, producers::Producers, usage::Usage};
 
 use super::{
@@ -151,12 +151,10 @@ impl Shard {
     ///
     /// A follower cannot always state that: it can have the payload in an entry that it does not
     /// know to be committed.
-    pub fn is_without(&self, address: &Address, offset: u64) -> bool {
-        let queue = self.store.state.data.queues.get(address);
+    pub fn is_without(&self, offset: u64) -> bool {
         let last = self.group.consensus().last_index();
         let has_applied_all = !self.store.is_damaged() && self.store.state.applied >= last;
-        let is_known = queue.is_some_and(|queue| queue.stored(offset).is_some());
-        self.is_serving() || has_applied_all || is_known
+        self.is_serving() || has_applied_all || offset < self.data().next_offset
     }
 
     /// Appends up to `count_max` of the chunks that the next snapshot would have to write, and as
