@@ -1,10 +1,14 @@
 //! A single node that is run step by step, with a disk in memory. The `node` target runs its
 //! programs here, and the seeds for logs, entries and snapshots come from here.
 
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::{
+    collections::BTreeMap,
+    sync::{Arc, LazyLock},
+    time::Duration,
+};
 
 use bytes::{Bytes, BytesMut};
-use swarmmq_admin::frame::Frame;
+use swarmmq_admin::{frame::Frame, roster::Roster};
 use swarmmq_engine::{
     log::{Append, Config as LogConfig, Recovery, Verdict},
     node::{Addresses, Config, ConnectionId, Effects, Input, Node, Now, bug::Bugs},
@@ -12,10 +16,10 @@ use swarmmq_engine::{
 use swarmmq_protocol::{
     envelope::{Head, RowHeader, samples},
     frame::{FrameReader, OpenLane, Publish},
-    handshake::ClientHandshake,
+    handshake::{ClientHandshake, Credential},
     id::{Address, ClusterId, NodeId, ProducerId, Sequence, ShardId},
+    key_pair::PrivateKey,
     mac::{self, MacKey},
-    node_key::NodeSecret,
     principal::{ROOT, Source},
     time::{Instant, WallTime},
 };
@@ -25,6 +29,10 @@ pub const SHARDS: u32 = 2;
 const SEGMENT_BYTES: u32 = 16 << 10;
 /// Most steps until a node has nothing more to do.
 const STEPS_MAX: usize = 1000;
+
+static ROOT_KEY: LazyLock<PrivateKey> = LazyLock::new(|| PrivateKey::new([4; 32]));
+static FIRST_ROSTER: LazyLock<Arc<Roster>> =
+    LazyLock::new(|| Roster::sample(1, ROOT_KEY.public(), BTreeMap::new()).into());
 
 /// Configuration of the node.
 pub fn config() -> Config {
@@ -43,11 +51,12 @@ pub fn config() -> Config {
         roles: 7,
         addresses: Addresses::default(),
         shard_count: SHARDS,
-        access_token: MacKey::new([1; 32]).into(),
+        first_roster: FIRST_ROSTER.clone(),
+        backup_key: MacKey::new([1; 32]).into(),
         admission_key: MacKey::new([2; 32]).into(),
         segment_bytes: SEGMENT_BYTES,
         cache_bytes_max: 8 << 10,
-        secret: NodeSecret::new([1; 32]),
+        secret: PrivateKey::new([1; 32]),
         cluster_secret: MacKey::new([3; 32]).into(),
         reserve_bytes: 1000,
         seed: 7,
@@ -215,7 +224,12 @@ impl World {
     pub fn client(&mut self) -> ConnectionId {
         let connection = self.unauthenticated_client();
         let mut out = BytesMut::new();
-        let mut handshake = ClientHandshake::start(MacKey::new([1; 32]), ROOT, [4; 32], &mut out);
+        let credential = Credential {
+            principal: ROOT.into(),
+            key: ROOT_KEY.clone(),
+            admission: MacKey::new([2; 32]),
+        };
+        let mut handshake = ClientHandshake::start(credential, [4; 32], &mut out);
         for _ in 0..2 {
             self.bytes(connection, &out.split());
             for (request, frame) in self.take(connection) {
@@ -224,7 +238,7 @@ impl World {
                 let mut reader = FrameReader::new();
                 reader.buffer().extend_from_slice(&bytes);
                 let (header, body) = reader.next_frame().expect("just written").expect("whole");
-                handshake.frame(header, body, &mut out).expect("the token is right");
+                handshake.frame(header, body, &mut out).expect("the key is right");
             }
         }
         assert!(self.node.is_authenticated(connection), "an honest client is accepted");

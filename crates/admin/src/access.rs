@@ -5,10 +5,12 @@
 
 use std::{collections::BTreeSet, fmt, time::Duration};
 
+use bytes::Bytes;
 use swarmmq_codec::{encoded_as, record, variants, wrappers};
 use swarmmq_protocol::{
     id::{Address, NameError, NodeId},
-    limits::RULES_MAX,
+    key_pair::PublicKey,
+    limits::PRINCIPALS_MAX,
     principal::PrincipalName,
     time::WallTime,
 };
@@ -91,6 +93,12 @@ impl Pattern {
         }
     }
 
+    /// The addresses that both patterns apply to, if there are any.
+    pub fn intersection<'a>(&'a self, other: &'a Self) -> Option<&'a Self> {
+        let within = |wide: &Self, narrow: &'a Self| wide.covers(narrow.as_str()).then_some(narrow);
+        within(self, other).or_else(|| within(other, self))
+    }
+
     /// The pattern as text. [`Pattern::parse`] reads it back.
     pub fn as_str(&self) -> &str {
         match self {
@@ -133,7 +141,7 @@ pub enum RuleError {
     Prefix(NameError),
 }
 
-/// Rules of one principal, at most [`RULES_MAX`].
+/// Rules of one principal, at most [`RULES_MAX`](swarmmq_protocol::limits::RULES_MAX).
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Rules(pub BTreeSet<Rule>);
 
@@ -163,6 +171,13 @@ impl Rules {
                 && address
                     .map_or(rule.pattern == Pattern::All, |address| rule.pattern.covers(address))
         })
+    }
+
+    /// The patterns for which `verb` is allowed, without those that are below another.
+    pub fn prefixes(&self, verb: Verb) -> Vec<Pattern> {
+        let all = || self.0.iter().filter(|rule| rule.verb == verb).map(|rule| &rule.pattern);
+        let is_widest = |it: &&Pattern| all().all(|wide| wide == *it || !wide.covers(it.as_str()));
+        all().filter(is_widest).cloned().collect()
     }
 
     /// Whether any verb is allowed for `address`.
@@ -282,24 +297,18 @@ variants! {
     /// Request about principals or join tokens. All of them need `admin:*`.
     #[derive(Clone, Debug, PartialEq, Eq)]
     pub enum AccessRequest {
-        /// Creates a principal. Refused if the name exists.
-        Add {
-            /// Name of the new principal.
-            name: PrincipalName,
-            /// Actions that it may perform.
-            rules: Rules [max RULES_MAX],
-            /// Initial quotas.
-            quotas: QuotaChanges [max Quota::ALL.len()],
+        /// Replaces the roster by one that was made from it. What a removed principal has created
+        /// stays.
+        SetRoster {
+            /// An encoded [`Roster`](crate::roster::Roster).
+            roster: Bytes,
+            /// Time for which the keys that it replaces are still accepted.
+            overlap: Duration,
+            /// The quotas of the principals that it adds.
+            quotas: Vec<(PrincipalName, QuotaChanges)> [max PRINCIPALS_MAX],
         } = 18,
-        /// Adds and removes rules of a principal.
-        Change {
-            /// Principal to change.
-            name: PrincipalName,
-            /// Rules to add.
-            granted: Rules [max RULES_MAX],
-            /// Rules to remove.
-            revoked: Rules [max RULES_MAX],
-        } = 19,
+        /// Returns the roster.
+        GetRoster = 19,
         /// Changes quotas of a principal.
         Bound {
             /// Principal to change.
@@ -307,12 +316,10 @@ variants! {
             /// New values; 0 removes a quota.
             quotas: QuotaChanges [max Quota::ALL.len()],
         } = 20,
-        /// Issues the next generation of a principal's token.
-        Rotate {
-            /// Principal whose token changes.
-            name: PrincipalName,
-            /// Time for which the previous token is still accepted.
-            overlap: Duration,
+        /// Asks all nodes which clients seal with the keys of a roster.
+        Confirmations {
+            /// Version of that roster.
+            version: u64,
         } = 21,
         /// Enables or disables a principal.
         Enable {
@@ -321,11 +328,6 @@ variants! {
             /// Whether it may connect.
             enabled: bool,
         } = 22,
-        /// Removes a principal. Addresses and groups that it created stay.
-        Remove {
-            /// Principal to remove.
-            name: PrincipalName,
-        } = 23,
         /// Lists all principals.
         List = 24,
         /// Registers a join token, which lets one more node join.
@@ -336,7 +338,14 @@ variants! {
             node: Option<NodeId>,
             /// Time until the token expires.
             expires: Duration,
-        } = 25,
+        } = 23,
+    }
+}
+
+impl AccessRequest {
+    /// Whether it changes nothing.
+    pub fn only_reads(&self) -> bool {
+        matches!(self, Self::GetRoster | Self::Confirmations { .. } | Self::List)
     }
 }
 
@@ -348,9 +357,9 @@ record! {
         pub name: PrincipalName,
         /// Whether the principal may connect.
         pub enabled: bool,
-        /// Generation of its token. No two tokens in the cluster share one.
-        pub generation: u64,
-        /// Time until which the previous token is accepted.
+        /// Its public key.
+        pub key: PublicKey,
+        /// Time until which the previous key is accepted.
         pub previous_until: Option<WallTime>,
         /// Actions that it may perform.
         pub rules: Rules,

@@ -60,8 +60,8 @@ view! {
     }
 }
 
-/// Limit of [`Metadata::content`].
-pub const METADATA_BYTES_MAX: usize = 32 << 10;
+/// Limit of [`Metadata::content`]: 32 KiB, and the signature that the libraries add.
+pub const METADATA_BYTES_MAX: usize = (32 << 10) + crate::roster::METADATA_SIGNATURE_BYTES;
 
 /// [`Settings::attempts_max`] of an address whose messages never run out of attempts.
 pub const UNLIMITED_ATTEMPTS: u32 = u32::MAX;

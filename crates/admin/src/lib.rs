@@ -30,6 +30,7 @@ pub mod recovery;
 pub mod request;
 pub mod response;
 pub mod roles;
+pub mod roster;
 pub mod route;
 pub mod settings;
 pub mod sign_test;

@@ -19,6 +19,7 @@ use crate::{
     overview::Overview,
     placement::PlacementReport,
     recovery::{NodeIdentity, ShardRecovery},
+    roster::{Confirmations, RosterState},
     route::{NodeRoutes, RouteExplanation},
     status::StatusReport,
     trial::SettingsReport,
@@ -60,8 +61,10 @@ variants! {
         BackupKey(BackupKey) = 65,
         /// Response to `SettingList`: names and values as text.
         Settings(Vec<(String, String)>) = 17,
-        /// Response to `Add` and `Rotate` of a principal: generation of its current token.
-        Generation(u64) = 18,
+        /// Response to `GetRoster`.
+        Roster(Box<RosterState>) = 19,
+        /// Response to `Confirmations`.
+        Confirmations(Confirmations) = 21,
         /// Response to `List` of principals.
         Principals(Vec<PrincipalInfo>) = 24,
         /// Response to `RecoveryPlan`: every shard that has lost its majority for good, the cluster

@@ -40,8 +40,6 @@ const RETRY_PAUSE: Duration = Duration::from_millis(200);
 pub struct Options<'a> {
     /// Copy everything, and use no file of an earlier backup.
     pub is_full: bool,
-    /// See [`Manifest::admission_key`].
-    pub admission_key: u32,
     /// Authenticates the manifest.
     pub key: &'a MacKey,
     /// Gets the length of each stored file.
@@ -91,7 +89,6 @@ pub async fn create(
     let manifest = Manifest {
         number,
         cluster: client.cluster().to_string(),
-        admission_key: options.admission_key,
         time_ms,
         confirmed_ms: confirmed.unwrap_or_default().0,
         previous: previous.map(|previous| previous.digest),

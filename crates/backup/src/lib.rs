@@ -62,7 +62,7 @@ pub enum Error {
     },
     /// The manifest with this number names a key that was not given.
     #[error(
-        "backup {0} cannot be authenticated: it is from a cluster with other keys, or from before the access token was replaced, or forged"
+        "backup {0} cannot be authenticated: it is from a cluster with other keys, or from before the backup key was replaced, or forged"
     )]
     OtherKey(u64),
     /// The backup has this data format, which this build does not read.

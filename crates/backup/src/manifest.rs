@@ -20,8 +20,6 @@ pub struct Manifest {
     pub number: u64,
     /// Id of the cluster, 32 hex digits.
     pub cluster: String,
-    /// Fingerprint of the cluster's admission key, to notice a restore with other keys.
-    pub admission_key: u32,
     /// The time that it restores by default, in milliseconds since 1970.
     pub time_ms: u64,
     /// The part of that time that the cluster did not doubt: `prune` counts ages from it.

@@ -282,6 +282,11 @@ impl RestorePoint<'_> {
         self.repository.check_memory(MESSAGE_BYTES * messages + read.map(cached).max().unwrap_or(0))
     }
 
+    /// Principals and keys as they were then.
+    pub fn roster(&self) -> Option<&swarmmq_admin::roster::Roster> {
+        self.images.iter().find_map(|image| image.state().catalog.access.roster.as_ref())
+    }
+
     /// Number of messages of each address, dead-letter queues included.
     pub fn addresses(&self) -> BTreeMap<&Address, u64> {
         let defined = self.images.iter().flat_map(|image| image.state().catalog.addresses.keys());

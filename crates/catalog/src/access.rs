@@ -1,19 +1,24 @@
 //! Access control as the cluster shard remembers it: principals, rules, quotas, ownership and join
 //! tokens.
 //!
-//! No secret is stored here. A principal's token is derived from the access token and the
-//! generation stored here. Of a join token only the hash is stored. `apply` enforces quotas on
-//! things that can be counted for the whole cluster, so that two nodes cannot both grant the last
-//! one.
+//! No secret is stored here: the roster has public and encrypted keys, and of a join token only the
+//! hash is stored. `apply` enforces quotas on things that can be counted for the whole cluster, so
+//! that two nodes cannot both grant the last one.
 
-use std::collections::BTreeMap;
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
 
-use swarmmq_admin::access::{Quota, Quotas, Rules};
+use swarmmq_admin::{
+    access::{Quota, Quotas, Rules},
+    roster::Roster,
+};
 use swarmmq_codec::{record, variants};
 use swarmmq_protocol::{
     error::Code,
-    id::{Address, GroupName, NodeId, ProducerName},
-    limits::{JOIN_TOKENS_MAX, PRINCIPALS_MAX, RULES_MAX},
+    id::{Address, GroupName, KeyId, NodeId, ProducerName},
+    limits::JOIN_TOKENS_MAX,
     principal::PrincipalName,
     time::WallTime,
 };
@@ -25,16 +30,12 @@ record! {
     /// What the cluster knows about one principal.
     #[derive(Clone, Debug, PartialEq, Eq)]
     pub struct Principal {
-        /// Generation of its token.
-        pub generation: u64,
-        /// The previous generation, and until when its token is still accepted.
-        pub previous: Option<(u64, WallTime)>,
         /// Whether the principal may connect.
         pub enabled: bool,
-        /// What it may do.
-        pub rules: Rules,
         /// Its limits.
         pub quotas: Quotas,
+        /// What it may do; follows from the roster.
+        pub rules: Rules = Rules::default(),
     }
 }
 
@@ -80,24 +81,18 @@ variants! {
     /// A change of principals or join tokens.
     #[derive(Clone, Debug, PartialEq, Eq)]
     pub enum AccessEvent {
-        /// A principal was added.
-        Added {
-            /// Name of the principal.
-            name: PrincipalName,
-            /// What it may do.
-            rules: Rules,
-            /// Its limits.
-            quotas: Quotas,
+        /// The roster is replaced, if this one follows it. What a removed principal has created has
+        /// no owner any more.
+        RosterSet {
+            /// The new roster.
+            roster: Box<Roster>,
+            /// Time for which the keys that it replaces are still accepted.
+            overlap: Duration,
+            /// The quotas of the principals that it adds.
+            quotas: BTreeMap<PrincipalName, Quotas>,
         } = 1,
-        /// The rules of a principal changed.
-        Changed {
-            /// Name of the principal.
-            name: PrincipalName,
-            /// Rules to add.
-            granted: Rules,
-            /// Rules to remove.
-            revoked: Rules,
-        } = 2,
+        /// No node stores or accepts a message of these key epochs any more.
+        KeysDropped(BTreeSet<KeyId>) = 2,
         /// Quotas of a principal changed.
         Bounded {
             /// Name of the principal.
@@ -105,13 +100,6 @@ variants! {
             /// The changed quotas with their new values.
             quotas: Vec<(Quota, u64)>,
         } = 3,
-        /// A principal got a new token.
-        Rotated {
-            /// Name of the principal.
-            name: PrincipalName,
-            /// Until when the previous token is accepted.
-            previous_until: WallTime,
-        } = 4,
         /// A principal was enabled or disabled.
         Enabled {
             /// Name of the principal.
@@ -119,11 +107,6 @@ variants! {
             /// Whether it may connect.
             enabled: bool,
         } = 5,
-        /// A principal was removed. The things it created have no owner any more.
-        Removed {
-            /// Name of the principal.
-            name: PrincipalName,
-        } = 6,
         /// A principal requested a catalog change that counts against its quotas.
         RequestedBy {
             /// Name of the principal.
@@ -159,7 +142,6 @@ impl AccessEvent {
     /// Whether applying the event twice has the same effect as applying it once.
     pub fn is_repeatable(&self) -> bool {
         match self {
-            Self::Added { .. } | Self::Rotated { .. } | Self::Removed { .. } => false,
             Self::RequestedBy { event, .. } => {
                 !matches!(**event, CatalogEvent::ProducerEpochIssued { .. })
             }
@@ -172,11 +154,16 @@ record! {
     /// All principals, what belongs to them, and the join tokens.
     #[derive(Clone, Debug, Default, PartialEq, Eq)]
     pub struct Access {
-        /// Principals by name. Root is not listed.
+        /// `None` only until the first node has joined. Its signature is right.
+        pub roster: Option<Roster>,
+        /// Its members by name. Root is not listed.
         pub principals: BTreeMap<PrincipalName, Principal>,
-        /// Number of generations issued to all principals. None is issued twice, so old tokens stay
-        /// invalid when a name is used again.
-        pub generations: u64,
+        /// Until when the previous key of a member is accepted.
+        pub overlaps: BTreeMap<String, WallTime>,
+        /// When each key epoch has ended that was not dropped yet.
+        pub ended_keys: BTreeMap<KeyId, WallTime>,
+        /// The cluster was restored, and still seals under an epoch of the old one.
+        pub is_restored: bool,
         /// Owners of addresses, groups and producer names. What is not listed has no owner.
         pub owners: BTreeMap<Owned, PrincipalName>,
         /// Unused join tokens by their hash.
@@ -188,15 +175,56 @@ record! {
         /// Principals by the owner of their producers; follows from `principals`.
         names: BTreeMap<Owner, PrincipalName> = BTreeMap::new(),
     }
+    check |access| access.roster.as_ref().is_none_or(Roster::is_authentic);
     restore Self::reindex;
 }
 
 impl Access {
     fn reindex(&mut self) {
-        self.names = self.principals.keys().map(|it| (Owner::named(it), it.clone())).collect();
-        for (owned, owner) in std::mem::take(&mut self.owners) {
-            self.own(&owner, owned);
+        let mut old = std::mem::take(&mut self.principals);
+        let members = self.roster.iter().flat_map(|roster| &roster.contents.members);
+        for (name, member) in
+            members.filter_map(|it| Some((PrincipalName::parse(it.0).ok()?, it.1)))
+        {
+            let known = old.remove(&name).map(|it| (it.enabled, it.quotas));
+            let (enabled, quotas) = known.unwrap_or((true, Quotas::default()));
+            self.principals
+                .insert(name, Principal { enabled, quotas, rules: member.rules.clone() });
         }
+        self.names = self.principals.keys().map(|it| (Owner::named(it), it.clone())).collect();
+        self.made.clear();
+        for (owned, owner) in std::mem::take(&mut self.owners) {
+            if self.principals.contains_key(&owner) {
+                self.own(&owner, owned);
+            }
+        }
+    }
+
+    /// Replaces the roster. One of another master key begins anew: nodes use only that of their
+    /// own keyring, and propose no other.
+    fn set_roster(&mut self, time: WallTime, new: &Roster, overlap: Duration) -> Result<(), Code> {
+        if !new.is_authentic() {
+            return Err(Code::Forged);
+        }
+        let old =
+            self.roster.as_ref().filter(|old| old.master == new.master).map(|it| &it.contents);
+        if old.is_some_and(|old| !new.contents.edition.follows(&old.edition)) {
+            return Err(Code::Exists);
+        }
+        let (mut overlaps, mut ended_keys) = (BTreeMap::new(), BTreeMap::new());
+        for (name, member) in new.contents.members.iter().filter(|it| it.1.previous_key.is_some()) {
+            let before = old.and_then(|old| old.members.get(name));
+            let known = before.filter(|it| it.key == member.key).and(self.overlaps.get(name));
+            overlaps.insert(name.clone(), known.copied().unwrap_or(time.plus(overlap)));
+        }
+        for (id, _) in new.epochs().filter(|(_, epoch)| !epoch.is_current) {
+            ended_keys.insert(id, self.ended_keys.get(&id).copied().unwrap_or(time));
+        }
+        let is_old = |id| old.is_some_and(|old| old.epochs.contains_key(&id));
+        self.is_restored &= new.epochs().any(|(id, epoch)| epoch.is_current && is_old(id));
+        (self.roster, self.overlaps, self.ended_keys) = (Some(new.clone()), overlaps, ended_keys);
+        self.reindex();
+        Ok(())
     }
 
     /// Number of addresses, groups and producer names that belong to a principal.
@@ -230,29 +258,23 @@ impl Access {
     /// Applies events that concern only principals and tokens. The catalog handles the others.
     pub(crate) fn apply(&mut self, time: WallTime, event: &AccessEvent) -> Outcome {
         match event {
-            AccessEvent::Added { name, rules, quotas } => {
-                if self.principals.contains_key(name) {
-                    return Outcome::Refused(Code::Exists);
+            AccessEvent::RosterSet { roster, overlap, quotas } => {
+                // A repetition after a lost response.
+                if self.roster.as_ref().is_some_and(|it| it.contents == roster.contents) {
+                    return Outcome::Done;
                 }
-                if self.principals.len() >= PRINCIPALS_MAX || rules.0.len() > RULES_MAX {
-                    return Outcome::Refused(Code::Limit);
+                if let Err(code) = self.set_roster(time, roster, *overlap) {
+                    return Outcome::Refused(code);
                 }
-                let generation = self.next_generation();
-                let (rules, quotas) = (rules.clone(), *quotas);
-                let made = Principal { generation, previous: None, enabled: true, rules, quotas };
-                self.principals.insert(name.clone(), made);
-                self.names.insert(Owner::named(name), name.clone());
-                Outcome::Count(generation)
+                for (name, principal) in &mut self.principals {
+                    principal.quotas = quotas.get(name).copied().unwrap_or(principal.quotas);
+                }
+                Outcome::Done
             }
-            AccessEvent::Changed { name, granted, revoked } => {
-                let Some(principal) = self.principals.get_mut(name) else { return unknown() };
-                let mut rules = principal.rules.clone();
-                rules.0.retain(|rule| !revoked.0.contains(rule));
-                rules.0.extend(granted.0.iter().cloned());
-                if rules.0.len() > RULES_MAX {
-                    return Outcome::Refused(Code::Limit);
+            AccessEvent::KeysDropped(ids) => {
+                for id in ids.iter().filter(|id| self.ended_keys.remove(id).is_some()) {
+                    self.roster.iter_mut().for_each(|roster| _ = roster.grants.remove(id));
                 }
-                principal.rules = rules;
                 Outcome::Done
             }
             AccessEvent::Bounded { name, quotas } => {
@@ -260,25 +282,9 @@ impl Access {
                 quotas.iter().for_each(|(quota, value)| principal.quotas.set(*quota, *value));
                 Outcome::Done
             }
-            AccessEvent::Rotated { name, previous_until } => {
-                let generation = self.generations + 1;
-                let Some(principal) = self.principals.get_mut(name) else { return unknown() };
-                principal.previous = Some((principal.generation, *previous_until));
-                principal.generation = generation;
-                Outcome::Count(self.next_generation())
-            }
             AccessEvent::Enabled { name, enabled } => {
                 let Some(principal) = self.principals.get_mut(name) else { return unknown() };
                 principal.enabled = *enabled;
-                Outcome::Done
-            }
-            AccessEvent::Removed { name } => {
-                if self.principals.remove(name).is_none() {
-                    return unknown();
-                }
-                self.owners.retain(|_, owner| owner != name);
-                self.made.remove(name);
-                self.names.remove(&Owner::named(name));
                 Outcome::Done
             }
             AccessEvent::JoinTokenIssued { hash, ticket } => {
@@ -297,11 +303,6 @@ impl Access {
                 unreachable!("the catalog takes these apart")
             }
         }
-    }
-
-    fn next_generation(&mut self) -> u64 {
-        self.generations += 1;
-        self.generations
     }
 
     /// Checks whether the quota of `name` allows one more thing like `owned`. Without a quota it

@@ -1,8 +1,8 @@
 //! Tests of access control in the catalog: principals, quotas, ownership and join tokens.
 
-use swarmmq_admin::group::Lifetime;
+use swarmmq_admin::{group::Lifetime, roster};
 use swarmmq_codec::Field;
-use swarmmq_protocol::order::Order;
+use swarmmq_protocol::{key_pair::PrivateKey, order::Order};
 use swarmmq_queues::settings::Settings;
 
 use super::*;
@@ -47,24 +47,32 @@ fn member(incarnation: u64) -> Member {
     }
 }
 
+/// The event that adds these principals with their quotas, and then changes the members.
+pub(crate) fn next_roster(
+    access: &Access,
+    added: &[(&str, &[(Quota, u64)])],
+    edit: impl FnOnce(&mut roster::Members),
+) -> AccessEvent {
+    let old = access.roster.as_ref().map(|it| it.contents.clone()).unwrap_or_default();
+    let (key, mut members) = (PrivateKey::new([1; 32]).public(), old.members);
+    members
+        .extend(added.iter().map(|(who, _)| ((*who).into(), roster::Member::new(key, rules(&[])))));
+    edit(&mut members);
+    let roster = Roster::sample(old.edition.version + 1, key, members).into();
+    let quotas = added.iter().map(|(who, of)| (name(who), quotas(of))).collect();
+    AccessEvent::RosterSet { roster, overlap: Duration::from_millis(50), quotas }
+}
+
 /// One or more events of every kind in this module.
 pub(crate) fn every_event() -> Vec<AccessEvent> {
     let till = || name("till-7");
     vec![
-        AccessEvent::Added {
-            name: till(),
-            rules: rules(&["use:shop", "admin:*"]),
-            quotas: quotas(&[(Quota::Groups, 3)]),
-        },
-        AccessEvent::Changed {
-            name: till(),
-            granted: rules(&["admin:a"]),
-            revoked: rules(&["publish:b"]),
-        },
+        next_roster(&Access::default(), &[("till-7", &[(Quota::Groups, 3)])], |all| {
+            all.get_mut("till-7").unwrap().rules = rules(&["use:shop", "admin:*"]);
+        }),
+        AccessEvent::KeysDropped([KeyId::new(1, 5)].into()),
         AccessEvent::Bounded { name: till(), quotas: vec![(Quota::Bytes, 5), (Quota::Groups, 0)] },
-        AccessEvent::Rotated { name: till(), previous_until: WallTime(77) },
         AccessEvent::Enabled { name: till(), enabled: false },
-        AccessEvent::Removed { name: till() },
         AccessEvent::RequestedBy { name: till(), event: Box::new(made("shop.orders")) },
         AccessEvent::JoinTokenIssued {
             hash: [7; 32],
@@ -111,11 +119,11 @@ impl World {
     }
 
     fn add(&mut self, who: &str, of: &[(Quota, u64)]) -> Outcome {
-        self.does(AccessEvent::Added {
-            name: name(who),
-            rules: Rules::default(),
-            quotas: quotas(of),
-        })
+        self.does(next_roster(&self.0.access, &[(who, of)], |_| ()))
+    }
+
+    fn edit(&mut self, edit: impl FnOnce(&mut roster::Members)) -> Outcome {
+        self.does(next_roster(&self.0.access, &[], edit))
     }
 
     fn by(&mut self, who: &str, event: CatalogEvent) -> Outcome {
@@ -124,54 +132,31 @@ impl World {
 }
 
 #[test]
-fn no_token_generation_is_issued_twice() {
-    let mut world = World::default();
-    assert_eq!(world.add("a", &[]), Outcome::Count(1));
-    assert_eq!(world.add("a", &[]), Outcome::Refused(Code::Exists));
-    assert_eq!(world.add("b", &[]), Outcome::Count(2));
-    let rotated = |who| AccessEvent::Rotated { name: name(who), previous_until: WallTime(50) };
-    assert_eq!(world.does(rotated("a")), Outcome::Count(3));
-    let principal = &world.0.access.principals[&name("a")];
-    assert_eq!((principal.generation, principal.previous), (3, Some((1, WallTime(50)))));
-    assert_eq!(world.does(AccessEvent::Removed { name: name("a") }), Outcome::Done);
-    assert_eq!(
-        world.add("a", &[]),
-        Outcome::Count(4),
-        "the tokens of before do not come back with the name"
-    );
-    assert_eq!(world.does(rotated("c")), Outcome::Refused(Code::NoSuchPrincipal));
-}
-
-#[test]
-fn a_new_principal_has_no_rules_and_rules_change_one_by_one() {
+fn only_an_authentic_roster_that_follows_the_present_one_replaces_it() {
     let mut world = World::default();
     world.add("a", &[]);
-    assert_eq!(world.0.access.principals[&name("a")].rules, Rules::default());
-    let change = |granted: &[&str], revoked: &[&str]| AccessEvent::Changed {
-        name: name("a"),
-        granted: rules(granted),
-        revoked: rules(revoked),
-    };
-    assert_eq!(world.does(change(&["use:shop"], &[])), Outcome::Done);
-    assert_eq!(
-        world.does(change(&["admin:shop"], &["publish:shop", "settle:else"])),
-        Outcome::Done
-    );
-    let expected = rules(&["consume:shop", "settle:shop", "admin:shop"]);
-    assert_eq!(world.0.access.principals[&name("a")].rules, expected);
-    let many: Vec<String> = (0..RULES_MAX).map(|at| format!("admin:a{at}")).collect();
-    let many: Vec<&str> = many.iter().map(String::as_str).collect();
-    assert_eq!(world.does(change(&many, &[])), Outcome::Refused(Code::Limit));
-    assert_eq!(world.0.access.principals[&name("a")].rules, expected, "nothing of it");
+    let [winner, loser] = ["b", "c"].map(|who| next_roster(&world.0.access, &[(who, &[])], |_| ()));
+    let mut planted = winner.clone();
+    let AccessEvent::RosterSet { roster, .. } = &mut planted else { panic!() };
+    roster.contents.members.get_mut("b").unwrap().rules = rules(&["admin:*"]);
+    assert_eq!(world.does(planted), Outcome::Refused(Code::Forged));
+    assert_eq!([world.does(winner.clone()), world.does(winner)], [Outcome::Done, Outcome::Done]);
+    assert_eq!(world.does(loser), Outcome::Refused(Code::Exists));
+    assert!(world.0.access.principals.keys().eq(&[name("a"), name("b")]));
 }
 
 #[test]
-fn the_number_of_principals_is_limited() {
+fn quotas_and_a_lockout_outlast_a_roster_but_not_their_principal() {
     let mut world = World::default();
-    for at in 0..PRINCIPALS_MAX {
-        assert!(matches!(world.add(&format!("p{at}"), &[]), Outcome::Count(_)));
-    }
-    assert_eq!(world.add("one-more", &[]), Outcome::Refused(Code::Limit));
+    world.add("a", &[(Quota::Groups, 3)]);
+    world.does(AccessEvent::Enabled { name: name("a"), enabled: false });
+    world.edit(|all| all.get_mut("a").unwrap().rules = rules(&["use:shop"]));
+    let (quotas, rules) = (quotas(&[(Quota::Groups, 3)]), rules(&["use:shop"]));
+    assert_eq!(world.0.access.principals[&name("a")], Principal { enabled: false, quotas, rules });
+    world.edit(|all| _ = all.remove("a"));
+    world.add("a", &[]);
+    let (quotas, rules) = Default::default();
+    assert_eq!(world.0.access.principals[&name("a")], Principal { enabled: true, quotas, rules });
 }
 
 #[test]
@@ -208,8 +193,7 @@ fn only_owned_things_count_and_each_principal_has_producer_names_of_its_own() {
     assert_eq!(world.by("b", taken("till")), Outcome::Count(1), "it does not fence a");
     assert_eq!(world.0.execute(WallTime(1), &taken("till")), Outcome::Count(1), "nor does root");
     assert_eq!(world.by("a", taken("till")), Outcome::Count(2));
-    world.does(AccessEvent::Removed { name: name("b") });
-    world.does(AccessEvent::Removed { name: name("a") });
+    world.edit(roster::Members::clear);
     assert!(world.0.access.owners.is_empty());
 }
 
@@ -275,7 +259,7 @@ fn access_control_survives_encoding_and_truncated_bytes_are_malformed() {
     for event in every_event() {
         world.does(event);
     }
-    world.does(AccessEvent::Rotated { name: name("a"), previous_until: WallTime(50) });
+    world.edit(|all| all.values_mut().for_each(|it| it.previous_key = Some(it.key)));
     world.does(AccessEvent::JoinTokenIssued {
         hash: [9; 32],
         ticket: Ticket { node: None, expires_at: WallTime(9) },

@@ -1,5 +1,7 @@
 //! The facts of the catalog: which values an event has changed, from what to what.
 
+use std::collections::BTreeMap;
+
 use swarmmq_admin::{
     group::{Lifetime, size},
     history::Body,
@@ -9,13 +11,17 @@ use swarmmq_admin::{
 };
 use swarmmq_protocol::{
     id::{Address, GroupName, NodeId},
-    principal::PrincipalName,
+    principal::{PrincipalName, ROOT},
     time::{WallTime, format_duration},
 };
 use swarmmq_queues::settings::Settings;
 
 use crate::{
-    Catalog, access::AccessEvent, event::CatalogEvent, expiry::Expiring, members::NodeEvent,
+    Catalog,
+    access::{AccessEvent, Principal},
+    event::CatalogEvent,
+    expiry::Expiring,
+    members::NodeEvent,
     trials::TrialEvent,
 };
 
@@ -26,7 +32,6 @@ enum Item<'a> {
     Assignment(&'a Move),
     Setting(&'a str),
     Trial,
-    Principal(&'a PrincipalName),
     Address(&'a Address),
     AddressSetting(&'a Address, usize),
     /// The shard of an address of order `total`.
@@ -37,7 +42,7 @@ enum Item<'a> {
 }
 
 /// The values that an event may change, before it is applied.
-pub(crate) struct OldValues<'a>(Vec<(Item<'a>, String)>);
+pub(crate) struct OldValues<'a>(Vec<(Item<'a>, String)>, Option<BTreeMap<String, String>>);
 
 impl<'a> OldValues<'a> {
     pub fn of(catalog: &Catalog, event: &'a CatalogEvent) -> Self {
@@ -46,12 +51,14 @@ impl<'a> OldValues<'a> {
                 .into_iter()
                 .map(|item| (item, value(catalog, item).unwrap_or_default()))
                 .collect(),
+            changes_principals(event).then(|| principals(catalog)),
         )
     }
 
     /// One event for each value that differs now.
     pub fn changes(self, catalog: &Catalog, entry: (u64, WallTime)) -> impl Iterator<Item = Body> {
-        self.0.into_iter().filter_map(move |(item, old)| {
+        let access = self.1.map(|old| access_changes(old, principals(catalog), entry));
+        let others = self.0.into_iter().filter_map(move |(item, old)| {
             let new = Some(value(catalog, item).unwrap_or_default()).filter(|new| *new != old)?;
             Some(match item {
                 Item::Member(peer) => Body::Member { peer, old, new, entry },
@@ -62,9 +69,6 @@ impl<'a> OldValues<'a> {
                 Item::Trial => {
                     let Trial { number, plan, old, end, .. } = catalog.trial.clone()?;
                     Body::Trial { number, plan, old, end, entry }
-                }
-                Item::Principal(name) => {
-                    Body::Access { principal: name.to_string(), old, new, entry }
                 }
                 Item::Address(address) => Body::Address {
                     address: address.to_string(),
@@ -97,8 +101,51 @@ impl<'a> OldValues<'a> {
                     entry,
                 },
             })
-        })
+        });
+        others.chain(access.into_iter().flatten())
     }
+}
+
+fn changes_principals(event: &CatalogEvent) -> bool {
+    use AccessEvent::{Bounded, Enabled, RosterSet};
+    match event {
+        // Every cluster begins with the first one.
+        CatalogEvent::Access(RosterSet { roster, .. }) => roster.version() > 1,
+        CatalogEvent::Access(Bounded { .. } | Enabled { .. }) => true,
+        _ => false,
+    }
+}
+
+/// Each principal in words, and the version of the roster under `*`.
+fn principals(catalog: &Catalog) -> BTreeMap<String, String> {
+    let Some(roster) = &catalog.access.roster else { return BTreeMap::new() };
+    let key = |name: &str| format!("key {}", roster.contents.members[name].key.fingerprint());
+    let words = |(name, principal): (&PrincipalName, &Principal)| {
+        let quotas = principal.quotas.iter().map(|(it, value)| format!("{}={value}", it.text()));
+        let rules = principal.rules.0.iter().map(ToString::to_string);
+        let disabled = (!principal.enabled).then(|| "disabled".to_owned());
+        let parts = rules.chain(quotas).chain([key(name.as_str())]).chain(disabled);
+        (name.to_string(), Vec::from_iter(parts).join(", "))
+    };
+    let root = roster.contents.members.contains_key(ROOT).then(|| (ROOT.to_owned(), key(ROOT)));
+    let version = ("*".to_owned(), format!("roster {}", roster.version()));
+    catalog.access.principals.iter().map(words).chain(root).chain([version]).collect()
+}
+
+/// One event for each principal that differs. If none does, one for the rotation of keys.
+fn access_changes(
+    mut old: BTreeMap<String, String>,
+    new: BTreeMap<String, String>,
+    entry: (u64, WallTime),
+) -> Vec<Body> {
+    let pair = |(name, new)| (old.remove(&name).unwrap_or_default(), new, name);
+    let mut all = Vec::from_iter(new.into_iter().map(pair).filter(|(old, new, _)| old != new));
+    all.extend(old.into_iter().map(|(name, old)| (old, String::new(), name)));
+    if all.len() > 1 {
+        all.retain(|(.., name)| name != "*");
+    }
+    let event = |(old, new, principal)| Body::Access { principal, old, new, entry };
+    all.into_iter().map(event).collect()
 }
 
 type AddressSetting = (&'static str, fn(&Settings) -> String);
@@ -129,14 +176,6 @@ fn items(event: &CatalogEvent) -> Vec<Item<'_>> {
             | NodeEvent::Removed { node }
             | NodeEvent::Lost { node, .. },
         ) => vec![Item::Member(*node)],
-        CatalogEvent::Access(
-            AccessEvent::Added { name, .. }
-            | AccessEvent::Changed { name, .. }
-            | AccessEvent::Bounded { name, .. }
-            | AccessEvent::Rotated { name, .. }
-            | AccessEvent::Enabled { name, .. }
-            | AccessEvent::Removed { name },
-        ) => vec![Item::Principal(name)],
         CatalogEvent::ShardsAdded { count, founders } if !founders.is_empty() => {
             vec![Item::Setting(Setting::Shards(*count).name())]
         }
@@ -163,7 +202,7 @@ fn items(event: &CatalogEvent) -> Vec<Item<'_>> {
             (address, Some(group)) => vec![Item::Expiry(of), Item::Group(address, group)],
             (address, None) => vec![Item::Expiry(of), Item::Address(address)],
         },
-        CatalogEvent::Access(AccessEvent::JoinTokenIssued { .. })
+        CatalogEvent::Access(_)
         | CatalogEvent::ShardsAdded { .. }
         | CatalogEvent::Used { .. }
         | CatalogEvent::Trial(TrialEvent::Advanced { .. })
@@ -200,14 +239,6 @@ fn value(catalog: &Catalog, item: Item<'_>) -> Option<String> {
         Item::Trial => {
             let trial = catalog.trial.as_ref()?;
             vec![trial.number.to_string(), trial.end.is_some().to_string()]
-        }
-        Item::Principal(name) => {
-            let principal = catalog.access.principals.get(name)?;
-            let quotas =
-                principal.quotas.iter().map(|(quota, value)| format!("{}={value}", quota.text()));
-            let rules = principal.rules.0.iter().map(ToString::to_string);
-            let token = format!("token generation {}", principal.generation);
-            rules.chain(quotas).chain([token]).chain(flag(!principal.enabled, "disabled")).collect()
         }
         Item::Address(address) => {
             let entry = catalog.addresses.get(address)?;

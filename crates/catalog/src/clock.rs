@@ -21,8 +21,8 @@ impl Catalog {
         }
         step.stamp(&mut self.backup_at);
         self.access.tickets.values_mut().for_each(|ticket| step.deadline(&mut ticket.expires_at));
-        let overlaps = self.access.principals.values_mut().flat_map(|known| &mut known.previous);
-        overlaps.for_each(|(_, until)| step.deadline(until));
+        self.access.overlaps.values_mut().for_each(|until| step.deadline(until));
+        self.access.ended_keys.values_mut().for_each(|ended_at| step.stamp(ended_at));
     }
 }
 

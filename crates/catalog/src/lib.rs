@@ -654,9 +654,9 @@ mod tests {
         let (mut catalog, time) = (Catalog::default(), WallTime(1));
         let mut add_all = |creator: Option<&str>, wildcard: &str| {
             let name = creator.map(|name| PrincipalName::parse(name).unwrap());
-            if let Some(name) = name.clone() {
-                let (rules, quotas) = Default::default();
-                catalog.access.apply(time, &AccessEvent::Added { name, rules, quotas });
+            if let Some(name) = creator {
+                let added = access::tests::next_roster(&catalog.access, &[(name, &[])], |_| ());
+                catalog.access.apply(time, &added);
             }
             let address = Address::parse_any(wildcard).unwrap();
             let (order, shards, settings) = (Order::Total, ShardSet::first(1), Settings::default());
@@ -688,10 +688,9 @@ mod tests {
             swarmmq_protocol::split_mix::mix(state) as usize % count
         };
         let names = ["eve", "bob"].map(|name| PrincipalName::parse(name).unwrap());
-        for name in names.clone() {
-            let (rules, quotas) = Default::default();
-            catalog.access.apply(WallTime(1), &AccessEvent::Added { name, rules, quotas });
-        }
+        let added =
+            access::tests::next_roster(&catalog.access, &[("eve", &[]), ("bob", &[])], |_| ());
+        catalog.access.apply(WallTime(1), &added);
         for _ in 0..5000 {
             let address = Address::parse_any(["t.a", "t.a.dlq", "t.>"][below(3)]).unwrap();
             let group = GroupName::parse(["a", "b", "c", "d"][below(4)]).unwrap();

@@ -10,7 +10,7 @@ use swarmmq_codec::{record, variants};
 use swarmmq_protocol::{
     error::Code,
     id::{NodeId, Zone},
-    node_key::NodeKey,
+    key_pair::PublicKey,
     time::WallTime,
 };
 use swarmmq_queues::outcome::Outcome;
@@ -47,7 +47,7 @@ record! {
         pub format: u8,
         /// Public keys for datagrams and signed reports. `None`: the node has none, as in
         /// some tests.
-        pub key: Option<NodeKey>,
+        pub key: Option<PublicKey>,
         /// Whether the node is being drained. It then keeps only shards that no other node can
         /// hold. A node that joins again keeps the drain state of its number.
         pub draining: bool,
@@ -258,7 +258,7 @@ mod tests {
             peer: String::new(),
             gossip: String::new(),
             admin: String::new(),
-            key: Some(NodeKey::from_bytes(&[incarnation as u8; 64])),
+            key: Some(PublicKey::from_bytes(&[incarnation as u8; 64])),
             draining: false,
             format: format::FIRST,
             zone: None,

@@ -126,9 +126,8 @@ enum Command {
     /// Confirm the clocks of the nodes after they jumped
     #[command(subcommand)]
     Clock(clock::ClockCommand),
-    /// Manage principals, their rules and quotas
-    #[command(subcommand)]
-    Access(access::AccessCommand),
+    /// Manage principals, their rules, quotas and keys
+    Access(access::AccessArgs),
     /// Run load tests that check for loss, duplicates and order
     #[command(subcommand)]
     Bench(bench::BenchCommand),
@@ -210,7 +209,10 @@ fn main() -> ExitCode {
 fn parse_step(outer: &Cli, words: &[String]) -> Outcomes<impl FnOnce() -> Outcomes<u8> + use<>> {
     let words = ["swarmmq"].into_iter().chain(words.iter().map(String::as_str));
     let step = Cli::try_parse_from(words).map_err(|error| Failure::of_clap(&error))?;
-    let step = Cli { json: outer.json, target: outer.target.clone(), ..step };
+    let mut step = Cli { json: outer.json, target: outer.target.clone(), ..step };
+    if let (Command::Apply(outer), Command::Access(step)) = (&outer.command, &mut step.command) {
+        step.master_key = outer.master_key.clone();
+    }
     Ok(move || run(&step))
 }
 

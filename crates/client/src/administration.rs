@@ -313,15 +313,26 @@ impl SwarmMq {
     }
 
     /// What clients have stored with an address. Cost: one round trip to the cluster shard.
+    ///
+    /// Fails with code `forged` unless a principal with `admin` for the address has signed it.
     pub async fn metadata(&self, address: &str) -> Result<Metadata, Error> {
-        match self.admin(AdminRequest::MetadataGet { address: parse_address(address)? }).await? {
-            Some(AdminResponse::Metadata(metadata)) => Ok(metadata),
-            _ => Err(Error::unexpected()),
-        }
+        let address = parse_address(address)?;
+        let request = AdminRequest::MetadataGet { address: address.clone() };
+        let Some(AdminResponse::Metadata(signed)) = self.admin(request).await? else {
+            return Err(Error::unexpected());
+        };
+        let content = self.keys().await?.open_metadata(&address, &signed.content);
+        content.map(|content| Metadata { content, ..signed }).ok_or_else(|| Error::Failed {
+            code: crate::Code::Forged,
+            message: format!(
+                "no administrator of {address} has signed its metadata\nnext: store it anew; its version is {}",
+                signed.version
+            ),
+        })
     }
 
     /// Stores up to 32 KiB with an address, if its metadata still has the version of `metadata`.
-    /// Returns false if it has another one. **Nodes can read it.**
+    /// Returns false if it has another one. **Nodes can read it,** but not change it.
     ///
     /// ```
     /// # swarmmq_testing::doctest(async |client| {
@@ -335,6 +346,8 @@ impl SwarmMq {
     /// ```
     pub async fn set_metadata(&self, address: &str, metadata: Metadata) -> Result<bool, Error> {
         let address = parse_address(address)?;
+        let content = self.keys().await?.sign_metadata(&address, &metadata.content);
+        let metadata = Metadata { content, ..metadata };
         match self.admin(AdminRequest::MetadataSet { address, metadata }).await {
             Err(Error::Failed { code: crate::Code::Exists, .. }) => Ok(false),
             other => other.map(|_| true),

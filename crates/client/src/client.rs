@@ -8,7 +8,7 @@ use swarmmq_protocol::{
     id::{Address, ClusterId, ProducerName, ShardId},
     order::Order,
 };
-use swarmmq_seal::ClientKeyring;
+use swarmmq_seal::{ClientKeyring, Keys};
 use tokio::{
     sync::{mpsc, oneshot},
     time::timeout_at,
@@ -51,7 +51,7 @@ pub struct SwarmMq {
 }
 
 impl SwarmMq {
-    /// Connects to the first server that answers and proves that it knows the access token.
+    /// Connects to the first server that answers and proves that it belongs to the cluster.
     ///
     /// Takes a URL (see [`Options::from_url`]) or [`Options`].
     ///
@@ -183,7 +183,7 @@ impl SwarmMq {
         order: Option<Order>,
     ) -> Result<Order, Error> {
         let (address, deadline) = (address.clone(), self.deadline);
-        let resolve = Resolve { address, create, order, outdated: 0, deadline };
+        let resolve = Resolve { address, create, order, publishes: false, outdated: 0, deadline };
         Ok(self.call(deadline, |reply| Request::Resolve(resolve, reply)).await?.order)
     }
 
@@ -195,7 +195,14 @@ impl SwarmMq {
     /// Describes an address without creating it. Fails like [`SwarmMq::resolve`].
     pub(crate) async fn lookup(&self, address: &Address) -> Result<Resolved, Error> {
         let (address, deadline) = (address.clone(), self.deadline);
-        let resolve = Resolve { address, create: false, order: None, outdated: 0, deadline };
+        let resolve = Resolve {
+            address,
+            create: false,
+            order: None,
+            publishes: false,
+            outdated: 0,
+            deadline,
+        };
         self.call(deadline, |reply| Request::Resolve(resolve, reply)).await
     }
 
@@ -212,6 +219,11 @@ impl SwarmMq {
         response.await.unwrap_or(Err(Error::cut_off()))
     }
 
+    /// The keys that the cluster has for this principal now, for tools. Waits for the first ones.
+    pub async fn keys(&self) -> Result<Keys, Error> {
+        self.call(self.deadline, Request::Keys).await
+    }
+
     /// Checks the keyring file now. True: the client uses new keys from now on.
     ///
     /// * [`Error::Keyring`]: the keyring has no file, or the file is unusable. The client keeps the
@@ -225,7 +237,7 @@ impl SwarmMq {
     /// from the previous ones.
     ///
     /// Sessions continue, and messages that are already encrypted are repeated unchanged.
-    /// [`Error::Keyring`]: the keyring belongs to another cluster, and nothing changed. Cancel
+    /// [`Error::Keyring`]: the keyring is another principal's, and nothing changed. Cancel
     /// safety as for [`SwarmMq::reload_keyring`].
     pub async fn use_keyring(&self, keyring: ClientKeyring) -> Result<bool, Error> {
         self.change_keyring(|reply| Command::UseKeyring(keyring.clone(), reply)).await

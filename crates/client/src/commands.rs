@@ -8,7 +8,7 @@ use swarmmq_protocol::{
     id::{Address, ClusterId, GroupName, MessageId, Offset, ProducerEpoch, ProducerId},
     time::Instant,
 };
-use swarmmq_seal::{ClientKeyring, OpenError};
+use swarmmq_seal::{ClientKeyring, Keys, OpenError};
 use swarmmq_session::consumer::MergedHandout as Handout;
 use tokio::sync::{mpsc, oneshot};
 
@@ -122,6 +122,7 @@ pub(crate) struct Subscription {
 }
 
 /// What the driver passes to a consumer.
+#[expect(clippy::large_enum_variant, reason = "nearly all are messages; a box would allocate")]
 pub(crate) enum Handed {
     Message { message: Seen, failures: u32, handout: Handout },
     Unopened { id: MessageId, delivery: Handout, error: OpenError },
@@ -149,6 +150,8 @@ pub(crate) enum Request {
     Admin(AdminRequest, Reply<Option<AdminResponse>>),
     Resolve(Resolve, Reply<Resolved>),
     Peek(Peek, Reply<Page>),
+    /// Waits until the client has keys. Nothing is sent for it.
+    Keys(Reply<Keys>),
     Pull(PullCall, Reply<Vec<Result<Leased, Error>>>),
     /// `None`: the client releases a message by itself.
     Receipt(SettleReceipt, Option<Reply<()>>),

@@ -14,8 +14,7 @@ use bytes::{Buf, Bytes, BytesMut};
 use swarmmq_protocol::{
     frame::{self, FrameError, FrameHeader, FrameReader, Leaders, Ping},
     generation::Generation,
-    handshake::{Auth, ClientHandshake, ClientReady, HandshakeError, Purpose},
-    mac::certified_key,
+    handshake::{ClientHandshake, ClientReady, HandshakeError, Purpose},
 };
 use swarmmq_seal::{ClientCertificate, ClientKeyring, Trust};
 use swarmmq_session::{
@@ -326,15 +325,10 @@ impl Connection {
                 self.stream.socket().ready(false).await?;
             }
         }
-        let (token, principal) = (access.keyring.access_token(), access.keyring.principal());
-        let (auth, token) = if access.keyring.certificate().is_some() {
-            (Auth::Certificate, certified_key(principal))
-        } else {
-            (Auth::Token, token)
-        };
-        let (nonce, out) = (crate::random(), &mut self.out);
+        let binding = self.stream.binding().expect("the handshake of TLS is complete");
+        let (credential, nonce) = (access.keyring.credential(), crate::random());
         let mut handshake =
-            ClientHandshake::begin(access.purpose, auth, token, principal, nonce, out);
+            ClientHandshake::begin(credential, access.purpose, binding, nonce, &mut self.out);
         handshake.carry(&access.generations);
         loop {
             while self.has_output() {

@@ -36,7 +36,6 @@ const TAKEN_MESSAGES: u32 = OUTBOX_MESSAGES / 2;
 /// The reason stored with the dead letter.
 fn why_unopened(error: &OpenError) -> String {
     match error {
-        OpenError::UnknownKey(id) => format!("undecryptable: no key {} in this keyring", id.0),
         OpenError::Forged => "undecryptable: the seal does not match".into(),
         other => format!("undecryptable: {other}"),
     }

@@ -67,7 +67,7 @@ impl SwarmMq {
 
     /// Fetches and decrypts the payload of a dead letter. `None`: it is no longer a dead letter.
     ///
-    /// [`Error::Open`]: this client's keyring cannot decrypt it.
+    /// [`Error::Open`]: this client cannot decrypt it.
     pub async fn open_dead_letter(
         &self,
         address: &str,

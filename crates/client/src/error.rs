@@ -82,7 +82,7 @@ pub enum Error {
         /// What is wrong with it, as text for people. It never contains key material.
         message: String,
     },
-    /// A message cannot be decrypted. Cause: the keyring, or the message was altered.
+    /// A message cannot be decrypted. Cause: it was altered, or its key has not arrived.
     ///
     /// After [`Consumer::next`](crate::Consumer::next) the message is settled as
     /// [`SubscribeOptions::unopened`](crate::SubscribeOptions::unopened) says. After

@@ -29,7 +29,7 @@ mod tests {
         time::WallTime,
     };
 
-    use swarmmq_seal::ClientKeyring;
+    use swarmmq_seal::ClusterKeys;
     use swarmmq_session::consumer::{DeliveryId, Handout};
     use tokio::sync::mpsc;
 
@@ -58,6 +58,8 @@ mod tests {
             span: tracing::Span::none(),
             id: id(),
             address: "a".into(),
+            sender: "root".into(),
+            delivery: Default::default(),
             key: Some(CANARY.into()),
             headers: headers(),
             body: CANARY.into(),
@@ -72,6 +74,8 @@ mod tests {
         let seen = Seen {
             id: id(),
             address: "a".into(),
+            sender: "root".into(),
+            delivery: Default::default(),
             key: Some(CANARY.into()),
             headers: headers(),
             body: CANARY.into(),
@@ -86,9 +90,9 @@ mod tests {
         let mut secret = |out: &mut [u8]| {
             number += 1;
             out.fill(number);
-            out[..CANARY.len()].copy_from_slice(CANARY.as_bytes());
+            out.iter_mut().zip(CANARY.bytes()).for_each(|(byte, canary)| *byte = canary);
         };
-        let keyring = ClientKeyring::generate(WallTime(0), &mut secret).unwrap();
+        let keyring = ClusterKeys::generate(&mut secret).unwrap().root;
         let twice = swarmmq_seal::ContentError::RepeatedHeader { index: 1 };
         let error = Error::Seal(swarmmq_seal::SealError::Content(twice));
         let producer = Producer::new(commands, ProducerOptions::default(), None);

@@ -122,8 +122,7 @@ pub use swarmmq_protocol::{
     time::{WallTime, parse_rfc3339},
 };
 pub use swarmmq_seal::{
-    ClientKeyring, KeyLimits, KeyState, KeyringError, LoadError, OpenError, PayloadKeyInfo,
-    SealError, Trust,
+    ClientKeyring, KeyLimits, KeyringError, Keys, LoadError, OpenError, SealError, Trust,
 };
 pub use swarmmq_tls::TlsError;
 

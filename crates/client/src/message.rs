@@ -1,6 +1,6 @@
 //! Messages as plain values: one to publish, its receipt, and those that were read or pulled.
 
-use std::{fmt, time::Duration};
+use std::{fmt, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use swarmmq_protocol::{
@@ -214,6 +214,9 @@ pub struct Seen {
     pub id: MessageId,
     /// Address that the message was sent to.
     pub address: String,
+    /// The principal that has sent it. Only a node together with a reader of the address could
+    /// forge that. Empty for a reply.
+    pub sender: Arc<str>,
     /// Message key, decrypted.
     pub key: Option<Bytes>,
     /// User headers, decrypted.
@@ -226,6 +229,9 @@ pub struct Seen {
     pub offset: Offset,
     /// When the message was encrypted, by the producer's clock.
     pub published_at: WallTime,
+    /// Delay, time to live and priority as the sender has sealed them. A node can ignore them, so
+    /// compare them with `published_at` and your clock if that matters.
+    pub delivery: DeliveryOptions,
     /// Why the message is a dead letter; empty for other messages.
     pub dead_reason: String,
     /// Keyed hash of its [deduplication key](crate::Message::dedup_key), as nodes see it.
@@ -243,12 +249,14 @@ impl Seen {
         Self {
             id,
             address: address.as_str().to_owned(),
+            sender: opened.sender,
             key: opened.key,
             headers: opened.headers.into_iter().map(|header| (header.name, header.value)).collect(),
             body: opened.body,
             shard,
             offset,
             published_at: row.published_at(),
+            delivery: row.options(),
             dead_reason,
             dedup_hash: row.dedup(),
         }
@@ -261,6 +269,7 @@ impl fmt::Debug for Seen {
         f.debug_struct("Seen")
             .field("id", &self.id)
             .field("address", &self.address)
+            .field("sender", &self.sender)
             .field("key", &self.key.as_ref().map(Hidden))
             .field("headers", &HiddenHeaders(&self.headers))
             .field("body", &Hidden(&self.body))

@@ -59,7 +59,7 @@ pub(crate) use setters;
 pub struct Options {
     /// `HOST:PORT` of one or more nodes of the same cluster. The client tries them in random order.
     pub servers: Vec<String>,
-    /// Payload keys and the access token. The token's principal is the identity of this client.
+    /// The identity of this client. The keys of messages come from the cluster.
     pub keyring: ClientKeyring,
     /// Timeout for the first connection. Default 10 s. Later reconnects continue as long as a
     /// handle exists.

@@ -14,6 +14,7 @@ use std::{
 
 use bytes::Bytes;
 use swarmmq_protocol::{
+    delivery::DeliveryOptions,
     frame::SettleAction,
     id::{Attempt, GroupName, MessageId, Offset, ShardId},
     time::WallTime,
@@ -72,6 +73,9 @@ pub struct Received {
     pub id: MessageId,
     /// Address that the message comes from; `ADDRESS.dlq` for a dead letter.
     pub address: String,
+    /// The principal that has sent it. Only a node together with a reader of the address could
+    /// forge that. Empty for a reply.
+    pub sender: Arc<str>,
     /// Message key, decrypted.
     pub key: Option<Bytes>,
     /// User headers, decrypted.
@@ -90,6 +94,9 @@ pub struct Received {
     pub redelivered: bool,
     /// When the message was encrypted, by the producer's clock.
     pub published_at: WallTime,
+    /// Delay, time to live and priority as the sender has sealed them. A node can ignore them, so
+    /// compare them with `published_at` and your clock if that matters.
+    pub delivery: DeliveryOptions,
     /// Why the message is a dead letter; empty for other messages.
     pub dead_reason: String,
     pub(crate) settler: Settler,
@@ -139,6 +146,7 @@ impl fmt::Debug for Received {
         f.debug_struct("Received")
             .field("id", &self.id)
             .field("address", &self.address)
+            .field("sender", &self.sender)
             .field("key", &self.key.as_ref().map(Hidden))
             .field("headers", &HiddenHeaders(&self.headers))
             .field("body", &Hidden(&self.body))
@@ -160,6 +168,7 @@ impl Received {
         Self {
             id,
             address,
+            sender: message.sender,
             key,
             headers,
             body,
@@ -168,6 +177,7 @@ impl Received {
             attempt: failures.saturating_add(1),
             redelivered: settler.handout.1.attempt > Attempt(1),
             published_at,
+            delivery: message.delivery,
             dead_reason: message.dead_reason,
             settler,
             span,

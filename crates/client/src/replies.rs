@@ -15,8 +15,7 @@ use std::{
 use bytes::Bytes;
 use swarmmq_protocol::{
     error::Code,
-    id::{Address, MessageId, ReplyParts},
-    mac,
+    id::{Address, ReplyParts},
 };
 use tokio::{
     sync::{OnceCell, oneshot},
@@ -44,12 +43,11 @@ pub struct ReplyTo {
 }
 
 impl ReplyTo {
-    fn of(id: MessageId, service: &str, headers: &[(String, Bytes)]) -> Option<Self> {
+    fn of(sender: &str, service: &str, headers: &[(String, Bytes)]) -> Option<Self> {
         let value = std::str::from_utf8(header(headers, REQUEST_HEADER)?).ok()?;
         let (requester, rest) = value.split_once('.')?;
         let (channel, number) = rest.split_once('.')?;
-        // Nodes let no principal publish with the producer id of another.
-        let is_sender = mac::owned_by(requester, id.producer) == id.producer;
+        let is_sender = requester == sender;
         let address = ReplyParts { requester, id: channel, service }.address().ok()?;
         let number = number.parse().ok().filter(|_| is_sender && !address.is_dead_letter())?;
         Some(Self { address, number })
@@ -65,14 +63,14 @@ impl ReplyTo {
 impl Received {
     /// Where the reply goes. `None`: this is no request, or it names another principal's address.
     pub fn reply_to(&self) -> Option<ReplyTo> {
-        ReplyTo::of(self.id, &self.address, &self.headers)
+        ReplyTo::of(&self.sender, &self.address, &self.headers)
     }
 }
 
 impl Job {
     /// As [`Received::reply_to`].
     pub fn reply_to(&self) -> Option<ReplyTo> {
-        ReplyTo::of(self.id, &self.address, &self.headers)
+        ReplyTo::of(&self.sender, &self.address, &self.headers)
     }
 }
 

@@ -10,18 +10,20 @@ use crate::options::setters;
 use crate::{Consumer, Received};
 
 /// What happens to a message that cannot be decrypted, after the program got the error.
+///
+/// One whose key has not arrived is no error: it comes again until it has.
+/// [`KeyringState::missing`](crate::KeyringState::missing) lists such keys.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Unopened {
     /// The message becomes a dead letter with the error as reason. The group never gets it again.
     ///
-    /// This happens at once if the message is corrupt or encrypted with another key, and after
-    /// [`SubscribeOptions::key_patience`] if the key is missing. A message of another address is
-    /// treated as with [`Unopened::Retry`], because the fault is the node's and not the message's.
+    /// A message of another address is treated as with [`Unopened::Retry`], because the fault is
+    /// the node's and not the message's.
     #[default]
     DeadLetter,
     /// The delivery counts as a failed attempt. The message comes again after the usual back-off (1
-    /// s, doubling to 60 s), perhaps to a consumer with the right key. After the usual number of
+    /// s, doubling to 60 s). After the usual number of
     /// attempts (10) it becomes a dead letter.
     Retry,
 }
@@ -80,13 +82,6 @@ pub struct SubscribeOptions {
     pub deadline: Duration,
     /// What happens to messages that cannot be decrypted.
     pub unopened: Unopened,
-    /// How long messages wait for a missing payload key. Default 30 s.
-    ///
-    /// Until then the consumer defers messages that need the key, and they come again a little
-    /// later. Waiting for a key is not a failed attempt, whatever the attempt limit of the address.
-    /// [`KeyringState::missing`](crate::KeyringState::missing) lists the missing keys. Applies only
-    /// with [`Unopened::DeadLetter`].
-    pub key_patience: Duration,
 }
 
 impl Default for SubscribeOptions {
@@ -102,7 +97,6 @@ impl Default for SubscribeOptions {
             credit_bytes: 8 << 20,
             deadline: Duration::from_secs(30),
             unopened: Unopened::default(),
-            key_patience: Duration::from_secs(30),
         }
     }
 }
@@ -119,6 +113,5 @@ impl SubscribeOptions {
         credit_bytes: u64,
         deadline: Duration,
         unopened: Unopened,
-        key_patience: Duration,
     }
 }

@@ -25,7 +25,7 @@ use tokio::{
 use tracing::Instrument;
 
 use crate::{
-    Consumer, Error, PendingAck, Received,
+    Consumer, DeliveryOptions, Error, PendingAck, Received,
     hidden::{Hidden, HiddenHeaders},
     message::header,
 };
@@ -38,6 +38,9 @@ pub struct Job {
     pub id: MessageId,
     /// Address that the message comes from; `ADDRESS.dlq` for a dead letter.
     pub address: String,
+    /// The principal that has sent it. Only a node together with a reader of the address could
+    /// forge that. Empty for a reply.
+    pub sender: Arc<str>,
     /// Message key, decrypted.
     pub key: Option<Bytes>,
     /// User headers, decrypted.
@@ -50,6 +53,9 @@ pub struct Job {
     pub redelivered: bool,
     /// When the message was encrypted, by the producer's clock.
     pub published_at: WallTime,
+    /// Delay, time to live and priority as the sender has sealed them. A node can ignore them, so
+    /// compare them with `published_at` and your clock if that matters.
+    pub delivery: DeliveryOptions,
     /// Why the message is a dead letter; empty for other messages.
     pub dead_reason: String,
 }
@@ -59,12 +65,14 @@ impl Job {
         Self {
             id: received.id,
             address: received.address.clone(),
+            sender: received.sender.clone(),
             key: received.key.clone(),
             headers: received.headers.clone(),
             body: received.body.clone(),
             attempt: received.attempt,
             redelivered: received.redelivered,
             published_at: received.published_at,
+            delivery: received.delivery,
             dead_reason: received.dead_reason.clone(),
         }
     }
@@ -81,6 +89,7 @@ impl fmt::Debug for Job {
         f.debug_struct("Job")
             .field("id", &self.id)
             .field("address", &self.address)
+            .field("sender", &self.sender)
             .field("key", &self.key.as_ref().map(Hidden))
             .field("headers", &HiddenHeaders(&self.headers))
             .field("body", &Hidden(&self.body))

@@ -20,8 +20,8 @@ use swarmmq_protocol::{
     codec::Reader,
     error::Code,
     id::{ClusterId, NodeId, ShardId},
+    key_pair::PublicKey,
     mac::{MacKey, sha256},
-    node_key::NodeKey,
 };
 
 const NODES: &str = include_str!("../../protocol/testdata/nodes_v1.txt");
@@ -58,7 +58,7 @@ fn hellos(cluster: &Bytes) -> (PeerHello, PeerHello) {
         admin: format!("10.0.0.{node}:7402"),
         gossip: format!("10.0.0.{node}:7403"),
         version: "0.1.0".to_owned(),
-        key: NodeKey::from_bytes(&[node as u8; 64]),
+        key: PublicKey::from_bytes(&[node as u8; 64]),
         formats: swarmmq_admin::format::Formats { oldest: 1, newest: 1 },
         format: 1,
         planned: 0,
@@ -106,7 +106,7 @@ fn the_handshake_between_nodes_matches_the_recorded_bytes() {
     // Intermediate values as documented in docs/reference/protocol.md.
     let dialled = &recorded["Hello"][STEP_HEADER_BYTES..];
     let accepted = &recorded["Accept"][STEP_HEADER_BYTES..];
-    let hash = sha256(&[dialled, &accepted[..accepted.len() - 32]]);
+    let hash = sha256(&[dialled, &accepted[..accepted.len() - 32], &[0; 32]]);
     assert_eq!(hash, array(&recorded["h"]));
     assert_eq!(secret.sign(&[b"swarmmq/peer/accept/v1", &hash]), array(&recorded["accept_proof"]));
     let masked = &recorded["Proof"][STEP_HEADER_BYTES + 32..];

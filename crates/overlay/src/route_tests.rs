@@ -6,7 +6,7 @@ use swarmmq_admin::{
     roles::{ROLE_INGRESS, ROLE_ROUTER, ROLE_STORE},
     route::{LinkFault, RouteCandidate, RouteWhy},
 };
-use swarmmq_protocol::{id::ClusterId, mac::MacKey, node_key::NodeSecret};
+use swarmmq_protocol::{id::ClusterId, key_pair::PrivateKey, mac::MacKey};
 
 use super::*;
 use crate::{membership::gossip::Me, routing::topology::AVOIDED_US, test_length::length};
@@ -51,8 +51,8 @@ pub(super) fn node(number: u16) -> NodeId {
     NodeId(number)
 }
 
-fn secret(node: NodeId) -> NodeSecret {
-    NodeSecret::new([node.0 as u8; 32])
+fn secret(node: NodeId) -> PrivateKey {
+    PrivateKey::new([node.0 as u8; 32])
 }
 
 impl World {

@@ -13,8 +13,8 @@ use swarmmq_overlay::membership::{
 };
 use swarmmq_protocol::{
     id::{ClusterId, NodeId},
+    key_pair::PrivateKey,
     mac::MacKey,
-    node_key::NodeSecret,
     time::Instant,
 };
 
@@ -23,7 +23,7 @@ use swarmmq_protocol::{
 fn a_round_of_gossip() {
     for (count, rounds) in [(5_u16, 2_000), (64, 100)] {
         let mut now = Instant::from_millis(1000);
-        let secret = |node| NodeSecret::new([node as u8; 32]);
+        let secret = |node| PrivateKey::new([node as u8; 32]);
         let known: BTreeMap<_, _> = (1..=count)
             .map(|node| (NodeId(node), KnownPeer { incarnation: 1, key: secret(node).public() }))
             .collect();
@@ -79,7 +79,7 @@ fn a_round_of_gossip() {
 
 #[test]
 fn keys_and_signatures() {
-    let (a, b) = (NodeSecret::new([1; 32]), NodeSecret::new([2; 32]));
+    let (a, b) = (PrivateKey::new([1; 32]), PrivateKey::new([2; 32]));
     let (text, cluster) = ([7; 200], MacKey::new([3; 32]));
     let signature = a.sign("swarmmq/cost/v1", &[&text]);
     let time = |what: &str, step: &dyn Fn() -> bool| {

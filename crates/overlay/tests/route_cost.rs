@@ -16,8 +16,8 @@ use swarmmq_overlay::{
 };
 use swarmmq_protocol::{
     id::{ClusterId, NodeId},
+    key_pair::PrivateKey,
     mac::MacKey,
-    node_key::NodeSecret,
     time::Instant,
 };
 
@@ -67,7 +67,7 @@ fn all_paths_of_a_node() {
 /// Nodes with links to all others that have gossiped until each has the reports of all.
 fn gossiped(count: u16) -> (Instant, BTreeMap<NodeId, Overlay>) {
     let mut now = Instant::from_millis(1_000);
-    let secret = |node: NodeId| NodeSecret::new([node.0 as u8; 32]);
+    let secret = |node: NodeId| PrivateKey::new([node.0 as u8; 32]);
     let known: BTreeMap<NodeId, KnownPeer> = (1..=count)
         .map(|node| {
             (NodeId(node), KnownPeer { incarnation: 1, key: secret(NodeId(node)).public() })

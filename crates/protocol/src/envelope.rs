@@ -6,9 +6,9 @@
 //! ```text
 //! batch  | head | length of the rows, a number | row ... |
 //!
-//! head   0          1          2               18          26         30           34            38
-//!        | version  | suite    | producer u128 | epoch u64 | lane u32 | key id u32 | renewal u32 |
-//!        38          70
+//! head   0          1          2               18          26         30           38            42
+//!        | version  | suite    | producer u128 | epoch u64 | lane u32 | key id u64 | renewal u32 |
+//!        42          74
 //!        | salt [32] | length u8 | address |
 //!
 //! row    0                         4              10            16
@@ -47,7 +47,7 @@ pub const VERSION: u8 = 2;
 /// Cipher suite: AES-256-GCM, HKDF-SHA256 for session keys, HMAC-SHA256 for the admission MAC.
 pub const SUITE_AES_256_GCM: u8 = 1;
 /// Bytes of a head without its address.
-const HEAD_FIXED_BYTES: usize = 71;
+const HEAD_FIXED_BYTES: usize = 75;
 /// Bytes of the longest head.
 pub const HEAD_BYTES_MAX: usize = HEAD_FIXED_BYTES + ADDRESS_BYTES_MAX;
 /// Bytes of a row before its optional fields.
@@ -79,7 +79,7 @@ const _: () = assert!(SEALED_BYTES_MAX < 1 << LENGTH_BITS && SEQUENCE_MAX == U48
 pub struct Head {
     /// Who sends them, and to which address.
     pub lane: LaneName,
-    /// Payload key that the session key is derived from.
+    /// Key epoch that the session key is derived from. It names the sender.
     pub key_id: KeyId,
     /// Number of the session key within the session.
     pub renewal: KeyRenewal,
@@ -100,9 +100,14 @@ impl Head {
         out.put_u128(self.lane.producer.0);
         out.put_u64(self.lane.epoch.0);
         out.put_u32(self.lane.id.0);
-        out.put_u32(self.key_id.0);
+        out.put_u64(self.key_id.0);
         out.put_u32(self.renewal.0);
         out.put_slice(&self.salt.0);
+    }
+
+    /// Only the key id in the output of [`Head::put_fixed`]. Panics if that is cut off.
+    pub fn key_id_in(encoded: &[u8]) -> KeyId {
+        KeyId(u64::from_be_bytes(*encoded[30..].first_chunk().expect("a whole head")))
     }
 
     /// Decodes the output of [`Head::put`].
@@ -121,7 +126,7 @@ impl Head {
             _ => return Err(DecodeError::Invalid("envelope version")),
         }
         let (producer, epoch) = (ProducerId(r.u128()?), ProducerEpoch(r.u64()?));
-        let (id, key_id, renewal) = (LaneId(r.u32()?), KeyId(r.u32()?), KeyRenewal(r.u32()?));
+        let (id, key_id, renewal) = (LaneId(r.u32()?), KeyId(r.u64()?), KeyRenewal(r.u32()?));
         let salt = Salt(r.array()?);
         let address = match address {
             Some(known) => known.clone(),
@@ -514,7 +519,12 @@ pub mod samples {
     /// The head of `lane`, with a salt that follows from its producer.
     pub fn head(lane: LaneName) -> Arc<Head> {
         let salt = Salt([lane.producer.0 as u8; 32]);
-        Arc::new(Head { lane, key_id: KeyId(1), renewal: KeyRenewal(0), salt })
+        Arc::new(Head { key_id: key_id(lane.producer), lane, renewal: KeyRenewal(0), salt })
+    }
+
+    /// The key epoch of the principal that owns `producer`.
+    pub fn key_id(producer: ProducerId) -> KeyId {
+        KeyId::new(0, (producer.0 >> crate::mac::OWNER_SHIFT) as u64)
     }
 
     /// Lane 0 of `producer` in epoch 1. Panics unless `address` is one.

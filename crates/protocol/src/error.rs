@@ -58,7 +58,7 @@ macro_rules! codes {
 }
 
 codes! {
-    /// The client did not prove that it knows the access token.
+    /// The client did not prove that it has the key of an enabled principal.
     Unauthenticated = 1, "unauthenticated";
     /// One end needs what only a later release of the other has.
     Version = 2, "version";
@@ -175,6 +175,8 @@ codes! {
     Moving = 95, "moving";
     /// The address cannot move now, and stays in its shard.
     NotMovable = 96, "not_movable";
+    /// The message is sealed under a key epoch that ended more than `keys.overlap` ago.
+    KeyEnded = 97, "key_ended";
     /// The other end sent a code of a later release. No node sends this one.
     Unrecognized = 65535, "unrecognized";
 }

@@ -6,15 +6,15 @@ use crate::{
     codec::{DecodeError, Field, Reader, encoded_as, put_bytes, wrappers},
     delivery::Priority,
     error::{Code, Outcome},
-    frame::{Availability, Latencies, LeaseName, Peek},
+    frame::{Availability, Latencies, LeaseName, Peek, WatchKeys},
     generation::Generation,
     id::{
-        Address, Attempt, ClusterId, ConsumerId, DedupHash, GroupName, KeyHash, LaneId, NodeId,
-        Offset, ProducerEpoch, ProducerId, ProducerName, PullId, Salt, Sequence, ShardId, Term,
-        Zone,
+        Address, Attempt, ClusterId, ConsumerId, DedupHash, GroupName, KeyHash, KeyId, LaneId,
+        NodeId, Offset, ProducerEpoch, ProducerId, ProducerName, PullId, Salt, Sequence, ShardId,
+        Term, Zone,
     },
+    key_pair::{PUBLIC_KEY_BYTES, PublicKey},
     mac::BackupKey,
-    node_key::{NODE_KEY_BYTES, NodeKey},
     order::Order,
     principal::{PrincipalName, Source},
     shard_set::ShardSet,
@@ -22,14 +22,14 @@ use crate::{
 };
 
 wrappers! {
-    Attempt, ClusterId, ConsumerId, DedupHash, Instant, KeyHash, LaneId, NodeId, Offset, ProducerEpoch,
-    ProducerId, PullId, Salt, Sequence, ShardId, Source, Term, WallTime,
+    Attempt, ClusterId, ConsumerId, DedupHash, Instant, KeyHash, KeyId, LaneId, NodeId, Offset,
+    ProducerEpoch, ProducerId, PullId, Salt, Sequence, ShardId, Source, Term, WallTime,
 }
 
 encoded_as!(BackupKey, [u8; 32], |key| *key.0, |bytes| Some(Self(bytes.into())));
 encoded_as!(Code, u16, |code| code.number(), Self::from_number);
 encoded_as!(Latencies, Vec<(u8, u64)>, |it| it.buckets().collect(), |it| Self::from_buckets(&it));
-encoded_as!(NodeKey, [u8; NODE_KEY_BYTES], |key| NodeKey::to_bytes(*key), |bytes| {
+encoded_as!(PublicKey, [u8; PUBLIC_KEY_BYTES], |key| PublicKey::to_bytes(*key), |bytes| {
     Some(Self::from_bytes(&bytes))
 });
 encoded_as!(Order, u8, |order| order.to_u8(), Self::from_u8);
@@ -77,7 +77,7 @@ macro_rules! as_in_frames {
     )*};
 }
 
-as_in_frames! { Availability, Generation, LeaseName }
+as_in_frames! { Availability, Generation, LeaseName, WatchKeys }
 
 encoded_as!(
     Peek,

@@ -18,9 +18,9 @@ use bytes::{BufMut, BytesMut};
 use crate::{
     codec::{DecodeError, Reader},
     id::{ClusterId, NodeId},
+    key_pair::{PrivateKey, PublicKey, SIGNATURE_BYTES},
     limits::NODES_MAX,
     mac::sha256,
-    node_key::{NodeKey, NodeSecret, SIGNATURE_BYTES},
 };
 
 /// Largest number of disks that a generation lists. One recovery never expels more.
@@ -55,7 +55,7 @@ impl Generation {
     /// Signs a generation as `signer`. Panics if a set is above its limit.
     pub fn sign(
         cluster: ClusterId,
-        (signer, secret): (Disk, &NodeSecret),
+        (signer, secret): (Disk, &PrivateKey),
         number: u32,
         expelled: BTreeMap<Disk, [u8; 32]>,
         overruled: BTreeSet<u64>,
@@ -69,7 +69,7 @@ impl Generation {
     /// Whether the owner of the Ed25519 key `key` signed this for `cluster`. Cost: 50 us.
     pub fn is_signed_by(&self, cluster: ClusterId, key: [u8; 32]) -> bool {
         let parts: [&[u8]; 2] = [&cluster.0.to_be_bytes(), &self.signed_bytes()];
-        NodeKey { sign: key, agree: [0; 32] }.verify(LABEL, &parts, &self.signature)
+        PublicKey { sign: key, agree: [0; 32] }.verify(LABEL, &parts, &self.signature)
     }
 
     /// Tells generations apart. It follows from the two sets, which hold random incarnations.
@@ -178,16 +178,16 @@ mod tests {
 
     fn expelling(nodes: impl IntoIterator<Item = u16>, overruled: &[u64]) -> Generation {
         let expelled = nodes.into_iter().map(|node| ((NodeId(node), 7), [1; 32])).collect();
-        let signer = ((NodeId(99), 7), &NodeSecret::new([9; 32]));
+        let signer = ((NodeId(99), 7), &PrivateKey::new([9; 32]));
         Generation::sign(ClusterId(5), signer, 1, expelled, overruled.iter().copied().collect())
     }
 
     #[test]
     fn a_signature_holds_for_one_cluster_one_key_and_one_content() {
-        let (generation, key) = (expelling([2, 3], &[]), NodeSecret::new([9; 32]).public().sign);
+        let (generation, key) = (expelling([2, 3], &[]), PrivateKey::new([9; 32]).public().sign);
         assert!(generation.is_signed_by(ClusterId(5), key));
         assert!(!generation.is_signed_by(ClusterId(6), key));
-        assert!(!generation.is_signed_by(ClusterId(5), NodeSecret::new([8; 32]).public().sign));
+        assert!(!generation.is_signed_by(ClusterId(5), PrivateKey::new([8; 32]).public().sign));
         let changed = Generation { expelled: expelling([1], &[]).expelled, ..generation };
         assert!(!changed.is_signed_by(ClusterId(5), key));
     }

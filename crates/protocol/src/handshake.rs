@@ -1,19 +1,15 @@
-//! Handshake between client and node: both ends prove that they know the token of the client's
-//! principal, without sending it.
+//! Handshake between client and node: the client proves the private key of its principal, and the
+//! node the admission key. A node learns nothing with which it could become a client.
 //!
 //! ```text
 //! client                                   node
 //!   ClientHello {versions, nonce}  ------>
 //!                                  <------  ServerHello {version, cluster, node, nonce}
-//!   ClientProof {HMAC(token, ..)}  ------>
-//!                                  <------  Welcome {HMAC(token, ..), limits}   or   Refused
+//!   ClientProof {signature}        ------>
+//!                                  <------  Welcome {HMAC(admission key, ..), limits} or Refused
 //! ```
-//! Both proofs cover the bytes of both hellos under different labels, so neither can be replayed or
-//! reflected.
-//!
-//! TLS encrypts the connection around this handshake and does not change it. A principal with a
-//! certificate has already authenticated there. Its hello says so, and [`certified_key`] replaces
-//! the token.
+//! Both proofs cover the bytes of both hellos and the [`ChannelBinding`], so neither can be
+//! replayed, or forwarded into another TLS session.
 
 use std::ops::RangeInclusive;
 
@@ -28,31 +24,25 @@ use crate::{
     },
     generation::Generation,
     id::{ClusterId, NodeId},
+    key_pair::{PrivateKey, PublicKey},
     limits::{PUBLISH_WINDOW_BYTES, PUBLISH_WINDOW_MESSAGES, SEALED_BYTES_MAX},
-    mac::{MacKey, certified_key, sha256},
+    mac::{DualKey, MacKey, sha256},
     time::WallTime,
 };
 
-/// How a client authenticates.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Auth {
-    /// With the token of the principal.
-    Token,
-    /// With the client certificate of the TLS session around this handshake.
-    Certificate,
-}
+/// Names one TLS session: its `tls-exporter` value (RFC 9266). All zeros without TLS.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct ChannelBinding(pub [u8; 32]);
 
-impl Auth {
-    fn to_u8(self) -> u8 {
-        match self {
-            Self::Token => 1,
-            Self::Certificate => 2,
-        }
-    }
-
-    fn from_u8(byte: u8) -> Option<Self> {
-        [Self::Token, Self::Certificate].into_iter().find(|auth| auth.to_u8() == byte)
-    }
+/// What a client needs for a handshake.
+#[derive(Clone, Debug)]
+pub struct Credential {
+    /// Name of its principal.
+    pub principal: String,
+    /// Private key of that principal.
+    pub key: PrivateKey,
+    /// What the node has to prove.
+    pub admission: MacKey,
 }
 
 /// What a connection is for.
@@ -69,21 +59,17 @@ pub enum Purpose {
 }
 
 impl Purpose {
-    /// Bit that is added to the number of [`Auth`].
-    const ADMINISTRATION: u8 = 128;
-
+    /// As [`ClientHello::auth`].
     fn to_u8(self) -> u8 {
-        if self == Self::Administration { Self::ADMINISTRATION } else { 0 }
+        if self == Self::Administration { 129 } else { 1 }
     }
 
-    fn split(byte: u8) -> (Self, u8) {
-        let purpose =
-            if byte & Self::ADMINISTRATION == 0 { Self::All } else { Self::Administration };
-        (purpose, byte & !Self::ADMINISTRATION)
+    fn from_u8(byte: u8) -> Option<Self> {
+        [Self::All, Self::Administration].into_iter().find(|purpose| purpose.to_u8() == byte)
     }
 }
 
-const CLIENT_LABEL: &[u8] = b"swarmmq/auth/client/v1";
+const CLIENT_LABEL: &str = "swarmmq/auth/client/v1";
 const SERVER_LABEL: &[u8] = b"swarmmq/auth/server/v1";
 
 /// Reason in a refusal while the node may not know every principal yet.
@@ -111,17 +97,17 @@ pub enum HandshakeError {
         /// Versions of the node.
         node: RangeInclusive<u16>,
     },
-    /// The client does not know the token of its principal, or there is no such principal. The node
-    /// does not reveal which. Blame: the client's configuration, or an attacker.
-    #[error("no enabled principal of this name has this token, or this certificate")]
-    WrongToken,
+    /// The client lacks the key or the certificate of its principal, or there is no such principal.
+    /// The node does not reveal which. Blame: the client's configuration, or an attacker.
+    #[error("no enabled principal of this name has this key, or this certificate")]
+    WrongKey,
     /// The principal authenticated but is disabled. The client gets the same error as for a wrong
-    /// token.
-    #[error("no enabled principal of this name has this token, or this certificate")]
+    /// key.
+    #[error("no enabled principal of this name has this key, or this certificate")]
     Disabled,
-    /// The node does not know the token, so it does not belong to this cluster. Blame: the address,
-    /// or an attacker.
-    #[error("the node does not know our access token")]
+    /// The node lacks the client's admission key. Blame: an old keyring, the address, or an
+    /// attacker.
+    #[error("the node does not have the admission key of this keyring")]
     WrongServer,
     /// The principal authenticated but cannot connect now. Blame: depends on the code.
     #[error("{1}")]
@@ -142,15 +128,11 @@ impl HandshakeError {
         match self {
             Self::Malformed(_) => Code::Malformed,
             Self::Version { .. } => Code::Version,
-            Self::WrongToken | Self::Disabled | Self::WrongServer => Code::Unauthenticated,
+            Self::WrongKey | Self::Disabled | Self::WrongServer => Code::Unauthenticated,
             Self::NotNow(code, _) => *code,
             Self::Refused { code, .. } => Code::received(*code),
         }
     }
-}
-
-fn proof(token: &MacKey, label: &[u8], hellos: &[u8; 32]) -> [u8; 32] {
-    token.sign(&[label, hellos])
 }
 
 fn body_bytes<B: Body>(body: &B) -> BytesMut {
@@ -169,7 +151,8 @@ fn read<B: Body>(header: FrameHeader, body: Bytes) -> Result<B, HandshakeError> 
 /// The client's end of the handshake.
 #[derive(Debug)]
 pub struct ClientHandshake {
-    token: MacKey,
+    credential: Credential,
+    binding: ChannelBinding,
     hello: BytesMut,
     hellos: Option<[u8; 32]>,
     server: Option<(ClusterId, NodeId, Features)>,
@@ -190,31 +173,16 @@ pub struct ClientReady {
 }
 
 impl ClientHandshake {
-    /// Starts a handshake with a token and writes the hello. `nonce`: new random bytes.
-    pub fn start(token: MacKey, principal: &str, nonce: [u8; 32], out: &mut BytesMut) -> Self {
-        Self::begin(Purpose::All, Auth::Token, token, principal, nonce, out)
+    /// Starts a handshake without TLS and writes the hello. `nonce`: new random bytes.
+    pub fn start(credential: Credential, nonce: [u8; 32], out: &mut BytesMut) -> Self {
+        Self::begin(credential, Purpose::All, ChannelBinding::default(), nonce, out)
     }
 
-    /// Starts a handshake for a client that authenticated with the certificate of `principal` in
-    /// the TLS session.
-    pub fn start_certified(principal: &str, nonce: [u8; 32], out: &mut BytesMut) -> Self {
-        Self::begin(
-            Purpose::All,
-            Auth::Certificate,
-            certified_key(principal),
-            principal,
-            nonce,
-            out,
-        )
-    }
-
-    /// Starts a handshake with every option. With [`Auth::Certificate`], `token` is
-    /// [`certified_key`] of `principal`.
+    /// Starts a handshake with every option.
     pub fn begin(
+        credential: Credential,
         purpose: Purpose,
-        auth: Auth,
-        token: MacKey,
-        principal: &str,
+        binding: ChannelBinding,
         nonce: [u8; 32],
         out: &mut BytesMut,
     ) -> Self {
@@ -223,13 +191,14 @@ impl ClientHandshake {
             version_max: *PROTOCOL_VERSIONS.end(),
             features: Features::THIS_BUILD,
             message_bytes_max: SEALED_BYTES_MAX as u32,
-            auth: purpose.to_u8() | auth.to_u8(),
-            principal: principal.to_owned(),
+            auth: purpose.to_u8(),
+            principal: credential.principal.clone(),
             nonce,
         };
         frame::encode(&hello, 0, out);
         Self {
-            token,
+            credential,
+            binding,
             hello: body_bytes(&hello),
             hellos: None,
             server: None,
@@ -260,10 +229,11 @@ impl ClientHandshake {
                 let node = hello.version..=hello.version;
                 return Err(HandshakeError::Version { client: PROTOCOL_VERSIONS, node });
             }
-            let hellos = sha256(&[&self.hello, &bytes]);
+            let hellos = sha256(&[&self.hello, &bytes, &self.binding.0]);
             frame::encode(
                 &ClientProof {
-                    proof: proof(&self.token, CLIENT_LABEL, &hellos),
+                    signature: self.credential.key.sign(CLIENT_LABEL, &[&hellos]),
+                    admission: self.credential.admission.fingerprint(),
                     generations: std::mem::take(&mut self.generations),
                 },
                 0,
@@ -274,7 +244,7 @@ impl ClientHandshake {
             return Ok(None);
         };
         let welcome: Welcome = read(header, body)?;
-        if !self.token.verify(&[SERVER_LABEL, &hellos], &welcome.proof) {
+        if !self.credential.admission.verify(&[SERVER_LABEL, &hellos], &welcome.proof) {
             return Err(HandshakeError::WrongServer);
         }
         let (cluster, node, features) = self.server.expect("set together with the hellos");
@@ -285,9 +255,11 @@ impl ClientHandshake {
 /// What a node knows about a principal name, for checking a proof.
 #[derive(Debug)]
 pub struct Candidates {
-    /// Accepted tokens. For an unknown name these are as many tokens that were never issued. The
-    /// cost of a refusal then does not reveal whether the principal exists.
-    pub tokens: Vec<MacKey>,
+    /// Accepted keys. An unknown name has one too, so that the cost of a refusal does not reveal
+    /// whether the principal exists.
+    pub keys: Vec<PublicKey>,
+    /// The admission keys of the node.
+    pub admission: DualKey,
     /// Whether the principal exists and is enabled, so that a valid proof is enough.
     pub is_known: bool,
     /// Whether the node may not know every principal yet. A client without a valid proof should
@@ -301,10 +273,11 @@ pub struct Candidates {
 }
 
 impl Candidates {
-    /// Accepts exactly one token, for any name and without limits.
-    pub fn only(token: MacKey) -> Self {
+    /// Accepts exactly this key, for any name and without limits.
+    pub fn only(credential: &Credential) -> Self {
         Self {
-            tokens: vec![token],
+            keys: vec![credential.key.public()],
+            admission: credential.admission.clone().into(),
             is_known: true,
             is_learning: false,
             not_now: None,
@@ -318,8 +291,8 @@ impl Candidates {
 pub struct Proven {
     /// Name of the authenticated principal.
     pub principal: String,
-    /// Index of the matching token in [`Candidates::tokens`].
-    pub token: usize,
+    /// The key that it has proven.
+    pub key: PublicKey,
 }
 
 /// The node's end of the handshake.
@@ -328,7 +301,7 @@ pub struct ServerHandshake {
     hello: ServerHello,
     message_bytes_max: u32,
     client: Option<(String, [u8; 32])>,
-    auth: Auth,
+    binding: ChannelBinding,
     purpose: Purpose,
     availability: Availability,
     carried: Vec<Generation>,
@@ -348,7 +321,7 @@ impl ServerHandshake {
             },
             message_bytes_max: 0,
             client: None,
-            auth: Auth::Token,
+            binding: ChannelBinding::default(),
             purpose: Purpose::All,
             availability: Availability::default(),
             carried: Vec::new(),
@@ -365,9 +338,9 @@ impl ServerHandshake {
         &self.carried
     }
 
-    /// How the client authenticates, according to its hello. [`Auth::Token`] before the hello.
-    pub fn auth(&self) -> Auth {
-        self.auth
+    /// Names the TLS session around the handshake. Call it before the first frame.
+    pub fn bind(&mut self, binding: ChannelBinding) {
+        self.binding = binding;
     }
 
     /// What the connection is for, according to the client's hello. [`Purpose::All`] before the
@@ -427,33 +400,31 @@ impl ServerHandshake {
                 return Err(HandshakeError::Version { client, node: PROTOCOL_VERSIONS });
             };
             (self.hello.version, self.message_bytes_max) = (version, hello.message_bytes_max);
-            let (purpose, auth) = Purpose::split(hello.auth);
-            self.purpose = purpose;
-            self.auth = Auth::from_u8(auth).ok_or(HandshakeError::Malformed(header.kind))?;
-            let hellos = sha256(&[&bytes, &body_bytes(&self.hello)]);
+            self.purpose =
+                Purpose::from_u8(hello.auth).ok_or(HandshakeError::Malformed(header.kind))?;
+            let hellos = sha256(&[&bytes, &body_bytes(&self.hello), &self.binding.0]);
             self.client = Some((hello.principal, hellos));
             frame::encode(&self.hello, 0, out);
             return Ok(None);
         };
         let shown: ClientProof = read(header, body)?;
         let known = find(principal);
-        // Every token is checked, even after a match, and the name is checked last. The duration
-        // therefore reveals nothing.
-        let fits = |token: &MacKey| token.verify(&[CLIENT_LABEL, hellos], &shown.proof);
-        let fitting: Vec<bool> = known.tokens.iter().map(fits).collect();
-        let token = fitting.iter().position(|fits| *fits);
-        let Some(token) = token.filter(|_| known.is_known) else {
-            return Err(match token {
+        let fits = |key: &&PublicKey| key.verify(CLIENT_LABEL, &[hellos], &shown.signature);
+        let key = known.keys.iter().find(fits).copied();
+        let Some(key) = key.filter(|_| known.is_known) else {
+            return Err(match key {
                 _ if known.is_learning => HandshakeError::NotNow(Code::NotLeader, LEARNING),
                 Some(_) => HandshakeError::Disabled,
-                None => HandshakeError::WrongToken,
+                None => HandshakeError::WrongKey,
             });
         };
+        let admission = known.admission.all().find(|it| it.fingerprint() == shown.admission);
+        let admission = admission.ok_or(HandshakeError::WrongServer)?;
         if let Some((code, why)) = known.not_now {
             return Err(HandshakeError::NotNow(code, why));
         }
         let welcome = Welcome {
-            proof: proof(&known.tokens[token], SERVER_LABEL, hellos),
+            proof: admission.sign(&[SERVER_LABEL, hellos]),
             publish_window_messages: PUBLISH_WINDOW_MESSAGES,
             publish_window_bytes: known.publish_window_bytes.min(PUBLISH_WINDOW_BYTES),
             server_time: time,
@@ -461,7 +432,7 @@ impl ServerHandshake {
         };
         frame::encode(&welcome, 0, out);
         self.carried = shown.generations;
-        Ok(Some(Proven { principal: principal.clone(), token }))
+        Ok(Some(Proven { principal: principal.clone(), key }))
     }
 }
 
@@ -480,26 +451,37 @@ mod tests {
         ServerHandshake::new(ClusterId(5), NodeId(1), [nonce; 32])
     }
 
-    /// A node that knows one principal with two tokens.
-    fn knows(tokens: [u8; 2]) -> impl Fn(&str) -> Candidates {
+    fn credential(principal: &str, key: u8) -> Credential {
+        let (key, admission) = (PrivateKey::new([key; 32]), MacKey::new([2; 32]));
+        Credential { principal: principal.to_owned(), key, admission }
+    }
+
+    /// A node that knows one principal with two keys.
+    fn knows(keys: [u8; 2]) -> impl Fn(&str) -> Candidates {
         move |name| Candidates {
-            tokens: tokens.map(|byte| MacKey::new([byte; 32])).into(),
+            keys: keys.map(|key| credential(name, key).key.public()).into(),
             is_known: name == "app",
-            is_learning: false,
-            not_now: None,
             publish_window_bytes: 1000,
+            ..Candidates::only(&credential(name, 1))
         }
     }
 
-    fn run(
-        name: &str,
-        client_token: u8,
+    type Ends = (Result<Option<ClientReady>, HandshakeError>, Option<Proven>);
+
+    fn run(name: &str, key: u8, find: &dyn Fn(&str) -> Candidates) -> Ends {
+        run_in([ChannelBinding([9; 32]); 2], credential(name, key), find)
+    }
+
+    fn run_in(
+        [of_client, of_node]: [ChannelBinding; 2],
+        credential: Credential,
         find: &dyn Fn(&str) -> Candidates,
-    ) -> (Result<Option<ClientReady>, HandshakeError>, Option<Proven>) {
+    ) -> Ends {
         let (mut up, mut down) = (BytesMut::new(), BytesMut::new());
         let mut client =
-            ClientHandshake::start(MacKey::new([client_token; 32]), name, [1; 32], &mut up);
+            ClientHandshake::begin(credential, Purpose::All, of_client, [1; 32], &mut up);
         let mut server = server(2);
+        server.bind(of_node);
         let mut principal = None;
         let mut last = Ok(None);
         for _ in 0..2 {
@@ -515,33 +497,35 @@ mod tests {
     }
 
     #[test]
-    fn a_handshake_succeeds_with_the_current_and_the_previous_token() {
-        // The previous token is accepted like the current one.
-        for (tokens, token) in [([7, 8], 0), ([8, 7], 1)] {
-            let (client, principal) = run("app", 7, &knows(tokens));
-            assert_eq!(principal, Some(Proven { principal: "app".into(), token }));
+    fn a_handshake_succeeds_with_the_current_and_the_previous_key() {
+        for keys in [[7, 8], [8, 7]] {
+            let (client, principal) = run("app", 7, &knows(keys));
+            let key = credential("app", 7).key.public();
+            assert_eq!(principal, Some(Proven { principal: "app".into(), key }));
             let ready = client.unwrap().unwrap();
             assert_eq!((ready.cluster, ready.welcome.publish_window_bytes), (ClusterId(5), 1000));
         }
     }
 
     #[test]
-    fn a_client_with_a_certificate_needs_no_token() {
-        let (mut up, mut down) = (BytesMut::new(), BytesMut::new());
-        let mut client = ClientHandshake::start_certified("app", [1; 32], &mut up);
-        let mut server = server(2);
-        let find = |name: &str| Candidates::only(certified_key(name));
-        let (header, body) = frames(&mut up).remove(0);
-        assert_eq!(server.auth(), Auth::Token);
-        server.frame(WallTime(0), header, body, &find, &mut down).unwrap();
-        assert_eq!((server.auth(), server.claimed()), (Auth::Certificate, "app"));
-        let (header, body) = frames(&mut down).remove(0);
-        client.frame(header, body, &mut up).unwrap();
-        let (header, body) = frames(&mut up).remove(0);
-        let proven = server.frame(WallTime(0), header, body, &find, &mut down).unwrap();
-        assert_eq!(proven.unwrap().principal, "app");
-        let (header, body) = frames(&mut down).remove(0);
-        assert!(client.frame(header, body, &mut up).unwrap().is_some());
+    fn a_handshake_that_is_forwarded_into_another_tls_session_is_refused() {
+        let sessions = [1, 2].map(|it| ChannelBinding([it; 32]));
+        let (client, principal) = run_in(sessions, credential("app", 7), &knows([7, 8]));
+        assert_eq!((client.unwrap_err().code(), principal), (Code::Unauthenticated, None));
+    }
+
+    #[test]
+    fn a_node_proves_the_admission_key_that_the_client_has() {
+        let find = |name: &str| Candidates {
+            admission: DualKey { current: MacKey::new([3; 32]), also: Some(MacKey::new([4; 32])) },
+            ..knows([7, 8])(name)
+        };
+        let is_open = [2, 3, 4].map(|admission| {
+            let own =
+                Credential { admission: MacKey::new([admission; 32]), ..credential("app", 7) };
+            run_in(Default::default(), own, &find).0.is_ok()
+        });
+        assert_eq!(is_open, [false, true, true]);
     }
 
     /// The node's response to a hello with these versions and this method of authentication.
@@ -579,7 +563,7 @@ mod tests {
     }
 
     #[test]
-    fn an_unknown_principal_gets_the_same_refusal_as_a_wrong_token() {
+    fn an_unknown_principal_gets_the_same_refusal_as_a_wrong_key() {
         let (unknown, principal) = run("nobody", 7, &knows([7, 8]));
         assert_eq!(principal, None);
         assert_eq!(unknown, run("app", 6, &knows([7, 8])).0);
@@ -588,7 +572,7 @@ mod tests {
     #[test]
     fn a_node_that_is_still_learning_principals_asks_unknown_clients_to_retry() {
         let learns = |name: &str| Candidates { is_learning: true, ..knows([7, 8])(name) };
-        let code = |name, token| match run(name, token, &learns).0 {
+        let code = |name, key| match run(name, key, &learns).0 {
             Err(HandshakeError::Refused { code, .. }) => Code::from_number(code),
             Ok(Some(_)) => None,
             other => panic!("{other:?}"),
@@ -606,7 +590,7 @@ mod tests {
             not_now: Some((Code::Quota, "too many connections")),
             ..knows([7, 8])(name)
         };
-        let code = |token| match run("app", token, &full).0 {
+        let code = |key| match run("app", key, &full).0 {
             Err(HandshakeError::Refused { code, .. }) => Code::from_number(code),
             other => panic!("{other:?}"),
         };
@@ -614,7 +598,7 @@ mod tests {
     }
 
     #[test]
-    fn a_wrong_token_is_refused_as_unauthenticated() {
+    fn a_wrong_key_is_refused_as_unauthenticated() {
         let (client, principal) = run("app", 7, &knows([8, 9]));
         assert_eq!(principal, None);
         let Err(HandshakeError::Refused { code, .. }) = client else { panic!("{client:?}") };
@@ -624,7 +608,7 @@ mod tests {
     #[test]
     fn a_proof_cannot_be_replayed_on_another_connection() {
         let (mut up, mut down) = (BytesMut::new(), BytesMut::new());
-        let mut client = ClientHandshake::start(MacKey::new([7; 32]), "app", [1; 32], &mut up);
+        let mut client = ClientHandshake::start(credential("app", 7), [1; 32], &mut up);
         let hello = frames(&mut up);
         let find = knows([7, 8]);
         let mut first = server(2);
@@ -636,13 +620,13 @@ mod tests {
         let mut second = server(3);
         second.frame(WallTime(0), hello[0].0, hello[0].1.clone(), &find, &mut down).unwrap();
         let replayed = second.frame(WallTime(0), proof.0, proof.1, &find, &mut down);
-        assert_eq!(replayed, Err(HandshakeError::WrongToken));
+        assert_eq!(replayed, Err(HandshakeError::WrongKey));
     }
 
     #[test]
-    fn a_client_rejects_a_node_that_does_not_know_the_token() {
+    fn a_client_rejects_a_node_that_lacks_the_admission_key() {
         let (mut up, mut down) = (BytesMut::new(), BytesMut::new());
-        let mut client = ClientHandshake::start(MacKey::new([7; 32]), "app", [1; 32], &mut up);
+        let mut client = ClientHandshake::start(credential("app", 7), [1; 32], &mut up);
         let hello = frames(&mut up).remove(0);
         server(2).frame(WallTime(0), hello.0, hello.1, &knows([9, 9]), &mut down).unwrap();
         let (header, body) = frames(&mut down).remove(0);

@@ -52,9 +52,32 @@ pub struct Offset(pub u64);
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Term(pub u64);
 
-/// Number of a payload key of an address, as in the keyring.
+/// Id of a key epoch of one sender: the version of the roster that began it, and 40 random bits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct KeyId(pub u32);
+pub struct KeyId(pub u64);
+
+impl KeyId {
+    const RANDOM_BITS: u32 = 40;
+    /// The highest version that an id can have.
+    pub const VERSION_MAX: u64 = u64::MAX >> Self::RANDOM_BITS;
+
+    /// The id of an epoch that begins with the roster of this `version`.
+    pub fn new(version: u64, random: u64) -> Self {
+        assert!(version <= Self::VERSION_MAX, "the version fits");
+        Self(version << Self::RANDOM_BITS | random & ((1 << Self::RANDOM_BITS) - 1))
+    }
+
+    /// No earlier roster than this one has the epoch.
+    pub fn version(self) -> u64 {
+        self.0 >> Self::RANDOM_BITS
+    }
+}
+
+impl fmt::Display for KeyId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}-{:010x}", self.version(), self.0 & ((1 << Self::RANDOM_BITS) - 1))
+    }
+}
 
 /// Id of a consumer process: 128 random bits. It stays the same over reconnects, so that the
 /// consumer can reclaim its leases.
@@ -204,8 +227,7 @@ impl fmt::Display for MessageId {
 }
 
 impl ClusterId {
-    /// The part of the id that a cluster shares with all clusters restored from its backups. Tokens
-    /// of principals depend only on this part, so they stay valid after a restore.
+    /// The part of the id that a cluster shares with all clusters restored from its backups.
     pub fn origin(self) -> u128 {
         self.0 & u128::from(u64::MAX)
     }
@@ -332,6 +354,11 @@ impl Address {
     /// The parts of a reply address.
     pub fn reply_parts(&self) -> Option<ReplyParts<'_>> {
         ReplyParts::of(&self.0)
+    }
+
+    /// The address whose keys seal the messages of this one: for replies that of the requests.
+    pub fn keyed_as(&self) -> &str {
+        self.reply_parts().map_or(&self.0, |parts| parts.service)
     }
 
     /// The address as text.

@@ -1,5 +1,5 @@
-//! HMAC-SHA256 and SHA-256: admission MACs, handshake proofs, hashes of message keys, tokens and
-//! the ring that maps addresses to shards.
+//! HMAC-SHA256 and SHA-256: admission MACs, handshake proofs, hashes of message keys, and the
+//! ring that maps addresses to shards.
 
 use std::{fmt, hint::black_box, sync::Arc};
 
@@ -126,15 +126,14 @@ impl From<MacKey> for DualKey {
     }
 }
 
-/// The key that authenticates backups. It is derived from the access token, which only root and
-/// the nodes have. Its bytes are never printed.
+/// The key that authenticates backups, as administrators get it. Its bytes are never printed.
 #[derive(Clone, PartialEq, Eq)]
 pub struct BackupKey(pub Zeroizing<[u8; 32]>);
 
 impl BackupKey {
-    /// The key of the cluster with this access token.
-    pub fn of(access: &MacKey) -> Self {
-        Self(access.sign(&[b"swarmmq/backup/v1"]).into())
+    /// The key of the cluster whose nodes have this `backup_key` in their keyrings.
+    pub fn of(in_keyring: &MacKey) -> Self {
+        Self(in_keyring.sign(&[b"swarmmq/backup/v1"]).into())
     }
 
     /// The key for use.
@@ -156,7 +155,7 @@ pub fn sha256(parts: &[&[u8]]) -> [u8; 32] {
     context.finish().as_ref().try_into().expect("SHA-256 has 32 bytes")
 }
 
-/// Hash of a message's key under the cluster's routing key.
+/// Hash of a message's key under the routing key of its address.
 ///
 /// The routing key never changes, so equal keys always have equal hashes. Without the routing key,
 /// keys cannot be guessed from their hashes.
@@ -227,39 +226,9 @@ pub fn owned_by(principal: &str, producer: ProducerId) -> ProducerId {
     ProducerId(owner << OWNER_SHIFT | producer.0 & ((1 << OWNER_SHIFT) - 1))
 }
 
-/// Token of a principal. It is derived, so that nodes do not have to store it.
-///
-/// With the access token `access` the token of every principal can be derived. A principal's token
-/// reveals no other token.
-///
-/// * `generation`: from 1; each token that the cluster ever issued has its own.
-pub fn principal_token(
-    access: &MacKey,
-    cluster: ClusterId,
-    name: &str,
-    generation: u64,
-) -> Zeroizing<[u8; 32]> {
-    let parts: [&[u8]; 5] = [
-        b"swarmmq/principal/v1",
-        &cluster.origin().to_be_bytes(),
-        &[name.len() as u8],
-        name.as_bytes(),
-        &generation.to_be_bytes(),
-    ];
-    Zeroizing::new(access.sign(&parts))
-}
-
 /// Secret that nodes prove to each other, derived from the secret in their keyrings.
 pub fn peer_secret(in_keyring: &MacKey) -> MacKey {
     MacKey::new(in_keyring.sign(&[b"swarmmq/peer/secret/v1"]))
-}
-
-/// Replaces the token for a principal that authenticates with a certificate.
-///
-/// It is not a secret and proves nothing; the TLS session around the handshake does that. Like a
-/// token, it binds the proofs of both ends to the hellos and to the name.
-pub fn certified_key(name: &str) -> MacKey {
-    MacKey::new(sha256(&[b"swarmmq/certified/v1", name.as_bytes()]))
 }
 
 #[cfg(test)]
@@ -281,23 +250,6 @@ mod tests {
             !key.verify_start(&[b"abd"], &mac[..16])
                 && !key.verify_start(&[b"abc"], &[mac, mac].concat())
         );
-    }
-
-    #[test]
-    fn tokens_differ_by_principal_generation_and_cluster() {
-        let access = MacKey::new([1; 32]);
-        let token = |cluster, name, generation| {
-            *principal_token(&access, ClusterId(cluster), name, generation)
-        };
-        let tokens =
-            [token(5, "till", 1), token(5, "till", 2), token(6, "till", 1), token(5, "tills", 1)];
-        for (at, one) in tokens.iter().enumerate() {
-            assert!(tokens[..at].iter().all(|other| other != one));
-        }
-        assert_eq!(tokens[0], token(5, "till", 1));
-        // Computed with Python's hmac module from docs/reference/protocol.md.
-        let start: String = tokens[0][..8].iter().map(|byte| format!("{byte:02x}")).collect();
-        assert_eq!(start, "3a305bf52ea483f1");
     }
 
     #[test]

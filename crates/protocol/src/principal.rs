@@ -4,7 +4,7 @@ use std::{fmt, sync::Arc};
 
 use crate::id::{NameError, check_name};
 
-/// The built-in principal. It may do everything, and its token is the access token itself.
+/// The built-in principal. It may do everything.
 pub const ROOT: &str = "root";
 
 /// Name of a principal: one segment. The built-in names are excluded. Cheap to

@@ -1,6 +1,6 @@
 """Known answers for the handshake, for administration and for what travels between nodes, from an implementation that shares no code with the product.
 
-Follows docs/reference/protocol.md; needs nothing but Python's standard library. It has no random input:
+Follows docs/reference/protocol.md; needs the package `cryptography` for Ed25519. It has no random input:
 
     python3 make_vectors.py handshake | diff handshake_v1.txt -
     python3 make_vectors.py admin | diff admin_v1.txt -
@@ -11,6 +11,8 @@ import hashlib
 import hmac
 import sys
 from struct import pack
+
+from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
 CLUSTER = bytes.fromhex("00112233445566778899aabbccddeeff")
 TIME_MS = 1_700_000_000_000
@@ -34,18 +36,20 @@ def frame(kind, request, body):
 
 
 def handshake():
-    token, client_nonce, server_nonce = (bytes(range(start, start + 32)) for start in (0, 0x40, 0x80))
+    private, admission, client_nonce, server_nonce, binding = (bytes(range(start, start + 32)) for start in (0, 0x20, 0x40, 0x80, 0xC0))
     client_hello = b"SWMQ" + pack(">HHQIB", 2, 2, 0, SEALED_BYTES_MAX, 1) + name("app") + client_nonce
     server_hello = pack(">HQI", 2, 0, SEALED_BYTES_MAX) + CLUSTER + pack(">H", 3) + server_nonce
-    h = hashlib.sha256(client_hello + server_hello).digest()
-    client_proof = hmac.new(token, b"swarmmq/auth/client/v1" + h, hashlib.sha256).digest()
-    server_proof = hmac.new(token, b"swarmmq/auth/server/v1" + h, hashlib.sha256).digest()
+    h = hashlib.sha256(client_hello + server_hello + binding).digest()
+    signing = Ed25519PrivateKey.from_private_bytes(hmac.digest(private, b"swarmmq/sign/v1", "sha256"))
+    client_proof = signing.sign(name("swarmmq/auth/client/v1") + h) + hmac.digest(admission, b"swarmmq/fingerprint/v1", "sha256")[:4]
+    server_proof = hmac.digest(admission, b"swarmmq/auth/server/v1" + h, "sha256")
     welcome = server_proof + pack(">IQQ", 65536, 64 << 20, TIME_MS) + bytes(6)
 
     print("# One handshake: what is given, what follows, and the four frames, header and body, in hex. Principal \"app\", node 3.")
     print("# Made by make_vectors.py.")
     for label, value in [
-        ("token", token), ("client_nonce", client_nonce), ("server_nonce", server_nonce), ("cluster", CLUSTER), ("h", h),
+        ("private_key", private), ("admission_key", admission), ("binding", binding),
+        ("client_nonce", client_nonce), ("server_nonce", server_nonce), ("cluster", CLUSTER), ("h", h),
         ("client_proof", client_proof), ("server_proof", server_proof),
         ("ClientHello", frame(0x01, 0, client_hello)), ("ServerHello", frame(0x02, 0, server_hello)),
         ("ClientProof", frame(0x03, 0, client_proof + b"\0")), ("Welcome", frame(0x04, 0, welcome)),
@@ -82,6 +86,9 @@ def admin():
     letter = (7, 5, group, "no stock", 10, TIME_MS, TIME_MS - 9, 300, 1, 0)
     cursor, rates = (9, [(2, 4096)]), (1_000_000, 900_000, some(2_500), none, 40)
     progress = (group, 5, 3, none, some(7, "no stock"))
+    key, signature = bytes(range(64)), bytes(64)
+    members, epochs = [(till, key, none, 0, 1, rules)], [(1 << 40, till, [address], 1)]
+    roster = (key, 1, [bytes(8)], [bytes(16)], members, epochs, signature, [(key, [0], "box", signature)], [(1 << 40, [(0, address, bytes(48))])])
     questions = [
         ("AddressCreate", 1, address, 1, settings),
         ("AddressInfo", 3, address),
@@ -99,14 +106,13 @@ def admin():
         ("RouteExplain", 15, 1, 2),
         ("SettingSet", 16, "routing.policy", "p2c-ewma"),
         ("SettingList", 17),
-        ("Access(Add", 18, till, rules, quotas),
-        ("Access(Change", 19, till, rules, []),
+        ("Access(SetRoster", 18, "roster", 600_000, [(till, quotas)]),
+        ("Access(GetRoster", 19),
         ("Access(Bound", 20, till, quotas),
-        ("Access(Rotate", 21, till, 3_600_000),
+        ("Access(Confirmations", 21, 7),
         ("Access(Enable", 22, till, 0),
-        ("Access(Remove", 23, till),
         ("Access(List", 24),
-        ("Access(JoinToken", 25, bytes(range(32)), some(4), 3_600_000),
+        ("Access(JoinToken", 23, bytes(range(32)), some(4), 3_600_000),
         ("Group(Create", 42, address, group, some(2), 1),
         ("Group(Consumers", 43, address, group),
         ("Group(Backlog", 44, address),
@@ -151,8 +157,9 @@ def admin():
         ("Routes", 14, [(1, some([route])), (4, none)]),
         ("RouteExplanation", 15, some(1, route, 0, 3, some(900), [([1, 3, 2], 300, 1600)], [link], [relay], "next")),
         ("Settings", 17, [("routing.policy", "p2c-ewma")]),
-        ("Generation", 18, 7),
-        ("Principals", 24, [(till, 1, 7, some(TIME_MS), rules, quotas, 1, 2, 3)]),
+        ("Roster", 19, roster, [till], 0),
+        ("Confirmations", 21, [(key, key, pack(">Q", 7), bytes(8), signature)], [(till, 3, bytes(range(16)))], [4]),
+        ("Principals", 24, [(till, 1, bytes(range(64)), some(TIME_MS), rules, quotas, 1, 2, 3)]),
         ("Consumers", 43, [(till, bytes(range(16)), 3, TIME_MS, 2, 1500)], [4]),
         ("Backlog", 44, some(address, 14 << 30, 16 << 30, (3, group, 0, 1), 1_204_311, TIME_MS)),
         ("DeadLetters", 46, [letter], some(8), 12),
@@ -190,7 +197,7 @@ def nodes():
 
     secret, dial_nonce, accept_nonce = (bytes(range(start, start + 32)) for start in (0, 0x40, 0x80))
     dialler, acceptor = peer_hello(1, None, dial_nonce), peer_hello(2, CLUSTER, accept_nonce)
-    h = hashlib.sha256(dialler + acceptor).digest()
+    h = hashlib.sha256(dialler + acceptor + bytes(32)).digest()
     accept_proof = hmac.new(secret, b"swarmmq/peer/accept/v1" + h, hashlib.sha256).digest()
     join_token = bytes(range(0xC0, 0xE0))
     mask = hmac.new(secret, b"swarmmq/peer/join/v1" + h, hashlib.sha256).digest()

@@ -31,6 +31,7 @@ use swarmmq_protocol::{
         Address, Attempt, ClusterId, ConsumerId, GroupName, KeyHash, NodeId, Offset, ProducerEpoch,
         ProducerId, ProducerName, Salt, Sequence, ShardId, Term,
     },
+    key_pair::PrivateKey,
     limits::FRAME_BYTES_MAX,
     mac::MacKey,
     order::Order,
@@ -78,7 +79,11 @@ fn examples() -> Vec<(u64, Frame)> {
             node: NodeId(1),
             nonce: [2; 32],
         }),
-        Frame::ClientProof(ClientProof { proof: [3; 32], generations: Vec::new() }),
+        Frame::ClientProof(ClientProof {
+            signature: [3; 64],
+            admission: 7,
+            generations: Vec::new(),
+        }),
         Frame::Welcome(Welcome {
             proof: [4; 32],
             publish_window_messages: 65_536,
@@ -86,11 +91,12 @@ fn examples() -> Vec<(u64, Frame)> {
             server_time: WallTime(1_700_000_000_000),
             availability: Availability::default(),
         }),
-        Frame::Refused(Refused { code: 1, message: "the access token does not match".into() }),
+        Frame::Refused(Refused { code: 1, message: "the key does not match".into() }),
         Frame::Resolve(Resolve {
             address: address(),
             create: true,
             order: Some(Order::Key),
+            publishes: false,
             outdated: 0,
             deadline,
         }),
@@ -258,6 +264,11 @@ fn examples() -> Vec<(u64, Frame)> {
                 signature: [2; 64],
             }],
         }),
+        Frame::WatchKeys(swarmmq_protocol::frame::WatchKeys::signed(
+            &PrivateKey::new([5; 32]),
+            (7, [8; 8]),
+        )),
+        Frame::Keys(swarmmq_protocol::frame::Keys("opaque".into())),
     ];
     frames
         .into_iter()
@@ -777,7 +788,7 @@ fn reasons_above_the_limit_are_refused() {
 
 proptest! {
     #[test]
-    fn random_bodies_never_panic(kind in 0usize..30, body in prop::collection::vec(any::<u8>(), 0..300)) {
+    fn random_bodies_never_panic(kind in 0usize..64, body in prop::collection::vec(any::<u8>(), 0..300)) {
         let kind = FrameKind::ALL[kind % FrameKind::ALL.len()];
         let _decoded: Result<_, DecodeError> = Frame::decode(kind, body.into());
     }

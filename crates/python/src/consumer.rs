@@ -150,7 +150,6 @@ pub(crate) fn options(given: &Bound<'_, PyDict>) -> PyResult<SubscribeOptions> {
             "credit_bytes" => options.credit_bytes = value.extract()?,
             "prefetch" => options.prefetch = Some(value.extract()?),
             "deadline" => options.deadline = duration(value)?,
-            "key_patience" => options.key_patience = duration(value)?,
             "undecryptable" => {
                 options.unopened = match value.extract()? {
                     "dead_letter" => Unopened::DeadLetter,

@@ -1,12 +1,12 @@
 //! A decrypted message, however it was received, and the settlements of a consumer's message.
 
-use std::sync::{Arc, OnceLock};
+use std::{sync::{Arc, OnceLock}, time::Duration};
 
 use pyo3::{
     prelude::*,
     types::{PyBytes, PyDateTime, PyDict, PyTzInfo},
 };
-use swarmmq_client::{Bytes, Leased, MessageId, Received, Reply, ReplyTo, Seen, WallTime};
+use swarmmq_client::{Bytes, DeliveryOptions, Due, Leased, MessageId, Received, Reply, ReplyTo, Seen, WallTime};
 
 use crate::{
     arguments::{Value, optional_duration},
@@ -24,6 +24,8 @@ pub(crate) struct Message(Arc<Content>);
 struct Content {
     id: MessageId,
     address: String,
+    sender: Arc<str>,
+    delivery: DeliveryOptions,
     key: Option<Bytes>,
     headers: Vec<(String, Bytes)>,
     body: Bytes,
@@ -43,6 +45,8 @@ macro_rules! content {
         Content {
             id: $from.id,
             address: $from.address.clone(),
+            sender: $from.sender.clone(),
+            delivery: $from.delivery,
             key: $from.key.clone(),
             headers: $from.headers.clone(),
             body: $from.body.clone(),
@@ -54,6 +58,10 @@ macro_rules! content {
             received: None,
         }
     };
+}
+
+fn date_time(py: Python<'_>, time: WallTime) -> PyResult<Bound<'_, PyDateTime>> {
+    PyDateTime::from_timestamp(py, time.0 as f64 / 1e3, Some(&*PyTzInfo::utc(py)?))
 }
 
 impl Message {
@@ -135,8 +143,32 @@ impl Message {
     /// When the message was encrypted, by the producer's clock.
     #[getter]
     fn published_at<'py>(&self, py: Python<'py>) -> PyResult<Bound<'py, PyDateTime>> {
-        let seconds = self.0.published_at.0 as f64 / 1e3;
-        PyDateTime::from_timestamp(py, seconds, Some(&*PyTzInfo::utc(py)?))
+        date_time(py, self.0.published_at)
+    }
+
+    /// The principal that has sealed it; empty for a reply.
+    #[getter]
+    fn sender(&self) -> &str {
+        &self.0.sender
+    }
+
+    /// The time for which its sender has scheduled it, if any.
+    #[getter]
+    fn due_at<'py>(&self, py: Python<'py>) -> PyResult<Option<Bound<'py, PyDateTime>>> {
+        let Some(Due::At(time)) = self.0.delivery.due else { return Ok(None) };
+        date_time(py, time).map(Some)
+    }
+
+    /// The delay that its sender has given it, if any.
+    #[getter]
+    fn delay(&self) -> Option<Duration> {
+        if let Some(Due::After(delay)) = self.0.delivery.due { Some(delay) } else { None }
+    }
+
+    /// The time to live that its sender has given it, if any.
+    #[getter]
+    fn ttl(&self) -> Option<Duration> {
+        self.0.delivery.ttl
     }
 
     /// Why the message is a dead letter; empty for other messages.

@@ -1,7 +1,7 @@
 """Types of the module in `src/`. `stubtest` compares the two."""
 
 from collections.abc import Mapping
-from datetime import datetime
+from datetime import datetime, timedelta
 from types import EllipsisType, GenericAlias
 from typing import Any, Generic, Self, TypeAlias, TypeVar, final
 
@@ -76,6 +76,14 @@ class Message:
     def redelivered(self) -> bool: ...
     @property
     def published_at(self) -> datetime: ...
+    @property
+    def sender(self) -> str: ...
+    @property
+    def due_at(self) -> datetime | None: ...
+    @property
+    def delay(self) -> timedelta | None: ...
+    @property
+    def ttl(self) -> timedelta | None: ...
     @property
     def dead_reason(self) -> str: ...
     @property

@@ -80,8 +80,6 @@ class SubscribeOptions(TypedDict, total=False):
     """Messages fetched in advance. Default: by the pace of the program."""
     deadline: Duration
     """Time for joining, and for each settlement. Default 30 s."""
-    key_patience: Duration
-    """How long a message waits for a key that the keyring lacks. Default 30 s."""
     undecryptable: Literal["dead_letter", "retry"]
     """What happens to a message that cannot be decrypted. Default `dead_letter`."""
 

@@ -23,6 +23,7 @@ def test_a_message_arrives_with_all_its_fields(client: Client) -> None:
     assert (got.id, got.address, got.key, got.body) == (receipt.id, "a", b"anna", b"secret")
     assert got.headers == {"text": "ä".encode(), "binary": b"\xff"}
     assert (got.attempt, got.redelivered, got.is_request) == (1, False, False)
+    assert (got.sender, got.due_at, got.delay, got.ttl) == ("root", None, None, None)
     assert abs(datetime.now(UTC) - got.published_at) < timedelta(minutes=1)
     assert "secret" not in repr(got) and "anna" not in repr(got)
     got.ack()

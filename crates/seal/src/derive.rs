@@ -1,11 +1,11 @@
-//! Derives session keys from the payload keys of a keyring, and caches them.
+//! Derives keys along an address and for a session, and caches those of sessions.
 //!
 //! ```text
-//! payload key (keyring, by id) --address--> address key
+//! secret of a key epoch --segment--> ... --segment--> address key
 //! address key --salt, address, producer, epoch, renewal--> session key
 //! ```
 //!
-//! Both steps are HKDF-SHA256. A session key belongs to one salt, so two sessions never share their
+//! All steps are HKDF-SHA256. A session key belongs to one salt, so two sessions never share their
 //! nonces. It also belongs to one renewal, so a session can change its key without starting again.
 
 use std::{collections::BTreeMap, fmt, hint::black_box};
@@ -15,7 +15,9 @@ use ring::{
     error::Unspecified,
     hkdf::{self, HKDF_SHA256},
 };
+use swarmmq_admin::access::Pattern;
 use swarmmq_protocol::{
+    codec::{BytesMut, DecodeError, Field, Reader},
     id::{KeyId, KeyRenewal, ProducerEpoch, ProducerId, Salt},
     limits::{ADDRESS_BYTES_MAX, TAG_BYTES},
 };
@@ -49,6 +51,16 @@ impl Drop for Secret {
     }
 }
 
+impl Field for Secret {
+    fn put(&self, out: &mut BytesMut) {
+        self.0.put(out);
+    }
+
+    fn read(reader: &mut Reader) -> Result<Self, DecodeError> {
+        reader.array().map(|bytes| Self(Box::new(bytes)))
+    }
+}
+
 impl fmt::Debug for Secret {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("Secret(..)")
@@ -64,10 +76,19 @@ pub(crate) struct Session {
     pub(crate) renewal: KeyRenewal,
 }
 
-/// Key of one address. All session keys for the address are derived from it.
-pub(crate) fn address_key(payload_key: &Secret, address: &str) -> Secret {
-    expand(b"swarmmq/address/v1", payload_key, &[address.as_bytes()])
+/// The key of `address` or of a longer prefix, from `key` of `prefix`. `None`: it is not below
+/// that. Cost: 0.5 us for each further segment.
+pub(crate) fn key_at((prefix, key): (&Pattern, &Secret), address: &str) -> Option<Secret> {
+    let rest = match prefix {
+        _ if prefix.as_str() == address => "",
+        Pattern::All => address,
+        Pattern::Under(above) => address.strip_prefix(above.as_str())?.strip_prefix('.')?,
+    };
+    let below = |key: Secret, segment: &str| expand(SEGMENT_SALT, &key, &[segment.as_bytes()]);
+    Some(rest.split_terminator('.').fold(key.clone(), below))
 }
+
+const SEGMENT_SALT: &[u8] = b"swarmmq/segment/v1";
 
 /// Derives the bytes of a session key. Cost: about 0.5 us.
 pub(crate) fn session_secret(address_key: &Secret, address: &str, session: &Session) -> Secret {
@@ -80,7 +101,8 @@ pub(crate) fn session_secret(address_key: &Secret, address: &str, session: &Sess
     expand(&session.salt.0, address_key, &info)
 }
 
-fn expand(salt: &[u8], secret: &Secret, info: &[&[u8]]) -> Secret {
+/// HKDF-SHA256, with the concatenated `info`.
+pub(crate) fn expand(salt: &[u8], secret: &Secret, info: &[&[u8]]) -> Secret {
     Secret::filled(|out| {
         hkdf::Salt::new(HKDF_SHA256, salt)
             .extract(secret.bytes())
@@ -95,10 +117,13 @@ fn expand(salt: &[u8], secret: &Secret, info: &[&[u8]]) -> Secret {
 pub(crate) struct SessionKey(Box<LessSafeKey>);
 
 impl SessionKey {
-    /// Derives the key of `session` for `address`. Cost: two derivations and a key schedule, about
-    /// 1.2 us.
-    pub(crate) fn derive(payload_key: &Secret, address: &str, session: &Session) -> Self {
-        let secret = session_secret(&address_key(payload_key, address), address, session);
+    /// Derives the key of `session` for `address`. Cost: about 0.7 us.
+    pub(crate) fn derive(address_key: &Secret, address: &str, session: &Session) -> Self {
+        Self::of(&session_secret(address_key, address, session))
+    }
+
+    /// The key with these bytes.
+    pub(crate) fn of(secret: &Secret) -> Self {
         Self(Box::new(expanded(secret.bytes())))
     }
 
@@ -194,7 +219,7 @@ pub(crate) struct SessionName {
     len: usize,
 }
 
-const SESSION_NAME_BYTES_MAX: usize = 16 + 8 + 32 + 4 + 4 + ADDRESS_BYTES_MAX;
+const SESSION_NAME_BYTES_MAX: usize = 16 + 8 + 32 + 4 + 8 + ADDRESS_BYTES_MAX;
 
 impl SessionName {
     pub(crate) fn new(key_id: KeyId, address: &str, session: &Session) -> Self {
@@ -240,7 +265,7 @@ mod tests {
     #[test]
     fn every_part_of_a_session_affects_its_key() {
         let of = |payload: u8, address: &str, session: Session| {
-            *session_secret(&address_key(&secret(payload), address), address, &session).bytes()
+            *session_secret(&secret(payload), address, &session).bytes()
         };
         let keys = [
             of(1, "a.b", session(1, 1, 1)),
@@ -257,6 +282,20 @@ mod tests {
         for (i, key) in keys.iter().enumerate() {
             assert!(!keys[..i].contains(key), "case {i} repeats a key");
         }
+    }
+
+    #[test]
+    fn the_key_of_a_prefix_gives_those_below_it_and_no_others() {
+        let (all, shop) = (secret(1), Pattern::parse("shop").unwrap());
+        let of_shop = key_at((&Pattern::All, &all), "shop").unwrap();
+        let bytes = |from, address| key_at(from, address).map(|key| *key.bytes());
+        for below in ["shop", "shop.a", "shop.a.b"] {
+            assert_eq!(bytes((&shop, &of_shop), below), bytes((&Pattern::All, &all), below));
+        }
+        assert!(
+            ["*", "shopping", "a.shop"].iter().all(|it| bytes((&shop, &of_shop), it).is_none())
+        );
+        assert_ne!(bytes((&shop, &of_shop), "shop.a.b"), bytes((&shop, &of_shop), "shop.ab"));
     }
 
     #[test]

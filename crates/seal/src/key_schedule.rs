@@ -1,5 +1,4 @@
-//! Decides which key a producer session encrypts with, and when it changes to another payload key
-//! or renews the session key.
+//! Decides when a producer session renews its session key.
 //!
 //! Producer, epoch, salt and sequences stay the same when the key changes. Messages therefore stay
 //! in their lanes and in order, and no producer is fenced.
@@ -9,12 +8,7 @@
 
 use std::time::Duration;
 
-use swarmmq_protocol::{
-    id::{KeyId, KeyRenewal},
-    time::WallTime,
-};
-
-use crate::keyring::ClientKeyring;
+use swarmmq_protocol::{id::KeyRenewal, time::WallTime};
 
 /// Limits for one session key, over all shards and addresses. When one is reached, the session
 /// renews its key without any effect on the application.
@@ -49,90 +43,45 @@ pub(crate) struct NoMoreKeys;
 /// The key in use and how much it has encrypted.
 #[derive(Debug)]
 pub(crate) struct KeySchedule {
-    /// Payload key in use. `None` before the first message.
-    key_id: Option<KeyId>,
     renewal: KeyRenewal,
     messages: u64,
     bytes: u64,
     /// Time of the key's first message. If the clock is set back, the lowest time counts.
     since: WallTime,
-    /// Time when another payload key becomes active. `None`: no key is waiting.
-    next_activation: Option<WallTime>,
-    /// The keyring was replaced since the last message.
-    is_stale: bool,
 }
 
 impl KeySchedule {
-    pub(crate) fn new() -> Self {
-        Self {
-            key_id: None,
-            renewal: KeyRenewal(0),
-            messages: 0,
-            bytes: 0,
-            since: WallTime(u64::MAX),
-            next_activation: None,
-            is_stale: false,
-        }
-    }
-
-    /// Payload key in use. `None` before the first message.
-    pub(crate) fn key_id(&self) -> Option<KeyId> {
-        self.key_id
+    pub(crate) fn new(renewal: KeyRenewal) -> Self {
+        Self { renewal, messages: 0, bytes: 0, since: WallTime(u64::MAX) }
     }
 
     pub(crate) fn renewal(&self) -> KeyRenewal {
         self.renewal
     }
 
-    /// Notes that the keyring was replaced, so that the active key is looked up again.
-    /// `must_leave`: the key in use was removed, or another key has its number.
-    pub(crate) fn keyring_replaced(&mut self, must_leave: bool) {
-        self.is_stale = true;
-        if must_leave {
-            // With its message limit used up, the key is replaced before the next message.
-            self.messages = u64::MAX;
-        }
+    /// Lets the next message begin a new key, unless this one is unused.
+    pub(crate) fn use_up(&mut self) {
+        self.messages = self.messages.saturating_mul(u64::MAX);
     }
 
-    /// Prepares the key for one more message of `bytes` bytes. Returns true if the key is new.
+    /// Prepares the key for one more message of `bytes` bytes. Returns true if it was renewed.
     pub(crate) fn before_message(
         &mut self,
-        keyring: &ClientKeyring,
         limits: &KeyLimits,
         now: WallTime,
         bytes: u64,
     ) -> Result<bool, NoMoreKeys> {
-        let mut key_id = self.key_id;
-        if key_id.is_none() || self.is_stale || self.next_activation.is_some_and(|at| at <= now) {
-            key_id = Some(keyring.sealing_key(now));
-        }
         self.since = self.since.min(now);
         let used_up = self.messages > 0
             && (self.messages >= limits.messages
                 || self.bytes.saturating_add(bytes) > limits.bytes
                 || now.since(self.since) >= limits.age);
-        let is_first = self.key_id.is_none();
-        let is_new = key_id != self.key_id || used_up;
-        if is_new {
-            if !is_first {
-                // A change of the payload key counts as a renewal too. If the first payload key
-                // returns later, its old session key is not used again.
-                self.renewal = KeyRenewal(self.renewal.0.checked_add(1).ok_or(NoMoreKeys)?);
-            }
+        if used_up {
+            self.renewal = KeyRenewal(self.renewal.0.checked_add(1).ok_or(NoMoreKeys)?);
             (self.messages, self.bytes, self.since) = (0, 0, now);
-        }
-        self.key_id = key_id;
-        if is_new || self.is_stale || self.next_activation.is_some_and(|at| at <= now) {
-            self.next_activation = keyring.next_activation(now);
-            self.is_stale = false;
         }
         self.messages += 1;
         self.bytes = self.bytes.saturating_add(bytes);
-        Ok(is_new)
-    }
-
-    #[cfg(test)]
-    pub(crate) fn renewed_before(&mut self, renewal: KeyRenewal) {
-        self.renewal = renewal;
+        Ok(used_up)
     }
 }

@@ -1,105 +1,90 @@
-//! The keyring file of clients, with every key that a client needs.
+//! The keyring file of a client: its identity, and whom it trusts. It has no key of a message.
 //!
 //! ```toml
 //! version = 1
-//! access_token = "64 hex digits"     # opens connections; nodes have root's
-//! principal = "till-7"               # owner of the token; root without this line
-//! certificate = "till-7.crt"         # with certificate_key: replaces the token
-//! admission_key = "64 hex digits"    # signs the admission MAC; nodes have it
-//! routing_key = "64 hex digits"      # hashes message keys; never changes
-//! current_key = 1                    # encrypts new messages until another key becomes active
-//! retired_keys = []                  # numbers of removed keys; optional
-//! ca = """PEM"""                     # authorities that sign the nodes' certificates
-//! insecure_plaintext = true          # instead of `ca`: no TLS, on loopback only
-//!
-//! [[payload_keys]]                   # decrypt messages; no node ever has one
-//! id = 1
-//! created_at_ms = 1763964000000
-//! activates_at_ms = 1763964000000    # encrypts from then on; optional
-//! key = "64 hex digits"
+//! principal = "till-7"                  # root without this line
+//! private_key = "64 hex digits"         # signs handshakes, and opens the keys of the principal
+//! private_key_file = "till-7.key"       # instead: a file with those digits
+//! certificate = "till-7.crt"            # with certificate_key: shown to nodes in addition
+//! master_public_key = "128 hex digits"  # has signed all keys that the client accepts
+//! admission_key = "64 hex digits"       # signs the admission MAC; nodes have it
+//! backup_key = "64 hex digits"          # only root: authenticates backups; nodes have it
+//! ca = """PEM"""                        # authorities that sign the nodes' certificates
+//! insecure_plaintext = true             # instead of `ca`: no TLS, on loopback only
 //! ```
-//!
-//! `lifecycle.rs` decides which key encrypts, and adds and removes keys. `node_keyring.rs` has the
-//! file of nodes.
 
 use std::{
-    collections::{BTreeMap, BTreeSet},
-    fmt::{self, Write as _},
-    fs::File,
-    io::{self, Read as _},
+    fmt,
     path::{Path, PathBuf},
     sync::Arc,
 };
 
-use serde::{Deserialize, Deserializer, de};
+use serde::{Deserialize, de};
 use swarmmq_protocol::{
-    id::{ClusterId, KeyId},
-    mac::{MacKey, certified_key, principal_token},
+    handshake::Credential,
+    key_pair::{PrivateKey, PublicKey},
+    mac::{BackupKey, MacKey},
     principal::{PrincipalName, ROOT},
-    time::WallTime,
 };
 use zeroize::Zeroizing;
 
 use crate::{
     derive::Secret,
-    lifecycle::{RETIRED_KEYS_MAX, retired_from},
+    key_file::{
+        FILE_BYTES_MAX, FieldError, HexKey, KeyringError, LoadError, VERSION, check, malformed,
+        push_digits, push_hex, push_text, read, secret_of_text, text_with_capacity,
+    },
 };
 
-/// Version of the file format, as in its first line.
-pub(crate) const VERSION: i64 = 1;
-/// Field with the secret that nodes prove to each other. It must never be in a client's keyring.
-const PEER_SECRET: &str = "peer_secret";
-/// Largest keyring file, in bytes. [`PAYLOAD_KEYS_MAX`] keys fit into it.
-const FILE_BYTES_MAX: usize = 128 << 10;
-/// Most payload keys in a keyring. One new key per week fills it in nearly five years.
-pub const PAYLOAD_KEYS_MAX: usize = 256;
-/// Buffer space for the text of one payload key. With enough space, writing never moves secrets to
-/// a larger buffer.
-const PAYLOAD_KEY_TEXT_BYTES: usize = 240;
-/// Buffer space for the number of one retired key.
-const RETIRED_KEY_TEXT_BYTES: usize = 12;
 /// Largest text of authorities, in bytes: about ten certificates.
 pub const CA_BYTES_MAX: usize = 16 << 10;
-/// Longest path of a certificate or its key, in bytes.
+/// Longest path in a keyring, in bytes.
 const PATH_BYTES_MAX: usize = 1024;
-/// Buffer space for everything else.
-const OTHER_TEXT_BYTES: usize = 1024 + CA_BYTES_MAX + 2 * PATH_BYTES_MAX;
-const _: () = assert!(
-    OTHER_TEXT_BYTES
-        + PAYLOAD_KEYS_MAX * PAYLOAD_KEY_TEXT_BYTES
-        + RETIRED_KEYS_MAX * RETIRED_KEY_TEXT_BYTES
-        <= FILE_BYTES_MAX
-);
+/// Buffer space for the text. With enough, writing never moves secrets to a larger buffer.
+const TEXT_BYTES: usize = 1024 + CA_BYTES_MAX + 3 * PATH_BYTES_MAX;
+const _: () = assert!(TEXT_BYTES <= FILE_BYTES_MAX);
 
-/// Keys and trust settings of a client. Cheap to clone. The secrets exist only once and are
-/// overwritten when the last clone is dropped.
+/// Identity and trust settings of a client. Cheap to clone. The secrets are overwritten when the
+/// last clone is dropped.
 #[derive(Clone)]
 pub struct ClientKeyring {
-    keys: Arc<Keys>,
+    fields: Arc<Fields>,
     /// File that the keyring was loaded from.
     source: Option<Arc<Path>>,
 }
 
 #[derive(Clone)]
-pub(crate) struct Keys {
+struct Fields {
     /// `None`: root.
-    pub(crate) principal: Option<PrincipalName>,
-    pub(crate) credential: Credential,
-    pub(crate) admission: Secret,
-    pub(crate) routing: Secret,
-    pub(crate) current: KeyId,
-    pub(crate) payload: BTreeMap<KeyId, PayloadKey>,
-    /// Numbers of removed keys. They are not reused.
-    pub(crate) retired: BTreeSet<KeyId>,
-    /// How the client authenticates nodes.
-    pub(crate) trust: Trust,
+    principal: Option<PrincipalName>,
+    private: PrivateKey,
+    /// Where the private key is, if not in the keyring.
+    private_file: Option<PathBuf>,
+    certificate: Option<ClientCertificate>,
+    master: PublicKey,
+    admission: Secret,
+    backup: Option<Secret>,
+    trust: Trust,
 }
 
-/// Credential of the principal.
-#[derive(Clone)]
-pub(crate) enum Credential {
-    Token(Secret),
-    Certificate(ClientCertificate),
+/// The private key for a new keyring.
+#[derive(Clone, Debug)]
+pub enum Identity {
+    /// The keyring contains it.
+    Key(PrivateKey),
+    /// Its owner has made it, and keeps it in this file. A relative path starts at the directory of
+    /// the keyring.
+    File(PathBuf),
+}
+
+impl Identity {
+    /// The text of a file with `key`. It is secret: write it with mode 0600.
+    pub fn file_text(key: &PrivateKey) -> Zeroizing<String> {
+        let mut text = text_with_capacity(65);
+        push_digits(&mut text, key.seed());
+        text.push('\n');
+        text
+    }
 }
 
 /// Paths of a client's certificate and key, as in the keyring file. Relative paths start at the
@@ -118,15 +103,14 @@ impl ClientCertificate {
         let directory = keyring.parent().unwrap_or(Path::new(""));
         Self { certificate: directory.join(&self.certificate), key: directory.join(&self.key) }
     }
+}
 
-    fn texts(&self) -> Result<[&str; 2], KeyringError> {
-        let is_plain = |byte: u8| matches!(byte, b' '..=b'~') && byte != b'"' && byte != b'\\';
-        let fits =
-            |text: &&str| (1..=PATH_BYTES_MAX).contains(&text.len()) && text.bytes().all(is_plain);
-        let certificate = self.certificate.to_str().filter(fits).ok_or(KeyringError::Path)?;
-        let key = self.key.to_str().filter(fits).ok_or(KeyringError::Path)?;
-        Ok([certificate, key])
-    }
+/// A path as a keyring has it.
+fn path_text(path: &Path) -> Result<&str, KeyringError> {
+    let is_plain = |byte: u8| matches!(byte, b' '..=b'~') && byte != b'"' && byte != b'\\';
+    let fits =
+        |text: &&str| (1..=PATH_BYTES_MAX).contains(&text.len()) && text.bytes().all(is_plain);
+    path.to_str().filter(fits).ok_or(KeyringError::Path)
 }
 
 /// How a client authenticates the nodes of its cluster.
@@ -142,38 +126,26 @@ pub enum Trust {
     InsecurePlaintext,
 }
 
-#[derive(Clone)]
-pub(crate) struct PayloadKey {
-    pub(crate) secret: Secret,
-    pub(crate) created_at: WallTime,
-    pub(crate) activates_at: Option<WallTime>,
-}
-
 impl ClientKeyring {
-    /// Generates a new keyring with payload key 1.
-    ///
-    /// * `random` fills its argument with unpredictable bytes. It is called once per secret.
-    /// * Fails if a secret is zero or repeats another one, so that a broken random number generator
-    ///   is detected.
-    pub fn generate(
-        created_at: WallTime,
-        random: &mut dyn FnMut(&mut [u8]),
-    ) -> Result<Self, KeyringError> {
-        let mut secret = || Secret::filled(|out| random(out));
-        let keys = Keys {
-            trust: Trust::NotConfigured,
-            principal: None,
-            credential: Credential::Token(secret()),
-            admission: secret(),
-            routing: secret(),
-            current: KeyId(1),
-            payload: BTreeMap::from([(
-                KeyId(1),
-                PayloadKey { secret: secret(), created_at, activates_at: None },
-            )]),
-            retired: BTreeSet::new(),
+    pub(crate) fn of_root(
+        private: PrivateKey,
+        master: PublicKey,
+        admission: &Secret,
+        backup: &Secret,
+    ) -> Self {
+        let (principal, private_file, certificate, trust) = Default::default();
+        let (admission, backup) = (admission.clone(), Some(backup.clone()));
+        let fields = Fields {
+            principal,
+            private,
+            private_file,
+            certificate,
+            master,
+            admission,
+            backup,
+            trust,
         };
-        keys.checked()
+        Self { fields: fields.into(), source: None }
     }
 
     /// Loads the keyring file at `path` and remembers the path.
@@ -181,191 +153,140 @@ impl ClientKeyring {
         let bytes = read(path)?;
         std::str::from_utf8(&bytes)
             .map_err(|error| malformed(&bytes, error.valid_up_to()))
-            .and_then(Self::parse)
+            .and_then(|text| Self::parse_in(path.parent().unwrap_or(Path::new("")), text))
             .map(|keyring| Self { source: Some(path.into()), ..keyring })
             .map_err(|error| LoadError::Keyring { path: path.into(), error })
     }
 
     /// Parses the text of a keyring file. Errors never quote the text.
     pub fn parse(text: &str) -> Result<Self, KeyringError> {
-        let malformed = |error: toml::de::Error| {
-            // The message of the TOML library would quote values, which are secrets here.
-            malformed(text.as_bytes(), error.span().map_or(0, |span| span.start))
+        Self::parse_in(Path::new(""), text)
+    }
+
+    fn parse_in(directory: &Path, text: &str) -> Result<Self, KeyringError> {
+        let raw = Raw::parse(text)?;
+        let missing = |field| KeyringError::Field { field, why: FieldError::Missing };
+        let secret = |field: &'static str, key: Option<HexKey>| {
+            key.map(HexKey::secret).transpose().map_err(|why| KeyringError::Field { field, why })
         };
-        let version = toml::from_str::<Version>(text).map_err(malformed)?.version;
-        match version {
-            None => return Err(KeyringError::Field { field: "version", why: FieldError::Missing }),
-            Some(VERSION) => {}
-            Some(version) => return Err(KeyringError::Version(version)),
-        }
-        let raw = toml::from_str::<Raw>(text).map_err(malformed)?;
-        if raw.routing_key.is_none() && raw.payload_keys.is_empty() && raw.admission_key.is_some() {
-            return Err(KeyringError::NodeKeyring);
-        }
-        if raw.peer_secret.is_some() {
-            return Err(KeyringError::PeerSecret);
-        }
-        let trust = trust(raw.ca, raw.insecure_plaintext)?;
-        let payload = RawPayloadKey::all(raw.payload_keys)?;
-        let retired = retired_from(raw.retired_keys, &payload)?;
-        let field = |field: &'static str, key: Option<HexKey>| {
-            key.map_or(Err(FieldError::Missing), HexKey::secret)
-                .map_err(|why| KeyringError::Field { field, why })
+        let private = match (secret("private_key", raw.private_key)?, &raw.private_key_file) {
+            (Some(key), None) => key,
+            (None, Some(file)) => read_private_key(&directory.join(path_text(file)?))?,
+            (None, None) => return Err(missing("private_key")),
+            _ => return Err(KeyringError::Contradiction("private_key", "private_key_file")),
         };
-        let current = raw
-            .current_key
-            .ok_or(KeyringError::Field { field: "current_key", why: FieldError::Missing })?;
         let principal = raw.principal.filter(|name| name != ROOT);
         let principal = principal.as_deref().map(PrincipalName::parse).transpose();
         let principal = principal.map_err(|_| KeyringError::Principal)?;
-        let credential = match (raw.access_token, raw.certificate, raw.certificate_key) {
-            (None, Some(certificate), Some(key)) if principal.is_some() => {
-                let paths = ClientCertificate { certificate: certificate.into(), key: key.into() };
-                paths.texts()?;
-                Credential::Certificate(paths)
-            }
-            (token, None, None) => Credential::Token(field("access_token", token)?),
+        let certificate = match (raw.certificate, raw.certificate_key) {
+            (Some(certificate), Some(key)) => Some(ClientCertificate { certificate, key }),
+            (None, None) => None,
             _ => return Err(KeyringError::Certificate),
         };
-        let keys = Keys {
-            trust: Trust::NotConfigured,
+        let field = "master_public_key";
+        let master = PublicKey::parse(&raw.master_public_key.ok_or(missing(field))?);
+        let fields = Fields {
             principal,
-            credential,
-            admission: field("admission_key", raw.admission_key)?,
-            routing: field("routing_key", raw.routing_key)?,
-            current: KeyId(current),
-            payload,
-            retired,
+            private: PrivateKey::new(*private.bytes()),
+            private_file: raw.private_key_file,
+            certificate,
+            master: master.ok_or(KeyringError::Field { field, why: FieldError::Invalid })?,
+            admission: secret("admission_key", raw.admission_key)?
+                .ok_or(missing("admission_key"))?,
+            backup: secret("backup_key", raw.backup_key)?,
+            trust: trust(raw.ca, raw.insecure_plaintext)?,
         };
-        keys.checked()?.with_trust(trust)
+        fields.checked()
     }
 
     /// Text of the keyring file. It is secret: write it with mode 0600.
     pub fn to_text(&self) -> Zeroizing<String> {
-        let keys = self.keys();
-        let mut text = text_with_capacity(
-            OTHER_TEXT_BYTES
-                + keys.payload.len() * PAYLOAD_KEY_TEXT_BYTES
-                + keys.retired.len() * RETIRED_KEY_TEXT_BYTES,
-        );
-        text.push_str("# SwarmMQ keyring for clients. It allows reading and sending messages.\n");
-        push_version(&mut text);
-        match &keys.credential {
-            Credential::Token(token) => push_hex(&mut text, "access_token", token),
-            Credential::Certificate(paths) => {
-                let [certificate, key] =
-                    paths.texts().expect("checked when the keyring was created");
-                writeln!(text, "certificate = \"{certificate}\"\ncertificate_key = \"{key}\"")
-                    .expect("writing to a string cannot fail");
-            }
-        }
-        push_hex(&mut text, "admission_key", &keys.admission);
-        if let Some(principal) = &keys.principal {
-            writeln!(text, "principal = \"{principal}\"").expect("writing to a string cannot fail");
-        }
-        push_hex(&mut text, "routing_key", &keys.routing);
-        push_number(&mut text, "current_key", keys.current.0.into());
-        if !keys.retired.is_empty() {
-            let retired: Vec<u32> = keys.retired.iter().map(|id| id.0).collect();
-            writeln!(text, "retired_keys = {retired:?}").expect("writing to a string cannot fail");
-        }
-        match &keys.trust {
-            Trust::NotConfigured => {}
-            Trust::Authorities(pem) => {
-                text.push_str("ca = \"\"\"\n");
-                text.push_str(pem);
-                text.push_str("\"\"\"\n");
-            }
-            Trust::InsecurePlaintext => text.push_str("insecure_plaintext = true\n"),
-        }
-        for (id, key) in &keys.payload {
-            push_payload_key(&mut text, *id, key);
-        }
-        text
+        self.fields.to_text()
     }
 
     /// How the client authenticates nodes.
     pub fn trust(&self) -> &Trust {
-        &self.keys.trust
+        &self.fields.trust
     }
 
     /// Copy with another setting for the authentication of nodes. Fails if the text cannot be
     /// stored in a keyring.
     pub fn with_trust(&self, trust: Trust) -> Result<Self, KeyringError> {
-        if let Trust::Authorities(pem) = &trust {
-            check_authorities(pem)?;
-        }
-        let keys = Keys { trust, ..self.keys().clone() };
-        Ok(Self { keys: Arc::new(keys), source: self.source.clone() })
+        let changed = Fields { trust, ..Fields::clone(&self.fields) }.checked()?;
+        Ok(Self { source: self.source.clone(), ..changed })
     }
 
-    /// Copy for another principal of `cluster`, with its token of this `generation`.
-    ///
-    /// * Works only with root's keyring. No other token can derive tokens.
-    pub fn for_principal(
+    /// Text of a keyring of this cluster for a principal; `None`: root. It works once a roster has
+    /// the public key.
+    pub fn text_for(
         &self,
-        cluster: ClusterId,
-        name: &PrincipalName,
-        generation: u64,
-    ) -> Result<Self, KeyringError> {
-        let keys = self.keys();
-        keys.root_token()?;
-        let token = principal_token(&self.access_token(), cluster, name.as_str(), generation);
-        let credential = Credential::Token(Secret::filled(|out| out.copy_from_slice(&token[..])));
-        Keys { principal: Some(name.clone()), credential, ..keys.clone() }.checked()
+        principal: Option<&PrincipalName>,
+        identity: Identity,
+        certificate: Option<ClientCertificate>,
+    ) -> Result<Zeroizing<String>, KeyringError> {
+        let (private, private_file) = match identity {
+            Identity::Key(key) => (key, None),
+            // The text has only the path.
+            Identity::File(path) => (self.fields.private.clone(), Some(path)),
+        };
+        let (principal, own) = (principal.cloned(), Fields::clone(&self.fields));
+        let backup = own.backup.filter(|_| principal.is_none());
+        Ok(Fields { principal, private, private_file, certificate, backup, ..own }
+            .checked()?
+            .to_text())
     }
 
-    /// Copy for another principal that authenticates with a certificate.
-    pub fn for_certificate(
+    /// The keyring of [`ClientKeyring::text_for`] that contains its `key`.
+    pub fn for_principal(&self, principal: Option<&PrincipalName>, key: PrivateKey) -> Self {
+        let text = self.text_for(principal, Identity::Key(key), None);
+        text.and_then(|text| Self::parse(&text)).expect("a random key is not in use")
+    }
+
+    /// Copy with the keys that nodes share with clients. Only root takes the second.
+    pub(crate) fn with_shared(
         &self,
-        name: &PrincipalName,
-        certificate: ClientCertificate,
+        admission: &Secret,
+        backup: &Secret,
     ) -> Result<Self, KeyringError> {
-        let keys = self.keys();
-        keys.root_token()?;
-        certificate.texts()?;
-        let credential = Credential::Certificate(certificate);
-        Keys { principal: Some(name.clone()), credential, ..keys.clone() }.checked()
+        let backup = self.fields.principal.is_none().then(|| backup.clone());
+        Fields { admission: admission.clone(), backup, ..Fields::clone(&self.fields) }.checked()
     }
 
     /// Name of the principal that the keyring belongs to.
     pub fn principal(&self) -> &str {
-        self.keys.principal.as_ref().map_or(ROOT, PrincipalName::as_str)
+        self.fields.principal.as_ref().map_or(ROOT, PrincipalName::as_str)
     }
 
-    /// Token of [`ClientKeyring::principal`], which opens connections. With a certificate: the key
-    /// that replaces the token.
-    pub fn access_token(&self) -> MacKey {
-        match &self.keys.credential {
-            Credential::Token(token) => MacKey::new(*token.bytes()),
-            Credential::Certificate(_) => certified_key(self.principal()),
-        }
+    /// Private key of that principal.
+    pub fn private_key(&self) -> &PrivateKey {
+        &self.fields.private
     }
 
-    /// Certificate and key that replace the token, if any. The paths are resolved.
+    /// Public key of the cluster's master key.
+    pub fn master(&self) -> &PublicKey {
+        &self.fields.master
+    }
+
+    /// What opens connections.
+    pub fn credential(&self) -> Credential {
+        let (principal, key) = (self.principal().to_owned(), self.private_key().clone());
+        Credential { principal, key, admission: self.admission_key() }
+    }
+
+    /// Certificate and key that the client shows, if any. The paths are resolved.
     pub fn certificate(&self) -> Option<ClientCertificate> {
-        match &self.keys.credential {
-            Credential::Token(_) => None,
-            Credential::Certificate(paths) => {
-                Some(self.source().map_or_else(|| paths.clone(), |keyring| paths.beside(keyring)))
-            }
-        }
+        let paths = self.fields.certificate.as_ref()?;
+        Some(self.source().map_or_else(|| paths.clone(), |keyring| paths.beside(keyring)))
     }
 
     /// Key for the admission MAC, which nodes verify before they accept a message.
     pub fn admission_key(&self) -> MacKey {
-        MacKey::new(*self.keys.admission.bytes())
+        MacKey::new(*self.fields.admission.bytes())
     }
 
-    /// Key for hashing message keys. It never changes; otherwise keys would move to other shards.
-    pub fn routing_key(&self) -> MacKey {
-        MacKey::new(*self.keys.routing.bytes())
-    }
-
-    /// Payload key that encrypts until another one becomes active; see
-    /// [`ClientKeyring::sealing_key`].
-    pub fn current_key(&self) -> KeyId {
-        self.keys.current
+    /// Key that authenticates backups. Only root has it.
+    pub fn backup_key(&self) -> Option<MacKey> {
+        self.fields.backup.as_ref().map(|key| BackupKey::of(&MacKey::new(*key.bytes())).mac_key())
     }
 
     /// File that the keyring was loaded from, if any.
@@ -373,64 +294,83 @@ impl ClientKeyring {
         self.source.as_deref()
     }
 
-    pub(crate) fn payload_key(&self, id: KeyId) -> Option<&Secret> {
-        self.keys.payload.get(&id).map(|key| &key.secret)
-    }
-
-    pub(crate) fn keys(&self) -> &Keys {
-        &self.keys
+    /// Whether `other` has exactly the same content.
+    pub fn is_same(&self, other: &Self) -> bool {
+        *self.to_text() == *other.to_text()
+            && self.private_key().public() == other.private_key().public()
     }
 }
 
 impl fmt::Debug for ClientKeyring {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let ids: Vec<u32> = self.keys.payload.keys().map(|id| id.0).collect();
         f.debug_struct("ClientKeyring")
             .field("principal", &self.principal())
-            .field("current_key", &self.keys.current.0)
-            .field("payload_keys", &ids)
             .finish_non_exhaustive()
     }
 }
 
-impl Keys {
-    /// Root's token. Other tokens cannot derive tokens, so any other keyring is an error.
-    pub(crate) fn root_token(&self) -> Result<&Secret, KeyringError> {
-        match &self.credential {
-            Credential::Token(token) if self.principal.is_none() => Ok(token),
-            _ => Err(KeyringError::NotRoot),
-        }
-    }
-
-    /// Checks that the keys can be used together: no secret is zero or occurs twice, and the
-    /// current key exists.
-    pub(crate) fn checked(self) -> Result<ClientKeyring, KeyringError> {
-        let mut seen = Vec::with_capacity(3 + self.payload.len());
-        let token = match &self.credential {
-            Credential::Token(token) => Some(("access_token", token)),
-            Credential::Certificate(_) => None,
-        };
-        let others = [("admission_key", &self.admission), ("routing_key", &self.routing)];
-        for (field, secret) in token.into_iter().chain(others) {
+impl Fields {
+    /// Checks that they can be stored and used together: no secret is zero or occurs twice.
+    fn checked(self) -> Result<ClientKeyring, KeyringError> {
+        let private = Secret::filled(|out| out.copy_from_slice(self.private.seed()));
+        let backup = self.backup.as_ref().map(|key| ("backup_key", key));
+        let mut seen = Vec::with_capacity(3);
+        let all = [("private_key", &private), ("admission_key", &self.admission)];
+        for (field, secret) in all.into_iter().chain(backup) {
             check(secret, &mut seen).map_err(|why| KeyringError::Field { field, why })?;
         }
-        for (id, key) in &self.payload {
-            check(&key.secret, &mut seen)
-                .map_err(|why| KeyringError::PayloadKey { id: *id, why })?;
+        if self.certificate.is_some() && self.principal.is_none() {
+            return Err(KeyringError::Certificate);
         }
-        if !self.payload.contains_key(&self.current) {
-            return Err(KeyringError::NoCurrentKey(self.current));
+        self.paths().try_for_each(|(_, path)| path_text(path).map(drop))?;
+        if let Trust::Authorities(pem) = &self.trust {
+            check_authorities(pem)?;
         }
-        Ok(ClientKeyring { keys: Arc::new(self), source: None })
+        Ok(ClientKeyring { fields: Arc::new(self), source: None })
     }
+
+    fn paths(&self) -> impl Iterator<Item = (&'static str, &PathBuf)> {
+        let certificate = self.certificate.iter();
+        let certificate = certificate
+            .flat_map(|it| [("certificate", &it.certificate), ("certificate_key", &it.key)]);
+        self.private_file.iter().map(|path| ("private_key_file", path)).chain(certificate)
+    }
+
+    fn to_text(&self) -> Zeroizing<String> {
+        let mut text = text_with_capacity(TEXT_BYTES);
+        text.push_str("# SwarmMQ keyring for clients. It is the identity of one principal.\n");
+        text.push_str(&format!("version = {VERSION}\n"));
+        self.principal.iter().for_each(|name| push_text(&mut text, "principal", name));
+        if self.private_file.is_none() {
+            push_hex(&mut text, "private_key", self.private.seed());
+        }
+        self.paths().for_each(|(field, path)| push_text(&mut text, field, path.display()));
+        push_text(&mut text, "master_public_key", self.master);
+        push_hex(&mut text, "admission_key", self.admission.bytes());
+        self.backup.iter().for_each(|key| push_hex(&mut text, "backup_key", key.bytes()));
+        match &self.trust {
+            Trust::NotConfigured => {}
+            Trust::Authorities(pem) => text.extend(["ca = \"\"\"\n", pem, "\"\"\"\n"]),
+            Trust::InsecurePlaintext => text.push_str("insecure_plaintext = true\n"),
+        }
+        text
+    }
+}
+
+fn read_private_key(path: &Path) -> Result<Secret, KeyringError> {
+    let bytes = read(path).map_err(|error| match error {
+        LoadError::File { path, kind } => KeyringError::PrivateKeyFile(path, kind),
+        LoadError::Keyring { error, .. } => error,
+    })?;
+    secret_of_text("private_key_file", str::from_utf8(&bytes).unwrap_or_default())
 }
 
 fn trust(ca: Option<String>, insecure_plaintext: bool) -> Result<Trust, KeyringError> {
     match (ca, insecure_plaintext) {
         (None, false) => Ok(Trust::NotConfigured),
         (None, true) => Ok(Trust::InsecurePlaintext),
-        (Some(_), true) => Err(KeyringError::Contradiction),
-        (Some(pem), false) => check_authorities(&pem).map(|()| Trust::Authorities(pem)),
+        (Some(_), true) => Err(KeyringError::Contradiction("ca", "insecure_plaintext")),
+        (Some(pem), false) => Ok(Trust::Authorities(pem)),
     }
 }
 
@@ -445,169 +385,13 @@ fn check_authorities(pem: &str) -> Result<(), KeyringError> {
     if fits { Ok(()) } else { Err(KeyringError::Authorities) }
 }
 
-/// Checks that a secret is neither zero nor one of `seen`. If a payload key were equal to the
-/// admission key, every node would have it.
-pub(crate) fn check<'a>(secret: &'a Secret, seen: &mut Vec<&'a Secret>) -> Result<(), FieldError> {
-    if secret.is_zero() {
-        return Err(FieldError::Zero);
-    }
-    if seen.iter().any(|other| other.bytes() == secret.bytes()) {
-        return Err(FieldError::Repeated);
-    }
-    seen.push(secret);
-    Ok(())
-}
-
-/// Reason why a keyring file could not be loaded. Nothing changed. Blame: configuration.
-#[derive(Debug, PartialEq, Eq)]
-pub enum LoadError {
-    /// The file could not be read.
-    File {
-        /// Path of the file.
-        path: PathBuf,
-        /// Error of the operating system.
-        kind: io::ErrorKind,
-    },
-    /// The file is not a valid keyring.
-    Keyring {
-        /// Path of the file.
-        path: PathBuf,
-        /// What is wrong with the content.
-        error: KeyringError,
-    },
-}
-
-impl fmt::Display for LoadError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::File { path, kind: io::ErrorKind::NotFound } => {
-                write!(
-                    f,
-                    "there is no keyring at {}; an administrator of the cluster makes one with `swarmmq access add`",
-                    path.display()
-                )
-            }
-            Self::File { path, kind: io::ErrorKind::PermissionDenied } => {
-                write!(f, "this user may not read the keyring {}", path.display())
-            }
-            Self::File { path, kind } => {
-                write!(f, "cannot read the keyring {}: {kind}", path.display())
-            }
-            Self::Keyring { path, error } => write!(f, "keyring {}: {error}", path.display()),
-        }
-    }
-}
-
-impl std::error::Error for LoadError {
-    fn source(&self) -> Option<&(dyn std::error::Error + 'static)> {
-        match self {
-            Self::File { .. } => None,
-            Self::Keyring { error, .. } => Some(error),
-        }
-    }
-}
-
-/// Reason why a text is not a valid client keyring. It never contains a part of a key. Nothing
-/// changed. Blame: configuration.
-#[derive(Debug, PartialEq, Eq, thiserror::Error)]
-pub enum KeyringError {
-    /// The text does not have the expected form from this line on.
-    #[error("line {line} is malformed (not shown because it may contain a key)")]
-    Malformed {
-        /// Number of the line, from 1.
-        line: usize,
-    },
-    /// The file was written by another version of SwarmMQ.
-    #[error("version {0}, but this program reads version {VERSION}")]
-    Version(i64),
-    /// The text is a node's keyring. Without payload keys a client can neither encrypt nor decrypt.
-    #[error("this is a node's keyring; a client needs the file client.keyring")]
-    NodeKeyring,
-    /// The text contains the secret between nodes. Its owner could impersonate a node, so clients
-    /// must not have it.
-    #[error("{PEER_SECRET} is for nodes only; remove it from the client's keyring")]
-    PeerSecret,
-    /// A field has an invalid value.
-    #[error("{field} {why}")]
-    Field {
-        /// Name of the field.
-        field: &'static str,
-        /// What is wrong with it.
-        why: FieldError,
-    },
-    /// A payload key has an invalid value.
-    #[error("payload key {} {why}", .id.0)]
-    PayloadKey {
-        /// Number of the key.
-        id: KeyId,
-        /// What is wrong with it.
-        why: FieldError,
-    },
-    /// `principal` is not a valid name.
-    #[error("principal is not a valid principal name")]
-    Principal,
-    /// The keyring does not belong to root, so its token cannot derive others.
-    #[error("this keyring is not root's; only root's token can derive others")]
-    NotRoot,
-    /// Two payload keys have this number.
-    #[error("two payload keys have the id {}", .0.0)]
-    DuplicateId(KeyId),
-    /// A payload key in the file is also listed as retired.
-    #[error("payload key {} is also listed in retired_keys", .0.0)]
-    RetiredKey(KeyId),
-    /// There is no payload key with the number in `current_key`.
-    #[error("current_key is {}, but there is no payload key {}", .0.0, .0.0)]
-    NoCurrentKey(KeyId),
-    /// The file has more than [`PAYLOAD_KEYS_MAX`] payload keys.
-    #[error("{0} payload keys where at most {PAYLOAD_KEYS_MAX} are allowed")]
-    TooManyKeys(usize),
-    /// The file is far larger than any keyring. The rest was not read.
-    #[error("larger than {FILE_BYTES_MAX} bytes")]
-    TooLarge,
-    /// The file needs either an access token, or a certificate with its key and a named principal.
-    /// It has neither or both.
-    #[error("it needs either access_token, or principal, certificate and certificate_key together")]
-    Certificate,
-    /// The path of a certificate or key cannot be stored in a keyring.
-    #[error(
-        "certificate and certificate_key must be paths of 1 to {PATH_BYTES_MAX} printable ASCII characters"
-    )]
-    Path,
-    /// `ca` does not contain certificates in PEM, or is longer than [`CA_BYTES_MAX`].
-    #[error("ca must contain certificates in PEM, at most {CA_BYTES_MAX} bytes")]
-    Authorities,
-    /// The file has both `ca` and `insecure_plaintext`. Only one of them is allowed.
-    #[error("it has both ca and insecure_plaintext: remove one of them")]
-    Contradiction,
-}
-
-/// What is wrong with one field of a keyring.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum FieldError {
-    /// The field is missing.
-    Missing,
-    /// The value does not consist of 64 hex digits.
-    NotHex,
-    /// All bits are zero. That is a placeholder, not a key.
-    Zero,
-    /// Another key of the file has the same bytes. Anyone who has one of them would have both.
-    Repeated,
-}
-
-impl fmt::Display for FieldError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Self::Missing => "is missing",
-            Self::NotHex => "is not 64 hex digits",
-            Self::Zero => "is all zeros, which is not a valid key",
-            Self::Repeated => "has the same bytes as another key of this file",
-        })
-    }
-}
-
+/// The fields that say what kind of file a text is.
 #[derive(Deserialize)]
-struct Version {
+struct Kind {
     version: Option<i64>,
+    access_token: Option<de::IgnoredAny>,
+    roster: Option<de::IgnoredAny>,
+    peer_secret: Option<de::IgnoredAny>,
 }
 
 #[derive(Deserialize)]
@@ -615,143 +399,38 @@ struct Version {
 struct Raw {
     #[serde(rename = "version")]
     _version: i64,
-    access_token: Option<HexKey>,
-    certificate: Option<String>,
-    certificate_key: Option<String>,
     principal: Option<String>,
+    private_key: Option<HexKey>,
+    private_key_file: Option<PathBuf>,
+    certificate: Option<PathBuf>,
+    certificate_key: Option<PathBuf>,
+    master_public_key: Option<String>,
     admission_key: Option<HexKey>,
-    peer_secret: Option<de::IgnoredAny>,
-    routing_key: Option<HexKey>,
-    current_key: Option<u32>,
+    backup_key: Option<HexKey>,
     ca: Option<String>,
     #[serde(default)]
     insecure_plaintext: bool,
-    #[serde(default)]
-    retired_keys: Vec<u32>,
-    #[serde(default)]
-    payload_keys: Vec<RawPayloadKey>,
 }
 
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-pub(crate) struct RawPayloadKey {
-    id: u32,
-    created_at_ms: u64,
-    activates_at_ms: Option<u64>,
-    key: HexKey,
-}
-
-impl RawPayloadKey {
-    /// Converts the payload keys of a file.
-    pub(crate) fn all(raw: Vec<Self>) -> Result<BTreeMap<KeyId, PayloadKey>, KeyringError> {
-        if raw.len() > PAYLOAD_KEYS_MAX {
-            return Err(KeyringError::TooManyKeys(raw.len()));
-        }
-        let mut keys = BTreeMap::new();
-        for entry in raw {
-            let id = KeyId(entry.id);
-            let secret = entry.key.secret().map_err(|why| KeyringError::PayloadKey { id, why })?;
-            let created_at = WallTime(entry.created_at_ms);
-            let activates_at = entry.activates_at_ms.map(WallTime);
-            if keys.insert(id, PayloadKey { secret, created_at, activates_at }).is_some() {
-                return Err(KeyringError::DuplicateId(id));
+impl Raw {
+    fn parse(text: &str) -> Result<Self, KeyringError> {
+        let malformed = |error: toml::de::Error| {
+            // The message of the TOML library would quote values, which are secrets here.
+            malformed(text.as_bytes(), error.span().map_or(0, |span| span.start))
+        };
+        match toml::from_str(text).map_err(malformed)? {
+            Kind { version: None, .. } => {
+                Err(KeyringError::Field { field: "version", why: FieldError::Missing })
             }
-        }
-        Ok(keys)
-    }
-}
-
-/// A string that should have 64 hex digits. `None` if it has not, so that the error can name the
-/// field.
-pub(crate) struct HexKey(Option<Secret>);
-
-impl HexKey {
-    pub(crate) fn secret(self) -> Result<Secret, FieldError> {
-        self.0.ok_or(FieldError::NotHex)
-    }
-}
-
-impl<'de> Deserialize<'de> for HexKey {
-    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        struct Visitor;
-        impl de::Visitor<'_> for Visitor {
-            type Value = HexKey;
-            fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-                f.write_str("64 hex digits")
+            Kind { version: Some(version), .. } if version != VERSION => {
+                Err(KeyringError::Version(version))
             }
-            fn visit_str<E: de::Error>(self, text: &str) -> Result<HexKey, E> {
-                Ok(HexKey(secret_from_hex(text)))
-            }
+            Kind { access_token: Some(_), .. } => Err(KeyringError::Retired),
+            Kind { roster: Some(_), .. } => Err(KeyringError::NodeKeyring),
+            Kind { peer_secret: Some(_), .. } => Err(KeyringError::PeerSecret),
+            Kind { .. } => toml::from_str(text).map_err(malformed),
         }
-        deserializer.deserialize_str(Visitor)
     }
-}
-
-/// Reads a file that may contain keys.
-pub(crate) fn read(path: &Path) -> Result<Zeroizing<Vec<u8>>, LoadError> {
-    let unreadable = |error: io::Error| LoadError::File { path: path.into(), kind: error.kind() };
-    // The buffer has its final size from the start. A growing buffer would leave copies of the
-    // secrets behind.
-    let mut bytes = Zeroizing::new(Vec::with_capacity(FILE_BYTES_MAX + 1));
-    let file = File::open(path).map_err(unreadable)?;
-    file.take(FILE_BYTES_MAX as u64 + 1).read_to_end(&mut bytes).map_err(unreadable)?;
-    if bytes.len() > FILE_BYTES_MAX {
-        return Err(LoadError::Keyring { path: path.into(), error: KeyringError::TooLarge });
-    }
-    Ok(bytes)
-}
-
-fn secret_from_hex(text: &str) -> Option<Secret> {
-    if text.len() != 64 || !text.bytes().all(|digit| digit.is_ascii_hexdigit()) {
-        return None;
-    }
-    let digit = |c: u8| (c as char).to_digit(16).expect("all are hex digits, checked above") as u8;
-    Some(Secret::filled(|out| {
-        for (byte, pair) in out.iter_mut().zip(text.as_bytes().chunks_exact(2)) {
-            *byte = digit(pair[0]) << 4 | digit(pair[1]);
-        }
-    }))
-}
-
-pub(crate) fn malformed(text: &[u8], at: usize) -> KeyringError {
-    let before = &text[..at.min(text.len())];
-    KeyringError::Malformed { line: 1 + before.iter().filter(|byte| **byte == b'\n').count() }
-}
-
-pub(crate) fn text_with_capacity(bytes: usize) -> Zeroizing<String> {
-    Zeroizing::new(String::with_capacity(bytes))
-}
-
-fn push_version(text: &mut String) {
-    push_number(text, "version", VERSION.unsigned_abs());
-}
-
-pub(crate) fn push_number(text: &mut String, field: &str, number: u64) {
-    // Larger integers do not exist in TOML.
-    let number = number.min(i64::MAX as u64);
-    writeln!(text, "{field} = {number}").expect("writing to a string cannot fail");
-}
-
-/// Appends a payload key to a text with enough buffer space.
-pub(crate) fn push_payload_key(text: &mut String, id: KeyId, key: &PayloadKey) {
-    text.push_str("\n[[payload_keys]]\n");
-    push_number(text, "id", id.0.into());
-    push_number(text, "created_at_ms", key.created_at.0);
-    if let Some(at) = key.activates_at {
-        push_number(text, "activates_at_ms", at.0);
-    }
-    push_hex(text, "key", &key.secret);
-}
-
-pub(crate) fn push_hex(text: &mut String, field: &str, secret: &Secret) {
-    let capacity = text.capacity();
-    text.push_str(field);
-    text.push_str(" = \"");
-    for byte in secret.bytes() {
-        write!(text, "{byte:02x}").expect("writing to a string cannot fail");
-    }
-    text.push_str("\"\n");
-    assert_eq!(text.capacity(), capacity, "the buffer grew and left secrets behind");
 }
 
 #[cfg(test)]

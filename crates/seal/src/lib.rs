@@ -1,8 +1,9 @@
-//! End-to-end encryption of messages, and the keyring files with the keys. The format is described
-//! in `docs/design/sealing.md`.
+//! End-to-end encryption of messages, and the keys for it. The format is described in
+//! `docs/design/sealing.md`.
 //!
-//! A [`Sealer`] encrypts the messages of one producer session, an [`Opener`] decrypts messages for
-//! one receiver. Both take their keys from a [`ClientKeyring`].
+//! A [`MasterKey`] signs rosters. A [`ClientKeyring`] is the identity of one principal, and opens
+//! its [`Keys`] in a roster. With those a [`Sealer`] encrypts the messages of one producer session,
+//! and an [`Opener`] decrypts messages for one receiver.
 //!
 //! No crate that a node runs may depend on this one. The crate graph thereby proves that nodes
 //! cannot decrypt messages.
@@ -11,9 +12,13 @@
 
 mod compression;
 mod derive;
+mod key_file;
 mod key_schedule;
 mod keyring;
-mod lifecycle;
+mod keys;
+#[cfg(feature = "planted-bugs")]
+mod loot;
+mod master_key;
 mod node_keyring;
 #[cfg(test)]
 mod nonce_hunt;
@@ -21,13 +26,17 @@ mod plaintext;
 mod seal;
 #[cfg(test)]
 mod vectors;
+mod wrap;
 
+pub use key_file::{FieldError, KeyringError, LoadError};
 pub use key_schedule::KeyLimits;
-pub use keyring::{
-    CA_BYTES_MAX, ClientCertificate, ClientKeyring, FieldError, KeyringError, LoadError,
-    PAYLOAD_KEYS_MAX, Trust,
-};
-pub use lifecycle::{ChangeError, Imported, KeyState, PayloadKeyInfo};
+pub use keyring::{CA_BYTES_MAX, ClientCertificate, ClientKeyring, Identity, Trust};
+pub use keys::{Keys, KeysError};
+#[cfg(feature = "planted-bugs")]
+pub use loot::Loot;
+#[cfg(feature = "planted-bugs")]
+pub use master_key::KeyBug;
+pub use master_key::{ClusterKeys, MasterKey, RosterError, Rotation};
 pub use node_keyring::{NodeKey, NodeKeyring, StepError};
 pub use plaintext::{ContentError, Opened, UserHeader};
 pub use seal::{Draft, OpenError, Opener, SealError, Sealer};

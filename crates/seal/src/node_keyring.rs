@@ -2,12 +2,13 @@
 //!
 //! ```toml
 //! version = 1
-//! access_token = "64 hex digits"        # root's token; opens connections
+//! backup_key = "64 hex digits"          # authenticates backups
 //! admission_key = "64 hex digits"       # verifies the admission MAC of messages
 //! peer_secret = "64 hex digits"         # authenticates nodes to each other
 //! peer_secret_also = "64 hex digits"    # also accepted during a change
+//! roster = "hex digits"                 # the first one; no secret
 //! ```
-//! The other two keys can have a second accepted one too: `access_token_also` and
+//! The other two keys can have a second accepted one too: `backup_key_also` and
 //! `admission_key_also`.
 //!
 //! A key is replaced in three steps. Every node must have the new file before the next step:
@@ -22,22 +23,24 @@
 use std::fmt;
 
 use serde::Deserialize;
+use swarmmq_admin::roster::Roster;
 use swarmmq_protocol::mac::{MacKey, peer_secret};
 use zeroize::Zeroizing;
 
 use crate::{
     derive::Secret,
-    keyring::{
-        ClientKeyring, FieldError, HexKey, KeyringError, check, malformed, push_hex, push_number,
+    key_file::{
+        FieldError, HexKey, KeyringError, VERSION, check, malformed, push_hex, push_text,
         text_with_capacity,
     },
+    keyring::ClientKeyring,
 };
 
 /// Identifies a key of a node's keyring.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum NodeKey {
-    /// Root's token. All other tokens are derived from it.
-    AccessToken,
+    /// Key that authenticates backups.
+    BackupKey,
     /// Key for the admission MAC of messages.
     AdmissionKey,
     /// Secret that nodes prove to each other.
@@ -46,7 +49,7 @@ pub enum NodeKey {
 
 impl NodeKey {
     /// All keys.
-    pub const ALL: [Self; 3] = [Self::AccessToken, Self::AdmissionKey, Self::PeerSecret];
+    pub const ALL: [Self; 3] = [Self::BackupKey, Self::AdmissionKey, Self::PeerSecret];
 
     /// Name of the field in the file. The field of the second accepted key has the suffix `_also`.
     pub fn field(self) -> &'static str {
@@ -55,7 +58,7 @@ impl NodeKey {
 
     fn fields(self) -> [&'static str; 2] {
         match self {
-            Self::AccessToken => ["access_token", "access_token_also"],
+            Self::BackupKey => ["backup_key", "backup_key_also"],
             Self::AdmissionKey => ["admission_key", "admission_key_also"],
             Self::PeerSecret => ["peer_secret", "peer_secret_also"],
         }
@@ -90,6 +93,7 @@ struct Dual {
 pub struct NodeKeyring {
     /// Keys in the order of [`NodeKey::ALL`].
     keys: [Option<Dual>; 3],
+    roster: Roster,
 }
 
 impl fmt::Debug for NodeKeyring {
@@ -102,28 +106,48 @@ impl fmt::Debug for NodeKeyring {
 #[serde(deny_unknown_fields)]
 struct Raw {
     version: i64,
-    access_token: Option<HexKey>,
-    access_token_also: Option<HexKey>,
+    backup_key: Option<HexKey>,
+    backup_key_also: Option<HexKey>,
     admission_key: Option<HexKey>,
     admission_key_also: Option<HexKey>,
     peer_secret: Option<HexKey>,
     peer_secret_also: Option<HexKey>,
+    roster: Option<String>,
 }
 
 impl NodeKeyring {
+    /// * `keys`: in the order of [`NodeKey::ALL`].
+    pub(crate) fn new(keys: [Secret; 3], roster: Roster) -> Self {
+        Self { keys: keys.map(|current| Some(Dual { current, also: None })), roster }
+    }
+
+    /// The first roster, with which a cluster begins.
+    pub fn roster(&self) -> &Roster {
+        &self.roster
+    }
+
+    /// Copy for another cluster with the same clients. Nodes of this one cannot connect to it.
+    pub fn with_new_peer_secret(
+        &self,
+        random: &mut dyn FnMut(&mut [u8]),
+    ) -> Result<Self, KeyringError> {
+        let current = Secret::filled(|out| random(out));
+        self.with(NodeKey::PeerSecret, Dual { current, also: None }).checked()
+    }
+
     /// Parses the text of a node's keyring. Errors never quote the text.
     pub fn parse(text: &str) -> Result<Self, KeyringError> {
         let raw: Raw = toml::from_str(text).map_err(|error: toml::de::Error| {
             malformed(text.as_bytes(), error.span().map_or(0, |span| span.start))
         })?;
-        if raw.version != 1 {
+        if raw.version != VERSION {
             return Err(KeyringError::Version(raw.version));
         }
         let one = |field: &'static str, key: Option<HexKey>| {
             key.map(HexKey::secret).transpose().map_err(|why| KeyringError::Field { field, why })
         };
         let pairs = [
-            (raw.access_token, raw.access_token_also),
+            (raw.backup_key, raw.backup_key_also),
             (raw.admission_key, raw.admission_key_also),
             (raw.peer_secret, raw.peer_secret_also),
         ];
@@ -137,7 +161,10 @@ impl NodeKeyring {
                 (None, _) => return Err(KeyringError::Field { field, why: FieldError::Missing }),
             };
         }
-        Self { keys }.checked()
+        let roster = raw.roster.ok_or(FieldError::Missing);
+        let roster = roster.and_then(|text| Roster::from_hex(&text).ok_or(FieldError::Invalid));
+        let roster = roster.map_err(|why| KeyringError::Field { field: "roster", why })?;
+        Self { keys, roster }.checked()
     }
 
     fn checked(self) -> Result<Self, KeyringError> {
@@ -154,18 +181,25 @@ impl NodeKeyring {
 
     /// Text of the file. It is secret: write it with mode 0600.
     pub fn to_text(&self) -> Zeroizing<String> {
-        let mut text = text_with_capacity(2048);
+        let roster = self.roster.to_hex();
+        let mut text = text_with_capacity(2048 + roster.len());
         text.push_str(
             "# SwarmMQ keyring for nodes. It authenticates clients and nodes, and decrypts no messages.\n",
         );
-        push_number(&mut text, "version", 1);
+        text.push_str(&format!("version = {VERSION}\n"));
         for (key, dual) in NodeKey::ALL.into_iter().zip(&self.keys) {
             let Some(dual) = dual else { continue };
             let [field, field_also] = key.fields();
-            push_hex(&mut text, field, &dual.current);
-            dual.also.iter().for_each(|also| push_hex(&mut text, field_also, also));
+            push_hex(&mut text, field, dual.current.bytes());
+            dual.also.iter().for_each(|also| push_hex(&mut text, field_also, also.bytes()));
         }
+        push_text(&mut text, "roster", roster);
         text
+    }
+
+    #[cfg(feature = "planted-bugs")]
+    pub(crate) fn secrets(&self) -> impl Iterator<Item = &Secret> {
+        self.keys.iter().flatten().map(|dual| &dual.current)
     }
 
     fn dual(&self, key: NodeKey) -> Option<&Dual> {
@@ -175,11 +209,7 @@ impl NodeKeyring {
     fn with(&self, key: NodeKey, dual: Dual) -> Self {
         let mut keys = self.keys.clone();
         keys[key as usize] = Some(dual);
-        Self { keys }
-    }
-
-    pub(crate) fn current(&self, key: NodeKey) -> Option<&Secret> {
-        self.dual(key).map(|dual| &dual.current)
+        Self { keys, roster: self.roster.clone() }
     }
 
     /// First step: adds a new `key`, which is accepted beside the current one.
@@ -232,44 +262,26 @@ impl NodeKeyring {
 }
 
 impl ClientKeyring {
-    /// Text of a new keyring file for nodes: access token, admission key, and a new secret between
-    /// nodes. None of them decrypts messages.
-    ///
-    /// Call it once per cluster, because all nodes need the same secret.
-    ///
-    /// * `random` as for [`ClientKeyring::generate`].
-    pub fn to_node_text(
-        &self,
-        random: &mut dyn FnMut(&mut [u8]),
-    ) -> Result<Zeroizing<String>, KeyringError> {
-        let keys = self.keys();
-        let alone = |current: &Secret| Some(Dual { current: current.clone(), also: None });
-        let peer = Secret::filled(|out| random(out));
-        let made =
-            NodeKeyring { keys: [alone(keys.root_token()?), alone(&keys.admission), alone(&peer)] };
-        let mut seen = vec![keys.root_token()?, &keys.admission, &keys.routing];
-        seen.extend(keys.payload.values().map(|key| &key.secret));
-        check(&peer, &mut seen)
-            .map_err(|why| KeyringError::Field { field: NodeKey::PeerSecret.field(), why })?;
-        Ok(made.to_text())
+    /// Copy with the admission key that the nodes use now. Root's also gets the backup key.
+    pub fn with_node_keys(&self, nodes: &NodeKeyring) -> Result<Self, KeyringError> {
+        if nodes.roster.master != *self.master() {
+            return Err(KeyringError::AnotherCluster);
+        }
+        let current = |key| &nodes.dual(key).expect("a keyring without it does not parse").current;
+        self.with_shared(current(NodeKey::AdmissionKey), current(NodeKey::BackupKey))
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use swarmmq_protocol::time::WallTime;
+    use swarmmq_protocol::{key_pair::PrivateKey, principal::PrincipalName};
 
     use super::*;
+    use crate::ClusterKeys;
 
     fn pair() -> (ClientKeyring, NodeKeyring) {
-        let mut next = 0xa0;
-        let mut random = |out: &mut [u8]| {
-            out.fill(next);
-            next += 1;
-        };
-        let client = ClientKeyring::generate(WallTime(1), &mut random).unwrap();
-        let text = client.to_node_text(&mut random).unwrap();
-        (client, NodeKeyring::parse(&text).unwrap())
+        let ClusterKeys { root, nodes, .. } = ClusterKeys::sample(0x9d);
+        (root, NodeKeyring::parse(&nodes.to_text()).unwrap())
     }
 
     #[test]
@@ -324,27 +336,18 @@ mod tests {
 
     #[test]
     fn a_client_keyring_adopts_the_current_keys_of_the_nodes() {
-        let (root, node) = pair();
-        let token = |keyring: &ClientKeyring| keyring.access_token().fingerprint();
-        let admission = |keyring: &ClientKeyring| keyring.admission_key().fingerprint();
-        let mut next = 1;
-        let mut random = |out: &mut [u8]| {
-            out.fill(next);
-            next += 1;
-        };
-        let mut promoted = node.clone();
-        for key in [NodeKey::AccessToken, NodeKey::AdmissionKey] {
-            promoted = promoted.added(key, &mut random).unwrap().promoted(key).unwrap();
+        let (root, mut nodes) = pair();
+        for (byte, key) in (1..).zip([NodeKey::BackupKey, NodeKey::AdmissionKey]) {
+            nodes = nodes.added(key, &mut |out| out.fill(byte)).unwrap().promoted(key).unwrap();
         }
-        let followed = root.with_node_keys(&promoted).unwrap();
-        assert_eq!(token(&followed), promoted.fingerprints()[0].1[0]);
-        assert_eq!(admission(&followed), promoted.fingerprints()[1].1[0]);
-        assert!(root.is_of_same_cluster(&followed) && !root.is_same(&followed));
-        // The tokens of other principals do not change with root's.
-        let name = swarmmq_protocol::principal::PrincipalName::parse("till").unwrap();
-        let till = root.for_principal(swarmmq_protocol::id::ClusterId(5), &name, 1).unwrap();
-        let followed = till.with_node_keys(&promoted).unwrap();
-        assert_eq!(token(&followed), token(&till));
-        assert_eq!(admission(&followed), promoted.fingerprints()[1].1[0]);
+        let name = PrincipalName::parse("till").unwrap();
+        for keyring in [root.for_principal(Some(&name), PrivateKey::new([7; 32])), root] {
+            let followed = keyring.with_node_keys(&nodes).unwrap();
+            assert_eq!(followed.admission_key().fingerprint(), nodes.fingerprints()[1].1[0]);
+            assert_eq!(
+                followed.to_text().contains(&"01".repeat(32)),
+                keyring.principal() == "root"
+            );
+        }
     }
 }

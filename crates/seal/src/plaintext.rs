@@ -7,7 +7,7 @@
 //! `form` is a sum: 1 = the message has a key, 2 = the body is compressed (see
 //! [`crate::compression`]), 4 = it has user headers.
 
-use std::fmt;
+use std::{fmt, sync::Arc};
 
 use bytes::{BufMut, Bytes};
 use swarmmq_protocol::{
@@ -49,6 +49,8 @@ impl fmt::Debug for UserHeader {
 /// Content of a decrypted message. All parts share one buffer.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Opened {
+    /// The principal whose key has sealed it. Empty for a reply.
+    pub sender: Arc<str>,
     /// Key of the message, if it has one.
     pub key: Option<Bytes>,
     /// User headers in the order of the sender.
@@ -61,8 +63,12 @@ impl Opened {
     /// Decodes an authenticated plaintext.
     ///
     /// * `has_key_hash`: whether the clear header contains a key hash.
-    pub(crate) fn read(plaintext: Bytes, has_key_hash: bool) -> Result<Self, DecodeError> {
-        let (mut opened, is_compressed) = Self::read_stored(plaintext, has_key_hash)?;
+    pub(crate) fn read(
+        plaintext: Bytes,
+        has_key_hash: bool,
+        sender: Arc<str>,
+    ) -> Result<Self, DecodeError> {
+        let (mut opened, is_compressed) = Self::read_stored(plaintext, has_key_hash, sender)?;
         if is_compressed {
             let headers = Plaintext { body: &[], ..opened.plaintext(false) }.headers_bytes()?;
             opened.body = compression::expand(&opened.body, PLAINTEXT_BYTES_MAX - headers)?;
@@ -72,7 +78,11 @@ impl Opened {
 
     /// Decodes a plaintext without decompressing the body. Also returns whether the body is
     /// compressed.
-    fn read_stored(plaintext: Bytes, has_key_hash: bool) -> Result<(Self, bool), DecodeError> {
+    fn read_stored(
+        plaintext: Bytes,
+        has_key_hash: bool,
+        sender: Arc<str>,
+    ) -> Result<(Self, bool), DecodeError> {
         let mut reader = Reader::new(plaintext);
         let form = reader.u8()?;
         let count = if form & HEADERS != 0 { usize::from(reader.u8()?) } else { 0 };
@@ -99,7 +109,7 @@ impl Opened {
         if key.is_some() != has_key_hash {
             return Err(DecodeError::Invalid("key flag"));
         }
-        let opened = Self { key, headers, body: reader.rest() };
+        let opened = Self { sender, key, headers, body: reader.rest() };
         let is_compressed = form & COMPRESSED != 0;
         // The same limits apply to encryption and decryption.
         opened.plaintext(is_compressed).bytes()?;
@@ -107,7 +117,7 @@ impl Opened {
     }
 
     fn plaintext(&self, is_compressed: bool) -> Plaintext<'_> {
-        let Self { key, headers, body } = self;
+        let Self { key, headers, body, .. } = self;
         Plaintext { key: key.as_deref(), headers, body, is_compressed }
     }
 }
@@ -316,7 +326,7 @@ mod tests {
     #[test]
     fn authentic_bytes_without_a_valid_message_are_refused() {
         let read = |plaintext: &[u8], has_key_hash| {
-            Opened::read(Bytes::copy_from_slice(plaintext), has_key_hash)
+            Opened::read(Bytes::copy_from_slice(plaintext), has_key_hash, Arc::default())
         };
         let name = Err(DecodeError::Invalid("user header name"));
         assert_eq!(read(b"", false), Err(DecodeError::Truncated));
@@ -351,7 +361,7 @@ mod tests {
             plaintext in proptest::collection::vec(0..8u8, 0..40),
             keyed: bool,
         ) {
-            if let Ok((opened, is_compressed)) = Opened::read_stored(Bytes::from(plaintext.clone()), keyed) {
+            if let Ok((opened, is_compressed)) = Opened::read_stored(Bytes::from(plaintext.clone()), keyed, Arc::default()) {
                 let again = opened.plaintext(is_compressed);
                 let mut bytes = Vec::new();
                 again.write(&mut bytes);

@@ -26,9 +26,12 @@ use crate::{
     compression,
     derive::{Session, SessionKey, SessionKeys, SessionName},
     key_schedule::{KeyLimits, KeySchedule, NoMoreKeys},
-    keyring::ClientKeyring,
+    keys::Keys,
     plaintext::{ContentError, Opened, Plaintext, UserHeader},
 };
+
+/// Addresses of which a sealer keeps the routing key.
+const ROUTING_KEYS_MAX: usize = 1024;
 
 /// A message to encrypt.
 #[derive(Clone, Copy)]
@@ -103,11 +106,12 @@ struct Lane {
 
 /// Encrypts the messages of one producer session.
 pub struct Sealer {
-    keyring: ClientKeyring,
+    keys: Keys,
     limits: KeyLimits,
     key_schedule: KeySchedule,
     session: Session,
-    routing: MacKey,
+    /// The routing keys of the latest addresses.
+    routing: BTreeMap<Address, MacKey>,
     /// The lane of the latest message, so that a batch needs one lookup.
     latest: Option<(LaneId, Lane)>,
     others: BTreeMap<LaneId, Lane>,
@@ -116,25 +120,19 @@ pub struct Sealer {
 }
 
 impl Sealer {
-    /// Creates a sealer for a new session. Each message is encrypted with the keyring's active key
-    /// at its time.
+    /// Creates a sealer for a new session.
     ///
     /// * `salt`: 256 new random bits. Never use a salt for two sealers; their nonces would repeat.
-    pub fn new(
-        keyring: &ClientKeyring,
-        producer: ProducerId,
-        epoch: ProducerEpoch,
-        salt: Salt,
-    ) -> Self {
+    pub fn new(keys: &Keys, producer: ProducerId, epoch: ProducerEpoch, salt: Salt) -> Self {
         Self {
+            keys: keys.clone(),
             limits: KeyLimits::default(),
-            key_schedule: KeySchedule::new(),
+            key_schedule: KeySchedule::new(KeyRenewal(0)),
             session: Session { producer, epoch, salt, renewal: KeyRenewal(0) },
-            routing: keyring.routing_key(),
+            routing: BTreeMap::new(),
             latest: None,
             others: BTreeMap::new(),
             forgotten: None,
-            keyring: keyring.clone(),
         }
     }
 
@@ -145,40 +143,41 @@ impl Sealer {
         self
     }
 
-    /// Uses the keys of `keyring` from the next message on. Messages that are already encrypted do
-    /// not change.
-    ///
-    /// Takes the payload keys. The caller first checks
-    /// [`ClientKeyring::is_of_same_cluster`].
-    pub fn take_keyring(&mut self, keyring: &ClientKeyring) {
-        let is_same = |id: KeyId| match (self.keyring.payload_key(id), keyring.payload_key(id)) {
-            (Some(old), Some(new)) => old.bytes() == new.bytes(),
-            _ => false,
+    /// Uses `keys` from the next message on. Messages that are already encrypted do not change.
+    pub fn take_keys(&mut self, keys: &Keys) {
+        self.key_schedule.use_up();
+        self.routing.clear();
+        self.keys = keys.clone();
+    }
+
+    /// The hashes that nodes see of a key and of a deduplication key. They select the shard.
+    pub fn hashes(
+        &mut self,
+        address: &Address,
+        key: Option<&[u8]>,
+        dedup_key: Option<&[u8]>,
+    ) -> Result<(Option<KeyHash>, Option<DedupHash>), SealError> {
+        if key.is_none() && dedup_key.is_none() {
+            return Ok((None, None));
+        }
+        let hashes = |routing: &MacKey| {
+            let key = key.map(|key| mac::key_hash(routing, address, key));
+            (key, dedup_key.map(|key| mac::dedup_hash(routing, address, key)))
         };
-        let must_leave = self.key_schedule.key_id().is_some_and(|id| !is_same(id));
-        self.key_schedule.keyring_replaced(must_leave);
-        self.keyring = keyring.clone();
-    }
-
-    /// Payload key of the latest message. `None` before the first one.
-    pub fn key_id(&self) -> Option<KeyId> {
-        self.key_schedule.key_id()
-    }
-
-    /// Hash of `key` that nodes see. It selects the shard if the order is by key.
-    pub fn key_hash(&self, address: &Address, key: &[u8]) -> KeyHash {
-        mac::key_hash(&self.routing, address, key)
-    }
-
-    /// Hash of `dedup_key` that nodes see.
-    pub fn dedup_hash(&self, address: &Address, dedup_key: &[u8]) -> DedupHash {
-        mac::dedup_hash(&self.routing, address, dedup_key)
+        if let Some(routing) = self.routing.get(address) {
+            return Ok(hashes(routing));
+        }
+        let routing = self.keys.routing_key(address).ok_or(SealError::NoKey)?;
+        if self.routing.len() == ROUTING_KEYS_MAX {
+            self.routing.clear();
+        }
+        Ok(hashes(self.routing.entry(address.clone()).or_insert(routing)))
     }
 
     /// Continues as if the session had already renewed its key this many times.
     #[cfg(test)]
     pub(crate) fn begin_at(&mut self, renewal: KeyRenewal) {
-        self.key_schedule.renewed_before(renewal);
+        self.key_schedule = KeySchedule::new(renewal);
         self.session.renewal = renewal;
     }
 
@@ -203,11 +202,12 @@ impl Sealer {
             plaintext = Plaintext { body, is_compressed: true, ..plaintext };
             text_bytes = plaintext.bytes()?;
         }
+        let (key_hash, dedup) = self.hashes(draft.address, draft.key, draft.dedup_key)?;
         let header = RowHeader {
             sequence: draft.sequence,
             published_at: draft.published_at,
-            key_hash: draft.key.map(|key| self.key_hash(draft.address, key)),
-            dedup: draft.dedup_key.map(|key| self.dedup_hash(draft.address, key)),
+            key_hash,
+            dedup,
             trace: draft.trace,
             options: draft.options,
         };
@@ -259,23 +259,21 @@ impl Sealer {
         // The associated data count for the limit of a key too.
         let bytes = (text_bytes + TAG_BYTES + address.as_str().len() + 128) as u64;
         let schedule = &mut self.key_schedule;
-        let is_new =
-            schedule.before_message(&self.keyring, &self.limits, draft.published_at, bytes);
+        let is_new = schedule.before_message(&self.limits, draft.published_at, bytes);
         if is_new.map_err(|NoMoreKeys| SealError::Exhausted)? {
             self.others.values_mut().chain([&mut *lane]).for_each(|lane| lane.key = None);
             self.session.renewal = schedule.renewal();
         }
-        lane.last = sequence.0;
-        lane.key.take_if(|key| key.head.lane.address != *address);
-        Ok(lane.key.get_or_insert_with(|| {
+        if lane.key.as_ref().is_none_or(|key| key.head.lane.address != *address) {
             let Session { producer, epoch, salt, renewal } = self.session;
-            let key_id = schedule.key_id().expect("selected above");
-            let secret = self.keyring.payload_key(key_id).expect("it has the key that it selects");
-            let lane = LaneName { producer, epoch, id, address: address.clone() };
-            let head = Arc::new(Head { lane, key_id, renewal, salt });
-            let key = SessionKey::derive(secret, address.as_str(), &self.session);
-            LaneKey { associated: AssociatedData::of(&head), head, key }
-        }))
+            let (key_id, secret) = self.keys.for_sealing(address).ok_or(SealError::NoKey)?;
+            let name = LaneName { producer, epoch, id, address: address.clone() };
+            let head = Arc::new(Head { lane: name, key_id, renewal, salt });
+            let key = SessionKey::derive(&secret, address.as_str(), &self.session);
+            lane.key = Some(LaneKey { associated: AssociatedData::of(&head), head, key });
+        }
+        lane.last = sequence.0;
+        Ok(lane.key.as_mut().expect("set above"))
     }
 }
 
@@ -289,23 +287,28 @@ impl fmt::Debug for Sealer {
     }
 }
 
-/// Decrypts messages of all producers of the cluster.
+/// Decrypts the messages that one principal may read.
 pub struct Opener {
-    keyring: ClientKeyring,
-    keys: SessionKeys,
+    keys: Keys,
+    sessions: SessionKeys,
 }
 
 impl Opener {
-    /// Creates an opener with the keys of `keyring`.
-    pub fn new(keyring: &ClientKeyring) -> Self {
-        Self { keyring: keyring.clone(), keys: SessionKeys::default() }
+    /// Creates an opener with these keys.
+    pub fn new(keys: &Keys) -> Self {
+        Self { keys: keys.clone(), sessions: SessionKeys::default() }
     }
 
-    /// Uses the keys of `keyring` from now on.
-    pub fn take_keyring(&mut self, keyring: &ClientKeyring) {
-        self.keyring = keyring.clone();
-        // Cached session keys may be derived from payload keys that were removed.
-        self.keys.clear();
+    /// Uses `keys` from now on.
+    pub fn take_keys(&mut self, keys: &Keys) {
+        self.keys = keys.clone();
+        // Cached session keys may be derived from keys that are gone.
+        self.sessions.clear();
+    }
+
+    /// The keys in use.
+    pub fn keys(&self) -> &Keys {
+        &self.keys
     }
 
     /// Decrypts the messages of a batch that a node has delivered for `address`, up to the first
@@ -327,16 +330,20 @@ impl Opener {
         if lane.address != address.base() {
             return Err(OpenError::Misplaced);
         }
-        let payload_key = self.keyring.payload_key(key_id).ok_or(OpenError::UnknownKey(key_id))?;
+        let sender = self.keys.sender(key_id).ok_or(OpenError::UnknownKey(key_id))?;
+        // A reply has the epoch of its requester, and any reader of the requests may have sent it.
+        let sender = if lane.address.is_reserved() { &Arc::default() } else { sender };
         let session = Session { producer: lane.producer, epoch: lane.epoch, salt, renewal };
         let name = SessionName::new(key_id, lane.address.as_str(), &session);
-        let (buffer, count) = match self.keys.find(name.bytes()) {
+        let (buffer, count) = match self.sessions.find(name.bytes()) {
             Some(key) => decrypt(key, batch),
             None => {
-                let key = SessionKey::derive(payload_key, lane.address.as_str(), &session);
+                let secret = self.keys.for_opening(key_id, &lane.address);
+                let secret = secret.ok_or(OpenError::UnknownKey(key_id))?;
+                let key = SessionKey::derive(&secret, lane.address.as_str(), &session);
                 let (buffer, count) = decrypt(&key, batch);
                 if count > 0 {
-                    self.keys.insert(name.bytes().into(), key);
+                    self.sessions.insert(name.bytes().into(), key);
                 }
                 (buffer, count)
             }
@@ -345,8 +352,8 @@ impl Opener {
         for row in batch.rows().take(count) {
             end += row.bytes().len();
             let text = buffer.slice(end + TAG_BYTES - row.ciphertext_bytes()..end);
-            opened
-                .push(Opened::read(text, row.key_hash().is_some()).map_err(OpenError::Malformed)?);
+            let content = Opened::read(text, row.key_hash().is_some(), sender.clone());
+            opened.push(content.map_err(OpenError::Malformed)?);
         }
         if count == batch.count() as usize { Ok(()) } else { Err(OpenError::Forged) }
     }
@@ -367,7 +374,7 @@ impl Opener {
 
 /// A copy of the rows of `batch`, in which the returned number of the first ones have their
 /// plaintexts. The rest must not be released.
-fn decrypt(key: &SessionKey, batch: &Batch) -> (Bytes, usize) {
+pub(crate) fn decrypt(key: &SessionKey, batch: &Batch) -> (Bytes, usize) {
     let (mut buffer, mut associated) = (batch.bytes().to_vec(), AssociatedData::of(batch.head()));
     let (mut end, mut count) = (0, 0);
     for row in batch.rows() {
@@ -384,7 +391,7 @@ fn decrypt(key: &SessionKey, batch: &Batch) -> (Bytes, usize) {
 
 impl fmt::Debug for Opener {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Opener").field("keyring", &self.keyring).finish_non_exhaustive()
+        f.debug_struct("Opener").field("keys", &self.keys).finish_non_exhaustive()
     }
 }
 
@@ -412,6 +419,9 @@ pub enum SealError {
     /// salt.
     #[error("the session has reached its message limit; open a new one")]
     Exhausted,
+    /// The principal has no key for the address.
+    #[error("this principal has no key for the address, because no rule lets it publish there")]
+    NoKey,
 }
 
 impl From<ContentError> for SealError {
@@ -425,11 +435,11 @@ impl From<ContentError> for SealError {
 pub enum OpenError {
     /// The tag does not match: wrong key, or altered header or ciphertext. Blame: sender, node or
     /// network.
-    #[error("the message was altered, or encrypted with a different key of the same number")]
+    #[error("the message was altered, or its sender has not encrypted it")]
     Forged,
-    /// The keyring has no payload key with this number. Retrying helps only after a keyring update.
-    /// Blame: configuration.
-    #[error("encrypted with payload key {}, which the keyring does not have", .0.0)]
+    /// The principal has no key of this epoch for the address. Blame: the node, which lags or
+    /// withholds it; or the principal may not read the address.
+    #[error("encrypted with key {0}, which this principal has not got")]
     UnknownKey(KeyId),
     /// The authentic plaintext is invalid. Blame: sender.
     #[error("malformed message: {0}")]
@@ -448,24 +458,21 @@ mod tests {
     };
 
     use super::*;
+    use crate::ClusterKeys;
 
     const SALT: Salt = Salt([0x5a; 32]);
 
-    fn keyring(seed: u8) -> ClientKeyring {
-        let mut next = seed;
-        ClientKeyring::generate(WallTime(1), &mut |out| {
-            out.fill(next);
-            next += 1;
-        })
-        .expect("the four secrets differ")
+    fn keys() -> Keys {
+        static KEYS: std::sync::OnceLock<Keys> = std::sync::OnceLock::new();
+        KEYS.get_or_init(|| ClusterKeys::sample(0xa0).keys()).clone()
     }
 
     fn sealer() -> Sealer {
-        Sealer::new(&keyring(0xa0), ProducerId(7), ProducerEpoch(1), SALT)
+        Sealer::new(&keys(), ProducerId(7), ProducerEpoch(1), SALT)
     }
 
     fn opener() -> Opener {
-        Opener::new(&keyring(0xa0))
+        Opener::new(&keys())
     }
 
     fn address(text: &str) -> Address {
@@ -493,7 +500,7 @@ mod tests {
     }
 
     fn mac_of(batch: &Batch) -> [u8; 32] {
-        envelope::admission_mac(&keyring(0xa0).admission_key(), batch.head(), batch.bytes())
+        envelope::admission_mac(&MacKey::new([2; 32]), batch.head(), batch.bytes())
     }
 
     /// Tag and ciphertext.
@@ -567,7 +574,7 @@ mod tests {
     fn parts_of_different_messages_cannot_be_combined() {
         let (orders, returns) = (address("shop.orders"), address("shop.return"));
         let mut sealer = sealer();
-        let mut other_session = Sealer::new(&keyring(0xa0), ProducerId(7), ProducerEpoch(2), SALT);
+        let mut other_session = Sealer::new(&keys(), ProducerId(7), ProducerEpoch(2), SALT);
         let seal = |sealer: &mut Sealer, draft: &Draft<'_>| sealer.seal_single(draft).unwrap();
         let messages = [
             seal(&mut sealer, &draft(&orders, 1, b"body")),
@@ -592,33 +599,13 @@ mod tests {
     }
 
     #[test]
-    fn another_keyring_cannot_decrypt_the_message() {
+    fn the_keys_of_another_cluster_cannot_decrypt_the_message() {
         let sealed = sealer().seal_single(&draft(&address("a"), 1, b"body")).unwrap();
-        assert_eq!(Opener::new(&keyring(0xb0)).open(&sealed), Err(OpenError::Forged));
-        let text = keyring(0xa0)
-            .to_text()
-            .replace("id = 1", "id = 2")
-            .replace("current_key = 1", "current_key = 2");
-        let renumbered = ClientKeyring::parse(&text).unwrap();
-        assert_eq!(Opener::new(&renumbered).open(&sealed), Err(OpenError::UnknownKey(KeyId(1))));
-    }
-
-    #[test]
-    fn messages_of_an_older_key_can_be_decrypted_after_a_rotation() {
-        let sealed = sealer().seal_single(&draft(&address("a"), 1, b"old")).unwrap();
-        let mut text = keyring(0xa0).to_text().replace("current_key = 1", "current_key = 2");
-        text.push_str(&format!(
-            "\n[[payload_keys]]\nid = 2\ncreated_at_ms = 2\nkey = \"{}\"\n",
-            "ee".repeat(32)
-        ));
-        let rotated = ClientKeyring::parse(&text).unwrap();
-        let mut opener = Opener::new(&rotated);
-        assert_eq!(&opener.open(&sealed).unwrap().body[..], b"old");
-        let newer = Sealer::new(&rotated, ProducerId(7), ProducerEpoch(2), Salt([1; 32]))
-            .seal_single(&draft(&address("a"), 1, b"new"))
-            .unwrap();
-        assert_eq!(&opener.open(&newer).unwrap().body[..], b"new");
-        assert_eq!(self::opener().open(&newer), Err(OpenError::UnknownKey(KeyId(2))));
+        let (other, head) = (ClusterKeys::sample(0xb0).keys(), (**sealed.head()).clone());
+        assert_eq!(Opener::new(&other).open(&sealed), Err(OpenError::UnknownKey(head.key_id)));
+        let head = Head { key_id: other.sealing_key().unwrap(), ..head };
+        let renamed = Batch::new(head.into(), sealed.bytes().clone()).unwrap();
+        assert_eq!(Opener::new(&other).open(&renamed), Err(OpenError::Forged));
     }
 
     #[test]
@@ -664,8 +651,8 @@ mod tests {
 
         let once = KeyLimits { messages: 1, ..KeyLimits::default() };
         let mut sealer = self::sealer().with_limits(once);
+        sealer.begin_at(KeyRenewal(u32::MAX));
         sealer.seal_single(&draft(&address, 1, b"first")).unwrap();
-        sealer.key_schedule.renewed_before(KeyRenewal(u32::MAX));
         assert_eq!(sealer.seal_single(&draft(&address, 2, b"more")), Err(SealError::Exhausted));
     }
 
@@ -673,7 +660,7 @@ mod tests {
     fn equal_plaintexts_give_different_ciphertexts() {
         let address = address("a");
         let mut sealer = sealer();
-        let mut fresh = Sealer::new(&keyring(0xa0), ProducerId(7), ProducerEpoch(1), Salt([1; 32]));
+        let mut fresh = Sealer::new(&keys(), ProducerId(7), ProducerEpoch(1), Salt([1; 32]));
         let sealed = [
             sealer.seal_single(&draft(&address, 1, &[0; 64])).unwrap(),
             sealer.seal_single(&draft(&address, 2, &[0; 64])).unwrap(),
@@ -717,29 +704,16 @@ mod tests {
 
     #[test]
     fn an_opener_distinguishes_sessions_that_differ_in_one_property() {
-        let mut text = keyring(0xa0).to_text().to_string();
-        text.push_str(&format!(
-            "\n[[payload_keys]]\nid = 2\ncreated_at_ms = 2\nkey = \"{}\"\n",
-            "ee".repeat(32)
-        ));
-        let both = ClientKeyring::parse(&text).unwrap();
-        let second =
-            ClientKeyring::parse(&text.replace("current_key = 1", "current_key = 2")).unwrap();
-        let mut opener = Opener::new(&both);
-        for (keyring, to, producer, epoch, salt) in [
-            (&both, "a", 7, 1, 1),
-            (&second, "a", 7, 1, 1),
-            (&both, "b", 7, 1, 1),
-            (&both, "a", 8, 1, 1),
-            (&both, "a", 7, 2, 1),
-            (&both, "a", 7, 1, 2),
-        ] {
+        let mut opener = opener();
+        for (to, producer, epoch, salt) in
+            [("a", 7, 1, 1), ("b", 7, 1, 1), ("a", 8, 1, 1), ("a", 7, 2, 1), ("a", 7, 1, 2)]
+        {
             let mut sealer =
-                Sealer::new(keyring, ProducerId(producer), ProducerEpoch(epoch), Salt([salt; 32]));
+                Sealer::new(&keys(), ProducerId(producer), ProducerEpoch(epoch), Salt([salt; 32]));
             let sealed = sealer.seal_single(&draft(&address(to), 1, b"body")).unwrap();
             assert_eq!(&opener.open(&sealed).unwrap().body[..], b"body");
         }
-        assert_eq!(opener.keys.len(), 6);
+        assert_eq!(opener.sessions.len(), 5);
     }
 
     #[test]
@@ -751,7 +725,7 @@ mod tests {
             let forged = Batch::new(head.into(), sealed.bytes().clone()).unwrap();
             assert_eq!(opener.open(&forged).is_ok(), salt == SALT.0[0]);
         }
-        assert_eq!(opener.keys.len(), 1);
+        assert_eq!(opener.sessions.len(), 1);
     }
 
     #[test]
@@ -765,8 +739,8 @@ mod tests {
         let opened = opener.open(&sealed).unwrap();
         let (producer, epoch) = (ProducerId(7), ProducerEpoch(1));
         let session = Session { producer, epoch, salt: SALT, renewal: KeyRenewal(0) };
-        let keyring = keyring(0xa0);
-        let address_key = crate::derive::address_key(keyring.payload_key(KeyId(1)).unwrap(), "a");
+        let keyring = ClusterKeys::sample(0xa0);
+        let (_, address_key) = keys().for_sealing(&address("a")).unwrap();
         let session_key = crate::derive::session_secret(&address_key, "a", &session);
         let printed =
             format!("{sealer:?} {opener:?} {opened:?} {headers:?} {keyring:?} {address_key:?}");
@@ -817,7 +791,7 @@ mod tests {
             salt: [u8; 32],
         ) {
             let address = address(&name);
-            let mut sealer = Sealer::new(&keyring(0xa0), ProducerId(producer), ProducerEpoch(epoch), Salt(salt));
+            let mut sealer = Sealer::new(&keys(), ProducerId(producer), ProducerEpoch(epoch), Salt(salt));
             let sealed = sealer.seal_single(&Draft {
                 address: &address,
                 lane: LaneId(lane),
@@ -834,7 +808,7 @@ mod tests {
             prop_assert_eq!(&sealed.lane().address, &address);
             prop_assert_eq!(header.published_at(), WallTime(published_at));
             prop_assert_eq!(header.trace(), trace);
-            prop_assert_eq!(header.key_hash(), key.as_deref().map(|key| sealer.key_hash(&address, key)));
+            prop_assert_eq!(header.key_hash(), sealer.hashes(&address, key.as_deref(), None).unwrap().0);
             let opened = opener().open(&sealed).unwrap();
             prop_assert_eq!(opened.key.as_deref(), key.as_deref());
             prop_assert_eq!(opened.headers, headers);

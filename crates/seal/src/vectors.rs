@@ -16,14 +16,15 @@ use swarmmq_protocol::{
 };
 
 use crate::{
-    ClientKeyring, Draft, Opener, Sealer, UserHeader,
-    derive::{Secret, Session, address_key, session_secret},
+    ClientKeyring, Draft, Keys, MasterKey, Opener, Sealer, UserHeader,
+    derive::{Session, session_secret},
 };
 
 #[derive(Deserialize)]
 struct Vectors {
     admission_key: String,
-    routing_key: String,
+    master_key: String,
+    private_key: String,
     shard_counts: Vec<u32>,
     case: Vec<Case>,
 }
@@ -33,10 +34,10 @@ struct Case {
     name: String,
     address: String,
     lane: u32,
-    key_id: u32,
+    key_id: String,
     #[serde(default)]
     renewal: u32,
-    payload_key: String,
+    keys: String,
     producer: String,
     epoch: String,
     sequence: String,
@@ -69,16 +70,13 @@ struct Case {
 }
 
 impl Case {
-    fn keyring(&self, vectors: &Vectors) -> ClientKeyring {
-        let Vectors { admission_key, routing_key, .. } = vectors;
-        let Self { key_id, payload_key, .. } = self;
-        let access_token = "11".repeat(32);
-        ClientKeyring::parse(&format!(
-            "version = 1\naccess_token = \"{access_token}\"\nadmission_key = \"{admission_key}\"\n\
-             routing_key = \"{routing_key}\"\ncurrent_key = {key_id}\n\
-             [[payload_keys]]\nid = {key_id}\ncreated_at_ms = 1\nkey = \"{payload_key}\"\n"
-        ))
-        .expect("the vectors hold a valid keyring")
+    fn keys(&self, Vectors { admission_key, master_key, private_key, .. }: &Vectors) -> Keys {
+        let master = MasterKey::parse(master_key).unwrap().public();
+        let keyring = ClientKeyring::parse(&format!(
+            "version = 1\nprincipal = \"till\"\nprivate_key = \"{private_key}\"\n\
+             master_public_key = \"{master}\"\nadmission_key = \"{admission_key}\"\n"
+        ));
+        Keys::none(&keyring.unwrap()).next(unhex(&self.keys).into()).expect("the keys open")
     }
 
     fn row(&self) -> String {
@@ -112,23 +110,8 @@ fn hex(bytes: &[u8]) -> String {
 }
 
 fn vectors() -> Vectors {
-    let read = |text| toml::from_str::<Vectors>(text).expect("the vectors parse");
-    let mut vectors = read(include_str!("../testdata/envelope.toml"));
-    let more = [
-        (include_str!("../testdata/envelope_renewed.toml"), 3),
-        (include_str!("../testdata/envelope_dedup.toml"), 2),
-        (include_str!("../testdata/envelope_compressed.toml"), 2),
-    ];
-    assert_eq!(vectors.case.len(), 9);
-    for (text, count) in more {
-        let others = read(text);
-        assert_eq!(others.case.len(), count);
-        assert_eq!(
-            (&vectors.admission_key, &vectors.routing_key),
-            (&others.admission_key, &others.routing_key)
-        );
-        vectors.case.extend(others.case);
-    }
+    let vectors: Vectors = toml::from_str(include_str!("../testdata/envelope.toml")).unwrap();
+    assert_eq!(vectors.case.len(), 16);
     vectors
 }
 
@@ -138,23 +121,22 @@ fn every_step_matches_the_second_implementation() {
     let vectors = vectors();
     for case in vectors.case.iter().filter(|case| !case.compressed) {
         let name = &case.name;
-        let keyring = case.keyring(&vectors);
+        let keys = case.keys(&vectors);
         let session = case.session();
         let address = Address::parse(&case.address).unwrap();
         let (lane, sequence) =
             (LaneId(case.lane), Sequence(u64::from_be_bytes(array(&case.sequence))));
 
-        let payload_key = Secret::filled(|out| *out = array(&case.payload_key));
-        let address_key = address_key(&payload_key, &case.address);
+        let (_, address_key) = keys.for_sealing(&address).unwrap();
         assert_eq!(hex(address_key.bytes()), case.address_key, "{name}: address key");
         let session_key = session_secret(&address_key, &case.address, &session);
         assert_eq!(hex(session_key.bytes()), case.session_key, "{name}: session key");
         assert_eq!(hex(&envelope::nonce(lane, sequence)), case.nonce, "{name}: nonce");
 
-        let mut sealer = Sealer::new(&keyring, session.producer, session.epoch, session.salt);
+        let mut sealer = Sealer::new(&keys, session.producer, session.epoch, session.salt);
         sealer.begin_at(session.renewal);
         let key = case.key.as_deref().map(unhex);
-        let key_hash = key.as_deref().map(|key| sealer.key_hash(&address, key));
+        let key_hash = sealer.hashes(&address, key.as_deref(), None).unwrap().0;
         assert_eq!(
             hex(&key_hash.map_or([0; 16], |KeyHash(bytes)| bytes)),
             case.key_hash,
@@ -174,7 +156,7 @@ fn every_step_matches_the_second_implementation() {
         }
 
         let dedup_key = case.dedup_key.as_deref().map(unhex);
-        let dedup_hash = dedup_key.as_deref().map(|key| sealer.dedup_hash(&address, key));
+        let dedup_hash = sealer.hashes(&address, None, dedup_key.as_deref()).unwrap().1;
         assert_eq!(
             dedup_hash.map(|hash| hex(&hash.0)),
             case.dedup_hash,
@@ -227,17 +209,19 @@ fn every_message_of_the_second_implementation_can_be_decrypted() {
     let vectors = vectors();
     for case in &vectors.case {
         let name = &case.name;
-        let keyring = case.keyring(&vectors);
+        let keys = case.keys(&vectors);
         let head = Head::read(&mut Reader::new(bytes::Bytes::from(unhex(&case.head)))).unwrap();
         let sealed = Batch::new(head.into(), unhex(&case.row()).into()).unwrap();
-        let mac = envelope::admission_mac(&keyring.admission_key(), sealed.head(), sealed.bytes());
+        let mac =
+            envelope::admission_mac(&keys.keyring().admission_key(), sealed.head(), sealed.bytes());
         assert_eq!(hex(&mac), case.mac, "{name}");
-        assert_eq!(sealed.head().key_id, KeyId(case.key_id), "{name}");
+        assert_eq!(sealed.head().key_id, KeyId(u64::from_be_bytes(array(&case.key_id))), "{name}");
         assert_eq!(sealed.lane().address.as_str(), case.address, "{name}");
         assert_eq!(sealed.head().renewal, KeyRenewal(case.renewal), "{name}");
 
-        let opened = Opener::new(&keyring).open(&sealed).unwrap();
+        let opened = Opener::new(&keys).open(&sealed).unwrap();
         assert_eq!(opened.key.as_deref(), case.key.as_deref().map(unhex).as_deref(), "{name}");
+        assert_eq!(&*opened.sender, "till", "{name}");
         assert_eq!(hex(&opened.body), case.body, "{name}");
         let headers: Vec<_> =
             opened.headers.iter().map(|header| (header.name.clone(), hex(&header.value))).collect();

@@ -1,14 +1,15 @@
 """Known answers for sealed messages, from an implementation that shares no code with the product.
 
-Follows docs/design/sealing.md. AES-256-GCM and HKDF come from the Python package `cryptography` (OpenSSL), HMAC
+Follows docs/design/sealing.md. Curves, AES-256-GCM and HKDF come from the Python package `cryptography` (OpenSSL), HMAC
 and SHA-256 from the standard library; the product uses `ring`. Prints the vectors as TOML; see README.md beside this file.
 """
 
 import hashlib
 import hmac
 import struct
-import sys
 
+from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
+from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.kdf.hkdf import HKDF
@@ -25,7 +26,9 @@ def secret(label, size=32):
 
 
 ADMISSION_KEY = secret("admission key")
-ROUTING_KEY = secret("routing key")
+MASTER_KEY = secret("master key")
+PRIVATE_KEY = secret("private key")
+SENDER = b"till"
 
 
 def hkdf(salt, key, info):
@@ -34,6 +37,67 @@ def hkdf(salt, key, info):
 
 def hmac_sha256(key, data):
     return hmac.new(key, data, hashlib.sha256).digest()
+
+
+def number(n):
+    return bytes([n]) if n < 0x80 else bytes([n & 0x7F | 0x80]) + number(n >> 7)
+
+
+def string(data):
+    return number(len(data)) + data
+
+
+def listed(*items):
+    return number(len(items)) + b"".join(items)
+
+
+def key_pair(seed):
+    return (Ed25519PrivateKey.from_private_bytes(hmac_sha256(seed, b"swarmmq/sign/v1")),
+            X25519PrivateKey.from_private_bytes(hmac_sha256(seed, b"swarmmq/agree/v1")))
+
+
+def hpke_seal(receiver, info, plaintext):
+    """RFC 9180, base mode, with a fixed ephemeral key."""
+    def extract(suite, salt, label, key):
+        return hmac_sha256(salt, b"HPKE-v1" + suite + label + key)
+
+    def expand(suite, key, label, info, size):
+        return hmac_sha256(key, struct.pack(">H", size) + b"HPKE-v1" + suite + label + info + b"\1")[:size]
+
+    kem, suite = b"KEM\x00\x20", b"HPKE\x00\x20\x00\x01\x00\x02"
+    ephemeral = X25519PrivateKey.from_private_bytes(secret("ephemeral"))
+    enc = ephemeral.public_key().public_bytes_raw()
+    shared = extract(kem, b"", b"eae_prk", ephemeral.exchange(receiver))
+    shared = expand(kem, shared, b"shared_secret", enc + receiver.public_bytes_raw(), 32)
+    context = b"\0" + extract(suite, b"", b"psk_id_hash", b"") + extract(suite, b"", b"info_hash", info)
+    prk = extract(suite, shared, b"secret", b"")
+    key, nonce = expand(suite, prk, b"key", context, 32), expand(suite, prk, b"base_nonce", context, 12)
+    return enc + AESGCM(key).encrypt(nonce, plaintext, b"")
+
+
+def below(key, address):
+    for segment in address.split(b"."):
+        key = hkdf(b"swarmmq/segment/v1", key, segment)
+    return key
+
+
+def keys_frame(key_id, epoch_secret, routing_secret, prefix):
+    """The content of `Keys` for a principal that publishes and consumes at `prefix`."""
+    own, readers = secret("own grantee"), secret("grantee of readers")
+    edition = number(key_id >> 40) + listed(secret("lineage", 8)) + listed(secret("author", 16))
+    boxed = listed(number(0) + b"\0" + own, number(300) + b"\1" + string(prefix) + readers)
+    boxed += listed(string(prefix) + below(routing_secret, prefix))
+    holder = [half.public_key() for half in key_pair(PRIVATE_KEY)]
+    sealed = hpke_seal(holder[1], b"swarmmq/key-box/v1", boxed)
+    signed = hashlib.sha256(edition).digest() + b"".join(half.public_bytes_raw() for half in holder) + sealed
+    signature = key_pair(hkdf(b"swarmmq/master/v1", MASTER_KEY, b""))[0].sign(string(b"swarmmq/key-box/v1") + signed)
+    about = b"swarmmq/grant/v1" + struct.pack(">Q", key_id) + b"\1" + SENDER + b" " + prefix
+    grants = [
+        number(grantee) + string(prefix) + AESGCM(key).encrypt(hashlib.sha256(about).digest()[:12], below(epoch_secret, prefix), about)
+        for grantee, key in [(0, own), (300, readers)]
+    ]
+    epoch = number(key_id) + string(SENDER) + b"\1" + listed(*grants)
+    return edition + listed(number(0), number(300)) + string(sealed) + signature + listed(epoch)
 
 
 def ring(address, key_hash, shard_count):
@@ -55,14 +119,16 @@ def lz4_repeat(unit, count):
     return bytes([token]) + unit + struct.pack("<H", len(unit)) + rest + bytes([5 << 4]) + (unit * count)[-5:]
 
 
-def seal(name, address=b"shop.orders", lane=3, key_id=1, producer=None, epoch=1, sequence=1, salt=None,
+def seal(name, address=b"shop.orders", lane=3, key_id=1 << 40 | 0xC0FFEE, producer=None, epoch=1, sequence=1, salt=None,
          published_at_ms=1763964000123, key=None, trace=None, headers=(), body=b"hello", renewal=0,
          dedup_key=None, block=None):
-    payload_key = secret("payload key %d" % key_id)
+    epoch_secret = hkdf(b"swarmmq/epoch/v1", MASTER_KEY, struct.pack(">Q", key_id) + SENDER)
+    routing_secret = hkdf(b"swarmmq/routing/v1", MASTER_KEY, b"")
+    keys = keys_frame(key_id, epoch_secret, routing_secret, address.split(b".")[0])
     producer = producer or secret("producer " + name, 16)
     salt = salt or secret("salt " + name)
 
-    address_key = hkdf(b"swarmmq/address/v1", payload_key, address)
+    address_key, routing_key = below(epoch_secret, address), below(routing_secret, address)
     info = b"swarmmq/session/v1" + bytes([len(address)]) + address + producer + struct.pack(">QI", epoch, renewal)
     session_key = hkdf(salt, address_key, info)
 
@@ -77,13 +143,13 @@ def seal(name, address=b"shop.orders", lane=3, key_id=1, producer=None, epoch=1,
 
     key_hash = bytes(16)
     if key is not None:
-        key_hash = hmac_sha256(ROUTING_KEY, b"swarmmq/key/v1" + bytes([len(address)]) + address + key)[:16]
+        key_hash = hmac_sha256(routing_key, b"swarmmq/key/v1" + bytes([len(address)]) + address + key)[:16]
 
     dedup_hash = None
     if dedup_key is not None:
-        dedup_hash = hmac_sha256(ROUTING_KEY, b"swarmmq/dedup/v1" + bytes([len(address)]) + address + dedup_key)[:16]
+        dedup_hash = hmac_sha256(routing_key, b"swarmmq/dedup/v1" + bytes([len(address)]) + address + dedup_key)[:16]
 
-    head = bytes([2, 1]) + producer + struct.pack(">QIII", epoch, lane, key_id, renewal) + salt
+    head = bytes([2, 1]) + producer + struct.pack(">QIQI", epoch, lane, key_id, renewal) + salt
     head += bytes([len(address)]) + address
     flags = (1 if key is not None else 0) | (2 if dedup_key is not None else 0) | (4 if trace is not None else 0)
     optional = (key_hash if key is not None else b"") + (dedup_hash or b"") + (trace or b"")
@@ -99,11 +165,11 @@ def seal(name, address=b"shop.orders", lane=3, key_id=1, producer=None, epoch=1,
     print("\n[[case]]")
     print('name = "%s"' % name)
     print('address = "%s"' % address.decode())
-    print("lane = %d\nkey_id = %d" % (lane, key_id))
+    print("lane = %d" % lane)
     if renewal != 0:
         print("renewal = %d" % renewal)
     for field, value in [
-        ("payload_key", payload_key), ("producer", producer), ("epoch", struct.pack(">Q", epoch)),
+        ("keys", keys), ("key_id", struct.pack(">Q", key_id)), ("producer", producer), ("epoch", struct.pack(">Q", epoch)),
         ("sequence", struct.pack(">Q", sequence)), ("salt", salt),
         ("published_at_ms", struct.pack(">Q", published_at_ms)), ("key", key), ("trace", trace),
         ("dedup_key", dedup_key), ("dedup_hash", dedup_hash),
@@ -113,7 +179,7 @@ def seal(name, address=b"shop.orders", lane=3, key_id=1, producer=None, epoch=1,
     print("headers = [%s]" % ", ".join('["%s", "%s"]' % (n, v.hex()) for n, v in headers))
     print('body = "%s"' % body.hex())
     for field, value in [
-        ("address_key", address_key), ("session_key", session_key), ("nonce", nonce), ("key_hash", key_hash),
+        ("address_key", address_key), ("routing_key", routing_key), ("session_key", session_key), ("nonce", nonce), ("key_hash", key_hash),
         ("head", head), ("header", header), ("plaintext", plaintext), ("tag", tag), ("ciphertext", ciphertext), ("mac", mac),
     ]:
         print('%s = "%s"' % (field, value.hex()))
@@ -131,22 +197,9 @@ LONG_ADDRESS = b".".join([b"a" * 64, b"b" * 64, b"c" * 64, b"d" * 60])
 
 print("# Made by make_vectors.py; see README.md. Bytes and numbers of 64 bits and more are hex, big-endian.")
 print('admission_key = "%s"' % ADMISSION_KEY.hex())
-print('routing_key = "%s"' % ROUTING_KEY.hex())
+print('master_key = "%s"' % MASTER_KEY.hex())
+print('private_key = "%s"' % PRIVATE_KEY.hex())
 print("shard_counts = %s" % SHARD_COUNTS)
-if sys.argv[1:] == ["renewed"]:
-    seal("renewed once", renewal=1, sequence=4194305)
-    seal("renewed for another payload key", renewal=2, key_id=2, key=b"customer-17", trace=TRACE, headers=HEADERS)
-    seal("renewed as often as can be", address=LONG_ADDRESS, lane=2**32 - 1, key_id=2**32 - 1, producer=b"\xff" * 16,
-         epoch=2**64 - 1, sequence=2**48 - 1, salt=b"\xff" * 32, renewal=2**32 - 1)
-    sys.exit()
-if sys.argv[1:] == ["dedup"]:
-    seal("with a deduplication key", dedup_key=b"order-4711")
-    seal("with every part", dedup_key=secret("dedup key", 256), key=b"order-4711", trace=TRACE, headers=HEADERS)
-    sys.exit()
-if sys.argv[1:] == ["compressed"]:
-    seal("compressed", body=b"swarm" * 200, block=lz4_repeat(b"swarm", 200))
-    seal("compressed with a key", body=b"a" * 5000, block=lz4_repeat(b"a", 5000), key=b"customer-17")
-    sys.exit()
 seal("plain")
 seal("with a key", key=b"customer-17")
 seal("with a trace", trace=TRACE, sequence=2)
@@ -154,6 +207,14 @@ seal("with headers", headers=HEADERS, sequence=1 << 40)
 seal("empty body", body=b"")
 seal("empty key", key=b"")
 seal("longest key", key=secret("key", 256), address=b"a")
-seal("1 KiB with everything", key=b"customer-17", trace=TRACE, headers=HEADERS, body=secret("body", 1024), key_id=2)
-seal("largest numbers", address=LONG_ADDRESS, lane=2**32 - 1, key_id=2**32 - 1, producer=b"\xff" * 16, epoch=2**64 - 1,
+seal("1 KiB with everything", key=b"customer-17", trace=TRACE, headers=HEADERS, body=secret("body", 1024), key_id=2 << 40)
+seal("largest numbers", address=LONG_ADDRESS, lane=2**32 - 1, key_id=2**64 - 1, producer=b"\xff" * 16, epoch=2**64 - 1,
      sequence=2**48 - 1, salt=b"\xff" * 32, published_at_ms=2**48 - 1, key=b"k", trace=b"\xff" * 25)
+seal("renewed once", renewal=1, sequence=4194305)
+seal("renewed for another key epoch", renewal=2, key_id=2 << 40, key=b"customer-17", trace=TRACE, headers=HEADERS)
+seal("renewed as often as can be", address=LONG_ADDRESS, lane=2**32 - 1, key_id=2**64 - 1, producer=b"\xff" * 16,
+     epoch=2**64 - 1, sequence=2**48 - 1, salt=b"\xff" * 32, renewal=2**32 - 1)
+seal("with a deduplication key", dedup_key=b"order-4711")
+seal("with every part", dedup_key=secret("dedup key", 256), key=b"order-4711", trace=TRACE, headers=HEADERS)
+seal("compressed", body=b"swarm" * 200, block=lz4_repeat(b"swarm", 200))
+seal("compressed with a key", body=b"a" * 5000, block=lz4_repeat(b"a", 5000), key=b"customer-17")

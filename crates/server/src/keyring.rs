@@ -10,10 +10,12 @@ use std::{
     fs,
     os::unix::fs::MetadataExt,
     path::{Path, PathBuf},
+    sync::Arc,
     time::Duration,
 };
 
 use serde::{Deserialize, de::IgnoredAny};
+use swarmmq_admin::roster::Roster;
 use swarmmq_protocol::{
     mac::{DualKey, MacKey, peer_secret as proven},
     time::Instant,
@@ -27,12 +29,13 @@ const CHECK_PAUSE: Duration = Duration::from_secs(2);
 /// All keys that a node's keyring file may have.
 const KEYRING_KEYS: &[&str] = &[
     "version",
-    "access_token",
-    "access_token_also",
+    "backup_key",
+    "backup_key_also",
     "admission_key",
     "admission_key_also",
     "peer_secret",
     "peer_secret_also",
+    "roster",
 ];
 
 /// The fields of a node's keyring. Of other fields only the name is read, because their value may
@@ -40,19 +43,22 @@ const KEYRING_KEYS: &[&str] = &[
 #[derive(Deserialize)]
 struct Raw {
     version: u32,
-    access_token: Zeroizing<String>,
-    access_token_also: Option<Zeroizing<String>>,
+    backup_key: Zeroizing<String>,
+    backup_key_also: Option<Zeroizing<String>>,
     admission_key: Zeroizing<String>,
     admission_key_also: Option<Zeroizing<String>>,
     peer_secret: Option<Zeroizing<String>>,
     peer_secret_also: Option<Zeroizing<String>>,
+    roster: String,
 }
 
-/// The secrets of a node: they authenticate clients, nodes and messages. None of them can decrypt a
-/// message.
+/// The secrets of a node: they authenticate backups, messages and nodes. None of them can decrypt a
+/// message, or make its holder a client.
 #[derive(Clone, Debug)]
 pub(crate) struct NodeKeyring {
-    pub(crate) access_token: DualKey,
+    /// The first roster, which names the master key and root.
+    pub(crate) roster: Arc<Roster>,
+    pub(crate) backup_key: DualKey,
     pub(crate) admission_key: DualKey,
     /// Shared secret with which nodes authenticate each other. Missing in keyrings of single-node
     /// versions.
@@ -156,8 +162,15 @@ impl NodeKeyring {
         }
         let peer =
             file.peer_secret.as_ref().map(|text| dual("peer_secret", text, &file.peer_secret_also));
+        let roster = Roster::from_hex(&file.roster).ok_or_else(|| {
+            StartError::config(
+                format!("{}: its roster is damaged", path.display()),
+                "copy the file again, from the operator or from another node",
+            )
+        })?;
         Ok(Self {
-            access_token: dual("access_token", &file.access_token, &file.access_token_also)?,
+            roster: roster.into(),
+            backup_key: dual("backup_key", &file.backup_key, &file.backup_key_also)?,
             admission_key: dual("admission_key", &file.admission_key, &file.admission_key_also)?,
             peer_secret: peer.transpose()?.map(|DualKey { current, also }| DualKey {
                 current: proven(&current),
@@ -168,7 +181,7 @@ impl NodeKeyring {
 
     fn parts(&self) -> [(&'static str, Option<&DualKey>); 3] {
         [
-            ("access_token", Some(&self.access_token)),
+            ("backup_key", Some(&self.backup_key)),
             ("admission_key", Some(&self.admission_key)),
             ("peer_secret", self.peer_secret.as_ref()),
         ]
@@ -177,6 +190,9 @@ impl NodeKeyring {
     /// Name of a key that `newer` replaces completely. Peers that have only the old value would be
     /// locked out at once.
     fn lost_in(&self, newer: &Self) -> Option<&'static str> {
+        if self.roster.master != newer.roster.master {
+            return Some("roster");
+        }
         let known = |dual: &DualKey| dual.all().map(MacKey::fingerprint).collect::<Vec<_>>();
         self.parts().into_iter().zip(newer.parts()).find_map(|((name, before), (_, after))| {
             let (before, after) = (known(before?), after.map(known).unwrap_or_default());
@@ -296,16 +312,25 @@ pub fn is_exposed(mode: u32, owner: u32, user: u32) -> bool {
     mode & if needs_group { 0o037 } else { 0o077 } != 0
 }
 
+/// The line with a roster, for the keyrings of tests.
+#[cfg(test)]
+pub(crate) fn sample_roster() -> String {
+    use swarmmq_protocol::{codec::Field, key_pair};
+    let roster = Roster::sample(1, key_pair::PrivateKey::new([1; 32]).public(), Default::default());
+    format!("roster = \"{}\"\n", key_pair::to_hex(&roster.to_bytes()))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn text(access: &str, peer: &str) -> String {
+    fn text(backup: &str, peer: &str) -> String {
         format!(
-            "version = 1\naccess_token = \"{}\"\nadmission_key = \"{}\"\npeer_secret = \"{}\"\n",
-            access.repeat(32),
+            "version = 1\nbackup_key = \"{}\"\nadmission_key = \"{}\"\npeer_secret = \"{}\"\n{}",
+            backup.repeat(32),
             "22".repeat(32),
-            peer.repeat(32)
+            peer.repeat(32),
+            sample_roster()
         )
     }
 
@@ -323,10 +348,7 @@ mod tests {
             assert!(file.poll(Instant(at - 2_500_000_000), false).is_none(), "not so soon");
             file.poll(Instant(at), false).is_some()
         };
-        assert!(
-            !reload(&mut file, text("44", "33")),
-            "clients with only the old token would be refused"
-        );
+        assert!(!reload(&mut file, text("44", "33")), "backups with the old key would be refused");
         assert!(!reload(&mut file, text("11", "44")));
         assert!(!reload(&mut file, text("11", "33").replace("peer_secret", "some_secret")));
         let also = |text: String, name: &str, key: &str| {
@@ -335,14 +357,14 @@ mod tests {
         assert!(reload(&mut file, also(text("11", "33"), "peer_secret", "44")));
         assert_eq!(
             file.keys().counts(),
-            [("access_token", 1), ("admission_key", 1), ("peer_secret", 2)]
+            [("backup_key", 1), ("admission_key", 1), ("peer_secret", 2)]
         );
         let next = file.keys().peer_secret.as_ref().unwrap().also.as_ref().unwrap().fingerprint();
         assert!(reload(&mut file, also(text("11", "44"), "peer_secret", "33")));
         assert!(reload(&mut file, text("11", "44")));
         let secret = file.keys().peer_secret.as_ref().unwrap();
         assert_eq!((secret.current.fingerprint(), secret.also.is_none()), (next, true));
-        assert!(reload(&mut file, also(text("44", "44"), "access_token", "11")));
+        assert!(reload(&mut file, also(text("44", "44"), "backup_key", "11")));
         assert!(!reload(&mut file, "nonsense".to_owned()));
         assert_eq!(file.reload_counts(), (4, 4));
         assert!(
@@ -352,9 +374,7 @@ mod tests {
         assert_eq!(file.reload_counts(), (4, 5), "who asks hears again that it cannot be used");
         let words = file.keys().in_words();
         assert!(
-            words.starts_with("access_token ")
-                && words.contains(" and ")
-                && !words.contains("4444"),
+            words.starts_with("backup_key ") && words.contains(" and ") && !words.contains("4444"),
             "{words}"
         );
     }
@@ -364,9 +384,10 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("node.keyring");
         let good = format!(
-            "version = 1\naccess_token = \"{}\"\nadmission_key = \"{}\"\n",
+            "version = 1\nbackup_key = \"{}\"\nadmission_key = \"{}\"\n{}",
             "11".repeat(32),
-            "22".repeat(32)
+            "22".repeat(32),
+            sample_roster()
         );
         fs::write(&path, &good).unwrap();
         assert!(NodeKeyring::load(&path, false).unwrap().peer_secret.is_none());
@@ -379,7 +400,7 @@ mod tests {
             "SWARMMQ_KEYRING is set"
         );
         for bad in [
-            format!("{good}routing_key = \"33\"\n"),
+            format!("{good}private_key = \"33\"\n"),
             format!("{good}[[payload_keys]]\nid = 1\n"),
             format!("{good}some_later_kind_of_key = \"2222\"\n"),
             good.replace("11", "00"),

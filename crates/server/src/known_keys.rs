@@ -67,8 +67,10 @@ mod tests {
 
     fn keys([access, admission, peer]: [u8; 3]) -> NodeKeyring {
         let key = |byte| MacKey::new([byte; 32]).into();
+        let root = swarmmq_protocol::key_pair::PrivateKey::new([1; 32]).public();
         NodeKeyring {
-            access_token: key(access),
+            roster: swarmmq_admin::roster::Roster::sample(1, root, Default::default()).into(),
+            backup_key: key(access),
             admission_key: key(admission),
             peer_secret: Some(key(peer)),
         }

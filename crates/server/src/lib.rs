@@ -49,9 +49,9 @@ use swarmmq_engine::{
     node::{self, bug::Bugs},
 };
 use swarmmq_protocol::{
+    key_pair::PrivateKey,
     limits::{SHARDS, SHARDS_MAX},
     mac::MacKey,
-    node_key::NodeSecret,
 };
 
 use self::{
@@ -446,7 +446,7 @@ fn node_config(
     identity: &Identity,
     keyring: &NodeKeyring,
     files: &SegmentFiles,
-    secret: NodeSecret,
+    secret: PrivateKey,
 ) -> node::Config {
     node::Config {
         cluster: identity.cluster,
@@ -463,7 +463,8 @@ fn node_config(
         zone: config.zone.clone(),
         weight: config.weight,
         shard_count: identity.shard_count,
-        access_token: keyring.access_token.clone(),
+        first_roster: keyring.roster.clone(),
+        backup_key: keyring.backup_key.clone(),
         admission_key: keyring.admission_key.clone(),
         secret,
         // A node without peers shares the secret with no other node.
@@ -605,8 +606,9 @@ mod tests {
         /// A configuration with a keyring, and no data yet.
         fn new() -> Self {
             let directory = tempfile::tempdir().unwrap();
-            let keys = ["access_token", "admission_key", "peer_secret"];
+            let keys = ["backup_key", "admission_key", "peer_secret"];
             let keys = keys.map(|key| format!("{key} = \"{}\"\n", "1f".repeat(32))).concat();
+            let keys = keys + &keyring::sample_roster();
             fs::write(directory.path().join("node.keyring"), format!("version = 1\n{keys}"))
                 .unwrap();
             let config = directory.path().join("node.toml");

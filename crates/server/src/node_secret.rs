@@ -9,7 +9,7 @@ use std::{
     path::Path,
 };
 
-use swarmmq_protocol::node_key::NodeSecret;
+use swarmmq_protocol::key_pair::PrivateKey;
 use zeroize::Zeroizing;
 
 use crate::{StartError, clock, config::unhex, identity::unwritable};
@@ -17,7 +17,7 @@ use crate::{StartError, clock, config::unhex, identity::unwritable};
 const FILE: &str = "node.key";
 
 /// Reads the secret, or generates it if there is none.
-pub(crate) fn load_or_make(data: &Path) -> Result<NodeSecret, StartError> {
+pub(crate) fn load_or_make(data: &Path) -> Result<PrivateKey, StartError> {
     let path = data.join(FILE);
     match fs::read_to_string(&path).map(Zeroizing::new) {
         Ok(text) => {
@@ -27,7 +27,7 @@ pub(crate) fn load_or_make(data: &Path) -> Result<NodeSecret, StartError> {
                     "restore the file from a backup, or delete it; the node then creates a new key and announces it",
                 )
             })?;
-            Ok(NodeSecret::new(*seed))
+            Ok(PrivateKey::new(*seed))
         }
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => make(data),
         Err(error) => Err(StartError::local(
@@ -37,7 +37,7 @@ pub(crate) fn load_or_make(data: &Path) -> Result<NodeSecret, StartError> {
     }
 }
 
-fn make(data: &Path) -> Result<NodeSecret, StartError> {
+fn make(data: &Path) -> Result<PrivateKey, StartError> {
     let seed = Zeroizing::new(clock::random::<32>());
     let mut text = Zeroizing::new(String::with_capacity(65));
     for byte in seed.iter() {
@@ -55,7 +55,7 @@ fn make(data: &Path) -> Result<NodeSecret, StartError> {
         .and_then(|()| fs::rename(&temporary, data.join(FILE)))
         .and_then(|()| File::open(data)?.sync_all())
         .map_err(|error| unwritable(data, &error))?;
-    Ok(NodeSecret::new(*seed))
+    Ok(PrivateKey::new(*seed))
 }
 
 #[cfg(test)]

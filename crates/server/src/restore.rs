@@ -17,6 +17,7 @@ use swarmmq_engine::{
 };
 use swarmmq_protocol::{
     id::ClusterId,
+    key_pair::PublicKey,
     mac::{BackupKey, MacKey},
 };
 
@@ -44,8 +45,8 @@ pub struct RestorePlan {
     pub shard_count: u32,
     /// Let nodes join without a token, whatever the old cluster did.
     pub open_join: bool,
-    /// Fingerprint of an admission key that the node must have. `None`: any.
-    pub admission_key: Option<u32>,
+    /// The master key of the backup's roster, which must be that of the node.
+    pub master: Option<PublicKey>,
     /// Number of messages.
     pub messages: u64,
     /// Sealed bytes of all messages.
@@ -65,8 +66,8 @@ impl RestorePlan {
     /// The keys of backups that the node of this `node.toml` trusts.
     pub fn backup_keys(config_path: &Path) -> Result<Vec<MacKey>, StartError> {
         let config = crate::founder_config(config_path)?;
-        let tokens = NodeKeyring::load(&config.keyring, false)?.access_token;
-        Ok(tokens.all().map(|token| BackupKey::of(token).mac_key()).collect())
+        let keys = NodeKeyring::load(&config.keyring, false)?.backup_key;
+        Ok(keys.all().map(|key| BackupKey::of(key).mac_key()).collect())
     }
 
     /// Checks whether the node of this `node.toml` can take the backup. Changes nothing.
@@ -82,17 +83,14 @@ impl RestorePlan {
             ));
         }
         refuse_data(&config.data)?;
-        let keys = NodeKeyring::load(&config.keyring, false)?.admission_key;
-        if self
-            .admission_key
-            .is_some_and(|wanted| keys.all().all(|key| key.fingerprint() != wanted))
-        {
+        let own = NodeKeyring::load(&config.keyring, false)?.roster.master;
+        if self.master.is_some_and(|master| master != own) {
             return Err(StartError::config(
                 format!(
                     "the backup is from a cluster with other keys than {}, so clients could not decrypt its messages; nothing was changed",
                     config.keyring.display()
                 ),
-                "give the new cluster the keys of the old one: `swarmmq cluster prepare --keys-from DIR`; if the keys were rotated after the backup, add --rotated-keys",
+                "give the new cluster the keys of the old one: `swarmmq cluster prepare --keys-from DIR`",
             ));
         }
         Ok(())

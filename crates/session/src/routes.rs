@@ -157,6 +157,7 @@ impl Routes {
                     address: address.clone(),
                     create: config.creates,
                     order: config.order.or(refresh.names_order.then_some(resolved.order)),
+                    publishes: false,
                     outdated: resolved.version,
                     deadline: DEADLINE,
                 };

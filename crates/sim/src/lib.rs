@@ -10,6 +10,7 @@
 pub mod checker;
 mod client;
 mod clock;
+pub mod dishonest;
 mod disk;
 pub mod greed;
 pub mod history;

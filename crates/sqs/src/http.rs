@@ -87,7 +87,6 @@ struct Known<'a> {
 struct Origin {
     path: Box<str>,
     endpoint: Box<str>,
-    key_id: Box<str>,
     region: Box<str>,
     trace: Option<Box<str>>,
 }
@@ -325,17 +324,10 @@ impl Server {
             let scheme = if tls.is_some() { "https" } else { "http" };
             format!("{scheme}://{}", header(head, "host").unwrap_or("localhost"))
         });
-        let (key_id, region) =
-            claim.as_ref().map_or(("anonymous", "us-east-1"), |it| (it.key_id, it.region));
+        let region = claim.as_ref().map_or("us-east-1", |it| it.region);
         let trace = header(head, "x-amzn-trace-id").filter(|it| it.len() <= 1024);
-        let [path, endpoint, key_id, region] =
-            [head.uri.path(), &endpoint, key_id, region].map(Box::from);
-        Ok((
-            tenant,
-            request,
-            Origin { path, endpoint, key_id, region, trace: trace.map(Box::from) },
-            body,
-        ))
+        let [path, endpoint, region] = [head.uri.path(), &endpoint, region].map(Box::from);
+        Ok((tenant, request, Origin { path, endpoint, region, trace: trace.map(Box::from) }, body))
     }
 
     async fn call(
@@ -345,10 +337,10 @@ impl Server {
         request: &Value,
         origin: &Origin,
     ) -> Result<Value> {
-        let Origin { path, endpoint, key_id, region, trace } = origin;
+        let Origin { path, endpoint, region, trace } = origin;
         let (account, stopping) = (&self.config.account, &self.stopping);
         let (parameters, trace) = (Parameters(request), trace.as_deref());
-        Call { tenant, parameters, path, endpoint, account, region, key_id, trace, stopping }
+        Call { tenant, parameters, path, endpoint, account, region, trace, stopping }
             .run(action)
             .await
     }

@@ -51,7 +51,6 @@ pub(crate) struct Call<'a> {
     pub(crate) endpoint: &'a str,
     pub(crate) account: &'a str,
     pub(crate) region: &'a str,
-    pub(crate) key_id: &'a str,
     /// The header `X-Amzn-Trace-Id`.
     pub(crate) trace: Option<&'a str>,
     /// Becomes true when the front end stops.

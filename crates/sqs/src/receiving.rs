@@ -51,6 +51,8 @@ pub(crate) fn content_of(queue: &Queue, leased: &Leased) -> Content {
     extras
         .system
         .insert(RECEIVE_COUNT.into(), earlier.saturating_add(leased.attempt.into()).to_string());
+    // As in SQS, this is the principal. What a sender writes there itself does not count.
+    extras.system.insert("SenderId".into(), seen.sender.to_string());
     extras.system.entry(SENT_AT.into()).or_insert_with(|| seen.published_at.0.to_string());
     let first_ms = leased.first_leased_at.map_or_else(now_ms, |time| time.0);
     extras.system.entry(FIRST_RECEIVED_AT.into()).or_insert_with(|| first_ms.to_string());

@@ -111,7 +111,6 @@ impl Call<'_> {
         if let Some(trace) = self.trace {
             content.extras.system.entry(TRACE_HEADER.into()).or_insert_with(|| trace.to_owned());
         }
-        content.extras.system.insert("SenderId".into(), self.key_id.to_owned());
         let has_id_of_offset = content.extras.has_id_of_offset;
         let mut message = content.into_message(&queue.address);
         message.dedup_key = dedup_key.map(Into::into);

@@ -11,7 +11,6 @@ use swarmmq_admin::{
     format::Formats,
     roles::{ROLE_INGRESS, ROLE_ROUTER, ROLE_STORE},
 };
-use swarmmq_client::ClientKeyring;
 use swarmmq_engine::{
     journal::{Journal, MemoryFiles},
     node::{Addresses, Config, ConnectionId, Effects, Input, Node, Now},
@@ -19,11 +18,12 @@ use swarmmq_engine::{
 use swarmmq_protocol::{
     frame::FrameReader,
     id::{ClusterId, NodeId},
+    key_pair::PrivateKey,
     mac::MacKey,
-    node_key::NodeSecret,
     principal::Source,
     time::{Instant, WallTime},
 };
+use swarmmq_seal::ClusterKeys;
 use tokio::sync::{mpsc, oneshot, watch};
 
 use crate::disk::{Disk, SEGMENT_BYTES};
@@ -64,9 +64,9 @@ struct Process {
 
 impl Host {
     /// `written` is notified of every write to the log.
-    pub(crate) fn new(keyring: &ClientKeyring, written: watch::Sender<()>) -> Self {
+    pub(crate) fn new(keys: &ClusterKeys, written: watch::Sender<()>) -> Self {
         Self {
-            config: config(keyring),
+            config: config(keys),
             disk: Disk::default(),
             journal: Journal::new(MemoryFiles::default()),
             started: (tokio::time::Instant::now(), system_time()),
@@ -190,7 +190,7 @@ impl Process {
     }
 }
 
-fn config(keyring: &ClientKeyring) -> Config {
+fn config(keys: &ClusterKeys) -> Config {
     Config {
         cluster: ClusterId(u128::from_be_bytes(random())),
         node: NodeId(1),
@@ -205,11 +205,12 @@ fn config(keyring: &ClientKeyring) -> Config {
         roles: ROLE_INGRESS | ROLE_ROUTER | ROLE_STORE,
         addresses: Addresses { client: crate::SERVER.into(), ..Addresses::default() },
         shard_count: SHARDS,
-        access_token: keyring.access_token().into(),
-        admission_key: keyring.admission_key().into(),
+        first_roster: keys.nodes.roster().clone().into(),
+        backup_key: MacKey::new(random()).into(),
+        admission_key: keys.root.admission_key().into(),
         segment_bytes: SEGMENT_BYTES,
         cache_bytes_max: 16 << 20,
-        secret: NodeSecret::new(random()),
+        secret: PrivateKey::new(random()),
         cluster_secret: MacKey::new(random()).into(),
         reserve_bytes: 0,
         seed: 1,

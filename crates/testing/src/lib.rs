@@ -37,9 +37,8 @@ mod network;
 use std::{error::Error, sync::Arc, time::Duration};
 
 use ring::rand::{SecureRandom, SystemRandom};
-use swarmmq_client::{
-    ClientKeyring, Code, Message, Options, Producer, ProducerOptions, Receipt, SwarmMq, Trust,
-};
+use swarmmq_client::{Code, Message, Options, Producer, ProducerOptions, Receipt, SwarmMq, Trust};
+use swarmmq_seal::ClusterKeys;
 use tokio::{
     sync::{mpsc, oneshot, watch},
     task::JoinSet,
@@ -73,13 +72,12 @@ pub struct TestCluster {
 impl TestCluster {
     /// Starts an empty cluster with new keys. Panics outside of a tokio runtime with time enabled.
     pub async fn start() -> Self {
-        let keyring = ClientKeyring::generate(host::system_time(), &mut fill_random)
-            .and_then(|keyring| keyring.with_trust(Trust::InsecurePlaintext))
-            .expect("random secrets make a valid keyring");
+        let keys = ClusterKeys::generate(&mut fill_random).expect("random secrets differ");
+        let keyring = keys.root.with_trust(Trust::InsecurePlaintext).expect("that needs no text");
         let (commands, inbox) = mpsc::unbounded_channel();
         let (written, writes) = watch::channel(());
         let mut host = JoinSet::new();
-        host.spawn(Host::new(&keyring, written).run(inbox));
+        host.spawn(Host::new(&keys, written).run(inbox));
         let network = Arc::new(Network::new(commands.clone()));
         let options = Options::new(vec![SERVER.into()], keyring).in_memory(network);
         let client = SwarmMq::connect(options.clone()).await.expect("the test cluster starts");

@@ -190,6 +190,7 @@ fn acceptor(
     config.alpn_protocols = vec![alpn.to_vec()];
     config.session_storage = Arc::new(NoServerSessionStorage {});
     config.send_tls13_tickets = 0;
+    config.key_log = Arc::new(crate::binding::Exporter);
     Ok(Acceptor(Arc::new(config)))
 }
 
@@ -258,6 +259,7 @@ impl Connector {
 fn plain(mut config: ClientConfig, alpn: &[u8]) -> ClientConfig {
     config.alpn_protocols = vec![alpn.to_vec()];
     config.resumption = Resumption::disabled();
+    config.key_log = Arc::new(crate::binding::Exporter);
     config
 }
 

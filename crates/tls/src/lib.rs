@@ -9,6 +9,7 @@
 
 #[cfg(any(test, feature = "authority"))]
 mod authority;
+mod binding;
 mod certificate;
 mod error;
 mod identity;

@@ -25,7 +25,7 @@ use rustls::{
     server::UnbufferedServerConnection,
     unbuffered::{ConnectionState, EncodeError, EncryptError, UnbufferedStatus},
 };
-use swarmmq_protocol::limits::UNAUTHENTICATED_BYTES_MAX;
+use swarmmq_protocol::{handshake::ChannelBinding, limits::UNAUTHENTICATED_BYTES_MAX};
 
 use crate::{Name, TlsError, identity::verified_name};
 
@@ -86,6 +86,7 @@ struct Session {
     /// The TLS handshake is complete.
     is_established: bool,
     peer: Option<Name>,
+    binding: Option<ChannelBinding>,
     /// No more data will arrive.
     is_ended: bool,
     failure: Option<TlsError>,
@@ -171,6 +172,14 @@ impl<S> Stream<S> {
     /// Holder of the other end's certificate, once the handshake is complete.
     pub fn peer(&self) -> Option<&Name> {
         self.session.as_ref()?.peer.as_ref()
+    }
+
+    /// Names this TLS session, and no other. `None` until the handshake is complete.
+    pub fn binding(&self) -> Option<ChannelBinding> {
+        match &self.session {
+            Some(session) => session.binding.filter(|_| session.is_established),
+            None => Some(ChannelBinding::default()),
+        }
     }
 
     /// Whether decrypted bytes are left. The socket produces no further event for them.
@@ -325,6 +334,7 @@ impl Session {
             allowance: Some(UNAUTHENTICATED_BYTES_MAX),
             is_established: false,
             peer: None,
+            binding: None,
             is_ended: false,
             failure: None,
             broken: None,
@@ -447,6 +457,9 @@ impl Session {
                     self.failure.get_or_insert_with(|| error.into());
                 }
             }
+        }
+        if !self.is_established {
+            self.binding = crate::binding::take().or(self.binding);
         }
         if !self.is_established && self.failure.is_none() {
             let (is_handshaking, certificates) = match &self.side {

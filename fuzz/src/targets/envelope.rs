@@ -1,6 +1,8 @@
 //! Encrypted messages: compares the product's decryption with a second implementation. That one was
 //! written for this purpose from docs/design/sealing.md, with another library.
 
+use std::sync::LazyLock;
+
 use aes_gcm::{
     Aes256Gcm, KeyInit,
     aead::{Aead, Payload},
@@ -15,38 +17,32 @@ use swarmmq_protocol::{
     mac::MacKey,
     time::WallTime,
 };
-use swarmmq_seal::{ClientKeyring, Draft, Opener, Sealer, UserHeader};
+use swarmmq_seal::{ClusterKeys, Draft, Opener, Sealer, UserHeader};
 
 use super::{Mark, magnitude};
 use crate::rng::Rng;
 
-/// A keyring, with its payload key 1 and its admission key.
+/// Root's keys in a new cluster, and two of the secrets behind them.
 struct Keys {
-    keyring: ClientKeyring,
-    payload: [u8; 32],
+    own: swarmmq_seal::Keys,
+    master: [u8; 32],
     admission: [u8; 32],
 }
 
-/// Each key consists of equal bytes; all keys differ, and none is zero.
-fn keys() -> Keys {
-    let digits = |byte: u8| format!("{byte:02x}").repeat(32);
-    let text = format!(
-        "version = 1\naccess_token = \"{}\"\nadmission_key = \"{}\"\nrouting_key = \"{}\"\ncurrent_key = 1\n\
-         [[payload_keys]]\nid = 1\ncreated_at_ms = 1\nkey = \"{}\"\n",
-        digits(1),
-        digits(2),
-        digits(3),
-        digits(4)
-    );
-    let keyring = ClientKeyring::parse(&text).expect("a keyring");
-    Keys { keyring, payload: [4; 32], admission: [2; 32] }
+fn keys() -> &'static Keys {
+    static KEYS: LazyLock<Keys> = LazyLock::new(|| Keys {
+        own: ClusterKeys::sample(1).keys(),
+        master: [1; 32],
+        admission: [3; 32],
+    });
+    &KEYS
 }
 
 /// Batches of one, two and three messages. The first byte is odd if the seals are corrected after
 /// mutation; its other bits say where the batch is cut.
 pub(super) fn messages() -> Vec<Vec<u8>> {
     let keys = keys();
-    let mut sealer = Sealer::new(&keys.keyring, ProducerId(7), ProducerEpoch(1), Salt([5; 32]));
+    let mut sealer = Sealer::new(&keys.own, ProducerId(7), ProducerEpoch(1), Salt([5; 32]));
     let address = Address::parse("orders.eu").expect("an address");
     let headers = [UserHeader { name: "kind".into(), value: bytes::Bytes::from_static(b"test") }];
     let (mut rng, mut rows, mut seeds) = (Rng::new(1), bytes::BytesMut::new(), Vec::new());
@@ -85,7 +81,7 @@ type RowLayout = (usize, usize, usize);
 
 /// The length of the head and the rows, if they fill `bytes` exactly.
 fn layout(bytes: &[u8]) -> Option<(usize, Vec<RowLayout>)> {
-    let head = 71 + usize::from(*bytes.get(70)?);
+    let head = 75 + usize::from(*bytes.get(74)?);
     let mut at = head + bytes.get(head..)?.iter().position(|byte| *byte < 0x80)? + 1;
     let mut rows = Vec::new();
     while at < bytes.len() {
@@ -103,14 +99,19 @@ fn layout(bytes: &[u8]) -> Option<(usize, Vec<RowLayout>)> {
     Some((head, rows))
 }
 
+fn hkdf(salt: &[u8], secret: &[u8], info: &[&[u8]]) -> [u8; 32] {
+    let mut key = [0; 32];
+    Hkdf::<Sha256>::new(Some(salt), secret).expand(&info.concat(), &mut key).expect("32 bytes");
+    key
+}
+
 fn session_cipher(keys: &Keys, head: &[u8]) -> Aes256Gcm {
-    let (mut address_key, mut session) = ([0; 32], [0; 32]);
-    let of_address = Hkdf::<Sha256>::new(Some(b"swarmmq/address/v1"), &keys.payload);
-    of_address.expand(&head[71..], &mut address_key).expect("32 bytes");
-    let info = [b"swarmmq/session/v1", &head[70..], &head[2..26], &head[34..38]].concat();
-    let of_session = Hkdf::<Sha256>::new(Some(&head[38..70]), &address_key);
-    of_session.expand(&info, &mut session).expect("32 bytes");
-    Aes256Gcm::new_from_slice(&session).expect("32 bytes")
+    let epoch = hkdf(b"swarmmq/epoch/v1", &keys.master, &[&head[30..38], b"root"]);
+    let segments = head[75..].split(|byte| *byte == b'.');
+    let segments = segments.skip(if head[75..].starts_with(b"_reply.") { 3 } else { 0 });
+    let address_key = segments.fold(epoch, |key, it| hkdf(b"swarmmq/segment/v1", &key, &[it]));
+    let info = [b"swarmmq/session/v1", &head[74..], &head[2..26], &head[38..42]];
+    Aes256Gcm::new_from_slice(&hkdf(&head[42..74], &address_key, &info)).expect("32 bytes")
 }
 
 /// Nonce and associated data of a row.
@@ -127,7 +128,9 @@ fn reference_decrypt(keys: &Keys, bytes: &[u8]) -> Vec<Option<Vec<u8>>> {
         let (nonce, aad) = inputs(bytes, head, row);
         let msg = [&bytes[tag + 16..end], &bytes[tag..tag + 16]].concat();
         let plain = cipher.decrypt(&nonce.into(), Payload { msg: &msg, aad: &aad }).ok();
-        plain.filter(|_| bytes[30..34] == [0, 0, 0, 1])
+        plain.filter(|_| {
+            keys.own.sealing_key().is_some_and(|id| bytes[30..38] == id.0.to_be_bytes())
+        })
     };
     rows.into_iter().map(decrypt).collect()
 }
@@ -162,7 +165,7 @@ pub(super) fn open(input: &[u8]) -> u64 {
     let Some((mode, bytes)) = input.split_first() else { return mark.done() };
     let (keys, mut bytes) = (keys(), bytes.to_vec());
     if mode & 1 == 1 {
-        seal_again(&keys, &mut bytes);
+        seal_again(keys, &mut bytes);
     }
     let mut batch = match Batch::from_bytes(bytes.clone().into()) {
         Ok(batch) => batch,
@@ -171,14 +174,14 @@ pub(super) fn open(input: &[u8]) -> u64 {
             return mark.done();
         }
     };
-    let mut plaintexts = reference_decrypt(&keys, &bytes).into_iter();
+    let mut plaintexts = reference_decrypt(keys, &bytes).into_iter();
     let rest = batch.split_off(1 + u32::from(mode >> 1));
     for part in [batch].into_iter().chain(rest) {
         let mac = envelope::admission_mac(&MacKey::new(keys.admission), part.head(), part.bytes());
-        assert_eq!(mac, reference_mac(&keys, &part.to_bytes()), "the MAC");
+        assert_eq!(mac, reference_mac(keys, &part.to_bytes()), "the MAC");
         let (expected, mut opened) =
             (Vec::from_iter(plaintexts.by_ref().take(part.count() as usize)), Vec::new());
-        let result = Opener::new(&keys.keyring).open_all(&part.lane().address, &part, &mut opened);
+        let result = Opener::new(&keys.own).open_all(&part.lane().address, &part, &mut opened);
         for (opened, plain) in opened.iter().zip(&expected) {
             let plain = plain.as_ref().expect("the second implementation decrypts it too");
             let is_compressed = plain[0] & 2 != 0;

@@ -1,8 +1,7 @@
 //! Files and values that people edit: keyrings and settings.
 
 use swarmmq_admin::settings::Setting;
-use swarmmq_protocol::time::WallTime;
-use swarmmq_seal::{ClientKeyring, KeyringError, NodeKey, NodeKeyring};
+use swarmmq_seal::{ClientKeyring, ClusterKeys, KeyringError, NodeKey, NodeKeyring};
 
 use super::Mark;
 use crate::rng::Rng;
@@ -10,12 +9,9 @@ use crate::rng::Rng;
 pub(super) fn keyrings() -> Vec<Vec<u8>> {
     let mut rng = Rng::new(1);
     let mut random = |out: &mut [u8]| out.fill_with(|| rng.next() as u8);
-    let keyring = ClientKeyring::generate(WallTime(1), &mut random).expect("the secrets differ");
-    let node = keyring.to_node_text(&mut random).expect("the secrets differ");
-    let changing = NodeKeyring::parse(&node).expect("written above");
-    let changing =
-        changing.added(NodeKey::PeerSecret, &mut random).expect("only one key is accepted");
-    [keyring.to_text(), node, changing.to_text()].map(|text| text.as_bytes().to_vec()).into()
+    let ClusterKeys { root, nodes, .. } = ClusterKeys::generate(&mut random).expect("they differ");
+    let changing = nodes.added(NodeKey::PeerSecret, &mut random).expect("only one key is accepted");
+    [root.to_text(), nodes.to_text(), changing.to_text()].map(|it| it.as_bytes().to_vec()).into()
 }
 
 /// Parses a keyring file. A valid one must be the same after writing and reading. An error message
@@ -28,7 +24,7 @@ pub(super) fn keyring(input: &[u8]) -> u64 {
             let again = keyring.to_text();
             let second = ClientKeyring::parse(&again).expect("written above");
             assert!(*second.to_text() == *again, "a keyring changes as it is written and read");
-            mark.note(keyring.payload_keys().count());
+            mark.note(keyring.principal().len());
         }
         Err(error) => {
             assert!(!quotes_a_key(&error), "an error quotes a key");

@@ -4,8 +4,9 @@ use bytes::BytesMut;
 use swarmmq_engine::wire::handshake::{PeerHandshake, PeerHello};
 use swarmmq_protocol::{
     frame::FrameReader,
-    handshake::{Candidates, ClientHandshake, ServerHandshake},
+    handshake::{Candidates, ClientHandshake, Credential, ServerHandshake},
     id::{ClusterId, NodeId},
+    key_pair::PrivateKey,
     mac::MacKey,
     time::WallTime,
 };
@@ -31,24 +32,20 @@ pub(super) fn clients() -> Vec<Vec<u8>> {
 }
 
 /// An attacker talks to a node, or to a client that takes it for a node. Both must refuse, because
-/// the attacker does not know the token.
+/// the attacker does not have the keys.
 pub(super) fn client(input: &[u8]) -> u64 {
     let mut mark = Mark::new();
     let Some((first, stream)) = input.split_first() else { return mark.done() };
-    // Not the recorded token, so the recorded proof must fail.
-    let token = MacKey::new([0x55; 32]);
+    // Not the recorded keys, so the recorded proofs must fail.
+    let (key, admission) = (PrivateKey::new([0x55; 32]), MacKey::new([0x66; 32]));
+    let credential = Credential { principal: "app".into(), key, admission };
     let mut reader = FrameReader::new();
     reader.buffer().extend_from_slice(stream);
     let mut out = BytesMut::new();
     let mut server = ServerHandshake::new(ClusterId(5), NodeId(1), [3; 32]);
-    let find = |name: &str| Candidates {
-        tokens: vec![MacKey::new([0x55; 32]), MacKey::new([0x66; 32])],
-        is_known: !name.is_empty(),
-        is_learning: false,
-        not_now: None,
-        publish_window_bytes: 1 << 20,
-    };
-    let mut client = ClientHandshake::start(token, "app", [4; 32], &mut out);
+    let find =
+        |name: &str| Candidates { is_known: !name.is_empty(), ..Candidates::only(&credential) };
+    let mut client = ClientHandshake::start(credential.clone(), [4; 32], &mut out);
     for _ in 0..8 {
         match reader.next_frame() {
             Ok(Some((header, body))) => {
@@ -57,7 +54,7 @@ pub(super) fn client(input: &[u8]) -> u64 {
                     match server.frame(WallTime(1), header, body, &find, &mut out) {
                         Ok(None) => {}
                         Ok(Some(principal)) => {
-                            panic!("{principal:?} is accepted without the token")
+                            panic!("{principal:?} is accepted without the key")
                         }
                         Err(error) => {
                             mark.error(&error);
@@ -67,7 +64,7 @@ pub(super) fn client(input: &[u8]) -> u64 {
                 } else {
                     match client.frame(header, body, &mut out) {
                         Ok(None) => {}
-                        Ok(Some(ready)) => panic!("{ready:?} without the token"),
+                        Ok(Some(ready)) => panic!("{ready:?} without the key"),
                         Err(error) => {
                             mark.error(&error);
                             break;

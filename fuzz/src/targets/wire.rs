@@ -13,8 +13,8 @@ use swarmmq_overlay::{
 use swarmmq_protocol::{
     frame::FrameReader,
     id::{ClusterId, NodeId},
+    key_pair::PrivateKey,
     mac::MacKey,
-    node_key::NodeSecret,
 };
 
 use super::{Mark, magnitude, recorded};
@@ -242,7 +242,7 @@ fn documents(bytes: &Bytes, mark: &mut Mark) {
                 && bytes.remaining().is_multiple_of(64)
             {
                 assert!(
-                    report.verify(&NodeSecret::new([9; 32]).public()).is_err(),
+                    report.verify(&PrivateKey::new([9; 32]).public()).is_err(),
                     "a report without a valid signature is accepted"
                 );
             }

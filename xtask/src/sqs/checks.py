@@ -107,7 +107,9 @@ def signatures_and_tls_keep_tenants_apart():
     assert url == bob.create_queue(QueueName="same")["QueueUrl"]
     ann.send_message(QueueUrl=url, MessageBody="private")
     assert not receive(bob, url)
-    handle = receive(ann, url)[0]["ReceiptHandle"]
+    private = receive(ann, url, AttributeNames=["SenderId"])[0]
+    handle = private["ReceiptHandle"]
+    assert private["Attributes"]["SenderId"] == "ann"
     assert refusal(bob.delete_message, QueueUrl=url, ReceiptHandle=handle)[0] == "ReceiptHandleIsInvalid"
     assert refusal(as_key("ann", "bob" * 8).list_queues) == ("SignatureDoesNotMatch", 403)
     assert refusal(as_key("eve", "eve" * 8).list_queues) == ("InvalidClientTokenId", 403)

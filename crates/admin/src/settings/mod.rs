@@ -322,6 +322,9 @@ settings! {
     "history.trace_slow" => TraceSlow, trace_slow: Duration = secs(5),
         OrNever(Time(ms(1), Duration::MAX)), Revert::ByEntry,
         "A message is traced if one of its steps takes this long";
+    "keys.overlap" => KeyOverlap, key_overlap: Duration = secs(600), Time(secs(1), days(30)),
+        Revert::ByHand("keys that were dropped meanwhile would stay so"),
+        "How long messages are accepted that were sealed before a rotation. After twice that, unused keys go";
     "log.scrub_interval" => ScrubInterval, scrub_interval: Duration = days(1),
         Time(secs(1), days(365)), Revert::ByNode,
         "Time after which a node checks the stored messages on its disk again";

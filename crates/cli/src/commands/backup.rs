@@ -13,7 +13,7 @@ use swarmmq_server::free_memory_bytes;
 use crate::support::{
     backup_key::{self, Trust},
     consent::Consent,
-    discover::{CONNECT_TIME_MAX, Target, load_keyring},
+    discover::{CONNECT_TIME_MAX, Target},
     output::{Failure, Outcomes, counted, note, print, print_line, table},
     parse::{self, rfc3339},
     progress::Progress,
@@ -107,7 +107,6 @@ pub(crate) async fn run(command: &BackupCommand, target: &Target, as_json: bool)
 
 async fn create(location: &str, is_full: bool, target: &Target, as_json: bool) -> Outcomes<()> {
     let client = target.connect_to_administrate(CONNECT_TIME_MAX).await?;
-    let admission_key = load_keyring(&target.keyring_path()?)?.admission_key().fingerprint();
     let key = backup_key::of_target(target).await?;
     let (bar, copied, shards) = (Progress::start(), Cell::new(0), Cell::new((0, 0)));
     let progress = |bytes| {
@@ -129,13 +128,8 @@ async fn create(location: &str, is_full: bool, target: &Target, as_json: bool) -
         );
     }
     let create = |is_full| {
-        let options = Options {
-            is_full,
-            admission_key,
-            key: &key,
-            progress: &progress,
-            shard_progress: &shard_progress,
-        };
+        let options =
+            Options { is_full, key: &key, progress: &progress, shard_progress: &shard_progress };
         swarmmq_backup::create(&client, &repository, options)
     };
     // Also before a full backup: the log since the previous one could not be saved afterwards.
@@ -278,7 +272,7 @@ impl From<Error> for Failure {
             Error::OtherKey(_) => (
                 2,
                 "backup_key",
-                "give a new cluster the old keys with --keys-from; after the access token was replaced, read older backups with --backup-keyring and continue with `swarmmq backup create --full`".into(),
+                "give a new cluster the old keys with --keys-from; after the backup key was replaced, read older backups with --backup-keyring and continue with `swarmmq backup create --full`".into(),
             ),
             Error::Format(_) => (2, "version", "use the release that wrote the backup".into()),
             Error::OtherCluster(_) => (

@@ -279,7 +279,7 @@ fn write_keys(operator: &Path, old: Option<&Path>) -> Outcomes<Authority> {
             .map_err(|error| unwritable(operator, &error))?;
     }
     let trust = Trust::Authorities(authority.certificate_pem().to_owned());
-    keyrings::write_keyrings(operator, keyrings::of_root(old)?, trust)?;
+    keyrings::OperatorKeys::inherit(old)?.write(operator, trust)?;
     Ok(authority)
 }
 
@@ -413,11 +413,14 @@ fn print_steps(machines: &[Machine], operator: &Path, data: &Path, restores: boo
         "  systemctl enable --now swarmmq    # or: swarmmq node --config /etc/swarmmq/node.toml",
     );
     print_line(format!(
-        "Keep {} where no node is: without its client.keyring nobody can read the messages.",
+        "Keep {} where no node is: its master.key makes all keys, and nothing replaces it.",
         operator.display()
     ));
     print_line("When the nodes run, from here:");
     print_line(format!("  . {}/env.sh", operator.display()));
+    if restores {
+        print_line("  swarmmq access rotate");
+    }
     print_line("  swarmmq status --wait healthy");
     print_line(
         "  swarmmq access add NAME --allow ...    # a keyring for each application; never give them this one",

@@ -62,7 +62,7 @@ pub(crate) enum DevCommand {
         /// The moment to restore [default: the time of the latest backup]
         #[arg(long, value_name = "TIME", requires = "restore", value_parser = parse::time, allow_hyphen_values = true)]
         at: Option<WallTime>,
-        /// Directory with root's client.keyring of the cluster that was backed up
+        /// Directory with the keyrings and the master key of the cluster that was backed up
         #[arg(long, value_name = "DIR", requires = "restore")]
         keys_from: Option<PathBuf>,
         /// Also run an SQS front end that accepts any credentials, now and at later starts [default

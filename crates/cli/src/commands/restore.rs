@@ -24,23 +24,24 @@ use swarmmq_client::{
 };
 use swarmmq_protocol::{
     delivery::{DeliveryOptions, Due},
+    envelope::Batch,
     id::{DedupHash, MessageId},
     limits::DEDUP_WINDOW_MIN,
     limits::PLAINTEXT_BYTES_DEFAULT,
     mac::{MacKey, dedup_hash},
     time::format_duration,
 };
-use swarmmq_seal::{Opened, Opener};
+use swarmmq_seal::{Keys, OpenError, Opened, Opener};
 use swarmmq_server::free_memory_bytes;
 
 use crate::support::{
     backup_key::Trust,
-    discover::{CONNECT_TIME_MAX, Target, load_keyring},
+    discover::{CONNECT_TIME_MAX, Target},
     history,
     output::{Failure, Outcomes, counted, note, print, print_line, table},
     parse::{self, rfc3339},
     progress::Progress,
-    restored_cluster::{into_node, plan, undecryptable, warn_of_gap},
+    restored_cluster::{into_node, plan, warn_of_gap},
     signals,
 };
 
@@ -67,9 +68,6 @@ pub(crate) struct RestoreArgs {
     /// Restore everything: the node.toml of the first node of a new cluster, before its first start
     #[arg(long, conflicts_with = "address")]
     config: Option<PathBuf>,
-    /// Accept a node whose admission key was replaced after the backup
-    #[arg(long, requires = "config")]
-    rotated_keys: bool,
     /// Restore only this address, into the running cluster
     #[arg(long, requires = "into", value_parser = Address::parse)]
     address: Option<Address>,
@@ -147,7 +145,7 @@ pub(crate) async fn run(args: &RestoreArgs, target: &Target, as_json: bool) -> O
     print_line(format!("{verb} {what}, as of {time} (backup {number}){undone}"));
     if args.config.is_some() && !args.dry_run {
         print_line(
-            "next: start this node, and the others with empty data directories; then `swarmmq status --wait healthy`",
+            "next: start this node, and the others with empty data directories; then `swarmmq access rotate` and `swarmmq status --wait healthy`",
         );
     }
     Ok(0)
@@ -165,8 +163,7 @@ async fn restore_all(
     (result["messages"], result["bytes"]) = (messages.into(), bytes.into());
     result["addresses"] =
         addresses.iter().map(|(address, count)| (address.as_str(), *count)).collect();
-    let mut plan = plan(&point);
-    plan.admission_key.take_if(|_| args.rotated_keys);
+    let plan = plan(&point);
     match &args.config {
         Some(config) if args.dry_run => plan.check(config)?,
         Some(config) => {
@@ -195,7 +192,8 @@ struct Source<'a> {
     point: &'a RestorePoint<'a>,
     address: &'a Address,
     group: Option<&'a GroupName>,
-    opener: Opener,
+    /// One for each set of keys that may fit.
+    openers: Vec<Opener>,
     /// What the target has. It is left out.
     present: Stored,
     /// Whether an original counts as present after it became a dead letter or was redriven. Then
@@ -226,7 +224,8 @@ impl Purpose {
 /// The messages in the address that is restored into.
 struct Stored {
     address: Address,
-    routing: MacKey,
+    /// Its routing key, and that of the source if messages there can be copies of its own.
+    routing: (MacKey, Option<MacKey>),
     client: SwarmMq,
     /// With their offsets, and whether each is that of a dead letter, which has the same id.
     ids: BTreeMap<MessageId, Vec<(u64, bool)>>,
@@ -287,14 +286,16 @@ impl Stored {
     /// Whether a restore has published the message, and that copy is there.
     fn has_copy(&self, id: MessageId) -> bool {
         !self.dedup_hashes.is_empty()
-            && self.copy_hashes(id, &self.address).iter().any(|it| self.dedup_hashes.contains(it))
+            && copy_hashes(id, &self.address, &self.routing.0)
+                .iter()
+                .any(|it| self.dedup_hashes.contains(it))
     }
+}
 
-    /// The deduplication hashes that a copy of the message can have in `address`.
-    fn copy_hashes(&self, id: MessageId, address: &Address) -> [DedupHash; 2] {
-        [Purpose::Fill, Purpose::Append]
-            .map(|purpose| dedup_hash(&self.routing, address, purpose.dedup_key(id).as_bytes()))
-    }
+/// The deduplication hashes that a copy of the message can have in `address`.
+fn copy_hashes(id: MessageId, address: &Address, routing: &MacKey) -> [DedupHash; 2] {
+    [Purpose::Fill, Purpose::Append]
+        .map(|purpose| dedup_hash(routing, address, purpose.dedup_key(id).as_bytes()))
 }
 
 impl Source<'_> {
@@ -308,7 +309,7 @@ impl Source<'_> {
         for mut payloads in self.point.messages(self.address, self.group) {
             let shard = payloads.shard();
             while let Some((payload, sealed)) = payloads.next().await? {
-                let opened = self.opener.open_from(self.address, &sealed).map_err(undecryptable)?;
+                let opened = open(&mut self.openers, self.address, &sealed)?;
                 let (id, header) = (sealed.id(), sealed.first());
                 // Each group that gives a message up makes a dead letter of it.
                 if self.address.is_dead_letter() && !letters.insert(id) {
@@ -362,8 +363,8 @@ impl Source<'_> {
     /// The deduplication hashes of those messages here that are copies of one in the target. None
     /// for dead letters: each is there for only one group, whatever else the target has.
     fn copies_of_present(&self) -> BTreeSet<DedupHash> {
-        let ids = self.present.ids.keys().filter(|_| !self.address.is_dead_letter());
-        ids.flat_map(|id| self.present.copy_hashes(*id, self.address)).collect()
+        let Some(routing) = &self.present.routing.1 else { return BTreeSet::new() };
+        self.present.ids.keys().flat_map(|id| copy_hashes(*id, self.address, routing)).collect()
     }
 
     /// Like [`Source::publish`], but a failure or a signal says what is left and how to go on.
@@ -408,7 +409,7 @@ impl Source<'_> {
         let mut duplicates = Vec::new();
         let order = client.address_info(name.as_str()).await.map(|info| info.order).ok();
         let send = async |(id, options): (MessageId, DeliveryOptions),
-                          Opened { key, headers, body }| {
+                          Opened { key, headers, body, .. }| {
             done += 1;
             progress.show(done, total, || format!("{done} of at most {total} messages published"));
             let mut message = Message::new(name.as_str(), body).copy_of(purpose.dedup_key(id));
@@ -490,8 +491,9 @@ async fn restore_address(
         return Err(takes_no_publishes(name));
     }
     let client = target.connect(CONNECT_TIME_MAX).await?;
-    let keyring = load_keyring(&target.keyring_path()?)?;
-    let (opener, routing) = (Opener::new(&keyring), keyring.routing_key());
+    let keys = client.keys().await?;
+    let (openers, routing) =
+        (openers(point, &keys, &args.trust)?, routing_keys(&keys, address, name, args.append)?);
     if let Some(undone) = &point.undone {
         refuse_outdated(&client, address, undone, args).await?;
     }
@@ -510,7 +512,7 @@ async fn restore_address(
     }
     let (group, omits_settled) = (args.group.as_ref(), is_in_use);
     let mut source =
-        Source { point, address, group, opener, present, follows_moves, omits_settled };
+        Source { point, address, group, openers, present, follows_moves, omits_settled };
     // Damage and missing keys show before anything is published.
     let mut counts = source.read(async |_, _| Ok(())).await?;
     if !args.append {
@@ -546,6 +548,40 @@ async fn restore_address(
     }
     refuse_deleted(&client, name, &gone, count).await?;
     Ok(counts)
+}
+
+/// For the present keys, and for those that the backup carries: the cluster may have dropped them.
+fn openers(point: &RestorePoint<'_>, keys: &Keys, trust: &Trust) -> Outcomes<Vec<Opener>> {
+    let keyrings = trust.keyring()?.into_iter().chain([keys.keyring().clone()]);
+    let carried = keyrings.filter_map(|keyring| Keys::of_roster(&keyring, point.roster()?).ok());
+    Ok(carried.chain([keys.clone()]).map(|keys| Opener::new(&keys)).collect())
+}
+
+fn open(openers: &mut [Opener], address: &Address, sealed: &Batch) -> Outcomes<Opened> {
+    let mut results = openers.iter_mut().map(|opener| opener.open_from(address, sealed));
+    let lacking = Err(OpenError::UnknownKey(sealed.head().key_id));
+    let opened = results.find(|it| !matches!(it, Err(OpenError::UnknownKey(_))));
+    opened.unwrap_or(lacking).map_err(|error| {
+        let hint = "use a keyring that could consume this address at the time of the backup; if root's was replaced since, give the old one with --backup-keyring";
+        Failure::new(4, "cannot_open", format!("cannot decrypt a message of the backup: {error}"), hint)
+    })
+}
+
+/// See [`Stored::routing`]. Only senders get routing keys.
+fn routing_keys(
+    keys: &Keys,
+    source: &Address,
+    target: &Address,
+    appends: bool,
+) -> Result<(MacKey, Option<MacKey>), Error> {
+    let of = |address| {
+        keys.routing_key(address).ok_or_else(|| {
+            let message =
+                format!("{} needs the rule publish for {address}", keys.keyring().principal());
+            Error::Failed { code: Code::NotAllowed, message }
+        })
+    };
+    Ok((of(target)?, (appends && !source.is_dead_letter()).then(|| of(source)).transpose()?))
 }
 
 fn plaintext_bytes(Opened { headers, body, .. }: &Opened) -> u64 {

@@ -5,10 +5,7 @@ use std::path::Path;
 
 use clap::Args;
 use swarmmq_client::{AdminRequest, AdminResponse};
-use swarmmq_protocol::{
-    mac::{BackupKey, MacKey},
-    principal::ROOT,
-};
+use swarmmq_protocol::mac::MacKey;
 use swarmmq_seal::ClientKeyring;
 use swarmmq_server::RestorePlan;
 
@@ -21,7 +18,7 @@ use super::{
 /// Options of the commands that authenticate backups.
 #[derive(Args, Debug)]
 pub(crate) struct Trust {
-    /// Root's client.keyring from the time of the backup, if the access token was replaced since
+    /// Root's client.keyring from the time of the backup, if its keys were replaced since
     #[arg(long, value_name = "FILE")]
     backup_keyring: Option<String>,
     /// Use a backup that cannot be authenticated. Anyone who could write to its location then
@@ -53,28 +50,28 @@ impl Trust {
             None if target.keyring_path().is_err() && self.backup_keyring.is_some() => Vec::new(),
             None => vec![of_target(target).await?],
         };
-        if let Some(path) = &self.backup_keyring {
-            let keyring = load_keyring(path)?;
-            if keyring.principal() != ROOT {
-                let message = format!("{path} belongs to {}, not to root", keyring.principal());
-                return Err(Failure::usage(message, "give root's client.keyring of that time"));
-            }
-            keys.push(of_root(&keyring));
+        if let Some(keyring) = self.keyring()? {
+            keys.push(keyring.backup_key().ok_or_else(|| {
+                let message = format!("this keyring of {} has no backup key", keyring.principal());
+                Failure::usage(
+                    message,
+                    "give root's client.keyring of that time with --backup-keyring",
+                )
+            })?);
         }
         Ok(Some(keys))
     }
-}
 
-/// The key of the cluster that has this keyring of root.
-pub(crate) fn of_root(keyring: &ClientKeyring) -> MacKey {
-    BackupKey::of(&keyring.access_token()).mac_key()
+    /// The keyring from the time of the backup, if one is given.
+    pub(crate) fn keyring(&self) -> Outcomes<Option<ClientKeyring>> {
+        self.backup_keyring.as_deref().map(load_keyring).transpose()
+    }
 }
 
 /// The key of the cluster that the command talks to. Only root needs no running cluster.
 pub(crate) async fn of_target(target: &Target) -> Outcomes<MacKey> {
-    let keyring = load_keyring(&target.keyring_path()?)?;
-    if keyring.principal() == ROOT {
-        return Ok(of_root(&keyring));
+    if let Some(key) = load_keyring(&target.keyring_path()?)?.backup_key() {
+        return Ok(key);
     }
     let client = target.connect_to_administrate(CONNECT_TIME_MAX).await?;
     match client.admin(AdminRequest::BackupKey).await? {

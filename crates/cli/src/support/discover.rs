@@ -8,7 +8,7 @@ use std::{
 use clap::Args;
 use serde_json::Value;
 use swarmmq_client::{Options, SwarmMq};
-use swarmmq_seal::{ClientKeyring, LoadError};
+use swarmmq_seal::{ClientKeyring, KeyringError, LoadError};
 use swarmmq_server::is_exposed;
 
 use super::{
@@ -134,12 +134,7 @@ impl Target {
         let (servers, keyring) = self.find()?;
         let mut options = Options::new(servers, load_keyring(&keyring)?).zone_from_env()?;
         options.connect_timeout = connect_timeout;
-        let user = rustix::process::geteuid().as_raw();
-        if fs::metadata(&keyring).is_ok_and(|file| is_exposed(file.mode(), file.uid(), user)) {
-            note(format!(
-                "warning: other users can read {keyring}; protect it with `chmod 600 {keyring}`"
-            ));
-        }
+        warn_if_exposed(Path::new(&keyring));
         Ok(options)
     }
 
@@ -184,6 +179,14 @@ impl Target {
     }
 }
 
+/// Warns if others can read a file with a key.
+pub(crate) fn warn_if_exposed(path: &Path) {
+    let (user, name) = (rustix::process::geteuid().as_raw(), path.display());
+    if fs::metadata(path).is_ok_and(|file| is_exposed(file.mode(), file.uid(), user)) {
+        note(format!("warning: other users can read {name}; protect it with `chmod 600 {name}`"));
+    }
+}
+
 /// Reads `cluster.json` of the local cluster in this directory, if there is one.
 fn local_cluster() -> Outcomes<Option<Value>> {
     let path = Path::new(LOCAL).join(CLUSTER);
@@ -212,6 +215,9 @@ pub(crate) fn load_keyring(path: &str) -> Outcomes<ClientKeyring> {
         match error {
             LoadError::File { .. } => {
                 Failure::usage(message, "give the path of a readable client.keyring with --keyring")
+            }
+            LoadError::Keyring { error: KeyringError::PrivateKeyFile(..), .. } => {
+                Failure::local(message, "put the file of `swarmmq keys identity` there")
             }
             LoadError::Keyring { .. } => Failure::local(
                 message,

@@ -7,62 +7,102 @@ use std::{
     path::Path,
 };
 
-use swarmmq_seal::{ClientKeyring, KeyringError, Trust};
+use swarmmq_seal::{ClientKeyring, ClusterKeys, KeyringError, NodeKeyring, Trust};
+use zeroize::Zeroizing;
 
 use super::{
+    master_key::{KEY_FILE, ROSTER_FILE},
     output::{Failure, Outcomes, note},
-    parse,
     random::random,
 };
 
-/// Writes `client.keyring` and `node.keyring` into `directory`.
+/// Writes the master key, the first roster and the keyrings of a new cluster into `directory`.
 pub(crate) fn generate(directory: &Path, trust: Trust) -> Outcomes<()> {
-    let keyring = ClientKeyring::generate(parse::now(), &mut random).map_err(unlucky)?;
-    write_keyrings(directory, keyring, trust)
+    let ClusterKeys { master, root, nodes } =
+        ClusterKeys::generate(&mut random).map_err(unlucky)?;
+    let master_files =
+        vec![(KEY_FILE, master.to_text()), (ROSTER_FILE, nodes.roster().to_hex().into())];
+    OperatorKeys { root, nodes, master_files }.write(directory, trust)
 }
 
-/// Writes the keyrings of a new cluster with the keys of root's `keyring`. The peer secret is new,
-/// so nodes of an earlier cluster with these keys cannot connect.
-pub(crate) fn write_keyrings(
-    directory: &Path,
-    keyring: ClientKeyring,
-    trust: Trust,
-) -> Outcomes<()> {
-    let keyring = keyring.with_trust(trust).map_err(unfit)?;
-    let for_nodes = keyring.to_node_text(&mut random).map_err(unlucky)?;
-    fs::create_dir_all(directory).map_err(|error| {
-        Failure::local(
-            format!("cannot create {}: {error}", directory.display()),
-            "check the path and its permissions",
-        )
-    })?;
-    for name in ["client.keyring", "node.keyring"] {
-        let path = directory.join(name);
-        if path.exists() {
+/// The keys in the directory of an operator or of a local cluster.
+pub(crate) struct OperatorKeys {
+    pub(crate) root: ClientKeyring,
+    nodes: NodeKeyring,
+    /// The master key and its latest roster, as far as they are kept there.
+    master_files: Vec<(&'static str, Zeroizing<String>)>,
+}
+
+impl OperatorKeys {
+    /// Reads them for a new cluster with the same clients. The peer secret is new, so nodes of the
+    /// earlier cluster cannot connect.
+    pub(crate) fn inherit(directory: &Path) -> Outcomes<Self> {
+        let path = directory.join("client.keyring").display().to_string();
+        let hint =
+            "give the directory with root's client.keyring and node.keyring with --keys-from";
+        let misplaced = |failure: Failure| Failure::usage(failure.message, hint);
+        let root = super::discover::load_keyring(&path).map_err(misplaced)?;
+        if !swarmmq_protocol::principal::is_root(root.principal()) {
+            return Err(Failure::usage(
+                format!("{path} is the keyring of {}", root.principal()),
+                hint,
+            ));
+        }
+        let nodes = load_for_nodes(&directory.join("node.keyring")).map_err(misplaced)?;
+        if !root.with_node_keys(&nodes).is_ok_and(|synced| synced.is_same(&root)) {
+            return Err(Failure::usage(
+                format!("{path} and the node.keyring beside it have different keys"),
+                "put the latest node.keyring there, and run `swarmmq keys sync` with it",
+            ));
+        }
+        let mut master_files = Vec::new();
+        for name in [KEY_FILE, ROSTER_FILE] {
+            match fs::read_to_string(directory.join(name)) {
+                Ok(text) => master_files.push((name, text.into())),
+                Err(error) if error.kind() == ErrorKind::NotFound => {}
+                Err(error) => {
+                    return Err(Failure::usage(format!("cannot read {name}: {error}"), hint));
+                }
+            }
+        }
+        let nodes = nodes.with_new_peer_secret(&mut random).map_err(unlucky)?;
+        // The new directory lacks the file that the old keyring may name.
+        Ok(Self { root: root.for_principal(None, root.private_key().clone()), nodes, master_files })
+    }
+
+    /// Writes all of them, or none.
+    pub(crate) fn write(self, directory: &Path, trust: Trust) -> Outcomes<()> {
+        let root = self.root.with_trust(trust).map_err(unfit)?;
+        let keyrings = [("client.keyring", root.to_text()), ("node.keyring", self.nodes.to_text())];
+        let files = keyrings.into_iter().chain(self.master_files);
+        let files = Vec::from_iter(files.map(|(name, text)| (directory.join(name), text)));
+        fs::create_dir_all(directory).map_err(|error| {
+            Failure::local(
+                format!("cannot create {}: {error}", directory.display()),
+                "check the path and its permissions",
+            )
+        })?;
+        if let Some((path, _)) = files.iter().find(|(path, _)| path.exists()) {
             return Err(Failure::local(
                 format!("{} exists; nothing was changed", path.display()),
                 "choose another --out; keyrings are never overwritten",
             ));
         }
+        files.iter().enumerate().try_for_each(|(done, (path, text))| {
+            let undo = |_: &Failure| files[..done].iter().for_each(|(path, _)| take_back(path));
+            write(path, text.as_bytes()).inspect_err(undo)
+        })
     }
-    let client = directory.join("client.keyring");
-    write(&client, keyring.to_text().as_bytes())?;
-    write(&directory.join("node.keyring"), for_nodes.as_bytes()).inspect_err(|_| take_back(&client))
 }
 
-/// Reads root's keyring from the directory of an operator or of a local cluster.
-pub(crate) fn of_root(directory: &Path) -> Outcomes<ClientKeyring> {
-    let path = directory.join("client.keyring").display().to_string();
-    let hint = "give the directory with root's client.keyring with --keys-from";
-    let keyring = crate::support::discover::load_keyring(&path)
-        .map_err(|failure| Failure { hint: hint.into(), ..failure })?;
-    if !swarmmq_protocol::principal::is_root(keyring.principal()) {
-        return Err(Failure::usage(
-            format!("{path} is the keyring of {}", keyring.principal()),
-            hint,
-        ));
-    }
-    Ok(keyring)
+/// Loads a node keyring.
+pub(crate) fn load_for_nodes(path: &Path) -> Outcomes<NodeKeyring> {
+    let hint = "give the node.keyring that `swarmmq keys generate` wrote";
+    let text = fs::read_to_string(path).map(Zeroizing::new).map_err(|error| {
+        Failure::usage(format!("cannot read {}: {error}", path.display()), hint)
+    })?;
+    NodeKeyring::parse(&text)
+        .map_err(|error| Failure::usage(format!("{}: {error}", path.display()), hint))
 }
 
 fn unlucky(error: KeyringError) -> Failure {

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use serde::Serialize;
 use swarmmq_client::{Received, Seen};
+use swarmmq_protocol::delivery::{DeliveryOptions, Due};
 
 use super::{output::base64, parse};
 
@@ -40,6 +41,7 @@ impl Format {
 pub(crate) struct Line<'a> {
     id: String,
     address: &'a str,
+    sender: &'a str,
     key: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     key_base64: Option<String>,
@@ -53,17 +55,36 @@ pub(crate) struct Line<'a> {
     attempt: u32,
     redelivered: bool,
     published_at: String,
+    /// The times that the sender has sealed beside that one.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    due_at: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    delay_ms: Option<u64>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    ttl_ms: Option<u64>,
     #[serde(skip_serializing_if = "str::is_empty")]
     dead_reason: &'a str,
 }
 
 impl<'a> Line<'a> {
-    fn texts(key: Option<&'a Bytes>, headers: &'a [(String, Bytes)], body: &'a Bytes) -> Self {
+    fn texts(
+        key: Option<&'a Bytes>,
+        headers: &'a [(String, Bytes)],
+        body: &'a Bytes,
+        DeliveryOptions { due, ttl, .. }: DeliveryOptions,
+    ) -> Self {
+        let (due_at, delay) = match due {
+            Some(Due::At(time)) => (Some(parse::rfc3339(time)), None),
+            Some(Due::After(delay)) => (None, Some(delay)),
+            None => (None, None),
+        };
+        let [delay_ms, ttl_ms] = [delay, ttl].map(|time| time.map(|it| it.as_millis() as u64));
         let key_text = key.map(|key| std::str::from_utf8(key).ok());
         let body_text = std::str::from_utf8(body).ok();
         Self {
             id: String::new(),
             address: "",
+            sender: "",
             key: key_text.flatten().map(str::to_owned),
             key_base64: key.filter(|_| key_text == Some(None)).map(|key| base64(key)),
             headers: headers
@@ -77,6 +98,9 @@ impl<'a> Line<'a> {
             attempt: 0,
             redelivered: false,
             published_at: String::new(),
+            due_at,
+            delay_ms,
+            ttl_ms,
             dead_reason: "",
         }
     }
@@ -85,13 +109,14 @@ impl<'a> Line<'a> {
         Self {
             id: message.id.to_string(),
             address: &message.address,
+            sender: &message.sender,
             shard: message.shard.0,
             offset: message.offset.0,
             attempt: message.attempt,
             redelivered: message.redelivered,
             published_at: parse::rfc3339(message.published_at),
             dead_reason: &message.dead_reason,
-            ..Self::texts(message.key.as_ref(), &message.headers, &message.body)
+            ..Self::texts(message.key.as_ref(), &message.headers, &message.body, message.delivery)
         }
     }
 
@@ -99,11 +124,12 @@ impl<'a> Line<'a> {
         Self {
             id: message.id.to_string(),
             address: &message.address,
+            sender: &message.sender,
             shard: message.shard.0,
             offset: message.offset.0,
             published_at: parse::rfc3339(message.published_at),
             dead_reason: &message.dead_reason,
-            ..Self::texts(message.key.as_ref(), &message.headers, &message.body)
+            ..Self::texts(message.key.as_ref(), &message.headers, &message.body, message.delivery)
         }
     }
 }
@@ -118,16 +144,17 @@ mod tests {
         let line = Line {
             id: "i".into(),
             address: "a.b",
+            sender: "till",
             offset: 7,
             attempt: 1,
             published_at: "1970-01-01T00:00:00.000Z".into(),
-            ..Line::texts(None, &[], &body)
+            ..Line::texts(None, &[], &body, Default::default())
         };
         let mut out = Vec::new();
         Format::Json.put(&mut out, &line, &body);
         assert_eq!(
             String::from_utf8(out).unwrap(),
-            r#"{"id":"i","address":"a.b","key":null,"headers":{},"body":"hello","shard":0,"offset":7,"attempt":1,"redelivered":false,"published_at":"1970-01-01T00:00:00.000Z"}"#.to_owned() + "\n"
+            r#"{"id":"i","address":"a.b","sender":"till","key":null,"headers":{},"body":"hello","shard":0,"offset":7,"attempt":1,"redelivered":false,"published_at":"1970-01-01T00:00:00.000Z"}"#.to_owned() + "\n"
         );
     }
 
@@ -135,13 +162,16 @@ mod tests {
     fn bodies_and_keys_that_are_not_utf_8_are_base64() {
         let (key, body) = (Bytes::from("k"), Bytes::from_static(&[0xff, 0xfe]));
         let headers = [("h".to_owned(), Bytes::from("v"))];
-        let value = serde_json::to_value(Line::texts(Some(&key), &headers, &body)).unwrap();
+        let value =
+            serde_json::to_value(Line::texts(Some(&key), &headers, &body, Default::default()))
+                .unwrap();
         assert_eq!(
             (&value["body"], &value["body_base64"]),
             (&serde_json::Value::Null, &"//4=".into())
         );
         assert_eq!((&value["key"], &value["headers"]["h"]), (&"k".into(), &"v".into()));
-        let value = serde_json::to_value(Line::texts(Some(&body), &[], &key)).unwrap();
+        let value =
+            serde_json::to_value(Line::texts(Some(&body), &[], &key, Default::default())).unwrap();
         assert_eq!(
             (&value["key"], &value["key_base64"]),
             (&serde_json::Value::Null, &"//4=".into())
@@ -152,7 +182,7 @@ mod tests {
     fn a_line_feed_follows_a_body_unless_its_exact_bytes_are_wanted() {
         let printed = |format: Format, body: &'static [u8]| {
             let (mut out, body) = (Vec::new(), Bytes::from_static(body));
-            format.put(&mut out, &Line::texts(None, &[], &body), &body);
+            format.put(&mut out, &Line::texts(None, &[], &body, Default::default()), &body);
             out
         };
         for (format, text, binary) in [

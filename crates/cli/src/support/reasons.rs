@@ -129,9 +129,9 @@ fn hint(error: &Error) -> String {
         }
         Error::Seal(_) => "make it smaller: body and headers 1 MiB, headers 32 and 8 KiB, key 256 bytes",
         Error::Open { .. } => {
-            "use a keyring with the key that encrypted the message; until then it stays in the address or in ADDRESS.dlq"
+            "its sender has not sealed it properly, or a node has changed it or withholds its key: try another one with --servers; the message stays in the address or in ADDRESS.dlq"
         }
-        Error::Keyring { .. } => "use the client.keyring of this cluster; `swarmmq keys ls` lists the keys of a keyring",
+        Error::Keyring { .. } => "use a keyring of this cluster and this principal",
         Error::LeaseLost => {
             "a seek or a purge ends leases too (`swarmmq events`); if this client was paused or cut off for longer than the lease, raise it: `swarmmq address set ADDRESS --lease TIME`; for very long work, raise the setting consumer.lease_max"
         }
@@ -144,15 +144,16 @@ fn hint(error: &Error) -> String {
 fn next_step(code: Code) -> &'static str {
     match code {
         Code::Unauthenticated | Code::Forged => {
-            "use a current keyring of this cluster, with --keyring or SWARMMQ_KEYRING; an administrator can enable its principal or renew its token (`swarmmq access`)"
+            "use a current keyring of this cluster, with --keyring or SWARMMQ_KEYRING; an administrator can enable its principal or make a new keyring (`swarmmq access`)"
         }
         Code::NotAllowed => "an administrator can allow it: `swarmmq access allow NAME RULE`",
         Code::Quota => {
             "use less, or ask an administrator to raise the quota: `swarmmq access quota NAME QUOTA=NUMBER`"
         }
+        Code::KeyEnded => "send it again",
         Code::NoSuchPrincipal => "`swarmmq access ls` lists the principals",
         Code::Throttled => {
-            "wait a moment, then use a current keyring of this cluster; the token of this one is wrong"
+            "wait a moment, then use a current keyring of this cluster; the key of this one is wrong"
         }
         Code::TooManyConnections => {
             "connect to another node with --servers, or stop the client with the most connections, which `swarmmq status` names"

@@ -4,7 +4,6 @@ use std::path::Path;
 
 use swarmmq_backup::{Gap, RestorePoint};
 use swarmmq_client::ClusterId;
-use swarmmq_seal::{ClientKeyring, OpenError, Opener};
 use swarmmq_server::RestorePlan;
 
 use swarmmq_admin::group::size;
@@ -31,12 +30,11 @@ pub(crate) fn warn_of_gap(Gap { shards, missing_max }: &Gap) {
 
 pub(crate) fn plan(point: &RestorePoint<'_>) -> RestorePlan {
     let ((messages, bytes), backup) = (point.size(), &point.manifest);
-    let admission_key = Some(backup.admission_key);
     RestorePlan {
         origin: backup.cluster_id(),
         shard_count: backup.shard_count(),
         open_join: false,
-        admission_key,
+        master: point.roster().map(|roster| roster.master),
         messages,
         bytes,
     }
@@ -57,24 +55,4 @@ pub(crate) async fn into_node(
     });
     written.await?;
     Ok(disk.finish()?)
-}
-
-/// Refuses the keyring of another cluster. After a rotation of the admission key, one message
-/// tells.
-pub(crate) async fn check_keys(point: &RestorePoint<'_>, keyring: &ClientKeyring) -> Outcomes<()> {
-    if keyring.admission_key().fingerprint() == point.manifest.admission_key {
-        return Ok(());
-    }
-    for mut payloads in point.addresses().keys().flat_map(|address| point.messages(address, None)) {
-        if let Some((_, sealed)) = payloads.next().await? {
-            return Opener::new(keyring).open(&sealed).map(drop).map_err(undecryptable);
-        }
-    }
-    Ok(())
-}
-
-pub(crate) fn undecryptable(error: OpenError) -> Failure {
-    let hint =
-        "use a keyring with the payload keys that the cluster of this backup had at that time";
-    Failure::new(4, "cannot_open", format!("cannot decrypt a message of the backup: {error}"), hint)
 }

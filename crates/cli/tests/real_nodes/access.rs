@@ -15,7 +15,8 @@ use swarmmq_client::{ClientKeyring, Message, Options, ProducerOptions, SwarmMq};
 use swarmmq_protocol::{
     error::Code,
     frame::FrameReader,
-    handshake::{ClientHandshake, HandshakeError},
+    handshake::{ClientHandshake, Credential, HandshakeError},
+    key_pair::PrivateKey,
     mac::MacKey,
 };
 
@@ -96,13 +97,13 @@ fn every_principal_can_do_what_its_rules_allow_and_nothing_else() {
         // Other addresses are refused to all but the principal that administers everything.
         let elsewhere = dev.run(&["address", "info", "else", "--keyring", &keyring]);
         exits(&elsewhere, if name == "ops" { 0 } else { 4 });
-        // Only root can create tokens.
+        // Without the master key nobody adds a principal.
         let out = dev.path("stolen.keyring");
         let words = ["access", "add", "x", "--allow", "admin:*", "--keyring", &keyring, "--out"];
         fails(
             &dev.run(&[&words[..], &[out.to_str().unwrap()]].concat()),
             2,
-            &["only be created with root's"],
+            &["needs the master key"],
         );
         assert!(!out.exists());
     }
@@ -187,19 +188,21 @@ fn changed_rules_apply_to_connected_clients() {
     ok(&dev.run(&["access", "enable", "worker"]));
     ok(&dev.run(&words));
 
-    // First the new token works beside the old one, then the old one is removed.
+    // First the new key works beside the old one, then the old one is removed.
     let out = dev.path("next.keyring").to_str().unwrap().to_owned();
     ok(&dev.run(&["access", "rotate", "worker", "--overlap", "1h", "--out", &out]));
     ok(&dev.run(&words));
     ok(&dev.run(&["send", "shop.orders", "x", "--keyring", &out]));
     let again = dev.path("again.keyring").to_str().unwrap().to_owned();
+    fails(&dev.run(&["access", "rotate", "worker", "--out", &again]), 1, &["still accepted"]);
     ok(&dev.run(&["access", "rotate", "worker", "--overlap", "0", "--out", &again]));
     exits(&dev.run(&words), 4);
     exits(&dev.run(&["send", "shop.orders", "x", "--keyring", &out]), 4);
     ok(&dev.run(&["send", "shop.orders", "x", "--keyring", &again]));
     let shown = dev.run(&["--json", "access", "show", "worker"]);
-    assert_eq!(last(&shown)["generation"], 3);
-    // All of this survives a crash. The token of a removed principal stays invalid when the name is
+    let key = ClientKeyring::load(Path::new(&again)).unwrap().private_key().public();
+    assert_eq!(last(&shown)["public_key"], key.to_string());
+    // All of this survives a crash. The key of a removed principal stays invalid when the name is
     // used again.
     dev.crash_and_start();
     ok(&dev.run(&["send", "shop.orders", "x", "--keyring", &again]));
@@ -271,14 +274,16 @@ async fn a_client_above_its_quota_is_slowed_without_affecting_others() {
     assert!(!pauses.ends_with(" 0"), "{pauses}");
 }
 
-/// Tries one wrong token for root. Returns the error code of the node.
+/// Tries one wrong key for root. Returns the error code of the node.
 fn guess(address: &str, number: u64) -> Option<Code> {
     use std::io::{Read, Write};
     let mut stream = TcpStream::connect(address).unwrap();
-    let mut token = [0x55; 32];
-    token[..8].copy_from_slice(&number.to_be_bytes());
+    let mut seed = [0x55; 32];
+    seed[..8].copy_from_slice(&number.to_be_bytes());
     let mut out = BytesMut::new();
-    let mut handshake = ClientHandshake::start(MacKey::new(token), "root", [7; 32], &mut out);
+    let (key, admission) = (PrivateKey::new(seed), MacKey::new(seed));
+    let credential = Credential { principal: "root".into(), key, admission };
+    let mut handshake = ClientHandshake::start(credential, [7; 32], &mut out);
     let mut reader = FrameReader::new();
     loop {
         // The node may close a throttled connection before the client has sent anything.
@@ -302,7 +307,7 @@ fn guess(address: &str, number: u64) -> Option<Code> {
 
 #[test]
 #[ignore = "long"]
-fn token_guessing_is_throttled_and_connected_clients_continue() {
+fn guessing_keys_is_throttled_and_connected_clients_continue() {
     // The guesses are raw frames.
     let dev = Dev::up_in_plain_text();
     ok(&dev.run(&["send", "shop.orders", "one"]));
@@ -323,7 +328,7 @@ fn token_guessing_is_throttled_and_connected_clients_continue() {
     // Five at once, and one after each pause of 1, 2, 4, ... s.
     let pauses = (0..).take_while(|power| (1u64 << power) - 1 <= took.as_secs()).count() as u64;
     assert!((5..=5 + pauses).contains(&looked_at), "{looked_at} in {took:?}");
-    until("the pause is over and the right token counts", Duration::from_secs(150), || {
+    until("the pause is over and the right key counts", Duration::from_secs(150), || {
         dev.run(&["send", "shop.orders", "two"]).status.code() == Some(0)
     });
     assert_eq!(running.code(), Some(0), "its connection was not touched");

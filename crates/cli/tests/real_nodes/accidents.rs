@@ -208,7 +208,6 @@ fn values_that_could_mean_two_things_are_refused() {
     for (line, why) in [
         ("backup prune --from b --keep 7", "needs a unit"),
         ("backup prune --from b --keep 6m", "minutes or months"),
-        ("keys retire --older-than 30", "needs a unit"),
         ("address set a --min-age 7", "needs a unit"),
         ("address set a --backlog-bytes 1GB", "not a size"),
         ("group create a g --expire-after 7", "needs a unit"),

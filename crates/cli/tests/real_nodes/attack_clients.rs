@@ -1,4 +1,4 @@
-//! Attacks by clients on real nodes: with and without a token, and with every key that a client
+//! Attacks by clients on real nodes: with and without a keyring, and with every key that a client
 //! has. Part of `cargo x attack`.
 //!
 //! After each attack the node must be alive, must not have panicked, and must serve an honest
@@ -20,7 +20,7 @@ use swarmmq_protocol::{
     order::Order,
 };
 
-use swarmmq_seal::{ClientKeyring, OpenError, Opener};
+use swarmmq_seal::{ClientKeyring, Keys, OpenError, Opener};
 
 use crate::{
     attacker::{Attacker, Forger, admission_key, keyring},
@@ -141,7 +141,7 @@ fn changing_any_bit_of_a_message_is_detected() {
     let mut attacker = Attacker::client(&dev.node("client"), &keyring);
     let mut forger = Forger::new(&mut attacker, &keyring, "bits", 40);
     let sealed = forger.seal(&[7; 900]);
-    let mut opener = Opener::new(&keyring);
+    let mut opener = Opener::new(&attacker.keys(&keyring));
     assert!(opener.open(&sealed).is_ok());
     let ((bytes, text), mut refused, mut unopened) = (signed(&sealed, &admission), 0, 0);
     for bit in 0..8 * bytes.len() {
@@ -180,7 +180,7 @@ fn none_of_a_million_forgeries_is_accepted() {
     let (keyring, admission) = (keyring(&dev), admission_key(&dev));
     let mut attacker = Attacker::client(&dev.node("client"), &keyring);
     let sealed = Forger::new(&mut attacker, &keyring, "forged", 41).seal(&[7; 40]);
-    let mut opener = Opener::new(&keyring);
+    let mut opener = Opener::new(&attacker.keys(&keyring));
     let mut state = 0x9e37_79b9_7f4a_7c15_u64;
     let mut random = move || {
         // xorshift64 (Marsaglia 2003).
@@ -267,7 +267,7 @@ fn a_ciphertext_under_another_header_cannot_be_decrypted() {
         let mut forger = Forger::new(&mut attacker, &keyring, address, producer);
         messages.extend((0..3).map(|_| forger.seal(b"the same body in all of them")));
     }
-    let mut opener = Opener::new(&keyring);
+    let mut opener = Opener::new(&attacker.keys(&keyring));
     let mut pasted_count = 0;
     for (one, other) in
         messages.iter().flat_map(|one| messages.iter().map(move |other| (one, other)))
@@ -291,17 +291,15 @@ fn all_zero_and_wrong_keys_decrypt_nothing() {
     let dev = Dev::up_in_plain_text();
     let keyring = keyring(&dev);
     let text = fs::read_to_string(dev.directory().join("client.keyring")).unwrap();
-    let mut attacker = Attacker::client(&dev.node("client"), &keyring);
-    let sealed = Forger::new(&mut attacker, &keyring, "zero", 46).seal(b"secret");
-    for line in text.lines().filter(|line| line.contains(" = \"") && line.len() > 64) {
+    let roster = fs::read_to_string(dev.directory().join("master.roster")).unwrap();
+    let roster = swarmmq_admin::roster::Roster::from_hex(&roster).unwrap();
+    assert!(Keys::of_roster(&keyring, &roster).is_ok());
+    for line in text.lines().filter(|line| line.contains(" = \"") && !line.starts_with("master")) {
         let (name, value) = line.split_once(" = ").unwrap();
         let digits = value.trim_matches('"');
         let with = |other: &str| ClientKeyring::parse(&text.replace(digits, &other.repeat(64)));
         assert!(with("0").is_err(), "{name} of zeros is taken");
-        if name == "key" {
-            let wrong = with("7").unwrap();
-            assert_eq!(Opener::new(&wrong).open(&sealed).err(), Some(OpenError::Forged));
-        }
+        assert_eq!(Keys::of_roster(&with("7").unwrap(), &roster).is_err(), name == "private_key");
     }
     serves(&dev);
 }
@@ -325,6 +323,7 @@ fn resources_of_one_client_are_limited() {
             address,
             create: true,
             order: Some(Order::None),
+            publishes: false,
             outdated: 0,
             deadline: Duration::from_secs(10),
         };

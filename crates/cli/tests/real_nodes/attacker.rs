@@ -13,7 +13,7 @@ use swarmmq_admin::frame::Frame;
 use swarmmq_protocol::{
     envelope::Batch,
     error::{Code, Outcome},
-    frame::{FrameReader, OpenLane, Publish, Published, Resolve},
+    frame::{FrameReader, OpenLane, Publish, Published, Resolve, WatchKeys},
     handshake::{ClientHandshake, HandshakeError},
     id::{Address, LaneId, LaneName, ProducerEpoch, ProducerId, Salt, Sequence, ShardId},
     mac::MacKey,
@@ -21,7 +21,7 @@ use swarmmq_protocol::{
     time::WallTime,
 };
 
-use swarmmq_seal::{ClientKeyring, Draft, Sealer};
+use swarmmq_seal::{ClientKeyring, Draft, Keys, Sealer};
 
 use crate::cluster::Dev;
 
@@ -34,6 +34,7 @@ pub struct Attacker {
     pub stream: TcpStream,
     reader: FrameReader,
     next: u64,
+    keys: Option<Keys>,
 }
 
 impl Attacker {
@@ -42,7 +43,7 @@ impl Attacker {
         let stream = TcpStream::connect(address).unwrap();
         stream.set_read_timeout(Some(PATIENCE)).unwrap();
         stream.set_nodelay(true).unwrap();
-        Self { stream, reader: FrameReader::new(), next: 1 }
+        Self { stream, reader: FrameReader::new(), next: 1, keys: None }
     }
 
     /// Connects and authenticates like a client.
@@ -54,8 +55,7 @@ impl Attacker {
     pub fn try_client(address: &str, keyring: &ClientKeyring) -> Result<Self, HandshakeError> {
         let mut attacker = Self::unauthenticated(address);
         let mut out = BytesMut::new();
-        let mut handshake =
-            ClientHandshake::start(keyring.access_token(), keyring.principal(), [7; 32], &mut out);
+        let mut handshake = ClientHandshake::start(keyring.credential(), [7; 32], &mut out);
         loop {
             attacker.stream.write_all(&out.split()).unwrap();
             let (header, body) = attacker.next_raw().expect("the node answers");
@@ -86,6 +86,19 @@ impl Attacker {
     pub fn next(&mut self) -> Option<(u64, Frame)> {
         let (header, body) = self.next_raw()?;
         Some((header.request, Frame::decode(header.kind, body).expect("a node's frames read")))
+    }
+
+    /// The keys that the node has for the principal of this connection.
+    pub fn keys(&mut self, keyring: &ClientKeyring) -> Keys {
+        if self.keys.is_none() {
+            let mut out = BytesMut::new();
+            Frame::WatchKeys(WatchKeys::signed(keyring.private_key(), (0, [0; 8])))
+                .encode(0, &mut out);
+            self.bytes(&out);
+            let Some((_, Frame::Keys(frame))) = self.next() else { panic!("no keys") };
+            self.keys = Keys::none(keyring).next(frame.0).ok();
+        }
+        self.keys.clone().expect("they are valid")
     }
 
     /// Sends raw bytes. False: the node has already closed the connection.
@@ -143,6 +156,7 @@ impl Forger {
             address: address.clone(),
             create: true,
             order: Some(Order::Total),
+            publishes: false,
             outdated: 0,
             deadline: DEADLINE,
         };
@@ -167,7 +181,7 @@ impl Forger {
             producer,
             lane: id,
             admission: keyring.admission_key(),
-            sealer: Sealer::new(keyring, producer, epoch, salt),
+            sealer: Sealer::new(&attacker.keys(keyring), producer, epoch, salt),
             sequence: 0,
         }
     }
@@ -222,7 +236,8 @@ impl Forger {
     }
 }
 
-fn now() -> WallTime {
+/// The time of this machine.
+pub fn now() -> WallTime {
     let since = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).unwrap();
     WallTime(since.as_millis() as u64)
 }
@@ -242,4 +257,17 @@ pub fn admission_key(dev: &Dev) -> MacKey {
         *byte = u8::from_str_radix(&digits[2 * at..2 * at + 2], 16).unwrap();
     }
     MacKey::new(key)
+}
+
+/// Publishes messages whose last byte was changed after they were sealed. `dev` has no TLS.
+pub fn send_changed(dev: &Dev, address: &str, count: usize) {
+    let keyring = keyring(dev);
+    let mut client = Attacker::client(&dev.node("client"), &keyring);
+    let mut forger = Forger::new(&mut client, &keyring, address, 1);
+    for _ in 0..count {
+        let sealed = forger.seal(b"changed");
+        let stored =
+            forger.publish_changed(&mut client, &sealed, &[!sealed.bytes().last().unwrap()]);
+        assert_eq!(stored, Some((Outcome::Ok, None, false)));
+    }
 }

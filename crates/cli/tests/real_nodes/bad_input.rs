@@ -16,6 +16,7 @@ use std::{
 use serde_json::json;
 
 use crate::{
+    attacker::send_changed,
     cluster::{self, Dev, column, errors, exits, fails, fails_as_json, last, ok, until},
     machine::{free_address, skip},
 };
@@ -195,17 +196,17 @@ fn an_unreadable_keyring_and_a_damaged_one_give_different_errors() {
     for damaged in ["cut.keyring", "noise.keyring"] {
         let output = with(damaged);
         fails(&output, 7, &[damaged, "client.keyring"]);
-        let secret = field(std::str::from_utf8(&good).unwrap(), "access_token").to_owned();
+        let secret = field(std::str::from_utf8(&good).unwrap(), "private_key").to_owned();
         assert!(!errors(&output).contains(&secret[..16]), "no key bytes in messages");
     }
     fails(&with("keys/node.keyring"), 7, &["this is a node's keyring", "client.keyring"]);
 }
 
 #[test]
-fn a_wrong_token_is_refused_by_every_command() {
+fn a_wrong_key_is_refused_by_every_command() {
     let dev = Dev::up();
     ok(&dev.run(&["send", "a", "kept"]));
-    let keyring = altered(&dev, "access_token");
+    let keyring = altered(&dev, "private_key");
     let mut throttled = 0;
     for words in [
         &["send", "a", "x"][..],
@@ -220,7 +221,7 @@ fn a_wrong_token_is_refused_by_every_command() {
         fails(&dev.run(&with), 4, &["a current keyring"]);
         let with: Vec<&str> = with.into_iter().chain(["--json"]).collect();
         let output = dev.run(&with);
-        // After five wrong tokens the node throttles this source address and no longer checks the
+        // After five wrong keys the node throttles this source address and no longer checks the
         // others.
         let is_throttled = last(&output)["error"]["code"] == "throttled";
         let code = if is_throttled { "throttled" } else { "unauthenticated" };
@@ -244,47 +245,38 @@ fn a_wrong_token_is_refused_by_every_command() {
 }
 
 #[test]
-fn a_message_with_a_wrong_admission_key_is_refused_as_forged() {
+fn a_message_with_a_wrong_admission_key_is_refused() {
     let dev = Dev::up();
     let keyring = altered(&dev, "admission_key");
-    fails(&dev.run(&["send", "a", "x", "--keyring", &keyring]), 4, &["forge", "a current keyring"]);
-    fails_as_json(&dev.run(&["send", "a", "x", "--keyring", &keyring, "--json"]), 4, "forged", &[]);
+    fails(
+        &dev.run(&["send", "a", "x", "--keyring", &keyring]),
+        4,
+        &["admission key", "a current keyring"],
+    );
+    fails_as_json(
+        &dev.run(&["send", "a", "x", "--keyring", &keyring, "--json"]),
+        4,
+        "unauthenticated",
+        &[],
+    );
     ok(&dev.run(&["send", "a", "genuine"]));
     let peeked = dev.run(&["recv", "a", "--peek", "--json"]);
     assert_eq!(column(&peeked, "body"), ["genuine"], "nothing forged was stored");
 }
 
 #[test]
-fn a_wrong_payload_key_stops_recv_at_the_first_message_and_keeps_the_message() {
-    let dev = Dev::up();
-    for body in ["first", "second", "third"] {
-        ok(&dev.run(&["send", "a", body]));
-    }
-    let keyring = altered(&dev, "key ");
-    // Without `-n` and `--timeout` it would wait forever if it did not detect the error.
-    let with = ["recv", "a", "--keyring", &keyring];
-    fails(
-        &dev.run(&with),
-        4,
-        &["cannot be opened", "a keyring with the key that encrypted the message"],
-    );
-    let unopened =
-        dev.run(&["recv", "a", "-n", "1", "--timeout", "20s", "--keyring", &keyring, "--json"]);
-    fails_as_json(&unopened, 4, "cannot_open", &[]);
-    assert_eq!(cluster::lines(&unopened).len(), 1, "nothing was printed as a message");
-    fails(&dev.run(&["recv", "a", "--peek", "--keyring", &keyring]), 4, &["cannot be opened"]);
-
-    let opened = dev.run(&["recv", "a", "-n", "1", "--timeout", "20s", "--json"]);
-    ok(&opened);
-    assert_eq!(last(&opened)["body"], json!("third"), "each run gave up one message, and no more");
-    let dead = dev.run(&["recv", "a.dlq", "-n", "2", "--timeout", "20s", "--json"]);
-    ok(&dead);
-    assert_eq!(
-        column(&dead, "body"),
-        ["first", "second"],
-        "a client with the key still receives them"
-    );
-    let reason = last(&dead)["dead_reason"].as_str().unwrap().to_owned();
+fn a_changed_message_becomes_a_dead_letter_and_does_not_stop_recv() {
+    let dev = Dev::up_in_plain_text();
+    send_changed(&dev, "a", 2);
+    ok(&dev.run(&["send", "a", "third"]));
+    let received = dev.run(&["recv", "a", "-n", "1", "--timeout", "20s", "--json"]);
+    fails_as_json(&received, 4, "cannot_open", &["2 of 3 messages", "its sender"]);
+    assert_eq!(cluster::lines(&received)[0]["body"], json!("third"));
+    until("both are dead letters", Duration::from_secs(20), || {
+        last(&dev.run(&["dlq", "ls", "a", "--json"]))["messages"] == 2
+    });
+    let dead = last(&dev.run(&["dlq", "ls", "a", "--json"]));
+    let reason = dead["dead_letters"][0]["reason"].as_str().unwrap();
     assert!(reason.contains("undecryptable: the seal does not match"), "{reason}");
 }
 
@@ -465,7 +457,7 @@ fn an_error_in_node_toml_is_reported_with_its_line_and_a_suggestion() {
 }
 
 #[test]
-fn a_node_refuses_a_keyring_with_payload_keys_from_any_source() {
+fn a_node_refuses_a_client_keyring_from_any_source() {
     let dev = Dev::nothing();
     let config = node_file(&dev, "n", "");
     ok(&dev.run(&["init", "--config", &config]));

@@ -3,7 +3,7 @@
 //!
 //! The test publishes messages with random canaries in body, headers and keys through a real node.
 //! Some are received, some are waiting, one is dead-lettered. Then it searches everything that the
-//! node has for the canaries and for payload keys. It searches for halves, so that a fragment is
+//! node has for the canaries and for their keys. It searches for halves, so that a fragment is
 //! found too. Each search is also shown to find needles that are known to be in the same place.
 //!
 //! Memory is read from `/proc/PID/mem`, which needs permission. Without it, the test prints that it
@@ -26,7 +26,7 @@ use ring::{
 use rustix::process::Signal;
 
 use crate::{
-    cluster::{Dev, Running, column, errors, exits, last, ok, signal, until},
+    cluster::{Dev, Running, column, errors, last, ok, signal, until},
     machine::skip,
     relay::Relay,
 };
@@ -233,12 +233,24 @@ fn secrets(keyring: &str) -> Vec<(String, Vec<u8>)> {
     keys.map(|(name, value)| (name.to_owned(), unhex(value.trim_end_matches('"')))).collect()
 }
 
-/// The key that encrypts the messages of one address, derived as in docs/design/sealing.md.
-fn address_key(payload_key: &[u8], address: &str) -> [u8; 32] {
-    let mut key = [0; 32];
-    let secret = Salt::new(HKDF_SHA256, b"swarmmq/address/v1").extract(payload_key);
-    secret.expand(&[address.as_bytes()], HKDF_SHA256).unwrap().fill(&mut key).unwrap();
+/// A step of docs/design/sealing.md.
+fn derive(salt: &str, secret: &[u8], info: &[&[u8]]) -> [u8; 32] {
+    let (mut key, secret) = ([0; 32], Salt::new(HKDF_SHA256, salt.as_bytes()).extract(secret));
+    secret.expand(info, HKDF_SHA256).unwrap().fill(&mut key).unwrap();
     key
+}
+
+/// Adds the master key, and what follows from it for root's messages to `address`.
+fn add_keys(needles: &mut Needles, dev: &Dev, address: &str) {
+    let read = |name| fs::read_to_string(dev.directory().join(name)).unwrap();
+    let roster = swarmmq_admin::roster::Roster::from_hex(&read("master.roster")).unwrap();
+    let (master, id) = (unhex(read("master.key").trim()), roster.epochs().next().unwrap().0);
+    let epoch = derive("swarmmq/epoch/v1", &master, &[&id.0.to_be_bytes(), b"root"]);
+    let below = |key: [u8; 32], it: &str| derive("swarmmq/segment/v1", &key, &[it.as_bytes()]);
+    needles.secret("the master key", &master);
+    needles.secret("the epoch's secret", &epoch);
+    needles.secret("the routing key", &derive("swarmmq/routing/v1", &master, &[]));
+    needles.secret("the address key", &address.split('.').fold(epoch, below));
 }
 
 #[test]
@@ -262,7 +274,7 @@ fn check_secrets(dev: &Dev, is_encrypted: bool) {
     let secret = |name: &str| &secrets.iter().find(|(field, _)| field == name).unwrap().1;
     assert_eq!(
         secrets.iter().map(|(name, _)| name.as_str()).collect::<Vec<_>>(),
-        ["access_token", "admission_key", "routing_key", "key"]
+        ["private_key", "admission_key", "backup_key"]
     );
     let run = |words: &[&str], keyring: &str| {
         dev.run(&[words, &["--servers", &relay.address, "--keyring", keyring]].concat())
@@ -281,13 +293,12 @@ fn check_secrets(dev: &Dev, is_encrypted: bool) {
         needles.halves(name, canary.as_bytes());
         needles.halves(&format!("{name}, packed"), &unhex(canary));
     }
-    needles.secret("the payload key", secret("key"));
-    needles.secret("the routing key", secret("routing_key"));
-    needles.secret("the address key", &address_key(secret("key"), &address));
+    needles.secret("the private key", secret("private_key"));
+    add_keys(&mut needles, dev, &address);
     // Needles that must be found, which proves that the search works.
     let mut known = needles.clone();
     known.halves("the address", address.as_bytes());
-    known.secret("the access token", secret("access_token"));
+    known.secret("the backup key", secret("backup_key"));
     known.secret("the admission key", secret("admission_key"));
 
     // Publish small messages and a large one that fills many blocks. Receive some of them and leave
@@ -306,14 +317,9 @@ fn check_secrets(dev: &Dev, is_encrypted: bool) {
     let received = run(&["recv", &address, "-n", "5", "--timeout", "20s", "--json"], &keyring_path);
     ok(&received);
     assert_eq!(column(&received, "body"), vec![body.as_str(); 5]);
-    // One message is dead-lettered by a consumer that cannot decrypt it. The node learns only the
-    // reason.
+    // One message is dead-lettered by a consumer. The node learns only the reason.
     ok(&run(&["address", "set", &address, "--attempts", "1"], &keyring_path));
-    let wrong = dev.path("wrong.keyring");
-    fs::write(&wrong, keyring.replace(&hex(secret("key")), &"5a".repeat(32))).unwrap();
-    let unopened =
-        run(&["recv", &address, "-n", "1", "--timeout", "20s", "--json"], wrong.to_str().unwrap());
-    exits(&unopened, 4);
+    run(&["recv", &address, "-n", "1", "--timeout", "20s", "--exec", "false"], &keyring_path);
     let dead = format!("{address}.dlq");
     until("the message is a dead letter", Duration::from_secs(20), || {
         let peeked = run(&["recv", &dead, "--peek", "--json"], &keyring_path);
@@ -335,7 +341,7 @@ fn check_secrets(dev: &Dev, is_encrypted: bool) {
         !is_encrypted,
         "TLS hides it, or the search does not work"
     );
-    // Not even the token and the admission key are sent.
+    // Not even the admission key is sent.
     wire.hits.retain(|(name, _)| !name.ends_with("the address"));
     assert_eq!(wire.hits, [], "on the wire");
 
@@ -356,9 +362,7 @@ fn check_secrets(dev: &Dev, is_encrypted: bool) {
     let mut of_clients = Search::new(&known);
     of_clients.files(Path::new(&keyring_path));
     of_clients.files(&large);
-    for name in
-        ["the payload key in hex", "the routing key in hex", "the access token in hex", "a body"]
-    {
+    for name in ["the private key in hex", "the backup key in hex", "a body"] {
         assert!(of_clients.found_whole(name), "the search does not find {name}");
     }
 
@@ -369,14 +373,14 @@ fn check_secrets(dev: &Dev, is_encrypted: bool) {
     let node_is_clean = || -> Result<(), String> {
         let mut memory = memory(dev.pid())?;
         assert!(memory.bytes > 4 << 20, "{} bytes of memory", memory.bytes);
-        for name in ["the access token", "the admission key", "the address"] {
+        for name in ["the backup key", "the admission key", "the address"] {
             assert!(memory.found_whole(name), "the search does not find {name}: {:?}", memory.hits);
         }
         // Compares whole names: the address may be present, the key derived for it may not.
         memory.hits.retain(|(hit, _)| {
             let name = hit.split_once(" of ").unwrap().1;
             let name = name.trim_end_matches(" in hex").trim_end_matches(" in HEX");
-            !["the access token", "the admission key", "the address"].contains(&name)
+            !["the backup key", "the admission key", "the address"].contains(&name)
         });
         assert_eq!(memory.hits, [], "in memory");
         Ok(())
@@ -385,7 +389,7 @@ fn check_secrets(dev: &Dev, is_encrypted: bool) {
         let mut found = Vec::new();
         until("a client's keys are found in its memory", Duration::from_secs(20), || {
             found = memory(holding.pid()).map(|search| search.hits).unwrap_or_default();
-            ["the payload key", "the routing key", "a header"]
+            ["the epoch's secret", "the routing key", "a header"]
                 .iter()
                 .all(|name| found.iter().any(|(hit, _)| *hit == format!("second half of {name}")))
         });

@@ -13,8 +13,9 @@ use std::{
 };
 
 use bytes::{Buf, BytesMut};
+use swarmmq_admin::roster::Roster;
 use swarmmq_protocol::{limits::SHARDS, time::WallTime};
-use swarmmq_seal::ClientKeyring;
+use swarmmq_seal::{ClientKeyring, Keys};
 use swarmmq_sim::greed::{Move, PRINCIPAL, Target, Tenant, draw_rights};
 
 use crate::{
@@ -114,8 +115,10 @@ fn since_1970() -> Duration {
 /// without the pages of its files, in bytes.
 fn attack(dev: &Dev, seed: u64, limits: &[MemoryLimit]) -> (u64, u64) {
     let keyring = ClientKeyring::load(&dev.path("eve.keyring")).unwrap();
-    let (token, admission) = (keyring.access_token(), keyring.admission_key());
-    let target = Target { nodes: NODES.into(), shards: SHARDS, token, admission };
+    let roster = fs::read_to_string(dev.directory().join("master.roster")).unwrap();
+    let keys = Keys::of_roster(&keyring, &Roster::from_hex(&roster).unwrap()).unwrap();
+    let (credential, key_id) = (keyring.credential(), keys.sealing_key());
+    let target = Target { nodes: NODES.into(), shards: SHARDS, credential, key_id };
     let servers = Vec::from_iter((1..=NODES).map(|node| dev.node_of(node, "client")));
     let (mut tenant, mut sockets) = (Tenant::new(seed, target), Sockets::default());
     let (began, mut peak_bytes, mut buffer) = (Instant::now(), 0, vec![0; 4 << 20]);

@@ -1,224 +1,327 @@
-//! Payload keys and shared node secrets as operators use them: rotation under load, export,
-//! retirement, and missing keys.
+//! Keys as operators use them, and as attackers cannot: tenants, revocation under load, the master
+//! key, restores, and the secrets of nodes (promises P11 and P12).
 
-use std::{fs, io::Read, os::unix::fs::PermissionsExt, process::Stdio, time::Duration};
+use std::{
+    fs,
+    io::{Read, Write},
+    net::TcpStream,
+    process::{Command, Output, Stdio},
+    sync::Arc,
+    time::{Duration, Instant},
+};
 
+use bytes::BytesMut;
+use rustix::process::Signal;
+use rustls::pki_types::{CertificateDer, pem::PemObject};
 use serde_json::{Value, json};
+use swarmmq_client::{Address, AdminRequest, Metadata, Options, SwarmMq};
+use swarmmq_protocol::{
+    frame::FrameReader,
+    handshake::{ChannelBinding, ClientHandshake, Purpose},
+};
 
-use crate::cluster::{
-    Dev, Running, column, errors, exits, fails, fails_as_json, last, lines, metric, ok, until,
+use crate::{
+    attacker::keyring,
+    cluster::{Dev, Running, column, fails, fails_as_json, get, last, metric, ok, signal, until},
 };
 
 const SOON: Duration = Duration::from_secs(60);
 
-fn encrypting_key(dev: &Dev) -> Value {
-    last(&dev.run(&["keys", "ls", "--json"]))["encrypts"].clone()
+fn run(dev: &Dev, line: &str) -> Output {
+    dev.run(&Vec::from_iter(line.split(' ').chain(["--json"])))
+}
+
+#[track_caller]
+fn json(dev: &Dev, line: &str) -> Value {
+    let output = run(dev, line);
+    ok(&output);
+    last(&output)
+}
+
+fn add(dev: &Dev, name: &str, rules: &str) {
+    let rules = rules.replace(' ', " --allow ");
+    json(
+        dev,
+        &format!(
+            "access add {name} --allow {rules} --quota addresses=9 --quota groups=9 --out {name}"
+        ),
+    );
+}
+
+fn ended_epochs(dev: &Dev) -> usize {
+    let all = json(dev, "access keys");
+    all["epochs"].as_array().unwrap().iter().filter(|it| it["current"] == false).count()
+}
+
+#[test]
+fn a_removed_tenant_with_a_backup_opens_only_what_it_could_read_before() {
+    let dev = Dev::up();
+    add(&dev, "till", "publish:shop publish:bank");
+    add(&dev, "eve", "use:shop admin:*");
+    json(&dev, "send bank.a secret --keyring till");
+    json(&dev, "send shop.before known --keyring till");
+    json(&dev, "backup create --to early");
+    let removed = json(&dev, "access remove eve --yes");
+    assert_eq!(removed["rotated"], json!(["eve", "root", "till"]));
+    assert_eq!(removed["exposed"], json!({"shop.before": 1}));
+    json(&dev, "send shop.after secret --keyring till");
+
+    json(&dev, "backup create --to late");
+    let eve = swarmmq_client::ClientKeyring::load(&dev.path("eve")).unwrap();
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+    let opened = runtime.block_on(async {
+        let mut loot = swarmmq_seal::Loot::of_node(
+            &swarmmq_seal::NodeKeyring::parse(
+                &fs::read_to_string(dev.directory().join("node.keyring")).unwrap(),
+            )
+            .unwrap(),
+        );
+        let mut opened = Vec::new();
+        for name in ["early", "late"] {
+            let path = dev.path(name);
+            let backups = swarmmq_backup::Repository::open(
+                path.to_str().unwrap(),
+                false,
+                swarmmq_server::free_memory_bytes,
+            )
+            .unwrap()
+            .trusting(None);
+            let point = backups.restore_point(None, None, crate::attacker::now()).await.unwrap();
+            loot.search(eve.private_key(), point.roster().unwrap());
+            for address in point.addresses().into_keys().filter(|_| name == "late") {
+                for mut messages in point.messages(address, None) {
+                    while let Some((_, sealed)) = messages.next().await.unwrap() {
+                        opened.push((address.to_string(), loot.opens(&sealed)));
+                    }
+                }
+            }
+        }
+        opened
+    });
+    let expected = [("bank.a", false), ("shop.after", false), ("shop.before", true)];
+    assert_eq!(opened, expected.map(|(address, opens)| (address.to_owned(), opens)));
+}
+
+#[test]
+fn a_new_consumer_with_a_key_of_its_own_reads_the_backlog_and_knows_the_senders() {
+    let dev = Dev::up();
+    add(&dev, "till", "publish:shop");
+    json(&dev, "send shop.a one --keyring till --ttl 1h");
+    json(&dev, "access rotate");
+    json(&dev, "send shop.a two");
+    let key = json(&dev, "keys identity --out bill.key")["public_key"].take();
+    json(
+        &dev,
+        &format!(
+            "access add bill --allow consume:shop --out bill --public-key {}",
+            key.as_str().unwrap()
+        ),
+    );
+    let peeked = run(&dev, "recv shop.a --peek --keyring bill");
+    assert_eq!(
+        [column(&peeked, "body"), column(&peeked, "sender")],
+        [["one", "two"], ["till", "root"]]
+    );
+    assert_eq!(column(&peeked, "ttl_ms")[0], 3_600_000);
+    fs::remove_file(dev.path("bill.key")).unwrap();
+    fails_as_json(&run(&dev, "recv shop.a --peek --keyring bill"), 7, "local_data", &["bill.key"]);
 }
 
 #[test]
 #[ignore = "long"]
-fn rotating_and_retiring_keys_under_load_loses_nothing() {
-    let dev = Dev::up();
-    let old = dev.path("old.keyring");
-    fs::copy(dev.directory().join("client.keyring"), &old).unwrap();
-    // Consumed messages stay, so that the test can peek at them.
-    ok(&dev.run(&["address", "create", "my.load", "--min-age", "1h"]));
-    let mut load = dev.load("--address my.load --producers 2 --consumers 2 --size 64 --rate 1000");
-    until("messages with the first key", SOON, || load.wait_progress().0 > 1000);
-    for key in [2, 3] {
-        let rotated = dev.run(&["keys", "rotate", "--activates-in", "2s", "--json"]);
-        assert_eq!(last(&rotated)["id"], json!(key), "{}", errors(&rotated));
-        until("the next key encrypts", SOON, || encrypting_key(&dev) == json!(key));
+fn revoking_and_rotating_under_load_loses_nothing() {
+    let dev = Dev::up_with(3, &[]);
+    let mut load = dev.load("--address my.load --producers 2 --consumers 2 --size 64 --rate 2000");
+    for round in 0..5 {
+        let name = format!("eve{round}");
+        add(&dev, &name, "use:my");
+        for line in [format!("access remove {name} --yes"), "access rotate".to_owned()] {
+            let (began, result) = (Instant::now(), json(&dev, &line));
+            assert_eq!(
+                [&result["confirmed"], &result["unconfirmed"]],
+                [&json!(["root"]), &json!([])]
+            );
+            crate::cluster::figures(format_args!("{line}: {:.0?}", began.elapsed()));
+            load.wait_progress();
+        }
     }
-    // From here on messages are encrypted with the second or third key. Once all earlier messages
-    // are delivered, the first key is no longer needed.
-    let (acknowledged, _) = load.wait_progress();
-    until("deliveries", SOON, || load.wait_progress().1 > acknowledged + 1000);
-    let kept = dev.run(&["keys", "retire", "--id", "1"]);
-    fails(&kept, 2, &["key 1", "--older-than", "--force"]);
-    ok(&dev.run(&["keys", "retire", "--id", "1", "--force"]));
-
-    // Clients reload their keyring every second.
-    load.wait_progress();
-    let report = load.finish();
-
-    // Each keyring decrypts the messages of its keys. Together they decrypt everything, and each
-    // has a share.
-    let peek =
-        |keyring: &str| dev.run(&["recv", "my.load", "--peek", "--json", "--keyring", keyring]);
-    let (first, others) =
-        (peek(old.to_str().unwrap()), peek(dev.cluster()["keyring"].as_str().unwrap()));
-    let opened = |output| lines(output).iter().filter(|line| line["id"].is_string()).count();
-    for (output, word) in
-        [(&first, "encrypted with payload key 2"), (&others, "encrypted with payload key 1")]
-    {
-        exits(output, 4);
-        assert!(errors(output).contains(word), "{}", errors(output));
-        assert!(opened(output) > 1000, "{}", opened(output));
-    }
-    assert_eq!(opened(&first) + opened(&others), report["published"]);
+    load.finish();
 }
 
 #[test]
-fn a_message_waits_for_a_missing_key_and_is_then_dead_lettered_with_the_reason() {
+#[ignore = "long"]
+fn a_revocation_names_the_producer_that_does_not_confirm_it() {
     let dev = Dev::up();
-    let old = dev.path("old.keyring");
-    fs::copy(dev.directory().join("client.keyring"), &old).unwrap();
-    let old = old.to_str().unwrap();
-    // Waiting for a key does not count as an attempt.
-    ok(&dev.run(&["address", "create", "a", "--attempts", "1"]));
-    ok(&dev.run(&["send", "a", "one"]));
-    ok(&dev.run(&["keys", "rotate", "--activates-in", "0"]));
-    ok(&dev.run(&["send", "a", "two", "--key", "anna", "--header", "tenant=7"]));
-    let words = [
-        "recv",
-        "a",
-        "-n",
-        "2",
-        "--timeout",
-        "15s",
-        "--key-patience",
-        "2s",
-        "--json",
-        "--keyring",
-        old,
-    ];
-    let received = dev.run(&words);
-    fails_as_json(&received, 4, "cannot_open", &["payload key 2", "ADDRESS.dlq"]);
-    assert_eq!(lines(&received)[0]["body"], json!("one"));
-    for expected in ["waiting for payload key 2: ", "dead-lettered: message "] {
-        assert!(errors(&received).contains(expected), "{}", errors(&received));
-    }
-    let dead = dev.run(&["recv", "a.dlq", "--peek", "--json"]);
-    assert_eq!(column(&dead, "body"), ["two"], "a client with the key can decrypt it");
-    let reason = last(&dead)["dead_reason"].as_str().unwrap().to_owned();
-    assert!(reason.contains("undecryptable: no key 2 in this keyring"), "{reason}");
-
-    // If the key arrives in time, the waiting consumer gets the message.
-    let command =
-        &mut dev.command(&["recv", "b", "-n", "1", "--timeout", "60s", "--json", "--keyring", old]);
-    let mut waiting = Running(command.stdout(Stdio::piped()).spawn().unwrap());
-    ok(&dev.run(&["send", "b", "three"]));
-    let retried = || {
-        let info = last(&dev.run(&["address", "info", "b", "--json"]));
-        info["groups"][0]["lag_messages"] == json!(1)
-    };
-    until("the group wants it", SOON, retried);
-    let keys = dev.path("key-2");
-    ok(&dev.run(&["keys", "export", "--id", "2", "--out", keys.to_str().unwrap()]));
-    ok(&dev.run(&["keys", "import", keys.to_str().unwrap(), "--keyring", old]));
-    let mut output = String::new();
-    waiting.0.stdout.take().unwrap().read_to_string(&mut output).unwrap();
-    assert_eq!(waiting.code(), Some(0), "{output}");
-    assert_eq!(serde_json::from_str::<Value>(&output).unwrap()["body"], json!("three"));
-
-    // With the key, the group can redrive its dead letter. It gets the original message, once.
-    let found = last(&dev.run(&["dlq", "ls", "a", "--json"]));
-    assert_eq!(
-        (&found["messages"], &found["dead_letters"][0]["group"]),
-        (&json!(1), &json!("default"))
-    );
-    let shown = last(&dev.run(&["dlq", "show", "a", "--json"]));
-    assert_eq!(
-        (&shown["body"], &shown["reason"]),
-        (&json!("two"), &found["dead_letters"][0]["reason"])
-    );
-    let redrive = ["address", "redrive", "a", "--reason", "undecryptable", "--json"];
-    let counted = last(&dev.run(&[&redrive[..], &["--dry-run"]].concat()));
-    assert_eq!((&counted["messages"], &counted["dry_run"]), (&json!(1), &json!(true)));
-    for messages in [1, 0] {
-        let moved = dev.run(&redrive);
-        ok(&moved);
-        assert_eq!(last(&moved)["messages"], json!(messages));
-    }
-    let back = dev.run(&["recv", "a", "-n", "1", "--timeout", "20s", "--json", "--keyring", old]);
-    ok(&back);
-    let back = last(&back);
-    assert_eq!((&back["key"], &back["headers"]["tenant"]), (&json!("anna"), &json!("7")));
-    assert_eq!((&back["body"], &back["id"]), (&json!("two"), &shown["id"]));
+    add(&dev, "till", "publish:shop");
+    let mut command = dev.command(&["send", "shop", "-", "--keyring", "till"]);
+    let mut till = Running(command.stdin(Stdio::piped()).spawn().unwrap());
+    till.0.stdin.as_mut().unwrap().write_all(b"one\n").unwrap();
+    until("it has sent", SOON, || column(&run(&dev, "recv shop --peek"), "body") == ["one"]);
+    signal(till.pid(), Signal::STOP);
+    let result = json(&dev, "access rotate till");
+    signal(till.pid(), Signal::CONT);
+    assert_eq!(result["unconfirmed"][0]["principal"], "till", "{result}");
 }
 
 #[test]
-fn keyrings_change_atomically_and_refuse_steps_that_would_lose_messages() {
-    let dev = Dev::nothing();
-    ok(&dev.run(&["keys", "generate", "--out", "here"]));
-    ok(&dev.run(&["keys", "generate", "--out", "elsewhere"]));
-    let here = dev.path("here/client.keyring");
-    fs::copy(&here, dev.path("copy.keyring")).unwrap();
-    fs::set_permissions(&here, fs::Permissions::from_mode(0o640)).unwrap();
-    let keys = |words: &[&str]| {
-        dev.run(&[&["keys"], words, &["--json", "--keyring", "here/client.keyring"]].concat())
-    };
-    let copy = |words: &[&str]| {
-        dev.run(&[&["keys"], words, &["--json", "--keyring", "copy.keyring"]].concat())
-    };
+#[ignore = "long"]
+fn old_keys_go_when_no_stored_message_needs_them_and_backups_carry_theirs() {
+    let dev = Dev::up_with(3, &[]);
+    json(&dev, "settings set keys.overlap=1s --yes");
+    add(&dev, "till", "publish:shop");
+    json(&dev, "send shop kept --keyring till");
+    json(&dev, "backup create --to backups");
+    json(&dev, "access rotate");
+    until("only root's epoch is dropped", SOON, || ended_epochs(&dev) == 1);
+    assert_eq!(json(&dev, "recv shop -n 1 --timeout 20s")["body"], "kept");
+    until("that of the message is dropped", SOON, || ended_epochs(&dev) == 0);
+    json(&dev, "restore --from backups --address shop --as copy");
+    let copy = json(&dev, "recv copy --peek");
+    assert_eq!([&copy["body"], &copy["sender"]], ["kept", "root"]);
+}
 
-    let rotated = keys(&["rotate"]);
-    assert_eq!(last(&rotated)["id"], json!(2));
-    assert_eq!(fs::metadata(&here).unwrap().permissions().mode() & 0o777, 0o640, "the mode stays");
-    assert_eq!(fs::read_dir(dev.path("here")).unwrap().count(), 2, "nothing is left beside it");
-    let listed = last(&keys(&["ls"]));
-    assert_eq!((&listed["encrypts"], &listed["retired"]), (&json!(1), &json!([])));
+#[test]
+fn without_the_master_key_all_works_but_changes_of_the_roster() {
+    let dev = Dev::up();
+    add(&dev, "till", "use:shop");
+    fs::rename(dev.directory().join("master.key"), dev.path("away")).unwrap();
+    for line in ["access rotate", "access remove till --yes", "access add x --out x"] {
+        fails_as_json(&run(&dev, line), 2, "master_key", &["master.key", "still work"]);
+    }
+    json(&dev, "send shop x --keyring till");
+    json(&dev, "access disable till");
+    json(&dev, "keys generate --out other");
+    for (command, words) in [
+        ("exit 3", "has failed"),
+        ("echo nonsense", "something else"),
+        ("cat other/master.key", "another cluster"),
+        ("exec tail -f /dev/null", "has not ended within"),
+    ] {
+        let limit = if command.starts_with("exec") { "100ms" } else { "1m" };
+        let rotate =
+            ["access", "rotate", "--master-key-timeout", limit, "--master-key-command", command];
+        fails(&dev.run(&rotate), 2, &[words, "nothing was changed"]);
+    }
+    assert!(!dev.path("x").exists());
+    json(&dev, "access rotate root --overlap 0 --out root --master-key-file away");
+    fails_as_json(&run(&dev, "status"), 4, "unauthenticated", &[]);
+    assert_eq!(json(&dev, "recv shop --peek --keyring root")["sender"], "till");
+}
+
+#[test]
+#[ignore = "long"]
+fn the_master_key_can_come_from_age_also_for_apply() {
+    let dev = Dev::up();
+    let script = "age-keygen -o identity && age -e -i identity -o master.age .swarmmq/master.key && rm .swarmmq/master.key";
+    ok(&Command::new("sh").args(["-c", script]).current_dir(dev.path("")).output().unwrap());
+    fs::write(
+        dev.path("all.toml"),
+        "principals.a.allow = ['use:a']\nprincipals.b.allow = ['use:b']",
+    )
+    .unwrap();
+    let apply = || dev.command(&["apply", "all.toml", "--keyrings", "keyrings", "--yes"]);
+    fails_as_json(&apply().arg("--json").output().unwrap(), 2, "master_key", &["nothing was"]);
+    let command = "echo run >> runs; age -d -i identity master.age";
+    ok(&apply().env("SWARMMQ_MASTER_KEY_COMMAND", command).output().unwrap());
+    assert_eq!(fs::read_to_string(dev.path("runs")).unwrap(), "run\n");
+    assert_eq!(json(&dev, "access ls")["principals"].as_array().unwrap().len(), 2);
+}
+
+#[test]
+fn a_restore_does_not_bring_a_removed_principal_back() {
+    let dev = Dev::up();
+    add(&dev, "eve", "use:shop");
+    json(&dev, "send shop kept --keyring eve");
+    json(&dev, "backup create --to backups");
+    json(&dev, "access remove eve --yes");
+    add(&dev, "late", "use:shop");
+    json(&dev, "access rotate root --overlap 0 --out root");
+    fs::rename(dev.path("root"), dev.directory().join("client.keyring")).unwrap();
+    let (backups, keys) = (dev.path("backups"), dev.directory());
+    let restored = Dev::up_with(
+        1,
+        &["--restore", backups.to_str().unwrap(), "--keys-from", keys.to_str().unwrap()],
+    );
+    let all = json(&restored, "access ls")["principals"].take();
     assert_eq!(
-        (&listed["keys"][0]["state"], &listed["keys"][1]["state"]),
-        (&json!("encrypts"), &json!("pending"))
+        json!([all[0]["principal"], all[0]["enabled"], all[1]]),
+        json!(["late", false, null])
     );
-    assert_eq!(listed["keys"][1]["activates_at"], last(&rotated)["activates_at"]);
+    assert_eq!(json(&restored, "recv shop --peek")["sender"], "eve");
+    restored.wait_whole();
 
-    fails_as_json(
-        &keys(&["retire", "--id", "1"]),
-        2,
-        "usage",
-        &["encrypts new messages", "keys rotate"],
-    );
-    fails_as_json(&keys(&["retire", "--id", "2", "--force"]), 2, "usage", &["is not active yet"]);
-    fails_as_json(&keys(&["retire", "--id", "7"]), 2, "usage", &["no payload key 7", "keys ls"]);
-    fails_as_json(&keys(&["retire"]), 2, "usage", &["--id"]);
+    // The two clusters now differ, and neither takes a change that builds on the other.
+    json(&dev, "access rotate");
+    fs::copy(keys.join("master.roster"), restored.directory().join("master.roster")).unwrap();
+    fails_as_json(&run(&restored, "access rotate"), 1, "roster_outdated", &["master.roster"]);
+}
 
-    ok(&keys(&["export", "--id", "2", "--out", "two"]));
-    assert_eq!(fs::metadata(dev.path("two")).unwrap().permissions().mode() & 0o777, 0o600);
-    fails_as_json(&keys(&["export", "--out", "two"]), 7, "local_data", &["never overwritten"]);
-    let imported = last(&copy(&["import", "two"]));
-    assert_eq!(imported, json!({"added": [2], "known": []}));
-    assert_eq!(last(&copy(&["import", "two"])), json!({"added": [], "known": [2]}));
-    let text = |path: &str| fs::read_to_string(dev.path(path)).unwrap();
-    assert_eq!(text("copy.keyring"), text("here/client.keyring"), "now they are the same again");
-    let foreign = ["keys", "import", "two", "--json", "--keyring", "elsewhere/client.keyring"];
-    fails_as_json(&dev.run(&foreign), 2, "usage", &["another cluster"]);
-    fails_as_json(&copy(&["import", "nowhere"]), 2, "usage", &["keys export"]);
-    fails_as_json(&copy(&["import", "copy.keyring"]), 7, "local_data", &["malformed"]);
+#[test]
+fn a_redrive_policy_counts_only_with_the_signature_of_an_administrator() {
+    let dev = Dev::up_with(1, &["--sqs"]);
+    let endpoint = json(&dev, "dev status")["sqs"]["listen"].take();
+    let call = |path: &str| get(endpoint.as_str().unwrap(), path);
+    add(&dev, "ops", "admin:sqs");
+    json(&dev, "address create sqs.kept");
+    json(&dev, "address create sqs.planted");
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+    let connect = async |keyring| {
+        SwarmMq::connect(Options::new(vec![dev.node("client")], keyring)).await.unwrap()
+    };
+    let metadata = || Metadata { version: 0, content: "{}".into() };
+    runtime.block_on(async {
+        let ops = connect(swarmmq_client::ClientKeyring::load(&dev.path("ops")).unwrap()).await;
+        assert_eq!(ops.set_metadata("sqs.kept", metadata()).await, Ok(true));
+        // As a node would write it.
+        let address = Address::parse("sqs.planted").unwrap();
+        ops.admin(AdminRequest::MetadataSet { address, metadata: metadata() }).await.unwrap();
+    });
+    json(&dev, "access remove ops --yes");
+    let (status, body) = call("/0/planted?Action=ReceiveMessage");
+    assert!(status >= 500 && body.contains("no administrator"), "{status} {body}");
+    let kept = runtime.block_on(async { connect(keyring(&dev)).await.metadata("sqs.kept").await });
+    assert_eq!(kept.unwrap().content, "{}", "it outlasts its writer");
+}
 
-    // Makes both keys old, and the second one active.
-    let active = text("here/client.keyring");
-    let active: Vec<&str> = active
-        .lines()
-        .filter(|line| !line.starts_with("activates_at_ms"))
-        .map(|line| if line.starts_with("created_at_ms") { "created_at_ms = 1" } else { line })
-        .collect();
-    fs::write(&here, active.join("\n").replace("id = 2\n", "id = 2\nactivates_at_ms = 5\n"))
-        .unwrap();
-    assert_eq!(last(&keys(&["ls"]))["keys"][0]["replaced_at"], json!("1970-01-01T00:00:00.005Z"));
-    assert_eq!(last(&keys(&["retire", "--older-than", "30d"])), json!({"retired": [1]}));
-    assert_eq!(last(&keys(&["retire", "--older-than", "30d"])), json!({"retired": []}));
-    let listed = last(&keys(&["ls"]));
-    assert_eq!((&listed["encrypts"], &listed["retired"]), (&json!(2), &json!([1])));
-    assert!(listed["warning"].as_str().unwrap().contains("keys rotate"), "{listed}");
-    let shown = dev.run(&["keys", "ls", "--keyring", "here/client.keyring"]);
-    assert!(String::from_utf8(shown.stdout).unwrap().contains("retired"));
-    assert_eq!(
-        last(&keys(&["rotate", "--activates-in", "0"]))["id"],
-        json!(3),
-        "no number is given twice"
-    );
+/// Opens a TLS session with the usual interface of `rustls`, and proves root's key for the session
+/// that `choose` makes of its exporter. Returns whether the node accepts that.
+fn proves_root(dev: &Dev, choose: impl Fn([u8; 32]) -> [u8; 32]) -> bool {
+    swarmmq_tls::install_default_provider();
+    let mut roots = rustls::RootCertStore::empty();
+    roots.add(CertificateDer::from_pem_file(dev.directory().join("ca.pem")).unwrap()).unwrap();
+    let mut config =
+        rustls::ClientConfig::builder().with_root_certificates(roots).with_no_client_auth();
+    config.alpn_protocols = vec![b"swarmmq".into()];
+    let session = rustls::ClientConnection::new(Arc::new(config), "localhost".try_into().unwrap());
+    let mut tls =
+        rustls::StreamOwned::new(session.unwrap(), TcpStream::connect(dev.node("client")).unwrap());
+    while tls.conn.is_handshaking() {
+        tls.conn.complete_io(&mut tls.sock).unwrap();
+    }
+    let exported = tls.conn.export_keying_material([0; 32], b"EXPORTER-Channel-Binding", None);
+    let (binding, mut out) = (ChannelBinding(choose(exported.unwrap())), BytesMut::new());
+    let mut handshake =
+        ClientHandshake::begin(keyring(dev).credential(), Purpose::All, binding, [7; 32], &mut out);
+    let (mut reader, mut bytes) = (FrameReader::new(), [0; 4096]);
+    loop {
+        tls.write_all(&out.split()).unwrap();
+        let count = tls.read(&mut bytes).unwrap();
+        assert!(count > 0, "the node responds");
+        reader.buffer().extend_from_slice(&bytes[..count]);
+        while let Some((header, body)) = reader.next_frame().unwrap() {
+            if let Some(result) = handshake.frame(header, body, &mut out).transpose() {
+                return result.is_ok();
+            }
+        }
+    }
+}
 
-    ok(&copy(&["export", "--out", "both"]));
-    fails_as_json(&keys(&["import", "both"]), 1, "key_retired", &["keys [1]", "--retired"]);
-    assert_eq!(last(&keys(&["import", "both", "--retired"])), json!({"added": [1], "known": [2]}));
-    let listed = last(&keys(&["ls"]));
-    assert_eq!((&listed["encrypts"], &listed["retired"]), (&json!(3), &json!([])));
-
-    let missing = dev.run(&["keys", "rotate", "--json", "--keyring", "nowhere"]);
-    fails_as_json(&missing, 2, "usage", &["nowhere"]);
+/// A thief of a node's certificate has one session with the client, and another with a node.
+#[test]
+fn a_proof_counts_only_in_the_tls_session_that_it_was_made_for() {
+    let dev = Dev::up();
+    assert!(proves_root(&dev, |own| own));
+    assert!(!proves_root(&dev, |own| own.map(|byte| !byte)) && !proves_root(&dev, |_| [0; 32]));
 }
 
 #[test]
@@ -252,7 +355,7 @@ fn rotating_all_shared_secrets_under_load_loses_nothing() {
         of_all(taken, steps);
         last(&output)["keys"][which.replace('-', "_")].clone()
     };
-    for which in ["peer-secret", "admission-key", "access-token"] {
+    for which in ["peer-secret", "admission-key", "backup-key"] {
         let before = step("add", which);
         let after = step("promote", which);
         assert_eq!((&before[0], &before[1]), (&after[1], &after[0]));
@@ -261,9 +364,6 @@ fn rotating_all_shared_secrets_under_load_loses_nothing() {
         // theirs every second.
         ok(&dev.run(&["keys", "sync", file]));
         ok(&dev.run(&["keys", "sync", file, "--keyring", "till"]));
-        if which == "access-token" {
-            ok(&dev.run(&["access", "rotate", "till", "--out", "till-2"]));
-        }
         ok(&dev.run(&["send", "shop", which, "--keyring", "till"]));
         step("retire", which);
         fails(
@@ -277,9 +377,8 @@ fn rotating_all_shared_secrets_under_load_loses_nothing() {
     ok(&dev.run(&["dev", "start", "2"]));
     load.finish();
     let with = |keyring: &str| dev.run(&["send", "shop", "late", "--keyring", keyring]);
-    fails(&with(old.to_str().unwrap()), 4, &["this token"]);
-    fails(&with("till"), 4, &["this token"]);
-    ok(&with("till-2"));
+    fails(&with(old.to_str().unwrap()), 4, &["admission key"]);
+    ok(&with("till"));
     // A file that shares no key with the current one is ignored.
     let text = fs::read_to_string(dev.path(file)).unwrap();
     ok(&dev.run(&["keys", "generate", "--out", "other", "--insecure-plaintext"]));
@@ -287,6 +386,6 @@ fn rotating_all_shared_secrets_under_load_loses_nothing() {
     until("the failed reload is counted", SOON, || {
         metric(&dev, 1, "swarmmq_keyring_reloads_total{result=\"failed\"}") > 0.0
     });
-    ok(&with("till-2"));
+    ok(&with("till"));
     fs::write(dev.path(file), text).unwrap();
 }

@@ -11,7 +11,7 @@ use swarmmq_client::{
     KeyLimits, LeaseReceipt, Message, Options, ProducerOptions, PullId, ReceiptStatus,
     SubscribeOptions, SwarmMq,
 };
-use swarmmq_protocol::{id::Address, order::Order, time::WallTime};
+use swarmmq_protocol::{id::Address, order::Order};
 use swarmmq_seal::ClientKeyring;
 
 use crate::cluster::Dev;
@@ -197,18 +197,9 @@ async fn a_takeover_of_a_named_producer_fences_the_previous_one() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn changed_and_exhausted_keys_keep_the_producer_epoch_and_the_order() {
     let node = start();
-    let mut byte = 0x60;
-    let (rotated, _) = node
-        .keyring
-        .rotated(WallTime(2), WallTime(2), &mut |out| {
-            byte += 1;
-            out.fill(byte);
-        })
-        .unwrap();
     let mut options = Options::new(vec![node.client.clone()], node.keyring.clone());
     options.key_limits = KeyLimits { messages: 3, ..KeyLimits::default() };
     let (client, reader) = (SwarmMq::connect(options).await.unwrap(), connect(&node).await);
-    reader.use_keyring(rotated.clone()).await.unwrap();
     for (order, name) in [(Order::Total, "total"), (Order::Key, "key")] {
         let address = format!("keys.{name}");
         let with = ProducerOptions::default().order(order);
@@ -217,9 +208,10 @@ async fn changed_and_exhausted_keys_keep_the_producer_epoch_and_the_order() {
         let mut pending = Vec::new();
         for n in 0..600u32 {
             if n % 50 == 49 {
-                // Replace the keyring while messages are in flight.
-                let keyring = if n % 100 == 49 { &rotated } else { &node.keyring };
-                assert!(client.use_keyring(keyring.clone()).await.unwrap());
+                // Replace the keys while messages are in flight.
+                let mut rotate = node.dev.command(&["access", "rotate"]);
+                let rotated = tokio::task::spawn_blocking(move || rotate.output().unwrap());
+                crate::cluster::ok(&rotated.await.unwrap());
             }
             for (who, producer) in [(b'n', &named), (b'u', &unnamed)] {
                 let body = [&[who][..], &n.to_be_bytes()].concat();

@@ -3,13 +3,12 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    fs,
     time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
 use swarmmq_client::{ClientKeyring, Options, SubscribeOptions, SwarmMq};
 
-use crate::cluster::{Dev, exits, get, ok, until};
+use crate::cluster::{Dev, get, ok, until};
 
 const PATIENCE: Duration = Duration::from_secs(20);
 
@@ -85,13 +84,8 @@ fn group_metrics_report_lag_dead_letters_and_the_age_of_the_backlog() {
         "start",
     ];
     ok(&dev.run(&words));
-    // One message is dead-lettered by a consumer that cannot decrypt it.
-    let keyring = fs::read_to_string(dev.directory().join("client.keyring")).unwrap();
-    let key = keyring.lines().find(|line| line.starts_with("key = ")).unwrap();
-    fs::write(dev.path("other"), keyring.replace(key, &format!("key = \"{}\"", "5a".repeat(32))))
-        .unwrap();
-    let words = ["recv", "shop.orders", "--group", "till", "-n", "1", "--timeout", "20s"];
-    exits(&dev.run(&[&words[..], &["--keyring", "other"]].concat()), 4);
+    ok(&dev.run(&["address", "set", "shop.orders", "--attempts", "1"]));
+    dev.run(&["recv", "shop.orders", "--group", "till", "-n", "1", "--exec", "false"]);
 
     let of = |name: &str, group: &str| {
         format!("swarmmq_group_{name}{{address=\"shop.orders\",group=\"{group}\"}}")

@@ -44,11 +44,11 @@ fn metric_rows(exposition: &str, page: &str) -> BTreeSet<String> {
 fn the_metrics_table_matches_the_exposed_metrics() {
     let dev = Dev::up();
     // Refusals are listed by reason, and a reason appears only after its first refusal.
-    let keyring = fs::read_to_string(dev.directory().join("client.keyring")).unwrap();
-    let admission = keyring.lines().find(|line| line.starts_with("admission_key")).unwrap();
-    let forger = format!("admission_key = \"{}\"", "5a".repeat(32));
-    fs::write(dev.path("forger"), keyring.replace(admission, &forger)).unwrap();
-    exits(&dev.run(&["send", "a", "x", "--keyring", "forger"]), 4);
+    ok(&dev.run(&["address", "create", "a", "--backlog-bytes", "1KiB"]));
+    ok(&dev.run(&["send", "a", &"x".repeat(2000)]));
+    exits(&dev.run(&["send", "a", "x"]), 6);
+    ok(&dev.run(&["access", "add", "nobody", "--out", "nobody"]));
+    exits(&dev.run(&["send", "a", "x", "--keyring", "nobody"]), 4);
     let admin = dev.node("admin");
     cluster::until("the refusal is counted", std::time::Duration::from_secs(10), || {
         get(&admin, "/metrics").1.contains("swarmmq_messages_rejected_total{")
@@ -153,16 +153,19 @@ fn a_lost_node_keyring_can_be_restored_from_the_client_keyring() {
     fs::remove_file(&keyring).unwrap();
     fails(&dev.run(&["dev", "up"]), 2, &["node.keyring"]);
     let client = fs::read_to_string(dev.directory().join("client.keyring")).unwrap();
-    let wanted = ["version", "access_token", "admission_key"];
+    let wanted = ["version", "backup_key", "admission_key"];
     let lines: Vec<&str> =
         client.lines().filter(|line| wanted.iter().any(|name| line.starts_with(name))).collect();
     assert_eq!(lines.len(), 3);
+    let roster = fs::read_to_string(dev.directory().join("master.roster")).unwrap();
     fs::OpenOptions::new()
         .write(true)
         .create_new(true)
         .mode(0o600)
         .open(&keyring)
-        .and_then(|mut file| file.write_all(lines.join("\n").as_bytes()))
+        .and_then(|mut file| {
+            file.write_all(format!("{}\nroster = \"{roster}\"", lines.join("\n")).as_bytes())
+        })
         .unwrap();
     ok(&dev.run(&["dev", "up"]));
     assert_eq!(

@@ -2,7 +2,6 @@
 //! that it cannot decrypt.
 
 use std::{
-    fs,
     io::{BufRead, BufReader},
     process::Stdio,
 };
@@ -74,22 +73,14 @@ fn a_peek_reads_all_pages_of_all_shards_and_stops_at_its_limit() {
 
 #[test]
 fn a_peek_reports_undecryptable_messages_and_still_shows_the_others() {
-    let dev = Dev::up();
-    let keyring = fs::read_to_string(dev.directory().join("client.keyring")).unwrap();
-    let key = keyring.lines().find(|line| line.starts_with("key = ")).unwrap();
-    let other = dev.path("other.keyring");
-    fs::write(&other, keyring.replace(key, &format!("key = \"{}\"", "5a".repeat(32)))).unwrap();
-    let other = other.to_str().unwrap();
-    for n in 0..24 {
-        let body = format!("m{n}");
-        match n {
-            // More errors than are printed individually.
-            5..=16 => ok(&dev.run(&["send", "a", &body, "--keyring", other])),
-            _ => ok(&dev.run(&["send", "a", &body])),
-        }
-    }
+    let dev = Dev::up_in_plain_text();
+    let send = |n| ok(&dev.run(&["send", "a", &format!("m{n}")]));
+    (0..5).for_each(send);
+    // More errors than are printed individually.
+    crate::attacker::send_changed(&dev, "a", 12);
+    (17..24).for_each(send);
     let seen = dev.run(&["recv", "a", "--peek", "--json"]);
-    fails_as_json(&seen, 4, "cannot_open", &["12 of 24 messages", "cannot be opened", "keyring"]);
+    fails_as_json(&seen, 4, "cannot_open", &["12 of 24 messages", "cannot be opened", "--servers"]);
     let opened: Vec<Value> =
         lines(&seen).into_iter().filter(|line| line["error"].is_null()).collect();
     let bodies: Vec<&str> = opened.iter().map(|line| line["body"].as_str().unwrap()).collect();
@@ -99,7 +90,7 @@ fn a_peek_reports_undecryptable_messages_and_still_shows_the_others() {
     );
     assert_eq!(errors(&seen).matches("skipped: message ").count(), 10, "{}", errors(&seen));
 
-    // `-n` also counts undecryptable messages, so that a peek with the wrong keyring ends too.
+    // `-n` also counts undecryptable messages, so that a peek at only such ends too.
     let seen = dev.run(&["recv", "a", "--peek", "-n", "7"]);
     exits(&seen, 4);
     assert_eq!(String::from_utf8_lossy(&seen.stdout), "m0\nm1\nm2\nm3\nm4\n");

@@ -232,9 +232,7 @@ fn a_client_certificate_replaces_the_token_and_proves_the_principal() {
     );
     ok(&with("billing", "client-billing.pem", "client-billing.key", out));
     let text = fs::read_to_string(dev.path(out)).unwrap();
-    assert!(
-        !text.contains("access_token") && text.contains("certificate = \"client-billing.pem\"")
-    );
+    assert!(text.contains("certificate = \"client-billing.pem\""));
 
     let send =
         |keyring: &str, address: &str| dev.run(&["send", address, "x", "--keyring", keyring]);
@@ -248,7 +246,7 @@ fn a_client_certificate_replaces_the_token_and_proves_the_principal() {
     // everything.
     let root = text.replace("principal = \"billing\"\n", "");
     fs::write(dev.path("certs/root.keyring"), root).unwrap();
-    fails(&send("certs/root.keyring", "shop.orders"), 7, &["access_token", "certificate_key"]);
+    fails(&send("certs/root.keyring", "shop.orders"), 7, &["certificate_key"]);
     ok(&dev.run(&["access", "disable", "billing"]));
     fails(&send(out, "shop.orders"), 4, &["enabled principal"]);
     ok(&dev.run(&["access", "enable", "billing"]));

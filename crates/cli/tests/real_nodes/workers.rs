@@ -337,18 +337,11 @@ fn a_worker_says_how_many_messages_a_limit_holds_back() {
 }
 
 #[test]
-fn a_timeout_names_a_missing_key_and_a_lockout_during_a_job() {
-    let dev = start(&[]);
-    json(&dev, "access add shop --allow use:jobs --out shop.keyring");
-    json(&dev, "keys rotate --activates-in 0");
-    send(&dev, &["a".to_owned()]);
-    let drain = ["recv", "jobs", "--json", "--keyring", "shop.keyring", "--idle-timeout"];
-    fails_as_json(&dev.run(&[&drain[..], &["5s"]].concat()), 4, "cannot_open", &["key 2"]);
-    exits(&dev.run(&[&drain[..], &["0"]].concat()), 2);
-
+fn a_timeout_names_a_lockout_during_a_job() {
     let dev = start(&[]);
     json(&dev, "access add shop --allow use:jobs --out shop.keyring");
     let worker = ticking_worker(&dev, &["--keyring", "shop.keyring", "--idle-timeout", "5s"]);
     json(&dev, "access disable shop");
     assert_eq!(worker.code(), Some(4));
+    exits(&dev.run(&["recv", "jobs", "--idle-timeout", "0"]), 2);
 }

@@ -78,6 +78,11 @@ impl Addresses {
         }
     }
 
+    /// Whether a request for `address` is under way.
+    pub(super) fn is_wanted(&self, address: &Address) -> bool {
+        self.wanted.contains_key(address)
+    }
+
     /// Drops the request for `address`, because no message waits for it any more.
     pub(super) fn cancel(&mut self, address: &Address) {
         self.wanted.remove(address);
@@ -115,6 +120,7 @@ impl Addresses {
                     address: address.clone(),
                     create: self.creates,
                     order: wanted.order,
+                    publishes: true,
                     outdated: self.outdated.get(address).map_or(0, |old| old.version),
                     deadline: DEADLINE,
                 };

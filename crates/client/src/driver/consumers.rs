@@ -1,8 +1,8 @@
 //! Consumer sessions: decrypts deliveries, hands them to the program, and sends its settlements.
 //!
-//! A message that cannot be decrypted waits until the keyring file has been checked, which takes
-//! milliseconds. If its key is still missing, the message is deferred for a while, because a new
-//! keyring may be on its way. In the end the program gets an error.
+//! A message whose key is newer than the client's waits for the next keys, which takes
+//! milliseconds. If its key is still missing, it is deferred, again and again. For a message that
+//! its key does not open, the program gets an error.
 //!
 //! Messages wait in their session until the program is about to need them. There they can still be
 //! withdrawn when their lease is lost. At most [`OUTBOX_MESSAGES`] lie decrypted in a consumer's
@@ -25,7 +25,7 @@ use swarmmq_protocol::{
     limits::SUBSCRIPTIONS_PER_CONNECTION_MAX,
     time::Instant,
 };
-use swarmmq_seal::{ClientKeyring, OpenError, Opened, Opener};
+use swarmmq_seal::{ClientKeyring, Keys, OpenError, Opened, Opener};
 use swarmmq_session::consumer::{
     self, ConsumerConfig, Delivery, MergedConsumer, MergedHandout as Handout, SettleResolution,
     SettleResult,
@@ -43,16 +43,13 @@ use crate::{
     outbox::OutboxTracker,
 };
 
-/// Longest wait of an unreadable message for a check of the keyring file. A hanging file system
-/// must not hold up the other messages.
-const KEYRING_CHECK_TIME_MAX: Duration = Duration::from_secs(5);
-/// After a check that took that long, messages do not wait for one during this time.
-const KEYRING_CHECK_PAUSE: Duration = Duration::from_millis(200);
+/// Longest wait of a message for keys that are on their way. A node that lags must not hold up the
+/// other messages.
+const KEYS_TIME_MAX: Duration = Duration::from_secs(2);
 /// Shortest and longest time for which a message with a missing key is deferred.
 const MISSING_PAUSE_MIN: Duration = Duration::from_secs(1);
 const MISSING_PAUSE_MAX: Duration = Duration::from_secs(10);
-/// Largest number of missing keys that are remembered. Further ones share the age of the newest, so
-/// that forged key ids cannot make messages wait forever.
+/// Largest number of missing keys that are remembered. Further ones share the age of the newest.
 const MISSING_KEYS_MAX: usize = 1024;
 /// Ticket of a single settlement without a waiting caller. No call gets it.
 const NO_CALLER: u64 = 0;
@@ -73,8 +70,7 @@ struct State {
     options: SubscribeOptions,
     /// Why the cluster has ended the consumer.
     refusal: Option<Error>,
-    /// Messages of which the first could not be decrypted, and since when they wait for a check of
-    /// the keyring file.
+    /// Messages of which the first could not be decrypted, and since when they wait for keys.
     stuck: Option<((u32, Delivery), Instant)>,
     outbox: mpsc::UnboundedSender<Vec<Handed>>,
     outboxed: OutboxTracker,
@@ -93,7 +89,7 @@ pub(super) struct Consumers {
     /// What the gateway cannot serve, for errors.
     pub(super) outage: Option<String>,
     clock: Clock,
-    keys: Keys,
+    keys: Opening,
     close_timeout: Duration,
     connected: bool,
     states: BTreeMap<u64, State>,
@@ -109,11 +105,8 @@ impl Consumers {
     pub(super) fn new(clock: Clock, keyring: &ClientKeyring, close_timeout: Duration) -> Self {
         Self {
             clock,
-            keys: Keys {
-                opener: Opener::new(keyring),
-                has_file: keyring.source().is_some(),
-                checked_until: None,
-                wants_keyring_check: false,
+            keys: Opening {
+                opener: Opener::new(&Keys::none(keyring)),
                 missing: BTreeMap::new(),
                 undecryptable: 0,
             },
@@ -127,24 +120,10 @@ impl Consumers {
         }
     }
 
-    /// Whether a message waits for a check of the keyring file.
-    pub(super) fn wants_keyring_check(&self) -> bool {
-        self.keys.wants_keyring_check
-    }
-
-    /// The keyring file was checked. Messages that waited for this are tried again.
-    pub(super) fn keyring_checked(&mut self) {
-        self.keys.checked_until = Some(self.clock.now());
-        self.keys.wants_keyring_check = false;
-    }
-
-    /// Decrypts with this keyring from now on.
-    pub(super) fn take_keyring(&mut self, keyring: &ClientKeyring) {
-        self.keys.opener.take_keyring(keyring);
-        self.keys.has_file = keyring.source().is_some();
-        for key in keyring.payload_keys() {
-            self.keys.missing.remove(&key.id);
-        }
+    /// Decrypts with these keys from now on.
+    pub(super) fn take_keys(&mut self, keys: &Keys) {
+        self.keys.opener.take_keys(keys);
+        self.keys.missing.retain(|id, _| !keys.has(*id));
     }
 
     /// Number of messages reported to the program that become dead letters because they cannot be
@@ -153,7 +132,7 @@ impl Consumers {
         self.keys.undecryptable
     }
 
-    /// Keys that messages need and the keyring lacks.
+    /// Keys that messages need, and that have not arrived.
     pub(super) fn missing_keys(&self) -> impl Iterator<Item = KeyId> + '_ {
         self.keys.missing.keys().copied()
     }
@@ -466,7 +445,7 @@ impl Consumers {
             let sessions = state.sessions.iter().filter_map(consumer::Consumer::next_wake);
             let session =
                 sessions.chain(state.sessions.next_wake()).min().filter(|_| self.connected);
-            let stuck = state.stuck.as_ref().map(|(_, since)| *since + KEYRING_CHECK_TIME_MAX);
+            let stuck = state.stuck.as_ref().map(|(_, since)| *since + KEYS_TIME_MAX);
             [settlement, joined, session, state.closing_until, stuck, state.outboxed.next_poll()]
         });
         let unsubscribe = self.unsubscribes.first().map(|_| Instant(0));
@@ -604,53 +583,34 @@ impl State {
 }
 
 /// The keys that decrypt messages, and the missing ones. Shared by all consumers.
-struct Keys {
+struct Opening {
     opener: Opener,
-    has_file: bool,
-    /// Messages that had their turn until then need no further check of the keyring file.
-    checked_until: Option<Instant>,
-    wants_keyring_check: bool,
-    /// Missing keys, and since when each has been missing.
+    /// Keys that have not come in time, and since when each has been missing.
     missing: BTreeMap<KeyId, Instant>,
     undecryptable: u64,
 }
 
 /// What to do with a message that cannot be decrypted.
 enum OpenResult {
-    /// Check the keyring file first: it may contain the key.
-    CheckKeyring,
+    /// Its key is on the way.
+    Wait,
     /// The key is missing. Defer the message for this time.
     Defer(Duration),
     Unopened(OpenError),
 }
 
-impl Keys {
-    /// * `since`: when the message had its first turn. An earlier check of the keyring file does
-    ///   not count: an operator may have added the key and put the message back since.
-    fn check(
-        &mut self,
-        (since, now): (Instant, Instant),
-        (unopened, patience): (Unopened, Duration),
-        error: OpenError,
-    ) -> OpenResult {
-        // Another keyring helps if the key is missing, or if it has another key under the same id.
-        let may_help = matches!(error, OpenError::UnknownKey(_) | OpenError::Forged);
-        if may_help && self.has_file && self.checked_until.is_none_or(|until| until < since) {
-            return OpenResult::CheckKeyring;
+impl Opening {
+    /// * `since`: when the message had its first turn.
+    fn check(&mut self, (since, now): (Instant, Instant), error: OpenError) -> OpenResult {
+        let OpenError::UnknownKey(id) = error else { return OpenResult::Unopened(error) };
+        let is_near = self.opener.keys().precede(id) && !self.missing.contains_key(&id);
+        if is_near && now < since + KEYS_TIME_MAX {
+            return OpenResult::Wait;
         }
-        match error {
-            OpenError::UnknownKey(id) if unopened == Unopened::DeadLetter => {
-                let waited = now.since(self.missing_since(id, now));
-                let left = patience.saturating_sub(waited);
-                if left.is_zero() {
-                    return OpenResult::Unopened(error);
-                }
-                // Wait as long again as the key has been missing. This causes few redeliveries, and
-                // a prompt one once the key has arrived.
-                OpenResult::Defer(waited.clamp(MISSING_PAUSE_MIN, MISSING_PAUSE_MAX).min(left))
-            }
-            _ => OpenResult::Unopened(error),
-        }
+        // Wait as long again as the key has been missing. This causes few redeliveries, and a
+        // prompt one once the key has arrived.
+        let waited = now.since(self.missing_since(id, now));
+        OpenResult::Defer(waited.clamp(MISSING_PAUSE_MIN, MISSING_PAUSE_MAX))
     }
 
     fn missing_since(&mut self, id: KeyId, now: Instant) -> Instant {
@@ -668,9 +628,8 @@ impl Keys {
 }
 
 /// Decrypts deliveries and hands them to the program, as far as the outbox has free space.
-fn hand_out(now: Instant, state: &mut State, keys: &mut Keys) {
+fn hand_out(now: Instant, state: &mut State, keys: &mut Opening) {
     let State { outbox, outboxed, sessions, options, stuck, .. } = state;
-    let SubscribeOptions { unopened, key_patience, .. } = *options;
     let (mut handed, mut opened) = (Vec::new(), Vec::new());
     outboxed.poll(now, sessions);
     // A full outbox is filled again when the program has taken messages. A closed one belongs to a
@@ -681,16 +640,10 @@ fn hand_out(now: Instant, state: &mut State, keys: &mut Keys) {
         let next = || Some((sessions.next_delivery(now, outboxed.untaken(), free)?, now));
         let Some(((subscription, mut delivery), since)) = stuck.take().or_else(next) else { break };
         let Some(session) = sessions.get_mut(subscription) else { continue };
-        if since + KEYRING_CHECK_TIME_MAX <= now {
-            // The check takes too long, and the next one may as well.
-            keys.checked_until = Some(now + KEYRING_CHECK_PAUSE);
-        }
         let result = keys.opener.open_all(session.address(), &delivery.sealed, &mut opened);
         let failure = result.err().filter(|_| opened.is_empty());
-        let failure =
-            failure.map(|error| keys.check((since, now), (unopened, key_patience), error));
-        if matches!(failure, Some(OpenResult::CheckKeyring)) {
-            keys.wants_keyring_check = true;
+        let failure = failure.map(|error| keys.check((since, now), error));
+        if matches!(failure, Some(OpenResult::Wait)) {
             *stuck = Some(((subscription, delivery), since));
             break;
         }
@@ -699,14 +652,13 @@ fn hand_out(now: Instant, state: &mut State, keys: &mut Keys) {
         *stuck = rest.map(|rest| ((subscription, rest), since));
         let handout = (subscription, delivery.handout());
         match failure {
-            // Deferring is not a failed attempt. Otherwise an address with few attempts would give
-            // up before `key_patience` ends.
+            // Deferring is not a failed attempt, so it never makes a dead letter.
             Some(OpenResult::Defer(delay)) => {
                 session.settle(handout.1, SettleAction::Defer { delay }, String::new(), NO_CALLER);
                 continue;
             }
             Some(OpenResult::Unopened(error)) => {
-                keys.undecryptable += u64::from(unopened == Unopened::DeadLetter);
+                keys.undecryptable += u64::from(options.unopened == Unopened::DeadLetter);
                 handed.push(Handed::Unopened {
                     id: delivery.sealed.id(),
                     delivery: handout,

@@ -1,5 +1,5 @@
-//! Watches the client's keyring file and reloads it when it changes. If the new file is unusable,
-//! the client reports that and keeps its previous keys.
+//! Watches the client's keyring file, and the keys that the cluster has for it. If a new file or
+//! new keys are unusable, the client reports that and keeps the previous ones.
 
 use std::{
     fs,
@@ -9,7 +9,9 @@ use std::{
     time::{Duration, SystemTime},
 };
 
-use swarmmq_seal::{ClientKeyring, LoadError};
+use bytes::BytesMut;
+use swarmmq_protocol::frame::{self, WatchKeys};
+use swarmmq_seal::{ClientKeyring, Keys, KeysError, LoadError};
 use tokio::{task::JoinSet, time::Instant};
 
 use crate::{
@@ -40,14 +42,18 @@ pub(super) enum FileCheck {
     Failed(String),
 }
 
-/// A new keyring with its connection settings.
+/// The keys with a new keyring, and its connection settings.
 pub(super) struct Adopted {
-    pub(super) keyring: ClientKeyring,
+    pub(super) keys: Keys,
     pub(super) access: Access,
 }
 
 pub(super) struct Keyring {
-    keyring: ClientKeyring,
+    keys: Keys,
+    /// The gateway does not know yet which keys the client has.
+    must_watch: bool,
+    /// Why the latest keys from a node were refused.
+    refused: Option<KeysError>,
     path: Option<PathBuf>,
     pause: Option<Duration>,
     next_check: Option<Instant>,
@@ -70,7 +76,9 @@ impl Keyring {
         let next_check =
             options.keyring_check_interval.filter(|_| path.is_some()).map(|_| Instant::now());
         Self {
-            keyring: options.keyring.clone(),
+            keys: Keys::none(&options.keyring),
+            must_watch: false,
+            refused: None,
             path,
             pause: options.keyring_check_interval,
             next_check,
@@ -84,9 +92,27 @@ impl Keyring {
         }
     }
 
-    /// The keyring, the number of replacements, and the problem that the last check found.
-    pub(super) fn report(&self) -> (&ClientKeyring, u64, Option<String>) {
-        (&self.keyring, self.replaced, self.problem.clone())
+    /// The version of the keys, the number of replacements, and what could not be used.
+    pub(super) fn report(&self) -> (u64, u64, Option<String>) {
+        let refused = self.refused.as_ref().map(KeysError::to_string);
+        (self.keys.version(), self.replaced, self.problem.clone().or(refused))
+    }
+
+    /// Asks the gateway for newer keys, and so confirms the present ones.
+    pub(super) fn pump(&mut self, out: &mut BytesMut) {
+        if std::mem::take(&mut self.must_watch) {
+            let frame = WatchKeys::signed(self.keys.keyring().private_key(), self.keys.edition());
+            frame::encode(&frame, 0, out);
+        }
+    }
+
+    /// Takes the keys that the gateway has sent. `Some`: use these from now on.
+    pub(super) fn on_keys(&mut self, frame::Keys(content): frame::Keys) -> Option<Keys> {
+        let next = self.keys.next(content);
+        self.refused = next.as_ref().err().cloned();
+        self.keys = next.inspect_err(|error| tracing::warn!(%error, "keys were refused")).ok()?;
+        self.must_watch = true;
+        Some(self.keys.clone())
     }
 
     /// Starts a check if one is due.
@@ -199,29 +225,36 @@ impl Keyring {
         adopted.ok().flatten()
     }
 
-    /// Accepts a keyring with the same routing key. Another routing key would move message keys to
-    /// other shards.
+    /// Accepts a keyring of the same principal, whose sessions continue.
     fn adopt(
         &mut self,
         keyring: ClientKeyring,
         access: &Access,
     ) -> Result<Option<Adopted>, String> {
-        if !keyring.is_of_same_cluster(&self.keyring) {
-            return Err("its routing key is another: that is the keyring of another cluster".into());
+        let old = self.keys.keyring();
+        if keyring.master() != old.master() {
+            return Err("its master key is another: that is the keyring of another cluster".into());
         }
-        if keyring.is_same(&self.keyring) {
+        if keyring.principal() != old.principal() {
+            return Err(format!(
+                "it belongs to {}, not to {}",
+                keyring.principal(),
+                old.principal()
+            ));
+        }
+        if keyring.is_same(old) {
             return Ok(None);
         }
         // Create it once: this may read files, which could be gone the next time.
         let access = access.with_keyring(&keyring).map_err(|error| error.to_string())?;
         self.replaced += 1;
-        self.keyring = keyring.clone();
-        Ok(Some(Adopted { keyring, access }))
+        (self.keys, self.must_watch) = (self.keys.with_keyring(&keyring), true);
+        Ok(Some(Adopted { keys: self.keys.clone(), access }))
     }
 
     /// Notes that the gateway connection was opened with the present keyring.
     pub(super) fn connected(&mut self) {
-        self.replaced_at_connect = self.replaced;
+        (self.replaced_at_connect, self.must_watch) = (self.replaced, true);
     }
 
     /// Whether the next connection has another keyring than the present one.

@@ -226,6 +226,7 @@ impl Driver {
                 return Served::Moved(gateway);
             }
             let before = connection.out.len();
+            self.keyring.pump(&mut connection.out);
             self.pump_producers(&mut connection.out);
             self.requests.pump(self.clock.now(), &mut connection.out);
             self.consumers.pump(&mut connection.out);
@@ -302,12 +303,9 @@ impl Driver {
         can_move.then(|| self.gateway_selection.take(self.clock.now())).flatten()
     }
 
-    /// Hands messages to the program. Checks the keyring file if a message needs a missing key.
+    /// Hands messages to the program, and checks the keyring file when that is due.
     fn notify_consumers(&mut self) {
         self.consumers.notify(&mut self.tags);
-        if self.consumers.wants_keyring_check() {
-            self.keyring.start_check();
-        }
         self.keyring.tick();
     }
 
@@ -581,10 +579,11 @@ impl Driver {
                 }
             }
             Frame::AdminReply(reply) => self.requests.admin(request, reply.0),
-            Frame::Peeked(peeked) => self.requests.peeked(request, peeked),
+            Frame::Keys(frame) => self.on_keys(frame),
+            Frame::Peeked(peeked) => self.requests.peeked(self.clock.now(), request, peeked),
             Frame::Pulled(mut pulled) => {
                 pulled.read_extensions(connection.extensions());
-                self.requests.pulled(request, pulled);
+                self.requests.pulled(self.clock.now(), request, pulled);
             }
             Frame::Ping(_) => frame::encode(&frame::Pong, request, &mut connection.out),
             // The node is stopping. Unanswered requests are repeated at another node, or here when
@@ -611,9 +610,15 @@ impl Driver {
         }
     }
 
+    fn on_keys(&mut self, frame: frame::Keys) {
+        if let Some(keys) = self.keyring.on_keys(frame) {
+            self.take_keys(&keys);
+        }
+    }
+
     /// Handles the reason for which the gateway closes the connection.
     fn on_refused(&mut self, request: u64, refused: frame::Refused) {
-        // With a new token the next connection can reclaim the leases.
+        // With a new key the next connection can reclaim the leases.
         if refused.code == Code::Unauthenticated.number()
             && !self.keyring.is_newer_than_connection()
         {

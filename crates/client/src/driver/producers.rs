@@ -1,10 +1,10 @@
 //! Producer sessions: encrypts the program's messages, passes them to their session, and reports
 //! their outcome.
 //!
-//! A message waits here unencrypted while the order of its address is unknown or its session is
-//! full. If its deadline passes meanwhile, it has failed, because nothing was sent. Once in the
-//! session it keeps its lane, sequence and bytes. The producers' in-flight permits bound the number
-//! of messages: each is held until the outcome is known.
+//! A message waits here unencrypted while the order or the key of its address is unknown, or its
+//! session is full. If its deadline passes meanwhile, it has failed, because nothing was sent. Once
+//! in the session it keeps its lane, sequence and bytes. The producers' in-flight permits bound the
+//! number of messages: each is held until the outcome is known.
 
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
@@ -22,7 +22,7 @@ use swarmmq_protocol::{
     policy::Policy,
     time::{Instant, WallTime},
 };
-use swarmmq_seal::{ClientKeyring, Draft, KeyLimits, Sealer, UserHeader};
+use swarmmq_seal::{Draft, KeyLimits, Keys, SealError, Sealer, UserHeader};
 use swarmmq_session::{
     latency_reports::LatencyReports,
     producer::Sealed,
@@ -51,6 +51,9 @@ const SEALING_BYTES_MAX: usize =
     envelope::ROW_HEADER_BYTES_MAX + PLAINTEXT_FRAMING_BYTES_MAX + TAG_BYTES;
 
 const KEY_AND_DEDUP_KEY: &str = "a message to an address with several shards can have a key or a deduplication key, but not both\nnext: leave one out, or use an address with one shard";
+
+const NO_KEY: &str =
+    "the node has not sent a valid key for the address; `swarmmq access rotate` makes new ones";
 
 /// Messages of one producer to one address that the program has handed over together.
 struct Submission {
@@ -127,7 +130,7 @@ pub(super) type Window = (u32, u64);
 
 pub(super) struct Producers {
     clock: Clock,
-    keyring: ClientKeyring,
+    keys: Keys,
     key_limits: KeyLimits,
     /// How long a closing producer may take to end its session.
     close_timeout: Duration,
@@ -141,7 +144,7 @@ pub(super) struct Producers {
     /// Producers that were refused because all tags are in use.
     rejected: BTreeSet<u64>,
     addresses: Addresses,
-    /// Messages that wait for the order of their address, in order of arrival.
+    /// Messages that wait for the order or the key of their address, in order of arrival.
     parked: BTreeMap<Address, Vec<Submission>>,
     /// No waiting message reaches its deadline before this time.
     next_expiry: Instant,
@@ -160,7 +163,7 @@ impl Producers {
     pub(super) fn new(clock: Clock, options: &Options, orders_tag: u64) -> Self {
         Self {
             clock,
-            keyring: options.keyring.clone(),
+            keys: Keys::none(&options.keyring),
             key_limits: options.key_limits,
             close_timeout: options.close_timeout,
             connections: Connections::default(),
@@ -194,15 +197,31 @@ impl Producers {
         std::mem::take(&mut self.full).into_iter()
     }
 
-    /// Encrypts with this keyring from now on. Messages that are already encrypted are repeated
+    /// Encrypts with these keys from now on. Messages that are already encrypted are repeated
     /// unchanged, in the same lanes. Sessions and sequences continue, so no message overtakes
     /// another and no session is fenced.
-    pub(super) fn take_keyring(&mut self, keyring: &ClientKeyring) {
-        self.keyring = keyring.clone();
+    pub(super) fn take_keys(&mut self, keys: &Keys) {
+        self.keys = keys.clone();
         for state in self.states.values_mut() {
-            state.sealer.take_keyring(keyring);
-            state.session.set_admission_key(keyring.admission_key());
+            state.sealer.take_keys(keys);
+            state.session.set_admission_key(keys.keyring().admission_key());
         }
+        for address in Vec::from_iter(self.parked.keys().cloned()) {
+            match self.addresses.get(&address).filter(|_| !self.addresses.is_wanted(&address)) {
+                Some(resolved) if self.has_key_for(&address) => {
+                    self.place_parked(&address, resolved)
+                }
+                // The node says whether the rule is gone.
+                Some(_) => self.addresses.request(&address, None),
+                None => {}
+            }
+        }
+    }
+
+    /// Whether messages to `address` need not wait for keys. A reply has a key since its request
+    /// was opened, or else its requester may not send any more.
+    fn has_key_for(&self, address: &Address) -> bool {
+        self.keys.can_seal(address) || address.is_reserved() && self.keys.version() > 0
     }
 
     pub(super) fn welcomed(&mut self, server_time: WallTime) {
@@ -290,7 +309,7 @@ impl Producers {
     ) -> (producer::Producer, Sealer) {
         let unnamed = || {
             let random = ProducerId(u128::from_be_bytes(crate::random()));
-            (mac::owned_by(self.keyring.principal(), random), ProducerEpoch(1))
+            (mac::owned_by(self.keys.keyring().principal(), random), ProducerEpoch(1))
         };
         let (producer, epoch) = named.unwrap_or_else(unnamed);
         let salt = Salt(crate::random());
@@ -300,7 +319,7 @@ impl Producers {
             epoch,
             salt,
             created_at: self.clock.wall(),
-            admission: self.keyring.admission_key(),
+            admission: self.keys.keyring().admission_key(),
             creates: self.creates,
             order: options.order,
             policy: options.policy,
@@ -311,7 +330,7 @@ impl Producers {
         });
         session.use_connections(self.connections.clone());
         session.set_policy(self.policy);
-        (session, Sealer::new(&self.keyring, producer, epoch, salt).with_limits(self.key_limits))
+        (session, Sealer::new(&self.keys, producer, epoch, salt).with_limits(self.key_limits))
     }
 
     /// Replaces a session that was fenced.
@@ -358,6 +377,7 @@ impl Producers {
         match known {
             // Later messages stay behind a parked one.
             _ if self.parked.contains_key(&submission.address) => self.park(submission),
+            _ if !self.has_key_for(&submission.address) => self.park(submission),
             // The limit may have been raised since.
             Some(known) if submission.longest > known.message_bytes_max as usize => {
                 self.addresses.forget(&submission.address, known.version);
@@ -415,7 +435,13 @@ impl Producers {
     /// The node reported the order of an address. Ignored if no request of this module is pending.
     pub(super) fn resolved(&mut self, request: u64, resolved: Resolved) {
         let Some(address) = self.addresses.resolved(request, resolved) else { return };
-        self.unpark(&address).into_iter().for_each(|submission| self.place(submission, resolved));
+        if self.has_key_for(&address) {
+            self.place_parked(&address, resolved);
+        }
+    }
+
+    fn place_parked(&mut self, address: &Address, resolved: Resolved) {
+        self.unpark(address).into_iter().for_each(|submission| self.place(submission, resolved));
     }
 
     /// The node has told a session where an address is that a shard has refused.
@@ -524,13 +550,14 @@ impl Producers {
             return;
         }
         self.next_expiry = Instant(u64::MAX);
-        let mut stays = |submission: &mut Submission| {
-            let next = submission.expire((now, self.clock), self.outage.as_deref());
+        let mut stays = |submission: &mut Submission, lacks_key: bool| {
+            let outage = self.outage.as_deref().or(lacks_key.then_some(NO_KEY));
+            let next = submission.expire((now, self.clock), outage);
             next.inspect(|next| self.next_expiry = self.next_expiry.min(*next)).is_some()
         };
         self.parked.retain(|address, submissions| {
             submissions.retain_mut(|submission| {
-                let stays = stays(submission);
+                let stays = stays(submission, !self.addresses.is_wanted(address));
                 let state = self.states.get_mut(&submission.producer).filter(|_| !stays);
                 state.into_iter().for_each(|state| state.unplaced -= 1);
                 stays
@@ -541,7 +568,7 @@ impl Producers {
             !submissions.is_empty()
         });
         for state in self.states.values_mut() {
-            state.backlog.retain_mut(|(submission, _)| stays(submission));
+            state.backlog.retain_mut(|(submission, _)| stays(submission, false));
         }
     }
 
@@ -643,9 +670,10 @@ fn submit_to_session(state: &mut State, submission: Submission, resolved: Resolv
     let mut messages = (waiting.issue(replies, address.clone())..).zip(&messages).peekable();
     while let Some((_, Outgoing { message, .. })) = messages.peek() {
         let is_wide = resolved.shards.len() > 1;
-        let key = message.key.as_ref().filter(|_| is_wide).map(|it| sealer.key_hash(address, it));
-        let dedup = message.dedup_key.as_ref().filter(|_| is_wide);
-        let dedup = dedup.map(|it| sealer.dedup_hash(address, it));
+        let (key, dedup) = (message.key.as_deref(), message.dedup_key.as_deref());
+        // Without a key it fails below.
+        let hashes = is_wide.then(|| sealer.hashes(address, key, dedup).ok());
+        let (key, dedup) = hashes.flatten().unwrap_or_default();
         let pinned = mac::pinned_shard(address, key.as_ref(), dedup.as_ref(), &resolved.shards);
         let shard = pinned.unwrap_or_else(|| session.choose_shard(now, address));
         // The only shard of an address takes all at once.
@@ -667,7 +695,7 @@ fn submit_to_session(state: &mut State, submission: Submission, resolved: Resolv
                     options: message.delivery,
                 };
                 let sealed = check(message, address, &resolved)
-                    .and_then(|()| sealer.seal(&draft, rows).map_err(Error::Seal));
+                    .and_then(|()| sealer.seal(&draft, rows).map_err(|it| unsealed(it, address)));
                 let fail = |error: Error| {
                     waiting.redeem(ticket..ticket + 1, |it, _, _| it.respond(Err(error.clone())));
                 };
@@ -676,6 +704,17 @@ fn submit_to_session(state: &mut State, submission: Submission, resolved: Resolv
             })
         });
     }
+}
+
+fn unsealed(error: SealError, address: &Address) -> Error {
+    let (code, message) = match error {
+        SealError::NoKey if address.is_reserved() => {
+            (Code::NoSuchAddress, "its requester may not send requests any more".to_owned())
+        }
+        SealError::NoKey => (Code::NotAllowed, format!("it may no longer publish to {address}")),
+        error => return Error::Seal(error),
+    };
+    Error::Failed { code, message }
 }
 
 /// Whether `address` takes this message, as far as a client can know.
@@ -727,6 +766,9 @@ fn limit_of(code: Code) -> Option<&'static str> {
         }
         Code::BadDelivery => {
             "by the cluster's clock and the default delay of its address, the message would expire before it is due, or wait for more than 366 days"
+        }
+        Code::KeyEnded => {
+            "it was sealed before a rotation of keys that is longer ago than keys.overlap; send it again"
         }
         Code::TooLarge => "the message exceeds the setting message-bytes of its address",
         Code::StorageQuota => "the messages of this principal have reached its quota stored-bytes",
@@ -797,15 +839,11 @@ mod tests {
     impl Fixture {
         /// One producer on an open connection.
         fn new() -> Self {
-            let mut next = 0;
-            let keyring = ClientKeyring::generate(WallTime(1), &mut |out| {
-                next += 1;
-                out.fill(next);
-            })
-            .unwrap();
-            let mut with = Options::new(Vec::new(), keyring);
+            let cluster = swarmmq_seal::ClusterKeys::sample(1);
+            let mut with = Options::new(Vec::new(), cluster.root.clone());
             with.close_timeout = Duration::from_secs(60);
             let mut producers = Producers::new(Clock::start(), &with, super::super::tags::ORDERS);
+            producers.take_keys(&cluster.keys());
             producers.welcomed(WallTime(1_800_000_000_000));
             producers.connected(Via::Gateway, (100, 1 << 30));
             let mut tags = Tags::default();

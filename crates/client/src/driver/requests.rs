@@ -26,7 +26,7 @@ use swarmmq_protocol::{
     time::Instant,
 };
 
-use swarmmq_seal::{ClientKeyring, Opener};
+use swarmmq_seal::{ClientKeyring, Keys, Opener};
 
 use swarmmq_session::consumer::DeliveryId;
 
@@ -68,7 +68,7 @@ impl Request {
                 | AdminRequest::BackupCompleted
                 | AdminRequest::Restored { .. }
                 | AdminRequest::Recover { .. } => true,
-                AdminRequest::Access(request) => *request != AccessRequest::List,
+                AdminRequest::Access(request) => !request.only_reads(),
                 AdminRequest::DeadLetters(request) => {
                     !matches!(request, DeadLetterRequest::List { .. })
                 }
@@ -102,7 +102,7 @@ impl Request {
                 ) => false,
             },
             Self::Resolve(resolve, _) => resolve.create,
-            Self::Peek(..) => false,
+            Self::Peek(..) | Self::Keys(_) => false,
             Self::Pull(..) | Self::Receipt(..) => true,
         }
     }
@@ -131,7 +131,7 @@ impl Request {
                             | AdminRequest::ClockAccept
                             | AdminRequest::Restored { .. }
                             | AdminRequest::Access(
-                                AccessRequest::Change { .. }
+                                AccessRequest::SetRoster { .. }
                                     | AccessRequest::Bound { .. }
                                     | AccessRequest::Enable { .. }
                                     | AccessRequest::JoinToken { .. }
@@ -146,9 +146,15 @@ impl Request {
 
     /// Whether the effect of one copy can be why the next one is refused.
     fn can_refuse_repetition(&self) -> bool {
-        use {AdminRequest::Group, GroupRequest::Create};
+        use AdminRequest::{Access, Group};
+        use GroupRequest::Create;
         self.is_about_leases()
+            || matches!(self, Self::Admin(Access(AccessRequest::SetRoster { .. }), _))
             || matches!(self, Self::Admin(Group(Create { start: Some(_), .. }), _))
+    }
+
+    fn needs_keys(&self) -> bool {
+        matches!(self, Self::Peek(..) | Self::Pull(..) | Self::Keys(_))
     }
 
     fn is_about_leases(&self) -> bool {
@@ -160,6 +166,7 @@ impl Request {
             Self::Admin(_, reply) => !reply.is_closed(),
             Self::Resolve(_, reply) => !reply.is_closed(),
             Self::Peek(_, reply) => !reply.is_closed(),
+            Self::Keys(reply) => !reply.is_closed(),
             Self::Pull(_, reply) => !reply.is_closed(),
             Self::Receipt(_, reply) => reply.as_ref().is_none_or(|reply| !reply.is_closed()),
         }
@@ -170,6 +177,7 @@ impl Request {
             Self::Admin(_, reply) => respond(reply, Err(error)),
             Self::Resolve(_, reply) => respond(reply, Err(error)),
             Self::Peek(_, reply) => respond(reply, Err(error)),
+            Self::Keys(reply) => respond(reply, Err(error)),
             Self::Pull(_, reply) => respond(reply, Err(error)),
             Self::Receipt(_, Some(reply)) => respond(reply, Err(error)),
             // The lease runs out instead.
@@ -205,6 +213,12 @@ struct PendingRequest {
 }
 
 impl PendingRequest {
+    fn wait_for_keys(&mut self, now: Instant) {
+        let message = "the node has not sent valid keys for this principal in time".to_owned();
+        let refusal = Response { outcome: Outcome::Failed, code: Code::Deadline.number(), message };
+        self.again = Some((now + LEARNING_PAUSE, refusal));
+    }
+
     fn refuse(self, response: &Response) {
         let is_unknown = self.is_unsure && self.request.changes();
         let outcome = if is_unknown { Outcome::Unknown } else { response.outcome };
@@ -230,14 +244,32 @@ impl Requests {
             pending: BTreeMap::new(),
             unsent: VecDeque::new(),
             next_request: (tag << 48) + 1,
-            opener: Opener::new(keyring),
+            opener: Opener::new(&Keys::none(keyring)),
             outage: None,
         }
     }
 
-    /// Decrypts with this keyring from now on.
-    pub(super) fn take_keyring(&mut self, keyring: &ClientKeyring) {
-        self.opener.take_keyring(keyring);
+    /// Decrypts with these keys from now on.
+    pub(super) fn take_keys(&mut self, keys: &Keys) {
+        self.opener.take_keys(keys);
+        for pending in self.pending.values_mut().filter(|it| it.request.needs_keys()) {
+            pending.again.iter_mut().for_each(|(at, _)| *at = Instant(0));
+        }
+    }
+
+    /// Repeats `request` later if one of its messages is newer than the keys, which are on their
+    /// way then. A repeated pull gets the same messages.
+    fn awaits_keys<'a>(
+        &mut self,
+        now: Instant,
+        request: u64,
+        mut sealed: impl Iterator<Item = &'a Batch>,
+    ) -> bool {
+        let is_early = sealed.any(|it| self.opener.keys().precede(it.head().key_id));
+        if let Some(pending) = self.pending.get_mut(&request).filter(|_| is_early) {
+            pending.wait_for_keys(now);
+        }
+        is_early
     }
 
     /// Whether there are requests, and another connection could only leave their outcomes unknown.
@@ -281,8 +313,17 @@ impl Requests {
                 self.pending.remove(&request);
                 continue;
             }
+            // Nothing is leased that could not be opened.
+            if pending.request.needs_keys() && self.opener.keys().version() == 0 {
+                pending.wait_for_keys(now);
+                continue;
+            }
             pending.sent = true;
             match &mut pending.request {
+                Request::Keys(_) => {
+                    let Some(Request::Keys(reply)) = self.take(request) else { continue };
+                    respond(reply, Ok(self.opener.keys().clone()));
+                }
                 Request::Admin(admin, _) => frame::encode(&Admin(admin.clone()), request, out),
                 Request::Resolve(resolve, _) => frame::encode(&*resolve, request, out),
                 Request::Peek(peek, _) => frame::encode(&*peek, request, out),
@@ -360,7 +401,10 @@ impl Requests {
         }
     }
 
-    pub(super) fn peeked(&mut self, request: u64, peeked: Peeked) {
+    pub(super) fn peeked(&mut self, now: Instant, request: u64, peeked: Peeked) {
+        if self.awaits_keys(now, request, peeked.items.iter().map(|item| &item.sealed)) {
+            return;
+        }
         let Some(Request::Peek(peek, reply)) = self.take(request) else { return };
         let seen = peeked
             .items
@@ -372,7 +416,10 @@ impl Requests {
         respond(reply, Ok((seen, peeked.next_offset, peeked.end)));
     }
 
-    pub(super) fn pulled(&mut self, request: u64, pulled: Pulled) {
+    pub(super) fn pulled(&mut self, now: Instant, request: u64, pulled: Pulled) {
+        if self.awaits_keys(now, request, pulled.items.iter().map(|item| &item.sealed)) {
+            return;
+        }
         let Some(PendingRequest { request: Request::Pull(call, reply), until, .. }) =
             self.pending.remove(&request)
         else {
@@ -476,7 +523,6 @@ mod tests {
     use swarmmq_protocol::{
         frame::{FrameKind, FrameReader},
         id::Address,
-        time::WallTime,
     };
     use tokio::sync::oneshot;
 
@@ -485,12 +531,7 @@ mod tests {
     const UNTIL: Instant = Instant::from_millis(100);
 
     fn requests() -> Requests {
-        let mut next = 0;
-        let keyring = ClientKeyring::generate(WallTime(1), &mut |out| {
-            next += 1;
-            out.fill(next);
-        });
-        Requests::new(9, &keyring.unwrap())
+        Requests::new(9, &swarmmq_seal::ClusterKeys::sample(1).root)
     }
 
     fn sent(requests: &mut Requests, now: Instant) -> Vec<FrameKind> {

@@ -1,7 +1,7 @@
 //! All that the driver owns, and the change of its keyring, which concerns all of it.
 
 use swarmmq_protocol::{handshake::ClientReady, id::ClusterId};
-use swarmmq_seal::ClientKeyring;
+use swarmmq_seal::{ClientKeyring, Keys};
 use swarmmq_session::{
     quorum_search::QuorumSearch,
     reconnect::{Reconnect, ReconnectConfig},
@@ -24,7 +24,7 @@ use super::{
 };
 use crate::{
     Error, KeyringState, Options,
-    clock::{Clock, wall},
+    clock::Clock,
     commands::{Command, ReloadReply},
     connection::{Access, Connection},
     events::StateSender,
@@ -120,23 +120,26 @@ impl Driver {
         if let Some(adopted) = self.keyring.on_check(check, &self.access) {
             self.take_keyring(adopted);
         }
-        self.consumers.keyring_checked();
     }
 
-    /// Uses another keyring for all further encryption, decryption and connections.
-    fn take_keyring(&mut self, Adopted { keyring, access }: Adopted) {
-        self.producers.take_keyring(&keyring);
-        self.consumers.take_keyring(&keyring);
-        self.requests.take_keyring(&keyring);
+    /// Uses another keyring for all further connections and keys.
+    fn take_keyring(&mut self, Adopted { keys, access }: Adopted) {
+        self.take_keys(&keys);
         self.access = access;
-        self.options.keyring = keyring;
+        self.options.keyring = keys.keyring().clone();
+    }
+
+    /// Encrypts and decrypts with `keys` from now on.
+    pub(super) fn take_keys(&mut self, keys: &Keys) {
+        self.producers.take_keys(keys);
+        self.consumers.take_keys(keys);
+        self.requests.take_keys(keys);
     }
 
     pub(super) fn keyring_state(&self) -> KeyringState {
-        let (keyring, replaced, problem) = self.keyring.report();
+        let (roster, replaced, problem) = self.keyring.report();
         KeyringState {
-            sealing_key: keyring.sealing_key(wall()),
-            keys: keyring.payload_keys().collect(),
+            roster,
             replaced,
             problem,
             undecryptable: self.consumers.undecryptable(),
@@ -150,6 +153,5 @@ impl Driver {
         if let Some(adopted) = self.keyring.replace(keyring, &self.access, reply) {
             self.take_keyring(adopted);
         }
-        self.consumers.keyring_checked();
     }
 }

@@ -55,12 +55,12 @@ async fn without_servers_connecting_fails_at_once() {
 }
 
 #[tokio::test]
-async fn a_wrong_token_is_reported_at_once() {
+async fn a_wrong_key_is_reported_at_once() {
     let node = FakeNode::start().await;
     let options = Options::new(vec![node.address()], keyring(100));
     let error = tokio::select! {
         error = refused(options) => error,
-        _ = node.accept() => panic!("the token is wrong"),
+        _ = node.accept() => panic!("the key is wrong"),
     };
     assert!(matches!(error, Error::Failed { code: Code::Unauthenticated, .. }), "{error:?}");
 }

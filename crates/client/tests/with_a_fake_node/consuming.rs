@@ -11,7 +11,7 @@ use swarmmq_protocol::{
     id::{Attempt, Offset, ShardId},
 };
 
-use super::fake::{FakeNode, Peer, keyring, messages, sealed, soon};
+use super::fake::{FakeNode, Peer, damaged, messages, sealed, soon};
 
 const SHORT: Duration = Duration::from_millis(300);
 
@@ -176,10 +176,9 @@ async fn a_consumer_unsubscribes_even_if_its_release_gets_no_response() {
 }
 
 #[tokio::test]
-async fn a_message_encrypted_with_another_key_is_reported_and_dead_lettered_at_once() {
+async fn a_changed_message_is_reported_and_dead_lettered_at_once() {
     let mut fixture = start(SubscribeOptions::default()).await;
-    // The node accepts messages with the right admission MAC; only the payload key differs.
-    let batch = [(0, 50), (1, 50), (2, 1)].map(|(at, seed)| (at, sealed(&keyring(seed), at)));
+    let batch = [damaged(0), damaged(1), (2, sealed(1, 2))];
     fixture.peer.deliver(fixture.subscription, batch.into()).await;
     fixture.peer.settle_down().await;
 
@@ -197,9 +196,24 @@ async fn a_message_encrypted_with_another_key_is_reported_and_dead_lettered_at_o
 }
 
 #[tokio::test]
+async fn a_worker_continues_after_a_message_that_it_cannot_decrypt() {
+    let mut fixture = start(SubscribeOptions::default()).await;
+    fixture.peer.deliver(fixture.subscription, vec![damaged(0), (1, sealed(1, 1))]).await;
+    let worker = fixture.consumer.run(1, async |_| Ok(()));
+    let _working = tokio::spawn(worker.until(std::future::pending::<()>()));
+    let mut actions = Vec::new();
+    while actions.len() < 2 {
+        let (request, settle) = fixture.peer.expect_settle().await;
+        fixture.peer.settled(request, &vec![(Outcome::Ok, None); settle.items.len()]).await;
+        actions.extend(settle.items.iter().map(|item| item.action));
+    }
+    assert_eq!(actions, [SettleAction::DeadLetter, SettleAction::Ack]);
+}
+
+#[tokio::test]
 async fn an_undecryptable_message_can_be_retried_like_any_other() {
     let mut fixture = start(SubscribeOptions::default().unopened(Unopened::Retry)).await;
-    fixture.peer.deliver(fixture.subscription, vec![(0, sealed(&keyring(50), 0))]).await;
+    fixture.peer.deliver(fixture.subscription, vec![damaged(0)]).await;
     soon(fixture.consumer.next()).await.unwrap().unwrap_err();
     let (_, settle) = fixture.peer.expect_settle().await;
     assert_eq!(settle.items[0].action, SettleAction::Nack { delay: None });

@@ -1,11 +1,12 @@
 //! A fake node: a socket that speaks the client protocol and sends exactly what a test asks for.
 
-use std::{future::Future, time::Duration};
+use std::{future::Future, sync::LazyLock, time::Duration};
 
 use bytes::{Bytes, BytesMut};
-use swarmmq_admin::frame::Frame;
+use swarmmq_admin::{frame::Frame, roster::Roster};
 use swarmmq_client::{ClientKeyring, Options, SwarmMq, Trust};
 use swarmmq_protocol::{
+    codec::Field,
     envelope::Batch,
     error::{Code, Outcome},
     frame::{
@@ -22,7 +23,7 @@ use swarmmq_protocol::{
     time::WallTime,
 };
 
-use swarmmq_seal::{Draft, Sealer};
+use swarmmq_seal::{ClusterKeys, Draft, Keys, Rotation, Sealer};
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
     net::{TcpListener, TcpStream},
@@ -42,13 +43,23 @@ pub(crate) async fn soon<T>(what: impl Future<Output = T>) -> T {
 
 /// A keyring with deterministic secrets.
 pub(crate) fn keyring(seed: u8) -> ClientKeyring {
-    let mut next = seed;
-    ClientKeyring::generate(WallTime(1), &mut |out| {
-        out.fill(next);
-        next += 1;
-    })
-    .and_then(|keyring| keyring.with_trust(Trust::InsecurePlaintext))
-    .expect("the four secrets differ")
+    ClusterKeys::sample(seed).root.with_trust(Trust::InsecurePlaintext).unwrap()
+}
+
+/// The first two rosters of the cluster of `keyring(1)`. The second has a new key epoch.
+static ROSTERS: LazyLock<[Roster; 2]> = LazyLock::new(|| {
+    let ClusterKeys { master, nodes, .. } = ClusterKeys::sample(1);
+    let (first, random) = (nodes.roster(), &mut |out: &mut [u8]| out.fill(0xe1));
+    let second =
+        master.next_roster(&[first], first.contents.members.clone(), &Rotation::All, random);
+    [first.clone(), second.unwrap()]
+});
+
+/// The frame with root's keys in the roster of this version.
+pub(crate) fn keys(version: usize) -> frame::Keys {
+    frame::Keys(
+        ROSTERS[version - 1].extract(&keyring(1).private_key().public()).unwrap().to_bytes(),
+    )
 }
 
 /// A fake node that accepts clients.
@@ -120,12 +131,23 @@ pub(crate) struct Peer {
     /// The client has subscribed to changes of the leaders.
     watched: bool,
     responds_to_pings: bool,
+    /// Whether a client without keys gets the first ones.
+    pub(crate) gives_keys: bool,
+    /// The roster that the client has confirmed.
+    pub(crate) confirmed: u64,
 }
 
 impl Peer {
     fn new(stream: TcpStream) -> Self {
         stream.set_nodelay(true).unwrap();
-        Self { stream, reader: FrameReader::new(), watched: false, responds_to_pings: true }
+        Self {
+            stream,
+            reader: FrameReader::new(),
+            watched: false,
+            responds_to_pings: true,
+            gives_keys: true,
+            confirmed: 0,
+        }
     }
 
     async fn handshake(
@@ -134,8 +156,8 @@ impl Peer {
         node: NodeId,
         not_now: Option<(Code, &'static str)>,
     ) -> Option<()> {
-        let token = keyring(1).access_token();
-        let find = |_: &str| Candidates { not_now, ..Candidates::only(token.clone()) };
+        let credential = keyring(1).credential();
+        let find = |_: &str| Candidates { not_now, ..Candidates::only(&credential) };
         let mut handshake = ServerHandshake::new(cluster, node, [7; 32]);
         loop {
             let (header, body) = self.read_frame().await?;
@@ -162,7 +184,7 @@ impl Peer {
 
     /// The client's next frame with its request number. `None`: the client closed the connection.
     ///
-    /// Skips frames that need no response from the test: leader subscriptions, pings, credit, and
+    /// Skips frames that need no response from the test: watches, pings, credit, and
     /// notices of begun messages.
     pub(crate) async fn next(&mut self) -> Option<(u64, Frame)> {
         loop {
@@ -172,6 +194,10 @@ impl Peer {
                 Frame::Ping(_) if self.responds_to_pings => {
                     self.send(header.request, &frame::Pong).await
                 }
+                Frame::WatchKeys(watch) if watch.version == 0 && self.gives_keys => {
+                    self.send(0, &keys(1)).await
+                }
+                Frame::WatchKeys(watch) => self.confirmed = watch.version,
                 Frame::Credit(_) | Frame::Begun(_) => {}
                 frame => return Some((header.request, frame)),
             }
@@ -320,9 +346,11 @@ impl Peer {
 }
 
 /// A message as its producer encrypted it. `number` is its sequence and its body.
-pub(crate) fn sealed(keyring: &ClientKeyring, number: u64) -> Batch {
+pub(crate) fn sealed(roster: usize, number: u64) -> Batch {
+    static KEYS: LazyLock<[Keys; 2]> =
+        LazyLock::new(|| ROSTERS.each_ref().map(|it| Keys::of_roster(&keyring(1), it).unwrap()));
     let address = Address::parse("shop.orders").unwrap();
-    let mut sealer = Sealer::new(keyring, ProducerId(3), ProducerEpoch(1), Salt([9; 32]));
+    let mut sealer = Sealer::new(&KEYS[roster - 1], ProducerId(3), ProducerEpoch(1), Salt([9; 32]));
     sealer
         .seal_single(&Draft {
             address: &address,
@@ -342,6 +370,12 @@ pub(crate) fn sealed(keyring: &ClientKeyring, number: u64) -> Batch {
 
 /// Messages that the client can decrypt, with these numbers as offsets.
 pub(crate) fn messages(numbers: impl IntoIterator<Item = u64>) -> Vec<(u64, Batch)> {
-    let keyring = keyring(1);
-    numbers.into_iter().map(|number| (number, sealed(&keyring, number))).collect()
+    numbers.into_iter().map(|number| (number, sealed(1, number))).collect()
+}
+
+/// A message whose last bit was changed on its way.
+pub(crate) fn damaged(number: u64) -> (u64, Batch) {
+    let mut bytes = sealed(1, number).to_bytes().to_vec();
+    *bytes.last_mut().unwrap() ^= 1;
+    (number, Batch::from_bytes(bytes.into()).unwrap())
 }

@@ -1,4 +1,4 @@
-//! Payload keys that change while a client runs: which key encrypts, what is repeated, and which
+//! Keys that change while a client runs: which key encrypts, what is repeated, and which
 //! messages can be decrypted.
 
 use std::{
@@ -8,21 +8,22 @@ use std::{
 };
 
 use swarmmq_client::{
-    ClientKeyring, Consumer, Error, KeyId, KeyLimits, Message, Options, Order, Producer,
-    ProducerOptions, SubscribeOptions, SwarmMq, WallTime,
+    ClientKeyring, Consumer, Error, KeyLimits, Message, Options, Order, Producer, ProducerOptions,
+    SubscribeOptions, SwarmMq, WallTime,
 };
 use swarmmq_protocol::{
     envelope::{Batch, Head},
     error::Outcome,
-    frame::{Publish, SettleAction},
+    frame::{Keys, Publish, SettleAction},
     id::{Offset, Salt},
+    key_pair::PrivateKey,
 };
 
-use super::fake::{FakeNode, Peer, keyring, messages, sealed, soon};
+use super::fake::{FakeNode, Peer, keyring, keys, messages, sealed, soon};
 
-/// The keyring of these tests with one more key, which is active from the beginning.
+/// The keyring of these tests with another private key.
 fn rotated() -> ClientKeyring {
-    keyring(1).rotated(WallTime(0), WallTime(1), &mut |out| out.fill(0xe1)).unwrap().0
+    keyring(1).for_principal(None, PrivateKey::new([0xe1; 32]))
 }
 
 pub(crate) fn now() -> WallTime {
@@ -63,9 +64,9 @@ impl Drop for File {
 }
 
 /// Fields of the clear headers of a publish: key, renewal, sequence, salt.
-fn headers(publish: &Publish) -> Vec<(u32, u32, u64, Salt)> {
+fn headers(publish: &Publish) -> Vec<(u64, u32, u64, Salt)> {
     let Head { key_id, renewal, salt, .. } = **publish.batch.head();
-    publish.batch.rows().map(|row| (key_id.0, renewal.0, row.sequence().0, salt)).collect()
+    publish.batch.rows().map(|row| (key_id.version(), renewal.0, row.sequence().0, salt)).collect()
 }
 
 async fn enqueue(producer: &Producer) -> swarmmq_client::Pending {
@@ -73,7 +74,7 @@ async fn enqueue(producer: &Producer) -> swarmmq_client::Pending {
 }
 
 /// Publishes one message successfully. Returns its key and renewal.
-async fn send(producer: &Producer, peer: &mut Peer) -> (u32, u32) {
+async fn send(producer: &Producer, peer: &mut Peer) -> (u64, u32) {
     let pending = enqueue(producer).await;
     let (request, publish) = peer.publish().await;
     peer.stored(request, publish.batch.count() as u16).await;
@@ -98,7 +99,13 @@ async fn a_session_continues_with_a_new_key_and_repeats_encrypted_messages_uncha
     let producer = client.producer(ProducerOptions::default());
     let old = [enqueue(&producer).await, enqueue(&producer).await];
     let (_, before) = peer.first_publish().await;
-    assert_eq!(client.use_keyring(rotated()).await, Ok(true));
+    peer.send(0, &keys(2)).await;
+    soon(async {
+        while peer.confirmed < 2 {
+            peer.settle_down().await
+        }
+    })
+    .await;
     let new = [enqueue(&producer).await, enqueue(&producer).await];
     let (_, after) = peer.publish().await;
     // No message was answered.
@@ -117,7 +124,7 @@ async fn a_session_continues_with_a_new_key_and_repeats_encrypted_messages_uncha
         soon(pending).await.unwrap();
     }
     let state = client.keyring_state().await.unwrap();
-    assert_eq!((state.sealing_key, state.replaced, state.problem), (KeyId(2), 1, None));
+    assert_eq!((state.roster, state.problem), (2, None));
 }
 
 #[tokio::test]
@@ -153,29 +160,50 @@ async fn a_replaced_keyring_file_is_loaded_automatically() {
     let (client, mut peer) = node.connect(options).await;
     let producer = warm_up(&client, &mut peer).await;
     file.replace(&rotated().to_text());
-    soon(async { while send(&producer, &mut peer).await.0 != 2 {} }).await;
+    soon(async { while client.keyring_state().await.unwrap().replaced == 0 {} }).await;
     // A truncated file changes nothing, and `keyring_state` reports it.
     file.replace(&rotated().to_text()[..200]);
     soon(async { while client.keyring_state().await.unwrap().problem.is_none() {} }).await;
-    assert_eq!(send(&producer, &mut peer).await.0, 2);
+    send(&producer, &mut peer).await;
     file.replace(&rotated().to_text());
     soon(async { while client.keyring_state().await.unwrap().problem.is_some() {} }).await;
     assert_eq!(client.keyring_state().await.unwrap().replaced, 1);
 }
 
 #[tokio::test]
-async fn a_key_encrypts_from_its_activation_time_on() {
+async fn replayed_and_forged_keys_are_refused_and_named() {
     let node = FakeNode::start().await;
-    let far = now().plus(Duration::from_secs(3600));
-    let waiting = keyring(1).rotated(now(), far, &mut |out| out.fill(0xe1)).unwrap().0;
     let (client, mut peer) = node.connect(node.options()).await;
     let producer = warm_up(&client, &mut peer).await;
-    assert_eq!(client.use_keyring(waiting).await, Ok(true));
-    assert_eq!(send(&producer, &mut peer).await, (1, 0));
-    let soon_active =
-        keyring(1).rotated(now(), now().plus(Duration::from_millis(20)), &mut |out| out.fill(0xe2));
-    assert_eq!(client.use_keyring(soon_active.unwrap().0).await, Ok(true));
-    soon(async { while send(&producer, &mut peer).await != (2, 1) {} }).await;
+    peer.send(0, &keys(2)).await;
+    let foreign = swarmmq_seal::ClusterKeys::sample(9).nodes.roster().clone();
+    let foreign = foreign.extract(&keyring(9).private_key().public()).unwrap();
+    let foreign = Keys(swarmmq_protocol::codec::Field::to_bytes(&foreign));
+    for (frame, words) in [(keys(1), "does not follow roster 2"), (foreign, "has not made")] {
+        peer.send(0, &frame).await;
+        peer.settle_down().await;
+        let problem = client.keyring_state().await.unwrap().problem.unwrap();
+        assert!(problem.contains(words), "{problem}");
+        assert_eq!(send(&producer, &mut peer).await.0, 2);
+    }
+}
+
+#[tokio::test]
+async fn a_message_fails_with_the_reason_if_the_node_withholds_all_keys() {
+    let node = FakeNode::start().await;
+    let (client, mut peer) = node.connect(node.options()).await;
+    peer.gives_keys = false;
+    let producer = client.producer(ProducerOptions::default().deadline(Duration::from_secs(2)));
+    let pending = enqueue(&producer).await;
+    peer.send_order(Order::Total).await;
+    let error = tokio::select! {
+        result = pending => result.unwrap_err(),
+        frame = peer.next() => panic!("{frame:?}"),
+    };
+    assert!(
+        error.outcome() == Outcome::Failed && error.to_string().contains("not sent a valid key"),
+        "{error}"
+    );
 }
 
 #[tokio::test]
@@ -187,7 +215,7 @@ async fn reloading_the_keyring_reports_the_result() {
     assert_eq!(client.reload_keyring().await, Ok(false), "it is as it was");
     file.replace(&rotated().to_text());
     assert_eq!(client.reload_keyring().await, Ok(true));
-    assert_eq!(send(&producer, &mut peer).await, (2, 1));
+    assert_eq!(send(&producer, &mut peer).await, (1, 1));
     for (text, word) in
         [(String::new(), "version"), (keyring(99).to_text().to_string(), "another cluster")]
     {
@@ -197,7 +225,7 @@ async fn reloading_the_keyring_reports_the_result() {
             matches!(error, Error::Keyring { .. }) && error.to_string().contains(word),
             "{error}"
         );
-        assert_eq!(send(&producer, &mut peer).await, (2, 1), "the keys from before go on");
+        assert_eq!(send(&producer, &mut peer).await, (1, 1), "the keys from before stay");
     }
     let error = client.use_keyring(keyring(99)).await.unwrap_err();
     assert!(error.to_string().contains("another cluster"), "{error}");
@@ -213,13 +241,9 @@ async fn reloading_the_keyring_reports_the_result() {
     assert_eq!(client.reload_keyring().await, Err(Error::Closed));
 }
 
-async fn consume(
-    options: Options,
-    patience: Duration,
-    node: &FakeNode,
-) -> (SwarmMq, Peer, Consumer, u32) {
+async fn consume(options: Options, node: &FakeNode) -> (SwarmMq, Peer, Consumer, u32) {
     let (client, mut peer) = node.connect(options).await;
-    let with = SubscribeOptions::default().key_patience(patience);
+    let with = SubscribeOptions::default();
     let (consumer, subscribe) =
         soon(async { tokio::join!(client.subscribe("shop.orders", with), peer.subscribe(&[])) })
             .await;
@@ -227,29 +251,26 @@ async fn consume(
 }
 
 fn new_message(number: u64) -> (u64, Batch) {
-    (number, sealed(&rotated(), number))
+    (number, sealed(2, number))
 }
 
 #[tokio::test]
-async fn a_message_is_decrypted_at_once_if_the_keyring_file_has_its_key() {
+async fn a_message_that_comes_before_its_key_waits_for_it_in_order() {
     let node = FakeNode::start().await;
-    let file = File::new("come", &keyring(1));
-    let (client, mut peer, mut consumer, subscription) =
-        consume(file.options(&node), Duration::from_secs(30), &node).await;
-    file.replace(&rotated().to_text());
+    let (_client, mut peer, mut consumer, subscription) = consume(node.options(), &node).await;
     peer.deliver(subscription, vec![messages([0]).remove(0), new_message(1), new_message(2)]).await;
+    peer.send(0, &keys(2)).await;
     for offset in 0..3 {
         let received = soon(consumer.next()).await.unwrap().unwrap();
         assert_eq!((received.offset, received.attempt), (Offset(offset), 1), "in order");
+        assert_eq!(&*received.sender, "root");
     }
-    assert_eq!(client.keyring_state().await.unwrap().replaced, 1);
 }
 
 #[tokio::test]
 async fn a_message_with_a_missing_key_is_redelivered_without_blocking_others() {
     let node = FakeNode::start().await;
-    let (client, mut peer, mut consumer, subscription) =
-        consume(node.options(), Duration::from_secs(30), &node).await;
+    let (client, mut peer, mut consumer, subscription) = consume(node.options(), &node).await;
     peer.deliver(subscription, vec![new_message(0), messages([1]).remove(0)]).await;
     assert_eq!(soon(consumer.next()).await.unwrap().unwrap().offset, Offset(1));
     let (request, settle) = peer.expect_settle().await;
@@ -257,54 +278,14 @@ async fn a_message_with_a_missing_key_is_redelivered_without_blocking_others() {
     assert_eq!((settle.items.len(), item.offset), (1, Offset(0)));
     let action = SettleAction::Defer { delay: Duration::from_secs(1) };
     assert_eq!(item.action, action, "a nack would use up the attempts of the address");
-    assert_eq!(client.keyring_state().await.unwrap().missing, [KeyId(2)]);
+    assert_eq!(client.keyring_state().await.unwrap().missing, [new_message(0).1.head().key_id]);
     peer.settled(request, &[(Outcome::Ok, None)]).await;
 
-    assert_eq!(client.use_keyring(rotated()).await, Ok(true));
+    peer.send(0, &keys(2)).await;
     peer.deliver(subscription, vec![new_message(0)]).await;
     assert_eq!(soon(consumer.next()).await.unwrap().unwrap().offset, Offset(0));
     let state = client.keyring_state().await.unwrap();
     assert_eq!((state.undecryptable, state.missing), (0, vec![]));
-}
-
-#[tokio::test]
-async fn a_message_is_dead_lettered_if_its_key_is_missing_after_key_patience() {
-    let node = FakeNode::start().await;
-    let file = File::new("missing", &keyring(1));
-    let patience = Duration::from_millis(300);
-    let (client, mut peer, mut consumer, subscription) =
-        consume(file.options(&node), patience, &node).await;
-    // The fake node redelivers at once, whatever delay the client asks for. Only the patience ends
-    // this loop.
-    let mut rounds = 0;
-    peer.deliver(subscription, vec![new_message(0)]).await;
-    let settle = soon(async {
-        loop {
-            tokio::select! {
-                next = consumer.next() => {
-                    let error = next.unwrap().unwrap_err();
-                    assert!(error.to_string().contains("payload key 2"), "{error}");
-                    break peer.expect_settle().await.1;
-                }
-                (request, settle) = peer.expect_settle() => {
-                    assert!(matches!(settle.items[0].action, SettleAction::Defer { delay } if delay <= patience));
-                    rounds += 1;
-                    peer.settled(request, &[(Outcome::Ok, None)]).await;
-                    peer.deliver(subscription, vec![new_message(0)]).await;
-                }
-            }
-        }
-    })
-    .await;
-    assert!(rounds > 0, "it came again");
-    assert_eq!(settle.items[0].action, SettleAction::DeadLetter);
-    assert_eq!(settle.items[0].reason, "undecryptable: no key 2 in this keyring");
-    assert_eq!(client.keyring_state().await.unwrap().undecryptable, 1);
-
-    // An operator imports the key and redrives at once.
-    file.replace(&rotated().to_text());
-    peer.deliver(subscription, vec![new_message(1)]).await;
-    assert_eq!(soon(consumer.next()).await.unwrap().unwrap().offset, Offset(1));
 }
 
 #[tokio::test]

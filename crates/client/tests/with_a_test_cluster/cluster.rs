@@ -2,7 +2,7 @@
 
 use swarmmq_admin::request::AdminRequest;
 use swarmmq_client::{Address, AddressOptions, ConnectionState, Message, Order};
-use swarmmq_protocol::principal::PrincipalName;
+use swarmmq_protocol::key_pair::PrivateKey;
 use swarmmq_testing::TestCluster;
 use tokio::time::Instant;
 
@@ -76,8 +76,8 @@ async fn a_client_reports_an_outage_and_keeps_its_lease_through_it() {
 #[tokio::test(start_paused = true)]
 async fn a_client_reports_that_it_is_rejected_until_it_has_a_valid_keyring() {
     let (cluster, client) = cluster_with(AddressOptions::default(), &[]).await;
-    let (valid, unknown) = (cluster.options().keyring, PrincipalName::parse("unknown").unwrap());
-    client.use_keyring(valid.for_principal(client.cluster(), &unknown, 1).unwrap()).await.unwrap();
+    let (valid, unknown) = (cluster.options().keyring, PrivateKey::new([7; 32]));
+    client.use_keyring(valid.for_principal(None, unknown)).await.unwrap();
     cluster.restart().await;
     cluster.advance(seconds(1)).await;
     let state = client.connection_state();

@@ -1,19 +1,23 @@
 //! A client with several tasks.
 
 use swarmmq_client::{
-    AddressOptions, ConnectionState, Message, ProducerOptions, SubscribeOptions, SwarmMq, WallTime,
+    AddressOptions, ConnectionState, Message, ProducerOptions, SubscribeOptions, SwarmMq,
 };
+use swarmmq_protocol::key_pair::PrivateKey;
 
 use super::{JOBS, cluster_with, soon, subscribe, take};
 
 #[tokio::test(start_paused = true)]
-async fn new_keys_and_closing_reach_the_producers_of_all_tasks() {
-    let (cluster, without_key) = cluster_with(AddressOptions::default(), &[]).await;
+async fn a_new_keyring_and_closing_reach_the_producers_of_all_tasks() {
+    let (cluster, other) = cluster_with(AddressOptions::default(), &[]).await;
     let options = cluster.options().tasks(3);
-    let rotated = options.keyring.rotated(WallTime(0), WallTime(1), &mut |out| out.fill(0xe1));
+    let rotated = options.keyring.for_principal(None, PrivateKey::new([7; 32]));
     let client = SwarmMq::connect(options).await.unwrap();
     let producers = ["a", "b", "c"].map(|to| (to, client.producer(ProducerOptions::default())));
-    assert_eq!(client.use_keyring(rotated.unwrap().0).await, Ok(true));
+    for (to, producer) in &producers {
+        producer.send(Message::new(*to, "w")).await.unwrap();
+    }
+    assert_eq!(client.use_keyring(rotated).await, Ok(true));
     assert_eq!(client.keyring_state().await.unwrap().replaced, 1);
     let mut pending = Vec::new();
     for (to, producer) in &producers {
@@ -22,7 +26,7 @@ async fn new_keys_and_closing_reach_the_producers_of_all_tasks() {
     soon(client.clone().close()).await;
     for ((to, producer), pending) in producers.iter().zip(pending) {
         soon(pending).await.unwrap();
-        assert!(without_key.peek(to, None).await.unwrap_err().to_string().contains("key"));
+        assert_eq!(other.peek(to, None).await.unwrap().len(), 2);
         assert_eq!(producer.send(Message::new(*to, "y")).await.unwrap_err().code(), "closed");
     }
     assert_eq!(client.connection_state(), ConnectionState::Closed);

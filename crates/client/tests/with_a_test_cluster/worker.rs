@@ -3,7 +3,7 @@
 use std::{future::pending, sync::Arc, time::Duration};
 
 use swarmmq_client::{
-    AddressOptions, Consumer, Error, Job, JobError, Message, Options, SwarmMq, WallTime, Worker,
+    AddressOptions, Consumer, Error, Job, JobError, Message, Options, SwarmMq, Worker,
 };
 use swarmmq_testing::TestCluster;
 use tokio::{
@@ -183,25 +183,6 @@ async fn a_worker_ends_with_an_error_when_its_group_is_removed_or_its_client_clo
     let (worker, _started) = controlled(subscribe(&client).await, 1);
     client.close().await;
     assert_eq!(soon(worker).await, Err(Error::Closed));
-}
-
-#[tokio::test(start_paused = true)]
-async fn a_worker_continues_after_a_message_that_it_cannot_decrypt() {
-    let (cluster, client) = cluster_with(AddressOptions::default(), &[]).await;
-    let options = cluster.options();
-    let (keyring, _) =
-        options.keyring.rotated(WallTime(1), WallTime(1), &mut |key| key.fill(7)).unwrap();
-    let other = SwarmMq::connect(options.keyring(keyring)).await.unwrap();
-    other.producer(Default::default()).send(Message::new(JOBS, "foreign")).await.unwrap();
-    cluster.send(Message::new(JOBS, "ours")).await;
-
-    let (worker, mut started) = controlled(subscribe(&client).await, 1);
-    let working = tokio::spawn(worker.until(cluster.settled(JOBS)));
-    let running = started.next().await;
-    assert_eq!(running.job.body, "ours");
-    running.succeed();
-    soon(working).await.unwrap().unwrap();
-    assert_eq!(client.address_info(JOBS).await.unwrap().groups[0].dead_lettered, 1);
 }
 
 /// Runs a worker in a runtime of its own, until `stop` or until a job crashes it. After a crash no

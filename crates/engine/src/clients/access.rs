@@ -4,8 +4,7 @@
 //! Every request is checked against this node's copy of the cluster shard, so a change also affects
 //! open connections. Anything that no rule allows is refused.
 //!
-//! Rules limit what a node accepts. They do not prove who wrote a message; only the holders of its
-//! keys can check that.
+//! Rules limit what a node accepts. The keys that follow from them are in `keys`.
 
 use swarmmq_admin::{
     access::{PrincipalInfo, Quota, Rules, Verb},
@@ -15,6 +14,7 @@ use swarmmq_admin::{
     message::{MessageRef, StoredMessage},
     request::AdminRequest,
     response::AdminResponse,
+    roster::Member,
 };
 use swarmmq_catalog::{
     access::{AccessEvent, Principal},
@@ -23,11 +23,13 @@ use swarmmq_catalog::{
 use swarmmq_protocol::{
     error::Code,
     frame::{Pull, Refused, Subscribe},
-    handshake::{Auth, Candidates, Proven},
+    handshake::Candidates,
     id::{Address, MessageId, ProducerId, ReplyParts},
+    key_pair::PublicKey,
     limits::PUBLISH_WINDOW_BYTES,
-    mac::{self, MacKey, certified_key, principal_token},
+    mac,
     principal::{PrincipalName, is_root},
+    time::WallTime,
 };
 
 use super::Clients;
@@ -314,17 +316,32 @@ impl Shards {
     /// All principals, for administrators.
     pub(crate) fn principals(&self) -> AdminResponse {
         let access = &self.cluster_shard().catalog().access;
-        let one = |(name, principal): (&PrincipalName, &Principal)| PrincipalInfo {
-            name: name.clone(),
-            enabled: principal.enabled,
-            generation: principal.generation,
-            previous_until: principal.previous.map(|(_, until)| until),
-            rules: principal.rules.clone(),
-            quotas: principal.quotas,
-            made: access.made(name),
+        let one = |(name, principal): (&PrincipalName, &Principal)| {
+            Some(PrincipalInfo {
+                name: name.clone(),
+                enabled: principal.enabled,
+                key: access.roster.as_ref()?.contents.members.get(name.as_str())?.key,
+                previous_until: access.overlaps.get(name.as_str()).copied(),
+                rules: principal.rules.clone(),
+                quotas: principal.quotas,
+                made: access.made(name),
+            })
         };
-        AdminResponse::Principals(access.principals.iter().map(one).collect())
+        AdminResponse::Principals(access.principals.iter().filter_map(one).collect())
     }
+}
+
+/// The keys with which a member may connect now, each with its end if it has one. With the master
+/// key an operator can replace root's own.
+fn accepted_keys(
+    cx: &Context,
+    name: &str,
+    member: &Member,
+) -> impl Iterator<Item = (PublicKey, Option<WallTime>)> + use<> {
+    let until = cx.shards.catalog().access.overlaps.get(name).filter(|it| cx.now.wall < **it);
+    let previous = member.previous_key.zip(until).map(|(key, until)| (key, Some(*until)));
+    let master = is_root(name).then_some((cx.roster().master, None));
+    [(member.key, None)].into_iter().chain(previous).chain(master)
 }
 
 impl Clients {
@@ -344,43 +361,24 @@ impl Clients {
         state.and_then(|state| state.identity.as_ref()).map_or("", Identity::as_str)
     }
 
-    /// Credentials that `name` may authenticate with. Costs the same whether or not the principal
-    /// exists.
+    /// What `name` may authenticate with.
     ///
-    /// * `certificate`: principal named by the certificate that the client has shown. Root has no
-    ///   certificate: the right to issue certificates does not include the right to do everything.
+    /// * `certificate`: principal named by the certificate that the client has shown.
     pub(crate) fn candidates(
         &self,
         cx: &Context,
         name: &str,
-        auth: Auth,
         certificate: Option<&str>,
     ) -> Candidates {
         let parsed = PrincipalName::parse(name).ok();
         let found =
             parsed.as_ref().and_then(|name| cx.shards.principal(name).map(|found| (name, found)));
-        // For an unknown name: generations that are never issued.
-        let (mut current, mut before) = (0, u64::MAX);
-        if let Some((_, principal)) = found {
-            current = principal.generation;
-            before = principal
-                .previous
-                .filter(|(_, until)| cx.now.wall < *until)
-                .map_or(before, |(old, _)| old);
-        }
-        let tokens = cx.config.access_token.all().flat_map(|access| {
-            let token = |generation| {
-                MacKey::new(*principal_token(access, cx.config.cluster, name, generation))
-            };
-            match auth {
-                Auth::Token if is_root(name) => [access.clone(), token(before)],
-                Auth::Token => [token(current), token(before)],
-                Auth::Certificate if certificate == Some(name) && found.is_some() => {
-                    [(); 2].map(|()| certified_key(name))
-                }
-                Auth::Certificate => [(); 2].map(|()| token(u64::MAX)),
-            }
-        });
+        let member = cx.roster().contents.members.get(name);
+        let member = member.filter(|it| !it.needs_certificate || certificate == Some(name));
+        let keys = match member {
+            Some(member) => accepted_keys(cx, name, member).map(|(key, _)| key).collect(),
+            None => vec![cx.roster().master],
+        };
         let quota = |quota| found.map_or(0, |(_, principal)| principal.quotas.of(quota));
         let connections = found.map_or(0, |(name, _)| self.principals.connections(name));
         let not_now = match quota(Quota::Connections) {
@@ -392,60 +390,32 @@ impl Clients {
         };
         let window = Some(quota(Quota::InFlight)).filter(|bytes| *bytes > 0);
         Candidates {
-            tokens: tokens.collect(),
-            is_known: is_root(name) && auth == Auth::Token
-                || found.is_some_and(|(_, principal)| principal.enabled),
+            keys,
+            admission: cx.config.admission_key.clone(),
+            is_known: member.is_some()
+                && (is_root(name) || found.is_some_and(|(_, principal)| principal.enabled)),
             is_learning: cx.shards.is_learning(),
             not_now,
             publish_window_bytes: window.unwrap_or(PUBLISH_WINDOW_BYTES),
         }
     }
 
-    /// Identity of an authenticated client, and the fingerprint of the access token that its own
-    /// token is derived from.
-    ///
-    /// The client has used one of the tokens of [`Node::candidates`], or a certificate.
-    pub(crate) fn identity(
-        &self,
+    /// Checks that a client may still be connected with the `key` that it has proven, and sees to
+    /// another check when that ends. `Err`: why not.
+    pub(super) fn check_identity(
         cx: &mut Context,
-        proven: &Proven,
-        auth: Auth,
-    ) -> (Identity, Option<u32>) {
-        let access = cx.config.access_token.all().nth(proven.token / 2).map(MacKey::fingerprint);
-        let Ok(name) = PrincipalName::parse(&proven.principal) else {
-            return (Identity::Root, access);
-        };
-        if auth == Auth::Certificate {
-            return (Identity::Named(name, None), None);
+        identity: &Identity,
+        key: &PublicKey,
+    ) -> Result<(), &'static str> {
+        let is_enabled = |name| cx.shards.principal(name).is_some_and(|it| it.enabled);
+        let member = cx.roster().contents.members.get(identity.as_str());
+        let member = member.filter(|_| identity.name().is_none_or(is_enabled));
+        let member = member.ok_or("the principal was disabled or removed")?;
+        let accepted = accepted_keys(cx, identity.as_str(), member).find(|(it, _)| it == key);
+        if let (_, Some(until)) = accepted.ok_or("the key of the principal was replaced")? {
+            cx.timers.set_by(Timer::Access, cx.now.monotonic + until.since(cx.now.wall));
         }
-        let is_current = proven.token.is_multiple_of(2);
-        let principal = cx.shards.principal(&name).map(|it| (it.generation, it.previous));
-        let generation = match principal.unwrap_or_default() {
-            (_, Some((before, until))) if !is_current => {
-                cx.timers.set_by(Timer::Access, cx.now.monotonic + until.since(cx.now.wall));
-                before
-            }
-            (current, _) => current,
-        };
-        (Identity::Named(name, Some(generation)), access)
-    }
-
-    /// Closes connections whose token is derived from an access token that is no longer valid.
-    pub(crate) fn keys_changed(&mut self, cx: &Context) {
-        let valid: Vec<u32> = cx.config.access_token.all().map(MacKey::fingerprint).collect();
-        let is_out = |access: &u32| !valid.contains(access);
-        let ended: Vec<ConnectionId> = self
-            .connections
-            .iter()
-            .filter(|(_, state)| !state.closing && state.access.as_ref().is_some_and(is_out))
-            .map(|(id, _)| *id)
-            .collect();
-        for id in ended {
-            let message = "the access token from which this token is derived is no longer accepted"
-                .to_owned();
-            self.send(id, 0, &Refused { code: Code::Unauthenticated.number(), message });
-            self.close(id);
-        }
+        Ok(())
     }
 
     /// Rules of a connection. `None`: root, which may do everything.
@@ -490,6 +460,9 @@ impl Clients {
             return Err(Denied { why, ..Denied::rule(Verb::Publish, None) });
         }
         let need = match frame {
+            Frame::Resolve(resolve) if resolve.publishes => {
+                Need::Rule(Verb::Publish, Some(resolve.address.as_str()))
+            }
             Frame::Resolve(resolve) => Need::Any(resolve.address.as_str()),
             Frame::OpenLane(open) => Need::Rule(Verb::Publish, Some(open.lane.address.as_str())),
             // A producer can end what it has begun under a rule that is gone.
@@ -579,7 +552,7 @@ impl Clients {
         cx.actions.push(Action::Audit(seen));
     }
 
-    /// Enforces changed rules and expired tokens on open connections.
+    /// Enforces changed rules and replaced keys on open connections.
     ///
     /// Disabling or removing a principal closes its connections. Removing a rule ends only the
     /// subscriptions that needed it.
@@ -587,32 +560,13 @@ impl Clients {
         let (mut ended, mut unsubscribed) = (Vec::new(), Vec::new());
         let has_new_rules = self.principals.take_new_rules(&cx.shards);
         for (id, state) in &self.connections {
-            let Some(Identity::Named(name, generation)) = &state.identity else { continue };
-            if state.closing {
+            let proven = state.identity.as_ref().zip(state.key.as_ref()).filter(|_| !state.closing);
+            let Some((identity, key)) = proven else { continue };
+            if let Err(why) = Self::check_identity(cx, identity, key) {
+                ended.push((*id, Code::Unauthenticated, why));
                 continue;
             }
-            let principal = cx.shards.principal(name).filter(|principal| principal.enabled);
-            let Some(principal) = principal else {
-                ended.push((*id, Code::Unauthenticated, "the principal was disabled or removed"));
-                continue;
-            };
-            if let Some(generation) = generation
-                && *generation != principal.generation
-            {
-                let until = principal
-                    .previous
-                    .filter(|(before, _)| before == generation)
-                    .map(|(_, until)| until);
-                let Some(until) = until.filter(|until| cx.now.wall < *until) else {
-                    ended.push((
-                        *id,
-                        Code::Unauthenticated,
-                        "the token of the principal was replaced",
-                    ));
-                    continue;
-                };
-                cx.timers.set_by(Timer::Access, cx.now.monotonic + until.since(cx.now.wall));
-            }
+            let Some(name) = identity.name() else { continue };
             // Any principal can change the catalog, which must not cost a walk over these.
             let doubtful = has_new_rules.contains(name).then(|| state.subscriptions.values());
             let doubtful = doubtful.into_iter().flatten();

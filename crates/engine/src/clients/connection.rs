@@ -11,10 +11,11 @@ use swarmmq_protocol::{
         self, Availability, Body, CloseLane, FrameError, FrameHeader, FrameKind, GoAway, OpenLane,
         Pong, Publish, Refused, Response as Reply, Skip,
     },
-    handshake::{HandshakeError, ServerHandshake},
+    handshake::{self, ChannelBinding, HandshakeError, ServerHandshake},
     id::{Address, ShardId},
+    key_pair::PublicKey,
     limits::{PLAINTEXT_BYTES_DEFAULT, sealed_bytes_max},
-    principal::Source,
+    principal::{PrincipalName, Source},
 };
 
 use swarmmq_queues::{bug::Bug, event::Event, outcome::Outcome, producers::Opening};
@@ -41,9 +42,9 @@ use crate::{
 /// Limit for the open operations of one connection, and separately for its peeks.
 pub(super) const OPEN_REQUESTS_MAX: usize = 256;
 
-/// Message that replaces the exact error after too many wrong tokens from one source address.
+/// Message that replaces the exact error after too many wrong keys from one source address.
 const THROTTLED: &str =
-    "the token is wrong, and too many such attempts came from this address: use the right keyring";
+    "the key is wrong, and too many such attempts came from this address: use the right keyring";
 
 /// What a request holds for each byte of its frame: decoded, on its way to a leader, and there.
 const REQUEST_COPIES: u64 = 8;
@@ -89,8 +90,10 @@ pub(crate) struct Connection {
     /// Principal named by the certificate that the client has shown. It has also proven to have the
     /// key.
     certificate: Option<String>,
-    /// Fingerprint of the access token that the client's token is derived from.
-    pub(crate) access: Option<u32>,
+    /// The key that the client has proven.
+    pub(crate) key: Option<PublicKey>,
+    /// The client has said that it sends no messages.
+    pub(crate) only_administrates: bool,
     /// Identity, once authenticated.
     pub(crate) identity: Option<Identity>,
     /// That of its principal.
@@ -142,10 +145,18 @@ impl Connection {
 }
 
 impl Clients {
-    /// The client has shown a certificate for principal `name` and proven to have its key.
-    pub(crate) fn certified(&mut self, connection: ConnectionId, name: String) {
-        if let Some(state) = self.connections.get_mut(&connection) {
-            state.certificate = Some(name);
+    /// The TLS handshake is complete, with a `certificate` for this principal.
+    pub(crate) fn secured(
+        &mut self,
+        connection: ConnectionId,
+        binding: ChannelBinding,
+        certificate: Option<String>,
+    ) {
+        if let Some(state) = self.connections.get_mut(&connection)
+            && let ConnectionState::Handshake(handshake) = &mut state.stage
+        {
+            handshake.bind(binding);
+            state.certificate = certificate;
         }
     }
 
@@ -219,7 +230,8 @@ impl Clients {
                 takes_slot: false,
                 message_bytes_max: 0,
                 certificate: None,
-                access: None,
+                key: None,
+                only_administrates: false,
                 identity: None,
                 account: self.principals.root.clone(),
                 out: BytesMut::new(),
@@ -270,10 +282,9 @@ impl Clients {
             return;
         };
         let mut out = BytesMut::new();
-        let (purpose, auth, certificate) =
-            (handshake.purpose(), handshake.auth(), certificate.as_deref());
+        let (purpose, certificate) = (handshake.purpose(), certificate.as_deref());
         let find = |name: &str| {
-            let mut known = self.candidates(cx, name, auth, certificate);
+            let mut known = self.candidates(cx, name, certificate);
             known.not_now = known.not_now.or_else(|| self.connection_slots.refusal(purpose));
             known
         };
@@ -281,8 +292,7 @@ impl Clients {
             handshake.set_availability(cx.availability.clone());
         }
         let mut result = handshake.frame(cx.now.wall, header, body, &find, &mut out);
-        if result == Err(HandshakeError::WrongToken) && self.guard.failed(cx.now.monotonic, source)
-        {
+        if result == Err(HandshakeError::WrongKey) && self.guard.failed(cx.now.monotonic, source) {
             out.clear();
             let refused = Refused { code: Code::Throttled.number(), message: THROTTLED.to_owned() };
             frame::encode(&refused, 0, &mut out);
@@ -297,12 +307,15 @@ impl Clients {
                 state.stage = ConnectionState::Ready;
                 state.message_bytes_max = handshake.message_bytes_max();
                 state.takes_slot = self.connection_slots.take(purpose);
-                let (identity, access) = self.identity(cx, &proven, handshake.auth());
+                state.only_administrates = purpose == handshake::Purpose::Administration;
+                let identity =
+                    PrincipalName::parse(&proven.principal).map_or(Identity::Root, Identity::Named);
+                Self::check_identity(cx, &identity, &proven.key).expect("it was a candidate");
                 if let Some(name) = identity.name() {
                     self.principal_connected(connection, &name.clone());
                 }
                 let state = self.connections.get_mut(&connection).expect("looked up above");
-                (state.identity, state.access) = (Some(identity), access);
+                (state.identity, state.key) = (Some(identity), Some(proven.key));
                 // The welcome has told the client why.
                 state.closing |= state.takes_slot && cx.generations.is_fenced();
                 if !handshake.carried().is_empty() {
@@ -335,6 +348,7 @@ impl Clients {
             self.peeks.abandon(connection);
         }
         self.leader_watchers.unwatch(connection);
+        self.key_watchers.unwatch(connection);
         if gone.operations > 0 {
             cx.actions.push(Action::Abandon(connection));
         }
@@ -486,6 +500,7 @@ impl Clients {
                 self.operate(cx, open, OperationRequest::Admin(admin.0));
             }
             Frame::WatchLeaders(_) => self.watch_leaders(cx, connection, request),
+            Frame::WatchKeys(frame) => self.watch_keys(cx, connection, frame),
             Frame::Ping(_) => self.send(connection, request, &Pong),
             Frame::Pong(_) => {}
             Frame::Latencies(latencies) => {
@@ -567,13 +582,22 @@ fn holds_nothing(kind: FrameKind) -> bool {
     use FrameKind::*;
     matches!(
         kind,
-        Unsubscribe | Credit | Begun | CancelPull | Ping | Pong | Latencies | WatchLeaders
+        Unsubscribe
+            | Credit
+            | Begun
+            | CancelPull
+            | Ping
+            | Pong
+            | Latencies
+            | WatchLeaders
+            | WatchKeys
     )
 }
 
 /// Whether a connection that only administrates may send frames of this kind.
 fn is_for_administration(kind: FrameKind) -> bool {
-    matches!(kind, FrameKind::Admin | FrameKind::Ping | FrameKind::Pong | FrameKind::WatchLeaders)
+    use FrameKind::*;
+    matches!(kind, Admin | Ping | Pong | WatchLeaders | WatchKeys)
 }
 
 /// Whether frames of this kind count against [`REQUESTS_PER_SECOND`]. Publishes have rates of their
@@ -615,5 +639,6 @@ pub(crate) fn is_for_node(kind: FrameKind) -> bool {
             | FrameKind::Pong
             | FrameKind::Latencies
             | FrameKind::WatchLeaders
+            | FrameKind::WatchKeys
     )
 }

@@ -5,6 +5,7 @@ pub(crate) mod confirmations;
 mod connection;
 mod connection_slots;
 mod consumer_info;
+mod keys;
 mod leader_watchers;
 mod named_producers;
 mod peeks;
@@ -60,6 +61,7 @@ pub(crate) struct Clients {
     /// Usage of principals, for their quotas.
     principals: PrincipalUsage,
     leader_watchers: LeaderWatchers,
+    key_watchers: keys::KeyWatchers,
     /// Index of the cluster shard up to which changes of principals have been enforced.
     access_seen: u64,
     /// Latest removal for which subscriptions were checked.
@@ -124,6 +126,7 @@ impl Clients {
             self.follow_moves(cx);
             self.pulls.follow_moves(cx);
         }
+        self.announce_keys(cx);
     }
 
     /// Takes the settings of latencies, and tells clients the policies.

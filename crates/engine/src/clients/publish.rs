@@ -93,7 +93,10 @@ impl Clients {
         }
         let is_allowed = self.may_publish(cx, connection, lane.address.as_str())
             && self.may_be(connection, lane.producer);
-        if is_allowed { Ok((index, reserved)) } else { Err(Code::NotAllowed) }
+        if !is_allowed {
+            return Err(Code::NotAllowed);
+        }
+        self.check_key(cx, connection, frame.batch.head()).map(|()| (index, reserved))
     }
 
     /// The outcomes of the `count` messages of a frame, which are also added to the totals.

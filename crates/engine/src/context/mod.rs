@@ -12,10 +12,12 @@ pub(crate) mod timers;
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use swarmmq_admin::roster::Roster;
 use swarmmq_admin::{overrides::Subject, settings::ClusterSettings};
 use swarmmq_protocol::{
     error::Code,
     frame::Availability,
+    id::KeyId,
     id::{NodeId, ShardId},
     split_mix::mix,
     time::{Instant, WallTime},
@@ -85,6 +87,18 @@ impl Context {
     /// Number of this node.
     pub(crate) fn me(&self) -> NodeId {
         self.config.node
+    }
+
+    /// The roster in force. One that another master key has signed does not count (promise P12).
+    pub(crate) fn roster(&self) -> &Roster {
+        let (first, stored) = (&*self.config.first_roster, &self.shards.catalog().access.roster);
+        stored.as_ref().filter(|stored| stored.master == first.master).unwrap_or(first)
+    }
+
+    /// Whether a key epoch has ended at least `overlaps` times `keys.overlap` ago.
+    pub(crate) fn has_ended(&self, id: KeyId, overlaps: u32) -> bool {
+        let ended_at = self.shards.catalog().access.ended_keys.get(&id);
+        ended_at.is_some_and(|at| self.now.wall.since(*at) >= self.settings.key_overlap * overlaps)
     }
 
     /// Sends the response to a request for a shard. `class`: of its packet, if it needs one.

@@ -34,8 +34,10 @@ timers! {
     Pulls,
     /// Peeks that have waited for the bytes of others.
     Peeks,
-    /// The end of a replaced token.
+    /// The end of a replaced key of a principal.
     Access,
+    /// The search for key epochs that no message needs any more.
+    UnusedKeys,
     /// Nodes that have not responded to a survey.
     Surveys,
     /// The same for a forced recovery.

@@ -236,15 +236,15 @@ impl Actions {
 pub(crate) enum Identity {
     /// The built-in principal for operators. It may do everything.
     Root,
-    /// A principal, with the generation of its token. `None`: it used a certificate.
-    Named(PrincipalName, Option<u64>),
+    /// Another one.
+    Named(PrincipalName),
 }
 
 impl Identity {
     pub(crate) fn as_str(&self) -> &str {
         match self {
             Self::Root => ROOT,
-            Self::Named(name, _) => name.as_str(),
+            Self::Named(name) => name.as_str(),
         }
     }
 
@@ -252,7 +252,7 @@ impl Identity {
     pub(crate) fn name(&self) -> Option<&PrincipalName> {
         match self {
             Self::Root => None,
-            Self::Named(name, _) => Some(name),
+            Self::Named(name) => Some(name),
         }
     }
 }

@@ -3,15 +3,19 @@
 //!
 //! Also its configuration. The code that carries out the effects is not here.
 
+use std::sync::Arc;
+
 use std::{collections::BTreeSet, net::IpAddr, time::Duration};
 
 use bytes::{Bytes, BytesMut};
+use swarmmq_admin::roster::Roster;
 use swarmmq_admin::{format::Formats, history, status::Problem};
 use swarmmq_protocol::{
     error::Code,
+    handshake::ChannelBinding,
     id::{ClusterId, MessageId, NodeId, ShardId, Zone},
+    key_pair::PrivateKey,
     mac::DualKey,
-    node_key::NodeSecret,
     principal::Source,
     time::WallTime,
 };
@@ -71,8 +75,10 @@ pub struct Config {
     pub weight: u16,
     /// Number of data shards that the cluster was created with. The catalog has those added since.
     pub shard_count: u32,
-    /// Access token: credential of root. The tokens of all other principals are derived from it.
-    pub access_token: DualKey,
+    /// The roster that the cluster begins with. Only those of its master key count.
+    pub first_roster: Arc<Roster>,
+    /// From which the key of backups is derived.
+    pub backup_key: DualKey,
     /// Admission key: verifies sealed messages without being able to open them.
     pub admission_key: DualKey,
     /// Bytes of one log segment.
@@ -80,7 +86,7 @@ pub struct Config {
     /// Payload bytes cached in memory, so that deliveries need no disk read.
     pub cache_bytes_max: usize,
     /// Private keys of the node. Other nodes know it by the public half.
-    pub secret: NodeSecret,
+    pub secret: PrivateKey,
     /// Secret shared by all nodes of the cluster. The keys of their datagrams are derived from it.
     pub cluster_secret: DualKey,
     /// Free bytes on the disk below which publishes are refused.
@@ -129,18 +135,19 @@ pub enum Input {
         /// Source address of the client.
         source: Source,
     },
-    /// A client has shown a certificate and proven to have its key. Comes before the client's first
-    /// frame.
-    Certified {
+    /// The TLS handshake with a client is complete. Comes before the client's first frame.
+    Secured {
         /// Connection of the client.
         connection: ConnectionId,
-        /// Principal that the certificate names.
-        name: String,
+        /// Names its TLS session.
+        binding: ChannelBinding,
+        /// Principal that its certificate names, if it has shown one.
+        certificate: Option<String>,
     },
     /// Replaces the keys of the configuration.
     Keys {
-        /// See [`Config::access_token`].
-        access_token: DualKey,
+        /// See [`Config::backup_key`].
+        backup_key: DualKey,
         /// See [`Config::admission_key`].
         admission_key: DualKey,
         /// See [`Config::cluster_secret`].

@@ -285,6 +285,10 @@ variants! {
         Explanation(NodeId) = 1,
         /// Consumers of this group that are connected to the node.
         Consumers(Address, GroupName) = 2,
+        /// Which of its clients seal with the keys of the roster of this version.
+        Confirmations(u64) = 3,
+        /// Ended key epochs of which it neither stores nor accepts a message.
+        UnusedKeys = 4,
     }
 }
 

@@ -6,15 +6,18 @@ use swarmmq_admin::{
     format::Formats,
     group::{GroupRequest, Lifetime},
     overrides::{OverrideChange, Subject},
+    roster::{Member, Members},
     settings::Setting,
 };
 use swarmmq_catalog::{
     access::{AccessEvent, Ticket},
     event::CatalogEvent,
 };
+use swarmmq_codec::Field;
 use swarmmq_protocol::{
+    envelope::Head,
     frame::{CloseLane, Peek, Refused},
-    mac::{DualKey, principal_token},
+    mac::DualKey,
     principal::PrincipalName,
 };
 
@@ -51,7 +54,7 @@ fn admin(request: AccessRequest) -> Frame {
     Frame::Admin(Admin(AdminRequest::Access(request)))
 }
 
-/// Adds a principal as root. Returns the generation of its token.
+/// Adds a principal as root. Returns the number of its key.
 pub(super) fn add(
     world: &mut World,
     root: ConnectionId,
@@ -59,29 +62,48 @@ pub(super) fn add(
     allow: &[&str],
     quotas: &[(Quota, u64)],
 ) -> u64 {
-    let (name, rules, quotas) = (name(who), rules(allow), QuotaChanges(quotas.to_vec()));
-    match world.request(root, &admin(AccessRequest::Add { name, rules, quotas })) {
-        Frame::AdminReply(reply) => match reply.0 {
-            AdminResponse::Generation(generation) => generation,
-            other => panic!("{other:?}"),
-        },
-        other => panic!("{other:?}"),
-    }
+    let member = Member::new(credential(who, 1).key.public(), rules(allow));
+    let roster = next_roster(world, |all| _ = all.insert(who.into(), member)).to_bytes();
+    let (overlap, quotas) = (Duration::ZERO, vec![(name(who), QuotaChanges(quotas.to_vec()))]);
+    change(world, root, AccessRequest::SetRoster { roster, overlap, quotas });
+    1
+}
+
+fn next_roster(world: &World, edit: impl FnOnce(&mut Members)) -> Roster {
+    let old = world.node.context.roster();
+    let mut members = old.contents.members.clone();
+    edit(&mut members);
+    Roster::sample(old.version() + 1, root_credential().key.public(), members)
+}
+
+fn set_roster(roster: &Roster, overlap: Duration) -> AccessRequest {
+    AccessRequest::SetRoster { roster: roster.to_bytes(), overlap, quotas: Vec::new() }
+}
+
+/// The request that changes the principal `p`.
+fn edit(world: &World, overlap: Duration, edit: impl FnOnce(&mut Member)) -> AccessRequest {
+    set_roster(&next_roster(world, |all| edit(all.get_mut("p").unwrap())), overlap)
+}
+
+fn set_rules(world: &mut World, root: ConnectionId, texts: &[&str]) {
+    change(world, root, edit(world, Duration::ZERO, |it| it.rules = rules(texts)));
+}
+
+/// Gives `p` the key with this number.
+fn rotate(world: &mut World, root: ConnectionId, generation: u64, overlap: Duration) {
+    let key = credential("p", generation).key.public();
+    let request = edit(world, overlap, |it| (it.key, it.previous_key) = (key, Some(it.key)));
+    change(world, root, request);
 }
 
 fn change(world: &mut World, root: ConnectionId, request: AccessRequest) {
     assert_eq!(world.request(root, &admin(request)), Frame::Response(Response::ok()));
 }
 
-fn token(who: &str, generation: u64) -> MacKey {
-    MacKey::new(*principal_token(&MacKey::new([1; 32]), ClusterId(5), who, generation))
-}
-
-/// Connects and authenticates as `who`. `Err`: the refusal.
+/// Connects and authenticates. `Err`: the refusal.
 fn enter(
     world: &mut World,
-    who: &str,
-    token: MacKey,
+    credential: Credential,
     source: Source,
 ) -> Result<ConnectionId, Refused> {
     let connection = ConnectionId(world.next_connection);
@@ -90,7 +112,7 @@ fn enter(
     world.node.handle(world.now, Input::Connected { connection, nonce: [3; 32], source });
     world.run();
     let mut out = BytesMut::new();
-    let handshake = ClientHandshake::start(token, who, [4; 32], &mut out);
+    let handshake = ClientHandshake::start(credential, [4; 32], &mut out);
     shake(world, connection, handshake, out)
 }
 
@@ -120,7 +142,7 @@ fn shake(
 }
 
 pub(super) fn enter_as(world: &mut World, who: &str, generation: u64) -> ConnectionId {
-    enter(world, who, token(who, generation), ELSEWHERE).unwrap()
+    enter(world, credential(who, generation), ELSEWHERE).unwrap()
 }
 
 pub(super) fn code(frame: &Frame) -> Option<Code> {
@@ -136,7 +158,14 @@ pub(super) fn code(frame: &Frame) -> Option<Code> {
 
 fn resolve(address: &str, create: bool) -> Frame {
     let address = Address::parse(address).unwrap();
-    Frame::Resolve(Resolve { address, create, order: None, outdated: 0, deadline: DEADLINE })
+    Frame::Resolve(Resolve {
+        address,
+        create,
+        order: None,
+        publishes: false,
+        outdated: 0,
+        deadline: DEADLINE,
+    })
 }
 
 fn peek(address: &str) -> Frame {
@@ -175,10 +204,10 @@ fn requests_about_all() -> Vec<AdminRequest> {
         AdminRequest::NodeDrain { node: NodeId(1), draining: false },
         AdminRequest::Routes,
         AdminRequest::Access(AccessRequest::List),
-        AdminRequest::Access(AccessRequest::Change {
+        AdminRequest::Access(AccessRequest::GetRoster),
+        AdminRequest::Access(AccessRequest::Bound {
             name: name("p"),
-            granted: rules(&["admin:*"]),
-            revoked: Rules::default(),
+            quotas: QuotaChanges::default(),
         }),
     ]
 }
@@ -290,14 +319,12 @@ fn a_subscription_needs_the_rule_to_settle_and_ends_with_it() {
     assert_eq!(code(&world.request(p, &join)), Some(Code::NotAllowed));
     assert_eq!(world.deliveries(p), []);
 
-    let (settle_rule, none) = (|| rules(&["settle:shop"]), Rules::default);
-    let changed = |granted, revoked| AccessRequest::Change { name: name("p"), granted, revoked };
-    change(&mut world, root, changed(settle_rule(), none()));
+    set_rules(&mut world, root, &["consume:shop", "settle:shop"]);
     assert!(matches!(world.request(p, &join), Frame::Subscribed(_)));
     let items = world.deliveries(p);
     assert_eq!((items.len(), items[0].attempt), (1, Attempt(1)));
 
-    change(&mut world, root, changed(none(), settle_rule()));
+    set_rules(&mut world, root, &["consume:shop"]);
     let inbox = world.take(p);
     let [(_, Frame::SubscriptionEnded(ended))] = &inbox[..] else { panic!("{inbox:?}") };
     assert_eq!(ended.code, Code::NotAllowed.number());
@@ -331,10 +358,9 @@ fn first_use_creates_an_address_or_group_only_with_an_admin_rule_or_a_quota() {
         code(&world.request(p, &subscribe("shop.a", "newer", 2, 1, vec![]))),
         Some(Code::Quota)
     );
-    let (granted, revoked) = (rules(&["admin:shop"]), Rules::default());
     let quotas = QuotaChanges(vec![(Quota::Addresses, 0), (Quota::Groups, 0)]);
     change(&mut world, root, AccessRequest::Bound { name: name("p"), quotas });
-    change(&mut world, root, AccessRequest::Change { name: name("p"), granted, revoked });
+    set_rules(&mut world, root, &["use:shop", "admin:shop"]);
     assert!(
         matches!(world.request(p, &resolve("shop.newer", true)), Frame::Resolved(_)),
         "it administrates"
@@ -404,42 +430,79 @@ fn creating_what_exists_is_not_in_the_audit_log() {
 }
 
 #[test]
-fn unknown_and_disabled_principals_and_wrong_tokens_get_the_same_refusal() {
+fn unknown_and_disabled_principals_and_wrong_keys_get_the_same_refusal() {
     let (mut world, root) = shop();
     let generation = add(&mut world, root, "p", &[], &[]);
-    let wrong = enter(&mut world, "p", token("p", generation + 1), ELSEWHERE).unwrap_err();
-    let unknown = enter(&mut world, "nobody", token("nobody", 1), ELSEWHERE).unwrap_err();
-    let guessed = enter(&mut world, "nobody", token("nobody", 0), Source([1; 16])).unwrap_err();
+    let wrong = enter(&mut world, credential("p", generation + 1), ELSEWHERE).unwrap_err();
+    let unknown = enter(&mut world, credential("nobody", 1), ELSEWHERE).unwrap_err();
+    let guessed = enter(&mut world, credential("nobody", 0), Source([1; 16])).unwrap_err();
     change(&mut world, root, AccessRequest::Enable { name: name("p"), enabled: false });
-    let disabled = enter(&mut world, "p", token("p", generation), ELSEWHERE).unwrap_err();
+    let disabled = enter(&mut world, credential("p", generation), ELSEWHERE).unwrap_err();
     assert_eq!(wrong.code, Code::Unauthenticated.number());
     assert!([unknown, guessed, disabled].iter().all(|refused| *refused == wrong));
     change(&mut world, root, AccessRequest::Enable { name: name("p"), enabled: true });
     enter_as(&mut world, "p", generation);
-    // Neither the token of another principal nor root's token authenticates `p`.
-    for (who, key) in [("p", MacKey::new([1; 32])), (ROOT, token("p", generation))] {
-        assert!(enter(&mut world, who, key, Source([2; 16])).is_err(), "{who}");
+    for (who, other) in [("p", root_credential()), (ROOT, credential("p", generation))] {
+        let stolen = Credential { principal: who.into(), ..other };
+        assert!(enter(&mut world, stolen, Source([2; 16])).is_err(), "{who}");
     }
-    // The name that clients used before principals existed still means root.
+}
+
+#[test]
+fn no_secret_of_a_node_makes_a_client_but_the_master_key_is_root() {
+    let mut world = World::new();
+    for (source, secret) in [1, 2, 3, b'm'].into_iter().enumerate() {
+        let credential = Credential { key: PrivateKey::new([secret; 32]), ..root_credential() };
+        let result = enter(&mut world, credential, Source([source as u8; 16]));
+        assert_eq!(result.is_ok(), secret == b'm', "{secret}");
+    }
+}
+
+#[test]
+fn a_roster_that_the_master_key_has_not_signed_is_refused() {
+    let (mut world, root) = shop();
+    let mut changed = next_roster(&world, |_| ());
+    changed.contents.members.insert("eve".into(), Member::root(credential("eve", 1).key.public()));
+    let foreign = Roster::signed(&root_credential().key, changed.contents.clone());
+    for roster in [changed, foreign] {
+        let response = world.request(root, &admin(set_roster(&roster, Duration::ZERO)));
+        assert_eq!(code(&response), Some(Code::Forged));
+    }
+}
+
+#[test]
+fn a_batch_needs_a_key_epoch_of_its_own_sender() {
+    let (mut world, root) = shop();
+    add(&mut world, root, "p", &["use:shop"], &[]);
+    let (p, mut sender) = (enter_as(&mut world, "p", 1), Sender::of("p", 1));
+    sender.publish(&mut world, p, "shop.a", &[None], 10);
+    let shard = sender.shard("shop.a", None, false);
+    let (own, epoch) =
+        (sender.seal(shard, "shop.a", None, 2, 10), swarmmq_protocol::id::KeyId::new);
+    for (key_id, refusal) in [
+        (samples::key_id(ProducerId(0)), Code::NotAllowed),
+        (epoch(1, 5), Code::KeyEnded),
+        (epoch(9, 5), Code::Busy),
+    ] {
+        let head = Head { key_id, ..Head::clone(own.head()) };
+        let batch = Batch::new(head.into(), own.bytes().clone()).unwrap();
+        assert_eq!(code(&world.request(p, &publish(shard, [batch]))), Some(refusal));
+    }
 }
 
 #[test]
 fn disabling_a_principal_closes_its_connections_and_revoking_a_rule_only_subscriptions() {
-    for end in [
-        AccessRequest::Enable { name: name("p"), enabled: false },
-        AccessRequest::Remove { name: name("p") },
-        AccessRequest::Change {
-            name: name("p"),
-            granted: Rules::default(),
-            revoked: rules(&["consume:shop"]),
-        },
-    ] {
+    for (removes, shrinks) in [(false, false), (true, false), (false, true)] {
         let (mut world, root) = shop();
         let generation = add(&mut world, root, "p", &["use:shop"], &[]);
         let p = enter_as(&mut world, "p", generation);
         world.request(p, &subscribe("shop.a", "g", 1, 0, vec![]));
         let idle = enter_as(&mut world, "p", generation);
-        let shrinks = matches!(end, AccessRequest::Change { .. });
+        let end = match (removes, shrinks) {
+            (true, _) => set_roster(&next_roster(&world, Members::clear), Duration::ZERO),
+            (_, true) => edit(&world, Duration::ZERO, |it| it.rules = rules(&["publish:shop"])),
+            _ => AccessRequest::Enable { name: name("p"), enabled: false },
+        };
         change(&mut world, root, end);
         assert!(!world.closed.contains(&root));
         assert_eq!([p, idle].map(|client| world.closed.contains(&client)), [!shrinks; 2]);
@@ -453,14 +516,12 @@ fn disabling_a_principal_closes_its_connections_and_revoking_a_rule_only_subscri
 }
 
 #[test]
-fn a_rotated_token_stays_valid_until_its_overlap_ends() {
+fn a_rotated_key_stays_valid_until_its_overlap_ends() {
     let (mut world, root) = shop();
     let old = add(&mut world, root, "p", &[], &[]);
     let before = enter_as(&mut world, "p", old);
     let overlap = Duration::from_secs(60);
-    let response = world.request(root, &admin(AccessRequest::Rotate { name: name("p"), overlap }));
-    let Frame::AdminReply(reply) = response else { panic!("{response:?}") };
-    assert_eq!(reply.0, AdminResponse::Generation(old + 1));
+    rotate(&mut world, root, old + 1, overlap);
     let between = enter_as(&mut world, "p", old);
     let after = enter_as(&mut world, "p", old + 1);
     world.pass(Duration::from_secs(59));
@@ -471,9 +532,9 @@ fn a_rotated_token_stays_valid_until_its_overlap_ends() {
             && world.closed.contains(&between)
             && !world.closed.contains(&after)
     );
-    assert!(enter(&mut world, "p", token("p", old), ELSEWHERE).is_err());
-    // Without an overlap the old token ends at once, for example because it was stolen.
-    world.request(root, &admin(AccessRequest::Rotate { name: name("p"), overlap: Duration::ZERO }));
+    assert!(enter(&mut world, credential("p", old), ELSEWHERE).is_err());
+    // Without an overlap the old key ends at once, for example because it was stolen.
+    rotate(&mut world, root, old + 2, Duration::ZERO);
     assert!(world.closed.contains(&after));
 }
 
@@ -482,7 +543,7 @@ fn the_overlap_also_ends_if_no_client_was_connected_at_the_rotation() {
     let (mut world, root) = shop();
     let old = add(&mut world, root, "p", &[], &[]);
     let overlap = Duration::from_secs(60);
-    world.request(root, &admin(AccessRequest::Rotate { name: name("p"), overlap }));
+    rotate(&mut world, root, old + 1, overlap);
     let late = enter_as(&mut world, "p", old);
     world.pass(overlap + Duration::from_secs(1));
     assert!(world.closed.contains(&late));
@@ -509,7 +570,7 @@ fn connections_and_producers_over_quota_are_refused_until_others_end() {
     let quotas = [(Quota::Connections, 2), (Quota::Producers, 1)];
     let generation = add(&mut world, root, "p", &["publish:shop"], &quotas);
     let (one, two) = (enter_as(&mut world, "p", generation), enter_as(&mut world, "p", generation));
-    let third = enter(&mut world, "p", token("p", generation), ELSEWHERE).unwrap_err();
+    let third = enter(&mut world, credential("p", generation), ELSEWHERE).unwrap_err();
     assert_eq!(third.code, Code::Quota.number());
 
     let (first, second) = (Sender::of("p", 7), Sender::of("p", 8));
@@ -550,11 +611,11 @@ fn publishes_over_the_in_flight_quota_are_refused_until_earlier_ones_are_answere
 }
 
 #[test]
-fn wrong_tokens_are_throttled_and_a_valid_one_from_the_same_address_is_accepted() {
+fn wrong_keys_are_throttled_and_a_valid_one_from_the_same_address_is_accepted() {
     let (mut world, root) = shop();
     let generation = add(&mut world, root, "p", &[], &[]);
     let guess = |world: &mut World, source| {
-        let refused = enter(world, ROOT, MacKey::new([99; 32]), source).unwrap_err();
+        let refused = enter(world, credential(ROOT, 99), source).unwrap_err();
         Code::from_number(refused.code).unwrap()
     };
     for _ in 0..5 {
@@ -578,15 +639,18 @@ fn wrong_tokens_are_throttled_and_a_valid_one_from_the_same_address_is_accepted(
             world.inboxes.insert(connection, (FrameReader::new(), VecDeque::new()));
             world.node.handle(world.now, Input::Connected { connection, nonce: [3; 32], source });
             let mut out = BytesMut::new();
-            ClientHandshake::start(MacKey::new([99; 32]), ROOT, [4; 32], &mut out);
+            ClientHandshake::start(credential(ROOT, 99), [4; 32], &mut out);
             world.deliver_bytes(connection, &mut out);
             connection
         })
         .collect();
     for connection in open {
         let mut proof = BytesMut::new();
-        let frame =
-            swarmmq_protocol::frame::ClientProof { proof: [0; 32], generations: Vec::new() };
+        let frame = swarmmq_protocol::frame::ClientProof {
+            signature: [0; 64],
+            admission: 0,
+            generations: Vec::new(),
+        };
         swarmmq_protocol::frame::encode(&frame, 0, &mut proof);
         world.deliver_bytes(connection, &mut proof);
         let last = world.take(connection).pop().unwrap().1;
@@ -605,7 +669,7 @@ fn the_audit_log_has_refusals_and_changes_with_principal_and_source_address() {
     for _ in 0..100 {
         world.request(p, &peek("shop.a"));
     }
-    enter(&mut world, "p", token("p", 77), ELSEWHERE).unwrap_err();
+    enter(&mut world, credential("p", 77), ELSEWHERE).unwrap_err();
     let remove =
         AdminRequest::AddressRemove { address: Address::parse("else").unwrap(), dry_run: false };
     world.request(root, &Frame::Admin(Admin(remove)));
@@ -828,10 +892,10 @@ fn the_open_join_setting_allows_and_forbids_joining_without_a_token() {
     assert!(all.contains(&("cluster.open_join".to_owned(), "true".to_owned())));
 }
 
-/// Like [`enter`], with the certificate of `shown` instead of a token.
+/// Like [`enter`], with the certificate of `shown`.
 fn enter_certified(
     world: &mut World,
-    who: &str,
+    (who, generation): (&str, u64),
     shown: Option<&str>,
 ) -> Result<ConnectionId, Refused> {
     let connection = ConnectionId(world.next_connection);
@@ -839,87 +903,37 @@ fn enter_certified(
     world.inboxes.insert(connection, (FrameReader::new(), VecDeque::new()));
     let source = ELSEWHERE;
     world.node.handle(world.now, Input::Connected { connection, nonce: [3; 32], source });
-    if let Some(name) = shown {
-        world.node.handle(world.now, Input::Certified { connection, name: name.to_owned() });
-    }
+    let (binding, certificate) = (Default::default(), shown.map(str::to_owned));
+    world.node.handle(world.now, Input::Secured { connection, binding, certificate });
     let mut out = BytesMut::new();
-    let handshake = ClientHandshake::start_certified(who, [4; 32], &mut out);
+    let handshake = ClientHandshake::start(credential(who, generation), [4; 32], &mut out);
     shake(world, connection, handshake, out)
 }
 
 #[test]
-fn a_certificate_authenticates_only_the_principal_that_it_names() {
-    let mut world = World::new();
-    let root = world.connect();
-    for who in ["billing", "shop"] {
-        add(&mut world, root, who, &["publish:shop"], &[]);
+fn a_principal_with_a_certificate_needs_both_that_and_its_key() {
+    let (mut world, root) = shop();
+    add(&mut world, root, "p", &["publish:shop"], &[]);
+    let request = edit(&world, Duration::ZERO, |it| it.needs_certificate = true);
+    change(&mut world, root, request);
+    assert!(enter_certified(&mut world, ("p", 1), Some("p")).is_ok());
+    for (who, shown) in
+        [(("p", 1), None), (("p", 1), Some("q")), (("p", 2), Some("p")), ((ROOT, 2), Some(ROOT))]
+    {
+        let refused = enter_certified(&mut world, who, shown).unwrap_err();
+        assert_eq!(refused.code, Code::Unauthenticated.number(), "{who:?} with {shown:?}");
     }
-    let refused =
-        |result: Result<ConnectionId, Refused>| Code::from_number(result.unwrap_err().code);
-    let billing = enter_certified(&mut world, "billing", Some("billing")).unwrap();
-    assert!(world.node.is_authenticated(billing));
-    let unknown_clients = [
-        ("shop", Some("billing")),
-        ("billing", None),
-        ("nobody", Some("nobody")),
-        ("root", Some("root")),
-        ("", Some("")),
-    ];
-    for (who, shown) in unknown_clients {
-        world.pass(Duration::from_secs(700));
-        let result = enter_certified(&mut world, who, shown);
-        assert_eq!(refused(result), Some(Code::Unauthenticated), "{who} with {shown:?}");
-    }
-    // The rules of the principal apply.
-    assert_eq!(code(&world.request(billing, &peek("shop"))), Some(Code::NotAllowed));
-    // A new token does not affect connections with a certificate. Disabling the principal closes
-    // them.
-    let rotate = AccessRequest::Rotate { name: name("billing"), overlap: Duration::ZERO };
-    world.request(root, &admin(rotate));
-    assert!(!world.closed.contains(&billing));
-    change(&mut world, root, AccessRequest::Enable { name: name("billing"), enabled: false });
-    assert!(world.closed.contains(&billing));
-    world.pass(Duration::from_secs(700));
-    assert_eq!(
-        refused(enter_certified(&mut world, "billing", Some("billing"))),
-        Some(Code::Unauthenticated)
-    );
 }
 
-/// Replaces the node's keys. Each pair has the key in use and the additional valid key.
-fn keys(world: &mut World, access: (u8, Option<u8>), admission: (u8, Option<u8>)) {
+/// Replaces the node's keys. The pair has the key in use and the additional valid key.
+fn keys(world: &mut World, admission: (u8, Option<u8>)) {
     let key = |byte| MacKey::new([byte; 32]);
     let dual =
         |(current, also): (u8, Option<u8>)| DualKey { current: key(current), also: also.map(key) };
-    let (access_token, admission_key) = (dual(access), dual(admission));
-    let input = Input::Keys { access_token, admission_key, cluster_secret: key(3).into() };
+    let (backup_key, admission_key) = (key(1).into(), dual(admission));
+    let input = Input::Keys { backup_key, admission_key, cluster_secret: key(3).into() };
     world.node.handle(world.now, input);
     world.run();
-}
-
-#[test]
-fn replacing_the_access_token_closes_connections_that_depend_on_the_old_one() {
-    let mut world = World::new();
-    let root = world.connect();
-    let generation = add(&mut world, root, "till", &["publish:shop"], &[]);
-    let till = enter_as(&mut world, "till", generation);
-    let of = |access: u8| {
-        let access = MacKey::new([access; 32]);
-        MacKey::new(*principal_token(&access, ClusterId(5), "till", generation))
-    };
-    keys(&mut world, (1, Some(7)), (2, None));
-    let early = enter(&mut world, "till", of(7), ELSEWHERE).unwrap();
-    let other_root = enter(&mut world, ROOT, MacKey::new([7; 32]), ELSEWHERE).unwrap();
-    keys(&mut world, (7, Some(1)), (2, None));
-    let late = enter(&mut world, "till", of(1), ELSEWHERE).unwrap();
-    let open =
-        |world: &World| [root, till, early, other_root, late].map(|id| !world.closed.contains(&id));
-    assert_eq!(open(&world), [true; 5]);
-    keys(&mut world, (7, None), (2, None));
-    assert_eq!(open(&world), [false, false, true, true, false]);
-    let refused = enter(&mut world, "till", of(1), ELSEWHERE).unwrap_err();
-    assert_eq!(Code::from_number(refused.code), Some(Code::Unauthenticated));
-    assert!(enter(&mut world, "till", of(7), ELSEWHERE).is_ok());
 }
 
 #[test]
@@ -929,10 +943,10 @@ fn after_an_admission_key_is_replaced_messages_with_the_old_one_are_refused() {
     make(&mut world, client, "a", Order::Total);
     let mut sender = Sender::new(1);
     for admission in [(2, None), (2, Some(7)), (7, Some(2))] {
-        keys(&mut world, (1, None), admission);
+        keys(&mut world, admission);
         sender.publish(&mut world, client, "a", &[None], 10);
     }
-    keys(&mut world, (1, None), (7, None));
+    keys(&mut world, (7, None));
     let shard = sender.shard("a", None, false);
     let late = publish(shard, [sender.seal(shard, "a", None, 4, 10)]);
     assert_eq!(code(&world.request(client, &late)), Some(Code::Forged));

@@ -90,7 +90,7 @@ impl Cluster {
             founder: number == 1,
             formats: swarmmq_admin::format::Formats::THIS_BUILD,
             roles,
-            secret: NodeSecret::new([number as u8; 32]),
+            secret: PrivateKey::new([number as u8; 32]),
             seed: 7 + u64::from(number),
             addresses: Addresses { client: format!("client{number}"), ..Addresses::default() },
             cache_bytes_max: 1 << 20,
@@ -352,8 +352,13 @@ impl Cluster {
             .insert(connection, (FrameReader::new(), VecDeque::new()));
         self.input(node, Input::Connected { connection, nonce: [3; 32], source: HERE });
         let mut out = BytesMut::new();
-        let (auth, token) = (handshake::Auth::Token, MacKey::new([1; 32]));
-        let mut handshake = ClientHandshake::begin(purpose, auth, token, ROOT, [4; 32], &mut out);
+        let mut handshake = ClientHandshake::begin(
+            root_credential(),
+            purpose,
+            Default::default(),
+            [4; 32],
+            &mut out,
+        );
         handshake.carry(generations);
         loop {
             self.bytes(node, connection, &mut out);
@@ -512,6 +517,7 @@ fn resolve(address: &str, order: Order) -> Frame {
         address: Address::parse(address).unwrap(),
         create: true,
         order: Some(order),
+        publishes: false,
         outdated: 0,
         deadline: DEADLINE,
     })

@@ -1,23 +1,22 @@
 //! Tests of a node that has reached its limit for client connections.
 
 use swarmmq_admin::frame::AdminReply;
-use swarmmq_protocol::handshake::{Auth, Purpose};
+use swarmmq_protocol::handshake::Purpose;
 
 use super::*;
 
 #[test]
 fn at_the_client_limit_a_node_refuses_clients_reports_it_and_accepts_operators() {
     let (mut world, _) = shop();
-    let access = || MacKey::new([1; 32]);
     world.node.handle(world.now, Input::ConnectionSlots { clients_max: 20 });
     let clients: Vec<ConnectionId> =
-        (1..20).map(|_| enter(&mut world, ROOT, access(), ELSEWHERE).unwrap()).collect();
+        (1..20).map(|_| enter(&mut world, root_credential(), ELSEWHERE).unwrap()).collect();
     let causes = |world: &World| -> Vec<String> {
         world.node.status().problems.into_iter().map(|problem| problem.what).collect()
     };
     let warning = ["node 1 is near its limit of client connections: 20"];
     assert_eq!(causes(&world), warning);
-    let refused = enter(&mut world, ROOT, access(), HERE).unwrap_err();
+    let refused = enter(&mut world, root_credential(), HERE).unwrap_err();
     assert_eq!(refused.code, Code::TooManyConnections.number());
 
     let operator = operate(&mut world);
@@ -40,7 +39,7 @@ fn at_the_client_limit_a_node_refuses_clients_reports_it_and_accepts_operators()
         }
         assert_eq!(causes(&world), left);
     }
-    enter(&mut world, ROOT, access(), HERE).unwrap();
+    enter(&mut world, root_credential(), HERE).unwrap();
 }
 
 /// Connects as root for administration only.
@@ -50,7 +49,7 @@ fn operate(world: &mut World) -> ConnectionId {
     world.inboxes.insert(connection, (FrameReader::new(), VecDeque::new()));
     world.node.handle(world.now, Input::Connected { connection, nonce: [3; 32], source: HERE });
     let mut out = BytesMut::new();
-    let (purpose, token) = (Purpose::Administration, MacKey::new([1; 32]));
-    let handshake = ClientHandshake::begin(purpose, Auth::Token, token, ROOT, [4; 32], &mut out);
+    let (purpose, binding) = (Purpose::Administration, Default::default());
+    let handshake = ClientHandshake::begin(root_credential(), purpose, binding, [4; 32], &mut out);
     shake(world, connection, handshake, out).unwrap()
 }

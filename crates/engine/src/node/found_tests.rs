@@ -108,6 +108,7 @@ fn a_node_that_is_still_catching_up_does_not_report_addresses_as_missing() {
         address: Address::parse("a").unwrap(),
         create: false,
         order: None,
+        publishes: false,
         outdated: 0,
         deadline: DEADLINE,
     };

@@ -198,7 +198,8 @@ fn expected(bytes: &[u8]) -> Option<Taken> {
                 | Frame::Credit(_)
                 | Frame::Begun(_)
                 | Frame::CancelPull(_)
-                | Frame::Latencies(_),
+                | Frame::Latencies(_)
+                | Frame::WatchKeys(_),
             ) => Some(Taken::Open(Vec::new())),
             Ok(
                 Frame::Resolve(_)

@@ -223,12 +223,10 @@ impl Node {
                 self.clients.connected(cx, connection, nonce, source);
             }
             Input::ConnectionSlots { clients_max } => self.clients.set_slots(clients_max),
-            Input::Keys { access_token, admission_key, cluster_secret } => {
+            Input::Keys { backup_key, admission_key, cluster_secret } => {
                 self.peers.overlay_mut().set_secret(cluster_secret.clone());
-                cx.config.access_token = access_token;
-                cx.config.admission_key = admission_key;
+                (cx.config.backup_key, cx.config.admission_key) = (backup_key, admission_key);
                 cx.config.cluster_secret = cluster_secret;
-                self.clients.keys_changed(cx);
             }
             Input::Configured { addresses, zone, weight, cache_bytes_max, reserve_bytes } => {
                 let rest = Config { zone, weight, ..cx.config.clone() };
@@ -238,7 +236,9 @@ impl Node {
                 cx.shards.mark(cx.shards.cluster());
                 self.follow_free_space();
             }
-            Input::Certified { connection, name } => self.clients.certified(connection, name),
+            Input::Secured { connection, binding, certificate } => {
+                self.clients.secured(connection, binding, certificate);
+            }
             Input::PeerRefused { source, node, code } => {
                 self.reports.audit.note(cx.now, Seen::refused_peer(source, node, code));
             }
@@ -424,7 +424,7 @@ impl Node {
                 cx.actions.respond(&client, &AdminReply(report));
             }
             OperationRequest::Admin(AdminRequest::BackupKey) => {
-                let key = swarmmq_protocol::mac::BackupKey::of(&cx.config.access_token.current);
+                let key = swarmmq_protocol::mac::BackupKey::of(&cx.config.backup_key.current);
                 cx.actions.respond(&client, &AdminReply(AdminResponse::BackupKey(key)));
             }
             OperationRequest::Admin(AdminRequest::History(query)) => {
@@ -1034,6 +1034,7 @@ impl Node {
         join::keep_own_entry(&mut self.context);
         self.clients.cluster_changed(&mut self.context);
         self.operations.resume(&mut self.context);
+        self.operations.watch_ended_keys(&mut self.context);
     }
 
     /// Tells clients and other nodes what this flush has changed.

@@ -155,12 +155,12 @@ fn expelled_nodes_confirm_nothing_once_a_client_has_told_one_of_them_also_after_
 fn a_client_cannot_forge_a_generation() {
     let mut cluster = healthy(3);
     let config = cluster.hosts[&NodeId(1)].config.clone();
-    let signed_with = |secret: &NodeSecret| {
+    let signed_with = |secret: &PrivateKey| {
         let expelled = [((NodeId(2), 92), [0; 32])].into();
         let signer = ((config.node, config.incarnation), secret);
         [Generation::sign(config.cluster, signer, 1, expelled, BTreeSet::new())]
     };
-    cluster.connect_as(NodeId(2), Purpose::All, &signed_with(&NodeSecret::new([77; 32])));
+    cluster.connect_as(NodeId(2), Purpose::All, &signed_with(&PrivateKey::new([77; 32])));
     assert!(!cluster.node(NodeId(2)).is_fenced());
     cluster.connect_as(NodeId(2), Purpose::All, &signed_with(&config.secret));
     assert!(cluster.node(NodeId(2)).is_fenced());

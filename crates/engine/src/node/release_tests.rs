@@ -51,9 +51,14 @@ fn a_consumer_that_cannot_take_the_messages_of_an_address_is_refused_by_name() {
         frame.encode(0, &mut bytes);
         bytes.split_off(FRAME_HEADER_BYTES)
     });
-    let hellos = sha256(&[&client, &node]);
-    let proof = config().access_token.current.sign(&[b"swarmmq/auth/client/v1", &hellos]);
-    world.send(connection, &Frame::ClientProof(ClientProof { proof, generations: Vec::new() }));
+    let hellos = sha256(&[&client, &node, &[0; 32]]);
+    let Credential { key, admission, .. } = root_credential();
+    let (signature, admission) =
+        (key.sign("swarmmq/auth/client/v1", &[&hellos]), admission.fingerprint());
+    world.send(
+        connection,
+        &Frame::ClientProof(ClientProof { signature, admission, generations: Vec::new() }),
+    );
     make(&mut world, connection, "videos", Order::Total);
     let response = world.request(connection, &subscribe("videos", "g", 1, 10, Vec::new()));
     let (code, message) = refusal(Some(response));

@@ -584,9 +584,13 @@ fn with_an_old_backlog() -> (Cluster, usize) {
 #[test]
 fn a_backlog_stays_in_place_while_other_messages_pass() {
     let (mut cluster, sent) = with_an_old_backlog();
-    let storage = &cluster.node(NodeId(1)).storage;
+    let node = cluster.node(NodeId(1));
+    let (storage, shards) = (&node.storage, &node.context.shards);
     assert!(storage.segments() < u64::from(storage.writer.active_segment()) / 2);
-    assert!(storage.copies_total < sent as u64 / 8, "{} copies", storage.copies_total);
+    // The backlog has filled the first eight segments. Only half-empty ones at its ends are copied.
+    let live = shards.iter().flat_map(|shard| shard.data().live_segments());
+    let moved: u64 = live.filter(|(segment, _)| **segment > 8).map(|(_, it)| it.messages).sum();
+    assert!(moved < u64::from(SEGMENT) / 1024, "{moved} messages were moved");
     stop_all(&mut cluster);
     start_all(&mut cluster);
     assert_eq!(lacking(&cluster), [""; 0]);

@@ -78,6 +78,7 @@ fn a_session_with_a_reconnect_is_the_recorded_one() {
         address,
         create: true,
         order: None,
+        publishes: false,
         outdated: 0,
         deadline: DEADLINE,
     })]);

@@ -244,7 +244,12 @@ fn unread_replies_stop_the_requests_of_their_requester_and_not_the_responder() {
     let (shard, responder) = (mac::ring(&address, None, SHARDS), Sender::of("eve", 8));
     world.request(eve.connection, &responder.open(shard, replies));
     for sequence in 1..=10 {
-        let reply = publish(shard, [responder.seal(shard, replies, None, sequence, 500)]);
+        let (sealed, key_id) = (
+            responder.seal(shard, replies, None, sequence, 500),
+            samples::key_id(bob.sender.producer),
+        );
+        let head = Head { key_id, ..Head::clone(sealed.head()) };
+        let reply = publish(shard, [Batch::new(head.into(), sealed.bytes().clone()).unwrap()]);
         assert_eq!(code(&world.request(eve.connection, &reply)), None);
     }
     assert_eq!((eve.send(&mut world), bob.send(&mut world)), (None, Some(Code::StorageQuota)));
@@ -254,7 +259,7 @@ fn unread_replies_stop_the_requests_of_their_requester_and_not_the_responder() {
 fn a_principal_without_a_quota_leaves_connections_for_the_others() {
     let (mut world, _, eve, bob) = eve_and_bob(&[]);
     world.node.handle(world.now, Input::ConnectionSlots { clients_max: 22 });
-    let mut connect = || enter(&mut world, "eve", token("eve", eve.generation), ELSEWHERE);
+    let mut connect = || enter(&mut world, credential("eve", eve.generation), ELSEWHERE);
     assert_eq!((0..22).take_while(|_| connect().is_ok()).count(), 9, "10 of the 20 that were free");
     assert_eq!(problems(&world), ["node 1 is near its limit of connections for principal eve"]);
     enter_as(&mut world, "bob", bob.generation);

@@ -13,6 +13,7 @@ use swarmmq_admin::{
     frame::{Admin, AdminReply, Frame},
     request::AdminRequest,
     response::AdminResponse,
+    roster::Roster,
 };
 use swarmmq_protocol::{
     envelope::{Batch, RowHeader, samples},
@@ -21,13 +22,13 @@ use swarmmq_protocol::{
         Credit, Deliver, DeliverItem, FrameReader, Held, OpenLane, Publish, Published, Resolve,
         Response, Settle, SettleAction, SettleItem, Skip, StartAt, Subscribe, Subscribed,
     },
-    handshake::ClientHandshake,
+    handshake::{ClientHandshake, Credential},
     id::{
         Address, Attempt, ClusterId, ConsumerId, DedupHash, GroupName, LaneId, LaneName, NodeId,
         Offset, ProducerEpoch, ProducerId, Sequence, ShardId, Term,
     },
+    key_pair::PrivateKey,
     mac::{self, MacKey},
-    node_key::NodeSecret,
     order::Order,
     principal::{ROOT, Source},
     shard_set::ShardSet,
@@ -115,15 +116,26 @@ impl Internals for Node {
     }
 }
 
+/// The key of `who` with this number.
+fn credential(who: &str, generation: u64) -> Credential {
+    let key = PrivateKey::new(mac::sha256(&[who.as_bytes(), &generation.to_be_bytes()]));
+    Credential { principal: who.to_owned(), key, admission: MacKey::new([2; 32]) }
+}
+
+fn root_credential() -> Credential {
+    credential(ROOT, 1)
+}
+
 fn config() -> Config {
     Config {
         cluster: ClusterId(5),
         node: NodeId(1),
         incarnation: 9,
         shard_count: SHARDS,
-        access_token: MacKey::new([1; 32]).into(),
+        first_roster: Roster::sample(1, root_credential().key.public(), BTreeMap::new()).into(),
+        backup_key: MacKey::new([1; 32]).into(),
         admission_key: MacKey::new([2; 32]).into(),
-        secret: NodeSecret::new([1; 32]),
+        secret: PrivateKey::new([1; 32]),
         cluster_secret: MacKey::new([3; 32]).into(),
         segment_bytes: SEGMENT,
         cache_bytes_max: 16 << 10,
@@ -293,7 +305,7 @@ impl World {
         self.inboxes.insert(connection, (FrameReader::new(), VecDeque::new()));
         self.node.handle(self.now, Input::Connected { connection, nonce: [3; 32], source: HERE });
         let mut out = BytesMut::new();
-        let mut handshake = ClientHandshake::start(MacKey::new([1; 32]), ROOT, [4; 32], &mut out);
+        let mut handshake = ClientHandshake::start(root_credential(), [4; 32], &mut out);
         while !self.node.is_authenticated(connection) {
             self.deliver_bytes(connection, &mut out);
             for (request, frame) in self.take(connection) {
@@ -501,6 +513,7 @@ fn make(world: &mut World, connection: ConnectionId, address: &str, order: Order
         address: Address::parse(address).unwrap(),
         create: true,
         order: Some(order),
+        publishes: false,
         outdated: 0,
         deadline: DEADLINE,
     };

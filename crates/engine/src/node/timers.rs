@@ -92,6 +92,7 @@ impl Node {
             Timer::Pulls => self.clients.end_waits(cx),
             Timer::Peeks => self.clients.resume_peeks(cx),
             Timer::Access => self.clients.enforce_access(cx),
+            Timer::UnusedKeys => self.operations.survey_unused_keys(cx),
             Timer::Surveys => self.operations.continue_surveys(cx),
             Timer::Recoveries => self.operations.expire_recoveries(cx),
             Timer::ProbeReplies => self.peers.reply_to_probes(cx),

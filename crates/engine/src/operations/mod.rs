@@ -17,10 +17,10 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use swarmmq_admin::{
-    frame::AdminReply, group::GroupRequest, message::StoredMessage, request::AdminRequest,
-    response::AdminResponse,
+    access::AccessRequest, frame::AdminReply, group::GroupRequest, message::StoredMessage,
+    request::AdminRequest, response::AdminResponse,
 };
-use swarmmq_catalog::{access::AccessEvent, event::CatalogEvent};
+use swarmmq_catalog::event::CatalogEvent;
 use swarmmq_codec::Field;
 use swarmmq_protocol::{
     error::{Code, Outcome as MessageOutcome},
@@ -109,6 +109,9 @@ impl Operations {
         if let OperationRequest::Admin(request) = &request {
             match request {
                 AdminRequest::Routes => return self.survey_routes(cx, client),
+                AdminRequest::Access(AccessRequest::Confirmations { version }) => {
+                    return self.survey_confirmations(cx, client, *version);
+                }
                 AdminRequest::RouteExplain { from, to } => {
                     return self.explain_route(cx, client, *from, *to);
                 }
@@ -140,7 +143,10 @@ impl Operations {
             OperationRequest::Admin(request) => {
                 let change = requests::change_of(&request);
                 match requests::goal_of(cx, &client.identity, request) {
-                    Ok(goal) => (goal, change),
+                    Ok(goal) => {
+                        let change = change.or_else(|| requests::roster_change(cx, &goal));
+                        (goal, change)
+                    }
                     Err((code, why)) => return cx.actions.fail(&client, code, &why),
                 }
             }
@@ -208,7 +214,7 @@ impl Operations {
     /// later, once a leader is found, they would undo newer requests of the same client via another
     /// node.
     pub(crate) fn abandon(&mut self, cx: &mut Context, connection: ConnectionId) {
-        self.surveys.retain(|_, survey| survey.client().connection != connection);
+        self.surveys.retain(|_, survey| !survey.is_for(connection));
         for (id, operation) in &mut self.running {
             if operation.client.connection == connection && !operation.committed {
                 operation.is_abandoned = true;
@@ -476,9 +482,6 @@ impl Operation {
                     epoch: ProducerEpoch(self.count),
                 }
             }
-            Goal::Catalog(CatalogEvent::Access(
-                AccessEvent::Added { .. } | AccessEvent::Rotated { .. },
-            )) => AdminResponse::Generation(self.count),
             Goal::CreateGroup(_)
             | Goal::Create { .. }
             | Goal::Change { .. }

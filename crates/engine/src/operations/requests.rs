@@ -3,13 +3,14 @@
 use std::collections::BTreeMap;
 
 use swarmmq_admin::{
-    access::{AccessRequest, Quotas},
+    access::{AccessRequest, QuotaChanges, Quotas},
     address,
     dead_letter::DeadLetterRequest,
     export::{ExportRequest, ExportStep},
     group::{ControlChange, GroupRequest},
     placement::{self, Move},
     request::AdminRequest,
+    roster::{ROSTER_BYTES_MAX, Roster},
     settings::Setting,
     trial::TrialPlan,
 };
@@ -20,12 +21,13 @@ use swarmmq_catalog::{
     replicas::node_of,
     trials::TrialEvent,
 };
+use swarmmq_codec::Field;
 use swarmmq_protocol::{
     error::Code,
     id::{Address, GroupName, NodeId, ShardId, Zone},
     limits::{
         ADDRESS_IDLE_MIN, BACKOFF_LIMIT, DEDUP_WINDOW_MAX, DEDUP_WINDOW_MIN, DELAY_MAX, LEASE_MIN,
-        LEASE_TOTAL_LIMIT, PLAINTEXT_BYTES_MAX, RULES_MAX,
+        LEASE_TOTAL_LIMIT, PLAINTEXT_BYTES_MAX,
     },
     order::Order,
     time::format_duration,
@@ -53,11 +55,7 @@ pub(super) fn goal_of(
     let node = |event| Goal::Catalog(CatalogEvent::Node(event));
     check_reserved(&request)?;
     Ok(match request {
-        AdminRequest::Access(request) => match access_event(cx, request) {
-            Ok(Some(event)) => Goal::Catalog(CatalogEvent::Access(event)),
-            Ok(None) => Goal::Inspect(AdminRequest::Access(AccessRequest::List)),
-            Err(why) => return Err((Code::Malformed, why.to_owned())),
-        },
+        AdminRequest::Access(request) => access_goal(cx, request)?,
         AdminRequest::AddressCreate { address, order, settings } => {
             create_goal(cx, address, order, &settings)?
         }
@@ -142,7 +140,7 @@ fn create_goal(
 
 fn metadata_goal(address: Address, metadata: address::Metadata) -> Result<Goal, (Code, String)> {
     if metadata.content.len() > address::METADATA_BYTES_MAX || address.is_dead_letter() {
-        let max = address::METADATA_BYTES_MAX;
+        let max = address::METADATA_BYTES_MAX - swarmmq_admin::roster::METADATA_SIGNATURE_BYTES;
         return Err(out_of_range(format!(
             "metadata has at most {max} bytes, and dead letters have none"
         )));
@@ -382,37 +380,59 @@ fn check_settings(cx: &Context, settings: &swarmmq_admin::address::Settings) -> 
     ))
 }
 
-/// Event for a requested change of principals or tokens. `Ok(None)`: a list request changes
-/// nothing. `Err`: the request is invalid.
-fn access_event(cx: &Context, request: AccessRequest) -> Result<Option<AccessEvent>, &'static str> {
-    Ok(Some(match request {
-        AccessRequest::Add { name, rules, quotas } => {
-            if rules.0.len() > RULES_MAX {
-                return Err("too many rules for one principal");
-            }
-            let mut bounds = Quotas::default();
-            quotas.0.iter().for_each(|(quota, value)| bounds.set(*quota, *value));
-            AccessEvent::Added { name, rules, quotas: bounds }
-        }
-        AccessRequest::Change { name, granted, revoked } => {
-            AccessEvent::Changed { name, granted, revoked }
+/// What a request about principals or join tokens leads to.
+fn access_goal(cx: &Context, request: AccessRequest) -> Result<Goal, (Code, String)> {
+    let event = match request {
+        AccessRequest::SetRoster { roster, overlap, quotas } => {
+            let roster = Some(roster).filter(|bytes| bytes.len() <= ROSTER_BYTES_MAX);
+            let roster = roster.and_then(|bytes| Box::<Roster>::from_bytes(bytes).ok());
+            let Some(roster) =
+                roster.filter(|it| it.master == cx.roster().master && it.is_authentic())
+            else {
+                let why = "the master key of this cluster has not signed the roster";
+                return Err((Code::Forged, why.to_owned()));
+            };
+            let initial = |(name, changes): (_, QuotaChanges)| {
+                let mut quotas = Quotas::default();
+                changes.0.into_iter().for_each(|(quota, value)| quotas.set(quota, value));
+                (name, quotas)
+            };
+            let quotas = quotas.into_iter().map(initial).collect();
+            AccessEvent::RosterSet { roster, overlap: overlap.min(TOKEN_TIME_MAX), quotas }
         }
         AccessRequest::Bound { name, quotas } => AccessEvent::Bounded { name, quotas: quotas.0 },
-        AccessRequest::Rotate { name, overlap } => AccessEvent::Rotated {
-            name,
-            previous_until: cx.now.wall.plus(overlap.min(TOKEN_TIME_MAX)),
-        },
         AccessRequest::Enable { name, enabled } => AccessEvent::Enabled { name, enabled },
-        AccessRequest::Remove { name } => AccessEvent::Removed { name },
+        AccessRequest::JoinToken { expires, .. } if expires.is_zero() => {
+            return Err((Code::Malformed, "a join token must be valid for longer than 0 s".into()));
+        }
         AccessRequest::JoinToken { hash, node, expires } => {
-            if expires.is_zero() {
-                return Err("a join token must be valid for longer than 0 s");
-            }
             let expires_at = cx.now.wall.plus(expires.min(TOKEN_TIME_MAX));
             AccessEvent::JoinTokenIssued { hash, ticket: Ticket { node, expires_at } }
         }
-        AccessRequest::List => return Ok(None),
-    }))
+        AccessRequest::GetRoster | AccessRequest::Confirmations { .. } | AccessRequest::List => {
+            return Ok(Goal::Inspect(AdminRequest::Access(request)));
+        }
+    };
+    Ok(Goal::Catalog(CatalogEvent::Access(event)))
+}
+
+/// As [`change_of`], for a new roster: the first principal that it changes.
+pub(super) fn roster_change(cx: &Context, goal: &Goal) -> Option<(&'static str, String)> {
+    let Goal::Catalog(CatalogEvent::Access(AccessEvent::RosterSet { roster, .. })) = goal else {
+        return None;
+    };
+    let (old, new) = (&cx.roster().contents.members, &roster.contents.members);
+    let change = |name: &String| {
+        let verb = match (old.get(name), new.get(name)) {
+            (None, _) => "access add",
+            (_, None) => "access remove",
+            (Some(old), Some(new)) if old.rules != new.rules => "access change",
+            (Some(old), Some(new)) if old.key != new.key => "access rotate",
+            _ => return None,
+        };
+        Some((verb, name.clone()))
+    };
+    old.keys().chain(new.keys()).find_map(change).or(Some(("access rotate", "*".to_owned())))
 }
 
 /// Verb and object of an administrator's change, for the audit log. `None`: the request changes
@@ -481,17 +501,13 @@ pub(super) fn change_of(request: &AdminRequest) -> Option<(&'static str, String)
         AdminRequest::TrialEnd { number, keeps: true } => ("trial confirm", number.to_string()),
         AdminRequest::TrialEnd { number, keeps: false } => ("trial stop", number.to_string()),
         AdminRequest::Access(request) => match request {
-            AccessRequest::Add { name, .. } => ("access add", name.to_string()),
-            AccessRequest::Change { name, .. } => ("access change", name.to_string()),
             AccessRequest::Bound { name, .. } => ("access quota", name.to_string()),
-            AccessRequest::Rotate { name, .. } => ("access rotate", name.to_string()),
             AccessRequest::Enable { name, enabled: true } => ("access enable", name.to_string()),
             AccessRequest::Enable { name, enabled: false } => ("access disable", name.to_string()),
-            AccessRequest::Remove { name } => ("access remove", name.to_string()),
             AccessRequest::JoinToken { node, .. } => {
                 ("node token", node.map_or_else(|| "*".to_owned(), |node| node.0.to_string()))
             }
-            AccessRequest::List => return None,
+            _ => return None,
         },
         _ => return None,
     })

@@ -1,6 +1,6 @@
-//! Collects information for operators that each node has only for itself: its routes, and the
-//! consumers connected to it. This node asks the others, waits for a limited time, and names those
-//! that did not respond.
+//! Collects what each node knows only about itself: its routes, its consumers, and the keys that
+//! its clients and messages use. This node asks the others, waits for a limited time, and names
+//! those that did not respond.
 //!
 //! Not in this module: the cost of a route and the reason for choosing it (`routing`).
 
@@ -14,13 +14,15 @@ use swarmmq_admin::{
     frame::AdminReply,
     group::{ConsumerInfo, GroupConsumers},
     response::AdminResponse,
+    roster::Confirmations,
     route::{NodeRoutes, RouteExplanation},
 };
+use swarmmq_catalog::{access::AccessEvent, event::CatalogEvent};
 use swarmmq_codec::Field;
 use swarmmq_protocol::{
     codec::DecodeError,
     error::Code,
-    id::{Address, GroupName, NodeId},
+    id::{Address, GroupName, KeyId, NodeId},
     time::Instant,
 };
 
@@ -29,8 +31,12 @@ use crate::{
     context::{Context, NOT_CAUGHT_UP, timers::Timer},
     messages::{
         action::{Action, Client},
+        io::ConnectionId,
         peer::{PeerMessage, Wanted},
+        purpose::Purpose,
+        request::ShardRequest,
     },
+    views::keys,
     wire::packet::Class,
 };
 
@@ -40,23 +46,29 @@ const RESPONSE_TIME_MAX: Duration = Duration::from_secs(1);
 /// lost it.
 const REQUEST_PAUSE: Duration = Duration::from_millis(300);
 
+/// Longest pause between two searches for unused key epochs.
+const KEYS_PAUSE_MAX: Duration = Duration::from_secs(60);
+
 /// A running survey.
 #[derive(Debug)]
 pub(crate) struct Survey {
-    client: Client,
+    /// `None`: the cluster itself wants to know.
+    client: Option<Client>,
     wanted: Wanted,
     /// Nodes that have not responded.
     open: BTreeSet<NodeId>,
     routes: BTreeMap<NodeId, NodeRoutes>,
     explanation: Option<Box<RouteExplanation>>,
     consumers: BTreeMap<NodeId, Vec<ConsumerInfo>>,
+    confirmations: BTreeMap<NodeId, Confirmations>,
+    unused_keys: BTreeMap<NodeId, BTreeSet<KeyId>>,
     since: Instant,
     sent_at: Instant,
 }
 
 impl Survey {
-    pub(super) fn client(&self) -> &Client {
-        &self.client
+    pub(super) fn is_for(&self, connection: ConnectionId) -> bool {
+        self.client.as_ref().is_some_and(|client| client.connection == connection)
     }
 
     /// Stores the response of a node. `Err`: it does not match the request, and the node counts as
@@ -65,6 +77,12 @@ impl Survey {
         match &self.wanted {
             Wanted::Consumers(..) => {
                 self.consumers.insert(from, Field::from_bytes(response)?);
+            }
+            Wanted::Confirmations(_) => {
+                self.confirmations.insert(from, Field::from_bytes(response)?);
+            }
+            Wanted::UnusedKeys => {
+                self.unused_keys.insert(from, Field::from_bytes(response)?);
             }
             Wanted::Routes => {
                 let routes = NodeRoutes::from_bytes(response)?;
@@ -93,7 +111,7 @@ impl Survey {
 impl Operations {
     pub(super) fn survey_routes(&mut self, cx: &mut Context, client: Client) {
         let nodes = nodes(cx);
-        self.survey(cx, client, Wanted::Routes, nodes);
+        self.survey(cx, Some(client), Wanted::Routes, nodes);
     }
 
     pub(super) fn explain_route(
@@ -106,7 +124,7 @@ impl Operations {
         let nodes = nodes(cx);
         let (code, why) = match [from, to].into_iter().find(|node| !nodes.contains(node)) {
             None if from != to => {
-                return self.survey(cx, client, Wanted::Explanation(to), [from].into());
+                return self.survey(cx, Some(client), Wanted::Explanation(to), [from].into());
             }
             None => (Code::NotAllowed, "a node sends nothing to itself".to_owned()),
             Some(_) if cx.shards.is_learning() => (Code::NotLeader, NOT_CAUGHT_UP.to_owned()),
@@ -132,10 +150,41 @@ impl Operations {
             return cx.actions.fail(&client, Code::NoSuchGroup, why);
         }
         let nodes = nodes(cx);
-        self.survey(cx, client, Wanted::Consumers(address, group), nodes);
+        self.survey(cx, Some(client), Wanted::Consumers(address, group), nodes);
     }
 
-    fn survey(&mut self, cx: &mut Context, client: Client, wanted: Wanted, open: BTreeSet<NodeId>) {
+    pub(super) fn survey_confirmations(&mut self, cx: &mut Context, client: Client, version: u64) {
+        let nodes = nodes(cx);
+        self.survey(cx, Some(client), Wanted::Confirmations(version), nodes);
+    }
+
+    /// Lets the leader of the cluster shard look for unused key epochs, while any has ended.
+    pub(crate) fn watch_ended_keys(&mut self, cx: &mut Context) {
+        let cluster = cx.shards.cluster_shard();
+        let is_wanted = cluster.is_serving() && !cluster.catalog().access.ended_keys.is_empty();
+        let at = cx.now.monotonic + cx.settings.key_overlap.min(KEYS_PAUSE_MAX);
+        // The setting may have become shorter.
+        if is_wanted {
+            cx.timers.set_by(Timer::UnusedKeys, at);
+        }
+    }
+
+    /// Asks all members which of the expired key epochs they can do without.
+    pub(crate) fn survey_unused_keys(&mut self, cx: &mut Context) {
+        self.watch_ended_keys(cx);
+        if cx.shards.cluster_shard().is_serving() && keys::expired(cx).next().is_some() {
+            let nodes = nodes(cx);
+            self.survey(cx, None, Wanted::UnusedKeys, nodes);
+        }
+    }
+
+    fn survey(
+        &mut self,
+        cx: &mut Context,
+        client: Option<Client>,
+        wanted: Wanted,
+        open: BTreeSet<NodeId>,
+    ) {
         let ticket = cx.numbers.next();
         let now = cx.now.monotonic;
         let survey = Survey {
@@ -145,6 +194,8 @@ impl Operations {
             routes: BTreeMap::new(),
             explanation: None,
             consumers: BTreeMap::new(),
+            confirmations: BTreeMap::new(),
+            unused_keys: BTreeMap::new(),
             since: now,
             sent_at: now,
         };
@@ -209,6 +260,17 @@ impl Operations {
                     all.map(|node| survey.routes.remove(&node).unwrap_or_else(|| silent(node)));
                 AdminResponse::Routes(all.collect())
             }
+            Wanted::UnusedKeys => return drop_unused_keys(cx, &survey.unused_keys),
+            Wanted::Confirmations(_) => {
+                let members = cx.shards.catalog().members.nodes.keys().copied();
+                let silent = members.filter(|it| !survey.confirmations.contains_key(it)).collect();
+                let mut all = Confirmations { silent, ..Confirmations::default() };
+                for one in survey.confirmations.into_values() {
+                    all.confirmed.extend(one.confirmed);
+                    all.unconfirmed.extend(one.unconfirmed);
+                }
+                AdminResponse::Confirmations(all)
+            }
             Wanted::Explanation(_) => AdminResponse::RouteExplanation(survey.explanation),
             Wanted::Consumers(..) => {
                 let members = cx.shards.catalog().members.nodes.keys().copied();
@@ -217,7 +279,8 @@ impl Operations {
                 AdminResponse::Consumers(GroupConsumers { consumers, silent })
             }
         };
-        cx.actions.respond(&survey.client, &AdminReply(response));
+        let client = survey.client.expect("the cluster asks only for unused keys");
+        cx.actions.respond(&client, &AdminReply(response));
     }
 
     /// Repeats requests, and ends surveys whose time is over.
@@ -238,6 +301,23 @@ impl Operations {
             }
         }
         cx.timers.set(Timer::Surveys, self.surveys.values().map(Survey::due_at).min());
+    }
+}
+
+/// Drops the key epochs that every member has called unused. A silent one may have the only copy of
+/// a message.
+fn drop_unused_keys(cx: &mut Context, unused: &BTreeMap<NodeId, BTreeSet<KeyId>>) {
+    let members = &cx.shards.catalog().members.nodes;
+    let is_unused =
+        |id: &KeyId| members.keys().all(|it| unused.get(it).is_some_and(|all| all.contains(id)));
+    let ids = BTreeSet::from_iter(keys::expired(cx).filter(is_unused));
+    if !ids.is_empty() {
+        let event = CatalogEvent::Access(AccessEvent::KeysDropped(ids));
+        cx.actions.request(
+            cx.shards.cluster(),
+            ShardRequest::Propose(event.into()),
+            Purpose::Ignore,
+        );
     }
 }
 

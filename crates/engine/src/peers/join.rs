@@ -214,7 +214,11 @@ pub(crate) fn keep_own_entry(cx: &mut Context) {
     let count = cx.config.shard_count;
     let shards = CatalogEvent::ShardsAdded { count, founders: Default::default() };
     let nodes = [copies, joined].map(CatalogEvent::Node);
-    for event in [shards].into_iter().chain(open).chain(nodes).chain([format]) {
+    let roster = cx.shards.catalog().access.roster.is_none().then(|| {
+        let (roster, (overlap, quotas)) = (Box::new(cx.roster().clone()), Default::default());
+        CatalogEvent::Access(AccessEvent::RosterSet { roster, overlap, quotas })
+    });
+    for event in [shards].into_iter().chain(roster).chain(open).chain(nodes).chain([format]) {
         cx.actions.request(
             cluster,
             ShardRequest::Propose(Command::Catalog(event)),

@@ -353,6 +353,7 @@ pub(crate) fn own_problems(this: &NodeView<'_>) -> Vec<Problem> {
     let cluster = this.context.shards.cluster_shard();
     if cluster.is_serving() {
         problems.extend(crate::views::tables::problems(cluster.catalog(), this.context.now.wall));
+        problems.extend(crate::views::keys::problem(this.context));
     }
     problems.extend(this.clients.principal_problems(this.context));
     problems.extend(not_joined(this));

@@ -82,6 +82,8 @@ pub(crate) fn survey(this: &NodeView<'_>, wanted: &Wanted) -> Bytes {
         Wanted::Consumers(address, group) => {
             this.clients.consumers_of(cx, address, group).to_bytes()
         }
+        Wanted::Confirmations(version) => this.clients.key_confirmations(cx, *version).to_bytes(),
+        Wanted::UnusedKeys => crate::views::keys::unused(cx).to_bytes(),
     }
 }
 

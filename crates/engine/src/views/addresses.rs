@@ -4,6 +4,7 @@ use std::{collections::BTreeMap, ops::Bound};
 
 use bytes::Bytes;
 use swarmmq_admin::{
+    access::AccessRequest,
     address::{AddressInfo, GroupInfo, ShardInfo},
     group::GroupLimit,
     request::AdminRequest,
@@ -125,6 +126,9 @@ fn combine(cx: &Context, request: &AdminRequest, views: Vec<Bytes>) -> Result<Ad
     }
     if matches!(request, AdminRequest::SettingList) {
         return Ok(AdminResponse::Settings(catalog.settings().as_text()));
+    }
+    if matches!(request, AdminRequest::Access(AccessRequest::GetRoster)) {
+        return Ok(AdminResponse::Roster(super::keys::roster_state(cx).into()));
     }
     if matches!(request, AdminRequest::Access(_)) {
         return Ok(cx.shards.principals());

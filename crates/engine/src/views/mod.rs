@@ -4,4 +4,5 @@
 
 pub(crate) mod addresses;
 pub(crate) mod backlog;
+pub(crate) mod keys;
 pub(crate) mod tables;

@@ -9,7 +9,7 @@ use swarmmq_catalog::{Catalog, access::AccessEvent, event::CatalogEvent};
 use swarmmq_protocol::{
     limits::{
         ADDRESSES_MAX, GROUPS_PER_ADDRESS_MAX, JOIN_TOKENS_MAX, NODES_MAX, PRINCIPALS_MAX,
-        PRODUCER_NAMES_MAX, RULES_MAX, WILDCARD_GROUPS_MAX,
+        PRODUCER_NAMES_MAX, WILDCARD_GROUPS_MAX,
     },
     time::WallTime,
 };
@@ -44,7 +44,6 @@ const NAMES: Table = table(
 );
 const PRINCIPALS: Table =
     table("principals", PRINCIPALS_MAX, "remove unused ones: `swarmmq access remove NAME`");
-const RULES: Table = table("rules of a principal", RULES_MAX, "use shorter prefixes");
 const TOKENS: Table = table("unused join tokens", JOIN_TOKENS_MAX, "wait until some expire");
 const NODES: Table = table("nodes", NODES_MAX, "remove unused ones: `swarmmq node remove NODE`");
 
@@ -53,8 +52,6 @@ impl Table {
     pub(crate) fn of(event: &CatalogEvent) -> Option<Self> {
         match event {
             CatalogEvent::ProducerEpochIssued { .. } => Some(NAMES),
-            CatalogEvent::Access(AccessEvent::Added { .. }) => Some(PRINCIPALS),
-            CatalogEvent::Access(AccessEvent::Changed { .. }) => Some(RULES),
             CatalogEvent::Access(AccessEvent::JoinTokenIssued { .. }) => Some(TOKENS),
             _ => None,
         }

@@ -17,10 +17,10 @@
 //!           | formats oldest u8, newest u8 | format u8 | planned u32 | key [64] | generations
 //!           | extensions | nonce [32] |                         name: length u8 and bytes
 //!  extension 1: the name of the node's zone
-//!  h = SHA-256(dialler's hello, acceptor's hello)
+//!  h = SHA-256(dialler's hello, acceptor's hello, channel binding)
 //! ```
 //! Both proofs cover the bytes of both hellos with their nonces under different labels, so neither
-//! can be replayed or reflected.
+//! can be replayed, reflected, or forwarded into another TLS session.
 //!
 //! `masked` is present if the dialler has a join token. It is the token's secret, xor HMAC(secret,
 //! join label, h), so that an eavesdropper learns nothing about it. The dialler sends it only to an
@@ -40,10 +40,11 @@ use swarmmq_protocol::{
     error::Code,
     extension::{self, Features},
     generation::{self, Generation},
+    handshake::ChannelBinding,
     id::{ClusterId, NodeId, Zone},
+    key_pair::PublicKey,
     limits::{PACKET_BYTES_DEFAULT, PACKET_BYTES_MAX, UNAUTHENTICATED_BYTES_MAX},
     mac::{DualKey, MacKey, sha256},
-    node_key::NodeKey,
 };
 use zeroize::Zeroizing;
 
@@ -109,7 +110,7 @@ pub struct PeerHello {
     /// list, or knows a cluster.
     pub planned: u32,
     /// Public keys of the node. All zero: it has none yet.
-    pub key: NodeKey,
+    pub key: PublicKey,
     /// Generation of the node, and one that fences it.
     pub generations: Vec<Generation>,
     /// Where its machine stands.
@@ -121,7 +122,7 @@ pub struct PeerHello {
 
 impl PeerHello {
     /// Placeholder for a node that has no keys yet.
-    pub const NO_KEY: NodeKey = NodeKey { sign: [0; 32], agree: [0; 32] };
+    pub const NO_KEY: PublicKey = PublicKey { sign: [0; 32], agree: [0; 32] };
 
     fn bytes(&self, nonce: &[u8; 32]) -> Bytes {
         let mut out = BytesMut::new();
@@ -193,7 +194,7 @@ impl PeerHello {
             formats: Formats::read(&mut reader)?,
             format: reader.u8()?,
             planned: reader.u32()?,
-            key: NodeKey::from_bytes(&reader.array()?),
+            key: PublicKey::from_bytes(&reader.array()?),
             generations: generation::read_all(&mut reader)?,
             zone: None,
             join: None,
@@ -325,6 +326,7 @@ pub struct PeerHandshake {
     /// Hello of an acceptor that proved itself and then refused.
     refused_by: Option<Box<PeerHello>>,
     taken_bytes: usize,
+    binding: ChannelBinding,
 }
 
 #[derive(Debug)]
@@ -365,6 +367,7 @@ impl PeerHandshake {
             state: State::Dialled { hello, expected },
             refused_by: None,
             taken_bytes: 0,
+            binding: ChannelBinding::default(),
         }
     }
 
@@ -378,7 +381,13 @@ impl PeerHandshake {
             state: State::Waiting { nonce },
             refused_by: None,
             taken_bytes: 0,
+            binding: ChannelBinding::default(),
         }
+    }
+
+    /// Names the TLS session around the handshake. Call it before the first bytes are taken.
+    pub fn bind(&mut self, binding: ChannelBinding) {
+        self.binding = binding;
     }
 
     /// Takes received bytes from `buffer` and writes responses to `out`.
@@ -430,7 +439,7 @@ impl PeerHandshake {
                 (State::Waiting { nonce }, HELLO) => {
                     let claimed = PeerHello::read(body.clone())?;
                     let hello = self.me.bytes(&nonce);
-                    let hellos = sha256(&[&body, &hello]);
+                    let hellos = sha256(&[&body, &hello, &self.binding.0]);
                     put(
                         ACCEPT,
                         &[&hello, &self.secret.current.sign(&[ACCEPT_LABEL, &hellos])],
@@ -470,7 +479,7 @@ impl PeerHandshake {
         let hello_bytes = body.len().checked_sub(PROOF_BYTES).ok_or(PeerError::Malformed)?;
         let proof = body.split_off(hello_bytes);
         let claimed = PeerHello::read(body.clone())?;
-        let hellos = sha256(&[hello, &body]);
+        let hellos = sha256(&[hello, &body, &self.binding.0]);
         let secret =
             self.secret.of_mac(&[ACCEPT_LABEL, &hellos], &proof).ok_or(PeerError::WrongSecret)?;
         self.check(&claimed)?;

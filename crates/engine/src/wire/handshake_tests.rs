@@ -262,7 +262,7 @@ fn an_acceptor_checks_the_dialler_independently() {
             "nothing is said before the proof"
         );
         let theirs = down.split().freeze().slice(LENGTH_BYTES + 1..);
-        let hellos = sha256(&[&mine, &theirs[..theirs.len() - PROOF_BYTES]]);
+        let hellos = sha256(&[&mine, &theirs[..theirs.len() - PROOF_BYTES], &[0; 32]]);
         put(PROOF, &[&secret(7).sign(&[DIAL_LABEL, &hellos])], &mut up);
         assert_eq!(acceptor.advance(&mut up, &mut down), Err(why.clone()));
         assert_eq!(&down[LENGTH_BYTES..LENGTH_BYTES + 1], &[REFUSED], "{why}");
@@ -409,4 +409,13 @@ fn long_texts_are_cut_so_that_a_hello_always_fits() {
     let read = PeerHello::read(bytes).unwrap();
     assert_eq!((read.client.len(), read.version.len()), (254, 64));
     assert_eq!(PeerHello::read(hello(0).bytes(&[1; 32])), Err(PeerError::Malformed));
+}
+
+#[test]
+fn a_handshake_that_is_forwarded_into_another_tls_session_fails() {
+    let mut pair = Pair::example();
+    pair.dialler.bind(ChannelBinding([1; 32]));
+    pair.acceptor.bind(ChannelBinding([2; 32]));
+    assert_eq!(pair.accept(), Ok(None));
+    assert!(pair.dial().is_err());
 }

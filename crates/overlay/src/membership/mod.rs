@@ -19,8 +19,8 @@ use bytes::Bytes;
 use swarmmq_admin::settings::ClusterSettings;
 use swarmmq_protocol::{
     id::{ClusterId, NodeId},
+    key_pair::PrivateKey,
     mac::DualKey,
-    node_key::NodeSecret,
     time::Instant,
 };
 
@@ -47,7 +47,7 @@ pub struct Config {
     /// Release that the node runs, for display.
     pub release: String,
     /// Key pairs of the node.
-    pub secret: NodeSecret,
+    pub secret: PrivateKey,
     /// Cluster that the node belongs to.
     pub cluster: ClusterId,
     /// Secret that all nodes of the cluster share.

@@ -20,8 +20,8 @@ use bytes::{BufMut, Bytes, BytesMut};
 use swarmmq_protocol::{
     codec::{DecodeError, Reader, cut_at, put_name},
     id::NodeId,
+    key_pair::{PrivateKey, PublicKey, SIGNATURE_BYTES},
     limits::{DATAGRAM_DOCUMENT_BYTES_MAX, NODES_MAX},
-    node_key::{NodeKey, NodeSecret, SIGNATURE_BYTES},
 };
 
 use crate::datagram::ProcessId;
@@ -312,7 +312,7 @@ impl<T> Signed<T> {
 
 fn sign<T>(
     content: T,
-    secret: &NodeSecret,
+    secret: &PrivateKey,
     label: &'static str,
     encode: impl Fn(&T, &mut BytesMut),
 ) -> Signed<T> {
@@ -330,7 +330,7 @@ fn unsigned(bytes: &Bytes) -> Result<Bytes, DecodeError> {
 
 fn verified<T>(
     unverified: Unverified<T>,
-    key: &NodeKey,
+    key: &PublicKey,
     label: &'static str,
 ) -> Result<Signed<T>, DocumentError> {
     let signed = unverified.0;
@@ -346,7 +346,7 @@ fn verified<T>(
 
 impl SignedReport {
     /// Signs a report. Cost: 20 us.
-    pub fn new(report: Report, secret: &NodeSecret) -> Self {
+    pub fn new(report: Report, secret: &PrivateKey) -> Self {
         sign(report, secret, REPORT_LABEL, Report::encode)
     }
 
@@ -365,14 +365,14 @@ impl Unverified<Report> {
     }
 
     /// Checks the signature of the node itself. Cost: 50 us.
-    pub fn verify(self, key: &NodeKey) -> Result<SignedReport, DocumentError> {
+    pub fn verify(self, key: &PublicKey) -> Result<SignedReport, DocumentError> {
         verified(self, key, REPORT_LABEL)
     }
 }
 
 impl SignedAccusations {
     /// Signs accusations. Cost: 20 us.
-    pub fn new(accusations: Accusations, secret: &NodeSecret) -> Self {
+    pub fn new(accusations: Accusations, secret: &PrivateKey) -> Self {
         sign(accusations, secret, ACCUSATIONS_LABEL, Accusations::encode)
     }
 
@@ -391,7 +391,7 @@ impl Unverified<Accusations> {
     }
 
     /// Checks the signature of the accuser. Cost: 50 us.
-    pub fn verify(self, key: &NodeKey) -> Result<SignedAccusations, DocumentError> {
+    pub fn verify(self, key: &PublicKey) -> Result<SignedAccusations, DocumentError> {
         verified(self, key, ACCUSATIONS_LABEL)
     }
 }
@@ -429,8 +429,8 @@ fn permille(reader: &mut Reader, field: &'static str) -> Result<u16, DecodeError
 mod tests {
     use super::*;
 
-    fn secret(n: u8) -> NodeSecret {
-        NodeSecret::new([n; 32])
+    fn secret(n: u8) -> PrivateKey {
+        PrivateKey::new([n; 32])
     }
 
     fn report(links: u16) -> Report {

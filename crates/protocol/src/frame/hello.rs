@@ -8,6 +8,7 @@ use crate::{
     extension::Features,
     generation::{self, Generation},
     id::{ClusterId, NodeId},
+    key_pair::SIGNATURE_BYTES,
     time::WallTime,
 };
 
@@ -23,8 +24,8 @@ pub struct ClientHello {
     pub features: Features,
     /// Largest sealed message that the client can receive, in bytes.
     pub message_bytes_max: u32,
-    /// How the client authenticates: 1 with the token, 2 with a certificate. 128 is added if the
-    /// connection is only for administration.
+    /// How the client authenticates: 1, with a signature. 128 is added if the connection is only
+    /// for administration.
     pub auth: u8,
     /// Principal that the client claims to be.
     pub principal: String,
@@ -99,30 +100,34 @@ impl ServerHello {
     }
 }
 
-/// Client's proof that it knows the token.
+/// Client's proof that it has the private key of its principal.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ClientProof {
-    /// HMAC over both hellos.
-    pub proof: [u8; 32],
+    /// Signature of both hellos and the TLS session.
+    pub signature: [u8; SIGNATURE_BYTES],
+    /// Fingerprint of the admission key with which the node is to prove itself.
+    pub admission: u32,
     /// Generations that other nodes have announced to the client.
     pub generations: Vec<Generation>,
 }
 
 impl ClientProof {
     pub(super) fn put(&self, out: &mut BytesMut) {
-        out.put_slice(&self.proof);
+        out.put_slice(&self.signature);
+        out.put_u32(self.admission);
         generation::put_all(out, &self.generations);
     }
 
     pub(super) fn read(reader: &mut Reader) -> Result<Self, DecodeError> {
-        Ok(Self { proof: reader.array()?, generations: generation::read_all(reader)? })
+        let (signature, admission) = (reader.array()?, reader.u32()?);
+        Ok(Self { signature, admission, generations: generation::read_all(reader)? })
     }
 }
 
-/// Node's proof that it knows the token, and the limits of the connection.
+/// Node's proof that it has the admission key, and the limits of the connection.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Welcome {
-    /// HMAC over both hellos.
+    /// HMAC over both hellos and the TLS session.
     pub proof: [u8; 32],
     /// Messages that the client may have unanswered on this connection.
     pub publish_window_messages: u32,

@@ -11,6 +11,7 @@
 mod availability;
 mod consume;
 mod hello;
+mod keys;
 mod latencies;
 mod leaders;
 mod publish;
@@ -37,6 +38,7 @@ pub use self::{
         SubscriptionEnded, Unsubscribe,
     },
     hello::{ClientHello, ClientProof, Refused, ServerHello, Welcome},
+    keys::{Keys, WatchKeys},
     latencies::Latencies,
     leaders::{Leaders, put_node_ips, read_node_ips},
     publish::{
@@ -104,9 +106,9 @@ kinds! {
     ClientHello = 0x01;
     /// First frame of a node: chosen version, cluster, node and nonce.
     ServerHello = 0x02;
-    /// Client's proof that it knows the token.
+    /// Client's proof that it has its private key.
     ClientProof = 0x03;
-    /// Node's proof of the same. The connection is open.
+    /// Node's proof that it has the admission key. The connection is open.
     Welcome = 0x04;
     /// The node refuses the connection and closes it.
     Refused = 0x05;
@@ -176,6 +178,10 @@ kinds! {
     Availability = 0x45;
     /// How long the publishes of a client have taken.
     Latencies = 0x46;
+    /// Asks for the keys of the principal, now and after every change.
+    WatchKeys = 0x47;
+    /// The keys of the principal.
+    Keys = 0x48;
 }
 
 impl FrameKind {

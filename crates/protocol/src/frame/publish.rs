@@ -27,6 +27,8 @@ pub struct Resolve {
     pub address: Address,
     /// Whether to create the address if it does not exist.
     pub create: bool,
+    /// The client wants to publish there, and is refused unless it may.
+    pub publishes: bool,
     /// Required order. `None`: the existing order, or `total` for a new address.
     pub order: Option<Order>,
     /// [`Resolved::version`] under which a shard has answered `moved`; 0: none. A node that knows
@@ -39,7 +41,7 @@ pub struct Resolve {
 impl Resolve {
     pub(super) fn put(&self, out: &mut BytesMut) {
         put_name(out, self.address.as_str());
-        out.put_u8(self.create.into());
+        out.put_u8(u8::from(self.create) | u8::from(self.publishes) << 1);
         out.put_u8(self.order.map_or(u8::MAX, Order::to_u8));
         out.put_u64(self.outdated);
         put_millis(out, self.deadline);
@@ -47,12 +49,16 @@ impl Resolve {
 
     pub(super) fn read(reader: &mut Reader) -> Result<Self, DecodeError> {
         let address = read_address(reader)?;
-        let create = reader.flag("create")?;
+        let (create, publishes) = match reader.u8()? {
+            flags @ 0..4 => (flags & 1 != 0, flags & 2 != 0),
+            _ => return Err(DecodeError::Invalid("create")),
+        };
         let order = match reader.u8()? {
             u8::MAX => None,
             number => Some(Order::from_u8(number).ok_or(DecodeError::Invalid("order"))?),
         };
-        Ok(Self { address, create, order, outdated: reader.u64()?, deadline: read_millis(reader)? })
+        let (outdated, deadline) = (reader.u64()?, read_millis(reader)?);
+        Ok(Self { address, create, publishes, order, outdated, deadline })
     }
 }
 

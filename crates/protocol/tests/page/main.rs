@@ -20,10 +20,13 @@ use swarmmq_protocol::{
     codec::DecodeError,
     error::Code,
     frame::{FRAME_HEADER_BYTES, FrameHeader, FrameKind, FrameReader, decode},
-    handshake::{Candidates, ClientHandshake, Proven, ServerHandshake},
+    handshake::{
+        Candidates, ChannelBinding, ClientHandshake, Credential, Proven, Purpose, ServerHandshake,
+    },
     id::{ClusterId, NodeId, ProducerName},
+    key_pair::PrivateKey,
     limits,
-    mac::{MacKey, principal_token, producer_of, sha256},
+    mac::{MacKey, producer_of, sha256},
     time::WallTime,
 };
 
@@ -106,15 +109,25 @@ fn the_handshake_matches_the_recorded_bytes() {
     let recorded: BTreeMap<String, Vec<u8>> = vectors(HANDSHAKE).into_iter().collect();
     let array =
         |label: &str| -> [u8; 32] { recorded[label].as_slice().try_into().expect("32 bytes") };
-    let token = MacKey::new(array("token"));
+    let (key, admission) =
+        (PrivateKey::new(array("private_key")), MacKey::new(array("admission_key")));
+    let (credential, binding) =
+        (Credential { principal: "app".into(), key, admission }, ChannelBinding(array("binding")));
     let cluster = ClusterId(u128::from_be_bytes(
         recorded["cluster"].as_slice().try_into().expect("16 bytes"),
     ));
 
     let (mut up, mut down) = (BytesMut::new(), BytesMut::new());
-    let mut client = ClientHandshake::start(token.clone(), "app", array("client_nonce"), &mut up);
+    let mut client = ClientHandshake::begin(
+        credential.clone(),
+        Purpose::All,
+        binding,
+        array("client_nonce"),
+        &mut up,
+    );
     let mut server = ServerHandshake::new(cluster, NodeId(3), array("server_nonce"));
-    let find = |_: &str| Candidates::only(token.clone());
+    server.bind(binding);
+    let find = |_: &str| Candidates::only(&credential);
     let step = |sent: &mut BytesMut, label: &str| {
         assert_eq!(sent.split(), recorded[label], "{label}");
         read(&recorded[label])
@@ -125,7 +138,10 @@ fn the_handshake_matches_the_recorded_bytes() {
     assert_eq!(client.frame(header, body, &mut up), Ok(None));
     let (header, body) = step(&mut up, "ClientProof");
     let principal = server.frame(WallTime(1_700_000_000_000), header, body, &find, &mut down);
-    assert_eq!(principal, Ok(Some(Proven { principal: "app".to_owned(), token: 0 })));
+    assert_eq!(
+        principal,
+        Ok(Some(Proven { principal: "app".to_owned(), key: credential.key.public() }))
+    );
     let (header, body) = step(&mut down, "Welcome");
     let ready = client
         .frame(header, body, &mut up)
@@ -135,10 +151,12 @@ fn the_handshake_matches_the_recorded_bytes() {
 
     // Intermediate values as documented on the page.
     let body = |label: &str| recorded[label][FRAME_HEADER_BYTES..].to_vec();
-    let hash = sha256(&[&body("ClientHello"), &body("ServerHello")]);
+    let hash = sha256(&[&body("ClientHello"), &body("ServerHello"), &binding.0]);
     assert_eq!(hash, array("h"));
-    assert_eq!(token.sign(&[b"swarmmq/auth/client/v1", &hash]), array("client_proof"));
-    assert_eq!(token.sign(&[b"swarmmq/auth/server/v1", &hash]), array("server_proof"));
+    assert_eq!(
+        credential.admission.sign(&[b"swarmmq/auth/server/v1", &hash]),
+        array("server_proof")
+    );
 }
 
 #[test]
@@ -282,16 +300,6 @@ fn the_page_numbers_every_rule_and_quota() {
     assert!(meaning("rules").starts_with(&format!("action: {actions}. ")), "not {actions}");
     let numbers = meaning("quotas").split(' ').filter_map(|word| word.parse().ok());
     assert_eq!(numbers.collect::<Vec<u8>>(), Quota::ALL.map(|quota| quota as u8));
-}
-
-/// It is the only hash in which a name has its length.
-#[test]
-fn the_token_of_a_principal_follows_the_formula_on_the_page() {
-    assert!(PAGE.contains("set to zero, then name length u8 then name then generation u64)"));
-    let (access, cluster) = (MacKey::new([7; 32]), ClusterId(u128::MAX));
-    let parts: [&[u8]; 6] =
-        [b"swarmmq/principal/v1", &[0; 8], &[0xff; 8], &[3], b"app", &5_u64.to_be_bytes()];
-    assert_eq!(*principal_token(&access, cluster, "app", 5), access.sign(&parts));
 }
 
 #[test]

@@ -16,7 +16,7 @@ use swarmmq_codec::{DecodeError, Reader, put_number};
 use swarmmq_protocol::{
     delivery::Priority,
     envelope::Head,
-    id::{Address, KeyHash, MessageId, Offset, Sequence},
+    id::{Address, KeyHash, KeyId, MessageId, Offset, Sequence},
     limits::SEQUENCE_MAX,
     time::WallTime,
 };
@@ -539,6 +539,11 @@ impl Packed {
                 each(record.offset, &message);
             }
         }
+    }
+
+    /// The key id of each head. Deleted messages count too.
+    pub(crate) fn key_ids(&self) -> impl Iterator<Item = KeyId> {
+        self.heads.iter().map(|at| Head::key_id_in(&self.bytes[*at as usize..]))
     }
 
     fn head(&self, number: u64) -> Head {

@@ -1,6 +1,9 @@
 //! Where this replica has the payloads of its messages, and which it lacks. All of it is local.
 
+use crate::index::Chunk;
+use std::collections::BTreeSet;
 use std::{borrow::Cow, collections::BTreeMap};
+use swarmmq_protocol::id::KeyId;
 
 use swarmmq_protocol::id::Address;
 
@@ -12,6 +15,19 @@ use crate::{
 };
 
 impl State {
+    /// Removes from `unused` the key epochs that stored messages may have. Cost: O(batches).
+    pub fn remove_used_keys(&self, unused: &mut BTreeSet<KeyId>) {
+        let indexes = self.queues.values().flat_map(|queue| [&queue.messages, &queue.delayed]);
+        for chunk in indexes.flat_map(|index| index.chunks()) {
+            match chunk {
+                Chunk::Open(all) => {
+                    all.iter().for_each(|(_, it)| _ = unused.remove(&it.head.key_id))
+                }
+                Chunk::Packed(packed) => packed.key_ids().for_each(|id| _ = unused.remove(&id)),
+            }
+        }
+    }
+
     /// Number of messages without payload on this replica.
     pub fn hole_count(&self) -> u64 {
         self.live.get(&NOWHERE.segment).map_or(0, |live| live.messages)

@@ -488,10 +488,15 @@ fn take_frames(
                 return false;
             }
         };
-        if !link.is_authenticated()
-            && let Some(Name::Client(name)) = link.stream.lock().peer()
-        {
-            node.handle(now, Input::Certified { connection: id, name: name.to_string() });
+        if !link.is_authenticated() {
+            let stream = link.stream.lock();
+            let binding = stream.binding().expect("frames come after the handshake of TLS");
+            let certificate = match stream.peer() {
+                Some(Name::Client(name)) => Some(name.to_string()),
+                _ => None,
+            };
+            drop(stream);
+            node.handle(now, Input::Secured { connection: id, binding, certificate });
         }
         node.handle(now, Input::Frame { connection: id, header, body });
         if !link.is_authenticated() && node.is_authenticated(id) {

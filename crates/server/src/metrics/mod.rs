@@ -40,7 +40,7 @@ impl Default for Timings {
             connections_shed: 0,
             datagrams_lost: 0,
             certificates: Numbers::default(),
-            keyring: ([("access_token", 1), ("admission_key", 1), ("peer_secret", 0)], (0, 0)),
+            keyring: ([("backup_key", 1), ("admission_key", 1), ("peer_secret", 0)], (0, 0)),
             tls_failures: BTreeMap::new(),
             spans: (0, 0),
         }

@@ -11,7 +11,7 @@ use swarmmq_engine::wire::{
     handshake::{self, PeerError, PeerHandshake, PeerHello},
     packet::{Class, Packet, PacketError, PacketReader},
 };
-use swarmmq_protocol::time::Instant;
+use swarmmq_protocol::{handshake::ChannelBinding, time::Instant};
 
 use crate::framer::Pieces;
 use crate::link::{
@@ -130,8 +130,16 @@ impl<S: Transport> PeerLink<S> {
 
     /// Continues the handshake. `Some`: it is complete, and this describes the peer. Responses are
     /// queued for sending.
-    pub(crate) fn advance_handshake(&mut self) -> Result<Option<PeerHello>, PeerError> {
-        let Some(handshake) = &mut self.handshake else { return Ok(None) };
+    ///
+    /// * `binding`: of the TLS session. `None`: that is not established, so nothing has arrived.
+    pub(crate) fn advance_handshake(
+        &mut self,
+        binding: Option<ChannelBinding>,
+    ) -> Result<Option<PeerHello>, PeerError> {
+        let Some((handshake, binding)) = self.handshake.as_mut().zip(binding) else {
+            return Ok(None);
+        };
+        handshake.bind(binding);
         while self.input.move_first(self.reader.buffer()) {}
         let met = handshake.advance(self.reader.buffer(), &mut self.handshake_output)?;
         if met.is_some() {
@@ -440,6 +448,6 @@ mod tests {
         link.stream.incoming.extend(std::iter::repeat_n(0, 1 << 20));
         let (state, taken) = link.read();
         assert_eq!((state, taken), (ReadState::More, UNAUTHENTICATED_BUDGET_BYTES));
-        assert!(link.advance_handshake().is_err());
+        assert!(link.advance_handshake(Some(Default::default())).is_err());
     }
 }

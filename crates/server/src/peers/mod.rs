@@ -558,7 +558,8 @@ impl Peers {
         let (state, taken) = if *budget > 0 { entry.link.read() } else { (ReadState::More, 0) };
         *budget = budget.saturating_sub(taken);
         if !entry.link.is_authenticated() {
-            match entry.link.advance_handshake() {
+            let binding = entry.link.stream.lock().binding();
+            match entry.link.advance_handshake(binding) {
                 Ok(met) => {
                     if let Some(hello) = met {
                         self.report_proven(now, token, &hello, owner);

@@ -44,9 +44,8 @@ impl Connection {
         keyring: &ClientKeyring,
         nonce: [u8; 32],
     ) -> Self {
-        let (token, principal) = (keyring.access_token(), keyring.principal());
         let mut out = BytesMut::new();
-        let handshake = Some(ClientHandshake::start(token, principal, nonce, &mut out));
+        let handshake = Some(ClientHandshake::start(keyring.credential(), nonce, &mut out));
         let mut reader = FrameReader::new();
         reader.set_authenticated();
         let keepalive = Keepalive::new(Instant(0));

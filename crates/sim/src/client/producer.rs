@@ -13,7 +13,7 @@ use swarmmq_protocol::{
     time::{Instant, WallTime},
 };
 
-use swarmmq_seal::{ClientKeyring, Draft, Sealer};
+use swarmmq_seal::{Draft, Keys, Sealer};
 use swarmmq_session::{
     latency_reports::LatencyReports,
     producer::Sealed,
@@ -71,7 +71,7 @@ pub struct Item<'a> {
 impl ProducerProcess {
     /// Creates a process with a new identity; `entropy` must differ for every process.
     pub fn new(
-        keyring: &ClientKeyring,
+        keys: &Keys,
         addresses: Vec<Address>,
         entropy: [u8; 56],
         created_at: WallTime,
@@ -82,7 +82,7 @@ impl ProducerProcess {
         let seed = u64::from_be_bytes(entropy[48..].try_into().expect("8 bytes"));
         let epoch = ProducerEpoch(1);
         let session = Producer::new(ProducerConfig {
-            admission: keyring.admission_key(),
+            admission: keys.keyring().admission_key(),
             creates: false,
             order: None,
             policy: None,
@@ -99,7 +99,7 @@ impl ProducerProcess {
         Self {
             session,
             latency_reports: LatencyReports::default(),
-            sealer: Sealer::new(keyring, producer, epoch, salt),
+            sealer: Sealer::new(keys, producer, epoch, salt),
             addresses,
             resolved: BTreeMap::new(),
             resolve_at: None,
@@ -123,6 +123,7 @@ impl ProducerProcess {
                     address: address.clone(),
                     create: false,
                     order: None,
+                    publishes: false,
                     outdated: 0,
                     deadline: Duration::from_secs(5),
                 };
@@ -190,8 +191,7 @@ impl ProducerProcess {
         let shards = self.session.resolved(address).expect("it was just learned").shards;
         let dedup_key = item.dedup_key.map(u64::to_be_bytes);
         let dedup_key = dedup_key.as_ref().map(|key| &key[..]);
-        let hash = key.map(|key| self.sealer.key_hash(address, key));
-        let dedup = dedup_key.map(|key| self.sealer.dedup_hash(address, key));
+        let (hash, dedup) = self.sealer.hashes(address, key, dedup_key).expect("it may publish");
         let pinned = mac::pinned_shard(address, hash.as_ref(), dedup.as_ref(), &shards);
         let shard = pinned.unwrap_or_else(|| match item.spread {
             Some(spread) => {

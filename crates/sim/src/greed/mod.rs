@@ -14,8 +14,8 @@ use std::collections::BTreeMap;
 use bytes::BytesMut;
 use swarmmq_protocol::{
     frame::{FrameKind, FrameReader},
-    handshake::ClientHandshake,
-    mac::MacKey,
+    handshake::{ClientHandshake, Credential},
+    id::KeyId,
     time::WallTime,
 };
 
@@ -45,10 +45,10 @@ pub struct Target {
     pub nodes: usize,
     /// Number of data shards.
     pub shards: u32,
-    /// Its token.
-    pub token: MacKey,
-    /// The admission key, which every client has.
-    pub admission: MacKey,
+    /// Its keys.
+    pub credential: Credential,
+    /// Its key epoch, if it may publish.
+    pub key_id: Option<KeyId>,
 }
 
 /// What to do with a connection. Its numbers are never used again.
@@ -192,8 +192,7 @@ impl Tenant {
         while self.connections.len() < self.attack().connections {
             let (target, mut out) = (&self.requests.target, BytesMut::new());
             let nonce = self.rng.bytes();
-            let handshake =
-                ClientHandshake::start(target.token.clone(), PRINCIPAL, nonce, &mut out);
+            let handshake = ClientHandshake::start(target.credential.clone(), nonce, &mut out);
             let mut reader = FrameReader::new();
             reader.set_authenticated();
             self.opened += 1;

@@ -16,7 +16,7 @@ use swarmmq_admin::{
 use swarmmq_protocol::{
     codec::put_number,
     delivery::{DeliveryOptions, Due, Priority},
-    envelope::{RowHeader, samples},
+    envelope::{Head, RowHeader, samples},
     frame::{
         Begun, CloseLane, Credit, FRAME_HEADER_BYTES, FrameKind, Held, LeaseReceipt, OpenLane,
         Peek, Publish, Pull, Settle, SettleItem, SettleReceipt, Skip, StartAt, Subscribe,
@@ -374,8 +374,15 @@ impl Requests {
             let plain = RowHeader::plain(Sequence(first.0 + at), self.time);
             RowHeader { key_hash, dedup, options, ..plain }
         });
-        let batch = samples::batch(samples::head(lane), headers, bytes);
-        Frame::Publish(Publish::signed(subject.shard, DEADLINE, batch, &self.target.admission))
+        let head = Head::clone(&samples::head(lane));
+        let head = Head { key_id: self.target.key_id.unwrap_or(head.key_id), ..head };
+        let batch = samples::batch(head.into(), headers, bytes);
+        Frame::Publish(Publish::signed(
+            subject.shard,
+            DEADLINE,
+            batch,
+            &self.target.credential.admission,
+        ))
     }
 }
 

@@ -98,7 +98,8 @@ impl Swarm {
         let mut entropy: [u8; 56] = self.entropy.bytes();
         if self.greed.is_some() {
             let any = ProducerId(u128::from(self.entropy.bits()));
-            entropy[..16].copy_from_slice(&owned_by(self.keyring.principal(), any).0.to_be_bytes());
+            entropy[..16]
+                .copy_from_slice(&owned_by(self.keys.keyring().principal(), any).0.to_be_bytes());
         }
         let bugs = [
             (Bug::MoveUndrained, PlantedBug::MoveUndrained),
@@ -106,7 +107,7 @@ impl Swarm {
         ];
         let bug =
             bugs.into_iter().find(|(bug, _)| self.plan.bugs.has(*bug)).map(|(_, planted)| planted);
-        ProducerProcess::new(&self.keyring, addresses, entropy, clock.wall(self.at), bug)
+        ProducerProcess::new(&self.keys, addresses, entropy, clock.wall(self.at), bug)
     }
 
     /// Creates a consumer without subscriptions.

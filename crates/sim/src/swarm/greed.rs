@@ -6,10 +6,6 @@ use std::{
     time::Duration,
 };
 
-use swarmmq_admin::{
-    access::{AccessRequest, QuotaChanges, Rules},
-    request::AdminRequest,
-};
 use swarmmq_engine::node::{ConnectionId, Effects, Input};
 use swarmmq_protocol::{frame::FrameReader, principal::Source};
 
@@ -17,7 +13,7 @@ use super::{
     Event, Phase, Swarm,
     gauge::Meter,
     host::{Arrival, Host},
-    verbs::{HONEST, principal},
+    verbs::HONEST,
 };
 use crate::{
     clock::{Clock, MILLISECOND, SECOND},
@@ -121,16 +117,9 @@ impl Swarm {
         let mut rng = Rng::new(self.plan.seed, Stream::Faults);
         let honest = ["use:*", "admin:*"].map(str::to_owned).to_vec();
         let (rules, quotas) = draw_rights(self.plan.seed);
-        for (name, texts, quotas) in [(HONEST, honest, Vec::new()), (PRINCIPAL, rules, quotas)] {
-            let (name, mut rules, quotas) =
-                (principal(name), Rules::default(), QuotaChanges(quotas));
-            texts.iter().for_each(|text| rules.add(text).expect("a good rule"));
-            self.clients[0].instruct(AdminRequest::Access(AccessRequest::Add {
-                name,
-                rules,
-                quotas,
-            }));
-        }
+        let request =
+            self.add_principals([(HONEST, honest, Vec::new()), (PRINCIPAL, rules, quotas)]);
+        self.clients[0].instruct(request);
         self.hosts.iter_mut().for_each(|host| host.gauge.meter = Some(meter));
         let mut draw =
             |_| (VecDeque::new(), rng.between(96, 105) << 20, rng.between(128, 257) << 20);
@@ -143,16 +132,12 @@ impl Swarm {
     /// Gives the honest applications their principal, and the greedy one its keys.
     pub(super) fn begin_greed(&mut self) {
         let Some(greed) = &mut self.greed else { return };
-        let cluster = self.hosts[0].config.cluster;
-        // Generations of tokens count up over all principals.
-        let [honest, hostile] = [(HONEST, 1), (PRINCIPAL, 2)].map(|(name, generation)| {
-            let keyring = self.keyring.for_principal(cluster, &principal(name), generation);
-            keyring.expect("the keyring of root derives all others")
-        });
-        let (token, admission) = (hostile.access_token(), hostile.admission_key());
-        let target = Target { nodes: self.hosts.len(), shards: self.plan.shards, token, admission };
+        let hostile = &self.tenant_keys[PRINCIPAL];
+        let (credential, key_id) = (hostile.keyring().credential(), hostile.sealing_key());
+        let target =
+            Target { nodes: self.hosts.len(), shards: self.plan.shards, credential, key_id };
         greed.tenant = Some(Tenant::new(self.plan.seed, target));
-        self.keyring = honest;
+        self.keys = self.tenant_keys[HONEST].clone();
     }
 
     /// Lets the greedy principal act. It happens every millisecond.

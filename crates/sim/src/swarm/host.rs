@@ -14,11 +14,11 @@ use swarmmq_engine::{
 use swarmmq_protocol::{
     frame::FrameKind,
     id::{ClusterId, NodeId, ShardId, Term, Zone},
+    key_pair::PrivateKey,
     mac::MacKey,
-    node_key::NodeSecret,
     principal::Source,
 };
-use swarmmq_seal::ClientKeyring;
+use swarmmq_seal::ClusterKeys;
 
 use super::{Event, Phase, Swarm, gauge::Gauge, network::Slowness, process::lacks_something};
 use crate::{
@@ -131,7 +131,7 @@ pub(super) struct Host {
 }
 
 impl Host {
-    pub(super) fn new(plan: &Plan, keyring: &ClientKeyring, index: usize) -> Self {
+    pub(super) fn new(plan: &Plan, keys: &ClusterKeys, index: usize) -> Self {
         let planned = plan.hosts[index];
         let config = Config {
             cluster: ClusterId(0x5157_4d51),
@@ -156,9 +156,10 @@ impl Host {
                 ..Addresses::default()
             },
             shard_count: plan.shards,
-            access_token: keyring.access_token().into(),
-            admission_key: keyring.admission_key().into(),
-            secret: NodeSecret::new([index as u8 + 1; 32]),
+            first_roster: keys.nodes.roster().clone().into(),
+            backup_key: MacKey::new([6; 32]).into(),
+            admission_key: keys.root.admission_key().into(),
+            secret: PrivateKey::new([index as u8 + 1; 32]),
             cluster_secret: MacKey::new([7; 32]).into(),
             segment_bytes: plan.segment_bytes,
             cache_bytes_max: plan.cache_bytes,

@@ -36,11 +36,8 @@ use swarmmq_engine::{
     node::Input,
     wire::{handshake::PeerHello, packet::Packet},
 };
-use swarmmq_protocol::{
-    id::{NodeId, ShardId, Term},
-    time::WallTime,
-};
-use swarmmq_seal::{ClientKeyring, Opener};
+use swarmmq_protocol::id::{NodeId, ShardId, Term};
+use swarmmq_seal::{ClusterKeys, Keys, Opener};
 use swarmmq_session::{consumer::DeliveryId, reconnect::Attempt};
 
 use self::{
@@ -277,7 +274,11 @@ pub struct Swarm {
     connections: BTreeMap<u64, Connection>,
     next_connection: u64,
     clients: Vec<Client>,
-    keyring: ClientKeyring,
+    cluster_keys: ClusterKeys,
+    /// Those of the applications, and of all clients without a keyring of their own.
+    keys: Keys,
+    /// Those of the principals that a director has added.
+    tenant_keys: BTreeMap<&'static str, Keys>,
     opener: Opener,
     workload: Rng,
     scheduling: Rng,
@@ -312,9 +313,11 @@ impl Swarm {
     pub fn new(plan: Plan, trace_everything: bool) -> Self {
         let seed = plan.seed;
         let mut entropy = Rng::new(seed, Stream::Entropy);
-        let keyring = ClientKeyring::generate(WallTime(1), &mut |out| entropy.fill(out))
+        let cluster_keys = ClusterKeys::generate(&mut |out| entropy.fill(out))
             .expect("secrets drawn from a good generator differ");
-        let hosts = (0..plan.hosts.len()).map(|index| Host::new(&plan, &keyring, index)).collect();
+        let keys = cluster_keys.keys();
+        let hosts =
+            (0..plan.hosts.len()).map(|index| Host::new(&plan, &cluster_keys, index)).collect();
         let mut swarm = Self {
             history: History::default(),
             trace: Trace::new(trace_everything),
@@ -342,8 +345,10 @@ impl Swarm {
             connections: BTreeMap::new(),
             next_connection: 1,
             clients: Vec::new(),
-            opener: Opener::new(&keyring),
-            keyring,
+            opener: Opener::new(&keys),
+            cluster_keys,
+            keys,
+            tenant_keys: BTreeMap::new(),
             workload: Rng::new(seed, Stream::Workload),
             scheduling: Rng::new(seed, Stream::Scheduling),
             chaos: Rng::new(seed, Stream::Faults),

@@ -118,7 +118,13 @@ impl Swarm {
         let nonce = self.entropy.bytes();
         self.arrive(host, Arrival::Connected { connection: number, nonce });
         let nonce = self.entropy.bytes();
-        self.clients[client].start_handshake(purpose, attempt.server, number, &self.keyring, nonce);
+        self.clients[client].start_handshake(
+            purpose,
+            attempt.server,
+            number,
+            self.keys.keyring(),
+            nonce,
+        );
         self.pump(client);
         let deadline = virtual_time(attempt.deadline).max(self.at);
         self.push(deadline, Event::HandshakeTimeout { connection: number });

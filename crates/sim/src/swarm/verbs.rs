@@ -10,16 +10,19 @@ use swarmmq_admin::{
     access::{AccessRequest, Quota, QuotaChanges, Rules},
     address::Settings,
     request::AdminRequest,
+    roster::Member,
 };
 use swarmmq_protocol::{
+    codec::Field,
     id::{Address, GroupName, ProducerId},
+    key_pair::PrivateKey,
     limits::MOVE_WAIT,
     mac,
     order::Order,
     principal::PrincipalName,
 };
 use swarmmq_queues::moves;
-use swarmmq_seal::{ClientKeyring, Opener};
+use swarmmq_seal::{ClientKeyring, Keys, Opener, Rotation};
 
 use super::{Event, Phase, Swarm, links::pair, recovery::Loss, tenants};
 use crate::{
@@ -85,6 +88,9 @@ enum Part {
     Worker { address: usize, group: usize },
 }
 
+/// Name, rules and quotas.
+type Principal = (&'static str, Vec<String>, Vec<(Quota, u64)>);
+
 /// State of the director.
 pub(super) struct Director {
     pub(super) mix: Mix,
@@ -109,19 +115,15 @@ pub(super) struct Director {
 impl Swarm {
     /// Makes this a run with verbs. Returns what the first operator has to create for it.
     pub(super) fn direct(&mut self, mix: Mix) -> Vec<AdminRequest> {
-        let add = |name, rule: &str, quotas| {
-            let mut rules = Rules::default();
-            rules.add(rule).expect("a good rule");
-            let (name, quotas) = (principal(name), QuotaChanges(quotas));
-            AdminRequest::Access(AccessRequest::Add { name, rules, quotas })
-        };
         // Each node counts for itself, and the applications send about six messages a second.
         let rate = if self.hosts.len() == 1 { 4 } else { 2 };
         let quota = mix.has(Verb::Quota).then_some((Quota::Messages, rate));
         let (order, settings) = (Order::Total, Settings::default());
         let mut requests = vec![
-            add(HONEST, "use:*", quota.into_iter().collect()),
-            add(HOSTILE, &format!("publish:{HOSTILE}"), tenants::hostile_quotas(&mix)),
+            self.add_principals([
+                (HONEST, vec!["use:*".into()], quota.into_iter().collect()),
+                (HOSTILE, vec![format!("publish:{HOSTILE}")], tenants::hostile_quotas(&mix)),
+            ]),
             AdminRequest::AddressCreate { address: hostile_address(), order, settings },
         ];
         requests.extend(tenants::setting(&mix));
@@ -142,6 +144,31 @@ impl Swarm {
         requests
     }
 
+    /// The request that adds two principals, each with its rules and quotas.
+    pub(super) fn add_principals(&mut self, all: [Principal; 2]) -> AdminRequest {
+        let first = self.cluster_keys.nodes.roster();
+        let (mut members, mut quotas, mut keyrings) =
+            (first.contents.members.clone(), vec![], vec![]);
+        for (name, texts, own) in all {
+            let (key, mut rules) = (PrivateKey::new(self.entropy.bytes()), Rules::default());
+            texts.iter().for_each(|text| rules.add(text).expect("a good rule"));
+            members.insert(name.to_owned(), Member::new(key.public(), rules));
+            keyrings
+                .push((name, self.cluster_keys.root.for_principal(Some(&principal(name)), key)));
+            quotas.push((principal(name), QuotaChanges(own)));
+        }
+        let random = &mut |out: &mut [u8]| self.entropy.fill(out);
+        let roster =
+            self.cluster_keys.master.next_roster(&[first], members, &Rotation::None, random);
+        let roster = roster.expect("the members are valid");
+        let keys = |keyring: &ClientKeyring| Keys::of_roster(keyring, &roster).expect("a member");
+        self.tenant_keys = keyrings.iter().map(|(name, keyring)| (*name, keys(keyring))).collect();
+        self.keys = keys(&self.cluster_keys.root);
+        self.opener.take_keys(&self.keys);
+        let (roster, overlap) = (roster.to_bytes(), Duration::ZERO);
+        AdminRequest::Access(AccessRequest::SetRoster { roster, overlap, quotas })
+    }
+
     /// One step of the director.
     pub(super) fn step_verbs(&mut self) {
         let mut director = self.director.take().expect("the phase has one");
@@ -152,7 +179,7 @@ impl Swarm {
                 let administrator = Administrator::new(
                     &self.plan,
                     director.mix.clone(),
-                    Opener::new(&self.keyring),
+                    Opener::new(&self.keys),
                     rng,
                 );
                 let actor = Actor::Administrator(Box::new(administrator));
@@ -389,11 +416,7 @@ impl Swarm {
         let until = instant(director.began + mix.load_until);
         let mut rng = Rng::new(self.plan.seed ^ name << 40, Stream::Workload);
         let is_hostile = matches!(part, Part::Forger | Part::Flooder);
-        // Generations of tokens count up over all principals.
-        let (owner, generation) = if is_hostile { (HOSTILE, 2) } else { (HONEST, 1) };
-        let keyring =
-            self.keyring.for_principal(self.hosts[0].config.cluster, &principal(owner), generation);
-        let keyring = keyring.expect("the keyring of root derives all others");
+        let keys = self.tenant_keys[if is_hostile { HOSTILE } else { HONEST }].clone();
         let actor = if let Part::Worker { address, group } = part {
             let planned = &self.plan.addresses[address];
             let behaviour = worker::Behaviour {
@@ -406,7 +429,7 @@ impl Swarm {
                 mix: mix.clone(),
                 until,
             };
-            let opener = Opener::new(&keyring);
+            let opener = Opener::new(&keys);
             let pulls = mix.has(Verb::Pull) && !(self.plan.seed + index as u64).is_multiple_of(3);
             if pulls || mix.has(Verb::Compete) {
                 let cluster = (self.hosts[0].config.cluster, director.observed.disturbed.clone());
@@ -417,9 +440,10 @@ impl Swarm {
         } else {
             let honest: Vec<_> =
                 self.plan.addresses.iter().map(|one| one.address.clone()).collect();
-            let victim = matches!(part, Part::Forger).then(|| (honest[0].clone(), keyring.clone()));
+            let victim = self.keys.routing_key(&honest[0]).filter(|_| matches!(part, Part::Forger));
+            let victim = victim.map(|routing| (honest[0].clone(), routing));
             let addresses = if is_hostile { vec![hostile_address()] } else { honest };
-            let process = self.owned_producer(&keyring, addresses.clone());
+            let process = self.owned_producer(&keys, addresses.clone());
             let floods = matches!(part, Part::Flooder);
             let behaviour = publisher::Behaviour {
                 addresses,
@@ -450,21 +474,22 @@ impl Swarm {
         let servers = hosts.iter().map(|host| self.hosts[*host].client_address().to_owned());
         let (client, servers) = (ADMINISTRATOR + 1 + index, servers.collect());
         director.parts[index].1 = hosts;
-        if let Some(killed) = self.start_actor(client, actor, Some(keyring), servers) {
+        if let Some(killed) = self.start_actor(client, actor, Some(keys.keyring().clone()), servers)
+        {
             director.observed.add(killed, self.at);
         }
     }
 
-    fn owned_producer(&mut self, keyring: &ClientKeyring, to: Vec<Address>) -> ProducerProcess {
+    fn owned_producer(&mut self, keys: &Keys, to: Vec<Address>) -> ProducerProcess {
         let mut entropy: [u8; 56] = self.entropy.bytes();
         let producer = ProducerId(u128::from_be_bytes(self.entropy.bytes()));
         entropy[..16]
-            .copy_from_slice(&mac::owned_by(keyring.principal(), producer).0.to_be_bytes());
+            .copy_from_slice(&mac::owned_by(keys.keyring().principal(), producer).0.to_be_bytes());
         // The client library dates a session by the cluster's time.
         let shards = self.hosts.iter().flat_map(|host| &host.node).flat_map(|node| node.shards());
         let stamps = shards.map(|shard| shard.data().time);
         ProducerProcess::new(
-            keyring,
+            keys,
             to,
             entropy,
             stamps.fold(Clock::default().wall(self.at), Ord::max),

@@ -20,8 +20,9 @@ use self::{definitions::Definitions, plan::Step};
 use crate::support::{
     addresses::{address, wildcards},
     consent::Consent,
-    discover::{CONNECT_TIME_MAX, Target},
-    output::{Failure, Outcomes, counted, note, print, print_line},
+    discover::{CONNECT_TIME_MAX, Target, load_keyring},
+    master_key::MasterKeyArgs,
+    output::{Failure, Outcomes, counted, print, print_line},
     runtime::wait,
 };
 
@@ -41,6 +42,8 @@ pub(crate) struct ApplyArgs {
     discard: bool,
     #[command(flatten)]
     consent: Consent,
+    #[command(flatten)]
+    pub(crate) master_key: MasterKeyArgs,
 }
 
 /// Runs `export`.
@@ -83,6 +86,9 @@ pub(crate) fn run<Run: FnOnce() -> Outcomes<u8>>(
     }
     if args.dry_run || steps.is_empty() {
         return Ok(0);
+    }
+    if steps.iter().any(|it| it[0] == "access" && ["add", "allow", "deny"].contains(&&*it[1])) {
+        wait(args.master_key.load(&load_keyring(&target.keyring_path()?)?))?;
     }
     args.consent.confirm_blocking(&format!("make {count}"))?;
     if let Some(directory) = &args.keyrings {
@@ -167,15 +173,6 @@ async fn plan(args: &ApplyArgs, target: &Target) -> Outcomes<Vec<Step>> {
     let names = names.collect::<BTreeSet<_>>().into_iter().collect();
     let present = Definitions::present(&client, &wanted, names).await?;
     client.close().await;
-    for name in wanted.principals.keys().filter(|name| present.principals.contains_key(*name)) {
-        let path = args.keyrings.as_ref().map(|it| it.join(format!("{name}.keyring")));
-        if let Some(path) = path.filter(|path| !path.exists()) {
-            note(format!(
-                "principal {name} exists, so it gets no keyring\n  next: if an interrupted run has lost that: `swarmmq access rotate {name} --out {}`",
-                path.display()
-            ));
-        }
-    }
     let any = args.dry_run.then_some(Path::new("DIR"));
     let steps = plan::plan(&wanted, &present, args.keyrings.as_deref().or(any))?;
     let mut keyrings = steps.iter().flatten().filter_map(|word| word.strip_prefix("--out="));

@@ -13,6 +13,7 @@ use swarmmq_seal::{NodeKey, NodeKeyring, StepError};
 use super::Edit;
 use crate::support::{
     consent::Consent,
+    keyrings::load_for_nodes,
     output::{Failure, Outcomes, note, print, table},
     random::random,
 };
@@ -20,8 +21,8 @@ use crate::support::{
 /// A key of a node keyring.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(crate) enum Which {
-    /// Root's token; the tokens of all principals are derived from it
-    AccessToken,
+    /// Key that authenticates backups
+    BackupKey,
     /// Key with which nodes check that messages come from their own clients
     AdmissionKey,
     /// Secret with which nodes authenticate each other and their gossip datagrams
@@ -31,7 +32,7 @@ pub(crate) enum Which {
 impl Which {
     fn key(self) -> NodeKey {
         match self {
-            Self::AccessToken => NodeKey::AccessToken,
+            Self::BackupKey => NodeKey::BackupKey,
             Self::AdmissionKey => NodeKey::AdmissionKey,
             Self::PeerSecret => NodeKey::PeerSecret,
         }
@@ -72,16 +73,6 @@ pub(crate) enum NodeKeysCommand {
     },
 }
 
-/// Loads a node keyring.
-pub(crate) fn load(path: &Path) -> Outcomes<NodeKeyring> {
-    let hint = "give the node.keyring that `swarmmq keys generate` wrote";
-    let text = std::fs::read_to_string(path).map(zeroize::Zeroizing::new).map_err(|error| {
-        Failure::usage(format!("cannot read {}: {error}", path.display()), hint)
-    })?;
-    NodeKeyring::parse(&text)
-        .map_err(|error| Failure::usage(format!("{}: {error}", path.display()), hint))
-}
-
 /// Runs `keys node`.
 pub(crate) fn run(command: &NodeKeysCommand, as_json: bool) -> Outcomes<u8> {
     match command {
@@ -97,8 +88,8 @@ pub(crate) fn run(command: &NodeKeysCommand, as_json: bool) -> Outcomes<u8> {
                 Which::AdmissionKey => {
                     "copy the file to every node, update every client keyring with `swarmmq keys sync`, then run `swarmmq keys node retire`"
                 }
-                Which::AccessToken => {
-                    "copy the file to every node, update root's keyring with `swarmmq keys sync`, give every principal a new token with `swarmmq access rotate`, then run `swarmmq keys node retire`"
+                Which::BackupKey => {
+                    "copy the file to every node, update root's keyring with `swarmmq keys sync`, run `swarmmq backup create --full`, then `swarmmq keys node retire`"
                 }
             };
             Ok((keyring.promoted(which.key())?, hint))
@@ -111,7 +102,7 @@ pub(crate) fn run(command: &NodeKeysCommand, as_json: bool) -> Outcomes<u8> {
             })
         }
         NodeKeysCommand::Show { file } => {
-            shown(file, &load(file)?, as_json);
+            shown(file, &load_for_nodes(file)?, as_json);
             Ok(0)
         }
     }
@@ -122,7 +113,7 @@ fn step(
     as_json: bool,
     change: impl FnOnce(&NodeKeyring) -> Result<(NodeKeyring, &'static str), StepError>,
 ) -> Outcomes<u8> {
-    let edit = Edit::begin(file, load)?;
+    let edit = Edit::begin(file, load_for_nodes)?;
     let (changed, next) = change(&edit.keyring).map_err(refused)?;
     edit.finish(&changed.to_text())?;
     shown(file, &changed, as_json);

@@ -192,7 +192,7 @@ impl Jobs<'_> {
                             started += 1;
                             self.start(Box::new(message));
                         }
-                        Err(error) => self.tally.unopened.take(error, started > 0)?,
+                        Err(error) => self.tally.unopened.take(error)?,
                     }
                 }
             }

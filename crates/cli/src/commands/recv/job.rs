@@ -259,6 +259,7 @@ impl Work {
             .env(MARKS, outer + &job.mark_text())
             .env("SWARMMQ_ID", message.id.to_string())
             .env("SWARMMQ_ADDRESS", &message.address)
+            .env("SWARMMQ_SENDER", &*message.sender)
             .env("SWARMMQ_GROUP", &self.group)
             .env("SWARMMQ_ATTEMPT", message.attempt.to_string())
             .env("SWARMMQ_SHARD", message.shard.0.to_string())

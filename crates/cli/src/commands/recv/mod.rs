@@ -41,8 +41,11 @@ const GROUPS_TIME_MAX: Duration = Duration::from_secs(1);
 /// Time after which a client that the cluster rejects gives up. Until then its keyring may be
 /// replaced.
 const REJECTED_TIME_MAX: Duration = Duration::from_secs(10);
-/// Polling interval for payload keys that messages wait for.
+/// Polling interval for keys that messages wait for.
 const KEY_CHECK_PAUSE: Duration = Duration::from_secs(1);
+
+/// What to do about a key that does not arrive.
+const WITHHELD: &str = "a node lags or withholds it: try another one with --servers; after a restore, `swarmmq access rotate` brings keys back";
 
 /// Arguments of `recv`.
 #[derive(Args, Clone, Debug)]
@@ -93,9 +96,6 @@ pub(crate) struct RecvArgs {
     /// Stop a command that runs for longer than this; it counts as a failed attempt
     #[arg(long, value_name = "TIME", requires = "exec", value_parser = time_limit)]
     job_timeout: Option<Duration>,
-    /// How long to wait for a missing payload key before messages that need it are dead-lettered
-    #[arg(long, value_name = "TIME", default_value = "30s", value_parser = parse::duration)]
-    key_patience: Duration,
     /// End after this time, with exit code 8 if that is before N messages
     #[arg(long, value_name = "S", value_parser = time_limit)]
     timeout: Option<Duration>,
@@ -230,8 +230,7 @@ async fn prepare(
         .isolate_suspects(args.exec.is_some())
         // Messages are dropped only when `recv` stops, which is no fault of theirs.
         .retry_dropped(false)
-        .credit_messages(credit)
-        .key_patience(args.key_patience);
+        .credit_messages(credit);
     // The list of groups is only needed for a note, so a slow response is ignored.
     let mut missing = Vec::new();
     let listing = async {
@@ -290,7 +289,7 @@ async fn receive(
     };
     let result = tokio::select! {
         result = work => result,
-        rejected = watch_keyring(&client, args.key_patience) => Err(rejected),
+        rejected = watch_keyring(&client) => Err(rejected),
     };
     // Closing takes a few seconds at most; another signal ends the process at once.
     ends.stops.end_at_next();
@@ -351,8 +350,8 @@ fn lacks_key(key: KeyId) -> Failure {
     Failure::new(
         4,
         "cannot_open",
-        format!("messages were left in the group: they need payload key {}", key.0),
-        "add it with `swarmmq keys import`; they are delivered again within 10 s",
+        format!("messages were left in the group: they need key epoch {key}"),
+        WITHHELD,
     )
 }
 
@@ -410,9 +409,9 @@ fn conclude(args: &RecvArgs, end: End, tally: Tally, mut left: Option<Failure>) 
     }
 }
 
-/// Prints each missing payload key that messages wait for, once. Returns if the cluster has
+/// Prints each missing key that messages wait for, once. Returns if the cluster has
 /// rejected this client for [`REJECTED_TIME_MAX`].
-async fn watch_keyring(client: &SwarmMq, patience: Duration) -> Failure {
+async fn watch_keyring(client: &SwarmMq) -> Failure {
     let mut named: Vec<KeyId> = Vec::new();
     let mut rejected_since = None;
     let mut interval = tokio::time::interval(KEY_CHECK_PAUSE);
@@ -433,14 +432,11 @@ async fn watch_keyring(client: &SwarmMq, patience: Duration) -> Failure {
             }
         }
         for key in state.missing {
-            if patience.is_zero() || named.contains(&key) {
+            if named.contains(&key) {
                 continue;
             }
             note(format!(
-                "waiting for payload key {}: messages need it and the keyring does not have it\n  next: add it \
-                 with `swarmmq keys import`; after {} s these messages are dead-lettered",
-                key.0,
-                patience.as_secs_f64()
+                "waiting for key epoch {key}: messages need it, and it has not arrived\n  next: {WITHHELD}"
             ));
             named.push(key);
         }
@@ -464,13 +460,9 @@ impl Unopened {
     }
 
     /// Handles an error that arrived instead of a message.
-    ///
-    /// * `opened`: another message was decrypted before, so the keyring is right and only this
-    ///   message is at fault. Otherwise the keyring is probably wrong, and the error ends the
-    ///   command before more messages are dead-lettered.
-    fn take(&mut self, error: Error, opened: bool) -> Outcomes<()> {
+    fn take(&mut self, error: Error) -> Outcomes<()> {
         match error {
-            error @ Error::Open { .. } if opened => {
+            error @ Error::Open { .. } => {
                 self.report("dead-lettered", error);
                 Ok(())
             }

@@ -89,10 +89,7 @@ impl Printing<'_> {
                     self.format.put(&mut bytes, &Line::received(&message), &message.body);
                     ends.push((bytes.len(), message));
                 }
-                Err(error) => {
-                    let opened = self.tally.done > 0 || !ends.is_empty();
-                    self.failure = self.tally.unopened.take(error, opened).err();
-                }
+                Err(error) => self.failure = self.tally.unopened.take(error).err(),
             }
             if self.failure.is_some() || ends.len() >= messages_max {
                 break;

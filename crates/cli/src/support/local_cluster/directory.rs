@@ -18,7 +18,7 @@ use swarmmq_protocol::{
     id::{NodeId, Zone},
     limits::SHARDS,
 };
-use swarmmq_seal::{ClientKeyring, Trust};
+use swarmmq_seal::{Rotation, Trust};
 use swarmmq_server::{NewCluster, RestorePlan};
 use swarmmq_tls::{Authority, DAYS_AUTHORITY, DAYS_CERTIFICATE, Name};
 
@@ -31,7 +31,8 @@ use super::{
 use crate::support::{
     certificates,
     discover::{CLUSTER, load_keyring},
-    keyrings,
+    keyrings::{self, OperatorKeys},
+    master_key::{self, KEY_FILE, Operator, ROSTER_FILE},
     output::{Failure, Outcomes, note},
     restored_cluster,
     runtime::wait,
@@ -193,6 +194,22 @@ impl Cluster {
         })
     }
 
+    /// Gives a restored cluster keys of its own, if the master key is at hand. Otherwise `status`
+    /// says what to do.
+    pub(crate) fn rotate_keys(&self) -> Outcomes<()> {
+        let [file, roster_file] = [KEY_FILE, ROSTER_FILE].map(|it| self.keyring.with_file_name(it));
+        if !file.exists() {
+            return Ok(());
+        }
+        let operator = Operator { key: master_key::read(&file)?, roster_file };
+        wait(async {
+            let client = SwarmMq::connect(operator.as_root(self.client_options()?)).await?;
+            operator.change(&client, &Rotation::All.into(), |_| Ok(())).await?;
+            client.close().await;
+            Ok(())
+        })
+    }
+
     /// Creates keys, folders and files for `nodes` nodes, and the cluster on the first of them. The
     /// returned block reserves their ports until they have started.
     pub(crate) fn make(
@@ -203,8 +220,7 @@ impl Cluster {
         make: Make<'_>,
     ) -> Outcomes<(Self, ports::Block)> {
         let block = ports::block(nodes, base_port)?;
-        let write_files =
-            |keyring| Self::write_files(directory, (nodes, &block), roles, make, keyring);
+        let write_files = |keys| Self::write_files(directory, (nodes, &block), roles, make, keys);
         let (nodes, cluster) = match make.backup {
             None => {
                 let nodes = write_files(None)?;
@@ -214,24 +230,19 @@ impl Cluster {
                 (nodes, cluster)
             }
             Some(backup) => wait(async {
-                let keyring = keyrings::of_root(backup.keys_from)?;
-                let trusted = Some(vec![crate::support::backup_key::of_root(&keyring)]);
+                let keys = OperatorKeys::inherit(backup.keys_from)?;
+                let trusted = Some(Vec::from_iter(keys.root.backup_key()));
                 let repository =
                     Repository::open(backup.location, false, swarmmq_server::free_memory_bytes)?
                         .trusting(trusted);
                 let point =
                     repository.restore_point(None, backup.at, crate::support::parse::now()).await?;
                 point.check_memory(None)?;
-                restored_cluster::check_keys(&point, &keyring).await?;
                 // A failure after the first file would block the next attempt.
                 repository.verify(&point.manifest, &mut Default::default()).await?;
                 restored_cluster::warn_of_gap(&point.gap);
-                let nodes = write_files(Some(keyring))?;
-                let plan = RestorePlan {
-                    open_join: true,
-                    admission_key: None,
-                    ..restored_cluster::plan(&point)
-                };
+                let nodes = write_files(Some(keys))?;
+                let plan = RestorePlan { open_join: true, ..restored_cluster::plan(&point) };
                 let cluster = restored_cluster::into_node(point, plan, &nodes[0].config).await?;
                 Ok((nodes, cluster.to_string()))
             })?,
@@ -241,23 +252,22 @@ impl Cluster {
         Ok((cluster, block))
     }
 
-    /// Writes keys and configurations for at least one node. `keyring`: keys to use instead of new
-    /// ones.
+    /// Writes keys and configurations for at least one node. `keys`: to use instead of new ones.
     fn write_files(
         directory: &Path,
         (nodes, block): (u16, &ports::Block),
         roles: &[RolesOf],
         make: Make<'_>,
-        keyring: Option<ClientKeyring>,
+        keys: Option<OperatorKeys>,
     ) -> Outcomes<Vec<Node>> {
         let authority = (!make.insecure_plaintext)
             .then(|| certificates::make_authority(directory, DAYS_AUTHORITY));
         let authority = authority.transpose()?;
         let trusted = authority.as_ref().map(|authority| authority.certificate_pem().to_owned());
         let trust = trusted.map_or(Trust::InsecurePlaintext, Trust::Authorities);
-        match keyring {
+        match keys {
             None => keyrings::generate(directory, trust)?,
-            Some(keyring) => keyrings::write_keyrings(directory, keyring, trust)?,
+            Some(keys) => keys.write(directory, trust)?,
         }
         let all: Vec<Node> = (1..=nodes)
             .map(|id| describe(directory, id, block.first + ports::PER_NODE * (id - 1)))

@@ -101,6 +101,11 @@ pub(crate) fn up(
         (cluster, Some(ports))
     };
     let all: Vec<u16> = cluster.nodes.iter().map(|node| node.id).collect();
+    if make.backup.is_some() {
+        // First, because root may have had another key at the time of the backup.
+        serve_all(directory, &mut cluster, &all)?;
+        cluster.rotate_keys()?;
+    }
     start_nodes(directory, &mut cluster, &all)?;
     Ok(cluster)
 }

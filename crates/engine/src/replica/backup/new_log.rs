@@ -38,8 +38,8 @@ pub fn prepare_cluster(cluster: &mut Image, shards: &mut [Image], origin: String
     // The new cluster begins with all shards.
     catalog.founders.clear();
     catalog.access.tickets.clear();
-    // Tokens that were issued after the backup, and perhaps revoked, must not become valid again.
-    catalog.access.generations = catalog.access.generations.max(now.0);
+    // Principals that were added after the backup have keys of its epochs.
+    catalog.access.is_restored = true;
     // The time in the backup does not count as idle.
     catalog.expiring.values_mut().for_each(|expiry| expiry.usage = Activity::Unused(now));
     let known = catalog.revision;

@@ -1,7 +1,7 @@
 //! Handles incoming gossip: proves its sender, compares digests, and takes over newer documents.
 
 use bytes::Bytes;
-use swarmmq_protocol::{id::NodeId, node_key::NodeKey, time::Instant};
+use swarmmq_protocol::{id::NodeId, key_pair::PublicKey, time::Instant};
 
 use super::{
     Gossip,
@@ -183,7 +183,7 @@ impl Gossip {
         &self,
         (node, process, version): (NodeId, ProcessId, u64),
         kind: DocumentKind,
-    ) -> Option<NodeKey> {
+    ) -> Option<PublicKey> {
         let peer = self.peers.get(&node)?;
         let known = self.detector.process(node)?;
         let has = self.documents.get(&node)?.versions(known).of(kind);

@@ -36,9 +36,9 @@ use bytes::{Bytes, BytesMut};
 use swarmmq_protocol::{
     codec::cut_at,
     id::{ClusterId, NodeId},
+    key_pair::{PrivateKey, PublicKey},
     limits::NODES_MAX,
     mac::{DualKey, MacKey},
-    node_key::{NodeKey, NodeSecret},
     split_mix,
     time::Instant,
 };
@@ -102,7 +102,7 @@ pub struct KnownPeer {
     /// Expected incarnation of its disk; others are refused.
     pub incarnation: u64,
     /// Public keys of the node.
-    pub key: NodeKey,
+    pub key: PublicKey,
 }
 
 /// Counters for metrics, since the start.
@@ -156,7 +156,7 @@ impl Documents {
 pub struct Gossip {
     me: NodeId,
     process: ProcessId,
-    secret: NodeSecret,
+    secret: PrivateKey,
     cluster: ClusterId,
     cluster_secret: DualKey,
     tag: u32,
@@ -214,7 +214,7 @@ impl Gossip {
     /// * `seed` decides which nodes get a datagram in which round, and nothing else.
     pub fn new(
         me: Me,
-        secret: NodeSecret,
+        secret: PrivateKey,
         cluster: ClusterId,
         cluster_secret: DualKey,
         seed: u64,
@@ -314,7 +314,7 @@ impl Gossip {
         }
     }
 
-    fn pair_key(&self, node: NodeId, key: &NodeKey) -> Option<DualKey> {
+    fn pair_key(&self, node: NodeId, key: &PublicKey) -> Option<DualKey> {
         let of = |secret: &MacKey| self.secret.pair_key(key, self.cluster, secret, self.me, node);
         let also = self.cluster_secret.also.as_ref().and_then(of);
         Some(DualKey { current: of(&self.cluster_secret.current)?, also })

@@ -3,7 +3,7 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use swarmmq_protocol::{id::NodeId, mac::DualKey, node_key::NodeKey, time::Instant};
+use swarmmq_protocol::{id::NodeId, key_pair::PublicKey, mac::DualKey, time::Instant};
 
 use crate::datagram::{Gossiped, ReplayWindow};
 
@@ -111,7 +111,7 @@ pub(super) struct GossipPeer {
     /// Incarnation of its disk.
     pub incarnation: u64,
     /// Public keys of the node.
-    pub key: NodeKey,
+    pub key: PublicKey,
     /// Key that only the two nodes have; it proves their datagrams.
     pub pair: DualKey,
     /// Counters of datagrams that arrived from its current process.
@@ -145,7 +145,7 @@ fn second(now: Instant) -> u64 {
 }
 
 impl GossipPeer {
-    pub fn new(incarnation: u64, key: NodeKey, pair: DualKey) -> Self {
+    pub fn new(incarnation: u64, key: PublicKey, pair: DualKey) -> Self {
         Self {
             incarnation,
             key,
@@ -336,7 +336,7 @@ mod tests {
     /// integer overflow.
     #[test]
     fn a_flood_with_gaps_counts_as_loss_and_does_not_panic() {
-        let (key, pair) = (NodeKey::from_bytes(&[7; 64]), MacKey::new([7; 32]).into());
+        let (key, pair) = (PublicKey::from_bytes(&[7; 64]), MacKey::new([7; 32]).into());
         let mut peer = GossipPeer::new(1, key, pair);
         let now = Instant(1_000_000_000);
         for number in 0..200_000 {

@@ -10,8 +10,8 @@ use std::{
 use bytes::Bytes;
 use swarmmq_protocol::{
     id::{ClusterId, NodeId},
+    key_pair::PrivateKey,
     mac::MacKey,
-    node_key::NodeSecret,
     time::Instant,
 };
 
@@ -102,10 +102,10 @@ pub(super) fn node(index: usize) -> NodeId {
     NodeId(index as u16 + 1)
 }
 
-pub(super) fn secret(index: usize) -> NodeSecret {
+pub(super) fn secret(index: usize) -> PrivateKey {
     let mut seed = [7; 32];
     seed[..8].copy_from_slice(&(index as u64 + 1).to_be_bytes());
-    NodeSecret::new(seed)
+    PrivateKey::new(seed)
 }
 
 pub(super) fn known_peers(count: usize) -> BTreeMap<NodeId, KnownPeer> {

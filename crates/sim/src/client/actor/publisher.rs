@@ -16,7 +16,6 @@ use swarmmq_protocol::{
     time::Instant,
 };
 
-use swarmmq_seal::ClientKeyring;
 use swarmmq_session::{producer::SendResult, producer_connections::Via};
 
 use super::{position, time_of};
@@ -46,8 +45,8 @@ pub struct Behaviour {
     pub addresses: Vec<Address>,
     /// Whether some messages have a deduplication key.
     pub deduplicates: bool,
-    /// The address whose hashes it uses instead of its own, and the keyring to compute them.
-    pub victim: Option<(Address, ClientKeyring)>,
+    /// The address whose hashes it uses instead of its own, and its routing key.
+    pub victim: Option<(Address, mac::MacKey)>,
     /// Whether it begins with many messages in a row. Their deduplication keys all differ.
     pub floods: bool,
     /// Whether it begins with a backlog, and gives its messages priorities.
@@ -256,7 +255,7 @@ impl Publisher {
         };
         let (address, victim) = (&self.behaviour.addresses[address], &self.behaviour.victim);
         let (id, _) = self.process.send_altered(&item, |row| {
-            victim.iter().for_each(|(victim, keyring)| forge(row, &item, victim, keyring));
+            victim.iter().for_each(|(victim, routing)| forge(row, &item, victim, routing));
         });
         self.open.insert(id, self.operations.len());
         let text = |number: Option<u64>| number.map(|number| number.to_string());
@@ -283,12 +282,11 @@ impl Publisher {
 }
 
 /// Replaces the hashes of key and deduplication key by those that `victim` has for the same keys.
-/// Every principal can do that: routing key and admission key are common to all.
-fn forge(bytes: &mut [u8], item: &Item<'_>, victim: &Address, keyring: &ClientKeyring) {
+/// Who once could publish there can do that, because routing keys last.
+fn forge(bytes: &mut [u8], item: &Item<'_>, victim: &Address, routing: &mac::MacKey) {
     let (header, _) = Row::split(bytes).expect("it was sealed here");
-    let routing = keyring.routing_key();
-    let key = item.key.map(|key| mac::key_hash(&routing, victim, format!("key-{key}").as_bytes()));
-    let dedup = item.dedup_key.map(|key| mac::dedup_hash(&routing, victim, &key.to_be_bytes()));
+    let key = item.key.map(|key| mac::key_hash(routing, victim, format!("key-{key}").as_bytes()));
+    let dedup = item.dedup_key.map(|key| mac::dedup_hash(routing, victim, &key.to_be_bytes()));
     let pairs = [
         header.key_hash().zip(key).map(|(own, forged)| (own.0, forged.0)),
         header.dedup().zip(dedup).map(|(own, forged)| (own.0, forged.0)),

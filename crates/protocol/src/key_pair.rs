@@ -1,14 +1,13 @@
-//! Key pairs of a node: one signs its reports, the other gives each pair of nodes a shared secret.
+//! Key pairs of nodes, principals and the operator: one half signs, the other agrees on secrets.
 //!
-//! Both are derived from one secret of 32 bytes. Ed25519 signatures protect reports that other
-//! nodes pass on: a node can neither change nor invent another node's report. X25519 keys protect
-//! the MAC of a datagram: only the two nodes can compute it, and no other node of the cluster. Why
-//! both: docs/decisions/0010-gossip-and-node-keys.md.
+//! Both are derived from one secret of 32 bytes. Ed25519 (RFC 8032) signs handshakes, rosters and
+//! the reports that nodes pass on. X25519 (RFC 7748) opens the key box of a principal, and gives
+//! each pair of nodes a key for its datagrams (docs/decisions/0010-gossip-and-node-keys.md).
 
 use std::{fmt, hint::black_box, sync::Arc};
 
 use ring::signature::{ED25519, Ed25519KeyPair, KeyPair, UnparsedPublicKey as SigningKey};
-use x25519_dalek::{PublicKey, StaticSecret};
+use x25519_dalek::{PublicKey as Point, StaticSecret};
 use zeroize::Zeroizing;
 
 use crate::{
@@ -18,11 +17,11 @@ use crate::{
 
 /// Bytes of a signature.
 pub const SIGNATURE_BYTES: usize = 64;
-/// Bytes of a node's two public keys.
-pub const NODE_KEY_BYTES: usize = 64;
+/// Bytes of a public key.
+pub const PUBLIC_KEY_BYTES: usize = 64;
 
-const SIGN_LABEL: &[u8] = b"swarmmq/node/sign/v1";
-const AGREE_LABEL: &[u8] = b"swarmmq/node/agree/v1";
+const SIGN_LABEL: &[u8] = b"swarmmq/sign/v1";
+const AGREE_LABEL: &[u8] = b"swarmmq/agree/v1";
 const PAIR_LABEL: &[u8] = b"swarmmq/node/pair/v1";
 
 /// The points of small order on the curve of Ed25519, without their sign bit. Anyone can forge
@@ -38,20 +37,19 @@ const WEAK_KEYS: [[u128; 2]; 7] = [
     [u128::MAX >> 1, u128::MAX - 17],
 ];
 
-/// Both public keys of a node. Other nodes verify its signatures and derive shared keys with them.
-/// Encoded as 64 bytes, `sign` first.
+/// Both public halves of a key pair. Encoded as 64 bytes, `sign` first, and shown in hex.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct NodeKey {
+pub struct PublicKey {
     /// Ed25519 key for signatures.
     pub sign: [u8; 32],
     /// X25519 key for shared secrets.
     pub agree: [u8; 32],
 }
 
-impl NodeKey {
+impl PublicKey {
     /// The encoded keys.
-    pub fn to_bytes(self) -> [u8; NODE_KEY_BYTES] {
-        let mut bytes = [0; NODE_KEY_BYTES];
+    pub fn to_bytes(self) -> [u8; PUBLIC_KEY_BYTES] {
+        let mut bytes = [0; PUBLIC_KEY_BYTES];
         bytes[..32].copy_from_slice(&self.sign);
         bytes[32..].copy_from_slice(&self.agree);
         bytes
@@ -59,12 +57,23 @@ impl NodeKey {
 
     /// Decodes 64 bytes. Any bytes are accepted; wrong ones verify no signature and give no usable
     /// shared key.
-    pub fn from_bytes(bytes: &[u8; NODE_KEY_BYTES]) -> Self {
+    pub fn from_bytes(bytes: &[u8; PUBLIC_KEY_BYTES]) -> Self {
         let half = |at: usize| bytes[at..at + 32].try_into().expect("32 of 64 bytes");
         Self { sign: half(0), agree: half(32) }
     }
 
-    /// Whether this node signed exactly these bytes under this label. Cost: 50 us.
+    /// Parses a key as it is displayed. `None`: any other text, or a key that anyone can sign for.
+    pub fn parse(text: &str) -> Option<Self> {
+        let key = Self::from_bytes(from_hex(text)?.first_chunk()?);
+        (text.len() == 2 * PUBLIC_KEY_BYTES && !key.is_weak()).then_some(key)
+    }
+
+    /// Eight hex digits that tell keys apart for people.
+    pub fn fingerprint(&self) -> String {
+        to_hex(&self.sign[..4])
+    }
+
+    /// Whether its owner signed exactly these bytes under this label. Cost: 50 us.
     ///
     /// * `parts` are concatenated. The signer must ensure that the result can be split in only one
     ///   way.
@@ -89,20 +98,34 @@ impl NodeKey {
     }
 }
 
-impl fmt::Debug for NodeKey {
+impl fmt::Display for PublicKey {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(
-            f,
-            "NodeKey({:02x}{:02x}{:02x}{:02x}..)",
-            self.sign[0], self.sign[1], self.sign[2], self.sign[3]
-        )
+        f.write_str(&to_hex(&self.to_bytes()))
     }
 }
 
-/// Secret keys of a node. Cheap to clone, never printed. The seed and the keys derived from it are
+impl fmt::Debug for PublicKey {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "PublicKey({}..)", self.fingerprint())
+    }
+}
+
+/// Two hex digits for each byte. Not for secrets: it leaves copies behind.
+pub fn to_hex(bytes: &[u8]) -> String {
+    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
+}
+
+/// The reverse of [`to_hex`]. `None`: another text.
+pub fn from_hex(text: &str) -> Option<Vec<u8>> {
+    let digit = |byte: &u8| char::from(*byte).to_digit(16);
+    let byte = |pair: &[u8]| Some((digit(&pair[0])? << 4 | digit(pair.get(1)?)?) as u8);
+    text.as_bytes().chunks(2).map(byte).collect()
+}
+
+/// Both secret halves. Cheap to clone, never printed. The seed and the keys derived from it are
 /// overwritten when the last clone is dropped.
 #[derive(Clone)]
-pub struct NodeSecret {
+pub struct PrivateKey {
     inner: Arc<Inner>,
 }
 
@@ -110,7 +133,7 @@ struct Inner {
     seed: Zeroizing<[u8; 32]>,
     sign: Ed25519KeyPair,
     agree: StaticSecret,
-    public: NodeKey,
+    public: PublicKey,
 }
 
 impl Drop for Inner {
@@ -122,7 +145,7 @@ impl Drop for Inner {
     }
 }
 
-impl NodeSecret {
+impl PrivateKey {
     /// Derives the keys from 32 random bytes. Cost: 100 us.
     pub fn new(seed: [u8; 32]) -> Self {
         let seed = Zeroizing::new(seed);
@@ -130,25 +153,30 @@ impl NodeSecret {
         let sign = Zeroizing::new(root.sign(&[SIGN_LABEL]));
         let sign = signing(&sign);
         let agree = StaticSecret::from(root.sign(&[AGREE_LABEL]));
-        let public = NodeKey {
+        let public = PublicKey {
             sign: sign
                 .public_key()
                 .as_ref()
                 .try_into()
                 .expect("a public key of Ed25519 has 32 bytes"),
-            agree: PublicKey::from(&agree).to_bytes(),
+            agree: Point::from(&agree).to_bytes(),
         };
         Self { inner: Arc::new(Inner { seed, sign, agree, public }) }
     }
 
-    /// Public keys of this node.
-    pub fn public(&self) -> NodeKey {
+    /// Its public key.
+    pub fn public(&self) -> PublicKey {
         self.inner.public
     }
 
     /// The 32 random bytes, for storing them.
     pub fn seed(&self) -> &[u8; 32] {
         &self.inner.seed
+    }
+
+    /// The X25519 half, for HPKE.
+    pub fn agreement_key(&self) -> &[u8; 32] {
+        self.inner.agree.as_bytes()
     }
 
     /// Signs the concatenated `parts`. `label` names their purpose, so that a signature is not
@@ -167,13 +195,13 @@ impl NodeSecret {
     ///   secret.
     pub fn pair_key(
         &self,
-        other_key: &NodeKey,
+        other_key: &PublicKey,
         cluster: ClusterId,
         cluster_secret: &MacKey,
         me: NodeId,
         other: NodeId,
     ) -> Option<MacKey> {
-        let secret = self.inner.agree.diffie_hellman(&PublicKey::from(other_key.agree));
+        let secret = self.inner.agree.diffie_hellman(&Point::from(other_key.agree));
         if !secret.was_contributory() {
             return None;
         }
@@ -192,9 +220,9 @@ impl NodeSecret {
     }
 }
 
-impl fmt::Debug for NodeSecret {
+impl fmt::Debug for PrivateKey {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "NodeSecret(.., {:?})", self.inner.public)
+        write!(f, "PrivateKey(.., {:?})", self.inner.public)
     }
 }
 
@@ -217,11 +245,7 @@ mod tests {
 
     const CLUSTER: ClusterId = ClusterId(0x0102_0304_0506_0708_090a_0b0c_0d0e_0f10);
 
-    fn hex(bytes: &[u8]) -> String {
-        bytes.iter().map(|byte| format!("{byte:02x}")).collect()
-    }
-
-    fn pair(one: &NodeSecret, me: u16, key: &NodeKey, other: u16) -> Option<[u8; 32]> {
+    fn pair(one: &PrivateKey, me: u16, key: &PublicKey, other: u16) -> Option<[u8; 32]> {
         let cluster_secret = MacKey::new([3; 32]);
         let key = one.pair_key(key, CLUSTER, &cluster_secret, NodeId(me), NodeId(other))?;
         Some(key.sign(&[b"probe"]))
@@ -230,29 +254,29 @@ mod tests {
     #[test]
     fn keys_match_a_second_implementation() {
         // Computed with Python's hmac and cryptography (OpenSSL).
-        let (a, b) = (NodeSecret::new([1; 32]), NodeSecret::new([2; 32]));
+        let (a, b) = (PrivateKey::new([1; 32]), PrivateKey::new([2; 32]));
         assert_eq!(
-            hex(&a.public().sign),
-            "67dccef9f8759add64b832869a6b9a2a1a942839d6173409cb69581645ad6b05"
+            to_hex(&a.public().sign),
+            "9c0ff2bd98709ec612b5c90fee89ddce6a0a370321da4624defd6935928e3b88"
         );
         assert_eq!(
-            hex(&a.public().agree),
-            "bf783f7d4797ddc0a054ba1ff338ab25321fd5a8810d5b749a7a297868ca5e71"
+            to_hex(&a.public().agree),
+            "67558c54d5f5c15587e9cc922a173d4c4d9469cb7bf1a898c8c0bc2fea92682f"
         );
         assert_eq!(
-            hex(&a.sign("swarmmq/test/v1", &[b"ab", b"c"])),
-            "7b66291259bb488f446d839b9d58e81d47e20ad6cea634df61575fece027d547659df71e4dbfc0ab9c1fb9eeffe011f342e44d37bcfe269826aef1487c974c02"
+            to_hex(&a.sign("swarmmq/test/v1", &[b"ab", b"c"])),
+            "9e343aa37bf527478493af6ada781078382a264077db7e4589d0d3a5d0b639084f069c2518637bacb9da3613d01a89840ae89db5561bdec6ac8cb3bee5dedf0e"
         );
         assert_eq!(
-            hex(&pair(&a, 1, &b.public(), 2).unwrap()),
-            "91d4ccb1757a45bedf45b6a3395dd793eaa7629a1367a3a7e584947579b65031"
+            to_hex(&pair(&a, 1, &b.public(), 2).unwrap()),
+            "04ffec9b12fa4de6625f1a5dd2cc8ef0bd5fa2393446ada502f98a2d2b11b420"
         );
     }
 
     #[test]
     fn two_nodes_share_a_key_that_no_other_node_has() {
         let (a, b, c) =
-            (NodeSecret::new([1; 32]), NodeSecret::new([2; 32]), NodeSecret::new([3; 32]));
+            (PrivateKey::new([1; 32]), PrivateKey::new([2; 32]), PrivateKey::new([3; 32]));
         let key = pair(&a, 1, &b.public(), 2);
         assert!(key.is_some());
         assert_eq!(key, pair(&b, 2, &a.public(), 1));
@@ -265,17 +289,17 @@ mod tests {
 
     #[test]
     fn a_public_key_that_gives_the_same_secret_to_everyone_is_refused() {
-        let a = NodeSecret::new([1; 32]);
+        let a = PrivateKey::new([1; 32]);
         let mut one = [0; 32];
         one[0] = 1;
         for point in [[0; 32], one] {
-            assert_eq!(pair(&a, 1, &NodeKey { sign: [0; 32], agree: point }, 2), None);
+            assert_eq!(pair(&a, 1, &PublicKey { sign: [0; 32], agree: point }, 2), None);
         }
     }
 
     #[test]
     fn a_signature_is_valid_for_one_label_one_text_and_one_node() {
-        let (a, b) = (NodeSecret::new([1; 32]), NodeSecret::new([2; 32]));
+        let (a, b) = (PrivateKey::new([1; 32]), PrivateKey::new([2; 32]));
         let signature = a.sign("swarmmq/test/v1", &[b"text"]);
         assert!(a.public().verify("swarmmq/test/v1", &[b"te", b"xt"], &signature));
         assert!(!a.public().verify("swarmmq/test/v2", &[b"text"], &signature));
@@ -292,7 +316,7 @@ mod tests {
     fn no_signature_is_valid_under_a_weak_key() {
         for [high, low] in WEAK_KEYS {
             for sign_bit in [0, 1 << 127] {
-                let mut key = NodeKey { sign: [0; 32], agree: [0; 32] };
+                let mut key = PublicKey { sign: [0; 32], agree: [0; 32] };
                 key.sign[..16].copy_from_slice(&low.to_le_bytes());
                 key.sign[16..].copy_from_slice(&(high | sign_bit).to_le_bytes());
                 let mut signature = [0; SIGNATURE_BYTES];
@@ -307,9 +331,12 @@ mod tests {
 
     #[test]
     fn public_keys_survive_a_round_trip_and_debug_output_hides_secrets() {
-        let secret = NodeSecret::new([0x41; 32]);
-        assert_eq!(NodeKey::from_bytes(&secret.public().to_bytes()), secret.public());
+        let secret = PrivateKey::new([0x41; 32]);
+        assert_eq!(PublicKey::from_bytes(&secret.public().to_bytes()), secret.public());
         let shown = format!("{secret:?}");
-        assert!(shown.starts_with("NodeSecret(.., NodeKey(") && !shown.contains("4141"), "{shown}");
+        assert!(
+            shown.starts_with("PrivateKey(.., PublicKey(") && !shown.contains("4141"),
+            "{shown}"
+        );
     }
 }

@@ -1,0 +1,359 @@
+//! `access`: manages principals, their rules and quotas, and writes their keyrings.
+
+mod change;
+
+use std::{path::PathBuf, time::Duration};
+
+use clap::{Args, Subcommand};
+use serde_json::{Value, json};
+use swarmmq_admin::{
+    access::{AccessRequest, PrincipalInfo, Quota, QuotaChanges, Rule, Rules},
+    request::AdminRequest,
+    response::AdminResponse,
+};
+use swarmmq_client::SwarmMq;
+use swarmmq_protocol::{
+    id::NameError,
+    limits::RULES_MAX,
+    principal::{PrincipalName, ROOT},
+};
+
+use self::change::{Edit, KeyringArgs};
+use crate::support::{
+    consent::Consent,
+    discover::{CONNECT_TIME_MAX, Target, load_keyring},
+    master_key::MasterKeyArgs,
+    output::{Failure, Outcomes, note, print, print_line, table},
+    parse,
+    reasons::unexpected,
+    roster,
+};
+
+/// Arguments of `access`.
+#[derive(Args, Clone, Debug)]
+pub(crate) struct AccessArgs {
+    #[command(subcommand)]
+    command: AccessCommand,
+    #[command(flatten)]
+    pub(crate) master_key: MasterKeyArgs,
+}
+
+/// Subcommands of `access`.
+#[derive(Clone, Debug, Subcommand)]
+enum AccessCommand {
+    /// Create a principal and its keyring; it may do only what --allow names
+    Add {
+        /// Name of the principal
+        name: String,
+        /// VERB:PREFIX; verbs are publish, consume, settle, admin, and use for the first three; the
+        /// prefix * is every address
+        #[arg(long, value_name = "RULE")]
+        allow: Vec<String>,
+        /// NAME=NUMBER; names are connections, messages-per-second, bytes-per-second,
+        /// in-flight-bytes, stored-bytes, addresses, groups, producers
+        #[arg(long, value_name = "QUOTA", value_parser = quota)]
+        quota: Vec<(Quota, u64)>,
+        #[command(flatten)]
+        contents: KeyringArgs,
+        /// Where to write the keyring; an existing file is never overwritten
+        #[arg(long)]
+        out: PathBuf,
+    },
+    /// Add rules
+    Allow {
+        /// Name of the principal
+        name: String,
+        /// VERB:PREFIX, e.g. publish:shop
+        #[arg(required = true)]
+        rules: Vec<String>,
+    },
+    /// Remove rules; fails if the principal does not have one of them
+    Deny {
+        /// Name of the principal
+        name: String,
+        /// VERB:PREFIX, exactly as `swarmmq access show` prints it
+        #[arg(required = true)]
+        rules: Vec<String>,
+    },
+    /// Change quotas; 0 removes a quota
+    Quota {
+        /// Name of the principal
+        name: String,
+        /// NAME=NUMBER, e.g. connections=100
+        #[arg(required = true, value_parser = quota)]
+        quotas: Vec<(Quota, u64)>,
+    },
+    /// Replace keys while clients run: those of all messages, or those that one principal has
+    Rotate {
+        /// Name of the principal, or root [default: all]
+        name: Option<String>,
+        /// Also replace its private key, and write its new keyring here; an existing file is never
+        /// overwritten
+        #[arg(long, requires = "name")]
+        out: Option<PathBuf>,
+        /// How long the previous keyring stays valid; 0 for a stolen one
+        #[arg(long, value_name = "TIME", value_parser = parse::duration, default_value = "10m", requires = "out")]
+        overlap: Duration,
+        #[command(flatten)]
+        contents: KeyringArgs,
+    },
+    /// Disable a principal and close its connections; this replaces no key
+    Disable {
+        /// Name of the principal
+        name: String,
+    },
+    /// Enable a disabled principal
+    Enable {
+        /// Name of the principal
+        name: String,
+    },
+    /// Delete a principal, close its connections and replace the keys that it has; addresses and
+    /// groups that it created stay
+    Remove {
+        /// Name of the principal
+        name: String,
+        #[command(flatten)]
+        consent: Consent,
+    },
+    /// List principals
+    Ls,
+    /// List the key epochs: the current one of each sender, and those that messages may still need
+    Keys,
+    /// Show the rules, quotas and public key of a principal
+    Show {
+        /// Name of the principal
+        name: String,
+    },
+}
+
+/// Runs `access`. Usage errors are reported before the command connects.
+pub(crate) async fn run(args: &AccessArgs, target: &Target, as_json: bool) -> Outcomes<u8> {
+    let own = || load_keyring(&target.keyring_path()?);
+    let edit = match &args.command {
+        AccessCommand::Add { name, allow, quota, contents, out } => {
+            let (name, rules, quotas) = (principal(name)?, rules(allow)?, quotas(quota)?);
+            let keyring = contents.keyring(&own()?, Some(&name), out)?;
+            Edit::Add(name, rules, quotas, keyring)
+        }
+        AccessCommand::Allow { name, rules: texts } => Edit::Allow(principal(name)?, rules(texts)?),
+        AccessCommand::Deny { name, rules: texts } => {
+            let one = |text: &String| Ok((text.clone(), rules(std::slice::from_ref(text))?));
+            Edit::Deny(principal(name)?, texts.iter().map(one).collect::<Outcomes<_>>()?)
+        }
+        AccessCommand::Rotate { name: None, .. } => Edit::RotateAll,
+        AccessCommand::Rotate { name: Some(name), out, overlap, contents } => {
+            let owner = (name != ROOT).then(|| principal(name)).transpose()?;
+            let keyring = out.as_ref().map(|out| contents.keyring(&own()?, owner.as_ref(), out));
+            Edit::Rotate(name.clone(), keyring.transpose()?, *overlap)
+        }
+        AccessCommand::Remove { name, consent } => {
+            let name = principal(name)?;
+            consent
+                .confirm(format!("remove principal {name} with its rules, quotas and keys"))
+                .await?;
+            Edit::Remove(name)
+        }
+        AccessCommand::Quota { name, quotas: changes } => {
+            let request = AccessRequest::Bound { name: principal(name)?, quotas: quotas(changes)? };
+            return change(target, name, request, as_json).await;
+        }
+        AccessCommand::Disable { name } | AccessCommand::Enable { name } => {
+            let enabled = matches!(args.command, AccessCommand::Enable { .. });
+            let request = AccessRequest::Enable { name: principal(name)?, enabled };
+            return change(target, name, request, as_json).await;
+        }
+        AccessCommand::Ls | AccessCommand::Keys | AccessCommand::Show { .. } => {
+            return inspect(&args.command, target, as_json).await;
+        }
+    };
+    edit.run(&args.master_key, target, as_json).await
+}
+
+/// Makes a change that needs no master key.
+async fn change(
+    target: &Target,
+    name: &str,
+    request: AccessRequest,
+    as_json: bool,
+) -> Outcomes<u8> {
+    let client = target.connect_to_administrate(CONNECT_TIME_MAX).await?;
+    let disables = matches!(request, AccessRequest::Enable { enabled: false, .. });
+    client.admin(AdminRequest::Access(request)).await?;
+    client.close().await;
+    if as_json {
+        print(&json!({ "principal": name, "changed": true }));
+        return Ok(0);
+    }
+    print_line(format!("{name}: changed; all nodes apply it within moments"));
+    if disables {
+        note(format!(
+            "{name} keeps its keys: with a disk or a backup it opens new messages too, until `swarmmq access remove {name}`"
+        ));
+    }
+    Ok(0)
+}
+
+/// `access ls`, `show` and `keys`.
+async fn inspect(command: &AccessCommand, target: &Target, as_json: bool) -> Outcomes<u8> {
+    let name =
+        if let AccessCommand::Show { name } = command { Some(principal(name)?) } else { None };
+    let client = target.connect_to_administrate(CONNECT_TIME_MAX).await?;
+    if let Some(name) = name {
+        let one = list(&client).await?.into_iter().find(|one| one.name == name);
+        let one = one.ok_or_else(|| no_such_principal(name.as_str()))?;
+        if as_json { print(&described(&one)) } else { show(&one) }
+    } else if let AccessCommand::Keys = command {
+        show_epochs(&client, as_json).await?;
+    } else if as_json {
+        print(&json!({ "principals": Vec::from_iter(list(&client).await?.iter().map(described)) }));
+    } else {
+        table(
+            &["PRINCIPAL", "STATE", "RULES"],
+            &Vec::from_iter(list(&client).await?.iter().map(row)),
+        );
+    }
+    client.close().await;
+    Ok(0)
+}
+
+async fn show_epochs(client: &SwarmMq, as_json: bool) -> Outcomes<()> {
+    let roster = roster::state(client).await?.roster;
+    if as_json {
+        let epochs = roster.epochs().map(|(id, epoch)| {
+            json!({"id": id.to_string(), "sender": epoch.sender, "current": epoch.is_current})
+        });
+        print(&json!({"roster": roster.version(), "epochs": Vec::from_iter(epochs)}));
+        return Ok(());
+    }
+    let rows = roster.epochs().map(|(id, epoch)| {
+        let state = if epoch.is_current { "current" } else { "ended" };
+        vec![id.to_string(), epoch.sender.clone(), state.to_owned()]
+    });
+    table(&["EPOCH", "SENDER", "STATE"], &Vec::from_iter(rows));
+    Ok(())
+}
+
+fn listed<'a>(rules: impl Iterator<Item = &'a Rule>) -> String {
+    rules.map(Rule::to_string).collect::<Vec<_>>().join(" ")
+}
+
+fn no_such_principal(name: &str) -> Failure {
+    let message = format!("there is no principal {name}");
+    Failure::new(1, "no_such_principal", message, "see `swarmmq access ls`")
+}
+
+async fn list(client: &SwarmMq) -> Outcomes<Vec<PrincipalInfo>> {
+    match client.admin(AdminRequest::Access(AccessRequest::List)).await? {
+        Some(AdminResponse::Principals(principals)) => Ok(principals),
+        _ => Err(unexpected()),
+    }
+}
+
+fn row(one: &PrincipalInfo) -> Vec<String> {
+    let state = if one.enabled { "enabled" } else { "disabled" };
+    vec![one.name.to_string(), state.to_owned(), listed(one.rules.0.iter())]
+}
+
+fn described(one: &PrincipalInfo) -> Value {
+    let quotas: serde_json::Map<String, Value> =
+        one.quotas.iter().map(|(quota, value)| (quota.text().to_owned(), value.into())).collect();
+    let [addresses, groups, producers] = one.made;
+    json!({
+        "principal": one.name.as_str(),
+        "enabled": one.enabled,
+        "public_key": one.key.to_string(),
+        "previous_until": one.previous_until.map(parse::rfc3339),
+        "rules": one.rules.0.iter().map(Rule::to_string).collect::<Vec<_>>(),
+        "quotas": quotas,
+        "created": { "addresses": addresses, "groups": groups, "producers": producers },
+    })
+}
+
+fn show(one: &PrincipalInfo) {
+    print_line(format!("{}: {}", one.name, if one.enabled { "enabled" } else { "disabled" }));
+    let until = one.previous_until.map(parse::rfc3339);
+    let until = until
+        .map_or_else(String::new, |until| format!(", the previous one is valid until {until}"));
+    print_line(format!("key {}{until}", one.key.fingerprint()));
+    one.rules.0.iter().for_each(|rule| print_line(format!("may {rule}")));
+    if one.rules.0.is_empty() {
+        print_line("no rules: it may do nothing");
+    }
+    one.quotas
+        .iter()
+        .for_each(|(quota, value)| print_line(format!("quota {}={value}", quota.text())));
+    let [addresses, groups, producers] = one.made;
+    print_line(format!(
+        "created {addresses} addresses, {groups} groups, {producers} producer names"
+    ));
+}
+
+fn principal(name: &str) -> Outcomes<PrincipalName> {
+    PrincipalName::parse(name).map_err(|error| match error {
+        NameError::Reserved => Failure::usage(
+            format!("{name:?} is reserved for the system"),
+            "choose another name; root exists already, may do everything and cannot be changed",
+        ),
+        error => Failure::usage(
+            format!("{name:?} is not a valid principal name: {error}"),
+            "use only A-Z a-z 0-9 _ -",
+        ),
+    })
+}
+
+fn rules(texts: &[String]) -> Outcomes<Rules> {
+    let mut rules = Rules::default();
+    for text in texts {
+        rules.add(text).map_err(|error| {
+            let hint = "for example publish:shop.orders, use:shop, admin:*";
+            Failure::usage(format!("{text:?}: {error}"), hint)
+        })?;
+    }
+    if rules.0.len() > RULES_MAX {
+        let message = format!("{} rules are given, at most {RULES_MAX} are allowed", rules.0.len());
+        return Err(Failure::usage(message, "use shorter prefixes, which cover more addresses"));
+    }
+    Ok(rules)
+}
+
+fn quota(text: &str) -> Result<(Quota, u64), String> {
+    let (name, value) =
+        text.split_once('=').ok_or_else(|| format!("{text:?} is not NAME=NUMBER"))?;
+    let known = Quota::parse(&name.replace('-', "_")).ok_or_else(|| {
+        let names: Vec<&str> = Quota::ALL.iter().map(|quota| quota.text()).collect();
+        format!("unknown quota {name:?}; quotas are {}", names.join(", "))
+    })?;
+    Ok((known, parse::bytes(value)?))
+}
+
+fn quotas(changes: &[(Quota, u64)]) -> Outcomes<QuotaChanges> {
+    for (at, (quota, _)) in changes.iter().enumerate() {
+        if changes[..at].iter().any(|(other, _)| other == quota) {
+            let message = format!("the quota {} is given twice", quota.text());
+            return Err(Failure::usage(message, "give each quota once"));
+        }
+    }
+    Ok(QuotaChanges(changes.to_vec()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn invalid_names_rules_and_quotas_are_usage_errors() {
+        for name in ["root", "a.b", "", "_x"] {
+            assert_eq!(principal(name).unwrap_err().code, "usage", "{name}");
+        }
+        for rule in ["publish", "send:a", "publish:a.*", "admin:"] {
+            assert_eq!(rules(&[rule.to_owned()]).unwrap_err().code, "usage", "{rule}");
+        }
+        let many: Vec<String> = (0..=RULES_MAX).map(|at| format!("publish:a{at}")).collect();
+        assert!(rules(&many).unwrap_err().message.contains("33 rules"));
+        assert_eq!(quota("in-flight-bytes=4MiB"), Ok((Quota::InFlight, 4 << 20)));
+        for wrong in ["connections", "speed=3", "connections=many"] {
+            assert!(quota(wrong).is_err(), "{wrong}");
+        }
+        assert!(quotas(&[(Quota::Groups, 1), (Quota::Groups, 2)]).is_err());
+    }
+}

@@ -1,0 +1,196 @@
+//! Which keys a change of the roster hands out and replaces. The simulator does this at random.
+
+use swarmmq_admin::access::Rules;
+use swarmmq_protocol::{
+    envelope::Batch,
+    id::{Address, LaneId, ProducerEpoch, Salt, Sequence},
+    principal::PrincipalName,
+    time::WallTime,
+};
+
+use super::*;
+use crate::{Draft, KeysError, OpenError, Opener, SealError, Sealer};
+
+/// An operator, and the rosters that it has made.
+pub(crate) struct Cluster {
+    keys: ClusterKeys,
+    roster: Roster,
+}
+
+pub(crate) fn fill(out: &mut [u8]) {
+    use ring::rand::{SecureRandom, SystemRandom};
+    SystemRandom::new().fill(out).expect("the operating system gives random bytes");
+}
+
+fn key_of(name: &str) -> PrivateKey {
+    PrivateKey::new(swarmmq_protocol::mac::sha256(&[name.as_bytes()]))
+}
+
+fn member(name: &str, texts: &str) -> (String, Member) {
+    let mut rules = Rules::default();
+    texts.split_whitespace().for_each(|text| rules.add(text).unwrap());
+    (name.to_owned(), Member::new(key_of(name).public(), rules))
+}
+
+impl Cluster {
+    pub(crate) fn with(members: &[(&str, &str)]) -> Self {
+        let keys = ClusterKeys::generate(&mut fill).unwrap();
+        let mut cluster = Self { roster: keys.nodes.roster().clone(), keys };
+        cluster.change(|all| all.extend(members.iter().map(|(name, rules)| member(name, rules))));
+        cluster
+    }
+
+    fn next(
+        &self,
+        rotation: Rotation,
+        edit: impl FnOnce(&mut Members),
+    ) -> Result<Roster, RosterError> {
+        let mut members = self.roster.contents.members.clone();
+        edit(&mut members);
+        self.keys.master.next_roster(&[&self.roster], members, &rotation, &mut fill)
+    }
+
+    /// Returns the senders that have a new epoch.
+    fn change(&mut self, edit: impl FnOnce(&mut Members)) -> Vec<String> {
+        self.roster = self.next(Rotation::None, edit).unwrap();
+        let new = self.roster.epochs().filter(|(id, _)| id.version() == self.roster.version());
+        BTreeSet::from_iter(new.map(|(_, epoch)| epoch.sender.clone())).into_iter().collect()
+    }
+
+    /// Root's keys after a rotation of all.
+    pub(crate) fn rotate(&mut self) -> Keys {
+        self.roster = self.next(Rotation::All, |_| ()).unwrap();
+        Keys::of_roster(&self.keys.root, &self.roster).unwrap()
+    }
+
+    fn keys(&self, name: &str) -> Keys {
+        let keyring =
+            self.keys.root.for_principal(Some(&PrincipalName::parse(name).unwrap()), key_of(name));
+        Keys::of_roster(&keyring, &self.roster).unwrap()
+    }
+
+    fn content(roster: &Roster, name: &str) -> bytes::Bytes {
+        roster.extract(&key_of(name).public()).unwrap().to_bytes()
+    }
+}
+
+fn seal(keys: &Keys, address: &str) -> Result<Batch, SealError> {
+    Sealer::new(keys, ProducerId(1), ProducerEpoch(1), Salt(draw(&mut fill))).seal_single(&Draft {
+        address: &Address::parse_any(address).unwrap(),
+        lane: LaneId(0),
+        sequence: Sequence(1),
+        key: None,
+        headers: &[],
+        body: b"secret",
+        published_at: WallTime(1),
+        trace: None,
+        compress: false,
+        dedup_key: None,
+        options: Default::default(),
+    })
+}
+
+fn sender(keys: &Keys, sealed: &Batch) -> Option<String> {
+    Opener::new(keys).open(sealed).ok().map(|opened| opened.sender.to_string())
+}
+
+#[test]
+fn a_keyring_opens_what_it_may_consume_and_what_it_has_sent() {
+    let members = [("till", "publish:shop"), ("web", "publish:shop"), ("bill", "consume:shop.a")];
+    let cluster = Cluster::with(&members);
+    let [till, web, bill] = members.map(|(name, _)| cluster.keys(name));
+    let [a, b] = ["shop.a.new", "shop.b"].map(|address| seal(&till, address).unwrap());
+    assert_eq!([sender(&bill, &a), sender(&till, &b)], ["till", "till"].map(|it| Some(it.into())));
+    assert_eq!([sender(&bill, &b), sender(&web, &a)], [None, None]);
+    assert_eq!(seal(&till, "shopping"), Err(SealError::NoKey));
+    assert_eq!(seal(&bill, "shop.a"), Err(SealError::NoKey));
+    let routing = |keys: &Keys| {
+        keys.routing_key(&Address::parse("shop.a").unwrap()).map(|it| it.fingerprint())
+    };
+    assert!(
+        routing(&till).is_some() && routing(&till) == routing(&web) && routing(&bill).is_none()
+    );
+}
+
+#[test]
+fn only_a_loss_of_rights_rotates_and_only_the_senders_that_it_concerns() {
+    let mut cluster = Cluster::with(&[("a", "publish:a"), ("b", "publish:b"), ("r", "consume:a")]);
+    let before = seal(&cluster.keys("a"), "a").unwrap();
+    assert_eq!(cluster.change(|all| all.extend([member("late", "consume:*")])), [""; 0]);
+    assert_eq!(cluster.change(|all| all.extend([member("a", "publish:a publish:c")])), [""; 0]);
+    let removed = cluster.keys("r");
+    assert_eq!(cluster.change(|all| _ = all.remove("r")), ["a", "root"]);
+    let after = seal(&cluster.keys("a"), "a").unwrap();
+    assert!(sender(&removed, &before).is_some());
+    assert_eq!(Opener::new(&removed).open(&after), Err(OpenError::UnknownKey(after.head().key_id)));
+    assert!([before, after].iter().all(|it| sender(&cluster.keys("late"), it).is_some()));
+}
+
+#[test]
+fn a_reply_is_opened_by_its_requester_and_by_no_other_sender() {
+    let members = [("ann", "publish:sum"), ("bob", "publish:sum"), ("adder", "consume:sum")];
+    let cluster = Cluster::with(&members);
+    let [ann, bob, adder] = members.map(|(name, _)| cluster.keys(name));
+    let reply = seal(&adder, "_reply.ann.1.sum").unwrap();
+    assert_eq!([sender(&ann, &reply), sender(&bob, &reply)], [Some(String::new()), None]);
+    assert_eq!(seal(&bob, "_reply.ann.1.sum"), Err(SealError::NoKey));
+}
+
+#[test]
+fn a_running_client_takes_neither_an_earlier_roster_nor_one_of_another_branch() {
+    let mut cluster = Cluster::with(&[("a", "use:a")]);
+    let (second, other) = (cluster.roster.clone(), cluster.next(Rotation::All, |_| ()).unwrap());
+    cluster.rotate();
+    let keys = cluster.keys("a");
+    let outdated = |sent| Some(KeysError::Outdated { sent, known: 3 });
+    assert_eq!(keys.next(Cluster::content(&second, "a")).err(), outdated(2));
+    cluster.roster = other;
+    cluster.rotate();
+    assert_eq!(keys.next(Cluster::content(&cluster.roster, "a")).err(), outdated(4));
+    let foreign = Cluster::with(&[("a", "use:a")]).roster;
+    assert_eq!(keys.next(Cluster::content(&foreign, "a")).err(), Some(KeysError::Forged));
+}
+
+#[test]
+fn a_changed_bit_in_the_keys_is_refused() {
+    let cluster = Cluster::with(&[("a", "use:a")]);
+    let (none, content) =
+        (Keys::none(cluster.keys("a").keyring()), Cluster::content(&cluster.roster, "a"));
+    let mut taken = (0..content.len()).filter(|at| {
+        let mut changed = content.to_vec();
+        changed[*at] ^= 0x40;
+        none.next(changed.into()).is_ok()
+    });
+    // The numbers of the grantees beside the box are only for nodes.
+    assert!(taken.by_ref().count() <= 1 && none.next(content.clone()).is_ok());
+}
+
+#[test]
+fn impossible_members_are_refused() {
+    let cluster = Cluster::with(&[("a", "use:a")]);
+    let refusal =
+        |member| cluster.next(Rotation::None, |all| all.extend([member])).unwrap_err().to_string();
+    assert!(refusal(("b".into(), member("a", "use:b").1)).contains("in use"));
+    assert!(refusal(member("b", "consume:a.dlq")).contains("dead letters"));
+    let weak = Member::new(PublicKey { sign: [9; 32], agree: [0; 32] }, Rules::default());
+    assert!(refusal(("b".into(), weak)).contains("not valid"));
+}
+
+#[test]
+fn a_revocation_among_all_principals_at_shared_addresses_takes_few_bytes() {
+    let names = Vec::from_iter((0..PRINCIPALS_MAX).map(|number| format!("p{number}")));
+    let mut cluster = Cluster::with(&Vec::from_iter(names.iter().map(|it| (&**it, "use:shared"))));
+    assert_eq!(cluster.change(|all| _ = all.remove("p0")).len(), PRINCIPALS_MAX);
+    let bytes = (cluster.roster.to_bytes().len(), Cluster::content(&cluster.roster, "p1").len());
+    assert!(bytes.0 < 256 << 10 && bytes.1 < 48 << 10, "{bytes:?}");
+}
+
+#[test]
+fn a_master_key_survives_a_round_trip_and_is_never_printed() {
+    let master = ClusterKeys::sample(0xa0).master;
+    assert_eq!(MasterKey::parse(&master.to_text()).unwrap().public(), master.public());
+    assert!(!format!("{master:?}").contains("a0a0"));
+    for text in ["", "a0", &"0".repeat(64), &"g".repeat(64)] {
+        assert!(MasterKey::parse(text).is_err(), "{text}");
+    }
+}
