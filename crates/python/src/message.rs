@@ -1,12 +1,17 @@
 //! A decrypted message, however it was received, and the settlements of a consumer's message.
 
-use std::{sync::{Arc, OnceLock}, time::Duration};
+use std::{
+    sync::{Arc, OnceLock},
+    time::Duration,
+};
 
 use pyo3::{
     prelude::*,
     types::{PyBytes, PyDateTime, PyDict, PyTzInfo},
 };
-use swarmmq_client::{Bytes, DeliveryOptions, Due, Leased, MessageId, Received, Reply, ReplyTo, Seen, WallTime};
+use swarmmq_client::{
+    Bytes, DeliveryOptions, Due, Leased, MessageId, Received, Reply, ReplyTo, Seen, WallTime,
+};
 
 use crate::{
     arguments::{Value, optional_duration},
