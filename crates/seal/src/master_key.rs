@@ -217,7 +217,7 @@ impl MasterKey {
         }
     }
 
-    /// The current epochs of `old` of which nobody loses a key, by sender.
+    /// The current epochs of `old` of which no principal loses a key, by sender.
     fn lasting_epochs<'a>(
         &self,
         old: &'a Contents,

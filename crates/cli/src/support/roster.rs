@@ -140,8 +140,8 @@ impl Operator {
         Failure::new(1, "roster_outdated", message, hint)
     }
 
-    /// Signs the metadata anew whose writers lose the rule `admin` or their key. Otherwise nobody
-    /// would accept it any more. A failure must not hold up a revocation.
+    /// Signs the metadata anew whose writers lose the rule `admin` or their key. Otherwise
+    /// clients would refuse it. A failure must not hold up a revocation.
     async fn sign_orphaned_metadata(&self, client: &SwarmMq, change: &Change) {
         let [old, new] = [&change.old, &change.new].map(|it| &it.contents.edition);
         if old.authors.is_subset(&new.authors) {

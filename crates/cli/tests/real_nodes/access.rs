@@ -97,7 +97,7 @@ fn every_principal_can_do_what_its_rules_allow_and_nothing_else() {
         // Other addresses are refused to all but the principal that administers everything.
         let elsewhere = dev.run(&["address", "info", "else", "--keyring", &keyring]);
         exits(&elsewhere, if name == "ops" { 0 } else { 4 });
-        // Without the master key nobody adds a principal.
+        // `access add` needs the master key.
         let out = dev.path("stolen.keyring");
         let words = ["access", "add", "x", "--allow", "admin:*", "--keyring", &keyring, "--out"];
         fails(
