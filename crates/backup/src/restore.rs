@@ -351,16 +351,21 @@ impl RestorePoint<'_> {
     }
 
     /// Turns all shards into the log of a new cluster. `write` stores one batch durably.
+    ///
+    /// * `keeps_principals`: the cluster admits those of the backup at once. Otherwise it admits
+    ///   only the master key, until that has signed the next roster.
     pub async fn write_log<E: From<Error>>(
         mut self,
         mut log: NewLog,
+        keeps_principals: bool,
         now: WallTime,
         mut write: impl FnMut(&Append) -> Result<(), E>,
     ) -> Result<(), E> {
         let (cluster, data) =
             self.images.split_last_mut().expect("a manifest has the cluster shard");
         let origin = restored(self.manifest.number, self.time);
-        prepare_cluster(cluster, data, format!("cluster {}: {origin}", self.manifest.cluster), now);
+        let origin = format!("cluster {}: {origin}", self.manifest.cluster);
+        prepare_cluster((cluster, data), origin, keeps_principals, now);
         for (shard, image) in self.manifest.shards.iter().zip(self.images) {
             let mut payloads = Payloads::by_file(self.repository, shard, &image);
             while let Some((payload, sealed)) = payloads.next().await? {

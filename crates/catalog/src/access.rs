@@ -162,7 +162,8 @@ record! {
         pub overlaps: BTreeMap<String, WallTime>,
         /// When each key epoch has ended that was not dropped yet.
         pub ended_keys: BTreeMap<KeyId, WallTime>,
-        /// The cluster was restored, and still seals under an epoch of the old one.
+        /// The cluster was restored, and still has an epoch of the old one. It admits only the
+        /// master key.
         pub is_restored: bool,
         /// Owners of addresses, groups and producer names. What is not listed has no owner.
         pub owners: BTreeMap<Owned, PrincipalName>,

@@ -268,6 +268,8 @@ pub struct Candidates {
     /// Reason to refuse the principal although its proof is valid, such as a used-up quota of
     /// connections.
     pub not_now: Option<(Code, &'static str)>,
+    /// The only one of the keys that is admitted for now, and what the others hear.
+    pub only_key: Option<(PublicKey, &'static str)>,
     /// Sealed bytes that the principal may have unanswered on one connection.
     pub publish_window_bytes: u64,
 }
@@ -281,6 +283,7 @@ impl Candidates {
             is_known: true,
             is_learning: false,
             not_now: None,
+            only_key: None,
             publish_window_bytes: PUBLISH_WINDOW_BYTES,
         }
     }
@@ -420,7 +423,8 @@ impl ServerHandshake {
         };
         let admission = known.admission.all().find(|it| it.fingerprint() == shown.admission);
         let admission = admission.ok_or(HandshakeError::WrongServer)?;
-        if let Some((code, why)) = known.not_now {
+        let held_back = known.only_key.filter(|(only, _)| *only != key);
+        if let Some((code, why)) = held_back.map(|it| (Code::NotAllowed, it.1)).or(known.not_now) {
             return Err(HandshakeError::NotNow(code, why));
         }
         let welcome = Welcome {

@@ -6,6 +6,7 @@ use clap::Subcommand;
 use swarmmq_protocol::{id::Zone, limits::SHARDS_MAX, time::WallTime};
 
 use crate::support::{
+    backup_key::Trust,
     discover::LOCAL,
     local_cluster::{
         Backup, Cluster, Make,
@@ -16,6 +17,7 @@ use crate::support::{
     },
     output::{Outcomes, print, print_line},
     parse,
+    restored_cluster::Principals,
 };
 
 /// Most nodes of a local cluster.
@@ -65,6 +67,10 @@ pub(crate) enum DevCommand {
         /// Directory with the keyrings and the master key of the cluster that was backed up
         #[arg(long, value_name = "DIR", requires = "restore")]
         keys_from: Option<PathBuf>,
+        #[command(flatten)]
+        trust: Trust,
+        #[command(flatten)]
+        principals: Principals,
         /// Also run an SQS front end that accepts any credentials, now and at later starts [default
         /// port: P+7]
         #[arg(long, value_name = "PORT", require_equals = true, value_parser = clap::value_parser!(u16).range(1..))]
@@ -132,12 +138,19 @@ pub(crate) fn run(command: &DevCommand, as_json: bool) -> Outcomes<u8> {
             restore,
             at,
             keys_from,
+            trust,
+            principals,
             sqs,
             no_sqs,
         } => {
             let backup = restore.as_ref().zip(keys_from.as_ref());
-            let backup =
-                backup.map(|(location, keys_from)| Backup { location, at: *at, keys_from });
+            let backup = backup.map(|(location, keys_from)| Backup {
+                location,
+                at: *at,
+                keys_from,
+                trust,
+                principals: *principals,
+            });
             up(
                 dir,
                 *nodes,

@@ -41,7 +41,7 @@ use crate::support::{
     output::{Failure, Outcomes, counted, note, print, print_line, table},
     parse::{self, rfc3339},
     progress::Progress,
-    restored_cluster::{into_node, plan, warn_of_gap},
+    restored_cluster::{Principals, into_node, plan, warn_of_gap},
     signals,
 };
 
@@ -88,6 +88,8 @@ pub(crate) struct RestoreArgs {
     dry_run: bool,
     #[command(flatten)]
     trust: Trust,
+    #[command(flatten)]
+    principals: Principals,
 }
 
 /// Runs `restore`.
@@ -144,9 +146,11 @@ pub(crate) async fn run(args: &RestoreArgs, target: &Target, as_json: bool) -> O
     let verb = if args.dry_run { "would restore" } else { "restored" };
     print_line(format!("{verb} {what}, as of {time} (backup {number}){undone}"));
     if args.config.is_some() && !args.dry_run {
-        print_line(
-            "next: start this node, and the others with empty data directories; then `swarmmq access rotate` and `swarmmq status --wait healthy`",
-        );
+        let rotate =
+            if args.principals.keep_principals { "" } else { "`swarmmq access rotate` and " };
+        print_line(format!(
+            "next: start this node, and the others with empty data directories; then {rotate}`swarmmq status --wait healthy`"
+        ));
     }
     Ok(0)
 }
@@ -167,7 +171,7 @@ async fn restore_all(
     match &args.config {
         Some(config) if args.dry_run => plan.check(config)?,
         Some(config) => {
-            let cluster = into_node(point, plan, config).await?;
+            let cluster = into_node(point, plan, config, args.principals).await?;
             result["cluster"] = cluster.to_string().into();
             return Ok(format!(
                 "{} ({}) into the new cluster {cluster}",

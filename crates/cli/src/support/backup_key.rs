@@ -40,16 +40,21 @@ impl Trust {
     ) -> Outcomes<Option<Vec<MacKey>>> {
         let is_keyless = || only_reads && node.is_none() && target.keyring_path().is_err();
         if self.skip_authentication || self.backup_keyring.is_none() && is_keyless() {
-            note(
-                "warning: the backups are not authenticated; with root's --keyring, forged ones are noticed",
-            );
-            return Ok(None);
+            return Ok(unauthenticated());
         }
-        let mut keys = match node {
+        let keys = match node {
             Some(config) => RestorePlan::backup_keys(config)?,
             None if target.keyring_path().is_err() && self.backup_keyring.is_some() => Vec::new(),
             None => vec![of_target(target).await?],
         };
+        self.with(keys)
+    }
+
+    /// As [`Trust::keys`], for a caller that has the present `keys`.
+    pub(crate) fn with(&self, mut keys: Vec<MacKey>) -> Outcomes<Option<Vec<MacKey>>> {
+        if self.skip_authentication {
+            return Ok(unauthenticated());
+        }
         if let Some(keyring) = self.keyring()? {
             keys.push(keyring.backup_key().ok_or_else(|| {
                 let message = format!("this keyring of {} has no backup key", keyring.principal());
@@ -66,6 +71,13 @@ impl Trust {
     pub(crate) fn keyring(&self) -> Outcomes<Option<ClientKeyring>> {
         self.backup_keyring.as_deref().map(load_keyring).transpose()
     }
+}
+
+fn unauthenticated() -> Option<Vec<MacKey>> {
+    note(
+        "warning: the backups are not authenticated; with root's --keyring, forged ones are noticed",
+    );
+    None
 }
 
 /// The key of the cluster that the command talks to. Only root needs no running cluster.

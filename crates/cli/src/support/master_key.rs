@@ -89,7 +89,7 @@ fn failure(what: impl std::fmt::Display) -> Failure {
 }
 
 /// Reads a file with a master key.
-pub(crate) fn read(file: &Path) -> Outcomes<MasterKey> {
+fn read(file: &Path) -> Outcomes<MasterKey> {
     let text = fs::read_to_string(file).map(Zeroizing::new).map_err(|error| {
         failure(format!(
             "this needs the master key, and {} cannot be read: {error}",

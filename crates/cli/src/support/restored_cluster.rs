@@ -2,6 +2,7 @@
 
 use std::path::Path;
 
+use clap::Args;
 use swarmmq_backup::{Gap, RestorePoint};
 use swarmmq_client::ClusterId;
 use swarmmq_server::RestorePlan;
@@ -13,6 +14,15 @@ use super::{
     parse,
     progress::Progress,
 };
+
+/// Whom a restored cluster admits.
+#[derive(Args, Clone, Copy, Debug)]
+pub(crate) struct Principals {
+    /// For a lost master key: admit the principals of the backup at once, also those that were
+    /// revoked since, and keep its keys [default: only the master key, until `access rotate`]
+    #[arg(long)]
+    pub(crate) keep_principals: bool,
+}
 
 pub(crate) fn warn_of_gap(Gap { shards, missing_max }: &Gap) {
     let missing = match missing_max {
@@ -45,10 +55,11 @@ pub(crate) async fn into_node(
     point: RestorePoint<'_>,
     plan: RestorePlan,
     config: &Path,
+    Principals { keep_principals }: Principals,
 ) -> Outcomes<ClusterId> {
     let mut disk = plan.begin(config)?;
     let (progress, total, mut done) = (Progress::start(), point.size().1, 0);
-    let written = point.write_log(disk.new_log(), parse::now(), |batch| {
+    let written = point.write_log(disk.new_log(), keep_principals, parse::now(), |batch| {
         done += batch.writes.iter().map(|write| write.length() as u64).sum::<u64>();
         progress.show(done, total, || format!("{} restored", size(done)));
         disk.write(batch).map_err(Failure::from)

@@ -7,12 +7,16 @@ use std::{
 
 use swarmmq_admin::{
     access::{AccessRequest, Pattern, QuotaChanges, Verb},
-    roster::{Confirmations, Members, Roster, RosterState, sign_metadata},
+    roster::{Confirmations, Member, Members, Roster, RosterState, sign_metadata},
 };
 use swarmmq_client::{
     Address, AdminRequest, AdminResponse, Code, Error, Metadata, Options, SwarmMq,
 };
-use swarmmq_protocol::{codec::Field, frame::WatchKeys, principal::PrincipalName};
+use swarmmq_protocol::{
+    codec::Field,
+    frame::WatchKeys,
+    principal::{PrincipalName, ROOT},
+};
 use swarmmq_seal::{RosterError, Rotation};
 use tokio::{task::JoinSet, time::Instant};
 
@@ -78,6 +82,7 @@ impl Operator {
         for _ in 0..ATTEMPTS_MAX {
             // In this order: another command here may remember a roster at any time.
             let (remembered, state) = (self.remembered()?, state(client).await?);
+            let is_restored = state.is_restored;
             let change = self.plan(state, remembered, &terms.rotation, &mut edit)?;
             self.sign_orphaned_metadata(client, &change).await;
             let (roster, overlap) = (change.new.to_bytes(), terms.overlap);
@@ -89,6 +94,9 @@ impl Operator {
             };
             self.remember(&change.new);
             change.report_resumption(client).await?;
+            if is_restored {
+                self.name_admitted(client, &change).await?;
+            }
             // Its writers had their rules until just now.
             self.sign_orphaned_metadata(client, &change).await;
             return Ok(change);
@@ -125,6 +133,25 @@ impl Operator {
         Ok(Change { old, new })
     }
 
+    /// Only the operator knows of changes that neither the backup nor the file has.
+    async fn name_admitted(&self, client: &SwarmMq, change: &Change) -> Outcomes<()> {
+        let Some(AdminResponse::Principals(all)) =
+            client.admin(AdminRequest::Access(AccessRequest::List)).await?
+        else {
+            return Err(unexpected());
+        };
+        let enabled = all.iter().filter(|it| it.enabled).map(|it| it.name.as_str());
+        let source = match change.new.version() > change.old.version() + 1 {
+            true => self.roster_file.display().to_string(),
+            false => format!("the backup ({} has nothing later)", self.roster_file.display()),
+        };
+        note(format!(
+            "admitted again: {}\n  their keys and rules are those of {source}; who is disabled, and quotas, are as in the backup\n  next: repeat later changes of access",
+            Vec::from_iter([ROOT].into_iter().chain(enabled)).join(", ")
+        ));
+        Ok(())
+    }
+
     fn taken_back(&self, lost: &Roster, shown: &Roster, can_resume: bool) -> Failure {
         let (file, made) = (self.roster_file.display(), lost.version());
         let message = format!(
@@ -133,8 +160,16 @@ impl Operator {
         );
         let resume =
             format!("`swarmmq access rotate` brings back the principals of roster {made}; ");
+        let is_revived = |(name, it): &(&String, &Member)| {
+            lost.contents.members.get(*name).is_none_or(|own| own.key != it.key)
+        };
+        let revived = shown.contents.members.iter().filter(is_revived).map(|it| it.0.as_str());
+        let admits = match Vec::from_iter(revived).join(", ") {
+            names if names.is_empty() => names,
+            names => format!(", with keyrings of {names} that roster {made} does not admit"),
+        };
         let hint = format!(
-            "{}to keep those that `swarmmq access ls` shows, delete {file}, then `swarmmq access rotate`",
+            "{}to keep the cluster's principals{admits}, delete {file}, then `swarmmq access rotate`",
             if can_resume { &resume } else { "" }
         );
         Failure::new(1, "roster_outdated", message, hint)

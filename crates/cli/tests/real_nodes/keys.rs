@@ -257,6 +257,49 @@ fn a_restore_does_not_bring_a_removed_principal_back() {
 }
 
 #[test]
+fn a_restored_cluster_admits_only_the_master_key_until_it_has_the_latest_roster() {
+    let dev = Dev::up();
+    add(&dev, "eve", "use:shop");
+    add(&dev, "till", "use:shop");
+    json(&dev, "backup create --to backups");
+    json(&dev, "access remove eve --yes");
+    json(&dev, "access rotate root --overlap 0 --out root");
+    json(&dev, "dev down");
+    fs::remove_dir_all(dev.directory().join("node-1/data")).unwrap();
+    json(&dev, "restore --from backups --config .swarmmq/node-1/node.toml");
+    fails(&run(&dev, "dev start 1"), 4, &["was restored", "access rotate"]);
+    for line in ["status", "send shop x --keyring eve", "send shop x --keyring till"] {
+        fails_as_json(&run(&dev, line), 4, "not_allowed", &["was restored"]);
+    }
+    assert!(errors(&run(&dev, "access rotate")).contains("admitted again: root, till\n"));
+    for line in ["status", "send shop x --keyring eve"] {
+        fails_as_json(&run(&dev, line), 4, "unauthenticated", &[]);
+    }
+    json(&dev, "send shop x --keyring till");
+}
+
+#[test]
+fn a_restore_without_the_master_key_needs_a_flag_and_one_without_its_roster_keeps_root() {
+    let dev = Dev::up();
+    add(&dev, "till", "use:shop");
+    json(&dev, "send shop kept --keyring till");
+    json(&dev, "backup create --to backups");
+    let (backups, keys) = (dev.path("backups"), dev.directory());
+    let restore = ["--restore", backups.to_str().unwrap(), "--keys-from", keys.to_str().unwrap()];
+    fs::rename(keys.join("master.key"), dev.path("away")).unwrap();
+    let up = "dev up --dir new --restore backups --keys-from .swarmmq";
+    fails(&run(&dev, up), 2, &["master key", "--keep-principals"]);
+    let kept = Dev::up_with(1, &[&restore[..], &["--keep-principals"]].concat());
+    assert_eq!(json(&kept, "recv shop --peek")["body"], "kept");
+
+    json(&dev, "access rotate root --overlap 0 --out root --master-key-file away");
+    fs::rename(dev.path("away"), keys.join("master.key")).unwrap();
+    fs::rename(dev.path("root"), keys.join("client.keyring")).unwrap();
+    fs::remove_file(keys.join("master.roster")).unwrap();
+    assert_eq!(json(&Dev::up_with(1, &restore), "recv shop --peek")["body"], "kept");
+}
+
+#[test]
 fn a_redrive_policy_counts_only_with_the_signature_of_an_administrator() {
     let dev = Dev::up_with(1, &["--sqs"]);
     let endpoint = json(&dev, "dev status")["sqs"]["listen"].take();

@@ -155,6 +155,8 @@ fn need_of_request(request: &AdminRequest) -> Need<'_> {
     }
 }
 
+const RESTORED: &str = "the cluster was restored, and its backup may have keyrings that were revoked since\nnext: `swarmmq access rotate`, with the master key and the latest master.roster";
+
 static NO_RULES: Rules = Rules(std::collections::BTreeSet::new());
 
 /// What a principal may do: by its rules, and what follows from them for reply addresses.
@@ -396,6 +398,12 @@ impl Clients {
                 && (is_root(name) || found.is_some_and(|(_, principal)| principal.enabled)),
             is_learning: cx.shards.is_learning(),
             not_now,
+            only_key: cx
+                .shards
+                .catalog()
+                .access
+                .is_restored
+                .then(|| (cx.roster().master, RESTORED)),
             publish_window_bytes: window.unwrap_or(PUBLISH_WINDOW_BYTES),
         }
     }

@@ -344,7 +344,7 @@ fn a_restored_cluster_continues_its_groups_even_with_an_older_catalog() {
     let empty =
         || Image::read(&[&[0; 8][..], &ReplicaState::default().to_bytes()].concat()).unwrap();
     let (mut image, mut catalog, now) = (story.image(), empty(), story.cluster.now.wall);
-    prepare_cluster(&mut catalog, std::slice::from_mut(&mut image), String::new(), now);
+    prepare_cluster((&mut catalog, std::slice::from_mut(&mut image)), String::new(), false, now);
     assert_eq!(
         catalog.state().catalog.addresses,
         story.leader().context.shards.catalog().addresses

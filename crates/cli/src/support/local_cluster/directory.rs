@@ -12,11 +12,13 @@ use std::{
 
 use rustix::fs::{FlockOperation, flock};
 use serde::{Deserialize, Serialize};
+use swarmmq_admin::roster::Members;
 use swarmmq_backup::Repository;
 use swarmmq_client::{Options, SwarmMq};
 use swarmmq_protocol::{
     id::{NodeId, Zone},
     limits::SHARDS,
+    principal::ROOT,
 };
 use swarmmq_seal::{Rotation, Trust};
 use swarmmq_server::{NewCluster, RestorePlan};
@@ -32,7 +34,7 @@ use crate::support::{
     certificates,
     discover::{CLUSTER, load_keyring},
     keyrings::{self, OperatorKeys},
-    master_key::{self, KEY_FILE, Operator, ROSTER_FILE},
+    master_key::{MasterKeyArgs, Operator, ROSTER_FILE},
     output::{Failure, Outcomes, note},
     restored_cluster,
     runtime::wait,
@@ -194,17 +196,20 @@ impl Cluster {
         })
     }
 
-    /// Gives a restored cluster keys of its own, if the master key is at hand. Otherwise `status`
-    /// says what to do.
+    /// Gives a restored cluster the latest principals, and keys of its own. Root is the keyring of
+    /// this directory, whatever key an older roster has for it.
     pub(crate) fn rotate_keys(&self) -> Outcomes<()> {
-        let [file, roster_file] = [KEY_FILE, ROSTER_FILE].map(|it| self.keyring.with_file_name(it));
-        if !file.exists() {
-            return Ok(());
-        }
-        let operator = Operator { key: master_key::read(&file)?, roster_file };
         wait(async {
-            let client = SwarmMq::connect(operator.as_root(self.client_options()?)).await?;
-            operator.change(&client, &Rotation::All.into(), |_| Ok(())).await?;
+            let options = self.client_options()?;
+            let root = options.keyring.private_key().public();
+            let key = MasterKeyArgs::default().load(&options.keyring).await?.key;
+            let operator = Operator { key, roster_file: self.keyring.with_file_name(ROSTER_FILE) };
+            let client = SwarmMq::connect(operator.as_root(options)).await?;
+            let set_root = |members: &mut Members| {
+                members.entry(ROOT.to_owned()).and_modify(|member| member.key = root);
+                Ok(())
+            };
+            operator.change(&client, &Rotation::All.into(), set_root).await?;
             client.close().await;
             Ok(())
         })
@@ -231,7 +236,7 @@ impl Cluster {
             }
             Some(backup) => wait(async {
                 let keys = OperatorKeys::inherit(backup.keys_from)?;
-                let trusted = Some(Vec::from_iter(keys.root.backup_key()));
+                let trusted = backup.trust.with(Vec::from_iter(keys.root.backup_key()))?;
                 let repository =
                     Repository::open(backup.location, false, swarmmq_server::free_memory_bytes)?
                         .trusting(trusted);
@@ -241,9 +246,17 @@ impl Cluster {
                 // A failure after the first file would block the next attempt.
                 repository.verify(&point.manifest, &mut Default::default()).await?;
                 restored_cluster::warn_of_gap(&point.gap);
+                if !backup.principals.keep_principals {
+                    let root = backup.keys_from.join("client.keyring").display().to_string();
+                    let hint = "put master.key into --keys-from, or set SWARMMQ_MASTER_KEY_COMMAND; if it is lost, add --keep-principals";
+                    let loaded = MasterKeyArgs::default().load(&load_keyring(&root)?).await;
+                    loaded.map_err(|it| Failure { hint: hint.to_owned(), ..it })?;
+                }
                 let nodes = write_files(Some(keys))?;
                 let plan = RestorePlan { open_join: true, ..restored_cluster::plan(&point) };
-                let cluster = restored_cluster::into_node(point, plan, &nodes[0].config).await?;
+                let cluster =
+                    restored_cluster::into_node(point, plan, &nodes[0].config, backup.principals)
+                        .await?;
                 Ok((nodes, cluster.to_string()))
             })?,
         };

@@ -22,7 +22,11 @@ use self::{
         POLL, Starting, is_node, not_ready, serves, signal, spawn, start_time_max, wait_gone,
     },
 };
-use super::output::{Failure, Outcomes};
+use super::{
+    backup_key::Trust,
+    output::{Failure, Outcomes},
+    restored_cluster::Principals,
+};
 
 pub(crate) use self::{
     directory::{Cluster, parse_roles},
@@ -46,6 +50,8 @@ pub(crate) struct Backup<'a> {
     pub(crate) location: &'a str,
     pub(crate) at: Option<WallTime>,
     pub(crate) keys_from: &'a Path,
+    pub(crate) trust: &'a Trust,
+    pub(crate) principals: Principals,
 }
 
 /// `dev up`.
@@ -78,7 +84,7 @@ pub(crate) fn up(
     }
     fs::create_dir_all(directory).map_err(|error| local(directory, &error))?;
     let directory = &directory.canonicalize().map_err(|error| local(directory, &error))?;
-    let _lock = lock(directory)?;
+    let lock = lock(directory)?;
     let (mut cluster, _ports) = if Cluster::path(directory).exists() {
         let cluster = Cluster::load(directory)?;
         if make.backup.is_some() {
@@ -101,10 +107,13 @@ pub(crate) fn up(
         (cluster, Some(ports))
     };
     let all: Vec<u16> = cluster.nodes.iter().map(|node| node.id).collect();
-    if make.backup.is_some() {
-        // First, because root may have had another key at the time of the backup.
-        serve_all(directory, &mut cluster, &all)?;
-        cluster.rotate_keys()?;
+    if make.backup.is_some_and(|it| !it.principals.keep_principals) {
+        // First, because the nodes admit only the master key until then.
+        let rotated = serve_all(directory, &mut cluster, &all).and_then(|_| cluster.rotate_keys());
+        if let Err(failure) = rotated {
+            drop(lock);
+            return down(directory).and(Err(failure));
+        }
     }
     start_nodes(directory, &mut cluster, &all)?;
     Ok(cluster)

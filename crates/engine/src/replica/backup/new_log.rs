@@ -29,7 +29,13 @@ const HARD: Hard = Hard { term: FOUNDING_INDEX + 1, vote: 0, commit: FOUNDING_IN
 ///
 /// * `shards`: the data shards, by their numbers.
 /// * `origin`: the backup in words, for the history.
-pub fn prepare_cluster(cluster: &mut Image, shards: &mut [Image], origin: String, now: WallTime) {
+/// * `keeps_principals`: those of the backup are admitted without a new roster.
+pub fn prepare_cluster(
+    (cluster, shards): (&mut Image, &mut [Image]),
+    origin: String,
+    keeps_principals: bool,
+    now: WallTime,
+) {
     let catalog = &mut cluster.state.catalog;
     catalog.restored_from = origin;
     catalog.forget_trials();
@@ -38,8 +44,8 @@ pub fn prepare_cluster(cluster: &mut Image, shards: &mut [Image], origin: String
     // The new cluster begins with all shards.
     catalog.founders.clear();
     catalog.access.tickets.clear();
-    // Principals that were added after the backup have keys of its epochs.
-    catalog.access.is_restored = true;
+    // Principals may have been revoked since, and later ones have keys of its epochs.
+    catalog.access.is_restored = !keeps_principals;
     // The time in the backup does not count as idle.
     catalog.expiring.values_mut().for_each(|expiry| expiry.usage = Activity::Unused(now));
     let known = catalog.revision;
