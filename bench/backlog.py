@@ -58,7 +58,7 @@ def wait_until_whole(cluster):
     while True:
         command = [cluster.program, "status", "--json"]
         status = json.loads(subprocess.run(command, cwd=cluster.directory, capture_output=True).stdout)
-        if "problems" in status and all("its limit of" in it["what"] for it in status["problems"]):
+        if "problems" in status and all(it["kind"] == "table_filling" for it in status["problems"]):
             return
         assert time.monotonic() < deadline, status
         time.sleep(0.1)

@@ -6,7 +6,8 @@ tests:
       - {series: 'up{job="mq", instance="a"}', values: 1 0 1x8 0x20}
       - {series: 'up{job="other", instance="b"}', values: 0x30}
       - {series: 'swarmmq_build_info{job="mq", instance="a"}', values: 1x9 stale}
-      - {series: 'swarmmq_shards_leaderless{job="mq", instance="b"}', values: 0 5 0x28}
+      - {series: 'swarmmq_problem{job="mq", instance="b", kind="no_leader", severity="critical"}', values: _ 1 stale}
+      - {series: 'swarmmq_quorum{job="mq", instance="b"}', values: 1x30}
       - {series: 'swarmmq_group_lag_seconds{job="mq", address="x", group="g"}', values: 0+60x30}
     promql_expr_test:
       - {expr: 'count_over_time(ALERTS{alertstate="firing"}[10m])', eval_time: 10m, exp_samples: []}
@@ -44,7 +45,8 @@ tests:
       - {series: 'swarmmq_quorum{job="mq", instance="c"}', values: 0x20}
       - {series: 'swarmmq_node_unreachable{job="mq", instance="a", node="3"}', values: 1x20}
       - {series: 'swarmmq_node_unreachable{job="mq", instance="c", node="1"}', values: 1x20}
-      - {series: 'swarmmq_status{job="mq", instance="a"}', values: 1x20}
+      - {series: 'swarmmq_problem{job="mq", instance="a", kind="node_unreachable", severity="degraded"}', values: 1x20}
+      - {series: 'swarmmq_problem{job="mq", instance="c", kind="no_leader", severity="critical"}', values: 1x20}
       - {series: 'swarmmq_shards_without_redundancy{job="mq", instance="a"}', values: 9x20}
       - {series: 'swarmmq_address_without_group_bytes{job="mq", address="x"}', values: 9+9x20}
     promql_expr_test:
@@ -53,19 +55,18 @@ tests:
         exp_samples:
           - {labels: '{alertname="SwarmMQNodeWithoutQuorum", instance="c"}', value: 1}
           - {labels: '{alertname="SwarmMQNodeUnreachable", node="3"}', value: 1}
-          - {labels: '{alertname="SwarmMQClusterDegraded"}', value: 1}
+          - {labels: '{alertname="SwarmMQProblem"}', value: 1}
           - {labels: '{alertname="SwarmMQRedundancyLost"}', value: 1}
           - {labels: '{alertname="SwarmMQAddressWithoutGroup"}', value: 1}
   # The index of one node nears its limit, and that of another has reached it.
   - interval: 1m
     input_series:
-      - {series: 'swarmmq_index_bytes{job="mq", instance="a"}', values: 80x10}
-      - {series: 'swarmmq_index_bytes{job="mq", instance="b"}', values: 100x10}
-      - {series: 'swarmmq_index_limit_bytes{job="mq", instance="a"}', values: 100x10}
-      - {series: 'swarmmq_index_limit_bytes{job="mq", instance="b"}', values: 100x10}
+      - {series: 'swarmmq_quorum{job="mq", instance="a"}', values: 1x11}
+      - {series: 'swarmmq_problem{job="mq", instance="a", kind="memory_filling", severity="warning", node="1"}', values: 1x11}
+      - {series: 'swarmmq_problem{job="mq", instance="a", kind="memory_full", severity="critical", node="2"}', values: 1x11}
     promql_expr_test:
       - expr: count by (alertname) (ALERTS{alertstate="firing"})
         eval_time: 10m
         exp_samples:
-          - {labels: '{alertname="SwarmMQMemoryFilling"}', value: 2}
-          - {labels: '{alertname="SwarmMQMemoryFull"}', value: 1}
+          - {labels: '{alertname="SwarmMQProblem"}', value: 1}
+          - {labels: '{alertname="SwarmMQCriticalProblem"}', value: 1}

@@ -3,7 +3,6 @@
 use bytes::Bytes;
 use swarmmq_protocol::{
     delivery::Priority,
-    frame::Latencies,
     id::{Address, ClusterId, ConsumerId, GroupName, MessageId, NodeId, Offset, ShardId, Term},
     time::{Instant, WallTime},
 };
@@ -115,11 +114,6 @@ shown_as!(ClusterId, ConsumerId, NodeId, Offset, ShardId, Term => |this| this.0.
 shown_as!(Instant, WallTime => |this| this.0.json());
 shown_as!(Priority => |this| json_text(this.text()));
 shown_as!(Bytes => |this| json_object(&[("bytes", this.len().to_string())]));
-shown_as!(Latencies => |this| json_object(&[
-    ("count", this.count().json()),
-    ("p50_us", this.percentile_us(50).json()),
-    ("p99_us", this.percentile_us(99).json())
-]));
 
 impl<T: Json> Json for Option<T> {
     fn json(&self) -> String {

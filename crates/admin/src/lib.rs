@@ -25,6 +25,7 @@ pub mod message;
 pub mod overrides;
 pub mod overview;
 pub mod placement;
+pub mod problem;
 pub mod rate;
 pub mod recovery;
 pub mod request;

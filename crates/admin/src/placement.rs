@@ -23,6 +23,7 @@ names! {
         Count = 3, "count", "it leads fewer shards";
         Pin = 4, "pin", "an operator pinned the shard";
         Unpin = 5, "unpin", "an operator lifted the pin";
+        Relief = 6, "relief", "publishes were slow under the other leader";
     }
 }
 

@@ -1,6 +1,8 @@
 //! Requests and responses for administration: addresses, groups, nodes, routes, settings and
 //! recovery. They travel as frames over the same connections as messages.
 
+use std::time::Duration;
+
 use swarmmq_codec::variants;
 use swarmmq_protocol::{
     frame::StartAt,
@@ -125,6 +127,19 @@ variants! {
             /// Whether to drain. A draining node holds no replica that another node could hold.
             draining: bool,
         } = 12,
+        /// Starts draining a node if its replicas can move and shards keep as many. Otherwise it is
+        /// refused with `too_few_nodes`.
+        NodeDrainIfSafe(NodeId) = 83,
+        /// Reserves the stop of a node if all shards serve without it and no other node may stop.
+        /// Otherwise it is refused with `too_few_nodes`.
+        NodeOkToStop {
+            /// Node to stop.
+            node: NodeId,
+            /// Length of the reservation, unless the node starts again before.
+            time: Duration,
+        } = 84,
+        /// As [`AdminRequest::AddressInfo`], but shards that do not respond are left out.
+        AddressInfoSoFar(Address) = 85,
         /// Removes a node from the cluster. A node with the same disk can never rejoin.
         NodeRemove {
             /// Node to remove.

@@ -2,7 +2,7 @@
 
 use swarmmq_codec::variants;
 use swarmmq_protocol::{
-    id::{Address, ProducerEpoch, ProducerId},
+    id::{Address, ProducerEpoch, ProducerId, ShardId},
     mac::BackupKey,
     order::Order,
 };
@@ -33,6 +33,13 @@ variants! {
         Addresses(Vec<(Address, Order)>) = 79,
         /// Response to `AddressInfo`.
         Address(AddressInfo) = 3,
+        /// Response to `AddressInfoSoFar` if shards do not respond.
+        PartialAddress {
+            /// Its counts lack those shards.
+            so_far: AddressInfo,
+            /// At least one.
+            silent: Vec<ShardId>,
+        } = 85,
         /// Response to `GroupList`.
         Groups(Vec<GroupInfo>) = 7,
         /// Response to `AddressRemove`, `AddressPurge`, `GroupSeek` and `GroupRemove`, and to

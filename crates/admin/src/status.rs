@@ -1,9 +1,15 @@
 //! The state of the cluster as one node sees it: nodes, shards and problems.
+//!
+//! Its shards are the one table of what can be lost. The state, the texts of problems, metrics and
+//! the checks before a node leaves all derive from [`ShardStatus::survives`].
+
+use std::collections::BTreeMap;
 
 use swarmmq_codec::{record, variants};
 use swarmmq_protocol::id::{ClusterId, NodeId, ShardId, Term};
 
 use crate::json::{json_text, shown_as, view};
+pub use crate::problem::{Problem, ProblemKind, Severity};
 
 variants! {
     /// State of a node, as other nodes see it.
@@ -49,6 +55,8 @@ view! {
         pub roles: u8,
         /// Software version of the node.
         pub version: String,
+        /// Where its machine stands.
+        pub zone: Option<String>,
     }
 }
 
@@ -62,60 +70,24 @@ view! {
         pub leader: u16,
         /// Current term.
         pub term: Term,
-        /// Nodes that hold a replica.
+        /// Nodes whose replicas vote. One whose disk is being replaced can be listed twice.
         pub replicas: Vec<u16>,
-        /// Nodes whose replicas have every committed entry.
+        /// Those that can write now: they respond, and have every committed entry.
         pub in_sync: Vec<u16>,
     }
 }
 
-variants! {
-    /// How urgent a [`Problem`] is. `status` lists the most urgent ones first.
-    #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-    pub enum Severity {
-        /// Some requests are refused or not served until the problem is solved.
-        Critical = 0,
-        /// Everything is served, but a further failure may change that.
-        #[default]
-        Degraded = 1,
-        /// Has no effect yet, but will have one without action by an operator.
-        Warning = 2,
+impl ShardStatus {
+    /// Whether a majority of its voters can write without the `lost` nodes.
+    pub fn survives(&self, lost: &[NodeId]) -> bool {
+        let left = self.in_sync.iter().filter(|node| !lost.contains(&NodeId(**node)));
+        left.count() * 2 > self.replicas.len()
     }
-}
 
-shown_as!(Severity => |this| json_text(match this {
-    Self::Critical => "critical",
-    Self::Degraded => "degraded",
-    Self::Warning => "warning",
-}));
-
-view! {
-    /// A problem that an operator should know about: one cause, and the command that solves it.
-    #[derive(Clone, Debug, Default, PartialEq, Eq)]
-    pub struct Problem {
-        /// How urgent the problem is.
-        pub severity: Severity,
-        /// Node that has the problem. `None`: it concerns the cluster, and reports from different
-        /// nodes mean the same problem.
-        pub node: Option<NodeId>,
-        /// Description of the problem. It does not change while the problem lasts; changing numbers
-        /// belong in `meaning`. `status` puts the node's number in front.
-        pub what: String,
-        /// Consequences of the problem.
-        pub meaning: String,
-        /// What to do, starting with the command.
-        pub action: String,
+    /// Whether one of these nodes has a vote.
+    pub fn is_on(&self, nodes: &[NodeId]) -> bool {
+        self.replicas.iter().any(|node| nodes.contains(&NodeId(*node)))
     }
-}
-
-impl Problem {
-    /// [`Problem::what`] of a cluster that had three nodes, and has too few for three replicas.
-    pub const ONE_COPY: &str = "only one copy of each message is left";
-    /// [`Problem::what`] while one of several zones has a majority of a shard's replicas. It is a
-    /// warning if the nodes allow nothing better.
-    pub const CRITICAL_ZONE: &str = "the loss of one zone would stop shards";
-    /// Part of [`Problem::what`] for a table that is at least three quarters full.
-    pub const LIMIT: &'static str = "its limit of";
 }
 
 record! {
@@ -126,14 +98,42 @@ record! {
         pub cluster: ClusterId,
         /// All nodes.
         pub nodes: Vec<NodeStatus>,
-        /// All data shards; the cluster shard is not listed.
+        /// All data shards.
         pub shards: Vec<ShardStatus>,
+        /// The shard with the metadata.
+        pub cluster_shard: ShardStatus,
         /// Current problems.
         pub problems: Vec<Problem>,
     }
 }
 
 impl StatusReport {
+    /// The data shards, then the cluster shard.
+    pub fn all_shards(&self) -> impl Iterator<Item = &ShardStatus> {
+        self.shards.iter().chain([&self.cluster_shard])
+    }
+
+    /// Whether every shard serves without the `lost` nodes.
+    pub fn survives(&self, lost: &[NodeId]) -> bool {
+        self.all_shards().all(|shard| shard.survives(lost))
+    }
+
+    /// The nodes without which a shard would lose the majority that it has.
+    pub fn needed_nodes(&self) -> Vec<NodeId> {
+        let needs = |it: &ShardStatus, node| it.survives(&[]) && !it.survives(&[node]);
+        let nodes = self.nodes.iter().map(|node| node.id);
+        nodes.filter(|node| self.all_shards().any(|shard| needs(shard, *node))).collect()
+    }
+
+    /// The nodes of each zone.
+    pub fn zones(&self) -> BTreeMap<&str, Vec<NodeId>> {
+        let mut zones: BTreeMap<&str, Vec<NodeId>> = BTreeMap::new();
+        for node in &self.nodes {
+            node.zone.iter().for_each(|zone| zones.entry(zone).or_default().push(node.id));
+        }
+        zones
+    }
+
     /// The state that `status` prints.
     pub fn state(&self) -> ClusterState {
         let is_dead = |node: &&u16| {
@@ -146,10 +146,10 @@ impl StatusReport {
             shard.leader == 0
                 || shard.replicas.iter().filter(is_dead).count() * 2 >= shard.replicas.len()
         };
-        if self.shards.iter().any(is_leaderless) {
+        if self.all_shards().any(is_leaderless) {
             ClusterState::Critical
         } else if self.nodes.iter().any(|node| node.state != NodeState::Alive)
-            || self.shards.iter().any(|shard| shard.in_sync.len() < shard.replicas.len())
+            || self.all_shards().any(|shard| shard.in_sync.len() < shard.replicas.len())
             || !self.problems.is_empty()
         {
             ClusterState::Degraded

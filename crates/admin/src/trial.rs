@@ -7,7 +7,6 @@
 use std::{ops::RangeInclusive, time::Duration};
 
 use swarmmq_protocol::{
-    frame::Latencies,
     id::NodeId,
     split_mix::mix,
     time::{WallTime, format_duration},
@@ -25,8 +24,8 @@ const DURATIONS: RangeInclusive<Duration> = Duration::from_secs(5)..=Duration::f
 const WINDOWS: RangeInclusive<Duration> = Duration::from_secs(6)..=Duration::from_secs(600);
 /// Most pairs of windows in one experiment.
 const PAIRS_MAX: u64 = 1_000;
-/// Least time for which a trial stays with one node, and with a minority: one report of each node.
-const STAGE: Duration = Duration::from_secs(2);
+/// A stage with one node or a minority lasts at least one of this many parts of its trial.
+const STAGE_PARTS: u64 = 5;
 
 view! {
     /// What an operator asks for.
@@ -120,35 +119,6 @@ impl TrialPlan {
     }
 }
 
-view! {
-    /// What publishes and deliveries did in some time.
-    #[derive(Clone, Debug, Default, PartialEq, Eq)]
-    pub struct Tally {
-        /// Confirmed messages by their latency. A message also counts in each second that it waits
-        /// beyond its first.
-        pub latencies: Latencies,
-        /// Messages that a shard refused, or whose outcome stayed unknown.
-        pub failed: u64,
-        /// Deliveries.
-        pub delivered: u64,
-        /// Leases that ran out.
-        pub expired: u64,
-        /// Elections after the silence of a leader.
-        pub elections: u64,
-    }
-}
-
-impl Tally {
-    /// Adds the counts of `other`.
-    pub fn merge(&mut self, other: &Self) {
-        self.latencies.merge(&other.latencies);
-        self.failed = self.failed.saturating_add(other.failed);
-        self.delivered = self.delivered.saturating_add(other.delivered);
-        self.expired = self.expired.saturating_add(other.expired);
-        self.elections = self.elections.saturating_add(other.elections);
-    }
-}
-
 names! {
     /// What a trial or an experiment has found.
     Verdict {
@@ -203,8 +173,6 @@ view! {
         pub step: u32,
         /// When that step began.
         pub step_ms: WallTime,
-        /// The minute before the start, from step 1 on. Nodes that restart have lost their own.
-        pub before: Tally,
         /// For each pair of windows with traffic: the new latency in thousandths of the old one.
         pub ratios_permille: Vec<u32>,
         /// `None`: it runs.
@@ -241,11 +209,10 @@ impl Trial {
         }
     }
 
-    /// Time after which the next step is due. `None`: there is none.
+    /// Least time until the next step. `None`: there is none.
     pub fn step_time(&self) -> Option<Duration> {
-        let stage = STAGE.min(Duration::from_millis(self.plan.duration_ms / 5));
-        let has_next = self.step == 0 || self.stage().is_some();
-        self.plan.window_ms.map(Duration::from_millis).or(has_next.then_some(stage))
+        let stage_ms = self.stage().map(|_| self.plan.duration_ms / STAGE_PARTS);
+        self.plan.window_ms.or(stage_ms).map(Duration::from_millis)
     }
 
     /// Time until a trial ends, or until an experiment ends without an answer.

@@ -16,7 +16,7 @@ use swarmmq_queues::outcome::Outcome;
 
 record! {
     /// The latest move of a shard.
-    #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+    #[derive(Clone, Debug, PartialEq, Eq)]
     pub struct Assignment {
         /// The preferred leader, as long as it should hold a replica.
         pub leader: NodeId,
@@ -26,6 +26,8 @@ record! {
         pub at: WallTime,
         /// A node that holds a replica because a move has copied the shard to it.
         pub holder: Option<NodeId>,
+        /// The nodes that the shard has left for [`Goal::Relief`], and when.
+        pub suffered: BTreeMap<NodeId, WallTime>,
     }
 }
 
@@ -54,7 +56,11 @@ impl Assignments {
             (_, Some(_)) => return Outcome::Refused(Code::NotAllowed),
         }
         let holder = step.copies.then_some(step.to).or_else(|| self.of(step.shard)?.holder);
-        let assignment = Assignment { leader: step.to, goal: step.goal, at: time, holder };
+        let mut suffered = self.0.remove(&step.shard).map(|old| old.suffered).unwrap_or_default();
+        suffered.remove(&step.to);
+        suffered.extend((step.goal == Goal::Relief).then_some((step.from, time)));
+        let assignment =
+            Assignment { leader: step.to, goal: step.goal, at: time, holder, suffered };
         self.0.insert(step.shard, assignment);
         Outcome::Done
     }
@@ -64,6 +70,7 @@ impl Assignments {
         self.0.retain(|_, assignment| assignment.leader != node);
         for assignment in self.0.values_mut() {
             assignment.holder.take_if(|holder| *holder == node);
+            assignment.suffered.remove(&node);
         }
     }
 }

@@ -173,6 +173,7 @@ fn items(event: &CatalogEvent) -> Vec<Item<'_>> {
         | CatalogEvent::Node(
             NodeEvent::Joined { node, .. }
             | NodeEvent::Drained { node, .. }
+            | NodeEvent::DrainRequested { node, .. }
             | NodeEvent::Removed { node }
             | NodeEvent::Lost { node, .. },
         ) => vec![Item::Member(*node)],
@@ -204,6 +205,7 @@ fn items(event: &CatalogEvent) -> Vec<Item<'_>> {
         },
         CatalogEvent::Access(_)
         | CatalogEvent::ShardsAdded { .. }
+        | CatalogEvent::Node(NodeEvent::StopReserved { .. })
         | CatalogEvent::Used { .. }
         | CatalogEvent::Trial(TrialEvent::Advanced { .. })
         | CatalogEvent::ClockAccepted { .. }

@@ -92,6 +92,33 @@ variants! {
             /// Whether the node counts as lost.
             lost: bool,
         } = 5,
+        /// Starts a drain, unless shards would then have fewer replicas, or lack nodes that run.
+        DrainRequested {
+            /// Number of the node.
+            node: NodeId,
+            /// The members that have not responded just before.
+            silent: BTreeSet<NodeId>,
+        } = 6,
+        /// A node may stop, unless the reservation has changed since that was checked.
+        StopReserved {
+            /// The reservation at the time of the check.
+            old: Option<Stop>,
+            /// The one that replaces it.
+            new: Stop,
+        } = 7,
+    }
+}
+
+record! {
+    /// The permission of one node to stop.
+    #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+    pub struct Stop {
+        /// Number of the node.
+        pub node: NodeId,
+        /// The process that may end. `None`: it has not responded.
+        pub boot: Option<u64>,
+        /// When the permission ends, if the node has not started again by then.
+        pub until: WallTime,
     }
 }
 
@@ -123,6 +150,8 @@ record! {
         pub assignments: Assignments,
         /// Whether the moves of the planner are in force. Pins always are.
         pub uses_planner: bool,
+        /// The latest permission to stop. There is one at a time.
+        pub stop: Option<Stop>,
     }
 }
 
@@ -137,6 +166,7 @@ impl Default for Members {
             format: format::FIRST,
             assignments: Assignments::default(),
             uses_planner: true,
+            stop: None,
         }
     }
 }
@@ -168,6 +198,12 @@ impl Members {
                 }
                 None => Outcome::Refused(Code::NoSuchNode),
             },
+            NodeEvent::DrainRequested { node, silent } => self.begin_drain(*node, silent),
+            NodeEvent::StopReserved { old, new } if [*old, Some(*new)].contains(&self.stop) => {
+                self.stop = Some(*new);
+                Outcome::Done
+            }
+            NodeEvent::StopReserved { .. } => Outcome::Refused(Code::TooFewNodes),
             NodeEvent::Removed { node } => match self.nodes.remove(node) {
                 Some(member) => {
                     self.removed.insert((*node, member.incarnation));
@@ -192,6 +228,16 @@ impl Members {
                 }
                 Outcome::Done
             }
+        }
+    }
+
+    fn begin_drain(&mut self, node: NodeId, silent: &BTreeSet<NodeId>) -> Outcome {
+        let count = self.replica_count();
+        let is_spare = self.fit_nodes().all(|it| it != node);
+        let targets = self.fit_nodes().filter(|it| *it != node && !silent.contains(it)).count();
+        match is_spare || targets >= count {
+            true => self.apply(&NodeEvent::Drained { node, draining: true }),
+            false => Outcome::Refused(Code::TooFewNodes),
         }
     }
 
@@ -355,6 +401,38 @@ mod tests {
         members.apply(&NodeEvent::Removed { node });
         members.apply(&joins(32));
         assert!(!members.nodes[&node].draining, "the number was given to another machine");
+    }
+
+    #[test]
+    fn with_two_of_five_nodes_lost_the_other_three_are_all_voters_of_each_shard() {
+        let mut members = Members { replicas: 5, ..members(5) };
+        let counts = [3, 4, 5].map(|node| {
+            members.apply(&NodeEvent::Lost { node: NodeId(node), lost: true });
+            [ShardId(0), ShardId::CLUSTER].map(|shard| members.placement(shard).voters.len())
+        });
+        assert_eq!(counts, [[5, 5], [3, 3], [3, 3]]);
+    }
+
+    #[test]
+    fn of_drains_and_stops_that_were_checked_together_only_the_first_begins() {
+        let refused = Outcome::Refused(Code::TooFewNodes);
+        let drain = |node, silent: &[u16]| NodeEvent::DrainRequested {
+            node: NodeId(node),
+            silent: silent.iter().copied().map(NodeId).collect(),
+        };
+        let stop = |node| {
+            let new = Stop { node: NodeId(node), boot: Some(1), until: WallTime(9) };
+            NodeEvent::StopReserved { old: None, new }
+        };
+        let mut members = members(4);
+        assert_eq!(members.apply(&drain(1, &[2])), refused);
+        for (first, second) in [(drain(1, &[1]), drain(2, &[])), (stop(1), stop(2))] {
+            assert_eq!(
+                [&first, &first].map(|it| members.apply(it)),
+                [Outcome::Done, Outcome::Done]
+            );
+            assert_eq!(members.apply(&second), refused);
+        }
     }
 
     #[test]

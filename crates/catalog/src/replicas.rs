@@ -27,8 +27,8 @@ impl Members {
     /// node that joins or leaves therefore moves only the shards that it takes or gives up. Without
     /// zones and assignments the result follows from the members alone.
     ///
-    /// A lost node is replaced only if another node is available. A consensus group never shrinks
-    /// because of a loss.
+    /// A lost node is replaced only if another node is available. Because of losses a consensus
+    /// group shrinks only from five voters to three, if it then survives more.
     ///
     /// Source: "A name-based mapping scheme for rendezvous", Thaler and Ravishankar, 1996.
     pub fn placement(&self, shard: ShardId) -> Placement {
@@ -83,8 +83,21 @@ impl Members {
         ranked.into_iter().map(|(_, node)| node).collect()
     }
 
+    /// The replicas of each data shard while no node is lost.
+    pub fn replica_count(&self) -> usize {
+        odd(self.fit_nodes().count().min(self.replicas.into()))
+    }
+
+    /// The nodes that should hold replicas.
+    pub(crate) fn fit_nodes(&self) -> impl Iterator<Item = NodeId> {
+        self.nodes.iter().filter(|(_, it)| it.is_store() && !it.draining).map(|(node, _)| *node)
+    }
+
     fn voter_count(&self, shard: ShardId) -> usize {
-        let fit = self.nodes.values().filter(|it| it.is_store() && !it.draining).count();
+        let fit = self.fit_nodes().count();
+        // Five voters on three nodes survive no further loss, and three voters survive one.
+        let is_depleted = self.fit_nodes().filter(|it| !self.lost.contains(it)).count() <= 3;
+        let fit = if is_depleted { fit.min(REPLICAS.into()) } else { fit };
         if shard != ShardId::CLUSTER {
             return odd(fit.min(self.replicas.into()));
         }

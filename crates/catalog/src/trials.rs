@@ -6,7 +6,7 @@
 
 use swarmmq_admin::{
     settings::{ClusterSettings, Revert},
-    trial::{Tally, Trial, TrialEnd, TrialPlan},
+    trial::{Trial, TrialEnd, TrialPlan},
 };
 use swarmmq_codec::variants;
 use swarmmq_protocol::{error::Code, id::NodeId, time::WallTime};
@@ -33,8 +33,6 @@ variants! {
         Advanced {
             /// [`Trial::number`], and the new step.
             to: (u64, u32),
-            /// See [`Trial::before`]. Only step 1 has it.
-            before: Option<Tally>,
             /// The result of the pair of windows that has ended.
             ratio_permille: Option<u32>,
         } = 2,
@@ -92,13 +90,12 @@ impl Catalog {
             TrialEvent::Started { plan, nodes, default, is_by_entry } => {
                 self.start_trial(time, (plan, nodes), default, *is_by_entry)
             }
-            TrialEvent::Advanced { to: (number, step), before, ratio_permille } => {
+            TrialEvent::Advanced { to: (number, step), ratio_permille } => {
                 let is_next = |it: &&mut Trial| {
                     it.end.is_none() && it.number == *number && step.checked_sub(1) == Some(it.step)
                 };
                 let Some(trial) = self.trial.as_mut().filter(is_next) else { return Outcome::Done };
                 (trial.step, trial.step_ms) = (*step, time);
-                before.iter().for_each(|before| trial.before.clone_from(before));
                 trial.ratios_permille.extend(ratio_permille);
                 Outcome::Done
             }
@@ -131,7 +128,6 @@ impl Catalog {
             started_ms: time,
             step: 0,
             step_ms: time,
-            before: Tally::default(),
             ratios_permille: Vec::new(),
             end: None,
         });

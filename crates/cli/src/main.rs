@@ -12,7 +12,7 @@ use crate::{
     commands::{
         access, address, apply, backup, bench, certs, clock, cluster, context, demo, dev, dlq,
         events, experiment, explain, group, init, keys, man, node, r#override, placement, recover,
-        recv, request, restore, route, send, settings, status, top, trace, tune, upgrade,
+        recv, request, restore, route, send, settings, status, top, trace, upgrade,
     },
     support::{
         discover::Target,
@@ -121,8 +121,6 @@ enum Command {
     /// Compare two values of a setting on the running cluster
     #[command(subcommand)]
     Experiment(experiment::ExperimentCommand),
-    /// Replay the recorded routing with other values, and name a better one; changes nothing
-    Tune(tune::TuneArgs),
     /// Confirm the clocks of the nodes after they jumped
     #[command(subcommand)]
     Clock(clock::ClockCommand),
@@ -259,7 +257,6 @@ fn run(cli: &Cli) -> Outcomes<u8> {
         Command::Placement(command) => wait(placement::run(command, target, json)),
         Command::Settings(command) => wait(settings::run(command, target, json)),
         Command::Experiment(command) => wait(experiment::run(command, target, json)),
-        Command::Tune(args) => wait(tune::run(args, target, json)),
         Command::Completion { shell } => {
             let mut script = Vec::new();
             clap_complete::generate(

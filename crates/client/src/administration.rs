@@ -188,10 +188,12 @@ pub struct ClusterStatus {
     pub problems: Vec<Problem>,
 }
 
-/// A problem of the cluster, as text for people.
+/// A problem of the cluster. Its sentences are for people.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Problem {
+    /// Its cause, for programs: a name such as `node_unreachable`, from the reference of metrics.
+    pub kind: &'static str,
     /// What is wrong.
     pub what: String,
     /// What it means for messages and clients.
@@ -390,13 +392,7 @@ impl SwarmMq {
         let Some(AdminResponse::Address(info)) = self.admin(request).await? else {
             return Err(Error::unexpected());
         };
-        match info.shards.iter().find(|shard| shard.leader == 0) {
-            None => Ok(info),
-            Some(silent) => Err(Error::Failed {
-                code: crate::Code::QuorumLost,
-                message: format!("shard {} of {} does not respond", silent.id.0, info.address),
-            }),
-        }
+        Ok(info)
     }
 
     /// The state of `group` in each of these addresses and below these wildcards, as far as it
@@ -549,10 +545,8 @@ impl SwarmMq {
             return Err(Error::unexpected());
         };
         let state = report.state();
-        let problem = |swarmmq_admin::status::Problem { what, meaning, action, .. }| Problem {
-            what,
-            meaning,
-            action,
+        let problem = |swarmmq_admin::status::Problem { kind, what, meaning, action, .. }| {
+            Problem { kind: kind.name(), what, meaning, action }
         };
         Ok(ClusterStatus { state, problems: report.problems.into_iter().map(problem).collect() })
     }

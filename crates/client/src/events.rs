@@ -97,6 +97,11 @@ pub(crate) fn channel(tasks: usize) -> (Vec<StateSender>, StateReceiver) {
 }
 
 impl StateSender {
+    /// The state of this task.
+    pub(crate) fn own(&self) -> ConnectionState {
+        self.log.borrow().of_tasks[self.task].clone()
+    }
+
     pub(crate) fn set(&self, state: ConnectionState) {
         self.log.send_if_modified(|log| {
             log.of_tasks[self.task] = state;

@@ -92,6 +92,9 @@ pub struct Options {
     /// With `direct`, the client moves its gateway connection to a node in this zone if there is
     /// one. Messages then cross at most one border between zones on their way to a consumer.
     pub zone: Option<Zone>,
+    /// Gets a sentence when the client has been refused or without a majority for 5 s, then once a
+    /// minute, and at the end. It must not block. Default: a warning through `tracing`.
+    pub on_trouble: fn(&str),
     /// Restrict this client to [`SwarmMq::admin`]. Default false. A node at its connection limit
     /// still accepts a few such connections, so that an operator can find the cause.
     pub administration: bool,
@@ -127,6 +130,7 @@ impl Options {
             keepalive_timeout: Duration::from_secs(10),
             direct: true,
             zone: None,
+            on_trouble: |text| tracing::warn!("{text}"),
             administration: false,
             sends_create: true,
             keyring_check_interval: Some(Duration::from_secs(1)),
@@ -191,6 +195,7 @@ impl Options {
         keepalive_timeout: Duration,
         direct: bool,
         zone: into Option<Zone>,
+        on_trouble: fn(&str),
         administration: bool,
         sends_create: bool,
         keyring_check_interval: into Option<Duration>,

@@ -12,6 +12,7 @@ use swarmmq_admin::dead_letter::DeadLetterRequest;
 use swarmmq_catalog::event::CatalogEvent;
 use swarmmq_protocol::{
     error::Code,
+    id::ShardId,
     id::{NodeId, Term},
     time::Instant,
 };
@@ -19,6 +20,7 @@ use swarmmq_queues::{bug::Bug, event::Event, outcome::Outcome};
 
 use crate::{
     context::{Context, leaders::KnownLeader, timers::Timer},
+    figures::Counts,
     messages::{
         action::{Action, Completed},
         peer::LeaderReport,
@@ -88,16 +90,16 @@ pub(crate) struct Forwarding {
 
 impl Forwarding {
     /// Counts the messages that have waited for more than a second. Cost: O(requests).
-    pub(crate) fn count_waiting(
-        &self,
-        now: Instant,
-        into: &mut swarmmq_protocol::frame::Latencies,
-    ) {
+    pub(crate) fn count_waiting(&self, cx: &Context, into: &mut BTreeMap<ShardId, Counts>) {
         for pending in self.pending.values() {
+            let waited = cx.now.monotonic.since(pending.since);
             if let ShardRequest::Publish(batch) = &pending.request
-                && now.since(pending.since) > Duration::from_secs(1)
+                && waited > Duration::from_secs(1)
             {
-                into.add(now.since(pending.since), batch.count().into());
+                let counts = into.entry(cx.shards[pending.shard].id()).or_default();
+                counts.count(&batch.lane().address, |it| {
+                    it.confirm.add(waited, batch.count().into())
+                });
             }
         }
     }

@@ -11,7 +11,7 @@
 use std::collections::BTreeSet;
 
 use bytes::{BufMut, Bytes, BytesMut};
-use swarmmq_admin::status::{Problem, Severity};
+use swarmmq_admin::status::{Problem, ProblemKind};
 use swarmmq_catalog::members::Members;
 use swarmmq_protocol::{
     codec::{DecodeError, Reader},
@@ -171,7 +171,7 @@ impl Generations {
                     .to_owned(),
             )
         };
-        Some(Problem { severity: Severity::Critical, node: Some(me), what, meaning, action })
+        Some(Problem { kind: ProblemKind::Fenced, node: Some(me), what, meaning, action })
     }
 
     /// The bytes that the shell stores.

@@ -13,6 +13,7 @@ mod budget;
 mod clients;
 mod clocks;
 mod context;
+mod figures;
 mod forwarding;
 mod generations;
 mod history;

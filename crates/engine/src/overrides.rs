@@ -14,7 +14,7 @@ use std::{collections::BTreeSet, time::Duration};
 use swarmmq_admin::{
     history::{Body, EventId, Origin, VectorClock},
     overrides::{Override, OverrideChange, OverrideList, OverrideState, Subject},
-    status::{Problem, Severity},
+    status::{Problem, ProblemKind},
 };
 use swarmmq_catalog::event::CatalogEvent;
 use swarmmq_protocol::{error::Code, id::NodeId, time::rfc3339};
@@ -331,9 +331,9 @@ impl Overrides {
         let problem = |subject: Subject| {
             let (name, is_on) = (subject.name(), self.state(subject) == Some(OverrideState::On));
             let versions: Vec<String> = self.active(subject).map(version_text).collect();
-            let (severity, what, action) = match self.has_conflict(subject) {
+            let (kind, what, action) = match self.has_conflict(subject) {
                 true => (
-                    Severity::Degraded,
+                    ProblemKind::OverrideConflict,
                     format!(
                         "overrides of {subject} contradict each other, so {}",
                         subject.text(true)
@@ -342,7 +342,7 @@ impl Overrides {
                 ),
                 false if is_on == restricted.contains(&subject) => return None,
                 false => (
-                    Severity::Warning,
+                    ProblemKind::Override,
                     format!("{} by an override", subject.text(is_on)),
                     match is_on {
                         true => {
@@ -354,7 +354,7 @@ impl Overrides {
                     },
                 ),
             };
-            Some(Problem { severity, node: None, what, meaning: versions.join("; "), action })
+            Some(Problem { kind, node: None, what, meaning: versions.join("; "), action })
         };
         self.subjects().into_iter().filter(has_effect).filter_map(problem).collect()
     }

@@ -177,6 +177,8 @@ codes! {
     NotMovable = 96, "not_movable";
     /// The message is sealed under a key epoch that ended more than `keys.overlap` ago.
     KeyEnded = 97, "key_ended";
+    /// The cluster cannot do without the node now.
+    TooFewNodes = 98, "too_few_nodes";
     /// The other end sent a code of a later release. No node sends this one.
     Unrecognized = 65535, "unrecognized";
 }

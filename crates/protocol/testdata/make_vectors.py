@@ -146,13 +146,17 @@ def admin():
         ("MetadataGet", 80, address),
         ("MetadataSet", 81, address, 3, "content"),
         ("AddressPurgeLost", 82, address, 1),
+        ("NodeDrainIfSafe", 83, 4),
+        ("NodeOkToStop", 84, 4, 120_000),
+        ("AddressInfoSoFar", 85, address),
     ]
     answers = [
         ("Addresses", 79, [("a", 0), (address, 2)]),
         ("Address", 3, address, 1, settings, [(3, 1, 10, 10_240)], groups, 4),
+        ("PartialAddress", 85, address, 1, settings, [(3, 0, 0, 0)], groups, 0, [3]),
         ("Count", 5, 12, some(3)),
         ("Groups", 7, groups),
-        ("Status", 10, CLUSTER, [(3, 4, 7, "0.2.0")], [(0, 3, 2, [3], [3])], [(1, some(3), "what", "meaning", "do")]),
+        ("Status", 10, CLUSTER, [(3, 4, 7, "0.2.0", some("a"))], [(0, 3, 2, [3], [3])], (2**32 - 1, 3, 2, [3], [3]), [(1, some(3), "what", "meaning", "do")]),
         ("Producer", 11, producer, 2),
         ("Routes", 14, [(1, some([route])), (4, none)]),
         ("RouteExplanation", 15, some(1, route, 0, 3, some(900), [([1, 3, 2], 300, 1600)], [link], [relay], "next")),

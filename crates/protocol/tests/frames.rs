@@ -19,7 +19,7 @@ use swarmmq_admin::{
         LinkFault, LinkFaults, LinkView, LinkWord, NodeRoutes, RelayView, Route, RouteCandidate,
         RouteExplanation, RouteWhy,
     },
-    status::{NodeState, NodeStatus, Problem, Severity, ShardStatus, StatusReport},
+    status::{NodeState, NodeStatus, Problem, ProblemKind, ShardStatus, StatusReport},
 };
 use swarmmq_protocol::{
     codec::DecodeError,
@@ -390,7 +390,15 @@ fn other_admin() -> Vec<Frame> {
             state: NodeState::Draining,
             roles: 7,
             version: "0.1.0".into(),
+            zone: None,
         }],
+        cluster_shard: ShardStatus {
+            id: ShardId::CLUSTER,
+            leader: 0,
+            term: Term(1),
+            replicas: vec![1],
+            in_sync: Vec::new(),
+        },
         shards: vec![ShardStatus {
             id: ShardId(0),
             leader: 1,
@@ -399,7 +407,7 @@ fn other_admin() -> Vec<Frame> {
             in_sync: vec![1],
         }],
         problems: vec![Problem {
-            severity: Severity::Critical,
+            kind: ProblemKind::NoLeader,
             node: Some(NodeId(2)),
             what: "w".into(),
             meaning: "m".into(),

@@ -100,7 +100,7 @@ fn settings(options: &AddressOptions) -> BTreeMap<&'static str, Setting> {
 #[derive(Clone, IntoPyObject)]
 pub(crate) struct StatusFields {
     state: &'static str,
-    problems: Vec<(String, String, String)>,
+    problems: Vec<(&'static str, String, String, String)>,
 }
 
 impl From<ClusterStatus> for StatusFields {
@@ -110,7 +110,8 @@ impl From<ClusterStatus> for StatusFields {
             ClusterState::Degraded => "degraded",
             ClusterState::Critical => "critical",
         };
-        let problems = status.problems.into_iter().map(|it| (it.what, it.meaning, it.action));
+        let problems =
+            status.problems.into_iter().map(|it| (it.kind, it.what, it.meaning, it.action));
         Self { state, problems: problems.collect() }
     }
 }

@@ -42,6 +42,7 @@ pub(crate) fn connect(url: Option<&str>, options: &Bound<'_, PyDict>) -> PyResul
 
 fn connect_options(url: Option<&str>, given: &Bound<'_, PyDict>) -> PyResult<Options> {
     let options = url.map_or_else(Options::from_env, Options::from_url);
+    let options = options.map(|options| options.on_trouble(crate::warnings::keep));
     let mut options = options.map_err(|error| exception(&error))?;
     each_option(given, |name, value| {
         match name {

@@ -16,6 +16,7 @@ mod error;
 mod message;
 mod producer;
 mod runtime;
+mod warnings;
 
 #[pyo3::pymodule(name = "_native", gil_used = true)]
 mod native {
@@ -28,6 +29,7 @@ mod native {
         consumer::{Consumer, Lease},
         message::Message,
         producer::{Producer, Receipt},
+        warnings::take_warnings,
     };
 
     #[pymodule_init]

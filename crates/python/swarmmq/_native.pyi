@@ -20,6 +20,7 @@ __all__ = [
     "Receipt",
     "clients_ended",
     "connect",
+    "take_warnings",
 ]
 
 _T = TypeVar("_T", covariant=True)
@@ -28,6 +29,7 @@ _Context: TypeAlias = list[tuple[str, str]] | None
 
 def connect(url: str | None, options: _Options) -> Call[Client]: ...
 def clients_ended(wait: Duration) -> Call[bool]: ...
+def take_warnings() -> list[str]: ...
 
 @final
 class Mailbox:

@@ -28,6 +28,12 @@ _BLOCK_MILLISECONDS_MAX = 200
 # A task whose calls never have to wait lets the other tasks run after this many.
 _CALLS_PER_YIELD = 128
 _EXIT_SECONDS_MAX = 10
+_WARNING_SECONDS = 1
+
+
+def _log_warnings() -> None:
+    for text in _native.take_warnings():
+        log.warning("%s", text)
 
 
 class _ThreadMailbox:
@@ -48,7 +54,19 @@ class _LoopMailbox:
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self.mailbox = Mailbox()
         self.waiting: dict[int, asyncio.Future[None]] = {}
+        self._is_watching = False
         loop.add_reader(self.mailbox.fileno(), self._wake)
+
+    def watch(self) -> None:
+        """Logs the warnings of clients for as long as any task waits."""
+        if self.waiting and not self._is_watching:
+            self._is_watching = True
+            asyncio.get_running_loop().call_later(_WARNING_SECONDS, self._check)
+
+    def _check(self) -> None:
+        self._is_watching = False
+        _log_warnings()
+        self.watch()
 
     def _wake(self) -> None:
         for token in self.mailbox.take():
@@ -79,7 +97,8 @@ def block(call: Call[T], *, keep: bool = False) -> T:
     own = idle.pop() if idle else _ThreadMailbox()
     try:
         while (result := call.poll(own.mailbox)) is ...:
-            own.readable.poll(_BLOCK_MILLISECONDS_MAX)
+            if not own.readable.poll(_BLOCK_MILLISECONDS_MAX):
+                _log_warnings()
             own.mailbox.take()
         return result
     finally:
@@ -102,6 +121,7 @@ async def wait(call: Call[T], *, keep: bool = False) -> T:
         try:
             while (result := call.poll(own.mailbox, token)) is ...:
                 own.waiting[token] = loop.create_future()
+                own.watch()
                 await own.waiting[token]
             return result
         finally:

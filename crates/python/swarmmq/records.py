@@ -58,8 +58,10 @@ class AddressInfo:
 
 @dataclass(frozen=True)
 class Problem:
-    """A problem of the cluster, as text for people."""
+    """A problem of the cluster. Its sentences are for people."""
 
+    kind: str
+    """Its cause, for programs: a name such as `node_unreachable`."""
     what: str
     meaning: str
     action: str

@@ -12,7 +12,7 @@ use std::{
     time::Duration,
 };
 
-use swarmmq_admin::status::{Problem, Severity};
+use swarmmq_admin::status::{Problem, ProblemKind};
 use swarmmq_engine::wire::handshake::PeerHello;
 use swarmmq_protocol::{id::NodeId, time::Instant};
 
@@ -110,7 +110,7 @@ impl Reachability {
     pub(crate) fn problems(&self) -> impl Iterator<Item = Problem> {
         let failing = self.checks.iter().filter(|(_, check)| check.failures >= FAILURES_MIN);
         failing.map(|(node, check)| Problem {
-            severity: Severity::Degraded,
+            kind: ProblemKind::WrongAdvertisement,
             node: None,
             what: format!("node {} advertises {} to clients, where nothing answers", node.0, check.address),
             meaning: format!(

@@ -13,7 +13,7 @@ use std::{
 };
 
 use mio::net::TcpStream;
-use swarmmq_admin::status::{Problem, Severity};
+use swarmmq_admin::status::{Problem, ProblemKind};
 use swarmmq_protocol::{
     id::NodeId,
     time::{Instant, WallTime},
@@ -250,7 +250,7 @@ impl Certificates {
     pub(crate) fn host_problem(&self, config: &NodeConfig) -> Option<Problem> {
         let host = &config.ports.advertised.client.host;
         (config.takes_clients() && !self.identity.as_ref()?.is_at(host)).then(|| Problem {
-            severity: Severity::Warning,
+            kind: ProblemKind::Configuration,
             node: Some(self.node),
             what: format!("advertises {host}, which its certificate does not contain"),
             meaning: "clients that connect to this address refuse the node".to_owned(),
@@ -259,12 +259,15 @@ impl Certificates {
     }
 
     /// A warning if the certificate expires soon.
-    pub(crate) fn warning(&self, now: WallTime) -> Option<(Severity, String)> {
+    pub(crate) fn warning(&self, now: WallTime) -> Option<(ProblemKind, String)> {
         match self.not_after()?.checked_sub(now.0 / 1000) {
-            None => Some((Severity::Critical, "has a certificate that has expired".to_owned())),
+            None => Some((
+                ProblemKind::CertificateExpired,
+                "has a certificate that has expired".to_owned(),
+            )),
             Some(left) if left < WARN_BEFORE_SECONDS => {
                 let what = format!("has a certificate that expires in {} days", left / 86_400);
-                Some((Severity::Warning, what))
+                Some((ProblemKind::CertificateExpiring, what))
             }
             Some(_) => None,
         }

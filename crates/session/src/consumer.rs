@@ -265,6 +265,7 @@ enum SubscriptionState {
 pub struct Consumer {
     config: ConsumerConfig,
     state: SubscriptionState,
+    obstacle: Option<Refusal>,
     /// A subscribe frame with a start position was sent. Its outcome may be unknown.
     start_sent: bool,
     start_confirmed: bool,
@@ -346,6 +347,7 @@ impl Consumer {
             begun: VecDeque::new(),
             has_settled: false,
             state: SubscriptionState::Disconnected,
+            obstacle: None,
             start_sent: false,
             start_confirmed: false,
             has_joined: false,
@@ -409,6 +411,16 @@ impl Consumer {
     /// Whether it holds any message.
     pub fn holds_any(&self) -> bool {
         !self.held.is_empty()
+    }
+
+    /// Whether it waits for the response to any request.
+    pub fn has_requests(&self) -> bool {
+        !self.pending_requests.is_empty()
+    }
+
+    /// Why the cluster has put off its latest attempt to subscribe. `None`: it has not.
+    pub fn obstacle(&self) -> Option<&Refusal> {
+        self.obstacle.as_ref()
     }
 
     /// What it knows of the held messages, once for each run.
@@ -944,6 +956,7 @@ impl Consumer {
             return;
         }
         self.state = SubscriptionState::Active;
+        self.obstacle = None;
         self.start_confirmed = true;
         self.has_joined = true;
         for (shard, offset) in &frame.lost {
@@ -1116,6 +1129,7 @@ impl Consumer {
                 self.state = SubscriptionState::Ended;
             }
             Some(PendingRequest::Subscribe { .. }) => {
+                self.obstacle = Some(Refusal { code, message: response.message.clone() });
                 self.state = SubscriptionState::Idle(now + RESUBSCRIBE_PAUSE)
             }
             Some(PendingRequest::Unsubscribe) => {

@@ -337,7 +337,8 @@ events! {
     Link = 13, "link", Incidents, "The link with a neighbour changed its state"
         { peer: NodeId, state: LinkState, rtt_us: u32, loss_permille: u16 }
     Leader = 14, "leader", Incidents, "A node became the leader of a shard"
-        { shard: ShardId, term: Term, peer: Option<NodeId>, reason: LeaderReason }
+        { shard: ShardId, term: Term, peer: Option<NodeId>, reason: LeaderReason,
+          silent_ms: Option<u64> }
     Transfer = 15, "transfer", Incidents, "A leader began to transfer a shard"
         { shard: ShardId, peer: NodeId, reason: TransferReason }
     Replicas = 16, "replicas", Incidents, "A shard has other voters"

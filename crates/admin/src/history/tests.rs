@@ -84,6 +84,7 @@ fn a_timeline_joins_observers_and_shards_but_no_repetitions() {
         failed_permille: 0,
     };
     let leads = |shard| Body::Leader {
+        silent_ms: None,
         shard: ShardId(shard),
         term: Term(2),
         peer: None,
@@ -111,6 +112,7 @@ fn a_timeline_joins_observers_and_shards_but_no_repetitions() {
 #[test]
 fn joining_puts_no_election_above_the_transfer_that_caused_it() {
     let leads = |shard| Body::Leader {
+        silent_ms: None,
         shard: ShardId(shard),
         term: Term(2),
         peer: None,

@@ -92,7 +92,9 @@ impl Body {
                 Level::Warning
             }
             Self::Crash { .. } | Self::Damage { .. } => Level::Error,
-            Self::Problem { problem, .. } if problem.severity == Severity::Critical => Level::Error,
+            Self::Problem { problem, .. } if problem.severity() == Severity::Critical => {
+                Level::Error
+            }
             Self::Node { new: NodeState::Slow | NodeState::Suspect | NodeState::Dead, .. }
             | Self::Leader {
                 reason: LeaderReason::Ended | LeaderReason::Timeout | LeaderReason::Again,
@@ -243,8 +245,9 @@ impl Body {
             Self::Link { peer, state, .. } => {
                 format!("the link with node {} {}", peer.0, state.meaning())
             }
-            Self::Leader { peer: Some(peer), reason, .. } => {
-                format!("leads {shards} after node {}: {}", peer.0, reason.meaning())
+            Self::Leader { peer: Some(peer), reason, silent_ms, .. } => {
+                let time = silent_ms.map(|ms| format!(" for {}", millis(ms))).unwrap_or_default();
+                format!("leads {shards} after node {}: {}{time}", peer.0, reason.meaning())
             }
             Self::Leader { reason, .. } => format!("leads {shards}: {}", reason.meaning()),
             Self::Transfer { peer, reason, .. } => {

@@ -77,8 +77,9 @@ pub fn timeline(events: &[Event]) -> Vec<Line<'_>> {
         // Each node has its own figures for the same observation.
         let key = match &event.body {
             Body::Problem { problem, is_solved } => {
-                format!("{is_solved} {:?} {}", problem.severity, problem.what)
+                format!("{is_solved} {:?} {}", problem.kind, problem.what)
             }
+            Body::Leader { peer, reason, .. } => format!("{peer:?} {}", reason.name()),
             Body::Node { peer, new, .. } => format!("{} {}", peer.0, new.text()),
             Body::Deleted { messages, .. } => {
                 format!("{} {} {}", messages.cause.name(), messages.address, messages.group)

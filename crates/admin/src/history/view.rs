@@ -4,7 +4,7 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use swarmmq_protocol::{
-    id::{ClusterId, NodeId},
+    id::{ClusterId, NodeId, ShardId},
     time::WallTime,
 };
 
@@ -66,13 +66,19 @@ impl View {
         }
         let (status, before) = (&self.status, old.map(|old| &old.status));
         let causes = |of: &StatusReport| -> Vec<_> {
-            of.problems.iter().map(|problem| (problem.severity, problem.what.clone())).collect()
+            of.problems.iter().map(|problem| (problem.kind, problem.what.clone())).collect()
         };
-        let shard = |(at, shard)| other(shard, before.and_then(|before| before.shards.get(at)));
+        let shard = |shard: &ShardStatus| {
+            let known = before.and_then(|before| match shard.id {
+                ShardId::CLUSTER => Some(&before.cluster_shard),
+                id => before.shards.get(id.0 as usize),
+            });
+            other(shard, known)
+        };
         let mut change = ViewChange {
             cluster: old.is_none().then_some(status.cluster),
             nodes: other(&status.nodes, before.map(|before| &before.nodes)),
-            shards: status.shards.iter().enumerate().filter_map(shard).collect(),
+            shards: status.all_shards().filter_map(shard).collect(),
             problems: (Some(causes(status)) != before.map(causes)).then(|| status.problems.clone()),
             routes: other(&self.routes, old.map(|old| &old.routes)),
             settings: other(&self.settings, old.map(|old| &old.settings)),
@@ -85,14 +91,22 @@ impl View {
 
     /// The view after `change`. `None`: that needs an earlier view.
     fn after(old: Option<Self>, change: ViewChange) -> Option<Self> {
-        let ViewChange { cluster, nodes, shards, problems, routes, settings } = change;
+        let ViewChange { cluster, nodes, mut shards, problems, routes, settings } = change;
+        let cluster_shard = shards.pop_if(|shard| shard.id == ShardId::CLUSTER);
         if let Some(cluster) = cluster {
-            let status = StatusReport { cluster, nodes: nodes?, shards, problems: problems? };
+            let status = StatusReport {
+                cluster,
+                nodes: nodes?,
+                shards,
+                cluster_shard: cluster_shard?,
+                problems: problems?,
+            };
             return Some(Self { status, routes: routes?, settings: settings? });
         }
         let Self { mut status, routes: old_routes, settings: old_settings } = old?;
         status.nodes = nodes.unwrap_or(status.nodes);
         status.problems = problems.unwrap_or(status.problems);
+        status.cluster_shard = cluster_shard.unwrap_or(status.cluster_shard);
         for shard in shards {
             let known = status.shards.get_mut(shard.id.0 as usize)?;
             *known = shard;

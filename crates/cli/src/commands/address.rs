@@ -1,5 +1,6 @@
 //! `address`: creates, lists, changes, moves, purges and removes addresses.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use clap::Subcommand;
@@ -21,8 +22,8 @@ use swarmmq_protocol::{
 use crate::support::{
     address_settings::{SettingArgs, attempts_text, expired_text, options},
     addresses::{
-        Removal, address, info, messages, note_wildcard, remove, sendable, stored, whole_info,
-        wildcards,
+        Removal, SoFar, address, conclude_without, info, messages, note_wildcard, remove, sendable,
+        stored, wildcards,
     },
     consent::{Consent, Discard},
     discover::{CONNECT_TIME_MAX, Target},
@@ -128,7 +129,7 @@ async fn check_losses(
     discard: Discard,
 ) -> Outcomes<()> {
     let when = |age| format!(", as soon as they are {} old", parse::time_span(age));
-    for (cause, count) in loss::losses(&whole_info(client, address).await?, changes) {
+    for (cause, count) in loss::losses(&info(client, address).await?, changes) {
         let count = messages(count);
         let action = match cause {
             Cause::MinAge(age) => {
@@ -146,7 +147,7 @@ async fn check_losses(
 /// Number of dead letters that are removed together with `address`.
 async fn dead_letter_count(client: &SwarmMq, address: &Address) -> Outcomes<u64> {
     match address.dead_letter() {
-        Some(queue) if !address.is_dead_letter() => Ok(stored(&whole_info(client, &queue).await?)),
+        Some(queue) if !address.is_dead_letter() => Ok(stored(&info(client, &queue).await?)),
         _ => Ok(0),
     }
 }
@@ -181,6 +182,8 @@ struct Info<'a> {
     dedup_window_seconds: Option<f64>,
     shards: Vec<Shard>,
     groups: Vec<Group<'a>>,
+    #[serde(skip_serializing_if = "<[u32]>::is_empty")]
+    silent_shards: &'a [u32],
     #[serde(flatten)]
     timing: Option<Timing>,
 }
@@ -238,6 +241,7 @@ impl<'a> From<&'a AddressInfo> for Info<'a> {
             dedup_window_seconds: info.settings.dedup_window.map(|window| window.as_secs_f64()),
             shards: info.shards.iter().map(shard).collect(),
             groups: info.groups.iter().map(Group::from).collect(),
+            silent_shards: &[],
             timing: Timing::of(info),
         }
     }
@@ -328,6 +332,8 @@ struct Size {
     /// The group with the largest lag.
     #[serde(skip_serializing_if = "Option::is_none")]
     furthest_behind: Option<String>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    silent_shards: Vec<u32>,
 }
 
 /// Requests the size of every address, [`CONCURRENT_REQUESTS`] at a time. Skips addresses that were
@@ -336,16 +342,14 @@ async fn sizes(client: &SwarmMq, addresses: Vec<Address>, sort: SortBy) -> Outco
     let mut sizes = Vec::with_capacity(addresses.len());
     for some in addresses.chunks(CONCURRENT_REQUESTS) {
         let mut open = tokio::task::JoinSet::new();
-        for address in some.iter().cloned() {
-            let client = client.clone();
-            open.spawn(async move { client.admin(AdminRequest::AddressInfo { address }).await });
+        for address in some {
+            let (client, address) = (client.clone(), address.clone());
+            open.spawn(async move { SoFar::of(&client, &address).await });
         }
         while let Some(response) = open.join_next().await {
-            let info = match response.expect("no request task is cancelled") {
-                Ok(Some(AdminResponse::Address(info))) => info,
-                Err(swarmmq_client::Error::Failed { code: Code::NoSuchAddress, .. }) => continue,
-                Ok(_) => return Err(unexpected()),
-                Err(error) => return Err(error.into()),
+            let SoFar { info, silent } = match response.expect("no request task is cancelled") {
+                Err(failure) if failure.code == Code::NoSuchAddress.text() => continue,
+                result => result?,
             };
             let behind = info.groups.iter().max_by_key(|group| group.lag_messages);
             sizes.push(Size {
@@ -353,6 +357,7 @@ async fn sizes(client: &SwarmMq, addresses: Vec<Address>, sort: SortBy) -> Outco
                 messages: info.shards.iter().map(|shard| shard.messages).sum(),
                 bytes: info.shards.iter().map(|shard| shard.bytes).sum(),
                 furthest_behind: behind.map(|group| group.name.to_string()),
+                silent_shards: silent,
             });
         }
     }
@@ -368,7 +373,13 @@ fn show_sizes(sizes: Vec<Size>, as_json: bool) {
     }
     let row = |size: Size| {
         let behind = size.furthest_behind.unwrap_or_else(|| "no group".to_owned());
-        vec![size.address, size.messages.to_string(), size.bytes.to_string(), behind]
+        let more = if size.silent_shards.is_empty() { "" } else { "+" };
+        vec![
+            size.address,
+            format!("{}{more}", size.messages),
+            format!("{}{more}", size.bytes),
+            behind,
+        ]
     };
     let rows: Vec<Vec<String>> = sizes.into_iter().map(row).collect();
     table(&["ADDRESS", "MESSAGES", "BYTES", "LARGEST LAG"], &rows);
@@ -459,11 +470,14 @@ async fn create(
     Ok(())
 }
 
-async fn list(client: &SwarmMq, sort: Option<SortBy>, as_json: bool) -> Outcomes<()> {
+async fn list(client: &SwarmMq, sort: Option<SortBy>, as_json: bool) -> Outcomes<u8> {
     let addresses = client.list_addresses().await?;
     if let Some(sort) = sort {
         let names = addresses.into_iter().map(|(address, _)| address).collect();
-        show_sizes(sizes(client, names, sort).await?, as_json);
+        let sizes = sizes(client, names, sort).await?;
+        let silent = BTreeSet::from_iter(sizes.iter().flat_map(|it| it.silent_shards.clone()));
+        show_sizes(sizes, as_json);
+        return Ok(conclude_without(&Vec::from_iter(silent)));
     } else if as_json {
         let list: Vec<_> = addresses
             .iter()
@@ -480,7 +494,7 @@ async fn list(client: &SwarmMq, sort: Option<SortBy>, as_json: bool) -> Outcomes
             print_line(format!("new addresses get the groups of: swarmmq group ls '{wildcard}'"));
         }
     }
-    Ok(())
+    Ok(0)
 }
 
 /// Refuses an `address set` that cannot change anything.
@@ -513,18 +527,20 @@ pub(crate) async fn run(command: &AddressCommand, target: &Target, as_json: bool
     };
     check_set(command)?;
     let client = target.connect(CONNECT_TIME_MAX).await?;
+    let mut code = 0;
     match (command, name) {
         (AddressCommand::Create { order, shards, settings, .. }, Some(address)) => {
             let settings = Settings { shards: *shards, ..settings.settings() };
             create(&client, &address, *order, settings, as_json).await?;
         }
         (AddressCommand::Info { .. }, Some(address)) => {
-            let info = info(&client, &address).await?;
+            let SoFar { info, silent } = SoFar::of(&client, &address).await?;
             if as_json {
-                print(&Info::from(&info))
+                print(&Info { silent_shards: &silent, ..Info::from(&info) })
             } else {
                 show(&info)
             }
+            code = conclude_without(&silent);
             note_wildcard(&address);
         }
         (AddressCommand::Move { to, dry_run, .. }, Some(address)) => {
@@ -559,11 +575,11 @@ pub(crate) async fn run(command: &AddressCommand, target: &Target, as_json: bool
         }
         (command, _) => {
             let sort = if let AddressCommand::Ls { sort } = command { *sort } else { None };
-            list(&client, sort, as_json).await?;
+            code = list(&client, sort, as_json).await?;
         }
     }
     client.close().await;
-    Ok(0)
+    Ok(code)
 }
 
 /// Gives up the messages that no replica has. One request takes only some of them.

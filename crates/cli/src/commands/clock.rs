@@ -2,6 +2,7 @@
 
 use clap::Subcommand;
 use serde_json::json;
+use swarmmq_admin::status::ProblemKind;
 use swarmmq_client::{AdminRequest, AdminResponse};
 
 use crate::support::{
@@ -29,7 +30,10 @@ pub(crate) async fn run(command: &ClockCommand, target: &Target, as_json: bool) 
     let Some(AdminResponse::Status(status)) = client.admin(AdminRequest::Status).await? else {
         return Err(unexpected());
     };
-    let doubts = status.problems.into_iter().filter(|it| it.action.contains("clock accept"));
+    let doubts = status
+        .problems
+        .into_iter()
+        .filter(|it| matches!(it.kind, ProblemKind::ClockJump | ProblemKind::Downtime));
     let doubts: Vec<String> = doubts.map(|problem| problem.what).collect();
     doubts.iter().for_each(|what| note(format!("accepting: {what}")));
     consent.confirm("delete what is too old by the clocks of the nodes".to_owned()).await?;

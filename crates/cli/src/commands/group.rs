@@ -20,7 +20,7 @@ use swarmmq_protocol::{
 };
 
 use crate::support::{
-    addresses::{self, Removal, address, messages, note_wildcard, remove, whole_info},
+    addresses::{self, Removal, SoFar, address, conclude_without, messages, note_wildcard, remove},
     consent::{Consent, Discard},
     discover::{CONNECT_TIME_MAX, Target},
     groups::{Group, LifetimeArgs, check_start, group_table, missing, name, seek_request},
@@ -138,7 +138,7 @@ async fn control(
     let (address, group) = (address(&names.address)?, name(&names.group)?);
     let client = target.connect(CONNECT_TIME_MAX).await?;
     client.control_group(address.as_str(), group.as_str(), change).await?;
-    let AddressInfo { groups, shards, .. } = addresses::info(&client, &address).await?;
+    let AddressInfo { groups, shards, .. } = SoFar::of(&client, &address).await?.info;
     client.close().await;
     let found = groups.iter().find(|info| info.name == group);
     let found = found.ok_or(Error::Failed { code: Code::NoSuchGroup, message: String::new() })?;
@@ -355,7 +355,7 @@ async fn seek(
     (dry_run, discard): (bool, Discard),
     as_json: bool,
 ) -> Outcomes<()> {
-    let info = whole_info(client, address).await?;
+    let info = addresses::info(client, address).await?;
     // Second, so that messages which arrive between the two counts do not count as skipped.
     let Some(AdminResponse::Count { messages: ahead, skipped: Some(skipped) }) =
         client.admin(seek_request(address, group, to, true)).await?
@@ -429,23 +429,21 @@ pub(crate) async fn run(command: &GroupCommand, target: &Target, as_json: bool) 
         GroupCommand::Ls { address: of } => {
             let address = address(of)?;
             let client = target.connect(CONNECT_TIME_MAX).await?;
-            let response =
-                client.admin(AdminRequest::AddressInfo { address: address.clone() }).await?;
-            let Some(AdminResponse::Address(info)) = response else { return Err(unexpected()) };
-            let silent = info.shards.iter().filter(|shard| shard.leader == 0);
-            let (silent, groups) =
-                (silent.map(|shard| shard.id.0).collect::<Vec<_>>(), info.groups);
-            if !silent.is_empty() {
-                note(format!("shards {silent:?} did not respond; their messages are not counted"));
-            }
+            let SoFar { info: AddressInfo { groups, .. }, silent } =
+                SoFar::of(&client, &address).await?;
             if as_json {
                 let list: Vec<Group<'_>> = groups.iter().map(Group::from).collect();
-                print(&json!({"address": address.as_str(), "groups": list}));
+                let mut object = json!({"address": address.as_str(), "groups": list});
+                if !silent.is_empty() {
+                    object["silent_shards"] = json!(silent);
+                }
+                print(&object);
             } else {
                 group_table(&address, &groups);
             }
             note_wildcard(&address);
             client.close().await;
+            return Ok(conclude_without(&silent));
         }
         GroupCommand::Seek { address: of, group, to, dry_run, discard } => {
             let (address, group) = (address(of)?, name(group)?);

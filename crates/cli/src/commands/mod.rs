@@ -35,5 +35,4 @@ pub(crate) mod sqs;
 pub(crate) mod status;
 pub(crate) mod top;
 pub(crate) mod trace;
-pub(crate) mod tune;
 pub(crate) mod upgrade;

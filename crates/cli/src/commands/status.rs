@@ -7,7 +7,7 @@ use clap::Args;
 use swarmmq_admin::{
     request::AdminRequest,
     response::AdminResponse,
-    status::{self, NodeState, Severity, StatusReport},
+    status::{self, NodeState, ProblemKind, StatusReport},
 };
 use swarmmq_client::Options;
 use swarmmq_protocol::{
@@ -156,7 +156,7 @@ fn name_running(view: &mut Probe, running: &[(String, Probe)]) {
         };
         let what = format!("node {} runs, but cannot reach {}", node.0, names(&unreached));
         let mut problem = status::Problem {
-            severity: Severity::Degraded,
+            kind: ProblemKind::NodeCutOff,
             node: Some(node),
             what,
             meaning,
@@ -166,8 +166,9 @@ fn name_running(view: &mut Probe, running: &[(String, Probe)]) {
             problem = fenced.clone();
         }
         let is_absence = |known: &&mut status::Problem| {
-            known.what.ends_with(" cannot be reached") && known.node.is_none_or(|it| it == node)
-                || known.node == Some(node) && known.what.contains(" is lost")
+            use ProblemKind::{MajorityUnreachable, NodeLost, NodeUnreachable};
+            matches!(known.kind, MajorityUnreachable | NodeUnreachable | NodeLost)
+                && known.node.is_none_or(|it| it == node)
         };
         for known in problems.iter_mut().filter(is_absence) {
             known.action = match known.node {
@@ -179,7 +180,7 @@ fn name_running(view: &mut Probe, running: &[(String, Probe)]) {
         }
         problems.push(problem);
     }
-    problems.sort_by_key(|problem| problem.severity);
+    problems.sort_by_key(status::Problem::severity);
 }
 
 fn names(nodes: &[NodeId]) -> String {

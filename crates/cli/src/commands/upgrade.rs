@@ -14,7 +14,7 @@ use clap::Subcommand;
 use serde_json::json;
 use swarmmq_admin::{
     format::Formats,
-    status::{NodeState, Problem, Severity, StatusReport},
+    status::{NodeState, Problem, ProblemKind, StatusReport},
 };
 use swarmmq_client::{AdminRequest, AdminResponse, SwarmMq};
 use swarmmq_server::VERSION;
@@ -144,9 +144,10 @@ impl View {
         let of_dead_node = problems.iter().find(|problem| problem.node.is_some_and(is_dead));
         // Waiting does not end these, and a small or a well-used cluster must be able to upgrade.
         let lasts = |it: &Problem| {
-            it.what == Problem::ONE_COPY
-                || it.what == Problem::CRITICAL_ZONE && it.severity == Severity::Warning
-                || it.node.is_none() && it.what.contains(Problem::LIMIT)
+            matches!(
+                it.kind,
+                ProblemKind::OneCopy | ProblemKind::ZoneCritical | ProblemKind::TableFilling
+            )
         };
         let first = problems.iter().find(|it| !lasts(it));
         if let Some(problem) = of_dead_node.or(first) {
@@ -161,7 +162,7 @@ impl View {
 
     /// Whether losing one node leaves every shard a majority.
     fn survives_one(&self) -> bool {
-        self.report.shards.iter().all(|shard| shard.replicas.len() >= 3)
+        self.report.needed_nodes().is_empty()
     }
 }
 
@@ -185,9 +186,7 @@ async fn plan(target: &Target, as_json: bool) -> Outcomes<u8> {
     } else {
         print_versions(&view);
         if !view.survives_one() {
-            print_line(
-                "some shards have one replica only: their clients wait while its node restarts",
-            );
+            print_line("some shards cannot spare a node: their clients wait while it restarts");
         }
         match &obstacle {
             None if order.is_empty() => {
@@ -212,6 +211,8 @@ async fn status(target: &Target, as_json: bool) -> Outcomes<u8> {
         .map(|node| node.version.as_str())
         .filter(|text| !text.is_empty())
         .collect();
+    let unknown = view.report.nodes.iter().filter(|node| node.version.is_empty());
+    let unknown = Vec::from_iter(unknown.map(|node| node.id.0));
     if as_json {
         let nodes =
             view.report.nodes.iter().map(|node| json!({"id": node.id.0, "version": node.version}));
@@ -219,12 +220,16 @@ async fn status(target: &Target, as_json: bool) -> Outcomes<u8> {
             "nodes": nodes.collect::<Vec<_>>(),
             "format": view.format,
             "newest_format": newest,
-            "complete": versions.len() == 1,
+            "complete": versions.len() == 1 && unknown.is_empty(),
+            "unknown_nodes": unknown,
         }));
         return Ok(0);
     }
     print_versions(&view);
     match (versions.len(), newest > view.format) {
+        _ if !unknown.is_empty() => print_line(format!(
+            "the versions of nodes {unknown:?} are unknown: start them, or remove them"
+        )),
         (0 | 1, false) => print_line(
             "all nodes run the same version; there is a way back to every release with this data format",
         ),

@@ -49,8 +49,46 @@ pub(crate) fn messages(count: u64) -> String {
     counted(count, "message")
 }
 
-/// Describes an address, as far as its shards respond.
+/// Describes an address. Fails if one of its shards does not respond.
 pub(crate) async fn info(client: &SwarmMq, address: &Address) -> Outcomes<AddressInfo> {
+    match describe(client, address, AdminRequest::AddressInfo { address: address.clone() }).await? {
+        Some(AdminResponse::Address(info)) => Ok(info),
+        _ => Err(unexpected()),
+    }
+}
+
+/// An address whose counts lack the shards that do not respond. Its settings and groups are whole.
+pub(crate) struct SoFar {
+    pub(crate) info: AddressInfo,
+    pub(crate) silent: Vec<u32>,
+}
+
+impl SoFar {
+    pub(crate) async fn of(client: &SwarmMq, address: &Address) -> Outcomes<Self> {
+        match describe(client, address, AdminRequest::AddressInfoSoFar(address.clone())).await? {
+            Some(AdminResponse::Address(info)) => Ok(Self { info, silent: Vec::new() }),
+            Some(AdminResponse::PartialAddress { so_far, silent }) => {
+                Ok(Self { info: so_far, silent: silent.iter().map(|shard| shard.0).collect() })
+            }
+            _ => Err(unexpected()),
+        }
+    }
+}
+
+/// Says which shards the printed counts lack, and returns the exit code for that.
+pub(crate) fn conclude_without(silent: &[u32]) -> u8 {
+    if silent.is_empty() {
+        return 0;
+    }
+    note(format!("shards {silent:?} did not respond; their messages are not counted"));
+    10
+}
+
+async fn describe(
+    client: &SwarmMq,
+    address: &Address,
+    request: AdminRequest,
+) -> Outcomes<Option<AdminResponse>> {
     let explain = |error: Error| match error {
         Error::Failed { code: Code::NoSuchAddress, .. } if address.is_wildcard() => Failure {
             message: format!("the wildcard {address} has no group"),
@@ -61,29 +99,7 @@ pub(crate) async fn info(client: &SwarmMq, address: &Address) -> Outcomes<Addres
         },
         _ => error.into(),
     };
-    let request = AdminRequest::AddressInfo { address: address.clone() };
-    match client.admin(request).await.map_err(explain)? {
-        Some(AdminResponse::Address(info)) => Ok(info),
-        _ => Err(unexpected()),
-    }
-}
-
-/// Describes an address. Fails if one of its shards does not respond, because counts that lack a
-/// shard must not decide about a deletion.
-pub(crate) async fn whole_info(client: &SwarmMq, address: &Address) -> Outcomes<AddressInfo> {
-    let info = info(client, address).await?;
-    match info.shards.iter().find(|shard| shard.leader == 0) {
-        None => Ok(info),
-        Some(shard) => Err(Failure::new(
-            3,
-            Code::QuorumLost.text(),
-            format!(
-                "cannot count the messages of {address}: shard {} does not respond; nothing was changed",
-                shard.id.0
-            ),
-            "run the command again when `swarmmq status` shows a leader for every shard",
-        )),
-    }
+    client.admin(request).await.map_err(explain)
 }
 
 /// Number of messages that an address stores.

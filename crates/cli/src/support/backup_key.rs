@@ -16,7 +16,7 @@ use super::{
 };
 
 /// Options of the commands that authenticate backups.
-#[derive(Args, Debug)]
+#[derive(Args, Clone, Debug)]
 pub(crate) struct Trust {
     /// Root's client.keyring from the time of the backup, if its keys were replaced since
     #[arg(long, value_name = "FILE")]

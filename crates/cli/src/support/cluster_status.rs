@@ -4,10 +4,12 @@ use serde::Serialize;
 use swarmmq_admin::{
     request::AdminRequest,
     response::AdminResponse,
-    status::{self, ClusterState, StatusReport},
+    status::{
+        ClusterState, NodeState, NodeStatus, ProblemKind, Severity, ShardStatus, StatusReport,
+    },
 };
 use swarmmq_client::{ConnectionState, Error, SwarmMq};
-use swarmmq_protocol::error::Code;
+use swarmmq_protocol::{error::Code, id::ShardId};
 
 use super::output::{Failure, counted, print_line, table};
 
@@ -27,7 +29,45 @@ pub(crate) struct Status {
     pub(crate) open_join: Option<bool>,
     pub(crate) nodes: Vec<Node>,
     pub(crate) shards: Vec<Shard>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) cluster_shard: Option<Shard>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) survives: Option<Losses>,
     pub(crate) problems: Vec<Problem>,
+}
+
+/// The running nodes and zones without any one of which all shards serve.
+#[derive(Serialize)]
+pub(crate) struct Losses {
+    nodes: Vec<u16>,
+    zones: Vec<String>,
+}
+
+impl Losses {
+    fn of(report: &StatusReport) -> Self {
+        let runs = |node: &&NodeStatus| !matches!(node.state, NodeState::Dead | NodeState::Suspect);
+        let running = || report.nodes.iter().filter(runs);
+        let nodes = running().filter(|node| report.survives(&[node.id]));
+        let zones = report.zones().into_iter().filter(|(_, nodes)| {
+            report.survives(nodes) && running().any(|node| nodes.contains(&node.id))
+        });
+        Self {
+            nodes: nodes.map(|it| it.id.0).collect(),
+            zones: zones.map(|it| it.0.into()).collect(),
+        }
+    }
+
+    fn text(&self, node_count: usize) -> String {
+        let nodes = match &self.nodes[..] {
+            [] => return "no node can be spared".to_owned(),
+            all if all.len() == node_count => "any one node".to_owned(),
+            some => {
+                format!("node {}", Vec::from_iter(some.iter().map(u16::to_string)).join(" or "))
+            }
+        };
+        let zones = self.zones.iter().map(|zone| format!(", or zone {zone}"));
+        format!("all shards serve without {nodes}{}", String::from_iter(zones))
+    }
 }
 
 #[derive(Serialize)]
@@ -47,8 +87,16 @@ pub(crate) struct Shard {
     in_sync: Vec<u16>,
 }
 
+impl From<ShardStatus> for Shard {
+    fn from(ShardStatus { id, leader, term, replicas, in_sync }: ShardStatus) -> Self {
+        Self { id: id.0, leader, term: term.0, replicas, in_sync }
+    }
+}
+
 #[derive(Serialize)]
 pub(crate) struct Problem {
+    kind: &'static str,
+    severity: &'static str,
     what: String,
     meaning: String,
     #[serde(rename = "do")]
@@ -80,6 +128,7 @@ impl Status {
             cluster: Some(report.cluster.to_string()),
             seen_by: None,
             open_join: None,
+            survives: Some(Losses::of(&report)),
             nodes: report
                 .nodes
                 .into_iter()
@@ -90,21 +139,14 @@ impl Status {
                     version: node.version,
                 })
                 .collect(),
-            shards: report
-                .shards
-                .into_iter()
-                .map(|shard| Shard {
-                    id: shard.id.0,
-                    leader: shard.leader,
-                    term: shard.term.0,
-                    replicas: shard.replicas,
-                    in_sync: shard.in_sync,
-                })
-                .collect(),
+            shards: report.shards.into_iter().map(Shard::from).collect(),
+            cluster_shard: Some(report.cluster_shard.into()),
             problems: report
                 .problems
                 .into_iter()
                 .map(|problem| Problem {
+                    kind: problem.kind.name(),
+                    severity: problem.severity().name(),
                     what: problem.what,
                     meaning: problem.meaning,
                     action: problem.action,
@@ -115,6 +157,8 @@ impl Status {
 
     pub(crate) fn unreachable(failure: &Failure) -> Self {
         let problem = Problem {
+            kind: "unreachable",
+            severity: Severity::Critical.name(),
             what: failure.message.clone(),
             meaning: "this client cannot send or receive messages".to_owned(),
             action: failure.hint.clone(),
@@ -127,6 +171,8 @@ impl Status {
             open_join: None,
             nodes: Vec::new(),
             shards: Vec::new(),
+            cluster_shard: None,
+            survives: None,
             problems: vec![problem],
         }
     }
@@ -154,11 +200,14 @@ impl Status {
             let view = self.seen_by.map(|node| format!(", as node {node} sees it"));
             print_line(format!("cluster {cluster}{}", view.unwrap_or_default()));
             let replicas = self.shards.iter().map(|shard| shard.replicas.len()).min();
-            let is_listed = self.problems.iter().any(|it| it.what == status::Problem::ONE_COPY);
+            let is_listed = self.problems.iter().any(|it| it.kind == ProblemKind::OneCopy.name());
             if self.nodes.len() > 1 && replicas == Some(1) && !is_listed {
                 print_line(
                     "each message is stored on one node only: losing its disk loses messages; with three nodes there are three replicas",
                 );
+            }
+            if let Some(losses) = self.survives.as_ref().filter(|_| self.nodes.len() > 1) {
+                print_line(losses.text(self.nodes.len()));
             }
             if self.open_join == Some(true) {
                 print_line("open join: nodes with the peer secret can join without a token");
@@ -186,6 +235,7 @@ impl Status {
             let rows: Vec<Vec<String>> = self
                 .shards
                 .iter()
+                .chain(&self.cluster_shard)
                 .map(|shard| {
                     let leader = if shard.leader == 0 {
                         "none".to_owned()
@@ -193,7 +243,11 @@ impl Status {
                         shard.leader.to_string()
                     };
                     vec![
-                        shard.id.to_string(),
+                        if shard.id == ShardId::CLUSTER.0 {
+                            "cluster".to_owned()
+                        } else {
+                            shard.id.to_string()
+                        },
                         leader,
                         shard.term.to_string(),
                         ids(&shard.replicas),
@@ -229,14 +283,19 @@ pub(crate) async fn problem(client: &SwarmMq) -> String {
 
 #[cfg(test)]
 mod tests {
-    use swarmmq_admin::status::NodeState;
-    use swarmmq_admin::status::{NodeStatus, ShardStatus};
+    use swarmmq_protocol::id::NodeId;
     use swarmmq_protocol::id::{ClusterId, Term};
-    use swarmmq_protocol::id::{NodeId, ShardId};
 
     use super::*;
 
     fn report() -> StatusReport {
+        let shard = |id| ShardStatus {
+            id,
+            leader: 1,
+            term: Term(3),
+            replicas: vec![1, 2, 3],
+            in_sync: vec![1, 2, 3],
+        };
         StatusReport {
             cluster: ClusterId(1),
             nodes: (1..=3)
@@ -245,15 +304,11 @@ mod tests {
                     state: NodeState::Alive,
                     roles: 0b111,
                     version: "0.1.0".into(),
+                    zone: None,
                 })
                 .collect(),
-            shards: vec![ShardStatus {
-                id: ShardId(0),
-                leader: 1,
-                term: Term(3),
-                replicas: vec![1, 2, 3],
-                in_sync: vec![1, 2, 3],
-            }],
+            shards: vec![shard(ShardId(0))],
+            cluster_shard: shard(ShardId::CLUSTER),
             problems: Vec::new(),
         }
     }
@@ -263,11 +318,12 @@ mod tests {
         let mut report = report();
         report.nodes.truncate(1);
         (report.shards[0].replicas, report.shards[0].in_sync) = (vec![1], vec![1]);
+        (report.cluster_shard.replicas, report.cluster_shard.in_sync) = (vec![1], vec![1]);
         let status = Status::of(report);
         assert_eq!(status.exit_code(), 0);
         assert_eq!(
             serde_json::to_string(&status).unwrap(),
-            r#"{"healthy":true,"state":"healthy","cluster":"00000000000000000000000000000001","nodes":[{"id":1,"state":"alive","roles":["ingress","router","store"],"version":"0.1.0"}],"shards":[{"id":0,"leader":1,"term":3,"replicas":[1],"in_sync":[1]}],"problems":[]}"#
+            r#"{"healthy":true,"state":"healthy","cluster":"00000000000000000000000000000001","nodes":[{"id":1,"state":"alive","roles":["ingress","router","store"],"version":"0.1.0"}],"shards":[{"id":0,"leader":1,"term":3,"replicas":[1],"in_sync":[1]}],"cluster_shard":{"id":4294967295,"leader":1,"term":3,"replicas":[1],"in_sync":[1]},"survives":{"nodes":[],"zones":[]},"problems":[]}"#
         );
     }
 
@@ -292,7 +348,7 @@ mod tests {
         assert_eq!(status.exit_code(), 3);
         assert_eq!(
             serde_json::to_string(&status).unwrap(),
-            r#"{"healthy":false,"state":"unreachable","cluster":null,"nodes":[],"shards":[],"problems":[{"what":"no server","meaning":"this client cannot send or receive messages","do":"start one"}]}"#
+            r#"{"healthy":false,"state":"unreachable","cluster":null,"nodes":[],"shards":[],"problems":[{"kind":"unreachable","severity":"critical","what":"no server","meaning":"this client cannot send or receive messages","do":"start one"}]}"#
         );
     }
 }

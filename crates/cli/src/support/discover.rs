@@ -134,6 +134,7 @@ impl Target {
         let (servers, keyring) = self.find()?;
         let mut options = Options::new(servers, load_keyring(&keyring)?).zone_from_env()?;
         options.connect_timeout = connect_timeout;
+        options.on_trouble = |text| note(format!("warning: {text}"));
         warn_if_exposed(Path::new(&keyring));
         Ok(options)
     }

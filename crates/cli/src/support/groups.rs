@@ -19,7 +19,7 @@ use swarmmq_protocol::{
 };
 
 use super::{
-    addresses::{address, count, messages, stored, whole_info},
+    addresses::{self, address, count, messages, stored},
     consent::Discard,
     output::{Failure, Outcomes, counted, note, print_line, table},
     parse,
@@ -279,15 +279,23 @@ pub(crate) async fn note_waiting(
 pub(crate) async fn note_backlogs_taken(client: &SwarmMq, named: &[Address]) -> Result<(), Error> {
     let plain = named.iter().filter(|it| !it.is_wildcard()).cloned();
     for address in BTreeSet::from_iter(plain.chain(client.matching(named).await?)) {
-        match client.admin(AdminRequest::GroupList { address: address.clone() }).await {
-            Ok(Some(AdminResponse::Groups(all))) if all.is_empty() => note(format!(
+        if has_no_group(client, &address).await? {
+            note(format!(
                 "warning: {address} has no other group, so it keeps what this one takes only for its --min-age; --peek takes nothing"
-            )),
-            Ok(_) | Err(Error::Failed { code: Code::NoSuchAddress, .. }) => {}
-            Err(error) => return Err(error),
+            ));
         }
     }
     Ok(())
+}
+
+/// Whether `address` exists without a group. That is known also while shards do not respond.
+async fn has_no_group(client: &SwarmMq, address: &Address) -> Result<bool, Error> {
+    use AdminResponse::{Address, PartialAddress};
+    match client.admin(AdminRequest::AddressInfoSoFar(address.clone())).await {
+        Ok(Some(Address(info) | PartialAddress { so_far: info, .. })) => Ok(info.groups.is_empty()),
+        Ok(_) | Err(Error::Failed { code: Code::NoSuchAddress, .. }) => Ok(false),
+        Err(error) => Err(error),
+    }
 }
 
 /// Names the groups of the dead-letter queue that may not have read the `selected` dead letters.
@@ -331,12 +339,10 @@ pub(crate) async fn check_start(
         }
         return Ok(());
     }
-    match client.admin(AdminRequest::GroupList { address: address.clone() }).await {
-        Ok(Some(AdminResponse::Groups(groups))) if groups.is_empty() => {}
-        Ok(_) | Err(Error::Failed { code: Code::NoSuchAddress, .. }) => return Ok(()),
-        Err(error) => return Err(error.into()),
+    if !has_no_group(client, address).await? {
+        return Ok(());
     }
-    let info = whole_info(client, address).await?;
+    let info = addresses::info(client, address).await?;
     // Delayed messages take their places later, so no start skips them.
     let stored = stored(&info).saturating_sub(info.delayed);
     let (bound, skipped) = match count(client, seek_request(address, group, start, true)).await {

@@ -11,7 +11,7 @@ use std::{
 
 use clap::Args;
 use swarmmq_admin::roster::Roster;
-use swarmmq_protocol::time::format_duration;
+use swarmmq_protocol::{key_pair::PublicKey, principal::is_root, time::format_duration};
 use swarmmq_seal::{ClientKeyring, MasterKey};
 use tokio::{io::AsyncReadExt, process::Command};
 use zeroize::Zeroizing;
@@ -28,8 +28,7 @@ pub(crate) const KEY_FILE: &str = "master.key";
 pub(crate) const ROSTER_FILE: &str = "master.roster";
 /// What is read of a key command's output.
 const OUTPUT_BYTES_MAX: usize = 4096;
-const WITHOUT_IT: &str =
-    "without it, sending, receiving, backups and `swarmmq access disable` still work";
+const WITHOUT_IT: &str = "without it, except just after a restore, sending, receiving, backups and `swarmmq access disable` still work";
 
 /// A key command may prompt for a passphrase, so all steps of `apply` share one run of it.
 static LOADED: OnceLock<MasterKey> = OnceLock::new();
@@ -53,6 +52,8 @@ pub(crate) struct MasterKeyArgs {
 pub(crate) struct Operator {
     pub(crate) key: MasterKey,
     pub(crate) roster_file: PathBuf,
+    /// The key of the operator's keyring, if that is root's.
+    pub(crate) root: Option<PublicKey>,
 }
 
 impl MasterKeyArgs {
@@ -77,8 +78,9 @@ impl MasterKeyArgs {
         if key.public() != *keyring.master() {
             return Err(failure("this master key is that of another cluster than the keyring"));
         }
+        let root = is_root(keyring.principal()).then(|| keyring.private_key().public());
         let key = LOADED.get_or_init(|| key).clone();
-        Ok(Operator { key, roster_file: file.with_file_name(ROSTER_FILE) })
+        Ok(Operator { key, roster_file: file.with_file_name(ROSTER_FILE), root })
     }
 }
 

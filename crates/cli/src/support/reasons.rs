@@ -144,7 +144,7 @@ fn hint(error: &Error) -> String {
 fn next_step(code: Code) -> &'static str {
     match code {
         Code::Unauthenticated | Code::Forged => {
-            "use a current keyring of this cluster, with --keyring or SWARMMQ_KEYRING; an administrator can enable its principal or make a new keyring (`swarmmq access`)"
+            "use a current keyring of this cluster, with --keyring or SWARMMQ_KEYRING; an administrator can enable its principal or make a new keyring (`swarmmq access`); a restored cluster needs `swarmmq access rotate` first"
         }
         Code::NotAllowed => "an administrator can allow it: `swarmmq access allow NAME RULE`",
         Code::Quota => {

@@ -58,6 +58,12 @@ pub(crate) async fn into_node(
     Principals { keep_principals }: Principals,
 ) -> Outcomes<ClusterId> {
     let mut disk = plan.begin(config)?;
+    if let Some(roster) = point.roster().filter(|_| keep_principals) {
+        let names = Vec::from_iter(roster.contents.members.keys().map(String::as_str)).join(", ");
+        note(format!(
+            "warning: the cluster admits exactly the keyrings of the time of the backup, also revoked ones: {names}\n  next: with root's keyring of that time, `swarmmq access disable NAME`"
+        ));
+    }
     let (progress, total, mut done) = (Progress::start(), point.size().1, 0);
     let written = point.write_log(disk.new_log(), keep_principals, parse::now(), |batch| {
         done += batch.writes.iter().map(|write| write.length() as u64).sum::<u64>();

@@ -15,13 +15,14 @@ use swarmmq_client::{
 use swarmmq_protocol::{
     codec::Field,
     frame::WatchKeys,
+    key_pair::PublicKey,
     principal::{PrincipalName, ROOT},
 };
 use swarmmq_seal::{RosterError, Rotation};
 use tokio::{task::JoinSet, time::Instant};
 
 use super::{
-    master_key::Operator,
+    master_key::{Operator, ROSTER_FILE},
     output::{Failure, Outcomes, note},
     random::random,
     reasons::unexpected,
@@ -112,6 +113,8 @@ impl Operator {
         rotation: &Rotation,
         edit: &mut impl FnMut(&mut Members) -> Outcomes<()>,
     ) -> Outcomes<Change> {
+        // Principals that the old cluster got after its backup have its keys.
+        let rotation = if is_restored { &Rotation::All } else { rotation };
         let present = &old.contents.edition;
         let lost = remembered.filter(|it| it.contents.edition != *present);
         let lost = lost.filter(|it| !present.follows(&it.contents.edition));
@@ -127,8 +130,11 @@ impl Operator {
             member.previous_key.take_if(|_| lost.is_some() || !overlapping.contains(name));
         }
         edit(&mut members)?;
-        // Principals that the old cluster got after its backup have its keys.
-        let rotation = if is_restored { &Rotation::All } else { rotation };
+        let keeps_root = members[ROOT].key == earlier[0].contents.members[ROOT].key;
+        if let Some(root) = self.root.filter(|_| is_restored && keeps_root) {
+            let or = "or replace root's key: `swarmmq access rotate root --overlap 0 --out FILE`";
+            check_root(root, earlier[0], or)?;
+        }
         let new = self.key.next_roster(&earlier, members, rotation, &mut random)?;
         Ok(Change { old, new })
     }
@@ -143,7 +149,7 @@ impl Operator {
         let enabled = all.iter().filter(|it| it.enabled).map(|it| it.name.as_str());
         let source = match change.new.version() > change.old.version() + 1 {
             true => self.roster_file.display().to_string(),
-            false => format!("the backup ({} has nothing later)", self.roster_file.display()),
+            false => format!("the backup, because there is no later {ROSTER_FILE} here"),
         };
         note(format!(
             "admitted again: {}\n  their keys and rules are those of {source}; who is disabled, and quotas, are as in the backup\n  next: repeat later changes of access",
@@ -211,6 +217,22 @@ impl Operator {
             ));
         }
     }
+}
+
+/// Fails unless the `roster` that a restored cluster is to get has this key for `root`. Otherwise
+/// one of the two is outdated, and a keyring that was revoked would be admitted.
+///
+/// * `or`: what else can be done.
+pub(crate) fn check_root(root: PublicKey, roster: &Roster, or: &str) -> Outcomes<()> {
+    if roster.contents.members[ROOT].key == root {
+        return Ok(());
+    }
+    let message = format!(
+        "root's keyring here does not fit roster {}, the latest that counts, so one of them is outdated; nothing was changed",
+        roster.version()
+    );
+    let hint = format!("use the latest keyring of root and the latest {ROSTER_FILE}, {or}");
+    Err(Failure::new(1, "roster_outdated", message, hint))
 }
 
 impl From<RosterError> for Failure {

@@ -22,7 +22,9 @@ use swarmmq_protocol::{
 
 use crate::{
     attacker::keyring,
-    cluster::{Dev, Running, column, fails, fails_as_json, get, last, metric, ok, signal, until},
+    cluster::{
+        Dev, Running, column, errors, fails, fails_as_json, get, last, metric, ok, signal, until,
+    },
 };
 
 const SOON: Duration = Duration::from_secs(60);
@@ -267,11 +269,13 @@ fn a_restored_cluster_admits_only_the_master_key_until_it_has_the_latest_roster(
     json(&dev, "dev down");
     fs::remove_dir_all(dev.directory().join("node-1/data")).unwrap();
     json(&dev, "restore --from backups --config .swarmmq/node-1/node.toml");
-    fails(&run(&dev, "dev start 1"), 4, &["was restored", "access rotate"]);
+    fails_as_json(&run(&dev, "dev start 1"), 4, "not_allowed", &["was restored"]);
     for line in ["status", "send shop x --keyring eve", "send shop x --keyring till"] {
         fails_as_json(&run(&dev, line), 4, "not_allowed", &["was restored"]);
     }
-    assert!(errors(&run(&dev, "access rotate")).contains("admitted again: root, till\n"));
+    fails_as_json(&run(&dev, "access rotate"), 1, "roster_outdated", &["root's keyring"]);
+    let rotated = run(&dev, "access rotate --keyring root --master-key-file .swarmmq/master.key");
+    assert!(errors(&rotated).contains("admitted again: root, till\n"), "{}", errors(&rotated));
     for line in ["status", "send shop x --keyring eve"] {
         fails_as_json(&run(&dev, line), 4, "unauthenticated", &[]);
     }
@@ -279,7 +283,7 @@ fn a_restored_cluster_admits_only_the_master_key_until_it_has_the_latest_roster(
 }
 
 #[test]
-fn a_restore_without_the_master_key_needs_a_flag_and_one_without_its_roster_keeps_root() {
+fn a_restore_needs_the_master_key_or_a_flag_and_a_keyring_of_root_that_fits_its_roster() {
     let dev = Dev::up();
     add(&dev, "till", "use:shop");
     json(&dev, "send shop kept --keyring till");
@@ -288,15 +292,17 @@ fn a_restore_without_the_master_key_needs_a_flag_and_one_without_its_roster_keep
     let restore = ["--restore", backups.to_str().unwrap(), "--keys-from", keys.to_str().unwrap()];
     fs::rename(keys.join("master.key"), dev.path("away")).unwrap();
     let up = "dev up --dir new --restore backups --keys-from .swarmmq";
-    fails(&run(&dev, up), 2, &["master key", "--keep-principals"]);
+    fails_as_json(&run(&dev, up), 2, "master_key", &["nothing was changed"]);
     let kept = Dev::up_with(1, &[&restore[..], &["--keep-principals"]].concat());
     assert_eq!(json(&kept, "recv shop --peek")["body"], "kept");
 
     json(&dev, "access rotate root --overlap 0 --out root --master-key-file away");
     fs::rename(dev.path("away"), keys.join("master.key")).unwrap();
+    fails_as_json(&run(&dev, up), 1, "roster_outdated", &["root's keyring"]);
     fs::rename(dev.path("root"), keys.join("client.keyring")).unwrap();
     fs::remove_file(keys.join("master.roster")).unwrap();
-    assert_eq!(json(&Dev::up_with(1, &restore), "recv shop --peek")["body"], "kept");
+    fails_as_json(&run(&dev, up), 1, "roster_outdated", &["root's keyring"]);
+    assert!(!dev.path("new/cluster.json").exists());
 }
 
 #[test]

@@ -46,7 +46,6 @@ fn a_change_is_shown_marked_undone_and_listed() {
     until("the history has it", PATIENCE, || {
         text(&dev, "settings history routing.samples").contains("routing.samples changed: 5 -> 3")
     });
-    assert!(text(&dev, "tune").contains("the present values are as good as any"));
     assert!(text(&dev, "completion bash").contains("routing.samples="));
 }
 

@@ -322,6 +322,13 @@ fn one_silent_shard_of_several_is_not_taken_for_an_empty_one() {
     });
     pair.iter().for_each(|node| ok(&dev.run(&["dev", "kill", &node.to_string()])));
     assert_eq!(workers.map(Running::code), [Some(3), Some(0)]);
+    for line in ["address ls --sort bytes", "address info shop.lost", "group ls shop.lost"] {
+        let words = Vec::from_iter(line.split(' ').chain(["--json", "--servers", &server]));
+        let output = dev.run(&words);
+        crate::cluster::exits(&output, 10);
+        let text = String::from_utf8(output.stdout).unwrap();
+        assert!(text.contains(&format!("\"silent_shards\":[{lost}]")), "{text}");
+    }
 }
 
 #[test]
@@ -344,4 +351,23 @@ fn a_timeout_names_a_lockout_during_a_job() {
     json(&dev, "access disable shop");
     assert_eq!(worker.code(), Some(4));
     exits(&dev.run(&["recv", "jobs", "--idle-timeout", "0"]), 2);
+}
+
+#[test]
+fn one_node_may_stop_at_a_time_and_a_worker_without_a_majority_says_why_it_waits() {
+    let dev = Dev::up_with(3, &["--shards", "2"]);
+    json(&dev, "group create jobs default");
+    assert_eq!(json(&dev, "node ok-to-stop 2")["ok_to_stop"], true);
+    let refused = dev.run(&["node", "ok-to-stop", "3", "--json"]);
+    crate::cluster::fails_as_json(&refused, 1, "too_few_nodes", &["node 2 may stop"]);
+    let (server, log) = (dev.node_of(1, "client"), dev.path("worker.log"));
+    let mut command = dev.command(&["recv", "jobs", "--servers", &server]);
+    let _worker = Running(command.stderr(std::fs::File::create(&log).unwrap()).spawn().unwrap());
+    until("the worker has joined", LONG, || {
+        json(&dev, "group info jobs default")["consumers"][0].is_object()
+    });
+    ["2", "3"].iter().for_each(|node| ok(&dev.run(&["dev", "kill", node])));
+    until("the worker has said why it waits", LONG, || {
+        std::fs::read_to_string(&log).unwrap().contains("no majority of the cluster")
+    });
 }

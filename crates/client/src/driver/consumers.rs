@@ -324,14 +324,31 @@ impl Consumers {
         self.states.values().flat_map(|state| state.shards.iter().copied())
     }
 
-    /// Whether all consumers have joined, hold no message, and wait for no response.
-    pub(super) fn can_move(&self) -> bool {
+    /// Whether all consumers have joined, and either hold no message or `may_hold` some and wait
+    /// for no response.
+    pub(super) fn can_move(&self, may_hold: bool) -> bool {
+        let mut sessions = self.states.values().flat_map(|state| state.sessions.iter());
         self.unsubscribes.is_empty()
-            && self
-                .states
-                .values()
-                .flat_map(|state| state.sessions.iter())
-                .all(|session| session.is_active() && !session.holds_any())
+            && sessions
+                .all(|it| it.is_active() && (!it.holds_any() || may_hold && !it.has_requests()))
+    }
+
+    /// Whether any consumer waits for a response.
+    pub(super) fn has_requests(&self) -> bool {
+        self.states.values().flat_map(|state| state.sessions.iter()).any(|it| it.has_requests())
+    }
+
+    /// Why a consumer gets no messages although the client is connected, for people.
+    pub(super) fn obstacle(&self) -> Option<String> {
+        let mut sessions = self.states.values().flat_map(|state| state.sessions.iter());
+        sessions.find_map(|session| {
+            let consumer::Refusal { code, message } = session.obstacle()?.clone();
+            Some(format!(
+                "cannot subscribe to {}: {}",
+                session.address(),
+                Error::Failed { code, message }
+            ))
+        })
     }
 
     pub(super) fn delivered(&mut self, number: u64, deliver: Deliver) {

@@ -1,7 +1,11 @@
 //! Moves the gateway connection to the node that leads the shards of this client's consumers.
 //!
 //! `protocol::session::gateway_selection` decides when. A second connection is opened first. The
-//! move happens when no request is pending and no message is held.
+//! move happens when no request is pending and no message is held. Busy consumers have no such
+//! moment. They keep their requests back until the open ones have their responses, and then
+//! reclaim what they hold at the new gateway.
+
+use std::time::Duration;
 
 use swarmmq_protocol::{
     frame::Leaders,
@@ -22,7 +26,9 @@ use crate::{
 };
 
 /// How long a second connection waits for such a moment.
-const WAIT_MAX: std::time::Duration = std::time::Duration::from_secs(8);
+const WAIT_MAX: Duration = Duration::from_secs(8);
+/// After this time of it, busy consumers keep their requests back, for at most as long again.
+const PATIENCE: Duration = Duration::from_secs(1);
 
 pub(super) struct GatewaySelection {
     selector: GatewaySelector,
@@ -31,6 +37,8 @@ pub(super) struct GatewaySelection {
     attempt: BackgroundAttempt,
     target: Option<NodeId>,
     waiting: Option<(Box<(Connection, ClientReady)>, Instant)>,
+    /// Until when consumers keep their requests back. It is set once for each second connection.
+    pause_until: Option<Instant>,
 }
 
 impl GatewaySelection {
@@ -41,6 +49,7 @@ impl GatewaySelection {
             attempt: BackgroundAttempt::default(),
             target: None,
             waiting: None,
+            pause_until: None,
         }
     }
 
@@ -67,6 +76,7 @@ impl GatewaySelection {
         self.attempt.cancel();
         self.target = None;
         self.waiting = None;
+        self.pause_until = None;
     }
 
     /// Starts a connection attempt if one is due. `reconnect` knows the addresses of the nodes.
@@ -119,6 +129,20 @@ impl GatewaySelection {
     /// Whether a second connection is ready.
     pub(super) fn is_waiting(&self) -> bool {
         self.waiting.is_some()
+    }
+
+    /// Begins the pause of consumers that are `busy`, if that is due.
+    pub(super) fn consider_pause(&mut self, now: Instant, is_busy: impl FnOnce() -> bool) {
+        let has_waited = |(_, until): &(_, Instant)| now + WAIT_MAX >= *until + PATIENCE;
+        if self.pause_until.is_none() && self.waiting.as_ref().is_some_and(has_waited) && is_busy()
+        {
+            self.pause_until = Some(now + PATIENCE);
+        }
+    }
+
+    /// The end of the pause in which consumers send nothing. `None`: there is none now.
+    pub(super) fn pause(&self, now: Instant) -> Option<Instant> {
+        self.pause_until.filter(|until| now < *until)
     }
 
     /// Returns the new gateway connection. Call only while no request is pending.

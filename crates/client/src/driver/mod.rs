@@ -17,6 +17,7 @@ mod quorum;
 mod requests;
 mod state;
 mod tags;
+mod trouble;
 
 use std::{pin::pin, time::Duration};
 
@@ -103,6 +104,7 @@ impl Driver {
         match connected.and_then(|gateway| self.admit(gateway)) {
             Ok(gateway) => self.serve_gateways(gateway).await,
             Err(ConnectError(failure)) => {
+                self.trouble.failed(&failure);
                 self.reconnect.on_failed(self.clock.now(), failure);
                 if let Some(error) = self.reconnect.rejection().cloned() {
                     self.consumers.rejected();
@@ -229,7 +231,7 @@ impl Driver {
             self.keyring.pump(&mut connection.out);
             self.pump_producers(&mut connection.out);
             self.requests.pump(self.clock.now(), &mut connection.out);
-            self.consumers.pump(&mut connection.out);
+            let sends = self.pump_consumers(&mut connection.out);
             self.notify_consumers();
             self.search_quorum();
             if !self.holds_first_connection() && !self.report_connected() {
@@ -241,7 +243,7 @@ impl Driver {
             if connection.write().is_err() {
                 return Served::Broken;
             }
-            self.consumers.start_watches();
+            sends.then(|| self.consumers.start_watches());
             // A node that does not read must not keep the program from ending.
             let is_flushed = !connection.has_output() && !self.direct.has_output();
             if self.closed(true) && (self.is_late() || is_flushed) {
@@ -284,7 +286,7 @@ impl Driver {
     }
 
     /// Returns a better gateway connection for the consumers, if one is ready and the move disturbs
-    /// nothing. No message may be held and no response pending.
+    /// nothing: no response is pending.
     fn better_gateway(&mut self, gateway: &Connection) -> Option<Box<Gateway>> {
         if !self.options.direct || self.closing.is_some() {
             return None;
@@ -295,18 +297,36 @@ impl Driver {
             &self.reconnect,
             &self.access,
         );
+        let now = self.clock.now();
+        self.gateway_selection.consider_pause(now, || self.consumers.has_requests());
         let can_move = self.gateway_selection.is_waiting()
-            && self.consumers.can_move()
+            && self.consumers.can_move(self.gateway_selection.pause(now).is_some())
             && self.requests.is_idle()
             && self.producers.is_drained(Via::Gateway)
             && !gateway.has_output();
         can_move.then(|| self.gateway_selection.take(self.clock.now())).flatten()
     }
 
+    /// Writes the consumers' output. False: they pause before a move, and no job may start, because
+    /// the report that it has begun would not leave.
+    fn pump_consumers(&mut self, out: &mut BytesMut) -> bool {
+        let sends = self.gateway_selection.pause(self.clock.now()).is_none();
+        if sends {
+            self.consumers.pump(out);
+        }
+        sends
+    }
+
     /// Hands messages to the program, and checks the keyring file when that is due.
     fn notify_consumers(&mut self) {
         self.consumers.notify(&mut self.tags);
         self.keyring.tick();
+        // Until the first connection, the program waits with a deadline.
+        if self.first.is_none() {
+            let text =
+                self.trouble.report(self.clock.now(), &self.states, || self.consumers.obstacle());
+            text.inspect(|text| (self.options.on_trouble)(text));
+        }
     }
 
     /// Writes the producers' output to the gateway connection and to leaders. What a direct
@@ -441,7 +461,8 @@ impl Driver {
     fn next_wake(&self) -> tokio::time::Instant {
         let wakes = [
             self.producers.next_wake(),
-            self.consumers.next_wake(),
+            self.gateway_selection.pause(self.clock.now()).or_else(|| self.consumers.next_wake()),
+            self.trouble.next_check(),
             self.requests.next_wake(),
             self.direct.next_step(),
             self.gateway_selection.next_wake(),

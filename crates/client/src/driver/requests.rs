@@ -54,6 +54,8 @@ impl Request {
                 | AdminRequest::AddressSet { .. }
                 | AdminRequest::ProducerTakeOver { .. }
                 | AdminRequest::NodeDrain { .. }
+                | AdminRequest::NodeDrainIfSafe(_)
+                | AdminRequest::NodeOkToStop { .. }
                 | AdminRequest::Override(Some(_))
                 | AdminRequest::SettingSet { .. }
                 | AdminRequest::TrialStart(_)
@@ -88,6 +90,7 @@ impl Request {
                 | AdminRequest::Override(None)
                 | AdminRequest::RecoveryPlan { .. }
                 | AdminRequest::AddressInfo { .. }
+                | AdminRequest::AddressInfoSoFar(_)
                 | AdminRequest::GroupList { .. }
                 | AdminRequest::Routes
                 | AdminRequest::Placement { .. }
@@ -120,7 +123,7 @@ impl Request {
                     | Self::Admin(
                         AdminRequest::AddressCreate { .. }
                             | AdminRequest::AddressSet { .. }
-                            | AdminRequest::NodeDrain { .. }
+                            | AdminRequest::NodeDrain { .. } | AdminRequest::NodeDrainIfSafe(_) | AdminRequest::NodeOkToStop { .. }
                             | AdminRequest::Pin { .. }
                             | AdminRequest::AddressMove { .. }
                             | AdminRequest::TrialStart(_)

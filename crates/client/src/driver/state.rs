@@ -21,6 +21,7 @@ use super::{
     producers::Producers,
     requests::Requests,
     tags::{self, Tags},
+    trouble::Trouble,
 };
 use crate::{
     Error, KeyringState, Options,
@@ -69,6 +70,7 @@ pub(crate) struct Driver {
     pub(super) backlogs: Backlogs,
     pub(super) keyring: Keyring,
     pub(super) states: StateSender,
+    pub(super) trouble: Trouble,
     pub(super) closing: Option<Closing>,
 }
 
@@ -108,6 +110,7 @@ impl Driver {
             backlogs: Backlogs::default(),
             keyring: Keyring::new(&options),
             states,
+            trouble: Trouble::default(),
             closing: None,
             access,
             options,

@@ -94,6 +94,7 @@ fn need_of_request(request: &AdminRequest) -> Need<'_> {
         // The response omits addresses that the client's rules do not cover.
         AdminRequest::AddressMatch { .. } | AdminRequest::MessageFind(_) => Need::Nothing,
         AdminRequest::AddressInfo { address }
+        | AdminRequest::AddressInfoSoFar(address)
         | AdminRequest::GroupList { address }
         | AdminRequest::MetadataGet { address } => Need::Any(address.as_str()),
         // Any rule for an address allows creating it, within quotas. `on_behalf` checks them once
@@ -136,6 +137,8 @@ fn need_of_request(request: &AdminRequest) -> Need<'_> {
         | AdminRequest::SettingCheck { .. }
         | AdminRequest::SettingList => Need::Observe(None),
         AdminRequest::NodeDrain { .. }
+        | AdminRequest::NodeDrainIfSafe(_)
+        | AdminRequest::NodeOkToStop { .. }
         | AdminRequest::NodeRemove { .. }
         | AdminRequest::NodeRemoveCheck { .. }
         | AdminRequest::Pin { .. }
@@ -155,7 +158,7 @@ fn need_of_request(request: &AdminRequest) -> Need<'_> {
     }
 }
 
-const RESTORED: &str = "the cluster was restored, and its backup may have keyrings that were revoked since\nnext: `swarmmq access rotate`, with the master key and the latest master.roster";
+const RESTORED: &str = "the cluster was restored, and its backup may have keyrings that were revoked since\nnext: `swarmmq access rotate`, with the master key and the latest master.roster; if that key is lost, restore with --keep-principals";
 
 static NO_RULES: Rules = Rules(std::collections::BTreeSet::new());
 

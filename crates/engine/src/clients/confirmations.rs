@@ -2,18 +2,18 @@
 
 use std::collections::BTreeMap;
 
-use swarmmq_admin::trial::Tally;
 use swarmmq_protocol::{
     envelope::Row,
-    error::Code,
+    error::{Code, Outcome},
     frame::{Latencies, Publish, PublishedRun},
-    id::NodeId,
+    id::{NodeId, ShardId},
     mac,
     principal::PrincipalName,
 };
 
 use crate::{
     context::Context,
+    figures::Counts,
     latency::Latency,
     messages::{
         io::{Confirmed, ConnectionId},
@@ -26,9 +26,10 @@ pub(crate) struct Confirmations {
     pub(crate) latency: Latency,
     /// Until the next flush, with the node that responded.
     pub(crate) traced: Vec<(NodeId, Confirmed)>,
-    /// For trials, since their last sample: what this node has measured, and what each voter has
-    /// reported. There are no more voters than connections.
-    pub(crate) second: (Tally, BTreeMap<u64, Latencies>),
+    /// Since the last report: what this node has measured.
+    pub(crate) counts: BTreeMap<ShardId, Counts>,
+    /// The same for what clients have reported. There are no more of them than connections.
+    pub(crate) clients: BTreeMap<u64, Latencies>,
 }
 
 impl Confirmations {
@@ -45,7 +46,7 @@ impl Confirmations {
             None => mac::sha256(&[&[0], &node.0.to_be_bytes(), &connection.0.to_be_bytes()]),
         };
         let voter = u64::from_be_bytes(*hash.first_chunk().expect("8 of 32 bytes"));
-        self.second.1.entry(voter).or_default().merge(latencies);
+        self.clients.entry(voter).or_default().merge(latencies);
     }
 
     pub(super) fn responded(
@@ -57,6 +58,7 @@ impl Confirmations {
     ) {
         let (took, at) = (cx.now.monotonic.since(at), cx.now.wall);
         let (mut traced, mut end) = (traced.into_iter().peekable(), 0);
+        let counts = self.counts.entry(shard).or_default();
         for run in runs {
             end += u32::from(run.count);
             let mut exemplar = None;
@@ -71,12 +73,19 @@ impl Confirmations {
             }
             if run.code == 0 {
                 self.latency.add(Some(&address), took, run.count.into(), exemplar);
-                self.second.0.latencies.add(took, run.count.into());
-            } else {
-                self.second.0.failed += u64::from(run.count);
+                counts.count(&address, |it| it.confirm.add(took, run.count.into()));
+            } else if is_fault_of_cluster(run) {
+                counts.count(&address, |it| it.failed += u64::from(run.count));
             }
         }
     }
+}
+
+/// Whether the sender could not have caused the failure by what it sends.
+fn is_fault_of_cluster(run: &PublishedRun) -> bool {
+    use Code::{Deadline, LogStopped, QuorumLost};
+    let code = Code::from_number(run.code);
+    run.outcome == Outcome::Unknown || matches!(code, Some(Deadline | LogStopped | QuorumLost))
 }
 
 /// What to remember of a frame that has just arrived.

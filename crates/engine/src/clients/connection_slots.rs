@@ -8,7 +8,7 @@
 
 use std::collections::BTreeMap;
 
-use swarmmq_admin::status::{Problem, Severity};
+use swarmmq_admin::status::{Problem, ProblemKind};
 use swarmmq_protocol::{error::Code, handshake::Purpose};
 use swarmmq_queues::share::Share;
 
@@ -78,12 +78,12 @@ impl Clients {
     /// Problem report for operators: clients use up the connections of this node.
     pub(crate) fn connection_problem(&self, cx: &Context) -> Option<Problem> {
         let slots = &self.connection_slots;
-        let (severity, state, then) = match () {
+        let (kind, state, then) = match () {
             () if slots.is_crowded && slots.share(None).is_nearly_used() => {
-                (Severity::Critical, "has reached", "refuses")
+                (ProblemKind::ConnectionsFull, "has reached", "refuses")
             }
             () if slots.share(None).is_nearly_used() => {
-                (Severity::Warning, "is near", "will refuse")
+                (ProblemKind::ConnectionsFilling, "is near", "will refuse")
             }
             () => return None,
         };
@@ -98,7 +98,7 @@ impl Clients {
             format!("; {count} connections belong to principal {name} at {source}")
         });
         Some(Problem {
-            severity,
+            kind,
             node: Some(cx.config.node),
             what: format!("{state} its limit of client connections: {}", slots.max),
             meaning: format!(

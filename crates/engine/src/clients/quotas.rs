@@ -12,7 +12,7 @@ use std::{
 
 use swarmmq_admin::{
     access::{Quota, Quotas, Rules},
-    status::{Problem, Severity},
+    status::{Problem, ProblemKind},
 };
 use swarmmq_protocol::{
     error::Code,
@@ -303,7 +303,7 @@ impl Clients {
         for (name, usage) in &self.principals.principals {
             let mut warn = |items: &str, count: usize, action: &str| {
                 problems.push(Problem {
-                    severity: Severity::Warning,
+                    kind: ProblemKind::ShareFilling,
                     node: Some(cx.me()),
                     what: format!("is near its limit of {items} for principal {name}"),
                     meaning: format!(

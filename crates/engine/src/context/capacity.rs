@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 use swarmmq_admin::{
     access::Quota,
     group::size,
-    status::{Problem, Severity},
+    status::{Problem, ProblemKind},
 };
 use swarmmq_catalog::{
     access::{AccessEvent, Owned},
@@ -450,7 +450,7 @@ fn address_problem(cx: &Context, owner: Option<Owner>, who: &str) -> Option<Prob
     let one = address_bytes(1);
     let left = if memory.plus(one, one).has_capacity() { "little" } else { "no" };
     memory.is_nearly_used().then(|| Problem {
-        severity: Severity::Warning,
+        kind: ProblemKind::MemoryFilling,
         node: None,
         what: format!("{left} memory is left for the addresses of {who}"),
         meaning: format!(
@@ -475,7 +475,7 @@ fn memory_problem(cx: &Context, owner: Option<Owner>, who: &str) -> Option<Probl
         }
     };
     Some(Problem {
-        severity: if is_critical { Severity::Critical } else { Severity::Warning },
+        kind: if is_critical { ProblemKind::MemoryFull } else { ProblemKind::MemoryFilling },
         node: Some(cx.me()),
         what: format!("has {left} memory left for the messages of {who}"),
         meaning: format!(
@@ -494,7 +494,7 @@ fn disk_problem(cx: &Context, owner: Owner, who: &str) -> Option<Problem> {
     let disk = Some(cx.disk_of(cx.me(), owner)).filter(|disk| disk.is_nearly_used())?;
     let (left, then) = if disk.has_capacity() { ("little", "will be") } else { ("no", "are") };
     Some(Problem {
-        severity: Severity::Warning,
+        kind: ProblemKind::ShareFilling,
         node: Some(cx.me()),
         what: format!("has {left} disk space left for the messages of {who}"),
         meaning: format!(
@@ -515,7 +515,7 @@ fn producers_problem(cx: &Context, owner: Owner, who: &str) -> Option<Problem> {
         Some((shard.id(), shard.data().producers.crowded(times, owner, max)?))
     })?;
     sessions.is_nearly_used().then(|| Problem {
-        severity: Severity::Warning,
+        kind: ProblemKind::ShareFilling,
         node: None,
         what: format!("{} is running out of places for the producers of {who}", shard_name(shard)),
         meaning: format!(
@@ -535,7 +535,7 @@ fn limited_groups(cx: &Context) -> impl Iterator<Item = Problem> {
         queue.groups.iter().filter_map(move |(name, group)| {
             let limit = shard.data().limit_reached(queue, group)?;
             Some(Problem {
-                severity: Severity::Warning,
+                kind: ProblemKind::GroupLimited,
                 node: None,
                 what: format!("group {name} of {} begins no new messages", queue.address),
                 meaning: format!("in {}, {}", shard_name(shard.id()), limit.meaning()),
@@ -556,7 +556,7 @@ fn quota_problem(cx: &Context, owner: Owner, who: &str) -> Option<Problem> {
     let (left, then) =
         if stored.has_capacity() { ("little", "will be") } else { ("nothing", "are") };
     stored.is_nearly_used().then(|| Problem {
-        severity: Severity::Warning,
+        kind: ProblemKind::ShareFilling,
         node: None,
         what: format!("{who} has {left} left of its quota stored-bytes"),
         meaning: format!("its messages take {} of {}: its publishes {then} refused", size(stored.used), size(max)),

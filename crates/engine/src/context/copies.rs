@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 
 use swarmmq_admin::{
     placement::{Misfit, Resource},
-    status::{Problem, Severity},
+    status::{Problem, ProblemKind},
 };
 use swarmmq_catalog::{
     members::Members,
@@ -172,7 +172,7 @@ pub(super) fn reserve(cx: &mut Context) {
 /// The replicas that this node refuses.
 pub(super) fn problems(cx: &Context) -> impl Iterator<Item = Problem> {
     cx.capacity.copies.misfits.iter().take(MISFITS_LISTED_MAX).map(|misfit| Problem {
-        severity: Severity::Warning,
+        kind: ProblemKind::Misfit,
         node: Some(misfit.node),
         what: misfit.what(),
         meaning: format!("{}; the shard keeps its present replicas", misfit.figures()),

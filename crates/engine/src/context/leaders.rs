@@ -70,12 +70,17 @@ impl Leaders {
     /// Those of `shards` that can answer, or all of them if none can. Operations over several
     /// shards continue without the rest.
     pub(crate) fn responding(&self, now: Instant, shards: &[ShardIndex]) -> Vec<ShardIndex> {
-        let can_respond = |shard: &ShardIndex| match self.all[*shard] {
+        let responding =
+            Vec::from_iter(shards.iter().copied().filter(|it| self.can_respond(now, *it)));
+        if responding.is_empty() { shards.to_vec() } else { responding }
+    }
+
+    /// Whether a shard has a leader, or may be electing one.
+    pub(crate) fn can_respond(&self, now: Instant, shard: ShardIndex) -> bool {
+        match self.all[shard] {
             KnownLeader::Known { .. } => true,
             KnownLeader::Unknown { since } => now.since(since) < ELECTED_WITHIN,
-        };
-        let responding: Vec<ShardIndex> = shards.iter().copied().filter(can_respond).collect();
-        if responding.is_empty() { shards.to_vec() } else { responding }
+        }
     }
 }
 

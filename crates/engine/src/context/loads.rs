@@ -6,6 +6,7 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use swarmmq_admin::placement::{Load, WEIGHT};
+use swarmmq_overlay::Overlay;
 use swarmmq_protocol::{
     id::{Address, NodeId, ShardId, Term},
     limits::MOVE_WAIT,
@@ -24,11 +25,17 @@ pub(crate) const MEASURE_PAUSE: Duration = Duration::from_secs(2);
 /// [`Load::cost`] below which a node or shard counts as quiet: about 250 small messages a second.
 pub(crate) const BUSY_COST: u64 = 512 << 10;
 
+/// From this loss in 1,000 on, messages often wait for TCP's shortest timeout, in microseconds.
+const RESEND: (u16, u32) = (25, 200_000);
+const DELAY_STEP_US: u32 = 20_000;
+
 /// Loads of shards and weights of nodes.
 #[derive(Debug, Default)]
 pub(crate) struct Loads {
     shards: BTreeMap<ShardId, Load>,
     weights: BTreeMap<NodeId, u16>,
+    /// See [`LoadReport::delays_us`].
+    delays_us: BTreeMap<NodeId, BTreeMap<NodeId, u32>>,
     /// For each shard led here at the last measurement: the term, and messages and bytes since.
     counted: BTreeMap<ShardId, (Term, u64, u64)>,
     /// Cost of what was published here to each address since then.
@@ -69,6 +76,7 @@ impl Loads {
     /// Takes the report of a node, this one included.
     pub(crate) fn reported(&mut self, from: NodeId, report: &LoadReport) {
         self.weights.insert(from, report.weight);
+        self.delays_us.insert(from, report.delays_us.clone());
         self.shards.extend(report.shards.iter().copied());
         self.crowded.retain(|shard, _| report.shards.iter().all(|(of, _)| of != shard));
         self.crowded.extend(report.crowded.iter().cloned());
@@ -126,8 +134,28 @@ fn would_drain(cx: &Context, shard: ShardId, address: &Address) -> bool {
     keeps_up && matches!(state.obstacle(address), None | Some(Obstacle::Backlog))
 }
 
+/// What the links of this node add to some messages, in coarse steps so that reports seldom change.
+fn delays_us(overlay: &Overlay) -> BTreeMap<NodeId, u32> {
+    let gossip = overlay.gossip();
+    let delays = overlay.links().iter().filter(|(_, link)| link.is_open()).map(|(node, link)| {
+        // Probes are too few to meet the losses that a stream of messages does.
+        let loss_permille = gossip.loss_permille(node).max(gossip.loss_towards_permille(node));
+        let resend_us = if loss_permille >= RESEND.0 { RESEND.1 } else { 0 };
+        (node, link.recurring_delay_us().max(resend_us) / DELAY_STEP_US * DELAY_STEP_US)
+    });
+    delays.filter(|(_, us)| *us > 0).collect()
+}
+
+/// What clients often lose before `node` reads their messages, so that no gateway can measure it:
+/// the delay that all other nodes see there. Cost: O(nodes).
+pub(crate) fn access_delay_us(cx: &Context, node: NodeId) -> u64 {
+    let is_witness = |it: NodeId| it != node && (it == cx.me() || cx.reach.reaches(it));
+    let witnesses = cx.loads.delays_us.iter().filter(|(it, _)| is_witness(**it));
+    witnesses.map(|(_, all)| all.get(&node).copied().unwrap_or(0)).min().unwrap_or(0).into()
+}
+
 /// Measures if that is due, and tells the other nodes what has changed.
-pub(crate) fn announce(cx: &mut Context) {
+pub(crate) fn announce(cx: &mut Context, overlay: &Overlay) {
     if cx.now.monotonic.since(cx.loads.measured_at) < MEASURE_PAUSE {
         return;
     }
@@ -135,7 +163,8 @@ pub(crate) fn announce(cx: &mut Context) {
     let led = cx.shards.data().map(|index| &cx.shards[index]).filter(|shard| shard.is_serving());
     let shards = cx.loads.measure(cx.now.monotonic, led.map(|it| (it.id(), it.term())).collect());
     crowded.retain(|(shard, _)| shards.iter().any(|(led, _)| led == shard));
-    let report = LoadReport { weight: cx.config.weight, shards, crowded };
+    let report =
+        LoadReport { weight: cx.config.weight, shards, crowded, delays_us: delays_us(overlay) };
     cx.loads.reported(cx.config.node, &report);
     if cx.loads.sent.as_ref() != Some(&report) {
         cx.loads.sent = Some(report);
@@ -162,13 +191,26 @@ mod tests {
         let mut loads = Loads::default();
         loads.reported(
             NodeId(2),
-            &LoadReport { weight: WEIGHT, shards: vec![(SHARD, load(100))], crowded: Vec::new() },
+            &LoadReport {
+                weight: WEIGHT,
+                shards: vec![(SHARD, load(100))],
+                crowded: Vec::new(),
+                delays_us: BTreeMap::new(),
+            },
         );
         let mut round = |number: u64, messages: usize| {
             loads.count(SHARD, messages, messages * 10);
             let shards =
                 loads.measure(Instant::from_millis(number * 2_000), vec![(SHARD, Term(2))]);
-            loads.reported(NodeId(1), &LoadReport { weight: WEIGHT, shards, crowded: Vec::new() });
+            loads.reported(
+                NodeId(1),
+                &LoadReport {
+                    weight: WEIGHT,
+                    shards,
+                    crowded: Vec::new(),
+                    delays_us: BTreeMap::new(),
+                },
+            );
             loads.of(SHARD)
         };
         assert_eq!(round(1, 7), load(100), "a part of an interval says nothing");

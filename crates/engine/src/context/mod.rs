@@ -4,6 +4,7 @@
 
 pub(crate) mod capacity;
 mod copies;
+pub(crate) mod indicators;
 pub(crate) mod leaders;
 pub(crate) mod loads;
 pub(crate) mod reach;
@@ -24,7 +25,10 @@ use swarmmq_protocol::{
 };
 use swarmmq_queues::clock::Doubt;
 
-use self::{capacity::Capacity, leaders::Leaders, loads::Loads, reach::Reach, timers::Timers};
+use self::{
+    capacity::Capacity, indicators::Indicators, leaders::Leaders, loads::Loads, reach::Reach,
+    timers::Timers,
+};
 use crate::{
     generations::Generations,
     messages::{
@@ -65,6 +69,8 @@ pub(crate) struct Context {
     pub(crate) capacity: Capacity,
     /// Load of all shards. Changed by `leader`, and by `Node` as other nodes report it.
     pub(crate) loads: Loads,
+    /// What users feel. Changed by `Node`, as all nodes report it.
+    pub(crate) indicators: Indicators,
     /// The node is about to stop and takes no new work.
     pub(crate) is_draining: bool,
     /// The settings in force on this node. Changed by `Node`.

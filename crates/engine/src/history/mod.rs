@@ -20,7 +20,7 @@ use swarmmq_admin::{
     overrides::{Override, OverrideList},
     response::AdminResponse,
     settings::ClusterSettings,
-    status::{Problem, Severity},
+    status::{Problem, ProblemKind},
 };
 use swarmmq_catalog::members::Members;
 use swarmmq_protocol::{
@@ -450,7 +450,7 @@ impl History {
 
     pub(crate) fn problem(&self, me: NodeId) -> Option<Problem> {
         Some(Problem {
-            severity: Severity::Warning,
+            kind: ProblemKind::Journal,
             node: Some(me),
             what: "cannot write its journal".to_owned(),
             meaning: format!(

@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, time::Duration};
 
 use swarmmq_admin::{
     history::{Body, FULL_VIEW_PAUSE, LinkState, View},
-    status::{NodeState, Problem, Severity, StatusReport},
+    status::{NodeState, Problem, ProblemKind, StatusReport},
 };
 use swarmmq_overlay::membership::signed_reports::Load;
 use swarmmq_protocol::{
@@ -52,7 +52,7 @@ pub(super) struct Observer {
     links: BTreeMap<NodeId, LinkState>,
     /// When each link was last seen out of order.
     outages: BTreeMap<NodeId, Instant>,
-    problems: BTreeMap<(String, Severity), OpenProblem>,
+    problems: BTreeMap<(String, ProblemKind), OpenProblem>,
     damaged: Vec<ShardId>,
 }
 
@@ -163,11 +163,10 @@ impl Observer {
     fn compare_problems(&mut self, now: Instant, status: &StatusReport, events: &mut Vec<Body>) {
         // A list of shards that grows or shrinks is still the same problem.
         let key = |problem: &Problem| {
-            let of_shards = problem
-                .what
-                .split_once(" with")
-                .filter(|(which, _)| problem.node.is_none() && which.contains("shard"));
-            (of_shards.map_or(problem.what.as_str(), |(_, what)| what).to_owned(), problem.severity)
+            use ProblemKind::{NoLeader, ReplicaBehind, ReplicaMissing};
+            let is_of_shards = matches!(problem.kind, NoLeader | ReplicaBehind | ReplicaMissing);
+            let what = if is_of_shards { problem.kind.name() } else { &problem.what };
+            (what.to_owned(), problem.kind)
         };
         let mut ended = std::mem::take(&mut self.problems);
         for problem in &status.problems {
@@ -215,7 +214,7 @@ impl Observer {
         });
         let follows = |new: &OpenProblem| {
             let is_related = old.node.zip(new.problem.node).is_none_or(|(old, new)| old == new);
-            is_related && new.since >= ended_at && new.problem.severity <= old.severity
+            is_related && new.since >= ended_at && new.problem.severity() <= old.severity()
         };
         is_gone || self.problems.values().any(follows)
     }

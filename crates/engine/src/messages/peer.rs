@@ -7,6 +7,8 @@
 //! Peer messages come only from nodes that have proven to belong to the cluster. Malformed ones are
 //! counted. They are dropped, but a request that they belong to ends with an error.
 
+use std::collections::BTreeMap;
+
 use bytes::{Bytes, BytesMut};
 use swarmmq_admin::{
     group::Backlog,
@@ -14,13 +16,13 @@ use swarmmq_admin::{
     overrides::Override,
     overview::{AddressDetails, AddressOverview, NodeReport},
     placement::Load,
-    status::Problem,
-    trial::Tally,
+    status::{Problem, ShardStatus},
+    trial::Finding,
 };
 use swarmmq_codec::{DecodeError, Field, Reader, record, variants};
 use swarmmq_protocol::{
     error::Code,
-    frame::{DeliverItem, Latencies},
+    frame::DeliverItem,
     generation::Generation,
     id::{Address, Attempt, GroupName, NodeId, Offset, ShardId, Term},
     shard_set::ShardSet,
@@ -32,6 +34,7 @@ use swarmmq_queues::{message::MessageName, owner::Owner, usage::Usage};
 use super::{recovery::Query, request::ShardRequest};
 use crate::{
     clocks::cluster_time::TimeReport,
+    figures::Table,
     journal::{Part, VersionVector},
     replica::{
         Response,
@@ -146,6 +149,8 @@ variants! {
         Loads(LoadReport) = 57,
         /// What the sender has seen of the running trial.
         Trial(Box<TrialReport>) = 58,
+        /// What users have felt at the sender in the last second.
+        Figures(Table) = 62,
         /// Request for what is left of shards that have lost their majority.
         RecoveryQuery {
             ticket: u64,
@@ -289,6 +294,20 @@ variants! {
         Confirmations(u64) = 3,
         /// Ended key epochs of which it neither stores nor accepts a message.
         UnusedKeys = 4,
+        /// Its [`Standing`].
+        Standing = 5,
+    }
+}
+
+record! {
+    /// What a node says before another one leaves.
+    #[derive(Clone, Debug)]
+    pub(crate) struct Standing {
+        /// Tells its processes apart.
+        pub(crate) boot: u64,
+        pub(crate) is_ready: bool,
+        /// Its rows of the table of what can be lost.
+        pub(crate) led: Vec<ShardStatus>,
     }
 }
 
@@ -315,41 +334,22 @@ record! {
         pub(crate) shards: Vec<(ShardId, Load)>,
         /// For those with several busy addresses: one that can move.
         pub(crate) crowded: Vec<(ShardId, Address)>,
+        /// The neighbours whose responses are often late, and by how many microseconds.
+        pub(crate) delays_us: BTreeMap<NodeId, u32>,
     }
 }
 
 record! {
     /// What one node has seen of a trial so far.
-    #[derive(Clone, Debug, Default)]
+    #[derive(Clone, Debug)]
     pub(crate) struct TrialReport {
         pub(crate) number: u64,
         /// Whether it uses the new value now.
         pub(crate) is_trying: bool,
         /// For how long its process has known of the trial.
         pub(crate) watched_ms: u64,
-        /// Whether its latest second was bad.
-        pub(crate) is_suspicious: bool,
-        /// The first harm that it has seen or heard of.
-        pub(crate) harm: Option<String>,
-        pub(crate) before: Tally,
-        pub(crate) during: Tally,
-        /// The last two windows of an experiment.
-        pub(crate) windows: Vec<(u32, Latencies)>,
-        pub(crate) votes: Vec<Vote>,
-    }
-}
-
-record! {
-    /// What the clients of one principal, or one connection of root, have reported to a node.
-    #[derive(Clone, Debug, Default)]
-    pub(crate) struct Vote {
-        pub(crate) voter: u64,
-        pub(crate) is_harmed: bool,
-        /// Medians.
-        pub(crate) before_us: Option<u64>,
-        pub(crate) during_us: Option<u64>,
-        /// The percentile of the experiment, in the last two windows.
-        pub(crate) windows_us: Vec<(u32, u64)>,
+        /// Harmful from the first harm on that it has seen or heard of.
+        pub(crate) finding: Finding,
     }
 }
 
@@ -505,17 +505,30 @@ mod tests {
             PeerMessage::Confirmed(1),
             PeerMessage::Loads(LoadReport {
                 weight: 1,
+                delays_us: [(NodeId(2), 3)].into(),
                 shards: vec![(shard, Load::default())],
                 crowded: vec![(shard, Address::parse("a").unwrap())],
             }),
+            PeerMessage::Figures(Table {
+                rows: [(crate::figures::Row::Rest(shard), Default::default())].into(),
+                elections: 1,
+            }),
             PeerMessage::Usage(UsageReport::default()),
             PeerMessage::Trial(Box::new(TrialReport {
-                votes: vec![Vote::default()],
-                ..Default::default()
+                number: 1,
+                is_trying: true,
+                watched_ms: 2,
+                finding: Finding {
+                    verdict: swarmmq_admin::trial::Verdict::NoHarm,
+                    figures: String::new(),
+                },
             })),
             PeerMessage::PartsReceived { shard, index: 1, term: 2, received: 3 },
             PeerMessage::LeaderReports { reports: vec![report], is_all: true },
-            PeerMessage::Problems(vec![Problem { what: "is slow".into(), ..Problem::default() }]),
+            PeerMessage::Problems(vec![Problem::of(
+                swarmmq_admin::status::ProblemKind::NodeSlow,
+                None,
+            )]),
             PeerMessage::SnapshotWanted { shard },
             PeerMessage::SnapshotPart { shard, part },
             PeerMessage::PayloadsWanted {

@@ -1036,6 +1036,8 @@ mod sleep;
 mod slow;
 #[path = "survey_tests.rs"]
 mod survey;
+#[path = "survival_tests.rs"]
+mod survival;
 #[path = "trial_tests.rs"]
 mod trial;
 

@@ -17,7 +17,7 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 use swarmmq_admin::{
     frame::AdminReply,
-    history::{Body, TransferReason, View},
+    history::{Body, LeaderReason, TransferReason, View},
     overrides::Subject,
     overview::Overview,
     placement::PlacementReport,
@@ -39,7 +39,11 @@ use swarmmq_queues::bug::Bug;
 use crate::{
     clients::Clients,
     clocks::{CLOCK_DRIFT_MAX, Clocks},
-    context::{Context, Numbers, capacity, leaders::Leaders, loads, reach::Reach, timers::Timer},
+    context::{
+        Context, Numbers, capacity, indicators, leaders::Leaders, loads, reach::Reach,
+        timers::Timer,
+    },
+    figures::{Figures, REPORTED_MAX, Row, Table},
     forwarding::Forwarding,
     history::History,
     leader::Leader,
@@ -64,7 +68,7 @@ use crate::{
         overview, status,
     },
     storage::{Reading, Storage},
-    trials::{self, Counted, Trials},
+    trials::{self, Trials},
     wire::{
         handshake::PeerHello,
         packet::{Class, Packet},
@@ -112,6 +116,8 @@ pub struct Node {
     history: History,
     overrides: Overrides,
     trials: Trials,
+    /// Won after the silence of a leader, since the last report of figures.
+    elections: u64,
     /// Index of the cluster shard whose settings the components have.
     followed: u64,
     /// From this time on no flush leaves out the upkeep.
@@ -159,6 +165,7 @@ impl Node {
                 disk: storage.health(),
                 capacity: Default::default(),
                 loads: Default::default(),
+                indicators: Default::default(),
                 is_draining: false,
                 settings: Default::default(),
                 trial_reports: Default::default(),
@@ -172,6 +179,7 @@ impl Node {
                 config,
             },
             storage,
+            elections: 0,
             followed: 0,
             next_upkeep: now.monotonic,
             lost_disk: false,
@@ -460,6 +468,8 @@ impl Node {
         let active_max = cx.settings.active_max;
         cx.settings = tried.into_iter().fold(catalog.settings(), ClusterSettings::with);
         let settings = &cx.settings;
+        cx.indicators
+            .follow(cx.now.monotonic, Some(settings).filter(|_| self.trials.is_uniform(catalog)));
         let is_credulous = cx.config.bugs.has(Bug::BelieveClockJumps);
         let grace = if is_credulous { Default::default() } else { settings.clock_grace };
         self.clocks.follow(grace, catalog.clock_accepted);
@@ -597,6 +607,7 @@ impl Node {
             | PeerMessage::Backlogs(_)
             | PeerMessage::Loads(_)
             | PeerMessage::Trial(_)
+            | PeerMessage::Figures(_)
             | PeerMessage::Usage(_)
             | PeerMessage::Consuming(_)
             | PeerMessage::AddressesUsed(_) => self.peer_report(from, message),
@@ -627,6 +638,7 @@ impl Node {
             PeerMessage::Backlogs(backlogs) => self.reports.backlogs_reported(cx, from, backlogs),
             PeerMessage::Loads(report) => cx.loads.reported(from, &report),
             PeerMessage::Trial(report) => trials::reported(cx, from, *report),
+            PeerMessage::Figures(table) => cx.indicators.reported(&table),
             PeerMessage::Usage(report) => cx.capacity.reported(from, report),
             PeerMessage::Consuming(groups) => {
                 let used = groups.into_iter().map(|(address, group)| (address, Some(group)));
@@ -850,7 +862,7 @@ impl Node {
 
     /// Measures, gossips, and does what has become due.
     fn tick(&mut self, out: &mut Effects) {
-        self.sample_for_trials();
+        self.end_second();
         let cx = &mut self.context;
         self.history.set_clock(self.clocks.reading());
         if self.history.wants_sample(cx.now.monotonic) {
@@ -874,14 +886,28 @@ impl Node {
         self.run();
     }
 
-    fn sample_for_trials(&mut self) {
-        let now = self.context.now.monotonic;
-        if self.trials.wants_sample(now) {
-            let (mut publishes, clients) = std::mem::take(&mut self.clients.confirmations.second);
-            self.forwarding.count_waiting(now, &mut publishes.latencies);
-            let totals = (self.leader.totals.delivered, self.leader.totals.expired);
-            self.trials.sampled(&mut self.context, Counted { publishes, clients, totals });
+    /// Reports what users have felt here, if a second has passed.
+    fn end_second(&mut self) {
+        let (cx, gateway) = (&mut self.context, &mut self.clients.confirmations);
+        if !cx.indicators.is_report_due(cx.now.monotonic) {
+            return;
         }
+        self.forwarding.count_waiting(cx, &mut gateway.counts);
+        if self.trials.is_running() {
+            indicators::count_limited(cx, &mut gateway.counts);
+        }
+        let at_leaders = cx.shards.indices().map(|index| {
+            let shard = cx.shards.quiet_mut(index);
+            (shard.id(), std::mem::take(&mut shard.tracer.counts))
+        });
+        let mut own = Table::of(std::mem::take(&mut gateway.counts).into_iter().chain(at_leaders));
+        for (client, confirm) in std::mem::take(&mut gateway.clients).into_iter().take(REPORTED_MAX)
+        {
+            own.add(&Row::Client(client), &Figures { confirm, ..Figures::default() });
+        }
+        own.elections = std::mem::take(&mut self.elections);
+        let second = indicators::end_second(cx, own);
+        self.trials.second_ended(cx, &second);
     }
 
     /// Moves the shards led here towards their intended replicas and leaders.
@@ -891,7 +917,7 @@ impl Node {
         let (shards, is_narrow) =
             (&mut self.context.shards, self.peers.overlay().links().is_backed_up());
         shards.indices().for_each(|shard| shards.quiet_mut(shard).group.set_narrow(is_narrow));
-        loads::announce(&mut self.context);
+        loads::announce(&mut self.context, self.peers.overlay());
         self.placement.planning.measure(&self.context, self.peers.overlay());
         let (nodes, me) = (self.node_states(), self.context.me());
         let reasons = [
@@ -940,7 +966,6 @@ impl Node {
             reports: &self.reports,
             history: &self.history,
             overrides: &self.overrides,
-            trials: &self.trials,
         }
     }
 
@@ -990,7 +1015,11 @@ impl Node {
         }
         cx.shards.flushed(index);
         for body in cx.shards.quiet_mut(index).take_events() {
-            self.trials.note(&body);
+            let is_after_silence = matches!(
+                body,
+                Body::Leader { reason: LeaderReason::Timeout | LeaderReason::Again, .. }
+            );
+            self.elections += u64::from(is_after_silence);
             self.history.record(cx, body);
             cx.timers.set(Timer::Upkeep, cx.now.monotonic);
         }

@@ -72,7 +72,7 @@ fn recovery_is_advised_only_for_nodes_whose_processes_have_ended() {
     assert!(cluster.node(one).report().ready && !cluster.node(three).report().ready);
     assert_eq!(gauge(&mut cluster, one, "swarmmq_node_unreachable"), 1.0);
     let exposed = [one, two].map(|it| gauge(&mut cluster, it, "swarmmq_shards_without_redundancy"));
-    assert_eq!(exposed[0] + exposed[1], f64::from(SHARDS + 1));
+    assert_eq!(exposed, [f64::from(SHARDS + 1); 2]);
 
     let mut cluster = healthy(3);
     cluster.pass(Duration::from_secs(1));
@@ -110,7 +110,10 @@ fn a_cluster_of_three_that_is_down_to_one_copy_is_degraded_until_it_has_three_no
     NODES[1..].iter().for_each(|node| cluster.kill(*node));
     for added in [4, 5] {
         cluster.pass(Duration::from_secs(3));
-        assert_eq!(problems(&mut cluster, one)[0].what, Problem::ONE_COPY);
+        assert_eq!(
+            problems(&mut cluster, one)[0].kind,
+            swarmmq_admin::status::ProblemKind::OneCopy
+        );
         assert_eq!(gauge(&mut cluster, one, "swarmmq_status"), 1.0);
         cluster.add(added, 7);
     }

@@ -236,7 +236,7 @@ fn no_shard_counts_on_a_removed_node_when_it_drops_a_replica() {
     let (mut cluster, removed) = (with_five_replicas(), NodeId(3));
     assert_eq!(cluster.change("cluster.rebuild_after", "5s"), None);
     [4, 5].into_iter().for_each(|node| cluster.kill(NodeId(node)));
-    cluster.pass(Duration::from_secs(15));
+    cluster.pass(Duration::from_secs(3));
     // As if the request had been checked just before the two died.
     let leader = cluster.leader(ShardId::CLUSTER);
     let (now, event) = (cluster.now, CatalogEvent::Node(NodeEvent::Removed { node: removed }));

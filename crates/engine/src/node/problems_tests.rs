@@ -30,10 +30,9 @@ fn a_problem_of_one_node_is_reported_by_all_and_the_worst_comes_first() {
     let mut cluster = healthy(3);
     until_all_say(&mut cluster, &[]);
     let ends = Problem {
-        severity: Severity::Warning,
         node: Some(NodeId(1)),
         what: "has a certificate that expires in 12 days".to_owned(),
-        ..Problem::default()
+        ..Problem::of(swarmmq_admin::status::ProblemKind::CertificateExpiring, None)
     };
     cluster.input(NodeId(1), Input::Host { problems: vec![ends] });
     cluster.input(NodeId(3), Input::DiskSpace { free_bytes: 10 });
@@ -55,7 +54,8 @@ fn a_dead_node_is_one_problem() {
     until_all_say(&mut cluster, &["node 3 cannot be reached"]);
     cluster.until("it says what follows from it", KNOWN_WITHIN, |cluster| {
         let problem = cluster.node(NodeId(1)).status().problems.remove(0);
-        problem.severity == Severity::Degraded && problem.meaning.contains("with a missing replica")
+        problem.severity() == Severity::Degraded
+            && problem.meaning.contains("with a missing replica")
     });
     cluster.start(NodeId(3));
     cluster.until("it is back", HEALTHY_WITHIN, |cluster| what(cluster, NodeId(1)).is_empty());
@@ -89,7 +89,7 @@ fn a_leader_that_stepped_down_without_a_successor_is_named_by_no_node() {
     others.iter().for_each(|node| cluster.kill(*node));
     cluster.until("no leader", Duration::from_secs(4), |cluster| named(cluster) == 0);
     let problem = cluster.node(observer).status().problems.remove(0);
-    assert_eq!(problem.severity, Severity::Critical, "{problem:?}");
+    assert_eq!(problem.severity(), Severity::Critical, "{problem:?}");
     assert!(problem.what.contains("cannot be reached"), "{problem:?}");
     assert!(problem.meaning.contains("without a leader"), "{problem:?}");
 }
@@ -113,7 +113,7 @@ fn the_only_node_that_runs_names_a_frozen_majority_and_knows_no_leader() {
     assert_eq!(what(&mut cluster, NodeId(3)), ["nodes 1, 2 cannot be reached"]);
     let status = cluster.node(NodeId(3)).status();
     assert!(
-        status.problems[0].severity == Severity::Critical
+        status.problems[0].severity() == Severity::Critical
             && status.shards.iter().all(|it| it.leader == 0)
     );
     let metrics = cluster.node(NodeId(3)).report().metrics;

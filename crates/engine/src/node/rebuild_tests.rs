@@ -100,7 +100,10 @@ fn replicas_of_a_lost_node_are_rebuilt_on_others_and_move_back_when_it_returns()
     cluster.until("others hold its replicas", Duration::from_secs(30), is_rebuilt);
     cluster.pass(Duration::from_secs(1));
     let said = what(&mut cluster).unwrap();
-    assert!(said.ends_with(&format!("its {its} replicas were rebuilt on other nodes")), "{said}");
+    assert!(
+        said.ends_with(&format!("its {its} replicas of data shards were rebuilt on other nodes")),
+        "{said}"
+    );
 
     cluster.start(lost);
     cluster.until("it holds what it held", Duration::from_secs(40), |cluster| {

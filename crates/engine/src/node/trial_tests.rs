@@ -111,6 +111,31 @@ fn a_value_reaches_one_node_then_a_minority_then_all_and_leaves_at_its_deadline(
 }
 
 #[test]
+fn a_stage_needs_its_share_of_the_time_and_traffic() {
+    let mut it = Loaded { is_sending: false, ..Loaded::new(3) };
+    it.pass(2 * SECOND);
+    it.start(plan(&HARMLESS, 30));
+    it.pass(12 * SECOND);
+    assert_eq!(it.using(&HARMLESS), 1);
+    it.is_sending = true;
+    it.pass(3 * SECOND);
+    assert_eq!(it.using(&HARMLESS), 3);
+}
+
+#[test]
+fn a_trial_is_compared_with_the_value_that_the_one_before_has_kept() {
+    let [slow, fast] = [150, 0].map(|ms| Setting::WritePause(Duration::from_millis(ms)));
+    let mut it = Loaded::new(1);
+    it.set(&slow);
+    it.pass(30 * SECOND);
+    let mut verdict = |setting, seed| {
+        it.start(TrialPlan { keeps_if_harmless: true, seed, ..plan(setting, 8) });
+        it.end_within(9 * SECOND).finding.verdict
+    };
+    assert_eq!([verdict(&fast, 1), verdict(&slow, 2)], [Verdict::NoHarm, Verdict::Harmful]);
+}
+
+#[test]
 fn a_value_stays_if_it_is_confirmed_or_harmless_but_not_without_traffic() {
     let mut it = Loaded::new(3);
     let kept = |setting, seed| TrialPlan { keeps_if_harmless: true, seed, ..plan(setting, 8) };
@@ -160,7 +185,7 @@ fn a_second_trial_and_a_change_of_its_setting_are_refused_and_a_repeated_request
 fn a_pause_of_writes_is_taken_back_within_ten_seconds() {
     for count in [3, 5] {
         let (mut it, pause) = (Loaded::new(count), Setting::WritePause(Duration::from_millis(150)));
-        it.start(plan(&pause, 600));
+        it.start(plan(&pause, 12));
         let end = it.end_within(10 * SECOND);
         assert!(end.finding.figures.contains("publishes took more than"), "{end:?}");
         assert_eq!((end.finding.verdict, it.using(&pause)), (Verdict::Harmful, 0));
@@ -173,7 +198,7 @@ fn a_policy_that_takes_no_detour_is_taken_back_within_ten_seconds_if_a_link_is_c
     let leader = it.cluster.leader(it.shard);
     it.cluster.cut(it.client.0, leader);
     it.pass(3 * SECOND);
-    it.start(plan(&direct, 600));
+    it.start(plan(&direct, 15));
     assert_eq!(
         (it.end_within(10 * SECOND).finding.verdict, it.using(&direct)),
         (Verdict::Harmful, 0)
@@ -199,9 +224,10 @@ fn harm_reaches_the_nodes_that_the_value_cuts_off_from_its_witness() {
 
 #[test]
 fn a_value_cannot_be_confirmed_once_harm_was_seen_also_without_a_quorum() {
-    let mut it = Loaded { is_sending: false, ..Loaded::new(3) };
-    it.start(plan(&HARMLESS, 600));
-    it.pass(5 * SECOND);
+    let mut it = Loaded::new(3);
+    it.start(plan(&HARMLESS, 60));
+    it.pass(14 * SECOND);
+    it.is_sending = false;
     let others: Vec<NodeId> = (1..=3).map(NodeId).filter(|node| *node != it.client.0).collect();
     others.iter().for_each(|node| it.cluster.kill(*node));
     it.pass(10 * SECOND);
@@ -234,9 +260,10 @@ fn a_value_that_destroys_the_quorum_is_gone_at_the_deadline_and_the_cluster_serv
 
 #[test]
 fn without_any_other_node_each_one_goes_back_by_itself_whatever_its_wall_clock_shows() {
-    let mut it = Loaded { is_sending: false, ..Loaded::new(3) };
+    let mut it = Loaded::new(3);
     it.start(plan(&HARMLESS, 5));
     it.pass(2 * SECOND);
+    it.is_sending = false;
     [(1, 2), (1, 3), (2, 3)].into_iter().for_each(|(a, b)| it.cluster.cut(NodeId(a), NodeId(b)));
     it.cluster.hosts.values_mut().for_each(|host| host.off_ms = -30_000);
     it.pass(2 * SECOND);
@@ -247,9 +274,10 @@ fn without_any_other_node_each_one_goes_back_by_itself_whatever_its_wall_clock_s
 
 #[test]
 fn a_node_that_was_cut_off_takes_the_confirmed_value_when_contact_returns() {
-    let mut it = Loaded { is_sending: false, ..Loaded::new(3) };
+    let mut it = Loaded::new(3);
     it.start(plan(&HARMLESS, 6));
     it.pass(2 * SECOND);
+    it.is_sending = false;
     [1, 2].into_iter().for_each(|other| it.cluster.cut(NodeId(other), NodeId(3)));
     assert_eq!(it.request(AdminRequest::TrialEnd { number: 1, keeps: true }), None);
     it.pass(5 * SECOND);

@@ -430,6 +430,10 @@ fn inspect(cx: &Context, request: &AdminRequest, phase: &mut Phase) -> Step {
         false => (shard, ShardRequest::Inspect { address: address.clone(), start }),
     };
     let shards = cx.leaders.responding(cx.now.monotonic, &cx.shards.holding(&address));
+    let is_silent = |shard: &ShardIndex| !cx.leaders.can_respond(cx.now.monotonic, *shard);
+    if matches!(request, AdminRequest::AddressInfoSoFar(_)) && shards.iter().all(is_silent) {
+        return Step::Done;
+    }
     Step::Send(shards.into_iter().map(request_for).collect())
 }
 
@@ -442,7 +446,10 @@ fn commit(cx: &Context, event: &CatalogEvent, phase: &mut Phase, is_fresh: bool)
         }
         let members = &cx.shards.catalog().members;
         if *phase == Phase::Begun && !members.may_go(event) {
-            return Step::Fail(Code::NotAllowed, "it is the only node with the role store");
+            return Step::Fail(
+                Code::NotAllowed,
+                "it is the only node with the role store\nnext: add a node with the role store first",
+            );
         }
     }
     match std::mem::replace(phase, Phase::Sent) {

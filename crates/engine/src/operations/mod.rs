@@ -5,6 +5,7 @@
 //! requests that. It ends when nothing is missing. So this node or another one can repeat it at any
 //! point.
 
+mod departure;
 pub(crate) mod expiry;
 mod goal;
 mod group;
@@ -31,6 +32,7 @@ use swarmmq_protocol::{
 use swarmmq_queues::outcome::Outcome;
 
 use self::{
+    departure::Departure,
     expiry::Expiries,
     goal::{Goal, Phase, Step},
     recovery::ForcedRecovery,
@@ -56,17 +58,21 @@ use crate::{
 
 const NO_MEMORY: &str = "this address or group does not fit the memory of a node, or the share that this principal has of it (memory_full)\nnext: let consumers catch up, remove addresses and groups that are not needed, or give the node more memory and raise `limits.memory_mib` if it is set";
 const MOVE_PENDING: &str = "the move has begun and ends by itself, but this node cannot tell how\nnext: `swarmmq address info` shows the shard of the address";
+const TOO_FEW_NODES: &str = "another node leaves at the same time, or too few others run; nothing was changed\nnext: let one node leave at a time; `swarmmq status` lists the others";
 const NO_CHANGES: &str = "this node accepts no changes at the moment";
 
 /// Requests that are sent together.
 type Round = Vec<(ShardIndex, ShardRequest)>;
+
+/// Verb and object of a change, for the audit log. `None`: nothing changes.
+type Change = Option<(&'static str, String)>;
 
 /// A running operation.
 #[derive(Debug)]
 struct Operation {
     client: Client,
     /// The change, as recorded in the audit log.
-    change: Option<(&'static str, String)>,
+    change: Change,
     goal: Goal,
     phase: Phase,
     outstanding: usize,
@@ -142,6 +148,16 @@ impl Operations {
             }
             OperationRequest::Admin(request) => {
                 let change = requests::change_of(&request);
+                let departure = match request {
+                    AdminRequest::NodeDrainIfSafe(node) => Some(Departure::new(cx, node, None)),
+                    AdminRequest::NodeOkToStop { node, time } => {
+                        Some(Departure::new(cx, node, Some(time)))
+                    }
+                    _ => None,
+                };
+                if let Some(departure) = departure {
+                    return self.survey_standings(cx, client, (departure, change));
+                }
                 match requests::goal_of(cx, &client.identity, request) {
                     Ok(goal) => {
                         let change = change.or_else(|| requests::roster_change(cx, &goal));
@@ -151,6 +167,10 @@ impl Operations {
                 }
             }
         };
+        self.start(cx, client, goal, change);
+    }
+
+    fn start(&mut self, cx: &mut Context, client: Client, goal: Goal, change: Change) {
         if let Some(code) = cx.refuses_writes().filter(|_| !goal.only_reads()) {
             return cx.actions.fail(&client, code, NO_CHANGES);
         }
@@ -293,6 +313,8 @@ impl Operation {
             && match &self.goal {
                 Goal::Subscribe { group, .. } => group.may_skip_shard(cx),
                 Goal::Search(..) => true,
+                // The cluster shard has to say whether the address exists.
+                Goal::Inspect(AdminRequest::AddressInfoSoFar(_)) => !self.marking,
                 Goal::Inspect(request) => {
                     !requests::counts_messages(request)
                         && (self.outstanding > 1 || !self.views.is_empty())
@@ -400,6 +422,8 @@ impl Operation {
                 MessageOutcome::Unknown,
                 "a shard did not confirm the change, others have applied it".into(),
             )
+        } else if code == Code::TooFewNodes {
+            (outcome, TOO_FEW_NODES.into())
         } else if self.awaits_cluster && code == Code::MemoryFull {
             (outcome, NO_MEMORY.into())
         } else {

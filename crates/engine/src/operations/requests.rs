@@ -76,9 +76,9 @@ pub(super) fn goal_of(
         AdminRequest::Group(GroupRequest::Control { address, group, change }) => {
             control_goal((address, group), change)?
         }
-        AdminRequest::AddressMatch { .. } | AdminRequest::MetadataGet { .. } => {
-            Goal::Inspect(request)
-        }
+        AdminRequest::AddressMatch { .. }
+        | AdminRequest::AddressInfoSoFar(_)
+        | AdminRequest::MetadataGet { .. } => Goal::Inspect(request),
         AdminRequest::MessageFind(id) => Goal::Search(id, cx.shards.searchable(identity)),
         AdminRequest::MessageCancel(it) => Goal::Cancel(it),
         AdminRequest::ProducerTakeOver { name } => {
@@ -86,6 +86,9 @@ pub(super) fn goal_of(
         }
         AdminRequest::NodeDrain { node: of, draining } => {
             node(NodeEvent::Drained { node: of, draining })
+        }
+        AdminRequest::NodeDrainIfSafe(_) | AdminRequest::NodeOkToStop { .. } => {
+            unreachable!("they begin with a survey")
         }
         AdminRequest::NodeRemove { node: of } => {
             check_removal(cx, of).map(|()| node(NodeEvent::Removed { node: of }))?
@@ -482,7 +485,10 @@ pub(super) fn change_of(request: &AdminRequest) -> Option<(&'static str, String)
             ("backup", "*".to_owned())
         }
         AdminRequest::ProducerTakeOver { name } => ("producer take-over", name.to_string()),
-        AdminRequest::NodeDrain { node, draining: true } => ("node drain", node.0.to_string()),
+        AdminRequest::NodeOkToStop { node, .. } => ("node ok-to-stop", node.0.to_string()),
+        AdminRequest::NodeDrain { node, draining: true } | AdminRequest::NodeDrainIfSafe(node) => {
+            ("node drain", node.0.to_string())
+        }
         AdminRequest::NodeDrain { node, .. } => ("node drain --undo", node.0.to_string()),
         AdminRequest::NodeRemove { node } => ("node remove", node.0.to_string()),
         AdminRequest::Pin { shard, node: None } => ("placement unpin", shard.0.to_string()),
@@ -517,6 +523,7 @@ pub(super) fn change_of(request: &AdminRequest) -> Option<(&'static str, String)
 pub(super) fn inspected(request: &AdminRequest) -> Option<(Address, Option<Start>)> {
     match request {
         AdminRequest::AddressInfo { address }
+        | AdminRequest::AddressInfoSoFar(address)
         | AdminRequest::GroupList { address }
         | AdminRequest::AddressRemove { address, .. }
         | AdminRequest::AddressPurge { address, .. }

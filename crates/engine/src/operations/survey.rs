@@ -26,7 +26,7 @@ use swarmmq_protocol::{
     time::Instant,
 };
 
-use super::Operations;
+use super::{Change, Operations, departure::Departure, goal::Goal};
 use crate::{
     context::{Context, NOT_CAUGHT_UP, timers::Timer},
     messages::{
@@ -62,11 +62,29 @@ pub(crate) struct Survey {
     consumers: BTreeMap<NodeId, Vec<ConsumerInfo>>,
     confirmations: BTreeMap<NodeId, Confirmations>,
     unused_keys: BTreeMap<NodeId, BTreeSet<KeyId>>,
+    /// With its verb and object for the audit log.
+    departure: Option<(Departure, Change)>,
     since: Instant,
     sent_at: Instant,
 }
 
 impl Survey {
+    fn new(cx: &Context, client: Option<Client>, wanted: Wanted, open: BTreeSet<NodeId>) -> Self {
+        Self {
+            client,
+            wanted,
+            open,
+            routes: BTreeMap::new(),
+            explanation: None,
+            consumers: BTreeMap::new(),
+            confirmations: BTreeMap::new(),
+            unused_keys: BTreeMap::new(),
+            departure: None,
+            since: cx.now.monotonic,
+            sent_at: cx.now.monotonic,
+        }
+    }
+
     pub(super) fn is_for(&self, connection: ConnectionId) -> bool {
         self.client.as_ref().is_some_and(|client| client.connection == connection)
     }
@@ -83,6 +101,10 @@ impl Survey {
             }
             Wanted::UnusedKeys => {
                 self.unused_keys.insert(from, Field::from_bytes(response)?);
+            }
+            Wanted::Standing => {
+                let (departure, _) = self.departure.as_mut().expect("it has begun the survey");
+                departure.standings.insert(from, Field::from_bytes(response)?);
             }
             Wanted::Routes => {
                 let routes = NodeRoutes::from_bytes(response)?;
@@ -158,6 +180,16 @@ impl Operations {
         self.survey(cx, Some(client), Wanted::Confirmations(version), nodes);
     }
 
+    pub(super) fn survey_standings(
+        &mut self,
+        cx: &mut Context,
+        client: Client,
+        departure: (Departure, Change),
+    ) {
+        let survey = Survey::new(cx, Some(client), Wanted::Standing, nodes(cx));
+        self.begin_survey(cx, Survey { departure: Some(departure), ..survey });
+    }
+
     /// Lets the leader of the cluster shard look for unused key epochs, while any has ended.
     pub(crate) fn watch_ended_keys(&mut self, cx: &mut Context) {
         let cluster = cx.shards.cluster_shard();
@@ -185,20 +217,11 @@ impl Operations {
         wanted: Wanted,
         open: BTreeSet<NodeId>,
     ) {
+        self.begin_survey(cx, Survey::new(cx, client, wanted, open));
+    }
+
+    fn begin_survey(&mut self, cx: &mut Context, survey: Survey) {
         let ticket = cx.numbers.next();
-        let now = cx.now.monotonic;
-        let survey = Survey {
-            client,
-            wanted,
-            open,
-            routes: BTreeMap::new(),
-            explanation: None,
-            consumers: BTreeMap::new(),
-            confirmations: BTreeMap::new(),
-            unused_keys: BTreeMap::new(),
-            since: now,
-            sent_at: now,
-        };
         self.surveys.insert(ticket, survey);
         self.request_missing(cx, ticket);
     }
@@ -259,6 +282,16 @@ impl Operations {
                 let all =
                     all.map(|node| survey.routes.remove(&node).unwrap_or_else(|| silent(node)));
                 AdminResponse::Routes(all.collect())
+            }
+            Wanted::Standing => {
+                let begun = survey.client.zip(survey.departure);
+                let (client, (departure, change)) = begun.expect("a client has begun the survey");
+                return match departure.event(cx) {
+                    Ok(event) => {
+                        self.start(cx, client, Goal::Catalog(CatalogEvent::Node(event)), change)
+                    }
+                    Err((code, why)) => cx.actions.fail(&client, code, &why),
+                };
             }
             Wanted::UnusedKeys => return drop_unused_keys(cx, &survey.unused_keys),
             Wanted::Confirmations(_) => {

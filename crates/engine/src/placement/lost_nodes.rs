@@ -3,10 +3,10 @@
 //!
 //! Every node records since when it has reached each member. The leader of the cluster shard
 //! decides which members are lost. For that, no path may have led to the member for the time of the
-//! setting `cluster.rebuild_after`. A second observer must not hear it either, and a majority of
-//! the members must be reachable. The placement in `replicas` does the rest: each shard first
-//! copies to another node and then drops the lost replica. A node that returns gets its replicas
-//! back in the same way.
+//! setting `cluster.rebuild_after`. A second observer must not hear it either, and most members
+//! that are not lost already must be reachable. The placement in `replicas` does the rest: each
+//! shard first copies to another node and then drops the lost replica. A node that returns gets its
+//! replicas back in the same way.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -53,7 +53,9 @@ impl LostNodes {
         {
             return;
         }
-        let most_are_here = here.values().filter(|is_here| **is_here).count() * 2 > here.len();
+        let expected =
+            here.iter().filter(|(node, is_here)| **is_here || !members.lost.contains(node));
+        let most_are_here = here.values().filter(|it| **it).count() * 2 > expected.count();
         let patience = members.rebuild_after;
         let changed = self.members.iter().find_map(|(node, (is_here, since))| {
             let time = now.since(*since);

@@ -1,8 +1,9 @@
 //! The planner: from zones, loads, round trips and preferences to at most one move.
 //!
-//! Its goals, in order: the zones that leaders are wanted in, commit latency, load, even counts. A
-//! later goal chooses only among the nodes that the earlier ones allow. Safety comes before all of
-//! them and is not here: `replicas` spreads every shard over the zones, whatever is assigned.
+//! Its goals, in order: relief for a shard that suffers, the zones that leaders are wanted in,
+//! commit latency, load, even counts. A later goal chooses only among the nodes that the earlier
+//! ones allow. Safety comes before all of them and is not here: `replicas` spreads every shard over
+//! the zones, whatever is assigned.
 //!
 //! It predicts each result from the load of the shard, which moves with the shard. It never waits
 //! for the load of nodes to follow, because stale figures cause the next move (CockroachDB issue
@@ -21,6 +22,10 @@ use swarmmq_admin::{
 };
 use swarmmq_protocol::id::{NodeId, ShardId, Zone};
 
+/// A shard suffers if confirming takes this many times as long as its best other leader should
+/// need, and this many microseconds more.
+const SUFFERING: (u64, u64) = (3, 50_000);
+
 /// A node that should hold replicas.
 #[derive(Clone, Debug)]
 pub(crate) struct Node {
@@ -28,6 +33,10 @@ pub(crate) struct Node {
     pub(crate) weight: u16,
     /// It runs, is fast and has space. A sick node looks idle, and must not get more for that.
     pub(crate) may_lead: bool,
+    /// It does not respond, so no majority can count on it.
+    pub(crate) is_down: bool,
+    /// What its event loop and its disk take for a request, with recurring delays before.
+    pub(crate) service_us: u64,
 }
 
 /// A data shard.
@@ -44,6 +53,12 @@ pub(crate) struct PlannedShard {
     pub(crate) is_pinned: bool,
     /// Measurements have moved it a short time ago. Only a zone moves it now.
     pub(crate) is_resting: bool,
+    /// The time to confirm that it has had under `leader` for some seconds.
+    pub(crate) confirm_us: Option<u64>,
+    /// Leaders under which it has suffered lately.
+    pub(crate) suffered_at: Vec<NodeId>,
+    /// It has not been well since it left the last of those, so the leader is not the cause.
+    pub(crate) was_moved_in_vain: bool,
 }
 
 /// Everything that the planner knows.
@@ -66,12 +81,18 @@ impl Cluster {
         // An absence ends soon, or the node counts as lost. Neither needs a copy or even counts.
         let is_whole = self.nodes.values().all(|node| node.may_lead);
         let may_copy = is_whole && !self.is_copying;
-        (planner.for_zone(false))
+        (planner.for_relief())
+            .or_else(|| planner.for_zone(false))
             .or_else(|| planner.for_zone(may_copy))
             .or_else(|| planner.for_latency())
             .or_else(|| planner.for_load(false))
             .or_else(|| planner.for_counts().filter(|_| is_whole))
             .or_else(|| planner.for_load(may_copy))
+    }
+
+    /// Whether the publishes of `shard` take far longer than another leader should need.
+    pub(crate) fn suffers(&self, shard: &PlannedShard) -> bool {
+        Planner::new(self).relief(shard).is_some()
     }
 
     /// The moves from here on if nothing changes, up to and including the first copy.
@@ -80,6 +101,8 @@ impl Cluster {
         std::iter::from_fn(move || {
             let step = self.next_move().filter(|_| !is_over)?;
             let shard = self.shards.iter_mut().find(|shard| shard.id == step.shard)?;
+            shard.suffered_at.extend((step.goal == Goal::Relief).then_some(step.from));
+            shard.confirm_us = None;
             (shard.leader, shard.is_resting, is_over) = (step.to, rests(step.goal), step.copies);
             Some(step)
         })
@@ -88,7 +111,7 @@ impl Cluster {
 
 /// Whether a move for this goal follows from measurements, which can be wrong for a moment.
 pub(crate) fn rests(goal: Goal) -> bool {
-    matches!(goal, Goal::Latency | Goal::Load)
+    matches!(goal, Goal::Relief | Goal::Latency | Goal::Load)
 }
 
 /// What a node leads.
@@ -140,18 +163,19 @@ impl<'a> Planner<'a> {
         wanted.iter().position(|wanted| Some(wanted) == zone).unwrap_or(wanted.len())
     }
 
-    /// Round trip from `leader` to the nearest majority. `None`: a distance is not known.
+    /// Round trip from `leader` to the nearest majority that responds. `None`: it is not known.
     fn commit_us(&self, shard: &PlannedShard, leader: NodeId) -> Option<u64> {
         let distance = |other: &NodeId| {
             self.cluster.round_trips_us.get(&(leader.min(*other), leader.max(*other))).copied()
         };
-        let others = shard.replicas.iter().filter(|other| **other != leader);
+        let is_up = |node: &NodeId| self.cluster.nodes.get(node).is_some_and(|it| !it.is_down);
+        let others = shard.replicas.iter().filter(|other| **other != leader && is_up(other));
         let mut all: Vec<u32> = others.map(distance).collect::<Option<_>>()?;
         all.sort_unstable();
         // A new replica may take the place of its nearest neighbour.
         let is_new = !shard.replicas.contains(&leader) && shard.replicas.len() > 1;
         let needed = shard.replicas.len() / 2 + usize::from(is_new);
-        Some(all[..needed].last().copied().unwrap_or(0).into())
+        Some(all.get(..needed)?.last().copied().unwrap_or(0).into())
     }
 
     /// The nodes that may be given `shard`: in its best zone, and nearly as fast as the best there.
@@ -160,7 +184,7 @@ impl<'a> Planner<'a> {
         let fit = self.cluster.nodes.iter().filter(|(_, node)| node.may_lead).map(|(id, _)| *id);
         let mut nodes: Vec<NodeId> =
             fit.filter(|node| may_copy || shard.replicas.contains(node)).collect();
-        nodes.retain(|node| !shard.too_small.contains(node));
+        nodes.retain(|node| !shard.too_small.contains(node) && !shard.suffered_at.contains(node));
         let best_zone = nodes.iter().map(|node| self.zone_rank(*node)).min();
         nodes.retain(|node| Some(self.zone_rank(*node)) == best_zone);
         let holders = nodes.iter().filter(|node| shard.replicas.contains(node));
@@ -183,6 +207,33 @@ impl<'a> Planner<'a> {
 
     fn movable(&self) -> impl Iterator<Item = &'a PlannedShard> + use<'a> {
         self.unpinned().filter(|shard| !shard.is_resting)
+    }
+
+    /// The leader that should end the suffering of `shard`, and the time that it should need. The
+    /// cause need not be known.
+    fn relief(&self, shard: &PlannedShard) -> Option<(NodeId, u64)> {
+        let confirm_us = shard.confirm_us.filter(|us| *us > SUFFERING.1)?;
+        let without = PlannedShard {
+            suffered_at: [&shard.suffered_at[..], &[shard.leader]].concat(),
+            ..shard.clone()
+        };
+        let to = self.quietest(shard, self.candidates(&without, false))?;
+        let pause_us = self.cluster.settings.write_pause.as_micros() as u64;
+        let own_us = self.commit_us(shard, to)? + self.cluster.nodes[&to].service_us + pause_us;
+        // The time includes the route from the gateway, which can be any node.
+        let routes =
+            self.cluster.round_trips_us.iter().filter(|((a, b), _)| [*a, *b].contains(&to));
+        let route_us = routes.map(|(_, us)| u64::from(*us)).max().unwrap_or(0);
+        (confirm_us > SUFFERING.0 * own_us + route_us + SUFFERING.1).then_some((to, own_us))
+    }
+
+    fn for_relief(&self) -> Option<Move> {
+        self.unpinned().filter(|shard| !shard.was_moved_in_vain).find_map(|shard| {
+            let (to, own_us) = self.relief(shard)?;
+            let [now, then] = [shard.confirm_us?, own_us].map(time_text);
+            let why = format!("its slow publishes take {now}; node {} should need {then}", to.0);
+            Some(step(shard, to, Goal::Relief, why))
+        })
     }
 
     fn for_zone(&self, may_copy: bool) -> Option<Move> {

@@ -42,9 +42,18 @@ fn cluster(zones: &str) -> Cluster {
             cost: 0,
             is_pinned: false,
             is_resting: false,
+            confirm_us: None,
+            suffered_at: Vec::new(),
+            was_moved_in_vain: false,
         }
     };
-    let node = |zone: &Option<Zone>| Node { zone: zone.clone(), weight: WEIGHT, may_lead: true };
+    let node = |zone: &Option<Zone>| Node {
+        zone: zone.clone(),
+        weight: WEIGHT,
+        may_lead: true,
+        is_down: false,
+        service_us: 1_000,
+    };
     Cluster {
         nodes: members.nodes.iter().map(|(id, member)| (*id, node(&member.zone))).collect(),
         shards: (0..16).map(shard).collect(),
@@ -255,4 +264,36 @@ fn the_planner_comes_to_rest_in_random_clusters() {
         }
         settle(&mut cluster);
     }
+}
+
+/// Three nodes of which the third is this far from the others. The leaders are even.
+fn three_with_distance(far_us: u32) -> Cluster {
+    let mut cluster = cluster("---");
+    settle(&mut cluster);
+    let pairs = [((1, 2), 200), ((1, 3), far_us), ((2, 3), far_us)];
+    cluster.round_trips_us.extend(pairs.map(|((a, b), us)| ((NodeId(a), NodeId(b)), us)));
+    cluster
+}
+
+#[test]
+fn no_move_counts_on_a_node_that_is_down() {
+    let mut cluster = three_with_distance(100_000);
+    assert_eq!(cluster.next_move().map(|step| step.goal), Some(Goal::Latency));
+    let first = cluster.nodes.get_mut(&NodeId(1)).unwrap();
+    (first.may_lead, first.is_down) = (false, true);
+    assert_eq!(cluster.next_move(), None);
+}
+
+#[test]
+fn a_shard_that_suffers_leaves_unless_all_are_slow_or_a_move_was_in_vain() {
+    let moves = |change: fn(&mut Cluster)| {
+        let mut cluster = three_with_distance(200);
+        (cluster.shards[4].confirm_us, cluster.shards[4].is_resting) = (Some(200_000), true);
+        change(&mut cluster);
+        Vec::from_iter(cluster.plan().filter(|it| it.shard == ShardId(4)).map(|it| it.goal))
+    };
+    assert_eq!(moves(|_| {}), [Goal::Relief]);
+    assert_eq!(moves(|it| it.nodes.values_mut().for_each(|node| node.service_us = 60_000)), []);
+    assert_eq!(moves(|it| it.shards[4].was_moved_in_vain = true), []);
+    assert_eq!(moves(|it| it.shards[4].suffered_at = it.shards[4].replicas.clone()), []);
 }

@@ -1,15 +1,21 @@
 //! Gives the planner its inputs, and commits its moves. Only the leader of the cluster shard
 //! proposes; every node can show the plan.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{
+    collections::{BTreeMap, VecDeque},
+    time::Duration,
+};
 
 use swarmmq_admin::{
     overrides::Subject,
     placement::{Goal, Move},
 };
 use swarmmq_catalog::{event::CatalogEvent, replicas::node_of};
-use swarmmq_overlay::Overlay;
-use swarmmq_protocol::{id::NodeId, time::Instant};
+use swarmmq_overlay::{Overlay, membership::fitness::service_us};
+use swarmmq_protocol::{
+    id::{NodeId, ShardId},
+    time::{Instant, WallTime},
+};
 use swarmmq_queues::usage::Usage;
 
 use super::{
@@ -17,7 +23,10 @@ use super::{
     planner::{Cluster, Node, PlannedShard, rests},
 };
 use crate::{
-    context::{Context, loads::MEASURE_PAUSE},
+    context::{
+        Context,
+        loads::{MEASURE_PAUSE, access_delay_us},
+    },
     messages::{purpose::Purpose, request::ShardRequest},
     replica::{entry::Command, set::ShardIndex},
 };
@@ -29,15 +38,55 @@ const CONFIRM_COPY_FACTOR: u32 = 10;
 /// A distance is the shortest round trip in the last one or two of these periods. Longer ones
 /// measure queues, and a full link would look like a distant node (the windowed minimum of BBR).
 const DISTANCE_PERIOD: Duration = Duration::from_secs(120);
+/// Samples that make a longer round trip the distance at once, if they are within a fifth of each
+/// other. Queues and busy processes vary more.
+const STEADY_SAMPLES: usize = 4;
+/// For how long the planner does not give a shard back to a leader under which it has suffered.
+const SUFFERED_TIME: Duration = Duration::from_secs(3_600);
+
+/// The round trip between two nodes, without queues.
+#[derive(Debug)]
+struct Distance {
+    /// The latest first, in microseconds.
+    samples_us: VecDeque<u32>,
+    /// The shortest in the period before and in this one.
+    least_us: [u32; 2],
+}
+
+impl Default for Distance {
+    fn default() -> Self {
+        Self { samples_us: VecDeque::new(), least_us: [u32::MAX; 2] }
+    }
+}
+
+impl Distance {
+    fn add(&mut self, us: u32) {
+        // It counts when two samples agree: a new link is reported before it is measured.
+        if let Some(earlier_us) = self.samples_us.front() {
+            self.least_us[1] = self.least_us[1].min(us.max(*earlier_us));
+        }
+        self.samples_us.truncate(STEADY_SAMPLES - 1);
+        self.samples_us.push_front(us);
+        let (low_us, high_us) =
+            self.samples_us.iter().fold((us, us), |(a, b), it| (a.min(*it), b.max(*it)));
+        if self.samples_us.len() == STEADY_SAMPLES && high_us - low_us <= low_us / 5 {
+            self.least_us = self.least_us.map(|least_us| least_us.max(low_us));
+        }
+    }
+
+    fn us(&self) -> Option<u32> {
+        self.least_us.into_iter().min().filter(|us| *us < u32::MAX)
+    }
+}
 
 /// What the planner remembers between its steps.
 #[derive(Debug, Default)]
 pub(crate) struct Planning {
-    /// Shortest round trips in the period before and in this one, in microseconds.
-    round_trips_us: [BTreeMap<(NodeId, NodeId), u32>; 2],
-    /// The sample before, by reporter and neighbour. A round trip counts when two samples agree: a
-    /// new link is reported before it is measured.
-    sampled_us: BTreeMap<(NodeId, NodeId), u32>,
+    /// Between two nodes, the lower one first.
+    distances: BTreeMap<(NodeId, NodeId), Distance>,
+    service_us: BTreeMap<NodeId, u32>,
+    /// For each shard, the time of the latest move for relief after which it was seen to be well.
+    relieved: BTreeMap<ShardId, WallTime>,
     next_period: Instant,
     next_sample: Instant,
     next_step: Instant,
@@ -58,17 +107,38 @@ impl Planning {
         self.next_sample = now + MEASURE_PAUSE;
         if now >= self.next_period {
             self.next_period = now + DISTANCE_PERIOD;
-            self.round_trips_us[0] = std::mem::take(&mut self.round_trips_us[1]);
+            self.distances.values_mut().for_each(|it| it.least_us = [it.least_us[1], u32::MAX]);
+            self.distances.retain(|_, distance| distance.us().is_some());
         }
-        let members = cx.shards.catalog().members.nodes.keys();
-        let before = std::mem::take(&mut self.sampled_us);
+        let (members, mut sampled_us) = (cx.shards.catalog().members.nodes.keys(), BTreeMap::new());
+        self.service_us.clear();
         for report in members.filter_map(|node| overlay.report(*node)) {
+            self.service_us.insert(report.node, service_us(&report.load));
             for link in report.links.iter().filter(|link| link.is_up) {
-                self.sampled_us.insert((report.node, link.to), link.rtt_us);
-                let Some(earlier_us) = before.get(&(report.node, link.to)) else { continue };
                 let pair = (report.node.min(link.to), report.node.max(link.to));
-                let least = self.round_trips_us[1].entry(pair).or_insert(u32::MAX);
-                *least = link.rtt_us.max(*earlier_us).min(*least);
+                let least_us = sampled_us.entry(pair).or_insert(link.rtt_us);
+                *least_us = link.rtt_us.min(*least_us);
+            }
+        }
+        sampled_us
+            .into_iter()
+            .for_each(|(pair, us)| self.distances.entry(pair).or_default().add(us));
+        self.check_reliefs(cx);
+    }
+
+    /// Notes the shards that confirm at least twice as fast as under the leader that they have
+    /// left.
+    fn check_reliefs(&mut self, cx: &Context) {
+        for shard in cx.shards.data().map(|index| cx.shards[index].id()) {
+            let Some(last) = cx.shards.catalog().members.assignment(shard) else { continue };
+            let Some((left, at)) = last.suffered.iter().max_by_key(|(_, at)| **at) else {
+                continue;
+            };
+            let under = |node| confirm_us(cx, shard, node);
+            if under(last.leader)
+                .is_some_and(|us| under(*left).is_some_and(|old_us| us <= old_us / 2))
+            {
+                self.relieved.insert(shard, *at);
             }
         }
     }
@@ -84,14 +154,15 @@ impl Planning {
         for (id, member) in stores {
             let may_lead = states.get(id).is_some_and(|state| state.can_take_shards());
             let (zone, weight) = (member.zone.clone(), cx.loads.weight(*id));
-            cluster.nodes.insert(*id, Node { zone, weight, may_lead });
+            let is_down = states.get(id).is_none_or(|state| !state.is_up);
+            let own_us = self.service_us.get(id).copied().unwrap_or(0);
+            let service_us = u64::from(own_us) + access_delay_us(cx, *id);
+            cluster.nodes.insert(*id, Node { zone, weight, may_lead, is_down, service_us });
         }
-        for (pair, us) in self.round_trips_us.iter().flatten() {
-            let least = cluster.round_trips_us.entry(*pair).or_insert(*us);
-            *least = (*us).min(*least);
-        }
+        let known = self.distances.iter().filter_map(|(pair, it)| Some((*pair, it.us()?)));
+        cluster.round_trips_us.extend(known);
         let spaces = Vec::from_iter(cx.stores().map(|node| (node, cx.space_of(node))));
-        cx.shards.data().for_each(|index| add_shard(cx, &mut cluster, index, &spaces));
+        cx.shards.data().for_each(|index| self.add_shard(cx, &mut cluster, index, &spaces));
         cluster
     }
 
@@ -128,35 +199,57 @@ impl Planning {
         let since = before.filter(|(known, _)| *known == kind).map_or(now, |(_, since)| since);
         self.wanted = Some((kind, since));
         let time = if step.copies { time * CONFIRM_COPY_FACTOR } else { time };
-        (!rests(step.goal) || now.since(since) >= time).then_some(step)
+        // A shard suffers only by figures that have lasted.
+        (!rests(step.goal) || step.goal == Goal::Relief || now.since(since) >= time).then_some(step)
+    }
+
+    fn add_shard(
+        &self,
+        cx: &Context,
+        cluster: &mut Cluster,
+        index: ShardIndex,
+        spaces: &[(NodeId, Usage)],
+    ) {
+        let (id, members) = (cx.shards[index].id(), &cx.shards.catalog().members);
+        let intended = members.placement(id).voters;
+        let voters = cx.voters(index);
+        cluster.is_copying |=
+            voters.len() != intended.len() || intended.iter().any(|it| !voters.contains(it));
+        let replicas: Vec<NodeId> = intended.into_iter().map(node_of).collect();
+        let Some(preferred) = replicas.first().copied() else { return };
+        let may_lead = cluster.nodes.get(&preferred).is_some_and(|node| node.may_lead);
+        let actual = cx.leaders.of(index).map(|(_, node)| node).filter(|_| !may_lead);
+        let is_resting = members.assignment(id).is_some_and(|last| {
+            rests(last.goal)
+                && last.at.0.abs_diff(cx.now.wall.0) < cx.settings.rest.as_millis() as u64
+        });
+        let (leader, cost) = (actual.unwrap_or(preferred), cx.loads.of(id).cost());
+        let is_pinned = members.assignments.pin(id).is_some();
+        let suffered = members.assignment(id).into_iter().flat_map(|last| &last.suffered);
+        let suffered = suffered.filter(|(_, at)| cx.now.wall.since(**at) < SUFFERED_TIME);
+        let too_small = cx.too_small_for(index, spaces);
+        cluster.shards.push(PlannedShard {
+            id,
+            leader,
+            replicas,
+            too_small,
+            cost,
+            is_pinned,
+            is_resting,
+            confirm_us: confirm_us(cx, id, leader),
+            suffered_at: suffered.clone().map(|(node, _)| *node).collect(),
+            was_moved_in_vain: suffered
+                .map(|(_, at)| at)
+                .max()
+                .is_some_and(|at| self.relieved.get(&id) != Some(at)),
+        });
     }
 }
 
-fn add_shard(cx: &Context, cluster: &mut Cluster, index: ShardIndex, spaces: &[(NodeId, Usage)]) {
-    let (id, members) = (cx.shards[index].id(), &cx.shards.catalog().members);
-    let intended = members.placement(id).voters;
-    let voters = cx.voters(index);
-    cluster.is_copying |=
-        voters.len() != intended.len() || intended.iter().any(|it| !voters.contains(it));
-    let replicas: Vec<NodeId> = intended.into_iter().map(node_of).collect();
-    let Some(preferred) = replicas.first().copied() else { return };
-    let may_lead = cluster.nodes.get(&preferred).is_some_and(|node| node.may_lead);
-    let actual = cx.leaders.of(index).map(|(_, node)| node).filter(|_| !may_lead);
-    let is_resting = members.assignment(id).is_some_and(|last| {
-        rests(last.goal) && last.at.0.abs_diff(cx.now.wall.0) < cx.settings.rest.as_millis() as u64
-    });
-    let (leader, cost) = (actual.unwrap_or(preferred), cx.loads.of(id).cost());
-    let is_pinned = members.assignments.pin(id).is_some();
-    let too_small = cx.too_small_for(index, spaces);
-    cluster.shards.push(PlannedShard {
-        id,
-        leader,
-        replicas,
-        too_small,
-        cost,
-        is_pinned,
-        is_resting,
-    });
+/// The time to confirm that the producers of `shard` have had under `leader` for some seconds.
+fn confirm_us(cx: &Context, shard: ShardId, leader: NodeId) -> Option<u64> {
+    let measured_us = cx.indicators.lasting_confirm_us(cx.now.monotonic, shard, leader)?;
+    Some(measured_us + access_delay_us(cx, leader))
 }
 
 /// Why the planner makes no moves at all, for people.
@@ -173,9 +266,20 @@ pub(crate) fn why_off(cx: &Context) -> Option<&'static str> {
 
 #[cfg(test)]
 mod tests {
-    use swarmmq_protocol::id::ShardId;
-
     use super::*;
+
+    #[test]
+    fn a_steady_rise_of_a_round_trip_is_distance_and_a_varying_one_is_not() {
+        let after = |samples_ms: [u32; 4]| {
+            let mut distance = Distance::default();
+            [1, 1].into_iter().chain(samples_ms).for_each(|ms| distance.add(ms * 1_000));
+            distance.us()
+        };
+        assert_eq!(
+            [after([100, 104, 101, 100]), after([100, 60, 130, 90])],
+            [Some(100_000), Some(1_000)]
+        );
+    }
 
     #[test]
     fn a_move_for_measurements_waits_until_they_have_lasted() {

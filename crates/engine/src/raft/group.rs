@@ -239,6 +239,11 @@ impl RaftGroup {
         self.silence.requested(now);
     }
 
+    /// When this replica has last heard a leader.
+    pub(crate) fn leader_heard_at(&self) -> Option<Instant> {
+        self.silence.leader_heard_at
+    }
+
     /// When this replica gives up on its leader, unless it hears from it before.
     fn stalled_at(&self) -> Option<Instant> {
         let follows = self.consensus.is_voter() && !self.consensus.is_leader();

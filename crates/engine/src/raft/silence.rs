@@ -46,6 +46,8 @@ pub(super) struct Silence {
     heard: Option<(u64, Instant)>,
     /// The same for the leader that was given up last, until it is heard again.
     given_up: Option<(u64, Instant)>,
+    /// For the history. Nothing resets it.
+    pub(super) leader_heard_at: Option<Instant>,
     longest_gap: Duration,
     busy_until: Instant,
 }
@@ -59,7 +61,7 @@ impl Silence {
             self.longest_gap = self.longest_gap.max(gap.unwrap_or_default());
         }
         if is_leader {
-            self.heard = Some((from, now));
+            (self.heard, self.leader_heard_at) = (Some((from, now)), Some(now));
         }
     }
 

@@ -317,6 +317,7 @@ impl Shard {
                 self.id,
                 self.term(),
                 node_of(self.group.replica()),
+                self.group.leader_heard_at().map(|at| now.monotonic.since(at)),
             ));
             work.regrouped = true;
         }

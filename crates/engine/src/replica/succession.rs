@@ -1,5 +1,7 @@
 //! Why the leader of a shard has changed, for the history.
 
+use std::time::Duration;
+
 use swarmmq_admin::history::{Body, LeaderReason, TransferReason};
 use swarmmq_protocol::id::{NodeId, ShardId, Term};
 
@@ -28,14 +30,24 @@ impl Succession {
         }
     }
 
-    pub(super) fn leads(&mut self, shard: ShardId, term: Term, me: NodeId) -> Body {
+    /// * `silence`: time since the previous leader was heard.
+    pub(super) fn leads(
+        &mut self,
+        shard: ShardId,
+        term: Term,
+        me: NodeId,
+        silence: Option<Duration>,
+    ) -> Body {
         let previous = self.previous.replace((term, me, LeaderReason::Again));
         let peer = previous.map(|(_, node, _)| node).filter(|node| *node != me);
+        let reason = previous.map_or(LeaderReason::Start, |(.., reason)| reason);
+        let silence = silence.filter(|_| reason == LeaderReason::Timeout);
         Body::Leader {
             shard,
             term,
             peer,
-            reason: previous.map_or(LeaderReason::Start, |(.., reason)| reason),
+            reason,
+            silent_ms: silence.map(|it| it.as_millis() as u64),
         }
     }
 

@@ -31,7 +31,7 @@ use super::{
     Ticket, deletions,
     delivery::{Delivery, LeaseTrace},
 };
-use crate::{latency::Latency, time::Now};
+use crate::{figures::Counts, latency::Latency, time::Now};
 
 /// Runs of accepted messages that are remembered: 768 KiB.
 const ARRIVALS_MAX: usize = 1 << 15;
@@ -100,6 +100,8 @@ pub(crate) struct Tracer {
     pub(crate) deliver: Latency,
     /// From a delivery to its committed settlement.
     pub(crate) settle: Latency,
+    /// For the table of what users feel, since the last report.
+    pub(crate) counts: Counts,
 }
 
 impl Tracer {
@@ -114,6 +116,7 @@ impl Tracer {
             deleted: 0,
             deliver: Latency::default(),
             settle: Latency::default(),
+            counts: Counts::default(),
             failures: BTreeMap::new(),
             events: Vec::new(),
         }
@@ -272,6 +275,12 @@ impl Tracer {
             return self.of_group(now, name, of, (step, slow));
         }
         let is_last = matches!(end, End::Returned { is_last: true, .. });
+        if matches!(end, End::Returned { cause: Cause::Expired | Cause::Overdue { .. }, .. }) {
+            self.counts.count(name.0, |it| {
+                it.expired += of.0.count;
+                it.dead_letters += of.0.count * u64::from(is_last);
+            });
+        }
         let failures = Failures {
             refused: (step == TraceStep::Refused).into(),
             expired: (step == TraceStep::Expired).into(),

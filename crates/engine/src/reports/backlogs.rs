@@ -6,7 +6,7 @@ use std::{collections::BTreeMap, time::Duration};
 
 use swarmmq_admin::{
     group::{Backlog, size},
-    status::{Problem, Severity},
+    status::{Problem, ProblemKind},
 };
 use swarmmq_protocol::{
     id::{Address, NodeId},
@@ -113,10 +113,10 @@ impl Reports {
             }
         }
         let problem = |backlog: Backlog| Problem {
-            severity: if backlog.bytes >= backlog.bytes_max {
-                Severity::Critical
+            kind: if backlog.bytes >= backlog.bytes_max {
+                ProblemKind::BacklogFull
             } else {
-                Severity::Warning
+                ProblemKind::BacklogFilling
             },
             node: None,
             what: backlog.what(),

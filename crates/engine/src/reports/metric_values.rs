@@ -8,10 +8,9 @@ use std::{
     time::Duration,
 };
 
-use swarmmq_admin::status::{NodeState, NodeStatus, Severity};
-use swarmmq_catalog::replicas::node_of;
+use swarmmq_admin::status::{NodeState, NodeStatus, Severity, ShardStatus};
 use swarmmq_protocol::{
-    id::{Address, GroupName, ShardId},
+    id::{Address, GroupName, NodeId, ShardId},
     time::WallTime,
 };
 use swarmmq_queues::message::Message;
@@ -20,7 +19,7 @@ use super::{
     node_view::NodeView,
     problems::{clock_problems, expects_redundancy},
     readiness::unready,
-    status::{heard_leader, is_heard, status},
+    status::{heard_leader, status},
 };
 use crate::{
     latency::Latency,
@@ -66,7 +65,8 @@ fn latency_metrics(this: &NodeView<'_>) -> Vec<Metric> {
             Metric::histograms(each, "address", latency.by_address),
         ]
     };
-    let at_clients = this.trials.client_latency_us(99).map(|us| us as f64 / 1e6);
+    let at_clients =
+        this.context.indicators.client_p99_us(this.context.now.monotonic).map(|us| us as f64 / 1e6);
     let at_clients = Metric::known("swarmmq_client_confirm_p99_seconds", at_clients);
     let lag = Metric::histogram(
         "swarmmq_loop_lag_seconds",
@@ -224,7 +224,7 @@ pub fn report(this: &NodeView<'_>) -> Report {
     let mut problems: Vec<_> =
         problems.into_iter().map(|what| (Severity::Critical, what)).collect();
     problems
-        .extend(clock_problems(this).into_iter().map(|problem| (problem.severity, problem.what)));
+        .extend(clock_problems(this).into_iter().map(|problem| (problem.severity(), problem.what)));
     if this.peers.overlay().fitness().stays_slow(this.context.config.node) {
         problems.push((
             Severity::Degraded,
@@ -234,7 +234,7 @@ pub fn report(this: &NodeView<'_>) -> Report {
     let own =
         [this.clients.connection_problem(this.context), this.history.problem(this.context.me())];
     let own = this.reports.host.iter().chain(own.iter().flatten());
-    problems.extend(own.map(|problem| (problem.severity, format!("this node {}", problem.what))));
+    problems.extend(own.map(|problem| (problem.severity(), format!("this node {}", problem.what))));
     let unready = unready(this);
     Report {
         ready: unready.is_none(),
@@ -312,14 +312,20 @@ fn other_counters(this: &NodeView<'_>) -> Vec<Metric> {
 fn cluster_metrics(this: &NodeView<'_>) -> Vec<Metric> {
     let (cx, report) = (this.context, status(this));
     let is_down = |node: &NodeStatus| matches!(node.state, NodeState::Dead | NodeState::Suspect);
-    let is_exposed = |shard: &&Shard| {
-        let (voters, in_sync) = (&shard.membership().voters, shard.in_sync());
-        let is_there = |voter: &&u64| in_sync.contains(voter) && is_heard(this, node_of(**voter));
-        voters.iter().filter(is_there).count().saturating_sub(1) * 2 <= voters.len()
+    let is_exposed = |shard: &&ShardStatus| {
+        let first = shard.in_sync.first().copied().map(NodeId);
+        expects_redundancy(&cx.shards.catalog().members) && !shard.survives(first.as_slice())
     };
-    let is_expected = expects_redundancy(&cx.shards.catalog().members);
-    let exposed = cx.shards.iter().filter(|it| is_expected && it.is_serving()).filter(is_exposed);
+    let exposed = report.all_shards().filter(is_exposed);
+    let mut problems = Metric::new("swarmmq_problem");
+    let causes = report.problems.iter().map(|problem| (problem.kind, problem.node));
+    problems.samples.extend(BTreeSet::from_iter(causes).into_iter().map(|(kind, node)| {
+        let named = [("kind", kind.name()), ("severity", kind.severity().name())];
+        let node = node.map(|node| ("node", node.0.to_string()));
+        (named.map(|(label, it)| (label, it.to_owned())).into_iter().chain(node).collect(), 1.0)
+    }));
     vec![
+        problems,
         Metric::of("swarmmq_status", report.state() as u64),
         Metric::of("swarmmq_quorum", cx.availability.serves(ShardId::CLUSTER).into()),
         Metric::of("swarmmq_shards_without_redundancy", exposed.count() as u64),

@@ -6,7 +6,7 @@ use super::Reports;
 use crate::{
     clients::Clients, clocks::Clocks, context::Context, forwarding::Forwarding, history::History,
     leader::Leader, overrides::Overrides, peers::Peers, placement::Placement, replica::Shard,
-    storage::Storage, trials::Trials,
+    storage::Storage,
 };
 
 /// What reports are computed from. It changes nothing.
@@ -23,7 +23,6 @@ pub(crate) struct NodeView<'a> {
     pub(crate) reports: &'a Reports,
     pub(crate) history: &'a History,
     pub(crate) overrides: &'a Overrides,
-    pub(crate) trials: &'a Trials,
 }
 
 impl<'a> NodeView<'a> {

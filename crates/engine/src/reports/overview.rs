@@ -13,7 +13,7 @@ use swarmmq_admin::{
         Overview, PeerOverview, Rates,
     },
     route::Route,
-    status::{NodeState, NodeStatus, Problem, Severity},
+    status::{NodeState, NodeStatus, Problem, ProblemKind},
 };
 use swarmmq_protocol::{
     id::{Address, GroupName, NodeId},
@@ -344,8 +344,8 @@ fn addresses(cx: &Context, parts: &[&OverviewPart], search: &str) -> Vec<Address
     rows.into_iter().filter_map(complete).take(ADDRESSES_MAX).collect()
 }
 
-fn warning(what: String, meaning: String, action: String) -> Problem {
-    Problem { severity: Severity::Warning, node: None, what, meaning, action }
+fn warning(kind: ProblemKind, what: String, meaning: String, action: String) -> Problem {
+    Problem { kind, node: None, what, meaning, action }
 }
 
 /// Links between running nodes that do not work well. `status` does not list them, because routes
@@ -389,6 +389,7 @@ fn link_findings(nodes: &[NodeOverview]) -> Vec<Problem> {
                 from.0, to.peer.0
             );
             warning(
+                ProblemKind::Link,
                 format!("the link between nodes {a} and {b} {state}"),
                 format!("packets take the path {}", path_text(&to.path)),
                 action,
@@ -414,11 +415,13 @@ fn group_findings(cx: &Context, addresses: &[AddressOverview]) -> Vec<Problem> {
         );
         match group.consumers {
             _ if is_paused(cx, address, name) => warning(
+                ProblemKind::GroupBehind,
                 format!("group {name} of {address} is paused"),
                 waiting,
                 format!("when its work may go on: `swarmmq group resume {address} {name}`"),
             ),
             0 => warning(
+                ProblemKind::GroupBehind,
                 format!("group {name} of {address} is stuck: it has no consumer"),
                 waiting,
                 format!(
@@ -426,6 +429,7 @@ fn group_findings(cx: &Context, addresses: &[AddressOverview]) -> Vec<Problem> {
                 ),
             ),
             _ => warning(
+                ProblemKind::GroupBehind,
                 format!("group {name} of {address} is behind: its consumers are slow or stuck"),
                 format!("{waiting}; {} delivered and not settled", group.held),
                 format!("see who holds what: `swarmmq group info {address} {name}`"),

@@ -4,10 +4,10 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use swarmmq_admin::{
     placement::{AddressProposal, Load, Misfit, NodePlacement, PlacementReport, ShardPlacement},
-    status::{Problem, Severity},
+    status::{Problem, ProblemKind, StatusReport},
 };
 use swarmmq_catalog::{
-    members::{Member, Members, REPLICAS},
+    members::{Member, REPLICAS},
     replicas::node_of,
 };
 use swarmmq_protocol::id::{Address, NodeId, ShardId, Zone};
@@ -75,6 +75,8 @@ pub(crate) fn report(this: &NodeView<'_>, states: &NodeStates, plans: bool) -> P
         let is_leaderless = heard_leader(this, cx.shards.cluster()).is_none();
         is_leaderless.then_some("this node knows no leader of the cluster shard, which plans")
     });
+    let unhelped = cluster.shards.iter().filter(|it| it.was_moved_in_vain && cluster.suffers(it));
+    let unhelped = Vec::from_iter(unhelped.map(|shard| shard.id.0.to_string()));
     let held_back = match off {
         Some(why) => why.to_owned(),
         None if !unfit.is_empty() => {
@@ -82,6 +84,9 @@ pub(crate) fn report(this: &NodeView<'_>, states: &NodeStates, plans: bool) -> P
                 "copies and even counts wait until {} may lead: a node must have been reachable and fast for 10 s, and must not be draining",
                 name_nodes(&unfit)
             )
+        }
+        None if !unhelped.is_empty() => {
+            format!("shards {} are slow, and another leader has not helped", unhelped.join(", "))
         }
         None if cluster.is_copying => "further copies wait for the replicas that move".to_owned(),
         None => String::new(),
@@ -130,20 +135,20 @@ fn fits(cx: &Context, address: &Address, (from, to): (ShardId, ShardId)) -> bool
 }
 
 /// Where zones and settings ask for more than the nodes allow.
-pub(super) fn problems(this: &NodeView<'_>) -> Vec<Problem> {
+pub(super) fn problems(this: &NodeView<'_>, report: &StatusReport) -> Vec<Problem> {
     let cx = this.context;
     let catalog = cx.shards.catalog();
     let members = &catalog.members;
     let stores = || members.nodes.iter().filter(|(_, it)| it.is_store() && !it.draining);
     let zones = members.zones();
     let warning = |what: String, meaning: &str, action: String| Problem {
-        severity: Severity::Warning,
+        kind: ProblemKind::NodesLacking,
         node: None,
         what,
         meaning: meaning.to_owned(),
         action,
     };
-    let mut all = Vec::from_iter(critical_zones(this, members, &zones));
+    let mut all = Vec::from_iter(critical_zones(this, report, &zones));
     let unlabelled: Vec<NodeId> =
         stores().filter(|(_, it)| it.zone.is_none()).map(|(id, _)| *id).collect();
     if !zones.is_empty() && !unlabelled.is_empty() {
@@ -177,22 +182,17 @@ pub(super) fn problems(this: &NodeView<'_>) -> Vec<Problem> {
 /// the shards that depend on a zone because replicas elsewhere do not run.
 fn critical_zones(
     this: &NodeView<'_>,
-    members: &Members,
+    report: &StatusReport,
     zones: &BTreeSet<&Zone>,
 ) -> Option<Problem> {
-    let cx = this.context;
-    let mut stopped: BTreeMap<&Zone, Vec<String>> = BTreeMap::new();
+    let (members, of_zones) = (&this.context.shards.catalog().members, report.zones());
+    let mut stopped: BTreeMap<&str, Vec<String>> = BTreeMap::new();
     let (mut is_uneven, mut is_intended) = (false, false);
-    for index in cx.shards.indices().filter(|_| zones.len() >= 2) {
-        let (id, voters) = (cx.shards[index].id(), nodes_of(cx.voters(index)));
-        let running = voters.iter().filter(|node| is_heard(this, **node));
-        let running: Vec<&Member> = running.filter_map(|node| members.nodes.get(node)).collect();
+    for shard in report.all_shards().filter(|_| zones.len() >= 2) {
+        let (id, voters) = (shard.id, Vec::from_iter(shard.replicas.iter().copied().map(NodeId)));
         let name = if id == ShardId::CLUSTER { "cluster".to_owned() } else { id.0.to_string() };
-        for zone in zones.iter().filter(|_| running.len() * 2 > voters.len()) {
-            let others = running.iter().filter(|member| member.zone.as_ref() != Some(zone));
-            if others.count() * 2 <= voters.len() {
-                stopped.entry(zone).or_default().push(name.clone());
-            }
+        for (zone, _) in of_zones.iter().filter(|it| shard.survives(&[]) && !shard.survives(it.1)) {
+            stopped.entry(zone).or_default().push(name.clone());
         }
         if members.critical_zone(&voters).is_some() {
             let intended = nodes_of(&members.placement(id).voters);
@@ -224,9 +224,9 @@ fn critical_zones(
         many => format!("without zone {zone}: {many} shards"),
     });
     Some(Problem {
-        severity: if is_intended { Severity::Warning } else { Severity::Degraded },
+        kind: if is_intended { ProblemKind::ZoneCritical } else { ProblemKind::ZoneUneven },
         node: None,
-        what: Problem::CRITICAL_ZONE.to_owned(),
+        what: "the loss of one zone would stop shards".to_owned(),
         meaning: each.collect::<Vec<_>>().join("; "),
         action: action.to_owned(),
     })

@@ -11,7 +11,7 @@ use std::{
 
 use swarmmq_admin::{
     overrides::Subject,
-    status::{NodeState, NodeStatus, Problem, Severity, ShardStatus},
+    status::{NodeState, NodeStatus, Problem, ProblemKind, Severity, ShardStatus, StatusReport},
 };
 use swarmmq_catalog::members::{Member, Members, REPLICAS};
 use swarmmq_protocol::{
@@ -37,6 +37,9 @@ const CHECK_PAUSE: Duration = Duration::from_secs(1);
 pub(crate) const SENT_MAX: usize = 64;
 /// Largest number of shards that a problem lists by number.
 const LISTED_MAX: usize = 8;
+
+/// A time to confirm that is a problem if it lasts.
+const SLOW_PUBLISH_US: u64 = 1_000_000;
 
 const PAUSED: &str = "no replica moves while placement is paused (`swarmmq placement plan`)";
 
@@ -78,7 +81,7 @@ impl Reports {
     /// Sends the problems of this node to the others when they have changed.
     pub(crate) fn announce_problems(&mut self, cx: &mut Context, mut own: Vec<Problem>) {
         cx.timers.set(Timer::Problems, cx.now.monotonic + CHECK_PAUSE);
-        own.sort_by_key(|problem| problem.severity);
+        own.sort_by_key(Problem::severity);
         own.truncate(SENT_MAX);
         if own != self.problems.sent {
             self.problems.sent.clone_from(&own);
@@ -97,15 +100,14 @@ impl Reports {
 /// All problems of the cluster, the worst first.
 pub(crate) fn problems(
     this: &NodeView<'_>,
-    nodes: &[NodeStatus],
-    shards: &[ShardStatus],
+    report: &StatusReport,
     troubles: Vec<ShardTrouble>,
 ) -> Vec<Problem> {
     // Whatever else a fenced node sees follows from that, and its advice would be wrong.
     if let Some(fenced) = this.context.generations.problem(this.context.me()) {
         return in_order(vec![fenced]);
     }
-    let mut all = own_problems(this);
+    let (StatusReport { nodes, shards, .. }, mut all) = (report, own_problems(this));
     for node in nodes.iter().filter(|node| node.id != this.context.config.node) {
         let Some((at, problems)) = this.reports.problems.received.get(&node.id) else { continue };
         let age = this.context.now.monotonic.since(*at).as_secs();
@@ -163,7 +165,7 @@ pub(crate) fn problems(
         ),
     };
     all.extend(absent_nodes(&absent, shards, &explained, &outlook, action));
-    all.extend(super::placement::problems(this));
+    all.extend(super::placement::problems(this, report));
     all.extend(one_copy(members).filter(|_| !bugs.has(Bug::HealthyWithOneCopy)));
     let leaving = nodes.iter().filter(|node| node.state == NodeState::Draining);
     all.extend(leaving.map(|node| draining(this.context, node.id)));
@@ -173,7 +175,48 @@ pub(crate) fn problems(
         trouble.kind != ShardTroubleKind::Behind || !trouble.missing.iter().all(has_stopped)
     });
     all.extend(in_words(others));
+    add_margin(&mut all, report, members);
     in_order(all)
+}
+
+/// Says which further loss would stop shards: with the problems that have used up the margin, or
+/// else as one of its own. So a cluster without a problem survives the loss of any node.
+fn add_margin(all: &mut Vec<Problem>, report: &StatusReport, members: &Members) {
+    use ProblemKind::*;
+    let needed = report.needed_nodes();
+    if needed.is_empty() || !expects_redundancy(members) {
+        return;
+    }
+    let which = if needed.len() > 1 { "any of " } else { "" };
+    let margin = format!("one more loss would stop shards: {which}{}", name_nodes(&needed));
+    let is_cause = |it: &&mut Problem| {
+        matches!(it.kind, NodeUnreachable | NodeLost | ReplicaBehind | ReplicaMissing)
+    };
+    all.iter_mut().filter(is_cause).for_each(|it| it.meaning += &format!("; {margin}"));
+    if all.iter().all(|it| it.severity() == Severity::Warning) {
+        all.push(Problem {
+            kind: NoRedundancy,
+            node: None,
+            what: "shards have no replica to spare".to_owned(),
+            meaning: margin,
+            action: "wait while replicas move; `swarmmq placement ls` shows them".to_owned(),
+        });
+    }
+}
+
+/// The shards led here whose publishes have taken long for some seconds.
+fn slow_publishes(cx: &Context) -> impl Iterator<Item = Problem> {
+    let led = cx.shards.data().map(|index| &cx.shards[index]).filter(|shard| shard.is_serving());
+    led.filter_map(|shard| {
+        let time_us = cx.indicators.lasting_confirm_us(cx.now.monotonic, shard.id(), cx.me())?;
+        (time_us >= SLOW_PUBLISH_US).then(|| Problem {
+            kind: ProblemKind::PublishesSlow,
+            node: Some(cx.me()),
+            what: format!("confirms publishes to {} late", shard_name(shard.id())),
+            meaning: format!("a tenth of them take more than {} s", time_us / 1_000_000),
+            action: "`swarmmq placement plan` shows whether the shard moves; otherwise check disk, processor and network of its nodes".to_owned(),
+        })
+    })
 }
 
 /// What becomes of missing replicas, as the end of a sentence.
@@ -219,7 +262,7 @@ fn in_order(mut all: Vec<Problem>) -> Vec<Problem> {
         }
         is_new
     });
-    all.sort_by_key(|problem| problem.severity);
+    all.sort_by_key(Problem::severity);
     for problem in &mut all {
         if let Some(node) = problem.node {
             problem.what = format!("node {} {}", node.0, problem.what);
@@ -238,7 +281,7 @@ pub(crate) fn clock_problems(this: &NodeView<'_>) -> Vec<Problem> {
             let side = if error_ms > 0 { "ahead of" } else { "behind" };
             let apart = clocks::in_words(error_ms.unsigned_abs());
             Problem {
-                severity: Severity::Degraded,
+                kind: ProblemKind::WrongClock,
                 node: None,
                 what: format!("the clock of node {} is {apart} {side} the others", node.0),
                 meaning: "the cluster uses the time of the other clocks; leadership moves to other replicas"
@@ -250,7 +293,7 @@ pub(crate) fn clock_problems(this: &NodeView<'_>) -> Vec<Problem> {
     if let Some((behind, ahead, apart_ms)) = this.clocks.dispute() {
         let apart = clocks::in_words(apart_ms);
         problems.push(Problem {
-            severity: Severity::Degraded,
+            kind: ProblemKind::WrongClock,
             node: None,
             what: format!("the clock of node {} is {apart} ahead of that of node {}", ahead.0, behind.0),
             meaning:
@@ -270,10 +313,10 @@ fn time_in_doubt(this: &NodeView<'_>) -> Option<Problem> {
     let grace = this.context.settings.clock_grace;
     let left = clocks::in_words(grace.saturating_sub(pending.age).as_millis() as u64);
     let apart = clocks::in_words(pending.ahead_ms.unsigned_abs());
-    let (severity, what, meaning) = if time.jump().is_some() {
+    let (kind, what, meaning) = if time.jump().is_some() {
         let side = if pending.ahead_ms > 0 { "ahead" } else { "back" };
         (
-            Severity::Degraded,
+            ProblemKind::ClockJump,
             format!("the clocks have jumped {side} by {apart}"),
             format!(
                 "the cluster keeps its own time, so the jump deletes nothing and makes nothing due; it counts if it lasts another {left}"
@@ -281,7 +324,7 @@ fn time_in_doubt(this: &NodeView<'_>) -> Option<Problem> {
         )
     } else {
         (
-            Severity::Warning,
+            ProblemKind::Downtime,
             format!("by the clocks, {apart} passed without a write before a recent start"),
             format!(
                 "what became due is delivered; in case the clocks are wrong, deletions by age wait another {left}"
@@ -289,7 +332,7 @@ fn time_in_doubt(this: &NodeView<'_>) -> Option<Problem> {
         )
     };
     let action = "check `date` on the nodes: if it is wrong, correct it; if it is right, wait or run `swarmmq clock accept`".to_owned();
-    Some(Problem { severity, node: None, what, meaning, action })
+    Some(Problem { kind, node: None, what, meaning, action })
 }
 
 /// Whether the disk is full or nearly full.
@@ -299,13 +342,13 @@ fn disk_problem(this: &NodeView<'_>) -> Option<Problem> {
         .storage
         .free_bytes()
         .filter(|free| *free < reserve.saturating_mul(FILLING_RESERVES))?;
-    let (severity, what, then) = if this.storage.is_below_reserve() {
+    let (kind, what, then) = if this.storage.is_below_reserve() {
         let then =
             "shards refuse publishes if most of their replicas lack space; consuming continues";
-        (Severity::Critical, "has too little free disk space", then)
+        (ProblemKind::DiskFull, "has too little free disk space", then)
     } else {
         let then = "shards refuse publishes when most of their replicas are below the reserve";
-        (Severity::Warning, "has a disk that is nearly full", then)
+        (ProblemKind::DiskFilling, "has a disk that is nearly full", then)
     };
     let (free_mib, reserve_mib) = (free >> 20, reserve >> 20);
     let others = this.context.shards.catalog().members.nodes.len() > 1;
@@ -317,7 +360,7 @@ fn disk_problem(this: &NodeView<'_>) -> Option<Problem> {
         false => "free space on that disk".to_owned(),
     };
     Some(Problem {
-        severity,
+        kind,
         node: Some(this.context.config.node),
         what: what.to_owned(),
         meaning: format!("{free_mib} MiB are free, the reserve is {reserve_mib} MiB: {then}"),
@@ -338,7 +381,7 @@ pub(crate) fn own_problems(this: &NodeView<'_>) -> Vec<Problem> {
     let mut problems = this.reports.host.clone();
     problems.extend(this.reports.faults.iter().map(|what| {
         Problem {
-            severity: Severity::Critical,
+            kind: ProblemKind::LogStopped,
             node: me,
             what: format!("reports a fault: {what}"),
             meaning:
@@ -359,6 +402,7 @@ pub(crate) fn own_problems(this: &NodeView<'_>) -> Vec<Problem> {
     problems.extend(not_joined(this));
     problems.extend(this.history.problem(this.context.me()));
     problems.extend(this.clients.connection_problem(this.context));
+    problems.extend(slow_publishes(this.context));
     problems.extend(lacking(this));
     problems.extend(damaged_segments(this));
     problems.extend(suspect_segments(this));
@@ -386,7 +430,7 @@ fn not_joined(this: &NodeView<'_>) -> Option<Problem> {
     let names = name_nodes(&missing);
     let verb = if missing.len() == 1 { "has" } else { "have" };
     Some(Problem {
-        severity: Severity::Degraded,
+        kind: ProblemKind::NodeNotJoined,
         node: None,
         what: format!("{names} {verb} not joined yet"),
         meaning:
@@ -403,10 +447,10 @@ fn rebuilding(cx: &Context, node: NodeId, has_spare: bool) -> Problem {
     let (left, all) = left_to_rebuild(cx, node);
     if !has_spare {
         return Problem {
-            severity: Severity::Degraded,
+            kind: ProblemKind::NodeLost,
             node: Some(node),
             what: "is lost, and there is no other node for its replicas".to_owned(),
-            meaning: format!("{all} shards lack a replica; losing another node may stop them"),
+            meaning: format!("{all} shards lack a replica"),
             action: format!("start node {} or repair its network, or add a node", node.0),
         };
     }
@@ -414,11 +458,14 @@ fn rebuilding(cx: &Context, node: NodeId, has_spare: bool) -> Problem {
     let (what, meaning) = match left {
         _ if is_paused(cx) => ("is lost".to_owned(), PAUSED),
         _ if is_drained(cx, node) => ("is lost".to_owned(), "it is drained, so no replica returns"),
-        0 => (format!("is lost; its {all} replicas were rebuilt on other nodes"), returns),
+        0 => (
+            format!("is lost; its {all} replicas of data shards were rebuilt on other nodes"),
+            returns,
+        ),
         _ => (format!("is lost: rebuilding {left} of {all} replicas on other nodes"), returns),
     };
     Problem {
-        severity: Severity::Degraded,
+        kind: ProblemKind::NodeLost,
         node: Some(node),
         what,
         meaning: meaning.to_owned(),
@@ -431,7 +478,7 @@ fn rebuilding(cx: &Context, node: NodeId, has_spare: bool) -> Problem {
 
 fn full_uplink(node: NodeId) -> Problem {
     Problem {
-        severity: Severity::Degraded,
+        kind: ProblemKind::UplinkFull,
         node: Some(node),
         what: "sends more than its network carries, or than the other nodes read".to_owned(),
         meaning: "all its links have a queue, so detours do not help; its shards are slow, and can lose their leader".to_owned(),
@@ -451,7 +498,7 @@ pub(crate) fn lacking(this: &NodeView<'_>) -> Option<Problem> {
         }
     };
     (!damage.is_empty()).then(|| Problem {
-        severity: Severity::Degraded,
+        kind: ProblemKind::Damage,
         node: Some(this.context.me()),
         what: format!("had damage on its disk: {}", lacks.collect::<Vec<_>>().join("; ")),
         meaning: meaning.to_owned(),
@@ -481,7 +528,7 @@ fn damaged_segments(this: &NodeView<'_>) -> Option<Problem> {
         ),
     };
     Some(Problem {
-        severity: Severity::Degraded,
+        kind: ProblemKind::Damage,
         node: Some(this.context.me()),
         what: format!("has damaged log segments: {}", Vec::from_iter(named.chain(more)).join("; ")),
         meaning: meaning.to_owned(),
@@ -497,7 +544,7 @@ fn suspect_segments(this: &NodeView<'_>) -> Option<Problem> {
         count => format!(" and {count} more"),
     };
     Some(Problem {
-        severity: Severity::Degraded,
+        kind: ProblemKind::Damage,
         node: Some(this.context.me()),
         what: format!("has met damage in its log: {:08x}.seg{more}", suspects.first()?),
         meaning:
@@ -511,7 +558,7 @@ fn suspect_segments(this: &NodeView<'_>) -> Option<Problem> {
 /// A node that is slow according to other nodes or to itself.
 fn slow(node: NodeId) -> Problem {
     Problem {
-        severity: Severity::Degraded,
+        kind: ProblemKind::NodeSlow,
         node: Some(node),
         what: "is slow".to_owned(),
         meaning: "leadership moves to other replicas; its own replicas lag behind".to_owned(),
@@ -562,7 +609,10 @@ fn absent_nodes(
         });
     }
     Some(Problem {
-        severity: if headless.is_some() { Severity::Critical } else { Severity::Degraded },
+        kind: match headless {
+            Some(_) => ProblemKind::MajorityUnreachable,
+            None => ProblemKind::NodeUnreachable,
+        },
         node,
         what,
         meaning: follows.join("; "),
@@ -604,9 +654,9 @@ pub(super) fn expects_redundancy(members: &Members) -> bool {
 fn one_copy(members: &Members) -> Option<Problem> {
     let stores = members.nodes.values().filter(|it| it.is_store() && !it.draining).count();
     (stores < usize::from(REPLICAS) && expects_redundancy(members)).then(|| Problem {
-        severity: Severity::Degraded,
+        kind: ProblemKind::OneCopy,
         node: None,
-        what: Problem::ONE_COPY.to_owned(),
+        what: "only one copy of each message is left".to_owned(),
         meaning: format!(
             "three replicas need three nodes, and the cluster is down to {stores}; losing a disk loses its messages"
         ),
@@ -632,7 +682,7 @@ fn draining(cx: &Context, node: NodeId) -> Problem {
         )
     };
     Problem {
-        severity: Severity::Warning,
+        kind: ProblemKind::Draining,
         node: Some(node),
         what: what.to_owned(),
         meaning: meaning.to_owned(),
@@ -642,10 +692,10 @@ fn draining(cx: &Context, node: NodeId) -> Problem {
 
 /// One line for each kind of shard problem.
 fn in_words(troubles: Vec<ShardTrouble>) -> Vec<Problem> {
-    let line = |of, severity, what: &str, meaning: &str, action: &str| {
-        let shards = shards(&troubles, |kind| kind == of)?;
+    let line = |of, kind, what: &str, meaning: &str, action: &str| {
+        let shards = shards(&troubles, |it| it == of)?;
         Some(Problem {
-            severity,
+            kind,
             node: None,
             what: format!("{shards} {what}"),
             meaning: meaning.to_owned(),
@@ -655,23 +705,23 @@ fn in_words(troubles: Vec<ShardTrouble>) -> Vec<Problem> {
     let lines = [
         line(
             ShardTroubleKind::NoLeader,
-            Severity::Critical,
+            ProblemKind::NoLeader,
             "without a leader",
             "an election takes a second or two; requests wait for it, then fail",
             "run `swarmmq status` again; if the problem remains, start the nodes that hold the shards, or run `swarmmq recover --dry-run` if their disks are lost",
         ),
         line(
             ShardTroubleKind::Behind,
-            Severity::Degraded,
+            ProblemKind::ReplicaBehind,
             "with a replica that is not in sync",
-            "publishing and consuming continue, but losing another replica may stop them",
+            "publishing and consuming continue",
             "wait: the replica catches up automatically; `swarmmq status` shows which one",
         ),
         line(
             ShardTroubleKind::TooFew,
-            Severity::Degraded,
+            ProblemKind::ReplicaMissing,
             "with fewer replicas than there should be",
-            "publishing and consuming continue, but losing another replica may stop them",
+            "publishing and consuming continue",
             "start the missing nodes, or wait while new replicas are created; `swarmmq placement ls` shows the shards, and whether placement is paused",
         ),
     ];

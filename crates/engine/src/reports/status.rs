@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use swarmmq_admin::{
     route::NodeRoutes,
-    status::{NodeState, NodeStatus, ShardStatus, StatusReport},
+    status::{NodeState, NodeStatus, Problem, ShardStatus, StatusReport},
 };
 use swarmmq_catalog::replicas::node_of;
 use swarmmq_codec::Field;
@@ -12,8 +12,12 @@ use swarmmq_protocol::id::{NodeId, Term};
 use super::{
     node_view::NodeView,
     problems::{ShardTrouble, ShardTroubleKind, problems},
+    readiness::unready,
 };
-use crate::{messages::peer::Wanted, replica::set::ShardIndex};
+use crate::{
+    messages::peer::{Standing, Wanted},
+    replica::set::ShardIndex,
+};
 
 /// The cluster as this node sees it: committed members, which of them are reachable, and the
 /// reports of leaders.
@@ -47,27 +51,25 @@ pub(crate) fn status(this: &NodeView<'_>) -> StatusReport {
                 state,
                 roles: member.roles,
                 version: version.cloned().unwrap_or_default(),
+                zone: member.zone.as_ref().map(ToString::to_string),
             }
         })
         .collect();
     if nodes.is_empty() {
         let (state, roles, version) =
             (NodeState::Alive, this.context.config.roles, this.context.config.version.clone());
-        nodes.push(NodeStatus { id: me, state, roles, version });
+        nodes.push(NodeStatus { id: me, state, roles, version, zone: None });
     }
-    let (mut shards, mut troubles) = (Vec::new(), Vec::new());
-    for index in this.context.shards.indices() {
-        let (status, trouble) = shard_status(this, index);
-        troubles.extend(trouble);
-        if index != this.context.shards.cluster() {
-            shards.push(status);
-        }
-    }
-    let mut problems = problems(this, &nodes, &shards, troubles);
+    let rows = this.context.shards.indices().map(|index| shard_status(this, index));
+    let (mut shards, troubles): (Vec<_>, Vec<_>) = rows.unzip();
+    let cluster_shard = shards.pop().expect("the cluster shard is the last one");
+    let cluster = this.context.config.cluster;
+    let report = StatusReport { cluster, nodes, shards, cluster_shard, problems: Vec::new() };
+    let mut problems = problems(this, &report, troubles.into_iter().flatten().collect());
     problems.extend(this.reports.backlog_problems(this.context));
     problems.extend(this.overrides.problems(this.context));
-    problems.sort_by_key(|problem| problem.severity);
-    StatusReport { cluster: this.context.config.cluster, nodes, shards, problems }
+    problems.sort_by_key(Problem::severity);
+    StatusReport { problems, ..report }
 }
 
 /// Response of this node to a survey.
@@ -83,6 +85,11 @@ pub(crate) fn survey(this: &NodeView<'_>, wanted: &Wanted) -> Bytes {
             this.clients.consumers_of(cx, address, group).to_bytes()
         }
         Wanted::Confirmations(version) => this.clients.key_confirmations(cx, *version).to_bytes(),
+        Wanted::Standing => {
+            let led = cx.shards.indices().filter(|index| cx.shards[*index].is_serving());
+            let led = led.map(|index| shard_status(this, index).0).collect();
+            Standing { boot: cx.config.boot, is_ready: unready(this).is_none(), led }.to_bytes()
+        }
         Wanted::UnusedKeys => crate::views::keys::unused(cx).to_bytes(),
     }
 }
@@ -112,23 +119,25 @@ fn shard_status(this: &NodeView<'_>, index: ShardIndex) -> (ShardStatus, Option<
     let names = |replicas: &[u64]| -> Vec<u16> {
         let mut nodes: Vec<u16> = replicas.iter().map(|replica| node_of(*replica).0).collect();
         nodes.sort_unstable();
-        nodes.dedup();
         nodes
     };
     let view = this.context.leaders.report(index);
     let leader = heard_leader(this, index);
-    let (voters, in_sync) = if shard.is_serving() {
-        (names(&shard.membership().voters), names(&shard.in_sync()))
-    } else {
-        let voters =
-            view.map_or_else(|| names(&shard.membership().voters), |view| names(&view.voters));
-        // The report of a lost leader is outdated.
-        let in_sync =
-            view.filter(|_| leader.is_some()).map_or_else(Vec::new, |view| names(&view.in_sync));
-        (voters, in_sync)
-    };
-    let in_sync: Vec<u16> = in_sync.into_iter().filter(|node| voters.contains(node)).collect();
     let members = &this.context.shards.catalog().members;
+    let voters = this.context.voters(index);
+    let mut in_sync = match view.filter(|_| leader.is_some()) {
+        Some(view) if !shard.is_serving() => view.in_sync.clone(),
+        // The report of a lost leader is outdated.
+        _ => shard.in_sync(),
+    };
+    in_sync.retain(|replica| {
+        let node = node_of(*replica);
+        // The first node serves before it is a member.
+        let is_member = members.nodes.is_empty() || members.replica(node) == Some(*replica);
+        let runs = is_heard(this, node) && !this.context.has_stopped_log(node);
+        voters.contains(replica) && is_member && runs
+    });
+    let (voters, in_sync) = (names(voters), names(&in_sync));
     let placement = &members.placement(shard.id()).voters;
     // The replica of a removed node never catches up: another node has to take its place.
     let is_member = |node: &u16| members.nodes.contains_key(&NodeId(*node));

@@ -5,35 +5,34 @@
 //! and has a monotonic deadline. So it is gone after a restart, at the deadline, and as soon as any
 //! node reports harm: none of that needs a quorum. See docs/decisions/0035-trials.md.
 
+mod comparison;
 #[cfg(test)]
 mod tests;
-mod verdict;
 mod watch;
 
-use std::{collections::BTreeMap, time::Duration};
+use std::time::Duration;
 
 use swarmmq_admin::{
-    history::{Body, LeaderReason},
     settings::{DECLARATIONS, Declaration, Setting},
     sign_test::Interval,
-    trial::{Finding, SettingView, SettingsReport, Tally, Trial, TrialEnd, TrialView, Verdict},
+    trial::{Finding, SettingView, SettingsReport, Trial, TrialEnd, TrialView, Verdict},
 };
 use swarmmq_catalog::{Catalog, event::CatalogEvent, trials::TrialEvent};
 use swarmmq_overlay::tick;
 use swarmmq_protocol::{
-    frame::Latencies,
     id::{NodeId, ShardId},
     time::Instant,
 };
 
 use self::{
-    verdict::{Evidence, median, window_us},
-    watch::{Moment, Watch},
+    comparison::Risk,
+    watch::{Watch, of_experiment},
 };
 use crate::{
-    context::{Context, timers::Timer},
+    context::{Context, indicators::REPORT_PAUSE, timers::Timer},
+    figures::Table,
     messages::{
-        peer::{PeerMessage, TrialReport, Vote},
+        peer::{PeerMessage, TrialReport},
         purpose::Purpose,
         request::ShardRequest,
     },
@@ -41,8 +40,6 @@ use crate::{
     wire::packet::Class,
 };
 
-/// Time between two samples, and between two reports.
-const SAMPLE_PAUSE: Duration = Duration::from_secs(1);
 /// Age at which a report no longer says what its node does now.
 const REPORT_VALID: Duration = Duration::from_secs(3);
 /// The leader ends a trial this long before its deadline, so that a value that stays has no gap.
@@ -53,19 +50,8 @@ const WINDOW_SLACK: Duration = Duration::from_secs(1);
 const PROPOSE_PAUSE: Duration = Duration::from_millis(500);
 /// Seconds in a row without a leader of the cluster shard that are harm.
 const LEADERLESS_SECONDS: u32 = 4;
-/// Voters that one node follows. Each takes up to 10 KiB.
-const VOTERS_MAX: usize = 256;
-
-/// What a node has counted since the last sample.
-#[derive(Debug, Default)]
-pub(crate) struct Counted {
-    /// Latencies and failures of publishes.
-    pub(crate) publishes: Tally,
-    /// What the voters have reported.
-    pub(crate) clients: BTreeMap<u64, Latencies>,
-    /// Deliveries and expired leases, since the start of the process.
-    pub(crate) totals: (u64, u64),
-}
+/// Things that a trial has left behind, as far as its verdict names them.
+const LEFT_BEHIND_MAX: usize = 8;
 
 /// The running trial, as this process has seen it.
 #[derive(Debug)]
@@ -83,20 +69,16 @@ struct Running {
     /// cut the node that saw it off from others.
     harm: Option<String>,
     leaderless_seconds: u32,
+    watch: Watch,
 }
 
-/// Measurements, and the value that this node tries.
+/// The running trial, and the value that this node tries.
 #[derive(Debug, Default)]
 pub(crate) struct Trials {
     /// Number and step of the latest trial when this process had first caught up with the catalog.
     known_at_start: Option<(u64, u32)>,
     running: Option<Running>,
     value: Option<Setting>,
-    own: Watch,
-    voters: BTreeMap<u64, Watch>,
-    elections: u64,
-    totals: (u64, u64),
-    next_sample: Instant,
     next_proposal: Instant,
 }
 
@@ -104,14 +86,23 @@ fn catalog(cx: &Context) -> &Catalog {
     cx.shards.catalog()
 }
 
-fn evidence<'a>(cx: &'a Context, trial: &'a Trial) -> Evidence<'a> {
-    let all = cx.trial_reports.iter().map(|(node, (_, report))| (*node, report));
-    Evidence { trial, reports: all.filter(|(_, report)| report.number == trial.number).collect() }
+/// The harm that any node has reported about `trial`.
+fn reported_harm(cx: &Context, trial: &Trial) -> Option<String> {
+    let mut all = cx.trial_reports.values().map(|(_, report)| report);
+    let harmed = all.find(|it| it.number == trial.number && it.finding.verdict == Verdict::Harmful);
+    harmed.map(|report| report.finding.figures.clone())
 }
 
-/// What the reports of the nodes say about `trial` so far.
+/// What this node knows about `trial` so far.
 pub(crate) fn finding(cx: &Context, trial: &Trial) -> Finding {
-    evidence(cx, trial).finding()
+    let own = cx.trial_reports.get(&cx.me()).filter(|(_, it)| it.number == trial.number);
+    let (verdict, figures) = match (reported_harm(cx, trial), own) {
+        (Some(harm), _) => (Verdict::Harmful, harm),
+        _ if trial.plan.window_ms.is_some() => of_experiment(trial),
+        (None, Some((_, own))) => return own.finding.clone(),
+        (None, None) => (Verdict::TooLittle, format!("node {} has no figures yet", cx.me().0)),
+    };
+    Finding { verdict, figures }
 }
 
 /// Takes the report of a node, this one included.
@@ -122,7 +113,9 @@ pub(crate) fn reported(cx: &mut Context, from: NodeId, report: TrialReport) {
 /// Tells `node` of harm at once, before an operator can confirm the value there.
 pub(crate) fn session_begun(cx: &mut Context, node: NodeId) {
     let own = cx.trial_reports.get(&cx.me()).map(|(_, report)| report);
-    let own = own.filter(|report| report.harm.is_some() && catalog(cx).running_trial().is_some());
+    let own = own.filter(|report| {
+        report.finding.verdict == Verdict::Harmful && catalog(cx).running_trial().is_some()
+    });
     if let Some(report) = own.cloned() {
         cx.actions.send(node, Class::Heartbeat, PeerMessage::Trial(Box::new(report)));
     }
@@ -174,26 +167,18 @@ impl Trials {
         self.value.as_ref()
     }
 
-    /// A percentile of the publishes of the middle voter, in the last minute without a trial.
-    pub(crate) fn client_latency_us(&self, percentile: u8) -> Option<u64> {
-        median(
-            self.voters.values().filter_map(|it| it.before().latencies.percentile_us(percentile)),
-        )
-    }
-
-    /// Counts an event of a shard, if it is an election that a silence has caused.
-    pub(crate) fn note(&mut self, body: &Body) {
-        use LeaderReason::{Again, Timeout};
-        self.elections += u64::from(matches!(body, Body::Leader { reason: Timeout | Again, .. }));
+    /// Whether the other nodes use the same settings as this one.
+    pub(crate) fn is_uniform(&self, catalog: &Catalog) -> bool {
+        catalog.running_trial().is_none_or(|trial| {
+            let is_as_planned = self.value.is_some()
+                == (trial.plan.window_ms.is_none() || trial.plan.is_new_in(trial.step));
+            trial.is_by_entry() || trial.stage().is_none() && is_as_planned
+        })
     }
 
     /// Whether this node takes part in a trial.
     pub(crate) fn is_running(&self) -> bool {
         self.running.is_some()
-    }
-
-    pub(crate) fn wants_sample(&self, now: Instant) -> bool {
-        now >= self.next_sample
     }
 
     /// Follows the catalog, and proposes the next step if one is due. Returns whether
@@ -221,7 +206,7 @@ impl Trials {
         let trial = catalog(cx).running_trial().filter(|_| self.known_at_start.is_some());
         let value = trial.and_then(|trial| {
             let running = self.run(cx, trial);
-            running.harm = running.harm.take().or_else(|| evidence(cx, trial).harm());
+            running.harm = running.harm.take().or_else(|| reported_harm(cx, trial));
             // The next check must not come after the deadline.
             let is_in_time = cx.now.monotonic + tick::PAUSE < running.deadline;
             let tries = running.takes_part && running.harm.is_none() && is_in_time;
@@ -236,11 +221,7 @@ impl Trials {
         let (now, known) = (cx.now.monotonic, self.known_at_start.unwrap_or_default());
         let Trial { number, step, .. } = *trial;
         let is_new = self.running.as_ref().is_none_or(|it| it.number != number);
-        if is_new {
-            self.running = None;
-            let watches = self.voters.values_mut().chain([&mut self.own]);
-            watches.for_each(|watch| watch.trial = Default::default());
-        }
+        self.running.take_if(|_| is_new);
         let running = self.running.get_or_insert_with(|| Running {
             number,
             step,
@@ -250,6 +231,7 @@ impl Trials {
             takes_part: number > known.0,
             harm: None,
             leaderless_seconds: 0,
+            watch: begin_watch(cx, trial),
         });
         if is_new || running.step != step {
             (running.step, running.step_since) = (step, now);
@@ -257,134 +239,106 @@ impl Trials {
                 let left = window.saturating_sub(cx.now.wall.since(trial.step_ms));
                 running.deadline = now + left + WINDOW_SLACK;
                 running.takes_part = (number, step) > known;
+            } else {
+                running.watch.next_stage();
             }
         }
         running
     }
 
-    /// Takes the figures of one second, and reports them to all nodes while a trial runs.
-    pub(crate) fn sampled(&mut self, cx: &mut Context, mut counted: Counted) {
-        let now = cx.now.monotonic;
-        self.next_sample = now + SAMPLE_PAUSE;
-        let (delivered, expired) = std::mem::replace(&mut self.totals, counted.totals);
-        let second = Tally {
-            delivered: self.totals.0 - delivered,
-            expired: self.totals.1 - expired,
-            elections: std::mem::take(&mut self.elections),
-            ..counted.publishes
+    /// Takes the figures of one second, and reports to all nodes while a trial runs.
+    pub(crate) fn second_ended(&mut self, cx: &mut Context, second: &Table) {
+        let (now, has_value) = (cx.now.monotonic, self.value.is_some());
+        let Some((trial, running)) = catalog(cx).running_trial().zip(self.running.as_mut()) else {
+            return;
         };
-        let running = catalog(cx).running_trial().zip(self.running.as_ref());
-        let usual = running.map(|(trial, _)| evidence(cx, trial).before()).unwrap_or_default();
-        let moment = running.map(|(trial, running)| moment(now, trial, running, &usual));
-        self.own.add(&second, moment);
-        for voter in counted.clients.keys() {
-            if self.voters.len() < VOTERS_MAX {
-                self.voters.entry(*voter).or_default();
-            }
+        let (in_step, window) = (now.since(running.step_since), trial.plan.window_ms);
+        if window.is_none() || trial.plan.is_new_in(running.step) {
+            running.watch.add(second);
         }
-        // What is usual at a node says nothing about a distant client.
-        let unknown = Tally::default();
-        self.voters.retain(|voter, watch| {
-            let latencies = counted.clients.remove(voter).unwrap_or_default();
-            let second = Tally { latencies, ..Tally::default() };
-            watch.add(&second, moment.map(|moment| Moment { usual: &unknown, ..moment }));
-            moment.is_some() || watch.before().latencies.count() > 0
-        });
-        self.watch_quorum(cx);
-        let Some(report) = self.own_report(cx) else { return };
+        // The second that ends now must lie wholly after the first third.
+        let measured = window.map(Duration::from_millis).map(|it| it / 3 + REPORT_PAUSE..=it);
+        if measured.is_some_and(|part| part.contains(&in_step)) {
+            running.watch.add_to_window(running.step, second);
+        }
+        // A value can cost the quorum without any client to notice it.
+        let is_led = cx.leaders.of(cx.shards.cluster()).is_some()
+            && cx.availability.serves(ShardId::CLUSTER);
+        running.leaderless_seconds =
+            if has_value && !is_led { running.leaderless_seconds + 1 } else { 0 };
+        if running.leaderless_seconds >= LEADERLESS_SECONDS {
+            let me = cx.me().0;
+            let harm =
+                format!("at node {me}, the cluster shard had no leader for {LEADERLESS_SECONDS} s");
+            running.harm.get_or_insert(harm);
+        }
+        let report = TrialReport {
+            number: running.number,
+            is_trying: has_value || trial.is_by_entry(),
+            watched_ms: now.since(running.since).as_millis() as u64,
+            finding: running.finding(trial, false),
+        };
         for node in cx.reach.nodes() {
             cx.actions.send(node, Class::Heartbeat, PeerMessage::Trial(Box::new(report.clone())));
         }
         reported(cx, cx.me(), report);
     }
 
-    /// A value can cost the quorum without any client to notice it.
-    fn watch_quorum(&mut self, cx: &Context) {
-        let Some(running) = self.running.as_mut() else { return };
-        let is_led = cx.leaders.of(cx.shards.cluster()).is_some()
-            && cx.availability.serves(ShardId::CLUSTER);
-        let is_harm = !is_led && self.value.is_some();
-        running.leaderless_seconds = if is_harm { running.leaderless_seconds + 1 } else { 0 };
-        if running.leaderless_seconds >= LEADERLESS_SECONDS {
-            let harm = format!("the cluster shard had no leader for {LEADERLESS_SECONDS} s");
-            self.own.trial.harm.get_or_insert(harm);
-        }
-    }
-
-    fn own_report(&self, cx: &Context) -> Option<TrialReport> {
-        let (trial, running) = catalog(cx).running_trial().zip(self.running.as_ref())?;
-        let vote = |(voter, watch): (&u64, &Watch)| Vote {
-            voter: *voter,
-            is_harmed: watch.trial.harm.is_some(),
-            before_us: watch.before().latencies.percentile_us(50),
-            during_us: watch.trial.during.latencies.percentile_us(50),
-            windows_us: (watch.trial.windows.iter())
-                .filter_map(|(window, all)| Some((*window, window_us(all, trial.plan.percentile)?)))
-                .collect(),
-        };
-        let votes = self.voters.iter().map(vote);
-        let seen = self.own.trial.harm.as_ref().map(|it| format!("at node {}, {it}", cx.me().0));
-        let is_trying = self.value.is_some() || trial.is_by_entry();
-        Some(TrialReport {
-            number: running.number,
-            is_trying,
-            watched_ms: cx.now.monotonic.since(running.since).as_millis() as u64,
-            is_suspicious: self.own.trial.is_suspicious(),
-            harm: running.harm.clone().or(seen),
-            before: self.own.before(),
-            during: self.own.trial.during.clone(),
-            windows: self.own.trial.windows.clone(),
-            votes: votes.filter(|it| it.during_us.is_some() || !it.windows_us.is_empty()).collect(),
-        })
-    }
-
     /// What the leader of the cluster shard proposes now.
     fn next_step(&self, cx: &Context) -> Option<TrialEvent> {
         let (trial, running) = catalog(cx).running_trial().zip(self.running.as_ref())?;
-        let (now, evidence) = (cx.now.monotonic, evidence(cx, trial));
-        let is_over = match trial.plan.window_ms {
-            None => now + END_EARLY >= running.deadline,
-            Some(_) => {
+        let (now, is_experiment) = (cx.now.monotonic, trial.plan.window_ms.is_some());
+        let is_over = match is_experiment {
+            false => now + END_EARLY >= running.deadline,
+            true => {
                 u64::from(trial.step) >= 2 * trial.plan.pairs_max()
-                    || evidence.finding().verdict != Verdict::Undecided
+                    || of_experiment(trial).0 != Verdict::Undecided
             }
         };
-        if is_over || evidence.harm().is_some() {
-            return Some(ended(cx, trial, evidence.finding()));
+        if is_over || running.harm.is_some() {
+            return Some(ended(cx, trial, running));
         }
-        // More nodes get the value only while all is well.
-        let waits = trial.stage().is_some() && fresh(cx, trial).any(|(_, it)| it.is_suspicious);
-        (now.since(running.step_since) >= trial.step_time()? && !waits).then(|| {
-            TrialEvent::Advanced {
-                to: (trial.number, trial.step + 1),
-                before: (trial.step == 0).then(|| evidence.before()),
-                ratio_permille: trial.plan.window_ms.and_then(|_| evidence.ratio_permille()),
-            }
+        let is_due = now.since(running.step_since) >= trial.step_time()?;
+        (is_due && (is_experiment || running.watch.may_advance())).then(|| TrialEvent::Advanced {
+            to: (trial.number, trial.step + 1),
+            ratio_permille: running.watch.ratio_permille(trial),
         })
     }
 }
 
-fn moment<'a>(now: Instant, trial: &Trial, running: &Running, usual: &'a Tally) -> Moment<'a> {
-    let Some(window) = trial.plan.window_ms.map(Duration::from_millis) else {
-        return Moment { is_new: true, window: None, usual };
-    };
-    // The second that ends now must lie wholly after the first third.
-    let counts = (window / 3 + SAMPLE_PAUSE..=window).contains(&now.since(running.step_since));
-    let is_new = trial.plan.is_new_in(running.step);
-    Moment { is_new, window: counts.then_some(running.step), usual }
+impl Running {
+    fn finding(&self, trial: &Trial, is_over: bool) -> Finding {
+        let harmful = |figures| Finding { verdict: Verdict::Harmful, figures };
+        self.harm.clone().map_or_else(|| self.watch.finding(trial, is_over), harmful)
+    }
+}
+
+/// A watch that compares with the last minute, as far as all nodes had the old settings in it.
+fn begin_watch(cx: &Context, trial: &Trial) -> Watch {
+    let old = Setting::parse(&trial.plan.name, &trial.old);
+    let risk = old.as_ref().ok().zip(trial.setting()).map(|(old, new)| Risk::of(old, &new));
+    let settings = old.into_iter().fold(catalog(cx).settings(), |all, old| all.with(old));
+    Watch::new(cx.indicators.past_with(cx.now.monotonic, &settings), risk.unwrap_or_default())
 }
 
 /// The end that no operator has asked for. The value stays only if a majority has used it until
 /// now, and was watched for the whole time: nodes that have restarted prove nothing about it.
-fn ended(cx: &Context, trial: &Trial, mut finding: Finding) -> TrialEvent {
+fn ended(cx: &Context, trial: &Trial, running: &Running) -> TrialEvent {
+    let (mut finding, members) = (running.finding(trial, true), &catalog(cx).members);
     let whole_ms = trial.plan.duration_ms.saturating_sub(REPORT_VALID.as_millis() as u64);
     let witnesses = fresh(cx, trial).filter(|(_, it)| it.is_trying && it.watched_ms >= whole_ms);
-    let (witnesses, members) = (witnesses.count(), catalog(cx).members.nodes.len());
-    let is_proven = witnesses * 2 > members;
-    if finding.verdict == Verdict::NoHarm && !is_proven {
+    let (witnesses, count) = (witnesses.count(), members.nodes.len());
+    if finding.verdict == Verdict::NoHarm && witnesses * 2 <= count {
         finding.verdict = Verdict::TooLittle;
-        finding.figures +=
-            &format!("; only {witnesses} of {members} nodes had the value to the end");
+        finding.figures += &format!("; only {witnesses} of {count} nodes had the value to the end");
+    }
+    let assignments = cx.shards.data().filter_map(|it| members.assignment(cx.shards[it].id()));
+    let moved = assignments.filter(|it| it.at > trial.started_ms).count();
+    let moved = (moved > 0).then(|| format!("shards with another leader: {moved}"));
+    let left =
+        Vec::from_iter(moved.into_iter().chain(running.watch.dead_letters()).take(LEFT_BEHIND_MAX));
+    if !left.is_empty() {
+        finding.figures += &format!("; left behind are {}", left.join(", "));
     }
     let is_kept = trial.plan.keeps_if_harmless && finding.verdict == Verdict::NoHarm;
     let end = TrialEnd { is_kept, is_by_operator: false, finding };

@@ -1,227 +1,255 @@
-//! Compares each second of one node or one client with its own minute before the trial.
+//! Follows the table of what users feel through one trial, and finds its verdict. Pure.
 //!
-//! Only gross harm counts, and only if it lasts: percentiles of a few seconds vary by a factor of
-//! five on a healthy cluster. Nodes are never compared with each other, because they lead different
-//! shards.
+//! Harm to one address suffices. What clients report counts only if most of them say so, and at
+//! least two: no client decides anything alone.
 
-use std::{collections::VecDeque, time::Duration};
+use std::{collections::BTreeMap, time::Duration};
 
-use swarmmq_admin::{history::time_text, trial::Tally};
-use swarmmq_protocol::frame::Latencies;
+use swarmmq_admin::{
+    history::time_text,
+    sign_test::{Interval, PAIRS_MIN},
+    trial::{Finding, Trial, Verdict},
+};
 
-/// The time before a trial is the last one or two periods of this many seconds.
-const PERIOD_SECONDS: u32 = 30;
-/// Fewest messages that say what is usual.
-pub(super) const USUAL_MIN: u64 = 30;
-/// A message is slow if it takes this many times as long as four in five did before...
-const SLOW_FACTOR: u64 = 3;
-/// ...and this much longer, in microseconds.
-const SLOW_MARGIN_US: u64 = 20_000;
-/// A message is slow from here on if nothing says what is usual.
-const SLOW_ANYWAY_US: u64 = 1_000_000;
-/// Bad seconds in a row that make slowness harm. It must be unbroken, because a busy machine stalls
-/// again and again.
-pub(super) const BAD_SECONDS: usize = 4;
+use super::comparison::{Evidence, HARMED_MIN, Period, Risk, USUAL_MIN, gross_us, worse};
+use crate::{
+    figures::{Figures, Row, Table},
+    wording::shard_name,
+};
+
+/// Fewest publishes with the value on all nodes for the verdict "no harm seen".
+const TRIED_MIN: u64 = 100;
+/// Seconds in a row that make gross slowness harm. It must be unbroken, because a busy machine
+/// stalls again and again. Also the fewest seconds for a verdict.
+const BAD_SECONDS: u32 = 4;
 /// Elections are harm in [`BAD_SECONDS`] of this many.
-const ELECTION_SECONDS: usize = 6;
-/// Failures and expired leases come in bursts, a lease or a retry pause apart. They are harm in 3
-/// of the last 30 seconds with traffic.
-const BURSTS: (usize, usize) = (3, 30);
-/// They are unusual at this many times their share before, or at 20 points more. So harm to a small
-/// part of the traffic counts too.
-const SHARE_FACTOR: u64 = 5;
-/// Fewest messages that are harm.
-const BAD_MESSAGES_MIN: u64 = 10;
-/// The whole, in the unit of shares.
-const WHOLE_PPM: u64 = 1_000_000;
+const ELECTION_SECONDS: u32 = 6;
+/// Seconds of a stage after which clear evidence ends the trial before its deadline.
+const CLEAR_AFTER_SECONDS: u64 = 30;
+/// Fewest publishes in a window that give a latency.
+const WINDOW_MIN: u64 = 10;
 
-/// One kind of harm in the last seconds with traffic: bad and all cases of the bad ones.
-#[derive(Debug, Default)]
-struct Sign(VecDeque<Option<(u64, u64)>>);
-
-impl Sign {
-    /// Adds a second, which is bad above `limit_ppm`. Returns the cases if `needed` of the last
-    /// `seconds` are bad.
-    fn add(
-        &mut self,
-        (bad, all): (u64, u64),
-        limit_ppm: u64,
-        (needed, seconds): (usize, usize),
-    ) -> Option<(u64, u64)> {
-        if all > 0 {
-            self.0.truncate(seconds - 1);
-            self.0.push_front((ppm(bad, all) > limit_ppm).then_some((bad, all)));
-        }
-        let seconds = self.0.iter().flatten();
-        let sum = |sum: (u64, u64), it: &(u64, u64)| {
-            (sum.0.saturating_add(it.0), sum.1.saturating_add(it.1))
-        };
-        (seconds.clone().count() >= needed).then(|| seconds.fold((0, 0), sum))
-    }
-
-    /// Adds a second of failures or expired leases, and compares it with those `before`.
-    fn add_burst(&mut self, cases: (u64, u64), before: (u64, u64)) -> Option<(u64, u64)> {
-        self.add(cases, limit_ppm(before), BURSTS).filter(|cases| exceeds(*cases, before))
-    }
-
-    /// Adds a second of latencies. At a low rate it takes more seconds to have enough messages.
-    fn add_unbroken(&mut self, cases: (u64, u64)) -> Option<(u64, u64)> {
-        let sum = self.add(cases, WHOLE_PPM / 2, (BAD_SECONDS, BAD_MESSAGES_MIN as usize));
-        if !self.is_bad_now() {
-            self.0.clear();
-            return None;
-        }
-        sum.filter(|(bad, _)| *bad >= BAD_MESSAGES_MIN)
-    }
-
-    fn is_bad_now(&self) -> bool {
-        self.0.front().is_some_and(Option::is_some)
-    }
+/// Seconds in a row in which most publishes of a row were grossly slow.
+#[derive(Clone, Copy, Debug, Default)]
+struct Streak {
+    seconds: u32,
+    slow: u64,
+    all: u64,
 }
 
-/// Failed and all publishes; expired and all leases.
-pub(super) fn mishaps(it: &Tally) -> [(u64, u64); 2] {
-    let publishes = it.latencies.count().saturating_add(it.failed);
-    [(it.failed, publishes), (it.expired, it.delivered.max(it.expired))]
-}
-
-/// The highest share that is usual after these bad and all cases.
-fn limit_ppm((bad, all): (u64, u64)) -> u64 {
-    // What was not seen in a minute may still be usual three times in one: the rule of three.
-    (ppm(bad.saturating_add(3), all) * SHARE_FACTOR).min(ppm(bad, all) + WHOLE_PPM / 5)
-}
-
-/// Whether there are at least [`BAD_MESSAGES_MIN`] more bad cases than are usual after `before`.
-fn exceeds((bad, all): (u64, u64), before: (u64, u64)) -> bool {
-    bad.checked_sub(BAD_MESSAGES_MIN).is_some_and(|more| ppm(more, all) >= limit_ppm(before))
-}
-
-/// Whether the bad cases have at least doubled, and are a few more. That is no harm yet, but it
-/// forbids to say that none was seen.
-pub(super) fn has_more((bad, all): (u64, u64), before: (u64, u64)) -> bool {
-    bad.checked_sub(3).is_some_and(|more| ppm(more, all) > 2 * ppm(before.0, before.1))
-}
-
-/// The latency above which a message is slow.
-fn slow_us(usual_us: u64) -> u64 {
-    (usual_us * SLOW_FACTOR).max(usual_us + SLOW_MARGIN_US)
-}
-
-/// Whether the median is slow beside that before. Harm needs more, which a noisy minute before can
-/// put out of reach. But this forbids to say that none was seen.
-pub(super) fn is_slower(during: &Latencies, before: &Latencies) -> bool {
-    let medians_us = during.percentile_us(50).zip(before.percentile_us(50));
-    medians_us.is_some_and(|(during_us, before_us)| during_us > slow_us(before_us))
-}
-
-/// Millionths of `all`, at most the whole.
-fn ppm(part: u64, all: u64) -> u64 {
-    (u128::from(part.min(all)) * u128::from(WHOLE_PPM) / u128::from(all.max(1))) as u64
-}
-
-/// What a second means for the running trial.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct Moment<'a> {
-    /// Whether any node is to use the new value.
-    pub(super) is_new: bool,
-    /// The window of an experiment, once its first third has passed.
-    pub(super) window: Option<u32>,
-    /// What was usual in the cluster, for a watch that does not know its own.
-    pub(super) usual: &'a Tally,
-}
-
-/// The measurements of one node or one client.
+/// What a node has seen of the running trial.
 #[derive(Debug, Default)]
 pub(super) struct Watch {
-    /// The period before this one, this one, and its seconds. They rest while a trial runs.
-    past: (Tally, Tally, u32),
-    pub(super) trial: TrialObservations,
+    /// The minute before, and its seconds.
+    before: (Table, u64),
+    /// The present stage, or all windows with the new value.
+    during: (Table, u64),
+    risk: Risk,
+    streaks: BTreeMap<Row, Streak>,
+    /// One bit for each of the last seconds: whether it had unusually many elections.
+    elections: u32,
+    /// Those of expired leases in the whole trial, by row.
+    dead_letters: Table,
+    /// The last two windows of an experiment.
+    windows: BTreeMap<u32, Table>,
 }
 
-/// What a watch has seen of the running trial.
-#[derive(Debug, Default)]
-pub(super) struct TrialObservations {
-    /// All seconds with the new value.
-    pub(super) during: Tally,
-    /// The last two windows.
-    pub(super) windows: Vec<(u32, Latencies)>,
-    /// The first harm, in words.
-    pub(super) harm: Option<String>,
-    /// Slow messages, failures, expired leases and elections.
-    signs: [Sign; 4],
-}
-
-impl TrialObservations {
-    /// Whether the latest second was bad.
-    pub(super) fn is_suspicious(&self) -> bool {
-        self.signs.iter().any(Sign::is_bad_now)
+fn name(row: &Row) -> String {
+    match row {
+        Row::Address(_, address) => address.to_string(),
+        Row::Rest(shard) => format!("quiet addresses of {}", shard_name(*shard)),
+        Row::Client(_) => "a client".to_owned(),
     }
 }
 
 impl Watch {
-    /// The last 30 to 60 seconds without a trial.
-    pub(super) fn before(&self) -> Tally {
-        let mut all = self.past.0.clone();
-        all.merge(&self.past.1);
-        all
+    pub(super) fn new(before: (Table, u64), risk: Risk) -> Self {
+        Self { before, risk, ..Self::default() }
     }
 
-    /// Adds a second. `moment`: `None` without a trial.
-    pub(super) fn add(&mut self, second: &Tally, moment: Option<Moment<'_>>) {
-        let Some(moment) = moment else {
-            self.past.1.merge(second);
-            self.past.2 += 1;
-            if self.past.2 == PERIOD_SECONDS {
-                self.past = (std::mem::take(&mut self.past.1), Tally::default(), 0);
+    /// More nodes get the value.
+    pub(super) fn next_stage(&mut self) {
+        self.during = Default::default();
+    }
+
+    /// Adds a second with the new value.
+    pub(super) fn add(&mut self, second: &Table) {
+        self.during.0.merge(second);
+        self.during.1 += 1;
+        let is_unusual = second.elections > self.before.0.elections;
+        self.elections = (self.elections << 1 | u32::from(is_unusual)) % (1 << ELECTION_SECONDS);
+        let total = self.before.0.total();
+        for (row, figures) in second.rows.iter().filter(|it| self.during.0.rows.contains_key(it.0))
+        {
+            let Figures { dead_letters, ref confirm, .. } = *figures;
+            if dead_letters > 0 {
+                self.dead_letters.add(row, &Figures { dead_letters, ..Figures::default() });
             }
-            return;
+            let limit = Duration::from_micros(self.gross_us(row, &total));
+            match (confirm.count_above(limit), confirm.count()) {
+                (_, 0) => {}
+                (slow, all) if slow > all / 2 => {
+                    let it = self.streaks.entry(row.clone()).or_default();
+                    let (slow, all) = (it.slow.saturating_add(slow), it.all.saturating_add(all));
+                    *it = Streak { seconds: it.seconds + 1, slow, all };
+                }
+                _ => _ = self.streaks.remove(row),
+            }
+        }
+    }
+
+    /// An address without a past is compared with all. That says nothing about a distant client.
+    fn gross_us(&self, row: &Row, total: &Figures) -> u64 {
+        let own = self.before.0.rows.get(row).filter(|it| it.confirm.count() >= USUAL_MIN);
+        let usual = own.or(row.shard().map(|_| total));
+        gross_us(usual.map_or(&Default::default(), |it| &it.confirm))
+    }
+
+    /// Adds a second that lies in the measured part of a window.
+    pub(super) fn add_to_window(&mut self, window: u32, second: &Table) {
+        self.windows.retain(|earlier, _| earlier + 1 >= window);
+        self.windows.entry(window).or_default().merge(second);
+    }
+
+    /// Whether more nodes may get the value: the stage had traffic, and all is well now.
+    pub(super) fn may_advance(&self) -> bool {
+        let is_calm =
+            self.streaks.keys().all(|row| row.shard().is_none()) && self.elections & 1 == 0;
+        is_calm && self.during.0.total().confirm.count() >= USUAL_MIN
+    }
+
+    /// The worst that has happened to an address, or to most clients.
+    fn worst(&self) -> Option<(Evidence, String)> {
+        let (total, unknown) = (self.before.0.total(), Figures::default());
+        let of_row = |row: &Row, figures| {
+            let is_gross = |it: &&Streak| it.seconds >= BAD_SECONDS && it.slow >= HARMED_MIN;
+            if let Some(Streak { slow, all, .. }) = self.streaks.get(row).filter(is_gross) {
+                let limit = time_text(self.gross_us(row, &total));
+                return Some((
+                    Evidence::Gross,
+                    format!("{slow} of {all} publishes took more than {limit}"),
+                ));
+            }
+            let old = self.before.0.rows.get(row).unwrap_or(&unknown);
+            let before = Period { figures: old, seconds: self.before.1 };
+            worse(before, Period { figures, seconds: self.during.1 }, self.risk)
         };
-        let windows = &mut self.trial.windows;
-        match (moment.window, windows.last_mut()) {
-            (Some(window), Some((last, sum))) if *last == window => sum.merge(&second.latencies),
-            (Some(window), _) => {
-                windows.retain(|(earlier, _)| earlier + 1 == window);
-                windows.push((window, second.latencies.clone()));
+        let (mut found, mut votes) = (Vec::new(), Vec::new());
+        for (row, figures) in &self.during.0.rows {
+            match (of_row(row, figures), row) {
+                (vote, Row::Client(_)) => votes.push(vote),
+                (worse, _) => {
+                    found.extend(worse.map(|(it, text)| (it, format!("{}: {text}", name(row)))))
+                }
             }
-            (None, _) => {}
         }
-        if moment.is_new {
-            self.trial.during.merge(second);
-            let own = self.before();
-            let is_known = own.latencies.count().saturating_add(own.failed) >= USUAL_MIN;
-            let harm = self.harm(second, if is_known { &own } else { moment.usual });
-            self.trial.harm = self.trial.harm.take().or(harm);
+        votes.sort_unstable_by(|a, b| b.cmp(a));
+        let (count, majority) = (votes.len(), votes.len() / 2);
+        let vote = votes.into_iter().nth(majority.max(1)).flatten();
+        found.extend(vote.map(|(it, text)| {
+            (it, format!("for most of {count} clients, by their own report, {text}"))
+        }));
+        if let seconds @ BAD_SECONDS.. = self.elections.count_ones() {
+            found
+                .push((Evidence::Gross, format!("elections in {seconds} of {ELECTION_SECONDS} s")));
         }
+        found.into_iter().max_by_key(|(evidence, _)| *evidence)
     }
 
-    fn harm(&mut self, second: &Tally, before: &Tally) -> Option<String> {
-        let usual_us =
-            before.latencies.percentile_us(80).filter(|_| before.latencies.count() >= USUAL_MIN);
-        let slow_us = usual_us.map_or(SLOW_ANYWAY_US, slow_us);
-        let [failed_before, expired_before] = mishaps(before);
-        let [failed_now, expired_now] = mishaps(second);
-        let [slow, failed, expired, elections] = &mut self.trial.signs;
-        let slow_count = second.latencies.count_above(Duration::from_micros(slow_us));
-        let slow = slow.add_unbroken((slow_count, second.latencies.count()));
-        let failed = failed.add_burst(failed_now, failed_before);
-        let expired = expired.add_burst(expired_now, expired_before);
-        let is_unusual = second.elections > before.elections;
-        let elections = elections.add((is_unusual.into(), 1), 0, (BAD_SECONDS, ELECTION_SECONDS));
-        let [failed_before, expired_before] =
-            [failed_before, expired_before].map(|(bad, all)| ppm(bad, all) / 10_000);
-        let usual = usual_us.map_or(String::new(), |us| {
-            format!("; before, four in five took at most {}", time_text(us))
-        });
-        let slow_time = time_text(slow_us);
-        (slow.map(|(bad, all)| {
-            format!("{bad} of {all} publishes took more than {slow_time}{usual}")
-        }))
-        .or(failed.map(|(bad, all)| {
-            format!("{bad} of {all} publishes failed; before, {failed_before} %")
-        }))
-        .or(expired.map(|(bad, all)| {
-            format!("{bad} leases ran out in {all} deliveries; before, {expired_before} %")
-        }))
-        .or(elections.map(|(bad, _)| format!("it won elections in {bad} of {ELECTION_SECONDS} s")))
+    /// What is known so far. `is_over`: the trial has reached its deadline.
+    pub(super) fn finding(&self, trial: &Trial, is_over: bool) -> Finding {
+        let is_experiment = trial.plan.window_ms.is_some();
+        let has_lasted =
+            self.during.1 >= if is_over { BAD_SECONDS.into() } else { CLEAR_AFTER_SECONDS };
+        let (verdict, figures) = match self.worst() {
+            Some((Evidence::Gross, harm)) => (Verdict::Harmful, harm),
+            // To find the slower value is the purpose of an experiment.
+            _ if is_experiment => of_experiment(trial),
+            Some((Evidence::Clear, harm)) if has_lasted => (Verdict::Harmful, harm),
+            worst => self.without_harm(trial, worst.map(|(_, text)| text)),
+        };
+        Finding { verdict, figures }
     }
+
+    fn without_harm(&self, trial: &Trial, suspicion: Option<String>) -> (Verdict, String) {
+        let (before, during) = (self.before.0.total(), self.during.0.total());
+        let both = |value: &dyn Fn(&Figures) -> String| {
+            format!("{} -> {}", value(&before), value(&during))
+        };
+        let time = |us: Option<u64>| us.map_or("none".to_owned(), time_text);
+        let [p50, p99] = [50, 99].map(|p| both(&|it| time(it.confirm.percentile_us(p))));
+        let figures = format!(
+            "before -> during: publishes {}, p50 {p50}, p99 {p99}, failed {}, leases that ran out {}",
+            both(&|it| it.confirm.count().to_string()),
+            both(&|it| it.failed.to_string()),
+            both(&|it| it.expired.to_string()),
+        );
+        let doubt = if before.confirm.count() < USUAL_MIN {
+            format!(
+                "a verdict needs {USUAL_MIN} publishes in the minute before, with the same settings"
+            )
+        } else if trial.stage().is_some() {
+            format!("more nodes get the value after a fifth of the time and {USUAL_MIN} publishes")
+        } else if during.confirm.count() < TRIED_MIN || self.during.1 < BAD_SECONDS.into() {
+            format!("a verdict needs {BAD_SECONDS} s and {TRIED_MIN} publishes with all nodes")
+        } else if let Some(suspicion) = suspicion {
+            format!("{suspicion}, which only a longer trial can tell from chance")
+        } else {
+            return (Verdict::NoHarm, figures);
+        };
+        (Verdict::TooLittle, format!("{figures}; {doubt}"))
+    }
+
+    /// The dead letters that expired leases have made during the trial, in words.
+    pub(super) fn dead_letters(&self) -> impl Iterator<Item = String> {
+        let text = |(row, it): (&Row, &Figures)| {
+            format!("dead letters of {}: {}", name(row), it.dead_letters)
+        };
+        self.dead_letters.rows.iter().map(text)
+    }
+
+    /// The result of the pair of windows that ends with the present step: the new latency in
+    /// thousandths of the old one. `None`: the nodes have seen too little in one of them.
+    ///
+    /// It is the median of the voters: each client, and all nodes together.
+    pub(super) fn ratio_permille(&self, Trial { plan, step, .. }: &Trial) -> Option<u32> {
+        let first = step.checked_sub(1).filter(|first| first % 2 == 0)?;
+        let (new, old) = if plan.is_new_in(first) { (first, *step) } else { (*step, first) };
+        let (new, old) = (self.windows.get(&new)?, self.windows.get(&old)?);
+        let ratio = |new: &Figures, old: &Figures| {
+            let [new_us, old_us] = [new, old].map(|it| {
+                it.confirm
+                    .percentile_us(plan.percentile)
+                    .filter(|_| it.confirm.count() >= WINDOW_MIN)
+            });
+            Some((new_us? * 1_000 / old_us?.max(1)).min(u32::MAX.into()) as u32)
+        };
+        let mut ratios = vec![ratio(&new.total(), &old.total())?];
+        ratios
+            .extend(new.clients().filter_map(|(row, _)| ratio(&new.rows[row], old.rows.get(row)?)));
+        ratios.sort_unstable();
+        // Of two middle values the more cautious one counts, so a majority must agree on the sign.
+        Some(1_000.clamp(ratios[(ratios.len() - 1) / 2], ratios[ratios.len() / 2]))
+    }
+}
+
+/// What the pairs in the catalog say.
+pub(super) fn of_experiment(
+    Trial { plan, ratios_permille, step, .. }: &Trial,
+) -> (Verdict, String) {
+    let pairs = ratios_permille.len();
+    let Some(interval) = Interval::of(ratios_permille) else {
+        let empty = *step as usize / 2 - pairs;
+        let empty = format!("; {empty} more had too little traffic")[..].repeat(empty.min(1));
+        let figures = format!("{pairs} of the {PAIRS_MIN} pairs that an answer needs{empty}");
+        return (Verdict::Undecided, figures);
+    };
+    let Interval { low_permille, median_permille, high_permille } = interval;
+    let [low, median, high] = [low_permille, median_permille, high_permille]
+        .map(|it| format!("{}.{:03}", it / 1_000, it % 1_000));
+    let figures = format!(
+        "p{} of publishes is {median} times that of the old value (with 95 %: {low} to {high}), in {pairs} pairs",
+        plan.percentile
+    );
+    (interval.verdict(), figures)
 }

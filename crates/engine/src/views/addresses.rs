@@ -93,7 +93,10 @@ pub(crate) fn inspect(
         AdminRequest::AddressMatch { wildcard, after } => {
             list(cx.shards.catalog(), wildcard, after.as_ref(), is_visible)
         }
-        _ => combine(cx, request, views).map_err(|code| (code, "no such address or group")),
+        _ => combine(cx, request, views).map_err(|code| match code {
+            Code::QuorumLost => (code, "a shard of the address does not respond, so its messages cannot be counted; nothing was changed"),
+            _ => (code, "no such address or group"),
+        }),
     }
 }
 
@@ -142,8 +145,21 @@ fn combine(cx: &Context, request: &AdminRequest, views: Vec<Bytes>) -> Result<Ad
     }
     all.sort_by_key(|view| view.shard);
     let messages = all.iter().map(|view| view.messages).sum();
+    let silent = |address| {
+        let holding = cx.shards.holding(address).into_iter().map(|index| cx.shards[index].id());
+        Vec::from_iter(holding.filter(|id| all.iter().all(|view| view.shard != *id)))
+    };
     match request {
-        AdminRequest::AddressInfo { address } => {
+        AdminRequest::AddressInfoSoFar(address) if !silent(address).is_empty() => {
+            let silent = silent(address);
+            Ok(AdminResponse::PartialAddress { so_far: address_info(cx, address, all)?, silent })
+        }
+        AdminRequest::AddressInfo { address } | AdminRequest::GroupList { address }
+            if !silent(address).is_empty() =>
+        {
+            Err(Code::QuorumLost)
+        }
+        AdminRequest::AddressInfo { address } | AdminRequest::AddressInfoSoFar(address) => {
             address_info(cx, address, all).map(AdminResponse::Address)
         }
         AdminRequest::GroupList { address } => {
@@ -216,6 +232,10 @@ fn address_info(cx: &Context, address: &Address, views: Vec<View>) -> Result<Add
     let silent = cx.shards.holding(address).into_iter().map(|index| cx.shards[index].id());
     let silent = silent.filter(|id| !responded.contains(id));
     shards.extend(silent.map(|id| ShardInfo { id, leader: 0, messages: 0, bytes: 0 }));
+    if responded.is_empty() {
+        let defined = addresses.get(address).into_iter().flat_map(|entry| entry.groups.keys());
+        groups.extend(defined.map(|name| (name.clone(), Figures::default())));
+    }
     let groups = groups
         .into_iter()
         .map(|(name, figures)| GroupInfo {

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use swarmmq_admin::{
     roster::RosterState,
-    status::{Problem, Severity},
+    status::{Problem, ProblemKind},
 };
 use swarmmq_protocol::id::KeyId;
 
@@ -41,10 +41,10 @@ pub(crate) fn unused(cx: &Context) -> BTreeSet<KeyId> {
 /// The warning after a restore.
 pub(crate) fn problem(cx: &Context) -> Option<Problem> {
     cx.shards.catalog().access.is_restored.then(|| Problem {
-        severity: Severity::Warning,
+        kind: ProblemKind::Restored,
         node: None,
         what: "the restored cluster still has the principals and keys of its backup".to_owned(),
-        meaning: "principals that were removed or disabled since are back, and those that were added since have keys of new messages".to_owned(),
+        meaning: "it admits only the master key".to_owned(),
         action: "`swarmmq access rotate`, on the machine that made the latest change of access; then check `swarmmq access ls`".to_owned(),
     })
 }

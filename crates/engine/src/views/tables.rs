@@ -3,7 +3,7 @@
 
 use swarmmq_admin::{
     access::Quota,
-    status::{Problem, Severity},
+    status::{Problem, ProblemKind},
 };
 use swarmmq_catalog::{Catalog, access::AccessEvent, event::CatalogEvent};
 use swarmmq_protocol::{
@@ -70,9 +70,9 @@ impl Table {
             .map_or("", |_| ", and a principal without a quota gets half of what the others leave");
         let how = if share.has_capacity() { "is near" } else { "has reached" };
         share.is_nearly_used().then(|| Problem {
-            severity: Severity::Warning,
+            kind: ProblemKind::TableFilling,
             node: None,
-            what: format!("{who} {how} {} {items}", Problem::LIMIT),
+            what: format!("{who} {how} its limit of {items}"),
             meaning: format!(
                 "it has {} of {max}{rule}: beyond that, new ones are refused",
                 share.own.unwrap_or(share.used)

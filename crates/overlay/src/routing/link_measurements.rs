@@ -5,7 +5,10 @@
 //! usual. It is *silent* when its other end was heard elsewhere meanwhile. Then the link is at
 //! fault and not the node, and packets take another path.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{
+    collections::{BTreeMap, VecDeque},
+    time::Duration,
+};
 
 use swarmmq_protocol::{id::NodeId, time::Instant};
 
@@ -57,6 +60,9 @@ const FULL_FOR: Duration = Duration::from_secs(5);
 /// doubles that pause.
 const SILENCE_WHILE_FULL: Duration = Duration::from_millis(1_500);
 
+/// A link has a delay again and again if this many of the last so many seconds had it.
+const RECURRING_SECONDS: (usize, usize) = (6, 30);
+
 /// Whether a link carries packets.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LinkState {
@@ -87,6 +93,8 @@ pub struct Link {
     rtt: Peak,
     /// Shortest round trip of this connection, in microseconds.
     rtt_min_us: Option<u32>,
+    /// The last seconds with a response, and the longest round trip of each in microseconds.
+    longest_rtts: VecDeque<(u64, u32)>,
     /// Longest recent gap that ended by itself, in microseconds; forgotten within half a minute.
     gap_us: u64,
     next_probe: Instant,
@@ -109,6 +117,7 @@ impl Link {
             resumed_at: now,
             rtt: Peak::default(),
             rtt_min_us: None,
+            longest_rtts: VecDeque::new(),
             gap_us: 0,
             next_probe: now,
             unanswered: 0,
@@ -135,6 +144,26 @@ impl Link {
     /// Smoothed round trip in microseconds.
     pub fn rtt_us(&self) -> u32 {
         self.rtt.value().map_or(RTT_UNKNOWN_US, |us| us.min(u64::from(u32::MAX)) as u32)
+    }
+
+    fn record_rtt(&mut self, now: Instant, us: u32) {
+        let second = now.since(Instant(0)).as_secs();
+        match self.longest_rtts.front_mut() {
+            Some((latest, longest_us)) if *latest == second => *longest_us = us.max(*longest_us),
+            _ => {
+                self.longest_rtts.truncate(RECURRING_SECONDS.1 - 1);
+                self.longest_rtts.push_front((second, us));
+            }
+        }
+    }
+
+    /// By how many microseconds single probes are later than usual, again and again. Smoothing
+    /// hides that from [`Link::rtt_us`].
+    pub fn recurring_delay_us(&self) -> u32 {
+        let mut all = Vec::from_iter(self.longest_rtts.iter().map(|(_, us)| *us));
+        all.sort_unstable();
+        let us = all.iter().nth_back(RECURRING_SECONDS.0 - 1);
+        us.map_or(0, |us| us.saturating_sub(self.rtt_us()))
     }
 
     /// Minimum throughput of a narrow link, in bytes per second.
@@ -334,6 +363,7 @@ impl Links {
         let Some(link) = self.open_link(node) else { return };
         link.record_arrival(now);
         link.rtt.add(rtt.as_micros() as u64);
+        link.record_rtt(now, rtt.as_micros().try_into().unwrap_or(u32::MAX));
         link.rtt_min_us = Some(link.rtt_us().min(link.rtt_min_us.unwrap_or(u32::MAX)));
         link.unanswered = 0;
         // Probes that were held up during the silence come back together, and prove nothing. A
@@ -405,6 +435,19 @@ mod tests {
         let mut links = Links::new(NodeId(1), at(0));
         links.opened(at(0), B);
         links
+    }
+
+    #[test]
+    fn a_delay_counts_if_it_comes_again_and_again() {
+        let delay_us = |every: u64| {
+            let mut links = open();
+            for probe in 0..200 {
+                let rtt = Duration::from_millis(if probe % every == 2 { 151 } else { 1 });
+                links.on_probe_response(at(probe * 200), B, rtt);
+            }
+            links.get(B).unwrap().recurring_delay_us()
+        };
+        assert_eq!([5, 50].map(delay_us), [150_000, 0]);
     }
 
     /// Lets time pass in steps of 25 ms; `answers` decides whether a probe is answered at that

@@ -15,7 +15,7 @@ use swarmmq_admin::{
     overview::Overview,
     placement::{Goal, PlacementReport, Resource},
     route::RouteWhy,
-    status::{NodeState, Severity},
+    status::{NodeState, ProblemKind},
     trial::{SettingsReport, Verdict},
 };
 use swarmmq_protocol::{
@@ -101,7 +101,7 @@ impl Writer {
 
     fn structure(&mut self, name: &str) -> String {
         let start = self.out.len();
-        let fields = self.fields_of(name);
+        let mut fields = self.fields_of(name);
         let number = |name| field(&fields, name).trim_matches(['[', ']']).parse::<u8>().unwrap();
         match name {
             "Process" => Origin {
@@ -130,11 +130,13 @@ impl Writer {
                 assert_eq!((read.of(0), read.sum()), (number("counts").into(), sum));
                 read.json()
             }
-            "Latencies" => {
-                let read = swarmmq_protocol::frame::Latencies::from_bytes(
-                    self.out[start..].to_vec().into(),
-                );
-                read.expect("one bucket").json()
+            // Its JSON also has the severity of its kind.
+            "Problem" => {
+                let read =
+                    swarmmq_admin::status::Problem::from_bytes(self.out[start..].to_vec().into());
+                let read = read.expect("a problem");
+                fields.insert(1, ("severity".to_owned(), read.severity().json()));
+                object(&fields)
             }
             _ if PAIRS.contains(&name) => format!("[{},{}]", fields[0].1, fields[1].1),
             _ => object(&fields),
@@ -219,7 +221,7 @@ fn the_page_lists_every_value_of_every_enumeration() {
         ("TraceReason", known::<TraceReason>()),
         ("DeletionCause", known::<DeletionCause>()),
         ("NodeState", known::<NodeState>()),
-        ("Severity", known::<Severity>()),
+        ("ProblemKind", known::<ProblemKind>()),
         ("OverrideState", known::<OverrideState>()),
         ("Goal", known::<Goal>()),
         ("Resource", known::<Resource>()),

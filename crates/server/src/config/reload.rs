@@ -9,7 +9,7 @@ use std::{
     time::Duration,
 };
 
-use swarmmq_admin::status::{Problem, Severity};
+use swarmmq_admin::status::{Problem, ProblemKind};
 use swarmmq_protocol::{id::NodeId, time::Instant};
 
 use crate::{
@@ -127,7 +127,7 @@ impl ConfigFile {
 
 fn warning(node: NodeId, what: String, meaning: &str, action: &str) -> Problem {
     Problem {
-        severity: Severity::Warning,
+        kind: ProblemKind::Configuration,
         node: Some(node),
         what,
         meaning: meaning.into(),

@@ -11,7 +11,7 @@ use std::{
 use mio::Waker;
 use swarmmq_admin::{
     histogram::Histogram,
-    status::{Problem, Severity},
+    status::{Problem, ProblemKind},
 };
 use swarmmq_engine::node::{Effects, Input, Node, Now};
 use swarmmq_protocol::id::NodeId;
@@ -73,7 +73,7 @@ impl DataDirectory {
     /// The problem of a paused log.
     pub(super) fn problem(&self, node: NodeId) -> Option<Problem> {
         self.shortage.as_ref().map(|what| Problem {
-            severity: Severity::Critical,
+            kind: ProblemKind::LogPaused,
             node: Some(node),
             what: format!("has a paused log: {what}"),
             meaning: "this node stores and acknowledges nothing until the shortage ends; then it resumes automatically".to_owned(),

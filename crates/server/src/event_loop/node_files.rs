@@ -128,8 +128,8 @@ impl<'a> NodeFiles<'a> {
 
     /// Problems of the certificate and of `node.toml`.
     pub(super) fn problems(&self, now: Now) -> impl Iterator<Item = Problem> {
-        let expiry = self.certificates.warning(now.wall).map(|(severity, what)| Problem {
-            severity,
+        let expiry = self.certificates.warning(now.wall).map(|(kind, what)| Problem {
+            kind,
             node: Some(self.config.node),
             what,
             meaning: "after it expires, clients and nodes refuse new connections to this node; open connections are not affected"

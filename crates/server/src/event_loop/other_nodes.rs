@@ -3,7 +3,7 @@
 
 use std::{path::Path, sync::Arc};
 
-use swarmmq_admin::status::{Problem, Severity};
+use swarmmq_admin::status::{Problem, ProblemKind};
 use swarmmq_engine::{
     node::{Effects, Input, Neighbour, Node, Now},
     wire::handshake::PeerHello,
@@ -129,7 +129,7 @@ impl OtherNodes {
     /// The problem of a node that its own cluster refuses.
     pub(super) fn cluster_mismatch(&self, node: NodeId) -> Option<Problem> {
         self.peers.cluster_mismatch().map(|why| Problem {
-            severity: Severity::Critical,
+            kind: ProblemKind::WrongCluster,
             node: Some(node),
             what: "seems to have the disk of another cluster".to_owned(),
             meaning: format!("the nodes that it counts among its own refuse it ({why})"),

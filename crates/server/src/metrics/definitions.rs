@@ -117,7 +117,7 @@ and `message_id`. `swarmmq settings set metrics.addresses=a,b` gives addresses h
             metric(
                 Gauge,
                 "swarmmq_client_confirm_p99_seconds",
-                "p99 from send to confirmation as the middle one of this gateway's clients reports it, in the last minute outside trials",
+                "p99 from send to confirmation as the middle client reports it, in the latest second with reports",
             ),
             metric(Histogram, "swarmmq_address_confirm_seconds", "Time to confirm, for one address")
                 .by("address"),
@@ -321,15 +321,7 @@ always exact. `swarmmq address info ADDRESS` counts exactly.",
                 Gauge,
                 "swarmmq_tls_certificate_expires_at_seconds",
                 "When this node's certificate expires, in seconds since 1970. Absent without TLS",
-            )
-            .alert((
-                "CertificateExpiring",
-                "warning",
-                "1h",
-                "@ - time() < 14 * 86400",
-                "A certificate expires within two weeks",
-                "operate/certificates.md#renew-a-certificate",
-            )),
+            ),
             metric(Counter, "swarmmq_tls_reloads_total", "Reloads of changed certificate files, by result")
                 .by("result"),
             metric(Counter, "swarmmq_tls_failures_total", "Failed TLS handshakes, by port and reason")
@@ -375,15 +367,7 @@ did not arrive in time and were requested again.",
                 "swarmmq_node_slow",
                 "1 if this node considers the other node, or itself, too slow to lead",
             )
-            .by("node")
-            .alert((
-                "NodeSlow",
-                "warning",
-                "10m",
-                "max by (job, node) (@) > 0",
-                "A node is slow",
-                "operate/troubleshooting.md#a-node-is-slow",
-            )),
+            .by("node"),
             metric(
                 Counter,
                 "swarmmq_leader_transfers_total",
@@ -418,11 +402,21 @@ take the best view, or that of nodes with a quorum.",
         metrics: &[
             metric(Gauge, "swarmmq_status", "State that `status` prints: 0 healthy, 1 degraded, 2 critical")
                 .alert((
-                    "ClusterDegraded",
+                    "Problem",
                     "warning",
-                    "15m",
-                    "min by (job) (@) > 0",
-                    "The cluster is not healthy",
+                    "10m",
+                    "max by (job, kind, node) (swarmmq_problem{severity!=\"critical\"} and on (job, instance) swarmmq_quorum == 1)",
+                    "`status` lists a problem",
+                    "operate/monitoring.md#status",
+                )),
+            metric(Gauge, "swarmmq_problem", "1 for each kind of problem that `status` lists")
+                .by("kind, severity, node")
+                .alert((
+                    "CriticalProblem",
+                    "critical",
+                    "1m",
+                    "max by (job, kind, node) (@{severity=\"critical\"} and on (job, instance) swarmmq_quorum == 1)",
+                    "Requests are refused or not served",
                     "operate/monitoring.md#status",
                 )),
             metric(
@@ -451,13 +445,13 @@ take the best view, or that of nodes with a quorum.",
             metric(
                 Gauge,
                 "swarmmq_shards_without_redundancy",
-                "Shards led here that the loss of one node would stop. 0 in a cluster that never had three nodes",
+                "Shards that the loss of one node would stop. 0 in a cluster that never had three nodes",
             )
             .alert((
                 "RedundancyLost",
                 "critical",
                 "5m",
-                "sum by (job) (@) > 0",
+                "min by (job) (@) > 0",
                 "The loss of one more node would stop shards",
                 "operate/add-and-replace-nodes.md#replace-a-machine-or-a-disk",
             )),
@@ -481,23 +475,8 @@ The reserve is 5 % of the disk, at least 64 MiB.",
                 Gauge,
                 "swarmmq_shards_damaged",
                 "Shards that lack data on this node because its disk is damaged, or have some in a damaged segment",
-            )
-            .alert((
-                "DiskDamaged",
-                "warning",
-                "5m",
-                "@ > 0",
-                "Damage on a disk is not repaired",
-                "operate/damaged-disks.md",
-            )),
-            metric(Gauge, "swarmmq_log_stopped", "1 after a disk error stopped the log").alert((
-                "LogStopped",
-                "critical",
-                "0m",
-                "@ > 0",
-                "A disk error has stopped the log of a node",
-                "operate/damaged-disks.md#a-disk-error",
-            )),
+            ),
+            metric(Gauge, "swarmmq_log_stopped", "1 after a disk error stopped the log"),
             metric(Gauge, "swarmmq_log_segments", "Log segments in use"),
             metric(
                 Gauge,
@@ -512,45 +491,14 @@ The reserve is 5 % of the disk, at least 64 MiB.",
                 "swarmmq_log_messages_copied_total",
                 "Messages copied from old log segments into new ones",
             ),
-            metric(Gauge, "swarmmq_disk_free_bytes", "Free disk space for the log").alert((
-                "DiskFilling",
-                "warning",
-                "5m",
-                "@ < 2 * swarmmq_disk_reserve_bytes",
-                "A disk is nearly full",
-                "operate/full-disk.md",
-            )),
-            metric(Gauge, "swarmmq_disk_reserve_bytes", "Free disk space below which publishes are refused")
-                .alert((
-                    "DiskFull",
-                    "critical",
-                    "1m",
-                    "swarmmq_disk_free_bytes < @",
-                    "A disk is below its reserve",
-                    "operate/full-disk.md",
-                )),
+            metric(Gauge, "swarmmq_disk_free_bytes", "Free disk space for the log"),
+            metric(Gauge, "swarmmq_disk_reserve_bytes", "Free disk space below which publishes are refused"),
             metric(
                 Gauge,
                 "swarmmq_index_bytes",
                 "Memory that messages, addresses, groups and deduplication keys count as",
-            )
-            .alert((
-                "MemoryFilling",
-                "warning",
-                "5m",
-                "@ >= 0.75 * swarmmq_index_limit_bytes",
-                "Waiting messages take most of the memory of a node",
-                "reference/limits.md#memory",
-            )),
-            metric(Gauge, "swarmmq_index_limit_bytes", "Size of the index from which publishes are refused")
-                .alert((
-                    "MemoryFull",
-                    "critical",
-                    "1m",
-                    "swarmmq_index_bytes >= @",
-                    "A node has no memory for more messages",
-                    "reference/limits.md#memory",
-                )),
+            ),
+            metric(Gauge, "swarmmq_index_limit_bytes", "Size of the index from which publishes are refused"),
             metric(
                 Gauge,
                 "swarmmq_backup_completed_at_seconds",

@@ -32,6 +32,10 @@ fn the_reference_page_is_current() {
             );
         }
     }
+    page += "\n## Problems\n\n| severity | kind | meaning |\n| --- | --- | --- |\n";
+    for it in swarmmq_admin::status::ProblemKind::ALL {
+        page += &format!("| {} | `{}` | {} |\n", it.severity().name(), it.name(), it.meaning());
+    }
     page += "\n## Alerts\n\n| alert | severity | when | for | what to do |\n| --- | --- | --- | --- | --- |\n";
     for (it, alert) in definitions().filter_map(|it| Some((it, it.alert?))) {
         let (name, severity, lasts, condition, summary, link) = alert;
@@ -48,7 +52,7 @@ fn the_alert_rules_are_current() {
     let mut rules = "# Generated from crates/server/src/metrics/definitions.rs. One job is one cluster.\ngroups:\n  - name: swarmmq\n    rules:\n".to_owned();
     for (it, alert) in definitions().filter_map(|it| Some((it, it.alert?))) {
         let (name, severity, lasts, condition, summary, link) = alert;
-        let subject = ["instance", "node", "address", "group"]
+        let subject = ["kind", "instance", "node", "address", "group"]
             .map(|label| format!("{{{{with $labels.{label}}}}}, {label} {{{{.}}}}{{{{end}}}}"));
         let summary = summary.to_owned() + &subject.concat();
         let lines = [

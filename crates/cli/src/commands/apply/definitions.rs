@@ -20,7 +20,7 @@ use swarmmq_protocol::{error::Code, id::Address, time::format_duration};
 
 use crate::support::{
     address_settings::options,
-    addresses::{info, wildcards},
+    addresses::{SoFar, wildcards},
     output::Outcomes,
     reasons::unexpected,
     settings,
@@ -157,8 +157,10 @@ async fn addresses(
 ) -> Outcomes<BTreeMap<String, AddressDefinition>> {
     let mut all = BTreeMap::new();
     for name in names {
-        match info(client, &name).await {
-            Ok(info) => _ = all.insert(name.to_string(), AddressDefinition::of(&info)),
+        match SoFar::of(client, &name).await {
+            Ok(SoFar { info, .. }) => {
+                _ = all.insert(name.to_string(), AddressDefinition::of(&info))
+            }
             Err(failure) if failure.code == Code::NoSuchAddress.text() => {}
             Err(failure) => return Err(failure),
         }

@@ -41,9 +41,8 @@ const CONSUMERS: u16 = 2;
 const RATE: u32 = 500;
 /// Duration of the load.
 const DURATION: Duration = Duration::from_secs(18);
-/// On a busy machine the planner takes longer, and the load of a hot spot lasts for up to this
-/// time.
-const HOT_SPOT_TIME_MAX: Duration = Duration::from_secs(90);
+/// On a busy machine faults and the planner take longer, and the load lasts for up to this time.
+const LOAD_TIME_MAX: Duration = Duration::from_secs(90);
 /// The faults, by time since the start of the load.
 const FAULTS: [(Duration, FaultAction); 6] = [
     (Duration::from_secs(3), FaultAction::KillLeader),
@@ -166,10 +165,9 @@ fn run_demo(
     let mut checker = Checker::new();
     start_consumers(workspace, &cluster, &addresses, events)?;
     wait_subscribed(&mut checker, inbox)?;
-    let mut hold = args.hot_spot.then(|| Hold::create(hold_path(workspace))).transpose()?;
+    let mut hold = Some(Hold::create(hold_path(workspace))?);
     start_producers(workspace, &cluster, &addresses, events)?;
-    let longest = if args.hot_spot { HOT_SPOT_TIME_MAX } else { DURATION };
-    let limit = Instant::now() + longest + DRAIN_TIME_MAX;
+    let limit = Instant::now() + LOAD_TIME_MAX + DRAIN_TIME_MAX;
     let mut schedule = FaultSchedule {
         cluster: &cluster,
         down: None,
@@ -177,9 +175,7 @@ fn run_demo(
         load_began: Instant::now(),
         faults: Vec::new(),
     };
-    // On a slow machine the load can end before the faults do.
-    let faults = if args.hot_spot { 0 } else { FAULTS.len() };
-    while (!checker.is_complete() || schedule.next < faults) && Instant::now() < limit {
+    while !checker.is_complete() && Instant::now() < limit {
         receive_events(&mut checker, inbox, PROGRESS_PAUSE)?;
         progress.show(&checker, began);
         if let Some(hot_spot) = &mut hot_spot {
@@ -187,12 +183,14 @@ fn run_demo(
                 progress.set_stage(stage, &checker, began);
             }
             if let Some(hold) =
-                hold.take_if(|_| !hot_spot.has_stayed() || began.elapsed() > longest)
+                hold.take_if(|_| !hot_spot.has_stayed() || began.elapsed() > LOAD_TIME_MAX)
             {
                 hold.release()?;
             }
         } else if let Some(action) = schedule.due() {
             schedule.inject(workspace, action, &mut checker, &mut progress, began)?;
+            // The producers do not end before this.
+            hold.take_if(|_| schedule.next == FAULTS.len()).map(Hold::release).transpose()?;
         }
     }
     if checker.is_complete() {
@@ -313,6 +311,8 @@ impl FaultSchedule<'_> {
     fn due(&mut self) -> Option<FaultAction> {
         let (at, action) = FAULTS.get(self.next).copied()?;
         (self.load_began.elapsed() >= at).then(|| {
+            // A fault that is late keeps its distance to the next one.
+            self.load_began = Instant::now() - at;
             self.next += 1;
             action
         })

@@ -1,4 +1,4 @@
-//! `node add`, `node token`, `node drain` and `node remove`: change which nodes a cluster has.
+//! The subcommands of `node`: change which nodes a cluster has, and which may stop.
 
 use std::{
     path::{Path, PathBuf},
@@ -60,6 +60,15 @@ pub(crate) enum MemberCommand {
         #[arg(long, value_parser = clap::value_parser!(u16).range(1..))]
         node: Option<u16>,
     },
+    /// Succeed if all shards serve without a node, and keep all others from stopping meanwhile
+    OkToStop {
+        /// Number of the node
+        #[arg(value_parser = clap::value_parser!(u16).range(1..))]
+        node: u16,
+        /// Time in which it must have stopped, from 1s to 1h; its next start ends the reservation
+        #[arg(long = "for", value_name = "TIME", value_parser = stop_time, default_value = "2m")]
+        time: Duration,
+    },
     /// Move all replicas away from a node, and wait until it is empty
     Drain {
         /// Number of the node
@@ -97,6 +106,11 @@ pub(crate) enum MemberCommand {
     },
 }
 
+fn stop_time(text: &str) -> Result<Duration, String> {
+    let time = parse::duration(text)?;
+    (1..=3_600).contains(&time.as_secs()).then_some(time).ok_or("give a time from 1s to 1h".into())
+}
+
 /// `node add`.
 pub(crate) fn add(dir: &Path, roles: &str, zone: Option<&Zone>, as_json: bool) -> Outcomes<u8> {
     let roles = parse_roles(roles).map_err(|message| {
@@ -118,12 +132,25 @@ pub(crate) fn add(dir: &Path, roles: &str, zone: Option<&Zone>, as_json: bool) -
     Ok(0)
 }
 
-/// Runs `node token`, `node drain` and `node remove`.
+/// Runs the subcommands that talk to a cluster.
 pub(crate) async fn run(command: &MemberCommand, target: &Target, as_json: bool) -> Outcomes<u8> {
     let client = target.connect_to_administrate(CONNECT_TIME_MAX).await?;
     let result = match command {
         MemberCommand::Add { .. } => Ok(0),
         MemberCommand::Token { expires, node } => token(&client, *expires, *node, as_json).await,
+        MemberCommand::OkToStop { node, time } => {
+            let request = AdminRequest::NodeOkToStop { node: NodeId(*node), time: *time };
+            let object = json!({"node": node, "ok_to_stop": true, "for_s": time.as_secs()});
+            let words = || {
+                format!(
+                    "node {node} may stop within {} s; no other one may until it is back",
+                    time.as_secs()
+                )
+            };
+            send_request(&client, *node, request)
+                .await
+                .map(|()| print_result(as_json, &object, words))
+        }
         MemberCommand::Drain { node, undo: true, .. } => undo(&client, *node, as_json).await,
         MemberCommand::Drain { node, force, timeout, .. } => {
             let drained = async {
@@ -197,14 +224,16 @@ async fn name_misfits(client: &SwarmMq, node: u16) -> Outcomes<usize> {
 
 /// Drains a node and waits until it is empty.
 async fn drain(client: &SwarmMq, node: u16, force: bool, timeout: Duration) -> Outcomes<()> {
-    let plan = Plan::request(client, node).await?;
-    if !force {
-        plan.check_drain()?;
-    }
-    send_request(client, node, AdminRequest::NodeDrain { node: NodeId(node), draining: true })
-        .await?;
-    if !force {
-        undo_if_too_many(client, &plan).await?;
+    let request = match force {
+        true => AdminRequest::NodeDrain { node: NodeId(node), draining: true },
+        false => AdminRequest::NodeDrainIfSafe(NodeId(node)),
+    };
+    if let Err(refusal) = send_request(client, node, request).await {
+        // The plan has the figures for it.
+        if refusal.code == Code::TooFewNodes.text() {
+            Plan::request(client, node).await?.check_drain()?;
+        }
+        return Err(refusal);
     }
     wait_until_empty(client, node, timeout).await
 }
@@ -257,21 +286,6 @@ async fn why_waiting(client: &SwarmMq, plan: &Plan) -> String {
         }
         _ => String::new(),
     }
-}
-
-/// Drains that begin together each pass the check before. The last to commit sees them all now.
-async fn undo_if_too_many(client: &SwarmMq, before: &Plan) -> Outcomes<()> {
-    let copies_after = Plan::current(client, before.node).await?.copies_after;
-    let Err(refusal) = (Plan { copies_after, ..*before }).refuse_fewer_copies() else {
-        return Ok(());
-    };
-    let request = AdminRequest::NodeDrain { node: NodeId(before.node), draining: false };
-    send_request(client, before.node, request).await?;
-    let message = format!(
-        "other drains began at the same time, and shards would have {copies_after} replicas instead of {}; the drain of node {} was taken back",
-        before.copies_now, before.node
-    );
-    Err(Failure { message, hint: "drain or remove one node at a time".to_owned(), ..refusal })
 }
 
 /// The plan of a removal that is safe now.
@@ -537,13 +551,7 @@ async fn send_request(client: &SwarmMq, node: u16, request: AdminRequest) -> Out
     match client.admin(request).await {
         Ok(_) => Ok(()),
         Err(Error::Failed { code: Code::NoSuchNode, .. }) => Err(no_such_node(node)),
-        Err(error) => {
-            let mut failure = Failure::from(error);
-            if failure.code == Code::NotAllowed.text() {
-                failure.hint = "add a node with the role store first".into();
-            }
-            Err(failure)
-        }
+        Err(error) => Err(error.into()),
     }
 }
 
@@ -560,6 +568,7 @@ mod tests {
             state: NodeState::Alive,
             roles: 7,
             version: String::new(),
+            zone: None,
         };
         let shard = |id| ShardStatus {
             id: ShardId(id),
@@ -572,6 +581,7 @@ mod tests {
             cluster: ClusterId(1),
             nodes: (1..=nodes).map(node).collect(),
             shards: (0..4).map(shard).collect(),
+            cluster_shard: shard(ShardId::CLUSTER.0),
             problems: Vec::new(),
         }
     }

@@ -14,14 +14,13 @@ use tokio::sync::mpsc;
 
 use crate::support::{
     input::{read_whole, too_large, unreadable},
-    output::{Failure, Outcomes, note},
-    parse,
+    output::{Failure, Outcomes},
 };
 
 /// Messages read ahead of the producer.
 const BODIES_AHEAD: usize = 64;
-/// Bytes of standard input that decide whether it is text.
-const FIRST_BYTES: usize = 64 << 10;
+/// Bytes of standard input that are read at once.
+const BUFFER_BYTES: usize = 64 << 10;
 
 /// Source of a message, for errors.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -107,7 +106,10 @@ impl Bodies {
                 "give a BODY, `--file FILE`, or pipe lines into the command",
             )),
             _ => Ok(Self::read(false, |out| {
-                read_input(&mut BufReader::with_capacity(FIRST_BYTES, std::io::stdin().lock()), out)
+                read_input(
+                    &mut BufReader::with_capacity(BUFFER_BYTES, std::io::stdin().lock()),
+                    out,
+                )
             })),
         }
     }
@@ -152,17 +154,8 @@ fn stdin_is_given() -> bool {
     })
 }
 
-/// Reads messages from standard input: one per line if it begins with text, otherwise one in all.
-/// Returns false when the receiver is gone.
+/// Reads one message from each line of standard input. Returns false when the receiver is gone.
 fn read_input(input: &mut impl BufRead, out: &mut dyn FnMut(Body) -> bool) -> bool {
-    let is_text = match input.fill_buf() {
-        Ok(first) => parse::is_text(first),
-        Err(error) => return out((Place::Input, Err(unreadable(&error)))),
-    };
-    if !is_text {
-        note("standard input is not text: sending it as one message");
-        return out((Place::Input, read_whole(input)));
-    }
     for number in 1.. {
         let place = Place::Line(number);
         let line = match next_line(input) {
@@ -244,10 +237,9 @@ mod tests {
     }
 
     #[test]
-    fn binary_input_is_one_message_with_exactly_its_bytes() {
-        let archive = b"PK\x03\x04\n\0\xff\n{\n}\n";
-        assert_eq!(read(archive), [(Place::Input, Ok(archive.to_vec()))]);
-        assert_eq!(read(&vec![0; PLAINTEXT_BYTES_MAX + 1]), [(Place::Input, Err(6))]);
+    fn the_content_does_not_decide_how_input_is_read() {
+        let lines = [(Place::Line(1), Ok(b"PK\x03\0".to_vec())), (Place::Line(2), Ok(vec![0xff]))];
+        assert_eq!(read(b"PK\x03\0\n\xff\n"), lines);
     }
 
     #[test]

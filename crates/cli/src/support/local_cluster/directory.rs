@@ -12,20 +12,19 @@ use std::{
 
 use rustix::fs::{FlockOperation, flock};
 use serde::{Deserialize, Serialize};
-use swarmmq_admin::roster::Members;
+use swarmmq_admin::roster::Roster;
 use swarmmq_backup::Repository;
 use swarmmq_client::{Options, SwarmMq};
 use swarmmq_protocol::{
     id::{NodeId, Zone},
     limits::SHARDS,
-    principal::ROOT,
 };
 use swarmmq_seal::{Rotation, Trust};
 use swarmmq_server::{NewCluster, RestorePlan};
 use swarmmq_tls::{Authority, DAYS_AUTHORITY, DAYS_CERTIFICATE, Name};
 
 use super::{
-    Make,
+    Backup, Make,
     front_end::{FrontEnd, is_front_end},
     ports,
     process::is_node,
@@ -37,6 +36,7 @@ use crate::support::{
     master_key::{MasterKeyArgs, Operator, ROSTER_FILE},
     output::{Failure, Outcomes, note},
     restored_cluster,
+    roster::check_root,
     runtime::wait,
 };
 
@@ -196,20 +196,15 @@ impl Cluster {
         })
     }
 
-    /// Gives a restored cluster the latest principals, and keys of its own. Root is the keyring of
-    /// this directory, whatever key an older roster has for it.
+    /// Gives a restored cluster the latest principals, and keys of its own.
     pub(crate) fn rotate_keys(&self) -> Outcomes<()> {
         wait(async {
             let options = self.client_options()?;
-            let root = options.keyring.private_key().public();
-            let key = MasterKeyArgs::default().load(&options.keyring).await?.key;
-            let operator = Operator { key, roster_file: self.keyring.with_file_name(ROSTER_FILE) };
+            let loaded = MasterKeyArgs::default().load(&options.keyring).await?;
+            let operator =
+                Operator { roster_file: self.keyring.with_file_name(ROSTER_FILE), ..loaded };
             let client = SwarmMq::connect(operator.as_root(options)).await?;
-            let set_root = |members: &mut Members| {
-                members.entry(ROOT.to_owned()).and_modify(|member| member.key = root);
-                Ok(())
-            };
-            operator.change(&client, &Rotation::All.into(), set_root).await?;
+            operator.change(&client, &Rotation::All.into(), |_| Ok(())).await?;
             client.close().await;
             Ok(())
         })
@@ -246,12 +241,7 @@ impl Cluster {
                 // A failure after the first file would block the next attempt.
                 repository.verify(&point.manifest, &mut Default::default()).await?;
                 restored_cluster::warn_of_gap(&point.gap);
-                if !backup.principals.keep_principals {
-                    let root = backup.keys_from.join("client.keyring").display().to_string();
-                    let hint = "put master.key into --keys-from, or set SWARMMQ_MASTER_KEY_COMMAND; if it is lost, add --keep-principals";
-                    let loaded = MasterKeyArgs::default().load(&load_keyring(&root)?).await;
-                    loaded.map_err(|it| Failure { hint: hint.to_owned(), ..it })?;
-                }
+                check_keys(backup, point.roster()).await?;
                 let nodes = write_files(Some(keys))?;
                 let plan = RestorePlan { open_join: true, ..restored_cluster::plan(&point) };
                 let cluster =
@@ -456,6 +446,25 @@ pub(crate) fn refuse_leftovers(directory: &Path) -> Outcomes<()> {
         format!("{} exists without {CLUSTER}; nothing was changed", left.display()),
         "if `swarmmq dev up` was interrupted, delete the directory; otherwise restore cluster.json, or use another --dir",
     ))
+}
+
+/// Fails unless the restored cluster will admit root's keyring of `--keys-from`.
+///
+/// * `stored`: the roster of the backup.
+async fn check_keys(backup: Backup<'_>, stored: Option<&Roster>) -> Outcomes<()> {
+    let root = load_keyring(&backup.keys_from.join("client.keyring").display().to_string())?;
+    let mut remembered = None;
+    if !backup.principals.keep_principals {
+        let hint = "put master.key into --keys-from, or set SWARMMQ_MASTER_KEY_COMMAND; if it is lost, add --keep-principals";
+        let loaded = MasterKeyArgs::default().load(&root).await;
+        let loaded = loaded.map_err(|it| Failure { hint: hint.to_owned(), ..it })?;
+        remembered =
+            Operator { roster_file: backup.keys_from.join(ROSTER_FILE), ..loaded }.remembered()?;
+    }
+    let own = stored.into_iter().chain(&remembered).filter(|it| it.master == *root.master());
+    let or = "or root's keyring of the time of the backup with --keep-principals";
+    own.max_by_key(|it| it.version())
+        .map_or(Ok(()), |it| check_root(root.private_key().public(), it, or))
 }
 
 #[cfg(test)]

@@ -10,10 +10,10 @@ use swarmmq_admin::{
     placement::Misfit,
     request::AdminRequest,
     response::AdminResponse,
-    status::{NodeState, Problem, Severity, StatusReport},
+    status::{NodeState, Problem, ProblemKind, Severity, StatusReport},
 };
 use swarmmq_client::{Options, SwarmMq};
-use swarmmq_protocol::id::NodeId;
+use swarmmq_protocol::id::{NodeId, ShardId};
 
 use super::{
     directory::{Cluster, Node},
@@ -207,7 +207,7 @@ fn first_problem(report: &StatusReport) -> Option<&Problem> {
     report.problems.iter().find(|problem| match problem.node.and_then(state) {
         Some(NodeState::Slow) => false,
         Some(NodeState::Draining) => true,
-        _ => problem.severity != Severity::Warning && problem.what != Problem::ONE_COPY,
+        _ => problem.severity() != Severity::Warning && problem.kind != ProblemKind::OneCopy,
     })
 }
 
@@ -238,7 +238,7 @@ fn missing(cluster: &Cluster, report: &StatusReport) -> Option<String> {
     });
     let copies = crate::support::cluster_status::copies(report, stores.count(), None);
     let all_run = report.nodes.iter().all(|node| is_up(&node.id.0));
-    for shard in &report.shards {
+    for shard in report.all_shards() {
         let up: Vec<u16> = shard.replicas.iter().copied().filter(is_up).collect();
         if up.len() * 2 <= shard.replicas.len() {
             continue;
@@ -249,6 +249,8 @@ fn missing(cluster: &Cluster, report: &StatusReport) -> Option<String> {
         if let Some(node) = up.iter().find(|node| !shard.in_sync.contains(node)) {
             return Some(format!("node {node} has not caught up with shard {}", shard.id.0));
         }
+        // The cluster shard has its own number of voters.
+        let all_run = all_run && shard.id != ShardId::CLUSTER;
         if all_run && up.len() > copies {
             return Some(format!("a replica of shard {} is moving", shard.id.0));
         }
@@ -268,7 +270,7 @@ mod tests {
     use std::path::PathBuf;
 
     use swarmmq_admin::status::{NodeStatus, ShardStatus};
-    use swarmmq_protocol::id::{ClusterId, ShardId, Term};
+    use swarmmq_protocol::id::{ClusterId, Term};
 
     use super::*;
 
@@ -293,6 +295,7 @@ mod tests {
             state: if alive { NodeState::Alive } else { NodeState::Dead },
             roles: 7,
             version: String::new(),
+            zone: None,
         };
         let shard = ShardStatus {
             id: ShardId(0),
@@ -304,6 +307,7 @@ mod tests {
         StatusReport {
             cluster: ClusterId(1),
             nodes: alive.into_iter().enumerate().map(node).collect(),
+            cluster_shard: ShardStatus { id: ShardId::CLUSTER, ..shard.clone() },
             shards: vec![shard],
             problems: Vec::new(),
         }
@@ -337,14 +341,13 @@ mod tests {
     fn a_cluster_settles_with_slow_nodes_and_warnings() {
         let all = [1, 2, 3];
         let mut report = report([true; 3], 1, &all, &all);
-        let problem = |severity, node| Problem { severity, node, ..Problem::default() };
         report.nodes[1].state = NodeState::Slow;
         report.problems = vec![
-            problem(Severity::Degraded, Some(NodeId(2))),
-            problem(Severity::Warning, Some(NodeId(3))),
+            Problem::of(ProblemKind::NodeSlow, Some(NodeId(2))),
+            Problem::of(ProblemKind::DiskFilling, Some(NodeId(3))),
         ];
         assert_eq!(first_problem(&report), None);
-        let critical = problem(Severity::Critical, None);
+        let critical = Problem::of(ProblemKind::NoLeader, None);
         report.problems.push(critical.clone());
         assert_eq!(first_problem(&report), Some(&critical));
     }
@@ -353,8 +356,7 @@ mod tests {
     fn a_cluster_has_not_settled_while_a_node_is_listed_as_stopping() {
         let all = [1, 2, 3];
         let mut report = report([true; 3], 1, &all, &all);
-        let stopping =
-            Problem { severity: Severity::Warning, node: Some(NodeId(2)), ..Problem::default() };
+        let stopping = Problem::of(ProblemKind::Draining, Some(NodeId(2)));
         report.nodes[1].state = NodeState::Draining;
         report.problems = vec![stopping.clone()];
         assert_eq!(first_problem(&report), Some(&stopping));

@@ -220,11 +220,15 @@ impl Sender<'_> {
             false => traces::slow(waited, &self.tracer.settings),
         };
         let reasons = self.tracer.reasons(batch, messages.offset, of_all);
+        // Both times are cut to milliseconds. Zero would claim less than 0.1 ms.
+        let waited = waited.max(Duration::from_micros(501));
+        self.tracer.counts.count(&queue.address, |it| {
+            it.leases += messages.count;
+            it.deliver.add(waited, if has_failed { 0 } else { messages.count });
+        });
         if !has_failed {
             let chosen = reasons.ranges().find(|(_, reason)| **reason != TraceReason::Slow);
             let exemplar = chosen.map(|(it, _)| (messages.single(it.start).id, now.wall));
-            // Both times are cut to milliseconds. Zero would claim less than 0.1 ms.
-            let waited = waited.max(Duration::from_micros(501));
             self.tracer.deliver.add(Some(&queue.address), waited, messages.count, exemplar);
         }
         for (offsets, reason) in reasons.ranges() {

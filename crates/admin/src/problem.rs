@@ -1,0 +1,130 @@
+//! What can be wrong with a cluster: one table of kinds, with their severities and meanings.
+//!
+//! Programs and alerts read the kind. The sentences of a [`Problem`] are for people.
+
+use swarmmq_codec::record;
+use swarmmq_protocol::id::NodeId;
+
+use crate::json::{json_object, names, shown_as};
+
+names! {
+    /// How urgent a [`Problem`] is. `status` lists the most urgent ones first.
+    Severity {
+        Critical = 0, "critical", "Some requests are refused or not served";
+        Degraded = 1, "degraded", "Everything is served, but a further failure may change that";
+        Warning = 2, "warning", "It will have an effect unless an operator acts";
+    }
+}
+
+macro_rules! kinds {
+    ($($severity:ident { $($kind:ident = $number:literal, $name:literal, $meaning:literal;)* })*) => {
+        names! {
+            /// The cause of a [`Problem`].
+            ProblemKind { $($($kind = $number, $name, $meaning;)*)* }
+        }
+
+        impl ProblemKind {
+            /// How urgent it is.
+            pub const fn severity(self) -> Severity {
+                match self { $($(Self::$kind)|* => Severity::$severity,)* }
+            }
+        }
+    };
+}
+
+kinds! {
+    Critical {
+        NoLeader = 0, "no_leader", "Shards have no leader";
+        MajorityUnreachable = 1, "majority_unreachable", "Shards have lost most of their nodes";
+        LogStopped = 2, "log_stopped", "A node stores nothing after a fault of its disk";
+        LogPaused = 3, "log_paused", "A node lacks space, memory or files for its log";
+        DiskFull = 4, "disk_full", "A disk is below its reserve";
+        MemoryFull = 5, "memory_full", "A node has no memory for more messages";
+        BacklogFull = 6, "backlog_full", "An address refuses publishes";
+        ConnectionsFull = 7, "connections_full", "A node refuses new clients";
+        CertificateExpired = 8, "certificate_expired", "A certificate has expired";
+        WrongCluster = 9, "wrong_cluster", "A node has the disk of another cluster";
+        Fenced = 10, "fenced", "A node serves nothing after `recover`";
+    }
+    Degraded {
+        NodeUnreachable = 11, "node_unreachable", "Nodes cannot be reached";
+        NodeLost = 12, "node_lost", "A node has been away for `cluster.rebuild_after`";
+        NodeCutOff = 13, "node_cut_off", "A node runs, but cannot reach others";
+        NodeNotJoined = 14, "node_not_joined", "A planned node has never joined";
+        NodeSlow = 15, "node_slow", "A node responds late";
+        UplinkFull = 16, "uplink_full", "A node sends more than its network carries";
+        PublishesSlow = 17, "publishes_slow", "Publishes take more than a second";
+        ReplicaBehind = 18, "replica_behind", "Replicas are not in sync";
+        ReplicaMissing = 19, "replica_missing", "Shards have too few replicas";
+        NoRedundancy = 20, "no_redundancy", "The loss of one node would stop shards";
+        OneCopy = 21, "one_copy", "Too few nodes are left for three replicas";
+        ZoneUneven = 22, "zone_uneven", "A zone has a majority until replicas have moved";
+        WrongClock = 23, "wrong_clock", "The clocks of nodes differ";
+        ClockJump = 24, "clock_jump", "The clocks have jumped";
+        Damage = 25, "damage", "A log is damaged";
+        OverrideConflict = 26, "override_conflict", "Overrides contradict each other";
+        WrongAdvertisement = 27, "wrong_advertisement", "Nothing listens at the address of a node";
+    }
+    Warning {
+        Downtime = 28, "downtime", "Deletions by age wait after a downtime";
+        DiskFilling = 29, "disk_filling", "A disk is nearly full";
+        MemoryFilling = 30, "memory_filling", "Memory, or a share of it, is running out";
+        BacklogFilling = 31, "backlog_filling", "An address is near its limit";
+        ConnectionsFilling = 32, "connections_filling", "A node is near its limit of clients";
+        TableFilling = 33, "table_filling", "A table of the cluster is near its limit, or at it";
+        ShareFilling = 34, "share_filling", "A principal is near a quota or share, or at it";
+        GroupLimited = 35, "group_limited", "A group begins no new messages";
+        Misfit = 36, "misfit", "A replica does not fit its node";
+        CertificateExpiring = 37, "certificate_expiring", "A certificate expires soon";
+        Configuration = 38, "configuration", "A `node.toml` is not in force, or does not fit";
+        Journal = 39, "journal", "A node cannot write its history";
+        Restored = 40, "restored", "A restored cluster waits for `access rotate`";
+        Override = 41, "override", "An override is in force";
+        Draining = 42, "draining", "A node drains or stops";
+        ZoneCritical = 43, "zone_critical", "A zone has a majority, and the nodes allow nothing better";
+        NodesLacking = 44, "nodes_lacking", "Zones or settings need nodes that the cluster lacks";
+        Link = 45, "link", "A link works badly; only in the dashboard";
+        GroupBehind = 46, "group_behind", "A group is behind; only in the dashboard";
+    }
+}
+
+record! {
+    /// A problem that an operator should know about: one cause, and the command that solves it.
+    #[derive(Clone, Debug, PartialEq, Eq)]
+    pub struct Problem {
+        /// The cause.
+        pub kind: ProblemKind,
+        /// Node that has the problem. `None`: it concerns the cluster, and reports from different
+        /// nodes mean the same problem.
+        pub node: Option<NodeId>,
+        /// Description of the problem. It does not change while the problem lasts; changing numbers
+        /// belong in `meaning`. `status` puts the node's number in front.
+        pub what: String,
+        /// Consequences of the problem.
+        pub meaning: String,
+        /// What to do, starting with the command.
+        pub action: String,
+    }
+}
+
+shown_as!(Problem => |this| json_object(&[
+    ("kind", this.kind.json()),
+    ("severity", this.severity().json()),
+    ("node", this.node.json()),
+    ("what", this.what.json()),
+    ("meaning", this.meaning.json()),
+    ("action", this.action.json())
+]));
+
+impl Problem {
+    /// A problem with the text of its kind, and no advice.
+    pub fn of(kind: ProblemKind, node: Option<NodeId>) -> Self {
+        let (what, meaning, action) = (kind.meaning().to_owned(), String::new(), String::new());
+        Self { kind, node, what, meaning, action }
+    }
+
+    /// That of its kind.
+    pub fn severity(&self) -> Severity {
+        self.kind.severity()
+    }
+}

@@ -1,0 +1,104 @@
+//! Whether a node may drain or stop now.
+//!
+//! All members say what they lead and who can write there, so the table of what can be lost is
+//! fresh, and a node that has frozen a moment ago is noticed. The cluster shard has the last word:
+//! only it sees requests that reach different nodes at once.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use swarmmq_admin::status::ShardStatus;
+use swarmmq_catalog::{
+    members::{NodeEvent, Stop},
+    replicas::node_of,
+};
+use swarmmq_protocol::{
+    error::Code,
+    id::{NodeId, Term},
+    time::{WallTime, format_duration},
+};
+
+use crate::{
+    context::Context,
+    messages::peer::Standing,
+    replica::set::ShardIndex,
+    wording::{name_nodes, shard_name},
+};
+
+/// Longest reservation of a stop.
+const STOP_TIME_MAX: Duration = Duration::from_secs(3_600);
+
+/// A request that waits for the members.
+#[derive(Debug)]
+pub(super) struct Departure {
+    node: NodeId,
+    /// Length of the reservation. `None`: it is a drain.
+    stop_time: Option<Duration>,
+    /// The reservation and the time before any member has responded. A stop that was permitted
+    /// until then shows in the responses.
+    before: (Option<Stop>, WallTime),
+    pub(super) standings: BTreeMap<NodeId, Standing>,
+}
+
+impl Departure {
+    pub(super) fn new(cx: &Context, node: NodeId, stop_time: Option<Duration>) -> Self {
+        let before = (cx.shards.catalog().members.stop, cx.now.wall);
+        Self { node, stop_time, before, standings: BTreeMap::new() }
+    }
+
+    /// The event that lets the node leave. `Err`: why it may not.
+    pub(super) fn event(&self, cx: &Context) -> Result<NodeEvent, (Code, String)> {
+        let (node, members) = (self.node, &cx.shards.catalog().members.nodes);
+        if !members.contains_key(&node) {
+            return Err((Code::NoSuchNode, format!("the cluster has no node {}", node.0)));
+        }
+        let refusal = |why| {
+            let view = format!("as node {} sees it; nothing was changed", cx.me().0);
+            (Code::TooFewNodes, format!("{why}, {view}\nnext: try again later"))
+        };
+        let rows = cx.shards.indices().map(|index| self.row(cx, index));
+        let mut held = rows.filter(|shard| shard.is_on(&[node]));
+        let Some(time) = self.stop_time else {
+            if let Some(shard) = held.find(|shard| shard.leader == 0) {
+                let shard = shard_name(shard.id);
+                return Err(refusal(format!("{shard} has no leader that could move its replicas")));
+            }
+            let silent = members.keys().filter(|it| !self.standings.contains_key(it));
+            return Ok(NodeEvent::DrainRequested { node, silent: silent.copied().collect() });
+        };
+        let (old, then) = self.before;
+        let boot = |node| self.standings.get(&node).map(|it| it.boot);
+        let has_restarted = |it: &Stop| it.boot.zip(boot(it.node)).is_some_and(|(a, b)| a != b);
+        let is_open = |it: &Stop| it.until > then && members.contains_key(&it.node);
+        if let Some(other) = old.filter(|it| it.node != node && is_open(it) && !has_restarted(it)) {
+            let left = Duration::from_secs(other.until.since(then).as_secs() + 1);
+            let (other, left) = (other.node.0, format_duration(left));
+            return Err(refusal(format!("node {other} may stop, for {left} or until it is back")));
+        }
+        let unready =
+            members.keys().filter(|it| self.standings.get(it).is_none_or(|it| !it.is_ready));
+        let lost = Vec::from_iter(unready.copied().filter(|it| *it != node).chain([node]));
+        if let Some(shard) = held.find(|shard| !shard.survives(&lost)) {
+            if shard.leader == 0 {
+                return Err(refusal(format!("{} has no leader just now", shard_name(shard.id))));
+            }
+            let is_lacking = |it: &NodeId| lost.contains(it) || !shard.in_sync.contains(&it.0);
+            let lacking = shard.replicas.iter().copied().map(NodeId).filter(is_lacking);
+            let (shard, lacking) = (shard_name(shard.id), name_nodes(&Vec::from_iter(lacking)));
+            return Err(refusal(format!("{shard} would lack {lacking}, and have no majority")));
+        }
+        // An earlier permission of this node stays valid.
+        let earlier = old.filter(|it| it.node == node).map(|it| it.until);
+        let until = earlier.into_iter().fold(cx.now.wall.plus(time.min(STOP_TIME_MAX)), Ord::max);
+        Ok(NodeEvent::StopReserved { old, new: Stop { node, boot: boot(node), until } })
+    }
+
+    /// What the latest leader of a shard says. Without one, no voter can write.
+    fn row(&self, cx: &Context, index: ShardIndex) -> ShardStatus {
+        let id = cx.shards[index].id();
+        let rows = self.standings.values().flat_map(|it| &it.led).filter(|row| row.id == id);
+        rows.max_by_key(|row| row.term).cloned().unwrap_or_else(|| {
+            let replicas = cx.voters(index).iter().map(|voter| node_of(*voter).0).collect();
+            ShardStatus { id, leader: 0, term: Term(0), replicas, in_sync: Vec::new() }
+        })
+    }
+}
