@@ -419,36 +419,26 @@ fn a_founder_that_left_a_shard_does_not_lead_it_when_the_record_of_leaving_is_da
     assert_eq!(fetch_all(&mut cluster, "g"), sent);
 }
 
-/// Found bug: the node refused to start, but only a running node can be told to continue without
-/// the messages.
+/// Found bug: a drained node left with the only copy of a message, which it had misread twice.
 #[test]
-fn a_last_remaining_node_starts_without_messages_that_are_known_to_be_lost() {
+fn a_replica_that_runs_stays_while_a_message_is_missing() {
     let (mut cluster, sent) = laden(3);
-    let shard = Sender::new(1).shard("a", None, false);
-    for node in [1, 2, 3].map(NodeId) {
-        damage_first(&mut cluster, node, 1);
-    }
+    let (shard, drained) = (Sender::new(1).shard("a", None, false), NodeId(3));
+    let [.., positions] = [1, 2, 3].map(|node| damage_first(&mut cluster, NodeId(node), 1));
     forget_payloads(&mut cluster);
     assert_eq!(fetch_all(&mut cluster, "g"), sent - 10, "its queue waits there");
-    cluster.pass(Duration::from_secs(2));
+    cluster.add(4, 7);
     let client = cluster.connect(NodeId(1));
-    let remove = AdminRequest::NodeRemove { node: NodeId(3) };
-    let response = cluster.request(client, &Frame::Admin(Admin(remove)));
-    assert_eq!(response, Frame::Response(Response::ok()));
-    cluster.kill(NodeId(3));
-    cluster.until("alone", Duration::from_secs(60), |cluster| {
-        cluster.node(cluster.leader(shard)).context.shards[shard.0 as usize]
-            .membership()
-            .members()
-            .count()
-            == 1
+    let drain = AdminRequest::NodeDrain { node: drained, draining: true };
+    assert_eq!(administrate(&mut cluster, client, drain), None);
+    cluster.pass(Duration::from_secs(20));
+    cluster.kill(drained);
+    flip_byte(&mut cluster, drained, &positions);
+    cluster.start(drained);
+    cluster.until("whole and drained", Duration::from_secs(60), |cluster| {
+        lacking(cluster).is_empty() && !cluster.node(drained).shard(shard).unwrap().is_replica()
     });
-    cluster.pass(NAMED_WITHIN);
-    let leader = cluster.leader(shard);
-    cluster.kill(leader);
-    cluster.start(leader);
-    let lacks = cluster.node(leader).context.shards[shard.0 as usize].store.lacks();
-    assert!(lacks.as_ref().is_some_and(|lacks| lacks.starts_with("1 message (")), "{lacks:?}");
+    assert_eq!(fetch_all(&mut cluster, "h"), sent);
 }
 
 /// Found bug: the node started and waited for others for ever, because the names of its entries

@@ -201,15 +201,23 @@ impl Store {
         self.repair.missing.is_hopeless(&self.other_nodes())
     }
 
-    /// Whether a replica can be removed although payloads are missing here. It must not be the last
-    /// one that has them. Unreachable replicas that the cluster will remove do not count.
-    pub(super) fn may_let_go(&self, placement: &Placement, is_up: &dyn Fn(NodeId) -> bool) -> bool {
+    /// Whether `leaving` can be removed. While payloads are missing here, a replica that runs
+    /// stays: it may only have misread them. One that is down goes if all others lack them too.
+    pub(super) fn may_let_go(
+        &self,
+        leaving: u64,
+        placement: &Placement,
+        is_up: &dyn Fn(NodeId) -> bool,
+    ) -> bool {
         if self.state.data.hole_count() == 0 {
             return true;
         }
-        let is_wanted = |replica: &u64| {
-            placement.voters.contains(replica) || placement.learners.contains(replica)
-        };
+        let wanted = || placement.voters.iter().chain(&placement.learners);
+        let is_replaced = wanted().any(|new| *new != leaving && node_of(*new) == node_of(leaving));
+        if is_up(node_of(leaving)) && !is_replaced {
+            return false;
+        }
+        let is_wanted = |replica: &u64| wanted().any(|it| it == replica);
         let others = self.others().into_iter();
         let counted =
             others.filter(|other| is_wanted(other) || is_up(node_of(*other))).map(node_of);
