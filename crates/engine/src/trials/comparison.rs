@@ -165,6 +165,7 @@ fn more(
     let chance = predicted(old as f64 + 2.0 * (old as f64).sqrt() + 3.0);
     let limit = usual.max(chance + 2.0 * chance.sqrt()).min(new_all as f64 - 0.5);
     let evidence = match new as f64 {
+        _ if old_all == 0 && new >= HARMED_MIN && new * 2 > new_all => Some(Evidence::Gross),
         _ if old_all == 0 => Some(Evidence::Weak).filter(|_| new > 0),
         bad if bad <= usual => None,
         bad if bad > 3.0 * limit && new >= HARMED_MIN => Some(Evidence::Gross),

@@ -46,10 +46,12 @@ pub(super) struct Watch {
     during: (Table, u64),
     risk: Risk,
     streaks: BTreeMap<Row, Streak>,
+    /// Whether the last second continued the streak of an address that is busy enough to decide.
+    is_troubled: bool,
     /// One bit for each of the last seconds: whether it had unusually many elections.
     elections: u32,
-    /// Those of expired leases in the whole trial, by row.
-    dead_letters: Table,
+    /// Those of expired leases in the whole trial, by address.
+    dead_letters: BTreeMap<String, u64>,
     /// The last two windows of an experiment.
     windows: BTreeMap<u32, Table>,
 }
@@ -79,16 +81,20 @@ impl Watch {
         let is_unusual = second.elections > self.before.0.elections;
         self.elections = (self.elections << 1 | u32::from(is_unusual)) % (1 << ELECTION_SECONDS);
         let total = self.before.0.total();
+        self.is_troubled = false;
         for (row, figures) in second.rows.iter().filter(|it| self.during.0.rows.contains_key(it.0))
         {
             let Figures { dead_letters, ref confirm, .. } = *figures;
             if dead_letters > 0 {
-                self.dead_letters.add(row, &Figures { dead_letters, ..Figures::default() });
+                let all = self.dead_letters.entry(name(row)).or_default();
+                *all = all.saturating_add(dead_letters);
             }
             let limit = Duration::from_micros(self.gross_us(row, &total));
             match (confirm.count_above(limit), confirm.count()) {
                 (_, 0) => {}
                 (slow, all) if slow > all / 2 => {
+                    let is_busy = slow.saturating_mul(BAD_SECONDS.into()) >= HARMED_MIN;
+                    self.is_troubled |= is_busy && row.shard().is_some();
                     let it = self.streaks.entry(row.clone()).or_default();
                     let (slow, all) = (it.slow.saturating_add(slow), it.all.saturating_add(all));
                     *it = Streak { seconds: it.seconds + 1, slow, all };
@@ -113,8 +119,7 @@ impl Watch {
 
     /// Whether more nodes may get the value: the stage had traffic, and all is well now.
     pub(super) fn may_advance(&self) -> bool {
-        let is_calm =
-            self.streaks.keys().all(|row| row.shard().is_none()) && self.elections & 1 == 0;
+        let is_calm = !self.is_troubled && self.elections & 1 == 0;
         is_calm && self.during.0.total().confirm.count() >= USUAL_MIN
     }
 
@@ -202,10 +207,7 @@ impl Watch {
 
     /// The dead letters that expired leases have made during the trial, in words.
     pub(super) fn dead_letters(&self) -> impl Iterator<Item = String> {
-        let text = |(row, it): (&Row, &Figures)| {
-            format!("dead letters of {}: {}", name(row), it.dead_letters)
-        };
-        self.dead_letters.rows.iter().map(text)
+        self.dead_letters.iter().map(|(name, count)| format!("dead letters of {name}: {count}"))
     }
 
     /// The result of the pair of windows that ends with the present step: the new latency in
