@@ -10,6 +10,7 @@ use swarmmq_protocol::id::{ClusterId, NodeId, ShardId, Term};
 
 use crate::json::{json_text, shown_as, view};
 pub use crate::problem::{Problem, ProblemKind, Severity};
+use crate::roles::ROLE_ROUTER;
 
 variants! {
     /// State of a node, as other nodes see it.
@@ -57,6 +58,8 @@ view! {
         pub version: String,
         /// Where its machine stands.
         pub zone: Option<String>,
+        /// The running nodes to which its own link does not work.
+        pub cut_from: Vec<NodeId>,
     }
 }
 
@@ -115,12 +118,37 @@ impl StatusReport {
 
     /// Whether every shard serves without the `lost` nodes.
     pub fn survives(&self, lost: &[NodeId]) -> bool {
-        self.all_shards().all(|shard| shard.survives(lost))
+        self.all_shards().all(|shard| self.serves_without(shard, lost))
+    }
+
+    /// Whether `shard` has a majority without the `lost` nodes, and its voters reach each other.
+    pub fn serves_without(&self, shard: &ShardStatus, lost: &[NodeId]) -> bool {
+        if self.nodes.iter().all(|node| node.cut_from.is_empty()) {
+            return shard.survives(lost);
+        }
+        let mut voters = self.nodes.iter().filter(|node| shard.in_sync.contains(&node.id.0));
+        voters.any(|voter| !lost.contains(&voter.id) && shard.survives(&self.beyond(voter, lost)))
+    }
+
+    /// The `lost` nodes, and those to which `from` has no path without them.
+    fn beyond(&self, from: &NodeStatus, lost: &[NodeId]) -> Vec<NodeId> {
+        let others = self.nodes.iter().filter(|it| it.id != from.id && !lost.contains(&it.id));
+        let (mut unreached, mut relays) = (Vec::from_iter(others), vec![from]);
+        while let Some(relay) = relays.pop() {
+            let is_linked = |it: &mut &NodeStatus| {
+                !it.cut_from.contains(&relay.id) && !relay.cut_from.contains(&it.id)
+            };
+            relays.extend(unreached.extract_if(.., is_linked).filter(|it| {
+                it.roles & ROLE_ROUTER != 0
+                    && matches!(it.state, NodeState::Alive | NodeState::Slow)
+            }));
+        }
+        unreached.iter().map(|it| it.id).chain(lost.iter().copied()).collect()
     }
 
     /// The nodes without which a shard would lose the majority that it has.
     pub fn needed_nodes(&self) -> Vec<NodeId> {
-        let needs = |it: &ShardStatus, node| it.survives(&[]) && !it.survives(&[node]);
+        let needs = |it: &ShardStatus, node| it.survives(&[]) && !self.serves_without(it, &[node]);
         let nodes = self.nodes.iter().map(|node| node.id);
         nodes.filter(|node| self.all_shards().any(|shard| needs(shard, *node))).collect()
     }

@@ -391,6 +391,7 @@ fn other_admin() -> Vec<Frame> {
             roles: 7,
             version: "0.1.0".into(),
             zone: None,
+            cut_from: vec![NodeId(2)],
         }],
         cluster_shard: ShardStatus {
             id: ShardId::CLUSTER,

@@ -151,6 +151,12 @@ pub enum Bug {
     FillBucketAtElection,
     /// Let a new leader wait for the whole leases of a consumer that has gone.
     ForgetDeparturesAtElection,
+    /// Call the loss of a node harmless although the others reach each other only through it.
+    OverlookCutLinks,
+    /// Count every voter of the cluster shard as able to write.
+    OverlookClusterShard,
+    /// Let a node stop although another one may.
+    IgnoreReservedStop,
 }
 
 /// All planted bugs, in the order of [`Bug`].
@@ -228,6 +234,9 @@ pub const ALL: &[Bug] = &[
     Bug::ExceedKeyLimit,
     Bug::FillBucketAtElection,
     Bug::ForgetDeparturesAtElection,
+    Bug::OverlookCutLinks,
+    Bug::OverlookClusterShard,
+    Bug::IgnoreReservedStop,
 ];
 
 /// The planted bugs of one run.

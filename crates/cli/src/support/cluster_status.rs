@@ -305,6 +305,7 @@ mod tests {
                     roles: 0b111,
                     version: "0.1.0".into(),
                     zone: None,
+                    cut_from: Vec::new(),
                 })
                 .collect(),
             shards: vec![shard(ShardId(0))],

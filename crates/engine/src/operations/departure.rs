@@ -16,6 +16,7 @@ use swarmmq_protocol::{
     id::{NodeId, Term},
     time::{WallTime, format_duration},
 };
+use swarmmq_queues::bug::Bug;
 
 use crate::{
     context::Context,
@@ -68,7 +69,10 @@ impl Departure {
         let (old, then) = self.before;
         let boot = |node| self.standings.get(&node).map(|it| it.boot);
         let has_restarted = |it: &Stop| it.boot.zip(boot(it.node)).is_some_and(|(a, b)| a != b);
-        let is_open = |it: &Stop| it.until > then && members.contains_key(&it.node);
+        let is_open = |it: &Stop| {
+            let is_ignored = cx.config.bugs.has(Bug::IgnoreReservedStop);
+            it.until > then && members.contains_key(&it.node) && !is_ignored
+        };
         if let Some(other) = old.filter(|it| it.node != node && is_open(it) && !has_restarted(it)) {
             let left = Duration::from_secs(other.until.since(then).as_secs() + 1);
             let (other, left) = (other.node.0, format_duration(left));

@@ -10,7 +10,7 @@ use std::{
 
 use swarmmq_admin::status::{NodeState, NodeStatus, Severity, ShardStatus};
 use swarmmq_protocol::{
-    id::{Address, GroupName, NodeId, ShardId},
+    id::{Address, GroupName, ShardId},
     time::WallTime,
 };
 use swarmmq_queues::message::Message;
@@ -313,8 +313,8 @@ fn cluster_metrics(this: &NodeView<'_>) -> Vec<Metric> {
     let (cx, report) = (this.context, status(this));
     let is_down = |node: &NodeStatus| matches!(node.state, NodeState::Dead | NodeState::Suspect);
     let is_exposed = |shard: &&ShardStatus| {
-        let first = shard.in_sync.first().copied().map(NodeId);
-        expects_redundancy(&cx.shards.catalog().members) && !shard.survives(first.as_slice())
+        let is_needed = |node: &NodeStatus| !report.serves_without(shard, &[node.id]);
+        expects_redundancy(&cx.shards.catalog().members) && report.nodes.iter().any(is_needed)
     };
     let exposed = report.all_shards().filter(is_exposed);
     let mut problems = Metric::new("swarmmq_problem");

@@ -131,14 +131,14 @@ pub(crate) fn problems(
     // If replicas are missing only because a node is gone, the problem belongs to that node.
     let is_explained = |trouble: &ShardTrouble| {
         let is_removed = |node: &NodeId| !members.nodes.contains_key(node);
-        let is_gone =
-            |node: &NodeId| lost.contains(node) || absent.contains(node) || is_removed(node);
+        // A node whose log has stopped reports that itself.
+        let is_out = |node: &NodeId| is_removed(node) || this.context.has_stopped_log(*node);
+        let is_gone = |node: &NodeId| lost.contains(node) || absent.contains(node) || is_out(node);
         let is_known = trouble.kind != ShardTroubleKind::NoLeader
             || trouble.missing.iter().any(|node| absent.contains(node));
         !trouble.missing.is_empty() && trouble.missing.iter().all(is_gone) && is_known
     };
-    let (mut explained, mut others): (Vec<_>, Vec<_>) =
-        troubles.into_iter().partition(is_explained);
+    let (mut explained, others): (Vec<_>, Vec<_>) = troubles.into_iter().partition(is_explained);
     explained.retain(|trouble| trouble.missing.iter().any(|node| absent.contains(node)));
     let is_here = |(node, member): &(&NodeId, &Member)| {
         member.is_store()
@@ -169,13 +169,9 @@ pub(crate) fn problems(
     all.extend(one_copy(members).filter(|_| !bugs.has(Bug::HealthyWithOneCopy)));
     let leaving = nodes.iter().filter(|node| node.state == NodeState::Draining);
     all.extend(leaving.map(|node| draining(this.context, node.id)));
-    // A node whose log has stopped reports that itself, and its replicas do not catch up.
-    let has_stopped = |node: &NodeId| this.context.has_stopped_log(*node);
-    others.retain(|trouble| {
-        trouble.kind != ShardTroubleKind::Behind || !trouble.missing.iter().all(has_stopped)
-    });
     all.extend(in_words(others));
     add_margin(&mut all, report, members);
+    blame_cut_link(&mut all, report);
     in_order(all)
 }
 
@@ -201,6 +197,21 @@ fn add_margin(all: &mut Vec<Problem>, report: &StatusReport, members: &Members) 
             meaning: margin,
             action: "wait while replicas move; `swarmmq placement ls` shows them".to_owned(),
         });
+    }
+}
+
+/// Waiting is no advice while a link is cut: replicas may not get their entries or move.
+fn blame_cut_link(all: &mut [Problem], report: &StatusReport) {
+    use ProblemKind::*;
+    let cut = report.nodes.iter().find_map(|node| Some([node.id, *node.cut_from.first()?]));
+    let Some(ends) = cut else { return };
+    for problem in
+        all.iter_mut().filter(|it| matches!(it.kind, ReplicaBehind | NoRedundancy | ZoneUneven))
+    {
+        problem.action = format!(
+            "repair the network between {}; `swarmmq route ls` shows the detours",
+            name_nodes(&ends)
+        );
     }
 }
 

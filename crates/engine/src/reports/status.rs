@@ -8,6 +8,7 @@ use swarmmq_admin::{
 use swarmmq_catalog::replicas::node_of;
 use swarmmq_codec::Field;
 use swarmmq_protocol::id::{NodeId, Term};
+use swarmmq_queues::bug::Bug;
 
 use super::{
     node_view::NodeView,
@@ -52,13 +53,14 @@ pub(crate) fn status(this: &NodeView<'_>) -> StatusReport {
                 roles: member.roles,
                 version: version.cloned().unwrap_or_default(),
                 zone: member.zone.as_ref().map(ToString::to_string),
+                cut_from: cut_from(this, *node),
             }
         })
         .collect();
     if nodes.is_empty() {
         let (state, roles, version) =
             (NodeState::Alive, this.context.config.roles, this.context.config.version.clone());
-        nodes.push(NodeStatus { id: me, state, roles, version, zone: None });
+        nodes.push(NodeStatus { id: me, state, roles, version, zone: None, cut_from: Vec::new() });
     }
     let rows = this.context.shards.indices().map(|index| shard_status(this, index));
     let (mut shards, troubles): (Vec<_>, Vec<_>) = rows.unzip();
@@ -70,6 +72,16 @@ pub(crate) fn status(this: &NodeView<'_>) -> StatusReport {
     problems.extend(this.overrides.problems(this.context));
     problems.sort_by_key(Problem::severity);
     StatusReport { problems, ..report }
+}
+
+/// The running members to which `node` gossips no working link.
+fn cut_from(this: &NodeView<'_>, node: NodeId) -> Vec<NodeId> {
+    let is_overlooked = this.context.config.bugs.has(Bug::OverlookCutLinks);
+    let report = this.overlay().report(node).filter(|_| is_heard(this, node) && !is_overlooked);
+    let Some(links) = report.map(|it| &it.links) else { return Vec::new() };
+    let is_linked = |other| other == node || links.iter().any(|it| it.to == other && it.is_up);
+    let members = this.context.shards.catalog().members.nodes.keys().copied();
+    members.filter(|other| !is_linked(*other) && is_heard(this, *other)).collect()
 }
 
 /// Response of this node to a survey.
@@ -125,6 +137,7 @@ fn shard_status(this: &NodeView<'_>, index: ShardIndex) -> (ShardStatus, Option<
     let leader = heard_leader(this, index);
     let members = &this.context.shards.catalog().members;
     let voters = this.context.voters(index);
+    let runs = |node| is_heard(this, node) && !this.context.has_stopped_log(node);
     let mut in_sync = match view.filter(|_| leader.is_some()) {
         Some(view) if !shard.is_serving() => view.in_sync.clone(),
         // The report of a lost leader is outdated.
@@ -134,9 +147,11 @@ fn shard_status(this: &NodeView<'_>, index: ShardIndex) -> (ShardStatus, Option<
         let node = node_of(*replica);
         // The first node serves before it is a member.
         let is_member = members.nodes.is_empty() || members.replica(node) == Some(*replica);
-        let runs = is_heard(this, node) && !this.context.has_stopped_log(node);
-        voters.contains(replica) && is_member && runs
+        voters.contains(replica) && is_member && runs(node)
     });
+    if shard.is_clusters() && this.context.config.bugs.has(Bug::OverlookClusterShard) {
+        in_sync = voters.to_vec();
+    }
     let (voters, in_sync) = (names(voters), names(&in_sync));
     let placement = &members.placement(shard.id()).voters;
     // The replica of a removed node never catches up: another node has to take its place.
@@ -149,7 +164,7 @@ fn shard_status(this: &NodeView<'_>, index: ShardIndex) -> (ShardStatus, Option<
     let trouble = if leader.is_none() {
         // With a majority reachable, an election is running, whatever other nodes are gone.
         let dead: Vec<NodeId> =
-            voters.iter().map(|node| NodeId(*node)).filter(|node| !is_heard(this, *node)).collect();
+            voters.iter().map(|node| NodeId(*node)).filter(|node| !runs(*node)).collect();
         let missing = if dead.len() * 2 >= voters.len() { dead } else { Vec::new() };
         trouble(ShardTroubleKind::NoLeader, missing)
     } else if remaining.iter().any(|node| !in_sync.contains(node)) {

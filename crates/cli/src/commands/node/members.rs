@@ -569,6 +569,7 @@ mod tests {
             roles: 7,
             version: String::new(),
             zone: None,
+            cut_from: Vec::new(),
         };
         let shard = |id| ShardStatus {
             id: ShardId(id),

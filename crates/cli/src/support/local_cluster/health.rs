@@ -296,6 +296,7 @@ mod tests {
             roles: 7,
             version: String::new(),
             zone: None,
+            cut_from: Vec::new(),
         };
         let shard = ShardStatus {
             id: ShardId(0),
