@@ -10,6 +10,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+use swarmmq_admin::trial::Verdict;
 use swarmmq_engine::node::bug::{self, Bug, Bugs};
 use swarmmq_protocol::limits::NODES_MAX;
 use swarmmq_sim::{
@@ -18,13 +19,17 @@ use swarmmq_sim::{
         directions::{Directions, LINK_SETS},
         verbs::Verb,
     },
-    run::{BUG_SEEDS_MAX, Outcome, find_bug, run, run_mask},
+    run::{
+        BUG_SEEDS_MAX, Outcome, find_bug, run, run_mask,
+        verdicts::{self, Truth},
+    },
     scenario,
 };
 
 const USAGE: &str = "\
 usage: sim [--seeds N] [--seed S] [--jobs J] [--bug NAME] [--standard|--busy] [--trace]
        sim --verbs [--seeds N] [--seed S] [--with VERB] [--without VERBS] [--bug NAME] [--trace]
+       sim --survival|--verdicts [--seeds N] [--seed S] [--bug NAME] [--trace]
        sim --scenario WORDS [--trace]
        sim --planted WORDS
        sim --nodes N [--seed S]
@@ -38,6 +43,8 @@ usage: sim [--seeds N] [--seed S] [--jobs J] [--bug NAME] [--standard|--busy] [-
   --standard   only the standard mix, for comparable speeds: 5 nodes, 16 shards, 50 messages a second, faults on
   --busy       only a calm network with producers and consumers, for counting instructions
   --verbs      only the short runs that the reference model checks
+  --survival   only the runs that try out what `status` and `node ok-to-stop` say
+  --verdicts   only the comparison of trials with what their values do; a seed has eight
   --with V     only the seeds that have this verb
   --without V  switch off these verbs, separated by commas, to see which ones a failure needs
   --trace      print every step; for a single seed or scenario
@@ -55,7 +62,11 @@ usage: sim [--seeds N] [--seed S] [--jobs J] [--bug NAME] [--standard|--busy] [-
 /// Number of runs with verbs from which every situation must have been reached.
 const SITUATIONS_FROM: u64 = 500;
 
+/// The same for runs that try out `status`.
+const CLAIMS_FROM: u64 = 100;
+
 /// Parsed command line.
+#[derive(Default)]
 struct Options {
     first: u64,
     count: u64,
@@ -75,6 +86,8 @@ struct Options {
     with: Option<Verb>,
     /// Size of a cluster to measure; nothing else runs then.
     nodes: Option<usize>,
+    /// A check that replaces all others.
+    only: Option<fn(&Options, &mut Score)>,
     masks: bool,
     settled: bool,
     one_way: bool,
@@ -110,8 +123,9 @@ fn main() -> ExitCode {
         let is_good = score.passed > 0 && score.failed == 0;
         return if is_good { ExitCode::SUCCESS } else { ExitCode::FAILURE };
     }
-    if let Some(verbs) = &options.verbs {
-        with_verbs(verbs, options.count, &options, &mut score);
+    if options.only.is_some() || options.verbs.is_some() {
+        options.only.iter().for_each(|check| check(&options, &mut score));
+        options.verbs.iter().for_each(|it| with_verbs(it, options.count, &options, &mut score));
         println!("{} passed, {} failed", score.passed, score.failed);
         return if score.failed == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE };
     }
@@ -128,75 +142,50 @@ fn main() -> ExitCode {
 }
 
 fn parse(mut arguments: impl Iterator<Item = String>) -> Result<Options, String> {
-    let (mut seed, mut seeds, mut bug, mut standard, mut trace) = (None, None, None, false, false);
-    let (mut masks, mut mask, mut settled, mut busy) = (false, None, false, false);
-    let (mut one_way, mut every, mut scenario) = (false, 1, None);
-    let (mut verbs, mut with, mut planted, mut nodes) = (None, None, None, None);
-    let mut jobs = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
+    let jobs = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
+    let mut it = Options { jobs, every: 1, ..Options::default() };
+    let (mut seed, mut seeds, mut mask) = (None, None, None);
     while let Some(argument) = arguments.next() {
+        let mut word = || arguments.next().ok_or_else(|| format!("{argument} needs a value"));
         let mut number = || -> Result<u64, String> {
-            let value = arguments.next().ok_or_else(|| format!("{argument} needs a number"))?;
+            let value = word()?;
             value.parse().map_err(|_| format!("{value:?} is no number"))
         };
         match argument.as_str() {
             "--seed" => seed = Some(number()?),
             "--seeds" => seeds = Some(number()?),
-            "--jobs" => jobs = (number()? as usize).max(1),
-            "--bug" => bug = Some(named_bug(&arguments.next().ok_or("--bug needs a name")?)?),
-            "--scenario" => {
-                scenario = Some(arguments.next().ok_or("--scenario needs words of its name")?)
-            }
-            "--planted" => planted = Some(arguments.next().ok_or("--planted needs words")?),
-            "--verbs" => verbs = verbs.or(Some(Verb::ALL.to_vec())),
-            "--with" => with = Some(verb(&arguments.next().ok_or("--with needs a verb")?)?),
-            "--without" => {
-                verbs = Some(without(&arguments.next().ok_or("--without needs verbs")?)?)
-            }
-            "--standard" => standard = true,
-            "--busy" => busy = true,
-            "--trace" => trace = true,
+            "--jobs" => it.jobs = (number()? as usize).max(1),
+            "--bug" => it.bug = Some(named_bug(&word()?)?),
+            "--scenario" => it.scenario = Some(word()?),
+            "--planted" => it.planted = Some(word()?),
+            "--verbs" => _ = it.verbs.get_or_insert(Verb::ALL.to_vec()),
+            "--with" => it.with = Some(verb(&word()?)?),
+            "--without" => it.verbs = Some(without(&word()?)?),
+            "--survival" => it.only = Some(survival),
+            "--verdicts" => it.only = Some(trials),
+            "--standard" => it.standard = true,
+            "--busy" => it.busy = true,
+            "--trace" => it.trace = true,
             "--nodes" => match number()? as usize {
-                count @ 3..=NODES_MAX => nodes = Some(count),
+                count @ 3..=NODES_MAX => it.nodes = Some(count),
                 count => return Err(format!("{count} nodes are not 3 to {NODES_MAX}")),
             },
-            "--masks" => masks = true,
-            "--settled" => settled = true,
-            "--mask" => (masks, mask) = (true, Some(number()?)),
-            "--one-way" => (masks, one_way) = (true, true),
-            "--every" => every = (number()? as usize).max(1),
+            "--masks" => it.masks = true,
+            "--settled" => it.settled = true,
+            "--mask" => (it.masks, mask) = (true, Some(number()?)),
+            "--one-way" => (it.masks, it.one_way) = (true, true),
+            "--every" => it.every = (number()? as usize).max(1),
             other => return Err(format!("unknown argument {other:?}")),
         }
     }
-    let single = seeds.is_none() && seed.is_some();
-    if trace && !single && scenario.is_none() {
+    it.single = seeds.is_none() && seed.is_some();
+    if it.trace && !it.single && it.scenario.is_none() {
         return Err("--trace goes with --seed S alone, or with --scenario".to_owned());
     }
-    let count = seeds.unwrap_or(if single { 1 } else { 100 });
-    let known = if one_way { Directions::new } else { Directions::of_links };
-    let mask = match mask {
-        Some(number) => Some(known(number).ok_or_else(|| format!("there is no mask {number}"))?),
-        None => None,
-    };
-    Ok(Options {
-        first: seed.unwrap_or(1),
-        count,
-        single,
-        jobs,
-        bug,
-        standard,
-        busy,
-        trace,
-        scenario,
-        planted,
-        verbs,
-        with,
-        nodes,
-        masks,
-        settled,
-        one_way,
-        every,
-        mask,
-    })
+    (it.first, it.count) = (seed.unwrap_or(1), seeds.unwrap_or(if it.single { 1 } else { 100 }));
+    let known = if it.one_way { Directions::new } else { Directions::of_links };
+    let mask = mask.map(|number| known(number).ok_or_else(|| format!("there is no mask {number}")));
+    Ok(Options { mask: mask.transpose()?, ..it })
 }
 
 fn named_bug(name: &str) -> Result<Bug, String> {
@@ -451,6 +440,48 @@ fn with_verbs(verbs: &[Verb], count: u64, options: &Options, score: &mut Score) 
             score.verdict(runs > 0);
         }
     }
+}
+
+/// Tries out what `status` says. Each kind of claim and advice must occur.
+fn survival(options: &Options, score: &mut Score) {
+    let plan = |seed| Plan::survival(seed, options.bug.map_or(Bugs::NONE, Bugs::only));
+    let task = |number| run(plan(options.first + number), options.trace);
+    let mut situations: BTreeMap<&str, u64> = BTreeMap::new();
+    for outcome in spread(options.count, options.jobs, task) {
+        score.verdict(outcome.violations.is_empty());
+        outcome.situations.iter().for_each(|(it, n)| *situations.entry(it).or_default() += n);
+        outcome.lines.iter().filter(|_| options.trace).for_each(|line| println!("{line}"));
+        if !outcome.violations.is_empty() {
+            let again = format!("--survival --seed {}", outcome.seed);
+            report(&format!("seed {}", outcome.seed), &again, &outcome, options.trace);
+        }
+    }
+    for (situation, times) in situations.into_iter().filter(|_| options.count >= CLAIMS_FROM) {
+        println!("  {situation}: {times} times");
+        score.verdict(times > 0);
+    }
+}
+
+/// No harmful value may escape its verdict, and less than one harmless value in a hundred.
+fn trials(options: &Options, score: &mut Score) {
+    let mut counts: BTreeMap<(Truth, &str), u64> = BTreeMap::new();
+    let (mut harmless, mut taken_back) = (0, 0);
+    let seeds = spread(options.count, options.jobs, |n| verdicts::compare(options.first + n));
+    for (seed, all) in (options.first..).zip(seeds) {
+        for verdicts::Compared { truth, verdict, text } in all {
+            *counts.entry((truth, verdict.name())).or_default() += 1;
+            let is_missed = truth == Truth::Harmful && verdict != Verdict::Harmful;
+            let is_false = truth == Truth::Harmless && verdict != Verdict::NoHarm;
+            harmless += u64::from(truth == Truth::Harmless);
+            taken_back += u64::from(is_false);
+            score.verdict(!is_missed && verdict != Verdict::Undecided);
+            if is_missed || is_false || verdict == Verdict::Undecided || options.trace {
+                println!("seed {seed}: {truth:?}, called {verdict:?}: {text}");
+            }
+        }
+    }
+    counts.iter().for_each(|((truth, verdict), n)| println!("  {truth:?}, called {verdict}: {n}"));
+    score.verdict(taken_back * 100 < harmless);
 }
 
 /// Runs all sets of open links, or some of them. Checks safety rule 23, and measures how long

@@ -8,7 +8,7 @@ use std::{
 
 use swarmmq_engine::node::bug::Bug;
 
-pub use crate::swarm::{gauge::Meter, greed::Extremes, journals::Compared};
+pub use crate::swarm::{gauge::Meter, greed::Extremes, journals::Compared, verdicts};
 use crate::{
     checker,
     clock::{MILLISECOND, SECOND},
@@ -18,7 +18,7 @@ use crate::{
         directions::{Directions, NODES},
     },
     scenario,
-    swarm::{Swarm, costs::Costs, mask::Mask},
+    swarm::{Swarm, costs::Costs, mask::Mask, survival},
 };
 
 /// Number of seeds after which a planted bug counts as not found.
@@ -85,7 +85,12 @@ pub fn run_greed(seed: u64, meter: Meter) -> Outcome {
 fn finish(mut swarm: Swarm) -> Outcome {
     let seed = swarm.plan.seed;
     // A broken invariant of the code under test is a violation, not the end of the simulator.
-    if let Err(panic) = catch_unwind(AssertUnwindSafe(|| swarm.run())) {
+    let mut tried = None;
+    let run = || match swarm.plan.checks_survival {
+        true => tried = Some(survival::check(&mut swarm).situations()),
+        false => swarm.run(),
+    };
+    if let Err(panic) = catch_unwind(AssertUnwindSafe(run)) {
         swarm.history.violation("assertion", words_of(&*panic));
     }
     let history = &swarm.history;
@@ -99,7 +104,8 @@ fn finish(mut swarm: Swarm) -> Outcome {
     let (publishes, jobs) = history.observed.totals();
     Outcome {
         seed,
-        situations: history.observed.situations(&elections.collect::<Vec<_>>()),
+        situations: tried
+            .unwrap_or_else(|| history.observed.situations(&Vec::from_iter(elections))),
         violations: checker::check_all(&swarm.plan, history),
         sent: history.sent.len() as u64 + publishes,
         stored: stored as u64,

@@ -148,6 +148,9 @@ pub fn check_all(plan: &Plan, history: &History) -> Vec<Violation> {
         violations.extend(history.observed.check(plan).into_iter().take(SHOWN_MAX));
         return violations;
     }
+    if plan.checks_survival {
+        return violations;
+    }
     let case = Case::new(plan, history);
     for (checker, find) in CHECKERS {
         let found = find(&case);

@@ -22,12 +22,20 @@ use swarmmq_protocol::{
 pub struct Operator {
     requests: VecDeque<AdminRequest>,
     redriven: Vec<(Address, ShardId, DeadLetterInfo)>,
+    repeats: bool,
+    /// Whether it has given up a request after a refusal.
+    pub was_refused: bool,
 }
 
 impl Operator {
     /// Creates an operator with these requests.
     pub fn new(requests: Vec<AdminRequest>) -> Self {
-        Self { requests: requests.into(), redriven: Vec::new() }
+        Self { requests: requests.into(), redriven: Vec::new(), repeats: true, was_refused: false }
+    }
+
+    /// Creates an operator that accepts a refusal of its request.
+    pub fn once(request: AdminRequest) -> Self {
+        Self { repeats: false, ..Self::new(vec![request]) }
     }
 
     /// Whether all requests were answered.
@@ -122,7 +130,9 @@ impl Operator {
                 ) && [Code::NoSuchNode, Code::Limit, Code::Version, Code::Exists, Code::Malformed]
                     .map(Code::number)
                     .contains(&response.code);
+            self.was_refused |= !self.repeats && response.outcome != Outcome::Ok;
             if response.outcome == Outcome::Ok
+                || !self.repeats
                 || is_optional
                 || removes && response.code == Code::NoSuchNode.number()
             {

@@ -11,6 +11,7 @@ use swarmmq_admin::{
     address::Settings,
     placement::WEIGHT,
     roles::{ROLE_INGRESS, ROLE_ROUTER, ROLE_STORE},
+    settings::Setting,
 };
 use swarmmq_engine::node::bug::Bugs;
 use swarmmq_protocol::{
@@ -33,6 +34,9 @@ pub const MESSAGES_MIN: u64 = 1000;
 pub const CHAOS_TIME_MAX: u64 = 300 * SECOND;
 /// Time after the repair within which all messages must be delivered and settled.
 pub const DRAIN_TIME_MAX: u64 = 400 * SECOND;
+
+/// Longer than any run.
+pub const NEVER: u64 = 10_000 * SECOND;
 
 /// Numbers of machines, of which one is drawn.
 const HOSTS: &[usize] = &[1, 3, 5, 5, 5];
@@ -97,7 +101,7 @@ pub struct Plan {
     /// Weight of all nodes. With the lowest one, the load of a run is enough for the planner.
     pub weight: u16,
     /// Settings that the operator changes first, in this order.
-    pub settings: Vec<swarmmq_admin::settings::Setting>,
+    pub settings: Vec<Setting>,
     /// Whether faults start only after every shard has all its replicas.
     pub settles_first: bool,
     /// Whether one node is lost for good after everything else is repaired.
@@ -150,6 +154,8 @@ pub struct Plan {
     pub quiet: Vec<(u64, u64)>,
     /// Verbs of a run that the reference model checks. Such a run has its own clients.
     pub mix: Option<verbs::Mix>,
+    /// Whether the run tries out what `status` says. It draws its own faults then.
+    pub checks_survival: bool,
 }
 
 impl Plan {
@@ -218,6 +224,7 @@ impl Plan {
             hosts,
             quiet: draw_quiet(&mut rng),
             mix: None,
+            checks_survival: false,
         }
     }
 
@@ -275,6 +282,35 @@ impl Plan {
             quiet: Vec::new(),
             ..plan
         }
+    }
+
+    /// Three to five machines, two spare ones and one producer. Used to try out `status`.
+    pub fn survival(seed: u64, bugs: Bugs) -> Self {
+        let mut rng = Rng::new(seed, Stream::Placement);
+        let mut plan = Self::calm(seed).with_hosts([3, 3, 4, 5][rng.below(4) as usize]);
+        plan.hosts.extend([PlannedHost { starts_at: NEVER, ..host(ROLES_ALL) }; 2]);
+        let zones = ["", "abcabca", "aabbcca", "aaabcab"][rng.below(4) as usize];
+        let settings = vec![Setting::RebuildAfter(Duration::from_secs(5))];
+        let checks_survival = true;
+        Self { bugs, zones, settings, shards: 3, producers: 1, direct: 0, checks_survival, ..plan }
+    }
+
+    /// One or three machines, two addresses with a producer each, and a worker that extends
+    /// its leases. Used to check the verdicts of trials.
+    pub fn with_jobs(seed: u64) -> Self {
+        let mut rng = Rng::new(seed, Stream::Placement);
+        let mut plan = Self::busy(seed).with_hosts([1, 3, 3][rng.below(3) as usize]);
+        plan.addresses.remove(0);
+        for address in &mut plan.addresses {
+            address.settings.lease = Some(Duration::from_millis(rng.between(200, 500)));
+            address.settings.attempts_max = Some(rng.between(1, 4) as u32);
+        }
+        let handling = rng.between(20, 1_500) * MILLISECOND;
+        plan.consumers.truncate(1);
+        let [consumer] = &mut plan.consumers[..] else { unreachable!("one is left") };
+        (consumer.extend, consumer.credit, consumer.handling) = (true, 1_000, handling);
+        let direct = rng.below(3) as usize;
+        Self { shards: 2, producers: 2, direct, cache_bytes: 1 << 20, ..plan }
     }
 
     /// The addresses with all settings that they are created with.

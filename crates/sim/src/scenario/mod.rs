@@ -384,44 +384,10 @@ pub fn plan_for_bug(bug: Bug, seed: u64) -> Plan {
         // Short runs find these sooner.
         Bug::AcceptGaps | Bug::TakeBatchForCopy => Plan::with_verbs(seed, Bugs::NONE, Verb::ALL),
         // The faults of the promises get the random verbs of any seed, and no help.
-        Bug::ForgetPausesAtElection
-        | Bug::ForgetFailuresAtElection
-        | Bug::CountElectionAsFailure
-        | Bug::SeekKeepsFailures
-        | Bug::LockAllKeysTogether
-        | Bug::RedriveInReverse
-        | Bug::CountOnlyUnreadInPurge
-        | Bug::ShareDedupKeys
-        | Bug::ThrottleExtensions
-        | Bug::IgnoreStorageQuota
-        | Bug::IgnoreMemoryLimit
-        | Bug::IgnoreExpulsion
-        | Bug::RecoverBesideLiveNodes
-        | Bug::HideLostQuorum
-        | Bug::ReadyWithoutQuorum
-        | Bug::ReadyWithoutOwnLink
-        | Bug::HealthyWithOneCopy
-        | Bug::AdviseRecover
-        | Bug::BelieveClockJumps
-        | Bug::BelieveDowntime
-        | Bug::RepeatedPullTakesMore
-        | Bug::AcceptOldReceipts
-        | Bug::WriteNewestFormat
-        | Bug::LeaveMessagesBehind
-        | Bug::LeaveKeysBehind
-        | Bug::MakeAllDue
-        | Bug::IgnoreGroupPauses
-        | Bug::CancelHeldMessages
-        | Bug::InheritLate
-        | Bug::ExpireRedriven
-        | Bug::StarveLowPriorities
-        | Bug::SkipTurnsOfKeys
-        | Bug::ServeRetriesFirst
-        | Bug::ForgetTurnsAtElection
-        | Bug::ExceedKeyLimit
-        | Bug::FillBucketAtElection
-        | Bug::ForgetDeparturesAtElection
-        | Bug::ShortenPausesAtStep => Plan::with_verbs(seed, Bugs::NONE, Verb::ALL),
+        _ if breaks_a_promise(bug) => Plan::with_verbs(seed, Bugs::NONE, Verb::ALL),
+        Bug::OverlookCutLinks | Bug::OverlookClusterShard | Bug::IgnoreReservedStop => {
+            Plan::survival(seed, Bugs::NONE)
+        }
         Bug::AnnounceUnrecordedEvent | Bug::OnlyPushEvents => {
             among(3, seed, &[(Fault::Crash, 9 * SECOND)])
         }
@@ -455,6 +421,51 @@ pub fn plan_for_bug(bug: Bug, seed: u64) -> Plan {
     };
     plan.bugs = Bugs::only(bug);
     plan
+}
+
+/// Whether `bug` is a fault that the promises name.
+fn breaks_a_promise(bug: Bug) -> bool {
+    matches!(
+        bug,
+        Bug::ForgetPausesAtElection
+            | Bug::ForgetFailuresAtElection
+            | Bug::CountElectionAsFailure
+            | Bug::SeekKeepsFailures
+            | Bug::LockAllKeysTogether
+            | Bug::RedriveInReverse
+            | Bug::CountOnlyUnreadInPurge
+            | Bug::ShareDedupKeys
+            | Bug::ThrottleExtensions
+            | Bug::IgnoreStorageQuota
+            | Bug::IgnoreMemoryLimit
+            | Bug::IgnoreExpulsion
+            | Bug::RecoverBesideLiveNodes
+            | Bug::HideLostQuorum
+            | Bug::ReadyWithoutQuorum
+            | Bug::ReadyWithoutOwnLink
+            | Bug::HealthyWithOneCopy
+            | Bug::AdviseRecover
+            | Bug::BelieveClockJumps
+            | Bug::BelieveDowntime
+            | Bug::RepeatedPullTakesMore
+            | Bug::AcceptOldReceipts
+            | Bug::WriteNewestFormat
+            | Bug::LeaveMessagesBehind
+            | Bug::LeaveKeysBehind
+            | Bug::MakeAllDue
+            | Bug::IgnoreGroupPauses
+            | Bug::CancelHeldMessages
+            | Bug::InheritLate
+            | Bug::ExpireRedriven
+            | Bug::StarveLowPriorities
+            | Bug::SkipTurnsOfKeys
+            | Bug::ServeRetriesFirst
+            | Bug::ForgetTurnsAtElection
+            | Bug::ExceedKeyLimit
+            | Bug::FillBucketAtElection
+            | Bug::ForgetDeparturesAtElection
+            | Bug::ShortenPausesAtStep
+    )
 }
 
 #[cfg(test)]

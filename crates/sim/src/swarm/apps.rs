@@ -375,12 +375,15 @@ impl Swarm {
 
     /// Whether applications acknowledge every message soon.
     fn is_in_a_hurry(&self) -> bool {
-        matches!(self.phase, Phase::Drain { .. }) || self.greed.is_some()
+        matches!(self.phase, Phase::Drain { .. } | Phase::Scripted) || self.greed.is_some()
     }
 
     fn handling_time(&mut self, client: usize, group: usize) -> u64 {
         let planned = self.plan.consumers.get(client.wrapping_sub(1));
         let usual = planned.map_or(10 * MILLISECOND, |planned| planned.handling);
+        if self.phase == Phase::Scripted {
+            return self.workload.between(usual * 3 / 4, usual);
+        }
         if self.is_in_a_hurry() {
             return self.workload.between(MILLISECOND / 2, 20 * MILLISECOND);
         }

@@ -14,9 +14,9 @@ use swarmmq_protocol::id::{ShardId, Term};
 
 use super::{Event, Phase, Swarm, host::node_id};
 use crate::{
-    client::{Role, producer::Item},
-    clock::{Clock, MILLISECOND, SECOND, instant},
-    history::{PublishOutcome, Sent},
+    client::Role,
+    clock::{Clock, MILLISECOND, SECOND},
+    history::PublishOutcome,
 };
 
 /// Time between two messages of one producer to one shard.
@@ -34,8 +34,6 @@ const SETTLED: u64 = 7 * SECOND;
 pub const LIVE_WITHIN: u64 = 2 * SECOND;
 /// Length of the observation after the cut.
 const WATCHED: u64 = 3 * SECOND;
-/// Deadline of each message.
-const PATIENCE: u64 = 30 * SECOND;
 
 /// Directions to cut, and what was observed.
 #[derive(Debug)]
@@ -111,11 +109,7 @@ impl Swarm {
         for host in 0..self.hosts.len() {
             let process = self.producer_process(Clock::default());
             // It knows no other node, so it stays at this one.
-            self.join(
-                Role::Producer(Box::new(process)),
-                vec![self.hosts[host].client_address().to_owned()],
-            );
-            let client = self.clients.len() - 1;
+            let client = self.join_at(host, Role::Producer(Box::new(process)));
             self.mask_mut().gateways.insert(client, host);
         }
     }
@@ -136,34 +130,9 @@ impl Swarm {
             if *open >= OPEN_MAX {
                 continue;
             }
-            let item = Item {
-                address: 0,
-                key: None,
-                dedup_key: None,
-                body: b"masked",
-                spread: Some(u64::from(shard)),
-                now: instant(self.at),
-                deadline: instant(self.at + PATIENCE),
-                wall: self.clients[client].clock.wall(self.at),
-                options: Default::default(),
-            };
-            let Role::Producer(producer) = &mut self.clients[client].role else { return };
-            if !producer.can_send(0, item.body.len()) {
-                continue;
+            if let Some((_, shard)) = self.publish(client, 0, Some(ShardId(shard))) {
+                *self.mask_mut().open.get_mut(&(client, shard)).expect("made above") += 1;
             }
-            let (id, shard) = producer.send(&item);
-            *self.mask_mut().open.get_mut(&(client, shard)).expect("made above") += 1;
-            let sent = Sent {
-                address: 0,
-                shard,
-                key: None,
-                dedup_key: None,
-                hash: 0,
-                at: self.at,
-                outcome: PublishOutcome::NotReported,
-            };
-            self.trace.step(self.at, "send", [client as u64, id.sequence.0, u64::from(shard.0)]);
-            self.history.sent.insert(id, sent);
         }
         self.pump(client);
         self.after(SEND_PAUSE, Event::Send { client, generation, burst: 0 });

@@ -24,9 +24,12 @@ mod process;
 mod queue;
 mod recovery;
 mod releases;
+mod script;
+pub mod survival;
 mod tenants;
 mod trials;
 mod verbs;
+pub mod verdicts;
 
 use std::collections::BTreeMap;
 
@@ -227,6 +230,8 @@ enum Phase {
     },
     /// The whole of a run with verbs, which has stages of its own.
     Verbs,
+    /// A checker drives the run.
+    Scripted,
     Over,
 }
 
@@ -565,6 +570,7 @@ impl Swarm {
                 }
             }
             Phase::Verbs => return self.step_verbs(),
+            Phase::Scripted => return,
             Phase::Over => {}
         }
         self.after(PHASE_CHECK_PAUSE, Event::CheckPhase);

@@ -113,7 +113,7 @@ impl Swarm {
     /// Examines the cluster and runs the checkers.
     pub(super) fn check_invariants(&mut self) {
         // Runs with verbs or greed are many and short, and routes are not their subject.
-        if self.phase == Phase::Verbs || self.greed.is_some() {
+        if matches!(self.phase, Phase::Verbs | Phase::Scripted) || self.greed.is_some() {
             return;
         }
         let cluster = self.observe();
