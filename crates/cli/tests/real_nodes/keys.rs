@@ -296,8 +296,8 @@ fn a_restore_needs_the_master_key_or_a_flag_and_a_keyring_of_root_that_fits_its_
     let kept = Dev::up_with(1, &[&restore[..], &["--keep-principals"]].concat());
     assert_eq!(json(&kept, "recv shop --peek")["body"], "kept");
 
-    json(&dev, "access rotate root --overlap 0 --out root --master-key-file away");
     fs::rename(dev.path("away"), keys.join("master.key")).unwrap();
+    json(&dev, "access rotate root --overlap 0 --out root");
     fails_as_json(&run(&dev, up), 1, "roster_outdated", &["root's keyring"]);
     fs::rename(dev.path("root"), keys.join("client.keyring")).unwrap();
     fs::remove_file(keys.join("master.roster")).unwrap();
@@ -390,7 +390,7 @@ fn rotating_all_shared_secrets_under_load_loses_nothing() {
         "--out",
         "till",
     ]));
-    let load = dev.load("--rate 300");
+    let mut load = dev.load("--rate 300");
     let file = ".swarmmq/node.keyring";
     let of_all = |name: &str, value: f64| {
         until(name, SOON, || (1..=3).all(|node| metric(&dev, node, name) == value));
@@ -414,6 +414,8 @@ fn rotating_all_shared_secrets_under_load_loses_nothing() {
         ok(&dev.run(&["keys", "sync", file]));
         ok(&dev.run(&["keys", "sync", file, "--keyring", "till"]));
         ok(&dev.run(&["send", "shop", which, "--keyring", "till"]));
+        // The load reports once a second too, so it has the new file after its third report.
+        (0..3).for_each(|_| _ = load.wait_progress());
         step("retire", which);
         fails(
             &dev.run(&["keys", "node", "promote", which, file]),

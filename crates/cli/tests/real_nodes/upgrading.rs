@@ -183,7 +183,7 @@ fn the_files_of_the_baseline_are_read() {
     let (backups, keys) = (old.path("backups"), old.path("keys"));
     fs::rename(old.directory(), &keys).unwrap();
     let restore = ["--restore", backups.to_str().unwrap(), "--keys-from", keys.to_str().unwrap()];
-    let dev = Dev::up_with(1, &restore);
+    let dev = Dev::up_with(1, &[&restore[..], &["--keep-principals"]].concat());
     ok(&dev.run(&["backup", "verify", "--from", restore[1]]));
     assert_has_the_baseline(&dev);
 

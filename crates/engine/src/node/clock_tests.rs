@@ -76,7 +76,10 @@ fn a_node_with_a_wrong_clock_loses_leadership_and_writes_no_wrong_timestamp() {
         cluster.set_clock(wrong, 0);
         cluster.pass(Duration::from_secs(6));
         let problems = cluster.node(right).status().problems;
-        assert!(problems.iter().all(|problem| !problem.what.contains("clock")), "{problems:?}");
+        assert!(
+            problems.iter().all(|problem| problem.kind != ProblemKind::WrongClock),
+            "{problems:?}"
+        );
     }
 }
 

@@ -1,7 +1,10 @@
 //! Tests of several nodes over a simulated network without random faults: membership, elections,
 //! crashes and shard moves.
 
-use swarmmq_admin::{roles::ROLE_INGRESS, status::NodeState};
+use swarmmq_admin::{
+    roles::ROLE_INGRESS,
+    status::{NodeState, ProblemKind},
+};
 use swarmmq_catalog::replicas::node_of;
 use swarmmq_protocol::{frame::Availability, generation::Generation, handshake};
 

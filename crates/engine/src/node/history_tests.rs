@@ -224,7 +224,7 @@ fn contradicting_overrides_stay_side_by_side_until_an_operator_decides() {
     assert_eq!(cluster.restricting(Subject::Routes), 3);
     let set = cluster.events(3, &[Kind::Override]);
     assert!(set.len() == 2 && !set[0].happened_before(&set[1]) && !set[1].happened_before(&set[0]));
-    assert!(cluster.node(NodeId(3)).status().problems[0].what.contains("contradict"));
+    assert!(cluster.node(NodeId(3)).status().problems[0].kind == ProblemKind::OverrideConflict);
     assert!(
         !cluster.restrict(3, thaw)
             && cluster.restrict(3, OverrideChange { resolves: true, ..thaw })

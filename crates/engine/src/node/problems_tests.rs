@@ -90,8 +90,7 @@ fn a_leader_that_stepped_down_without_a_successor_is_named_by_no_node() {
     cluster.until("no leader", Duration::from_secs(4), |cluster| named(cluster) == 0);
     let problem = cluster.node(observer).status().problems.remove(0);
     assert_eq!(problem.severity(), Severity::Critical, "{problem:?}");
-    assert!(problem.what.contains("cannot be reached"), "{problem:?}");
-    assert!(problem.meaning.contains("without a leader"), "{problem:?}");
+    assert!(problem.kind == ProblemKind::MajorityUnreachable, "{problem:?}");
 }
 
 #[test]

@@ -39,8 +39,8 @@ fn status_claims_no_rebuild_of_shards_without_a_majority() {
     gone.iter().for_each(|node| cluster.kill(*node));
     cluster.pass(PATIENCE + Duration::from_secs(10));
     let problems = cluster.node(NodeId(1)).status().problems;
-    assert!(problems[0].what.contains("cannot be reached"), "{problems:?}");
-    assert!(problems.iter().all(|it| !it.what.contains("rebuilding")), "{problems:?}");
+    assert!(problems[0].kind == ProblemKind::MajorityUnreachable, "{problems:?}");
+    assert!(problems.iter().all(|it| it.kind != ProblemKind::NodeLost), "{problems:?}");
 }
 
 #[test]

@@ -93,7 +93,7 @@ fn a_slow_node_loses_its_leaderships_and_gets_them_back_one_by_one() {
         let state = status.nodes.iter().find(|known| known.id == slow).unwrap().state;
         assert_eq!(state, swarmmq_admin::status::NodeState::Slow);
         assert!(
-            status.problems.iter().any(|problem| problem.what.contains("slow")),
+            status.problems.iter().any(|problem| problem.kind == ProblemKind::NodeSlow),
             "{:?}",
             status.problems
         );
