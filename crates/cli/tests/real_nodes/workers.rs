@@ -312,6 +312,7 @@ fn one_silent_shard_of_several_is_not_taken_for_an_empty_one() {
         json(&dev, &format!("group create {address} default"));
         json(&dev, &format!("address move {address} --to {shard}"));
     }
+    json(&dev, "address create spread --order none --shards 8");
     let server = dev.node_of(1, "client");
     let recv = |address| ["recv", address, "--idle-timeout", "8s", "--servers", &server];
     let workers =
@@ -329,6 +330,10 @@ fn one_silent_shard_of_several_is_not_taken_for_an_empty_one() {
         let text = String::from_utf8(output.stdout).unwrap();
         assert!(text.contains(&format!("\"silent_shards\":[{lost}]")), "{text}");
     }
+    crate::cluster::exits(
+        &dev.run(&["address", "purge", "spread", "--dry-run", "--servers", &server]),
+        3,
+    );
 }
 
 #[test]

@@ -154,7 +154,12 @@ fn combine(cx: &Context, request: &AdminRequest, views: Vec<Bytes>) -> Result<Ad
             let silent = silent(address);
             Ok(AdminResponse::PartialAddress { so_far: address_info(cx, address, all)?, silent })
         }
-        AdminRequest::AddressInfo { address } | AdminRequest::GroupList { address }
+        AdminRequest::AddressInfo { address }
+        | AdminRequest::GroupList { address }
+        | AdminRequest::AddressRemove { address, .. }
+        | AdminRequest::AddressPurge { address, .. }
+        | AdminRequest::GroupRemove { address, .. }
+        | AdminRequest::GroupSeek { address, .. }
             if !silent(address).is_empty() =>
         {
             Err(Code::QuorumLost)
