@@ -115,7 +115,7 @@ record! {
     pub struct Stop {
         /// Number of the node.
         pub node: NodeId,
-        /// The process that may end. `None`: it has not responded.
+        /// The process that may end. `None`: it is unknown, or the stop was permitted twice.
         pub boot: Option<u64>,
         /// When the permission ends, if the node has not started again by then.
         pub until: WallTime,

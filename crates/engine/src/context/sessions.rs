@@ -149,6 +149,11 @@ impl PeerSessions {
             .map(|session| &session.hello)
     }
 
+    /// The boot of the last process of `node` that had a session, also if it has ended.
+    pub(crate) fn last_boot(&self, node: NodeId) -> Option<u64> {
+        self.peer_sessions.get(&node).map(|session| session.hello.boot)
+    }
+
     /// Whether there is a path to exactly the process that sent `hello`.
     pub(crate) fn is_with(&self, hello: &PeerHello) -> bool {
         let process = process_tag(hello.incarnation, hello.boot);

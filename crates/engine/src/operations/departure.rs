@@ -73,10 +73,11 @@ impl Departure {
             let is_ignored = cx.config.bugs.has(Bug::IgnoreReservedStop);
             it.until > then && members.contains_key(&it.node) && !is_ignored
         };
-        if let Some(other) = old.filter(|it| it.node != node && is_open(it) && !has_restarted(it)) {
-            let left = Duration::from_secs(other.until.since(then).as_secs() + 1);
-            let (other, left) = (other.node.0, format_duration(left));
-            return Err(refusal(format!("node {other} may stop, for {left} or until it is back")));
+        let open = old.filter(|it| is_open(it) && !has_restarted(it));
+        if let Some(other) = open.filter(|it| it.node != node) {
+            let left = format_duration(Duration::from_secs(other.until.since(then).as_secs() + 1));
+            let end = if other.boot.is_some() { " or until it is back" } else { "" };
+            return Err(refusal(format!("node {} may stop, for {left}{end}", other.node.0)));
         }
         let unready =
             members.keys().filter(|it| self.standings.get(it).is_none_or(|it| !it.is_ready));
@@ -90,10 +91,13 @@ impl Departure {
             let (shard, lacking) = (shard_name(shard.id), name_nodes(&Vec::from_iter(lacking)));
             return Err(refusal(format!("{shard} would lack {lacking}, and have no majority")));
         }
-        // An earlier permission of this node stays valid.
-        let earlier = old.filter(|it| it.node == node).map(|it| it.until);
-        let until = earlier.into_iter().fold(cx.now.wall.plus(time.min(STOP_TIME_MAX)), Ord::max);
-        Ok(NodeEvent::StopReserved { old, new: Stop { node, boot: boot(node), until } })
+        let until = cx.now.wall.plus(time.min(STOP_TIME_MAX));
+        let new = match open {
+            // Two may now stop it, one after the other, so no start says that both are done.
+            Some(earlier) => Stop { node, boot: None, until: until.max(earlier.until) },
+            None => Stop { node, boot: boot(node).or(cx.reach.sessions.last_boot(node)), until },
+        };
+        Ok(NodeEvent::StopReserved { old, new })
     }
 
     /// What the latest leader of a shard says. Without one, no voter can write.
