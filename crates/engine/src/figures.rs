@@ -24,6 +24,8 @@ record! {
         /// Confirmed messages by their latency. A message also counts in each second that it waits
         /// beyond its first.
         pub(crate) confirm: Latencies,
+        /// Bytes that were published.
+        pub(crate) bytes: u64,
         /// Messages that the cluster could not store, or whose outcome stayed unknown.
         pub(crate) failed: u64,
         /// First deliveries by their time since the publish.
@@ -43,6 +45,7 @@ impl Figures {
     pub(crate) fn merge(&mut self, other: &Self) {
         self.confirm.merge(&other.confirm);
         self.deliver.merge(&other.deliver);
+        self.bytes = self.bytes.saturating_add(other.bytes);
         self.failed = self.failed.saturating_add(other.failed);
         self.leases = self.leases.saturating_add(other.leases);
         self.expired = self.expired.saturating_add(other.expired);

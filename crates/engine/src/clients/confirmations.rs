@@ -54,6 +54,7 @@ impl Confirmations {
         cx: &Context,
         from: NodeId,
         Receipt { at, shard, address, traced }: Receipt,
+        mut bytes: u64,
         runs: &[PublishedRun],
     ) {
         let (took, at) = (cx.now.monotonic.since(at), cx.now.wall);
@@ -73,7 +74,10 @@ impl Confirmations {
             }
             if run.code == 0 {
                 self.latency.add(Some(&address), took, run.count.into(), exemplar);
-                counts.count(&address, |it| it.confirm.add(took, run.count.into()));
+                counts.count(&address, |it| {
+                    it.confirm.add(took, run.count.into());
+                    it.bytes += std::mem::take(&mut bytes);
+                });
             } else if is_fault_of_cluster(run) {
                 counts.count(&address, |it| it.failed += u64::from(run.count));
             }

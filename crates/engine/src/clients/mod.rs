@@ -85,7 +85,7 @@ impl Clients {
         match purpose {
             Purpose::Publish { connection, request, count, bytes, received, .. } => {
                 let runs = self.outcomes(count, is_unsure, &response);
-                self.confirmations.responded(cx, from, received, &runs);
+                self.confirmations.responded(cx, from, received, bytes, &runs);
                 self.published(connection, request, (count, bytes), runs);
             }
             Purpose::Pull { pull, shard } => self.pull_responded(cx, pull, shard, response),

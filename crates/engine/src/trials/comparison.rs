@@ -22,6 +22,9 @@ const BACKLOG_US: u64 = 1_000_000;
 /// A message is slow from here on if nothing says what is usual.
 const SLOW_ANYWAY_US: u64 = 1_000_000;
 
+/// A rise by fewer bytes, of a message or of a second, explains no slowness.
+const GROWTH_MIN_BYTES: (u64, u64) = (16 << 10, 256 << 10);
+
 /// How sure it is that a figure got worse.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Evidence {
@@ -63,6 +66,16 @@ pub(super) struct Period<'a> {
     pub(super) seconds: u64,
 }
 
+/// Whether its producers send so much more, or so much larger messages, that its past says nothing
+/// about its times.
+pub(super) fn has_grown(before: Period<'_>, during: Period<'_>) -> bool {
+    let per = |it: Period<'_>| {
+        [it.figures.confirm.count(), it.seconds].map(|count| it.figures.bytes / count.max(1))
+    };
+    let ([old_size, old_rate], [size, rate]) = (per(before), per(during));
+    size / 2 > old_size + GROWTH_MIN_BYTES.0 / 2 || rate / 2 > old_rate + GROWTH_MIN_BYTES.1 / 2
+}
+
 /// The figure that has got worse with the most evidence, in words.
 pub(super) fn worse(
     before: Period<'_>,
@@ -70,11 +83,19 @@ pub(super) fn worse(
     risk: Risk,
 ) -> Option<(Evidence, String)> {
     let (old, new) = (before.figures, during.figures);
-    let mut all = vec![
-        slower("publishes", &old.confirm, &new.confirm, 0),
-        held_back(before, during),
-        more("publishes failed", (old.failed, old.publishes()), (new.failed, new.publishes())),
-    ];
+    let mut all = vec![more(
+        "publishes failed",
+        (old.failed, old.publishes()),
+        (new.failed, new.publishes()),
+    )];
+    let is_comparable = !has_grown(before, during);
+    let is_bounded = risk == Risk::Bound && new.limited > 0;
+    if is_comparable {
+        all.splice(
+            ..0,
+            [slower("publishes", &old.confirm, &new.confirm, 0), held_back(before, during)],
+        );
+    }
     if risk == Risk::Leases {
         all.extend([
             more(
@@ -84,7 +105,9 @@ pub(super) fn worse(
             ),
             more("leases ran out", (old.expired, old.leases), (new.expired, new.leases)),
         ]);
-    } else if risk == Risk::Deliveries || risk == Risk::Bound && new.limited > 0 {
+    } else if is_bounded && (!is_comparable || old.deliver.count() < HARMED_MIN) {
+        all.push(Some((Evidence::Weak, "a group has reached the new bound".to_owned())));
+    } else if is_bounded || risk == Risk::Deliveries && is_comparable {
         all.push(match old.deliver.percentile_us(50) {
             Some(BACKLOG_US..) => starved(before, during),
             _ => slower("deliveries", &old.deliver, &new.deliver, DELIVERY_MARGIN_US),

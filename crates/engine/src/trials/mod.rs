@@ -332,6 +332,10 @@ fn ended(cx: &Context, trial: &Trial, running: &Running) -> TrialEvent {
         finding.verdict = Verdict::TooLittle;
         finding.figures += &format!("; only {witnesses} of {count} nodes had the value to the end");
     }
+    if finding.verdict == Verdict::TooLittle && !running.takes_part {
+        finding.figures +=
+            &format!("; node {} has restarted, and lacks earlier figures", cx.me().0);
+    }
     let assignments = cx.shards.data().filter_map(|it| members.assignment(cx.shards[it].id()));
     let moved = assignments.filter(|it| it.at > trial.started_ms).count();
     let moved = (moved > 0).then(|| format!("shards with another leader: {moved}"));

@@ -153,9 +153,11 @@ fn harm_to_one_quiet_address_suffices_and_gross_harm_takes_seconds() {
 #[test]
 fn what_a_principal_does_itself_decides_nothing() {
     let job = Figures { leases: 9, ..Figures::default() };
-    for (old, new) in
-        [(publishes(900, 900), publishes(9, 900)), (job.clone(), Figures { expired: 9, ..job })]
-    {
+    for (old, new) in [
+        (publishes(900, 900), publishes(9, 900)),
+        (publishes(10, 900), Figures { bytes: 4 << 20, ..publishes(10, 90_000) }),
+        (job.clone(), Figures { expired: 9, ..job }),
+    ] {
         assert_eq!(beside_steady(Risk::None, old, new).0, Verdict::NoHarm);
     }
 }
@@ -172,6 +174,8 @@ fn a_lower_bound_is_to_blame_for_a_group_only_if_that_reaches_it() {
             |limited| beside_steady(Risk::Bound, group(16, waited, 0), group(4, 30, limited)).0;
         assert_eq!([0, 1].map(verdict), [Verdict::NoHarm, Verdict::Harmful]);
     }
+    let without_past = beside_steady(Risk::Bound, Figures::default(), group(4, 30, 1));
+    assert_eq!(without_past.0, Verdict::TooLittle);
 }
 
 #[test]

@@ -10,8 +10,11 @@ use swarmmq_admin::{
     sign_test::{Interval, PAIRS_MIN},
     trial::{Finding, Trial, Verdict},
 };
+use swarmmq_protocol::frame::Latencies;
 
-use super::comparison::{Evidence, HARMED_MIN, Period, Risk, USUAL_MIN, gross_us, worse};
+use super::comparison::{
+    Evidence, HARMED_MIN, Period, Risk, USUAL_MIN, gross_us, has_grown, worse,
+};
 use crate::{
     figures::{Figures, Row, Table},
     wording::shard_name,
@@ -104,8 +107,20 @@ impl Watch {
         }
     }
 
+    fn has_grown(&self, row: &Row) -> bool {
+        let unknown = Figures::default();
+        let [before, during] = [&self.before, &self.during].map(|(table, seconds)| Period {
+            figures: table.rows.get(row).unwrap_or(&unknown),
+            seconds: *seconds,
+        });
+        has_grown(before, during)
+    }
+
     /// An address without a past is compared with all. That says nothing about a distant client.
     fn gross_us(&self, row: &Row, total: &Figures) -> u64 {
+        if self.has_grown(row) {
+            return gross_us(&Latencies::default());
+        }
         let own = self.before.0.rows.get(row).filter(|it| it.confirm.count() >= USUAL_MIN);
         let usual = own.or(row.shard().map(|_| total));
         gross_us(usual.map_or(&Default::default(), |it| &it.confirm))
@@ -189,6 +204,9 @@ impl Watch {
             both(&|it| it.failed.to_string()),
             both(&|it| it.expired.to_string()),
         );
+        let comparable =
+            self.during.0.rows.iter().filter(|it| it.0.shard().is_some() && !self.has_grown(it.0));
+        let compared: u64 = comparable.map(|(_, it)| it.confirm.count()).sum();
         let doubt = if before.confirm.count() < USUAL_MIN {
             format!(
                 "a verdict needs {USUAL_MIN} publishes in the minute before, with the same settings"
@@ -197,8 +215,10 @@ impl Watch {
             format!("more nodes get the value after a fifth of the time and {USUAL_MIN} publishes")
         } else if during.confirm.count() < TRIED_MIN || self.during.1 < BAD_SECONDS.into() {
             format!("a verdict needs {BAD_SECONDS} s and {TRIED_MIN} publishes with all nodes")
+        } else if compared < TRIED_MIN {
+            format!("a verdict needs {TRIED_MIN} publishes of addresses whose load has not doubled")
         } else if let Some(suspicion) = suspicion {
-            format!("{suspicion}, which only a longer trial can tell from chance")
+            format!("{suspicion}; only more traffic can show whether that is harm")
         } else {
             return (Verdict::NoHarm, figures);
         };
