@@ -45,6 +45,7 @@ pub struct Tried {
     stops: u64,
     waits: u64,
     removals: u64,
+    recoveries: u64,
     repairs: u64,
 }
 
@@ -57,6 +58,7 @@ impl Tried {
             ("a node was permitted to stop", self.stops),
             ("the advice was to wait", self.waits),
             ("the advice was to remove a node", self.removals),
+            ("the advice was to recover", self.recoveries),
             ("the advice was a repair", self.repairs),
         ]
     }
@@ -123,8 +125,13 @@ fn try_out(
     on_copy(plan, |copy| copy.stop_what_may(&served, tried))?;
     for problem in &report.problems {
         let runs = |node: &NodeId| story.swarm.hosts[host_of(*node)].is_up();
-        if named(problem, "recover").iter().any(runs) {
+        let lost = named(problem, "recover");
+        if lost.iter().any(runs) {
             return Err("the advice is to recover without a node that runs".to_owned());
+        }
+        if !lost.is_empty() {
+            tried.recoveries += 1;
+            on_copy(plan, |copy| copy.recover(lost))?;
         }
         // That advice is for a machine that is gone.
         for node in named(problem, "node remove").into_iter().filter(|it| !runs(it)) {
@@ -327,6 +334,25 @@ impl<'a> Story<'a> {
         self.lose(&[node], served, "the advice was to remove it")
     }
 
+    /// Repairs everything but the `lost` nodes, and recovers without them.
+    fn recover(&mut self, lost: Vec<NodeId>) -> Result<(), String> {
+        lost.iter().for_each(|node| self.swarm.hosts[host_of(*node)].gone = true);
+        self.repair();
+        self.swarm.pass(NOTICE_TIME);
+        let servers = self.hosts(Self::is_awake).into_iter();
+        let servers = servers.map(|host| self.swarm.hosts[host].client_address().to_owned());
+        let servers = servers.collect();
+        let operator = Operator::new(vec![AdminRequest::RecoveryPlan { lost: lost.clone() }]);
+        self.swarm.join(Role::Operator(operator), servers);
+        let client = self.swarm.clients.len() - 1;
+        if !self.swarm.wait(HEALS_WITHIN, |swarm| swarm.has_succeeded(client).is_some()) {
+            return Err(format!("the advised recovery without {lost:?} does not end"));
+        }
+        let report = self.status(self.hosts(Self::is_awake)[0]);
+        let all = report.all_shards().map(|it| it.id).collect();
+        self.lose(&[], &all, "they were recovered as advised")
+    }
+
     /// The problems that a running node has, of those that `filter` selects.
     fn problems(&self, filter: impl Fn(&Problem) -> bool) -> Vec<Problem> {
         let all = self.hosts(Self::is_awake).into_iter().flat_map(|it| self.status(it).problems);
@@ -351,13 +377,8 @@ impl<'a> Story<'a> {
         self.outwait(is_wait).map_err(|left| format!("waiting does not end {:?}", left[0]))
     }
 
-    /// Repairs all machines and networks. Then only warnings may stay.
-    fn repair_as_advised(
-        &mut self,
-        report: &StatusReport,
-        tried: &mut Tried,
-    ) -> Result<(), String> {
-        tried.repairs += u64::from(!report.problems.is_empty());
+    /// Repairs the networks, and all machines that are not gone.
+    fn repair(&mut self) {
         self.swarm.repair_cluster();
         self.swarm.pass(NOTICE_TIME / 10);
         for host in self.hosts(|it, host| it.swarm.hosts[host].boot > 0) {
@@ -370,6 +391,16 @@ impl<'a> Story<'a> {
             self.swarm.space(host, true);
             self.swarm.start(host);
         }
+    }
+
+    /// After a repair only warnings may stay.
+    fn repair_as_advised(
+        &mut self,
+        report: &StatusReport,
+        tried: &mut Tried,
+    ) -> Result<(), String> {
+        tried.repairs += u64::from(!report.problems.is_empty());
+        self.repair();
         let is_grave = |it: &Problem| it.severity() != Severity::Warning;
         let left = self.outwait(is_grave).err();
         left.map_or(Ok(()), |left| Err(format!("the repair does not end {:?}", left[0])))
