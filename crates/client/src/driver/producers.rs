@@ -741,6 +741,7 @@ fn check(message: &Message, address: &Address, resolved: &Resolved) -> Result<()
 /// * `outage`: what the gateway cannot serve.
 fn send_result(result: SendResult, outage: Option<&str>) -> Result<Receipt, SendError> {
     let message = |code| match code {
+        Code::Deadline if outage.is_none() => "no node has confirmed it in time".to_owned(),
         Code::Deadline | Code::QuorumLost | Code::NotLeader if outage.is_some() => {
             during(outage, "no confirmation in time")
         }
