@@ -44,47 +44,48 @@ kinds! {
         ConnectionsFull = 7, "connections_full", "A node refuses new clients";
         CertificateExpired = 8, "certificate_expired", "A certificate has expired";
         WrongCluster = 9, "wrong_cluster", "A node has the disk of another cluster";
-        Fenced = 10, "fenced", "A node serves nothing after `recover`";
+        Expelled = 10, "expelled", "A node serves nothing after `recover` without it";
+        Conflict = 11, "conflict", "Nodes serve nothing after `recover` on both sides";
     }
     Degraded {
-        NodeUnreachable = 11, "node_unreachable", "Nodes cannot be reached";
-        NodeLost = 12, "node_lost", "A node has been away for `cluster.rebuild_after`";
-        NodeCutOff = 13, "node_cut_off", "A node runs, but cannot reach others";
-        NodeNotJoined = 14, "node_not_joined", "A planned node has never joined";
-        NodeSlow = 15, "node_slow", "A node responds late";
-        UplinkFull = 16, "uplink_full", "A node sends more than its network carries";
-        PublishesSlow = 17, "publishes_slow", "Publishes take more than a second";
-        ReplicaBehind = 18, "replica_behind", "Replicas are not in sync";
-        ReplicaMissing = 19, "replica_missing", "Shards have too few replicas";
-        NoRedundancy = 20, "no_redundancy", "The loss of one node would stop shards";
-        OneCopy = 21, "one_copy", "Too few nodes are left for three replicas";
-        ZoneUneven = 22, "zone_uneven", "A zone has a majority until replicas have moved";
-        WrongClock = 23, "wrong_clock", "The clocks of nodes differ";
-        ClockJump = 24, "clock_jump", "The clocks have jumped";
-        Damage = 25, "damage", "A log is damaged";
-        OverrideConflict = 26, "override_conflict", "Overrides contradict each other";
-        WrongAdvertisement = 27, "wrong_advertisement", "Nothing listens at the address of a node";
+        NodeUnreachable = 12, "node_unreachable", "Nodes cannot be reached";
+        NodeLost = 13, "node_lost", "A node has been away for `cluster.rebuild_after`";
+        NodeCutOff = 14, "node_cut_off", "A node runs, but cannot reach others";
+        NodeNotJoined = 15, "node_not_joined", "A planned node has never joined";
+        NodeSlow = 16, "node_slow", "A node responds late";
+        UplinkFull = 17, "uplink_full", "A node sends more than its network carries";
+        PublishesSlow = 18, "publishes_slow", "Publishes take more than a second";
+        ReplicaBehind = 19, "replica_behind", "Replicas are not in sync";
+        ReplicaMissing = 20, "replica_missing", "Shards have too few replicas";
+        NoRedundancy = 21, "no_redundancy", "The loss of one node would stop shards";
+        OneCopy = 22, "one_copy", "Too few nodes are left for three replicas";
+        ZoneUneven = 23, "zone_uneven", "A zone has a majority until replicas have moved";
+        WrongClock = 24, "wrong_clock", "The clocks of nodes differ";
+        ClockJump = 25, "clock_jump", "The clocks have jumped";
+        Damage = 26, "damage", "A log is damaged";
+        OverrideConflict = 27, "override_conflict", "Overrides contradict each other";
+        WrongAdvertisement = 28, "wrong_advertisement", "Nothing listens at the address of a node";
     }
     Warning {
-        Downtime = 28, "downtime", "Deletions by age wait after a downtime";
-        DiskFilling = 29, "disk_filling", "A disk is nearly full";
-        MemoryFilling = 30, "memory_filling", "Memory, or a share of it, is running out";
-        BacklogFilling = 31, "backlog_filling", "An address is near its limit";
-        ConnectionsFilling = 32, "connections_filling", "A node is near its limit of clients";
-        TableFilling = 33, "table_filling", "A table of the cluster is near its limit, or at it";
-        ShareFilling = 34, "share_filling", "A principal is near a quota or share, or at it";
-        GroupLimited = 35, "group_limited", "A group begins no new messages";
-        Misfit = 36, "misfit", "A replica does not fit its node";
-        CertificateExpiring = 37, "certificate_expiring", "A certificate expires soon";
-        Configuration = 38, "configuration", "A `node.toml` is not in force, or does not fit";
-        Journal = 39, "journal", "A node cannot write its history";
-        Restored = 40, "restored", "A restored cluster waits for `access rotate`";
-        Override = 41, "override", "An override is in force";
-        Draining = 42, "draining", "A node drains or stops";
-        ZoneCritical = 43, "zone_critical", "A zone has a majority, and the nodes allow nothing better";
-        NodesLacking = 44, "nodes_lacking", "Zones or settings need nodes that the cluster lacks";
-        Link = 45, "link", "A link works badly; only in the dashboard";
-        GroupBehind = 46, "group_behind", "A group is behind; only in the dashboard";
+        Downtime = 29, "downtime", "Deletions by age wait after a downtime";
+        DiskFilling = 30, "disk_filling", "A disk is nearly full";
+        MemoryFilling = 31, "memory_filling", "Memory, or a share of it, is running out";
+        BacklogFilling = 32, "backlog_filling", "An address is near its limit";
+        ConnectionsFilling = 33, "connections_filling", "A node is near its limit of clients";
+        TableFilling = 34, "table_filling", "A table of the cluster is near its limit, or at it";
+        ShareFilling = 35, "share_filling", "A principal is near a quota or share, or at it";
+        GroupLimited = 36, "group_limited", "A group begins no new messages";
+        Misfit = 37, "misfit", "A replica does not fit its node";
+        CertificateExpiring = 38, "certificate_expiring", "A certificate expires soon";
+        Configuration = 39, "configuration", "A `node.toml` is not in force, or does not fit";
+        Journal = 40, "journal", "A node cannot write its history";
+        Restored = 41, "restored", "A restored cluster waits for `access rotate`";
+        Override = 42, "override", "An override is in force";
+        Draining = 43, "draining", "A node drains or stops";
+        ZoneCritical = 44, "zone_critical", "A zone has a majority, and the nodes allow nothing better";
+        NodesLacking = 45, "nodes_lacking", "Zones or settings need nodes that the cluster lacks";
+        Link = 46, "link", "A link works badly; only in the dashboard";
+        GroupBehind = 47, "group_behind", "A group is behind; only in the dashboard";
     }
 }
 

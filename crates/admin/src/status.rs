@@ -24,7 +24,7 @@ variants! {
         Suspect = 2,
         /// Has failed or is unreachable.
         Dead = 3,
-        /// Moving its replicas away, or stopping.
+        /// Running, but moving its replicas away or stopping.
         Draining = 4,
     }
 }
@@ -60,6 +60,15 @@ view! {
         pub zone: Option<String>,
         /// The running nodes to which its own link does not work.
         pub cut_from: Vec<NodeId>,
+        /// Whether its replicas are to move away, also while it is dead.
+        pub drained: bool,
+    }
+}
+
+impl NodeStatus {
+    /// Whether it is being emptied, or its process is stopping.
+    pub fn is_leaving(&self) -> bool {
+        self.drained || self.state == NodeState::Draining
     }
 }
 

@@ -148,9 +148,10 @@ impl Generations {
     pub(crate) fn problem(&self, me: NodeId) -> Option<Problem> {
         let other = self.fencing.as_ref()?;
         let (signer, number) = (other.signer.0.0, other.number);
-        let (what, meaning, action) = if self.conflicts_with(other) {
+        let (kind, what, meaning, action) = if self.conflicts_with(other) {
             let lost: BTreeSet<NodeId> = other.expelled.keys().map(|(node, _)| *node).collect();
             (
+                ProblemKind::Conflict,
                 format!("is in conflict with node {signer}: `recover` was run on both sides"),
                 format!(
                     "node {signer} went on without {}, and this side without it; each may have messages that the other lacks, and both serve nothing until one is chosen",
@@ -163,6 +164,7 @@ impl Generations {
             )
         } else {
             (
+                ProblemKind::Expelled,
                 "was expelled from the cluster by a forced recovery".to_owned(),
                 format!(
                     "node {signer} has started generation {number} without this disk; this node serves nothing, and keeps its data"
@@ -171,7 +173,7 @@ impl Generations {
                     .to_owned(),
             )
         };
-        Some(Problem { kind: ProblemKind::Fenced, node: Some(me), what, meaning, action })
+        Some(Problem { kind, node: Some(me), what, meaning, action })
     }
 
     /// The bytes that the shell stores.

@@ -156,7 +156,7 @@ def admin():
         ("PartialAddress", 85, address, 1, settings, [(3, 0, 0, 0)], groups, 0, [3]),
         ("Count", 5, 12, some(3)),
         ("Groups", 7, groups),
-        ("Status", 10, CLUSTER, [(3, 4, 7, "0.2.0", some("a"), [4])], [(0, 3, 2, [3], [3])], (2**32 - 1, 3, 2, [3], [3]), [(1, some(3), "what", "meaning", "do")]),
+        ("Status", 10, CLUSTER, [(3, 4, 7, "0.2.0", some("a"), [4], 1)], [(0, 3, 2, [3], [3])], (2**32 - 1, 3, 2, [3], [3]), [(1, some(3), "what", "meaning", "do")]),
         ("Producer", 11, producer, 2),
         ("Routes", 14, [(1, some([route])), (4, none)]),
         ("RouteExplanation", 15, some(1, route, 0, 3, some(900), [([1, 3, 2], 300, 1600)], [link], [relay], "next")),

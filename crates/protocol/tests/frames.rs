@@ -392,6 +392,7 @@ fn other_admin() -> Vec<Frame> {
             version: "0.1.0".into(),
             zone: None,
             cut_from: vec![NodeId(2)],
+            drained: true,
         }],
         cluster_shard: ShardStatus {
             id: ShardId::CLUSTER,

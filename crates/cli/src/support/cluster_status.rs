@@ -306,6 +306,7 @@ mod tests {
                     version: "0.1.0".into(),
                     zone: None,
                     cut_from: Vec::new(),
+                    drained: false,
                 })
                 .collect(),
             shards: vec![shard(ShardId(0))],

@@ -461,10 +461,7 @@ fn connection_exhaustion_stops_neither_the_log_nor_the_operator() {
 
     let status = dev.run(&["status", "--json"]);
     let problem = &last(&status)["problems"][0];
-    assert!(
-        problem["what"].as_str().unwrap().contains("limit of client connections"),
-        "{status:?}"
-    );
+    assert!(problem["kind"].as_str().unwrap().starts_with("connections_f"), "{status:?}");
     assert!(
         problem["meaning"].as_str().unwrap().contains("principal root at 127.0.0.1"),
         "{problem}"

@@ -575,10 +575,7 @@ fn a_full_disk_refuses_messages_keeps_what_it_has_and_recovers_without_a_restart
     until("the node reports a full disk", Duration::from_secs(20), || {
         let output = dev.run(&["status", "--json"]);
         status = last(&output);
-        output.status.code() == Some(10)
-            && status["problems"][0]["what"]
-                .as_str()
-                .is_some_and(|what| what.contains("too little"))
+        output.status.code() == Some(10) && status["problems"][0]["kind"] == "disk_full"
     });
     assert_eq!(status["state"], "degraded");
     let advice = status["problems"][0]["do"].as_str().unwrap();

@@ -429,12 +429,16 @@ pub fn is_whole(status: &Value) -> bool {
         list.as_array().is_some_and(|all| all.iter().all(one))
     };
     let is_there = |node: &Value| node["state"] == "alive" || node["state"] == "slow";
-    let is_slowness =
-        |problem: &Value| problem["what"].as_str().is_some_and(|what| what.ends_with(" is slow"));
+    let is_slowness = |problem: &Value| problem["kind"] == "node_slow";
     status["healthy"] == true
         || status["state"] == "degraded"
             && all(&status["nodes"], &is_there)
             && all(&status["problems"], &is_slowness)
+}
+
+/// Whether the output of `status --json` lists a problem of this kind.
+pub(crate) fn has_problem(status: &Value, kind: &str) -> bool {
+    status["problems"].as_array().is_some_and(|all| all.iter().any(|it| it["kind"] == kind))
 }
 
 /// The value of a metric of a node. `name` includes the labels.

@@ -3,10 +3,8 @@
 
 use std::{fs, process::Stdio};
 
-use serde_json::Value;
-
 use crate::{
-    cluster::{Dev, Running, exits, fails, get, last, metric, ok, until},
+    cluster::{Dev, Running, exits, fails, get, has_problem, last, metric, ok, until},
     nodes::PATIENCE,
 };
 
@@ -31,16 +29,11 @@ fn cut_off_third(dev: &Dev) -> Running {
     run_node(dev, &config)
 }
 
-fn has_problem(status: &Value, words: &str) -> bool {
-    let problems = status["problems"].as_array().unwrap();
-    problems.iter().any(|problem| problem["what"].as_str().unwrap().contains(words))
-}
-
 #[test]
 fn clients_status_and_recover_are_not_misled_by_a_node_that_is_cut_off() {
     let dev = Dev::up_with(3, &[]);
     let _third = cut_off_third(&dev);
-    dev.wait_status("it is named", |_, it| has_problem(it, "node 3 runs, but cannot reach"));
+    dev.wait_status("it is named", |_, it| has_problem(it, "node_cut_off"));
     let third = dev.node_of(3, "client");
     let two_servers = format!("{third},{}", dev.node_of(1, "client"));
 
@@ -74,9 +67,9 @@ fn without_a_majority_errors_say_so_and_nodes_that_return_after_a_recovery_serve
     assert!(!refused.status.success() && said.contains("node 1 has no majority"), "{said}");
 
     ok(&dev.run(&["recover", "2", "3", "--yes"]));
-    dev.wait_status("one copy", |code, it| code == 10 && has_problem(it, "only one copy"));
+    dev.wait_status("one copy", |code, it| code == 10 && has_problem(it, "one_copy"));
     let is_expelled = |server: &String| {
-        has_problem(&last(&dev.run(&["status", "--json", "--servers", server])), "was expelled")
+        has_problem(&last(&dev.run(&["status", "--json", "--servers", server])), "expelled")
     };
     let returned = configs.each_ref().map(|config| run_node(&dev, config));
     until("both have heard of it", PATIENCE, || servers[1..].iter().all(is_expelled));
@@ -96,8 +89,8 @@ fn two_sides_that_were_both_recovered_stop_when_a_client_reaches_both_until_one_
     let dev = Dev::up_with(3, &[]);
     let [first, third] = [1, 3].map(|node| dev.node_of(node, "client"));
     let configs = [1, 3].map(|node| dev.node_of(node, "config"));
-    let has = |server: &str, words| {
-        has_problem(&last(&dev.run(&["status", "--json", "--servers", server])), words)
+    let has = |server: &str, kind| {
+        has_problem(&last(&dev.run(&["status", "--json", "--servers", server])), kind)
     };
     let recover = |server: &str, lost: [&str; 2]| {
         let words = ["recover", lost[0], lost[1], "--yes", "--servers", server];
@@ -117,7 +110,7 @@ fn two_sides_that_were_both_recovered_stop_when_a_client_reaches_both_until_one_
     until("both know", PATIENCE, || [&both, &first, &third].iter().all(|it| has(it, "conflict")));
     ok(&dev.run(&["recover", "--choose", "3", "--yes", "--servers", &both]));
 
-    until("the other is expelled", PATIENCE, || has(&both, "one copy") && has(&first, "expelled"));
+    until("the other is expelled", PATIENCE, || has(&both, "one_copy") && has(&first, "expelled"));
     ok(&dev.run(&["send", "jobs", "x", "--servers", &both]));
     ok(&dev.run(&["recv", "jobs", "-n", "1", "--timeout", "20s", "--servers", &third]));
 }

@@ -6,7 +6,7 @@ use serde_json::Value;
 
 use crate::{
     backup::{json, run, stored},
-    cluster::{Dev, column, fails, fails_as_json, figures, lines, metric, ok, until},
+    cluster::{Dev, column, fails, fails_as_json, figures, has_problem, lines, metric, ok, until},
     nodes::PATIENCE,
 };
 
@@ -24,14 +24,10 @@ fn wait_placed(dev: &Dev, what: &str, condition: impl Fn(&Value) -> bool) -> Val
     report
 }
 
-fn has_problem(status: &Value, words: &str) -> bool {
-    items(status, "problems").iter().any(|problem| problem.to_string().contains(words))
-}
-
 #[test]
 fn wrong_zones_pins_and_numbers_of_replicas_are_refused_with_what_would_work() {
     let dev = Dev::up_with(4, &["--zones", "a,a,b,b", "--shards", "2"]);
-    dev.wait_status("two zones", |code, it| code == 10 && has_problem(it, "in a third zone"));
+    dev.wait_status("two zones", |code, it| code == 10 && has_problem(it, "zone_critical"));
     fails(&run(&dev, "settings set cluster.replicas=5"), 6, &["the cluster has 4", "add nodes"]);
     fails(&run(&dev, "settings set cluster.replicas=4"), 2, &["3 or 5"]);
     fails(&run(&dev, "settings set placement.leader_zones=c"), 1, &["choose among a, b"]);
@@ -50,7 +46,9 @@ fn wrong_zones_pins_and_numbers_of_replicas_are_refused_with_what_would_work() {
     let text = fs::read_to_string(&file).unwrap();
     fs::write(&file, text.replace("zone = \"b\"", "zone = \"c\"")).unwrap();
     wait_placed(&dev, "node 4 holds all shards", |report| report["nodes"][3]["replicas"] == 2);
-    dev.wait_status("three zones", |_, status| !has_problem(status, "zone"));
+    dev.wait_status("three zones", |_, status| {
+        !["zone_critical", "zone_uneven", "nodes_lacking"].iter().any(|it| has_problem(status, it))
+    });
     assert!(metric(&dev, 4, "swarmmq_cross_zone_received_bytes_total") > 0.0);
 }
 

@@ -194,7 +194,7 @@ fn a_certificate_that_expires_soon_causes_a_warning() {
     ok(&dev.run(&["certs", "renew", "--ca", ".swarmmq", "--days", "5", &file]));
     until("the warning", PATIENCE, || {
         let status: Value = last(&dev.run(&["status", "--json"]));
-        status["problems"].to_string().contains("expires in")
+        status["problems"][0]["kind"] == "certificate_expiring"
     });
     assert_eq!(get(&dev.node("admin"), "/readyz").1, "ready\n");
     ok(&dev.run(&["certs", "renew", "--ca", ".swarmmq", &file]));

@@ -144,7 +144,7 @@ fn expelled_nodes_confirm_nothing_once_a_client_has_told_one_of_them_also_after_
         let (client, announced) = cluster.connect_as(node, Purpose::All, &[]);
         assert!(announced.is_fenced && !cluster.node(node).is_authenticated(client.1));
         let said = problems(&mut cluster, node);
-        assert!(said.len() == 1 && said[0].what.contains("was expelled"), "{said:?}");
+        assert!(said.len() == 1 && said[0].kind == ProblemKind::Expelled, "{said:?}");
         let (operator, _) = cluster.connect_as(node, Purpose::Administration, &[]);
         assert_eq!(plan(&mut cluster, operator, &[one]), Err(Some(Code::Removed)));
         let chosen = administrate(&mut cluster, operator, AdminRequest::ChooseGeneration);
@@ -179,7 +179,7 @@ fn two_sides_that_expelled_each_other_serve_nothing_until_one_is_chosen() {
     meet(&mut cluster, three, one);
     for node in [one, three] {
         assert!(cluster.connect_as(node, Purpose::All, &[]).1.is_fenced);
-        assert!(problems(&mut cluster, node)[0].what.contains("is in conflict"));
+        assert_eq!(problems(&mut cluster, node)[0].kind, ProblemKind::Conflict);
     }
 
     let (operator, _) = cluster.connect_as(three, Purpose::Administration, &[]);
@@ -188,7 +188,7 @@ fn two_sides_that_expelled_each_other_serve_nothing_until_one_is_chosen() {
     meet(&mut cluster, one, three);
     meet(&mut cluster, three, one);
 
-    assert!(problems(&mut cluster, one)[0].what.contains("was expelled"));
+    assert_eq!(problems(&mut cluster, one)[0].kind, ProblemKind::Expelled);
     let client = cluster.connect(three);
     cluster.make(client, "a");
     cluster.publish(client, &mut Sender::new(1), "a");
@@ -208,6 +208,6 @@ fn choosing_both_sides_is_a_conflict_again() {
     }
     for (node, other) in [(one, three), (three, one)] {
         meet(&mut cluster, node, other);
-        assert!(problems(&mut cluster, node)[0].what.contains("is in conflict"));
+        assert_eq!(problems(&mut cluster, node)[0].kind, ProblemKind::Conflict);
     }
 }

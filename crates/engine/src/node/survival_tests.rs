@@ -51,14 +51,37 @@ fn a_stop_is_reserved_until_its_node_is_back_or_its_time_is_over() {
         )
     };
     let refused = Some(Code::TooFewNodes);
+    let restart = |cluster: &mut Cluster, node| {
+        cluster.kill(NodeId(node));
+        cluster.start(NodeId(node));
+        cluster.pass(3 * SECOND);
+    };
     assert_eq!(
-        [2, 3, 2, 9].map(|it| may_stop(&mut cluster, it)),
-        [None, refused, None, Some(Code::NoSuchNode)]
+        [2, 3, 9].map(|it| may_stop(&mut cluster, it)),
+        [None, refused, Some(Code::NoSuchNode)]
     );
-    cluster.kill(NodeId(2));
-    cluster.start(NodeId(2));
-    cluster.pass(3 * SECOND);
-    assert_eq!([3, 4].map(|it| may_stop(&mut cluster, it)), [None, refused]);
+    restart(&mut cluster, 2);
+    assert_eq!([3, 4, 3].map(|it| may_stop(&mut cluster, it)), [None, refused, None]);
+    restart(&mut cluster, 3);
+    assert_eq!(may_stop(&mut cluster, 4), refused, "the second permission may not be used yet");
     cluster.pass(10 * SECOND);
+    cluster.kill(NodeId(4));
+    cluster.pass(3 * SECOND);
     assert_eq!(may_stop(&mut cluster, 4), None);
+    cluster.start(NodeId(4));
+    cluster.pass(3 * SECOND);
+    assert_eq!(may_stop(&mut cluster, 5), None, "the start of a node that was down counts too");
+}
+
+#[test]
+fn a_drained_node_that_dies_is_dead() {
+    let mut cluster = healthy(4);
+    let client = cluster.connect(NodeId(2));
+    let drain = AdminRequest::NodeDrain { node: NodeId(4), draining: true };
+    assert_eq!(administrate(&mut cluster, client, drain), None);
+    cluster.kill(NodeId(4));
+    cluster.until("it is dead", Duration::from_secs(5), |cluster| {
+        let node = &cluster.node(NodeId(1)).status().nodes[3];
+        node.drained && node.state == NodeState::Dead
+    });
 }

@@ -124,7 +124,8 @@ pub(crate) fn problems(
         node.state == NodeState::Slow && this.clocks.error_ms(node.id).is_none()
     };
     all.extend(nodes.iter().filter(is_only_slow).map(|node| slow(node.id)));
-    let dead = nodes.iter().filter(|node| is_away(this, node)).map(|node| node.id);
+    let is_away = |node: &&NodeStatus| matches!(node.state, NodeState::Dead | NodeState::Suspect);
+    let dead = nodes.iter().filter(is_away).map(|node| node.id);
     let members = &this.context.shards.catalog().members;
     let is_rebuilt = |node: &NodeId| members.lost.contains(node) && !is_needed(&troubles, *node);
     let (lost, absent): (Vec<NodeId>, Vec<NodeId>) = dead.partition(is_rebuilt);
@@ -167,8 +168,8 @@ pub(crate) fn problems(
     all.extend(absent_nodes(&absent, shards, &explained, &outlook, action));
     all.extend(super::placement::problems(this, report));
     all.extend(one_copy(members).filter(|_| !bugs.has(Bug::HealthyWithOneCopy)));
-    let leaving = nodes.iter().filter(|node| node.state == NodeState::Draining);
-    all.extend(leaving.map(|node| draining(this.context, node.id)));
+    let leaving = nodes.iter().filter(|node| node.is_leaving());
+    all.extend(leaving.map(|node| draining(this.context, report, node.id)));
     all.extend(in_words(others));
     add_margin(&mut all, report, members);
     blame_cut_link(&mut all, report);
@@ -251,15 +252,6 @@ fn is_drained(cx: &Context, node: NodeId) -> bool {
 /// Whether a shard without a leader misses `node`. Such a shard rebuilds nothing.
 fn is_needed(troubles: &[ShardTrouble], node: NodeId) -> bool {
     troubles.iter().any(|it| it.kind == ShardTroubleKind::NoLeader && it.missing.contains(&node))
-}
-
-/// The state of a node that is being drained does not say whether it runs.
-fn is_away(this: &NodeView<'_>, node: &NodeStatus) -> bool {
-    match node.state {
-        NodeState::Dead | NodeState::Suspect => true,
-        NodeState::Draining => node.id != this.context.me() && !this.context.reach.reaches(node.id),
-        NodeState::Alive | NodeState::Slow => false,
-    }
 }
 
 /// Each cause once, the worst first, with the name of its node.
@@ -677,14 +669,18 @@ fn one_copy(members: &Members) -> Option<Problem> {
 }
 
 /// A node that is being drained, or whose process is about to end.
-fn draining(cx: &Context, node: NodeId) -> Problem {
+fn draining(cx: &Context, report: &StatusReport, node: NodeId) -> Problem {
     let (what, meaning, action) = if is_drained(cx, node) {
         let action = format!(
             "remove it when it is empty: `swarmmq node remove {0}`; or keep it: `swarmmq node drain {0} --undo`",
             node.0
         );
-        let moves = "its replicas move to other nodes; publishing and consuming continue";
-        ("is draining", if is_paused(cx) { PAUSED } else { moves }, action)
+        let meaning = match report.all_shards().any(|shard| shard.is_on(&[node])) {
+            false => "it has no vote in any shard",
+            true if is_paused(cx) => PAUSED,
+            true => "its replicas move to other nodes; publishing and consuming continue",
+        };
+        ("is draining", meaning, action)
     } else {
         (
             "is stopping",

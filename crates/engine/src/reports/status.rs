@@ -30,14 +30,10 @@ pub(crate) fn status(this: &NodeView<'_>) -> StatusReport {
         .iter()
         .map(|(node, member)| {
             let link = this.context.reach.hello(*node);
-            let state = match () {
-                () if *node == me && this.context.is_draining || member.draining => {
-                    NodeState::Draining
-                }
-                () if *node == me => NodeState::Alive,
-                () if link.is_none() => NodeState::Dead,
-                () => this.peers.state_of(*node),
-            };
+            let state = liveness(this, *node);
+            let leaves = member.draining || *node == me && this.context.is_draining;
+            let state =
+                if leaves && state == NodeState::Alive { NodeState::Draining } else { state };
             let is_slow = this.peers.overlay().fitness().stays_slow(*node)
                 || this.clocks.error_ms(*node).is_some();
             let is_slow = state == NodeState::Alive && is_slow;
@@ -54,13 +50,15 @@ pub(crate) fn status(this: &NodeView<'_>) -> StatusReport {
                 version: version.cloned().unwrap_or_default(),
                 zone: member.zone.as_ref().map(ToString::to_string),
                 cut_from: cut_from(this, *node),
+                drained: member.draining,
             }
         })
         .collect();
     if nodes.is_empty() {
         let (state, roles, version) =
             (NodeState::Alive, this.context.config.roles, this.context.config.version.clone());
-        nodes.push(NodeStatus { id: me, state, roles, version, zone: None, cut_from: Vec::new() });
+        let (zone, cut_from, drained) = (None, Vec::new(), false);
+        nodes.push(NodeStatus { id: me, state, roles, version, zone, cut_from, drained });
     }
     let rows = this.context.shards.indices().map(|index| shard_status(this, index));
     let (mut shards, troubles): (Vec<_>, Vec<_>) = rows.unzip();
@@ -106,10 +104,17 @@ pub(crate) fn survey(this: &NodeView<'_>, wanted: &Wanted) -> Bytes {
     }
 }
 
+fn liveness(this: &NodeView<'_>, node: NodeId) -> NodeState {
+    match this.context.reach.hello(node) {
+        _ if node == this.context.me() => NodeState::Alive,
+        None => NodeState::Dead,
+        Some(_) => this.peers.state_of(node),
+    }
+}
+
 /// Without a second observer, a silent node stays suspect and its session stays open.
 pub(super) fn is_heard(this: &NodeView<'_>, node: NodeId) -> bool {
-    node == this.context.me()
-        || this.context.reach.hello(node).is_some() && this.peers.state_of(node) == NodeState::Alive
+    liveness(this, node) == NodeState::Alive
 }
 
 /// Members that are gone or silent.
@@ -161,7 +166,9 @@ fn shard_status(this: &NodeView<'_>, index: ShardIndex) -> (ShardStatus, Option<
         wanted.iter().filter(|node| !has.contains(node)).map(|node| NodeId(*node)).collect()
     };
     let trouble = |kind, missing| Some(ShardTrouble { shard: shard.id(), kind, missing });
-    let trouble = if leader.is_none() {
+    let dead = voters.iter().filter(|node| liveness(this, NodeId(**node)) == NodeState::Dead);
+    // A leader without a majority must soon step down.
+    let trouble = if leader.is_none() || !voters.is_empty() && dead.count() * 2 >= voters.len() {
         // With a majority reachable, an election is running, whatever other nodes are gone.
         let dead: Vec<NodeId> =
             voters.iter().map(|node| NodeId(*node)).filter(|node| !runs(*node)).collect();

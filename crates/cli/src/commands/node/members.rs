@@ -10,7 +10,7 @@ use serde_json::json;
 use swarmmq_admin::{
     request::AdminRequest,
     response::AdminResponse,
-    status::{NodeState, StatusReport},
+    status::{NodeState, NodeStatus, StatusReport},
 };
 use swarmmq_client::{Code, Error, SwarmMq};
 use swarmmq_protocol::id::{NodeId, Zone};
@@ -33,6 +33,8 @@ use crate::support::{
 const POLL_PAUSE: Duration = Duration::from_millis(50);
 /// Time to confirm a removal whose response was lost. A removed node stops within 3 s.
 const CONFIRM_TIME_MAX: Duration = Duration::from_secs(10);
+/// Time that the request for a drain gets, however short `--timeout` is.
+const RESPONSE_TIME_MIN: Duration = Duration::from_secs(5);
 /// Role bit of `store`: the node holds replicas.
 const STORE: u8 = 4;
 
@@ -228,7 +230,11 @@ async fn drain(client: &SwarmMq, node: u16, force: bool, timeout: Duration) -> O
         true => AdminRequest::NodeDrain { node: NodeId(node), draining: true },
         false => AdminRequest::NodeDrainIfSafe(NodeId(node)),
     };
-    if let Err(refusal) = send_request(client, node, request).await {
+    let sent =
+        tokio::time::timeout(timeout.max(RESPONSE_TIME_MIN), send_request(client, node, request));
+    let message = "the cluster has not responded to the drain in time".to_owned();
+    let late = |_| Err(Error::Unknown { code: Code::Deadline, message }.into());
+    if let Err(refusal) = sent.await.unwrap_or_else(late) {
         // The plan has the figures for it.
         if refusal.code == Code::TooFewNodes.text() {
             Plan::request(client, node).await?.check_drain()?;
@@ -359,18 +365,18 @@ async fn remove(
 async fn confirm_removal(client: &SwarmMq, node: u16, failure: Failure) -> Outcomes<()> {
     let deadline = Instant::now() + CONFIRM_TIME_MAX;
     while Instant::now() < deadline {
-        let state = |report: StatusReport| {
-            report.nodes.iter().find(|known| known.id.0 == node).map(|known| known.state)
+        let is_leaving = |report: StatusReport| {
+            report.nodes.iter().find(|known| known.id.0 == node).map(NodeStatus::is_leaving)
         };
-        match status(client).await.map(state) {
+        match status(client).await.map(is_leaving) {
             Ok(None) => return Ok(()),
-            Ok(Some(NodeState::Draining)) => {
+            Ok(Some(true)) => {
                 let again = AdminRequest::NodeRemove { node: NodeId(node) };
                 if send_request(client, node, again).await.is_ok() {
                     return Ok(());
                 }
             }
-            Ok(Some(_)) | Err(_) => {}
+            Ok(Some(false)) | Err(_) => {}
         }
         tokio::time::sleep(POLL_PAUSE).await;
     }
@@ -409,8 +415,8 @@ impl Plan {
         // It takes a second until a frozen node is suspected, so each has to respond now.
         if let Some(AdminResponse::Routes(all)) = client.admin(AdminRequest::Routes).await? {
             let is_silent = |id| all.iter().any(|it| it.from == id && it.routes.is_none());
-            let serving = report.nodes.iter_mut().filter(|it| it.state != NodeState::Draining);
-            serving.filter(|it| is_silent(it.id)).for_each(|it| it.state = NodeState::Dead);
+            let silent = report.nodes.iter_mut().filter(|it| is_silent(it.id));
+            silent.for_each(|it| it.state = NodeState::Dead);
         }
         let settings = settings::report(client).await?.settings;
         let wanted = settings.iter().find(|it| it.name == "cluster.replicas");
@@ -420,11 +426,9 @@ impl Plan {
     /// * `wanted`: the setting `cluster.replicas`, which shards may not have reached yet.
     fn of(report: &StatusReport, node: u16, wanted: Option<usize>) -> Outcomes<Self> {
         let this = report.nodes.iter().find(|known| known.id.0 == node);
-        let is_draining = this.ok_or_else(|| no_such_node(node))?.state == NodeState::Draining;
-        let stores = report
-            .nodes
-            .iter()
-            .filter(|known| known.roles & STORE != 0 && known.state != NodeState::Draining);
+        let is_draining = this.ok_or_else(|| no_such_node(node))?.drained;
+        let stores =
+            report.nodes.iter().filter(|known| known.roles & STORE != 0 && !known.is_leaving());
         let others = stores.clone().filter(|known| known.id.0 != node);
         let running = others.clone().filter(|known| known.state != NodeState::Dead).count();
         let after = others.count();
@@ -557,7 +561,7 @@ async fn send_request(client: &SwarmMq, node: u16, request: AdminRequest) -> Out
 
 #[cfg(test)]
 mod tests {
-    use swarmmq_admin::status::{NodeStatus, ShardStatus};
+    use swarmmq_admin::status::ShardStatus;
     use swarmmq_protocol::id::{ClusterId, ShardId, Term};
 
     use super::*;
@@ -570,6 +574,7 @@ mod tests {
             version: String::new(),
             zone: None,
             cut_from: Vec::new(),
+            drained: false,
         };
         let shard = |id| ShardStatus {
             id: ShardId(id),
@@ -611,7 +616,7 @@ mod tests {
         assert_eq!([1, 2].map(|node| may_force(&holder_dead, node)), [false, true]);
         // A drained node can go without effect.
         let mut drained = report(4);
-        drained.nodes[3].state = NodeState::Draining;
+        drained.nodes[3].drained = true;
         assert_eq!(Plan::of(&drained, 4, None).unwrap().refuse_fewer_copies(), Ok(()));
     }
 }

@@ -17,7 +17,7 @@ use swarmmq_protocol::id::{NodeId, ShardId};
 
 use super::{
     directory::{Cluster, Node},
-    process::{START_TIME_MAX, Starting, is_frozen},
+    process::{START_TIME_MAX, Starting, is_frozen, is_node},
 };
 use crate::support::{
     discover::load_keyring,
@@ -48,7 +48,7 @@ pub(crate) fn wait_settled(
     cluster: &Cluster,
     started: &mut BTreeMap<u16, Starting>,
 ) -> Outcomes<()> {
-    let cluster = &without_frozen(cluster);
+    let cluster = &only_running(cluster);
     let running = cluster.nodes.iter().filter(|node| node.pid.is_some()).count();
     let servers: Vec<String> = cluster
         .nodes
@@ -76,16 +76,19 @@ pub(crate) fn wait_settled(
     })
 }
 
-/// The cluster in which nodes that a signal has frozen count as stopped.
-fn without_frozen(cluster: &Cluster) -> Cluster {
+/// The cluster in which nodes count as stopped that a signal has frozen, or that have ended
+/// meanwhile, as removed ones do.
+fn only_running(cluster: &Cluster) -> Cluster {
     let mut cluster = cluster.clone();
-    cluster.nodes.iter_mut().for_each(|node| node.pid = node.pid.filter(|pid| !is_frozen(*pid)));
+    for node in &mut cluster.nodes {
+        node.pid = node.pid.filter(|pid| is_node(*pid, &node.config) && !is_frozen(*pid));
+    }
     cluster
 }
 
 /// Waits until the other nodes list `id` as a member. It cannot join without a majority of them.
 pub(crate) fn wait_member(cluster: &Cluster, id: u16) -> Outcomes<()> {
-    let cluster = &without_frozen(cluster);
+    let cluster = &only_running(cluster);
     let others = cluster
         .nodes
         .iter()
@@ -163,6 +166,7 @@ async fn settled(
         for (id, starting) in &mut *started {
             starting.has_not_ended(cluster.node(*id)?)?;
         }
+        let cluster = &only_running(cluster);
         let missing = match client.admin(AdminRequest::Status).await {
             Ok(Some(AdminResponse::Status(report))) => match missing(cluster, &report) {
                 Some(missing) => missing,
@@ -233,9 +237,10 @@ fn missing(cluster: &Cluster, report: &StatusReport) -> Option<String> {
     }
     // The cluster may also have nodes that are not in `cluster.json`.
     let is_up = |node: &u16| local.get(node).copied().unwrap_or_else(|| alive.contains(node));
-    let stores = report.nodes.iter().filter(|node| {
-        node.roles & STORE != 0 && node.state != NodeState::Draining && is_up(&node.id.0)
-    });
+    let stores = report
+        .nodes
+        .iter()
+        .filter(|node| node.roles & STORE != 0 && !node.is_leaving() && is_up(&node.id.0));
     let copies = crate::support::cluster_status::copies(report, stores.count(), None);
     let all_run = report.nodes.iter().all(|node| is_up(&node.id.0));
     for shard in report.all_shards() {
@@ -297,6 +302,7 @@ mod tests {
             version: String::new(),
             zone: None,
             cut_from: Vec::new(),
+            drained: false,
         };
         let shard = ShardStatus {
             id: ShardId(0),
