@@ -157,7 +157,10 @@ impl Moment {
                 .iter()
                 .map(|shard| (shard.leader != 0).then_some((shard.leader, shard.term)))
                 .collect();
-            (view.status.nodes.clone(), leaders, view.routes.clone(), view.settings.clone())
+            // Cut links come from the reports of others. Like problems, they are sampled.
+            let mut nodes = view.status.nodes.clone();
+            nodes.iter_mut().for_each(|node| node.cut_from.clear());
+            (nodes, leaders, view.routes.clone(), view.settings.clone())
         };
         if at_once(rebuilt) == at_once(real)
             && self.views.iter().any(|view| view.change_since(Some(rebuilt)).is_none())
