@@ -22,8 +22,8 @@ use swarmmq_protocol::{
 use crate::support::{
     address_settings::{SettingArgs, attempts_text, expired_text, options},
     addresses::{
-        Removal, SoFar, address, conclude_without, info, messages, note_wildcard, remove, sendable,
-        stored, wildcards,
+        Removal, SoFar, address, conclude_without, dead_letter_count, info, messages,
+        note_wildcard, remove, sendable, wildcards,
     },
     consent::{Consent, Discard},
     discover::{CONNECT_TIME_MAX, Target},
@@ -142,14 +142,6 @@ async fn check_losses(
         discard.allow(action).await?;
     }
     Ok(())
-}
-
-/// Number of dead letters that are removed together with `address`.
-async fn dead_letter_count(client: &SwarmMq, address: &Address) -> Outcomes<u64> {
-    match address.dead_letter() {
-        Some(queue) if !address.is_dead_letter() => Ok(stored(&info(client, &queue).await?)),
-        _ => Ok(0),
-    }
 }
 
 /// An existing address keeps its settings. Fails if other ones were requested.

@@ -4,7 +4,10 @@ use std::time::Duration;
 
 use clap::Args;
 use swarmmq_admin::address::{Settings, UNLIMITED_ATTEMPTS};
-use swarmmq_protocol::{limits::LEASE_TOTAL_LIMIT, time::format_duration};
+use swarmmq_protocol::{
+    limits::{self, LEASE_TOTAL_LIMIT},
+    time::format_duration,
+};
 
 use super::parse;
 
@@ -92,6 +95,26 @@ impl SettingArgs {
             message_bytes_max: self.message_bytes,
             shards: None,
         }
+    }
+}
+
+/// The settings of an address that was created without any.
+pub(crate) fn defaults() -> Settings {
+    let none = Some(Duration::ZERO);
+    Settings {
+        min_age: none,
+        attempts_max: Some(limits::ATTEMPTS_MAX),
+        lease: Some(limits::LEASE),
+        backlog_bytes_max: Some(16 << 30),
+        dedup_window: Some(limits::DEDUP_WINDOW),
+        delay: none,
+        max_age: none,
+        dead_letters_expired: Some(false),
+        backoff_first: Some(limits::BACKOFF_FIRST),
+        backoff_max: Some(limits::BACKOFF_MAX),
+        expire_after: none,
+        message_bytes_max: Some(limits::PLAINTEXT_BYTES_DEFAULT as u64),
+        shards: None,
     }
 }
 

@@ -154,6 +154,14 @@ pub(crate) async fn remove(
     Ok(count)
 }
 
+/// Number of dead letters that are removed together with `address`.
+pub(crate) async fn dead_letter_count(client: &SwarmMq, address: &Address) -> Outcomes<u64> {
+    match address.dead_letter() {
+        Some(queue) if !address.is_dead_letter() => Ok(stored(&info(client, &queue).await?)),
+        _ => Ok(0),
+    }
+}
+
 /// Says that the figures of a wildcard are not those of the addresses below it.
 pub(crate) fn note_wildcard(address: &Address) {
     if address.is_wildcard() {

@@ -7,7 +7,7 @@ use std::{
 };
 
 use crate::{
-    cluster::{Dev, Running, SWARMMQ, errors, fails, ok},
+    cluster::{Dev, Running, SWARMMQ, errors, fails, fails_as_json, ok},
     scheduling::{receive, run},
 };
 
@@ -63,6 +63,46 @@ fn exported_definitions_make_another_cluster_equal() {
     run(&second, "group info shop.unused audit");
     assert_eq!(run(&second, "apply audit.toml")["plan"], serde_json::json!([]));
     run(&second, "send shop.a x --keyring keys/bob.keyring");
+}
+
+#[test]
+fn a_file_is_a_wanted_state_and_only_prune_removes() {
+    let dev = Dev::up();
+    for line in [
+        "address create fresh",
+        "address create a --max-age 1h --attempts 3",
+        "group create a g",
+        "group set a g --rate 5",
+        "group pause a g",
+        "send other x --count 3",
+        "access add bob --allow use:a --out bob.keyring",
+    ] {
+        run(&dev, line);
+    }
+    let file = "addresses = { fresh = {}, a = { attempts = 3, groups.g = {} } }";
+    fs::write(dev.path("all.toml"), file).unwrap();
+    fails_as_json(
+        &dev.run(&["apply", "all.toml", "--check", "--json"]),
+        1,
+        "drift",
+        &["2 changes"],
+    );
+    let plan = run(&dev, "apply all.toml --dry-run");
+    assert!(plan["not_in_file"].to_string().contains("address rm other"), "{plan}");
+    assert_eq!(run(&dev, "apply all.toml")["applied"], 2);
+    run(&dev, "apply all.toml --check");
+    assert!(String::from_utf8_lossy(&dev.run(&["group", "ls", "a"]).stdout).contains("paused"));
+    fails_as_json(
+        &dev.run(&["apply", "all.toml", "--check", "--prune", "--json"]),
+        1,
+        "drift",
+        &[],
+    );
+    assert_eq!(run(&dev, "apply all.toml --prune --dry-run")["messages"], 3);
+    run(&dev, "apply all.toml --prune");
+    let left = run(&dev, "export");
+    assert!(left["addresses"].get("other").is_none() && left.get("principals").is_none(), "{left}");
+    run(&dev, "apply all.toml --check --prune");
 }
 
 #[test]

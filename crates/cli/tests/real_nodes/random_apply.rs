@@ -2,6 +2,7 @@
 //!
 //! * P8: after exit code 0 the cluster has what the file says, and a second plan is empty.
 //! * P8: a file is refused before its first change, unless a step needs `--discard`.
+//! * P8: after `--prune` the tables have no other groups, and `--check --prune` finds no drift.
 //! * P9: no group loses a message, and a new one gets all that were stored.
 
 use std::{collections::BTreeMap, fs};
@@ -96,8 +97,8 @@ impl Space<'_> {
     fn apply(&mut self) -> bool {
         let (file, before) = (self.file(), self.inspect());
         let text = json!({ "addresses": file }).to_string();
-        fs::write(self.dev.path("file"), &text).unwrap();
-        let (error, after) = (self.attempt("apply file")["error"].take(), self.inspect());
+        fs::write(self.dev.path("file.json"), &text).unwrap();
+        let (error, after) = (self.attempt("apply file.json")["error"].take(), self.inspect());
         self.story += &format!("apply {text}: {error}\n");
         for (address, info) in &before {
             let (had, has) = (backlogs(info), backlogs(&after[address]));
@@ -109,7 +110,7 @@ impl Space<'_> {
         if !error.is_null() {
             return false;
         }
-        assert_eq!(run(self.dev, "apply file --dry-run")["plan"], json!([]), "{}", self.story);
+        assert_eq!(run(self.dev, "apply file.json --dry-run")["plan"], json!([]), "{}", self.story);
         for (address, table) in &file {
             let (had, has) = (backlogs(&before[address]), backlogs(&after[address]));
             for (name, group) in table["groups"].as_object().unwrap() {
@@ -117,7 +118,27 @@ impl Space<'_> {
                 assert_eq!(has.get(name), had.get(name).or(Some(&new)), "{}", self.story);
             }
         }
+        if self.one_in(2) {
+            self.prune(&file);
+        }
         true
+    }
+
+    fn prune(&mut self, file: &BTreeMap<String, Value>) {
+        self.story += "apply --prune\n";
+        run(self.dev, "apply file.json --prune");
+        run(self.dev, "apply file.json --prune --check");
+        let after = self.inspect();
+        for (address, table) in file {
+            let is_named = |group: &String| {
+                let mut tables = file.iter().filter(|it| it.0 == address || it.0.ends_with('>'));
+                tables.any(|(_, table)| table["groups"].get(group).is_some())
+            };
+            let has = backlogs(&after[address]);
+            let mut named = table["groups"].as_object().unwrap().keys();
+            assert!(named.all(|it| has.contains_key(it)), "{}", self.story);
+            assert!(has.keys().all(is_named), "{}", self.story);
+        }
     }
 }
 

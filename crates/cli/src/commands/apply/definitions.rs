@@ -30,18 +30,22 @@ use crate::support::{
 const NOT_FOR_DEAD_LETTERS: [&str; 4] = ["delay", "expired", "expire-after", "message-bytes"];
 
 /// What a cluster has, or is to have.
-#[derive(Debug, Default, Deserialize, PartialEq, Serialize)]
+#[derive(Clone, Debug, Default, Deserialize, PartialEq, Serialize)]
 #[serde(default, deny_unknown_fields)]
 pub(super) struct Definitions {
-    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
-    pub(super) settings: BTreeMap<String, Scalar>,
+    /// `None`: the file has no such table.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) settings: Option<BTreeMap<String, Scalar>>,
+    /// The defaults of the settings that differ from them. No file has them.
+    #[serde(skip)]
+    pub(super) changed_defaults: BTreeMap<String, Scalar>,
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub(super) addresses: BTreeMap<String, AddressDefinition>,
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub(super) principals: BTreeMap<String, PrincipalDefinition>,
 }
 
-#[derive(Debug, Default, Deserialize, PartialEq, Serialize)]
+#[derive(Clone, Debug, Default, Deserialize, PartialEq, Serialize)]
 #[serde(default)]
 pub(super) struct AddressDefinition {
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -58,7 +62,7 @@ pub(super) struct AddressDefinition {
     pub(super) temporary: BTreeSet<String>,
 }
 
-#[derive(Debug, Default, Deserialize, PartialEq, Serialize)]
+#[derive(Clone, Debug, Default, Deserialize, PartialEq, Serialize)]
 #[serde(default, deny_unknown_fields, rename_all = "kebab-case")]
 pub(super) struct GroupDefinition {
     /// Only for its creation.
@@ -76,7 +80,7 @@ pub(super) struct GroupDefinition {
     pub(super) per_key: Option<u32>,
 }
 
-#[derive(Debug, Default, Deserialize, PartialEq, Serialize)]
+#[derive(Clone, Debug, Default, Deserialize, PartialEq, Serialize)]
 #[serde(default, deny_unknown_fields)]
 pub(super) struct PrincipalDefinition {
     /// All its rules.
@@ -118,20 +122,18 @@ impl Definitions {
     /// Everything that the cluster has, but only the settings that differ from their defaults.
     pub(super) async fn export(client: &SwarmMq) -> Outcomes<Self> {
         let mut all = Self { principals: principals(client).await?, ..Self::default() };
-        for view in settings::current_report(client).await?.settings {
-            let is_changed = view.default.is_some_and(|default| default != view.value);
-            // Only `upgrade finalize` changes the format.
-            if is_changed && view.name != Setting::Format(1).name() {
-                all.settings.insert(view.name, view.value.into());
-            }
-        }
+        all.read_settings(client).await?;
+        all.settings
+            .iter_mut()
+            .for_each(|it| it.retain(|name, _| all.changed_defaults.contains_key(name)));
         let listed = client.list_addresses().await?;
         let names = listed.into_iter().map(|(name, _)| name).chain(wildcards(client).await?);
         all.addresses = addresses(client, names).await?;
         Ok(all)
     }
 
-    /// What the cluster has of the things that `wanted` names. It needs no rules for others.
+    /// The addresses with these `names`, the settings and the principals. It needs rules only for
+    /// what `wanted` has tables for, and lacks the rest without them.
     pub(super) async fn present(
         client: &SwarmMq,
         wanted: &Self,
@@ -139,14 +141,29 @@ impl Definitions {
     ) -> Outcomes<Self> {
         let mut all =
             Self { addresses: addresses(client, names.into_iter()).await?, ..Self::default() };
-        if !wanted.settings.is_empty() {
-            let values = settings::values(client).await?.into_iter();
-            all.settings = values.map(|(name, value)| (name, value.into())).collect();
-        }
-        if !wanted.principals.is_empty() {
-            all.principals = principals(client).await?;
-        }
+        if_allowed(all.read_settings(client).await, wanted.settings.is_some())?;
+        all.principals = if_allowed(principals(client).await, !wanted.principals.is_empty())?;
         Ok(all)
+    }
+
+    async fn read_settings(&mut self, client: &SwarmMq) -> Outcomes<()> {
+        for view in settings::current_report(client).await?.settings {
+            // Only `upgrade finalize` changes the format.
+            let is_changed =
+                |it: &String| *it != view.value && view.name != Setting::Format(1).name();
+            let default = view.default.filter(is_changed);
+            self.changed_defaults.extend(default.map(|it| (view.name.clone(), it.into())));
+            self.settings.get_or_insert_default().insert(view.name, view.value.into());
+        }
+        Ok(())
+    }
+}
+
+/// Takes what the principal may not see for empty, unless it `is_needed`.
+pub(super) fn if_allowed<T: Default>(result: Outcomes<T>, is_needed: bool) -> Outcomes<T> {
+    match result {
+        Err(failure) if failure.code == Code::NotAllowed.text() && !is_needed => Ok(T::default()),
+        result => result,
     }
 }
 

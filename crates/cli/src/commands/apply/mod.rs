@@ -3,11 +3,12 @@
 //! A plan is a list of ordinary commands. So each change has the checks of its command, and an
 //! interrupted `apply` is completed by another one.
 
+mod defaults;
 mod definitions;
 mod plan;
 
 use std::{
-    collections::{BTreeSet, VecDeque},
+    collections::{BTreeMap, BTreeSet, VecDeque},
     fs::DirBuilder,
     os::unix::fs::DirBuilderExt,
     path::{Path, PathBuf},
@@ -15,12 +16,18 @@ use std::{
 
 use clap::Args;
 use serde_json::json;
+use swarmmq_client::{AdminRequest, SwarmMq};
 
-use self::{definitions::Definitions, plan::Step};
+use self::{
+    defaults::complete,
+    definitions::{Definitions, if_allowed},
+    plan::Step,
+};
 use crate::support::{
-    addresses::{address, wildcards},
+    addresses::{address, count, dead_letter_count, messages, wildcards},
     consent::Consent,
     discover::{CONNECT_TIME_MAX, Target, load_keyring},
+    groups,
     master_key::MasterKeyArgs,
     output::{Failure, Outcomes, counted, print, print_line},
     runtime::wait,
@@ -29,11 +36,18 @@ use crate::support::{
 /// Arguments of `apply`.
 #[derive(Args, Clone, Debug)]
 pub(crate) struct ApplyArgs {
-    /// A file as `swarmmq export` prints it; what it does not name stays as it is
+    /// A file as `swarmmq export` prints it, in JSON if its name ends in .json; a line that a table
+    /// lacks returns to its default
     file: PathBuf,
     /// Only print the plan; change nothing
     #[arg(long)]
     dry_run: bool,
+    /// Like --dry-run, but end with exit code 1 if the plan has a change
+    #[arg(long)]
+    check: bool,
+    /// Also remove the addresses, groups and principals that the file does not name
+    #[arg(long)]
+    prune: bool,
     /// Directory for the keyrings of new principals
     #[arg(long, value_name = "DIR")]
     keyrings: Option<PathBuf>,
@@ -44,6 +58,40 @@ pub(crate) struct ApplyArgs {
     consent: Consent,
     #[command(flatten)]
     pub(crate) master_key: MasterKeyArgs,
+}
+
+/// What `apply` is to do.
+struct Plan {
+    steps: Vec<Step>,
+    /// Those that only `--prune` adds.
+    pruned: Vec<Step>,
+    /// The messages that each step removes, where it can remove any.
+    counts: BTreeMap<Step, u64>,
+}
+
+impl Plan {
+    fn print(&self, as_json: bool) {
+        if as_json {
+            let [plan, pruned] =
+                [&self.steps, &self.pruned].map(|it| Vec::from_iter(it.iter().map(line)));
+            return print(
+                &json!({"plan": plan, "not_in_file": pruned, "messages": self.removed()}),
+            );
+        }
+        print_line(format!("plan: {}", counted(self.steps.len() as u64, "change")));
+        for step in &self.steps {
+            let count = self.counts.get(step).map(|it| format!("  # removes {}", messages(*it)));
+            print_line(format!("  {}{}", line(step), count.unwrap_or_default()));
+        }
+        if !self.pruned.is_empty() {
+            print_line("not in the file; --prune would also run:");
+            self.pruned.iter().for_each(|step| print_line(format!("  {}", line(step))));
+        }
+    }
+
+    fn removed(&self) -> u64 {
+        self.counts.values().sum()
+    }
 }
 
 /// Runs `export`.
@@ -71,26 +119,32 @@ pub(crate) fn run<Run: FnOnce() -> Outcomes<u8>>(
         message: format!("{}; nothing was changed", failure.message),
         ..failure
     };
-    let steps = wait(plan(args, target)).map_err(unchanged)?;
+    let plan = wait(plan(args, target)).map_err(unchanged)?;
+    let steps = &plan.steps;
     steps
         .iter()
         .try_for_each(|step| parse(&words(&args.unasked(step))).map(drop))
         .map_err(unchanged)?;
-    let (lines, count) =
-        (steps.iter().map(line).collect::<Vec<_>>(), counted(steps.len() as u64, "change"));
-    if as_json {
-        print(&json!({"plan": lines}));
-    } else {
-        print_line(format!("plan: {count}"));
-        lines.iter().for_each(|line| print_line(format!("  {line}")));
+    plan.print(as_json);
+    let count = counted(steps.len() as u64, "change");
+    if args.check && !steps.is_empty() {
+        let message = format!("the cluster differs from {} by {count}", args.file.display());
+        return Err(Failure::new(1, "drift", message, "apply the file, or change it"));
     }
     if args.dry_run || steps.is_empty() {
         return Ok(0);
     }
-    if steps.iter().any(|it| it[0] == "access" && ["add", "allow", "deny"].contains(&&*it[1])) {
+    let needs_master_key = |verb| ["add", "allow", "deny", "remove"].contains(&verb);
+    if steps.iter().any(|it| it[0] == "access" && needs_master_key(it[1].as_str())) {
         wait(args.master_key.load(&load_keyring(&target.keyring_path()?)?))?;
     }
-    args.consent.confirm_blocking(&format!("make {count}"))?;
+    args.consent.confirm_blocking(&match plan.counts.is_empty() {
+        true => format!("make {count}"),
+        false => format!(
+            "make {count}, and remove {} and all that arrive until then",
+            messages(plan.removed())
+        ),
+    })?;
     if let Some(directory) = &args.keyrings {
         // Otherwise a principal would exist without its keyring.
         DirBuilder::new().recursive(true).mode(0o700).create(directory).map_err(|error| {
@@ -98,7 +152,7 @@ pub(crate) fn run<Run: FnOnce() -> Outcomes<u8>>(
             unchanged(Failure::local(message, "give another directory with --keyrings"))
         })?;
     }
-    execute(&steps, |step| parse(&words(&args.unasked(step)))?())?;
+    execute(steps, |step| parse(&words(&args.unasked(step)))?())?;
     match as_json {
         true => print(&json!({"applied": steps.len()})),
         false => print_line(format!("made {count}")),
@@ -153,36 +207,70 @@ impl ApplyArgs {
     fn unasked(&self, step: &Step) -> Step {
         let more: &[&str] = match [step[0].as_str(), step[1].as_str()] {
             ["address", "set"] | ["group", "create"] if self.discard => &["--discard", "--yes"],
-            ["settings", "set"] => &["--yes"],
+            ["settings", "set"] | [_, "rm" | "remove"] => &["--yes"],
             _ => &[],
         };
         step.iter().cloned().chain(more.iter().map(|word| (*word).to_owned())).collect()
     }
 }
 
-async fn plan(args: &ApplyArgs, target: &Target) -> Outcomes<Vec<Step>> {
+async fn plan(args: &ApplyArgs, target: &Target) -> Outcomes<Plan> {
     let wanted = read(&args.file)?;
     let names = wanted.addresses.keys().map(|name| address(name)).collect::<Outcomes<Vec<_>>>()?;
     let client = target.connect_to_administrate(CONNECT_TIME_MAX).await?;
+    let listed = if_allowed(client.list_addresses().await.map_err(Failure::from), args.prune)?;
+    let listed = Vec::from_iter(listed.into_iter().map(|(name, _)| name));
     let matched = client.matching(&names).await?;
+    let own = listed.iter().filter(|it| wanted.addresses.contains_key(it.base().as_str()));
     let names = names
         .into_iter()
         .flat_map(|name| [name.base(), name])
         .chain(matched)
+        .chain(own.cloned())
         .chain(wildcards(&client).await?);
     let names = names.collect::<BTreeSet<_>>().into_iter().collect();
     let present = Definitions::present(&client, &wanted, names).await?;
+    let any = (args.dry_run || args.check).then_some(Path::new("DIR"));
+    let keyrings = args.keyrings.as_deref().or(any);
+    let (steps, pruned) = if args.prune {
+        (defaults::plan_with_pruning(&wanted, present, &listed, keyrings)?, Vec::new())
+    } else {
+        let steps = plan::plan(&complete(&wanted, &present), &present, keyrings)?;
+        let all = defaults::plan_with_pruning(&wanted, present, &listed, keyrings)?;
+        let pruned =
+            all.into_iter().filter(|it| it[1] != "create" && !steps.contains(it)).collect();
+        (steps, pruned)
+    };
+    let counts = count_removed(&client, &steps).await?;
     client.close().await;
-    let any = args.dry_run.then_some(Path::new("DIR"));
-    let steps = plan::plan(&wanted, &present, args.keyrings.as_deref().or(any))?;
     let mut keyrings = steps.iter().flatten().filter_map(|word| word.strip_prefix("--out="));
     match keyrings.find(|path| Path::new(path).exists()) {
         Some(path) => Err(Failure::usage(
             format!("{path} exists"),
             "give another directory with --keyrings; keyrings are never overwritten",
         )),
-        None => Ok(steps),
+        None => Ok(Plan { steps, pruned, counts }),
     }
+}
+
+/// The messages of each address that `steps` remove, and those that each group has not settled.
+async fn count_removed(client: &SwarmMq, steps: &[Step]) -> Outcomes<BTreeMap<Step, u64>> {
+    let mut counts = BTreeMap::new();
+    for step in steps.iter().filter(|it| it[1] == "rm" && !it[2].ends_with('>')) {
+        let (address, dry_run) = (address(&step[2])?, true);
+        let removed = match step.get(3) {
+            Some(group) => {
+                let group = groups::name(group)?;
+                count(client, AdminRequest::GroupRemove { address, group, dry_run }).await?
+            }
+            None => {
+                dead_letter_count(client, &address).await?
+                    + count(client, AdminRequest::AddressRemove { address, dry_run }).await?
+            }
+        };
+        counts.insert(step.clone(), removed);
+    }
+    Ok(counts)
 }
 
 fn read(path: &Path) -> Outcomes<Definitions> {
@@ -193,7 +281,7 @@ fn read(path: &Path) -> Outcomes<Definitions> {
         )
     };
     let text = std::fs::read_to_string(path).map_err(|error| invalid(error.to_string()))?;
-    match text.trim_start().starts_with('{') {
+    match path.extension().is_some_and(|it| it == "json") {
         true => serde_json::from_str(&text).map_err(|error| invalid(error.to_string())),
         false => toml::from_str(&text).map_err(|error| invalid(error.to_string())),
     }

@@ -18,7 +18,7 @@ use crate::support::{
 /// The words of one command, without the name of the program.
 pub(super) type Step = Vec<String>;
 
-fn step(first: &[&str], more: impl IntoIterator<Item = String>) -> Step {
+pub(super) fn step(first: &[&str], more: impl IntoIterator<Item = String>) -> Step {
     first.iter().map(|word| (*word).to_owned()).chain(more).collect()
 }
 
@@ -42,9 +42,10 @@ pub(super) fn plan(
     keyrings: Option<&Path>,
 ) -> Outcomes<Vec<Step>> {
     let mut steps: Vec<Step> = Vec::new();
-    for (name, value) in &wanted.settings {
+    for (name, value) in wanted.settings.iter().flatten() {
         let value = settings::parsed(&format!("{name}={value}"))?.value();
-        if present.settings.get(name).is_none_or(|has| has.to_string() != value) {
+        let has = present.settings.as_ref().and_then(|all| all.get(name));
+        if has.is_none_or(|has| has.to_string() != value) {
             steps.push(step(&["settings", "set"], [format!("{name}={value}")]));
         }
     }
@@ -221,7 +222,7 @@ fn existing<'a>(
 }
 
 /// This group of the wildcards that stand for an address, the nearest first.
-fn above<'a>(
+pub(super) fn above<'a>(
     all: &'a Definitions,
     of: &Address,
     group: &str,
