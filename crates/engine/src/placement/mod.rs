@@ -20,7 +20,10 @@ use swarmmq_catalog::replicas::node_of;
 use swarmmq_overlay::tick;
 use swarmmq_protocol::{id::NodeId, time::Instant};
 
-use self::{lost_nodes::LostNodes, planning::Planning};
+use self::{
+    lost_nodes::LostNodes,
+    planning::{Planning, suffered},
+};
 use crate::{
     context::{Context, timers::Timer},
     messages::peer::PeerMessage,
@@ -93,6 +96,8 @@ struct Led<'a> {
     intended: &'a [u64],
     /// Replicas that vote now.
     voters: &'a [u64],
+    /// Leaders under which it has suffered lately.
+    suffered_at: &'a [NodeId],
 }
 
 /// Decides who should lead a shard.
@@ -113,8 +118,13 @@ fn decide(
     let targets: Vec<u64> = led.intended.iter().copied().filter(can_take).collect();
     let swift: Vec<u64> =
         targets.iter().copied().filter(|replica| state(*replica).may_lead).collect();
+    let successors = || {
+        let is_good = |replica: &u64| !led.suffered_at.contains(&node_of(*replica));
+        let good: Vec<u64> = swift.iter().copied().filter(is_good).collect();
+        if good.is_empty() { swift.clone() } else { good }
+    };
     if nodes.get(&me).is_some_and(|state| state.has_full_disk)
-        && let Some(target) = swift.first().or(targets.first())
+        && let Some(target) = successors().first().or(targets.first())
     {
         return Leadership::Leave(*target);
     }
@@ -124,7 +134,7 @@ fn decide(
     let quick = swift.iter().filter(|replica| led.voters.contains(replica)).count();
     let is_avoided = nodes.get(&me).is_some_and(|state| state.is_avoided);
     if is_slow && 2 * quick > led.voters.len() || is_avoided && quick > 0 {
-        return Leadership::Evacuate(swift);
+        return Leadership::Evacuate(successors());
     }
     let returns = |best: &u64| {
         let pause = RETURN_PAUSE * led.position as u32;
@@ -259,8 +269,9 @@ impl Placement {
                 continue;
             }
             let voters = &cx.shards[shard].membership().voters;
-            let led =
-                Led { position: shard.among(cx.shards.len()), intended: &intended.voters, voters };
+            let suffered = Vec::from_iter(suffered(cx, cx.shards[shard].id()).map(|it| it.0));
+            let position = shard.among(cx.shards.len());
+            let led = Led { position, intended: &intended.voters, voters, suffered_at: &suffered };
             let decision = if is_paused {
                 Leadership::Keep
             } else {
@@ -379,7 +390,7 @@ mod tests {
     /// first.
     fn decision(intended: [u16; 3], nodes: &NodeStates, is_slow: bool) -> Leadership {
         let (intended, voters) = (intended.map(replica), [1, 2, 3].map(replica));
-        let led = Led { position: 2, intended: &intended, voters: &voters };
+        let led = Led { position: 2, intended: &intended, voters: &voters, suffered_at: &[] };
         decide(at(60), ME, nodes, is_slow, &led)
     }
 
@@ -411,6 +422,14 @@ mod tests {
         );
         let two_slow = nodes(|all| all.get_mut(&NodeId(3)).unwrap().may_lead = false);
         assert_eq!(decision([1, 2, 3], &two_slow, true), Leadership::Keep);
+    }
+
+    #[test]
+    fn a_slow_node_does_not_give_a_shard_back_to_where_it_has_suffered() {
+        let all = [1, 2, 3].map(replica);
+        let led = Led { position: 2, intended: &all, voters: &all, suffered_at: &[NodeId(2)] };
+        let decision = decide(at(60), ME, &nodes(|_| {}), true, &led);
+        assert_eq!(decision, Leadership::Evacuate(vec![replica(3)]));
     }
 
     #[test]

@@ -225,8 +225,6 @@ impl Planning {
         });
         let (leader, cost) = (actual.unwrap_or(preferred), cx.loads.of(id).cost());
         let is_pinned = members.assignments.pin(id).is_some();
-        let suffered = members.assignment(id).into_iter().flat_map(|last| &last.suffered);
-        let suffered = suffered.filter(|(_, at)| cx.now.wall.since(**at) < SUFFERED_TIME);
         let too_small = cx.too_small_for(index, spaces);
         cluster.shards.push(PlannedShard {
             id,
@@ -237,13 +235,20 @@ impl Planning {
             is_pinned,
             is_resting,
             confirm_us: confirm_us(cx, id, leader),
-            suffered_at: suffered.clone().map(|(node, _)| *node).collect(),
-            was_moved_in_vain: suffered
+            suffered_at: suffered(cx, id).map(|(node, _)| node).collect(),
+            was_moved_in_vain: suffered(cx, id)
                 .map(|(_, at)| at)
                 .max()
-                .is_some_and(|at| self.relieved.get(&id) != Some(at)),
+                .is_some_and(|at| self.relieved.get(&id) != Some(&at)),
         });
     }
+}
+
+/// The leaders under which `shard` has suffered lately, and when it left them.
+pub(super) fn suffered(cx: &Context, shard: ShardId) -> impl Iterator<Item = (NodeId, WallTime)> {
+    let last = cx.shards.catalog().members.assignment(shard);
+    let all = last.into_iter().flat_map(|last| &last.suffered).map(|(node, at)| (*node, *at));
+    all.filter(|(_, at)| cx.now.wall.since(*at) < SUFFERED_TIME)
 }
 
 /// The time to confirm that the producers of `shard` have had under `leader` for some seconds.
