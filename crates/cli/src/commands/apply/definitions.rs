@@ -224,7 +224,8 @@ impl GroupDefinition {
                 Lifetime::Idle(idle) => Some(format_duration(*idle)),
                 _ => None,
             },
-            rate: (!is_wildcard).then(|| controls.rate_limit.to_string().into()),
+            rate: (!is_wildcard)
+                .then(|| controls.rate_limit.to_string().trim_end_matches("/s").to_owned().into()),
             per_key: (!is_wildcard).then_some(controls.key_limit),
         }
     }
