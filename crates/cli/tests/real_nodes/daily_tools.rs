@@ -106,6 +106,27 @@ fn a_file_is_a_wanted_state_and_only_prune_removes() {
 }
 
 #[test]
+fn a_tenant_prunes_only_what_it_administers_and_delayed_messages_count() {
+    let dev = Dev::up();
+    for line in [
+        "access add t --allow admin:t --allow use:t --allow observe:log --out t.keyring",
+        "send log.a x",
+        "address create t.a --attempts 3",
+        "group create t.a old",
+        "send t.a x --delay 1h",
+    ] {
+        run(&dev, line);
+    }
+    fs::write(dev.path("t.toml"), "[addresses.'t.>'.groups.new]").unwrap();
+    let apply = |more| run(&dev, &format!("apply t.toml --keyring t.keyring --prune{more}"));
+    let plan = apply(" --dry-run");
+    assert!(plan["messages"] == 1 && plan["plan"].to_string().contains("--attempts 10"), "{plan}");
+    apply("");
+    apply(" --check");
+    assert_eq!(receive(&dev, "log.a", 1), ["x"]);
+}
+
+#[test]
 fn each_group_of_a_file_gets_the_backlog_whichever_groups_exist() {
     let dev = Dev::up();
     for line in ["send a waiting", "group create a first", "group create new.> inherited"] {

@@ -8,7 +8,7 @@ use std::{collections::BTreeMap, path::Path};
 use swarmmq_protocol::id::Address;
 
 use super::{
-    definitions::{AddressDefinition, Definitions, PrincipalDefinition, Scalar},
+    definitions::{AddressDefinition, Definitions, GroupDefinition, PrincipalDefinition, Scalar},
     plan::{Step, above, plan, step},
 };
 use crate::support::{
@@ -92,14 +92,24 @@ pub(super) fn plan_with_pruning(
     Ok([first, plan(&complete(&wanted, &present), &present, keyrings)?, last].concat())
 }
 
-/// `wanted` with an empty table for what pruning cannot remove: the settings, and the dead letters
-/// of its addresses.
+/// `wanted` with an empty table for all that pruning keeps: the settings, the addresses that it
+/// means, their dead letters, and the groups that they inherit from it.
 fn with_all_tables(wanted: &Definitions, present: &Definitions) -> Definitions {
     let mut all = wanted.clone();
     all.settings.get_or_insert_default();
-    for name in present.addresses.keys() {
-        if name.strip_suffix(".dlq").is_some_and(|base| wanted.addresses.contains_key(base)) {
-            all.addresses.entry(name.clone()).or_default();
+    for (name, has) in &present.addresses {
+        let address = Address::parse_any(name).expect("the cluster has it");
+        if address.is_wildcard() || !is_meant(wanted, &address.base()) {
+            continue;
+        }
+        let table = all.addresses.entry(name.clone()).or_default();
+        for (group, has) in has.groups.iter().filter(|it| above(wanted, &address, it.0).count() > 0)
+        {
+            let expire_after = has.expire_after.clone();
+            table
+                .groups
+                .entry(group.clone())
+                .or_insert(GroupDefinition { expire_after, ..Default::default() });
         }
     }
     all
@@ -115,11 +125,7 @@ fn removals(wanted: &Definitions, present: &Definitions, listed: &[Address]) -> 
         else {
             continue;
         };
-        let address = Address::parse_any(name).expect("the cluster has it");
-        let is_wanted = |group: &&String| {
-            table.groups.contains_key(*group) || above(wanted, &address, group).next().is_some()
-        };
-        let others = has.groups.keys().filter(|group| !is_wanted(group));
+        let others = has.groups.keys().filter(|group| !table.groups.contains_key(*group));
         steps.extend(others.map(|group| step(&["group", "rm", name, group], [])));
     }
     let others = listed.iter().filter(|it| !it.is_dead_letter() && !is_meant(wanted, it));
@@ -147,7 +153,7 @@ mod tests {
         addresses.a = { lease = "1m", attempts = 5, groups = { g.rate = 5, h = {} } }
         addresses."a.dlq" = { attempts = 5, max-age = "7d", groups.g = {} }
         addresses."w.>".groups.g = {}
-        addresses."w.a".groups.g = {}
+        addresses."w.a".groups = { g = {}, x = {} }
         principals.bob = { allow = ["publish:a"], enabled = false, quotas.stored_bytes = 9 }
     "#;
 
@@ -200,11 +206,11 @@ mod tests {
             ("", &["group rm w.> g", "address rm a", "address rm w.a", "access remove bob"]),
             (
                 "addresses = { a.groups.g = {}, 'w.>'.groups.g = {} }\nprincipals.bob = {}",
-                &["group rm a h", "group rm a.dlq g"],
+                &["group rm a h", "group rm a.dlq g", "group rm w.a x"],
             ),
             (
                 "addresses = { 'a.dlq'.groups.g = {}, 'w.>'.groups.g.future-only = true }",
-                &["address rm w.a", "access remove bob"],
+                &["group rm a g", "group rm a h", "address rm w.a", "access remove bob"],
             ),
         ];
         let listed = ["a", "a.dlq", "w.a"].map(|it| Address::parse_any(it).unwrap());

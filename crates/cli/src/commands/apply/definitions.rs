@@ -141,8 +141,13 @@ impl Definitions {
     ) -> Outcomes<Self> {
         let mut all =
             Self { addresses: addresses(client, names.into_iter()).await?, ..Self::default() };
-        if_allowed(all.read_settings(client).await, wanted.settings.is_some())?;
-        all.principals = if_allowed(principals(client).await, !wanted.principals.is_empty())?;
+        let principals =
+            if_allowed(principals(client).await.map(Some), !wanted.principals.is_empty())?;
+        // Only those who may list principals may change settings.
+        if principals.is_some() || wanted.settings.is_some() {
+            all.read_settings(client).await?;
+        }
+        all.principals = principals.unwrap_or_default();
         Ok(all)
     }
 

@@ -17,6 +17,7 @@ use std::{
 use clap::Args;
 use serde_json::json;
 use swarmmq_client::{AdminRequest, SwarmMq};
+use swarmmq_protocol::id::Address;
 
 use self::{
     defaults::complete,
@@ -24,7 +25,7 @@ use self::{
     plan::Step,
 };
 use crate::support::{
-    addresses::{address, count, dead_letter_count, messages, wildcards},
+    addresses::{address, count, dead_letter_count, info, messages, wildcards},
     consent::Consent,
     discover::{CONNECT_TIME_MAX, Target, load_keyring},
     groups,
@@ -221,7 +222,8 @@ async fn plan(args: &ApplyArgs, target: &Target) -> Outcomes<Plan> {
     let listed = if_allowed(client.list_addresses().await.map_err(Failure::from), args.prune)?;
     let listed = Vec::from_iter(listed.into_iter().map(|(name, _)| name));
     let matched = client.matching(&names).await?;
-    let own = listed.iter().filter(|it| wanted.addresses.contains_key(it.base().as_str()));
+    let bases = BTreeSet::from_iter(names.iter().chain(&matched).map(Address::base));
+    let own = listed.iter().filter(|it| bases.contains(&it.base()));
     let names = names
         .into_iter()
         .flat_map(|name| [name.base(), name])
@@ -232,7 +234,7 @@ async fn plan(args: &ApplyArgs, target: &Target) -> Outcomes<Plan> {
     let present = Definitions::present(&client, &wanted, names).await?;
     let any = (args.dry_run || args.check).then_some(Path::new("DIR"));
     let keyrings = args.keyrings.as_deref().or(any);
-    let (steps, pruned) = if args.prune {
+    let (mut steps, pruned) = if args.prune {
         (defaults::plan_with_pruning(&wanted, present, &listed, keyrings)?, Vec::new())
     } else {
         let steps = plan::plan(&complete(&wanted, &present), &present, keyrings)?;
@@ -241,7 +243,13 @@ async fn plan(args: &ApplyArgs, target: &Target) -> Outcomes<Plan> {
             all.into_iter().filter(|it| it[1] != "create" && !steps.contains(it)).collect();
         (steps, pruned)
     };
-    let counts = count_removed(&client, &steps).await?;
+    let mut counts = BTreeMap::new();
+    for step in steps.iter().filter(|it| it[1] == "rm") {
+        let count = if_allowed(count_removed(&client, step).await.map(Some), false)?;
+        counts.extend(count.map(|count| (step.clone(), count)));
+    }
+    // What this principal sees and does not administer belongs to others.
+    steps.retain(|step| step[1] != "rm" || counts.contains_key(step));
     client.close().await;
     let mut keyrings = steps.iter().flatten().filter_map(|word| word.strip_prefix("--out="));
     match keyrings.find(|path| Path::new(path).exists()) {
@@ -253,24 +261,21 @@ async fn plan(args: &ApplyArgs, target: &Target) -> Outcomes<Plan> {
     }
 }
 
-/// The messages of each address that `steps` remove, and those that each group has not settled.
-async fn count_removed(client: &SwarmMq, steps: &[Step]) -> Outcomes<BTreeMap<Step, u64>> {
-    let mut counts = BTreeMap::new();
-    for step in steps.iter().filter(|it| it[1] == "rm" && !it[2].ends_with('>')) {
-        let (address, dry_run) = (address(&step[2])?, true);
-        let removed = match step.get(3) {
-            Some(group) => {
-                let group = groups::name(group)?;
-                count(client, AdminRequest::GroupRemove { address, group, dry_run }).await?
-            }
-            None => {
-                dead_letter_count(client, &address).await?
-                    + count(client, AdminRequest::AddressRemove { address, dry_run }).await?
-            }
-        };
-        counts.insert(step.clone(), removed);
-    }
-    Ok(counts)
+/// The messages that `step` removes with an address, or that its group has still to get.
+async fn count_removed(client: &SwarmMq, step: &Step) -> Outcomes<u64> {
+    let of = address(&step[2])?;
+    let (address, dry_run) = (of.clone(), true);
+    Ok(match step.get(3) {
+        Some(group) => {
+            let request =
+                AdminRequest::GroupRemove { address, group: groups::name(group)?, dry_run };
+            count(client, request).await? + info(client, &of).await?.delayed
+        }
+        None => {
+            let request = AdminRequest::AddressRemove { address, dry_run };
+            count(client, request).await? + dead_letter_count(client, &of).await?
+        }
+    })
 }
 
 fn read(path: &Path) -> Outcomes<Definitions> {
