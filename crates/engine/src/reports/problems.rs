@@ -171,7 +171,9 @@ pub(crate) fn problems(
     let leaving = nodes.iter().filter(|node| node.is_leaving());
     all.extend(leaving.map(|node| draining(this.context, report, node.id)));
     all.extend(in_words(others));
-    add_margin(&mut all, report, members);
+    if !bugs.has(Bug::HealthyWithOneCopy) {
+        add_margin(&mut all, report, members);
+    }
     blame_cut_link(&mut all, report);
     in_order(all)
 }
