@@ -6,6 +6,9 @@
 //! that are connected by links with both directions to a majority must be served. If single
 //! directions form a circle, responses could return on another path than the requests. Clients with
 //! only such a connection may be served, but need not be.
+//!
+//! A shard can be on its way to other nodes. Its leader cannot know of the cut at once, and may
+//! still give a vote to a replica that had caught up. The majority is then one of the larger group.
 
 use std::collections::BTreeMap;
 
@@ -50,10 +53,24 @@ pub struct Mask {
     open: BTreeMap<(usize, ShardId), usize>,
     /// By host and shard: time from the cut to the first message that was sent after it and stored.
     pub served_after: BTreeMap<(usize, ShardId), u64>,
-    /// For each shard when the links were cut: the leader's term, and the hosts with a vote.
-    pub before: Vec<(Option<Term>, Vec<usize>)>,
+    /// Each shard when the links were cut.
+    before: Vec<Led>,
     /// Number of shards that changed their term, among those that some client can still use.
     pub leader_terms: usize,
+}
+
+/// A shard, as its serving leader with the highest term knows it.
+#[derive(Debug, Default)]
+struct Led {
+    term: Option<Term>,
+    /// Hosts with a vote.
+    voters: Vec<usize>,
+    /// Hosts with a replica that has no vote yet.
+    learners: Vec<usize>,
+}
+
+fn hosts_of(replicas: &[u64]) -> Vec<usize> {
+    replicas.iter().map(|replica| usize::from(node_of(*replica).0) - 1).collect()
 }
 
 impl Mask {
@@ -173,7 +190,7 @@ impl Swarm {
             self.phase = Phase::Over;
             return;
         }
-        let before = self.leader_terms();
+        let before = self.led();
         let at = self.at;
         let mask = self.mask_mut();
         mask.since = Some(at);
@@ -184,36 +201,41 @@ impl Swarm {
         self.after(WATCHED, Event::Mask);
     }
 
-    /// For each data shard: the highest term with a serving leader, and the hosts with a vote.
-    fn leader_terms(&self) -> Vec<(Option<Term>, Vec<usize>)> {
+    fn led(&self) -> Vec<Led> {
         let nodes = || self.hosts.iter().filter_map(|host| host.node.as_ref());
-        let led_term = |shard: usize| {
+        let led = |shard: usize| {
             let serving =
                 nodes().map(|node| &node.shards()[shard]).filter(|shard| shard.is_serving());
-            let leader = serving.max_by_key(|shard| shard.term());
-            let voters =
-                leader.map(|shard| shard.membership().voters.iter().map(|voter| node_of(*voter)));
-            let voters = voters.into_iter().flatten().map(|node| usize::from(node.0) - 1).collect();
-            (leader.map(|shard| shard.term()), voters)
+            serving.max_by_key(|shard| shard.term()).map_or_else(Led::default, |leader| Led {
+                term: Some(leader.term()),
+                voters: hosts_of(&leader.membership().voters),
+                learners: hosts_of(&leader.membership().learners),
+            })
         };
-        (0..self.plan.shards as usize).map(led_term).collect()
+        (0..self.plan.shards as usize).map(led).collect()
     }
 
     fn check_mask(&mut self) {
-        let after = self.leader_terms();
+        let after = self.led();
         let mask = self.mask.as_mut().expect("asked only in a run with a mask");
         let (sides, circles) = (mask.sides(self.hosts.len()), mask.circles(self.hosts.len()));
-        for (shard, (term, voters)) in mask.before.iter().enumerate() {
-            let majority = |of: &[usize], host: usize| {
+        for (shard, Led { term, voters, learners }) in mask.before.iter().enumerate() {
+            let nodes = self.hosts.iter().filter_map(|host| host.node.as_ref());
+            let known = nodes.flat_map(|node| hosts_of(&node.shards()[shard].membership().voters));
+            let known = Vec::from_iter(known);
+            let promoted = learners.iter().filter(|host| known.contains(host));
+            let grown = Vec::from_iter(voters.iter().chain(promoted).copied());
+            let majority = |voters: &[usize], of: &[usize], host: usize| {
                 let near = voters.iter().filter(|voter| of[**voter] == of[host]).count();
                 2 * near > voters.len()
             };
-            let is_served = (0..self.hosts.len()).any(|host| majority(&sides, host));
-            mask.leader_terms += usize::from(is_served && after[shard].0 != *term);
+            let must = |host| majority(voters, &sides, host) && majority(&grown, &sides, host);
+            let is_served = (0..self.hosts.len()).any(must);
+            mask.leader_terms += usize::from(is_served && after[shard].term != *term);
             for host in 0..self.hosts.len() {
                 let id = ShardId(shard as u32);
                 let served = mask.served_after.get(&(host, id)).copied();
-                let what = match (majority(&sides, host), majority(&circles, host), served) {
+                let what = match (must(host), majority(voters, &circles, host), served) {
                     (true, _, Some(after)) if after <= LIVE_WITHIN => continue,
                     (false, true, _) | (false, false, None) => continue,
                     (true, _, Some(after)) => format!("only after {} ms", after / MILLISECOND),
