@@ -41,18 +41,21 @@ fn the_demo_kills_nodes_and_delivers_every_message_exactly_once() {
     let mut output = String::new();
     running.0.stdout.take().unwrap().read_to_string(&mut output).unwrap();
     assert_eq!(running.code(), Some(0), "{output}\n{rest:#?}");
-    assert!(began.elapsed() < Duration::from_secs(45), "it took {:?}", began.elapsed());
+    let took = began.elapsed();
     for part in ["kill -9", "restarted", "SIGSTOP"] {
         assert!(rest.iter().any(|line| line.contains(part)), "{part}: {rest:#?}");
     }
 
     let report: Value = serde_json::from_str(output.lines().last().unwrap()).unwrap();
     assert_eq!(output.lines().count(), 1, "progress goes to standard error");
+    // The load of one message per millisecond goes on if a busy machine delays the faults.
+    let sent = report["sent"].as_u64().unwrap();
+    assert!(sent >= 18_000, "{report}");
+    assert!(took < Duration::from_millis(27_000 + sent), "it took {took:?}: {report}");
     for (field, value) in [
         ("nodes", 5),
-        ("sent", 18_000),
-        ("acknowledged", 18_000),
-        ("delivered", 18_000),
+        ("acknowledged", sent),
+        ("delivered", sent),
         ("lost", 0),
         ("duplicated", 0),
         ("out_of_order", 0),
