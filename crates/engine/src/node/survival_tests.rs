@@ -85,3 +85,23 @@ fn a_drained_node_that_dies_is_dead() {
         node.drained && node.state == NodeState::Dead
     });
 }
+
+#[test]
+fn a_drain_is_not_refused_because_a_shard_changes_its_leader() {
+    let mut cluster = healthy(5);
+    let client = cluster.connect(NodeId(1));
+    cluster.hosts.values_mut().for_each(|host| host.iteration_time = SECOND / 50);
+    for delay in 0..10 {
+        let drain = |node, draining| AdminRequest::NodeDrain { node: NodeId(node), draining };
+        cluster.kill(NodeId(2));
+        cluster.start(NodeId(2));
+        cluster.pass(SECOND / 50 * delay);
+        let request = AdminRequest::NodeDrainIfSafe(NodeId(3));
+        assert_eq!(administrate(&mut cluster, client, request), None, "{delay}");
+        assert_eq!(administrate(&mut cluster, client, drain(3, false)), None);
+        cluster.until("node 2 leads again", 30 * SECOND, |cluster| {
+            let shards = cluster.node(NodeId(1)).status().shards;
+            shards.iter().any(|shard| shard.leader == 2 && shard.is_on(&[NodeId(3)]))
+        });
+    }
+}

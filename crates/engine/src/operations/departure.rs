@@ -46,6 +46,16 @@ impl Departure {
         Self { node, stop_time, before, standings: BTreeMap::new() }
     }
 
+    /// Whether a shard of the node has no leader, although a majority of its voters responded. Then
+    /// it changes its leader just now, and a refusal would be outdated when it arrives.
+    pub(super) fn awaits_leader(&self, cx: &Context) -> bool {
+        let has_responded = |node: &&u16| self.standings.contains_key(&NodeId(**node));
+        cx.shards.indices().map(|index| self.row(cx, index)).any(|shard| {
+            let responded = shard.replicas.iter().filter(has_responded).count();
+            shard.leader == 0 && shard.is_on(&[self.node]) && 2 * responded > shard.replicas.len()
+        })
+    }
+
     /// The event that lets the node leave. `Err`: why it may not.
     pub(super) fn event(&self, cx: &Context) -> Result<NodeEvent, (Code, String)> {
         let (node, members) = (self.node, &cx.shards.catalog().members.nodes);

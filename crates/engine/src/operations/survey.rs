@@ -268,8 +268,16 @@ impl Operations {
 
     /// Answers the client once no response is outstanding.
     fn conclude(&mut self, cx: &mut Context, ticket: u64) {
-        if self.surveys.get(&ticket).is_some_and(|survey| survey.open.is_empty()) {
-            self.end_survey(cx, ticket);
+        let Some(survey) = self.surveys.get_mut(&ticket).filter(|it| it.open.is_empty()) else {
+            return;
+        };
+        let has_time = survey.due_at() + REQUEST_PAUSE <= survey.since + RESPONSE_TIME_MAX;
+        match &mut survey.departure {
+            Some((departure, _)) if has_time && departure.awaits_leader(cx) => {
+                departure.standings.clear();
+                survey.open = nodes(cx);
+            }
+            _ => self.end_survey(cx, ticket),
         }
     }
 
