@@ -943,6 +943,7 @@ impl Node {
             is_avoided: cx.restricted.contains(&Subject::Node(node)),
             fit_since: overlay.fitness().fit_since(node),
             has_full_disk: cx.has_full_disk(node),
+            has_full_uplink: self.reports.has_full_uplink(cx, node),
             is_stopping: match node == cx.me() {
                 true => cx.is_draining,
                 false => overlay.report(node).is_some_and(|report| report.load.is_draining),

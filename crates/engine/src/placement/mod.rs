@@ -61,6 +61,8 @@ pub(crate) struct NodeState {
     /// An operator wants other nodes to lead.
     pub(crate) is_avoided: bool,
     pub(crate) has_full_disk: bool,
+    /// It sends more than its network carries.
+    pub(crate) has_full_uplink: bool,
     /// Its process is about to end.
     pub(crate) is_stopping: bool,
 }

@@ -24,7 +24,7 @@ use swarmmq_protocol::id::{NodeId, ShardId, Zone};
 
 /// A shard suffers if confirming takes this many times as long as its best other leader should
 /// need, and this many microseconds more.
-const SUFFERING: (u64, u64) = (3, 50_000);
+pub(super) const SUFFERING: (u64, u64) = (3, 50_000);
 
 /// A node that should hold replicas.
 #[derive(Clone, Debug)]
@@ -55,6 +55,9 @@ pub(crate) struct PlannedShard {
     pub(crate) is_resting: bool,
     /// The time to confirm that it has had under `leader` for some seconds.
     pub(crate) confirm_us: Option<u64>,
+    /// Its preferred leader has lost it, and has a full uplink. That leaves no slow publishes to
+    /// measure, and ends as soon as the load is gone.
+    pub(crate) overwhelmed: Option<NodeId>,
     /// Leaders under which it has suffered lately.
     pub(crate) suffered_at: Vec<NodeId>,
     /// It has not been well since it left the last of those, so the leader is not the cause.
@@ -102,7 +105,7 @@ impl Cluster {
             let step = self.next_move().filter(|_| !is_over)?;
             let shard = self.shards.iter_mut().find(|shard| shard.id == step.shard)?;
             shard.suffered_at.extend((step.goal == Goal::Relief).then_some(step.from));
-            shard.confirm_us = None;
+            (shard.confirm_us, shard.overwhelmed) = (None, None);
             (shard.leader, shard.is_resting, is_over) = (step.to, rests(step.goal), step.copies);
             Some(step)
         })
@@ -229,6 +232,10 @@ impl<'a> Planner<'a> {
 
     fn for_relief(&self) -> Option<Move> {
         self.unpinned().filter(|shard| !shard.was_moved_in_vain).find_map(|shard| {
+            if let Some(from) = shard.overwhelmed.filter(|_| shard.cost > 0) {
+                let why = format!("node {} has lost it while its uplink was full", from.0);
+                return Some(Move { from, ..step(shard, shard.leader, Goal::Relief, why) });
+            }
             let (to, own_us) = self.relief(shard)?;
             let [now, then] = [shard.confirm_us?, own_us].map(time_text);
             let why = format!("its slow publishes take {now}; node {} should need {then}", to.0);

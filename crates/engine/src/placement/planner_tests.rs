@@ -43,6 +43,7 @@ fn cluster(zones: &str) -> Cluster {
             is_pinned: false,
             is_resting: false,
             confirm_us: None,
+            overwhelmed: None,
             suffered_at: Vec::new(),
             was_moved_in_vain: false,
         }
@@ -296,4 +297,17 @@ fn a_shard_that_suffers_leaves_unless_all_are_slow_or_a_move_was_in_vain() {
     assert_eq!(moves(|it| it.nodes.values_mut().for_each(|node| node.service_us = 60_000)), []);
     assert_eq!(moves(|it| it.shards[4].was_moved_in_vain = true), []);
     assert_eq!(moves(|it| it.shards[4].suffered_at = it.shards[4].replicas.clone()), []);
+}
+
+#[test]
+fn a_busy_shard_stays_away_from_a_leader_whose_uplink_it_has_filled() {
+    let moves = |cost| {
+        let mut cluster = three_with_distance(200);
+        let shard = &mut cluster.shards[4];
+        let (left, found) = (shard.replicas[0], shard.replicas[1]);
+        (shard.overwhelmed, shard.leader, shard.cost) = (Some(left), found, cost);
+        let reliefs = cluster.plan().filter(|it| it.goal == Goal::Relief);
+        Vec::from_iter(reliefs.map(|it| (it.from, it.to) == (left, found)))
+    };
+    assert_eq!([moves(HOT), moves(0)], [vec![true], vec![]]);
 }

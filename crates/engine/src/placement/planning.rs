@@ -20,7 +20,7 @@ use swarmmq_queues::usage::Usage;
 
 use super::{
     NodeStates,
-    planner::{Cluster, Node, PlannedShard, rests},
+    planner::{Cluster, Node, PlannedShard, SUFFERING, rests},
 };
 use crate::{
     context::{
@@ -127,7 +127,7 @@ impl Planning {
     }
 
     /// Notes the shards that confirm at least twice as fast as under the leader that they have
-    /// left.
+    /// left, or too fast to suffer if that was not measured.
     fn check_reliefs(&mut self, cx: &Context) {
         for shard in cx.shards.data().map(|index| cx.shards[index].id()) {
             let Some(last) = cx.shards.catalog().members.assignment(shard) else { continue };
@@ -135,9 +135,8 @@ impl Planning {
                 continue;
             };
             let under = |node| confirm_us(cx, shard, node);
-            if under(last.leader)
-                .is_some_and(|us| under(*left).is_some_and(|old_us| us <= old_us / 2))
-            {
+            let limit_us = under(*left).map_or(SUFFERING.1, |old_us| old_us / 2);
+            if under(last.leader).is_some_and(|us| us <= limit_us) {
                 self.relieved.insert(shard, *at);
             }
         }
@@ -162,7 +161,9 @@ impl Planning {
         let known = self.distances.iter().filter_map(|(pair, it)| Some((*pair, it.us()?)));
         cluster.round_trips_us.extend(known);
         let spaces = Vec::from_iter(cx.stores().map(|node| (node, cx.space_of(node))));
-        cx.shards.data().for_each(|index| self.add_shard(cx, &mut cluster, index, &spaces));
+        for index in cx.shards.data() {
+            self.add_shard(cx, &mut cluster, index, (states, &spaces));
+        }
         cluster
     }
 
@@ -208,7 +209,7 @@ impl Planning {
         cx: &Context,
         cluster: &mut Cluster,
         index: ShardIndex,
-        spaces: &[(NodeId, Usage)],
+        (states, spaces): (&NodeStates, &[(NodeId, Usage)]),
     ) {
         let (id, members) = (cx.shards[index].id(), &cx.shards.catalog().members);
         let intended = members.placement(id).voters;
@@ -218,7 +219,11 @@ impl Planning {
         let replicas: Vec<NodeId> = intended.into_iter().map(node_of).collect();
         let Some(preferred) = replicas.first().copied() else { return };
         let may_lead = cluster.nodes.get(&preferred).is_some_and(|node| node.may_lead);
-        let actual = cx.leaders.of(index).map(|(_, node)| node).filter(|_| !may_lead);
+        let actual = cx.leaders.of(index).map(|(_, node)| node);
+        let is_full = |node| states.get(&node).is_some_and(|it| it.is_up && it.has_full_uplink);
+        let has_fled = is_full(preferred)
+            && actual.is_some_and(|node| !is_full(node) && replicas.contains(&node));
+        let actual = actual.filter(|_| !may_lead || has_fled);
         let is_resting = members.assignment(id).is_some_and(|last| {
             rests(last.goal)
                 && last.at.0.abs_diff(cx.now.wall.0) < cx.settings.rest.as_millis() as u64
@@ -235,6 +240,7 @@ impl Planning {
             is_pinned,
             is_resting,
             confirm_us: confirm_us(cx, id, leader),
+            overwhelmed: has_fled.then_some(preferred),
             suffered_at: suffered(cx, id).map(|(node, _)| node).collect(),
             was_moved_in_vain: suffered(cx, id)
                 .map(|(_, at)| at)

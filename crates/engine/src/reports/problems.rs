@@ -78,6 +78,13 @@ impl Reports {
         self.problems.received.insert(from, (now.monotonic, problems));
     }
 
+    /// Whether `node` has reported that as one of its latest problems.
+    pub(crate) fn has_full_uplink(&self, cx: &Context, node: NodeId) -> bool {
+        let SharedProblems { sent, received } = &self.problems;
+        let all = if node == cx.me() { Some(sent) } else { received.get(&node).map(|it| &it.1) };
+        all.into_iter().flatten().any(|problem| problem.kind == ProblemKind::UplinkFull)
+    }
+
     /// Sends the problems of this node to the others when they have changed.
     pub(crate) fn announce_problems(&mut self, cx: &mut Context, mut own: Vec<Problem>) {
         cx.timers.set(Timer::Problems, cx.now.monotonic + CHECK_PAUSE);
