@@ -48,7 +48,7 @@ fn the_demo_kills_nodes_and_delivers_every_message_exactly_once() {
 
     let report: Value = serde_json::from_str(output.lines().last().unwrap()).unwrap();
     assert_eq!(output.lines().count(), 1, "progress goes to standard error");
-    // The load of one message per millisecond goes on if a busy machine delays the faults.
+    // The load of one message per millisecond continues if a busy machine delays the faults.
     let sent = report["sent"].as_u64().unwrap();
     assert!(sent >= 18_000, "{report}");
     assert!(took < Duration::from_millis(27_000 + sent), "it took {took:?}: {report}");
