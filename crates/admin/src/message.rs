@@ -1,4 +1,4 @@
-//! One message, named by its id: where it is, and its cancellation.
+//! Single messages: where they are, and how a request names one.
 
 use swarmmq_protocol::{
     delivery::Priority,
@@ -77,5 +77,60 @@ view! {
         pub shard: ShardId,
         /// Offset at which the shard accepted it.
         pub accepted_as: Offset,
+    }
+}
+
+/// Most messages in a [`MessagePage`].
+pub const LISTED_MAX: usize = 256;
+
+view! {
+    /// Selects messages of an address in one shard.
+    #[derive(Clone, Debug, PartialEq, Eq)]
+    pub struct MessageQuery {
+        /// Address that they were sent to.
+        pub address: Address,
+        /// Shard to read.
+        pub shard: ShardId,
+        /// Where they are. None is listed as settled or expired.
+        pub state: MessageState,
+        /// For which group. `None`: the dead letters of all groups; and as ready, whatever is due.
+        /// Delayed messages are the same for all groups.
+        pub group: Option<GroupName>,
+        /// Start of the page: 0 for the first one, then [`MessagePage::next_offset`].
+        pub from_offset: Offset,
+    }
+}
+
+view! {
+    /// A message in a [`MessagePage`], without its content.
+    #[derive(Clone, Debug, PartialEq, Eq)]
+    pub struct ListedMessage {
+        /// Its id.
+        pub id: MessageId,
+        /// Its offset: among the delayed messages, the dead letters or the others.
+        pub offset: Offset,
+        /// Where a peek finds it there. That is earlier if it was redriven and is stored twice.
+        pub content_at: Offset,
+        /// Offset at which the shard accepted it.
+        pub accepted_as: Offset,
+        /// Length of the sealed message.
+        pub bytes: u32,
+        /// When it was stored, became due, or was given up.
+        pub since: WallTime,
+        /// When it joins the order of its address. `None`: it has.
+        pub due_at: Option<WallTime>,
+        /// What the group has done with it. `None`: no group is concerned.
+        pub progress: Option<GroupProgress>,
+    }
+}
+
+view! {
+    /// Response to a [`MessageQuery`].
+    #[derive(Clone, Debug, Default, PartialEq, Eq)]
+    pub struct MessagePage {
+        /// By rising offsets. It can be empty although more follow.
+        pub messages: Vec<ListedMessage>,
+        /// Start of the next page. `None`: this is the last one.
+        pub next_offset: Option<Offset>,
     }
 }

@@ -44,6 +44,8 @@ view! {
         pub address_count: u64,
         /// Those that match the search, the longest wait first.
         pub addresses: Vec<AddressOverview>,
+        /// More about the address, if the search is for exactly one.
+        pub details: Option<AddressDetails>,
     }
 }
 

@@ -13,9 +13,16 @@ use swarmmq_protocol::{
 };
 
 use crate::{
-    access::AccessRequest, address::Metadata, address::Settings, dead_letter::DeadLetterRequest,
-    export::ExportRequest, group::GroupRequest, history::Query, message::MessageRef,
-    overrides::OverrideChange, trial::TrialPlan,
+    access::AccessRequest,
+    address::Metadata,
+    address::Settings,
+    dead_letter::DeadLetterRequest,
+    export::ExportRequest,
+    group::GroupRequest,
+    history::Query,
+    message::{MessageQuery, MessageRef},
+    overrides::OverrideChange,
+    trial::TrialPlan,
 };
 
 /// Longest name or value of a setting, and longest search, in bytes.
@@ -255,6 +262,11 @@ variants! {
         /// Deletes a message and its dead letters, unless a consumer holds it or all groups have
         /// settled it. The response counts the groups that had settled it or had attempts at it.
         MessageCancel(MessageRef) = 77,
+        /// Lists messages by their state, page by page.
+        MessageList(MessageQuery) = 86,
+        /// Ends the delay of a message, or its pauses before further attempts. The response counts
+        /// what has ended.
+        MessageRun(MessageRef) = 87,
         /// Messages were restored from a backup. Only leaves an event in the history.
         Restored {
             /// Address that got them.

@@ -14,7 +14,7 @@ use crate::{
     export::ExportPart,
     group::{Backlog, GroupConsumers},
     history::Page,
-    message::StoredMessage,
+    message::{MessagePage, StoredMessage},
     overrides::OverrideList,
     overview::Overview,
     placement::PlacementReport,
@@ -100,6 +100,8 @@ variants! {
         /// Response to [`AdminRequest::MessageFind`]. `None`: the shard does not store it, or the
         /// client may not see it.
         Message(Option<Box<StoredMessage>>) = 76,
+        /// Response to [`AdminRequest::MessageList`].
+        Messages(MessagePage) = 86,
         /// Response to [`AdminRequest::MetadataGet`].
         Metadata(Metadata) = 80,
     }

@@ -49,7 +49,10 @@ impl ShardRequest {
         match self {
             Self::Propose(Command::Queues(event)) => !matches!(
                 event,
-                Event::QueuePurged { .. } | Event::Cancelled(_) | Event::GroupRepositioned { .. }
+                Event::QueuePurged { .. }
+                    | Event::Cancelled(_)
+                    | Event::Expedited(_)
+                    | Event::GroupRepositioned { .. }
             ),
             Self::Propose(Command::Catalog(CatalogEvent::Access(event))) => event.is_repeatable(),
             Self::Propose(Command::Catalog(event)) => !matches!(

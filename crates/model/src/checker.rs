@@ -358,12 +358,12 @@ impl<'a> Address<'a> {
                 (Call::Seek(_, start), _) => steps.extend(message.seek_steps(*start, pending)),
                 (Call::RemoveGroup(of, _), _) if of == group => push(Some(Step::RemoveGroup)),
                 (Call::Cancel(it), _) if message.bodies.contains(it) => push(Some(Step::Cancel)),
-                (Call::RemoveGroup(..) | Call::Cancel(_) | Call::Paused(_), _) => {}
+                (Call::Run(it), _) if message.bodies.contains(it) => push(Some(Step::Run)),
+                (Call::RemoveGroup(..) | Call::Cancel(_) | Call::Run(_) | Call::Paused(_), _) => {}
                 (Call::Limited(..) | Call::AllLeasesSeen { .. }, _) => {}
                 (Call::Downtime, _) => push(Some(Step::Downtime)),
                 (Call::ConsumerLost(_), _) => {
-                    push(Some(Step::Presumed { is_final: false }));
-                    push(Some(Step::Presumed { is_final: true }));
+                    _ = [false, true].map(|is_final| push(Some(Step::Presumed { is_final })));
                 }
                 (Call::Uncollected(_), _) => push(Some(Step::Uncollected)),
                 (Call::Purge(_), _) => push(Some(Step::Purge)),

@@ -218,6 +218,8 @@ pub enum Call {
     Purge(Option<u64>),
     /// Deletes this message and its dead letters.
     Cancel(MessageId),
+    /// Ends the delay of this message, or its pauses in all groups.
+    Run(MessageId),
     /// This group was paused during all of the operation.
     Paused(String),
     /// This group had these limits during all of the operation.

@@ -109,6 +109,8 @@ pub enum Step {
     Purge,
     /// The message is cancelled.
     Cancel,
+    /// Its delay or its pause is ended.
+    Run,
     /// The address is removed.
     RemoveAddress,
     /// Its dead letter returns to the group.
@@ -217,6 +219,9 @@ impl State {
             // It is too late while a consumer holds the message.
             Step::Cancel if matches!(self.stage, Stage::Leased(_)) => None,
             Step::Cancel => Self { dead_letters: 0, ..self }.after(Step::Purge, now, settings),
+            // A lease stays as it is.
+            Step::Run if matches!(self.stage, Stage::Leased(_)) => Some(self),
+            Step::Run => Some(self.made_due(now)),
             Step::RemoveAddress => Some(Self::default()),
 
             Step::Redrive => Self { dead_letters: self.dead_letters.checked_sub(1)?, ..self }

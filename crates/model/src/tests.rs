@@ -313,6 +313,15 @@ fn a_cancelled_message_is_not_held_and_never_comes() {
 }
 
 #[test]
+fn running_a_message_ends_its_pause_and_no_lease() {
+    let pausing = Story::delivered().settle(1, Settlement::Nack(HOUR)).then(Call::Run(1));
+    assert_eq!(pausing.clone().deliver(2, 1, 2).rules(), ACCEPTED);
+    assert_ne!(pausing.clone().failed().deliver(2, 1, 2).rules(), ACCEPTED);
+    assert_ne!(pausing.then(Call::Idle("g".into())).rules(), ACCEPTED);
+    assert_ne!(Story::delivered().then(Call::Run(1)).deliver(2, 1, 1).rules(), ACCEPTED);
+}
+
+#[test]
 fn no_lease_begins_in_a_pause() {
     let paused = Story::new(Order::None).publish(1).then(Call::Paused("g".into()));
     assert_eq!(paused.clone().deliver(1, 1, 1).rules(), ACCEPTED);

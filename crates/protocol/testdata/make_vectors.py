@@ -149,6 +149,8 @@ def admin():
         ("NodeDrainIfSafe", 83, 4),
         ("NodeOkToStop", 84, 4, 120_000),
         ("AddressInfoSoFar", 85, address),
+        ("MessageList", 86, address, 3, 3, some(group), 7),
+        ("MessageRun", 87, message, address, 3, 5),
     ]
     answers = [
         ("Addresses", 79, [("a", 0), (address, 2)]),
@@ -171,13 +173,14 @@ def admin():
         ("Export", 55, 9, 1, "part"),
         ("History", 56, "", [], cursor, 1, []),
         ("Overrides", 57, [], [], [2, 3], []),
-        ("Overview", 58, TIME_MS, CLUSTER, 3, 1, [], rates, [], [], [], 12, []),
+        ("Overview", 58, TIME_MS, CLUSTER, 3, 1, [], rates, [], [], [], 12, [], none),
         ("Identity", 59, 3, 7, bytes(6), [(3, 7, "c:7420", "c:7421")]),
         ("BackupKey", 65, bytes(range(32))),
         ("Placement", 66, 3, [], [], [], [], [], ""),
         ("SettingsReport", 69, 3, [], [], 0, none),
         ("Message", 76, some(address, 3, 5, none, 300, TIME_MS, 0, none, some(TIME_MS), [progress])),
         ("Metadata", 80, 3, "content"),
+        ("Messages", 86, [(message, 7, 6, 5, 300, TIME_MS, none, some(progress))], some(8)),
     ]
 
     print("# Every request of an operator and every response, whole frames in hex: Q or A, its name in the code, bytes. The producer is \"till-7\"")

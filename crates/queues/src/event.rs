@@ -263,6 +263,8 @@ variants! {
         } = 24,
         /// A message and its dead letters are deleted, unless it is too late.
         Cancelled(MessageRef) = 25,
+        /// The delay of a message ends, or its pauses before further attempts.
+        Expedited(MessageRef) = 34,
         /// Messages whose payloads no replica has are deleted, also if they are leased.
         Lost {
             /// Address of the queue.
@@ -318,6 +320,7 @@ impl Event {
             | Self::DeadLettered { address, .. }
             | Self::Expired { address, .. }
             | Self::Lost { address, .. }
+            | Self::Expedited(MessageRef { address, .. })
             | Self::Evicted { address } => Some((address, false)),
             Self::Redriven { address, .. }
             | Self::DeadLettersPurged { address, .. }

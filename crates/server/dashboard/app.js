@@ -8,11 +8,14 @@ import { PAGES, headline } from './pages.js';
 const SILENCE_MS = 3_500;
 const TREND_PAUSE_MS = 5_000;
 
+/** Pages that need no snapshot, by name. `swarmmq ui` adds its own. */
+export const OWN_PAGES = {};
+
 const main = document.querySelector('main');
 const byId = id => document.getElementById(id);
 const path = () => location.hash.slice(2).split('/');
 // Without the user and password that the page's own address may have: requests refuse those.
-const url = name => new URL(name, location.origin + location.pathname);
+export const url = name => new URL(name, location.origin + location.pathname);
 
 const state = { overview: null, series: [], live: [], events: [], filter: '', found: null, minutes: 15, trend: null };
 let stream = null;
@@ -79,17 +82,19 @@ async function follow() {
 
 function notice(age) {
   if (isPaused) return 'Paused. The figures below do not change.';
-  if (waitingFor) return `This node is not ready: ${waitingFor}.`;
+  if (waitingFor) return `${waitingFor}.`;
   return age > SILENCE_MS && 'This node does not respond, or has too many viewers. Anything below is old. '
     + 'Every other node has this page too.';
 }
 
-function render() {
+export function render() {
   const [{ overview, series, live, found }, [page, ...parts]] = [state, path()];
   const age = performance.now() - receivedAt;
-  const warning = notice(age);
-  let body = element('h1', {}, 'Connecting…');
-  if (overview) {
+  const isOwn = Object.hasOwn(OWN_PAGES, page);
+  const warning = (!isOwn || isPaused) && notice(age);
+  let body = isOwn ? OWN_PAGES[page](...parts) : element('h1', {}, 'Connecting…');
+  byId('age').hidden = isOwn;
+  if (overview && !isOwn) {
     // The latest interval may lack some nodes.
     const past = series.filter(([time]) => time > overview.time_ms - SPAN_MS && time < overview.time_ms - 2_000);
     state.points = [...past, ...live.filter(([time]) => time > (past.at(-1)?.[0] ?? 0))];
@@ -133,6 +138,7 @@ main.addEventListener('click', ({ target }) => {
   target.textContent = document.execCommand('copy') ? 'Copied' : 'Selected';
 });
 main.addEventListener('input', ({ target }) => {
+  if (target.form) return;
   [state.filter, state.found] = [target.value, null];
   render();
 });

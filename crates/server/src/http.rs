@@ -37,7 +37,7 @@ use zeroize::Zeroizing;
 use crate::{
     StartError,
     clock::{self, PREDECESSOR_TIME_MAX, Stopwatch, retry_for},
-    dashboard::{Dashboard, Request},
+    dashboard::{Dashboard, Request, Source, with_headers},
     descriptors::Shares,
     metrics::{self, Format},
     otlp::{Exporter, SpanQueue},
@@ -52,10 +52,6 @@ const REQUEST_TIME_MAX: Duration = Duration::from_secs(10);
 const CROWDED_TIME_MAX: Duration = Duration::from_millis(50);
 /// Requests of the dashboard that wait for the event loop.
 const REQUESTS_MAX: usize = 16;
-/// Pages load only this node's files, and no text becomes markup.
-const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; \
-    connect-src 'self'; base-uri 'none'; form-action 'none'; frame-ancestors 'none'; \
-    require-trusted-types-for 'script'";
 /// State of a node before its first report.
 const READING: &str = "reading the log";
 /// Length of the token for `/metrics`.
@@ -94,12 +90,6 @@ impl Shared {
         requests
     }
 
-    /// `None`: no event loop takes it.
-    pub(crate) fn send(&self, request: Request) -> Option<()> {
-        let (sender, waker) = self.inbox.lock().expect("no holder of this lock panics").clone()?;
-        sender.try_send(request).ok().and_then(|()| waker.wake().ok())
-    }
-
     /// Replaces the report.
     pub(crate) fn publish(&self, report: Report) {
         let snapshot = Snapshot {
@@ -127,6 +117,22 @@ impl Shared {
 
     fn with<T>(&self, read: impl FnOnce(&Snapshot) -> T) -> Option<T> {
         self.snapshot.lock().expect("no holder of this lock panics").as_ref().map(read)
+    }
+}
+
+impl Source for Shared {
+    fn send(&self, request: Request) {
+        let inbox = self.inbox.lock().expect("no holder of this lock panics").clone();
+        // The dashboard notices that its request was dropped, or that nothing comes.
+        let _taken = inbox.is_some_and(|(sender, waker)| {
+            sender.try_send(request).is_ok() && waker.wake().is_ok()
+        });
+    }
+
+    fn why_silent(&self) -> String {
+        let why = Some(self.status()).filter(|status| status != "ready");
+        let why = why.unwrap_or_else(|| "its event loop does not respond".to_owned());
+        format!("This node is not ready: {why}")
     }
 }
 
@@ -246,7 +252,7 @@ fn run_server(
         exporter.into_iter().for_each(|exporter| drop(tokio::spawn(exporter.run())));
         let is_private = token.is_none() && listener.local_addr()?.ip().is_loopback();
         let router = dashboard
-            .routes()
+            .routes("app.js")
             .route_layer(map_request(move |request| check_host(is_private, request)))
             .route("/metrics", get(serve_metrics))
             .route_layer(map_request(move |request| check_token(token.clone(), request)))
@@ -381,18 +387,6 @@ impl AsyncWrite for TimedStream {
 }
 
 /// Closes the connection after each request: idle connections would block probes.
-async fn with_headers(mut response: Response) -> Response {
-    for (name, value) in [
-        (header::CONNECTION, "close"),
-        (header::CONTENT_SECURITY_POLICY, POLICY),
-        (header::X_CONTENT_TYPE_OPTIONS, "nosniff"),
-        (header::CACHE_CONTROL, "no-store"),
-    ] {
-        response.headers_mut().insert(name, HeaderValue::from_static(value));
-    }
-    response
-}
-
 async fn livez(State(shared): State<Shared>) -> PlainResponse {
     liveness(shared.with(|snapshot| snapshot.at.elapsed()))
 }

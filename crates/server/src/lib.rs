@@ -5,7 +5,7 @@ mod audit;
 mod buffers;
 mod clock;
 mod config;
-mod dashboard;
+pub mod dashboard;
 mod descriptors;
 mod disk;
 mod endpoint;

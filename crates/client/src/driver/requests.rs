@@ -62,6 +62,7 @@ impl Request {
                 | AdminRequest::TrialEnd { .. }
                 | AdminRequest::Group(GroupRequest::Create { .. } | GroupRequest::Control { .. })
                 | AdminRequest::MessageCancel(_)
+                | AdminRequest::MessageRun(_)
                 | AdminRequest::NodeRemove { .. }
                 | AdminRequest::ChooseGeneration
                 | AdminRequest::Pin { .. }
@@ -84,6 +85,7 @@ impl Request {
                 | AdminRequest::Export(_)
                 | AdminRequest::BackupKey
                 | AdminRequest::MessageFind(_)
+                | AdminRequest::MessageList(_)
                 | AdminRequest::History(_)
                 | AdminRequest::Overview(_)
                 | AdminRequest::Identify

@@ -6,6 +6,7 @@
 //!
 //! Rules limit what a node accepts. The keys that follow from them are in `keys`.
 
+use swarmmq_admin::message::MessageState;
 use swarmmq_admin::{
     access::{PrincipalInfo, Quota, Rules, Verb},
     dead_letter::DeadLetterRequest,
@@ -108,6 +109,7 @@ fn need_of_request(request: &AdminRequest) -> Need<'_> {
         | AdminRequest::GroupSeek { address, .. }
         | AdminRequest::Group(GroupRequest::Control { address, .. })
         | AdminRequest::MessageCancel(MessageRef { address, .. })
+        | AdminRequest::MessageRun(MessageRef { address, .. })
         | AdminRequest::GroupRemove { address, .. } => {
             Need::Rule(Verb::Admin, Some(address.as_str()))
         }
@@ -120,6 +122,10 @@ fn need_of_request(request: &AdminRequest) -> Need<'_> {
         AdminRequest::DeadLetters(DeadLetterRequest::List { address, .. }) => {
             Need::DeadLetters(address)
         }
+        AdminRequest::MessageList(query) => match query.state {
+            MessageState::DeadLetter => Need::DeadLetters(&query.address),
+            _ => Need::Rule(Verb::Consume, Some(query.address.as_str())),
+        },
         AdminRequest::DeadLetters(request) => {
             Need::Rule(Verb::Admin, Some(request.about().0.as_str()))
         }

@@ -208,6 +208,12 @@ impl Leader {
                     )))
                 });
             }
+            ShardRequest::List(query) => {
+                let now = cx.now.wall;
+                self.inspect(cx, shard, requester, |it| {
+                    Response::Found(Field::to_bytes(&it.data().list(&query, now)))
+                });
+            }
             ShardRequest::Mark => self.inspect(cx, shard, requester, |shard| {
                 Response::Committed(Outcome::Count(shard.state().applied))
             }),

@@ -1,7 +1,7 @@
 //! Requests to a shard's leader, and their encoding. They travel in a peer message, or stay within
 //! one node.
 
-use swarmmq_admin::{dead_letter::DeadLetterRequest, export::ExportRequest};
+use swarmmq_admin::{dead_letter::DeadLetterRequest, export::ExportRequest, message::MessageQuery};
 use swarmmq_codec::variants;
 use swarmmq_protocol::{
     envelope::Batch,
@@ -105,6 +105,8 @@ variants! {
         Export(ExportRequest) = 39,
         /// Describe the message with this id, if its address begins with one of the prefixes.
         Search(MessageId, Vec<String>) = 42,
+        /// List messages by their state.
+        List(MessageQuery) = 44,
     }
 }
 
@@ -216,6 +218,13 @@ pub(crate) fn examples() -> Vec<ShardRequest> {
             ],
         },
         ShardRequest::Mark,
+        ShardRequest::List(MessageQuery {
+            address: Address::parse("a").unwrap(),
+            shard: ShardId(3),
+            state: swarmmq_admin::message::MessageState::Retrying,
+            group: GroupName::parse("g").ok(),
+            from_offset: Offset(7),
+        }),
         ShardRequest::Search(
             MessageId::parse(&format!("{:032x}-1-2-3", 4)).unwrap(),
             vec!["a".into()],

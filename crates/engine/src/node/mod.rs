@@ -1249,11 +1249,6 @@ impl Node {
         Some(overview::overview(&self.components(), search))
     }
 
-    /// The details of the address of a recent [`Node::overview`] with the search `=NAME`.
-    pub fn address_details(&self, search: &str) -> Option<swarmmq_admin::overview::AddressDetails> {
-        self.reports.overviews.details(&self.context, search)
-    }
-
     /// Whether the next flush needs a current [`Input::ProcessorTime`].
     pub fn is_measurement_due(&self, now: Now) -> bool {
         self.history.wants_sample(now.monotonic)

@@ -6,7 +6,7 @@ use swarmmq_admin::{
     dead_letter::DeadLetterRequest,
     export::{ExportRequest, ExportStep},
     group::{ControlChange, GroupRequest},
-    message::MessageRef,
+    message::MessageQuery,
     request::AdminRequest,
 };
 use swarmmq_catalog::{address_moves::LatestMove, event::CatalogEvent};
@@ -100,7 +100,9 @@ pub(super) enum Goal {
         change: ControlChange,
     },
     Search(MessageId, Vec<String>),
-    Cancel(MessageRef),
+    List(MessageQuery),
+    /// Commit an event about one message, in its shard.
+    Single(ShardId, Event),
     DeadLetters(DeadLetterRequest),
     Export(ExportRequest),
 }
@@ -165,6 +167,7 @@ impl Goal {
                 | Self::Inspect(_)
                 | Self::Export(_)
                 | Self::Search(..)
+                | Self::List(_)
                 | Self::PurgeLost { dry_run: true, .. }
                 | Self::DeadLetters(DeadLetterRequest::List { .. })
         )
@@ -230,7 +233,9 @@ impl Goal {
             Self::Inspect(_) if !is_fresh => Step::Mark,
             Self::Inspect(request) => inspect(cx, request, phase),
             Self::Catalog(event) => commit(cx, event, phase, is_fresh),
-            Self::DeadLetters(request) => dead_letters(cx, request, phase),
+            Self::DeadLetters(request) => {
+                send_once(cx, request.about(), ShardRequest::DeadLetters(request.clone()), phase)
+            }
             Self::Export(request) => export(cx, request, phase),
             Self::Change { address, settings } => change(cx, address, settings, phase),
             Self::Control { .. } if !is_fresh => Step::Mark,
@@ -238,10 +243,14 @@ impl Goal {
                 control(cx, (address, group), *change, phase)
             }
             Self::Search(id, prefixes) => search(cx, *id, prefixes, phase),
-            Self::Cancel(message) => match cx.shards.find_data(message.shard) {
+            Self::List(query) => {
+                let request = ShardRequest::List(query.clone());
+                send_once(cx, (&query.address, query.shard), request, phase)
+            }
+            Self::Single(shard, event) => match cx.shards.find_data(*shard) {
                 Err(code) => Step::Fail(code, "no such shard"),
                 Ok(_) if std::mem::replace(phase, Phase::Sent) == Phase::Sent => Step::Done,
-                Ok(shard) => Step::Propose(vec![(shard, Event::Cancelled(message.clone()).into())]),
+                Ok(shard) => Step::Propose(vec![(shard, event.clone().into())]),
             },
             Self::Purge { address } => purge(cx, address, phase),
             Self::PurgeLost { address, dry_run } => purge_lost(cx, address, *dry_run, phase),
@@ -458,8 +467,13 @@ fn commit(cx: &Context, event: &CatalogEvent, phase: &mut Phase, is_fresh: bool)
     }
 }
 
-fn dead_letters(cx: &Context, request: &DeadLetterRequest, phase: &mut Phase) -> Step {
-    let (address, shard) = request.about();
+/// Sends `request` to one shard of an address.
+fn send_once(
+    cx: &Context,
+    (address, shard): (&Address, ShardId),
+    request: ShardRequest,
+    phase: &mut Phase,
+) -> Step {
     if !cx.shards.catalog().addresses.contains_key(address) {
         return Step::no_such_address();
     }
@@ -469,7 +483,7 @@ fn dead_letters(cx: &Context, request: &DeadLetterRequest, phase: &mut Phase) ->
     };
     match std::mem::replace(phase, Phase::Sent) {
         Phase::Sent => Step::Done,
-        _ => Step::Send(vec![(shard, ShardRequest::DeadLetters(request.clone()))]),
+        _ => Step::Send(vec![(shard, request)]),
     }
 }
 

@@ -496,6 +496,7 @@ impl Operation {
                 return self.forward(cx, AdminResponse::DeadLetters);
             }
             Goal::Search(id, _) => return self.found(cx, id),
+            Goal::List(_) => return self.forward(cx, AdminResponse::Messages),
             Goal::Export(_) => return self.forward(cx, AdminResponse::Export),
             Goal::Catalog(CatalogEvent::ProducerEpochIssued { name }) => {
                 let producer = mac::producer_of(cx.config.cluster, &name);
@@ -519,7 +520,7 @@ impl Operation {
             | Goal::Purge { .. }
             | Goal::PurgeLost { .. }
             | Goal::Seek { .. }
-            | Goal::Cancel(_)
+            | Goal::Single(..)
             | Goal::RemoveGroup { .. }
             | Goal::DeadLetters(_) => AdminResponse::Count { messages: self.count, skipped: None },
         };

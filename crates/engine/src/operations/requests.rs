@@ -32,6 +32,7 @@ use swarmmq_protocol::{
     order::Order,
     time::format_duration,
 };
+use swarmmq_queues::event::Event;
 use swarmmq_queues::settings::{Settings, Start, start_of};
 
 use super::{
@@ -80,7 +81,9 @@ pub(super) fn goal_of(
         | AdminRequest::AddressInfoSoFar(_)
         | AdminRequest::MetadataGet { .. } => Goal::Inspect(request),
         AdminRequest::MessageFind(id) => Goal::Search(id, cx.shards.searchable(identity)),
-        AdminRequest::MessageCancel(it) => Goal::Cancel(it),
+        AdminRequest::MessageList(query) => Goal::List(query),
+        AdminRequest::MessageCancel(it) => Goal::Single(it.shard, Event::Cancelled(it)),
+        AdminRequest::MessageRun(it) => Goal::Single(it.shard, Event::Expedited(it)),
         AdminRequest::ProducerTakeOver { name } => {
             Goal::Catalog(CatalogEvent::ProducerEpochIssued { name })
         }
@@ -480,6 +483,7 @@ pub(super) fn change_of(request: &AdminRequest) -> Option<(&'static str, String)
         }
         AdminRequest::MetadataSet { address, .. } => ("address metadata", address.to_string()),
         AdminRequest::MessageCancel(it) => ("message cancel", format!("{} {}", it.address, it.id)),
+        AdminRequest::MessageRun(it) => ("message run", format!("{} {}", it.address, it.id)),
         // It changes nothing, but it reads everything.
         AdminRequest::Export(ExportRequest { step: ExportStep::Begin { .. }, .. }) => {
             ("backup", "*".to_owned())

@@ -309,6 +309,7 @@ pub(crate) fn overview(this: &NodeView<'_>, search: &str) -> Overview {
         settings: catalog.settings().as_text(),
         address_count: catalog.addresses.len() as u64,
         addresses,
+        details: this.reports.overviews.details(cx, search),
     }
 }
 

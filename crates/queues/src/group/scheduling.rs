@@ -259,9 +259,30 @@ impl Group {
             let first = self.schedule.paused.first().filter(|(end, _)| *end <= time);
             let Some(&(_, offset)) = first else { return };
             self.schedule.paused.pop_first();
-            self.retries.get_mut(&offset).expect("a pause belongs to a retry").pause = None;
-            self.list_again(messages.1, offset, &messages.0.at(offset));
+            self.resume(messages, offset);
         }
+    }
+
+    /// Ends the pause of the message at `offset`. Returns whether it had one beyond `time`.
+    pub(crate) fn end_pause_early(
+        &mut self,
+        messages: Messages<'_>,
+        offset: u64,
+        time: WallTime,
+    ) -> bool {
+        let pause = self.retries.get(&offset).and_then(|retry| retry.pause);
+        let lasts = pause
+            .is_some_and(|it| it.until > time && self.schedule.paused.remove(&(it.until, offset)));
+        if lasts {
+            self.resume(messages, offset);
+        }
+        lasts
+    }
+
+    /// Lists a message as ready that has left the list of pauses.
+    fn resume(&mut self, messages: Messages<'_>, offset: u64) {
+        self.retries.get_mut(&offset).expect("a pause belongs to a retry").pause = None;
+        self.list_again(messages.1, offset, &messages.0.at(offset));
     }
 
     /// Moves a cursor to its next ready message, and returns its offset. `Err`: the search is cut.

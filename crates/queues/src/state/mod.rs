@@ -228,6 +228,7 @@ impl State {
             Event::Expired { address, offsets } => self.expire(address, offsets, facts),
             Event::Evicted { address } => self.evict(address, facts),
             Event::Cancelled(message) => self.cancel(message, facts),
+            Event::Expedited(message) => self.expedite(message, facts),
             Event::Lost { address, offsets } => self.purge_lost(address, offsets, facts),
             Event::GroupControlled { address, group, revision, controls } => {
                 facts.push(Fact::Ready(address.clone()));

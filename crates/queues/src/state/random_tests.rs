@@ -150,7 +150,8 @@ impl Story {
             (3..=5, _) => Event::Redriven { address, to_group: None, offsets: letters.collect() },
             (6..=7, Some(it)) => {
                 let (shard, id, accepted_as) = (ShardId(0), it.id(), it.accepted_as);
-                Event::Cancelled(MessageRef { address, shard, id, accepted_as })
+                let event = if any % 2 == 0 { Event::Cancelled } else { Event::Expedited };
+                event(MessageRef { address, shard, id, accepted_as })
             }
             (8..=9, _) => Event::Expired { address, offsets: self.queue().expired(time) },
             (10, _) => Event::Ticked,

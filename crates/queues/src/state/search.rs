@@ -1,10 +1,13 @@
-//! Finds a message by its id, to describe it or to cancel it.
+//! Finds messages by their id or their state, to describe them or to cancel them.
 
 use std::borrow::Cow;
 
 use swarmmq_admin::{
     history::DeletionCause,
-    message::{GroupProgress, MessageRef, MessageState, StoredMessage},
+    message::{
+        GroupProgress, LISTED_MAX, ListedMessage, MessagePage, MessageQuery, MessageRef,
+        MessageState, StoredMessage,
+    },
 };
 use swarmmq_protocol::{
     error::Code,
@@ -17,7 +20,7 @@ use crate::{
     bug::Bug,
     fact::{Deletion, Fact},
     group::Group,
-    message::Message,
+    message::{DeadLetter, Message},
     outcome::Outcome,
     owner::Owner,
     queue::Queue,
@@ -25,6 +28,20 @@ use crate::{
 
 /// A message with its queue and its offset.
 pub(crate) type Found<'a> = (&'a Queue, u64, Cow<'a, Message>);
+
+/// Messages that one page examines, so that a rare state does not block other work.
+const SCANNED_MAX: usize = 4_096;
+
+/// Describes the dead letter at `offset`.
+fn progress_of(dead: &DeadLetter, offset: u64) -> GroupProgress {
+    GroupProgress {
+        group: dead.group.clone(),
+        state: MessageState::DeadLetter,
+        attempts: dead.attempts,
+        retry_at: None,
+        dead_letter: Some((Offset(offset), dead.reason.clone())),
+    }
+}
 
 impl State {
     /// Where the shard has the message to `address` that it accepted at this offset, and its dead
@@ -103,15 +120,71 @@ impl State {
                 continue;
             };
             found.groups.retain(|it| (&it.group, it.state) != (&dead.group, MessageState::Settled));
-            found.groups.push(GroupProgress {
-                group: dead.group.clone(),
-                state: MessageState::DeadLetter,
-                attempts: dead.attempts,
-                retry_at: None,
-                dead_letter: Some((Offset(offset), dead.reason.clone())),
-            });
+            found.groups.push(progress_of(dead, offset));
         }
         found
+    }
+
+    /// One page of the messages that `query` selects at `time`. Cost: a bounded number of lookups.
+    pub fn list(&self, query: &MessageQuery, time: WallTime) -> MessagePage {
+        let MessageQuery { address, state, group: name, from_offset: Offset(from), .. } = query;
+        let is_dead = *state == MessageState::DeadLetter;
+        let address = if is_dead { address.dead_letter() } else { Some(address.clone()) };
+        let mut page = MessagePage::default();
+        let Some(queue) = address.and_then(|it| self.queues.get(&it)) else { return page };
+        let group = name.as_ref().and_then(|it| queue.groups.get(it));
+        let at = |offset| (offset, queue.messages.at(offset));
+        let candidates: Box<dyn Iterator<Item = _>> = match (state, group) {
+            (MessageState::Delayed, _) => Box::new(queue.delayed.iter_from(*from)),
+            (MessageState::DeadLetter, _) => Box::new(queue.messages.iter_from(*from)),
+            (MessageState::Ready, None) if name.is_none() => {
+                Box::new(queue.messages.iter_from(*from))
+            }
+            (MessageState::Ready, Some(it)) => {
+                Box::new(queue.messages.iter_from(it.floor.max(*from)))
+            }
+            (MessageState::Leased, Some(it)) => {
+                Box::new(it.leases.within(*from..u64::MAX).flat_map(|(run, _)| run).map(at))
+            }
+            (MessageState::Retrying, Some(it)) => {
+                Box::new(it.retries.range(from..).map(|(offset, _)| at(*offset)))
+            }
+            _ => return page,
+        };
+        for (scanned, (offset, message)) in candidates.enumerate() {
+            if scanned == SCANNED_MAX || page.messages.len() == LISTED_MAX {
+                page.next_offset = Some(Offset(offset));
+                break;
+            }
+            let (progress, since) = match (&message.dead, name) {
+                (Some(dead), _) if is_dead => (Some(progress_of(dead, offset)), dead.at),
+                (_, Some(name)) if !is_dead && message.due_at().is_none() => {
+                    (Some(queue.progress(name, offset, time)), message.published_at)
+                }
+                _ => (None, message.published_at),
+            };
+            let is_selected = |it: &GroupProgress| {
+                it.state == *state && name.as_ref().is_none_or(|name| it.group == *name)
+            };
+            if progress.as_ref().is_none_or(is_selected) {
+                let Message { accepted_as, length: bytes, .. } = *message;
+                // Peeks return a redriven message at its original, while that is stored.
+                let original = queue.offsets_of(accepted_as).next().filter(|_| message.is_redriven);
+                let (id, due_at) = (message.id(), message.due_at());
+                let (offset, content_at) = (Offset(offset), Offset(original.unwrap_or(offset)));
+                page.messages.push(ListedMessage {
+                    id,
+                    offset,
+                    content_at,
+                    accepted_as,
+                    bytes,
+                    since,
+                    due_at,
+                    progress,
+                });
+            }
+        }
+        page
     }
 
     /// Deletes a message and its dead letters. Counts the groups that have had it.

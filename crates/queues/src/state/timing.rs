@@ -6,8 +6,9 @@
 
 use std::{borrow::Cow, collections::BTreeSet};
 
-use swarmmq_admin::history::DeletionCause;
+use swarmmq_admin::{history::DeletionCause, message::MessageRef};
 use swarmmq_protocol::{
+    error::Code,
     id::{Address, GroupName, Offset},
     time::WallTime,
 };
@@ -31,17 +32,47 @@ impl State {
         let time = if self.bugs.has(Bug::MakeAllDue) { WallTime(u64::MAX) } else { self.time };
         let due = queue.delayed.by_due_time().take_while(|(at, _)| *at <= time).take(BATCH_MAX);
         let due: Vec<u64> = due.map(|(_, offset)| offset).collect();
-        for offset in &due {
-            let (mut message, next) =
-                (self.queues[address].delayed.at(*offset).into_owned(), self.next_offset);
-            message.timing.as_mut().expect("it is delayed").due_at = None;
-            message.published_at = self.time;
-            self.drop_message(address, *offset);
-            self.next_offset += 1;
-            self.add(address.clone(), next, message);
-        }
+        due.iter().for_each(|offset| self.end_delay(address, *offset));
         facts.push(Fact::Ready(address.clone()));
         Outcome::Count(due.len() as u64)
+    }
+
+    fn end_delay(&mut self, address: &Address, offset: u64) {
+        let (mut message, next) =
+            (self.queues[address].delayed.at(offset).into_owned(), self.next_offset);
+        message.timing.as_mut().expect("it is delayed").due_at = None;
+        message.published_at = self.time;
+        self.drop_message(address, offset);
+        self.next_offset += 1;
+        self.add(address.clone(), next, message);
+    }
+
+    /// Makes a delayed or pausing message ready, for all groups. Counts what has ended.
+    pub(crate) fn expedite(&mut self, named: &MessageRef, facts: &mut Vec<Fact>) -> Outcome {
+        let places = self.places(named);
+        if places.is_empty() {
+            return Outcome::Refused(Code::MessageGone);
+        }
+        let living = places.iter().filter(|(.., it)| it.dead.is_none());
+        let living = Vec::from_iter(living.map(|(_, at, it)| (*at, it.due_at().is_some())));
+        let mut count = 0;
+        for (offset, is_delayed) in living {
+            if is_delayed {
+                self.end_delay(&named.address, offset);
+                count += 1;
+                continue;
+            }
+            let queue = self.queues.get_mut(&named.address).expect("it has the message");
+            for group in queue.groups.values_mut() {
+                let messages = (&queue.messages, queue.order);
+                count += u64::from(group.end_pause_early(messages, offset, self.time));
+            }
+        }
+        if count == 0 {
+            return Outcome::Refused(Code::TooLate);
+        }
+        facts.push(Fact::Ready(named.address.clone()));
+        Outcome::Count(count)
     }
 
     /// Deletes those of these messages that have expired and that no consumer holds.

@@ -1,5 +1,5 @@
 //! The dashboard: its files (`crates/server/dashboard/`), and the data that they show. All of it
-//! runs on the admin thread and only reads.
+//! only reads. A node serves it from its admin thread, and `swarmmq ui` through a client.
 //!
 //! One task makes a snapshot each second while there are viewers. All viewers get the same bytes.
 
@@ -12,15 +12,15 @@ use axum::{
     Router,
     body::Body,
     extract::State,
-    http::{StatusCode, Uri, header},
-    response::{IntoResponse, Response},
+    http::{HeaderValue, StatusCode, Uri, header},
+    response::{Html, IntoResponse, Response},
     routing::get,
 };
 use bytes::Bytes;
 use swarmmq_admin::{
     history::{Page, Query},
     json::Json,
-    overview::{AddressDetails, Overview, SEARCH_BYTES_MAX},
+    overview::{Overview, SEARCH_BYTES_MAX},
     placement::PlacementReport,
     trial::SettingsReport,
 };
@@ -30,7 +30,7 @@ use tokio::{
 };
 
 use self::past::Past;
-use crate::{descriptors::Shares, http::Shared};
+use crate::descriptors::Shares;
 
 const SNAPSHOT_PAUSE: Duration = Duration::from_secs(1);
 /// Waits for the reports of other nodes, when the ones at hand are old.
@@ -38,9 +38,14 @@ const REPORT_WAITS_MS: [u64; 3] = [10, 40, 200];
 const SEARCH_PAUSE: Duration = Duration::from_millis(20);
 const RESPONSE_TIME_MAX: Duration = Duration::from_secs(2);
 
+/// Pages load only their server's files, and no text becomes markup.
+const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; \
+    connect-src 'self'; base-uri 'none'; form-action 'none'; frame-ancestors 'none'; \
+    require-trusted-types-for 'script'";
+
+const INDEX: &str = include_str!("../../dashboard/index.html");
 const SCRIPT: &str = "text/javascript; charset=utf-8";
-const FILES: [(&str, &str, &str); 7] = [
-    ("/", "text/html; charset=utf-8", include_str!("../../dashboard/index.html")),
+const FILES: [(&str, &str, &str); 6] = [
     ("/style.css", "text/css; charset=utf-8", include_str!("../../dashboard/style.css")),
     ("/icon.svg", "image/svg+xml", include_str!("../../dashboard/icon.svg")),
     ("/app.js", SCRIPT, include_str!("../../dashboard/app.js")),
@@ -49,25 +54,49 @@ const FILES: [(&str, &str, &str); 7] = [
     ("/pages.js", SCRIPT, include_str!("../../dashboard/pages.js")),
 ];
 
-/// What the dashboard wants from the event loop.
+/// What the dashboard wants from its [`Source`].
 #[derive(Debug)]
-pub(crate) enum Request {
+pub enum Request {
     /// The overview of addresses that match. `None`: there are too many searches.
     Overview(String, oneshot::Sender<Option<Overview>>),
-    /// The details of the address of a recent overview.
-    Details(String, oneshot::Sender<Option<AddressDetails>>),
+    /// Where the shards are.
     Placement(oneshot::Sender<PlacementReport>),
+    /// The settings of the cluster.
     Settings(oneshot::Sender<SettingsReport>),
+    /// A page of the history.
     Events(Box<Query>, oneshot::Sender<Page>),
+}
+
+/// Where the figures come from.
+pub trait Source: Send + Sync + 'static {
+    /// Passes a request on, without waiting. One that fails is dropped.
+    fn send(&self, request: Request);
+    /// Why there was no overview: a sentence without its full stop.
+    fn why_silent(&self) -> String;
+}
+
+/// Adds the headers that every response needs: against injected scripts, caches and referrers.
+pub async fn with_headers(mut response: Response) -> Response {
+    for (name, value) in [
+        (header::CONNECTION, "close"),
+        (header::CONTENT_SECURITY_POLICY, POLICY),
+        (header::X_CONTENT_TYPE_OPTIONS, "nosniff"),
+        (header::CACHE_CONTROL, "no-store"),
+        (header::REFERRER_POLICY, "same-origin"),
+    ] {
+        response.headers_mut().insert(name, HeaderValue::from_static(value));
+    }
+    response
 }
 
 /// The latest server-sent event of each name: `overview`, `series`, `events`, `placement` and
 /// `settings`.
 type Snapshot = [Bytes; 3 + Past::PARTS];
 
+/// The pages and their data. Clones share the snapshots.
 #[derive(Clone)]
-pub(crate) struct Dashboard {
-    shared: Shared,
+pub struct Dashboard {
+    source: Arc<dyn Source>,
     snapshots: watch::Sender<Snapshot>,
     viewer_came: Arc<Notify>,
     searching: Arc<tokio::sync::Mutex<()>>,
@@ -78,10 +107,17 @@ fn server_sent(name: &str, json: &str) -> Bytes {
     format!("retry: 1000\nevent: {name}\ndata: {json}\n\n").into()
 }
 
+impl std::fmt::Debug for Dashboard {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Dashboard").finish_non_exhaustive()
+    }
+}
+
 impl Dashboard {
-    pub(crate) fn new(shared: Shared) -> Self {
+    /// It shows nothing until [`Dashboard::run`] runs.
+    pub fn new(source: impl Source) -> Self {
         Self {
-            shared,
+            source: Arc::new(source),
             snapshots: watch::Sender::default(),
             viewer_came: Arc::default(),
             searching: Arc::default(),
@@ -89,8 +125,10 @@ impl Dashboard {
         }
     }
 
-    pub(crate) fn routes(&self) -> Router<Shared> {
+    /// Serves the pages, which load the module `script`. That is `app.js`, or imports it.
+    pub fn routes<S>(&self, script: &str) -> Router<S> {
         let data = Router::new()
+            .route("/", get(Html(Bytes::from(INDEX.replace("app.js", script)))))
             .route("/api/stream", get(stream))
             .route("/api/overview", get(search))
             .route("/api/trend", get(trend::serve));
@@ -100,10 +138,10 @@ impl Dashboard {
         FILES.into_iter().fold(data, add).with_state(self.clone())
     }
 
-    /// `None`: the event loop does not run, or does not respond.
+    /// `None`: the source has failed, or does not respond.
     async fn request<T>(&self, request: impl FnOnce(oneshot::Sender<T>) -> Request) -> Option<T> {
         let (reply, response) = oneshot::channel();
-        self.shared.send(request(reply))?;
+        self.source.send(request(reply));
         timeout(RESPONSE_TIME_MAX, response).await.ok()?.ok()
     }
 
@@ -120,7 +158,7 @@ impl Dashboard {
     }
 
     /// Makes snapshots while there are viewers. Never ends.
-    pub(crate) async fn run(self) {
+    pub async fn run(self) {
         let mut past = Past::default();
         loop {
             while self.snapshots.receiver_count() == 0 {
@@ -140,14 +178,7 @@ impl Dashboard {
             self.snapshots.send_if_modified(|all| std::mem::replace(&mut all[at], bytes) != all[at])
         };
         let Some(overview) = self.overview("").await else {
-            let why = Some(self.shared.status()).filter(|status| status != "ready");
-            publish(
-                0,
-                server_sent(
-                    "waiting",
-                    &why.unwrap_or_else(|| "its event loop does not respond".to_owned()).json(),
-                ),
-            );
+            publish(0, server_sent("waiting", &self.source.why_silent().json()));
             return;
         };
         publish(0, server_sent("overview", &overview.json()));
@@ -220,11 +251,7 @@ async fn search(State(dashboard): State<Dashboard>, uri: Uri) -> Response {
     drop((dashboard.searching.lock().await, sleep(SEARCH_PAUSE).await));
     match dashboard.overview(&search).await {
         Some(overview) => {
-            let details =
-                dashboard.request(|reply| Request::Details(search, reply)).await.flatten();
-            let mut json = overview.json();
-            json.insert_str(1, &format!("\"details\":{},", details.json()));
-            ([(header::CONTENT_TYPE, "application/json")], json).into_response()
+            ([(header::CONTENT_TYPE, "application/json")], overview.json()).into_response()
         }
         None => {
             (StatusCode::SERVICE_UNAVAILABLE, "the node is starting or has too many searches\n")

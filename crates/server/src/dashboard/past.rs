@@ -44,8 +44,10 @@ impl Past {
 
     /// Returns whether it was the last page.
     pub(super) fn take(&mut self, which: usize, page: Page) -> bool {
-        let (part, mut new) =
-            (&mut self.0[which], decode_events(page.events).expect("the journal has encoded them"));
+        // A page from another process can be malformed. The next snapshot requests it again.
+        let (part, Ok(mut new)) = (&mut self.0[which], decode_events(page.events)) else {
+            return true;
+        };
         if !new.is_empty() {
             new.append(&mut part.events);
             (part.events, part.is_published) = (in_causal_order(new), false);

@@ -56,10 +56,7 @@ impl Dashboard {
         loop {
             let query = Box::new(Query { filter: filter.clone(), cursor });
             let page = self.request(|reply| Request::Events(query, reply)).await?;
-            decode_events(page.events)
-                .expect("the journal has encoded them")
-                .iter()
-                .for_each(|it| trend.add(it));
+            decode_events(page.events).ok()?.iter().for_each(|it| trend.add(it));
             if page.is_last {
                 return Some(trend.json(now.saturating_sub(ARRIVAL_MS) / step_ms * step_ms));
             }

@@ -65,7 +65,6 @@ impl<'a> Records<'a> {
                 Request::Events(query, reply) => self.journal.query(now.monotonic, query, reply),
                 Request::Placement(reply) => drop(reply.send(node.placement(false))),
                 Request::Settings(reply) => drop(reply.send(node.settings_report())),
-                Request::Details(search, reply) => drop(reply.send(node.address_details(&search))),
                 Request::Overview(search, reply) => {
                     node.handle(now, Input::Woken);
                     let _viewer_left = reply.send(node.overview(&search)).is_err();

@@ -496,6 +496,7 @@ impl Observed {
             ("a consumer followed a moved address", self.has_delivery_after_move()),
             ("a recovery was refused", self.mistakes.iter().any(|(_, has_plan)| !has_plan)),
             ("a message was cancelled", done(|it| matches!(it.call, Call::Cancel(_)))),
+            ("a message was run at once", done(|it| matches!(it.call, Call::Run(_)))),
             ("a group was paused", done(|it| matches!(it.call, Call::Paused(_)))),
             ("a seek to a time", done(|it| matches!(it.call, Call::Seek(_, Start::Between(..))))),
             ("a purge counted messages", done(|it| matches!(it.call, Call::Purge(Some(1..))))),

@@ -96,7 +96,7 @@ pub enum Verb {
     Expire,
     /// The operator pauses, resumes and limits groups.
     Control,
-    /// The operator cancels single messages.
+    /// The operator cancels single messages, or runs them at once.
     Cancel,
     /// Addresses inherit their groups from a wildcard.
     Inherit,

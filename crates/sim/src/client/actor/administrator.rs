@@ -89,11 +89,12 @@ enum Task {
     /// Gives the wildcard of all addresses this group.
     Inherit(GroupName),
     Control(GroupName, ControlChange),
-    /// Reads the delayed messages of a shard, or the others, to cancel one.
+    /// Reads the delayed messages of a shard, or the others, to cancel or run one.
     Peek(ShardId, bool),
     /// The message with this id, and its number.
     Find(MessageId, u64),
     Cancel(MessageRef, u64),
+    Run(MessageRef, u64),
 }
 
 const RESUME: ControlChange =
@@ -488,10 +489,14 @@ impl Administrator {
                     accepted_as: it.accepted_as,
                 };
                 found.iter().for_each(|it| {
-                    self.tasks.push_front((address, Task::Cancel(named(it), number)))
+                    let waits =
+                        it.due_at.is_some() || it.groups.iter().any(|it| it.retry_at.is_some());
+                    let task = if waits && number % 2 == 0 { Task::Run } else { Task::Cancel };
+                    self.tasks.push_front((address, task(named(it), number)))
                 });
             }
             (Task::Cancel(_, number), _) => record(Call::Cancel(number), vec![], outcome),
+            (Task::Run(_, number), _) => record(Call::Run(number), vec![], outcome),
             (Task::Inherit(_) | Task::Peek(..) | Task::Find(..), _) => {}
             (Task::Purge, _) => record(Call::Purge(count), vec![], outcome),
             (Task::RemoveAddress, _) => record(Call::RemoveAddress, vec![], outcome),
@@ -622,6 +627,7 @@ fn request(planned: &PlannedAddress, task: Task) -> AdminRequest {
         }
         Task::Find(id, _) => AdminRequest::MessageFind(id),
         Task::Cancel(message, _) => AdminRequest::MessageCancel(message),
+        Task::Run(message, _) => AdminRequest::MessageRun(message),
         Task::CreateAddress => {
             let (order, settings) = (planned.order, planned.settings.clone());
             AdminRequest::AddressCreate { address, order, settings }
