@@ -69,6 +69,10 @@ enum Command {
     ///
     /// `swarmmq recv ADDRESS --exec COMMAND --reply` does the same, and has more options.
     Reply(recv::reply::ReplyArgs),
+    /// Send a message at every tick of a cron expression, in the foreground
+    ///
+    /// Any number of processes can run the same schedule: each tick is stored once.
+    Schedule(commands::schedule::ScheduleArgs),
     /// Serve clients of Amazon SQS, in the foreground
     Sqs(commands::sqs::SqsArgs),
     /// Manage addresses
@@ -77,7 +81,7 @@ enum Command {
     /// Manage consumer groups and show their lag
     #[command(subcommand)]
     Group(group::GroupCommand),
-    /// Show, cancel or redrive one message
+    /// Show, cancel, run or redrive one message
     #[command(subcommand)]
     Message(commands::message::MessageCommand),
     /// List, redrive and purge dead letters
@@ -234,6 +238,7 @@ fn run(cli: &Cli) -> Outcomes<u8> {
         Command::Recv(args) => wait(recv::run(args, target, json)),
         Command::Request(args) => wait(request::run(args, target, json)),
         Command::Reply(args) => wait(recv::reply::run(args, target, json)),
+        Command::Schedule(args) => wait(commands::schedule::run(args, target, json)),
         Command::Sqs(args) => wait(commands::sqs::run(args, target, json)),
         Command::Export => wait(apply::export(target, json)),
         Command::Apply(args) => apply::run(args, target, json, |words| parse_step(cli, words)),

@@ -211,12 +211,7 @@ impl SwarmMq {
         deadline: Duration,
         request: impl FnOnce(commands::Reply<T>) -> Request,
     ) -> Result<T, Error> {
-        let (reply, response) = oneshot::channel();
-        self.commands
-            .send(Command::Request(request(reply), after(deadline)))
-            .map_err(|_| Error::Closed)?;
-        // The driver enforces the deadline, because only it knows whether the request was sent.
-        response.await.unwrap_or(Err(Error::cut_off()))
+        commands::call(&self.commands, deadline, request).await
     }
 
     /// The keys that the cluster has for this principal now, for tools. Waits for the first ones.

@@ -76,6 +76,9 @@ pub(crate) enum Command {
     ReloadKeyring(ReloadReply),
     UseKeyring(ClientKeyring, ReloadReply),
     KeyringState(oneshot::Sender<KeyringState>),
+    /// Read the cluster's clock.
+    #[cfg(feature = "schedule")]
+    Time(oneshot::Sender<crate::WallTime>),
     Close {
         done: oneshot::Sender<()>,
     },
@@ -176,6 +179,19 @@ impl PullCall {
 
 /// Receives the result of a reload: whether the client now uses different keys.
 pub(crate) type ReloadReply = oneshot::Sender<Result<bool, Error>>;
+
+/// Passes a request to the driver, and waits for its result.
+pub(crate) async fn call<T>(
+    commands: &mpsc::UnboundedSender<Command>,
+    deadline: std::time::Duration,
+    request: impl FnOnce(Reply<T>) -> Request,
+) -> Result<T, Error> {
+    let (reply, response) = oneshot::channel();
+    let until = crate::clock::after(deadline);
+    commands.send(Command::Request(request(reply), until)).map_err(|_| Error::Closed)?;
+    // The driver enforces the deadline, because only it knows whether the request was sent.
+    response.await.unwrap_or(Err(Error::cut_off()))
+}
 
 /// Sends a result to the program, which may have stopped waiting.
 pub(crate) fn respond<T>(reply: oneshot::Sender<T>, result: T) {

@@ -28,7 +28,47 @@ pub enum Cancellation {
     NotStored,
 }
 
+/// What [`SwarmMq::run_message`] has achieved.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum RunOutcome {
+    /// Its delay has ended, or its pause in each group that had one.
+    Ready,
+    /// It has neither a delay nor a pause. Nothing changed.
+    NotWaiting,
+    /// The cluster does not store it: it was settled, deleted, or never stored.
+    NotStored,
+}
+
 impl SwarmMq {
+    /// Makes a message ready now that is delayed, or pauses before its next attempt. Its failures
+    /// and its time to live stay. It needs the rule `admin` for the address.
+    ///
+    /// ```
+    /// # use std::time::Duration;
+    /// # use swarmmq_client::{RunOutcome, Message};
+    /// # swarmmq_testing::doctest(async |client| {
+    /// # let producer = client.producer(Default::default());
+    /// let reminder = Message::new("mail", "pay").delay(Duration::from_secs(86_400));
+    /// let id = producer.send(reminder).await?.id;
+    /// assert_eq!(client.run_message(id).await?, RunOutcome::Ready);
+    /// assert_eq!(client.run_message(id).await?, RunOutcome::NotWaiting);
+    /// # Ok(()) });
+    /// ```
+    pub async fn run_message(&self, id: MessageId) -> Result<RunOutcome, Error> {
+        let Some(StoredMessage { address, shard, accepted_as, .. }) = self.find_message(id).await?
+        else {
+            return Ok(RunOutcome::NotStored);
+        };
+        let message = MessageRef { id, address, shard, accepted_as };
+        match self.admin(AdminRequest::MessageRun(message)).await {
+            Ok(_) => Ok(RunOutcome::Ready),
+            Err(Error::Failed { code: Code::TooLate, .. }) => Ok(RunOutcome::NotWaiting),
+            Err(Error::Failed { code: Code::MessageGone, .. }) => Ok(RunOutcome::NotStored),
+            Err(error) => Err(error),
+        }
+    }
+
     /// Pauses a group, for this time or until [`SwarmMq::resume_group`]. When this returns, no
     /// further delivery begins. Consumers keep what they hold, and no attempt is used up.
     ///

@@ -119,7 +119,7 @@ impl SwarmMq {
         to_group: Option<&str>,
     ) -> Result<Moving, Error> {
         let action = Action::Redrive(to_group.map(parse_group).transpose()?);
-        Moving::select(self.dead_letters(address, filter).await?, action).await
+        Moving::select(self.dead_letters(address, filter).await?, action, |_| true).await
     }
 
     /// Selects dead letters of `address` to remove for good. [`Moving::step`] removes them.
@@ -128,7 +128,7 @@ impl SwarmMq {
         address: &str,
         filter: DeadLetterFilter,
     ) -> Result<Moving, Error> {
-        Moving::select(self.dead_letters(address, filter).await?, Action::Purge).await
+        Moving::select(self.dead_letters(address, filter).await?, Action::Purge, |_| true).await
     }
 }
 
@@ -147,6 +147,14 @@ pub struct DeadLetters {
 }
 
 impl DeadLetters {
+    /// Like [`SwarmMq::redrive`], for those of the rest of this list that `is_wanted` accepts.
+    pub async fn redrive_if(
+        self,
+        is_wanted: impl Fn(&DeadLetter) -> bool,
+    ) -> Result<Moving, Error> {
+        Moving::select(self, Action::Redrive(None), is_wanted).await
+    }
+
     /// Returns the next dead letters, at least one and at most 1,024, oldest first in each shard.
     /// `None` at the end.
     ///
@@ -211,12 +219,16 @@ pub struct Moving {
 }
 
 impl Moving {
-    async fn select(mut letters: DeadLetters, action: Action) -> Result<Self, Error> {
+    async fn select(
+        mut letters: DeadLetters,
+        action: Action,
+        is_wanted: impl Fn(&DeadLetter) -> bool,
+    ) -> Result<Self, Error> {
         let (client, address) = (letters.client.clone(), letters.address.clone());
         let shards = letters.shards.clone();
         let (mut selected, mut held, mut orphaned) = (Vec::new(), 0, 0);
         while let Some(page) = letters.next_page().await? {
-            for DeadLetter { shard, info } in page {
+            for DeadLetter { shard, info } in page.into_iter().filter(&is_wanted) {
                 if info.is_held {
                     held += 1;
                 } else if info.is_orphaned && matches!(action, Action::Redrive(None)) {
@@ -418,7 +430,7 @@ mod tests {
         let held = DeadLetterInfo { is_held: true, ..letter(13, 4) };
         let orphaned = DeadLetterInfo { is_orphaned: true, ..letter(14, 5) };
         let found = page(vec![letter(10, 3), letter(11, 1), letter(12, 2), held, orphaned]);
-        let selecting = Moving::select(letters, Action::Redrive(None));
+        let selecting = letters.redrive_if(|_| true);
         let (moving, _) = tokio::join!(selecting, respond(&mut inbox, found));
         let mut moving = moving.unwrap();
         assert_eq!((moving.selected(), moving.held(), moving.orphaned()), (3, 1, 1));

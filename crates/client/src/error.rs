@@ -74,6 +74,9 @@ pub enum Error {
         /// What is wrong with it.
         error: NameError,
     },
+    /// The expression, the zone or the message of a schedule is invalid. Nothing was sent. Cause:
+    /// the caller.
+    Schedule(String),
     /// The message cannot be encrypted. Nothing was sent. Cause: the caller.
     Seal(SealError),
     /// The keyring file or the new keyring is unusable. A running client keeps the previous keys.
@@ -140,6 +143,7 @@ impl Error {
             Self::Trust(_) => "no_trust",
             Self::Failed { code, .. } | Self::Unknown { code, .. } => code.text(),
             Self::Name { .. } => "invalid_name",
+            Self::Schedule(_) => "invalid_schedule",
             Self::Seal(_) => "too_large",
             Self::Keyring { .. } => "keyring",
             Self::Open { .. } => "cannot_open",
@@ -161,7 +165,7 @@ impl Error {
 impl fmt::Display for Error {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Configuration(why) => f.write_str(why),
+            Self::Configuration(why) | Self::Schedule(why) => f.write_str(why),
             Self::Unreachable { servers, last } => {
                 write!(f, "no server of {servers} can be reached: {last}")
             }
@@ -205,6 +209,7 @@ impl std::error::Error for Error {
             Self::Open { error, .. } => Some(error),
             Self::Untrusted { error, .. } => Some(error),
             Self::Configuration(_)
+            | Self::Schedule(_)
             | Self::Unreachable { .. }
             | Self::Keyring { .. }
             | Self::Trust(_)

@@ -39,6 +39,7 @@
 //! | test | `TestCluster` of the crate `swarmmq-testing`, on which these examples run |
 //!
 //! **Features.** `json`: bodies as JSON. `opentelemetry`: carries trace contexts in messages.
+//! `schedule`: messages that recur.
 //!
 //! **Requirements.** A tokio runtime with I/O and time enabled. One [`SwarmMq`] is one task with
 //! one gateway connection, to any node. Under load it also opens direct connections to shard
@@ -62,6 +63,7 @@
 // 4. `commands`, which the handles send to the driver, and `connection`
 // 5. plain values: `message`, `error`, the options
 mod administration;
+mod browse;
 mod client;
 mod clock;
 mod commands;
@@ -90,12 +92,16 @@ mod random;
 mod received;
 mod replies;
 mod requesters;
+#[cfg(feature = "schedule")]
+mod schedule;
 #[doc(hidden)]
 pub mod socket;
 mod spans;
 mod subscribe_options;
 mod subscribing;
 mod tasks;
+#[cfg(feature = "schedule")]
+mod timetable;
 mod worker;
 
 pub use bytes::Bytes;
@@ -104,7 +110,7 @@ pub use swarmmq_admin::{
     address::Metadata,
     dead_letter::{DeadLetterFilter, DeadLetterInfo},
     group::{self, Lifetime},
-    message::{GroupProgress, MessageState, StoredMessage},
+    message::{GroupProgress, ListedMessage, MessageState, StoredMessage},
     request::AdminRequest,
     response::AdminResponse,
     status::ClusterState,
@@ -126,11 +132,14 @@ pub use swarmmq_seal::{
 };
 pub use swarmmq_tls::TlsError;
 
+#[cfg(feature = "schedule")]
+pub use self::schedule::{Schedule, Tick};
 pub use self::{
     administration::{AddressInfo, AddressOptions, ClusterStatus, Deletion, GroupInfo, Problem},
+    browse::{Browsed, Cursor},
     client::SwarmMq,
     consumer::Consumer,
-    control::Cancellation,
+    control::{Cancellation, RunOutcome},
     dead_letters::{DeadLetter, DeadLetters, Moving},
     error::{Error, SendError, SettleError},
     events::{ConnectionEvents, ConnectionState},

@@ -183,6 +183,12 @@ impl Producer {
         Ok(Pending { outcome, span })
     }
 
+    /// The task that serves this producer.
+    #[cfg(feature = "schedule")]
+    pub(crate) fn commands(&self) -> &mpsc::UnboundedSender<Command> {
+        &self.session.commands
+    }
+
     /// Takes a permit, which the driver gives back with the outcome.
     async fn wait_for_permit(
         &self,
@@ -233,7 +239,7 @@ impl Producer {
     }
 }
 
-fn sendable(text: &str) -> Result<Address, Error> {
+pub(crate) fn sendable(text: &str) -> Result<Address, Error> {
     let error = || Error::Name { given: text.to_owned(), error: crate::NameError::Character('>') };
     Some(parse_address(text)?).filter(|address| !address.is_wildcard()).ok_or_else(error)
 }

@@ -39,7 +39,9 @@ pub(crate) fn exception(error: &Error) -> PyErr {
         | Error::Trust(_)
         | Error::Untrusted { .. } => ConfigurationError::new_err(arguments),
         Error::Unreachable { .. } => UnreachableError::new_err(arguments),
-        Error::Name { .. } | Error::Seal(_) => InvalidError::new_err(arguments),
+        Error::Name { .. } | Error::Schedule(_) | Error::Seal(_) => {
+            InvalidError::new_err(arguments)
+        }
         Error::Open { .. } => UndecryptableError::new_err(arguments),
         Error::LeaseLost => LeaseLostError::new_err(arguments),
         Error::Closed => ClosedError::new_err(arguments),

@@ -28,7 +28,7 @@ mod native {
         client::{Client, clients_ended, connect},
         consumer::{Consumer, Lease},
         message::Message,
-        producer::{Producer, Receipt},
+        producer::{Producer, Receipt, Schedule},
         warnings::take_warnings,
     };
 

@@ -4,11 +4,12 @@ use std::sync::Arc;
 
 use pyo3::{prelude::*, types::PyDict};
 use swarmmq_client::{self as client, Code, Due, Error, Priority, ProducerOptions};
+use tokio::sync::Mutex;
 
 use crate::{
     arguments::{Value, bytes, duration, each_option, order, time},
     call::Call,
-    error::invalid,
+    error::{exception, invalid},
     message::Message,
     runtime::{Owned, Runtime},
 };
@@ -76,6 +77,20 @@ impl Producer {
         })
     }
 
+    fn every(
+        &self,
+        expression: &str,
+        zone: &str,
+        address: String,
+        body: &Value<'_>,
+        options: &Bound<'_, PyDict>,
+    ) -> PyResult<Schedule> {
+        let message = with_options(client::Message::new(address, bytes(body)?), options, None)?;
+        let schedule = self.0.get()?.every(expression, zone, message);
+        let schedule = Arc::new(Mutex::new(schedule.map_err(|error| exception(&error))?));
+        Ok(Schedule(Owned::new(self.0.runtime, schedule)))
+    }
+
     fn flush(&self) -> PyResult<Call> {
         let producer = self.0.get()?.clone();
         Ok(Call::unit(self.0.runtime, async move {
@@ -90,6 +105,21 @@ impl Producer {
             producer.close().await;
             Ok(())
         }))
+    }
+}
+
+#[pyclass(frozen, module = "swarmmq._native")]
+pub(crate) struct Schedule(Owned<Arc<Mutex<client::Schedule>>>);
+
+#[pymethods]
+impl Schedule {
+    /// Its result is a warning, if there is one.
+    fn next(&self) -> PyResult<Call> {
+        let schedule = Arc::clone(self.0.get()?);
+        Ok(Call::new(
+            self.0.runtime,
+            async move { Ok(schedule.lock().await.next().await?.warning()) },
+        ))
     }
 }
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from asyncio import Event
 from collections.abc import Awaitable, Callable, Iterable
 from contextlib import AbstractContextManager, nullcontext
-from typing import TYPE_CHECKING, Generic, Self, TypeVar, Unpack
+from typing import TYPE_CHECKING, Generic, NoReturn, Self, TypeVar, Unpack
 
 from . import _native, _worker
 from ._native import Message, Receipt
@@ -296,6 +296,19 @@ class Producer:
         """
         with self._client._send_span("_reply") as context:
             return await wait(self._native.reply(request, body, options, context)) is not None
+
+    async def every(
+        self, expression: str, zone: str, address: str, body: Data, **options: Unpack[SendOptions]
+    ) -> NoReturn:
+        """Sends a message at every tick of a cron expression, until this call is interrupted.
+
+        Any number of processes can run the same schedule: each tick is stored once. `dedup_key` is
+        its name. It outlasts outages, and logs late ticks. Other errors end it.
+        """
+        schedule = self._native.every(expression, zone, address, body, options)
+        while True:
+            if warning := await wait(schedule.next()):
+                log.warning("schedule of %s: %s", address, warning)
 
     async def flush(self) -> None:
         """Waits until all messages have an outcome, good or bad. Their `Pending` says which."""

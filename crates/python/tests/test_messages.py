@@ -261,3 +261,20 @@ def test_a_timeout_does_not_take_a_dead_node_for_an_empty_queue(
         consumer.receive(timeout=0.05)
     assert raised.value.code == "deadline"
     swarmmq_cluster.start(1)
+
+
+def test_two_schedules_store_each_tick_once_and_end_with_their_client(client: Client) -> None:
+    with pytest.raises(swarmmq.InvalidError) as raised:
+        client.producer().every("0 0 30 2 *", "UTC", "a", "x")
+    assert raised.value.code == "invalid_schedule"
+    consumer = client.subscribe("a")
+    with ThreadPoolExecutor() as threads:
+        schedule = ("* * * * * *", "Europe/Berlin", "a", "x")
+        runs = [threads.submit(client.producer().every, *schedule) for _ in range(2)]
+        try:
+            ticks = [take(consumer).headers["swarmmq-tick"].decode() for _ in range(3)]
+        finally:
+            client.close()
+        assert all(isinstance(run.exception(), swarmmq.Error) for run in runs)
+    first, second, third = map(datetime.fromisoformat, ticks)
+    assert second - first == third - second == timedelta(seconds=1)

@@ -1,4 +1,4 @@
-//! `message`: shows, cancels and redrives one message, named by its id.
+//! `message`: shows, cancels, runs and redrives one message, named by its id.
 
 use clap::Subcommand;
 use serde_json::json;
@@ -7,8 +7,8 @@ use swarmmq_admin::{
     json::{Json, json_object},
 };
 use swarmmq_client::{
-    AdminRequest, AdminResponse, Cancellation, Code, MessageId, MessageState, StoredMessage,
-    SwarmMq,
+    AdminRequest, AdminResponse, Cancellation, Code, MessageId, MessageState, RunOutcome,
+    StoredMessage, SwarmMq,
 };
 
 use crate::support::{
@@ -37,6 +37,12 @@ pub(crate) enum MessageCommand {
         #[command(flatten)]
         consent: Consent,
     },
+    /// Make a message ready now that is delayed, or pauses before its next attempt
+    Run {
+        /// Id of the message
+        #[arg(value_parser = id)]
+        id: MessageId,
+    },
     /// Return the dead letters of a message to the groups that gave it up
     Redrive {
         /// Id of the message
@@ -60,6 +66,7 @@ pub(crate) async fn run(command: &MessageCommand, target: &Target, as_json: bool
     let client = target.connect(CONNECT_TIME_MAX).await?;
     let (MessageCommand::Show { id }
     | MessageCommand::Cancel { id, .. }
+    | MessageCommand::Run { id }
     | MessageCommand::Redrive { id, .. }) = command;
     let message = client.find_message(*id).await?.ok_or_else(|| not_stored(*id))?;
     match command {
@@ -71,6 +78,7 @@ pub(crate) async fn run(command: &MessageCommand, target: &Target, as_json: bool
             consent.confirm(format!("delete 1 message of {}", message.address)).await?;
             cancel(&client, *id, as_json).await?;
         }
+        MessageCommand::Run { .. } => run_now(&client, *id, as_json).await?,
         MessageCommand::Redrive { group, to_group, .. } => {
             let (only, mut message) = (group.as_deref().map(groups::name).transpose()?, message);
             message.groups.retain(|it| only.as_ref().is_none_or(|only| it.group == *only));
@@ -139,6 +147,20 @@ async fn cancel(client: &SwarmMq, id: MessageId, as_json: bool) -> Outcomes<()> 
                 what,
                 format!("`swarmmq message show {id}` shows its state in each group"),
             ));
+        }
+        _ => return Err(not_stored(id)),
+    }
+    Ok(())
+}
+
+async fn run_now(client: &SwarmMq, id: MessageId, as_json: bool) -> Outcomes<()> {
+    match client.run_message(id).await? {
+        RunOutcome::Ready if as_json => print(&json!({"id": id.to_string(), "ready": true})),
+        RunOutcome::Ready => print_line("it is ready now"),
+        RunOutcome::NotWaiting => {
+            let what = "the message is neither delayed nor pausing; nothing was changed";
+            let next = format!("`swarmmq message show {id}` shows its state in each group");
+            return Err(Failure::new(1, Code::TooLate.text(), what, next));
         }
         _ => return Err(not_stored(id)),
     }

@@ -29,6 +29,7 @@ pub(crate) mod recv;
 pub(crate) mod request;
 pub(crate) mod restore;
 pub(crate) mod route;
+pub(crate) mod schedule;
 pub(crate) mod send;
 pub(crate) mod settings;
 pub(crate) mod sqs;

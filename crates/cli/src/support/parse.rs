@@ -117,6 +117,11 @@ pub(crate) fn is_text(bytes: &[u8]) -> bool {
     !bytes.iter().any(is_foreign)
 }
 
+/// A priority.
+pub(crate) fn priority(text: &str) -> Result<swarmmq_client::Priority, &'static str> {
+    swarmmq_client::Priority::parse(text).ok_or("a priority is high, normal or low")
+}
+
 /// Parses `total`, `key` or `none`.
 pub(crate) fn order(text: &str) -> Result<Order, String> {
     Order::parse(text)

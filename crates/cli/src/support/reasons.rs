@@ -29,7 +29,7 @@ fn exit_code(error: &Error) -> u8 {
     match error {
         Error::Unreachable { .. } => 3,
         Error::Unknown { .. } => 5,
-        Error::Configuration(_) | Error::Name { .. } | Error::Trust(_) => 2,
+        Error::Configuration(_) | Error::Name { .. } | Error::Schedule(_) | Error::Trust(_) => 2,
         Error::Untrusted { .. } => 4,
         Error::Seal(_) => 6,
         Error::Open { .. } => 4,
@@ -135,6 +135,7 @@ fn hint(error: &Error) -> String {
         Error::LeaseLost => {
             "a seek or a purge ends leases too (`swarmmq events`); if this client was paused or cut off for longer than the lease, raise it: `swarmmq address set ADDRESS --lease TIME`; for very long work, raise the setting consumer.lease_max"
         }
+        Error::Schedule(_) => "give e.g. --cron '0 9 * * 1-5' --time-zone Europe/Berlin --name daily",
         Error::Closed => "run the command again",
         _ => "",
     }

@@ -32,18 +32,25 @@ int clock_gettime(clockid_t clock, struct timespec *time) {
 }
 ";
 
-/// Starts three nodes. Returns them, and what sets their wall clocks ahead by some seconds.
-fn with_shifted_clocks() -> (Dev, impl Fn(i64)) {
-    let mut dev = Dev::nothing();
+/// Builds `clock.so` in the directory of `dev`. Returns what sets the wall clocks of the processes
+/// that load it ahead by some seconds.
+pub fn shifted_clock(dev: &Dev) -> impl Fn(i64) + use<> {
     let [offset, source, library] = ["offset", "clock.c", "clock.so"].map(|name| dev.path(name));
     let file = fs::File::create(&offset).unwrap();
     fs::write(&source, SHIFTED_CLOCK).unwrap();
     let mut compiler = Command::new("cc");
     compiler.args(["-shared", "-fPIC", &format!("-DOFFSET={offset:?}"), "-o"]);
     ok(&compiler.args([&library, &source]).output().unwrap());
+    move |seconds| file.write_all_at(&seconds.to_ne_bytes(), 0).unwrap()
+}
+
+/// Starts three nodes. Returns them, and what sets their wall clocks ahead by some seconds.
+fn with_shifted_clocks() -> (Dev, impl Fn(i64)) {
+    let mut dev = Dev::nothing();
+    let set_ahead = shifted_clock(&dev);
     dev.reserve(3);
     start(&dev);
-    (dev, move |seconds| file.write_all_at(&seconds.to_ne_bytes(), 0).unwrap())
+    (dev, set_ahead)
 }
 
 fn start(dev: &Dev) {

@@ -51,6 +51,7 @@ mod rejoining;
 mod relay;
 mod reloading;
 mod routes;
+mod schedules;
 mod scheduling;
 mod settings;
 mod shards;

@@ -283,3 +283,25 @@ fn delayed_messages_fill_an_address_and_kept_ones_do_not() {
         status.contains("backlog of later is full") && !status.contains("backlog of kept")
     });
 }
+
+#[test]
+fn running_a_message_ends_its_delay_and_then_its_pause_for_good() {
+    let dev = Dev::up();
+    run(&dev, "address create a --backoff 1h --backoff-max 1h");
+    run(&dev, "group create a default");
+    let id = send(&dev, "a late --delay 1d");
+    send(&dev, "a first");
+    let again = || dev.run(&["message", "run", &id, "--json"]);
+    ok(&again());
+    fails_as_json(&again(), 1, "too_late", &[]);
+    assert_eq!(receive(&dev, "a", 1), ["first"]);
+    let mut command = dev.command(&["recv", "a", "--exec", "exit 1"]);
+    let worker = Running(command.spawn().unwrap());
+    until("it pauses", PATIENCE, || state(&dev, &id) == "retrying");
+    drop(worker);
+    ok(&again());
+    dev.crash_and_start();
+    let received = run(&dev, "recv a -n 1");
+    assert_eq!((&received["id"], &received["attempt"]), (&id.as_str().into(), &2.into()));
+    fails_as_json(&again(), 1, "message_gone", &[]);
+}

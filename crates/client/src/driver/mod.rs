@@ -525,6 +525,8 @@ impl Driver {
             Command::ReloadKeyring(reply) => self.keyring.reload(reply),
             Command::UseKeyring(keyring, reply) => self.use_keyring(keyring, reply),
             Command::KeyringState(reply) => respond(reply, self.keyring_state()),
+            #[cfg(feature = "schedule")]
+            Command::Time(reply) => respond(reply, self.producers.clock.wall()),
             Command::Close { done } => self.begin_close(Some(done)),
         }
     }
@@ -696,6 +698,8 @@ impl Driver {
                 | Command::KeyringState(_)
                 | Command::CloseConsumer { .. }
                 | Command::Close { .. } => {}
+                #[cfg(feature = "schedule")]
+                Command::Time(_) => {}
             }
         }
         self.producers.end();

@@ -129,7 +129,7 @@ impl State {
 pub(super) type Window = (u32, u64);
 
 pub(super) struct Producers {
-    clock: Clock,
+    pub(super) clock: Clock,
     keys: Keys,
     key_limits: KeyLimits,
     /// How long a closing producer may take to end its session.

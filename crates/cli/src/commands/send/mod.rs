@@ -68,7 +68,7 @@ pub(crate) struct SendArgs {
     #[arg(long, value_name = "DURATION", value_parser = parse::retention)]
     ttl: Option<Duration>,
     /// high, normal or low; for addresses with order `key` or `none`
-    #[arg(long, default_value = "normal", value_parser = priority)]
+    #[arg(long, default_value = "normal", value_parser = parse::priority)]
     priority: Priority,
     /// Let the nodes record each step of the message, for `swarmmq trace`
     #[arg(long)]
@@ -89,10 +89,6 @@ pub(crate) struct SendArgs {
     /// Time for each message to be stored; after it, the outcome of the message is unknown
     #[arg(long, value_name = "S", default_value = "30", value_parser = parse::duration)]
     deadline: Duration,
-}
-
-fn priority(text: &str) -> Result<Priority, &'static str> {
-    Priority::parse(text).ok_or("a priority is high, normal or low")
 }
 
 impl SendArgs {

@@ -1,0 +1,146 @@
+//! Schedules in several processes: no tick twice or early, and none missed.
+
+use std::{
+    io::{BufRead, BufReader, Lines},
+    process::{ChildStdout, Stdio},
+    time::{Duration, Instant, SystemTime},
+};
+
+use rustix::process::Signal;
+use serde_json::Value;
+use swarmmq_protocol::{split_mix::mix, time::parse_rfc3339};
+
+use crate::{
+    clocks::shifted_clock,
+    cluster::{Dev, Running, fails_as_json, figures, lines, ok, signal},
+    scheduling::run,
+};
+
+const DAY_S: i64 = 86_400;
+
+/// A running `schedule`, and what it prints.
+struct Process(Running, Lines<BufReader<ChildStdout>>);
+
+impl Process {
+    fn start(dev: &Dev, words: &[&str], has_wrong_clock: bool) -> Self {
+        let mut command = dev.command(&[&["schedule", "ticks", "--json"], words].concat());
+        command.envs(has_wrong_clock.then(|| ("LD_PRELOAD", dev.path("clock.so"))));
+        let mut child = command.stdout(Stdio::piped()).spawn().unwrap();
+        let printed = BufReader::new(child.stdout.take().unwrap()).lines();
+        Self(Running(child), printed)
+    }
+
+    /// The second of the next tick that it reports.
+    fn tick(&mut self) -> u64 {
+        let line: Value = serde_json::from_str(&self.1.next().unwrap().unwrap()).unwrap();
+        second_of(&line["tick"])
+    }
+
+    fn pass(&mut self, second: u64) {
+        while self.tick() < second {}
+    }
+}
+
+fn second_of(time: &Value) -> u64 {
+    parse_rfc3339(time.as_str().unwrap()).unwrap().0 / 1_000
+}
+
+fn now_s() -> u64 {
+    SystemTime::UNIX_EPOCH.elapsed().unwrap().as_secs()
+}
+
+/// The ticks that the address has, in its order.
+fn stored(dev: &Dev) -> Vec<u64> {
+    let output = dev.run(&["recv", "ticks", "--peek", "--json"]);
+    ok(&output);
+    lines(&output).iter().map(|it| second_of(&it["headers"]["swarmmq-tick"])).collect()
+}
+
+/// Kills processes and nodes at random. The clock of one process jumps by days.
+fn three_processes_with_kills(time: Duration) {
+    let (dev, began) = (Dev::up_with(3, &[]), Instant::now());
+    let set_ahead = shifted_clock(&dev);
+    let start = |at: usize| Process::start(&dev, &["x", "--cron", "* * * * * *"], at == 0);
+    let mut processes = [0, 1, 2].map(start);
+    let (first, mut last, mut rounds) = (processes[1].tick(), 0, 0);
+    while began.elapsed() < time || rounds < 3 {
+        let draw = mix(rounds);
+        // Further back, it would refuse the certificates.
+        set_ahead([2 * DAY_S, -600, 0, 30][rounds as usize % 4]);
+        let has_killed_node = rounds % 2 == 0;
+        if has_killed_node {
+            signal(dev.pid_of(1 + (draw >> 8) as u16 % 3), Signal::KILL);
+        }
+        let victim = (draw >> 32) as usize % 3;
+        signal(processes[victim].0.pid(), Signal::KILL);
+        processes[victim] = start(victim);
+        last = processes[victim].tick();
+        processes.iter_mut().for_each(|process| process.pass(last + 1));
+        let (newest, now) = (stored(&dev).into_iter().max(), now_s());
+        assert!(newest <= Some(now), "the tick {newest:?} is ready at {now}");
+        if has_killed_node {
+            ok(&dev.run(&["dev", "up"]));
+        }
+        rounds += 1;
+    }
+    let mut ticks = stored(&dev);
+    ticks.retain(|tick| (first..=last).contains(tick));
+    ticks.sort_unstable();
+    assert_eq!(ticks, Vec::from_iter(first..=last));
+    figures(format_args!("{} ticks through {rounds} killed processes", ticks.len()));
+}
+
+#[test]
+fn each_tick_is_stored_once_through_kills_and_a_wrong_clock() {
+    three_processes_with_kills(Duration::ZERO);
+}
+
+#[test]
+fn a_stalled_process_sends_its_ticks_late_unless_the_address_could_have_forgotten_them() {
+    let dev = Dev::up();
+    run(&dev, "address create ticks --dedup-window 4s");
+    // The name makes them one schedule, as during a change of its body and its expression.
+    let start = |body, cron| Process::start(&dev, &[body, "--name", "n", "--cron", cron], false);
+    let (mut old, mut new) = (start("old", "* * * * * *"), start("new", "*/1 * * * * *"));
+    let stalled_at = old.tick();
+    signal(old.0.pid(), Signal::STOP);
+    new.pass(stalled_at + 7);
+    signal(old.0.pid(), Signal::CONT);
+    old.pass(stalled_at + 8);
+    drop(new);
+    run(&dev, "address set ticks --dedup-window 1h");
+    signal(old.0.pid(), Signal::STOP);
+    let stalled_at = Process::start(&dev, &["other", "--cron", "*/3 * * * * *"], false).tick();
+    let others = stored(&dev).len();
+    signal(old.0.pid(), Signal::CONT);
+    old.pass(stalled_at);
+    drop(old);
+    let mut ticks = stored(&dev);
+    assert!(ticks.len() > others, "{ticks:?}");
+    ticks.sort_unstable();
+    let twice = Vec::from_iter(ticks.windows(2).filter(|it| it[0] == it[1]).map(|it| it[0]));
+    assert!(twice.contains(&stalled_at) && twice.iter().all(|it| *it >= stalled_at), "{ticks:?}");
+}
+
+#[test]
+fn a_bad_schedule_says_so_and_changes_nothing() {
+    let dev = Dev::up();
+    for (cron, zone, words) in [
+        ("0 0 30 2 *", "UTC", "never fires"),
+        ("hourly", "UTC", "no cron expression"),
+        ("@daily", "Berlin", "no time zone"),
+    ] {
+        let output =
+            dev.run(&["schedule", "a", "x", "--cron", cron, "--time-zone", zone, "--json"]);
+        fails_as_json(&output, 2, "invalid_schedule", &[words]);
+    }
+    fails_as_json(&dev.run(&["address", "info", "a", "--json"]), 1, "no_such_address", &[]);
+}
+
+mod by_hand {
+    #[test]
+    #[ignore = "long"]
+    fn for_ten_minutes() {
+        super::three_processes_with_kills(std::time::Duration::from_secs(600));
+    }
+}

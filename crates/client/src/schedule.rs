@@ -1,0 +1,266 @@
+//! Messages that recur. Every process sends every tick, under a deduplication key that names the
+//! schedule and the tick, so the address stores it once. Nodes know nothing of schedules.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use ring::digest::{Context, SHA256};
+use swarmmq_admin::{request::AdminRequest, response::AdminResponse};
+use swarmmq_protocol::{
+    error::Code,
+    id::Address,
+    limits::DEDUP_WINDOW,
+    time::{WallTime, rfc3339},
+};
+use tokio::{
+    sync::oneshot,
+    time::{Instant, sleep, sleep_until},
+};
+
+use crate::{
+    Error, Message, Producer, Receipt,
+    commands::{self, Command, Request},
+    producer::sendable,
+    timetable::Timetable,
+};
+
+/// The header with the time of a tick.
+const TICK_HEADER: &str = "swarmmq-tick";
+/// The rest of a deduplication key is for the time.
+const NAME_BYTES_MAX: usize = 200;
+/// Pause after a tick could not be sent.
+const RETRY_PAUSE: Duration = Duration::from_millis(500);
+/// Longest wait without reading the cluster's clock. A machine that has slept gets it anew.
+const SLEEP_MAX: Duration = Duration::from_secs(10);
+/// Time for reading the deduplication window.
+const LOOKUP_TIME_MAX: Duration = Duration::from_secs(5);
+
+/// What [`Schedule::next`] has done.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Tick {
+    /// The tick of this time is stored; with [`Receipt::duplicate`], it was before.
+    Stored(WallTime, Receipt),
+    /// The tick of this time could not be sent yet. The next call tries again.
+    Postponed(WallTime, Error),
+    /// The ticks from the first time to the second are given up. They are older than half the
+    /// deduplication window of the address, so sending them could repeat those of other processes.
+    Missed(WallTime, WallTime),
+}
+
+impl Tick {
+    /// What a log should say about it. `None`: all is well.
+    pub fn warning(&self) -> Option<String> {
+        match self {
+            Self::Stored(..) => None,
+            Self::Postponed(at, error) => {
+                Some(format!("the tick of {} is late: {error}", rfc3339(*at)))
+            }
+            Self::Missed(first, last) => Some(format!(
+                "this process gives up the ticks from {} to {}: they are older than half the deduplication window of the address",
+                rfc3339(*first),
+                rfc3339(*last)
+            )),
+        }
+    }
+}
+
+/// A message that recurs, from [`Producer::every`]. It sends only while [`Schedule::run`] or
+/// [`Schedule::next`] is awaited, and leaves nothing behind when it is dropped.
+#[derive(Debug)]
+pub struct Schedule {
+    producer: Producer,
+    timetable: Timetable,
+    address: Address,
+    /// Its deduplication key is the name of the schedule.
+    message: Message,
+    began: Instant,
+    /// All ticks up to this time are done. `None`: the cluster's clock was not read yet.
+    done_until: Option<WallTime>,
+    retry_at: Instant,
+}
+
+impl Producer {
+    /// Makes a schedule that sends `message` at every tick from now on, by the cluster's clock.
+    /// Any number of processes can run the same schedule: each tick is stored once, and never
+    /// delivered early. Its header `swarmmq-tick` has its time (RFC 3339).
+    ///
+    /// * `expression`: five fields as in cron, or six with the seconds first.
+    /// * `zone`: a name of the IANA database. A time of day that summer time skips ticks at the
+    ///   change, and one that it repeats ticks once.
+    /// * The [`Message::dedup_key`] is the name of the schedule, of at most 200 bytes. Without one,
+    ///   schedules are the same if expression, zone, key, headers and body are.
+    /// * [`Error::Schedule`]: one of them is invalid, it never fires, or the message has a delay.
+    ///
+    /// ```
+    /// # use swarmmq_client::{Message, Tick};
+    /// # swarmmq_testing::doctest(async |client| {
+    /// # let producer = client.producer(Default::default());
+    /// let report = Message::new("reports", "sales").dedup_key("daily-sales");
+    /// tokio::spawn(producer.every("0 9 * * 1-5", "Europe/Berlin", report)?.run());
+    ///
+    /// let mut each_second = producer.every("* * * * * *", "UTC", Message::new("pulse", ""))?;
+    /// assert!(matches!(each_second.next().await?, Tick::Stored(..)));
+    /// # Ok(()) });
+    /// ```
+    pub fn every(
+        &self,
+        expression: &str,
+        zone: &str,
+        mut message: Message,
+    ) -> Result<Schedule, Error> {
+        let (timetable, address) = (Timetable::new(expression, zone)?, sendable(&message.address)?);
+        if message.delivery.due.is_some() {
+            return Err(Error::Schedule("the message of a schedule is due at its tick".into()));
+        }
+        let name =
+            message.dedup_key.take().unwrap_or_else(|| default_name(expression, zone, &message));
+        if !(1..=NAME_BYTES_MAX).contains(&name.len()) {
+            return Err(Error::Schedule(format!(
+                "the name of a schedule has 1 to {NAME_BYTES_MAX} bytes"
+            )));
+        }
+        let (producer, message, began) = (self.clone(), message.dedup_key(name), Instant::now());
+        Ok(Schedule {
+            producer,
+            timetable,
+            address,
+            message,
+            began,
+            done_until: None,
+            retry_at: began,
+        })
+    }
+}
+
+/// A digest of all that makes the schedule. Nodes get only a keyed hash of it.
+fn default_name(expression: &str, zone: &str, message: &Message) -> Bytes {
+    let (expression, zone) =
+        (Vec::from_iter(expression.split_whitespace()).join(" "), zone.to_lowercase());
+    let key = message.key.as_deref().unwrap_or_default();
+    // Programs can keep headers in a map without an order.
+    let mut headers =
+        Vec::from_iter(message.headers.iter().map(|(name, it)| [name.as_bytes(), it]));
+    headers.sort_unstable();
+    let mut digest = Context::new(&SHA256);
+    for part in [expression.as_bytes(), zone.as_bytes(), key, &message.body]
+        .into_iter()
+        .chain(headers.concat())
+    {
+        digest.update(&(part.len() as u64).to_be_bytes());
+        digest.update(part);
+    }
+    String::from_iter(digest.finish().as_ref()[..16].iter().map(|it| format!("{it:02x}"))).into()
+}
+
+impl Schedule {
+    /// Sends ticks until an error that waiting does not end, such as a missing right or a closed
+    /// client. Logs late and missed ticks as warnings of `tracing`.
+    pub async fn run(mut self) -> Error {
+        loop {
+            match self.next().await.map(|tick| tick.warning()) {
+                Ok(None) => {}
+                Ok(Some(warning)) => tracing::warn!(address = %self.address, "{warning}"),
+                Err(error) => return error,
+            }
+        }
+    }
+
+    /// The time of the tick that [`Schedule::next`] sends next, by the cluster's clock.
+    pub async fn upcoming(&mut self) -> Result<WallTime, Error> {
+        let now = self.now().await?;
+        let began = WallTime(now.0.saturating_sub(self.began.elapsed().as_millis() as u64));
+        self.timetable.after(*self.done_until.get_or_insert(began))
+    }
+
+    /// Waits for the oldest tick that is not done, and sends it. Fails like [`Schedule::run`].
+    ///
+    /// Cancel safe: the next call sends the same tick again.
+    pub async fn next(&mut self) -> Result<Tick, Error> {
+        sleep_until(self.retry_at).await;
+        let at = self.upcoming().await?;
+        while let left = at.since(self.now().await?)
+            && !left.is_zero()
+        {
+            sleep(left.min(SLEEP_MAX)).await;
+        }
+        match self.send(at).await {
+            Ok(tick) => {
+                let (Tick::Stored(done, _) | Tick::Missed(_, done) | Tick::Postponed(done, _)) =
+                    tick;
+                self.done_until = Some(done);
+                Ok(tick)
+            }
+            Err(error) if can_pass(&error) => {
+                self.retry_at = Instant::now() + RETRY_PAUSE;
+                Ok(Tick::Postponed(at, error))
+            }
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Sends a tick that is due, if the address would still know that it has had it.
+    async fn send(&self, at: WallTime) -> Result<Tick, Error> {
+        let window = self.dedup_window().await?;
+        let too_old = WallTime(self.now().await?.0.saturating_sub(window.as_millis() as u64 / 2));
+        if at <= too_old {
+            return Ok(Tick::Missed(at, too_old));
+        }
+        let (mut message, time) = (self.message.clone(), rfc3339(at));
+        let name = message.dedup_key.take().expect("it was named");
+        let name = [&name[..], b"@", time.as_bytes()].concat();
+        // Only the leader's clock decides what is early.
+        let message = message.dedup_key(name).header(TICK_HEADER, time).at(at);
+        Ok(Tick::Stored(at, self.producer.enqueue_within(message, window / 4).await?.await?))
+    }
+
+    async fn dedup_window(&self) -> Result<Duration, Error> {
+        let request = AdminRequest::AddressInfo { address: self.address.clone() };
+        let request = |reply| Request::Admin(request, reply);
+        match commands::call(self.producer.commands(), LOOKUP_TIME_MAX, request).await {
+            Ok(Some(AdminResponse::Address(info))) => {
+                info.settings.dedup_window.ok_or_else(Error::unexpected)
+            }
+            Ok(_) => Err(Error::unexpected()),
+            Err(Error::Failed { code: Code::NoSuchAddress, .. }) => Ok(DEDUP_WINDOW),
+            Err(error) => Err(error),
+        }
+    }
+
+    async fn now(&self) -> Result<WallTime, Error> {
+        let (reply, time) = oneshot::channel();
+        self.producer.commands().send(Command::Time(reply)).map_err(|_| Error::Closed)?;
+        time.await.map_err(|_| Error::Closed)
+    }
+}
+
+/// Whether the same tick can succeed later.
+fn can_pass(error: &Error) -> bool {
+    match error {
+        Error::Failed { code, .. } => code.is_transient() || *code == Code::Deadline,
+        Error::Unknown { .. } | Error::Unreachable { .. } => true,
+        _ => false,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn schedules_without_a_name_are_the_same_only_if_all_their_parts_are() {
+        let message = |body| Message::new("a", body).header("x", "1").header("y", "2");
+        let name = default_name("0 9 * * *", "UTC", &message("b"));
+        let reordered = Message::new("a", "b").header("y", "2").header("x", "1");
+        assert_eq!(name, default_name(" 0 9  * * *", "utc", &reordered));
+        for other in [
+            default_name("0 8 * * *", "UTC", &message("b")),
+            default_name("0 9 * * *", "Europe/London", &message("b")),
+            default_name("0 9 * * *", "UTC", &message("c")),
+            default_name("0 9 * * *", "UTC", &message("").key("b")),
+            default_name("0 9 * * *", "UTC", &message("b").header("z", "")),
+        ] {
+            assert_ne!(name, other);
+        }
+    }
+}
