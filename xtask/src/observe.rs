@@ -8,7 +8,7 @@ use crate::{lab::net::call, root, step};
 pub(crate) const USAGE: &str = "\
 usage: cargo x observe [--short | --screenshots | --costs]
 
-  --short        only open the first page, with the build of the tests; needs no promtool
+  --short        only the first page and hostile messages, with the build of the tests
   --screenshots  replace the pictures in docs/operate
   --costs        instead, measure what dashboards, spans and metrics cost; about ten minutes
 

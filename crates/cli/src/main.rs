@@ -73,6 +73,8 @@ enum Command {
     ///
     /// Any number of processes can run the same schedule: each tick is stored once.
     Schedule(commands::schedule::ScheduleArgs),
+    /// Open the dashboard with your keys: read, retry and cancel messages
+    Ui(commands::ui::UiArgs),
     /// Serve clients of Amazon SQS, in the foreground
     Sqs(commands::sqs::SqsArgs),
     /// Manage addresses
@@ -239,6 +241,7 @@ fn run(cli: &Cli) -> Outcomes<u8> {
         Command::Request(args) => wait(request::run(args, target, json)),
         Command::Reply(args) => wait(recv::reply::run(args, target, json)),
         Command::Schedule(args) => wait(commands::schedule::run(args, target, json)),
+        Command::Ui(args) => wait(commands::ui::run(args, target, json)),
         Command::Sqs(args) => wait(commands::sqs::run(args, target, json)),
         Command::Export => wait(apply::export(target, json)),
         Command::Apply(args) => apply::run(args, target, json, |words| parse_step(cli, words)),

@@ -101,6 +101,99 @@ def a_node_has_exactly_the_metrics_of_the_reference_page(cluster, _):
     assert sorted(documented) == sorted(re.findall(r"# TYPE (\w+)", text))
 
 
+def open_console(cluster, page):
+    console = subprocess.Popen([cluster.program, "ui", "--no-browser"], cwd=cluster.directory, stdout=subprocess.PIPE, text=True)
+    cluster.processes["console"] = console
+    url = console.stdout.readline().strip()
+    page.goto(url)
+    return url
+
+
+def dead_letters(cluster, address):
+    return json.loads(cluster.run(f"dlq ls {address} --json"))["messages"]
+
+
+@check
+def the_console_retries_one_failed_job_in_three_clicks_and_all_of_its_reason_in_two_more(cluster, page):
+    cluster.run("address create mail.welcome --attempts 1 --order none")
+    cluster.run("group create mail.welcome mailer")
+    job = lambda at: json.dumps({"to": f"user{at}@example.com", "template": "welcome", "account": 9007199254740993 + at})
+    jobs = "\n".join(job(at) for at in range(540))
+    subprocess.run([cluster.program, "send", "mail.welcome"], cwd=cluster.directory, input=jobs, text=True, check=True, stdout=subprocess.DEVNULL)
+    (cluster.directory / "job").write_text('case $(cat) in *user5[0-9][1-9]@*|*user5[1-9]0@*) exit 65;; esac; exit 75')
+    worker = subprocess.Popen([cluster.program, "recv", "mail.welcome", "--group", "mailer", "--exec", "sh job"], cwd=cluster.directory, stderr=subprocess.DEVNULL)
+    until("dead letters", lambda: dead_letters(cluster, "mail.welcome") == 540)
+    worker.terminate()
+    worker.wait()
+    cluster.run("send mail.welcome reminder --delay 2h")
+
+    open_console(cluster, page)
+    page.get_by_role("link", name="540").click()
+    page.get_by_role("button", name="user0@").click()
+    expect(page.locator("pre")).to_contain_text('{\n  "to": "user0@example.com",\n  "template": "welcome",\n  "account": 9007199254740993\n}')
+    expect(page.locator(".detail")).to_contain_text("75")
+    for width in [320, 1280]:
+        page.set_viewport_size({"width": width, "height": 800})
+        for _ in range(2):
+            if "--screenshots" in sys.argv and width == 1280 and page.get_by_role("button", name="Dark", pressed=False).count():
+                page.screenshot(path="docs/operate/console.png")
+            page.get_by_role("button", name="Dark").click()
+            assert page.evaluate("document.documentElement.scrollWidth") <= width
+            found = Axe().run(page, options={"preload": False})
+            assert found.violations_count == 0, found.generate_report()
+    page.locator(".detail").get_by_role("button", name="Retry").click()
+    expect(page.locator(".outcome")).to_have_text("Retried: 1 message.")
+    page.once("dialog", lambda dialog: dialog.accept())
+    page.get_by_role("button", name="Retry all 500").click()
+    expect(page.locator(".outcome")).to_have_text("Retried: 500 messages.")
+    assert dead_letters(cluster, "mail.welcome") == 39
+
+    page.get_by_role("link", name="Delayed").click()
+    page.get_by_role("checkbox", name="Select", exact=True).click()
+    page.get_by_role("button", name="Run now").click()
+    expect(page.locator(".outcome")).to_have_text("Made ready: 1 message.")
+    page.get_by_role("button", name="Pause group").click()
+    expect(page.get_by_role("button", name="Resume group")).to_be_enabled()
+    visit(page, "#/address/mail.welcome")
+    expect(page.locator("main")).to_contain_text("Group mailer: paused")
+    cluster.run("address rm mail.welcome --yes")
+    cluster.processes.pop("console").kill()
+
+
+@check
+def hostile_messages_and_foreign_pages_do_nothing_in_the_console(cluster, page):
+    cluster.run("address create hostile --message-bytes 16MiB")
+    script = "<img src=x onerror=alert(1)><script>alert(1)</script>"
+    bodies = [script.encode(), b"\x1b[2J\x00\xe2\x80\xaeabc", b"\xff\xfe", b"[" * 30_000 + b"]" * 30_000, b"a" * (16 * 2**20 - 1024)]
+    for body in bodies:
+        (cluster.directory / "body").write_bytes(body)
+        cluster.run("send hostile --file body --key <b>k</b> --header h=<svg/onload=alert(1)>")
+    dialogs = []
+    page.on("dialog", dialogs.append)
+    url = open_console(cluster, page)
+    visit(page, "#/messages/hostile")
+    for at, text in enumerate([script, r"\u001b[2J\u0000\u202eabc", "ff fe", "[", "aaaa"]):
+        page.locator(".opener").nth(at).click()
+        expect(page.locator("pre")).to_contain_text(text)
+    expect(page.locator(".detail")).to_contain_text("only the start is shown")
+    assert not dialogs and page.locator("main :is(img, script, svg)").count() == 0
+
+    foreign = page.context.browser.new_page()
+    foreign.goto("http://127.0.0.1:4318/")
+    send = json.dumps({"action": "send", "address": "hostile", "key": "", "body": "forged"})
+    with foreign.expect_response(re.compile("api/action")) as refused:
+        foreign.evaluate("([url, body]) => fetch(url, { method: 'POST', mode: 'no-cors', body })", [url.split("#")[0] + "api/action", send])
+    assert refused.value.status == 403
+    foreign.close()
+    page.get_by_text("Send a test message").click()
+    page.get_by_label("Body of the test message").fill("own")
+    page.get_by_role("button", name="Send", exact=True).click()
+    expect(page.locator(".opener")).to_have_count(len(bodies) + 1)
+    cluster.run("address rm hostile --yes")
+    cluster.processes.pop("console").kill()
+    page.goto(cluster.url(1))
+
+
 @check
 def the_page_is_small_and_paints_at_once(cluster, page):
     paints = []
@@ -218,7 +311,8 @@ def the_page_follows_dying_nodes_and_works_without_a_quorum(cluster, page):
 
 
 def main():
-    checks = [the_page_is_small_and_paints_at_once] if "--short" in sys.argv else CHECKS
+    short = [hostile_messages_and_foreign_pages_do_nothing_in_the_console, the_page_is_small_and_paints_at_once]
+    checks = short if "--short" in sys.argv else CHECKS
     expect.set_options(timeout=PATIENCE_S * 1000)
     with tempfile.TemporaryDirectory(ignore_cleanup_errors=True) as directory, sync_playwright() as playwright:
         cluster, errors = Cluster(sys.argv[1], directory), []

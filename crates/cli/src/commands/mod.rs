@@ -36,4 +36,5 @@ pub(crate) mod sqs;
 pub(crate) mod status;
 pub(crate) mod top;
 pub(crate) mod trace;
+pub(crate) mod ui;
 pub(crate) mod upgrade;

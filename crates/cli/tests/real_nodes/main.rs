@@ -21,6 +21,7 @@ mod chaos_processes;
 mod chaos_run;
 mod clocks;
 mod cluster;
+mod console;
 mod crash_loop;
 mod daily_tools;
 mod demo;
