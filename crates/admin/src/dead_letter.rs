@@ -125,8 +125,10 @@ record! {
         pub group: GroupName,
         /// Reason, from the consumer or the cluster.
         pub reason: String,
-        /// Number of deliveries to the group.
+        /// Number of its last lease in the group. Leases that did not fail count too.
         pub attempts: u32,
+        /// Failed attempts, the last one included.
+        pub failures: u32,
         /// When it became a dead letter, by the clock of the cluster.
         pub dead_at: WallTime,
         /// When it was published, by the producer's clock.

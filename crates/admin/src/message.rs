@@ -29,7 +29,7 @@ view! {
         pub group: GroupName,
         /// Where the message is for it.
         pub state: MessageState,
-        /// Failed attempts so far; for a dead letter, all deliveries.
+        /// Failed attempts so far.
         pub attempts: u32,
         /// End of the pause before the next attempt.
         pub retry_at: Option<WallTime>,

@@ -383,6 +383,7 @@ mod tests {
             group: GroupName::parse("g").unwrap(),
             reason: "why".into(),
             attempts: 1,
+            failures: 1,
             dead_at: WallTime(1),
             published_at: WallTime(1),
             bytes: 9,

@@ -83,7 +83,7 @@ def admin():
     link = (1, 2, some(1_000_000), 200, 400, 2, 1, [(1, 400, 22), (2, 500, 0)], 1000, 0)
     relay = (3, some(1600), 1500, 100, 1, some(20))
     rules, quotas = [(1, address), (4, "*")], [(1, 8), (6, 2)]
-    letter = (7, 5, group, "no stock", 10, TIME_MS, TIME_MS - 9, 300, 1, 0)
+    letter = (7, 5, group, "no stock", 10, 9, TIME_MS, TIME_MS - 9, 300, 1, 0)
     cursor, rates = (9, [(2, 4096)]), (1_000_000, 900_000, some(2_500), none, 40)
     progress = (group, 5, 3, none, some(7, "no stock"))
     key, signature = bytes(range(64)), bytes(64)

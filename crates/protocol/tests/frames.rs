@@ -477,6 +477,7 @@ fn dead_letter() -> DeadLetterInfo {
         group: GroupName::parse("g").unwrap(),
         reason: "no stock".into(),
         attempts: 10,
+        failures: 2,
         dead_at: WallTime(77),
         published_at: WallTime(66),
         bytes: 300,

@@ -26,8 +26,10 @@ pub struct DeadLetter {
     pub origin: Offset,
     /// Reason given by the consumer, or by the shard when no attempts were left.
     pub reason: String,
-    /// Number of deliveries to the group.
+    /// Number of its last lease in the group. Those after a redrive continue from it.
     pub attempts: u32,
+    /// Attempts that have failed since the group began to want it, the last one included.
+    pub failures: u32,
     /// When the group gave it up.
     pub at: WallTime,
 }
@@ -38,13 +40,21 @@ impl DeadLetter {
         out.put_slice(&self.origin.0.to_be_bytes());
         put_text(out, &self.reason);
         out.put_slice(&self.attempts.to_be_bytes());
+        out.put_slice(&self.failures.to_be_bytes());
         out.put_slice(&self.at.0.to_be_bytes());
     }
 
     pub(crate) fn read(r: &mut Reader<impl Source>) -> Result<Self, DecodeError> {
         let group = r.name_as("group", |text| GroupName::parse(text).ok())?;
         let (origin, reason) = (Offset(r.u64()?), r.text("reason")?);
-        Ok(Self { group, origin, reason, attempts: r.u32()?, at: WallTime(r.u64()?) })
+        Ok(Self {
+            group,
+            origin,
+            reason,
+            attempts: r.u32()?,
+            failures: r.u32()?,
+            at: WallTime(r.u64()?),
+        })
     }
 }
 

@@ -396,7 +396,7 @@ fn as_value(letter: &DeadLetter, seen: Option<&Seen>, problem: Option<&str>) -> 
         || json!({"shard": letter.shard.0, "offset": info.offset.0, "error": problem}),
         |seen| serde_json::to_value(Line::seen(seen)).expect("plain fields can be written"),
     );
-    value["attempt"] = info.attempts.into();
+    value["attempt"] = info.failures.into();
     value["group"] = info.group.as_str().into();
     value["origin_offset"] = info.origin.0.into();
     value["reason"] = info.reason.as_str().into();
@@ -419,9 +419,9 @@ fn print_dead_letter(letter: &DeadLetter, seen: Option<&Seen>, problem: Option<&
         |seen| seen.id.to_string(),
     );
     print_line(format!(
-        "message {id}: dead-lettered by group {} after {} deliveries at {} ({} bytes)",
+        "message {id}: dead-lettered by group {} after {} at {} ({} bytes)",
         info.group,
-        info.attempts,
+        crate::support::output::counted(info.failures.into(), "failed attempt"),
         parse::rfc3339(info.dead_at),
         info.bytes
     ));
@@ -570,6 +570,7 @@ mod tests {
             group: swarmmq_client::GroupName::parse("till").unwrap(),
             reason: reason.into(),
             attempts: 3,
+            failures: 3,
             dead_at: WallTime(dead_at),
             published_at: WallTime(0),
             bytes: 100,

@@ -305,3 +305,23 @@ fn running_a_message_ends_its_delay_and_then_its_pause_for_good() {
     assert_eq!((&received["id"], &received["attempt"]), (&id.as_str().into(), &2.into()));
     fails_as_json(&again(), 1, "message_gone", &[]);
 }
+
+#[test]
+fn attempts_count_alike_after_a_seek_and_the_history_says_where_that_went() {
+    let dev = Dev::up();
+    run(&dev, "address create a --attempts 1 --min-age 1h");
+    let id = send(&dev, "a x");
+    receive(&dev, "a", 1);
+    run(&dev, "group seek a default --to 2020-01-01");
+    let _worker = Running(dev.command(&["recv", "a", "--exec", "exit 1"]).spawn().unwrap());
+    until("it is a dead letter", PATIENCE, || state(&dev, &id) == "dead_letter");
+    let shown = run(&dev, &format!("message show {id}"));
+    assert_eq!(
+        [&shown["message"]["groups"][0]["attempts"], &run(&dev, "dlq show a")["attempt"]],
+        [1, 1]
+    );
+    until("the history", PATIENCE, || {
+        let events = dev.run(&["events", "--kind", "command"]).stdout;
+        String::from_utf8(events).unwrap().contains("a default to 2020-01-01T00:00:00")
+    });
+}

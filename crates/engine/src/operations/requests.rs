@@ -457,8 +457,8 @@ pub(super) fn change_of(request: &AdminRequest) -> Option<(&'static str, String)
         AdminRequest::AddressPurgeLost { address, dry_run: false } => {
             ("address purge lost", address.to_string())
         }
-        AdminRequest::GroupSeek { address, group, dry_run: false, .. } => {
-            ("group seek", format!("{address} {group}"))
+        AdminRequest::GroupSeek { address, group, start, dry_run: false } => {
+            ("group seek", format!("{address} {group} to {}", start_text(*start)))
         }
         AdminRequest::GroupRemove { address, group, dry_run: false } => {
             ("group remove", format!("{address} {group}"))
@@ -600,4 +600,12 @@ fn control_goal(
     }
     change.rate_limit.unwrap_or_default().check().map_err(|why| out_of_range(why.to_owned()))?;
     Ok(Goal::Control { address, group, change })
+}
+
+fn start_text(start: swarmmq_protocol::frame::StartAt) -> String {
+    match start_of(start) {
+        Start::Oldest => "the start".to_owned(),
+        Start::End => "the end".to_owned(),
+        Start::Time(time) => swarmmq_protocol::time::rfc3339(time),
+    }
 }

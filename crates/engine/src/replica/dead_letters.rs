@@ -41,6 +41,7 @@ impl Shard {
                     group: dead.group.clone(),
                     reason: dead.reason.clone(),
                     attempts: dead.attempts,
+                    failures: dead.failures,
                     dead_at: dead.at,
                     published_at: message.published_at,
                     bytes: message.length,

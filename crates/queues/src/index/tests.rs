@@ -47,7 +47,8 @@ fn irregular(offset: u64, draw: u64) -> Message {
         13 => {
             let (group, reason) = (GroupName::parse("g").unwrap(), number.to_string());
             let (origin, at) = (Offset(number), WallTime(draw));
-            message.dead = Some(Box::new(DeadLetter { group, origin, reason, attempts: 3, at }));
+            message.dead =
+                Some(Box::new(DeadLetter { group, origin, reason, attempts: 3, failures: 2, at }));
         }
         _ => {}
     }

@@ -23,6 +23,9 @@ use crate::{
     queue::Queue,
 };
 
+/// The reason of a dead letter, its [attempts](DeadLetter::attempts) and its failures.
+type Why<'a> = (&'a str, u32, u32);
+
 impl State {
     /// Returns dead letters to `to_group`, or each to the group that gave it up. Letters of removed
     /// groups stay, and those whose group waits for an original that can expire. Returns the number
@@ -139,8 +142,10 @@ impl State {
         facts: &mut Vec<Fact>,
     ) -> Outcome {
         let group = self.queues.get(address).and_then(|queue| queue.groups.get(name));
-        let attempts = group.map_or(1, |group| group.attempt(at.0).0);
-        let message = self.dead_letter_message((address, name), at.0, (why, attempts), facts);
+        let (attempts, earlier) =
+            group.map_or((1, 0), |it| (it.attempt(at.0).0, it.failures(at.0)));
+        let why = (why, attempts, earlier.saturating_add(1));
+        let message = self.dead_letter_message((address, name), at.0, why, facts);
         ended((address, name), Vec::from_iter(message.map(|it| (it, End::DeadLettered))), facts)
     }
 
@@ -150,14 +155,14 @@ impl State {
         &mut self,
         (address, name): (&Address, &GroupName),
         offset: u64,
-        (reason, attempts): (&str, u32),
+        why: Why<'_>,
         facts: &mut Vec<Fact>,
     ) -> Option<Excerpt> {
         let queue = self.queues.get_mut(address).filter(|_| has_dead_letters(address))?;
         let is_stored = queue.messages.contains(offset);
         let group = queue.groups.get_mut(name).filter(|group| is_stored && group.wants(offset))?;
         group.dead_lettered += 1;
-        self.add_dead_letter((address, name), offset, (reason, attempts), facts);
+        self.add_dead_letter((address, name), offset, why, facts);
         let mut message = None;
         self.settle((address, name), offset..offset + 1, |it, _| message = Some(it));
         self.queues.get_mut(address).expect("found above").raise_floor(name);
@@ -170,7 +175,7 @@ impl State {
         &mut self,
         (address, name): (&Address, &GroupName),
         offset: u64,
-        (reason, attempts): (&str, u32),
+        (reason, attempts, failures): Why<'_>,
         facts: &mut Vec<Fact>,
     ) {
         let queue = &self.queues[address];
@@ -182,7 +187,7 @@ impl State {
             Queue::new(dead_address.clone(), layout, settings, revision)
         });
         let (group, origin, reason) = (name.clone(), Offset(offset), reason.to_owned());
-        let dead = DeadLetter { group, origin, reason, attempts, at: self.time };
+        let dead = DeadLetter { group, origin, reason, attempts, failures, at: self.time };
         let next = self.next_offset;
         self.next_offset += 1;
         facts.push(Fact::Ready(dead_address.clone()));

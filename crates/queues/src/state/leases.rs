@@ -168,8 +168,16 @@ impl State {
                 _ if item.reason.is_empty() => "refused by the consumer",
                 _ => &item.reason,
             };
-            let reason = format!("{failures} failed attempts, the last: {last}");
-            self.dead_letter_message((address, name), offset, (&reason, item.attempt.0), facts);
+            let reason = match failures {
+                1 => format!("1 failed attempt: {last}"),
+                _ => format!("{failures} failed attempts, the last: {last}"),
+            };
+            self.dead_letter_message(
+                (address, name),
+                offset,
+                (&reason, item.attempt.0, failures),
+                facts,
+            );
         }
         Some((message, End::Returned { cause: item.cause, is_last }))
     }

@@ -37,7 +37,7 @@ fn progress_of(dead: &DeadLetter, offset: u64) -> GroupProgress {
     GroupProgress {
         group: dead.group.clone(),
         state: MessageState::DeadLetter,
-        attempts: dead.attempts,
+        attempts: dead.failures,
         retry_at: None,
         dead_letter: Some((Offset(offset), dead.reason.clone())),
     }

@@ -93,14 +93,20 @@ impl State {
             let message = queue.messages.get(offset).filter(|_| !queue.is_leased(offset));
             let Some(message) = message.filter(is_over).map(Cow::into_owned) else { continue };
             let losers = queue.groups.iter().filter(|(_, it)| makes_letters && it.wants(offset));
-            let losers =
-                Vec::from_iter(losers.map(|(name, it)| (name.clone(), it.attempt(offset))));
+            let losers = Vec::from_iter(
+                losers.map(|(name, it)| (name.clone(), it.attempt(offset), it.failures(offset))),
+            );
             if makes_letters && queue.groups.is_empty() {
                 let name = GroupName::parse(NO_GROUP).expect("a valid name");
-                self.add_dead_letter((address, &name), offset, ("expired", 0), facts);
+                self.add_dead_letter((address, &name), offset, ("expired", 0, 0), facts);
             }
-            for (name, next) in losers {
-                self.dead_letter_message((address, &name), offset, ("expired", next.0 - 1), facts);
+            for (name, next, failures) in losers {
+                self.dead_letter_message(
+                    (address, &name),
+                    offset,
+                    ("expired", next.0 - 1, failures),
+                    facts,
+                );
             }
             // The last dead letter may have deleted it already.
             self.drop_message(address, offset);
