@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from contextlib import AbstractContextManager, nullcontext
 from threading import Event
-from typing import TYPE_CHECKING, Generic, Self, TypeVar, Unpack
+from typing import TYPE_CHECKING, Generic, NoReturn, Self, TypeVar, Unpack
 
 from . import _native, _worker
 from ._native import Message, Receipt
@@ -292,6 +292,19 @@ class Producer:
         """
         with self._client._send_span("_reply") as context:
             return block(self._native.reply(request, body, options, context)) is not None
+
+    def every(
+        self, expression: str, zone: str, address: str, body: Data, **options: Unpack[SendOptions]
+    ) -> NoReturn:
+        """Sends a message at every tick of a cron expression, until this call is interrupted.
+
+        Any number of processes can run the same schedule: each tick is stored once. `dedup_key` is
+        its name. It outlasts outages, and logs late ticks. Other errors end it.
+        """
+        schedule = self._native.every(expression, zone, address, body, options)
+        while True:
+            if warning := block(schedule.next()):
+                log.warning("schedule of %s: %s", address, warning)
 
     def flush(self) -> None:
         """Waits until all messages have an outcome, good or bad. Their `Pending` says which."""
