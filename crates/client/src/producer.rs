@@ -189,6 +189,12 @@ impl Producer {
         &self.session.commands
     }
 
+    /// The order that it demands of addresses.
+    #[cfg(feature = "schedule")]
+    pub(crate) fn order(&self) -> Option<crate::Order> {
+        self.session.options.order
+    }
+
     /// Takes a permit, which the driver gives back with the outcome.
     async fn wait_for_permit(
         &self,

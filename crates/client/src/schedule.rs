@@ -8,6 +8,7 @@ use ring::digest::{Context, SHA256};
 use swarmmq_admin::{request::AdminRequest, response::AdminResponse};
 use swarmmq_protocol::{
     error::Code,
+    frame::Resolve,
     id::Address,
     limits::DEDUP_WINDOW,
     time::{WallTime, rfc3339},
@@ -20,6 +21,7 @@ use tokio::{
 use crate::{
     Error, Message, Producer, Receipt,
     commands::{self, Command, Request},
+    message::header,
     producer::sendable,
     timetable::Timetable,
 };
@@ -43,8 +45,8 @@ pub enum Tick {
     Stored(WallTime, Receipt),
     /// The tick of this time could not be sent yet. The next call tries again.
     Postponed(WallTime, Error),
-    /// The ticks from the first time to the second are given up. They are older than half the
-    /// deduplication window of the address, so sending them could repeat those of other processes.
+    /// The ticks between these times are given up. They are older than their time to live, or than
+    /// half the deduplication window of the address: they could repeat those of other processes.
     Missed(WallTime, WallTime),
 }
 
@@ -54,10 +56,10 @@ impl Tick {
         match self {
             Self::Stored(..) => None,
             Self::Postponed(at, error) => {
-                Some(format!("the tick of {} is late: {error}", rfc3339(*at)))
+                Some(format!("the tick of {} has to wait: {error}", rfc3339(*at)))
             }
             Self::Missed(first, last) => Some(format!(
-                "this process gives up the ticks from {} to {}: they are older than half the deduplication window of the address",
+                "this process gives up the ticks between {} and {}: they are older than their time to live, or than half the deduplication window of the address",
                 rfc3339(*first),
                 rfc3339(*last)
             )),
@@ -77,6 +79,9 @@ pub struct Schedule {
     began: Instant,
     /// All ticks up to this time are done. `None`: the cluster's clock was not read yet.
     done_until: Option<WallTime>,
+    /// The shortest deduplication window since it was last on time: a longer one revives no key.
+    /// `None`: the address was not checked yet.
+    window: Option<Duration>,
     retry_at: Instant,
 }
 
@@ -90,6 +95,7 @@ impl Producer {
     ///   change, and one that it repeats ticks once.
     /// * The [`Message::dedup_key`] is the name of the schedule, of at most 200 bytes. Without one,
     ///   schedules are the same if expression, zone, key, headers and body are.
+    /// * A time to live counts from the tick.
     /// * [`Error::Schedule`]: one of them is invalid, it never fires, or the message has a delay.
     ///
     /// ```
@@ -113,6 +119,11 @@ impl Producer {
         if message.delivery.due.is_some() {
             return Err(Error::Schedule("the message of a schedule is due at its tick".into()));
         }
+        if header(&message.headers, TICK_HEADER).is_some() {
+            return Err(Error::Schedule(format!(
+                "a schedule sets the header {TICK_HEADER} itself"
+            )));
+        }
         let name =
             message.dedup_key.take().unwrap_or_else(|| default_name(expression, zone, &message));
         if !(1..=NAME_BYTES_MAX).contains(&name.len()) {
@@ -128,6 +139,7 @@ impl Producer {
             message,
             began,
             done_until: None,
+            window: None,
             retry_at: began,
         })
     }
@@ -155,7 +167,7 @@ fn default_name(expression: &str, zone: &str, message: &Message) -> Bytes {
 
 impl Schedule {
     /// Sends ticks until an error that waiting does not end, such as a missing right or a closed
-    /// client. Logs late and missed ticks as warnings of `tracing`.
+    /// client. Logs postponed and missed ticks as warnings of `tracing`.
     pub async fn run(mut self) -> Error {
         loop {
             match self.next().await.map(|tick| tick.warning()) {
@@ -166,11 +178,14 @@ impl Schedule {
         }
     }
 
-    /// The time of the tick that [`Schedule::next`] sends next, by the cluster's clock.
+    /// The time of the tick that [`Schedule::next`] sends next, by the cluster's clock. The first
+    /// call creates the address, and fails if that would refuse the ticks.
     pub async fn upcoming(&mut self) -> Result<WallTime, Error> {
-        let now = self.now().await?;
-        let began = WallTime(now.0.saturating_sub(self.began.elapsed().as_millis() as u64));
-        self.timetable.after(*self.done_until.get_or_insert(began))
+        if self.window.is_none() {
+            self.check_address().await?;
+            self.window = Some(self.dedup_window().await?);
+        }
+        self.oldest_open().await
     }
 
     /// Waits for the oldest tick that is not done, and sends it. Fails like [`Schedule::run`].
@@ -178,40 +193,75 @@ impl Schedule {
     /// Cancel safe: the next call sends the same tick again.
     pub async fn next(&mut self) -> Result<Tick, Error> {
         sleep_until(self.retry_at).await;
+        match self.wait_and_send().await {
+            Err(error) if can_pass(&error) => {
+                self.retry_at = Instant::now() + RETRY_PAUSE;
+                Ok(Tick::Postponed(self.oldest_open().await?, error))
+            }
+            result => result,
+        }
+    }
+
+    async fn oldest_open(&mut self) -> Result<WallTime, Error> {
+        let now = self.now().await?;
+        let began = WallTime(now.0.saturating_sub(self.began.elapsed().as_millis() as u64));
+        self.timetable.after(*self.done_until.get_or_insert(began))
+    }
+
+    async fn wait_and_send(&mut self) -> Result<Tick, Error> {
         let at = self.upcoming().await?;
         while let left = at.since(self.now().await?)
             && !left.is_zero()
         {
             sleep(left.min(SLEEP_MAX)).await;
         }
-        match self.send(at).await {
-            Ok(tick) => {
-                let (Tick::Stored(done, _) | Tick::Missed(_, done) | Tick::Postponed(done, _)) =
-                    tick;
-                self.done_until = Some(done);
-                Ok(tick)
-            }
-            Err(error) if can_pass(&error) => {
-                self.retry_at = Instant::now() + RETRY_PAUSE;
-                Ok(Tick::Postponed(at, error))
-            }
-            Err(error) => Err(error),
+        let present = self.dedup_window().await?;
+        let window = *self.window.insert(self.window.unwrap_or(present).min(present));
+        let (now, ttl) = (self.now().await?, self.message.delivery.ttl);
+        let age_max = (window / 2).min(ttl.unwrap_or(Duration::MAX));
+        if now.since(at) >= age_max {
+            let last = WallTime(now.0 - age_max.as_millis() as u64);
+            self.done_until = Some(last);
+            return Ok(Tick::Missed(at, last));
         }
+        let mut message = self.message_of(at);
+        message.delivery.ttl = ttl.map(|ttl| ttl - now.since(at));
+        let receipt = self.producer.enqueue_within(message, window / 4).await?.await?;
+        self.done_until = Some(at);
+        if self.timetable.after(at)? > now {
+            self.window = Some(present);
+        }
+        Ok(Tick::Stored(at, receipt))
     }
 
-    /// Sends a tick that is due, if the address would still know that it has had it.
-    async fn send(&self, at: WallTime) -> Result<Tick, Error> {
-        let window = self.dedup_window().await?;
-        let too_old = WallTime(self.now().await?.0.saturating_sub(window.as_millis() as u64 / 2));
-        if at <= too_old {
-            return Ok(Tick::Missed(at, too_old));
-        }
-        let (mut message, time) = (self.message.clone(), rfc3339(at));
+    fn message_of(&self, tick: WallTime) -> Message {
+        let (mut message, time) = (self.message.clone(), rfc3339(tick));
         let name = message.dedup_key.take().expect("it was named");
         let name = [&name[..], b"@", time.as_bytes()].concat();
         // Only the leader's clock decides what is early.
-        let message = message.dedup_key(name).header(TICK_HEADER, time).at(at);
-        Ok(Tick::Stored(at, self.producer.enqueue_within(message, window / 4).await?.await?))
+        message.dedup_key(name).header(TICK_HEADER, time).at(tick)
+    }
+
+    /// Finds out now what would end the schedule at its first tick, which can be months away.
+    async fn check_address(&self) -> Result<(), Error> {
+        let (address, order, deadline) =
+            (self.address.clone(), self.producer.order(), LOOKUP_TIME_MAX);
+        let resolve =
+            Resolve { address, create: true, order, publishes: true, outdated: 0, deadline };
+        let request = |reply| Request::Resolve(resolve, reply);
+        let found = commands::call(self.producer.commands(), deadline, request).await?;
+        let Message { delivery, body, .. } = &self.message;
+        delivery.check(found.order).map_err(|error| Error::Schedule(error.to_string()))?;
+        let why = match () {
+            () if found.shards.len() > 1 && self.message.needs_one_shard() => {
+                "an address with several shards takes no ticks that have a key"
+            }
+            () if body.len() > found.message_bytes_max as usize => {
+                "the message is too large for the address"
+            }
+            () => return Ok(()),
+        };
+        Err(Error::Schedule(why.into()))
     }
 
     async fn dedup_window(&self) -> Result<Duration, Error> {

@@ -303,7 +303,7 @@ class Producer:
         """Sends a message at every tick of a cron expression, until this call is interrupted.
 
         Any number of processes can run the same schedule: each tick is stored once. `dedup_key` is
-        its name. It outlasts outages, and logs late ticks. Other errors end it.
+        its name. It outlasts outages, and logs them. Other errors end it.
         """
         schedule = self._native.every(expression, zone, address, body, options)
         while True:

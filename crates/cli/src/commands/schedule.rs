@@ -4,7 +4,9 @@ use std::{convert::Infallible, fmt, time::Duration};
 
 use clap::Args;
 use serde_json::json;
-use swarmmq_client::{Message, Priority, ProducerOptions, Schedule, Tick};
+use swarmmq_client::{
+    ConnectionState, Message, Priority, ProducerOptions, Schedule, SwarmMq, Tick,
+};
 
 use crate::support::{
     addresses,
@@ -37,7 +39,7 @@ pub(crate) struct ScheduleArgs {
     /// Header, encrypted together with the message; may be repeated
     #[arg(long = "header", value_name = "NAME=VALUE", value_parser = parse::header)]
     headers: Vec<(String, String)>,
-    /// Let each message expire this long after it is stored, unless a consumer has it by then
+    /// Let each message expire this long after its tick, unless a consumer has it by then
     #[arg(long, value_name = "DURATION", value_parser = parse::retention)]
     ttl: Option<Duration>,
     /// high, normal or low; for addresses with order `key` or `none`
@@ -66,11 +68,16 @@ pub(crate) async fn run(args: &ScheduleArgs, target: &Target, as_json: bool) -> 
     tokio::select! {
         biased;
         signal = signals::wait() => signal.map(|()| 0),
-        Err(failure) = send_ticks(schedule, &args.address, as_json) => Err(failure),
+        Err(failure) = send_ticks(&client, schedule, &args.address, as_json) => Err(failure),
     }
 }
 
-async fn send_ticks(mut schedule: Schedule, address: &str, as_json: bool) -> Outcomes<Infallible> {
+async fn send_ticks(
+    client: &SwarmMq,
+    mut schedule: Schedule,
+    address: &str,
+    as_json: bool,
+) -> Outcomes<Infallible> {
     note(format!("the first tick is at {}", rfc3339(schedule.upcoming().await?)));
     loop {
         match schedule.next().await? {
@@ -81,7 +88,11 @@ async fn send_ticks(mut schedule: Schedule, address: &str, as_json: bool) -> Out
                 print_line(format!("{} was stored already", rfc3339(at)))
             }
             Tick::Stored(at, it) => print_line(format!("{} stored as {}", rfc3339(at), it.id)),
-            tick => tick.warning().into_iter().for_each(note),
+            tick => match client.connection_state() {
+                // A client that is locked out waits for a new keyring.
+                ConnectionState::Rejected { error, .. } => return Err(error.into()),
+                _ => tick.warning().into_iter().for_each(note),
+            },
         }
     }
 }

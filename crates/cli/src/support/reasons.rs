@@ -135,7 +135,7 @@ fn hint(error: &Error) -> String {
         Error::LeaseLost => {
             "a seek or a purge ends leases too (`swarmmq events`); if this client was paused or cut off for longer than the lease, raise it: `swarmmq address set ADDRESS --lease TIME`; for very long work, raise the setting consumer.lease_max"
         }
-        Error::Schedule(_) => "give e.g. --cron '0 9 * * 1-5' --time-zone Europe/Berlin --name daily",
+        Error::Schedule(_) => "correct the options; a schedule is e.g. --cron '0 9 * * 1-5' --time-zone Europe/Berlin",
         Error::Closed => "run the command again",
         _ => "",
     }

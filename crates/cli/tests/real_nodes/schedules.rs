@@ -105,10 +105,13 @@ fn a_stalled_process_sends_its_ticks_late_unless_the_address_could_have_forgotte
     let stalled_at = old.tick();
     signal(old.0.pid(), Signal::STOP);
     new.pass(stalled_at + 7);
-    signal(old.0.pid(), Signal::CONT);
-    old.pass(stalled_at + 8);
-    drop(new);
+    // That revives no name.
     run(&dev, "address set ticks --dedup-window 1h");
+    signal(old.0.pid(), Signal::CONT);
+    drop(new);
+    // It uses the new window once it has been on time.
+    while old.tick() < now_s() {}
+    old.tick();
     signal(old.0.pid(), Signal::STOP);
     let stalled_at = Process::start(&dev, &["other", "--cron", "*/3 * * * * *"], false).tick();
     let others = stored(&dev).len();
@@ -123,7 +126,7 @@ fn a_stalled_process_sends_its_ticks_late_unless_the_address_could_have_forgotte
 }
 
 #[test]
-fn a_bad_schedule_says_so_and_changes_nothing() {
+fn a_bad_schedule_says_so_before_its_first_tick() {
     let dev = Dev::up();
     for (cron, zone, words) in [
         ("0 0 30 2 *", "UTC", "never fires"),
@@ -135,6 +138,18 @@ fn a_bad_schedule_says_so_and_changes_nothing() {
         fails_as_json(&output, 2, "invalid_schedule", &[words]);
     }
     fails_as_json(&dev.run(&["address", "info", "a", "--json"]), 1, "no_such_address", &[]);
+
+    run(&dev, "address create wide --order none --shards 2");
+    run(&dev, "access add other --allow consume:wide --out other.keyring");
+    for (line, exit, code) in [
+        ("wide --key k", 2, "invalid_schedule"),
+        ("wide --ttl 0", 2, "invalid_schedule"),
+        ("new --priority high", 2, "invalid_schedule"),
+        ("wide --keyring other.keyring", 4, "not_allowed"),
+    ] {
+        let line = format!("schedule {line} x --cron @yearly --json");
+        fails_as_json(&dev.run(&Vec::from_iter(line.split(' '))), exit, code, &[]);
+    }
 }
 
 mod by_hand {
