@@ -12,7 +12,7 @@ const STATES = { delayed: 'Delayed', ready: 'Ready', leased: 'In work', retrying
 const VERBS = {
   run: { label: 'Run now', done: 'Made ready', states: ['delayed', 'retrying'] },
   retry: { label: 'Retry', done: 'Retried', states: ['dead_letter'] },
-  cancel: { label: 'Cancel', done: 'Cancelled', states: ['delayed', 'ready', 'retrying'], deletes: 'for all groups' },
+  cancel: { label: 'Cancel', done: 'Cancelled', states: ['delayed', 'ready', 'retrying'], deletes: 'for all groups, dead letters included' },
   delete: { label: 'Delete', done: 'Deleted', states: ['dead_letter'], deletes: 'for good' },
 };
 
@@ -86,6 +86,7 @@ async function load() {
   const [data, error] = await fetchPage(place()).then(it => [it, null], it => [view.data, it]);
   if (number !== loads) return;
   [view.data, view.error, isLoading] = [data, error, false];
+  if (!error) view.loadedAt = performance.now();
   render();
 }
 
@@ -209,18 +210,19 @@ function messageRow(message, state) {
       button({ class: 'opener', 'data-do': 'open', 'data-key': key, 'aria-expanded': view.open === key },
         element('span', { class: 'start' }, start), element('span', { class: 'faint' }, next ? `runs ${time(next)}` : time(since)),
         progress?.dead_letter ? element('span', { class: 'error' }, visible(progress.dead_letter[1])) : element('span', { class: 'faint' }, about),
-        element('span', { class: 'faint' }, progress?.attempts > 0 && counted(progress.attempts, 'failed attempt')))),
+        element('span', { class: 'faint' }, progress?.dead_letter ? `in ${progress.group}` : progress?.attempts > 0 && counted(progress.attempts, 'failed attempt')))),
     view.open === key && detail(message, state));
 }
 
 const chosen = () => view.data.list.messages.filter(it => view.selected.has(keyOf(it)));
 
-function messageList(state, { messages, next, searched }) {
+function messageList(state, { messages, next, searched, unopened }) {
   const [number, isSearch] = [chosen().length, view.text || view.reason];
   return [
     controls(state !== 'leased' && checkbox(number > 0 && number === messages.length, 'Select all on this page', { 'data-do': 'selectAll' }),
       element('span', { class: 'rest faint' }, number ? `${number} selected` : `Page ${view.starts.length}, oldest first`,
-        isSearch && `; ${count(messages.length)} of ${count(searched)} searched match`),
+        isSearch && `; ${count(messages.length)} of ${count(searched)} searched match`,
+        view.text && unopened > 0 && [' ', badge('warning', `${count(unopened)} cannot be opened, so their content was not searched.`)]),
       isSearch && button({ 'data-do': 'clear' }, 'Show all'), verbButtons(state, enabled(number > 0))),
     element('ul', { class: 'rows' }, messages.map(it => messageRow(it, state))),
     element('div', {}, messages.length === 0 && note(next ? 'None so far. More can follow on the next page.' : 'No message is here.')),
@@ -236,8 +238,8 @@ function addressPage({ data, error, outcome }, address, state) {
   const title = element('h1', {}, link('messages', 'Messages'), ` of ${address}`);
   if (!data) return [title, error ? problem(error) : note('Asking the nodes…')];
   return [
-    title, element('div', {}, error && [problem(error), note('What is below is old.')]),
-    element('div', {}, groupBar(address, state, data)), stateTabs(address, state, data),
+    title, element('div', {}, error && problem(error)),
+    stateTabs(address, state, data), element('div', {}, isGrouped(state) && groupBar(address, state, data)),
     element('div', {}, data.reasons.reasons?.length > 0 && reasonList(data.reasons)),
     element('section', {}, searchForm('Text in key, headers, body or reason, or an id'), element('p', {}),
       data.list.error ? problem(data.list.error) : messageList(state, data.list)),
@@ -284,12 +286,15 @@ const CLICKS = {
 OWN_PAGES.messages = () => {
   const [, address, state = 'ready'] = place();
   if (view.hash !== location.hash) view = { ...fresh(), text: place()[4] ?? '', hash: location.hash };
+  const age = performance.now() - view.loadedAt;
+  document.getElementById('age').textContent = age > 2 * REFRESH_MS ? `▲ Loaded ${millis(age)} ago` : '';
   return address ? addressPage(view, address, state) : addressesPage(view);
 };
 const figuresOfAddress = PAGES.address;
 PAGES.address = (state, name) => [figuresOfAddress(state, name), note(link(`messages/${name}`, 'Its messages'))];
 
 document.head.append(element('link', { rel: 'stylesheet', href: 'console.css' }));
+document.getElementById('pause').textContent = 'Pause updates';
 document.querySelector('nav').prepend(link('messages', 'Messages'));
 document.querySelector('main').addEventListener('click', ({ target }) => {
   const { dataset } = target.closest('[data-do]') ?? {};

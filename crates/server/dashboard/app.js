@@ -93,7 +93,6 @@ export function render() {
   const isOwn = Object.hasOwn(OWN_PAGES, page);
   const warning = (!isOwn || isPaused) && notice(age);
   let body = isOwn ? OWN_PAGES[page](...parts) : element('h1', {}, 'Connecting…');
-  byId('age').hidden = isOwn;
   if (overview && !isOwn) {
     // The latest interval may lack some nodes.
     const past = series.filter(([time]) => time > overview.time_ms - SPAN_MS && time < overview.time_ms - 2_000);

@@ -152,6 +152,7 @@ def the_console_retries_one_failed_job_in_three_clicks_and_all_of_its_reason_in_
     page.get_by_role("checkbox", name="Select", exact=True).click()
     page.get_by_role("button", name="Run now").click()
     expect(page.locator(".outcome")).to_have_text("Made ready: 1 message.")
+    page.get_by_role("link", name="Ready").click()
     page.get_by_role("button", name="Pause group").click()
     expect(page.get_by_role("button", name="Resume group")).to_be_enabled()
     visit(page, "#/address/mail.welcome")

@@ -37,6 +37,9 @@ use crate::support::{
     signals,
 };
 
+/// A person waits for each request.
+const DEADLINE: std::time::Duration = std::time::Duration::from_secs(8);
+
 const FILES: [(&str, &str, &str); 2] = [
     ("/console.js", "text/javascript; charset=utf-8", include_str!("../../../ui/console.js")),
     ("/console.css", "text/css; charset=utf-8", include_str!("../../../ui/console.css")),
@@ -209,7 +212,9 @@ async fn open_browser(url: String) {
 
 /// Runs `ui`, until a signal.
 pub(crate) async fn run(args: &UiArgs, target: &Target, as_json: bool) -> Outcomes<u8> {
-    let client = target.connect(CONNECT_TIME_MAX).await?;
+    let mut options = target.options(CONNECT_TIME_MAX)?;
+    options.deadline = DEADLINE;
+    let client = target.connect_with(options).await?;
     let wanted = SocketAddr::from((Ipv4Addr::LOCALHOST, args.port));
     let broken = |error| {
         Failure::local(

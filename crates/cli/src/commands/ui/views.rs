@@ -134,7 +134,7 @@ async fn messages(client: &SwarmMq, selection: &Selection) -> Outcomes<Value> {
     let state = state.ok_or_else(|| Failure::usage("there is no such state", "choose a tab"))?;
     let (until, mut next) =
         (Instant::now() + SEARCH_TIME, Some(Cursor { shard: *shard, offset: *offset }));
-    let (text, mut rows, mut searched) = (text.to_lowercase(), Vec::new(), 0);
+    let (text, mut rows, [mut searched, mut unopened]) = (text.to_lowercase(), Vec::new(), [0; 2]);
     while let Some(from) = next.filter(|_| rows.len() < ROWS_MAX && Instant::now() < until) {
         let is_search = !text.is_empty() || reason.is_some();
         let most = if is_search { usize::MAX } else { ROWS_MAX - rows.len() };
@@ -146,12 +146,13 @@ async fn messages(client: &SwarmMq, selection: &Selection) -> Outcomes<Value> {
                 break;
             }
             searched += 1;
+            unopened += u64::from(message.content.is_err());
             let has_reason = reason.as_deref().is_none_or(|it| reason_of(&message) == it);
             rows.extend((has_reason && contains(&message, &text)).then(|| row(&message)));
         }
     }
     Ok(
-        json!({"messages": rows, "searched": searched, "next": next.map(|it| (it.shard, it.offset))}),
+        json!({"messages": rows, "searched": searched, "unopened": unopened, "next": next.map(|it| (it.shard, it.offset))}),
     )
 }
 
