@@ -26,8 +26,16 @@ use swarmmq_protocol::{
 use super::{PAGE, rows, without_remarks};
 
 /// Structures whose JSON has no names.
-const PAIRS: [&str; 7] =
-    ["Entry", "JournalPosition", "Penalty", "Position", "RanUntil", "Range", "Setting"];
+const PAIRS: [&str; 8] = [
+    "ControlText",
+    "Entry",
+    "JournalPosition",
+    "Penalty",
+    "Position",
+    "RanUntil",
+    "Range",
+    "Setting",
+];
 const ID: u128 = 0x0011_2233_4455_6677_8899_aabb_ccdd_eeff;
 
 /// Names of fields, and their values as JSON.
