@@ -169,7 +169,8 @@ fn a_restart_skips_a_backlog_and_the_scrubber_repairs_it() {
     let data = nodes.members[0].data.clone();
     let body = data.with_file_name("body");
     fs::write(&body, vec![b'x'; 900_000]).unwrap();
-    let mut send = vec!["send", "backlog"];
+    // The deadline includes the wait behind 230 MB in flight.
+    let mut send = vec!["send", "backlog", "--deadline", "3m"];
     send.extend(["--file", body.to_str().unwrap()].repeat(450));
     for words in [&send[..], &["settings", "set", "log.scrub_rate=1GiB"]] {
         ok(&nodes.command(&nodes.all(), words).output().unwrap());
@@ -199,7 +200,8 @@ fn a_single_node_names_its_damage_to_consumers_and_across_a_restart() {
     let dev = cluster::Dev::up();
     let (log, body) = (Path::new(&dev.node("data")).join("log"), dev.path("body"));
     fs::write(&body, vec![b'x'; 900_000]).unwrap();
-    let mut send = vec!["send", "backlog"];
+    // The deadline includes the wait behind 230 MB in flight.
+    let mut send = vec!["send", "backlog", "--deadline", "3m"];
     send.extend(["--file", body.to_str().unwrap()].repeat(450));
     ok(&dev.run(&send));
     until("the start is behind the first segment", PATIENCE, || {
