@@ -18,6 +18,7 @@ __all__ = [
     "Message",
     "Producer",
     "Receipt",
+    "Schedule",
     "clients_ended",
     "connect",
     "take_warnings",

@@ -272,7 +272,11 @@ def test_two_schedules_store_each_tick_once_and_end_with_their_client(client: Cl
         schedule = ("* * * * * *", "Europe/Berlin", "a", "x")
         runs = [threads.submit(client.producer().every, *schedule) for _ in range(2)]
         try:
-            ticks = [take(consumer).headers["swarmmq-tick"].decode() for _ in range(3)]
+            ticks = []
+            for _ in range(3):
+                received = take(consumer)
+                ticks.append(received.headers["swarmmq-tick"].decode())
+                received.ack()
         finally:
             client.close()
         assert all(isinstance(run.exception(), swarmmq.Error) for run in runs)
