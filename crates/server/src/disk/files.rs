@@ -501,6 +501,7 @@ impl SegmentFiles {
             directory: self.directory.clone(),
             number,
             segment_bytes: self.segment_bytes,
+            is_reserve: self.spares.len() < SPARES_RESERVED,
         })
     }
 
@@ -535,6 +536,8 @@ pub(super) struct Preparation {
     directory: PathBuf,
     number: u64,
     segment_bytes: u32,
+    /// It only keeps space for the day when the disk is full.
+    is_reserve: bool,
 }
 
 impl Preparation {
@@ -563,6 +566,15 @@ impl Preparation {
 
     fn fill(&self, path: &Path, stop: &AtomicBool) -> io::Result<bool> {
         let file = File::create(path)?;
+        // Zeros would be written when a cluster is founded, and stall some disks seconds later.
+        if self.is_reserve && !stop.load(Ordering::Relaxed) {
+            match fallocate(&file, FallocateFlags::empty(), 0, self.segment_bytes.into()) {
+                Err(rustix::io::Errno::OPNOTSUPP) => {}
+                allocated => {
+                    return allocated.map_err(Into::into).and(file.sync_all().map(|()| true));
+                }
+            }
+        }
         let zeros = vec![0; PREPARE_STEP];
         let mut at = 0;
         while at < u64::from(self.segment_bytes) {
