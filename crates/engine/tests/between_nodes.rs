@@ -149,7 +149,13 @@ fn recorded_messages_and_their_packet_survive_a_round_trip() {
             },
             LogEntry { index: 7, term: 3, kind: EntryKind::Membership, data: Bytes::new() },
         ],
-        snapshot: Some(SnapshotMark { index: 10, term: 11, voters: vec![1, 2], learners: vec![3] }),
+        snapshot: Some(SnapshotMark {
+            index: 10,
+            term: 11,
+            voters: vec![1, 2],
+            learners: vec![3],
+            outgoing: vec![1, 3],
+        }),
     };
     for (label, message) in [("heartbeat", &heartbeat), ("everything", &everything)] {
         let mut out = BytesMut::new();

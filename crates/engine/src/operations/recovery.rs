@@ -33,6 +33,7 @@ use crate::{
         peer::PeerMessage,
         recovery::{Query, RecoveryAction},
     },
+    raft::membership::Membership,
     replica::{Work, set::ShardIndex},
     wire::packet::Class,
     wording::shard_name,
@@ -54,8 +55,7 @@ record! {
         messages: u64,
         /// Highest log index that a leader has announced to this replica.
         announced: u64,
-        /// Its voters, each with the incarnation of its disk.
-        voters: Vec<u64>,
+        membership: Membership,
     }
 }
 
@@ -249,7 +249,7 @@ fn copy_of(cx: &Context, index: ShardIndex) -> Option<StoredCopy> {
         written_at: shard.data().time,
         messages: shard.data().queues.active().map(|queue| queue.count()).sum(),
         announced: cx.leaders.report(index).map_or(0, |report| report.applied),
-        voters: membership.voters.clone(),
+        membership: membership.clone(),
     })
 }
 
@@ -282,7 +282,7 @@ fn lost_disks(cx: &Context, index: ShardIndex, lost: &[NodeId]) -> Expelled {
     let gone = gone.map(|(node, member)| {
         ((*node, member.incarnation), member.key.map_or([0; 32], |it| it.sign))
     });
-    let voters = &cx.shards[index].membership().voters;
+    let voters = Vec::from_iter(cx.shards[index].membership().electorates().flatten().copied());
     let removed = members.removed.iter().filter(|disk| {
         voters.contains(&replica_of(disk.0, disk.1)) && !cx.generations.has_expelled(**disk)
     });
@@ -313,9 +313,7 @@ fn recovery_plan(
         let shard = cx.shards[index].id();
         let copies = || copies.iter().filter(|(_, copy)| copy.shard == shard);
         // A leader that has just lost its majority still leads for a moment.
-        let has_majority = |copy: &StoredCopy| {
-            copy.voters.iter().filter(|voter| is_kept(voter)).count() * 2 > copy.voters.len()
-        };
+        let has_majority = |copy: &StoredCopy| copy.membership.has_quorum(|it| is_kept(&it));
         if copies().any(|(_, copy)| copy.leads && has_majority(copy)) {
             return None;
         }
@@ -335,8 +333,10 @@ fn recovery_plan(
             return None;
         }
         let announced = copies().map(|(_, copy)| copy.announced).max().unwrap_or(0);
-        let gone = copy.voters.iter().filter(|voter| !is_kept(voter));
-        let gone: Vec<u16> = gone.map(|voter| node_of(*voter).0).collect();
+        let gone =
+            |voters: &[u64]| Vec::from_iter(voters.iter().copied().filter(|it| !is_kept(it)));
+        let electorates = || copy.membership.electorates();
+        let lost = BTreeSet::from_iter(electorates().flat_map(gone).map(|it| node_of(it).0));
         Some(ShardRecovery {
             shard,
             node: *node,
@@ -344,8 +344,8 @@ fn recovery_plan(
             written_at: copy.written_at,
             messages: copy.messages,
             missing: announced.saturating_sub(copy.last.0),
-            is_complete: gone.len() * 2 <= copy.voters.len(),
-            lost: gone,
+            is_complete: electorates().all(|voters| gone(voters).len() * 2 <= voters.len()),
+            lost: Vec::from_iter(lost),
         })
     };
     std::iter::once(cluster).chain(cx.shards.data()).filter_map(of_shard).collect()

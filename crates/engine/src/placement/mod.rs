@@ -253,7 +253,9 @@ impl Placement {
         for shard in cx.shards.indices() {
             // A node cannot join without a replica of the cluster shard. An even number of voters
             // is half a change, and may not survive the loss of a zone.
-            let is_halfway = cx.shards[shard].membership().voters.len().is_multiple_of(2);
+            let is_joint = cx.shards[shard].membership().is_joint();
+            let is_halfway =
+                cx.shards[shard].membership().voters.len().is_multiple_of(2) || is_joint;
             let is_held = is_paused && shard != cx.shards.cluster() && !is_halfway;
             if !cx.shards[shard].is_serving() || is_held {
                 continue;
@@ -263,7 +265,7 @@ impl Placement {
                 (members.placement(cx.shards[shard].id()), copied_later.contains(&shard));
             let feasible = cx.feasible(shard, &intended, &is_up);
             is_steady &= feasible.is_some();
-            let waits = feasible.is_none() || waits && !is_paused;
+            let waits = !is_joint && (feasible.is_none() || waits && !is_paused);
             let intended = feasible.unwrap_or(intended);
             if !waits && !cx.shards.quiet_mut(shard).steer(cx.now, &intended, &is_up, &may_lead) {
                 is_steady = false;

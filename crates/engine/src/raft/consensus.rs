@@ -15,7 +15,7 @@ use std::{
 
 use raft::{
     Config, ProgressState, RawNode, SnapshotStatus, StateRole, Storage,
-    eraftpb::{ConfState, Entry, HardState},
+    eraftpb::{Entry, HardState},
 };
 use swarmmq_codec::{DecodeError, Field, Reader};
 use swarmmq_protocol::{id::Term, split_mix::mix};
@@ -174,7 +174,7 @@ impl Consensus {
         let membership = restored.membership.sorted();
         let mut memory = Memory {
             hard,
-            membership: ConfState::from((membership.voters.clone(), membership.learners.clone())),
+            membership: translate::membership_to_raft(membership.clone()),
             floor: (restored.snapshot_index, restored.snapshot_term),
             entries: VecDeque::new(),
             entry_bytes: 0,
@@ -508,7 +508,7 @@ impl Consensus {
         let number = ready.number();
         let snapshot = (!ready.snapshot().is_empty()).then(|| translate::mark_of(ready.snapshot()));
         if let Some(mark) = &snapshot {
-            let membership = ConfState::from((mark.voters.clone(), mark.learners.clone()));
+            let membership = ready.snapshot().get_metadata().get_conf_state().clone();
             self.raw.mut_store().restore(mark.index, mark.term, membership);
             self.update_membership();
             self.installing = Some((number, mark.index));
@@ -622,9 +622,7 @@ impl Consensus {
     }
 
     fn update_membership(&mut self) {
-        let membership = self.raw.store().membership.clone();
-        self.membership =
-            Membership { voters: membership.voters, learners: membership.learners }.sorted();
+        self.membership = translate::membership_from_raft(&self.raw.store().membership);
     }
 
     /// Membership as of the latest applied change.

@@ -75,10 +75,9 @@ fn a_leader_removed_by_a_change_steps_down_and_tolerates_a_late_disk_write() {
 
 #[test]
 fn a_replica_starts_no_election_before_its_received_snapshot_is_stored() {
-    let restored =
-        Restored { membership: Membership { voters: vec![1, 2], learners: vec![3] }, ..founded() };
+    let restored = Restored { membership: Membership::of(vec![1, 2], vec![3]), ..founded() };
     let mut consensus = Consensus::new(1, restored, 0, Bugs::NONE);
-    let mark = SnapshotMark { index: 50, term: 2, voters: vec![1, 2], learners: vec![3] };
+    let mark = Membership::of(vec![1, 2], vec![3]).mark(50, 2);
     let from_leader = |kind| Message { kind, from: 2, to: 1, term: 2, ..Message::default() };
     consensus.step(Message { snapshot: Some(mark), ..from_leader(MessageKind::Snapshot) });
     let round = consensus.round().unwrap();
@@ -97,7 +96,7 @@ fn a_replica_starts_no_election_before_its_received_snapshot_is_stored() {
 fn an_append_whose_entries_do_not_follow_its_index_is_ignored() {
     let entries = vec![entry(6, 2, "a"), entry(7, 2, "b")];
     let hard = Hard { term: 2, vote: 2, commit: 6 };
-    let membership = Membership { voters: vec![1, 2], learners: Vec::new() };
+    let membership = Membership::of(vec![1, 2], Vec::new());
     let restored = Restored {
         hard,
         snapshot_index: 5,
@@ -146,7 +145,7 @@ fn a_restarted_voter_commits_its_stored_entries_in_a_higher_term() {
 
 /// Replica 1 of three, elected with the vote of replica 2.
 fn leading() -> Consensus {
-    let membership = Membership { voters: vec![1, 2, 3], learners: Vec::new() };
+    let membership = Membership::of(vec![1, 2, 3], Vec::new());
     let mut consensus = Consensus::new(1, Restored { membership, ..founded() }, 0, Bugs::NONE);
     consensus.campaign();
     while !consensus.is_leader() {
@@ -270,7 +269,7 @@ fn a_heartbeat_carries_the_length_of_the_log() {
 
 #[test]
 fn a_heartbeat_response_waits_for_the_next_tick_if_nothing_depends_on_it() {
-    let membership = Membership { voters: vec![1, 2], learners: Vec::new() };
+    let membership = Membership::of(vec![1, 2], Vec::new());
     let hard = Hard { term: 2, vote: 2, commit: 7 };
     let entries = vec![entry(6, 2, "a"), entry(7, 2, "b")];
     let restored = Restored {
@@ -348,7 +347,7 @@ fn a_follower_that_responds_one_tick_later_stays_active_and_a_silent_one_does_no
 /// candidate without it could lose the entry.
 #[test]
 fn a_replica_with_lost_entries_votes_by_their_terms_follows_and_never_leads() {
-    let membership = Membership { voters: vec![1, 2, 3], learners: Vec::new() };
+    let membership = Membership::of(vec![1, 2, 3], Vec::new());
     let entries = vec![entry(6, 2, "a"), entry(7, 2, "")];
     let restored = Restored {
         hard: Hard { term: 2, vote: 2, commit: 5 },
@@ -411,4 +410,32 @@ fn a_transfer_lasts_while_its_target_gains_entries_and_not_longer() {
     };
     assert!((3..30).all(&mut tick_after));
     assert!(![29; ELECTION_TICKS].into_iter().all(tick_after));
+}
+
+#[test]
+fn during_a_swap_a_commit_needs_a_majority_before_and_after_it_also_after_a_restart() {
+    let before = Membership::of(vec![1], vec![2]);
+    let swap = Change::Swap { old: 1, new: 2 };
+    let mut first =
+        Consensus::new(1, Restored { membership: before.clone(), ..founded() }, 0, Bugs::NONE);
+    first.tick();
+    run(&mut first, true);
+    first.apply_change(swap);
+    assert_eq!(*first.membership(), before.after(swap));
+    let index = first.propose(b"x".to_vec()).unwrap();
+    assert_eq!(run(&mut first, true).1, []);
+    let (kind, term) = (MessageKind::AppendResponse, first.term().0);
+    first.step(Message { kind, from: 2, to: 1, term, index, ..Message::default() });
+    assert_eq!(run(&mut first, true).1.len(), 1);
+
+    let membership = first.membership().clone();
+    let mut second = Consensus::new(2, Restored { membership, ..founded() }, 0, Bugs::NONE);
+    let leads = |it: &mut Consensus| {
+        (0..3 * ELECTION_TICKS).for_each(|_| _ = (it.tick(), run(it, true)));
+        it.is_leader()
+    };
+    assert!(!leads(&mut second));
+    second.apply_change(Change::CompleteSwap);
+    assert_eq!(*second.membership(), Membership::of(vec![2], vec![1]));
+    assert!(leads(&mut second));
 }

@@ -574,11 +574,8 @@ impl RaftGroup {
     /// was applied. With it they store that the change is committed.
     pub fn is_membership_settled(&self) -> bool {
         let Some(index) = self.notes.membership_marked_at else { return false };
-        let voters = &self.membership().voters;
-        let has_mark = |voter: &&u64| {
-            self.consensus.progress(**voter).is_some_and(|progress| progress.matched >= index)
-        };
-        voters.iter().filter(has_mark).count() * 2 > voters.len()
+        let has_mark = |voter| self.consensus.progress(voter).is_some_and(|it| it.matched >= index);
+        !self.membership().is_joint() && self.membership().has_quorum(has_mark)
     }
 
     /// Node `to` has requested a part of a snapshot: it is still catching up.
@@ -631,22 +628,25 @@ impl RaftGroup {
         if self.consensus.is_changing() {
             return PlacementStep::Wait;
         }
-        if let Some(change) = self.next_change(now, placement, is_up) {
+        let (voters, is_joint) = (&self.membership().voters, self.membership().is_joint());
+        if is_joint && voters.contains(&self.replica) {
+            return PlacementStep::Change(Change::CompleteSwap);
+        }
+        if !is_joint && let Some(change) = self.next_change(now, placement, is_up) {
             return PlacementStep::Change(change);
         }
-        if placement.voters.contains(&self.replica) {
+        if !is_joint && placement.voters.contains(&self.replica) {
             // A change can wait for as long as a node is down. Leadership may move meanwhile.
-            let voters = &self.membership().voters;
             let is_down = |replica: &u64| !is_up(node_of(*replica));
             let stays = placement.voters.iter().all(|it| voters.contains(it) || is_down(it))
                 && voters.iter().chain(&placement.voters).any(is_down);
             return if stays { PlacementStep::Done } else { PlacementStep::Wait };
         }
         // Only this replica itself is left to remove. Another one has to become leader first.
-        let has_all = |replica: &u64| {
-            self.membership().voters.contains(replica) && self.is_caught_up(*replica)
-        };
-        let targets = || placement.voters.iter().copied().filter(has_all);
+        let has_all = |replica: &u64| voters.contains(replica) && self.is_caught_up(*replica);
+        // A swap has to end, also if the placement has changed since it began.
+        let any = voters.iter().filter(|it| is_joint && !placement.voters.contains(it));
+        let targets = || placement.voters.iter().chain(any.clone()).copied().filter(has_all);
         let target =
             targets().find(|replica| may_lead(node_of(*replica))).or_else(|| targets().next());
         target.map_or(PlacementStep::Wait, PlacementStep::Transfer)
@@ -659,7 +659,7 @@ impl RaftGroup {
         placement: &Placement,
         is_up: &dyn Fn(NodeId) -> bool,
     ) -> Option<Change> {
-        let Membership { voters, learners } = self.membership();
+        let Membership { voters, learners, .. } = self.membership();
         let wanted = || placement.voters.iter().chain(&placement.learners).copied();
         let is_wanted = |replica: &u64| wanted().any(|new| new == *replica);
         let may_come = |replica: &u64| {
@@ -674,14 +674,15 @@ impl RaftGroup {
             learners.contains(replica)
                 && (self.is_caught_up(*replica) || self.bugs.has(Bug::PromoteEmptyReplica))
         };
-        // A replaced disk never returns, so its vote is removed before the new one is added.
-        let is_replaced =
-            |old: &u64| !is_wanted(old) && wanted().any(|new| node_of(new) == node_of(*old));
-        let next = placement.voters.iter().copied().find(is_ready);
-        match (next, voters.iter().copied().find(is_replaced)) {
-            (Some(_), Some(old)) if self.can_spare(old, is_up) => return Some(Change::Remove(old)),
-            (Some(new), None) => return Some(Change::Promote(new)),
-            _ => {}
+        if let Some(new) = placement.voters.iter().copied().find(is_ready) {
+            // A group that grows keeps the voters that work. A replaced disk never returns.
+            let works = |old: u64| node_of(old) != node_of(new) && self.is_caught_up(old);
+            let grows = voters.len() < placement.voters.len();
+            let unwanted = voters.iter().copied().filter(|it| !placement.voters.contains(it));
+            let old = unwanted.filter(|old| !(grows && works(*old))).min_by_key(|old| {
+                (node_of(*old) != node_of(new), *old == self.replica, works(*old))
+            });
+            return Some(old.map_or(Change::Promote(new), |old| Change::Swap { old, new }));
         }
         if let Some(gone) = learners.iter().copied().find(|replica| !is_wanted(replica)) {
             return Some(Change::Remove(gone));

@@ -8,7 +8,6 @@ use raft::{
 };
 
 use super::translate;
-use crate::wire::consensus::SnapshotMark;
 
 /// Memory per entry in addition to its data, in bytes.
 const ENTRY_OVERHEAD_BYTES: u64 = 128;
@@ -134,12 +133,8 @@ impl Storage for Memory {
         if self.applied.0 < request_index.max(1) {
             return Err(raft::Error::Store(StorageError::SnapshotTemporarilyUnavailable));
         }
-        let mark = SnapshotMark {
-            index: self.applied.0,
-            term: self.applied.1,
-            voters: self.membership.voters.clone(),
-            learners: self.membership.learners.clone(),
-        };
+        let mark =
+            translate::membership_from_raft(&self.membership).mark(self.applied.0, self.applied.1);
         Ok(translate::snapshot_to_raft(mark))
     }
 }

@@ -3,11 +3,15 @@
 
 use bytes::Bytes;
 use raft::eraftpb::{
-    self, ConfChangeSingle, ConfChangeType, ConfChangeV2, ConfState, Entry, EntryType, MessageType,
-    Snapshot,
+    self, ConfChangeSingle,
+    ConfChangeTransition::{Auto, Explicit},
+    ConfChangeType, ConfChangeV2, ConfState, Entry, EntryType, MessageType, Snapshot,
 };
 
-use super::{consensus::LogEntry, membership::Change};
+use super::{
+    consensus::LogEntry,
+    membership::{Change, Membership},
+};
 use crate::wire::{
     consensus::{EntryKind, Message, MessageKind, SnapshotMark},
     packet::OWN_BUFFER_BYTES,
@@ -15,14 +19,31 @@ use crate::wire::{
 
 /// Converts one membership change.
 pub(super) fn change_to_raft(change: Change) -> ConfChangeV2 {
-    let (kind, replica) = match change {
-        Change::AddLearner(replica) => (ConfChangeType::AddLearnerNode, replica),
-        Change::Promote(replica) => (ConfChangeType::AddNode, replica),
-        Change::Remove(replica) => (ConfChangeType::RemoveNode, replica),
+    use ConfChangeType::*;
+    let (changes, transition) = match change {
+        Change::AddLearner(replica) => (vec![(AddLearnerNode, replica)], Auto),
+        Change::Promote(replica) => (vec![(AddNode, replica)], Auto),
+        Change::Remove(replica) => (vec![(RemoveNode, replica)], Auto),
+        // The entry with which the crate would end it by itself lacks our bytes.
+        Change::Swap { old, new } => (vec![(AddNode, new), (AddLearnerNode, old)], Explicit),
+        Change::CompleteSwap => (Vec::new(), Auto),
     };
     let single =
-        ConfChangeSingle { change_type: kind, node_id: replica, ..ConfChangeSingle::default() };
-    ConfChangeV2 { changes: vec![single].into(), ..ConfChangeV2::default() }
+        |(change_type, node_id)| ConfChangeSingle { change_type, node_id, ..Default::default() };
+    let changes = Vec::from_iter(changes.into_iter().map(single)).into();
+    ConfChangeV2 { changes, transition, ..ConfChangeV2::default() }
+}
+
+pub(super) fn membership_to_raft(membership: Membership) -> ConfState {
+    let Membership { voters, learners, outgoing: voters_outgoing } = membership;
+    let (learners_next, learners) = learners.iter().partition(|it| voters_outgoing.contains(it));
+    ConfState { voters, learners, voters_outgoing, learners_next, ..ConfState::default() }
+}
+
+pub(super) fn membership_from_raft(state: &ConfState) -> Membership {
+    let learners = [&state.learners[..], &state.learners_next].concat();
+    Membership { voters: state.voters.clone(), learners, outgoing: state.voters_outgoing.clone() }
+        .sorted()
 }
 
 /// Converts a log entry. A membership entry carries our bytes beside the crate's own, which only
@@ -60,23 +81,17 @@ pub(super) fn all_from_raft(entries: Vec<Entry>) -> Vec<LogEntry> {
 }
 
 pub(super) fn snapshot_to_raft(mark: SnapshotMark) -> Snapshot {
+    let SnapshotMark { index, term, voters, learners, outgoing } = mark;
     let mut snapshot = Snapshot::default();
     let metadata = snapshot.mut_metadata();
-    metadata.index = mark.index;
-    metadata.term = mark.term;
-    metadata.set_conf_state(ConfState::from((mark.voters, mark.learners)));
+    (metadata.index, metadata.term) = (index, term);
+    metadata.set_conf_state(membership_to_raft(Membership { voters, learners, outgoing }));
     snapshot
 }
 
 pub(super) fn mark_of(snapshot: &Snapshot) -> SnapshotMark {
     let metadata = snapshot.get_metadata();
-    let conf = metadata.get_conf_state();
-    SnapshotMark {
-        index: metadata.index,
-        term: metadata.term,
-        voters: conf.voters.clone(),
-        learners: conf.learners.clone(),
-    }
+    membership_from_raft(metadata.get_conf_state()).mark(metadata.index, metadata.term)
 }
 
 const KINDS: [(MessageKind, MessageType); 11] = [

@@ -83,7 +83,7 @@ impl Shard {
         let follows =
             |other: &u64| *other != replica && self.store.state.membership.contains(*other);
         let learners = left.iter().copied().filter(follows).collect();
-        let membership = Membership { voters: vec![replica], learners }.sorted();
+        let membership = Membership::of(vec![replica], learners);
         let index = self.group.consensus().last_index() + 1;
         let term = self.group.consensus().term().0 + TERMS_AHEAD;
         self.store.state.membership = membership.clone();

@@ -379,7 +379,7 @@ impl Shard {
             PlacementStep::Done => return true,
             PlacementStep::Wait => {}
             // The removed replica can be the last one with payloads that are missing here.
-            PlacementStep::Change(Change::Remove(leaving))
+            PlacementStep::Change(Change::Remove(leaving) | Change::Swap { old: leaving, .. })
                 if !self.store.may_let_go(leaving, placement, is_up) => {}
             PlacementStep::Change(change) => self.group.propose_change(change),
             PlacementStep::Transfer(replica) => {

@@ -323,10 +323,7 @@ impl SnapshotReceiver {
         let SnapshotProgress::Payloads(held) = &self.progress else { return None };
         let mut message = announcement.clone();
         if let Some(mark) = &mut message.snapshot {
-            mark.index = held.state.applied;
-            mark.term = held.term;
-            mark.voters.clone_from(&held.state.membership.voters);
-            mark.learners.clone_from(&held.state.membership.learners);
+            *mark = held.state.membership.clone().mark(held.state.applied, held.term);
         }
         Some(message)
     }

@@ -65,7 +65,7 @@ impl ReplicaState {
 
     /// The initial state of a consensus group with these replicas.
     pub fn founded(voters: &[u64], bugs: Bugs) -> Self {
-        let membership = Membership { voters: voters.to_vec(), learners: Vec::new() }.sorted();
+        let membership = Membership::of(voters.to_vec(), Vec::new());
         Self { applied: FOUNDING_INDEX, membership, ..Self::empty(bugs) }
     }
 

@@ -220,7 +220,13 @@ mod tests {
             space.cleaning(&shards, 5, 1 << 20),
             Cleaning::Snapshot(1, vec![shards.cluster()])
         );
-        let mark = SnapshotMark { index: 9, term: 1, voters: vec![2], learners: vec![1] };
+        let mark = SnapshotMark {
+            index: 9,
+            term: 1,
+            voters: vec![2],
+            learners: vec![1],
+            outgoing: vec![],
+        };
         let kind = MessageKind::Snapshot;
         let message =
             Message { kind, from: 2, to: 1, term: 1, snapshot: Some(mark), ..Message::default() };

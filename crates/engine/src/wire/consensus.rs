@@ -12,7 +12,7 @@
 //!
 //!  context    | len u16 | bytes |
 //!  entries    | count u32 | count x { index u64 | term u64 | kind u8 | len u32 | data } |
-//!  snapshot   | index u64 | term u64 | voters u8 | voters x u64 | learners u8 | learners x u64 |
+//!  snapshot   | index u64 | term u64 | voters, learners, outgoing: count u8, count x u64 |
 //!
 //!  batch      | count u32 | count x { shard u32 | message } |
 //! ```
@@ -127,6 +127,8 @@ pub struct SnapshotMark {
     pub voters: Vec<u64>,
     /// Replicas without a vote; at most [`REPLICAS_MAX`].
     pub learners: Vec<u64>,
+    /// The voters before a swap that is under way; at most [`REPLICAS_MAX`].
+    pub outgoing: Vec<u64>,
 }
 
 /// A message from one replica of a shard to another. The meaning of the fields depends on the kind,
@@ -215,10 +217,9 @@ impl Message {
         let entries =
             self.entries.iter().map(|entry| ENTRY_BYTES + entry.data.len()).sum::<usize>();
         let entries = if self.entries.is_empty() { 0 } else { 4 + entries };
-        let snapshot = self
-            .snapshot
-            .as_ref()
-            .map_or(0, |mark| 8 + 8 + 1 + 1 + (mark.voters.len() + mark.learners.len()) * 8);
+        let snapshot = self.snapshot.as_ref().map_or(0, |mark| {
+            8 + 8 + 3 + (mark.voters.len() + mark.learners.len() + mark.outgoing.len()) * 8
+        });
         FIXED_BYTES + numbers + context + entries + snapshot
     }
 
@@ -272,6 +273,7 @@ impl Message {
             out.put_u64(mark.term);
             put_replicas(out, &mark.voters);
             put_replicas(out, &mark.learners);
+            put_replicas(out, &mark.outgoing);
         }
         debug_assert_eq!(out.len() - start, self.encoded_bytes(), "{self:?}");
     }
@@ -364,6 +366,7 @@ fn read_mark(reader: &mut Reader) -> Result<SnapshotMark, DecodeError> {
         term: reader.u64()?,
         voters: read_replicas(reader, "voters")?,
         learners: read_replicas(reader, "learners")?,
+        outgoing: read_replicas(reader, "outgoing")?,
     })
 }
 
@@ -435,6 +438,7 @@ mod tests {
                 term: 11,
                 voters: vec![1, 2, 3],
                 learners: vec![4],
+                outgoing: vec![1, 2, 4],
             }),
         }
     }
@@ -559,7 +563,7 @@ mod tests {
         assert!(decoded(&mark).is_ok());
         let voters = changed(&mark, FIXED_BYTES + 16, &[REPLICAS_MAX as u8 + 1]);
         assert_eq!(decoded(&voters), Err(DecodeError::TooLarge("voters")));
-        let learners = changed(&mark, mark.len() - 1, &[1]);
+        let learners = changed(&mark, mark.len() - 2, &[1]);
         assert_eq!(decoded(&learners), Err(DecodeError::TooLarge("learners")));
 
         let messages = changed(&batch(&[(ShardId(1), heartbeat())]), 0, &[0xff; 4]);
