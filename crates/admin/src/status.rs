@@ -155,11 +155,15 @@ impl StatusReport {
         unreached.iter().map(|it| it.id).chain(lost.iter().copied()).collect()
     }
 
+    /// Whether `shard` would lose the majority that it has without the `lost` nodes.
+    pub fn needs(&self, shard: &ShardStatus, lost: &[NodeId]) -> bool {
+        shard.survives(&[]) && !self.serves_without(shard, lost)
+    }
+
     /// The nodes without which a shard would lose the majority that it has.
     pub fn needed_nodes(&self) -> Vec<NodeId> {
-        let needs = |it: &ShardStatus, node| it.survives(&[]) && !self.serves_without(it, &[node]);
         let nodes = self.nodes.iter().map(|node| node.id);
-        nodes.filter(|node| self.all_shards().any(|shard| needs(shard, *node))).collect()
+        nodes.filter(|node| self.all_shards().any(|shard| self.needs(shard, &[*node]))).collect()
     }
 
     /// The nodes of each zone.

@@ -270,7 +270,8 @@ impl Members {
         self.nodes.iter().find(|(_, member)| member.format < format).map(|(node, _)| *node)
     }
 
-    /// Whether `event` leaves at least one node that can hold data.
+    /// Whether `event` leaves at least one node that can hold data. A draining node still can, and
+    /// may be all that a recovery has left.
     pub fn may_go(&self, event: &NodeEvent) -> bool {
         let (NodeEvent::Removed { node } | NodeEvent::Drained { node, draining: true }) = event
         else {
@@ -278,7 +279,8 @@ impl Members {
         };
         let is_store = self.nodes.get(node).is_some_and(Member::is_store);
         let mut others = self.nodes.iter().filter(|(other, _)| *other != node);
-        !is_store || others.any(|(_, member)| member.is_store() && !member.draining)
+        let is_removal = matches!(event, NodeEvent::Removed { .. });
+        !is_store || others.any(|(_, it)| it.is_store() && (is_removal || !it.draining))
     }
 
     /// Id of a member's replicas.

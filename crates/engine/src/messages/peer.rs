@@ -16,7 +16,7 @@ use swarmmq_admin::{
     overrides::Override,
     overview::{AddressDetails, AddressOverview, NodeReport},
     placement::Load,
-    status::{Problem, ShardStatus},
+    status::{NodeStatus, Problem, ShardStatus},
     trial::Finding,
 };
 use swarmmq_codec::{DecodeError, Field, Reader, record, variants};
@@ -306,6 +306,9 @@ record! {
         /// Tells its processes apart.
         pub(crate) boot: u64,
         pub(crate) is_ready: bool,
+        /// Its state and its links, which say whether it can carry the packets of others.
+        /// `None`: it is no member.
+        pub(crate) node: Option<NodeStatus>,
         /// Its rows of the table of what can be lost.
         pub(crate) led: Vec<ShardStatus>,
     }

@@ -105,3 +105,18 @@ fn a_drain_is_not_refused_because_a_shard_changes_its_leader() {
         });
     }
 }
+
+#[test]
+fn a_node_without_a_vote_may_not_stop_while_it_carries_the_packets_of_a_majority() {
+    let mut cluster = healthy(4);
+    let (client, node) = (cluster.connect(NodeId(4)), NodeId(4));
+    assert_eq!(administrate(&mut cluster, client, AdminRequest::NodeDrainIfSafe(node)), None);
+    cluster.until("it is empty", 20 * SECOND, |cluster| {
+        cluster.node(node).status().all_shards().all(|shard| shard.in_sync == [1, 2, 3])
+    });
+    cluster.kill(NodeId(3));
+    cluster.cut(NodeId(1), NodeId(2));
+    cluster.pass(4 * SECOND);
+    let stop = AdminRequest::NodeOkToStop { node, time: SECOND };
+    assert_eq!(administrate(&mut cluster, client, stop), Some(Code::TooFewNodes));
+}

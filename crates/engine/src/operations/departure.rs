@@ -6,14 +6,14 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use swarmmq_admin::status::ShardStatus;
+use swarmmq_admin::status::{ShardStatus, StatusReport};
 use swarmmq_catalog::{
     members::{NodeEvent, Stop},
     replicas::node_of,
 };
 use swarmmq_protocol::{
     error::Code,
-    id::{NodeId, Term},
+    id::{NodeId, ShardId, Term},
     time::{WallTime, format_duration},
 };
 use swarmmq_queues::bug::Bug;
@@ -101,6 +101,10 @@ impl Departure {
             let (shard, lacking) = (shard_name(shard.id), name_nodes(&Vec::from_iter(lacking)));
             return Err(refusal(format!("{shard} would lack {lacking}, and have no majority")));
         }
+        if let Some(shard) = self.relayed_shard(cx) {
+            let shard = shard_name(shard);
+            return Err(refusal(format!("replicas of {shard} reach each other only through it")));
+        }
         let until = cx.now.wall.plus(time.min(STOP_TIME_MAX));
         let new = match open {
             // Two may now stop it, one after the other, so no start says that both are done.
@@ -108,6 +112,18 @@ impl Departure {
             None => Stop { node, boot: boot(node).or(cx.reach.sessions.last_boot(node)), until },
         };
         Ok(NodeEvent::StopReserved { old, new })
+    }
+
+    /// A shard that would stop without the node, because links between other nodes are cut.
+    fn relayed_shard(&self, cx: &Context) -> Option<ShardId> {
+        let report = StatusReport {
+            cluster: cx.config.cluster,
+            nodes: self.standings.values().filter_map(|it| it.node.clone()).collect(),
+            shards: cx.shards.data().map(|index| self.row(cx, index)).collect(),
+            cluster_shard: self.row(cx, cx.shards.cluster()),
+            problems: Vec::new(),
+        };
+        report.all_shards().find(|shard| report.needs(shard, &[self.node])).map(|shard| shard.id)
     }
 
     /// What the latest leader of a shard says. Without one, no voter can write.

@@ -191,9 +191,7 @@ fn critical_zones(
     for shard in report.all_shards().filter(|_| zones.len() >= 2) {
         let (id, voters) = (shard.id, Vec::from_iter(shard.replicas.iter().copied().map(NodeId)));
         let name = if id == ShardId::CLUSTER { "cluster".to_owned() } else { id.0.to_string() };
-        let is_needed =
-            |nodes: &[NodeId]| shard.survives(&[]) && !report.serves_without(shard, nodes);
-        for (zone, _) in of_zones.iter().filter(|it| is_needed(it.1)) {
+        for (zone, _) in of_zones.iter().filter(|it| report.needs(shard, it.1)) {
             stopped.entry(zone).or_default().push(name.clone());
         }
         if members.critical_zone(&voters).is_some() {

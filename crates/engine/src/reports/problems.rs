@@ -181,8 +181,9 @@ pub(crate) fn problems(
     if !bugs.has(Bug::HealthyWithOneCopy) {
         add_margin(&mut all, report, members);
     }
-    blame_cut_link(&mut all, report);
-    in_order(all)
+    let mut all = in_order(all);
+    blame_obstacle(&mut all, report);
+    all
 }
 
 /// Says which further loss would stop shards: with the problems that have used up the margin, or
@@ -210,19 +211,23 @@ fn add_margin(all: &mut Vec<Problem>, report: &StatusReport, members: &Members) 
     }
 }
 
-/// Waiting is no advice while a link is cut: replicas may not get their entries or move.
-fn blame_cut_link(all: &mut [Problem], report: &StatusReport) {
+/// Waiting is no advice while replicas may not get their entries or move: a link is cut, a log has
+/// stopped, or a shard has no leader.
+fn blame_obstacle(all: &mut [Problem], report: &StatusReport) {
     use ProblemKind::*;
     let cut = report.nodes.iter().find_map(|node| Some([node.id, *node.cut_from.first()?]));
-    let Some(ends) = cut else { return };
-    for problem in
-        all.iter_mut().filter(|it| matches!(it.kind, ReplicaBehind | NoRedundancy | ZoneUneven))
-    {
-        problem.action = format!(
-            "repair the network between {}; `swarmmq route ls` shows the detours",
-            name_nodes(&ends)
-        );
-    }
+    let cut = cut.map(|ends| {
+        let ends = name_nodes(&ends);
+        format!("repair the network between {ends}; `swarmmq route ls` shows the detours")
+    });
+    let other =
+        all.iter().find(|it| matches!(it.kind, LogStopped | NoLeader | MajorityUnreachable));
+    let Some(action) = cut.or(other.map(|it| format!("first solve this: {}", it.what))) else {
+        return;
+    };
+    let waiting =
+        all.iter_mut().filter(|it| matches!(it.kind, ReplicaBehind | NoRedundancy | ZoneUneven));
+    waiting.for_each(|problem| problem.action.clone_from(&action));
 }
 
 /// The shards led here whose publishes have taken long for some seconds.

@@ -23,6 +23,21 @@ use crate::{
 /// The cluster as this node sees it: committed members, which of them are reachable, and the
 /// reports of leaders.
 pub(crate) fn status(this: &NodeView<'_>) -> StatusReport {
+    let nodes = nodes(this);
+    let rows = this.context.shards.indices().map(|index| shard_status(this, index));
+    let (mut shards, troubles): (Vec<_>, Vec<_>) = rows.unzip();
+    let cluster_shard = shards.pop().expect("the cluster shard is the last one");
+    let cluster = this.context.config.cluster;
+    let report = StatusReport { cluster, nodes, shards, cluster_shard, problems: Vec::new() };
+    let mut problems = problems(this, &report, troubles.into_iter().flatten().collect());
+    problems.extend(this.reports.backlog_problems(this.context));
+    problems.extend(this.overrides.problems(this.context));
+    problems.sort_by_key(Problem::severity);
+    StatusReport { problems, ..report }
+}
+
+/// The members; this node alone if it knows none.
+fn nodes(this: &NodeView<'_>) -> Vec<NodeStatus> {
     let me = this.context.config.node;
     let members = &this.context.shards.catalog().members;
     let mut nodes: Vec<NodeStatus> = members
@@ -60,16 +75,7 @@ pub(crate) fn status(this: &NodeView<'_>) -> StatusReport {
         let (zone, cut_from, drained) = (None, Vec::new(), false);
         nodes.push(NodeStatus { id: me, state, roles, version, zone, cut_from, drained });
     }
-    let rows = this.context.shards.indices().map(|index| shard_status(this, index));
-    let (mut shards, troubles): (Vec<_>, Vec<_>) = rows.unzip();
-    let cluster_shard = shards.pop().expect("the cluster shard is the last one");
-    let cluster = this.context.config.cluster;
-    let report = StatusReport { cluster, nodes, shards, cluster_shard, problems: Vec::new() };
-    let mut problems = problems(this, &report, troubles.into_iter().flatten().collect());
-    problems.extend(this.reports.backlog_problems(this.context));
-    problems.extend(this.overrides.problems(this.context));
-    problems.sort_by_key(Problem::severity);
-    StatusReport { problems, ..report }
+    nodes
 }
 
 /// The running members to which `node` gossips no working link.
@@ -98,7 +104,9 @@ pub(crate) fn survey(this: &NodeView<'_>, wanted: &Wanted) -> Bytes {
         Wanted::Standing => {
             let led = cx.shards.indices().filter(|index| cx.shards[*index].is_serving());
             let led = led.map(|index| shard_status(this, index).0).collect();
-            Standing { boot: cx.config.boot, is_ready: unready(this).is_none(), led }.to_bytes()
+            let node = nodes(this).into_iter().find(|node| node.id == cx.me());
+            Standing { boot: cx.config.boot, is_ready: unready(this).is_none(), node, led }
+                .to_bytes()
         }
         Wanted::UnusedKeys => crate::views::keys::unused(cx).to_bytes(),
     }

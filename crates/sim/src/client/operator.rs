@@ -25,12 +25,15 @@ pub struct Operator {
     repeats: bool,
     /// Whether it has given up a request after a refusal.
     pub was_refused: bool,
+    /// The text of the latest refusal.
+    pub refusal: String,
 }
 
 impl Operator {
     /// Creates an operator with these requests.
     pub fn new(requests: Vec<AdminRequest>) -> Self {
-        Self { requests: requests.into(), redriven: Vec::new(), repeats: true, was_refused: false }
+        let (requests, redriven, refusal) = (requests.into(), Vec::new(), String::new());
+        Self { requests, redriven, repeats: true, was_refused: false, refusal }
     }
 
     /// Creates an operator that accepts a refusal of its request.
@@ -130,6 +133,7 @@ impl Operator {
                 ) && [Code::NoSuchNode, Code::Limit, Code::Version, Code::Exists, Code::Malformed]
                     .map(Code::number)
                     .contains(&response.code);
+            self.refusal.clone_from(&response.message);
             self.was_refused |= !self.repeats && response.outcome != Outcome::Ok;
             if response.outcome == Outcome::Ok
                 || !self.repeats

@@ -11,7 +11,7 @@ use swarmmq_admin::{
 };
 use swarmmq_engine::node::Input;
 use swarmmq_protocol::{
-    id::{Address, NodeId, ShardId},
+    id::{Address, NodeId, ShardId, Term},
     order::Order,
 };
 
@@ -81,6 +81,17 @@ fn named(problem: &Problem, command: &str) -> Vec<NodeId> {
     arguments.filter_map(|it| it.parse().ok().map(NodeId)).collect()
 }
 
+/// A report in a few lines.
+fn describe(host: usize, report: &StatusReport) -> String {
+    let nodes = report.nodes.iter().map(|it| format!(" {} {}", it.id.0, it.state.text()));
+    let shards = report.all_shards().map(|it| {
+        format!(" led by {} in {}, {:?} of {:?};", it.leader, it.term.0, it.in_sync, it.replicas)
+    });
+    let problems = report.problems.iter().map(|it| format!("\n      {}: {}", it.what, it.action));
+    let all = String::from_iter(nodes.chain([";".to_owned()]).chain(shards).chain(problems));
+    format!("\n    node {}:{all}", host + 1)
+}
+
 /// Runs the story of `swarm` and tries out what a random node then says.
 pub fn check(swarm: &mut Swarm) -> Tried {
     let (plan, mut tried) = (swarm.plan.clone(), Tried::default());
@@ -89,7 +100,8 @@ pub fn check(swarm: &mut Swarm) -> Tried {
     let report = story.status(observer);
     let steps = story.steps.join(", ");
     if let Err(lie) = try_out(&plan, &mut story, &report, &mut tried) {
-        let what = format!("{lie}; after {steps}, node {} said {report:?}", observer + 1);
+        let said = describe(observer, &report);
+        let what = format!("{lie}\n  after {steps}, the claim was{said}");
         swarm.history.violation("survival", what);
     }
     tried
@@ -188,6 +200,12 @@ impl<'a> Story<'a> {
 
     fn status(&self, host: usize) -> StatusReport {
         self.swarm.hosts[host].node.as_ref().expect("it runs").status()
+    }
+
+    /// `what`, with what all nodes say now.
+    fn lie(&self, what: &str) -> String {
+        let all = self.hosts(Self::is_awake).into_iter().map(|it| describe(it, &self.status(it)));
+        format!("{what}{}", String::from_iter(all))
     }
 
     /// One failure that lasts, or one action of an operator.
@@ -297,7 +315,7 @@ impl<'a> Story<'a> {
             lost.contains(&node_id(host)).then(|| self.swarm.die(host));
         }
         let served = self.served(wanted);
-        let lie = || format!("only {served:?} serve without {lost:?}, although {why}");
+        let lie = || self.lie(&format!("only {served:?} serve without {lost:?}, although {why}"));
         served.is_superset(wanted).then_some(()).ok_or_else(lie)
     }
 
@@ -339,16 +357,20 @@ impl<'a> Story<'a> {
         lost.iter().for_each(|node| self.swarm.hosts[host_of(*node)].gone = true);
         self.repair();
         self.swarm.pass(NOTICE_TIME);
-        let servers = self.hosts(Self::is_awake).into_iter();
+        // As the command does, it prefers nodes that know the members.
+        let mut survivors = self.hosts(Self::is_awake);
+        survivors.sort_by_key(|host| self.status(*host).cluster_shard.term == Term(0));
+        let servers = survivors.iter().copied().take(1);
         let servers = servers.map(|host| self.swarm.hosts[host].client_address().to_owned());
         let servers = servers.collect();
         let operator = Operator::new(vec![AdminRequest::RecoveryPlan { lost: lost.clone() }]);
         self.swarm.join(Role::Operator(operator), servers);
         let client = self.swarm.clients.len() - 1;
         if !self.swarm.wait(HEALS_WITHIN, |swarm| swarm.has_succeeded(client).is_some()) {
-            return Err(format!("the advised recovery without {lost:?} does not end"));
+            let Role::Operator(operator) = &self.swarm.clients[client].role else { unreachable!() };
+            return Err(self.lie(&format!("the advised recovery does not end: {operator:?}")));
         }
-        let report = self.status(self.hosts(Self::is_awake)[0]);
+        let report = self.status(survivors[0]);
         let all = report.all_shards().map(|it| it.id).collect();
         self.lose(&[], &all, "they were recovered as advised")
     }
@@ -374,7 +396,7 @@ impl<'a> Story<'a> {
     fn wait_as_advised(&mut self, report: &StatusReport, tried: &mut Tried) -> Result<(), String> {
         let is_wait = |problem: &Problem| problem.action.starts_with("wait");
         tried.waits += u64::from(report.problems.iter().any(is_wait));
-        self.outwait(is_wait).map_err(|left| format!("waiting does not end {:?}", left[0]))
+        self.outwait(is_wait).map_err(|left| self.lie(&format!("waiting leaves {:?}", left[0])))
     }
 
     /// Repairs the networks, and all machines that are not gone.
@@ -403,6 +425,6 @@ impl<'a> Story<'a> {
         self.repair();
         let is_grave = |it: &Problem| it.severity() != Severity::Warning;
         let left = self.outwait(is_grave).err();
-        left.map_or(Ok(()), |left| Err(format!("the repair does not end {:?}", left[0])))
+        left.map_or(Ok(()), |left| Err(self.lie(&format!("the repair leaves {:?}", left[0]))))
     }
 }
