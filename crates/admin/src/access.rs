@@ -339,6 +339,8 @@ variants! {
             /// Time until the token expires.
             expires: Duration,
         } = 23,
+        /// Ends all join tokens that were not used.
+        RevokeJoinTokens = 90,
     }
 }
 
@@ -361,6 +363,8 @@ record! {
         pub key: PublicKey,
         /// Time until which the previous key is accepted.
         pub previous_until: Option<WallTime>,
+        /// Whether it must also show a TLS certificate with its name.
+        pub needs_certificate: bool,
         /// Actions that it may perform.
         pub rules: Rules,
         /// Limits of the principal.

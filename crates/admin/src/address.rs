@@ -117,7 +117,7 @@ record! {
         pub address: Address,
         /// Order of the address.
         pub order: Order,
-        /// All settings with their current values.
+        /// All settings with their current values. A wildcard has only those that it was given.
         pub settings: Settings,
         /// Shards that store the address.
         pub shards: Vec<ShardInfo>,
@@ -125,5 +125,10 @@ record! {
         pub groups: Vec<GroupInfo> [max GROUPS_PER_ADDRESS_MAX],
         /// Messages that are not due yet. They count for the shards, but for no group.
         pub delayed: u64,
+        /// The settings that it would begin with now: by the wildcards above it, or for dead
+        /// letters by their address.
+        pub defaults: Settings,
+        /// The groups that wildcards would give it now.
+        pub default_groups: Vec<GroupName>,
     }
 }

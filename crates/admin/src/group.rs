@@ -121,7 +121,7 @@ impl GroupLimit {
     }
 }
 
-view! {
+swarmmq_codec::record! {
     /// A change of the [`Controls`] of a group. Absent ones stay as they are.
     #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
     pub struct ControlChange {
@@ -132,6 +132,8 @@ view! {
         pub key_limit: Option<u32>,
         /// See [`Controls::rate_limit`].
         pub rate_limit: Option<Rate>,
+        /// When it expires by itself. An idle time begins anew.
+        pub lifetime: Option<Lifetime>,
     }
 }
 

@@ -42,6 +42,8 @@ view! {
     /// A message that a shard stores, in its address or as a dead letter.
     #[derive(Clone, Debug, PartialEq, Eq)]
     pub struct StoredMessage {
+        /// Its id.
+        pub id: MessageId,
         /// Address that it was sent to.
         pub address: Address,
         /// Shard that has it.
@@ -77,6 +79,12 @@ view! {
         pub shard: ShardId,
         /// Offset at which the shard accepted it.
         pub accepted_as: Offset,
+    }
+}
+
+impl From<StoredMessage> for MessageRef {
+    fn from(StoredMessage { id, address, shard, accepted_as, .. }: StoredMessage) -> Self {
+        Self { id, address, shard, accepted_as }
     }
 }
 

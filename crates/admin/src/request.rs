@@ -6,7 +6,7 @@ use std::time::Duration;
 use swarmmq_codec::variants;
 use swarmmq_protocol::{
     frame::StartAt,
-    id::{Address, GroupName, MessageId, NodeId, ProducerName, ShardId, Term},
+    id::{Address, DedupHash, GroupName, MessageId, NodeId, ProducerName, ShardId, Term},
     limits::NODES_MAX,
     order::Order,
     time::WallTime,
@@ -259,6 +259,20 @@ variants! {
         } = 68,
         /// Searches the shard of an id for its message. Cost: up to O(messages of the shard).
         MessageFind(MessageId) = 76,
+        /// Looks for the message that has a deduplication key.
+        MessageFindNamed {
+            /// Address that it was sent to.
+            address: Address,
+            /// Hash of the key.
+            key: DedupHash,
+        } = 88,
+        /// Replaces the settings that new addresses below a wildcard begin with.
+        WildcardSet {
+            /// The wildcard.
+            address: Address,
+            /// An absent one is left to wider wildcards.
+            settings: Settings,
+        } = 89,
         /// Deletes a message and its dead letters, unless a consumer holds it or all groups have
         /// settled it. The response counts the groups that had settled it or had attempts at it.
         MessageCancel(MessageRef) = 77,

@@ -121,6 +121,8 @@ variants! {
             /// Conditions of the token.
             ticket: Ticket,
         } = 8,
+        /// All join tokens were revoked.
+        JoinTokensRevoked = 10,
         /// A node joined with a token, which is used up by that.
         JoinedWith {
             /// SHA-256 of the token's secret.
@@ -298,6 +300,10 @@ impl Access {
                     return Outcome::Refused(Code::Limit);
                 }
                 self.tickets.insert(*hash, *ticket);
+                Outcome::Done
+            }
+            AccessEvent::JoinTokensRevoked => {
+                self.tickets.clear();
                 Outcome::Done
             }
             AccessEvent::RequestedBy { .. } | AccessEvent::JoinedWith { .. } => {

@@ -87,7 +87,7 @@ fn made(text: &str) -> CatalogEvent {
         shards: Default::default(),
         address: address(text),
         order: Order::Total,
-        settings: Settings::default(),
+        settings: Settings::default().to_wire(),
     }
 }
 

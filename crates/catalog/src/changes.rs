@@ -192,7 +192,8 @@ fn items(event: &CatalogEvent) -> Vec<Item<'_>> {
         CatalogEvent::AddressCreated { address, .. } | CatalogEvent::AddressRemoved { address } => {
             vec![Item::Address(address)]
         }
-        CatalogEvent::AddressChanged { address, .. } => {
+        CatalogEvent::AddressChanged { address, .. }
+        | CatalogEvent::WildcardSet { address, .. } => {
             (0..ADDRESS_SETTINGS.len()).map(|which| Item::AddressSetting(address, which)).collect()
         }
         CatalogEvent::AddressMoveEnded { address, .. } => vec![Item::AddressShard(address)],
@@ -205,7 +206,7 @@ fn items(event: &CatalogEvent) -> Vec<Item<'_>> {
         },
         CatalogEvent::Access(_)
         | CatalogEvent::ShardsAdded { .. }
-        | CatalogEvent::Node(NodeEvent::StopReserved { .. })
+        | CatalogEvent::Node(NodeEvent::StopReserved { .. } | NodeEvent::StopReleased { .. })
         | CatalogEvent::Used { .. }
         | CatalogEvent::Trial(TrialEvent::Advanced { .. })
         | CatalogEvent::ClockAccepted { .. }
@@ -250,6 +251,10 @@ fn value(catalog: &Catalog, item: Item<'_>) -> Option<String> {
             let settings =
                 named.map(|(_, (name, value))| format!("{name} {}", value(&entry.settings)));
             [format!("order {}", entry.order.text())].into_iter().chain(settings).collect()
+        }
+        Item::AddressSetting(address, which) if address.is_wildcard() => {
+            let preset = catalog.presets.get(address).cloned().unwrap_or_default();
+            vec![ADDRESS_SETTINGS[which].1(&catalog.defaults(address).changed(&preset))]
         }
         Item::AddressSetting(address, which) => {
             vec![ADDRESS_SETTINGS[which].1(&catalog.addresses.get(address)?.settings)]

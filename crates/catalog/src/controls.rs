@@ -1,7 +1,7 @@
 //! Pauses and limits of groups. The catalog decides them, and each shard of the address keeps a
 //! copy, so that a new leader follows them before it has heard of the catalog (promise P2).
 
-use swarmmq_admin::group::ControlChange;
+use swarmmq_admin::group::{ControlChange, Lifetime};
 use swarmmq_protocol::{
     error::Code,
     id::{Address, GroupName},
@@ -9,7 +9,10 @@ use swarmmq_protocol::{
 };
 use swarmmq_queues::{outcome::Outcome, settings::VersionedControls};
 
-use crate::Catalog;
+use crate::{
+    Catalog,
+    expiry::{Activity, Expiry},
+};
 
 impl Catalog {
     pub(crate) fn control_group(
@@ -23,6 +26,12 @@ impl Catalog {
         self.controlled_at += 1;
         let controls = known.controls.controls.changed(change, time);
         known.controls = VersionedControls { version: self.controlled_at, set_at: time, controls };
+        if let Some(lifetime) = change.lifetime {
+            let of = (address.clone(), Some(group.clone()));
+            self.expiring.remove(&of);
+            let expiry = Expiry { lifetime, usage: Activity::Unused(time) };
+            self.expiring.extend((lifetime != Lifetime::Permanent).then_some((of, expiry)));
+        }
         Outcome::Done
     }
 

@@ -61,9 +61,17 @@ variants! {
             order: Order,
             /// Shards that hold its messages, as the proposer chose them.
             shards: ShardSet,
-            /// Initial settings.
-            settings: Settings,
+            /// The settings that it does not take from
+            /// [`Catalog::defaults`](crate::Catalog::defaults).
+            settings: address::Settings,
         } = 8,
+        /// Replaces the settings that new addresses below a wildcard begin with.
+        WildcardSet {
+            /// The wildcard. It exists while it has settings or groups.
+            address: Address,
+            /// An absent one is left to wider wildcards.
+            settings: address::Settings,
+        } = 22,
         /// The settings of an address changed.
         AddressChanged {
             /// The changed address.

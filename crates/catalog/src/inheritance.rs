@@ -1,19 +1,25 @@
-//! The groups that an address has from its creation on: those of the wildcards that stand for it,
-//! or the one of a reply address.
+//! The settings and the groups that an address has from its creation on: those of the wildcards
+//! that stand for it, or the one group of a reply address.
 //!
 //! Invariant: such a group has the revision of its address, and a shard creates it before any other
 //! group. So no message is settled by all groups before it has had that message.
 
 use std::ops::Bound;
 
-use swarmmq_admin::group::Lifetime;
+use swarmmq_admin::{address, group::Lifetime};
 use swarmmq_protocol::{
     id::{Address, GroupName, ReplyParts},
     limits::WILDCARD_GROUPS_MAX,
+    order::Order,
     principal::PrincipalName,
+    shard_set::ShardSet,
     time::WallTime,
 };
-use swarmmq_queues::{settings::Start, share::Share};
+use swarmmq_queues::{
+    outcome::Outcome,
+    settings::{Settings, Start},
+    share::Share,
+};
 
 use crate::{
     Catalog, Definition, Entry,
@@ -30,6 +36,49 @@ impl Entry {
 }
 
 impl Catalog {
+    /// The settings that `address` would begin with. The longest wildcard with a value counts; for
+    /// a wildcard, the longest above it. Dead letters follow their address.
+    pub fn defaults(&self, address: &Address) -> Settings {
+        if address.is_dead_letter() {
+            let base = self.addresses.get(&address.base());
+            return base.map(|it| it.settings.for_dead_letters()).unwrap_or_default();
+        }
+        Self::defaults_with(address, |wildcard| self.presets.get(wildcard))
+    }
+
+    /// The same for an address or a wildcard, if wildcards had these settings.
+    pub fn defaults_with<'a>(
+        address: &Address,
+        preset: impl Fn(&Address) -> Option<&'a address::Settings>,
+    ) -> Settings {
+        let above =
+            wildcards_above(address).filter(|it| it != address && address.reply_parts().is_none());
+        above.filter_map(|it| preset(&it)).fold(Settings::default(), |all, it| all.changed(it))
+    }
+
+    /// Applies [`CatalogEvent::WildcardSet`](crate::event::CatalogEvent::WildcardSet).
+    pub(crate) fn preset(
+        &mut self,
+        time: WallTime,
+        wildcard: &Address,
+        settings: &address::Settings,
+    ) -> Outcome {
+        if *settings == address::Settings::default() {
+            self.presets.remove(wildcard);
+            self.drop_if_empty(wildcard);
+            return Outcome::Done;
+        }
+        if !self.addresses.contains_key(wildcard) {
+            let layout = (Order::Total, ShardSet::first(1));
+            let outcome = self.make_address(time, wildcard, layout, &Settings::default());
+            if outcome != Outcome::Done {
+                return outcome;
+            }
+        }
+        self.presets.insert(wildcard.clone(), settings.clone());
+        Outcome::Done
+    }
+
     /// The groups that a new address would inherit from wildcards, and their lifetimes.
     pub fn inheritance(&self, address: &Address) -> impl Iterator<Item = (GroupName, Lifetime)> {
         let above = wildcards_above(address).filter(|wildcard| wildcard.matches(address));

@@ -29,7 +29,7 @@ use std::{
 };
 
 use swarmmq_admin::{
-    address::{METADATA_BYTES_MAX, Metadata},
+    address::{self, METADATA_BYTES_MAX, Metadata},
     group::Lifetime,
     history::Body,
     overrides::{Avoided, Subject},
@@ -121,6 +121,8 @@ record! {
         /// Addresses by name. Dead-letter queues are not listed, because they belong to their
         /// address.
         pub addresses: BTreeMap<Address, Entry>,
+        /// The settings of the wildcards that have any.
+        pub presets: BTreeMap<Address, address::Settings>,
         /// What clients have stored with addresses.
         pub metadata: BTreeMap<Address, Metadata>,
         /// The highest version that metadata has had.
@@ -326,8 +328,10 @@ impl Catalog {
             CatalogEvent::ProducerEpochIssued { name } => self.take_producer(None, name),
             CatalogEvent::ShardsAdded { count, founders } => self.add_shards(*count, founders),
             CatalogEvent::AddressCreated { address, order, shards, settings } => {
-                self.make_address(time, address, (*order, *shards), settings)
+                let settings = self.defaults(address).changed(settings);
+                self.make_address(time, address, (*order, *shards), &settings)
             }
+            CatalogEvent::WildcardSet { address, settings } => self.preset(time, address, settings),
             CatalogEvent::AddressChanged { address, settings } => {
                 self.change(time, address, settings)
             }
@@ -449,6 +453,7 @@ impl Catalog {
         }
         self.moves.remove(address);
         self.metadata.remove(address);
+        self.presets.remove(address);
         self.access.disown_address(address);
         // The dead-letter queue is removed with its address.
         let dead = address.dead_letter();
@@ -512,11 +517,14 @@ impl Catalog {
         Outcome::Done
     }
 
-    /// Removes a wildcard or a reply address without groups, for which alone they exist. Returns
-    /// whether it was one.
+    /// Removes a wildcard or a reply address without groups and presets, for which alone they
+    /// exist. Returns whether it was one.
     fn drop_if_empty(&mut self, address: &Address) -> bool {
         let is_empty = self.addresses.get(address).is_some_and(|entry| entry.groups.is_empty());
-        is_empty && address.is_reserved() && self.remove_address(address) == Outcome::Done
+        is_empty
+            && !self.presets.contains_key(address)
+            && address.is_reserved()
+            && self.remove_address(address) == Outcome::Done
     }
 
     fn removed(&mut self) {
@@ -577,7 +585,8 @@ impl Catalog {
         event: &CatalogEvent,
     ) -> Outcome {
         let (owned, exists) = match event {
-            CatalogEvent::AddressCreated { address, .. } => {
+            CatalogEvent::AddressCreated { address, .. }
+            | CatalogEvent::WildcardSet { address, .. } => {
                 (Owned::Address(address.clone()), self.addresses.contains_key(address))
             }
             CatalogEvent::GroupDefined { address, group, .. } => {
@@ -614,7 +623,9 @@ impl Catalog {
             }
             _ => self.execute(time, event),
         };
-        if !exists && matches!(outcome, Outcome::Done | Outcome::Count(_)) {
+        // A wildcard without settings is not created.
+        let is_there = !matches!(&owned, Owned::Address(it) if !self.addresses.contains_key(it));
+        if !exists && is_there && matches!(outcome, Outcome::Done | Outcome::Count(_)) {
             self.access.own(name, owned);
         }
         outcome
@@ -634,7 +645,7 @@ mod tests {
             address: address("a"),
             order,
             shards: ShardSet::first(1),
-            settings: Settings::default(),
+            settings: Settings::default().to_wire(),
         }
     }
 
@@ -660,8 +671,12 @@ mod tests {
             }
             let address = Address::parse_any(wildcard).unwrap();
             let (order, shards, settings) = (Order::Total, ShardSet::first(1), Settings::default());
-            let created =
-                CatalogEvent::AddressCreated { address: address.clone(), order, shards, settings };
+            let created = CatalogEvent::AddressCreated {
+                address: address.clone(),
+                order,
+                shards,
+                settings: settings.to_wire(),
+            };
             assert_eq!(catalog.execute(time, &created), Outcome::Done);
             let is_added = |number: &u32| {
                 let (address, group) = (address.clone(), GroupName::parse(&format!("g{number}")));
@@ -698,7 +713,12 @@ mod tests {
             let lifetime = Lifetime::Permanent;
             let event = match below(16) {
                 0 => CatalogEvent::AddressRemoved { address },
-                1..4 => CatalogEvent::AddressCreated { address, order, shards, settings },
+                1..4 => CatalogEvent::AddressCreated {
+                    address,
+                    order,
+                    shards,
+                    settings: settings.to_wire(),
+                },
                 4..9 => CatalogEvent::GroupDropped { address, group },
                 _ => CatalogEvent::GroupDefined { address, group, start: None, lifetime },
             };

@@ -106,6 +106,11 @@ variants! {
             /// The one that replaces it.
             new: Stop,
         } = 7,
+        /// A node will not stop after all.
+        StopReleased {
+            /// Number of the node.
+            node: NodeId,
+        } = 8,
     }
 }
 
@@ -204,6 +209,10 @@ impl Members {
                 Outcome::Done
             }
             NodeEvent::StopReserved { .. } => Outcome::Refused(Code::TooFewNodes),
+            NodeEvent::StopReleased { node } => {
+                self.stop.take_if(|stop| stop.node == *node);
+                Outcome::Done
+            }
             NodeEvent::Removed { node } => match self.nodes.remove(node) {
                 Some(member) => {
                     self.removed.insert((*node, member.incarnation));

@@ -171,6 +171,7 @@ fn subject_of(event: &CatalogEvent) -> Option<Subject<'_>> {
         CatalogEvent::Access(AccessEvent::RequestedBy { event, .. }) => subject_of(event),
         CatalogEvent::AddressCreated { address, .. }
         | CatalogEvent::AddressChanged { address, .. }
+        | CatalogEvent::WildcardSet { address, .. }
         | CatalogEvent::AddressMoveBegun { address, .. }
         | CatalogEvent::AddressMoveEnded { address, .. }
         | CatalogEvent::AddressRemoved { address }

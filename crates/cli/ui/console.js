@@ -216,7 +216,7 @@ function messageRow(message, state) {
 
 const chosen = () => view.data.list.messages.filter(it => view.selected.has(keyOf(it)));
 
-function messageList(state, { messages, next, searched, unopened }) {
+function messageList(state, { messages, next, searched, unopened, named }) {
   const [number, isSearch] = [chosen().length, view.text || view.reason];
   return [
     controls(state !== 'leased' && checkbox(number > 0 && number === messages.length, 'Select all on this page', { 'data-do': 'selectAll' }),
@@ -224,6 +224,8 @@ function messageList(state, { messages, next, searched, unopened }) {
         isSearch && `; ${count(messages.length)} of ${count(searched)} searched match`,
         view.text && unopened > 0 && [' ', badge('warning', `${count(unopened)} cannot be opened, so their content was not searched.`)]),
       isSearch && button({ 'data-do': 'clear' }, 'Show all'), verbButtons(state, enabled(number > 0))),
+    element('div', {}, named && note(`The message with this name is ${named.due_at ? 'delayed'
+      : named.groups.map(it => `${it.state.replace('_', ' ')} in ${it.group}`).join(', ') || 'ready'}.`)),
     element('ul', { class: 'rows' }, messages.map(it => messageRow(it, state))),
     element('div', {}, messages.length === 0 && note(next ? 'None so far. More can follow on the next page.' : 'No message is here.')),
     controls(button({ 'data-do': 'back', ...enabled(view.starts.length > 1) }, 'Previous'), button({ 'data-do': 'forth', ...enabled(next) }, 'Next')),
@@ -241,7 +243,7 @@ function addressPage({ data, error, outcome }, address, state) {
     title, element('div', {}, error && problem(error)),
     stateTabs(address, state, data), element('div', {}, isGrouped(state) && groupBar(address, state, data)),
     element('div', {}, data.reasons.reasons?.length > 0 && reasonList(data.reasons)),
-    element('section', {}, searchForm('Text in key, headers, body or reason, or an id'), element('p', {}),
+    element('section', {}, searchForm('A name, an id, or text in key, headers, body or reason'), element('p', {}),
       data.list.error ? problem(data.list.error) : messageList(state, data.list)),
     sendForm(),
     element('div', { class: 'outcome', role: 'status' }, outcome && element('p', { class: outcome[0] }, prose(outcome[1]))),

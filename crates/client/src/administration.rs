@@ -33,8 +33,8 @@ pub struct AddressOptions {
     pub lease: Option<Duration>,
     /// Largest backlog of one shard, in encrypted bytes. Publishing beyond it is refused.
     pub backlog_bytes_max: Option<u64>,
-    /// Time for which a [deduplication key](crate::Message::dedup_key) is remembered. Default 24
-    /// hours.
+    /// Time for which a [deduplication key](crate::Message::dedup_key) outlasts its message.
+    /// Default 24 hours. Zero frees it as soon as all groups have settled the message.
     pub dedup_window: Option<Duration>,
     /// Delay of messages that name [none](crate::Message::delay). Default 0.
     pub delay: Option<Duration>,

@@ -2,15 +2,51 @@
 
 use std::time::Duration;
 
+use bytes::Bytes;
 use swarmmq_admin::{
     group::{ControlChange, GroupRequest},
     message::{MessageRef, StoredMessage},
     request::AdminRequest,
     response::AdminResponse,
 };
-use swarmmq_protocol::{error::Code, id::MessageId};
+use swarmmq_protocol::{error::Code, id::MessageId, mac::dedup_hash};
 
 use crate::{Error, SwarmMq, parse_address, parse_group};
+
+/// Times that a command follows a name to a message that has replaced the one before.
+const LOOKUPS_MAX: usize = 32;
+
+/// Says which message is meant. An id converts to it, and so does `(address, deduplication key)`.
+#[derive(Clone, PartialEq, Eq)]
+pub enum Selector {
+    /// The message with this id.
+    Id(MessageId),
+    /// The message to this address that has this [name](crate::Message::dedup_key). That needs the
+    /// rule `publish` or `admin` there.
+    Name(String, Bytes),
+}
+
+impl From<MessageId> for Selector {
+    fn from(id: MessageId) -> Self {
+        Self::Id(id)
+    }
+}
+
+impl<A: Into<String>, K: AsRef<[u8]>> From<(A, K)> for Selector {
+    fn from((address, key): (A, K)) -> Self {
+        Self::Name(address.into(), Bytes::copy_from_slice(key.as_ref()))
+    }
+}
+
+impl std::fmt::Debug for Selector {
+    /// Leaves the name out, which must not reach logs.
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        match self {
+            Self::Id(id) => write!(f, "{id}"),
+            Self::Name(address, key) => write!(f, "{:?} in {address}", crate::hidden::Hidden(key)),
+        }
+    }
+}
 
 /// What [`SwarmMq::cancel_message`] has achieved.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -55,18 +91,32 @@ impl SwarmMq {
     /// assert_eq!(client.run_message(id).await?, RunOutcome::NotWaiting);
     /// # Ok(()) });
     /// ```
-    pub async fn run_message(&self, id: MessageId) -> Result<RunOutcome, Error> {
-        let Some(StoredMessage { address, shard, accepted_as, .. }) = self.find_message(id).await?
-        else {
-            return Ok(RunOutcome::NotStored);
-        };
-        let message = MessageRef { id, address, shard, accepted_as };
-        match self.admin(AdminRequest::MessageRun(message)).await {
-            Ok(_) => Ok(RunOutcome::Ready),
+    pub async fn run_message(&self, message: impl Into<Selector>) -> Result<RunOutcome, Error> {
+        match self.act_on(message.into(), AdminRequest::MessageRun).await {
+            Ok(None) => Ok(RunOutcome::NotStored),
+            Ok(Some(_)) => Ok(RunOutcome::Ready),
             Err(Error::Failed { code: Code::TooLate, .. }) => Ok(RunOutcome::NotWaiting),
-            Err(Error::Failed { code: Code::MessageGone, .. }) => Ok(RunOutcome::NotStored),
             Err(error) => Err(error),
         }
+    }
+
+    /// Sends a request about a message, and returns its count. `None`: the message is not stored.
+    async fn act_on(
+        &self,
+        message: Selector,
+        request: fn(MessageRef) -> AdminRequest,
+    ) -> Result<Option<u64>, Error> {
+        for _ in 0..LOOKUPS_MAX {
+            let Some(found) = self.find_message(message.clone()).await? else { return Ok(None) };
+            match self.admin(request(found.into())).await {
+                Ok(Some(AdminResponse::Count { messages, .. })) => return Ok(Some(messages)),
+                Ok(_) => return Err(Error::unexpected()),
+                Err(Error::Failed { code: Code::MessageGone, .. }) => {}
+                Err(error) => return Err(error),
+            }
+        }
+        let message = "the message with this name is replaced all the time".to_owned();
+        Err(Error::Failed { code: Code::Busy, message })
     }
 
     /// Pauses a group, for this time or until [`SwarmMq::resume_group`]. When this returns, no
@@ -111,15 +161,32 @@ impl SwarmMq {
 
     /// Says where a message is for each group. `None`: it is not stored, or no rule lets this
     /// client see it. Cost: for an old id, a walk over the messages of its shard.
-    pub async fn find_message(&self, id: MessageId) -> Result<Option<StoredMessage>, Error> {
-        match self.admin(AdminRequest::MessageFind(id)).await? {
+    pub async fn find_message(
+        &self,
+        message: impl Into<Selector>,
+    ) -> Result<Option<StoredMessage>, Error> {
+        let request = match message.into() {
+            Selector::Id(id) => AdminRequest::MessageFind(id),
+            Selector::Name(address, key) => {
+                let address = crate::producer::sendable(&address)?;
+                let routing = self.keys().await?.routing_key(&address).ok_or_else(|| {
+                    let message = format!("a name needs the rule publish or admin for {address}");
+                    Error::Failed { code: Code::NotAllowed, message }
+                })?;
+                AdminRequest::MessageFindNamed {
+                    key: dedup_hash(&routing, &address, &key),
+                    address,
+                }
+            }
+        };
+        match self.admin(request).await? {
             Some(AdminResponse::Message(found)) => Ok(found.map(|message| *message)),
             _ => Err(Error::unexpected()),
         }
     }
 
-    /// Deletes a message in any state, unless it is too late. A principal may cancel its own
-    /// messages; for others it needs the rule `admin`.
+    /// Deletes a message in any state, unless it is too late, and frees its name. A principal may
+    /// cancel its own messages; for others it needs the rule `admin`.
     ///
     /// ```
     /// # use std::time::Duration;
@@ -127,26 +194,20 @@ impl SwarmMq {
     /// # swarmmq_testing::doctest(async |client| {
     /// # let producer = client.producer(Default::default());
     /// let reminder = Message::new("mail", "pay").delay(Duration::from_secs(86_400));
-    /// let id = producer.send(reminder).await?.id;
-    /// assert_eq!(client.cancel_message(id).await?, Cancellation::Cancelled { groups_reached: 0 });
+    /// let id = producer.send(reminder.dedup_key("bill-7")).await?.id;
+    /// let outcome = client.cancel_message(("mail", "bill-7")).await?;
+    /// assert_eq!(outcome, Cancellation::Cancelled { groups_reached: 0 });
     /// assert_eq!(client.cancel_message(id).await?, Cancellation::NotStored);
     /// # Ok(()) });
     /// ```
-    pub async fn cancel_message(&self, id: MessageId) -> Result<Cancellation, Error> {
-        let Some(StoredMessage { address, shard, accepted_as, .. }) = self.find_message(id).await?
-        else {
-            return Ok(Cancellation::NotStored);
-        };
-        match self
-            .admin(AdminRequest::MessageCancel(MessageRef { id, address, shard, accepted_as }))
-            .await
-        {
-            Ok(Some(AdminResponse::Count { messages, .. })) => {
-                Ok(Cancellation::Cancelled { groups_reached: messages })
-            }
-            Ok(_) => Err(Error::unexpected()),
+    pub async fn cancel_message(
+        &self,
+        message: impl Into<Selector>,
+    ) -> Result<Cancellation, Error> {
+        match self.act_on(message.into(), AdminRequest::MessageCancel).await {
+            Ok(None) => Ok(Cancellation::NotStored),
+            Ok(Some(groups_reached)) => Ok(Cancellation::Cancelled { groups_reached }),
             Err(Error::Failed { code: Code::TooLate, .. }) => Ok(Cancellation::TooLate),
-            Err(Error::Failed { code: Code::MessageGone, .. }) => Ok(Cancellation::NotStored),
             Err(error) => Err(error),
         }
     }

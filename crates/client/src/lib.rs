@@ -139,7 +139,7 @@ pub use self::{
     browse::{Browsed, Cursor},
     client::SwarmMq,
     consumer::Consumer,
-    control::{Cancellation, RunOutcome},
+    control::{Cancellation, RunOutcome, Selector},
     dead_letters::{DeadLetter, DeadLetters, Moving},
     error::{Error, SendError, SettleError},
     events::{ConnectionEvents, ConnectionState},

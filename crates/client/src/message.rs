@@ -73,11 +73,11 @@ impl Message {
         self
     }
 
-    /// Sets a deduplication key, an id that the application gives the message.
+    /// Sets a deduplication key: the name that the application gives the message.
     ///
-    /// Within its deduplication window, 24 hours unless the address has another one,
-    /// the address stores only the first message with this key, whichever process sends
-    /// it. Sending another one stores nothing and succeeds with [`Receipt::duplicate`].
+    /// The name is taken while the message is stored, and then for the deduplication window of the
+    /// address, by default 24 hours. Sending another message with it, from whichever process,
+    /// stores nothing and returns the id of the first. A cancellation frees it.
     ///
     /// This makes an outbox safe. A process that crashed after sending, but before recording that,
     /// can send again without storing the message twice. It must be unique in the whole address,
@@ -90,13 +90,46 @@ impl Message {
     /// # swarmmq_testing::doctest(async |client| {
     /// # let producer = client.producer(Default::default());
     /// let order = Message::new("shop.orders", "two apples").dedup_key("order-4711");
-    /// assert!(!producer.send(order.clone()).await?.duplicate);
-    /// assert!(producer.send(order).await?.duplicate);
+    /// let (first, second) = (producer.send(order.clone()).await?, producer.send(order).await?);
+    /// assert_eq!((second.id, second.deduplicated), (first.id, true));
     /// # Ok(()) });
     /// ```
     #[must_use]
     pub fn dedup_key(mut self, dedup_key: impl Into<Bytes>) -> Self {
         self.dedup_key = Some(dedup_key.into());
+        self
+    }
+
+    /// Lets the message take the place of the one that has its [name](Message::dedup_key), in one
+    /// step. If the name is free, it is sent as usual. Otherwise nothing changes if it fails:
+    ///
+    /// * with code `too_late`, if a group has ever leased the other message, or that has gone;
+    /// * with code `not_allowed`, if another principal has sent that, and this one is no `admin`.
+    ///
+    /// ```
+    /// # use std::time::Duration;
+    /// # use swarmmq_client::Message;
+    /// # swarmmq_testing::doctest(async |client| {
+    /// # let producer = client.producer(Default::default());
+    /// let reminder = |days: u64| {
+    ///     Message::new("mail", "pay").dedup_key("bill-7").delay(Duration::from_secs(days * 86_400))
+    /// };
+    /// let first = producer.send(reminder(1)).await?;
+    /// producer.send(reminder(2).replace()).await?;
+    /// assert_eq!(client.find_message(first.id).await?, None);
+    /// # Ok(()) });
+    /// ```
+    #[must_use]
+    pub fn replace(mut self) -> Self {
+        self.delivery.replaces = true;
+        self
+    }
+
+    /// Takes its [name](Message::dedup_key) for exactly this time from when it is stored, at most
+    /// 30 days. Neither the window of the address nor a cancellation changes that.
+    #[must_use]
+    pub fn dedup_for(mut self, time: Duration) -> Self {
+        self.delivery.dedup_for = Some(time);
         self
     }
 
@@ -192,7 +225,7 @@ impl fmt::Debug for Message {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Receipt {
-    /// Message id, the same for every copy and every delivery.
+    /// Message id, the same for every copy and every delivery. See [`Receipt::deduplicated`].
     pub id: MessageId,
     /// Shard that stores the message.
     pub shard: ShardId,
@@ -200,10 +233,11 @@ pub struct Receipt {
     pub offset: Option<Offset>,
     /// True if the message was already stored, so that this call stored nothing.
     ///
-    /// Either an earlier copy was stored and its response was lost, or another message has the same
-    /// [`dedup_key`](Message::dedup_key). In the second case `offset` is that of the other message,
-    /// and no message has this `id`.
+    /// Either an earlier copy was stored and its response was lost, or it is `deduplicated`.
     pub duplicate: bool,
+    /// True if another message has its [`dedup_key`](Message::dedup_key). `id` and `offset` are
+    /// those of that message.
+    pub deduplicated: bool,
 }
 
 /// A message as it is stored, decrypted.

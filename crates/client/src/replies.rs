@@ -158,7 +158,6 @@ impl SwarmMq {
         message.delivery.ttl.get_or_insert(timeout.max(Duration::from_millis(1)));
         let message = message.header(REQUEST_HEADER, format!("{name}.{id}.{number}"));
         let unknown = |code, why: &str| Error::Unknown { code, message: why.to_owned() };
-        let has_key = message.dedup_key.is_some();
         // With its own deadline, the producer would repeat a refused request after the timeout.
         let left = until.saturating_duration_since(Instant::now());
         let receipt = requester.producer.enqueue_within(message, left).await?.await?;
@@ -167,7 +166,7 @@ impl SwarmMq {
             Ok(reply) => {
                 reply.map_err(|_| unknown(Code::AddressRemoved, "the reply address is gone"))
             }
-            Err(_) if receipt.duplicate && has_key => Err(unknown(
+            Err(_) if receipt.deduplicated => Err(unknown(
                 Code::Exists,
                 "no reply in time, and a request with this deduplication key was stored already",
             )),

@@ -5,12 +5,10 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use ring::digest::{Context, SHA256};
-use swarmmq_admin::{request::AdminRequest, response::AdminResponse};
 use swarmmq_protocol::{
     error::Code,
     frame::Resolve,
     id::Address,
-    limits::DEDUP_WINDOW,
     time::{WallTime, rfc3339},
 };
 use tokio::{
@@ -34,7 +32,13 @@ const NAME_BYTES_MAX: usize = 200;
 const RETRY_PAUSE: Duration = Duration::from_millis(500);
 /// Longest wait without reading the cluster's clock. A machine that has slept gets it anew.
 const SLEEP_MAX: Duration = Duration::from_secs(10);
-/// Time for reading the deduplication window.
+/// Time for which the name of a tick is taken, whatever becomes of its message and its address's
+/// settings.
+const NAMED_FOR: Duration = Duration::from_secs(24 * 3600);
+/// An older tick is given up. Together with the time for sending it, that is well within
+/// [`NAMED_FOR`].
+const AGE_MAX: Duration = Duration::from_secs(NAMED_FOR.as_secs() / 2);
+/// Time for checking the address.
 const LOOKUP_TIME_MAX: Duration = Duration::from_secs(5);
 
 /// What [`Schedule::next`] has done.
@@ -46,7 +50,7 @@ pub enum Tick {
     /// The tick of this time could not be sent yet. The next call tries again.
     Postponed(WallTime, Error),
     /// The ticks between these times are given up. They are older than their time to live, or than
-    /// half the deduplication window of the address: they could repeat those of other processes.
+    /// 12 hours: they could repeat those of other processes.
     Missed(WallTime, WallTime),
 }
 
@@ -59,7 +63,7 @@ impl Tick {
                 Some(format!("the tick of {} has to wait: {error}", rfc3339(*at)))
             }
             Self::Missed(first, last) => Some(format!(
-                "this process gives up the ticks between {} and {}: they are older than their time to live, or than half the deduplication window of the address",
+                "this process gives up the ticks between {} and {}: they are older than their time to live, or than 12 hours",
                 rfc3339(*first),
                 rfc3339(*last)
             )),
@@ -79,9 +83,7 @@ pub struct Schedule {
     began: Instant,
     /// All ticks up to this time are done. `None`: the cluster's clock was not read yet.
     done_until: Option<WallTime>,
-    /// The shortest deduplication window since it was last on time: a longer one revives no key.
-    /// `None`: the address was not checked yet.
-    window: Option<Duration>,
+    is_address_checked: bool,
     retry_at: Instant,
 }
 
@@ -119,6 +121,9 @@ impl Producer {
         if message.delivery.due.is_some() {
             return Err(Error::Schedule("the message of a schedule is due at its tick".into()));
         }
+        if message.delivery.replaces || message.delivery.dedup_for.is_some() {
+            return Err(Error::Schedule("a schedule takes care of the names of its ticks".into()));
+        }
         if header(&message.headers, TICK_HEADER).is_some() {
             return Err(Error::Schedule(format!(
                 "a schedule sets the header {TICK_HEADER} itself"
@@ -139,7 +144,7 @@ impl Producer {
             message,
             began,
             done_until: None,
-            window: None,
+            is_address_checked: false,
             retry_at: began,
         })
     }
@@ -181,9 +186,9 @@ impl Schedule {
     /// The time of the tick that [`Schedule::next`] sends next, by the cluster's clock. The first
     /// call creates the address, and fails if that would refuse the ticks.
     pub async fn upcoming(&mut self) -> Result<WallTime, Error> {
-        if self.window.is_none() {
+        if !self.is_address_checked {
             self.check_address().await?;
-            self.window = Some(self.dedup_window().await?);
+            self.is_address_checked = true;
         }
         self.oldest_open().await
     }
@@ -215,10 +220,8 @@ impl Schedule {
         {
             sleep(left.min(SLEEP_MAX)).await;
         }
-        let present = self.dedup_window().await?;
-        let window = *self.window.insert(self.window.unwrap_or(present).min(present));
         let (now, ttl) = (self.now().await?, self.message.delivery.ttl);
-        let age_max = (window / 2).min(ttl.unwrap_or(Duration::MAX));
+        let age_max = AGE_MAX.min(ttl.unwrap_or(Duration::MAX));
         if now.since(at) >= age_max {
             let last = WallTime(now.0 - age_max.as_millis() as u64);
             self.done_until = Some(last);
@@ -226,11 +229,8 @@ impl Schedule {
         }
         let mut message = self.message_of(at);
         message.delivery.ttl = ttl.map(|ttl| ttl - now.since(at));
-        let receipt = self.producer.enqueue_within(message, window / 4).await?.await?;
+        let receipt = self.producer.enqueue_within(message, AGE_MAX / 2).await?.await?;
         self.done_until = Some(at);
-        if self.timetable.after(at)? > now {
-            self.window = Some(present);
-        }
         Ok(Tick::Stored(at, receipt))
     }
 
@@ -239,7 +239,7 @@ impl Schedule {
         let name = message.dedup_key.take().expect("it was named");
         let name = [&name[..], b"@", time.as_bytes()].concat();
         // Only the leader's clock decides what is early.
-        message.dedup_key(name).header(TICK_HEADER, time).at(tick)
+        message.dedup_key(name).dedup_for(NAMED_FOR).header(TICK_HEADER, time).at(tick)
     }
 
     /// Finds out now what would end the schedule at its first tick, which can be months away.
@@ -262,19 +262,6 @@ impl Schedule {
             () => return Ok(()),
         };
         Err(Error::Schedule(why.into()))
-    }
-
-    async fn dedup_window(&self) -> Result<Duration, Error> {
-        let request = AdminRequest::AddressInfo { address: self.address.clone() };
-        let request = |reply| Request::Admin(request, reply);
-        match commands::call(self.producer.commands(), LOOKUP_TIME_MAX, request).await {
-            Ok(Some(AdminResponse::Address(info))) => {
-                info.settings.dedup_window.ok_or_else(Error::unexpected)
-            }
-            Ok(_) => Err(Error::unexpected()),
-            Err(Error::Failed { code: Code::NoSuchAddress, .. }) => Ok(DEDUP_WINDOW),
-            Err(error) => Err(error),
-        }
     }
 
     async fn now(&self) -> Result<WallTime, Error> {

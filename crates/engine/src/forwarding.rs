@@ -96,7 +96,7 @@ impl Forwarding {
     pub(crate) fn count_waiting(&self, cx: &Context, into: &mut BTreeMap<ShardId, Counts>) {
         for pending in self.pending.values() {
             let waited = cx.now.monotonic.since(pending.since);
-            if let ShardRequest::Publish(batch) = &pending.request
+            if let ShardRequest::Publish(_, batch) = &pending.request
                 && waited > Duration::from_secs(1)
             {
                 let counts = into.entry(cx.shards[pending.shard].id()).or_default();
@@ -130,7 +130,7 @@ impl Forwarding {
         let Some((_, to)) = cx.leaders.of(shard) else { return };
         pending.at = Some(to);
         cx.shards.quiet_mut(shard).group.requested(cx.now.monotonic);
-        if let ShardRequest::Publish(batch) = &pending.request
+        if let ShardRequest::Publish(_, batch) = &pending.request
             && to != cx.config.node
         {
             self.forwarded_total += u64::from(batch.count());

@@ -12,8 +12,8 @@ use std::{
 
 use crate::{
     history::{
-        Call, Delivery, DeliveryId, History, MessageId, Operation, Order, Outcome, Position,
-        Settings, Settlement, Start, Timing,
+        Call, Delivery, DeliveryId, History, MessageId, Naming, Operation, Order, Outcome,
+        Position, Settings, Settlement, Start, Timing,
     },
     queue::{Lease, Stage, State, Step},
     search::{self, Pending, Stuck},
@@ -24,8 +24,8 @@ use crate::{
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Violation {
     /// What could not be explained: `delivery`, `settlement`, `order`, `progress`, `dead letters`,
-    /// `count`, `expiry`, `pause`, `group`, `rate`, `limit per key`, `priorities`, `turns of keys`
-    /// or `turns of retries`. `history`: the checker cannot use its input.
+    /// `name`, `count`, `expiry`, `pause`, `group`, `rate`, `limit per key`, `priorities`,
+    /// `turns of keys` or `turns of retries`. `history`: the checker cannot use its input.
     pub rule: &'static str,
     /// One line for people.
     pub what: String,
@@ -97,9 +97,30 @@ fn holder_step(id: DeliveryId, operation: &Operation) -> Step {
     }
 }
 
-/// The publishes with one deduplication key, or a single one without.
+/// The deduplication keys whose publishes are explained one by one, because they can pass from
+/// one message to another, or their messages differ in their timing.
+fn passing_names<'a>(operations: &[&'a Operation], settings: Settings) -> BTreeSet<&'a str> {
+    let passed = operations.iter().filter_map(|one| match one.call {
+        Call::Cancel(message) | Call::Named(message, Naming::Replaces) => Some(message),
+        _ => None,
+    });
+    let passed = BTreeSet::from_iter(passed);
+    let name = |one: &&'a Operation| match &one.call {
+        Call::Publish { message, dedup_key, timing, .. }
+            if settings.frees_names || passed.contains(message) || *timing != Timing::default() =>
+        {
+            dedup_key.as_deref()
+        }
+        _ => None,
+    };
+    operations.iter().filter_map(name).collect()
+}
+
+/// The publishes with one deduplication key, or a single one.
 #[derive(Debug, Default)]
 struct Message<'a> {
+    /// Its deduplication key, if that is one of the [`passing_names`].
+    name: Option<&'a str>,
     bodies: Vec<MessageId>,
     key: Option<&'a str>,
     /// When the first of them was invoked.
@@ -156,6 +177,7 @@ struct Address<'a> {
     deliveries: BTreeMap<DeliveryId, &'a Delivery>,
     /// Deliveries whose settlement was confirmed.
     settled: BTreeSet<DeliveryId>,
+    namings: BTreeMap<MessageId, Naming>,
     /// Whether a seek or a removal can have ordered messages anew.
     is_reordered: bool,
 }
@@ -170,16 +192,20 @@ impl<'a> Address<'a> {
         let mut messages: Vec<Message<'_>> = Vec::new();
         let (mut indexes, mut by_dedup_key) = (BTreeMap::new(), BTreeMap::new());
         let (mut deliveries, mut settled) = (BTreeMap::new(), BTreeSet::new());
+        let (passing, mut namings) = (passing_names(&operations, settings), BTreeMap::new());
         for operation in &operations {
             match &operation.call {
+                Call::Named(message, naming) => _ = namings.insert(*message, *naming),
                 Call::Publish { message, key, dedup_key, position, timing, .. } => {
-                    let new = messages.len();
+                    let (new, name) =
+                        (messages.len(), dedup_key.as_deref().filter(|it| passing.contains(it)));
                     let index = dedup_key
                         .as_ref()
+                        .filter(|_| name.is_none())
                         .map_or(new, |key| *by_dedup_key.entry(key).or_insert(new));
                     if index == new {
                         let (key, invoked) = (key.as_deref(), operation.invoked);
-                        messages.push(Message { key, invoked, ..Message::default() });
+                        messages.push(Message { name, key, invoked, ..Message::default() });
                     }
                     let known = &mut messages[index];
                     known.bodies.push(*message);
@@ -214,7 +240,17 @@ impl<'a> Address<'a> {
         let is_reordered = operations.iter().any(|one| {
             matches!(one.call, Call::Seek(..) | Call::RemoveGroup(..) | Call::RemoveAddress)
         });
-        Self { name, settings, operations, messages, indexes, deliveries, settled, is_reordered }
+        Self {
+            name,
+            settings,
+            operations,
+            messages,
+            indexes,
+            deliveries,
+            settled,
+            namings,
+            is_reordered,
+        }
     }
 
     /// Reports messages that were never published here, and settlements without a delivery.
@@ -346,10 +382,8 @@ impl<'a> Address<'a> {
                     }
                 }
                 (_, Outcome::Failed) => {}
-                (Call::Publish { message: body, position, timing, .. }, _) => {
-                    if message.bodies.contains(body) {
-                        push(Some(publish_step(*body, *position, *timing, operation.invoked)));
-                    }
+                (Call::Publish { .. }, _) => {
+                    steps.extend(self.publish_steps(message, operation, pending))
                 }
                 (Call::Deliver(delivery), _) => {
                     steps.extend(self.delivery_step(message, delivery, pending));
@@ -360,7 +394,7 @@ impl<'a> Address<'a> {
                 (Call::Cancel(it), _) if message.bodies.contains(it) => push(Some(Step::Cancel)),
                 (Call::Run(it), _) if message.bodies.contains(it) => push(Some(Step::Run)),
                 (Call::RemoveGroup(..) | Call::Cancel(_) | Call::Run(_) | Call::Paused(_), _) => {}
-                (Call::Limited(..) | Call::AllLeasesSeen { .. }, _) => {}
+                (Call::Limited(..) | Call::AllLeasesSeen { .. } | Call::Named(..), _) => {}
                 (Call::Downtime, _) => push(Some(Step::Downtime)),
                 (Call::ConsumerLost(_), _) => {
                     _ = [false, true].map(|is_final| push(Some(Step::Presumed { is_final })));
@@ -392,6 +426,45 @@ impl<'a> Address<'a> {
             }
         }
         steps
+    }
+
+    /// What a publish that has not failed means for `message`, which may be another one.
+    fn publish_steps(
+        &self,
+        message: &Message<'_>,
+        operation: &Operation,
+        pending: Pending,
+    ) -> Vec<Pending> {
+        let Call::Publish { message: body, dedup_key, position, timing, .. } = &operation.call
+        else {
+            unreachable!("the caller has matched it")
+        };
+        let (is_own, naming) = (message.bodies.contains(body), self.namings.get(body).copied());
+        let at = |step, is_optional| Pending { step: Some(step), is_optional, ..pending };
+        let own = |is_optional| {
+            at(publish_step(*body, *position, *timing, operation.invoked), is_optional)
+        };
+        if message.name.is_none() || message.name != dedup_key.as_deref() {
+            return Vec::from_iter(is_own.then(|| own(pending.is_optional)));
+        }
+        if let Some(Naming::DuplicateOf(original)) = naming {
+            return Vec::from_iter(
+                message.bodies.contains(&original).then(|| at(Step::Duplicated, false)),
+            );
+        }
+        let is_stored = naming.is_some() && !pending.is_optional;
+        if is_own {
+            return vec![own(!is_stored)];
+        }
+        // A delivery proves what its producer has not heard.
+        let is_delivery =
+            |one: &&&Operation| matches!(&one.call, Call::Deliver(it) if it.message == *body);
+        let delivered = self.operations.iter().filter(is_delivery).map(|one| one.completed).min();
+        let until =
+            delivered.or(is_stored.then_some(pending.until)).map(|it| it.min(pending.until));
+        let taken = until.map(|until| Pending { until, ..at(Step::NameTaken, false) });
+        let replaced = (naming == Some(Naming::Replaces)).then(|| at(Step::Replace, true));
+        replaced.into_iter().chain(taken).collect()
     }
 
     /// What `delivery` means for `message`, which may be another one.
@@ -480,6 +553,7 @@ impl<'a> Address<'a> {
             Step::Lease(..) => "delivery",
             Step::Settle(..) | Step::SetLease(..) | Step::LeaseLost(_) | Step::Gone => "settlement",
             Step::OtherLeased(..) | Step::LaterLeased(_) => "order",
+            Step::NameTaken | Step::Duplicated => "name",
             Step::Idle { .. } => "progress",
             Step::Redrive | Step::PurgeDeadLetter | Step::Listed(_) => "dead letters",
             _ => "group",

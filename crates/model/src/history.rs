@@ -20,7 +20,7 @@ pub struct History {
     pub operations: Vec<Operation>,
 }
 
-/// Settings of an address. Its deduplication window must be longer than the run.
+/// Settings of an address. Its deduplication window must be zero or longer than the run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Settings {
     /// Order that the address promises.
@@ -29,6 +29,8 @@ pub struct Settings {
     pub attempts_max: u32,
     /// Whether the minimum age of messages is longer than the run, so that settled ones are kept.
     pub keeps_settled: bool,
+    /// Whether its deduplication window is zero.
+    pub frees_names: bool,
 }
 
 /// Order that an address promises.
@@ -178,6 +180,17 @@ pub struct Limits {
     pub per_key: Option<u32>,
 }
 
+/// What a publish has done with its deduplication key, as far as its producer knows.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Naming {
+    /// It has taken the key.
+    Took,
+    /// It was to take the key, also from a message that no group has leased.
+    Replaces,
+    /// This message had the key, so nothing was stored.
+    DuplicateOf(MessageId),
+}
+
 /// The verbs of clients and operators.
 #[derive(Clone, Debug)]
 pub enum Call {
@@ -191,11 +204,14 @@ pub enum Call {
         dedup_key: Option<String>,
         /// Its place, or that of the message that it duplicates, if the producer was told.
         position: Option<Position>,
-        /// Its delay and its time to live. Only for a message without a deduplication key.
+        /// Its delay and its time to live.
         timing: Timing,
         /// Its priority.
         priority: Priority,
     },
+    /// More about the publish of this message, which has a deduplication key. Its times and its
+    /// outcome are those of the publish.
+    Named(MessageId, Naming),
     /// An application receives a message.
     Deliver(Delivery),
     /// An application settles a delivery.
@@ -216,7 +232,7 @@ pub enum Call {
     RemoveGroup(String, Option<u64>),
     /// Deletes the messages of the address, but not its dead letters. The response counts them.
     Purge(Option<u64>),
-    /// Deletes this message and its dead letters.
+    /// Deletes this message and its dead letters, and frees its deduplication key.
     Cancel(MessageId),
     /// Ends the delay of this message, or its pauses in all groups.
     Run(MessageId),

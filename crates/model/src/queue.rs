@@ -75,6 +75,10 @@ pub struct State {
     pub is_original_gone: bool,
     /// It was redriven to a group that may be removed. The first new group then takes it over.
     pub may_be_left: bool,
+    /// The group has had a lease of it.
+    pub was_leased: bool,
+    /// It has lost its deduplication key; or may have, if its address frees them.
+    pub is_unnamed: bool,
 }
 
 /// Something that happens at one instant, with the response that it got.
@@ -109,6 +113,12 @@ pub enum Step {
     Purge,
     /// The message is cancelled.
     Cancel,
+    /// Another message takes its place.
+    Replace,
+    /// Another message has taken its deduplication key.
+    NameTaken,
+    /// Another message is not stored, because this one has its deduplication key.
+    Duplicated,
     /// Its delay or its pause is ended.
     Run,
     /// The address is removed.
@@ -149,6 +159,8 @@ impl Step {
             self,
             Self::LeaseLost(_)
                 | Self::Gone
+                | Self::NameTaken
+                | Self::Duplicated
                 | Self::OtherLeased(..)
                 | Self::LaterLeased(_)
                 | Self::Listed(_)
@@ -159,8 +171,16 @@ impl Step {
 
 impl State {
     /// The state after `step` at time `now`. `None`: the step cannot happen in this state.
+    pub fn after(mut self, step: Step, now: Duration, settings: Settings) -> Option<Self> {
+        // No other group may wait for it either.
+        self.is_unnamed |= settings.frees_names
+            && self.dead_letters == 0
+            && matches!(self.stage, Stage::Kept | Stage::Deleted);
+        self.by_step(step, now, settings)
+    }
+
     #[expect(clippy::too_many_lines, reason = "a table with one arm for each step")]
-    pub fn after(self, step: Step, now: Duration, settings: Settings) -> Option<Self> {
+    fn by_step(self, step: Step, now: Duration, settings: Settings) -> Option<Self> {
         let only_if = |is_possible: bool| is_possible.then_some(self);
         let is_due = matches!(self.stage, Stage::Ready(from) if from <= now);
         match step {
@@ -181,7 +201,7 @@ impl State {
             // One holder at a time, never early, and the attempt counts exactly the failures (P2).
             Step::Lease(body, attempt, lease) => {
                 (is_due && self.body == Some(body) && attempt == 1 + self.failures)
-                    .then_some(Self { stage: Stage::Leased(lease), ..self })
+                    .then_some(Self { stage: Stage::Leased(lease), was_leased: true, ..self })
             }
             // An old receipt never touches a later lease.
             Step::Settle(_, Settlement::LateAck, _) if matches!(self.stage, Stage::Ready(_)) => {
@@ -218,7 +238,17 @@ impl State {
             Step::Purge => Some(Self { may_be_left: false, ..self.deleted() }),
             // It is too late while a consumer holds the message.
             Step::Cancel if matches!(self.stage, Stage::Leased(_)) => None,
-            Step::Cancel => Self { dead_letters: 0, ..self }.after(Step::Purge, now, settings),
+            Step::Cancel if self.stage == Stage::Absent => Some(self),
+            Step::Cancel => {
+                Self { dead_letters: 0, is_unnamed: true, ..self }.after(Step::Purge, now, settings)
+            }
+            // Of the versions of a message, only one ever runs.
+            Step::Replace if self.was_leased || !self.is_stored() => None,
+            Step::Replace => self.after(Step::Cancel, now, settings),
+            Step::NameTaken => only_if(self.stage == Stage::Absent || self.is_unnamed),
+            Step::Duplicated => {
+                only_if(self.stage != Stage::Absent && (!self.is_unnamed || settings.frees_names))
+            }
             // A lease stays as it is.
             Step::Run if matches!(self.stage, Stage::Leased(_)) => Some(self),
             Step::Run => Some(self.made_due(now)),

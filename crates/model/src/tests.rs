@@ -14,7 +14,7 @@ struct Story(History);
 
 impl Story {
     fn new(order: Order) -> Self {
-        let settings = Settings { order, attempts_max: 2, keeps_settled: true };
+        let settings = Settings { order, attempts_max: 2, keeps_settled: true, frees_names: false };
         let addresses = [("a".to_owned(), settings)].into();
         Self(History { addresses, operations: Vec::new() })
             .then(Call::CreateGroup("g".into(), Start::Oldest))
@@ -428,4 +428,37 @@ fn retries_take_turns_with_new_messages_and_returned_ones_are_first() {
     }
     assert_eq!(came_back(released, 1, [1, 2, 3, 4]), ACCEPTED);
     assert_eq!(came_back(released, 1, [1, 3, 2, 4]), ["turns of retries"]);
+}
+
+impl Story {
+    /// Publishes with the deduplication key `d`.
+    fn named(self, message: u64, naming: Naming) -> Self {
+        self.publish_with(message, "k", Some("d")).then(Call::Named(message, naming))
+    }
+
+    fn broken_rules(&self) -> Vec<&'static str> {
+        check(&self.0).iter().map(|it| it.rule).collect()
+    }
+}
+
+#[test]
+fn only_one_version_of_a_replaced_message_runs() {
+    let first = Story::new(Order::None).named(1, Naming::Took);
+    let replaced = first.clone().named(2, Naming::Replaces);
+    assert_eq!(replaced.clone().deliver(1, 2, 1).broken_rules(), ACCEPTED);
+    assert_eq!(replaced.deliver(1, 1, 1).broken_rules(), ["delivery"]);
+    let begun = first.deliver(1, 1, 1).then(Call::Settle(1, Settlement::Defer(NOW)));
+    assert_eq!(begun.named(2, Naming::Replaces).broken_rules(), ["name"]);
+}
+
+#[test]
+fn a_cancellation_frees_a_name_and_a_settlement_only_where_the_address_says_so() {
+    let cancelled = Story::new(Order::None).named(1, Naming::Took).then(Call::Cancel(1));
+    assert_eq!(cancelled.clone().named(2, Naming::DuplicateOf(1)).broken_rules(), ["name"]);
+    let second = cancelled.named(2, Naming::Took).deliver(1, 2, 1);
+    let mut stories = [second.clone(), second.then(Call::Settle(1, Settlement::Ack))]
+        .map(|it| it.named(3, Naming::Took));
+    assert_eq!(stories.each_ref().map(Story::broken_rules), [["name"]; 2]);
+    stories.iter_mut().for_each(|it| it.0.addresses.get_mut("a").unwrap().frees_names = true);
+    assert_eq!(stories.each_ref().map(Story::broken_rules), [vec!["name"], vec![]]);
 }

@@ -1,4 +1,5 @@
-//! When a message is delivered: its delay, its time to live and its priority.
+//! When a message is delivered: its delay, its time to live and its priority, and what its
+//! deduplication key means.
 //!
 //! These are options in the clear header of a [sealed message](crate::envelope), so nodes can read
 //! them and cannot change them.
@@ -7,12 +8,18 @@ use std::time::Duration;
 
 use bytes::BufMut;
 
-use crate::{limits::DELAY_MAX, order::Order, time::WallTime};
+use crate::{
+    limits::{DEDUP_WINDOW_MAX, DELAY_MAX},
+    order::Order,
+    time::WallTime,
+};
 
 const DELAY_KIND: u8 = 1;
 const AT_KIND: u8 = 2;
 const TTL_KIND: u8 = 3;
 const PRIORITY_KIND: u8 = 4;
+const REPLACES_KIND: u8 = 5;
+const DEDUP_FOR_KIND: u8 = 6;
 
 /// Which of the ready messages of a group are preferred. Sorted by urgency, the most urgent first.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -78,6 +85,11 @@ pub struct DeliveryOptions {
     pub ttl: Option<Duration>,
     /// Only for the orders `key` and `none`.
     pub priority: Priority,
+    /// It takes the place of the message with its deduplication key, if no group has leased that.
+    pub replaces: bool,
+    /// Its deduplication key is taken for exactly this time, whatever becomes of the message.
+    /// `None`: while the message is stored, and then for the window of the address.
+    pub dedup_for: Option<Duration>,
 }
 
 /// Why the options of a message are refused. Nothing was stored. Blame: caller.
@@ -89,6 +101,9 @@ pub enum DeliveryError {
     /// The message could never be delivered.
     #[error("the message would expire before it is due")]
     ExpiresFirst,
+    /// The time exceeds [`DEDUP_WINDOW_MAX`].
+    #[error("a deduplication key can be taken for at most 30 days")]
+    DedupTooLong,
     /// A priority would break the order.
     #[error("a priority needs an address of order key or none, and this one has order total")]
     PriorityInTotalOrder,
@@ -124,6 +139,8 @@ impl DeliveryOptions {
             Err(DeliveryError::DelayTooLong)
         } else if self.ttl.is_some_and(|ttl| ttl.as_millis() <= delay.as_millis()) {
             Err(DeliveryError::ExpiresFirst)
+        } else if self.dedup_for > Some(DEDUP_WINDOW_MAX) {
+            Err(DeliveryError::DedupTooLong)
         } else if self.priority != Priority::Normal && order == Order::Total {
             Err(DeliveryError::PriorityInTotalOrder)
         } else {
@@ -140,7 +157,11 @@ impl DeliveryOptions {
         });
         let priority = Some(self.priority).filter(|it| *it != Priority::Normal);
         let priority = priority.map(|it| (PRIORITY_KIND, it.to_u8().into()));
-        [due, self.ttl.map(|ttl| (TTL_KIND, millis(ttl))), priority].into_iter().flatten()
+        let ttl = self.ttl.map(|ttl| (TTL_KIND, millis(ttl)));
+        let dedup_for = self.dedup_for.map(|time| (DEDUP_FOR_KIND, millis(time)));
+        [due, ttl, priority, self.replaces.then_some((REPLACES_KIND, 1)), dedup_for]
+            .into_iter()
+            .flatten()
     }
 
     /// Bytes of the options field of a header, with its length. 0: it has none.
@@ -174,6 +195,8 @@ impl DeliveryOptions {
                     let known = u8::try_from(value).ok().and_then(Priority::from_u8);
                     options.priority = known.unwrap_or_default();
                 }
+                REPLACES_KIND => options.replaces = value == 1,
+                DEDUP_FOR_KIND => options.dedup_for = Some(Duration::from_millis(value)),
                 _ => {}
             }
         }
@@ -195,7 +218,13 @@ mod tests {
     #[test]
     fn options_survive_encoding() {
         for due in [None, Some(Due::After(Duration::ZERO)), Some(Due::At(WallTime(7)))] {
-            let options = DeliveryOptions { due, ttl: Some(SECOND), priority: Priority::Low };
+            let options = DeliveryOptions {
+                due,
+                ttl: Some(SECOND),
+                priority: Priority::Low,
+                replaces: true,
+                dedup_for: Some(2 * SECOND),
+            };
             let mut bytes = Vec::new();
             options.put(&mut bytes);
             assert_eq!(bytes.len(), options.encoded_bytes());
@@ -206,7 +235,11 @@ mod tests {
     #[test]
     fn what_could_never_be_delivered_is_refused() {
         let check = |due, ttl, priority, order| {
-            DeliveryOptions { due, ttl, priority }.delay(WallTime(5_000), order, 2 * SECOND)
+            DeliveryOptions { due, ttl, priority, ..Default::default() }.delay(
+                WallTime(5_000),
+                order,
+                2 * SECOND,
+            )
         };
         let plain = |due, ttl| check(due, ttl, Priority::Normal, Order::Total);
         assert_eq!(plain(None, None), Ok(2 * SECOND));

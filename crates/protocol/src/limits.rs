@@ -82,10 +82,8 @@ pub const PEEK_BYTES_MAX: u32 = 2 << 20;
 /// Leases of one group in a shard, and its blocked keys. The setting `consumer.max_active`
 /// overrides it.
 pub const GROUP_ACTIVE_MAX: u32 = 100_000;
-/// Time for which an address remembers a deduplication key, unless it has a window of its own.
+/// Time for which a deduplication key outlasts its message, unless the address has another window.
 pub const DEDUP_WINDOW: Duration = Duration::from_secs(24 * 3600);
-/// Shortest deduplication window.
-pub const DEDUP_WINDOW_MIN: Duration = Duration::from_secs(1);
 /// Longest deduplication window.
 pub const DEDUP_WINDOW_MAX: Duration = Duration::from_secs(30 * 24 * 3600);
 /// Time for which the move of an address waits for its queue to empty, and then for each response

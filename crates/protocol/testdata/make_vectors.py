@@ -116,7 +116,7 @@ def admin():
         ("Group(Create", 42, address, group, some(2), 1),
         ("Group(Consumers", 43, address, group),
         ("Group(Backlog", 44, address),
-        ("Group(Control", 45, address, group, some(60_000), none, some((200, 1000))),
+        ("Group(Control", 45, address, group, some(60_000), none, some((200, 1000)), some(1)),
         ("DeadLetters(List", 46, address, 3, some(group), some("no stock"), some(TIME_MS), 7),
         ("DeadLetters(Redrive", 47, address, 3, some(group), [7, 9]),
         ("DeadLetters(Purge", 48, address, 3, [7]),
@@ -151,11 +151,14 @@ def admin():
         ("AddressInfoSoFar", 85, address),
         ("MessageList", 86, address, 3, 3, some(group), 7),
         ("MessageRun", 87, message, address, 3, 5),
+        ("MessageFindNamed", 88, address, bytes(range(16))),
+        ("Access(RevokeJoinTokens", 90),
+        ("WildcardSet", 89, "shop.>", none, none, some(5_000), (none,) * 10),
     ]
     answers = [
         ("Addresses", 79, [("a", 0), (address, 2)]),
-        ("Address", 3, address, 1, settings, [(3, 1, 10, 10_240)], groups, 4),
-        ("PartialAddress", 85, address, 1, settings, [(3, 0, 0, 0)], groups, 0, [3]),
+        ("Address", 3, address, 1, settings, [(3, 1, 10, 10_240)], groups, 4, settings, [group]),
+        ("PartialAddress", 85, address, 1, settings, [(3, 0, 0, 0)], groups, 0, settings, [], [3]),
         ("Count", 5, 12, some(3)),
         ("Groups", 7, groups),
         ("Status", 10, CLUSTER, [(3, 4, 7, "0.2.0", some("a"), [4], 1)], [(0, 3, 2, [3], [3])], (2**32 - 1, 3, 2, [3], [3]), [(1, some(3), "what", "meaning", "do")]),
@@ -165,7 +168,7 @@ def admin():
         ("Settings", 17, [("routing.policy", "p2c-ewma")]),
         ("Roster", 19, roster, [till], 0),
         ("Confirmations", 21, [(key, key, pack(">Q", 7), bytes(8), signature)], [(till, 3, bytes(range(16)))], [4]),
-        ("Principals", 24, [(till, 1, bytes(range(64)), some(TIME_MS), rules, quotas, 1, 2, 3)]),
+        ("Principals", 24, [(till, 1, bytes(range(64)), some(TIME_MS), 1, rules, quotas, 1, 2, 3)]),
         ("Consumers", 43, [(till, bytes(range(16)), 3, TIME_MS, 2, 1500)], [4]),
         ("Backlog", 44, some(address, 14 << 30, 16 << 30, (3, group, 0, 1), 1_204_311, TIME_MS)),
         ("DeadLetters", 46, [letter], some(8), 12),
@@ -178,7 +181,7 @@ def admin():
         ("BackupKey", 65, bytes(range(32))),
         ("Placement", 66, 3, [], [], [], [], [], ""),
         ("SettingsReport", 69, 3, [], [], 0, none),
-        ("Message", 76, some(address, 3, 5, none, 300, TIME_MS, 0, none, some(TIME_MS), [progress])),
+        ("Message", 76, some(message, address, 3, 5, none, 300, TIME_MS, 0, none, some(TIME_MS), [progress])),
         ("Metadata", 80, 3, "content"),
         ("Messages", 86, [(message, 7, 6, 5, 300, TIME_MS, none, some(progress))], some(8)),
     ]
@@ -214,7 +217,7 @@ def nodes():
     heartbeat = pack(">BHQQQQ", 7, 0x004, 1, 2, 3, 4)
     entries = pack(">I", 2) + pack(">QQBI", 6, 3, 1, 3) + b"one" + pack(">QQBI", 7, 3, 2, 0)
     everything = pack(">BHQQQQQQQQQ", 1, 0x3FF, 1, 2, 3, 4, 5, 6, 7, 8, 9) + pack(">H", 3) + b"why" + entries
-    everything += pack(">QQ", 10, 11) + pack(">BQQB", 2, 1, 2, 1) + pack(">Q", 3)
+    everything += pack(">QQ", 10, 11) + pack(">BQQB", 2, 1, 2, 1) + pack(">Q", 3) + pack(">BQQ", 2, 1, 3)
     batch = pack(">I", 2) + pack(">I", 7) + heartbeat + pack(">I", 0xFFFFFFFF) + everything
     path = pack(">BIIIHHH", 3, 0x01020304, 0x05060708, 9, 1, 4, 2)
     packet = pack(">BBB", 1, 1, 1) + path + batch

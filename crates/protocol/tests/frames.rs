@@ -123,6 +123,7 @@ fn examples() -> Vec<(u64, Frame)> {
         Frame::Published(Published {
             runs: vec![
                 PublishedRun {
+                    original: None,
                     count: 1,
                     outcome: Outcome::Ok,
                     code: 0,
@@ -130,11 +131,20 @@ fn examples() -> Vec<(u64, Frame)> {
                     first_offset: Some(Offset(7)),
                 },
                 PublishedRun {
+                    original: None,
                     count: 1,
                     outcome: Outcome::Failed,
                     code: 9,
                     duplicate: false,
                     first_offset: None,
+                },
+                PublishedRun {
+                    original: Some(lane().message(Sequence(3))),
+                    count: 1,
+                    outcome: Outcome::Ok,
+                    code: 0,
+                    duplicate: true,
+                    first_offset: Some(Offset(2)),
                 },
             ],
         }),
@@ -214,6 +224,8 @@ fn examples() -> Vec<(u64, Frame)> {
             dry_run: true,
         })),
         Frame::AdminReply(AdminReply(AdminResponse::Address(AddressInfo {
+            default_groups: Vec::new(),
+            defaults: Default::default(),
             address: address(),
             order: Order::Total,
             settings: Settings { min_age: Some(Duration::from_secs(1)), ..Settings::default() },

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use pyo3::{prelude::*, types::PyDict};
 use swarmmq_client::{
-    self as client, ConnectionState, DeadLetterFilter, Deletion, Error, GroupName, LeaseReceipt,
+    self as client, Cancellation, MessageId, RunOutcome, Selector, ConnectionState, DeadLetterFilter, Deletion, Error, GroupName, LeaseReceipt,
     Options, ReceiptStatus, SwarmMq, Zone,
 };
 
@@ -285,6 +285,28 @@ impl Client {
         self.call(|client| async move { client.status().await.map(StatusFields::from) })
     }
 
+    fn cancel_message(&self, message: &str, dedup_key: Option<&Value<'_>>) -> PyResult<Call> {
+        let message = selector(message, dedup_key)?;
+        self.call(|client| async move {
+            Ok(match client.cancel_message(message).await? {
+                Cancellation::Cancelled { .. } => "done",
+                Cancellation::TooLate => "too_late",
+                _ => "gone",
+            })
+        })
+    }
+
+    fn run_message(&self, message: &str, dedup_key: Option<&Value<'_>>) -> PyResult<Call> {
+        let message = selector(message, dedup_key)?;
+        self.call(|client| async move {
+            Ok(match client.run_message(message).await? {
+                RunOutcome::Ready => "done",
+                RunOutcome::NotWaiting => "too_late",
+                _ => "gone",
+            })
+        })
+    }
+
     fn purge_address(&self, address: &str, dry_run: bool) -> PyResult<Call> {
         self.delete(dry_run, |client| client.purge_address(address))
     }
@@ -340,5 +362,13 @@ impl Client {
 
     fn keyring_problem(&self) -> PyResult<Call> {
         self.call(|client| async move { Ok(client.keyring_state().await?.problem) })
+    }
+}
+
+/// * `message`: an id, or with a `dedup_key` an address.
+fn selector(message: &str, dedup_key: Option<&Value<'_>>) -> PyResult<Selector> {
+    match dedup_key {
+        Some(key) => Ok(Selector::Name(message.to_owned(), bytes(key)?)),
+        None => MessageId::parse(message).map(Selector::Id).ok_or_else(|| invalid("give the id of a message, or an address and a dedup_key")),
     }
 }

@@ -149,6 +149,8 @@ pub(crate) fn with_options(
         match name {
             "key" => message.key = Some(bytes(value)?),
             "dedup_key" => message.dedup_key = Some(bytes(value)?),
+            "replace" => message.delivery.replaces = value.extract()?,
+            "dedup_for" => message.delivery.dedup_for = Some(duration(value)?),
             "headers" => {
                 for header in value.cast::<pyo3::types::PyMapping>()?.items()? {
                     let (name, value): (String, Value<'_>) = header.extract()?;
@@ -198,7 +200,7 @@ pub(crate) struct Receipt(client::Receipt);
 
 #[pymethods]
 impl Receipt {
-    /// Message id, the same in every delivery.
+    /// Message id, the same in every delivery. If `deduplicated`: that of the other message.
     #[getter]
     fn id(&self) -> String {
         self.0.id.to_string()
@@ -220,6 +222,12 @@ impl Receipt {
     #[getter]
     fn duplicate(&self) -> bool {
         self.0.duplicate
+    }
+
+    /// Another message has its `dedup_key`, so this one was not stored.
+    #[getter]
+    fn deduplicated(&self) -> bool {
+        self.0.deduplicated
     }
 
     fn __repr__(&self) -> String {

@@ -17,6 +17,7 @@ from .options import (
     ConnectOptions,
     Data,
     Duration,
+    MessageStatus,
     Order,
     ProducerOptions,
     ReceiptStatus,
@@ -204,6 +205,18 @@ class Client:
         """The state of the cluster and its problems. Takes at most 3 s."""
         fields = block(self._native.status())
         return ClusterStatus(fields["state"], [Problem(*texts) for texts in fields["problems"]])
+
+    def cancel_message(self, message: str, *, dedup_key: Data | None = None) -> MessageStatus:
+        """Deletes a message and frees its name. `message` is its id, or its address.
+
+        It is too late if a consumer holds it, or all groups have settled it. The messages of other
+        principals need the rule `admin`.
+        """
+        return block(self._native.cancel_message(message, dedup_key))
+
+    def run_message(self, message: str, *, dedup_key: Data | None = None) -> MessageStatus:
+        """Like `cancel_message`, but ends its delay or its pause. It needs the rule `admin`."""
+        return block(self._native.run_message(message, dedup_key))
 
     def purge_address(self, address: str, *, dry_run: bool = False) -> int | None:
         """Deletes the messages of an address. `dry_run` only counts them.

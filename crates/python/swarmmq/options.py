@@ -13,6 +13,8 @@ Start: TypeAlias = Literal["oldest", "end"] | datetime
 """A `datetime` needs a time zone, here and in all other arguments."""
 ReceiptStatus: TypeAlias = Literal["done", "gone", "stale"]
 """Committed; the message had left its group; the lease had ended, and nothing changed."""
+MessageStatus: TypeAlias = Literal["done", "too_late", "gone"]
+"""Committed; its state does not allow that, and nothing changed; it is not stored."""
 ConnectionState: TypeAlias = Literal["connected", "degraded", "disconnected", "rejected", "closed"]
 
 
@@ -52,7 +54,11 @@ class SendOptions(TypedDict, total=False):
     headers: Mapping[str, Data] | None
     """Encrypted with the body. At most 32, and 8 KiB."""
     dedup_key: Data | None
-    """The address stores only the first message with this key, by default for 24 hours."""
+    """Name of the message. It is taken while that is stored, and by default 24 hours longer."""
+    replace: bool | None
+    """Take the place of the message with this name. Fails with `too_late` if a group has had it."""
+    dedup_for: Duration | None
+    """Take the name for exactly this time, whatever becomes of the message."""
     delay: Duration | None
     """Deliver no earlier than this long after the message is stored."""
     at: datetime | None
@@ -102,7 +108,7 @@ class AddressOptions(TypedDict, total=False):
     dead_letters_expired: bool
     """Whether expired messages become dead letters. Default false: they are deleted."""
     dedup_window: Duration
-    """Time for which a `dedup_key` is remembered. Default 24 hours."""
+    """Time for which a `dedup_key` outlasts its message. Default 24 hours. 0: until settled."""
     expire_after: Duration
     """Time without messages and consumers after which the address is removed. Default 0: never."""
     backlog_bytes_max: int

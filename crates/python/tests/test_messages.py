@@ -282,3 +282,22 @@ def test_two_schedules_store_each_tick_once_and_end_with_their_client(client: Cl
         assert all(isinstance(run.exception(), swarmmq.Error) for run in runs)
     first, second, third = map(datetime.fromisoformat, ticks)
     assert second - first == third - second == timedelta(seconds=1)
+
+
+def test_a_name_stands_for_its_message(client: swarmmq.Client) -> None:
+    producer = client.producer()
+    first = producer.send("named", "old", dedup_key="k", delay=3600)
+    again = producer.send("named", "old", dedup_key="k")
+    assert (again.id, again.deduplicated) == (first.id, True)
+    producer.send("named", "new", dedup_key="k", delay=3600, replace=True)
+    assert client.cancel_message(first.id) == "gone"
+    assert client.cancel_message("named", dedup_key="k") == "done"
+    assert not producer.send("named", "last", dedup_key="k", delay=3600).deduplicated
+    assert [client.run_message("named", dedup_key="k") for _ in "12"] == ["done", "too_late"]
+    with client.subscribe("named") as consumer:
+        received = consumer.receive(timeout=30)
+        assert received is not None
+        assert received.body == b"last"
+        with pytest.raises(swarmmq.Error) as refusal:
+            producer.send("named", "late", dedup_key="k", replace=True)
+        assert refusal.value.code == "too_late"

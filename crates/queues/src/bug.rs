@@ -125,6 +125,10 @@ pub enum Bug {
     IgnoreGroupPauses,
     /// Cancel a message that a consumer holds.
     CancelHeldMessages,
+    /// Replace a message that a group has leased.
+    ReplaceLeasedMessages,
+    /// Keep the deduplication key of a cancelled message taken.
+    KeepCancelledNames,
     /// Create an inherited group in a shard only for its first consumer there.
     InheritLate,
     /// Release a segment with chunks that the latest snapshot names.
@@ -221,6 +225,8 @@ pub const ALL: &[Bug] = &[
     Bug::MakeAllDue,
     Bug::IgnoreGroupPauses,
     Bug::CancelHeldMessages,
+    Bug::ReplaceLeasedMessages,
+    Bug::KeepCancelledNames,
     Bug::InheritLate,
     Bug::ReleaseNamedChunks,
     Bug::ForgetLogStart,

@@ -1,54 +1,98 @@
-//! Deduplication keys that applications gave their messages, with the offset of the message that
-//! has each key.
+//! Deduplication keys: the names that applications give their messages.
 //!
 //! Nodes cannot verify the hash of a key, so it counts only within its address (safety rule 29).
-//! An address remembers a key for its deduplication window, whatever happens to the message. No key
-//! is forgotten earlier: without memory, new ones are refused. This is durable state: only `apply`
-//! changes it.
+//! No key is forgotten before the end of its [`Term`]: without memory, new ones are refused. This
+//! is durable state: only `apply` changes it. `state/names.rs` follows the messages.
 //!
 //! A key is kept as a *stub*: the record of a message without a payload, with the hash as its key.
 //! So it is packed, written, sent and found as messages are.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
+    ops::Range,
     sync::Arc,
     time::Duration,
 };
 
+use swarmmq_codec::{record, variants};
 use swarmmq_protocol::{
     delivery::Priority,
     envelope::Head,
-    id::{
-        Address, DedupHash, KeyHash, KeyId, KeyRenewal, LaneId, LaneName, Offset, ProducerEpoch,
-        ProducerId, Salt, Sequence,
-    },
+    id::{Address, DedupHash, KeyHash, KeyId, KeyRenewal, LaneName, MessageId, Offset, Salt},
     time::WallTime,
 };
 
 use crate::{
     index::{ChunkSize, Indexed, Listing, MessageIndex},
-    message::Message,
+    message::{Message, Timing},
     owner::Owner,
     usage::{MESSAGE_MEMORY_BYTES, Usage, Usages},
 };
 
-/// One key and the message that has it.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct UsedKey {
-    /// When the message was stored.
-    pub at: WallTime,
-    /// Hash of the key.
-    pub key: DedupHash,
-    /// Offset of the message.
-    pub offset: Offset,
-    /// Whose share it counts for.
-    pub owner: Owner,
+/// Where the released keys begin in the order of [`DedupKeys::since`]: behind all offsets.
+const RELEASED_BEGIN: u64 = 1 << 62;
+
+variants! {
+    /// How long a key is taken.
+    #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+    pub enum Term {
+        /// While its message is stored, also as a dead letter. It is then released.
+        Stored = 1,
+        /// For the window of its address, from its release.
+        Window = 2,
+        /// For this time, whatever becomes of its message.
+        Fixed(Duration) = 3,
+    }
+}
+
+record! {
+    /// One key and the message that has it.
+    #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+    pub struct UsedKey {
+        /// When its term began.
+        pub at: WallTime,
+        /// How long it is taken.
+        pub term: Term,
+        /// Hash of the key.
+        pub key: DedupHash,
+        /// Id of the message.
+        pub id: MessageId,
+        /// Offset at which the shard accepted the message.
+        pub offset: Offset,
+        /// Whose share it counts for.
+        pub owner: Owner,
+    }
 }
 
 impl UsedKey {
-    fn of((offset, stub): Indexed<'_>) -> Self {
-        let key = DedupHash(stub.key.map(|key| key.0).unwrap_or_default());
-        Self { at: stub.published_at, key, offset: Offset(offset), owner: stub.owner }
+    /// * `term`: that of a stub without a fixed one.
+    fn of(stub: &Message, term: Term) -> Self {
+        let (key, at) =
+            (DedupHash(stub.key.map(|key| key.0).unwrap_or_default()), stub.published_at);
+        let end = stub.timing.as_ref().and_then(|timing| timing.expires_at);
+        let term = end.map_or(term, |end| Term::Fixed(end.since(at)));
+        Self { at, term, key, id: stub.id(), offset: stub.accepted_as, owner: stub.owner }
+    }
+
+    /// * `before`: a stub whose head it may share.
+    fn stub(self, address: &Address, before: Option<&Message>) -> Message {
+        let Self { at, term, key, id, offset, owner } = self;
+        let shared = before.filter(|it| it.head.lane.message(id.sequence) == id);
+        let head = shared.map(|it| it.head.clone()).unwrap_or_else(|| {
+            let MessageId { producer, epoch, lane: id, .. } = id;
+            let lane = LaneName { producer, epoch, id, address: address.clone() };
+            Arc::new(Head { lane, key_id: KeyId(1), renewal: KeyRenewal(0), salt: Salt([0; 32]) })
+        });
+        let until =
+            |time| Timing { set_at: at, expires_at: Some(at.plus(time)), ..Timing::default() };
+        let timing = if let Term::Fixed(time) = term { Some(Box::new(until(time))) } else { None };
+        let blank = Message::blank(offset, head, id.sequence);
+        Message { key: Some(KeyHash(key.0)), published_at: at, owner, timing, ..blank }
+    }
+
+    /// A key of the [sample](Message::sample) at `offset`, for tests.
+    pub fn sample(at: WallTime, key: DedupHash, offset: u64) -> Self {
+        Self { at, key, ..Self::of(&Message::sample(offset), Term::Window) }
     }
 }
 
@@ -62,22 +106,70 @@ pub fn memory_bytes_of(count: u64) -> u64 {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Table {
     pub(crate) window: Duration,
-    /// In the order in which the keys were taken. They are forgotten in this order.
-    pub(crate) stubs: MessageIndex,
+    /// Those with the terms `Stored` and `Fixed`, by the offsets of their messages.
+    pub(crate) held: MessageIndex,
+    /// The others, in the order of their release. They are forgotten in this order.
+    pub(crate) released: MessageIndex,
+    /// Offsets of held keys whose messages may have gone, with too many others to release at once.
+    pub(crate) unchecked: Range<u64>,
 }
 
 impl Table {
+    fn new(window: Duration) -> Self {
+        let [held, released] = [Listing::DistinctKeys; 2].map(MessageIndex::new);
+        Self { window, held, released, unchecked: 0..0 }
+    }
+
+    pub(crate) fn indexes(&self) -> [&MessageIndex; 2] {
+        [&self.held, &self.released]
+    }
+
     fn expiry(&self) -> Option<WallTime> {
-        self.stubs.first().map(|(_, oldest)| oldest.published_at.plus(self.window))
+        let released = self.released.first().map(|(_, it)| it.published_at.plus(self.window));
+        released.into_iter().chain(self.held.by_expiry().next().map(|(at, _)| at)).min()
     }
 
-    fn find(&self, key: &DedupHash) -> Option<UsedKey> {
-        self.stubs.of_key((KeyHash(key.0), Priority::Normal), 0, |_| true).next().map(UsedKey::of)
+    /// A key with the place of its stub.
+    fn find(&self, key: &DedupHash) -> Option<(u64, UsedKey)> {
+        [(&self.held, Term::Stored), (&self.released, Term::Window)].into_iter().find_map(
+            |(all, term)| {
+                let (at, stub) =
+                    all.of_key((KeyHash(key.0), Priority::Normal), 0, |_| true).next()?;
+                Some((at, UsedKey::of(&stub, term)))
+            },
+        )
     }
 
-    /// Forgets the keys before the first one whose window lasts beyond `time`.
+    fn index_of(&mut self, term: Term) -> &mut MessageIndex {
+        if term == Term::Window { &mut self.released } else { &mut self.held }
+    }
+
+    fn push(&mut self, address: &Address, taken: UsedKey, size: ChunkSize, usages: &mut Usages) {
+        let stubs = self.index_of(taken.term);
+        // A stub at the offset of its message takes the fewest bytes.
+        let at = match stubs.ends_before(taken.offset.0) {
+            true => taken.offset.0,
+            false => stubs.last_offset().map_or(0, |last| last + 1),
+        };
+        let stub = taken.stub(address, stubs.last_open());
+        usages.add(taken.owner, Usage::of(&stub));
+        stubs.push(at, stub, Some(size));
+        usages.follow(stubs);
+    }
+
+    fn remove(&mut self, term: Term, at: u64, usages: &mut Usages) {
+        let stubs = self.index_of(term);
+        let stub = stubs.remove(at).expect("the caller found it");
+        usages.follow(stubs);
+        usages.remove(stub.owner, Usage::of(&stub));
+    }
+
+    /// Forgets the keys whose terms have ended by `time`.
     fn forget(&mut self, time: WallTime, usages: &mut Usages) {
-        let (window, stubs) = (self.window, &mut self.stubs);
+        while let Some((_, at)) = { self.held.by_expiry().next().filter(|(end, _)| *end <= time) } {
+            self.remove(Term::Stored, at, usages);
+        }
+        let (window, stubs) = (self.window, &mut self.released);
         let lasts = |at: WallTime| time < at.plus(window);
         let first = stubs.scan(0, |it| lasts(it.times().1)).find(|it| lasts(it.1.published_at));
         let end = first.map_or(u64::MAX, |(offset, _)| offset);
@@ -92,19 +184,14 @@ impl Table {
     }
 }
 
-/// The head of the stubs of `address`. They have no use for one.
-fn blank_head(address: &Address) -> Arc<Head> {
-    let (producer, epoch, id) = (ProducerId(0), ProducerEpoch(1), LaneId(0));
-    let lane = LaneName { producer, epoch, id, address: address.clone() };
-    Arc::new(Head { lane, key_id: KeyId(1), renewal: KeyRenewal(0), salt: Salt([0; 32]) })
-}
-
 /// All deduplication keys that a shard remembers.
 #[derive(Clone, Debug, Default)]
 pub struct DedupKeys {
     pub(crate) tables: BTreeMap<Address, Table>,
-    /// When the oldest key of each address expires.
+    /// When the first term ends in each address.
     expiries: BTreeSet<(WallTime, Address)>,
+    /// The tables with [`Table::unchecked`] keys.
+    unchecked: BTreeSet<Address>,
     /// Local: what the keys of each principal take.
     pub(crate) usages: Usages,
     /// Local: tables that need [`DedupKeys::sweep`].
@@ -115,7 +202,8 @@ impl FromIterator<(Address, Table)> for DedupKeys {
     fn from_iter<I: IntoIterator<Item = (Address, Table)>>(tables: I) -> Self {
         let mut keys = Self::default();
         for (address, table) in BTreeMap::from_iter(tables) {
-            table.stubs.chunks().for_each(|chunk| keys.usages.add_chunk(chunk));
+            let chunks = table.indexes().into_iter().flat_map(MessageIndex::chunks);
+            chunks.for_each(|chunk| keys.usages.add_chunk(chunk));
             keys.attach(address, table);
         }
         keys
@@ -123,26 +211,47 @@ impl FromIterator<(Address, Table)> for DedupKeys {
 }
 
 impl DedupKeys {
-    /// Offset of the message to `address` with `key`.
-    pub fn find(&self, address: &Address, key: &DedupHash) -> Option<Offset> {
-        self.tables.get(address)?.find(key).map(|taken| taken.offset)
+    /// What `address` remembers of `key`. Its term may have ended.
+    pub fn find(&self, address: &Address, key: &DedupHash) -> Option<UsedKey> {
+        self.tables.get(address)?.find(key).map(|(_, taken)| taken)
     }
 
-    /// Like [`DedupKeys::find`] after [`DedupKeys::forget`] at `time`. Cost: O(log keys).
-    pub fn find_at(&self, time: WallTime, address: &Address, key: &DedupHash) -> Option<Offset> {
+    /// The same, if its term lasts at `time`. Cost: O(log keys).
+    pub(crate) fn find_at(
+        &self,
+        time: WallTime,
+        address: &Address,
+        key: &DedupHash,
+    ) -> Option<UsedKey> {
         let table = self.tables.get(address)?;
-        table.find(key).filter(|taken| time < taken.at.plus(table.window)).map(|it| it.offset)
+        table.find(key).map(|(_, taken)| taken).filter(|taken| match taken.term {
+            Term::Fixed(term) => time < taken.at.plus(term),
+            Term::Window => !table.window.is_zero() && time < taken.at.plus(table.window),
+            Term::Stored => true,
+        })
     }
 
-    /// The keys of `address` from this offset on, oldest first.
-    pub fn since(&self, address: &Address, offset: Offset) -> impl Iterator<Item = UsedKey> {
-        let table = self.tables.get(address).into_iter();
-        table.flat_map(move |table| table.stubs.iter_from(offset.0)).map(UsedKey::of)
+    /// The keys of `address` from this position on, with their positions.
+    pub fn since(&self, address: &Address, from: u64) -> impl Iterator<Item = (u64, UsedKey)> {
+        self.tables.get(address).into_iter().flat_map(move |Table { held, released, .. }| {
+            let of = |begin: u64, term| {
+                move |(at, it): Indexed<'_>| (begin + at, UsedKey::of(&it, term))
+            };
+            let released = released.iter_from(from.saturating_sub(RELEASED_BEGIN));
+            held.iter_from(from)
+                .map(of(0, Term::Stored))
+                .chain(released.map(of(RELEASED_BEGIN, Term::Window)))
+        })
+    }
+
+    /// All keys; those of one address as [`DedupKeys::since`] has them.
+    pub fn iter(&self) -> impl Iterator<Item = (&Address, UsedKey)> {
+        self.tables.keys().flat_map(|of| self.since(of, 0).map(move |(_, taken)| (of, taken)))
     }
 
     /// Number of the keys of `address`.
     pub fn count(&self, address: &Address) -> u64 {
-        self.tables.get(address).map_or(0, |table| table.stubs.len() as u64)
+        self.tables.get(address).map_or(0, |it| (it.held.len() + it.released.len()) as u64)
     }
 
     /// Whether no key is remembered.
@@ -150,34 +259,87 @@ impl DedupKeys {
         self.tables.is_empty()
     }
 
-    /// Remembers a key of an address with this `window` behind all others, unless it is known.
+    /// Remembers a key of an address with this `window`, unless it is known. With the term `Stored`
+    /// its message must be behind those of all held keys.
     pub fn take(&mut self, address: &Address, window: Duration, taken: UsedKey, size: ChunkSize) {
         if self.find(address, &taken.key).is_none() {
-            let last = self.tables.get(address).and_then(|table| table.stubs.last_offset());
-            let offset = last.map_or(taken.offset, |last| taken.offset.max(Offset(last + 1)));
-            self.take_new(address, window, UsedKey { offset, ..taken }, size);
+            self.take_new(address, window, taken, size);
         }
     }
 
-    /// The same for a key that is not known, and whose offset is higher than all others.
+    /// The same for a key that is not known.
     pub(crate) fn take_new(
         &mut self,
         address: &Address,
         window: Duration,
-        UsedKey { at, key, offset, owner }: UsedKey,
+        taken: UsedKey,
         size: ChunkSize,
     ) {
-        let Table { stubs, .. } = self.tables.entry(address.clone()).or_insert_with(|| {
-            self.expiries.insert((at.plus(window), address.clone()));
-            Table { window, stubs: MessageIndex::new(Listing::DistinctKeys) }
+        // Most keys end no term, and can leave the table in its place.
+        if let Some(table) = self.tables.get_mut(address).filter(|_| taken.term == Term::Stored) {
+            return table.push(address, taken, size, &mut self.usages);
+        }
+        let mut table = self.detach(address).unwrap_or_else(|| Table::new(window));
+        table.push(address, taken, size, &mut self.usages);
+        self.attach(address.clone(), table);
+    }
+
+    /// Forgets `key`, if it is known.
+    pub(crate) fn free(&mut self, address: &Address, key: &DedupHash) {
+        if let Some((at, taken)) = self.tables.get(address).and_then(|table| table.find(key)) {
+            self.change(address, |table, usages| table.remove(taken.term, at, usages));
+        }
+    }
+
+    /// The key that lasts while the message is stored which was accepted at this offset.
+    pub(crate) fn held_by(&self, address: &Address, accepted_as: Offset) -> Option<UsedKey> {
+        let stub = self.tables.get(address)?.held.get(accepted_as.0)?;
+        Some(UsedKey::of(&stub, Term::Stored)).filter(|taken| taken.term == Term::Stored)
+    }
+
+    /// Begins the window of held keys at `time`.
+    pub(crate) fn release(
+        &mut self,
+        address: &Address,
+        keys: &[UsedKey],
+        time: WallTime,
+        size: ChunkSize,
+    ) {
+        self.change(address, |table, usages| {
+            for taken in keys {
+                table.remove(Term::Stored, taken.offset.0, usages);
+                if !table.window.is_zero() {
+                    let released = UsedKey { at: time, term: Term::Window, ..*taken };
+                    table.push(address, released, size, usages);
+                }
+            }
         });
-        let head = stubs.last_open().map_or_else(|| blank_head(address), |it| it.head.clone());
-        // A sequence that rises with the offsets takes no byte.
-        let blank = Message::blank(offset, head, Sequence(u64::from(offset.0 as u32)));
-        let stub = Message { key: Some(KeyHash(key.0)), published_at: at, owner, ..blank };
-        self.usages.add(owner, Usage::of(&stub));
-        stubs.push(offset.0, stub, Some(size));
-        self.usages.follow(stubs);
+    }
+
+    /// Notes that any message of `address` below this offset may have gone.
+    pub(crate) fn doubt_below(&mut self, address: &Address, end: u64) {
+        self.change(address, |table, _| table.unchecked = 0..end);
+    }
+
+    /// An address with held keys whose messages may have gone.
+    pub fn first_unchecked(&self) -> Option<&Address> {
+        self.unchecked.first()
+    }
+
+    /// Whether `address` is one.
+    pub(crate) fn is_unchecked(&self, address: &Address) -> bool {
+        self.unchecked.contains(address)
+    }
+
+    /// The offsets of the next `count` of those keys, which the caller checks now.
+    pub(crate) fn take_unchecked(&mut self, address: &Address, count: usize) -> Vec<Offset> {
+        let mut next = Vec::new();
+        self.change(address, |Table { held, unchecked, .. }, _| {
+            let mut offsets = held.within(unchecked.clone()).map(|(at, _)| at);
+            next.extend(offsets.by_ref().take(count).map(Offset));
+            *unchecked = offsets.next().map_or(0..0, |start| start..unchecked.end);
+        });
+        next
     }
 
     /// The earliest time at which [`DedupKeys::forget`] forgets a key. Cost: O(log addresses).
@@ -185,14 +347,13 @@ impl DedupKeys {
         self.expiries.first().map(|(at, _)| *at)
     }
 
-    /// Forgets the keys whose window has ended by `time`. Cost: O(forgotten keys).
+    /// Forgets the keys whose terms have ended by `time`. Cost: O(forgotten keys).
     pub(crate) fn forget(&mut self, time: WallTime) {
         while let Some((_, address)) = self.expiries.first().filter(|(at, _)| *at <= time).cloned()
         {
-            let mut table = self.detach(&address).expect("every expiry has a table");
-            table.forget(time, &mut self.usages);
-            self.unswept.extend(table.stubs.needs_sweep().then(|| address.clone()));
-            self.attach(address, table);
+            self.change(&address, |table, usages| table.forget(time, usages));
+            let needs_sweep = self.tables.get(&address).is_some_and(|it| it.released.needs_sweep());
+            self.unswept.extend(needs_sweep.then_some(address));
         }
     }
 
@@ -203,7 +364,7 @@ impl DedupKeys {
     /// See [`MessageIndex::sweep`].
     pub(crate) fn sweep(&mut self) {
         let Some(address) = self.unswept.pop_first() else { return };
-        if self.tables.get_mut(&address).is_some_and(|table| table.stubs.sweep()) {
+        if self.tables.get_mut(&address).is_some_and(|table| table.released.sweep()) {
             self.unswept.insert(address);
         }
     }
@@ -212,50 +373,62 @@ impl DedupKeys {
     pub(crate) fn set_window(&mut self, time: WallTime, address: &Address, window: Duration) {
         // A longer window must not revive keys that have expired and are still here.
         self.forget(time);
-        if let Some(table) = self.detach(address) {
-            self.attach(address.clone(), Table { window, ..table });
-        }
+        self.change(address, |table, _| table.window = window);
     }
 
     /// Forgets all keys of an address. Cost: O(its chunks).
     pub(crate) fn remove(&mut self, address: &Address) {
         if let Some(table) = self.detach(address) {
-            table.stubs.chunks().for_each(|chunk| self.usages.remove_chunk(chunk));
+            let chunks = table.indexes().into_iter().flat_map(MessageIndex::chunks);
+            chunks.for_each(|chunk| self.usages.remove_chunk(chunk));
         }
     }
 
-    /// Follows a step of the time: `change` moves the time at which each key was taken.
+    /// Follows a step of the time: `change` moves the time at which each term began.
     pub(crate) fn move_times(&mut self, change: impl Fn(&mut WallTime)) {
-        self.expiries.clear();
-        for (address, mut table) in std::mem::take(&mut self.tables) {
-            table.stubs.change_all(|stub| change(&mut stub.published_at));
-            self.usages.follow(&mut table.stubs);
-            self.attach(address, table);
+        let move_stub = |stub: &mut Message| {
+            change(&mut stub.published_at);
+            if let Some(Timing { set_at, expires_at: Some(end), .. }) = stub.timing.as_deref_mut() {
+                (*set_at, *end) = (stub.published_at, stub.published_at.plus(end.since(*set_at)));
+            }
+        };
+        for address in Vec::from_iter(self.tables.keys().cloned()) {
+            self.change(&address, |table, usages| {
+                for stubs in [&mut table.held, &mut table.released] {
+                    stubs.change_all(move_stub);
+                    usages.follow(stubs);
+                }
+            });
+        }
+    }
+
+    /// Changes the table of `address`, if it has one, and all that follows from it.
+    fn change(&mut self, address: &Address, change: impl FnOnce(&mut Table, &mut Usages)) {
+        if let Some(mut table) = self.detach(address) {
+            change(&mut table, &mut self.usages);
+            self.attach(address.clone(), table);
         }
     }
 
     fn detach(&mut self, address: &Address) -> Option<Table> {
         let table = self.tables.remove(address)?;
-        self.expiries.remove(&(table.expiry().expect("no table is empty"), address.clone()));
+        table.expiry().inspect(|at| _ = self.expiries.remove(&(*at, address.clone())));
+        self.unchecked.remove(address);
         Some(table)
     }
 
     fn attach(&mut self, address: Address, table: Table) {
-        if let Some(expiry) = table.expiry() {
-            self.expiries.insert((expiry, address.clone()));
+        if !table.held.is_empty() || !table.released.is_empty() {
+            self.expiries.extend(table.expiry().map(|at| (at, address.clone())));
+            self.unchecked.extend((!table.unchecked.is_empty()).then(|| address.clone()));
             self.tables.insert(address, table);
         }
-    }
-
-    /// All keys; those of one address oldest first.
-    pub fn iter(&self) -> impl Iterator<Item = (&Address, UsedKey)> {
-        self.tables.keys().flat_map(|of| self.since(of, Offset(0)).map(move |taken| (of, taken)))
     }
 
     /// Asserts the invariants. Cost: O(keys).
     pub(crate) fn check(&self) {
         let mut usages = Usages::default();
-        for Table { stubs, .. } in self.tables.values() {
+        for stubs in self.tables.values().flat_map(Table::indexes) {
             stubs.check();
             stubs.chunks().for_each(|chunk| usages.add_chunk(chunk));
         }
@@ -282,10 +455,8 @@ mod tests {
     fn two_addresses() -> DedupKeys {
         let mut keys = DedupKeys::default();
         let taken = |n: u8| UsedKey {
-            at: at(n.into()),
-            key: KEY,
-            offset: Offset(n.into()),
             owner: Owner([n; 6]),
+            ..UsedKey::sample(at(n.into()), KEY, n.into())
         };
         keys.take(&address("long"), 60 * MINUTE, taken(0), ChunkSize::default());
         keys.take(&address("short"), MINUTE, taken(10), ChunkSize::default());
@@ -293,7 +464,7 @@ mod tests {
     }
 
     fn found(keys: &DedupKeys) -> [Option<u64>; 2] {
-        ["long", "short"].map(|text| keys.find(&address(text), &KEY).map(|offset| offset.0))
+        ["long", "short"].map(|text| keys.find(&address(text), &KEY).map(|it| it.offset.0))
     }
 
     #[test]
@@ -338,15 +509,15 @@ mod tests {
         let (mut state, a) = (crate::state::State::default(), address("a"));
         let key = |number: u64| DedupHash(u128::from(number).to_le_bytes());
         for number in 0..500 {
-            let (offset, owner) = (Offset(2 * number), Owner([number as u8 % 3; 6]));
-            let taken = UsedKey { at: at(number), key: key(number), offset, owner };
+            let taken = UsedKey::sample(at(number), key(number), 2 * number);
+            let taken = UsedKey { owner: Owner([number as u8 % 3; 6]), ..taken };
             state.dedup_keys.take(&a, MINUTE, taken, ChunkSize::for_segments(1 << 20));
         }
         let mut keys = state.reloaded().dedup_keys;
         for forgotten in [0, 1, 20, 21, 300, 499, 500] {
             keys.forget(at(59 + forgotten));
             keys.check();
-            let found = |number| keys.find(&a, &key(number));
+            let found = |number| keys.find(&a, &key(number)).map(|it| it.offset);
             assert!((0..500).all(|it| found(it) == (it >= forgotten).then_some(Offset(2 * it))));
         }
     }

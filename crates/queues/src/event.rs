@@ -52,6 +52,8 @@ variants! {
         } = 33,
         /// Sealed messages.
         Published {
+            /// Whether they may replace the messages of other principals.
+            is_admin: bool,
             /// The messages. Their rows are a slice of the entry, and end the encoded event.
             batch: Batch,
             /// Position of the rows within the entry. [`Entry::read`] sets it.

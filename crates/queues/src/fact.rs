@@ -127,7 +127,7 @@ fn is_command(cause: DeletionCause) -> bool {
     match cause {
         Purge | AddressRemoval | GroupRemoval | Seek | FirstGroup | MinimumAge => true,
         DeadLetterPurge => true,
-        Expiry | DeadLetterExpiry | Eviction | Cancellation | Loss => false,
+        Expiry | DeadLetterExpiry | Eviction | Cancellation | Loss | Replacement => false,
     }
 }
 

@@ -2,12 +2,12 @@
 
 use swarmmq_codec::{record, variants};
 use swarmmq_protocol::{
-    id::{DedupHash, ProducerId, ShardId},
+    id::{ProducerId, ShardId},
     limits::SHARDS_MAX,
     time::WallTime,
 };
 
-use crate::{owner::Owner, producers::KnownLane};
+use crate::{dedup_keys::UsedKey, producers::KnownLane};
 
 /// Where the lanes begin in the order in which a move copies: behind all offsets.
 pub const LANES_BEGIN: u64 = 1 << 63;
@@ -77,10 +77,10 @@ variants! {
 }
 
 record! {
-    /// Deduplication keys on their way to the new shard, oldest first, and behind them the lanes.
+    /// Deduplication keys on their way to the new shard, and behind them the lanes.
     #[derive(Clone, Debug, PartialEq, Eq)]
     pub struct Keys {
-        /// Offset in the old shard at which they begin, or [`LANES_BEGIN`] plus the serial of a
+        /// Position in the old shard at which they begin, or [`LANES_BEGIN`] plus the serial of a
         /// lane.
         pub from_offset: u64,
         /// Where the next ones begin. `None`: these are the last.
@@ -89,8 +89,8 @@ record! {
         pub count: u64,
         /// Time of the old shard.
         pub time: WallTime,
-        /// When each was taken, and by whom.
-        pub keys: Vec<(WallTime, DedupHash, Owner)>,
+        /// Their offsets mean nothing in the new shard.
+        pub keys: Vec<UsedKey>,
         /// Lanes with their producers.
         pub lanes: Vec<(ProducerId, KnownLane)>,
     }

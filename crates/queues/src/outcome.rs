@@ -1,7 +1,10 @@
 //! What applying an event yields, in the catalog and in the queues alike.
 
 use swarmmq_codec::{record, variants};
-use swarmmq_protocol::{error::Code, id::Offset};
+use swarmmq_protocol::{
+    error::Code,
+    id::{MessageId, Offset},
+};
 
 variants! {
     /// Result of one event.
@@ -26,6 +29,9 @@ variants! {
         New(Offset) = 0,
         /// Stored or skipped before. Holds the first message's offset if it is still known.
         Seen(Option<Offset>) = 1,
+        /// Other messages have their deduplication keys: from this id on, and this offset unless
+        /// that is of another shard.
+        Duplicate(MessageId, Option<Offset>) = 3,
         /// Certainly not stored.
         Refused(Code) = 2,
     }
@@ -48,6 +54,10 @@ pub fn extend_runs(runs: &mut Vec<PlacedRun>, placed: Placed, count: u32) {
     let next = |run: &PlacedRun| match run.placed {
         Placed::New(first) => Placed::New(Offset(first.0 + u64::from(run.count))),
         Placed::Seen(Some(first)) => Placed::Seen(Some(Offset(first.0 + u64::from(run.count)))),
+        Placed::Duplicate(id, first) => {
+            let count = u64::from(run.count);
+            Placed::Duplicate(id.plus(count), first.map(|first| Offset(first.0 + count)))
+        }
         other => other,
     };
     match runs.last_mut() {

@@ -23,11 +23,7 @@ use swarmmq_protocol::{
     time::WallTime,
 };
 
-use crate::{
-    outcome::{Placed, PlacedRun, extend_runs},
-    owner::Owner,
-    share::Share,
-};
+use crate::{owner::Owner, share::Share};
 
 /// Runs of recent messages kept per lane, so that a repeated publish gets its offset.
 const RUNS_MAX: usize = 32;
@@ -262,15 +258,13 @@ impl Producers {
         Ok(known)
     }
 
-    /// The results for those first messages of `batch` that were stored or skipped before.
-    pub fn seen(&self, batch: &Batch) -> Vec<PlacedRun> {
-        let mut runs = Vec::new();
-        if let Some(known) = self.get(batch.lane()) {
-            for sequence in batch.id().sequence.0..=known.last.min(batch.last_sequence()).0 {
-                extend_runs(&mut runs, Placed::Seen(known.offset_of(Sequence(sequence))), 1);
-            }
-        }
-        runs
+    /// Those first messages of `batch` that were stored or skipped before. Each has its offset, or
+    /// that of the message that it duplicates, if that is still known.
+    pub(crate) fn seen(&self, batch: &Batch) -> impl Iterator<Item = Option<Offset>> {
+        self.get(batch.lane()).into_iter().flat_map(|known| {
+            let sequences = batch.id().sequence.0..=known.last.min(batch.last_sequence()).0;
+            sequences.map(|sequence| known.offset_of(Sequence(sequence)))
+        })
     }
 
     /// Highest sequence that was stored or skipped in a lane. `None`: the shard does not know it.
@@ -536,12 +530,10 @@ mod tests {
         /// The offset that a copy of this message is told. `None`: it is no copy.
         fn copy_of(&self, sequence: u64) -> Option<Option<u64>> {
             let header = RowHeader::plain(Sequence(sequence), T);
-            let runs = self.seen(&samples::batch(samples::head(lane()), [header], 0));
+            let seen = self.seen(&samples::batch(samples::head(lane()), [header], 0)).next();
             let offset = self.offset_of(lane().message(Sequence(sequence))).map(|it| it.1);
-            let mut expected = Vec::new();
-            extend_runs(&mut expected, Placed::Seen(offset), 1);
-            assert!(runs.is_empty() || runs == expected, "{runs:?}");
-            (!runs.is_empty()).then_some(offset.map(|it| it.0))
+            assert!(seen.is_none_or(|seen| seen == offset), "{seen:?}");
+            seen.map(|_| offset.map(|it| it.0))
         }
     }
 

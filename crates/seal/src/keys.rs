@@ -193,7 +193,7 @@ impl Keys {
     }
 
     /// The key with which all senders hash the keys of messages to `address`. It never changes,
-    /// except for replies. `None`: this principal may not publish there.
+    /// except for replies. `None`: this principal may neither publish there nor administer it.
     pub fn routing_key(&self, address: &Address) -> Option<MacKey> {
         let key = match address.reply_parts() {
             None => find(&self.0.routing, address.as_str())?,

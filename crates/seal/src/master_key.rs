@@ -273,7 +273,9 @@ impl MasterKey {
                 let (number, key) = grantees.entry(grantee).or_insert_with(new);
                 boxed.grantees.push((*number, prefix, key.clone()));
             }
-            for prefix in member.rules.prefixes(Verb::Publish) {
+            // An administrator names the messages of others by their deduplication keys.
+            let named = [Verb::Publish, Verb::Admin].map(|verb| member.rules.prefixes(verb));
+            for prefix in std::collections::BTreeSet::from_iter(named.into_iter().flatten()) {
                 boxed.routing.push((prefix.clone(), below(&routing, &prefix)));
             }
             for holder in member.keys() {

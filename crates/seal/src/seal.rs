@@ -188,7 +188,8 @@ impl Sealer {
     /// * Cost: about 0.1 us, and 0.2 us for each KiB. It allocates only for a new head, and for
     ///   compression.
     pub fn seal(&mut self, draft: &Draft<'_>, rows: &mut BytesMut) -> Result<Arc<Head>, SealError> {
-        if let Some(dedup_key) = draft.dedup_key
+        let needs_one = draft.options.replaces || draft.options.dedup_for.is_some();
+        if let Some(dedup_key) = draft.dedup_key.or(needs_one.then_some(&[]))
             && !(1..=KEY_BYTES_MAX).contains(&dedup_key.len())
         {
             return Err(

@@ -34,7 +34,7 @@ record! {
     pub(crate) struct BoxedKeys {
         /// Number, prefix and key of each grantee. The holder's own has no prefix.
         pub(crate) grantees: Vec<(u16, Option<Pattern>, Secret)>,
-        /// The routing keys of the prefixes where the holder may publish.
+        /// The routing keys of the prefixes that the holder may publish to or administer.
         pub(crate) routing: Vec<(Pattern, Secret)>,
     }
 }

@@ -103,7 +103,7 @@ impl PlantedBug {
 pub enum SendResult {
     /// The message is committed.
     Stored {
-        /// Unique id of the message.
+        /// Its id, or that of the message that has its deduplication key.
         id: MessageId,
         /// Shard that has stored it.
         shard: ShardId,
@@ -111,6 +111,8 @@ pub enum SendResult {
         offset: Option<Offset>,
         /// Whether the shard had already stored an earlier copy.
         duplicate: bool,
+        /// Whether that was another message with its deduplication key.
+        deduplicated: bool,
     },
     /// The message was not stored and never will be.
     Failed(Code),
@@ -709,9 +711,7 @@ impl Producer {
         let mut sequences = frame.first..frame.first + u64::from(frame.count);
         for run in runs {
             for (sequence, n) in sequences.by_ref().take(run.count.into()).zip(0..) {
-                let first_offset = run.first_offset.map(|offset| Offset(offset.0.wrapping_add(n)));
-                let run = PublishedRun { first_offset, ..*run };
-                apply_outcome(lane, sequence, run, &mut effects, &mut self.resolutions);
+                apply_outcome(lane, sequence, (run, n), &mut effects, &mut self.resolutions);
             }
         }
         if let Some(slowest) = effects.oldest.map(|oldest| now.since(oldest)) {
@@ -822,7 +822,8 @@ impl Producer {
             // A general response to a publish frame applies to all of its messages.
             PendingRequest::Publish(frame @ Frame { count, .. }) => {
                 let (code, duplicate, first_offset) = (response.code, false, None);
-                let run = PublishedRun { count, outcome, code, duplicate, first_offset };
+                let run =
+                    PublishedRun { count, outcome, code, duplicate, first_offset, original: None };
                 self.apply_runs(now, id, frame, &[run]);
             }
         }
@@ -884,7 +885,13 @@ impl Producer {
             lane.to_skip -= 1;
             if !std::mem::replace(&mut item.is_reported, true) {
                 let (id, shard) = (lane.name.message(Sequence(sequence)), lane.shard);
-                let stored = SendResult::Stored { id, shard, offset: None, duplicate: true };
+                let stored = SendResult::Stored {
+                    id,
+                    shard,
+                    offset: None,
+                    duplicate: true,
+                    deduplicated: false,
+                };
                 let result = if is_skipped { SendResult::Failed(why) } else { stored };
                 report(&mut self.resolutions, item.ticket, result);
             }
@@ -982,21 +989,29 @@ impl Producer {
     }
 }
 
-/// Applies the outcome of the message of `lane` that has `sequence`.
+/// Applies the outcome of the message of `lane` that has `sequence`, at its position in a run.
 #[inline]
 fn apply_outcome(
     lane: &mut Lane,
     sequence: u64,
-    PublishedRun { outcome, code, duplicate, first_offset: offset, .. }: PublishedRun,
+    (run, position): (&PublishedRun, u64),
     effects: &mut RunEffects,
     resolutions: &mut Vec<Resolution>,
 ) {
+    let PublishedRun { outcome, code, duplicate, .. } = *run;
     let index = sequence.checked_sub(lane.first).map(|index| index as usize);
     let Some(item) = index.and_then(|index| lane.items.get_mut(index)) else { return };
     if outcome == Outcome::Ok {
         if !std::mem::replace(&mut item.is_reported, true) {
-            let (id, shard) = (lane.name.message(Sequence(sequence)), lane.shard);
-            report(resolutions, item.ticket, SendResult::Stored { id, shard, offset, duplicate });
+            let own = || lane.name.message(Sequence(sequence));
+            let (id, shard) = (run.original.map_or_else(own, |it| it.plus(position)), lane.shard);
+            let offset = run.first_offset.map(|first| Offset(first.0.wrapping_add(position)));
+            let deduplicated = run.original.is_some();
+            report(
+                resolutions,
+                item.ticket,
+                SendResult::Stored { id, shard, offset, duplicate, deduplicated },
+            );
         }
         item.stage = Stage::Done;
         effects.stored += 1;

@@ -52,6 +52,7 @@ impl Rig {
     fn stored(&mut self) {
         let request = self.session.next_request - 1;
         let run = PublishedRun {
+            original: None,
             count: 1,
             outcome: Taken,
             code: 0,

@@ -190,6 +190,7 @@ impl Rig {
             }
             Input::Outcomes(request, outcomes) => {
                 let runs = outcomes.iter().map(|(count, outcome, code)| PublishedRun {
+                    original: None,
                     count: *count,
                     outcome: *outcome,
                     code: code.map_or(0, Code::number),
@@ -325,7 +326,13 @@ fn id(sequence: u64) -> MessageId {
 fn stored_result(ticket: u64, sequence: u64) -> Out {
     Out::Reported(
         ticket,
-        SendResult::Stored { id: id(sequence), shard: A, offset: None, duplicate: false },
+        SendResult::Stored {
+            deduplicated: false,
+            id: id(sequence),
+            shard: A,
+            offset: None,
+            duplicate: false,
+        },
     )
 }
 
@@ -376,6 +383,7 @@ fn a_stored_message_reports_its_id_its_offset_and_whether_it_was_a_copy() {
     let mut rig = Rig::open();
     let out = rig.step(Input::Send(&[1, 2, 3]));
     let run = |count, duplicate, first_offset| PublishedRun {
+        original: None,
         count,
         outcome: Taken,
         code: 0,
@@ -386,7 +394,10 @@ fn a_stored_message_reports_its_id_its_offset_and_whether_it_was_a_copy() {
     rig.session.on_published(rig.now, request(&out), &Published { runs });
     let notify = |ticket, sequence, offset, duplicate| {
         let (id, offset) = (id(sequence), Some(Offset(offset)));
-        Out::Reported(ticket, SendResult::Stored { id, shard: A, offset, duplicate })
+        Out::Reported(
+            ticket,
+            SendResult::Stored { deduplicated: false, id, shard: A, offset, duplicate },
+        )
     };
     assert_eq!(
         rig.step(Input::Wait(millis(0))),
@@ -522,7 +533,13 @@ fn a_lane_follows_its_address_with_the_same_bytes_once_it_has_all_its_responses(
     assert!(matches!(resolve[..], [Out::Resolve { .. }]), "{resolve:?}");
     let again = rig.step(Input::Resolved(request(&resolve), &[B], 2));
     assert!(matches!(again[..], [Out::Publish { shard: B, first: 2, last: 4, .. }]), "{again:?}");
-    let result = SendResult::Stored { id: id(2), shard: B, offset: None, duplicate: false };
+    let result = SendResult::Stored {
+        deduplicated: false,
+        id: id(2),
+        shard: B,
+        offset: None,
+        duplicate: false,
+    };
     assert_eq!(rig.step(stored(&again))[0], Out::Reported(1, result));
 }
 
@@ -614,7 +631,13 @@ fn a_skip_that_is_too_late_shows_that_the_message_is_stored() {
     let mut rig = Rig::open();
     let skip = rig.send_and_respond(&[1], &[(1, Failed, Some(Code::Malformed))]);
     let reported = rig.step(Input::Response(request(&skip), Failed, Some(Code::Exists)));
-    let stored = SendResult::Stored { id: id(2), shard: A, offset: None, duplicate: true };
+    let stored = SendResult::Stored {
+        deduplicated: false,
+        id: id(2),
+        shard: A,
+        offset: None,
+        duplicate: true,
+    };
     assert_eq!(reported, [Out::Reported(1, stored)]);
     assert_eq!(rig.session.open_messages(), 0);
 }
@@ -630,7 +653,13 @@ fn sequences_are_skipped_one_by_one_if_one_of_them_is_stored() {
         "nothing reported yet: {single:?}"
     );
     let next = rig.step(Input::Response(request(&single), Failed, Some(Code::Exists)));
-    let stored = SendResult::Stored { id: id(2), shard: A, offset: None, duplicate: true };
+    let stored = SendResult::Stored {
+        deduplicated: false,
+        id: id(2),
+        shard: A,
+        offset: None,
+        duplicate: true,
+    };
     assert_eq!(next.last(), Some(&Out::Reported(1, stored)));
     let next = rig.step(Input::Response(request(&next), Taken, None));
     assert_eq!(next.last(), Some(&failed_result(2, Code::Malformed)));

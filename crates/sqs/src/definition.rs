@@ -18,7 +18,7 @@ pub(crate) const DELAY_MAX_S: u64 = 900;
 pub(crate) const WAIT_MAX_S: u64 = 20;
 /// Limit of the address. Attributes can take twice their size, and have names beside it.
 const STORED_BYTES_MAX: u64 = 3 * MESSAGE_BYTES_MAX;
-const FIFO_DEDUP_WINDOW: Duration = Duration::from_secs(300);
+pub(crate) const FIFO_DEDUP_WINDOW: Duration = Duration::from_secs(300);
 const TAGS_MAX: usize = 50;
 
 pub(crate) type Texts = BTreeMap<String, String>;

@@ -113,7 +113,10 @@ impl Call<'_> {
         }
         let has_id_of_offset = content.extras.has_id_of_offset;
         let mut message = content.into_message(&queue.address);
-        message.dedup_key = dedup_key.map(Into::into);
+        if let Some(key) = dedup_key {
+            // In SQS an id is free after that time, also if its message still waits.
+            message = message.dedup_key(key).dedup_for(crate::definition::FIFO_DEDUP_WINDOW);
+        }
         if let Some(delay) = delay {
             message = message.delay(Duration::from_secs(delay));
         }

@@ -115,6 +115,7 @@ names! {
         Eviction = 9, "eviction", "it was settled, and gave way to new messages in a full address";
         Cancellation = 10, "cancellation", "it was cancelled";
         Loss = 11, "loss", "it was damaged on all replicas, and an operator gave it up";
+        Replacement = 12, "replacement", "a message with its deduplication key has replaced it";
     }
 }
 

@@ -8,7 +8,6 @@ use serde::Serialize;
 use serde_json::json;
 use swarmmq_admin::{
     address::{AddressInfo, Settings},
-    loss::{self, Cause},
     request::AdminRequest,
     response::AdminResponse,
 };
@@ -20,6 +19,7 @@ use swarmmq_protocol::{
 };
 
 use crate::support::{
+    address_change::Change,
     address_settings::{SettingArgs, attempts_text, expired_text, options},
     addresses::{
         Removal, SoFar, address, conclude_without, dead_letter_count, info, messages,
@@ -66,10 +66,17 @@ pub(crate) enum AddressCommand {
     },
     /// Change the settings of an address
     Set {
-        /// Name of the address
+        /// Name of the address; or 'shop.>' for all below shop, also future ones
         address: String,
         #[command(flatten)]
         settings: SettingArgs,
+        /// Return this setting, such as `lease`, to its default: that of the nearest wildcard that
+        /// has it, if any; may be repeated
+        #[arg(long, value_name = "SETTING")]
+        reset: Vec<String>,
+        /// With a wildcard: leave the addresses that exist as they are
+        #[arg(long)]
+        future_only: bool,
         #[command(flatten)]
         discard: Discard,
         #[arg(long, hide = true)]
@@ -121,29 +128,6 @@ pub(crate) enum SortBy {
     Messages,
 }
 
-/// Fails if `changes` would delete stored messages, unless the user allows that.
-async fn check_losses(
-    client: &SwarmMq,
-    address: &Address,
-    changes: &Settings,
-    discard: Discard,
-) -> Outcomes<()> {
-    let when = |age| format!(", as soon as they are {} old", parse::time_span(age));
-    for (cause, count) in loss::losses(&info(client, address).await?, changes) {
-        let count = messages(count);
-        let action = match cause {
-            Cause::MinAge(age) => {
-                let when = if age.is_zero() { String::new() } else { when(age) };
-                format!("delete up to {count} that {address} keeps for replay{when}")
-            }
-            Cause::MaxAge(age) => format!("let up to {count} of {address} expire{}", when(age)),
-            Cause::NoDeadLetters => format!("delete up to {count} of {address} if they expire"),
-        };
-        discard.allow(action).await?;
-    }
-    Ok(())
-}
-
 /// An existing address keeps its settings. Fails if other ones were requested.
 async fn check_settings(client: &SwarmMq, address: &Address, wanted: &Settings) -> Outcomes<()> {
     if *wanted == Settings::default() {
@@ -180,29 +164,31 @@ struct Info<'a> {
     timing: Option<Timing>,
 }
 
+/// A wildcard lacks the settings that it was not given.
 #[derive(Serialize)]
 struct Timing {
     delayed: u64,
-    delay_seconds: f64,
-    max_age_seconds: f64,
-    expired: &'static str,
-    backoff_seconds: f64,
-    backoff_max_seconds: f64,
-    expire_after_seconds: f64,
-    message_bytes: u64,
+    delay_seconds: Option<f64>,
+    max_age_seconds: Option<f64>,
+    expired: Option<&'static str>,
+    backoff_seconds: Option<f64>,
+    backoff_max_seconds: Option<f64>,
+    expire_after_seconds: Option<f64>,
+    message_bytes: Option<u64>,
 }
 
 impl Timing {
-    fn of(AddressInfo { settings, delayed, .. }: &AddressInfo) -> Option<Self> {
-        Some(Self {
+    fn of(AddressInfo { address, settings, delayed, .. }: &AddressInfo) -> Option<Self> {
+        let seconds = |time: Option<Duration>| time.map(|time| time.as_secs_f64());
+        (settings.delay.is_some() || address.is_wildcard()).then(|| Self {
             delayed: *delayed,
-            delay_seconds: settings.delay?.as_secs_f64(),
-            max_age_seconds: settings.max_age?.as_secs_f64(),
-            expired: expired_text(settings.dead_letters_expired?),
-            backoff_seconds: settings.backoff_first?.as_secs_f64(),
-            backoff_max_seconds: settings.backoff_max?.as_secs_f64(),
-            expire_after_seconds: settings.expire_after?.as_secs_f64(),
-            message_bytes: settings.message_bytes_max?,
+            delay_seconds: seconds(settings.delay),
+            max_age_seconds: seconds(settings.max_age),
+            expired: settings.dead_letters_expired.map(expired_text),
+            backoff_seconds: seconds(settings.backoff_first),
+            backoff_max_seconds: seconds(settings.backoff_max),
+            expire_after_seconds: seconds(settings.expire_after),
+            message_bytes: settings.message_bytes_max,
         })
     }
 }
@@ -289,8 +275,8 @@ fn show(info: &AddressInfo) {
         number(settings.backlog_bytes_max),
         seconds(settings.dedup_window)
     ));
-    if settings.delay.is_some() {
-        print_line(format!("          {}", timing_settings(settings).join(", ")));
+    if let more @ [_, ..] = &timing_settings(settings)[..] {
+        print_line(format!("          {}", more.join(", ")));
     }
     if info.delayed > 0 {
         print_line(format!("not due yet: {}", messages(info.delayed)));
@@ -483,7 +469,9 @@ async fn list(client: &SwarmMq, sort: Option<SortBy>, as_json: bool) -> Outcomes
             .collect();
         table(&["ADDRESS", "ORDER"], &rows);
         for wildcard in wildcards(client).await? {
-            print_line(format!("new addresses get the groups of: swarmmq group ls '{wildcard}'"));
+            print_line(format!(
+                "new addresses get the settings and groups of: swarmmq address info '{wildcard}'"
+            ));
         }
     }
     Ok(0)
@@ -495,8 +483,9 @@ fn check_set(command: &AddressCommand) -> Outcomes<()> {
         let hint = "create another address with `swarmmq address create NAME --shards N`";
         return Err(Failure::usage("the number of shards of an address cannot be changed", hint));
     }
-    if let AddressCommand::Set { settings, .. } = command
+    if let AddressCommand::Set { settings, reset, .. } = command
         && settings.settings() == Settings::default()
+        && reset.is_empty()
     {
         return Err(Failure::usage(
             "no setting is given",
@@ -538,8 +527,9 @@ pub(crate) async fn run(command: &AddressCommand, target: &Target, as_json: bool
         (AddressCommand::Move { to, dry_run, .. }, Some(address)) => {
             move_to(&client, &address, to.map(ShardId), *dry_run, as_json).await?;
         }
-        (AddressCommand::Set { settings, discard, .. }, Some(address)) => {
-            set(&client, &address, (settings.settings(), *discard), as_json).await?;
+        (AddressCommand::Set { settings, reset, future_only, discard, .. }, Some(address)) => {
+            let (given, future_only, discard) = (settings.settings(), *future_only, *discard);
+            Change { given, reset, future_only, discard }.run(&client, &address, as_json).await?;
         }
         (AddressCommand::Rm { dry_run, consent, .. }, Some(address)) => {
             if address.is_wildcard() && !info(&client, &address).await?.groups.is_empty() {
@@ -614,24 +604,6 @@ async fn purge_lost(
     Ok(())
 }
 
-async fn set(
-    client: &SwarmMq,
-    address: &Address,
-    (settings, discard): (Settings, Discard),
-    as_json: bool,
-) -> Outcomes<()> {
-    if loss::can_delete(&settings) {
-        check_losses(client, address, &settings, discard).await?;
-    }
-    client.admin(AdminRequest::AddressSet { address: address.clone(), settings }).await?;
-    if as_json {
-        print(&json!({"address": address.as_str()}));
-    } else {
-        print_line(format!("{address}: settings changed"));
-    }
-    Ok(())
-}
-
 /// What `address rm` deletes. `{}` stands for the number of messages.
 fn removed_with(address: &Address, dead_letters: u64) -> String {
     if address.is_dead_letter() {
@@ -654,6 +626,8 @@ mod tests {
     #[test]
     fn address_info_json_has_the_documented_fields() {
         let info = AddressInfo {
+            default_groups: Vec::new(),
+            defaults: Settings::default(),
             address: Address::parse("a.b").unwrap(),
             order: Order::Total,
             settings: Settings::default(),

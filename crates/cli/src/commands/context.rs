@@ -27,6 +27,8 @@ pub(crate) enum ContextCommand {
         /// Name of the context
         name: String,
     },
+    /// Let later commands use no context
+    Unset,
     /// List the contexts, and mark the current one
     Ls,
     /// Forget a context; its cluster and its keyring stay
@@ -52,6 +54,10 @@ pub(crate) fn run(command: &ContextCommand, target: &Target, as_json: bool) -> O
         ContextCommand::Use { name } => {
             all.current = Some(name.clone());
             format!("commands use context {name}: {}", all.get(name)?.servers)
+        }
+        ContextCommand::Unset => {
+            all.current = None;
+            "commands use no context".to_owned()
         }
         ContextCommand::Rm { name } => {
             all.get(name)?;

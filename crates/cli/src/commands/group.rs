@@ -92,7 +92,7 @@ pub(crate) enum GroupCommand {
     },
     /// End the pause of a group
     Resume(Names),
-    /// Limit the deliveries to a group
+    /// Limit the deliveries to a group, or change when it expires
     #[command(group = clap::ArgGroup::new("limit").required(true).multiple(true))]
     Set {
         #[command(flatten)]
@@ -104,6 +104,10 @@ pub(crate) enum GroupCommand {
         /// Most messages of one key in work at a time, for an address of order none; 0: no limit
         #[arg(long, value_name = "N", group = "limit")]
         per_key: Option<u32>,
+        /// Remove the group after this time without a consumer; 0: never. With a wildcard: in
+        /// future addresses
+        #[arg(long, value_name = "DURATION", group = "limit", value_parser = lifetime)]
+        expire_after: Option<Lifetime>,
     },
     /// Remove a group
     Rm {
@@ -129,6 +133,13 @@ pub(crate) struct Names {
 }
 
 /// Changes the pause or the limits of a group, and prints what holds afterwards.
+fn lifetime(text: &str) -> Result<Lifetime, String> {
+    match parse::retention(text)? {
+        Duration::ZERO => Ok(Lifetime::Permanent),
+        _ => crate::support::groups::expire_after(text).map(Lifetime::Idle),
+    }
+}
+
 async fn control(
     target: &Target,
     names: &Names,
@@ -142,7 +153,14 @@ async fn control(
     client.close().await;
     let found = groups.iter().find(|info| info.name == group);
     let found = found.ok_or(Error::Failed { code: Code::NoSuchGroup, message: String::new() })?;
-    match found.controls.in_words(parse::now()).join(", ") {
+    let mut words = found.controls.in_words(parse::now());
+    words.extend(change.lifetime.map(|lifetime| match lifetime {
+        Lifetime::Idle(time) => {
+            format!("expires after {} without a consumer", parse::time_span(time))
+        }
+        _ => "does not expire".to_owned(),
+    }));
+    match words.join(", ") {
         _ if as_json => print(&json!({"address": address.as_str(), "group": Group::from(found)})),
         none if none.is_empty() => {
             print_line(format!("group {group} of {address}: not paused, no limits"))
@@ -470,8 +488,13 @@ pub(crate) async fn run(command: &GroupCommand, target: &Target, as_json: bool) 
             )
             .await?;
         }
-        GroupCommand::Set { names, rate, per_key } => {
-            let change = ControlChange { pause_ms: None, key_limit: *per_key, rate_limit: *rate };
+        GroupCommand::Set { names, rate, per_key, expire_after } => {
+            let change = ControlChange {
+                pause_ms: None,
+                key_limit: *per_key,
+                rate_limit: *rate,
+                lifetime: *expire_after,
+            };
             control(target, names, change, as_json).await?;
         }
         GroupCommand::Rm { address: of, group, dry_run, consent } => {

@@ -1,13 +1,13 @@
-//! `message`: shows, cancels, runs and redrives one message, named by its id.
+//! `message`: shows, cancels, runs and redrives one message, by its id or its name.
 
-use clap::Subcommand;
+use clap::{Args, Subcommand};
 use serde_json::json;
 use swarmmq_admin::{
     dead_letter::DeadLetterRequest,
     json::{Json, json_object},
 };
 use swarmmq_client::{
-    AdminRequest, AdminResponse, Cancellation, Code, MessageId, MessageState, RunOutcome,
+    AdminRequest, AdminResponse, Cancellation, Code, MessageId, MessageState, RunOutcome, Selector,
     StoredMessage, SwarmMq,
 };
 
@@ -25,29 +25,25 @@ use crate::support::{
 pub(crate) enum MessageCommand {
     /// Show where a message is for each group, without its content
     Show {
-        /// Id of the message, as `send` prints it
-        #[arg(value_parser = id)]
-        id: MessageId,
+        #[command(flatten)]
+        which: Which,
     },
-    /// Delete a message and its dead letters, unless a consumer holds it
+    /// Delete a message and its dead letters, unless a consumer holds it; its name is then free
     Cancel {
-        /// Id of the message
-        #[arg(value_parser = id)]
-        id: MessageId,
+        #[command(flatten)]
+        which: Which,
         #[command(flatten)]
         consent: Consent,
     },
     /// Make a message ready now that is delayed, or pauses before its next attempt
     Run {
-        /// Id of the message
-        #[arg(value_parser = id)]
-        id: MessageId,
+        #[command(flatten)]
+        which: Which,
     },
     /// Return the dead letters of a message to the groups that gave it up
     Redrive {
-        /// Id of the message
-        #[arg(value_parser = id)]
-        id: MessageId,
+        #[command(flatten)]
+        which: Which,
         /// Only the dead letter of this group
         #[arg(long, value_name = "GROUP")]
         group: Option<String>,
@@ -57,6 +53,47 @@ pub(crate) enum MessageCommand {
     },
 }
 
+/// One message.
+#[derive(Args, Clone)]
+pub(crate) struct Which {
+    /// Id of the message, as `send` prints it
+    #[arg(value_parser = id, required_unless_present_any = ["address", "dedup_key"], conflicts_with_all = ["address", "dedup_key"])]
+    id: Option<MessageId>,
+    /// Instead of an id: the address that it was sent to
+    #[arg(long, requires = "dedup_key")]
+    address: Option<String>,
+    /// Instead of an id: its name in that address
+    #[arg(long, value_name = "NAME", requires = "address")]
+    dedup_key: Option<String>,
+}
+
+impl Which {
+    fn selector(&self) -> Selector {
+        let name = self.address.as_ref().zip(self.dedup_key.as_ref());
+        self.id.map(Selector::Id).or(name.map(Selector::from)).expect("the parser requires one")
+    }
+
+    fn not_stored(&self) -> Failure {
+        let (what, next) = match self.id {
+            Some(id) => (
+                "no message with this id is stored: it was settled, expired, replaced, deleted or never stored, or your rules do not cover it",
+                format!("`swarmmq trace {id}` shows what is recorded of it"),
+            ),
+            None => (
+                "no stored message has this name: it was settled, expired, deleted or never stored, or its --dedup-for has ended",
+                "check --address and --dedup-key; a name stays taken for the --dedup-window after its message".to_owned(),
+            ),
+        };
+        Failure::new(1, Code::MessageGone.text(), what, next)
+    }
+}
+
+impl std::fmt::Debug for Which {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        self.selector().fmt(f)
+    }
+}
+
 fn id(text: &str) -> Result<MessageId, &'static str> {
     MessageId::parse(text).ok_or("an id has 32 hexadecimal digits and three numbers, with dashes")
 }
@@ -64,11 +101,12 @@ fn id(text: &str) -> Result<MessageId, &'static str> {
 /// Runs `message`.
 pub(crate) async fn run(command: &MessageCommand, target: &Target, as_json: bool) -> Outcomes<u8> {
     let client = target.connect(CONNECT_TIME_MAX).await?;
-    let (MessageCommand::Show { id }
-    | MessageCommand::Cancel { id, .. }
-    | MessageCommand::Run { id }
-    | MessageCommand::Redrive { id, .. }) = command;
-    let message = client.find_message(*id).await?.ok_or_else(|| not_stored(*id))?;
+    let (MessageCommand::Show { which }
+    | MessageCommand::Cancel { which, .. }
+    | MessageCommand::Run { which }
+    | MessageCommand::Redrive { which, .. }) = command;
+    let message = client.find_message(which.selector()).await?.ok_or_else(|| which.not_stored())?;
+    let id = message.id;
     match command {
         MessageCommand::Show { .. } if as_json => {
             print_line(json_object(&[("id", id.json()), ("message", message.json())]));
@@ -76,26 +114,17 @@ pub(crate) async fn run(command: &MessageCommand, target: &Target, as_json: bool
         MessageCommand::Show { .. } => show(&message),
         MessageCommand::Cancel { consent, .. } => {
             consent.confirm(format!("delete 1 message of {}", message.address)).await?;
-            cancel(&client, *id, as_json).await?;
+            cancel(&client, (which, id), as_json).await?;
         }
-        MessageCommand::Run { .. } => run_now(&client, *id, as_json).await?,
+        MessageCommand::Run { .. } => run_now(&client, (which, id), as_json).await?,
         MessageCommand::Redrive { group, to_group, .. } => {
             let (only, mut message) = (group.as_deref().map(groups::name).transpose()?, message);
             message.groups.retain(|it| only.as_ref().is_none_or(|only| it.group == *only));
-            redrive(&client, *id, message, to_group.as_deref(), as_json).await?;
+            redrive(&client, message, to_group.as_deref(), as_json).await?;
         }
     }
     client.close().await;
     Ok(0)
-}
-
-fn not_stored(id: MessageId) -> Failure {
-    Failure::new(
-        1,
-        Code::MessageGone.text(),
-        "no message with this id is stored: it was settled, expired, deleted or never stored, or your rules do not cover it; if the id is that of a duplicate, the original can still be delivered",
-        format!("`swarmmq trace {id}` shows what is recorded of it"),
-    )
 }
 
 fn show(message: &StoredMessage) {
@@ -103,6 +132,7 @@ fn show(message: &StoredMessage) {
         message;
     let (shard, priority) = (message.shard.0, priority.text());
     print_line(format!("{address}, shard {shard}: {bytes} sealed bytes, priority {priority}"));
+    print_line(format!("id {}", message.id));
     let times = [("stored", Some(*stored_at)), ("due", *due_at), ("expires", *expires_at)];
     let times = times.into_iter().filter_map(|(what, at)| Some(format!("{what} {}", rfc3339(at?))));
     print_line(times.collect::<Vec<_>>().join(", "));
@@ -123,8 +153,8 @@ fn show(message: &StoredMessage) {
     }
 }
 
-async fn cancel(client: &SwarmMq, id: MessageId, as_json: bool) -> Outcomes<()> {
-    match client.cancel_message(id).await? {
+async fn cancel(client: &SwarmMq, (which, id): (&Which, MessageId), as_json: bool) -> Outcomes<()> {
+    match client.cancel_message(which.selector()).await? {
         Cancellation::Cancelled { groups_reached } if as_json => {
             print(
                 &json!({"id": id.to_string(), "cancelled": true, "groups_reached": groups_reached}),
@@ -148,13 +178,17 @@ async fn cancel(client: &SwarmMq, id: MessageId, as_json: bool) -> Outcomes<()> 
                 format!("`swarmmq message show {id}` shows its state in each group"),
             ));
         }
-        _ => return Err(not_stored(id)),
+        _ => return Err(which.not_stored()),
     }
     Ok(())
 }
 
-async fn run_now(client: &SwarmMq, id: MessageId, as_json: bool) -> Outcomes<()> {
-    match client.run_message(id).await? {
+async fn run_now(
+    client: &SwarmMq,
+    (which, id): (&Which, MessageId),
+    as_json: bool,
+) -> Outcomes<()> {
+    match client.run_message(which.selector()).await? {
         RunOutcome::Ready if as_json => print(&json!({"id": id.to_string(), "ready": true})),
         RunOutcome::Ready => print_line("it is ready now"),
         RunOutcome::NotWaiting => {
@@ -162,15 +196,14 @@ async fn run_now(client: &SwarmMq, id: MessageId, as_json: bool) -> Outcomes<()>
             let next = format!("`swarmmq message show {id}` shows its state in each group");
             return Err(Failure::new(1, Code::TooLate.text(), what, next));
         }
-        _ => return Err(not_stored(id)),
+        _ => return Err(which.not_stored()),
     }
     Ok(())
 }
 
 async fn redrive(
     client: &SwarmMq,
-    id: MessageId,
-    StoredMessage { address, shard, groups, .. }: StoredMessage,
+    StoredMessage { id, address, shard, groups, .. }: StoredMessage,
     to_group: Option<&str>,
     as_json: bool,
 ) -> Outcomes<()> {

@@ -26,7 +26,7 @@ use swarmmq_protocol::{
     delivery::{DeliveryOptions, Due},
     envelope::Batch,
     id::{DedupHash, MessageId},
-    limits::DEDUP_WINDOW_MIN,
+    limits::DEDUP_WINDOW,
     limits::PLAINTEXT_BYTES_DEFAULT,
     mac::{MacKey, dedup_hash},
     time::format_duration,
@@ -47,8 +47,8 @@ use crate::support::{
 
 /// Backlog limits that mark an address which `restore --as` has created and not yet filled.
 const CLAIMS: Range<u64> = 1 << 50..(1 << 50) + (1 << 32);
-/// Each copy takes a deduplication key. For more of them a new address forgets its keys at once
-/// while it is filled, so that a backlog of any size fits.
+/// Each copy takes a deduplication key. If more of them fill a new address, they take it for a
+/// second only, so that a backlog of any size fits.
 const REMEMBERED_COPIES_MAX: u64 = 100_000;
 
 /// Options of `restore`.
@@ -351,7 +351,12 @@ impl Source<'_> {
                 if !(is_settled && self.omits_settled) {
                     // Its time to live stays behind: the operator wants the message back.
                     let due = payload.due_at.map(Due::At);
-                    let options = DeliveryOptions { due, ttl: None, priority: payload.priority };
+                    let options = DeliveryOptions {
+                        due,
+                        ttl: None,
+                        priority: payload.priority,
+                        ..Default::default()
+                    };
                     counts.largest_bytes = counts.largest_bytes.max(plaintext_bytes(&opened));
                     take((id, options), opened).await?;
                     counts.messages += 1;
@@ -410,6 +415,9 @@ impl Source<'_> {
         let (in_flight, producer) = (options.in_flight, client.producer(options));
         let (mut pending, progress) = (VecDeque::new(), Progress::start());
         let (total, mut done) = (self.point.addresses().get(self.address).copied().unwrap_or(0), 0);
+        let is_large = matches!(purpose, Purpose::Fill) && total > REMEMBERED_COPIES_MAX;
+        let dedup_for =
+            Some(if is_large { std::time::Duration::from_secs(1) } else { DEDUP_WINDOW });
         let mut duplicates = Vec::new();
         let order = client.address_info(name.as_str()).await.map(|info| info.order).ok();
         let send = async |(id, options): (MessageId, DeliveryOptions),
@@ -420,17 +428,17 @@ impl Source<'_> {
             message.key = key;
             let has_priorities = order.is_some_and(|order| order != Order::Total);
             let priority = if has_priorities { options.priority } else { Default::default() };
-            message.delivery = DeliveryOptions { priority, ..options };
+            message.delivery = DeliveryOptions { priority, dedup_for, ..options };
             message.headers.extend(headers.into_iter().map(|header| (header.name, header.value)));
             pending.push_back((id, producer.enqueue(message).await?));
             for (id, oldest) in pending.drain(..pending.len().saturating_sub(in_flight)) {
-                duplicates.extend(Some((id, oldest.await?)).filter(|(_, it)| it.duplicate));
+                duplicates.extend(Some((id, oldest.await?)).filter(|(_, it)| it.deduplicated));
             }
             Ok(())
         };
         self.read(send).await?;
         for (id, oldest) in pending {
-            duplicates.extend(Some((id, oldest.await?)).filter(|(_, it)| it.duplicate));
+            duplicates.extend(Some((id, oldest.await?)).filter(|(_, it)| it.deduplicated));
         }
         producer.close().await;
         Ok(duplicates)
@@ -444,11 +452,9 @@ impl Source<'_> {
         purpose: Purpose,
         counts: &mut Counts,
     ) -> Outcomes<Vec<Receipt>> {
-        let mut duplicates = self.publish_all(client, purpose).await?;
+        let duplicates = self.publish_all(client, purpose).await?;
         if !duplicates.is_empty() {
-            // A message of this run is a duplicate too if its first response was lost.
             self.present.read(self.point.repository, self.address, self.follows_moves).await?;
-            duplicates.retain(|(_, receipt)| !self.present.ids.contains_key(&receipt.id));
         }
         let (there, gone): (Vec<_>, Vec<_>) =
             duplicates.into_iter().partition(|(original, _)| self.present.has_copy(*original));
@@ -538,7 +544,7 @@ async fn restore_address(
         refuse_unless_settable(&client, name).await?;
     }
     if !args.append {
-        claim(&client, name, (order, fitting(&mut settings, &counts)), counts.messages).await?;
+        claim(&client, name, (order, fitting(&mut settings, &counts))).await?;
     }
     let purpose = if is_in_use { Purpose::Append } else { Purpose::Fill };
     let gone = source.add(&client, purpose, &mut counts).await?;
@@ -692,9 +698,9 @@ async fn refuse_outdated(
     later.truncate(last.map_or(0, |last| last + 1));
     let found = format!("{} at {}", undone.cause.meaning(), rfc3339(undone.time));
     let has_lost = |it: &Deletion| {
-        use DeletionCause::{DeadLetterExpiry, Eviction, Expiry};
+        use DeletionCause::{DeadLetterExpiry, Eviction, Expiry, Replacement};
         // These go on all the time, and no backup is searched for them.
-        let is_by_rule = matches!(it.cause, Expiry | DeadLetterExpiry | Eviction);
+        let is_by_rule = matches!(it.cause, Expiry | DeadLetterExpiry | Eviction | Replacement);
         it.address == address.as_str() && (it.deleted > 0 || group.is_some()) && !is_by_rule
     };
     if let Some(((_, time), deletion)) = later.iter().rfind(|(_, it)| has_lost(it)) {
@@ -783,20 +789,14 @@ fn fitting(settings: &mut Settings, counts: &Counts) -> Settings {
 async fn claim(
     client: &SwarmMq,
     name: &Address,
-    (order, mut settings): (Order, Settings),
-    messages: u64,
+    (order, settings): (Order, Settings),
 ) -> Outcomes<()> {
-    if messages > REMEMBERED_COPIES_MAX {
-        settings.dedup_window = Some(DEDUP_WINDOW_MIN);
-        note(format!(
-            "warning: until this restore is complete, {name} remembers deduplication keys for only 1 s: let no producer use them there"
-        ));
-    }
     let mut random = [0; 4];
     crate::support::random::random(&mut random);
     let backlog_bytes_max = Some(CLAIMS.start + u64::from(u32::from_be_bytes(random)));
     // Copies keep their own times, and none may expire before the restore is complete.
-    let settings = Settings { backlog_bytes_max, delay: None, max_age: None, ..settings };
+    let none = Some(std::time::Duration::ZERO);
+    let settings = Settings { backlog_bytes_max, delay: none, max_age: none, ..settings };
     client.admin(AdminRequest::AddressCreate { address: name.clone(), order, settings }).await?;
     match info_of(client, name).await?.settings.backlog_bytes_max == backlog_bytes_max {
         true => Ok(()),

@@ -4,10 +4,7 @@ use std::time::Duration;
 
 use clap::Args;
 use swarmmq_admin::address::{Settings, UNLIMITED_ATTEMPTS};
-use swarmmq_protocol::{
-    limits::{self, LEASE_TOTAL_LIMIT},
-    time::format_duration,
-};
+use swarmmq_protocol::{limits::LEASE_TOTAL_LIMIT, time::format_duration};
 
 use super::parse;
 
@@ -27,7 +24,8 @@ pub(crate) struct SettingArgs {
     /// Backlog of one shard, in bytes, above which publishes are refused
     #[arg(long, value_parser = parse::bytes)]
     backlog_bytes: Option<u64>,
-    /// Time for which a deduplication key is remembered: 1s to 30d, at first 24h
+    /// Time for which a deduplication key outlasts its message: up to 30d, at first 24h; 0 frees it
+    /// as soon as all groups have settled the message
     #[arg(long, value_parser = parse::retention)]
     dedup_window: Option<Duration>,
     /// Delay of messages that are sent without --delay and --at
@@ -98,24 +96,18 @@ impl SettingArgs {
     }
 }
 
-/// The settings of an address that was created without any.
-pub(crate) fn defaults() -> Settings {
-    let none = Some(Duration::ZERO);
-    Settings {
-        min_age: none,
-        attempts_max: Some(limits::ATTEMPTS_MAX),
-        lease: Some(limits::LEASE),
-        backlog_bytes_max: Some(16 << 30),
-        dedup_window: Some(limits::DEDUP_WINDOW),
-        delay: none,
-        max_age: none,
-        dead_letters_expired: Some(false),
-        backoff_first: Some(limits::BACKOFF_FIRST),
-        backoff_max: Some(limits::BACKOFF_MAX),
-        expire_after: none,
-        message_bytes_max: Some(limits::PLAINTEXT_BYTES_DEFAULT as u64),
-        shards: None,
+/// The settings that options with these names and values give. `Err`: what is wrong with them.
+pub(crate) fn parsed<'a>(
+    options: impl IntoIterator<Item = (&'a str, String)>,
+) -> Result<Settings, clap::Error> {
+    #[derive(clap::Parser)]
+    #[command(no_binary_name = true)]
+    struct Options {
+        #[command(flatten)]
+        settings: SettingArgs,
     }
+    let words = options.into_iter().map(|(name, value)| format!("--{name}={value}"));
+    <Options as clap::Parser>::try_parse_from(words).map(|it| it.settings.settings())
 }
 
 /// Name and value of the option for each given setting. Parsing them gives the same settings.

@@ -22,7 +22,7 @@ pub(crate) fn sendable(text: &str) -> Outcomes<Address> {
     let address = address(text)?;
     if address.is_reserved() {
         let hint = match address.is_wildcard() {
-            true => "name one address; wildcards are for `recv` and `group`",
+            true => "name one address; wildcards are for `recv`, `group` and `address set`",
             false => "`swarmmq recv --exec COMMAND --reply` sends replies",
         };
         return Err(Failure::usage(format!("{address} is a wildcard or a reply address"), hint));
@@ -91,7 +91,7 @@ async fn describe(
 ) -> Outcomes<Option<AdminResponse>> {
     let explain = |error: Error| match error {
         Error::Failed { code: Code::NoSuchAddress, .. } if address.is_wildcard() => Failure {
-            message: format!("the wildcard {address} has no group"),
+            message: format!("the wildcard {address} has no group and no settings"),
             hint: format!(
                 "`swarmmq group create '{address}' GROUP` creates one; `swarmmq address ls` lists the addresses"
             ),
@@ -169,7 +169,7 @@ pub(crate) fn note_wildcard(address: &Address) {
     }
 }
 
-/// The wildcards that have groups.
+/// The wildcards that have groups or settings.
 pub(crate) async fn wildcards(client: &SwarmMq) -> Outcomes<Vec<Address>> {
     let all = client.list_below(&address(">")?).await?;
     Ok(all.into_iter().map(|(it, _)| it).filter(Address::is_wildcard).collect())

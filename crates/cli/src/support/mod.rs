@@ -1,6 +1,7 @@
 //! What several commands share. Nothing here imports a command.
 
 pub(crate) mod acks;
+pub(crate) mod address_change;
 pub(crate) mod address_settings;
 pub(crate) mod addresses;
 pub(crate) mod backup_key;

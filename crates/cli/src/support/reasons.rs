@@ -101,6 +101,9 @@ fn hint(error: &Error) -> String {
         return next.to_owned();
     }
     match error {
+        Error::Failed { code: Code::TooLate, .. } => {
+            "`swarmmq message show --address ADDRESS --dedup-key NAME` says where it is"
+        }
         Error::Unreachable { last, .. } if last.contains("limit of client connections") => {
             next_step(Code::TooManyConnections)
         }

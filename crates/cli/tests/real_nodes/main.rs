@@ -37,6 +37,7 @@ mod library;
 mod load;
 mod machine;
 mod metrics;
+mod names;
 mod nodes;
 mod one_node;
 mod operating;

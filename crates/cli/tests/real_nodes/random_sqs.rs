@@ -192,7 +192,8 @@ impl Caller<'_> {
     }
 
     fn create(&mut self, order: Order) {
-        let settings = Settings { order, attempts_max: u32::MAX, keeps_settled: false };
+        let settings =
+            Settings { order, attempts_max: u32::MAX, frees_names: false, keeps_settled: false };
         self.run.history.lock().unwrap().addresses.insert(self.queue.to_owned(), settings);
         let attributes = if self.queue == FIFO { json!({"FifoQueue": "true"}) } else { json!({}) };
         let invoked = self.now();

@@ -192,7 +192,8 @@ impl Run {
         };
         for (address, order) in ADDRESSES {
             let keeps_settled = run.below(2) == 0;
-            let settings = Settings { order, attempts_max: ATTEMPTS, keeps_settled };
+            let settings =
+                Settings { order, attempts_max: ATTEMPTS, frees_names: false, keeps_settled };
             run.history.addresses.insert(address.to_owned(), settings);
             run.add_principal(address);
             run.create(address);

@@ -15,6 +15,7 @@ use crate::{
     cluster::{Dev, Running, fails_as_json, figures, lines, ok, signal},
     scheduling::run,
 };
+use swarmmq_protocol::time::{WallTime, rfc3339};
 
 const DAY_S: i64 = 86_400;
 
@@ -96,33 +97,27 @@ fn each_tick_is_stored_once_through_kills_and_a_wrong_clock() {
 }
 
 #[test]
-fn a_stalled_process_sends_its_ticks_late_unless_the_address_could_have_forgotten_them() {
+fn a_stalled_process_sends_its_ticks_late_and_nothing_frees_their_names() {
     let dev = Dev::up();
-    run(&dev, "address create ticks --dedup-window 4s");
+    run(&dev, "address create ticks --dedup-window 0");
     // The name makes them one schedule, as during a change of its body and its expression.
     let start = |body, cron| Process::start(&dev, &[body, "--name", "n", "--cron", cron], false);
     let (mut old, mut new) = (start("old", "* * * * * *"), start("new", "*/1 * * * * *"));
     let stalled_at = old.tick();
     signal(old.0.pid(), Signal::STOP);
-    new.pass(stalled_at + 7);
-    // That revives no name.
-    run(&dev, "address set ticks --dedup-window 1h");
-    signal(old.0.pid(), Signal::CONT);
+    new.pass(stalled_at + 3);
     drop(new);
-    // It uses the new window once it has been on time.
-    while old.tick() < now_s() {}
-    old.tick();
-    signal(old.0.pid(), Signal::STOP);
-    let stalled_at = Process::start(&dev, &["other", "--cron", "*/3 * * * * *"], false).tick();
-    let others = stored(&dev).len();
+    let early = stored(&dev);
+    let name = rfc3339(WallTime((stalled_at + 2) * 1000));
+    run(&dev, &format!("message cancel --address ticks --dedup-key n@{name}"));
+    run(&dev, "address purge ticks --yes");
     signal(old.0.pid(), Signal::CONT);
-    old.pass(stalled_at);
+    old.pass(stalled_at + 7);
     drop(old);
-    let mut ticks = stored(&dev);
-    assert!(ticks.len() > others, "{ticks:?}");
-    ticks.sort_unstable();
-    let twice = Vec::from_iter(ticks.windows(2).filter(|it| it[0] == it[1]).map(|it| it[0]));
-    assert!(twice.contains(&stalled_at) && twice.iter().all(|it| *it >= stalled_at), "{ticks:?}");
+    let late = stored(&dev);
+    assert!(late.iter().all(|tick| !early.contains(tick)), "{early:?} {late:?}");
+    let is_sent = |tick| early.contains(&tick) || late.contains(&tick);
+    assert!((stalled_at..stalled_at + 7).all(is_sent), "{early:?} {late:?}");
 }
 
 #[test]

@@ -742,14 +742,18 @@ fn check(message: &Message, address: &Address, resolved: &Resolved) -> Result<()
 fn send_result(result: SendResult, outage: Option<&str>) -> Result<Receipt, SendError> {
     let message = |code| match code {
         Code::Deadline if outage.is_none() => "no node has confirmed it in time".to_owned(),
+        Code::NotAllowed => {
+            "no rule allows it; replacing the message of another sender needs the rule admin"
+                .to_owned()
+        }
         Code::Deadline | Code::QuorumLost | Code::NotLeader if outage.is_some() => {
             during(outage, "no confirmation in time")
         }
         _ => String::new(),
     };
     match result {
-        SendResult::Stored { id, shard, offset, duplicate } => {
-            Ok(Receipt { id, shard, offset, duplicate })
+        SendResult::Stored { id, shard, offset, duplicate, deduplicated } => {
+            Ok(Receipt { id, shard, offset, duplicate, deduplicated })
         }
         SendResult::Failed(code) => Err(Error::Failed {
             code,
@@ -770,6 +774,9 @@ fn limit_of(code: Code) -> Option<&'static str> {
         }
         Code::KeyEnded => {
             "it was sealed before a rotation of keys that is longer ago than keys.overlap; send it again"
+        }
+        Code::TooLate => {
+            "too late to replace: a group has had the message with this deduplication key, or it has gone"
         }
         Code::TooLarge => "the message exceeds the setting message-bytes of its address",
         Code::StorageQuota => "the messages of this principal have reached its quota stored-bytes",
@@ -902,6 +909,7 @@ mod tests {
                         Frame::Publish(publish) => {
                             sent.push(publish.batch.count());
                             let run = PublishedRun {
+                                original: None,
                                 count: publish.batch.count() as u16,
                                 outcome: Outcome::Ok,
                                 code: 0,

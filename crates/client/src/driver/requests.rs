@@ -52,6 +52,7 @@ impl Request {
                 AdminRequest::AddressCreate { .. }
                 | AdminRequest::MetadataSet { .. }
                 | AdminRequest::AddressSet { .. }
+                | AdminRequest::WildcardSet { .. }
                 | AdminRequest::ProducerTakeOver { .. }
                 | AdminRequest::NodeDrain { .. }
                 | AdminRequest::NodeDrainIfSafe(_)
@@ -85,6 +86,7 @@ impl Request {
                 | AdminRequest::Export(_)
                 | AdminRequest::BackupKey
                 | AdminRequest::MessageFind(_)
+                | AdminRequest::MessageFindNamed { .. }
                 | AdminRequest::MessageList(_)
                 | AdminRequest::History(_)
                 | AdminRequest::Overview(_)
@@ -125,6 +127,7 @@ impl Request {
                     | Self::Admin(
                         AdminRequest::AddressCreate { .. }
                             | AdminRequest::AddressSet { .. }
+                | AdminRequest::WildcardSet { .. }
                             | AdminRequest::NodeDrain { .. } | AdminRequest::NodeDrainIfSafe(_) | AdminRequest::NodeOkToStop { .. }
                             | AdminRequest::Pin { .. }
                             | AdminRequest::AddressMove { .. }

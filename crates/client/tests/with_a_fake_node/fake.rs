@@ -284,8 +284,14 @@ impl Peer {
 
     pub(crate) async fn stored(&mut self, request: u64, count: u16) {
         let first_offset = Some(Offset(0));
-        let run =
-            PublishedRun { count, outcome: Outcome::Ok, code: 0, duplicate: false, first_offset };
+        let run = PublishedRun {
+            original: None,
+            count,
+            outcome: Outcome::Ok,
+            code: 0,
+            duplicate: false,
+            first_offset,
+        };
         self.send(request, &Published { runs: vec![run] }).await;
     }
 

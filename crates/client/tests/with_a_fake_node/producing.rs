@@ -52,6 +52,7 @@ async fn a_reconnect_repeats_the_same_bytes() {
     assert_eq!((again.shard, again.batch.count()), (first.shard, first.batch.count()));
     assert_eq!(again.batch, first.batch);
     let run = PublishedRun {
+        original: None,
         count: 2,
         outcome: Outcome::Ok,
         code: 0,
@@ -152,6 +153,7 @@ async fn a_removed_address_is_created_again_for_the_refused_message() {
     let pending = enqueue(&producer).await;
     let (request, refused) = peer.publish().await;
     let gone = PublishedRun {
+        original: None,
         count: 1,
         outcome: Outcome::Failed,
         code: Code::NoSuchAddress.number(),
@@ -186,6 +188,7 @@ async fn a_producer_continues_with_a_new_session_after_being_fenced() {
     let pending = enqueue(&producer).await;
     let (request, _) = peer.publish().await;
     let fenced = PublishedRun {
+        original: None,
         count: 1,
         outcome: Outcome::Failed,
         code: Code::Fenced.number(),

@@ -22,10 +22,11 @@ use swarmmq_catalog::{
     event::CatalogEvent,
 };
 use swarmmq_protocol::{
+    envelope::Batch,
     error::Code,
     frame::{Pull, Refused, Subscribe},
     handshake::Candidates,
-    id::{Address, MessageId, ProducerId, ReplyParts},
+    id::{Address, ProducerId, ReplyParts},
     key_pair::PublicKey,
     limits::PUBLISH_WINDOW_BYTES,
     mac,
@@ -97,11 +98,13 @@ fn need_of_request(request: &AdminRequest) -> Need<'_> {
         AdminRequest::AddressInfo { address }
         | AdminRequest::AddressInfoSoFar(address)
         | AdminRequest::GroupList { address }
+        | AdminRequest::MessageFindNamed { address, .. }
         | AdminRequest::MetadataGet { address } => Need::Any(address.as_str()),
         // Any rule for an address allows creating it, within quotas. `on_behalf` checks them once
         // the address is known to be new.
         AdminRequest::AddressCreate { address, .. } => Need::Any(address.as_str()),
         AdminRequest::AddressSet { address, .. }
+        | AdminRequest::WildcardSet { address, .. }
         | AdminRequest::MetadataSet { address, .. }
         | AdminRequest::AddressRemove { address, .. }
         | AdminRequest::AddressPurge { address, .. }
@@ -244,14 +247,13 @@ impl Shards {
     pub(crate) fn visible_message(
         &self,
         identity: &Identity,
-        id: MessageId,
         found: Option<Box<StoredMessage>>,
     ) -> Option<Box<StoredMessage>> {
         let Some((rules, name)) = self.rules_of(identity).zip(identity.name()) else {
             return found;
         };
-        let is_own = mac::owned_by(name.as_str(), id.producer) == id.producer;
         let allows = |verb: Verb, it: &StoredMessage| {
+            let is_own = mac::owned_by(name.as_str(), it.id.producer) == it.id.producer;
             rules.allows(verb, Some(it.address.as_str())) && (is_own || verb != Verb::Publish)
         };
         found.filter(|it| Verb::ALL.into_iter().any(|verb| allows(verb, it)))
@@ -307,7 +309,8 @@ impl Shards {
             CatalogEvent::AddressCreated { address, .. } if address.is_wildcard() => {
                 Some((address, Quota::Groups))
             }
-            CatalogEvent::AddressCreated { address, .. } => Some((address, Quota::Addresses)),
+            CatalogEvent::AddressCreated { address, .. }
+            | CatalogEvent::WildcardSet { address, .. } => Some((address, Quota::Addresses)),
             CatalogEvent::GroupDefined { address, .. } => Some((address, Quota::Groups)),
             CatalogEvent::ProducerEpochIssued { .. } => None,
             _ => return Ok(Command::Catalog(event)),
@@ -332,6 +335,13 @@ impl Shards {
                 name: name.clone(),
                 enabled: principal.enabled,
                 key: access.roster.as_ref()?.contents.members.get(name.as_str())?.key,
+                needs_certificate: access
+                    .roster
+                    .as_ref()?
+                    .contents
+                    .members
+                    .get(name.as_str())?
+                    .needs_certificate,
                 previous_until: access.overlaps.get(name.as_str()).copied(),
                 rules: principal.rules.clone(),
                 quotas: principal.quotas,
@@ -356,6 +366,19 @@ fn accepted_keys(
 }
 
 impl Clients {
+    /// Whether `batch` replaces messages, and its sender may do that to those of others.
+    pub(super) fn administers(
+        &self,
+        cx: &Context,
+        connection: ConnectionId,
+        batch: &Batch,
+    ) -> bool {
+        let identity = self.connections[&connection].identity.as_ref();
+        let is_admin = |it: Rights<'_>| it.allows(Verb::Admin, Some(batch.lane().address.as_str()));
+        batch.detailed_rows().any(|row| row.options().replaces)
+            && identity.is_some_and(|identity| cx.shards.rules_of(identity).is_none_or(is_admin))
+    }
+
     /// Principal of a connection. `None`: root, or not authenticated.
     pub(crate) fn name_of(&self, connection: ConnectionId) -> Option<&PrincipalName> {
         self.connections.get(&connection)?.identity.as_ref()?.name()

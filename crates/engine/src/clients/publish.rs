@@ -39,7 +39,8 @@ impl Clients {
                 let received = super::confirmations::receipt(cx, &frame);
                 let purpose =
                     Purpose::Publish { connection, request, count, bytes, received, _reserved };
-                cx.actions.request(index, ShardRequest::Publish(frame.batch), purpose);
+                let is_admin = self.administers(cx, connection, &frame.batch);
+                cx.actions.request(index, ShardRequest::Publish(is_admin, frame.batch), purpose);
             }
             Err(code) => {
                 if matches!(code, Code::NotAllowed | Code::Quota) {
@@ -111,26 +112,22 @@ impl Clients {
                 .iter()
                 .map(|run| {
                     let count = run.count as u16;
+                    let stored = |duplicate, first_offset, original| {
+                        let (outcome, code) = (MessageOutcome::Ok, 0);
+                        PublishedRun { count, outcome, code, duplicate, first_offset, original }
+                    };
                     match run.placed {
                         Placed::New(offset) => {
                             self.totals.accepted += u64::from(run.count);
-                            PublishedRun {
-                                count,
-                                outcome: MessageOutcome::Ok,
-                                code: 0,
-                                duplicate: false,
-                                first_offset: Some(offset),
-                            }
+                            stored(false, Some(offset), None)
                         }
                         Placed::Seen(offset) => {
                             self.totals.deduplicated += u64::from(run.count);
-                            PublishedRun {
-                                count,
-                                outcome: MessageOutcome::Ok,
-                                code: 0,
-                                duplicate: true,
-                                first_offset: offset,
-                            }
+                            stored(true, offset, None)
+                        }
+                        Placed::Duplicate(id, offset) => {
+                            self.totals.deduplicated += u64::from(run.count);
+                            stored(true, offset, Some(id))
                         }
                         // Another copy may have been stored although this one was refused.
                         Placed::Refused(code) if unsure => unknown(count, code),
@@ -169,6 +166,7 @@ impl Clients {
 
 fn refused(count: u16, code: Code) -> PublishedRun {
     PublishedRun {
+        original: None,
         count,
         outcome: MessageOutcome::Failed,
         code: code.number(),
@@ -179,6 +177,7 @@ fn refused(count: u16, code: Code) -> PublishedRun {
 
 fn unknown(count: u16, code: Code) -> PublishedRun {
     PublishedRun {
+        original: None,
         count,
         outcome: MessageOutcome::Unknown,
         code: code.number(),

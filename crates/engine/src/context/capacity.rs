@@ -219,6 +219,11 @@ impl Context {
                     && self
                         .admit_bytes(GROUP_MEMORY_BYTES * further * u64::from(shards.len()), owner)
             }
+            CatalogEvent::WildcardSet { address, .. }
+                if !catalog.addresses.contains_key(address) =>
+            {
+                self.admit_address(address_bytes(1), creator)
+            }
             // The first group always fits: it frees the messages.
             CatalogEvent::GroupDefined { address, group, .. } => {
                 let groups = catalog.addresses.get(address).map(|entry| &entry.groups);

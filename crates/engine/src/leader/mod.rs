@@ -140,9 +140,10 @@ impl Leader {
         request: ShardRequest,
     ) {
         match request {
-            ShardRequest::Publish(batch) => {
+            ShardRequest::Publish(is_admin, batch) => {
                 let ticket = self.ticket_for(cx, requester);
-                match self.publish(cx, shard, (ticket, requester.node(cx.me())), batch) {
+                match self.publish(cx, shard, (ticket, requester.node(cx.me())), (batch, is_admin))
+                {
                     Ok(()) => self.ack_batcher.message_accepted(cx.now.monotonic),
                     Err(code) => self.responded(cx, ticket, Response::Refused(code)),
                 }
@@ -198,21 +199,14 @@ impl Leader {
             ShardRequest::Export(request) => {
                 cx.actions.push(Action::Export { shard, requester, step: request.step })
             }
-            ShardRequest::Search(id, prefixes) => {
-                let now = cx.now.wall;
-                self.inspect(cx, shard, requester, |it| {
-                    Response::Found(Field::to_bytes(&it.data().search(
-                        it.id(),
-                        (id, &prefixes),
-                        now,
-                    )))
-                });
-            }
+            ShardRequest::Search(id, prefixes) => self.find(cx, shard, requester, |it, now| {
+                it.data().search(it.id(), (id, &prefixes), now)
+            }),
+            ShardRequest::SearchName(address, key) => self.find(cx, shard, requester, |it, now| {
+                it.data().search_name(it.id(), (address, &key), now)
+            }),
             ShardRequest::List(query) => {
-                let now = cx.now.wall;
-                self.inspect(cx, shard, requester, |it| {
-                    Response::Found(Field::to_bytes(&it.data().list(&query, now)))
-                });
+                self.find(cx, shard, requester, |it, now| it.data().list(&query, now))
             }
             ShardRequest::Mark => self.inspect(cx, shard, requester, |shard| {
                 Response::Committed(Outcome::Count(shard.state().applied))
@@ -229,6 +223,18 @@ impl Leader {
                 });
             }
         }
+    }
+
+    /// Responds with what `find` makes of a shard at the present time.
+    fn find<T: Field>(
+        &mut self,
+        cx: &mut Context,
+        shard: ShardIndex,
+        requester: Requester,
+        find: impl FnOnce(&Shard, swarmmq_protocol::time::WallTime) -> T,
+    ) {
+        let now = cx.now.wall;
+        self.inspect(cx, shard, requester, |it| Response::Found(find(it, now).to_bytes()));
     }
 
     /// Responds with what `find` finds in a shard led here.

@@ -54,7 +54,7 @@ impl Leader {
         cx: &mut Context,
         index: ShardIndex,
         (ticket, gateway): (Ticket, NodeId),
-        batch: Batch,
+        (batch, is_admin): (Batch, bool),
     ) -> Result<(), Code> {
         // Safety rule 19.
         let has_space = holds_for_majority(cx, index, |node| !cx.has_full_disk(node));
@@ -92,7 +92,11 @@ impl Leader {
             cx.loads.count_published(lane.address.as_str(), batch.count().into(), bytes as u64);
         }
         let mut work = Work::default();
-        cx.shards.get_mut(index).requests().publish(batch, (ticket, gateway), &mut work);
+        cx.shards.get_mut(index).requests().publish(
+            (batch, is_admin),
+            (ticket, gateway),
+            &mut work,
+        );
         self.carry_out(cx, index, work);
         Ok(())
     }
@@ -114,11 +118,11 @@ impl Leader {
         let gone = cx.shards.catalog().address_gone(&lane.address);
         let queue = state.queues.get(&lane.address);
         let queue = queue.filter(|queue| queue.takes_messages() && queue.revision > gone);
-        let mut runs = state.producers.seen(batch);
+        let mut runs = state.seen(batch);
         let seen: u32 = runs.iter().map(|run| run.count).sum();
         let by_key = |row: Row<'_>| {
-            let first = state.dedup_keys.find_at(time, &lane.address, &row.dedup()?)?;
-            Some(Placed::Seen(queue?.own(first)))
+            let key = row.dedup().filter(|_| !row.options().replaces)?;
+            Some(queue?.duplicate_of(state.holder(time, &lane.address, &key)?))
         };
         let mut known = seen;
         for placed in batch.rows().skip(seen as usize).map_while(by_key) {

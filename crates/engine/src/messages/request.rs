@@ -6,7 +6,7 @@ use swarmmq_codec::variants;
 use swarmmq_protocol::{
     envelope::Batch,
     frame::{Peek, SettleItem},
-    id::{Address, Attempt, ConsumerId, GroupName, MessageId, Offset},
+    id::{Address, Attempt, ConsumerId, DedupHash, GroupName, MessageId, Offset},
     order::Order,
     shard_set::ShardSet,
 };
@@ -30,7 +30,8 @@ variants! {
     #[derive(Clone, Debug)]
     pub(crate) enum ShardRequest {
         /// Store these messages. The node that received them has verified their admission MAC.
-        Publish(Batch) = 1,
+        /// The flag says whether their sender administers the address.
+        Publish(bool, Batch) = 1,
         /// Propose this event.
         Propose(Command) = 2,
         /// Create the queue and the group if they do not exist.
@@ -105,6 +106,8 @@ variants! {
         Export(ExportRequest) = 39,
         /// Describe the message with this id, if its address begins with one of the prefixes.
         Search(MessageId, Vec<String>) = 42,
+        /// Describes the message to an address that has this deduplication key.
+        SearchName(Address, DedupHash) = 45,
         /// List messages by their state.
         List(MessageQuery) = 44,
     }
@@ -114,7 +117,7 @@ impl ShardRequest {
     /// Class of the packets that carry it.
     pub(crate) fn class(&self) -> Class {
         match self {
-            Self::Publish(_) => Class::Publish,
+            Self::Publish(..) => Class::Publish,
             _ => Class::Settlement,
         }
     }
@@ -156,7 +159,7 @@ pub(crate) fn examples() -> Vec<ShardRequest> {
         })
     };
     vec![
-        ShardRequest::Publish(swarmmq_protocol::envelope::samples::plain("a.b", 1..3, 6)),
+        ShardRequest::Publish(true, swarmmq_protocol::envelope::samples::plain("a.b", 1..3, 6)),
         ShardRequest::Propose(swarmmq_queues::event::Event::Ticked.into()),
         ShardRequest::Prepare {
             address: a.clone(),

@@ -573,7 +573,7 @@ fn a_message_that_is_given_back_untouched_keeps_its_slot_of_the_rate() {
         let mut story = Story::new(Order::Total, Settings::default());
         story.subscribe("a", "g", 1);
         let (group, rate_limit) = (GroupName::parse("g").unwrap(), "1/2s".parse().ok());
-        let change = ControlChange { pause_ms: None, key_limit: None, rate_limit };
+        let change = ControlChange { rate_limit, ..Default::default() };
         let limit =
             AdminRequest::Group(GroupRequest::Control { address: address(), group, change });
         story.world.request(story.connection, &Frame::Admin(Admin(limit)));

@@ -189,7 +189,7 @@ fn a_limit_refuses_only_messages_that_would_be_stored() {
         assert_eq!(publish(&mut world, &two, 2, &["old"]), [stored], "another process");
         assert_eq!(publish(&mut world, &two, 3, &["old", "new"]), [stored, refused]);
         world.pass(window);
-        assert_eq!(publish(&mut world, &two, 4, &["old"]), [refused], "the key has expired");
+        assert_eq!(publish(&mut world, &two, 4, &["old"]), [stored], "its message is still there");
         assert_eq!(depth(&world), 3);
     }
 }

@@ -120,3 +120,15 @@ fn a_node_without_a_vote_may_not_stop_while_it_carries_the_packets_of_a_majority
     let stop = AdminRequest::NodeOkToStop { node, time: SECOND };
     assert_eq!(administrate(&mut cluster, client, stop), Some(Code::TooFewNodes));
 }
+
+#[test]
+fn a_reservation_can_be_ended_by_the_name_of_its_node() {
+    let mut cluster = healthy(5);
+    cluster.pass(2 * SECOND);
+    let client = cluster.connect(NodeId(1));
+    let outcomes = [(2, 60), (3, 0), (3, 60), (2, 0), (3, 60)].map(|(node, seconds)| {
+        let stop = AdminRequest::NodeOkToStop { node: NodeId(node), time: seconds * SECOND };
+        administrate(&mut cluster, client, stop)
+    });
+    assert_eq!(outcomes, [None, None, Some(Code::TooFewNodes), None, None]);
+}

@@ -132,10 +132,14 @@ fn each_address_has_its_own_deduplication_window() {
             AdminRequest::AddressSet { address: eve.address(), settings },
         )
     };
-    assert_eq!([0, 31 * 86_400, 2].map(&mut set), [Some(Code::Limit), Some(Code::Limit), None]);
+    assert_eq!([0, 31 * 86_400, 2].map(&mut set), [None, Some(Code::Limit), None]);
     for (seconds, duplicates) in [(0, [false, false]), (1, [true, true]), (2, [false, true])] {
         world.pass(Duration::from_secs(seconds));
         assert_eq!([eve.send_key(&mut world, 0), bob.send_key(&mut world, 0)], duplicates.map(Ok));
+        // The window begins when the message has gone.
+        for address in [eve.address(), bob.address()] {
+            request_admin(&mut world, root, AdminRequest::AddressPurge { address, dry_run: false });
+        }
     }
 }
 

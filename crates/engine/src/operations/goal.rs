@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use swarmmq_admin::{
+    address,
     dead_letter::DeadLetterRequest,
     export::{ExportRequest, ExportStep},
     group::{ControlChange, GroupRequest},
@@ -13,7 +14,7 @@ use swarmmq_catalog::{address_moves::LatestMove, event::CatalogEvent};
 use swarmmq_protocol::{
     error::Code,
     frame::{Resolve, Subscribe},
-    id::{Address, GroupName, MessageId, NodeId, ShardId},
+    id::{Address, DedupHash, GroupName, MessageId, NodeId, ShardId},
     mac,
     order::Order,
     shard_set::ShardSet,
@@ -57,7 +58,7 @@ pub(super) enum Goal {
         order: Order,
         /// `None`: one for a new address, and any number for one that exists.
         shards: Option<u32>,
-        settings: Settings,
+        settings: address::Settings,
     },
     /// Change settings: first in the catalog, then in the shards.
     Change {
@@ -99,7 +100,7 @@ pub(super) enum Goal {
         group: GroupName,
         change: ControlChange,
     },
-    Search(MessageId, Vec<String>),
+    Search(Sought),
     List(MessageQuery),
     /// Commit an event about one message, in its shard.
     Single(ShardId, Event),
@@ -242,7 +243,7 @@ impl Goal {
             Self::Control { address, group, change } => {
                 control(cx, (address, group), *change, phase)
             }
-            Self::Search(id, prefixes) => search(cx, *id, prefixes, phase),
+            Self::Search(sought) => search(cx, sought, phase, is_fresh),
             Self::List(query) => {
                 let request = ShardRequest::List(query.clone());
                 send_once(cx, (&query.address, query.shard), request, phase)
@@ -342,7 +343,7 @@ fn create(
     cx: &Context,
     address: &Address,
     (order, shards): (Order, Option<u32>),
-    settings: &Settings,
+    settings: &address::Settings,
     is_fresh: bool,
 ) -> Step {
     let count = shards.unwrap_or(1);
@@ -366,7 +367,7 @@ pub(super) fn make_address(
     cx: &Context,
     address: &Address,
     (order, count): (Order, u32),
-    settings: Settings,
+    settings: address::Settings,
 ) -> Step {
     let base = cx.shards.catalog().addresses.get(&address.base());
     let shards = base.map_or_else(|| quiet_shards(cx, address, count), |base| base.shards);
@@ -417,7 +418,7 @@ fn resolve(cx: &Context, frame: &Resolve, is_fresh: bool) -> Step {
                 cx,
                 &frame.address,
                 (frame.order.unwrap_or(Order::Total), 1),
-                Settings::default(),
+                address::Settings::default(),
             ),
         },
     }
@@ -510,7 +511,7 @@ fn change(cx: &Context, address: &Address, settings: &Settings, phase: &mut Phas
         && !addresses.contains_key(address)
         && let Some(base) = addresses.get(&address.base())
     {
-        return make_address(cx, address, (base.order, 1), settings.clone());
+        return make_address(cx, address, (base.order, 1), settings.to_wire());
     }
     let (address, settings) = (address.clone(), settings.clone());
     match std::mem::replace(phase, Phase::Sent) {
@@ -560,17 +561,38 @@ fn control(
     }
 }
 
-/// Asks all shards: an id names none, because its message can move.
-fn search(cx: &Context, id: MessageId, prefixes: &[String], phase: &mut Phase) -> Step {
-    let request = |shard| (shard, ShardRequest::Search(id, prefixes.to_vec()));
+/// What a search knows of its message.
+#[derive(Clone, Debug)]
+pub(super) enum Sought {
+    /// Its id, and how its address can begin.
+    Id(MessageId, Vec<String>),
+    /// Its address and its deduplication key.
+    Name(Address, DedupHash),
+}
+
+fn search(cx: &Context, sought: &Sought, phase: &mut Phase, is_fresh: bool) -> Step {
+    let (request, shards) = match sought.clone() {
+        // An id names no shard, because its message can move.
+        Sought::Id(id, prefixes) => {
+            (ShardRequest::Search(id, prefixes), cx.shards.data().collect())
+        }
+        Sought::Name(..) if !is_fresh => return Step::Mark,
+        Sought::Name(address, _) if !cx.shards.catalog().addresses.contains_key(&address) => {
+            return Step::no_such_address();
+        }
+        Sought::Name(address, key) => {
+            let shards = cx.shards.holding(&address);
+            (ShardRequest::SearchName(address, key), shards)
+        }
+    };
     match std::mem::replace(phase, Phase::Sent) {
         // A leader that was replaced without knowing it would miss confirmed messages.
         Phase::Begun if cx.refuses_writes().is_none() => {
             *phase = Phase::Confirmed;
-            Step::propose_in(cx.shards.data().collect(), &Event::Ticked)
+            Step::propose_in(shards, &Event::Ticked)
         }
         Phase::Sent => Step::Done,
-        _ => Step::Send(cx.shards.data().map(request).collect()),
+        _ => Step::Send(shards.into_iter().map(|shard| (shard, request.clone())).collect()),
     }
 }
 

@@ -200,13 +200,13 @@ impl GroupGoal {
         let lifetime = catalog.lifetime(address, name);
         let why = match lifetime {
             Lifetime::Permanent => {
-                "the group exists and is permanent, which cannot be changed\nnext: leave out --temporary and --expire-after, or use another group name"
+                "the group exists and is permanent\nnext: leave out --temporary and --expire-after, or use another group name; `swarmmq group set` changes it"
             }
             Lifetime::Temporary => {
-                "the group exists and is temporary, which cannot be changed\nnext: use another group name, or stop its consumers, also those of wildcards, and wait until `swarmmq group ls` no longer lists it"
+                "the group exists and is temporary\nnext: use another group name, or stop its consumers, also those of wildcards, and wait until `swarmmq group ls` no longer lists it"
             }
             Lifetime::Idle(_) => {
-                "the group exists and expires when idle, which cannot be changed\nnext: give the --expire-after that `swarmmq group info` shows, or use another group name"
+                "the group exists and expires when idle\nnext: give the --expire-after that `swarmmq group info` shows, or change that with `swarmmq group set`"
             }
         };
         (!self.is_new && lifetime != self.lifetime).then_some(Step::Fail(Code::Exists, why))
@@ -214,13 +214,15 @@ impl GroupGoal {
 }
 
 /// The settings of an address that its first group creates. Replies can be as large as requests.
-fn first_settings(cx: &Context, address: &Address) -> Settings {
+fn first_settings(cx: &Context, address: &Address) -> swarmmq_admin::address::Settings {
     let addresses = &cx.shards.catalog().addresses;
     let Some(parts) = address.reply_parts() else {
-        return addresses
-            .get(&address.base())
-            .map(|it| it.settings.for_dead_letters())
-            .unwrap_or_default();
+        // A wildcard has no use for them, and must not expire as the addresses below it do.
+        return if address.is_wildcard() {
+            Settings::default().to_wire()
+        } else {
+            Default::default()
+        };
     };
     let service = Address::parse(parts.service).ok().and_then(|it| addresses.get(&it));
     let Settings { message_bytes_max, .. } =
@@ -231,4 +233,5 @@ fn first_settings(cx: &Context, address: &Address) -> Settings {
         message_bytes_max,
         ..Settings::default()
     }
+    .to_wire()
 }

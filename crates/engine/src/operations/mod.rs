@@ -26,7 +26,7 @@ use swarmmq_codec::Field;
 use swarmmq_protocol::{
     error::{Code, Outcome as MessageOutcome},
     frame::{Resolved, Response as Reply},
-    id::{Address, MessageId, ProducerEpoch},
+    id::{Address, ProducerEpoch},
     mac,
 };
 use swarmmq_queues::outcome::Outcome;
@@ -150,7 +150,7 @@ impl Operations {
                 let change = requests::change_of(&request);
                 let departure = match request {
                     AdminRequest::NodeDrainIfSafe(node) => Some(Departure::new(cx, node, None)),
-                    AdminRequest::NodeOkToStop { node, time } => {
+                    AdminRequest::NodeOkToStop { node, time } if !time.is_zero() => {
                         Some(Departure::new(cx, node, Some(time)))
                     }
                     _ => None,
@@ -452,14 +452,17 @@ impl Operation {
     }
 
     /// Responds to the client with the message that a shard has found, if it may see that.
-    fn found(self, cx: &mut Context, id: MessageId) {
+    fn found(self, cx: &mut Context) {
         let views = self.views.into_iter().map(Option::<Box<StoredMessage>>::from_bytes);
         let Ok(views) = views.collect::<Result<Vec<_>, _>>() else {
             let why = "the leader's response cannot be read";
             return cx.actions.fail(&self.client, Code::Malformed, why);
         };
-        let found = views.into_iter().flatten().next();
-        let found = cx.shards.visible_message(&self.client.identity, id, found);
+        let mut found = views.into_iter().flatten().next();
+        // A duplicate would learn of a named message too.
+        if matches!(self.goal, Goal::Search(goal::Sought::Id(..))) {
+            found = cx.shards.visible_message(&self.client.identity, found);
+        }
         if found.is_none() && self.is_count_partial {
             let why = "a shard without a majority may have the message; the others do not";
             return cx.actions.fail(&self.client, Code::QuorumLost, why);
@@ -495,7 +498,7 @@ impl Operation {
             Goal::DeadLetters(_) if !self.views.is_empty() => {
                 return self.forward(cx, AdminResponse::DeadLetters);
             }
-            Goal::Search(id, _) => return self.found(cx, id),
+            Goal::Search(_) => return self.found(cx),
             Goal::List(_) => return self.forward(cx, AdminResponse::Messages),
             Goal::Export(_) => return self.forward(cx, AdminResponse::Export),
             Goal::Catalog(CatalogEvent::ProducerEpochIssued { name }) => {

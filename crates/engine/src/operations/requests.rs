@@ -26,8 +26,8 @@ use swarmmq_protocol::{
     error::Code,
     id::{Address, GroupName, NodeId, ShardId, Zone},
     limits::{
-        ADDRESS_IDLE_MIN, BACKOFF_LIMIT, DEDUP_WINDOW_MAX, DEDUP_WINDOW_MIN, DELAY_MAX, LEASE_MIN,
-        LEASE_TOTAL_LIMIT, PLAINTEXT_BYTES_MAX,
+        ADDRESS_IDLE_MIN, BACKOFF_LIMIT, DEDUP_WINDOW_MAX, DELAY_MAX, LEASE_MIN, LEASE_TOTAL_LIMIT,
+        PLAINTEXT_BYTES_MAX,
     },
     order::Order,
     time::format_duration,
@@ -36,7 +36,7 @@ use swarmmq_queues::event::Event;
 use swarmmq_queues::settings::{Settings, Start, start_of};
 
 use super::{
-    goal::{Goal, OTHER_SHARDS},
+    goal::{Goal, OTHER_SHARDS, Sought},
     group::GroupGoal,
     trials,
 };
@@ -62,6 +62,7 @@ pub(super) fn goal_of(
         }
         AdminRequest::MetadataSet { address, metadata } => metadata_goal(address, metadata)?,
         AdminRequest::AddressSet { address, settings } => change_goal(cx, address, &settings)?,
+        AdminRequest::WildcardSet { address, settings } => wildcard_goal(cx, address, &settings)?,
         AdminRequest::AddressRemove { address, dry_run: false } => Goal::Remove { address },
         AdminRequest::AddressPurge { address, dry_run: false } => Goal::Purge { address },
         AdminRequest::AddressPurgeLost { address, dry_run } => Goal::PurgeLost { address, dry_run },
@@ -80,7 +81,10 @@ pub(super) fn goal_of(
         AdminRequest::AddressMatch { .. }
         | AdminRequest::AddressInfoSoFar(_)
         | AdminRequest::MetadataGet { .. } => Goal::Inspect(request),
-        AdminRequest::MessageFind(id) => Goal::Search(id, cx.shards.searchable(identity)),
+        AdminRequest::MessageFind(id) => {
+            Goal::Search(Sought::Id(id, cx.shards.searchable(identity)))
+        }
+        AdminRequest::MessageFindNamed { address, key } => Goal::Search(Sought::Name(address, key)),
         AdminRequest::MessageList(query) => Goal::List(query),
         AdminRequest::MessageCancel(it) => Goal::Single(it.shard, Event::Cancelled(it)),
         AdminRequest::MessageRun(it) => Goal::Single(it.shard, Event::Expedited(it)),
@@ -90,9 +94,8 @@ pub(super) fn goal_of(
         AdminRequest::NodeDrain { node: of, draining } => {
             node(NodeEvent::Drained { node: of, draining })
         }
-        AdminRequest::NodeDrainIfSafe(_) | AdminRequest::NodeOkToStop { .. } => {
-            unreachable!("they begin with a survey")
-        }
+        AdminRequest::NodeOkToStop { node: of, .. } => node(NodeEvent::StopReleased { node: of }),
+        AdminRequest::NodeDrainIfSafe(_) => unreachable!("it begins with a survey"),
         AdminRequest::NodeRemove { node: of } => {
             check_removal(cx, of).map(|()| node(NodeEvent::Removed { node: of }))?
         }
@@ -140,8 +143,44 @@ fn create_goal(
         let why = "an address of order total has one shard\nnext: give --order key or --order none";
         return Err((Code::OrderConflict, why.to_owned()));
     }
-    let settings = changed(cx, (&address, &Settings::default()), settings)?;
+    let settings = checked(cx, &address, settings)?;
     Ok(Goal::Create { address, order, shards, settings })
+}
+
+/// The `given` settings of a new address or of a wildcard, if they fit its defaults.
+fn checked(
+    cx: &Context,
+    address: &Address,
+    given: &address::Settings,
+) -> Result<address::Settings, (Code, String)> {
+    let all = changed(cx, (address, &cx.shards.catalog().defaults(address)), given)?;
+    let (attempts_max, lease) =
+        (given.attempts_max.and(Some(all.attempts_max)), given.lease.and(Some(all.lease)));
+    Ok(address::Settings { attempts_max, lease, shards: None, ..given.clone() })
+}
+
+fn wildcard_goal(
+    cx: &Context,
+    address: Address,
+    settings: &address::Settings,
+) -> Result<Goal, (Code, String)> {
+    if !address.is_wildcard() || settings.shards.is_some() {
+        return Err((
+            Code::Malformed,
+            "this needs a wildcard, and takes no number of shards".to_owned(),
+        ));
+    }
+    let settings = checked(cx, &address, settings)?;
+    let (presets, prefix) =
+        (&cx.shards.catalog().presets, address.wildcard_prefix().unwrap_or_default());
+    let is_below = |it: &Address| *it != address && it.as_str().starts_with(prefix);
+    for (longer, own) in presets.iter().filter(|(it, _)| is_below(it)) {
+        let preset = |it: &Address| if *it == address { Some(&settings) } else { presets.get(it) };
+        let all = swarmmq_catalog::Catalog::defaults_with(longer, preset).changed(own);
+        changed(cx, (longer, &all), &Default::default())
+            .map_err(|(code, why)| (code, format!("with the settings of {longer}: {why}")))?;
+    }
+    Ok(Goal::Catalog(CatalogEvent::WildcardSet { address, settings }))
 }
 
 fn metadata_goal(address: Address, metadata: address::Metadata) -> Result<Goal, (Code, String)> {
@@ -174,6 +213,12 @@ fn change_goal(
 /// Refuses changes that would have no effect on a wildcard, or keep a reply address alive.
 fn check_reserved(request: &AdminRequest) -> Result<(), (Code, String)> {
     match request {
+        AdminRequest::Group(GroupRequest::Control { address, change, .. })
+            if address.is_wildcard()
+                && *change == ControlChange { lifetime: change.lifetime, ..Default::default() } =>
+        {
+            Ok(())
+        }
         AdminRequest::AddressCreate { address, .. }
         | AdminRequest::MetadataSet { address, .. }
         | AdminRequest::AddressSet { address, .. }
@@ -368,10 +413,9 @@ fn check_settings(cx: &Context, settings: &swarmmq_admin::address::Settings) -> 
     if settings.backlog_bytes_max == Some(0) {
         return Err("a backlog limit of 0 bytes would refuse every message".to_owned());
     }
-    let windows = DEDUP_WINDOW_MIN..=DEDUP_WINDOW_MAX;
-    if settings.dedup_window.is_some_and(|window| !windows.contains(&window)) {
-        let [min, max] = [DEDUP_WINDOW_MIN, DEDUP_WINDOW_MAX].map(format_duration);
-        return Err(format!("a deduplication window lasts from {min} to {max}"));
+    if settings.dedup_window > Some(DEDUP_WINDOW_MAX) {
+        let max = format_duration(DEDUP_WINDOW_MAX);
+        return Err(format!("a deduplication window lasts at most {max}"));
     }
     if settings.lease.is_some_and(|lease| lease < LEASE_MIN) {
         return Err(format!("a lease lasts at least {}", format_duration(LEASE_MIN)));
@@ -415,6 +459,7 @@ fn access_goal(cx: &Context, request: AccessRequest) -> Result<Goal, (Code, Stri
             let expires_at = cx.now.wall.plus(expires.min(TOKEN_TIME_MAX));
             AccessEvent::JoinTokenIssued { hash, ticket: Ticket { node, expires_at } }
         }
+        AccessRequest::RevokeJoinTokens => AccessEvent::JoinTokensRevoked,
         AccessRequest::GetRoster | AccessRequest::Confirmations { .. } | AccessRequest::List => {
             return Ok(Goal::Inspect(AdminRequest::Access(request)));
         }
@@ -481,6 +526,7 @@ pub(super) fn change_of(request: &AdminRequest) -> Option<(&'static str, String)
             };
             (verb, format!("{address} {group}"))
         }
+        AdminRequest::WildcardSet { address, .. } => ("address set", address.to_string()),
         AdminRequest::MetadataSet { address, .. } => ("address metadata", address.to_string()),
         AdminRequest::MessageCancel(it) => ("message cancel", format!("{} {}", it.address, it.id)),
         AdminRequest::MessageRun(it) => ("message run", format!("{} {}", it.address, it.id)),
@@ -489,6 +535,9 @@ pub(super) fn change_of(request: &AdminRequest) -> Option<(&'static str, String)
             ("backup", "*".to_owned())
         }
         AdminRequest::ProducerTakeOver { name } => ("producer take-over", name.to_string()),
+        AdminRequest::NodeOkToStop { node, time } if time.is_zero() => {
+            ("node ok-to-stop --undo", node.0.to_string())
+        }
         AdminRequest::NodeOkToStop { node, .. } => ("node ok-to-stop", node.0.to_string()),
         AdminRequest::NodeDrain { node, draining: true } | AdminRequest::NodeDrainIfSafe(node) => {
             ("node drain", node.0.to_string())
@@ -514,6 +563,7 @@ pub(super) fn change_of(request: &AdminRequest) -> Option<(&'static str, String)
             AccessRequest::Bound { name, .. } => ("access quota", name.to_string()),
             AccessRequest::Enable { name, enabled: true } => ("access enable", name.to_string()),
             AccessRequest::Enable { name, enabled: false } => ("access disable", name.to_string()),
+            AccessRequest::RevokeJoinTokens => ("node token --revoke", "*".to_owned()),
             AccessRequest::JoinToken { node, .. } => {
                 ("node token", node.map_or_else(|| "*".to_owned(), |node| node.0.to_string()))
             }
@@ -572,7 +622,10 @@ fn changed(
         () if address.is_dead_letter() && (!new.delay.is_zero() || new.dead_letters_expired) => {
             "dead letters are not delayed, and expired ones are dropped"
         }
-        () if new.dead_letters_expired && address.dead_letter().is_none() => {
+        () if changes.dead_letters_expired == Some(true)
+            && !address.is_wildcard()
+            && address.dead_letter().is_none() =>
+        {
             "this name is too long for `.dlq`, so expired messages cannot become dead letters"
         }
         () if address.is_dead_letter()
@@ -599,7 +652,10 @@ fn control_goal(
         return Err(out_of_range("a pause with an end lasts at most 366d".to_owned()));
     }
     change.rate_limit.unwrap_or_default().check().map_err(|why| out_of_range(why.to_owned()))?;
-    Ok(Goal::Control { address, group, change })
+    Ok(match address.is_wildcard() {
+        true => Goal::Catalog(CatalogEvent::GroupControlled { address, group, change }),
+        false => Goal::Control { address, group, change },
+    })
 }
 
 fn start_text(start: swarmmq_protocol::frame::StartAt) -> String {

@@ -253,9 +253,9 @@ impl Placement {
         for shard in cx.shards.indices() {
             // A node cannot join without a replica of the cluster shard. An even number of voters
             // is half a change, and may not survive the loss of a zone.
-            let is_joint = cx.shards[shard].membership().is_joint();
-            let is_halfway =
-                cx.shards[shard].membership().voters.len().is_multiple_of(2) || is_joint;
+            let membership = cx.shards[shard].membership();
+            let is_joint = membership.is_joint();
+            let is_halfway = membership.voters.len().is_multiple_of(2) || is_joint;
             let is_held = is_paused && shard != cx.shards.cluster() && !is_halfway;
             if !cx.shards[shard].is_serving() || is_held {
                 continue;
@@ -293,11 +293,8 @@ impl Placement {
                 Leadership::Return(target) => {
                     let since = self.led_since.get(&shard).copied().unwrap_or(now);
                     if !has_moved && now.since(since) > SETTLE_TIME {
-                        has_moved = cx.shards.get_mut(shard).hand_over(
-                            cx.now,
-                            target,
-                            TransferReason::Balance,
-                        );
+                        let replica = cx.shards.get_mut(shard);
+                        has_moved = replica.hand_over(cx.now, target, TransferReason::Balance);
                     }
                 }
             }

@@ -10,6 +10,8 @@ use crate::{replica::state::ReplicaState, time::Now};
 
 /// Interval between checks for messages that have reached their minimum age.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// The same while the deduplication keys of many deleted messages are released.
+const RELEASE_INTERVAL: Duration = Duration::from_millis(50);
 /// Shortest time between two entries that only forget producers and deduplication keys.
 const EXPIRY_INTERVAL: Duration = Duration::from_secs(60);
 /// Interval between entries that also delete old messages behind one that is not settled.
@@ -34,6 +36,10 @@ impl Aging {
     pub(super) fn is_due(&mut self, now: Now, state: &ReplicaState) -> bool {
         if now.monotonic < self.next_check {
             return false;
+        }
+        if state.data.dedup_keys.first_unchecked().is_some() {
+            (self.next_check, self.quiet_at) = (now.monotonic + RELEASE_INTERVAL, None);
+            return true;
         }
         self.next_check = now.monotonic + CHECK_INTERVAL;
         let has_old_message = state.data.queues.active().any(|queue| {

@@ -195,6 +195,7 @@ pub(crate) mod tests {
         let settings = Settings { max_age: Duration::from_secs(9), ..Settings::default() };
         let id = MessageId::parse(&format!("{:032x}-1-2-3", 4)).unwrap();
         let change = swarmmq_admin::group::ControlChange {
+            lifetime: Some(Lifetime::Temporary),
             pause_ms: Some(u64::MAX),
             key_limit: Some(2),
             rate_limit: None,
@@ -377,7 +378,7 @@ pub(crate) mod tests {
                 shards: ShardSet::first(9),
                 address: a(),
                 order: Order::None,
-                settings: settings.clone(),
+                settings: settings.clone().to_wire(),
             }),
             Command::from(CatalogEvent::AddressChanged { address: a(), settings }),
             Command::from(CatalogEvent::AddressRemoved { address: a() }),
@@ -421,10 +422,10 @@ pub(crate) mod tests {
         let mut writer = EntryWriter::default();
         writer.push(&Event::Ticked.into(), 100);
         let sent = samples::plain("a", 1..3, 5);
-        writer.push(&Event::Published { batch: sent.clone(), at: 0 }.into(), 1000);
+        writer.push(&Event::Published { is_admin: true, batch: sent.clone(), at: 0 }.into(), 1000);
         let data = Bytes::from(writer.finish(1, WallTime(1)));
         let entry = Entry::read(&data).unwrap();
-        let Command::Queues(Event::Published { batch, at }) = &entry.commands[1] else {
+        let Command::Queues(Event::Published { batch, at, .. }) = &entry.commands[1] else {
             panic!("a publish was written")
         };
         assert_eq!(batch, &sent);

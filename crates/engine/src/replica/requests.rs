@@ -74,7 +74,12 @@ impl Requests<'_> {
     /// on the log.
     ///
     /// * `gateway`: node that the producer is connected to.
-    pub fn publish(&mut self, batch: Batch, (ticket, gateway): (Ticket, NodeId), work: &mut Work) {
+    pub fn publish(
+        &mut self,
+        (batch, is_admin): (Batch, bool),
+        (ticket, gateway): (Ticket, NodeId),
+        work: &mut Work,
+    ) {
         if self.refusal.is_some() {
             return self.refuse(Some(ticket), work);
         }
@@ -82,7 +87,7 @@ impl Requests<'_> {
         let durable = self.state.producers.last(lane);
         if durable >= Some(last) {
             // All of it is committed already: `apply` would return the same.
-            let outcome = Outcome::Placed(self.state.producers.seen(&batch));
+            let outcome = Outcome::Placed(self.state.seen(&batch));
             return work.responses.push((ticket, Response::Committed(outcome)));
         }
         let known = durable.max(self.proposals.last_sequence(lane));
@@ -92,7 +97,7 @@ impl Requests<'_> {
         }
         self.proposals.batch_proposed(lane, known.map_or(last, |known| known.max(last)));
         self.tracer.proposed(ticket, gateway);
-        self.push(Event::Published { batch, at: 0 }, Some(ticket));
+        self.push(Event::Published { is_admin, batch, at: 0 }, Some(ticket));
     }
 
     fn refuse(&self, ticket: Option<Ticket>, work: &mut Work) {

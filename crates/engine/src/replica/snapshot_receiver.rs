@@ -88,7 +88,7 @@ pub(super) fn name(address: &Address, offset: u64, message: &Stored) -> MessageN
 enum SnapshotPurpose {
     /// This replica lags, and its leader has announced a snapshot. Consensus gets the announcement
     /// once the snapshot is complete.
-    CatchUp { announcement: Message },
+    CatchUp { announcement: Box<Message> },
     /// The snapshot replaces damaged data, not an outdated log. Consensus does not know about it.
     Repair { source: NodeId },
 }
@@ -132,7 +132,7 @@ pub struct SnapshotReceiver {
 impl SnapshotReceiver {
     /// Starts a transfer that a leader announced.
     pub fn new(now: Instant, announcement: Message) -> Self {
-        Self::with(now, SnapshotPurpose::CatchUp { announcement })
+        Self::with(now, SnapshotPurpose::CatchUp { announcement: Box::new(announcement) })
     }
 
     /// Starts a transfer from `source` that repairs this replica's own log.
@@ -173,7 +173,7 @@ impl SnapshotReceiver {
                 if node_of(announcement.from) == node_of(message.from) =>
             {
                 if message.term >= announcement.term && message.from == announcement.from {
-                    *announcement = message;
+                    **announcement = message;
                 }
                 None
             }
@@ -321,7 +321,7 @@ impl SnapshotReceiver {
     pub fn announcement(&self) -> Option<Message> {
         let SnapshotPurpose::CatchUp { announcement } = &self.purpose else { return None };
         let SnapshotProgress::Payloads(held) = &self.progress else { return None };
-        let mut message = announcement.clone();
+        let mut message = Message::clone(announcement);
         if let Some(mark) = &mut message.snapshot {
             *mark = held.state.membership.clone().mark(held.state.applied, held.term);
         }

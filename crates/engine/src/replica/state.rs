@@ -224,10 +224,7 @@ impl Decoder {
 #[cfg(test)]
 mod tests {
     use swarmmq_catalog::event::CatalogEvent;
-    use swarmmq_protocol::{
-        id::{DedupHash, Offset},
-        limits::DEDUP_WINDOW,
-    };
+    use swarmmq_protocol::{id::DedupHash, limits::DEDUP_WINDOW};
     use swarmmq_queues::{dedup_keys::UsedKey, event::Event, owner::Owner, payload::NOWHERE};
 
     use super::*;
@@ -261,7 +258,7 @@ mod tests {
             (ReplicaState::default(), Entry { format: 1, time: WallTime(5), commands });
         state.apply_entry(1, Some(&entry), NOWHERE, |_, _| {});
         let (key, owner) = (DedupHash([7; 16]), Owner([8; 6]));
-        let taken = UsedKey { at: WallTime(5), key, offset: Offset(3), owner };
+        let taken = UsedKey { owner, ..UsedKey::sample(WallTime(5), key, 3) };
         let address = &state.data.queues.values().next().unwrap().address;
         state.data.dedup_keys.take(address, DEDUP_WINDOW, taken, Default::default());
         assert!(!state.catalog.addresses.is_empty());

@@ -259,9 +259,11 @@ fn address_info(cx: &Context, address: &Address, views: Vec<View>) -> Result<Add
             dead_lettered: figures.dead_lettered,
         })
         .collect();
+    let defaults = catalog.defaults(address).to_wire();
     let mut settings = match addresses.contains_key(address) {
+        _ if address.is_wildcard() => catalog.presets.get(address).cloned().unwrap_or_default(),
         true => entry.settings.to_wire(),
-        false => entry.settings.for_dead_letters().to_wire(),
+        false => defaults.clone(),
     };
     settings.shards = Some(entry.shards.len());
     Ok(AddressInfo {
@@ -271,6 +273,8 @@ fn address_info(cx: &Context, address: &Address, views: Vec<View>) -> Result<Add
         shards,
         groups,
         delayed,
+        defaults,
+        default_groups: catalog.inheritance(address).map(|(name, _)| name).collect(),
     })
 }
 

@@ -12,7 +12,10 @@ use crate::{
     envelope::{self, Batch, Head},
     error::Outcome,
     extension,
-    id::{Address, LaneId, LaneName, Offset, ProducerEpoch, ProducerId, Salt, Sequence, ShardId},
+    id::{
+        Address, LaneId, LaneName, MessageId, Offset, ProducerEpoch, ProducerId, Salt, Sequence,
+        ShardId,
+    },
     limits::{MAC_BYTES, PLAINTEXT_BYTES_DEFAULT, SEQUENCE_MAX},
     mac::MacKey,
     order::Order,
@@ -163,6 +166,11 @@ fn read_sequence(reader: &mut Reader) -> Result<Sequence, DecodeError> {
     sequence.map(Sequence).ok_or(DecodeError::Invalid("sequences"))
 }
 
+fn read_id(reader: &mut Reader) -> Result<MessageId, DecodeError> {
+    let (producer, epoch) = (ProducerId(reader.u128()?), ProducerEpoch(reader.u64()?));
+    Ok(MessageId { producer, epoch, lane: LaneId(reader.u32()?), sequence: read_sequence(reader)? })
+}
+
 /// General response with the outcome of a request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Response {
@@ -264,6 +272,9 @@ pub struct PublishedRun {
     pub duplicate: bool,
     /// Offset of the first message; the others follow without gaps. `None` for old duplicates.
     pub first_offset: Option<Offset>,
+    /// For duplicates by their deduplication keys: the id of the message that has the first key.
+    /// The others follow without gaps.
+    pub original: Option<MessageId>,
 }
 
 /// Response to [`Publish`]: outcomes in the order of the messages.
@@ -280,21 +291,26 @@ impl Published {
             out.put_u16(run.count);
             out.put_u8(run.outcome.to_u8());
             out.put_u16(run.code);
-            out.put_u8(run.duplicate.into());
+            out.put_u8(if run.original.is_some() { 2 } else { run.duplicate.into() });
             out.put_u64(run.first_offset.map_or(u64::MAX, |offset| offset.0));
+            if let Some(MessageId { producer, epoch, lane, sequence }) = run.original {
+                out.put_u128(producer.0);
+                out.put_u64(epoch.0);
+                out.put_u32(lane.0);
+                out.put_u64(sequence.0);
+            }
         }
     }
 
     pub(super) fn read(reader: &mut Reader) -> Result<Self, DecodeError> {
         let count = usize::from(reader.u16()?);
         let runs = reader.list(count, 14, "runs", |reader| {
-            Ok(PublishedRun {
-                count: reader.u16()?,
-                outcome: read_outcome(reader)?,
-                code: reader.u16()?,
-                duplicate: reader.flag("duplicate")?,
-                first_offset: Some(reader.u64()?).filter(|offset| *offset != u64::MAX).map(Offset),
-            })
+            let (count, outcome, code) = (reader.u16()?, read_outcome(reader)?, reader.u16()?);
+            let kind = Some(reader.u8()?).filter(|it| *it <= 2);
+            let kind = kind.ok_or(DecodeError::Invalid("duplicate"))?;
+            let first_offset = Some(reader.u64()?).filter(|offset| *offset != u64::MAX).map(Offset);
+            let original = (kind == 2).then(|| read_id(reader)).transpose()?;
+            Ok(PublishedRun { count, outcome, code, duplicate: kind > 0, first_offset, original })
         })?;
         Ok(Self { runs })
     }

@@ -493,6 +493,8 @@ record! {
     /// Numbers of leases. They rise for each message, also over a seek.
     #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
     pub struct Attempts {
+        /// No message before this offset has had a lease. `None`: none at all has.
+        pub leased_from: Option<u64>,
         /// No message from this offset on has had a lease.
         pub leased_to: u64,
         /// Highest number so far.
@@ -501,6 +503,13 @@ record! {
         pub replayed_to: u64,
         /// `highest` at the latest seek.
         pub replayed_highest: u32,
+    }
+}
+
+impl Attempts {
+    /// No message outside of these offsets has had a lease.
+    pub(crate) fn leased(&self) -> Range<u64> {
+        self.leased_from.map_or(0..0, |from| from..self.leased_to)
     }
 }
 

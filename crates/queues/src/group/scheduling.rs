@@ -227,6 +227,8 @@ impl Group {
     fn begin_leases(&mut self, offsets: Range<u64>, first: &Message, lease: Lease) {
         debug_assert!(!self.has_pause(offsets.start), "{offsets:?} is leased during its pause");
         debug_assert!(first.key.is_none_or(|key| self.free_slots(key) > 0), "limit per key");
+        let from = self.attempts.leased_from.unwrap_or(u64::MAX);
+        self.attempts.leased_from = Some(from.min(offsets.start));
         self.attempts.leased_to = self.attempts.leased_to.max(offsets.end);
         self.attempts.highest = self.attempts.highest.max(self.attempt(offsets.start).0);
         self.insert_leases(offsets, lease);

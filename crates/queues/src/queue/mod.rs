@@ -26,10 +26,12 @@ use swarmmq_protocol::{
 };
 
 use crate::{
+    dedup_keys::UsedKey,
     group::{Group, Messages},
     index::{Chunk, ChunkSize, Indexed, Listing, MessageIndex, Packed},
     message::{Excerpt, Message},
     moves::{AddressMove, Stage},
+    outcome::Placed,
     owner::Owner,
     payload::{NOWHERE, Position},
     settings::{Settings, Start},
@@ -51,6 +53,8 @@ pub struct Queue {
     pub moved: Option<(AddressMove, Stage)>,
     /// Deduplication keys with a lower offset were copied here by a move, without their messages.
     pub(crate) copied_below: u64,
+    /// No removed group has leased a message outside of these offsets.
+    pub(crate) once_leased: Range<u64>,
     /// Settings of the address.
     pub settings: Settings,
     /// Messages by offset.
@@ -154,6 +158,38 @@ impl Queue {
         self.groups.values().any(|group| group.leases.contains(&offset))
     }
 
+    /// Whether a group has ever leased the stored message at `offset`. It can also be true of one
+    /// that lies between messages which a group had leased before a seek or its removal.
+    pub(crate) fn may_have_leased(&self, offset: u64) -> bool {
+        let Some(message) = self.messages.get(offset) else { return false };
+        let has_leased = |group: &Group| {
+            let is_first = group.wants(offset) && group.attempt(offset).0 == 1;
+            group.attempts.leased().contains(&offset)
+                && (!is_first || group.leases.contains(&offset))
+        };
+        message.is_redriven
+            || self.once_leased.contains(&offset)
+            || self.groups.values().any(|group| has_leased(group))
+    }
+
+    /// Keeps in mind what a group had leased that is removed.
+    pub(crate) fn note_leases_of(&mut self, removed: &Group) {
+        let first = self.messages.first().map_or(u64::MAX, |(first, _)| first);
+        let both = [self.once_leased.clone(), removed.attempts.leased()].into_iter();
+        let hull = |a: Range<u64>, b: Range<u64>| a.start.min(b.start)..a.end.max(b.end);
+        self.once_leased = both.filter(|it| it.end > first).reduce(hull).unwrap_or_default();
+    }
+
+    /// Whether the message that was accepted at this offset is delayed, or waits for a group.
+    pub(crate) fn is_awaited(&self, accepted_as: Offset) -> bool {
+        self.offsets_of(accepted_as).any(|at| self.delayed.contains(at) || !self.settled_by_all(at))
+    }
+
+    /// The result for a message whose deduplication key `original` has.
+    pub fn duplicate_of(&self, original: UsedKey) -> Placed {
+        Placed::Duplicate(original.id, self.own(original.offset))
+    }
+
     /// Creates a queue without messages and groups.
     pub fn new(
         address: Address,
@@ -169,6 +205,7 @@ impl Queue {
             shards,
             moved: None,
             copied_below: 0,
+            once_leased: 0..0,
             settings,
             messages,
             delayed,
@@ -434,7 +471,7 @@ impl Queue {
     }
 
     /// `offset` of a deduplication key, unless its message was stored in another shard.
-    pub fn own(&self, offset: Offset) -> Option<Offset> {
+    pub(crate) fn own(&self, offset: Offset) -> Option<Offset> {
         (offset.0 >= self.copied_below).then_some(offset)
     }
 }

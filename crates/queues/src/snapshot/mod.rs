@@ -95,7 +95,8 @@ impl State {
 
     /// All packed chunks, to note where the log has them.
     pub fn packed_mut(&mut self) -> impl Iterator<Item = &mut Packed> {
-        let stubs = self.dedup_keys.tables.values_mut().map(|table| &mut table.stubs);
+        let stubs =
+            self.dedup_keys.tables.values_mut().flat_map(|it| [&mut it.held, &mut it.released]);
         let messages = self.queues.active_mut().flat_map(|it| [&mut it.messages, &mut it.delayed]);
         stubs.chain(messages).flat_map(MessageIndex::packed_mut)
     }
@@ -107,7 +108,7 @@ impl State {
 
     /// All indexes that can have a chunk, in the order of their encoding.
     fn indexes(&self) -> impl Iterator<Item = &MessageIndex> {
-        let stubs = self.dedup_keys.tables.values().map(|table| &table.stubs);
+        let stubs = self.dedup_keys.tables.values().flat_map(Table::indexes);
         stubs.chain(self.queues.active().flat_map(|queue| [&queue.messages, &queue.delayed]))
     }
 
@@ -120,9 +121,10 @@ impl State {
         let (time, down_since, doubt) = Field::read(r)?;
         let (next_offset, removed_revision, producers) = Field::read(r)?;
         let mut read_table = |r: &mut Reader| {
-            let (address, window) = Field::read(r)?;
-            let stubs = read_index(r, form, chunks, Listing::DistinctKeys)?;
-            Ok((address, Table { window, stubs }))
+            let (address, window, start, end) = Field::read(r)?;
+            let held = read_index(r, form, chunks, Listing::DistinctKeys)?;
+            let released = read_index(r, form, chunks, Listing::DistinctKeys)?;
+            Ok((address, Table { window, held, released, unchecked: start..end }))
         };
         let dedup_keys = (0..r.length()?).map(|_| read_table(r)).collect::<Result<_, _>>()?;
         let mut queues: Queues =
@@ -173,10 +175,10 @@ impl State {
         (self.next_offset, self.removed_revision).put(out);
         self.producers.put(out);
         put_number(out, self.dedup_keys.tables.len() as u64);
-        for (address, Table { window, stubs }) in &self.dedup_keys.tables {
+        for (address, table) in &self.dedup_keys.tables {
             address.put(out);
-            window.put(out);
-            put_index(out, stubs, form, chunks);
+            (table.window, table.unchecked.start, table.unchecked.end).put(out);
+            table.indexes().into_iter().for_each(|stubs| put_index(out, stubs, form, chunks));
         }
         put_number(out, self.queues.len() as u64);
         self.queues.values().for_each(|queue| put_queue(out, queue, form, chunks));
@@ -186,7 +188,7 @@ impl State {
 fn put_queue(out: &mut BytesMut, queue: &Queue, form: Form, chunks: &mut PutChunk<'_>) {
     queue.address.put(out);
     (queue.revision, queue.order, queue.shards, queue.moved).put(out);
-    queue.copied_below.put(out);
+    (queue.copied_below, queue.once_leased.start, queue.once_leased.end).put(out);
     queue.settings.put(out);
     put_index(out, &queue.messages, form, chunks);
     put_index(out, &queue.delayed, form, chunks);
@@ -274,9 +276,10 @@ fn read_queue(
     form: Form,
     chunks: &mut ChunkSource<'_, '_>,
 ) -> Result<Queue, DecodeError> {
-    let (address, (revision, order, shards, moved), copied_below, settings) = Field::read(r)?;
+    let (address, (revision, order, shards, moved), (copied_below, start, end), settings) =
+        Field::read(r)?;
     let mut queue = Queue::new(address, (order, shards), settings, revision);
-    (queue.moved, queue.copied_below) = (moved, copied_below);
+    (queue.moved, queue.copied_below, queue.once_leased) = (moved, copied_below, start..end);
     for index in [&mut queue.messages, &mut queue.delayed] {
         *index = read_index(r, form, chunks, index.listing())?;
         queue.bytes += index.bytes_below(u64::MAX);

@@ -27,6 +27,7 @@ impl State {
     pub(crate) fn forget_old(&mut self) -> Outcome {
         self.producers.forget(self.deletion_time());
         self.dedup_keys.forget(self.deletion_time());
+        self.check_some_names();
         let ages = |queue: &&Queue| queue.settings.min_age > Duration::ZERO;
         let aging: Vec<Address> =
             self.queues.active().filter(ages).map(|queue| queue.address.clone()).collect();
@@ -59,6 +60,15 @@ impl State {
 
     /// Deletes a message, and returns it.
     pub(crate) fn drop_message(&mut self, address: &Address, offset: u64) -> Option<Message> {
+        let message = self.take_message(address, offset)?;
+        if self.has_names(address) {
+            self.release_names(address, [message.accepted_as]);
+        }
+        Some(message)
+    }
+
+    /// The same, but its deduplication key stays as it is.
+    pub(crate) fn take_message(&mut self, address: &Address, offset: u64) -> Option<Message> {
         let queue = self.queues.get_mut(address)?;
         let removed = queue.remove(offset);
         self.usages.follow_packing(queue);
@@ -70,6 +80,10 @@ impl State {
 
     /// Deletes the messages at these offsets, which all groups have settled.
     pub(crate) fn drop_run(&mut self, address: &Address, offsets: Range<u64>) {
+        let named = self.has_names(address).then(|| {
+            let messages = self.queues[address].messages.within(offsets.clone());
+            Vec::from_iter(messages.map(|(_, message)| message.accepted_as))
+        });
         let queue = self.queues.get_mut(address).expect("it has the messages");
         if queue.has_doubles() {
             return offsets.for_each(|offset| _ = self.drop_message(address, offset));
@@ -87,6 +101,9 @@ impl State {
         for ((owner, segment), usage, live) in earlier.into_iter().chain(latest) {
             self.usages.remove(owner, usage);
             self.release(segment, live);
+        }
+        if let Some(named) = named {
+            self.release_names(address, named);
         }
     }
 
@@ -156,13 +173,15 @@ impl State {
             while let Some(chunk) = whole.next_if(|it| *it.offsets().start() < offset) {
                 dropped.push_packed(chunk);
             }
-            let message = self.drop_message(address, offset).expect("it was found");
+            let message = self.take_message(address, offset).expect("it was found");
             // A redriven message is not deleted while the queue has its original.
             if !(message.is_redriven && self.queues[address].has_payload(message.accepted_as)) {
                 dropped.keep(offset, message);
             }
         }
         whole.for_each(|chunk| dropped.push_packed(chunk));
+        // All in one call, because replicas differ in their chunks.
+        self.release_names_of(address, &[&dropped]);
         dropped
     }
 
@@ -221,6 +240,7 @@ impl State {
                 }
             }
         }
+        self.release_names_of(address, &[&deletion.queue.messages, &deletion.queue.delayed]);
         let groups = deletion.queue.groups.keys().cloned();
         facts.extend(groups.map(|group| Fact::Revoked { address: address.clone(), group }));
         facts.push(deletion.into());

@@ -80,6 +80,7 @@ impl State {
         }
         let mut deletion = Deletion::of(queue, DeletionCause::GroupRemoval, Some(group));
         let removed = queue.groups.remove(group).expect("looked at above");
+        queue.note_leases_of(&removed);
         self.group_usages.change(removed.owner, removed.counted_bytes.0, 0);
         deletion.skipped = queue.wanted_below(Some(&removed), u64::MAX);
         let lag = deletion.skipped.len() as u64;

@@ -13,6 +13,7 @@ mod groups;
 mod leases;
 mod memory;
 mod moves;
+mod names;
 mod payloads;
 mod planted;
 mod publish;
@@ -160,9 +161,9 @@ impl State {
             Event::Deduplicated { lane, first, last } => {
                 self.close_sequences(lane, |it, time| it.take_duplicates(time, lane, *first, *last))
             }
-            Event::Published { batch, at } => {
+            Event::Published { is_admin, batch, at } => {
                 let place = Position { offset: body.offset + at, ..body };
-                Outcome::Placed(self.publish(place, batch, facts))
+                Outcome::Placed(self.publish(place, (batch, *is_admin), facts))
             }
             Event::QueueCreated { address, order, shards, settings, revision } => {
                 self.make_queue(address, (*order, *shards), settings, *revision)
@@ -314,6 +315,7 @@ impl State {
         assert_eq!(live, self.live, "bytes counted per segment");
         assert_eq!(Usages::count(&self.queues), self.usages, "usage counted per owner");
         self.dedup_keys.check();
+        self.check_names();
         let mut of_groups = Usages::default();
         for group in self.queues.values().flat_map(|queue| queue.groups.values()) {
             of_groups.change(group.owner, 0, group.memory_bytes());

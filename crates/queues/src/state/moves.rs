@@ -81,7 +81,9 @@ impl State {
         match () {
             () if self.bugs.has(Bug::LeaveMessagesBehind) => None,
             () if letters.is_some_and(|letters| letters.count() > 0) => Some(Obstacle::DeadLetters),
-            () if queue.count() == 0 => None,
+            () if queue.count() == 0 => {
+                self.dedup_keys.is_unchecked(address).then_some(Obstacle::Backlog)
+            }
             () if queue.delayed.first().is_some() => Some(Obstacle::Delayed),
             () if queue.groups.is_empty() => Some(Obstacle::NoGroup),
             () if !queue.settings.min_age.is_zero() => Some(Obstacle::MinAge),
@@ -96,7 +98,6 @@ impl State {
     }
 
     fn copy_keys(&mut self, address: &Address, of: AddressMove, keys: &Keys) -> Outcome {
-        let window = self.queues[address].settings.dedup_window;
         // A step of the clocks reaches the shards one by one. A key must not age by it.
         let ahead = self.time.since(keys.time);
         // Nor if the downtime in doubt is taken back: all that is stamped after its begin here,
@@ -105,15 +106,14 @@ impl State {
         // In a shard that has been quiet for longer than the downtime, more lies before its end.
         let until = since.plus(downtime).max(self.deletion_time());
         let is_in_downtime = |at: WallTime| since < at && at < until;
-        for (at, key, owner) in keys.keys.iter().copied() {
-            let at = at.plus(ahead);
+        for taken in &keys.keys {
+            let at = taken.at.plus(ahead);
             let at = if is_in_downtime(at) { at.plus(downtime) } else { at };
             // Each gets an offset without a message, because the keys of a table are sorted by it.
             let (at, offset) = (at.min(self.time), Offset(self.next_offset));
             self.next_offset += 1;
             if !self.bugs.has(Bug::LeaveKeysBehind) {
-                let taken = UsedKey { at, key, offset, owner };
-                self.dedup_keys.take(address, window, taken, self.chunk_size);
+                self.adopt_name(address, UsedKey { at, offset, ..*taken });
             }
         }
         for (producer, lane) in &keys.lanes {
@@ -127,10 +127,10 @@ impl State {
     /// The next keys and lanes of `address` for its new shard. Cost: O(log keys), and what it
     /// returns.
     pub fn keys_from(&self, address: &Address, from_offset: u64) -> Keys {
-        let mut all = self.dedup_keys.since(address, Offset(from_offset));
-        let keys = all.by_ref().take(KEYS_PER_STEP).map(|it| (it.at, it.key, it.owner));
+        let mut all = self.dedup_keys.since(address, from_offset);
+        let keys = all.by_ref().take(KEYS_PER_STEP).map(|(_, taken)| taken);
         let (keys, mut lanes) = (Vec::from_iter(keys), Vec::new());
-        let (mut next_offset, mut weight) = (all.next().map(|it| it.offset.0), keys.len());
+        let (mut next_offset, mut weight) = (all.next().map(|(at, _)| at), keys.len());
         for (serial, producer, lane) in
             self.producers.of_address(address, from_offset.saturating_sub(LANES_BEGIN))
         {
@@ -155,8 +155,7 @@ mod tests {
 
     use super::*;
     use crate::{
-        clock::Doubt, event::Event, message::Message, owner::Owner, payload::NOWHERE,
-        settings::Settings,
+        clock::Doubt, event::Event, message::Message, payload::NOWHERE, settings::Settings,
     };
 
     const MOVE: AddressMove = AddressMove { version: 7, from: ShardId(0), to: ShardId(1) };
@@ -191,8 +190,7 @@ mod tests {
     fn shard_with_keys(count: u64) -> State {
         let mut state = shard();
         for number in 0..count {
-            let (offset, owner) = (Offset(3 * number), Owner::default());
-            let taken = UsedKey { at: NOW, key: key(number), offset, owner };
+            let taken = UsedKey::sample(NOW, key(number), 3 * number);
             state.dedup_keys.take(&address(), DEDUP_WINDOW, taken, state.chunk_size);
         }
         state
@@ -221,7 +219,7 @@ mod tests {
         let back = AddressMove { version: 8, from: MOVE.to, to: MOVE.from };
         step(&mut new, back, MoveStep::Hold);
         step(&mut new, back, MoveStep::Decide(MoveEnd::Refused(Obstacle::NoResponse)));
-        let offset = new.dedup_keys.find_at(NOW, &address, &key(count - 1)).unwrap();
+        let offset = new.dedup_keys.find(&address, &key(count - 1)).unwrap().offset;
         assert_eq!(new.queues[&address].own(offset), None, "its message is not in this shard");
     }
 
@@ -231,12 +229,12 @@ mod tests {
         let downtime = 100 * DEDUP_WINDOW;
         let (right, wrong) = (WallTime(9_000), WallTime(9_000).plus(downtime));
         new.set_clock(wrong, 0, Doubt { downtime, jump_ms: 0 });
-        let keys = vec![(WallTime(8_000), DedupHash([1; 16]), Owner::default())];
+        let keys = vec![UsedKey::sample(WallTime(8_000), DedupHash([1; 16]), 0)];
         let keys =
             Keys { from_offset: 0, next_offset: None, count: 1, time: wrong, keys, lanes: vec![] };
         step(&mut new, MOVE, MoveStep::Copy(keys));
         new.set_clock(right, -(downtime.as_millis() as i64), Doubt::default());
-        assert_eq!(new.dedup_keys.since(&address, Offset(0)).next().unwrap().at, WallTime(8_000));
+        assert_eq!(new.dedup_keys.since(&address, 0).next().unwrap().1.at, WallTime(8_000));
     }
 
     #[test]

@@ -14,7 +14,7 @@ use super::State;
 use crate::{
     bug::{Bug, Bugs},
     clock::deadline,
-    dedup_keys::{DedupKeys, UsedKey},
+    dedup_keys::{DedupKeys, Term, UsedKey},
     fact::Fact,
     index::ChunkSize,
     message::{Message, Timing},
@@ -38,6 +38,9 @@ struct Arrival<'a> {
     time: WallTime,
     deletion_time: WallTime,
     owner: Owner,
+    is_admin: bool,
+    /// Offsets of the messages that these replace.
+    replaced: Vec<u64>,
     chunk_size: ChunkSize,
     bugs: Bugs,
     /// What the stored messages take.
@@ -81,15 +84,31 @@ impl State {
         self.dedup_keys.remove(address);
     }
 
+    /// The results for those first messages of `batch` that were stored or skipped before.
+    pub fn seen(&self, batch: &Batch) -> Vec<PlacedRun> {
+        let (mut runs, address) = (Vec::new(), &batch.lane().address);
+        for (offset, row) in self.producers.seen(batch).zip(batch.rows()) {
+            let key = row.dedup().filter(|_| !row.options().replaces);
+            let original = key.and_then(|key| self.dedup_keys.find(address, &key)).filter(|it| {
+                it.id != batch.lane().message(row.sequence())
+                    && offset.is_none_or(|at| at == it.offset)
+            });
+            let duplicate =
+                original.zip(self.queues.get(address)).map(|(it, queue)| queue.duplicate_of(it));
+            extend_runs(&mut runs, duplicate.unwrap_or(Placed::Seen(offset)), 1);
+        }
+        runs
+    }
+
     /// Stores what is new in `batch`, whose rows are at `place`. Its first messages can be copies.
     /// Those behind a refused one are gaps.
     pub(crate) fn publish(
         &mut self,
         place: Position,
-        batch: &Batch,
+        (batch, is_admin): (&Batch, bool),
         facts: &mut Vec<Fact>,
     ) -> Vec<PlacedRun> {
-        let (name, mut runs) = (batch.lane(), self.producers.seen(batch));
+        let (name, mut runs) = (batch.lane(), self.seen(batch));
         let seen: u32 = runs.iter().map(|run| run.count).sum();
         if seen == batch.count() {
             return runs;
@@ -98,9 +117,10 @@ impl State {
             extend_runs(&mut runs, Placed::Seen(None), batch.count() - seen);
             return runs;
         }
+        self.free_settled_names(batch);
         let (first_offset, mut left) = (self.next_offset, batch.count() - seen);
         let mut arrival = match self.arrival(batch, batch.id().plus(seen.into()).sequence) {
-            Ok(arrival) => arrival,
+            Ok(arrival) => Arrival { is_admin, ..arrival },
             Err(code) => {
                 extend_runs(&mut runs, Placed::Refused(code), left);
                 return runs;
@@ -120,10 +140,13 @@ impl State {
                 }
             }
         }
-        let Arrival { owner, live, .. } = arrival;
+        let Arrival { owner, live, replaced, .. } = arrival;
         if live.messages > 0 {
             self.count_arrived(&name.address, (owner, place.segment), live);
             self.follow_relocations(&name.address, first_offset);
+            if !replaced.is_empty() {
+                self.drop_replaced(&name.address, replaced, facts);
+            }
             facts.push(Fact::Ready(name.address.clone()));
         }
         runs
@@ -153,6 +176,8 @@ impl State {
         Ok(Arrival {
             head: queue.share(batch.head()),
             owner: Owner::of_message(&name.address, name.producer),
+            is_admin: false,
+            replaced: Vec::new(),
             queue,
             lane,
             dedup_keys: &mut self.dedup_keys,
@@ -198,12 +223,13 @@ impl Arrival<'_> {
         }
         let delay = options.delay(self.time, *order, settings.delay);
         let delay = delay.map_err(|_| Code::BadDelivery)?;
-        if let Some(first) = row.dedup().and_then(|key| self.take_dedup_key(key)) {
+        if let Some(key) = row.dedup()
+            && let Some(original) = self.take_dedup_key(key, row)?
+        {
             // The sequence still counts as used: the next one is no gap, and copies get the same
             // response.
-            let first = self.queue.own(first);
-            self.lane.take(row.sequence(), first);
-            return Ok(Placed::Seen(first));
+            self.lane.take(row.sequence(), self.queue.own(original.offset));
+            return Ok(self.queue.duplicate_of(original));
         }
         let is_absolute = matches!(options.due, Some(Due::At(_)));
         let due_at = (!delay.is_zero()).then(|| deadline(self.time, delay));
@@ -228,23 +254,48 @@ impl Arrival<'_> {
         Ok(Placed::New(offset))
     }
 
-    /// Reserves `key` for the next message, or returns the offset of the message that has it.
-    fn take_dedup_key(&mut self, key: DedupHash) -> Option<Offset> {
-        let (address, owner) = (&self.queue.address, self.owner);
+    /// Gives `key` to the message of `row`, or returns the message that keeps it.
+    fn take_dedup_key(&mut self, key: DedupHash, row: Row<'_>) -> Result<Option<UsedKey>, Code> {
         self.dedup_keys.forget(self.deletion_time);
-        if let Some(first) = self.dedup_keys.find(address, &key)
-            && !self.bugs.has(Bug::IgnoreDedupKeys)
-        {
-            return Some(first);
+        let (options, id) = (row.options(), self.head.lane.message(row.sequence()));
+        let known = self.dedup_keys.find(&self.queue.address, &key);
+        let holder = known
+            .and_then(|_| self.dedup_keys.find_at(self.deletion_time, &self.queue.address, &key));
+        match holder.filter(|_| !self.bugs.has(Bug::IgnoreDedupKeys)) {
+            Some(holder) if options.replaces => self.replaced.push(self.replaceable(holder)?),
+            Some(holder) => return Ok(Some(holder)),
+            None => {}
+        }
+        let Queue { address, settings, .. } = &*self.queue;
+        if known.is_some() {
+            self.dedup_keys.free(address, &key);
         }
         if self.bugs.has(Bug::ShareDedupKeys)
             && let Some((_, taken)) = self.dedup_keys.iter().find(|(_, taken)| taken.key == key)
         {
-            return Some(taken.offset);
+            return Ok(Some(taken));
         }
-        let taken = UsedKey { at: self.time, key, offset: Offset(*self.next_offset), owner };
-        let window = self.queue.settings.dedup_window;
-        self.dedup_keys.take_new(address, window, taken, self.chunk_size);
-        None
+        let own = (self.time, options.dedup_for.map_or(Term::Stored, Term::Fixed));
+        // Nothing shortens a fixed term.
+        let fixed =
+            holder.filter(|it| matches!(it.term, Term::Fixed(_))).map(|it| (it.at, it.term));
+        let ((at, term), offset) = (fixed.unwrap_or(own), Offset(*self.next_offset));
+        let taken = UsedKey { at, term, key, id, offset, owner: self.owner };
+        self.dedup_keys.take_new(address, settings.dedup_window, taken, self.chunk_size);
+        Ok(None)
+    }
+
+    /// The present offset of the message that has a key, if one of this lane may replace it.
+    fn replaceable(&self, holder: UsedKey) -> Result<u64, Code> {
+        if !self.is_admin && Owner::of(holder.id.producer) != Owner::of(self.head.lane.producer) {
+            return Err(Code::NotAllowed);
+        }
+        let is_untouched = |at: &u64| {
+            !self.queue.may_have_leased(*at) || self.bugs.has(Bug::ReplaceLeasedMessages)
+        };
+        match Vec::from_iter(self.queue.offsets_of(holder.offset))[..] {
+            [only] if is_untouched(&only) => Ok(only),
+            _ => Err(Code::TooLate),
+        }
     }
 }

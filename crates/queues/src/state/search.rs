@@ -1,4 +1,5 @@
-//! Finds messages by their id or their state, to describe them or to cancel them.
+//! Finds messages by their id, their deduplication key or their state, to describe them or to
+//! cancel them.
 
 use std::borrow::Cow;
 
@@ -11,18 +12,18 @@ use swarmmq_admin::{
 };
 use swarmmq_protocol::{
     error::Code,
-    id::{Address, MessageId, Offset, ShardId},
+    id::{Address, DedupHash, MessageId, Offset, ShardId},
     time::WallTime,
 };
 
 use super::State;
 use crate::{
     bug::Bug,
+    dedup_keys::UsedKey,
     fact::{Deletion, Fact},
     group::Group,
     message::{DeadLetter, Message},
     outcome::Outcome,
-    owner::Owner,
     queue::Queue,
 };
 
@@ -60,13 +61,7 @@ impl State {
     /// The places of a named message. Empty if another message is there.
     pub fn places(&self, named: &MessageRef) -> Vec<Found<'_>> {
         let is_it = |(queue, _, message): &Found<'_>| {
-            queue.address.base() == named.address
-                && message.owner == Owner::of_message(&queue.address, named.id.producer)
-                && (message.id() == named.id
-                    || self
-                        .producers
-                        .offset_of(named.id)
-                        .is_some_and(|(_, it)| it == named.accepted_as))
+            queue.address.base() == named.address && message.id() == named.id
         };
         self.places_of(&named.address, named.accepted_as).filter(is_it).collect()
     }
@@ -81,9 +76,6 @@ impl State {
         (id, prefixes): (MessageId, &[String]),
         time: WallTime,
     ) -> Option<StoredMessage> {
-        let is_own = |queue: &Queue, it: &Message| {
-            it.owner == Owner::of_message(&queue.address, id.producer)
-        };
         let scan = || {
             prefixes.iter().flat_map(|it| self.queues.active_with(it)).find_map(|queue| {
                 let (_, message) =
@@ -92,14 +84,27 @@ impl State {
             })
         };
         let (address, accepted_as) = self.producers.offset_of(id).or_else(scan)?;
-        let mut found: Option<StoredMessage> = None;
-        let mut places: Vec<_> = self
-            .places_of(address, accepted_as)
-            .filter(|(queue, _, it)| is_own(queue, it))
-            .collect();
+        self.describe(MessageRef { id, address: address.base(), shard, accepted_as }, time)
+    }
+
+    /// Describes the message to `address` that has `key` at `time`. Cost: O(log messages).
+    pub fn search_name(
+        &self,
+        shard: ShardId,
+        (address, key): (Address, &DedupHash),
+        time: WallTime,
+    ) -> Option<StoredMessage> {
+        let UsedKey { id, offset: accepted_as, .. } = self.dedup_keys.find(&address, key)?;
+        self.describe(MessageRef { id, address, shard, accepted_as }, time)
+    }
+
+    fn describe(&self, named: MessageRef, time: WallTime) -> Option<StoredMessage> {
+        let MessageRef { id, shard, accepted_as, .. } = named;
+        let (mut found, mut places) = (None::<StoredMessage>, self.places(&named));
         places.sort_by_key(|(queue, at, it)| (it.dead.is_some(), queue.settled_by_all(*at)));
         for (queue, offset, message) in places {
             let found = found.get_or_insert_with(|| StoredMessage {
+                id,
                 address: queue.address.base(),
                 shard,
                 accepted_as,
@@ -187,7 +192,8 @@ impl State {
         page
     }
 
-    /// Deletes a message and its dead letters. Counts the groups that have had it.
+    /// Deletes a message and its dead letters, and frees its deduplication key. Counts the groups
+    /// that have had it.
     pub(crate) fn cancel(&mut self, named: &MessageRef, facts: &mut Vec<Fact>) -> Outcome {
         let places = self.places(named);
         let is_kept = |(queue, at, it): &Found<'_>| {
@@ -211,6 +217,10 @@ impl State {
         // It counts in one queue: its dead letters are no further messages.
         let mut deletion = Deletion::of(places[0].0, DeletionCause::Cancellation, None);
         let places: Vec<_> = places.iter().map(|(it, at, _)| (it.address.clone(), *at)).collect();
+        let name = self.dedup_keys.held_by(&named.address, named.accepted_as);
+        if let Some(name) = name.filter(|_| !self.bugs.has(Bug::KeepCancelledNames)) {
+            self.dedup_keys.free(&named.address, &name.key);
+        }
         for (address, offset) in places {
             match address == deletion.queue.address {
                 true => self.delete(&mut deletion, [offset]),

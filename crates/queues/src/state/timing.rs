@@ -42,7 +42,7 @@ impl State {
             (self.queues[address].delayed.at(offset).into_owned(), self.next_offset);
         message.timing.as_mut().expect("it is delayed").due_at = None;
         message.published_at = self.time;
-        self.drop_message(address, offset);
+        self.take_message(address, offset);
         self.next_offset += 1;
         self.add(address.clone(), next, message);
     }

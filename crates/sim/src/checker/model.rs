@@ -11,10 +11,10 @@ use std::{
 };
 
 use swarmmq_model::history::{
-    Call, Delivery, History, MessageId, Operation, Order, Outcome, Position, Settings, Settlement,
-    Start, Suspects,
+    Call, Delivery, History, MessageId, Naming, Operation, Order, Outcome, Position, Settings,
+    Settlement, Start, Suspects,
 };
-use swarmmq_protocol::{error::Code, order, time::WallTime};
+use swarmmq_protocol::{error::Code, id, order, time::WallTime};
 
 use crate::{
     client::{
@@ -66,6 +66,9 @@ pub struct Observed {
     mistakes: Vec<(Range<Duration>, bool)>,
     refused_moves: u64,
     publishes: Vec<Operation>,
+    numbers: BTreeMap<id::MessageId, MessageId>,
+    /// See [`Publisher::namings`](crate::client::actor::publisher::Publisher).
+    namings: Vec<(Operation, Result<Naming, id::MessageId>)>,
     refusals: Vec<(Operation, Code)>,
     consumers: Vec<Consumer>,
     /// What pullers observed, and how many responses they requested twice.
@@ -87,6 +90,10 @@ impl Observed {
                 if publisher.has_filled_producers {
                     self.reach("a principal had its share of the producers");
                 }
+                let namings = publisher.namings.iter();
+                self.namings
+                    .extend(namings.map(|(at, it)| (publisher.operations[*at].clone(), *it)));
+                self.numbers.extend(publisher.numbers);
                 self.publishes.extend(publisher.operations);
             }
             Actor::Worker(worker) => self.consumers.push(Consumer {
@@ -146,6 +153,7 @@ impl Observed {
             let has_reason = match code {
                 // Only the hostile principal comes near these limits, whatever fails (P4).
                 Code::StorageQuota | Code::TooManyProducers => false,
+                Code::TooLate => has(Verb::Replace),
                 Code::MemoryFull => {
                     self.crowded_at.is_some_and(|at| at <= publish.completed + REACTION_TIME)
                 }
@@ -187,7 +195,8 @@ impl Observed {
             // Kept messages give way in a full address.
             let keeps_settled =
                 planned.settings.min_age.is_some() && planned.settings.backlog_bytes_max.is_none();
-            let settings = Settings { order, attempts_max, keeps_settled };
+            let frees_names = planned.settings.dedup_window == Some(Duration::ZERO);
+            let settings = Settings { order, attempts_max, keeps_settled, frees_names };
             history.addresses.insert(planned.address.to_string(), settings);
             history.operations.extend(self.wrong_starts.iter().map(|at| Operation {
                 address: planned.address.to_string(),
@@ -199,6 +208,11 @@ impl Observed {
         }
         let operations = &mut history.operations;
         operations.extend(self.publishes.iter().filter(|one| is_planned(plan, one)).cloned());
+        for (publish, naming) in self.namings.iter().filter(|(one, _)| is_planned(plan, one)) {
+            let Call::Publish { message, .. } = publish.call else { unreachable!("it was sent") };
+            let naming = naming.unwrap_or_else(|id| Naming::DuplicateOf(self.numbers[&id]));
+            operations.push(Operation { call: Call::Named(message, naming), ..publish.clone() });
+        }
         self.consumers.iter().for_each(|consumer| self.add_jobs(consumer, operations));
         operations.extend(self.pulls.iter().cloned());
         let killed =
@@ -426,6 +440,7 @@ impl Observed {
             ("a duplicate was confirmed", self.confirmed_duplicates()),
             ("a message was refused because its address had moved", refused(Code::Moved)),
             ("a move was refused, and its address reopened", self.refused_moves),
+            ("a replacement came too late", refused(Code::TooLate)),
             ("a backlog was full", refused(Code::BacklogFull)),
             ("a principal had its share of the memory", refused(Code::MemoryFull)),
             ("a principal had its quota of stored bytes", refused(Code::StorageQuota)),
@@ -442,13 +457,7 @@ impl Observed {
     }
 
     fn confirmed_duplicates(&self) -> u64 {
-        let stored = self.publishes.iter().filter_map(|publish| match publish.call {
-            Call::Publish { position, .. } => position,
-            _ => None,
-        });
-        let mut stored: Vec<Position> = stored.collect();
-        stored.sort_unstable();
-        stored.windows(2).filter(|pair| pair[0] == pair[1]).count() as u64
+        self.namings.iter().filter(|(_, naming)| naming.is_err()).count() as u64
     }
 
     /// Whether a consumer got messages of two shards of an address that moves.

@@ -369,6 +369,8 @@ impl Requests {
                 due: times[0].map(Due::After),
                 ttl: times[1].map(|ttl| ttl + times[0].unwrap_or_default()),
                 priority: Priority::ALL[if has_priority { at as usize % 3 } else { 1 }],
+                replaces: times[2].is_some(),
+                dedup_for: times[1],
             };
             let (key_hash, dedup) = (hash(keys).map(KeyHash), hash(dedup_keys).map(DedupHash));
             let plain = RowHeader::plain(Sequence(first.0 + at), self.time);

@@ -98,6 +98,9 @@ pub enum Verb {
     Control,
     /// The operator cancels single messages, or runs them at once.
     Cancel,
+    /// Publish with one of a few deduplication keys, also to replace messages and with delays. Some
+    /// addresses free these keys as soon as their messages are settled.
+    Replace,
     /// Addresses inherit their groups from a wildcard.
     Inherit,
     /// Keys, priorities and retries compete in a backlog for one consumer, which sees every lease.
@@ -147,6 +150,7 @@ impl Verb {
         Self::Expire,
         Self::Control,
         Self::Cancel,
+        Self::Replace,
         Self::Inherit,
         Self::Compete,
     ];
@@ -229,9 +233,9 @@ impl Plan {
         let mut plan = Self::new(seed, bugs).with_hosts(if rng.chance(500) { 1 } else { 3 });
         let many = plan.hosts.len() > 1;
         let share = [200, 350, 600][rng.below(3) as usize];
-        let all = Verb::ALL
-            .iter()
-            .filter(|verb| ![Verb::Move, Verb::Compete].contains(verb) && !LATER.contains(verb));
+        let all = Verb::ALL.iter().filter(|verb| {
+            ![Verb::Move, Verb::Compete, Verb::Replace].contains(verb) && !LATER.contains(verb)
+        });
         let drawn = all.filter(|verb| rng.chance(share) && allowed.contains(verb));
         let mut verbs: BTreeSet<Verb> = drawn.copied().collect();
         // Most runs have few dead letters otherwise.
@@ -297,10 +301,24 @@ impl Plan {
             plan.allow_moves(allowed);
         }
         plan.mix.as_mut().expect("it was set above").draw_later_verbs(allowed, &mut rng);
-        if rng.chance(150) && allowed.contains(&Verb::Compete) {
-            plan.compete(allowed, &mut rng);
-        }
+        plan.draw_exclusive_verb(allowed, &mut rng);
         plan
+    }
+
+    /// Adds at most one of the verbs that change what the other verbs may do.
+    fn draw_exclusive_verb(&mut self, allowed: &[Verb], rng: &mut Rng) {
+        if rng.chance(150) && allowed.contains(&Verb::Compete) {
+            self.compete(allowed, rng);
+        } else if rng.chance(400) && allowed.contains(&Verb::Replace) {
+            self.allow_replacements(rng);
+        }
+    }
+
+    fn allow_replacements(&mut self, rng: &mut Rng) {
+        self.mix.as_mut().expect("the run has verbs").verbs.insert(Verb::Replace);
+        for planned in &mut self.addresses {
+            planned.settings.dedup_window = rng.chance(500).then_some(Duration::ZERO);
+        }
     }
 
     /// Makes this a run with [`Verb::Compete`].

@@ -455,6 +455,8 @@ fn breaks_a_promise(bug: Bug) -> bool {
             | Bug::MakeAllDue
             | Bug::IgnoreGroupPauses
             | Bug::CancelHeldMessages
+            | Bug::ReplaceLeasedMessages
+            | Bug::KeepCancelledNames
             | Bug::InheritLate
             | Bug::ExpireRedriven
             | Bug::StarveLowPriorities

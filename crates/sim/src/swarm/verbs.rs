@@ -448,6 +448,7 @@ impl Swarm {
             let behaviour = publisher::Behaviour {
                 addresses,
                 deduplicates: mix.has(if floods { Verb::TinyGroups } else { Verb::Deduplicate }),
+                replaces: !is_hostile && mix.has(Verb::Replace),
                 victim,
                 floods,
                 competes: mix.has(Verb::Compete),

@@ -60,6 +60,7 @@ fn public_key(text: &str) -> Result<PublicKey, &'static str> {
 pub(super) struct NewKeyring {
     key: PublicKey,
     has_certificate: bool,
+    pub(super) lifts_certificate: bool,
     text: Zeroizing<String>,
     out: PathBuf,
 }
@@ -93,7 +94,7 @@ impl KeyringArgs {
         let text = own.text_for(name, identity, certificate);
         let text =
             text.map_err(|it| Failure::usage(it.to_string(), "see `swarmmq access --help`"))?;
-        Ok(NewKeyring { key, has_certificate, text, out: out.to_owned() })
+        Ok(NewKeyring { key, has_certificate, lifts_certificate: false, text, out: out.to_owned() })
     }
 }
 
@@ -183,11 +184,14 @@ impl Edit {
             (Self::Allow(_, rules), Some(member)) => member.rules.0.extend(rules.0.iter().cloned()),
             (Self::Deny(_, given), Some(member)) => deny(name, &mut member.rules, given)?,
             (Self::Rotate(_, Some(keyring), overlap), Some(member)) => {
-                if member.needs_certificate && !keyring.has_certificate {
+                if member.needs_certificate
+                    && !keyring.has_certificate
+                    && !keyring.lifts_certificate
+                {
                     let message = format!("{name} must show a certificate; nothing was changed");
                     return Err(Failure::usage(
                         message,
-                        "give --certificate and --certificate-key",
+                        "give --certificate and --certificate-key, or --no-certificate",
                     ));
                 }
                 if member.keys().any(|key| key == keyring.key) {

@@ -94,6 +94,9 @@ enum AccessCommand {
         /// How long the previous keyring stays valid; 0 for a stolen one
         #[arg(long, value_name = "TIME", value_parser = parse::duration, default_value = "10m", requires = "out")]
         overlap: Duration,
+        /// The principal no longer has to show a certificate
+        #[arg(long, requires = "out", conflicts_with = "certificate")]
+        no_certificate: bool,
         #[command(flatten)]
         contents: KeyringArgs,
     },
@@ -141,10 +144,12 @@ pub(crate) async fn run(args: &AccessArgs, target: &Target, as_json: bool) -> Ou
             Edit::Deny(principal(name)?, texts.iter().map(one).collect::<Outcomes<_>>()?)
         }
         AccessCommand::Rotate { name: None, .. } => Edit::RotateAll,
-        AccessCommand::Rotate { name: Some(name), out, overlap, contents } => {
+        AccessCommand::Rotate { name: Some(name), out, overlap, no_certificate, contents } => {
             let owner = (name != ROOT).then(|| principal(name)).transpose()?;
             let keyring = out.as_ref().map(|out| contents.keyring(&own()?, owner.as_ref(), out));
-            Edit::Rotate(name.clone(), keyring.transpose()?, *overlap)
+            let mut keyring = keyring.transpose()?;
+            keyring.iter_mut().for_each(|it| it.lifts_certificate = *no_certificate);
+            Edit::Rotate(name.clone(), keyring, *overlap)
         }
         AccessCommand::Remove { name, consent } => {
             let name = principal(name)?;
@@ -263,6 +268,7 @@ fn described(one: &PrincipalInfo) -> Value {
         "enabled": one.enabled,
         "public_key": one.key.to_string(),
         "previous_until": one.previous_until.map(parse::rfc3339),
+        "certificate": one.needs_certificate,
         "rules": one.rules.0.iter().map(Rule::to_string).collect::<Vec<_>>(),
         "quotas": quotas,
         "created": { "addresses": addresses, "groups": groups, "producers": producers },
@@ -275,6 +281,9 @@ fn show(one: &PrincipalInfo) {
     let until = until
         .map_or_else(String::new, |until| format!(", the previous one is valid until {until}"));
     print_line(format!("key {}{until}", one.key.fingerprint()));
+    if one.needs_certificate {
+        print_line("must also show a certificate");
+    }
     one.rules.0.iter().for_each(|rule| print_line(format!("may {rule}")));
     if one.rules.0.is_empty() {
         print_line("no rules: it may do nothing");

@@ -9,12 +9,9 @@ use swarmmq_protocol::id::Address;
 
 use super::{
     definitions::{AddressDefinition, Definitions, GroupDefinition, PrincipalDefinition, Scalar},
-    plan::{Step, above, plan, step},
+    plan::{Step, above, plan, step, wildcards_above},
 };
-use crate::support::{
-    address_settings::{defaults, options},
-    output::Outcomes,
-};
+use crate::support::output::Outcomes;
 
 /// Settings that dead letters have of their own, and never take from their address.
 const OWN_OF_DEAD_LETTERS: [&str; 2] = ["min-age", "max-age"];
@@ -25,14 +22,34 @@ pub(super) fn complete(wanted: &Definitions, present: &Definitions) -> Definitio
     if let Some(settings) = &mut all.settings {
         add_missing(settings, present.changed_defaults.clone());
     }
-    for (name, table) in &mut all.addresses {
-        if let Some(has) = present.addresses.get(name) {
-            let differs = |(key, default): &(String, Scalar)| {
-                has.settings.get(key).is_some_and(|value| value != default)
-            };
-            let changed = defaults_of([wanted, present], name).filter(differs).collect();
-            add_missing(&mut table.settings, changed);
+    // Dead letters follow their address, which sorts before them.
+    for (name, has) in present.addresses.iter().filter(|(name, _)| !name.ends_with('>')) {
+        let mut changed = BTreeMap::new();
+        for (key, value) in &has.settings {
+            let default = default_of([&all, present], name, key);
+            // Without a table, it follows a wildcard only where it has no value of its own.
+            let follows = has.defaults.get(key) == Some(value) && !name.ends_with(".dlq");
+            let is_meant = wanted.addresses.contains_key(name) || follows;
+            changed
+                .extend(default.filter(|it| is_meant && it != value).map(|it| (key.clone(), it)));
         }
+        if !changed.is_empty() {
+            add_missing(&mut all.addresses.entry(name.clone()).or_default().settings, changed);
+        }
+    }
+    // Wildcards change last, so a new address names what they are to give it.
+    for name in wanted.addresses.keys().filter(|it| !present.addresses.contains_key(*it)) {
+        let above = Address::parse_any(name).ok().filter(|it| !it.is_wildcard());
+        let above =
+            above.iter().flat_map(wildcards_above).filter(|it| wanted.addresses.contains_key(it));
+        let tables =
+            above.flat_map(|it| [wanted, present].map(|all| all.addresses.get(&it))).flatten();
+        let keys = tables.flat_map(|table| table.settings.keys());
+        let lines =
+            keys.filter_map(|key| Some((key.clone(), default_of([wanted, present], name, key)?)));
+        add_missing(&mut all.addresses.entry(name.clone()).or_default().settings, lines.collect());
+    }
+    for (name, table) in &mut all.addresses {
         for group in table.groups.values_mut().filter(|_| !name.ends_with('>')) {
             group.rate.get_or_insert(Scalar::Whole(0));
             group.per_key.get_or_insert(0);
@@ -49,20 +66,25 @@ fn add_missing(table: &mut BTreeMap<String, Scalar>, mut more: BTreeMap<String, 
     *table = more;
 }
 
-/// The default of dead letters is what their address is to have.
-fn defaults_of(
-    [wanted, present]: [&Definitions; 2],
-    name: &str,
-) -> impl Iterator<Item = (String, Scalar)> {
-    let base = name.strip_suffix(".dlq");
-    let base = base.and_then(|base| wanted.addresses.get(base).or(present.addresses.get(base)));
-    options(&defaults()).into_iter().map(move |(key, default)| {
-        let base = base.filter(|_| !OWN_OF_DEAD_LETTERS.contains(&key));
-        (
-            key.to_owned(),
-            base.and_then(|it| it.settings.get(key).cloned()).unwrap_or(default.into()),
-        )
-    })
+/// What a setting of an address is to be without a line: as the nearest wildcard is to
+/// have it, or for dead letters their address.
+fn default_of([wanted, present]: [&Definitions; 2], name: &str, key: &str) -> Option<Scalar> {
+    let line = |all: &Definitions, of: &str| all.addresses.get(of)?.settings.get(key).cloned();
+    let inherited = |of: &str| present.addresses.get(of)?.defaults.get(key).cloned();
+    if let Some(base) = name.strip_suffix(".dlq") {
+        return line(wanted, base)
+            .filter(|_| !OWN_OF_DEAD_LETTERS.contains(&key))
+            .or(inherited(name));
+    }
+    let above = wildcards_above(&Address::parse_any(name).ok()?);
+    let mut lines = above
+        .iter()
+        .map(|it| line(if wanted.addresses.contains_key(it) { wanted } else { present }, it));
+    // Wildcards that the principal cannot see show in the defaults of the widest one that it can.
+    lines
+        .find_map(|it| it)
+        .or_else(|| above.iter().rev().find_map(|it| inherited(it)))
+        .or(inherited(name))
 }
 
 fn complete_principal(table: &mut PrincipalDefinition, has: Option<&PrincipalDefinition>) {
@@ -92,14 +114,17 @@ pub(super) fn plan_with_pruning(
     Ok([first, plan(&complete(&wanted, &present), &present, keyrings)?, last].concat())
 }
 
-/// `wanted` with an empty table for all that pruning keeps: the settings, the addresses that it
-/// means, their dead letters, and the groups that they inherit from it.
+/// `wanted` with an empty table for all that pruning keeps or resets: the settings, also those of
+/// wildcards, the addresses that it means, their dead letters, and the groups that they inherit.
 fn with_all_tables(wanted: &Definitions, present: &Definitions) -> Definitions {
     let mut all = wanted.clone();
     all.settings.get_or_insert_default();
     for (name, has) in &present.addresses {
         let address = Address::parse_any(name).expect("the cluster has it");
-        if address.is_wildcard() || !is_meant(wanted, &address.base()) {
+        if address.is_wildcard() && !has.settings.is_empty() {
+            all.addresses.entry(name.clone()).or_default();
+        }
+        if address.is_wildcard() || !is_meant([wanted, present], &address.base()) {
             continue;
         }
         let table = all.addresses.entry(name.clone()).or_default();
@@ -125,20 +150,31 @@ fn removals(wanted: &Definitions, present: &Definitions, listed: &[Address]) -> 
         else {
             continue;
         };
-        let others = has.groups.keys().filter(|group| !table.groups.contains_key(*group));
+        // The group of a wildcard that the principal cannot see belongs to another one.
+        let is_foreign = |group: &String| {
+            let address = Address::parse_any(name).expect("the cluster has it");
+            has.default_groups.contains(group) && above(present, &address, group).count() == 0
+        };
+        let others =
+            has.groups.keys().filter(|it| !table.groups.contains_key(*it) && !is_foreign(it));
         steps.extend(others.map(|group| step(&["group", "rm", name, group], [])));
     }
-    let others = listed.iter().filter(|it| !it.is_dead_letter() && !is_meant(wanted, it));
+    let others =
+        listed.iter().filter(|it| !it.is_dead_letter() && !is_meant([wanted, present], it));
     steps.extend(others.map(|it| step(&["address", "rm", it.as_str()], [])));
     let others = present.principals.keys().filter(|name| !wanted.principals.contains_key(*name));
     steps.extend(others.map(|name| step(&["access", "remove", name], [])));
     steps
 }
 
-/// Whether the file names `address` or its dead letters, or gives it the group of a wildcard.
-fn is_meant(wanted: &Definitions, address: &Address) -> bool {
+/// Whether the file names `address` or its dead letters, or gives or has given it the group of a
+/// wildcard.
+fn is_meant([wanted, present]: [&Definitions; 2], address: &Address) -> bool {
+    let has = |group| {
+        present.addresses.get(address.as_str()).is_some_and(|it| it.groups.contains_key(group))
+    };
     wanted.addresses.iter().any(|(name, table)| {
-        let gives_group = table.groups.values().any(|group| !group.future_only);
+        let gives_group = table.groups.iter().any(|(name, group)| !group.future_only || has(name));
         Address::parse_any(name)
             .is_ok_and(|it| it.base() == *address || gives_group && it.matches(address))
     })
@@ -158,8 +194,20 @@ mod tests {
     "#;
 
     fn both(wanted: &str) -> [Definitions; 2] {
+        with_present(wanted, PRESENT)
+    }
+
+    fn with_present(wanted: &str, present: &str) -> [Definitions; 2] {
         let [wanted, mut present] =
-            [wanted, PRESENT].map(|it| toml::from_str::<Definitions>(it).unwrap());
+            [wanted, present].map(|it| toml::from_str::<Definitions>(it).unwrap());
+        let lines = |text| toml::from_str::<BTreeMap<String, Scalar>>(text).unwrap();
+        for (name, has) in &mut present.addresses {
+            has.defaults = lines(match name.as_str() {
+                "a.dlq" => "attempts = 5\nmax-age = '0s'",
+                "p.a" | "p.b" => "attempts = 3",
+                _ => "lease = '30s'\nattempts = 10",
+            });
+        }
         present.changed_defaults.insert("routing.samples".to_owned(), Scalar::Whole(3));
         [wanted, present]
     }
@@ -200,6 +248,36 @@ mod tests {
     }
 
     #[test]
+    fn the_nearest_wildcard_gives_the_default() {
+        let table: [(&str, &[&str]); 5] = [
+            ("addresses.'p.>'.attempts = 3", &[]),
+            ("addresses.'p.b' = {}", &["address set p.b --attempts 3"]),
+            ("addresses.'>'.attempts = 5", &["address set > --attempts 5 --future-only"]),
+            (
+                "addresses.'p.>' = {}",
+                &[
+                    "address set p.a --attempts 10",
+                    "address set p.> --reset=attempts --future-only",
+                ],
+            ),
+            (
+                "addresses = { 'p.>'.attempts = 4, 'p.b'.attempts = 7, 'p.c' = {} }",
+                &[
+                    "address create p.c --attempts 4",
+                    "address set p.a --attempts 4",
+                    "address set p.> --attempts 4 --future-only",
+                ],
+            ),
+        ];
+        let more = "addresses = { 'p.>'.attempts = 3, 'p.a'.attempts = 3, 'p.b'.attempts = 7 }";
+        for (text, steps) in table {
+            let [wanted, present] = with_present(text, more);
+            let planned = plan(&complete(&wanted, &present), &present, None).unwrap();
+            assert_eq!(lines(&planned), steps, "{text}");
+        }
+    }
+
+    #[test]
     fn only_what_no_table_means_is_pruned() {
         let table: [(&str, &[&str]); 4] = [
             (PRESENT, &[]),
@@ -210,7 +288,7 @@ mod tests {
             ),
             (
                 "addresses = { 'a.dlq'.groups.g = {}, 'w.>'.groups.g.future-only = true }",
-                &["group rm a g", "group rm a h", "address rm w.a", "access remove bob"],
+                &["group rm a g", "group rm a h", "group rm w.a x", "access remove bob"],
             ),
         ];
         let listed = ["a", "a.dlq", "w.a"].map(|it| Address::parse_any(it).unwrap());

@@ -60,6 +60,12 @@ pub(super) struct AddressDefinition {
     /// Groups that end with their consumers. No file defines them.
     #[serde(skip)]
     pub(super) temporary: BTreeSet<String>,
+    /// The settings that it would begin with now. No file has them.
+    #[serde(skip)]
+    pub(super) defaults: BTreeMap<String, Scalar>,
+    /// The groups that wildcards would give it now, also those that the principal cannot see.
+    #[serde(skip)]
+    pub(super) default_groups: BTreeSet<String>,
 }
 
 #[derive(Clone, Debug, Default, Deserialize, PartialEq, Serialize)]
@@ -86,6 +92,9 @@ pub(super) struct PrincipalDefinition {
     /// All its rules.
     pub(super) allow: Option<Vec<String>>,
     pub(super) enabled: Option<bool>,
+    /// It must show one. A file cannot change that.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub(super) certificate: bool,
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub(super) quotas: BTreeMap<String, Scalar>,
 }
@@ -119,10 +128,10 @@ impl fmt::Display for Scalar {
 }
 
 impl Definitions {
-    /// Everything that the cluster has, but only the settings that differ from their defaults.
+    /// Everything that the principal administers or sees, but only the settings that differ from
+    /// their defaults.
     pub(super) async fn export(client: &SwarmMq) -> Outcomes<Self> {
-        let mut all = Self { principals: principals(client).await?, ..Self::default() };
-        all.read_settings(client).await?;
+        let mut all = Self::present(client, &Self::default(), Vec::new()).await?;
         all.settings
             .iter_mut()
             .for_each(|it| it.retain(|name, _| all.changed_defaults.contains_key(name)));
@@ -191,18 +200,25 @@ async fn addresses(
 }
 
 impl AddressDefinition {
-    fn of(AddressInfo { address, order, settings, groups, .. }: &AddressInfo) -> Self {
+    fn of(
+        AddressInfo { address, order, settings, groups, defaults, default_groups, .. }: &AddressInfo,
+    ) -> Self {
         let (is_wildcard, is_dead) = (address.is_wildcard(), address.is_dead_letter());
-        let has = |name: &&str| !(is_wildcard || is_dead && NOT_FOR_DEAD_LETTERS.contains(name));
+        let has = |name: &&str| !(is_dead && NOT_FOR_DEAD_LETTERS.contains(name));
         let shards = settings.shards.filter(|count| *count > 1 && !is_dead);
-        let settings = options(settings).into_iter().filter(|(name, _)| has(name));
+        let lines = |settings| {
+            let own = options(settings).into_iter().filter(|(name, _)| has(name));
+            own.map(|(name, value)| (name.to_owned(), value.into())).collect()
+        };
         let (lasting, temporary): (Vec<_>, Vec<_>) =
             groups.iter().partition(|group| group.lifetime != Lifetime::Temporary);
         let group = |it: &GroupInfo| (it.name.to_string(), GroupDefinition::of(it, is_wildcard));
         Self {
             order: (!is_wildcard && !is_dead).then(|| order.text().to_owned()),
             shards,
-            settings: settings.map(|(name, value)| (name.to_owned(), value.into())).collect(),
+            settings: lines(settings),
+            defaults: lines(defaults),
+            default_groups: default_groups.iter().map(ToString::to_string).collect(),
             groups: lasting.into_iter().map(group).collect(),
             temporary: temporary.iter().map(|group| group.name.to_string()).collect(),
         }
@@ -243,7 +259,15 @@ async fn principals(client: &SwarmMq) -> Outcomes<BTreeMap<String, PrincipalDefi
     let definition = |one: PrincipalInfo| {
         let allow = Some(one.rules.0.iter().map(ToString::to_string).collect());
         let quotas = one.quotas.iter().map(quota).collect();
-        (one.name.to_string(), PrincipalDefinition { allow, enabled: Some(one.enabled), quotas })
+        (
+            one.name.to_string(),
+            PrincipalDefinition {
+                allow,
+                enabled: Some(one.enabled),
+                certificate: one.needs_certificate,
+                quotas,
+            },
+        )
     };
     Ok(all.into_iter().map(definition).collect())
 }

@@ -30,7 +30,7 @@ use crate::support::{
     discover::{CONNECT_TIME_MAX, Target, load_keyring},
     groups,
     master_key::MasterKeyArgs,
-    output::{Failure, Outcomes, counted, print, print_line},
+    output::{Failure, Outcomes, counted, note, print, print_line},
     runtime::wait,
 };
 
@@ -100,6 +100,9 @@ pub(crate) async fn export(target: &Target, as_json: bool) -> Outcomes<u8> {
     let client = target.connect_to_administrate(CONNECT_TIME_MAX).await?;
     let all = Definitions::export(&client).await?;
     client.close().await;
+    if all.settings.is_none() {
+        note("this has only the addresses that you see: settings and principals need admin:*");
+    }
     match as_json {
         true => print(&all),
         false => print_line(toml::to_string(&all).expect("its keys are texts").trim_end()),

@@ -2,13 +2,12 @@
 
 use std::{cmp::Reverse, collections::BTreeSet, path::Path};
 
-use clap::Parser;
 use swarmmq_admin::access::Rules;
 use swarmmq_protocol::{frame::StartAt, id::Address, time::format_duration};
 
 use super::definitions::{AddressDefinition, Definitions, GroupDefinition, PrincipalDefinition};
 use crate::support::{
-    address_settings::{SettingArgs, options},
+    address_settings::{options, parsed},
     addresses::address,
     groups,
     output::{Failure, Outcomes},
@@ -80,30 +79,30 @@ pub(super) fn plan(
     Ok(steps)
 }
 
-#[derive(Parser)]
-#[command(no_binary_name = true)]
-struct Options {
-    #[command(flatten)]
-    settings: SettingArgs,
-}
-
 fn plan_address(
     name: &str,
     wanted: &AddressDefinition,
     has: Option<&AddressDefinition>,
 ) -> Outcomes<Option<Step>> {
     let address = address(name)?;
-    let given = wanted.settings.iter().map(|(name, value)| format!("--{name}={value}"));
-    let parsed =
-        Options::try_parse_from(given).map_err(|it| invalid(Failure::of_clap(&it).message))?;
+    let given =
+        parsed(wanted.settings.iter().map(|(name, value)| (name.as_str(), value.to_string())));
+    let given = given.map_err(|it| invalid(Failure::of_clap(&it).message))?;
     let is_new = |(name, value): &(&str, String)| {
         has.and_then(|has| has.settings.get(*name)).is_none_or(|has| has.to_string() != *value)
     };
-    let changed = options(&parsed.settings.settings()).into_iter().filter(is_new);
+    let changed = options(&given).into_iter().filter(is_new);
     let mut changed: Vec<String> =
         changed.flat_map(|(name, value)| [format!("--{name}"), value]).collect();
-    if address.is_reserved() && (wanted.order.is_some() || !changed.is_empty()) {
-        return Err(invalid("a wildcard has only groups"));
+    if address.is_reserved() && wanted.order.is_some() {
+        return Err(invalid("a wildcard has only settings and groups"));
+    }
+    if address.is_wildcard() {
+        let lifted = has.iter().flat_map(|has| has.settings.keys());
+        let lifted = lifted.filter(|name| !wanted.settings.contains_key(*name));
+        changed.extend(lifted.map(|name| format!("--reset={name}")));
+        // The addresses that exist have steps of their own.
+        changed.extend((!changed.is_empty()).then(|| "--future-only".to_owned()));
     }
     if let Some(count) = wanted.shards {
         check_shards(count, &address, wanted, has)?;
@@ -183,6 +182,8 @@ fn order_creations(steps: &mut Vec<Step>) {
             Some(StartAt::Time(time)) => (3, time.0),
             _ => (4, 0),
         },
+        // Wildcards come last, so that a repetition still knows which addresses follow them.
+        ["address", "set"] if it[2].ends_with('>') => (5, it[2].len() as u64),
         ["address", "set"] => (2, 0),
         _ => (0, 0),
     });
@@ -227,9 +228,15 @@ pub(super) fn above<'a>(
     of: &Address,
     group: &str,
 ) -> impl Iterator<Item = &'a GroupDefinition> {
-    let (name, inherits) = (of.as_str(), !of.is_reserved() && !of.is_dead_letter());
-    let ends = name.rmatch_indices('.').map(|(at, _)| at + 1).chain([0]).filter(move |_| inherits);
-    ends.filter_map(move |end| all.addresses.get(&format!("{}>", &name[..end]))?.groups.get(group))
+    let wildcards = wildcards_above(of).into_iter().filter(|_| !of.is_reserved());
+    Vec::from_iter(wildcards.filter_map(|it| all.addresses.get(&it)?.groups.get(group))).into_iter()
+}
+
+/// The wildcards that stand for an address or are wider than it, the nearest first.
+pub(super) fn wildcards_above(of: &Address) -> Vec<String> {
+    let ends = of.as_str().rmatch_indices('.').map(|(at, _)| at + 1).chain([0]);
+    let all = ends.map(|end| format!("{}>", &of.as_str()[..end]));
+    all.filter(|it| it != of.as_str() && !of.is_dead_letter()).collect()
 }
 
 fn plan_group(
@@ -245,11 +252,8 @@ fn plan_group(
     let mut steps = Vec::new();
     match has {
         Some(has) if idle != has.expire_after => {
-            let has = has
-                .expire_after
-                .as_ref()
-                .map_or("no expire-after".to_owned(), |it| format!("expire-after = \"{it}\""));
-            return Err(fixed(format!("it has or inherits {has}, which cannot be changed")));
+            let idle = option("expire-after", idle.or(Some("0".to_owned())));
+            steps.push(step(&["group", "set", address, name], idle));
         }
         Some(_) => {}
         None => {
@@ -278,6 +282,11 @@ fn plan_principal(
 ) -> Outcomes<Vec<Step>> {
     if name == swarmmq_protocol::principal::ROOT {
         return Err(invalid("root has all rights, and cannot be defined"));
+    }
+    if wanted.certificate != has.is_some_and(|has| has.certificate) {
+        let message = "the file and the cluster differ in whether it must show a certificate";
+        let hint = "correct the line `certificate`; or run `swarmmq access add` or `rotate` with --certificate, or `rotate` with --no-certificate";
+        return Err(Failure::new(1, "exists", message, hint));
     }
     let mut rules = Rules::default();
     for text in wanted.allow.iter().flatten() {
@@ -412,6 +421,22 @@ mod tests {
     }
 
     #[test]
+    fn an_inherited_lifetime_is_lifted_where_the_file_has_none() {
+        assert_eq!(
+            planned("addresses.'e.f'.groups.g = {}").unwrap(),
+            ["address create e.f", "group set e.f g --expire-after=0"]
+        );
+        assert_eq!(
+            planned("addresses = { 'e.f.>'.groups.g = {}, 'e.f.a' = {} }").unwrap(),
+            [
+                "address create e.f.a",
+                "group set e.f.a g --expire-after=0",
+                "group create e.f.> g --from=start"
+            ]
+        );
+    }
+
+    #[test]
     fn mistakes_and_impossible_changes_give_no_plan() {
         for (wanted, exit) in [
             ("addresses.a.order = 'total'", 1),
@@ -419,18 +444,16 @@ mod tests {
             ("addresses.b.shards = 2", 2),
             ("addresses.b = { order = 'key', shards = 0 }", 2),
             ("addresses.'a.dlq'.shards = 1", 2),
-            ("addresses.a.groups.g.expire-after = '1h'", 1),
+            ("principals.new.certificate = true", 1),
             ("addresses.a.groups.g.per-key = 1", 2),
             ("addresses.a.groups.g.rate = 0.5", 2),
             ("addresses.b.groups.g.per-key = 1", 2),
             ("addresses.'a.>'.groups.g.rate = 1", 2),
             ("addresses.a.groups.h.future-only = true", 2),
             ("addresses.'b.dlq'.max-age = '1d'", 2),
-            ("addresses.'e.f'.groups.g = {}", 1),
-            ("addresses = { 'e.f.>'.groups.g = {}, 'e.f.a' = {} }", 1),
             ("addresses.a.leese = '1m'", 2),
             ("addresses.a.max-age = 7", 2),
-            ("addresses.'a.>'.lease = '1m'", 2),
+            ("addresses.'a.>'.order = 'key'", 2),
             ("principals.eve.allow = []", 2),
             ("principals.bob.allow = ['fly:a']", 2),
         ] {

@@ -61,6 +61,9 @@ pub(crate) enum MemberCommand {
         /// Accept the token only from the node with this number
         #[arg(long, value_parser = clap::value_parser!(u16).range(1..))]
         node: Option<u16>,
+        /// Print none, and end all tokens that were not used
+        #[arg(long, conflicts_with_all = ["expires", "node"])]
+        revoke: bool,
     },
     /// Succeed if all shards serve without a node, and keep all others from stopping meanwhile
     OkToStop {
@@ -70,6 +73,9 @@ pub(crate) enum MemberCommand {
         /// Time in which it must have stopped, from 1s to 1h; its next start ends the reservation
         #[arg(long = "for", value_name = "TIME", value_parser = stop_time, default_value = "2m")]
         time: Duration,
+        /// End its reservation: it will not stop after all
+        #[arg(long, conflicts_with = "time")]
+        undo: bool,
     },
     /// Move all replicas away from a node, and wait until it is empty
     Drain {
@@ -139,8 +145,26 @@ pub(crate) async fn run(command: &MemberCommand, target: &Target, as_json: bool)
     let client = target.connect_to_administrate(CONNECT_TIME_MAX).await?;
     let result = match command {
         MemberCommand::Add { .. } => Ok(0),
-        MemberCommand::Token { expires, node } => token(&client, *expires, *node, as_json).await,
-        MemberCommand::OkToStop { node, time } => {
+        MemberCommand::Token { revoke: true, .. } => {
+            let revoke =
+                AdminRequest::Access(swarmmq_admin::access::AccessRequest::RevokeJoinTokens);
+            let words = || "no earlier join token is valid".to_owned();
+            let revoked = client.admin(revoke).await.map_err(Failure::from);
+            revoked.map(|_| print_result(as_json, &json!({"revoked": true}), words))
+        }
+        MemberCommand::OkToStop { node, undo: true, .. } => {
+            let request = AdminRequest::NodeOkToStop { node: NodeId(*node), time: Duration::ZERO };
+            let (object, words) = (json!({"node": node, "ok_to_stop": false}), || {
+                format!("node {node} may not stop")
+            });
+            send_request(&client, *node, request)
+                .await
+                .map(|()| print_result(as_json, &object, words))
+        }
+        MemberCommand::Token { expires, node, .. } => {
+            token(&client, *expires, *node, as_json).await
+        }
+        MemberCommand::OkToStop { node, time, .. } => {
             let request = AdminRequest::NodeOkToStop { node: NodeId(*node), time: *time };
             let object = json!({"node": node, "ok_to_stop": true, "for_s": time.as_secs()});
             let words = || {

@@ -52,11 +52,16 @@ pub(crate) struct SendArgs {
     /// Header, encrypted together with the message; may be repeated
     #[arg(long = "header", value_name = "NAME=VALUE", value_parser = parse::header)]
     headers: Vec<(String, String)>,
-    /// Store the message only if none with this ID was sent to the address in its --dedup-window.
-    /// Give different messages different IDs, also under other keys, and a repetition the same
-    /// --key
-    #[arg(long, value_name = "ID")]
+    /// Name of the message in its address. While one with this name is stored, and then for the
+    /// --dedup-window, nothing is sent, and the id of that one is printed
+    #[arg(long, value_name = "NAME")]
     dedup_key: Option<String>,
+    /// Take the place of the message with this --dedup-key; fails if a group has had that
+    #[arg(long, requires = "dedup_key", conflicts_with = "count")]
+    replace: bool,
+    /// Keep the name taken for exactly this time, whatever becomes of the message; at most 30d
+    #[arg(long, value_name = "DURATION", requires = "dedup_key", value_parser = parse::retention)]
+    dedup_for: Option<Duration>,
     /// Deliver the message no earlier than this long after it is stored, e.g. 5m; at most 366d
     #[arg(long, value_name = "DURATION", value_parser = parse::retention)]
     delay: Option<Duration>,
@@ -94,7 +99,8 @@ pub(crate) struct SendArgs {
 impl SendArgs {
     fn delivery(&self) -> DeliveryOptions {
         let due = self.delay.map(Due::After).or(self.at.map(Due::At));
-        DeliveryOptions { due, ttl: self.ttl, priority: self.priority }
+        let Self { ttl, priority, replace: replaces, dedup_for, .. } = *self;
+        DeliveryOptions { due, ttl, priority, replaces, dedup_for }
     }
 }
 
@@ -130,7 +136,7 @@ impl<'a> Sent<'a> {
 pub(crate) async fn run(args: &SendArgs, target: &Target, as_json: bool) -> Outcomes<u8> {
     addresses::sendable(&args.address)?;
     let order = args.order.unwrap_or(Order::None);
-    let hint = "correct --delay, --at, --ttl or --priority";
+    let hint = "correct --delay, --at, --ttl, --priority or --dedup-for";
     args.delivery().check(order).map_err(|error| Failure::usage(error.to_string(), hint))?;
     let mut bodies = Bodies::of(args.body.as_deref(), args.count, &args.files)?;
     if args.dedup_key.is_some() && (!bodies.are_given() || args.files.len() > 1) {
@@ -342,9 +348,10 @@ impl Sending<'_> {
                 let line = if self.as_json {
                     serde_json::to_string(&Sent::new(address, &receipt))
                         .expect("plain fields can be written")
-                } else if self.prints_each && receipt.duplicate && self.args.dedup_key.is_some() {
+                } else if self.prints_each && receipt.deduplicated {
                     format!(
-                        "not stored again: this --dedup-key was used within the --dedup-window of {address}, perhaps by this command before it lost a node; that message may have been consumed or deleted since"
+                        "not stored again: {} has taken this --dedup-key, which lasts while it is stored and then for the --dedup-window of {address}",
+                        receipt.id
                     )
                 } else if self.prints_each {
                     let offset =

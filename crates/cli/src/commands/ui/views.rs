@@ -6,7 +6,8 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 use swarmmq_admin::json::Json;
 use swarmmq_client::{
-    Browsed, Cursor, DeadLetter, DeadLetterFilter, MessageId, MessageState, Seen, SwarmMq,
+    Browsed, Code, Cursor, DeadLetter, DeadLetterFilter, Error, MessageId, MessageState, Seen,
+    StoredMessage, SwarmMq,
 };
 use tokio::{task::JoinSet, time::Instant};
 
@@ -134,7 +135,17 @@ async fn messages(client: &SwarmMq, selection: &Selection) -> Outcomes<Value> {
     let state = state.ok_or_else(|| Failure::usage("there is no such state", "choose a tab"))?;
     let (until, mut next) =
         (Instant::now() + SEARCH_TIME, Some(Cursor { shard: *shard, offset: *offset }));
+    let named = find_named(client, address, text).await?;
     let (text, mut rows, [mut searched, mut unopened]) = (text.to_lowercase(), Vec::new(), [0; 2]);
+    let is_named = |it: &Browsed| named.as_ref().is_some_and(|named| named.id == it.listed.id);
+    // It comes first, however far behind it is.
+    for from in
+        named.iter().flat_map(|it| places(it, state)).filter(|_| (*shard, *offset) == (0, 0))
+    {
+        let (found, _) = client.browse(address, group.as_deref(), state, from, 1).await?;
+        let is_it = |it: &&Browsed| is_named(it) && it.listed.offset.0 == from.offset;
+        rows.extend(found.iter().filter(is_it).map(row));
+    }
     while let Some(from) = next.filter(|_| rows.len() < ROWS_MAX && Instant::now() < until) {
         let is_search = !text.is_empty() || reason.is_some();
         let most = if is_search { usize::MAX } else { ROWS_MAX - rows.len() };
@@ -148,12 +159,41 @@ async fn messages(client: &SwarmMq, selection: &Selection) -> Outcomes<Value> {
             searched += 1;
             unopened += u64::from(message.content.is_err());
             let has_reason = reason.as_deref().is_none_or(|it| reason_of(&message) == it);
-            rows.extend((has_reason && contains(&message, &text)).then(|| row(&message)));
+            rows.extend(
+                (has_reason && !is_named(&message) && contains(&message, &text))
+                    .then(|| row(&message)),
+            );
         }
     }
     Ok(
-        json!({"messages": rows, "searched": searched, "unopened": unopened, "next": next.map(|it| (it.shard, it.offset))}),
+        json!({"messages": rows, "named": value_of(&named), "searched": searched, "unopened": unopened, "next": next.map(|it| (it.shard, it.offset))}),
     )
+}
+
+/// The message that has `text` as its name. Without the rule for names, there is none.
+async fn find_named(
+    client: &SwarmMq,
+    address: &str,
+    text: &str,
+) -> Outcomes<Option<StoredMessage>> {
+    if text.is_empty() {
+        return Ok(None);
+    }
+    match client.find_message((address, text)).await {
+        Err(Error::Failed { code: Code::NotAllowed, .. }) => Ok(None),
+        found => Ok(found?),
+    }
+}
+
+/// Where the list of `state` can have a message.
+fn places(message: &StoredMessage, state: MessageState) -> Vec<Cursor> {
+    let letters = message.groups.iter().filter_map(|it| Some(it.dead_letter.as_ref()?.0));
+    let offsets = if state == MessageState::DeadLetter {
+        letters.collect()
+    } else {
+        Vec::from_iter(message.offset)
+    };
+    offsets.into_iter().map(|at| Cursor { shard: message.shard.0, offset: at.0 }).collect()
 }
 
 fn reason_of(message: &Browsed) -> &str {

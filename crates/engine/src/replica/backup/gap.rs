@@ -54,11 +54,7 @@ impl Image {
         }
         let keys = later.state.data.dedup_keys.iter();
         for (address, taken) in keys.filter(|(_, taken)| is_new(taken.offset, taken.at)) {
-            if let Some(queue) = state.queues.get(address) {
-                let taken = UsedKey { offset: Offset(taken.offset.0 + shift), ..taken };
-                let window = queue.settings.dedup_window;
-                state.dedup_keys.take(address, window, taken, state.chunk_size);
-            }
+            state.adopt_name(address, UsedKey { offset: Offset(taken.offset.0 + shift), ..taken });
         }
         state.next_offset = first_new.max(later.state.data.next_offset + shift);
         state.time = time;

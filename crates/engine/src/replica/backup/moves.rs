@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 
 use swarmmq_catalog::{Catalog, address_moves::LatestMove};
-use swarmmq_protocol::id::{Address, Offset, ShardId};
+use swarmmq_protocol::id::{Address, ShardId};
 use swarmmq_queues::{
     event::Event,
     moves::{AddressMove, Keys, MoveEnd, MoveStep, Stage},
@@ -56,7 +56,7 @@ fn gather(catalog: &mut Catalog, shards: &mut [Image], address: &Address, target
         if !state.queues.get(address).is_some_and(|queue| is_current(catalog, queue)) {
             continue;
         }
-        keys.extend(state.dedup_keys.since(address, Offset(0)).map(|it| (it.at, it.key, it.owner)));
+        keys.extend(state.dedup_keys.since(address, 0).map(|(_, taken)| taken));
         time = time.max(state.time);
         if shard != target {
             for address in [Some(address.clone()), address.dead_letter()].into_iter().flatten() {
@@ -69,10 +69,10 @@ fn gather(catalog: &mut Catalog, shards: &mut [Image], address: &Address, target
     define_queues(catalog, state, address);
     // A key that was used again after its window counts from its latest use.
     let latest: BTreeMap<_, _> = {
-        keys.sort_by_key(|(at, ..)| *at);
-        keys.iter().map(|(at, key, _)| (*key, *at)).collect()
+        keys.sort_by_key(|taken| taken.at);
+        keys.iter().map(|taken| (taken.key, taken.at)).collect()
     };
-    keys.retain(|(at, key, _)| latest[key] == *at);
+    keys.retain(|taken| latest[&taken.key] == taken.at);
     // No producer continues in a restored cluster.
     let (count, lanes) = (keys.len() as u64, Vec::new());
     let keys = Keys { from_offset: 0, next_offset: None, count, time, keys, lanes };
@@ -112,7 +112,7 @@ mod tests {
     use swarmmq_protocol::{
         id::DedupHash, limits::DEDUP_WINDOW, order::Order, shard_set::ShardSet, time::WallTime,
     };
-    use swarmmq_queues::{dedup_keys::UsedKey, message::Message, owner::Owner, settings::Settings};
+    use swarmmq_queues::{dedup_keys::UsedKey, message::Message, settings::Settings};
 
     use super::*;
 
@@ -123,8 +123,12 @@ mod tests {
     fn stages(address: &Address) -> Vec<(Catalog, [State; 2])> {
         let (order, shards, settings) = (Order::Total, ShardSet::first(1), Settings::default());
         let mut catalog = Catalog { shard_count: 2, ..Catalog::default() };
-        let created =
-            CatalogEvent::AddressCreated { address: address.clone(), order, shards, settings };
+        let created = CatalogEvent::AddressCreated {
+            address: address.clone(),
+            order,
+            shards,
+            settings: settings.to_wire(),
+        };
         catalog.apply(Stamp::default(), &created, &mut Vec::new());
         let (settings, revision) = (Settings::default(), catalog.revision);
         let queue =
@@ -133,7 +137,7 @@ mod tests {
         states[0].apply(NOW, NOWHERE, &queue, &mut Vec::new());
         states[0].next_offset = 1;
         states[0].add(address.clone(), 0, Message::sample(0));
-        let taken = UsedKey { at: NOW, key: KEY, offset: Offset(0), owner: Owner::default() };
+        let taken = UsedKey::sample(NOW, KEY, 0);
         states[0].dedup_keys.take(address, DEDUP_WINDOW, taken, Default::default());
 
         let of = AddressMove { version: revision + 1, from: ShardId(0), to: ShardId(1) };

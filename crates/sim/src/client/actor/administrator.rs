@@ -12,7 +12,7 @@ use swarmmq_admin::{
     dead_letter::{DeadLetterFilter, DeadLetterInfo, DeadLetterRequest},
     frame::{Admin, AdminReply, Frame},
     group::{ControlChange, GroupRequest, Lifetime},
-    message::{MessageRef, StoredMessage},
+    message::MessageRef,
     rate::Rate,
     request::AdminRequest,
     response::AdminResponse,
@@ -97,8 +97,12 @@ enum Task {
     Run(MessageRef, u64),
 }
 
-const RESUME: ControlChange =
-    ControlChange { pause_ms: Some(0), key_limit: Some(0), rate_limit: Some(Rate::UNLIMITED) };
+const RESUME: ControlChange = ControlChange {
+    lifetime: None,
+    pause_ms: Some(0),
+    key_limit: Some(0),
+    rate_limit: Some(Rate::UNLIMITED),
+};
 
 impl Task {
     /// Whether it is sent again until it has succeeded.
@@ -287,6 +291,7 @@ impl Administrator {
             _ => (self.rng.between(5, 50) as u32, 1000),
         };
         let limits = ControlChange {
+            lifetime: None,
             pause_ms: None,
             key_limit: Some(if has_key_limit { self.rng.between(1, 3) as u32 } else { 0 }),
             rate_limit: Some(Rate { count, period_ms }),
@@ -481,18 +486,12 @@ impl Administrator {
                     self.paused.entry((address, name)).or_insert(now);
                 }
             }
-            (Task::Find(id, number), Some(AdminResponse::Message(found))) => {
-                let named = |it: &StoredMessage| MessageRef {
-                    id,
-                    address: it.address.clone(),
-                    shard: it.shard,
-                    accepted_as: it.accepted_as,
-                };
+            (Task::Find(_, number), Some(AdminResponse::Message(found))) => {
                 found.iter().for_each(|it| {
                     let waits =
                         it.due_at.is_some() || it.groups.iter().any(|it| it.retry_at.is_some());
                     let task = if waits && number % 2 == 0 { Task::Run } else { Task::Cancel };
-                    self.tasks.push_front((address, task(named(it), number)))
+                    self.tasks.push_front((address, task((**it).clone().into(), number)))
                 });
             }
             (Task::Cancel(_, number), _) => record(Call::Cancel(number), vec![], outcome),

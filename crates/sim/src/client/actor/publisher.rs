@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, time::Duration};
 
 use bytes::BytesMut;
 use swarmmq_admin::frame::Frame;
-use swarmmq_model::history::{self, Call, Operation, Outcome, Timing};
+use swarmmq_model::history::{self, Call, Naming, Operation, Outcome, Timing};
 use swarmmq_protocol::{
     delivery::{DeliveryOptions, Due, Priority},
     envelope::Row,
@@ -45,6 +45,8 @@ pub struct Behaviour {
     pub addresses: Vec<Address>,
     /// Whether some messages have a deduplication key.
     pub deduplicates: bool,
+    /// Whether many have one, with any options, and some replace the message that has it.
+    pub replaces: bool,
     /// The address whose hashes it uses instead of its own, and its routing key.
     pub victim: Option<(Address, mac::MacKey)>,
     /// Whether it begins with many messages in a row. Their deduplication keys all differ.
@@ -68,6 +70,11 @@ pub struct Behaviour {
 pub struct Publisher {
     /// Its publishes. Those without a response have an unknown outcome.
     pub operations: Vec<Operation>,
+    /// The number of each of its messages.
+    pub numbers: BTreeMap<MessageId, u64>,
+    /// Index in `operations` of publishes with a deduplication key, and what is known of it. `Err`:
+    /// the message with this id had the key.
+    pub namings: BTreeMap<usize, Result<Naming, MessageId>>,
     /// Index in `operations` and reason of each refused publish.
     pub refusals: Vec<(usize, Code)>,
     /// Since when it has a message to send, and no publish was confirmed.
@@ -95,6 +102,8 @@ impl Publisher {
         let (waits_since, send_at) = (None, now);
         Self {
             operations,
+            numbers: BTreeMap::new(),
+            namings: BTreeMap::new(),
             refusals,
             waits_since,
             has_filled_producers: false,
@@ -178,16 +187,23 @@ impl Publisher {
             let operation = &mut self.operations[index];
             match (result, &mut operation.call) {
                 (
-                    SendResult::Stored { shard, offset, .. },
-                    Call::Publish { position: place, .. },
+                    SendResult::Stored { id, shard, offset, duplicate, deduplicated },
+                    Call::Publish { position: place, dedup_key, .. },
                 ) => {
-                    *place = offset.map(|offset| position(shard, offset));
+                    let is_own = !duplicate || dedup_key.is_none();
+                    *place = offset.filter(|_| is_own).map(|offset| position(shard, offset));
+                    if deduplicated {
+                        self.namings.insert(index, Err(id));
+                    } else if !duplicate && dedup_key.is_some() {
+                        self.namings.entry(index).or_insert(Ok(Naming::Took));
+                    }
                     (operation.outcome, operation.completed) = (Outcome::Done, time_of(now));
                     self.waits_since = None;
                 }
                 (SendResult::Failed(code), _) => {
                     (operation.outcome, operation.completed) = (Outcome::Failed, time_of(now));
                     self.refusals.push((index, code));
+                    self.waits_since.take_if(|_| code == Code::TooLate);
                 }
                 _ => {}
             }
@@ -217,7 +233,10 @@ impl Publisher {
             delay: delay.map(|delay| delay.saturating_sub(CLOCK_ERROR)),
             ttl: ttl.map(|ttl| (ttl.saturating_sub(CLOCK_ERROR), ttl + CLOCK_ERROR)),
         };
-        (DeliveryOptions { due: delay.map(Due::After), ttl, priority }, timing)
+        (
+            DeliveryOptions { due: delay.map(Due::After), ttl, priority, ..Default::default() },
+            timing,
+        )
     }
 
     fn publish(&mut self, now: Instant) {
@@ -228,15 +247,26 @@ impl Publisher {
         {
             return;
         }
-        let Behaviour { deduplicates, floods, ref victim, .. } = self.behaviour;
-        let has_dedup_key = victim.is_some() || deduplicates && (floods || self.rng.chance(400));
-        let dedup_key =
-            has_dedup_key.then(|| if floods { message } else { self.rng.below(DEDUP_KEYS) });
+        let Behaviour { deduplicates, replaces, floods, ref victim, .. } = self.behaviour;
+        let has_dedup_key = victim.is_some()
+            || deduplicates && (floods || self.rng.chance(400))
+            || replaces && self.rng.chance(700);
+        // Both publishers come to a name at about the same time, and often right behind each other.
+        let recent = time_of(now).as_millis() as u64 / 1500;
+        let dedup_key = has_dedup_key.then(|| match () {
+            () if floods => message,
+            () if replaces => recent + self.rng.below(2),
+            () => self.rng.below(DEDUP_KEYS),
+        });
         let any_key = self.rng.chance(850).then(|| self.rng.below(KEYS));
         let key = dedup_key.map(|same| same % KEYS).or(any_key);
         let patience = if self.rng.chance(200) { self.rng.between(300, 1000) } else { 10_000 };
-        let (options, timing) =
-            if dedup_key.is_none() { self.draw_options() } else { Default::default() };
+        let (mut options, timing) =
+            if dedup_key.is_none() || replaces { self.draw_options() } else { Default::default() };
+        if has_dedup_key && replaces && self.rng.chance(600) {
+            options.replaces = true;
+            self.namings.insert(self.operations.len(), Ok(Naming::Replaces));
+        }
         let item = Item {
             options,
             address,
@@ -258,6 +288,7 @@ impl Publisher {
             victim.iter().for_each(|(victim, routing)| forge(row, &item, victim, routing));
         });
         self.open.insert(id, self.operations.len());
+        self.numbers.insert(id, message);
         let text = |number: Option<u64>| number.map(|number| number.to_string());
         self.operations.push(Operation {
             address: address.to_string(),
