@@ -28,7 +28,8 @@ pub(crate) enum MessageCommand {
         #[command(flatten)]
         which: Which,
     },
-    /// Delete a message and its dead letters, unless a consumer holds it; its name is then free
+    /// Delete a message and its dead letters, unless a consumer holds it; that frees its name,
+    /// unless it was sent with --dedup-for
     Cancel {
         #[command(flatten)]
         which: Which,

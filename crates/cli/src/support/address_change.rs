@@ -90,6 +90,7 @@ impl Change<'_> {
     /// these have changed. The wildcard comes last, so that a repetition still knows who follows
     /// it.
     async fn set_below(&self, client: &SwarmMq, wildcard: &Address) -> Outcomes<u64> {
+        check_right(client, wildcard).await?;
         let mut presets = BTreeMap::new();
         for other in wildcards(client).await? {
             presets.insert(other.clone(), SoFar::of(client, &other).await?.info);
@@ -113,20 +114,24 @@ impl Change<'_> {
                 values(&nearer.settings).keys().for_each(|name| _ = all.remove(name));
             }
             if !all.is_empty() {
-                let settings = settings(all);
-                check_losses(client, &address, &settings, self.discard).await?;
-                changes.push((address, settings));
+                let old = settings(all.keys().map(|name| (*name, has[name].clone())).collect());
+                let new = settings(all);
+                check_losses(client, &address, &new, self.discard).await?;
+                changes.push(Follower { address, old, new });
             }
         }
         let mut count = 0;
-        for (address, settings) in changes {
-            let set = client.admin(AdminRequest::AddressSet { address: address.clone(), settings });
-            let set = if_there(set.await.map_err(Failure::from));
-            count += u64::from(set.map_err(|it| stopped_at(&address, count, it))?.is_some());
+        for (done, Follower { address, new, .. }) in changes.iter().enumerate() {
+            match set(client, address, new).await {
+                Ok(is_there) => count += u64::from(is_there),
+                Err(failure) => return Err(undo(client, &changes[..done], address, failure).await),
+            }
         }
         let set = AdminRequest::WildcardSet { address: wildcard.clone(), settings: settings(own) };
-        client.admin(set).await.map_err(|it| stopped_at(wildcard, count, it.into()))?;
-        Ok(count)
+        match client.admin(set).await {
+            Ok(_) => Ok(count),
+            Err(error) => Err(undo(client, &changes, wildcard, error.into()).await),
+        }
     }
 
     async fn below(&self, client: &SwarmMq, wildcard: &Address) -> Outcomes<Vec<Address>> {
@@ -161,11 +166,48 @@ fn if_there<T>(result: Outcomes<T>) -> Outcomes<Option<T>> {
     }
 }
 
-/// The failure at one address, with what has changed before it (promise P8).
-fn stopped_at(address: &Address, count: u64, failure: Failure) -> Failure {
+/// An address that changes with its wildcard.
+struct Follower {
+    address: Address,
+    old: Settings,
+    new: Settings,
+}
+
+/// Fails unless the principal administers all that `wildcard` stands for. The dry run of a removal
+/// needs that right, and changes nothing.
+async fn check_right(client: &SwarmMq, wildcard: &Address) -> Outcomes<()> {
+    let probe = AdminRequest::AddressRemove { address: wildcard.clone(), dry_run: true };
+    if_there(client.admin(probe).await.map_err(Failure::from)).map(drop)
+}
+
+/// Changes one address. Returns whether it still exists.
+async fn set(client: &SwarmMq, address: &Address, settings: &Settings) -> Outcomes<bool> {
+    let set = AdminRequest::AddressSet { address: address.clone(), settings: settings.clone() };
+    Ok(if_there(client.admin(set).await.map_err(Failure::from))?.is_some())
+}
+
+/// Takes back what was `done` before a refusal at `address`, because those addresses would no
+/// longer follow their wildcard. Returns the failure, with what stays changed (promise P8).
+async fn undo(
+    client: &SwarmMq,
+    mut done: &[Follower],
+    address: &Address,
+    failure: Failure,
+) -> Failure {
+    while let Some((last, rest)) = done.split_last()
+        && !failure.unknown
+        && set(client, &last.address, &last.old).await.is_ok()
+    {
+        done = rest;
+    }
+    let Some(last) = done.last() else {
+        return Failure { message: format!("{address}: {}", failure.message), ..failure };
+    };
     let why = failure.message.replace("nothing was changed", "it is unchanged");
-    let message = format!("stopped at {address} after {}: {why}", counted(count, "change"));
-    Failure { message, unknown: failure.unknown || count > 0, ..failure }
+    let (count, last) = (counted(done.len() as u64, "change"), &last.address);
+    let message = format!("stopped at {address} after {count}, the last of {last}: {why}");
+    let hint = format!("{}; then repeat this command to finish it", failure.hint);
+    Failure { message, hint, unknown: true, ..failure }
 }
 
 /// Fails if `changes` would delete stored messages, unless the user allows that.

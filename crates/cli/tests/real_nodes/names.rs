@@ -121,3 +121,20 @@ fn a_team_neither_loses_its_exceptions_nor_prunes_inherited_groups() {
     assert_eq!([&a["attempts"], &b["attempts"], &b["lease"]], [&json!(3), &json!(7), &a["lease"]]);
     assert!(b["groups"]["audit"].is_object(), "{own}");
 }
+
+#[test]
+fn a_refused_change_of_a_wildcard_leaves_its_addresses_as_they_were() {
+    let dev = Dev::up();
+    run(&dev, "access add team --allow admin:p.a --allow use:p --out team.keyring");
+    for rest in ["p.a.x", "p.b.x --backoff-max 5s"] {
+        run(&dev, &format!("address create {rest}"));
+    }
+    let before = run(&dev, "export");
+    fails(&dev.run(&["address", "set", "p.>", "--backoff", "20s"]), 6, &["p.b.x"]);
+    refused(&dev, "address set p.> --attempts 2 --keyring team.keyring", "not_allowed");
+    assert_eq!(run(&dev, "export"), before);
+
+    std::fs::write(dev.path("team.toml"), "").unwrap();
+    let plan = run(&dev, "apply team.toml --check --keyring team.keyring");
+    assert_eq!(plan["not_in_file"], json!(["swarmmq address rm p.a.x"]));
+}

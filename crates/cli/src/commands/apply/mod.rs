@@ -237,7 +237,7 @@ async fn plan(args: &ApplyArgs, target: &Target) -> Outcomes<Plan> {
     let present = Definitions::present(&client, &wanted, names).await?;
     let any = (args.dry_run || args.check).then_some(Path::new("DIR"));
     let keyrings = args.keyrings.as_deref().or(any);
-    let (mut steps, pruned) = if args.prune {
+    let (mut steps, mut pruned) = if args.prune {
         (defaults::plan_with_pruning(&wanted, present, &listed, keyrings)?, Vec::new())
     } else {
         let steps = plan::plan(&complete(&wanted, &present), &present, keyrings)?;
@@ -247,12 +247,15 @@ async fn plan(args: &ApplyArgs, target: &Target) -> Outcomes<Plan> {
         (steps, pruned)
     };
     let mut counts = BTreeMap::new();
-    for step in steps.iter().filter(|it| it[1] == "rm") {
+    for step in steps.iter().chain(&pruned).filter(|it| it[1] == "rm") {
         let count = if_allowed(count_removed(&client, step).await.map(Some), false)?;
         counts.extend(count.map(|count| (step.clone(), count)));
     }
     // What this principal sees and does not administer belongs to others.
-    steps.retain(|step| step[1] != "rm" || counts.contains_key(step));
+    for steps in [&mut steps, &mut pruned] {
+        steps.retain(|step| step[1] != "rm" || counts.contains_key(step));
+    }
+    counts.retain(|step, _| steps.contains(step));
     client.close().await;
     let mut keyrings = steps.iter().flatten().filter_map(|word| word.strip_prefix("--out="));
     match keyrings.find(|path| Path::new(path).exists()) {

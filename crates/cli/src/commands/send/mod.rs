@@ -349,10 +349,7 @@ impl Sending<'_> {
                     serde_json::to_string(&Sent::new(address, &receipt))
                         .expect("plain fields can be written")
                 } else if self.prints_each && receipt.deduplicated {
-                    format!(
-                        "not stored again: {} has taken this --dedup-key, which lasts while it is stored and then for the --dedup-window of {address}",
-                        receipt.id
-                    )
+                    format!("not stored again: {} has this --dedup-key in {address}", receipt.id)
                 } else if self.prints_each {
                     let offset =
                         receipt.offset.map_or("unknown".to_owned(), |offset| offset.0.to_string());
