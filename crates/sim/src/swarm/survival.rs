@@ -81,6 +81,10 @@ fn named(problem: &Problem, command: &str) -> Vec<NodeId> {
     arguments.filter_map(|it| it.parse().ok().map(NodeId)).collect()
 }
 
+fn is_wait(problem: &Problem) -> bool {
+    problem.action.starts_with("wait")
+}
+
 /// A report in a few lines.
 fn describe(host: usize, report: &StatusReport) -> String {
     let nodes = report.nodes.iter().map(|it| format!(" {} {}", it.id.0, it.state.text()));
@@ -151,7 +155,7 @@ fn try_out(
             on_copy(plan, |copy| copy.remove(node, &served))?;
         }
     }
-    story.wait_as_advised(report, tried)?;
+    story.wait_as_advised(tried)?;
     story.repair_as_advised(report, tried)
 }
 
@@ -355,6 +359,8 @@ impl<'a> Story<'a> {
     /// Repairs everything but the `lost` nodes, and recovers without them.
     fn recover(&mut self, lost: Vec<NodeId>) -> Result<(), String> {
         lost.iter().for_each(|node| self.swarm.hosts[host_of(*node)].gone = true);
+        // A recovery gives up the entries that only these nodes had, and uses their indices again.
+        self.swarm.digests.retain(|_, (_, host)| !lost.contains(&node_id(*host)));
         self.repair();
         self.swarm.pass(NOTICE_TIME);
         // As the command does, it prefers nodes that know the members.
@@ -382,10 +388,16 @@ impl<'a> Story<'a> {
     }
 
     /// Lets time pass until no node has a problem that `filter` selects. `Err`: some stay.
-    fn outwait(&mut self, filter: impl Fn(&Problem) -> bool + Copy) -> Result<(), Vec<Problem>> {
-        let end = self.swarm.at + HEALS_WITHIN;
+    fn outwait(
+        &mut self,
+        filter: impl Fn(&Problem) -> bool + Copy,
+        tried: &mut Tried,
+    ) -> Result<(), Vec<Problem>> {
+        let (end, before) = (self.swarm.at + HEALS_WITHIN, tried.waits);
         loop {
-            match self.problems(filter) {
+            let left = self.problems(filter);
+            tried.waits = tried.waits.max(before + u64::from(left.iter().any(is_wait)));
+            match left {
                 left if left.is_empty() => return Ok(()),
                 left if self.swarm.at >= end => return Err(left),
                 _ => self.swarm.pass(SECOND / 2),
@@ -393,10 +405,9 @@ impl<'a> Story<'a> {
         }
     }
 
-    fn wait_as_advised(&mut self, report: &StatusReport, tried: &mut Tried) -> Result<(), String> {
-        let is_wait = |problem: &Problem| problem.action.starts_with("wait");
-        tried.waits += u64::from(report.problems.iter().any(is_wait));
-        self.outwait(is_wait).map_err(|left| self.lie(&format!("waiting leaves {:?}", left[0])))
+    fn wait_as_advised(&mut self, tried: &mut Tried) -> Result<(), String> {
+        let left = self.outwait(is_wait, tried).err();
+        left.map_or(Ok(()), |left| Err(self.lie(&format!("waiting leaves {:?}", left[0]))))
     }
 
     /// Repairs the networks, and all machines that are not gone.
@@ -415,7 +426,7 @@ impl<'a> Story<'a> {
         }
     }
 
-    /// After a repair only warnings may stay.
+    /// After a repair only warnings may stay, and none whose advice is to wait.
     fn repair_as_advised(
         &mut self,
         report: &StatusReport,
@@ -423,8 +434,8 @@ impl<'a> Story<'a> {
     ) -> Result<(), String> {
         tried.repairs += u64::from(!report.problems.is_empty());
         self.repair();
-        let is_grave = |it: &Problem| it.severity() != Severity::Warning;
-        let left = self.outwait(is_grave).err();
+        let must_end = |it: &Problem| it.severity() != Severity::Warning || is_wait(it);
+        let left = self.outwait(must_end, tried).err();
         left.map_or(Ok(()), |left| Err(self.lie(&format!("the repair leaves {:?}", left[0]))))
     }
 }
