@@ -24,8 +24,13 @@ fn log_level_limits_and_advertised_addresses_change_without_a_restart() {
     let log = || fs::read_to_string(Path::new(&config).with_file_name("node.log")).unwrap();
 
     set("[limits]\ncache_mb = 20\n");
-    until("the mistake", PATIENCE, || reports("configuration"));
-    assert!(status()["problems"].to_string().contains("`cache_mib`"));
+    // The next status may come from a node that gossip has not reached yet.
+    let mut seen = status();
+    until("the mistake", PATIENCE, || {
+        seen = status();
+        crate::cluster::has_problem(&seen, "configuration")
+    });
+    assert!(seen["problems"].to_string().contains("`cache_mib`"));
 
     set("[log]\nlevel = \"error\"\n[advertise]\npeer = \"localhost\"\n");
     let known = Path::new(&dev.node_of(1, "data")).join("peers.toml");
