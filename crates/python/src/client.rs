@@ -4,8 +4,8 @@ use std::sync::Arc;
 
 use pyo3::{prelude::*, types::PyDict};
 use swarmmq_client::{
-    self as client, Cancellation, MessageId, RunOutcome, Selector, ConnectionState, DeadLetterFilter, Deletion, Error, GroupName, LeaseReceipt,
-    Options, ReceiptStatus, SwarmMq, Zone,
+    self as client, Cancellation, ConnectionState, DeadLetterFilter, Deletion, Error, GroupName,
+    LeaseReceipt, MessageId, Options, ReceiptStatus, RunOutcome, Selector, SwarmMq, Zone,
 };
 
 use crate::{
@@ -369,6 +369,8 @@ impl Client {
 fn selector(message: &str, dedup_key: Option<&Value<'_>>) -> PyResult<Selector> {
     match dedup_key {
         Some(key) => Ok(Selector::Name(message.to_owned(), bytes(key)?)),
-        None => MessageId::parse(message).map(Selector::Id).ok_or_else(|| invalid("give the id of a message, or an address and a dedup_key")),
+        None => MessageId::parse(message)
+            .map(Selector::Id)
+            .ok_or_else(|| invalid("give the id of a message, or an address and a dedup_key")),
     }
 }
