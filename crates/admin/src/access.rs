@@ -340,7 +340,7 @@ variants! {
             expires: Duration,
         } = 23,
         /// Ends all join tokens that were not used.
-        RevokeJoinTokens = 90,
+        RevokeJoinTokens = 25,
     }
 }
 

@@ -195,7 +195,7 @@ variants! {
             keeps: bool,
         } = 71,
         /// Request about principals or join tokens.
-        Access(AccessRequest) = 18..=24,
+        Access(AccessRequest) = 18..=25,
         /// Asks which shards have lost their majority for good, and what is left of them.
         RecoveryPlan {
             /// Nodes that are lost for good.

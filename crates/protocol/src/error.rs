@@ -129,7 +129,7 @@ codes! {
     Throttled = 34, "throttled";
     /// A node that is not a member sent no join token.
     JoinRequired = 35, "join_required";
-    /// The join token was already used, or was never issued.
+    /// The join token was used or revoked, or was never issued.
     JoinUnknown = 36, "join_unknown";
     /// The join token has expired.
     JoinExpired = 37, "join_expired";

@@ -152,7 +152,7 @@ def admin():
         ("MessageList", 86, address, 3, 3, some(group), 7),
         ("MessageRun", 87, message, address, 3, 5),
         ("MessageFindNamed", 88, address, bytes(range(16))),
-        ("Access(RevokeJoinTokens", 90),
+        ("Access(RevokeJoinTokens", 25),
         ("WildcardSet", 89, "shop.>", none, none, some(5_000), (none,) * 10),
     ]
     answers = [

@@ -453,6 +453,15 @@ fn a_node_joins_only_with_a_valid_token_which_works_once() {
     drop(running);
     assert_eq!(members(), 2);
 
+    // Neither can one that was revoked.
+    let revoked = token(&[]);
+    ok(&operate(&["node", "token", "--revoke"]));
+    let four = by_hand(root, "four", 4, &[&first.peer]);
+    let running = four.start(Some(&revoked));
+    until("a revoked token is refused", PATIENCE, || four.log().contains("was used or revoked"));
+    drop(running);
+    assert_eq!(members(), 2);
+
     // A token of another cluster is invalid here.
     let elsewhere = Dev::up();
     let foreign =

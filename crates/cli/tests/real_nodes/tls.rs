@@ -250,6 +250,11 @@ fn a_client_certificate_replaces_the_token_and_proves_the_principal() {
     ok(&dev.run(&["access", "disable", "billing"]));
     fails(&send(out, "shop.orders"), 4, &["enabled principal"]);
     ok(&dev.run(&["access", "enable", "billing"]));
+    // The duty to show a certificate can be lifted.
+    ok(&with("shop", "client-shop.pem", "client-shop.key", "certs/shop.keyring"));
+    ok(&dev.run(&["access", "rotate", "shop", "--no-certificate", "--out", "plain.keyring"]));
+    ok(&dev.run(&["address", "create", "shop.other"]));
+    ok(&send("plain.keyring", "shop.other"));
     // Renews the certificate while a program reconnects repeatedly. An inconsistent state in
     // between does not stop the program.
     let mut sender = dev.command(&["send", "shop.orders", "-", "--keyring", out]);

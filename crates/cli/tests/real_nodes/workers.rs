@@ -365,6 +365,8 @@ fn one_node_may_stop_at_a_time_and_a_worker_without_a_majority_says_why_it_waits
     assert_eq!(json(&dev, "node ok-to-stop 2")["ok_to_stop"], true);
     let refused = dev.run(&["node", "ok-to-stop", "3", "--json"]);
     crate::cluster::fails_as_json(&refused, 1, "too_few_nodes", &["node 2 may stop"]);
+    json(&dev, "node ok-to-stop 2 --undo");
+    until("another node may stop", LONG, || dev.run(&["node", "ok-to-stop", "3"]).status.success());
     let (server, log) = (dev.node_of(1, "client"), dev.path("worker.log"));
     let mut command = dev.command(&["recv", "jobs", "--servers", &server]);
     let _worker = Running(command.stderr(std::fs::File::create(&log).unwrap()).spawn().unwrap());

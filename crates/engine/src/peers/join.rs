@@ -172,7 +172,7 @@ pub(crate) fn in_words(code: Code) -> &'static str {
         Code::JoinRequired => {
             "it is not a member, and joining needs a token: `swarmmq node token` creates one"
         }
-        Code::JoinUnknown => "its join token was used before, or is not from this cluster",
+        Code::JoinUnknown => "its join token was used or revoked, or is not from this cluster",
         Code::JoinExpired => "its join token has expired: `swarmmq node token` creates a new one",
         Code::JoinOtherNode => "its join token is for another node number",
         _ => code.text(),
