@@ -66,8 +66,8 @@ fn add_missing(table: &mut BTreeMap<String, Scalar>, mut more: BTreeMap<String, 
     *table = more;
 }
 
-/// What a setting of an address is to be without a line: as the nearest wildcard is to
-/// have it, or for dead letters their address.
+/// The default of a setting after `apply`: the value of the longest matching wildcard, or for dead
+/// letters that of their address.
 fn default_of([wanted, present]: [&Definitions; 2], name: &str, key: &str) -> Option<Scalar> {
     let line = |all: &Definitions, of: &str| all.addresses.get(of)?.settings.get(key).cloned();
     let inherited = |of: &str| present.addresses.get(of)?.defaults.get(key).cloned();
