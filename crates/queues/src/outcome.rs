@@ -32,6 +32,8 @@ variants! {
         /// Other messages have their deduplication keys: from this id on, and this offset unless
         /// that is of another shard.
         Duplicate(MessageId, Option<Offset>) = 3,
+        /// Replacements that came too late, now or before. Their sequences are used up.
+        Late = 4,
         /// Certainly not stored.
         Refused(Code) = 2,
     }

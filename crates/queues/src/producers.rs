@@ -23,10 +23,12 @@ use swarmmq_protocol::{
     time::WallTime,
 };
 
-use crate::{owner::Owner, share::Share};
+use crate::{outcome::Placed, owner::Owner, share::Share};
 
 /// Runs of recent messages kept per lane, so that a repeated publish gets its offset.
 const RUNS_MAX: usize = 32;
+/// So many of those can be runs of replacements that came too late.
+const LATE_RUNS_MAX: usize = RUNS_MAX / 2;
 
 /// One principal has at most one in this many places of the table.
 const PRINCIPAL_PARTS: usize = PRODUCERS_PER_SHARD_MAX / PRODUCERS_PER_PRINCIPAL_MAX;
@@ -92,6 +94,9 @@ record! {
         /// First and last of the latest sequences that its producer has closed without a message. A
         /// producer has one skip open at a time, so it repeats no earlier one.
         skipped: Option<(Sequence, Sequence)>,
+        /// First and last of each run of replacements that came too late. They stay until a skip
+        /// shows that the producer has those outcomes.
+        late: Vec<(Sequence, Sequence)>,
     }
 }
 
@@ -113,9 +118,31 @@ impl KnownLane {
             .map(|run| Offset(run.offset.0 + (sequence.0 - run.first.0)))
     }
 
-    /// Whether all of `first..=last` is in the latest skip.
-    fn was_skipped(&self, first: Sequence, last: Sequence) -> bool {
-        self.skipped.is_some_and(|(from, to)| from <= first && last <= to)
+    /// Whether all of `first..=last` is in the latest skip, or came too late.
+    fn has_no_message(&self, first: Sequence, last: Sequence) -> bool {
+        let mut runs = Vec::from_iter(self.late.iter().chain(&self.skipped));
+        runs.sort();
+        let pass = |next: u64, (from, to): &&(Sequence, Sequence)| match from.0 <= next {
+            true => next.max(to.0 + 1),
+            false => next,
+        };
+        runs.iter().fold(first.0, pass) > last.0
+    }
+
+    /// Uses up the next sequence for a replacement that came too late, so that those behind it
+    /// are no gaps. Returns false if it cannot remember one more.
+    pub(crate) fn take_late(&mut self, sequence: Sequence) -> bool {
+        let is_full = self.late.len() == LATE_RUNS_MAX;
+        match self.late.last_mut() {
+            Some((_, to)) if to.0 + 1 == sequence.0 => *to = sequence,
+            _ if is_full => return false,
+            _ => self.late.push((sequence, sequence)),
+        }
+        if self.recent.len() + self.late.len() > RUNS_MAX {
+            self.recent.pop_front();
+        }
+        self.take(sequence, None);
+        true
     }
 
     /// Closes all sequences up to `last` that have no message.
@@ -141,7 +168,7 @@ impl KnownLane {
             run.count += 1;
             return;
         }
-        if self.recent.len() == RUNS_MAX {
+        if self.recent.len() + self.late.len() == RUNS_MAX {
             self.recent.pop_front();
         }
         self.recent.push_back(SequenceRun { first: sequence, offset, count: 1 });
@@ -258,12 +285,17 @@ impl Producers {
         Ok(known)
     }
 
-    /// Those first messages of `batch` that were stored or skipped before. Each has its offset, or
-    /// that of the message that it duplicates, if that is still known.
-    pub(crate) fn seen(&self, batch: &Batch) -> impl Iterator<Item = Option<Offset>> {
+    /// The results of those first messages of `batch` whose sequences are used up:
+    /// [`Placed::Seen`] or [`Placed::Late`].
+    pub(crate) fn seen(&self, batch: &Batch) -> impl Iterator<Item = Placed> {
         self.get(batch.lane()).into_iter().flat_map(|known| {
             let sequences = batch.id().sequence.0..=known.last.min(batch.last_sequence()).0;
-            sequences.map(|sequence| known.offset_of(Sequence(sequence)))
+            sequences.map(Sequence).map(|sequence| {
+                match known.late.iter().any(|(from, to)| (*from..=*to).contains(&sequence)) {
+                    true => Placed::Late,
+                    false => Placed::Seen(known.offset_of(sequence)),
+                }
+            })
         })
     }
 
@@ -320,6 +352,7 @@ impl Producers {
             serial: 0,
             recent: VecDeque::new(),
             skipped: None,
+            late: Vec::new(),
         };
         self.insert(slot, lane);
         Ok(())
@@ -338,7 +371,7 @@ impl Producers {
     ) -> Result<(), Code> {
         let known = self.visit(time, name)?;
         // At or below the watermark every sequence was either taken or skipped.
-        if first <= known.last && !known.was_skipped(first, last.min(known.last)) {
+        if first <= known.last && !known.has_no_message(first, last.min(known.last)) {
             Err(Code::Exists)
         } else if known.is_closed && known.last < last {
             Err(Code::Fenced)
@@ -346,6 +379,13 @@ impl Producers {
             Err(Code::Gap)
         } else {
             known.skip_to(last);
+            known.skipped = match known.skipped {
+                Some((from, to)) if to >= last && from <= last => Some((from.min(first), to)),
+                Some((from, _)) if from > last => known.skipped,
+                _ => Some((first, last)),
+            };
+            // A producer skips only when it has the outcomes of all earlier messages.
+            known.late.retain(|(_, to)| *to >= first);
             Ok(())
         }
     }
@@ -359,9 +399,11 @@ impl Producers {
         first: Sequence,
         last: Sequence,
     ) -> Result<(), Code> {
-        let skipped = self.visit(time, name)?.skipped;
+        let known = self.visit(time, name)?;
+        let before = (known.skipped, known.late.clone());
         self.skip(time, name, first, last)?;
-        self.visit(time, name)?.skipped = skipped;
+        let known = self.visit(time, name)?;
+        (known.skipped, known.late) = before;
         Ok(())
     }
 
@@ -371,6 +413,7 @@ impl Producers {
         let known = self.known.get_mut(&slot_of(name));
         if let Some(known) = known.filter(|known| known.check(name).is_ok()) {
             (known.is_closed, known.recent, known.skipped) = (true, [].into(), None);
+            known.late = Vec::new();
         }
     }
 
@@ -532,9 +575,31 @@ mod tests {
             let header = RowHeader::plain(Sequence(sequence), T);
             let seen = self.seen(&samples::batch(samples::head(lane()), [header], 0)).next();
             let offset = self.offset_of(lane().message(Sequence(sequence))).map(|it| it.1);
-            assert!(seen.is_none_or(|seen| seen == offset), "{seen:?}");
+            assert!(seen.is_none_or(|seen| seen == Placed::Seen(offset)), "{seen:?}");
             seen.map(|_| offset.map(|it| it.0))
         }
+    }
+
+    #[test]
+    fn late_replacements_are_remembered_until_a_later_skip_and_can_be_skipped() {
+        let mut producers = opened();
+        let is_late = |producers: &Producers, sequence| {
+            let header = RowHeader::plain(Sequence(sequence), T);
+            let copy = samples::batch(samples::head(lane()), [header], 0);
+            producers.seen(&copy).eq([Placed::Late])
+        };
+        let next = 2 * LATE_RUNS_MAX as u64 + 1;
+        for sequence in (1..next).step_by(2) {
+            assert!(producers.visit(T, &lane()).unwrap().take_late(Sequence(sequence)));
+            producers.takes(&lane(), sequence + 1, sequence);
+        }
+        assert!(!producers.visit(T, &lane()).unwrap().take_late(Sequence(next)));
+        assert!(is_late(&producers, 1) && !is_late(&producers, 2));
+        assert_eq!(producers.skips(3, 4), Err(Code::Exists));
+        assert_eq!([producers.skips(3, 3), producers.skips(3, 3)], [Ok(()); 2]);
+        assert!(is_late(&producers, 5));
+        assert!(producers.visit(T, &lane()).unwrap().take_late(Sequence(next)));
+        assert_eq!([0; 2].map(|_| producers.skips(next, next + 2)), [Ok(()); 2]);
     }
 
     #[test]

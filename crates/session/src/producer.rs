@@ -1027,6 +1027,13 @@ fn apply_outcome(
         return;
     }
     let code = Code::received(code);
+    if outcome == Outcome::Failed && duplicate {
+        if !std::mem::replace(&mut item.is_reported, true) {
+            report(resolutions, item.ticket, SendResult::Failed(code));
+        }
+        item.stage = Stage::Done;
+        return;
+    }
     let is_of_lane = matches!(
         code,
         Code::Fenced
@@ -1055,7 +1062,11 @@ fn apply_outcome(
     lane.pending += 1;
     // Deadlines of messages in flight are not watched, so this one may have passed already.
     lane.next_deadline = lane.next_deadline.min(item.deadline);
-    effects.retries += 1;
+    // Such a gap says nothing about the load of the node: the skip closes it.
+    match code == Code::Gap && lane.to_skip > 0 {
+        true => lane.search_from = 0,
+        false => effects.retries += 1,
+    }
 }
 
 /// Sealed bytes after which a new publish frame begins. Large enough to amortise the cost of a

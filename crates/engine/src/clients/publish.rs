@@ -129,6 +129,11 @@ impl Clients {
                             self.totals.deduplicated += u64::from(run.count);
                             stored(true, offset, Some(id))
                         }
+                        Placed::Late => {
+                            *self.totals.refused.entry(Code::TooLate.text()).or_default() +=
+                                u64::from(run.count);
+                            PublishedRun { duplicate: true, ..refused(count, Code::TooLate) }
+                        }
                         // Another copy may have been stored although this one was refused.
                         Placed::Refused(code) if unsure => unknown(count, code),
                         Placed::Refused(code) => {

@@ -268,7 +268,8 @@ pub struct PublishedRun {
     pub outcome: Outcome,
     /// Number of the error code; 0 for success.
     pub code: u16,
-    /// Whether the log already contained the messages.
+    /// Whether the log already contained the messages. If they failed: their sequences are used
+    /// up, and need no skip.
     pub duplicate: bool,
     /// Offset of the first message; the others follow without gaps. `None` for old duplicates.
     pub first_offset: Option<Offset>,

@@ -174,7 +174,7 @@ fn a_name_lasts_while_any_copy_is_stored_and_then_for_the_window() {
     }
     story.settle(3);
     story.pass(MINUTE - Duration::from_millis(1));
-    assert_eq!((story.is_stored(1), story.replace(1)), (false, Placed::Refused(Code::TooLate)));
+    assert_eq!((story.is_stored(1), story.replace(1)), (false, Placed::Late));
     story.pass(Duration::from_millis(1));
     assert!(story.0.dedup_keys.is_empty() && story.is_stored(1));
 }
@@ -243,7 +243,7 @@ fn a_lease_counts_after_a_seek_and_the_removal_of_its_group_but_one_of_a_later_m
         Event::GroupRemoved { address: address(), group: group("tail"), revision: 1 },
     ] {
         story.apply(event);
-        assert_eq!(story.replace(2), Placed::Refused(Code::TooLate));
+        assert_eq!(story.replace(2), Placed::Late);
     }
     assert_eq!(story.replace(1), Placed::New(Offset(2)));
 }

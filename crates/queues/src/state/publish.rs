@@ -87,15 +87,15 @@ impl State {
     /// The results for those first messages of `batch` that were stored or skipped before.
     pub fn seen(&self, batch: &Batch) -> Vec<PlacedRun> {
         let (mut runs, address) = (Vec::new(), &batch.lane().address);
-        for (offset, row) in self.producers.seen(batch).zip(batch.rows()) {
+        for (placed, row) in self.producers.seen(batch).zip(batch.rows()) {
             let key = row.dedup().filter(|_| !row.options().replaces);
             let original = key.and_then(|key| self.dedup_keys.find(address, &key)).filter(|it| {
                 it.id != batch.lane().message(row.sequence())
-                    && offset.is_none_or(|at| at == it.offset)
+                    && [None, Some(it.offset)].map(Placed::Seen).contains(&placed)
             });
             let duplicate =
                 original.zip(self.queues.get(address)).map(|(it, queue)| queue.duplicate_of(it));
-            extend_runs(&mut runs, duplicate.unwrap_or(Placed::Seen(offset)), 1);
+            extend_runs(&mut runs, duplicate.unwrap_or(placed), 1);
         }
         runs
     }
@@ -131,7 +131,12 @@ impl State {
             let place = next;
             next.offset += row.bytes().len() as u32;
             if number >= seen {
-                let placed = arrival.place(row, place);
+                let placed = match arrival.place(row, place) {
+                    Err(Code::TooLate) if arrival.lane.take_late(row.sequence()) => {
+                        Ok(Placed::Late)
+                    }
+                    other => other,
+                };
                 extend_runs(&mut runs, placed.unwrap_or_else(Placed::Refused), 1);
                 left -= 1;
                 if placed.is_err() {

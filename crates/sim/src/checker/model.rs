@@ -15,6 +15,7 @@ use swarmmq_model::history::{
     Settlement, Start, Suspects,
 };
 use swarmmq_protocol::{error::Code, id, order, time::WallTime};
+use swarmmq_queues::usage::MESSAGE_MEMORY_BYTES;
 
 use crate::{
     client::{
@@ -57,8 +58,9 @@ pub struct Observed {
     pub(crate) starts_beside_isolated: u64,
     /// Starts of the whole cluster at which clocks that were ahead looked like downtime.
     pub(crate) wrong_starts: Vec<Duration>,
-    /// When the applications first came near their share of the memory.
-    pub(crate) crowded_at: Option<Duration>,
+    /// Each time that the applications came nearer to their share of the memory than before, with
+    /// the bytes that were left.
+    pub(crate) memory_left: Vec<(Duration, u64)>,
     reached: BTreeSet<&'static str>,
     /// The dead letters that the operator saw: origin, and time of publication.
     listed: Vec<(Position, WallTime)>,
@@ -143,6 +145,25 @@ impl Observed {
         overlapping.map(|disturbed| disturbed.start)
     }
 
+    /// Whether the applications have been near their share of the memory.
+    pub(crate) fn is_crowded(&self) -> bool {
+        self.memory_left.last().is_some_and(|(_, left)| *left == 0)
+    }
+
+    /// Whether they were near it during `publish`. A replacement takes memory
+    /// for itself and its name while it is under way, but never shows in what is stored.
+    fn may_lack_memory(&self, publish: &Operation) -> bool {
+        let is_under_way = |(other, naming): &&(Operation, _)| {
+            *naming == Ok(Naming::Replaces)
+                && other.invoked <= publish.completed
+                && publish.invoked <= other.completed
+        };
+        let bytes =
+            self.namings.iter().filter(is_under_way).count() as u64 * 2 * MESSAGE_MEMORY_BYTES;
+        let until = publish.completed + REACTION_TIME;
+        self.memory_left.iter().any(|(at, left)| *at <= until && *left <= bytes)
+    }
+
     /// What the model finds, and refusals that have no reason.
     pub(super) fn check(&self, plan: &Plan) -> Vec<Violation> {
         let found = swarmmq_model::check(&self.history(plan)).into_iter();
@@ -154,9 +175,7 @@ impl Observed {
                 // Only the hostile principal comes near these limits, whatever fails (P4).
                 Code::StorageQuota | Code::TooManyProducers => false,
                 Code::TooLate => has(Verb::Replace),
-                Code::MemoryFull => {
-                    self.crowded_at.is_some_and(|at| at <= publish.completed + REACTION_TIME)
-                }
+                Code::MemoryFull => self.may_lack_memory(publish),
                 _ => {
                     has(Verb::Quota)
                         || self.disturbed_from(publish.invoked, publish.completed).is_some()

@@ -57,8 +57,12 @@ impl Swarm {
     pub(super) fn check_shares(&mut self, director: &mut Director) {
         let [has_memory, has_quota] =
             [Verb::TinyMemory, Verb::StorageQuota].map(|verb| director.mix.has(verb));
-        if has_memory && self.largest_usage(HONEST).memory_bytes >= OWN_MEMORY_BYTES {
-            director.observed.crowded_at.get_or_insert(Duration::from_nanos(self.at));
+        if has_memory {
+            let left = OWN_MEMORY_BYTES.saturating_sub(self.largest_usage(HONEST).memory_bytes);
+            let seen = &mut director.observed.memory_left;
+            if seen.last().is_none_or(|(_, before)| left < *before) {
+                seen.push((Duration::from_nanos(self.at), left));
+            }
         }
         let usage = self.largest_usage(HOSTILE);
         let memory_max = MEMORY_BYTES / 2 + BATCH_MAX * 2 * MESSAGE_MEMORY_BYTES;

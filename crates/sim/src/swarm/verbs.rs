@@ -344,7 +344,7 @@ impl Swarm {
     /// Checks that no publisher waits long in a healthy cluster, or beside an isolated node.
     fn check_service(&mut self, director: &mut Director, now: u64) {
         let mix = &director.mix;
-        if WAITS.iter().any(|verb| mix.has(*verb)) || director.observed.crowded_at.is_some() {
+        if WAITS.iter().any(|verb| mix.has(*verb)) || director.observed.is_crowded() {
             return;
         }
         let isolated = director.isolated.filter(|_| now < mix.repair_at);
