@@ -1,6 +1,6 @@
 """Makes the wheel `swarmmq-server`, which puts the binary `swarmmq` on the PATH.
 
-    python3 wheel.py PROGRAM VERSION DIRECTORY
+    python3 wheel.py PROGRAM VERSION DIRECTORY [PLATFORM]
 
 Needs nothing but Python's standard library. Source: the binary distribution format, packaging.python.org.
 """
@@ -12,8 +12,8 @@ import platform
 import sys
 import zipfile
 
-program, version, directory = sys.argv[1:]
-tag = "py3-none-manylinux_2_34_" + platform.machine()
+program, version, directory, *named = sys.argv[1:]
+tag = "py3-none-" + (named[0] if named else "manylinux_2_34_" + platform.machine())
 name = "swarmmq_server-" + version
 metadata = f"""Metadata-Version: 2.1
 Name: swarmmq-server

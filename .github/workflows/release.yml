@@ -38,7 +38,6 @@ jobs:
           mkdir parts
           cd target/package
           cp "swarmmq-$version-$ARCHITECTURE-linux.tar.gz" "swarmmq_$version"_*.deb ../../parts
-          cp "swarmmq-$version"-*.whl "swarmmq_server-$version"-*.whl ../../parts
           cp "swarmmq-$version-image.tar" "../../parts/swarmmq-$version-$ARCHITECTURE-image.tar"
           if [ "$ARCHITECTURE" = x86_64 ]; then cp "swarmmq-chart-$version.tgz" ../../parts; fi
       - uses: actions/upload-artifact@v4
@@ -47,8 +46,44 @@ jobs:
           path: parts
           if-no-files-found: error
 
+  # docs/reference/platforms.md lists these. zig links for older glibc and for musl.
+  platforms:
+    strategy:
+      matrix:
+        include:
+          - { runner: ubuntu-24.04, target: x86_64-unknown-linux-gnu, libc: manylinux_2_17 }
+          - { runner: ubuntu-24.04, target: x86_64-unknown-linux-musl, libc: musllinux_1_2 }
+          - { runner: ubuntu-24.04-arm, target: aarch64-unknown-linux-gnu, libc: manylinux_2_17 }
+          - { runner: ubuntu-24.04-arm, target: aarch64-unknown-linux-musl, libc: musllinux_1_2 }
+          - { runner: macos-15, target: aarch64-apple-darwin }
+          - { runner: macos-15-intel, target: x86_64-apple-darwin }
+    runs-on: ${{ matrix.runner }}
+    timeout-minutes: 60
+    steps:
+      - uses: actions/checkout@v5
+      - uses: actions/setup-python@v6
+        with:
+          python-version: "3.13"
+      - run: pip install -c crates/python/requirements.txt cargo-zigbuild maturin ziglang
+      - run: rustup target add ${{ matrix.target }}
+      - run: packaging/build-for ${{ matrix.target }} parts
+      - name: Send a message with the program
+        run: |
+          tar xzf parts/*.tar.gz
+          ./swarmmq dev up && ./swarmmq send a hello && ./swarmmq recv a -n 1 && ./swarmmq dev down
+      - name: Send a message with the wheels
+        if: matrix.libc != 'musllinux_1_2'
+        run: |
+          pip install --no-index --find-links parts 'swarmmq[server]'
+          python -c 'import swarmmq, swarmmq.testing as it; swarmmq.connect(it.Cluster().url).producer().send("a", "x")'
+      - uses: actions/upload-artifact@v4
+        with:
+          name: ${{ matrix.target }}
+          path: parts
+          if-no-files-found: error
+
   draft:
-    needs: [checks, dependencies, build]
+    needs: [checks, dependencies, build, platforms]
     runs-on: ubuntu-24.04
     permissions:
       contents: write

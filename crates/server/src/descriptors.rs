@@ -59,7 +59,8 @@ impl Shares {
 /// Raises the soft limit of open files to the hard limit. `Err`: the limit is too low for a node.
 pub(crate) fn raise_limit() -> Result<(), StartError> {
     let limit = getrlimit(Resource::Nofile);
-    let wish = Rlimit { current: limit.maximum, maximum: limit.maximum };
+    // macOS names no hard limit, but refuses more than its `OPEN_MAX`.
+    let wish = Rlimit { current: limit.maximum.or(Some(10_240)), ..limit };
     if let Err(error) = setrlimit(Resource::Nofile, wish) {
         tracing::warn!(event = "file_limit_not_raised", %error, "cannot raise the limit of open files");
     }

@@ -8,22 +8,22 @@
 use std::{
     io::IsTerminal,
     os::fd::{AsFd, AsRawFd, OwnedFd},
-    sync::{
-        Arc,
-        mpsc::{Receiver, Sender, TryRecvError, channel},
-    },
+    os::unix::net::UnixDatagram,
+    sync::mpsc::{Receiver, Sender, TryRecvError, channel},
     time::Duration,
 };
 
 use rustix::{
-    event::{EventfdFlags, PollFd, PollFlags, Timespec, eventfd, poll},
-    fs::{FileType, Mode, OFlags, fcntl_getfl, fstat, makedev, open},
+    event::{PollFd, PollFlags, Timespec, poll},
+    fs::{FileType, Mode, OFlags, fcntl_getfl, fstat, open, stat},
     io::{Errno, ioctl_fionread, read, write},
-    pipe::fcntl_setpipe_size,
 };
 use tokio::sync::watch;
 
-use super::output::{Failure, Outcomes};
+use super::{
+    output::{Failure, Outcomes},
+    system::{PIPES_SHOW_UNREAD, shrink_pipe},
+};
 
 /// Bytes per write. A pipe, socket or terminal that is ready accepts them without blocking.
 const PIECE_BYTES: usize = 4096;
@@ -69,7 +69,8 @@ enum Order {
 /// message.
 pub(crate) fn refuse_closed_output() -> Outcomes<()> {
     let output = std::io::stdout();
-    let is_null = fstat(&output).is_ok_and(|stat| stat.st_rdev == makedev(1, 3));
+    let is_null =
+        fstat(&output).is_ok_and(|own| stat("/dev/null").is_ok_and(|it| it.st_rdev == own.st_rdev));
     let is_both_ways = fcntl_getfl(&output).is_ok_and(|flags| flags.contains(OFlags::RDWR));
     if !(is_null && is_both_ways) {
         return Ok(());
@@ -85,7 +86,7 @@ pub(crate) fn refuse_closed_output() -> Outcomes<()> {
 /// Handle of the client's task. It hands over bytes and never waits for the reader.
 pub(crate) struct Writer {
     orders: Sender<Order>,
-    wake: Arc<OwnedFd>,
+    wake: UnixDatagram,
     progress: watch::Receiver<Progress>,
     handed: u64,
     messages_at_once: usize,
@@ -116,19 +117,19 @@ impl Writer {
         let kind = kind.map_err(|error| broken(error.into()))?;
         let is_device = kind == FileType::CharacterDevice && !output.is_terminal();
         let is_file = is_device || matches!(kind, FileType::RegularFile | FileType::BlockDevice);
-        let asks_reader = asks_reader && kind == FileType::Fifo;
-        let wake = eventfd(0, EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK);
-        let wake = Arc::new(wake.map_err(|error| broken(error.into()))?);
+        let asks_reader = asks_reader && kind == FileType::Fifo && PIPES_SHOW_UNREAD;
+        let (wake, woken) = UnixDatagram::pair().map_err(broken)?;
+        wake.set_nonblocking(true).and(woken.set_nonblocking(true)).map_err(broken)?;
         let (orders, taken_orders) = channel();
         let (sender, progress) = watch::channel(Progress::default());
         let thread = Thread {
             // Fails if the pipe holds more than a page. Then the thread polls it.
-            signals_empty: asks_reader && fcntl_setpipe_size(&output, 1).is_ok(),
+            signals_empty: asks_reader && shrink_pipe(&output),
             asks_reader,
             piece_bytes: if is_file { FILE_PIECE_BYTES } else { PIECE_BYTES },
             output,
             orders: taken_orders,
-            wake: Arc::clone(&wake),
+            wake: woken,
             progress: sender,
             bytes: Vec::new(),
             at: 0,
@@ -218,8 +219,8 @@ impl Writer {
     }
 
     fn wake(&self) {
-        // The write fails only if the counter is full, and then the thread wakes up anyway.
-        let _full = write(&self.wake, &1u64.to_ne_bytes()).is_err();
+        // The write fails if the thread has ended, or has others to wake it up.
+        let _is_needless = self.wake.send(&[0]).is_err();
     }
 }
 
@@ -240,7 +241,7 @@ struct Thread {
     signals_empty: bool,
     piece_bytes: usize,
     orders: Receiver<Order>,
-    wake: Arc<OwnedFd>,
+    wake: UnixDatagram,
     progress: watch::Sender<Progress>,
     /// Bytes handed over last, and how many of them are written.
     bytes: Vec<u8>,
@@ -305,14 +306,14 @@ impl Thread {
     /// accepts data. Waits at most `pause`.
     fn wait(&self, wants_writable: bool, pause: Option<&Timespec>) -> Result<PollFlags, Errno> {
         let events = if wants_writable { PollFlags::OUT } else { PollFlags::empty() };
-        let mut both = [PollFd::new(&self.output, events), PollFd::new(&*self.wake, PollFlags::IN)];
+        let mut both = [PollFd::new(&self.output, events), PollFd::new(&self.wake, PollFlags::IN)];
         match poll(&mut both, pause) {
             Ok(_) | Err(Errno::INTR) => {}
             Err(error) => return Err(error),
         }
         if both[1].revents().contains(PollFlags::IN) {
-            // Resets the counter before the orders are read, so that no wake-up is lost.
-            let _empty = read(&self.wake, &mut [0; 8]).is_err();
+            // Before the orders are read, so that no wake-up is lost.
+            let _empty = self.wake.recv(&mut [0]).is_err();
         }
         Ok(both[0].revents())
     }

@@ -7,15 +7,7 @@
 //! batch until it is full. Its synced part is rewritten with the same bytes, so these survive a
 //! write that is torn by a power cut.
 
-use std::{
-    fs::File,
-    io,
-    ops::Range,
-    os::unix::fs::{FileExt, OpenOptionsExt},
-    path::Path,
-};
-
-use rustix::fs::OFlags;
+use std::{fs::File, io, ops::Range, os::unix::fs::FileExt, path::Path};
 
 /// Alignment of offsets, lengths and memory: at least the logical block size of any common disk.
 pub(super) const BLOCK: usize = 4096;
@@ -49,9 +41,18 @@ impl Direct {
         Self { memory, aligned, end: End::default() }
     }
 
+    /// On macOS, `sync_data` and `sync_all` of the standard library use `F_FULLFSYNC`.
+    #[cfg(not(target_os = "linux"))]
+    pub(super) fn open(_: &Path) -> io::Result<Option<File>> {
+        Ok(None)
+    }
+
     /// Opens a file for direct writes. `None`: the file system does not support them.
+    #[cfg(target_os = "linux")]
     pub(super) fn open(path: &Path) -> io::Result<Option<File>> {
-        let flags = OFlags::DIRECT.bits().cast_signed();
+        use std::os::unix::fs::OpenOptionsExt;
+
+        let flags = rustix::fs::OFlags::DIRECT.bits().cast_signed();
         match File::options().write(true).custom_flags(flags).open(path) {
             Ok(file) => Ok(Some(file)),
             Err(error) if is_unknown(&error) => Ok(None),

@@ -18,7 +18,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use rustix::fs::{Advice, FallocateFlags, StatVfs, fadvise, fallocate, fstatvfs};
+use rustix::fs::{FallocateFlags, StatVfs, fallocate, fstatvfs};
 use swarmmq_engine::log::{Append, SEGMENT_HEADER_BYTES, SegmentWrite};
 use swarmmq_queues::payload::Position;
 
@@ -519,9 +519,22 @@ fn usable_bytes(unused_bytes: u64, spares: usize, segment_bytes: u32) -> u64 {
         .saturating_sub(SPARES_RESERVED as u64 * segment_bytes)
 }
 
+enum Advice {
+    DontNeed,
+    Random,
+}
+
+#[cfg(not(target_os = "linux"))]
+fn advise(_: &File, _: u64, _: Option<NonZeroU64>, _: Advice) {}
+
 /// Only a hint: the log works without it.
+#[cfg(target_os = "linux")]
 fn advise(file: &File, offset: u64, length: Option<NonZeroU64>, advice: Advice) {
-    if let Err(error) = fadvise(file, offset, length, advice) {
+    let advice = match advice {
+        Advice::DontNeed => rustix::fs::Advice::DontNeed,
+        Advice::Random => rustix::fs::Advice::Random,
+    };
+    if let Err(error) = rustix::fs::fadvise(file, offset, length, advice) {
         tracing::debug!(event = "page_cache_kept", %error, "cannot drop cached pages");
     }
 }

@@ -70,6 +70,7 @@ const SEND_BUFFER_BYTES: usize = 256 << 10;
 /// By default TCP retransmits ever more rarely. A link that was cut for a minute would stay silent
 /// for up to another minute, while a new connection takes seconds. Packets take another route long
 /// before.
+#[cfg(target_os = "linux")]
 const UNCONFIRMED_MS_MAX: u32 = 5_000;
 /// Two connections of one pair may have crossed on the network if both came up within this time.
 const CROSSING_TIME_MAX: Duration = Duration::from_secs(4);
@@ -513,6 +514,7 @@ impl Peers {
         let socket = stream.socket_mut();
         socket.set_nodelay(true)?;
         sockopt::set_socket_send_buffer_size(&*socket, SEND_BUFFER_BYTES)?;
+        #[cfg(target_os = "linux")]
         sockopt::set_tcp_user_timeout(&*socket, UNCONFIRMED_MS_MAX)?;
         self.registry.register(socket, Token(token), Interest::READABLE | Interest::WRITABLE)?;
         let link = PeerLink::new(

@@ -3,7 +3,6 @@
 use std::{
     collections::{BTreeMap, VecDeque},
     future::poll_fn,
-    os::fd::OwnedFd,
     pin::Pin,
     sync::{Arc, atomic::Ordering},
     task::{Context, Poll},
@@ -11,21 +10,18 @@ use std::{
 };
 
 use bytes::Bytes;
-use rustix::time::{
-    Itimerspec, TimerfdClockId, TimerfdFlags, TimerfdTimerFlags, Timespec, timerfd_create,
-    timerfd_settime,
-};
 use swarmmq_client::{
     Error, Message, Options, Pending, Producer, ProducerOptions, Receipt, SwarmMq,
 };
 use swarmmq_measure::Bitmap;
 use swarmmq_protocol::{error::Outcome, id::ShardId, order::Order};
-use tokio::{io::unix::AsyncFd, task};
+use tokio::task;
 
 use super::{
     Shared,
     plan::{KEYS, Plan, Stamp},
 };
+use crate::support::system::Pacer;
 use crate::support::{
     discover::CLOSE_TIME_MAX,
     measure::{Gap, Latency},
@@ -314,47 +310,6 @@ impl One {
                     shared.stop.store(true, Ordering::Relaxed);
                 }
                 self.first_error.get_or_insert(error);
-            }
-        }
-    }
-}
-
-/// A kernel timer. The runtime's timers have a resolution of a millisecond, too coarse for this
-/// measurement.
-struct Pacer(AsyncFd<OwnedFd>);
-
-impl Pacer {
-    fn new() -> std::io::Result<Self> {
-        let timer = timerfd_create(
-            TimerfdClockId::Monotonic,
-            TimerfdFlags::NONBLOCK | TimerfdFlags::CLOEXEC,
-        )?;
-        #[expect(
-            deprecated,
-            reason = "its replacement is unsafe; an `OwnedFd` meets all of its conditions"
-        )]
-        let timer = AsyncFd::new(timer)?;
-        Ok(Self(timer))
-    }
-
-    /// Waits for `nanoseconds`. Cancel safe: setting the timer clears an earlier expiry.
-    async fn pause(&mut self, nanoseconds: u64) -> std::io::Result<()> {
-        let nanoseconds = nanoseconds.max(1);
-        let once = Itimerspec {
-            it_interval: Timespec { tv_sec: 0, tv_nsec: 0 },
-            it_value: Timespec {
-                tv_sec: (nanoseconds / 1_000_000_000) as _,
-                tv_nsec: (nanoseconds % 1_000_000_000) as _,
-            },
-        };
-        timerfd_settime(&self.0, TimerfdTimerFlags::empty(), &once)?;
-        let mut expiries = [0; 8];
-        loop {
-            let mut ready = self.0.readable().await?;
-            match rustix::io::read(&self.0, &mut expiries) {
-                Ok(_) => return Ok(()),
-                Err(rustix::io::Errno::AGAIN) => ready.clear_ready(),
-                Err(error) => return Err(error.into()),
             }
         }
     }

@@ -8,7 +8,6 @@ use std::{
 
 use bytes::Bytes;
 use clap::Args;
-use rustix::process::Signal;
 use serde::{Deserialize, Serialize};
 use swarmmq_client::{Error, Message, Pending, ProducerOptions, Receipt, SubscribeOptions};
 use swarmmq_protocol::error::Outcome;
@@ -85,9 +84,8 @@ pub(super) fn now_ns() -> u64 {
     time.tv_sec.unsigned_abs() * 1_000_000_000 + time.tv_nsec.unsigned_abs()
 }
 
-/// Makes the kernel kill this worker when its parent dies.
 fn end_with_parent() -> Outcomes<()> {
-    rustix::process::set_parent_process_death_signal(Some(Signal::KILL)).map_err(|error| {
+    crate::support::system::end_with_parent().map_err(|error| {
         Failure::local(
             format!("cannot bind this process to the lifetime of its parent: {error}"),
             "run `swarmmq demo` again",

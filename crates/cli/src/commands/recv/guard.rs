@@ -58,7 +58,7 @@ impl Guard {
             let message = format!("cannot start the guard process for commands: {error}");
             Failure::local(message, "check the process limits (`ulimit -a`); no command was run")
         };
-        let mut command = Command::new("/proc/self/exe");
+        let mut command = Command::new(crate::support::system::own_executable().map_err(broken)?);
         command.arg(COMMAND).stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::null());
         // A separate process group, so that Ctrl-C and Ctrl-Z reach only `recv`.
         let mut process = command.process_group(0).spawn().map_err(broken)?;

@@ -12,7 +12,7 @@ use std::{
     fs::File,
     io::{self, Read, Seek, Write},
     os::{
-        fd::{AsFd, OwnedFd},
+        fd::AsFd,
         unix::{
             ffi::OsStringExt,
             process::{CommandExt, ExitStatusExt},
@@ -24,19 +24,17 @@ use std::{
 };
 
 use bytes::Bytes;
-use rustix::{
-    fs::{MemfdFlags, memfd_create},
-    process::{Pid, PidfdFlags, WaitId, WaitIdOptions, pidfd_open, waitid},
-};
+use rustix::process::{Pid, WaitId, WaitIdOptions, waitid};
 use swarmmq_client::{Lease, Producer, Received};
 use swarmmq_protocol::limits::PLAINTEXT_BYTES_MAX;
-use tokio::{io::unix::AsyncFd, sync::watch, task::spawn_blocking, time::Instant};
+use tokio::{sync::watch, task::spawn_blocking, time::Instant};
 
 use super::{
     guard::{Guard, Verdict},
     processes::{MARKS, Processes},
     sleep_until,
 };
+use crate::support::system::{ends, unnamed_file};
 use crate::support::{
     output::{base64, counted, note},
     parse,
@@ -122,7 +120,7 @@ pub(super) async fn run(
     let Some(to) = message.reply_to() else {
         return Ok(Exit { status: None, stop: Some(Stop::NoRequest), duration: Duration::ZERO });
     };
-    let mut output = File::from(memfd_create("reply", MemfdFlags::CLOEXEC)?);
+    let mut output = unnamed_file("reply")?;
     let mut exit = run_command(work, message, Some(output.try_clone()?), phase).await?;
     if exit.stop.is_none() && exit.code() == Some(0) {
         let mut body = Vec::new();
@@ -236,7 +234,7 @@ fn has_succeeded(child: Pid) -> io::Result<bool> {
 
 impl Work {
     fn start(&self, message: &Received, job: Processes, output: Option<File>) -> io::Result<Child> {
-        let mut body = File::from(memfd_create("message", MemfdFlags::CLOEXEC)?);
+        let mut body = unnamed_file("message")?;
         body.write_all(&message.body)?;
         body.rewind()?;
         let mut command = Command::new("/bin/sh");
@@ -300,16 +298,6 @@ fn sealed_variables(key: Option<&Bytes>, headers: &[(String, Bytes)]) -> Vec<(St
     let headers = headers.filter(|(name, _)| names.insert(name.clone()));
     let headers = headers.map(|(name, value)| variable(format!("HEADER_{name}"), value));
     headers.chain(key.map(|key| variable("KEY".to_owned(), key))).collect()
-}
-
-/// A descriptor that becomes readable when the process ends.
-fn ends(process: Pid) -> io::Result<AsyncFd<OwnedFd>> {
-    let process = pidfd_open(process, PidfdFlags::NONBLOCK)?;
-    #[expect(
-        deprecated,
-        reason = "its replacement is unsafe; an `OwnedFd` meets all of its conditions"
-    )]
-    AsyncFd::new(process)
 }
 
 #[cfg(test)]

@@ -6,11 +6,12 @@
 
 use std::{
     collections::BTreeSet,
-    fs,
     time::{Duration, Instant},
 };
 
 use rustix::process::{Pid, Signal, kill_process, kill_process_group};
+
+use crate::support::system::{Identity, Process};
 
 /// Variable with the marks of all jobs that a process belongs to. Workers can start workers.
 pub(super) const MARKS: &str = "SWARMMQ_RUN";
@@ -27,47 +28,6 @@ pub(super) struct Processes {
     pub(super) mark: u128,
     /// The process group. `None`: the command is being started.
     pub(super) group: Option<Pid>,
-}
-
-/// A process id with the start time of the process, because ids are reused.
-type Identity = (i32, u64);
-
-/// A running process, from `/proc/PID/stat`.
-#[derive(Debug, PartialEq, Eq)]
-struct Process {
-    identity: Identity,
-    parent: i32,
-    group: i32,
-}
-
-impl Process {
-    /// `None`: the process has exited.
-    fn parse(pid: i32, stat: &[u8]) -> Option<Self> {
-        // The name in parentheses can contain any bytes.
-        let after_name = stat.rsplit(|byte| *byte == b')').next()?;
-        let fields: Vec<&str> = str::from_utf8(after_name).ok()?.split_whitespace().collect();
-        // The main thread can exit before the others.
-        if matches!(*fields.first()?, "Z" | "X") && *fields.get(17)? == "1" {
-            return None;
-        }
-        Some(Self {
-            identity: (pid, fields.get(19)?.parse().ok()?),
-            parent: fields.get(1)?.parse().ok()?,
-            group: fields.get(2)?.parse().ok()?,
-        })
-    }
-
-    fn all() -> Vec<Self> {
-        let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
-        let pids = entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok());
-        pids.filter_map(|pid| Self::parse(pid, &fs::read(format!("/proc/{pid}/stat")).ok()?))
-            .collect()
-    }
-
-    fn has_mark(&self, mark: &str) -> bool {
-        fs::read(format!("/proc/{}/environ", self.identity.0))
-            .is_ok_and(|variables| String::from_utf8_lossy(&variables).contains(mark))
-    }
 }
 
 impl Processes {
@@ -142,22 +102,5 @@ impl Processes {
                 let _gone = kill_process(pid, signal).is_err();
             }
         }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn the_name_of_a_process_cannot_hide_it() {
-        let stat = |state: &str, threads: u32| {
-            let rest =
-                format!(") Z 1 1) {state} 5 6 0 0 0 0 0 0 0 0 0 0 0 0 20 0 {threads} 0 77 0\n");
-            Process::parse(9, &[b"9 (\xff", rest.as_bytes()].concat())
-        };
-        assert_eq!(stat("S", 1), Some(Process { identity: (9, 77), parent: 5, group: 6 }));
-        assert_eq!(stat("Z", 1), None);
-        assert!(stat("Z", 2).is_some(), "another thread still runs");
     }
 }

@@ -8,16 +8,17 @@ use std::{
     net::{SocketAddr, TcpStream},
     path::{Path, PathBuf},
     process::{Child, Command, Stdio},
-    time::{Duration, Instant},
+    time::Duration,
 };
 
-use rustix::{
-    event::{PollFd, PollFlags, Timespec, poll},
-    process::{Pid, PidfdFlags, Signal, kill_process, pidfd_open},
-};
+use rustix::process::{Pid, Signal, kill_process};
 
 use super::directory::{Cluster, Node, STOP_TIME_MAX, local};
-use crate::support::output::{Failure, Outcomes};
+pub(crate) use crate::support::system::{is_frozen, wait_gone};
+use crate::support::{
+    output::{Failure, Outcomes},
+    system::command_line,
+};
 
 /// Longest wait for a node to serve.
 pub(crate) const START_TIME_MAX: Duration = Duration::from_secs(20);
@@ -26,49 +27,25 @@ const SEGMENT_TIME_MAX: Duration = Duration::from_secs(10);
 /// Polling interval where no event is available.
 pub(crate) const POLL: Duration = Duration::from_millis(10);
 
-/// Whether `pid` is the node with this `config`.
+/// Whether `pid` is the node with this `config`, alone or within `dev serve`.
 pub(crate) fn is_node(pid: i32, config: &Path) -> bool {
+    let serving = [&["dev".as_ref(), "serve".as_ref()][..], &["sandbox".as_ref()]];
     has_arguments(pid, &["node".as_ref(), config.as_os_str()])
+        || serving.iter().any(|words| has_arguments(pid, words))
 }
 
 /// Whether `pid` runs with all these arguments. The system may have reused the number.
 ///
 /// If the process is ending, waits for it, because it still holds its data directory and ports.
 pub(super) fn has_arguments(pid: i32, arguments: &[&OsStr]) -> bool {
-    let Ok(line) = fs::read(format!("/proc/{pid}/cmdline")) else { return false };
+    let Some(line) = command_line(pid) else { return false };
     if line.is_empty() {
         // The process has released its memory, but perhaps not its files. A zombie counts as ended
         // at once.
         wait_gone(pid, STOP_TIME_MAX);
-        return false;
     }
-    let words: Vec<&[u8]> = line.split(|byte| *byte == 0).collect();
-    arguments.iter().all(|argument| words.contains(&argument.as_encoded_bytes()))
-}
-
-/// Whether a signal has stopped the process. Source: proc_pid_status(5).
-pub(crate) fn is_frozen(pid: i32) -> bool {
-    fs::read_to_string(format!("/proc/{pid}/status")).is_ok_and(|text| text.contains("State:\tT"))
-}
-
-/// Waits until all threads of a process have ended and its files are closed. Returns false after
-/// `limit`.
-pub(crate) fn wait_gone(pid: i32, limit: Duration) -> bool {
-    let Some(pid) = Pid::from_raw(pid) else { return true };
-    // Fails only if the process no longer exists.
-    let Ok(process) = pidfd_open(pid, PidfdFlags::empty()) else { return true };
-    let deadline = Instant::now() + limit;
-    loop {
-        let left = deadline.saturating_duration_since(Instant::now());
-        let left = Timespec { tv_sec: left.as_secs() as _, tv_nsec: left.subsec_nanos().into() };
-        match poll(&mut [PollFd::new(&process, PollFlags::IN)], Some(&left)) {
-            Ok(0) => return false,
-            Ok(_) => return true,
-            // A signal interrupted the wait.
-            Err(_) if Instant::now() < deadline => {}
-            Err(_) => return false,
-        }
-    }
+    let has = |word: &[u8]| line.windows(word.len()).any(|it| it == word);
+    arguments.iter().all(|it| has(&[b" ", it.as_encoded_bytes(), b" "].concat()))
 }
 
 pub(crate) fn signal(pid: i32, signal: Signal) -> bool {
