@@ -272,6 +272,9 @@ fn image(build: &Build) -> Result<PathBuf, String> {
         ("exposedports", "7421/tcp"),
         ("exposedports", "7422/udp"),
         ("exposedports", "7423/tcp"),
+        ("exposedports", "9324/tcp"),
+        // So the directory of `sandbox` lies in the volume.
+        ("workingdir", "/var/lib/swarmmq"),
         ("env", "PATH=/usr/local/bin"),
         ("stopsignal", "SIGTERM"),
     ] {

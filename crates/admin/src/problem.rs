@@ -86,6 +86,7 @@ kinds! {
         NodesLacking = 45, "nodes_lacking", "Zones or settings need nodes that the cluster lacks";
         Link = 46, "link", "A link works badly; only in the dashboard";
         GroupBehind = 47, "group_behind", "A group is behind; only in the dashboard";
+        Unforwarded = 48, "unforwarded", "Messages wait for a front end to forward them";
     }
 }
 

@@ -56,6 +56,12 @@ pub fn sign_metadata(key: &PrivateKey, address: &str, content: &[u8]) -> Bytes {
     [content, &key.public().to_bytes(), &signature].concat().into()
 }
 
+/// The key that `signed` metadata names as that of its writer. `None`: it is empty.
+pub fn writer_of(signed: &[u8]) -> Option<PublicKey> {
+    let rest = signed.get(signed.len().checked_sub(METADATA_SIGNATURE_BYTES)?..)?;
+    rest.first_chunk().map(PublicKey::from_bytes)
+}
+
 impl Edition {
     /// Whether this one was made from `earlier`, directly or not. Two operators can each make a
     /// version from the same one, and what one has revoked the other has not.
@@ -84,12 +90,16 @@ impl Edition {
         let (rest, signature) = signed.split_last_chunk()?;
         let (content, key) = rest.split_last_chunk()?;
         let key = PublicKey::from_bytes(key);
+        let parts = [address.as_bytes(), b" ", content];
+        (self.is_author(master, &key, address) && key.verify(METADATA_LABEL, &parts, signature))
+            .then(|| signed.slice_ref(content))
+    }
+
+    /// Whether `key` is that of an administrator of `address`, or `master`.
+    pub fn is_author(&self, master: &PublicKey, key: &PublicKey, address: &str) -> bool {
         let above = address.match_indices('.').map(|(at, _)| &address[..at]);
         let mut prefixes = above.chain([address, "*"]);
-        let is_author =
-            key == *master || prefixes.any(|it| self.authors.contains(&author(&key, it)));
-        (is_author && key.verify(METADATA_LABEL, &[address.as_bytes(), b" ", content], signature))
-            .then(|| signed.slice_ref(content))
+        key == master || prefixes.any(|it| self.authors.contains(&author(key, it)))
     }
 }
 

@@ -16,6 +16,7 @@ use crate::{
     },
     support::{
         discover::Target,
+        local_cluster::sandbox,
         output::{self, Failure, Outcomes},
         parse,
         runtime::wait,
@@ -56,6 +57,8 @@ enum Command {
     /// Manage a local cluster for development
     #[command(subcommand)]
     Dev(dev::DevCommand),
+    /// Same as `dev serve`
+    Sandbox(sandbox::ServeArgs),
     /// Send messages
     #[command(alias = "publish", visible_alias = "pub")]
     Send(send::SendArgs),
@@ -75,7 +78,7 @@ enum Command {
     Schedule(commands::schedule::ScheduleArgs),
     /// Open the dashboard with your keys: read, retry and cancel messages
     Ui(commands::ui::UiArgs),
-    /// Serve clients of Amazon SQS, in the foreground
+    /// Serve clients of Amazon SQS and SNS, in the foreground
     Sqs(commands::sqs::SqsArgs),
     /// Manage addresses
     #[command(subcommand)]
@@ -236,6 +239,7 @@ fn run(cli: &Cli) -> Outcomes<u8> {
     match &cli.command {
         Command::Demo(args) => demo::run(args, json),
         Command::Dev(command) => dev::run(command, json),
+        Command::Sandbox(args) => sandbox::serve(args, json),
         Command::Send(args) => wait(send::run(args, target, json)),
         Command::Recv(args) => wait(recv::run(args, target, json)),
         Command::Request(args) => wait(request::run(args, target, json)),

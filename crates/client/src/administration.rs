@@ -14,7 +14,7 @@ use swarmmq_admin::{
 };
 use swarmmq_protocol::{frame::StartAt, id::Address, limits::ADDRESS_PAGE_MAX, order::Order};
 
-use crate::{Error, SwarmMq, options::setters, parse_address, parse_group};
+use crate::{Error, PublicKey, SwarmMq, options::setters, parse_address, parse_group};
 
 /// Longest wait for each response of [`SwarmMq::backlogs`]. An election takes less.
 const RESPONSE_TIME_MAX: Duration = Duration::from_secs(5);
@@ -318,13 +318,23 @@ impl SwarmMq {
     ///
     /// Fails with code `forged` unless a principal with `admin` for the address has signed it.
     pub async fn metadata(&self, address: &str) -> Result<Metadata, Error> {
+        Ok(self.metadata_with_writer(address).await?.0)
+    }
+
+    /// Like [`SwarmMq::metadata`], with the key that has signed it. A program that acts on other
+    /// addresses because of it checks that with [`Keys::is_administrator`](crate::Keys).
+    pub async fn metadata_with_writer(
+        &self,
+        address: &str,
+    ) -> Result<(Metadata, Option<PublicKey>), Error> {
         let address = parse_address(address)?;
         let request = AdminRequest::MetadataGet { address: address.clone() };
         let Some(AdminResponse::Metadata(signed)) = self.admin(request).await? else {
             return Err(Error::unexpected());
         };
         let content = self.keys().await?.open_metadata(&address, &signed.content);
-        content.map(|content| Metadata { content, ..signed }).ok_or_else(|| Error::Failed {
+        let writer = swarmmq_admin::roster::writer_of(&signed.content);
+        content.map(|content| (Metadata { content, ..signed }, writer)).ok_or_else(|| Error::Failed {
             code: crate::Code::Forged,
             message: format!(
                 "no administrator of {address} has signed its metadata\nnext: store it anew; its version is {}",

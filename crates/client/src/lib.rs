@@ -123,9 +123,10 @@ pub use swarmmq_protocol::{
         Address, ClusterId, GroupName, KeyId, MessageId, NameError, Offset, ProducerName, PullId,
         ShardId, Zone,
     },
+    key_pair::PublicKey,
     order::Order,
     policy::Policy,
-    time::{WallTime, parse_rfc3339},
+    time::{WallTime, parse_rfc3339, rfc3339},
 };
 pub use swarmmq_seal::{
     ClientKeyring, KeyLimits, KeyringError, Keys, LoadError, OpenError, SealError, Trust,

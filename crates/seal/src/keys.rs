@@ -10,6 +10,7 @@ use swarmmq_admin::{
 use swarmmq_protocol::{
     codec::Field,
     id::{Address, KeyId},
+    key_pair::PublicKey,
     mac::MacKey,
 };
 
@@ -210,6 +211,11 @@ impl Keys {
     /// The reverse. `None`: no present administrator of `address` has signed it.
     pub fn open_metadata(&self, address: &Address, signed: &Bytes) -> Option<Bytes> {
         self.0.edition.open_metadata(self.1.master(), address.as_str(), signed)
+    }
+
+    /// Whether the principal with `key` has the rule `admin` for `address`.
+    pub fn is_administrator(&self, key: &PublicKey, address: &str) -> bool {
+        self.0.edition.is_author(self.1.master(), key, address)
     }
 }
 

@@ -1,10 +1,13 @@
-//! What is stored about a queue beside its messages, and the rules of its attributes.
+//! What is stored about a queue or topic beside its messages, and the rules of a queue's
+//! attributes.
 
 use std::{collections::BTreeMap, time::Duration};
 
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
-use swarmmq_client::AddressOptions;
+use swarmmq_client::{
+    AddressOptions, admin::address::UNLIMITED_ATTEMPTS, group::FORWARDING_PREFIX,
+};
 
 use crate::{
     error::{self, Fault, Result, invalid},
@@ -19,6 +22,9 @@ pub(crate) const WAIT_MAX_S: u64 = 20;
 /// Limit of the address. Attributes can take twice their size, and have names beside it.
 const STORED_BYTES_MAX: u64 = 3 * MESSAGE_BYTES_MAX;
 pub(crate) const FIFO_DEDUP_WINDOW: Duration = Duration::from_secs(300);
+/// Time for which a queue knows a copy that has left it. A front end that ends between a copy and
+/// its acknowledgement must be followed by another within it. Each name takes memory of the nodes.
+const COPY_DEDUP_WINDOW: Duration = Duration::from_secs(3600);
 const TAGS_MAX: usize = 50;
 
 pub(crate) type Texts = BTreeMap<String, String>;
@@ -52,7 +58,7 @@ const ATTRIBUTES: [(&str, Rule, Option<&str>); 15] = [
 ];
 const FIFO_ONLY: usize = 4;
 
-/// The metadata of the address of a queue, as JSON.
+/// The metadata of the address of a queue or topic, as JSON.
 #[derive(Clone, Debug, Default, Deserialize, Serialize)]
 #[serde(default)]
 pub(crate) struct Definition {
@@ -63,15 +69,90 @@ pub(crate) struct Definition {
     pub(crate) modified_ms: u64,
     /// Part of each deduplication key, so that a purge forgets the earlier ones.
     pub(crate) purges: u64,
+    pub(crate) purged_ms: u64,
     /// The latest tasks that move its messages, the newest first.
     pub(crate) tasks: Vec<Task>,
+    /// The latest redrive policy. It outlasts its removal, for the dead letters that it has made.
+    pub(crate) redrive: Option<Redrive>,
+    /// Of a topic: its ARN as its creator has seen it.
+    pub(crate) arn: String,
+    pub(crate) subscriptions: Vec<Subscription>,
 }
 
 /// When, and to which queue, messages go that were received too often.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Deserialize, Serialize)]
 pub(crate) struct Redrive {
-    pub(crate) target: String,
-    pub(crate) receives_max: u64,
+    pub(crate) target_arn: String,
+    pub(crate) receives_max: u32,
+}
+
+/// A queue that gets the messages of a topic.
+#[derive(Clone, Debug, Default, Deserialize, Serialize)]
+#[serde(default)]
+pub(crate) struct Subscription {
+    /// The end of its ARN.
+    pub(crate) id: String,
+    pub(crate) queue_arn: String,
+    /// The endpoint that it was made at, for the URLs in an envelope.
+    pub(crate) endpoint: String,
+    /// Who has made it.
+    pub(crate) principal: String,
+    /// Those that were set, except `FilterPolicy`.
+    pub(crate) attributes: Texts,
+    /// The id of the message that has its filter policy, which can quote values of messages.
+    pub(crate) filter: Option<String>,
+    /// Those that waiting messages were published under, oldest first. Each is with the last
+    /// version of the definition that had it.
+    pub(crate) earlier_filters: Vec<(u64, Option<String>)>,
+}
+
+impl Redrive {
+    pub(crate) fn target(&self) -> &str {
+        names::name_in_arn(&self.target_arn).unwrap_or_default()
+    }
+}
+
+impl Subscription {
+    pub(crate) fn queue(&self) -> &str {
+        names::name_in_arn(&self.queue_arn).unwrap_or_default()
+    }
+
+    /// The filter for a message whose publisher has seen this version of the definition.
+    pub(crate) fn filter_at(&self, version: u64) -> Option<&String> {
+        let earlier = self.earlier_filters.iter().find(|(last, _)| version <= *last);
+        earlier.map_or(&self.filter, |(_, filter)| filter).as_ref()
+    }
+
+    pub(crate) fn filters(&self) -> impl Iterator<Item = &String> {
+        self.earlier_filters.iter().map(|(_, filter)| filter).chain([&self.filter]).flatten()
+    }
+
+    /// Its group of the topic's address. It shows the queue to operators.
+    pub(crate) fn group(&self) -> String {
+        format!("{FORWARDING_PREFIX}{:.42}-{:.13}", self.queue().replace('.', "-"), self.id)
+    }
+
+    /// Whether `group` is that of the subscription with this id.
+    pub(crate) fn is_group_of(id: &str, group: &str) -> bool {
+        group.starts_with(FORWARDING_PREFIX)
+            && id.len() == 36
+            && group.ends_with(&format!("-{id:.13}"))
+    }
+
+    pub(crate) fn is(&self, attribute: &str, value: &str) -> bool {
+        self.attributes.get(attribute).is_some_and(|it| it == value)
+    }
+
+    /// The queue for what its own cannot take.
+    pub(crate) fn dead_letter_queue(&self) -> Option<String> {
+        let policy: Value = serde_json::from_str(self.attributes.get("RedrivePolicy")?).ok()?;
+        names::name_in_arn(policy["deadLetterTargetArn"].as_str()?).map(str::to_owned)
+    }
+}
+
+/// The group of `ADDRESS.dlq` whose letters go to the target of the redrive policy.
+pub(crate) fn letters_group() -> String {
+    format!("{FORWARDING_PREFIX}letters")
 }
 
 fn known(is_fifo: bool) -> &'static [(&'static str, Rule, Option<&'static str>)] {
@@ -138,15 +219,15 @@ fn read_redrive(text: &str) -> Result<(Redrive, String)> {
     let policy: Value =
         serde_json::from_str(text).map_err(|_| wrong("Redrive policy is not a valid JSON map."))?;
     let (arn, count) = (&policy["deadLetterTargetArn"], &policy["maxReceiveCount"]);
-    let target = arn.as_str().and_then(names::name_in_arn);
-    let target = target.ok_or_else(|| wrong("Invalid value for deadLetterTargetArn."))?.to_owned();
+    let target = arn.as_str().filter(|it| names::name_in_arn(it).is_some());
+    let target = target.ok_or_else(|| wrong("Invalid value for deadLetterTargetArn."))?;
     let count = count.as_u64().or_else(|| count.as_str()?.parse().ok());
     let receives_max = count.filter(|count| (1..=1000).contains(count));
     let receives_max = receives_max.ok_or_else(|| {
         wrong("Invalid value for maxReceiveCount: valid values are from 1 to 1000 both inclusive.")
     })?;
     let text = json!({"deadLetterTargetArn": arn, "maxReceiveCount": receives_max}).to_string();
-    Ok((Redrive { target, receives_max }, text))
+    Ok((Redrive { target_arn: target.to_owned(), receives_max: receives_max as u32 }, text))
 }
 
 /// The redrive policy among [`checked`] attributes.
@@ -159,7 +240,10 @@ pub(crate) fn options_of(attributes: &Texts) -> AddressOptions {
     let seconds = |name: &str| attributes.get(name)?.parse().ok().map(Duration::from_secs);
     let lease = seconds("VisibilityTimeout").filter(|lease| !lease.is_zero());
     let options = AddressOptions::default().lease(lease).delay(seconds("DelaySeconds"));
-    options.max_age(seconds("MessageRetentionPeriod"))
+    let attempts = |_| redrive_in(attributes).map_or(UNLIMITED_ATTEMPTS, |it| it.receives_max);
+    options
+        .max_age(seconds("MessageRetentionPeriod"))
+        .attempts_max(attributes.get("RedrivePolicy").map(attempts))
 }
 
 impl Definition {
@@ -182,11 +266,19 @@ impl Definition {
 
     /// The settings of the address of a new queue.
     pub(crate) fn first_options(&self, is_fifo: bool) -> AddressOptions {
-        // A receive moves what has had too many, as in SQS. So the cluster gives nothing up.
-        options_of(&self.effective(is_fifo))
-            .attempts_max(swarmmq_client::admin::address::UNLIMITED_ATTEMPTS)
+        let options = options_of(&self.effective(is_fifo));
+        let attempts_max = options.attempts_max.unwrap_or(UNLIMITED_ATTEMPTS);
+        options
+            .attempts_max(attempts_max)
             .message_bytes_max(STORED_BYTES_MAX)
-            .dedup_window(is_fifo.then_some(FIFO_DEDUP_WINDOW))
+            .dedup_window(COPY_DEDUP_WINDOW)
+    }
+
+    /// The names of the queues that front ends copy its messages to.
+    pub(crate) fn targets(&self) -> impl Iterator<Item = String> {
+        let of = |it: &Subscription| [Some(it.queue().to_owned()), it.dead_letter_queue()];
+        let subscribed = self.subscriptions.iter().flat_map(of).flatten();
+        subscribed.chain(self.redrive.iter().map(|it| it.target().to_owned()))
     }
 
     pub(crate) fn text(&self, name: &str) -> &str {
@@ -206,19 +298,22 @@ impl Definition {
         } else if changes.get("KmsMasterKeyId").is_some_and(|it| !it.is_empty()) {
             self.attributes.remove("SqsManagedSseEnabled");
         }
+        self.redrive = redrive_in(changes).or(self.redrive.take());
         self.attributes.extend(changes.clone());
         self.attributes.retain(|_, value| !value.is_empty());
     }
 
-    pub(crate) fn tag(&mut self, tags: &Texts) -> Result<()> {
+    /// * `too_many`: the fault if it would have more than [`TAGS_MAX`].
+    pub(crate) fn tag(&mut self, tags: &Texts, too_many: &Fault) -> Result<()> {
         let is_valid = |(key, value): (&String, &String)| {
             (1..=128).contains(&key.chars().count()) && value.chars().count() <= 256
         };
-        self.tags.extend(tags.clone());
-        match self.tags.len() <= TAGS_MAX && tags.iter().all(is_valid) {
-            true => Ok(()),
-            false => Err(error::PARAMETER.because("A queue has at most 50 tags, with keys of 1 to 128 characters and values of at most 256.")),
+        if !tags.iter().all(is_valid) {
+            let why = "Tags have keys of 1 to 128 characters, and values of at most 256.";
+            return Err(error::PARAMETER.because(why));
         }
+        self.tags.extend(tags.clone());
+        if self.tags.len() <= TAGS_MAX { Ok(()) } else { Err(too_many.clone()) }
     }
 
     /// Whether the queue `source` may name this one in its redrive policy.
@@ -235,16 +330,15 @@ impl Definition {
         }
     }
 
-    /// Changes the statements of the attribute `Policy`, which has no effect.
+    /// Changes the statements of the attribute `Policy`, which has no effect. Without one it
+    /// begins with `default`.
     pub(crate) fn change_statements(
         &mut self,
-        arn: &str,
+        default: Value,
         change: impl FnOnce(&mut Vec<Value>) -> Result<()>,
     ) -> Result<()> {
         let stored = serde_json::from_str(self.text("Policy")).ok().filter(Value::is_object);
-        let mut policy = stored.unwrap_or_else(
-            || json!({"Version": "2008-10-17", "Id": format!("{arn}/SQSDefaultPolicy")}),
-        );
+        let mut policy = stored.unwrap_or(default);
         let mut statements = match policy["Statement"].take() {
             Value::Array(all) => all,
             Value::Null => Vec::new(),

@@ -42,6 +42,7 @@ pub(crate) const TOO_MANY_ENTRIES: Kind = prefixed!("TooManyEntriesInBatchReques
 pub(crate) const ENTRY_ID: Kind = prefixed!("InvalidBatchEntryId");
 pub(crate) const SAME_ENTRY_IDS: Kind = prefixed!("BatchEntryIdsNotDistinct");
 pub(crate) const BATCH_TOO_LONG: Kind = prefixed!("BatchRequestTooLong");
+pub(crate) const PURGING: Kind = Kind { status: 403, ..prefixed!("PurgeQueueInProgress") };
 pub(crate) const OVER_LIMIT: Kind = plain("OverLimit", 403);
 pub(crate) const ACTION: Kind = plain("InvalidAction", 400);
 pub(crate) const NO_ACTION: Kind = plain("UnknownOperationException", 404);
@@ -55,6 +56,13 @@ pub(crate) const UNKNOWN_KEY: Kind = plain("InvalidClientTokenId", 403);
 pub(crate) const SIGNATURE: Kind = plain("SignatureDoesNotMatch", 403);
 pub(crate) const UNAVAILABLE: Kind = plain("ServiceUnavailable", 503);
 pub(crate) const INTERNAL: Kind = plain("InternalFailure", 500);
+// Those that only SNS has.
+pub(crate) const NOT_FOUND: Kind = plain("NotFound", 404);
+pub(crate) const NO_TAGGED: Kind = plain("ResourceNotFound", 404);
+pub(crate) const TOO_MANY_TAGS: Kind = plain("TagLimitExceeded", 400);
+pub(crate) const TOO_MANY_SUBSCRIPTIONS: Kind = plain("SubscriptionLimitExceeded", 403);
+pub(crate) const VALUE: Kind = plain("ParameterValueInvalid", 400);
+pub(crate) const VALIDATION: Kind = plain("ValidationError", 400);
 
 /// Why a request, or an entry of a batch, failed.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -73,6 +81,24 @@ impl Kind {
     pub(crate) fn is_of_sender(self) -> bool {
         self.status < 500
     }
+}
+
+impl Fault {
+    /// The same fault as SNS names it.
+    pub(crate) fn for_sns(self) -> Self {
+        let kind = match self.kind {
+            NO_QUEUE => return NOT_FOUND.because("Topic does not exist"),
+            PARAMETER | MISSING | CONTENTS => plain("InvalidParameter", 400),
+            DENIED => plain("AuthorizationError", 403),
+            Kind { name, status, .. } => plain(name, status),
+        };
+        Self { kind, ..self }
+    }
+}
+
+/// An invalid parameter, in the words of SNS.
+pub(crate) fn bad(what: impl std::fmt::Display) -> Fault {
+    PARAMETER.because(format!("Invalid parameter: {:.1100}", what.to_string()))
 }
 
 pub(crate) fn no_queue() -> Fault {

@@ -4,18 +4,18 @@ use std::{
     collections::BTreeMap,
     convert::Infallible,
     fmt::Write,
-    pin::pin,
+    pin::{Pin, pin},
     sync::{
-        Arc, Mutex,
+        Arc, Mutex, Weak,
         atomic::{AtomicUsize, Ordering::Relaxed},
     },
     time::Duration,
 };
 
-use bytes::Bytes;
+use bytes::{Buf, Bytes};
 use http_body_util::{BodyExt, Full};
 use hyper::{
-    Request,
+    Request, Version,
     body::{Body, Incoming},
     http::request::Parts,
     server::conn::http1,
@@ -25,21 +25,23 @@ use hyper_util::rt::{TokioIo, TokioTimer};
 use serde_json::Value;
 use swarmmq_client::ConnectionState;
 use tokio::{
-    io::{AsyncRead, AsyncWrite},
+    io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt},
     net::{TcpListener, TcpStream},
-    sync::watch,
+    sync::{mpsc, watch},
     task::JoinSet,
     time::{Instant, sleep, timeout},
 };
 
 use crate::{
     Callers, Config, Tenant,
+    call::Call,
     error::{self, Fault, Result},
-    moving, names, now_ms,
-    queues::{ACTIONS, Call},
-    random_uuid,
+    forwarding::{self, Counts},
+    names::{self, Service},
+    now_ms, queues, random_uuid,
     signature::Claim,
     tenant::{Buffered, lock},
+    topics,
     wire::{self, Parameters, Protocol},
 };
 
@@ -57,6 +59,8 @@ const CONNECTIONS_MAX: usize = 20_000;
 const TRANSFER_TIME_MAX: Duration = Duration::from_secs(30);
 /// Longer than the 60 s of load balancers and SDKs, so that they close an idle connection first.
 const IDLE_TIME_MAX: Duration = Duration::from_secs(75);
+/// A receive that takes longer has found no message.
+const PARKING_DELAY: Duration = Duration::from_millis(50);
 /// Time for requests under way when the front end stops.
 const STOP_TIME_MAX: Duration = Duration::from_secs(15);
 const NOT_READY: &str =
@@ -72,11 +76,13 @@ struct Server {
     connections: AtomicUsize,
     /// Count and total time of requests, by action and code.
     requests: Mutex<BTreeMap<[&'static str; 2], (u64, Duration)>>,
+    forwarded: Arc<Counts>,
 }
 
 /// What is known of a request so far.
 #[derive(Default)]
 struct Known<'a> {
+    service: Service,
     action: &'static str,
     /// Only once the caller has proven it.
     tenant: Option<&'a Tenant>,
@@ -128,13 +134,12 @@ pub async fn serve(listener: TcpListener, config: Config, stop: impl Future<Outp
     let (stop_all, stopping) = watch::channel(false);
     let share_bytes =
         (BUFFERED_BYTES_MAX / config.callers.tenants().len().max(1)).max(REQUEST_BYTES_MAX);
-    let (connections, requests) = Default::default();
-    let server = Arc::new(Server { config, stopping, share_bytes, connections, requests });
-    let (mut stop, mut open, mut searches) = (pin!(stop), JoinSet::new(), JoinSet::new());
+    let (connections, requests, forwarded) = Default::default();
+    let server =
+        Arc::new(Server { config, stopping, share_bytes, connections, requests, forwarded });
+    let (mut stop, mut open, mut background) = (pin!(stop), JoinSet::new(), JoinSet::new());
     let tenants = server.config.callers.tenants();
-    for tenant in &tenants {
-        searches.spawn(moving::adopt_abandoned(Arc::clone(tenant)));
-    }
+    forwarding::start(&tenants, &server.forwarded, &mut background);
     loop {
         server.connections.store(open.len(), Relaxed);
         tokio::select! {
@@ -147,7 +152,7 @@ pub async fn serve(listener: TcpListener, config: Config, stop: impl Future<Outp
             },
         }
     }
-    drop((listener, searches));
+    drop((listener, background));
     stop_all.send_replace(true);
     let _in_time =
         timeout(STOP_TIME_MAX, async { while open.join_next().await.is_some() {} }).await;
@@ -170,21 +175,82 @@ async fn connection(server: Arc<Server>, socket: TcpStream) {
     }
 }
 
-async fn exchange(server: Arc<Server>, stream: impl AsyncRead + AsyncWrite + Unpin) {
-    let unsent = Mutex::new(std::sync::Weak::new());
-    let service = service_fn(|request| {
-        let (server, unsent) = (&server, &unsent);
+/// A response that is not ready.
+type Later<'a> = Pin<Box<dyn Future<Output = Response> + Send + 'a>>;
+
+/// A long poll whose connection has no buffers while it waits. Those of hyper would take 16 KiB.
+struct Parked<'a> {
+    response: Later<'a>,
+    keeps_alive: bool,
+}
+
+async fn exchange(server: Arc<Server>, mut stream: impl AsyncRead + AsyncWrite + Unpin) {
+    while let Some(parked) = Box::pin(serve_until_parked(&server, &mut stream)).await {
+        let Parked { mut response, mut keeps_alive } = parked;
+        let mut byte = [0];
+        let response = tokio::select! {
+            response = &mut response => response,
+            read = stream.read(&mut byte) => match read {
+                // It sends its next request ahead, and has to repeat that on a new connection.
+                Ok(1) => {
+                    keeps_alive = false;
+                    response.await
+                }
+                _ => return,
+            },
+        };
+        keeps_alive &= !*server.stopping.borrow();
+        let writing =
+            Box::pin(timeout(TRANSFER_TIME_MAX, write(&mut stream, response, keeps_alive)));
+        if !matches!(writing.await, Ok(Ok(()))) || !keeps_alive {
+            return;
+        }
+    }
+}
+
+async fn write(
+    stream: &mut (impl AsyncWrite + Unpin),
+    response: Response,
+    keeps_alive: bool,
+) -> std::io::Result<()> {
+    let (head, body) = response.into_parts();
+    let Ok(body) = body.collect().await.map(|all| all.to_bytes());
+    let mut text = format!("HTTP/1.1 {}\r\ncontent-length: {}\r\n", head.status, body.len());
+    for (name, value) in &head.headers {
+        text.extend([name.as_str(), ": ", value.to_str().expect("ours are ASCII"), "\r\n"]);
+    }
+    text.push_str(if keeps_alive { "\r\n" } else { "connection: close\r\n\r\n" });
+    stream.write_all_buf(&mut Buf::chain(text.as_bytes(), body)).await?;
+    if keeps_alive { stream.flush().await } else { stream.shutdown().await }
+}
+
+/// Serves requests until one is a long poll that has to wait. `None`: the connection has ended.
+async fn serve_until_parked<'a>(
+    server: &'a Server,
+    stream: &mut (impl AsyncRead + AsyncWrite + Unpin),
+) -> Option<Parked<'a>> {
+    let (unsent, (park, mut parked)) = (Mutex::new(Weak::new()), mpsc::channel(1));
+    let service = service_fn(|request: Request<Incoming>| {
+        let (unsent, park) = (&unsent, &park);
+        let wish = request.headers().get("connection");
+        let keeps_alive = request.version() == Version::HTTP_11
+            && wish.is_none_or(|it| it.as_bytes().eq_ignore_ascii_case(b"keep-alive"));
         Box::pin(async move {
-            let (mut known, alive) = (Known::default(), Arc::new(()));
-            let response = server.respond(request, &mut known).await;
-            *lock(unsent) = Arc::downgrade(&alive);
-            // Responses to others are short, and a connection has one at a time.
-            let total =
-                known.tenant.map(|it| Arc::clone(&it.buffered.responses)).unwrap_or_default();
-            let body = |text: String| {
-                Full::new(Bytes::from_owner(Buffer::new(&total, text.into_bytes(), alive)))
+            let alive = Arc::new(());
+            let watched = Arc::downgrade(&alive);
+            let (can_wait, mut response) = server.begin(request, alive).await;
+            let response = match can_wait {
+                false => response.await,
+                true => match timeout(PARKING_DELAY, &mut response).await {
+                    Ok(response) => response,
+                    Err(_) => {
+                        let _has_ended = park.try_send(Parked { response, keeps_alive }).is_err();
+                        return std::future::pending().await;
+                    }
+                },
             };
-            Ok::<Response, Infallible>(response.map(body))
+            *lock(unsent) = watched;
+            Ok::<Response, Infallible>(response)
         })
     });
     let mut builder = http1::Builder::new();
@@ -192,20 +258,24 @@ async fn exchange(server: Arc<Server>, stream: impl AsyncRead + AsyncWrite + Unp
         .timer(TokioTimer::new())
         .header_read_timeout(IDLE_TIME_MAX)
         .max_buf_size(HEAD_BYTES_MAX);
-    let mut serving = pin!(builder.serve_connection(TokioIo::new(stream), service));
+    let mut serving = builder.serve_connection(TokioIo::new(stream), service);
     let (mut stopping, mut is_stopping, mut earlier) =
-        (server.stopping.clone(), false, std::sync::Weak::new());
+        (server.stopping.clone(), false, Weak::new());
     loop {
         tokio::select! {
-            _ = &mut serving => return,
+            _ = &mut serving => return None,
+            Some(mut parked) = parked.recv() => {
+                parked.keeps_alive &= serving.into_parts().read_buf.is_empty();
+                return Some(parked);
+            }
             _ = stopping.changed(), if !is_stopping => {
                 is_stopping = true;
-                serving.as_mut().graceful_shutdown();
+                Pin::new(&mut serving).graceful_shutdown();
             }
             () = sleep(TRANSFER_TIME_MAX) => {
                 // The caller has not read a response since the previous tick.
                 if std::mem::replace(&mut earlier, lock(&unsent).clone()).strong_count() > 0 {
-                    return;
+                    return None;
                 }
             }
         }
@@ -214,6 +284,47 @@ async fn exchange(server: Arc<Server>, stream: impl AsyncRead + AsyncWrite + Unp
 
 fn header<'a>(head: &'a Parts, name: &str) -> Option<&'a str> {
     head.headers.get(name)?.to_str().ok()
+}
+
+/// Some old clients name their action in a header too, but send a form.
+fn protocol_of(head: &Parts) -> Protocol {
+    let is_json = |name| header(head, name).is_some_and(|it| it.contains("json"));
+    match header(head, "x-amz-target") {
+        Some(target) if target.starts_with("AmazonSQS.") || is_json("content-type") => {
+            Protocol::Json
+        }
+        _ if header(head, "accept") == Some("application/json") => Protocol::QueryForJson,
+        _ => Protocol::Query,
+    }
+}
+
+/// Returns the parameters of a request, and notes its service and its action.
+fn parse(head: &Parts, body: &[u8], known: &mut Known<'_>) -> Result<Value> {
+    let target = header(head, "x-amz-target").filter(|_| protocol_of(head) == Protocol::Json);
+    let query = head.uri.query().unwrap_or_default().as_bytes();
+    let (service, request) = match target {
+        Some(_) => (Service::Sqs, wire::read_json(body)?),
+        None => wire::read_form([query, body], topics::service_of)?,
+    };
+    known.service = service;
+    let named = target.map_or(request["Action"].as_str(), |it| it.strip_prefix("AmazonSQS."));
+    let named = named.unwrap_or_default();
+    if named.is_empty() && target.is_none() {
+        return Err(error::NO_ACTION.because("The request names no action."));
+    }
+    // As in SQS, the URL of a queue takes only actions on that queue.
+    let is_misplaced = target.is_none()
+        && names::is_path_of_queue(head.uri.path())
+        && ["CreateQueue", "ListQueues"].contains(&named);
+    let (all, limits): (&[&str], _) = match service {
+        Service::Sqs => (&queues::ACTIONS, ""),
+        Service::Sns => (&topics::ACTIONS, " It has no SMS, mobile push or data protection."),
+    };
+    known.action = all.iter().find(|it| **it == named && !is_misplaced).ok_or_else(|| {
+        let why = format!("The action {named:.100} is not valid for this endpoint.{limits}");
+        error::ACTION.because(why)
+    })?;
+    Ok(request)
 }
 
 fn is_local_host(host: &str) -> bool {
@@ -229,31 +340,53 @@ fn plain(status: u16, text: String) -> hyper::Response<String> {
     response.body(text).expect("status and header are valid")
 }
 
+/// Responses to others than a tenant are short, and a connection has one at a time.
+fn counted(response: hyper::Response<String>, tenant: Option<&Tenant>, alive: Arc<()>) -> Response {
+    let total = tenant.map(|it| Arc::clone(&it.buffered.responses)).unwrap_or_default();
+    response.map(|text| Full::new(Bytes::from_owner(Buffer::new(&total, text.into_bytes(), alive))))
+}
+
 impl Server {
-    async fn respond<'a>(
-        &'a self,
-        request: Request<Incoming>,
-        known: &mut Known<'a>,
-    ) -> hyper::Response<String> {
-        let (head, body) = request.into_parts();
-        match head.uri.path_and_query().filter(|_| head.method == "GET").map(|it| it.as_str()) {
-            Some("/livez") => return plain(200, "alive\n".into()),
-            Some("/readyz") if self.is_ready() => return plain(200, "ready\n".into()),
-            Some("/readyz") => return plain(503, NOT_READY.into()),
-            Some("/metrics") => return plain(200, self.metrics()),
-            _ => {}
-        }
-        let protocol = if head.headers.contains_key("x-amz-target") {
-            Protocol::Json
-        } else {
-            Protocol::Query
+    /// Reads a request. Returns whether its response can take long, and what makes that.
+    ///
+    /// * `alive`: lasts as long as the body of the response.
+    async fn begin(&self, request: Request<Incoming>, alive: Arc<()>) -> (bool, Later<'_>) {
+        let ((head, body), mut known) = (request.into_parts(), Known::default());
+        let path = head.uri.path_and_query().filter(|_| head.method == "GET");
+        let probed = match path.map(|it| it.as_str()) {
+            Some("/livez") => Some(plain(200, "alive\n".into())),
+            Some("/readyz") if self.is_ready() => Some(plain(200, "ready\n".into())),
+            Some("/readyz") => Some(plain(503, NOT_READY.into())),
+            Some("/metrics") => Some(plain(200, self.metrics())),
+            _ => None,
         };
-        let began = Instant::now();
-        let result = match Box::pin(self.accept(head, body, known)).await {
-            Ok((tenant, request, origin, _counted)) => {
-                self.call(tenant, known.action, &request, &origin).await
-            }
-            Err(fault) => Err(fault),
+        if let Some(response) = probed {
+            return (false, Box::pin(std::future::ready(counted(response, None, alive))));
+        }
+        let (protocol, began) = (protocol_of(&head), Instant::now());
+        let accepted = Box::pin(self.accept(head, body, &mut known)).await;
+        let can_wait = known.action == "ReceiveMessage";
+        let response = async move {
+            let result = match &accepted {
+                Ok((tenant, request, origin, _)) => {
+                    self.call(tenant, &known, request, origin).await
+                }
+                Err(fault) => Err(fault.clone()),
+            };
+            counted(self.respond((protocol, began), &known, result), known.tenant, alive)
+        };
+        (can_wait, Box::pin(response))
+    }
+
+    fn respond(
+        &self,
+        (protocol, began): (Protocol, Instant),
+        known: &Known<'_>,
+        result: Result<Value>,
+    ) -> hyper::Response<String> {
+        let (protocol, result) = match known.service {
+            Service::Sqs => (protocol, result),
+            Service::Sns => (Protocol::Sns, result.map_err(Fault::for_sns)),
         };
         let (id, action) = (random_uuid(), known.action);
         let response = hyper::Response::builder()
@@ -295,30 +428,7 @@ impl Server {
         if let ConnectionState::Rejected { error, .. } = tenant.client.connection_state() {
             return Err(error::DENIED.because(error.to_string()));
         }
-        let target = header(head, "x-amz-target");
-        let request = match target {
-            Some(_) => wire::read_json(&body.bytes)?,
-            None => {
-                wire::read_form([head.uri.query().unwrap_or_default().as_bytes(), &body.bytes])?
-            }
-        };
-        let named = target
-            .map_or(request["Action"].as_str(), |it| it.strip_prefix("AmazonSQS."))
-            .unwrap_or_default();
-        if named.is_empty() && target.is_none() {
-            return Err(error::NO_ACTION.because("The request names no action."));
-        }
-        // As in SQS, the URL of a queue takes only actions on that queue.
-        let is_misplaced = target.is_none()
-            && names::is_path_of_queue(head.uri.path())
-            && ["CreateQueue", "ListQueues"].contains(&named);
-        known.action = ACTIONS
-            .into_iter()
-            .find(|known| *known == named && !is_misplaced)
-            .ok_or_else(|| {
-                error::ACTION
-                    .because(format!("The action {named:.100} is not valid for this endpoint."))
-            })?;
+        let request = parse(head, &body.bytes, known)?;
         let Config { public_url, tls, .. } = &self.config;
         let endpoint = public_url.clone().unwrap_or_else(|| {
             let scheme = if tls.is_some() { "https" } else { "http" };
@@ -333,16 +443,29 @@ impl Server {
     async fn call(
         &self,
         tenant: &Arc<Tenant>,
-        action: &str,
+        known: &Known<'_>,
         request: &Value,
         origin: &Origin,
     ) -> Result<Value> {
         let Origin { path, endpoint, region, trace } = origin;
         let (account, stopping) = (&self.config.account, &self.stopping);
         let (parameters, trace) = (Parameters(request), trace.as_deref());
-        Call { tenant, parameters, path, endpoint, account, region, trace, stopping }
-            .run(action)
-            .await
+        let is_sandbox = self.config.is_sandbox;
+        let call = Call {
+            tenant,
+            parameters,
+            path,
+            endpoint,
+            account,
+            region,
+            trace,
+            is_sandbox,
+            stopping,
+        };
+        match known.service {
+            Service::Sqs => call.run_sqs(known.action).await,
+            Service::Sns => Box::pin(call.run_sns(known.action)).await,
+        }
     }
 
     /// Checks what needs no body. Returns who the caller claims to be, and the secret that proves
@@ -361,7 +484,9 @@ impl Server {
                 Err(error::DENIED.because("Requests from web pages are refused."))
             }
             // A page whose name resolves to loopback sends neither of those.
-            Callers::Any(_) if !header(head, "host").is_none_or(is_local_host) => {
+            Callers::Any(_)
+                if !self.config.is_sandbox && !header(head, "host").is_none_or(is_local_host) =>
+            {
                 Err(error::DENIED
                     .because("Without signatures, the host must be localhost or an IP address."))
             }
@@ -380,7 +505,8 @@ impl Server {
 
     async fn read(&self, tenant: &Tenant, mut body: Incoming) -> Result<Buffer> {
         let Buffered { requests, responses } = &tenant.buffered;
-        let mut buffer = Buffer::new(requests, Vec::new(), Arc::new(()));
+        let announced = body.size_hint().lower().min(SMALL_BODY_BYTES as u64) as usize;
+        let mut buffer = Buffer::new(requests, Vec::with_capacity(announced), Arc::new(()));
         loop {
             if buffer.bytes.len() as u64 + body.size_hint().lower().min(1 << 40)
                 > REQUEST_BYTES_MAX as u64
@@ -415,6 +541,10 @@ impl Server {
             let labels = format!("{{action=\"{action}\",code=\"{code}\"}}");
             put(format_args!("swarmmq_sqs_request_seconds_count{labels} {count}"));
             put(format_args!("swarmmq_sqs_request_seconds_sum{labels} {}", time.as_secs_f64()));
+        }
+        put(format_args!("# TYPE swarmmq_sqs_forwardings_total counter"));
+        for (code, count) in lock(&self.forwarded).iter() {
+            put(format_args!("swarmmq_sqs_forwardings_total{{code=\"{code}\"}} {count}"));
         }
         let tenants = self.config.callers.tenants();
         let sum = |of: fn(&Buffered) -> &AtomicUsize| {

@@ -1,24 +1,33 @@
-//! A front end for the HTTP protocol of Amazon SQS, on the public client library.
+//! A front end for the HTTP protocols of Amazon SQS and SNS, on the public client library.
 //!
-//! It keeps no state. A queue is an address, its attributes are the metadata of that address, and a
-//! receipt handle is a [`swarmmq_client::LeaseReceipt`]. So any number of front ends serve the same
-//! queues. Source of the protocol: the API reference of Amazon SQS, version 2012-11-05.
+//! It keeps no state. A queue or topic is an address, its attributes are the metadata of that
+//! address, a subscription is a group, and a receipt handle is a [`swarmmq_client::LeaseReceipt`].
+//! So any number of front ends serve the same queues. Source of the protocols: the API references
+//! of Amazon SQS, version 2012-11-05, and of Amazon SNS, version 2010-03-31.
 //!
-//! `http` accepts and authenticates requests, `wire` reads and writes both encodings, and `queues`,
-//! `sending`, `receiving` and `moving` are the operations. The other modules are pure, except
-//! `tenant`, which has the connections to the cluster.
+//! `http` accepts and authenticates requests, and `wire` reads and writes their encodings.
+//! `queues`, `sending`, `receiving` and `moving` are the operations of SQS; `topics`,
+//! `subscriptions` and `publishing` those of SNS. `forwarding` copies messages in the background.
+//! The other modules are pure, except `tenant`, which has the connections to the cluster.
 
+mod call;
+mod declaration;
 mod definition;
 mod error;
+mod filter;
+mod forwarding;
 mod http;
 mod message;
 mod moving;
 mod names;
+mod publishing;
 mod queues;
 mod receiving;
 mod sending;
 mod signature;
+mod subscriptions;
 mod tenant;
+mod topics;
 mod wire;
 
 use std::{
@@ -29,7 +38,7 @@ use std::{
 
 use zeroize::Zeroizing;
 
-pub use self::{http::serve, tenant::Tenant, wire::read_untrusted};
+pub use self::{declaration::Declaration, http::serve, tenant::Tenant};
 
 /// How a front end serves.
 #[derive(Debug)]
@@ -42,6 +51,8 @@ pub struct Config {
     pub public_url: Option<String>,
     /// `None`: plain HTTP.
     pub tls: Option<Arc<rustls::ServerConfig>>,
+    /// Whether it stands in for AWS in tests: any host name reaches it, and purges need no pause.
+    pub is_sandbox: bool,
 }
 
 /// Who may call, and as which principal.
@@ -80,13 +91,36 @@ impl Callers {
     }
 }
 
+/// Reads `bytes` as a message in each protocol and as a filter policy, and writes what it has read.
+/// Returns why it was refused as each. For fuzzing.
+#[doc(hidden)]
+pub fn read_untrusted(bytes: &[u8]) -> [Option<&'static str>; 4] {
+    let form = |service| wire::read_form([bytes, b""], |_| service).map(|(_, request)| request);
+    let [json, query] = [wire::read_json(bytes), form(names::Service::Sqs)].map(|request| {
+        let request = request?;
+        let body = serde_json::json!({"Body": request["MessageBody"].as_str()});
+        assert!(message::is_text(&wire::Protocol::Query.response("Fuzz", &body, "")));
+        let content = message::Content::read(wire::Parameters(&request))?;
+        drop((content.digests(), content.into_message("a")));
+        Ok(())
+    });
+    let published = form(names::Service::Sns)
+        .and_then(|request| publishing::read(wire::Parameters(&request), "").map(drop));
+    let text = String::from_utf8_lossy(bytes).into_owned();
+    let filter = filter::Filter::read(&text, true).map_err(error::bad).map(|filter| {
+        let (group, extras) = Default::default();
+        filter.passes(&message::Content { body: text, group, extras });
+    });
+    [json, query, published, filter].map(|it| it.err().map(|fault| fault.kind.name))
+}
+
 fn now_ms() -> u64 {
     SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_millis() as u64)
 }
 
 fn hex(bytes: &[u8]) -> String {
-    let digit = |value: u8| char::from(b"0123456789abcdef"[usize::from(value)]);
-    bytes.iter().flat_map(|byte| [digit(byte >> 4), digit(byte & 15)]).collect()
+    let digits = |byte: &u8| [byte >> 4, byte & 15].map(|it| b"0123456789abcdef"[usize::from(it)]);
+    String::from_utf8(bytes.iter().flat_map(digits).collect()).expect("they are digits")
 }
 
 fn sha256(bytes: &[u8]) -> [u8; 32] {
@@ -97,7 +131,8 @@ fn sha256(bytes: &[u8]) -> [u8; 32] {
 fn uuid_of(name: &str) -> String {
     let mut bytes = sha256(name.as_bytes());
     (bytes[6], bytes[8]) = (bytes[6] & 0x0f | 0x40, bytes[8] & 0x3f | 0x80);
-    [0..4, 4..6, 6..8, 8..10, 10..16].map(|range| hex(&bytes[range])).join("-")
+    let all = hex(&bytes[..16]);
+    [0..8, 8..12, 12..16, 16..20, 20..32].map(|range| &all[range]).join("-")
 }
 
 fn random_uuid() -> String {

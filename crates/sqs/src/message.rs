@@ -30,7 +30,7 @@ const HEADER_BYTES_MAX: usize = 8 << 10;
 
 /// The type of an attribute, and its value. That of a binary one is base64.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize, Serialize)]
-pub(crate) struct Attribute(String, String);
+pub(crate) struct Attribute(pub(crate) String, pub(crate) String);
 
 pub(crate) type Attributes = BTreeMap<String, Attribute>;
 
@@ -41,10 +41,11 @@ pub(crate) struct Extras {
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub(crate) attributes: Attributes,
     /// System attributes that do not follow from the stored message, by name.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub(crate) system: BTreeMap<String, String>,
-    /// Whether its id follows from its offset, which a duplicate learns too.
-    #[serde(skip_serializing_if = "std::ops::Not::not")]
-    pub(crate) has_id_of_offset: bool,
+    /// In a topic: the version of its definition that the publishing front end had.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) version: Option<u64>,
     /// The id that it had in another queue.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) id: Option<String>,
@@ -66,8 +67,12 @@ fn fit(headers: &[(String, Bytes)]) -> bool {
     headers.len() <= HEADERS_MAX && bytes <= HEADER_BYTES_MAX
 }
 
-fn is_text(text: &str) -> bool {
-    text.chars().all(is_allowed)
+/// Whether SQS can carry `text`.
+pub(crate) fn is_text(text: &str) -> bool {
+    // Without an early end, the compiler checks many bytes at once. All that is not allowed begins
+    // with one of these.
+    let is_suspect = text.bytes().fold(false, |any, byte| any | (byte < b' ') | (byte == 0xef));
+    !is_suspect || text.chars().all(is_allowed)
 }
 
 fn is_attribute_name(name: &str) -> bool {
@@ -80,7 +85,7 @@ fn is_attribute_name(name: &str) -> bool {
 }
 
 impl Attribute {
-    fn read(name: &str, fields: Parameters<'_>) -> Result<Self> {
+    pub(crate) fn read(name: &str, fields: Parameters<'_>) -> Result<Self> {
         let refuse = |why: String| Err(error::PARAMETER.because(why));
         if !is_attribute_name(name) {
             return refuse(format!(
@@ -90,6 +95,7 @@ impl Attribute {
         let kind = fields.text("DataType")?.unwrap_or_default();
         let base = kind.split('.').next().unwrap_or_default();
         if !["String", "Number", "Binary"].contains(&base)
+            || kind.ends_with('.')
             || kind.chars().count() > 256
             || !is_text(kind)
         {
@@ -126,7 +132,7 @@ impl Attribute {
         }
     }
 
-    fn is_binary(&self) -> bool {
+    pub(crate) fn is_binary(&self) -> bool {
         self.0.starts_with("Binary")
     }
 
@@ -217,11 +223,14 @@ impl Content {
         let trace = self.extras.system.get_key_value(TRACE_HEADER);
         let system =
             trace.map(|(name, value)| (name.clone(), Attribute::of_header(value.as_bytes())));
-        crate::wire::without_empty(json!({
-            "MD5OfMessageBody": body_digest(&self.body),
-            "MD5OfMessageAttributes": attributes_digest(&self.extras.attributes),
-            "MD5OfMessageSystemAttributes": attributes_digest(&system.into_iter().collect()),
-        }))
+        crate::wire::object([
+            ("MD5OfMessageBody", body_digest(&self.body).into()),
+            ("MD5OfMessageAttributes", attributes_digest(&self.extras.attributes).into()),
+            (
+                "MD5OfMessageSystemAttributes",
+                attributes_digest(&system.into_iter().collect()).into(),
+            ),
+        ])
     }
 
     pub(crate) fn into_message(self, address: &str) -> Message {
@@ -234,7 +243,9 @@ impl Content {
             headers.extend(is_plain(name, it).then(|| (name.clone(), it.1.clone().into())));
             !is_plain(name, it)
         });
-        headers.push((EXTRAS_HEADER.to_owned(), to_json(&rest).into()));
+        if rest != Extras::default() {
+            headers.push((EXTRAS_HEADER.to_owned(), to_json(&rest).into()));
+        }
         let mut message = if fit(&headers) {
             Message::new(address, body)
         } else {

@@ -1,4 +1,4 @@
-//! Moves messages between queues: to a dead-letter queue, and back by tasks.
+//! Tasks that move the messages of a dead-letter queue back.
 //!
 //! No node can do that, because a message is sealed for its address. A front end sends a copy and
 //! then acknowledges the original. If it ends in between, the next one repeats that, and the
@@ -10,29 +10,27 @@ use base64::{Engine, prelude::BASE64_STANDARD};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use swarmmq_client::Leased;
-use tokio::time::{Instant, sleep, sleep_until};
+use tokio::time::{Instant, sleep_until};
 
 use crate::{
+    call::Call,
     definition::Definition,
     error::{self, Result},
     message::Content,
-    names, now_ms,
-    queues::{Call, all_queues, sources_of},
+    names::{self, Service::Sqs},
+    now_ms,
+    queues::sources_of,
     random_uuid,
     receiving::{FIRST_RECEIVED_AT, RECEIVE_COUNT, SENT_AT, SOURCE_ARN, Wanted, content_of, pull},
-    sending::DEDUP_ID,
-    tenant::{GROUP, Queue, Tenant},
+    tenant::{GROUP, Resource, Tenant},
     wire::without_empty,
 };
 
-/// The lease of a message that is being moved. It is well within the time for which a FIFO queue
-/// remembers the key of the copy.
+/// The lease of a message that is being moved.
 const MOVE_LEASE: Duration = Duration::from_secs(30);
 /// Pause between two reports of a task, and the silence after which another front end takes it.
 const REPORT_PAUSE: Duration = Duration::from_secs(2);
 const ABANDONED_AFTER_MS: u64 = 40_000;
-/// Pause between two searches for abandoned tasks.
-const SEARCH_PAUSE: Duration = Duration::from_secs(60);
 const TASKS_MAX: usize = 10;
 const RATE_MAX: u64 = 500;
 
@@ -66,23 +64,9 @@ pub(crate) struct Task {
 }
 
 /// Moves a leased message to the queue `target`, as `content`.
-pub(crate) async fn transfer(
-    tenant: &Tenant,
-    leased: &Leased,
-    mut content: Content,
-    target: &str,
-) -> Result<()> {
-    let target = tenant.cached(target).await?;
-    let system = &mut content.extras.system;
-    if let Some(id) = content.extras.id.clone().filter(|_| target.is_fifo) {
-        system.insert(DEDUP_ID.into(), id);
-    }
-    let copy = content.into_copy(&leased.message, &target.address);
+async fn transfer(tenant: &Tenant, leased: &Leased, content: Content, target: &str) -> Result<()> {
+    let copy = content.into_copy(&leased.message, &tenant.address_of(Sqs, target)?);
     let copy = copy.dedup_key(leased.message.id.to_string());
-    if leased.lease > MOVE_LEASE {
-        // The copy is sent either way, and so is that of the next holder.
-        let _status = tenant.client.set_lease(&leased.receipt, MOVE_LEASE).await?;
-    }
     tenant.producer.send(copy).await?;
     let _status = tenant.client.ack_late(&leased.receipt).await?;
     Ok(())
@@ -95,9 +79,9 @@ fn no_resource(parameter: &str) -> error::Fault {
 }
 
 impl Call<'_> {
-    async fn queue_by_arn(&self, parameter: &str) -> Result<Arc<Queue>> {
+    async fn queue_by_arn(&self, parameter: &str) -> Result<Arc<Resource>> {
         let name = names::name_in_arn(self.parameters.required(parameter)?);
-        match self.tenant.read(name.unwrap_or_default()).await {
+        match self.tenant.read(Sqs, name.unwrap_or_default()).await {
             Err(fault) if fault.kind == error::NO_QUEUE => Err(no_resource(parameter)),
             other => other,
         }
@@ -142,13 +126,13 @@ impl Call<'_> {
             it.tasks.truncate(TASKS_MAX);
             Ok(())
         };
-        self.tenant.change(&source.name, add).await?;
+        self.tenant.change(Sqs, &source.name, add).await?;
         let handle = self.handle(&source, &task);
         tokio::spawn(run(Arc::clone(self.tenant), source, task));
         Ok(json!({"TaskHandle": handle}))
     }
 
-    fn handle(&self, source: &Queue, task: &Task) -> String {
+    fn handle(&self, source: &Resource, task: &Task) -> String {
         BASE64_STANDARD
             .encode(json!({"taskId": task.id, "sourceArn": self.arn(&source.name)}).to_string())
     }
@@ -189,7 +173,7 @@ impl Call<'_> {
             task.status = Status::Cancelled;
             Ok(json!({"ApproximateNumberOfMessagesMoved": task.moved}))
         };
-        match self.tenant.change(names::name_in_arn(arn).unwrap_or_default(), cancel).await {
+        match self.tenant.change(Sqs, names::name_in_arn(arn).unwrap_or_default(), cancel).await {
             Err(fault) if fault.kind == error::NO_QUEUE => Err(no_resource("SourceArn")),
             other => other,
         }
@@ -198,7 +182,7 @@ impl Call<'_> {
 
 /// Works on a task until it ends, another run has it, or the cluster does not respond. In the last
 /// case it counts as abandoned later.
-async fn run(tenant: Arc<Tenant>, source: Arc<Queue>, mut task: Task) {
+async fn run(tenant: Arc<Tenant>, source: Arc<Resource>, mut task: Task) {
     while task.status == Status::Running {
         let next_report = Instant::now() + REPORT_PAUSE;
         match work(&tenant, &source, &mut task, next_report).await {
@@ -215,13 +199,13 @@ async fn run(tenant: Arc<Tenant>, source: Arc<Queue>, mut task: Task) {
             *stored = Task { status, reported_ms: now_ms(), ..task.clone() };
             Ok(status)
         };
-        let Ok(status) = tenant.change(&source.name, report).await else { return };
+        let Ok(status) = tenant.change(Sqs, &source.name, report).await else { return };
         task.status = status;
     }
 }
 
 /// Moves messages until `until`, or until the task is complete.
-async fn work(tenant: &Tenant, source: &Queue, task: &mut Task, until: Instant) -> Result<()> {
+async fn work(tenant: &Tenant, source: &Resource, task: &mut Task, until: Instant) -> Result<()> {
     let pause = Duration::from_secs(1) / task.rate.unwrap_or(RATE_MAX) as u32;
     let (wanted, mut next) =
         (Wanted { id: None, messages_max: 1, lease: MOVE_LEASE }, Instant::now());
@@ -237,7 +221,7 @@ async fn work(tenant: &Tenant, source: &Queue, task: &mut Task, until: Instant) 
             task.status = Status::Completed;
             return Ok(());
         };
-        let mut content = content_of(source, leased);
+        let mut content = content_of(leased);
         let origin = content.extras.system.remove(SOURCE_ARN);
         let origin = origin.as_deref().and_then(names::name_in_arn);
         // It is a new message there.
@@ -260,32 +244,26 @@ async fn work(tenant: &Tenant, source: &Queue, task: &mut Task, until: Instant) 
     Ok(())
 }
 
-/// Takes over the tasks of front ends that have ended. It never returns.
-pub(crate) async fn adopt_abandoned(tenant: Arc<Tenant>) {
+/// Takes over the task of `queue` if its front end has ended. After an error, the next search finds
+/// the same task.
+pub(crate) async fn adopt_abandoned(tenant: &Arc<Tenant>, queue: Arc<Resource>) {
     let is_abandoned = |task: &Task| {
         task.status == Status::Running && task.reported_ms.abs_diff(now_ms()) > ABANDONED_AFTER_MS
     };
-    loop {
-        // After an error, the next search finds the same tasks.
-        for queue in all_queues(&tenant).await.into_iter().flatten() {
-            if !queue.definition.tasks.iter().any(is_abandoned) {
-                continue;
-            }
-            let Ok(info) = tenant.client.address_info(&queue.address).await else { continue };
-            let (runner, left) = (random_uuid(), info.group(GROUP).map_or(0, |it| it.lag_messages));
-            let take = |it: &mut Definition| {
-                let task = it.tasks.iter_mut().find(|task| is_abandoned(task));
-                let task = task.ok_or_else(|| no_resource("TaskHandle"))?;
-                (task.runner, task.reported_ms) = (runner.clone(), now_ms());
-                // It has moved some since its last report.
-                task.moved = task.moved.max(task.to_move.saturating_sub(left));
-                Ok(task.clone())
-            };
-            if let Ok(task) = tenant.change(&queue.name, take).await {
-                tokio::spawn(run(Arc::clone(&tenant), queue, task));
-            }
-        }
-        tenant.forget_unused();
-        sleep(SEARCH_PAUSE).await;
+    if !queue.definition.tasks.iter().any(is_abandoned) {
+        return;
+    }
+    let Ok(info) = tenant.client.address_info(&queue.address).await else { return };
+    let (runner, left) = (random_uuid(), info.group(GROUP).map_or(0, |it| it.lag_messages));
+    let take = |it: &mut Definition| {
+        let task = it.tasks.iter_mut().find(|task| is_abandoned(task));
+        let task = task.ok_or_else(|| no_resource("TaskHandle"))?;
+        (task.runner, task.reported_ms) = (runner.clone(), now_ms());
+        // It has moved some since its last report.
+        task.moved = task.moved.max(task.to_move.saturating_sub(left));
+        Ok(task.clone())
+    };
+    if let Ok(task) = tenant.change(Sqs, &queue.name, take).await {
+        tokio::spawn(run(Arc::clone(tenant), queue, task));
     }
 }

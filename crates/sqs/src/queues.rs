@@ -1,18 +1,22 @@
-//! The operations on queues, and the choice among all operations.
+//! The operations on queues, and the choice among all operations of SQS.
 
 use std::sync::Arc;
 
 use serde_json::{Value, json};
 use swarmmq_client::Order;
-use tokio::sync::watch;
 
 use crate::{
-    definition::{self, Definition, Texts},
-    error::{self, Result, invalid, missing},
-    names, now_ms,
-    tenant::{GROUP, Queue, Tenant},
-    wire::{Parameters, without_empty},
+    call::{Call, statement},
+    definition::{self, Definition, Texts, letters_group},
+    error::{self, Fault, Result, invalid, missing},
+    names::{self, Service::Sqs},
+    now_ms,
+    tenant::{GROUP, Resource, Tenant},
+    wire::without_empty,
 };
+
+/// Time after a purge in which SQS refuses the next.
+const PURGE_PAUSE_MS: u64 = 60_000;
 
 /// All operations.
 pub(crate) const ACTIONS: [&str; 23] = [
@@ -41,25 +45,9 @@ pub(crate) const ACTIONS: [&str; 23] = [
     "UntagQueue",
 ];
 
-/// One authenticated request.
-pub(crate) struct Call<'a> {
-    pub(crate) tenant: &'a Arc<Tenant>,
-    pub(crate) parameters: Parameters<'a>,
-    /// The path of the request, which can name the queue.
-    pub(crate) path: &'a str,
-    /// What URLs of queues begin with, without a slash at the end.
-    pub(crate) endpoint: &'a str,
-    pub(crate) account: &'a str,
-    pub(crate) region: &'a str,
-    /// The header `X-Amzn-Trace-Id`.
-    pub(crate) trace: Option<&'a str>,
-    /// Becomes true when the front end stops.
-    pub(crate) stopping: &'a watch::Receiver<bool>,
-}
-
 impl Call<'_> {
     /// Runs one of [`ACTIONS`]. Null: it has no result.
-    pub(crate) async fn run(&self, action: &str) -> Result<Value> {
+    pub(crate) async fn run_sqs(&self, action: &str) -> Result<Value> {
         // Each future is boxed, so that a waiting request takes only the memory of its own.
         match action {
             "SendMessage" => Box::pin(self.send()).await,
@@ -78,17 +66,18 @@ impl Call<'_> {
         match action {
             "CreateQueue" => return self.create().await,
             "GetQueueUrl" => {
-                let queue = tenant.read(parameters.required("QueueName")?).await?;
+                let queue = tenant.read(Sqs, parameters.required("QueueName")?).await?;
                 return Ok(json!({"QueueUrl": self.url(&queue.name)}));
             }
             "ListQueues" => return self.list().await,
             "GetQueueAttributes" => return self.attributes().await,
             "ListQueueTags" => {
-                let queue = tenant.read(self.name()?).await?;
+                let queue = tenant.read(Sqs, self.name()?).await?;
                 return Ok(without_empty(json!({"Tags": queue.definition.tags})));
             }
             "ListDeadLetterSourceQueues" => {
-                let sources = sources_of(tenant, &tenant.read(self.name()?).await?.name).await?;
+                let sources =
+                    sources_of(tenant, &tenant.read(Sqs, self.name()?).await?.name).await?;
                 let (urls, next) = self.page(sources)?;
                 let mut result = without_empty(json!({"NextToken": next}));
                 result["queueUrls"] = urls.into();
@@ -101,48 +90,28 @@ impl Call<'_> {
             "TagQueue" => {
                 let tags = Some(parameters.text_map("Tags")?).filter(|tags| !tags.is_empty());
                 let tags = tags.ok_or_else(|| missing("Tags"))?;
-                tenant.change(self.name()?, |it| it.tag(&tags)).await?;
+                let too_many = too_many_tags(self.name()?);
+                tenant.change(Sqs, self.name()?, |it| it.tag(&tags, &too_many)).await?;
             }
             "UntagQueue" => {
                 let keys = Some(parameters.texts("TagKeys")?).filter(|keys| !keys.is_empty());
-                let keys = keys.ok_or_else(|| missing("TagKeys"))?;
+                let keys = keys.ok_or_else(|| {
+                    let why = "Tag keys must be between 1 and 128 characters in length.";
+                    error::PARAMETER.because(why)
+                })?;
                 let remove = |it: &mut Definition| {
                     it.tags.retain(|key, _| !keys.contains(&key.as_str()));
                     Ok(())
                 };
-                tenant.change(self.name()?, remove).await?;
+                tenant.change(Sqs, self.name()?, remove).await?;
             }
             "AddPermission" => self.add_permission().await?,
             "RemovePermission" => self.remove_permission().await?,
             "PurgeQueue" => self.purge().await?,
-            "DeleteQueue" => {
-                let removed = tenant
-                    .client
-                    .remove_address(&tenant.address_of(self.name()?)?)?
-                    .execute()
-                    .await;
-                tenant.forget(self.name()?);
-                removed?;
-            }
+            "DeleteQueue" => tenant.remove(&tenant.address_of(Sqs, self.name()?)?).await?,
             _ => unreachable!("the caller passes one of ACTIONS"),
         }
         Ok(Value::Null)
-    }
-
-    /// The name of the queue that the request is for.
-    pub(crate) fn name(&self) -> Result<&str> {
-        let url = self.parameters.text("QueueUrl")?.unwrap_or(self.path);
-        Some(names::name_in_url(url))
-            .filter(|name| !name.is_empty())
-            .ok_or_else(|| missing("QueueUrl"))
-    }
-
-    fn url(&self, name: &str) -> String {
-        format!("{}/{}/{name}", self.endpoint, self.account)
-    }
-
-    pub(crate) fn arn(&self, name: &str) -> String {
-        format!("arn:aws:sqs:{}:{}:{name}", self.region, self.account)
     }
 
     /// Its steps can be repeated, and the metadata comes last. So a retry completes the queue.
@@ -151,7 +120,7 @@ impl Call<'_> {
             (self.tenant, self.parameters.text("QueueName")?.ok_or_else(|| missing("QueueName"))?);
         let (given, is_fifo) = (self.parameters.text_map("Attributes")?, names::is_fifo(name));
         let is_marked = given.get("FifoQueue").is_some_and(|it| it.eq_ignore_ascii_case("true"));
-        let address = tenant.address_of(name).ok().filter(|_| is_marked == is_fifo).ok_or_else(|| {
+        let address = tenant.address_of(Sqs, name).ok().filter(|_| is_marked == is_fifo).ok_or_else(|| {
             error::PARAMETER.because(match is_marked {
                 true => "The name of a FIFO queue can only include alphanumeric characters, hyphens, or underscores, must end with .fifo suffix and be 1 to 80 in length.",
                 false => "Can only include alphanumeric characters, hyphens, or underscores. 1 to 80 in length",
@@ -163,17 +132,17 @@ impl Call<'_> {
             Definition { created_ms: now_ms(), modified_ms: now_ms(), ..Definition::default() };
         new.set(&attributes);
         // The JSON protocol has this parameter in lower case.
-        ["Tags", "tags"].iter().try_for_each(|name| new.tag(&self.parameters.text_map(name)?))?;
+        for parameter in ["Tags", "tags"] {
+            new.tag(&self.parameters.text_map(parameter)?, &too_many_tags(name))?;
+        }
         loop {
-            match tenant.read(name).await {
+            match tenant.read(Sqs, name).await {
                 Err(fault) if fault.kind == error::NO_QUEUE && is_fifo => {
                     tenant.client.create_address(&address, Order::Key, Default::default()).await?;
                 }
                 Err(fault) if fault.kind == error::NO_QUEUE => {
-                    tenant
-                        .client
-                        .create_address(&address, Order::None, new.first_options(false))
-                        .await?;
+                    let options = Definition::default().first_options(false);
+                    tenant.client.create_address(&address, Order::None, options).await?;
                 }
                 Err(fault) => return Err(fault),
                 Ok(queue) if queue.version > 0 => break compare(&queue, &attributes)?,
@@ -185,20 +154,30 @@ impl Call<'_> {
     }
 
     /// Makes a queue of an address. Returns false if another request has done that meanwhile.
-    async fn complete(&self, queue: &Queue, new: &Definition) -> Result<bool> {
+    async fn complete(&self, queue: &Resource, new: &Definition) -> Result<bool> {
         let client = &self.tenant.client;
         let info = client.address_info(&queue.address).await?;
         let mut options = new.first_options(queue.is_fifo);
         // The retention period would delete what native clients have left there.
         options.max_age.take_if(|_| info.messages > 0);
-        client.update_address(&queue.address, options.discard(true)).await?;
         client.puller(&queue.address, GROUP).await?;
+        self.await_letters(queue, &new.attributes).await?;
+        client.update_address(&queue.address, options.discard(true)).await?;
         self.tenant.write(queue, new).await
+    }
+
+    /// With a redrive policy, the nodes make dead letters in place. This group waits for them.
+    async fn await_letters(&self, queue: &Resource, attributes: &Texts) -> Result<()> {
+        if definition::redrive_in(attributes).is_some() {
+            let letters = format!("{}.dlq", queue.address);
+            self.tenant.client.puller(&letters, &letters_group()).await?;
+        }
+        Ok(())
     }
 
     async fn check_redrive(&self, name: &str, attributes: &Texts) -> Result<()> {
         let Some(redrive) = definition::redrive_in(attributes) else { return Ok(()) };
-        let reason = match self.tenant.read(&redrive.target).await {
+        let reason = match self.tenant.read(Sqs, redrive.target()).await {
             Err(fault) if fault.kind == error::NO_QUEUE => "Dead letter target does not exist.",
             Err(fault) => return Err(fault),
             Ok(target) if target.is_fifo != names::is_fifo(name) => {
@@ -207,13 +186,13 @@ impl Call<'_> {
             Ok(target) if !target.definition.allows_redrive_from(name) => {
                 "The redrive allow policy of the target does not permit this queue."
             }
-            Ok(_) => return Ok(()),
+            Ok(target) => return self.tenant.check_targets(None, [target.name.clone()]).await,
         };
         Err(invalid("RedrivePolicy", &attributes["RedrivePolicy"], reason))
     }
 
     async fn set_attributes(&self) -> Result<()> {
-        let queue = self.tenant.read(self.name()?).await?;
+        let queue = self.tenant.read(Sqs, self.name()?).await?;
         let changes = definition::checked(self.parameters.text_map("Attributes")?, queue.is_fifo)?;
         self.check_redrive(&queue.name, &changes).await?;
         let delay = changes.get("DelaySeconds").and_then(|it| it.parse::<u64>().ok());
@@ -223,12 +202,13 @@ impl Call<'_> {
         {
             return Err(error::ATTRIBUTE_VALUE.because("With a lower DelaySeconds, new messages would pass the delayed ones. Pause the senders until those are due."));
         }
+        self.await_letters(&queue, &changes).await?;
         let change = |it: &mut Definition| {
             it.set(&changes);
             it.modified_ms = now_ms();
             Ok(())
         };
-        self.tenant.change(&queue.name, change).await?;
+        self.tenant.change(Sqs, &queue.name, change).await?;
         let options = definition::options_of(&changes);
         if options != Default::default() {
             // In SQS, a shorter retention period deletes older messages.
@@ -238,7 +218,7 @@ impl Call<'_> {
     }
 
     async fn attributes(&self) -> Result<Value> {
-        let queue = self.tenant.read(self.name()?).await?;
+        let queue = self.tenant.read(Sqs, self.name()?).await?;
         let info = self.tenant.client.address_info(&queue.address).await?;
         let (lag, leased) = info
             .group(GROUP)
@@ -269,7 +249,7 @@ impl Call<'_> {
 
     async fn list(&self) -> Result<Value> {
         let prefix = self.parameters.text("QueueNamePrefix")?.unwrap_or_default();
-        let mut names = self.tenant.names().await?;
+        let mut names = self.tenant.names(Sqs).await?;
         names.retain(|name| name.starts_with(prefix));
         let (urls, next) = self.page(names)?;
         Ok(without_empty(json!({"QueueUrls": urls, "NextToken": next})))
@@ -286,66 +266,77 @@ impl Call<'_> {
     }
 
     async fn purge(&self) -> Result<()> {
-        let queue = self.tenant.read(self.name()?).await?;
-        self.tenant.client.purge_address(&queue.address)?.execute().await?;
-        if queue.is_fifo {
-            let count = |it: &mut Definition| {
-                it.purges += 1;
-                Ok(())
-            };
-            self.tenant.change(&queue.name, count).await?;
+        let queue = self.tenant.read(Sqs, self.name()?).await?;
+        if !self.is_sandbox && queue.definition.purged_ms.abs_diff(now_ms()) < PURGE_PAUSE_MS {
+            return Err(error::PURGING.because(format!(
+                "Only one PurgeQueue operation on {} is allowed every 60 seconds.",
+                queue.name
+            )));
         }
-        Ok(())
+        self.tenant.check_targets(None, Vec::from_iter(queue.definition.targets())).await?;
+        self.tenant.client.purge_address(&queue.address)?.execute().await?;
+        let count = |it: &mut Definition| {
+            (it.purges, it.purged_ms) = (it.purges + 1, now_ms());
+            Ok(())
+        };
+        self.tenant.change(Sqs, &queue.name, count).await
     }
 
     async fn add_permission(&self) -> Result<()> {
-        let (name, label) = (self.name()?, self.parameters.required("Label")?);
-        let one_or_all = |parameter: &str, text: fn(&str) -> String| match self
-            .parameters
-            .texts(parameter)?
-            .into_iter()
-            .map(text)
-            .collect::<Vec<_>>()[..]
-        {
-            [] => Err(missing(parameter)),
-            [ref only] => Ok(json!(only)),
-            ref all => Ok(json!(all)),
-        };
-        let actions = one_or_all("Actions", |action| format!("SQS:{action}"))?;
-        let named = self.parameters.texts("Actions")?;
-        if let Some(action) = named
-            .iter()
-            .find(|it| ["AddPermission", "RemovePermission", "SetQueueAttributes"].contains(it))
-        {
+        let (label, actions) =
+            (self.parameters.required("Label")?, self.parameters.texts("Actions")?);
+        let accounts = self.parameters.texts("AWSAccountIds")?;
+        let of_owner = ["AddPermission", "RemovePermission", "SetQueueAttributes"];
+        if let Some(action) = actions.iter().find(|it| of_owner.contains(it)) {
             let why = "Only the queue owner is allowed to invoke this action.";
             return Err(invalid("ActionName", format!("SQS:{action}"), why));
         }
-        let accounts = one_or_all("AWSAccountIds", |id| format!("arn:aws:iam::{id}:root"))?;
-        let arn = self.arn(name);
-        let statement = json!({"Sid": label, "Effect": "Allow", "Principal": {"AWS": accounts}, "Action": actions, "Resource": arn});
-        let add = |all: &mut Vec<Value>| {
+        match actions.len() {
+            0 => return Err(missing("Actions")),
+            count @ 8.. => {
+                let why = format!("{count} Actions were found, maximum allowed is 7.");
+                return Err(error::OVER_LIMIT.because(why));
+            }
+            _ if accounts.is_empty() => {
+                return Err(invalid("PrincipalId", "[]", "Unable to verify."));
+            }
+            _ => {}
+        }
+        let statement = statement((label, &self.arn(self.name()?)), &accounts, ("SQS", &actions));
+        self.change_policy(|all| {
             if all.iter().any(|other| other["Sid"] == label) {
                 return Err(invalid("Label", label, "Already exists."));
             }
             all.push(statement.clone());
             Ok(())
-        };
-        self.tenant.change(name, |it| it.change_statements(&arn, add)).await
+        })
+        .await
     }
 
     async fn remove_permission(&self) -> Result<()> {
-        let (name, label) = (self.name()?, self.parameters.required("Label")?);
-        let remove = |all: &mut Vec<Value>| {
+        let label = self.parameters.required("Label")?;
+        self.change_policy(|all| {
             let at = all.iter().position(|statement| statement["Sid"] == label);
             all.remove(at.ok_or_else(|| invalid("Label", label, "can't find label."))?);
             Ok(())
-        };
-        self.tenant.change(name, |it| it.change_statements(&self.arn(name), remove)).await
+        })
+        .await
+    }
+
+    async fn change_policy(&self, change: impl Fn(&mut Vec<Value>) -> Result<()>) -> Result<()> {
+        let name = self.name()?;
+        let id = format!("{}/SQSDefaultPolicy", self.arn(name));
+        let empty = || json!({"Version": "2008-10-17", "Id": id});
+        self.tenant.change(Sqs, name, |it| it.change_statements(empty(), &change)).await
     }
 }
 
+fn too_many_tags(queue: &str) -> Fault {
+    error::PARAMETER.because(format!("Too many tags added for queue {queue:.80}."))
+}
+
 /// Fails if a queue that exists has other values for these attributes.
-fn compare(queue: &Queue, attributes: &Texts) -> Result<()> {
+fn compare(queue: &Resource, attributes: &Texts) -> Result<()> {
     let has = queue.definition.effective(queue.is_fifo);
     match attributes
         .iter()
@@ -358,21 +349,10 @@ fn compare(queue: &Queue, attributes: &Texts) -> Result<()> {
     }
 }
 
-/// All queues that the principal can see. Cost: one request for each.
-pub(crate) async fn all_queues(tenant: &Tenant) -> Result<Vec<Arc<Queue>>> {
-    let mut all = Vec::new();
-    for name in tenant.names().await? {
-        match tenant.read(&name).await {
-            // It was deleted, or this address can be no queue.
-            Err(fault) if [error::NO_QUEUE, error::PARAMETER].contains(&fault.kind) => {}
-            queue => all.push(queue?),
-        }
-    }
-    Ok(all)
-}
-
 /// The names of the queues whose redrive policy names `target`.
 pub(crate) async fn sources_of(tenant: &Tenant, target: &str) -> Result<Vec<String>> {
-    let is_source = |it: &&Arc<Queue>| it.redrive.as_ref().is_some_and(|it| it.target == target);
-    Ok(all_queues(tenant).await?.iter().filter(is_source).map(|it| it.name.clone()).collect())
+    let is_source = |it: &&Arc<Resource>| {
+        definition::redrive_in(&it.definition.attributes).is_some_and(|it| it.target() == target)
+    };
+    Ok(tenant.all(Sqs).await?.iter().filter(is_source).map(|it| it.name.clone()).collect())
 }

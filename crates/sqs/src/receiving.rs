@@ -1,9 +1,9 @@
 //! `ReceiveMessage`, and the uses of a receipt handle.
 //!
 //! A visibility timeout is a pulled lease, and each that ends is a failed attempt. So the number of
-//! the attempt is the receive count.
+//! the attempt is the receive count, and after the last one the nodes make a dead letter.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::time::Duration;
 
 use futures_util::future::join_all;
 use serde_json::{Value, json};
@@ -11,16 +11,17 @@ use swarmmq_client::{Code, Error, LeaseReceipt, Leased, PullId, ReceiptStatus};
 use tokio::time::{Instant, timeout_at};
 
 use crate::{
+    call::Call,
     definition::{VISIBILITY_MAX_S, WAIT_MAX_S},
     error::{self, Result, invalid, missing},
     message::{Content, attributes_digest, body_digest, is_selected, read_token},
-    moving, now_ms,
-    queues::Call,
-    sending::{id_of_offset, sequence_number},
+    names::Service::Sqs,
+    now_ms,
+    sending::sequence_number,
     sha256,
-    tenant::{GROUP, Queue, Tenant},
+    tenant::{GROUP, Resource, Tenant},
     uuid_of,
-    wire::{Parameters, batch_result, without_empty},
+    wire::{Parameters, batch_result, object},
 };
 
 pub(crate) const RECEIVE_COUNT: &str = "ApproximateReceiveCount";
@@ -39,14 +40,10 @@ pub(crate) struct Wanted {
 }
 
 /// A leased message with its id, and with the system attributes that it has now.
-pub(crate) fn content_of(queue: &Queue, leased: &Leased) -> Content {
+pub(crate) fn content_of(leased: &Leased) -> Content {
     let (seen, mut content) = (&leased.message, Content::of(&leased.message));
     let extras = &mut content.extras;
-    let has_id_of_offset = std::mem::take(&mut extras.has_id_of_offset);
-    extras.id.get_or_insert_with(|| match has_id_of_offset {
-        true => id_of_offset(queue, seen.shard, seen.offset),
-        false => uuid_of(&seen.id.to_string()),
-    });
+    extras.id.get_or_insert_with(|| uuid_of(&seen.id.to_string()));
     let earlier = extras.system.get(RECEIVE_COUNT).and_then(|it| it.parse().ok()).unwrap_or(0u64);
     extras
         .system
@@ -62,7 +59,7 @@ pub(crate) fn content_of(queue: &Queue, leased: &Leased) -> Content {
 /// Leases messages. One that cannot be decrypted fails the call, unless others are returned.
 pub(crate) async fn pull(
     tenant: &Tenant,
-    queue: &Queue,
+    queue: &Resource,
     wanted: Wanted,
     wait: Duration,
 ) -> Result<Vec<Leased>> {
@@ -75,7 +72,7 @@ pub(crate) async fn pull(
     };
     let mut pulled = match pulled {
         Err(Error::Failed { code: Code::NoSuchGroup, .. }) => {
-            tenant.read(&queue.name).await?;
+            tenant.read(Sqs, &queue.name).await?;
             let why = format!(
                 "The address {} has no group {GROUP}. CreateQueue or `swarmmq group create` adds it.",
                 queue.address
@@ -98,7 +95,7 @@ pub(crate) async fn pull(
 
 impl Call<'_> {
     pub(crate) async fn receive(&self) -> Result<Value> {
-        let (queue, parameters) = (self.tenant.cached(self.name()?).await?, self.parameters);
+        let (queue, parameters) = (self.tenant.cached(Sqs, self.name()?).await?, self.parameters);
         let seconds = |name, most, default| {
             Result::Ok(Duration::from_secs(
                 parameters
@@ -126,36 +123,24 @@ impl Call<'_> {
         }
         let messages: Vec<Value> =
             leased.iter().map(|one| to_json(&queue, one, &system, &own)).collect();
-        Ok(without_empty(json!({"Messages": messages})))
+        Ok(object([("Messages", messages.into())]))
     }
 
-    /// Leases messages, and moves those to the dead-letter queue that were received too often.
-    async fn lease(&self, queue: &Queue, wanted: Wanted, until: Instant) -> Result<Vec<Leased>> {
-        loop {
-            let mut stopping = self.stopping.clone();
-            let leased = tokio::select! {
-                biased;
-                leased = self.wait_for(queue, wanted, until) => leased?,
-                _ = stopping.wait_for(|is_stopping| *is_stopping) => Vec::new(),
-            };
-            let Some(redrive) = queue.redrive.as_ref().filter(|_| !leased.is_empty()) else {
-                return Ok(leased);
-            };
-            let mut kept = Vec::new();
-            for one in leased {
-                // Without its target, a message stays and is received as any other.
-                let is_spent = u64::from(one.attempt) > redrive.receives_max;
-                if !is_spent || !Box::pin(self.give_up(queue, &one, &redrive.target)).await? {
-                    kept.push(one);
-                }
-            }
-            if !kept.is_empty() || Instant::now() > until + Duration::from_secs(1) {
-                return Ok(kept);
-            }
+    async fn lease(&self, queue: &Resource, wanted: Wanted, until: Instant) -> Result<Vec<Leased>> {
+        let mut stopping = self.stopping.clone();
+        tokio::select! {
+            biased;
+            leased = self.wait_for(queue, wanted, until) => leased,
+            _ = stopping.wait_for(|is_stopping| *is_stopping) => Ok(Vec::new()),
         }
     }
 
-    async fn wait_for(&self, queue: &Queue, wanted: Wanted, until: Instant) -> Result<Vec<Leased>> {
+    async fn wait_for(
+        &self,
+        queue: &Resource,
+        wanted: Wanted,
+        until: Instant,
+    ) -> Result<Vec<Leased>> {
         let wait = || until.saturating_duration_since(Instant::now());
         let slots = self.tenant.long_polls(&queue.name);
         let _slot = match wait().is_zero() {
@@ -165,20 +150,6 @@ impl Call<'_> {
             false => timeout_at(until, slots.acquire()).await.ok(),
         };
         Box::pin(pull(self.tenant, queue, wanted, wait())).await
-    }
-
-    /// Moves a message to a dead-letter queue. Returns false if that does not exist.
-    async fn give_up(&self, queue: &Queue, leased: &Leased, target: &str) -> Result<bool> {
-        let mut content = content_of(queue, leased);
-        let system = &mut content.extras.system;
-        system.insert(SOURCE_ARN.into(), self.arn(&queue.name));
-        // No caller sees this receive.
-        let count: u64 = system[RECEIVE_COUNT].parse().expect("`content_of` has written it");
-        system.insert(RECEIVE_COUNT.into(), (count - 1).to_string());
-        match moving::transfer(self.tenant, leased, content, target).await {
-            Err(fault) if fault.kind == error::NO_QUEUE => Ok(false),
-            other => other.map(|()| true),
-        }
     }
 
     async fn hide(&self, receipt: &LeaseReceipt, time: Duration) -> Result<ReceiptStatus> {
@@ -191,12 +162,12 @@ impl Call<'_> {
 
     /// `DeleteMessage` and `ChangeMessageVisibility`.
     pub(crate) async fn settle(&self, action: &str) -> Result<Value> {
-        let queue = self.tenant.cached(self.name()?).await?;
+        let queue = self.tenant.cached(Sqs, self.name()?).await?;
         self.use_receipt(&queue, action, self.parameters).await.map(|_| Value::Null)
     }
 
     pub(crate) async fn settle_batch(&self, action: &str) -> Result<Value> {
-        let queue = self.tenant.cached(self.name()?).await?;
+        let queue = self.tenant.cached(Sqs, self.name()?).await?;
         let entries = self.parameters.entries(action)?;
         let results =
             join_all(entries.iter().map(|(_, entry)| self.use_receipt(&queue, action, *entry)))
@@ -206,7 +177,7 @@ impl Call<'_> {
 
     async fn use_receipt(
         &self,
-        queue: &Queue,
+        queue: &Resource,
         action: &str,
         parameters: Parameters<'_>,
     ) -> Result<Value> {
@@ -217,9 +188,12 @@ impl Call<'_> {
                 && it.group.as_str() == GROUP
         };
         let receipt = handle.parse().ok().filter(is_own).ok_or_else(|| {
-            error::RECEIPT.because(format!(
-                "The input receipt handle \"{handle:.1100}\" is not a valid receipt handle."
-            ))
+            error::RECEIPT.because(match action.ends_with("Batch") {
+                true => format!(
+                    "The input receipt handle \"{handle:.1100}\" is not a valid receipt handle."
+                ),
+                false => "The input receipt handle is invalid.".to_owned(),
+            })
         })?;
         let status = if !action.starts_with("Delete") {
             let seconds = parameters.number("VisibilityTimeout", 0..=VISIBILITY_MAX_S)?;
@@ -249,24 +223,22 @@ impl Call<'_> {
 }
 
 /// * `system`, `own`: which system attributes and attributes the caller wants.
-fn to_json(queue: &Queue, leased: &Leased, system: &[&str], own: &[&str]) -> Value {
-    let Content { body, group, mut extras } = content_of(queue, leased);
+fn to_json(queue: &Resource, leased: &Leased, system: &[&str], own: &[&str]) -> Value {
+    let Content { body, group, mut extras } = content_of(leased);
     let (seen, all) = (&leased.message, &mut extras.system);
     all.extend(group.map(|group| ("MessageGroupId".into(), group)));
     all.extend(queue.is_fifo.then(|| ("SequenceNumber".into(), sequence_number(seen.offset))));
     all.retain(|name, _| system.contains(&"All") || system.contains(&name.as_str()));
     all.extend(system.contains(&"SwarmMqId").then(|| ("SwarmMqId".into(), seen.id.to_string())));
     extras.attributes.retain(|name, _| is_selected(own, name));
-    let attributes: BTreeMap<_, _> =
-        extras.attributes.iter().map(|(name, it)| (name, it.to_json())).collect();
-    let mut message = without_empty(json!({
-        "MessageId": extras.id,
-        "ReceiptHandle": leased.receipt.to_string(),
-        "MD5OfBody": body_digest(&body),
-        "Attributes": extras.system,
-        "MD5OfMessageAttributes": attributes_digest(&extras.attributes),
-        "MessageAttributes": attributes,
-    }));
-    message["Body"] = body.into();
-    message
+    let attributes = extras.attributes.iter().map(|(name, it)| (name.as_str(), it.to_json()));
+    object([
+        ("MessageId", extras.id.into()),
+        ("ReceiptHandle", leased.receipt.to_string().into()),
+        ("MD5OfBody", body_digest(&body).into()),
+        ("Body", body.into()),
+        ("Attributes", extras.system.into_iter().collect()),
+        ("MD5OfMessageAttributes", attributes_digest(&extras.attributes).into()),
+        ("MessageAttributes", attributes.collect()),
+    ])
 }

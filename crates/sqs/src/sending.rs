@@ -3,16 +3,17 @@
 use std::time::Duration;
 
 use serde_json::Value;
-use swarmmq_client::{Offset, Pending, ShardId};
+use swarmmq_client::{Offset, Pending};
 
 use crate::{
+    call::Call,
     definition::{DELAY_MAX_S, MESSAGE_BYTES_MAX},
     error::{self, Result, invalid, missing},
     hex,
     message::{Content, TRACE_HEADER, read_token},
-    queues::Call,
+    names::Service::Sqs,
     sha256,
-    tenant::Queue,
+    tenant::Resource,
     uuid_of,
     wire::{Parameters, batch_result},
 };
@@ -22,15 +23,10 @@ const NOT_FOR_THIS_TYPE: &str =
     "The request include parameter that is not valid for this queue type.";
 
 /// A message on its way to the cluster.
-struct Sent {
-    pending: Pending,
-    digests: Value,
-    has_id_of_offset: bool,
-}
-
-/// The id of the message at this place of a FIFO queue.
-pub(crate) fn id_of_offset(queue: &Queue, shard: ShardId, offset: Offset) -> String {
-    uuid_of(&format!("{} {} {}", queue.address, shard.0, offset.0))
+pub(crate) struct Sent {
+    pub(crate) pending: Pending,
+    /// The fields of the response that are known already.
+    pub(crate) digests: Value,
 }
 
 /// It has 20 digits as in SQS, so that it also sorts as text.
@@ -40,13 +36,13 @@ pub(crate) fn sequence_number(offset: Offset) -> String {
 
 impl Call<'_> {
     pub(crate) async fn send(&self) -> Result<Value> {
-        let queue = self.tenant.cached(self.name()?).await?;
+        let queue = self.tenant.cached(Sqs, self.name()?).await?;
         let content = Content::read(self.parameters)?;
         self.enqueue(&queue, self.parameters, content).await?.confirmed(&queue).await
     }
 
     pub(crate) async fn send_batch(&self) -> Result<Value> {
-        let queue = self.tenant.cached(self.name()?).await?;
+        let queue = self.tenant.cached(Sqs, self.name()?).await?;
         let entries = self.parameters.entries("SendMessageBatch")?;
         let contents: Vec<_> = entries.iter().map(|(_, entry)| Content::read(*entry)).collect();
         let bytes: u64 = contents.iter().flatten().map(Content::bytes).sum();
@@ -79,7 +75,7 @@ impl Call<'_> {
 
     async fn enqueue(
         &self,
-        queue: &Queue,
+        queue: &Resource,
         parameters: Parameters<'_>,
         mut content: Content,
     ) -> Result<Sent> {
@@ -102,16 +98,13 @@ impl Call<'_> {
                 if queue.definition.text("DeduplicationScope") == "queue" { "" } else { group };
             dedup_key = Some(format!("{} {scope} {id}", queue.definition.purges));
             content.extras.system.insert(DEDUP_ID.into(), id);
-            // A delayed message gets another offset when it is due.
             delay = Some(queue.definition.number("DelaySeconds"));
-            content.extras.has_id_of_offset = delay == Some(0);
         } else if let Some(id) = read_token(parameters, DEDUP_ID)? {
             return Err(invalid(DEDUP_ID, id, NOT_FOR_THIS_TYPE));
         }
         if let Some(trace) = self.trace {
             content.extras.system.entry(TRACE_HEADER.into()).or_insert_with(|| trace.to_owned());
         }
-        let has_id_of_offset = content.extras.has_id_of_offset;
         let mut message = content.into_message(&queue.address);
         if let Some(key) = dedup_key {
             // In SQS an id is free after that time, also if its message still waits.
@@ -120,15 +113,11 @@ impl Call<'_> {
         if let Some(delay) = delay {
             message = message.delay(Duration::from_secs(delay));
         }
-        Ok(Sent {
-            pending: self.tenant.producer.enqueue(message).await?,
-            digests,
-            has_id_of_offset,
-        })
+        Ok(Sent { pending: self.tenant.producer.enqueue(message).await?, digests })
     }
 }
 
-fn dedup_id(queue: &Queue, parameters: Parameters<'_>, content: &Content) -> Result<String> {
+fn dedup_id(queue: &Resource, parameters: Parameters<'_>, content: &Content) -> Result<String> {
     let is_by_content = queue.definition.text("ContentBasedDeduplication") == "true";
     let of_content = || is_by_content.then(|| hex(&sha256(content.body.as_bytes())));
     read_token(parameters, DEDUP_ID)?.map(str::to_owned).or_else(of_content).ok_or_else(|| {
@@ -137,13 +126,9 @@ fn dedup_id(queue: &Queue, parameters: Parameters<'_>, content: &Content) -> Res
 }
 
 impl Sent {
-    async fn confirmed(self, queue: &Queue) -> Result<Value> {
+    pub(crate) async fn confirmed(self, queue: &Resource) -> Result<Value> {
         let (receipt, mut result) = (self.pending.await?, self.digests);
-        result["MessageId"] = match receipt.offset.filter(|_| self.has_id_of_offset) {
-            Some(offset) => id_of_offset(queue, receipt.shard, offset),
-            None => uuid_of(&receipt.id.to_string()),
-        }
-        .into();
+        result["MessageId"] = uuid_of(&receipt.id.to_string()).into();
         if queue.is_fifo {
             result["SequenceNumber"] = sequence_number(receipt.offset.unwrap_or(Offset(0))).into();
         }

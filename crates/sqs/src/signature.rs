@@ -20,7 +20,7 @@ const SKEW_MAX_MS: u64 = 15 * 60_000;
 pub(crate) struct Claim<'a> {
     pub(crate) key_id: &'a str,
     pub(crate) region: &'a str,
-    /// `DAY/REGION/sqs/aws4_request`.
+    /// `DAY/REGION/SERVICE/aws4_request`.
     scope: &'a str,
     signed_headers: &'a str,
     signature: &'a str,
@@ -58,8 +58,12 @@ impl<'a> Claim<'a> {
             return refuse("The headers Host and X-Amz-Target must be signed.");
         }
         let day = self.time.get(..8).unwrap_or_default();
-        if self.scope != format!("{day}/{}/sqs/aws4_request", self.region) {
-            return refuse("The credential must be scoped to the day of the request, and to sqs.");
+        let is_for =
+            |service| self.scope == format!("{day}/{}/{service}/aws4_request", self.region);
+        if !is_for("sqs") && !is_for("sns") {
+            return refuse(
+                "The credential must be scoped to the day of the request, and to sqs or sns.",
+            );
         }
         match time_ms(self.time) {
             Some(time) if time.abs_diff(now_ms) <= SKEW_MAX_MS => Ok(()),

@@ -1,29 +1,29 @@
-//! The connections of one principal to the cluster, and its queues.
+//! The connections of one principal to the cluster, and its queues and topics.
 
 use std::{
     collections::BTreeMap,
-    sync::{Arc, Mutex, MutexGuard, PoisonError, Weak, atomic::AtomicUsize},
+    sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak, atomic::AtomicUsize},
     time::Duration,
 };
 
 use swarmmq_client::{
-    Address, Error, Metadata, Options, Order, Producer, ProducerOptions, SwarmMq,
+    Address, Error, Metadata, Options, Order, Producer, ProducerOptions, PublicKey, SwarmMq,
 };
 use tokio::{
-    sync::{OwnedSemaphorePermit, Semaphore},
+    sync::{OwnedSemaphorePermit, Semaphore, mpsc},
     time::Instant,
 };
 
 use crate::{
-    definition::{Definition, Redrive, redrive_in},
+    definition::Definition,
     error::{self, Result, no_queue},
-    names,
+    names::{self, Service},
 };
 
 /// The group that SQS clients receive as.
 pub(crate) const GROUP: &str = "default";
 /// Longest wait for the cluster. SDKs give a request a minute, and a long poll needs 20 s of that.
-const DEADLINE: Duration = Duration::from_secs(10);
+pub(crate) const DEADLINE: Duration = Duration::from_secs(10);
 /// Time for which a change of attributes through another front end can go unnoticed.
 const CACHE_TIME: Duration = Duration::from_secs(1);
 /// A node takes 256 pulls on a connection, and one that was given up counts for a moment longer.
@@ -35,13 +35,16 @@ const WAITING_PULLS_MAX: usize = 16;
 /// A principal, and the addresses that are its queues.
 #[derive(Debug)]
 pub struct Tenant {
-    prefix: String,
+    pub(crate) prefix: String,
     options: Options,
     pub(crate) client: SwarmMq,
     pub(crate) producer: Producer,
     /// The connections for pulls, each with the number that it can still take.
     pulling: tokio::sync::Mutex<Vec<(SwarmMq, Arc<Semaphore>)>>,
-    queues: Mutex<BTreeMap<String, Arc<Queue>>>,
+    /// By address.
+    resources: Mutex<BTreeMap<String, Arc<Resource>>>,
+    /// Gets what it reads of queues and topics whose messages are to be forwarded.
+    pub(crate) sources: OnceLock<mpsc::UnboundedSender<Arc<Resource>>>,
     long_polls: Mutex<BTreeMap<String, Weak<Semaphore>>>,
     pub(crate) buffered: Buffered,
 }
@@ -53,14 +56,16 @@ pub(crate) struct Buffered {
     pub(crate) responses: Arc<AtomicUsize>,
 }
 
-/// A queue as of one moment.
+/// A queue or a topic as of one moment.
 #[derive(Debug)]
-pub(crate) struct Queue {
+pub(crate) struct Resource {
+    pub(crate) service: Service,
     pub(crate) name: String,
     pub(crate) address: String,
     pub(crate) is_fifo: bool,
     pub(crate) definition: Definition,
-    pub(crate) redrive: Option<Redrive>,
+    /// Who has signed the definition.
+    pub(crate) writer: Option<PublicKey>,
     /// Of the metadata. 0: no front end has completed its creation.
     pub(crate) version: u64,
     read_at: Instant,
@@ -76,116 +81,191 @@ impl Tenant {
     ///
     /// Fails like [`SwarmMq::connect`], and with [`Error::Name`] if `prefix` is no address.
     pub async fn connect(options: Options, prefix: &str) -> std::result::Result<Arc<Self>, Error> {
-        let longest = names::address_of(prefix, &"x".repeat(80)).expect("a valid name") + ".dlq";
-        Address::parse(&longest)
+        let longest = names::address_of(prefix, Service::Sns, &("x".repeat(200) + ".fifo"));
+        Address::parse(&names::filters_of(&longest.expect("a valid name")))
             .map_err(|error| Error::Name { given: prefix.to_owned(), error })?;
+        if prefix.contains(".-") {
+            let why = format!("a segment of the prefix {prefix} begins with a hyphen");
+            return Err(Error::Configuration(why));
+        }
         let options = options.deadline(DEADLINE).sends_create(false);
         let client = SwarmMq::connect(options.clone()).await?;
         let producer =
             client.producer(ProducerOptions::default().in_flight(1 << 16).deadline(DEADLINE));
         let pulling = vec![(client.clone(), Arc::new(Semaphore::new(PULLS_PER_CONNECTION)))].into();
-        let (prefix, (queues, long_polls, buffered)) = (prefix.to_owned(), Default::default());
+        let (resources, sources, long_polls, buffered) = Default::default();
         Ok(Arc::new(Self {
-            prefix,
+            prefix: prefix.to_owned(),
             options,
             client,
             producer,
             pulling,
-            queues,
+            resources,
+            sources,
             long_polls,
             buffered,
         }))
     }
 
-    pub(crate) fn address_of(&self, name: &str) -> Result<String> {
-        names::address_of(&self.prefix, name).ok_or_else(no_queue)
+    pub(crate) fn principal(&self) -> &str {
+        self.options.keyring.principal()
     }
 
-    /// The names of all queues, sorted.
-    pub(crate) async fn names(&self) -> Result<Vec<String>> {
-        let addresses = self.client.addresses().await?;
-        let mut names: Vec<_> =
-            addresses.iter().filter_map(|it| names::name_of(&self.prefix, it)).collect();
+    pub(crate) fn address_of(&self, service: Service, name: &str) -> Result<String> {
+        names::address_of(&self.prefix, service, name).ok_or_else(no_queue)
+    }
+
+    /// The names of all queues or topics, sorted.
+    pub(crate) async fn names(&self, service: Service) -> Result<Vec<String>> {
+        let mut names = Vec::new();
+        for address in self.client.addresses().await? {
+            names.extend(names::name_of(&self.prefix, service, &address));
+            if service == Service::Sns && names::has_hash(&self.prefix, &address) {
+                let content = self.client.metadata(&address).await?.content;
+                let Definition { arn, .. } = serde_json::from_slice(&content).unwrap_or_default();
+                names.extend(arn.rsplit_once(':').map(|(_, name)| name.to_owned()));
+            }
+        }
         names.sort();
         Ok(names)
     }
 
-    /// The queue as it was up to a second ago.
-    pub(crate) async fn cached(&self, name: &str) -> Result<Arc<Queue>> {
-        let known =
-            lock(&self.queues).get(name).filter(|it| it.read_at.elapsed() < CACHE_TIME).cloned();
-        match known {
-            Some(queue) => Ok(queue),
-            None => self.read(name).await,
+    /// All that the principal can read. Cost: one request for each.
+    pub(crate) async fn all(&self, service: Service) -> Result<Vec<Arc<Resource>>> {
+        let mut all = Vec::new();
+        for name in self.names(service).await? {
+            match self.read(service, &name).await {
+                // It was deleted, or this address cannot be one.
+                Err(fault) if fault.kind.is_of_sender() || fault.kind == error::INTERNAL => {}
+                resource => all.push(resource?),
+            }
+        }
+        Ok(all)
+    }
+
+    /// The queue or topic as it was up to a second ago.
+    pub(crate) async fn cached(&self, service: Service, name: &str) -> Result<Arc<Resource>> {
+        let known = lock(&self.resources).get(&self.address_of(service, name)?).cloned();
+        match known.filter(|it| it.read_at.elapsed() < CACHE_TIME) {
+            Some(resource) => Ok(resource),
+            None => Box::pin(self.read(service, name)).await,
         }
     }
 
-    /// The queue as it is now.
-    pub(crate) async fn read(&self, name: &str) -> Result<Arc<Queue>> {
-        let (address, read_at) = (self.address_of(name)?, Instant::now());
-        let metadata = self.client.metadata(&address).await.inspect_err(|_| self.forget(name))?;
-        let definition = match metadata.content.is_empty() {
+    /// The queue or topic as it is now.
+    pub(crate) async fn read(&self, service: Service, name: &str) -> Result<Arc<Resource>> {
+        let (address, read_at) = (self.address_of(service, name)?, Instant::now());
+        let found = self.client.metadata_with_writer(&address).await;
+        let (Metadata { version, content }, writer) =
+            found.inspect_err(|_| self.forget(&address))?;
+        let definition = match content.is_empty() {
             true => Definition::default(),
-            false => serde_json::from_slice(&metadata.content).map_err(|_| {
+            false => serde_json::from_slice(&content).map_err(|_| {
                 error::INTERNAL
                     .because(format!("Another program has written the metadata of {address}."))
             })?,
         };
-        let (redrive, is_fifo) = (redrive_in(&definition.attributes), names::is_fifo(name));
-        let (name, version) = (name.to_owned(), metadata.version);
+        let (name, is_fifo) = (name.to_owned(), names::is_fifo(name));
         if is_fifo && version == 0 && self.client.address_info(&address).await?.order != Order::Key
         {
             return Err(error::PARAMETER.because(format!(
-                "A native client has created {address} without the order key, so it can be no FIFO queue. Empty it, remove it with `swarmmq address rm`, and call CreateQueue first."
+                "A native client has created {address} without the order key, so it cannot be FIFO. Empty it, remove it with `swarmmq address rm`, and create it here first."
             )));
         }
-        let queue =
-            Arc::new(Queue { name, address, is_fifo, definition, redrive, version, read_at });
-        let mut queues = lock(&self.queues);
-        // A slow read must not undo what a later one has seen.
-        if queues.get(&queue.name).is_none_or(|known| known.read_at <= read_at) {
-            queues.insert(queue.name.clone(), Arc::clone(&queue));
+        let resource = Arc::new(Resource {
+            service,
+            name,
+            address,
+            is_fifo,
+            definition,
+            writer,
+            version,
+            read_at,
+        });
+        if let Some(sources) = self.sources.get()
+            && resource.definition.targets().next().is_some()
+        {
+            let _is_stopping = sources.send(Arc::clone(&resource)).is_err();
         }
-        Ok(queue)
+        let mut all = lock(&self.resources);
+        // A slow read must not undo what a later one has seen.
+        if all.get(&resource.address).is_none_or(|known| known.read_at <= read_at) {
+            all.insert(resource.address.clone(), Arc::clone(&resource));
+        }
+        Ok(resource)
     }
 
-    pub(crate) fn forget(&self, name: &str) {
-        lock(&self.queues).remove(name);
+    fn forget(&self, address: &str) {
+        lock(&self.resources).remove(address);
     }
 
     /// Frees what is kept for queues that nobody uses.
     pub(crate) fn forget_unused(&self) {
-        lock(&self.queues).retain(|_, queue| queue.read_at.elapsed() < CACHE_TIME);
+        lock(&self.resources).retain(|_, it| it.read_at.elapsed() < CACHE_TIME);
         lock(&self.long_polls).retain(|_, slots| slots.strong_count() > 0);
     }
 
-    /// Stores a definition in the place of that of `queue`. Returns false if it has changed since.
-    pub(crate) async fn write(&self, queue: &Queue, definition: &Definition) -> Result<bool> {
+    /// Removes an address with all that it has.
+    pub(crate) async fn remove(&self, address: &str) -> Result<()> {
+        let removed = self.client.remove_address(address)?.execute().await;
+        self.forget(address);
+        Ok(removed.map(drop)?)
+    }
+
+    /// Fails unless `writer`, or else this principal, administrates each of these queues. Front
+    /// ends forward with their own keys, so a definition must not lead them elsewhere (promise P4).
+    pub(crate) async fn check_targets(
+        &self,
+        writer: Option<&PublicKey>,
+        queues: impl IntoIterator<Item = String>,
+    ) -> Result<()> {
+        let keys = self.client.keys().await?;
+        let writer = writer.copied().unwrap_or_else(|| keys.keyring().private_key().public());
+        for name in queues {
+            let address = self.address_of(Service::Sqs, &name)?;
+            if !keys.is_administrator(&writer, &address) {
+                let why =
+                    format!("Messages go on to {address}, so this needs the rule admin for it.");
+                return Err(error::DENIED.because(why));
+            }
+        }
+        Ok(())
+    }
+
+    /// Stores a definition in the place of that of `old`. Returns false if it has changed since.
+    pub(crate) async fn write(&self, old: &Resource, definition: &Definition) -> Result<bool> {
+        let targets = Vec::from_iter(definition.targets());
+        self.check_targets(None, targets.clone()).await?;
         let content = serde_json::to_vec(definition).expect("its keys are texts").into();
         let written = self
             .client
-            .set_metadata(&queue.address, Metadata { version: queue.version, content })
+            .set_metadata(&old.address, Metadata { version: old.version, content })
             .await;
-        self.forget(&queue.name);
+        self.forget(&old.address);
+        if !targets.is_empty() && matches!(written, Ok(true)) {
+            // That starts the forwarding. After an error, its next use or the next search does.
+            let _is_postponed = self.read(old.service, &old.name).await.is_err();
+        }
         Ok(written?)
     }
 
-    /// Changes the definition of a queue, again and again until no other change comes between.
+    /// Changes a definition, again and again until no other change comes between.
     pub(crate) async fn change<T>(
         &self,
+        service: Service,
         name: &str,
         change: impl Fn(&mut Definition) -> Result<T>,
     ) -> Result<T> {
         let began = Instant::now();
         while began.elapsed() < DEADLINE {
-            let queue = self.read(name).await?;
-            let mut definition = queue.definition.clone();
+            let old = self.read(service, name).await?;
+            let mut definition = old.definition.clone();
             let result = change(&mut definition)?;
-            if self.write(&queue, &definition).await? {
+            if self.write(&old, &definition).await? {
                 return Ok(result);
             }
         }
-        Err(error::UNAVAILABLE.because("Other requests keep changing this queue."))
+        Err(error::UNAVAILABLE.because("Other requests keep changing it."))
     }
 
     /// The permits for long polls of a queue.

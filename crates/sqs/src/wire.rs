@@ -1,12 +1,16 @@
-//! Both encodings of requests and responses. Operations see only the shape of the JSON protocol.
+//! The encodings of requests and responses. Operations see only the shape of the JSON protocol.
 //!
-//! The Query protocol sends a form, such as `Attribute.1.Name=DelaySeconds`, and gets XML.
+//! The Query protocol sends a form, such as `Attribute.1.Name=DelaySeconds`, and gets XML. SNS
+//! has only that one, and writes its lists and maps differently.
 
 use std::{collections::BTreeMap, fmt::Write, ops::RangeInclusive};
 
 use serde_json::{Map, Value, json};
 
-use crate::error::{self, Fault, Result, invalid, missing};
+use crate::{
+    error::{self, Fault, Result, invalid, missing},
+    names::{Service, is_plain},
+};
 
 /// Most fields of a form, and most parts of the name of one.
 const FIELDS_MAX: usize = 4096;
@@ -42,37 +46,14 @@ const MAPS: [(&str, &str, &str); 4] = [
 pub(crate) enum Protocol {
     Json,
     Query,
-}
-
-/// Reads `bytes` as a message in each protocol, and writes what it has read. Returns why it was
-/// refused in each. For fuzzing.
-#[doc(hidden)]
-pub fn read_untrusted(bytes: &[u8]) -> [Option<&'static str>; 2] {
-    [read_json(bytes), read_form([bytes, b""])].map(|request| {
-        let content = request.and_then(|request| {
-            let xml = Protocol::Query.response(
-                "Fuzz",
-                &json!({"Body": request["MessageBody"].as_str()}),
-                "",
-            );
-            assert!(xml.chars().all(is_allowed));
-            crate::message::Content::read(Parameters(&request))
-        });
-        content
-            .map(|content| (content.digests(), content.into_message("a")))
-            .err()
-            .map(|it| it.kind.name)
-    })
+    /// A form, from a caller that accepts only JSON.
+    QueryForJson,
+    Sns,
 }
 
 pub(crate) fn read_json(body: &[u8]) -> Result<Value> {
-    let (mut values, mut is_text, mut is_escaped) = (0, false, false);
-    for byte in body {
-        is_text ^= *byte == b'"' && !is_escaped;
-        is_escaped = is_text && *byte == b'\\' && !is_escaped;
-        values += usize::from(!is_text && *byte == b',');
-    }
-    if values > VALUES_MAX {
+    // Each value takes two bytes, so a short body needs no counting.
+    if body.len() > 2 * VALUES_MAX && count_values(body) > VALUES_MAX {
         return Err(error::MALFORMED.because("The request has too many values."));
     }
     match serde_json::from_slice(if body.is_empty() { b"{}" } else { body }) {
@@ -82,8 +63,23 @@ pub(crate) fn read_json(body: &[u8]) -> Result<Value> {
     }
 }
 
+fn count_values(json: &[u8]) -> usize {
+    let (mut values, mut is_text, mut is_escaped) = (0, false, false);
+    for byte in json {
+        is_text ^= *byte == b'"' && !is_escaped;
+        is_escaped = is_text && *byte == b'\\' && !is_escaped;
+        values += usize::from(!is_text && *byte == b',');
+    }
+    values
+}
+
 /// Reads the fields of these forms: the query of the URL, and the body.
-pub(crate) fn read_form(forms: [&[u8]; 2]) -> Result<Value> {
+///
+/// * `service_of`: finds the service from the fields that have no parts.
+pub(crate) fn read_form(
+    forms: [&[u8]; 2],
+    service_of: impl Fn(&Value) -> Service,
+) -> Result<(Service, Value)> {
     let malformed = |why: &str| error::MALFORMED.because(format!("The form {why}."));
     let mut tree = Value::Object(Map::new());
     for (count, field) in forms.iter().flat_map(|form| form.split(|it| *it == b'&')).enumerate() {
@@ -102,8 +98,12 @@ pub(crate) fn read_form(forms: [&[u8]; 2]) -> Result<Value> {
         }
         *node = value.into_owned().into();
     }
-    let request = reshaped(tree);
-    if request.is_object() { Ok(request) } else { Err(malformed("has a field without a name")) }
+    let service = service_of(&tree);
+    let request = if service == Service::Sqs { reshaped(tree) } else { reshaped_for_sns(tree) };
+    match request.is_object() {
+        true => Ok((service, request)),
+        false => Err(malformed("has a field without a name")),
+    }
 }
 
 pub(crate) fn percent_decoded(text: &[u8]) -> Vec<u8> {
@@ -125,16 +125,36 @@ fn reshaped(tree: Value) -> Value {
             LISTS.iter().find(|(one, all)| value.is_object() && [*one, *all].contains(&&*name));
         let map = MAPS.iter().find(|(one, all, _)| [*one, *all].contains(&&*name));
         match (list, map) {
-            (Some((_, all)), _) => ((*all).to_owned(), items(value).collect()),
+            (Some((_, all)), _) => ((*all).to_owned(), items(value).map(reshaped).collect()),
             (_, Some((_, all, key))) => {
                 let pair = |mut pair: Value| {
                     let name = pair.get(key)?.as_str()?.to_owned();
                     Some((name, pair.get_mut("Value").map_or("".into(), Value::take)))
                 };
-                ((*all).to_owned(), Value::Object(items(value).filter_map(pair).collect()))
+                let pairs = items(value).map(reshaped).filter_map(pair);
+                ((*all).to_owned(), Value::Object(pairs.collect()))
             }
             _ => (name, reshaped(value)),
         }
+    };
+    Value::Object(fields.into_iter().map(field).collect())
+}
+
+/// The same for SNS, where each list has numbers, and only attributes are maps.
+fn reshaped_for_sns(tree: Value) -> Value {
+    let Value::Object(fields) = tree else { return tree };
+    let field = |(name, value): (String, Value)| {
+        let pair = |pair: Value, [key, value]: [&str; 2]| {
+            Some((pair[key].as_str()?.to_owned(), pair.get(value).cloned().unwrap_or("".into())))
+        };
+        let pairs = |value, names| items(value).filter_map(|it| pair(it, names)).collect();
+        let value = match name.as_str() {
+            "Attributes" => Value::Object(pairs(value, ["key", "value"])),
+            "MessageAttributes" => Value::Object(pairs(value, ["Name", "Value"])),
+            _ if value.is_object() => items(value).map(reshaped_for_sns).collect(),
+            _ => value,
+        };
+        (name, value)
     };
     Value::Object(fields.into_iter().map(field).collect())
 }
@@ -149,27 +169,44 @@ fn items(tree: Value) -> impl Iterator<Item = Value> {
         }
         only => numbered.extend([(None, only)]),
     }
-    numbered.into_values().map(reshaped)
+    numbered.into_values()
 }
 
 impl Protocol {
     pub(crate) fn content_type(self) -> &'static str {
         match self {
             Self::Json => "application/x-amz-json-1.0",
-            Self::Query => "text/xml",
+            Self::QueryForJson => "application/json",
+            Self::Query | Self::Sns => "text/xml",
+        }
+    }
+
+    fn namespace(self) -> &'static str {
+        match self {
+            Self::Sns => "http://sns.amazonaws.com/doc/2010-03-31/",
+            _ => "http://queue.amazonaws.com/doc/2012-11-05/",
         }
     }
 
     /// * `result`: an object, or null if the action has no result.
     pub(crate) fn response(self, action: &str, result: &Value, id: &str) -> String {
         if self == Self::Json {
-            return if result.is_null() { "{}".to_owned() } else { result.to_string() };
+            let all = if result.is_null() { &json!({}) } else { result };
+            return serde_json::to_string(all).expect("its keys are texts");
         }
-        let mut out = format!("<?xml version=\"1.0\"?><{action}Response xmlns=\"{NAMESPACE}\">");
-        if !result.is_null() {
-            put_element(&mut out, action, &format!("{action}Result"), result);
+        let (name, metadata) = (format!("{action}Result"), json!({"RequestId": id}));
+        if self == Self::QueryForJson {
+            let response = json!({name: for_json_query(result), "ResponseMetadata": metadata});
+            return json!({format!("{action}Response"): response}).to_string();
         }
-        put_element(&mut out, action, "ResponseMetadata", &json!({"RequestId": id}));
+        let namespace = self.namespace();
+        let mut out = format!("<?xml version=\"1.0\"?><{action}Response xmlns=\"{namespace}\">");
+        match self {
+            _ if result.is_null() => {}
+            Self::Sns => put_sns_element(&mut out, &name, result),
+            _ => put_element(&mut out, action, &name, result),
+        }
+        put_element(&mut out, action, "ResponseMetadata", &metadata);
         out + "</" + action + "Response>"
     }
 
@@ -178,25 +215,58 @@ impl Protocol {
             let name = format!("com.amazonaws.sqs#{}", kind.name);
             return json!({"__type": name, "message": message}).to_string();
         }
-        if *kind == error::NO_ACTION {
-            return format!("<{}/>", kind.name);
-        }
-        let mut out = format!("<?xml version=\"1.0\"?><ErrorResponse xmlns=\"{NAMESPACE}\">");
         let side = if kind.is_of_sender() { "Sender" } else { "Receiver" };
         // Programs compare this text.
         let message =
             message.replace("queue does not exist.", "queue does not exist for this wsdl version.");
-        put_element(
-            &mut out,
-            "",
-            "Error",
-            &json!({"Type": side, "Code": kind.code, "Message": message}),
-        );
+        let error = json!({"Type": side, "Code": kind.code, "Message": message});
+        if self == Self::QueryForJson {
+            return json!({"Error": error, "RequestId": id}).to_string();
+        }
+        if *kind == error::NO_ACTION {
+            return format!("<{}/>", kind.name);
+        }
+        let namespace = self.namespace();
+        let mut out = format!("<?xml version=\"1.0\"?><ErrorResponse xmlns=\"{namespace}\">");
+        put_element(&mut out, "", "Error", &error);
         out + "<RequestId>" + id + "</RequestId></ErrorResponse>"
     }
 }
 
-const NAMESPACE: &str = "http://queue.amazonaws.com/doc/2012-11-05/";
+/// A result in the JSON of the Query protocol, which has maps as lists, and other names for two.
+fn for_json_query(value: &Value) -> Value {
+    let field = |(name, value): (&String, &Value)| {
+        let value = match (value, MAPS.iter().find(|(_, all, _)| all == name)) {
+            (Value::Object(pairs), Some((.., key))) => {
+                pairs.iter().map(|(name, value)| json!({*key: name, "Value": value})).collect()
+            }
+            _ => for_json_query(value),
+        };
+        (name.replace("Messages", "messages").replace("QueueUrls", "queueUrls"), value)
+    };
+    match value {
+        Value::Array(items) => items.iter().map(for_json_query).collect(),
+        Value::Object(fields) => Value::Object(fields.iter().map(field).collect()),
+        other => other.clone(),
+    }
+}
+
+fn put_sns_element(out: &mut String, name: &str, value: &Value) {
+    out.extend(["<", name, ">"]);
+    match value {
+        Value::Array(items) => items.iter().for_each(|it| put_sns_element(out, "member", it)),
+        Value::Object(pairs) if name == "Attributes" => {
+            let entry = |(key, value)| json!({"key": key, "value": value});
+            pairs.iter().map(entry).for_each(|it| put_sns_element(out, "entry", &it));
+        }
+        Value::Object(fields) => {
+            fields.iter().for_each(|(name, it)| put_sns_element(out, name, it))
+        }
+        Value::String(text) => put_text(out, text),
+        other => write!(out, "{other}").expect("a string takes everything"),
+    }
+    out.extend(["</", name, ">"]);
+}
 
 fn put_element(out: &mut String, action: &str, name: &str, value: &Value) {
     let map = MAPS.iter().find(|(_, all, _)| *all == name);
@@ -270,6 +340,7 @@ impl<'a> Parameters<'a> {
         let Some(value) = self.get(name) else { return Ok(None) };
         let text = value.as_str().map_or_else(|| value.to_string(), str::to_owned);
         let reason = || match range.clone().into_inner() {
+            (0, most) if name == "DelaySeconds" => format!("{name} must be >= 0 and <= {most}."),
             (0, most) => format!("Must be >= 0 and <= {most}, if provided."),
             (least, most) => format!("Must be between {least} and {most}, if provided."),
         };
@@ -323,7 +394,7 @@ impl<'a> Parameters<'a> {
         }
         let mut entries = Vec::new();
         for entry in items.iter().map(Self) {
-            let id = entry.text("Id")?.filter(|id| crate::names::is_word(id)).ok_or_else(|| {
+            let id = entry.text("Id")?.filter(|id| id.len() <= 80 && is_plain(id)).ok_or_else(|| {
                 error::ENTRY_ID.because("A batch entry id can only contain alphanumeric characters, hyphens and underscores. It can be at most 80 letters long.")
             })?;
             if entries.iter().any(|(other, _)| *other == id) {
@@ -357,16 +428,26 @@ pub(crate) fn batch_result(results: Vec<(&str, Result<Value>)>) -> Result<Value>
             ),
         }
     }
-    Ok(without_empty(json!({"Successful": successful, "Failed": failed})))
+    Ok(object([("Successful", successful.into()), ("Failed", failed.into())]))
+}
+
+/// Like [`without_empty`] of `json!`, which would copy each value.
+pub(crate) fn object<const N: usize>(fields: [(&str, Value); N]) -> Value {
+    let present = fields.into_iter().filter(|(_, value)| !is_empty(value));
+    Value::Object(present.map(|(name, value)| (name.to_owned(), value)).collect())
+}
+
+fn is_empty(value: &Value) -> bool {
+    match value {
+        Value::Array(items) => items.is_empty(),
+        Value::Object(fields) => fields.is_empty(),
+        other => other.is_null(),
+    }
 }
 
 /// Omits the fields that are null, or empty lists or maps, as SQS does.
 pub(crate) fn without_empty(mut object: Value) -> Value {
-    object.as_object_mut().expect("callers pass one").retain(|_, value| match value {
-        Value::Array(items) => !items.is_empty(),
-        Value::Object(fields) => !fields.is_empty(),
-        other => !other.is_null(),
-    });
+    object.as_object_mut().expect("callers pass one").retain(|_, value| !is_empty(value));
     object
 }
 
@@ -384,16 +465,19 @@ mod tests {
         let first = json!({"Id": "a", "MessageAttributes": {"x.y": {"StringValue": "1 +"}}});
         let expected =
             json!({"Entries": [first, {"Id": "b"}], "Attributes": {"n": ""}, "QueueUrl": "u"});
-        assert_eq!(read_form([b"", form.as_bytes()]), Ok(expected));
+        assert_eq!(
+            read_form([b"", form.as_bytes()], |_| Service::Sqs),
+            Ok((Service::Sqs, expected))
+        );
     }
 
     #[test]
     fn malformed_requests_are_refused() {
         for form in ["a=%ff", "a=1&a.b=2", "a.a.a.a.a.a.a.a.a=1", "member=1", &"a=1&".repeat(5000)]
         {
-            assert!(read_form([b"", form.as_bytes()]).is_err(), "{form}");
+            assert!(read_form([b"", form.as_bytes()], |_| Service::Sqs).is_err(), "{form}");
         }
-        assert!(read_form([b"", b"a=%EF%BF%BD"]).is_ok());
+        assert!(read_form([b"", b"a=%EF%BF%BD"], |_| Service::Sqs).is_ok());
         for json in ["[]", "{", &format!("{{\"a\":[{}0]}}", "0,".repeat(VALUES_MAX + 1))] {
             assert!(read_json(json.as_bytes()).is_err());
         }

@@ -26,6 +26,8 @@ os.environ.update(
     AWS_SECRET_ACCESS_KEY="any",
     AWS_DEFAULT_REGION="us-east-1",
     AWS_ENDPOINT_URL_SQS=OPEN,
+    AWS_ENDPOINT_URL_SNS=OPEN,
+    PROGRAM=PROGRAM,
     PYTHONPATH=f"{PACKAGES}:{HERE}",
     PYTHONDONTWRITEBYTECODE="1",
 )
@@ -42,9 +44,9 @@ def front_end(port, options="--any-credentials"):
     return process
 
 
-def client(endpoint=OPEN, **more):
+def client(endpoint=OPEN, service="sqs", **more):
     config = botocore.config.Config(retries={"total_max_attempts": 1})
-    return boto3.Session().client("sqs", endpoint_url=endpoint, config=config, **more)
+    return boto3.Session().client(service, endpoint_url=endpoint, config=config, **more)
 
 
 def refusal(call, **parameters):
@@ -83,7 +85,7 @@ def native_clients_see_the_same_messages():
     swarmmq("address rm sqs.mixed")
     assert refusal(sqs.send_message, QueueUrl=url, MessageBody="x")[0].endswith("NonExistentQueue")
     assert "sqs.mixed" not in swarmmq("address ls")
-    swarmmq("send sqs.early.fifo x")
+    swarmmq("send sqs.-fifo.early x")
     assert refusal(sqs.create_queue, QueueName="early.fifo", Attributes={"FifoQueue": "true"})[1] == 400
     assert refusal(sqs.receive_message, QueueUrl="early.fifo")[1] == 400
 
@@ -201,6 +203,9 @@ def a_caller_that_left_hides_nothing_and_a_stop_ends_long_polls():
         assert not receive(client("http://localhost:9326"), url, WaitTimeSeconds=1)
         return caller
 
+    # A poll that has waited leaves its connection fit for the next request.
+    curl = f"curl -sS -w %{{num_connects}} localhost:9326/0/left?Action=ReceiveMessage&WaitTimeSeconds=[1-2]"
+    assert re.findall(r"Response>(\d)", subprocess.check_output(curl.split(), text=True)) == ["1", "0"]
     long_poll().close()
     assert not receive(client("http://localhost:9326"), url, WaitTimeSeconds=1)
     sqs.send_message(QueueUrl=url, MessageBody="x")
@@ -219,7 +224,7 @@ def dead_letters_go_to_their_queue_and_back():
     url = sqs.create_queue(QueueName="failing", Attributes={"RedrivePolicy": policy})["QueueUrl"]
     sent = sqs.send_message(QueueUrl=url, MessageBody="poison")["MessageId"]
     assert [len(receive(sqs, url, VisibilityTimeout=0)) for _ in range(3)] == [1, 1, 0]
-    assert receive(sqs, dead, VisibilityTimeout=0)[0]["MessageId"] == sent
+    assert receive(sqs, dead, VisibilityTimeout=0, WaitTimeSeconds=20)[0]["MessageId"] == sent
     sqs.start_message_move_task(SourceArn=arn)
     assert receive(sqs, url, WaitTimeSeconds=20)[0]["Body"] == "poison"
     until("the task ends", lambda: sqs.list_message_move_tasks(SourceArn=arn)["Results"][0]["Status"] == "COMPLETED")
@@ -228,6 +233,98 @@ def dead_letters_go_to_their_queue_and_back():
     swarmmq("send sqs.failing --file binary")
     assert [len(receive(sqs, url, VisibilityTimeout=0)) for _ in range(3)] == [1, 1, 0]
     assert subprocess.check_output([PROGRAM, *"recv sqs.dead -n 1 --raw".split()]) == b"\xff\0"
+
+
+def waiting():
+    """What `status` says of messages that no front end forwards."""
+    report = subprocess.run([PROGRAM, "status", "--json"], stdout=subprocess.PIPE).stdout
+    return sorted(it["what"].split()[2] for it in json.loads(report)["problems"] if it["kind"] == "unforwarded")
+
+
+def bodies(sqs, url, count):
+    """Receives and deletes so many, and nothing more is there."""
+    found = []
+    while messages := receive(sqs, url, MaxNumberOfMessages=10, WaitTimeSeconds=20 if len(found) < count else 0):
+        found += [message["Body"] for message in messages]
+        for message in messages:
+            sqs.delete_message(QueueUrl=url, ReceiptHandle=message["ReceiptHandle"])
+    return sorted(found)
+
+
+def what_cannot_be_forwarded_waits_in_view_and_holds_up_nothing():
+    # No front end serves this prefix yet, except with the key of the worker.
+    swarmmq("access add worker --allow consume:own.jobs --allow settle:own.jobs --out worker.keyring")
+    owner = front_end(9330, "--any-credentials --prefix own")
+    front_end(9331, "--any-credentials --prefix own --keyring worker.keyring")
+    sqs, worker, sns, own_sqs = client("http://localhost:9330"), client("http://localhost:9331"), client(service="sns"), client()
+    policy = {"deadLetterTargetArn": attribute(sqs, sqs.create_queue(QueueName="dead")["QueueUrl"], "QueueArn"), "maxReceiveCount": 1}
+    sqs.create_queue(QueueName="jobs", Attributes={"RedrivePolicy": json.dumps(policy)})
+    sqs.create_queue(QueueName="jobs.fifo", Attributes={"FifoQueue": "true"})
+    assert refusal(worker.receive_message, QueueUrl="jobs.fifo")[1] == 403
+    for body in ["poison", *"abc"]:
+        sqs.send_message(QueueUrl="jobs", MessageBody=body)
+    owner.terminate()
+    owner.wait()
+    assert receive(worker, "jobs", VisibilityTimeout=0)[0]["Body"] == "poison"
+    assert bodies(worker, "jobs", 3) == [*"abc"]
+
+    topic = sns.create_topic(Name="news")["TopicArn"]
+    for name in ["well", "full", "removed"]:
+        arn = attribute(own_sqs, own_sqs.create_queue(QueueName=name)["QueueUrl"], "QueueArn")
+        sns.subscribe(TopicArn=topic, Protocol="sqs", Endpoint=arn, Attributes={"RawMessageDelivery": "true"})
+    own_sqs.delete_queue(QueueUrl="removed")
+    swarmmq("address set sqs.full --backlog-bytes 4KiB")
+    sent = [f"{number:03}" * 300 for number in range(300)]
+    for body in sent:
+        sns.publish(TopicArn=topic, Message=body)
+    assert bodies(own_sqs, "well", 300) == sent
+    until("status shows them", lambda: waiting() == ["own.jobs.dlq", "sqs.-topic.news", "sqs.-topic.news"])
+
+    front_end(9330, "--any-credentials --prefix own")
+    own_sqs.create_queue(QueueName="removed")
+    swarmmq("address set sqs.full --backlog-bytes 1GiB")
+    assert bodies(client("http://localhost:9330"), "dead", 1) == ["poison"]
+    assert bodies(own_sqs, "full", 300) == bodies(own_sqs, "removed", 300) == sent
+    until("status is calm", lambda: not waiting())
+
+
+def a_topic_leads_only_into_queues_of_its_administrator_and_hides_its_filters():
+    swarmmq("access add editor --allow use:sqs.-topic.open --allow admin:sqs.-topic.open --out editor.keyring")
+    front_end(9332, "--any-credentials --keyring editor.keyring")
+    editor, sns, sqs = client("http://localhost:9332", "sns"), client(service="sns"), client()
+    topic = editor.create_topic(Name="open")["TopicArn"]
+    arn = attribute(sqs, sqs.create_queue(QueueName="closed")["QueueUrl"], "QueueArn")
+    assert refusal(editor.subscribe, TopicArn=topic, Protocol="sqs", Endpoint=arn) == ("AuthorizationError", 403)
+    filtered = {"FilterPolicy": '{"patient": ["Ada Lovelace"]}', "FilterPolicyScope": "MessageBody"}
+    sns.subscribe(TopicArn=topic, Protocol="sqs", Endpoint=arn, Attributes=filtered)
+    for name in ["Alan Turing", "Ada Lovelace"]:
+        editor.publish(TopicArn=topic, Message=json.dumps({"patient": name}))
+    assert ["Ada" in body for body in bodies(sqs, "closed", 1)] == [True]
+    on_disk = lambda text: subprocess.call(["grep", "-rqF", text, ".swarmmq/node-1/data"]) == 0
+    assert on_disk(arn) and not on_disk("Ada Lovelace")
+    for protocol in ["sms", "email", "https"]:
+        assert refusal(sns.subscribe, TopicArn=topic, Protocol=protocol, Endpoint="x") == ("InvalidParameter", 400)
+
+
+def a_message_meets_the_filter_of_its_time():
+    sns, sqs = client(service="sns"), client()
+    topic, arn = sns.create_topic(Name="times")["TopicArn"], "arn:aws:sqs:us-east-1:123456789012:later"
+    attributes = {"FilterPolicyScope": "MessageBody", "RawMessageDelivery": "true"}
+    subscription = sns.subscribe(TopicArn=topic, Protocol="sqs", Endpoint=arn, Attributes=attributes)["SubscriptionArn"]
+    for wanted in range(20):
+        if wanted == 3:
+            sqs.create_queue(QueueName="later")
+        sns.set_subscription_attributes(SubscriptionArn=subscription, AttributeName="FilterPolicy", AttributeValue=f'{{"n": [{wanted}]}}')
+        for number in [wanted - 1, wanted, wanted + 1]:
+            sns.publish(TopicArn=topic, Message=json.dumps({"n": number, "at": wanted}))
+    assert bodies(sqs, "later", 20) == sorted(json.dumps({"n": number, "at": number}) for number in range(20))
+    sns.unsubscribe(SubscriptionArn=subscription)
+    assert not swarmmq("recv sqs.-topic.times.-filters --peek")
+
+
+def a_form_may_name_its_action_in_a_header_too():
+    words = ["curl", "-s", "-H", "X-Amz-Target: AmazonSQSv20121105.ListQueues", "-d", "Action=ListQueues", OPEN]
+    assert b"<ListQueuesResult" in subprocess.check_output(words)
 
 
 def a_fifo_queue_keeps_all_in_order_while_nodes_and_front_ends_are_killed():
@@ -307,14 +404,17 @@ def suite(name, directory, words, **variables):
     """Runs foreign tests. Exactly those in the file of differences must fail."""
     command = ["python3", "-m", "pytest", "-q", "--color=no", "--tb=line", "-rfE", *words.split()]
     run = subprocess.run(command, cwd=PACKAGES / directory, env=os.environ | variables, stdout=subprocess.PIPE, text=True)
-    failed = set(re.findall(r"^(?:FAILED|ERROR) \S+?::(\S+)", run.stdout, re.M))
     listed = set(re.findall(rf"^{name} (\S+) ", (HERE / "differences.txt").read_text(), re.M))
+    # A name that two files have is listed with its file.
+    found = re.findall(r"^(?:FAILED|ERROR) \S*?([^/\s]+?)::(\S+)", run.stdout, re.M)
+    failed = {f"{file}::{test}" if f"{file}::{test}" in listed else test for file, test in found}
     assert failed == listed and " passed" in run.stdout, f"{run.stdout}\nnot as listed: {failed ^ listed}"
     print(f"  {name}: {run.stdout.splitlines()[-1]}")
 
 
 def the_tests_of_moto_pass():
     files = "-p emulator tests/test_sqs/test_sqs.py tests/test_sqs/test_sqs_message_attributes.py"
+    files += "".join(f" tests/test_sns/test_{name}.py" for name in ["topics", "subscriptions", "publishing", "publish_batch"])
     suite("moto", "moto-5.2.7", files, MOTO_CALL_RESET_API="false", TEST_SERVER_MODE="true", TEST_SERVER_MODE_ENDPOINT=OPEN)
 
 
@@ -340,6 +440,10 @@ CHECKS = [
     a_fifo_queue_keeps_its_delay_while_messages_are_delayed,
     a_caller_that_left_hides_nothing_and_a_stop_ends_long_polls,
     dead_letters_go_to_their_queue_and_back,
+    what_cannot_be_forwarded_waits_in_view_and_holds_up_nothing,
+    a_topic_leads_only_into_queues_of_its_administrator_and_hides_its_filters,
+    a_message_meets_the_filter_of_its_time,
+    a_form_may_name_its_action_in_a_header_too,
     a_fifo_queue_keeps_all_in_order_while_nodes_and_front_ends_are_killed,
     without_a_quorum_the_status_lets_sdks_retry,
 ]
@@ -349,6 +453,7 @@ if "--short" in sys.argv:
 subprocess.run("ip link set lo up".split(), check=True)
 with tempfile.TemporaryDirectory(ignore_cleanup_errors=True) as directory:
     os.chdir(directory)
+    os.environ["CLUSTER_PARENT"] = directory
     swarmmq("dev up --nodes 3 --shards 1")
     front_end(9324)
     for check in CHECKS:

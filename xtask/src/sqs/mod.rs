@@ -22,7 +22,7 @@ lists for SQS; without one of them it prints SKIPPED.
 
 const REQUIREMENTS: &str = "python3 -m pip --version; unshare --net ip link";
 /// What the clients other than boto3 need.
-const CLIENT_REQUIREMENTS: &str = "hash curl openssl npm php
+const CLIENT_REQUIREMENTS: &str = "hash curl jq openssl npm php
     ls /usr/bin/aws /usr/bin/go /usr/share/gocode/src/github.com/aws/aws-sdk-go-v2 \
         /usr/share/php/Symfony/Component/Messenger/Bridge/AmazonSqs";
 

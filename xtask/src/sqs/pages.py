@@ -8,7 +8,6 @@ import json
 import os
 import pathlib
 import re
-import shutil
 import subprocess
 import sys
 import tempfile
@@ -20,8 +19,12 @@ PROGRAM, CLIENTS = sys.argv[1], pathlib.Path(sys.argv[2])
 GUIDES = pathlib.Path(__file__).resolve().parents[3] / "docs/guides"
 PACKAGES = os.environ["PYTHONPATH"]
 COMMAND_SECONDS_MAX = 600
+OUTAGE_SECONDS = 60
+# The programs that keep running: each with its queue, its variables and its file of output.
+WORKERS = []
 SIGNED = {
     "AWS_ENDPOINT_URL_SQS": "https://localhost:9325",
+    "AWS_ENDPOINT_URL_SNS": "https://localhost:9325",
     "AWS_ACCESS_KEY_ID": "SHOP1",
     "AWS_SECRET_ACCESS_KEY": "a/secret+of+the+shop",
     **dict.fromkeys(["AWS_CA_BUNDLE", "CURL_CA_BUNDLE", "NODE_EXTRA_CA_CERTS", "SSL_CERT_FILE"], "tls.crt"),
@@ -58,7 +61,7 @@ def stored(sqs, queue):
 def read_pages():
     """Writes the files of the pages, and returns their scripts by name."""
     scripts = {}
-    for page in ["sqs.md", "celery.md", "move-from-sqs.md"]:
+    for page in ["sqs.md", "sns.md", "sandbox.md", "celery.md", "move-from-sqs.md"]:
         for kind, name, code in re.findall(r"<!-- (file|run): (\S+) -->\n```\w+\n(.*?)```", (GUIDES / page).read_text(), re.S):
             if kind == "file":
                 pathlib.Path(name).write_text(code)
@@ -82,8 +85,31 @@ def start_cluster():
     keys = pathlib.Path("keys.toml")
     keys.touch(0o600)
     keys.write_text(f'[keys.SHOP1]\nsecret = "{SIGNED["AWS_SECRET_ACCESS_KEY"]}"\nkeyring = "shop.keyring"\nprefix = "shop"\n')
+
+
+def signed_front_end():
     options = "--listen 127.0.0.1:9325 --credentials keys.toml --certificate tls.crt --certificate-key tls.key"
-    assert b"serving" in subprocess.Popen([PROGRAM, "sqs", *options.split()], stdout=subprocess.PIPE).stdout.readline()
+    process = subprocess.Popen([PROGRAM, "sqs", *options.split()], stdout=subprocess.PIPE)
+    assert b"serving" in process.stdout.readline()
+    return process
+
+
+def has_worked(queue, variables, output, times):
+    """Waits until a worker has printed its message so often, and deleted it."""
+    deadline = time.monotonic() + 120
+    while output.read_text().count("two apples\n") < times or stored(client(variables), queue):
+        assert time.monotonic() < deadline, f"{queue}: {output.read_text()}"
+        time.sleep(0.2)
+
+
+def works(queue, script, **more):
+    """Starts a worker twice, like `sends_receives_and_deletes`, and leaves it running."""
+    for variables in [dict(os.environ), SIGNED]:
+        output = pathlib.Path(f"output-{len(WORKERS)}")
+        with output.open("w") as file:
+            subprocess.Popen(["bash", "-ec", script], env=os.environ | variables | more, stdout=file, stderr=file)
+        has_worked(queue, variables, output, 1)
+        WORKERS.append((queue, variables | more, output))
 
 
 def sends_receives_and_deletes(queue, script, **more):
@@ -95,25 +121,25 @@ def sends_receives_and_deletes(queue, script, **more):
 
 
 def python():
-    sends_receives_and_deletes("python", "python3 orders.py")
+    works("python", "python3 orders.py")
 
 
 def typescript():
     os.symlink(CLIENTS / "node/node_modules", "node_modules")
     shell("node_modules/.bin/tsc --strict --skipLibCheck --module nodenext --types node orders.mts")
-    sends_receives_and_deletes("typescript", "node orders.mjs")
+    works("typescript", "node orders.mjs")
 
 
 def go():
     debian = {"GO111MODULE": "off", "GOPATH": "/usr/share/gocode", "GOCACHE": f"{CLIENTS}/go", "CGO_ENABLED": "0"}
     shell("/usr/bin/go build -o orders orders.go", debian)
-    sends_receives_and_deletes("go", "./orders")
+    works("go", "./orders")
 
 
 def php_with_symfony_messenger():
     os.mkdir("vendor")
     pathlib.Path("vendor/autoload.php").write_text("<?php require 'Symfony/Component/Messenger/Bridge/AmazonSqs/autoload.php';")
-    sends_receives_and_deletes("php", "php orders.php")
+    works("php", "php orders.php")
 
 
 def the_aws_command():
@@ -126,11 +152,47 @@ def curl():
 
 
 def celery():
-    # The page changes the list of authorities, so this run gets a copy.
-    shutil.copytree(f"{PACKAGES}/certifi", "own/certifi")
-    path = {"PYTHONPATH": f"{os.getcwd()}/own:{PACKAGES}"}
-    shell(SCRIPTS.pop("trust"), SIGNED | path)
-    sends_receives_and_deletes("celery", SCRIPTS.pop("celery") + "rm packed.txt; swarmmq group ls sqs.celery", **path)
+    works("celery", SCRIPTS.pop("celery"))
+
+
+def sns():
+    sends_receives_and_deletes("fruit", "python3 publish.py")
+
+
+def every_worker_continues_after_a_minute_without_nodes_and_a_restart_of_its_front_end():
+    global FRONT_END
+    shell("for node in 1 2 3; do swarmmq dev kill $node; done")
+    time.sleep(OUTAGE_SECONDS)
+    shell("swarmmq dev up")
+    for times in [2, 3]:
+        for queue, variables, _ in WORKERS:
+            sends = {
+                "celery": "python3 -c 'import tasks; tasks.pack.delay(\"two apples\")'",
+                # Its messages have a format of their own.
+                "php": "sed '/^while/,$d' orders.php | php",
+            }
+            send = f"python3 -c 'import boto3; boto3.client(\"sqs\").send_message(QueueUrl=\"{queue}\", MessageBody=\"two apples\")'"
+            shell(sends.get(queue, send), variables)
+        for worker in WORKERS:
+            has_worked(*worker, times)
+        FRONT_END.kill()
+        FRONT_END.wait()
+        shell("kill -9 $(swarmmq dev status --json | jq .sqs.pid); swarmmq dev up")
+        FRONT_END = signed_front_end()
+
+
+def the_sandbox_has_what_its_file_names():
+    words = [PROGRAM, "sandbox", "--file", "sqs.toml", "--dir", "sandbox"]
+    with subprocess.Popen(words, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL) as process:
+        assert b"serving" in process.stdout.readline()
+        sns, sqs = (boto3.client(name, endpoint_url="http://localhost:9324") for name in ["sns", "sqs"])
+        state = {"state": {"DataType": "String", "StringValue": "paid"}}
+        sns.publish(TopicArn="arn:aws:sns:us-east-1:000000000000:orders", Message="x", MessageAttributes=state)
+        assert sqs.receive_message(QueueUrl="mails", WaitTimeSeconds=20)["Messages"][0]["Body"] == "x"
+        for _ in range(2):
+            shell("curl -f -H 'Host: sqs:9324' localhost:9324/000000000000/payments.fifo -d Action=PurgeQueue")
+        process.terminate()
+    assert process.returncode == 0
 
 
 def a_backlog_moves_in_order():
@@ -145,9 +207,9 @@ def a_backlog_moves_in_order():
             old.send_message(QueueUrl=queue, MessageBody=str(number), MessageAttributes=colour, **names)
     target = {"NEW_ENDPOINT": os.environ["AWS_ENDPOINT_URL_SQS"], "NEW_KEY": "any", "NEW_SECRET": "any"}
     shell("python3 drain.py backlog & python3 drain.py backlog.fifo; wait $!", SIGNED | target)
-    for queue, arrange in [("backlog", sorted), ("backlog.fifo", list)]:
+    for queue, address, arrange in [("backlog", "backlog", sorted), ("backlog.fifo", "-fifo.backlog", list)]:
         assert (stored(old, queue), stored(new, queue)) == (0, 12)
-        moved = [json.loads(line) for line in shell(f"swarmmq recv sqs.{queue} -n 12 --json 2>/dev/null").splitlines()[:12]]
+        moved = [json.loads(line) for line in shell(f"swarmmq recv sqs.{address} -n 12 --json 2>/dev/null").splitlines()[:12]]
         assert arrange(int(message["body"]) for message in moved) == list(range(12)), moved
         assert all(message["headers"]["colour"] == "red" for message in moved), moved
 
@@ -159,11 +221,13 @@ def opentofu_applies_plans_no_change_and_destroys():
     tofu, before = f"{CLIENTS}/tofu/env/bin/tofu", queues()
     shell(f"{tofu} init -plugin-dir={CLIENTS}/tofu/env/plugins && {tofu} apply -auto-approve", SIGNED)
     assert queues() - before == {"mails", "payments.fifo", "payments-failed.fifo"}
+    assert "shop.-topic.orders" in shell("swarmmq address ls")
     shell(f"{tofu} plan -detailed-exitcode && {tofu} destroy -auto-approve", SIGNED)
     assert queues() == before
 
 
-CHECKS = [python, typescript, go, php_with_symfony_messenger, the_aws_command, curl, celery, a_backlog_moves_in_order]
+CHECKS = [python, typescript, go, php_with_symfony_messenger, the_aws_command, curl, celery, sns, a_backlog_moves_in_order]
+CHECKS += [the_sandbox_has_what_its_file_names, every_worker_continues_after_a_minute_without_nodes_and_a_restart_of_its_front_end]
 if "--long" in sys.argv:
     CHECKS.append(opentofu_applies_plans_no_change_and_destroys)
 
@@ -172,6 +236,7 @@ with tempfile.TemporaryDirectory(ignore_cleanup_errors=True) as directory:
     os.chdir(directory)
     SCRIPTS = read_pages()
     start_cluster()
+    FRONT_END = signed_front_end()
     for check in CHECKS:
         began = time.monotonic()
         check()

@@ -13,7 +13,9 @@ use crate::support::{
         directory::{RolesOf, parse_roles_of},
         down,
         front_end::{self, Wanted},
-        kill, start, stop, up,
+        kill,
+        sandbox::{ServeArgs, serve},
+        start, stop, up,
     },
     output::{Outcomes, print, print_line},
     parse,
@@ -79,6 +81,9 @@ pub(crate) enum DevCommand {
         #[arg(long, conflicts_with = "sqs")]
         no_sqs: bool,
     },
+    /// Run one node and a front end for SQS and SNS in the foreground, open to all; not for
+    /// production
+    Serve(ServeArgs),
     /// Stop all nodes and the SQS front end, and keep the data
     Down {
         /// Directory of the cluster
@@ -161,6 +166,7 @@ pub(crate) fn run(command: &DevCommand, as_json: bool) -> Outcomes<u8> {
             let otherwise = if *no_sqs { Wanted::Off } else { Wanted::AsBefore };
             front_end::set(dir, sqs.map_or(otherwise, |port| Wanted::On { port }))?
         }
+        DevCommand::Serve(args) => return serve(args, as_json),
         DevCommand::Down { dir } => down(dir)?,
         DevCommand::Status { dir } => Cluster::load(dir)?,
         DevCommand::Kill { node, dir } => kill(dir, *node)?,
@@ -204,7 +210,9 @@ fn env(cluster: &Cluster, as_json: bool) {
         ("SWARMMQ_KEYRING", cluster.keyring.to_string_lossy().into_owned()),
     ];
     if let Some(sqs) = &cluster.sqs {
-        variables.push(("AWS_ENDPOINT_URL_SQS", sqs.endpoint()));
+        variables.extend(
+            ["AWS_ENDPOINT_URL_SQS", "AWS_ENDPOINT_URL_SNS"].map(|it| (it, sqs.endpoint())),
+        );
         variables.extend(AWS_VARIABLES.map(|(name, value)| (name, value.to_owned())));
     }
     if as_json {

@@ -1,4 +1,4 @@
-//! `sqs`: runs the front end for clients of Amazon SQS.
+//! `sqs`: runs the front end for clients of Amazon SQS and SNS.
 
 use std::{
     collections::BTreeMap,
@@ -10,25 +10,22 @@ use std::{
 };
 
 use clap::Args;
-use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, pem::PemObject};
 use serde::Deserialize;
 use serde_json::json;
 use swarmmq_protocol::{error::Code, principal::ROOT};
 use swarmmq_server::is_exposed;
 use swarmmq_sqs::{AccessKey, Callers, Config, Tenant};
-use tokio::net::TcpSocket;
 use zeroize::Zeroizing;
 
 use crate::support::{
     discover::{CONNECT_TIME_MAX, Target},
+    listener::listen,
     output::{Failure, Outcomes, note, print, print_line},
     signals::Stops,
 };
 
 const SECRET_BYTES_MIN: usize = 16;
-/// Connections that wait to be accepted.
-const BACKLOG: u32 = 4096;
 
 /// Arguments of `sqs`.
 #[derive(Args, Clone, Debug)]
@@ -101,30 +98,18 @@ pub(crate) async fn run(args: &SqsArgs, target: &Target, as_json: bool) -> Outco
         Some(path) => Callers::Keys(access_keys(args, target, path).await?),
         None => Callers::Any(tenant(args, target, &args.prefix).await?),
     };
-    let limit = getrlimit(Resource::Nofile);
-    if let Err(error) = setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, ..limit }) {
-        note(format!("warning: cannot raise the limit of open files: {error}"));
-    }
-    let listen = || {
-        let socket = if args.listen.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
-        socket.set_reuseaddr(true)?;
-        socket.bind(args.listen)?;
-        std::io::Result::Ok((socket.local_addr()?, socket.listen(BACKLOG)?))
-    };
-    let (address, listener) = listen().map_err(|error| {
-        Failure::local(
-            format!("cannot listen on {}: {error}", args.listen),
-            "choose another --listen",
-        )
-    })?;
+    let (address, listener) = listen(args.listen)?;
     let mut stops = Stops::watch()?;
     let endpoint = format!("{}://{address}", if tls.is_some() { "https" } else { "http" });
     match as_json {
         true => print(&json!({"endpoint": endpoint})),
-        false => print_line(format!("serving SQS; for clients: AWS_ENDPOINT_URL_SQS={endpoint}")),
+        false => print_line(format!(
+            "serving SQS and SNS; for clients: AWS_ENDPOINT_URL_SQS={endpoint}, and the same as AWS_ENDPOINT_URL_SNS"
+        )),
     }
     let public_url = args.public_url.as_ref().map(|url| url.trim_end_matches('/').to_owned());
-    let config = Config { callers, account: args.account.clone(), public_url, tls };
+    let config =
+        Config { callers, account: args.account.clone(), public_url, tls, is_sandbox: false };
     let stop = async move {
         stops.next().await;
         stops.end_at_next();

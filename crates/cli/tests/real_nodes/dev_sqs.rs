@@ -1,12 +1,17 @@
-//! The SQS front end of a local cluster: `dev up --sqs`.
+//! The SQS front end of a local cluster: `dev up --sqs` and `dev serve`.
 
-use std::{fs, net::TcpListener, process::Command};
+use std::{
+    fs,
+    io::{BufRead, BufReader},
+    net::TcpListener,
+    process::{Command, Stdio},
+};
 
 use rustix::process::{Pid, Signal, getsid};
 use serde_json::Value;
 
 use crate::{
-    cluster::{Dev, ended, exits, fails, get, last, ok, signal},
+    cluster::{Dev, Running, ended, exits, fails, get, last, ok, signal},
     nodes::PATIENCE,
 };
 
@@ -101,4 +106,41 @@ fn the_front_end_moves_only_to_a_free_port() {
     assert_eq!(front_end(&dev)["listen"], format!("127.0.0.1:{port}"));
     assert_eq!(dev.processes().len(), 2);
     call(&dev, "/?Action=ListQueues");
+}
+
+#[test]
+fn one_process_serves_what_a_file_names_and_keeps_it_through_a_kill() {
+    let dev = Dev::nothing();
+    let file = dev.path("sqs.toml").display().to_string();
+    let words = ["sandbox", "--file", &file, "--listen", "127.0.0.1:0", "--json"];
+    let serve = || {
+        let mut process = Running(dev.command(&words).stdout(Stdio::piped()).spawn().unwrap());
+        let line = BufReader::new(process.0.stdout.take().unwrap()).lines().next().unwrap();
+        let endpoint = serde_json::from_str::<Value>(&line.unwrap()).unwrap()["endpoint"].take();
+        (process, endpoint.as_str().unwrap().replace("http://", ""))
+    };
+    // What a kill during the first start leaves.
+    fs::create_dir_all(dev.directory()).unwrap();
+    ["unfinished", "ca.key"].iter().for_each(|it| fs::write(dev.directory().join(it), "").unwrap());
+    fs::write(&file, "[queues.a]\nVisibilityTimeout = -1").unwrap();
+    fails(&dev.run(&words[..5]), 2, &["queue a", "VisibilityTimeout"]);
+    let subscription = "[[subscriptions]]\ntopic = 't'\nqueue = 'a'\nRawMessageDelivery = true";
+    let filter = "FilterPolicyScope = 'MessageBody'\nFilterPolicy = { a = { b = [1] } }";
+    let policy = "RedrivePolicy = { deadLetterTargetArn = 'z', maxReceiveCount = 3 }";
+    let all = ["[queues.z]\n[topics.t]\n[queues.a]", policy, subscription, filter];
+    fs::write(&file, all.join("\n")).unwrap();
+
+    let (first, endpoint) = serve();
+    for number in [2, 1] {
+        let message = format!("%7B%22a.b%22:{number}%7D");
+        let path = format!("/?Action=Publish&TopicArn=arn:aws:sns:r:0:t&Message={message}");
+        assert_eq!(get(&endpoint, &path).0, 200);
+    }
+    fails(&dev.run(&words[..5]), 2, &["runs"]);
+    drop(first);
+    let (second, endpoint) = serve();
+    let received = get(&endpoint, "/0/a?Action=ReceiveMessage&WaitTimeSeconds=20").1;
+    assert!(received.contains("<Body>{&quot;a.b&quot;:1}<"), "{received}");
+    ok(&dev.run(&["dev", "down"]));
+    assert_eq!(second.code(), Some(0));
 }

@@ -1,5 +1,5 @@
-//! Callers use a standard and a FIFO queue at random, through two SQS front ends, while those and
-//! the nodes are killed. The reference model judges what they were told (`crates/model`).
+//! Callers use queues and topics at random, through SQS front ends, while those and the nodes are
+//! killed. The reference model judges what they were told (`crates/model`).
 //!
 //! `SWARMMQ_TEST_SEED` and `SWARMMQ_TEST_SECONDS` mean the same as in `random_use`.
 
@@ -23,17 +23,28 @@ use swarmmq_model::history::{
 use swarmmq_protocol::split_mix;
 
 use crate::{
-    cluster::{Dev, Running, ok, until},
+    cluster::{Dev, Running, last, ok, until},
     nodes::PATIENCE,
 };
 
-const FIFO: &str = "q.fifo";
-const QUEUES: [(&str, Order); 2] = [("q", Order::None), (FIFO, Order::Key)];
-const GROUP: &str = "default";
+/// Its callers have a key for it alone, and its dead-letter queue is full until the end.
+const REDRIVEN: &str = "jobs";
+const DEAD: &str = "dead";
+const RECEIVES_MAX: u32 = 2;
+/// Each queue, after what its callers send to. The model takes a queue of a topic as its group.
+const QUEUES: [(&str, &str); 7] = [
+    ("q", "q"),
+    ("q.fifo", "q.fifo"),
+    (REDRIVEN, REDRIVEN),
+    ("t", "a"),
+    ("t", "b"),
+    ("t", "c"),
+    ("t.fifo", "d.fifo"),
+];
 /// Calls between two faults.
-const CALLS_PER_ROUND: u64 = 120;
-/// Time after a failed call in which the cluster may still carry it out. A majority always runs.
-const AFTERMATH: Duration = Duration::from_secs(10);
+const CALLS_PER_ROUND: u64 = 240;
+/// Time after a failed call in which the cluster may still carry it out, also after an outage.
+const AFTERMATH: Duration = Duration::from_secs(20);
 /// The sequence number of offset 0.
 const SEQUENCE_BASE: u64 = 10_u64.pow(19);
 
@@ -58,7 +69,8 @@ struct Held {
 
 struct Run {
     started: Instant,
-    endpoints: Mutex<[String; 2]>,
+    /// The last one has only the key for [`REDRIVEN`].
+    endpoints: Mutex<[String; 3]>,
     history: Mutex<History>,
     /// Last number given to a message, delivery or receive.
     number: AtomicU64,
@@ -69,6 +81,8 @@ struct Run {
 /// One thread of an application.
 struct Caller<'a> {
     run: &'a Run,
+    /// The queue or the topic that it sends to.
+    source: &'static str,
     queue: &'static str,
     random: u64,
     held: Vec<Held>,
@@ -97,9 +111,9 @@ fn random_use_of_sqs_keeps_the_promises() {
     }
 }
 
-fn front_end(dev: &Dev) -> (Running, String) {
-    let mut command =
-        dev.command(&["sqs", "--any-credentials", "--listen", "127.0.0.1:0", "--json"]);
+fn front_end(dev: &Dev, options: &[&str]) -> (Running, String) {
+    let words = ["sqs", "--any-credentials", "--listen", "127.0.0.1:0", "--json"];
+    let mut command = dev.command(&[&words, options].concat());
     let mut process = Running(command.stdout(Stdio::piped()).spawn().unwrap());
     let line = BufReader::new(process.0.stdout.take().unwrap()).lines().next().unwrap().unwrap();
     let endpoint = serde_json::from_str::<Value>(&line).unwrap()["endpoint"].clone();
@@ -108,19 +122,26 @@ fn front_end(dev: &Dev) -> (Running, String) {
 
 fn history_of(seed: u64) -> History {
     let dev = Dev::up_with(3, &["--shards", "4", "--insecure-plaintext"]);
-    let mut fronts = [front_end(&dev), front_end(&dev)];
-    let endpoints = Mutex::new([0, 1].map(|at| fronts[at].1.clone()));
+    let keyring = dev.path("worker.keyring").display().to_string();
+    ok(&dev.run(&["access", "add", "worker", "--allow", "use:sqs.jobs", "--out", &keyring]));
+    let mut fronts = [&[][..], &[], &["--keyring", &keyring]].map(|it| front_end(&dev, it));
+    let endpoints = Mutex::new([0, 1, 2].map(|at| fronts[at].1.clone()));
     let (history, number, calls, is_over) = Default::default();
     let run = &Run { started: Instant::now(), endpoints, history, number, calls, is_over };
-    let caller = |at: u64| Caller {
+    let caller_of = |(source, queue), at: usize| Caller {
         run,
-        queue: QUEUES[at as usize % 2].0,
-        random: seed << 8 | at,
+        source,
+        queue,
+        random: seed << 8 | at as u64,
         held: Vec::new(),
     };
-    (0..2).for_each(|at| caller(at).create(QUEUES[at as usize].1));
+    let caller = |at: usize| caller_of(QUEUES[at % QUEUES.len()], at);
+    caller_of((DEAD, DEAD), 0).done("CreateQueue", json!({"QueueName": DEAD}));
+    ok(&dev.run(&["address", "set", "sqs.dead", "--backlog-bytes", "1KiB"]));
+    (0..QUEUES.len()).for_each(|at| caller(at).create());
     thread::scope(|scope| {
-        let threads: Vec<_> = (0..4).map(|at| scope.spawn(move || caller(at).work())).collect();
+        let threads: Vec<_> =
+            (0..QUEUES.len() + 2).map(|at| scope.spawn(move || caller(at).work())).collect();
         let next_round = || {
             let wanted = run.calls.load(Relaxed) + CALLS_PER_ROUND;
             let has_failed = || threads.iter().any(|thread| thread.is_finished());
@@ -133,17 +154,33 @@ fn history_of(seed: u64) -> History {
                 ok(&dev.run(&["dev", "kill", &node]));
                 fronts[at].0.0.kill().unwrap();
                 next_round();
-                fronts[at] = front_end(&dev);
+                fronts[at] = front_end(&dev, &[]);
                 run.endpoints.lock().unwrap()[at] = fronts[at].1.clone();
                 ok(&dev.run(&["dev", "start", &node]));
             }
+            ["1", "2", "3"].iter().for_each(|node| ok(&dev.run(&["dev", "kill", node])));
+            ok(&dev.run(&["dev", "up"]));
+            next_round();
         }));
         // The scope waits for the callers, also after a panic.
         run.is_over.store(true, Relaxed);
         faults.unwrap();
     });
+    ok(&dev.run(&["address", "set", "sqs.dead", "--backlog-bytes", "1GiB"]));
     dev.wait_whole();
-    thread::scope(|scope| (0..2).for_each(|at| drop(scope.spawn(move || caller(at).drain()))));
+    let forwarded = |address: &str| {
+        let is_done = || {
+            let groups = last(&dev.run(&["address", "info", address, "--json"]))["groups"].take();
+            groups.as_array().is_some_and(|all| all.iter().all(|it| it["lag_messages"] == 0))
+        };
+        until(address, 4 * PATIENCE, is_done);
+    };
+    ["sqs.-topic.t", "sqs.-fifo-topic.t"].into_iter().for_each(forwarded);
+    thread::scope(|scope| {
+        (0..QUEUES.len()).for_each(|at| drop(scope.spawn(move || caller(at).drain())));
+    });
+    forwarded("sqs.jobs.dlq");
+    caller_of((REDRIVEN, DEAD), 0).list_dead_letters();
     std::mem::take(&mut run.history.lock().unwrap())
 }
 
@@ -162,20 +199,43 @@ impl Caller<'_> {
 
     fn record(&self, call: Call, (invoked, completed): (Duration, Duration), outcome: Outcome) {
         let operation =
-            Operation { address: self.queue.to_owned(), call, invoked, completed, outcome };
+            Operation { address: self.source.to_owned(), call, invoked, completed, outcome };
         self.run.history.lock().unwrap().operations.push(operation);
     }
 
-    /// Calls one of the front ends, once.
+    fn is_fifo(&self) -> bool {
+        self.queue.ends_with(".fifo")
+    }
+
+    fn is_of_topic(&self) -> bool {
+        self.source.starts_with('t')
+    }
+
+    fn done(&mut self, action: &str, parameters: Value) -> Value {
+        let Reply::Done(result) = self.call(action, parameters) else { panic!("{action} fails") };
+        result
+    }
+
+    /// Calls one of the front ends, once. With a `TopicArn` or a `Name` it is a call of SNS.
     fn call(&mut self, action: &str, mut parameters: Value) -> Reply {
-        let at = self.below(2) as usize;
+        let is_narrow = self.queue == REDRIVEN && action != "CreateQueue";
+        let at = if is_narrow { 2 } else { self.below(2) as usize };
         let endpoint = self.run.endpoints.lock().unwrap()[at].clone();
         let Ok(mut stream) = TcpStream::connect(endpoint) else { return Reply::Unsent };
         self.run.calls.fetch_add(1, Relaxed);
         stream.set_read_timeout(Some(Duration::from_secs(60))).unwrap();
-        parameters["QueueUrl"] = self.queue.into();
-        let (body, mut response) = (parameters.to_string(), String::new());
-        let head = format!("X-Amz-Target: AmazonSQS.{action}\r\nContent-Length: {}", body.len());
+        let (head, body) = match parameters.get("TopicArn").or(parameters.get("Name")) {
+            Some(_) => {
+                let field = |(name, it): (_, &Value)| format!("&{name}={}", it.as_str().unwrap());
+                let fields = String::from_iter(parameters.as_object().unwrap().iter().map(field));
+                (String::new(), format!("Action={action}{fields}"))
+            }
+            None => {
+                parameters["QueueUrl"] = self.queue.into();
+                (format!("X-Amz-Target: AmazonSQS.{action}\r\n"), parameters.to_string())
+            }
+        };
+        let (head, mut response) = (format!("{head}Content-Length: {}", body.len()), String::new());
         let request = format!("POST / HTTP/1.1\r\nConnection: close\r\n{head}\r\n\r\n{body}");
         if let Err(error) =
             stream.write_all(request.as_bytes()).and_then(|()| stream.read_to_string(&mut response))
@@ -191,20 +251,49 @@ impl Caller<'_> {
         }
     }
 
-    fn create(&mut self, order: Order) {
-        let settings =
-            Settings { order, attempts_max: u32::MAX, frees_names: false, keeps_settled: false };
-        self.run.history.lock().unwrap().addresses.insert(self.queue.to_owned(), settings);
-        let attributes = if self.queue == FIFO { json!({"FifoQueue": "true"}) } else { json!({}) };
-        let invoked = self.now();
-        let reply =
-            self.call("CreateQueue", json!({"QueueName": self.queue, "Attributes": attributes}));
-        assert!(matches!(reply, Reply::Done(_)));
-        self.record(
-            Call::CreateGroup(GROUP.into(), Start::Oldest),
-            (invoked, self.now()),
-            Outcome::Done,
-        );
+    fn create(&mut self) {
+        let (is_fifo, invoked) = (self.is_fifo(), self.now());
+        let (mut attempts_max, mut attributes) = (u32::MAX, json!({}));
+        if is_fifo {
+            attributes["FifoQueue"] = "true".into();
+        } else if self.queue == REDRIVEN {
+            let policy =
+                json!({"deadLetterTargetArn": arn("sqs", DEAD), "maxReceiveCount": RECEIVES_MAX});
+            (attempts_max, attributes["RedrivePolicy"]) = (RECEIVES_MAX, policy.to_string().into());
+        }
+        let order = if is_fifo { Order::Key } else { Order::None };
+        let settings = Settings { order, attempts_max, frees_names: false, keeps_settled: false };
+        self.run.history.lock().unwrap().addresses.insert(self.source.to_owned(), settings);
+        self.done("CreateQueue", json!({"QueueName": self.queue, "Attributes": attributes}));
+        if self.is_of_topic() {
+            let (key, value) = ("Attributes.entry.1.key", "Attributes.entry.1.value");
+            let topic = json!({"Name": self.source, key: "FifoTopic", value: is_fifo.to_string()});
+            self.done("CreateTopic", topic);
+            let subscription = json!({
+                "TopicArn": arn("sns", self.source),
+                "Protocol": "sqs",
+                "Endpoint": arn("sqs", self.queue),
+                key: "RawMessageDelivery",
+                value: "true",
+            });
+            self.done("Subscribe", subscription);
+        }
+        let creation = Call::CreateGroup(self.queue.into(), Start::Oldest);
+        self.record(creation, (invoked, self.now()), Outcome::Done);
+    }
+
+    /// Takes all that the dead-letter queue has, for the model to compare.
+    fn list_dead_letters(&mut self) {
+        let (invoked, mut letters) = (self.now(), Vec::new());
+        let all = json!({"MaxNumberOfMessages": 10, "VisibilityTimeout": 600});
+        while let Value::Array(messages) =
+            self.done("ReceiveMessage", all.clone())["Messages"].take()
+        {
+            letters.extend(messages.iter().map(|it| (REDRIVEN.to_owned(), number_in(&it["Body"]))));
+        }
+        let different = std::collections::BTreeSet::from_iter(&letters).len();
+        assert!(different == letters.len() && different > 0, "{letters:?}");
+        self.record(Call::ListDeadLetters(letters), (invoked, self.now()), Outcome::Done);
     }
 
     fn work(&mut self) {
@@ -229,14 +318,20 @@ impl Caller<'_> {
 
     fn send(&mut self) {
         let (message, choice, invoked) = (self.next_number(), self.below(40), self.now());
-        let (key, is_fifo) = (format!("k{}", choice % 8), self.queue == FIFO);
+        let (key, is_fifo) = (format!("k{}", choice % 8), self.is_fifo());
         let dedup_key =
             is_fifo.then(|| if choice < 6 { format!("d{choice}") } else { message.to_string() });
-        let delay = (!is_fifo && choice < 4).then_some(Duration::from_millis(750));
+        let delay =
+            (!is_fifo && !self.is_of_topic() && choice < 4).then_some(Duration::from_millis(750));
         let mut parameters = json!({"MessageBody": message.to_string(), "MessageGroupId": key});
         dedup_key.iter().for_each(|id| parameters["MessageDeduplicationId"] = id.as_str().into());
         delay.iter().for_each(|_| parameters["DelaySeconds"] = 1.into());
-        let (outcome, position, completed) = match self.call("SendMessage", parameters) {
+        if self.is_of_topic() {
+            parameters["TopicArn"] = arn("sns", self.source).into();
+            parameters["Message"] = message.to_string().into();
+        }
+        let action = if self.is_of_topic() { "Publish" } else { "SendMessage" };
+        let (outcome, position, completed) = match self.call(action, parameters) {
             Reply::Done(sent) => (Outcome::Done, position_of(&sent), self.now()),
             Reply::Unknown => (Outcome::Unknown, None, self.now() + AFTERMATH),
             Reply::Unsent => return,
@@ -263,7 +358,7 @@ impl Caller<'_> {
         // The front end repeats a pull whose node is killed. It can miss a shard then, or be late.
         if matches!(reply, Reply::Unknown) || completed > holds_until {
             let during = (invoked, completed + lease + AFTERMATH);
-            self.record(Call::Uncollected(GROUP.into()), during, Outcome::Unknown);
+            self.record(Call::Uncollected(self.queue.into()), during, Outcome::Unknown);
         }
         let messages = match reply {
             Reply::Done(received) => received["Messages"].as_array().cloned().unwrap_or_default(),
@@ -274,16 +369,16 @@ impl Caller<'_> {
             let id = self.next_number();
             let delivery = Delivery {
                 id,
-                group: GROUP.into(),
+                group: self.queue.into(),
                 consumer: batch,
                 message: number_in(&message["Body"]),
-                position: position_of(&message["Attributes"]),
+                position: position_of(&message["Attributes"]).filter(|_| !self.is_of_topic()),
                 attempt: number_in(&message["Attributes"]["ApproximateReceiveCount"]) as u32,
                 holds_until,
                 is_begun: true,
                 suspects: Suspects::One,
                 // So the model takes the order within the response as that of the leases.
-                is_only_consumer: self.queue == FIFO,
+                is_only_consumer: self.is_fifo(),
                 batch: Some(batch),
             };
             self.record(Call::Deliver(delivery), (invoked, completed), Outcome::Done);
@@ -314,11 +409,11 @@ impl Caller<'_> {
     }
 
     fn delete(&mut self, held: &Held) {
-        let settlement = if self.queue == FIFO { Settlement::Ack } else { Settlement::LateAck };
+        let settlement = if self.is_fifo() { Settlement::Ack } else { Settlement::LateAck };
         let call = (held, Call::Settle(held.delivery, settlement));
         // A FIFO queue confirms no deletion of a message that comes again.
         if self.use_handle("DeleteMessage", json!({"ReceiptHandle": held.handle}), call)
-            && self.queue == FIFO
+            && self.is_fifo()
         {
             self.record(Call::Gone(held.delivery), (self.now(), self.now()), Outcome::Done);
         }
@@ -345,11 +440,19 @@ impl Caller<'_> {
             let invoked = self.now();
             if self.receive(5) {
                 let half = (invoked + self.now()) / 2;
-                return self.record(Call::Idle(GROUP.into()), (half, self.now()), Outcome::Done);
+                return self.record(
+                    Call::Idle(self.queue.into()),
+                    (half, self.now()),
+                    Outcome::Done,
+                );
             }
             std::mem::take(&mut self.held).iter().for_each(|held| self.delete(held));
         }
     }
+}
+
+fn arn(service: &str, name: &str) -> String {
+    format!("arn:aws:{service}:us-east-1:000000000000:{name}")
 }
 
 fn number_in(text: &Value) -> u64 {

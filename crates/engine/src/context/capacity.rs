@@ -5,11 +5,11 @@
 //! replicas have left. Each node reports that when it changes, at most once a second. The reports
 //! decide only what is proposed; `apply` never reads them.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, time::Duration};
 
 use swarmmq_admin::{
     access::Quota,
-    group::size,
+    group::{FORWARDING_PREFIX, size},
     status::{Problem, ProblemKind},
 };
 use swarmmq_catalog::{
@@ -56,8 +56,10 @@ const GROUP_BYTES_MIN: u64 = 8 << 20;
 const CONSUMER_BYTES_MIN: u64 = 10 << 20;
 /// What a shard gets for dead letters while that much is free, however many shards there are.
 const LETTER_BYTES_MIN: u64 = 64 << 10;
-/// Groups at a bound that `status` names.
-const LIMITED_GROUPS_MAX: usize = 8;
+/// Groups that `status` names for one cause.
+const NAMED_GROUPS_MAX: usize = 8;
+/// Longer than it takes a front end to continue for one that was killed.
+const FORWARDING_TIME_MAX: Duration = Duration::from_secs(20);
 
 /// The memory of this node, and the reports of the others.
 #[derive(Debug, Default)]
@@ -443,7 +445,8 @@ pub(crate) fn problems(cx: &Context) -> Vec<Problem> {
         problems.extend(producers_problem(cx, owner, &who));
     }
     problems.extend(producers_problem(cx, Owner::of(mac::owned_by(ROOT, ProducerId(0))), ROOT));
-    problems.extend(limited_groups(cx).take(LIMITED_GROUPS_MAX));
+    problems.extend(limited_groups(cx).take(NAMED_GROUPS_MAX));
+    problems.extend(unforwarded(cx).take(NAMED_GROUPS_MAX));
     problems.extend(copies::problems(cx));
     problems
 }
@@ -545,6 +548,26 @@ fn limited_groups(cx: &Context) -> impl Iterator<Item = Problem> {
                 what: format!("group {name} of {} begins no new messages", queue.address),
                 meaning: format!("in {}, {}", shard_name(shard.id()), limit.meaning()),
                 action: limit.action().to_owned(),
+            })
+        })
+    })
+}
+
+/// The groups in shards led here whose messages wait for a front end. Cost: O(active groups).
+fn unforwarded(cx: &Context) -> impl Iterator<Item = Problem> {
+    let led = cx.shards.iter().filter(|it| it.is_serving());
+    led.flat_map(|shard| shard.data().queues.active()).flat_map(move |queue| {
+        let all = queue.groups.iter().filter(|it| it.0.as_str().starts_with(FORWARDING_PREFIX));
+        all.filter_map(move |(name, group)| {
+            let oldest = queue.oldest_wanted(group)?;
+            let since = oldest.dead.as_ref().map_or(oldest.published_at, |dead| dead.at);
+            let address = &queue.address;
+            (cx.now.wall.since(since) > FORWARDING_TIME_MAX).then(|| Problem {
+                kind: ProblemKind::Unforwarded,
+                node: None,
+                what: format!("messages of {address} wait to be forwarded, in group {name}"),
+                meaning: "they stay there until a front end has copied them to their queue".into(),
+                action: format!("create that queue, let its consumers catch up, or run `swarmmq sqs` with a key that may use both; `swarmmq group ls {address}` counts them"),
             })
         })
     })

@@ -234,7 +234,12 @@ impl fmt::Display for LeaseReceipt {
         self.put(&mut bytes);
         let check = sha256(&[&bytes]);
         f.write_str(TEXT_PREFIX)?;
-        bytes.iter().chain(&check[..CHECK_BYTES]).try_for_each(|byte| write!(f, "{byte:02x}"))
+        bytes.extend_from_slice(&check[..CHECK_BYTES]);
+        // The formatter would take most of the time of a receive.
+        let digits =
+            |byte: &u8| [byte >> 4, byte & 15].map(|it| b"0123456789abcdef"[usize::from(it)]);
+        let text = Vec::from_iter(bytes.iter().flat_map(digits));
+        f.write_str(str::from_utf8(&text).expect("they are digits"))
     }
 }
 

@@ -6,6 +6,7 @@ pub(crate) mod front_end;
 mod health;
 pub(crate) mod ports;
 mod process;
+pub(crate) mod sandbox;
 mod temporary;
 
 use std::{collections::BTreeMap, fs, path::Path, time::Instant};
