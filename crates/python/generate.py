@@ -12,6 +12,7 @@ HERE = pathlib.Path(__file__).parent
 TARGET = HERE / "swarmmq/blocking.py"
 REPLACEMENTS = [
     (r'\A""".*"""', '"""The blocking API. Do not edit: `generate.py` derives it from `aio.py`."""'),
+    (r"@opens\n| opens,", ""),
     (r"\b(async|await) ", ""),
     (r"\bwait(?=\(|\n)", "block"),
     (r"__a(enter|exit|iter|next)__", r"__\1__"),

@@ -65,6 +65,21 @@ macro_rules! content {
     };
 }
 
+/// A message as `pickle` keeps it: its origin, its content, its delivery and its times.
+type Pickled = (
+    (Option<String>, String, String, u64),
+    (Vec<u8>, Option<Vec<u8>>, Vec<(String, Vec<u8>)>),
+    (u32, bool, String),
+    (Option<u64>, Option<Duration>, Option<Duration>),
+);
+
+/// That of all messages that tests make by hand.
+const MADE_ID: &str = "00000000000000000000000000000000-1-1-1";
+
+pub(crate) fn parse_id(text: &str) -> PyResult<MessageId> {
+    MessageId::parse(text).ok_or_else(|| invalid("this is no id of a message"))
+}
+
 fn date_time(py: Python<'_>, time: WallTime) -> PyResult<Bound<'_, PyDateTime>> {
     PyDateTime::from_timestamp(py, time.0 as f64 / 1e3, Some(&*PyTzInfo::utc(py)?))
 }
@@ -192,6 +207,42 @@ impl Message {
     fn __repr__(&self) -> String {
         let Content { id, address, body, attempt, .. } = &*self.0;
         format!("<Message {id} of {address}, {} bytes, attempt {attempt}>", body.len())
+    }
+
+    /// The copy is a plain message, which cannot be settled.
+    fn __reduce__<'py>(&self, py: Python<'py>) -> PyResult<(Bound<'py, PyAny>, (Pickled,))> {
+        let it = &*self.0;
+        let headers = it.headers.iter().map(|(name, value)| (name.clone(), value.to_vec()));
+        let at = if let Some(Due::At(time)) = it.delivery.due { Some(time.0) } else { None };
+        let fields = (
+            (Some(self.id()), it.address.clone(), it.sender.to_string(), it.published_at.0),
+            (it.body.to_vec(), self.key().map(<[u8]>::to_vec), headers.collect()),
+            (it.attempt, it.redelivered, it.dead_reason.clone()),
+            (at, self.delay(), self.ttl()),
+        );
+        Ok((py.get_type::<Self>().getattr("_of")?, (fields,)))
+    }
+
+    #[staticmethod]
+    fn _of(fields: Pickled) -> PyResult<Self> {
+        let ((id, address, sender, published_ms), (body, key, headers), delivery, times) = fields;
+        let ((attempt, redelivered, dead_reason), (at, delay, ttl)) = (delivery, times);
+        let due = at.map(|ms| Due::At(WallTime(ms))).or(delay.map(Due::After));
+        Ok(Self(Arc::new(Content {
+            id: parse_id(id.as_deref().unwrap_or(MADE_ID))?,
+            address,
+            sender: sender.into(),
+            delivery: DeliveryOptions { due, ttl, ..DeliveryOptions::default() },
+            key: key.map(Bytes::from),
+            headers: headers.into_iter().map(|(name, value)| (name, value.into())).collect(),
+            body: body.into(),
+            copied_body: OnceLock::new(),
+            attempt,
+            redelivered,
+            published_at: WallTime(published_ms),
+            dead_reason,
+            received: None,
+        })))
     }
 
     fn _node_span(&self) -> (u128, u64) {

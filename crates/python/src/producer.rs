@@ -56,7 +56,7 @@ impl Producer {
         let runtime = self.0.runtime;
         self.call(|producer| async move {
             let pending = producer.enqueue(message).await?;
-            Ok(Call::new(runtime, async { pending.await.map(Receipt) }))
+            Ok(Call::new(runtime, async { pending.await.map(Receipt::from) }))
         })
     }
 
@@ -72,7 +72,7 @@ impl Producer {
         self.call(|producer| async move {
             match producer.send(message).await {
                 Err(Error::Failed { code: Code::NoSuchAddress, .. }) => Ok(None),
-                result => result.map(|receipt| Some(Receipt(receipt))),
+                result => result.map(|receipt| Some(Receipt::from(receipt))),
             }
         })
     }
@@ -196,45 +196,57 @@ fn add_context(message: &mut client::Message, context: Vec<(String, String)>) {
 /// Confirms that a message is durable.
 #[pyclass(frozen, eq, module = "swarmmq")]
 #[derive(Clone, PartialEq)]
-pub(crate) struct Receipt(client::Receipt);
+pub(crate) struct Receipt {
+    id: client::MessageId,
+    /// Shard that stores the message.
+    #[pyo3(get)]
+    shard: u32,
+    /// Position of the message in its shard. `None` for a copy of an old message.
+    #[pyo3(get)]
+    offset: Option<u64>,
+    /// The message was already stored: by a repetition, or with the same `dedup_key`.
+    #[pyo3(get)]
+    duplicate: bool,
+    /// Another message has its `dedup_key`, so this one was not stored.
+    #[pyo3(get)]
+    deduplicated: bool,
+}
+
+/// A receipt as `pickle` keeps it.
+type Pickled = (String, u32, Option<u64>, bool, bool);
+
+impl From<client::Receipt> for Receipt {
+    fn from(
+        client::Receipt { id, shard, offset, duplicate, deduplicated, .. }: client::Receipt,
+    ) -> Self {
+        Self { id, shard: shard.0, offset: offset.map(|it| it.0), duplicate, deduplicated }
+    }
+}
 
 #[pymethods]
 impl Receipt {
     /// Message id, the same in every delivery. If `deduplicated`: that of the other message.
     #[getter]
     fn id(&self) -> String {
-        self.0.id.to_string()
-    }
-
-    /// Shard that stores the message.
-    #[getter]
-    fn shard(&self) -> u32 {
-        self.0.shard.0
-    }
-
-    /// Position of the message in its shard. `None` for a copy of an old message.
-    #[getter]
-    fn offset(&self) -> Option<u64> {
-        self.0.offset.map(|offset| offset.0)
-    }
-
-    /// The message was already stored: by a repetition, or with the same `dedup_key`.
-    #[getter]
-    fn duplicate(&self) -> bool {
-        self.0.duplicate
-    }
-
-    /// Another message has its `dedup_key`, so this one was not stored.
-    #[getter]
-    fn deduplicated(&self) -> bool {
-        self.0.deduplicated
+        self.id.to_string()
     }
 
     fn __repr__(&self) -> String {
-        format!("<Receipt {}{}>", self.0.id, if self.0.duplicate { ", duplicate" } else { "" })
+        format!("<Receipt {}{}>", self.id, if self.duplicate { ", duplicate" } else { "" })
+    }
+
+    fn __reduce__<'py>(&self, py: Python<'py>) -> PyResult<(Bound<'py, PyAny>, (Pickled,))> {
+        let fields = (self.id(), self.shard, self.offset, self.duplicate, self.deduplicated);
+        Ok((py.get_type::<Self>().getattr("_of")?, (fields,)))
+    }
+
+    #[staticmethod]
+    fn _of(fields: Pickled) -> PyResult<Self> {
+        let (id, shard, offset, duplicate, deduplicated) = fields;
+        Ok(Self { id: crate::message::parse_id(&id)?, shard, offset, duplicate, deduplicated })
     }
 
     fn _node_span(&self) -> (u128, u64) {
-        (self.0.id.trace_id(), self.0.id.span_id())
+        (self.id.trace_id(), self.id.span_id())
     }
 }

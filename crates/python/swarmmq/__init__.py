@@ -24,6 +24,8 @@ from .errors import (
 )
 from .records import AddressInfo, ClusterStatus, GroupInfo, Leased, Problem, Redriven, Reply
 
+__version__ = "0.1.0"
+
 __all__ = [
     "AddressInfo",
     "Client",

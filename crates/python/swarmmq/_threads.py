@@ -8,6 +8,7 @@ import asyncio
 import contextvars
 import ctypes
 import queue
+import sys
 import threading
 import time
 from collections.abc import Callable
@@ -25,7 +26,7 @@ class _Work:
         self._loop = asyncio.get_running_loop()
         self._lock = threading.Lock()
         # Set only while an exception for this thread would be caught in `run`.
-        self._thread_id: int | None = None
+        self._interrupt: Callable[[], object] | None = None
         self._is_cancelled = False
         self.ended = asyncio.Event()
         self.result: object = None
@@ -36,13 +37,13 @@ class _Work:
         try:
             try:
                 with self._lock:
-                    self._thread_id = threading.get_ident()
+                    self._interrupt = _interruption()
                     is_wanted = not self._is_cancelled
                 if is_wanted:
                     self.result = self._context.run(self._function)
             finally:
                 with self._lock:
-                    self._thread_id = None
+                    self._interrupt = None
                 if self._is_cancelled:
                     # An exception that is still on its way arrives here.
                     time.sleep(0)
@@ -56,10 +57,19 @@ class _Work:
         """A thread within a call of C code gets the exception when that call returns."""
         with self._lock:
             self._is_cancelled = True
-            if self._thread_id is not None:
-                ctypes.pythonapi.PyThreadState_SetAsyncExc(
-                    ctypes.c_ulong(self._thread_id), ctypes.py_object(JobCancelled)
-                )
+            if self._interrupt is not None:
+                self._interrupt()
+
+
+def _interruption() -> Callable[[], object]:
+    """What raises `JobCancelled` in the calling thread, which gevent makes a greenlet."""
+    patches = sys.modules.get("gevent.monkey")
+    if patches and patches.is_module_patched("threading"):
+        gevent = sys.modules["gevent"]
+        own = gevent.getcurrent()
+        return lambda: gevent.kill(own, JobCancelled)
+    arguments = ctypes.c_ulong(threading.get_ident()), ctypes.py_object(JobCancelled)
+    return lambda: ctypes.pythonapi.PyThreadState_SetAsyncExc(*arguments)
 
 
 class Threads:

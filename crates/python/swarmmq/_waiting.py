@@ -8,18 +8,21 @@ from __future__ import annotations
 
 import asyncio
 import atexit
+import functools
 import itertools
 import logging
 import os
 import select
 import threading
 import weakref
-from typing import Protocol, TypeVar
+from collections.abc import Callable, Coroutine, Generator
+from typing import Any, ParamSpec, Protocol, TypeVar
 
 from . import _native
 from ._native import Call, Mailbox
 
 T = TypeVar("T")
+P = ParamSpec("P")
 
 log = logging.getLogger("swarmmq")
 
@@ -31,7 +34,7 @@ _EXIT_SECONDS_MAX = 10
 _WARNING_SECONDS = 1
 
 
-def _log_warnings() -> None:
+def log_warnings() -> None:
     for text in _native.take_warnings():
         log.warning("%s", text)
 
@@ -65,7 +68,7 @@ class _LoopMailbox:
 
     def _check(self) -> None:
         self._is_watching = False
-        _log_warnings()
+        log_warnings()
         self.watch()
 
     def _wake(self) -> None:
@@ -98,7 +101,7 @@ def block(call: Call[T], *, keep: bool = False) -> T:
     try:
         while (result := call.poll(own.mailbox)) is ...:
             if not own.readable.poll(_BLOCK_MILLISECONDS_MAX):
-                _log_warnings()
+                log_warnings()
             own.mailbox.take()
         return result
     finally:
@@ -129,6 +132,49 @@ async def wait(call: Call[T], *, keep: bool = False) -> T:
     finally:
         if not keep:
             call.cancel()
+
+
+class _Closing(Protocol):
+    async def close(self) -> None: ...
+
+
+C = TypeVar("C", bound=_Closing)
+
+
+class Opening(Coroutine[Any, Any, C]):
+    """A coroutine that `async with` takes too, and whose result that closes."""
+
+    def __init__(self, opening: Coroutine[Any, Any, C]) -> None:
+        self._opening = opening
+
+    def __await__(self) -> Generator[Any, None, C]:
+        return self._opening.__await__()
+
+    def send(self, value: Any) -> Any:
+        return self._opening.send(value)
+
+    def throw(self, *error: Any) -> Any:
+        return self._opening.throw(*error)
+
+    def close(self) -> None:
+        self._opening.close()
+
+    async def __aenter__(self) -> C:
+        self._opened = await self._opening
+        return self._opened
+
+    async def __aexit__(self, *_: object) -> None:
+        await self._opened.close()
+
+
+def opens(function: Callable[P, Coroutine[Any, Any, C]]) -> Callable[P, Opening[C]]:
+    """Makes `async with function()` mean `async with await function()`."""
+
+    @functools.wraps(function)
+    def call(*arguments: P.args, **options: P.kwargs) -> Opening[C]:
+        return Opening(function(*arguments, **options))
+
+    return call
 
 
 def _is_busy_task() -> bool:

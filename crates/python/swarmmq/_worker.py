@@ -117,20 +117,35 @@ def _check_types(handler: object, stop: object, event: type) -> None:
         raise TypeError(f"this worker needs an Event of {event.__module__} as stop")
 
 
+def _end_at_next_signal() -> None:
+    for number in _STOP_SIGNALS:
+        signal.signal(number, signal.SIG_DFL)
+
+
 def task_stop_signal() -> asyncio.Event:
     stop, loop = asyncio.Event(), asyncio.get_running_loop()
+
+    def on_signal() -> None:
+        _end_at_next_signal()
+        stop.set()
+
     _keep_signals_from_children()
     for number in _STOP_SIGNALS:
-        loop.add_signal_handler(number, stop.set)
+        loop.add_signal_handler(number, on_signal)
     return stop
 
 
 def thread_stop_signal() -> threading.Event:
     stop = threading.Event()
+
+    def on_signal(*_: object) -> None:
+        _end_at_next_signal()
+        # In a thread, because the interrupted code may hold the lock of the event.
+        threading.Thread(target=stop.set).start()
+
     _keep_signals_from_children()
     for number in _STOP_SIGNALS:
-        # In a thread, because the interrupted code may hold the lock of the event.
-        signal.signal(number, lambda *_: threading.Thread(target=stop.set).start())
+        signal.signal(number, on_signal)
     return stop
 
 

@@ -5,11 +5,11 @@ from __future__ import annotations
 from asyncio import Event
 from collections.abc import Awaitable, Callable, Iterable
 from contextlib import AbstractContextManager, nullcontext
-from typing import TYPE_CHECKING, Generic, NoReturn, Self, TypeVar, Unpack
+from typing import TYPE_CHECKING, Generic, NoReturn, Self, TypeVar, Unpack, overload
 
 from . import _native, _worker
 from ._native import Message, Receipt
-from ._waiting import close_at_exit, log, wait
+from ._waiting import close_at_exit, log, opens, wait
 from .errors import ClosedError, ConfigurationError, InvalidError, UndecryptableError
 from .options import (
     AddressOptions,
@@ -44,6 +44,7 @@ __all__ = [
 T = TypeVar("T")
 
 
+@opens
 async def connect(
     url: str | None = None, *, tracing: bool = False, **options: Unpack[ConnectOptions]
 ) -> Client:
@@ -61,7 +62,7 @@ async def connect(
 def stop_signal() -> Event:
     """An event that SIGTERM and Ctrl-C set, for `Consumer.run`. Call it in the main thread.
 
-    From this call on, these signals no longer stop the process.
+    Only a second signal ends the process.
     """
     return _worker.task_stop_signal()
 
@@ -409,13 +410,16 @@ class Consumer:
     async def __anext__(self) -> Received:
         while True:
             try:
-                if received := await self.receive():
-                    return received
+                return await self.receive()
             except UndecryptableError as error:
                 log.warning("message skipped: %s", error)
             except ClosedError:
                 raise StopAsyncIteration from None
 
+    @overload
+    async def receive(self, timeout: None = None) -> Received: ...
+    @overload
+    async def receive(self, timeout: Duration) -> Received | None: ...
     async def receive(self, timeout: Duration | None = None) -> Received | None:
         """Waits for the next message. `None`: `timeout` has passed. Cancelling it loses nothing.
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from contextlib import AbstractContextManager, nullcontext
 from threading import Event
-from typing import TYPE_CHECKING, Generic, NoReturn, Self, TypeVar, Unpack
+from typing import TYPE_CHECKING, Generic, NoReturn, Self, TypeVar, Unpack, overload
 
 from . import _native, _worker
 from ._native import Message, Receipt
@@ -61,7 +61,7 @@ def connect(
 def stop_signal() -> Event:
     """An event that SIGTERM and Ctrl-C set, for `Consumer.run`. Call it in the main thread.
 
-    From this call on, these signals no longer stop the process.
+    Only a second signal ends the process.
     """
     return _worker.thread_stop_signal()
 
@@ -405,13 +405,16 @@ class Consumer:
     def __next__(self) -> Received:
         while True:
             try:
-                if received := self.receive():
-                    return received
+                return self.receive()
             except UndecryptableError as error:
                 log.warning("message skipped: %s", error)
             except ClosedError:
                 raise StopIteration from None
 
+    @overload
+    def receive(self, timeout: None = None) -> Received: ...
+    @overload
+    def receive(self, timeout: Duration) -> Received | None: ...
     def receive(self, timeout: Duration | None = None) -> Received | None:
         """Waits for the next message. `None`: `timeout` has passed. Cancelling it loses nothing.
 

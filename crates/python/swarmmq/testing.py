@@ -7,21 +7,41 @@ import shutil
 import subprocess
 import sysconfig
 import tempfile
+import time
 import urllib.parse
+from collections.abc import Mapping
 from typing import Any, Self
 
+from ._native import Message
 from .errors import ConfigurationError
 
-__all__ = ["Cluster"]
+__all__ = ["Cluster", "message"]
 
 _COMMAND_SECONDS_MAX = 120
+# Its input ends with this process, however that ends.
+_CLEANER = 'read -r _; "$0" dev down --dir "$1"; rm -rf "$1"'
+
+
+def message(
+    body: bytes | str,
+    *,
+    address: str = "test",
+    key: bytes | None = None,
+    headers: Mapping[str, bytes] | None = None,
+    attempt: int = 1,
+) -> Message:
+    """A message for the unit test of a handler. It needs no cluster."""
+    data = body.encode() if isinstance(body, str) else body
+    content = data, key, list((headers or {}).items())
+    origin = None, address, "test", int(time.time() * 1000)
+    return Message._of((origin, content, (attempt, attempt > 1, ""), (None, None, None)))
 
 
 class Cluster:
     """Starts `nodes` processes with `swarmmq dev up`, on free ports and in a temporary directory.
 
-    `close`, or the end of a `with` block, stops them and deletes their data. A command that fails
-    raises `RuntimeError` with its output.
+    `close`, or the end of a `with` block, stops them and deletes their data, and so does the end
+    of this process. A command that fails raises `RuntimeError` with its output.
     """
 
     url: str
@@ -33,6 +53,13 @@ class Cluster:
         self._binary = _find_binary()
         self._directory = pathlib.Path(tempfile.mkdtemp(prefix="swarmmq-"))
         self.environment = {}
+        self._cleaner = subprocess.Popen(
+            ["/bin/sh", "-c", _CLEANER, self._binary, self._directory],
+            stdin=subprocess.PIPE,
+            stdout=subprocess.DEVNULL,
+            stderr=subprocess.DEVNULL,
+            start_new_session=True,
+        )
         try:
             described = self._dev("up", "--nodes", str(nodes))
         except BaseException:
@@ -54,6 +81,8 @@ class Cluster:
             self._dev("down")
         if self._directory.exists():
             shutil.rmtree(self._directory)
+        with self._cleaner:
+            self._cleaner.kill()
 
     def kill(self, node: int) -> None:
         """Kills a node with SIGKILL. Nodes are numbered from 1."""

@@ -79,5 +79,5 @@ def test_the_blocking_api_is_generated_from_the_present_asyncio_api() -> None:
 def test_the_package_has_the_version_of_the_product() -> None:
     product = tomllib.loads((ROOT / "Cargo.toml").read_text())["workspace"]["package"]["version"]
     project = tomllib.loads((PACKAGE / "pyproject.toml").read_text())["project"]
-    assert project["version"] == product
+    assert project["version"] == swarmmq.__version__ == product
     assert project["optional-dependencies"]["server"] == [f"swarmmq-server=={product}"]

@@ -1,13 +1,15 @@
 """Living in an interpreter: its lock, Ctrl-C, its exit, and `fork`."""
 
 import pathlib
+import pickle
 import signal
 import threading
+from contextlib import suppress
 
 import pytest
 from conftest import Start, lag, line, take, until
 
-from swarmmq import Client
+from swarmmq import Client, testing
 
 
 def test_other_threads_run_while_one_waits(client: Client) -> None:
@@ -156,3 +158,75 @@ def test_a_signal_for_a_child_ends_the_child_and_stops_no_worker(start: Start, m
         asyncio.run(main())
     """
     assert line(start(program)) == "-15 False"
+
+
+def test_receipts_and_messages_cross_to_other_processes(client: Client) -> None:
+    receipt = client.producer().send("a", "x", key="k", headers={"h": "v"}, delay=0, ttl=60)
+    assert pickle.loads(pickle.dumps(receipt)) == receipt
+    received = take(client.subscribe("a"))
+    copy = pickle.loads(pickle.dumps(received))
+    fields = [name for name in dir(copy) if not name.startswith("_")]
+    assert [getattr(copy, name) for name in fields] == [getattr(received, name) for name in fields]
+    assert testing.message("x", attempt=2).redelivered
+
+
+@pytest.mark.parametrize(
+    "program",
+    [
+        "swarmmq.connect().subscribe('a').run(lambda _: (print('begun'), time.sleep(600)), "
+        "stop=announced(swarmmq.stop_signal()), grace=600)",
+        "asyncio.run(main())",
+    ],
+)
+def test_a_second_signal_ends_a_worker_at_once(program: str, client: Client, start: Start) -> None:
+    client.producer().send("a", "x")
+    process = start(f"""
+        import asyncio, threading, time, swarmmq
+        from swarmmq import aio
+        def announced(stop):
+            threading.Thread(target=lambda: (stop.wait(), print("stopping")), daemon=True).start()
+            return stop
+        async def main():
+            async with aio.connect():
+                stop = aio.stop_signal()
+                print("begun")
+                await stop.wait()
+                print("stopping")
+                await asyncio.sleep(600)
+        {program}
+    """)
+    for expected in ["begun", "stopping"]:
+        assert line(process) == expected
+        process.send_signal(signal.SIGINT)
+    assert process.wait(30) == -signal.SIGINT
+
+
+def test_a_handler_is_cancelled_under_gevent(client: Client, start: Start) -> None:
+    client.producer().send("a", "x")
+    process = start("""
+        from gevent import monkey
+        monkey.patch_all()
+        import time, swarmmq
+        def handle(job):
+            try:
+                time.sleep(600)
+            except swarmmq.JobCancelled:
+                print("cancelled")
+                raise
+        swarmmq.connect().subscribe("a").run(handle, job_timeout=0.2)
+    """)
+    assert line(process) == "cancelled"
+
+
+def test_a_cluster_ends_with_its_process(start: Start) -> None:
+    process = start("""
+        import time, swarmmq.testing
+        cluster = swarmmq.testing.Cluster()
+        print(cluster.pid(1), cluster.environment["SWARMMQ_KEYRING"])
+        time.sleep(600)
+    """)
+    pid, keyring = line(process).split()
+    process.kill()
+    until(lambda: not pathlib.Path(keyring).parent.exists())
+    with suppress(FileNotFoundError):
+        assert not pathlib.Path(f"/proc/{pid}/cmdline").read_bytes()

@@ -1,0 +1,214 @@
+"""Celery with `swarmmq://` as its broker: real workers, and Flower."""
+
+import json
+import os
+import pathlib
+import re
+import signal
+import socket
+import subprocess
+import sys
+import time
+import urllib.request
+from contextlib import suppress
+
+import kombu
+import pytest
+from celery import Celery
+from conftest import lag, take, until
+
+HERE = pathlib.Path(__file__).parent
+# Longer than Celery tries to connect, with the timeout of `celery_tasks.py`.
+OUTAGE_SECONDS = 6
+POOLS = ["prefork", "threads"]
+
+
+@pytest.fixture
+def app(swarmmq_cluster):
+    with Celery(broker=swarmmq_cluster.url, backend="rpc://", set_as_current=False) as app:
+        yield app
+
+
+@pytest.fixture
+def celery(swarmmq_cluster):
+    """Starts a command of Celery. It is killed after the test, with its children."""
+    started = []
+
+    def start(*words):
+        words = [sys.executable, "-m", "celery", "-A", "celery_tasks", *words]
+        started.append(subprocess.Popen(words, cwd=HERE, start_new_session=True))
+        return started[-1]
+
+    yield start
+    for process in started:
+        with process, suppress(ProcessLookupError):
+            os.killpg(process.pid, signal.SIGKILL)
+
+
+@pytest.fixture
+def worker(celery, app):
+    def start(name="a", pool="prefork", concurrency=1):
+        process = celery("worker", "-E", f"-n{name}@test", f"-P{pool}", f"-c{concurrency}")
+        until(lambda: app.control.ping([f"{name}@test"], timeout=0.3))
+        return process
+
+    return start
+
+
+@pytest.fixture
+def reported(client):
+    consumer = client.subscribe("log")
+
+    def next_text():
+        received = take(consumer)
+        received.ack()
+        return received.body.decode()
+
+    return next_text
+
+
+def send(app, name, *arguments, **options):
+    return app.send_task(f"celery_tasks.{name}", arguments, **options)
+
+
+@pytest.mark.parametrize("pool", POOLS)
+def test_tasks_have_results_and_a_worker_can_be_inspected_and_stopped(app, worker, client, pool):
+    process = worker(pool=pool, concurrency=2)
+    results = [send(app, "add", number, 1) for number in range(50)]
+    assert [result.get(30) for result in results] == list(range(1, 51))
+    assert app.control.inspect(limit=1).stats()["a@test"]["total"] == {"celery_tasks.add": 50}
+    app.control.shutdown()
+    assert (process.wait(30), lag(client, "celery.celery")) == (0, 0)
+
+
+def test_the_cluster_keeps_delays_and_priorities(app, worker, client, reported):
+    send(app, "note", "later", countdown=3600)
+    revoked = send(app, "note", "revoked", countdown=3600)
+    for text, priority in [("usual", None), ("urgent", 9)]:
+        send(app, "note", text, priority=priority)
+    first = worker()
+    assert [reported(), reported()] == ["urgent", "usual"]
+    assert client.address_info("celery.celery").delayed == 2
+    assert app.control.inspect(limit=1).scheduled() == {"a@test": []}
+
+    # A worker that starts later learns of it from the first.
+    assert app.control.revoke(revoked.id, reply=True, limit=1)
+    worker("b")
+    first.terminate()
+    first.wait(30)
+    assert app.control.inspect(limit=1).revoked() == {"b@test": [revoked.id]}
+    began = time.monotonic()
+    send(app, "note", "soon", countdown=1)
+    assert reported() == "soon" and time.monotonic() - began > 0.9
+
+
+@pytest.mark.swarmmq(nodes=3)
+@pytest.mark.parametrize("pool", POOLS)
+def test_a_job_outlasts_its_lease_all_leaders_and_a_warm_shutdown(
+    app, worker, client, reported, swarmmq_cluster, tmp_path, pool
+):
+    client.create_address("celery.celery", "none", lease=3)
+    first = worker(pool=pool)
+    send(app, "wait_for", str(tmp_path / "end"))
+    assert reported() == "begun"
+    worker("b", pool)
+    first.terminate()
+    for node in [1, 2, 3]:
+        swarmmq_cluster.kill(node)
+        send(app, "note", str(node))
+        assert reported() == str(node)
+        swarmmq_cluster.start(node)
+    until(lambda: client.address_info("celery.celery").groups["default"].lag_seconds > 10)
+    (tmp_path / "end").touch()
+    assert (reported(), first.wait(30)) == ("ended", 0)
+    assert lag(client, "celery.celery") == lag(client, "log") == 0
+
+
+@pytest.mark.parametrize("pool", POOLS)
+def test_the_job_of_a_killed_worker_starts_elsewhere(app, worker, reported, tmp_path, pool):
+    first = worker(pool=pool)
+    send(app, "wait_for", str(tmp_path / "end"))
+    assert reported() == "begun"
+    worker("b", pool)
+    first.kill()
+    killed = time.monotonic()
+    assert reported() == "begun" and time.monotonic() - killed < 5
+
+
+def test_a_chain_continues_after_an_outage(app, worker, reported, swarmmq_cluster, tmp_path):
+    worker()
+    steps = [("pause", str(tmp_path / "end")), ("note", "second")]
+    first, second = (app.signature(f"celery_tasks.{it}", [to], immutable=True) for it, to in steps)
+    (first | second)()
+    until((tmp_path / "end.begun").exists)
+    swarmmq_cluster.kill(1)
+    (tmp_path / "end").touch()
+    time.sleep(OUTAGE_SECONDS)
+    swarmmq_cluster.start(1)
+    assert reported() == "second"
+
+
+def test_what_no_worker_can_run_becomes_a_dead_letter(app, worker, client):
+    worker()
+    client.producer().send("celery.celery", b"\xff")
+    send(app, "unknown")
+    until(lambda: client.address_info("celery.celery").groups["default"].dead_lettered == 2)
+    assert send(app, "add", 1, 2).get(30) == 3
+
+
+def test_flower_sees_workers_and_tasks(app, worker, celery, monkeypatch):
+    def get(path):
+        with suppress(OSError), urllib.request.urlopen(f"http://127.0.0.1:{port}/{path}") as page:
+            return json.load(page)
+        return {}
+
+    with socket.create_server(("127.0.0.1", 0)) as free:
+        port = free.getsockname()[1]
+    monkeypatch.setenv("FLOWER_UNAUTHENTICATED_API", "true")
+    worker()
+    celery("flower", f"--port={port}", "--address=127.0.0.1")
+    until(lambda: get("api/workers?status=1").get("a@test"))
+    id = send(app, "add", 1, 2).id
+    until(lambda: get(f"api/task/info/{id}").get("result") == "3")
+    assert "celery_tasks.add" in get("api/workers?refresh=1")["a@test"]["registered"]
+
+
+def test_bindings_are_in_the_cluster(swarmmq_cluster):
+    exchange = kombu.Exchange("news", "topic")
+    queues = [kombu.Queue(name, exchange, key) for name, key in [("all", "#"), ("eu", "#.eu.*")]]
+    with kombu.Connection(swarmmq_cluster.url) as connection:
+        for queue in queues:
+            queue(connection).declare()
+    with kombu.Connection(swarmmq_cluster.url) as connection:
+        for key in ["us.a", "eu.b"]:
+            connection.Producer().publish(key, exchange="news", routing_key=key)
+    for queue, expected in zip(queues, [["us.a", "eu.b"], ["eu.b"]], strict=True):
+        with kombu.Connection(swarmmq_cluster.url) as connection:
+            queue(connection).declare()
+            messages = iter(lambda: queue(connection).get(no_ack=True), None)  # noqa: B023
+            assert [message.payload for message in messages] == expected
+
+
+def test_the_program_of_the_guide_runs(swarmmq_cluster, tmp_path):
+    page = (HERE.parents[2] / "docs/guides/celery.md").read_text()
+    program, script = re.findall(r"<!-- python-tests -->\n```\w+\n(.*?)```", page, re.S)
+    (tmp_path / "tasks.py").write_text(program)
+    path = f"{pathlib.Path(sys.executable).parent}:{os.environ['PATH']}"
+    words = ["bash", "-ec", script]
+    printed = subprocess.check_output(words, cwd=tmp_path, env=os.environ | {"PATH": path})
+    assert b"two apples" in printed and b"pong" in printed
+
+
+@pytest.mark.timeout(600)
+def test_the_tests_of_kombu_pass(tmp_path):
+    # Only its source package has them.
+    download = f"-m pip download -q --no-deps --no-binary kombu kombu=={kombu.__version__}"
+    subprocess.run([sys.executable, *download.split()], cwd=tmp_path, check=True)
+    subprocess.run("tar xf *.gz --strip-components 1 --wildcards '*/t/*'", shell=True, cwd=tmp_path)
+    options = f"-m pytest -q -p no:cacheprovider -c {os.devnull} --noconftest --tb=line"
+    words = [sys.executable, *options.split(), HERE / "kombu_suite.py"]
+    printed = subprocess.run(words, cwd=tmp_path, capture_output=True, text=True).stdout
+    # They expect that one call of `drain_events` waits for three messages.
+    listed = {"TestPriority::test_publish_consume", "TestPriority::test_publish_requeue_consume"}
+    failed = set(re.findall(r"^(?:FAILED|ERROR) \S*?::(\S+)", printed, re.M))
+    assert failed <= listed and " passed" in printed, printed
