@@ -690,16 +690,6 @@ fn a_message_that_is_given_up_holds_back_later_but_not_earlier_ones() {
 }
 
 #[test]
-fn messages_behind_a_final_refusal_wait_only_for_its_skip() {
-    let mut rig = Rig::open();
-    let outcomes = [(1, Failed, Some(Code::TooLarge)), (2, Failed, Some(Code::Gap))];
-    let skip = rig.send_and_respond(&[1, 2, 3], &outcomes);
-    assert!(matches!(skip[..], [Out::Skip { first: 2, last: 2, .. }]), "{skip:?}");
-    let rest = rig.step(stored(&skip));
-    assert_eq!(published(&rest[..1]), [(3, 4)]);
-}
-
-#[test]
 fn a_message_never_sent_fails_at_its_deadline_and_is_not_sent_later() {
     let mut rig = Rig::new();
     rig.step(Input::SendTo { ticket: 1, shard: A, bytes: BYTES, deadline: millis(50) });
@@ -874,10 +864,10 @@ fn messages_of_one_frame_can_have_different_outcomes() {
     let outcomes =
         [(2, Taken, None), (1, Failed, Some(Code::TooLarge)), (2, Failed, Some(Code::Gap))];
     let out = rig.send_and_respond(&[1, 2, 3, 4, 5], &outcomes);
-    assert_eq!(out, [stored_result(1, 2), stored_result(2, 3)]);
-    let skip = rig.wake();
-    assert!(matches!(skip[..], [Out::Skip { first: 4, last: 4, .. }]), "{skip:?}");
-    let out = rig.step(stored(&skip));
+    let (skip, results) = out.split_at(1);
+    assert_eq!(results, [stored_result(1, 2), stored_result(2, 3)]);
+    assert!(matches!(skip, [Out::Skip { first: 4, last: 4, .. }]), "{skip:?}");
+    let out = rig.step(stored(skip));
     assert_eq!(published(&out[..1]), [(5, 6)]);
     assert_eq!(out[1..], [failed_result(3, Code::TooLarge)]);
 }
