@@ -257,8 +257,11 @@ class Channel(virtual.Channel):
         queue = queue or f"amq.gen-{uuid.uuid4()}"
         if not passive:
             own, arguments = self._queue(queue), options.get("arguments") or {}
-            # With the backend `rpc://`, Celery declares its queue for each task.
-            if time.monotonic() < own.declared_until:
+            # With the backend `rpc://`, Celery declares its queue for each task and result.
+            is_consumed = any(
+                it.queue == queue and it.callback for it in self.connection.subscriptions
+            )
+            if time.monotonic() < own.declared_until or own.idle_seconds and is_consumed:
                 return queue_declare_ok_t(queue, 0, 0)
             own.is_exclusive = bool(options.get("exclusive"))
             if own.is_exclusive or options.get("auto_delete"):

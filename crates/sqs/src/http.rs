@@ -187,17 +187,16 @@ struct Parked<'a> {
 async fn exchange(server: Arc<Server>, mut stream: impl AsyncRead + AsyncWrite + Unpin) {
     while let Some(parked) = Box::pin(serve_until_parked(&server, &mut stream)).await {
         let Parked { mut response, mut keeps_alive } = parked;
-        let mut byte = [0];
-        let response = tokio::select! {
-            response = &mut response => response,
-            read = stream.read(&mut byte) => match read {
-                // It sends its next request ahead, and has to repeat that on a new connection.
-                Ok(1) => {
-                    keeps_alive = false;
-                    response.await
-                }
-                _ => return,
-            },
+        let mut ignored = [0; 64];
+        let response = loop {
+            tokio::select! {
+                response = &mut response => break response,
+                read = stream.read(&mut ignored) => match read {
+                    // It sends its next request ahead, and has to repeat that on a new connection.
+                    Ok(1..) => keeps_alive = false,
+                    _ => return,
+                },
+            }
         };
         keeps_alive &= !*server.stopping.borrow();
         let writing =

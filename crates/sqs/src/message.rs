@@ -95,7 +95,7 @@ impl Attribute {
         let kind = fields.text("DataType")?.unwrap_or_default();
         let base = kind.split('.').next().unwrap_or_default();
         if !["String", "Number", "Binary"].contains(&base)
-            || kind.ends_with('.')
+            || kind.strip_prefix(base) == Some(".")
             || kind.chars().count() > 256
             || !is_text(kind)
         {

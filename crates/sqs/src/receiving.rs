@@ -188,12 +188,9 @@ impl Call<'_> {
                 && it.group.as_str() == GROUP
         };
         let receipt = handle.parse().ok().filter(is_own).ok_or_else(|| {
-            error::RECEIPT.because(match action.ends_with("Batch") {
-                true => format!(
-                    "The input receipt handle \"{handle:.1100}\" is not a valid receipt handle."
-                ),
-                false => "The input receipt handle is invalid.".to_owned(),
-            })
+            error::RECEIPT.because(format!(
+                "The input receipt handle \"{handle:.1100}\" is not a valid receipt handle."
+            ))
         })?;
         let status = if !action.starts_with("Delete") {
             let seconds = parameters.number("VisibilityTimeout", 0..=VISIBILITY_MAX_S)?;

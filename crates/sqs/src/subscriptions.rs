@@ -191,6 +191,8 @@ impl Call<'_> {
                         "{reason}Subscription already exists with different attributes"
                     )));
                 }
+                // An operator may have removed its group.
+                self.keep_messages(&topic, &old.group()).await?;
             }
         }
         Ok(json!({"SubscriptionArn": arn}))
@@ -223,10 +225,7 @@ impl Call<'_> {
             _ => None,
         };
         if is_new {
-            match tenant.client.create_group(&topic.address, &group, Some(StartAt::End)).await {
-                Ok(()) | Err(Error::Failed { code: Code::Exists, .. }) => {}
-                Err(error) => return Err(error.into()),
-            }
+            self.keep_messages(topic, &group).await?;
         }
         let has_waiting = !is_new && {
             let info = tenant.client.address_info(&topic.address).await?;
@@ -261,6 +260,13 @@ impl Call<'_> {
                 Err(fault)
             }
             Err(fault) => Err(fault),
+        }
+    }
+
+    async fn keep_messages(&self, topic: &Resource, group: &str) -> Result<()> {
+        match self.tenant.client.create_group(&topic.address, group, Some(StartAt::End)).await {
+            Ok(()) | Err(Error::Failed { code: Code::Exists, .. }) => Ok(()),
+            Err(error) => Err(error.into()),
         }
     }
 

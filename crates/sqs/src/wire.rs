@@ -215,6 +215,9 @@ impl Protocol {
             let name = format!("com.amazonaws.sqs#{}", kind.name);
             return json!({"__type": name, "message": message}).to_string();
         }
+        if *kind == error::NO_ACTION {
+            return format!("<{}/>", kind.name);
+        }
         let side = if kind.is_of_sender() { "Sender" } else { "Receiver" };
         // Programs compare this text.
         let message =
@@ -222,9 +225,6 @@ impl Protocol {
         let error = json!({"Type": side, "Code": kind.code, "Message": message});
         if self == Self::QueryForJson {
             return json!({"Error": error, "RequestId": id}).to_string();
-        }
-        if *kind == error::NO_ACTION {
-            return format!("<{}/>", kind.name);
         }
         let namespace = self.namespace();
         let mut out = format!("<?xml version=\"1.0\"?><ErrorResponse xmlns=\"{namespace}\">");

@@ -207,6 +207,8 @@ def a_caller_that_left_hides_nothing_and_a_stop_ends_long_polls():
     curl = f"curl -sS -w %{{num_connects}} localhost:9326/0/left?Action=ReceiveMessage&WaitTimeSeconds=[1-2]"
     assert re.findall(r"Response>(\d)", subprocess.check_output(curl.split(), text=True)) == ["1", "0"]
     long_poll().close()
+    with long_poll() as talkative:
+        talkative.sendall(b"\r\n")
     assert not receive(client("http://localhost:9326"), url, WaitTimeSeconds=1)
     sqs.send_message(QueueUrl=url, MessageBody="x")
     [message] = receive(sqs, url, WaitTimeSeconds=10, AttributeNames=["All"])
