@@ -45,6 +45,9 @@ impl Listener {
         let mut listener =
             retry_for(PREDECESSOR_TIME_MAX, is_in_use, || TcpListener::bind(address))
                 .map_err(failed)?;
+        // The kernel lowers this to `somaxconn`. With the default of 128, the clients that come
+        // together after a failover would lose their handshakes, and repeat them seconds later.
+        rustix::net::listen(&listener, i32::MAX).map_err(|error| failed(error.into()))?;
         registry.register(&mut listener, token, Interest::READABLE).map_err(failed)?;
         Ok(Self { listener, retry_at: None, quiet_until: Instant(0) })
     }
@@ -99,4 +102,19 @@ pub(crate) fn source_of(stream: &TcpStream) -> Option<Source> {
         IpAddr::V4(address) => Source::v4(address.octets()),
         IpAddr::V6(address) => Source(address.octets()),
     })
+}
+
+#[cfg(all(test, target_os = "linux"))]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn hundreds_of_connections_wait_while_the_node_is_busy() {
+        let (poll, any_port) = (mio::Poll::new().unwrap(), ([127, 0, 0, 1], 0).into());
+        let port = Listener::bind("client", any_port, poll.registry(), Token(0)).unwrap();
+        let address = port.listener.local_addr().unwrap();
+        for _ in 0..300 {
+            std::net::TcpStream::connect_timeout(&address, Duration::from_secs(10)).unwrap();
+        }
+    }
 }
