@@ -125,7 +125,7 @@ impl View {
             let view = Self::fetch(client).await?;
             let may_pass = view.report.nodes.iter().all(|node| node.state != NodeState::Dead)
                 && Instant::now() < deadline;
-            let Some((what, _)) = view.obstacle().filter(|_| may_pass) else { return Ok(view) };
+            let Some((what, _)) = view.obstacle(None).filter(|_| may_pass) else { return Ok(view) };
             if what != said {
                 note(format!("waiting, at most {} s: {what}", PASSING_TIME_MAX.as_secs()));
                 said = what;
@@ -135,21 +135,16 @@ impl View {
     }
 
     /// What speaks against replacing a node now, with the next step.
-    fn obstacle(&self) -> Option<(String, String)> {
+    ///
+    /// * `replaced`: the node that has just got its new program.
+    fn obstacle(&self, replaced: Option<u16>) -> Option<(String, String)> {
         // A dead node is the cause of elections that may be listed before it, and outlasts them.
         let is_dead = |id| {
             self.report.nodes.iter().any(|node| node.id == id && node.state == NodeState::Dead)
         };
         let problems = &self.report.problems;
         let of_dead_node = problems.iter().find(|problem| problem.node.is_some_and(is_dead));
-        // Waiting does not end these, and a small or a well-used cluster must be able to upgrade.
-        let lasts = |it: &Problem| {
-            matches!(
-                it.kind,
-                ProblemKind::OneCopy | ProblemKind::ZoneCritical | ProblemKind::TableFilling
-            )
-        };
-        let first = problems.iter().find(|it| !lasts(it));
+        let first = problems.iter().find(|it| holds_up(it, replaced));
         if let Some(problem) = of_dead_node.or(first) {
             return Some((problem.what.clone(), problem.action.clone()));
         }
@@ -166,13 +161,26 @@ impl View {
     }
 }
 
+/// Whether the next node must wait for the end of `problem`.
+fn holds_up(problem: &Problem, replaced: Option<u16>) -> bool {
+    match problem.kind {
+        // Waiting does not end these, and a small or a well-used cluster must be able to upgrade.
+        ProblemKind::OneCopy | ProblemKind::ZoneCritical | ProblemKind::TableFilling => false,
+        // Its replicas count while they are in sync. It speaks only against its own new program.
+        ProblemKind::NodeSlow => {
+            replaced.is_some_and(|it| problem.node.is_some_and(|id| id.0 == it))
+        }
+        _ => true,
+    }
+}
+
 async fn connect(target: &Target) -> Outcomes<SwarmMq> {
     target.connect_to_administrate(CONNECT_TIME_MAX).await
 }
 
 async fn plan(target: &Target, as_json: bool) -> Outcomes<u8> {
     let view = View::fetch_settled(&connect(target).await?).await?;
-    let obstacle = view.obstacle();
+    let obstacle = view.obstacle(None);
     let others = view.report.nodes.iter().filter(|node| node.version != VERSION);
     let order: Vec<u16> = others.map(|node| node.id.0).collect();
     if as_json {
@@ -330,7 +338,7 @@ fn replace_all(
     let (nodes, before) = wait(async {
         let client = connect(target).await?;
         let view = View::fetch_settled(&client).await?;
-        if let Some((what, action)) = view.obstacle() {
+        if let Some((what, action)) = view.obstacle(None) {
             return Err(Failure::new(
                 10,
                 "degraded",
@@ -438,7 +446,7 @@ async fn await_node(
                     Ok(view) if runs(&view) != version => {
                         format!("node {node} runs {}", runs(&view))
                     }
-                    Ok(view) => match view.obstacle() {
+                    Ok(view) => match view.obstacle(Some(node)) {
                         None => return Ok(client),
                         Some((what, _)) => what,
                     },
@@ -492,6 +500,16 @@ async fn settled_time(
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_slow_node_holds_up_an_upgrade_only_after_its_own_turn() {
+        let held_up = |kind| {
+            let problem = Problem::of(kind, Some(swarmmq_protocol::id::NodeId(1)));
+            [None, Some(2), Some(1)].map(|replaced| holds_up(&problem, replaced))
+        };
+        assert_eq!(held_up(ProblemKind::NodeSlow), [false, false, true]);
+        assert_eq!(held_up(ProblemKind::ReplicaBehind), [true; 3]);
+    }
 
     #[tokio::test(start_paused = true)]
     async fn only_a_lasting_delay_counts_as_slower() {
