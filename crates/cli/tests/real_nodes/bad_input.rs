@@ -363,7 +363,7 @@ fn a_corrupt_log_stops_the_start_and_changes_nothing() {
     let good = fs::read(&segment).unwrap();
     let mut bad = good.clone();
     // Many records, because the node can do without some, such as a vote that a later one replaces.
-    (8192..12_288).step_by(24).for_each(|at| bad[at] ^= 1);
+    (8192..49_152).step_by(24).for_each(|at| bad[at] ^= 1);
     fs::write(&segment, &bad).unwrap();
     let before = contents(&data);
     fails(
