@@ -72,6 +72,11 @@ groups:
         for: 10m
         labels: {severity: warning}
         annotations: {summary: "The latest backup is more than a day old{{with $labels.kind}}, kind {{.}}{{end}}{{with $labels.instance}}, instance {{.}}{{end}}{{with $labels.node}}, node {{.}}{{end}}{{with $labels.address}}, address {{.}}{{end}}{{with $labels.group}}, group {{.}}{{end}}", runbook: "docs/operate/backup.md"}
+      - alert: SwarmMQBackupBehind
+        expr: "min by (job) (swarmmq_backup_lag_seconds) > 30"
+        for: 1m
+        labels: {severity: warning}
+        annotations: {summary: "The following backup is behind{{with $labels.kind}}, kind {{.}}{{end}}{{with $labels.instance}}, instance {{.}}{{end}}{{with $labels.node}}, node {{.}}{{end}}{{with $labels.address}}, address {{.}}{{end}}{{with $labels.group}}, group {{.}}{{end}}", runbook: "docs/operate/backup.md"}
       - alert: SwarmMQNodeRestarting
         expr: "changes(swarmmq_start_time_seconds[30m]) > 2"
         for: 0m

@@ -109,7 +109,7 @@ fn expect_failure(plant: &Plant) -> Result<(), String> {
 fn record() -> Result<(), String> {
     shell(
         "cd crates/protocol/testdata
-         for it in handshake admin nodes; do python3 make_vectors.py $it > ${it}_v1.txt; done",
+         for it in handshake admin nodes options; do python3 make_vectors.py $it > ${it}_v1.txt; done",
     )?;
     let mut cargo = step::cargo_command();
     cargo.args(["test", "--workspace", "--tests", "--", "--include-ignored"]).current_dir(root());

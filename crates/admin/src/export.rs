@@ -48,6 +48,13 @@ variants! {
             /// Ranges that the listing names.
             ranges: LogRanges,
         } = 3,
+        /// Ends an export and starts the next one, like `Begin`. The audit log has only the first.
+        Next {
+            /// From [`ExportPart::export`].
+            export: u64,
+            /// As for `Begin`.
+            after: Option<(u64, Term)>,
+        } = 4,
     }
 }
 

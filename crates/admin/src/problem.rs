@@ -87,6 +87,7 @@ kinds! {
         Link = 46, "link", "A link works badly; only in the dashboard";
         GroupBehind = 47, "group_behind", "A group is behind; only in the dashboard";
         Unforwarded = 48, "unforwarded", "Messages wait for a front end to forward them";
+        BackupBehind = 49, "backup_behind", "The following backup is more than 30 s behind";
     }
 }
 

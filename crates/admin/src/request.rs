@@ -235,6 +235,8 @@ variants! {
         ClockAccept = 62,
         /// A backup is complete. The cluster remembers when, for its metrics.
         BackupCompleted = 63,
+        /// A following backup is complete up to this time. `None`: none is expected any more.
+        BackupFollowed(Option<WallTime>) = 90,
         /// Asks for the key that authenticates backups.
         BackupKey = 65,
         /// Asks for zones, leaders, loads and the next moves. Needs no quorum.

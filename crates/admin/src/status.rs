@@ -116,6 +116,9 @@ record! {
         pub cluster_shard: ShardStatus,
         /// Current problems.
         pub problems: Vec<Problem>,
+        /// Age of the last moment that a following backup has, in milliseconds. `None`: none is
+        /// expected, or this is a view of the past.
+        pub backup_lag_ms: Option<u64>,
     }
 }
 

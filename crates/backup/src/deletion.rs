@@ -129,7 +129,8 @@ impl Repository {
         });
         // For shards whose entries of that moment are missing.
         let time = WallTime(first.0.saturating_sub(1));
-        let mut point = self.point_at(self.choose(&numbers, Some(time), true).await?, time).await?;
+        let manifest = self.choose(&numbers, Some(time), true).await?;
+        let mut point = self.point_at(manifest, time, false).await?;
         if point.gap.shards == 0 {
             point.images.iter_mut().for_each(|image| image.omit(address));
         }

@@ -7,9 +7,12 @@
 
 mod create;
 mod deletion;
+mod follow;
 mod manifest;
 mod repository;
 mod restore;
+mod shard_copy;
+mod tail;
 mod timeline;
 
 use swarmmq_admin::group::size;
@@ -18,6 +21,7 @@ use swarmmq_protocol::{id::ShardId, time::WallTime};
 pub use self::{
     create::{Options, create},
     deletion::Undone,
+    follow::{News, follow},
     manifest::Manifest,
     repository::{Pruned, Repository},
     restore::{Gap, Payloads, RestorePoint},
@@ -74,6 +78,9 @@ pub enum Error {
     /// Another command has completed the backup with this number first.
     #[error("another command has written backup {0} in the meantime")]
     Concurrent(u64),
+    /// Another command follows the cluster into this location.
+    #[error("another `backup create --follow` writes to this location")]
+    Followed,
     /// The cluster has got shards that this backup lacks. It was not completed.
     #[error("shards were added during the backup, so it was not completed")]
     ShardsAdded,

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 use swarmmq_admin::format::Formats;
+use swarmmq_engine::replica::backup::TimeStep;
 use swarmmq_protocol::{
     id::{ClusterId, ShardId},
     limits::SHARDS_MAX,
@@ -69,7 +70,7 @@ pub(crate) struct Period {
     pub(crate) entries: Vec<u32>,
 }
 
-/// See [`swarmmq_engine::replica::backup::Step`].
+/// See [`TimeStep`].
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub(crate) struct Step {
     pub(crate) index: u64,
@@ -223,6 +224,26 @@ impl ShardFiles {
     pub(crate) fn path(&self, number: u32) -> String {
         let hash = self.files.get(&number).map_or("", |file| &file.sha256);
         format!("{}/{number:08}-{hash:.16}", self.directory())
+    }
+
+    /// Lists a file.
+    pub(crate) fn add_file(&mut self, number: u32, bytes: &[u8]) {
+        self.files.insert(number, StoredFile { bytes: bytes.len() as u64, sha256: hash(bytes) });
+        self.next_file = number + 1;
+    }
+
+    /// Whether the listed file has these bytes.
+    pub(crate) fn has_file(&self, number: u32, bytes: &[u8]) -> bool {
+        self.files.get(&number).is_some_and(|file| file.sha256 == hash(bytes))
+    }
+
+    /// Continues the last period with a file of entries, the last of which has the stamp `until`.
+    pub(crate) fn add_entries(&mut self, number: u32, steps: &[TimeStep], until: WallTime) {
+        let period = self.periods.last_mut().expect("entries follow a state");
+        period.entries.push(number);
+        period.until_ms = until.0;
+        let step = |it: &TimeStep| Step { index: it.index, from_ms: it.from.0, to_ms: it.to.0 };
+        period.steps.extend(steps.iter().map(step));
     }
 
     pub(crate) fn damaged(&self, number: u32, what: impl Into<String>) -> Error {

@@ -3,6 +3,7 @@
 //! ```text
 //! manifests/NUMBER.json       one for each backup, written last
 //! shards/SHARD/NUMBER-HASH    states, entries and messages
+//! tails/NUMBER-SEQUENCE       the seconds after the latest backup
 //! ```
 
 use std::{
@@ -13,7 +14,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use futures_util::TryStreamExt;
+use futures_util::{StreamExt, TryStreamExt, stream};
 use object_store::{
     ClientConfigKey, ObjectStore, ObjectStoreExt, PutMode,
     aws::{AmazonS3Builder, AmazonS3ConfigKey as Key},
@@ -24,7 +25,8 @@ use swarmmq_protocol::{mac::MacKey, time::WallTime};
 
 use crate::{
     Error, Manifest,
-    manifest::{ShardFiles, StoredFile, hash},
+    manifest::{ShardFiles, hash},
+    tail::Tail,
 };
 
 /// How far this machine's clock is believed beyond the time of the latest backup.
@@ -48,6 +50,8 @@ pub struct Repository {
     /// See [`Repository::trusting`].
     keys: Option<Vec<MacKey>>,
     free_memory: fn() -> Option<u64>,
+    /// See [`Repository::with_tail`].
+    pub(crate) tail: Option<Tail>,
 }
 
 /// What [`Repository::prune`] removes.
@@ -77,7 +81,7 @@ impl Repository {
         };
         let location = location.to_owned();
         match store {
-            Ok(store) => Ok(Self { store, location, keys: None, free_memory }),
+            Ok(store) => Ok(Self { store, location, keys: None, free_memory, tail: None }),
             Err(why) => Err(Error::Location { location, why }),
         }
     }
@@ -109,11 +113,11 @@ impl Repository {
         if !self.location.starts_with("s3://") {
             return Ok(true);
         }
-        Ok(!self.put_new(PROBE, Vec::new()).await? || !self.put_new(PROBE, Vec::new()).await?)
+        Ok(!self.put_new(PROBE, Bytes::new()).await? || !self.put_new(PROBE, Bytes::new()).await?)
     }
 
     /// Returns false if the file exists.
-    async fn put_new(&self, path: &str, bytes: Vec<u8>) -> Result<bool, Error> {
+    pub(crate) async fn put_new(&self, path: &str, bytes: Bytes) -> Result<bool, Error> {
         match self.store.put_opts(&path.into(), bytes.into(), PutMode::Create.into()).await {
             Ok(_) => Ok(true),
             Err(object_store::Error::AlreadyExists { .. }) => Ok(false),
@@ -122,12 +126,41 @@ impl Repository {
     }
 
     /// Names and lengths of the files in a directory.
-    async fn list(&self, directory: &str) -> Result<BTreeMap<String, u64>, Error> {
+    pub(crate) async fn list(&self, directory: &str) -> Result<BTreeMap<String, u64>, Error> {
         let files = self.store.list(Some(&directory.into()));
         Ok(files.map_ok(|file| (file.location.to_string(), file.size)).try_collect().await?)
     }
 
-    async fn get(&self, path: &str) -> Result<Option<Bytes>, Error> {
+    pub(crate) async fn put_at(&self, path: String, bytes: Bytes) -> Result<(), Error> {
+        Ok(self.store.put(&path.into(), bytes.into()).await.map(drop)?)
+    }
+
+    pub(crate) async fn exists(&self, path: &str) -> Result<bool, Error> {
+        match self.store.head(&path.into()).await {
+            Err(object_store::Error::NotFound { .. }) => Ok(false),
+            found => Ok(found.map(|_| true)?),
+        }
+    }
+
+    /// Removes files with few requests. Another command may remove them too.
+    pub(crate) async fn remove(&self, paths: Vec<String>) -> Result<(), Error> {
+        let mut removed =
+            self.store.delete_stream(stream::iter(paths).map(|it| Ok(it.into())).boxed());
+        while let Some(result) = removed.next().await {
+            if !matches!(result, Err(object_store::Error::NotFound { .. })) {
+                result?;
+            }
+        }
+        Ok(())
+    }
+
+    pub(crate) async fn get(&self, path: &str) -> Result<Option<Bytes>, Error> {
+        if let Some(Tail { number, manifest, files, .. }) = &self.tail
+            && let Some(bytes) =
+                files.get(path).or((path == Manifest::path(*number)).then_some(manifest))
+        {
+            return Ok(Some(bytes.clone()));
+        }
         match self.store.get(&path.into()).await {
             Ok(found) => Ok(Some(found.bytes().await?)),
             Err(object_store::Error::NotFound { .. }) => Ok(None),
@@ -137,16 +170,21 @@ impl Repository {
 
     /// Numbers of all backups, ascending. [`Error::Empty`] if there is none.
     pub async fn numbers(&self) -> Result<Vec<u64>, Error> {
-        let number = |path: &String| {
-            let number = path.strip_prefix("manifests/")?.strip_suffix(".json")?.parse().ok()?;
-            (*path == Manifest::path(number)).then_some(number)
-        };
-        let numbers: BTreeSet<u64> =
-            self.list("manifests").await?.keys().filter_map(number).collect();
+        let mut numbers = self.complete_numbers().await?;
+        numbers.extend(self.tail.as_ref().map(|tail| tail.number));
         if numbers.is_empty() {
             return Err(Error::Empty(self.location.clone()));
         }
         Ok(numbers.into_iter().collect())
+    }
+
+    /// Numbers of the backups that need no tails.
+    pub(crate) async fn complete_numbers(&self) -> Result<BTreeSet<u64>, Error> {
+        let number = |path: &String| {
+            let number = path.strip_prefix("manifests/")?.strip_suffix(".json")?.parse().ok()?;
+            (*path == Manifest::path(number)).then_some(number)
+        };
+        Ok(self.list("manifests").await?.keys().filter_map(number).collect())
     }
 
     /// Reads and checks the manifest of a backup.
@@ -219,18 +257,18 @@ impl Repository {
     }
 
     /// Completes a backup whose files are all stored.
-    pub(crate) async fn put_manifest(
-        &self,
-        manifest: &Manifest,
-        key: &MacKey,
-        format: u8,
-    ) -> Result<(), Error> {
-        let (path, bytes) = (Manifest::path(manifest.number), manifest.to_bytes(key, format));
+    pub(crate) async fn put_manifest(&self, number: u64, bytes: Vec<u8>) -> Result<(), Error> {
+        let (path, bytes) = (Manifest::path(number), Bytes::from(bytes));
+        let later = self.tails_where(|backup| backup > number).await?;
         // The reads notice most races on a service that ignores the condition of the write.
-        let is_ours = self.get(&path).await?.is_none()
-            && self.put_new(&path, bytes.clone()).await?
+        if self.exists(&path).await? {
+            return Err(Error::Concurrent(number));
+        }
+        // They are older than this manifest, so they continue one that was lost.
+        self.remove(later).await?;
+        let is_ours = self.put_new(&path, bytes.clone()).await?
             && self.get(&path).await?.is_some_and(|stored| stored == bytes);
-        if is_ours { Ok(()) } else { Err(Error::Concurrent(manifest.number)) }
+        if is_ours { self.remove_tails(number).await } else { Err(Error::Concurrent(number)) }
     }
 
     /// Stores a file durably and adds it to `shard`.
@@ -240,10 +278,8 @@ impl Repository {
         number: u32,
         bytes: Vec<u8>,
     ) -> Result<(), Error> {
-        shard.files.insert(number, StoredFile { bytes: bytes.len() as u64, sha256: hash(&bytes) });
-        shard.next_file = number + 1;
-        self.store.put(&shard.path(number).into(), bytes.into()).await?;
-        Ok(())
+        shard.add_file(number, &bytes);
+        self.put_at(shard.path(number), bytes.into()).await
     }
 
     /// Reads a file if there is memory for it, and for so many `copies` of it.
@@ -264,10 +300,11 @@ impl Repository {
             .files
             .get(&number)
             .ok_or_else(|| shard.damaged(number, "is not in the manifest"))?;
-        let bytes = self
-            .get(&shard.path(number))
-            .await?
-            .ok_or_else(|| shard.damaged(number, "is missing"))?;
+        let path = shard.path(number);
+        let bytes = self.get(&path).await?.ok_or_else(|| match &self.tail {
+            Some(tail) if tail.lacks(&path) => Tail::damage(tail.number),
+            _ => shard.damaged(number, "is missing"),
+        })?;
         if hash(&bytes) != stored.sha256 {
             return Err(shard.damaged(number, "has a wrong checksum"));
         }
@@ -296,6 +333,7 @@ impl Repository {
         keep: Duration,
         is_dry_run: bool,
     ) -> Result<Pruned, Error> {
+        assert!(self.tail.is_none(), "the numbers of its open files are still to be used");
         let mut backups = self.numbers().await?;
         let last = backups.len() - 1;
         let latest = self.manifest(backups[last]).await?;

@@ -7,7 +7,8 @@ use swarmmq_admin::address::Settings;
 use swarmmq_engine::{
     log::Append,
     replica::backup::{
-        CopyError, DeletionSearch, Image, NewLog, Payload, Stop, prepare_cluster, restored,
+        Arrivals, CopyError, DeletionSearch, Image, NewLog, Payload, Stop, prepare_cluster,
+        restored,
     },
 };
 use swarmmq_protocol::{
@@ -48,6 +49,8 @@ pub struct RestorePoint<'a> {
     pub manifest: Manifest,
     /// Entries that were stamped later are left out.
     pub time: WallTime,
+    /// Messages of such entries that it has all the same. See [`Arrivals`].
+    pub later_messages: u64,
     /// Empty if the result is exact.
     pub gap: Gap,
     /// The deletion whose messages these are. `None`: the point was chosen by time.
@@ -103,7 +106,7 @@ impl Repository {
         if let Some(resumes) = resumes.filter(|resumes| time <= now && now < *resumes) {
             return Err(Error::Skipped(resumes));
         }
-        let point = self.point_at(manifest, time).await?;
+        let point = self.point_at(manifest, time, time == end).await?;
         if moments.iter().all(|it| it.before.is_none()) && point.size().0 == 0 {
             return Err(Error::TooEarly(end));
         }
@@ -160,16 +163,25 @@ impl Repository {
     }
 
     /// * `manifest`: from [`Repository::choose`].
+    /// * `adds_arrivals`: the messages of all later entries are added.
     pub(crate) async fn point_at(
         &self,
         manifest: Manifest,
         time: WallTime,
+        adds_arrivals: bool,
     ) -> Result<RestorePoint<'_>, Error> {
         let (mut gap, mut images, mut are_exact) = (Gap::default(), Vec::new(), Vec::new());
+        let mut later_messages = 0;
         for (shard, Moment { before, after, .. }) in
             manifest.shards.iter().zip(manifest.moments(time))
         {
             are_exact.push(after.is_none());
+            if let Some(place) = before.filter(|_| adds_arrivals && after.is_none()) {
+                let (image, added) = self.image_with_arrivals(shard, place).await?;
+                images.push(image);
+                later_messages += added;
+                continue;
+            }
             let mut image = self.image_at(shard, before).await?;
             if let Some(later) = self.image_at(shard, after).await? {
                 // It unpacks the messages.
@@ -182,7 +194,15 @@ impl Repository {
             images.push(image.expect("a shard has a period before or after every time"));
         }
         forget_later_addresses(&mut images, &are_exact);
-        Ok(RestorePoint { repository: self, manifest, time, gap, undone: None, images })
+        Ok(RestorePoint {
+            repository: self,
+            manifest,
+            time,
+            later_messages,
+            gap,
+            undone: None,
+            images,
+        })
     }
 
     async fn image_at(
@@ -193,6 +213,37 @@ impl Repository {
         let Some(Place { state, stop }) = place else { return Ok(None) };
         let period = shard.periods.iter().find(|period| period.state == state);
         self.replay(shard, period.expect("a place of this shard"), stop, None).await.map(Some)
+    }
+
+    /// The shard at `place` with the messages of the entries that follow, and their number.
+    async fn image_with_arrivals(
+        &self,
+        shard: &ShardFiles,
+        place: Place,
+    ) -> Result<(Image, u64), Error> {
+        let state = self.file_with_copies(shard, place.state, STATE_COPIES).await?;
+        let mut image = Image::read(&state).map_err(unusable(shard, place.state))?;
+        drop(state);
+        let periods = shard.periods.iter().skip_while(|period| period.state != place.state);
+        let periods = periods.take_while(|period| period.state == place.state || period.continues);
+        let mut arrivals = None;
+        for (state, number) in
+            periods.flat_map(|it| it.entries.iter().map(|file| (it.state, *file)))
+        {
+            let file = self.file_with_copies(shard, number, ENTRY_COPIES).await?;
+            let is_before = arrivals.is_none()
+                && state == place.state
+                && image
+                    .replay(number, &file, place.stop, None)
+                    .map_err(unusable(shard, number))?;
+            if !is_before {
+                self.check_memory(image.data().usage(None).memory_bytes)?;
+                let arrivals = arrivals.get_or_insert_with(|| Arrivals::after(&image));
+                arrivals.replay(number, &file).map_err(unusable(shard, number))?;
+            }
+        }
+        let added = arrivals.map_or(0, |arrivals| arrivals.add_to(&mut image));
+        Ok((image, added))
     }
 
     /// Reads everything that a restore from this backup can need, replays all entries, and checks
@@ -280,6 +331,19 @@ impl RestorePoint<'_> {
         };
         let read = self.manifest.shards.iter().zip(&self.images).filter(|(_, it)| count(it) > 0);
         self.repository.check_memory(MESSAGE_BYTES * messages + read.map(cached).max().unwrap_or(0))
+    }
+
+    /// Number of the deliveries that consumers held then.
+    pub fn leases(&self) -> u64 {
+        let queues = self.images.iter().flat_map(|image| image.data().queues.values());
+        queues.flat_map(|it| it.groups.values()).map(|group| group.leases.len() as u64).sum()
+    }
+
+    /// The data format that the cluster wrote then.
+    pub fn format(&self) -> u8 {
+        let formats =
+            self.images.iter().map(|it| it.state().format.max(it.state().catalog.members.format));
+        formats.max().expect("a manifest has the cluster shard")
     }
 
     /// Principals and keys as they were then.

@@ -183,6 +183,12 @@ record! {
 }
 
 impl Access {
+    /// Takes the principals and key epochs of a `later` state.
+    pub fn adopt_roster(&mut self, later: &Self) {
+        *self = Self { owners: std::mem::take(&mut self.owners), ..later.clone() };
+        self.reindex();
+    }
+
     fn reindex(&mut self) {
         let mut old = std::mem::take(&mut self.principals);
         let members = self.roster.iter().flat_map(|roster| &roster.contents.members);

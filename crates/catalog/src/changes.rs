@@ -211,6 +211,7 @@ fn items(event: &CatalogEvent) -> Vec<Item<'_>> {
         | CatalogEvent::Trial(TrialEvent::Advanced { .. })
         | CatalogEvent::ClockAccepted { .. }
         | CatalogEvent::BackupCompleted
+        | CatalogEvent::BackupFollowed(_)
         | CatalogEvent::AddressRestored
         | CatalogEvent::MetadataSet { .. }
         | CatalogEvent::AddressMoveBegun { .. }

@@ -20,6 +20,7 @@ impl Catalog {
             }
         }
         step.stamp(&mut self.backup_at);
+        self.followed_until.iter_mut().for_each(|until| step.stamp(until));
         self.access.tickets.values_mut().for_each(|ticket| step.deadline(&mut ticket.expires_at));
         self.access.overlaps.values_mut().for_each(|until| step.deadline(until));
         self.access.ended_keys.values_mut().for_each(|ended_at| step.stamp(ended_at));

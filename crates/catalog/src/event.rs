@@ -34,6 +34,8 @@ variants! {
         } = 1,
         /// A backup is complete.
         BackupCompleted = 2,
+        /// A following backup is complete up to this time. `None`: none is expected any more.
+        BackupFollowed(Option<WallTime>) = 23,
         /// Messages were restored into an address. It changes nothing here.
         AddressRestored = 3,
         /// A change of the cluster's nodes.

@@ -159,6 +159,8 @@ record! {
         pub clock_accepted: WallTime,
         /// When the latest backup was completed. 0: never.
         pub backup_at: WallTime,
+        /// The time up to which a following backup is complete. `None`: none is expected.
+        pub followed_until: Option<WallTime>,
         /// The backup that this cluster was restored from, in words. Empty: none.
         pub restored_from: String,
         /// Local: sums over the addresses, and which have changed lately.
@@ -322,6 +324,10 @@ impl Catalog {
             }
             CatalogEvent::BackupCompleted => {
                 self.backup_at = time;
+                Outcome::Done
+            }
+            CatalogEvent::BackupFollowed(until) => {
+                self.followed_until = until.map(|until| until.min(time));
                 Outcome::Done
             }
             CatalogEvent::AddressRestored => Outcome::Done,

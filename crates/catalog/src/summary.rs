@@ -183,6 +183,7 @@ fn subject_of(event: &CatalogEvent) -> Option<Subject<'_>> {
         | CatalogEvent::Expired((address, group)) => Some((address, group.as_ref())),
         CatalogEvent::ClockAccepted { .. }
         | CatalogEvent::BackupCompleted
+        | CatalogEvent::BackupFollowed(_)
         | CatalogEvent::AddressRestored
         | CatalogEvent::Node(_)
         | CatalogEvent::Moved(_)

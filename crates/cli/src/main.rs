@@ -164,6 +164,8 @@ enum Command {
     /// Write manual pages into a directory, e.g. /usr/local/share/man/man1
     Man { directory: PathBuf },
     #[command(hide = true)]
+    Mirror(commands::mirror::MirrorArgs),
+    #[command(hide = true)]
     GuardCommands,
     #[command(hide = true)]
     DemoProducer(demo::worker::ProducerArgs),
@@ -291,6 +293,7 @@ fn run(cli: &Cli) -> Outcomes<u8> {
         Command::Restore(args) => wait(restore::run(args, target, json)),
         Command::Init(args) => init::run(args, target, json),
         Command::Node(args) => node::run(args, target, json),
+        Command::Mirror(args) => wait(commands::mirror::run(args)),
         Command::GuardCommands => {
             recv::guard::run();
             Ok(0)

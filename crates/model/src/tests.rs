@@ -101,6 +101,7 @@ fn letter() -> Vec<(String, MessageId)> {
     vec![("g".to_owned(), 1)]
 }
 
+/// Behaviour B1.
 #[test]
 fn a_confirmed_message_must_be_delivered_and_a_refused_one_must_not() {
     let published = || Story::new(Order::None).publish(1);
@@ -110,6 +111,7 @@ fn a_confirmed_message_must_be_delivered_and_a_refused_one_must_not() {
     assert_eq!(published().deliver(1, 9, 1).rules(), ["delivery"]);
 }
 
+/// Behaviour B2.
 #[test]
 fn an_unknown_outcome_allows_both_but_only_once() {
     let published = || Story::new(Order::None).publish(1).unknown();
@@ -119,6 +121,7 @@ fn an_unknown_outcome_allows_both_but_only_once() {
     assert_eq!(acked.deliver(2, 1, 1).rules(), ["delivery"]);
 }
 
+/// Behaviour B11.
 #[test]
 fn a_message_has_one_holder_and_its_lease_does_not_end_early() {
     assert_eq!(Story::delivered().deliver(2, 1, 2).rules(), ["delivery"]);
@@ -128,6 +131,7 @@ fn a_message_has_one_holder_and_its_lease_does_not_end_early() {
     assert_eq!(second.settle(1, Settlement::Ack).rules(), ["delivery"]);
 }
 
+/// Behaviour B3.
 #[test]
 fn the_attempt_counts_exactly_the_failures() {
     let after =
@@ -142,6 +146,7 @@ fn the_attempt_counts_exactly_the_failures() {
     assert_eq!(unreported.deliver(2, 1, 1).rules(), ACCEPTED);
 }
 
+/// Behaviour B5.
 #[test]
 fn a_pause_does_not_end_early_but_it_ends() {
     let paused = |delay| Story::delivered().settle(1, Settlement::Nack(delay));
@@ -150,6 +155,7 @@ fn a_pause_does_not_end_early_but_it_ends() {
     assert_eq!(paused(Duration::from_secs(1)).idle().rules(), ["progress"]);
 }
 
+/// Behaviour B4.
 #[test]
 fn the_last_failure_creates_a_dead_letter_and_no_earlier_one_does() {
     let once = Story::delivered().settle(1, Settlement::Nack(NOW));
@@ -160,6 +166,7 @@ fn the_last_failure_creates_a_dead_letter_and_no_earlier_one_does() {
     assert_eq!(twice.deliver(3, 1, 3).rules(), ["delivery"]);
 }
 
+/// Behaviour B8.
 #[test]
 fn a_crash_with_several_suspects_gives_none_of_them_up() {
     let last = Story::delivered().settle(1, Settlement::Nack(NOW)).deliver(2, 1, 2).crash();
@@ -168,6 +175,7 @@ fn a_crash_with_several_suspects_gives_none_of_them_up() {
     assert_eq!(shared.then(Call::ListDeadLetters(letter())).rules(), ["dead letters"]);
 }
 
+/// Behaviour B41.
 #[test]
 fn a_redriven_message_returns_with_fresh_counts_and_a_purged_dead_letter_does_not() {
     let dead = || Story::delivered().settle(1, Settlement::DeadLetter);
@@ -177,6 +185,7 @@ fn a_redriven_message_returns_with_fresh_counts_and_a_purged_dead_letter_does_no
     assert_eq!(purged.then(Call::Redrive(letter())).rules(), ["dead letters"]);
 }
 
+/// Behaviour B42.
 #[test]
 fn redriven_messages_join_at_the_tail_in_their_own_order() {
     let dead =
@@ -193,6 +202,7 @@ fn redriven_messages_join_at_the_tail_in_their_own_order() {
     }
 }
 
+/// Behaviour B43.
 #[test]
 fn a_dead_letter_for_another_group_reaches_that_group_and_no_other() {
     let redriven = Story::delivered()
@@ -204,6 +214,7 @@ fn a_dead_letter_for_another_group_reaches_that_group_and_no_other() {
     assert_eq!(redriven.deliver(2, 1, 1).rules(), ["delivery"]);
 }
 
+/// Behaviour B43.
 #[test]
 fn a_replay_of_one_group_does_not_depend_on_what_another_gets_back() {
     let redriven = Story::delivered()
@@ -216,6 +227,7 @@ fn a_replay_of_one_group_does_not_depend_on_what_another_gets_back() {
     assert_eq!(redriven.deliver(2, 1, 1).rules(), ["delivery"]);
 }
 
+/// Behaviour B53.
 #[test]
 fn a_seek_to_a_time_skips_what_is_older_and_nothing_else() {
     let time = Duration::from_millis(3500);
@@ -226,6 +238,7 @@ fn a_seek_to_a_time_skips_what_is_older_and_nothing_else() {
     assert_eq!(sought.idle().rules(), ["progress"]);
 }
 
+/// Behaviour B5, B6.
 #[test]
 fn a_downtime_can_end_the_pauses_before_it_and_no_later_ones() {
     let (pause, down) = (Settlement::Nack(HOUR), |story: Story| story.then(Call::Downtime));
@@ -233,6 +246,7 @@ fn a_downtime_can_end_the_pauses_before_it_and_no_later_ones() {
     assert_eq!(down(Story::delivered()).settle(1, pause).deliver(2, 1, 2).rules(), ["delivery"]);
 }
 
+/// Behaviour B57.
 #[test]
 fn a_deletion_counts_what_it_deletes() {
     let rules = |call| Story::delivered().settle(1, Settlement::Ack).publish(2).then(call).rules();
@@ -241,6 +255,7 @@ fn a_deletion_counts_what_it_deletes() {
     assert_eq!([0, 1, 2].map(removal), [1, 0, 1]);
 }
 
+/// Behaviour B52.
 #[test]
 fn a_seek_ends_leases_and_pauses_and_brings_back_what_is_kept() {
     let seek = |start| Call::Seek("g".into(), start);
@@ -253,6 +268,7 @@ fn a_seek_ends_leases_and_pauses_and_brings_back_what_is_kept() {
     assert_eq!(skipped.deliver(1, 1, 1).rules(), ["delivery"]);
 }
 
+/// Behaviour B56.
 #[test]
 fn deleting_affects_earlier_messages_and_no_later_ones() {
     for call in [Call::Purge(None), Call::RemoveAddress, Call::RemoveGroup("g".into(), None)] {
@@ -264,6 +280,7 @@ fn deleting_affects_earlier_messages_and_no_later_ones() {
     }
 }
 
+/// Behaviour B66.
 #[test]
 fn exactly_one_message_of_a_deduplication_key_is_stored() {
     let both =
@@ -274,6 +291,7 @@ fn exactly_one_message_of_a_deduplication_key_is_stored() {
     assert_eq!(both.idle().rules(), ["progress"]);
 }
 
+/// Behaviour B17.
 #[test]
 fn a_key_waits_for_its_own_messages_and_for_no_others() {
     let first = || Story::new(Order::Key).publish(1).publish(2).deliver(1, 1, 1);
@@ -285,6 +303,7 @@ fn a_key_waits_for_its_own_messages_and_for_no_others() {
     assert_eq!(paused.publish_with(3, "other", None).idle().rules(), ["progress"]);
 }
 
+/// Behaviour B16.
 #[test]
 fn with_total_order_a_single_consumer_receives_the_lowest_offset_first() {
     let early = |last: &mut Operation| last.invoked = Duration::from_secs(6);
@@ -293,6 +312,7 @@ fn with_total_order_a_single_consumer_receives_the_lowest_offset_first() {
     assert_eq!(both().deliver(1, 2, 1).deliver(2, 1, 1).last(early).rules(), ["order"]);
 }
 
+/// Behaviour B51.
 #[test]
 fn a_count_includes_paused_messages_and_no_settled_ones() {
     let count = |settlement, count| {
@@ -303,6 +323,7 @@ fn a_count_includes_paused_messages_and_no_settled_ones() {
     assert_eq!(count(Settlement::Ack, 1), ["count"]);
 }
 
+/// Behaviour B71.
 #[test]
 fn a_cancelled_message_is_not_held_and_never_comes() {
     let published = Story::new(Order::None).publish(1).then(Call::Cancel(1));
@@ -312,6 +333,7 @@ fn a_cancelled_message_is_not_held_and_never_comes() {
     assert_eq!(Story::delivered().then(Call::Cancel(1)).rules(), ["group"]);
 }
 
+/// Behaviour B5, B32.
 #[test]
 fn running_a_message_ends_its_pause_and_no_lease() {
     let pausing = Story::delivered().settle(1, Settlement::Nack(HOUR)).then(Call::Run(1));
@@ -321,6 +343,7 @@ fn running_a_message_ends_its_pause_and_no_lease() {
     assert_ne!(Story::delivered().then(Call::Run(1)).deliver(2, 1, 1).rules(), ACCEPTED);
 }
 
+/// Behaviour B28.
 #[test]
 fn no_lease_begins_in_a_pause() {
     let paused = Story::new(Order::None).publish(1).then(Call::Paused("g".into()));
@@ -328,6 +351,7 @@ fn no_lease_begins_in_a_pause() {
     assert_eq!(paused.last(|it| it.completed = HOUR).deliver(1, 1, 1).rules(), ["pause"]);
 }
 
+/// Behaviour B18.
 #[test]
 fn a_batch_has_consecutive_messages_of_a_key_and_holds_back_the_rest() {
     let batch = |number| move |delivery: &mut Delivery| delivery.batch = Some(number);
@@ -360,6 +384,7 @@ impl Story {
     }
 }
 
+/// Behaviour B25.
 #[test]
 fn a_rate_holds_in_every_period() {
     // The three leases are certain to lie within 9 s.
@@ -372,6 +397,7 @@ fn a_rate_holds_in_every_period() {
     assert_eq!(limited(2, 10), ["rate"]);
 }
 
+/// Behaviour B27.
 #[test]
 fn a_key_has_no_more_leases_than_its_limit() {
     let limited = |limit| {
@@ -383,6 +409,7 @@ fn a_key_has_no_more_leases_than_its_limit() {
     assert_eq!(limited(1), ["limit per key"]);
 }
 
+/// Behaviour B21.
 #[test]
 fn priorities_get_their_weights_and_none_starves() {
     let publish = |story: Story, message: u64| {
@@ -402,6 +429,7 @@ fn priorities_get_their_weights_and_none_starves() {
     assert_eq!([with_low_at(3, 15), with_low_at(3, 17)], [["priorities"]; 2]);
 }
 
+/// Behaviour B23.
 #[test]
 fn a_key_waits_for_one_turn_of_each_other_key() {
     for order in [Order::None, Order::Key] {
@@ -411,6 +439,7 @@ fn a_key_waits_for_one_turn_of_each_other_key() {
     }
 }
 
+/// Behaviour B24.
 #[test]
 fn retries_take_turns_with_new_messages_and_returned_ones_are_first() {
     let came_back = |how, attempt, order: [u64; 4]| {
@@ -441,6 +470,7 @@ impl Story {
     }
 }
 
+/// Behaviour B69.
 #[test]
 fn only_one_version_of_a_replaced_message_runs() {
     let first = Story::new(Order::None).named(1, Naming::Took);
@@ -451,6 +481,7 @@ fn only_one_version_of_a_replaced_message_runs() {
     assert_eq!(begun.named(2, Naming::Replaces).broken_rules(), ["name"]);
 }
 
+/// Behaviour B66, B68.
 #[test]
 fn a_cancellation_frees_a_name_and_a_settlement_only_where_the_address_says_so() {
     let cancelled = Story::new(Order::None).named(1, Naming::Took).then(Call::Cancel(1));

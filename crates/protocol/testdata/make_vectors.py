@@ -1,8 +1,9 @@
-"""Known answers for the handshake, for administration and for what travels between nodes, from an implementation that shares no code with the product.
+"""Known answers for the handshake, for options, for administration and for what travels between nodes, from an implementation that shares no code with the product.
 
-Follows docs/reference/protocol.md; needs the package `cryptography` for Ed25519. It has no random input:
+What clients use follows docs/reference/protocol.md. Needs the package `cryptography` for Ed25519. It has no random input:
 
     python3 make_vectors.py handshake | diff handshake_v1.txt -
+    python3 make_vectors.py options | diff options_v1.txt -
     python3 make_vectors.py admin | diff admin_v1.txt -
     python3 make_vectors.py nodes | diff nodes_v1.txt -
 """
@@ -31,8 +32,8 @@ def leb128(*numbers):
     return b"".join(bytes([n]) if n < 0x80 else bytes([n & 0x7F | 0x80]) + leb128(n >> 7) for n in numbers)
 
 
-def frame(kind, request, body):
-    return pack(">IBBHQ", len(body), kind, 0, 0, request) + body
+def frame(kind, request, body, extensions=b""):
+    return pack(">IBBHQ", len(body) + len(extensions), kind, 0, len(extensions), request) + body + extensions
 
 
 def handshake():
@@ -55,6 +56,98 @@ def handshake():
         ("ClientProof", frame(0x03, 0, client_proof + b"\0")), ("Welcome", frame(0x04, 0, welcome)),
     ]:
         print(label, value.hex())
+
+
+def options():
+    address, group, shard, deadline = name("shop.orders"), name("billing"), pack(">I", 3), pack(">I", 30_000)
+    head = bytes([2, 1]) + (7).to_bytes(16, "big") + pack(">QIQI", 1, 0, 1 << 40, 0) + bytes([7]) * 32 + address
+    key, dedup, trace = bytes([6]) * 16, bytes([8]) * 16, bytes(range(1, 25)) + b"\1"
+
+    def row(*options, key=b"", dedup=b"", trace=b""):
+        """A row up to the end of its tag. Four bytes of ciphertext follow."""
+        options = b"".join(pack(">BBQ", kind, 8, value) for kind, value in options)
+        fields = [key, dedup, trace, options and bytes([len(options)]) + options]
+        flags = sum(1 << bit for bit, field in enumerate(fields) if field)
+        rest = (1).to_bytes(6, "big") + TIME_MS.to_bytes(6, "big") + b"".join(fields) + bytes([9]) * 16
+        return pack(">I", flags << 28 | 4 + len(rest) + 4) + rest
+
+    def batch(row):
+        return head + leb128(len(row) + 4) + row + b"text"
+
+    def publish(row):
+        return shard + deadline + hmac.digest(bytes([2]) * 32, b"swarmmq/batch/v1" + head + row, "sha256") + batch(row)
+
+    def extension(value):
+        return pack(">BI", 1, len(value)) + value
+
+    def subscribe(start, resumes):
+        consumer = pack(">I", 1) + (8).to_bytes(16, "big")
+        return consumer + address + group + pack(">BQBIQ", start, 0, resumes, 10, 1 << 20) + deadline + pack(">BI", 1, 0)
+
+    def pull(messages_max, duration):
+        return (7).to_bytes(16, "big") + address + group + pack(">HII", messages_max, 20_000, duration)
+
+    def leaders(policy):
+        return pack(">HH", 1, 1) + name("a.example:7420") + pack(">IHBH", 1, 1, policy, 0)
+
+    def create(order, *settings):
+        return b"\1" + address + bytes([order]) + b"".join(b"\0" if it is None else leb128(1, it) for it in settings)
+
+    def group_info(limit_reached):
+        return b"\7\1" + group + leb128(10, 1500, 2, 1, 3, 0, 0, 0, 0, 0, 0, *limit_reached)
+
+    delay, due, ttl, high, low, replace, dedup_for = (1, 5_000), (2, TIME_MS + 5_000), (3, 60_000), (4, 1), (4, 2), (5, 1), (6, 300_000)
+    lease = pack(">QQII", 5, 4, 6, 2) + (7).to_bytes(16, "big")
+    pulled = shard + lease + pack(">II", 20_000, 1) + name("") + batch(row())
+    generation = pack(">IBHQ", 1, 1, 2, 7) + bytes([1]) * 32 + pack(">BHQ", 0, 1, 8) + bytes([2]) * 64
+    hello = b"SWMQ" + pack(">HHQIB", 2, 2, 0, SEALED_BYTES_MAX, 129) + name("app") + bytes([1]) * 32
+    frames = [
+        ("ClientHello auth: 129", 0x01, hello),
+        ("ClientProof generations: [Generation", 0x03, bytes([3]) * 64 + pack(">IB", 7, 1) + generation),
+        ("Resolve create: false, publishes: false, order: Some(Total)", 0x10, address + pack(">BBQ", 0, 0, 0) + deadline),
+        ("Resolve create: false, publishes: true, order: None, outdated: 9", 0x10, address + pack(">BBQ", 2, 255, 9) + deadline),
+        ("Resolve create: true, publishes: true, order: Some(None)", 0x10, address + pack(">BBQ", 3, 2, 0) + deadline),
+        ("Resolved message_bytes_max: 16777216", 0x11, pack(">BQH", 2, 9, 1) + shard, extension(pack(">I", 16 << 20))),
+        ("Response outcome: Unknown", 0x13, pack(">BH", 2, 22) + text("no leader answered")),
+        ("#", "Rows with: a dedup hash; a trace; a delay of 5 s; a due time 5 s ahead; a time to live of 60 s; high priority; low"),
+        ("#", "priority; replace; a deduplication key that is taken for 300 s; all that fit together, and a key hash."),
+        ("Publish flags: 2", 0x14, publish(row(dedup=dedup))),
+        ("Publish flags: 4", 0x14, publish(row(trace=trace))),
+        *(("Publish flags: 8", 0x14, publish(row(option))) for option in (delay, due, ttl, high, low)),
+        *(("Publish flags: 10", 0x14, publish(row(option, dedup=dedup))) for option in (replace, dedup_for)),
+        ("Publish flags: 15", 0x14, publish(row(delay, ttl, high, replace, dedup_for, key=key, dedup=dedup, trace=trace))),
+        ("Published outcome: Failed, code: 90, duplicate: true", 0x15, pack(">HHBHBQ", 1, 1, 1, 90, 1, 2**64 - 1)),
+        ("Subscribe start: Some(Oldest), resumes: true", 0x20, subscribe(1, 1)),
+        ("Subscribe start: Some(End), resumes: false", 0x20, subscribe(2, 0)),
+        ("Deliver failures: 1, is_suspect: true", 0x24, pack(">IHIQQIII", 1, 1, 3, 9, 2, 2, 1 << 31 | 1, 30_000) + name("") + batch(row())),
+        ("Peek bytes_max: 4096, is_delayed: true", 0x28, address + shard + pack(">BQQHI", 0, 0, 0, 10, 1 << 31 | 4096)),
+        ("Peeked end: false", 0x29, pack(">QBHQ", 10, 0, 1, 9) + name("group billing: poison") + batch(row())),
+        ("Pull lease: None, batches_keys: true", 0x38, pull(1 << 15 | 10, 0)),
+        ("Pulled items: []", 0x39, pack(">H", 0)),
+        ("Pulled first_leased_at: Some(", 0x39, pack(">H", 2) + 2 * pulled, extension(pack(">QQ", TIME_MS, 0))),
+        ("SettleReceipt action: Ack, is_late: true", 0x3B, CLUSTER + address + group + shard + lease + pack(">BIB", 0, 0, 1) + text("")),
+        ("Availability is_fenced: true", 0x45, pack(">BH", 1, 0) + text("expelled") + b"\1" + generation),
+        ("Leaders policy: StaticHash", 0x44, leaders(1)),
+        ("Leaders policy: RoundRobin", 0x44, leaders(2)),
+        ("Leaders policy: P2cEwma, ips: [], zones: [(", 0x44, leaders(4), extension(pack(">HH", 1, 1) + name("a"))),
+        ("Admin dead_letters_expired: None", 0x30, create(0, *[None] * 13)),
+        ("Admin dead_letters_expired: Some(false)", 0x30, create(2, 60_000, 3, 5_000, 1 << 30, 300_000, 9, 86_400_000, 0, 500, 8_000, 3_600_000, 4096, 3)),
+        ("Admin start: None, lifetime: Permanent", 0x30, b"\x2a" + address + group + leb128(0, 0)),
+        ("Admin start: Some(Oldest), lifetime: Idle(60s)", 0x30, b"\x2a" + address + group + leb128(1, 1, 2, 60_000)),
+        ("Admin start: Some(Time(", 0x30, b"\x2a" + address + group + leb128(1, 3, TIME_MS, 1)),
+        ("Admin after: None", 0x30, b"\x4f" + name("shop.>") + b"\0"),
+        ("AdminReply first_missing: None, limit_reached: None", 0x31, group_info([0])),
+        ("AdminReply limit_reached: Some(Leases)", 0x31, group_info([1, 1])),
+        ("AdminReply limit_reached: Some(Memory)", 0x31, group_info([1, 3])),
+    ]
+
+    print("# The optional fields, flags, extensions and variants that the other files lack: kind, fields as the code shows them, whole")
+    print("# frame in hex. Tags and ciphertext are filler. The admission key is 32 bytes of 2. Made by make_vectors.py.")
+    for label, kind, *parts in frames:
+        if label == "#":
+            print(label, kind)
+        else:
+            print(label, frame(kind, 0 if kind in (0x01, 0x03, 0x24, 0x45) else 1, *parts).hex())
 
 
 def admin():
@@ -130,6 +223,7 @@ def admin():
         ("ChooseGeneration", 60),
         ("ClockAccept", 62),
         ("BackupCompleted", 63),
+        ("BackupFollowed", 90, some(TIME_MS)),
         ("Restored", 64, address, 2, TIME_MS, 5),
         ("BackupKey", 65),
         ("Placement", 66, some(3)),
@@ -161,7 +255,7 @@ def admin():
         ("PartialAddress", 85, address, 1, settings, [(3, 0, 0, 0)], groups, 0, settings, [], [3]),
         ("Count", 5, 12, some(3)),
         ("Groups", 7, groups),
-        ("Status", 10, CLUSTER, [(3, 4, 7, "0.2.0", some("a"), [4], 1)], [(0, 3, 2, [3], [3])], (2**32 - 1, 3, 2, [3], [3]), [(1, some(3), "what", "meaning", "do")]),
+        ("Status", 10, CLUSTER, [(3, 4, 7, "0.2.0", some("a"), [4], 1)], [(0, 3, 2, [3], [3])], (2**32 - 1, 3, 2, [3], [3]), [(1, some(3), "what", "meaning", "do")], some(1200)),
         ("Producer", 11, producer, 2),
         ("Routes", 14, [(1, some([route])), (4, none)]),
         ("RouteExplanation", 15, some(1, route, 0, 3, some(900), [([1, 3, 2], 300, 1600)], [link], [relay], "next")),
@@ -236,4 +330,4 @@ def nodes():
         print(label, value.hex())
 
 
-{"handshake": handshake, "admin": admin, "nodes": nodes}[sys.argv[1]]()
+{"handshake": handshake, "options": options, "admin": admin, "nodes": nodes}[sys.argv[1]]()

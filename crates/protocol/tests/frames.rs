@@ -396,6 +396,7 @@ fn other_admin() -> Vec<Frame> {
         }),
     ];
     let status = StatusReport {
+        backup_lag_ms: Some(1200),
         cluster: ClusterId(5),
         nodes: vec![NodeStatus {
             id: NodeId(1),

@@ -258,9 +258,9 @@ fn lists(bytes_max: usize, behind: &[u8]) -> Vec<(&'static str, FrameKind, Bytes
         make(Kind::Peeked, "items", &[&[0; 9]], 2, &peeked, u16_max, &[]),
         admin("addresses", &[79], b"\x01a\0", &[]),
         admin("shards of an address", &[&[3, 1, b'a'][..], &[0; 14]].concat(), &[0; 4], &[0; 16]),
-        admin("nodes", &status, &[0; 7], &[0; 7]),
-        admin("shards", &[&status[..], &[0]].concat(), &[0; 5], &[0; 6]),
-        admin("problems", &[&status[..], &[0; 7]].concat(), &[0; 5], &[]),
+        admin("nodes", &status, &[0; 7], &[0; 8]),
+        admin("shards", &[&status[..], &[0]].concat(), &[0; 5], &[0; 7]),
+        admin("problems", &[&status[..], &[0; 7]].concat(), &[0; 5], &[0]),
     ]
 }
 

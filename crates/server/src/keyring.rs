@@ -272,6 +272,8 @@ impl KeyringFile {
             Some(name) => Err(format!("none of the keys in use is among the new values of {name}")),
         });
         match fits {
+            // Kubernetes and configuration managers write files again that have not changed.
+            Ok(keys) if keys.in_words() == self.keys.in_words() && !is_requested => None,
             Ok(keys) => {
                 tracing::info!(
                     event = "keyring_reloaded",

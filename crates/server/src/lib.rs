@@ -199,7 +199,12 @@ pub fn shard_count_of(data: &Path) -> Result<Option<u32>, StartError> {
 ///
 /// * `token`: lets the node join a cluster if it is not a member yet. If `None`,
 ///   `cluster.join_token_file` applies.
-pub fn run(config_path: &Path, token: Option<JoinToken>) -> Result<(), StartError> {
+/// * `stops_when_safe`: after SIGTERM it serves until all shards can do without it.
+pub fn run(
+    config_path: &Path,
+    token: Option<JoinToken>,
+    stops_when_safe: bool,
+) -> Result<(), StartError> {
     swarmmq_queues::index::scatter_keys(u128::from_le_bytes(clock::random()));
     // First of all: systemd may reload the node while it reads its log, and does not restart a
     // process that SIGHUP has ended.
@@ -208,6 +213,7 @@ pub fn run(config_path: &Path, token: Option<JoinToken>) -> Result<(), StartErro
     let mut config = NodeConfig::load(config_path)?;
     logging::set_level(config.log_level.clone());
     descriptors::raise_limit()?;
+    config.stops_when_safe = stops_when_safe;
     config.token = match token {
         Some(token) => Some(token),
         None => config.read_token()?,
@@ -626,7 +632,7 @@ mod tests {
 
         /// Exit code and message of a start that fails.
         fn run(&self) -> (u8, String) {
-            let error = run(&self.config, None).unwrap_err();
+            let error = run(&self.config, None, false).unwrap_err();
             (error.exit_code(), format!("{error}; {}", error.hint()))
         }
     }

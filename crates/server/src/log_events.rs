@@ -168,6 +168,11 @@ const EVENTS: &[(&str, &str, &str)] = &[
         "If it repeats, check free space",
     ),
     ("stop_requested", "The node transfers its shards and stops", ""),
+    (
+        "stop_waits",
+        "Shards still need this node, which was asked to stop",
+        "Bring the other nodes back",
+    ),
     ("stopped", "The process ends", ""),
     ("stopped_while_joining", "A signal ended the search", ""),
     ("systemd_notify_failed", "systemd may restart the node", "Check `NotifyAccess` in the unit"),

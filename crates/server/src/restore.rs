@@ -41,6 +41,8 @@ const MESSAGE_OVERHEAD_BYTES: u64 = 128;
 pub struct RestorePlan {
     /// Cluster that the backup was taken from.
     pub origin: ClusterId,
+    /// The data format of the backup.
+    pub format: u8,
     /// Its number of data shards.
     pub shard_count: u32,
     /// Let nodes join without a token, whatever the old cluster did.
@@ -124,7 +126,8 @@ impl RestorePlan {
         let cluster = self.origin.restored(u64::from_be_bytes(clock::random()));
         let plan = NewCluster { shard_count: self.shard_count, open_join: self.open_join };
         let mut identity = Identity::founder(cluster, node, plan);
-        identity.begun = true;
+        // The release before can then run it, as it could run the cluster of the backup.
+        (identity.begun, identity.format) = (true, self.format);
         Ok(RestoredDisk { data, identity, files, _lock: lock })
     }
 }

@@ -87,13 +87,15 @@ impl Watch {
 #[derive(Clone, Debug)]
 pub(crate) struct Shutdown {
     stop: Arc<AtomicBool>,
+    interrupt: Arc<AtomicBool>,
     reload: Reload,
 }
 
 impl Shutdown {
     /// Registers the signal handlers. Each signal wakes `waker`.
     fn watch(waker: Arc<Waker>, reload: &Reload) -> io::Result<Self> {
-        let shutdown = Self { stop: Arc::default(), reload: reload.clone() };
+        let shutdown =
+            Self { stop: Arc::default(), interrupt: Arc::default(), reload: reload.clone() };
         let requests = shutdown.clone();
         let mut signals = Signals::new([SIGTERM, SIGINT, SIGHUP])?;
         std::thread::Builder::new().name("signals".into()).spawn(move || {
@@ -106,6 +108,7 @@ impl Shutdown {
                     );
                 } else {
                     tracing::info!(event = "stop_requested", signal, "stop requested");
+                    requests.interrupt.fetch_or(signal == SIGINT, Ordering::SeqCst);
                     requests.stop.store(true, Ordering::SeqCst);
                 }
                 if let Err(error) = waker.wake() {
@@ -119,6 +122,11 @@ impl Shutdown {
     /// Whether a stop was requested.
     pub(crate) fn is_requested(&self) -> bool {
         self.stop.load(Ordering::SeqCst)
+    }
+
+    /// Whether that was SIGINT, which never waits. A supervisor can repeat its SIGTERM.
+    pub(crate) fn is_interrupt(&self) -> bool {
+        self.interrupt.load(Ordering::SeqCst)
     }
 
     /// Whether a reload was requested. Clears the request.

@@ -395,6 +395,8 @@ def without_a_quorum_the_status_lets_sdks_retry():
     url = sqs.create_queue(QueueName="outage")["QueueUrl"]
     swarmmq("dev kill 1")
     swarmmq("dev kill 2")
+    # Until node 3 has noticed, it may still lead, and then it knows that the queue is empty.
+    until("no majority", lambda: subprocess.run([PROGRAM, "status"], capture_output=True).returncode == 11)
     with concurrent.futures.ThreadPoolExecutor() as pool:
         send = pool.submit(refusal, sqs.send_message, QueueUrl=url, MessageBody="x")
         assert refusal(sqs.receive_message, QueueUrl=url)[1] >= 500 and send.result()[1] >= 500

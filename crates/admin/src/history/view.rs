@@ -100,6 +100,7 @@ impl View {
                 shards,
                 cluster_shard: cluster_shard?,
                 problems: problems?,
+                backup_lag_ms: None,
             };
             return Some(Self { status, routes: routes?, settings: settings? });
         }

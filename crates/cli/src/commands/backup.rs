@@ -6,7 +6,7 @@ use std::{collections::BTreeSet, time::Duration};
 use clap::Subcommand;
 use serde_json::{Value, json};
 use swarmmq_admin::group::size;
-use swarmmq_backup::{CopyError, Error, Manifest, Options, Repository};
+use swarmmq_backup::{CopyError, Error, Manifest, News, Options, Repository};
 use swarmmq_client::AdminRequest;
 use swarmmq_server::free_memory_bytes;
 
@@ -17,7 +17,11 @@ use crate::support::{
     output::{Failure, Outcomes, counted, note, print, print_line, table},
     parse::{self, rfc3339},
     progress::Progress,
+    signals,
 };
+
+/// A following backup that stores no moment for this long says so.
+const SILENCE_MAX: Duration = Duration::from_secs(30);
 
 /// Subcommands of `backup`.
 #[derive(Debug, Subcommand)]
@@ -30,7 +34,13 @@ pub(crate) enum BackupCommand {
         /// Copy everything again, and use no file of an earlier backup
         #[arg(long)]
         full: bool,
+        /// Go on until a signal, and keep the location seconds behind the cluster
+        #[arg(long)]
+        follow: bool,
     },
+    /// Tell the cluster that `create --follow` has ended for good, so that `status` expects it no
+    /// more
+    Unfollow,
     /// List the backups, and the times that they restore exactly
     Ls {
         /// A directory, or s3://BUCKET/PREFIX
@@ -67,14 +77,36 @@ pub(crate) enum BackupCommand {
 /// Runs `backup`.
 pub(crate) async fn run(command: &BackupCommand, target: &Target, as_json: bool) -> Outcomes<u8> {
     match command {
-        BackupCommand::Create { to, full } => create(to, *full, target, as_json).await?,
+        BackupCommand::Create { to, full, follow: false } => {
+            create(to, *full, target, as_json).await?
+        }
+        BackupCommand::Create { to, full, follow: true } => {
+            tokio::select! {
+                followed = follow(to, *full, target, as_json) => followed?,
+                stopped = signals::wait() => stopped?,
+            }
+        }
+        BackupCommand::Unfollow => {
+            let client = target.connect_to_administrate(CONNECT_TIME_MAX).await?;
+            client.admin(AdminRequest::BackupFollowed(None)).await?;
+            match as_json {
+                true => print(&json!({"following": false})),
+                false => {
+                    print_line("the cluster expects no following backup, until one reports to it")
+                }
+            }
+        }
         BackupCommand::Ls { from } => {
-            list(&Repository::open(from, false, free_memory_bytes)?, as_json).await?
+            list(
+                &Repository::open(from, false, free_memory_bytes)?.with_tail(false).await?,
+                as_json,
+            )
+            .await?
         }
         BackupCommand::Verify { from, backup, trust } => {
             let repository = Repository::open(from, false, free_memory_bytes)?;
             let keys = trust.keys(target, None, true).await?;
-            verify(&repository.trusting(keys), *backup, as_json).await?
+            verify(&repository.trusting(keys).with_tail(true).await?, *backup, as_json).await?
         }
         BackupCommand::Prune { from, keep, dry_run, consent } => {
             let now = parse::now();
@@ -105,6 +137,61 @@ pub(crate) async fn run(command: &BackupCommand, target: &Target, as_json: bool)
     Ok(0)
 }
 
+async fn open_to_write(location: &str) -> Outcomes<Repository> {
+    // The storage library creates files with the mode that the mask leaves.
+    rustix::process::umask(rustix::fs::Mode::from_raw_mode(0o077));
+    let repository = Repository::open(location, true, free_memory_bytes)?;
+    if !repository.has_conditional_writes().await? {
+        note(
+            "warning: this service ignores conditional writes: never run two `backup create` at the same time",
+        );
+    }
+    Ok(repository)
+}
+
+/// Prints each complete backup, and when it falls behind or has caught up. With `as_json`: every
+/// moment that the location has.
+async fn follow(location: &str, is_full: bool, target: &Target, as_json: bool) -> Outcomes<()> {
+    let client = target.connect_to_administrate(CONNECT_TIME_MAX).await?;
+    let repository = open_to_write(location).await?;
+    let (has_moment, is_following) = (Cell::new(false), Cell::new(false));
+    let (last_failure, warn) = (Cell::new(String::new()), |text| {
+        is_following.set(false);
+        note(format!("warning: {text}; the backup keeps trying"));
+    });
+    let report = |news: News<'_>| match news {
+        News::Completed(backup) | News::Followed(backup) => {
+            has_moment.set(true);
+            last_failure.take();
+            if as_json {
+                return print(&to_json(backup));
+            }
+            if let News::Completed(_) = news {
+                print_line(in_words(backup));
+            }
+            if !is_following.replace(true) {
+                print_line(format!("following since {}", rfc3339(backup.time())));
+            }
+        }
+        News::Failed(error) if last_failure.replace(error.to_string()) != error.to_string() => {
+            warn(error.to_string());
+        }
+        News::Failed(_) => {}
+    };
+    let mut following =
+        std::pin::pin!(swarmmq_backup::follow(&client, repository, is_full, &report));
+    loop {
+        match tokio::time::timeout(SILENCE_MAX, &mut following).await {
+            Ok(Err(error)) => return Err(error.into()),
+            Err(_) if has_moment.take() => {}
+            Err(_) => warn(format!(
+                "{location} has got no complete moment for {} s",
+                SILENCE_MAX.as_secs()
+            )),
+        }
+    }
+}
+
 async fn create(location: &str, is_full: bool, target: &Target, as_json: bool) -> Outcomes<()> {
     let client = target.connect_to_administrate(CONNECT_TIME_MAX).await?;
     let key = backup_key::of_target(target).await?;
@@ -118,15 +205,7 @@ async fn create(location: &str, is_full: bool, target: &Target, as_json: bool) -
         shards.set((done, all));
         progress(0);
     };
-    // The storage library creates files with the mode that the mask leaves.
-    rustix::process::umask(rustix::fs::Mode::from_raw_mode(0o077));
-    let repository =
-        Repository::open(location, true, free_memory_bytes)?.trusting(Some(vec![key.clone()]));
-    if !repository.has_conditional_writes().await? {
-        note(
-            "warning: this service ignores conditional writes: never run two `backup create` at the same time",
-        );
-    }
+    let repository = open_to_write(location).await?.trusting(Some(vec![key.clone()]));
     let create = |is_full| {
         let options =
             Options { is_full, key: &key, progress: &progress, shard_progress: &shard_progress };
@@ -155,13 +234,20 @@ async fn create(location: &str, is_full: bool, target: &Target, as_json: bool) -
         print(&to_json(&backup));
         return Ok(());
     }
-    let [number, time, exact_from, _, bytes, added] = to_row(&backup);
-    let messages = counted(backup.messages, "message");
-    print_line(format!("backup {number} at {time}: {messages}, {bytes}; {added} were added"));
+    print_line(in_words(&backup));
     if backup.exact_from() < backup.time() {
-        print_line(format!("it restores every moment since {exact_from} exactly"));
+        print_line(format!(
+            "it restores every moment since {} exactly",
+            rfc3339(backup.exact_from())
+        ));
     }
     Ok(())
+}
+
+fn in_words(backup: &Manifest) -> String {
+    let [number, time, _, _, bytes, added] = to_row(backup);
+    let messages = counted(backup.messages, "message");
+    format!("backup {number} at {time}: {messages}, {bytes}; {added} were added")
 }
 
 fn to_json(backup: &Manifest) -> Value {
@@ -217,6 +303,8 @@ async fn verify(repository: &Repository, only: Option<u64>, as_json: bool) -> Ou
         };
         let damage = match checked.await {
             Ok(()) => None,
+            // `prune` has removed it meanwhile.
+            Err(_) if only.is_none() && number < repository.numbers().await?[0] => continue,
             Err(Error::NoSuchBackup(_)) if only.is_none() => Some(Error::Damaged {
                 file: format!("manifest {number}"),
                 what: "is missing, although earlier and later ones exist".to_owned(),
@@ -280,6 +368,7 @@ impl From<Error> for Failure {
                 "wrong_cluster",
                 "nothing was changed; give each cluster a location of its own, a restored cluster too".into(),
             ),
+            Error::Followed => (1, "busy", "the other command continues; one is enough for a location".into()),
             Error::ShardsAdded => (1, "busy", "run this again".into()),
             Error::Concurrent(_) => (1, "busy", "that backup is complete; for a later one, run this again".into()),
             Error::TooLate { time, end } => {
@@ -293,7 +382,7 @@ impl From<Error> for Failure {
             Error::NoDeletion => (
                 1,
                 "no_backup",
-                "create a backup after the deletion; for expired or cancelled messages, or if the log of that moment is gone, use --at alone".into(),
+                "create a backup after the deletion, or let a following one catch up; for expired or cancelled messages, or if the log of that moment is gone, use --at alone".into(),
             ),
             Error::TooEarly(first) => (2, "usage", format!("choose a later time, such as {}", rfc3339(first))),
             Error::Leader(_, CopyError::Payload(address)) => (

@@ -21,6 +21,7 @@ pub(crate) mod init;
 pub(crate) mod keys;
 pub(crate) mod man;
 pub(crate) mod message;
+pub(crate) mod mirror;
 pub(crate) mod node;
 pub(crate) mod r#override;
 pub(crate) mod placement;

@@ -96,7 +96,7 @@ pub(crate) struct RestoreArgs {
 pub(crate) async fn run(args: &RestoreArgs, target: &Target, as_json: bool) -> Outcomes<u8> {
     let repository = Repository::open(&args.from, false, free_memory_bytes)?;
     let keys = args.trust.keys(target, args.config.as_deref(), args.dry_run).await?;
-    let repository = repository.trusting(keys);
+    let repository = repository.trusting(keys).with_tail(true).await?;
     let point = match args.address.as_ref().filter(|_| args.before_deletion) {
         Some(address) => repository.before_deletion(address, args.group.as_ref(), args.at).await?,
         None => repository.restore_point(args.backup, args.at, parse::now()).await?,
@@ -111,6 +111,10 @@ pub(crate) async fn run(args: &RestoreArgs, target: &Target, as_json: bool) -> O
         "missing_max": point.gap.missing_max,
         "dry_run": args.dry_run,
     });
+    let (later, leased) = (point.later_messages, point.leases());
+    if args.address.is_none() {
+        (result["later_messages"], result["leased"]) = (later.into(), leased.into());
+    }
     let undone = point.undone.as_ref().map_or(String::new(), |&Undone { cause, time, .. }| {
         result["deletion"] = json!({ "cause": cause.name(), "time": rfc3339(time) });
         format!(", before {}", cause.meaning())
@@ -145,6 +149,11 @@ pub(crate) async fn run(args: &RestoreArgs, target: &Target, as_json: bool) -> O
     }
     let verb = if args.dry_run { "would restore" } else { "restored" };
     print_line(format!("{verb} {what}, as of {time} (backup {number}){undone}"));
+    if args.address.is_none() {
+        print_line(format!(
+            "whatever consumers held at that time or got after it can run twice: {leased} were leased then, and {later} were published just after it"
+        ));
+    }
     if args.config.is_some() && !args.dry_run {
         let rotate =
             if args.principals.keep_principals { "" } else { "`swarmmq access rotate` and " };

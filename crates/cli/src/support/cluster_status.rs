@@ -34,6 +34,9 @@ pub(crate) struct Status {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) survives: Option<Losses>,
     pub(crate) problems: Vec<Problem>,
+    /// Age of the last moment that a following backup has.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) backup_lag_ms: Option<u64>,
 }
 
 /// The running nodes and zones without any one of which all shards serve.
@@ -129,6 +132,7 @@ impl Status {
             seen_by: None,
             open_join: None,
             survives: Some(Losses::of(&report)),
+            backup_lag_ms: report.backup_lag_ms,
             nodes: report
                 .nodes
                 .into_iter()
@@ -173,6 +177,7 @@ impl Status {
             shards: Vec::new(),
             cluster_shard: None,
             survives: None,
+            backup_lag_ms: None,
             problems: vec![problem],
         }
     }
@@ -195,7 +200,6 @@ impl Status {
                 problem.what, problem.meaning, problem.action
             ));
         }
-        let ids = |ids: &[u16]| ids.iter().map(u16::to_string).collect::<Vec<_>>().join(",");
         if let Some(cluster) = &self.cluster {
             let view = self.seen_by.map(|node| format!(", as node {node} sees it"));
             print_line(format!("cluster {cluster}{}", view.unwrap_or_default()));
@@ -208,6 +212,9 @@ impl Status {
             }
             if let Some(losses) = self.survives.as_ref().filter(|_| self.nodes.len() > 1) {
                 print_line(losses.text(self.nodes.len()));
+            }
+            if let Some(ms) = self.backup_lag_ms {
+                print_line(format!("the following backup is {:.1} s behind", ms as f64 / 1e3));
             }
             if self.open_join == Some(true) {
                 print_line("open join: nodes with the peer secret can join without a token");
@@ -232,31 +239,33 @@ impl Status {
                     "{shards}, each with a leader and {replicas}; --shards lists them"
                 ));
             }
-            let rows: Vec<Vec<String>> = self
-                .shards
-                .iter()
-                .chain(&self.cluster_shard)
-                .map(|shard| {
-                    let leader = if shard.leader == 0 {
-                        "none".to_owned()
-                    } else {
-                        shard.leader.to_string()
-                    };
-                    vec![
-                        if shard.id == ShardId::CLUSTER.0 {
-                            "cluster".to_owned()
-                        } else {
-                            shard.id.to_string()
-                        },
-                        leader,
-                        shard.term.to_string(),
-                        ids(&shard.replicas),
-                        ids(&shard.in_sync),
-                    ]
-                })
-                .collect();
-            table(&["SHARD", "LEADER", "TERM", "REPLICAS", "IN SYNC"], &rows);
+            self.show_shards();
         }
+    }
+
+    fn show_shards(&self) {
+        let ids = |ids: &[u16]| ids.iter().map(u16::to_string).collect::<Vec<_>>().join(",");
+        let rows: Vec<Vec<String>> = self
+            .shards
+            .iter()
+            .chain(&self.cluster_shard)
+            .map(|shard| {
+                let leader =
+                    if shard.leader == 0 { "none".to_owned() } else { shard.leader.to_string() };
+                vec![
+                    if shard.id == ShardId::CLUSTER.0 {
+                        "cluster".to_owned()
+                    } else {
+                        shard.id.to_string()
+                    },
+                    leader,
+                    shard.term.to_string(),
+                    ids(&shard.replicas),
+                    ids(&shard.in_sync),
+                ]
+            })
+            .collect();
+        table(&["SHARD", "LEADER", "TERM", "REPLICAS", "IN SYNC"], &rows);
     }
 }
 
@@ -297,6 +306,7 @@ mod tests {
             in_sync: vec![1, 2, 3],
         };
         StatusReport {
+            backup_lag_ms: None,
             cluster: ClusterId(1),
             nodes: (1..=3)
                 .map(|id| NodeStatus {

@@ -42,6 +42,7 @@ pub(crate) fn plan(point: &RestorePoint<'_>) -> RestorePlan {
     let ((messages, bytes), backup) = (point.size(), &point.manifest);
     RestorePlan {
         origin: backup.cluster_id(),
+        format: point.format(),
         shard_count: backup.shard_count(),
         open_join: false,
         master: point.roster().map(|roster| roster.master),

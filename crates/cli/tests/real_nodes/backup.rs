@@ -30,11 +30,11 @@ pub fn json(dev: &Dev, line: &str) -> Value {
     last(&output)
 }
 
-fn bodies(numbers: Range<u32>) -> Vec<String> {
+pub fn bodies(numbers: Range<u32>) -> Vec<String> {
     numbers.map(|number| format!("secret-{number}")).collect()
 }
 
-fn send(dev: &Dev, numbers: Range<u32>) {
+pub fn send(dev: &Dev, numbers: Range<u32>) {
     ok(&dev.pipe(
         &["send", "orders", "-", "--key", "k", "--header", "h=v"],
         bodies(numbers).join("\n").as_bytes(),
@@ -70,7 +70,7 @@ fn until_event(dev: &Dev, text: &str) {
 }
 
 /// A local cluster from the backups in `backups` beside `old`.
-fn restored(old: &Dev, nodes: u16, more: &[&str]) -> Dev {
+pub fn restored(old: &Dev, nodes: u16, more: &[&str]) -> Dev {
     let (backups, keys) = (old.path("backups"), old.directory());
     let words = ["--restore", backups.to_str().unwrap(), "--keys-from", keys.to_str().unwrap()];
     Dev::up_with(nodes, &[&words, more].concat())

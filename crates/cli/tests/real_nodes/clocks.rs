@@ -15,22 +15,32 @@ use crate::{
 const PATIENCE: Duration = Duration::from_secs(30);
 const MONTH_S: i64 = 30 * 86_400;
 
-/// A library for `LD_PRELOAD` that adds the seconds in the file `OFFSET` to the wall clock.
-const SHIFTED_CLOCK: &str = r"
+/// A library for `LD_PRELOAD` that adds the seconds in the file `OFFSET` to the wall clock, and the
+/// milliseconds in the variable `AHEAD_MS`.
+const SHIFTED_CLOCK: &str = r#"
 #define _GNU_SOURCE
 #include <fcntl.h>
+#include <stdlib.h>
 #include <sys/syscall.h>
 #include <time.h>
 #include <unistd.h>
 static int file;
-__attribute__((constructor)) static void open_file(void) { file = open(OFFSET, O_CLOEXEC); }
+static long long ahead_ns;
+__attribute__((constructor)) static void open_file(void) {
+    file = open(OFFSET, O_CLOEXEC);
+    ahead_ns = getenv("AHEAD_MS") ? atoll(getenv("AHEAD_MS")) * 1000000 : 0;
+}
 int clock_gettime(clockid_t clock, struct timespec *time) {
     long long seconds = 0;
     int result = syscall(SYS_clock_gettime, clock, time);
     if (clock == CLOCK_REALTIME && pread(file, &seconds, 8, 0) == 8) time->tv_sec += seconds;
+    if (clock == CLOCK_REALTIME) {
+        time->tv_sec += (time->tv_nsec + ahead_ns) / 1000000000;
+        time->tv_nsec = (time->tv_nsec + ahead_ns) % 1000000000;
+    }
     return result;
 }
-";
+"#;
 
 /// Builds `clock.so` in the directory of `dev`. Returns what sets the wall clocks of the processes
 /// that load it ahead by some seconds.

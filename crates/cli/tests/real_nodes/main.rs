@@ -28,6 +28,7 @@ mod demo;
 mod dev_sqs;
 mod disk;
 mod five_nodes;
+mod following;
 mod greed;
 mod history;
 mod io_threads;

@@ -3,8 +3,9 @@
 use std::{
     io::{Read, Write},
     net::{Shutdown, TcpListener, TcpStream},
-    sync::{Arc, Mutex},
+    sync::{Arc, Mutex, mpsc},
     thread,
+    time::{Duration, Instant},
 };
 
 /// Forwards connections to a node and keeps all bytes, one stream per connection and direction.
@@ -58,4 +59,41 @@ fn pass(mut from: TcpStream, mut to: TcpStream, kept: &Mutex<Vec<Vec<u8>>>) {
     }
     // The other side may have closed already.
     let _gone = to.shutdown(Shutdown::Write).is_err();
+}
+
+/// Listens on a new address, and passes all bytes to and from `server` after half of `round_trip`.
+pub fn distant(server: String, round_trip: Duration) -> String {
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let address = listener.local_addr().unwrap().to_string();
+    thread::spawn(move || {
+        for client in listener.incoming() {
+            let (client, Ok(server)) = (client.unwrap(), TcpStream::connect(&server)) else {
+                continue;
+            };
+            for (from, to) in [(&client, &server), (&server, &client)] {
+                delay(from.try_clone().unwrap(), to.try_clone().unwrap(), round_trip / 2);
+            }
+        }
+    });
+    address
+}
+
+fn delay(mut from: TcpStream, mut to: TcpStream, time: Duration) {
+    let (sender, queue) = mpsc::channel::<(Instant, Vec<u8>)>();
+    to.set_nodelay(true).unwrap();
+    thread::spawn(move || {
+        let mut buffer = vec![0; 1 << 16];
+        while let Ok(taken @ 1..) = from.read(&mut buffer)
+            && sender.send((Instant::now() + time, buffer[..taken].to_vec())).is_ok()
+        {}
+    });
+    thread::spawn(move || {
+        let _ended = queue.iter().try_for_each(|(due, bytes)| {
+            while let Some(left) = due.checked_duration_since(Instant::now()) {
+                thread::park_timeout(left);
+            }
+            to.write_all(&bytes)
+        });
+        let _gone = to.shutdown(Shutdown::Write).is_err();
+    });
 }

@@ -70,6 +70,7 @@ impl Request {
                 | AdminRequest::AddressMove { .. }
                 | AdminRequest::ClockAccept
                 | AdminRequest::BackupCompleted
+                | AdminRequest::BackupFollowed(_)
                 | AdminRequest::Restored { .. }
                 | AdminRequest::Recover { .. } => true,
                 AdminRequest::Access(request) => !request.only_reads(),
@@ -135,6 +136,7 @@ impl Request {
                             | AdminRequest::TrialEnd { .. }
                             | AdminRequest::Group(_)
                             | AdminRequest::BackupCompleted
+        | AdminRequest::BackupFollowed(_)
                             // It makes the nodes send all clients away, also its own.
                             | AdminRequest::ClockAccept
                             | AdminRequest::Restored { .. }

@@ -98,6 +98,8 @@ fn need_of_request(request: &AdminRequest) -> Need<'_> {
         AdminRequest::AddressInfo { address }
         | AdminRequest::AddressInfoSoFar(address)
         | AdminRequest::GroupList { address }
+        | AdminRequest::Group(GroupRequest::Create { address, .. })
+        | AdminRequest::Group(GroupRequest::Backlog { address })
         | AdminRequest::MessageFindNamed { address, .. }
         | AdminRequest::MetadataGet { address } => Need::Any(address.as_str()),
         // Any rule for an address allows creating it, within quotas. `on_behalf` checks them once
@@ -113,15 +115,13 @@ fn need_of_request(request: &AdminRequest) -> Need<'_> {
         | AdminRequest::Group(GroupRequest::Control { address, .. })
         | AdminRequest::MessageCancel(MessageRef { address, .. })
         | AdminRequest::MessageRun(MessageRef { address, .. })
+        | AdminRequest::Restored { address, .. }
         | AdminRequest::GroupRemove { address, .. } => {
             Need::Rule(Verb::Admin, Some(address.as_str()))
         }
         AdminRequest::Group(GroupRequest::Consumers { address, .. }) => {
             Need::Observe(Some(address.as_str()))
         }
-        AdminRequest::Group(
-            GroupRequest::Create { address, .. } | GroupRequest::Backlog { address },
-        ) => Need::Any(address.as_str()),
         AdminRequest::DeadLetters(DeadLetterRequest::List { address, .. }) => {
             Need::DeadLetters(address)
         }
@@ -132,7 +132,6 @@ fn need_of_request(request: &AdminRequest) -> Need<'_> {
         AdminRequest::DeadLetters(request) => {
             Need::Rule(Verb::Admin, Some(request.about().0.as_str()))
         }
-        AdminRequest::Restored { address, .. } => Need::Rule(Verb::Admin, Some(address.as_str())),
         AdminRequest::ProducerTakeOver { .. } => Need::Somewhere(Verb::Publish),
         AdminRequest::Status
         | AdminRequest::Routes
@@ -154,6 +153,7 @@ fn need_of_request(request: &AdminRequest) -> Need<'_> {
         | AdminRequest::AddressMove { .. }
         | AdminRequest::ClockAccept
         | AdminRequest::BackupCompleted
+        | AdminRequest::BackupFollowed(_)
         | AdminRequest::BackupKey
         | AdminRequest::SettingSet { .. }
         | AdminRequest::TrialStart(_)

@@ -10,6 +10,7 @@ pub(crate) mod loads;
 pub(crate) mod reach;
 pub(crate) mod sessions;
 pub(crate) mod timers;
+pub(crate) mod wanted_stop;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -73,6 +74,8 @@ pub(crate) struct Context {
     pub(crate) indicators: Indicators,
     /// The node is about to stop and takes no new work.
     pub(crate) is_draining: bool,
+    /// The node is to stop when that is safe. Changed by `operations`.
+    pub(crate) wanted_stop: Option<wanted_stop::WantedStop>,
     /// The settings in force on this node. Changed by `Node`.
     pub(crate) settings: ClusterSettings,
     /// The latest report of each node about a trial, and when it arrived. Changed by `trials`.

@@ -42,6 +42,8 @@ timers! {
     Surveys,
     /// The same for a forced recovery.
     Recoveries,
+    /// The next check whether this node may stop.
+    WantedStop,
     /// Responses to the probes of neighbours.
     ProbeReplies,
     /// Replicas and leaders move towards their places.

@@ -289,6 +289,8 @@ pub enum Input {
     Record(Box<history::Body>),
     /// Drain: take no new work, send clients away, finish what is under way.
     Drain,
+    /// Find out when all shards serve without this node. See [`crate::node::Node::may_stop`].
+    StopWanted,
     /// Time passed. [`crate::node::Node::next_wake`] says when this input is due.
     Woken,
 }

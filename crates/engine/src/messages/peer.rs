@@ -295,7 +295,10 @@ variants! {
         /// Ended key epochs of which it neither stores nor accepts a message.
         UnusedKeys = 4,
         /// Its [`Standing`].
-        Standing = 5,
+        Standing {
+            /// Whether the node that asks waits to stop.
+            wants_to_stop: bool,
+        } = 5,
     }
 }
 
@@ -306,6 +309,8 @@ record! {
         /// Tells its processes apart.
         pub(crate) boot: u64,
         pub(crate) is_ready: bool,
+        /// Whether it waits to stop, or has waited.
+        pub(crate) wants_to_stop: bool,
         /// Its state and its links, which say whether it can carry the packets of others.
         /// `None`: it is no member.
         pub(crate) node: Option<NodeStatus>,

@@ -4,7 +4,7 @@ use swarmmq_admin::export::{ExportPart, ExportRequest, ExportStep, LogRanges};
 
 use super::*;
 use crate::replica::{
-    backup::{CopyError, Download, File, Image, NewLog, Stop, prepare_cluster},
+    backup::{Arrivals, CopyError, Download, File, Image, NewLog, Stop, prepare_cluster},
     state::ReplicaState,
 };
 
@@ -397,4 +397,52 @@ fn damage_that_a_backup_has_met_is_repaired_for_the_next_one() {
     story.cluster.pass(Duration::from_secs(1));
     story.download = Download::new(None, 1);
     story.back_up();
+}
+
+#[test]
+fn arrivals_are_the_later_messages_also_if_they_are_gone_and_no_later_settlement() {
+    let mut story = Story::new(1);
+    story.publish(2);
+    story.back_up();
+    let mut image = story.image();
+    story.publish(2);
+    story.cluster.join(story.client, "orders", "billing", 1, 4);
+    story.cluster.pass(Duration::from_millis(50));
+    let received = story.cluster.deliveries(story.client);
+    story.cluster.request(story.client, &settle(1, &Vec::from_iter(&received), SettleAction::Ack));
+    story.publish(1);
+    story.back_up();
+    assert_eq!(story.offsets(&story.image()), [4]);
+
+    let (mut arrivals, entries) = (Arrivals::after(&image), story.files.last().unwrap());
+    arrivals.replay(entries.number, &entries.bytes.clone().into()).unwrap();
+    assert_eq!(arrivals.add_to(&mut image), 3);
+    let queue = image.data().queues.values().next().unwrap();
+    let lags = Vec::from_iter(queue.groups.values().map(|group| queue.lag(group)));
+    assert_eq!((story.offsets(&image), lags), (vec![0, 1, 2, 3, 4], vec![5]));
+}
+
+#[test]
+fn only_a_running_export_has_a_next_one() {
+    let mut story = Story::new(1);
+    let export = story.export(ExportStep::Begin { after: None }).unwrap().export;
+    assert!(story.export(ExportStep::Next { export, after: None }).is_ok());
+    assert_eq!(story.export(ExportStep::Next { export, after: None }), Err(Code::State));
+}
+
+#[test]
+fn a_following_backup_that_falls_silent_is_a_problem_until_none_is_expected() {
+    let mut story = Story::new(3);
+    let mut after = |request, seconds| {
+        story.admin(request);
+        story.cluster.pass(Duration::from_secs(seconds));
+        let status = story.cluster.node(story.client.0).status();
+        let is_behind = status.problems.iter().any(|it| it.kind == ProblemKind::BackupBehind);
+        (status.backup_lag_ms.map(|ms| ms / 1000), is_behind)
+    };
+    // A time ahead of the cluster's would hide the silence.
+    let followed = || AdminRequest::BackupFollowed(Some(WallTime(u64::MAX)));
+    assert_eq!(after(followed(), 2), (Some(2), false));
+    assert_eq!(after(followed(), 35), (Some(35), true));
+    assert_eq!(after(AdminRequest::BackupFollowed(None), 3), (None, false));
 }

@@ -167,6 +167,7 @@ impl Node {
                 loads: Default::default(),
                 indicators: Default::default(),
                 is_draining: false,
+                wanted_stop: None,
                 settings: Default::default(),
                 trial_reports: Default::default(),
                 restricted: Default::default(),
@@ -282,12 +283,8 @@ impl Node {
             }
             Input::Packet { from, packet } => self.packet(from, packet),
             Input::Datagram { bytes } => self.peers.datagram(cx, &bytes),
-            Input::Drain if cx.is_draining => {}
-            Input::Drain => {
-                cx.is_draining = true;
-                self.clients.drain();
-                self.history.outdate_view();
-            }
+            Input::StopWanted => self.operations.want_stop(cx),
+            Input::Drain => self.drain(),
             Input::Journal(response) => {
                 let unheard = status::unheard(&self.components());
                 self.history.journal_responded(&mut self.context, response, &unheard);
@@ -295,6 +292,13 @@ impl Node {
             Input::ProcessorTime(time) => self.reports.processor_time = time,
             Input::Record(body) => self.history.record(cx, *body),
             Input::Woken => {}
+        }
+    }
+
+    fn drain(&mut self) {
+        if !std::mem::replace(&mut self.context.is_draining, true) {
+            self.clients.drain();
+            self.history.outdate_view();
         }
     }
 
@@ -690,6 +694,12 @@ impl Node {
                 Some((Class::Settlement, PeerMessage::RecoveryReply { ticket, response }))
             }
             PeerMessage::SurveyWanted { ticket, wanted } => {
+                // It may be gone before this node asks it in turn.
+                if let (crate::messages::peer::Wanted::Standing { wants_to_stop }, Some(own)) =
+                    (&wanted, &mut self.context.wanted_stop)
+                {
+                    own.others.insert(from, *wants_to_stop);
+                }
                 let response = status::survey(&self.components(), &wanted);
                 Some((Class::Settlement, PeerMessage::Surveyed { ticket, response }))
             }
@@ -1205,6 +1215,16 @@ impl Node {
     /// engine.
     pub fn parks(&self, consumer: ConsumerId, shard: ShardId, offset: Offset) -> bool {
         self.clients.parks(&self.context, consumer, shard, offset)
+    }
+
+    /// Whether the node may drain, after [`Input::StopWanted`].
+    pub fn may_stop(&self) -> bool {
+        self.context.wanted_stop.as_ref().is_some_and(|it| it.is_permitted)
+    }
+
+    /// Why it may not, once that is known.
+    pub fn stop_obstacle(&self) -> Option<&str> {
+        self.context.wanted_stop.as_ref().filter(|it| !it.is_permitted)?.obstacle.as_deref()
     }
 
     /// The cluster as this node sees it. Cost: O(nodes + shards + problems).

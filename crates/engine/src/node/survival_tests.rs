@@ -132,3 +132,70 @@ fn a_reservation_can_be_ended_by_the_name_of_its_node() {
     });
     assert_eq!(outcomes, [None, None, Some(Code::TooFewNodes), None, None]);
 }
+
+/// Asks `nodes` to stop when it is safe, and ends each when it may. Returns those that have ended.
+fn stop_when_safe(cluster: &mut Cluster, nodes: &[u16], seconds: u32) -> Vec<u16> {
+    nodes.iter().for_each(|node| cluster.input(NodeId(*node), Input::StopWanted));
+    let (mut waiting, mut ended) = (nodes.to_vec(), Vec::new());
+    for _ in 0..20 * seconds {
+        cluster.pass(SECOND / 20);
+        let may_stop = waiting.extract_if(.., |node| cluster.node(NodeId(*node)).may_stop());
+        for node in Vec::from_iter(may_stop) {
+            cluster.kill(NodeId(node));
+            ended.push(node);
+        }
+    }
+    ended
+}
+
+#[test]
+fn a_wanted_stop_waits_for_a_node_that_is_down_and_through_the_crash_of_another() {
+    let mut cluster = healthy(3);
+    cluster.kill(NodeId(1));
+    assert_eq!(stop_when_safe(&mut cluster, &[3], 15), [0; 0]);
+    let problems = cluster.node(NodeId(2)).status().problems;
+    assert!(
+        problems.iter().any(|it| (it.kind, it.node) == (ProblemKind::Draining, Some(NodeId(3))))
+    );
+    cluster.kill(NodeId(2));
+    assert_eq!(stop_when_safe(&mut cluster, &[3], 15), [0; 0]);
+    cluster.start(NodeId(2));
+    assert_eq!(stop_when_safe(&mut cluster, &[3], 5), [0; 0]);
+    cluster.start(NodeId(1));
+    assert_eq!(stop_when_safe(&mut cluster, &[3], 5), [3]);
+}
+
+#[test]
+fn of_two_wanted_stops_the_second_waits_until_the_first_node_is_back() {
+    let mut cluster = healthy(3);
+    cluster.pass(2 * SECOND);
+    let [first] = stop_when_safe(&mut cluster, &[2, 3], 5)[..] else { panic!("not one") };
+    cluster.start(NodeId(first));
+    assert_eq!(stop_when_safe(&mut cluster, &[5 - first], 5), [5 - first]);
+}
+
+#[test]
+fn an_earlier_response_does_not_hide_the_wish_of_a_node_that_has_left_since() {
+    let mut cluster = healthy(3);
+    cluster.input(NodeId(1), Input::Drain);
+    cluster.pass(3 * SECOND);
+    // The survey of node 2 stays open for the silent node 1, which leads nothing.
+    [2, 3].into_iter().for_each(|node| cluster.cut(NodeId(1), NodeId(node)));
+    cluster.input(NodeId(2), Input::StopWanted);
+    cluster.pass(SECOND / 20);
+    assert_eq!(stop_when_safe(&mut cluster, &[2, 3], 4).len(), 2);
+}
+
+#[test]
+fn no_wanted_stop_waits_if_all_that_run_are_asked_at_whatever_moments() {
+    for pause in [0, 1, 20, 150, 700, 3_000].map(Duration::from_millis) {
+        let mut cluster = healthy(3);
+        cluster.kill(NodeId(1));
+        cluster.input(NodeId(2), Input::StopWanted);
+        cluster.pass(pause);
+        assert_eq!(stop_when_safe(&mut cluster, &[2, 3], 4).len(), 2, "{pause:?}");
+    }
+    let mut cluster = healthy(3);
+    [1, 2].into_iter().for_each(|node| cluster.cut(NodeId(node), NodeId(3)));
+    assert_eq!(stop_when_safe(&mut cluster, &[3], 13), [3], "it is of use to no other");
+}

@@ -55,7 +55,7 @@ impl Node {
             UseReport | UseExpiry if cx.shards.catalog().expiring.is_empty() => Urgency::Suspended,
             Heartbeat | Leaderships if cx.reach.links().is_empty() => Urgency::Suspended,
             // A node without a log still gossips, relays packets and reports routes.
-            Overlay | ProbeReplies | Surveys | Peeks => Urgency::Wakes,
+            Overlay | ProbeReplies | Surveys | Peeks | WantedStop => Urgency::Wakes,
             _ if cx.disk.has_stopped => Urgency::Deferrable,
             Placement | Backlogs if cx.reach.links().is_empty() => Urgency::Deferrable,
             Trial if !self.trials.is_running() => Urgency::Deferrable,
@@ -94,6 +94,7 @@ impl Node {
             Timer::Access => self.clients.enforce_access(cx),
             Timer::UnusedKeys => self.operations.survey_unused_keys(cx),
             Timer::Surveys => self.operations.continue_surveys(cx),
+            Timer::WantedStop => self.operations.check_wanted_stop(cx),
             Timer::Recoveries => self.operations.expire_recoveries(cx),
             Timer::ProbeReplies => self.peers.reply_to_probes(cx),
             Timer::Placement => self.rebalance(),

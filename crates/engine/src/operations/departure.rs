@@ -6,8 +6,12 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use swarmmq_admin::status::{ShardStatus, StatusReport};
+use swarmmq_admin::{
+    roles::ROLE_STORE,
+    status::{ShardStatus, StatusReport},
+};
 use swarmmq_catalog::{
+    event::CatalogEvent,
     members::{NodeEvent, Stop},
     replicas::node_of,
 };
@@ -19,14 +23,18 @@ use swarmmq_protocol::{
 use swarmmq_queues::bug::Bug;
 
 use crate::{
-    context::Context,
-    messages::peer::Standing,
+    context::{Context, timers::Timer},
+    messages::{peer::Standing, purpose::Purpose, request::ShardRequest},
     replica::set::ShardIndex,
     wording::{name_nodes, shard_name},
 };
 
 /// Longest reservation of a stop.
 const STOP_TIME_MAX: Duration = Duration::from_secs(3_600);
+
+/// Pause of a node that waits to stop, after it has asked for the reservation, and after a refusal.
+const RESERVING_PAUSE: Duration = Duration::from_millis(100);
+const REFUSED_PAUSE: Duration = Duration::from_secs(1);
 
 /// A request that waits for the members.
 #[derive(Debug)]
@@ -62,10 +70,7 @@ impl Departure {
         if !members.contains_key(&node) {
             return Err((Code::NoSuchNode, format!("the cluster has no node {}", node.0)));
         }
-        let refusal = |why| {
-            let view = format!("as node {} sees it; nothing was changed", cx.me().0);
-            (Code::TooFewNodes, format!("{why}, {view}\nnext: try again later"))
-        };
+        let refusal = |why| (Code::TooFewNodes, why);
         let rows = cx.shards.indices().map(|index| self.row(cx, index));
         let mut held = rows.filter(|shard| shard.is_on(&[node]));
         let Some(time) = self.stop_time else {
@@ -114,6 +119,39 @@ impl Departure {
         Ok(NodeEvent::StopReserved { old, new })
     }
 
+    /// Lets this node stop if it holds the reservation and is not needed. Otherwise asks for the
+    /// reservation, or notes what is in the way, and checks again later.
+    pub(super) fn decide_own_stop(self, cx: &mut Context) {
+        let (members, me, now) = (&cx.shards.catalog().members, cx.me(), cx.now);
+        // Either nothing depends on this node, or something always will.
+        let is_futile = cx.disk.has_stopped
+            || cx.generations.is_fenced()
+            || !members.nodes.contains_key(&me)
+            || members.nodes.values().filter(|it| it.roles & ROLE_STORE != 0).count() < 3
+            || members.replicas < 3;
+        let is_own = |it: Stop| {
+            it.node == me && it.until > now.wall && it.boot.is_none_or(|it| it == cx.config.boot)
+        };
+        let (has_reserved, event) = (self.before.0.is_some_and(is_own), self.event(cx));
+        let stop = cx.wanted_stop.as_mut().expect("it has begun the survey");
+        if is_futile || stop.concerns_all(now.monotonic) || has_reserved && event.is_ok() {
+            stop.is_permitted = true;
+            return;
+        }
+        let pause = match event {
+            Ok(event) => {
+                let request = ShardRequest::Propose(CatalogEvent::Node(event).into());
+                cx.actions.request(cx.shards.cluster(), request, Purpose::Ignore);
+                RESERVING_PAUSE
+            }
+            Err((_, why)) => {
+                stop.obstacle = Some(why);
+                REFUSED_PAUSE
+            }
+        };
+        cx.timers.set(Timer::WantedStop, now.monotonic + pause);
+    }
+
     /// A shard that would stop without the node, because links between other nodes are cut.
     fn relayed_shard(&self, cx: &Context) -> Option<ShardId> {
         let report = StatusReport {
@@ -122,6 +160,7 @@ impl Departure {
             shards: cx.shards.data().map(|index| self.row(cx, index)).collect(),
             cluster_shard: self.row(cx, cx.shards.cluster()),
             problems: Vec::new(),
+            backup_lag_ms: None,
         };
         report.all_shards().find(|shard| report.needs(shard, &[self.node])).map(|shard| shard.id)
     }

@@ -495,7 +495,9 @@ fn export(cx: &Context, request: &ExportRequest, phase: &mut Phase) -> Step {
     match std::mem::replace(phase, Phase::Sent) {
         // A leader that was replaced without knowing it would omit acknowledged messages. A new
         // entry rules that out, and its stamp tells up to when the export is complete.
-        Phase::Begun if matches!(request.step, ExportStep::Begin { .. }) => {
+        Phase::Begun
+            if matches!(request.step, ExportStep::Begin { .. } | ExportStep::Next { .. }) =>
+        {
             *phase = Phase::Confirmed;
             Step::Propose(vec![(shard, Event::Ticked.into())])
         }

@@ -78,9 +78,6 @@ pub(super) fn goal_of(
         AdminRequest::Group(GroupRequest::Control { address, group, change }) => {
             control_goal((address, group), change)?
         }
-        AdminRequest::AddressMatch { .. }
-        | AdminRequest::AddressInfoSoFar(_)
-        | AdminRequest::MetadataGet { .. } => Goal::Inspect(request),
         AdminRequest::MessageFind(id) => {
             Goal::Search(Sought::Id(id, cx.shards.searchable(identity)))
         }
@@ -118,6 +115,7 @@ pub(super) fn goal_of(
             Goal::Catalog(CatalogEvent::ClockAccepted { wall: cx.wall_clocks })
         }
         AdminRequest::BackupCompleted => Goal::Catalog(CatalogEvent::BackupCompleted),
+        AdminRequest::BackupFollowed(until) => Goal::Catalog(CatalogEvent::BackupFollowed(until)),
         AdminRequest::Restored { .. } => Goal::Catalog(CatalogEvent::AddressRestored),
         AdminRequest::DeadLetters(request) => Goal::DeadLetters(request),
         AdminRequest::Export(request) => Goal::Export(request),
@@ -534,6 +532,7 @@ pub(super) fn change_of(request: &AdminRequest) -> Option<(&'static str, String)
         AdminRequest::Export(ExportRequest { step: ExportStep::Begin { .. }, .. }) => {
             ("backup", "*".to_owned())
         }
+        AdminRequest::BackupFollowed(None) => ("backup unfollow", "*".to_owned()),
         AdminRequest::ProducerTakeOver { name } => ("producer take-over", name.to_string()),
         AdminRequest::NodeOkToStop { node, time } if time.is_zero() => {
             ("node ok-to-stop --undo", node.0.to_string())

@@ -28,7 +28,7 @@ use swarmmq_protocol::{
 
 use super::{Change, Operations, departure::Departure, goal::Goal};
 use crate::{
-    context::{Context, NOT_CAUGHT_UP, timers::Timer},
+    context::{Context, NOT_CAUGHT_UP, timers::Timer, wanted_stop::WantedStop},
     messages::{
         action::{Action, Client},
         io::ConnectionId,
@@ -45,6 +45,9 @@ const RESPONSE_TIME_MAX: Duration = Duration::from_secs(1);
 /// Pause before the request is repeated to nodes that have not responded. A change of path may have
 /// lost it.
 const REQUEST_PAUSE: Duration = Duration::from_millis(300);
+
+/// Time for which a node that stops by itself keeps the others from it, unless it is back earlier.
+const OWN_STOP_TIME: Duration = Duration::from_secs(120);
 
 /// Longest pause between two searches for unused key epochs.
 const KEYS_PAUSE_MAX: Duration = Duration::from_secs(60);
@@ -102,7 +105,7 @@ impl Survey {
             Wanted::UnusedKeys => {
                 self.unused_keys.insert(from, Field::from_bytes(response)?);
             }
-            Wanted::Standing => {
+            Wanted::Standing { .. } => {
                 let (departure, _) = self.departure.as_mut().expect("it has begun the survey");
                 departure.standings.insert(from, Field::from_bytes(response)?);
             }
@@ -183,11 +186,26 @@ impl Operations {
     pub(super) fn survey_standings(
         &mut self,
         cx: &mut Context,
-        client: Client,
+        client: impl Into<Option<Client>>,
         departure: (Departure, Change),
     ) {
-        let survey = Survey::new(cx, Some(client), Wanted::Standing, nodes(cx));
+        let wanted = Wanted::Standing { wants_to_stop: cx.wanted_stop.is_some() };
+        let survey = Survey::new(cx, client.into(), wanted, nodes(cx));
         self.begin_survey(cx, Survey { departure: Some(departure), ..survey });
+    }
+
+    /// Begins to wait until this node may stop.
+    pub(crate) fn want_stop(&mut self, cx: &mut Context) {
+        if cx.wanted_stop.is_none() {
+            cx.wanted_stop = Some(WantedStop::new(cx.now.monotonic));
+            self.check_wanted_stop(cx);
+        }
+    }
+
+    /// Asks all members whether they serve without this node.
+    pub(crate) fn check_wanted_stop(&mut self, cx: &mut Context) {
+        let departure = Departure::new(cx, cx.me(), Some(OWN_STOP_TIME));
+        self.survey_standings(cx, None, (departure, None));
     }
 
     /// Lets the leader of the cluster shard look for unused key epochs, while any has ended.
@@ -262,6 +280,13 @@ impl Operations {
             return true;
         };
         let is_valid = survey.take(from, response).is_ok();
+        // At once: when the survey ends, a request of that node may have said something newer.
+        if let Some(standing) = survey.departure.as_ref().and_then(|it| it.0.standings.get(&from))
+            && from != cx.me()
+            && let Some(own) = &mut cx.wanted_stop
+        {
+            own.others.insert(from, standing.wants_to_stop);
+        }
         self.conclude(cx, ticket);
         is_valid
     }
@@ -291,12 +316,17 @@ impl Operations {
                     all.map(|node| survey.routes.remove(&node).unwrap_or_else(|| silent(node)));
                 AdminResponse::Routes(all.collect())
             }
-            Wanted::Standing => {
-                let begun = survey.client.zip(survey.departure);
-                let (client, (departure, change)) = begun.expect("a client has begun the survey");
+            Wanted::Standing { .. } => {
+                let (departure, change) = survey.departure.expect("it has begun the survey");
+                let Some(client) = survey.client else { return departure.decide_own_stop(cx) };
                 return match departure.event(cx) {
                     Ok(event) => {
                         self.start(cx, client, Goal::Catalog(CatalogEvent::Node(event)), change)
+                    }
+                    Err((code @ Code::TooFewNodes, why)) => {
+                        let view = format!("as node {} sees it; nothing was changed", cx.me().0);
+                        let why = format!("{why}, {view}\nnext: try again later");
+                        cx.actions.fail(&client, code, &why)
                     }
                     Err((code, why)) => cx.actions.fail(&client, code, &why),
                 };

@@ -209,8 +209,9 @@ pub(crate) fn keep_own_entry(cx: &mut Context) {
     let copies = NodeEvent::ReplicaCountSet { replicas: restored.unwrap_or(cx.config.replicas) };
     let joined = NodeEvent::Joined { node: cx.config.node, member };
     let open = cx.config.open_join.then(|| CatalogEvent::set(&Setting::OpenJoin(true)));
-    // No older build has to read a new cluster.
-    let format = CatalogEvent::set(&Setting::Format(cx.config.formats.newest));
+    // No older build has to read a new cluster. A restored one keeps the format of its backup.
+    let is_new = cx.shards.catalog().restored_from.is_empty();
+    let format = is_new.then(|| CatalogEvent::set(&Setting::Format(cx.config.formats.newest)));
     let count = cx.config.shard_count;
     let shards = CatalogEvent::ShardsAdded { count, founders: Default::default() };
     let nodes = [copies, joined].map(CatalogEvent::Node);
@@ -218,7 +219,7 @@ pub(crate) fn keep_own_entry(cx: &mut Context) {
         let (roster, (overlap, quotas)) = (Box::new(cx.roster().clone()), Default::default());
         CatalogEvent::Access(AccessEvent::RosterSet { roster, overlap, quotas })
     });
-    for event in [shards].into_iter().chain(roster).chain(open).chain(nodes).chain([format]) {
+    for event in [shards].into_iter().chain(roster).chain(open).chain(nodes).chain(format) {
         cx.actions.request(
             cluster,
             ShardRequest::Propose(Command::Catalog(event)),

@@ -369,6 +369,7 @@ pub(crate) mod tests {
             }),
             Command::from(CatalogEvent::ClockAccepted { wall: WallTime(5) }),
             Command::from(CatalogEvent::BackupCompleted),
+            Command::from(CatalogEvent::BackupFollowed(Some(WallTime(5)))),
             Command::from(CatalogEvent::AddressRestored),
             Command::from(CatalogEvent::ShardsAdded {
                 count: 9,

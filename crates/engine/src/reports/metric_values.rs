@@ -360,6 +360,10 @@ fn gauges(this: &NodeView<'_>) -> Vec<Metric> {
             "swarmmq_backup_completed_at_seconds",
             this.context.shards.catalog().backup_at.0 / 1_000,
         ),
+        Metric::known(
+            "swarmmq_backup_lag_seconds",
+            crate::views::backup::lag(this.context).map(|it| it.as_secs_f64()),
+        ),
         Metric::of("swarmmq_log_segments", segments),
         Metric::of(
             "swarmmq_log_segments_unchecked",

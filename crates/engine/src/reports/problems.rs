@@ -414,7 +414,9 @@ pub(crate) fn own_problems(this: &NodeView<'_>) -> Vec<Problem> {
     if cluster.is_serving() {
         problems.extend(crate::views::tables::problems(cluster.catalog(), this.context.now.wall));
         problems.extend(crate::views::keys::problem(this.context));
+        problems.extend(crate::views::backup::problem(this.context));
     }
+    problems.extend(this.context.wanted_stop.as_ref().and_then(|it| it.problem(this.context.me())));
     problems.extend(this.clients.principal_problems(this.context));
     problems.extend(not_joined(this));
     problems.extend(this.history.problem(this.context.me()));

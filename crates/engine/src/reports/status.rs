@@ -28,7 +28,9 @@ pub(crate) fn status(this: &NodeView<'_>) -> StatusReport {
     let (mut shards, troubles): (Vec<_>, Vec<_>) = rows.unzip();
     let cluster_shard = shards.pop().expect("the cluster shard is the last one");
     let cluster = this.context.config.cluster;
-    let report = StatusReport { cluster, nodes, shards, cluster_shard, problems: Vec::new() };
+    let backup_lag_ms = crate::views::backup::lag(this.context).map(|it| it.as_millis() as u64);
+    let report =
+        StatusReport { cluster, nodes, shards, cluster_shard, problems: Vec::new(), backup_lag_ms };
     let mut problems = problems(this, &report, troubles.into_iter().flatten().collect());
     problems.extend(this.reports.backlog_problems(this.context));
     problems.extend(this.overrides.problems(this.context));
@@ -101,12 +103,12 @@ pub(crate) fn survey(this: &NodeView<'_>, wanted: &Wanted) -> Bytes {
             this.clients.consumers_of(cx, address, group).to_bytes()
         }
         Wanted::Confirmations(version) => this.clients.key_confirmations(cx, *version).to_bytes(),
-        Wanted::Standing => {
+        Wanted::Standing { .. } => {
             let led = cx.shards.indices().filter(|index| cx.shards[*index].is_serving());
             let led = led.map(|index| shard_status(this, index).0).collect();
             let node = nodes(this).into_iter().find(|node| node.id == cx.me());
-            Standing { boot: cx.config.boot, is_ready: unready(this).is_none(), node, led }
-                .to_bytes()
+            let (is_ready, wants_to_stop) = (unready(this).is_none(), cx.wanted_stop.is_some());
+            Standing { boot: cx.config.boot, is_ready, wants_to_stop, node, led }.to_bytes()
         }
         Wanted::UnusedKeys => crate::views::keys::unused(cx).to_bytes(),
     }

@@ -105,6 +105,13 @@ impl Storage {
                 let export = self.begin_export(cx, shard, after);
                 self.listing_part(now, export, 0)
             }
+            ExportStep::Next { export, after } => match self.exports.remove(&export) {
+                Some(ended) if ended.shard == shard => {
+                    let export = self.begin_export(cx, shard, after);
+                    self.listing_part(now, export, 0)
+                }
+                _ => Err(Code::State),
+            },
             ExportStep::Listing { export, from } => self.listing_part(now, export, from),
             ExportStep::Read { export, ranges } => {
                 let Err(code) =

@@ -595,7 +595,9 @@ impl Storage {
         self.clean_at = Some(now + KEPT_PAUSE);
         let recent = self.space.oldest_written_within(now, keep_log).filter(|_| self.has_space());
         let exported = self.exports.values().map(|export| export.oldest_segment);
-        exported.filter(|_| !self.is_below_reserve()).chain(recent).fold(active, u32::min)
+        // At the reserve itself, a slow backup would already have publishes refused.
+        let has_margin = self.free_bytes.is_none_or(|free| free / 2 >= self.reserve_bytes);
+        exported.filter(|_| has_margin).chain(recent).fold(active, u32::min)
     }
 
     /// Whether the last snapshots before the node ends were begun.

@@ -4,5 +4,6 @@
 
 pub(crate) mod addresses;
 pub(crate) mod backlog;
+pub(crate) mod backup;
 pub(crate) mod keys;
 pub(crate) mod tables;

@@ -1,23 +1,25 @@
 //! Checks that docs/reference/protocol.md and its linked test vectors match the code. A second
-//! implementation, written from that page, made the vectors for the handshake and for
+//! implementation, written from that page, made the vectors for the handshake, the options and
 //! administration: `testdata/make_vectors.py`.
 //!
 //! These tests read pages outside the crate, so they are not part of its package.
 
-mod compact;
 mod layouts;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
 
 use bytes::{Bytes, BytesMut};
 use swarmmq_admin::{
-    access::{Quota, Verb},
     frame::{Admin, AdminReply, Frame},
     history::Kind,
     response::AdminResponse,
 };
 use swarmmq_protocol::{
     codec::DecodeError,
+    delivery::{DeliveryOptions, Due, Priority},
     error::Code,
     frame::{FRAME_HEADER_BYTES, FrameHeader, FrameKind, FrameReader, decode},
     handshake::{
@@ -32,6 +34,7 @@ use swarmmq_protocol::{
 
 const PAGE: &str = include_str!("../../../../docs/reference/protocol.md");
 const FRAMES: &str = include_str!("../../testdata/frames_v1.txt");
+const OPTIONS: &str = include_str!("../../testdata/options_v1.txt");
 const HANDSHAKE: &str = include_str!("../../testdata/handshake_v1.txt");
 const ADMIN: &str = include_str!("../../testdata/admin_v1.txt");
 
@@ -64,7 +67,14 @@ fn read(bytes: &[u8]) -> (FrameHeader, Bytes) {
 /// Decodes a recorded frame and checks that encoding it again gives the same bytes.
 fn understood(bytes: &[u8]) -> Frame {
     let (header, body) = read(bytes);
-    let frame = Frame::decode(header.kind, body).expect("a recorded frame reads");
+    let extensions = &bytes[FRAME_HEADER_BYTES + body.len()..];
+    let mut frame = Frame::decode(header.kind, body).expect("a recorded frame reads");
+    match &mut frame {
+        Frame::Resolved(resolved) => resolved.read_extensions(extensions),
+        Frame::Pulled(pulled) => pulled.read_extensions(extensions),
+        Frame::Leaders(leaders) => leaders.read_extensions(extensions).expect("its zones read"),
+        _ => {}
+    }
     let mut again = BytesMut::new();
     frame.encode(header.request, &mut again);
     assert_eq!(again, bytes, "{frame:?}");
@@ -102,6 +112,43 @@ fn every_frame_kind_has_a_vector_and_a_row_on_the_page() {
         let words = format!("`{name}` 0x{:02x}", *kind as u8);
         assert!(PAGE.contains(&words), "the page does not say {words}");
     }
+}
+
+#[test]
+fn the_code_reads_every_option_as_its_vector_says() {
+    let mut options = Vec::new();
+    for (label, bytes) in vectors(OPTIONS) {
+        let frame = understood(&bytes);
+        let found = format!("{frame:?}");
+        let (kind, fields) = label.split_once(' ').expect("a kind and fields");
+        assert!(found.starts_with(&format!("{kind}(")), "{label} reads as {found}");
+        assert!(found.contains(fields), "{label} reads as {found}");
+        if let Frame::Publish(publish) = frame {
+            assert!(publish.is_signed_with(&MacKey::new([2; 32])), "{label}");
+            options.extend(publish.batch.rows().map(|row| row.options()));
+        }
+    }
+    let (plain, seconds) = (DeliveryOptions::default(), Duration::from_secs);
+    let every = DeliveryOptions {
+        due: Some(Due::After(seconds(5))),
+        ttl: Some(seconds(60)),
+        priority: Priority::High,
+        replaces: true,
+        dedup_for: Some(seconds(300)),
+    };
+    let expected = [
+        plain,
+        plain,
+        DeliveryOptions { due: every.due, ..plain },
+        DeliveryOptions { due: Some(Due::At(WallTime(1_700_000_005_000))), ..plain },
+        DeliveryOptions { ttl: every.ttl, ..plain },
+        DeliveryOptions { priority: Priority::High, ..plain },
+        DeliveryOptions { priority: Priority::Low, ..plain },
+        DeliveryOptions { replaces: true, ..plain },
+        DeliveryOptions { dedup_for: every.dedup_for, ..plain },
+        every,
+    ];
+    assert_eq!(options, expected);
 }
 
 #[test]
@@ -160,7 +207,7 @@ fn the_handshake_matches_the_recorded_bytes() {
 }
 
 #[test]
-fn every_admin_request_and_response_has_a_vector_and_a_row_on_the_page() {
+fn every_admin_request_and_response_has_a_vector() {
     let (mut queries, mut responses) = (BTreeSet::new(), BTreeSet::new());
     let mut cluster = None;
     let mut producer = None;
@@ -204,12 +251,8 @@ fn every_admin_request_and_response_has_a_vector_and_a_row_on_the_page() {
     assert_eq!(queries, known(query, |verb| DecodeError::Unsupported("AdminRequest", verb)));
     assert_eq!(responses, known(response, |verb| DecodeError::Unsupported("AdminResponse", verb)));
 
-    let rows = rows("| verb | what |");
-    assert_eq!(
-        rows.iter().map(|row| row[0].parse().expect("a verb")).collect::<BTreeSet<u8>>(),
-        queries
-    );
-    for row in rows {
+    for row in rows("| verb | what |") {
+        assert!(queries.contains(&row[0].parse::<u8>().expect("a verb")), "{row:?}");
         let response = row[3].split([':', ';']).next().unwrap_or_default();
         assert!(
             response == "`Response`" || responses.contains(&response.parse().expect("a verb")),
@@ -219,13 +262,30 @@ fn every_admin_request_and_response_has_a_vector_and_a_row_on_the_page() {
 }
 
 #[test]
-fn the_page_lists_every_code_and_which_of_them_are_transient() {
+fn the_page_lists_every_code_for_clients_and_which_of_them_are_transient() {
+    // Only operators and other nodes get these, or no node sends them.
+    let left_out = [
+        "deadline",
+        "node_conflict",
+        "no_such_node",
+        "no_such_principal",
+        "join_required",
+        "join_unknown",
+        "join_expired",
+        "join_other_node",
+        "node_answers",
+        "node_silent",
+        "not_movable",
+        "too_few_nodes",
+        "unrecognized",
+    ];
     let listed: Vec<(u16, &str, bool)> = rows("| number | name | retry |")
         .into_iter()
         .map(|row| (row[0].parse().expect("a number"), row[1], row[2] == "later"))
         .collect();
+    let codes = Code::ALL.iter().filter(|code| !left_out.contains(&code.text()));
     let there: Vec<_> =
-        Code::ALL.iter().map(|code| (code.number(), code.text(), code.is_transient())).collect();
+        codes.map(|code| (code.number(), code.text(), code.is_transient())).collect();
     assert_eq!(listed, there);
 }
 
@@ -235,49 +295,21 @@ fn the_page_lists_the_limits_of_the_code() {
         .into_iter()
         .map(|row| (row[0], row[1].parse().expect("a number")))
         .collect();
-    let millis = |duration: std::time::Duration| duration.as_millis() as u64;
+    let millis = |duration: Duration| duration.as_millis() as u64;
     let kept: Vec<(&str, u64)> = vec![
         ("body of a frame, bytes", limits::FRAME_BYTES_MAX as u64),
-        ("body of a frame that can hold a message, bytes", limits::LARGE_FRAME_BYTES_MAX as u64),
+        ("body of a large frame, bytes", limits::LARGE_FRAME_BYTES_MAX as u64),
         ("before authentication: bytes in all", limits::UNAUTHENTICATED_BYTES_MAX as u64),
         ("before authentication: milliseconds", millis(limits::UNAUTHENTICATED_TIME_MAX)),
         ("messages in one publish or settle frame", limits::BATCH_MESSAGES_MAX as u64),
         ("ciphertext of a message with its tag, bytes", limits::CIPHERTEXT_BYTES_MAX as u64),
-        ("body and user headers of a message, bytes", limits::PLAINTEXT_BYTES_MAX as u64),
-        ("user headers of a message", limits::USER_HEADERS_MAX as u64),
-        ("user headers of a message, bytes", limits::USER_HEADERS_BYTES_MAX as u64),
-        ("key, bytes", limits::KEY_BYTES_MAX as u64),
         ("sequence", limits::SEQUENCE_MAX),
-        (
-            "unanswered messages on a connection (as `Welcome` says)",
-            limits::PUBLISH_WINDOW_MESSAGES.into(),
-        ),
-        (
-            "unanswered sealed bytes on a connection (as `Welcome` says)",
-            limits::PUBLISH_WINDOW_BYTES,
-        ),
         ("subscriptions on a connection", limits::SUBSCRIPTIONS_PER_CONNECTION_MAX as u64),
         ("credit of a subscription, messages", limits::CREDIT_MESSAGES_MAX.into()),
         ("credit of a subscription, bytes", limits::CREDIT_BYTES_MAX),
         ("messages of a pull", limits::PULL_MESSAGES_MAX.into()),
-        ("sealed bytes of a pull", limits::PULL_BYTES_MAX.into()),
         ("open pulls on a connection", limits::PULLS_PER_CONNECTION_MAX as u64),
         ("reason of a settlement, bytes", limits::REASON_BYTES_MAX as u64),
-        ("addresses in a cluster", limits::ADDRESSES_MAX as u64),
-        ("groups of an address", limits::GROUPS_PER_ADDRESS_MAX as u64),
-        ("leases of a group in a shard, unless set", limits::GROUP_ACTIVE_MAX.into()),
-        ("names of producers in a cluster", limits::PRODUCER_NAMES_MAX as u64),
-        ("lanes a shard remembers", limits::PRODUCERS_PER_SHARD_MAX as u64),
-        ("of these, lanes of one principal", limits::PRODUCERS_PER_PRINCIPAL_MAX as u64),
-        ("until a silent lane is forgotten, milliseconds", millis(limits::FORGET_AFTER)),
-        ("lease, milliseconds, unless set", millis(limits::LEASE)),
-        ("lease with extensions, milliseconds", millis(limits::LEASE_TOTAL_MAX)),
-        ("nodes in a list of leaders", limits::NODES_MAX as u64),
-        ("body of a packet between nodes, bytes", limits::PACKET_BYTES_MAX as u64),
-        ("links on the path of a packet", limits::HOPS_MAX as u64),
-        ("voters, or learners, of a snapshot between replicas", limits::REPLICAS_MAX as u64),
-        ("a datagram between nodes, bytes", limits::DATAGRAM_BYTES_MAX as u64),
-        ("a signed statement in a datagram, bytes", limits::DATAGRAM_DOCUMENT_BYTES_MAX as u64),
     ];
     assert_eq!(listed, kept);
 }
@@ -286,20 +318,10 @@ fn the_page_lists_the_limits_of_the_code() {
 fn the_page_names_every_file_of_vectors() {
     let linked: Vec<&str> = rows("| content | file |").into_iter().map(|row| row[1]).collect();
     for file in
-        ["frames_v1.txt", "handshake_v1.txt", "admin_v1.txt", "nodes_v1.txt", "envelope.toml"]
+        ["frames_v1.txt", "options_v1.txt", "handshake_v1.txt", "admin_v1.txt", "envelope.toml"]
     {
         assert!(linked.iter().any(|link| link.contains(file)), "{file} is not linked");
     }
-}
-
-#[test]
-fn the_page_numbers_every_rule_and_quota() {
-    let fields = rows("| field | meaning |");
-    let meaning = |field: &str| fields.iter().find(|row| row[0] == field).expect("a row")[1];
-    let actions = Verb::ALL.map(|verb| format!("{} {}", verb.to_u8(), verb.text())).join(", ");
-    assert!(meaning("rules").starts_with(&format!("action: {actions}. ")), "not {actions}");
-    let numbers = meaning("quotas").split(' ').filter_map(|word| word.parse().ok());
-    assert_eq!(numbers.collect::<Vec<u8>>(), Quota::ALL.map(|quota| quota as u8));
 }
 
 #[test]

@@ -115,6 +115,18 @@ impl State {
         facts.push(deletion.into());
     }
 
+    /// Deletes the message that another state had at `offset` when it was replaced there, and frees
+    /// its key.
+    pub fn forget_replaced(&mut self, address: &Address, offset: u64, accepted_as: Offset) {
+        let Some(queue) = self.queues.get(address) else { return };
+        // It got another offset if its delay ended in between.
+        let here = [offset, accepted_as.0].into_iter().find(|at| queue.stored(*at).is_some());
+        if let Some(taken) = self.dedup_keys.held_by(address, accepted_as) {
+            self.dedup_keys.free(address, &taken.key);
+        }
+        self.drop_replaced(address, Vec::from_iter(here), &mut Vec::new());
+    }
+
     /// Remembers a key of another state, unless it is known. One whose message is not here is
     /// released.
     pub fn adopt_name(&mut self, address: &Address, mut taken: UsedKey) {

@@ -127,6 +127,8 @@ pub(crate) struct NodeConfig {
     pub(crate) join_token_file: Option<PathBuf>,
     /// Join token, if this node is not a member yet.
     pub(crate) token: Option<JoinToken>,
+    /// Whether SIGTERM waits until all shards serve without this node.
+    pub(crate) stops_when_safe: bool,
     /// `None`: plain text, and every address is on loopback.
     pub(crate) tls: Option<TlsFiles>,
     pub(crate) limits: Limits,
@@ -187,6 +189,7 @@ impl NodeConfig {
             initial_nodes: initial_nodes(&file.cluster.initial_nodes)?,
             join_token_file: file.cluster.join_token_file.map(|path| folder.join(path)),
             token: None,
+            stops_when_safe: false,
             tls,
             limits: file.limits.checked()?,
             log_level: file.log.level.as_deref().map(log_level).transpose()?,

@@ -110,6 +110,7 @@ pub(crate) fn run(
         clock,
         shares: Shares::now(),
         emptied: Effects::default(),
+        stop_obstacle: None,
         drain_until: None,
         disk_lost: false,
         fatal: None,
@@ -139,6 +140,8 @@ struct EventLoop<'a> {
     shares: Shares,
     /// No effects, with the lists that nearly every flush fills.
     emptied: Effects,
+    /// The first reason for which a stop has waited. Empty: none is known yet.
+    stop_obstacle: Option<String>,
     drain_until: Option<Instant>,
     disk_lost: bool,
     fatal: Option<StartError>,
@@ -205,7 +208,8 @@ impl EventLoop<'_> {
     }
 
     fn timeout(&self, now: Now) -> Duration {
-        if self.clients.has_more() || self.others.gossip.has_more() {
+        let begins_drain = self.node.may_stop() && self.drain_until.is_none();
+        if self.clients.has_more() || self.others.gossip.has_more() || begins_drain {
             return Duration::ZERO;
         }
         let wakes = [
@@ -254,6 +258,10 @@ impl EventLoop<'_> {
         if !self.watch.shutdown.is_requested() || self.drain_until.is_some() {
             return;
         }
+        let may_wait = self.files.config().stops_when_safe && !self.watch.shutdown.is_interrupt();
+        if may_wait && !self.node.may_stop() {
+            return self.wait_to_stop(now);
+        }
         service::stopping();
         self.drain_until = Some(now.monotonic + DRAIN_TIME_MAX);
         // The node must not end while a thread holds output. What they leave is reported as ready.
@@ -261,6 +269,20 @@ impl EventLoop<'_> {
         self.others.peers.recall();
         self.node.handle(now, Input::Drain);
         self.reporter.hurry();
+    }
+
+    fn wait_to_stop(&mut self, now: Now) {
+        match (&self.stop_obstacle, self.node.stop_obstacle()) {
+            (None, _) => {
+                self.stop_obstacle = Some(String::new());
+                self.node.handle(now, Input::StopWanted);
+            }
+            (Some(logged), Some(reason)) if logged.is_empty() => {
+                tracing::warn!(event = "stop_waits", reason, "the stop waits for other nodes");
+                self.stop_obstacle = Some(reason.to_owned());
+            }
+            _ => {}
+        }
     }
 
     fn check_files(&mut self, now: Now) {

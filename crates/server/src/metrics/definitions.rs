@@ -514,6 +514,19 @@ The reserve is 5 % of the disk, at least 64 MiB.",
             )),
             metric(
                 Gauge,
+                "swarmmq_backup_lag_seconds",
+                "Age of the last moment that a following backup has; absent if none is expected",
+            )
+            .alert((
+                "BackupBehind",
+                "warning",
+                "1m",
+                "min by (job) (@) > 30",
+                "The following backup is behind",
+                "operate/backup.md",
+            )),
+            metric(
+                Gauge,
                 "swarmmq_start_time_seconds",
                 "When this process started to serve, in seconds since 1970",
             )

@@ -65,6 +65,8 @@ fn the_alert_rules_are_current() {
         rules.extend(lines.map(|line| format!("      {line}\n")));
     }
     assert_current("packaging/monitoring/alerts.yaml", &rules);
+    // A chart can read only its own files.
+    assert_current("packaging/chart/alerts.yaml", &rules);
 }
 
 /// A question, the unit of its answer, and its queries with their legends. `@` stands for the

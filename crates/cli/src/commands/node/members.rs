@@ -608,6 +608,7 @@ mod tests {
             in_sync: vec![1, 2, 3],
         };
         StatusReport {
+            backup_lag_ms: None,
             cluster: ClusterId(1),
             nodes: (1..=nodes).map(node).collect(),
             shards: (0..4).map(shard).collect(),

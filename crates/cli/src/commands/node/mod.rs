@@ -29,6 +29,10 @@ pub(crate) struct NodeArgs {
     /// once the node is a member
     #[arg(long, value_name = "FILE")]
     join_token: Option<PathBuf>,
+    /// After SIGTERM, serve on until all shards can do without this node, as `node ok-to-stop`
+    /// checks it. SIGINT stops it at once
+    #[arg(long)]
+    stop_when_safe: bool,
     /// Run in a process session of its own
     #[arg(long, hide = true)]
     own_session: bool,
@@ -43,8 +47,9 @@ pub(crate) fn run(args: &NodeArgs, target: &Target, json: bool) -> Outcomes<u8> 
             members::add(dir, roles, zone.as_ref(), json)
         }
         (Some(command), _) => wait(members::run(command, target, json)),
-        (None, Some(config)) => refuse_keyring(target)
-            .and_then(|()| run_in_foreground(config, args.join_token.as_deref(), args.own_session)),
+        (None, Some(config)) => {
+            refuse_keyring(target).and_then(|()| run_in_foreground(config, args))
+        }
         (None, None) => {
             Err(Failure::usage("--config is missing", "swarmmq node --config node.toml"))
         }
@@ -52,17 +57,16 @@ pub(crate) fn run(args: &NodeArgs, target: &Target, json: bool) -> Outcomes<u8> 
 }
 
 /// `node`: runs until SIGTERM.
-///
-/// * `own_session`: leave the terminal and the process group of the parent.
-/// * `token`: file with a join token; `-` is standard input.
-fn run_in_foreground(config: &Path, token: Option<&Path>, own_session: bool) -> Outcomes<u8> {
-    let token = token.map(read_token).transpose()?;
-    if own_session && let Err(error) = rustix::process::setsid() {
+fn run_in_foreground(config: &Path, args: &NodeArgs) -> Outcomes<u8> {
+    let token = args.join_token.as_deref().map(read_token).transpose()?;
+    if args.own_session
+        && let Err(error) = rustix::process::setsid()
+    {
         note(format!(
             "cannot start a process session for this node: {error}; it may end with its terminal"
         ));
     }
-    swarmmq_server::run(config, token)?;
+    swarmmq_server::run(config, token, args.stop_when_safe)?;
     Ok(0)
 }
 

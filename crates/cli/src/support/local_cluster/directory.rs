@@ -35,6 +35,7 @@ use crate::support::{
     keyrings::{self, OperatorKeys},
     master_key::{MasterKeyArgs, Operator, ROSTER_FILE},
     output::{Failure, Outcomes, note},
+    parse::rfc3339,
     restored_cluster,
     roster::check_root,
     runtime::wait,
@@ -234,7 +235,9 @@ impl Cluster {
                 let trusted = backup.trust.with(Vec::from_iter(keys.root.backup_key()))?;
                 let repository =
                     Repository::open(backup.location, false, swarmmq_server::free_memory_bytes)?
-                        .trusting(trusted);
+                        .trusting(trusted)
+                        .with_tail(true)
+                        .await?;
                 let point =
                     repository.restore_point(None, backup.at, crate::support::parse::now()).await?;
                 point.check_memory(None)?;
@@ -243,6 +246,7 @@ impl Cluster {
                 restored_cluster::warn_of_gap(&point.gap);
                 check_keys(backup, point.roster()).await?;
                 let nodes = write_files(Some(keys))?;
+                note(format!("restoring the cluster as of {}", rfc3339(point.time)));
                 let plan = RestorePlan { open_join: true, ..restored_cluster::plan(&point) };
                 let cluster =
                     restored_cluster::into_node(point, plan, &nodes[0].config, backup.principals)

@@ -312,6 +312,7 @@ mod tests {
             in_sync: in_sync.to_vec(),
         };
         StatusReport {
+            backup_lag_ms: None,
             cluster: ClusterId(1),
             nodes: alive.into_iter().enumerate().map(node).collect(),
             cluster_shard: ShardStatus { id: ShardId::CLUSTER, ..shard.clone() },

@@ -54,7 +54,7 @@ pub(crate) fn serve(args: &ServeArgs, as_json: bool) -> Outcomes<u8> {
     let cluster = prepare(&args.dir)?;
     note(WARNING);
     let (config, (report, ended)) = (cluster.nodes[0].config.clone(), oneshot::channel());
-    std::thread::spawn(move || report.send(swarmmq_server::run(&config, None)));
+    std::thread::spawn(move || report.send(swarmmq_server::run(&config, None, false)));
     runtime.block_on(async {
         tokio::select! {
             ended = ended => Ok(ended.expect("the node does not panic").map(|()| 0)?),

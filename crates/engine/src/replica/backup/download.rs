@@ -66,6 +66,8 @@ pub struct Download {
     stored: BTreeMap<PayloadId, Position>,
     /// Number and content of the file that is being filled.
     file: (u32, Vec<u8>),
+    /// See [`File::has_entries`].
+    has_entries: bool,
     /// See [`File::steps`].
     steps: Vec<TimeStep>,
 }
@@ -75,7 +77,7 @@ impl Download {
     /// * `next_file`: first unused file number, at least 1.
     pub fn new(image: Option<Image>, next_file: u32) -> Self {
         let (missing, stored, file) = (Missing::Nothing, BTreeMap::new(), (next_file, Vec::new()));
-        Self { image, missing, stored, file, steps: Vec::new() }
+        Self { image, missing, stored, file, has_entries: false, steps: Vec::new() }
     }
 
     /// The latest state whose payloads have all arrived.
@@ -83,11 +85,10 @@ impl Download {
         self.image.as_ref()
     }
 
-    /// Starts with the listing of an export. The file of the previous one must have been taken.
+    /// Starts with the listing of an export. [`Download::take_file`] must follow.
     ///
     /// Returns the number of messages for which [`Download::reads`] will take memory.
     pub fn begin(&mut self, listing: Bytes) -> Result<u64, CopyError> {
-        assert!(self.file.1.is_empty(), "a file holds entries or payloads, not both");
         let r = &mut Reader::new(listing);
         match (Listing::read(r)?, r.peek()) {
             (Listing::Entries { log_id, bodies }, []) if self.image.is_some() => {
@@ -134,6 +135,8 @@ impl Download {
 
     /// Takes the response to the next read.
     pub fn receive(&mut self, mut bytes: Bytes) -> Result<(), CopyError> {
+        assert!(!self.needs_new_file(), "a file holds entries or payloads, not both");
+        self.has_entries = matches!(self.missing, Missing::Entries { .. });
         while !bytes.is_empty() {
             let length = match &mut self.missing {
                 Missing::Nothing => return Err(CopyError::Malformed),
@@ -179,11 +182,26 @@ impl Download {
         Some(sealed.len())
     }
 
-    /// Completes the current file if it has more than this many bytes.
+    /// Whether the export brings something else than the current file holds.
+    fn needs_new_file(&self) -> bool {
+        let is_other = match self.missing {
+            Missing::Nothing => false,
+            Missing::Entries { .. } => !self.has_entries,
+            Missing::Payloads { .. } => self.has_entries,
+        };
+        is_other && !self.file.1.is_empty()
+    }
+
+    /// Number, content and steps of the current file, which further entries can continue.
+    pub fn open_file(&self) -> (u32, &[u8], &[TimeStep]) {
+        (self.file.0, &self.file.1, &self.steps)
+    }
+
+    /// Completes the current file if it has more than this many bytes, or cannot be continued.
     pub fn take_file(&mut self, above_bytes: usize) -> Option<File> {
-        (self.file.1.len() > above_bytes).then(|| File {
+        (self.file.1.len() > above_bytes || self.needs_new_file()).then(|| File {
             bytes: std::mem::take(&mut self.file.1),
-            has_entries: matches!(self.missing, Missing::Entries { .. }),
+            has_entries: self.has_entries,
             steps: std::mem::take(&mut self.steps),
             number: self.take_number(),
         })

@@ -98,7 +98,7 @@ fn as_of(
 }
 
 /// Creates the queue and the groups of `later` that `state` lacks. They have settled nothing.
-fn add_groups(state: &mut State, later: &Queue) {
+pub(super) fn add_groups(state: &mut State, later: &Queue) {
     let Queue { address, revision, .. } = later;
     let empty = || later.outline(false);
     let queue = state.queues.get_or_create(address, empty);

@@ -33,7 +33,7 @@ use crate::{
     raft::group::FOUNDING_INDEX,
     replica::{
         entry::{Command, Entry},
-        state::ReplicaState,
+        state::{Applied, ReplicaState},
     },
 };
 
@@ -208,16 +208,37 @@ impl Image {
         stop: Stop,
         mut deletion: Option<&mut DeletionSearch<'_>>,
     ) -> Result<bool, CopyError> {
+        self.replay_with(number, file, stop, |term, state, applied| {
+            for fact in applied.facts.drain(..) {
+                if let (Fact::Deleted(deleted), Some(search)) = (fact, &mut deletion) {
+                    search.follow(*deleted, (applied.entry, term), state);
+                }
+            }
+        })
+    }
+
+    /// The same for the entries that the image lacks. `follow` gets each command with its term.
+    pub(super) fn replay_with(
+        &mut self,
+        number: u32,
+        file: &Bytes,
+        stop: Stop,
+        mut follow: impl FnMut(u64, &State, Applied<'_>),
+    ) -> Result<bool, CopyError> {
         let mut reader = Reader::new(file.clone());
         while reader.remaining() > 0 {
             let (index, term, length) = (reader.u64()?, reader.u64()?, reader.u32()?);
             let place = Position { segment: number, offset: reader.position() as u32 };
-            let entry = decode(&reader.take(length as usize)?)?;
+            let data = reader.take(length as usize)?;
+            if index <= self.state.applied {
+                continue;
+            }
+            let entry = decode(&data)?;
             let is_later = entry.as_ref().is_some_and(|entry| entry.time > stop.time);
             if index >= stop.end || (index > stop.first && is_later) {
                 return Ok(false);
             }
-            self.apply((index, term), place, entry, deletion.as_deref_mut())?;
+            self.apply((index, term), place, entry, |state, applied| follow(term, state, applied))?;
         }
         Ok(true)
     }
@@ -239,7 +260,7 @@ impl Image {
         }
         let place = Position { segment: number, offset: (file.len() + ENTRY_HEAD_BYTES) as u32 };
         let step = entry.as_ref().and_then(|entry| self.step_at(index, entry));
-        self.apply((index, term), place, entry, None)?;
+        self.apply((index, term), place, entry, |_, _| {})?;
         file.extend_from_slice(&index.to_be_bytes());
         file.extend_from_slice(&term.to_be_bytes());
         file.extend_from_slice(&(data.len() as u32).to_be_bytes());
@@ -265,18 +286,12 @@ impl Image {
         (index, term): (u64, u64),
         place: Position,
         entry: Option<Entry>,
-        mut deletion: Option<&mut DeletionSearch<'_>>,
+        follow: impl FnMut(&State, Applied<'_>),
     ) -> Result<(), CopyError> {
         if self.state.applied.checked_add(1) != Some(index) {
             return Err(CopyError::Malformed);
         }
-        self.state.apply_entry(index, entry.as_ref(), place, |state, applied| {
-            for fact in applied.facts.drain(..) {
-                if let (Fact::Deleted(deleted), Some(search)) = (fact, &mut deletion) {
-                    search.follow(*deleted, (applied.entry, term), state);
-                }
-            }
-        });
+        self.state.apply_entry(index, entry.as_ref(), place, follow);
         self.term = term;
         Ok(())
     }

@@ -5,6 +5,7 @@
 //! positions differ: their segments are the numbered files of a backup. Storing these files is up
 //! to the caller.
 
+mod arrivals;
 mod deletion;
 mod download;
 mod gap;
@@ -24,6 +25,7 @@ use super::Shard;
 use crate::log::Extent;
 
 pub use self::{
+    arrivals::Arrivals,
     deletion::{DELETION_SPREAD, Deleted, DeletionSearch},
     download::{Download, File},
     image::{Image, Payload, Stop, TimeStep},

@@ -39,6 +39,7 @@ pub fn prepare_cluster(
     let catalog = &mut cluster.state.catalog;
     catalog.restored_from = origin;
     catalog.forget_trials();
+    catalog.followed_until = None;
     let Members { rebuild_after, replicas, uses_planner, .. } = catalog.members;
     catalog.members = Members { rebuild_after, replicas, uses_planner, ..Members::default() };
     // The new cluster begins with all shards.
