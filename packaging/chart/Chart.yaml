@@ -2,5 +2,5 @@ apiVersion: v2
 name: swarmmq
 description: A replicated message queue, encrypted from producer to consumer
 type: application
-version: 0.1.0
-appVersion: "0.1.0"
+version: 0.2.0
+appVersion: "0.2.0"

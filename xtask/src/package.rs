@@ -24,6 +24,8 @@ The parts are in target/package. A part whose tool is missing (dpkg-deb, umoci, 
 
 /// User of the process in a container.
 const CONTAINER_USER: u32 = 10_001;
+/// The certificate authorities of the system, where Debian has them.
+const AUTHORITIES: &str = "/etc/ssl/certs/ca-certificates.crt";
 /// Largest compressed image, in bytes.
 const IMAGE_BYTES_MAX: u64 = 20_000_000;
 
@@ -238,8 +240,8 @@ fn debian_package(build: &Build) -> Result<PathBuf, String> {
     Ok(path)
 }
 
-/// An image in the format of the Open Container Initiative: the program and the libraries that it
-/// needs, nothing else.
+/// An image in the format of the Open Container Initiative: the program, the libraries that it
+/// needs, and the public certificate authorities.
 fn image(build: &Build) -> Result<PathBuf, String> {
     let tree = build.out.join("rootfs");
     place(&build.program, &tree, "usr/local/bin/swarmmq", 0o755)?;
@@ -247,6 +249,8 @@ fn image(build: &Build) -> Result<PathBuf, String> {
     for library in libraries.split_whitespace().filter(|word| word.starts_with('/')) {
         place(Path::new(library), &tree, library.trim_start_matches('/'), 0o755)?;
     }
+    // For backups to object storage.
+    place(Path::new(AUTHORITIES), &tree, AUTHORITIES.trim_start_matches('/'), 0o644)?;
     let data = tree.join("var/lib/swarmmq");
     fs::create_dir_all(&data).map_err(|error| error.to_string())?;
     // A new volume takes over these permissions. Without root the owner stays as it is.

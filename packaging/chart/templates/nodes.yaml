@@ -1,5 +1,4 @@
 {{- $name := .Release.Name }}
-{{- $files := list "node.toml" "node.keyring" "node.pem" "node.key" "ca.pem" "metrics.token" "join.token" }}
 apiVersion: v1
 kind: Service
 metadata:
@@ -29,33 +28,32 @@ kind: StatefulSet
 metadata:
   name: {{ $name }}
   labels: { app: {{ $name }} }
+  # For guards.yaml. The API server would rewrite the size in the template.
+  annotations: { swarmmq/size: {{ .Values.storage.size | quote }}, swarmmq/class: {{ .Values.storage.class | quote }} }
 spec:
   serviceName: {{ $name }}
-  replicas: {{ .Values.nodes }}
+  replicas: {{ if .Values.restore.from }}0{{ else }}{{ .Values.nodes }}{{ end }}
   # A node is ready when its replicas are in sync, which needs the others.
   podManagementPolicy: Parallel
   selector: { matchLabels: { app: {{ $name }} } }
   template:
     metadata:
       labels: {{ toJson (merge (dict "app" $name) .Values.podLabels) }}
-      annotations: {{ toJson .Values.podAnnotations }}
+      {{- /* A StatefulSet that is created again, for larger volumes, must describe the pods that run. */}}
+      {{- $set := lookup "apps/v1" "StatefulSet" .Release.Namespace $name }}
+      {{- $running := dig "spec" "template" (lookup "v1" "Pod" .Release.Namespace (print $name "-0")) $set }}
+      {{- $restart := pick (dig "metadata" "annotations" (dict) $running) "kubectl.kubernetes.io/restartedAt" }}
+      annotations: {{ toJson (merge $restart (dict "kubectl.kubernetes.io/default-container" "node") .Values.podAnnotations) }}
     spec:
-      terminationGracePeriodSeconds: 30
-      automountServiceAccountToken: false
-      enableServiceLinks: false
-      imagePullSecrets: {{ toJson .Values.imagePullSecrets }}
+      # A rollout ignores the budget, and lower pods that are down. So the node itself waits.
+      terminationGracePeriodSeconds: {{ int .Values.stopWaitSeconds }}
+      {{- include "swarmmq.pod" . | nindent 6 }}
       nodeSelector: {{ toJson .Values.nodeSelector }}
       tolerations: {{ toJson .Values.tolerations }}
-      securityContext:
-        runAsNonRoot: true
-        seccompProfile: { type: RuntimeDefault }
-        {{- with .Values.userId }}
-        runAsUser: {{ int . }}
-        runAsGroup: {{ int . }}
-        fsGroup: {{ int . }}
-        # Otherwise every start opens the node's private files to its group.
-        fsGroupChangePolicy: OnRootMismatch
-        {{- end }}
+      priorityClassName: {{ .Values.priorityClassName | quote }}
+      {{- if .Values.affinity }}
+      affinity: {{ toJson .Values.affinity }}
+      {{- else }}
       affinity:
         podAntiAffinity:
           preferredDuringSchedulingIgnoredDuringExecution:
@@ -63,22 +61,35 @@ spec:
               podAffinityTerm:
                 topologyKey: kubernetes.io/hostname
                 labelSelector: { matchLabels: { app: {{ $name }} } }
+      {{- end }}
       topologySpreadConstraints:
         - topologyKey: {{ .Values.zoneLabel }}
           maxSkew: 1
           whenUnsatisfiable: ScheduleAnyway
           labelSelector: { matchLabels: { app: {{ $name }} } }
+      {{- /* The node sees only its own files. A mount with `subPath` would never follow a Secret. */}}
+      {{- $mirror := include "swarmmq.container" . | fromYaml }}
+      {{- $podName := dict "name" "POD_NAME" "valueFrom" (dict "fieldRef" (dict "fieldPath" "metadata.name")) }}
+      {{- $_ := set $mirror "env" (list $podName) }}
+      {{- $_ = set $mirror "volumeMounts" (list (dict "name" "secrets" "mountPath" "/secrets") (dict "name" "files" "mountPath" "/etc/swarmmq")) }}
+      {{- $small := dict "cpu" "100m" "memory" "64Mi" }}
+      {{- $_ = set $mirror "resources" (dict "limits" $small "requests" (dict "cpu" "10m" "memory" "16Mi")) }}
+      initContainers:
+        - name: first-files
+          args: [mirror, /secrets/$(POD_NAME), /etc/swarmmq]
+          {{- toYaml $mirror | nindent 10 }}
       containers:
         - name: node
-          image: {{ .Values.image }}
-          args: [node, --config, /etc/swarmmq/node.toml]
+          {{- include "swarmmq.container" . | nindent 10 }}
+          args: [node, --config, /etc/swarmmq/node.toml, --stop-when-safe]
           env:
-            - name: POD_NAME
-              valueFrom: { fieldRef: { fieldPath: metadata.name } }
             # Kubernetes copies this label from the machine to the pod. Empty: it has none.
             - name: SWARMMQ_ZONE
               valueFrom: { fieldRef: { fieldPath: "metadata.labels['{{ .Values.zoneLabel }}']" } }
             - { name: SWARMMQ_LOG, value: {{ .Values.log | quote }} }
+            {{- range .Values.env }}
+            - {{ toJson . }}
+            {{- end }}
           ports:
             - { name: client, containerPort: 7420 }
             - { name: peer, containerPort: 7421 }
@@ -93,36 +104,32 @@ spec:
             timeoutSeconds: 5
             periodSeconds: 2
           resources: {{ toJson .Values.resources }}
-          securityContext:
-            allowPrivilegeEscalation: false
-            readOnlyRootFilesystem: true
-            capabilities: { drop: [ALL] }
           volumeMounts:
             - { name: data, mountPath: /var/lib/swarmmq }
-            # Only the files of this node. Such mounts do not follow a Secret: restart the pod.
-            {{- range $files }}
-            - { name: secrets, mountPath: /etc/swarmmq/{{ . }}, subPathExpr: $(POD_NAME)/{{ . }}, readOnly: true }
+            - { name: files, mountPath: /etc/swarmmq, readOnly: true }
+            {{- range .Values.volumeMounts }}
+            - {{ toJson . }}
             {{- end }}
+        - name: files
+          args: [mirror, /secrets/$(POD_NAME), /etc/swarmmq, --follow]
+          {{- toYaml $mirror | nindent 10 }}
+        {{- range .Values.sidecars }}
+        - {{ toJson . }}
+        {{- end }}
       volumes:
+        - { name: files, emptyDir: { medium: Memory, sizeLimit: 16Mi } }
         # Lists the Secrets of future nodes too, so that scaling restarts no pod.
         - name: secrets
           projected:
             defaultMode: 0440
             sources:
-              {{- range $i := until (int .Values.nodesMax) }}
-              - secret:
-                  name: {{ $name }}-node-{{ add $i 1 }}
-                  optional: true
-                  items:
-                    {{- range $files }}
-                    - { key: {{ . }}, path: {{ $name }}-{{ $i }}/{{ . }} }
-                    {{- end }}
+              {{- range until (int .Values.nodesMax) }}
+              {{- include "swarmmq.files" (dict "root" $ "ordinal" .) | nindent 14 }}
               {{- end }}
+        {{- range .Values.volumes }}
+        - {{ toJson . }}
+        {{- end }}
   volumeClaimTemplates:
     - metadata: { name: data }
       spec:
-        accessModes: [ReadWriteOnce]
-        {{- with .Values.storage.class }}
-        storageClassName: {{ . }}
-        {{- end }}
-        resources: { requests: { storage: {{ .Values.storage.size }} } }
+        {{- include "swarmmq.claim" . | nindent 8 }}

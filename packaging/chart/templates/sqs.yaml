@@ -1,11 +1,6 @@
 {{- if (.Values.sqs).replicas }}
 {{- $sqs := .Values.sqs }}
 {{- $name := printf "%s-sqs" .Release.Name }}
-{{- /* Three are enough to find the others, and scaling beyond them restarts no front end. */}}
-{{- $servers := list }}
-{{- range until (int (min 3 .Values.nodes)) }}
-{{- $servers = append $servers (printf "%s-%d.%s:7420" $.Release.Name . $.Release.Name) }}
-{{- end }}
 apiVersion: v1
 kind: Service
 metadata:
@@ -40,19 +35,9 @@ spec:
     spec:
       # 5 s before SIGTERM, and up to 15 s for the requests under way.
       terminationGracePeriodSeconds: 30
-      automountServiceAccountToken: false
-      enableServiceLinks: false
-      imagePullSecrets: {{ toJson .Values.imagePullSecrets }}
+      {{- include "swarmmq.pod" . | nindent 6 }}
       nodeSelector: {{ toJson $sqs.nodeSelector }}
       tolerations: {{ toJson $sqs.tolerations }}
-      securityContext:
-        runAsNonRoot: true
-        seccompProfile: { type: RuntimeDefault }
-        {{- with .Values.userId }}
-        runAsUser: {{ int . }}
-        runAsGroup: {{ int . }}
-        fsGroup: {{ int . }}
-        {{- end }}
       affinity:
         # Not "required": that also holds in reverse, and could keep a node from its local volume.
         podAntiAffinity:
@@ -67,11 +52,11 @@ spec:
                 labelSelector: { matchLabels: { app: {{ $name }} } }
       containers:
         - name: sqs
-          image: {{ .Values.image }}
+          {{- include "swarmmq.container" . | nindent 10 }}
           args:
             - sqs
             - --listen=0.0.0.0:9324
-            - {{ printf "--servers=%s" (join "," ($sqs.servers | default $servers)) | quote }}
+            - {{ printf "--servers=%s" (join "," $sqs.servers | default (include "swarmmq.servers" .)) | quote }}
             - --credentials=/keys/keys.toml
             - --certificate=/tls/tls.crt
             - --certificate-key=/tls/tls.key
@@ -99,10 +84,6 @@ spec:
           lifecycle: { preStop: { sleep: { seconds: 5 } } }
           {{- end }}
           resources: {{ toJson $sqs.resources }}
-          securityContext:
-            allowPrivilegeEscalation: false
-            readOnlyRootFilesystem: true
-            capabilities: { drop: [ALL] }
           volumeMounts:
             - { name: keys, mountPath: /keys, readOnly: true }
             - { name: tls, mountPath: /tls, readOnly: true }

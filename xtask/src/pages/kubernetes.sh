@@ -140,9 +140,9 @@ print_volumes() {
   local number
   echo "---
   {apiVersion: storage.k8s.io/v1, kind: StorageClass, provisioner: kubernetes.io/no-provisioner,
-  volumeBindingMode: WaitForFirstConsumer, metadata: {name: local,
+  volumeBindingMode: WaitForFirstConsumer, allowVolumeExpansion: true, metadata: {name: local,
   annotations: {storageclass.kubernetes.io/is-default-class: 'true'}}}"
-  for number in {1..12}; do
+  for number in {1..16}; do
     mkdir -p "volumes/$number/lost+found"
     echo "---
     {apiVersion: v1, kind: PersistentVolume, metadata: {name: volume-$number}, spec: {

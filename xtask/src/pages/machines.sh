@@ -9,7 +9,7 @@ set -euo pipefail
 exec 2>&1
 top=$1 kind=$2 page=$3 stage=${4:-outside}
 here=$(dirname "$0")
-page_seconds_max=900
+page_seconds_max=1500
 umask 022
 
 # Creates a cgroup in each hierarchy, and continues in namespaces of its own.
