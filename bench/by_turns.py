@@ -1,8 +1,8 @@
 #!/usr/bin/env python3
 """Compares builds of swarmmq by turns: by_turns.py [OPTIONS] OLD NEW...
 
-A build is a file, `tree` for the working tree, `release` for the baseline, or one of the phases
-`one-node` (with --nodes 1), `replicated` and `routed`. Earlier builds stay in target/baselines.
+A build is a file, `tree` for the working tree, a revision, or `release` for the baseline.
+`releases` stands for that and every tag of a release. Earlier builds stay in target/baselines.
 
 Each build gets a cluster and runs its own `bench e2e`. Short loads alternate between them, because
 a shared machine drifts by more than most changes. A result is the median, and the median ratio to
@@ -27,9 +27,7 @@ IDLE_S = 1
 PERIOD_US = 10_000
 ROOT = Path(__file__).resolve().parent.parent
 BUILD = ["cargo", "build", "--quiet", "--release", "--locked", "-p", "swarmmq-cli"]
-# The commits that ended the first three phases of the project. They had no TLS.
-PHASES = {"one-node": "97f6ab23", "replicated": "543cb9cb", "routed": "13dd4515"}
-# For each rate of `--check`: a figure, and the ratios to the first build that it accepts.
+# For each rate of `--check`: a figure, and the ratios to each earlier build that it accepts.
 CHECKS = {
     0: ("confirmed per second", lambda ratio: ratio >= 0.9),
     1000: ("p50 of delivery, us", lambda ratio: ratio <= 1.1),
@@ -40,10 +38,19 @@ def executable(build):
     if build == "tree":
         subprocess.run(BUILD, cwd=ROOT, check=True)
         return ROOT / "target/release/swarmmq"
-    if build == "release":
-        last_recording = ["git", "log", "-1", "--format=%H", "--", "baseline/cluster.tar.gz"]
-        return built_from(subprocess.check_output(last_recording, cwd=ROOT, text=True)[:8])
-    return built_from(PHASES[build]) if build in PHASES else Path(build)
+    if Path(build).is_file():
+        return Path(build)
+    paths = ["HEAD", "--", "baseline/cluster.tar.gz"] if build == "release" else [build, "--"]
+    return built_from(git("log", "-1", "--format=%H", *paths)[:8])
+
+
+def git(*words):
+    return subprocess.check_output(["git", *words], cwd=ROOT, text=True)
+
+
+def expanded(build):
+    """Small losses add up, so the last release alone is no measure."""
+    return ["release", *git("tag", "--list", "v*", "--merged", "HEAD").split()] if build == "releases" else [build]
 
 
 def built_from(commit):
@@ -161,7 +168,7 @@ def main():
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
     rates = parser.add_mutually_exclusive_group()
     rates.add_argument("--rate", type=int, default=10_000, help="0 saturates")
-    rates.add_argument("--check", action="store_true", help="fail if the last build is a tenth worse")
+    rates.add_argument("--check", action="store_true", help="fail if the last build is a tenth worse than any other")
     parser.add_argument("--turns", type=int, default=25)
     parser.add_argument("--nodes", type=int, default=3)
     parser.add_argument("--order", default="total")
@@ -169,6 +176,7 @@ def main():
     parser.add_argument("--idle-addresses", type=int, default=0, help="in the last cluster only")
     parser.add_argument("builds", nargs="+")
     arguments, worse = parser.parse_args(), []
+    arguments.builds = [it for build in arguments.builds for it in expanded(build)]
     if arguments.check and len(arguments.builds) < 2:
         parser.error("--check needs two builds")
     programs = [executable(build) for build in arguments.builds]
@@ -183,10 +191,11 @@ def main():
             show(figures, [Path(build).name for build in arguments.builds])
             if arguments.check:
                 name, accepts = CHECKS[rate]
-                if not accepts(statistics.median(ratios(figures[name][-1], figures[name][0]))):
-                    worse.append(name)
+                for build, values in zip(arguments.builds, figures[name]):
+                    if not accepts(statistics.median(ratios(figures[name][-1], values))):
+                        worse.append(f"{name} than {build}")
     if worse:
-        sys.exit(f"a tenth worse than {arguments.builds[0]}: {'; '.join(worse)}")
+        sys.exit(f"a tenth worse in {'; '.join(worse)}")
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-# A tag such as v0.1.0 creates a draft of a release. CONTRIBUTING.md has the steps around it.
+# A tag such as v0.2.0 creates a draft of a release. CONTRIBUTING.md has the steps around it.
 name: Release
 
 on:

@@ -54,6 +54,9 @@ enum BenchCommand {
         /// Replace the parts between the markers of this page, and write the plots beside it
         #[arg(long, value_name = "PAGE")]
         into: Option<PathBuf>,
+        /// The same for the table of this README
+        #[arg(long, value_name = "PAGE")]
+        readme: Option<PathBuf>,
     },
 }
 
@@ -96,8 +99,8 @@ struct ScaleArgs {
 
 #[derive(Args)]
 struct RunArgs {
-    /// Brokers to measure: swarmmq, swarmmq-spread, swarmmq-key, nats, nats-always, rabbitmq, redis
-    /// [default: all except swarmmq-key]
+    /// Brokers to measure: swarmmq, swarmmq-spread, swarmmq-key, nats, nats-tls-synced, rabbitmq,
+    /// rabbitmq-tls [default: all except swarmmq-key]
     #[arg(long, value_delimiter = ',', value_name = "NAME,...")]
     peers: Vec<String>,
     /// Loads to measure: idle, rate, saturation, failover [default: all]
@@ -177,9 +180,10 @@ fn carry_out(command: BenchCommand) -> Outcome<bool> {
             Ok(whole)
         }
         BenchCommand::Scale(args) => scale_curves(&args),
-        BenchCommand::Report { results, into } => {
+        BenchCommand::Report { results, into, readme } => {
             let text = fs::read_to_string(&results).during(results.display())?;
             let results: Results = serde_json::from_str(&text).during(results.display())?;
+            readme.iter().try_for_each(|page| report::write_summary(page, &results))?;
             match into {
                 Some(page) => report::write_into(&page, &results)?,
                 None => println!("{}", report::page(&results)),
@@ -322,11 +326,11 @@ mod tests {
     #[test]
     fn a_selection_keeps_only_what_it_names() {
         let options =
-            options_of(&["--peers", "redis,swarmmq", "--loads", "rate", "--rates", "7", "--quick"])
+            options_of(&["--peers", "nats,swarmmq", "--loads", "rate", "--rates", "7", "--quick"])
                 .unwrap();
         assert_eq!(
             options.rows.iter().map(|row| row.name).collect::<Vec<_>>(),
-            ["redis", "swarmmq"]
+            ["nats", "swarmmq"]
         );
         assert_eq!(options.loads, [Load::Rate { size: SIZE, per_s: 7 }]);
         assert_eq!(options.repetitions, 1);

@@ -59,6 +59,37 @@ pub(crate) fn write_into(page: &Path, results: &Results) -> Outcome<()> {
     fs::write(page, text).during(page.display())
 }
 
+/// Replaces the short table between the markers of a README.
+pub(crate) fn write_summary(page: &Path, results: &Results) -> Outcome<()> {
+    let median = |row, load, of: fn(&Traffic) -> f64| {
+        results.traffic(row, load, of).map_or("-".to_owned(), |spread| figure(spread.median))
+    };
+    let (size, per_s) = (1024, 1000);
+    let line = |(name, row, same_failover): (&str, &'static str, &'static str)| {
+        vec![
+            name.to_owned(),
+            median(row, Load::Saturation { size }, |it| it.per_s),
+            median(row, Load::Rate { size, per_s }, |it| it.delivery_ms.p99),
+            median(same_failover, Load::Failover { size, per_s }, |it| it.publish_gap_ms),
+        ]
+    };
+    let lines = [
+        ("**SwarmMQ**: TLS, synced", "swarmmq", "swarmmq"),
+        ("NATS JetStream: TLS, synced", "nats-tls-synced", ""),
+        ("RabbitMQ: TLS, synced", "rabbitmq-tls", ""),
+        ("NATS JetStream by default: plain text, not synced", "nats", "nats"),
+        ("RabbitMQ by default: plain text, synced", "rabbitmq", "rabbitmq"),
+    ];
+    let head = [
+        "",
+        "messages/s",
+        "p99 at 1,000 messages/s, ms",
+        "pause after `kill -9` of the leader, ms",
+    ];
+    let text = fs::read_to_string(page).during(page.display())?;
+    fs::write(page, replace(&text, "speed", &table(&head, lines.map(line)))?).during(page.display())
+}
+
 /// Replaces the content between the markers of `text` with `part`.
 pub(crate) fn replace(text: &str, marker: &str, part: &str) -> Outcome<String> {
     let (begin, end) =
@@ -103,7 +134,7 @@ pub(crate) fn cell(spread: Option<Spread>) -> String {
 /// Describes date, machine and number of repetitions.
 pub(crate) fn measured_on(machine: &Machine) -> String {
     format!(
-        "{}: {} processors ({}), {} GiB, Linux {}. {} alternating repetitions, {} s of warm-up, {} s measured.\n\n",
+        "{}: {} processors ({}), {} GiB, Linux {}.\n{} alternating repetitions, {} s of warm-up, {} s measured.\n\n",
         machine.date,
         machine.processors,
         machine.model,
@@ -147,7 +178,7 @@ fn disturbed(results: &Results) -> String {
         return String::new();
     }
     format!(
-        "**The machine was not quiet:** in {count} of {} runs other programs used more than {OTHERS_CORES_MAX} processors, at most {:.2}.\n\n",
+        "**The machine was not quiet:** in {count} of {} runs other programs used\nmore than {OTHERS_CORES_MAX} processors, at most {:.2}.\n\n",
         results.runs.len(),
         others().fold(0.0, f64::max)
     )
@@ -185,22 +216,15 @@ fn verdict(results: &Results) -> String {
     table(&["target", "row", "measured", "must be", "verdict"], lines)
 }
 
-const HEAD: [&str; 16] = [
+const HEAD: [&str; 9] = [
     "row",
     "n",
     "msg/s",
-    "delivery mean, ms",
-    "p50",
-    "p99",
-    "p99.9",
-    "confirmation p50, ms",
+    "delivery p50, ms",
     "p99",
     "nodes, us/msg",
     "clients, us/msg",
-    "machine busy, %",
-    "other programs, cores",
-    "peak memory of a node, MiB",
-    "disk, B/msg",
+    "largest node, MiB",
     "lost / duplicated / out of order / undelivered",
 ];
 
@@ -224,24 +248,17 @@ fn line(results: &Results, row: &str, load: Load) -> Option<Vec<String>> {
     if count == 0 {
         return None;
     }
-    let traffic = |of: fn(&Traffic) -> f64| cell(results.traffic(row, load, of));
-    let figures = |of: fn(&Figures) -> Option<f64>| cell(results.spread(row, load, of));
+    let traffic = |of: fn(&Traffic) -> f64| results.traffic(row, load, of);
+    let median = |spread: Option<Spread>| spread.map_or("-".to_owned(), |it| figure(it.median));
     Some(vec![
         format!("`{row}`"),
         count.to_string(),
-        traffic(|t| t.per_s),
-        traffic(|t| t.delivery_ms.mean),
-        traffic(|t| t.delivery_ms.p50),
-        traffic(|t| t.delivery_ms.p99),
-        traffic(|t| t.delivery_ms.p99_9),
-        traffic(|t| t.confirmation_ms.p50),
-        traffic(|t| t.confirmation_ms.p99),
-        traffic(|t| t.server_us_per_message),
-        traffic(|t| t.client_us_per_message),
-        figures(|f| Some(f.busy_share * 100.0)),
-        figures(|f| Some(f.other_cores)),
-        figures(|f| f.peak_mib.iter().copied().reduce(f64::max)),
-        traffic(|t| t.disk_bytes_per_message),
+        cell(traffic(|t| t.per_s)),
+        median(traffic(|t| t.delivery_ms.p50)),
+        cell(traffic(|t| t.delivery_ms.p99)),
+        median(traffic(|t| t.server_us_per_message)),
+        median(traffic(|t| t.client_us_per_message)),
+        median(results.spread(row, load, |f| f.peak_mib.iter().copied().reduce(f64::max))),
         wrong(results, row, load),
     ])
 }
@@ -278,7 +295,7 @@ fn limits_as_lines(results: &Results, load: Load) -> Vec<Vec<String>> {
             Spread::of(limits().map(|limit| limit.loopback_mb_per_s * 1e6 / size)),
         );
     } else {
-        add("loopback round trip", 4, Spread::of(limits().map(|limit| limit.round_trip_us / 1e3)));
+        add("loopback round trip", 3, Spread::of(limits().map(|limit| limit.round_trip_us / 1e3)));
     }
     lines
 }
@@ -371,7 +388,7 @@ fn plots(results: &Results) -> Vec<(&'static str, &'static str, String)> {
     let saturation: Wanted = |load| matches!(load, Load::Saturation { .. });
     let rates: Wanted = |load| matches!(load, Load::Rate { .. });
     let failover: Wanted = |load| matches!(load, Load::Failover { .. });
-    let all: [(&str, &str, Wanted, Of, Scale); 4] = [
+    let all: [(&str, &str, Wanted, Of, Scale); 3] = [
         (
             "throughput.svg",
             "Delivered per second at saturation; more is better",
@@ -385,13 +402,6 @@ fn plots(results: &Results) -> Vec<(&'static str, &'static str, String)> {
             rates,
             |t| t.delivery_ms.p99,
             Scale::Logarithmic,
-        ),
-        (
-            "processor.svg",
-            "Processor time of all nodes per message at saturation, us; less is better",
-            saturation,
-            |t| t.server_us_per_message,
-            Scale::Linear,
         ),
         (
             "failover.svg",
@@ -461,7 +471,7 @@ mod tests {
         assert!(!machine(&results).contains("not quiet"));
         results.runs[1].figures.other_cores = 1.5;
         assert!(machine(&results).contains(
-            "in 1 of 3 runs other programs used more than 0.25 processors, at most 1.50"
+            "in 1 of 3 runs other programs used\nmore than 0.25 processors, at most 1.50"
         ));
     }
 

@@ -11,7 +11,7 @@ use std::{
 use crate::{
     failure::{During, Failure, Outcome},
     limits, load,
-    peer::{Broker, Environment, nats::Nats, rabbitmq::RabbitMq, redis::Redis, swarmmq::Swarm},
+    peer::{Broker, Environment, nats::Nats, rabbitmq::RabbitMq, swarmmq::Swarm},
     plan::{Load, PRODUCERS, Plan},
     process::{adopt_orphans, check_interrupted, end_all, find_program, processors},
     results::{Figures, Machine, Results, Run},
@@ -40,7 +40,6 @@ enum Kind {
     Swarm,
     Nats,
     RabbitMq,
-    Redis,
 }
 
 /// All rows in the order of the tables.
@@ -74,9 +73,9 @@ pub(crate) const ROWS: [Row; 7] = [
         by_default: true,
     },
     Row {
-        name: "nats-always",
+        name: "nats-tls-synced",
         kind: Kind::Nats,
-        configuration: "always",
+        configuration: "tls",
         fails_over: false,
         by_default: true,
     },
@@ -88,9 +87,9 @@ pub(crate) const ROWS: [Row; 7] = [
         by_default: true,
     },
     Row {
-        name: "redis",
-        kind: Kind::Redis,
-        configuration: "always",
+        name: "rabbitmq-tls",
+        kind: Kind::RabbitMq,
+        configuration: "tls",
         fails_over: false,
         by_default: true,
     },
@@ -155,7 +154,6 @@ pub(crate) fn all(options: &Options) -> Outcome<(Results, bool)> {
                 Kind::RabbitMq => {
                     one::<RabbitMq>(row, options, &environment, repetition, &mut results)
                 }
-                Kind::Redis => one::<Redis>(row, options, &environment, repetition, &mut results),
             };
             end_all();
             match outcome {

@@ -7,8 +7,8 @@ use crate::{
     results::{Results, Traffic},
 };
 
-/// Brokers with replicas. Only these are compared, because one copy survives fewer failures.
-const REPLICATED_PEERS: [&str; 3] = ["nats", "nats-always", "rabbitmq"];
+/// The rows of the other brokers.
+const REPLICATED_PEERS: [&str; 4] = ["nats", "nats-tls-synced", "rabbitmq", "rabbitmq-tls"];
 const TOTAL: &str = "swarmmq";
 const SPREAD: &str = "swarmmq-spread";
 /// Number of copies of each message.
@@ -81,7 +81,7 @@ pub(crate) fn check(results: &Results) -> Vec<Checked> {
             (SATURATION_128, "nats", 6.0),
             (SATURATION_1K, "rabbitmq", 4.0),
             (SATURATION_128, "rabbitmq", 4.0),
-            (SATURATION_1K, "nats-always", 2.5),
+            (SATURATION_1K, "nats-tls-synced", 2.5),
         ];
         for (load, peer, bound) in throughput {
             let what = format!("throughput against `{peer}`, {}", load.name());
@@ -301,7 +301,7 @@ mod tests {
                 run(TOTAL, RATE_10K, 1.0, 10.0),
                 run("nats", RATE_10K, 1.0, 60.0),
                 run("rabbitmq", RATE_10K, 1.0, 50.0),
-                run("redis", RATE_10K, 1.0, 2.0),
+                run("unknown", RATE_10K, 1.0, 2.0),
             ],
             ..Results::default()
         };

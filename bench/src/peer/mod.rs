@@ -1,15 +1,11 @@
 //! Interface to a broker under test. To add a broker, add a file here and an entry in
 //! [`crate::run`].
 
-pub(crate) mod amqp;
 pub(crate) mod nats;
 pub(crate) mod rabbitmq;
-pub(crate) mod redis;
-pub(crate) mod resp;
 pub(crate) mod swarmmq;
-pub(crate) mod wire;
 
-use std::path::PathBuf;
+use std::{path::PathBuf, process::Command};
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -17,7 +13,7 @@ use serde::{Deserialize, Serialize};
 use crate::{
     failure::Outcome,
     plan::{InOrder, Load},
-    process::Pid,
+    process::{Pid, output_of},
 };
 
 /// Paths of programs and of the data directory.
@@ -27,6 +23,27 @@ pub(crate) struct Environment {
     pub(crate) directory: PathBuf,
     pub(crate) swarmmq: PathBuf,
     pub(crate) nats: Option<PathBuf>,
+}
+
+/// Files for TLS on loopback. All nodes of a broker share them.
+#[derive(Clone, Debug)]
+pub(crate) struct Tls {
+    pub(crate) authority: PathBuf,
+    pub(crate) certificate: PathBuf,
+    pub(crate) key: PathBuf,
+}
+
+impl Environment {
+    /// Certificates of the kind that the nodes of SwarmMQ have.
+    pub(crate) fn tls(&self) -> Outcome<Tls> {
+        for words in ["init --out tls", "issue --ca tls --node 1 --hosts localhost,127.0.0.1"] {
+            let mut command = Command::new(&self.swarmmq);
+            output_of(command.arg("certs").args(words.split(' ')).current_dir(&self.directory))?;
+        }
+        let [authority, certificate, key] = ["ca.pem", "node-1.pem", "node-1.key"]
+            .map(|name| self.directory.join("tls").join(name));
+        Ok(Tls { authority, certificate, key })
+    }
 }
 
 /// Description of a broker for the tables.

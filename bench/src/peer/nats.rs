@@ -29,7 +29,7 @@ use bytes::Bytes;
 use futures_util::{FutureExt, StreamExt, stream::FuturesUnordered};
 use tokio::time::{Instant, sleep, sleep_until};
 
-use super::{Broker, Connector, Consumer, Description, Environment, Producer, Received};
+use super::{Broker, Connector, Consumer, Description, Environment, Producer, Received, Tls};
 use crate::{
     failure::{During, Failure, Outcome},
     plan::{InOrder, Load},
@@ -59,6 +59,7 @@ pub(crate) struct Nats {
     directory: PathBuf,
     ports: Vec<u16>,
     nodes: Vec<Option<Guarded>>,
+    tls: Option<Tls>,
     description: Description,
 }
 
@@ -78,7 +79,7 @@ impl Nats {
 
     async fn context(&self) -> Outcome<Context> {
         let servers: Vec<String> = self.addresses(None);
-        let client = connect(&servers).await?;
+        let client = connect(&servers, self.tls.as_ref()).await?;
         Ok(jetstream::new(client))
     }
 
@@ -141,12 +142,13 @@ impl Broker for Nats {
             what: "nats-server".into(),
             install: "bash bench/peers.sh, or --nats PATH".into(),
         })?;
-        let always = configuration == "always";
+        let tls = (configuration == "tls").then(|| environment.tls()).transpose()?;
+        let always = tls.is_some();
         let version = output_of(Command::new(&program).arg("--version"))?.trim().to_owned();
         let ports = free_ports(2 * NODES)?;
         let (clients, routes) = ports.split_at(NODES);
         for index in 0..NODES {
-            let config = config(&environment.directory, index, clients, routes, always);
+            let config = config(&environment.directory, index, clients, routes, tls.as_ref());
             fs::write(environment.directory.join(format!("n{}.conf", index + 1)), config)?;
         }
         let mut nats = Self {
@@ -154,11 +156,12 @@ impl Broker for Nats {
             directory: environment.directory.clone(),
             ports: clients.to_vec(),
             nodes: (0..NODES).map(|_| None).collect(),
+            tls,
             description: Description {
                 version,
                 setup: format!(
-                    "3 servers, stream R3, file storage, {}, plain text",
-                    if always { "`sync_interval: always`" } else { "default `sync_interval`" }
+                    "3 servers, stream R3, file storage, {}; client async-nats",
+                    if always { "`sync_interval: always`, TLS" } else { "plain text" }
                 ),
                 durability: if always {
                     "synced before the confirmation, in batches".into()
@@ -219,12 +222,13 @@ impl Broker for Nats {
 
     fn connector(&self, name: &str, load: Load) -> Outcome<NatsConnector> {
         let fails_over = matches!(load, Load::Failover { .. });
-        let without = if fails_over {
-            Some(crate::load::runtime()?.block_on(self.leader(name))?)
-        } else {
-            None
+        let leader = crate::load::runtime()?.block_on(self.leader(name))?;
+        // At the leader a message takes one hop less.
+        let servers = match fails_over {
+            true => self.addresses(Some(leader)),
+            false => vec![format!("127.0.0.1:{}", self.ports[leader])],
         };
-        Ok(NatsConnector { servers: self.addresses(without), fails_over })
+        Ok(NatsConnector { servers, fails_over, tls: self.tls.clone() })
     }
 
     async fn kill_leader(&mut self, name: &str) -> Outcome<()> {
@@ -245,15 +249,24 @@ impl Broker for Nats {
     }
 }
 
-fn config(directory: &Path, index: usize, clients: &[u16], routes: &[u16], always: bool) -> String {
+fn config(
+    directory: &Path,
+    index: usize,
+    clients: &[u16],
+    routes: &[u16],
+    tls: Option<&Tls>,
+) -> String {
     let name = format!("n{}", index + 1);
     let store = directory.join(&name);
-    let sync = if always { "sync_interval: always" } else { "" };
+    let sync = if tls.is_some() { "sync_interval: always" } else { "" };
+    let tls = tls.map_or_else(String::new, |Tls { authority, certificate, key }| {
+        format!("tls {{ cert_file: {certificate:?}, key_file: {key:?}, ca_file: {authority:?} }}\n")
+    });
     let seeds: Vec<String> =
         routes.iter().map(|port| format!("nats-route://127.0.0.1:{port}")).collect();
     format!(
         "server_name: {name}\nlisten: \"127.0.0.1:{}\"\njetstream {{ store_dir: \"{}\"\n {sync} }}\n\
-         cluster {{ name: bench\n listen: \"127.0.0.1:{}\"\n routes: [{}] }}\n",
+         {tls}cluster {{ name: bench\n {tls} listen: \"127.0.0.1:{}\"\n routes: [{}] }}\n",
         clients[index],
         store.display(),
         routes[index],
@@ -265,18 +278,19 @@ fn subject(name: &str) -> String {
     format!("{name}.in")
 }
 
-async fn connect(servers: &[String]) -> Outcome<Client> {
-    ConnectOptions::new()
-        .ignore_discovered_servers()
-        .connect(servers.to_vec())
-        .await
-        .during("cannot connect to NATS")
+async fn connect(servers: &[String], tls: Option<&Tls>) -> Outcome<Client> {
+    let mut options = ConnectOptions::new().ignore_discovered_servers();
+    if let Some(tls) = tls {
+        options = options.add_root_certificates(tls.authority.clone()).require_tls(true);
+    }
+    options.connect(servers.to_vec()).await.during("cannot connect to NATS")
 }
 
 #[derive(Clone)]
 pub(crate) struct NatsConnector {
     servers: Vec<String>,
     fails_over: bool,
+    tls: Option<Tls>,
 }
 
 impl NatsConnector {
@@ -286,7 +300,7 @@ impl NatsConnector {
         let offset = usize::from(number) % servers.len().max(1);
         servers.rotate_left(offset);
         servers.truncate(1);
-        let mut context = jetstream::new(connect(&servers).await?);
+        let mut context = jetstream::new(connect(&servers, self.tls.as_ref()).await?);
         context.set_timeout(if self.fails_over {
             RESPONSE_TIME_MAX
         } else {

@@ -1,4 +1,4 @@
-//! SwarmMQ with its defaults: `swarmmq dev up --nodes 5`, three replicas, TLS, end-to-end
+//! SwarmMQ with its defaults: `swarmmq dev up --nodes 3`, three replicas, TLS, end-to-end
 //! encryption, synced before a confirmation.
 
 use std::{
@@ -16,9 +16,9 @@ use bytes::Bytes;
 use futures_util::future::try_join_all;
 use serde::Deserialize;
 use swarmmq_client::{
-    Address, AddressOptions, AdminRequest, ClientKeyring, Consumer as ClientConsumer, Message, Options, Order,
-    Pending, Producer as ClientProducer, ProducerOptions, Received as ClientReceived, StartAt,
-    SubscribeOptions, SwarmMq,
+    Address, AddressOptions, AdminRequest, ClientKeyring, Consumer as ClientConsumer, Message,
+    Options, Order, Pending, Producer as ClientProducer, ProducerOptions,
+    Received as ClientReceived, StartAt, SubscribeOptions, SwarmMq,
 };
 use tokio::task::JoinSet;
 
@@ -68,7 +68,7 @@ pub(crate) struct Setup {
 
 impl Setup {
     pub(crate) const PLAIN: Self = Self {
-        nodes: 5,
+        nodes: 3,
         order: Order::Total,
         connections: 0,
         addresses: 1,
@@ -232,7 +232,11 @@ impl Broker for Swarm {
         let client = self.connector(name, Load::Idle)?.connect().await?;
         let shards = if self.setup.order == Order::Total { 1 } else { self.setup.shards };
         client
-            .create_address(address.as_str(), self.setup.order, AddressOptions::default().shards(shards))
+            .create_address(
+                address.as_str(),
+                self.setup.order,
+                AddressOptions::default().shards(shards),
+            )
             .await
             .during("cannot create the address")?;
         for number in 1..self.setup.addresses {

@@ -1,0 +1,53 @@
+#!/usr/bin/env bash
+# measure.sh [PART...]: measures this commit, and writes docs/design/measurements.md and the table
+# of the README. The parts are peers, backlog, backup and adaptive; by default all.
+set -euo pipefail
+cd "$(dirname "$0")/.."
+page=docs/design/measurements.md program=$PWD/target/release/swarmmq
+
+# write PART: puts standard input between the markers of the page.
+write() {
+  local text
+  text=$(cat)
+  [[ -n $text ]]
+  printf '\n%s\n\n```text\n%s\n```\n\n' "$("$program" --version):" "$text" >target/part.md
+  sed -i -e "/^<!-- $1: computed/,/^<!-- $1: end/{//!d}" -e "/^<!-- $1: computed/r target/part.md" $page
+}
+
+bench() { cargo run --quiet --release --locked --manifest-path bench/Cargo.toml -- "$@"; }
+
+peers() {
+  bash bench/peers.sh
+  bench run --swarmmq "$program" --json bench/results.json --sizes 128,1024 --warm-up 1.5 \
+    --window 4 --kills 1 --kill-window 16
+  bench report bench/results.json --into $page --readme README.md
+}
+
+backlog() {
+  python3 -B bench/backlog.py "$program" >target/measured
+  write backlog <target/measured
+}
+
+backup() {
+  SWARMMQ_TEST_PROGRAM=$program SWARMMQ_TEST_SECONDS=60 SWARMMQ_TEST_RATE=1000 SWARMMQ_NO_SKIPS=1 \
+    cargo test --workspace --test real_nodes after_the_loss_of_the_site -- --ignored --nocapture 2>&1 | tee target/measured
+  grep -o 'lag: .*' target/measured | sed 's/; /\n/' | write backup
+}
+
+adaptive() {
+  TMPDIR=/dev/shm cargo x lab --adaptive --orders total --program "$program" >target/measured
+  write adaptive <target/measured
+}
+
+git diff --quiet HEAD -- crates Cargo.toml Cargo.lock || { echo "commit the source first" >&2 && exit 2; }
+cargo build --release --locked
+if [[ $# -eq 0 ]]; then set -- peers backlog backup adaptive; fi
+for part; do
+  case $part in
+    peers) peers ;;
+    backlog) backlog ;;
+    backup) backup ;;
+    adaptive) adaptive ;;
+    *) echo "there is no part $part" >&2 && exit 2 ;;
+  esac
+done
