@@ -5,6 +5,7 @@
 //! show it failing. No check changes a file: a person decides about each finding.
 
 mod cycles;
+mod facts;
 mod links;
 mod rust;
 mod width;
@@ -134,7 +135,7 @@ impl SourceFile {
 /// Runs every check. Findings are in the order of the checks.
 pub(crate) fn check_all(tree: &Tree) -> Vec<Finding> {
     let checks: &[fn(&Tree) -> Vec<Finding>] =
-        &[width::check, links::check, cycles::check, wire::check, words::check];
+        &[width::check, links::check, facts::check, cycles::check, wire::check, words::check];
     checks.iter().flat_map(|check| check(tree)).collect()
 }
 
