@@ -10,7 +10,7 @@ write() {
   local text
   text=$(cat)
   [[ -n $text ]]
-  printf '\n%s\n\n```text\n%s\n```\n\n' "$("$program" --version):" "$text" >target/part.md
+  printf '%s\n' '' "$("$program" --version):" '' '```text' "$text" '```' '' >target/part.md
   sed -i -e "/^<!-- $1: computed/,/^<!-- $1: end/{//!d}" -e "/^<!-- $1: computed/r target/part.md" $page
 }
 

@@ -405,7 +405,7 @@ fn plots(results: &Results) -> Vec<(&'static str, &'static str, String)> {
         ),
         (
             "failover.svg",
-            "Longest time without a confirmation after kill -9 of the leader, ms, logarithmic; less is better",
+            "Pause after kill -9 of the leader, ms, logarithmic; less is better",
             failover,
             |t| t.publish_gap_ms,
             Scale::Logarithmic,
