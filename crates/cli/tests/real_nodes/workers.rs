@@ -362,7 +362,10 @@ fn a_timeout_names_a_lockout_during_a_job() {
 fn one_node_may_stop_at_a_time_and_a_worker_without_a_majority_says_why_it_waits() {
     let dev = Dev::up_with(3, &["--shards", "2"]);
     json(&dev, "group create jobs default");
-    assert_eq!(json(&dev, "node ok-to-stop 2")["ok_to_stop"], true);
+    // A new cluster spreads its leaders, and each of them must first hear from its replicas.
+    until("a node may stop", LONG, || {
+        crate::cluster::last(&dev.run(&["node", "ok-to-stop", "2", "--json"]))["ok_to_stop"] == true
+    });
     let refused = dev.run(&["node", "ok-to-stop", "3", "--json"]);
     crate::cluster::fails_as_json(&refused, 1, "too_few_nodes", &["node 2 may stop"]);
     json(&dev, "node ok-to-stop 2 --undo");
