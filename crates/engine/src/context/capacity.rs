@@ -118,13 +118,15 @@ impl Context {
         };
         let mut seen = Usage::default();
         for shard in self.shards.iter().filter(is_there) {
-            seen += shard.data().usage(owner);
+            let mut usage = shard.data().usage(owner);
+            if node == self.me() && owner.is_none() {
+                let reserved = self.capacity.copies.reserved_memory_bytes.get(&shard.id());
+                usage.memory_bytes = usage.memory_bytes.max(reserved.copied().unwrap_or(0));
+            }
+            seen += usage;
         }
         seen += self.capacity.groups.of(owner);
         seen.memory_bytes += owner.and_then(|it| self.capacity.addresses.get(&it)).unwrap_or(&0);
-        if node == self.me() {
-            seen.memory_bytes += owner.map_or(self.capacity.copies.reserved.memory_bytes, |_| 0);
-        }
         let Some(report) = self.capacity.received.get(&node) else { return seen };
         let all = Usage { memory_bytes: report.memory_bytes, stored_bytes: 0 };
         let reported = owner.map_or(all, |owner| report.of(owner).0);
@@ -143,7 +145,7 @@ impl Context {
     /// Disk space of `node` that is neither taken nor reserved.
     fn free_disk_of(&self, node: NodeId) -> u64 {
         let Capacity { free_bytes, copies, received, .. } = &self.capacity;
-        let own = || free_bytes.map(|free| free.saturating_sub(copies.reserved.stored_bytes));
+        let own = || free_bytes.map(|free| free.saturating_sub(copies.reserved_disk_bytes));
         if node == self.me() { own() } else { received.get(&node).map(|it| it.free_bytes) }
             .unwrap_or(u64::MAX)
     }

@@ -29,9 +29,11 @@ const MISFITS_LISTED_MAX: usize = 4;
 pub(crate) struct Copies {
     /// What a new replica takes, as a leader has last reported it.
     pub(super) sizes: BTreeMap<ShardId, Usage>,
-    /// What the replicas that come to this node will still take.
-    pub(super) reserved: Usage,
-    /// For each of them: whether it fits.
+    /// Disk space that the replicas which come to this node will still take, in bytes.
+    pub(super) reserved_disk_bytes: u64,
+    /// Memory that each of them takes when it is complete, in bytes. It arrives all at once.
+    pub(super) reserved_memory_bytes: BTreeMap<ShardId, u64>,
+    /// For each replica that is to come: whether it fits.
     pub(super) verdicts: Vec<(ShardId, bool)>,
     misfits: Vec<Misfit>,
 }
@@ -145,7 +147,8 @@ pub(super) fn sizes(cx: &Context) -> Vec<(ShardId, Usage)> {
 /// Decides about the replicas that are to come to this node. Those that have a reservation keep it
 /// while they fit.
 pub(super) fn reserve(cx: &mut Context) {
-    cx.capacity.copies.reserved = Usage::default();
+    cx.capacity.copies.reserved_disk_bytes = 0;
+    cx.capacity.copies.reserved_memory_bytes.clear();
     let (me, members) = (cx.me(), &cx.shards.catalog().members);
     let is_coming = |it: &ShardIndex| cx.newcomers(members, *it).iter().any(|r| node_of(*r) == me);
     let mut coming = Vec::from_iter(cx.shards.data().filter(is_coming));
@@ -162,7 +165,10 @@ pub(super) fn reserve(cx: &mut Context) {
         next.verdicts.push((shard.id(), misfit.is_none()));
         match misfit {
             Some(misfit) => next.misfits.push(misfit),
-            None => next.reserved += needed,
+            None => {
+                next.reserved_disk_bytes += needed.stored_bytes;
+                next.reserved_memory_bytes.insert(shard.id(), size.memory_bytes);
+            }
         }
     }
     next.verdicts.sort_unstable();

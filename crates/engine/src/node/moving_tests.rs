@@ -294,3 +294,27 @@ fn a_replica_that_does_not_fit_is_named_and_waits_and_its_shard_keeps_the_others
         cluster.until("node 3 is empty", Duration::from_secs(10), |it| held(it).is_empty());
     }
 }
+
+/// Promise P4. Found bug: for up to a second the replica and its reservation both counted, and
+/// publishes were refused at half of the memory.
+#[test]
+fn a_new_replica_takes_the_place_of_its_reservation() {
+    let (mut cluster, sender, new) = (healthy(3), Sender::new(1), NodeId(4));
+    let (client, shard) = (cluster.connect(NodeId(1)), sender.shard("a", None, false));
+    cluster.make(client, "a");
+    cluster.request(client, &sender.open(shard, "a"));
+    cluster
+        .request(client, &publish(shard, (1..=250).map(|it| sender.seal(shard, "a", None, it, 0))));
+    cluster.pass(Duration::from_secs(2));
+    let used = |cluster: &mut Cluster, node| cluster.node(node).context.memory_of(node, None).used;
+    let complete = used(&mut cluster, NodeId(1));
+    cluster.add(new.0, 7);
+    cluster.pass(Duration::from_millis(500));
+    let drain = AdminRequest::NodeDrain { node: NodeId(3), draining: true };
+    assert_eq!(administrate(&mut cluster, client, drain), None);
+    for _ in 0..1000 {
+        cluster.pass(Duration::from_millis(10));
+        assert!(used(&mut cluster, new) <= complete);
+    }
+    assert_eq!(used(&mut cluster, new), complete);
+}
