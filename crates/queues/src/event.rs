@@ -47,7 +47,7 @@ variants! {
             lane: LaneName,
             /// First sequence.
             first: Sequence [max SEQUENCE_MAX],
-            /// Last sequence, inclusive.
+            /// Last sequence, inclusive. There can be none.
             last: Sequence [max SEQUENCE_MAX],
         } = 33,
         /// Sealed messages.

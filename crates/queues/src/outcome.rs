@@ -36,6 +36,9 @@ variants! {
         Late = 4,
         /// Certainly not stored.
         Refused(Code) = 2,
+        /// Refused, because a limit has kept out an earlier message of their lane. Otherwise they
+        /// would be this [`Placed::Duplicate`].
+        Behind(Code, MessageId, Option<Offset>) = 5,
     }
 }
 
@@ -53,14 +56,16 @@ record! {
 /// Adds the result of `count` further messages.
 #[inline]
 pub fn extend_runs(runs: &mut Vec<PlacedRun>, placed: Placed, count: u32) {
-    let next = |run: &PlacedRun| match run.placed {
-        Placed::New(first) => Placed::New(Offset(first.0 + u64::from(run.count))),
-        Placed::Seen(Some(first)) => Placed::Seen(Some(Offset(first.0 + u64::from(run.count)))),
-        Placed::Duplicate(id, first) => {
-            let count = u64::from(run.count);
-            Placed::Duplicate(id.plus(count), first.map(|first| Offset(first.0 + count)))
+    let next = |run: &PlacedRun| {
+        let count = u64::from(run.count);
+        let plus = |first: Offset| Offset(first.0 + count);
+        match run.placed {
+            Placed::New(first) => Placed::New(plus(first)),
+            Placed::Seen(first) => Placed::Seen(first.map(plus)),
+            Placed::Duplicate(id, first) => Placed::Duplicate(id.plus(count), first.map(plus)),
+            Placed::Behind(code, id, at) => Placed::Behind(code, id.plus(count), at.map(plus)),
+            other => other,
         }
-        other => other,
     };
     match runs.last_mut() {
         Some(run) if next(run) == placed => run.count += count,

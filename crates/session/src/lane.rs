@@ -9,7 +9,7 @@ use super::{congestion_window::CongestionWindow, producer::SendResult, producer_
 use swarmmq_protocol::{
     envelope::{Head, Row},
     error::Code,
-    id::{LaneName, ShardId},
+    id::{LaneName, MessageId, Offset, ShardId},
     mac::pinned_shard,
     shard_set::ShardSet,
     time::{Instant, WallTime},
@@ -45,8 +45,21 @@ pub(super) struct Item {
     pub(super) may_be_stored: bool,
     /// Reason why the latest copy was refused.
     pub(super) refusal: Option<Code>,
+    /// The message that had its deduplication key while it waited behind a refused one.
+    pub(super) original: Option<Box<(MessageId, Option<Offset>)>>,
     /// The outcome was already reported to the caller.
     pub(super) is_reported: bool,
+}
+
+impl Item {
+    /// Whether the refusal of an earlier message holds for this one too. A limit does not if its
+    /// deduplication key is taken. `rows`: those of its lane, and the bytes that were before them.
+    pub(super) fn shares(&self, refusal: Code, (rows, start): (&[u8], usize)) -> bool {
+        use Code::{BacklogFull, DiskFull, MemoryFull, StorageQuota};
+        let (row, _) = Row::split(&rows[self.row.start - start..]).expect("it was sealed here");
+        row.dedup().is_none()
+            || ![BacklogFull, DiskFull, MemoryFull, StorageQuota].contains(&refusal)
+    }
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -384,6 +384,7 @@ impl Producer {
                 ever_sent: false,
                 may_be_stored: false,
                 refusal: None,
+                original: None,
                 is_reported: false,
             });
         }
@@ -949,11 +950,26 @@ impl Producer {
                 // own, or that of the message that it waited behind.
                 Stage::Pending if !item.may_be_stored => {
                     let own = item.refusal.filter(|code| *code != Code::Gap);
-                    let code = own.or(lane.refusal).or(item.refusal).unwrap_or(Code::Deadline);
+                    let earlier = match lane.refusal {
+                        Some(code) => {
+                            item.shares(code, (&lane.rows, lane.rows_start)).then_some(code)
+                        }
+                        None => item.refusal,
+                    };
+                    let code = own.or(earlier).unwrap_or(Code::Deadline);
                     item.stage = Stage::NeedsSkip(code);
                     lane.pending -= 1;
                     lane.to_skip += 1;
-                    SendResult::Failed(code)
+                    item.original.take().map_or(SendResult::Failed(code), |original| {
+                        let ((id, offset), shard) = (*original, lane.shard);
+                        SendResult::Stored {
+                            id,
+                            shard,
+                            offset,
+                            duplicate: true,
+                            deduplicated: true,
+                        }
+                    })
                 }
                 Stage::NeedsSkip(code) | Stage::Skipping(code) if !item.may_be_stored => {
                     SendResult::Failed(code)
@@ -1001,11 +1017,11 @@ fn apply_outcome(
     let PublishedRun { outcome, code, duplicate, .. } = *run;
     let index = sequence.checked_sub(lane.first).map(|index| index as usize);
     let Some(item) = index.and_then(|index| lane.items.get_mut(index)) else { return };
+    let offset = run.first_offset.map(|first| Offset(first.0.wrapping_add(position)));
     if outcome == Outcome::Ok {
         if !std::mem::replace(&mut item.is_reported, true) {
             let own = || lane.name.message(Sequence(sequence));
             let (id, shard) = (run.original.map_or_else(own, |it| it.plus(position)), lane.shard);
-            let offset = run.first_offset.map(|first| Offset(first.0.wrapping_add(position)));
             let deduplicated = run.original.is_some();
             report(
                 resolutions,
@@ -1020,14 +1036,20 @@ fn apply_outcome(
         // The messages behind this one have lost their time to that refusal all the same.
         if let Some(code) = lane.refusal.take() {
             let waiting = lane.items.iter_mut().filter(|item| {
-                item.stage == Stage::Pending && item.refusal.is_none_or(|it| it == Code::Gap)
+                item.stage == Stage::Pending
+                    && item.refusal.is_none_or(|it| it == Code::Gap)
+                    && item.shares(code, (&lane.rows, lane.rows_start))
             });
             waiting.for_each(|item| item.refusal = Some(code));
         }
         return;
     }
     let code = Code::received(code);
-    if outcome == Outcome::Failed && duplicate {
+    if let Some(id) = run.original {
+        // Its outcome waits until it is not sent any more: if the key became free meanwhile, it
+        // would be stored after all.
+        item.original = Some(Box::new((id.plus(position), offset)));
+    } else if outcome == Outcome::Failed && duplicate {
         if !std::mem::replace(&mut item.is_reported, true) {
             report(resolutions, item.ticket, SendResult::Failed(code));
         }

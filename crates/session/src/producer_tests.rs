@@ -10,7 +10,7 @@ use swarmmq_protocol::{
     envelope::{RowHeader, samples},
     error::Outcome::{Failed, Ok as Taken, Unknown},
     frame::{Frame, FrameReader, PublishedRun},
-    id::KeyHash,
+    id::{DedupHash, KeyHash},
     mac::pinned_shard,
     shard_set::ShardSet,
 };
@@ -87,6 +87,8 @@ struct Rig {
     session: Producer,
     /// Where it sends to.
     address: Address,
+    /// The deduplication key of the next messages.
+    dedup: Option<DedupHash>,
     now: Instant,
     sealed: BTreeMap<(LaneId, u64), Bytes>,
 }
@@ -138,6 +140,7 @@ impl Rig {
         Self {
             session,
             address: address(),
+            dedup: None,
             now: Instant::from_millis(1000),
             sealed: BTreeMap::new(),
         }
@@ -166,7 +169,9 @@ impl Rig {
         let (mut ticket, deadline) = (Some(ticket), self.now + deadline);
         self.session.submit(self.now, (&self.address, shard), |id, sequence, rows| {
             let (ticket, start) = (ticket.take()?, rows.len());
-            samples::put_row(&RowHeader::plain(sequence, WallTime(ticket)), bytes - ROW_MIN, rows);
+            let header =
+                RowHeader { dedup: self.dedup, ..RowHeader::plain(sequence, WallTime(ticket)) };
+            samples::put_row(&header, bytes - ROW_MIN, rows);
             let before = self.sealed.insert((id, sequence.0), rows[start..].to_vec().into());
             assert_eq!(before, None, "a sequence is sealed once");
             let lane = LaneName { address: self.address.clone(), ..lane(id) };
@@ -744,6 +749,43 @@ fn a_message_that_waits_behind_a_refused_one_fails_for_the_same_reason() {
     rig.step(Input::Outcomes(request(&sent), &[(1, Failed, Some(Code::BacklogFull))]));
     rig.step(Input::SendTo { ticket: 2, shard: A, bytes: BYTES, deadline: millis(1) });
     assert_eq!(rig.step(Input::Wait(millis(2))), [failed_result(2, Code::BacklogFull)]);
+}
+
+/// B74. Found bug: both failed with `backlog_full`, which says that their keys are new.
+#[test]
+fn a_deduplication_key_behind_a_refused_message_is_never_taken_for_a_new_one() {
+    let mut rig = Rig::open();
+    rig.dedup = Some(DedupHash([7; 16]));
+    let sent = rig.step(Input::Send(&[1, 2]));
+    let run = |original: Option<MessageId>| PublishedRun {
+        count: 1,
+        outcome: Failed,
+        code: Code::BacklogFull.number(),
+        duplicate: original.is_some(),
+        first_offset: None,
+        original,
+    };
+    let runs = vec![run(None), run(Some(id(9)))];
+    rig.session.on_published(rig.now, request(&sent), &Published { runs });
+    rig.step(Input::Disconnect);
+    assert_eq!(rig.step(Input::Send(&[3])), [], "the key could still become free");
+    let known = SendResult::Stored {
+        id: id(9),
+        shard: A,
+        offset: None,
+        duplicate: true,
+        deduplicated: true,
+    };
+    assert_eq!(
+        rig.step(Input::Wait(DEADLINE)),
+        [
+            failed_result(1, Code::BacklogFull),
+            Out::Reported(2, known),
+            failed_result(3, Code::Deadline)
+        ]
+    );
+    let skip = rig.step(Input::Connect);
+    assert!(matches!(skip[..], [Out::Skip { first: 2, last: 4, .. }]), "{skip:?}");
 }
 
 #[test]

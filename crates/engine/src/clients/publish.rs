@@ -129,30 +129,35 @@ impl Clients {
                             self.totals.deduplicated += u64::from(run.count);
                             stored(true, offset, Some(id))
                         }
-                        Placed::Late => {
-                            *self.totals.refused.entry(Code::TooLate.text()).or_default() +=
-                                u64::from(run.count);
-                            PublishedRun { duplicate: true, ..refused(count, Code::TooLate) }
-                        }
+                        Placed::Late => PublishedRun {
+                            duplicate: true,
+                            ..self.refuse_run(count, Code::TooLate)
+                        },
                         // Another copy may have been stored although this one was refused.
-                        Placed::Refused(code) if unsure => unknown(count, code),
-                        Placed::Refused(code) => {
-                            *self.totals.refused.entry(code.text()).or_default() +=
-                                u64::from(run.count);
-                            refused(count, code)
+                        Placed::Refused(code) | Placed::Behind(code, ..) if unsure => {
+                            unknown(count, code)
                         }
+                        Placed::Refused(code) => self.refuse_run(count, code),
+                        Placed::Behind(code, id, first_offset) => PublishedRun {
+                            duplicate: true,
+                            first_offset,
+                            original: Some(id),
+                            ..self.refuse_run(count, code)
+                        },
                     }
                 })
                 .collect(),
-            Response::Refused(code) => {
-                *self.totals.refused.entry(code.text()).or_default() += u64::from(count);
-                vec![refused(count, *code)]
-            }
+            Response::Refused(code) => vec![self.refuse_run(count, *code)],
             other => {
                 let code = if let Response::Unknown(code) = other { *code } else { Code::State };
                 vec![unknown(count, code)]
             }
         }
+    }
+
+    fn refuse_run(&mut self, count: u16, code: Code) -> PublishedRun {
+        *self.totals.refused.entry(code.text()).or_default() += u64::from(count);
+        refused(count, code)
     }
 
     pub(crate) fn published(

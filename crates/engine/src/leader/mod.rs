@@ -109,7 +109,7 @@ pub(crate) struct Leader {
     /// Publishes that are proposed and not applied yet, and what they will take together.
     admitted: BTreeMap<Ticket, (Owner, Usage)>,
     promised: Usages,
-    /// Publishes that a limit has refused, and that begin with duplicates.
+    /// Publishes that a limit has refused, and that have duplicates.
     duplicates: BTreeMap<Ticket, Duplicates>,
     settles: BTreeMap<u64, PendingSettle>,
     /// Peeks that wait for the disk.

@@ -5,7 +5,7 @@ use swarmmq_catalog::{event::CatalogEvent, replicas::node_of};
 use swarmmq_protocol::{
     envelope::{Batch, Row},
     error::Code,
-    id::{Address, NodeId},
+    id::{Address, NodeId, Sequence},
     limits::PLAINTEXT_BYTES_DEFAULT,
     mac,
 };
@@ -28,22 +28,30 @@ use crate::{
     replica::{Response, Ticket, Work, entry::Command, set::ShardIndex},
 };
 
-/// A batch that has reached a limit, and whose first messages are stored already.
+/// A batch that has reached a limit, and of which some messages are stored already.
 #[derive(Debug)]
 pub(super) struct Duplicates {
-    /// The results for all its messages.
-    runs: Vec<PlacedRun>,
+    /// The results for its first messages, whose sequences are used up.
+    seen: Vec<PlacedRun>,
+    /// Those for the others, each by its own deduplication key.
+    by_key: Vec<PlacedRun>,
     limit: Code,
 }
 
 impl Duplicates {
-    /// The response to the batch, given the one to the skip of their sequences.
+    /// The response to the batch, given the one to the skip of its first duplicates.
     pub(super) fn response(self, skipped: Response) -> Response {
-        match skipped {
-            Response::Committed(Outcome::Done) => Response::Committed(Outcome::Placed(self.runs)),
-            Response::Committed(_) => Response::Refused(self.limit),
-            other => other,
+        let Response::Committed(outcome) = skipped else { return skipped };
+        let (mut runs, mut is_behind) = (self.seen, outcome != Outcome::Done);
+        for PlacedRun { count, placed } in self.by_key {
+            is_behind |= !matches!(placed, Placed::Duplicate(..));
+            let placed = match placed {
+                Placed::Duplicate(id, at) if is_behind => Placed::Behind(self.limit, id, at),
+                other => other,
+            };
+            extend_runs(&mut runs, placed, count);
         }
+        Response::Committed(Outcome::Placed(runs))
     }
 }
 
@@ -101,10 +109,10 @@ impl Leader {
         Ok(())
     }
 
-    /// Refuses a batch with `limit`, except for its first messages if they are stored already.
+    /// Refuses a batch with `limit`, and says which of its messages are stored already.
     ///
-    /// Only their sequences are logged, and no payload. The commit of that also proves that
-    /// this replica was the leader when it looked up the keys.
+    /// Only the sequences of the first such ones are logged, and no payload. The commit of that
+    /// also proves that this replica was the leader when it looked up the keys.
     fn confirm_duplicates(
         &mut self,
         cx: &mut Context,
@@ -118,30 +126,31 @@ impl Leader {
         let gone = cx.shards.catalog().address_gone(&lane.address);
         let queue = state.queues.get(&lane.address);
         let queue = queue.filter(|queue| queue.takes_messages() && queue.revision > gone);
-        let mut runs = state.seen(batch);
-        let seen: u32 = runs.iter().map(|run| run.count).sum();
-        let by_key = |row: Row<'_>| {
+        let (seen, mut by_key) = (state.seen(batch), Vec::new());
+        let used: u32 = seen.iter().map(|run| run.count).sum();
+        let duplicate = |row: Row<'_>| {
             let key = row.dedup().filter(|_| !row.options().replaces)?;
             Some(queue?.duplicate_of(state.holder(time, &lane.address, &key)?))
         };
-        let mut known = seen;
-        for placed in batch.rows().skip(seen as usize).map_while(by_key) {
-            extend_runs(&mut runs, placed, 1);
-            known += 1;
+        for row in batch.rows().skip(used as usize) {
+            extend_runs(&mut by_key, duplicate(row).unwrap_or(Placed::Refused(limit)), 1);
         }
-        if known == 0 {
+        let is_known = |run: &&PlacedRun| matches!(run.placed, Placed::Duplicate(..));
+        let leading: u32 = by_key.iter().take_while(is_known).map(|run| run.count).sum();
+        let has_known = by_key.iter().any(|run| is_known(&run));
+        if used == 0 && !has_known {
             return Err(limit);
         }
-        extend_runs(&mut runs, Placed::Refused(limit), batch.count() - known);
-        self.duplicates.insert(ticket, Duplicates { runs, limit });
-        if known == seen {
-            self.responded(cx, ticket, Response::Committed(Outcome::Done));
-        } else {
-            let [first, last] = [seen, known - 1].map(|at| batch.id().plus(at.into()).sequence);
+        self.duplicates.insert(ticket, Duplicates { seen, by_key, limit });
+        if has_known {
+            let first = batch.id().plus(used.into()).sequence;
+            let last = Sequence((first.0 + u64::from(leading)).saturating_sub(1));
             let (skip, mut work) =
                 (Event::Deduplicated { lane: lane.clone(), first, last }, Work::default());
             cx.shards.get_mut(index).requests().propose(skip.into(), Some(ticket), &mut work);
             self.carry_out(cx, index, work);
+        } else {
+            self.responded(cx, ticket, Response::Committed(Outcome::Done));
         }
         Ok(())
     }

@@ -188,6 +188,9 @@ fn a_limit_refuses_only_messages_that_would_be_stored() {
         assert_eq!(publish(&mut world, &one, 2, &["old", "new"]), [stored, refused]);
         assert_eq!(publish(&mut world, &two, 2, &["old"]), [stored], "another process");
         assert_eq!(publish(&mut world, &two, 3, &["old", "new"]), [stored, refused]);
+        let behind = (true, Some(Offset(2)), limit.number());
+        assert_eq!(publish(&mut world, &two, 4, &["new", "old", "z"]), [refused, behind, refused]);
+        assert_eq!(publish(&mut world, &two, 5, &["old"]), [behind], "in a batch of its own");
         world.pass(window);
         assert_eq!(publish(&mut world, &two, 4, &["old"]), [stored], "its message is still there");
         assert_eq!(depth(&world), 3);

@@ -268,13 +268,13 @@ pub struct PublishedRun {
     pub outcome: Outcome,
     /// Number of the error code; 0 for success.
     pub code: u16,
-    /// Whether the log already contained the messages. If they failed: their sequences are used
-    /// up, and need no skip.
+    /// Whether the log already contained the messages. If they failed without an `original`: their
+    /// sequences are used up, and need no skip.
     pub duplicate: bool,
     /// Offset of the first message; the others follow without gaps. `None` for old duplicates.
     pub first_offset: Option<Offset>,
     /// For duplicates by their deduplication keys: the id of the message that has the first key.
-    /// The others follow without gaps.
+    /// The others follow without gaps. If they failed, they wait behind a refused message.
     pub original: Option<MessageId>,
 }
 
