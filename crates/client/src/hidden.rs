@@ -83,7 +83,7 @@ mod tests {
             offset: Offset(0),
             published_at: WallTime(0),
             dead_reason: String::new(),
-            dedup_hash: None,
+            origin: None,
         };
         // Each secret of the keyring starts with the canary, followed by a distinct number.
         let mut number = 0;

@@ -129,7 +129,7 @@ pub use swarmmq_protocol::{
     time::{WallTime, parse_rfc3339, rfc3339},
 };
 pub use swarmmq_seal::{
-    ClientKeyring, KeyLimits, KeyringError, Keys, LoadError, OpenError, SealError, Trust,
+    ClientKeyring, KeyLimits, KeyringError, Keys, LoadError, OpenError, Origin, SealError, Trust,
 };
 pub use swarmmq_tls::TlsError;
 

@@ -11,7 +11,7 @@ use swarmmq_protocol::{
     time::WallTime,
 };
 
-use swarmmq_seal::Opened;
+use swarmmq_seal::{Opened, Origin};
 use swarmmq_session::consumer::DeliveryId;
 
 #[cfg(doc)]
@@ -47,8 +47,8 @@ pub struct Message {
     pub is_traced: bool,
     /// See [`Message::delay`], [`Message::at`], [`Message::ttl`] and [`Message::priority`].
     pub delivery: DeliveryOptions,
-    /// Its deduplication key never comes with another key.
-    is_copy: bool,
+    /// What it is a copy of. Its deduplication key then never comes with another key.
+    pub(crate) origin: Option<Box<Origin>>,
 }
 
 impl Message {
@@ -62,7 +62,7 @@ impl Message {
             dedup_key: None,
             is_traced: false,
             delivery: DeliveryOptions::default(),
-            is_copy: false,
+            origin: None,
         }
     }
 
@@ -133,16 +133,16 @@ impl Message {
         self
     }
 
-    /// For `restore`: sets a deduplication key that names another message, whose key this one has.
+    /// For `restore`: marks it as a copy. Its deduplication key must name the copied message.
     #[doc(hidden)]
     #[must_use]
-    pub fn copy_of(self, original: impl Into<Bytes>) -> Self {
-        Self { is_copy: true, ..self.dedup_key(original) }
+    pub fn copy_of(self, origin: Origin) -> Self {
+        Self { origin: Some(Box::new(origin)), ..self }
     }
 
     /// Whether its key and its deduplication key could each demand another shard.
     pub(crate) fn needs_one_shard(&self) -> bool {
-        self.key.is_some() && self.dedup_key.is_some() && !self.is_copy
+        self.key.is_some() && self.dedup_key.is_some() && self.origin.is_none()
     }
 
     /// Delivers the message no earlier than `delay` after it is stored; at most 366 days. It then
@@ -268,8 +268,8 @@ pub struct Seen {
     pub delivery: DeliveryOptions,
     /// Why the message is a dead letter; empty for other messages.
     pub dead_reason: String,
-    /// Keyed hash of its [deduplication key](crate::Message::dedup_key), as nodes see it.
-    pub dedup_hash: Option<swarmmq_protocol::id::DedupHash>,
+    /// The message that `swarmmq restore` has copied to make this one.
+    pub origin: Option<Origin>,
 }
 
 impl Seen {
@@ -292,7 +292,7 @@ impl Seen {
             published_at: row.published_at(),
             delivery: row.options(),
             dead_reason,
-            dedup_hash: row.dedup(),
+            origin: opened.origin.map(|it| *it),
         }
     }
 }

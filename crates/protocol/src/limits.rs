@@ -24,8 +24,11 @@ pub const KEY_BYTES_MAX: usize = 256;
 pub const TAG_BYTES: usize = 16;
 /// Admission MAC, in bytes.
 pub const MAC_BYTES: usize = 32;
-/// Bytes that the plaintext format adds to body and user headers: counts, lengths and the key.
-pub const PLAINTEXT_FRAMING_BYTES_MAX: usize = KEY_BYTES_MAX + 2 + 1 + 1 + USER_HEADERS_MAX * 4;
+/// Bytes that the plaintext format adds to body and user headers: counts, lengths, key and origin.
+pub const PLAINTEXT_FRAMING_BYTES_MAX: usize =
+    KEY_BYTES_MAX + 2 + 1 + 1 + USER_HEADERS_MAX * 4 + ORIGIN_BYTES;
+/// What a restored message says about its original, in bytes.
+pub const ORIGIN_BYTES: usize = 40;
 /// Ciphertext with tag, in bytes.
 pub const CIPHERTEXT_BYTES_MAX: usize = ciphertext_bytes_max(PLAINTEXT_BYTES_MAX);
 /// One sealed message as a batch of its own, with the admission MAC.

@@ -17,7 +17,7 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
 CLUSTER = bytes.fromhex("00112233445566778899aabbccddeeff")
 TIME_MS = 1_700_000_000_000
-SEALED_BYTES_MAX = 16781748
+SEALED_BYTES_MAX = 16781788
 
 
 def name(text):

@@ -38,5 +38,5 @@ pub use loot::Loot;
 pub use master_key::KeyBug;
 pub use master_key::{ClusterKeys, MasterKey, RosterError, Rotation};
 pub use node_keyring::{NodeKey, NodeKeyring, StepError};
-pub use plaintext::{ContentError, Opened, UserHeader};
+pub use plaintext::{ContentError, Opened, Origin, UserHeader};
 pub use seal::{Draft, OpenError, Opener, SealError, Sealer};

@@ -81,6 +81,7 @@ fn seal(keys: &Keys, address: &str) -> Result<Batch, SealError> {
         sequence: Sequence(1),
         key: None,
         headers: &[],
+        origin: None,
         body: b"secret",
         published_at: WallTime(1),
         trace: None,

@@ -34,6 +34,7 @@ fn draft<'a>(address: &'a Address, place: (u32, u64), now: u64, body: &'a [u8]) 
         sequence: Sequence(place.1),
         key: None,
         headers: &[],
+        origin: None,
         body,
         published_at: WallTime(now),
         trace: None,

@@ -2,18 +2,20 @@
 //!
 //! ```text
 //! | form u8 | [ count u8 | { name_len u16 | name | value_len u16 | value } * ] |
-//! | [ key_len u16 | key ] | body |
+//! | [ key_len u16 | key ] | [ producer u128 | epoch u64 | lane u32 | sequence u64 | depth u32 ] |
+//! | body |
 //! ```
 //! `form` is a sum: 1 = the message has a key, 2 = the body is compressed (see
-//! [`crate::compression`]), 4 = it has user headers.
+//! [`crate::compression`]), 4 = it has user headers, 8 = it has an [`Origin`].
 
 use std::{fmt, sync::Arc};
 
 use bytes::{BufMut, Bytes};
 use swarmmq_protocol::{
     codec::{DecodeError, Reader},
+    id::{LaneId, MessageId, ProducerEpoch, ProducerId, Sequence},
     limits::{
-        CIPHERTEXT_BYTES_MAX, KEY_BYTES_MAX, PLAINTEXT_BYTES_MAX, TAG_BYTES,
+        CIPHERTEXT_BYTES_MAX, KEY_BYTES_MAX, ORIGIN_BYTES, PLAINTEXT_BYTES_MAX, TAG_BYTES,
         USER_HEADERS_BYTES_MAX, USER_HEADERS_MAX,
     },
 };
@@ -26,6 +28,33 @@ const KEYED: u8 = 1;
 const COMPRESSED: u8 = 2;
 /// Form bit: the message has at least one user header.
 const HEADERS: u8 = 4;
+/// Form bit: the message is a copy.
+const COPY: u8 = 8;
+
+/// What a message is a copy of, as its sender says.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Origin {
+    /// The first message of the line, which is no copy.
+    pub id: MessageId,
+    /// 1 for a copy of that, 2 for a copy of such a copy, and so on.
+    pub depth: u32,
+}
+
+impl Origin {
+    pub(crate) fn read(reader: &mut Reader) -> Result<Self, DecodeError> {
+        let (producer, epoch) = (ProducerId(reader.u128()?), ProducerEpoch(reader.u64()?));
+        let (lane, sequence) = (LaneId(reader.u32()?), Sequence(reader.u64()?));
+        Ok(Self { id: MessageId { producer, epoch, lane, sequence }, depth: reader.u32()? })
+    }
+
+    fn write(&self, out: &mut impl BufMut) {
+        out.put_u128(self.id.producer.0);
+        out.put_u64(self.id.epoch.0);
+        out.put_u32(self.id.lane.0);
+        out.put_u64(self.id.sequence.0);
+        out.put_u32(self.depth);
+    }
+}
 
 /// A header that the application adds to a message. It is encrypted, so nodes cannot read it.
 #[derive(Clone, PartialEq, Eq)]
@@ -57,6 +86,8 @@ pub struct Opened {
     pub headers: Vec<UserHeader>,
     /// Body of the message.
     pub body: Bytes,
+    /// Set if it was restored from a backup.
+    pub origin: Option<Box<Origin>>,
 }
 
 impl Opened {
@@ -86,7 +117,7 @@ impl Opened {
         let mut reader = Reader::new(plaintext);
         let form = reader.u8()?;
         let count = if form & HEADERS != 0 { usize::from(reader.u8()?) } else { 0 };
-        if form & !(KEYED | COMPRESSED | HEADERS) != 0 || form & HEADERS != 0 && count == 0 {
+        if form & !(KEYED | COMPRESSED | HEADERS | COPY) != 0 || form & HEADERS != 0 && count == 0 {
             return Err(DecodeError::Invalid("form"));
         }
         if count > USER_HEADERS_MAX {
@@ -109,7 +140,9 @@ impl Opened {
         if key.is_some() != has_key_hash {
             return Err(DecodeError::Invalid("key flag"));
         }
-        let opened = Self { sender, key, headers, body: reader.rest() };
+        let origin = (form & COPY != 0).then(|| Origin::read(&mut reader).map(Box::new));
+        let origin = origin.transpose()?;
+        let opened = Self { sender, key, headers, body: reader.rest(), origin };
         let is_compressed = form & COMPRESSED != 0;
         // The same limits apply to encryption and decryption.
         opened.plaintext(is_compressed).bytes()?;
@@ -117,8 +150,8 @@ impl Opened {
     }
 
     fn plaintext(&self, is_compressed: bool) -> Plaintext<'_> {
-        let Self { key, headers, body, .. } = self;
-        Plaintext { key: key.as_deref(), headers, body, is_compressed }
+        let Self { key, headers, body, origin, .. } = self;
+        Plaintext { key: key.as_deref(), headers, origin: origin.as_deref(), body, is_compressed }
     }
 }
 
@@ -137,6 +170,7 @@ impl fmt::Debug for Opened {
 pub(crate) struct Plaintext<'a> {
     pub(crate) key: Option<&'a [u8]>,
     pub(crate) headers: &'a [UserHeader],
+    pub(crate) origin: Option<&'a Origin>,
     /// Body as encoded, so possibly compressed.
     pub(crate) body: &'a [u8],
     pub(crate) is_compressed: bool,
@@ -159,7 +193,8 @@ impl Plaintext<'_> {
         }
         let count = self.headers.len();
         let framing = 1 + count.min(1) + 4 * count + if self.key.is_some() { 2 } else { 0 };
-        let (bytes, max) = (framing + key + content, CIPHERTEXT_BYTES_MAX - TAG_BYTES);
+        let origin = self.origin.map_or(0, |_| ORIGIN_BYTES);
+        let (bytes, max) = (framing + key + origin + content, CIPHERTEXT_BYTES_MAX - TAG_BYTES);
         if bytes > max {
             return Err(ContentError::TooLarge { bytes, max });
         }
@@ -193,8 +228,12 @@ impl Plaintext<'_> {
     /// Appends the encoded plaintext. [`Plaintext::bytes`] must have accepted it.
     pub(crate) fn write(&self, out: &mut impl BufMut) {
         let has_headers = !self.headers.is_empty();
-        let form =
-            [(self.key.is_some(), KEYED), (self.is_compressed, COMPRESSED), (has_headers, HEADERS)];
+        let form = [
+            (self.key.is_some(), KEYED),
+            (self.is_compressed, COMPRESSED),
+            (has_headers, HEADERS),
+            (self.origin.is_some(), COPY),
+        ];
         out.put_u8(form.into_iter().filter(|(is, _)| *is).map(|(_, bit)| bit).sum());
         if has_headers {
             out.put_u8(self.headers.len() as u8);
@@ -209,6 +248,7 @@ impl Plaintext<'_> {
             out.put_u16(key.len() as u16);
             out.put_slice(key);
         }
+        self.origin.inspect(|origin| origin.write(out));
         out.put_slice(self.body);
     }
 }
@@ -298,7 +338,7 @@ mod tests {
     #[test]
     fn every_limit_of_the_content_has_its_own_error() {
         let refused = |key, headers: &[UserHeader], body: &[u8]| {
-            Plaintext { key, headers, body, is_compressed: false }
+            Plaintext { key, headers, origin: None, body, is_compressed: false }
                 .bytes()
                 .expect_err("must be refused")
         };
@@ -336,7 +376,8 @@ mod tests {
         assert_eq!(read(&[4, 1, 0, 1, 0xff, 0, 0], false), name);
         assert_eq!(read(&[4, 1, 0, 0, 0, 0], false), name);
         assert_eq!(read(&[4, 2, 0, 1, b'h', 0, 0, 0, 1, b'h', 0, 0], false), name);
-        assert_eq!(read(&[8], false), Err(DecodeError::Invalid("form")));
+        assert_eq!(read(&[8, 0], false), Err(DecodeError::Truncated));
+        assert_eq!(read(&[16], false), Err(DecodeError::Invalid("form")));
         assert_eq!(read(&[4, 0], false), Err(DecodeError::Invalid("form")));
         assert_eq!(read(&[2], false), Err(DecodeError::Truncated));
         assert_eq!(read(&[2, 0, 0, 0, 9, 1], false), Err(DecodeError::Invalid("compressed body")));

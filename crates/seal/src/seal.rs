@@ -27,7 +27,7 @@ use crate::{
     derive::{Session, SessionKey, SessionKeys, SessionName},
     key_schedule::{KeyLimits, KeySchedule, NoMoreKeys},
     keys::Keys,
-    plaintext::{ContentError, Opened, Plaintext, UserHeader},
+    plaintext::{ContentError, Opened, Origin, Plaintext, UserHeader},
 };
 
 /// Addresses of which a sealer keeps the routing key.
@@ -46,6 +46,8 @@ pub struct Draft<'a> {
     pub key: Option<&'a [u8]>,
     /// User headers: at most 32, together at most 8 KiB.
     pub headers: &'a [UserHeader],
+    /// What it is a copy of.
+    pub origin: Option<&'a Origin>,
     /// Body; together with the headers at most 1 MiB.
     pub body: &'a [u8],
     /// Time by the sender's wall clock.
@@ -66,7 +68,8 @@ pub struct Draft<'a> {
 
 impl<'a> Draft<'a> {
     fn plaintext(&self) -> Plaintext<'a> {
-        Plaintext { key: self.key, headers: self.headers, body: self.body, is_compressed: false }
+        let Self { key, headers, origin, body, .. } = *self;
+        Plaintext { key, headers, origin, body, is_compressed: false }
     }
 }
 
@@ -487,6 +490,7 @@ mod tests {
             sequence: Sequence(sequence),
             key: None,
             headers: &[],
+            origin: None,
             body,
             published_at: WallTime(1_763_964_000_000),
             trace: None,
@@ -517,6 +521,7 @@ mod tests {
             .seal_single(&Draft {
                 key: Some(b"customer-17"),
                 headers: &headers,
+                origin: None,
                 trace: Some([9; 25]),
                 ..draft(&address, 1, &[0x42; 64])
             })
@@ -799,6 +804,7 @@ mod tests {
                 sequence: Sequence(sequence),
                 key: key.as_deref(),
                 headers: &headers,
+                origin: None,
                 body: &body,
                 published_at: WallTime(published_at),
                 trace,

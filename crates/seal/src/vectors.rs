@@ -18,6 +18,7 @@ use swarmmq_protocol::{
 use crate::{
     ClientKeyring, Draft, Keys, MasterKey, Opener, Sealer, UserHeader,
     derive::{Session, session_secret},
+    plaintext::Origin,
 };
 
 #[derive(Deserialize)]
@@ -46,6 +47,7 @@ struct Case {
     key: Option<String>,
     trace: Option<String>,
     headers: Vec<(String, String)>,
+    origin: Option<String>,
     body: String,
     address_key: String,
     session_key: String,
@@ -77,6 +79,11 @@ impl Case {
              master_public_key = \"{master}\"\nadmission_key = \"{admission_key}\"\n"
         ));
         Keys::none(&keyring.unwrap()).next(unhex(&self.keys).into()).expect("the keys open")
+    }
+
+    fn origin(&self) -> Option<Origin> {
+        let mut reader = Reader::new(bytes::Bytes::from(unhex(self.origin.as_ref()?)));
+        Some(Origin::read(&mut reader).unwrap())
     }
 
     fn row(&self) -> String {
@@ -111,7 +118,7 @@ fn hex(bytes: &[u8]) -> String {
 
 fn vectors() -> Vectors {
     let vectors: Vectors = toml::from_str(include_str!("../testdata/envelope.toml")).unwrap();
-    assert_eq!(vectors.case.len(), 16);
+    assert_eq!(vectors.case.len(), 17);
     vectors
 }
 
@@ -187,6 +194,7 @@ fn every_step_matches_the_second_implementation() {
                 sequence,
                 key: key.as_deref(),
                 headers: &headers,
+                origin: case.origin().as_ref(),
                 body: &body,
                 published_at: WallTime(u64::from_be_bytes(array(&case.published_at_ms))),
                 trace,
@@ -223,6 +231,7 @@ fn every_message_of_the_second_implementation_can_be_decrypted() {
         assert_eq!(opened.key.as_deref(), case.key.as_deref().map(unhex).as_deref(), "{name}");
         assert_eq!(&*opened.sender, "till", "{name}");
         assert_eq!(hex(&opened.body), case.body, "{name}");
+        assert_eq!(opened.origin.map(|it| *it), case.origin(), "{name}");
         let headers: Vec<_> =
             opened.headers.iter().map(|header| (header.name.clone(), hex(&header.value))).collect();
         assert_eq!(headers, case.headers, "{name}");

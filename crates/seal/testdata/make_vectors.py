@@ -121,7 +121,7 @@ def lz4_repeat(unit, count):
 
 def seal(name, address=b"shop.orders", lane=3, key_id=1 << 40 | 0xC0FFEE, producer=None, epoch=1, sequence=1, salt=None,
          published_at_ms=1763964000123, key=None, trace=None, headers=(), body=b"hello", renewal=0,
-         dedup_key=None, block=None):
+         dedup_key=None, block=None, origin=None):
     epoch_secret = hkdf(b"swarmmq/epoch/v1", MASTER_KEY, struct.pack(">Q", key_id) + SENDER)
     routing_secret = hkdf(b"swarmmq/routing/v1", MASTER_KEY, b"")
     keys = keys_frame(key_id, epoch_secret, routing_secret, address.split(b".")[0])
@@ -133,12 +133,14 @@ def seal(name, address=b"shop.orders", lane=3, key_id=1 << 40 | 0xC0FFEE, produc
     session_key = hkdf(salt, address_key, info)
 
     form = (1 if key is not None else 0) | (2 if block is not None else 0) | (4 if headers else 0)
+    form |= 8 if origin is not None else 0
     plaintext = bytes([form, len(headers)] if headers else [form])
     for header_name, value in headers:
         header_name = header_name.encode()
         plaintext += struct.pack(">H", len(header_name)) + header_name
         plaintext += struct.pack(">H", len(value)) + value
     plaintext += b"" if key is None else struct.pack(">H", len(key)) + key
+    plaintext += origin or b""
     plaintext += body if block is None else struct.pack(">I", len(body)) + block
 
     key_hash = bytes(16)
@@ -172,7 +174,7 @@ def seal(name, address=b"shop.orders", lane=3, key_id=1 << 40 | 0xC0FFEE, produc
         ("keys", keys), ("key_id", struct.pack(">Q", key_id)), ("producer", producer), ("epoch", struct.pack(">Q", epoch)),
         ("sequence", struct.pack(">Q", sequence)), ("salt", salt),
         ("published_at_ms", struct.pack(">Q", published_at_ms)), ("key", key), ("trace", trace),
-        ("dedup_key", dedup_key), ("dedup_hash", dedup_hash),
+        ("dedup_key", dedup_key), ("dedup_hash", dedup_hash), ("origin", origin),
     ]:
         if value is not None:
             print('%s = "%s"' % (field, value.hex()))
@@ -218,3 +220,4 @@ seal("with a deduplication key", dedup_key=b"order-4711")
 seal("with every part", dedup_key=secret("dedup key", 256), key=b"order-4711", trace=TRACE, headers=HEADERS)
 seal("compressed", body=b"swarm" * 200, block=lz4_repeat(b"swarm", 200))
 seal("compressed with a key", body=b"a" * 5000, block=lz4_repeat(b"a", 5000), key=b"customer-17")
+seal("a copy of a copy", key=b"customer-17", headers=HEADERS, origin=secret("origin", 16) + struct.pack(">QIQI", 1, 3, 7, 2))

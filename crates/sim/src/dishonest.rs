@@ -261,6 +261,7 @@ impl World {
             sequence: Sequence(1),
             key: None,
             headers: &[],
+            origin: None,
             body: &body,
             published_at: WallTime(1),
             trace: None,

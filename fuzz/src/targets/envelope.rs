@@ -54,6 +54,7 @@ pub(super) fn messages() -> Vec<Vec<u8>> {
             sequence: Sequence(sequence),
             key: (!is_plain).then_some(b"customer"),
             headers: if is_plain { &[] } else { &headers },
+            origin: None,
             body: &body,
             published_at: WallTime(1_000),
             trace: (!is_plain).then_some([1; 25]),

@@ -1,8 +1,8 @@
 //! `restore` turns a backup into a new cluster, or publishes the messages of one of its addresses
 //! again.
 //!
-//! A copy has a new id. Its deduplication key names the original, and the hash of that key stays
-//! with the copy. So `--append` recognizes a copy for as long as it is stored.
+//! A copy has a new id, and carries the [`Origin`] of its line. So `--append` recognizes it for as
+//! long as it is stored. Its deduplication key keeps a repeated run from adding it again.
 
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
@@ -25,13 +25,12 @@ use swarmmq_client::{
 use swarmmq_protocol::{
     delivery::{DeliveryOptions, Due},
     envelope::Batch,
-    id::{DedupHash, MessageId},
+    id::MessageId,
     limits::DEDUP_WINDOW,
     limits::PLAINTEXT_BYTES_DEFAULT,
-    mac::{MacKey, dedup_hash},
     time::format_duration,
 };
-use swarmmq_seal::{Keys, OpenError, Opened, Opener};
+use swarmmq_seal::{Keys, OpenError, Opened, Opener, Origin};
 use swarmmq_server::free_memory_bytes;
 
 use crate::support::{
@@ -237,12 +236,11 @@ impl Purpose {
 /// The messages in the address that is restored into.
 struct Stored {
     address: Address,
-    /// Its routing key, and that of the source if messages there can be copies of its own.
-    routing: (MacKey, Option<MacKey>),
     client: SwarmMq,
     /// With their offsets, and whether each is that of a dead letter, which has the same id.
     ids: BTreeMap<MessageId, Vec<(u64, bool)>>,
-    dedup_hashes: BTreeSet<DedupHash>,
+    /// The copies among them: origin, depth and own id.
+    copies: BTreeMap<MessageId, Vec<(u32, MessageId)>>,
 }
 
 impl Stored {
@@ -271,7 +269,9 @@ impl Stored {
                     let message = message?;
                     let place = (message.offset.0, !message.dead_reason.is_empty());
                     self.ids.entry(message.id).or_default().push(place);
-                    self.dedup_hashes.extend(message.dedup_hash);
+                    if let Some(Origin { id, depth }) = message.origin {
+                        self.copies.entry(id).or_default().push((depth, message.id));
+                    }
                 }
             }
         }
@@ -296,19 +296,21 @@ impl Stored {
         Ok(groups.filter(|it| open.contains(&it.state)).map(|it| it.group).collect())
     }
 
-    /// Whether a restore has published the message, and that copy is there.
-    fn has_copy(&self, id: MessageId) -> bool {
-        !self.dedup_hashes.is_empty()
-            && copy_hashes(id, &self.address, &self.routing.0)
-                .iter()
-                .any(|it| self.dedup_hashes.contains(it))
+    /// Whether a copy is there that was made after a message with this `origin`.
+    fn has_copy(&self, origin: Origin) -> bool {
+        self.copies.get(&origin.id).into_iter().flatten().any(|(depth, _)| *depth > origin.depth)
+    }
+
+    /// Whether any message of the line is there, other than `id`.
+    fn has_relative(&self, id: MessageId, origin: Origin) -> bool {
+        let mut copies = self.copies.get(&origin.id).into_iter().flatten();
+        origin.id != id && self.ids.contains_key(&origin.id) || copies.any(|(_, it)| *it != id)
     }
 }
 
-/// The deduplication hashes that a copy of the message can have in `address`.
-fn copy_hashes(id: MessageId, address: &Address, routing: &MacKey) -> [DedupHash; 2] {
-    [Purpose::Fill, Purpose::Append]
-        .map(|purpose| dedup_hash(routing, address, purpose.dedup_key(id).as_bytes()))
+/// The origin of message `id`. One that is no copy is its own, at depth 0.
+fn origin_of(id: MessageId, opened: &Opened) -> Origin {
+    opened.origin.as_deref().copied().unwrap_or(Origin { id, depth: 0 })
 }
 
 impl Source<'_> {
@@ -318,26 +320,23 @@ impl Source<'_> {
         mut take: impl AsyncFnMut((MessageId, DeliveryOptions), Opened) -> Outcomes<()>,
     ) -> Outcomes<Counts> {
         let (mut counts, mut letters) = (Counts::default(), BTreeSet::new());
-        let mut copies_of_present: Option<BTreeSet<DedupHash>> = None;
         for mut payloads in self.point.messages(self.address, self.group) {
             let shard = payloads.shard();
             while let Some((payload, sealed)) = payloads.next().await? {
                 let opened = open(&mut self.openers, self.address, &sealed)?;
-                let (id, header) = (sealed.id(), sealed.first());
+                let (id, origin) = (sealed.id(), origin_of(sealed.id(), &opened));
                 // Each group that gives a message up makes a dead letter of it.
                 if self.address.is_dead_letter() && !letters.insert(id) {
                     continue;
                 }
                 // A delayed message gets a later offset when it is due.
                 let follows_moves = self.follows_moves || payload.due_at.is_some();
-                if self.present.has_original(id, payload.offset, follows_moves)
-                    || self.present.has_copy(id)
-                    || header.dedup().is_some_and(|hash| {
-                        copies_of_present
-                            .get_or_insert_with(|| self.copies_of_present())
-                            .contains(&hash)
-                    })
-                {
+                // A dead letter is there for only one group, whatever the target had before it.
+                let has_other = match self.address.is_dead_letter() {
+                    true => self.present.has_copy(origin),
+                    false => self.present.has_relative(id, origin),
+                };
+                if has_other || self.present.has_original(id, payload.offset, follows_moves) {
                     counts.present += 1;
                     continue;
                 }
@@ -378,19 +377,12 @@ impl Source<'_> {
         Ok(counts)
     }
 
-    /// The deduplication hashes of those messages here that are copies of one in the target. None
-    /// for dead letters: each is there for only one group, whatever else the target has.
-    fn copies_of_present(&self) -> BTreeSet<DedupHash> {
-        let Some(routing) = &self.present.routing.1 else { return BTreeSet::new() };
-        self.present.ids.keys().flat_map(|id| copy_hashes(*id, self.address, routing)).collect()
-    }
-
     /// Like [`Source::publish`], but a failure or a signal says what is left and how to go on.
     async fn publish_all(
         &mut self,
         client: &SwarmMq,
         purpose: Purpose,
-    ) -> Outcomes<Vec<(MessageId, Receipt)>> {
+    ) -> Outcomes<Vec<(Origin, Receipt)>> {
         let (name, next) = (
             self.present.address.clone(),
             match purpose {
@@ -413,13 +405,13 @@ impl Source<'_> {
         Err(Failure { message, ..failure })
     }
 
-    /// Returns the originals whose copies were stored before, with the receipts.
+    /// Returns the origins of the messages whose copies were stored before, with the receipts.
     async fn publish(
         &mut self,
         client: &SwarmMq,
         name: &Address,
         purpose: Purpose,
-    ) -> Outcomes<Vec<(MessageId, Receipt)>> {
+    ) -> Outcomes<Vec<(Origin, Receipt)>> {
         let options = ProducerOptions::default();
         let (in_flight, producer) = (options.in_flight, client.producer(options));
         let (mut pending, progress) = (VecDeque::new(), Progress::start());
@@ -429,25 +421,27 @@ impl Source<'_> {
             Some(if is_large { std::time::Duration::from_secs(1) } else { DEDUP_WINDOW });
         let mut duplicates = Vec::new();
         let order = client.address_info(name.as_str()).await.map(|info| info.order).ok();
-        let send = async |(id, options): (MessageId, DeliveryOptions),
-                          Opened { key, headers, body, .. }| {
+        let send = async |(id, options): (MessageId, DeliveryOptions), opened: Opened| {
+            let (origin, Opened { key, headers, body, .. }) = (origin_of(id, &opened), opened);
             done += 1;
             progress.show(done, total, || format!("{done} of at most {total} messages published"));
-            let mut message = Message::new(name.as_str(), body).copy_of(purpose.dedup_key(id));
+            let mut message = Message::new(name.as_str(), body)
+                .copy_of(Origin { depth: origin.depth.saturating_add(1), ..origin })
+                .dedup_key(purpose.dedup_key(id));
             message.key = key;
             let has_priorities = order.is_some_and(|order| order != Order::Total);
             let priority = if has_priorities { options.priority } else { Default::default() };
             message.delivery = DeliveryOptions { priority, dedup_for, ..options };
             message.headers.extend(headers.into_iter().map(|header| (header.name, header.value)));
-            pending.push_back((id, producer.enqueue(message).await?));
-            for (id, oldest) in pending.drain(..pending.len().saturating_sub(in_flight)) {
-                duplicates.extend(Some((id, oldest.await?)).filter(|(_, it)| it.deduplicated));
+            pending.push_back((origin, producer.enqueue(message).await?));
+            for (origin, oldest) in pending.drain(..pending.len().saturating_sub(in_flight)) {
+                duplicates.extend(Some((origin, oldest.await?)).filter(|(_, it)| it.deduplicated));
             }
             Ok(())
         };
         self.read(send).await?;
-        for (id, oldest) in pending {
-            duplicates.extend(Some((id, oldest.await?)).filter(|(_, it)| it.deduplicated));
+        for (origin, oldest) in pending {
+            duplicates.extend(Some((origin, oldest.await?)).filter(|(_, it)| it.deduplicated));
         }
         producer.close().await;
         Ok(duplicates)
@@ -466,7 +460,7 @@ impl Source<'_> {
             self.present.read(self.point.repository, self.address, self.follows_moves).await?;
         }
         let (there, gone): (Vec<_>, Vec<_>) =
-            duplicates.into_iter().partition(|(original, _)| self.present.has_copy(*original));
+            duplicates.into_iter().partition(|(origin, _)| self.present.has_copy(*origin));
         counts.messages -= (there.len() + gone.len()) as u64;
         counts.present += there.len() as u64;
         counts.gone = gone.len() as u64;
@@ -511,14 +505,13 @@ async fn restore_address(
     }
     let client = target.connect(CONNECT_TIME_MAX).await?;
     let keys = client.keys().await?;
-    let (openers, routing) =
-        (openers(point, &keys, &args.trust)?, routing_keys(&keys, address, name, args.append)?);
+    let openers = openers(point, &keys, &args.trust)?;
+    refuse_unless_sender(&keys, name)?;
     if let Some(undone) = &point.undone {
         refuse_outdated(&client, address, undone, args).await?;
     }
-    let (ids, dedup_hashes) = Default::default();
-    let mut present =
-        Stored { address: name.clone(), client: client.clone(), routing, ids, dedup_hashes };
+    let (ids, copies) = Default::default();
+    let mut present = Stored { address: name.clone(), client: client.clone(), ids, copies };
     let (mut is_in_use, mut follows_moves, mut readers) = (false, false, Vec::new());
     if args.append {
         let info = info_of(&client, name).await?;
@@ -586,21 +579,13 @@ fn open(openers: &mut [Opener], address: &Address, sealed: &Batch) -> Outcomes<O
     })
 }
 
-/// See [`Stored::routing`]. Only senders get routing keys.
-fn routing_keys(
-    keys: &Keys,
-    source: &Address,
-    target: &Address,
-    appends: bool,
-) -> Result<(MacKey, Option<MacKey>), Error> {
-    let of = |address| {
-        keys.routing_key(address).ok_or_else(|| {
-            let message =
-                format!("{} needs the rule publish for {address}", keys.keyring().principal());
-            Error::Failed { code: Code::NotAllowed, message }
-        })
-    };
-    Ok((of(target)?, (appends && !source.is_dead_letter()).then(|| of(source)).transpose()?))
+/// Only senders get routing keys.
+fn refuse_unless_sender(keys: &Keys, address: &Address) -> Result<(), Error> {
+    keys.routing_key(address).map(drop).ok_or_else(|| {
+        let principal = keys.keyring().principal();
+        let message = format!("{principal} needs the rule publish for {address}");
+        Error::Failed { code: Code::NotAllowed, message }
+    })
 }
 
 fn plaintext_bytes(Opened { headers, body, .. }: &Opened) -> u64 {

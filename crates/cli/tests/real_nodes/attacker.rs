@@ -195,6 +195,7 @@ impl Forger {
             sequence: Sequence(self.sequence),
             key: None,
             headers: &[],
+            origin: None,
             body,
             published_at: now(),
             trace: None,

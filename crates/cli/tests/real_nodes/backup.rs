@@ -723,8 +723,16 @@ fn a_copy_is_not_appended_beside_its_original_and_a_refused_restore_publishes_no
     back_up();
     json(&dev, "restore --from backups --address orders --as copy");
     back_up();
-    json(&dev, "restore --from backups --address copy --as orders --append");
-    assert_eq!(stored(&dev, "orders"), bodies(0..3));
+    json(&dev, "restore --from backups --address copy --as second");
+    back_up();
+    json(&dev, "restore --from backups --address orders --as sibling");
+    let line = ["orders", "copy", "second"];
+    for (from, to) in
+        line.iter().flat_map(|from| ["orders", "second", "sibling"].map(|to| (from, to)))
+    {
+        json(&dev, &format!("restore --from backups --address {from} --as {to} --append"));
+        assert_eq!(stored(&dev, to), bodies(0..3), "from {from} to {to}");
+    }
 
     json(&dev, "access add shop --allow use:orders --quota addresses=5 --out shop.keyring");
     let restore = "restore --from backups --address orders --as orders.then --skip-authentication";

@@ -687,6 +687,7 @@ fn submit_to_session(state: &mut State, submission: Submission, resolved: Resolv
                     sequence,
                     key: message.key.as_deref(),
                     headers: &Vec::from_iter(message.headers.iter().cloned().map(user)),
+                    origin: message.origin.as_deref(),
                     body: &message.body,
                     published_at,
                     trace: *context,

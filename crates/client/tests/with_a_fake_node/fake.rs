@@ -13,7 +13,7 @@ use swarmmq_protocol::{
         self, Body, Deliver, DeliverItem, FrameReader, Publish, Published, PublishedRun, Resolved,
         Response, Settle, Settled, SettledRun, Subscribe, Subscribed,
     },
-    handshake::{Candidates, ServerHandshake},
+    handshake::{Candidates, ServerHandshake, TaskId},
     id::{
         Address, Attempt, ClusterId, LaneId, NodeId, Offset, ProducerEpoch, ProducerId, Salt,
         Sequence, ShardId, Term,
@@ -135,6 +135,7 @@ pub(crate) struct Peer {
     pub(crate) gives_keys: bool,
     /// The roster that the client has confirmed.
     pub(crate) confirmed: u64,
+    pub(crate) task: TaskId,
 }
 
 impl Peer {
@@ -147,6 +148,7 @@ impl Peer {
             responds_to_pings: true,
             gives_keys: true,
             confirmed: 0,
+            task: TaskId::default(),
         }
     }
 
@@ -166,6 +168,7 @@ impl Peer {
             self.stream.write_all(&out).await.ok()?;
             if result.ok()?.is_some() {
                 self.reader.set_authenticated();
+                self.task = handshake.task();
                 return Some(());
             }
         }
@@ -364,6 +367,7 @@ pub(crate) fn sealed(roster: usize, number: u64) -> Batch {
             sequence: Sequence(number + 1),
             key: None,
             headers: &[],
+            origin: None,
             body: &number.to_be_bytes(),
             published_at: WallTime(1),
             trace: None,

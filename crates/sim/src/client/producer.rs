@@ -211,6 +211,7 @@ impl ProducerProcess {
                 sequence,
                 key,
                 headers: &[],
+                origin: None,
                 body: item.body,
                 published_at: item.wall,
                 trace: None,
