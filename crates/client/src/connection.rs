@@ -14,7 +14,7 @@ use bytes::{Buf, Bytes, BytesMut};
 use swarmmq_protocol::{
     frame::{self, FrameError, FrameHeader, FrameReader, Leaders, Ping},
     generation::Generation,
-    handshake::{ClientHandshake, ClientReady, HandshakeError, Purpose},
+    handshake::{ClientHandshake, ClientReady, HandshakeError, Purpose, TaskId},
 };
 use swarmmq_seal::{ClientCertificate, ClientKeyring, Trust};
 use swarmmq_session::{
@@ -51,6 +51,7 @@ const TLS_ALERT: [u8; 2] = [21, 3];
 pub(crate) struct Access {
     keyring: ClientKeyring,
     purpose: Purpose,
+    task: TaskId,
     security: Security,
     memory: Option<Arc<dyn MemoryNetwork>>,
     /// Generations that nodes have announced. Every handshake carries them on.
@@ -84,6 +85,7 @@ impl Access {
         Ok(Self {
             keyring: options.keyring.clone(),
             purpose: if options.administration { Purpose::Administration } else { Purpose::All },
+            task: TaskId(crate::random()),
             security: Self::security(&options.keyring)?,
             memory: options.memory.clone(),
             generations: Vec::new(),
@@ -326,7 +328,7 @@ impl Connection {
             }
         }
         let binding = self.stream.binding().expect("the handshake of TLS is complete");
-        let (credential, nonce) = (access.keyring.credential(), crate::random());
+        let (credential, nonce) = (access.keyring.credential(), access.task.nonce(crate::random()));
         let mut handshake =
             ClientHandshake::begin(credential, access.purpose, binding, nonce, &mut self.out);
         handshake.carry(&access.generations);

@@ -45,6 +45,19 @@ pub struct Credential {
     pub admission: MacKey,
 }
 
+/// Random bytes that the connections of one client, or of one of its tasks, have in common. At the
+/// quota of connections, a task with two at a node loses the older one.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub struct TaskId(pub [u8; 8]);
+
+impl TaskId {
+    /// The nonce of its hello, made from new random bytes.
+    pub fn nonce(self, mut random: [u8; 32]) -> [u8; 32] {
+        random[..8].copy_from_slice(&self.0);
+        random
+    }
+}
+
 /// What a connection is for.
 ///
 /// A node that has reached its limit of client connections still accepts a few for administration.
@@ -206,6 +219,11 @@ impl ClientHandshake {
         }
     }
 
+    /// Names the TLS session around the handshake. Call it before the node's first frame.
+    pub fn bind(&mut self, binding: ChannelBinding) {
+        self.binding = binding;
+    }
+
     /// Shows the node these generations, which other nodes have announced.
     pub fn carry(&mut self, generations: &[Generation]) {
         self.generations = generations.to_vec();
@@ -306,6 +324,7 @@ pub struct ServerHandshake {
     client: Option<(String, [u8; 32])>,
     binding: ChannelBinding,
     purpose: Purpose,
+    task: TaskId,
     availability: Availability,
     carried: Vec<Generation>,
 }
@@ -326,6 +345,7 @@ impl ServerHandshake {
             client: None,
             binding: ChannelBinding::default(),
             purpose: Purpose::All,
+            task: TaskId::default(),
             availability: Availability::default(),
             carried: Vec::new(),
         }
@@ -350,6 +370,11 @@ impl ServerHandshake {
     /// hello.
     pub fn purpose(&self) -> Purpose {
         self.purpose
+    }
+
+    /// Whose connection it is, according to the client's hello.
+    pub fn task(&self) -> TaskId {
+        self.task
     }
 
     /// Largest sealed message that the client can receive, in bytes. 0 before the hello.
@@ -405,6 +430,7 @@ impl ServerHandshake {
             (self.hello.version, self.message_bytes_max) = (version, hello.message_bytes_max);
             self.purpose =
                 Purpose::from_u8(hello.auth).ok_or(HandshakeError::Malformed(header.kind))?;
+            self.task = TaskId(*hello.nonce.first_chunk().expect("8 of 32 bytes"));
             let hellos = sha256(&[&bytes, &body_bytes(&self.hello), &self.binding.0]);
             self.client = Some((hello.principal, hellos));
             frame::encode(&self.hello, 0, out);

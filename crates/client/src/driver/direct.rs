@@ -70,15 +70,19 @@ impl DirectConnections {
     }
 
     /// Opens and closes connections as needed. Returns whether messages may now take another route.
+    ///
+    /// It opens none to the `next_gateway`, where that could take the place of the waiting one.
     pub(super) fn steer(
         &mut self,
         clock: Clock,
         access: &Access,
         producers: &mut Producers,
+        next_gateway: Option<NodeId>,
     ) -> bool {
         let now = clock.now();
         let mut can_reroute = false;
         producers.take_wanted_leaders(&mut self.wanted_nodes);
+        self.wanted_nodes.retain(|node| Some(*node) != next_gateway);
         while let Some(node) = self.wanted_nodes.pop_first() {
             self.pool.want(now, node);
         }

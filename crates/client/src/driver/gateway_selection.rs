@@ -35,7 +35,8 @@ pub(super) struct GatewaySelection {
     /// Known leader of each data shard.
     leaders: Vec<Option<NodeId>>,
     attempt: BackgroundAttempt,
-    target: Option<NodeId>,
+    /// The node that it is moving to.
+    pub(super) target: Option<NodeId>,
     waiting: Option<(Box<(Connection, ClientReady)>, Instant)>,
     /// Until when consumers keep their requests back. It is set once for each second connection.
     pause_until: Option<Instant>,

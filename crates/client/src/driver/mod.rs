@@ -34,7 +34,7 @@ use swarmmq_session::{
     latency_reports::LatencyReports,
     producer_connections::Via,
     quorum_search::QuorumSearch,
-    reconnect::{Attempt, GiveUp, Step},
+    reconnect::{Attempt, ConnectFailure, GiveUp, Step},
 };
 use tokio::sync::oneshot;
 
@@ -98,8 +98,10 @@ impl Driver {
     async fn connect(&mut self, attempt: Attempt) -> bool {
         let connecting = Connection::open(attempt, self.access.clone(), self.clock);
         let Some(connected) = self.detached(connecting).await else { return false };
-        if let Some(why) = self.yield_to_gateway(&connected) {
-            self.explain_deadlines(Some(why));
+        if let Err(ConnectError(ConnectFailure::Refused { error, code: Some(Code::Quota) })) =
+            &connected
+        {
+            self.explain_deadlines(Some(format!("the last connection was {error}")));
         }
         match connected.and_then(|gateway| self.admit(gateway)) {
             Ok(gateway) => self.serve_gateways(gateway).await,
@@ -336,7 +338,9 @@ impl Driver {
             self.producers.pump(&mut self.tags, gateway, self.direct.connections());
             self.backlogs.refused(self.clock.now(), self.producers.take_full(), &mut self.requests);
             self.backlogs.report(self.clock.now(), clock::wall());
-            let can_reroute = self.direct.steer(self.clock, &self.access, &mut self.producers);
+            let next = self.gateway_selection.target;
+            let can_reroute =
+                self.direct.steer(self.clock, &self.access, &mut self.producers, next);
             let over = self.direct.write(self.reconnect.direct_timeouts(self.clock.now()));
             if over.is_empty() && !can_reroute {
                 return;
@@ -451,7 +455,6 @@ impl Driver {
 
     /// Returns the new connection if it replaces the gateway connection.
     fn on_failover_result(&mut self, result: ConnectResult) -> Option<Box<Gateway>> {
-        self.yield_to_gateway(&result);
         let gateway = result.and_then(|gateway| self.admit(gateway)).ok();
         let node = gateway.as_ref().map(|(_, ready)| ready.node);
         let is_replaced = self.reconnect.on_failover_result(self.clock.now(), node);

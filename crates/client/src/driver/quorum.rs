@@ -5,10 +5,10 @@
 
 use std::time::Duration;
 
-use swarmmq_protocol::{error::Code, frame::Availability, generation, id::ShardId};
+use swarmmq_protocol::{frame::Availability, generation, id::ShardId};
 use swarmmq_session::{
     quorum_search::Needs,
-    reconnect::{ATTEMPT_TIMEOUT, Attempt, ConnectFailure},
+    reconnect::{ATTEMPT_TIMEOUT, Attempt},
 };
 use tokio::time::Instant;
 
@@ -34,19 +34,6 @@ impl Driver {
             return Err(ConnectError::transient(availability.reason.clone()));
         }
         Ok(gateway)
-    }
-
-    /// Closes the direct connections if a quota refuses a gateway that is needed: they count
-    /// against it, and the client works without them. Returns the refusal.
-    pub(super) fn yield_to_gateway(&mut self, result: &ConnectResult) -> Option<String> {
-        let Err(ConnectError(ConnectFailure::Refused { error, code: Some(Code::Quota) })) = result
-        else {
-            return None;
-        };
-        for node in self.direct.nodes() {
-            self.direct.disconnected(self.clock.now(), node, &mut self.producers);
-        }
-        Some(format!("the last connection was {error}"))
     }
 
     /// Rejects servers of another cluster: they would accept repeated messages as new ones.
@@ -147,7 +134,6 @@ impl Driver {
 
     /// Returns the new connection if it replaces the gateway connection.
     pub(super) fn on_search_result(&mut self, result: ConnectResult) -> Option<Box<Gateway>> {
-        self.yield_to_gateway(&result);
         let gateway = result.and_then(|gateway| self.admit(gateway)).ok();
         let found = gateway.as_ref().map(|(_, ready)| &ready.welcome.availability);
         let needs = self.needs();

@@ -61,9 +61,9 @@ async fn messages_go_to_the_leader_and_via_the_gateway_when_it_is_gone() {
     drop((client, producer));
 }
 
-/// Promises P6 and P8. Found bug: its own direct connections kept a client from a new gateway.
+/// Promises P6 and P8. A node knows by the task whose connection can give way to a new gateway.
 #[tokio::test]
-async fn a_direct_connection_gives_way_to_a_gateway_that_a_quota_refuses() {
+async fn all_connections_name_one_task_and_errors_name_the_quota_that_refuses_them() {
     let (gateway, leader) = (FakeNode::start().await, FakeNode::start_as(NodeId(2)).await);
     let (client, _producer, mut at_gateway, request, first) =
         informed(&gateway, leader.address()).await;
@@ -71,9 +71,10 @@ async fn a_direct_connection_gives_way_to_a_gateway_that_a_quota_refuses() {
     direct.settle_down().await;
     at_gateway.stored(request, 1).await;
     soon(first).await.unwrap();
-    drop((gateway, at_gateway));
-    let refusal = leader.refuse(Code::Quota, "quota of connections");
-    assert!(soon(async { tokio::join!(refusal, direct.next()) }).await.1.is_none());
+    assert_eq!(direct.task, at_gateway.task);
+    assert_ne!(direct.task, gateway.connect(gateway.options()).await.1.task);
+    drop((gateway, at_gateway, direct));
+    soon(leader.refuse(Code::Quota, "quota of connections")).await;
     let impatient = client.producer(ProducerOptions::default().deadline(LONG / 100));
     let error = soon(impatient.send(message())).await.unwrap_err();
     assert!(error.to_string().contains("quota of connections"), "{error}");

@@ -25,7 +25,7 @@ use swarmmq_protocol::{
     envelope::Batch,
     error::Code,
     frame::{Pull, Refused, Subscribe},
-    handshake::Candidates,
+    handshake::{Candidates, TaskId},
     id::{Address, ProducerId, ReplyParts},
     key_pair::PublicKey,
     limits::PUBLISH_WINDOW_BYTES,
@@ -403,6 +403,7 @@ impl Clients {
         cx: &Context,
         name: &str,
         certificate: Option<&str>,
+        task: TaskId,
     ) -> Candidates {
         let parsed = PrincipalName::parse(name).ok();
         let found =
@@ -420,6 +421,7 @@ impl Clients {
                 Code::TooManyConnections,
                 "the principal has its share of the node's limit of client connections; a quota `connections` replaces the share",
             )),
+            _ if found.is_some_and(|(name, _)| self.principals.has_spare(name, task)) => None,
             max => (connections >= max).then_some((Code::Quota, "the principal has reached its quota of connections")),
         };
         let window = Some(quota(Quota::InFlight)).filter(|bytes| *bytes > 0);

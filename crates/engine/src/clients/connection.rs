@@ -100,6 +100,8 @@ pub(crate) struct Connection {
     pub(crate) account: Account,
     pub(crate) out: BytesMut,
     pub(crate) closing: bool,
+    /// The client, or its task, that has opened it.
+    pub(super) task: handshake::TaskId,
     pub(crate) publishing: Publishing,
     /// Requests in progress that need more than one step.
     pub(crate) operations: usize,
@@ -236,6 +238,7 @@ impl Clients {
                 account: self.principals.root.clone(),
                 out: BytesMut::new(),
                 closing: false,
+                task: handshake::TaskId::default(),
                 publishing: Publishing::default(),
                 operations: 0,
                 pulls: BTreeMap::new(),
@@ -282,9 +285,9 @@ impl Clients {
             return;
         };
         let mut out = BytesMut::new();
-        let (purpose, certificate) = (handshake.purpose(), certificate.as_deref());
+        let (purpose, task) = (handshake.purpose(), handshake.task());
         let find = |name: &str| {
-            let mut known = self.candidates(cx, name, certificate);
+            let mut known = self.candidates(cx, name, certificate.as_deref(), task);
             known.not_now = known.not_now.or_else(|| self.connection_slots.refusal(purpose));
             known
         };
@@ -304,7 +307,7 @@ impl Clients {
         match result {
             Ok(None) => state.stage = ConnectionState::Handshake(handshake),
             Ok(Some(proven)) => {
-                state.stage = ConnectionState::Ready;
+                (state.stage, state.task) = (ConnectionState::Ready, task);
                 state.message_bytes_max = handshake.message_bytes_max();
                 state.takes_slot = self.connection_slots.take(purpose);
                 state.only_administrates = purpose == handshake::Purpose::Administration;
@@ -312,7 +315,7 @@ impl Clients {
                     PrincipalName::parse(&proven.principal).map_or(Identity::Root, Identity::Named);
                 Self::check_identity(cx, &identity, &proven.key).expect("it was a candidate");
                 if let Some(name) = identity.name() {
-                    self.principal_connected(connection, &name.clone());
+                    self.principal_connected(cx, connection, &name.clone());
                 }
                 let state = self.connections.get_mut(&connection).expect("looked up above");
                 (state.identity, state.key) = (Some(identity), Some(proven.key));
@@ -340,7 +343,7 @@ impl Clients {
             self.connection_slots.free();
         }
         if let Some(name) = gone.identity.as_ref().and_then(Identity::name) {
-            self.principal_disconnected(cx, connection, name, &gone.sessions);
+            self.principal_disconnected(cx, (gone.task, connection), name, &gone.sessions);
         }
         self.close_subscriptions(cx, &gone.subscriptions.into_values().collect::<Vec<_>>());
         gone.pulls.into_values().for_each(|id| self.pulls.abandon(id));

@@ -17,6 +17,7 @@ use swarmmq_admin::{
 use swarmmq_protocol::{
     error::Code,
     frame::{Publish, Settle, SettleAction},
+    handshake::TaskId,
     id::{LaneId, LaneName, ProducerId},
     limits::SUBSCRIPTIONS_PER_PRINCIPAL_MAX,
     principal::PrincipalName,
@@ -84,10 +85,41 @@ impl Rate {
     }
 }
 
+/// The connections of one principal.
+#[derive(Debug, Default)]
+struct Connections {
+    all: BTreeSet<(TaskId, ConnectionId)>,
+    /// The tasks that have more than one.
+    with_spare: BTreeSet<TaskId>,
+}
+
+impl Connections {
+    fn of(&self, task: TaskId) -> impl Iterator<Item = (TaskId, ConnectionId)> {
+        self.all.range((task, ConnectionId(0))..=(task, ConnectionId(u64::MAX))).copied()
+    }
+
+    fn set(&mut self, (task, connection): (TaskId, ConnectionId), is_open: bool) {
+        match is_open {
+            true => self.all.insert((task, connection)),
+            false => self.all.remove(&(task, connection)),
+        };
+        let has_spare = self.of(task).nth(1).is_some();
+        match has_spare {
+            true => self.with_spare.insert(task),
+            false => self.with_spare.remove(&task),
+        };
+    }
+
+    /// The connection that can give way to a new one of `task`, and leave no task without one.
+    fn spare(&self, task: TaskId) -> Option<(TaskId, ConnectionId)> {
+        self.of(task).next().or_else(|| self.of(*self.with_spare.first()?).next())
+    }
+}
+
 /// What one principal uses of this node.
 #[derive(Debug, Default)]
 struct Consumption {
-    connections: BTreeSet<ConnectionId>,
+    connections: Connections,
     account: Account,
     /// Producers with open sessions, and the number of connections they use.
     producers: BTreeMap<ProducerId, u32>,
@@ -137,7 +169,12 @@ pub(crate) struct PrincipalUsage {
 impl PrincipalUsage {
     /// Number of connections that a principal has here.
     pub(crate) fn connections(&self, name: &PrincipalName) -> u64 {
-        self.principals.get(name).map_or(0, |usage| usage.connections.len() as u64)
+        self.principals.get(name).map_or(0, |usage| usage.connections.all.len() as u64)
+    }
+
+    /// Whether one of them can give way to a new one of `task`.
+    pub(crate) fn has_spare(&self, name: &PrincipalName, task: TaskId) -> bool {
+        self.principals.get(name).is_some_and(|usage| usage.connections.spare(task).is_some())
     }
 
     /// The principals whose rules may differ from those at the previous call.
@@ -165,12 +202,25 @@ impl Shards {
 
 impl Clients {
     /// Counts a new connection of a principal.
-    pub(crate) fn principal_connected(&mut self, connection: ConnectionId, name: &PrincipalName) {
+    pub(crate) fn principal_connected(
+        &mut self,
+        cx: &Context,
+        connection: ConnectionId,
+        name: &PrincipalName,
+    ) {
         let PrincipalUsage { principals, root } = &mut self.principals;
         let new = || Consumption { account: root.open_another(), ..Consumption::default() };
         let usage = principals.entry(name.clone()).or_insert_with(new);
-        usage.connections.insert(connection);
-        self.connections.entry(connection).and_modify(|it| it.account = usage.account.clone());
+        let state = self.connections.get_mut(&connection).expect("it has just authenticated");
+        state.account = usage.account.clone();
+        let max = cx.shards.quotas_of(name).of(Quota::Connections);
+        let is_full = max > 0 && usage.connections.all.len() as u64 >= max;
+        let displaced = usage.connections.spare(state.task).filter(|_| is_full);
+        usage.connections.set((state.task, connection), true);
+        if let Some((task, displaced)) = displaced {
+            usage.connections.set((task, displaced), false);
+            self.close(displaced);
+        }
     }
 
     /// Removes a closed lane.
@@ -312,7 +362,7 @@ impl Clients {
                     action: format!("stop the client that leaks them, or {action}"),
                 });
             };
-            let connections = usage.connections.len();
+            let connections = usage.connections.all.len();
             if cx.shards.quotas_of(name).of(Quota::Connections) == 0
                 && self.connection_slots.is_share_nearly_used(connections as u64)
             {
@@ -335,12 +385,12 @@ impl Clients {
     pub(crate) fn principal_disconnected(
         &mut self,
         cx: &Context,
-        connection: ConnectionId,
+        (task, connection): (TaskId, ConnectionId),
         name: &PrincipalName,
         sessions: &Sessions,
     ) {
         let Some(usage) = self.principals.principals.get_mut(name) else { return };
-        usage.connections.remove(&connection);
+        usage.connections.set((task, connection), false);
         usage.delayed.retain(|delayed| delayed.connection != connection);
         usage.delayed_bytes = usage.delayed.iter().map(Delayed::bytes).sum();
         for producer in sessions.keys() {
@@ -348,7 +398,7 @@ impl Clients {
         }
         // Rate debts stay with the principal. Otherwise a new connection would clear them.
         let known = &cx.shards.catalog().access.principals;
-        if usage.connections.is_empty() && !known.contains_key(name) {
+        if usage.connections.all.is_empty() && !known.contains_key(name) {
             self.principals.principals.remove(name);
         }
     }

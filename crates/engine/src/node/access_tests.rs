@@ -17,6 +17,7 @@ use swarmmq_codec::Field;
 use swarmmq_protocol::{
     envelope::Head,
     frame::{CloseLane, Peek, Refused},
+    handshake::TaskId,
     mac::DualKey,
     principal::PrincipalName,
 };
@@ -106,13 +107,22 @@ fn enter(
     credential: Credential,
     source: Source,
 ) -> Result<ConnectionId, Refused> {
+    let task = TaskId(world.next_connection.to_be_bytes());
+    enter_for(world, credential, (source, task))
+}
+
+fn enter_for(
+    world: &mut World,
+    credential: Credential,
+    (source, task): (Source, TaskId),
+) -> Result<ConnectionId, Refused> {
     let connection = ConnectionId(world.next_connection);
     world.next_connection += 1;
     world.inboxes.insert(connection, (FrameReader::new(), VecDeque::new()));
     world.node.handle(world.now, Input::Connected { connection, nonce: [3; 32], source });
     world.run();
     let mut out = BytesMut::new();
-    let handshake = ClientHandshake::start(credential, [4; 32], &mut out);
+    let handshake = ClientHandshake::start(credential, task.nonce([4; 32]), &mut out);
     shake(world, connection, handshake, out)
 }
 
@@ -588,6 +598,25 @@ fn connections_and_producers_over_quota_are_refused_until_others_end() {
     world.node.handle(world.now, Input::Disconnected { connection: two });
     assert_eq!(world.request(one, &second.open(shard, "shop.a")), ok);
     enter_as(&mut world, "p", generation);
+}
+
+/// Promise P8. Found bug: a client that moved to a node where it had a direct connection, or came
+/// back before the node had noticed its absence, was refused, and the audit log said so.
+#[test]
+fn one_connection_for_each_task_is_enough_and_none_takes_the_last_of_another() {
+    let (mut world, root) = shop();
+    let generation = add(&mut world, root, "p", &["use:shop"], &[(Quota::Connections, 2)]);
+    let enter = |world: &mut World, task| {
+        enter_for(world, credential("p", generation), (ELSEWHERE, TaskId([task; 8])))
+    };
+    let [first, second] = [1, 1].map(|task| enter(&mut world, task).unwrap());
+    assert!(world.closed.is_empty(), "below the quota a task can have two");
+    let other = enter(&mut world, 2).unwrap();
+    let third = enter(&mut world, 1).unwrap();
+    assert_eq!(Vec::from_iter(world.closed.clone()), [first, second]);
+    assert!(world.audit.iter().all(|line| line.seen.code.is_none()));
+    assert_eq!(enter(&mut world, 3).unwrap_err().code, Code::Quota.number());
+    assert!(world.node.is_authenticated(other) && world.node.is_authenticated(third));
 }
 
 #[test]

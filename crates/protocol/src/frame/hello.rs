@@ -29,7 +29,9 @@ pub struct ClientHello {
     pub auth: u8,
     /// Principal that the client claims to be.
     pub principal: String,
-    /// Random bytes, new for each connection.
+    /// Random bytes, new for each connection, except for the [`TaskId`] that they begin with.
+    ///
+    /// [`TaskId`]: crate::handshake::TaskId
     pub nonce: [u8; 32],
 }
 
