@@ -41,7 +41,7 @@ impl Tasks {
             let (commands, inbox) = mpsc::unbounded_channel();
             let (ready, connected) = oneshot::channel();
             let access = Access::new(options)?;
-            tokio::spawn(Driver::new(options.clone(), access, inbox, ready, sender).run());
+            Driver::new(options.clone(), access, inbox, ready, sender).spawn();
             tasks.all.push(commands);
             connecting.push(connected);
         }

@@ -1,5 +1,5 @@
 //! Checks that imports point down: the top-level modules of the engine and of the queues form no
-//! cycle, neither do the files of the client, and only `main.rs` of the binary imports commands.
+//! cycle, neither do the files of the client, and only `lib.rs` of the binary imports commands.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -31,7 +31,7 @@ fn imports_of_commands(tree: &Tree) -> Vec<Finding> {
             let code = line.split("//").next().unwrap_or_default();
             code.contains(&"super::".repeat(depth.max(1)))
         };
-        path != "main.rs" && imported(product).any(|module| module == "commands")
+        path != "lib.rs" && imported(product).any(|module| module == "commands")
             || path.starts_with("commands/") && product.lines().any(climbs)
     };
     let what = "imports another command: move what they share to `support/`";
@@ -221,7 +221,7 @@ mod tests {
     #[test]
     fn only_main_imports_commands() {
         for (path, text, is_found) in [
-            ("main.rs", "use crate::commands::send;", false),
+            ("lib.rs", "use crate::commands::send;", false),
             ("commands/recv/job.rs", "use super::guard; use crate::support::parse;", false),
             ("commands/recv/job.rs", "use super::super::send;", true),
             ("commands/recv/mod.rs", "use super::send;", true),

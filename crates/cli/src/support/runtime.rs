@@ -1,11 +1,13 @@
 //! Runs asynchronous commands.
 
-use std::future::Future;
+use std::{future::Future, pin::Pin};
 
 use super::output::{Failure, Outcomes};
 
 /// Runs an asynchronous command to its end.
 pub(crate) fn wait<T>(command: impl Future<Output = Outcomes<T>>) -> Outcomes<T> {
+    // Otherwise the scheduler is compiled anew for each command.
+    let command: Pin<Box<dyn Future<Output = _>>> = Box::pin(command);
     runtime()?.block_on(command)
 }
 

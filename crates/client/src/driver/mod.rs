@@ -69,8 +69,14 @@ enum Served {
 }
 
 impl Driver {
+    /// Starts its task. An `async fn` that did so would be compiled, with all of the driver, in
+    /// every crate that connects.
+    pub(crate) fn spawn(self) {
+        tokio::spawn(self.run());
+    }
+
     /// Runs until the program closes the client or drops every handle.
-    pub(crate) async fn run(mut self) {
+    async fn run(mut self) {
         self.connect_and_serve().await;
         self.end();
     }
