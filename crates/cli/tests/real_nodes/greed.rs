@@ -13,10 +13,11 @@ use std::{
 };
 
 use bytes::{Buf, BytesMut};
-use swarmmq_admin::roster::Roster;
+use swarmmq_admin::{access::Quota, roster::Roster};
 use swarmmq_protocol::{limits::SHARDS, time::WallTime};
-use swarmmq_seal::{ClientKeyring, Keys};
-use swarmmq_sim::greed::{Move, PRINCIPAL, Target, Tenant, draw_rights};
+use swarmmq_seal::{ClientKeyring, Keys, Trust};
+use swarmmq_sim::greed::{Attack, Move, PRINCIPAL, Target, Tenant, draw_rights};
+use swarmmq_tls::{Connector, Stream};
 
 use crate::{
     cluster::{Dev, figures, ok},
@@ -68,16 +69,31 @@ impl Drop for MemoryLimit {
 }
 
 /// The connections of the greedy principal: each with its unsent bytes, and whether it ends then.
-#[derive(Default)]
-struct Sockets(BTreeMap<u64, (TcpStream, BytesMut, bool)>);
+struct Sockets {
+    open: BTreeMap<u64, (Stream<TcpStream>, BytesMut, bool)>,
+    servers: Vec<String>,
+    tls: Option<Connector>,
+}
 
 impl Sockets {
-    fn carry_out(&mut self, servers: &[String], (number, what): (u64, Move)) {
-        match (what, self.0.get_mut(&number)) {
+    fn connect(&self, node: usize) -> std::io::Result<Stream<TcpStream>> {
+        let socket = TcpStream::connect(&self.servers[node])?;
+        socket.set_nonblocking(true).and_then(|()| socket.set_nodelay(true))?;
+        let Some(tls) = &self.tls else { return Ok(Stream::plain(socket)) };
+        let mut stream = tls.connect(socket, "localhost").unwrap();
+        while !stream.handshake()? {
+            pause(Duration::from_millis(1));
+        }
+        stream.trust();
+        Ok(stream)
+    }
+
+    fn carry_out(&mut self, tenant: &mut Tenant, (number, what): (u64, Move)) {
+        match (what, self.open.get_mut(&number)) {
             (Move::Open(node), _) => {
-                let stream = TcpStream::connect(&servers[node]).expect("the node runs");
-                stream.set_nonblocking(true).and_then(|()| stream.set_nodelay(true)).unwrap();
-                self.0.insert(number, (stream, BytesMut::new(), false));
+                let Ok(stream) = self.connect(node) else { return tenant.disconnected(number) };
+                tenant.bind(number, stream.binding().expect("TLS is ready"));
+                self.open.insert(number, (stream, BytesMut::new(), false));
             }
             (Move::Send(bytes), Some((_, unsent, _))) => unsent.unsplit(bytes),
             (Move::Close, Some((.., ends))) => *ends = true,
@@ -90,9 +106,9 @@ impl Sockets {
         let is_fine = |result: std::io::Result<bool>| {
             result.unwrap_or_else(|error| error.kind() == ErrorKind::WouldBlock)
         };
-        self.0.retain(|number, (stream, unsent, ends)| {
-            let mut is_open =
-                is_fine(stream.write(unsent).map(|count| unsent.advance(count)).map(|()| true));
+        self.open.retain(|number, (stream, unsent, ends)| {
+            let written = stream.write(unsent).map(|count| unsent.advance(count));
+            let mut is_open = is_fine(written.and_then(|()| stream.flush()).map(|()| true));
             if tenant.reads(*number) {
                 let read =
                     stream.read(buffer).inspect(|it| tenant.receive(*number, &buffer[..*it]));
@@ -103,7 +119,7 @@ impl Sockets {
             }
             is_open && !(*ends && unsent.is_empty())
         });
-        self.0.values().map(|(_, unsent, _)| unsent.len()).sum()
+        self.open.values().map(|(_, unsent, _)| unsent.len()).sum()
     }
 }
 
@@ -111,30 +127,55 @@ fn since_1970() -> Duration {
     SystemTime::UNIX_EPOCH.elapsed().unwrap()
 }
 
-/// Attacks for [`ATTACKED`]. Returns the number of attacks, and the most that a node has had
-/// without the pages of its files, in bytes.
-fn attack(dev: &Dev, seed: u64, limits: &[MemoryLimit]) -> (u64, u64) {
-    let keyring = ClientKeyring::load(&dev.path("eve.keyring")).unwrap();
-    let roster = fs::read_to_string(dev.directory().join("master.roster")).unwrap();
-    let keys = Keys::of_roster(&keyring, &Roster::from_hex(&roster).unwrap()).unwrap();
-    let (credential, key_id) = (keyring.credential(), keys.sealing_key());
-    let target = Target { nodes: NODES.into(), shards: SHARDS, credential, key_id };
-    let servers = Vec::from_iter((1..=NODES).map(|node| dev.node_of(node, "client")));
-    let (mut tenant, mut sockets) = (Tenant::new(seed, target), Sockets::default());
-    let (began, mut peak_bytes, mut buffer) = (Instant::now(), 0, vec![0; 4 << 20]);
-    while began.elapsed() < ATTACKED {
-        let memory = Vec::from_iter(limits.iter().map(|it| it.read("memory.stat", "rss ")));
-        peak_bytes = memory.iter().copied().fold(peak_bytes, u64::max);
-        let kills = limits.iter().map(|it| it.read("memory.oom_control", "oom_kill "));
-        assert_eq!(kills.sum::<u64>(), 0, "seed {seed} has killed a node: {:?}", tenant.attack());
-        if sockets.exchange(&mut tenant, &mut buffer) < UNSENT_BYTES_MAX {
-            let moves = tenant.round(WallTime(since_1970().as_millis() as u64), &memory);
-            moves.into_iter().for_each(|it| sockets.carry_out(&servers, it));
-            sockets.exchange(&mut tenant, &mut buffer);
-        }
-        pause(ROUND);
+/// The greedy principal of a local cluster.
+pub struct Greedy {
+    tenant: Tenant,
+    sockets: Sockets,
+}
+
+impl Greedy {
+    /// Adds it with the rights of this seed, and with `quotas` in the place of those.
+    pub fn add(dev: &Dev, seed: u64, quotas: &[(Quota, u64)]) -> Self {
+        let (rules, mut drawn) = draw_rights(seed);
+        drawn.retain(|(quota, _)| quotas.iter().all(|(given, _)| given != quota));
+        let rules = rules.iter().map(|rule| format!(" --allow {rule}"));
+        let name = |quota: Quota| quota.text().replace('_', "-");
+        let quotas =
+            drawn.iter().chain(quotas).map(|(it, max)| format!(" --quota {}={max}", name(*it)));
+        let rights = String::from_iter(rules.chain(quotas));
+        let line = format!("access add {PRINCIPAL} --out eve.keyring{rights}");
+        ok(&dev.run(&Vec::from_iter(line.split(' '))));
+        let keyring = ClientKeyring::load(&dev.path("eve.keyring")).unwrap();
+        fs::remove_file(dev.path("eve.keyring")).unwrap();
+        let roster = fs::read_to_string(dev.directory().join("master.roster")).unwrap();
+        let keys = Keys::of_roster(&keyring, &Roster::from_hex(&roster).unwrap()).unwrap();
+        let (credential, key_id) = (keyring.credential(), keys.sealing_key());
+        let target = Target { nodes: NODES.into(), shards: SHARDS, credential, key_id };
+        let servers = Vec::from_iter((1..=NODES).map(|node| dev.node_of(node, "client")));
+        let tls = match keyring.trust() {
+            Trust::Authorities(pem) => Some(Connector::new(pem.as_bytes(), None).unwrap()),
+            _ => None,
+        };
+        let sockets = Sockets { open: BTreeMap::new(), servers, tls };
+        Self { tenant: Tenant::new(seed, target), sockets }
     }
-    (tenant.attacks(), peak_bytes)
+
+    /// Attacks for this time, and returns the number of attacks. `memory`: the bytes that each node
+    /// uses now.
+    pub fn attack(self, time: Duration, mut memory: impl FnMut(&Attack) -> Vec<u64>) -> u64 {
+        let Self { mut tenant, mut sockets } = self;
+        let (began, mut buffer) = (Instant::now(), vec![0; 4 << 20]);
+        while began.elapsed() < time {
+            let memory = memory(tenant.attack());
+            if sockets.exchange(&mut tenant, &mut buffer) < UNSENT_BYTES_MAX {
+                let moves = tenant.round(WallTime(since_1970().as_millis() as u64), &memory);
+                moves.into_iter().for_each(|it| sockets.carry_out(&mut tenant, it));
+                sockets.exchange(&mut tenant, &mut buffer);
+            }
+            pause(ROUND);
+        }
+        tenant.attacks()
+    }
 }
 
 /// Returns the times to the confirmations of honest messages, before the attacks and during them.
@@ -146,20 +187,22 @@ fn run(seed: u64, program: &str) -> [Vec<Duration>; 2] {
     cli(&format!("dev up --nodes {NODES} --insecure-plaintext"));
     limits.extend((1..=NODES).map(|node| MemoryLimit::impose(&dev, node)));
     dev.wait_whole();
-    let (rules, quotas) = draw_rights(seed);
-    let rules = rules.iter().map(|rule| format!(" --allow {rule}"));
-    let name = |quota: swarmmq_admin::access::Quota| quota.text().replace('_', "-");
-    let quotas = quotas.iter().map(|(quota, max)| format!(" --quota {}={max}", name(*quota)));
-    cli(&format!(
-        "access add {PRINCIPAL} --out eve.keyring{}",
-        String::from_iter(rules.chain(quotas))
-    ));
+    let greedy = Greedy::add(&dev, seed, &[]);
     cli("access add shop --out shop.keyring --allow use:shop --allow admin:shop");
     let load =
         dev.load("--rate 200 --address shop.orders --keyring shop.keyring --samples samples");
     pause(CALM);
     let began = since_1970();
-    let (attacks, peak_bytes) = attack(&dev, seed, &limits);
+    let mut peak_bytes = 0;
+    let attacks = greedy.attack(ATTACKED, |attack| {
+        let kills = limits.iter().map(|it| it.read("memory.oom_control", "oom_kill "));
+        assert_eq!(kills.sum::<u64>(), 0, "seed {seed} has killed a node: {attack:?}");
+        // Without the pages of its files.
+        let memory = Vec::from_iter(limits.iter().map(|it| it.read("memory.stat", "rss ")));
+        peak_bytes = memory.iter().copied().fold(peak_bytes, u64::max);
+        memory
+    });
+    assert_eq!(dev.processes().len(), usize::from(NODES), "seed {seed} has ended a node");
     load.finish();
     let mut times = [Vec::new(), Vec::new()];
     for line in fs::read_to_string(dev.path("samples")).unwrap().lines() {

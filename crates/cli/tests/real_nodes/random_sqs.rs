@@ -49,7 +49,7 @@ const AFTERMATH: Duration = Duration::from_secs(20);
 const SEQUENCE_BASE: u64 = 10_u64.pow(19);
 
 /// What a caller was told.
-enum Reply {
+pub enum Reply {
     Done(Value),
     /// Status 400, with this text.
     Refused(String),
@@ -111,13 +111,44 @@ fn random_use_of_sqs_keeps_the_promises() {
     }
 }
 
-fn front_end(dev: &Dev, options: &[&str]) -> (Running, String) {
+pub fn front_end(dev: &Dev, options: &[&str]) -> (Running, String) {
     let words = ["sqs", "--any-credentials", "--listen", "127.0.0.1:0", "--json"];
     let mut command = dev.command(&[&words, options].concat());
     let mut process = Running(command.stdout(Stdio::piped()).spawn().unwrap());
     let line = BufReader::new(process.0.stdout.take().unwrap()).lines().next().unwrap().unwrap();
     let endpoint = serde_json::from_str::<Value>(&line).unwrap()["endpoint"].clone();
     (process, endpoint.as_str().unwrap().strip_prefix("http://").unwrap().to_owned())
+}
+
+/// Calls a front end, once. With a `TopicArn` or a `Name` it is a call of SNS.
+pub fn call(endpoint: &str, queue: &str, action: &str, mut parameters: Value) -> Reply {
+    let Ok(mut stream) = TcpStream::connect(endpoint) else { return Reply::Unsent };
+    stream.set_read_timeout(Some(Duration::from_secs(60))).unwrap();
+    let (head, body) = match parameters.get("TopicArn").or(parameters.get("Name")) {
+        Some(_) => {
+            let field = |(name, it): (_, &Value)| format!("&{name}={}", it.as_str().unwrap());
+            let fields = String::from_iter(parameters.as_object().unwrap().iter().map(field));
+            (String::new(), format!("Action={action}{fields}"))
+        }
+        None => {
+            parameters["QueueUrl"] = queue.into();
+            (format!("X-Amz-Target: AmazonSQS.{action}\r\n"), parameters.to_string())
+        }
+    };
+    let (head, mut response) = (format!("{head}Content-Length: {}", body.len()), String::new());
+    let request = format!("POST / HTTP/1.1\r\nConnection: close\r\n{head}\r\n\r\n{body}");
+    if let Err(error) =
+        stream.write_all(request.as_bytes()).and_then(|()| stream.read_to_string(&mut response))
+    {
+        assert_ne!(error.kind(), std::io::ErrorKind::WouldBlock, "{action} hangs");
+    }
+    let Some((head, body)) = response.split_once("\r\n\r\n") else { return Reply::Unknown };
+    match &head[9..12] {
+        "200" => Reply::Done(serde_json::from_str(body).unwrap_or_default()),
+        "400" => Reply::Refused(body.to_owned()),
+        "500" | "503" => Reply::Unknown,
+        _ => panic!("{action}: {response}"),
+    }
 }
 
 fn history_of(seed: u64) -> History {
@@ -216,39 +247,14 @@ impl Caller<'_> {
         result
     }
 
-    /// Calls one of the front ends, once. With a `TopicArn` or a `Name` it is a call of SNS.
-    fn call(&mut self, action: &str, mut parameters: Value) -> Reply {
+    /// Calls one of the front ends, once.
+    fn call(&mut self, action: &str, parameters: Value) -> Reply {
         let is_narrow = self.queue == REDRIVEN && action != "CreateQueue";
         let at = if is_narrow { 2 } else { self.below(2) as usize };
         let endpoint = self.run.endpoints.lock().unwrap()[at].clone();
-        let Ok(mut stream) = TcpStream::connect(endpoint) else { return Reply::Unsent };
-        self.run.calls.fetch_add(1, Relaxed);
-        stream.set_read_timeout(Some(Duration::from_secs(60))).unwrap();
-        let (head, body) = match parameters.get("TopicArn").or(parameters.get("Name")) {
-            Some(_) => {
-                let field = |(name, it): (_, &Value)| format!("&{name}={}", it.as_str().unwrap());
-                let fields = String::from_iter(parameters.as_object().unwrap().iter().map(field));
-                (String::new(), format!("Action={action}{fields}"))
-            }
-            None => {
-                parameters["QueueUrl"] = self.queue.into();
-                (format!("X-Amz-Target: AmazonSQS.{action}\r\n"), parameters.to_string())
-            }
-        };
-        let (head, mut response) = (format!("{head}Content-Length: {}", body.len()), String::new());
-        let request = format!("POST / HTTP/1.1\r\nConnection: close\r\n{head}\r\n\r\n{body}");
-        if let Err(error) =
-            stream.write_all(request.as_bytes()).and_then(|()| stream.read_to_string(&mut response))
-        {
-            assert_ne!(error.kind(), std::io::ErrorKind::WouldBlock, "{action} hangs");
-        }
-        let Some((head, body)) = response.split_once("\r\n\r\n") else { return Reply::Unknown };
-        match &head[9..12] {
-            "200" => Reply::Done(serde_json::from_str(body).unwrap_or_default()),
-            "400" => Reply::Refused(body.to_owned()),
-            "500" | "503" => Reply::Unknown,
-            _ => panic!("{action}: {response}"),
-        }
+        let reply = call(&endpoint, self.queue, action, parameters);
+        self.run.calls.fetch_add(u64::from(!matches!(reply, Reply::Unsent)), Relaxed);
+        reply
     }
 
     fn create(&mut self) {
@@ -451,7 +457,7 @@ impl Caller<'_> {
     }
 }
 
-fn arn(service: &str, name: &str) -> String {
+pub fn arn(service: &str, name: &str) -> String {
     format!("arn:aws:{service}:us-east-1:000000000000:{name}")
 }
 

@@ -1,34 +1,43 @@
 //! Hours of mixed use with a fault a minute, for `cargo x soak`.
 //!
-//! Each round has new clients: two checked loads, a burst that waits until the next round, and the
-//! random verbs that the reference model judges. It adds a row to `rounds.csv`. Node 1 is frozen
-//! but never killed, so that a leak would show there.
+//! Each round has new clients: two checked loads, a burst that waits until the next round, the
+//! random verbs that the reference model judges, and a greedy principal whose attack spans the
+//! fault. It replaces all keys, and adds a row to `rounds.csv`. The [`Services`] outlast the rounds.
+//! Node 1 is frozen but never killed, so that a leak would show there.
 
 use std::{
     fs,
     io::Write,
     path::PathBuf,
-    process::{Command, Output},
+    process::{Command, Output, Stdio},
     time::{Duration, Instant},
 };
 
 use rustix::process::Signal;
+use serde_json::{Value, json};
+use swarmmq_admin::access::Quota;
 use swarmmq_measure::chart;
 use swarmmq_protocol::split_mix::mix;
+use swarmmq_sim::greed::PRINCIPAL;
 
 use crate::{
     chaos_run::print_line,
-    cluster::{Dev, ok, signal},
+    cluster::{Dev, Running, column as field, last, ok, resident_bytes, signal, until},
+    greed::Greedy,
     machine::pause,
+    nodes::PATIENCE,
+    random_sqs::{Reply, arn, call, front_end},
     random_use::Run,
 };
 
 const ORDERS: [&str; 5] = ["total", "key", "none", "key --shards 4", "none --shards 4"];
-const COLUMNS: [&str; 7] = [
+const COLUMNS: [&str; 9] = [
     "seconds",
     "publishes",
+    "attacks",
     "not confirmed within 1 s",
     "p99 of publishing (ms)",
+    "lag of the backup (ms)",
     "memory of node 1 (MB)",
     "descriptors of node 1",
     "disk of node 1 (MB)",
@@ -36,6 +45,11 @@ const COLUMNS: [&str; 7] = [
 /// Time for verbs before and after the fault.
 const HALF_ROUND: Duration = Duration::from_secs(20);
 const BURST_MESSAGES: usize = 50_000;
+/// The attack begins so long before the fault, and ends so long after it.
+const HALF_ATTACK: Duration = Duration::from_secs(8);
+/// So that a round can remove what it leaves, and the three disks of one machine hold its backup.
+const GREEDY_QUOTAS: [(Quota, u64); 2] = [(Quota::Addresses, 50), (Quota::StoredBytes, 128 << 20)];
+const NOTIFICATIONS: usize = 20;
 
 fn cli(dev: &Dev, line: &str) -> Output {
     dev.run(&line.split(' ').collect::<Vec<_>>())
@@ -65,9 +79,95 @@ fn burst(dev: &Dev, round: u64, is_first: bool) {
     ok(&dev.pipe(&["send", "burst", "--delay", delay], text(round).as_bytes()));
 }
 
-async fn round(dev: Dev, number: u64, is_first: bool) -> Dev {
+/// A following backup, a schedule, a responder, and a front end for SQS and SNS.
+struct Services {
+    processes: Vec<Running>,
+    endpoint: String,
+}
+
+impl Services {
+    fn start(dev: &Dev) -> Self {
+        let (front_end, endpoint) = front_end(dev, &[]);
+        let others: [&[&str]; 3] = [
+            &["backup", "create", "--follow", "--to", "backups"],
+            &["schedule", "cron.seconds", "tick", "--cron", "* * * * * *"],
+            &["reply", "echo", "--exec", "cat"],
+        ];
+        let start = |words| Running(dev.command(words).stdout(Stdio::null()).spawn().unwrap());
+        let processes = others.into_iter().map(start).chain([front_end]).collect();
+        let this = Self { processes, endpoint };
+        let (key, value) = ("Attributes.entry.1.key", "Attributes.entry.1.value");
+        this.call(
+            "CreateQueue",
+            json!({"QueueName": "q.fifo", "Attributes": {"FifoQueue": "true"}}),
+        );
+        this.call("CreateTopic", json!({"Name": "t.fifo", key: "FifoTopic", value: "true"}));
+        let (topic, queue) = (arn("sns", "t.fifo"), arn("sqs", "q.fifo"));
+        let raw = "RawMessageDelivery";
+        let subscription = json!({"TopicArn": topic, "Protocol": "sqs", "Endpoint": queue, key: raw, value: "true"});
+        this.call("Subscribe", subscription);
+        this.call("PurgeQueue", json!({}));
+        this
+    }
+
+    fn call(&self, action: &str, parameters: Value) -> Value {
+        match call(&self.endpoint, "q.fifo", action, parameters) {
+            Reply::Done(result) => result,
+            Reply::Refused(why) => panic!("{action}: {why}"),
+            Reply::Unsent | Reply::Unknown => panic!("{action} has no outcome"),
+        }
+    }
+
+    fn notify(&self, round: u64) {
+        for body in (0..NOTIFICATIONS).map(|it| format!("{round}.{it}")) {
+            let id = format!("{}.{body}", std::process::id());
+            let (topic, group) = (arn("sns", "t.fifo"), "g");
+            let message = json!({
+                "TopicArn": topic, "Message": body, "MessageGroupId": group, "MessageDeduplicationId": id,
+            });
+            self.call("Publish", message);
+        }
+    }
+
+    /// Checks that each has done its work of this round.
+    fn check(&mut self, dev: &Dev, round: u64) {
+        assert!(self.processes.iter_mut().all(|it| it.0.try_wait().unwrap().is_none()));
+        for expected in (0..NOTIFICATIONS).map(|it| format!("{round}.{it}")) {
+            let received =
+                &self.call("ReceiveMessage", json!({"WaitTimeSeconds": 20}))["Messages"][0];
+            assert_eq!(received["Body"], expected);
+            self.call("DeleteMessage", json!({"ReceiptHandle": received["ReceiptHandle"]}));
+        }
+        let large = format!("{round:09}").repeat(10_000);
+        let reply = dev.run(&["request", "echo", &large, "--timeout", "30s"]);
+        ok(&reply);
+        assert!(reply.stdout.trim_ascii_end() == large.as_bytes(), "the reply of round {round}");
+        let ticks = cli(dev, "recv cron.> --idle-timeout 300ms");
+        assert!(ticks.stdout.len() >= "tick\n".len() * HALF_ROUND.as_secs() as usize, "{ticks:?}");
+        if round.is_multiple_of(10) {
+            ok(&cli(dev, "backup prune --from backups --keep 10m"));
+            ok(&cli(dev, "backup verify --from backups"));
+        }
+    }
+}
+
+/// Removes the greedy principal with all that it has made, if it exists.
+fn remove_greedy(dev: &Dev) {
+    if cli(dev, &format!("access show {PRINCIPAL}")).status.success() {
+        ok(&cli(dev, &format!("access remove {PRINCIPAL}")));
+    }
+    until("its addresses are gone", PATIENCE, || {
+        let listed = field(&cli(dev, "address ls --json"), "address");
+        let names = listed.iter().filter_map(Value::as_str);
+        let own = names.filter(|it| it.starts_with(PRINCIPAL) && !it.ends_with(".dlq"));
+        own.map(|address| cli(dev, &format!("address rm {address}"))).count() == 0
+    });
+}
+
+async fn round(dev: Dev, services: &mut Services, number: u64, is_first: bool) -> Dev {
     let (began, draw) = (Instant::now(), mix(number));
     let mut run = Run::start_anew(dev, number).await;
+    let greedy = Greedy::add(&run.dev, number, &GREEDY_QUOTAS);
     let loads = [0, 1].map(|load| {
         let draw = mix(draw ^ load) as usize;
         let (order, size) = (ORDERS[draw % ORDERS.len()], 16 << ((draw >> 8) % 11));
@@ -76,12 +176,22 @@ async fn round(dev: Dev, number: u64, is_first: bool) -> Dev {
         run.dev.load(&format!("--rate 250 {options}"))
     });
     burst(&run.dev, number, is_first);
-    run.use_for(HALF_ROUND).await;
+    services.notify(number);
+    ok(&cli(&run.dev, "access rotate"));
+    run.use_for(HALF_ROUND - HALF_ATTACK).await;
+    let first = run.dev.pid();
+    let attack = std::thread::spawn(move || {
+        greedy.attack(2 * HALF_ATTACK, |_| vec![resident_bytes(first); 3])
+    });
+    run.use_for(HALF_ATTACK).await;
     run.disturb(|dev| fault(dev, draw));
     run.use_for(HALF_ROUND).await;
+    let attacks = attack.join().unwrap();
+    remove_greedy(&run.dev);
     run.check(number).await;
+    services.check(&run.dev, number);
     loads.into_iter().for_each(|load| drop(load.finish()));
-    let row = measure(&run.dev, began.elapsed()).map(|it| it.to_string()).join(",");
+    let row = measure(&run.dev, began.elapsed(), attacks).map(|it| it.to_string()).join(",");
     let mut file = fs::File::options().append(true).open(run.dev.path("rounds.csv")).unwrap();
     writeln!(file, "{row}").unwrap();
     print_line(format_args!("round {number}: {row}"));
@@ -89,7 +199,7 @@ async fn round(dev: Dev, number: u64, is_first: bool) -> Dev {
 }
 
 /// The [`COLUMNS`] of a round.
-fn measure(dev: &Dev, took: Duration) -> [u64; 7] {
+fn measure(dev: &Dev, took: Duration, attacks: u64) -> [u64; 9] {
     let word = |text: &str, at| text.split_whitespace().nth(at).unwrap().parse::<u64>().unwrap();
     let samples = ["0.samples", "1.samples"].map(|it| fs::read_to_string(dev.path(it)).unwrap());
     let mut times_us = Vec::from_iter(samples.concat().lines().map(|line| word(line, 1)));
@@ -99,9 +209,11 @@ fn measure(dev: &Dev, took: Duration) -> [u64; 7] {
     [
         took.as_secs(),
         times_us.len() as u64,
+        attacks,
         times_us.iter().filter(|time| **time > 1_000_000).count() as u64,
         times_us[times_us.len() * 99 / 100].div_ceil(1000),
-        word(&fs::read_to_string(process.join("statm")).unwrap(), 1) * 4096 / 1_000_000,
+        last(&cli(dev, "status --json"))["backup_lag_ms"].as_u64().expect("a backup follows"),
+        resident_bytes(dev.pid()) / 1_000_000,
         fs::read_dir(process.join("fd")).unwrap().count() as u64,
         word(&String::from_utf8_lossy(&disk.unwrap().stdout), 0),
     ]
@@ -114,15 +226,30 @@ fn column(dev: &Dev, at: usize) -> Vec<u64> {
 
 /// Plots and sums up all rounds so far, also those of earlier runs.
 fn report(dev: &Dev) -> String {
-    let [seconds, publishes, late] = [0, 1, 2].map(|at| column(dev, at).iter().sum::<u64>());
+    let [seconds, publishes, attacks, late] =
+        [0, 1, 2, 3].map(|at| column(dev, at).iter().sum::<u64>());
     let percent = 100.0 - 100.0 * late as f64 / publishes as f64;
     let (minutes, faults) = (seconds / 60, column(dev, 0).len());
     let title = format!(
-        "{minutes} minutes, {faults} faults, {publishes} publishes, {percent:.3} % within 1 s"
+        "{minutes} minutes, {faults} faults, {attacks} attacks, {publishes} publishes, {percent:.3} % within 1 s"
     );
-    let series = Vec::from_iter((2..COLUMNS.len()).map(|at| (COLUMNS[at], column(dev, at))));
+    let series = Vec::from_iter((3..COLUMNS.len()).map(|at| (COLUMNS[at], column(dev, at))));
     fs::write(dev.path("soak.svg"), chart::draw_series(&title, &series)).unwrap();
     title
+}
+
+/// Leaves a stopped cluster whose nodes have 1 GiB each, and an empty table.
+fn create(dev: &Dev) {
+    let addresses = ["burst", "echo", "cron.seconds"].map(|it| format!("address create {it}"));
+    ok(&cli(dev, "dev up --nodes 3"));
+    addresses.iter().for_each(|line| ok(&cli(dev, line)));
+    ok(&cli(dev, "dev down"));
+    for node in 1..=3 {
+        let path = dev.directory().join(format!("node-{node}/node.toml"));
+        let text = fs::read_to_string(&path).unwrap();
+        fs::write(path, format!("limits.memory_mib = 1024\n{text}")).unwrap();
+    }
+    fs::write(dev.path("rounds.csv"), COLUMNS.join(",") + "\n").unwrap();
 }
 
 mod by_hand {
@@ -136,14 +263,15 @@ mod by_hand {
         let (mut dev, began) = (Dev::kept_in(setting("SWARMMQ_SOAK").into()), Instant::now());
         dev.program = setting("SWARMMQ_TEST_PROGRAM").into();
         if !dev.path("rounds.csv").exists() {
-            fs::write(dev.path("rounds.csv"), COLUMNS.join(",") + "\n").unwrap();
+            create(&dev);
         }
-        for line in ["dev up --nodes 3", "address create burst", "address purge burst"] {
-            ok(&cli(&dev, line));
-        }
+        ok(&cli(&dev, "dev up"));
+        ok(&cli(&dev, "address purge burst"));
+        remove_greedy(&dev);
+        let mut services = Services::start(&dev);
         let first = 1 + column(&dev, 0).len() as u64;
         for number in first.. {
-            dev = round(dev, number, number == first).await;
+            dev = round(dev, &mut services, number, number == first).await;
             let summary = report(&dev);
             if began.elapsed() >= time {
                 return print_line(format_args!("{summary}"));

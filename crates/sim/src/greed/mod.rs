@@ -14,7 +14,7 @@ use std::collections::BTreeMap;
 use bytes::BytesMut;
 use swarmmq_protocol::{
     frame::{FrameKind, FrameReader},
-    handshake::{ClientHandshake, Credential},
+    handshake::{ChannelBinding, ClientHandshake, Credential},
     id::KeyId,
     time::WallTime,
 };
@@ -114,6 +114,12 @@ impl Tenant {
     pub fn reads(&self, connection: u64) -> bool {
         let known = self.connections.get(&connection);
         known.is_some_and(|it| it.handshake.is_some() || self.attack().reads)
+    }
+
+    /// Names the TLS session of a connection that has just been opened.
+    pub fn bind(&mut self, connection: u64, binding: ChannelBinding) {
+        let handshake = self.connections.get_mut(&connection).and_then(|it| it.handshake.as_mut());
+        handshake.expect("it has only sent its hello").bind(binding);
     }
 
     /// Takes bytes from a node.
