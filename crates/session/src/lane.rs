@@ -18,6 +18,9 @@ use swarmmq_protocol::{
 /// First pause after a transient refusal. It doubles up to [`BACKOFF_MAX`].
 pub(super) const BACKOFF_FIRST: Duration = Duration::from_millis(5);
 pub(super) const BACKOFF_MAX: Duration = Duration::from_secs(1);
+/// The refusals that hold only for new messages, and can last for any time.
+pub(super) const LIMITS: [Code; 4] =
+    [Code::BacklogFull, Code::DiskFull, Code::MemoryFull, Code::StorageQuota];
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Stage {
@@ -55,10 +58,8 @@ impl Item {
     /// Whether the refusal of an earlier message holds for this one too. A limit does not if its
     /// deduplication key is taken. `rows`: those of its lane, and the bytes that were before them.
     pub(super) fn shares(&self, refusal: Code, (rows, start): (&[u8], usize)) -> bool {
-        use Code::{BacklogFull, DiskFull, MemoryFull, StorageQuota};
         let (row, _) = Row::split(&rows[self.row.start - start..]).expect("it was sealed here");
-        row.dedup().is_none()
-            || ![BacklogFull, DiskFull, MemoryFull, StorageQuota].contains(&refusal)
+        row.dedup().is_none() || !LIMITS.contains(&refusal)
     }
 }
 

@@ -21,7 +21,7 @@ use std::{
 use bytes::BytesMut;
 
 use super::{
-    lane::{BACKOFF_FIRST, BACKOFF_MAX, Item, Lane, LaneState, Stage},
+    lane::{BACKOFF_FIRST, BACKOFF_MAX, Item, LIMITS, Lane, LaneState, Stage},
     producer_connections::{Connections, Via},
     routes::Routes,
     shard_selection::{Queued, ShardSelector},
@@ -1068,6 +1068,8 @@ fn apply_outcome(
     effects.refusal = effects.refusal.or(is_of_lane.then_some(code));
     // A requester that reads no replies must not keep its responder from all others (promise P4).
     let is_dropped = code == Code::BacklogFull && lane.name.address.reply_parts().is_some();
+    // Nor does a message wait at a limit, before all others, when its caller has stopped waiting.
+    let is_dropped = is_dropped || item.is_reported && LIMITS.contains(&code);
     match outcome {
         Outcome::Failed if is_dropped || !code.is_transient() && !is_of_lane => {
             item.stage = Stage::NeedsSkip(code);

@@ -788,6 +788,20 @@ fn a_deduplication_key_behind_a_refused_message_is_never_taken_for_a_new_one() {
     assert!(matches!(skip[..], [Out::Skip { first: 2, last: 4, .. }]), "{skip:?}");
 }
 
+/// Found bug: for two minutes it kept all later messages from the leader, also known keys.
+#[test]
+fn a_message_that_was_reported_as_unknown_is_given_up_when_a_limit_refuses_it() {
+    let mut rig = Rig::open();
+    rig.step(Input::Send(&[1]));
+    rig.step(Input::Disconnect);
+    assert_eq!(rig.step(Input::Wait(DEADLINE)), [unknown_result(1, Code::Deadline)]);
+    let again = rig.step(Input::Connect);
+    let skip = rig.step(Input::Outcomes(request(&again), &[(1, Failed, Some(Code::BacklogFull))]));
+    assert!(matches!(skip[..], [Out::Skip { first: 2, last: 2, .. }]), "{skip:?}");
+    assert_eq!(rig.step(Input::Response(request(&skip), Taken, None)), []);
+    assert_eq!(published(&rig.step(Input::Send(&[2]))), [(3, 3)]);
+}
+
 #[test]
 fn a_reply_that_its_requester_has_no_space_for_fails_at_once() {
     let mut rig = Rig::new();
