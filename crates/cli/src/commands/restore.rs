@@ -135,7 +135,7 @@ pub(crate) async fn run(args: &RestoreArgs, target: &Target, as_json: bool) -> O
                 ),
                 (true, false, 0) => format!(" ({present} were there)"),
                 (true, false, _) => format!(
-                    " ({present} were there; {gone} were restored before and have left, by no deletion that the history shows)"
+                    " ({present} were there; {gone} were restored before, and since then settled, or deleted as dead letters)"
                 ),
             };
             format!("{} of {address} into {name}{present}", counted(messages, "message"))
@@ -762,7 +762,7 @@ async fn refuse_deleted(
         counted(added, "message")
     );
     let hint = format!(
-        "to undo that deletion, create a backup and restore with `--before-deletion --address {name} --append`; or choose a new address with --as"
+        "to undo a purge, removal or seek, create a backup and restore with `--before-deletion --address {name} --append`; or choose a new address with --as"
     );
     Err(Failure::new(1, "restored_before", message, hint))
 }

@@ -2,8 +2,8 @@
 //!
 //! Each round has new clients: two checked loads, a burst that waits until the next round, the
 //! random verbs that the reference model judges, and a greedy principal whose attack spans the
-//! fault. It replaces all keys, and adds a row to `rounds.csv`. The [`Services`] outlast the rounds.
-//! Node 1 is frozen but never killed, so that a leak would show there.
+//! fault. It replaces all keys, and adds a row to `rounds.csv`. The [`Services`] outlast the
+//! rounds. Node 1 is frozen but never killed, so that a leak would show there.
 
 use std::{
     fs,
