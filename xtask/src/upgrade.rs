@@ -31,25 +31,36 @@ const RECORDED: &str = "crates/*/testdata/*.txt";
 struct Plant {
     what: &'static str,
     file: &'static str,
-    replacements: &'static [(&'static str, &'static str)],
+    replacement: (&'static str, &'static str),
     /// What the failing test must print.
     symptom: &'static str,
+}
+
+impl Plant {
+    /// Its file with the change.
+    fn text(&self) -> Result<String, String> {
+        let (text, (old, new)) = (read(&root().join(self.file))?, self.replacement);
+        match text.matches(old).count() {
+            1 => Ok(text.replace(old, new)),
+            _ => Err(format!("{} does not have {old:?} exactly once", self.file)),
+        }
+    }
 }
 
 const PLANTS: [Plant; 2] = [
     Plant {
         what: "a new kind of event",
         file: "crates/queues/src/event.rs",
-        replacements: &[("} = 2,\n        /// Closes", "} = 60,\n        /// Closes")],
+        replacement: ("Opened(Opening) = 1,", "Opened(Opening) = 60,"),
         symptom: "its checksum holds",
     },
     Plant {
         what: "another rule in apply",
         file: "crates/queues/src/state/clock.rs",
-        replacements: &[(
+        replacement: (
             "self.time = self.time.max(stamp);",
             "self.time.0 = self.time.0.max(stamp.0 | 1);",
-        )],
+        ),
         symptom: "replicas differ",
     },
 ];
@@ -86,14 +97,7 @@ fn upgrade_if_changed() -> Result<(), String> {
 fn expect_failure(plant: &Plant) -> Result<(), String> {
     let baseline = baseline()?;
     let source = unpack("git ls-files -z | tar -c --null --ignore-failed-read -T -")?;
-    let mut text = read(&source.join(plant.file))?;
-    for (old, new) in plant.replacements {
-        if text.matches(old).count() != 1 {
-            return Err(format!("{} does not have {old:?} exactly once", plant.file));
-        }
-        text = text.replace(old, new);
-    }
-    write(&source.join(plant.file), &text)?;
+    write(&source.join(plant.file), &plant.text()?)?;
     let next = build(&source, "planted")?;
     let mut command = test(TEST);
     command.env("SWARMMQ_BASELINE", baseline).env("SWARMMQ_NEXT", next);
@@ -197,4 +201,13 @@ fn read(path: &Path) -> Result<String, String> {
 
 fn write(path: &Path, text: &str) -> Result<(), String> {
     fs::write(path, text).map_err(|error| format!("cannot write {}: {error}", path.display()))
+}
+
+#[cfg(test)]
+mod tests {
+    /// Only `--long` runs them, so one was outdated for days.
+    #[test]
+    fn each_plant_fits_the_source() {
+        super::PLANTS.iter().for_each(|plant| drop(plant.text().unwrap()));
+    }
 }
