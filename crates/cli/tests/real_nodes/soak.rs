@@ -22,7 +22,7 @@ use swarmmq_sim::greed::PRINCIPAL;
 
 use crate::{
     chaos_run::print_line,
-    cluster::{Dev, Running, column as field, last, ok, resident_bytes, signal, until},
+    cluster::{Dev, Running, last, ok, resident_bytes, signal, until},
     greed::Greedy,
     machine::pause,
     nodes::PATIENCE,
@@ -145,7 +145,7 @@ impl Services {
         let ticks = cli(dev, "recv cron.> --idle-timeout 300ms");
         assert!(ticks.stdout.len() >= "tick\n".len() * HALF_ROUND.as_secs() as usize, "{ticks:?}");
         if round.is_multiple_of(10) {
-            ok(&cli(dev, "backup prune --from backups --keep 10m"));
+            ok(&cli(dev, "backup prune --from backups --keep 10min"));
             ok(&cli(dev, "backup verify --from backups"));
         }
     }
@@ -157,8 +157,9 @@ fn remove_greedy(dev: &Dev) {
         ok(&cli(dev, &format!("access remove {PRINCIPAL}")));
     }
     until("its addresses are gone", PATIENCE, || {
-        let listed = field(&cli(dev, "address ls --json"), "address");
-        let names = listed.iter().filter_map(Value::as_str);
+        let listed = last(&cli(dev, "address ls --json"));
+        let names = listed["addresses"].as_array().unwrap().iter();
+        let names = names.map(|it| it["address"].as_str().unwrap());
         let own = names.filter(|it| it.starts_with(PRINCIPAL) && !it.ends_with(".dlq"));
         own.map(|address| cli(dev, &format!("address rm {address}"))).count() == 0
     });
