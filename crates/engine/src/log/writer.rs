@@ -75,6 +75,8 @@ pub struct Writer {
     /// Records are synced that no batch record covers yet.
     lags: bool,
     holds_data: bool,
+    /// The next record begins a new segment.
+    is_closing: bool,
     wall: WallTime,
 }
 
@@ -96,6 +98,7 @@ impl Writer {
             synced_end: tail.position,
             lags: false,
             holds_data: false,
+            is_closing: false,
             wall: WallTime(0),
         }
     }
@@ -151,7 +154,8 @@ impl Writer {
         };
         let bytes = record_bytes(body_bytes) as u32;
         assert!(body_bytes <= self.body_bytes_max(), "a body of {body_bytes} bytes");
-        if self.tail.offset == 0 || self.tail.offset + bytes > self.config.segment_bytes {
+        let is_full = self.tail.offset + bytes > self.config.segment_bytes;
+        if std::mem::take(&mut self.is_closing) || self.tail.offset == 0 || is_full {
             self.begin_segment();
         }
         let joins =
@@ -247,6 +251,12 @@ impl Writer {
         if self.lags {
             self.begin_batch();
         }
+    }
+
+    /// Ends the active segment early: at once, or with the record after those that are buffered.
+    pub(crate) fn close_segment(&mut self) {
+        self.is_closing = true;
+        self.begin_batch();
     }
 
     /// End of the latest synced batch.

@@ -691,6 +691,24 @@ fn random_damage_in_a_backlog_is_repaired_although_no_consumer_reads_it() {
     assert_eq!(fetch_all(&mut cluster, "g"), sent);
 }
 
+/// Promise P8. Found bug: a quiet node never filled its segment, and so never checked it.
+#[test]
+fn damage_in_the_active_segment_is_repaired_although_nothing_is_written() {
+    let (mut cluster, mut sender, node) = (without_planner(3), Sender::new(1), NodeId(2));
+    fill(&mut cluster, &mut sender, "a", 1);
+    scrub_every(&mut cluster, "70s");
+    cluster.pass(Duration::from_secs(1));
+    let states = cluster.node(node).shards().iter().map(Shard::data);
+    let messages = states.flat_map(|it| it.queues.values()).flat_map(|queue| queue.all());
+    let place = messages.map(|(_, it)| it.place).max().unwrap();
+    assert_eq!(place.segment, cluster.node(node).storage.writer.active_segment());
+    flip_byte(&mut cluster, node, &[place]);
+    assert_eq!(latent_damage(&cluster, node), [place]);
+    cluster.until("repaired", Duration::from_secs(90), |it| latent_damage(it, node).is_empty());
+    assert_eq!(cluster.node(NodeId(1)).storage.scrubber.damaged_total, 0);
+    assert_eq!(fetch_all(&mut cluster, "g"), 9);
+}
+
 #[test]
 fn the_scrubber_leaves_a_whole_log_alone_and_keeps_its_rate() {
     let (mut cluster, _) = with_an_old_backlog();

@@ -13,7 +13,6 @@ use std::{
 };
 
 use swarmmq_protocol::time::Instant;
-use swarmmq_queues::payload::Position;
 
 use crate::replica::{
     SNAPSHOT_PAYS, Shard,
@@ -79,9 +78,9 @@ impl Space {
         gone
     }
 
-    /// The closed segments in order, also missing ones with payloads.
-    pub(super) fn scrubbable(&self, shards: &Shards, synced_end: Position) -> VecDeque<u32> {
-        let closed = 1..synced_end.segment;
+    /// The segments before `active` in order, also missing ones with payloads.
+    pub(super) fn scrubbable(&self, shards: &Shards, active: u32) -> VecDeque<u32> {
+        let closed = 1..active;
         let live = shards.iter().flat_map(|shard| shard.data().live_segments().keys());
         let all = BTreeSet::from_iter(live.chain(self.segments.keys()).copied());
         all.into_iter().filter(|segment| closed.contains(segment)).collect()

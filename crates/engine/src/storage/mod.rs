@@ -29,7 +29,7 @@ use self::{
     scrubber::Scrubber,
 };
 use crate::{
-    log::{Append, Extent, Writer},
+    log::{Append, Writer},
     messages::{
         io::{Config, ReadRequest},
         payload_read::PayloadRead,
@@ -343,9 +343,16 @@ impl Storage {
 
     /// Requests the next read of the scrubber, if it is due.
     pub(crate) fn scrub(&mut self, now: Instant, shards: &Shards) {
-        let closed = || self.space.scrubbable(shards, self.writer.synced_end());
-        if let Some(Extent { place, length }) = self.scrubber.next_read(now, shards, closed) {
-            self.read(Reading::Scrub, place, length);
+        let (active, synced) = (self.writer.active_segment(), self.writer.synced_end().segment);
+        let closes = self.scrubber.must_close(now, active)
+            && !self.is_below_reserve()
+            && shards.iter().any(|shard| shard.store.has_data_in(active));
+        if closes {
+            self.writer.close_segment();
+        }
+        let closed = || self.space.scrubbable(shards, active + u32::from(closes));
+        if let Some(piece) = self.scrubber.next_read(now, (shards, synced), closed) {
+            self.read(Reading::Scrub, piece.place, piece.length);
         }
     }
 
@@ -354,7 +361,7 @@ impl Storage {
         let segments =
             shards.data().flat_map(|it| shards.quiet_mut(it).store.take_suspect_segments());
         let segments = Vec::from_iter(segments).into_iter();
-        let closed = || self.space.scrubbable(shards, self.writer.synced_end());
+        let closed = || self.space.scrubbable(shards, self.writer.synced_end().segment);
         let news = segments.filter(|segment| self.scrubber.suspect(now, *segment, closed));
         news.map(|it| format!("messages in {it:08x}.seg are damaged or missing")).collect()
     }

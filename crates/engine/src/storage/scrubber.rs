@@ -2,8 +2,9 @@
 //! while other replicas still have the messages (promise P8).
 //!
 //! A start skips the segments that hold only payloads and chunks, so the first pass checks those.
-//! Later passes check all, and one begins early when another read meets damage. The disk keeps a
-//! list of the segments with known damage, so that a restart hides none.
+//! Later passes check all, and one begins early when another read meets damage. A regular pass
+//! closes the active segment, because a quiet node may never fill it. The disk keeps a list of the
+//! segments with known damage, so that a restart hides none.
 //!
 //! Repairs are not here: compaction empties a damaged segment, and checks each message that it
 //! copies. It leaves alone what has no other copy, because the disk may yet return it, or an
@@ -34,6 +35,8 @@ use crate::{
 
 /// Addresses that are named for one damaged segment.
 const NAMED_MAX: usize = 4;
+/// A pass leaves a younger active segment open, so that short intervals use up no disk.
+const ACTIVE_TIME_MIN: Duration = Duration::from_secs(60);
 
 /// The progress of the current pass, and what it has found.
 #[derive(Debug)]
@@ -42,6 +45,8 @@ pub(crate) struct Scrubber {
     bytes_per_second: u64,
     interval: Duration,
     pass_began: Instant,
+    /// The segment that is being written, and since when.
+    active: (u32, Instant),
     /// Segments that this pass has not begun. Some may be released by now.
     waiting: VecDeque<u32>,
     current: Option<Verifier>,
@@ -73,6 +78,7 @@ impl Scrubber {
             bytes_per_second: scrub_rate,
             interval: scrub_interval,
             pass_began: now,
+            active: (0, now),
             waiting,
             current: None,
             read_ended: Some(now),
@@ -151,11 +157,21 @@ impl Scrubber {
         Some(self.read_ended? + Duration::from_nanos(pause_ns))
     }
 
-    /// The read that is due, if any. `closed`: the segments for a new pass.
+    /// Whether a pass is due that must check the `active` segment too.
+    pub(super) fn must_close(&mut self, now: Instant, active: u32) -> bool {
+        if self.active.0 != active {
+            self.active = (active, now);
+        }
+        let is_due = self.is_idle() && self.pass_began + self.interval <= now;
+        is_due && now.since(self.active.1) >= ACTIVE_TIME_MIN
+    }
+
+    /// The read that is due, if any. `closed`: the segments for a new pass. Those from `unsynced`
+    /// on must wait.
     pub(super) fn next_read(
         &mut self,
         now: Instant,
-        shards: &Shards,
+        (shards, unsynced): (&Shards, u32),
         closed: impl FnOnce() -> VecDeque<u32>,
     ) -> Option<Extent> {
         self.next_read_at().filter(|at| *at <= now)?;
@@ -172,8 +188,10 @@ impl Scrubber {
             let segment = self.waiting.remove(suspect.unwrap_or(0))?;
             self.current = is_needed(segment).then(|| Verifier::new(self.config, segment));
         }
-        self.read_ended = None;
-        self.current.as_ref().map(Verifier::next_piece)
+        let next = self.current.as_ref().map(Verifier::next_piece);
+        let next = next.filter(|it| it.place.segment < unsynced);
+        self.read_ended = next.is_none().then_some(now);
+        next
     }
 
     /// Takes the result of the read. Returns where its segment is damaged, if that is news.
