@@ -46,13 +46,23 @@ impl TlsFiles {
         })
     }
 
-    fn load(&self, node: NodeId) -> Result<Identity, CertificateError> {
-        let identity = Identity::load(&self.certificate, &self.key, &self.ca)?;
-        if *identity.name() == Name::Node(node) {
-            Ok(identity)
-        } else {
-            Err(CertificateError::NoName)
+    /// Reads the successor of the identity `in_use`. `Err`: why it is none.
+    fn load(&self, node: NodeId, in_use: &Identity) -> Result<(Security, Identity), String> {
+        let identity = Identity::load(&self.certificate, &self.key, &self.ca);
+        let identity = identity.map_err(|error| error.to_string())?;
+        if *identity.name() != Name::Node(node) {
+            return Err(format!(
+                "{} does not belong to node {}",
+                self.certificate.display(),
+                node.0
+            ));
         }
+        // Most likely these are the files of another cluster. No client would trust this node.
+        if !identity.shares_authority_with(in_use) {
+            let ca = self.ca.display();
+            return Err(format!("{ca} has none of the authorities in use; trust both at first"));
+        }
+        Ok((Security::of(&identity).map_err(|error| error.to_string())?, identity))
     }
 }
 
@@ -199,10 +209,7 @@ impl Certificates {
             return None;
         }
         self.marks = marks;
-        let loaded = files.load(self.node).and_then(|identity| {
-            let security = Security::of(&identity)?;
-            Ok((security, identity))
-        });
+        let loaded = files.load(self.node, self.identity.as_ref()?);
         match loaded {
             Ok((security, identity)) => {
                 let not_after = identity.facts().not_after;
@@ -217,15 +224,6 @@ impl Certificates {
                 Some(security)
             }
             Err(error) => {
-                let error = if error == CertificateError::NoName {
-                    format!(
-                        "{} does not belong to node {}",
-                        files.certificate.display(),
-                        self.node.0
-                    )
-                } else {
-                    error.to_string()
-                };
                 tracing::error!(
                     event = "certificate_reload_failed",
                     error,

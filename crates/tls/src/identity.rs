@@ -90,6 +90,13 @@ impl Identity {
         })
     }
 
+    /// Whether an authority exists that both trust.
+    pub fn shares_authority_with(&self, other: &Self) -> bool {
+        let [own, others] = [self, other].map(|it| &it.roots.roots);
+        let mut keys = own.iter().map(|it| &it.subject_public_key_info);
+        keys.any(|key| others.iter().any(|it| it.subject_public_key_info == *key))
+    }
+
     /// Like [`Identity::load`], with the contents of the files.
     pub fn from_pem(
         certificate: &[u8],

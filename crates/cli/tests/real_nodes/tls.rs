@@ -185,6 +185,20 @@ fn replacing_certificates_under_load_loses_nothing() {
     until("the good one", PATIENCE, || {
         metric(&dev, 1, "swarmmq_tls_reloads_total{result=\"ok\"}") > reloads
     });
+
+    // So do the files of another cluster, which fit each other.
+    ok(&dev.run(&["cluster", "prepare", "--hosts", "localhost", "--out", "other"]));
+    signal(dev.pid(), Signal::STOP);
+    for (place, name) in [("node-1", "node.pem"), ("node-1", "node.key"), ("", "ca.pem")] {
+        let own = dev.directory().join(place).join(name);
+        fs::copy(dev.path("other/node-1").join(name), own).unwrap();
+    }
+    signal(dev.pid(), Signal::CONT);
+    until("the refusal", PATIENCE, || {
+        let log = fs::read_to_string(dev.directory().join("node-1/node.log")).unwrap();
+        log.contains("none of the authorities in use")
+    });
+    ok(&dev.run(&["send", "a", "still trusted", "--servers", &dev.node("client")]));
 }
 
 #[test]
