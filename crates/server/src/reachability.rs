@@ -118,7 +118,7 @@ impl Reachability {
                 self.me.0, check.why
             ),
             action: format!(
-                "correct `advertise.client` in the node.toml of node {}, or the name, port or firewall behind it",
+                "if node {} has just moved, wait a minute for DNS caches; otherwise correct `advertise.client` in its node.toml, or the name, port or firewall behind it",
                 node.0
             ),
         })
