@@ -87,7 +87,7 @@ backup:
   nodeSelector: {}
   tolerations: []
 
-# With `from`, no node runs, and the Job RELEASE-restore fills the volume of the first one.
+# Only for a release named RELEASE-restore. Its Job fills the volume of the first node of RELEASE.
 restore:
   from: ""
   at: ""               # such as 2027-01-31T12:00:00Z; empty: the latest moment

@@ -1,3 +1,11 @@
+{{- /*
+The release of the nodes. A restore is a release of its own, so that no value and no revision of
+this one can stop them.
+*/}}
+{{- define "swarmmq.name" -}}
+{{ if .Values.restore.from }}{{ trimSuffix "-restore" .Release.Name }}{{ else }}{{ .Release.Name }}{{ end }}
+{{- end }}
+
 {{- /* What the pods of all kinds have in common. */}}
 {{- define "swarmmq.pod" -}}
 automountServiceAccountToken: false
@@ -30,8 +38,8 @@ securityContext:
 
 {{- /* The sources of a projected volume with the files of pod `ordinal`, in a directory of its name. */}}
 {{- define "swarmmq.files" -}}
-{{- $secret := printf "%s-node-%d" .root.Release.Name (add .ordinal 1) }}
-{{- $pod := printf "%s-%d" .root.Release.Name .ordinal }}
+{{- $secret := printf "%s-node-%d" (include "swarmmq.name" .root) (add .ordinal 1) }}
+{{- $pod := printf "%s-%d" (include "swarmmq.name" .root) .ordinal }}
 {{- $own := or .root.Values.certificates.fromTlsSecrets .root.Values.certificates.issuerRef }}
 {{- $files := list "node.toml" "node.keyring" "ca.pem" "metrics.token" "join.token" -}}
 - secret:

@@ -1,3 +1,4 @@
+{{- if not .Values.restore.from }}
 {{- with .Values.certificates.issuerRef }}
 {{- $name := $.Release.Name }}
 {{- range $i := until (int $.Values.nodes) }}
@@ -17,5 +18,6 @@ spec:
   dnsNames: {{ toJson (concat (list $host $service (printf "%s.cluster.local" $service) "localhost") $.Values.certificates.dnsNames) }}
   usages: [digital signature, server auth, client auth]
   privateKey: { algorithm: ECDSA, size: 256, encoding: PKCS8, rotationPolicy: Always }
+{{- end }}
 {{- end }}
 {{- end }}

@@ -2,8 +2,14 @@
 Renders nothing, and refuses what would lose data or a majority. `helm template` sees no cluster, so
 there only the first checks work; the nodes and `restore` then refuse by themselves.
 */}}
-{{- $name := .Release.Name }}
+{{- $name := include "swarmmq.name" . }}
 {{- $nodes := int .Values.nodes }}
+{{- if and .Values.restore.from (eq $name .Release.Name) }}
+{{- fail (printf "a restore is a release of its own; nothing was changed. Give restore.from only to a release named %s-restore, and install %s when that has succeeded" $name $name) }}
+{{- end }}
+{{- if and .Values.restore.at (not .Values.restore.from) }}
+{{- fail "restore.at needs restore.from; nothing was changed" }}
+{{- end }}
 {{- range list .Values.backup.to .Values.restore.from }}
 {{- if and (hasPrefix "/" .) (not $.Values.backup.claim) }}
 {{- fail (printf "%s is on no volume; nothing was changed. Set backup.claim, or use s3://BUCKET/PREFIX" .) }}
@@ -22,7 +28,7 @@ there only the first checks work; the nodes and `restore` then refuse by themsel
 {{- $names := list }}
 {{- range $secrets.items }}{{ $names = append $names .metadata.name }}{{ end }}
 {{- range $node := untilStep 64 0 -1 }}
-{{- $secret := printf "%s-node-%d" $.Release.Name $node }}
+{{- $secret := printf "%s-node-%d" $name $node }}
 {{- if and (gt $node $nodes) (has $secret $names) }}
 {{- fail (printf "nodes is %d, but node %d has a Secret and may be a member; nothing was changed. Stopping members can take the majority from shards. Run `swarmmq node remove %d`, then `kubectl delete secret %s`, or keep the node" $nodes $node $node $secret) }}
 {{- else if and (le $node $nodes) (not (has $secret $names)) }}
@@ -50,17 +56,19 @@ there only the first checks work; the nodes and `restore` then refuse by themsel
 {{- end }}
 {{- end }}
 
-{{- with lookup "apps/v1" "StatefulSet" .Release.Namespace $name }}
+{{- $set := lookup "apps/v1" "StatefulSet" .Release.Namespace $name }}
+{{- $job := lookup "batch/v1" "Job" .Release.Namespace (printf "%s-restore" $name) }}
+{{- if and $job (not $set) (not .Values.restore.from) (not (dig "status" "succeeded" 0 $job)) }}
+{{- fail (printf "the restore has not succeeded, and the nodes would create an empty cluster; nothing was changed. Read `kubectl logs job/%s-restore`. To try other values, run `helm uninstall %s-restore --wait` and install that again" $name $name) }}
+{{- end }}
+
+{{- with $set }}
 {{- $size := dig "metadata" "annotations" "swarmmq/size" $.Values.storage.size . }}
 {{- if ne (dig "metadata" "annotations" "swarmmq/class" $.Values.storage.class .) $.Values.storage.class }}
 {{- fail (printf "volumes cannot change their class; nothing was changed. Run `kubectl delete statefulset %s --cascade=orphan`, which stops no pod, and this upgrade again. Then delete one pod at a time together with its claim, and wait for `swarmmq status --wait healthy` after each" $name) }}
 {{- end }}
 {{- if ne $size $.Values.storage.size }}
 {{- fail (printf "the volumes have %s, and a StatefulSet cannot change that; nothing was changed. They cannot shrink. To let them grow, run `kubectl get persistentvolumeclaims -l app=%s -o name | xargs kubectl patch -p '{\"spec\":{\"resources\":{\"requests\":{\"storage\":\"%s\"}}}}'`, then `kubectl delete statefulset %s --cascade=orphan`, which stops no pod, and this upgrade again" $size $name $.Values.storage.size $name) }}
-{{- end }}
-{{- $job := lookup "batch/v1" "Job" $.Release.Namespace (printf "%s-restore" $name) }}
-{{- if and $job (not $.Values.restore.from) (not (dig "status" "succeeded" 0 $job)) }}
-{{- fail (printf "the restore has not succeeded, and the nodes would create an empty cluster; nothing was changed. Read `kubectl logs job/%s-restore`. To try other values, run `helm uninstall %s --wait` and install again" $name $name) }}
 {{- end }}
 {{- range until (int (min $nodes .spec.replicas)) }}
 {{- $pod := lookup "v1" "Pod" $.Release.Namespace (printf "%s-%d" $name .) }}

@@ -1,3 +1,4 @@
+{{- if not .Values.restore.from }}
 {{- if .Values.monitoring.enabled }}
 {{- $name := .Release.Name }}
 {{- $labels := toJson (merge (dict "app" $name) .Values.monitoring.labels) }}
@@ -24,5 +25,6 @@ metadata:
   labels: {{ $labels }}
 spec:
   {{- .Files.Get "alerts.yaml" | trim | nindent 2 }}
+{{- end }}
 {{- end }}
 {{- end }}

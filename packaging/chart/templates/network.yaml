@@ -1,3 +1,4 @@
+{{- if not .Values.restore.from }}
 {{- $name := .Release.Name }}
 {{- with .Values.outside.type }}
 ---
@@ -38,4 +39,5 @@ spec:
       ports: [{ port: 7420 }]
     - from: {{ toJson .Values.networkPolicy.monitoring }}
       ports: [{ port: 7423 }]
+{{- end }}
 {{- end }}

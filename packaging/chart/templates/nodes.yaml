@@ -1,3 +1,4 @@
+{{- if not .Values.restore.from }}
 {{- $name := .Release.Name }}
 apiVersion: v1
 kind: Service
@@ -32,7 +33,7 @@ metadata:
   annotations: { swarmmq/size: {{ .Values.storage.size | quote }}, swarmmq/class: {{ .Values.storage.class | quote }} }
 spec:
   serviceName: {{ $name }}
-  replicas: {{ if .Values.restore.from }}0{{ else }}{{ .Values.nodes }}{{ end }}
+  replicas: {{ .Values.nodes }}
   # A node is ready when its replicas are in sync, which needs the others.
   podManagementPolicy: Parallel
   selector: { matchLabels: { app: {{ $name }} } }
@@ -133,3 +134,4 @@ spec:
     - metadata: { name: data }
       spec:
         {{- include "swarmmq.claim" . | nindent 8 }}
+{{- end }}

@@ -1,5 +1,5 @@
 {{- with .Values.restore.from }}
-{{- $name := $.Release.Name }}
+{{- $name := include "swarmmq.name" $ }}
 {{- $mounts := list (dict "name" "data" "mountPath" "/var/lib/swarmmq") (dict "name" "secrets" "mountPath" "/secrets") }}
 # The claim that the first pod will find under its name.
 apiVersion: v1

@@ -1,3 +1,4 @@
+{{- if not .Values.restore.from }}
 {{- if (.Values.sqs).replicas }}
 {{- $sqs := .Values.sqs }}
 {{- $name := printf "%s-sqs" .Release.Name }}
@@ -90,4 +91,5 @@ spec:
       volumes:
         - { name: keys, secret: { secretName: {{ $name }}, defaultMode: 0440 } }
         - { name: tls, secret: { secretName: {{ $name }}-tls, defaultMode: 0440 } }
+{{- end }}
 {{- end }}
