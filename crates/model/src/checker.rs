@@ -25,7 +25,7 @@ use crate::{
 pub struct Violation {
     /// What could not be explained: `delivery`, `settlement`, `order`, `progress`, `dead letters`,
     /// `name`, `count`, `expiry`, `pause`, `group`, `rate`, `limit per key`, `priorities`,
-    /// `turns of keys` or `turns of retries`. `history`: the checker cannot use its input.
+    /// `turns of keys`, `turns of retries` or `reply`. `history`: the checker cannot use its input.
     pub rule: &'static str,
     /// One line for people.
     pub what: String,
@@ -77,13 +77,6 @@ fn group_of(call: &Call) -> Option<&str> {
         | Call::Uncollected(group)
         | Call::Idle(group) => Some(group),
         _ => None,
-    }
-}
-
-fn publish_step(body: MessageId, position: Option<Position>, timing: Timing, at: Duration) -> Step {
-    match timing == Timing::default() {
-        true => Step::Publish(body, position),
-        false => Step::PublishTimed(body, position, timing, at),
     }
 }
 
@@ -157,12 +150,12 @@ impl Message<'_> {
 }
 
 /// What the redrive of a dead letter means for a group that may have given it up, and may get it.
-fn redrive_steps(is_from_here: bool, is_to_here: bool) -> &'static [Step] {
+fn redrive_steps(is_from_here: bool, is_to_here: bool, at: Duration) -> Vec<Step> {
     match (is_from_here, is_to_here) {
-        (true, true) => &[Step::Redrive],
-        (true, false) => &[Step::PurgeDeadLetter, Step::RedriveToOther],
-        (false, true) => &[Step::RedriveFromOther],
-        (false, false) => &[Step::RedriveToOther],
+        (true, true) => vec![Step::Redrive(at)],
+        (true, false) => vec![Step::PurgeDeadLetter, Step::RedriveToOther(at)],
+        (false, true) => vec![Step::RedriveFromOther(at)],
+        (false, false) => vec![Step::RedriveToOther(at)],
     }
 }
 
@@ -267,6 +260,10 @@ impl<'a> Address<'a> {
                     violations.push(violation("pause", format!("{operation:?} is in a pause")));
                     continue;
                 }
+                Call::Response(request, of) if !self.is_response(*request, *of, operation) => {
+                    violations.push(violation("reply", format!("{operation:?} fits no reply")));
+                    continue;
+                }
                 Call::ListDeadLetters(all) if !all.iter().all(|(_, one)| is_known(one)) => {
                     "dead letters"
                 }
@@ -288,7 +285,30 @@ impl<'a> Address<'a> {
 
     fn has_expired(&self, delivery: &Delivery, at: Duration) -> bool {
         let message = &self.messages[self.indexes[&delivery.message]];
+        let redriven = message.redrives.iter().map(|(index, _)| self.operations[*index].completed);
+        let ready_by = redriven.fold(message.completed, Duration::max);
         message.redrives.is_empty() && message.expires_by.is_some_and(|by| by < at)
+            || self.settings.max_age.is_some_and(|(_, most)| ready_by.saturating_add(most) < at)
+    }
+
+    /// A requester gets a reply to its own request, and none only if none was confirmed in time.
+    fn is_response(
+        &self,
+        request: MessageId,
+        of: Option<DeliveryId>,
+        response: &Operation,
+    ) -> bool {
+        let mut replies = self.operations.iter().filter_map(|one| match one.call {
+            Call::Reply(id) if self.deliveries.get(&id)?.message == request => Some((id, one)),
+            _ => None,
+        });
+        match of {
+            Some(of) => replies.any(|(id, reply)| {
+                id == of && reply.outcome != Outcome::Failed && reply.invoked <= response.completed
+            }),
+            None => !replies
+                .any(|(_, it)| it.outcome == Outcome::Done && it.completed <= response.completed),
+        }
     }
 
     fn check_group(&self, group: &str, violations: &mut Vec<Violation>) {
@@ -392,9 +412,12 @@ impl<'a> Address<'a> {
                 (Call::Seek(_, start), _) => steps.extend(message.seek_steps(*start, pending)),
                 (Call::RemoveGroup(of, _), _) if of == group => push(Some(Step::RemoveGroup)),
                 (Call::Cancel(it), _) if message.bodies.contains(it) => push(Some(Step::Cancel)),
-                (Call::Run(it), _) if message.bodies.contains(it) => push(Some(Step::Run)),
+                (Call::Run(it), _) if message.bodies.contains(it) => {
+                    push(Some(Step::Run(pending.from)))
+                }
                 (Call::RemoveGroup(..) | Call::Cancel(_) | Call::Run(_) | Call::Paused(_), _) => {}
                 (Call::Limited(..) | Call::AllLeasesSeen { .. } | Call::Named(..), _) => {}
+                (Call::Reply(_) | Call::Response(..), _) => {}
                 (Call::Downtime, _) => push(Some(Step::Downtime)),
                 (Call::ConsumerLost(_), _) => {
                     _ = [false, true].map(|is_final| push(Some(Step::Presumed { is_final })));
@@ -406,9 +429,8 @@ impl<'a> Address<'a> {
                     for (of, _) in letters.iter().filter(|(_, body)| message.bodies.contains(body))
                     {
                         let to = if let Call::RedriveTo(to, _) = call { to } else { of };
-                        redrive_steps(of == group, to == group)
-                            .iter()
-                            .for_each(|it| push(Some(*it)));
+                        let all = redrive_steps(of == group, to == group, operation.invoked);
+                        all.into_iter().for_each(|it| push(Some(it)));
                     }
                 }
                 (Call::PurgeDeadLetters(letters), _) => {
@@ -441,8 +463,9 @@ impl<'a> Address<'a> {
         };
         let (is_own, naming) = (message.bodies.contains(body), self.namings.get(body).copied());
         let at = |step, is_optional| Pending { step: Some(step), is_optional, ..pending };
-        let own = |is_optional| {
-            at(publish_step(*body, *position, *timing, operation.invoked), is_optional)
+        let own = |is_optional| match (*timing == Timing::default(), self.settings.max_age) {
+            (true, None) => at(Step::Publish(*body, *position), is_optional),
+            _ => at(Step::PublishTimed(*body, *position, *timing, operation.invoked), is_optional),
         };
         if message.name.is_none() || message.name != dedup_key.as_deref() {
             return Vec::from_iter(is_own.then(|| own(pending.is_optional)));
@@ -555,7 +578,7 @@ impl<'a> Address<'a> {
             Step::OtherLeased(..) | Step::LaterLeased(_) => "order",
             Step::NameTaken | Step::Duplicated => "name",
             Step::Idle { .. } => "progress",
-            Step::Redrive | Step::PurgeDeadLetter | Step::Listed(_) => "dead letters",
+            Step::Redrive(_) | Step::PurgeDeadLetter | Step::Listed(_) => "dead letters",
             _ => "group",
         };
         let mut lines = String::new();

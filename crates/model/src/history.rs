@@ -31,6 +31,25 @@ pub struct Settings {
     pub keeps_settled: bool,
     /// Whether its deduplication window is zero.
     pub frees_names: bool,
+    /// Least and longest time after which a ready message expires.
+    pub max_age: Option<(Duration, Duration)>,
+    /// Whether expired messages become dead letters. Otherwise they are dropped.
+    pub dead_letters_expired: bool,
+}
+
+impl Settings {
+    /// An address that keeps no settled message, and lets none expire by its age.
+    pub fn new(order: Order, attempts_max: u32) -> Self {
+        let [keeps_settled, frees_names, dead_letters_expired] = [false; 3];
+        Self {
+            order,
+            attempts_max,
+            keeps_settled,
+            frees_names,
+            max_age: None,
+            dead_letters_expired,
+        }
+    }
 }
 
 /// Order that an address promises.
@@ -154,7 +173,7 @@ pub struct Delivery {
 pub struct Timing {
     /// Least time until it joins the order. `None`: it does so at once.
     pub delay: Option<Duration>,
-    /// Least and longest time until it expires and is dropped.
+    /// Least and longest time until it expires.
     pub ttl: Option<(Duration, Duration)>,
 }
 
@@ -212,6 +231,11 @@ pub enum Call {
     /// More about the publish of this message, which has a deduplication key. Its times and its
     /// outcome are those of the publish.
     Named(MessageId, Naming),
+    /// The holder of a request replies to it.
+    Reply(DeliveryId),
+    /// The sender of this request gets the reply of that delivery. `None`: it got none, although it
+    /// waited long enough for each that was confirmed before this operation completed.
+    Response(MessageId, Option<DeliveryId>),
     /// An application receives a message.
     Deliver(Delivery),
     /// An application settles a delivery.

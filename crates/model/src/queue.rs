@@ -4,9 +4,10 @@
 //! only through order, which is the step [`Step::OtherLeased`], and through `shares`. Groups do
 //! not affect each other, and neither do addresses (promise P4).
 //!
-//! There is no step for a restart, a new leader or a wrong
-//! clock, because those change nothing (P2, P7), and none for the move of an address to another
-//! shard. Only [`Step::Downtime`] needs the first three at once.
+//! There is no step for a restart, a new leader or a wrong clock, because those change nothing (P2,
+//! P7). Only [`Step::Downtime`] needs the three at once. Nor is there one for the move of an
+//! address to another shard, or for the end of an idle address, which has nothing to lose. The size
+//! of a message does not matter, nor how many addresses its consumer has.
 
 use std::time::Duration;
 
@@ -71,6 +72,8 @@ pub struct State {
     pub expires_from: Option<Duration>,
     /// The group wants it since a redrive, which ends its time to live for this group.
     pub is_renewed: bool,
+    /// Since a redrive, it can reach the maximum age from this time on.
+    pub renewed_until: Option<Duration>,
     /// The address has it only since a redrive, and no seek finds it once the group has passed it.
     pub is_original_gone: bool,
     /// It was redriven to a group that may be removed. The first new group then takes it over.
@@ -119,16 +122,16 @@ pub enum Step {
     NameTaken,
     /// Another message is not stored, because this one has its deduplication key.
     Duplicated,
-    /// Its delay or its pause is ended.
-    Run,
+    /// Its delay or its pause is ended, by a request of this time.
+    Run(Duration),
     /// The address is removed.
     RemoveAddress,
-    /// Its dead letter returns to the group.
-    Redrive,
+    /// Its dead letter returns to the group, by a request of this time.
+    Redrive(Duration),
     /// Its dead letter from another group is given to this group.
-    RedriveFromOther,
+    RedriveFromOther(Duration),
     /// Its dead letter goes to another group.
-    RedriveToOther,
+    RedriveToOther(Duration),
     /// Its dead letter is deleted.
     PurgeDeadLetter,
     /// A settlement is refused, because this lease has ended.
@@ -183,12 +186,16 @@ impl State {
     fn by_step(self, step: Step, now: Duration, settings: Settings) -> Option<Self> {
         let only_if = |is_possible: bool| is_possible.then_some(self);
         let is_due = matches!(self.stage, Stage::Ready(from) if from <= now);
+        let aged = |since: Duration| settings.max_age.map(|(least, _)| since + least);
         match step {
             Step::Publish(body, position) if self.stage == Stage::Absent => {
                 Some(Self { body: Some(body), position, ..self }.wanted(self.has_group))
             }
-            Step::PublishTimed(body, position, Timing { delay, ttl }, at) => {
+            Step::PublishTimed(body, position, Timing { delay, ttl }, at)
+                if self.stage == Stage::Absent =>
+            {
                 let state = Self { expires_from: ttl.map(|(least, _)| at + least), ..self };
+                let state = state.expiring(aged(at + delay.unwrap_or_default()));
                 let state = state.after(Step::Publish(body, position), now, settings)?;
                 // It gets its place when it is due (P3).
                 let delayed =
@@ -196,7 +203,7 @@ impl State {
                 Some(delay.map_or(state, delayed))
             }
             // A duplicate is confirmed, and stores nothing.
-            Step::Publish(..) => Some(self),
+            Step::Publish(..) | Step::PublishTimed(..) => Some(self),
 
             // One holder at a time, never early, and the attempt counts exactly the failures (P2).
             Step::Lease(body, attempt, lease) => {
@@ -250,27 +257,36 @@ impl State {
                 only_if(self.stage != Stage::Absent && (!self.is_unnamed || settings.frees_names))
             }
             // A lease stays as it is.
-            Step::Run if matches!(self.stage, Stage::Leased(_)) => Some(self),
-            Step::Run => Some(self.made_due(now)),
+            Step::Run(_) if matches!(self.stage, Stage::Leased(_)) => Some(self),
+            Step::Run(at) => Some(self.made_due(now).expiring(aged(at))),
             Step::RemoveAddress => Some(Self::default()),
 
-            Step::Redrive => Self { dead_letters: self.dead_letters.checked_sub(1)?, ..self }
-                .after(Step::RedriveFromOther, now, settings),
-            Step::RedriveFromOther if !self.has_group || self.stage == Stage::Absent => None,
+            Step::Redrive(at) => Self { dead_letters: self.dead_letters.checked_sub(1)?, ..self }
+                .after(Step::RedriveFromOther(at), now, settings),
+            Step::RedriveFromOther(_) if !self.has_group || self.stage == Stage::Absent => None,
             // If the group waits for it already, it keeps its place. If it can expire there, the
             // dead letter stays.
-            Step::RedriveFromOther if self.is_wanted() => only_if(!self.can_expire()),
-            Step::RedriveFromOther => {
-                let is_original_gone = self.stage == Stage::Deleted;
-                Some(Self { is_original_gone, may_be_left: true, ..self }.redriven())
+            Step::RedriveFromOther(_) if self.is_wanted() => only_if(!self.can_expire()),
+            Step::RedriveFromOther(at) => {
+                let (is_original_gone, renewed_until) = (self.stage == Stage::Deleted, aged(at));
+                Some(Self { is_original_gone, renewed_until, may_be_left: true, ..self }.redriven())
             }
             // What one group gives up and gets back changes nothing for the others.
-            Step::RedriveToOther => Some(Self { may_be_left: true, ..self }),
+            Step::RedriveToOther(at) => {
+                let renewed_until = self.renewed_until.or(aged(at));
+                Some(Self { renewed_until, may_be_left: true, ..self })
+            }
             Step::PurgeDeadLetter => {
                 Some(Self { dead_letters: self.dead_letters.checked_sub(1)?, ..self })
             }
             Step::Listed(count) => only_if(self.dead_letters == count),
 
+            // An expired message waits for its deletion, while another group holds it.
+            Step::OtherLeased(..) | Step::LaterLeased(_)
+                if settings.order == Order::Total && self.has_group && self.may_expire(now) =>
+            {
+                Some(self)
+            }
             Step::OtherLeased(other, batch) => {
                 let is_earlier = |(own, other): (Position, Position)| {
                     own.shard == other.shard && own.offset < other.offset
@@ -293,8 +309,6 @@ impl State {
 
     /// The states that can follow at `now` without any request.
     pub fn by_itself(self, now: Duration, settings: Settings) -> Vec<Self> {
-        let is_free = matches!(self.stage, Stage::Ready(_) | Stage::Kept) && self.can_expire();
-        let has_expired = is_free && self.expires_from.is_some_and(|from| from <= now);
         let is_original_gone = self.stage == Stage::Deleted;
         let is_taken_over = is_original_gone || self.stage == Stage::Kept && self.can_expire();
         let left = (self.may_be_left && !self.has_group && is_taken_over).then(|| Self {
@@ -302,10 +316,27 @@ impl State {
             is_original_gone,
             ..self.redriven()
         });
-        let expired = has_expired.then(|| self.deleted());
+        let dead_letters =
+            self.dead_letters + u32::from(settings.dead_letters_expired && self.is_wanted());
+        let expired = self.may_expire(now).then(|| self.expired(dead_letters));
         self.by_stage(now, settings).into_iter().chain(expired).chain(left).collect()
     }
 
+    fn may_expire(self, now: Duration) -> bool {
+        let from = if self.is_renewed { self.renewed_until } else { self.expires_from };
+        matches!(self.stage, Stage::Ready(_) | Stage::Kept) && from.is_some_and(|from| from <= now)
+    }
+
+    fn expiring(self, from: Option<Duration>) -> Self {
+        Self { expires_from: self.expires_from.into_iter().chain(from).min(), ..self }
+    }
+
+    /// Another group can still hold the original of a redriven message, and a seek then finds it.
+    fn expired(self, dead_letters: u32) -> Self {
+        Self { dead_letters, ..if self.is_renewed { self.wanted(false) } else { self.deleted() } }
+    }
+
+    /// Whether the group has the original, and that can expire.
     fn can_expire(self) -> bool {
         self.expires_from.is_some() && !self.is_renewed
     }

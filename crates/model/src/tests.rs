@@ -14,7 +14,7 @@ struct Story(History);
 
 impl Story {
     fn new(order: Order) -> Self {
-        let settings = Settings { order, attempts_max: 2, keeps_settled: true, frees_names: false };
+        let settings = Settings { keeps_settled: true, ..Settings::new(order, 2) };
         let addresses = [("a".to_owned(), settings)].into();
         Self(History { addresses, operations: Vec::new() })
             .then(Call::CreateGroup("g".into(), Start::Oldest))
@@ -492,4 +492,64 @@ fn a_cancellation_frees_a_name_and_a_settlement_only_where_the_address_says_so()
     assert_eq!(stories.each_ref().map(Story::broken_rules), [["name"]; 2]);
     stories.iter_mut().for_each(|it| it.0.addresses.get_mut("a").unwrap().frees_names = true);
     assert_eq!(stories.each_ref().map(Story::broken_rules), [vec!["name"], vec![]]);
+}
+
+/// An address whose messages expire 10 to 11 s after they became ready.
+fn aging(dead_letters_expired: bool) -> Story {
+    let max_age = Some((Duration::from_secs(10), Duration::from_secs(11)));
+    let settings = Settings { max_age, dead_letters_expired, ..Settings::new(Order::None, 2) };
+    let mut story = Story::new(Order::None);
+    story.0.addresses.insert("a".to_owned(), settings);
+    story
+}
+
+impl Story {
+    /// Lets about so many seconds pass.
+    fn wait(self, seconds: u64) -> Self {
+        (0..seconds / 2).fold(self, |story, _| story.then(Call::Purge(None)).failed())
+    }
+}
+
+/// Behaviour B34.
+#[test]
+fn a_message_expires_at_the_maximum_age_which_begins_when_it_is_ready() {
+    let published = || aging(false).publish(1);
+    assert_eq!(published().wait(4).idle().rules(), ["progress"]);
+    assert_eq!(published().wait(4).deliver(1, 1, 1).rules(), ACCEPTED);
+    assert_eq!(published().wait(14).idle().rules(), ACCEPTED);
+    assert_eq!(published().wait(14).deliver(1, 1, 1).rules(), ["expiry"]);
+    let delayed = published().last(|last| {
+        let Call::Publish { timing, .. } = &mut last.call else { unreachable!() };
+        timing.delay = Some(Duration::from_secs(10));
+    });
+    assert_eq!(delayed.clone().wait(14).idle().rules(), ["progress"]);
+    assert_eq!(delayed.wait(24).idle().rules(), ACCEPTED);
+}
+
+/// Behaviour B36, B46.
+#[test]
+fn an_expired_message_becomes_a_dead_letter_and_a_redrive_begins_its_age_anew() {
+    let expired = |makes_letters| aging(makes_letters).publish(1).wait(14).idle();
+    let listed = |story: Story, letters| story.then(Call::ListDeadLetters(letters)).rules();
+    assert_eq!(listed(expired(true), letter()), ACCEPTED);
+    assert_eq!(listed(expired(true), vec![]), ["dead letters"]);
+    assert_eq!(listed(expired(false), letter()), ["dead letters"]);
+    let settled = aging(true).publish(1).deliver(1, 1, 1).settle(1, Settlement::Ack);
+    assert_eq!(listed(settled.wait(14), letter()), ["dead letters"]);
+    let redriven = || expired(true).then(Call::Redrive(letter()));
+    assert_eq!(redriven().wait(4).deliver(1, 1, 1).rules(), ACCEPTED);
+    assert_eq!(redriven().wait(4).idle().rules(), ["progress"]);
+    assert_eq!(redriven().wait(14).deliver(1, 1, 1).rules(), ["expiry"]);
+}
+
+/// Behaviour B78.
+#[test]
+fn a_requester_gets_a_reply_to_its_own_request_if_one_is_confirmed() {
+    let replied = || Story::delivered().publish(2).then(Call::Reply(1));
+    assert_eq!(replied().then(Call::Response(1, Some(1))).rules(), ACCEPTED);
+    assert_eq!(replied().then(Call::Response(2, Some(1))).rules(), ["reply"]);
+    assert_eq!(replied().then(Call::Response(1, None)).rules(), ["reply"]);
+    assert_eq!(replied().failed().then(Call::Response(1, Some(1))).rules(), ["reply"]);
+    assert_eq!(replied().unknown().then(Call::Response(1, None)).rules(), ACCEPTED);
+    assert_eq!(Story::delivered().then(Call::Response(1, Some(1))).rules(), ["reply"]);
 }

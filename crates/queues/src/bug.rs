@@ -161,6 +161,14 @@ pub enum Bug {
     OverlookClusterShard,
     /// Let a node stop although another one may.
     IgnoreReservedStop,
+    /// Count the age of a delayed message from its publication.
+    AgeWhileDelayed,
+    /// Give only one group a dead letter of an expired message.
+    ExpireWithOneLetter,
+    /// Store a message in an address whose idle time runs.
+    PublishToIdleAddress,
+    /// Take an address without consumers for idle, although it has messages.
+    ExpireFilledAddress,
 }
 
 /// All planted bugs, in the order of [`Bug`].
@@ -243,6 +251,10 @@ pub const ALL: &[Bug] = &[
     Bug::OverlookCutLinks,
     Bug::OverlookClusterShard,
     Bug::IgnoreReservedStop,
+    Bug::AgeWhileDelayed,
+    Bug::ExpireWithOneLetter,
+    Bug::PublishToIdleAddress,
+    Bug::ExpireFilledAddress,
 ];
 
 /// The planted bugs of one run.

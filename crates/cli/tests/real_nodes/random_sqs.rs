@@ -268,7 +268,7 @@ impl Caller<'_> {
             (attempts_max, attributes["RedrivePolicy"]) = (RECEIVES_MAX, policy.to_string().into());
         }
         let order = if is_fifo { Order::Key } else { Order::None };
-        let settings = Settings { order, attempts_max, frees_names: false, keeps_settled: false };
+        let settings = Settings::new(order, attempts_max);
         self.run.history.lock().unwrap().addresses.insert(self.source.to_owned(), settings);
         self.done("CreateQueue", json!({"QueueName": self.queue, "Attributes": attributes}));
         if self.is_of_topic() {

@@ -16,35 +16,49 @@ use std::{
 
 use serde_json::Value;
 use swarmmq_client::{
-    Consumer, Error, Message, Options, Producer, ProducerOptions, ReceiptStatus, Received, Seen,
-    SubscribeOptions, SwarmMq,
+    Consumer, Error, Message, Options, Producer, ProducerOptions, ReceiptStatus, Received, Reply,
+    Seen, SubscribeOptions, SwarmMq,
 };
 use swarmmq_model::history::{
     Call, Delivery, History, Operation, Order, Outcome, Position, Settings, Settlement, Start,
-    Suspects,
+    Suspects, Timing,
 };
 use swarmmq_protocol::split_mix;
 use swarmmq_seal::ClientKeyring;
+use tokio::task::JoinHandle;
 
-use crate::cluster::{Dev, exits, last, lines, ok, read_lines};
+use crate::{
+    cluster::{Dev, exits, last, lines, ok, read_lines, until},
+    nodes::PATIENCE,
+};
 
-/// Each address is named after its order, and belongs to the principal of the same name.
+/// Each address is named after its order, and so is the principal that it belongs to.
 const ADDRESSES: [(&str, Order); 3] =
-    [("total", Order::Total), ("key", Order::Key), ("none", Order::None)];
+    [("use.total", Order::Total), ("use.key", Order::Key), ("use.none", Order::None)];
+/// They inherit their first group from this wildcard. It stands for a consumer of all of them.
+const ALL: &str = "use.>";
 /// The address with several shards. Its messages have keys, and so no deduplication keys.
-const SPREAD: &str = "none";
+const SPREAD: &str = "use.none";
 const GROUPS: [&str; 2] = ["a", "b"];
 const ATTEMPTS: u32 = 3;
 /// Time after a fault in which a consumer may lose its leases.
 const FAILOVER: Duration = Duration::from_secs(5);
 /// Longer than every pause that the workload causes, except the one of an hour.
 const QUIET: Duration = Duration::from_secs(4);
+/// Time in which a confirmed reply reaches its requester, in a cluster without faults.
+const REPLY_TIME: Duration = Duration::from_secs(8);
+/// By how much the nodes' time may differ from the driver's.
+const CLOCK_ERROR: Duration = Duration::from_millis(500);
+/// Bodies are large from here on: they exceed the default limit, and some a whole pull.
+const LARGE_BYTES: u64 = 1 << 20;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Verb {
     Publish,
     Send,
+    Request,
     Receive,
+    ReceiveFromAll,
     Ack,
     Retry,
     RetryLate,
@@ -70,10 +84,12 @@ enum Verb {
 }
 
 /// How often one seed uses each verb, in random order.
-const DECK: [(Verb, usize); 25] = [
+const DECK: [(Verb, usize); 27] = [
     (Verb::Publish, 50),
     (Verb::Send, 10),
+    (Verb::Request, 20),
     (Verb::Receive, 110),
+    (Verb::ReceiveFromAll, 24),
     (Verb::Ack, 25),
     (Verb::Retry, 20),
     (Verb::RetryLate, 4),
@@ -109,6 +125,15 @@ struct Subscription {
     is_alone: bool,
 }
 
+/// A request whose sender still waits, or has not been asked yet.
+struct Request {
+    address: &'static str,
+    publish: Call,
+    invoked: Duration,
+    timeout: Duration,
+    result: JoinHandle<Result<Reply, Error>>,
+}
+
 pub struct Run {
     pub dev: Dev,
     random: u64,
@@ -118,7 +143,11 @@ pub struct Run {
     number: u64,
     clients: BTreeMap<&'static str, (SwarmMq, Producer)>,
     subscriptions: BTreeMap<Group, Subscription>,
-    held: Vec<(Group, u64, Received)>,
+    /// Each with its address, and the subscription that it came from.
+    held: Vec<(&'static str, Group, u64, Received)>,
+    requests: Vec<Request>,
+    /// The rare things that the run has seen.
+    reached: BTreeSet<&'static str>,
     /// Receipts of pulled messages as text, each with its delivery. Some have been used.
     receipts: Vec<(Group, u64, String)>,
     /// Groups in which a puller or a lost consumer may still hold leases.
@@ -148,6 +177,11 @@ async fn random_use_keeps_the_promises() {
             let verb = deck.swap_remove(run.below(deck.len() as u64) as usize);
             run.step(verb).await;
         }
+        let rare = [Verb::Request, Verb::Publish, Verb::ReceiveFromAll, Verb::Ack];
+        let mut further = rare.into_iter().cycle().take(1000);
+        while run.reached.len() < 3 && omitted.is_empty() && run.abandoned.is_empty() {
+            run.step(further.next().expect("large messages and responses arrive")).await;
+        }
         run.check(seed).await;
         if started.elapsed().as_secs() >= seconds {
             break;
@@ -167,8 +201,36 @@ fn outcome_of(output: &Output) -> Outcome {
     if last(output)["error"]["outcome"] == "failed" { Outcome::Failed } else { Outcome::Unknown }
 }
 
-fn number_in(text: &Value) -> u64 {
-    text.as_str().unwrap().parse().unwrap()
+/// The order of an address, and its principal.
+fn short(address: &str) -> &str {
+    address.strip_prefix("use.").unwrap()
+}
+
+/// A body that says its number and its length. Its bytes depend on both and on their place.
+fn body_of(number: u64, bytes: u64) -> String {
+    let words = (number..).map(|word| format!("{:01024x}", split_mix::mix(word)));
+    let mut body = format!("{number},{bytes},")
+        + &String::from_iter(words.take(bytes.div_ceil(1024) as usize));
+    body.truncate(bytes.max(32) as usize);
+    body
+}
+
+/// The number of a body that must be whole.
+fn number_in(body: &[u8]) -> u64 {
+    let mut parts = str::from_utf8(body).unwrap().split(',').map(|it| it.parse().unwrap());
+    let (number, bytes) = (parts.next().unwrap(), parts.next().unwrap());
+    assert!(body == body_of(number, bytes).as_bytes(), "message {number} has changed");
+    number
+}
+
+fn publish_call(
+    message: u64,
+    key: String,
+    dedup_key: Option<String>,
+    at: Option<Position>,
+) -> Call {
+    let (timing, priority) = Default::default();
+    Call::Publish { message, key: Some(key), dedup_key, position: at, timing, priority }
 }
 
 impl Run {
@@ -183,6 +245,8 @@ impl Run {
             clients: BTreeMap::new(),
             subscriptions: BTreeMap::new(),
             held: Vec::new(),
+            requests: Vec::new(),
+            reached: BTreeSet::new(),
             receipts: Vec::new(),
             crashed: BTreeSet::new(),
             abandoned: BTreeSet::new(),
@@ -190,12 +254,16 @@ impl Run {
             // Leadership is spread over the nodes after the start.
             failover_until: FAILOVER,
         };
+        let inherit = format!("group create {ALL} {}", GROUPS[0]);
+        until("the wildcard has its group", PATIENCE, || {
+            let output = run.cli(&inherit);
+            output.status.success() || last(&output)["error"]["code"] == "exists"
+        });
         for (address, order) in ADDRESSES {
             let keeps_settled = run.below(2) == 0;
-            let settings =
-                Settings { order, attempts_max: ATTEMPTS, frees_names: false, keeps_settled };
+            let settings = Settings { keeps_settled, ..Settings::new(order, ATTEMPTS) };
             run.history.addresses.insert(address.to_owned(), settings);
-            run.add_principal(address);
+            run.add_principal(short(address));
             run.create(address);
         }
         assert!(run.abandoned.is_empty());
@@ -206,10 +274,10 @@ impl Run {
     /// The same in a cluster that earlier runs may have used.
     pub async fn start_anew(dev: Dev, seed: u64) -> Self {
         // `start` fails if one of these was needed and has failed.
-        for (address, _) in ADDRESSES.iter().filter(|(it, _)| dev.path(it).exists()) {
+        for (address, _) in ADDRESSES.iter().filter(|(it, _)| dev.path(short(it)).exists()) {
             dev.run(&["address", "rm", address]);
-            dev.run(&["access", "remove", address]);
-            fs::remove_file(dev.path(address)).unwrap();
+            dev.run(&["access", "remove", short(address)]);
+            fs::remove_file(dev.path(short(address))).unwrap();
         }
         let files = fs::read_dir(dev.path("")).unwrap().map(|file| file.unwrap());
         let jobs = files.filter(|file| file.file_name().to_string_lossy().starts_with("job"));
@@ -221,7 +289,7 @@ impl Run {
     /// exist without a keyring, so the driver removes it and adds it again.
     fn add_principal(&self, name: &str) {
         let add =
-            |out: &str| self.cli(&format!("access add {name} --allow use:{name} --out {out}"));
+            |out: &str| self.cli(&format!("access add {name} --allow use:use.{name} --out {out}"));
         let added = add(name);
         if added.status.code() != Some(5) {
             return ok(&added);
@@ -273,7 +341,10 @@ impl Run {
         assert!(violations.is_empty(), "seed {seed}: {} violations", violations.len());
         let done = self.history.operations.iter().filter(|one| one.outcome == Outcome::Done);
         let deliveries = done.filter(|one| matches!(one.call, Call::Deliver(_))).count();
-        eprintln!("seed {seed}: {deliveries} deliveries, abandoned {:?}", self.abandoned);
+        let Self { reached, abandoned, .. } = self;
+        eprintln!(
+            "seed {seed}: {deliveries} deliveries, with {reached:?}; abandoned {abandoned:?}"
+        );
         assert!(deliveries >= 20, "seed {seed} shows nothing: {deliveries} deliveries");
     }
 
@@ -302,8 +373,11 @@ impl Run {
 
     async fn connect(&mut self) {
         let servers: Vec<String> = (1..=3).map(|node| self.dev.node_of(node, "client")).collect();
-        for (address, _) in ADDRESSES {
-            let keyring = ClientKeyring::load(&self.dev.path(address)).unwrap();
+        let keyrings = ADDRESSES.map(|(address, _)| (address, self.dev.path(short(address))));
+        for (address, path) in
+            keyrings.into_iter().chain([(ALL, self.dev.directory().join("client.keyring"))])
+        {
+            let keyring = ClientKeyring::load(&path).unwrap();
             let client = SwarmMq::connect(Options::new(servers.clone(), keyring)).await.unwrap();
             let producer = client.producer(ProducerOptions::default());
             self.clients.insert(address, (client, producer));
@@ -313,6 +387,7 @@ impl Run {
     async fn step(&mut self, verb: Verb) {
         let (address, name) = (ADDRESSES[self.below(3) as usize].0, GROUPS[self.below(2) as usize]);
         let group = (address, name);
+        self.collect_responses(false).await;
         match verb {
             Verb::Ack | Verb::Retry | Verb::RetryLate | Verb::Release | Verb::DeadLetter => {
                 self.settle(verb).await;
@@ -321,16 +396,21 @@ impl Run {
             Verb::KillOrStart => self.kill_or_start(),
             Verb::RestartAll => self.restart_all(),
             Verb::Restore => self.restore().await,
+            Verb::ReceiveFromAll => {
+                self.receive((ALL, GROUPS[0]), Duration::from_millis(100)).await;
+            }
             _ if self.abandoned.contains(address) => {}
+            Verb::Request => self.request(address),
             Verb::Publish => self.publish(address).await,
-            Verb::Send => drop(self.send(address, address)),
+            Verb::Send => drop(self.send(address, short(address))),
             Verb::Trespass => {
-                let other = if address == "key" { "none" } else { "key" };
+                let other = if address == "use.key" { "none" } else { "key" };
                 assert!(!self.send(address, other).status.success());
                 exits(&self.cli(&format!("address purge {address} --keyring {other}")), 4);
             }
             Verb::Receive => drop(self.receive(group, Duration::from_millis(100)).await),
             Verb::Pull => self.pull(group).await,
+            Verb::Leave if self.below(4) == 0 => self.leave((ALL, GROUPS[0])).await,
             Verb::Leave => self.leave(group).await,
             Verb::Work | Verb::Crash => self.work(group, verb),
             Verb::Count => drop(self.count(address)),
@@ -344,7 +424,7 @@ impl Run {
                 self.change(address, &format!("address purge {address}"), Call::Purge(None))
             }
             // The model has no step for it, whatever its outcome is.
-            Verb::Move => drop(self.cli("address move total")),
+            Verb::Move => drop(self.cli("address move use.total")),
             Verb::RecreateGroup => {
                 let line = format!("group rm {address} {name}");
                 self.change(address, &line, Call::RemoveGroup(name.to_owned(), None));
@@ -383,14 +463,11 @@ impl Run {
         let shards = if address == SPREAD { 4 } else { 1 };
         let settings =
             format!("--shards {shards} --attempts {ATTEMPTS} --lease 10s --min-age {min_age}");
-        if !self
-            .cli(&format!("address create {address} --order {address} {settings}"))
-            .status
-            .success()
-        {
-            self.abandoned.insert(address);
-        }
-        GROUPS.iter().for_each(|name| self.create_group((address, name)));
+        let order = short(address);
+        let line =
+            format!("address create {address} --order {order} --message-bytes 4MiB {settings}");
+        self.change(address, &line, Call::CreateGroup(GROUPS[0].to_owned(), Start::Oldest));
+        self.create_group((address, GROUPS[1]));
     }
 
     fn create_group(&mut self, (address, name): Group) {
@@ -410,7 +487,8 @@ impl Run {
         let (invoked, mut pending) = (self.now(), Vec::new());
         for _ in 0..=self.below(3) {
             let (number, key, dedup_key) = self.message(address);
-            let mut message = Message::new(address, number.to_string()).key(key.clone());
+            let bytes = if self.below(12) == 0 { LARGE_BYTES + self.below(5 << 19) } else { 32 };
+            let mut message = Message::new(address, body_of(number, bytes)).key(key.clone());
             message.dedup_key = dedup_key.clone().map(Into::into);
             pending.push((number, key, dedup_key, self.clients[address].1.enqueue(message).await));
         }
@@ -426,14 +504,7 @@ impl Run {
                 Err(Error::Unknown { .. }) => (Outcome::Unknown, None),
                 Err(_) => (Outcome::Failed, None),
             };
-            let call = Call::Publish {
-                message,
-                key: Some(key),
-                dedup_key,
-                position,
-                timing: Default::default(),
-                priority: Default::default(),
-            };
+            let call = publish_call(message, key, dedup_key, position);
             self.record(address, call, invoked, outcome);
         }
     }
@@ -441,20 +512,68 @@ impl Run {
     fn send(&mut self, address: &str, principal: &str) -> Output {
         let (message, key, dedup_key) = self.message(address);
         let dedup = dedup_key.as_ref().map_or(String::new(), |id| format!(" --dedup-key {id}"));
-        let line = format!("send {address} {message} --key {key} --keyring {principal}{dedup}");
+        let body = body_of(message, 32);
+        let line = format!("send {address} {body} --key {key} --keyring {principal}{dedup}");
         let (invoked, output) = (self.now(), self.cli(&line));
         let place = last(&output)["shard"].as_u64().zip(last(&output)["offset"].as_u64());
         let position = place.map(|(shard, offset)| Position { shard: shard as u32, offset });
-        let call = Call::Publish {
-            message,
-            key: Some(key),
-            dedup_key,
-            position,
-            timing: Default::default(),
-            priority: Default::default(),
-        };
+        let call = publish_call(message, key, dedup_key, position);
         self.record(address, call, invoked, outcome_of(&output));
         output
+    }
+
+    /// Sends a request, which waits beside the other verbs. It expires when its sender gives up.
+    fn request(&mut self, address: &'static str) {
+        let (number, key, _) = self.message(address);
+        let (invoked, timeout) = (self.now(), Duration::from_secs([1, 15][self.below(2) as usize]));
+        let message = Message::new(address, body_of(number, 32)).key(key.clone());
+        let client = self.clients[address].0.clone();
+        let result = tokio::spawn(async move { client.request_with(message, timeout).await });
+        let mut publish = publish_call(number, key, None, None);
+        if let Call::Publish { timing, .. } = &mut publish {
+            let ttl = Some((timeout - CLOCK_ERROR, timeout + CLOCK_ERROR));
+            *timing = Timing { delay: None, ttl };
+        }
+        self.requests.push(Request { address, publish, invoked, timeout, result });
+    }
+
+    /// Records the requests that have ended. With `gives_up` the others end too.
+    async fn collect_responses(&mut self, gives_up: bool) {
+        let ended = self.requests.extract_if(.., |it| gives_up || it.result.is_finished());
+        for Request { address, publish, invoked, timeout, result } in Vec::from_iter(ended) {
+            let Call::Publish { message, .. } = publish else { unreachable!("it was sent") };
+            result.abort();
+            let outcome = match result.await {
+                Ok(Ok(reply)) => {
+                    let response = Call::Response(message, Some(number_in(&reply.body)));
+                    self.record(address, response, invoked, Outcome::Done);
+                    self.reached.insert("a response");
+                    Outcome::Done
+                }
+                Ok(Err(Error::Unknown { .. })) if self.failover_until < invoked => {
+                    self.record(address, Call::Response(message, None), invoked, Outcome::Done);
+                    let response = self.history.operations.last_mut().unwrap();
+                    response.completed = invoked + timeout.saturating_sub(REPLY_TIME);
+                    Outcome::Unknown
+                }
+                Ok(Err(Error::Failed { .. })) => Outcome::Failed,
+                Err(error) if error.is_panic() => panic!("{error}"),
+                Ok(Err(_)) | Err(_) => Outcome::Unknown,
+            };
+            self.record(address, publish, invoked, outcome);
+        }
+    }
+
+    /// Replies with the number of the delivery, if it is a request.
+    async fn reply(&mut self, address: &str, id: u64, received: &Received) {
+        let Some(requester) = received.reply_to() else { return };
+        let invoked = self.now();
+        let outcome = match self.clients[address].1.reply(&requester, body_of(id, 32)).await {
+            Ok(true) => Outcome::Done,
+            Err(Error::Unknown { .. }) => Outcome::Unknown,
+            Ok(false) | Err(_) => Outcome::Failed,
+        };
+        self.record(address, Call::Reply(id), invoked, outcome);
     }
 
     /// Waits for one message and holds it. Returns whether one arrived.
@@ -463,7 +582,13 @@ impl Run {
             let (since, name) = (self.now(), group.1.to_owned());
             let options = SubscribeOptions::default().group(name).prefetch(0);
             let consumer = self.clients[group.0].0.subscribe(group.0, options).await.unwrap();
-            let is_alone = !self.crashed.contains(&group) && since > self.failover_until;
+            let mut rivals = self
+                .subscriptions
+                .iter_mut()
+                .filter(|(other, _)| other.1 == group.1 && (other.0 == ALL || group.0 == ALL));
+            let has_rivals = rivals.by_ref().map(|(_, it)| it.is_alone = false).count() > 0;
+            let is_lost = [group, (ALL, group.1)].iter().any(|it| self.crashed.contains(it));
+            let is_alone = group.0 != ALL && !has_rivals && !is_lost && since > self.failover_until;
             let number = self.next_number();
             self.subscriptions.insert(group, Subscription { number, consumer, since, is_alone });
         }
@@ -482,11 +607,16 @@ impl Run {
             Err(_) => return false,
         };
         let id = self.next_number();
+        let (address, _) = *ADDRESSES.iter().find(|it| it.0 == received.address).unwrap();
+        assert!([address, ALL].contains(&group.0), "{group:?} got a message of {address}");
+        self.reached.extend((group.0 == ALL).then_some("a consumer of several addresses"));
+        self.reached
+            .extend((received.body.len() as u64 >= LARGE_BYTES).then_some("a large message"));
         let delivery = Delivery {
             id,
             group: group.1.to_owned(),
             consumer,
-            message: str::from_utf8(&received.body).unwrap().parse().unwrap(),
+            message: number_in(&received.body),
             position: Some(Position { shard: received.shard.0, offset: received.offset.0 }),
             attempt: received.attempt,
             holds_until: if since > self.failover_until { Duration::MAX } else { Duration::ZERO },
@@ -495,8 +625,9 @@ impl Run {
             is_only_consumer,
             batch: None,
         };
-        self.record(group.0, Call::Deliver(delivery), since, Outcome::Done);
-        self.held.push((group, id, received));
+        self.record(address, Call::Deliver(delivery), since, Outcome::Done);
+        self.reply(address, id, &received).await;
+        self.held.push((address, group, id, received));
         true
     }
 
@@ -505,7 +636,7 @@ impl Run {
             return;
         }
         let index = self.below(self.held.len() as u64) as usize;
-        let ((address, _), id, received) = self.held.swap_remove(index);
+        let (address, _, id, received) = self.held.swap_remove(index);
         let delay_ms = if verb == Verb::RetryLate { 3_600_000 } else { self.below(4) * 500 };
         let (invoked, delay) = (self.now(), Duration::from_millis(delay_ms));
         let (settlement, result) = match verb {
@@ -540,7 +671,7 @@ impl Run {
                 id,
                 group: group.1.to_owned(),
                 consumer: id,
-                message: str::from_utf8(&body).unwrap().parse().unwrap(),
+                message: number_in(&body),
                 position: Some(Position { shard: shard.0, offset: offset.0 }),
                 attempt: leased.attempt,
                 holds_until: invoked + lease * 3 / 4,
@@ -595,9 +726,9 @@ impl Run {
             self.crashed.insert(group);
         }
         subscription.consumer.close().await;
-        for (_, id, _) in self.held.extract_if(.., |held| held.0 == group).collect::<Vec<_>>() {
+        for (address, _, id, _) in Vec::from_iter(self.held.extract_if(.., |it| it.1 == group)) {
             let release = Call::Settle(id, Settlement::Defer(Duration::ZERO));
-            self.record(group.0, release, invoked, Outcome::Unknown);
+            self.record(address, release, invoked, Outcome::Unknown);
         }
     }
 
@@ -609,10 +740,11 @@ impl Run {
         } else {
             ["true", "false"][self.below(2) as usize]
         };
-        let job =
-            format!("echo $(cat) $SWARMMQ_ATTEMPT $SWARMMQ_SHARD $SWARMMQ_OFFSET >job{id}; {end}");
+        let reported = "$SWARMMQ_ATTEMPT $SWARMMQ_SHARD $SWARMMQ_OFFSET";
+        let job = format!("cat >job{id}.body; echo {reported} >job{id}; {end}");
+        let keyring = short(address);
         let line = format!(
-            "recv {address} --group {name} --keyring {address} -n 1 --idle-timeout 200ms --json"
+            "recv {address} --group {name} --keyring {keyring} -n 1 --idle-timeout 200ms --json"
         );
         let invoked = self.now();
         let output = self.dev.run(&line.split(' ').chain(["--exec", &job]).collect::<Vec<_>>());
@@ -626,9 +758,9 @@ impl Run {
             id,
             group: name.to_owned(),
             consumer: id,
-            message: seen[0],
-            position: Some(Position { shard: seen[2] as u32, offset: seen[3] }),
-            attempt: seen[1] as u32,
+            message: number_in(&fs::read(self.dev.path(&format!("job{id}.body"))).unwrap()),
+            position: Some(Position { shard: seen[1] as u32, offset: seen[2] }),
+            attempt: seen[0] as u32,
             holds_until: Duration::ZERO,
             is_begun: false,
             suspects: Suspects::Unknown,
@@ -665,8 +797,8 @@ impl Run {
             return;
         }
         let letters = lines(&output);
-        let name =
-            |one: &Value| (one["group"].as_str().unwrap().to_owned(), number_in(&one["body"]));
+        let text = |one: &Value, field: &str| one[field].as_str().unwrap().to_owned();
+        let name = |one: &Value| (text(one, "group"), number_in(text(one, "body").as_bytes()));
         let all = letters.iter().map(name).collect();
         self.record(address, Call::ListDeadLetters(all), invoked, Outcome::Done);
         let chosen = letters.iter().filter(|one| one["reason"].to_string().contains("rejected"));
@@ -725,6 +857,7 @@ impl Run {
     /// Replaces the cluster by one from a backup. That ends leases, and changes nothing else.
     async fn restore(&mut self) {
         self.leave_all().await;
+        self.collect_responses(true).await;
         self.clients.clear();
         self.begin_fault();
         let invoked = self.now();
@@ -775,6 +908,7 @@ impl Run {
                 quiet_since = self.now();
             }
         }
+        self.collect_responses(true).await;
         for (address, name) in groups {
             self.record(address, Call::Idle(name.to_owned()), quiet_since, Outcome::Done);
         }

@@ -138,7 +138,7 @@ async fn work_through_failover(order: Order, name: &str, per_key: Option<u32>) {
     let servers = (1..=3).map(|node| dev.node_of(node, "client")).collect::<Vec<_>>();
     let client = SwarmMq::connect(Options::new(servers, keyring)).await.unwrap();
     let (began, puller) = (Instant::now(), client.puller(ADDRESS, GROUP).await.unwrap());
-    let settings = Settings { order, attempts_max: 100, frees_names: false, keeps_settled: false };
+    let settings = Settings::new(order, 100);
     let history = History { addresses: [(ADDRESS.into(), settings)].into(), operations: vec![] };
     let mut driver =
         Driver { client, puller, began, history, deliveries: 0, held: vec![], acknowledged: 0 };

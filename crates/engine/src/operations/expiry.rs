@@ -19,6 +19,7 @@ use swarmmq_protocol::{
     id::{Address, GroupName, Term},
     time::Instant,
 };
+use swarmmq_queues::bug::Bug;
 
 use super::Operations;
 use crate::{
@@ -58,6 +59,7 @@ impl Operations {
     pub(crate) fn report_consumers(&mut self, cx: &mut Context, mut used: Vec<Expiring>) {
         cx.timers.set(Timer::UseReport, cx.now.monotonic + REPORT_PAUSE);
         let expiring = cx.shards.catalog().expiring.keys();
+        let expiring = expiring.filter(|_| !cx.config.bugs.has(Bug::ExpireFilledAddress));
         used.extend(expiring.filter(|of| of.1.is_none() && is_stored(cx, &of.0)).cloned());
         let Some((_, leader)) = cx.leaders.of(cx.shards.cluster()) else { return };
         if leader == cx.me() {

@@ -41,7 +41,9 @@ impl State {
         let (mut message, next) =
             (self.queues[address].delayed.at(offset).into_owned(), self.next_offset);
         message.timing.as_mut().expect("it is delayed").due_at = None;
-        message.published_at = self.time;
+        if !self.bugs.has(Bug::AgeWhileDelayed) {
+            message.published_at = self.time;
+        }
         self.take_message(address, offset);
         self.next_offset += 1;
         self.add(address.clone(), next, message);
@@ -100,7 +102,8 @@ impl State {
                 let name = GroupName::parse(NO_GROUP).expect("a valid name");
                 self.add_dead_letter((address, &name), offset, ("expired", 0, 0), facts);
             }
-            for (name, next, failures) in losers {
+            let count = if self.bugs.has(Bug::ExpireWithOneLetter) { 1 } else { losers.len() };
+            for (name, next, failures) in losers.into_iter().take(count) {
                 self.dead_letter_message(
                     (address, &name),
                     offset,

@@ -23,11 +23,12 @@ use crate::{
         actor::{
             Actor, REACTION_TIME,
             administrator::Record,
+            publisher::CLOCK_ERROR,
             worker::{Behaviour, Job, LONG_PAUSE},
         },
     },
     history::Violation,
-    plan::{Plan, verbs::Verb},
+    plan::{Plan, PlannedAddress, verbs::Verb},
 };
 
 /// Situations that the history does not show.
@@ -64,6 +65,8 @@ pub struct Observed {
     reached: BTreeSet<&'static str>,
     /// The dead letters that the operator saw: origin, and time of publication.
     listed: Vec<(Position, WallTime)>,
+    /// The numbers of those that it has read.
+    read: BTreeMap<Position, MessageId>,
     /// See [`Administrator::mistakes`](crate::client::actor::administrator::Administrator).
     mistakes: Vec<(Range<Duration>, bool)>,
     refused_moves: u64,
@@ -108,6 +111,7 @@ impl Observed {
                 (self.records, self.mistakes) = (administrator.records, administrator.mistakes);
                 (self.listed, self.refused_moves) =
                     (administrator.listed, administrator.refused_moves);
+                self.read = administrator.read;
             }
             Actor::Puller(puller) => {
                 self.repeated_pulls += puller.repetitions;
@@ -170,16 +174,19 @@ impl Observed {
         let mut violations: Vec<Violation> =
             found.map(|one| Violation { checker: "model", what: one.to_string() }).collect();
         let has = |verb| plan.mix.as_ref().is_some_and(|mix| mix.has(verb));
+        let is_named = |it: &Operation| matches!(it.call, Call::Publish { dedup_key: Some(_), .. });
         for (publish, code) in self.refusals.iter().filter(|(one, _)| is_planned(plan, one)) {
             let has_reason = match code {
                 // Only the hostile principal comes near these limits, whatever fails (P4).
                 Code::StorageQuota | Code::TooManyProducers => false,
                 Code::TooLate => has(Verb::Replace),
                 Code::MemoryFull => self.may_lack_memory(publish),
+                // Behind a refused message, no leader may have looked its key up (B74).
+                Code::Deadline if is_named(publish) && self.may_lack_memory(publish) => true,
                 _ => {
                     has(Verb::Quota)
                         || self.disturbed_from(publish.invoked, publish.completed).is_some()
-                        || has(Verb::RemoveAddress)
+                        || (has(Verb::RemoveAddress) || has(Verb::Lull))
                             && matches!(
                                 code,
                                 Code::NoSuchAddress | Code::AddressUnknown | Code::Moved
@@ -205,18 +212,7 @@ impl Observed {
     fn history(&self, plan: &Plan) -> History {
         let mut history = History::default();
         for planned in &plan.addresses {
-            let order = match planned.order {
-                order::Order::Total => Order::Total,
-                order::Order::Key => Order::Key,
-                order::Order::None => Order::None,
-            };
-            let attempts_max = planned.settings.attempts_max.expect("the plan sets it");
-            // Kept messages give way in a full address.
-            let keeps_settled =
-                planned.settings.min_age.is_some() && planned.settings.backlog_bytes_max.is_none();
-            let frees_names = planned.settings.dedup_window == Some(Duration::ZERO);
-            let settings = Settings { order, attempts_max, keeps_settled, frees_names };
-            history.addresses.insert(planned.address.to_string(), settings);
+            history.addresses.insert(planned.address.to_string(), settings_of(planned));
             history.operations.extend(self.wrong_starts.iter().map(|at| Operation {
                 address: planned.address.to_string(),
                 call: Call::Downtime,
@@ -242,6 +238,7 @@ impl Observed {
             _ => None,
         });
         let mut messages: BTreeMap<_, _> = confirmed
+            .chain(self.read.clone())
             .chain(self.pulled())
             .chain(self.jobs().map(|job| (job.position, job.message)))
             .collect();
@@ -479,6 +476,11 @@ impl Observed {
         self.namings.iter().filter(|(_, naming)| naming.is_err()).count() as u64
     }
 
+    fn has_met_ended_address(&self) -> bool {
+        self.consumers.iter().any(|it| it.behaviour.mix.has(Verb::Lull))
+            && self.refusals.iter().any(|(_, code)| *code == Code::NoSuchAddress)
+    }
+
     /// Whether a consumer got messages of two shards of an address that moves.
     fn has_delivery_after_move(&self) -> bool {
         let has = |consumer: &Consumer, verb| consumer.behaviour.mix.has(verb);
@@ -516,12 +518,18 @@ impl Observed {
                 _ => false,
             })
         };
+        let is_unseen = |message: &MessageId| {
+            self.jobs().all(|job| job.message != *message)
+                && self.pulled().all(|(_, pulled)| pulled != *message)
+        };
         let reached = [
             (
                 "a pause began after a start with wrong clocks",
                 self.wrong_starts.iter().any(pauses_after),
             ),
             ("a consumer followed a moved address", self.has_delivery_after_move()),
+            ("an idle address ended", self.has_met_ended_address()),
+            ("an expired message became a dead letter", self.read.values().any(is_unseen)),
             ("a recovery was refused", self.mistakes.iter().any(|(_, has_plan)| !has_plan)),
             ("a message was cancelled", done(|it| matches!(it.call, Call::Cancel(_)))),
             ("a message was run at once", done(|it| matches!(it.call, Call::Run(_)))),
@@ -545,6 +553,22 @@ impl Observed {
         ];
         let reported = REPORTED.map(|situation| (situation, self.reached.contains(situation)));
         reached.into_iter().chain(reported).map(|(situation, is)| (situation, u64::from(is)))
+    }
+}
+
+fn settings_of(PlannedAddress { order, settings, .. }: &PlannedAddress) -> Settings {
+    Settings {
+        order: match order {
+            order::Order::Total => Order::Total,
+            order::Order::Key => Order::Key,
+            order::Order::None => Order::None,
+        },
+        attempts_max: settings.attempts_max.expect("the plan sets it"),
+        // Kept messages give way in a full address.
+        keeps_settled: settings.min_age.is_some() && settings.backlog_bytes_max.is_none(),
+        frees_names: settings.dedup_window == Some(Duration::ZERO),
+        max_age: settings.max_age.map(|age| (age - CLOCK_ERROR, age + CLOCK_ERROR)),
+        dead_letters_expired: settings.dead_letters_expired == Some(true),
     }
 }
 

@@ -4,10 +4,11 @@
 //! Each seed uses a random subset, because a mix of everything hides rare orders: a purge keeps
 //! backlogs short, and a seek ends pauses. Source: "Swarm testing", Groce and others, ISSTA 2012.
 
-use std::{collections::BTreeSet, time::Duration};
+use std::{collections::BTreeSet, ops::Range, time::Duration};
 
 use swarmmq_admin::format::Formats;
 use swarmmq_engine::node::bug::Bugs;
+use swarmmq_protocol::limits::ADDRESS_IDLE_MIN;
 
 use super::{Fault, Plan};
 use crate::{
@@ -106,6 +107,13 @@ pub enum Verb {
     /// Keys, priorities and retries compete in a backlog for one consumer, which sees every lease.
     /// Such a run has no verb or fault that could hide one.
     Compete,
+    /// Addresses have a maximum age of a few seconds.
+    Age,
+    /// Expired messages become dead letters.
+    ExpireToDeadLetters,
+    /// Addresses end when they are idle, and the operator creates them again. Producers pause for
+    /// about that long, twice, and consumers come only at the end.
+    Lull,
 }
 
 impl Verb {
@@ -153,16 +161,33 @@ impl Verb {
         Self::Replace,
         Self::Inherit,
         Self::Compete,
+        Self::Age,
+        Self::ExpireToDeadLetters,
+        Self::Lull,
     ];
 }
 
 /// Verbs that are drawn last, so that the other verbs of a seed stay as they were without them.
 const LATER: [Verb; 3] = [Verb::Control, Verb::Cancel, Verb::Inherit];
+/// Verbs that have draws of their own.
+const SPECIAL: [Verb; 6] =
+    [Verb::Move, Verb::Compete, Verb::Replace, Verb::Age, Verb::ExpireToDeadLetters, Verb::Lull];
+/// Verbs that would create an address with other settings, or wait for one that has ended.
+const NEEDS_ADDRESS: [Verb; 6] = [
+    Verb::RemoveGroup,
+    Verb::RemoveAddress,
+    Verb::AddShards,
+    Verb::Move,
+    Verb::Control,
+    Verb::Recover,
+];
+/// Longer than an address needs to be found idle, and then to end.
+const LULL_TIME: u64 = 21 * SECOND;
 /// Verbs that part three nodes. The checks know exactly what follows from each, so a run has at
 /// most one of them, and no fault beside it. The first is drawn twice as often.
 const SPLITS: [Verb; 4] = [Verb::Isolate, Verb::Isolate, Verb::CutLink, Verb::Recover];
 /// Verbs with which a publish can wait in a healthy cluster.
-pub const WAITS: [Verb; 3] = [Verb::RemoveAddress, Verb::TinyBacklog, Verb::Quota];
+pub const WAITS: [Verb; 4] = [Verb::RemoveAddress, Verb::TinyBacklog, Verb::Quota, Verb::Lull];
 /// Verbs that keep messages or dead letters for longer than a move waits.
 const KEEPS: [Verb; 6] =
     [Verb::Retry, Verb::RetryLate, Verb::DeadLetter, Verb::Overrun, Verb::Pull, Verb::Delay];
@@ -213,11 +238,27 @@ pub struct Mix {
     pub calm_from: Option<u64>,
     /// When producers and the operator stop, and consumers begin to acknowledge everything.
     pub load_until: u64,
+    /// How long the addresses exist before the load begins.
+    pub unused_for: u64,
+    /// When producers send nothing.
+    pub lulls: Vec<Range<u64>>,
 }
 
 impl Mix {
     fn draw_later_verbs(&mut self, allowed: &[Verb], rng: &mut Rng) {
         self.verbs.extend(LATER.into_iter().filter(|it| rng.chance(350) && allowed.contains(it)));
+    }
+
+    /// The first messages come amid the faults, about when their address ends. Inherited groups
+    /// return with their address, so the model must not notice that.
+    fn allow_lulls(&mut self, rng: &mut Rng) {
+        self.verbs.retain(|verb| !NEEDS_ADDRESS.contains(verb));
+        self.verbs.insert(Verb::Inherit);
+        let (first, ends_at) = (rng.below(self.repair_at), ADDRESS_IDLE_MIN.as_nanos() as u64);
+        self.unused_for = (ends_at - 2 * SECOND + rng.below(3 * SECOND)).saturating_sub(first);
+        let second = first + rng.between(SECOND, 3 * SECOND);
+        self.lulls = vec![0..first, second..second + LULL_TIME];
+        self.load_until = self.load_until.max(second + LULL_TIME + 2 * SECOND);
     }
 
     /// Whether `verb` is switched on.
@@ -233,9 +274,7 @@ impl Plan {
         let mut plan = Self::new(seed, bugs).with_hosts(if rng.chance(500) { 1 } else { 3 });
         let many = plan.hosts.len() > 1;
         let share = [200, 350, 600][rng.below(3) as usize];
-        let all = Verb::ALL.iter().filter(|verb| {
-            ![Verb::Move, Verb::Compete, Verb::Replace].contains(verb) && !LATER.contains(verb)
-        });
+        let all = Verb::ALL.iter().filter(|it| !SPECIAL.contains(it) && !LATER.contains(it));
         let drawn = all.filter(|verb| rng.chance(share) && allowed.contains(verb));
         let mut verbs: BTreeSet<Verb> = drawn.copied().collect();
         // Most runs have few dead letters otherwise.
@@ -293,6 +332,8 @@ impl Plan {
             repair_at,
             calm_from: tail.map(|tail| repair_at + tail + RECOVERY_TIME),
             load_until: repair_at + rng.between(500, 4000) * MILLISECOND,
+            unused_for: 0,
+            lulls: Vec::new(),
         };
         let shards = rng.between(1, 3) as u32;
         let mut plan = Self { mix: Some(mix), shards, datagram_loss_permille: 0, ..plan };
@@ -305,13 +346,43 @@ impl Plan {
         plan
     }
 
+    /// Whether all nodes can start with wrong clocks. They cannot know their downtime then.
+    pub fn may_start_wrong(&self) -> bool {
+        let has = |verb| self.mix.as_ref().is_some_and(|mix| mix.has(verb));
+        let cuts_power = self.faults.iter().any(|(_, fault)| *fault == Fault::PowerCut);
+        has(Verb::WrongStart) || has(Verb::ClockJump) && cuts_power
+    }
+
+    /// Draws the settings by which messages and addresses end.
+    fn draw_expiry(&mut self, allowed: &[Verb], rng: &mut Rng) {
+        let mut draw = |verb, permille| rng.chance(permille) && allowed.contains(&verb);
+        let [ages, letters, lulls] =
+            [draw(Verb::Age, 200), draw(Verb::ExpireToDeadLetters, 500), draw(Verb::Lull, 100)];
+        let ages = ages && !self.may_start_wrong();
+        let mix = self.mix.as_mut().expect("the run has verbs");
+        let letters = letters && (ages || mix.has(Verb::Expire)) && !mix.has(Verb::TinyMemory);
+        let drawn = [(ages, Verb::Age), (letters, Verb::ExpireToDeadLetters), (lulls, Verb::Lull)];
+        mix.verbs.extend(drawn.into_iter().filter_map(|(is_on, verb)| is_on.then_some(verb)));
+        if lulls {
+            mix.allow_lulls(rng);
+        }
+        for settings in self.addresses.iter_mut().map(|it| &mut it.settings) {
+            settings.max_age = ages.then(|| Duration::from_millis(rng.between(500, 4000)));
+            settings.min_age.take_if(|_| ages);
+            settings.dead_letters_expired = letters.then_some(true);
+            settings.expire_after = lulls.then_some(ADDRESS_IDLE_MIN);
+        }
+    }
+
     /// Adds at most one of the verbs that change what the other verbs may do.
     fn draw_exclusive_verb(&mut self, allowed: &[Verb], rng: &mut Rng) {
         if rng.chance(150) && allowed.contains(&Verb::Compete) {
-            self.compete(allowed, rng);
-        } else if rng.chance(400) && allowed.contains(&Verb::Replace) {
+            return self.compete(allowed, rng);
+        }
+        if rng.chance(400) && allowed.contains(&Verb::Replace) {
             self.allow_replacements(rng);
         }
+        self.draw_expiry(allowed, rng);
     }
 
     fn allow_replacements(&mut self, rng: &mut Rng) {

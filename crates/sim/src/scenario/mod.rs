@@ -459,6 +459,10 @@ fn breaks_a_promise(bug: Bug) -> bool {
             | Bug::KeepCancelledNames
             | Bug::InheritLate
             | Bug::ExpireRedriven
+            | Bug::AgeWhileDelayed
+            | Bug::ExpireWithOneLetter
+            | Bug::PublishToIdleAddress
+            | Bug::ExpireFilledAddress
             | Bug::StarveLowPriorities
             | Bug::SkipTurnsOfKeys
             | Bug::ServeRetriesFirst

@@ -39,10 +39,7 @@ use crate::{
         producer::ProducerProcess,
     },
     clock::{Clock, MILLISECOND, SECOND, instant, virtual_time},
-    plan::{
-        Fault,
-        verbs::{FLOODS, GROUPS, Mix, Verb, WAITS},
-    },
+    plan::verbs::{FLOODS, GROUPS, Mix, Verb, WAITS},
     rng::{Rng, Stream},
 };
 
@@ -71,8 +68,8 @@ const ADMINISTRATOR: usize = 1;
 enum Stage {
     /// Addresses and principals are created.
     Setup,
-    /// Groups are created.
-    Groups,
+    /// Groups are created, from this time on.
+    Groups(u64),
     Load,
     /// Consumers acknowledge what is left. The last change from outside was at this time.
     Drain(u64),
@@ -184,13 +181,17 @@ impl Swarm {
                 );
                 let actor = Actor::Administrator(Box::new(administrator));
                 self.start_actor(ADMINISTRATOR, actor, None, self.servers());
-                director.stage = Stage::Groups;
+                director.stage = Stage::Groups(self.at);
             }
-            Stage::Groups if self.administrator().is_done() => self.begin_load(&mut director),
+            Stage::Groups(since)
+                if self.administrator().is_done() && self.at >= since + director.mix.unused_for =>
+            {
+                self.begin_load(&mut director);
+            }
             Stage::Load => self.step_load(&mut director),
             Stage::Drain(since) => self.step_drain(&mut director, since),
             Stage::Audit if self.administrator().is_done() => self.phase = Phase::Over,
-            Stage::Setup | Stage::Groups | Stage::Audit => {}
+            Stage::Setup | Stage::Groups(_) | Stage::Audit => {}
         }
         if matches!(director.stage, Stage::Load | Stage::Drain(_)) {
             self.step_recovery(&mut director);
@@ -227,12 +228,6 @@ impl Swarm {
             .collect()
     }
 
-    /// Whether all nodes can start with wrong clocks. They cannot know their downtime then.
-    fn may_start_wrong(&self, mix: &Mix) -> bool {
-        let cuts_power = self.plan.faults.iter().any(|(_, fault)| *fault == Fault::PowerCut);
-        mix.has(Verb::WrongStart) || mix.has(Verb::ClockJump) && cuts_power
-    }
-
     fn administrator(&mut self) -> &mut Administrator {
         match &mut self.clients[ADMINISTRATOR].role {
             Role::Actor(Actor::Administrator(administrator)) => administrator,
@@ -251,16 +246,27 @@ impl Swarm {
         let mut parts = vec![Part::Publisher; 2];
         parts.extend(mix.has(Verb::Forge).then_some(Part::Forger));
         parts.extend(FLOODS.iter().any(|verb| mix.has(*verb)).then_some(Part::Flooder));
-        for address in 0..self.plan.addresses.len() {
-            for group in 0..mix.groups {
-                parts.extend(vec![Part::Worker { address, group }; mix.consumers]);
-            }
+        self.add_parts(director, parts);
+        if !mix.has(Verb::Lull) {
+            self.add_workers(director);
         }
-        director.parts = parts.into_iter().map(|part| (part, Vec::new())).collect();
-        (0..director.parts.len()).for_each(|index| self.start_part(director, index));
         for (at, fault) in self.plan.faults.clone() {
             self.after(at, Event::Fault(fault));
         }
+    }
+
+    fn add_parts(&mut self, director: &mut Director, parts: Vec<Part>) {
+        let first = director.parts.len();
+        director.parts.extend(parts.into_iter().map(|part| (part, Vec::new())));
+        (first..director.parts.len()).for_each(|index| self.start_part(director, index));
+    }
+
+    fn add_workers(&mut self, director: &mut Director) {
+        let Mix { groups, consumers, .. } = director.mix;
+        let workers = |address| {
+            (0..groups).flat_map(move |group| vec![Part::Worker { address, group }; consumers])
+        };
+        self.add_parts(director, (0..self.plan.addresses.len()).flat_map(workers).collect());
     }
 
     fn step_load(&mut self, director: &mut Director) {
@@ -288,6 +294,9 @@ impl Swarm {
         }
         self.restart_refused(director);
         if now >= mix.load_until.max(mix.calm_from.unwrap_or(0)) {
+            if mix.has(Verb::Lull) {
+                self.add_workers(director);
+            }
             self.administrator().end_load();
             self.pump(ADMINISTRATOR);
             director.stage = Stage::Drain(self.at);
@@ -413,7 +422,8 @@ impl Swarm {
     fn start_part(&mut self, director: &mut Director, index: usize) {
         director.processes += 1;
         let (name, mix, part) = (director.processes, &director.mix, director.parts[index].0);
-        let until = instant(director.began + mix.load_until);
+        let time = |at| instant(director.began + at);
+        let until = time(mix.load_until);
         let mut rng = Rng::new(self.plan.seed ^ name << 40, Stream::Workload);
         let is_hostile = matches!(part, Part::Forger | Part::Flooder);
         let keys = self.tenant_keys[if is_hostile { HOSTILE } else { HONEST }].clone();
@@ -453,10 +463,13 @@ impl Swarm {
                 floods,
                 competes: mix.has(Verb::Compete),
                 delays: !is_hostile && mix.has(Verb::Delay),
+                // Some exceed the maximum age.
+                delay_ms_max: if mix.has(Verb::Age) { 5000 } else { 2000 },
                 // A wrong clock at the start withholds them, which the model does not describe.
-                expires: !is_hostile && mix.has(Verb::Expire) && !self.may_start_wrong(mix),
+                expires: !is_hostile && mix.has(Verb::Expire) && !self.plan.may_start_wrong(),
                 opens_sessions: (floods && mix.has(Verb::TinyMemory)).then_some(HOSTILE),
                 open_max: if is_hostile { tenants::BATCH_MAX as usize } else { usize::MAX },
+                lulls: mix.lulls.iter().map(|it| time(it.start)..time(it.end)).collect(),
                 until,
             };
             let now = instant(self.at);

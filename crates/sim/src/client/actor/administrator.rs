@@ -22,7 +22,7 @@ use swarmmq_catalog::event::NEXT_FORMAT_ADDRESS;
 use swarmmq_model::history::{Call, Limits, Outcome, Position, Start};
 use swarmmq_protocol::{
     error::{self, Code},
-    frame::{Peek, PeekedItem, StartAt},
+    frame::{Peek, Peeked, PeekedItem, StartAt},
     id::{Address, GroupName, MessageId, NodeId, Offset, ShardId},
     order::Order,
     time::{Instant, WallTime},
@@ -76,8 +76,10 @@ enum Task {
     Select(ShardId, Verb),
     Redrive(ShardId, Option<GroupName>, Vec<DeadLetterInfo>),
     PurgeDeadLetters(ShardId, Vec<DeadLetterInfo>),
-    /// Lists the dead letters of this shard and all later ones, after those found so far.
-    Audit(ShardId, Vec<(String, Position)>),
+    /// Lists the dead letters of this shard and all later ones, after those found since then.
+    Audit(ShardId, Vec<(String, Position)>, Option<Instant>),
+    /// Reads these dead letters, which perhaps no consumer has seen.
+    Read(ShardId, Vec<DeadLetterInfo>),
     Count,
     /// Asks for the plan of a forced recovery without all nodes but this one.
     PlanRecovery(NodeId),
@@ -112,6 +114,7 @@ impl Task {
             Self::CreateAddress
                 | Self::CreateGroup(..)
                 | Self::Audit(..)
+                | Self::Read(..)
                 | Self::Count
                 | Self::Inherit(_)
                 | Self::Control(_, RESUME)
@@ -127,6 +130,8 @@ pub struct Administrator {
     pub records: Vec<Record>,
     /// Origin and time of publication of each dead letter that it has seen, in that order.
     pub listed: Vec<(Position, WallTime)>,
+    /// The numbers of the dead letters that it has read, by their origin.
+    pub read: BTreeMap<Position, u64>,
     /// When it asked to recover without nodes that were not lost, and whether it got a plan.
     pub mistakes: Vec<(Range<Duration>, bool)>,
     /// Number of moves that an old shard has refused.
@@ -159,6 +164,7 @@ impl Administrator {
         let mut administrator = Self {
             records: Vec::new(),
             listed: Vec::new(),
+            read: BTreeMap::new(),
             mistakes: Vec::new(),
             refused_moves: 0,
             addresses: plan.addresses_to_create(),
@@ -214,14 +220,17 @@ impl Administrator {
     /// Counts the messages of all groups, and lists all dead letters.
     pub fn audit(&mut self) {
         for address in 0..self.addresses.len() {
-            let list = Task::Audit(ShardId(0), Vec::new());
+            let list = Task::Audit(ShardId(0), Vec::new(), None);
             self.tasks.extend([(address, Task::Count), (address, list)]);
         }
     }
 
     fn create(&mut self, address: usize) {
         self.tasks.push_back((address, Task::CreateAddress));
-        for name in &GROUPS[..self.mix.groups] {
+        // Later an idle address can end before the next request, which would create it with other
+        // settings. It inherits its groups then.
+        let inherits = self.mix.has(Verb::Lull) && self.until > Instant(0);
+        for name in &GROUPS[..if inherits { 0 } else { self.mix.groups }] {
             let task = Task::CreateGroup(group(name), self.draw_start());
             self.tasks.push_back((address, task));
         }
@@ -246,6 +255,13 @@ impl Administrator {
         if self.mix.has(Verb::Cancel) && self.rng.chance(300) {
             let is_delayed = self.mix.has(Verb::Delay) && self.rng.chance(300);
             return self.tasks.push_back((address, Task::Peek(shard, is_delayed)));
+        }
+        // Only that shows a message that has expired too early.
+        if self.mix.has(Verb::ExpireToDeadLetters) && self.rng.chance(300) {
+            return self.tasks.push_back((address, Task::Audit(ShardId(0), Vec::new(), None)));
+        }
+        if self.mix.has(Verb::Lull) && self.rng.chance(200) {
+            return self.create(address);
         }
         let has = |verb| self.mix.has(verb);
         let task = match self.rng.below(if has(Verb::Move) { 25 } else { 20 }) {
@@ -378,14 +394,17 @@ impl Administrator {
     }
 
     pub(super) fn frame(&mut self, now: Instant, frame: Frame) {
+        let mut unread = None;
         if let Frame::AdminReply(AdminReply(AdminResponse::DeadLetters(page))) = &frame
-            && let Some((_, Task::Audit(shard, _) | Task::Select(shard, _))) = self.tasks.front()
+            && let Some((of, Task::Audit(shard, ..) | Task::Select(shard, _))) = self.tasks.front()
         {
             let seen = |one: &DeadLetterInfo| (position(*shard, one.origin), one.published_at);
             self.listed.extend(page.letters.iter().map(seen));
+            unread = (self.mix.has(Verb::ExpireToDeadLetters) && !page.letters.is_empty())
+                .then(|| (*of, Task::Read(*shard, page.letters.clone())));
         }
         match frame {
-            Frame::Peeked(peeked) => self.peeked(now, &peeked.items),
+            Frame::Peeked(peeked) => self.peeked(now, peeked),
             Frame::AdminReply(reply) => self.finish(now, Outcome::Done, Some(reply.0), None),
             Frame::Response(response) => {
                 let outcome = match response.outcome {
@@ -397,16 +416,29 @@ impl Administrator {
             }
             _ => {}
         }
+        unread.into_iter().for_each(|task| self.tasks.push_front(task));
     }
 
-    /// Looks for one of these messages next.
-    fn peeked(&mut self, now: Instant, items: &[PeekedItem]) {
-        let Some(&(address, Task::Peek(..))) = self.tasks.front() else { return };
+    /// Notes the numbers of dead letters, or looks for one of other messages next.
+    fn peeked(&mut self, now: Instant, Peeked { items, next_offset, end }: Peeked) {
+        let Some((address, task)) = self.tasks.front().cloned() else { return };
         self.finish(now, Outcome::Done, None, None);
-        let Some(item) = items.get(self.rng.below(items.len() as u64 + 1) as usize) else { return };
-        let opened = self.opener.open_from(&self.addresses[address].address, &item.sealed);
-        let number = number_of(&opened.expect("a stored message can be decrypted").body);
-        self.tasks.push_front((address, Task::Find(item.sealed.id(), number)));
+        let mut number = |item: &PeekedItem| {
+            let opened = self.opener.open_from(&self.addresses[address].address, &item.sealed);
+            number_of(&opened.expect("a stored message can be decrypted").body)
+        };
+        if let Task::Read(shard, mut letters) = task {
+            self.read.extend(items.iter().filter_map(|item| {
+                let letter = letters.iter().find(|it| it.offset == item.offset)?;
+                Some((position(shard, letter.origin), number(item)))
+            }));
+            letters.retain(|letter| !end && letter.offset >= next_offset);
+            if !letters.is_empty() {
+                self.tasks.push_front((address, Task::Read(shard, letters)));
+            }
+        } else if let Some(item) = items.get(self.rng.below(items.len() as u64 + 1) as usize) {
+            self.tasks.push_front((address, Task::Find(item.sealed.id(), number(item))));
+        }
     }
 
     /// Ends the first task, or keeps it for another try.
@@ -419,7 +451,10 @@ impl Administrator {
     ) {
         let sent_at = self.sent_at.take().expect("a response follows a request");
         let (address, task) = self.tasks.pop_front().expect("the request was the first task");
-        if task.must_succeed() && outcome != Outcome::Done && code != Some(Code::Exists) {
+        let is_gone =
+            matches!(task, Task::Read(..) | Task::Audit(..)) && code == Some(Code::NoSuchAddress);
+        if task.must_succeed() && outcome != Outcome::Done && code != Some(Code::Exists) && !is_gone
+        {
             self.tasks.push_front((address, task.clone()));
             self.next_at = now + RETRY_PAUSE;
         }
@@ -446,6 +481,7 @@ impl Administrator {
         response: Option<AdminResponse>,
     ) {
         let inherited = self.follow_address(address, &task, outcome);
+        let sent_at = if let Task::Audit(.., Some(since)) = task { since } else { sent_at };
         let mut record = |call, letters, outcome| {
             let address = self.addresses[address].address.to_string();
             let (invoked, completed) = (time_of(sent_at), time_of(now));
@@ -496,7 +532,7 @@ impl Administrator {
             }
             (Task::Cancel(_, number), _) => record(Call::Cancel(number), vec![], outcome),
             (Task::Run(_, number), _) => record(Call::Run(number), vec![], outcome),
-            (Task::Inherit(_) | Task::Peek(..) | Task::Find(..), _) => {}
+            (Task::Inherit(_) | Task::Peek(..) | Task::Read(..) | Task::Find(..), _) => {}
             (Task::Purge, _) => record(Call::Purge(count), vec![], outcome),
             (Task::RemoveAddress, _) => record(Call::RemoveAddress, vec![], outcome),
             (Task::Redrive(shard, to, letters), _) => {
@@ -512,10 +548,11 @@ impl Administrator {
                     record(Call::Count(info.name.to_string(), info.lag_messages), vec![], outcome);
                 }
             }
-            (Task::Audit(shard, mut found), Some(AdminResponse::DeadLetters(page))) => {
+            (Task::Audit(shard, mut found, _), Some(AdminResponse::DeadLetters(page))) => {
                 found.extend(origins(shard, &page.letters));
                 if shard.0 + 1 < self.shards {
-                    self.tasks.push_front((address, Task::Audit(ShardId(shard.0 + 1), found)));
+                    let rest = Task::Audit(ShardId(shard.0 + 1), found, Some(sent_at));
+                    self.tasks.push_front((address, rest));
                 } else {
                     record(Call::ListDeadLetters(vec![]), found, outcome);
                 }
@@ -586,10 +623,13 @@ fn origins(shard: ShardId, letters: &[DeadLetterInfo]) -> Vec<(String, Position)
 }
 
 fn frame_of(planned: &PlannedAddress, task: Task) -> Frame {
-    let Task::Peek(shard, is_delayed) = task else {
-        return Frame::Admin(Admin(request(planned, task)));
+    let (address, shard, from_offset, is_delayed) = match task {
+        Task::Peek(shard, is_delayed) => (planned.address.clone(), shard, Offset(0), is_delayed),
+        Task::Read(shard, letters) => {
+            (planned.address.dead_letter().expect("it is short"), shard, letters[0].offset, false)
+        }
+        _ => return Frame::Admin(Admin(request(planned, task))),
     };
-    let (address, from_offset) = (planned.address.clone(), Offset(0));
     Frame::Peek(Peek {
         address,
         shard,
@@ -615,7 +655,7 @@ fn request(planned: &PlannedAddress, task: Task) -> AdminRequest {
     let (address, dry_run) = (planned.address.clone(), false);
     let offsets = |letters: Vec<DeadLetterInfo>| letters.iter().map(|one| one.offset).collect();
     match task {
-        Task::Peek(..) => unreachable!("it has a frame of its own"),
+        Task::Peek(..) | Task::Read(..) => unreachable!("it has a frame of its own"),
         Task::Inherit(group) => {
             let (address, lifetime) =
                 (Address::parse_any(">").expect("a wildcard"), Lifetime::Permanent);
@@ -651,7 +691,7 @@ fn request(planned: &PlannedAddress, task: Task) -> AdminRequest {
         Task::Move(to) => AdminRequest::AddressMove { address, to },
         Task::Purge => AdminRequest::AddressPurge { address, dry_run },
         Task::RemoveAddress => AdminRequest::AddressRemove { address, dry_run },
-        Task::Select(shard, _) | Task::Audit(shard, _) => {
+        Task::Select(shard, _) | Task::Audit(shard, ..) => {
             let (filter, from_offset) = (DeadLetterFilter::default(), Offset(0));
             AdminRequest::DeadLetters(DeadLetterRequest::List {
                 address,

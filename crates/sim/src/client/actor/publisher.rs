@@ -1,7 +1,7 @@
 //! An application that publishes a few messages a second: an honest one, or one that puts the
 //! hashes of another address into its headers. Or one that floods the cluster.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{collections::BTreeMap, ops::Range, time::Duration};
 
 use bytes::BytesMut;
 use swarmmq_admin::frame::Frame;
@@ -26,7 +26,7 @@ use crate::{
 };
 
 /// Most that the times of two leaders differ by.
-const CLOCK_ERROR: Duration = Duration::from_millis(400);
+pub const CLOCK_ERROR: Duration = Duration::from_millis(400);
 const KEYS: u64 = 4;
 const DEDUP_KEYS: u64 = 8;
 /// Messages of a flood: more than any tiny limit allows.
@@ -55,12 +55,16 @@ pub struct Behaviour {
     pub competes: bool,
     /// Whether some messages have a delay or a priority.
     pub delays: bool,
+    /// Their longest short delay.
+    pub delay_ms_max: u64,
     /// Whether some messages have a time to live.
     pub expires: bool,
     /// Its principal, if it begins by opening many sessions that it never uses.
     pub opens_sessions: Option<&'static str>,
     /// Most messages without an outcome.
     pub open_max: usize,
+    /// When it sends nothing.
+    pub lulls: Vec<Range<Instant>>,
     /// When it stops.
     pub until: Instant,
 }
@@ -174,6 +178,8 @@ impl Publisher {
         }
         if now >= self.behaviour.until {
             self.waits_since = None;
+        } else if let Some(lull) = self.behaviour.lulls.iter().find(|it| it.contains(&now)) {
+            self.send_at = lull.end;
         } else if self.send_at <= now {
             let longest = if self.is_flooding() || self.rng.chance(300) { 5 } else { 900 };
             self.send_at = now + Duration::from_millis(self.rng.between(1, longest));
@@ -219,7 +225,7 @@ impl Publisher {
         let (Behaviour { delays, expires, competes, .. }, rng) = (&self.behaviour, &mut self.rng);
         let delay = (*delays && rng.chance(400)).then(|| match rng.chance(200) {
             true => Duration::from_secs(3600),
-            false => Duration::from_millis(rng.between(1, 2000)),
+            false => Duration::from_millis(rng.between(1, self.behaviour.delay_ms_max)),
         });
         let ttl =
             (*expires && rng.chance(400)).then(|| Duration::from_millis(rng.between(5, 2000)));
