@@ -216,10 +216,14 @@ impl<'a> Succession<'a> {
                 self.waiting[round.clone()].iter().all(has_it)
             };
             let leases = &self.leases[round.clone()];
+            // A gateway gives back what it cannot hand out. That lease had a turn, and is not here.
+            let unseen = leases.iter().filter(|it| !it.delivery.is_only_consumer).count();
             WEIGHTS.into_iter().find_map(|(priority, weight)| {
                 let count = leases.iter().filter(|it| it.priority == priority).count();
-                let is_wrong = count < weight && waits(priority)
-                    || count > weight && priority != Priority::High && waits(Priority::High);
+                let is_wrong = count + unseen < weight && waits(priority)
+                    || count > weight + unseen
+                        && priority != Priority::High
+                        && waits(Priority::High);
                 let from = leases[0].completed;
                 let what = || format!("{count} of {ROUND} leases from {from:?} are {priority:?}");
                 is_wrong.then(|| ("priorities", what()))

@@ -595,7 +595,7 @@ fn first_seed(bug: Bug) -> u64 {
         Bug::HideLostQuorum => 96,
         Bug::HealthyWithOneCopy | Bug::CountOnlyUnreadInPurge => 97,
         Bug::BelieveDowntime => 90,
-        Bug::ShortenPausesAtStep => 375,
+        Bug::ShortenPausesAtStep => 484,
         Bug::AcceptOldReceipts => 82,
         Bug::InheritLate => 488,
         Bug::ReleaseNamedChunks => 56,

@@ -463,6 +463,11 @@ impl Swarm {
                 floods,
                 competes: mix.has(Verb::Compete),
                 delays: !is_hostile && mix.has(Verb::Delay),
+                postponed_max: Duration::from_nanos(if mix.has(Verb::ClockJump) {
+                    mix.repair_at - mix.faults_from
+                } else {
+                    0
+                }),
                 // Some exceed the maximum age.
                 delay_ms_max: if mix.has(Verb::Age) { 5000 } else { 2000 },
                 // A wrong clock at the start withholds them, which the model does not describe.

@@ -57,6 +57,9 @@ pub struct Behaviour {
     pub delays: bool,
     /// Their longest short delay.
     pub delay_ms_max: u64,
+    /// By how much a step of the cluster's time can postpone a delayed message. Its time to live
+    /// moves with it, because a wrong clock deletes nothing (P7).
+    pub postponed_max: Duration,
     /// Whether some messages have a time to live.
     pub expires: bool,
     /// Its principal, if it begins by opening many sessions that it never uses.
@@ -235,9 +238,10 @@ impl Publisher {
         } else {
             Priority::Normal
         };
+        let late = CLOCK_ERROR + delay.map_or(Duration::ZERO, |_| self.behaviour.postponed_max);
         let timing = Timing {
             delay: delay.map(|delay| delay.saturating_sub(CLOCK_ERROR)),
-            ttl: ttl.map(|ttl| (ttl.saturating_sub(CLOCK_ERROR), ttl + CLOCK_ERROR)),
+            ttl: ttl.map(|ttl| (ttl.saturating_sub(CLOCK_ERROR), ttl + late)),
         };
         (
             DeliveryOptions { due: delay.map(Due::After), ttl, priority, ..Default::default() },

@@ -289,7 +289,7 @@ impl Puller {
                 holds_until: if is_calm { promised } else { during.start + lease - CLOCK_ERROR },
                 is_begun: true,
                 suspects: Suspects::One,
-                is_only_consumer: mix.consumers == 1 && !self.has_missed,
+                is_only_consumer: mix.consumers == 1 && !self.has_missed && !pull.is_unsure,
                 batch: pull.what.batches_keys.then_some((pull.what.id.0 >> 64) as u64),
             };
             self.record(Call::Deliver(delivery), during.clone(), Outcome::Done);
