@@ -422,8 +422,7 @@ impl Swarm {
     fn start_part(&mut self, director: &mut Director, index: usize) {
         director.processes += 1;
         let (name, mix, part) = (director.processes, &director.mix, director.parts[index].0);
-        let time = |at| instant(director.began + at);
-        let until = time(mix.load_until);
+        let until = instant(director.began + mix.load_until);
         let mut rng = Rng::new(self.plan.seed ^ name << 40, Stream::Workload);
         let is_hostile = matches!(part, Part::Forger | Part::Flooder);
         let keys = self.tenant_keys[if is_hostile { HOSTILE } else { HONEST }].clone();
@@ -448,35 +447,8 @@ impl Swarm {
                 Actor::Worker(Box::new(Worker::new(name, behaviour, opener, rng)))
             }
         } else {
-            let honest: Vec<_> =
-                self.plan.addresses.iter().map(|one| one.address.clone()).collect();
-            let victim = self.keys.routing_key(&honest[0]).filter(|_| matches!(part, Part::Forger));
-            let victim = victim.map(|routing| (honest[0].clone(), routing));
-            let addresses = if is_hostile { vec![hostile_address()] } else { honest };
-            let process = self.owned_producer(&keys, addresses.clone());
-            let floods = matches!(part, Part::Flooder);
-            let behaviour = publisher::Behaviour {
-                addresses,
-                deduplicates: mix.has(if floods { Verb::TinyGroups } else { Verb::Deduplicate }),
-                replaces: !is_hostile && mix.has(Verb::Replace),
-                victim,
-                floods,
-                competes: mix.has(Verb::Compete),
-                delays: !is_hostile && mix.has(Verb::Delay),
-                postponed_max: Duration::from_nanos(if mix.has(Verb::ClockJump) {
-                    mix.repair_at - mix.faults_from
-                } else {
-                    0
-                }),
-                // Some exceed the maximum age.
-                delay_ms_max: if mix.has(Verb::Age) { 5000 } else { 2000 },
-                // A wrong clock at the start withholds them, which the model does not describe.
-                expires: !is_hostile && mix.has(Verb::Expire) && !self.plan.may_start_wrong(),
-                opens_sessions: (floods && mix.has(Verb::TinyMemory)).then_some(HOSTILE),
-                open_max: if is_hostile { tenants::BATCH_MAX as usize } else { usize::MAX },
-                lulls: mix.lulls.iter().map(|it| time(it.start)..time(it.end)).collect(),
-                until,
-            };
+            let behaviour = self.publishing(part, mix, director.began);
+            let process = self.owned_producer(&keys, behaviour.addresses.clone());
             let now = instant(self.at);
             Actor::Publisher(Box::new(Publisher::new(name, process, behaviour, rng, now)))
         };
@@ -496,6 +468,39 @@ impl Swarm {
         if let Some(killed) = self.start_actor(client, actor, Some(keys.keyring().clone()), servers)
         {
             director.observed.add(killed, self.at);
+        }
+    }
+
+    /// What a producer does in a run whose load `began` then.
+    fn publishing(&self, part: Part, mix: &Mix, began: u64) -> publisher::Behaviour {
+        let time = |at| instant(began + at);
+        let is_hostile = matches!(part, Part::Forger | Part::Flooder);
+        let honest: Vec<_> = self.plan.addresses.iter().map(|one| one.address.clone()).collect();
+        let victim = self.keys.routing_key(&honest[0]).filter(|_| matches!(part, Part::Forger));
+        let victim = victim.map(|routing| (honest[0].clone(), routing));
+        let addresses = if is_hostile { vec![hostile_address()] } else { honest };
+        let floods = matches!(part, Part::Flooder);
+        publisher::Behaviour {
+            addresses,
+            deduplicates: mix.has(if floods { Verb::TinyGroups } else { Verb::Deduplicate }),
+            replaces: !is_hostile && mix.has(Verb::Replace),
+            victim,
+            floods,
+            competes: mix.has(Verb::Compete),
+            delays: !is_hostile && mix.has(Verb::Delay),
+            postponed_max: Duration::from_nanos(if mix.has(Verb::ClockJump) {
+                mix.repair_at - mix.faults_from
+            } else {
+                0
+            }),
+            // Some exceed the maximum age.
+            delay_ms_max: if mix.has(Verb::Age) { 5000 } else { 2000 },
+            // A wrong clock at the start withholds them, which the model does not describe.
+            expires: !is_hostile && mix.has(Verb::Expire) && !self.plan.may_start_wrong(),
+            opens_sessions: (floods && mix.has(Verb::TinyMemory)).then_some(HOSTILE),
+            open_max: if is_hostile { tenants::BATCH_MAX as usize } else { usize::MAX },
+            lulls: mix.lulls.iter().map(|it| time(it.start)..time(it.end)).collect(),
+            until: time(mix.load_until),
         }
     }
 
