@@ -141,7 +141,8 @@ impl<'a> Draft<'a> {
     }
 
     /// The backup as it is now.
-    pub(crate) fn manifest(&self, time: WallTime) -> Result<Manifest, Error> {
+    pub(crate) fn manifest(&mut self, time: WallTime) -> Result<Manifest, Error> {
+        let shards = self.copies.iter_mut().map(ShardCopy::listed).collect();
         let images = || self.copies.iter().map(ShardCopy::image);
         // A message in a later shard may be older than `time`.
         if images().any(|image| image.state().catalog.shard_count as usize >= self.copies.len()) {
@@ -158,7 +159,7 @@ impl<'a> Draft<'a> {
             messages: queues().map(|queue| queue.count()).sum(),
             bytes: queues().map(|queue| queue.bytes).sum(),
             added_bytes: self.copies.iter().map(ShardCopy::received_bytes).sum(),
-            shards: self.copies.iter().map(ShardCopy::listed).collect(),
+            shards,
         })
     }
 }

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use ring::digest;
 use serde::{Deserialize, Serialize};
 use swarmmq_admin::format::Formats;
 use swarmmq_engine::replica::backup::TimeStep;
@@ -82,6 +83,38 @@ pub(crate) struct Step {
 pub(crate) struct StoredFile {
     pub(crate) bytes: u64,
     pub(crate) sha256: String,
+}
+
+impl StoredFile {
+    pub(crate) fn of(bytes: &[u8]) -> Self {
+        Self { bytes: bytes.len() as u64, sha256: hash(bytes) }
+    }
+}
+
+/// The hash of a file that is listed again and again while it grows.
+pub(crate) struct RunningHash {
+    file: u32,
+    length: usize,
+    context: digest::Context,
+}
+
+impl RunningHash {
+    pub(crate) fn new(file: u32) -> Self {
+        Self { file, length: 0, context: digest::Context::new(&digest::SHA256) }
+    }
+
+    /// Like [`StoredFile::of`], but reads only what the file has gained since the last call.
+    pub(crate) fn update(&mut self, file: u32, bytes: &[u8]) -> StoredFile {
+        if file != self.file {
+            *self = Self::new(file);
+        }
+        self.context.update(&bytes[self.length..]);
+        self.length = bytes.len();
+        StoredFile {
+            bytes: bytes.len() as u64,
+            sha256: hex(self.context.clone().finish().as_ref()),
+        }
+    }
 }
 
 /// Content of a manifest file. Every build can read these fields.
@@ -227,8 +260,8 @@ impl ShardFiles {
     }
 
     /// Lists a file.
-    pub(crate) fn add_file(&mut self, number: u32, bytes: &[u8]) {
-        self.files.insert(number, StoredFile { bytes: bytes.len() as u64, sha256: hash(bytes) });
+    pub(crate) fn add_file(&mut self, number: u32, file: StoredFile) {
+        self.files.insert(number, file);
         self.next_file = number + 1;
     }
 
@@ -259,5 +292,19 @@ impl ShardFiles {
             .flat_map(|of| of.payloads.iter().chain(&of.entries).chain([&of.state]));
         let needed: BTreeSet<&u32> = needed.collect();
         self.files.retain(|number, _| needed.contains(number));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_running_hash_reads_each_byte_of_a_file_once() {
+        let mut running = RunningHash::new(1);
+        assert_eq!(running.update(1, b"first").sha256, hash(b"first"));
+        let grown = running.update(1, b"????? second");
+        assert_eq!((grown.bytes, grown.sha256), (12, hash(b"first second")));
+        assert_eq!(running.update(2, b"next").sha256, hash(b"next"));
     }
 }

@@ -25,7 +25,7 @@ use swarmmq_protocol::{mac::MacKey, time::WallTime};
 
 use crate::{
     Error, Manifest,
-    manifest::{ShardFiles, hash},
+    manifest::{ShardFiles, StoredFile, hash},
     tail::Tail,
 };
 
@@ -278,7 +278,7 @@ impl Repository {
         number: u32,
         bytes: Vec<u8>,
     ) -> Result<(), Error> {
-        shard.add_file(number, &bytes);
+        shard.add_file(number, StoredFile::of(&bytes));
         self.put_at(shard.path(number), bytes.into()).await
     }
 

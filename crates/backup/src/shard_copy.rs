@@ -11,7 +11,7 @@ use swarmmq_protocol::{id::ShardId, time::WallTime};
 
 use crate::{
     Error, Repository,
-    manifest::{Period, ShardFiles},
+    manifest::{Period, RunningHash, ShardFiles},
     repository::{MESSAGE_BYTES, STATE_COPIES},
     tail::Piece,
 };
@@ -39,6 +39,8 @@ pub(crate) struct ShardCopy<'a> {
     export: Option<u64>,
     /// Number of the open file, and how many of its bytes tails have.
     in_tails: (u32, usize),
+    /// Of the open file, which a following backup lists every second.
+    open_hash: RunningHash,
     pub(crate) added_bytes: u64,
 }
 
@@ -60,6 +62,7 @@ impl<'a> ShardCopy<'a> {
             client,
             repository,
             progress,
+            open_hash: RunningHash::new(files.next_file),
             files,
             download,
             export,
@@ -157,10 +160,10 @@ impl<'a> ShardCopy<'a> {
     }
 
     /// The files as a backup would list them now.
-    pub(crate) fn listed(&self) -> ShardFiles {
+    pub(crate) fn listed(&mut self) -> ShardFiles {
         let (mut files, (number, bytes, steps)) = (self.files.clone(), self.download.open_file());
         if !bytes.is_empty() {
-            files.add_file(number, bytes);
+            files.add_file(number, self.open_hash.update(number, bytes));
             files.add_entries(number, steps, self.time());
         }
         files
