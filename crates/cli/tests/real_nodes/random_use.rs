@@ -146,6 +146,8 @@ pub struct Run {
     /// Each with its address, and the subscription that it came from.
     held: Vec<(&'static str, Group, u64, Received)>,
     requests: Vec<Request>,
+    /// The numbers of all requests. No other message can expire.
+    expiring: BTreeSet<u64>,
     /// The rare things that the run has seen.
     reached: BTreeSet<&'static str>,
     /// Receipts of pulled messages as text, each with its delivery. Some have been used.
@@ -194,7 +196,7 @@ fn outcome_of(output: &Output) -> Outcome {
         return Outcome::Done;
     }
     assert_ne!(output.status.code(), Some(2), "{}", last(output));
-    // A recorded redrive omits the dead letters of removed groups. All that it lists must move.
+    // A recorded redrive omits the dead letters that may stay (B47). All that it lists must move.
     if last(output)["error"]["code"] == "dead_letters_stay" {
         return Outcome::Done;
     }
@@ -223,6 +225,12 @@ fn number_in(body: &[u8]) -> u64 {
     number
 }
 
+/// The group and the message of a listed dead letter.
+fn letter_name(letter: &Value) -> (String, u64) {
+    let text = |field: &str| letter[field].as_str().unwrap();
+    (text("group").to_owned(), number_in(text("body").as_bytes()))
+}
+
 fn publish_call(
     message: u64,
     key: String,
@@ -246,6 +254,7 @@ impl Run {
             subscriptions: BTreeMap::new(),
             held: Vec::new(),
             requests: Vec::new(),
+            expiring: BTreeSet::new(),
             reached: BTreeSet::new(),
             receipts: Vec::new(),
             crashed: BTreeSet::new(),
@@ -534,6 +543,7 @@ impl Run {
             let ttl = Some((timeout - CLOCK_ERROR, timeout + CLOCK_ERROR));
             *timing = Timing { delay: None, ttl };
         }
+        self.expiring.insert(number);
         self.requests.push(Request { address, publish, invoked, timeout, result });
     }
 
@@ -790,26 +800,39 @@ impl Run {
         groups.iter().map(|group| group["leased"].as_u64()).sum()
     }
 
-    /// Lists the dead letters, and moves those with one reason. Others can arise at any moment.
-    fn move_dead_letters(&mut self, address: &'static str, verb: Verb) {
+    /// Lists the dead letters, and returns those with one reason. Others can arise at any moment.
+    fn rejected_letters(&mut self, address: &str) -> Option<Vec<Value>> {
         let (invoked, output) = (self.now(), self.cli(&format!("dlq show {address} -n 10000")));
-        if !output.status.success() {
+        let mut letters = output.status.success().then(|| lines(&output))?;
+        let all = letters.iter().map(letter_name).collect();
+        self.record(address, Call::ListDeadLetters(all), invoked, Outcome::Done);
+        letters.retain(|one| one["reason"].to_string().contains("rejected"));
+        Some(letters)
+    }
+
+    fn move_dead_letters(&mut self, address: &'static str, verb: Verb) {
+        let Some(mut chosen) = self.rejected_letters(address) else { return };
+        if verb == Verb::PurgeDeadLetters {
+            let call = Call::PurgeDeadLetters(chosen.iter().map(letter_name).collect());
+            return self.change(address, &format!("dlq purge {address} --reason rejected"), call);
+        }
+        chosen.retain(|one| one["group_exists"] == true);
+        chosen.sort_by_key(|one| one["origin_offset"].as_u64().unwrap());
+        let mut moved = Vec::from_iter(chosen.iter().map(letter_name));
+        let (line, at) =
+            (format!("dlq redrive {address} --reason rejected"), self.history.operations.len());
+        self.change(address, &line, Call::Redrive(moved.clone()));
+        if self.abandoned.contains(address) || !moved.iter().any(|it| self.expiring.contains(&it.1))
+        {
             return;
         }
-        let letters = lines(&output);
-        let text = |one: &Value, field: &str| one[field].as_str().unwrap().to_owned();
-        let name = |one: &Value| (text(one, "group"), number_in(text(one, "body").as_bytes()));
-        let all = letters.iter().map(name).collect();
-        self.record(address, Call::ListDeadLetters(all), invoked, Outcome::Done);
-        let chosen = letters.iter().filter(|one| one["reason"].to_string().contains("rejected"));
-        let (command, call) = if verb == Verb::Redrive {
-            let mut chosen: Vec<_> = chosen.filter(|one| one["group_exists"] == true).collect();
-            chosen.sort_by_key(|one| one["origin_offset"].as_u64().unwrap());
-            ("redrive", Call::Redrive(chosen.into_iter().map(name).collect()))
-        } else {
-            ("purge", Call::PurgeDeadLetters(chosen.map(name).collect()))
-        };
-        self.change(address, &format!("dlq {command} {address} --reason rejected"), call);
+        // The letter of a request stays if its group waits for the original again.
+        let left = self.rejected_letters(address);
+        let redrive = &mut self.history.operations[at];
+        let Some(left) = left else { return redrive.outcome = Outcome::Unknown };
+        let left = BTreeSet::from_iter(left.iter().map(letter_name));
+        moved.retain(|it| !self.expiring.contains(&it.1) || !left.contains(it));
+        redrive.call = Call::Redrive(moved);
     }
 
     /// Consumers may lose their connections, and so their leases.
