@@ -18,6 +18,8 @@ use swarmmq_protocol::{
 /// First pause after a transient refusal. It doubles up to [`BACKOFF_MAX`].
 pub(super) const BACKOFF_FIRST: Duration = Duration::from_millis(5);
 pub(super) const BACKOFF_MAX: Duration = Duration::from_secs(1);
+/// Memory that an idle lane may keep for its next rows, and again for their items.
+const IDLE_BYTES_MAX: usize = 32 << 10;
 /// The refusals that hold only for new messages, and can last for any time.
 pub(super) const LIMITS: [Code; 4] =
     [Code::BacklogFull, Code::DiskFull, Code::MemoryFull, Code::StorageQuota];
@@ -194,6 +196,17 @@ impl Lane {
             self.next_deadline = Instant(u64::MAX);
         }
         (count, bytes)
+    }
+
+    /// Frees the memory that large or many messages have taken, unless it has messages again.
+    pub(super) fn shrink(&mut self) {
+        if self.items.is_empty() {
+            self.items.shrink_to(IDLE_BYTES_MAX / size_of::<Item>());
+            // `capacity` omits the space before the rows.
+            if self.rows.try_reclaim(IDLE_BYTES_MAX + 1) {
+                self.rows = BytesMut::new();
+            }
+        }
     }
 
     /// Ends the first `count` messages without a skip, because none of them is sent again. Reports

@@ -212,6 +212,8 @@ pub struct Producer {
     lanes: BTreeMap<LaneId, Lane>,
     /// The lanes that can be [active](Lane::is_active). No step looks at the others.
     active: BTreeSet<LaneId>,
+    /// The only idle lane that is not [shrunk](Lane::shrink): it may be idle after each batch.
+    last_idle: Option<LaneId>,
     next_lane: u32,
     /// See [`Producer::take_ended_lanes`].
     ended: Vec<LaneId>,
@@ -245,6 +247,7 @@ impl Producer {
             routes: Routes::default(),
             lanes: BTreeMap::new(),
             active: BTreeSet::new(),
+            last_idle: None,
             next_lane: 0,
             ended: Vec::new(),
             pending_requests: BTreeMap::new(),
@@ -518,6 +521,8 @@ impl Producer {
                 self.ended.push(id);
             } else if !lane.is_active() {
                 self.active.remove(&id);
+                let earlier = self.last_idle.replace(id).filter(|earlier| *earlier != id);
+                earlier.and_then(|it| self.lanes.get_mut(&it)).into_iter().for_each(Lane::shrink);
             } else if is_open && lane.has_work() && self.connection_for(id) == Some(via) {
                 self.pump_lane(now, id, out);
             }

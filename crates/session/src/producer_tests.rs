@@ -1130,3 +1130,23 @@ fn a_close_frame_without_a_response_is_sent_again() {
 mod pair;
 #[path = "producer_connections_tests.rs"]
 mod several;
+
+/// Promise P10. Found bug: a responder kept the size of its reply for each requester.
+#[test]
+fn of_the_idle_lanes_only_the_latest_keeps_the_memory_of_a_burst() {
+    let mut rig = Rig::new();
+    rig.step(Input::Connect);
+    for (burst, shard) in (0..).zip([ShardId(0), A, B]) {
+        (0..2000).for_each(|it| rig.submit(2000 * burst + it, shard, BYTES, DEADLINE));
+        let mut sent = rig.step(Input::Wait(Duration::ZERO));
+        while !sent.is_empty() {
+            let requests = Vec::from_iter(sent.drain(..).filter_map(|it| request_of(&it)));
+            sent.extend(requests.iter().flat_map(|it| rig.step(Input::Response(*it, Taken, None))));
+        }
+        assert_eq!(rig.session.open_messages(), 0);
+    }
+    let keeps =
+        |lane: &mut Lane| (lane.rows.try_reclaim(2000 * BYTES), lane.items.capacity() > 999);
+    let kept = Vec::from_iter(rig.session.lanes.values_mut().map(keeps));
+    assert_eq!(kept, [(false, false), (false, false), (true, true)]);
+}
