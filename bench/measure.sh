@@ -1,6 +1,7 @@
 #!/usr/bin/env bash
 # measure.sh [PART...]: measures this commit, and writes docs/design/measurements.md and the table
-# of the README. The parts are peers, backlog, backup and adaptive; by default all.
+# of the README. The parts are peers, backlog, backup, adaptive and soak; by default all but the
+# last, which takes six hours.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 page=docs/design/measurements.md program=$PWD/target/release/swarmmq
@@ -39,6 +40,12 @@ adaptive() {
   write adaptive <target/measured
 }
 
+soak() {
+  rm -rf target/soak
+  cargo x soak --hours 6 --program "$program" 2>&1 | tee target/measured
+  grep -E '^([0-9]+ minutes,|rounds |  .*: (flat|GROWS)$)' target/measured | write soak
+}
+
 git diff --quiet HEAD -- crates Cargo.toml Cargo.lock || { echo "commit the source first" >&2 && exit 2; }
 cargo build --release --locked
 if [[ $# -eq 0 ]]; then set -- peers backlog backup adaptive; fi
@@ -48,6 +55,7 @@ for part; do
     backlog) backlog ;;
     backup) backup ;;
     adaptive) adaptive ;;
+    soak) soak ;;
     *) echo "there is no part $part" >&2 && exit 2 ;;
   esac
 done

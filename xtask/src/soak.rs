@@ -9,6 +9,9 @@ usage: cargo x soak --hours H [--program FILE]
 
 Uses three nodes for that long, with a fault a minute. Their data, the table rounds.csv and the plot
 soak.svg stay in target/soak, and the next run continues there. Remove it to begin anew.
+
+It fails at a broken promise, if memory, descriptors or disk grow during a run of an hour or more,
+or if less than 99.99 % of the publishes were confirmed within a second.
 ";
 
 /// Runs the command.

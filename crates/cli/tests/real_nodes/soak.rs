@@ -31,7 +31,8 @@ use crate::{
 };
 
 const ORDERS: [&str; 5] = ["total", "key", "none", "key --shards 4", "none --shards 4"];
-const COLUMNS: [&str; 9] = [
+const COLUMNS: [&str; 12] = [
+    "round of its run",
     "seconds",
     "publishes",
     "attacks",
@@ -41,7 +42,14 @@ const COLUMNS: [&str; 9] = [
     "memory of node 1 (MB)",
     "descriptors of node 1",
     "disk of node 1 (MB)",
+    "memory of the backup (MB)",
+    "memory of the other services (MB)",
 ];
+/// The first of the columns that are plotted, and of those that must stay flat.
+const PLOTTED: usize = 4;
+const FLAT: usize = 7;
+/// A shorter run cannot tell growth from chance.
+const JUDGED_ROUNDS_MIN: usize = 40;
 /// Time for verbs before and after the fault.
 const HALF_ROUND: Duration = Duration::from_secs(20);
 const BURST_MESSAGES: usize = 50_000;
@@ -165,7 +173,7 @@ fn remove_greedy(dev: &Dev) {
     });
 }
 
-async fn round(dev: Dev, services: &mut Services, number: u64, is_first: bool) -> Dev {
+async fn round(dev: Dev, services: &mut Services, number: u64, of_run: u64) -> Dev {
     let (began, draw) = (Instant::now(), mix(number));
     let mut run = Run::start_anew(dev, number).await;
     let greedy = Greedy::add(&run.dev, number, &GREEDY_QUOTAS);
@@ -176,7 +184,7 @@ async fn round(dev: Dev, services: &mut Services, number: u64, is_first: bool) -
         let options = format!("--order {order} --size {size} {clients} --samples {load}.samples");
         run.dev.load(&format!("--rate 250 {options}"))
     });
-    burst(&run.dev, number, is_first);
+    burst(&run.dev, number, of_run == 1);
     services.notify(number);
     ok(&cli(&run.dev, "access rotate"));
     run.use_for(HALF_ROUND - HALF_ATTACK).await;
@@ -192,7 +200,8 @@ async fn round(dev: Dev, services: &mut Services, number: u64, is_first: bool) -
     run.check(number).await;
     services.check(&run.dev, number);
     loads.into_iter().for_each(|load| drop(load.finish()));
-    let row = measure(&run.dev, began.elapsed(), attacks).map(|it| it.to_string()).join(",");
+    let row = measure(&run.dev, services, of_run, began.elapsed(), attacks);
+    let row = row.map(|it| it.to_string()).join(",");
     let mut file = fs::File::options().append(true).open(run.dev.path("rounds.csv")).unwrap();
     writeln!(file, "{row}").unwrap();
     print_line(format_args!("round {number}: {row}"));
@@ -200,14 +209,16 @@ async fn round(dev: Dev, services: &mut Services, number: u64, is_first: bool) -
 }
 
 /// The [`COLUMNS`] of a round.
-fn measure(dev: &Dev, took: Duration, attacks: u64) -> [u64; 9] {
+fn measure(dev: &Dev, services: &Services, of_run: u64, took: Duration, attacks: u64) -> [u64; 12] {
     let word = |text: &str, at| text.split_whitespace().nth(at).unwrap().parse::<u64>().unwrap();
     let samples = ["0.samples", "1.samples"].map(|it| fs::read_to_string(dev.path(it)).unwrap());
     let mut times_us = Vec::from_iter(samples.concat().lines().map(|line| word(line, 1)));
     times_us.sort_unstable();
     let process = PathBuf::from(format!("/proc/{}", dev.pid()));
     let disk = Command::new("du").arg("-sB1000000").arg(dev.directory().join("node-1")).output();
+    let mut resident = services.processes.iter().map(|it| resident_bytes(it.0.id() as i32));
     [
+        of_run,
         took.as_secs(),
         times_us.len() as u64,
         attacks,
@@ -217,6 +228,8 @@ fn measure(dev: &Dev, took: Duration, attacks: u64) -> [u64; 9] {
         resident_bytes(dev.pid()) / 1_000_000,
         fs::read_dir(process.join("fd")).unwrap().count() as u64,
         word(&String::from_utf8_lossy(&disk.unwrap().stdout), 0),
+        resident.next().expect("the backup is the first") / 1_000_000,
+        resident.sum::<u64>() / 1_000_000,
     ]
 }
 
@@ -225,18 +238,58 @@ fn column(dev: &Dev, at: usize) -> Vec<u64> {
     text.lines().skip(1).map(|row| row.split(',').nth(at).unwrap().parse().unwrap()).collect()
 }
 
-/// Plots and sums up all rounds so far, also those of earlier runs.
-fn report(dev: &Dev) -> String {
+/// The medians of the second and the last quarter of a run, and whether all of the last is a
+/// twentieth above the first median. The first quarter fills caches and the log; the audit log and
+/// the history of hours reach their bounds only after days.
+fn trend(values: &[u64]) -> (u64, u64, bool) {
+    let quarter = values.len() / 4;
+    let [mut second, mut last] =
+        [quarter, values.len() - quarter].map(|from| values[from..][..quarter].to_vec());
+    second.sort_unstable();
+    last.sort_unstable();
+    (second[quarter / 2], last[quarter / 2], 20 * last[0] > 21 * second[quarter / 2])
+}
+
+#[test]
+fn a_leak_below_the_noise_of_a_round_is_growth_and_a_cache_that_fills_is_not() {
+    let grows = |level: fn(u64) -> u64| {
+        trend(&Vec::from_iter((0..60).map(|round| level(round) + mix(round) % 30))).2
+    };
+    assert!(grows(|round| 100 + round));
+    assert!(!grows(|round| 100 + 10 * round.min(10)));
+}
+
+/// Plots and sums up all rounds so far, also those of earlier runs. Returns whether the targets are
+/// met, too.
+fn report(dev: &Dev) -> (String, bool) {
     let [seconds, publishes, attacks, late] =
-        [0, 1, 2, 3].map(|at| column(dev, at).iter().sum::<u64>());
+        [1, 2, 3, 4].map(|at| column(dev, at).iter().sum::<u64>());
     let percent = 100.0 - 100.0 * late as f64 / publishes as f64;
-    let (minutes, faults) = (seconds / 60, column(dev, 0).len());
-    let title = format!(
+    let rounds = column(dev, 0);
+    let (minutes, faults) = (seconds / 60, rounds.len());
+    let mut text = format!(
         "{minutes} minutes, {faults} faults, {attacks} attacks, {publishes} publishes, {percent:.3} % within 1 s"
     );
-    let series = Vec::from_iter((3..COLUMNS.len()).map(|at| (COLUMNS[at], column(dev, at))));
-    fs::write(dev.path("soak.svg"), chart::draw_series(&title, &series)).unwrap();
-    title
+    let series = Vec::from_iter((PLOTTED..COLUMNS.len()).map(|at| (COLUMNS[at], column(dev, at))));
+    fs::write(dev.path("soak.svg"), chart::draw_series(&text, &series)).unwrap();
+    let (mut is_met, mut first) = (percent >= 99.99, 0);
+    // Node 1 starts anew with each run.
+    for length in rounds.chunk_by(|_, next| *next > 1).map(<[u64]>::len) {
+        text += &format!("\nrounds {} to {}, ", first + 1, first + length);
+        if length < JUDGED_ROUNDS_MIN {
+            text += "too few to show growth";
+        } else {
+            text += "medians of their second and last quarter:";
+            for (name, values) in &series[FLAT - PLOTTED..] {
+                let (second, last, grows) = trend(&values[first..][..length]);
+                let verdict = if grows { "GROWS" } else { "flat" };
+                text += &format!("\n  {name}: {second}, {last}: {verdict}");
+                is_met &= !grows;
+            }
+        }
+        first += length;
+    }
+    (text, is_met)
 }
 
 /// Leaves a stopped cluster whose nodes have 1 GiB each, and an empty table.
@@ -244,6 +297,8 @@ fn create(dev: &Dev) {
     let addresses = ["burst", "echo", "cron.seconds"].map(|it| format!("address create {it}"));
     ok(&cli(dev, "dev up --nodes 3"));
     addresses.iter().for_each(|line| ok(&cli(dev, line)));
+    // The default would still be filling at the end.
+    ok(&cli(dev, "settings set history.max_bytes=16MiB"));
     ok(&cli(dev, "dev down"));
     for node in 1..=3 {
         let path = dev.directory().join(format!("node-{node}/node.toml"));
@@ -270,13 +325,14 @@ mod by_hand {
         ok(&cli(&dev, "address purge burst"));
         remove_greedy(&dev);
         let mut services = Services::start(&dev);
-        let first = 1 + column(&dev, 0).len() as u64;
-        for number in first.. {
-            dev = round(dev, &mut services, number, number == first).await;
-            let summary = report(&dev);
-            if began.elapsed() >= time {
-                return print_line(format_args!("{summary}"));
-            }
+        let earlier = column(&dev, 0).len() as u64;
+        for of_run in (1..).take_while(|_| began.elapsed() < time) {
+            dev = round(dev, &mut services, earlier + of_run, of_run).await;
+            // A later round may fail.
+            report(&dev);
         }
+        let (summary, is_met) = report(&dev);
+        print_line(format_args!("{summary}"));
+        assert!(is_met, "something grows, or less than 99.99 % were confirmed within 1 s");
     }
 }
