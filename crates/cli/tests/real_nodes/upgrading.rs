@@ -105,13 +105,15 @@ async fn five_nodes_are_upgraded_and_go_back_under_load() {
     let versions = [old, new].map(|program| version_of(program));
     let back = ["upgrade", "rollback", "--program", old.to_str().unwrap()];
     let (start, finalize) = (["upgrade", "start"], ["upgrade", "finalize"]);
-    let mut compared = 0;
+    let format = |dev: &Dev| json(dev, "upgrade status")["format"].as_u64().unwrap();
+    let (first_format, mut compared) = (format(&run.dev), 0);
     for (words, program) in [(&start[..], new), (&back, old), (&start, new), (&finalize, new)] {
         operate(&mut run, &programs, words).await;
         assert!((1..=5).all(|node| program_of(&run.dev, node) == *program), "{words:?}");
         compared = compare_replicas(&run.dev, [&versions[0], &versions[1]]);
     }
-    if versions[0] != versions[1] {
+    // Two releases can have one format, and then the way back stays open.
+    if format(&run.dev) > first_format {
         let before = run.dev.pid_of(1);
         run.dev.program = new.clone();
         fails(&run.dev.run(&back), 1, &["nothing was changed", "no way back"]);
@@ -249,4 +251,20 @@ fn a_cluster_that_is_not_healthy_is_not_upgraded() {
     assert_eq!(dev.pid_of(1), before);
     fails(&dev.run(&["upgrade", "rollback", "--program", "/bin/true"]), 2, &["no `swarmmq`"]);
     fails(&dev.run(&["settings", "set", "cluster.format=200"]), 1, &["upgrade it first"]);
+}
+
+/// No release has an earlier format yet, so this build says that it is one.
+#[test]
+fn there_is_no_way_back_to_a_program_that_lacks_the_format() {
+    let dev = Dev::up();
+    let script =
+        format!("#!/bin/sh\n'{SWARMMQ}' \"$@\" | sed 's/\\(newest_format.:\\)[0-9]*/\\10/'\n");
+    fs::write(dev.path("script"), script).unwrap();
+    // Not a file that this process has written, as in `install`.
+    let earlier = dev.path("earlier");
+    ok(&Command::new("install").arg(dev.path("script")).arg(&earlier).output().unwrap());
+    let before = dev.pid_of(1);
+    let back = dev.run(&["upgrade", "rollback", "--program", earlier.to_str().unwrap()]);
+    fails(&back, 1, &["nothing was changed", "no way back"]);
+    assert_eq!(dev.pid_of(1), before);
 }
