@@ -95,7 +95,11 @@ fn harmful_values_are_taken_back_under_load_and_nothing_is_lost() {
 
 fn taken_back_under_load(value: &str) {
     let dev = Dev::up_with(3, &[]);
-    let load = dev.load("--rate 200");
+    let mut load = dev.load("--rate 200");
+    // Only seconds that have ended are the past of a trial, and not the first two of a node.
+    for _ in 0..4 {
+        load.wait_progress();
+    }
     until("a client has reported", PATIENCE, || {
         (1..=3).any(|node| {
             get(&dev.node_of(node, "admin"), "/metrics")
