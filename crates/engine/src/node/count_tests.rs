@@ -88,3 +88,28 @@ fn many_leases_lead_to_a_snapshot_although_their_log_is_short() {
     }
     assert_eq!(Vec::from_iter(snapshots.iter().map(|it| it - snapshots[0])), [0, 0, 0, 1]);
 }
+
+/// Found bug (promise P4): for each lease of a silent consumer the leader went through all its
+/// others. One frozen consumer with the largest credit stopped node after node for 39 s.
+#[test]
+fn the_end_of_a_lease_costs_the_same_beside_few_and_many_others() {
+    let allocated_bytes = |batches: u64| {
+        let (mut cluster, mut sender) = (Cluster::with_segments(1, 64 << 20), Sender::new(1));
+        cluster.until("healthy", Duration::from_secs(30), |it| it.is_healthy());
+        let (shard, client) = (sender.shard("a", None, false), cluster.connect(NodeId(1)));
+        cluster.make(client, "a");
+        cluster.request(client, &sender.open(shard, "a"));
+        for _ in 0..batches {
+            let rows = sender.next(shard, "a", 256).map(|it| sender.seal(shard, "a", None, it, 1));
+            cluster.send(client, &publish(shard, rows));
+        }
+        cluster.join(client, "a", "g", 1, batches as u32 * 256);
+        cluster.counts.0 = Some([0; 4]);
+        cluster.until("all have expired", Duration::from_secs(60), |it| {
+            it.node(NodeId(1)).leader.totals.expired == batches * 256
+        });
+        cluster.counts.0.unwrap()[1] / (batches * 256)
+    };
+    let (few, many) = (allocated_bytes(4), allocated_bytes(16));
+    assert!(many <= few, "{few} and {many} bytes for each lease");
+}

@@ -2,7 +2,11 @@
 //! messages are delivered again oldest first. Only messages that the application had begun count a
 //! failed attempt.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    ops::Range,
+    time::Duration,
+};
 
 use swarmmq_protocol::{id::ConsumerId, range_map::Key, time::Instant};
 use swarmmq_queues::{
@@ -13,22 +17,34 @@ use swarmmq_queues::{
 
 use super::group::{Ending, GroupDelivery, LeaseWatch};
 
-/// Leases ended in one step. No consumer has credit for more messages, so all its leases end in one
-/// step.
-const ENDED_MAX: usize = swarmmq_protocol::limits::CREDIT_MESSAGES_MAX as usize;
+/// Leases of a group that are ended in one step. No consumer has credit for more messages, so all
+/// its leases end in one step. After so many, the other groups wait for the next.
+pub(super) const ENDED_MAX: usize = swarmmq_protocol::limits::CREDIT_MESSAGES_MAX as usize;
+
+/// A consumer, and the offsets of its leases.
+type Holding<'a> = (ConsumerId, &'a [Range<u64>]);
 
 impl GroupDelivery {
-    /// Ends the leases that have expired.
+    /// Ends the leases that have expired. Cost: O(runs of leases + leases that end), if any does.
     pub(super) fn expire(&mut self, now: Instant, queue: &Queue, bugs: Bugs) -> Vec<Returned> {
+        if self.deadlines.first_key().is_none_or(|(at, _)| at > now) {
+            return Vec::new();
+        }
+        let mut held: BTreeMap<ConsumerId, Vec<Range<u64>>> = BTreeMap::new();
+        for (offsets, watch) in self.watches.ranges() {
+            held.entry(watch.consumer).or_default().push(offsets);
+        }
         let mut ended: BTreeMap<ConsumerId, Vec<(u64, LeaseWatch)>> = BTreeMap::new();
-        let mut count = 0;
+        // The answer for one lease of a consumer holds for all its others.
+        let (mut asked, mut count) = (BTreeSet::new(), 0);
         while let Some((at, offset)) = self.deadlines.first_key()
             && at <= now
             && count < ENDED_MAX
         {
             let LeaseWatch { consumer, is_joint, .. } = self.watches[&offset];
-            let may_wait = !is_joint && !bugs.has(Bug::ReturnOneByOne);
-            if !(may_wait && self.waits_for_others(now, consumer, queue.settings.lease)) {
+            let may_wait = !is_joint && !bugs.has(Bug::ReturnOneByOne) && asked.insert(consumer);
+            let holding = (consumer, &held[&consumer][..]);
+            if !(may_wait && self.waits_for_others(now, holding, queue.settings.lease)) {
                 self.end(offset.span(1), Ending::Time);
                 ended.entry(consumer).or_default().push((offset, self.watches[&offset]));
                 count += 1;
@@ -36,7 +52,7 @@ impl GroupDelivery {
         }
         let mut returned = Vec::new();
         for (consumer, leases) in ended {
-            let presumed = self.presumed_begun(consumer);
+            let presumed = self.presumed_begun((consumer, &held[&consumer]));
             let counts = |offset: u64, watch: &LeaseWatch| {
                 watch.is_begun || presumed == Some(offset) || bugs.has(Bug::CountUnbegunAsFailed)
             };
@@ -63,17 +79,18 @@ impl GroupDelivery {
 
     /// Delays the first expired lease of a silent consumer until its other leases expire, which is
     /// at most one lease length. Returns whether there is something to wait for.
-    fn waits_for_others(&mut self, now: Instant, consumer: ConsumerId, lease: Duration) -> bool {
+    fn waits_for_others(&mut self, now: Instant, holding: Holding<'_>, lease: Duration) -> bool {
         // A running consumer extends a lease when half of it is left.
-        if !self.paces.is_silent(now, consumer, lease / 4) {
+        if !self.paces.is_silent(now, holding.0, lease / 4) {
             return false;
         }
-        let mut its = self.held_by(consumer);
-        its.retain(|(_, watch)| watch.expires_at <= now + lease);
-        let latest = its.iter().map(|(_, watch)| watch.expires_at).max();
+        let is_near =
+            |watch: &LeaseWatch| watch.ending.is_none() && watch.expires_at <= now + lease;
+        let its = self.runs_of(holding).filter(|(_, watch)| is_near(watch));
+        let latest = its.clone().map(|(_, watch)| watch.expires_at).max();
         let Some(latest) = latest.filter(|latest| *latest > now) else { return false };
-        for (offset, _) in its {
-            self.change(offset.span(1), |it| (it.expires_at, it.is_joint) = (latest, true));
+        for offsets in Vec::from_iter(its.map(|(offsets, _)| offsets)) {
+            self.change(offsets, |it| (it.expires_at, it.is_joint) = (latest, true));
         }
         true
     }
@@ -83,10 +100,10 @@ impl GroupDelivery {
     ///
     /// The gateway names it when the connection closes. Without that it is the oldest one, but
     /// only for a client that never reports.
-    fn presumed_begun(&self, consumer: ConsumerId) -> Option<u64> {
-        let its = self.watches.iter().filter(|(_, watch)| {
-            watch.consumer == consumer && matches!(watch.ending, None | Some(Ending::Time))
-        });
+    fn presumed_begun(&self, holding @ (consumer, _): Holding<'_>) -> Option<u64> {
+        // The leases of a run are alike, so its first stands for all.
+        let its = self.runs_of(holding).map(|(offsets, watch)| (offsets.start, watch));
+        let its = its.filter(|(_, watch)| matches!(watch.ending, None | Some(Ending::Time)));
         if its.clone().any(|(_, watch)| watch.is_begun) {
             return None;
         }
@@ -98,5 +115,12 @@ impl GroupDelivery {
         let sent = its.filter(|(_, watch)| watch.gateway.is_some());
         let oldest = sent.min_by_key(|(offset, watch)| (watch.since.0, *offset));
         oldest.map(|(offset, _)| offset).filter(|_| !reports)
+    }
+
+    fn runs_of(
+        &self,
+        (_, offsets): Holding<'_>,
+    ) -> impl Iterator<Item = (Range<u64>, &LeaseWatch)> + Clone {
+        offsets.iter().flat_map(|offsets| self.watches.within(offsets.clone()))
     }
 }

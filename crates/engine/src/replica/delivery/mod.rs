@@ -823,12 +823,14 @@ impl Delivery {
         letters: &mut swarmmq_queues::state::DeadLetterGrants,
     ) {
         self.queue_timers.wake(now, state, letters, &mut self.needs.events);
-        let now = now.monotonic;
-        while self.timers.first().is_some_and(|(at, _)| *at <= now) {
+        let (now, mut ended) = (now.monotonic, 0);
+        while ended < expiry::ENDED_MAX && self.timers.first().is_some_and(|(at, _)| *at <= now) {
             let (_, key) = self.timers.pop_first().expect("looked at above");
             let run = self.runs.get_mut(&key).expect("a timer goes with its group");
             run.timer = None;
-            self.needs.give_back(&key, &run.expire(now, &state.queues[&key.0], self.bugs));
+            let expired = run.expire(now, &state.queues[&key.0], self.bugs);
+            ended += expired.len();
+            self.needs.give_back(&key, &expired);
             self.needs.begin(&key, &run.take_unlogged(now));
             self.active.insert(key);
         }
