@@ -461,7 +461,9 @@ async fn list(client: &SwarmMq, sort: Option<SortBy>, as_json: bool) -> Outcomes
             .iter()
             .map(|(address, order)| json!({"address": address.as_str(), "order": order.text()}))
             .collect();
-        print(&json!({"addresses": list}));
+        let wildcards = wildcards(client).await?;
+        let wildcards = Vec::from_iter(wildcards.iter().map(Address::as_str));
+        print(&json!({"addresses": list, "wildcards": wildcards}));
     } else {
         let rows: Vec<Vec<String>> = addresses
             .iter()

@@ -88,7 +88,10 @@ fn every_order_is_measured_and_checked_and_its_address_removed() {
             "all came: {times}"
         );
     }
-    assert_eq!(last(&dev.run(&["address", "ls", "--json"])), json!({"addresses": []}));
+    assert_eq!(
+        last(&dev.run(&["address", "ls", "--json"])),
+        json!({"addresses": [], "wildcards": []})
+    );
 }
 
 #[test]
@@ -196,7 +199,10 @@ fn many_connections_are_opened_and_kept_and_the_address_removed() {
     );
     assert!(report["latency_us"]["p99"].as_f64().unwrap() > 0.0, "{report}");
     assert!(errors(&output).contains("40 connections are open"), "{}", errors(&output));
-    assert_eq!(last(&dev.run(&["address", "ls", "--json"])), json!({"addresses": []}));
+    assert_eq!(
+        last(&dev.run(&["address", "ls", "--json"])),
+        json!({"addresses": [], "wildcards": []})
+    );
     let text = String::from_utf8(dev.run(&words).stdout).unwrap();
     assert!(text.contains("refused 0, failed 0 of 8 active, unresponsive at the end 0"), "{text}");
     let too_many = ["bench", "connections", "--connections", "2", "--active", "3"];

@@ -63,6 +63,7 @@ fn addresses_take_the_settings_of_their_nearest_wildcard_until_those_are_lifted(
     assert_eq!(run(&dev, "address set j.> --attempts 4")["changed"], 2);
     run(&dev, "address set j.> --attempts 5");
     run(&dev, "address set j.mail.> --backoff 5s");
+    assert_eq!(run(&dev, "address ls")["wildcards"], json!(["j.>", "j.mail.>"]));
     fails(
         &dev.run(&["address", "set", "j.>", "--backoff-max", "2s", "--future-only"]),
         6,
