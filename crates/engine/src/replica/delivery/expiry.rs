@@ -36,13 +36,13 @@ impl GroupDelivery {
         }
         let mut ended: BTreeMap<ConsumerId, Vec<(u64, LeaseWatch)>> = BTreeMap::new();
         // The answer for one lease of a consumer holds for all its others.
-        let (mut asked, mut count) = (BTreeSet::new(), 0);
+        let (mut decided, mut count) = (BTreeSet::new(), 0);
         while let Some((at, offset)) = self.deadlines.first_key()
             && at <= now
             && count < ENDED_MAX
         {
             let LeaseWatch { consumer, is_joint, .. } = self.watches[&offset];
-            let may_wait = !is_joint && !bugs.has(Bug::ReturnOneByOne) && asked.insert(consumer);
+            let may_wait = !is_joint && !bugs.has(Bug::ReturnOneByOne) && decided.insert(consumer);
             let holding = (consumer, &held[&consumer][..]);
             if !(may_wait && self.waits_for_others(now, holding, queue.settings.lease)) {
                 self.end(offset.span(1), Ending::Time);
