@@ -1,6 +1,7 @@
 //! What a message costs three nodes together, in counts. Those do not drift as times do.
 
 use swarmmq_codec::counts::Step;
+use swarmmq_protocol::frame::{Begun, Held};
 
 use super::*;
 
@@ -92,8 +93,9 @@ fn many_leases_lead_to_a_snapshot_although_their_log_is_short() {
 /// Found bug (promise P4): for each lease of a silent consumer the leader went through all its
 /// others. One frozen consumer with the largest credit stopped node after node for 39 s.
 #[test]
+#[cfg(debug_assertions)]
 fn the_end_of_a_lease_costs_the_same_beside_few_and_many_others() {
-    let allocated_bytes = |batches: u64| {
+    let costs = |batches: u64| {
         let (mut cluster, mut sender) = (Cluster::with_segments(1, 64 << 20), Sender::new(1));
         cluster.until("healthy", Duration::from_secs(30), |it| it.is_healthy());
         let (shard, client) = (sender.shard("a", None, false), cluster.connect(NodeId(1)));
@@ -104,12 +106,23 @@ fn the_end_of_a_lease_costs_the_same_beside_few_and_many_others() {
             cluster.send(client, &publish(shard, rows));
         }
         cluster.join(client, "a", "g", 1, batches as u32 * 256);
+        cluster.pass(Duration::from_secs(1));
+        // Every other message is begun, so that no two leases in a row are alike.
+        for (_, frame) in cluster.take(client) {
+            let Frame::Deliver(Deliver { items, .. }) = frame else { continue };
+            for item in items {
+                let held = |at| Held { shard, offset: Offset(at), attempt: item.attempt };
+                let items = item.offsets().step_by(2).map(held).collect();
+                cluster.send(client, &Frame::Begun(Begun { subscription: 1, items }));
+            }
+        }
         cluster.counts.0 = Some([0; 4]);
         cluster.until("all have expired", Duration::from_secs(60), |it| {
             it.node(NodeId(1)).leader.totals.expired == batches * 256
         });
-        cluster.counts.0.unwrap()[1] / (batches * 256)
+        cluster.counts.0.unwrap().map(|sum| sum as f64 / (batches * 256) as f64)
     };
-    let (few, many) = (allocated_bytes(4), allocated_bytes(16));
-    assert!(many <= few, "{few} and {many} bytes for each lease");
+    for ((name, few), many) in NAMES.into_iter().zip(costs(4)).zip(costs(16)) {
+        assert!(many <= few, "{name} for each lease: {few:.1} and {many:.1}");
+    }
 }

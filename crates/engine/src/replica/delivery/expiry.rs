@@ -8,6 +8,7 @@ use std::{
     time::Duration,
 };
 
+use swarmmq_codec::counts::Step;
 use swarmmq_protocol::{id::ConsumerId, range_map::Key, time::Instant};
 use swarmmq_queues::{
     bug::{Bug, Bugs},
@@ -121,6 +122,9 @@ impl GroupDelivery {
         &self,
         (_, offsets): Holding<'_>,
     ) -> impl Iterator<Item = (Range<u64>, &LeaseWatch)> + Clone {
-        offsets.iter().flat_map(|offsets| self.watches.within(offsets.clone()))
+        offsets.iter().flat_map(|offsets| {
+            Step::Lookup.count();
+            self.watches.within(offsets.clone())
+        })
     }
 }
