@@ -297,7 +297,7 @@ impl Cluster {
     }
 
     /// Lets time pass until `test` holds.
-    fn until(&mut self, what: &str, most: Duration, test: impl Fn(&mut Self) -> bool) {
+    fn until(&mut self, what: &str, most: Duration, mut test: impl FnMut(&mut Self) -> bool) {
         let until = self.now.monotonic + most;
         self.run();
         while !test(self) {

@@ -1,7 +1,7 @@
 //! What a message costs three nodes together, in counts. Those do not drift as times do.
 
 use swarmmq_codec::counts::Step;
-use swarmmq_protocol::frame::{Begun, Held};
+use swarmmq_protocol::frame::{Begun, Held, Unsubscribe};
 
 use super::*;
 
@@ -90,32 +90,122 @@ fn many_leases_lead_to_a_snapshot_although_their_log_is_short() {
     assert_eq!(Vec::from_iter(snapshots.iter().map(|it| it - snapshots[0])), [0, 0, 0, 1]);
 }
 
+type Client = (NodeId, ConnectionId);
+
+/// An address `a` with 256 messages for each batch, its shard, and a client. With several nodes,
+/// that is not connected to the leader.
+fn backlog(nodes: u16, batches: u64, groups: &[&str]) -> (Cluster, ShardId, Client) {
+    let (mut cluster, mut sender) = (Cluster::with_segments(nodes, 64 << 20), Sender::new(1));
+    cluster.until("healthy", Duration::from_secs(30), |it| it.is_healthy());
+    cluster.pass(Duration::from_secs(10));
+    let shard = sender.shard("a", None, false);
+    let client = cluster.connect(NodeId(cluster.leader(shard).0 % nodes + 1));
+    cluster.make(client, "a");
+    (100..).zip(groups).for_each(|(consumer, group)| cluster.join(client, "a", group, consumer, 0));
+    for subscription in (100..).take(groups.len()) {
+        cluster.request(client, &leave(subscription));
+    }
+    cluster.request(client, &sender.open(shard, "a"));
+    for _ in 0..batches {
+        let rows = sender.next(shard, "a", 256).map(|it| sender.seal(shard, "a", None, it, 1));
+        cluster.request(client, &publish(shard, rows));
+    }
+    (cluster, shard, client)
+}
+
+fn leave(subscription: u32) -> Frame {
+    Frame::Unsubscribe(Unsubscribe { subscription, gives_back: true })
+}
+
+/// Lets subscription 1 begin one of so many messages that it receives.
+fn begin(cluster: &mut Cluster, shard: ShardId, client: Client, step: usize) {
+    cluster.pass(Duration::from_secs(1));
+    for (_, frame) in cluster.take(client) {
+        let Frame::Deliver(Deliver { items, .. }) = frame else { continue };
+        for item in items {
+            let held = |at| Held { shard, offset: Offset(at), attempt: item.attempt };
+            let items = item.offsets().step_by(step).map(held).collect();
+            cluster.send(client, &Frame::Begun(Begun { subscription: 1, items }));
+        }
+    }
+    cluster.pass(Duration::from_secs(1));
+}
+
+impl Cluster {
+    /// Each [`Cluster::pass`] of 10 ms is then one step of each node.
+    fn step_slowly(&mut self) {
+        self.hosts.values_mut().for_each(|host| host.iteration_time = Duration::from_millis(10));
+    }
+
+    /// Messages of each group of `a` that have come back.
+    fn returned(&mut self, node: NodeId) -> Vec<usize> {
+        let shards = self.node(node).shards().iter();
+        let groups = shards.flat_map(|it| it.data().queues.values()).flat_map(|it| &it.groups);
+        groups.map(|(_, group)| group.retries.len()).collect()
+    }
+}
+
+/// Found by the soak (promise P4): the leases of 60 groups ended together, in steps of 2.6 s.
+#[test]
+fn many_leases_end_in_small_steps_and_their_groups_take_turns() {
+    let (mut cluster, _, client) = backlog(1, 16, &["g", "h", "i"]);
+    for (consumer, (group, credit)) in (1..).zip([("g", 4096), ("h", 4096), ("i", 1)]) {
+        cluster.join(client, "a", group, consumer, credit);
+    }
+    cluster.step_slowly();
+    let mut before = 0;
+    cluster.until("all have expired", Duration::from_secs(60), |it| {
+        let returned = it.returned(NodeId(1));
+        let sum: usize = returned.iter().sum();
+        assert!(sum - std::mem::replace(&mut before, sum) <= 1024, "{returned:?}");
+        assert!(returned[2] == 1 || sum <= 3 * 1024, "the small group waits: {returned:?}");
+        returned == [4096, 4096, 1]
+    });
+}
+
+#[test]
+fn no_newer_message_passes_those_that_are_coming_back() {
+    let (mut cluster, _, client) = backlog(1, 24, &["g"]);
+    cluster.join(client, "a", "g", 1, 4096);
+    cluster.join(client, "a", "g", 2, 0);
+    cluster.pass(Duration::from_secs(1));
+    assert_eq!(cluster.deliveries(client).len(), 4096);
+    cluster.step_slowly();
+    cluster.send(client, &leave(1));
+    cluster
+        .send(client, &Frame::Credit(Credit { subscription: 2, messages: 8000, bytes: 1 << 20 }));
+    cluster.pass(Duration::from_secs(2));
+    let offsets = Vec::from_iter(cluster.deliveries(client).iter().map(|it| it.offset.0));
+    assert!(offsets.len() == 24 * 256 && offsets.is_sorted(), "{} messages", offsets.len());
+}
+
+#[test]
+fn messages_that_are_given_back_count_no_failure_if_the_leader_dies_meanwhile() {
+    let (mut cluster, shard, client) = backlog(3, 16, &["g"]);
+    cluster.join(client, "a", "g", 1, 4096);
+    begin(&mut cluster, shard, client, 1);
+    cluster.step_slowly();
+    cluster.send(client, &leave(1));
+    let leader = cluster.leader(shard);
+    cluster.until("half are back", Duration::from_secs(1), |it| it.returned(leader)[0] >= 2048);
+    assert!(cluster.returned(leader)[0] < 3072);
+    cluster.kill(leader);
+    cluster.until("all are back", Duration::from_secs(10), |it| it.returned(client.0) == [4096]);
+    let shards = cluster.node(client.0).shards().iter();
+    let mut groups = shards.flat_map(|it| it.data().queues.values()).flat_map(|it| &it.groups);
+    assert!(groups.all(|(_, group)| group.retries.values().all(|retry| retry.failures == 0)));
+}
+
 /// Found bug (promise P4): for each lease of a silent consumer the leader went through all its
 /// others. One frozen consumer with the largest credit stopped node after node for 39 s.
 #[test]
 #[cfg(debug_assertions)]
 fn the_end_of_a_lease_costs_the_same_beside_few_and_many_others() {
     let costs = |batches: u64| {
-        let (mut cluster, mut sender) = (Cluster::with_segments(1, 64 << 20), Sender::new(1));
-        cluster.until("healthy", Duration::from_secs(30), |it| it.is_healthy());
-        let (shard, client) = (sender.shard("a", None, false), cluster.connect(NodeId(1)));
-        cluster.make(client, "a");
-        cluster.request(client, &sender.open(shard, "a"));
-        for _ in 0..batches {
-            let rows = sender.next(shard, "a", 256).map(|it| sender.seal(shard, "a", None, it, 1));
-            cluster.send(client, &publish(shard, rows));
-        }
+        let (mut cluster, shard, client) = backlog(1, batches, &["g"]);
         cluster.join(client, "a", "g", 1, batches as u32 * 256);
-        cluster.pass(Duration::from_secs(1));
         // Every other message is begun, so that no two leases in a row are alike.
-        for (_, frame) in cluster.take(client) {
-            let Frame::Deliver(Deliver { items, .. }) = frame else { continue };
-            for item in items {
-                let held = |at| Held { shard, offset: Offset(at), attempt: item.attempt };
-                let items = item.offsets().step_by(2).map(held).collect();
-                cluster.send(client, &Frame::Begun(Begun { subscription: 1, items }));
-            }
-        }
+        begin(&mut cluster, shard, client, 2);
         cluster.counts.0 = Some([0; 4]);
         cluster.until("all have expired", Duration::from_secs(60), |it| {
             it.node(NodeId(1)).leader.totals.expired == batches * 256

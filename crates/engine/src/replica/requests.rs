@@ -141,7 +141,7 @@ impl Requests<'_> {
 
     /// Ends the deliveries to a subscription. The messages that it has received stay leased.
     pub fn unsubscribe(&mut self, subscriber: SubscriberId) {
-        self.delivery.unsubscribe(subscriber);
+        self.delivery.unsubscribe(self.state, subscriber);
     }
 
     /// Handles the end of a subscription: its messages return, at once or unless its consumer does.
@@ -150,11 +150,11 @@ impl Requests<'_> {
         if self.refusal.is_some() {
             return self.refuse(Some(ticket), work);
         }
-        let Some(event) = self.delivery.depart(now, self.state, departure) else {
+        if !self.delivery.depart((now, self.state), departure, ticket) {
             return work.responses.push((ticket, Response::Committed(Outcome::Done)));
-        };
+        }
+        // Its `Event::Reclaimed` must follow it.
         self.push_needed();
-        self.push(event, Some(ticket));
     }
 
     /// Lets a consumer that has departed keep its leases. Returns the event that must be committed
@@ -250,9 +250,9 @@ impl Requests<'_> {
 
     /// Adds the events that the deliveries have requested to the open entry.
     pub(super) fn push_needed(&mut self) {
-        for mut event in self.delivery.needs.events.drain(..) {
+        for (mut event, ticket) in self.delivery.needs.events.drain(..) {
             self.letters.postpone(self.state, &mut event);
-            self.proposals.push(&event.into(), None);
+            self.proposals.push(&event.into(), ticket);
         }
     }
 }

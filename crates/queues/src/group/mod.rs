@@ -181,16 +181,15 @@ impl Group {
         self.insert_leases(offset..offset + 1, lease);
     }
 
-    /// Notes in each pushed lease of a consumer whether it is lost. Cost: O(leases).
-    pub(crate) fn set_loss(&mut self, of: Holder, loss_of: impl Fn(u64) -> Option<Loss>) {
+    /// Notes in the pushed leases of a consumer among `offsets` whether it is lost. Cost: O(runs).
+    pub(crate) fn set_loss(&mut self, of: Holder, offsets: Range<u64>, new: Option<Loss>) {
         let is_its = |lease: &Lease| matches!(lease.tenure, Tenure::Pushed { holder, .. } if holder.consumer == of.consumer);
-        let its = self.leases.iter().filter(|(_, lease)| is_its(lease));
-        for offset in Vec::from_iter(its.map(|(offset, _)| offset)) {
-            self.change_tenure(offset, |tenure| {
-                let Tenure::Pushed { holder, loss, .. } = tenure else { return };
-                *loss = loss_of(offset);
+        let its = self.leases.within(offsets).filter(|(_, lease)| is_its(lease));
+        for offsets in Vec::from_iter(its.map(|(offsets, _)| offsets)) {
+            self.leases.update(offsets, |_, lease| {
+                let Tenure::Pushed { holder, loss, .. } = &mut lease.tenure else { return };
                 // No earlier subscription can reclaim it then, also under another leader.
-                holder.order = if loss.is_some() { of.order } else { holder.order };
+                (*loss, holder.order) = (new, if new.is_some() { of.order } else { holder.order });
             });
         }
     }

@@ -76,14 +76,21 @@ impl State {
     }
 
     /// Notes that a consumer is lost, or with `None` that it has returned.
+    ///
+    /// * `presumed`: a message that it may have begun without reporting it.
     pub(crate) fn set_loss(
         &mut self,
         (address, name): (&Address, &GroupName),
         holder: Holder,
-        loss_of: impl Fn(u64) -> Option<Loss>,
+        loss: Option<Loss>,
+        presumed: Option<Offset>,
     ) -> Outcome {
         let group = self.queues.get_mut(address).and_then(|queue| queue.groups.get_mut(name));
-        group.into_iter().for_each(|group| group.set_loss(holder, &loss_of));
+        let Some(group) = group else { return Outcome::Done };
+        group.set_loss(holder, 0..u64::MAX, loss);
+        if let Some((Offset(offset), loss)) = presumed.zip(loss) {
+            group.set_loss(holder, offset.span(1), Some(Loss { is_presumed: true, ..loss }));
+        }
         Outcome::Done
     }
 

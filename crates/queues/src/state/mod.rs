@@ -28,7 +28,7 @@ use std::{collections::BTreeMap, time::Duration};
 use swarmmq_admin::history::DeletionCause;
 use swarmmq_protocol::{
     error::Code,
-    id::{Address, GroupName, Offset},
+    id::{Address, GroupName},
     order::Order,
     shard_set::ShardSet,
     time::WallTime,
@@ -200,13 +200,11 @@ impl State {
             }
             Event::Begun { address, group, items } => self.begin(address, group, items),
             Event::Departed { address, group, holder, presumed, is_shared } => {
-                let is_shared = *is_shared;
-                let loss =
-                    |at| Some(Loss { is_shared, is_presumed: *presumed == Some(Offset(at)) });
-                self.set_loss((address, group), *holder, loss)
+                let loss = Loss { is_shared: *is_shared, is_presumed: false };
+                self.set_loss((address, group), *holder, Some(loss), *presumed)
             }
             Event::Reclaimed { address, group, holder } => {
-                self.set_loss((address, group), *holder, |_| None)
+                self.set_loss((address, group), *holder, None, None)
             }
             Event::Settled { address, group, ranges } => {
                 self.settle_ranges((address, group), ranges, facts)

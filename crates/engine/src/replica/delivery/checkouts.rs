@@ -8,20 +8,22 @@
 use std::{collections::VecDeque, ops::Range};
 
 use swarmmq_protocol::{id::Offset, order::Order, range_map::count_of, time::Instant};
-use swarmmq_queues::lease::{Holder, Returned};
+use swarmmq_queues::lease::Holder;
 
 use super::{
     StepContext, SubscriberId,
     bucket::Payment,
     group::{GroupDelivery, LeaseWatch, Unsent},
+    returns::ReturnedRun,
 };
 use crate::replica::credit::{Credits, Refund};
 
 /// Most messages in one turn of a consumer that is not alone.
 const SHARE_MAX: usize = 128;
-/// Most messages in the uncommitted checkouts of a group with order `key`. Every replica looks up
-/// the key of each in one step: some 5 ms for so many, beside a backlog of millions.
-const KEYED_PENDING_MAX: u32 = 1024;
+/// Most messages in the uncommitted checkouts of a group that leases them one by one: they have
+/// order `key`, or have come back. So many take every replica some 5 ms, beside a backlog of
+/// millions.
+const SINGLES_PENDING_MAX: u32 = 1024;
 
 /// A checkout that is not committed yet.
 #[derive(Clone, Copy, Debug)]
@@ -42,7 +44,9 @@ impl GroupDelivery {
 
     /// Number of messages that new checkouts may have. The commit of one lets the group plan again.
     fn allowance(&self, round: &StepContext<'_>) -> u32 {
-        let max = if round.queue.order == Order::Key { KEYED_PENDING_MAX } else { u32::MAX };
+        let has_retries = round.group.retries.len() > SINGLES_PENDING_MAX as usize;
+        let has_singles = round.queue.order == Order::Key || has_retries;
+        let max = if has_singles { SINGLES_PENDING_MAX } else { u32::MAX };
         let pending = self.pending.iter().map(|pending| pending.held.messages);
         round.allowance(self.bucket).min(pending.fold(max, u32::saturating_sub))
     }
@@ -193,7 +197,7 @@ impl GroupDelivery {
         round: &StepContext<'_>,
         holder: Holder,
         leased: &[Range<u64>],
-    ) -> (Option<Refund>, Vec<Returned>) {
+    ) -> (Option<Refund>, Vec<ReturnedRun>) {
         let StepContext { now, queue, group, .. } = *round;
         let pending = self.pending.pop_front();
         let payment = pending.and_then(|it| it.payment);
@@ -208,7 +212,7 @@ impl GroupDelivery {
             let watch = LeaseWatch::new(consumer, attempt, now.monotonic, queue.settings.lease);
             self.watch(offsets.clone(), watch);
             let Some(held) = held.as_mut().filter(|held| receiver == Some(held.subscriber)) else {
-                recalled.extend(offsets.map(|offset| self.recall(offset)));
+                recalled.push(self.recall(offsets));
                 continue;
             };
             let lengths =

@@ -9,25 +9,24 @@ use std::{
 };
 
 use swarmmq_codec::counts::Step;
-use swarmmq_protocol::{id::ConsumerId, range_map::Key, time::Instant};
+use swarmmq_protocol::{id::ConsumerId, range_map::count_of, time::Instant};
 use swarmmq_queues::{
     bug::{Bug, Bugs},
-    lease::{Cause, Returned},
+    lease::Cause,
     queue::Queue,
 };
 
-use super::group::{Ending, GroupDelivery, LeaseWatch};
-
-/// Leases of a group that are ended in one step. No consumer has credit for more messages, so all
-/// its leases end in one step. After so many, the other groups wait for the next.
-pub(super) const ENDED_MAX: usize = swarmmq_protocol::limits::CREDIT_MESSAGES_MAX as usize;
+use super::{
+    group::{Ending, GroupDelivery, LeaseWatch},
+    returns::ReturnedRun,
+};
 
 /// A consumer, and the offsets of its leases.
 type Holding<'a> = (ConsumerId, &'a [Range<u64>]);
 
 impl GroupDelivery {
-    /// Ends the leases that have expired. Cost: O(runs of leases + leases that end), if any does.
-    pub(super) fn expire(&mut self, now: Instant, queue: &Queue, bugs: Bugs) -> Vec<Returned> {
+    /// Ends the leases that have expired. Cost: O(runs of leases), if any has.
+    pub(super) fn expire(&mut self, now: Instant, queue: &Queue, bugs: Bugs) -> Vec<ReturnedRun> {
         if self.deadlines.first_key().is_none_or(|(at, _)| at > now) {
             return Vec::new();
         }
@@ -35,47 +34,64 @@ impl GroupDelivery {
         for (offsets, watch) in self.watches.ranges() {
             held.entry(watch.consumer).or_default().push(offsets);
         }
-        let mut ended: BTreeMap<ConsumerId, Vec<(u64, LeaseWatch)>> = BTreeMap::new();
+        let mut ended: BTreeMap<ConsumerId, Vec<(Range<u64>, LeaseWatch)>> = BTreeMap::new();
         // The answer for one lease of a consumer holds for all its others.
-        let (mut decided, mut count) = (BTreeSet::new(), 0);
+        let mut decided = BTreeSet::new();
         while let Some((at, offset)) = self.deadlines.first_key()
             && at <= now
-            && count < ENDED_MAX
         {
-            let LeaseWatch { consumer, is_joint, .. } = self.watches[&offset];
+            let (offsets, &watch) = self.watches.range_of(offset).expect("it has a deadline");
+            let LeaseWatch { consumer, is_joint, .. } = watch;
             let may_wait = !is_joint && !bugs.has(Bug::ReturnOneByOne) && decided.insert(consumer);
             let holding = (consumer, &held[&consumer][..]);
             if !(may_wait && self.waits_for_others(now, holding, queue.settings.lease)) {
-                self.end(offset.span(1), Ending::Time);
-                ended.entry(consumer).or_default().push((offset, self.watches[&offset]));
-                count += 1;
+                self.end(offsets.clone(), Ending::Time);
+                ended.entry(consumer).or_default().push((offsets, watch));
             }
         }
         let mut returned = Vec::new();
         for (consumer, leases) in ended {
-            let presumed = self.presumed_begun((consumer, &held[&consumer]));
-            let counts = |offset: u64, watch: &LeaseWatch| {
-                watch.is_begun || presumed == Some(offset) || bugs.has(Bug::CountUnbegunAsFailed)
+            returned.extend(self.with_causes((consumer, &held[&consumer]), leases, bugs));
+        }
+        returned.sort_unstable_by_key(|run| run.offsets.start);
+        returned
+    }
+
+    /// Decides which of the expired `leases` of one consumer count as failures.
+    fn with_causes(
+        &mut self,
+        holding @ (consumer, _): Holding<'_>,
+        leases: Vec<(Range<u64>, LeaseWatch)>,
+        bugs: Bugs,
+    ) -> Vec<ReturnedRun> {
+        let presumed = self.presumed_begun(holding);
+        let loss = leases.iter().find_map(|(_, watch)| watch.loss);
+        let mut parts = Vec::new();
+        for (Range { start, end }, LeaseWatch { is_begun, attempt, .. }) in leases {
+            let counts = is_begun || bugs.has(Bug::CountUnbegunAsFailed);
+            let (first, last) = match presumed.filter(|it| (start..end).contains(it)) {
+                Some(presumed) => (presumed, presumed + 1),
+                None => (end, end),
             };
-            let is_connected = self.subscriber_of(consumer).is_some();
-            let loss = leases.iter().find_map(|(_, watch)| watch.loss);
-            let is_in_doubt = loss.is_some_and(|loss| loss.is_shared || presumed.is_some())
-                || leases.iter().filter(|(offset, watch)| counts(*offset, watch)).count() > 1;
-            for (offset, watch) in leases {
-                let cause = match (counts(offset, &watch), is_connected) {
-                    (true, true) => Cause::Expired,
-                    (true, false) => Cause::Lost { is_in_doubt },
-                    (false, true) => Cause::Lapsed,
-                    (false, false) => Cause::Released,
-                };
-                if !watch.is_begun {
-                    self.paces.expired(consumer);
-                }
-                returned.push(Returned { cause, ..Returned::unprocessed(offset, watch.attempt) });
+            let all = [(start..first, counts), (first..last, true), (last..end, counts)];
+            parts.extend(all.into_iter().filter(|it| !it.0.is_empty()).map(|it| (it, attempt)));
+            if !is_begun {
+                self.paces.expired(consumer, (end - start) as u32);
             }
         }
-        returned.sort_unstable_by_key(|item| item.offset);
-        returned
+        let counted: u64 = parts.iter().filter(|(it, _)| it.1).map(|(it, _)| count_of(&it.0)).sum();
+        let is_in_doubt = loss.is_some_and(|it| it.is_shared || presumed.is_some()) || counted > 1;
+        let is_connected = self.subscriber_of(consumer).is_some();
+        let run = |((offsets, counts), attempt)| {
+            let cause = match (counts, is_connected) {
+                (true, true) => Cause::Expired,
+                (true, false) => Cause::Lost { is_in_doubt },
+                (false, true) => Cause::Lapsed,
+                (false, false) => Cause::Released,
+            };
+            ReturnedRun { offsets, attempt, cause }
+        };
+        parts.into_iter().map(run).collect()
     }
 
     /// Delays the first expired lease of a silent consumer until its other leases expire, which is

@@ -19,7 +19,7 @@ use swarmmq_protocol::{
 use swarmmq_queues::{
     bug::{Bug, Bugs},
     group::Group,
-    lease::{Holder, Loss, Returned, Tenure},
+    lease::{Cause, Holder, Loss, Tenure},
 };
 
 use super::{
@@ -28,6 +28,7 @@ use super::{
     checkouts::PendingCheckout,
     pace::Paces,
     pulls::GroupPulls,
+    returns::ReturnedRun,
 };
 use crate::replica::credit::Refund;
 
@@ -178,7 +179,7 @@ impl GroupDelivery {
     /// return from now, because it could not return without a leader.
     pub(super) fn inherit(group: &Group, (now, time): (Instant, WallTime), bugs: Bugs) -> Self {
         let mut run = Self { pulls: GroupPulls::inherit(group, now), ..Self::default() };
-        for (offset, held) in group.leases.iter() {
+        for (offsets, held) in group.leases.ranges() {
             let Tenure::Pushed { holder, is_begun, duration, loss } = held.tenure else { continue };
             let loss = loss.filter(|_| !bugs.has(Bug::ForgetDeparturesAtElection));
             let duration = if loss.is_some() { RECLAIM_WINDOW.min(duration) } else { duration };
@@ -187,15 +188,17 @@ impl GroupDelivery {
                 if bugs.has(Bug::ExpireLeasesAtElection) { Duration::ZERO } else { duration };
             let consumer = run.consumers.entry(holder.consumer).or_default();
             consumer.order = consumer.order.max(holder.order);
-            let watch = LeaseWatch {
-                since: (now, time.since(held.since)),
-                is_begun,
-                is_joint: loss.is_some(),
-                loss,
-                traced: Some(TraceReason::Failover),
-                ..LeaseWatch::new(holder.consumer, group.attempt(offset), now, duration)
-            };
-            run.watch(offset..offset + 1, watch);
+            for offsets in group.alike(offsets) {
+                let watch = LeaseWatch {
+                    since: (now, time.since(held.since)),
+                    is_begun,
+                    is_joint: loss.is_some(),
+                    loss,
+                    traced: Some(TraceReason::Failover),
+                    ..LeaseWatch::new(holder.consumer, group.attempt(offsets.start), now, duration)
+                };
+                run.watch(offsets, watch);
+            }
         }
         run
     }
@@ -250,11 +253,14 @@ impl GroupDelivery {
     ) -> Vec<(Offset, Attempt)> {
         let Departure { holder: Holder { consumer, .. }, presumed, is_shared, .. } = *departure;
         self.mark_begun(now, consumer, &departure.begun);
-        for (offset, _) in self.held_by(consumer) {
-            let loss = Loss { is_shared, is_presumed: presumed == Some(Offset(offset)) };
-            self.change(offset.span(1), |watch| {
-                (watch.expires_at, watch.is_joint, watch.loss) = (until, true, Some(loss));
-            });
+        for (offsets, _) in self.held_by(consumer) {
+            let presumed = presumed.filter(|it| offsets.contains(&it.0)).map(|it| it.0.span(1));
+            for (offsets, is_presumed) in [(Some(offsets), false), (presumed, true)] {
+                let loss = Some(Loss { is_shared, is_presumed });
+                self.change(offsets.unwrap_or_default(), |watch| {
+                    (watch.expires_at, watch.is_joint, watch.loss) = (until, true, loss);
+                });
+            }
             self.lost.insert(consumer);
         }
         self.take_unlogged(now + BEGUN_LINGER)
@@ -264,8 +270,8 @@ impl GroupDelivery {
     pub(super) fn reclaim(&mut self, Holder { consumer, order }: Holder, until: Instant) {
         assert!(self.lost.remove(&consumer), "only a lost consumer returns");
         self.consumers.entry(consumer).or_default().order = order;
-        for (offset, _) in self.held_by(consumer) {
-            self.change(offset.span(1), |watch| {
+        for (offsets, _) in self.held_by(consumer) {
+            self.change(offsets, |watch| {
                 watch.renew(until);
                 watch.loss = None;
             });
@@ -316,22 +322,23 @@ impl GroupDelivery {
         self.watches.ranges().any(|(_, watch)| watch.consumer == consumer)
     }
 
-    /// The leases of `consumer` that nothing is ending. Cost: O(leases of the group).
-    pub(super) fn held_by(&self, consumer: ConsumerId) -> Vec<(u64, LeaseWatch)> {
+    /// The leases of `consumer` that nothing is ending. Cost: O(runs of leases).
+    fn held_by(&self, consumer: ConsumerId) -> Vec<(Range<u64>, LeaseWatch)> {
         let open = |watch: &LeaseWatch| watch.consumer == consumer && watch.ending.is_none();
         let its = self.watches.ranges().filter(|(_, watch)| open(watch));
-        its.flat_map(|(offsets, watch)| offsets.map(|offset| (offset, *watch))).collect()
+        its.map(|(offsets, watch)| (offsets, *watch)).collect()
     }
 
-    /// Takes back a leased message as unprocessed.
-    pub(super) fn recall(&mut self, offset: u64) -> Returned {
-        self.end(offset.span(1), Ending::Recall);
-        Returned::unprocessed(offset, self.watches[&offset].attempt)
+    /// Takes back leased messages with the same attempt as unprocessed.
+    pub(super) fn recall(&mut self, offsets: Range<u64>) -> ReturnedRun {
+        self.end(offsets.clone(), Ending::Recall);
+        let attempt = self.watches[&offsets.start].attempt;
+        ReturnedRun { offsets, attempt, cause: Cause::Released }
     }
 
     /// Takes back all messages of `consumer`.
-    pub(super) fn recall_all(&mut self, consumer: ConsumerId) -> Vec<Returned> {
-        self.held_by(consumer).into_iter().map(|(offset, _)| self.recall(offset)).collect()
+    pub(super) fn recall_all(&mut self, consumer: ConsumerId) -> Vec<ReturnedRun> {
+        self.held_by(consumer).into_iter().map(|(offsets, _)| self.recall(offsets)).collect()
     }
 
     /// The subscription over which `consumer` receives messages.
@@ -356,7 +363,7 @@ impl GroupDelivery {
         group: &Group,
         renewed: Instant,
         refunds: &mut Vec<Refund>,
-    ) -> Vec<Returned> {
+    ) -> Vec<ReturnedRun> {
         let Joining { subscriber, consumer, order, reports_begun, gateway, .. } = *joining;
         if self.consumers.len() >= CONSUMERS_MAX {
             let holders: BTreeSet<_> = self.watches.ranges().map(|(_, it)| it.consumer).collect();
@@ -368,21 +375,34 @@ impl GroupDelivery {
         }
         self.rotation.push_back(subscriber);
         self.take_unsent(consumer, refunds);
-        let reported: BTreeSet<&(Offset, Attempt)> = joining.held.iter().collect();
-        let mut recalled = Vec::new();
-        for (offset, watch) in self.held_by(consumer) {
-            let has_it = reported.contains(&(Offset(offset), watch.attempt));
-            let is_its = matches!(group.leases[&offset].tenure, Tenure::Pushed { holder, .. } if holder.order == order);
-            if !has_it && (watch.is_begun || !is_its) {
-                recalled.push(self.recall(offset));
+        let mut reported = RangeMap::default();
+        for (offsets, attempt) in joining.held_runs() {
+            reported.insert((attempt, offsets.start)..(attempt, offsets.end), ());
+        }
+        let (mut held, mut recalled) = (VecDeque::from(self.held_by(consumer)), Vec::new());
+        while let Some((all, watch)) = held.pop_front() {
+            let LeaseWatch { attempt, is_begun, .. } = watch;
+            let (leased, lease) = group.leases.range_of(all.start).expect("a watch has its lease");
+            let end = leased.end.min(all.end);
+            let (end, has_it) = match reported.within((attempt, all.start)..(attempt, end)).next() {
+                Some((next, ())) if next.start.1 == all.start => (next.end.1, true),
+                next => (next.map_or(end, |(next, ())| next.start.1), false),
+            };
+            let offsets = all.start..end;
+            if offsets.end < all.end {
+                held.push_front((offsets.end..all.end, watch));
+            }
+            let is_its =
+                matches!(lease.tenure, Tenure::Pushed { holder, .. } if holder.order == order);
+            if !has_it && (is_begun || !is_its) {
+                recalled.push(self.recall(offsets));
                 continue;
             }
-            self.change(offset.span(1), |watch| {
+            self.change(offsets.clone(), |watch| {
                 watch.renew(renewed);
                 watch.gateway = has_it.then_some(gateway);
             });
             if !has_it {
-                let (offsets, attempt) = (offset.span(1), watch.attempt);
                 self.outbox.push_back(Unsent { offsets, consumer, attempt, paid: None });
             }
         }
@@ -394,23 +414,26 @@ impl GroupDelivery {
         &mut self,
         consumer: ConsumerId,
         refunds: &mut Vec<Refund>,
-    ) -> Vec<Returned> {
+    ) -> Vec<ReturnedRun> {
         let known = self.consumers.get_mut(&consumer);
         let Some(subscriber) = known.and_then(|known| known.subscriber.take()) else {
             return Vec::new();
         };
         self.rotation.retain(|other| *other != subscriber);
         self.paces.forget(consumer);
-        self.take_unsent(consumer, refunds).into_iter().map(|offset| self.recall(offset)).collect()
+        self.take_unsent(consumer, refunds)
+            .into_iter()
+            .map(|offsets| self.recall(offsets))
+            .collect()
     }
 
     /// Takes the messages for `consumer` out of the outbox, and gives their credit back.
-    fn take_unsent(&mut self, consumer: ConsumerId, refunds: &mut Vec<Refund>) -> Vec<u64> {
+    fn take_unsent(&mut self, consumer: ConsumerId, refunds: &mut Vec<Refund>) -> Vec<Range<u64>> {
         let mut offsets = Vec::new();
         self.outbox.retain(|unsent| {
             if unsent.consumer == consumer {
                 let leases = self.watches.within(unsent.offsets.clone());
-                offsets.extend(leases.filter(|(_, it)| unsent.is_of(it)).flat_map(|(it, _)| it));
+                offsets.extend(leases.filter(|(_, it)| unsent.is_of(it)).map(|(it, _)| it));
                 refunds.extend(unsent.paid);
             }
             unsent.consumer != consumer

@@ -12,6 +12,7 @@ mod expiry;
 mod group;
 mod pace;
 mod pulls;
+mod returns;
 mod sender;
 mod timers;
 
@@ -30,7 +31,7 @@ use swarmmq_protocol::{
     id::{Address, Attempt, ConsumerId, GroupName, NodeId, Offset, ShardId, Term},
     limits::RECLAIM_WINDOW,
     order::Order,
-    range_map::count_of,
+    range_map::{Key, count_of},
     time::{Instant, WallTime},
 };
 
@@ -50,6 +51,7 @@ use swarmmq_queues::{
 use self::{
     bucket::{Bucket, Spacing},
     group::{Ending, GroupDelivery},
+    returns::Returns,
     sender::Sender,
     timers::QueueTimers,
 };
@@ -65,6 +67,8 @@ pub use self::pulls::{Offer, PullRequest, PullStep, Taken};
 
 /// Leases that one event names.
 const ITEMS_MAX: usize = 1024;
+/// Runs of leases after which the other groups with a due timer wait for the next step.
+const WOKEN_RUNS_MAX: usize = 4096;
 
 pub(super) type GroupKey = (Address, GroupName);
 
@@ -121,6 +125,15 @@ pub struct Joining<'a> {
 }
 
 impl Joining<'_> {
+    /// What it holds, in runs. Anything else that takes time for each message would add up when a
+    /// new leader is joined by all consumers at once.
+    fn held_runs(&self) -> impl Iterator<Item = (Range<u64>, Attempt)> {
+        let follows = |a: &(Offset, Attempt), b: &(Offset, Attempt)| {
+            a.1 == b.1 && a.0.0.checked_add(1) == Some(b.0.0)
+        };
+        self.held.chunk_by(follows).map(|run| (run[0].0.0.span(run.len() as u64), run[0].1))
+    }
+
     /// Whether the consumer reports a lease that `state` has not granted so far.
     pub(super) fn is_ahead_of(&self, state: &State) -> bool {
         let queue = state.queues.get(self.address);
@@ -215,8 +228,8 @@ record! {
 /// What deliveries request from the shard.
 #[derive(Debug, Default)]
 pub(super) struct Needs {
-    /// Events to propose, in order.
-    pub(super) events: Vec<Event>,
+    /// Events to propose, in order, and who waits for each.
+    pub(super) events: Vec<(Event, Option<Ticket>)>,
     pub(super) delivered: Vec<Delivered>,
     pub(super) expired: Vec<Expired>,
     pub(super) refunds: Vec<Refund>,
@@ -231,30 +244,29 @@ pub(super) struct Needs {
 }
 
 impl Needs {
+    fn propose(&mut self, event: Event) {
+        self.events.push((event, None));
+    }
+
     fn check_out(&mut self, round: &StepContext<'_>, checkouts: Vec<(Holder, u32)>) {
-        self.events.extend(checkouts.into_iter().map(|(holder, max)| Event::Checkout {
-            address: round.queue.address.clone(),
-            group: round.name.clone(),
-            holder,
-            max,
-            bounds: round.state.bounds_of(round.group),
-        }));
+        for (holder, max) in checkouts {
+            let (address, group) = (round.queue.address.clone(), round.name.clone());
+            let bounds = round.state.bounds_of(round.group);
+            self.propose(Event::Checkout { address, group, holder, max, bounds });
+        }
     }
 
-    fn begin(&mut self, (address, group): &GroupKey, items: &[(Offset, Attempt)]) {
-        self.events.extend(items.chunks(ITEMS_MAX).map(|items| Event::Begun {
-            address: address.clone(),
-            group: group.clone(),
-            items: items.to_vec(),
-        }));
+    fn begin(&mut self, key: &GroupKey, items: &[(Offset, Attempt)]) {
+        for items in items.chunks(ITEMS_MAX) {
+            let (address, group) = key.clone();
+            self.propose(Event::Begun { address, group, items: items.to_vec() });
+        }
     }
 
-    fn give_back(&mut self, (address, group): &GroupKey, items: &[Returned]) {
-        self.events.extend(items.chunks(ITEMS_MAX).map(|items| Event::Returned {
-            address: address.clone(),
-            group: group.clone(),
-            items: items.to_vec(),
-        }));
+    /// Ends a few leases at once. Any number of them must go through [`Returns`].
+    fn give_back(&mut self, key: &GroupKey, items: Vec<Returned>) {
+        let (address, group) = key.clone();
+        self.propose(Event::Returned { address, group, items });
     }
 }
 
@@ -364,6 +376,7 @@ pub(super) struct Delivery {
     /// Addresses of seeks, purges and removals that are not committed yet. They end leases without
     /// naming them, so no checkout or settlement of that address is decided meanwhile.
     resets: Vec<Address>,
+    returns: Returns,
     pub(super) needs: Needs,
     bugs: Bugs,
 }
@@ -408,7 +421,9 @@ impl Delivery {
     /// Ends the term, and open pulls with `code`. Leases stay in the state. Returns the responses,
     /// and the credit for messages that were not sent.
     pub(super) fn end(&mut self, code: Code) -> Needs {
-        let Self { mut needs, runs, .. } = std::mem::replace(self, Self::new(self.bugs));
+        let Self { mut needs, runs, returns, .. } = std::mem::replace(self, Self::new(self.bugs));
+        let waiting = needs.events.drain(..).filter_map(|(_, ticket)| ticket).chain(returns.end());
+        needs.responses.extend(waiting.map(|ticket| (ticket, Response::Unknown(code))));
         for run in runs.all.into_values().flat_map(BTreeMap::into_values) {
             needs.refunds.extend(run.pending.iter().map(|pending| pending.held));
             needs.refunds.extend(run.outbox.iter().filter_map(|unsent| unsent.paid));
@@ -457,7 +472,7 @@ impl Delivery {
         let member =
             JoinedConsumer { key: key.clone(), holder: Holder { consumer, order }, gateway };
         if self.members.get(&subscriber).is_some_and(|known| *known != member) {
-            self.unsubscribe(subscriber);
+            self.unsubscribe(state, subscriber);
         }
         self.members.insert(subscriber, member);
         let Some(round) = StepContext::of(now, state, &key, &self.members) else { return all() };
@@ -467,57 +482,69 @@ impl Delivery {
             run.paces.consumer_active(now.monotonic, consumer);
             let renewed = now.monotonic + round.queue.settings.lease;
             let recalled = run.join(joining, round.group, renewed, &mut self.needs.refunds);
-            self.needs.give_back(&key, &recalled);
+            self.returns.push((state, &key), recalled, &mut self.needs);
         }
-        let is_kept = |offset: &Offset, attempt: &Attempt| {
-            run.watches.get(&offset.0).is_some_and(|watch| {
-                (watch.consumer, watch.attempt) == (consumer, *attempt)
+        let mut lost = Vec::new();
+        for (mut offsets, attempt) in joining.held_runs() {
+            for (kept, watch) in run.watches.within(offsets.clone()) {
+                if (watch.consumer, watch.attempt) == (consumer, attempt)
                     && watch.ending != Some(Ending::Recall)
-            })
-        };
-        let lost = held.iter().filter(|(offset, attempt)| !is_kept(offset, attempt));
-        lost.map(|(offset, _)| *offset).collect()
+                {
+                    lost.extend(offsets.start..kept.start);
+                    offsets.start = kept.end;
+                }
+            }
+            lost.extend(offsets);
+        }
+        lost.into_iter().map(Offset).collect()
     }
 
     /// Removes a subscription. The messages that it has received stay leased.
-    pub(super) fn unsubscribe(&mut self, subscriber: SubscriberId) {
+    pub(super) fn unsubscribe(&mut self, state: &State, subscriber: SubscriberId) {
         let Some(JoinedConsumer { key, holder, .. }) = self.members.remove(&subscriber) else {
             return;
         };
         let Some(run) = self.runs.get_mut(&key) else { return };
         if run.subscriber_of(holder.consumer) == Some(subscriber) {
             let unsent = run.disconnect(holder.consumer, &mut self.needs.refunds);
-            self.needs.give_back(&key, &unsent);
+            self.returns.push((state, &key), unsent, &mut self.needs);
         }
         self.active.insert(key);
     }
 
     /// Ends the leases of a consumer whose subscription has ended, at once or unless it returns.
-    /// Returns the event that tells later leaders, if it can have leases. That must be proposed
-    /// after [`Needs::events`].
+    /// Returns whether it can have leases. Then an event with `ticket` tells later leaders.
     pub(super) fn depart(
         &mut self,
-        now: Now,
-        state: &State,
+        (now, state): (Now, &State),
         departure: &Departure,
-    ) -> Option<Event> {
-        let Departure { holder, presumed, is_shared, .. } = *departure;
+        ticket: Ticket,
+    ) -> bool {
+        let Departure { holder, presumed, is_shared, gives_back, .. } = *departure;
         let Holder { consumer, order } = holder;
         let key = (departure.address.clone(), departure.group.clone());
-        let run = self.runs.get_mut(&key).filter(|run| !run.is_superseded(consumer, order))?;
-        let until = now.monotonic + RECLAIM_WINDOW.min(state.queues.get(&key.0)?.settings.lease);
+        let run = self.runs.get_mut(&key).filter(|run| !run.is_superseded(consumer, order));
+        let Some((run, queue)) = run.zip(state.queues.get(&key.0)) else { return false };
+        let until = now.monotonic + RECLAIM_WINDOW.min(queue.settings.lease);
         let unsent = run.disconnect(consumer, &mut self.needs.refunds);
-        self.needs.give_back(&key, &unsent);
-        if departure.gives_back {
-            self.needs.give_back(&key, &run.recall_all(consumer));
+        self.returns.push((state, &key), unsent, &mut self.needs);
+        if gives_back {
+            self.returns.push((state, &key), run.recall_all(consumer), &mut self.needs);
         } else if !self.bugs.has(Bug::ReturnOneByOne) {
             self.needs.begin(&key, &run.depart((now.monotonic, until), departure));
         }
         self.active.insert(key.clone());
         // Also if its leases are ending: that may never be committed.
         let may_hold = !run.pending.is_empty() || run.is_holder(consumer);
-        let (address, group) = key;
-        may_hold.then_some(Event::Departed { address, group, holder, presumed, is_shared })
+        let (address, group) = key.clone();
+        let event = (Event::Departed { address, group, holder, presumed, is_shared }, Some(ticket));
+        match (may_hold, gives_back) {
+            // A later leader would count a failure for a begun message that it finds lost.
+            (true, true) => self.returns.push_behind(&key, event, &mut self.needs),
+            (true, false) => self.needs.events.push(event),
+            (false, _) => {}
+        }
+        may_hold
     }
 
     /// Lets a consumer that has departed keep its leases. Returns the event that tells later
@@ -701,6 +728,7 @@ impl Delivery {
             Event::Returned { address, group, items } => {
                 let is_overdue = |item: &Returned| matches!(item.cause, Cause::Overdue { .. });
                 let key = (address.clone(), group.clone());
+                self.active.extend(self.returns.committed(&key, items, &mut self.needs));
                 let Some(run) = self.runs.get_mut(&key) else { return };
                 run.pulls.is_expiring &= !items.first().is_some_and(is_overdue);
                 self.active.insert(key);
@@ -756,7 +784,7 @@ impl Delivery {
             (Lessee::Holder(holder), _) => {
                 let (refund, recalled) = self.runs.entry(&key).checked_out(&round, holder, offsets);
                 self.needs.refunds.extend(refund);
-                self.needs.give_back(&key, &recalled);
+                self.returns.push((state, &key), recalled, &mut self.needs);
             }
             (Lessee::Pull(pull), Some(run)) => {
                 run.pulls.pulled(&round, pull, offsets, &mut run.bucket)
@@ -798,6 +826,9 @@ impl Delivery {
     fn revoked(&mut self, state: &State, key: GroupKey) {
         let exists = state.queues.get(&key.0).is_some_and(|it| it.groups.contains_key(&key.1));
         self.unwatch(key.clone(), std::iter::once(0..u64::MAX), exists);
+        self.returns.revoked(&key);
+        // No commit of its overdue leases may follow.
+        self.runs.get_mut(&key).into_iter().for_each(|run| run.pulls.is_expiring = false);
         if !exists {
             self.drop_run(&key);
         }
@@ -822,15 +853,15 @@ impl Delivery {
         state: &State,
         letters: &mut swarmmq_queues::state::DeadLetterGrants,
     ) {
-        self.queue_timers.wake(now, state, letters, &mut self.needs.events);
-        let (now, mut ended) = (now.monotonic, 0);
-        while ended < expiry::ENDED_MAX && self.timers.first().is_some_and(|(at, _)| *at <= now) {
+        self.queue_timers.wake(now, state, letters, &mut self.needs);
+        let (now, mut woken_runs) = (now.monotonic, 0);
+        while woken_runs < WOKEN_RUNS_MAX && self.timers.first().is_some_and(|(at, _)| *at <= now) {
             let (_, key) = self.timers.pop_first().expect("looked at above");
             let run = self.runs.get_mut(&key).expect("a timer goes with its group");
             run.timer = None;
             let expired = run.expire(now, &state.queues[&key.0], self.bugs);
-            ended += expired.len();
-            self.needs.give_back(&key, &expired);
+            woken_runs += expired.len();
+            self.returns.push((state, &key), expired, &mut self.needs);
             self.needs.begin(&key, &run.take_unlogged(now));
             self.active.insert(key);
         }
@@ -859,7 +890,7 @@ impl Delivery {
         };
         let round = StepContext::of(now, state, key, &self.members);
         let (Some(run), Some(round)) = (self.runs.get_mut(key), round) else { return false };
-        if self.resets.contains(&key.0) {
+        if self.resets.contains(&key.0) || self.returns.has_backlog(key) {
             return false;
         }
         let (checkouts, _) = run.plan(&round, credits);
@@ -874,16 +905,18 @@ impl Delivery {
         for key in std::mem::take(&mut self.active) {
             let round = StepContext::of(now, state, &key, &self.members);
             let (Some(run), Some(round)) = (self.runs.get_mut(&key), round) else { continue };
-            let is_reset = self.resets.contains(&key.0);
-            if !is_reset {
-                run.pulls.serve(&round, run.promised(), &mut run.bucket, &mut self.needs);
+            let is_held = self.resets.contains(&key.0) || self.returns.has_backlog(&key);
+            if !is_held {
+                let overdue =
+                    run.pulls.serve(&round, run.promised(), &mut run.bucket, &mut self.needs);
+                self.returns.push((state, &key), overdue, &mut self.needs);
             }
             // The bucket of a limited group outlasts its consumers and pulls.
-            if run.is_idle() && !is_reset && round.spacing().is_none() {
+            if run.is_idle() && !is_held && round.spacing().is_none() {
                 self.drop_run(&key);
                 continue;
             }
-            let (checkouts, has_more) = if is_reset {
+            let (checkouts, has_more) = if is_held {
                 (run.retry_at, run.pulls.wake_at) = (None, None);
                 run.expected.clear();
                 (Vec::new(), false)

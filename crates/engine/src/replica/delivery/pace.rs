@@ -92,10 +92,10 @@ impl Paces {
         (pace.progress_at, pace.heard_at) = (now, now);
     }
 
-    /// Counts an expired lease on a message that `consumer` had not begun.
-    pub(super) fn expired(&mut self, consumer: ConsumerId) {
+    /// Counts expired leases on messages that `consumer` had not begun.
+    pub(super) fn expired(&mut self, consumer: ConsumerId, count: u32) {
         if let Some(pace) = self.by_consumer.get_mut(&consumer) {
-            pace.expired += 1;
+            pace.expired += count;
         }
     }
 
@@ -146,7 +146,7 @@ mod tests {
         let mut paces = Paces::default();
         paces.consumer_active(at(0), ANN);
         (0..3).for_each(|_| paces.sent(at(0), ANN, 1));
-        (0..2).for_each(|_| paces.expired(ANN));
+        paces.expired(ANN, 2);
         assert!(paces.has_enough(at(60_000), ANN));
         paces.progressed(at(60_000), ANN, 1, true);
         assert!(!paces.has_enough(at(120_000), ANN), "nothing waits there");

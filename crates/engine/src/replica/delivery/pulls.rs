@@ -28,6 +28,7 @@ use swarmmq_queues::{
 use super::{
     ITEMS_MAX, LeaseTrace, Needs, StepContext,
     bucket::{Bucket, Payment},
+    returns::ReturnedRun,
     sender::Sender,
 };
 use crate::replica::{Response, Ticket};
@@ -150,7 +151,10 @@ impl GroupPulls {
     pub(super) fn inherit(group: &Group, now: Instant) -> Self {
         let reason = Some(TraceReason::Failover);
         let trace = |offset: &u64| trace(group, *offset, now).map(|it| LeaseTrace { reason, ..it });
-        let traces = group.leases.keys().filter_map(|offset| Some((offset, trace(&offset)?)));
+        let pulled =
+            group.leases.ranges().filter(|(_, it)| matches!(it.tenure, Tenure::Pulled { .. }));
+        let traces =
+            pulled.flat_map(|(offsets, _)| offsets).filter_map(|at| Some((at, trace(&at)?)));
         Self { traces: traces.collect(), ..Self::default() }
     }
 
@@ -178,7 +182,7 @@ impl GroupPulls {
         refused.chain(unknown.map(move |ticket| (ticket, Response::Unknown(code))))
     }
 
-    /// Serves new requests, wakes waiting gateways, and ends overdue leases.
+    /// Serves new requests, and wakes waiting gateways. Returns overdue leases to end.
     ///
     /// * `promised`: ready messages that uncommitted checkouts will take.
     pub(super) fn serve(
@@ -187,7 +191,7 @@ impl GroupPulls {
         promised: u32,
         bucket: &mut Bucket,
         needs: &mut Needs,
-    ) {
+    ) -> Vec<ReturnedRun> {
         let StepContext { now, time, group, .. } = *round;
         for (ticket, step) in std::mem::take(&mut self.new) {
             match step {
@@ -209,7 +213,7 @@ impl GroupPulls {
             let woken = self.waiting.drain(..over);
             needs.responses.extend(woken.map(|(ticket, _)| (ticket, Response::Offered(offer))));
         }
-        self.expire(round, needs);
+        let overdue = self.expire(round);
         let deadline = group.next_deadline().filter(|_| !self.is_expiring);
         let pause_end = self.waiting.front().and_then(|_| group.next_pause_end(time));
         let at = |end: WallTime| now.monotonic + end.since(time);
@@ -217,6 +221,7 @@ impl GroupPulls {
         let refill = wait_end.and_then(|_| bucket.refilled_at(now.monotonic, round.spacing()));
         self.wake_at =
             [deadline.map(at), pause_end.map(at), wait_end, refill].into_iter().flatten().min();
+        overdue
     }
 
     /// Most ready messages that uncommitted pulls will take.
@@ -250,21 +255,18 @@ impl GroupPulls {
         self.proposed.push_back((ticket, take, payment));
         let bounds = round.state.bounds_of(group);
         let (address, group) = (queue.address.clone(), name.clone());
-        needs.events.push(Event::Pulled { address, group, take, bounds });
+        needs.propose(Event::Pulled { address, group, take, bounds });
     }
 
-    fn expire(&mut self, round: &StepContext<'_>, needs: &mut Needs) {
-        let StepContext { time, queue, name, group, .. } = *round;
+    fn expire(&mut self, round: &StepContext<'_>) -> Vec<ReturnedRun> {
+        let StepContext { time, group, .. } = *round;
         if self.is_expiring || group.next_deadline().is_none_or(|deadline| deadline > time) {
-            return;
+            return Vec::new();
         }
-        let overdue = |offset| Returned {
-            cause: Cause::Overdue { postponement: None },
-            ..Returned::unprocessed(offset, group.attempt(offset))
-        };
-        let items: Vec<Returned> = group.overdue(time).take(ITEMS_MAX).map(overdue).collect();
-        needs.give_back(&(queue.address.clone(), name.clone()), &items);
         self.is_expiring = true;
+        let cause = Cause::Overdue { postponement: None };
+        let run = |at: u64| ReturnedRun { offsets: at..at + 1, attempt: group.attempt(at), cause };
+        group.overdue(time).take(ITEMS_MAX).map(run).collect()
     }
 
     /// The oldest proposed pull is committed, and has these leases.
@@ -360,7 +362,7 @@ impl Sender<'_> {
             if message.place == NOWHERE {
                 let back = |Offset(offset)| Returned::unprocessed(offset, group.attempt(offset));
                 let items: Vec<Returned> = handout.missing.drain(..).map(back).collect();
-                self.needs.give_back(&(queue.address.clone(), name.clone()), &items);
+                self.needs.give_back(&(queue.address.clone(), name.clone()), items);
                 return Some(false);
             }
             let (excerpt, sealed) = self.fetch(offset..offset + 1)?;

@@ -91,8 +91,9 @@ impl Sender<'_> {
         };
         let (offset, watch) = (offsets.start, *watch);
         if let Some(delay) = self.deferral(offset) {
-            let deferred = Returned { cause: Cause::Deferred { delay }, ..run.recall(offset) };
-            self.needs.give_back(&(queue.address.clone(), name.clone()), &[deferred]);
+            let unprocessed = Returned::unprocessed(offset, run.recall(offset..offset + 1).attempt);
+            let deferred = Returned { cause: Cause::Deferred { delay }, ..unprocessed };
+            self.needs.give_back(&(queue.address.clone(), name.clone()), vec![deferred]);
             unsent.offsets.start = offset + 1;
             return Sent::Done(0);
         }

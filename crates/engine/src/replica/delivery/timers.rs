@@ -18,6 +18,7 @@ use swarmmq_queues::{
     state::{DeadLetterGrants, State},
 };
 
+use super::Needs;
 use crate::{replica::log_clock::LogClock, time::Now};
 
 /// Messages become due at multiples of this many milliseconds, so that all shards share the write.
@@ -76,28 +77,28 @@ impl QueueTimers {
         }
     }
 
-    /// Adds the events that are due to `events`.
+    /// Adds the events that are due to `needs`.
     pub(super) fn wake(
         &mut self,
         now: Now,
         state: &State,
         letters: &mut DeadLetterGrants,
-        events: &mut Vec<Event>,
+        needs: &mut Needs,
     ) {
         let time = now.wall.max(state.time);
         while self.next_wake().is_some_and(|at| at <= now.monotonic) {
             let (_, address) = self.wakes.pop_first().expect("looked at above");
             self.of_queues.remove(&address);
             let queue = state.queues.get(&address).filter(|_| LogClock::is_known(now));
-            let before = events.len();
+            let before = needs.events.len();
             if queue.and_then(Queue::next_due).is_some_and(|at| at <= time) {
-                events.push(Event::Due { address: address.clone() });
+                needs.propose(Event::Due { address: address.clone() });
             }
             let expired = queue.map(|queue| letters.expired(queue, state.deletion_time_at(time)));
             if let Some(offsets) = expired.filter(|offsets| !offsets.is_empty()) {
-                events.push(Event::Expired { address: address.clone(), offsets });
+                needs.propose(Event::Expired { address: address.clone(), offsets });
             }
-            if events.len() > before {
+            if needs.events.len() > before {
                 self.proposed.insert(address);
             } else {
                 // What has expired is leased, or cannot become a dead letter yet.
