@@ -48,10 +48,10 @@ mod tests {
             catalog.access.tickets.insert([name; 32], ticket);
         }
         let doubt = Doubt { downtime: Duration::from_millis(month), ..Doubt::default() };
-        assert!(state.set_clock(WallTime(stop.0 + month), 0, doubt).is_none());
+        assert!(state.set_clock(WallTime(stop.0 + month), 0, doubt).is_empty());
         assert_eq!(state.deletion_time(), stop);
-        let step = state.set_clock(WallTime(stop.0 + 9), -(month as i64), Doubt::default());
-        catalog.step_clock(step.unwrap());
+        let steps = state.set_clock(WallTime(stop.0 + 9), -(month as i64), Doubt::default());
+        catalog.step_clock(steps[0]);
         let tickets = catalog.access.tickets.values();
         let left: Vec<u64> = tickets.map(|ticket| ticket.expires_at.0 - stop.0).collect();
         assert_eq!((state.deletion_time().0 - stop.0, left), (9, vec![hour, 2 * hour]));

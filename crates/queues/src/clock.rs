@@ -39,6 +39,40 @@ impl Doubt {
     }
 }
 
+record! {
+    /// A time for which no node ran, if the clocks were right at the start that ended it.
+    #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+    pub struct Downtime {
+        /// Stamp of the shard's last entry before it.
+        pub since: WallTime,
+        /// A stamp that only entries after it have reached.
+        pub until: WallTime,
+        /// Its length. A quiet shard has had no entry for longer.
+        pub length: Duration,
+    }
+}
+
+/// Which ages are certain at some time.
+#[derive(Clone, Copy, Debug)]
+pub struct Horizon {
+    pub(crate) time: WallTime,
+    /// Whatever has ended by then has certainly ended.
+    pub(crate) deletion_time: WallTime,
+    /// If a downtime is in doubt: whatever has begun since then has a certain age at `time`.
+    pub(crate) up_since: Option<WallTime>,
+}
+
+impl Horizon {
+    /// Whether a period has ended, whatever the clocks turn out to be.
+    pub(crate) fn has_ended(self, start: WallTime, end: WallTime) -> bool {
+        end <= self.deletion_time || end <= self.time && self.is_certain(start)
+    }
+
+    pub(crate) fn is_certain(self, stamp: WallTime) -> bool {
+        self.up_since.is_none_or(|since| since <= stamp)
+    }
+}
+
 fn earlier(time: WallTime, by: Duration) -> WallTime {
     WallTime(time.0.saturating_sub(by.as_millis() as u64))
 }

@@ -62,7 +62,7 @@ pub enum Fact {
     /// one also if it found none. Messages that all groups have settled go without a fact.
     Deleted(Box<Deletion>),
     /// The time has stepped, or its doubts have changed. Any deadline may have moved.
-    ClockSet(Option<Step>),
+    ClockSet(Vec<Step>),
 }
 
 /// Who has asked for leases.

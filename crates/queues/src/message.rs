@@ -12,7 +12,7 @@ use swarmmq_protocol::{
 };
 
 use crate::{
-    clock::deadline,
+    clock::{Horizon, deadline},
     owner::Owner,
     payload::{Live, Position},
 };
@@ -208,8 +208,11 @@ impl Message {
 
     /// When it reaches `max_age`. Zero: never.
     pub(crate) fn aged_at(&self, max_age: Duration) -> Option<WallTime> {
-        let since = || self.dead.as_ref().map_or(self.published_at, |dead| dead.at);
-        (!max_age.is_zero()).then(|| deadline(self.due_at().unwrap_or_else(since), max_age))
+        (!max_age.is_zero()).then(|| deadline(self.aging_since(), max_age))
+    }
+
+    pub(crate) fn aging_since(&self) -> WallTime {
+        self.due_at().unwrap_or_else(|| self.dead.as_ref().map_or(self.published_at, |it| it.at))
     }
 
     /// When it expires, by its time to live or by `max_age`.
@@ -220,6 +223,13 @@ impl Message {
 
     pub(crate) fn has_expired(&self, max_age: Duration, time: WallTime) -> bool {
         self.expires_at(max_age).is_some_and(|at| at <= time)
+    }
+
+    /// Whether it has expired, and no correction of the clocks can change that.
+    pub(crate) fn has_certainly_expired(&self, max_age: Duration, horizon: Horizon) -> bool {
+        let ttl = self.timing.as_ref().and_then(|it| Some((it.set_at, it.expires_at?)));
+        let age = self.aged_at(max_age).map(|end| (self.aging_since(), end));
+        ttl.into_iter().chain(age).any(|(start, end)| horizon.has_ended(start, end))
     }
 
     /// The message as a dead letter keeps it: its time to live has no meaning any more.

@@ -248,6 +248,56 @@ fn after_downtime_deletions_wait_and_a_clock_that_returns_leaves_no_trace() {
     }
 }
 
+/// Found bug (promise P7): the correction also aged what was stored before the wrong start.
+#[test]
+fn a_wrong_start_after_a_true_downtime_ages_no_message_from_between_them() {
+    let (mut story, pause_ms) = (Aging::new(1), 300_000);
+    story.restart(1..=1, pause_ms);
+    story.publish(2);
+    story.restart(1..=1, pause_ms + DAYS_20);
+    story.publish(3);
+    story.set_clocks(pause_ms);
+    let node = story.cluster.node(NodeId(1));
+    let queues = node.shards().iter().flat_map(|shard| shard.data().queues.values());
+    let messages = queues.flat_map(|queue| queue.messages.values());
+    let ages = messages.map(|it| node.context.now.wall.since(it.published_at).as_secs() / 10);
+    assert_eq!(Vec::from_iter(ages), [33, 2, 1], "in tens of seconds");
+}
+
+/// Found by the soak: it held up its key until the downtime counted.
+#[test]
+fn an_expired_message_holds_up_its_key_only_if_a_downtime_puts_its_age_in_doubt() {
+    let mut story = Aging::new(1);
+    let client = story.cluster.connect(NodeId(1));
+    story.cluster.make_spread(client, "k", Order::Key);
+    let send = |story: &mut Aging, producer, key, ttl_s| {
+        let (client, sender) = (story.cluster.connect(NodeId(1)), Sender::new(producer));
+        let (shard, ttl) = (sender.shard("k", Some(key), true), Some(Duration::from_secs(ttl_s)));
+        let created_at = story.cluster.node(NodeId(1)).context.now.wall;
+        let open = Frame::OpenLane(OpenLane { created_at, ..sender.opening(shard, "k") });
+        let plain = sender.seal(shard, "k", Some(key), 1, 1);
+        let key_hash = plain.rows().next().unwrap().key_hash();
+        let mut header = RowHeader { key_hash, ..RowHeader::plain(Sequence(1), created_at) };
+        header.options.ttl = ttl;
+        let batch = samples::batch(plain.head().clone(), [header], 1);
+        story.cluster.publish_frames(client, (Some(open), publish(shard, [batch])));
+    };
+    let keys = ["before both starts", "between them", "after both"];
+    for start in 1..=2 {
+        send(&mut story, 10 + start as u128, keys[start as usize - 1], 3600);
+        story.restart(1..=1, start * DAYS_20);
+    }
+    send(&mut story, 13, keys[2], 1);
+    story.cluster.pass(Duration::from_secs(2));
+    (20..).zip(keys).for_each(|(producer, key)| send(&mut story, producer, key, 3600));
+    let client = story.cluster.connect(NodeId(1));
+    story.cluster.join(client, "k", "g", 1, 10);
+    story.cluster.pass(Duration::from_secs(2));
+    let delivered = story.cluster.deliveries(client);
+    assert_eq!(Vec::from_iter(delivered.iter().map(|it| it.batch.lane().producer.0)), [22]);
+    assert_eq!(story.kept().0, 1 + 5, "only one has expired");
+}
+
 #[test]
 fn a_clock_briefly_set_ahead_does_not_expire_deduplication_state() {
     let mut cluster = healthy(1);

@@ -96,8 +96,8 @@ impl ReplicaState {
                     self.catalog.apply(stamp, event, &mut changes)
                 }
             };
-            if let [Fact::ClockSet(Some(step))] = facts[..] {
-                self.catalog.step_clock(step);
+            if let [Fact::ClockSet(steps)] = &facts[..] {
+                steps.iter().for_each(|step| self.catalog.step_clock(*step));
             }
             follow(&self.data, Applied { command, entry: (index, *time), outcome, facts, changes });
             facts.clear();

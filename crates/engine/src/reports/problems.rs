@@ -344,7 +344,7 @@ fn time_in_doubt(this: &NodeView<'_>) -> Option<Problem> {
             ProblemKind::Downtime,
             format!("by the clocks, {apart} passed without a write before a recent start"),
             format!(
-                "what became due is delivered; in case the clocks are wrong, deletions by age wait another {left}"
+                "what became due is delivered; in case the clocks are wrong, deletions by age wait another {left}; until then an expired message from before the start can hold up others, such as those of its key"
             ),
         )
     };

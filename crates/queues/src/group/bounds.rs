@@ -73,7 +73,8 @@ impl Group {
             .min(bounds.owner_bytes_max.saturating_sub(of_owner))
             .min(bounds.shard_bytes_max.saturating_sub(of_all));
         let free = usize::try_from(free_bytes / GROUP_ENTRY_MEMORY_BYTES).unwrap_or(usize::MAX);
-        let passes_left = (free / WITHHELD_PARTS).max(1).saturating_sub(self.schedule.withheld);
+        let passes_left =
+            (free / WITHHELD_PARTS).max(1).saturating_sub(self.schedule.withheld.len());
         let free = match free {
             _ if passes_left == 0 => 0,
             // Consuming frees memory, so it never ends for lack of it.

@@ -323,7 +323,7 @@ impl Group {
             self.leave_line(messages.1, offset, message);
         }
         let retry = self.retries.remove(&offset);
-        self.schedule.withheld -= usize::from(retry.is_some_and(|retry| retry.is_withheld));
+        self.schedule.withheld.remove(&offset);
         if let Some(pause) = retry.and_then(|retry| retry.pause) {
             self.schedule.paused.remove(&(pause.until, offset));
         }
@@ -376,8 +376,8 @@ impl Group {
     /// Computes the [`Schedule`] anew. Cost: O(leases + retries + blocked keys).
     pub(crate) fn reindex(&mut self, messages: Messages<'_>) {
         let all = messages.0;
-        let withheld = self.retries.values().filter(|retry| retry.is_withheld).count();
-        self.schedule = Schedule { withheld, ..Schedule::default() };
+        let withheld = self.retries.iter().filter(|(_, it)| it.is_withheld).map(|(at, _)| *at);
+        self.schedule = Schedule { withheld: withheld.collect(), ..Schedule::default() };
         for (offset, lease) in self.leases.clone().iter() {
             self.schedule.index_leases(offset..offset + 1, *lease);
             self.count_work(&all.at(offset), 1);
@@ -529,8 +529,8 @@ pub struct Schedule {
     deadlines: BTreeSet<(WallTime, u64)>,
     /// Pulls and the offsets of their leases.
     pulls: BTreeSet<(PullId, u64)>,
-    /// Number of messages that are [withheld](Retry::is_withheld).
-    withheld: usize,
+    /// Offsets of the messages that are [withheld](Retry::is_withheld).
+    pub(crate) withheld: BTreeSet<u64>,
 }
 
 impl Schedule {

@@ -154,7 +154,7 @@ impl Group {
                 self.take(&mut checkout, offset, &message);
                 let attempt = self.attempt(offset).0;
                 self.retries.entry(offset).or_insert(Retry::new(attempt)).is_withheld = true;
-                self.schedule.withheld += 1;
+                self.schedule.withheld.insert(offset);
                 withheld += 1;
             } else if message.length <= checkout.bytes_left {
                 self.rotation.advance(place, is_mixed);

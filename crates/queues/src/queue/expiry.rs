@@ -9,7 +9,10 @@ use swarmmq_protocol::{
 };
 
 use super::Queue;
-use crate::message::{Message, has_dead_letters};
+use crate::{
+    clock::Horizon,
+    message::{Message, has_dead_letters},
+};
 
 /// Messages that one event makes due, or lets expire.
 pub const BATCH_MAX: usize = 4096;
@@ -32,15 +35,30 @@ impl Queue {
         self.messages.by_expiry().next().map(|(at, _)| at).into_iter().chain(oldest).min()
     }
 
-    /// Up to [`BATCH_MAX`] messages that an entry can let expire at `time`. A young message before
-    /// an old one only delays the deletion of that one.
-    pub fn expired(&self, time: WallTime) -> Vec<Offset> {
+    /// Up to [`BATCH_MAX`] messages that an entry can let expire. A young message before an old
+    /// one only delays the deletion of that one.
+    pub fn expired(&self, horizon: Horizon) -> Vec<Offset> {
+        let time = horizon.deletion_time;
         let is_old = |it: &Message| it.aged_at(self.settings.max_age).is_some_and(|at| at <= time);
         let old = self.messages.iter().take_while(|(_, it)| is_old(it)).map(|(at, _)| at);
         let over = self.messages.by_expiry().take_while(|(at, _)| *at <= time);
-        let all = over.map(|(_, offset)| offset).chain(old);
+        let all =
+            over.map(|(_, offset)| offset).chain(old).chain(self.withheld_since_start(horizon));
         let free: BTreeSet<u64> = all.filter(|at| !self.is_leased(*at)).take(BATCH_MAX).collect();
         free.into_iter().map(Offset).collect()
+    }
+
+    /// While a downtime is in doubt: messages from after it that have expired, and that can hold up
+    /// others. Cost: O([`BATCH_MAX`]) for each group.
+    fn withheld_since_start(&self, horizon: Horizon) -> impl Iterator<Item = u64> {
+        self.groups.values().filter(move |_| horizon.up_since.is_some()).flat_map(move |group| {
+            let newest = group.schedule.withheld.iter().rev().take(BATCH_MAX);
+            newest
+                .map(|offset| (*offset, self.messages.at(*offset)))
+                .take_while(move |(_, it)| horizon.is_certain(it.aging_since()))
+                .filter(move |(_, it)| it.has_certainly_expired(self.settings.max_age, horizon))
+                .map(|(offset, _)| offset)
+        })
     }
 
     /// Whether its expired messages become dead letters.

@@ -118,7 +118,7 @@ impl State {
         chunks: &mut ChunkSource<'_, '_>,
         bugs: Bugs,
     ) -> Result<Self, DecodeError> {
-        let (time, down_since, doubt) = Field::read(r)?;
+        let (time, doubt, downtimes) = Field::read(r)?;
         let (next_offset, removed_revision, producers) = Field::read(r)?;
         let mut read_table = |r: &mut Reader| {
             let (address, window, start, end) = Field::read(r)?;
@@ -134,7 +134,7 @@ impl State {
         Ok(Self {
             time,
             doubt,
-            down_since,
+            downtimes,
             next_offset,
             removed_revision,
             producers,
@@ -171,7 +171,8 @@ impl State {
         };
         let bytes: usize = self.indexes().flat_map(MessageIndex::chunks).map(bytes).sum();
         out.reserve(256 + bytes + bytes / 16);
-        (self.time, self.down_since, self.doubt).put(out);
+        (self.time, self.doubt).put(out);
+        self.downtimes.put(out);
         (self.next_offset, self.removed_revision).put(out);
         self.producers.put(out);
         put_number(out, self.dedup_keys.tables.len() as u64);

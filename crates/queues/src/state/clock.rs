@@ -7,7 +7,7 @@ use swarmmq_protocol::time::WallTime;
 use super::State;
 use crate::{
     bug::Bug,
-    clock::{CHANGE_MIN, Doubt, Step, StepAhead, StepBack},
+    clock::{CHANGE_MIN, Doubt, Downtime, Horizon, Step, StepAhead, StepBack},
     group::{Pause, Retry},
     lease::{Lease, Tenure},
 };
@@ -19,8 +19,8 @@ impl State {
         self.time
     }
 
-    /// The time up to which deletions may act. Everything that deletes by age compares with this,
-    /// never with [`State::time`] (promise P7).
+    /// The time up to which deletions may act. Everything that deletes by age compares with this or
+    /// with a [`Horizon`], never with [`State::time`] (promise P7).
     pub fn deletion_time(&self) -> WallTime {
         self.deletion_time_at(self.time)
     }
@@ -30,21 +30,21 @@ impl State {
         self.doubt.deletion_time(time)
     }
 
+    /// What decides whether an entry that is stamped `time` can let a message expire.
+    pub fn horizon_at(&self, time: WallTime) -> Horizon {
+        let up_since = self.downtimes.last().map(|latest| latest.until);
+        Horizon { time, deletion_time: self.deletion_time_at(time), up_since }
+    }
+
     /// Applies [`Event::ClockSet`] of an entry stamped `time`. Cost: O(state) for a step back.
-    pub fn set_clock(&mut self, time: WallTime, step_ms: i64, doubt: Doubt) -> Option<Step> {
-        let (by, mut step) = (Duration::from_millis(step_ms.unsigned_abs()), None);
+    pub fn set_clock(&mut self, time: WallTime, step_ms: i64, doubt: Doubt) -> Vec<Step> {
+        let (by, mut steps) = (Duration::from_millis(step_ms.unsigned_abs()), Vec::new());
         if step_ms < 0 {
-            let is_taken_back =
-                !self.doubt.downtime.is_zero() && by <= self.doubt.downtime + CHANGE_MIN;
-            let (right_until, wrong_from) = if is_taken_back {
-                (self.down_since, self.down_since.plus(by.min(self.doubt.downtime)))
-            } else {
-                (time, time)
-            };
             self.time = time;
-            let back = StepBack { right_until, wrong_from, by, now: time };
-            self.step_back(back);
-            step = Some(Step::Back(back));
+            for back in self.steps_back(by) {
+                self.step_back(back);
+                steps.push(Step::Back(back));
+            }
         } else if step_ms > 0 && !self.bugs.has(Bug::ShortenPausesAtStep) {
             let groups = self.queues.values_mut().flat_map(|queue| queue.groups.values_mut());
             for group in groups {
@@ -55,18 +55,48 @@ impl State {
             }
             let ahead = StepAhead { before: self.time, by, now: time };
             self.keep_remaining_delays(ahead);
-            step = Some(Step::Ahead(ahead));
+            steps.push(Step::Ahead(ahead));
             // Producers that are at work must not count as silent.
             let keep_age = |at: &mut WallTime| *at = at.plus(by).min(time);
             self.producers.move_times(keep_age);
         }
-        if self.doubt.downtime.is_zero() || doubt.downtime.is_zero() {
-            let is_down = !doubt.downtime.is_zero();
-            self.down_since = if is_down { self.time } else { WallTime(0) };
-        }
+        let since = self.time;
         self.time = self.time.max(time);
+        let longer = doubt.downtime.saturating_sub(self.doubt.downtime);
+        match self.downtimes.last_mut().filter(|_| longer <= CHANGE_MIN) {
+            _ if doubt.downtime.is_zero() => self.downtimes.clear(),
+            Some(latest) if step_ms < 0 || doubt.downtime + CHANGE_MIN < self.doubt.downtime => {
+                latest.until = self.time;
+            }
+            Some(latest) => latest.length += longer,
+            None => self.downtimes.push(Downtime { since, until: self.time, length: longer }),
+        }
         self.doubt = doubt;
-        step
+        steps
+    }
+
+    /// Divides a step back to [`State::time`] among the downtimes that it takes back.
+    ///
+    /// Nothing tells at which start the clocks went wrong. The latest one is blamed first, so that
+    /// no stamp becomes older than it is (promise P7).
+    fn steps_back(&mut self, mut left: Duration) -> Vec<StepBack> {
+        let (now, mut steps) = (self.time, Vec::new());
+        if self.downtimes.is_empty() || left > self.doubt.downtime + CHANGE_MIN {
+            return vec![StepBack { right_until: now, wrong_from: now, by: left, now }];
+        }
+        while !left.is_zero() {
+            let is_first = self.downtimes.len() == 1;
+            let Downtime { since, length, .. } = self.downtimes.last_mut().expect("one stays");
+            let taken = left.min(*length);
+            let by = if is_first { left } else { taken };
+            (left, *length) = (left - by, *length - taken);
+            let (right_until, wrong_from) = (*since, since.plus(taken));
+            steps.push(StepBack { right_until, wrong_from, by, now: now.plus(left) });
+            if length.is_zero() && !is_first {
+                self.downtimes.pop();
+            }
+        }
+        steps
     }
 
     /// Lets delays of messages and pauses of groups last as long as before a step ahead.

@@ -126,7 +126,7 @@ impl Story {
     /// Returns how many messages have expired for one group and stay for another.
     fn expire(&mut self) -> usize {
         let now = self.state.time;
-        let offsets = self.queue().expired(now);
+        let offsets = self.queue().expired(self.state.horizon_at(now));
         self.apply(&Event::Expired { address: self.address.clone(), offsets });
         let wanted = self.wanted();
         let lost = Vec::from_iter(self.owed.extract_if(.., |owed, _| !wanted.contains(owed)));

@@ -6,11 +6,11 @@ use swarmmq_admin::group::GroupLimit;
 use swarmmq_protocol::{
     error::Code,
     id::{Address, Offset},
-    time::WallTime,
 };
 
 use super::State;
 use crate::{
+    clock::Horizon,
     event::Event,
     group::{
         Group,
@@ -87,18 +87,18 @@ impl DeadLetterGrants {
         is_granted
     }
 
-    /// The messages that one entry can let expire at `time`. Each can become a dead letter of every
+    /// The messages that one entry can let expire. Each can become a dead letter of every
     /// group.
-    pub fn expired(&mut self, queue: &Queue, time: WallTime) -> Vec<Offset> {
+    pub fn expired(&mut self, queue: &Queue, horizon: Horizon) -> Vec<Offset> {
         if !queue.dead_letters_expired() {
-            return queue.expired(time);
+            return queue.expired(horizon);
         }
         // A leader looks again and again while it waits for memory.
         if !queue.messages.first().is_some_and(|(first, _)| self.take(queue, Offset(first), 0)) {
             return Vec::new();
         }
         let letters = queue.groups.len().max(1);
-        let some = queue.expired(time).into_iter().take(BATCH_MAX / letters);
+        let some = queue.expired(horizon).into_iter().take(BATCH_MAX / letters);
         some.filter(|offset| self.take(queue, *offset, letters)).collect()
     }
 

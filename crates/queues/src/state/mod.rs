@@ -37,7 +37,7 @@ use swarmmq_protocol::{
 pub use self::memory::{DeadLetterGrants, Grants};
 use crate::{
     bug::{Bug, Bugs},
-    clock::Doubt,
+    clock::{Doubt, Downtime},
     dedup_keys::DedupKeys,
     event::Event,
     fact::{Deletion, End, Fact},
@@ -75,8 +75,8 @@ pub struct State {
     pub time: WallTime,
     /// What the wall clocks claim, and the cluster does not believe yet.
     pub doubt: Doubt,
-    /// Stamp of the last entry before the downtime that is in doubt.
-    pub(crate) down_since: WallTime,
+    /// The parts of [`Doubt::downtime`], the earliest first.
+    pub(crate) downtimes: Vec<Downtime>,
     /// Offset of the next message.
     pub next_offset: u64,
     /// Catalog revision of the latest removal in this shard. A leader with an older catalog cannot

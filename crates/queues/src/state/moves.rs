@@ -102,7 +102,8 @@ impl State {
         let ahead = self.time.since(keys.time);
         // Nor if the downtime in doubt is taken back: all that is stamped after its begin here,
         // which is earlier than in a busier shard, then goes back by it.
-        let (downtime, since) = (self.doubt.downtime, self.down_since);
+        let downtime = self.doubt.downtime;
+        let since = self.downtimes.first().map_or(WallTime(0), |first| first.since);
         // In a shard that has been quiet for longer than the downtime, more lies before its end.
         let until = since.plus(downtime).max(self.deletion_time());
         let is_in_downtime = |at: WallTime| since < at && at < until;

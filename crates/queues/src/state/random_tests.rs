@@ -153,7 +153,10 @@ impl Story {
                 let event = if any % 2 == 0 { Event::Cancelled } else { Event::Expedited };
                 event(MessageRef { address, shard, id, accepted_as })
             }
-            (8..=9, _) => Event::Expired { address, offsets: self.queue().expired(time) },
+            (8..=9, _) => Event::Expired {
+                address,
+                offsets: self.queue().expired(self.state.horizon_at(time)),
+            },
             (10, _) => Event::Ticked,
             _ => Event::Due { address },
         }
@@ -223,7 +226,8 @@ fn bounds_hold_leave_no_message_behind_and_do_not_depend_on_chunks_or_restarts()
         assert_eq!((&open.leased, &open.state.queues), (&packed.leased, &packed.state.queues));
         open.state.release_all();
         open.state.time.0 += 100_000;
-        let (address, offsets) = (open.address.clone(), open.queue().expired(open.state.time));
+        let (address, offsets) =
+            (open.address.clone(), open.queue().expired(open.state.horizon_at(open.state.time)));
         open.apply(&Event::Expired { address, offsets });
         (0..2).for_each(|group| _ = open.drain(&name(group)));
     }

@@ -2,7 +2,7 @@
 //!
 //! A delayed message is stored beside its queue. When it is due, it gets the next offset, so it
 //! joins the tail (promise P3). Its payload stays in place. No checkout leases an expired message,
-//! but it is deleted only by the time that deletions may use (P7), and never under a lease.
+//! but it is deleted only when its age is certain (P7), and never under a lease.
 
 use std::{borrow::Cow, collections::BTreeSet};
 
@@ -85,13 +85,14 @@ impl State {
         facts: &mut Vec<Fact>,
     ) -> Outcome {
         let Some(queue) = self.queues.get(address) else { return Outcome::Count(0) };
-        let (time, makes_letters) = (self.deletion_time(), queue.dead_letters_expired());
+        let (horizon, makes_letters) = (self.horizon_at(self.time), queue.dead_letters_expired());
         let cause =
             if makes_letters { DeletionCause::DeadLetterExpiry } else { DeletionCause::Expiry };
         let mut deletion = Deletion::of(queue, cause, None);
         for Offset(offset) in BTreeSet::from_iter(offsets.iter().copied()) {
             let queue = &self.queues[address];
-            let is_over = |it: &Cow<'_, Message>| it.has_expired(queue.settings.max_age, time);
+            let is_over =
+                |it: &Cow<'_, Message>| it.has_certainly_expired(queue.settings.max_age, horizon);
             let message = queue.messages.get(offset).filter(|_| !queue.is_leased(offset));
             let Some(message) = message.filter(is_over).map(Cow::into_owned) else { continue };
             let losers = queue.groups.iter().filter(|(_, it)| makes_letters && it.wants(offset));

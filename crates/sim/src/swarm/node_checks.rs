@@ -667,8 +667,8 @@ fn digest(shard: &Shard, before: &Assignments) -> [u8; 32] {
     }
     state.applied = 0;
     // A new leader may correct the time of the log, and with it the timestamps.
-    let step = state.data.set_clock(WallTime(0), i64::MIN, Default::default());
-    state.catalog.step_clock(step.expect("it is a step back"));
+    let steps = state.data.set_clock(WallTime(0), i64::MIN, Default::default());
+    state.catalog.step_clock(steps[0]);
     state.digest()
 }
 

@@ -60,7 +60,7 @@ impl QueueTimers {
             return;
         };
         let on_grid = |at: WallTime, grid: u64| at.0.div_ceil(grid).saturating_mul(grid);
-        let expiry = queue.next_expiry().map(|at| at.plus(state.doubt.downtime).max(expiry_from));
+        let expiry = queue.next_expiry().map(|at| at.max(expiry_from));
         let due = queue.next_due().map(|at| on_grid(at, DUE_GRID_MS));
         let first = due.into_iter().chain(expiry.map(|at| on_grid(at, EXPIRY_GRID_MS))).min();
         let Some(first) = first.filter(|_| !self.proposed.contains(address)) else { return };
@@ -94,14 +94,14 @@ impl QueueTimers {
             if queue.and_then(Queue::next_due).is_some_and(|at| at <= time) {
                 needs.propose(Event::Due { address: address.clone() });
             }
-            let expired = queue.map(|queue| letters.expired(queue, state.deletion_time_at(time)));
+            let expired = queue.map(|queue| letters.expired(queue, state.horizon_at(time)));
             if let Some(offsets) = expired.filter(|offsets| !offsets.is_empty()) {
                 needs.propose(Event::Expired { address: address.clone(), offsets });
             }
             if needs.events.len() > before {
                 self.proposed.insert(address);
             } else {
-                // What has expired is leased, or cannot become a dead letter yet.
+                // What has expired is leased, in doubt, or cannot become a dead letter yet.
                 self.set(now, state, &address, WallTime(time.0 + 1));
             }
         }
