@@ -60,12 +60,16 @@ impl QueueTimers {
             return;
         };
         let on_grid = |at: WallTime, grid: u64| at.0.div_ceil(grid).saturating_mul(grid);
-        let expiry = queue.next_expiry().map(|at| at.max(expiry_from));
+        let time = now.wall.max(state.time);
+        // While an age is in doubt, only the next time on the grid looks for certain ones.
+        let first_look =
+            |at: WallTime| at.plus(state.doubt.downtime).min(at.max(WallTime(time.0 + 1)));
+        let expiry = queue.next_expiry().map(|at| first_look(at).max(expiry_from));
         let due = queue.next_due().map(|at| on_grid(at, DUE_GRID_MS));
         let first = due.into_iter().chain(expiry.map(|at| on_grid(at, EXPIRY_GRID_MS))).min();
         let Some(first) = first.filter(|_| !self.proposed.contains(address)) else { return };
         let wait = match LogClock::is_known(now) {
-            true => WallTime(first).since(now.wall.max(state.time)).min(WAIT_MAX),
+            true => WallTime(first).since(time).min(WAIT_MAX),
             false => UNKNOWN_TIME_PAUSE,
         };
         let at = now.monotonic + wait;
