@@ -180,6 +180,22 @@ fn no_newer_message_passes_those_that_are_coming_back() {
 }
 
 #[test]
+fn a_pull_is_served_while_messages_are_coming_back() {
+    let (mut cluster, _, client) = backlog(1, 32, &["g"]);
+    cluster.join(client, "a", "g", 1, 8192);
+    cluster.pass(Duration::from_secs(1));
+    cluster.step_slowly();
+    cluster.send(client, &leave(1));
+    cluster.until("some are back", Duration::from_secs(1), |it| it.returned(NodeId(1)) != [0]);
+    let request = cluster.send(client, &pulls::pull(1, 1, Duration::ZERO));
+    let is_served = |it| matches!(it, Frame::Pulled(pulled) if pulled.items.len() == 1);
+    cluster.until("a pull", Duration::from_secs(1), |it| {
+        it.response(client, request).is_some_and(is_served)
+    });
+    assert!(cluster.returned(NodeId(1))[0] < 8192);
+}
+
+#[test]
 fn messages_that_are_given_back_count_no_failure_if_the_leader_dies_meanwhile() {
     let (mut cluster, shard, client) = backlog(3, 16, &["g"]);
     cluster.join(client, "a", "g", 1, 4096);

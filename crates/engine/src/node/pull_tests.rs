@@ -66,7 +66,7 @@ impl Scene {
     }
 }
 
-fn pull(id: u128, messages_max: u16, wait: Duration) -> Frame {
+pub(super) fn pull(id: u128, messages_max: u16, wait: Duration) -> Frame {
     let (address, group) = (Address::parse("a").unwrap(), GroupName::parse("g").unwrap());
     let (id, lease) = (PullId(id), Some(MINUTE));
     Frame::Pull(Pull { id, address, group, messages_max, wait, lease, batches_keys: false })

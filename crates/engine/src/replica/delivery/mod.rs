@@ -730,7 +730,9 @@ impl Delivery {
                 let key = (address.clone(), group.clone());
                 self.active.extend(self.returns.committed(&key, items, &mut self.needs));
                 let Some(run) = self.runs.get_mut(&key) else { return };
-                run.pulls.is_expiring &= !items.first().is_some_and(is_overdue);
+                let is_among =
+                    |last: Offset| items.iter().any(|it| it.offset == last && is_overdue(it));
+                run.pulls.expiring.take_if(|last| is_among(*last));
                 self.active.insert(key);
             }
             _ => {
@@ -828,7 +830,7 @@ impl Delivery {
         self.unwatch(key.clone(), std::iter::once(0..u64::MAX), exists);
         self.returns.revoked(&key);
         // No commit of its overdue leases may follow.
-        self.runs.get_mut(&key).into_iter().for_each(|run| run.pulls.is_expiring = false);
+        self.runs.get_mut(&key).into_iter().for_each(|run| run.pulls.expiring = None);
         if !exists {
             self.drop_run(&key);
         }
@@ -905,19 +907,19 @@ impl Delivery {
         for key in std::mem::take(&mut self.active) {
             let round = StepContext::of(now, state, &key, &self.members);
             let (Some(run), Some(round)) = (self.runs.get_mut(&key), round) else { continue };
-            let is_held = self.resets.contains(&key.0) || self.returns.has_backlog(&key);
-            if !is_held {
+            let is_reset = self.resets.contains(&key.0);
+            if !is_reset {
                 let overdue =
                     run.pulls.serve(&round, run.promised(), &mut run.bucket, &mut self.needs);
                 self.returns.push((state, &key), overdue, &mut self.needs);
             }
             // The bucket of a limited group outlasts its consumers and pulls.
-            if run.is_idle() && !is_held && round.spacing().is_none() {
+            if run.is_idle() && !is_reset && round.spacing().is_none() {
                 self.drop_run(&key);
                 continue;
             }
-            let (checkouts, has_more) = if is_held {
-                (run.retry_at, run.pulls.wake_at) = (None, None);
+            let (checkouts, has_more) = if is_reset || self.returns.has_backlog(&key) {
+                (run.retry_at, run.pulls.wake_at) = (None, run.pulls.wake_at.filter(|_| !is_reset));
                 run.expected.clear();
                 (Vec::new(), false)
             } else {

@@ -138,8 +138,8 @@ pub(super) struct GroupPulls {
     /// Pulls that are not committed yet, in the order of the log.
     proposed: VecDeque<(Ticket, Take, Option<Payment>)>,
     handouts: VecDeque<Handout>,
-    /// An event that ends overdue leases is not committed yet.
-    pub(super) is_expiring: bool,
+    /// The last of the overdue leases whose end is not committed yet.
+    pub(super) expiring: Option<Offset>,
     /// Pulled leases whose messages have left this shard, by offset.
     pub(super) traces: BTreeMap<u64, LeaseTrace>,
     /// When a wait, a pause or a lease ends.
@@ -160,7 +160,7 @@ impl GroupPulls {
 
     /// Whether a client waits for messages of the group, or works on some.
     pub(super) fn is_in_use(&self) -> bool {
-        self.wake_at.is_some() || self.is_expiring || !self.proposed.is_empty()
+        self.wake_at.is_some() || self.expiring.is_some() || !self.proposed.is_empty()
     }
 
     /// Whether nothing would be lost with it.
@@ -214,7 +214,7 @@ impl GroupPulls {
             needs.responses.extend(woken.map(|(ticket, _)| (ticket, Response::Offered(offer))));
         }
         let overdue = self.expire(round);
-        let deadline = group.next_deadline().filter(|_| !self.is_expiring);
+        let deadline = group.next_deadline().filter(|_| self.expiring.is_none());
         let pause_end = self.waiting.front().and_then(|_| group.next_pause_end(time));
         let at = |end: WallTime| now.monotonic + end.since(time);
         let wait_end = self.waiting.front().map(|(_, end)| *end);
@@ -260,13 +260,14 @@ impl GroupPulls {
 
     fn expire(&mut self, round: &StepContext<'_>) -> Vec<ReturnedRun> {
         let StepContext { time, group, .. } = *round;
-        if self.is_expiring || group.next_deadline().is_none_or(|deadline| deadline > time) {
+        if self.expiring.is_some() || group.next_deadline().is_none_or(|deadline| deadline > time) {
             return Vec::new();
         }
-        self.is_expiring = true;
         let cause = Cause::Overdue { postponement: None };
         let run = |at: u64| ReturnedRun { offsets: at..at + 1, attempt: group.attempt(at), cause };
-        group.overdue(time).take(ITEMS_MAX).map(run).collect()
+        let runs = Vec::from_iter(group.overdue(time).take(ITEMS_MAX).map(run));
+        self.expiring = runs.last().map(|last| Offset(last.offsets.start));
+        runs
     }
 
     /// The oldest proposed pull is committed, and has these leases.

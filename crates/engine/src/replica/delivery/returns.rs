@@ -2,7 +2,8 @@
 //!
 //! A run of leases begins at the cost of one, but every replica puts their messages back one by
 //! one. So each principal has only a few uncommitted returns in a shard, and its groups take turns
-//! (promise P4). A group leases nothing while its returns wait, so no newer message passes them.
+//! (promise P4). Subscribers get nothing while returns of their group wait, so that no newer
+//! message passes those. Pulls are served, as they are beside a lost consumer.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -69,8 +70,8 @@ struct Share {
 pub(super) struct Returns {
     backlogs: BTreeMap<GroupKey, Backlog>,
     shares: BTreeMap<Owner, Share>,
-    /// Uncommitted events, in the order of the log: who pays, the group, and its first item.
-    proposed: VecDeque<(Owner, GroupKey, Returned)>,
+    /// Uncommitted events, in the order of the log: who pays for how many items, and the first.
+    proposed: VecDeque<(Owner, usize, GroupKey, Returned)>,
 }
 
 impl Returns {
@@ -118,12 +119,13 @@ impl Returns {
         needs: &mut Needs,
     ) -> Vec<GroupKey> {
         let lease = |it: &Returned| (it.offset, it.attempt);
-        let oldest = self.proposed.front().map(|(_, of, first)| (of, lease(first)));
+        let oldest = self.proposed.front().map(|(.., of, first)| (of, lease(first)));
         if oldest.is_none() || oldest != items.first().map(|first| (key, lease(first))) {
             return Vec::new();
         }
-        let (owner, ..) = self.proposed.pop_front().expect("looked at above");
-        self.shares.get_mut(&owner).expect("it has paid").uncommitted -= items.len();
+        // Another event can begin with the same lease. It then stands in for this one.
+        let (owner, count, ..) = self.proposed.pop_front().expect("looked at above");
+        self.shares.get_mut(&owner).expect("it has paid").uncommitted -= count;
         self.propose(owner, needs)
     }
 
@@ -136,7 +138,7 @@ impl Returns {
             let items = backlog.take(RETURNS_MAX - share.uncommitted);
             if let Some(first) = items.first() {
                 share.uncommitted += items.len();
-                self.proposed.push_back((owner, key.clone(), first.clone()));
+                self.proposed.push_back((owner, items.len(), key.clone(), first.clone()));
                 needs.give_back(&key, items);
             }
             if backlog.runs.is_empty() {
