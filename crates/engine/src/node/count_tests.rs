@@ -163,6 +163,24 @@ fn many_leases_end_in_small_steps_and_their_groups_take_turns() {
     });
 }
 
+/// Found by `cargo x greed --seed 93` (promise P4): 100 groups leased their backlogs in one step.
+#[test]
+fn the_groups_of_an_address_lease_their_backlogs_in_steps() {
+    let names = Vec::from_iter((0..32).map(|number| format!("g{number}")));
+    let (mut cluster, _, client) = backlog(1, 9, &Vec::from_iter(names.iter().map(String::as_str)));
+    cluster.step_slowly();
+    for (consumer, name) in (1..).zip(&names) {
+        cluster.send(client, &subscribe("a", name, consumer, 4096, vec![]));
+    }
+    let mut before = 0;
+    cluster.until("all are leased", Duration::from_secs(1), |it| {
+        let queues = it.node(NodeId(1)).shards().iter().flat_map(|it| it.data().queues.values());
+        let sum: usize = queues.flat_map(|it| it.groups.values()).map(|it| it.leases.len()).sum();
+        assert!(sum - std::mem::replace(&mut before, sum) <= 65_536, "{sum}");
+        sum == 32 * 9 * 256
+    });
+}
+
 #[test]
 fn no_newer_message_passes_those_that_are_coming_back() {
     let (mut cluster, _, client) = backlog(1, 24, &["g"]);

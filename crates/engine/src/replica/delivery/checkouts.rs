@@ -24,6 +24,9 @@ const SHARE_MAX: usize = 128;
 /// order `key`, or have come back. So many take every replica some 5 ms, beside a backlog of
 /// millions.
 const SINGLES_PENDING_MAX: u32 = 1024;
+/// Most messages in the uncommitted checkouts of a queue that leases runs, in even parts for its
+/// groups. So many take about as long. No part is smaller than [`SINGLES_PENDING_MAX`].
+const RUNS_PENDING_MAX: u32 = 65_536;
 
 /// A checkout that is not committed yet.
 #[derive(Clone, Copy, Debug)]
@@ -46,7 +49,8 @@ impl GroupDelivery {
     fn allowance(&self, round: &StepContext<'_>) -> u32 {
         let has_retries = round.group.retries.len() > SINGLES_PENDING_MAX as usize;
         let has_singles = round.queue.order == Order::Key || has_retries;
-        let max = if has_singles { SINGLES_PENDING_MAX } else { u32::MAX };
+        let part = if has_singles { 0 } else { RUNS_PENDING_MAX / round.queue.groups.len() as u32 };
+        let max = part.max(SINGLES_PENDING_MAX);
         let pending = self.pending.iter().map(|pending| pending.held.messages);
         round.allowance(self.bucket).min(pending.fold(max, u32::saturating_sub))
     }
