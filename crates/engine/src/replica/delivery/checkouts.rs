@@ -25,7 +25,7 @@ const SHARE_MAX: usize = 128;
 /// millions.
 const SINGLES_PENDING_MAX: u32 = 1024;
 /// Most messages in the uncommitted checkouts of a queue that leases runs, in even parts for its
-/// groups. So many take about as long. No part is smaller than [`SINGLES_PENDING_MAX`].
+/// groups. No part is smaller than [`SINGLES_PENDING_MAX`].
 const RUNS_PENDING_MAX: u32 = 65_536;
 
 /// A checkout that is not committed yet.
