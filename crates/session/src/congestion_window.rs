@@ -11,7 +11,7 @@
 
 use std::time::Duration;
 
-use swarmmq_protocol::time::Instant;
+use swarmmq_protocol::{error::Code, time::Instant};
 
 /// Sealed bytes in flight at the start: a few full frames.
 const START_BYTES: usize = 1 << 20;
@@ -54,21 +54,32 @@ impl CongestionWindow {
     }
 
     /// Records the response to a frame with `bytes` of messages, `response_time` after it was sent.
-    pub(super) fn on_response(&mut self, now: Instant, bytes: usize, response_time: Duration) {
-        // Only a limit that was nearly reached can have been too low.
-        let was_reached = self.in_flight_bytes * 2 > self.limit_bytes;
-        self.in_flight_bytes = self.in_flight_bytes.saturating_sub(bytes);
-        if response_time > LATE {
+    ///
+    /// * `refusal`: why its first message was refused.
+    pub(super) fn on_response(
+        &mut self,
+        now: Instant,
+        (bytes, response_time): (usize, Duration),
+        refusal: Option<Code>,
+    ) {
+        let Self { limit_bytes, in_flight_bytes, cut_at } = *self;
+        self.in_flight_bytes = in_flight_bytes.saturating_sub(bytes);
+        let is_busy = refusal == Some(Code::Busy);
+        if is_busy || response_time > LATE {
             // Frames sent before the last cut say nothing about the new limit.
-            let is_new_limit = self.cut_at.is_none_or(|at| now.since(at) >= response_time);
-            if is_new_limit {
-                self.limit_bytes = (self.limit_bytes / 2).max(FLOOR_BYTES);
+            if cut_at.is_none_or(|at| now.since(at) >= response_time) {
+                self.limit_bytes = match is_busy {
+                    // The node may have so little memory left that only one message fits.
+                    true => in_flight_bytes.min(limit_bytes) / 2 + 1,
+                    false => (limit_bytes / 2).max(FLOOR_BYTES),
+                };
                 self.cut_at = Some(now);
             }
-        } else if was_reached {
-            let growth =
-                if self.cut_at.is_none() { bytes } else { GROWTH_BYTES * bytes / self.limit_bytes };
-            self.limit_bytes += growth;
+        // Only a limit that was nearly reached can have been too low. A gap would undo the cut for
+        // the frame before it.
+        } else if in_flight_bytes * 2 > limit_bytes && refusal != Some(Code::Gap) {
+            let additive = (GROWTH_BYTES * bytes / limit_bytes).min(bytes);
+            self.limit_bytes += if cut_at.is_none() { bytes } else { additive };
         }
     }
 
@@ -95,7 +106,7 @@ mod tests {
             let now = Instant(ms * 1_000_000);
             while queue.front().is_some_and(|(_, done)| *done <= ms) {
                 let (sent, _) = queue.pop_front().expect("looked at above");
-                window.on_response(now, FRAME, Duration::from_millis(ms - sent));
+                window.on_response(now, (FRAME, Duration::from_millis(ms - sent)), None);
                 if ms > seconds * 500 {
                     longest = longest.max(ms - sent);
                 }
@@ -135,8 +146,8 @@ mod tests {
                 let window: &mut CongestionWindow = &mut windows[producer];
                 window.on_response(
                     Instant(ms * 1_000_000),
-                    FRAME,
-                    Duration::from_millis(ms - sent),
+                    (FRAME, Duration::from_millis(ms - sent)),
+                    None,
                 );
                 taken[producer] += usize::from(ms > 60_000);
             }
@@ -157,7 +168,7 @@ mod tests {
         let mut window = CongestionWindow::new();
         window.on_send(START_BYTES - 1);
         assert_eq!(window.available_bytes(), 0);
-        window.on_response(Instant(0), START_BYTES / 4, Duration::ZERO);
+        window.on_response(Instant(0), (START_BYTES / 4, Duration::ZERO), None);
         assert!(window.available_bytes() >= START_BYTES / 4);
         window.on_send(START_BYTES * 4);
         assert_eq!(window.available_bytes(), 0, "one long message may exceed the limit");
@@ -166,11 +177,20 @@ mod tests {
     }
 
     #[test]
+    fn the_gap_behind_a_frame_that_found_the_node_busy_does_not_undo_the_cut() {
+        let mut window = CongestionWindow::new();
+        window.on_send(4 * FRAME);
+        window.on_response(Instant(0), (FRAME, Duration::ZERO), Some(Code::Busy));
+        window.on_response(Instant(0), (3 * FRAME, Duration::ZERO), Some(Code::Gap));
+        assert_eq!(window.available_bytes(), 2 * FRAME + 1);
+    }
+
+    #[test]
     fn late_responses_to_one_window_cut_the_limit_once() {
         let mut window = CongestionWindow::new();
         (0..4).for_each(|_| window.on_send(FRAME));
         for ms in 1000..1004 {
-            window.on_response(Instant(ms * 1_000_000), FRAME, Duration::from_millis(1000));
+            window.on_response(Instant(ms * 1_000_000), (FRAME, Duration::from_millis(1000)), None);
         }
         assert_eq!(window.limit_bytes, START_BYTES / 2);
     }

@@ -712,7 +712,9 @@ impl Producer {
     /// Applies the outcomes of one publish frame to its messages.
     fn apply_runs(&mut self, now: Instant, id: LaneId, frame: Frame, runs: &[PublishedRun]) {
         let lane = self.lanes.get_mut(&id).expect("it has sent the frame");
-        lane.congestion.on_response(now, frame.bytes, now.since(frame.at));
+        let refusal = runs.first().filter(|run| run.outcome == Outcome::Failed);
+        let refusal = refusal.map(|run| Code::received(run.code));
+        lane.congestion.on_response(now, (frame.bytes, now.since(frame.at)), refusal);
         let mut effects = RunEffects::default();
         let mut sequences = frame.first..frame.first + u64::from(frame.count);
         for run in runs {

@@ -915,6 +915,18 @@ fn retries_beyond_the_budget_get_the_longest_pause() {
 }
 
 #[test]
+fn a_batch_that_finds_the_node_busy_is_halved_down_to_one_message_and_then_grows_again() {
+    let mut rig = Rig::open();
+    let mut out = rig.step(Input::Send(&[1, 2, 3, 4, 5, 6, 7, 8]));
+    for last in [5, 3, 2, 2] {
+        rig.step(Input::Response(request(&out), Failed, Some(Code::Busy)));
+        out = rig.wake();
+        assert_eq!(published(&out), [(2, last)]);
+    }
+    assert_eq!(published(&rig.step(stored(&out))[..2]), [(3, 3), (4, 4)]);
+}
+
+#[test]
 fn messages_of_one_frame_can_have_different_outcomes() {
     let mut rig = Rig::open();
     let outcomes =
