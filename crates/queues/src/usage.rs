@@ -82,7 +82,7 @@ impl Usages {
 
     /// Counts that something of `owner` takes `after` bytes of memory in place of `before`.
     #[inline]
-    pub(crate) fn change(&mut self, owner: Owner, before: u64, after: u64) {
+    pub fn change(&mut self, owner: Owner, before: u64, after: u64) {
         if before != after {
             self.save([(owner, before as i64 - after as i64)]);
         }

@@ -44,6 +44,8 @@ use crate::{
     wording::shard_name,
 };
 
+/// Time between two checks of a node's problems and usage, which it reports if they have changed.
+pub(crate) const REPORT_PAUSE: Duration = Duration::from_secs(1);
 /// Memory for one remembered lane, in bytes.
 const PRODUCER_MEMORY_BYTES: u64 = 1024;
 /// Producers that a shard remembers however little memory there is.

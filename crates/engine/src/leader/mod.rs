@@ -2,6 +2,7 @@
 //! messages to consumers on any node.
 
 mod ack_batcher;
+mod admitted;
 mod consumers;
 mod dead_letters;
 mod lost;
@@ -23,17 +24,11 @@ use swarmmq_protocol::{
     id::{Address, NodeId},
     time::Instant,
 };
-use swarmmq_queues::{
-    event::Event,
-    lease::ReceiptUse,
-    outcome::Outcome,
-    owner::Owner,
-    usage::{Usage, Usages},
-};
+use swarmmq_queues::{event::Event, lease::ReceiptUse, outcome::Outcome};
 
 use self::{
-    ack_batcher::AckBatcher, consumers::RemoteConsumer, moves::Moves, peeks::PendingPeek,
-    publish::Duplicates, removal::Removals, settlements::PendingSettle,
+    ack_batcher::AckBatcher, admitted::Admitted, consumers::RemoteConsumer, moves::Moves,
+    peeks::PendingPeek, publish::Duplicates, removal::Removals, settlements::PendingSettle,
 };
 use crate::{
     context::{Context, timers::Timer},
@@ -106,9 +101,7 @@ pub(crate) struct Leader {
     waiting: BTreeMap<Ticket, Waiting>,
     /// Who gets the responses to steps of pulls. They can wait for long, and are no load.
     pulls: BTreeMap<Ticket, Requester>,
-    /// Publishes that are proposed and not applied yet, and what they will take together.
-    admitted: BTreeMap<Ticket, (Owner, Usage)>,
-    promised: Usages,
+    admitted: Admitted,
     /// Publishes that a limit has refused, and that have duplicates.
     duplicates: BTreeMap<Ticket, Duplicates>,
     settles: BTreeMap<u64, PendingSettle>,
@@ -343,9 +336,7 @@ impl Leader {
             None => response,
         };
         self.responses.count(&response);
-        if let Some((owner, usage)) = self.admitted.remove(&ticket) {
-            self.promised.remove(owner, usage);
-        }
+        self.admitted.end(cx, ticket);
         if let Response::Taken(taken, _) = &response {
             self.totals.delivered += taken.len() as u64;
             self.totals.redelivered +=

@@ -93,8 +93,12 @@ impl Leader {
             if let Some(code) = limit.or_else(check) {
                 return self.confirm_duplicates(cx, index, ticket, &batch, code);
             }
-            self.admitted.insert(ticket, (owner, usage));
-            self.promised.add(owner, usage);
+            // A client sends less after this refusal, down to a single message.
+            let more_bytes = usage.memory_bytes - usage.memory_bytes / u64::from(batch.count());
+            if !self.leaves_memory_to_others(cx, index, owner, more_bytes) {
+                return Err(Code::Busy);
+            }
+            self.admitted.begin(cx, (index, ticket), (owner, usage));
             // What is refused is no load, or any principal could steer the planner.
             cx.loads.count(cx.shards[index].id(), batch.count() as usize, bytes);
             cx.loads.count_published(lane.address.as_str(), batch.count().into(), bytes as u64);
@@ -165,7 +169,7 @@ impl Leader {
         owner: Option<Owner>,
         max: u64,
     ) -> Result<(), Code> {
-        let (all, own) = (self.promised.of(None), self.promised.of(owner));
+        let (all, own) = (self.admitted.promised(None), self.admitted.promised(owner));
         if let Some(owner) = owner.filter(|_| !cx.config.bugs.has(Bug::IgnoreStorageQuota)) {
             let has_space = if max > 0 {
                 cx.stored_bytes(owner).saturating_add(own.stored_bytes) < max
@@ -190,6 +194,43 @@ impl Leader {
         } else {
             Err(Code::MemoryFull)
         }
+    }
+
+    /// Whether the replicas of the shard would still have memory if every leader took `more_bytes`,
+    /// and as much as this one has admitted that is not reported yet.
+    ///
+    /// They may exceed the limit by half of the overdraft. Otherwise they would approach it for
+    /// ever, and nobody would be told that it is reached.
+    fn leaves_memory_to_others(
+        &mut self,
+        cx: &Context,
+        index: ShardIndex,
+        owner: Owner,
+        more_bytes: u64,
+    ) -> bool {
+        let leaders = cx.stores().count().min(cx.shards.data().len()) as u64;
+        if leaders <= 1 || cx.config.bugs.has(Bug::IgnoreMemoryLimit) {
+            return true;
+        }
+        self.admitted.advance(cx.now.monotonic);
+        let nodes_of = |index: ShardIndex| cx.shards[index].membership().members().map(node_of);
+        nodes_of(index).all(|node| {
+            let is_there = |index| nodes_of(index).any(|it| it == node);
+            let taken = |of| leaders * self.admitted.unreported_bytes(of, is_there);
+            let share_of = |owner| {
+                let has_share = cx.shards.catalog().access.names().contains_key(&owner);
+                let memory = cx.memory_of(node, has_share.then_some(owner));
+                Share { max: memory.max.midpoint(memory.overdraft().max), ..memory }
+            };
+            let (share, own) = (share_of(owner), taken(Some(owner)));
+            let more = leaders * more_bytes;
+            let fits =
+                |of_others: u64| share.plus(own + more, own + more + of_others).has_capacity();
+            // No leader lets a principal exceed its share, so none seems to take that of another.
+            let others = || self.admitted.owners().into_iter().filter(|it| *it != owner);
+            let within_share = |other| taken(Some(other)).min(share_of(other).left());
+            fits(taken(None) - own) || fits(0) && fits(others().map(within_share).sum())
+        })
     }
 
     /// Whether `address` takes messages in this shard, and these `rows` belong there. Creates a

@@ -346,6 +346,15 @@ impl Cluster {
         purpose: handshake::Purpose,
         generations: &[Generation],
     ) -> ((NodeId, ConnectionId), Availability) {
+        self.connect_with(node, (root_credential(), purpose), generations)
+    }
+
+    fn connect_with(
+        &mut self,
+        node: NodeId,
+        (credential, purpose): (handshake::Credential, handshake::Purpose),
+        generations: &[Generation],
+    ) -> ((NodeId, ConnectionId), Availability) {
         let connection = ConnectionId(self.next);
         self.next += 1;
         self.hosts
@@ -355,13 +364,8 @@ impl Cluster {
             .insert(connection, (FrameReader::new(), VecDeque::new()));
         self.input(node, Input::Connected { connection, nonce: [3; 32], source: HERE });
         let mut out = BytesMut::new();
-        let mut handshake = ClientHandshake::begin(
-            root_credential(),
-            purpose,
-            Default::default(),
-            [4; 32],
-            &mut out,
-        );
+        let mut handshake =
+            ClientHandshake::begin(credential, purpose, Default::default(), [4; 32], &mut out);
         handshake.carry(generations);
         loop {
             self.bytes(node, connection, &mut out);
@@ -832,9 +836,11 @@ fn publishes_stop_at_the_memory_of_the_smallest_replica_and_go_on_after_settleme
     let budget_bytes = 2 * swarmmq_queues::usage::MESSAGE_MEMORY_BYTES
         + swarmmq_queues::usage::GROUP_ENTRY_MEMORY_BYTES;
     cluster.input(follower.unwrap(), Input::Memory { budget_bytes });
-    cluster.pass(Duration::from_millis(1500));
-    cluster.publish(client, &mut sender, "a");
-    cluster.publish(client, &mut sender, "a");
+    // Each takes all that one of three leaders may take between two reports.
+    for _ in 0..2 {
+        cluster.pass(Duration::from_millis(2500));
+        cluster.publish(client, &mut sender, "a");
+    }
     let frame = publish(shard, [sender.seal(shard, "a", None, sender.upcoming(shard, "a"), 10)]);
     let Frame::Published(published) = cluster.request(client, &frame) else { panic!() };
     assert_eq!(published.runs[0].code, Code::MemoryFull.number());
@@ -1015,6 +1021,8 @@ mod feed;
 mod handover;
 #[path = "leader_watchers_tests.rs"]
 mod leader_watchers;
+#[path = "memory_tests.rs"]
+mod memory;
 #[path = "migration_tests.rs"]
 mod migration;
 #[path = "moving_tests.rs"]

@@ -23,7 +23,7 @@ use swarmmq_queues::bug::Bug;
 use super::{Reports, node_view::NodeView};
 use crate::{
     clocks,
-    context::{Context, timers::Timer},
+    context::{Context, capacity, timers::Timer},
     messages::peer::PeerMessage,
     placement::left_to_rebuild,
     time::Now,
@@ -31,8 +31,6 @@ use crate::{
     wording::{name_nodes, shard_name},
 };
 
-/// Pause between checks for changed problems.
-const CHECK_PAUSE: Duration = Duration::from_secs(1);
 /// Largest number of problems that one node sends to others, the worst first.
 pub(crate) const SENT_MAX: usize = 64;
 /// Largest number of shards that a problem lists by number.
@@ -87,7 +85,7 @@ impl Reports {
 
     /// Sends the problems of this node to the others when they have changed.
     pub(crate) fn announce_problems(&mut self, cx: &mut Context, mut own: Vec<Problem>) {
-        cx.timers.set(Timer::Problems, cx.now.monotonic + CHECK_PAUSE);
+        cx.timers.set(Timer::Problems, cx.now.monotonic + capacity::REPORT_PAUSE);
         own.sort_by_key(Problem::severity);
         own.truncate(SENT_MAX);
         if own != self.problems.sent {
@@ -409,7 +407,7 @@ pub(crate) fn own_problems(this: &NodeView<'_>) -> Vec<Problem> {
     }));
     problems.extend(this.context.generations.problem(this.context.me()));
     problems.extend(disk_problem(this));
-    problems.extend(crate::context::capacity::problems(this.context));
+    problems.extend(capacity::problems(this.context));
     let cluster = this.context.shards.cluster_shard();
     if cluster.is_serving() {
         problems.extend(crate::views::tables::problems(cluster.catalog(), this.context.now.wall));

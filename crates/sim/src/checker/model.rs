@@ -28,7 +28,10 @@ use crate::{
         },
     },
     history::Violation,
-    plan::{Plan, PlannedAddress, verbs::Verb},
+    plan::{
+        Plan, PlannedAddress,
+        verbs::{OWN_MEMORY_BYTES, Verb},
+    },
 };
 
 /// Situations that the history does not show.
@@ -168,6 +171,14 @@ impl Observed {
         self.memory_left.iter().any(|(at, left)| *at <= until && *left <= bytes)
     }
 
+    /// Whether they had taken by then what one of the leaders may admit in two seconds. That counts
+    /// once as stored, and once for each leader.
+    fn may_fill_too_fast(&self, publish: &Operation, plan: &Plan) -> bool {
+        let left_max = OWN_MEMORY_BYTES - OWN_MEMORY_BYTES / (plan.hosts.len() as u64 + 1);
+        let until = publish.completed + REACTION_TIME;
+        self.memory_left.iter().any(|(at, left)| *at <= until && *left <= left_max)
+    }
+
     /// What the model finds, and refusals that have no reason.
     pub(super) fn check(&self, plan: &Plan) -> Vec<Violation> {
         let found = swarmmq_model::check(&self.history(plan)).into_iter();
@@ -181,6 +192,7 @@ impl Observed {
                 Code::StorageQuota | Code::TooManyProducers => false,
                 Code::TooLate => has(Verb::Replace),
                 Code::MemoryFull => self.may_lack_memory(publish),
+                Code::Busy if self.may_fill_too_fast(publish, plan) => true,
                 // Behind a refused message, no leader may have looked its key up (B74).
                 Code::Deadline if is_named(publish) && self.may_lack_memory(publish) => true,
                 _ => {

@@ -193,6 +193,11 @@ const KEEPS: [Verb; 6] =
     [Verb::Retry, Verb::RetryLate, Verb::DeadLetter, Verb::Overrun, Verb::Pull, Verb::Delay];
 /// Verbs with which the hostile principal floods the cluster.
 pub const FLOODS: [Verb; 3] = [Verb::TinyGroups, Verb::TinyMemory, Verb::StorageQuota];
+/// Memory of a node for its index with [`Verb::TinyMemory`], in bytes.
+pub(crate) const MEMORY_BYTES: u64 = 96 << 10;
+/// Below this the applications must not be refused: a quarter of the memory is theirs, less what
+/// happens between two checks.
+pub(crate) const OWN_MEMORY_BYTES: u64 = MEMORY_BYTES / 6;
 
 /// The faults of these runs, and for how many seconds each can act after everything is repaired.
 const FAULTS: &[(Fault, u64)] = &[

@@ -18,7 +18,7 @@ use super::{
     host::Arrival,
     verbs::{Director, HONEST, HOSTILE, principal},
 };
-use crate::plan::verbs::{Mix, Verb};
+use crate::plan::verbs::{MEMORY_BYTES, Mix, OWN_MEMORY_BYTES, Verb};
 
 /// Most messages in one request of the hostile principal. A limit can be exceeded by one request.
 pub(super) const BATCH_MAX: u64 = 8;
@@ -28,11 +28,6 @@ const SEALED_BYTES_MAX: u64 = 256;
 const STORED_BYTES_MAX: u64 = 4000;
 /// Leases and blocked keys of a group.
 const ACTIVE_MAX: u64 = 4;
-/// Memory of a node for its index, in bytes.
-const MEMORY_BYTES: u64 = 96 << 10;
-/// Below this the applications must not be refused: a quarter of the memory is theirs, less what
-/// happens between two checks.
-const OWN_MEMORY_BYTES: u64 = MEMORY_BYTES / 6;
 
 pub(super) fn hostile_quotas(mix: &Mix) -> Vec<(Quota, u64)> {
     Vec::from_iter(mix.has(Verb::StorageQuota).then_some((Quota::StoredBytes, STORED_BYTES_MAX)))
