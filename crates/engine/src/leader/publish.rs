@@ -199,8 +199,8 @@ impl Leader {
     /// Whether the replicas of the shard would still have memory if every leader took `more_bytes`,
     /// and as much as this one has admitted that is not reported yet.
     ///
-    /// They may exceed the limit by half of the overdraft. Otherwise they would approach it for
-    /// ever, and nobody would be told that it is reached.
+    /// Leaders may exceed the limit by half of the overdraft. Otherwise usage would only converge
+    /// to it, and producers would get `busy` for ever instead of `memory_full`.
     fn leaves_memory_to_others(
         &mut self,
         cx: &Context,
