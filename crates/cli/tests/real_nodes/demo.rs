@@ -105,7 +105,7 @@ fn an_interrupted_demo_leaves_no_files_or_processes() {
 
 #[test]
 #[ignore = "long"]
-fn the_planner_dissolves_the_hot_spot_of_the_demo() {
+fn the_cluster_dissolves_the_hot_spot_of_the_demo() {
     let mut dev = Dev::nothing();
     dev.reserve(5);
     let mut running = demo(&dev, &["--hot-spot", "--json"]);

@@ -1,14 +1,14 @@
-//! `demo --hot-spot`: puts two busy addresses on one leader, and watches the planner part them.
+//! `demo --hot-spot`: puts two busy addresses on one leader, and watches the cluster part them.
 
 use std::{
     fs,
-    path::PathBuf,
+    path::{Path, PathBuf},
     sync::mpsc::Receiver,
     time::{Duration, Instant},
 };
 
 use serde::Serialize;
-use swarmmq_admin::placement::{Goal, PlacementReport, ShardPlacement};
+use swarmmq_admin::placement::{PlacementReport, ShardPlacement};
 use swarmmq_client::SwarmMq;
 use swarmmq_protocol::{id::NodeId, order::Order};
 
@@ -31,7 +31,7 @@ pub(super) struct HotSpot {
     shards: [u32; 2],
     /// Their leader at the start.
     leader: u16,
-    /// The planner's move. `None`: there was none.
+    /// The move that gave them two leaders. `None`: there was none.
     parted: Option<Parted>,
 }
 
@@ -41,6 +41,7 @@ struct Parted {
     shard: u32,
     /// Its new leader.
     leader: u16,
+    why: &'static str,
 }
 
 impl HotSpot {
@@ -79,22 +80,36 @@ impl HotSpot {
         Err(failure("no node leads two of the addresses"))
     }
 
-    /// Looks at the placement. Returns the news, once, when the planner has moved a shard for load.
-    pub(super) fn observe(
-        &mut self,
-        cluster: &Cluster,
-        began: Instant,
-    ) -> Outcomes<Option<String>> {
+    /// Looks at the placement. Returns the news, once, when the cluster has parted the addresses.
+    pub(super) fn observe(&mut self, directory: &Path, began: Instant) -> Outcomes<Option<String>> {
         if self.parted.is_some() {
             return Ok(None);
         }
-        let report = cluster.with_client(placement::report)?;
-        self.parted = self.shards.into_iter().find_map(|id| {
-            let shard = shard_of(&report, id).filter(|it| it.goal == Some(Goal::Load))?;
-            let leader = shard.leader.filter(|it| it.0 != self.leader)?.0;
-            Some(Parted { at_s: tenths(began.elapsed()), shard: id, leader })
-        });
+        let cluster = Cluster::load(directory)?;
+        // In the report, a node that has crashed looks like a slow one.
+        if cluster.node(self.leader)?.pid.is_none() {
+            return Err(failure(&format!("node {} has ended", self.leader)));
+        }
+        self.parted = self.parting(&cluster.with_client(placement::report)?, began.elapsed());
         Ok(self.parted.as_ref().map(Parted::text))
+    }
+
+    /// The move that has given the addresses two leaders. On a busy machine the load makes the
+    /// first leader slow, which gives its shards away before the planner does. An election after a
+    /// stall does not count: the shard returns.
+    fn parting(&self, report: &PlacementReport, after: Duration) -> Option<Parted> {
+        let [first, second] = self.shards.map(|id| shard_of(report, id));
+        let shards = [first?, second?];
+        if shards[0].leader? == shards[1].leader? {
+            return None;
+        }
+        let is_slow = report.nodes.iter().any(|it| it.id.0 == self.leader && !it.may_lead);
+        let mut moved = shards.into_iter().filter(|it| it.leader != Some(NodeId(self.leader)));
+        let mut placed = moved.clone().filter(|it| it.leader == it.intended.first().copied());
+        let planned = placed.find_map(|it| Some((it, it.goal?.meaning())));
+        let left = moved.next().filter(|_| is_slow).zip(Some("the first leader has become slow"));
+        let (shard, why) = planned.or(left)?;
+        Some(Parted { at_s: tenths(after), shard: shard.id.0, leader: shard.leader?.0, why })
     }
 
     /// Whether one node still leads both addresses.
@@ -130,10 +145,7 @@ impl Hold {
 
 impl Parted {
     fn text(&self) -> String {
-        format!(
-            "the planner gave shard {} to node {}, which has less load",
-            self.shard, self.leader
-        )
+        format!("node {} has taken shard {}: {}", self.leader, self.shard, self.why)
     }
 }
 
@@ -143,4 +155,58 @@ fn shard_of(report: &PlacementReport, id: u32) -> Option<&ShardPlacement> {
 
 fn failure(what: &str) -> Failure {
     Failure::new(1, "demo", what, "run `swarmmq demo --hot-spot` again")
+}
+
+#[cfg(test)]
+mod tests {
+    use swarmmq_admin::placement::{Goal, Load, NodePlacement, WEIGHT};
+    use swarmmq_protocol::id::ShardId;
+
+    use super::*;
+
+    /// The news if node 4 led both shards at first. Of each: leader, preferred leader, and goal.
+    fn news(is_slow: bool, shards: [(u16, u16, Option<Goal>); 2]) -> Option<String> {
+        let (id, may_lead, load) = (NodeId(4), !is_slow, Load::default());
+        let node =
+            NodePlacement { id, zone: None, weight: WEIGHT, may_lead, replicas: 2, leads: 0, load };
+        let shards = (0..).zip(shards).map(|(id, (leader, preferred, goal))| ShardPlacement {
+            id: ShardId(id),
+            leader: Some(NodeId(leader)),
+            replicas: Vec::new(),
+            intended: vec![NodeId(preferred)],
+            goal,
+            pinned_to: None,
+            load,
+        });
+        let report = PlacementReport {
+            seen_by: id,
+            nodes: vec![node],
+            shards: shards.collect(),
+            moves: Vec::new(),
+            address_moves: Vec::new(),
+            misfits: Vec::new(),
+            held_back: String::new(),
+        };
+        let hot_spot = HotSpot { addresses: Vec::new(), shards: [0, 1], leader: 4, parted: None };
+        hot_spot.parting(&report, Duration::ZERO).as_ref().map(Parted::text)
+    }
+
+    #[test]
+    fn every_way_in_which_the_cluster_parts_the_addresses_is_named() {
+        for (is_slow, shards, why) in [
+            (false, [(4, 4, None), (3, 3, Some(Goal::Load))], "it has less load"),
+            (false, [(4, 4, None), (3, 3, Some(Goal::Relief))], Goal::Relief.meaning()),
+            (true, [(4, 4, None), (3, 4, Some(Goal::Count))], "the first leader has become slow"),
+            (true, [(5, 4, None), (3, 3, Some(Goal::Load))], "it has less load"),
+        ] {
+            assert_eq!(news(is_slow, shards), Some(format!("node 3 has taken shard 1: {why}")));
+        }
+    }
+
+    #[test]
+    fn neither_an_election_nor_a_plan_nor_one_new_leader_for_both_parts_them() {
+        assert_eq!(news(false, [(4, 4, None), (3, 4, Some(Goal::Count))]), None);
+        assert_eq!(news(false, [(4, 4, None), (4, 3, Some(Goal::Load))]), None);
+        assert_eq!(news(true, [(5, 4, None), (5, 3, Some(Goal::Load))]), None);
+    }
 }

@@ -179,7 +179,7 @@ fn run_demo(
         receive_events(&mut checker, inbox, PROGRESS_PAUSE)?;
         progress.show(&checker, began);
         if let Some(hot_spot) = &mut hot_spot {
-            if let Some(stage) = hot_spot.observe(&cluster, began)? {
+            if let Some(stage) = hot_spot.observe(&workspace.temporary.directory, began)? {
                 progress.set_stage(stage, &checker, began);
             }
             if let Some(hold) =
@@ -513,7 +513,7 @@ fn show(report: &Report) {
             "FAILED: messages were lost, duplicated or out of order; please report this bug"
         }
         Verdict::Failed if report.hot_spot.as_ref().is_some_and(HotSpot::has_stayed) => {
-            "FAILED: the planner did not part the two addresses in time"
+            "FAILED: the cluster did not part the two addresses in time"
         }
         Verdict::Failed => "FAILED: the producers did not finish in time",
         Verdict::Unknown => {
