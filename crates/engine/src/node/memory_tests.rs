@@ -129,3 +129,28 @@ fn a_principal_that_fills_its_share_at_once_does_not_make_a_leader_busy_for_anot
     assert_eq!(small.send(&mut eve, &counts).len(), 3);
     assert_eq!(small.send(&mut bob, &counts), [].into());
 }
+
+#[test]
+fn a_publish_that_is_lost_with_the_leadership_takes_no_memory_when_the_shard_returns() {
+    // Nearly all that one of three leaders may take.
+    let (shard, count) = (ShardId(0), 120);
+    let mut small = Small::new();
+    let (mut root, leader) =
+        (small.connect("root", &root_credential()), small.cluster.leader(shard));
+    let (sender, clients, cluster) = (&mut root.0, root.1, &mut small.cluster);
+    let others = Vec::from_iter(clients.iter().map(|it| it.0).filter(|it| *it != leader));
+    others.iter().for_each(|other| cluster.cut(leader, *other));
+    let first = sender.upcoming(shard, "a");
+    let rows = (first..first + count).map(|at| sender.seal(shard, "a", None, at, 10));
+    let inside = clients[usize::from(leader.0) - 1];
+    let lost = cluster.send(inside, &publish(shard, rows));
+    let Some(Frame::Published(published)) = cluster.wait_for(inside, lost) else { panic!() };
+    assert_eq!(published.runs[0].outcome, Outcome::Unknown, "{published:?}");
+    cluster.pass(Duration::from_secs(5));
+    others.iter().for_each(|other| cluster.link(leader, *other));
+    cluster.until("the shard returns", Duration::from_secs(30), |cluster| {
+        cluster.is_healthy() && cluster.leader(shard) == leader
+    });
+    assert_eq!(small.send(&mut root, &[(shard, count)].into()), [].into());
+    assert_eq!(small.send(&mut root, &[(shard, count)].into()), [(shard, Code::Busy)].into());
+}
