@@ -303,10 +303,8 @@ pub struct Swarm {
     greed: Option<Box<greed::Greed>>,
     /// By client and lane: the slow connection that has its messages, and when they arrive.
     slow_lanes: BTreeMap<(usize, swarmmq_protocol::id::LaneName), (u64, u64)>,
-    /// When a node started while no other ran, and most clocks were ahead.
+    /// When most clocks were ahead while the cluster started after a downtime.
     wrong_starts: Vec<u64>,
-    /// Hosts whose process has started while most clocks were right. They can see a jump.
-    witnesses: std::collections::BTreeSet<usize>,
     /// No shard has had a leader since all nodes were down.
     is_after_downtime: bool,
     departures: std::collections::BTreeMap<(ShardId, Term), node_checks::Departures>,
@@ -368,7 +366,6 @@ impl Swarm {
             greed: None,
             slow_lanes: BTreeMap::new(),
             wrong_starts: Vec::new(),
-            witnesses: Default::default(),
             is_after_downtime: false,
             departures: Default::default(),
             releases: Default::default(),

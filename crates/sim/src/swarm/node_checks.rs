@@ -124,6 +124,7 @@ impl Swarm {
     fn record_leader(&mut self, host: usize, leader: &Shard, term: Term) {
         let shard = leader.id();
         self.note_returned(leader, term);
+        self.note_wrong_start();
         self.is_after_downtime = false;
         self.note("serves", host as u64, u64::from(shard.0), term.0);
         let boot = self.hosts[host].boot;

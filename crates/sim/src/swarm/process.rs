@@ -142,6 +142,16 @@ impl Swarm {
         self.after(pause, Event::Start { host });
     }
 
+    /// Records that the clocks look like downtime (B6). The cluster's start lasts until it has a
+    /// leader: a node without a majority cannot tell a jump of its clock from a correction.
+    pub(super) fn note_wrong_start(&mut self) {
+        let right = Clock::default().wall(self.at);
+        let ahead = self.hosts.iter().filter(|host| host.clock.wall(self.at) > right).count();
+        if self.is_after_downtime && ahead * 2 > self.hosts.len() {
+            self.wrong_starts.push(self.at);
+        }
+    }
+
     /// Starts a node from its disk.
     pub(super) fn start(&mut self, host: usize) {
         let many = self.hosts.len() > 1;
@@ -149,15 +159,8 @@ impl Swarm {
             return;
         }
         self.install_release(host);
-        let right = Clock::default().wall(self.at);
-        let ahead = self.hosts.iter().filter(|host| host.clock.wall(self.at) > right).count();
         self.is_after_downtime |= self.hosts.iter().all(|host| !host.is_up());
-        self.witnesses.retain(|witness| self.hosts[*witness].is_up());
-        if ahead * 2 <= self.hosts.len() {
-            self.witnesses.insert(host);
-        } else if self.is_after_downtime && self.witnesses.is_empty() {
-            self.wrong_starts.push(self.at);
-        }
+        self.note_wrong_start();
         let state = &mut self.hosts[host];
         if std::mem::take(&mut state.flip_next) {
             state.flip = state.disk.flip(&mut state.rng);
