@@ -308,7 +308,8 @@ impl Plan {
         });
 
         let faults_from = rng.between(2 * SECOND, 4 * SECOND);
-        let repair_at = faults_from + rng.between(if split.is_some() { 5 } else { 1 }, 7) * SECOND;
+        let takes_long = split.is_some() || verbs.contains(&Verb::Upgrade);
+        let repair_at = faults_from + rng.between(if takes_long { 5 } else { 1 }, 7) * SECOND;
         let mut tail = (split.is_some() || jumps).then_some(0);
         plan.faults.clear();
         for (fault, seconds) in FAULTS.iter().filter(|_| split.is_none()) {

@@ -1,7 +1,7 @@
 //! Mixes this release with a pretended next one ([`Verb::Upgrade`]), and checks that the way back
 //! stays open until the operator has finalized.
 
-use swarmmq_admin::format::Formats;
+use swarmmq_admin::{format::Formats, request::AdminRequest, settings::Setting};
 use swarmmq_catalog::event::NEXT_FORMAT_ADDRESS;
 use swarmmq_engine::node::Node;
 
@@ -41,6 +41,10 @@ impl Swarm {
             let (host, pause) = (director.chosen, self.chaos.between(300, 2500) * MILLISECOND);
             self.die(host);
             self.after(pause, Event::Start { host });
+            // The administrator's own attempts seldom fall into that pause.
+            let setting = Setting::Format(NEXT_RELEASE.newest);
+            let (name, value) = (setting.name().to_owned(), setting.value());
+            self.instruct(AdminRequest::SettingSet { name, value });
         }
         if std::mem::take(&mut self.releases.has_run_late) {
             director.observed.reach("an earlier release ran after the upgrade was final");
@@ -49,7 +53,9 @@ impl Swarm {
             if self.hosts[host].config.formats == NEXT_RELEASE || !self.hosts[host].is_up() {
                 continue;
             }
-            if is_over {
+            // The rollout continues amid the faults. Without it, few runs come to its last step.
+            let has_begun = self.at - director.began >= director.mix.faults_from;
+            if is_over || has_begun && is_open && self.chaos.chance(100) {
                 self.die(host);
                 self.start(host);
             }
