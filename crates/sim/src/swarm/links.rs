@@ -235,6 +235,10 @@ impl Swarm {
             self.arrive(host, Arrival::Input(Input::PeerDown { node, gone: false }));
         }
         self.note("link up", host as u64, other as u64, session);
+        let others = (0..self.hosts.len()).filter(|it| *it != host && self.is_linked(host, *it));
+        if (others.count() + 1) * 2 > self.hosts.len() && !self.are_clocks_ahead() {
+            self.is_after_downtime = false;
+        }
         self.arrive(host, Arrival::Input(Input::PeerUp { hello: Box::new(hello) }));
     }
 

@@ -305,7 +305,8 @@ pub struct Swarm {
     slow_lanes: BTreeMap<(usize, swarmmq_protocol::id::LaneName), (u64, u64)>,
     /// When most clocks were ahead while the cluster started after a downtime.
     wrong_starts: Vec<u64>,
-    /// No shard has had a leader since all nodes were down.
+    /// Since all nodes were down, no shard has had a leader, and no majority has met with right
+    /// clocks.
     is_after_downtime: bool,
     departures: std::collections::BTreeMap<(ShardId, Term), node_checks::Departures>,
     releases: releases::Releases,

@@ -142,12 +142,17 @@ impl Swarm {
         self.after(pause, Event::Start { host });
     }
 
-    /// Records that the clocks look like downtime (B6). The cluster's start lasts until it has a
-    /// leader: a node without a majority cannot tell a jump of its clock from a correction.
-    pub(super) fn note_wrong_start(&mut self) {
+    /// Whether the clocks of most hosts are ahead.
+    pub(super) fn are_clocks_ahead(&self) -> bool {
         let right = Clock::default().wall(self.at);
         let ahead = self.hosts.iter().filter(|host| host.clock.wall(self.at) > right).count();
-        if self.is_after_downtime && ahead * 2 > self.hosts.len() {
+        ahead * 2 > self.hosts.len()
+    }
+
+    /// Records that the clocks look like downtime (B6). A node that has not met a majority yet
+    /// cannot tell a jump of its clock from a correction.
+    pub(super) fn note_wrong_start(&mut self) {
+        if self.is_after_downtime && self.are_clocks_ahead() {
             self.wrong_starts.push(self.at);
         }
     }
