@@ -170,7 +170,7 @@ impl Puller {
         let may_stand_still = |it: &&Range<Duration>| {
             self.behaviour.mix.has(Verb::ClockJump)
                 && earliest < it.start
-                && it.end < latest + lease
+                && it.start < latest + lease
         };
         let disturbed = self.disturbed.as_ref().filter(may_stand_still);
         latest + lease + disturbed.map_or(Duration::ZERO, |it| it.end - it.start)
