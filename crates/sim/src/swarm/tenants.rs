@@ -53,13 +53,16 @@ impl Swarm {
         let [has_memory, has_quota] =
             [Verb::TinyMemory, Verb::StorageQuota].map(|verb| director.mix.has(verb));
         if has_memory {
-            let left = OWN_MEMORY_BYTES.saturating_sub(self.largest_usage(HONEST).memory_bytes);
+            // Their groups belong to root. A share shrinks by half of what others take.
+            let of_groups = self.largest_usage(Owner::default()).memory_bytes / 2;
+            let own = self.largest_usage(Owner::named(&principal(HONEST))).memory_bytes;
+            let left = OWN_MEMORY_BYTES.saturating_sub(own + of_groups);
             let seen = &mut director.observed.memory_left;
             if seen.last().is_none_or(|(_, before)| left < *before) {
                 seen.push((Duration::from_nanos(self.at), left));
             }
         }
-        let usage = self.largest_usage(HOSTILE);
+        let usage = self.largest_usage(Owner::named(&principal(HOSTILE)));
         let memory_max = MEMORY_BYTES / 2 + BATCH_MAX * 2 * MESSAGE_MEMORY_BYTES;
         if has_memory && usage.memory_bytes > memory_max
             || has_quota && usage.stored_bytes > STORED_BYTES_MAX + BATCH_MAX * SEALED_BYTES_MAX
@@ -70,11 +73,10 @@ impl Swarm {
     }
 
     /// What a principal takes on the node where it takes most.
-    fn largest_usage(&self, name: &str) -> Usage {
-        let owner = Some(Owner::named(&principal(name)));
+    fn largest_usage(&self, owner: Owner) -> Usage {
         let usages = self.hosts.iter().flat_map(|host| &host.node).map(|node| {
             let mut sum = Usage::default();
-            node.shards().iter().for_each(|shard| sum += shard.data().usage(owner));
+            node.shards().iter().for_each(|shard| sum += shard.data().usage(Some(owner)));
             sum
         });
         usages.max_by_key(|usage| usage.memory_bytes).unwrap_or_default()
