@@ -13,17 +13,17 @@ impl Catalog {
                 Step::Back(step) => step.period(set_at, until),
             });
         }
-        let Step::Back(step) = step else { return };
         for expiry in self.expiring.values_mut() {
             if let Activity::Unused(since) | Activity::Idle(since) = &mut expiry.usage {
                 step.stamp(since);
             }
         }
+        self.access.ended_keys.values_mut().for_each(|ended_at| step.stamp(ended_at));
+        let Step::Back(step) = step else { return };
         step.stamp(&mut self.backup_at);
         self.followed_until.iter_mut().for_each(|until| step.stamp(until));
         self.access.tickets.values_mut().for_each(|ticket| step.deadline(&mut ticket.expires_at));
         self.access.overlaps.values_mut().for_each(|until| step.deadline(until));
-        self.access.ended_keys.values_mut().for_each(|ended_at| step.stamp(ended_at));
     }
 }
 

@@ -109,6 +109,8 @@ pub enum Bug {
     BelieveDowntime,
     /// Leave the ends of pauses as they are when the cluster's time steps ahead.
     ShortenPausesAtStep,
+    /// Let a step ahead also age what was stored after the clocks had jumped.
+    AgeByJump,
     /// Lease further messages when a pull is repeated.
     RepeatedPullTakesMore,
     /// Let the receipt of an ended lease act on a later one.
@@ -225,6 +227,7 @@ pub const ALL: &[Bug] = &[
     Bug::BelieveClockJumps,
     Bug::BelieveDowntime,
     Bug::ShortenPausesAtStep,
+    Bug::AgeByJump,
     Bug::RepeatedPullTakesMore,
     Bug::AcceptOldReceipts,
     Bug::WriteNewestFormat,

@@ -4,7 +4,7 @@
 //! when its doubts change, the leader logs `Event::ClockSet` before any entry with the new time.
 //! Stamps decrease only there.
 //!
-//! No step shortens a pause (promise P2).
+//! No step shortens a pause (promise P2), or ages what was stored after the clocks jumped (P7).
 
 use std::time::Duration;
 
@@ -80,10 +80,32 @@ fn earlier(time: WallTime, by: Duration) -> WallTime {
 /// A step of the cluster's time, and what it does to the times that a machine stores.
 #[derive(Clone, Copy, Debug)]
 pub enum Step {
-    /// Pauses and delays last as long as before.
+    /// Pauses and delays last as long as before. Only what is older than the jump ages.
     Ahead(StepAhead),
-    /// Ages stay the same, too.
+    /// All ages stay the same, too.
     Back(StepBack),
+}
+
+impl Step {
+    /// Moves a time at which something has happened.
+    pub fn stamp(self, time: &mut WallTime) {
+        match self {
+            Self::Back(step) => step.stamp(time),
+            Self::Ahead(step) if step.follows_jump(*time) => {
+                *time = time.plus(step.by).min(step.now)
+            }
+            Self::Ahead(_) => {}
+        }
+    }
+
+    /// Moves a deadline that was set at exactly this time.
+    pub(crate) fn deadline_set_at(self, set_at: WallTime, until: &mut WallTime) {
+        match self {
+            Self::Back(step) if set_at > step.right_until => *until = earlier(*until, step.by),
+            Self::Ahead(step) if step.follows_jump(set_at) => *until = until.plus(step.by),
+            _ => {}
+        }
+    }
 }
 
 /// How stored times change when the cluster's time steps ahead.
@@ -91,12 +113,18 @@ pub enum Step {
 pub struct StepAhead {
     /// The last stamp before the step.
     pub(crate) before: WallTime,
+    /// The last stamp that ages by the step. Later ones were made after the clocks had jumped.
+    pub(crate) missing_at: WallTime,
     pub(crate) by: Duration,
     /// The time after the step.
     pub(crate) now: WallTime,
 }
 
 impl StepAhead {
+    fn follows_jump(self, stamp: WallTime) -> bool {
+        self.missing_at < stamp && stamp <= self.before
+    }
+
     /// Moves a deadline that has not passed, and the time at which it was set.
     pub fn period(self, set_at: &mut WallTime, until: &mut WallTime) {
         if *until > self.before {
@@ -132,13 +160,6 @@ impl StepBack {
             *time = earlier(*time, self.by);
         }
         *time = self.now.min(*time);
-    }
-
-    /// Moves a deadline that was set at exactly this time.
-    pub(crate) fn deadline_set_at(self, set_at: WallTime, until: &mut WallTime) {
-        if set_at > self.right_until {
-            *until = earlier(*until, self.by);
-        }
     }
 
     /// Moves a deadline that was set at `set_at` or later, and that time.

@@ -222,6 +222,9 @@ impl ClusterTime {
         self.downtime = pending(downtime_ms, Duration::from_millis(report.downtime_age_ms));
         let jump_age = Duration::from_millis(report.jump_age_ms);
         self.jump = pending(wall.saturating_sub(self.offset), jump_age);
+        // That node may not know yet that the clocks have returned. A jump must end together with
+        // the step that it causes, or the shards would not know what has aged.
+        self.compare(wall);
     }
 }
 
@@ -296,6 +299,13 @@ mod tests {
         assert_eq!(resumed(RIGHT, down).doubt(), down);
         let returned = resumed(RIGHT - 30 * DAY, down);
         assert_eq!((returned.offset, returned.doubt()), (RIGHT - 30 * DAY, Doubt::default()));
+    }
+
+    #[test]
+    fn the_time_of_a_node_that_has_not_seen_the_clocks_return_is_corrected_at_once() {
+        let (report, mut time) = (resumed(0, Doubt::default()), resumed(0, Doubt::default()));
+        time.adopt(&report.report(Instant(0)), (Instant(0), Duration::ZERO), RIGHT + 2_000);
+        assert_eq!((time.offset, time.jump), (RIGHT + 2_000, None));
     }
 
     #[test]

@@ -264,6 +264,35 @@ fn a_wrong_start_after_a_true_downtime_ages_no_message_from_between_them() {
     assert_eq!(Vec::from_iter(ages), [33, 2, 1], "in tens of seconds");
 }
 
+/// Found by the simulator (promise P7): the step also aged what was stored after the jump, so a
+/// message of a minute ago expired.
+#[test]
+fn a_step_ahead_ages_only_what_is_older_than_the_jump() {
+    let ages = |story: &mut Aging| {
+        let node = story.cluster.node(NodeId(1));
+        let queues = node.shards().iter().flat_map(|shard| shard.data().queues.values());
+        let messages = queues.flat_map(|queue| queue.messages.values());
+        let age = |at| node.context.now.wall.since(at).as_secs() / 3_600;
+        Vec::from_iter(messages.map(|it| age(it.published_at)))
+    };
+    let days_2 = DAYS_20 / 10;
+    for count in [1, 3] {
+        let mut story = Aging::new(count);
+        story.restart(1..=count, -DAYS_20);
+        story.publish(2);
+        story.set_clocks(2 * days_2);
+        assert_eq!(ages(&mut story), [96, 0], "hours, after a downtime that the clocks had hidden");
+        story.set_clocks(days_2);
+        assert_eq!(ages(&mut story), [48, 0], "which was shorter");
+        story.admin(AdminRequest::ClockAccept);
+
+        story.set_clocks(2 * days_2);
+        story.publish(3);
+        story.admin(AdminRequest::ClockAccept);
+        assert_eq!(ages(&mut story), [96, 48, 0], "after a jump that counts");
+    }
+}
+
 /// Found by the soak: it held up its key until the downtime counted.
 #[test]
 fn an_expired_message_holds_up_its_key_only_if_a_downtime_puts_its_age_in_doubt() {

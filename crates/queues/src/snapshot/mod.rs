@@ -118,7 +118,7 @@ impl State {
         chunks: &mut ChunkSource<'_, '_>,
         bugs: Bugs,
     ) -> Result<Self, DecodeError> {
-        let (time, doubt, downtimes) = Field::read(r)?;
+        let (time, doubt, downtimes, jumped_after) = Field::read(r)?;
         let (next_offset, removed_revision, producers) = Field::read(r)?;
         let mut read_table = |r: &mut Reader| {
             let (address, window, start, end) = Field::read(r)?;
@@ -135,6 +135,7 @@ impl State {
             time,
             doubt,
             downtimes,
+            jumped_after,
             next_offset,
             removed_revision,
             producers,
@@ -173,6 +174,7 @@ impl State {
         out.reserve(256 + bytes + bytes / 16);
         (self.time, self.doubt).put(out);
         self.downtimes.put(out);
+        self.jumped_after.put(out);
         (self.next_offset, self.removed_revision).put(out);
         self.producers.put(out);
         put_number(out, self.dedup_keys.tables.len() as u64);

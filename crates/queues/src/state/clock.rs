@@ -8,7 +8,7 @@ use super::State;
 use crate::{
     bug::Bug,
     clock::{CHANGE_MIN, Doubt, Downtime, Horizon, Step, StepAhead, StepBack},
-    group::{Pause, Retry},
+    group::Pause,
     lease::{Lease, Tenure},
 };
 
@@ -36,11 +36,13 @@ impl State {
         Horizon { time, deletion_time: self.deletion_time_at(time), up_since }
     }
 
-    /// Applies [`Event::ClockSet`] of an entry stamped `time`. Cost: O(state) for a step back.
+    /// Applies [`Event::ClockSet`] of an entry stamped `time`. Cost: O(state) for a step.
     pub fn set_clock(&mut self, time: WallTime, step_ms: i64, doubt: Doubt) -> Vec<Step> {
         let (by, mut steps) = (Duration::from_millis(step_ms.unsigned_abs()), Vec::new());
+        let jumped_after = self.jumped_after.filter(|_| !self.bugs.has(Bug::AgeByJump));
+        let (mut since, mut until) = (self.time, self.time.max(time));
         if step_ms < 0 {
-            self.time = time;
+            (self.time, since, until) = (time, time, time);
             for back in self.steps_back(by) {
                 self.step_back(back);
                 steps.push(Step::Back(back));
@@ -53,15 +55,22 @@ impl State {
                     *until = if *until > self.time { until.plus(by) } else { *until };
                 });
             }
-            let ahead = StepAhead { before: self.time, by, now: time };
+            let missing_at = jumped_after.unwrap_or(since);
+            let ahead = StepAhead { before: since, missing_at, by, now: until };
             self.keep_remaining_delays(ahead);
+            if missing_at < since {
+                self.move_stamps(Step::Ahead(ahead));
+                (since, until) = (missing_at, missing_at.plus(by).min(until));
+            }
             steps.push(Step::Ahead(ahead));
             // Producers that are at work must not count as silent.
             let keep_age = |at: &mut WallTime| *at = at.plus(by).min(time);
             self.producers.move_times(keep_age);
         }
-        let since = self.time;
         self.time = self.time.max(time);
+        // What follows this entry can have the same stamp.
+        let first = WallTime(self.time.0.saturating_sub(1));
+        self.jumped_after = self.jumped_after.or(Some(first)).filter(|_| doubt.jump_ms != 0);
         let longer = doubt.downtime.saturating_sub(self.doubt.downtime);
         match self.downtimes.last_mut().filter(|_| longer <= CHANGE_MIN) {
             _ if doubt.downtime.is_zero() => self.downtimes.clear(),
@@ -69,7 +78,7 @@ impl State {
                 latest.until = self.time;
             }
             Some(latest) => latest.length += longer,
-            None => self.downtimes.push(Downtime { since, until: self.time, length: longer }),
+            None => self.downtimes.push(Downtime { since, until, length: longer }),
         }
         self.doubt = doubt;
         steps
@@ -119,21 +128,28 @@ impl State {
 
     /// Moves every time that the state stores. A new field with a time must be added here.
     pub(crate) fn step_back(&mut self, step: StepBack) {
+        self.jumped_after.iter_mut().for_each(|time| step.stamp(time));
         self.producers.move_times(|time| step.stamp(time));
-        self.dedup_keys.move_times(|time| step.stamp(time));
         for queue in self.queues.values_mut() {
             for group in queue.groups.values_mut() {
                 group.controls.move_pause(|set_at, until| step.period(set_at, until));
                 let pauses = group.retries.values_mut().flat_map(|retry| &mut retry.pause);
                 pauses.for_each(|Pause { until, set_at }| step.period(set_at, until));
-                for Retry { first_leased_at, .. } in group.retries.values_mut() {
-                    first_leased_at.iter_mut().for_each(|time| step.stamp(time));
-                }
                 group.leases.update_all(|_, Lease { since, tenure }| match tenure {
                     Tenure::Pulled { until, .. } => step.period(since, until),
                     Tenure::Pushed { .. } => step.stamp(since),
                 });
             }
+        }
+        self.move_stamps(Step::Back(step));
+    }
+
+    /// Moves the times from which messages and their names age.
+    fn move_stamps(&mut self, step: Step) {
+        self.dedup_keys.move_times(|time| step.stamp(time));
+        for queue in self.queues.values_mut() {
+            let retries = queue.groups.values_mut().flat_map(|group| group.retries.values_mut());
+            retries.flat_map(|retry| &mut retry.first_leased_at).for_each(|time| step.stamp(time));
             queue.change_all(|message| {
                 step.stamp(&mut message.published_at);
                 message.dead.iter_mut().for_each(|dead| step.stamp(&mut dead.at));

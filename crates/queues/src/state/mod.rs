@@ -77,6 +77,9 @@ pub struct State {
     pub doubt: Doubt,
     /// The parts of [`Doubt::downtime`], the earliest first.
     pub(crate) downtimes: Vec<Downtime>,
+    /// While a jump is in doubt: the last stamp from before it. If the jump comes to count, or
+    /// turns out to hide a downtime, the time that was missing had passed by then.
+    pub(crate) jumped_after: Option<WallTime>,
     /// Offset of the next message.
     pub next_offset: u64,
     /// Catalog revision of the latest removal in this shard. A leader with an older catalog cannot

@@ -224,7 +224,7 @@ impl Observed {
     fn history(&self, plan: &Plan) -> History {
         let mut history = History::default();
         for planned in &plan.addresses {
-            history.addresses.insert(planned.address.to_string(), settings_of(planned));
+            history.addresses.insert(planned.address.to_string(), settings_of(plan, planned));
             history.operations.extend(self.wrong_starts.iter().map(|at| Operation {
                 address: planned.address.to_string(),
                 call: Call::Downtime,
@@ -568,7 +568,9 @@ impl Observed {
     }
 }
 
-fn settings_of(PlannedAddress { order, settings, .. }: &PlannedAddress) -> Settings {
+fn settings_of(plan: &Plan, PlannedAddress { order, settings, .. }: &PlannedAddress) -> Settings {
+    let late =
+        CLOCK_ERROR + plan.mix.as_ref().map_or(Duration::ZERO, |it| it.unknown_downtime_max());
     Settings {
         order: match order {
             order::Order::Total => Order::Total,
@@ -579,7 +581,7 @@ fn settings_of(PlannedAddress { order, settings, .. }: &PlannedAddress) -> Setti
         // Kept messages give way in a full address.
         keeps_settled: settings.min_age.is_some() && settings.backlog_bytes_max.is_none(),
         frees_names: settings.dedup_window == Some(Duration::ZERO),
-        max_age: settings.max_age.map(|age| (age - CLOCK_ERROR, age + CLOCK_ERROR)),
+        max_age: settings.max_age.map(|age| (age - CLOCK_ERROR, age + late)),
         dead_letters_expired: settings.dead_letters_expired == Some(true),
     }
 }

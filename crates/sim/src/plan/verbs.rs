@@ -63,6 +63,8 @@ pub enum Verb {
     ClockJump,
     /// That jump happens during a power cut.
     WrongStart,
+    /// That jump goes back, so messages can also expire around a start of all nodes.
+    JumpBack,
     /// Move a group to a moment of the last seconds.
     SeekToTime,
     /// Redrive dead letters to a named group.
@@ -141,6 +143,7 @@ impl Verb {
         Self::Isolate,
         Self::ClockJump,
         Self::WrongStart,
+        Self::JumpBack,
         Self::SeekToTime,
         Self::RedriveToGroup,
         Self::TinyGroups,
@@ -170,8 +173,15 @@ impl Verb {
 /// Verbs that are drawn last, so that the other verbs of a seed stay as they were without them.
 const LATER: [Verb; 3] = [Verb::Control, Verb::Cancel, Verb::Inherit];
 /// Verbs that have draws of their own.
-const SPECIAL: [Verb; 6] =
-    [Verb::Move, Verb::Compete, Verb::Replace, Verb::Age, Verb::ExpireToDeadLetters, Verb::Lull];
+const SPECIAL: [Verb; 7] = [
+    Verb::JumpBack,
+    Verb::Move,
+    Verb::Compete,
+    Verb::Replace,
+    Verb::Age,
+    Verb::ExpireToDeadLetters,
+    Verb::Lull,
+];
 /// Verbs that would create an address with other settings, or wait for one that has ended.
 const NEEDS_ADDRESS: [Verb; 6] = [
     Verb::RemoveGroup,
@@ -266,6 +276,12 @@ impl Mix {
         self.load_until = self.load_until.max(second + LULL_TIME + 2 * SECOND);
     }
 
+    /// For how long messages can stop aging, because the nodes do not know their downtime (B7).
+    pub fn unknown_downtime_max(&self) -> Duration {
+        Duration::from_nanos(self.repair_at - self.faults_from)
+            * u32::from(self.has(Verb::JumpBack))
+    }
+
     /// Whether `verb` is switched on.
     pub fn has(&self, verb: Verb) -> bool {
         self.verbs.contains(&verb)
@@ -352,11 +368,11 @@ impl Plan {
         plan
     }
 
-    /// Whether all nodes can start with wrong clocks. They cannot know their downtime then.
-    pub fn may_start_wrong(&self) -> bool {
+    /// Whether all nodes can start with clocks that are ahead, and take that for a downtime.
+    pub fn may_start_ahead(&self) -> bool {
         let has = |verb| self.mix.as_ref().is_some_and(|mix| mix.has(verb));
         let cuts_power = self.faults.iter().any(|(_, fault)| *fault == Fault::PowerCut);
-        has(Verb::WrongStart) || has(Verb::ClockJump) && cuts_power
+        (has(Verb::WrongStart) || has(Verb::ClockJump) && cuts_power) && !has(Verb::JumpBack)
     }
 
     /// Draws the settings by which messages and addresses end.
@@ -364,8 +380,12 @@ impl Plan {
         let mut draw = |verb, permille| rng.chance(permille) && allowed.contains(&verb);
         let [ages, letters, lulls] =
             [draw(Verb::Age, 200), draw(Verb::ExpireToDeadLetters, 500), draw(Verb::Lull, 100)];
-        let ages = ages && !self.may_start_wrong();
+        let may_start_ahead = self.may_start_ahead();
         let mix = self.mix.as_mut().expect("the run has verbs");
+        let jumps_back =
+            may_start_ahead && (ages || mix.has(Verb::Expire)) && draw(Verb::JumpBack, 600);
+        let ages = ages && (jumps_back || !may_start_ahead);
+        mix.verbs.extend(jumps_back.then_some(Verb::JumpBack));
         let letters = letters && (ages || mix.has(Verb::Expire)) && !mix.has(Verb::TinyMemory);
         let drawn = [(ages, Verb::Age), (letters, Verb::ExpireToDeadLetters), (lulls, Verb::Lull)];
         mix.verbs.extend(drawn.into_iter().filter_map(|(is_on, verb)| is_on.then_some(verb)));

@@ -471,6 +471,7 @@ fn breaks_a_promise(bug: Bug) -> bool {
             | Bug::FillBucketAtElection
             | Bug::ForgetDeparturesAtElection
             | Bug::ShortenPausesAtStep
+            | Bug::AgeByJump
     )
 }
 

@@ -321,7 +321,8 @@ impl Swarm {
         }
         if mix.has(Verb::ClockJump) {
             let days = self.chaos.between(30, 200) as i64;
-            let by = days * 24 * 3_600_000 * if self.chaos.chance(750) { 1 } else { -1 };
+            let is_ahead = self.chaos.chance(750) && !mix.has(Verb::JumpBack);
+            let by = days * 24 * 3_600_000 * if is_ahead { 1 } else { -1 };
             let wrong = if self.chaos.chance(700) { 0..hosts } else { one..one + 1 };
             let is_together = self.chaos.chance(300);
             for host in wrong {
@@ -495,8 +496,9 @@ impl Swarm {
             }),
             // Some exceed the maximum age.
             delay_ms_max: if mix.has(Verb::Age) { 5000 } else { 2000 },
-            // A wrong clock at the start withholds them, which the model does not describe.
-            expires: !is_hostile && mix.has(Verb::Expire) && !self.plan.may_start_wrong(),
+            unknown_downtime_max: mix.unknown_downtime_max(),
+            // Clocks that are ahead at the start withhold them, which the model does not describe.
+            expires: !is_hostile && mix.has(Verb::Expire) && !self.plan.may_start_ahead(),
             opens_sessions: (floods && mix.has(Verb::TinyMemory)).then_some(HOSTILE),
             open_max: if is_hostile { tenants::BATCH_MAX as usize } else { usize::MAX },
             lulls: mix.lulls.iter().map(|it| time(it.start)..time(it.end)).collect(),

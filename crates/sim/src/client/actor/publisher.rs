@@ -60,6 +60,8 @@ pub struct Behaviour {
     /// By how much a step of the cluster's time can postpone a delayed message. Its time to live
     /// moves with it, because a wrong clock deletes nothing (P7).
     pub postponed_max: Duration,
+    /// The same for a message without a delay.
+    pub unknown_downtime_max: Duration,
     /// Whether some messages have a time to live.
     pub expires: bool,
     /// Its principal, if it begins by opening many sessions that it never uses.
@@ -238,7 +240,8 @@ impl Publisher {
         } else {
             Priority::Normal
         };
-        let late = CLOCK_ERROR + delay.map_or(Duration::ZERO, |_| self.behaviour.postponed_max);
+        let Behaviour { postponed_max, unknown_downtime_max, .. } = self.behaviour;
+        let late = CLOCK_ERROR + delay.map_or(unknown_downtime_max, |_| postponed_max);
         let timing = Timing {
             delay: delay.map(|delay| delay.saturating_sub(CLOCK_ERROR)),
             ttl: ttl.map(|ttl| (ttl.saturating_sub(CLOCK_ERROR), ttl + late)),
