@@ -12,7 +12,7 @@ use swarmmq_protocol::{split_mix::mix, time::parse_rfc3339};
 
 use crate::{
     clocks::shifted_clock,
-    cluster::{Dev, Running, fails_as_json, figures, lines, ok, signal},
+    cluster::{Dev, Running, fails_as_json, figures, lines, ok, signal, until},
     scheduling::run,
 };
 use swarmmq_protocol::time::{WallTime, rfc3339};
@@ -153,4 +153,23 @@ mod by_hand {
     fn for_ten_minutes() {
         super::three_processes_with_kills(std::time::Duration::from_secs(600));
     }
+}
+
+/// Found bug: a client stayed with its only node, and so never learned the new time.
+#[test]
+fn a_schedule_on_a_single_node_follows_a_step_of_the_time() {
+    let mut dev = Dev::nothing();
+    let set_ahead = shifted_clock(&dev);
+    dev.reserve(1);
+    let mut up = dev.command(&["dev", "up", "--nodes", "1"]);
+    ok(&up.env("LD_PRELOAD", dev.path("clock.so")).output().unwrap());
+    let mut process = Process::start(&dev, &["x", "--cron", "* * * * * *", "--ttl", "5s"], false);
+    process.tick();
+    set_ahead(3_600);
+    until("the jump is noticed", Duration::from_secs(30), || {
+        String::from_utf8_lossy(&dev.run(&["status"]).stdout).contains("have jumped")
+    });
+    ok(&dev.run(&["clock", "accept"]));
+    let accepted = now_s();
+    assert!((0..20).any(|_| process.tick() > accepted + 3_000));
 }

@@ -363,16 +363,18 @@ impl Clients {
     }
 
     /// Makes all clients connect again. They learn the cluster's time only then, and date their
-    /// producer sessions by it.
+    /// producer sessions by it. A client that knows no other node stays until this one closes.
     pub(crate) fn time_stepped(&mut self) {
-        self.send_all_away("the time of the cluster was set");
+        let leaving = self.send_all_away("the time of the cluster was set");
+        leaving.into_iter().for_each(|id| self.close(id));
     }
 
-    fn send_all_away(&mut self, why: &str) {
+    fn send_all_away(&mut self, why: &str) -> Vec<ConnectionId> {
         let is_ready = |(_, connection): &(&ConnectionId, &Connection)| connection.is_ready();
         let ready: Vec<ConnectionId> =
             self.connections.iter().filter(is_ready).map(|(id, _)| *id).collect();
-        ready.into_iter().for_each(|id| self.go_away(id, why));
+        ready.iter().for_each(|id| self.go_away(*id, why));
+        ready
     }
 
     /// Tells all clients what the node cannot serve. A fenced node then closes their connections,
