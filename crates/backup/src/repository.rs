@@ -52,6 +52,8 @@ pub struct Repository {
     free_memory: fn() -> Option<u64>,
     /// See [`Repository::with_tail`].
     pub(crate) tail: Option<Tail>,
+    /// A backup that tails continue, and whose manifest is gone.
+    pub(crate) lost: Option<u64>,
 }
 
 /// What [`Repository::prune`] removes.
@@ -81,7 +83,9 @@ impl Repository {
         };
         let location = location.to_owned();
         match store {
-            Ok(store) => Ok(Self { store, location, keys: None, free_memory, tail: None }),
+            Ok(store) => {
+                Ok(Self { store, location, keys: None, free_memory, tail: None, lost: None })
+            }
             Err(why) => Err(Error::Location { location, why }),
         }
     }
@@ -171,7 +175,7 @@ impl Repository {
     /// Numbers of all backups, ascending. [`Error::Empty`] if there is none.
     pub async fn numbers(&self) -> Result<Vec<u64>, Error> {
         let mut numbers = self.complete_numbers().await?;
-        numbers.extend(self.tail.as_ref().map(|tail| tail.number));
+        numbers.extend(self.tail.iter().map(|tail| tail.number).chain(self.lost));
         if numbers.is_empty() {
             return Err(Error::Empty(self.location.clone()));
         }
@@ -189,8 +193,15 @@ impl Repository {
 
     /// Reads and checks the manifest of a backup.
     pub async fn manifest(&self, number: u64) -> Result<Manifest, Error> {
+        if self.lost == Some(number) {
+            let what = "is missing, although tails continue it".into();
+            return Err(Error::Damaged { file: Manifest::path(number), what });
+        }
         let bytes = self.get(&Manifest::path(number)).await?.ok_or(Error::NoSuchBackup(number))?;
-        Manifest::read(number, &bytes, self.keys.as_deref())
+        Manifest::read(number, &bytes, self.keys.as_deref()).map_err(|error| match &self.tail {
+            Some(tail) if tail.number == number => tail.blame(error),
+            _ => error,
+        })
     }
 
     /// What a manifest claims, also a forged one.
@@ -302,7 +313,7 @@ impl Repository {
             .ok_or_else(|| shard.damaged(number, "is not in the manifest"))?;
         let path = shard.path(number);
         let bytes = self.get(&path).await?.ok_or_else(|| match &self.tail {
-            Some(tail) if tail.lacks(&path) => Tail::damage(tail.number),
+            Some(tail) if tail.lacks(&path) => tail.damage(),
             _ => shard.damaged(number, "is missing"),
         })?;
         if hash(&bytes) != stored.sha256 {

@@ -39,6 +39,10 @@ pub(crate) struct Tail {
     pub(crate) files: BTreeMap<String, Bytes>,
     /// Paths of the others. `None`: the manifest is damaged.
     lost: Option<Vec<String>>,
+    /// Path of the latest tail, which has the manifest.
+    latest: String,
+    /// Path of the first tail that is missing or cut.
+    unreadable: Option<String>,
 }
 
 impl Tail {
@@ -46,9 +50,16 @@ impl Tail {
         self.lost.iter().flatten().any(|lost| lost == path)
     }
 
-    pub(crate) fn damage(number: u64) -> Error {
-        let what = "is missing or changed".into();
-        Error::Damaged { file: format!("a tail of backup {number}"), what }
+    pub(crate) fn damage(&self) -> Error {
+        let some = format!("a tail of backup {}", self.number);
+        let file = self.unreadable.as_ref().map_or(some.clone(), |path| format!("{path}, {some},"));
+        Error::Damaged { file, what: "is missing or changed".into() }
+    }
+
+    /// Names the file that has the manifest, in an error from reading that.
+    pub(crate) fn blame(&self, error: Error) -> Error {
+        let Error::Damaged { what, .. } = error else { return error };
+        Error::Damaged { file: self.latest.clone(), what }
     }
 }
 
@@ -94,6 +105,10 @@ impl Repository {
     ///
     /// * `reads_files`: without it, only its manifest can be read.
     pub async fn with_tail(mut self, reads_files: bool) -> Result<Self, Error> {
+        // Listed before the manifests, because a follower may complete a backup meanwhile.
+        let newest = self.tails_where(|_| true).await?.iter().filter_map(|it| backup_of(it)).max();
+        let complete = self.complete_numbers().await?.last().copied().unwrap_or(0);
+        self.lost = newest.and_then(|number| number.checked_sub(1)).filter(|it| *it > complete);
         self.tail = self.read_tail(reads_files).await?;
         Ok(self)
     }
@@ -124,6 +139,7 @@ impl Repository {
         earlier: &[String],
         last: &str,
     ) -> Result<Option<Tail>, Error> {
+        let latest = last.to_owned();
         let Some(last) = self.get(last).await? else { return Ok(None) };
         let (manifest, last_pieces) = decode(&last).unwrap_or_default();
         let open = last_pieces.iter().map(|piece| ((piece.shard, piece.file), Vec::new()));
@@ -136,10 +152,13 @@ impl Repository {
             }
         };
         let mut tails = stream::iter(earlier).map(|path| self.get(path)).buffered(READS_MAX);
+        let mut is_readable = Vec::new();
         while let Some(tail) = tails.try_next().await? {
             let Some(tail) = tail else { return Ok(None) };
             self.check_memory(tail.len() as u64)?;
-            append(decode(&tail).unwrap_or_default().1);
+            let pieces = decode(&tail).map(|(_, pieces)| pieces);
+            is_readable.push(pieces.is_some());
+            append(pieces.unwrap_or_default());
         }
         append(last_pieces);
         let listed = Manifest::read(number, manifest, None).ok();
@@ -153,7 +172,12 @@ impl Repository {
             }
         }
         let lost = listed.map(|_| lost);
-        Ok(Some(Tail { number, manifest: last.slice_ref(manifest), files, lost }))
+        let found = earlier.iter().zip(is_readable).chain([(&latest, true)]);
+        let expected = (0..).map(|sequence| path((number, sequence)));
+        let unreadable = expected.zip(found).find(|(it, (path, is_read))| !is_read || it != *path);
+        let unreadable = unreadable.map(|(path, _)| path);
+        let manifest = last.slice_ref(manifest);
+        Ok(Some(Tail { number, manifest, files, lost, latest, unreadable }))
     }
 
     /// Makes a complete backup of the tails, so that the next one continues them. A command that
@@ -161,14 +185,13 @@ impl Repository {
     ///
     /// * `drops_damaged`: damaged tails are removed. Otherwise they are an error.
     pub(crate) async fn complete_tail(&self, drops_damaged: bool) -> Result<(), Error> {
-        let Some(Tail { number, manifest, files, lost }) = self.read_tail(true).await? else {
-            return Ok(());
-        };
-        match lost.as_deref() {
+        let Some(tail) = self.read_tail(true).await? else { return Ok(()) };
+        match tail.lost.as_deref() {
             Some([]) => {}
-            _ if drops_damaged => return self.remove_tails(number).await,
-            _ => return Err(Tail::damage(number)),
+            _ if drops_damaged => return self.remove_tails(tail.number).await,
+            _ => return Err(tail.damage()),
         }
+        let Tail { number, manifest, files, .. } = tail;
         let stored = stream::iter(files).map(|(path, bytes)| self.put_at(path, bytes));
         stored.buffer_unordered(READS_MAX).try_collect::<()>().await?;
         match self.put_manifest(number, manifest.into()).await {

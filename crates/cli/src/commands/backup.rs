@@ -352,6 +352,11 @@ impl From<Error> for Failure {
                 "check the location; an interrupted `swarmmq backup create` leaves no backup: run it again".into(),
             ),
             Error::NoSuchBackup(_) => (7, "no_backup", "`swarmmq backup ls` lists the backups".into()),
+            Error::Damaged { file, .. } if file.starts_with("tails/") => (
+                7,
+                "backup_damaged",
+                "to restore the seconds before that file, move it and the later ones out of tails/; `swarmmq backup create --full` writes a new backup".into(),
+            ),
             Error::Damaged { .. } => (
                 7,
                 "backup_damaged",

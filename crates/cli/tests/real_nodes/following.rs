@@ -93,11 +93,43 @@ fn a_missing_tail_is_damage_and_the_next_follower_repairs_it() {
     for line in ["backup verify --from backups", "restore --from backups --dry-run"] {
         let output = run(&dev, line);
         exits(&output, 7);
-        assert!(errors(&output).contains("a tail of backup 2"), "{}", errors(&output));
+        let named = "tails/00000002-00000001, a tail of backup 2";
+        assert!(errors(&output).contains(named), "{}", errors(&output));
     }
     let _second = follow(&dev);
     until_restorable(&dev, 2);
     json(&dev, "backup verify --from backups");
+}
+
+/// Found bugs: the errors named a file that never existed, or none, and tails without their backup
+/// were ignored in silence.
+#[test]
+fn damage_around_tails_is_named_and_the_advice_leads_to_the_seconds_before_it() {
+    let dev = Dev::up_with(1, &["--shards", "1"]);
+    json(&dev, "backup create --to backups");
+    send(&dev, 0..2);
+    json(&dev, "backup create --to backups");
+    let follower = follow(&dev);
+    let tail = |sequence: usize| format!("tails/00000003-{sequence:08}");
+    let path = |sequence| dev.path(&format!("backups/{}", tail(sequence)));
+    until("three tails", PATIENCE, || path(2).exists());
+    drop(follower);
+    let are_refused = |words: &[&str]| {
+        for line in ["backup verify --from backups", "restore --from backups --dry-run"] {
+            let output = run(&dev, line);
+            exits(&output, 7);
+            assert!(words.iter().all(|it| errors(&output).contains(it)), "{}", errors(&output));
+        }
+    };
+    let last = (2..).take_while(|sequence| path(*sequence).exists()).last().unwrap();
+    fs::write(path(last), "").unwrap();
+    are_refused(&[&tail(last), "move it and the later ones"]);
+    fs::remove_file(path(last)).unwrap();
+    assert_eq!(json(&dev, "restore --from backups --dry-run")["addresses"]["orders"], 2);
+
+    fs::remove_file(dev.path("backups/manifests/00000002.json")).unwrap();
+    are_refused(&["manifests/00000002.json is missing"]);
+    json(&dev, "restore --from backups --backup 1 --dry-run");
 }
 
 #[test]
