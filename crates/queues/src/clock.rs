@@ -80,7 +80,7 @@ fn earlier(time: WallTime, by: Duration) -> WallTime {
 /// A step of the cluster's time, and what it does to the times that a machine stores.
 #[derive(Clone, Copy, Debug)]
 pub enum Step {
-    /// Pauses and delays last as long as before. Only what is older than the jump ages.
+    /// Only what is older than the jump ages. No pause or delay ends early.
     Ahead(StepAhead),
     /// All ages stay the same, too.
     Back(StepBack),
@@ -115,6 +115,8 @@ pub struct StepAhead {
     pub(crate) before: WallTime,
     /// The last stamp that ages by the step. Later ones were made after the clocks had jumped.
     pub(crate) missing_at: WallTime,
+    /// The clocks were behind, so the step is time that has passed while no node ran.
+    pub(crate) is_downtime: bool,
     pub(crate) by: Duration,
     /// The time after the step.
     pub(crate) now: WallTime,
@@ -125,9 +127,10 @@ impl StepAhead {
         self.missing_at < stamp && stamp <= self.before
     }
 
-    /// Moves a deadline that has not passed, and the time at which it was set.
+    /// Moves a deadline that has not passed, and the time at which it was set. One from before a
+    /// downtime is right as it is.
     pub fn period(self, set_at: &mut WallTime, until: &mut WallTime) {
-        if *until > self.before {
+        if *until > self.before && !(self.is_downtime && *set_at <= self.missing_at) {
             (*set_at, *until) = (self.now, until.plus(self.by));
         }
     }

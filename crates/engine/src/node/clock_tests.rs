@@ -2,7 +2,7 @@
 //! recovery.
 
 use swarmmq_admin::group::{GroupRequest, Lifetime};
-use swarmmq_protocol::{frame::StartAt, id::GroupName};
+use swarmmq_protocol::{delivery::Due, frame::StartAt, id::GroupName};
 
 use super::*;
 
@@ -291,6 +291,34 @@ fn a_step_ahead_ages_only_what_is_older_than_the_jump() {
         story.admin(AdminRequest::ClockAccept);
         assert_eq!(ages(&mut story), [96, 48, 0], "after a jump that counts");
     }
+}
+
+/// Promise P7: what became due in a downtime is delivered once the cluster knows of it.
+#[test]
+fn a_downtime_that_the_clocks_had_hidden_ends_only_the_delays_from_before_it() {
+    let mut story = Aging::new(1);
+    let send = |story: &mut Aging, producer| {
+        let (client, sender) = (story.cluster.connect(NodeId(1)), Sender::new(producer));
+        let shard = sender.shard("a", None, false);
+        let created_at = story.cluster.node(NodeId(1)).context.now.wall;
+        let open = Frame::OpenLane(OpenLane { created_at, ..sender.opening(shard, "a") });
+        let mut header = RowHeader::plain(Sequence(1), created_at);
+        header.options.due = Some(Due::After(Duration::from_secs(1_800)));
+        let batch = samples::batch(sender.seal(shard, "a", None, 1, 1).head().clone(), [header], 1);
+        story.cluster.publish_frames(client, (Some(open), publish(shard, [batch])));
+    };
+    send(&mut story, 2);
+    // This restart takes no time, and what shares its stamp counts as younger than the jump.
+    story.cluster.pass(Duration::from_secs(1));
+    story.publish(4);
+    story.restart(1..=1, -DAYS_20);
+    send(&mut story, 3);
+    assert_eq!(story.kept().0, 2);
+    story.set_clocks(DAYS_20);
+    let shards = story.cluster.node(NodeId(1)).shards();
+    let queues = shards.iter().flat_map(|shard| shard.data().queues.values());
+    let ready = queues.flat_map(|queue| queue.messages.values()).map(|it| it.id().producer.0);
+    assert_eq!(Vec::from_iter(ready), [1, 4, 2]);
 }
 
 /// Found by the soak: it held up its key until the downtime counted.

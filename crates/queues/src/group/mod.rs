@@ -16,7 +16,6 @@ mod search;
 use std::{
     collections::{BTreeMap, BTreeSet},
     ops::{Range, RangeInclusive},
-    time::Duration,
 };
 
 use swarmmq_admin::group::Controls;
@@ -34,6 +33,7 @@ use self::{
     search::Cursors,
 };
 use crate::{
+    clock::StepAhead,
     index::MessageIndex,
     lease::{Cause, Holder, Lease, Loss, Returned, Tenure},
     message::Message,
@@ -231,12 +231,13 @@ impl Group {
         Some(lease)
     }
 
-    /// Moves the ends of all pauses that last beyond `time`, in the entry stamped `set_at`.
-    pub(crate) fn delay_pauses(&mut self, time: WallTime, by: Duration, set_at: WallTime) {
-        for (end, offset) in self.schedule.paused.split_off(&(time, u64::MAX)) {
+    /// Moves the ends of the pauses that `step` would shorten.
+    pub(crate) fn delay_pauses(&mut self, step: StepAhead) {
+        for (_, offset) in self.schedule.paused.split_off(&(step.before, u64::MAX)) {
             let retry = self.retries.get_mut(&offset).expect("a pause belongs to a retry");
-            retry.pause = Some(Pause { until: end.plus(by), set_at });
-            self.schedule.paused.insert((end.plus(by), offset));
+            let Pause { until, set_at } = retry.pause.as_mut().expect("it is listed as pausing");
+            step.period(set_at, until);
+            self.schedule.paused.insert((*until, offset));
         }
     }
 
@@ -583,6 +584,8 @@ record! {
 
 #[cfg(test)]
 pub(crate) mod tests {
+    use std::time::Duration;
+
     use swarmmq_protocol::id::{Address, ConsumerId, GroupName};
 
     use super::*;

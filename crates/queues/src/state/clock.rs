@@ -39,7 +39,6 @@ impl State {
     /// Applies [`Event::ClockSet`] of an entry stamped `time`. Cost: O(state) for a step.
     pub fn set_clock(&mut self, time: WallTime, step_ms: i64, doubt: Doubt) -> Vec<Step> {
         let (by, mut steps) = (Duration::from_millis(step_ms.unsigned_abs()), Vec::new());
-        let jumped_after = self.jumped_after.filter(|_| !self.bugs.has(Bug::AgeByJump));
         let (mut since, mut until) = (self.time, self.time.max(time));
         if step_ms < 0 {
             (self.time, since, until) = (time, time, time);
@@ -48,17 +47,18 @@ impl State {
                 steps.push(Step::Back(back));
             }
         } else if step_ms > 0 && !self.bugs.has(Bug::ShortenPausesAtStep) {
+            let (missing_at, is_downtime) =
+                (self.jumped_after.unwrap_or(since), self.doubt.jump_ms < 0);
+            let ahead = StepAhead { before: since, missing_at, is_downtime, by, now: until };
             let groups = self.queues.values_mut().flat_map(|queue| queue.groups.values_mut());
             for group in groups {
-                group.delay_pauses(self.time, by, time);
+                group.delay_pauses(ahead);
                 group.move_deadlines(|until| {
                     *until = if *until > self.time { until.plus(by) } else { *until };
                 });
             }
-            let missing_at = jumped_after.unwrap_or(since);
-            let ahead = StepAhead { before: since, missing_at, by, now: until };
             self.keep_remaining_delays(ahead);
-            if missing_at < since {
+            if missing_at < since && !self.bugs.has(Bug::AgeByJump) {
                 self.move_stamps(Step::Ahead(ahead));
                 (since, until) = (missing_at, missing_at.plus(by).min(until));
             }
