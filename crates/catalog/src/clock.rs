@@ -31,11 +31,15 @@ impl Catalog {
 mod tests {
     use std::time::Duration;
 
-    use swarmmq_protocol::time::WallTime;
+    use swarmmq_admin::group::Lifetime;
+    use swarmmq_protocol::{
+        id::{Address, KeyId},
+        time::WallTime,
+    };
     use swarmmq_queues::{clock::Doubt, state::State};
 
     use super::*;
-    use crate::access::Ticket;
+    use crate::{access::Ticket, expiry::Expiry};
 
     #[test]
     fn taking_a_downtime_back_moves_only_the_times_that_were_stored_since() {
@@ -55,5 +59,26 @@ mod tests {
         let tickets = catalog.access.tickets.values();
         let left: Vec<u64> = tickets.map(|ticket| ticket.expires_at.0 - stop.0).collect();
         assert_eq!((state.deletion_time().0 - stop.0, left), (9, vec![hour, 2 * hour]));
+    }
+
+    #[test]
+    fn a_jump_that_counts_ages_only_the_groups_and_keys_from_before_it() {
+        let (day, jumped_at) = (86_400_000, 3_000 * 86_400_000);
+        let (mut state, mut catalog) = (State::default(), Catalog::default());
+        for (name, at) in [(1, jumped_at - 9), (2, jumped_at + 9)] {
+            let address = Address::parse(&format!("a{name}")).unwrap();
+            let expiry =
+                Expiry { lifetime: Lifetime::Temporary, usage: Activity::Idle(WallTime(at)) };
+            catalog.expiring.insert((address, None), expiry);
+            catalog.access.ended_keys.insert(KeyId(name), WallTime(at));
+        }
+        state.set_clock(WallTime(jumped_at), 0, Doubt { jump_ms: day as i64, ..Doubt::default() });
+        state.pass_time(WallTime(jumped_at + 10));
+        let now = WallTime(jumped_at + 10 + day);
+        catalog.step_clock(state.set_clock(now, day as i64, Doubt::default())[0]);
+        let are_over = catalog.expiring.values().map(|expiry| expiry.is_over(now));
+        assert_eq!(Vec::from_iter(are_over), [true, false]);
+        let ages = catalog.access.ended_keys.values().map(|ended_at| now.0 - ended_at.0);
+        assert_eq!(Vec::from_iter(ages), [day + 19, 1]);
     }
 }

@@ -200,4 +200,25 @@ mod tests {
             assert_eq!(check_out(queue, &name, now + 2_000), [0]);
         }
     }
+
+    #[test]
+    fn a_hidden_downtime_counts_for_the_retry_pauses_before_it() {
+        let (hour, stop) = (3_600_000, 3_000 * 86_400_000);
+        let mut state = State { time: WallTime(stop), ..State::default() };
+        let behind = Doubt { jump_ms: -(hour as i64), ..Doubt::default() };
+        state.set_clock(WallTime(stop + 1_000), 0, behind);
+        let (mut queue, name) = queue_of(Order::None, [1, 2]);
+        check_out(&mut queue, &name, stop);
+        for (offset, set_at) in [(0, stop), (1, stop + 1_000)] {
+            let pause = Pause { until: WallTime(set_at + 60_000), set_at: WallTime(set_at) };
+            let (group, messages) = (queue.groups.get_mut(&name).unwrap(), &queue.messages);
+            group.put_back((messages, queue.order), offset, |retry| retry.pause = Some(pause));
+        }
+        state.queues = [queue].into_iter().collect();
+        let now = stop + 1_000 + hour;
+        state.set_clock(WallTime(now), hour as i64, Doubt::default());
+        let queue = state.queues.values_mut().next().unwrap();
+        let leased = [0, 59_999, 60_000].map(|ms| check_out(queue, &name, now + ms));
+        assert_eq!(leased, [vec![0], vec![], vec![1]]);
+    }
 }
