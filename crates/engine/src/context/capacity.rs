@@ -110,22 +110,37 @@ impl Context {
         if node == self.me() { self.capacity.budget_bytes } else { reported() }.unwrap_or(u64::MAX)
     }
 
-    /// What a principal has on `node`. `None`: all together.
+    /// The shards of this node that `node` has too.
+    fn shards_on(&self, node: NodeId) -> impl Iterator<Item = &Shard> {
+        self.shards.iter().filter(move |shard| {
+            node == self.me() || shard.membership().members().any(|id| node_of(id) == node)
+        })
+    }
+
+    /// What the entries of groups have left on `node` besides its index, in bytes.
+    fn spare_bytes_of(&self, node: NodeId) -> u64 {
+        let seen = self.shards_on(node).map(|shard| shard.data().group_bytes(None)).sum();
+        let reported = self.capacity.received.get(&node).map_or(0, |report| report.entry_bytes);
+        GROUP_BYTES_MIN.saturating_sub(reported.max(seen))
+    }
+
+    /// What a principal has on `node`. `None`: what all together take of the index.
     ///
     /// Shards that this node has too are counted here, which is more recent than any report. Cost:
     /// O(shards).
     fn usage_on(&self, node: NodeId, owner: Option<Owner>) -> Usage {
-        let is_there = |shard: &&Shard| {
-            node == self.me() || shard.membership().members().any(|id| node_of(id) == node)
-        };
-        let mut seen = Usage::default();
-        for shard in self.shards.iter().filter(is_there) {
+        let (mut seen, mut entry_bytes) = (Usage::default(), 0);
+        for shard in self.shards_on(node) {
             let mut usage = shard.data().usage(owner);
+            entry_bytes += shard.data().group_bytes(None);
             if node == self.me() && owner.is_none() {
                 let reserved = self.capacity.copies.reserved_memory_bytes.get(&shard.id());
                 usage.memory_bytes = usage.memory_bytes.max(reserved.copied().unwrap_or(0));
             }
             seen += usage;
+        }
+        if owner.is_none() {
+            seen.memory_bytes -= entry_bytes.min(GROUP_BYTES_MIN);
         }
         seen += self.capacity.groups.of(owner);
         seen.memory_bytes += owner.and_then(|it| self.capacity.addresses.get(&it)).unwrap_or(&0);
@@ -165,7 +180,8 @@ impl Context {
         let memory = self.memory_of(node, None);
         let is_larger = |other| other == node || self.budget_of(other) > memory.overdraft().max;
         let is_small = self.stores().all(is_larger);
-        let max = if is_small { memory.max / 4 * 3 } else { for_consuming(memory).max };
+        let all = for_consuming(memory, self.spare_bytes_of(node)).max;
+        let max = if is_small { memory.max / 4 * 3 } else { all };
         let memory_bytes = max.saturating_sub(memory.used);
         Usage { memory_bytes, stored_bytes: self.free_disk_of(node) }
     }
@@ -330,14 +346,16 @@ pub(crate) fn grant(cx: &mut Context) {
     let owners = [None].into_iter().chain(principals.copied().map(Some));
     // A founder leads before the catalog lists it.
     let nodes = cx.stores().filter(|node| *node != cx.me()).chain([cx.me()]);
-    let all = nodes.flat_map(|node| owners.clone().map(move |owner| (node, owner)));
+    let spare_bytes = BTreeMap::from_iter(nodes.map(|node| (node, cx.spare_bytes_of(node))));
+    let all = spare_bytes.keys().flat_map(|node| owners.clone().map(|owner| (*node, owner)));
     let shares: Shares = all.map(|(node, of)| ((node, of), cx.memory_of(node, of))).collect();
     for index in cx.shards.data() {
         let shard = &cx.shards[index];
         let has_replica = |node| shard.membership().members().any(|id| node_of(id) == node);
         let here = shares.iter().filter(|((node, _), _)| has_replica(*node));
-        let here = here.map(|((_, owner), share)| (*owner, *share));
-        let (letters, grants) = (letter_grants(cx, here.clone()), grants(cx, shard, here));
+        let letters = letter_grants(cx, here.clone().map(|((_, of), share)| (*of, *share)));
+        let here = here.map(|((node, of), share)| (*of, for_consuming(*share, spare_bytes[node])));
+        let grants = grants(cx, shard, here);
         cx.shards.quiet_mut(index).letters = letters;
         if cx.shards.quiet_mut(index).set_grants(grants) {
             cx.shards.mark(index);
@@ -357,7 +375,7 @@ fn grants(
 ) -> Grants {
     let mut free = BTreeMap::new();
     for (owner, share) in shares {
-        let left = for_consuming(share).left();
+        let left = share.left();
         free.entry(owner).and_modify(|it: &mut u64| *it = left.min(*it)).or_insert(left);
     }
     let (parts, data) = (cx.shards.data().len() as u64, shard.data());
@@ -391,8 +409,8 @@ fn letter_grants(
 }
 
 /// More than messages can take: consuming must go on when they have filled the memory.
-fn for_consuming(share: Share) -> Share {
-    Share { max: share.overdraft().max.saturating_add(GROUP_BYTES_MIN), ..share }
+fn for_consuming(share: Share, spare_bytes: u64) -> Share {
+    Share { max: share.overdraft().max.saturating_add(spare_bytes), ..share }
 }
 
 /// `bytes` cut to its six highest bits, so that not every write changes a report.
@@ -409,9 +427,11 @@ pub(crate) fn announce(cx: &mut Context) {
     let owners = cx.shards.catalog().access.names();
     let usage = |owner| (cx.usage_on(cx.me(), Some(owner)), cx.led_bytes(owner));
     let principals = owners.keys().map(|owner| (*owner, usage(*owner)));
+    let entry_bytes = GROUP_BYTES_MIN - cx.spare_bytes_of(cx.me());
     let report = UsageReport {
         budget_bytes: cx.budget_of(cx.me()),
         memory_bytes: cx.capacity.budget_bytes.map_or(0, |_| cx.memory_of(cx.me(), None).used),
+        entry_bytes: cx.capacity.budget_bytes.map_or(0, |_| entry_bytes),
         free_bytes: cx.capacity.free_bytes.map_or(u64::MAX, |_| roughly(cx.free_disk_of(cx.me()))),
         sizes: copies::sizes(cx),
         copies: cx.capacity.copies.verdicts.clone(),

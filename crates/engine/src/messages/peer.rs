@@ -369,6 +369,8 @@ record! {
         pub(crate) budget_bytes: u64,
         /// Memory that it takes; 0 if there is no limit.
         pub(crate) memory_bytes: u64,
+        /// Memory that the entries of groups take besides it; 0 if there is no limit.
+        pub(crate) entry_bytes: u64,
         /// Free disk space above the reserve, less what new replicas will take.
         pub(crate) free_bytes: u64,
         /// For each shard that it leads: what a new replica takes.
@@ -388,6 +390,7 @@ impl Default for UsageReport {
         Self {
             budget_bytes: u64::MAX,
             memory_bytes: 0,
+            entry_bytes: 0,
             free_bytes: u64::MAX,
             sizes: Vec::new(),
             copies: Vec::new(),

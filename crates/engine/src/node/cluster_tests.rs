@@ -832,9 +832,7 @@ fn publishes_stop_at_the_memory_of_the_smallest_replica_and_go_on_after_settleme
     cluster.join(client, "a", "g", 1, 10);
     let shard = sender.shard("a", None, false);
     let follower = [1, 2].map(NodeId).into_iter().find(|node| *node != cluster.leader(shard));
-    // Two messages, and the lease of the first.
-    let budget_bytes = 2 * swarmmq_queues::usage::MESSAGE_MEMORY_BYTES
-        + swarmmq_queues::usage::GROUP_ENTRY_MEMORY_BYTES;
+    let budget_bytes = 2 * swarmmq_queues::usage::MESSAGE_MEMORY_BYTES;
     cluster.input(follower.unwrap(), Input::Memory { budget_bytes });
     // Each takes all that one of three leaders may take between two reports.
     for _ in 0..2 {
@@ -846,7 +844,7 @@ fn publishes_stop_at_the_memory_of_the_smallest_replica_and_go_on_after_settleme
     assert_eq!(published.runs[0].code, Code::MemoryFull.number());
     let held = cluster.deliveries(client);
     cluster.request(client, &settle(1, &held.iter().collect::<Vec<_>>(), SettleAction::Ack));
-    cluster.pass(Duration::from_millis(1500));
+    cluster.pass(Duration::from_millis(2500));
     cluster.publish(client, &mut sender, "a");
 }
 

@@ -629,6 +629,24 @@ fn a_group_passes_few_expired_messages_while_they_wait_to_become_dead_letters() 
     assert_eq!(waiting(&world), 0);
 }
 
+/// Found bug (promise P4): the memory that leases have besides the index was taken from the index.
+#[test]
+fn the_leases_of_a_principal_leave_another_its_share_of_a_small_index() {
+    let (mut world, _, mut eve, mut bob) = eve_and_bob(&[]);
+    world.node.handle(world.now, Input::Memory { budget_bytes: 1000 * MESSAGE_MEMORY_BYTES });
+    let groups = ["g1", "g2", "g3"];
+    groups.iter().for_each(|group| assert_eq!(code(&create_group(&mut world, &eve, group)), None));
+    assert_eq!(eve.flood(&mut world), Code::MemoryFull);
+    for (consumer, group) in (1..).zip(groups) {
+        world.request(eve.connection, &subscribe("eve", group, consumer, 1000, Vec::new()));
+    }
+    world.pass(Duration::from_secs(5));
+    let lease_bytes = world.node.shards()[0].data().group_bytes(None);
+    assert!(lease_bytes > 1000 * MESSAGE_MEMORY_BYTES, "{lease_bytes}");
+    assert_eq!(bob.flood(&mut world), Code::MemoryFull);
+    assert_eq!(bob.stored, 250, "half of what the messages of eve leave");
+}
+
 #[test]
 fn subscriptions_end_at_a_share_of_the_memory_and_give_it_back() {
     let (mut world, _, eve, bob) = eve_and_bob(&[]);
