@@ -511,7 +511,7 @@ fn memory_problem(cx: &Context, owner: Option<Owner>, who: &str) -> Option<Probl
         node: Some(cx.me()),
         what: format!("has {left} memory left for the messages of {who}"),
         meaning: format!(
-            "their index, deduplication keys, groups and addresses count as {} of {}, and one principal gets half of what the others leave: publishes to its shards and further groups {then} refused; consuming and deleting continue{dead_letters}",
+            "their index, deduplication keys, addresses and groups, with leases and retries, count as {} of {}, and one principal may publish until it has half of what the others leave: publishes to its shards and further groups {then} refused; consuming and deleting continue{dead_letters}",
             size(memory.own.unwrap_or(memory.used)),
             size(memory.max)
         ),

@@ -496,7 +496,7 @@ The reserve is 5 % of the disk, at least 64 MiB.",
             metric(
                 Gauge,
                 "swarmmq_index_bytes",
-                "Memory that messages, addresses, groups and deduplication keys count as",
+                "Memory that messages, addresses, groups and deduplication keys count as, without the first 8 MiB of leases and retries",
             ),
             metric(Gauge, "swarmmq_index_limit_bytes", "Size of the index from which publishes are refused"),
             metric(
