@@ -871,6 +871,28 @@ fn a_group_leases_only_what_every_replica_has_memory_for() {
 }
 
 #[test]
+fn a_node_without_the_shard_knows_what_space_its_leases_leave_on_another() {
+    let (mut cluster, sender) = (healthy(3), Sender::new(1));
+    cluster.add(4, ROLE_INGRESS);
+    cluster.until("healthy", HEALTHY_WITHIN, |cluster| cluster.is_healthy());
+    (1..=3).for_each(|node| cluster.input(NodeId(node), Input::Memory { budget_bytes: 1 << 30 }));
+    let (client, shard) = (cluster.connect(NodeId(1)), sender.shard("a", None, false));
+    cluster.make(client, "a");
+    cluster.request(client, &sender.open(shard, "a"));
+    let sealed = (1..=250).map(|it| sender.seal(shard, "a", None, it, 0));
+    cluster.request(client, &publish(shard, sealed));
+    let space_of_node_3 = |cluster: &mut Cluster| {
+        cluster.pass(Duration::from_secs(3));
+        [3, 4].map(|at| cluster.node(NodeId(at)).context.space_of(NodeId(3)).memory_bytes)
+    };
+    let [before, _] = space_of_node_3(&mut cluster);
+    cluster.request(client, &subscribe("a", "g", 1, 250, vec![]));
+    let [counted, reported] = space_of_node_3(&mut cluster);
+    assert!(before - counted >= 250 * swarmmq_queues::usage::GROUP_ENTRY_MEMORY_BYTES);
+    assert_eq!(reported, counted);
+}
+
+#[test]
 fn publishes_need_free_disk_space_on_a_majority_and_settlements_do_not() {
     let mut cluster = healthy(3);
     let mut sender = Sender::new(1);
