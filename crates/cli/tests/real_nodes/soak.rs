@@ -238,16 +238,18 @@ fn column(dev: &Dev, at: usize) -> Vec<u64> {
     text.lines().skip(1).map(|row| row.split(',').nth(at).unwrap().parse().unwrap()).collect()
 }
 
-/// The medians of the second and the last quarter of a run, and whether all of the last is a
-/// twentieth above the first median. The first quarter fills caches and the log; the audit log and
-/// the history of hours reach their bounds only after days.
+/// The medians of the second and the last quarter of a run, and whether that is growth: by a
+/// twentieth, and with three in four of the last rounds above the earlier median, which noise
+/// rarely does. The first quarter fills caches and the log; the audit log and the history of hours
+/// reach their bounds only after days.
 fn trend(values: &[u64]) -> (u64, u64, bool) {
     let quarter = values.len() / 4;
     let [mut second, mut last] =
         [quarter, values.len() - quarter].map(|from| values[from..][..quarter].to_vec());
     second.sort_unstable();
     last.sort_unstable();
-    (second[quarter / 2], last[quarter / 2], 20 * last[0] > 21 * second[quarter / 2])
+    let (before, after) = (second[quarter / 2], last[quarter / 2]);
+    (before, after, 20 * after > 21 * before && last[quarter / 4] > before)
 }
 
 #[test]
@@ -256,6 +258,7 @@ fn a_leak_below_the_noise_of_a_round_is_growth_and_a_cache_that_fills_is_not() {
         trend(&Vec::from_iter((0..60).map(|round| level(round) + mix(round) % 30))).2
     };
     assert!(grows(|round| 100 + round));
+    assert!(grows(|round| 100 + round / 3), "some of its last rounds are as low as earlier ones");
     assert!(!grows(|round| 100 + 10 * round.min(10)));
 }
 
