@@ -381,6 +381,32 @@ fn a_journal_gets_what_it_dropped_as_soon_as_its_disk_has_space() {
     assert!(counts[0][1] < counts[0][0] && counts[1][1] == counts[1][0], "{counts:?}");
 }
 
+/// Found by the soak: each shard filled its list of arrivals for hours.
+#[test]
+fn a_leader_remembers_where_messages_came_from_only_while_they_are_stored() {
+    let mut cluster = settled(3);
+    cluster.set(1, "history.trace_sample", "0");
+    let (clients, mut sender) = ([2, 3].map(|it| cluster.connect(NodeId(it))), Sender::new(1));
+    cluster.make(clients[0], "a");
+    (0..4).for_each(|at| _ = cluster.publish(clients[at % 2], &mut sender, "a"));
+    let leader = cluster.leader(sender.shard("a", None, false));
+    let remembered = |cluster: &mut Cluster| {
+        cluster.pass(11 * SECOND);
+        cluster.node(leader).shards().iter().map(|it| it.tracer.arrival_count()).sum::<usize>()
+    };
+    assert_eq!(remembered(&mut cluster), 4);
+    cluster.join(clients[0], "a", "g", 1, 10);
+    cluster.pass(SECOND / 5);
+    let items = cluster.deliveries(clients[0]);
+    cluster.request(clients[0], &settle(1, &[&items[0], &items[1], &items[2]], SettleAction::Ack));
+    assert_eq!(remembered(&mut cluster), 1);
+    cluster.request(clients[0], &settle(1, &[&items[3]], SettleAction::DeadLetter));
+    assert_eq!(remembered(&mut cluster), 1, "a dead letter can be redriven");
+    let event = cluster.events(1, &[Kind::Trace]).pop().unwrap();
+    let trace = event.body.trace().unwrap();
+    assert_eq!((trace.step, trace.gateway), (TraceStep::DeadLettered, Some(NodeId(3))));
+}
+
 #[test]
 fn a_message_that_is_held_during_an_election_is_traced_by_its_id() {
     let mut cluster = settled(3);

@@ -258,9 +258,12 @@ impl Shard {
         is_news && self.delivery.is_serving()
     }
 
-    /// Sets the tallies of all queues to zero, and lets the empty ones be idle.
+    /// Sets the tallies of all queues to zero, lets the empty ones be idle, and frees what was kept
+    /// for messages that are gone.
     pub(crate) fn end_interval(&mut self) {
         self.store.state.data.queues.end_interval();
+        self.tracer.forget_departed(&self.store.state.data);
+        self.store.records.shrink();
     }
 
     /// Takes the settings of traces, latencies and elections.

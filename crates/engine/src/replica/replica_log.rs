@@ -205,6 +205,11 @@ impl ReplicaLog {
         self.applied.segment_released(segment);
     }
 
+    /// Frees the room that the replay at a start or a burst has needed.
+    pub(super) fn shrink(&mut self) {
+        self.unapplied.shrink_to(2 * self.unapplied.len().max(32));
+    }
+
     /// The entry at `index`, of `length` bytes, is applied now. Returns its position.
     pub(super) fn apply(&mut self, index: u64, length: u32) -> Position {
         loop {

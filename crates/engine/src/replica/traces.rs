@@ -1,8 +1,8 @@
 //! Follows messages through a shard, for `swarmmq trace` and for latencies. Only the leader does.
 //!
 //! Whether a message is worth a trace may show only when a delivery fails. So the leader remembers
-//! for all recent messages where they came from. Reasons that
-//! consumers give are left out, because they may quote the content.
+//! where recent messages came from, for as long as they are stored. Reasons that consumers give are
+//! left out, because they may quote the content.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -25,6 +25,7 @@ use swarmmq_queues::{
     lease::Cause,
     message::Excerpt,
     outcome::{Placed, PlacedRun},
+    state::State,
 };
 
 use super::{
@@ -33,7 +34,7 @@ use super::{
 };
 use crate::{figures::Counts, latency::Latency, time::Now};
 
-/// Runs of accepted messages that are remembered: 768 KiB.
+/// Most runs of stored messages that are remembered: 768 KiB.
 const ARRIVALS_MAX: usize = 1 << 15;
 /// Commits up to this time share a run.
 const QUICK_MS: u32 = 10;
@@ -201,6 +202,31 @@ impl Tracer {
             self.arrivals.pop_front();
         }
         self.arrivals.push_back(new);
+    }
+
+    /// Forgets the arrivals that lie between the oldest and the newest message of no queue. Cost:
+    /// O(active queues + arrivals).
+    pub(super) fn forget_departed(&mut self, state: &State) {
+        if self.arrivals.is_empty() {
+            return;
+        }
+        let indexes = state.queues.active().flat_map(|queue| [&queue.messages, &queue.delayed]);
+        // A message that was delayed or has failed has a later offset than it arrived with.
+        let mut spans = Vec::from_iter(
+            indexes.filter_map(|it| Some((it.first()?.1.accepted_as.0, it.last_offset()?))),
+        );
+        spans.sort_unstable();
+        let mut spans = spans.into_iter().peekable();
+        self.arrivals.retain(|arrival| {
+            while spans.next_if(|(_, last)| *last < arrival.first).is_some() {}
+            spans.peek().is_some_and(|(first, _)| *first < arrival.end)
+        });
+        self.arrivals.shrink_to(2 * self.arrivals.len());
+    }
+
+    #[cfg(test)]
+    pub(crate) fn arrival_count(&self) -> usize {
+        self.arrivals.len()
     }
 
     /// Messages with a reason to be traced were leased.
