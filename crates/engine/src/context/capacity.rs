@@ -266,16 +266,27 @@ impl Context {
         }
     }
 
-    fn admit_address(&mut self, bytes: u64, creator: Option<&PrincipalName>) -> bool {
+    /// What `bytes` more for addresses take of the index. `None`: they do not fit.
+    fn address_cost(&self, bytes: u64, creator: Option<&PrincipalName>) -> Option<u64> {
         let after = self.address_memory(creator).plus(bytes, bytes);
         let of_index = after.used.saturating_sub(ADDRESS_BYTES_MIN).min(bytes);
-        after.has_capacity() && self.admit_bytes(of_index, creator.map(Owner::named))
+        (after.has_capacity() && self.fits(of_index, creator.map(Owner::named))).then_some(of_index)
+    }
+
+    fn admit_address(&mut self, bytes: u64, creator: Option<&PrincipalName>) -> bool {
+        let cost = self.address_cost(bytes, creator);
+        cost.is_some_and(|of_index| self.admit_bytes(of_index, creator.map(Owner::named)))
+    }
+
+    /// Whether all nodes have so much memory in their index.
+    fn fits(&self, bytes: u64, creator: Option<Owner>) -> bool {
+        let fits = |node| self.memory_of(node, creator).plus(bytes, bytes).has_capacity();
+        bytes == 0 || self.stores().all(fits)
     }
 
     /// Whether all nodes have so much memory for groups or addresses. If so, it counts from now on.
     fn admit_bytes(&mut self, bytes: u64, creator: Option<Owner>) -> bool {
-        let fits = |node| self.memory_of(node, creator).plus(bytes, bytes).has_capacity();
-        let is_admitted = bytes == 0 || self.stores().all(fits);
+        let is_admitted = self.fits(bytes, creator);
         if is_admitted && bytes > 0 {
             let usage = Usage { memory_bytes: bytes, stored_bytes: 0 };
             self.capacity.groups.add(creator.unwrap_or_default(), usage);
@@ -477,16 +488,16 @@ pub(crate) fn problems(cx: &Context) -> Vec<Problem> {
 
 fn address_problem(cx: &Context, owner: Option<Owner>, who: &str) -> Option<Problem> {
     let names = cx.shards.catalog().access.names();
-    let memory = cx.address_memory(owner.and_then(|owner| names.get(&owner)));
+    let creator = owner.and_then(|owner| names.get(&owner));
+    let memory = Some(cx.address_memory(creator)).filter(|memory| memory.is_nearly_used())?;
     let rule = owner.map_or("", |_| ", and a principal gets half of what the others leave");
-    let one = address_bytes(1);
-    let left = if memory.plus(one, one).has_capacity() { "little" } else { "no" };
-    memory.is_nearly_used().then(|| Problem {
+    let left = if cx.address_cost(address_bytes(1), creator).is_some() { "little" } else { "no" };
+    Some(Problem {
         kind: ProblemKind::MemoryFilling,
         node: None,
         what: format!("{left} memory is left for the addresses of {who}"),
         meaning: format!(
-            "they take {} of {}{rule}: beyond that, new ones are refused (memory_full)",
+            "they take {} of {}{rule}: beyond that, or when messages fill the index, new ones are refused (memory_full)",
             size(memory.own.unwrap_or(memory.used)),
             size(memory.max)
         ),

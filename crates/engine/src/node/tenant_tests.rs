@@ -313,6 +313,28 @@ fn addresses_fill_only_a_share_of_the_memory_and_leave_capacity_for_messages() {
     assert_eq!(create(&mut world, &eve, 1000), None);
 }
 
+#[test]
+fn status_says_that_no_address_fits_when_messages_have_filled_the_index() {
+    let (mut world, root, ..) = eve_and_bob(&[]);
+    let create = |world: &mut World, number: u64| {
+        code(&world.request(root, &create_spread(&format!("root.{number}"), Order::None)))
+    };
+    for number in 0..(4 << 20) / (2048 * (1 + u64::from(SHARDS))) {
+        assert_eq!(create(&mut world, number), None);
+    }
+    make(&mut world, root, "a", Order::Total);
+    Sender::new(1).publish(&mut world, root, "a", &[None; 250], 1);
+    for (budget_bytes, left, refusal) in
+        [(1 << 20, "little", None), (128 << 10, "no", Some(Code::MemoryFull))]
+    {
+        world.node.handle(world.now, Input::Memory { budget_bytes });
+        world.pass(Duration::from_secs(2));
+        let said = format!("{left} memory is left for the addresses of all principals");
+        assert!(problems(&world).contains(&said), "{:?}", problems(&world));
+        assert_eq!(create(&mut world, budget_bytes), refusal);
+    }
+}
+
 /// Found by a trial: empty addresses were a second share, which came out of that of the others.
 #[test]
 fn addresses_and_messages_of_a_principal_fill_one_share() {
