@@ -313,6 +313,12 @@ impl RestorePoint<'_> {
         queues.fold((0, 0), |(count, bytes), queue| (count + queue.count(), bytes + queue.bytes))
     }
 
+    /// What all messages and their keys take of the index of a node, in bytes.
+    pub fn index_bytes(&self) -> u64 {
+        let states = self.images.iter().map(Image::data);
+        states.map(|state| state.usage(None).memory_bytes - state.group_bytes(None)).sum()
+    }
+
     /// Refuses unless the process has memory to read the messages of `address`, or with `None` all.
     /// Reading checks nothing more, so that it does not stop after a first change.
     pub fn check_memory(&self, address: Option<&Address>) -> Result<(), Error> {

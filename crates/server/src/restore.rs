@@ -72,6 +72,12 @@ impl RestorePlan {
         Ok(keys.all().map(|key| BackupKey::of(key).mac_key()).collect())
     }
 
+    /// Memory that the node of this `node.toml` has for its index, in bytes. Unless that sets a
+    /// limit, the limits of this process count.
+    pub fn index_bytes_max(config_path: &Path) -> Result<u64, StartError> {
+        Ok(crate::founder_config(config_path)?.limits.index_bytes())
+    }
+
     /// Checks whether the node of this `node.toml` can take the backup. Changes nothing.
     pub fn check(&self, config_path: &Path) -> Result<(), StartError> {
         let config = crate::founder_config(config_path)?;

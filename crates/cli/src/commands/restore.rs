@@ -40,7 +40,7 @@ use crate::support::{
     output::{Failure, Outcomes, counted, note, print, print_line, table},
     parse::{self, rfc3339},
     progress::Progress,
-    restored_cluster::{Principals, into_node, plan, warn_of_gap},
+    restored_cluster::{Principals, into_node, plan, warn_of_gap, warn_of_memory},
     signals,
 };
 
@@ -177,7 +177,10 @@ async fn restore_all(
         addresses.iter().map(|(address, count)| (address.as_str(), *count)).collect();
     let plan = plan(&point);
     match &args.config {
-        Some(config) if args.dry_run => plan.check(config)?,
+        Some(config) if args.dry_run => {
+            plan.check(config)?;
+            warn_of_memory(&point, config)?;
+        }
         Some(config) => {
             let cluster = into_node(point, plan, config, args.principals).await?;
             result["cluster"] = cluster.to_string().into();

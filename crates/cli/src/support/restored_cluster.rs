@@ -38,6 +38,19 @@ pub(crate) fn warn_of_gap(Gap { shards, missing_max }: &Gap) {
     }
 }
 
+/// No refusal: a full node must be able to get its own backup, and consuming makes room.
+pub(crate) fn warn_of_memory(point: &RestorePoint<'_>, config: &Path) -> Outcomes<()> {
+    let (needed, max) = (point.index_bytes(), RestorePlan::index_bytes_max(config)?);
+    if needed > max {
+        note(format!(
+            "warning: the index of these messages takes {}, and this node has {} for it: it will refuse publishes, and may run out of memory\n  next: before its start, give it more memory, and raise `limits.memory_mib` if it is set",
+            size(needed),
+            size(max)
+        ));
+    }
+    Ok(())
+}
+
 pub(crate) fn plan(point: &RestorePoint<'_>) -> RestorePlan {
     let ((messages, bytes), backup) = (point.size(), &point.manifest);
     RestorePlan {
@@ -59,6 +72,7 @@ pub(crate) async fn into_node(
     Principals { keep_principals }: Principals,
 ) -> Outcomes<ClusterId> {
     let mut disk = plan.begin(config)?;
+    warn_of_memory(&point, config)?;
     if let Some(roster) = point.roster().filter(|_| keep_principals) {
         let names = Vec::from_iter(roster.contents.members.keys().map(String::as_str)).join(", ");
         note(format!(

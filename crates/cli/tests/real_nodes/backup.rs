@@ -98,6 +98,27 @@ fn a_command_that_lacks_memory_is_refused_and_changes_nothing() {
 }
 
 #[test]
+fn a_restore_warns_if_its_node_has_too_little_memory() {
+    let dev = Dev::up_with(1, &["--shards", "1"]);
+    for address in ["a", "b"] {
+        ok(&dev.pipe(&["send", address, "-"], bodies(0..5000).join("\n").as_bytes()));
+    }
+    json(&dev, "backup create --to backups");
+    json(&dev, "cluster prepare --hosts a,b,c --data data --out new --keys-from .swarmmq");
+    let warns = |more| {
+        let output =
+            run(&dev, &format!("restore --from backups --config new/node-1/node.toml{more}"));
+        ok(&output);
+        errors(&output).contains("this node has 4 MiB for it")
+    };
+    assert!(!warns(" --dry-run"));
+    let config = dev.path("new/node-1/node.toml");
+    let text = fs::read_to_string(&config).unwrap();
+    fs::write(config, format!("limits.memory_mib = 64\n{text}")).unwrap();
+    assert!(warns(" --dry-run") && warns(""));
+}
+
+#[test]
 fn a_new_cluster_has_the_messages_groups_and_principals_of_the_chosen_moment() {
     let old = Dev::up_with(3, &["--shards", "4", "--insecure-plaintext"]);
     json(&old, "address create orders --attempts 7");
