@@ -91,6 +91,16 @@ kinds! {
     }
 }
 
+impl ProblemKind {
+    /// Whether an application can cause it on sound nodes, by what it stores or leaves unread. Such
+    /// a problem must neither hide another one nor keep an operator from maintenance (promise P4).
+    pub const fn is_of_usage(self) -> bool {
+        use ProblemKind::*;
+        matches!(self, BacklogFull | BacklogFilling | MemoryFilling | TableFilling | ShareFilling)
+            || matches!(self, GroupLimited | GroupBehind | Unforwarded)
+    }
+}
+
 record! {
     /// A problem that an operator should know about: one cause, and the command that solves it.
     #[derive(Clone, Debug, PartialEq, Eq)]

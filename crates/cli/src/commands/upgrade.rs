@@ -165,7 +165,8 @@ impl View {
 fn holds_up(problem: &Problem, replaced: Option<u16>) -> bool {
     match problem.kind {
         // Waiting does not end these, and a small or a well-used cluster must be able to upgrade.
-        ProblemKind::OneCopy | ProblemKind::ZoneCritical | ProblemKind::TableFilling => false,
+        ProblemKind::OneCopy | ProblemKind::ZoneCritical => false,
+        kind if kind.is_of_usage() => false,
         // Its replicas count while they are in sync. It speaks only against its own new program.
         ProblemKind::NodeSlow => {
             replaced.is_some_and(|it| problem.node.is_some_and(|id| id.0 == it))

@@ -253,6 +253,17 @@ fn a_cluster_that_is_not_healthy_is_not_upgraded() {
     fails(&dev.run(&["settings", "set", "cluster.format=200"]), 1, &["upgrade it first"]);
 }
 
+#[test]
+fn a_full_backlog_does_not_hold_up_an_upgrade() {
+    let dev = Dev::up();
+    ok(&run(&dev, "address create a --backlog-bytes 1KiB"));
+    ok(&dev.run(&["send", "a", &"x".repeat(2000)]));
+    assert_eq!(last(&run(&dev, "status --json"))["problems"][0]["kind"], "backlog_full");
+    let before = dev.pid_of(1);
+    ok(&run(&dev, "upgrade start"));
+    assert_ne!(dev.pid_of(1), before);
+}
+
 /// No release has an earlier format yet, so this build says that it is one.
 #[test]
 fn there_is_no_way_back_to_a_program_that_lacks_the_format() {

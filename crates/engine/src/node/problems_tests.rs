@@ -46,6 +46,16 @@ fn a_problem_of_one_node_is_reported_by_all_and_the_worst_comes_first() {
     until_all_say(&mut cluster, &[]);
 }
 
+#[test]
+fn many_problems_of_usage_do_not_displace_one_of_the_node() {
+    let mut cluster = healthy(3);
+    let own = Problem::of(ProblemKind::CertificateExpiring, None);
+    let mut problems = vec![Problem::of(ProblemKind::ShareFilling, None); 100];
+    problems.push(own.clone());
+    cluster.input(NodeId(1), Input::Host { problems });
+    cluster.until("node 2 lists it", KNOWN_WITHIN, |it| what(it, NodeId(2)).contains(&own.what));
+}
+
 /// Found bug: a dead node gave one line for each shard, 18 in all.
 #[test]
 fn a_dead_node_is_one_problem() {

@@ -21,6 +21,19 @@ fn a_node_through_which_the_other_two_reach_each_other_cannot_be_lost() {
 }
 
 #[test]
+fn problems_of_usage_or_speed_do_not_hide_that_no_node_can_be_spared() {
+    let mut cluster = healthy(3);
+    cluster.cut(NodeId(1), NodeId(2));
+    for kind in [ProblemKind::BacklogFull, ProblemKind::NodeSlow] {
+        let problems = vec![swarmmq_admin::status::Problem::of(kind, None)];
+        cluster.input(NodeId(1), Input::Host { problems });
+        cluster.pass(2 * SECOND);
+        let kinds = cluster.node(NodeId(1)).status().problems.into_iter().map(|it| it.kind);
+        assert_eq!(Vec::from_iter(kinds), [kind, ProblemKind::NoRedundancy]);
+    }
+}
+
+#[test]
 fn after_two_replacements_the_three_nodes_that_run_can_lose_one() {
     let mut cluster = healthy(3);
     let (name, value) = ("cluster.rebuild_after".to_owned(), "5s".to_owned());

@@ -31,7 +31,7 @@ use crate::{
     wording::{name_nodes, shard_name},
 };
 
-/// Largest number of problems that one node sends to others, the worst first.
+/// Largest number of problems that one node sends to others. Those of usage give way first.
 pub(crate) const SENT_MAX: usize = 64;
 /// Largest number of shards that a problem lists by number.
 const LISTED_MAX: usize = 8;
@@ -86,7 +86,7 @@ impl Reports {
     /// Sends the problems of this node to the others when they have changed.
     pub(crate) fn announce_problems(&mut self, cx: &mut Context, mut own: Vec<Problem>) {
         cx.timers.set(Timer::Problems, cx.now.monotonic + capacity::REPORT_PAUSE);
-        own.sort_by_key(Problem::severity);
+        own.sort_by_key(|it| (it.kind.is_of_usage(), it.severity()));
         own.truncate(SENT_MAX);
         if own != self.problems.sent {
             self.problems.sent.clone_from(&own);
@@ -198,7 +198,11 @@ fn add_margin(all: &mut Vec<Problem>, report: &StatusReport, members: &Members) 
         matches!(it.kind, NodeUnreachable | NodeLost | ReplicaBehind | ReplicaMissing)
     };
     all.iter_mut().filter(is_cause).for_each(|it| it.meaning += &format!("; {margin}"));
-    if all.iter().all(|it| it.severity() == Severity::Warning) {
+    // An upgrade continues despite usage and slow nodes, so they cannot stand for the margin.
+    let is_unrelated = |it: &Problem| {
+        it.severity() == Severity::Warning || it.kind.is_of_usage() || it.kind == NodeSlow
+    };
+    if all.iter().all(is_unrelated) {
         all.push(Problem {
             kind: NoRedundancy,
             node: None,
