@@ -137,7 +137,7 @@ fn recorded_messages_and_their_packet_survive_a_round_trip() {
         commit: 6,
         commit_term: 7,
         reject: true,
-        reject_hint: 8,
+        match_hint: 8,
         request_snapshot: 9,
         context: Bytes::from_static(b"why"),
         entries: vec![

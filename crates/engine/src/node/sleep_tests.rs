@@ -52,6 +52,59 @@ fn a_shard_sleeps_again_after_a_message_and_after_the_restart_of_a_follower() {
     assert_eq!(awake(&mut cluster), []);
 }
 
+/// For each running node, whether `bytes` is above zero in one of its data shards.
+fn holds(cluster: &Cluster, bytes: fn(&crate::replica::Shard) -> u64) -> Vec<bool> {
+    let nodes = cluster.hosts.values().filter_map(|host| host.node.as_ref());
+    nodes.map(|node| node.shards().iter().any(|it| !it.is_clusters() && bytes(it) > 0)).collect()
+}
+
+#[test]
+fn entries_stay_in_memory_only_while_a_replica_lacks_them() {
+    let (mut cluster, mut sender) = (asleep(), Sender::new(1));
+    let retains = |it: &Cluster| holds(it, |shard| shard.group.consensus().retained_bytes());
+    let client = cluster.connect(NodeId(1));
+    cluster.make(client, "a");
+    cluster.publish(client, &mut sender, "a");
+    cluster.pass(SECOND);
+    assert_eq!(retains(&cluster), [false; 3]);
+    cluster.kill(NodeId(3));
+    cluster.publish(client, &mut sender, "a");
+    cluster.pass(SECOND);
+    assert_eq!(retains(&cluster), [true; 2], "each may have to send them");
+    cluster.start(NodeId(3));
+    cluster.pass(20 * SECOND);
+    assert_eq!(retains(&cluster), [false; 3]);
+}
+
+#[test]
+fn a_shard_that_never_sleeps_keeps_only_its_latest_entries() {
+    let (mut cluster, mut sender) = (asleep(), Sender::new(1));
+    let client = cluster.connect(NodeId(1));
+    cluster.make(client, "a");
+    for _ in 0..300 {
+        cluster.publish(client, &mut sender, "a");
+        cluster.pass(10 * MILLISECOND);
+    }
+    let has_many = holds(&cluster, |shard| shard.group.consensus().retained_bytes() / 20_000);
+    assert_eq!(has_many, [false; 3]);
+}
+
+#[test]
+fn a_payload_stays_cached_until_its_message_is_settled() {
+    let (mut cluster, mut sender) = (asleep(), Sender::new(1));
+    let caches = |it: &Cluster| holds(it, |shard| shard.store.cache_bytes() as u64);
+    let client = cluster.connect(NodeId(1));
+    cluster.make(client, "a");
+    cluster.join(client, "a", "g", 1, 10);
+    cluster.publish(client, &mut sender, "a");
+    cluster.pass(5 * SECOND);
+    assert_eq!(caches(&cluster), [true; 3]);
+    let delivered = cluster.deliveries(client);
+    cluster.request(client, &settle(1, &[&delivered[0]], SettleAction::Ack));
+    cluster.pass(5 * SECOND);
+    assert_eq!(caches(&cluster), [false; 3]);
+}
+
 #[test]
 fn a_frozen_leader_of_a_sleeping_shard_is_replaced_within_the_election_timeout() {
     let mut cluster = asleep();

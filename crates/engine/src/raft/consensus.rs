@@ -158,6 +158,9 @@ pub struct Consensus {
     stretched: Duration,
     /// What the target of a transfer had at the last tick.
     transfer_matched: Option<u64>,
+    /// Index up to which all replicas have synced the log, so that no leader sends those entries
+    /// again. Followers learn it from heartbeats.
+    matched_by_all: u64,
 }
 
 impl Consensus {
@@ -221,6 +224,7 @@ impl Consensus {
             only_follows: restored.only_follows,
             stretched: Duration::ZERO,
             transfer_matched: None,
+            matched_by_all: 0,
         };
         consensus.reseed();
         consensus
@@ -268,6 +272,8 @@ impl Consensus {
     pub fn tick(&mut self) {
         self.at_rest = false;
         self.outbox.extend(self.response.take());
+        // The crate would keep the capacity of the longest catch-up for ever.
+        self.raw.raft.raft_log.unstable.entries.shrink_to(APPENDS_IN_FLIGHT_MAX);
         self.note_active();
         self.extend_transfer();
         if self.installing.is_some() {
@@ -302,6 +308,8 @@ impl Consensus {
     /// Does what a heartbeat and its responses would do. The next tick comes late, and only if that
     /// is missing, so it counts for more.
     pub fn sleep(&mut self) {
+        // Only a settled group sleeps.
+        self.shrink(0);
         let raft = &mut self.raw.raft;
         raft.election_elapsed = 1;
         if raft.state == StateRole::Leader {
@@ -396,6 +404,9 @@ impl Consensus {
         }
         self.at_rest =
             message.kind == MessageKind::Heartbeat && [message.index, message.commit] == [held; 2];
+        if message.kind == MessageKind::Heartbeat && message.term >= self.raw.raft.term {
+            self.matched_by_all = message.match_hint;
+        }
         // The crate can add entries to an empty append that it has not sent yet. If its view of the
         // follower was reset in between, they start before the append's index. Such an append
         // counts as lost and is sent again.
@@ -591,14 +602,14 @@ impl Consensus {
     /// committed responds with its next tick. Its node then sends heartbeats of its own, and both
     /// share a packet.
     pub fn take_messages(&mut self, out: &mut Vec<Message>) {
-        let last = self.last_index();
+        let (last, matched) = (self.last_index(), self.matched_by_all);
         for mut message in self.outbox.drain(..) {
             match message.kind {
                 MessageKind::HeartbeatResponse if self.at_rest => {
                     self.response = Some(message);
                     continue;
                 }
-                MessageKind::Heartbeat => message.index = last,
+                MessageKind::Heartbeat => (message.index, message.match_hint) = (last, matched),
                 _ => {}
             }
             out.push(message);
@@ -639,9 +650,10 @@ impl Consensus {
             (index, 0)
         } else if raft.state == StateRole::Leader {
             let matched = raft.prs().iter().map(|(_, progress)| progress.matched);
-            (matched.min().unwrap_or(index), LEADER_RETAINED_BYTES_MAX)
+            self.matched_by_all = matched.min().unwrap_or(index);
+            (self.matched_by_all, LEADER_RETAINED_BYTES_MAX)
         } else {
-            (0, FOLLOWER_RETAINED_BYTES_MAX)
+            (self.matched_by_all, FOLLOWER_RETAINED_BYTES_MAX)
         };
         let memory = self.raw.mut_store();
         memory.applied = (index, term);

@@ -44,6 +44,15 @@ fn a_single_voter_becomes_leader_after_its_vote_is_stored() {
 }
 
 #[test]
+fn the_capacity_for_a_burst_of_entries_is_freed_at_the_next_tick() {
+    let mut consensus = leading();
+    assert!((0..10_000).all(|_| consensus.propose(b"x".to_vec()).is_some()));
+    run(&mut consensus, true);
+    consensus.tick();
+    assert!(consensus.raw.raft.raft_log.unstable.entries.capacity() < 100);
+}
+
+#[test]
 fn an_entry_is_committed_only_after_it_is_stored() {
     let mut consensus = Consensus::new(1, founded(), 0, Bugs::NONE);
     consensus.tick();

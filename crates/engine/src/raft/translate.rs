@@ -125,7 +125,7 @@ pub(super) fn message_to_raft(message: Message) -> eraftpb::Message {
         commit: message.commit,
         commit_term: message.commit_term,
         reject: message.reject,
-        reject_hint: message.reject_hint,
+        reject_hint: message.match_hint,
         request_snapshot: message.request_snapshot,
         context: message.context,
         entries: message
@@ -159,7 +159,7 @@ pub(super) fn message_from_raft(mut raft: eraftpb::Message) -> Option<Message> {
         commit: raft.commit,
         commit_term: raft.commit_term,
         reject: raft.reject,
-        reject_hint: raft.reject_hint,
+        match_hint: raft.reject_hint,
         request_snapshot: raft.request_snapshot,
         context: std::mem::take(&mut raft.context),
         entries: all_from_raft(raft.take_entries().into()),

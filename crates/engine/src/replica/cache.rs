@@ -1,7 +1,7 @@
-//! Payload bytes in memory: recently written entries, and data read back for a backlog. Bounded; a
-//! miss only costs a read.
+//! Payload bytes in memory: recent entries with messages, and data read back for a backlog.
+//! Bounded; a miss only costs a read.
 
-use std::collections::VecDeque;
+use std::{collections::VecDeque, ops::Range};
 
 use bytes::Bytes;
 use swarmmq_queues::payload::Position;
@@ -63,8 +63,9 @@ pub struct Cache {
 }
 
 impl Cache {
-    /// Adds an entry that was written to the log at `at`. Entries arrive in log order.
+    /// Adds an applied entry that was written to the log at `at`. Entries arrive in log order.
     pub fn wrote(&mut self, at: Position, bytes: Bytes) {
+        assert!(self.written.back().is_none_or(|last| last.at < at), "entries are in log order");
         self.written_bytes += bytes.len() + ENTRY_OVERHEAD_BYTES;
         self.written.push_back(Chunk { at, bytes });
     }
@@ -122,8 +123,18 @@ impl Cache {
         self.read_bytes = 0;
     }
 
-    /// Drops the data that was read from segments without a message.
-    pub fn retain_read(&mut self, has_messages: impl Fn(u32) -> bool) {
+    /// Drops all that is from segments without a message. Otherwise a quiet shard would keep its
+    /// entries for days, and each of them a page of the allocator.
+    pub fn retain(&mut self, has_messages: impl Fn(u32) -> bool) {
+        let mut end = self.written.len();
+        while end > 0 {
+            let segment = self.written[end - 1].at.segment;
+            let start = self.written.partition_point(|chunk| chunk.at.segment < segment);
+            if !has_messages(segment) {
+                self.drop_written(start..end);
+            }
+            end = start;
+        }
         self.read.retain(|chunk| has_messages(chunk.at.segment));
         self.read_bytes = self.read.iter().map(|chunk| chunk.bytes.len()).sum();
     }
@@ -163,9 +174,13 @@ impl Cache {
 
     /// Drops the oldest entries until at most `bytes_max` are in memory.
     pub fn shrink(&mut self, bytes_max: usize) {
-        while self.written_bytes > bytes_max
-            && let Some(chunk) = self.written.pop_front()
-        {
+        while self.written_bytes > bytes_max {
+            self.drop_written(0..1);
+        }
+    }
+
+    fn drop_written(&mut self, range: Range<usize>) {
+        for chunk in self.written.drain(range) {
             self.written_bytes -= chunk.bytes.len() + ENTRY_OVERHEAD_BYTES;
         }
         // Else every shard would keep the list of its busiest time.
@@ -216,6 +231,20 @@ mod tests {
         (0..100_000).for_each(|offset| cache.wrote(at(offset), Bytes::from_static(b"a")));
         cache.shrink(100_000);
         assert!(cache.written.capacity() * size_of::<Chunk>() <= 100_000);
+    }
+
+    #[test]
+    fn only_segments_with_messages_keep_their_entries() {
+        let places = [1, 2, 4, 5].map(|segment| [0, 8].map(|offset| Position { segment, offset }));
+        for live in 0..1 << 6 {
+            let (mut cache, has_messages) = (Cache::default(), |segment| live >> segment & 1 == 1);
+            places.as_flattened().iter().for_each(|at| cache.wrote(*at, Bytes::from_static(b"a")));
+            cache.retain(has_messages);
+            for at in places.as_flattened() {
+                assert_eq!(cache.get(*at, 1) != Fetched::Missing, has_messages(at.segment));
+            }
+            assert_eq!(cache.bytes(), cache.written.len() * (ENTRY_OVERHEAD_BYTES + 1));
+        }
     }
 
     #[test]

@@ -81,6 +81,11 @@ impl Entry {
         Some((WallTime(time), doubt))
     }
 
+    /// Whether it holds sealed messages.
+    pub(crate) fn has_payloads(&self) -> bool {
+        self.commands.iter().any(|it| matches!(it, Command::Queues(Event::Published { .. })))
+    }
+
     /// Decodes an entry. Every entry that a shard proposed is readable; an error means that the log
     /// holds something else.
     pub fn read(data: &Bytes) -> Result<Self, DecodeError> {

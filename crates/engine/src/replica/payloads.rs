@@ -111,9 +111,9 @@ impl Store {
         self.cache.read_bytes()
     }
 
-    /// Drops what was read for messages that are gone.
-    pub fn forget_reads(&mut self) {
-        self.cache.retain_read(|segment| self.state.data.live_segments().contains_key(&segment));
+    /// Drops what is cached of messages that are gone.
+    pub fn forget_departed(&mut self) {
+        self.cache.retain(|segment| self.state.data.live_segments().contains_key(&segment));
     }
 
     /// Bytes of recently written entries in memory.

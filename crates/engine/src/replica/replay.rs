@@ -362,7 +362,6 @@ impl ShardReplay {
             };
             let data = read(place, length)
                 .map_err(|error| fail(format!("entry {index} cannot be read: {error}")))?;
-            replayed.cache.wrote(place, data.clone());
             replayed.bytes += u64::from(length) + ENTRY_OVERHEAD_BYTES;
             replayed.add(LogEntry { index, term, kind, data }, place);
         }
@@ -479,7 +478,7 @@ impl ShardReplay {
                 repair: Repair::new(damage, &state.data),
                 state,
                 records,
-                cache: replayed.cache,
+                cache: Cache::default(),
                 snapshot_receiver: None,
                 bugs,
             },
@@ -512,7 +511,6 @@ struct Replayed {
     identifiers: Identifiers,
     /// Entries of which only index and term are known.
     lost: BTreeSet<u64>,
-    cache: Cache,
     bytes: u64,
 }
 
@@ -523,7 +521,6 @@ impl Replayed {
             unapplied: VecDeque::new(),
             identifiers: Identifiers::new(base.index, base.term),
             lost: BTreeSet::new(),
-            cache: Cache::default(),
             bytes: 0,
         }
     }

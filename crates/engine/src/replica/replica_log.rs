@@ -172,8 +172,8 @@ impl ReplicaLog {
         log.append(RECORD_HARD, self.shard.0, 0, hard.term, &[&hard.to_bytes()]);
     }
 
-    /// Appends an entry, which replaces all entries from its index on. Returns its position.
-    pub(super) fn append(&mut self, entry: &LogEntry, log: &mut Writer) -> Position {
+    /// Appends an entry, which replaces all entries from its index on.
+    pub(super) fn append(&mut self, entry: &LogEntry, log: &mut Writer) {
         let kind = match entry.kind {
             EntryKind::Normal => RECORD_ENTRY,
             EntryKind::Membership => RECORD_MEMBERSHIP,
@@ -188,7 +188,6 @@ impl ReplicaLog {
         self.identifiers.appended(entry.index, entry.term);
         self.bytes_since_snapshot += entry.data.len() as u64 + ENTRY_OVERHEAD_BYTES;
         self.unapplied.push_back(Unapplied { index: entry.index, term: entry.term, place });
-        place
     }
 
     /// Position of an entry that is not applied yet.

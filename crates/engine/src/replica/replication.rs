@@ -15,6 +15,7 @@ use swarmmq_queues::{bug::Bug, event::Event, fact::Fact, index::ChunkSize, outco
 
 use super::{
     Response, Shard, Work,
+    entry::Entry,
     log_clock::LogClock,
     replica_log::{RECORD_INSTALLED, events_of},
     snapshot_receiver::SnapshotReceiver,
@@ -237,9 +238,8 @@ impl Shard {
                 self.store.records.append_hard(hard, log);
             }
             for entry in round.entries {
-                let place = self.store.records.append(&entry, log);
+                self.store.records.append(&entry, log);
                 self.replaced(entry.index);
-                self.store.cache.wrote(place, entry.data);
             }
             for entry in round.committed {
                 // Entries blocked by damage are returned again once another replica's state is
@@ -267,6 +267,9 @@ impl Shard {
             self.apply_membership(now, &entry.data, work);
         } else if events.is_none() {
             self.store.state.data.plant_at_election();
+        }
+        if events.as_ref().is_some_and(Entry::has_payloads) {
+            self.store.cache.wrote(place, entry.data.clone());
         }
         let count = events.as_ref().map_or(0, |entry| entry.commands.len());
         assert!(tickets.is_empty() || tickets.len() == count, "this replica proposed that entry");

@@ -80,7 +80,7 @@ impl Shards {
 
     /// Keeps cached payloads below the limit, and also the entries retained for lagging replicas.
     pub(crate) fn trim_caches(&mut self, bytes_max: usize) {
-        self.all.iter_mut().for_each(|shard| shard.store.forget_reads());
+        self.all.iter_mut().for_each(|shard| shard.store.forget_departed());
         let cached = |shard: &Shard| shard.store.cache_bytes();
         trim(&mut self.all, bytes_max, cached, |shard, max| shard.store.shrink_cache(max));
         let retained = |shard: &Shard| shard.group.consensus().retained_bytes() as usize;

@@ -7,7 +7,7 @@
 //!
 //!  optional fields: those that presence names, in the order of its bits
 //!  bit 0 log_term u64   1 index u64         2 commit u64             3 commit_term u64
-//!      4 reject (no bytes)                  5 reject_hint u64        6 request_snapshot u64
+//!      4 reject (no bytes)                  5 match_hint u64         6 request_snapshot u64
 //!      7 context        8 entries           9 snapshot               10..15 zero
 //!
 //!  context    | len u16 | bytes |
@@ -153,8 +153,9 @@ pub struct Message {
     pub commit_term: u64,
     /// Whether the response is a refusal.
     pub reject: bool,
-    /// For a refusal: highest index at which the two logs may still match.
-    pub reject_hint: u64,
+    /// For a refusal: highest index at which the two logs may still match. For a heartbeat: the
+    /// logs of all replicas match up to here.
+    pub match_hint: u64,
     /// Minimum index of a requested snapshot; 0: none is requested.
     pub request_snapshot: u64,
     /// Opaque bytes that the response returns; at most 65,535.
@@ -172,7 +173,7 @@ mod presence {
     pub(super) const COMMIT: u16 = 1 << 2;
     pub(super) const COMMIT_TERM: u16 = 1 << 3;
     pub(super) const REJECT: u16 = 1 << 4;
-    pub(super) const REJECT_HINT: u16 = 1 << 5;
+    pub(super) const MATCH_HINT: u16 = 1 << 5;
     pub(super) const REQUEST_SNAPSHOT: u16 = 1 << 6;
     pub(super) const CONTEXT: u16 = 1 << 7;
     pub(super) const ENTRIES: u16 = 1 << 8;
@@ -189,7 +190,7 @@ impl Message {
             | bit(self.commit != 0, presence::COMMIT)
             | bit(self.commit_term != 0, presence::COMMIT_TERM)
             | bit(self.reject, presence::REJECT)
-            | bit(self.reject_hint != 0, presence::REJECT_HINT)
+            | bit(self.match_hint != 0, presence::MATCH_HINT)
             | bit(self.request_snapshot != 0, presence::REQUEST_SNAPSHOT)
             | bit(!self.context.is_empty(), presence::CONTEXT)
             | bit(!self.entries.is_empty(), presence::ENTRIES)
@@ -204,7 +205,7 @@ impl Message {
             self.index,
             self.commit,
             self.commit_term,
-            self.reject_hint,
+            self.match_hint,
             self.request_snapshot,
         ]
     }
@@ -306,7 +307,7 @@ impl Message {
             commit: number(reader, presence::COMMIT, "commit")?,
             commit_term: number(reader, presence::COMMIT_TERM, "commit term")?,
             reject: has(presence::REJECT),
-            reject_hint: number(reader, presence::REJECT_HINT, "reject hint")?,
+            match_hint: number(reader, presence::MATCH_HINT, "match hint")?,
             request_snapshot: number(reader, presence::REQUEST_SNAPSHOT, "requested snapshot")?,
             context: if has(presence::CONTEXT) { read_context(reader)? } else { Bytes::new() },
             entries: if has(presence::ENTRIES) { read_entries(reader)? } else { Vec::new() },
@@ -426,7 +427,7 @@ mod tests {
             commit: 6,
             commit_term: 7,
             reject: true,
-            reject_hint: 8,
+            match_hint: 8,
             request_snapshot: 9,
             context: Bytes::from_static(b"context"),
             entries: vec![
@@ -503,7 +504,7 @@ mod tests {
                 commit: number(presence::COMMIT, full.commit),
                 commit_term: number(presence::COMMIT_TERM, full.commit_term),
                 reject: has(presence::REJECT),
-                reject_hint: number(presence::REJECT_HINT, full.reject_hint),
+                match_hint: number(presence::MATCH_HINT, full.match_hint),
                 request_snapshot: number(presence::REQUEST_SNAPSHOT, full.request_snapshot),
                 context: if has(presence::CONTEXT) { full.context } else { Bytes::new() },
                 entries: if has(presence::ENTRIES) { full.entries } else { Vec::new() },
@@ -538,7 +539,7 @@ mod tests {
     fn a_present_but_empty_field_is_refused() {
         let absent = encoded(&Message { commit: 0, ..heartbeat() });
         let names = [(0, "log term"), (1, "index"), (2, "commit"), (3, "commit term")].into_iter();
-        let names = names.chain([(5, "reject hint"), (6, "requested snapshot"), (7, "context")]);
+        let names = names.chain([(5, "match hint"), (6, "requested snapshot"), (7, "context")]);
         for (bit, field) in names.chain([(8, "entries")]) {
             let claimed = changed(&absent, 1, &(1u16 << bit).to_be_bytes());
             let zeros = [&claimed[..], &[0; 8]].concat().into();
