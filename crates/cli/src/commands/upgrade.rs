@@ -17,6 +17,7 @@ use swarmmq_admin::{
     status::{NodeState, Problem, ProblemKind, StatusReport},
 };
 use swarmmq_client::{AdminRequest, AdminResponse, SwarmMq};
+use swarmmq_protocol::id::NodeId;
 use swarmmq_server::VERSION;
 use tokio::time::{Instant, sleep};
 
@@ -36,6 +37,8 @@ const OPERATOR_TIME_MAX: Duration = Duration::from_secs(3600);
 const HEALTHY_TIME_MAX: Duration = Duration::from_secs(300);
 /// Longest wait for a problem to pass by itself. A slow node needs 20 s.
 const PASSING_TIME_MAX: Duration = Duration::from_secs(45);
+/// Time in which a node of a local cluster has stopped.
+const STOP_TIME: Duration = Duration::from_secs(30);
 const POLL_PAUSE: Duration = Duration::from_millis(500);
 /// Requests whose median is the response time before and after each node.
 const PROBES: usize = 21;
@@ -151,7 +154,7 @@ impl View {
         let node = self.report.nodes.iter().find(|node| node.state != NodeState::Alive)?;
         Some((
             format!("node {} is {}", node.id.0, node.state.text()),
-            "`swarmmq status --wait healthy`".to_owned(),
+            "`swarmmq status --wait nodes-healthy`".to_owned(),
         ))
     }
 
@@ -336,7 +339,7 @@ fn replace_all(
     as_json: bool,
 ) -> Outcomes<u8> {
     let is_local = target.is_local(dir);
-    let (nodes, before) = wait(async {
+    let (nodes, is_redundant, before) = wait(async {
         let client = connect(target).await?;
         let view = View::fetch_settled(&client).await?;
         if let Some((what, action)) = view.obstacle(None) {
@@ -350,7 +353,7 @@ fn replace_all(
         // In a local cluster another program can have the same version, as during development.
         let others = view.report.nodes.iter().filter(|node| is_local || node.version != version);
         let nodes: Vec<u16> = others.map(|node| node.id.0).collect();
-        Ok((nodes, response_time(&client).await?))
+        Ok((nodes, view.survives_one(), response_time(&client).await?))
     })?;
     if nodes.is_empty() {
         return Ok(print_replaced(&nodes, version, as_json));
@@ -358,10 +361,16 @@ fn replace_all(
     for (done, node) in nodes.iter().enumerate() {
         note(format!("node {node} ({} of {}): replacing by {version}", done + 1, nodes.len()));
         if is_local {
+            if is_redundant {
+                wait(reserve_stop(target, NodeId(*node)))?;
+            }
             replace_local(dir, *node, program)?;
         } else {
+            // The installation can take an hour, so only a check after it says anything.
+            let check = format!(" once `swarmmq node ok-to-stop {node}` succeeds");
+            let check = if is_redundant { check.as_str() } else { "" };
             note(format!(
-                "  on its machine: install {version}, then `systemctl restart swarmmq`; this command waits for it"
+                "  on its machine: install {version}, then `systemctl restart swarmmq`{check}; this command waits for it"
             ));
             note("  in Kubernetes: stop this command, and use `helm upgrade`");
         }
@@ -396,6 +405,27 @@ fn print_replaced(nodes: &[u16], version: &str, as_json: bool) -> u8 {
         print_line(format!("replaced nodes {nodes:?}: all nodes run {version}"));
     }
     0
+}
+
+/// Waits until `node` may stop, and keeps all others from stopping until it is back.
+async fn reserve_stop(target: &Target, node: NodeId) -> Outcomes<()> {
+    let (client, deadline) = (connect(target).await?, Instant::now() + HEALTHY_TIME_MAX);
+    let mut has_said = false;
+    loop {
+        match client.admin(AdminRequest::NodeOkToStop { node, time: STOP_TIME }).await {
+            Ok(_) => return Ok(()),
+            Err(error) if Instant::now() >= deadline || error.code() == "not_allowed" => {
+                return Err(error.into());
+            }
+            Err(error) if !std::mem::replace(&mut has_said, true) => {
+                note(format!(
+                    "  waiting, at most {} min: {error}",
+                    HEALTHY_TIME_MAX.as_secs() / 60
+                ));
+            }
+            Err(_) => sleep(POLL_PAUSE).await,
+        }
+    }
 }
 
 /// Stops a node of the local cluster and lets `program` start it.
@@ -505,7 +535,7 @@ mod tests {
     #[test]
     fn a_slow_node_holds_up_an_upgrade_only_after_its_own_turn() {
         let held_up = |kind| {
-            let problem = Problem::of(kind, Some(swarmmq_protocol::id::NodeId(1)));
+            let problem = Problem::of(kind, Some(NodeId(1)));
             [None, Some(2), Some(1)].map(|replaced| holds_up(&problem, replaced))
         };
         assert_eq!(held_up(ProblemKind::NodeSlow), [false, false, true]);
