@@ -65,7 +65,7 @@ there only the first checks work; the nodes and `restore` then refuse by themsel
 {{- with $set }}
 {{- $size := dig "metadata" "annotations" "swarmmq/size" $.Values.storage.size . }}
 {{- if ne (dig "metadata" "annotations" "swarmmq/class" $.Values.storage.class .) $.Values.storage.class }}
-{{- fail (printf "volumes cannot change their class; nothing was changed. Run `kubectl delete statefulset %s --cascade=orphan`, which stops no pod, and this upgrade again. Then delete one pod at a time together with its claim, and wait for `swarmmq status --wait healthy` after each" $name) }}
+{{- fail (printf "volumes cannot change their class; nothing was changed. Run `kubectl delete statefulset %s --cascade=orphan`, which stops no pod, and this upgrade again. Then delete one pod at a time together with its claim, and wait for `swarmmq status --wait nodes-healthy` after each" $name) }}
 {{- end }}
 {{- if ne $size $.Values.storage.size }}
 {{- fail (printf "the volumes have %s, and a StatefulSet cannot change that; nothing was changed. They cannot shrink. To let them grow, run `kubectl get persistentvolumeclaims -l app=%s -o name | xargs kubectl patch -p '{\"spec\":{\"resources\":{\"requests\":{\"storage\":\"%s\"}}}}'`, then `kubectl delete statefulset %s --cascade=orphan`, which stops no pod, and this upgrade again" $size $name $.Values.storage.size $name) }}

@@ -157,7 +157,7 @@ pub(crate) async fn run(args: &RestoreArgs, target: &Target, as_json: bool) -> O
         let rotate =
             if args.principals.keep_principals { "" } else { "`swarmmq access rotate` and " };
         print_line(format!(
-            "next: start this node, and the others with empty data directories; then {rotate}`swarmmq status --wait healthy`"
+            "next: start this node, and the others with empty data directories; then {rotate}`swarmmq status --wait nodes-healthy`"
         ));
     }
     Ok(0)

@@ -36,6 +36,8 @@ const SETTINGS_TIME_MAX: Duration = Duration::from_millis(500);
 const PROBE_TIME_MAX: Duration = Duration::from_secs(1);
 /// Interval between looks with `--wait`.
 const POLL_PAUSE: Duration = Duration::from_millis(500);
+/// The state that maintenance waits for, because no tenant can prevent it by what it stores.
+const NODES_HEALTHY: &str = "nodes-healthy";
 /// Setting that allows nodes to join without a token.
 const OPEN_JOIN: &str = "cluster.open_join";
 
@@ -45,8 +47,9 @@ pub(crate) struct StatusArgs {
     /// List the shards also when all is well
     #[arg(long)]
     shards: bool,
-    /// Wait until the cluster is in this state, then print it
-    #[arg(long, value_name = "STATE", value_parser = ["healthy"])]
+    /// Wait until the cluster is in this state, then print it; nodes-healthy accepts backlogs,
+    /// groups and principals at their limits
+    #[arg(long, value_name = "STATE", value_parser = ["healthy", NODES_HEALTHY])]
     wait: Option<String>,
     /// Longest wait; afterwards the last state is printed, with its exit code
     #[arg(long, value_name = "TIME", default_value = "5m", requires = "wait", value_parser = parse::duration)]
@@ -68,7 +71,9 @@ pub(crate) async fn run(args: &StatusArgs, target: &Target, as_json: bool) -> Ou
     }
     let deadline = Instant::now() + args.timeout;
     let mut status = current_status(target).await?;
-    while args.wait.is_some() && !status.healthy && Instant::now() < deadline {
+    let accepts_usage = args.wait.as_deref() == Some(NODES_HEALTHY);
+    let is_reached = |it: &Status| it.healthy || accepts_usage && it.has_healthy_nodes;
+    while args.wait.is_some() && !is_reached(&status) && Instant::now() < deadline {
         sleep_until(deadline.min(Instant::now() + POLL_PAUSE)).await;
         status = current_status(target).await?;
     }
@@ -77,7 +82,7 @@ pub(crate) async fn run(args: &StatusArgs, target: &Target, as_json: bool) -> Ou
     } else {
         status.show(args.shards || !status.healthy);
     }
-    Ok(status.exit_code())
+    Ok(if is_reached(&status) { 0 } else { status.exit_code() })
 }
 
 async fn current_status(target: &Target) -> Outcomes<Status> {

@@ -19,6 +19,9 @@ const ROLES: [&str; 3] = ["ingress", "router", "store"];
 #[derive(Serialize)]
 pub(crate) struct Status {
     pub(crate) healthy: bool,
+    /// Whether it would be without the problems of usage.
+    #[serde(skip)]
+    pub(crate) has_healthy_nodes: bool,
     pub(crate) state: &'static str,
     pub(crate) cluster: Option<String>,
     /// Node whose view this is. `None`: no node answered, or the caller says it.
@@ -125,8 +128,11 @@ impl Status {
         };
         let roles =
             |bits: u8| ROLES.into_iter().enumerate().filter(move |(bit, _)| bits >> bit & 1 == 1);
+        let mut of_nodes = report.clone();
+        of_nodes.problems.retain(|problem| !problem.kind.is_of_usage());
         Self {
             healthy: state == "healthy",
+            has_healthy_nodes: of_nodes.state() == ClusterState::Healthy,
             state,
             cluster: Some(report.cluster.to_string()),
             seen_by: None,
@@ -169,6 +175,7 @@ impl Status {
         };
         Self {
             healthy: false,
+            has_healthy_nodes: false,
             state: "unreachable",
             cluster: None,
             seen_by: None,

@@ -205,7 +205,7 @@ fn next_step(code: Code) -> &'static str {
         }
         Code::LogStopped => "read the node's log, and follow docs/operate/damaged-disks.md",
         Code::Corrupt => {
-            "the node now repairs what other replicas have: run the command again after `swarmmq status --wait healthy`; if the problem stays, follow docs/operate/damaged-disks.md"
+            "the node now repairs what other replicas have: run the command again after `swarmmq status --wait nodes-healthy`; if the problem stays, follow docs/operate/damaged-disks.md"
         }
         Code::NotLeader | Code::QuorumLost | Code::Draining | Code::Deadline => {
             "wait a moment and run the command again; `swarmmq status` shows the health of the cluster"

@@ -4,6 +4,7 @@
 use std::{
     collections::BTreeMap,
     env, fs,
+    io::{BufRead, BufReader},
     path::{Path, PathBuf},
     process::{Command, Stdio},
 };
@@ -12,7 +13,8 @@ use serde_json::json;
 
 use crate::{
     backup::{json, run},
-    cluster::{Dev, Running, SWARMMQ, column, errors, exits, fails, figures, last, ok},
+    cluster::{Dev, Running, SWARMMQ, column, errors, exits, fails, figures, last, ok, until},
+    nodes::PATIENCE,
     random_use::Run,
 };
 
@@ -262,6 +264,25 @@ fn a_full_backlog_does_not_hold_up_an_upgrade() {
     let before = dev.pid_of(1);
     ok(&run(&dev, "upgrade start"));
     assert_ne!(dev.pid_of(1), before);
+    ok(&run(&dev, "status --wait nodes-healthy"));
+    assert_eq!(run(&dev, "status --wait healthy --timeout 1s").status.code(), Some(10));
+    ok(&run(&dev, "override freeze-routes --for 1h"));
+    assert_eq!(run(&dev, "status --wait nodes-healthy --timeout 1s").status.code(), Some(10));
+}
+
+#[test]
+fn an_upgrade_waits_while_another_node_may_stop() {
+    let dev = Dev::up_with(3, &[]);
+    until("node 3 may stop", PATIENCE, || run(&dev, "node ok-to-stop 3 --for 1h").status.success());
+    let before = dev.pid_of(1);
+    let mut upgrade = dev.command(&["upgrade", "start"]);
+    let mut upgrade = Running(upgrade.stderr(Stdio::piped()).spawn().unwrap());
+    let mut lines = BufReader::new(upgrade.0.stderr.take().unwrap()).lines();
+    assert!(lines.any(|line| line.unwrap().contains("node 3 may stop")));
+    assert_eq!(dev.pid_of(1), before);
+    ok(&run(&dev, "node ok-to-stop 3 --undo"));
+    let rest = Vec::from_iter(lines);
+    assert!(upgrade.0.wait().unwrap().success(), "{rest:?}");
 }
 
 /// No release has an earlier format yet, so this build says that it is one.

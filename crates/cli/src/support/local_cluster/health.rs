@@ -211,6 +211,7 @@ fn first_problem(report: &StatusReport) -> Option<&Problem> {
     report.problems.iter().find(|problem| match problem.node.and_then(state) {
         Some(NodeState::Slow) => false,
         Some(NodeState::Draining) => true,
+        _ if problem.kind.is_of_usage() => false,
         _ => problem.severity() != Severity::Warning && problem.kind != ProblemKind::OneCopy,
     })
 }
