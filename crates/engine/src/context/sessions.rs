@@ -290,8 +290,8 @@ impl PeerSessions {
     }
 
     /// Packets to send before all others, each with its next hop.
-    pub(crate) fn ready(&mut self) -> std::vec::Drain<'_, (NodeId, Packet)> {
-        self.ready.drain(..)
+    pub(crate) fn ready(&mut self) -> std::vec::IntoIter<(NodeId, Packet)> {
+        std::mem::take(&mut self.ready).into_iter()
     }
 
     /// A packet of `class` for `to`, with its next hop. `None`: there is no path, or a migration

@@ -22,7 +22,7 @@ use swarmmq_protocol::{
 
 use super::{
     audit::Seen,
-    io::ConnectionId,
+    io::{ConnectionId, KEPT_ITEMS_MAX},
     payload_read::PayloadRead,
     peer::{PeerMessage, Wanted},
     purpose::{OperationId, Purpose, Requester},
@@ -174,6 +174,9 @@ impl Actions {
     }
 
     pub(crate) fn next(&mut self) -> Option<Action> {
+        if self.0.is_empty() && self.0.capacity() > KEPT_ITEMS_MAX {
+            self.0.shrink_to(KEPT_ITEMS_MAX);
+        }
         self.0.pop_front()
     }
 

@@ -28,6 +28,10 @@ use crate::{
     wire::{handshake::PeerHello, packet::Packet},
 };
 
+/// Items for which a list that each step fills and empties keeps its memory. Without that bound a
+/// node would grow with every burst that is larger than all before.
+pub const KEPT_ITEMS_MAX: usize = 256;
+
 /// Id of a client connection, assigned by the shell that accepts it. Never reused within a process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ConnectionId(pub u64);

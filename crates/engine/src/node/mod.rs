@@ -89,7 +89,8 @@ pub use crate::{
 };
 pub use crate::{
     messages::io::{
-        Addresses, Config, ConnectionId, Effects, Input, Neighbour, ReadRequest, log_id,
+        Addresses, Config, ConnectionId, Effects, Input, KEPT_ITEMS_MAX, Neighbour, ReadRequest,
+        log_id,
     },
     time::Now,
 };

@@ -11,7 +11,7 @@ use crate::{
     context::{Context, timers::Timer},
     messages::{
         action::Action,
-        io::Effects,
+        io::{Effects, KEPT_ITEMS_MAX},
         peer::{ConsensusBatch, PeerMessage},
     },
     raft::consensus::APPEND_BYTES_NARROW,
@@ -95,6 +95,8 @@ impl Peers {
         }
         out.packets
             .extend(self.outbox.relayed.drain(..).filter(|(next, _)| links.contains_key(next)));
+        self.outbox.messages.shrink_to(KEPT_ITEMS_MAX);
+        self.outbox.relayed.shrink_to(KEPT_ITEMS_MAX);
         out.peers = self.links_changed.take();
         out.unwanted.extend(std::mem::take(&mut self.unwanted));
     }

@@ -264,6 +264,8 @@ impl Shard {
         self.store.state.data.queues.end_interval();
         self.tracer.forget_departed(&self.store.state.data);
         self.store.records.shrink();
+        self.delivery.needs.events.shrink_to_fit();
+        self.delivery.needs.refunds.shrink_to_fit();
     }
 
     /// Takes the settings of traces, latencies and elections.

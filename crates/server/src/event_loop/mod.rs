@@ -17,7 +17,7 @@ mod reporter;
 use std::{io, sync::Arc, time::Duration};
 
 use mio::{Events, Token};
-use swarmmq_engine::node::{Effects, Input, Node, Now};
+use swarmmq_engine::node::{Effects, Input, KEPT_ITEMS_MAX, Node, Now};
 use swarmmq_protocol::{id::ShardId, time::Instant};
 
 use self::{
@@ -376,6 +376,8 @@ impl EventLoop<'_> {
             self.clients.finish(now, connection, node);
         }
         effects.touched.clear();
+        effects.sends.shrink_to(KEPT_ITEMS_MAX);
+        effects.packets.shrink_to(KEPT_ITEMS_MAX);
         let Effects { sends, packets, touched, .. } = effects;
         self.emptied = Effects { sends, packets, touched, ..Effects::default() };
         effects.drained

@@ -7,9 +7,12 @@
 use std::{collections::VecDeque, io, time::Duration};
 
 use bytes::BytesMut;
-use swarmmq_engine::wire::{
-    handshake::{self, PeerError, PeerHandshake, PeerHello},
-    packet::{Class, Packet, PacketError, PacketReader},
+use swarmmq_engine::{
+    node::KEPT_ITEMS_MAX,
+    wire::{
+        handshake::{self, PeerError, PeerHandshake, PeerHello},
+        packet::{Class, Packet, PacketError, PacketReader},
+    },
 };
 use swarmmq_protocol::{handshake::ChannelBinding, time::Instant};
 
@@ -253,6 +256,8 @@ impl<S: Transport> PeerLink<S> {
             }
         }
         self.wire.push(small.freeze());
+        let emptied = self.queues.iter_mut().filter(|queue| queue.is_empty());
+        emptied.for_each(|queue| queue.shrink_to(KEPT_ITEMS_MAX));
         !self.wire.is_empty()
     }
 }
