@@ -8,7 +8,8 @@ use std::cell::Cell;
 pub enum Step {
     /// The row of a message is found in its batch.
     Parse,
-    /// A queue is found by its name, or a message or a run of leases by its offset.
+    /// A queue is found by its name, a message or a run of leases by its offset, or a consumer
+    /// among those of its group.
     Lookup,
 }
 

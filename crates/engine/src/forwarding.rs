@@ -6,7 +6,10 @@
 //! A request is *unsure* if a leader may have received it but did not answer. If another leader
 //! then refuses it, the outcome is unknown instead of failed (safety rule 2).
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
 
 use swarmmq_admin::dead_letter::DeadLetterRequest;
 use swarmmq_catalog::event::CatalogEvent;
@@ -87,6 +90,8 @@ struct PendingRequest {
 pub(crate) struct Forwarding {
     /// Requests sent to shard leaders and not answered yet, by number.
     pending: BTreeMap<u64, PendingRequest>,
+    /// The joins among them.
+    joins: BTreeSet<(SubscriberId, u64)>,
     /// Messages of clients that were forwarded to another node.
     pub(crate) forwarded_total: u64,
 }
@@ -115,12 +120,29 @@ impl Forwarding {
         request: ShardRequest,
         purpose: Purpose,
     ) {
-        let number = cx.numbers.next();
         let since = cx.now.monotonic;
         let pending = PendingRequest { shard, request, purpose, at: None, unsure: false, since };
-        assert!(self.pending.insert(number, pending).is_none(), "no number is used twice");
+        let number = self.insert(cx, pending);
         cx.timers.set_by(Timer::Requests, since + CHECK_PAUSE);
         self.dispatch(cx, number);
+    }
+
+    /// Keeps a request under a new number, which it returns.
+    fn insert(&mut self, cx: &mut Context, pending: PendingRequest) -> u64 {
+        let number = cx.numbers.next();
+        if let Purpose::Join { subscriber, .. } = pending.purpose {
+            self.joins.insert((subscriber, number));
+        }
+        assert!(self.pending.insert(number, pending).is_none(), "no number is used twice");
+        number
+    }
+
+    fn remove(&mut self, number: u64) -> Option<PendingRequest> {
+        let pending = self.pending.remove(&number)?;
+        if let Purpose::Join { subscriber, .. } = pending.purpose {
+            self.joins.remove(&(subscriber, number));
+        }
+        Some(pending)
     }
 
     /// Sends a pending request to the known leader. Without one, it waits.
@@ -223,9 +245,8 @@ impl Forwarding {
             // Each copy of a join needs its own number, because both may reach the same leader. At
             // the second copy the leader takes back its deliveries since the first, so the first
             // response must not open the feed.
-            let pending = self.pending.remove(&number).expect("found above");
-            number = cx.numbers.next();
-            self.pending.insert(number, pending);
+            let pending = self.remove(number).expect("found above");
+            number = self.insert(cx, pending);
         }
         self.dispatch(cx, number);
     }
@@ -277,7 +298,7 @@ impl Forwarding {
     }
 
     fn finish(&mut self, cx: &mut Context, number: u64, response: Response) {
-        let Some(pending) = self.pending.remove(&number) else { return };
+        let Some(pending) = self.remove(number) else { return };
         let is_unsure = pending.unsure && !cx.config.bugs.has(Bug::ReportUnknownAsFailed);
         let response = match response {
             // This copy was refused, but an earlier one may have been committed.
@@ -332,14 +353,13 @@ impl Forwarding {
     /// Cancels the joins of a subscription that has ended. Leaders that may have received one
     /// remove the consumer.
     pub(crate) fn cancel_joins(&mut self, cx: &mut Context, of: SubscriberId) {
-        let is_its = |pending: &PendingRequest| matches!(pending.purpose, Purpose::Join { subscriber, .. } if subscriber == of);
-        for pending in self.pending.values().filter(|pending| is_its(pending)) {
+        while let Some((_, number)) = self.joins.range((of, 0)..=(of, u64::MAX)).next().copied() {
+            let pending = self.remove(number).expect("a listed join is pending");
             if let Some(node) = pending.at {
                 let request = ShardRequest::Leave { subscriber: of.0 };
                 cx.actions.notify(node, pending.shard, request);
             }
         }
-        self.pending.retain(|_, pending| !is_its(pending));
     }
 
     fn numbers(&self, is_meant: impl Fn(&PendingRequest) -> bool) -> Vec<u64> {

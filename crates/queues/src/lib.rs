@@ -22,6 +22,7 @@ pub mod fact;
 pub mod group;
 pub mod index;
 pub mod lease;
+pub mod lease_map;
 pub mod message;
 pub mod moves;
 pub mod outcome;

@@ -210,7 +210,9 @@ impl Cluster {
                     continue;
                 }
                 host.next_iteration = self.now.monotonic + host.iteration_time;
-                host.waiting.drain(..).for_each(|input| node.handle(now, input));
+                for input in std::mem::take(&mut host.waiting) {
+                    self.counts.add(|| node.handle(now, input));
+                }
                 let mut effects = Effects::default();
                 self.counts.add(|| node.flush(now, &mut effects));
                 host.generations = effects.generations.or(host.generations.take());

@@ -250,3 +250,66 @@ fn the_end_of_a_lease_costs_the_same_beside_few_and_many_others() {
         assert!(many <= few, "{name} for each lease: {few:.1} and {many:.1}");
     }
 }
+
+/// In each round, every client opens the 256 subscriptions that it may request at once.
+fn subscribe_all(cluster: &mut Cluster, clients: &[Client], rounds: usize) {
+    let mut consumers = 1000..;
+    cluster.step_slowly();
+    for _ in 0..rounds {
+        for (node, connection) in clients {
+            let (mut bytes, some) = (BytesMut::new(), consumers.by_ref().take(256));
+            some.for_each(|it| subscribe("a", "g", it, 1, vec![]).encode(1, &mut bytes));
+            cluster.bytes(*node, *connection, &mut bytes);
+        }
+        cluster.pass(Duration::from_millis(200));
+    }
+}
+
+/// So many consumers of one group get a message each, lose their leader, and then their
+/// connections. Returns when all messages are back.
+fn crowd(cluster: &mut Cluster, shard: ShardId, gateway: NodeId, count: usize) {
+    let clients = Vec::from_iter((0..count / 1024).map(|_| cluster.connect(gateway)));
+    subscribe_all(cluster, &clients, 4);
+    cluster.pass(Duration::from_secs(1));
+    assert_eq!(clients.iter().map(|it| cluster.deliveries(*it).len()).sum::<usize>(), count);
+    cluster.kill(cluster.leader(shard));
+    cluster.pass(Duration::from_secs(1));
+    for (_, connection) in clients {
+        cluster.input(gateway, Input::Disconnected { connection });
+    }
+    cluster.until("all are back", Duration::from_secs(10), |it| it.returned(gateway) == [count]);
+}
+
+/// Found by the soak (promise P4): each consumer that joined or left walked all others and their
+/// leases. After a failover, one principal's subscriptions stopped node after node for seconds.
+#[test]
+#[cfg(debug_assertions)]
+fn a_consumer_costs_the_same_beside_few_and_many_others() {
+    let costs = |count: usize| {
+        let (mut cluster, shard, client) = backlog(3, count as u64 / 256, &["g"]);
+        cluster.counts.0 = Some([0; 4]);
+        crowd(&mut cluster, shard, client.0, count);
+        cluster.counts.0.unwrap().map(|sum| sum as f64 / count as f64)
+    };
+    for ((name, few), many) in NAMES.into_iter().zip(costs(1024)).zip(costs(5120)) {
+        assert!(many <= 1.5 * few, "{name} for each consumer: {few:.1} and {many:.1}");
+    }
+}
+
+/// Found by the soak: lists kept the size of their largest burst, 35 MB after one attack.
+#[test]
+fn a_burst_of_subscriptions_leaves_no_memory_behind() {
+    let kept_bytes = |rounds| {
+        let (mut cluster, _, client) = backlog(3, 0, &["g"]);
+        let burst = || {
+            subscribe_all(&mut cluster, &[client], rounds);
+            cluster.input(client.0, Input::Disconnected { connection: client.1 });
+            cluster.pass(Duration::from_secs(15));
+            cluster.packets.shrink_to_fit();
+            cluster.hosts.values_mut().for_each(|host| host.inboxes.clear());
+        };
+        allocation_counter::measure(burst).bytes_current
+    };
+    let more = kept_bytes(4) - kept_bytes(1);
+    assert!(more < 50_000, "{more} bytes");
+}

@@ -36,6 +36,7 @@ use crate::{
     clock::StepAhead,
     index::MessageIndex,
     lease::{Cause, Holder, Lease, Loss, Returned, Tenure},
+    lease_map::LeaseMap,
     message::Message,
     owner::Owner,
     settings::VersionedControls,
@@ -181,11 +182,13 @@ impl Group {
         self.insert_leases(offset..offset + 1, lease);
     }
 
-    /// Notes in the pushed leases of a consumer among `offsets` whether it is lost. Cost: O(runs).
+    /// Notes in the pushed leases of a consumer among `offsets` whether it is lost.
     pub(crate) fn set_loss(&mut self, of: Holder, offsets: Range<u64>, new: Option<Loss>) {
-        let is_its = |lease: &Lease| matches!(lease.tenure, Tenure::Pushed { holder, .. } if holder.consumer == of.consumer);
-        let its = self.leases.within(offsets).filter(|(_, lease)| is_its(lease));
-        for offsets in Vec::from_iter(its.map(|(offsets, _)| offsets)) {
+        for its in Vec::from_iter(self.leases.held_by(of.consumer).map(|(its, _)| its)) {
+            let offsets = its.start.max(offsets.start)..its.end.min(offsets.end);
+            if offsets.is_empty() {
+                continue;
+            }
             self.leases.update(offsets, |_, lease| {
                 let Tenure::Pushed { holder, loss, .. } = &mut lease.tenure else { return };
                 // No earlier subscription can reclaim it then, also under another leader.
@@ -219,7 +222,7 @@ impl Group {
     pub(crate) fn insert_leases(&mut self, offsets: Range<u64>, lease: Lease) {
         debug_assert!(offsets.clone().all(|it| self.wants(it)), "{offsets:?} are settled");
         self.schedule.index_leases(offsets.clone(), lease);
-        assert_eq!(self.leases.insert(offsets, lease), 0, "a message has one lease per group");
+        self.leases.insert(offsets, lease);
     }
 
     fn remove_lease(&mut self, offset: u64) -> Option<Lease> {
@@ -556,7 +559,7 @@ record! {
         /// Settled messages at or above the floor that still exist.
         pub settled: RangeMap<u64, ()>,
         /// Leases by offset.
-        pub leases: RangeMap<u64, Lease>,
+        pub leases: LeaseMap<Lease>,
         /// Messages that came back, by offset.
         pub retries: BTreeMap<u64, Retry>,
         /// Where it searches for messages that it has not touched.

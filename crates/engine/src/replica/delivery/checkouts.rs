@@ -27,6 +27,9 @@ const SINGLES_PENDING_MAX: u32 = 1024;
 /// Most messages in the uncommitted checkouts of a queue that leases runs, in even parts for its
 /// groups. No part is smaller than [`SINGLES_PENDING_MAX`].
 const RUNS_PENDING_MAX: u32 = 65_536;
+/// Subscriptions that a group inspects before it ends a plan, if that has a checkout. Each turn can
+/// pass over all of them.
+const INSPECTED_MAX: usize = 8192;
 
 /// A checkout that is not committed yet.
 #[derive(Clone, Copy, Debug)]
@@ -56,7 +59,7 @@ impl GroupDelivery {
     }
 
     fn has_credit(&self, credits: &Credits) -> bool {
-        self.rotation.iter().any(|subscriber| credits.allows(*subscriber))
+        self.rotation.iter().any(|subscriber| credits.allows(subscriber))
     }
 
     /// Divides the messages that are ready, or about to be, among the consumers with
@@ -72,10 +75,9 @@ impl GroupDelivery {
         let pause_end = group.next_pause_end(time).filter(|_| !self.rotation.is_empty());
         self.retry_at = pause_end.map(|end| now.monotonic + end.since(time));
         // Messages of a lost consumer come back before newer ones are delivered.
-        self.lost.retain(|lost| self.watches.ranges().any(|(_, it)| it.consumer == *lost));
         // So do those that an uncommitted checkout takes for a subscription that has ended.
         let is_orphaned =
-            |pending: &PendingCheckout| !self.rotation.contains(&pending.held.subscriber);
+            |pending: &PendingCheckout| !self.rotation.contains(pending.held.subscriber);
         let will_return = || !self.lost.is_empty() || self.pending.iter().any(is_orphaned);
         let is_paused = group.controls.controls.is_paused(time);
         if self.rotation.is_empty() || is_paused || queue.order == Order::Total && will_return() {
@@ -89,7 +91,7 @@ impl GroupDelivery {
         let mut expected = std::mem::take(&mut self.expected);
         // Such a message can turn out to be a duplicate, and the bucket would have paid for it.
         expected.retain(|_| spacing.is_none());
-        let (mut planned, has_more) = self.divide(round, credits, &expected, allowance);
+        let (planned, has_more) = self.divide(round, credits, &expected, allowance);
         expected.clear();
         self.expected = expected;
         let count = planned.iter().map(|it| it.held.messages).sum();
@@ -98,7 +100,6 @@ impl GroupDelivery {
         if let Some(at) = self.bucket.refilled_at(now.monotonic, spacing).filter(|_| is_throttled) {
             self.retry_by(at);
         }
-        planned.sort_unstable_by_key(|it| it.held.subscriber);
         self.pending.extend(planned.iter().map(|it| PendingCheckout { payment, ..*it }));
         let checkout =
             |it: PendingCheckout| (members[&it.held.subscriber].holder, it.held.messages);
@@ -123,8 +124,11 @@ impl GroupDelivery {
         };
         let (mut waiting, mut planned) = (all().peekable(), Vec::<PendingCheckout>::new());
         let (mut share, mut served) = (if consumers == 1 { u32::MAX } else { 1 }, 0);
-        while waiting.peek().is_some() && allowance > 0 {
-            let Some(subscriber) = self.next_subscriber(round, credits) else { break };
+        let mut inspected = 0;
+        while waiting.peek().is_some() && allowance > 0 && inspected < INSPECTED_MAX {
+            let Some(subscriber) = self.next_subscriber(round, credits, &mut inspected) else {
+                break;
+            };
             if served == consumers && consumers > 1 {
                 let rest = all().skip(served).take(consumers * SHARE_MAX).count();
                 share = (rest / consumers).max(1) as u32;
@@ -149,13 +153,16 @@ impl GroupDelivery {
             credits.spend(taken);
             self.paces.sent(round.now.monotonic, consumer, taken.messages);
             (allowance, served) = (allowance - taken.messages, served + 1);
-            match planned.iter_mut().find(|it| it.held.subscriber == subscriber) {
-                Some(earlier) => {
+            match planned.binary_search_by_key(&subscriber, |it| it.held.subscriber) {
+                Ok(at) => {
+                    let earlier = &mut planned[at];
                     earlier.held.messages += taken.messages;
                     earlier.held.bytes += taken.bytes;
                     earlier.of_ready += of_ready;
                 }
-                None => planned.push(PendingCheckout { held: taken, of_ready, payment: None }),
+                Err(at) => {
+                    planned.insert(at, PendingCheckout { held: taken, of_ready, payment: None })
+                }
             }
         }
         (planned, waiting.peek().is_some())
@@ -171,15 +178,18 @@ impl GroupDelivery {
         &mut self,
         round: &StepContext<'_>,
         credits: &Credits,
+        inspected: &mut usize,
     ) -> Option<SubscriberId> {
         let now = round.now.monotonic;
         let is_alone = self.rotation.len() < 2;
         let has_enough =
             |id: &SubscriberId| self.paces.has_enough(now, round.members[id].holder.consumer);
-        let mut with_credit =
-            self.rotation.iter().enumerate().filter(|(_, id)| credits.allows(**id));
-        let first = with_credit.clone().next()?;
-        let (at, subscriber) = match with_credit.find(|(_, id)| is_alone || !has_enough(id)) {
+        let (first, found) = {
+            let all = self.rotation.iter().inspect(|_| *inspected += 1);
+            let mut with_credit = all.filter(|id| credits.allows(*id)).peekable();
+            (*with_credit.peek()?, with_credit.find(|id| is_alone || !has_enough(id)))
+        };
+        let subscriber = match found {
             Some(found) => found,
             None => match self.paces.patience_ends(now) {
                 None => first,
@@ -189,8 +199,7 @@ impl GroupDelivery {
                 }
             },
         };
-        let subscriber = *subscriber;
-        self.rotation.rotate_left(at + 1);
+        self.rotation.served(subscriber);
         Some(subscriber)
     }
 

@@ -25,15 +25,12 @@ use super::{
 type Holding<'a> = (ConsumerId, &'a [Range<u64>]);
 
 impl GroupDelivery {
-    /// Ends the leases that have expired. Cost: O(runs of leases), if any has.
+    /// Ends the leases that have expired. Cost: O(runs of leases of their consumers).
     pub(super) fn expire(&mut self, now: Instant, queue: &Queue, bugs: Bugs) -> Vec<ReturnedRun> {
         if self.deadlines.first_key().is_none_or(|(at, _)| at > now) {
             return Vec::new();
         }
         let mut held: BTreeMap<ConsumerId, Vec<Range<u64>>> = BTreeMap::new();
-        for (offsets, watch) in self.watches.ranges() {
-            held.entry(watch.consumer).or_default().push(offsets);
-        }
         let mut ended: BTreeMap<ConsumerId, Vec<(Range<u64>, LeaseWatch)>> = BTreeMap::new();
         // The answer for one lease of a consumer holds for all its others.
         let mut decided = BTreeSet::new();
@@ -43,7 +40,8 @@ impl GroupDelivery {
             let (offsets, &watch) = self.watches.range_of(offset).expect("it has a deadline");
             let LeaseWatch { consumer, is_joint, .. } = watch;
             let may_wait = !is_joint && !bugs.has(Bug::ReturnOneByOne) && decided.insert(consumer);
-            let holding = (consumer, &held[&consumer][..]);
+            let runs = || self.watches.held_by(consumer).map(|(offsets, _)| offsets).collect();
+            let holding = (consumer, &held.entry(consumer).or_insert_with(runs)[..]);
             if !(may_wait && self.waits_for_others(now, holding, queue.settings.lease)) {
                 self.end(offsets.clone(), Ending::Time);
                 ended.entry(consumer).or_default().push((offsets, watch));

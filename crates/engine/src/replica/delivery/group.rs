@@ -9,6 +9,7 @@ use std::{
 };
 
 use swarmmq_admin::history::TraceReason;
+use swarmmq_codec::counts::Step;
 use swarmmq_protocol::{
     id::{Attempt, ConsumerId, NodeId, Offset},
     limits::RECLAIM_WINDOW,
@@ -20,6 +21,7 @@ use swarmmq_queues::{
     bug::{Bug, Bugs},
     group::Group,
     lease::{Cause, Holder, Loss, Tenure},
+    lease_map::{Held, LeaseMap},
 };
 
 use super::{
@@ -29,6 +31,7 @@ use super::{
     pace::Paces,
     pulls::GroupPulls,
     returns::ReturnedRun,
+    rotation::Rotation,
 };
 use crate::replica::credit::Refund;
 
@@ -58,6 +61,12 @@ pub(super) struct LeaseWatch {
     pub(super) ending: Option<Ending>,
     /// Why the steps of the message are recorded, if they are.
     pub(super) traced: Option<TraceReason>,
+}
+
+impl Held for LeaseWatch {
+    fn consumer(&self) -> Option<ConsumerId> {
+        Some(self.consumer)
+    }
 }
 
 impl LeaseWatch {
@@ -144,11 +153,12 @@ pub(super) struct Consumer {
 #[derive(Debug, Default)]
 pub(super) struct GroupDelivery {
     pub(super) consumers: BTreeMap<ConsumerId, Consumer>,
-    /// Subscriptions that receive messages, the next one first.
-    pub(super) rotation: VecDeque<SubscriberId>,
+    /// How many of them were left when it last forgot some.
+    pub(super) consumers_kept: usize,
+    pub(super) rotation: Rotation,
     /// Consumers whose connections are closed and that can still return for their messages.
     pub(super) lost: BTreeSet<ConsumerId>,
-    pub(super) watches: RangeMap<u64, LeaseWatch>,
+    pub(super) watches: LeaseMap<LeaseWatch>,
     /// When leases expire. Leases that are being ended have no entry.
     pub(super) deadlines: RangeMap<(Instant, u64), ()>,
     /// Lengths in bytes of the messages that events of the open entry will make ready.
@@ -287,13 +297,16 @@ impl GroupDelivery {
 
     pub(super) fn watch(&mut self, offsets: Range<u64>, watch: LeaseWatch) {
         self.deadlines.insert(watch.deadlines(&offsets), ());
-        assert_eq!(self.watches.insert(offsets, watch), 0, "a message has one lease per group");
+        self.watches.insert(offsets, watch);
     }
 
     /// Forgets the first run of leases among `offsets`, whose end is committed.
     pub(super) fn unwatch(&mut self, offsets: Range<u64>) -> Option<(Range<u64>, LeaseWatch)> {
         let (offsets, watch) = self.watches.take_first(offsets)?;
         self.deadlines.remove(watch.deadlines(&offsets));
+        if self.lost.contains(&watch.consumer) && !self.is_holder(watch.consumer) {
+            self.lost.remove(&watch.consumer);
+        }
         Some((offsets, watch))
     }
 
@@ -317,15 +330,14 @@ impl GroupDelivery {
         });
     }
 
-    /// Whether `consumer` has a lease, or one that is being ended. Cost: O(runs of leases).
-    pub(super) fn is_holder(&self, consumer: ConsumerId) -> bool {
-        self.watches.ranges().any(|(_, watch)| watch.consumer == consumer)
+    /// Whether `consumer` has a lease, or one that is being ended.
+    pub(super) fn is_holder(&mut self, consumer: ConsumerId) -> bool {
+        self.watches.held_by(consumer).next().is_some()
     }
 
-    /// The leases of `consumer` that nothing is ending. Cost: O(runs of leases).
-    fn held_by(&self, consumer: ConsumerId) -> Vec<(Range<u64>, LeaseWatch)> {
-        let open = |watch: &LeaseWatch| watch.consumer == consumer && watch.ending.is_none();
-        let its = self.watches.ranges().filter(|(_, watch)| open(watch));
+    /// The leases of `consumer` that nothing is ending.
+    fn held_by(&mut self, consumer: ConsumerId) -> Vec<(Range<u64>, LeaseWatch)> {
+        let its = self.watches.held_by(consumer).filter(|(_, watch)| watch.ending.is_none());
         its.map(|(offsets, watch)| (offsets, *watch)).collect()
     }
 
@@ -365,15 +377,19 @@ impl GroupDelivery {
         refunds: &mut Vec<Refund>,
     ) -> Vec<ReturnedRun> {
         let Joining { subscriber, consumer, order, reports_begun, gateway, .. } = *joining;
-        if self.consumers.len() >= CONSUMERS_MAX {
-            let holders: BTreeSet<_> = self.watches.ranges().map(|(_, it)| it.consumer).collect();
-            self.consumers.retain(|id, known| known.subscriber.is_some() || holders.contains(id));
+        // Only when they have doubled, because all of them may have to stay.
+        if self.consumers.len() >= CONSUMERS_MAX.max(2 * self.consumers_kept) {
+            self.consumers.retain(|id, known| {
+                Step::Lookup.count();
+                known.subscriber.is_some() || self.watches.held_by(*id).next().is_some()
+            });
+            self.consumers_kept = self.consumers.len();
         }
         let new = Consumer { order, subscriber: Some(subscriber), reports_begun };
         if let Some(old) = self.consumers.insert(consumer, new).and_then(|old| old.subscriber) {
-            self.rotation.retain(|other| *other != old);
+            self.rotation.remove(old);
         }
-        self.rotation.push_back(subscriber);
+        self.rotation.push(subscriber);
         self.take_unsent(consumer, refunds);
         let mut reported = RangeMap::default();
         for (offsets, attempt) in joining.held_runs() {
@@ -419,7 +435,7 @@ impl GroupDelivery {
         let Some(subscriber) = known.and_then(|known| known.subscriber.take()) else {
             return Vec::new();
         };
-        self.rotation.retain(|other| *other != subscriber);
+        self.rotation.remove(subscriber);
         self.paces.forget(consumer);
         self.take_unsent(consumer, refunds)
             .into_iter()

@@ -13,6 +13,7 @@ mod group;
 mod pace;
 mod pulls;
 mod returns;
+mod rotation;
 mod sender;
 mod timers;
 
