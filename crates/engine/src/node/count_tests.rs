@@ -296,7 +296,7 @@ fn a_consumer_costs_the_same_beside_few_and_many_others() {
     }
 }
 
-/// Found by the soak: lists kept the size of their largest burst, 35 MB after one attack.
+/// Found by the soak: lists kept the size of their largest burst, 19 MB after one attack.
 #[test]
 fn a_burst_of_subscriptions_leaves_no_memory_behind() {
     let kept_bytes = |rounds| {

@@ -63,11 +63,12 @@ pub struct Cache {
 }
 
 impl Cache {
-    /// Adds an applied entry that was written to the log at `at`. Entries arrive in log order.
+    /// Adds an applied entry or a repaired payload that was written to the log at `at`.
     pub fn wrote(&mut self, at: Position, bytes: Bytes) {
-        assert!(self.written.back().is_none_or(|last| last.at < at), "entries are in log order");
         self.written_bytes += bytes.len() + ENTRY_OVERHEAD_BYTES;
-        self.written.push_back(Chunk { at, bytes });
+        // A repaired payload comes before older entries that are not applied yet.
+        let later = self.written.iter().rev().take_while(|chunk| chunk.at > at).count();
+        self.written.insert(self.written.len() - later, Chunk { at, bytes });
     }
 
     /// Adds data read from disk and evicts the oldest such data.
@@ -235,7 +236,7 @@ mod tests {
 
     #[test]
     fn only_segments_with_messages_keep_their_entries() {
-        let places = [1, 2, 4, 5].map(|segment| [0, 8].map(|offset| Position { segment, offset }));
+        let places = [1, 5, 2, 4].map(|segment| [0, 8].map(|offset| Position { segment, offset }));
         for live in 0..1 << 6 {
             let (mut cache, has_messages) = (Cache::default(), |segment| live >> segment & 1 == 1);
             places.as_flattened().iter().for_each(|at| cache.wrote(*at, Bytes::from_static(b"a")));
