@@ -74,6 +74,9 @@ pub(crate) struct Capacity {
     groups: Usages,
     /// How much less of that memory there would be without the addresses of a principal.
     addresses: BTreeMap<Owner, u64>,
+    /// Sealed bytes of principals, as the latest leader of each shard has counted them. They stay
+    /// while a shard has no leader.
+    stored: BTreeMap<ShardId, BTreeMap<Owner, u64>>,
     pub(super) copies: Copies,
     sent: UsageReport,
     received: BTreeMap<NodeId, UsageReport>,
@@ -83,6 +86,7 @@ impl Capacity {
     /// Replaces the report of another node.
     pub(crate) fn reported(&mut self, from: NodeId, report: UsageReport) {
         self.copies.sizes.extend(report.sizes.iter().copied());
+        self.stored.extend(report.stored.clone());
         self.received.insert(from, report);
     }
 
@@ -146,7 +150,7 @@ impl Context {
         seen.memory_bytes += owner.and_then(|it| self.capacity.addresses.get(&it)).unwrap_or(&0);
         let Some(report) = self.capacity.received.get(&node) else { return seen };
         let all = Usage { memory_bytes: report.memory_bytes, stored_bytes: 0 };
-        let reported = owner.map_or(all, |owner| report.of(owner).0);
+        let reported = owner.map_or(all, |owner| report.of(owner));
         Usage {
             memory_bytes: seen.memory_bytes.max(reported.memory_bytes),
             stored_bytes: seen.stored_bytes.max(reported.stored_bytes),
@@ -305,15 +309,14 @@ impl Context {
         bytes == 0 || self.shards[shard].membership().members().all(fits)
     }
 
-    fn led_bytes(&self, owner: Owner) -> u64 {
-        let led = self.shards.iter().filter(|shard| shard.is_serving());
-        led.map(|shard| shard.data().usage(Some(owner)).stored_bytes).sum()
-    }
-
-    /// Sealed bytes of a principal's messages in the whole cluster.
+    /// Sealed bytes of a principal's messages in the whole cluster. Each shard counts once, whoever
+    /// leads it. Cost: O(shards).
     pub(crate) fn stored_bytes(&self, owner: Owner) -> u64 {
-        let others = self.capacity.received.values().map(|report| report.of(owner).1);
-        others.fold(self.led_bytes(owner), u64::saturating_add)
+        let of_shard = |shard: &Shard| match self.capacity.stored.get(&shard.id()) {
+            Some(reported) if !shard.is_serving() => reported.get(&owner).copied().unwrap_or(0),
+            _ => shard.data().usage(Some(owner)).stored_bytes,
+        };
+        self.shards.iter().map(of_shard).fold(0, u64::saturating_add)
     }
 
     /// Producers that a shard may remember: all shards together get a quarter of the smallest
@@ -430,14 +433,33 @@ pub(super) fn roughly(bytes: u64) -> u64 {
     bytes >> cut << cut
 }
 
+/// Notes the sealed bytes of each principal in each shard. Returns those of the shards led here.
+fn count_stored(cx: &mut Context) -> BTreeMap<ShardId, BTreeMap<Owner, u64>> {
+    let mut led = BTreeMap::new();
+    for index in cx.shards.data() {
+        let shard = &cx.shards[index];
+        if shard.is_serving() {
+            let owners = cx.shards.catalog().access.names().keys();
+            let stored = owners.map(|it| (*it, shard.data().usage(Some(*it)).stored_bytes));
+            led.insert(shard.id(), stored.filter(|(_, bytes)| *bytes > 0).collect());
+        }
+        // A late report of a former leader may have replaced this one, which is not sent again.
+        let report = cx.leaders.of(index).and_then(|(_, node)| cx.capacity.received.get(&node));
+        if let Some(latest) = led.get(&shard.id()).or_else(|| report?.stored.get(&shard.id())) {
+            cx.capacity.stored.insert(shard.id(), BTreeMap::clone(latest));
+        }
+    }
+    led
+}
+
 /// Counts anew, and sends the report of this node to the others if it has changed.
 pub(crate) fn announce(cx: &mut Context) {
     count_groups(cx);
     copies::reserve(cx);
     grant(cx);
+    let stored = count_stored(cx);
     let owners = cx.shards.catalog().access.names();
-    let usage = |owner| (cx.usage_on(cx.me(), Some(owner)), cx.led_bytes(owner));
-    let principals = owners.keys().map(|owner| (*owner, usage(*owner)));
+    let principals = owners.keys().map(|owner| (*owner, cx.usage_on(cx.me(), Some(*owner))));
     let entry_bytes = GROUP_BYTES_MIN - cx.spare_bytes_of(cx.me());
     let report = UsageReport {
         budget_bytes: cx.budget_of(cx.me()),
@@ -447,7 +469,8 @@ pub(crate) fn announce(cx: &mut Context) {
         sizes: copies::sizes(cx),
         copies: cx.capacity.copies.verdicts.clone(),
         repairing: cx.shards.iter().filter(|it| it.store.may_find_more()).map(Shard::id).collect(),
-        principals: principals.filter(|(_, (usage, _))| *usage != Usage::default()).collect(),
+        principals: principals.filter(|(_, usage)| *usage != Usage::default()).collect(),
+        stored,
     };
     if report != cx.capacity.sent {
         cx.capacity.sent = report;

@@ -379,9 +379,10 @@ record! {
         pub(crate) copies: Vec<(ShardId, bool)>,
         /// The shards in which it may still find a payload that it lacks.
         pub(crate) repairing: Vec<ShardId>,
-        /// For each principal: what it has on this node, and its bytes in the shards that the node
-        /// leads.
-        pub(crate) principals: Vec<(Owner, (Usage, u64))>,
+        /// For each principal: what it has on this node.
+        pub(crate) principals: Vec<(Owner, Usage)>,
+        /// For each shard that it leads: the sealed bytes of the principals that have any there.
+        pub(crate) stored: BTreeMap<ShardId, BTreeMap<Owner, u64>>,
     }
 }
 
@@ -396,12 +397,13 @@ impl Default for UsageReport {
             copies: Vec::new(),
             repairing: Vec::new(),
             principals: Vec::new(),
+            stored: BTreeMap::new(),
         }
     }
 }
 
 impl UsageReport {
-    pub(crate) fn of(&self, owner: Owner) -> (Usage, u64) {
+    pub(crate) fn of(&self, owner: Owner) -> Usage {
         let found = self.principals.iter().find(|(other, _)| *other == owner);
         found.map(|(_, usage)| *usage).unwrap_or_default()
     }

@@ -6,6 +6,7 @@ use swarmmq_admin::{
     roster::Member,
 };
 use swarmmq_codec::Field;
+use swarmmq_queues::owner::Owner;
 
 use super::*;
 
@@ -153,4 +154,38 @@ fn a_publish_that_is_lost_with_the_leadership_takes_no_memory_when_the_shard_ret
     });
     assert_eq!(small.send(&mut root, &[(shard, count)].into()), [].into());
     assert_eq!(small.send(&mut root, &[(shard, count)].into()), [(shard, Code::Busy)].into());
+}
+
+/// Promise P4: a shard between two leaders counted for neither, which opened a full quota, or for
+/// both, which closed one that had room.
+#[test]
+fn stored_bytes_count_once_while_their_shards_change_leaders() {
+    let mut small = Small::new();
+    let mut eve = small.connect("eve", &credential("eve", 1));
+    let counts = BTreeMap::from_iter((0..SHARDS).map(|shard| (ShardId(shard), 3)));
+    assert_eq!(small.send(&mut eve, &counts), [].into());
+    let (owner, cluster) = (Owner::of(eve.0.producer), &mut small.cluster);
+    cluster.add(4, ROLE_INGRESS);
+    cluster.until("healthy", HEALTHY_WITHIN, |cluster| cluster.is_healthy());
+    cluster.pass(REPORTED_AFTER);
+    let replicas = cluster.node(NodeId(1)).shards().iter();
+    let stored: u64 = replicas.map(|it| it.data().usage(Some(owner)).stored_bytes).sum();
+    assert!(stored > 0);
+    let counted = |cluster: &mut Cluster| {
+        [1, 2, 4].map(|at| cluster.node(NodeId(at)).context.stored_bytes(owner))
+    };
+    for (change, leads) in [(Cluster::kill as fn(&mut _, _), false), (Cluster::start, true)] {
+        change(cluster, NodeId(3));
+        for _ in 0..2000 {
+            assert_eq!(counted(cluster), [stored; 3]);
+            cluster.pass(Duration::from_millis(10));
+        }
+        assert_eq!((0..SHARDS).any(|it| cluster.leader(ShardId(it)) == NodeId(3)), leads);
+    }
+    let purge =
+        AdminRequest::AddressPurge { address: Address::parse("a").unwrap(), dry_run: false };
+    let root = cluster.connect(NodeId(1));
+    cluster.request(root, &Frame::Admin(Admin(purge)));
+    cluster.pass(REPORTED_AFTER);
+    assert_eq!(counted(cluster), [0; 3]);
 }
