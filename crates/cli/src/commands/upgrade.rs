@@ -51,7 +51,11 @@ const SLOWER_BY_MIN: Duration = Duration::from_millis(50);
 #[derive(Debug, Subcommand)]
 pub(crate) enum UpgradeCommand {
     /// Check whether the nodes can be replaced now, and show the steps; changes nothing
-    Plan,
+    Plan {
+        /// Directory of a local cluster
+        #[arg(long, default_value = LOCAL)]
+        dir: PathBuf,
+    },
     /// Replace the program of every node by this one, one after the other; stops if something gets
     /// worse
     Start {
@@ -77,7 +81,7 @@ pub(crate) enum UpgradeCommand {
 /// Runs `upgrade`.
 pub(crate) fn run(command: &UpgradeCommand, target: &Target, as_json: bool) -> Outcomes<u8> {
     match command {
-        UpgradeCommand::Plan => wait(plan(target, as_json)),
+        UpgradeCommand::Plan { dir } => wait(plan(target, target.is_local(dir), as_json)),
         UpgradeCommand::Status => wait(status(target, as_json)),
         UpgradeCommand::Finalize => wait(finalize(target, as_json)),
         UpgradeCommand::Start { dir } => {
@@ -118,6 +122,14 @@ impl View {
             .find(|(name, _)| name == FORMAT)
             .and_then(|(_, value)| value.parse().ok());
         Ok(Self { report, format: format.ok_or_else(unexpected)? })
+    }
+
+    /// The nodes that do not run `version` yet. If a local cluster has none, all: there, another
+    /// program can have the same version, as during development.
+    fn to_replace(&self, version: &str, is_local: bool) -> Vec<u16> {
+        let nodes = &self.report.nodes;
+        let takes_all = is_local && nodes.iter().all(|node| node.version == version);
+        nodes.iter().filter(|it| takes_all || it.version != version).map(|it| it.id.0).collect()
     }
 
     /// Gives problems that pass by themselves the time to do so. Under load, a replica is often
@@ -182,11 +194,10 @@ async fn connect(target: &Target) -> Outcomes<SwarmMq> {
     target.connect_to_administrate(CONNECT_TIME_MAX).await
 }
 
-async fn plan(target: &Target, as_json: bool) -> Outcomes<u8> {
+async fn plan(target: &Target, is_local: bool, as_json: bool) -> Outcomes<u8> {
     let view = View::fetch_settled(&connect(target).await?).await?;
     let obstacle = view.obstacle(None);
-    let others = view.report.nodes.iter().filter(|node| node.version != VERSION);
-    let order: Vec<u16> = others.map(|node| node.id.0).collect();
+    let order = view.to_replace(VERSION, is_local);
     if as_json {
         print(&json!({
             "ready": obstacle.is_none(),
@@ -350,10 +361,7 @@ fn replace_all(
                 action,
             ));
         }
-        // In a local cluster another program can have the same version, as during development.
-        let others = view.report.nodes.iter().filter(|node| is_local || node.version != version);
-        let nodes: Vec<u16> = others.map(|node| node.id.0).collect();
-        Ok((nodes, view.survives_one(), response_time(&client).await?))
+        Ok((view.to_replace(version, is_local), view.survives_one(), response_time(&client).await?))
     })?;
     if nodes.is_empty() {
         return Ok(print_replaced(&nodes, version, as_json));

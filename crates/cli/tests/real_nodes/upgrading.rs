@@ -262,6 +262,7 @@ fn a_full_backlog_does_not_hold_up_an_upgrade() {
     ok(&dev.run(&["send", "a", &"x".repeat(2000)]));
     assert_eq!(last(&run(&dev, "status --json"))["problems"][0]["kind"], "backlog_full");
     let before = dev.pid_of(1);
+    assert_eq!(last(&run(&dev, "upgrade plan --json"))["nodes"], json!([1]));
     ok(&run(&dev, "upgrade start"));
     assert_ne!(dev.pid_of(1), before);
     ok(&run(&dev, "status --wait nodes-healthy"));
