@@ -91,8 +91,12 @@ impl Departure {
         let open = old.filter(|it| is_open(it) && !has_restarted(it));
         if let Some(other) = open.filter(|it| it.node != node) {
             let left = format_duration(Duration::from_secs(other.until.since(then).as_secs() + 1));
-            let end = if other.boot.is_some() { " or until it is back" } else { "" };
-            return Err(refusal(format!("node {} may stop, for {left}{end}", other.node.0)));
+            let other_node = other.node.0;
+            let end = match other.boot {
+                Some(_) => "it is back".to_owned(),
+                None => format!("`swarmmq node ok-to-stop {other_node} --undo`"),
+            };
+            return Err(refusal(format!("node {other_node} may stop, for {left} or until {end}")));
         }
         let unready =
             members.keys().filter(|it| self.standings.get(it).is_none_or(|it| !it.is_ready));

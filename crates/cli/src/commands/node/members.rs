@@ -70,7 +70,8 @@ pub(crate) enum MemberCommand {
         /// Number of the node
         #[arg(value_parser = clap::value_parser!(u16).range(1..))]
         node: u16,
-        /// Time in which it must have stopped, from 1s to 1h; its next start ends the reservation
+        /// Time in which it must have stopped, from 1s to 1h; its next start ends the reservation,
+        /// unless that was given twice
         #[arg(long = "for", value_name = "TIME", value_parser = stop_time, default_value = "2m")]
         time: Duration,
         /// End its reservation: it will not stop after all
