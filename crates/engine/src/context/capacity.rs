@@ -309,8 +309,8 @@ impl Context {
         bytes == 0 || self.shards[shard].membership().members().all(fits)
     }
 
-    /// Sealed bytes of a principal's messages in the whole cluster. Each shard counts once, whoever
-    /// leads it. Cost: O(shards).
+    /// Sealed bytes of a principal's messages in the whole cluster. Each shard counts once, also
+    /// between two leaders. Cost: O(shards).
     pub(crate) fn stored_bytes(&self, owner: Owner) -> u64 {
         let of_shard = |shard: &Shard| match self.capacity.stored.get(&shard.id()) {
             Some(reported) if !shard.is_serving() => reported.get(&owner).copied().unwrap_or(0),
