@@ -296,6 +296,28 @@ fn a_consumer_costs_the_same_beside_few_and_many_others() {
     }
 }
 
+/// Found by the soak (promise P4): each new group copied and visited all others of its address.
+#[test]
+fn a_new_group_costs_the_same_beside_few_and_many_others() {
+    let allocations = |count: usize| {
+        let names = Vec::from_iter((0..count).map(|it| format!("g{it}")));
+        let (mut cluster, shard, _) = backlog(1, 1, &Vec::from_iter(names.iter().map(|it| &**it)));
+        let shards = &cluster.node(NodeId(1)).context.shards;
+        let mut state = shards[shards.find(shard).unwrap()].data().clone();
+        let event = swarmmq_queues::event::Event::GroupCreated {
+            address: Address::parse("a").unwrap(),
+            group: GroupName::parse("new").unwrap(),
+            start: swarmmq_queues::settings::Start::Oldest,
+            revision: u64::MAX,
+            owner: Default::default(),
+        };
+        let (time, place) = (state.time, swarmmq_queues::payload::NOWHERE);
+        allocation_counter::measure(|| _ = state.apply(time, place, &event, &mut Vec::new()))
+    };
+    let [few, many] = [2, 99].map(|count| allocations(count).count_total);
+    assert!(many <= few + 3, "{few} and {many}");
+}
+
 /// Found by the soak: lists kept the size of their largest burst, 19 MB after one attack.
 #[test]
 fn a_burst_of_subscriptions_leaves_no_memory_behind() {

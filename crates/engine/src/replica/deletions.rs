@@ -137,7 +137,7 @@ mod tests {
         assert!(gone.eq(deletion.queue.messages.iter()), "{:?}", deletion.cause);
         let Some(name) = &deletion.group else { return assert!(deletion.skipped.is_empty()) };
         let wants = |queue: &Queue, at| queue.groups.get(name).is_some_and(|it| it.wants(at));
-        let is_first = deletion.cause == DeletionCause::FirstGroup && before.groups.is_empty();
+        let is_first = deletion.cause == DeletionCause::FirstGroup;
         let is_skipped = |at| (is_first || wants(before, at)) && !wants(after, at);
         let skipped = before.messages.iter().filter(|(offset, _)| is_skipped(*offset));
         assert!(skipped.eq(deletion.skipped.iter()), "{:?}", deletion.cause);

@@ -29,11 +29,15 @@ impl State {
             return Outcome::Refused(Code::NoSuchAddress);
         };
         let floor = queue.start_offset(start, next_offset);
-        let mut deletion = Deletion::of(queue, DeletionCause::FirstGroup, Some(group));
-        // Until now the messages have waited for whichever group would come.
-        if queue.groups.is_empty() {
-            deletion.skipped = queue.wanted_below(None, floor);
+        // A further group frees no message: the others want what they did.
+        if !queue.groups.is_empty() {
+            queue.add_group(group, origin, floor);
+            queue.raise_floor(group);
+            return Outcome::Done;
         }
+        // Until now the messages have waited for whichever group would come.
+        let mut deletion = Deletion::of(queue, DeletionCause::FirstGroup, Some(group));
+        deletion.skipped = queue.wanted_below(None, floor);
         queue.add_group(group, origin, floor);
         self.sweep(deletion, facts);
         Outcome::Done
