@@ -314,6 +314,7 @@ impl Forwarding {
         let from = pending.at.unwrap_or(cx.config.node);
         cx.actions.push(Action::Complete(Completed {
             purpose: pending.purpose,
+            shard: pending.shard,
             from,
             response,
             is_unsure,

@@ -81,7 +81,7 @@ pub(crate) struct Clients {
 impl Clients {
     /// Handles the response to a request of a client.
     pub(crate) fn completed(&mut self, cx: &mut Context, completed: Completed) {
-        let Completed { purpose, from, response, is_unsure } = completed;
+        let Completed { purpose, from, response, is_unsure, .. } = completed;
         match purpose {
             Purpose::Publish { connection, request, count, bytes, received, .. } => {
                 let runs = self.outcomes(count, is_unsure, &response);

@@ -26,6 +26,8 @@ timers! {
     Trial,
     /// Requests that no leader answers.
     Requests,
+    /// Operations that have waited for the window of their principal.
+    Operations,
     /// Deliveries that wait for their consumer's credit.
     Parked,
     /// Joins that were refused.

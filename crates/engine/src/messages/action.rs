@@ -157,6 +157,7 @@ impl Action {
 #[derive(Debug)]
 pub(crate) struct Completed {
     pub(crate) purpose: Purpose,
+    pub(crate) shard: ShardIndex,
     /// Node that responded, or this node if none did.
     pub(crate) from: NodeId,
     pub(crate) response: Response,

@@ -360,7 +360,7 @@ impl Node {
             }
             Action::Abandon(connection) => self.operations.abandon(cx, connection),
             Action::Withdraw(operation) => self.forwarding.withdraw(cx, operation),
-            Action::Withdrawn(operation) => self.operations.withdrawn(operation),
+            Action::Withdrawn(operation) => self.operations.withdrawn(cx, operation),
             Action::Survey { ticket, wanted } => self.survey_itself(ticket, &wanted),
             Action::Recover { ticket, query } => {
                 let response =
@@ -395,7 +395,9 @@ impl Node {
     fn complete(&mut self, completed: Completed) {
         let cx = &mut self.context;
         match completed.purpose {
-            Purpose::Operation(id) => self.operations.responded(cx, id, completed.response),
+            Purpose::Operation(id) => {
+                self.operations.responded(cx, (id, completed.shard), completed.response)
+            }
             Purpose::Move(task) => self.leader.move_responded(cx, *task, &completed.response),
             _ => self.clients.completed(cx, completed),
         }
@@ -523,6 +525,7 @@ impl Node {
             cx.timers.set(Timer::Grants, cx.now.monotonic);
         }
         self.clients.leader_changed(cx, shard);
+        self.operations.wake(cx);
     }
 
     /// Everything under way between this node and another one is lost.

@@ -736,6 +736,41 @@ fn open_requests_count_for_their_principal_also_when_their_connection_has_closed
     assert_eq!(code(&world.request(eve.connection, &skip(&eve))), None);
 }
 
+/// Found by the soak (promise P4): requests that are cheap to read and costly for each shard kept
+/// all leaders busy, and the publishes of others took seconds.
+#[test]
+fn the_operations_of_a_principal_ask_the_shards_a_window_at_a_time() {
+    const WINDOW: usize = 256 / SHARDS as usize;
+    let (mut world, _, eve, bob) = eve_and_bob(&[]);
+    let admin = |request| Frame::Admin(Admin(request));
+    let info = |of: &Tenant| admin(AdminRequest::AddressInfo { address: of.address() });
+    let purge = admin(AdminRequest::AddressPurge { address: eve.address(), dry_run: false });
+    let fill = |world: &mut World| {
+        world.hold_syncs = true;
+        (0..WINDOW).for_each(|_| _ = world.send(eve.connection, &purge));
+        let waiting = Vec::from_iter((0..150).map(|_| world.send(eve.connection, &info(&eve))));
+        assert_eq!(world.take(eve.connection).len(), 0);
+        waiting
+    };
+    fill(&mut world);
+    assert_eq!(code(&world.request(bob.connection, &info(&bob))), None);
+    world.hold_syncs = false;
+    let mut left = WINDOW + 150;
+    for _ in 0..150_usize.div_ceil(WINDOW) + 1 {
+        world.run();
+        let codes = Vec::from_iter(world.take(eve.connection).iter().map(|it| code(&it.1)));
+        assert!(codes.len() <= 2 * WINDOW && codes.iter().all(Option::is_none), "{codes:?}");
+        left -= codes.len();
+    }
+    assert_eq!(left, 0);
+
+    let waiting = fill(&mut world);
+    world.pass(Duration::from_secs(11));
+    for request in waiting {
+        assert_eq!(code(&world.response(eve.connection, request).unwrap()), Some(Code::Busy));
+    }
+}
+
 /// Found bug: the gateway forgot the leader and repeated the requests of all tenants, for 10 s.
 #[test]
 fn a_settlement_for_a_subscription_that_the_leader_lacks_does_not_depose_it() {

@@ -55,7 +55,7 @@ impl Node {
             UseReport | UseExpiry if cx.shards.catalog().expiring.is_empty() => Urgency::Suspended,
             Heartbeat | Leaderships if cx.reach.links().is_empty() => Urgency::Suspended,
             // A node without a log still gossips, relays packets and reports routes.
-            Overlay | ProbeReplies | Surveys | Peeks | WantedStop => Urgency::Wakes,
+            Overlay | ProbeReplies | Surveys | Peeks | Operations | WantedStop => Urgency::Wakes,
             _ if cx.disk.has_stopped => Urgency::Deferrable,
             Placement | Backlogs if cx.reach.links().is_empty() => Urgency::Deferrable,
             Trial if !self.trials.is_running() => Urgency::Deferrable,
@@ -87,6 +87,7 @@ impl Node {
             Timer::Heartbeat => self.peers.send_heartbeats(cx),
             Timer::Trial => self.continue_trial(),
             Timer::Requests => self.forwarding.expire(cx),
+            Timer::Operations => self.operations.take_turns(cx),
             Timer::Parked => self.clients.give_back_parked(cx),
             Timer::Rejoins => self.clients.rejoin(cx),
             Timer::Pulls => self.clients.end_waits(cx),

@@ -13,8 +13,9 @@ pub(crate) mod recovery;
 mod requests;
 pub(crate) mod survey;
 mod trials;
+mod window;
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, time::Duration};
 
 use bytes::Bytes;
 use swarmmq_admin::{
@@ -28,6 +29,8 @@ use swarmmq_protocol::{
     frame::{Resolved, Response as Reply},
     id::{Address, ProducerEpoch},
     mac,
+    principal::PrincipalName,
+    time::Instant,
 };
 use swarmmq_queues::outcome::Outcome;
 
@@ -37,10 +40,11 @@ use self::{
     goal::{Goal, Phase, Step},
     recovery::ForcedRecovery,
     survey::Survey,
+    window::{WINDOW_REQUESTS, Window},
 };
 use crate::{
     clients::access::Denied,
-    context::{Context, why_learning},
+    context::{Context, timers::Timer, why_learning},
     messages::{
         action::{Action, Client, OperationRequest},
         io::ConnectionId,
@@ -60,6 +64,10 @@ const NO_MEMORY: &str = "this address or group does not fit the memory of a node
 const MOVE_PENDING: &str = "the move has begun and ends by itself, but this node cannot tell how\nnext: `swarmmq address info` shows the shard of the address";
 const TOO_FEW_NODES: &str = "another node leaves at the same time, or too few others run; nothing was changed\nnext: let one node leave at a time; `swarmmq status` lists the others";
 const NO_CHANGES: &str = "this node accepts no changes at the moment";
+const WAITED_TOO_LONG: &str = "this request has waited behind others of this principal for too long; nothing was changed\nnext: send fewer at a time";
+
+/// Time after which an operation that could not begin is refused. Its client has given up.
+const WAIT_MAX: Duration = Duration::from_secs(10);
 
 /// Requests that are sent together.
 type Round = Vec<(ShardIndex, ShardRequest)>;
@@ -75,7 +83,10 @@ struct Operation {
     change: Change,
     goal: Goal,
     phase: Phase,
-    outstanding: usize,
+    /// When it arrived. `None`: it has taken a step.
+    arrived_at: Option<Instant>,
+    /// The shards that have not responded yet, once for each request.
+    outstanding: Vec<ShardIndex>,
     /// Sum of the counts that shards returned.
     count: u64,
     /// Encoded responses of shards that were asked for information.
@@ -102,6 +113,8 @@ pub(crate) struct Operations {
     running: BTreeMap<OperationId, Operation>,
     /// Operations that wait until this node has applied the cluster shard up to an index.
     catching_up: Vec<(OperationId, u64)>,
+    /// Of the principals that have open requests or waiting operations. Root has no limit.
+    windows: BTreeMap<PrincipalName, Window>,
     expiries: Expiries,
     recoveries: BTreeMap<u64, ForcedRecovery>,
     /// Surveys that are still collecting responses.
@@ -180,7 +193,8 @@ impl Operations {
             change,
             goal,
             phase: Phase::Begun,
-            outstanding: 0,
+            arrived_at: Some(cx.now.monotonic),
+            outstanding: Vec::new(),
             count: 0,
             views: Vec::new(),
             committed: false,
@@ -196,11 +210,18 @@ impl Operations {
     }
 
     /// Handles the response to one request of an operation.
-    pub(crate) fn responded(&mut self, cx: &mut Context, id: OperationId, response: Response) {
+    pub(crate) fn responded(
+        &mut self,
+        cx: &mut Context,
+        (id, shard): (OperationId, ShardIndex),
+        response: Response,
+    ) {
         let applied = cx.shards.cluster_shard().state().applied;
         let Some(operation) = self.running.get_mut(&id) else { return };
         let may_skip = operation.may_skip_shard(cx, &response);
-        operation.outstanding -= 1;
+        let at = operation.outstanding.iter().position(|it| *it == shard).expect("it was asked");
+        operation.outstanding.swap_remove(at);
+        close(cx, &mut self.windows, &operation.client, &[shard]);
         match response {
             Response::Committed(Outcome::Count(mark)) if operation.marking => {
                 operation.marking = false;
@@ -212,7 +233,7 @@ impl Operations {
             }
             response => operation.take(response, may_skip),
         }
-        if operation.outstanding == 0 {
+        if operation.outstanding.is_empty() {
             self.advance(cx, id);
         }
     }
@@ -244,16 +265,56 @@ impl Operations {
     }
 
     /// Ends an abandoned operation: no leader has received a request of it.
-    pub(crate) fn withdrawn(&mut self, id: OperationId) {
-        self.running.remove(&id);
+    pub(crate) fn withdrawn(&mut self, cx: &mut Context, id: OperationId) {
+        if let Some(operation) = self.running.remove(&id) {
+            close(cx, &mut self.windows, &operation.client, &operation.outstanding);
+        }
         self.catching_up.retain(|(waiting, _)| *waiting != id);
     }
 
-    /// Takes the next step of an operation whose responses are all there.
+    /// Takes the next step of an operation whose responses are all there, or lets it wait for the
+    /// window of its principal. A new one passes none that waits.
     fn advance(&mut self, cx: &mut Context, id: OperationId) {
+        let Some(operation) = self.running.get(&id) else { return };
+        if let Some(window) =
+            operation.client.identity.name().and_then(|it| self.windows.get_mut(it))
+            && (operation.arrived_at.is_some() && !window.waiting.is_empty()
+                || !has_capacity(cx, window))
+        {
+            window.waiting.insert(id);
+        } else {
+            self.step(cx, id);
+        }
+    }
+
+    /// Lets waiting operations take a step, at most a window of each principal. Shards that are led
+    /// here respond at once, so without that limit all would run in one iteration.
+    pub(crate) fn take_turns(&mut self, cx: &mut Context) {
+        for name in Vec::from_iter(self.windows.keys().cloned()) {
+            for _ in 0..WINDOW_REQUESTS {
+                let window = self.windows.get_mut(&name).filter(|it| has_capacity(cx, it));
+                let Some(id) = window.and_then(|it| it.waiting.pop_first()) else { break };
+                self.step(cx, id);
+            }
+        }
+        self.windows.retain(|_, window| !window.is_empty());
+        self.wake(cx);
+    }
+
+    /// Has [`Operations::take_turns`] called if an operation can take a step.
+    pub(crate) fn wake(&self, cx: &mut Context) {
+        if self.windows.values().any(|it| !it.waiting.is_empty() && has_capacity(cx, it)) {
+            cx.timers.set(Timer::Operations, cx.now.monotonic);
+        }
+    }
+
+    fn step(&mut self, cx: &mut Context, id: OperationId) {
         let Some(mut operation) = self.running.remove(&id) else { return };
         if operation.is_abandoned && !operation.committed {
             return;
+        }
+        if operation.arrived_at.take().is_some_and(|at| cx.now.monotonic.since(at) >= WAIT_MAX) {
+            return cx.actions.fail(&operation.client, Code::Busy, WAITED_TOO_LONG);
         }
         if let Some((outcome, code)) = operation.refused {
             return operation.end_refused(cx, outcome, code);
@@ -283,7 +344,11 @@ impl Operations {
         let cluster = cx.shards.cluster();
         operation.awaits_cluster =
             !operation.marking && requests.iter().any(|(shard, _)| *shard == cluster);
-        operation.outstanding = requests.len();
+        operation.outstanding = requests.iter().map(|(shard, _)| *shard).collect();
+        if let Some(name) = operation.client.identity.name().filter(|_| !requests.is_empty()) {
+            let window = self.windows.entry(name.clone()).or_default();
+            operation.outstanding.iter().for_each(|shard| window.open(*shard));
+        }
         self.running.insert(id, operation);
         for (shard, request) in requests {
             cx.actions.request(shard, request, Purpose::Operation(id));
@@ -298,7 +363,28 @@ impl Operations {
     /// Whether no operation is running.
     #[cfg(test)]
     pub(crate) fn is_idle(&self) -> bool {
-        self.running.is_empty()
+        self.running.is_empty() && self.windows.is_empty()
+    }
+}
+
+fn has_capacity(cx: &Context, window: &Window) -> bool {
+    window.has_capacity(|shard| cx.leaders.of(shard).is_some())
+}
+
+/// Takes requests of `client` to these shards out of the window of its principal.
+fn close(
+    cx: &mut Context,
+    windows: &mut BTreeMap<PrincipalName, Window>,
+    client: &Client,
+    shards: &[ShardIndex],
+) {
+    let Some(name) = client.identity.name() else { return };
+    let Some(window) = windows.get_mut(name) else { return };
+    shards.iter().for_each(|shard| window.close(*shard));
+    if window.is_empty() {
+        windows.remove(name);
+    } else if !window.waiting.is_empty() && has_capacity(cx, window) {
+        cx.timers.set(Timer::Operations, cx.now.monotonic);
     }
 }
 
@@ -317,7 +403,7 @@ impl Operation {
                 Goal::Inspect(AdminRequest::AddressInfoSoFar(_)) => !self.marking,
                 Goal::Inspect(request) => {
                     !requests::counts_messages(request)
-                        && (self.outstanding > 1 || !self.views.is_empty())
+                        && (self.outstanding.len() > 1 || !self.views.is_empty())
                 }
                 _ => false,
             }
