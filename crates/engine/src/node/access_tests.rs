@@ -420,7 +420,12 @@ fn a_group_over_the_quota_has_failed_also_if_its_address_was_new() {
     for request in [create("shop.a.dlq"), subscribe("shop.new", "h", 1, 1, vec![])] {
         let Frame::Response(response) = world.request(p, &request) else { panic!() };
         assert_eq!((response.outcome, response.code), (Outcome::Failed, Code::Quota.number()));
+        assert!(response.message.contains("quota NAME groups="), "{}", response.message);
     }
+    let Frame::Response(response) = world.request(p, &resolve("shop.newer", true)) else {
+        panic!()
+    };
+    assert!(response.message.contains("quota NAME addresses="), "{}", response.message);
 }
 
 #[test]

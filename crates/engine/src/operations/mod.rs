@@ -19,8 +19,12 @@ use std::{collections::BTreeMap, time::Duration};
 
 use bytes::Bytes;
 use swarmmq_admin::{
-    access::AccessRequest, frame::AdminReply, group::GroupRequest, message::StoredMessage,
-    request::AdminRequest, response::AdminResponse,
+    access::{AccessRequest, Quota},
+    frame::AdminReply,
+    group::GroupRequest,
+    message::StoredMessage,
+    request::AdminRequest,
+    response::AdminResponse,
 };
 use swarmmq_catalog::event::CatalogEvent;
 use swarmmq_codec::Field;
@@ -96,6 +100,8 @@ struct Operation {
     /// A shard will do its part of a removal later, so `count` lacks its messages.
     is_count_partial: bool,
     refused: Option<(MessageOutcome, Code)>,
+    /// The quota that its latest proposal counts against.
+    quota: Option<Quota>,
     /// An event was sent to the cluster shard. This node must have applied it before the operation
     /// continues.
     awaits_cluster: bool,
@@ -200,6 +206,7 @@ impl Operations {
             committed: false,
             is_count_partial: false,
             refused: None,
+            quota: None,
             awaits_cluster: false,
             marking: false,
             fresh: false,
@@ -480,7 +487,12 @@ impl Operation {
     }
 
     /// Requests that propose `events` for the principal of the client, within its quotas.
-    fn on_behalf(&self, cx: &Context, events: Vec<(ShardIndex, Command)>) -> Result<Round, Denied> {
+    fn on_behalf(
+        &mut self,
+        cx: &Context,
+        events: Vec<(ShardIndex, Command)>,
+    ) -> Result<Round, Denied> {
+        self.quota = events.iter().find_map(|(_, event)| tables::quota_of(event));
         let propose = |(shard, event)| match self.client.identity.name() {
             None => Ok((shard, ShardRequest::Propose(event))),
             Some(name) => Ok((shard, ShardRequest::Propose(cx.shards.on_behalf(name, event)?))),
@@ -512,6 +524,8 @@ impl Operation {
             (outcome, TOO_FEW_NODES.into())
         } else if self.awaits_cluster && code == Code::MemoryFull {
             (outcome, NO_MEMORY.into())
+        } else if let Some(quota) = self.quota.filter(|_| code == Code::Quota) {
+            (outcome, tables::beyond_quota(quota))
         } else {
             // Clients explain the other codes.
             let full = self.table(cx).filter(|_| code == Code::Limit);

@@ -15,6 +15,8 @@ use swarmmq_protocol::{
 };
 use swarmmq_queues::share::Share;
 
+use crate::replica::entry::Command;
+
 /// A table with a fixed size.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Table {
@@ -46,6 +48,27 @@ const PRINCIPALS: Table =
     table("principals", PRINCIPALS_MAX, "remove unused ones: `swarmmq access remove NAME`");
 const TOKENS: Table = table("unused join tokens", JOIN_TOKENS_MAX, "wait until some expire");
 const NODES: Table = table("nodes", NODES_MAX, "remove unused ones: `swarmmq node remove NODE`");
+
+/// The quota that limits what `command` creates.
+pub(crate) fn quota_of(command: &Command) -> Option<Quota> {
+    let Command::Catalog(event) = command else { return None };
+    match event {
+        CatalogEvent::AddressCreated { .. } | CatalogEvent::WildcardSet { .. } => {
+            Some(Quota::Addresses)
+        }
+        CatalogEvent::GroupDefined { .. } => Some(Quota::Groups),
+        CatalogEvent::ProducerEpochIssued { .. } => Some(Quota::Producers),
+        _ => None,
+    }
+}
+
+/// Why a principal cannot create one more, and what to do.
+pub(crate) fn beyond_quota(quota: Quota) -> String {
+    let name = quota.text();
+    format!(
+        "this principal has as many {name} as its quota or its share allows (quota)\nnext: use those that it has, or ask an administrator for `swarmmq access quota NAME {name}=NUMBER`"
+    )
+}
 
 impl Table {
     /// The table that `event` adds to.
