@@ -230,8 +230,9 @@ impl PendingRequest {
     }
 
     fn refuse(self, response: &Response) {
-        let is_unknown = self.is_unsure && self.request.changes();
-        let outcome = if is_unknown { Outcome::Unknown } else { response.outcome };
+        let is_unsure = self.is_unsure || response.outcome == Outcome::Unknown;
+        let is_unknown = is_unsure && self.request.changes();
+        let outcome = if is_unknown { Outcome::Unknown } else { Outcome::Failed };
         self.request.fail(refusal(&Response { outcome, ..response.clone() }));
     }
 }
@@ -590,6 +591,25 @@ mod tests {
         requests.expire(UNTIL);
         assert_eq!(code_and_outcome(change.try_recv().unwrap()), ("deadline", Outcome::Unknown));
         assert_eq!(code_and_outcome(listing.try_recv().unwrap()), ("deadline", Outcome::Failed));
+    }
+
+    #[test]
+    fn a_read_that_no_leader_has_answered_has_failed() {
+        for (request, expected) in
+            [(purge(), Outcome::Unknown), (AdminRequest::SettingList, Outcome::Failed)]
+        {
+            let mut requests = requests();
+            let mut result = admin(&mut requests, request);
+            sent(&mut requests, Instant(1));
+            let (outcome, code) = (Outcome::Unknown, Code::QuorumLost.number());
+            let request = *requests.pending.keys().next().unwrap();
+            requests.responded(
+                Instant(2),
+                request,
+                &Response { outcome, code, message: String::new() },
+            );
+            assert_eq!(code_and_outcome(result.try_recv().unwrap()), ("quorum_lost", expected));
+        }
     }
 
     #[test]
