@@ -142,9 +142,15 @@ fn a_wildcard_that_one_address_refuses_says_what_stays() {
     let dev = Dev::up();
     ok(&dev.run(&["send", "shop.a", "one"]));
     ok(&dev.run(&["send", "shop.b", "two"]));
-    let keyring = add(&dev, "worker", &["--allow", "admin:shop", "--quota", "groups=2"]);
+    let keyring = add(
+        &dev,
+        "worker",
+        &["--allow", "admin:shop", "--allow", "use:shop", "--quota", "groups=2"],
+    );
     let output = dev.run(&["group", "create", "shop.>", "g", "--keyring", &keyring]);
     fails(&output, 6, &["stopped at shop.b", "future ones of shop.> keep messages for g"]);
+    let output = dev.run(&["recv", "shop.>", "--group", "g", "--keyring", &keyring]);
+    fails(&output, 6, &["at shop.b", "elsewhere stay", "quota NAME groups="]);
 }
 
 #[test]

@@ -558,7 +558,14 @@ impl State {
             let is_named = || self.named.contains(session.address());
             let is_removal = |code| matches!(code, Code::AddressRemoved | Code::GroupRemoved);
             let refusal = session.refusal().filter(|it| !is_removal(it.code) || is_named());
-            if let Some(consumer::Refusal { code, message }) = refusal.cloned() {
+            if let Some(consumer::Refusal { code, mut message }) = refusal.cloned() {
+                // Without a message, the program explains the code.
+                if !is_named() && !message.is_empty() {
+                    let address = session.address();
+                    message = format!(
+                        "at {address} (groups that the wildcard has made elsewhere stay): {message}"
+                    );
+                }
                 self.refusal.get_or_insert(Error::Failed { code, message });
             }
             if session.is_closed() {
