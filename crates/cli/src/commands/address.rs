@@ -133,7 +133,7 @@ async fn check_settings(client: &SwarmMq, address: &Address, wanted: &Settings) 
     if *wanted == Settings::default() {
         return Ok(());
     }
-    let has = options(&info(client, address).await?.settings);
+    let has = options(&SoFar::of(client, address).await?.info.settings);
     if options(wanted).iter().all(|one| has.contains(one)) {
         return Ok(());
     }

@@ -7,7 +7,7 @@ use clap::Subcommand;
 use serde::Serialize;
 use serde_json::json;
 use swarmmq_admin::{
-    address::AddressInfo,
+    address::{AddressInfo, GroupInfo},
     group::{ConsumerInfo, ControlChange, GroupRequest, Lifetime},
     request::AdminRequest,
     response::AdminResponse,
@@ -253,26 +253,25 @@ async fn info(
     Ok(())
 }
 
-/// Lag of a group in messages. `None`: there is no such group.
-async fn waits_for(
-    client: &SwarmMq,
-    address: &Address,
-    group: &GroupName,
-) -> Outcomes<Option<u64>> {
-    let response = client.admin(AdminRequest::GroupList { address: address.clone() }).await?;
-    let Some(AdminResponse::Groups(groups)) = response else { return Err(unexpected()) };
-    Ok(groups.iter().find(|info| info.name == *group).map(|info| info.lag_messages))
+/// The groups of an address, for a remark on a change that has succeeded. So a failure is only a
+/// note: as an error, it would deny that change (promise P8).
+async fn groups_afterwards(client: &SwarmMq, address: &Address) -> Option<Vec<GroupInfo>> {
+    let why = match client.admin(AdminRequest::GroupList { address: address.clone() }).await {
+        Ok(Some(AdminResponse::Groups(groups))) => return Some(groups),
+        Ok(_) => unexpected().message,
+        Err(error) => error.code().to_owned(),
+    };
+    note(format!("that is done, but the groups of {address} cannot be listed now ({why})"));
+    None
 }
 
 /// Prints a note if the removed group was the last one. Its messages then stay for the next group.
-async fn note_if_last(client: &SwarmMq, address: &Address) -> Outcomes<()> {
-    let response = client.admin(AdminRequest::GroupList { address: address.clone() }).await?;
-    if matches!(response, Some(AdminResponse::Groups(groups)) if groups.is_empty()) {
+async fn note_if_last(client: &SwarmMq, address: &Address) {
+    if groups_afterwards(client, address).await.is_some_and(|groups| groups.is_empty()) {
         note(format!(
             "this was the last group: {address} keeps its messages for the next one\n  next: `swarmmq address purge {address}` deletes them"
         ));
     }
-    Ok(())
 }
 
 fn note_if_wildcard(address: &Address, group: &GroupName) {
@@ -358,7 +357,8 @@ async fn create(
         ));
     }
     if matches!(own_start, Some(StartAt::Oldest))
-        && waits_for(client, address, group).await? == Some(0)
+        && let Some(groups) = groups_afterwards(client, address).await
+        && groups.iter().any(|info| info.name == *group && info.lag_messages == 0)
     {
         note("no message is ready for it yet");
     }
@@ -514,7 +514,7 @@ pub(crate) async fn run(command: &GroupCommand, target: &Target, as_json: bool) 
             let removal = Removal { target, line: what, dead_letters: 0 };
             let waited = remove(&client, as_json, removal, request, (*dry_run, *consent)).await?;
             if waited > 0 && !dry_run {
-                note_if_last(&client, &address).await?;
+                note_if_last(&client, &address).await;
             }
             note_if_wildcard(&address, &group);
             client.close().await;
