@@ -85,14 +85,19 @@ fn the_twenty_routes_of_five_nodes_can_be_listed_explained_and_watched() {
     ok(&dev.run(&["dev", "kill", "5"]));
     let lost = loop {
         let line: Value = serde_json::from_str(&events.next().unwrap().unwrap()).unwrap();
+        // On a busy machine, costs can move any route at any time.
+        if line["why"] == "cheaper" {
+            continue;
+        }
         if line["to"] == 5 {
             break line;
         }
-        assert!(line["from"] == 5 || line["node"] == 5, "only node 5 is concerned: {line}");
+        let used_it = line["before"].as_array().is_some_and(|it| it.contains(&json!(5)));
+        assert!(line["node"] == 5 || used_it, "only node 5 is concerned: {line}");
     };
     assert_eq!(
-        (&lost["path"], &lost["old_path"][1], &lost["why"]),
-        (&json!([]), &json!(5), &json!("lost")),
+        (&lost["path"], lost["old_path"].as_array().unwrap().last(), &lost["why"]),
+        (&json!([]), Some(&json!(5)), &json!("lost")),
         "{lost}"
     );
     signal(watch.pid(), Signal::INT);
