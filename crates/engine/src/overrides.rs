@@ -23,6 +23,7 @@ use crate::{
     context::Context,
     messages::{
         action::{Action, Client},
+        audit::Audited,
         peer::PeerMessage,
         purpose::Purpose,
         request::ShardRequest,
@@ -195,7 +196,7 @@ impl Overrides {
                 client,
                 verb,
                 format!("{} {}", change.subject.name(), state.name()),
-                None,
+                Audited::Done,
             );
         }
         let mut overrides = self.active.clone();

@@ -89,12 +89,11 @@ fn put(text: &mut String, node: NodeId, record: &AuditRecord) {
     if let Some(source) = seen.source {
         write!(text, ",\"source\":\"{source}\"").expect("writing to a string cannot fail");
     }
-    let code = seen.code.map_or("ok", |code| code.text());
     for (name, value) in [
         ("principal", seen.principal.as_str()),
         ("verb", seen.verb),
         ("address", seen.address.as_str()),
-        ("code", code),
+        ("code", seen.outcome.text()),
     ] {
         write!(text, ",\"{name}\":\"").expect("writing to a string cannot fail");
         escape(text, value);
@@ -119,7 +118,7 @@ fn escape(text: &mut String, value: &str) {
 
 #[cfg(test)]
 mod tests {
-    use swarmmq_engine::node::Seen;
+    use swarmmq_engine::node::{Audited, Seen};
     use swarmmq_protocol::{error::Code, principal::Source, time::WallTime};
 
     use super::*;
@@ -131,7 +130,7 @@ mod tests {
             principal: principal.into(),
             verb: "publish",
             address: "a".into(),
-            code,
+            outcome: code.map_or(Audited::Done, Audited::Refused),
         };
         AuditRecord { at: WallTime(7), seen, count: 3 }
     }

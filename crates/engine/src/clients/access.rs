@@ -39,7 +39,7 @@ use crate::{
     context::{Context, timers::Timer},
     messages::{
         action::{Action, Identity},
-        audit::Seen,
+        audit::{Audited, Seen},
         io::ConnectionId,
     },
     replica::{entry::Command, set::Shards},
@@ -589,7 +589,7 @@ impl Clients {
             principal,
             verb: denied.verb,
             address: denied.address.clone(),
-            code: Some(denied.code),
+            outcome: Audited::Refused(denied.code),
         };
         cx.actions.push(Action::Audit(seen));
     }

@@ -31,7 +31,7 @@ use crate::{
     context::Context,
     messages::{
         action::{Action, Client, Identity, OperationRequest},
-        audit::Seen,
+        audit::{Audited, Seen},
         io::ConnectionId,
         purpose::Purpose,
         request::ShardRequest,
@@ -264,8 +264,8 @@ impl Clients {
         let source = Some(state.source);
         let (verb, address) = ("connect", "*".to_owned());
         let principal = claimed.to_owned();
-        let code = Some(error.code());
-        cx.actions.push(Action::Audit(Seen { source, principal, verb, address, code }));
+        let outcome = Audited::Refused(error.code());
+        cx.actions.push(Action::Audit(Seen { source, principal, verb, address, outcome }));
     }
 
     /// Handles a frame of an unauthenticated client.

@@ -42,7 +42,7 @@ use crate::{
     journal::{Command, Part, Response},
     messages::{
         action::{Action, Client},
-        audit::AuditRecord,
+        audit::{AuditRecord, Audited},
         io::Config,
         peer::{HistoryMessage, PeerMessage},
     },
@@ -126,9 +126,12 @@ impl History {
     pub(crate) fn audited(&mut self, cx: &Context, record: &AuditRecord) {
         let seen = record.seen.clone();
         let source = seen.source.map(|source| source.to_string()).unwrap_or_default();
-        let (principal, verb, object) = (seen.principal, seen.verb.to_owned(), seen.address);
-        let body = match (seen.code, seen.verb) {
-            (Some(code), _) => Body::Refused {
+        let (principal, verb, mut object) = (seen.principal, seen.verb.to_owned(), seen.address);
+        if seen.outcome == Audited::Unknown {
+            object += " (outcome unknown)";
+        }
+        let body = match (seen.outcome, seen.verb) {
+            (Audited::Refused(code), _) => Body::Refused {
                 principal,
                 source,
                 verb,
@@ -137,10 +140,10 @@ impl History {
                 count: record.count,
             },
             // Applications can repeat these without end, which must not displace rare events.
-            (None, "backup" | "producer take-over" | "address create" | "group create") => {
+            (_, "backup" | "producer take-over" | "address create" | "group create") => {
                 Body::Routine { principal, source, verb, object }
             }
-            (None, _) => Body::Command { principal, source, verb, object },
+            _ => Body::Command { principal, source, verb, object },
         };
         self.record(cx, body);
     }

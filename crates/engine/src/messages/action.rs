@@ -21,7 +21,7 @@ use swarmmq_protocol::{
 };
 
 use super::{
-    audit::Seen,
+    audit::{Audited, Seen},
     io::{ConnectionId, KEPT_ITEMS_MAX},
     payload_read::PayloadRead,
     peer::{PeerMessage, Wanted},
@@ -216,13 +216,13 @@ impl Actions {
         );
     }
 
-    /// Adds a refusal to the audit log.
+    /// Adds a refusal or a change to the audit log.
     pub(crate) fn audit(
         &mut self,
         client: &Client,
         verb: &'static str,
         address: String,
-        code: Option<Code>,
+        outcome: Audited,
     ) {
         let principal = client.identity.as_str().to_owned();
         self.push(Action::Audit(Seen {
@@ -230,7 +230,7 @@ impl Actions {
             principal,
             verb,
             address,
-            code,
+            outcome,
         }));
     }
 }

@@ -14,15 +14,43 @@ pub struct Seen {
     pub verb: &'static str,
     /// Object of the action: an address, a principal or a node. `*`: the whole cluster, or several.
     pub address: String,
-    /// Reason for the refusal. `None`: the change was made.
-    pub code: Option<Code>,
+    /// How the request ended.
+    pub outcome: Audited,
+}
+
+/// How a request in the audit log ended.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Audited {
+    /// The change was made.
+    Done,
+    /// All or a part of the change may have been made, or may still be made.
+    Unknown,
+    /// Nothing was changed, for this reason.
+    Refused(Code),
+}
+
+impl Audited {
+    /// The field `code` of its line.
+    pub fn text(self) -> &'static str {
+        match self {
+            Self::Done => "ok",
+            Self::Unknown => "unknown",
+            Self::Refused(code) => code.text(),
+        }
+    }
 }
 
 impl Seen {
     /// A node whose connection or membership was rejected.
     pub(crate) fn refused_peer(source: Option<Source>, node: Option<NodeId>, code: Code) -> Self {
         let principal = node.map_or_else(String::new, |node| format!("node {}", node.0));
-        Self { source, principal, verb: "join", address: "*".to_owned(), code: Some(code) }
+        Self {
+            source,
+            principal,
+            verb: "join",
+            address: "*".to_owned(),
+            outcome: Audited::Refused(code),
+        }
     }
 }
 

@@ -619,7 +619,7 @@ fn one_connection_for_each_task_is_enough_and_none_takes_the_last_of_another() {
     let other = enter(&mut world, 2).unwrap();
     let third = enter(&mut world, 1).unwrap();
     assert_eq!(Vec::from_iter(world.closed.clone()), [first, second]);
-    assert!(world.audit.iter().all(|line| line.seen.code.is_none()));
+    assert!(world.audit.iter().all(|line| line.seen.outcome == Audited::Done));
     assert_eq!(enter(&mut world, 3).unwrap_err().code, Code::Quota.number());
     assert!(world.node.is_authenticated(other) && world.node.is_authenticated(third));
 }
@@ -712,18 +712,18 @@ fn the_audit_log_has_refusals_and_changes_with_principal_and_source_address() {
         .audit
         .iter()
         .map(|line| {
-            let Seen { source, principal, verb, address, code } = line.seen.clone();
-            (source.unwrap(), principal, verb, address, code, line.count)
+            let Seen { source, principal, verb, address, outcome } = line.seen.clone();
+            (source.unwrap(), principal, verb, address, outcome, line.count)
         })
         .collect();
     let line = |source, who: &str, verb, address: &str, code, count| {
         (source, who.to_owned(), verb, address.to_owned(), code, count)
     };
     let expected = [
-        line(ELSEWHERE, "p", "consume", "shop.a", Some(Code::NotAllowed), 1),
-        line(ELSEWHERE, "p", "connect", "*", Some(Code::Unauthenticated), 1),
-        line(HERE, ROOT, "address remove", "else", None, 1),
-        line(ELSEWHERE, "p", "consume", "shop.a", Some(Code::NotAllowed), 99),
+        line(ELSEWHERE, "p", "consume", "shop.a", Audited::Refused(Code::NotAllowed), 1),
+        line(ELSEWHERE, "p", "connect", "*", Audited::Refused(Code::Unauthenticated), 1),
+        line(HERE, ROOT, "address remove", "else", Audited::Done, 1),
+        line(ELSEWHERE, "p", "consume", "shop.a", Audited::Refused(Code::NotAllowed), 99),
     ];
     assert_eq!(lines, expected);
     let metrics = world.node.report().metrics;
@@ -811,7 +811,9 @@ fn an_expired_join_token_is_rejected_and_a_valid_one_admits_only_one_node() {
     world.node.handle(world.now, Input::Woken);
     world.node.flush(world.now, &mut effects);
     assert_eq!(effects.unwanted, [NodeId(3)]);
-    assert!(effects.audit.iter().any(|line| line.seen.code == Some(Code::JoinUnknown)));
+    assert!(
+        effects.audit.iter().any(|line| line.seen.outcome == Audited::Refused(Code::JoinUnknown))
+    );
 }
 
 #[test]

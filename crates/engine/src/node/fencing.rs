@@ -17,6 +17,7 @@ use crate::{
     generations::Generations,
     messages::{
         action::{Client, Expelled, OperationRequest},
+        audit::Audited,
         peer::PeerMessage,
     },
     reports::availability,
@@ -97,7 +98,12 @@ impl Node {
             let why = format!("node {me} knows of no conflict between two recoveries");
             return cx.actions.fail(client, Code::State, &why);
         }
-        cx.actions.audit(client, "recover", format!("by choosing the side of node {me}"), None);
+        cx.actions.audit(
+            client,
+            "recover",
+            format!("by choosing the side of node {me}"),
+            Audited::Done,
+        );
         cx.actions.respond(client, &Response::ok());
         self.set_generations(next);
     }

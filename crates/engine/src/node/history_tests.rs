@@ -519,3 +519,25 @@ fn a_group_that_expires_is_recorded_with_its_rule_and_its_unread_messages() {
     cluster.event(2, "skipped 2 messages for group g of a, and deleted 0,");
     assert_eq!(cluster.events(3, &[Kind::Deleted]).len(), 1);
 }
+
+/// Promise P8. Found bug: the refusal of one shard hid that another may commit the change, and the
+/// history called every change with an unknown outcome refused.
+#[test]
+fn a_change_that_one_shard_may_still_commit_is_not_called_refused() {
+    let mut cluster = healthy(3);
+    cluster.pass(10 * SECOND);
+    let (gateway, address) = (cluster.leader(ShardId(0)), Address::parse("a").unwrap());
+    assert!((1..SHARDS).any(|shard| cluster.leader(ShardId(shard)) != gateway));
+    let client = cluster.connect(gateway);
+    cluster.make_spread(client, "a", Order::Key);
+    (1..=3).map(NodeId).filter(|it| *it != gateway).for_each(|it| cluster.kill(it));
+    let purge = AdminRequest::AddressPurge { address, dry_run: false };
+    let Frame::Response(response) = cluster.request(client, &Frame::Admin(Admin(purge))) else {
+        panic!("no shard has a majority")
+    };
+    assert_eq!(response.outcome, Outcome::Unknown);
+    cluster.pass(SECOND);
+    let event = cluster.event(gateway.0, "address purge a");
+    assert!(event.body.to_string().ends_with("address purge a (outcome unknown)"), "{event:?}");
+    assert_eq!(cluster.events(gateway.0, &[Kind::Refused]), []);
+}

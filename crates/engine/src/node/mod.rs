@@ -81,7 +81,7 @@ pub use self::replay::{Replay, ReplayError};
 pub use crate::{
     latency::{Distribution, Exemplar},
     messages::{
-        audit::{AuditRecord, Seen},
+        audit::{AuditRecord, Audited, Seen},
         io::Confirmed,
     },
     metric::Metric,

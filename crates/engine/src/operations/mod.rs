@@ -51,6 +51,7 @@ use crate::{
     context::{Context, timers::Timer, why_learning},
     messages::{
         action::{Action, Client, OperationRequest},
+        audit::Audited,
         io::ConnectionId,
         purpose::{OperationId, Purpose},
         recovery::{Query, RecoveryAction},
@@ -333,7 +334,7 @@ impl Operations {
                 Ok(requests) => requests,
                 Err(denied) => {
                     let Denied { verb, address, code, why } = denied;
-                    cx.actions.audit(&operation.client, verb, address, Some(code));
+                    cx.actions.audit(&operation.client, verb, address, Audited::Refused(code));
                     return cx.actions.fail(&operation.client, code, why);
                 }
             },
@@ -446,7 +447,9 @@ impl Operation {
                 self.is_count_partial = true
             }
             Response::Committed(Outcome::Refused(code)) | Response::Refused(code) => {
-                self.refused = Some((MessageOutcome::Failed, code));
+                // Another shard may still commit its part.
+                let outcome = self.refused.map_or(MessageOutcome::Failed, |(outcome, _)| outcome);
+                self.refused = Some((outcome, code));
             }
             Response::Unknown(code) => self.refused = Some((MessageOutcome::Unknown, code)),
             Response::Found(view) => self.views.push(view),
@@ -531,10 +534,13 @@ impl Operation {
             let full = self.table(cx).filter(|_| code == Code::Limit);
             (outcome, full.map(Table::refusal).unwrap_or_default())
         };
-        // Refusals by the system itself are not recorded in the audit log.
-        if self.change.is_some() || matches!(code, Code::Quota | Code::NotAllowed) {
-            let (verb, address) = self.change.unwrap_or(("use", "*".to_owned()));
-            cx.actions.audit(&self.client, verb, address, Some(code));
+        if let Some((verb, address)) = self.change {
+            let is_unknown = outcome == MessageOutcome::Unknown;
+            let audited = if is_unknown { Audited::Unknown } else { Audited::Refused(code) };
+            cx.actions.audit(&self.client, verb, address, audited);
+        } else if matches!(code, Code::Quota | Code::NotAllowed) {
+            // Refusals by the system itself are not recorded in the audit log.
+            cx.actions.audit(&self.client, "use", "*".to_owned(), Audited::Refused(code));
         }
         cx.actions.respond(&self.client, &Reply { outcome, code: code.number(), message });
     }
@@ -578,7 +584,7 @@ impl Operation {
             _ => false,
         };
         if let Some((verb, address)) = self.change.take().filter(|_| !existed) {
-            cx.actions.audit(&self.client, verb, address, None);
+            cx.actions.audit(&self.client, verb, address, Audited::Done);
         }
         let response = match self.goal {
             Goal::Subscribe { frame, group } => {

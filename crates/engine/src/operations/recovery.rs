@@ -30,6 +30,7 @@ use crate::{
     log::Writer,
     messages::{
         action::{Action, Client, Expelled},
+        audit::Audited,
         peer::PeerMessage,
         recovery::{Query, RecoveryAction},
     },
@@ -222,7 +223,7 @@ impl ForcedRecovery {
             let lost: Vec<String> = self.query.lost.iter().map(|node| node.0.to_string()).collect();
             let lost = if lost.is_empty() { "none".to_owned() } else { lost.join(", ") };
             let what = format!("{} from node {}, lost nodes: {lost}", shard_name(shard), node.0);
-            cx.actions.audit(&self.client, "recover", what, None);
+            cx.actions.audit(&self.client, "recover", what, Audited::Done);
             return cx.actions.respond(&self.client, &Reply::ok());
         }
         let plan = recovery_plan(cx, &self.query.lost, &self.copies);

@@ -8,7 +8,7 @@ use std::{collections::BTreeMap, time::Duration};
 use swarmmq_protocol::{codec::cut_at, error::Code, time::Instant};
 
 use crate::{
-    messages::audit::{AuditRecord, Seen},
+    messages::audit::{AuditRecord, Audited, Seen},
     time::Now,
 };
 
@@ -41,7 +41,7 @@ impl Audit {
             let length = cut_at(text, TEXT_BYTES_MAX).len();
             text.truncate(length);
         }
-        let Some(code) = seen.code else {
+        let Audited::Refused(code) = seen.outcome else {
             self.lines.push(AuditRecord { at: now.wall, seen, count: 1 });
             return;
         };
@@ -89,7 +89,7 @@ impl Audit {
                 principal: all.clone(),
                 verb: "*",
                 address: all,
-                code: Some(code),
+                outcome: Audited::Refused(code),
             };
             self.lines.push(AuditRecord { at, seen, count });
         }
@@ -112,7 +112,7 @@ mod tests {
             principal: principal.into(),
             verb: "publish",
             address: "a".into(),
-            code: Some(Code::NotAllowed),
+            outcome: Audited::Refused(Code::NotAllowed),
         }
     }
 
@@ -155,7 +155,7 @@ mod tests {
     #[test]
     fn equal_changes_keep_separate_lines_and_long_names_are_cut() {
         let mut audit = Audit::default();
-        let change = Seen { code: None, ..refused(&"ä".repeat(200)) };
+        let change = Seen { outcome: Audited::Done, ..refused(&"ä".repeat(200)) };
         audit.note(at(0), change.clone());
         audit.note(at(0), change);
         let lines = audit.take(at(0));
