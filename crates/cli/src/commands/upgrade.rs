@@ -5,6 +5,7 @@
 //! ([`swarmmq_admin::format`]).
 
 use std::{
+    os::unix::process::CommandExt,
     path::{Path, PathBuf},
     process::Command,
     time::Duration,
@@ -27,6 +28,7 @@ use crate::support::{
     output::{Failure, Outcomes, note, print, print_line, table},
     reasons::unexpected,
     runtime::wait,
+    signals::Deferral,
 };
 
 /// Setting that holds the cluster's data format.
@@ -366,13 +368,17 @@ fn replace_all(
     if nodes.is_empty() {
         return Ok(print_replaced(&nodes, version, as_json));
     }
+    let deferral = Deferral::install()?;
     for (done, node) in nodes.iter().enumerate() {
         note(format!("node {node} ({} of {}): replacing by {version}", done + 1, nodes.len()));
         if is_local {
             if is_redundant {
                 wait(reserve_stop(target, NodeId(*node)))?;
             }
-            replace_local(dir, *node, program)?;
+            if deferral.complete(|| replace_local(dir, *node, program))? {
+                let what = format!("interrupted after node {node}, which runs again");
+                return Err(Failure::interrupted(false, what));
+            }
         } else {
             // The installation can take an hour, so only a check after it says anything.
             let check = format!(" once `swarmmq node ok-to-stop {node}` succeeds");
@@ -439,8 +445,10 @@ async fn reserve_stop(target: &Target, node: NodeId) -> Outcomes<()> {
 /// Stops a node of the local cluster and lets `program` start it.
 fn replace_local(dir: &Path, node: u16, program: &Path) -> Outcomes<()> {
     local_cluster::stop(dir, node)?;
-    let started =
-        Command::new(program).args(["dev", "start", &node.to_string(), "--dir"]).arg(dir).output();
+    let mut start = Command::new(program);
+    start.args(["dev", "start", &node.to_string(), "--dir"]).arg(dir);
+    // In a group of its own, which Ctrl-C does not reach.
+    let started = start.process_group(0).output();
     let why = match started {
         Ok(output) if output.status.success() => return Ok(()),
         Ok(output) => String::from_utf8_lossy(&output.stderr).trim().to_owned(),

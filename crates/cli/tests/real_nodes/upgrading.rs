@@ -5,6 +5,7 @@ use std::{
     collections::BTreeMap,
     env, fs,
     io::{BufRead, BufReader},
+    os::unix::process::CommandExt,
     path::{Path, PathBuf},
     process::{Command, Stdio},
 };
@@ -286,16 +287,37 @@ fn an_upgrade_waits_while_another_node_may_stop() {
     assert!(upgrade.0.wait().unwrap().success(), "{rest:?}");
 }
 
+/// A program that runs the shell's `lines` in place of this build.
+fn wrapper(dev: &Dev, lines: &str) -> PathBuf {
+    fs::write(dev.path("script"), format!("#!/bin/sh\n{lines}\n")).unwrap();
+    // Not a file that this process has written, as in `install`.
+    let program = dev.path("earlier");
+    ok(&Command::new("install").arg(dev.path("script")).arg(&program).output().unwrap());
+    program
+}
+
+/// Promise P8. A terminal sends Ctrl-C to the whole process group, here between stop and start.
+#[test]
+fn an_interrupted_upgrade_leaves_no_node_stopped_and_continues() {
+    let dev = Dev::up_with(3, &[]);
+    let lines = format!("[ \"$1\" != dev ] || kill -INT -$PPID\nexec '{SWARMMQ}' \"$@\"");
+    let program = wrapper(&dev, &lines);
+    let before = [1, 2].map(|node| dev.pid_of(node));
+    let mut back = dev.command(&["upgrade", "rollback", "--program", program.to_str().unwrap()]);
+    let output = back.process_group(0).output().unwrap();
+    exits(&output, 130);
+    assert!(errors(&output).contains("after node 1, which runs again"), "{}", errors(&output));
+    assert!(dev.pid_of(1) != before[0] && dev.pid_of(2) == before[1]);
+    ok(&run(&dev, "upgrade start"));
+    assert_ne!(dev.pid_of(2), before[1]);
+}
+
 /// No release has an earlier format yet, so this build says that it is one.
 #[test]
 fn there_is_no_way_back_to_a_program_that_lacks_the_format() {
     let dev = Dev::up();
-    let script =
-        format!("#!/bin/sh\n'{SWARMMQ}' \"$@\" | sed 's/\\(newest_format.:\\)[0-9]*/\\10/'\n");
-    fs::write(dev.path("script"), script).unwrap();
-    // Not a file that this process has written, as in `install`.
-    let earlier = dev.path("earlier");
-    ok(&Command::new("install").arg(dev.path("script")).arg(&earlier).output().unwrap());
+    let earlier =
+        wrapper(&dev, &format!("'{SWARMMQ}' \"$@\" | sed 's/\\(newest_format.:\\)[0-9]*/\\10/'"));
     let before = dev.pid_of(1);
     let back = dev.run(&["upgrade", "rollback", "--program", earlier.to_str().unwrap()]);
     fails(&back, 1, &["nothing was changed", "no way back"]);
