@@ -172,6 +172,19 @@ impl View {
         ))
     }
 
+    /// Why the turn of `node`, which is to run `version`, is not over.
+    fn awaited(&self, node: u16, version: &str) -> Option<String> {
+        let nodes = &self.report.nodes;
+        let own = match nodes.iter().find(|it| it.id.0 == node).map_or("", |it| &it.version) {
+            "" => format!("node {node} is down"),
+            runs if runs != version => format!("node {node} runs {runs}"),
+            _ => return self.obstacle(Some(node)).map(|(what, _)| what),
+        };
+        // The operator may be about to restart this node.
+        let dead = nodes.iter().filter(|it| it.id.0 != node && it.state == NodeState::Dead);
+        Some(dead.fold(own, |text, it| format!("{text}, and node {} is dead", it.id.0)))
+    }
+
     /// Whether losing one node leaves every shard a majority.
     fn survives_one(&self) -> bool {
         self.report.needed_nodes().is_empty()
@@ -216,6 +229,11 @@ async fn plan(target: &Target, is_local: bool, as_json: bool) -> Outcomes<u8> {
         match &obstacle {
             None if order.is_empty() => {
                 print_line(format!("nothing to do: all nodes run {VERSION}"))
+            }
+            None if view.report.nodes.iter().all(|it| it.version == VERSION) => {
+                print_line(format!(
+                    "ready: all nodes run {VERSION} already; `swarmmq upgrade start` restarts them with this program, one after the other"
+                ))
             }
             None => print_line(format!(
                 "ready: `swarmmq upgrade start` replaces nodes {order:?} by {VERSION}, one after the other"
@@ -481,24 +499,11 @@ async fn await_node(
     loop {
         let reason = match connect(target).await {
             Err(failure) => failure.message,
-            Ok(client) => {
-                let view = View::fetch(&client).await;
-                let runs = |view: &View| {
-                    let status = view.report.nodes.iter().find(|status| status.id.0 == node);
-                    status.map(|status| status.version.clone()).unwrap_or_default()
-                };
-                match view {
-                    Err(failure) => failure.message,
-                    Ok(view) if runs(&view).is_empty() => format!("node {node} is down"),
-                    Ok(view) if runs(&view) != version => {
-                        format!("node {node} runs {}", runs(&view))
-                    }
-                    Ok(view) => match view.obstacle(Some(node)) {
-                        None => return Ok(client),
-                        Some((what, _)) => what,
-                    },
-                }
-            }
+            Ok(client) => match View::fetch(&client).await.map(|it| it.awaited(node, version)) {
+                Err(failure) => failure.message,
+                Ok(Some(reason)) => reason,
+                Ok(None) => return Ok(client),
+            },
         };
         if Instant::now() >= deadline {
             return Err(Failure::new(

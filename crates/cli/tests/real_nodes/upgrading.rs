@@ -287,6 +287,20 @@ fn an_upgrade_waits_while_another_node_may_stop() {
     assert!(upgrade.0.wait().unwrap().success(), "{rest:?}");
 }
 
+#[test]
+fn an_upgrade_that_waits_for_its_operator_names_a_node_that_has_died() {
+    let dev = Dev::up_with(3, &[]);
+    let program = wrapper(&dev, "echo swarmmq 0.0.1");
+    // With another directory, the command takes the nodes for those of other machines.
+    let program = program.to_str().unwrap();
+    let mut back = dev.command(&["upgrade", "rollback", "--program", program, "--dir", "none"]);
+    let mut back = Running(back.stderr(Stdio::piped()).spawn().unwrap());
+    let mut lines = BufReader::new(back.0.stderr.take().unwrap()).lines().map(Result::unwrap);
+    assert!(lines.any(|line| line.contains("node 1 runs")));
+    ok(&run(&dev, "dev kill 3"));
+    assert!(lines.any(|line| line.ends_with(", and node 3 is dead")));
+}
+
 /// A program that runs the shell's `lines` in place of this build.
 fn wrapper(dev: &Dev, lines: &str) -> PathBuf {
     fs::write(dev.path("script"), format!("#!/bin/sh\n{lines}\n")).unwrap();
