@@ -79,7 +79,7 @@ mod tests {
     #[test]
     fn timestamps_use_the_clock_of_the_cluster() {
         let mut clock = Clock::start();
-        assert!(clock.wall() >= wall(), "before any node reported its clock");
+        assert!([wall(), clock.wall(), wall()].is_sorted(), "before any node reported its clock");
         clock.welcomed(WallTime(5_000));
         assert!((5_000..65_000).contains(&clock.wall().0), "{:?}", clock.wall());
     }
