@@ -214,7 +214,7 @@ fn add_margin(all: &mut Vec<Problem>, report: &StatusReport, members: &Members) 
 }
 
 /// Waiting is no advice while replicas may not get their entries or move: a link is cut, a log has
-/// stopped, or a shard has no leader.
+/// stopped, a shard has no leader, or a replica does not fit on its node.
 fn blame_obstacle(all: &mut [Problem], report: &StatusReport) {
     use ProblemKind::*;
     let cut = report.nodes.iter().find_map(|node| Some([node.id, *node.cut_from.first()?]));
@@ -222,8 +222,9 @@ fn blame_obstacle(all: &mut [Problem], report: &StatusReport) {
         let ends = name_nodes(&ends);
         format!("repair the network between {ends}; `swarmmq route ls` shows the detours")
     });
-    let other =
-        all.iter().find(|it| matches!(it.kind, LogStopped | NoLeader | MajorityUnreachable));
+    let other = all
+        .iter()
+        .find(|it| matches!(it.kind, LogStopped | NoLeader | MajorityUnreachable | Misfit));
     let Some(action) = cut.or(other.map(|it| format!("first solve this: {}", it.what))) else {
         return;
     };
