@@ -10,17 +10,19 @@ use swarmmq_admin::{
     recovery::{MemberAddress, NodeIdentity},
     roles::ROLE_INGRESS,
 };
-use swarmmq_catalog::{members::Member, replicas::node_of};
+use swarmmq_catalog::members::Member;
 use swarmmq_protocol::{
     frame::Availability,
     id::{NodeId, ShardId},
     time::Instant,
 };
 
-use super::{node_view::NodeView, status::is_heard};
+use super::{
+    node_view::NodeView,
+    status::{has_quorum, out_of_reach},
+};
 use crate::{
     context::Context,
-    replica::set::ShardIndex,
     wording::{name_nodes, shard_name},
 };
 
@@ -62,8 +64,7 @@ pub(crate) fn check(this: &NodeView<'_>) -> Availability {
         return Availability { is_fenced: true, without_quorum: Vec::new(), reason, generations };
     }
     let members = &cx.shards.catalog().members.nodes;
-    let away: Vec<NodeId> =
-        members.keys().copied().filter(|node| !is_in_reach(this, *node)).collect();
+    let away = out_of_reach(this);
     let mut without_quorum = Vec::new();
     if !away.is_empty() {
         let lacking = cx.shards.indices().filter(|index| !has_quorum(cx, *index, &away));
@@ -93,34 +94,6 @@ pub(crate) fn check(this: &NodeView<'_>) -> Availability {
         without_quorum,
         reason: reason.unwrap_or_default(),
         generations,
-    }
-}
-
-/// Whether the replicas of `node` can take part in a quorum with this one.
-fn is_in_reach(this: &NodeView<'_>, node: NodeId) -> bool {
-    let (now, overlay) = (this.context.now.monotonic, this.overlay());
-    let first_link = overlay.path(node).and_then(|path| overlay.links().get(*path.get(1)?));
-    is_heard(this, node)
-        && !this.context.has_stopped_log(node)
-        && first_link.is_none_or(|link| !link.is_quiet(now))
-}
-
-fn has_quorum(cx: &Context, index: ShardIndex, away: &[NodeId]) -> bool {
-    // Another leader steps down by itself if it has no majority.
-    if cx.leaders.of(index).is_some_and(|(_, node)| node != cx.me() && !away.contains(&node)) {
-        return true;
-    }
-    let shard = &cx.shards[index];
-    let is_majority = |voters: &[u64]| {
-        voters.iter().filter(|voter| !away.contains(&node_of(**voter))).count() * 2 > voters.len()
-    };
-    match cx.leaders.report(index) {
-        Some(report) if !shard.is_serving() => is_majority(&report.voters),
-        None if shard.membership().is_empty() => {
-            let members = &cx.shards.catalog().members;
-            is_majority(&members.placement(shard.id()).voters)
-        }
-        _ => is_majority(&shard.membership().voters),
     }
 }
 
