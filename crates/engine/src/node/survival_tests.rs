@@ -52,6 +52,25 @@ fn after_two_replacements_the_three_nodes_that_run_can_lose_one() {
 }
 
 #[test]
+fn no_move_makes_a_node_needed_while_another_voter_is_down() {
+    let mut cluster = healthy(4);
+    let (voters, all) = (cluster.node(NodeId(1)).status().cluster_shard.replicas, 1..=4);
+    let spare = NodeId(all.into_iter().find(|it| !voters.contains(it)).unwrap());
+    let (drained, dead) = (NodeId(voters[0]), NodeId(voters[1]));
+    let client = cluster.connect(spare);
+    cluster.kill(dead);
+    cluster.pass(3 * SECOND);
+    let drain = AdminRequest::NodeDrain { node: drained, draining: true };
+    assert_eq!(administrate(&mut cluster, client, drain), None);
+    cluster.pass(10 * SECOND);
+    assert_eq!(cluster.node(spare).status().cluster_shard.replicas, voters);
+    cluster.start(dead);
+    cluster.until("the drained node has no vote", 20 * SECOND, |cluster| {
+        cluster.node(spare).status().all_shards().all(|shard| !shard.is_on(&[drained]))
+    });
+}
+
+#[test]
 fn a_stop_is_reserved_until_its_node_is_back_or_its_time_is_over() {
     let mut cluster = healthy(5);
     cluster.pass(2 * SECOND);

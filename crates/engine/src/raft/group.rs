@@ -636,10 +636,12 @@ impl RaftGroup {
             return PlacementStep::Change(change);
         }
         if !is_joint && placement.voters.contains(&self.replica) {
-            // A change can wait for as long as a node is down. Leadership may move meanwhile.
-            let is_down = |replica: &u64| !is_up(node_of(*replica));
-            let stays = placement.voters.iter().all(|it| voters.contains(it) || is_down(it))
-                && voters.iter().chain(&placement.voters).any(is_down);
+            // A change can wait for as long as a node is down, or a ready learner waits for a spare
+            // voter. Leadership may move meanwhile.
+            let waits =
+                |it: &u64| !is_up(node_of(*it)) || !voters.contains(it) && self.is_caught_up(*it);
+            let stays = placement.voters.iter().all(|it| voters.contains(it) || waits(it))
+                && voters.iter().chain(&placement.voters).any(waits);
             return if stays { PlacementStep::Done } else { PlacementStep::Wait };
         }
         // Only this replica itself is left to remove. Another one has to become leader first.
@@ -682,7 +684,13 @@ impl RaftGroup {
             let old = unwanted.filter(|old| !(grows && works(*old))).min_by_key(|old| {
                 (node_of(*old) != node_of(new), *old == self.replica, works(*old))
             });
-            return Some(old.map_or(Change::Promote(new), |old| Change::Swap { old, new }));
+            // Without a spare voter the shard would depend on the new one, whose loss an operator
+            // may just have been promised to be harmless.
+            match old {
+                None => return Some(Change::Promote(new)),
+                Some(old) if works(old) && voters.len() > 1 && !self.can_spare(old, is_up) => {}
+                Some(old) => return Some(Change::Swap { old, new }),
+            }
         }
         if let Some(gone) = learners.iter().copied().find(|replica| !is_wanted(replica)) {
             return Some(Change::Remove(gone));
