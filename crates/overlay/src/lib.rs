@@ -141,6 +141,11 @@ impl Overlay {
         self.has_urgent_report = true;
     }
 
+    /// Records that the host of `node` no longer refuses connections.
+    pub fn process_may_run(&mut self, node: NodeId) {
+        self.routing.process_may_run(node);
+    }
+
     /// Records that something arrived over the link with a neighbour.
     pub fn packet_received(&mut self, now: Instant, node: NodeId) {
         self.routing.packet_received(now, node);

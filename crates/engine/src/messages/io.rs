@@ -259,6 +259,12 @@ pub enum Input {
         /// The node's process has ended: its host refused a connection (safety rule 21).
         gone: bool,
     },
+    /// The host of a node whose process had ended no longer refuses connections, and no link came
+    /// up. Another process may run there.
+    PeerInDoubt {
+        /// Node that was dialled.
+        node: NodeId,
+    },
     /// A node that advertises a name has told its present IP address over its link.
     PeerLocated {
         /// Node at the other end.

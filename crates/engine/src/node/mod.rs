@@ -278,6 +278,7 @@ impl Node {
             }
             Input::PeerUp { hello } => self.peers.link_up(cx, *hello),
             Input::PeerDown { node, gone } => self.peers.link_down(cx, node, gone),
+            Input::PeerInDoubt { node } => self.peers.overlay_mut().process_may_run(node),
             Input::PeerLocated { node, ip } => self.clients.node_located(node, ip),
             Input::PeerPaced { node, bytes } => {
                 self.peers.overlay_mut().throughput_measured(cx.now.monotonic, node, bytes);

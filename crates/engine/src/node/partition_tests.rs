@@ -78,6 +78,9 @@ fn recovery_is_advised_only_for_nodes_whose_processes_have_ended() {
     cluster.pass(Duration::from_secs(1));
     [one, two].into_iter().for_each(|node| cluster.kill(node));
     assert!(advice(&mut cluster).contains("`swarmmq recover 1 2`"));
+    cluster.input(three, Input::PeerInDoubt { node: one });
+    let in_doubt = advice(&mut cluster);
+    assert!(in_doubt.contains("may be running") && !in_doubt.contains("recover"), "{in_doubt}");
 }
 
 #[test]

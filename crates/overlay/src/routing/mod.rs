@@ -144,6 +144,11 @@ impl Routing {
         self.is_outdated = true;
     }
 
+    /// Records that another process of `node` may have started.
+    pub fn process_may_run(&mut self, node: NodeId) {
+        self.is_outdated |= self.ended_processes.remove(&node).is_some();
+    }
+
     /// Records that something arrived over the link with a neighbour.
     pub fn packet_received(&mut self, now: Instant, node: NodeId) {
         self.links.packet_received(now, node);

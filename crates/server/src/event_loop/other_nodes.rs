@@ -172,6 +172,7 @@ impl Owner for Node {
             // It learned the cluster from this node's hello, and connects again.
             PeerEvent::Searching { .. } => return,
             PeerEvent::Down { node, gone } => Input::PeerDown { node, gone },
+            PeerEvent::InDoubt(node) => Input::PeerInDoubt { node },
             PeerEvent::Located { node, ip } => Input::PeerLocated { node, ip },
             PeerEvent::Throughput { node, bytes } => Input::PeerPaced { node, bytes },
             PeerEvent::Packet { from, packet } => Input::Packet { from, packet },

@@ -180,6 +180,8 @@ impl Peers {
     pub(super) fn down(&mut self, now: Now, node: NodeId, gone: bool, owner: &mut dyn Owner) {
         tracing::info!(event = "peer_disconnected", node = node.0, gone, "peer disconnected");
         self.lost += 1;
+        self.ended.remove(&node);
+        self.ended.extend(gone.then_some(node));
         owner.on_peer_event(now, PeerEvent::Down { node, gone });
     }
 
@@ -230,6 +232,9 @@ impl Peers {
             }
         }
         let Target::Node(node) = target else { return };
+        if !failure.is_refused() && self.ended.remove(&node) {
+            owner.on_peer_event(now, PeerEvent::InDoubt(node));
+        }
         let Some(check) = self.process_checks.get_mut(&node) else { return };
         let again = failure.is_reset()
             && check.dials < PROCESS_CHECK_DIALS_MAX

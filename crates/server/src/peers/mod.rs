@@ -17,7 +17,7 @@ mod present_ips;
 mod tests;
 
 use std::{
-    collections::{BTreeMap, VecDeque},
+    collections::{BTreeMap, BTreeSet, VecDeque},
     io,
     net::{IpAddr, SocketAddr},
     sync::Arc,
@@ -98,6 +98,8 @@ pub(crate) enum PeerEvent {
         /// boot took over.
         gone: bool,
     },
+    /// The host of a node whose process had ended no longer refuses connections.
+    InDoubt(NodeId),
     /// A linked node that advertises a name has told its IP address.
     Located {
         /// Node at the other end.
@@ -182,6 +184,8 @@ pub(crate) struct Peers {
     process_checks: BTreeMap<NodeId, ProcessCheck>,
     /// When the latest process check of each node started.
     checked_at: BTreeMap<NodeId, Instant>,
+    /// Nodes whose process has ended, and whose host has refused every connection since.
+    ended: BTreeSet<NodeId>,
     schedule: DialSchedule,
     names: Names,
     ips: PresentIps,
@@ -237,6 +241,7 @@ impl Peers {
             up: BTreeMap::new(),
             process_checks: BTreeMap::new(),
             checked_at: BTreeMap::new(),
+            ended: BTreeSet::new(),
             schedule: DialSchedule::new(owner.hello().node, seeds, now.monotonic),
             names: Names::new(Resolver::new(waker)),
             ips: PresentIps::default(),

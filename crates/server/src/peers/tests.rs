@@ -158,6 +158,7 @@ impl Place {
             PeerEvent::Up(hello) => format!("up {}.{}", hello.node.0, hello.boot),
             PeerEvent::Searching { node, .. } => format!("{} searches", node.0),
             PeerEvent::Down { node, gone } => format!("down {} gone={gone}", node.0),
+            PeerEvent::InDoubt(node) => format!("{} in doubt", node.0),
             PeerEvent::Located { node, ip } => format!("{} is at {ip}", node.0),
             PeerEvent::Throughput { node, .. } => format!("{node:?} is narrow"),
             PeerEvent::Packet { from, packet } => {
@@ -298,6 +299,20 @@ fn a_node_is_found_under_its_name_and_missed_when_all_its_addresses_refuse() {
         !all[0].is_linked(2) && all[0].owner.events.len() > 1
     });
     assert_eq!(one.heard(), ["up 2.1", "down 2 gone=true"]);
+}
+
+#[test]
+fn the_end_of_a_process_is_in_doubt_once_its_host_does_not_refuse_a_connection() {
+    let (mut one, mut two) = (Place::new(1), Place::new(2));
+    one.knows(&[&two]);
+    until(&mut [&mut one, &mut two], "a link", |all| all[0].is_linked(2) && all[1].is_linked(1));
+    let address = two.address;
+    drop(two);
+    until(&mut [&mut one], "the end of node 2", |all| all[0].owner.events.len() > 1);
+    assert_eq!(one.heard(), ["up 2.1", "down 2 gone=true"]);
+    let _never_answers = std::net::TcpListener::bind(address).unwrap();
+    until(&mut [&mut one], "a doubt", |all| !all[0].owner.events.is_empty());
+    assert_eq!(one.heard(), ["2 in doubt"]);
 }
 
 /// A node whose name no resolver knows, and which tells its neighbours that it is at `ip`.

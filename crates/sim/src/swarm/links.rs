@@ -27,6 +27,8 @@ use crate::{
 const CLASSES: usize = Class::ALL.len();
 /// Shortest and longest time between attempts to connect.
 const ATTEMPT_PAUSE: (u64, u64) = (20 * MILLISECOND, 400 * MILLISECOND);
+/// Time after which an attempt to connect that gets no answer fails.
+const ATTEMPT_TIME: u64 = swarmmq_protocol::limits::UNAUTHENTICATED_TIME_MAX.as_nanos() as u64;
 /// How long an end waits for data that was sent into a black hole: shortest and longest time.
 const PATIENCE: (u64, u64) = (8 * SECOND, 25 * SECOND);
 /// How long TCP keeps sending new data without acknowledgements; after that it only retransmits.
@@ -55,6 +57,8 @@ pub(super) struct Link {
     broken: bool,
     /// Attempts to connect fail at once until then.
     pub(super) cut_until: u64,
+    /// For an end that saw the other process end: when it begins to doubt that none runs.
+    doubts_at: [Option<u64>; 2],
     /// An attempt to connect is scheduled.
     trying: bool,
     /// Directions to the higher host, and to the lower one.
@@ -162,6 +166,19 @@ impl Swarm {
         }
     }
 
+    /// Handles an attempt to connect that fails although both processes run.
+    fn attempt_failed(&mut self, pair: Pair) {
+        for (host, other) in [pair, (pair.1, pair.0)] {
+            let link = self.links.get_mut(&pair).expect("the attempt made it");
+            let doubts_at = &mut link.doubts_at[end(pair, host)];
+            *doubts_at = doubts_at.map(|at| at.min(self.at + ATTEMPT_TIME));
+            if doubts_at.take_if(|at| *at <= self.at).is_some() {
+                self.arrive(host, Arrival::Input(Input::PeerInDoubt { node: node_id(other) }));
+            }
+        }
+        self.retry_connect(pair);
+    }
+
     /// Lets two hosts try to connect.
     pub(super) fn connect_nodes(&mut self, (a, b): Pair) {
         let pair = (a, b);
@@ -172,8 +189,7 @@ impl Swarm {
         let link = &self.links[&pair];
         let stopped = self.hosts[a].paused_until.max(self.hosts[b].paused_until) > self.at;
         if link.cut_until > self.at || link.is_hole(self.at) || stopped {
-            self.retry_connect(pair);
-            return;
+            return self.attempt_failed(pair);
         }
         let (Some(node_a), Some(node_b)) = (&self.hosts[a].node, &self.hosts[b].node) else {
             return;
@@ -188,8 +204,7 @@ impl Swarm {
                     self.arrive(host, Arrival::Input(Input::PeerProven { hello: Box::new(hello) }));
                 }
             }
-            self.retry_connect(pair);
-            return;
+            return self.attempt_failed(pair);
         }
         let delays = [self.latency(), self.latency()];
         self.next_session += 1;
@@ -350,6 +365,7 @@ impl Swarm {
         if current && std::mem::take(&mut link.up[end(pair, host)]) {
             let reachable = link.cut_until <= self.at && !link.is_hole(self.at);
             let gone = reachable && !self.hosts[other].is_up();
+            link.doubts_at[end(pair, host)] = gone.then_some(u64::MAX);
             self.note("link down", host as u64, other as u64, u64::from(gone));
             let node = node_id(other);
             self.arrive(host, Arrival::Input(Input::PeerDown { node, gone }));
