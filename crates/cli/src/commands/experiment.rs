@@ -64,7 +64,7 @@ pub(crate) async fn run(
             }
         }
         ExperimentCommand::Status => {
-            settings::show(&experiment(settings::report(&connect().await?).await?.trial)?, as_json);
+            settings::show(&experiment(settings::latest_trial(&connect().await?).await?)?, as_json);
         }
         ExperimentCommand::Stop => {
             let client = connect().await?;

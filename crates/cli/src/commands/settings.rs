@@ -134,7 +134,7 @@ pub(crate) async fn run(command: &SettingsCommand, target: &Target, as_json: boo
         }
         SettingsCommand::Confirm => confirm(&connect().await?, as_json).await?,
         SettingsCommand::Status => {
-            let latest = settings::report(&connect().await?).await?.trial;
+            let latest = settings::latest_trial(&connect().await?).await?;
             settings::show(&latest.ok_or_else(nothing_tried)?, as_json);
         }
         SettingsCommand::History { name, span } => {

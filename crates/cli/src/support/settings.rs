@@ -1,7 +1,7 @@
 //! What `settings` and `experiment` share: names and values on the command line, and the state of a
 //! trial.
 
-use std::ffi::OsStr;
+use std::{ffi::OsStr, time::Duration};
 
 use clap::builder::{PossibleValue, TypedValueParser};
 use swarmmq_admin::{
@@ -14,10 +14,13 @@ use swarmmq_client::{AdminRequest, AdminResponse, Error, SwarmMq};
 use swarmmq_protocol::error::Code;
 
 use super::{
-    output::{Failure, Outcomes, print_line},
+    output::{Failure, Outcomes, note, print_line},
     random::random,
     reasons::unexpected,
 };
+
+/// How long a command that works without a quorum waits for one.
+const QUORUM_TIME_MAX: Duration = Duration::from_secs(2);
 
 /// Takes any text, and offers the names of the settings, with this ending, to help and completion.
 #[derive(Clone)]
@@ -79,6 +82,17 @@ pub(crate) async fn report(client: &SwarmMq) -> Outcomes<SettingsReport> {
 pub(crate) async fn current_report(client: &SwarmMq) -> Outcomes<SettingsReport> {
     values(client).await?;
     report(client).await
+}
+
+/// The running or the latest trial. Without a quorum it is what one node knows, and a note says so.
+pub(crate) async fn latest_trial(client: &SwarmMq) -> Outcomes<Option<TrialView>> {
+    if let Ok(Ok(report)) = tokio::time::timeout(QUORUM_TIME_MAX, current_report(client)).await {
+        return Ok(report.trial);
+    }
+    // A failure that has another cause than the quorum is repeated here.
+    let report = report(client).await?;
+    note("no quorum has answered: this is what one node knows, and it may lack the latest changes");
+    Ok(report.trial)
 }
 
 /// A seed for a new plan. JSON readers keep all its bits.

@@ -50,6 +50,24 @@ fn a_change_is_shown_marked_undone_and_listed() {
 }
 
 #[test]
+fn the_status_of_an_experiment_is_current_or_says_that_it_may_not_be() {
+    let dev = Dev::up_with(3, &[]);
+    text(&dev, "experiment start routing.policy=p2c-ewma");
+    let status = || {
+        let output =
+            run(&dev, &format!("experiment status --servers {}", dev.node_of(3, "client")));
+        ok(&output);
+        assert!(output.stdout.starts_with(b"experiment 1 of routing.policy"), "{output:?}");
+        String::from_utf8(output.stderr).unwrap()
+    };
+    until("a quorum answers", PATIENCE, || status().is_empty());
+    for node in [1, 2] {
+        text(&dev, &format!("dev kill {node}"));
+    }
+    until("it warns", PATIENCE, || status().contains("may lack the latest changes"));
+}
+
+#[test]
 fn wrong_trials_are_refused_and_change_nothing() {
     let dev = Dev::up();
     let before = text(&dev, "settings ls");
