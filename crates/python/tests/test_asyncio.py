@@ -22,6 +22,9 @@ def test_cancelled_receives_lose_no_message_and_count_no_failure(client: Client)
 
             async def produce() -> None:
                 for number in range(count):
+                    # A receive that finds a message may end before it is cancelled.
+                    while cancelled <= number // 5:
+                        await asyncio.sleep(0)
                     await producer.send("a", str(number))
 
             producing = asyncio.create_task(produce())
