@@ -52,22 +52,19 @@ fn after_two_replacements_the_three_nodes_that_run_can_lose_one() {
 }
 
 #[test]
-fn no_move_makes_a_node_needed_while_another_voter_is_down() {
-    let mut cluster = healthy(4);
-    let (voters, all) = (cluster.node(NodeId(1)).status().cluster_shard.replicas, 1..=4);
-    let spare = NodeId(all.into_iter().find(|it| !voters.contains(it)).unwrap());
-    let (drained, dead) = (NodeId(voters[0]), NodeId(voters[1]));
-    let client = cluster.connect(spare);
-    cluster.kill(dead);
+fn only_a_drain_makes_a_node_needed_while_another_voter_is_down() {
+    let mut cluster = healthy(3);
+    let voters = |cluster: &mut Cluster| cluster.node(NodeId(1)).status().cluster_shard.replicas;
+    cluster.kill(NodeId(3));
     cluster.pass(3 * SECOND);
-    let drain = AdminRequest::NodeDrain { node: drained, draining: true };
-    assert_eq!(administrate(&mut cluster, client, drain), None);
+    // The cluster shard prefers this node to node 2.
+    cluster.add(4, 7);
     cluster.pass(10 * SECOND);
-    assert_eq!(cluster.node(spare).status().cluster_shard.replicas, voters);
-    cluster.start(dead);
-    cluster.until("the drained node has no vote", 20 * SECOND, |cluster| {
-        cluster.node(spare).status().all_shards().all(|shard| !shard.is_on(&[drained]))
-    });
+    assert_eq!(voters(&mut cluster), [1, 2, 3]);
+    let client = cluster.connect(NodeId(1));
+    let drain = AdminRequest::NodeDrain { node: NodeId(2), draining: true };
+    assert_eq!(administrate(&mut cluster, client, drain), None);
+    cluster.until("node 2 has no vote", 20 * SECOND, |cluster| voters(cluster) == [1, 3, 4]);
 }
 
 #[test]

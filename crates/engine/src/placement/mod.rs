@@ -246,6 +246,8 @@ impl Placement {
         let up = nodes.iter().filter(|(node, state)| state.is_up && members.contains_key(node));
         let up: Vec<NodeId> = up.map(|(node, _)| *node).collect();
         let is_up = |node: NodeId| up.contains(&node);
+        let staying = Vec::from_iter(up.iter().filter(|node| !members[node].draining));
+        let may_stay = |node: NodeId| staying.contains(&&node);
         let may_lead = |node: NodeId| {
             nodes.get(&node).is_some_and(|state| state.may_lead && !state.is_stopping)
         };
@@ -260,14 +262,14 @@ impl Placement {
             if !cx.shards[shard].is_serving() || is_held {
                 continue;
             }
-            let members = &cx.shards.catalog().members;
-            let (intended, waits) =
-                (members.placement(cx.shards[shard].id()), copied_later.contains(&shard));
+            let intended = cx.shards.catalog().members.placement(cx.shards[shard].id());
+            let waits = copied_later.contains(&shard);
             let feasible = cx.feasible(shard, &intended, &is_up);
             is_steady &= feasible.is_some();
             let waits = !is_joint && (feasible.is_none() || waits && !is_paused);
             let intended = feasible.unwrap_or(intended);
-            if !waits && !cx.shards.quiet_mut(shard).steer(cx.now, &intended, &is_up, &may_lead) {
+            let replica = cx.shards.quiet_mut(shard);
+            if !waits && !replica.steer(cx.now, &intended, &is_up, &may_lead, &may_stay) {
                 is_steady = false;
                 cx.shards.mark(shard);
                 continue;

@@ -615,12 +615,14 @@ impl RaftGroup {
     /// Decides the next step towards `placement`. Only for the leader.
     ///
     /// * `may_lead`: nodes preferred as the next leader.
+    /// * `may_stay`: members that no operator drains.
     pub fn next_step(
         &self,
         now: Instant,
         placement: &Placement,
         is_up: &dyn Fn(NodeId) -> bool,
         may_lead: &dyn Fn(NodeId) -> bool,
+        may_stay: &dyn Fn(NodeId) -> bool,
     ) -> PlacementStep {
         if self.consensus.is_transferring() || self.membership().meets(placement) {
             return PlacementStep::Done;
@@ -632,7 +634,7 @@ impl RaftGroup {
         if is_joint && voters.contains(&self.replica) {
             return PlacementStep::Change(Change::CompleteSwap);
         }
-        if !is_joint && let Some(change) = self.next_change(now, placement, is_up) {
+        if !is_joint && let Some(change) = self.next_change(now, placement, is_up, may_stay) {
             return PlacementStep::Change(change);
         }
         if !is_joint && placement.voters.contains(&self.replica) {
@@ -660,6 +662,7 @@ impl RaftGroup {
         now: Instant,
         placement: &Placement,
         is_up: &dyn Fn(NodeId) -> bool,
+        may_stay: &dyn Fn(NodeId) -> bool,
     ) -> Option<Change> {
         let Membership { voters, learners, .. } = self.membership();
         let wanted = || placement.voters.iter().chain(&placement.learners).copied();
@@ -681,14 +684,18 @@ impl RaftGroup {
             let works = |old: u64| node_of(old) != node_of(new) && self.is_caught_up(old);
             let grows = voters.len() < placement.voters.len();
             let unwanted = voters.iter().copied().filter(|it| !placement.voters.contains(it));
+            // Without a spare voter the shard would depend on the new one, whose loss `status` may
+            // just have called harmless. Only an operator may ask for that.
+            let is_held = |old| {
+                let is_needed = voters.len() > 1 && !self.can_spare(old, is_up);
+                works(old) && is_needed && may_stay(node_of(old))
+            };
             let old = unwanted.filter(|old| !(grows && works(*old))).min_by_key(|old| {
-                (node_of(*old) != node_of(new), *old == self.replica, works(*old))
+                (is_held(*old), node_of(*old) != node_of(new), *old == self.replica, works(*old))
             });
-            // Without a spare voter the shard would depend on the new one, whose loss an operator
-            // may just have been promised to be harmless.
             match old {
                 None => return Some(Change::Promote(new)),
-                Some(old) if works(old) && voters.len() > 1 && !self.can_spare(old, is_up) => {}
+                Some(old) if is_held(old) => {}
                 Some(old) => return Some(Change::Swap { old, new }),
             }
         }

@@ -374,11 +374,12 @@ impl Shard {
         placement: &Placement,
         is_up: &dyn Fn(NodeId) -> bool,
         may_lead: &dyn Fn(NodeId) -> bool,
+        may_stay: &dyn Fn(NodeId) -> bool,
     ) -> bool {
         if !self.is_serving() {
             return true;
         }
-        match self.group.next_step(now.monotonic, placement, is_up, may_lead) {
+        match self.group.next_step(now.monotonic, placement, is_up, may_lead, may_stay) {
             PlacementStep::Done => return true,
             PlacementStep::Wait => {}
             // The removed replica can be the last one with payloads that are missing here.

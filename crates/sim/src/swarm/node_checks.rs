@@ -460,7 +460,20 @@ impl Swarm {
                     .learners
                     .iter()
                     .all(|name| membership.contains(*name) || is_running(name));
-            (possible && !membership.meets(&intended)).then(|| {
+            // Without a spare voter, only a drain replaces one that runs (promise P8).
+            let voters = &membership.voters;
+            let stays = |name: &u64| {
+                let member = members.nodes.iter().find(|it| u64::from(it.0.0) == name >> 48);
+                is_running(name) && member.is_some_and(|(_, it)| !it.draining)
+            };
+            let running = voters.iter().filter(|name| is_running(name)).count();
+            let unwanted = Vec::from_iter(voters.iter().filter(|it| !intended.voters.contains(it)));
+            let is_held = running < voters.len()
+                && running == voters.len() / 2 + 1
+                && voters.len() == intended.voters.len()
+                && !unwanted.is_empty()
+                && unwanted.into_iter().all(stays);
+            (possible && !is_held && !membership.meets(&intended)).then(|| {
                 let (shard, has) = (leader.id().0, group_code(leader));
                 let wanted: Vec<u64> = intended.voters.iter().map(|voter| voter >> 48).collect();
                 format!(
