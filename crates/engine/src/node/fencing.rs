@@ -129,6 +129,11 @@ impl Node {
 
     /// Tells the clients if what this node can serve has changed.
     pub(super) fn announce_availability(&mut self) {
+        let lacking = availability::without_majority(&self.components());
+        if lacking != self.reports.availability.without_majority {
+            self.reports.availability.without_majority = lacking;
+            self.history.outdate_view();
+        }
         let availability = availability::check(&self.components());
         if availability != self.context.availability {
             if !self.context.config.bugs.has(Bug::HideLostQuorum) || availability.is_fenced {

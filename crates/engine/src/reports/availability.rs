@@ -10,19 +10,17 @@ use swarmmq_admin::{
     recovery::{MemberAddress, NodeIdentity},
     roles::ROLE_INGRESS,
 };
-use swarmmq_catalog::members::Member;
+use swarmmq_catalog::{members::Member, replicas::node_of};
 use swarmmq_protocol::{
     frame::Availability,
     id::{NodeId, ShardId},
     time::Instant,
 };
 
-use super::{
-    node_view::NodeView,
-    status::{has_quorum, out_of_reach},
-};
+use super::{node_view::NodeView, status::is_heard};
 use crate::{
     context::Context,
+    replica::set::ShardIndex,
     wording::{name_nodes, shard_name},
 };
 
@@ -37,6 +35,8 @@ const LEARNING_TIME_MAX: Duration = Duration::from_secs(1);
 pub(crate) struct AvailabilityChecks {
     next: Instant,
     learning_since: Option<Instant>,
+    /// The result of the latest [`without_majority`]. Clients, `status` and the history share it.
+    pub(crate) without_majority: Vec<ShardId>,
 }
 
 impl AvailabilityChecks {
@@ -55,7 +55,17 @@ impl AvailabilityChecks {
     }
 }
 
-/// What this node cannot serve now. Cost: O(nodes), and O(shards) if a node is out of reach.
+/// The shards whose majority is out of reach. Cost: O(nodes), and O(shards) if a node is.
+pub(crate) fn without_majority(this: &NodeView<'_>) -> Vec<ShardId> {
+    let (cx, away) = (this.context, out_of_reach(this));
+    if away.is_empty() {
+        return Vec::new();
+    }
+    let lacking = cx.shards.indices().filter(|index| !has_quorum(cx, *index, &away));
+    lacking.map(|index| cx.shards[index].id()).collect()
+}
+
+/// What this node cannot serve now.
 pub(crate) fn check(this: &NodeView<'_>) -> Availability {
     let cx = this.context;
     let (me, generations) = (cx.me(), cx.generations.all());
@@ -64,12 +74,7 @@ pub(crate) fn check(this: &NodeView<'_>) -> Availability {
         return Availability { is_fenced: true, without_quorum: Vec::new(), reason, generations };
     }
     let members = &cx.shards.catalog().members.nodes;
-    let away = out_of_reach(this);
-    let mut without_quorum = Vec::new();
-    if !away.is_empty() {
-        let lacking = cx.shards.indices().filter(|index| !has_quorum(cx, *index, &away));
-        without_quorum.extend(lacking.map(|index| cx.shards[index].id()));
-    }
+    let mut without_quorum = this.reports.availability.without_majority.clone();
     let what = match without_quorum[..] {
         [] => None,
         [one] => Some(shard_name(one)),
@@ -77,7 +82,8 @@ pub(crate) fn check(this: &NodeView<'_>) -> Availability {
         _ => Some(format!("{} shards", without_quorum.len())),
     };
     let mut reason = what.map(|what| {
-        format!("node {} has no majority of {what}: it cannot use {}", me.0, name_nodes(&away))
+        let away = name_nodes(&out_of_reach(this));
+        format!("node {} has no majority of {what}: it cannot use {away}", me.0)
     });
     let since = this.reports.availability.learning_since;
     let is_behind = since.is_some_and(|since| {
@@ -94,6 +100,39 @@ pub(crate) fn check(this: &NodeView<'_>) -> Availability {
         without_quorum,
         reason: reason.unwrap_or_default(),
         generations,
+    }
+}
+
+fn out_of_reach(this: &NodeView<'_>) -> Vec<NodeId> {
+    let members = this.context.shards.catalog().members.nodes.keys();
+    members.copied().filter(|node| !is_in_reach(this, *node)).collect()
+}
+
+/// Whether the replicas of `node` can take part in a quorum with this one.
+fn is_in_reach(this: &NodeView<'_>, node: NodeId) -> bool {
+    let (now, overlay) = (this.context.now.monotonic, this.overlay());
+    let first_link = overlay.path(node).and_then(|path| overlay.links().get(*path.get(1)?));
+    is_heard(this, node)
+        && !this.context.has_stopped_log(node)
+        && first_link.is_none_or(|link| !link.is_quiet(now))
+}
+
+fn has_quorum(cx: &Context, index: ShardIndex, away: &[NodeId]) -> bool {
+    // Another leader steps down by itself if it has no majority.
+    if cx.leaders.of(index).is_some_and(|(_, node)| node != cx.me() && !away.contains(&node)) {
+        return true;
+    }
+    let shard = &cx.shards[index];
+    let is_majority = |voters: &[u64]| {
+        voters.iter().filter(|voter| !away.contains(&node_of(**voter))).count() * 2 > voters.len()
+    };
+    match cx.leaders.report(index) {
+        Some(report) if !shard.is_serving() => is_majority(&report.voters),
+        None if shard.membership().is_empty() => {
+            let members = &cx.shards.catalog().members;
+            is_majority(&members.placement(shard.id()).voters)
+        }
+        _ => is_majority(&shard.membership().voters),
     }
 }
 

@@ -16,7 +16,6 @@ use super::{
     readiness::unready,
 };
 use crate::{
-    context::Context,
     messages::peer::{Standing, Wanted},
     replica::set::ShardIndex,
 };
@@ -134,45 +133,11 @@ pub(crate) fn unheard(this: &NodeView<'_>) -> Vec<NodeId> {
     members.copied().filter(|node| !is_heard(this, *node)).collect()
 }
 
-/// Members whose replicas cannot take part in a quorum with this node.
-pub(super) fn out_of_reach(this: &NodeView<'_>) -> Vec<NodeId> {
-    let members = this.context.shards.catalog().members.nodes.keys();
-    members.copied().filter(|node| !is_in_reach(this, *node)).collect()
-}
-
-fn is_in_reach(this: &NodeView<'_>, node: NodeId) -> bool {
-    let (now, overlay) = (this.context.now.monotonic, this.overlay());
-    let first_link = overlay.path(node).and_then(|path| overlay.links().get(*path.get(1)?));
-    is_heard(this, node)
-        && !this.context.has_stopped_log(node)
-        && first_link.is_none_or(|link| !link.is_quiet(now))
-}
-
-/// Whether a shard can commit for this node without the nodes that are `away`.
-pub(super) fn has_quorum(cx: &Context, index: ShardIndex, away: &[NodeId]) -> bool {
-    // Another leader steps down by itself if it has no majority.
-    if cx.leaders.of(index).is_some_and(|(_, node)| node != cx.me() && !away.contains(&node)) {
-        return true;
-    }
-    let shard = &cx.shards[index];
-    let is_majority = |voters: &[u64]| {
-        voters.iter().filter(|voter| !away.contains(&node_of(**voter))).count() * 2 > voters.len()
-    };
-    match cx.leaders.report(index) {
-        Some(report) if !shard.is_serving() => is_majority(&report.voters),
-        None if shard.membership().is_empty() => {
-            let members = &cx.shards.catalog().members;
-            is_majority(&members.placement(shard.id()).voters)
-        }
-        _ => is_majority(&shard.membership().voters),
-    }
-}
-
 /// The leader of a shard, unless it is silent. Its gossip alone is not enough: a leader that hears
 /// no majority steps down, and may have no way to say so.
 pub(super) fn heard_leader(this: &NodeView<'_>, index: ShardIndex) -> Option<(Term, NodeId)> {
-    let cx = this.context;
-    let has_majority = |node| node == cx.me() || has_quorum(cx, index, &out_of_reach(this));
+    let (cx, lacking) = (this.context, &this.reports.availability.without_majority);
+    let has_majority = |node| node == cx.me() || !lacking.contains(&cx.shards[index].id());
     let leads = |node| is_heard(this, node) && has_majority(node) && !cx.generations.is_fenced();
     cx.leaders.of(index).filter(|(_, node)| leads(*node))
 }
