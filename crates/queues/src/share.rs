@@ -2,8 +2,7 @@
 //! holds less than is still free.
 //!
 //! So one principal can take half of what the others leave, and a newcomer always finds capacity
-//! beside it. Nothing is set aside for principals that are idle. Root has no share: it may use
-//! everything.
+//! beside it. Root has no share: it may use everything.
 //!
 //! Source: "Dynamic queue length thresholds for shared-memory packet switches", Choudhury and
 //! Hahne, 1998, with a factor of 1.
@@ -29,6 +28,12 @@ impl Share {
     pub fn left(self) -> u64 {
         let free = self.max.saturating_sub(self.used);
         self.own.map_or(free, |own| free.saturating_sub(own) / 2)
+    }
+
+    /// The share of a principal that may hold `reserve`, also if the others have left less.
+    pub fn at_least(self, reserve: u64) -> Self {
+        let used_max = self.own.map_or(u64::MAX, |_| self.max.saturating_sub(reserve));
+        Self { used: self.used.min(used_max), ..self }
     }
 
     /// The share of what is not refused at the limit: it may exceed that by an eighth of the whole.

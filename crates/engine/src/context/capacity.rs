@@ -56,6 +56,8 @@ const ADDRESS_BYTES_MIN: u64 = 4 << 20;
 const GROUP_BYTES_MIN: u64 = 8 << 20;
 /// The same for subscriptions and pulls: half of it holds those of one connection.
 const CONSUMER_BYTES_MIN: u64 = 10 << 20;
+/// The reserves of all principals are one such part of a memory or disk.
+const RESERVE_PARTS: u64 = 32;
 /// What a shard gets for dead letters while that much is free, however many shards there are.
 const LETTER_BYTES_MIN: u64 = 64 << 10;
 /// Groups that `status` names for one cause.
@@ -74,9 +76,6 @@ pub(crate) struct Capacity {
     groups: Usages,
     /// How much less of that memory there would be without the addresses of a principal.
     addresses: BTreeMap<Owner, u64>,
-    /// Sealed bytes of principals, as the latest leader of each shard has counted them. They stay
-    /// while a shard has no leader.
-    stored: BTreeMap<ShardId, BTreeMap<Owner, u64>>,
     pub(super) copies: Copies,
     sent: UsageReport,
     received: BTreeMap<NodeId, UsageReport>,
@@ -86,7 +85,6 @@ impl Capacity {
     /// Replaces the report of another node.
     pub(crate) fn reported(&mut self, from: NodeId, report: UsageReport) {
         self.copies.sizes.extend(report.sizes.iter().copied());
-        self.stored.extend(report.stored.clone());
         self.received.insert(from, report);
     }
 
@@ -161,6 +159,11 @@ impl Context {
     pub(crate) fn memory_of(&self, node: NodeId, owner: Option<Owner>) -> Share {
         let memory = |owner| self.usage_on(node, owner).memory_bytes;
         Share { max: self.budget_of(node), used: memory(None), own: owner.map(|_| memory(owner)) }
+    }
+
+    /// What each principal can get of a `whole`, whatever the others take or have in flight.
+    pub(crate) fn reserve_of(&self, whole: Share) -> u64 {
+        whole.max / RESERVE_PARTS / self.shards.catalog().access.names().len().max(1) as u64
     }
 
     /// Disk space of `node` that is neither taken nor reserved.
@@ -309,16 +312,6 @@ impl Context {
         bytes == 0 || self.shards[shard].membership().members().all(fits)
     }
 
-    /// Sealed bytes of a principal's messages in the whole cluster. Each shard counts once, also
-    /// between two leaders. Cost: O(shards).
-    pub(crate) fn stored_bytes(&self, owner: Owner) -> u64 {
-        let of_shard = |shard: &Shard| match self.capacity.stored.get(&shard.id()) {
-            Some(reported) if !shard.is_serving() => reported.get(&owner).copied().unwrap_or(0),
-            _ => shard.data().usage(Some(owner)).stored_bytes,
-        };
-        self.shards.iter().map(of_shard).fold(0, u64::saturating_add)
-    }
-
     /// Producers that a shard may remember: all shards together get a quarter of the smallest
     /// budget.
     pub(crate) fn producers_max(&self) -> u32 {
@@ -433,31 +426,11 @@ pub(super) fn roughly(bytes: u64) -> u64 {
     bytes >> cut << cut
 }
 
-/// Notes the sealed bytes of each principal in each shard. Returns those of the shards led here.
-fn count_stored(cx: &mut Context) -> BTreeMap<ShardId, BTreeMap<Owner, u64>> {
-    let mut led = BTreeMap::new();
-    for index in cx.shards.data() {
-        let shard = &cx.shards[index];
-        if shard.is_serving() {
-            let owners = cx.shards.catalog().access.names().keys();
-            let stored = owners.map(|it| (*it, shard.data().usage(Some(*it)).stored_bytes));
-            led.insert(shard.id(), stored.filter(|(_, bytes)| *bytes > 0).collect());
-        }
-        // A late report of a former leader may have replaced this one, which is not sent again.
-        let report = cx.leaders.of(index).and_then(|(_, node)| cx.capacity.received.get(&node));
-        if let Some(latest) = led.get(&shard.id()).or_else(|| report?.stored.get(&shard.id())) {
-            cx.capacity.stored.insert(shard.id(), BTreeMap::clone(latest));
-        }
-    }
-    led
-}
-
 /// Counts anew, and sends the report of this node to the others if it has changed.
 pub(crate) fn announce(cx: &mut Context) {
     count_groups(cx);
     copies::reserve(cx);
     grant(cx);
-    let stored = count_stored(cx);
     let owners = cx.shards.catalog().access.names();
     let principals = owners.keys().map(|owner| (*owner, cx.usage_on(cx.me(), Some(*owner))));
     let entry_bytes = GROUP_BYTES_MIN - cx.spare_bytes_of(cx.me());
@@ -470,7 +443,6 @@ pub(crate) fn announce(cx: &mut Context) {
         copies: cx.capacity.copies.verdicts.clone(),
         repairing: cx.shards.iter().filter(|it| it.store.may_find_more()).map(Shard::id).collect(),
         principals: principals.filter(|(_, usage)| *usage != Usage::default()).collect(),
-        stored,
     };
     if report != cx.capacity.sent {
         cx.capacity.sent = report;
@@ -531,8 +503,15 @@ fn address_problem(cx: &Context, owner: Option<Owner>, who: &str) -> Option<Prob
 }
 
 fn memory_problem(cx: &Context, owner: Option<Owner>, who: &str) -> Option<Problem> {
-    let memory = Some(cx.memory_of(cx.me(), owner)).filter(|memory| memory.is_nearly_used())?;
-    let (left, then) = if memory.has_capacity() { ("little", "will be") } else { ("no", "are") };
+    let memory = cx.memory_of(cx.me(), owner);
+    let reserve = cx.reserve_of(memory);
+    let for_messages = Some(memory.at_least(reserve)).filter(|it| it.is_nearly_used())?;
+    let (left, then) =
+        if for_messages.has_capacity() { ("little", "will be") } else { ("no", "are") };
+    let reserves = match cx.shards.catalog().access.names().is_empty() {
+        true => String::new(),
+        false => format!(", or its reserve of {}", size(reserve)),
+    };
     let is_critical = owner.is_none() && !memory.has_capacity();
     let dead_letters = match memory.overdraft().has_capacity() {
         true => "",
@@ -545,7 +524,7 @@ fn memory_problem(cx: &Context, owner: Option<Owner>, who: &str) -> Option<Probl
         node: Some(cx.me()),
         what: format!("has {left} memory left for the messages of {who}"),
         meaning: format!(
-            "their index, deduplication keys, addresses and groups, with leases and retries, count as {} of {}, and one principal may publish until it has half of what the others leave: publishes to its shards and further groups {then} refused; consuming and deleting continue{dead_letters}",
+            "their index, deduplication keys, addresses and groups, with leases and retries, count as {} of {}, and one principal may publish until it has half of what the others leave{reserves}: further publishes to its shards and groups {then} refused; consuming and deleting continue{dead_letters}",
             size(memory.own.unwrap_or(memory.used)),
             size(memory.max)
         ),

@@ -9,6 +9,7 @@ pub(crate) mod leaders;
 pub(crate) mod loads;
 pub(crate) mod reach;
 pub(crate) mod sessions;
+pub(crate) mod stored;
 pub(crate) mod timers;
 pub(crate) mod wanted_stop;
 
@@ -28,7 +29,7 @@ use swarmmq_queues::clock::Doubt;
 
 use self::{
     capacity::Capacity, indicators::Indicators, leaders::Leaders, loads::Loads, reach::Reach,
-    timers::Timers,
+    stored::Stored, timers::Timers,
 };
 use crate::{
     generations::Generations,
@@ -68,6 +69,8 @@ pub(crate) struct Context {
     pub(crate) disk: Health,
     /// Memory of this node and of the others. Changed by `reports`.
     pub(crate) capacity: Capacity,
+    /// What principals store in all shards. Changed by `leader`, and by `Node` as others report it.
+    pub(crate) stored: Stored,
     /// Load of all shards. Changed by `leader`, and by `Node` as other nodes report it.
     pub(crate) loads: Loads,
     /// What users feel. Changed by `Node`, as all nodes report it.

@@ -31,7 +31,7 @@ use self::{
     peeks::PendingPeek, publish::Duplicates, removal::Removals, settlements::PendingSettle,
 };
 use crate::{
-    context::{Context, timers::Timer},
+    context::{Context, stored::Promised, timers::Timer},
     messages::{action::Action, purpose::Requester, request::ShardRequest},
     replica::{
         Response, Shard, Ticket, Work, credit::Credits, delivery::SubscriberId, entry::Command,
@@ -120,6 +120,11 @@ impl Leader {
     /// Takes the settings of batching.
     pub(crate) fn tune(&mut self, settings: &swarmmq_admin::settings::ClusterSettings) {
         self.ack_batcher.linger_max = settings.ack_linger;
+    }
+
+    /// What the publishes in flight will take.
+    pub(crate) fn promised(&self) -> &Promised {
+        &self.admitted.promised
     }
 
     /// Handles a request for a shard. The response follows at once or later; some requests have

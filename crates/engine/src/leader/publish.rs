@@ -19,11 +19,14 @@ use swarmmq_queues::{
     usage::{MESSAGE_MEMORY_BYTES, Usage},
 };
 
-use super::Leader;
+use super::{
+    Leader,
+    admitted::{DISK, MEMORY, Resource},
+};
 use swarmmq_queues::queue::Queue;
 
 use crate::{
-    context::Context,
+    context::{Context, stored},
     messages::request::ShardRequest,
     replica::{Response, Ticket, Work, entry::Command, set::ShardIndex},
 };
@@ -94,8 +97,9 @@ impl Leader {
                 return self.confirm_duplicates(cx, index, ticket, &batch, code);
             }
             // A client sends less after this refusal, down to a single message.
-            let more_bytes = usage.memory_bytes - usage.memory_bytes / u64::from(batch.count());
-            if !self.leaves_memory_to_others(cx, index, owner, more_bytes) {
+            let more = |of: Resource| of(usage) - of(usage) / u64::from(batch.count());
+            let more = Usage { memory_bytes: more(MEMORY), stored_bytes: more(DISK) };
+            if !self.leaves_space_to_others(cx, index, (owner, quota), more) {
                 return Err(Code::Busy);
             }
             self.admitted.begin(cx, (index, ticket), (owner, usage));
@@ -185,9 +189,10 @@ impl Leader {
                 return Err(if is_full { Code::DiskFull } else { Code::StorageQuota });
             }
         }
-        let has_capacity = cx.shards[index].membership().members().all(|replica| {
-            let memory = cx.memory_of(node_of(replica), owner);
-            memory.plus(own.memory_bytes, all.memory_bytes).has_capacity()
+        let has_capacity = nodes_of(cx, index).all(|node| {
+            let memory = cx.memory_of(node, owner);
+            let memory = memory.plus(own.memory_bytes, all.memory_bytes);
+            memory.at_least(cx.reserve_of(memory)).has_capacity()
         });
         if has_capacity || cx.config.bugs.has(Bug::IgnoreMemoryLimit) {
             Ok(())
@@ -196,41 +201,89 @@ impl Leader {
         }
     }
 
-    /// Whether the replicas of the shard would still have memory if every leader took `more_bytes`,
-    /// and as much as this one has admitted that is not reported yet.
-    ///
-    /// Leaders may exceed the limit by half of the overdraft. Otherwise usage would only converge
-    /// to it, and producers would get `busy` for ever instead of `memory_full`.
-    fn leaves_memory_to_others(
+    /// Whether memory, disks and the `quota` of `owner` would suffice if every leader took `more`,
+    /// and as much as this one has admitted that the others may not know.
+    fn leaves_space_to_others(
         &mut self,
-        cx: &Context,
+        cx: &mut Context,
         index: ShardIndex,
-        owner: Owner,
-        more_bytes: u64,
+        (owner, quota): (Owner, u64),
+        more: Usage,
     ) -> bool {
-        let leaders = cx.stores().count().min(cx.shards.data().len()) as u64;
-        if leaders <= 1 || cx.config.bugs.has(Bug::IgnoreMemoryLimit) {
+        let leaders = cx.stores().count().min(cx.shards.data().len()).max(1) as u64;
+        let checks_storage = !cx.config.bugs.has(Bug::IgnoreStorageQuota);
+        if quota > 0 && checks_storage && !self.fits_quota(cx, (owner, quota), leaders, DISK(more))
+        {
+            return false;
+        }
+        if leaders == 1 || cx.config.bugs.has(Bug::IgnoreMemoryLimit) {
             return true;
         }
         self.admitted.advance(cx.now.monotonic);
-        let nodes_of = |index: ShardIndex| cx.shards[index].membership().members().map(node_of);
-        nodes_of(index).all(|node| {
-            let is_there = |index| nodes_of(index).any(|it| it == node);
-            let taken = |of| leaders * self.admitted.unreported_bytes(of, is_there);
-            let share_of = |owner| {
-                let has_share = cx.shards.catalog().access.names().contains_key(&owner);
-                let memory = cx.memory_of(node, has_share.then_some(owner));
-                Share { max: memory.max.midpoint(memory.overdraft().max), ..memory }
-            };
-            let (share, own) = (share_of(owner), taken(Some(owner)));
-            let more = leaders * more_bytes;
-            let fits =
-                |of_others: u64| share.plus(own + more, own + more + of_others).has_capacity();
-            // No leader lets a principal exceed its share, so none seems to take that of another.
-            let others = || self.admitted.owners().into_iter().filter(|it| *it != owner);
-            let within_share = |other| taken(Some(other)).min(share_of(other).left());
-            fits(taken(None) - own) || fits(0) && fits(others().map(within_share).sum())
-        })
+        let cx = &*cx;
+        let principal =
+            |owner| cx.shards.catalog().access.names().contains_key(&owner).then_some(owner);
+        let fits = |node, resource: Resource, share_of: &dyn Fn(Owner) -> Share| {
+            let is_there = |index| nodes_of(cx, index).any(|it| it == node);
+            let taken = |of| leaders * self.admitted.unreported_bytes(resource, of, is_there);
+            self.fits_share(cx, owner, leaders * resource(more), taken, share_of)
+        };
+        let has_memory = |node| fits(node, MEMORY, &|of| cx.memory_of(node, principal(of)));
+        let has_disk = |node| fits(node, DISK, &|of| cx.disk_of(node, of));
+        let shares_disk = quota == 0 && checks_storage && principal(owner).is_some();
+        nodes_of(cx, index).all(has_memory)
+            && (!shares_disk || holds_for_majority(cx, index, has_disk))
+    }
+
+    /// Whether `more_bytes` of all leaders fit the share of `owner`, beside what they have `taken`.
+    ///
+    /// Leaders may exceed the limit by half of the overdraft. Otherwise usage would only converge
+    /// to it, and producers would get `busy` for ever instead of `memory_full`.
+    fn fits_share(
+        &self,
+        cx: &Context,
+        owner: Owner,
+        more_bytes: u64,
+        taken: impl Fn(Option<Owner>) -> u64,
+        share_of: impl Fn(Owner) -> Share,
+    ) -> bool {
+        let widened = |it: Share| Share { max: it.max.midpoint(it.overdraft().max), ..it };
+        let (share, own) = (share_of(owner), taken(Some(owner)));
+        let (reserve, wanted) = (cx.reserve_of(share), own + more_bytes);
+        let fits = |of_others: u64| {
+            widened(share).plus(wanted, wanted + of_others).at_least(reserve).has_capacity()
+        };
+        // No leader lets a principal exceed its share, so none seems to take that of another.
+        let others = || self.admitted.owners().into_iter().filter(|it| *it != owner);
+        let within_share = |other| taken(Some(other)).min(widened(share_of(other)).left());
+        let is_reserved = share.own.is_some() && wanted < reserve;
+        fits(taken(None) - own)
+            || fits(0) && (is_reserved || fits(others().map(within_share).sum()))
+    }
+
+    /// Whether `more_bytes` fit this leader's part of a quota. From half of that part on, it lets
+    /// the other leaders confirm what it has taken, so that a producer seldom has to wait.
+    fn fits_quota(
+        &self,
+        cx: &mut Context,
+        (owner, quota): (Owner, u64),
+        leaders: u64,
+        more_bytes: u64,
+    ) -> bool {
+        let promised = &self.admitted.promised;
+        let in_flight = self.admitted.promised(Some(owner)).stored_bytes;
+        let left = quota.saturating_sub(cx.stored_bytes(owner).saturating_add(in_flight));
+        let needed = |cx: &Context| {
+            more_bytes * leaders + cx.unconfirmed_bytes(owner, promised) * (leaders - 1)
+        };
+        let before = needed(cx);
+        if before < left / 2 {
+            return true;
+        }
+        if before > more_bytes * leaders {
+            stored::begin_round(cx, promised);
+        }
+        needed(cx) < left
     }
 
     /// Whether `address` takes messages in this shard, and these `rows` belong there. Creates a
@@ -348,6 +401,11 @@ fn is_too_large(cx: &Context, index: ShardIndex, batch: &Batch) -> bool {
     let of_queue = cx.shards[index].data().queues.get(address).map(|queue| &queue.settings);
     let settings = of_queue.or(cx.shards.catalog().addresses.get(address).map(|it| &it.settings));
     settings.is_some_and(|it| !it.takes(batch.first().ciphertext_bytes()))
+}
+
+/// The nodes with a replica of a shard.
+fn nodes_of(cx: &Context, index: ShardIndex) -> impl Iterator<Item = NodeId> {
+    cx.shards[index].membership().members().map(node_of)
 }
 
 /// Whether `test` holds for the nodes of a majority of the voters of a shard.

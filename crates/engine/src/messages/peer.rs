@@ -145,6 +145,8 @@ variants! {
         Health(Health) = 12,
         /// Memory of the sender, and what principals use.
         Usage(UsageReport) = 56,
+        /// What principals store in the shards that the sender leads.
+        Stored(StoredReport) = 63,
         /// Loads of the shards that the sender leads.
         Loads(LoadReport) = 57,
         /// What the sender has seen of the running trial.
@@ -381,8 +383,6 @@ record! {
         pub(crate) repairing: Vec<ShardId>,
         /// For each principal: what it has on this node.
         pub(crate) principals: Vec<(Owner, Usage)>,
-        /// For each shard that it leads: the sealed bytes of the principals that have any there.
-        pub(crate) stored: BTreeMap<ShardId, BTreeMap<Owner, u64>>,
     }
 }
 
@@ -397,7 +397,6 @@ impl Default for UsageReport {
             copies: Vec::new(),
             repairing: Vec::new(),
             principals: Vec::new(),
-            stored: BTreeMap::new(),
         }
     }
 }
@@ -406,6 +405,30 @@ impl UsageReport {
     pub(crate) fn of(&self, owner: Owner) -> Usage {
         let found = self.principals.iter().find(|(other, _)| *other == owner);
         found.map(|(_, usage)| *usage).unwrap_or_default()
+    }
+}
+
+/// For some shards: the sealed bytes of the principals that have any there.
+pub(crate) type StoredCounts = BTreeMap<ShardId, BTreeMap<Owner, u64>>;
+
+record! {
+    /// The bytes in the shards that a node leads, with those of publishes in flight.
+    #[derive(Clone, Debug)]
+    pub(crate) struct StoredReport {
+        pub(crate) counts: StoredCounts,
+        pub(crate) step: StoredStep,
+    }
+}
+
+variants! {
+    /// Why a [`StoredReport`] is sent.
+    #[derive(Clone, Copy, Debug)]
+    pub(crate) enum StoredStep {
+        Report = 0,
+        /// The sender wants a confirmation. Its monotonic time names the round.
+        Request(Instant) = 1,
+        /// The sender has the counts of that round.
+        Confirmation(Instant) = 2,
     }
 }
 
@@ -527,6 +550,10 @@ mod tests {
                 elections: 1,
             }),
             PeerMessage::Usage(UsageReport::default()),
+            PeerMessage::Stored(StoredReport {
+                counts: [(shard, [(Owner::default(), 1)].into())].into(),
+                step: StoredStep::Request(Instant(7)),
+            }),
             PeerMessage::Trial(Box::new(TrialReport {
                 number: 1,
                 is_trying: true,

@@ -40,7 +40,7 @@ use crate::{
     clients::Clients,
     clocks::{CLOCK_DRIFT_MAX, Clocks},
     context::{
-        Context, Numbers, capacity, indicators, leaders::Leaders, loads, reach::Reach,
+        Context, Numbers, capacity, indicators, leaders::Leaders, loads, reach::Reach, stored,
         timers::Timer,
     },
     figures::{Figures, REPORTED_MAX, Row, Table},
@@ -165,6 +165,7 @@ impl Node {
                 reach: Reach::new(&config),
                 disk: storage.health(),
                 capacity: Default::default(),
+                stored: Default::default(),
                 loads: Default::default(),
                 indicators: Default::default(),
                 is_draining: false,
@@ -506,6 +507,7 @@ impl Node {
 
     fn session_begun(&mut self, node: NodeId) {
         capacity::session_begun(&mut self.context, node);
+        stored::session_begun(&mut self.context, node, self.leader.promised());
         loads::session_begun(&mut self.context, node);
         let cx = &mut self.context;
         self.reports.session_begun(cx, node);
@@ -532,6 +534,7 @@ impl Node {
     /// Everything under way between this node and another one is lost.
     fn session_ended(&mut self, node: NodeId, gone: bool) {
         self.context.capacity.node_lost(node);
+        self.context.stored.node_lost(node);
         let cx = &mut self.context;
         for shard in cx.shards.indices() {
             cx.shards.get_mut(shard).lost_node(cx.now, node, gone);
@@ -618,6 +621,7 @@ impl Node {
             | PeerMessage::Trial(_)
             | PeerMessage::Figures(_)
             | PeerMessage::Usage(_)
+            | PeerMessage::Stored(_)
             | PeerMessage::Consuming(_)
             | PeerMessage::AddressesUsed(_) => self.peer_report(from, message),
             PeerMessage::Broken { .. }
@@ -649,6 +653,7 @@ impl Node {
             PeerMessage::Trial(report) => trials::reported(cx, from, *report),
             PeerMessage::Figures(table) => cx.indicators.reported(&table),
             PeerMessage::Usage(report) => cx.capacity.reported(from, report),
+            PeerMessage::Stored(it) => stored::reported(cx, from, it, self.leader.promised()),
             PeerMessage::Consuming(groups) => {
                 let used = groups.into_iter().map(|(address, group)| (address, Some(group)));
                 self.operations.consumers_reported(cx, used);

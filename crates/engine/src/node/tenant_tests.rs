@@ -474,6 +474,28 @@ fn without_memory_messages_wait_instead_of_becoming_dead_letters() {
 }
 
 #[test]
+fn the_dead_letters_of_four_principals_leave_a_fifth_its_reserve() {
+    let (mut world, budget_bytes) = (World::new(), 960 * MESSAGE_MEMORY_BYTES);
+    let root = world.connect();
+    let [mut fifth, greedy @ ..] =
+        ["bob", "eve", "ann", "joe", "kim"].map(|it| Tenant::new(&mut world, root, it, &[]));
+    world.node.handle(world.now, Input::Memory { budget_bytes });
+    for mut tenant in greedy {
+        tenant.flood(&mut world);
+        world.request(tenant.connection, &subscribe(tenant.name, "g", 7, 24, Vec::new()));
+        for item in &world.deliveries(tenant.connection) {
+            world.pass(Duration::from_secs(1));
+            world.request(tenant.connection, &settle(7, &[item], SettleAction::DeadLetter));
+        }
+    }
+    let cx = &world.node.context;
+    let used = cx.memory_of(cx.me(), None).used;
+    assert!(used > budget_bytes, "they have filled the index: {used}");
+    // A fifth of a 32nd.
+    assert_eq!((fifth.flood(&mut world), fifth.stored), (Code::MemoryFull, 6));
+}
+
+#[test]
 fn requests_beyond_the_rate_of_a_principal_are_refused_and_its_settlements_are_not() {
     let (mut world, _, mut eve, bob) = eve_and_bob(&[]);
     eve.send(&mut world);

@@ -5,7 +5,7 @@ use swarmmq_protocol::time::Instant;
 use super::Node;
 use crate::{
     context::{
-        capacity,
+        capacity, stored,
         timers::{Timer, Timers},
     },
     reports::{problems, readiness},
@@ -160,5 +160,6 @@ impl Node {
         let own = problems::own_problems(&self.components());
         self.reports.announce_problems(&mut self.context, own);
         capacity::announce(&mut self.context);
+        stored::announce(&mut self.context, self.leader.promised());
     }
 }

@@ -20,7 +20,8 @@ use super::{
 };
 use crate::plan::verbs::{MEMORY_BYTES, Mix, OWN_MEMORY_BYTES, Verb};
 
-/// Most messages in one request of the hostile principal. A limit can be exceeded by one request.
+/// Most messages in one request of the hostile principal. Its share of the memory can be
+/// exceeded by one request, and its quota by one message of each leader.
 pub(super) const BATCH_MAX: u64 = 8;
 /// More than one of its sealed messages takes, in bytes.
 const SEALED_BYTES_MAX: u64 = 256;
@@ -64,8 +65,9 @@ impl Swarm {
         }
         let usage = self.largest_usage(Owner::named(&principal(HOSTILE)));
         let memory_max = MEMORY_BYTES / 2 + BATCH_MAX * 2 * MESSAGE_MEMORY_BYTES;
+        let stored_max = STORED_BYTES_MAX + self.hosts.len() as u64 * SEALED_BYTES_MAX;
         if has_memory && usage.memory_bytes > memory_max
-            || has_quota && usage.stored_bytes > STORED_BYTES_MAX + BATCH_MAX * SEALED_BYTES_MAX
+            || has_quota && usage.stored_bytes > stored_max
         {
             self.history.violation("shares", format!("the hostile principal has {usage:?}"));
             self.phase = Phase::Over;
