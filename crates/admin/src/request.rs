@@ -159,6 +159,9 @@ variants! {
         } = 78,
         /// Asks for the routes from every node to every other node.
         Routes = 14,
+        /// Asks every node how far it has checked its stored messages for damage. With a random
+        /// number, a node that has not seen it yet first begins to check all of them anew.
+        Scrub(Option<u64>) = 91,
         /// Asks why packets take their current path.
         RouteExplain {
             /// Origin of the packets. This node answers.

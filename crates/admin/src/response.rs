@@ -1,8 +1,10 @@
 //! Responses to the requests of operators, with their byte layout.
 
+use std::collections::BTreeMap;
+
 use swarmmq_codec::variants;
 use swarmmq_protocol::{
-    id::{Address, ProducerEpoch, ProducerId, ShardId},
+    id::{Address, NodeId, ProducerEpoch, ProducerId, ShardId},
     mac::BackupKey,
     order::Order,
 };
@@ -21,7 +23,7 @@ use crate::{
     recovery::{NodeIdentity, ShardRecovery},
     roster::{Confirmations, RosterState},
     route::{NodeRoutes, RouteExplanation},
-    status::StatusReport,
+    status::{ScrubState, StatusReport},
     trial::SettingsReport,
 };
 
@@ -104,5 +106,7 @@ variants! {
         Messages(MessagePage) = 86,
         /// Response to [`AdminRequest::MetadataGet`].
         Metadata(Metadata) = 80,
+        /// Response to [`AdminRequest::Scrub`], of the nodes that have responded.
+        Scrub(BTreeMap<NodeId, ScrubState>) = 91,
     }
 }

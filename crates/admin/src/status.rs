@@ -103,6 +103,24 @@ impl ShardStatus {
 }
 
 record! {
+    /// How far a node has checked its stored messages for damage.
+    #[derive(Clone, Debug, PartialEq, Eq)]
+    pub struct ScrubState {
+        /// All of them were written or read back within this many milliseconds. `None`: its first
+        /// pass after its start has not ended.
+        pub verified_ago_ms: Option<u64>,
+        /// Whether all were since it first saw the number of the request. False without a number.
+        pub is_verified: bool,
+        /// Segments that this pass has still to check, or that wait for their repair.
+        pub unchecked_segments: u64,
+        /// Segments in which it has found damage since its start.
+        pub damaged_segments: u64,
+        /// Whether it has damage that is not repaired.
+        pub has_damage: bool,
+    }
+}
+
+record! {
     /// State of the cluster from the view of one node.
     #[derive(Clone, Debug, PartialEq, Eq)]
     pub struct StatusReport {

@@ -248,6 +248,7 @@ def admin():
         ("MessageFindNamed", 88, address, bytes(range(16))),
         ("Access(RevokeJoinTokens", 25),
         ("WildcardSet", 89, "shop.>", none, none, some(5_000), (none,) * 10),
+        ("Scrub", 91, some(7)),
     ]
     answers = [
         ("Addresses", 79, [("a", 0), (address, 2)]),
@@ -278,6 +279,7 @@ def admin():
         ("Message", 76, some(message, address, 3, 5, none, 300, TIME_MS, 0, none, some(TIME_MS), [progress])),
         ("Metadata", 80, 3, "content"),
         ("Messages", 86, [(message, 7, 6, 5, 300, TIME_MS, none, some(progress))], some(8)),
+        ("Scrub", 91, [(3, some(60_000), 1, 0, 2, 0)]),
     ]
 
     print("# Every request of an operator and every response, whole frames in hex: Q or A, its name in the code, bytes. The producer is \"till-7\"")

@@ -1,36 +1,37 @@
 //! `status`: shows the health of the cluster, its nodes and shards. An unreachable cluster is a
 //! result too.
 
-use std::time::Duration;
+use std::{collections::BTreeMap, time::Duration};
 
-use clap::Args;
+use clap::{ArgGroup, Args};
 use swarmmq_admin::{
     request::AdminRequest,
     response::AdminResponse,
     status::{self, NodeState, ProblemKind, StatusReport},
 };
-use swarmmq_client::Options;
+use swarmmq_client::{Error, Options};
 use swarmmq_protocol::{
     id::{NodeId, ShardId},
     time::WallTime,
 };
-use tokio::time::{Instant, sleep_until};
+use tokio::time::{Instant, sleep_until, timeout};
 
 use crate::support::{
-    cluster_status::Status,
+    cluster_status::{Status, names},
     discover::Target,
     history::{
         History,
         moment::{self, ViewArgs},
     },
-    output::{Failure, Outcomes, print},
+    output::{Failure, Outcomes, note, print},
     parse,
     probe::{self, Probe},
+    random::random,
 };
 
 /// Longest wait for a connection and the status.
 const TIME_MAX: Duration = Duration::from_secs(3);
-/// Longest additional wait for the settings.
+/// Longest additional wait for the settings, and for what the nodes say of their disks.
 const SETTINGS_TIME_MAX: Duration = Duration::from_millis(500);
 /// Longest additional wait for nodes that the answering one cannot reach.
 const PROBE_TIME_MAX: Duration = Duration::from_secs(1);
@@ -43,19 +44,24 @@ const OPEN_JOIN: &str = "cluster.open_join";
 
 /// Options of `status`.
 #[derive(Args, Clone, Debug)]
+#[command(group(ArgGroup::new("waits").multiple(true)))]
 pub(crate) struct StatusArgs {
     /// List the shards also when all is well
     #[arg(long)]
     shards: bool,
     /// Wait until the cluster is in this state, then print it; nodes-healthy accepts backlogs,
     /// groups and principals at their limits
-    #[arg(long, value_name = "STATE", value_parser = ["healthy", NODES_HEALTHY])]
+    #[arg(long, value_name = "STATE", group = "waits", value_parser = ["healthy", NODES_HEALTHY])]
     wait: Option<String>,
-    /// Longest wait; afterwards the last state is printed, with its exit code
-    #[arg(long, value_name = "TIME", default_value = "5m", requires = "wait", value_parser = parse::duration)]
+    /// First let every node read all its messages back, to find damage. Needs admin:*
+    #[arg(long, group = "waits")]
+    verify: bool,
+    /// Longest wait; afterwards the last state is printed, with its exit code. A check that has
+    /// not ended is never a success
+    #[arg(long, value_name = "TIME", default_value = "5m", requires = "waits", value_parser = parse::duration)]
     timeout: Duration,
     /// Show the status of an earlier moment: 2h (ago), 03:15 (UTC), 2026-01-31T12:00:00Z
-    #[arg(long, value_name = "TIME", conflicts_with = "wait", allow_hyphen_values = true, value_parser = parse::past)]
+    #[arg(long, value_name = "TIME", conflicts_with = "waits", allow_hyphen_values = true, value_parser = parse::past)]
     at: Option<WallTime>,
     #[command(flatten)]
     past: moment::ViewArgs,
@@ -70,12 +76,27 @@ pub(crate) async fn run(args: &StatusArgs, target: &Target, as_json: bool) -> Ou
         return Err(Failure::usage("--node and --data show the past", "add --at TIME"));
     }
     let deadline = Instant::now() + args.timeout;
-    let mut status = current_status(target).await?;
+    let pass = args.verify.then(pass_number);
     let accepts_usage = args.wait.as_deref() == Some(NODES_HEALTHY);
     let is_reached = |it: &Status| it.healthy || accepts_usage && it.has_healthy_nodes;
-    while args.wait.is_some() && !is_reached(&status) && Instant::now() < deadline {
+    let mut status = current_status(target, pass).await?;
+    if args.verify && !unverified(&status).is_empty() {
+        note("the nodes read their messages back; the setting log.scrub_rate sets the pace");
+    }
+    let is_awaited =
+        |it: &Status| args.wait.is_some() && !is_reached(it) || args.verify && is_verifying(it);
+    while is_awaited(&status) && Instant::now() < deadline {
         sleep_until(deadline.min(Instant::now() + POLL_PAUSE)).await;
-        status = current_status(target).await?;
+        status = current_status(target, pass).await?;
+    }
+    let unverified = if args.verify { unverified(&status) } else { Vec::new() };
+    if !unverified.is_empty() {
+        let what = format!("the check of {} has not ended", names(&unverified));
+        if is_reached(&status) {
+            let next = "running nodes go on; wait longer with --timeout, or raise the setting log.scrub_rate";
+            return Err(Failure::new(8, "timeout", what, next));
+        }
+        note(what);
     }
     if as_json {
         print(&status);
@@ -85,8 +106,27 @@ pub(crate) async fn run(args: &StatusArgs, target: &Target, as_json: bool) -> Ou
     Ok(if is_reached(&status) { 0 } else { status.exit_code() })
 }
 
-async fn current_status(target: &Target) -> Outcomes<Status> {
-    match fetch_status(target).await {
+fn pass_number() -> u64 {
+    let mut bytes = [0; 8];
+    random(&mut bytes);
+    u64::from_le_bytes(bytes)
+}
+
+/// The nodes that have not ended the requested pass, or whose damage the status lacks so far.
+fn unverified(status: &Status) -> Vec<NodeId> {
+    let is_shown = status.has_problem(ProblemKind::Damage);
+    status.nodes_where(|it| it.is_none_or(|it| !it.is_verified || it.has_damage && !is_shown))
+}
+
+/// Whether waiting can tell more. A node that is down is a problem of the status.
+fn is_verifying(status: &Status) -> bool {
+    let silent = status.nodes_where(|it| it.is_none());
+    unverified(status).iter().any(|node| !silent.contains(node) || !status.is_dead(*node))
+}
+
+/// `pass`: the number of a pass of the scrubbers, which begins if it is new to a node.
+async fn current_status(target: &Target, pass: Option<u64>) -> Outcomes<Status> {
+    match fetch_status(target, pass).await {
         Ok(status) => Ok(status),
         // A node that does not respond in time counts as unreachable.
         Err(failure) if failure.exit == 3 || failure.exit == 5 => Ok(Status::unreachable(&failure)),
@@ -94,14 +134,21 @@ async fn current_status(target: &Target) -> Outcomes<Status> {
     }
 }
 
-async fn fetch_status(target: &Target) -> Outcomes<Status> {
+async fn fetch_status(target: &Target, pass: Option<u64>) -> Outcomes<Status> {
     // The library prefers a server that reaches a majority.
     let options = target.options(TIME_MAX)?.administration(true).direct(false);
     let client = target.connect_with(options.clone()).await?;
     let mut view = Probe::of(&client).await?;
     // Settings need a leader. Without one, the status is printed without them.
-    let settings = tokio::time::timeout(SETTINGS_TIME_MAX, client.admin(AdminRequest::SettingList));
-    let (settings, running) = tokio::join!(settings, dial_unreachable(&options, &view));
+    let settings = timeout(SETTINGS_TIME_MAX, client.admin(AdminRequest::SettingList));
+    let scrubbers = timeout(SETTINGS_TIME_MAX, client.admin(AdminRequest::Scrub(pass)));
+    let (settings, scrubbers, running) =
+        tokio::join!(settings, scrubbers, dial_unreachable(&options, &view));
+    let scrubbers = match scrubbers {
+        Ok(Ok(Some(AdminResponse::Scrub(all)))) => all,
+        Ok(Err(error @ Error::Failed { .. })) if pass.is_some() => return Err(error.into()),
+        _ => BTreeMap::new(),
+    };
     name_running(&mut view, &running);
     let open_join = match settings {
         Ok(Ok(Some(AdminResponse::Settings(all)))) => {
@@ -109,7 +156,9 @@ async fn fetch_status(target: &Target) -> Outcomes<Status> {
         }
         _ => None,
     };
-    Ok(Status { open_join, seen_by: Some(view.identity.node.0), ..Status::of(view.report) })
+    let status =
+        Status { open_join, seen_by: Some(view.identity.node.0), ..Status::of(view.report) };
+    Ok(status.with_scrubbers(scrubbers))
 }
 
 fn unreachable_nodes(report: &StatusReport) -> Vec<NodeId> {
@@ -186,11 +235,6 @@ fn name_running(view: &mut Probe, running: &[(String, Probe)]) {
         problems.push(problem);
     }
     problems.sort_by_key(status::Problem::severity);
-}
-
-fn names(nodes: &[NodeId]) -> String {
-    let numbers: Vec<String> = nodes.iter().map(|node| node.0.to_string()).collect();
-    format!("{} {}", if nodes.len() == 1 { "node" } else { "nodes" }, numbers.join(", "))
 }
 
 /// Runs `status --at`.

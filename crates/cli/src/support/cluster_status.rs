@@ -1,17 +1,26 @@
 //! The status of a cluster as it is printed: state, nodes, shards and problems.
 
+use std::{collections::BTreeMap, time::Duration};
+
 use serde::Serialize;
 use swarmmq_admin::{
     request::AdminRequest,
     response::AdminResponse,
     status::{
-        ClusterState, NodeState, NodeStatus, ProblemKind, Severity, ShardStatus, StatusReport,
+        ClusterState, NodeState, NodeStatus, ProblemKind, ScrubState, Severity, ShardStatus,
+        StatusReport,
     },
 };
 use swarmmq_client::{ConnectionState, Error, SwarmMq};
-use swarmmq_protocol::{error::Code, id::ShardId};
+use swarmmq_protocol::{
+    error::Code,
+    id::{NodeId, ShardId},
+};
 
-use super::output::{Failure, counted, print_line, table};
+use super::{
+    output::{Failure, counted, print_line, table},
+    parse,
+};
 
 /// Names of the role bits, from the lowest.
 const ROLES: [&str; 3] = ["ingress", "router", "store"];
@@ -40,6 +49,9 @@ pub(crate) struct Status {
     /// Age of the last moment that a following backup has.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) backup_lag_ms: Option<u64>,
+    /// Of the nodes that have responded. `None`: they were not asked.
+    #[serde(skip)]
+    pub(crate) scrubbers: Option<BTreeMap<NodeId, ScrubState>>,
 }
 
 /// The running nodes and zones without any one of which all shards serve.
@@ -82,6 +94,9 @@ pub(crate) struct Node {
     state: &'static str,
     roles: Vec<&'static str>,
     version: String,
+    /// It has written or read back all its messages within this time. `None`: not known.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    verified_ago_ms: Option<u64>,
 }
 
 #[derive(Serialize)]
@@ -139,6 +154,7 @@ impl Status {
             open_join: None,
             survives: Some(Losses::of(&report)),
             backup_lag_ms: report.backup_lag_ms,
+            scrubbers: None,
             nodes: report
                 .nodes
                 .into_iter()
@@ -147,6 +163,7 @@ impl Status {
                     state: node.state.text(),
                     roles: roles(node.roles).map(|(_, role)| role).collect(),
                     version: node.version,
+                    verified_ago_ms: None,
                 })
                 .collect(),
             shards: report.shards.into_iter().map(Shard::from).collect(),
@@ -185,7 +202,62 @@ impl Status {
             cluster_shard: None,
             survives: None,
             backup_lag_ms: None,
+            scrubbers: None,
             problems: vec![problem],
+        }
+    }
+
+    /// Adds how far the nodes have checked their disks.
+    pub(crate) fn with_scrubbers(mut self, all: BTreeMap<NodeId, ScrubState>) -> Self {
+        for node in &mut self.nodes {
+            node.verified_ago_ms = all.get(&NodeId(node.id)).and_then(|it| it.verified_ago_ms);
+        }
+        Self { scrubbers: Some(all), ..self }
+    }
+
+    /// The nodes that `is_meant`, by the state of their scrubber. `None`: it has not responded.
+    pub(crate) fn nodes_where(
+        &self,
+        is_meant: impl Fn(Option<&ScrubState>) -> bool,
+    ) -> Vec<NodeId> {
+        let all = self.nodes.iter().map(|node| NodeId(node.id));
+        all.filter(|id| is_meant(self.scrubbers.as_ref().and_then(|all| all.get(id)))).collect()
+    }
+
+    pub(crate) fn has_problem(&self, kind: ProblemKind) -> bool {
+        self.problems.iter().any(|it| it.kind == kind.name())
+    }
+
+    pub(crate) fn is_dead(&self, node: NodeId) -> bool {
+        self.nodes.iter().any(|it| it.id == node.0 && it.state == NodeState::Dead.text())
+    }
+
+    /// Says what the state knows of damage on the disks (promise P8).
+    fn show_scrubbers(&self, all: &BTreeMap<NodeId, ScrubState>) {
+        let silent = self.nodes_where(|it| it.is_none());
+        let checking = self.nodes_where(|it| it.is_some_and(|it| it.verified_ago_ms.is_none()));
+        let checked = self.nodes_where(|it| it.is_some_and(|it| it.verified_ago_ms.is_some()));
+        if let Some(ms) = self.nodes.iter().filter_map(|it| it.verified_ago_ms).max() {
+            let whose = if checked.len() == self.nodes.len() {
+                "all nodes".into()
+            } else {
+                names(&checked)
+            };
+            let age = parse::age(Duration::from_millis(ms));
+            print_line(format!(
+                "messages on {whose} were checked for damage {age} ago; --verify does it now"
+            ));
+        }
+        if !checking.is_empty() {
+            let nodes = names(&checking);
+            print_line(format!("old messages on {nodes} are still being checked for damage"));
+        }
+        if !silent.is_empty() {
+            print_line(format!("no answer about damage on disks from {}", names(&silent)));
+        }
+        for (node, state) in all.iter().filter(|(_, it)| it.damaged_segments > 0) {
+            let (node, found) = (node.0, counted(state.damaged_segments, "damaged segment"));
+            print_line(format!("node {node} has found {found} since its start; check its disk"));
         }
     }
 
@@ -211,7 +283,7 @@ impl Status {
             let view = self.seen_by.map(|node| format!(", as node {node} sees it"));
             print_line(format!("cluster {cluster}{}", view.unwrap_or_default()));
             let replicas = self.shards.iter().map(|shard| shard.replicas.len()).min();
-            let is_listed = self.problems.iter().any(|it| it.kind == ProblemKind::OneCopy.name());
+            let is_listed = self.has_problem(ProblemKind::OneCopy);
             if self.nodes.len() > 1 && replicas == Some(1) && !is_listed {
                 print_line(
                     "each message is stored on one node only: losing its disk loses messages; with three nodes there are three replicas",
@@ -223,6 +295,7 @@ impl Status {
             if let Some(ms) = self.backup_lag_ms {
                 print_line(format!("the following backup is {:.1} s behind", ms as f64 / 1e3));
             }
+            self.scrubbers.iter().for_each(|all| self.show_scrubbers(all));
             if self.open_join == Some(true) {
                 print_line("open join: nodes with the peer secret can join without a token");
             }
@@ -276,6 +349,12 @@ impl Status {
     }
 }
 
+/// `node 1`, or `nodes 1, 2`.
+pub(crate) fn names(nodes: &[NodeId]) -> String {
+    let numbers: Vec<String> = nodes.iter().map(|node| node.0.to_string()).collect();
+    format!("{} {}", if nodes.len() == 1 { "node" } else { "nodes" }, numbers.join(", "))
+}
+
 /// Asks the cluster why an operation takes so long, and returns the reason as a clause.
 pub(crate) async fn problem(client: &SwarmMq) -> String {
     if let Some(error) = client.keyring_state().await.ok().and_then(|state| state.rejected) {
@@ -299,7 +378,6 @@ pub(crate) async fn problem(client: &SwarmMq) -> String {
 
 #[cfg(test)]
 mod tests {
-    use swarmmq_protocol::id::NodeId;
     use swarmmq_protocol::id::{ClusterId, Term};
 
     use super::*;

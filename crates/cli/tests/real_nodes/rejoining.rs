@@ -3,6 +3,7 @@
 
 use std::{
     fs,
+    os::unix::fs::FileExt,
     path::{Path, PathBuf},
     process::Command,
 };
@@ -239,4 +240,26 @@ fn a_single_node_names_its_damage_to_consumers_and_across_a_restart() {
     dev.wait_status("healthy", |code, _| code == 0);
     ok(&dev.run(&["recv", "backlog", "-n", "5"]));
     until("the disk forgets it", PATIENCE, || aside(&log, "damaged-").is_empty());
+}
+
+/// Promise P8: the damage lies in the active segment, where nothing would look for a day.
+#[test]
+fn status_verify_finds_damage_that_nothing_has_read() {
+    for (nodes, code) in [(1, 10), (3, 0)] {
+        let dev = cluster::Dev::up_with(nodes, &[]);
+        ok(&dev.run(&["send", "backlog", &"x".repeat(50_000), "--count", "20"]));
+        dev.wait_status("healthy", |code, _| code == 0);
+        let segment = Path::new(&dev.node("data")).join("log/00000001.seg");
+        let file = fs::OpenOptions::new().write(true).open(segment).unwrap();
+        file.write_all_at(&[0xa5; 64], 500_000).unwrap();
+        file.sync_all().unwrap();
+
+        let verified = dev.run(&["status", "--verify"]);
+        let said = String::from_utf8_lossy(&verified.stdout);
+        assert!(said.contains("node 1 has found 1 damaged segment"), "{verified:?}");
+        // With other replicas, the repair may be over.
+        assert!([Some(10), Some(code)].contains(&verified.status.code()), "{verified:?}");
+        let status = dev.wait_status("it is settled", |found, _| found == code);
+        assert!(status["nodes"][0]["verified_ago_ms"].is_u64(), "{status}");
+    }
 }

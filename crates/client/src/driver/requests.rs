@@ -98,6 +98,7 @@ impl Request {
                 | AdminRequest::AddressInfoSoFar(_)
                 | AdminRequest::GroupList { .. }
                 | AdminRequest::Routes
+                | AdminRequest::Scrub(_)
                 | AdminRequest::Placement { .. }
                 | AdminRequest::RouteExplain { .. }
                 | AdminRequest::SettingList

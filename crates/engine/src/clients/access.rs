@@ -135,6 +135,7 @@ fn need_of_request(request: &AdminRequest) -> Need<'_> {
         AdminRequest::ProducerTakeOver { .. } => Need::Somewhere(Verb::Publish),
         AdminRequest::Status
         | AdminRequest::Routes
+        | AdminRequest::Scrub(None)
         | AdminRequest::Placement { .. }
         | AdminRequest::History(_)
         | AdminRequest::Overview(_)
@@ -152,6 +153,7 @@ fn need_of_request(request: &AdminRequest) -> Need<'_> {
         | AdminRequest::Pin { .. }
         | AdminRequest::AddressMove { .. }
         | AdminRequest::ClockAccept
+        | AdminRequest::Scrub(Some(_))
         | AdminRequest::BackupCompleted
         | AdminRequest::BackupFollowed(_)
         | AdminRequest::BackupKey

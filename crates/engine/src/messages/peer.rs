@@ -301,6 +301,8 @@ variants! {
             /// Whether the node that asks waits to stop.
             wants_to_stop: bool,
         } = 5,
+        /// How far it has checked its disk. A number that is new to it begins a pass.
+        Scrub(Option<u64>) = 6,
     }
 }
 

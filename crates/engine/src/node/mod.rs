@@ -405,8 +405,15 @@ impl Node {
         }
     }
 
+    fn respond_to_survey(&mut self, wanted: &Wanted) -> Bytes {
+        if let Wanted::Scrub(Some(number)) = wanted {
+            self.storage.scrubber.request_pass(self.context.now.monotonic, *number);
+        }
+        status::survey(&self.components(), wanted)
+    }
+
     fn survey_itself(&mut self, ticket: u64, wanted: &Wanted) {
-        let response = status::survey(&self.components(), wanted);
+        let response = self.respond_to_survey(wanted);
         let cx = &mut self.context;
         self.operations.surveyed(cx, ticket, cx.config.node, response);
     }
@@ -705,12 +712,12 @@ impl Node {
             }
             PeerMessage::SurveyWanted { ticket, wanted } => {
                 // It may be gone before this node asks it in turn.
-                if let (crate::messages::peer::Wanted::Standing { wants_to_stop }, Some(own)) =
+                if let (Wanted::Standing { wants_to_stop }, Some(own)) =
                     (&wanted, &mut self.context.wanted_stop)
                 {
                     own.others.insert(from, *wants_to_stop);
                 }
-                let response = status::survey(&self.components(), &wanted);
+                let response = self.respond_to_survey(&wanted);
                 Some((Class::Settlement, PeerMessage::Surveyed { ticket, response }))
             }
             PeerMessage::OverviewWanted(search) => {

@@ -1,6 +1,7 @@
 //! Disk damage on one replica, on several, and on all. Damaged data that another replica has is
 //! repaired, and data that no replica has is reported.
 
+use swarmmq_admin::status::ScrubState;
 use swarmmq_queues::payload::Position;
 
 use super::*;
@@ -707,6 +708,58 @@ fn damage_in_the_active_segment_is_repaired_although_nothing_is_written() {
     cluster.until("repaired", Duration::from_secs(90), |it| latent_damage(it, node).is_empty());
     assert_eq!(cluster.node(NodeId(1)).storage.scrubber.damaged_total, 0);
     assert_eq!(fetch_all(&mut cluster, "g"), 9);
+}
+
+fn scrubbers(cluster: &mut Cluster, number: Option<u64>) -> Vec<ScrubState> {
+    let client = cluster.connect(NodeId(1));
+    match cluster.request(client, &Frame::Admin(Admin(AdminRequest::Scrub(number)))) {
+        Frame::AdminReply(AdminReply(AdminResponse::Scrub(all))) => all.into_values().collect(),
+        other => panic!("{other:?}"),
+    }
+}
+
+/// Promise P8. Each request begins while the pass for another has already read the place.
+#[test]
+fn a_requested_pass_finds_all_damage_that_is_older_than_the_request() {
+    let ((mut cluster, sent), node) = (with_an_old_backlog(), NodeId(2));
+    for (round, is_newest) in [(1, true), (2, false), (3, false)] {
+        scrubbers(&mut cluster, Some(100 + round));
+        cluster.pass(Duration::from_millis(50 * round));
+        let states = cluster.node(node).shards().iter().map(Shard::data);
+        let messages = states.flat_map(|it| it.queues.values()).flat_map(|queue| queue.all());
+        let places = messages.map(|(_, it)| it.place);
+        let place = if is_newest { places.max() } else { places.min() }.unwrap();
+        flip_byte(&mut cluster, node, &[place]);
+        assert_eq!(latent_damage(&cluster, node), [place]);
+        cluster.until("verified", Duration::from_secs(20), |it| {
+            scrubbers(it, Some(round)).iter().all(|it| it.is_verified && !it.has_damage)
+        });
+        assert_eq!(latent_damage(&cluster, node), [], "round {round}");
+        let found = scrubbers(&mut cluster, None).into_iter().map(|it| it.damaged_segments);
+        assert_eq!(Vec::from_iter(found), [0, round, 0]);
+    }
+    assert_eq!(fetch_all(&mut cluster, "g"), sent);
+}
+
+/// Promise P8.
+#[test]
+fn a_node_says_since_when_all_its_messages_are_checked() {
+    let (mut cluster, _) = with_an_old_backlog();
+    let age_ms = |cluster: &mut Cluster| scrubbers(cluster, None)[0].verified_ago_ms;
+    cluster.pass(Duration::from_secs(30));
+    assert!(age_ms(&mut cluster) > Some(30_000));
+    // Such passes leave the young active segment open, so they say nothing new about it.
+    scrub_every(&mut cluster, "5s");
+    cluster.pass(Duration::from_secs(10));
+    assert!(age_ms(&mut cluster) > Some(30_000));
+    cluster.until("it is closed", Duration::from_secs(40), |it| age_ms(it) < Some(5_000));
+
+    cluster.kill(NodeId(1));
+    cluster.start(NodeId(1));
+    let now = cluster.now.monotonic;
+    assert_eq!(cluster.node(NodeId(1)).storage.scrubber.state(now, None).verified_ago_ms, None);
+    cluster.until("it serves", Duration::from_secs(20), |it| it.is_healthy());
+    cluster.until("its pass ends", Duration::from_secs(20), |it| age_ms(it).is_some());
 }
 
 #[test]

@@ -135,6 +135,7 @@ impl Operations {
         if let OperationRequest::Admin(request) = &request {
             match request {
                 AdminRequest::Routes => return self.survey_routes(cx, client),
+                AdminRequest::Scrub(number) => return self.survey_scrubbers(cx, client, *number),
                 AdminRequest::Access(AccessRequest::Confirmations { version }) => {
                     return self.survey_confirmations(cx, client, *version);
                 }

@@ -1,6 +1,6 @@
-//! Collects what each node knows only about itself: its routes, its consumers, and the keys that
-//! its clients and messages use. This node asks the others, waits for a limited time, and names
-//! those that did not respond.
+//! Collects what each node knows only about itself: its routes, its consumers, its checks of its
+//! disk, and the keys that its clients and messages use. This node asks the others, waits for a
+//! limited time, and names those that did not respond.
 //!
 //! Not in this module: the cost of a route and the reason for choosing it (`routing`).
 
@@ -16,6 +16,7 @@ use swarmmq_admin::{
     response::AdminResponse,
     roster::Confirmations,
     route::{NodeRoutes, RouteExplanation},
+    status::ScrubState,
 };
 use swarmmq_catalog::{access::AccessEvent, event::CatalogEvent};
 use swarmmq_codec::Field;
@@ -65,6 +66,7 @@ pub(crate) struct Survey {
     consumers: BTreeMap<NodeId, Vec<ConsumerInfo>>,
     confirmations: BTreeMap<NodeId, Confirmations>,
     unused_keys: BTreeMap<NodeId, BTreeSet<KeyId>>,
+    scrubbers: BTreeMap<NodeId, ScrubState>,
     /// With its verb and object for the audit log.
     departure: Option<(Departure, Change)>,
     since: Instant,
@@ -82,6 +84,7 @@ impl Survey {
             consumers: BTreeMap::new(),
             confirmations: BTreeMap::new(),
             unused_keys: BTreeMap::new(),
+            scrubbers: BTreeMap::new(),
             departure: None,
             since: cx.now.monotonic,
             sent_at: cx.now.monotonic,
@@ -104,6 +107,9 @@ impl Survey {
             }
             Wanted::UnusedKeys => {
                 self.unused_keys.insert(from, Field::from_bytes(response)?);
+            }
+            Wanted::Scrub(_) => {
+                self.scrubbers.insert(from, Field::from_bytes(response)?);
             }
             Wanted::Standing { .. } => {
                 let (departure, _) = self.departure.as_mut().expect("it has begun the survey");
@@ -181,6 +187,11 @@ impl Operations {
     pub(super) fn survey_confirmations(&mut self, cx: &mut Context, client: Client, version: u64) {
         let nodes = nodes(cx);
         self.survey(cx, Some(client), Wanted::Confirmations(version), nodes);
+    }
+
+    pub(super) fn survey_scrubbers(&mut self, cx: &mut Context, client: Client, pass: Option<u64>) {
+        let nodes = nodes(cx);
+        self.survey(cx, Some(client), Wanted::Scrub(pass), nodes);
     }
 
     pub(super) fn survey_standings(
@@ -342,6 +353,7 @@ impl Operations {
                 }
                 AdminResponse::Confirmations(all)
             }
+            Wanted::Scrub(_) => AdminResponse::Scrub(survey.scrubbers),
             Wanted::Explanation(_) => AdminResponse::RouteExplanation(survey.explanation),
             Wanted::Consumers(..) => {
                 let members = cx.shards.catalog().members.nodes.keys().copied();

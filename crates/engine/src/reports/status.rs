@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use swarmmq_admin::{
     route::NodeRoutes,
-    status::{NodeState, NodeStatus, Problem, ShardStatus, StatusReport},
+    status::{NodeState, NodeStatus, Problem, ScrubState, ShardStatus, StatusReport},
 };
 use swarmmq_catalog::replicas::node_of;
 use swarmmq_codec::Field;
@@ -111,6 +111,11 @@ pub(crate) fn survey(this: &NodeView<'_>, wanted: &Wanted) -> Bytes {
             Standing { boot: cx.config.boot, is_ready, wants_to_stop, node, led }.to_bytes()
         }
         Wanted::UnusedKeys => crate::views::keys::unused(cx).to_bytes(),
+        Wanted::Scrub(number) => {
+            let state = this.storage.scrubber.state(cx.now.monotonic, *number);
+            let has_damage = state.has_damage || cx.shards.iter().any(|it| it.store.is_repairing());
+            ScrubState { has_damage, ..state }.to_bytes()
+        }
     }
 }
 

@@ -344,14 +344,16 @@ impl Storage {
     /// Requests the next read of the scrubber, if it is due.
     pub(crate) fn scrub(&mut self, now: Instant, shards: &Shards) {
         let (active, synced) = (self.writer.active_segment(), self.writer.synced_end().segment);
-        let closes = self.scrubber.must_close(now, active)
-            && !self.is_below_reserve()
-            && shards.iter().any(|shard| shard.store.has_data_in(active));
-        if closes {
-            self.writer.close_segment();
+        if self.scrubber.is_pass_due(now, active) {
+            let is_empty = !shards.iter().any(|shard| shard.store.has_data_in(active));
+            let closes = !is_empty && self.scrubber.may_close(now) && !self.is_below_reserve();
+            if closes {
+                self.writer.close_segment();
+            }
+            let closed = self.space.scrubbable(shards, active + u32::from(closes));
+            self.scrubber.begin_due_pass(now, closed, is_empty || closes);
         }
-        let closed = || self.space.scrubbable(shards, active + u32::from(closes));
-        if let Some(piece) = self.scrubber.next_read(now, (shards, synced), closed) {
+        if let Some(piece) = self.scrubber.next_read(now, shards, synced) {
             self.read(Reading::Scrub, piece.place, piece.length);
         }
     }

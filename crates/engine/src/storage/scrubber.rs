@@ -2,9 +2,9 @@
 //! while other replicas still have the messages (promise P8).
 //!
 //! A start skips the segments that hold only payloads and chunks, so the first pass checks those.
-//! Later passes check all, and one begins early when another read meets damage. A regular pass
-//! closes the active segment, because a quiet node may never fill it. The disk keeps a list of the
-//! segments with known damage, so that a restart hides none.
+//! Later passes check all, and one begins early when another read meets damage or an operator asks.
+//! A regular pass closes the active segment, because a quiet node may never fill it. The disk keeps
+//! a list of the segments with known damage, so that a restart hides none.
 //!
 //! Repairs are not here: compaction empties a damaged segment, and checks each message that it
 //! copies. It leaves alone what has no other copy, because the disk may yet return it, or an
@@ -18,7 +18,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use swarmmq_admin::settings::ClusterSettings;
+use swarmmq_admin::{settings::ClusterSettings, status::ScrubState};
 use swarmmq_protocol::{
     split_mix::mix,
     time::{Instant, rfc3339},
@@ -37,6 +37,8 @@ use crate::{
 const NAMED_MAX: usize = 4;
 /// A pass leaves a younger active segment open, so that short intervals use up no disk.
 const ACTIVE_TIME_MIN: Duration = Duration::from_secs(60);
+/// Requests for a pass that are told apart from their repetitions.
+const REQUESTS_MAX: usize = 16;
 
 /// The progress of the current pass, and what it has found.
 #[derive(Debug)]
@@ -45,8 +47,16 @@ pub(crate) struct Scrubber {
     bytes_per_second: u64,
     interval: Duration,
     pass_began: Instant,
-    /// The segment that is being written, and since when.
+    /// The segment that is being written, and when its oldest data was.
     active: (u32, Instant),
+    /// All data was written or read back at this time or later. `None`: not known since the start.
+    verified_at: Option<Instant>,
+    /// The same, once this pass has ended.
+    verifies_at: Instant,
+    /// The numbers of the latest requests for a pass, and when each was first seen.
+    requests: VecDeque<(u64, Instant)>,
+    /// Whether the pass for the latest request has yet to begin.
+    is_requested: bool,
     /// Segments that this pass has not begun. Some may be released by now.
     waiting: VecDeque<u32>,
     current: Option<Verifier>,
@@ -79,6 +89,10 @@ impl Scrubber {
             interval: scrub_interval,
             pass_began: now,
             active: (0, now),
+            verified_at: waiting.is_empty().then_some(now),
+            verifies_at: now,
+            requests: VecDeque::new(),
+            is_requested: false,
             waiting,
             current: None,
             read_ended: Some(now),
@@ -100,6 +114,7 @@ impl Scrubber {
         self.suspects = stored.range(..active).copied().collect();
         self.waiting.retain(|it| !self.suspects.contains(it));
         self.waiting.extend(&self.suspects);
+        self.verified_at.take_if(|_| !self.suspects.is_empty());
         self.stored = stored;
     }
 
@@ -126,9 +141,38 @@ impl Scrubber {
         self.current.is_none() && self.waiting.is_empty()
     }
 
-    fn begin_pass(&mut self, now: Instant, closed: impl FnOnce() -> VecDeque<u32>) {
-        self.pass_began = now;
-        self.waiting = closed();
+    /// Asks for a pass over all that is stored now, unless `number` has done that before.
+    pub(crate) fn request_pass(&mut self, now: Instant, number: u64) {
+        if self.requests.iter().all(|(known, _)| *known != number) {
+            self.requests.truncate(REQUESTS_MAX - 1);
+            self.requests.push_front((number, now));
+            self.is_requested = true;
+        }
+    }
+
+    /// What the passes have established, for the request with this `number`.
+    pub(crate) fn state(&self, now: Instant, number: Option<u64>) -> ScrubState {
+        let request = self.requests.iter().find(|(known, _)| Some(*known) == number);
+        let is_since = |(_, at): &(u64, Instant)| self.verified_at >= Some(*at);
+        ScrubState {
+            verified_ago_ms: self.verified_at.map(|at| now.since(at).as_millis() as u64),
+            is_verified: !self.is_requested && request.is_some_and(is_since),
+            unchecked_segments: self.unchecked_count() as u64,
+            damaged_segments: self.damaged_total,
+            has_damage: self.known_damage().next().is_some(),
+        }
+    }
+
+    /// Checks the `closed` segments, beginning with `first`.
+    fn begin_pass(&mut self, now: Instant, closed: VecDeque<u32>, first: u32) {
+        (self.pass_began, self.verifies_at, self.waiting) = (now, self.active.1, closed);
+        self.waiting.rotate_left(self.waiting.partition_point(|it| *it < first));
+    }
+
+    fn end_pass_if_idle(&mut self) {
+        if self.is_idle() {
+            self.verified_at = self.verified_at.max(Some(self.verifies_at));
+        }
     }
 
     /// Another read has met damage in `segment`. Unless that is known, a new pass begins,
@@ -141,8 +185,7 @@ impl Scrubber {
     ) -> bool {
         let is_news = !self.damaged.contains_key(&segment) && self.misread.insert(segment);
         if is_news {
-            self.begin_pass(now, closed);
-            self.waiting.rotate_left(self.waiting.partition_point(|it| *it < segment));
+            self.begin_pass(now, closed(), segment);
             self.suspects.extend(self.waiting.front().filter(|it| **it == segment));
         }
         is_news
@@ -157,33 +200,45 @@ impl Scrubber {
         Some(self.read_ended? + Duration::from_nanos(pause_ns))
     }
 
-    /// Whether a pass is due that must check the `active` segment too.
-    pub(super) fn must_close(&mut self, now: Instant, active: u32) -> bool {
+    /// Whether a regular or a requested pass must begin. `active`: the segment being written.
+    pub(super) fn is_pass_due(&mut self, now: Instant, active: u32) -> bool {
         if self.active.0 != active {
             self.active = (active, now);
         }
-        let is_due = self.is_idle() && self.pass_began + self.interval <= now;
-        is_due && now.since(self.active.1) >= ACTIVE_TIME_MIN
+        self.is_requested || self.is_idle() && self.pass_began + self.interval <= now
     }
 
-    /// The read that is due, if any. `closed`: the segments for a new pass. Those from `unsynced`
-    /// on must wait.
+    /// Whether the pass that is due is worth a new active segment.
+    pub(super) fn may_close(&self, now: Instant) -> bool {
+        self.is_requested || now.since(self.active.1) >= ACTIVE_TIME_MIN
+    }
+
+    /// Begins the pass that is due, where a running one has come to. `is_all`: no data lies outside
+    /// the `closed` segments.
+    pub(super) fn begin_due_pass(&mut self, now: Instant, closed: VecDeque<u32>, is_all: bool) {
+        if is_all {
+            self.active.1 = now;
+        }
+        self.is_requested = false;
+        self.misread.clear();
+        self.begin_pass(now, closed, self.waiting.front().copied().unwrap_or(0));
+        self.end_pass_if_idle();
+    }
+
+    /// The read that is due, if any. Segments from `unsynced` on must wait.
     pub(super) fn next_read(
         &mut self,
         now: Instant,
-        (shards, unsynced): (&Shards, u32),
-        closed: impl FnOnce() -> VecDeque<u32>,
+        shards: &Shards,
+        unsynced: u32,
     ) -> Option<Extent> {
         self.next_read_at().filter(|at| *at <= now)?;
-        if self.is_idle() {
-            self.misread.clear();
-            self.begin_pass(now, closed);
-        }
         // Only a segment that is needed is certain to exist until the read has reached the disk.
         let is_needed = |segment| shards.iter().any(|shard| shard.store.has_data_in(segment));
         self.current.take_if(|verifier| !is_needed(verifier.end().segment));
         self.suspects.retain(|segment| is_needed(*segment));
         while self.current.is_none() {
+            self.end_pass_if_idle();
             let suspect = self.waiting.iter().position(|it| self.suspects.contains(it));
             let segment = self.waiting.remove(suspect.unwrap_or(0))?;
             self.current = is_needed(segment).then(|| Verifier::new(self.config, segment));
@@ -206,6 +261,7 @@ impl Scrubber {
         let piece = result.unwrap_or_default();
         let end = self.current.take_if(|verifier| !verifier.push(&piece))?.end();
         self.suspects.remove(&end.segment);
+        self.end_pass_if_idle();
         if !shards.iter().any(|shard| shard.store.has_data_after(end)) {
             self.damaged.remove(&end.segment);
             return None;
