@@ -179,6 +179,7 @@ fn examples() -> Vec<(u64, Frame)> {
                 failures: 0,
                 is_suspect: false,
                 lease: deadline,
+                start_within: Duration::ZERO,
                 reason: "group billing: poison".into(),
                 batch: sealed(2),
             }],

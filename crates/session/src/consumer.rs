@@ -247,6 +247,8 @@ struct Message {
     /// A consumer was lost while it worked on the message.
     is_suspect: bool,
     arrived_at: Instant,
+    /// See [`DeliverItem::start_within`].
+    start_within: Duration,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -905,6 +907,7 @@ impl Consumer {
             is_untaken: !self.closing,
             is_suspect,
             arrived_at: now,
+            start_within: item.start_within,
         };
         self.held.insert(id.span(count), message);
         if self.closing {

@@ -2,7 +2,8 @@
 //!
 //! Each subscription has to request messages by itself, since any address may have the next one. So
 //! more can arrive than the application has room for. The addresses take turns, and what has to
-//! wait for long goes back to the group, where another consumer may be idle.
+//! wait for long goes back to the group, where another consumer may be idle. What a rate has spaced
+//! goes back almost at once, so that jobs are spaced too (promise P3).
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -28,13 +29,15 @@ struct Owed {
     released_at: Instant,
     /// How long the release took. Like the next delivery, it went to the leader and into its log.
     round_trip: Option<Duration>,
+    /// What the wait allows beyond that. Shorter with a rate, which often has no message.
+    jitter: Duration,
 }
 
 impl Owed {
     /// When it has no message, if none has come since the application asked at this time.
     fn until(self, asked_at: Instant) -> Instant {
         match self.round_trip {
-            Some(round_trip) => asked_at + round_trip.min(RELEASE_TIME_MAX) * 2 + JITTER_MAX,
+            Some(round_trip) => asked_at + round_trip.min(RELEASE_TIME_MAX) * 2 + self.jitter,
             None => self.released_at + RELEASE_TIME_MAX,
         }
     }
@@ -129,9 +132,11 @@ impl MergedConsumer {
             return;
         }
         for (number, consumer) in &mut self.all {
-            if consumer.surplus_until().is_some_and(|until| until <= now) {
+            if let Some((_, time)) = consumer.surplus().filter(|(at, time)| *at + *time <= now) {
                 consumer.release_ready();
-                let owed = Owed { subscription: *number, released_at: now, round_trip: None };
+                let jitter = time.min(JITTER_MAX);
+                let owed =
+                    Owed { subscription: *number, released_at: now, round_trip: None, jitter };
                 match self.owed.iter_mut().find(|it| it.subscription == *number) {
                     Some(earlier) => *earlier = owed,
                     None => self.owed.push_back(owed),
@@ -198,8 +203,11 @@ impl MergedConsumer {
 
     /// When [`MergedConsumer::balance`] or [`MergedConsumer::next_delivery`] has something to do.
     pub fn next_wake(&self) -> Option<Instant> {
-        let surplus =
-            self.iter().filter(|_| self.all.len() > 1).filter_map(Consumer::surplus_until);
+        let surplus = self
+            .iter()
+            .filter(|_| self.all.len() > 1)
+            .filter_map(Consumer::surplus)
+            .map(|(at, time)| at + time);
         let owed =
             self.owed.front().zip(self.asked_at).map(|(owed, asked_at)| owed.until(asked_at));
         surplus.chain(owed.filter(|_| self.all.len() > 1)).min()
@@ -217,10 +225,14 @@ impl Consumer {
             .sum()
     }
 
-    /// When the waiting messages go back. `None`: the application wants them.
-    fn surplus_until(&self) -> Option<Instant> {
-        let oldest = self.held.get(&self.ready.front()?.id)?;
-        (!oldest.is_suspect && self.window() == 0).then(|| oldest.arrived_at + SURPLUS_TIME_MAX)
+    /// When the waiting messages have come, and after what time they go back. `None`: the
+    /// application wants them.
+    fn surplus(&self) -> Option<(Instant, Duration)> {
+        let oldest = self.held.get(&self.ready.front()?.id).filter(|it| !it.is_suspect)?;
+        let is_spaced = !oldest.start_within.is_zero();
+        let time = if is_spaced { oldest.start_within } else { SURPLUS_TIME_MAX };
+        let is_surplus = is_spaced && self.job_slots.is_some() || self.window() == 0;
+        is_surplus.then_some((oldest.arrived_at, time))
     }
 
     fn release_ready(&mut self) {
@@ -255,6 +267,9 @@ mod tests {
         round_trip: Duration,
         frames: VecDeque<(Instant, u64, Frame)>,
         delivered: u64,
+        /// When the latest message has arrived.
+        delivered_at: Instant,
+        start_within: Duration,
     }
 
     impl Leader {
@@ -271,7 +286,10 @@ mod tests {
                 let (_, request, frame) = self.frames.pop_front().unwrap();
                 for _ in 0..respond(now, request, frame, consumer) {
                     self.delivered += 1;
-                    consumer.on_deliver(now, deliver(1, LEASE, &[(self.delivered, 1)]));
+                    self.delivered_at = now;
+                    let mut frame = deliver(1, LEASE, &[(self.delivered, 1)]);
+                    frame.items[0].start_within = self.start_within;
+                    consumer.on_deliver(now, frame);
                 }
             }
         }
@@ -299,12 +317,25 @@ mod tests {
 
     /// The addresses of the first jobs of a worker that needs 3 s for each.
     fn jobs(round_trips_ms: [u64; 2]) -> Vec<u32> {
+        let all = jobs_and_waits(round_trips_ms, Duration::from_secs(3), Duration::ZERO);
+        all.into_iter().map(|(of, _)| of).collect()
+    }
+
+    /// With the time that each has waited in the worker. `start_within` is for the second address.
+    fn jobs_and_waits(
+        round_trips_ms: [u64; 2],
+        job: Duration,
+        start_within: Duration,
+    ) -> Vec<(u32, Duration)> {
         let (mut worker, mut now) = (MergedConsumer::default(), Instant::from_millis(1000));
         let mut leaders = round_trips_ms.map(Duration::from_millis).map(|round_trip| Leader {
             round_trip,
             frames: VecDeque::new(),
             delivered: 0,
+            delivered_at: now,
+            start_within: Duration::ZERO,
         });
+        leaders[1].start_within = start_within;
         worker.set_job_slots(1);
         worker.wait(now);
         for subscription in 0..2 {
@@ -324,8 +355,8 @@ mod tests {
             if let Some((of, Delivery { id, attempt, .. })) = worker.next_delivery(now, 0, 1) {
                 let handout = (of, Handout { id, count: 1, attempt });
                 worker.begin(now, handout);
-                running = Some((now + Duration::from_secs(3), handout));
-                begun.push(of);
+                running = Some((now + job, handout));
+                begun.push((of, now.since(leaders[of as usize].delivered_at)));
             }
         }
         begun
@@ -335,6 +366,17 @@ mod tests {
     fn a_slow_worker_gives_an_address_its_turn_however_far_its_leader_is() {
         for round_trip_ms in [20, 150, 600] {
             assert_eq!(jobs([10, round_trip_ms]), [0, 1].repeat(4), "{round_trip_ms} ms");
+        }
+    }
+
+    /// Promise P3. Found bug: such a job started up to a second late, right beside the next.
+    #[test]
+    fn a_delivery_under_a_rate_starts_at_once_or_goes_back_and_keeps_its_turn() {
+        let limit = Duration::from_millis(20);
+        for (round_trip_ms, job_ms) in [(20, 500), (150, 900), (20, 3000)] {
+            let all = jobs_and_waits([10, round_trip_ms], Duration::from_millis(job_ms), limit);
+            assert_eq!(Vec::from_iter(all.iter().map(|(of, _)| *of)), [0, 1].repeat(4));
+            assert!(all.iter().all(|(of, waited)| *of == 0 || *waited <= limit), "{all:?}");
         }
     }
 

@@ -277,6 +277,7 @@ pub(super) fn deliver(term: u64, lease: Duration, items: &[(u64, u32)]) -> Deliv
         failures: 0,
         is_suspect: false,
         lease,
+        start_within: Duration::ZERO,
         reason: String::new(),
         batch: sealed(run[0].0..run[0].0 + run.len() as u64),
     });

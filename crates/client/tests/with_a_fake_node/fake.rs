@@ -329,6 +329,7 @@ impl Peer {
                 failures: 0,
                 is_suspect: false,
                 lease: Duration::from_secs(30),
+                start_within: Duration::ZERO,
                 reason: String::new(),
                 batch: joined(run),
             })

@@ -383,6 +383,11 @@ impl Shards {
 }
 
 impl Parked {
+    /// Time after which it goes back to its leader.
+    fn time_max(&self) -> Duration {
+        Some(self.item.start_within).filter(|it| !it.is_zero()).unwrap_or(PARKED_TIME_MAX)
+    }
+
     /// Gives it back to the leader of `term`.
     fn release(&self, term: Term) -> SettleItem {
         let DeliverItem { shard, offset, attempt, .. } = self.item;
@@ -856,12 +861,12 @@ impl Clients {
     /// hours.
     pub(crate) fn give_back_parked(&mut self, cx: &mut Context) {
         let mut back = Vec::new();
-        let mut oldest: Option<Instant> = None;
+        let mut next: Option<Instant> = None;
         for (id, subscriber) in &mut self.subscribers {
             // Later messages of a shard go back with a late one, or they would overtake it.
             let mut late = BTreeSet::new();
             for parked in std::mem::take(&mut subscriber.parked) {
-                if cx.now.monotonic.since(parked.since) >= PARKED_TIME_MAX {
+                if cx.now.monotonic.since(parked.since) >= parked.time_max() {
                     late.insert(parked.index);
                 }
                 let is_late = late.contains(&parked.index);
@@ -870,7 +875,9 @@ impl Clients {
                 let feed =
                     subscriber.feeds.get(&parked.index).filter(|feed| is_late && !feed.joining);
                 let Some((node, term)) = feed.and_then(|feed| feed.from) else {
-                    oldest = Some(oldest.map_or(parked.since, |oldest| oldest.min(parked.since)));
+                    let pause = cx.now.monotonic + parked.time_max().min(PARKED_CHECK_PAUSE);
+                    let until = (parked.since + parked.time_max()).max(pause);
+                    next = Some(next.map_or(until, |next| next.min(until)));
                     subscriber.parked.push_back(parked);
                     continue;
                 };
@@ -880,8 +887,7 @@ impl Clients {
                 back.push((*id, node, parked.index, vec![parked.release(term)]));
             }
         }
-        let pause = cx.now.monotonic + PARKED_CHECK_PAUSE;
-        cx.timers.set(Timer::Parked, oldest.map(|since| (since + PARKED_TIME_MAX).max(pause)));
+        cx.timers.set(Timer::Parked, next);
         for (id, node, index, items) in back {
             cx.actions.notify(node, index, ShardRequest::Settle { subscriber: id.0, items });
         }
@@ -952,8 +958,9 @@ impl Clients {
             let since = cx.now.monotonic;
             let singles = deliveries.iter().flat_map(DeliverItem::singles);
             let parked = singles.map(|item| Parked { index, item, since });
-            subscriber.parked.extend(parked);
-            cx.timers.set_by(Timer::Parked, since + PARKED_TIME_MAX);
+            subscriber.parked.extend(
+                parked.inspect(|it| cx.timers.set_by(Timer::Parked, since + it.time_max())),
+            );
             self.unpark(cx, id);
         }
         // The client reports credit in large steps. The rest of it goes to leaders that have used

@@ -501,6 +501,7 @@ mod tests {
             shard,
             term: Term(4),
             lease: std::time::Duration::from_millis(3),
+            start_within: std::time::Duration::from_millis(5),
             reason: "dead".to_owned(),
             batch: samples::plain("a", 1..3, 2),
         };

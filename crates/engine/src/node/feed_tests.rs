@@ -1,6 +1,9 @@
 //! Tests of deliveries to consumers on another node while links and leaders fail.
 
-use swarmmq_admin::roles::ROLE_INGRESS;
+use swarmmq_admin::{
+    group::{ControlChange, GroupRequest},
+    roles::ROLE_INGRESS,
+};
 use swarmmq_codec::Field;
 
 use super::*;
@@ -301,6 +304,30 @@ fn a_worker_with_one_slot_serves_every_key_of_every_leader() {
         starving.extend((!serves_all).then_some((order, job_ms, actions, served.len())));
     }
     assert_eq!(starving, []);
+}
+
+/// P3. The wait at the gateway is missing from the lease.
+#[test]
+fn a_delivery_under_a_rate_does_not_wait_at_the_gateway_for_a_job_to_end() {
+    for (rate, waits) in [("0", true), ("1000", false)] {
+        let (mut cluster, client) = with_backlogs(Order::None, 8);
+        cluster.join(client, "a", "g", 1, 0);
+        let (address, group) = (Address::parse("a").unwrap(), GroupName::parse("g").unwrap());
+        let change = ControlChange { rate_limit: rate.parse().ok(), ..Default::default() };
+        let limit = AdminRequest::Group(GroupRequest::Control { address, group, change });
+        cluster.request(client, &Frame::Admin(Admin(limit)));
+        let mut leases = BTreeSet::new();
+        for _ in 0..9 {
+            let credit = Credit { subscription: 1, messages: 1, bytes: 1000 };
+            cluster.send(client, &Frame::Credit(credit));
+            cluster.pass(Duration::from_millis(400));
+            let [item] = &cluster.deliveries(client)[..] else { panic!("it has one slot") };
+            assert_eq!(item.start_within.is_zero(), waits);
+            leases.insert(item.lease);
+            cluster.request(client, &settle(1, &[item], SettleAction::Ack));
+        }
+        assert_eq!(leases.len() > 1, waits, "{leases:?}");
+    }
 }
 
 /// P3. The packets of one leader take 300 ms, and those of the others no time.

@@ -257,6 +257,9 @@ pub struct DeliverItem {
     pub is_suspect: bool,
     /// Length of the leases.
     pub lease: Duration,
+    /// The group has a rate: a worker that cannot start them within this time gives them back, or
+    /// their jobs would start too close to the next. Zero: any time.
+    pub start_within: Duration,
     /// Reason why the message is a dead letter; empty if it is not one.
     pub reason: String,
     /// The messages as their producer sealed them.
@@ -268,7 +271,7 @@ const SUSPECT: u32 = 1 << 31;
 
 impl DeliverItem {
     /// Most bytes of an item beside the rows of its batch.
-    pub const OVERHEAD_BYTES_MAX: usize = 33 + 255 + envelope::HEAD_BYTES_MAX + 4;
+    pub const OVERHEAD_BYTES_MAX: usize = 37 + 255 + envelope::HEAD_BYTES_MAX + 4;
 
     /// The offsets of its messages.
     pub fn offsets(&self) -> Range<u64> {
@@ -295,6 +298,7 @@ impl Field for DeliverItem {
         out.put_u32(self.attempt.0);
         out.put_u32(self.failures.min(!SUSPECT) | if self.is_suspect { SUSPECT } else { 0 });
         put_millis(out, self.lease);
+        put_millis(out, self.start_within);
         put_name(out, &self.reason);
         self.batch.put(out);
     }
@@ -304,10 +308,21 @@ impl Field for DeliverItem {
         let (term, attempt, failures) =
             (Term(reader.u64()?), Attempt(reader.u32()?), reader.u32()?);
         let (failures, is_suspect) = (failures & !SUSPECT, failures & SUSPECT != 0);
-        let (lease, reason) = (read_millis(reader)?, reader.name("reason")?);
-        let batch = Batch::read(reader)?;
+        let (lease, start_within) = (read_millis(reader)?, read_millis(reader)?);
+        let (reason, batch) = (reader.name("reason")?, Batch::read(reader)?);
         offset.0.checked_add(batch.count().into()).ok_or(DecodeError::TooLarge("offset"))?;
-        Ok(Self { shard, offset, term, attempt, failures, is_suspect, lease, reason, batch })
+        Ok(Self {
+            shard,
+            offset,
+            term,
+            attempt,
+            failures,
+            is_suspect,
+            lease,
+            start_within,
+            reason,
+            batch,
+        })
     }
 }
 

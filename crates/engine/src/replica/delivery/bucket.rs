@@ -11,6 +11,8 @@ use swarmmq_protocol::time::Instant;
 
 /// Most unused time that counts for later deliveries. It makes up for late timers and round trips.
 const TOLERANCE_MAX: Duration = Duration::from_millis(100);
+/// Least time that a worker gets to start a delivery. A loaded machine needs that to wake it.
+const START_TIME_MIN: Duration = Duration::from_millis(10);
 
 /// A shard's part of a rate, in nanoseconds.
 #[derive(Clone, Copy, Debug)]
@@ -32,6 +34,11 @@ impl Spacing {
             let interval_ns = interval_ns.max(1);
             Self { interval_ns, capacity_ns: interval_ns + tolerance.as_nanos() as u64 }
         })
+    }
+
+    /// Time within which the job of a delivery must start: the tolerance.
+    pub(super) fn start_within(self) -> Duration {
+        Duration::from_nanos(self.capacity_ns - self.interval_ns).max(START_TIME_MIN)
     }
 }
 

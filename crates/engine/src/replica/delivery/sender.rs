@@ -19,6 +19,7 @@ use swarmmq_queues::{
 
 use super::{
     Delivered, LeaseTrace, Needs, StepContext, SubscriberId,
+    bucket::Spacing,
     group::{GroupDelivery, LeaseWatch, Unsent},
 };
 use crate::replica::{
@@ -128,6 +129,7 @@ impl Sender<'_> {
             failures: group.failures(offset),
             is_suspect: group.is_suspect(offset),
             lease: duration,
+            start_within: self.round.spacing().map_or(Duration::ZERO, Spacing::start_within),
             reason: reason.unwrap_or_default(),
             batch,
         };
