@@ -99,7 +99,7 @@ impl Leader {
             // A client sends less after this refusal, down to a single message.
             let more = |of: Resource| of(usage) - of(usage) / u64::from(batch.count());
             let more = Usage { memory_bytes: more(MEMORY), stored_bytes: more(DISK) };
-            if !self.leaves_space_to_others(cx, index, (owner, quota), more) {
+            if !self.leaves_space_to_others(cx, index, (owner, quota), (usage, more)) {
                 return Err(Code::Busy);
             }
             self.admitted.begin(cx, (index, ticket), (owner, usage));
@@ -202,17 +202,20 @@ impl Leader {
     }
 
     /// Whether memory, disks and the `quota` of `owner` would suffice if every leader took `more`,
-    /// and as much as this one has admitted that the others may not know.
+    /// and as much as this one has admitted that the others may not know. `more` is the `usage` of
+    /// a batch without one message.
     fn leaves_space_to_others(
         &mut self,
         cx: &mut Context,
         index: ShardIndex,
         (owner, quota): (Owner, u64),
-        more: Usage,
+        (usage, more): (Usage, Usage),
     ) -> bool {
         let leaders = cx.stores().count().min(cx.shards.data().len()).max(1) as u64;
         let checks_storage = !cx.config.bugs.has(Bug::IgnoreStorageQuota);
-        if quota > 0 && checks_storage && !self.fits_quota(cx, (owner, quota), leaders, DISK(more))
+        if quota > 0
+            && checks_storage
+            && !self.fits_quota(cx, index, (owner, quota), leaders, [usage, more].map(DISK))
         {
             return false;
         }
@@ -261,29 +264,32 @@ impl Leader {
             || fits(0) && (is_reserved || fits(others().map(within_share).sum()))
     }
 
-    /// Whether `more_bytes` fit this leader's part of a quota. From half of that part on, it lets
-    /// the other leaders confirm what it has taken, so that a producer seldom has to wait.
+    /// Whether a batch of `bytes` fits this leader's part of a quota. While the others know all
+    /// that it has taken, only `least_bytes` must. From half of that part on, it lets them confirm
+    /// what it has taken, so that a producer seldom has to wait.
     fn fits_quota(
         &self,
         cx: &mut Context,
+        index: ShardIndex,
         (owner, quota): (Owner, u64),
         leaders: u64,
-        more_bytes: u64,
+        [bytes, least_bytes]: [u64; 2],
     ) -> bool {
         let promised = &self.admitted.promised;
         let in_flight = self.admitted.promised(Some(owner)).stored_bytes;
         let left = quota.saturating_sub(cx.stored_bytes(owner).saturating_add(in_flight));
-        let needed = |cx: &Context| {
-            more_bytes * leaders + cx.unconfirmed_bytes(owner, promised) * (leaders - 1)
-        };
-        let before = needed(cx);
-        if before < left / 2 {
-            return true;
-        }
-        if before > more_bytes * leaders {
+        let unknown = cx.unconfirmed_bytes(owner, promised) * (leaders - 1);
+        let needed = |unknown| unknown + leaders * if unknown > 0 { bytes } else { least_bytes };
+        let mut fits = needed(unknown) < left;
+        if unknown > 0 && needed(unknown) >= left / 2 {
             stored::begin_round(cx, promised);
+            // It is over at once if this node leads all shards.
+            fits = needed(cx.unconfirmed_bytes(owner, promised) * (leaders - 1)) < left;
         }
-        needed(cx) < left
+        if fits {
+            cx.take_of_quota((owner, index), promised, bytes);
+        }
+        fits
     }
 
     /// Whether `address` takes messages in this shard, and these `rows` belong there. Creates a

@@ -410,11 +410,21 @@ impl UsageReport {
     }
 }
 
-/// For some shards: the sealed bytes of the principals that have any there.
-pub(crate) type StoredCounts = BTreeMap<ShardId, BTreeMap<Owner, u64>>;
+pub(crate) type StoredCounts = BTreeMap<ShardId, StoredCount>;
 
 record! {
-    /// The bytes in the shards that a node leads, with those of publishes in flight.
+    /// The sealed bytes of the principals that have any in a shard.
+    #[derive(Clone, Debug, PartialEq, Eq)]
+    pub(crate) struct StoredCount {
+        /// The term of the leader that has counted, and the number of its count.
+        pub(crate) version: (Term, u64),
+        pub(crate) bytes: BTreeMap<Owner, u64>,
+    }
+}
+
+record! {
+    /// The bytes in the shards that a node leads, with those of publishes in flight. A request also
+    /// has what the node knows of all other shards.
     #[derive(Clone, Debug)]
     pub(crate) struct StoredReport {
         pub(crate) counts: StoredCounts,
@@ -554,7 +564,11 @@ mod tests {
             }),
             PeerMessage::Usage(UsageReport::default()),
             PeerMessage::Stored(StoredReport {
-                counts: [(shard, [(Owner::default(), 1)].into())].into(),
+                counts: [(
+                    shard,
+                    StoredCount { version: (Term(2), 3), bytes: [(Owner::default(), 1)].into() },
+                )]
+                .into(),
                 step: StoredStep::Request(Instant(7)),
             }),
             PeerMessage::Trial(Box::new(TrialReport {

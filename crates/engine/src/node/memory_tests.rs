@@ -78,7 +78,10 @@ impl Small {
         counts: &BTreeMap<ShardId, u64>,
     ) -> BTreeMap<ShardId, Code> {
         let (mut sent, then) = (Vec::new(), self.cluster.now.monotonic + Duration::from_millis(1));
-        self.cluster.hosts.values_mut().for_each(|host| host.next_iteration = then);
+        self.cluster
+            .hosts
+            .values_mut()
+            .for_each(|host| host.next_iteration = then.max(host.next_iteration));
         for (&shard, count) in counts {
             let client = clients[usize::from(self.cluster.leader(shard).0) - 1];
             let first = sender.upcoming(shard, "a");
@@ -129,7 +132,7 @@ impl Small {
             let state = node.shards().iter().find(|it| it.id() == shard).unwrap().data();
             bytes +=
                 state.usage(Some(Owner::named(&PrincipalName::parse(name).unwrap()))).stored_bytes;
-            messages += state.queues.values().map(|it| it.count() as u64).sum::<u64>();
+            messages += state.queues.values().map(|it| it.count()).sum::<u64>();
         }
         (bytes, bytes.div_ceil(messages))
     }
@@ -235,6 +238,51 @@ fn leaders_that_cannot_reach_each_other_stay_within_a_quota() {
     let (stored, _) = small.stored_bytes("eve");
     assert!((quota / 4..quota).contains(&stored), "{stored}");
     assert_eq!(refusals, [Code::Busy].into());
+}
+
+/// Found bug: the third leader heard only what the second had taken, and took the rest again.
+#[test]
+fn leaders_that_fill_a_quota_one_after_the_other_stay_within_it() {
+    let (mut small, quota) = (Small::with(3, u64::MAX), 200_000);
+    small.set_quota_of_eve(quota);
+    let mut eve = small.connect("eve", &credential("eve", 1));
+    let [first, second, third] = small.one_shard_of_each()[..] else { panic!("three lead") };
+    // At several times between two regular reports.
+    for _ in 0..4 {
+        assert_eq!(small.send(&mut eve, &[(first, 300)].into()), [].into());
+        for shard in [second, third] {
+            small.flood(&mut eve, &[shard], Duration::from_secs(1));
+        }
+        let (stored, message) = small.stored_bytes("eve");
+        assert!((quota..quota + 3 * message).contains(&stored), "{stored}");
+        purge(&mut small.cluster);
+        small.cluster.pass(Duration::from_millis(250));
+    }
+}
+
+/// Found bug: after a freeze a node reported its old counts, with the old term or with the new one,
+/// and so made room that was not there.
+#[test]
+fn the_counts_of_a_former_leader_change_nothing() {
+    let (mut small, frozen) = (Small::with(3, u64::MAX), NodeId(3));
+    small.set_quota_of_eve(50_000);
+    let mut eve = small.connect("eve", &credential("eve", 1));
+    let shard = all_shards().into_iter().find(|it| small.cluster.leader(*it) == frozen).unwrap();
+    let thawed_at = small.cluster.now.monotonic + Duration::from_secs(3);
+    small.cluster.hosts.get_mut(&frozen).unwrap().next_iteration = thawed_at;
+    small.cluster.pass(Duration::from_secs(2));
+    assert_eq!(
+        small.flood(&mut eve, &[shard], Duration::from_secs(1)),
+        [Code::StorageQuota].into()
+    );
+
+    let owner = Owner::named(&PrincipalName::parse("eve").unwrap());
+    let third = NodeId(3 - small.cluster.leader(shard).0);
+    let before = small.cluster.node(third).context.stored_bytes(owner);
+    while small.cluster.now.monotonic < thawed_at + Duration::from_secs(1) {
+        small.cluster.pass(Duration::from_millis(1));
+        assert!(small.cluster.node(third).context.stored_bytes(owner) >= before.max(1));
+    }
 }
 
 #[test]
