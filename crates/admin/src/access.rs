@@ -371,6 +371,8 @@ record! {
         pub quotas: Quotas,
         /// Number of addresses, groups and producer names that it created.
         pub made: [u32; 3],
+        /// What counts against its quota `stored-bytes`, as the leaders have last reported it.
+        pub stored_bytes: u64,
     }
 }
 

@@ -263,7 +263,7 @@ def admin():
         ("Settings", 17, [("routing.policy", "p2c-ewma")]),
         ("Roster", 19, roster, [till], 0),
         ("Confirmations", 21, [(key, key, pack(">Q", 7), bytes(8), signature)], [(till, 3, bytes(range(16)))], [4]),
-        ("Principals", 24, [(till, 1, bytes(range(64)), some(TIME_MS), 1, rules, quotas, 1, 2, 3)]),
+        ("Principals", 24, [(till, 1, bytes(range(64)), some(TIME_MS), 1, rules, quotas, 1, 2, 3, 4096)]),
         ("Consumers", 43, [(till, bytes(range(16)), 3, TIME_MS, 2, 1500)], [4]),
         ("Backlog", 44, some(address, 14 << 30, 16 << 30, (3, group, 0, 1), 1_204_311, TIME_MS)),
         ("DeadLetters", 46, [letter], some(8), 12),

@@ -33,6 +33,7 @@ use swarmmq_protocol::{
     principal::{PrincipalName, is_root},
     time::WallTime,
 };
+use swarmmq_queues::owner::Owner;
 
 use super::Clients;
 use crate::{
@@ -116,9 +117,7 @@ fn need_of_request(request: &AdminRequest) -> Need<'_> {
         | AdminRequest::MessageCancel(MessageRef { address, .. })
         | AdminRequest::MessageRun(MessageRef { address, .. })
         | AdminRequest::Restored { address, .. }
-        | AdminRequest::GroupRemove { address, .. } => {
-            Need::Rule(Verb::Admin, Some(address.as_str()))
-        }
+        | AdminRequest::GroupRemove { address, .. } => admin_of(address),
         AdminRequest::Group(GroupRequest::Consumers { address, .. }) => {
             Need::Observe(Some(address.as_str()))
         }
@@ -129,9 +128,7 @@ fn need_of_request(request: &AdminRequest) -> Need<'_> {
             MessageState::DeadLetter => Need::DeadLetters(&query.address),
             _ => Need::Rule(Verb::Consume, Some(query.address.as_str())),
         },
-        AdminRequest::DeadLetters(request) => {
-            Need::Rule(Verb::Admin, Some(request.about().0.as_str()))
-        }
+        AdminRequest::DeadLetters(request) => admin_of(request.about().0),
         AdminRequest::ProducerTakeOver { .. } => Need::Somewhere(Verb::Publish),
         AdminRequest::Status
         | AdminRequest::Routes
@@ -167,6 +164,10 @@ fn need_of_request(request: &AdminRequest) -> Need<'_> {
         | AdminRequest::ChooseGeneration
         | AdminRequest::Access(_) => Need::Rule(Verb::Admin, None),
     }
+}
+
+fn admin_of(address: &Address) -> Need<'_> {
+    Need::Rule(Verb::Admin, Some(address.as_str()))
 }
 
 const RESTORED: &str = "the cluster was restored, and its backup may have keyrings that were revoked since\nnext: `swarmmq access rotate`, with the master key and the latest master.roster; if that key is lost, restore with --keep-principals";
@@ -330,7 +331,7 @@ impl Shards {
     }
 
     /// All principals, for administrators.
-    pub(crate) fn principals(&self) -> AdminResponse {
+    pub(crate) fn principals(&self, stored_bytes: impl Fn(Owner) -> u64) -> AdminResponse {
         let access = &self.cluster_shard().catalog().access;
         let one = |(name, principal): (&PrincipalName, &Principal)| {
             Some(PrincipalInfo {
@@ -348,6 +349,7 @@ impl Shards {
                 rules: principal.rules.clone(),
                 quotas: principal.quotas,
                 made: access.made(name),
+                stored_bytes: stored_bytes(Owner::named(name)),
             })
         };
         AdminResponse::Principals(access.principals.iter().filter_map(one).collect())

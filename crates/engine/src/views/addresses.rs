@@ -134,7 +134,7 @@ fn combine(cx: &Context, request: &AdminRequest, views: Vec<Bytes>) -> Result<Ad
         return Ok(AdminResponse::Roster(super::keys::roster_state(cx).into()));
     }
     if matches!(request, AdminRequest::Access(_)) {
-        return Ok(cx.shards.principals());
+        return Ok(cx.shards.principals(|owner| cx.stored_bytes(owner)));
     }
     if matches!(request, AdminRequest::Group(_)) {
         return backlog::fullest(views);

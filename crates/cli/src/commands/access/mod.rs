@@ -272,6 +272,7 @@ fn described(one: &PrincipalInfo) -> Value {
         "rules": one.rules.0.iter().map(Rule::to_string).collect::<Vec<_>>(),
         "quotas": quotas,
         "created": { "addresses": addresses, "groups": groups, "producers": producers },
+        "stored_bytes": one.stored_bytes,
     })
 }
 
@@ -295,6 +296,7 @@ fn show(one: &PrincipalInfo) {
     print_line(format!(
         "created {addresses} addresses, {groups} groups, {producers} producer names"
     ));
+    print_line(format!("stores {} bytes", one.stored_bytes));
 }
 
 fn principal(name: &str) -> Outcomes<PrincipalName> {
