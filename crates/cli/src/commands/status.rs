@@ -31,10 +31,13 @@ use crate::support::{
 
 /// Longest wait for a connection and the status.
 const TIME_MAX: Duration = Duration::from_secs(3);
-/// Longest additional wait for the settings, and for what the nodes say of their disks.
+/// Longest additional wait for the settings.
 const SETTINGS_TIME_MAX: Duration = Duration::from_millis(500);
+/// The same for what the nodes say of their disks. The answering one waits a second for the others.
+const SCRUBBERS_TIME_MAX: Duration = Duration::from_millis(1500);
 /// Longest additional wait for nodes that the answering one cannot reach.
 const PROBE_TIME_MAX: Duration = Duration::from_secs(1);
+const EXIT_TIMEOUT: u8 = 8;
 /// Interval between looks with `--wait`.
 const POLL_PAUSE: Duration = Duration::from_millis(500);
 /// The state that maintenance waits for, because no tenant can prevent it by what it stores.
@@ -90,20 +93,20 @@ pub(crate) async fn run(args: &StatusArgs, target: &Target, as_json: bool) -> Ou
         status = current_status(target, pass).await?;
     }
     let unverified = if args.verify { unverified(&status) } else { Vec::new() };
-    if !unverified.is_empty() {
-        let what = format!("the check of {} has not ended", names(&unverified));
-        if is_reached(&status) {
-            let next = "running nodes go on; wait longer with --timeout, or raise the setting log.scrub_rate";
-            return Err(Failure::new(8, "timeout", what, next));
-        }
-        note(what);
-    }
+    status.verified = args.verify.then_some(unverified.is_empty() && status.cluster.is_some());
     if as_json {
         print(&status);
     } else {
         status.show(args.shards || !status.healthy);
     }
-    Ok(if is_reached(&status) { 0 } else { status.exit_code() })
+    if !unverified.is_empty() {
+        note(format!("the check of {} has not ended; running nodes go on", names(&unverified)));
+    }
+    Ok(match is_reached(&status) {
+        true if unverified.is_empty() => 0,
+        true => EXIT_TIMEOUT,
+        false => status.exit_code(),
+    })
 }
 
 fn pass_number() -> u64 {
@@ -141,7 +144,7 @@ async fn fetch_status(target: &Target, pass: Option<u64>) -> Outcomes<Status> {
     let mut view = Probe::of(&client).await?;
     // Settings need a leader. Without one, the status is printed without them.
     let settings = timeout(SETTINGS_TIME_MAX, client.admin(AdminRequest::SettingList));
-    let scrubbers = timeout(SETTINGS_TIME_MAX, client.admin(AdminRequest::Scrub(pass)));
+    let scrubbers = timeout(SCRUBBERS_TIME_MAX, client.admin(AdminRequest::Scrub(pass)));
     let (settings, scrubbers, running) =
         tokio::join!(settings, scrubbers, dial_unreachable(&options, &view));
     let scrubbers = match scrubbers {

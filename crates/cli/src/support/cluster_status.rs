@@ -49,6 +49,9 @@ pub(crate) struct Status {
     /// Age of the last moment that a following backup has.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) backup_lag_ms: Option<u64>,
+    /// Whether all nodes have ended the check of `--verify`. `None`: there was none.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) verified: Option<bool>,
     /// Of the nodes that have responded. `None`: they were not asked.
     #[serde(skip)]
     pub(crate) scrubbers: Option<BTreeMap<NodeId, ScrubState>>,
@@ -154,6 +157,7 @@ impl Status {
             open_join: None,
             survives: Some(Losses::of(&report)),
             backup_lag_ms: report.backup_lag_ms,
+            verified: None,
             scrubbers: None,
             nodes: report
                 .nodes
@@ -202,6 +206,7 @@ impl Status {
             cluster_shard: None,
             survives: None,
             backup_lag_ms: None,
+            verified: None,
             scrubbers: None,
             problems: vec![problem],
         }

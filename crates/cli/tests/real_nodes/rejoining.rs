@@ -8,6 +8,8 @@ use std::{
     process::Command,
 };
 
+use rustix::process::Signal;
+
 use crate::{
     cluster::{self, ok, until},
     nodes::{Nodes, PATIENCE},
@@ -262,4 +264,22 @@ fn status_verify_finds_damage_that_nothing_has_read() {
         let status = dev.wait_status("it is settled", |found, _| found == code);
         assert!(status["nodes"][0]["verified_ago_ms"].is_u64(), "{status}");
     }
+}
+
+/// Promise P8. Found bug: the wait for a frozen node hid the answers of the others.
+#[test]
+fn status_verify_names_only_the_node_that_has_not_checked() {
+    let dev = cluster::Dev::up_with(3, &[]);
+    ok(&dev.run(&["send", "backlog", &"x".repeat(50_000), "--count", "60"]));
+    ok(&dev.run(&["settings", "set", "log.scrub_rate=1MiB"]));
+    dev.wait_status("healthy", |code, _| code == 0);
+    let early = dev.run(&["status", "--verify", "--timeout", "1ms", "--json"]);
+    cluster::exits(&early, 8);
+    assert_eq!(cluster::last(&early)["verified"], false);
+
+    cluster::signal(dev.pid_of(3), Signal::STOP);
+    let said = dev.run(&["status", "--verify", "--timeout", "1m"]);
+    cluster::signal(dev.pid_of(3), Signal::CONT);
+    assert_eq!(said.status.code(), Some(10), "{said:?}");
+    assert!(cluster::errors(&said).contains("the check of node 3 has not ended"), "{said:?}");
 }
