@@ -425,9 +425,16 @@ fn a_node_can_be_initialized_started_and_stopped_without_dev_up() {
     let version = String::from_utf8(dev.run(&["--version"]).stdout).unwrap();
     let version = version.trim().trim_start_matches("swarmmq ").to_owned();
     assert!(version.starts_with(env!("CARGO_PKG_VERSION")), "{version}");
+    let verified_ago_ms = report["nodes"][0]["verified_ago_ms"].as_u64().expect("its disk is new");
     assert_eq!(
         report["nodes"],
-        json!([{"id": 7, "state": "alive", "roles": ["ingress", "router", "store"], "version": version}])
+        json!([{
+            "id": 7,
+            "state": "alive",
+            "roles": ["ingress", "router", "store"],
+            "version": version,
+            "verified_ago_ms": verified_ago_ms,
+        }])
     );
     assert_eq!(report["shards"].as_array().unwrap().len(), 16);
     assert_eq!(
