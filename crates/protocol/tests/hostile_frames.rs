@@ -226,7 +226,7 @@ fn lists(bytes_max: usize, behind: &[u8]) -> Vec<(&'static str, FrameKind, Bytes
     let settled = [&[0; 13][..], &[1], &[0; 19]].concat();
     let rows = (bytes_max / 32 - 5).min(BATCH_MESSAGES_MAX) as u64;
     let publish = [&[0; 40][..], &samples::plain("a", 1..1 + rows, 0).to_bytes(), behind].concat();
-    let delivery = [&[0; 32][..], &[0], &sealed].concat();
+    let delivery = [&[0; 36][..], &[0], &sealed].concat();
     let peeked = [&[0; 8][..], &[0], &sealed].concat();
     let reason = [&settled[..31], &[1, 0], &[b'x'; 256]].concat();
     let admin = |what, prefix: &[u8], item: &[u8], suffix: &[u8]| {
