@@ -117,6 +117,9 @@ record! {
         pub damaged_segments: u64,
         /// Whether it has damage that is not repaired.
         pub has_damage: bool,
+        /// Whether its log has stopped or lacks space. A requested pass must close a segment, so it
+        /// waits until that is over.
+        pub is_blocked: bool,
     }
 }
 

@@ -279,7 +279,7 @@ def admin():
         ("Message", 76, some(message, address, 3, 5, none, 300, TIME_MS, 0, none, some(TIME_MS), [progress])),
         ("Metadata", 80, 3, "content"),
         ("Messages", 86, [(message, 7, 6, 5, 300, TIME_MS, none, some(progress))], some(8)),
-        ("Scrub", 91, [(3, some(60_000), 1, 0, 2, 0)]),
+        ("Scrub", 91, [(3, some(60_000), 1, 0, 2, 0, 1)]),
     ]
 
     print("# Every request of an operator and every response, whole frames in hex: Q or A, its name in the code, bytes. The producer is \"till-7\"")

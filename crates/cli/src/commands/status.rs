@@ -100,7 +100,10 @@ pub(crate) async fn run(args: &StatusArgs, target: &Target, as_json: bool) -> Ou
         status.show(args.shards || !status.healthy);
     }
     if !unverified.is_empty() {
-        note(format!("the check of {} has not ended; running nodes go on", names(&unverified)));
+        note(format!(
+            "the check of {} has not ended; nodes that can write go on",
+            names(&unverified)
+        ));
     }
     Ok(match is_reached(&status) {
         true if unverified.is_empty() => 0,
@@ -121,10 +124,12 @@ fn unverified(status: &Status) -> Vec<NodeId> {
     status.nodes_where(|it| it.is_none_or(|it| !it.is_verified || it.has_damage && !is_shown))
 }
 
-/// Whether waiting can tell more. A node that is down is a problem of the status.
+/// Whether waiting can tell more. A node that is down or cannot write is a problem of the status.
 fn is_verifying(status: &Status) -> bool {
     let silent = status.nodes_where(|it| it.is_none());
-    unverified(status).iter().any(|node| !silent.contains(node) || !status.is_dead(*node))
+    let blocked = status.nodes_where(|it| it.is_some_and(|it| it.is_blocked));
+    let is_out = |node| blocked.contains(node) || silent.contains(node) && status.is_dead(*node);
+    !unverified(status).iter().all(is_out)
 }
 
 /// `pass`: the number of a pass of the scrubbers, which begins if it is new to a node.

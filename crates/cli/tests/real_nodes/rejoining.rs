@@ -6,6 +6,7 @@ use std::{
     os::unix::fs::FileExt,
     path::{Path, PathBuf},
     process::Command,
+    time::{Duration, Instant},
 };
 
 use rustix::process::Signal;
@@ -280,6 +281,20 @@ fn status_verify_names_only_the_node_that_has_not_checked() {
     cluster::signal(dev.pid_of(3), Signal::STOP);
     let said = dev.run(&["status", "--verify", "--timeout", "1m"]);
     cluster::signal(dev.pid_of(3), Signal::CONT);
+    assert_eq!(said.status.code(), Some(10), "{said:?}");
+    assert!(cluster::errors(&said).contains("the check of node 3 has not ended"), "{said:?}");
+}
+
+/// Found bug: the command waited for that node until its timeout.
+#[test]
+fn status_verify_does_not_wait_for_a_log_that_has_stopped() {
+    let dev = cluster::Dev::up_with(3, &[]);
+    ok(&dev.run(&["send", "backlog", "hello"]));
+    fs::remove_dir_all(Path::new(&dev.node_of(3, "data")).join("log")).unwrap();
+    dev.wait_status("the log stops", |_, status| status.to_string().contains("log_stopped"));
+    let (began, timeout) = (Instant::now(), Duration::from_secs(60));
+    let said = dev.run(&["status", "--verify", "--timeout", "60s"]);
+    assert!(began.elapsed() < timeout, "{said:?}");
     assert_eq!(said.status.code(), Some(10), "{said:?}");
     assert!(cluster::errors(&said).contains("the check of node 3 has not ended"), "{said:?}");
 }

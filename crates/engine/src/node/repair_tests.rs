@@ -741,6 +741,21 @@ fn a_requested_pass_finds_all_damage_that_is_older_than_the_request() {
     assert_eq!(fetch_all(&mut cluster, "g"), sent);
 }
 
+/// Promise P8. Found bug: a full node forgot the request, and never ended its check.
+#[test]
+fn a_requested_pass_waits_for_space() {
+    let (mut cluster, _) = with_an_old_backlog();
+    cluster.input(NodeId(2), Input::DiskSpace { free_bytes: 10 });
+    cluster.until("the others verify", Duration::from_secs(20), |it| {
+        let all = scrubbers(it, Some(1)).into_iter().map(|it| (it.is_verified, it.is_blocked));
+        all.eq([(true, false), (false, true), (true, false)])
+    });
+    cluster.input(NodeId(2), Input::DiskSpace { free_bytes: 1 << 40 });
+    cluster.until("all verify", Duration::from_secs(20), |it| {
+        scrubbers(it, Some(1)).iter().all(|it| it.is_verified)
+    });
+}
+
 /// Promise P8.
 #[test]
 fn a_node_says_since_when_all_its_messages_are_checked() {

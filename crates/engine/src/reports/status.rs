@@ -114,7 +114,8 @@ pub(crate) fn survey(this: &NodeView<'_>, wanted: &Wanted) -> Bytes {
         Wanted::Scrub(number) => {
             let state = this.storage.scrubber.state(cx.now.monotonic, *number);
             let has_damage = state.has_damage || cx.shards.iter().any(|it| it.store.is_repairing());
-            ScrubState { has_damage, ..state }.to_bytes()
+            let is_blocked = cx.disk.has_stopped || this.storage.is_below_reserve();
+            ScrubState { has_damage, is_blocked, ..state }.to_bytes()
         }
     }
 }

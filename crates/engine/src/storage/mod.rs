@@ -344,9 +344,10 @@ impl Storage {
     /// Requests the next read of the scrubber, if it is due.
     pub(crate) fn scrub(&mut self, now: Instant, shards: &Shards) {
         let (active, synced) = (self.writer.active_segment(), self.writer.synced_end().segment);
-        if self.scrubber.is_pass_due(now, active) {
+        let has_space = !self.is_below_reserve();
+        if self.scrubber.is_pass_due(now, active, has_space) {
             let is_empty = !shards.iter().any(|shard| shard.store.has_data_in(active));
-            let closes = !is_empty && self.scrubber.may_close(now) && !self.is_below_reserve();
+            let closes = !is_empty && self.scrubber.may_close(now) && has_space;
             if closes {
                 self.writer.close_segment();
             }

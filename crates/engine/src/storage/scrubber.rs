@@ -160,6 +160,7 @@ impl Scrubber {
             unchecked_segments: self.unchecked_count() as u64,
             damaged_segments: self.damaged_total,
             has_damage: self.known_damage().next().is_some(),
+            is_blocked: false,
         }
     }
 
@@ -201,11 +202,11 @@ impl Scrubber {
     }
 
     /// Whether a regular or a requested pass must begin. `active`: the segment being written.
-    pub(super) fn is_pass_due(&mut self, now: Instant, active: u32) -> bool {
+    pub(super) fn is_pass_due(&mut self, now: Instant, active: u32, has_space: bool) -> bool {
         if self.active.0 != active {
             self.active = (active, now);
         }
-        self.is_requested || self.is_idle() && self.pass_began + self.interval <= now
+        self.is_requested && has_space || self.is_idle() && self.pass_began + self.interval <= now
     }
 
     /// Whether the pass that is due is worth a new active segment.
@@ -217,9 +218,8 @@ impl Scrubber {
     /// the `closed` segments.
     pub(super) fn begin_due_pass(&mut self, now: Instant, closed: VecDeque<u32>, is_all: bool) {
         if is_all {
-            self.active.1 = now;
+            (self.active.1, self.is_requested) = (now, false);
         }
-        self.is_requested = false;
         self.misread.clear();
         self.begin_pass(now, closed, self.waiting.front().copied().unwrap_or(0));
         self.end_pass_if_idle();
