@@ -100,6 +100,9 @@ pub(crate) struct Node {
     /// It has written or read back all its messages within this time. `None`: not known.
     #[serde(skip_serializing_if = "Option::is_none")]
     verified_ago_ms: Option<u64>,
+    /// Those that its checks have found since its start, repaired or not. `None`: none.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    damaged_segments: Option<u64>,
 }
 
 #[derive(Serialize)]
@@ -168,6 +171,7 @@ impl Status {
                     roles: roles(node.roles).map(|(_, role)| role).collect(),
                     version: node.version,
                     verified_ago_ms: None,
+                    damaged_segments: None,
                 })
                 .collect(),
             shards: report.shards.into_iter().map(Shard::from).collect(),
@@ -215,7 +219,9 @@ impl Status {
     /// Adds how far the nodes have checked their disks.
     pub(crate) fn with_scrubbers(mut self, all: BTreeMap<NodeId, ScrubState>) -> Self {
         for node in &mut self.nodes {
-            node.verified_ago_ms = all.get(&NodeId(node.id)).and_then(|it| it.verified_ago_ms);
+            let state = all.get(&NodeId(node.id));
+            node.verified_ago_ms = state.and_then(|it| it.verified_ago_ms);
+            node.damaged_segments = state.map(|it| it.damaged_segments).filter(|it| *it > 0);
         }
         Self { scrubbers: Some(all), ..self }
     }
@@ -240,22 +246,24 @@ impl Status {
     /// Says what the state knows of damage on the disks (promise P8).
     fn show_scrubbers(&self, all: &BTreeMap<NodeId, ScrubState>) {
         let silent = self.nodes_where(|it| it.is_none());
-        let checking = self.nodes_where(|it| it.is_some_and(|it| it.verified_ago_ms.is_none()));
-        let checked = self.nodes_where(|it| it.is_some_and(|it| it.verified_ago_ms.is_some()));
-        if let Some(ms) = self.nodes.iter().filter_map(|it| it.verified_ago_ms).max() {
+        // An earlier check is no answer to `--verify`.
+        let is_asked = self.verified.is_some();
+        let ago_ms = |it: &ScrubState| it.verified_ago_ms.filter(|_| it.is_verified || !is_asked);
+        let checking = self.nodes_where(|it| it.is_some_and(|it| ago_ms(it).is_none()));
+        let checked = self.nodes_where(|it| it.and_then(ago_ms).is_some());
+        if let Some(ms) = all.values().filter_map(ago_ms).max() {
             let whose = if checked.len() == self.nodes.len() {
                 "all nodes".into()
             } else {
                 names(&checked)
             };
             let age = parse::age(Duration::from_millis(ms));
-            print_line(format!(
-                "messages on {whose} were checked for damage {age} ago; --verify does it now"
-            ));
+            let hint = if is_asked { "" } else { "; --verify does it now" };
+            print_line(format!("messages on {whose} were checked for damage {age} ago{hint}"));
         }
         if !checking.is_empty() {
             let nodes = names(&checking);
-            print_line(format!("old messages on {nodes} are still being checked for damage"));
+            print_line(format!("messages on {nodes} are not yet checked for damage"));
         }
         if !silent.is_empty() {
             print_line(format!("no answer about damage on disks from {}", names(&silent)));

@@ -264,6 +264,7 @@ fn status_verify_finds_damage_that_nothing_has_read() {
         assert!([Some(10), Some(code)].contains(&verified.status.code()), "{verified:?}");
         let status = dev.wait_status("it is settled", |found, _| found == code);
         assert!(status["nodes"][0]["verified_ago_ms"].is_u64(), "{status}");
+        assert_eq!(status["nodes"][0]["damaged_segments"], 1, "{status}");
     }
 }
 
@@ -295,6 +296,8 @@ fn status_verify_does_not_wait_for_a_log_that_has_stopped() {
     let (began, timeout) = (Instant::now(), Duration::from_secs(60));
     let said = dev.run(&["status", "--verify", "--timeout", "60s"]);
     assert!(began.elapsed() < timeout, "{said:?}");
+    let printed = String::from_utf8_lossy(&said.stdout);
+    assert!(printed.contains("messages on node 3 are not yet checked"), "{said:?}");
     assert_eq!(said.status.code(), Some(10), "{said:?}");
     assert!(cluster::errors(&said).contains("the check of node 3 has not ended"), "{said:?}");
 }
