@@ -947,6 +947,50 @@ fn a_leader_whose_log_stops_is_replaced_at_once() {
     assert_ne!(cluster.leader(shard), leader);
 }
 
+/// Promise P8. Found bug: a node that had not heard of the removal said that it had succeeded.
+#[test]
+fn a_creation_after_a_removal_creates_also_at_a_node_that_is_behind() {
+    let (address, group) = (Address::parse("a").unwrap(), GroupName::parse("g").unwrap());
+    let (order, settings) = (Order::Key, Default::default());
+    let create = AdminRequest::AddressCreate { address: address.clone(), order, settings };
+    let create_group = AdminRequest::Group(swarmmq_admin::group::GroupRequest::Create {
+        address: address.clone(),
+        group: group.clone(),
+        start: None,
+        lifetime: Default::default(),
+    });
+    let remove = AdminRequest::AddressRemove { address: address.clone(), dry_run: false };
+    let remove_group = AdminRequest::GroupRemove {
+        address: address.clone(),
+        group: group.clone(),
+        dry_run: false,
+    };
+    let mut cluster = healthy(3);
+    let leader = cluster.leader(ShardId::CLUSTER);
+    for (create, remove, has_group) in [(create, remove, false), (create_group, remove_group, true)]
+    {
+        let [create, remove] = [create, remove].map(|it| Frame::Admin(Admin(it)));
+        let first = cluster.connect(leader);
+        assert_eq!(cluster.request(first, &create), Frame::Response(Response::ok()));
+        cluster.pass(Duration::from_millis(200));
+        let shard = cluster.node(leader).context.shards.catalog().only_shard(&address).unwrap();
+        let leaders = [leader, cluster.leader(shard)];
+        let behind = (1..=3).map(NodeId).find(|it| !leaders.contains(it)).unwrap();
+        let second = cluster.connect(behind);
+
+        cluster.slow = Some((leader, behind));
+        assert!(matches!(cluster.request(first, &remove), Frame::AdminReply(_)));
+        let request = cluster.send(second, &create);
+        cluster.pass(Duration::from_millis(20));
+        cluster.slow = None;
+        cluster.packets.extend(std::mem::take(&mut cluster.late));
+        assert_eq!(cluster.wait_for(second, request), Some(Frame::Response(Response::ok())));
+        let catalog = cluster.node(leader).context.shards.catalog();
+        assert!(catalog.addresses.contains_key(&address));
+        assert_eq!(catalog.group(&address, &group).is_some(), has_group);
+    }
+}
+
 fn administrate(
     cluster: &mut Cluster,
     client: (NodeId, ConnectionId),

@@ -221,11 +221,13 @@ impl Goal {
             }
             Self::Move { address, to } => move_address(cx, address, *to, phase),
             Self::Resolve(frame) => resolve(cx, frame, is_fresh),
+            // What exists here may have been removed.
+            Self::Create { .. } | Self::CreateGroup(_) if !is_fresh => Step::Mark,
             Self::Create { address, order, shards, settings } => {
-                create(cx, address, (*order, *shards), settings, is_fresh)
+                create(cx, address, (*order, *shards), settings)
             }
             // The address may exist with another order than the one that would be created here.
-            Self::Subscribe { group, .. } | Self::CreateGroup(group)
+            Self::Subscribe { group, .. }
                 if !is_fresh && !catalog.addresses.contains_key(group.address()) =>
             {
                 Step::Mark
@@ -344,7 +346,6 @@ fn create(
     address: &Address,
     (order, shards): (Order, Option<u32>),
     settings: &address::Settings,
-    is_fresh: bool,
 ) -> Step {
     let count = shards.unwrap_or(1);
     match cx.shards.catalog().addresses.get(address) {
@@ -356,7 +357,6 @@ fn create(
         None if count as usize <= cx.shards.data().len() => {
             make_address(cx, address, (order, count), settings.clone())
         }
-        None if !is_fresh => Step::Mark,
         None => Step::Fail(Code::Limit, TOO_MANY_SHARDS),
     }
 }
