@@ -608,7 +608,7 @@ fn first_seed(bug: Bug) -> u64 {
         Bug::IgnoreReservedStop => 15,
         Bug::ForgetDeparturesAtElection => 72,
         Bug::KeepCancelledNames => 45,
-        Bug::AgeByJump => 175,
+        Bug::AgeByJump => 2127,
         Bug::AgeWhileDelayed => 370,
         Bug::ExpireWithOneLetter => 76,
         Bug::PublishToIdleAddress => 130,
