@@ -24,7 +24,7 @@ use super::{
     Clients,
     access::Denied,
     quotas::{REQUESTS_PER_SECOND, Sessions},
-    subscriptions::Leaving,
+    subscriptions::{Closer, Leaving},
 };
 use crate::{
     budget::{Account, Budget, Reservation},
@@ -345,7 +345,8 @@ impl Clients {
         if let Some(name) = gone.identity.as_ref().and_then(Identity::name) {
             self.principal_disconnected(cx, (gone.task, connection), name, &gone.sessions);
         }
-        self.close_subscriptions(cx, &gone.subscriptions.into_values().collect::<Vec<_>>());
+        let by = if gone.closing { Closer::Node } else { Closer::Remote };
+        self.close_subscriptions(cx, &Vec::from_iter(gone.subscriptions.into_values()), by);
         gone.pulls.into_values().for_each(|id| self.pulls.abandon(id));
         if gone.peeks > 0 {
             self.peeks.abandon(connection);

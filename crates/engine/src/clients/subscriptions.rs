@@ -119,12 +119,21 @@ enum Handling {
 pub(crate) enum Leaving {
     /// The connection was closed. The consumer may return, or its process has ended.
     /// `begun`: messages that it had begun, in all its subscriptions.
-    Closed { begun: usize },
+    Closed { begun: usize, by: Closer },
     /// The client unsubscribed. `gives_back`: everything that it holds returns at once.
     Left { gives_back: bool },
     /// The group was removed, and its leases end with it. If they returned first, a shard that does
     /// not know of the removal yet would hand out begun messages as new ones.
     Removed,
+}
+
+/// Who has ended a subscription without a request of its client.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Closer {
+    /// The other end or the network. A message may have killed the consumer.
+    Remote,
+    /// This node, which is no sign of a crash (promise P2).
+    Node,
 }
 
 /// One subscription of one connection.
@@ -275,8 +284,10 @@ impl Subscriber {
     /// What the leader of each shard has to know when the subscription ends.
     fn departures(&self, how: Leaving) -> impl Iterator<Item = (ShardIndex, Departure)> {
         // A process that crashes on a message at once has no time to report that it has begun it.
-        let presumed = self.perhaps_begun().filter(|_| how == Leaving::Closed { begun: 0 });
-        let begun = if let Leaving::Closed { begun } = how { begun } else { self.begun_count() };
+        let may_have_crashed = how == Leaving::Closed { begun: 0, by: Closer::Remote };
+        let presumed = self.perhaps_begun().filter(|_| may_have_crashed);
+        let begun =
+            if let Leaving::Closed { begun, .. } = how { begun } else { self.begun_count() };
         let is_shared = begun > 1;
         self.feeds.keys().map(move |index| {
             let departure = Departure {
@@ -663,7 +674,7 @@ impl Clients {
         if let Some(Opening { request, .. }) = subscriber.opening.take_if(|_| is_over) {
             let (connection, number) = (subscriber.connection, subscriber.number);
             let gone = why_gone(&subscriber.address, &subscriber.group, code == Code::NoSuchGroup);
-            self.close_subscriptions(cx, &[id]);
+            self.close_subscriptions(cx, &[id], Closer::Node);
             if let Some(state) = self.connections.get_mut(&connection) {
                 state.subscriptions.remove(&number);
             }
@@ -1140,14 +1151,19 @@ impl Clients {
     }
 
     /// Ends subscriptions whose consumers may return, or have crashed.
-    pub(super) fn close_subscriptions(&mut self, cx: &mut Context, ids: &[SubscriberId]) {
+    pub(super) fn close_subscriptions(
+        &mut self,
+        cx: &mut Context,
+        ids: &[SubscriberId],
+        by: Closer,
+    ) {
         let mut begun: BTreeMap<ConsumerId, usize> = BTreeMap::new();
         for subscriber in ids.iter().filter_map(|id| self.subscribers.get(id)) {
             *begun.entry(subscriber.consumer).or_default() += subscriber.begun_count();
         }
         for id in ids {
             let Some(subscriber) = self.subscribers.get(id) else { continue };
-            self.unsubscribe(cx, *id, Leaving::Closed { begun: begun[&subscriber.consumer] });
+            self.unsubscribe(cx, *id, Leaving::Closed { begun: begun[&subscriber.consumer], by });
         }
     }
 

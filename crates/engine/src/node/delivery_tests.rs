@@ -169,6 +169,23 @@ fn only_begun_messages_count_a_failed_attempt() {
     assert_eq!(offsets(&world.deliveries(client)), (1..20).collect::<Vec<_>>());
 }
 
+/// Found by the search with verbs (promise P2): the node closed all connections when its time was
+/// set, and took a consumer that came back late for one that its first message had killed.
+#[test]
+fn a_connection_that_the_node_closes_counts_no_failure() {
+    let (mut world, _) = queue(2, Duration::from_secs(30));
+    let client = join(&mut world, 1, 2);
+    assert_eq!(offsets(&world.deliveries(client)), [0, 1]);
+    world.node.clients.time_stepped();
+    world.pass(Duration::from_secs(3));
+    let client = join(&mut world, 2, 2);
+    let items = world.deliveries(client);
+    assert_eq!(
+        Vec::from_iter(items.iter().map(|it| (it.failures, it.is_suspect))),
+        [(0, false); 2]
+    );
+}
+
 #[test]
 fn a_crash_with_several_jobs_makes_suspects_and_no_dead_letters() {
     let (mut world, root) = queue(2, Duration::from_secs(30));
