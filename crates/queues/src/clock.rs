@@ -23,13 +23,16 @@ record! {
         /// A jump of the wall clocks, in milliseconds; negative: back. Stamps do not include it,
         /// also after a restart.
         pub jump_ms: i64,
+        /// All nodes have started during a jump back, so stamps lack a downtime of unknown length.
+        pub lacks_downtime: bool,
     }
 }
 
 impl Doubt {
     /// Whether the difference is more than one of measuring.
     pub fn differs_from(self, other: Self) -> bool {
-        self.downtime.abs_diff(other.downtime) > CHANGE_MIN
+        self.lacks_downtime != other.lacks_downtime
+            || self.downtime.abs_diff(other.downtime) > CHANGE_MIN
             || Duration::from_millis(self.jump_ms.abs_diff(other.jump_ms)) > CHANGE_MIN
     }
 
@@ -113,9 +116,9 @@ impl Step {
 pub struct StepAhead {
     /// The last stamp before the step.
     pub(crate) before: WallTime,
-    /// The last stamp that ages by the step. Later ones were made after the clocks had jumped.
+    /// The last stamp that ages by the step. Later ones were made in the time that it corrects.
     pub(crate) missing_at: WallTime,
-    /// The clocks were behind, so the step is time that has passed while no node ran.
+    /// The clocks were behind at a start, so the step is time in which no node ran.
     pub(crate) is_downtime: bool,
     pub(crate) by: Duration,
     /// The time after the step.

@@ -128,7 +128,8 @@ impl ClusterTime {
     pub(crate) fn doubt(&self) -> Doubt {
         let ahead_ms = |of: Option<PendingJump>| of.map_or(0, |pending| pending.ahead_ms);
         let downtime = Duration::from_millis(ahead_ms(self.downtime).max(0) as u64);
-        Doubt { downtime, jump_ms: ahead_ms(self.jump) }
+        let jump_ms = ahead_ms(self.jump);
+        Doubt { downtime, jump_ms, lacks_downtime: self.lacks_downtime && jump_ms < 0 }
     }
 
     /// Lets time pass. Cheap: it runs for every input.

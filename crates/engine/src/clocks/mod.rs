@@ -307,7 +307,11 @@ mod tests {
 
     const LOGGED: Logged = Logged {
         time: NOON,
-        doubt: swarmmq_queues::clock::Doubt { downtime: Duration::ZERO, jump_ms: 0 },
+        doubt: swarmmq_queues::clock::Doubt {
+            downtime: Duration::ZERO,
+            jump_ms: 0,
+            lacks_downtime: false,
+        },
     };
 
     fn at(seconds: u64, off_ms: i64) -> Now {

@@ -293,6 +293,30 @@ fn a_step_ahead_ages_only_what_is_older_than_the_jump() {
     }
 }
 
+/// Found by the simulator (promise P7): what was stored after a jump back did not age in a later
+/// downtime, and was delivered after its end.
+#[test]
+fn a_downtime_ages_what_was_stored_while_the_clocks_were_behind() {
+    let hours_5 = 5 * 3_600_000;
+    for (count, off_ms) in [(1, hours_5), (3, hours_5), (1, -DAYS_20), (3, -DAYS_20)] {
+        let mut story = Aging::new(count);
+        story.set_clocks(-DAYS_20);
+        story.publish(2);
+        story.publish(3);
+        story.restart(1..=count, off_ms);
+        story.publish(4);
+        story.set_clocks(hours_5);
+        let node = story.cluster.node(NodeId(1));
+        let queues = node.shards().iter().flat_map(|shard| shard.data().queues.values());
+        let messages = queues.flat_map(|queue| queue.messages.values());
+        let ages =
+            messages.map(|it| node.context.now.wall.since(it.published_at).as_secs() / 3_600);
+        let ages = Vec::from_iter(ages);
+        // This restart takes no time, and what shares its stamp counts as younger than it.
+        assert_eq!([ages[0], ages[1], ages[3]], [5, 5, 0], "{count} nodes start at {off_ms} ms");
+    }
+}
+
 /// Promise P7: what became due in a downtime is delivered once the cluster knows of it.
 #[test]
 fn a_downtime_that_the_clocks_had_hidden_ends_only_the_delays_from_before_it() {

@@ -370,7 +370,11 @@ pub(crate) mod tests {
             Command::from(Event::Ticked),
             Command::from(Event::ClockSet {
                 step_ms: -7,
-                doubt: Doubt { downtime: Duration::from_secs(8), jump_ms: -9_000 },
+                doubt: Doubt {
+                    downtime: Duration::from_secs(8),
+                    jump_ms: -9_000,
+                    lacks_downtime: true,
+                },
             }),
             Command::from(CatalogEvent::ClockAccepted { wall: WallTime(5) }),
             Command::from(CatalogEvent::BackupCompleted),

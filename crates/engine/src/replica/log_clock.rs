@@ -87,10 +87,10 @@ impl LogClock {
         let continued = |(at, wall): (Instant, WallTime)| wall.plus(now.monotonic.since(at));
         let back = self.stamp.max(seen.map(continued).unwrap_or_default()).since(now.wall);
         // Stamps from behind the log lack an unknown downtime, so nothing says how old they are.
-        let guessed = (self.logged.jump_ms < 0).then_some(self.stamp);
+        let guessed = self.logged.lacks_downtime.then_some(self.stamp);
         let expected = seen.or(self.applied).map(continued).or(guessed);
         let ahead = expected.map_or(Duration::ZERO, |expected| now.wall.since(expected));
-        let is_behind = self.logged.jump_ms.min(self.doubt.jump_ms) < 0;
+        let is_guessed = self.logged.lacks_downtime || self.doubt.lacks_downtime;
         let step_ms = if back > STEP_BACK_MIN {
             // A new leader has only the latest stamp, and the wrong time has run on since then.
             // That stamp is later than `applied` if it came with a snapshot.
@@ -99,7 +99,7 @@ impl LogClock {
             });
             self.stamp = now.wall;
             -((back + idle).as_millis() as i64)
-        } else if ahead > if is_behind { STEP_AHEAD_MIN_IF_BEHIND } else { STEP_AHEAD_MIN } {
+        } else if ahead > if is_guessed { STEP_AHEAD_MIN_IF_GUESSED } else { STEP_AHEAD_MIN } {
             ahead.as_millis() as i64
         } else if self.doubt.differs_from(self.logged) {
             0
@@ -117,8 +117,8 @@ const STEP_BACK_MIN: Duration = Duration::from_secs(2);
 /// Smaller steps ahead are not logged.
 const STEP_AHEAD_MIN: Duration = Duration::from_millis(100);
 
-/// The same while the wall clocks are behind: the nodes may have guessed different times then.
-const STEP_AHEAD_MIN_IF_BEHIND: Duration = Duration::from_millis(10);
+/// The same while a downtime is unknown: the nodes may have guessed different times then.
+const STEP_AHEAD_MIN_IF_GUESSED: Duration = Duration::from_millis(10);
 
 #[cfg(test)]
 mod tests {

@@ -48,7 +48,7 @@ impl State {
             }
         } else if step_ms > 0 && !self.bugs.has(Bug::ShortenPausesAtStep) {
             let (missing_at, is_downtime) =
-                (self.jumped_after.unwrap_or(since), self.doubt.jump_ms < 0);
+                (self.jumped_after.unwrap_or(since), self.doubt.lacks_downtime);
             let ahead = StepAhead { before: since, missing_at, is_downtime, by, now: until };
             let groups = self.queues.values_mut().flat_map(|queue| queue.groups.values_mut());
             for group in groups {
@@ -70,7 +70,8 @@ impl State {
         self.time = self.time.max(time);
         // What follows this entry can have the same stamp.
         let first = WallTime(self.time.0.saturating_sub(1));
-        self.jumped_after = self.jumped_after.or(Some(first)).filter(|_| doubt.jump_ms != 0);
+        let may_lack_time = doubt.jump_ms > 0 || doubt.lacks_downtime;
+        self.jumped_after = self.jumped_after.or(Some(first)).filter(|_| may_lack_time);
         let longer = doubt.downtime.saturating_sub(self.doubt.downtime);
         match self.downtimes.last_mut().filter(|_| longer <= CHANGE_MIN) {
             _ if doubt.downtime.is_zero() => self.downtimes.clear(),
@@ -182,7 +183,7 @@ mod tests {
         for (downtime_ms, step_ms) in [(month + 9_000, month + 9_000), (month, month + 28_000)] {
             let mut state = State { time: WallTime(stop), ..State::default() };
             let downtime = Duration::from_millis(downtime_ms);
-            state.set_clock(WallTime(stop + month), 0, Doubt { downtime, jump_ms: 0 });
+            state.set_clock(WallTime(stop + month), 0, Doubt { downtime, ..Doubt::default() });
             let (mut queue, name) = queue_of(Order::None, [1]);
             check_out(&mut queue, &name, stop + month);
             let pause =
@@ -205,7 +206,7 @@ mod tests {
     fn a_hidden_downtime_counts_for_the_retry_pauses_before_it() {
         let (hour, stop) = (3_600_000, 3_000 * 86_400_000);
         let mut state = State { time: WallTime(stop), ..State::default() };
-        let behind = Doubt { jump_ms: -(hour as i64), ..Doubt::default() };
+        let behind = Doubt { jump_ms: -(hour as i64), lacks_downtime: true, ..Doubt::default() };
         state.set_clock(WallTime(stop + 1_000), 0, behind);
         let (mut queue, name) = queue_of(Order::None, [1, 2]);
         check_out(&mut queue, &name, stop);

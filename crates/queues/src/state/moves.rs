@@ -229,7 +229,7 @@ mod tests {
         let (address, mut new) = (address(), shard());
         let downtime = 100 * DEDUP_WINDOW;
         let (right, wrong) = (WallTime(9_000), WallTime(9_000).plus(downtime));
-        new.set_clock(wrong, 0, Doubt { downtime, jump_ms: 0 });
+        new.set_clock(wrong, 0, Doubt { downtime, ..Doubt::default() });
         let keys = vec![UsedKey::sample(WallTime(8_000), DedupHash([1; 16]), 0)];
         let keys =
             Keys { from_offset: 0, next_offset: None, count: 1, time: wrong, keys, lanes: vec![] };
