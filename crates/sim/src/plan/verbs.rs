@@ -375,6 +375,13 @@ impl Plan {
         (has(Verb::WrongStart) || has(Verb::ClockJump) && cuts_power) && !has(Verb::JumpBack)
     }
 
+    /// Whether messages expire, and the model expects that at exact times. A start of all nodes
+    /// with wrong clocks would move those times (B6, B7).
+    pub fn has_exact_expiry(&self) -> bool {
+        let has = |verb| self.mix.as_ref().is_some_and(|mix| mix.has(verb));
+        (has(Verb::Age) || has(Verb::Expire)) && !has(Verb::JumpBack) && !self.may_start_ahead()
+    }
+
     /// Draws the settings by which messages and addresses end.
     fn draw_expiry(&mut self, allowed: &[Verb], rng: &mut Rng) {
         let mut draw = |verb, permille| rng.chance(permille) && allowed.contains(&verb);

@@ -164,7 +164,10 @@ impl Swarm {
             return;
         }
         self.install_release(host);
-        self.is_after_downtime |= self.hosts.iter().all(|host| !host.is_up());
+        if self.hosts.iter().all(|host| !host.is_up()) {
+            self.is_after_downtime = true;
+            self.avoid_unplanned_wrong_start();
+        }
         self.note_wrong_start();
         let state = &mut self.hosts[host];
         if std::mem::take(&mut state.flip_next) {

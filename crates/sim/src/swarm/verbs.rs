@@ -228,6 +228,14 @@ impl Swarm {
             .collect()
     }
 
+    /// Single crashes can take all nodes down by chance. If the plan has not allowed for that, the
+    /// clocks return before the first node does. A single node remembers their jump.
+    pub(super) fn avoid_unplanned_wrong_start(&mut self) {
+        let is_needed = self.hosts.len() > 1 && self.plan.has_exact_expiry();
+        let Some(director) = self.director.as_mut().filter(|_| is_needed) else { return };
+        director.jumped.drain(..).for_each(|(host, by, _)| self.hosts[host].clock.jump(-by));
+    }
+
     fn administrator(&mut self) -> &mut Administrator {
         match &mut self.clients[ADMINISTRATOR].role {
             Role::Actor(Actor::Administrator(administrator)) => administrator,
