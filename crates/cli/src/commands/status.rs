@@ -146,18 +146,23 @@ async fn fetch_status(target: &Target, pass: Option<u64>) -> Outcomes<Status> {
     // The library prefers a server that reaches a majority.
     let options = target.options(TIME_MAX)?.administration(true).direct(false);
     let client = target.connect_with(options.clone()).await?;
-    let mut view = Probe::of(&client).await?;
+    let view = async {
+        let mut view = Probe::of(&client).await?;
+        let running = dial_unreachable(&options, &view).await;
+        name_running(&mut view, &running);
+        Outcomes::Ok(view)
+    };
     // Settings need a leader. Without one, the status is printed without them.
     let settings = timeout(SETTINGS_TIME_MAX, client.admin(AdminRequest::SettingList));
     let scrubbers = timeout(SCRUBBERS_TIME_MAX, client.admin(AdminRequest::Scrub(pass)));
-    let (settings, scrubbers, running) =
-        tokio::join!(settings, scrubbers, dial_unreachable(&options, &view));
+    let (view, settings, scrubbers) = tokio::join!(view, settings, scrubbers);
+    // A pass needs more rights than the view, so its refusal comes first.
     let scrubbers = match scrubbers {
         Ok(Ok(Some(AdminResponse::Scrub(all)))) => all,
         Ok(Err(error @ Error::Failed { .. })) if pass.is_some() => return Err(error.into()),
         _ => BTreeMap::new(),
     };
-    name_running(&mut view, &running);
+    let view = view?;
     let open_join = match settings {
         Ok(Ok(Some(AdminResponse::Settings(all)))) => {
             all.iter().find(|(name, _)| name == OPEN_JOIN).map(|(_, value)| value == "true")
