@@ -84,6 +84,7 @@ fn a_damaged_log_is_repaired_from_other_replicas_and_keeps_its_incarnation() {
     until("nothing is missing", PATIENCE, || {
         nodes.members[0].metric("swarmmq_shards_damaged") == Some(0.0)
     });
+    assert_eq!(nodes.members[0].metric("swarmmq_log_segments_damaged_total"), Some(1.0));
 }
 
 #[test]
@@ -265,6 +266,10 @@ fn status_verify_finds_damage_that_nothing_has_read() {
         let status = dev.wait_status("it is settled", |found, _| found == code);
         assert!(status["nodes"][0]["verified_ago_ms"].is_u64(), "{status}");
         assert_eq!(status["nodes"][0]["damaged_segments"], 1, "{status}");
+        until("the node's log names the file", PATIENCE, || {
+            let log = fs::read_to_string(Path::new(&dev.node("data")).join("../node.log")).unwrap();
+            log.lines().any(|line| line.contains("log_damaged") && line.contains("00000001.seg"))
+        });
     }
 }
 
@@ -284,6 +289,14 @@ fn status_verify_names_only_the_node_that_has_not_checked() {
     cluster::signal(dev.pid_of(3), Signal::CONT);
     assert_eq!(said.status.code(), Some(10), "{said:?}");
     assert!(cluster::errors(&said).contains("the check of node 3 has not ended"), "{said:?}");
+}
+
+/// Promise P8. Found bug: the advice was to allow `observe:*`, which is not enough.
+#[test]
+fn status_verify_names_the_rule_that_it_needs() {
+    let dev = cluster::Dev::up();
+    ok(&dev.run(&["access", "add", "shop", "--allow", "publish:a", "--out", "shop.keyring"]));
+    cluster::fails(&dev.run(&["status", "--verify", "--keyring", "shop.keyring"]), 4, &["admin:*"]);
 }
 
 /// Found bug: the command waited for that node until its timeout.

@@ -706,7 +706,7 @@ fn damage_in_the_active_segment_is_repaired_although_nothing_is_written() {
     flip_byte(&mut cluster, node, &[place]);
     assert_eq!(latent_damage(&cluster, node), [place]);
     cluster.until("repaired", Duration::from_secs(90), |it| latent_damage(it, node).is_empty());
-    assert_eq!(cluster.node(NodeId(1)).storage.scrubber.damaged_total, 0);
+    assert_eq!(cluster.node(NodeId(1)).storage.scrubber.failed.len(), 0);
     assert_eq!(fetch_all(&mut cluster, "g"), 9);
 }
 
@@ -790,7 +790,7 @@ fn the_scrubber_leaves_a_whole_log_alone_and_keeps_its_rate() {
     cluster.until("it ends", Duration::from_secs(5), |it| unchecked(it) == 0);
     assert!(cluster.now.monotonic.since(began) >= (count - 2) * Duration::from_millis(31));
     let storage = &cluster.node(NodeId(1)).storage;
-    assert_eq!((storage.scrubber.damaged_total, storage.copies_total), (0, copies));
+    assert_eq!((storage.scrubber.failed.len(), storage.copies_total), (0, copies));
 }
 
 /// Found bug: the node dropped the segment with its messages, and called itself healthy.
@@ -806,7 +806,7 @@ fn the_only_replica_reports_damage_in_its_backlog_and_changes_nothing() {
     scrub_every(&mut cluster, "1s");
     let said = problems(&mut cluster);
     assert!(said.contains("00000001.seg, with at most") && said.contains(" of a from "), "{said}");
-    assert_eq!(cluster.node(node).storage.scrubber.damaged_total, 1);
+    assert_eq!(cluster.node(node).storage.scrubber.failed.len(), 1);
     flip_byte(&mut cluster, node, &positions);
     assert_eq!(problems(&mut cluster), "");
 

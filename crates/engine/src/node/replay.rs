@@ -145,7 +145,10 @@ impl Replay {
             }
             shards.push(shard);
         }
-        Ok(Node::assemble(self.config, now, writer, shards, (self.segments, self.start)))
+        let mut node =
+            Node::assemble(self.config, now, writer, shards, (self.segments, self.start));
+        node.storage.scrubber.failed.extend(ranges.iter().map(|(from, _)| from.segment));
+        Ok(node)
     }
 }
 

@@ -369,7 +369,7 @@ fn gauges(this: &NodeView<'_>) -> Vec<Metric> {
             "swarmmq_log_segments_unchecked",
             this.storage.scrubber.unchecked_count() as u64,
         ),
-        Metric::of("swarmmq_log_segments_damaged_total", this.storage.scrubber.damaged_total),
+        Metric::of("swarmmq_log_segments_damaged_total", this.storage.scrubber.failed.len() as u64),
         Metric::of("swarmmq_log_bytes", segments * u64::from(this.context.config.segment_bytes)),
         Metric::of("swarmmq_shards", this.context.shards.len() as u64),
         Metric::of(

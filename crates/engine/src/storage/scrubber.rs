@@ -70,8 +70,8 @@ pub(crate) struct Scrubber {
     /// Segments that have failed their latest check and still hold something. Each has the messages
     /// behind the damage that no other replica has, in words.
     pub(crate) damaged: BTreeMap<u32, Vec<String>>,
-    /// Segments that have failed since the start.
-    pub(crate) damaged_total: u64,
+    /// Segments that have failed a check since the start, or that of the start itself.
+    pub(crate) failed: BTreeSet<u32>,
     /// The known damage that the disk was told.
     stored: BTreeSet<u32>,
 }
@@ -99,7 +99,7 @@ impl Scrubber {
             misread: BTreeSet::new(),
             suspects: BTreeSet::new(),
             damaged: BTreeMap::new(),
-            damaged_total: 0,
+            failed: BTreeSet::new(),
             stored: BTreeSet::new(),
         }
     }
@@ -158,7 +158,7 @@ impl Scrubber {
             verified_ago_ms: self.verified_at.map(|at| now.since(at).as_millis() as u64),
             is_verified: !self.is_requested && request.is_some_and(is_since),
             unchecked_segments: self.unchecked_count() as u64,
-            damaged_segments: self.damaged_total,
+            damaged_segments: self.failed.len() as u64,
             has_damage: self.known_damage().next().is_some(),
             is_blocked: false,
         }
@@ -267,7 +267,7 @@ impl Scrubber {
             return None;
         }
         let is_news = self.damaged.insert(end.segment, endangered(shards, end)).is_none();
-        self.damaged_total += u64::from(is_news);
+        self.failed.insert(end.segment);
         is_news.then_some(end)
     }
 }

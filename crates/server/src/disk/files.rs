@@ -442,6 +442,9 @@ impl SegmentFiles {
 
     /// Replaces the list of damaged segments. In a shortage the next call adds the new ones.
     pub(super) fn set_damaged(&mut self, segments: &BTreeSet<u32>) -> io::Result<()> {
+        for file in segments.difference(&self.damaged).copied().map(segment_name) {
+            tracing::error!(event = "log_damaged", file, "this disk is damaged");
+        }
         for sequence in &self.damaged ^ segments {
             let path = self.directory.join(format!("damaged-{sequence:08x}"));
             let changed = match segments.contains(&sequence) {

@@ -483,7 +483,7 @@ The reserve is 5 % of the disk, at least 64 MiB.",
                 "swarmmq_log_segments_unchecked",
                 "Segments that the scrubber has still to check in this pass, or that wait for their repair",
             ),
-            metric(Counter, "swarmmq_log_segments_damaged_total", "Segments in which the scrubber found damage"),
+            metric(Counter, "swarmmq_log_segments_damaged_total", "Segments in which the start or the scrubber found damage"),
             metric(Gauge, "swarmmq_log_bytes", "Size of the log segments in use"),
             metric(Counter, "swarmmq_log_snapshots_total", "Shard snapshots written"),
             metric(
