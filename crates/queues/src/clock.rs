@@ -36,6 +36,13 @@ impl Doubt {
             || Duration::from_millis(self.jump_ms.abs_diff(other.jump_ms)) > CHANGE_MIN
     }
 
+    /// Whether a step ahead can be the time that is in doubt. Otherwise it is time that has passed
+    /// since the last entry, as a new leader finds after it has lagged.
+    pub(crate) fn explains(self, step: Duration) -> bool {
+        // A jump exceeds `CHANGE_MIN`, and the logged one is off by at most that.
+        self.lacks_downtime || step >= Duration::from_millis(self.jump_ms.unsigned_abs() / 2)
+    }
+
     /// The time up to which deletions may act at `time`.
     pub fn deletion_time(self, time: WallTime) -> WallTime {
         earlier(time, self.downtime)

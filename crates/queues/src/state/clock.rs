@@ -47,8 +47,8 @@ impl State {
                 steps.push(Step::Back(back));
             }
         } else if step_ms > 0 && !self.bugs.has(Bug::ShortenPausesAtStep) {
-            let (missing_at, is_downtime) =
-                (self.jumped_after.unwrap_or(since), self.doubt.lacks_downtime);
+            let missing_at = self.jumped_after.filter(|_| self.doubt.explains(by)).unwrap_or(since);
+            let is_downtime = self.doubt.lacks_downtime;
             let ahead = StepAhead { before: since, missing_at, is_downtime, by, now: until };
             let groups = self.queues.values_mut().flat_map(|queue| queue.groups.values_mut());
             for group in groups {
@@ -199,6 +199,22 @@ mod tests {
             let queue = state.queues.values_mut().next().unwrap();
             assert_eq!(check_out(queue, &name, now + 1_999), []);
             assert_eq!(check_out(queue, &name, now + 2_000), [0]);
+        }
+    }
+
+    /// Found by the simulator (promise P7): messages outlived their time to live by the lag of a
+    /// new leader.
+    #[test]
+    fn a_step_spares_what_is_younger_than_a_jump_only_if_it_is_that_jump() {
+        let (day, jumped_at) = (86_400_000, 3_000 * 86_400_000);
+        for (step_ms, age_ms) in [(2_000, 2_010), (day - 9_000, 10), (day + 2_000, 10)] {
+            let mut state = State::default();
+            state.set_clock(WallTime(jumped_at), 0, Doubt { jump_ms: day, ..Doubt::default() });
+            let mut stamp = state.pass_time(WallTime(jumped_at + 5));
+            state.pass_time(WallTime(jumped_at + 15));
+            let now = WallTime(jumped_at + 15 + step_ms as u64);
+            state.set_clock(now, step_ms, Doubt::default())[0].stamp(&mut stamp);
+            assert_eq!(now.0 - stamp.0, age_ms, "after a step of {step_ms} ms");
         }
     }
 
