@@ -99,6 +99,11 @@ impl Swarm {
     }
 
     pub(super) fn stop(&mut self, host: usize) {
+        // The node may have refused something for a usage that no step of the director has seen.
+        if let Some(mut director) = self.director.take() {
+            self.check_shares(&mut director);
+            self.director = Some(director);
+        }
         let state = &mut self.hosts[host];
         state.gauge.count(|| state.node = None);
         state.serving.clear();

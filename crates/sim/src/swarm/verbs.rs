@@ -194,10 +194,11 @@ impl Swarm {
             Stage::Setup | Stage::Groups(_) | Stage::Audit => {}
         }
         if matches!(director.stage, Stage::Load | Stage::Drain(_)) {
+            // First, because the steps can stop a node.
+            self.check_shares(&mut director);
             self.step_recovery(&mut director);
             self.step_releases(&mut director);
             self.check_claims(&mut director);
-            self.check_shares(&mut director);
         }
         if self.at > RUN_TIME_MAX {
             let what = format!("the run is stuck in stage {:?}", director.stage);
