@@ -373,7 +373,7 @@ fn seeds(options: &Options, score: &mut Score) {
         let plan = match options.bug {
             Some(bug) if !options.standard => scenario::plan_for_bug(bug, seed),
             _ if options.standard => Plan::standard(seed, bugs),
-            _ if options.busy => Plan::busy(seed),
+            _ if options.busy => Plan::counted(seed),
             _ => Plan::new(seed, bugs),
         };
         run(plan, options.trace)

@@ -145,6 +145,9 @@ pub struct Plan {
     pub datagram_loss_permille: u64,
     /// Longest fault phase, whatever was sent, in nanoseconds.
     pub chaos_time_max: u64,
+    /// Seed of the producers' pauses. `None`: they share their draws with the consumers, so any
+    /// change of timing gives another number of messages.
+    pub pace_seed: Option<u64>,
     /// Time and kind of all faults, in order.
     pub faults: Vec<(u64, Fault)>,
     /// How long a tick of a slow node takes, and for how long it is slow, in nanoseconds. There are
@@ -219,6 +222,7 @@ impl Plan {
             kills_voters: false,
             datagram_loss_permille: [0, 1, 10, 100, 300][rng.below(5) as usize],
             chaos_time_max: CHAOS_TIME_MAX,
+            pace_seed: None,
             faults: draw_faults(&mut faults, many),
             slowness: None,
             hosts,
@@ -241,12 +245,18 @@ impl Plan {
         .refaulted()
     }
 
-    /// Five machines and four shards with producers and consumers, without faults. Used for
-    /// counting instructions.
+    /// Five machines and four shards with producers and consumers, without faults.
     pub fn busy(seed: u64) -> Self {
         let Self { addresses, consumers, .. } = Self::new(seed, Bugs::NONE);
         let plan = Self::calm(seed);
         Self { addresses, consumers, producers: 3, direct: 2, datagram_loss_permille: 0, ..plan }
+    }
+
+    /// [`Plan::busy`] with the same number of messages in every build. Used for counting
+    /// instructions, because the costs of idle time are divided by that number.
+    pub fn counted(seed: u64) -> Self {
+        // About 2,920 messages, the load for which `xtask/instructions.txt` has its counts.
+        Self { pace_seed: Some(6), ..Self::busy(seed) }
     }
 
     /// The load of [`Plan::busy`] on `nodes` machines with 64 shards. Used for costs by size.

@@ -491,10 +491,11 @@ impl Swarm {
             self.history.sent.insert(id, sent);
             self.pump(client);
         }
+        let pace = self.pace.as_mut().unwrap_or(&mut self.workload);
         let (pause, burst) = match burst {
-            0 if self.workload.chance(15) => (0, self.workload.between(10, 60)),
-            0 => (self.workload.between(SEND_PAUSE / 50, 2 * SEND_PAUSE), 0),
-            left => (self.workload.between(MILLISECOND / 10, 3 * MILLISECOND), left - 1),
+            0 if pace.chance(15) => (0, pace.between(10, 60)),
+            0 => (pace.between(SEND_PAUSE / 50, 2 * SEND_PAUSE), 0),
+            left => (pace.between(MILLISECOND / 10, 3 * MILLISECOND), left - 1),
         };
         self.after(pause, Event::Send { client, generation, burst });
     }

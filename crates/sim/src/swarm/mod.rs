@@ -286,6 +286,8 @@ pub struct Swarm {
     tenant_keys: BTreeMap<&'static str, Keys>,
     opener: Opener,
     workload: Rng,
+    /// See [`Plan::pace_seed`].
+    pace: Option<Rng>,
     scheduling: Rng,
     chaos: Rng,
     entropy: Rng,
@@ -354,6 +356,7 @@ impl Swarm {
             keys,
             tenant_keys: BTreeMap::new(),
             workload: Rng::new(seed, Stream::Workload),
+            pace: plan.pace_seed.map(|seed| Rng::new(seed, Stream::Workload)),
             scheduling: Rng::new(seed, Stream::Scheduling),
             chaos: Rng::new(seed, Stream::Faults),
             entropy,
