@@ -133,12 +133,12 @@ everywhere() {
 healthy() { everywhere swarmmq status; }
 
 # while_leaders_move BLOCK: for a single look with `swarmmq status`. Leadership moves in a new
-# cluster, and away from a busy node. Meanwhile `status` rightly shows shards without a leader, or
-# with replicas that the new leader has not heard from. Only those lines do not count here.
+# cluster, and away from a busy node. Meanwhile `status` rightly shows replicas that the new leader
+# has not heard from. Only those lines do not count here.
 while_leaders_move() (
   # shellcheck disable=SC2329 # The block calls it.
   swarmmq() {
-    local output code=0 moving='^problem: .* (without a leader|with a replica that is not in sync)$'
+    local output code=0 moving='^problem: .* with a replica that is not in sync$'
     output=$(command swarmmq "$@") || code=$?
     echo "$output"
     if [[ $1 == status ]] && grep -Eq "$moving" <<<"$output"; then

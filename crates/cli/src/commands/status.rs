@@ -14,7 +14,7 @@ use swarmmq_protocol::{
     id::{NodeId, ShardId},
     time::WallTime,
 };
-use tokio::time::{Instant, sleep_until, timeout};
+use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use crate::support::{
     cluster_status::{Status, names},
@@ -37,6 +37,10 @@ const SETTINGS_TIME_MAX: Duration = Duration::from_millis(500);
 const SCRUBBERS_TIME_MAX: Duration = Duration::from_millis(1500);
 /// Longest additional wait for nodes that the answering one cannot reach.
 const PROBE_TIME_MAX: Duration = Duration::from_secs(1);
+/// Longest wait for an election.
+const ELECTION_TIME_MAX: Duration = Duration::from_secs(2);
+/// Interval between looks during an election. A planned change of the leader takes less.
+const ELECTION_PAUSE: Duration = Duration::from_millis(50);
 const EXIT_TIMEOUT: u8 = 8;
 /// Interval between looks with `--wait`.
 const POLL_PAUSE: Duration = Duration::from_millis(500);
@@ -132,13 +136,24 @@ fn is_verifying(status: &Status) -> bool {
     !unverified(status).iter().all(is_out)
 }
 
+/// Waits for a running election, as other requests do: its outcome is the state of its shard.
+///
 /// `pass`: the number of a pass of the scrubbers, which begins if it is new to a node.
 async fn current_status(target: &Target, pass: Option<u64>) -> Outcomes<Status> {
-    match fetch_status(target, pass).await {
-        Ok(status) => Ok(status),
-        // A node that does not respond in time counts as unreachable.
-        Err(failure) if failure.exit == 3 || failure.exit == 5 => Ok(Status::unreachable(&failure)),
-        Err(failure) => Err(failure),
+    let deadline = Instant::now() + ELECTION_TIME_MAX;
+    loop {
+        let began = Instant::now();
+        let status = match fetch_status(target, pass).await {
+            // A node that does not respond in time counts as unreachable.
+            Err(failure) if failure.exit == 3 || failure.exit == 5 => Status::unreachable(&failure),
+            other => other?,
+        };
+        let is_electing = status.has_problem(ProblemKind::NoLeader)
+            && !status.has_problem(ProblemKind::MajorityUnreachable);
+        if !is_electing || Instant::now() + began.elapsed() >= deadline {
+            return Ok(status);
+        }
+        sleep(ELECTION_PAUSE).await;
     }
 }
 

@@ -52,6 +52,19 @@ fn wrong_zones_pins_and_numbers_of_replicas_are_refused_with_what_would_work() {
     assert!(metric(&dev, 4, "swarmmq_cross_zone_received_bytes_total") > 0.0);
 }
 
+/// Found bug (promise P8): `status` said `critical` of a cluster that was only moving a leader.
+#[test]
+fn status_is_not_critical_while_leaders_move() {
+    let dev = Dev::up_with(3, &[]);
+    for node in [1, 2, 3] {
+        (0..16).for_each(|shard| ok(&run(&dev, &format!("placement pin {shard} {node}"))));
+        dev.wait_status("the leaders have moved", |code, status| {
+            assert_ne!(code, 11, "{status}");
+            items(status, "shards").iter().all(|shard| shard["leader"] == node)
+        });
+    }
+}
+
 #[test]
 #[ignore = "long"]
 fn zones_are_lost_and_replicas_are_added_under_load() {
