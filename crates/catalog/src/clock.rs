@@ -36,7 +36,10 @@ mod tests {
         id::{Address, KeyId},
         time::WallTime,
     };
-    use swarmmq_queues::{clock::Doubt, state::State};
+    use swarmmq_queues::{
+        clock::{Basis, Doubt},
+        state::State,
+    };
 
     use super::*;
     use crate::{access::Ticket, expiry::Expiry};
@@ -75,7 +78,9 @@ mod tests {
         state.set_clock(WallTime(jumped_at), 0, Doubt { jump_ms: day as i64, ..Doubt::default() });
         state.pass_time(WallTime(jumped_at + 10));
         let now = WallTime(jumped_at + 10 + day);
-        catalog.step_clock(state.set_clock(now, day as i64, Doubt::default())[0]);
+        let basis = Basis { guess: None, decisions: 1, counted_ms: day as i64 };
+        let counted = Doubt { basis, ..Doubt::default() };
+        catalog.step_clock(state.set_clock(now, day as i64, counted)[0]);
         let are_over = catalog.expiring.values().map(|expiry| expiry.is_over(now));
         assert_eq!(Vec::from_iter(are_over), [true, false]);
         let ages = catalog.access.ended_keys.values().map(|ended_at| now.0 - ended_at.0);

@@ -9,7 +9,7 @@
 use std::time::Duration;
 
 use swarmmq_codec::record;
-use swarmmq_protocol::time::WallTime;
+use swarmmq_protocol::{id::NodeId, time::WallTime};
 
 /// Smaller changes of a doubt are not logged.
 pub const CHANGE_MIN: Duration = Duration::from_secs(60);
@@ -25,22 +25,53 @@ record! {
         pub jump_ms: i64,
         /// All nodes have started during a jump back, so stamps lack a downtime of unknown length.
         pub lacks_downtime: bool,
+        /// How the time has come about.
+        pub basis: Basis,
+    }
+}
+
+record! {
+    /// What has moved the cluster's time, apart from its passing.
+    #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+    pub struct Basis {
+        /// The latest start with doubtful clocks: the node whose guess counts, and that guess.
+        pub guess: Option<(NodeId, WallTime)>,
+        /// Counts the jumps and downtimes that were decided. Of two nodes, the higher knows more.
+        pub decisions: u64,
+        /// Sum of the steps by which they have moved the time, in milliseconds.
+        pub counted_ms: i64,
+    }
+}
+
+impl Basis {
+    /// The part of a step ahead, to a time with the basis `next`, that corrects the time. The rest
+    /// has passed since the last entry, as a new leader finds after it has lagged.
+    pub(crate) fn correction(self, next: Self, step: Duration) -> Duration {
+        if self.guess != next.guess {
+            return step;
+        }
+        let counted_ms = next.counted_ms.saturating_sub(self.counted_ms);
+        step.min(Duration::from_millis(counted_ms.max(0) as u64))
     }
 }
 
 impl Doubt {
-    /// Whether the difference is more than one of measuring.
-    pub fn differs_from(self, other: Self) -> bool {
-        self.lacks_downtime != other.lacks_downtime
-            || self.downtime.abs_diff(other.downtime) > CHANGE_MIN
-            || Duration::from_millis(self.jump_ms.abs_diff(other.jump_ms)) > CHANGE_MIN
+    /// Whether anything is still to be decided.
+    pub fn is_open(self) -> bool {
+        self != Self { basis: self.basis, ..Self::default() }
     }
 
-    /// Whether a step ahead can be the time that is in doubt. Otherwise it is time that has passed
-    /// since the last entry, as a new leader finds after it has lagged.
-    pub(crate) fn explains(self, step: Duration) -> bool {
-        // A jump exceeds `CHANGE_MIN`, and the logged one is off by at most that.
-        self.lacks_downtime || step >= Duration::from_millis(self.jump_ms.unsigned_abs() / 2)
+    /// Whether another node has decided this doubt, and has `logged` that.
+    pub fn is_decided_by(self, logged: Self) -> bool {
+        let (own, theirs) = (self.basis, logged.basis);
+        own.decisions < theirs.decisions && own.guess == theirs.guess && self.is_open()
+    }
+
+    /// Whether the difference is more than one of measuring.
+    pub fn differs_from(self, other: Self) -> bool {
+        (self.lacks_downtime, self.basis) != (other.lacks_downtime, other.basis)
+            || self.downtime.abs_diff(other.downtime) > CHANGE_MIN
+            || Duration::from_millis(self.jump_ms.abs_diff(other.jump_ms)) > CHANGE_MIN
     }
 
     /// The time up to which deletions may act at `time`.
@@ -102,7 +133,7 @@ impl Step {
         match self {
             Self::Back(step) => step.stamp(time),
             Self::Ahead(step) if step.follows_jump(*time) => {
-                *time = time.plus(step.by).min(step.now)
+                *time = time.plus(step.correction).min(step.now)
             }
             Self::Ahead(_) => {}
         }
@@ -112,7 +143,7 @@ impl Step {
     pub(crate) fn deadline_set_at(self, set_at: WallTime, until: &mut WallTime) {
         match self {
             Self::Back(step) if set_at > step.right_until => *until = earlier(*until, step.by),
-            Self::Ahead(step) if step.follows_jump(set_at) => *until = until.plus(step.by),
+            Self::Ahead(step) if step.follows_jump(set_at) => *until = until.plus(step.correction),
             _ => {}
         }
     }
@@ -128,6 +159,8 @@ pub struct StepAhead {
     /// The clocks were behind at a start, so the step is time in which no node ran.
     pub(crate) is_downtime: bool,
     pub(crate) by: Duration,
+    /// The part of `by` that has not passed since `missing_at`.
+    pub(crate) correction: Duration,
     /// The time after the step.
     pub(crate) now: WallTime,
 }

@@ -15,8 +15,11 @@
 use std::time::Duration;
 
 use swarmmq_codec::record;
-use swarmmq_protocol::time::{Instant, WallTime};
-use swarmmq_queues::clock::Doubt;
+use swarmmq_protocol::{
+    id::NodeId,
+    time::{Instant, WallTime},
+};
+use swarmmq_queues::clock::{Basis, Doubt};
 
 use crate::time::Logged;
 
@@ -54,11 +57,11 @@ record! {
     #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
     pub(crate) struct TimeReport {
         time: WallTime,
-        decisions: u64,
         downtime_ms: u64,
         downtime_age_ms: u64,
         jump_age_ms: u64,
         lacks_downtime: bool,
+        basis: Basis,
     }
 }
 
@@ -71,8 +74,7 @@ pub(crate) struct ClusterTime {
     jump: Option<PendingJump>,
     /// The wall clocks were behind the log at the start, so the downtime is not known yet.
     lacks_downtime: bool,
-    /// Counts the jumps and downtimes that were decided. Of two nodes, the higher one knows more.
-    decisions: u64,
+    basis: Basis,
     /// Everything above is as of this instant.
     at: Instant,
 }
@@ -82,13 +84,13 @@ impl ClusterTime {
     ///
     /// * `started`: when the node read its logs.
     /// * `wall`: the wall clocks.
-    pub(super) fn resume(started: Instant, logged: Logged, wall: Offset) -> Self {
+    pub(super) fn resume(me: NodeId, started: Instant, logged: Logged, wall: Offset) -> Self {
         let mut time = Self {
             offset: wall,
             downtime: None,
             jump: None,
             lacks_downtime: false,
-            decisions: 0,
+            basis: logged.doubt.basis,
             at: started,
         };
         if logged.time == WallTime(0) {
@@ -107,6 +109,9 @@ impl ClusterTime {
         time.downtime = pending(time.offset.saturating_sub(confirmed), Duration::ZERO);
         time.jump = pending(wall.saturating_sub(time.offset), Duration::ZERO);
         time.lacks_downtime = time.jump.is_some_and(|jump| jump.ahead_ms < 0);
+        if logged.doubt.is_open() || time.doubt().is_open() {
+            time.basis.guess = Some((me, wall_at(started, time.offset)));
+        }
         time
     }
 
@@ -129,7 +134,8 @@ impl ClusterTime {
         let ahead_ms = |of: Option<PendingJump>| of.map_or(0, |pending| pending.ahead_ms);
         let downtime = Duration::from_millis(ahead_ms(self.downtime).max(0) as u64);
         let jump_ms = ahead_ms(self.jump);
-        Doubt { downtime, jump_ms, lacks_downtime: self.lacks_downtime && jump_ms < 0 }
+        let lacks_downtime = self.lacks_downtime && jump_ms < 0;
+        Doubt { downtime, jump_ms, lacks_downtime, basis: self.basis }
     }
 
     /// Lets time pass. Cheap: it runs for every input.
@@ -149,7 +155,7 @@ impl ClusterTime {
                 self.offset += wall.saturating_sub(self.offset).clamp(-slew_ms, slew_ms);
                 if downtime.is_some_and(|downtime| downtime.age >= grace) {
                     self.downtime = None;
-                    self.decisions = self.decisions.saturating_add(1);
+                    self.basis.decisions = self.basis.decisions.saturating_add(1);
                 }
             }
         }
@@ -184,8 +190,10 @@ impl ClusterTime {
 
     /// The wall clocks are right.
     pub(super) fn accept(&mut self, wall: Offset) {
+        let step_ms = wall.saturating_sub(self.offset);
+        self.basis.counted_ms = self.basis.counted_ms.saturating_add(step_ms);
         (self.offset, self.jump, self.downtime, self.lacks_downtime) = (wall, None, None, false);
-        self.decisions = self.decisions.saturating_add(1);
+        self.basis.decisions = self.basis.decisions.saturating_add(1);
     }
 
     pub(super) fn report(&self, now: Instant) -> TimeReport {
@@ -193,18 +201,29 @@ impl ClusterTime {
             |of: Option<PendingJump>| of.map_or(0, |pending| pending.age.as_millis() as u64);
         TimeReport {
             time: wall_at(now, self.offset),
-            decisions: self.decisions,
             downtime_ms: self.doubt().downtime.as_millis() as u64,
             downtime_age_ms: age_ms(self.downtime),
             jump_age_ms: age_ms(self.jump),
             lacks_downtime: self.lacks_downtime,
+            basis: self.basis,
         }
     }
 
     /// Whether `report` should replace this time. Among equals, the leader of the cluster shard
     /// decides.
     pub(super) fn yields_to(&self, report: &TimeReport, is_of_leader: bool) -> bool {
-        report.decisions > self.decisions || report.decisions == self.decisions && is_of_leader
+        let (own, theirs) = (self.basis.decisions, report.basis.decisions);
+        theirs > own || theirs == own && is_of_leader
+    }
+
+    /// Repeats what another node has decided and `logged`. Without that, this node would take the
+    /// step back as soon as it leads.
+    pub(super) fn follow_log(&mut self, logged: Doubt, wall: Offset) {
+        let step_ms = logged.basis.counted_ms.saturating_sub(self.basis.counted_ms);
+        self.offset = self.offset.saturating_add(step_ms);
+        (self.basis, self.lacks_downtime) = (logged.basis, logged.lacks_downtime);
+        self.downtime = pending(logged.downtime.as_millis() as i64, Duration::ZERO);
+        self.jump = pending(wall.saturating_sub(self.offset), Duration::ZERO);
     }
 
     /// Takes the time of another node, which made `report` within `error` of `made_at`.
@@ -218,7 +237,7 @@ impl ClusterTime {
         // Each reading of a clock is cut to milliseconds.
         let fits = |offset: &Offset| u128::from(offset.abs_diff(theirs)) <= error.as_millis() + 2;
         self.offset = [wall, self.offset].into_iter().find(fits).unwrap_or(theirs);
-        (self.decisions, self.lacks_downtime) = (report.decisions, report.lacks_downtime);
+        (self.basis, self.lacks_downtime) = (report.basis, report.lacks_downtime);
         let downtime_ms = report.downtime_ms.min(report.time.0).min(i64::MAX as u64) as i64;
         self.downtime = pending(downtime_ms, Duration::from_millis(report.downtime_age_ms));
         let jump_age = Duration::from_millis(report.jump_age_ms);
@@ -243,7 +262,8 @@ mod tests {
     const RIGHT: Offset = 1_800_000_000_000;
 
     fn resumed(wall: Offset, doubt: Doubt) -> ClusterTime {
-        ClusterTime::resume(Instant(0), Logged { time: WallTime(RIGHT as u64), doubt }, wall)
+        let logged = Logged { time: WallTime(RIGHT as u64), doubt };
+        ClusterTime::resume(NodeId(1), Instant(0), logged, wall)
     }
 
     fn pass(time: &mut ClusterTime, seconds: u64, wall: Offset) {
@@ -259,9 +279,16 @@ mod tests {
             assert_eq!((time.offset, time.jump), (RIGHT, None));
             pass(&mut time, 3_000, RIGHT + 3 * by);
             pass(&mut time, 3_600, RIGHT + by);
-            assert_eq!(time.offset, RIGHT, "another jump begins anew");
+            assert_eq!(
+                (time.offset, time.basis.counted_ms),
+                (RIGHT, 0),
+                "another jump begins anew"
+            );
             pass(&mut time, 1, RIGHT + by);
-            assert_eq!((time.offset, time.jump), (RIGHT + by, None));
+            assert_eq!((time.offset, time.jump, time.basis.counted_ms), (RIGHT + by, None, by));
+            let mut other = resumed(RIGHT, Doubt::default());
+            other.adopt(&time.report(time.at), (time.at, Duration::ZERO), RIGHT + by);
+            assert_eq!(other.doubt(), time.doubt());
         }
     }
 
@@ -285,21 +312,28 @@ mod tests {
         pass(&mut time, 3_600, RIGHT + DAY);
         assert_eq!((time.offset, time.doubt().downtime.as_millis() as i64), (RIGHT + DAY, DAY));
         pass(&mut time, 1, RIGHT + DAY);
-        assert_eq!(time.doubt(), Doubt::default());
+        assert_eq!((time.doubt().is_open(), time.basis.counted_ms), (false, -29 * DAY));
     }
 
     #[test]
     fn a_restart_confirms_neither_a_jump_nor_a_downtime() {
         let month = Duration::from_millis(30 * DAY as u64);
         let jumped = Doubt { jump_ms: 30 * DAY, ..Doubt::default() };
-        let still = resumed(RIGHT + 30 * DAY + 5_000, jumped);
-        assert_eq!((still.offset, still.doubt()), (RIGHT + 5_000, jumped));
-        assert_eq!(resumed(RIGHT + 5_000, jumped).offset, RIGHT + 5_000);
+        // Each of these starts is a guess.
+        let guessed = |time: Offset, doubt| {
+            let guess = Some((NodeId(1), WallTime(time as u64)));
+            (time, Doubt { basis: Basis { guess, ..Basis::default() }, ..doubt })
+        };
+        let after = |wall, doubt| {
+            let time = resumed(wall, doubt);
+            (time.offset, time.doubt())
+        };
+        assert_eq!(after(RIGHT + 30 * DAY + 5_000, jumped), guessed(RIGHT + 5_000, jumped));
+        assert_eq!(after(RIGHT + 5_000, jumped), guessed(RIGHT + 5_000, Doubt::default()));
 
         let down = Doubt { downtime: month, ..Doubt::default() };
-        assert_eq!(resumed(RIGHT, down).doubt(), down);
-        let returned = resumed(RIGHT - 30 * DAY, down);
-        assert_eq!((returned.offset, returned.doubt()), (RIGHT - 30 * DAY, Doubt::default()));
+        assert_eq!(after(RIGHT, down), guessed(RIGHT, down));
+        assert_eq!(after(RIGHT - 30 * DAY, down), guessed(RIGHT - 30 * DAY, Doubt::default()));
     }
 
     #[test]

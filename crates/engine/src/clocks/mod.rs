@@ -15,6 +15,7 @@ use swarmmq_protocol::{
     id::NodeId,
     time::{Instant, WallTime},
 };
+use swarmmq_queues::clock::Doubt;
 
 use self::cluster_time::{
     ClusterTime, JUMP_MIN_MS, Offset, PLAUSIBLE_FROM, TimeReport, offset_of, wall_at,
@@ -77,7 +78,7 @@ impl Clocks {
             others: BTreeMap::new(),
             members: None,
             agreed: None,
-            time: ClusterTime::resume(now.monotonic, logged, own),
+            time: ClusterTime::resume(me, now.monotonic, logged, own),
             is_established: false,
             grace: swarmmq_admin::settings::ClusterSettings::default().clock_grace,
             accepted: None,
@@ -127,6 +128,16 @@ impl Clocks {
         if is_new && self.majority(self.now).0.abs_diff(accepted.0) <= JUMP_MIN_MS {
             self.time.accept(self.believed());
         }
+    }
+
+    /// Takes a decision that this node has not heard of from the doubt that a shard has `logged`.
+    /// Returns whether there was one.
+    pub(crate) fn follow_log(&mut self, logged: Doubt) -> bool {
+        let is_news = self.time.doubt().is_decided_by(logged);
+        if is_news {
+            self.time.follow_log(logged, self.believed());
+        }
+        is_news
     }
 
     /// Time for timestamps in logs. The wall time is 0 while too few clocks are known; nothing is
@@ -223,7 +234,7 @@ impl Clocks {
         if self.is_established {
             return self.time.compare(self.believed());
         }
-        self.time = ClusterTime::resume(self.started, self.logged, self.believed());
+        self.time = ClusterTime::resume(self.me, self.started, self.logged, self.believed());
         let (Some(members), Some(agreed)) = (self.members, self.agreed) else { return };
         // Of two clocks that differ, either may be wrong: a third one is worth waiting for.
         let alike = known.iter().filter(|clock| clock.abs_diff(agreed) <= MEASURING_ERROR_MS);
@@ -307,10 +318,11 @@ mod tests {
 
     const LOGGED: Logged = Logged {
         time: NOON,
-        doubt: swarmmq_queues::clock::Doubt {
+        doubt: Doubt {
             downtime: Duration::ZERO,
             jump_ms: 0,
             lacks_downtime: false,
+            basis: swarmmq_queues::clock::Basis { guess: None, decisions: 0, counted_ms: 0 },
         },
     };
 

@@ -203,6 +203,11 @@ fn a_jump_counts_after_the_grace_time_or_when_an_operator_accepts_it() {
         story.admin(request);
         story.cluster.pass(Duration::from_secs(12));
         assert_eq!((story.kept().1, story.days_ahead(), story.problems()), (0, 20, vec![]));
+        for shard in story.cluster.node(NodeId(1)).shards() {
+            let logged = shard.data().doubt;
+            // The story has begun with a jump of 100 days.
+            assert_eq!((logged.is_open(), logged.basis.counted_ms), (false, 6 * DAYS_20));
+        }
         story.publish(2);
     }
 }
@@ -315,6 +320,45 @@ fn a_downtime_ages_what_was_stored_while_the_clocks_were_behind() {
         // This restart takes no time, and what shares its stamp counts as younger than it.
         assert_eq!([ages[0], ages[1], ages[3]], [5, 5, 0], "{count} nodes start at {off_ms} ms");
     }
+}
+
+/// Promise P7: a restarted leader took the time in which its shard was idle for the hidden
+/// downtime, so messages outlived their time to live by it.
+#[test]
+fn messages_age_across_a_change_of_the_leader_while_a_downtime_is_hidden() {
+    let mut story = Aging::new(3);
+    story.restart(1..=3, -DAYS_20);
+    story.publish(2);
+    let published = story.cluster.now.monotonic;
+    for node in [1, 2, 3, 1, 2, 3] {
+        story.restart(node..=node, -DAYS_20);
+    }
+    let passed = story.cluster.now.monotonic.since(published);
+    let node = story.cluster.node(NodeId(1));
+    let queues = node.shards().iter().flat_map(|shard| shard.data().queues.values());
+    let last = queues.flat_map(|queue| queue.messages.values()).last().unwrap();
+    let age = node.context.now.wall.since(last.published_at);
+    assert!(age.abs_diff(passed) < Duration::from_secs(2), "{age:?} after {passed:?}");
+}
+
+/// Found by the simulator (promise P7): a new leader that had not heard of a step took it back and
+/// made it again, which ended a delay early.
+#[test]
+fn a_node_makes_a_step_as_soon_as_it_is_in_a_log() {
+    let mut story = Aging::new(3);
+    story.restart(1..=3, -DAYS_20);
+    (1..=3).for_each(|node| story.cluster.set_clock(NodeId(node), DAYS_20));
+    story.cluster.until("all nodes have stepped", Duration::from_secs(10), |cluster| {
+        let mut have_stepped = true;
+        for node in (1..=3).map(NodeId) {
+            let node = cluster.node(node);
+            let is_logged = node.shards().iter().any(|it| !it.data().doubt.lacks_downtime);
+            assert!(!is_logged || !node.context.doubt.lacks_downtime, "it lags behind its log");
+            have_stepped &= is_logged;
+        }
+        have_stepped
+    });
+    assert_eq!(story.days_ahead(), 20);
 }
 
 /// Promise P7: what became due in a downtime is delivered once the cluster knows of it.

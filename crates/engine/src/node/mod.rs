@@ -197,9 +197,15 @@ impl Node {
 
     /// Turns the shell's time into that of the components.
     fn keep_time(&mut self, now: Now) {
+        let corrected = self.clocks.correct(now);
+        self.set_time(corrected);
+    }
+
+    /// Gives the components the cluster's time, and what is in doubt about it.
+    fn set_time(&mut self, now: Now) {
         let cx = &mut self.context;
         let expected = cx.now.wall.plus(now.monotonic.since(cx.now.monotonic));
-        cx.now = self.clocks.correct(now);
+        cx.now = now;
         cx.wall_clocks = self.clocks.majority(now.monotonic);
         let mut doubt = self.clocks.time().doubt();
         if cx.config.bugs.has(Bug::BelieveDowntime) {
@@ -1012,6 +1018,9 @@ impl Node {
                     self.leader.take_turns(&mut self.context, now);
                     out.touched.push(self.context.shards[shard].id());
                     self.flush_shard(shard);
+                    if self.clocks.follow_log(self.context.shards[shard].data().doubt) {
+                        self.set_time(self.clocks.corrected(self.context.now));
+                    }
                     self.run();
                 }
             }

@@ -374,6 +374,11 @@ pub(crate) mod tests {
                     downtime: Duration::from_secs(8),
                     jump_ms: -9_000,
                     lacks_downtime: true,
+                    basis: swarmmq_queues::clock::Basis {
+                        guess: Some((swarmmq_protocol::id::NodeId(2), WallTime(9))),
+                        decisions: 3,
+                        counted_ms: -7,
+                    },
                 },
             }),
             Command::from(CatalogEvent::ClockAccepted { wall: WallTime(5) }),

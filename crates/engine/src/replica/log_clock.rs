@@ -57,11 +57,10 @@ impl LogClock {
 
     /// Notes that `entry`, which has a stamp, was applied to `state`.
     pub(super) fn follow(&mut self, now: Now, entry: &LogEntry, state: &State) {
-        let is_in_doubt = |doubt| doubt != Doubt::default();
         let time = match Self::is_known(now) {
             _ if (entry.term, entry.index) <= self.restored => None,
-            _ if is_in_doubt(state.doubt) => Some(state.time),
-            true if is_in_doubt(self.doubt) => Some(state.time),
+            _ if state.doubt.is_open() => Some(state.time),
+            true if self.doubt.is_open() => Some(state.time),
             // Without doubts the nodes agree, and an old stamp means that this replica lagged.
             true => Some(state.time.max(now.wall)),
             false => None,
@@ -72,6 +71,11 @@ impl LogClock {
     /// Whether the time is known. After a start, a node learns it from other nodes.
     pub(super) fn is_known(now: Now) -> bool {
         now.wall != WallTime(0)
+    }
+
+    /// Whether entries can be stamped: the time is known, and no older than a decision in the log.
+    pub(super) fn is_ready(&self, now: Now) -> bool {
+        Self::is_known(now) && !self.doubt.is_decided_by(self.logged)
     }
 
     /// The stamp of the next entry. The time must be known.

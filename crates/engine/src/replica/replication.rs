@@ -16,7 +16,6 @@ use swarmmq_queues::{bug::Bug, event::Event, fact::Fact, index::ChunkSize, outco
 use super::{
     Response, Shard, Work,
     entry::Entry,
-    log_clock::LogClock,
     replica_log::{RECORD_INSTALLED, events_of},
     snapshot_receiver::SnapshotReceiver,
     state::Applied,
@@ -213,7 +212,7 @@ impl Shard {
         //
         // Nothing is proposed before the time is known either. The last stamp of the log can be a
         // month old, and a session opened with it would be forgotten once the clock is right.
-        if self.group.consensus().is_transferring() || !LogClock::is_known(now) {
+        if self.group.consensus().is_transferring() || !self.clock.is_ready(now) {
             return;
         }
         if self.is_serving()

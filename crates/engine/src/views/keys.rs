@@ -23,7 +23,7 @@ pub(crate) fn roster_state(cx: &Context) -> RosterState {
 pub(crate) fn expired(cx: &Context) -> impl Iterator<Item = KeyId> {
     let ended = cx.shards.catalog().access.ended_keys.keys().copied();
     // A key is deleted by its age, so a doubtful clock keeps it (promise P7).
-    ended.filter(|id| cx.has_ended(*id, 2) && !cx.doubt.differs_from(Default::default()))
+    ended.filter(|id| cx.has_ended(*id, 2) && !cx.doubt.is_open())
 }
 
 /// Those of the [`expired`] ones that no message here has. None while a replica may lack messages.

@@ -47,9 +47,11 @@ impl State {
                 steps.push(Step::Back(back));
             }
         } else if step_ms > 0 && !self.bugs.has(Bug::ShortenPausesAtStep) {
-            let missing_at = self.jumped_after.filter(|_| self.doubt.explains(by)).unwrap_or(since);
-            let is_downtime = self.doubt.lacks_downtime;
-            let ahead = StepAhead { before: since, missing_at, is_downtime, by, now: until };
+            let correction = self.doubt.basis.correction(doubt.basis, by);
+            let missing_at = self.jumped_after.filter(|_| !correction.is_zero()).unwrap_or(since);
+            let is_downtime = self.doubt.lacks_downtime && !correction.is_zero();
+            let (before, now) = (since, until);
+            let ahead = StepAhead { before, missing_at, is_downtime, by, correction, now };
             let groups = self.queues.values_mut().flat_map(|queue| queue.groups.values_mut());
             for group in groups {
                 group.delay_pauses(ahead);
@@ -60,7 +62,7 @@ impl State {
             self.keep_remaining_delays(ahead);
             if missing_at < since && !self.bugs.has(Bug::AgeByJump) {
                 self.move_stamps(Step::Ahead(ahead));
-                (since, until) = (missing_at, missing_at.plus(by).min(until));
+                (since, until) = (missing_at, missing_at.plus(correction).min(until));
             }
             steps.push(Step::Ahead(ahead));
             // Producers that are at work must not count as silent.
@@ -171,10 +173,13 @@ impl State {
 
 #[cfg(test)]
 mod tests {
-    use swarmmq_protocol::order::Order;
+    use swarmmq_protocol::{id::NodeId, order::Order};
 
     use super::*;
-    use crate::group::tests::{check_out, queue_of};
+    use crate::{
+        clock::Basis,
+        group::tests::{check_out, queue_of},
+    };
 
     #[test]
     fn a_pause_from_the_time_of_wrong_clocks_keeps_its_end_however_far_they_go_back() {
@@ -205,16 +210,34 @@ mod tests {
     /// Found by the simulator (promise P7): messages outlived their time to live by the lag of a
     /// new leader.
     #[test]
-    fn a_step_spares_what_is_younger_than_a_jump_only_if_it_is_that_jump() {
+    fn what_is_younger_than_a_jump_ages_by_all_of_a_step_but_that_jump() {
         let (day, jumped_at) = (86_400_000, 3_000 * 86_400_000);
-        for (step_ms, age_ms) in [(2_000, 2_010), (day - 9_000, 10), (day + 2_000, 10)] {
+        let basis = |node, days| Basis {
+            guess: Some((NodeId(node), WallTime(9))),
+            decisions: 0,
+            counted_ms: days * day,
+        };
+        let ahead = Doubt { jump_ms: day, basis: basis(1, -7), ..Doubt::default() };
+        let behind = Doubt { jump_ms: -day, lacks_downtime: true, ..ahead };
+        let returned = Doubt { jump_ms: 0, ..ahead };
+        let counted = Doubt { basis: basis(1, -6), ..returned };
+        for (before, doubt, step_ms, age_ms) in [
+            (ahead, ahead, 2_000, 2_010),
+            (ahead, ahead, day, day as u64 + 10),
+            (ahead, returned, day, day as u64 + 10),
+            (ahead, counted, day - 9, 10),
+            (ahead, counted, day + 2_000, 2_010),
+            (behind, behind, 2_000, 2_010),
+            (behind, counted, day + 2_000, 2_010),
+            (behind, Doubt { basis: basis(2, -7), ..behind }, 2_000, 10),
+        ] {
             let mut state = State::default();
-            state.set_clock(WallTime(jumped_at), 0, Doubt { jump_ms: day, ..Doubt::default() });
+            state.set_clock(WallTime(jumped_at), 0, before);
             let mut stamp = state.pass_time(WallTime(jumped_at + 5));
             state.pass_time(WallTime(jumped_at + 15));
             let now = WallTime(jumped_at + 15 + step_ms as u64);
-            state.set_clock(now, step_ms, Doubt::default())[0].stamp(&mut stamp);
-            assert_eq!(now.0 - stamp.0, age_ms, "after a step of {step_ms} ms");
+            state.set_clock(now, step_ms, doubt)[0].stamp(&mut stamp);
+            assert_eq!(now.0 - stamp.0, age_ms, "after a step of {step_ms} ms to {doubt:?}");
         }
     }
 
@@ -233,7 +256,8 @@ mod tests {
         }
         state.queues = [queue].into_iter().collect();
         let now = stop + 1_000 + hour;
-        state.set_clock(WallTime(now), hour as i64, Doubt::default());
+        let basis = Basis { guess: None, decisions: 1, counted_ms: hour as i64 };
+        state.set_clock(WallTime(now), hour as i64, Doubt { basis, ..Doubt::default() });
         let queue = state.queues.values_mut().next().unwrap();
         let leased = [0, 59_999, 60_000].map(|ms| check_out(queue, &name, now + ms));
         assert_eq!(leased, [vec![0], vec![], vec![1]]);
