@@ -61,12 +61,6 @@ impl Doubt {
         self != Self { basis: self.basis, ..Self::default() }
     }
 
-    /// Whether another node has decided this doubt, and has `logged` that.
-    pub fn is_decided_by(self, logged: Self) -> bool {
-        let (own, theirs) = (self.basis, logged.basis);
-        own.decisions < theirs.decisions && own.guess == theirs.guess && self.is_open()
-    }
-
     /// Whether the difference is more than one of measuring.
     pub fn differs_from(self, other: Self) -> bool {
         (self.lacks_downtime, self.basis) != (other.lacks_downtime, other.basis)

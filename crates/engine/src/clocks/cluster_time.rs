@@ -216,10 +216,8 @@ impl ClusterTime {
         theirs > own || theirs == own && is_of_leader
     }
 
-    /// Repeats what another node has decided and `logged`. Without that, this node would take the
-    /// step back as soon as it leads.
-    pub(super) fn follow_log(&mut self, logged: Doubt, wall: Offset) {
-        let step_ms = logged.basis.counted_ms.saturating_sub(self.basis.counted_ms);
+    /// Repeats the step that another node has made and `logged`.
+    pub(super) fn follow_log(&mut self, logged: Doubt, step_ms: i64, wall: Offset) {
         self.offset = self.offset.saturating_add(step_ms);
         (self.basis, self.lacks_downtime) = (logged.basis, logged.lacks_downtime);
         self.downtime = pending(logged.downtime.as_millis() as i64, Duration::ZERO);

@@ -15,7 +15,6 @@ use swarmmq_protocol::{
     id::NodeId,
     time::{Instant, WallTime},
 };
-use swarmmq_queues::clock::Doubt;
 
 use self::cluster_time::{
     ClusterTime, JUMP_MIN_MS, Offset, PLAUSIBLE_FROM, TimeReport, offset_of, wall_at,
@@ -130,14 +129,12 @@ impl Clocks {
         }
     }
 
-    /// Takes a decision that this node has not heard of from the doubt that a shard has `logged`.
-    /// Returns whether there was one.
-    pub(crate) fn follow_log(&mut self, logged: Doubt) -> bool {
-        let is_news = self.time.doubt().is_decided_by(logged);
-        if is_news {
-            self.time.follow_log(logged, self.believed());
-        }
-        is_news
+    /// Takes a decision that this node has not heard of from what a shard has `logged`. Returns
+    /// whether there was one.
+    pub(crate) fn follow_log(&mut self, now: WallTime, logged: Logged) -> bool {
+        let Some(step_ms) = logged.missed_step_ms(now, self.time.doubt()) else { return false };
+        self.time.follow_log(logged.doubt, step_ms, self.believed());
+        true
     }
 
     /// Time for timestamps in logs. The wall time is 0 while too few clocks are known; nothing is
@@ -311,6 +308,8 @@ impl ClockReading {
 
 #[cfg(test)]
 mod tests {
+    use swarmmq_queues::clock::{Basis, Doubt};
+
     use super::*;
 
     const DAY: i64 = 86_400_000;
@@ -322,7 +321,7 @@ mod tests {
             downtime: Duration::ZERO,
             jump_ms: 0,
             lacks_downtime: false,
-            basis: swarmmq_queues::clock::Basis { guess: None, decisions: 0, counted_ms: 0 },
+            basis: Basis { guess: None, decisions: 0, counted_ms: 0 },
         },
     };
 

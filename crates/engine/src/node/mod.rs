@@ -68,6 +68,7 @@ use crate::{
         overview, status,
     },
     storage::{Reading, Storage},
+    time::Logged,
     trials::{self, Trials},
     wire::{
         handshake::PeerHello,
@@ -1018,12 +1019,18 @@ impl Node {
                     self.leader.take_turns(&mut self.context, now);
                     out.touched.push(self.context.shards[shard].id());
                     self.flush_shard(shard);
-                    if self.clocks.follow_log(self.context.shards[shard].data().doubt) {
-                        self.set_time(self.clocks.corrected(self.context.now));
-                    }
+                    self.follow_logged_time(shard);
                     self.run();
                 }
             }
+        }
+    }
+
+    /// Makes a step of the cluster's time that a shard has logged, if this node has missed it.
+    fn follow_logged_time(&mut self, index: ShardIndex) {
+        let (now, state) = (self.context.now, self.context.shards[index].data());
+        if self.clocks.follow_log(now.wall, Logged { time: state.time, doubt: state.doubt }) {
+            self.set_time(self.clocks.corrected(now));
         }
     }
 

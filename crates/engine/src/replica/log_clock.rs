@@ -75,7 +75,7 @@ impl LogClock {
 
     /// Whether entries can be stamped: the time is known, and no older than a decision in the log.
     pub(super) fn is_ready(&self, now: Now) -> bool {
-        Self::is_known(now) && !self.doubt.is_decided_by(self.logged)
+        Self::is_known(now) && self.logged().missed_step_ms(now.wall, self.doubt).is_none()
     }
 
     /// The stamp of the next entry. The time must be known.
