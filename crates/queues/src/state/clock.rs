@@ -48,9 +48,8 @@ impl State {
             }
         } else if step_ms > 0 && !self.bugs.has(Bug::ShortenPausesAtStep) {
             let correction = self.doubt.basis.correction(doubt.basis, by);
-            let missing_at = self.jumped_after.filter(|_| !correction.is_zero()).unwrap_or(since);
-            let is_downtime = self.doubt.lacks_downtime && !correction.is_zero();
-            let (before, now) = (since, until);
+            let missing_at = self.jumped_after.unwrap_or(since);
+            let (before, is_downtime, now) = (since, self.doubt.lacks_downtime, until);
             let ahead = StepAhead { before, missing_at, is_downtime, by, correction, now };
             let groups = self.queues.values_mut().flat_map(|queue| queue.groups.values_mut());
             for group in groups {
@@ -60,7 +59,7 @@ impl State {
                 });
             }
             self.keep_remaining_delays(ahead);
-            if missing_at < since && !self.bugs.has(Bug::AgeByJump) {
+            if missing_at < since && !correction.is_zero() && !self.bugs.has(Bug::AgeByJump) {
                 self.move_stamps(Step::Ahead(ahead));
                 (since, until) = (missing_at, missing_at.plus(correction).min(until));
             }
@@ -255,7 +254,9 @@ mod tests {
             group.put_back((messages, queue.order), offset, |retry| retry.pause = Some(pause));
         }
         state.queues = [queue].into_iter().collect();
-        let now = stop + 1_000 + hour;
+        // The lag of a new leader must not make the first one younger than the start.
+        state.set_clock(WallTime(stop + 1_020), 20, behind);
+        let now = stop + 1_020 + hour;
         let basis = Basis { guess: None, decisions: 1, counted_ms: hour as i64 };
         state.set_clock(WallTime(now), hour as i64, Doubt { basis, ..Doubt::default() });
         let queue = state.queues.values_mut().next().unwrap();
