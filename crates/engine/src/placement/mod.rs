@@ -100,6 +100,8 @@ struct Led<'a> {
     voters: &'a [u64],
     /// Leaders under which it has suffered lately.
     suffered_at: &'a [NodeId],
+    /// Replica that has just failed to take over.
+    refused_by: Option<u64>,
 }
 
 /// Decides who should lead a shard.
@@ -121,9 +123,10 @@ fn decide(
     let swift: Vec<u64> =
         targets.iter().copied().filter(|replica| state(*replica).may_lead).collect();
     let successors = || {
-        let is_good = |replica: &u64| !led.suffered_at.contains(&node_of(*replica));
-        let good: Vec<u64> = swift.iter().copied().filter(is_good).collect();
-        if good.is_empty() { swift.clone() } else { good }
+        let willing = swift.iter().copied().filter(|replica| Some(*replica) != led.refused_by);
+        let (poor, good): (Vec<u64>, Vec<u64>) =
+            willing.partition(|replica| led.suffered_at.contains(&node_of(*replica)));
+        if good.is_empty() { poor } else { good }
     };
     if nodes.get(&me).is_some_and(|state| state.has_full_disk)
         && let Some(target) = successors().first().or(targets.first())
@@ -146,6 +149,25 @@ fn decide(
         Some(best) => Leadership::Return(*best),
         None => Leadership::Keep,
     }
+}
+
+/// What [`decide`] says about a shard that is led here.
+fn leadership(
+    cx: &Context,
+    nodes: &NodeStates,
+    is_slow: bool,
+    index: ShardIndex,
+    intended: &[u64],
+) -> Leadership {
+    let shard = &cx.shards[index];
+    let led = Led {
+        position: index.among(cx.shards.len()),
+        intended,
+        voters: &shard.membership().voters,
+        suffered_at: &Vec::from_iter(suffered(cx, shard.id()).map(|(node, _)| node)),
+        refused_by: shard.refused_by(cx.now),
+    };
+    decide(cx.now.monotonic, cx.me(), nodes, is_slow, &led)
 }
 
 /// Leadership transfers away from a slow node, step by step.
@@ -274,14 +296,10 @@ impl Placement {
                 cx.shards.mark(shard);
                 continue;
             }
-            let voters = &cx.shards[shard].membership().voters;
-            let suffered = Vec::from_iter(suffered(cx, cx.shards[shard].id()).map(|it| it.0));
-            let position = shard.among(cx.shards.len());
-            let led = Led { position, intended: &intended.voters, voters, suffered_at: &suffered };
             let decision = if is_paused {
                 Leadership::Keep
             } else {
-                decide(now, cx.config.node, nodes, unfit.is_some(), &led)
+                leadership(cx, nodes, unfit.is_some(), shard, &intended.voters)
             };
             is_steady &= decision == Leadership::Keep;
             match decision {
@@ -389,12 +407,15 @@ mod tests {
         nodes
     }
 
+    fn led<'a>(intended: &'a [u64], voters: &'a [u64]) -> Led<'a> {
+        Led { position: 2, intended, voters, suffered_at: &[], refused_by: None }
+    }
+
     /// Decision of node 1 for shard 2. `intended`: nodes that should hold it, the best leader
     /// first.
     fn decision(intended: [u16; 3], nodes: &NodeStates, is_slow: bool) -> Leadership {
         let (intended, voters) = (intended.map(replica), [1, 2, 3].map(replica));
-        let led = Led { position: 2, intended: &intended, voters: &voters, suffered_at: &[] };
-        decide(at(60), ME, nodes, is_slow, &led)
+        decide(at(60), ME, nodes, is_slow, &led(&intended, &voters))
     }
 
     #[test]
@@ -428,11 +449,14 @@ mod tests {
     }
 
     #[test]
-    fn a_slow_node_does_not_give_a_shard_back_to_where_it_has_suffered() {
+    fn a_slow_node_gives_a_shard_back_to_where_it_has_suffered_only_if_no_other_takes_it() {
         let all = [1, 2, 3].map(replica);
-        let led = Led { position: 2, intended: &all, voters: &all, suffered_at: &[NodeId(2)] };
-        let decision = decide(at(60), ME, &nodes(|_| {}), true, &led);
-        assert_eq!(decision, Leadership::Evacuate(vec![replica(3)]));
+        let decision = |refused_by| {
+            let led = Led { suffered_at: &[NodeId(2)], refused_by, ..led(&all, &all) };
+            decide(at(60), ME, &nodes(|_| {}), true, &led)
+        };
+        assert_eq!(decision(None), Leadership::Evacuate(vec![replica(3)]));
+        assert_eq!(decision(Some(replica(3))), Leadership::Evacuate(vec![replica(2)]));
     }
 
     #[test]

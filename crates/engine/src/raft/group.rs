@@ -742,20 +742,21 @@ impl RaftGroup {
         self.consensus.transfer(replica);
     }
 
+    /// The target of a recent transfer that has not taken over. It is not asked again at once: a
+    /// replica under repair refuses leadership, and nothing can be written during the attempt.
+    pub fn refused_by(&self, now: Instant) -> Option<u64> {
+        self.notes.transfer.filter(|(_, at)| now.since(*at) < REFUSAL_TIME).map(|it| it.0)
+    }
+
     /// Starts a leadership transfer to a caught-up replica on another node, or only to `preferred`
     /// if that is given. Returns whether there is one.
     pub fn hand_over(&mut self, now: Instant, preferred: Option<u64>) -> bool {
         if !self.consensus.is_leader() || self.consensus.is_transferring() {
             return self.consensus.is_leader();
         }
-        // A replica under repair refuses leadership, and nothing can be written during the attempt.
-        let has_refused = |replica: u64| {
-            self.notes
-                .transfer
-                .is_some_and(|(target, at)| target == replica && now.since(at) < REFUSAL_TIME)
-        };
+        let refused_by = self.refused_by(now);
         let fits = |replica: &u64| {
-            *replica != self.replica && self.is_caught_up(*replica) && !has_refused(*replica)
+            *replica != self.replica && self.is_caught_up(*replica) && Some(*replica) != refused_by
         };
         let voters = &self.membership().voters;
         let target = match preferred {

@@ -404,6 +404,11 @@ impl Shard {
         is_under_way
     }
 
+    /// The replica that [`Self::hand_over`] passes over, because it has just failed to take over.
+    pub(crate) fn refused_by(&self, now: Now) -> Option<u64> {
+        self.group.refused_by(now.monotonic)
+    }
+
     fn record_transfer(&mut self, target: u64, reason: TransferReason) {
         let transfer = (self.term(), node_of(target), reason);
         self.tracer.events.extend(self.succession.transfers(self.id, transfer));
