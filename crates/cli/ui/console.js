@@ -1,7 +1,7 @@
 // The pages of messages, which `swarmmq ui` adds to the dashboard. A message is hostile text: it only
 // ever becomes the content of a text node, and its invisible characters are made visible.
 
-import { OWN_PAGES, render, url } from './app.js';
+import { OWN_PAGES, path, render, url } from './app.js';
 import { badge, bytes, count, details, element, link, millis, note, prose, section, sentence, table } from './elements.js';
 import { PAGES } from './pages.js';
 
@@ -24,8 +24,6 @@ let view = fresh();
 let loads = 0;
 let isLoading = false;
 
-/** `messages`, and then as far as they are chosen: address, state, group, and a text to search for. */
-const place = () => location.hash.slice(2).split('/');
 const isGrouped = state => !['delayed', 'dead_letter'].includes(state);
 const keyOf = message => `${message.shard}/${message.offset}`;
 const counted = (number, noun) => `${count(number)} ${noun}${number === 1 ? '' : 's'}`;
@@ -66,6 +64,7 @@ async function call(kind, request) {
   return result;
 }
 
+/** A path is `messages`, and then as far as they are chosen: address, state, group, and a text to search for. */
 async function fetchPage([, address, state = 'ready', named]) {
   if (!address) return call('view', { view: 'addresses', text: view.text });
   const info = await call('view', { view: 'address', address });
@@ -80,10 +79,10 @@ async function fetchPage([, address, state = 'ready', named]) {
 }
 
 async function load() {
-  if (place()[0] !== 'messages') return;
+  if (path()[0] !== 'messages') return;
   const number = ++loads;
   isLoading = true;
-  const [data, error] = await fetchPage(place()).then(it => [it, null], it => [view.data, it]);
+  const [data, error] = await fetchPage(path()).then(it => [it, null], it => [view.data, it]);
   if (number !== loads) return;
   [view.data, view.error, isLoading] = [data, error, false];
   if (!error) view.loadedAt = performance.now();
@@ -95,7 +94,7 @@ async function act(action, describe) {
   const own = view;
   [own.isBusy, own.outcome] = [true, ['faint', 'Working…']];
   render();
-  own.outcome = await call('action', { address: place()[1], ...action }).then(describe,
+  own.outcome = await call('action', { address: path()[1], ...action }).then(describe,
     error => ['error', `${failure(error)}${error.is_unknown ? ' It may have happened.' : ''}`]);
   own.selected.clear();
   own.open = null;
@@ -286,8 +285,8 @@ const CLICKS = {
 };
 
 OWN_PAGES.messages = () => {
-  const [, address, state = 'ready'] = place();
-  if (view.hash !== location.hash) view = { ...fresh(), text: place()[4] ?? '', hash: location.hash };
+  const [, address, state = 'ready'] = path();
+  if (view.path !== path().join('/')) view = { ...fresh(), text: path()[4] ?? '', path: path().join('/') };
   const age = performance.now() - view.loadedAt;
   document.getElementById('age').textContent = age > 2 * REFRESH_MS ? `▲ Loaded ${millis(age)} ago` : '';
   return address ? addressPage(view, address, state) : addressesPage(view);

@@ -13,7 +13,9 @@ export const OWN_PAGES = {};
 
 const main = document.querySelector('main');
 const byId = id => document.getElementById(id);
-const path = () => location.hash.slice(2).split('/');
+// `location.hash` changes before its event comes. In between, all state is still of the old page.
+let shownHash = location.hash;
+export const path = () => shownHash.slice(2).split('/');
 // Without the user and password that the page's own address may have: requests refuse those.
 export const url = name => new URL(name, location.origin + location.pathname);
 
@@ -142,6 +144,7 @@ main.addEventListener('input', ({ target }) => {
   render();
 });
 addEventListener('hashchange', () => {
+  shownHash = location.hash;
   [state.filter, state.found, state.trend, trendAsked.query] = ['', null, null, null];
   main.replaceChildren();
   render();

@@ -172,7 +172,16 @@ def hostile_messages_and_foreign_pages_do_nothing_in_the_console(cluster, page):
     dialogs = []
     page.on("dialog", dialogs.append)
     url = open_console(cluster, page)
-    visit(page, "#/messages/hostile")
+    expect(page.get_by_role("link", name="hostile")).to_be_visible()
+    # The answer for the list of addresses comes between the change of the address bar and its event.
+    with page.expect_response(re.compile("api/view")) as late:
+        page.evaluate("""import('./app.js').then(({ render }) => {
+            dispatchEvent(new Event('hashchange'));
+            history.replaceState(null, '', '#/messages/hostile');
+            render();
+        })""")
+    late.value.finished()
+    page.evaluate("new Promise(requestIdleCallback).then(() => dispatchEvent(new Event('hashchange')))")
     for at, text in enumerate([script, r"\u001b[2J\u0000\u202eabc", "ff fe", "[", "aaaa"]):
         page.locator(".opener").nth(at).click()
         expect(page.locator("pre")).to_contain_text(text)
