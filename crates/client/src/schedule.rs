@@ -38,6 +38,9 @@ const NAMED_FOR: Duration = Duration::from_secs(24 * 3600);
 /// An older tick is given up. Together with the time for sending it, that is well within
 /// [`NAMED_FOR`].
 const AGE_MAX: Duration = Duration::from_secs(NAMED_FOR.as_secs() / 2);
+/// If the cluster's clock is further behind the last tick, it was set back. Less can come from
+/// reading it.
+const STEP_BACK_MIN: Duration = Duration::from_secs(30);
 /// Time for checking the address.
 const LOOKUP_TIME_MAX: Duration = Duration::from_secs(5);
 
@@ -91,6 +94,9 @@ impl Producer {
     /// Makes a schedule that sends `message` at every tick from now on, by the cluster's clock.
     /// Any number of processes can run the same schedule: each tick is stored once, and never
     /// delivered early. Its header `swarmmq-tick` has its time (RFC 3339).
+    ///
+    /// The schedule follows that clock if it is set back. A tick is known for a day, so one that
+    /// comes again after that is stored again.
     ///
     /// * `expression`: five fields as in cron, or six with the seconds first.
     /// * `zone`: a name of the IANA database. A time of day that summer time skips ticks at the
@@ -210,15 +216,20 @@ impl Schedule {
     async fn oldest_open(&mut self) -> Result<WallTime, Error> {
         let now = self.now().await?;
         let began = WallTime(now.0.saturating_sub(self.began.elapsed().as_millis() as u64));
-        self.timetable.after(*self.done_until.get_or_insert(began))
+        let done_until = self.done_until.get_or_insert(began);
+        if done_until.since(now) > STEP_BACK_MIN {
+            *done_until = now;
+        }
+        self.timetable.after(*done_until)
     }
 
     async fn wait_and_send(&mut self) -> Result<Tick, Error> {
-        let at = self.upcoming().await?;
+        let mut at = self.upcoming().await?;
         while let left = at.since(self.now().await?)
             && !left.is_zero()
         {
             sleep(left.min(SLEEP_MAX)).await;
+            at = self.oldest_open().await?;
         }
         let (now, ttl) = (self.now().await?, self.message.delivery.ttl);
         let age_max = AGE_MAX.min(ttl.unwrap_or(Duration::MAX));

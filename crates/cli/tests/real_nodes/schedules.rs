@@ -165,11 +165,22 @@ fn a_schedule_on_a_single_node_follows_a_step_of_the_time() {
     ok(&up.env("LD_PRELOAD", dev.path("clock.so")).output().unwrap());
     let mut process = Process::start(&dev, &["x", "--cron", "* * * * * *", "--ttl", "5s"], false);
     process.tick();
-    set_ahead(3_600);
-    until("the jump is noticed", Duration::from_secs(30), || {
-        String::from_utf8_lossy(&dev.run(&["status"]).stdout).contains("have jumped")
-    });
-    ok(&dev.run(&["clock", "accept"]));
-    let accepted = now_s();
+    let step_to = |ahead_s| {
+        set_ahead(ahead_s);
+        until("the jump is noticed", Duration::from_secs(30), || {
+            String::from_utf8_lossy(&dev.run(&["status"]).stdout).contains("have jumped")
+        });
+        ok(&dev.run(&["clock", "accept"]));
+        now_s()
+    };
+    let accepted = step_to(3_600);
     assert!((0..20).any(|_| process.tick() > accepted + 3_000));
+
+    // Found by a newcomer: it was silent until the time had reached its last tick again.
+    let returned = step_to(0);
+    until("a tick of the right time", Duration::from_secs(30), || {
+        let stored = lines(&dev.run(&["recv", "ticks", "--peek", "--json"]));
+        let mut ticks = stored.iter().filter_map(|it| it.pointer("/headers/swarmmq-tick"));
+        ticks.any(|tick| (returned..returned + 3_000).contains(&second_of(tick)))
+    });
 }
