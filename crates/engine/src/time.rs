@@ -1,7 +1,9 @@
 //! The time that every component is given. None of them reads a clock.
 
+use std::time::Duration;
+
 use swarmmq_protocol::time::{Instant, WallTime};
-use swarmmq_queues::clock::Doubt;
+use swarmmq_queues::clock::{Doubt, StartClocks};
 
 /// Both clocks, read together once per burst of inputs.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -22,19 +24,39 @@ pub(crate) struct Logged {
     pub(crate) doubt: Doubt,
 }
 
+/// After a smaller step back, the stamps stand still until the time has caught up.
+pub(crate) const STEP_BACK_MIN: Duration = Duration::from_secs(2);
+
+/// What a node has missed, and would take back as a leader.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Missed {
+    /// Another node has decided its doubt, with a step of so many milliseconds.
+    Step(i64),
+    /// It has resumed from an older log, and must do so again from this one.
+    Entries,
+}
+
 impl Logged {
-    /// The step by which another node has decided the `doubt` of a node whose time is `now`, in
-    /// milliseconds. A leader that has not made it would take it back.
-    pub(crate) fn missed_step_ms(self, now: WallTime, doubt: Doubt) -> Option<i64> {
+    /// What this log tells a node whose time is `now`, with `doubt`.
+    pub(crate) fn missed(self, now: WallTime, doubt: Doubt) -> Option<Missed> {
         let (own, theirs) = (doubt.basis, self.doubt.basis);
-        if own.decisions >= theirs.decisions || !doubt.is_open() {
-            None
-        } else if own.guess == theirs.guess {
-            Some(theirs.counted_ms.saturating_sub(own.counted_ms))
-        } else {
-            // The stamp may be old, so it only tells how late it is at least.
-            (self.time > now).then(|| self.time.since(now).as_millis() as i64)
+        let is_decided = own.decisions < theirs.decisions && doubt.is_open();
+        if is_decided && own.guess == theirs.guess {
+            return Some(Missed::Step(theirs.counted_ms.saturating_sub(own.counted_ms)));
         }
+        // The stamp may be old, so it only tells how late it is at least.
+        (is_decided && self.time > now || self.outdates(now, doubt)).then_some(Missed::Entries)
+    }
+
+    /// Whether `now` is the guess of a start, and this shows that it is later.
+    pub(crate) fn outdates(self, now: WallTime, doubt: Doubt) -> bool {
+        let at_least = match doubt.start {
+            StartClocks::Confirmed | StartClocks::Corrected => return false,
+            // Wall clocks that are not behind the log can take a downtime back.
+            StartClocks::Unconfirmed => self.doubt.deletion_time(self.time),
+            StartClocks::Behind => self.time,
+        };
+        doubt.basis.decisions <= self.doubt.basis.decisions && at_least.since(now) > STEP_BACK_MIN
     }
 }
 
@@ -46,24 +68,32 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_node_has_missed_a_step_if_the_log_has_decided_what_it_doubts() {
+    fn a_node_has_missed_what_decides_its_doubt_or_is_later_than_its_guess() {
+        use Missed::{Entries, Step};
+        use StartClocks::{Behind, Confirmed, Unconfirmed};
         let basis = |node, decisions, counted_ms| Basis {
             guess: Some((NodeId(node), WallTime(1))),
             decisions,
             counted_ms,
         };
-        let decided = Doubt { basis: basis(1, 4, 700), ..Doubt::default() };
-        let logged = Logged { time: WallTime(5_000), doubt: decided };
-        for (now, basis, lacks_downtime, step_ms) in [
-            (9_000, basis(1, 3, 200), true, Some(500)),
-            (9_000, basis(1, 3, 900), true, Some(-200)),
-            (4_000, basis(2, 3, 200), true, Some(1_000)),
-            (9_000, basis(2, 3, 200), true, None),
-            (4_000, basis(1, 4, 200), true, None),
-            (4_000, basis(1, 3, 200), false, None),
+        let downtime = Duration::from_secs(100);
+        let decided = Doubt { basis: basis(1, 4, 700), downtime, ..Doubt::default() };
+        let logged = Logged { time: WallTime(500_000), doubt: decided };
+        for (now, basis, start, missed) in [
+            (900_000, basis(1, 3, 200), Behind, Some(Step(500))),
+            (900_000, basis(1, 3, 900), Behind, Some(Step(-200))),
+            (499_000, basis(2, 3, 200), Behind, Some(Entries)),
+            (900_000, basis(2, 3, 200), Behind, None),
+            (499_000, basis(1, 4, 200), Behind, None),
+            (497_000, basis(2, 4, 200), Behind, Some(Entries)),
+            (497_000, basis(2, 5, 200), Behind, None),
+            (497_000, basis(2, 4, 200), Unconfirmed, None),
+            (397_000, basis(2, 4, 200), Unconfirmed, Some(Entries)),
+            (397_000, basis(1, 3, 200), Confirmed, None),
         ] {
-            let doubt = Doubt { basis, lacks_downtime, ..Doubt::default() };
-            assert_eq!(logged.missed_step_ms(WallTime(now), doubt), step_ms, "{now}, {doubt:?}");
+            let jump_ms = if start == Behind { -90_000 } else { 0 };
+            let doubt = Doubt { basis, jump_ms, start, ..Doubt::default() };
+            assert_eq!(logged.missed(WallTime(now), doubt), missed, "{now}, {doubt:?}");
         }
     }
 }

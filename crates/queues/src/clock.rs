@@ -4,11 +4,12 @@
 //! when its doubts change, the leader logs `Event::ClockSet` before any entry with the new time.
 //! Stamps decrease only there.
 //!
-//! No step shortens a pause (promise P2), or ages what was stored after the clocks jumped (P7).
+//! A step counts only for what is older than its cause: a jump of the clocks, or a downtime that
+//! they had hidden (promise P7). Only the latter ends a pause sooner (P2).
 
 use std::time::Duration;
 
-use swarmmq_codec::record;
+use swarmmq_codec::{record, variants};
 use swarmmq_protocol::{id::NodeId, time::WallTime};
 
 /// Smaller changes of a doubt are not logged.
@@ -23,10 +24,27 @@ record! {
         /// A jump of the wall clocks, in milliseconds; negative: back. Stamps do not include it,
         /// also after a restart.
         pub jump_ms: i64,
-        /// All nodes have started during a jump back, so stamps lack a downtime of unknown length.
-        pub lacks_downtime: bool,
+        /// Whether the clocks may have hidden a part of the latest downtime.
+        pub start: StartClocks,
         /// How the time has come about.
         pub basis: Basis,
+    }
+}
+
+variants! {
+    /// What is known of the wall clocks with which all nodes have started. A machine that restores
+    /// a saved time looks like one that was down only briefly, until its clock is corrected.
+    #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+    pub enum StartClocks {
+        /// They have lasted for the grace time.
+        #[default]
+        Confirmed = 0,
+        /// They looked right or ahead. A jump ahead is their correction.
+        Unconfirmed = 1,
+        /// They are behind the log, from which the time continues until they have passed it.
+        Behind = 2,
+        /// They were corrected or accepted. A jump ahead is the rest of that.
+        Corrected = 3,
     }
 }
 
@@ -56,14 +74,19 @@ impl Basis {
 }
 
 impl Doubt {
-    /// Whether anything is still to be decided.
+    /// Whether a jump or a downtime is still to be decided.
     pub fn is_open(self) -> bool {
-        self != Self { basis: self.basis, ..Self::default() }
+        !self.downtime.is_zero() || self.jump_ms != 0
+    }
+
+    /// Whether the time continues from the log, and lacks a downtime of unknown length.
+    pub fn lacks_downtime(self) -> bool {
+        self.start == StartClocks::Behind && self.jump_ms < 0
     }
 
     /// Whether the difference is more than one of measuring.
     pub fn differs_from(self, other: Self) -> bool {
-        (self.lacks_downtime, self.basis) != (other.lacks_downtime, other.basis)
+        (self.start, self.basis) != (other.start, other.basis)
             || self.downtime.abs_diff(other.downtime) > CHANGE_MIN
             || Duration::from_millis(self.jump_ms.abs_diff(other.jump_ms)) > CHANGE_MIN
     }
@@ -150,7 +173,7 @@ pub struct StepAhead {
     pub(crate) before: WallTime,
     /// The last stamp that ages by the step. Later ones were made in the time that it corrects.
     pub(crate) missing_at: WallTime,
-    /// The clocks were behind at a start, so the step is time in which no node ran.
+    /// The step corrects the clocks of a start, so it is time in which no node ran.
     pub(crate) is_downtime: bool,
     pub(crate) by: Duration,
     /// The part of `by` that has not passed since `missing_at`.

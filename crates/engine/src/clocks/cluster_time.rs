@@ -8,7 +8,8 @@
 //! | jump by more | ignores that for the grace time, or until an operator accepts it |
 //! | are ahead of the log at a start | follows, but deletions ignore that for the grace time |
 //! | take that lead back | follows at once |
-//! | are behind the log at a start | continues from the log; their correction counts as downtime |
+//! | are behind the log at a start | continues from the log until their correction, which counts as downtime |
+//! | jump ahead within the grace time of a start | takes that for downtime, once the jump counts |
 //!
 //! Not here: which wall clock to believe (`clocks`), and what a shard logs (`queues/clock`).
 
@@ -19,7 +20,7 @@ use swarmmq_protocol::{
     id::NodeId,
     time::{Instant, WallTime},
 };
-use swarmmq_queues::clock::{Basis, Doubt};
+use swarmmq_queues::clock::{Basis, Doubt, StartClocks};
 
 use crate::time::Logged;
 
@@ -60,8 +61,27 @@ record! {
         downtime_ms: u64,
         downtime_age_ms: u64,
         jump_age_ms: u64,
-        lacks_downtime: bool,
+        start: StartClocks,
+        start_age_ms: u64,
         basis: Basis,
+    }
+}
+
+impl TimeReport {
+    /// Whether this is a guess that `other`, of the same moment, shows to be too early.
+    pub(super) fn is_outdated_by(&self, other: &Self) -> bool {
+        let doubt = |of: &Self| {
+            let downtime = Duration::from_millis(of.downtime_ms);
+            Doubt { downtime, jump_ms: 0, start: of.start, basis: of.basis }
+        };
+        Logged { time: other.time, doubt: doubt(other) }.outdates(self.time, doubt(self))
+    }
+
+    /// Whether `other` should replace this time. Among equals, the leader of the cluster shard
+    /// decides.
+    pub(super) fn yields_to(&self, other: &Self, is_of_leader: bool) -> bool {
+        let (own, theirs) = (self.basis.decisions, other.basis.decisions);
+        theirs > own || theirs == own && is_of_leader || self.is_outdated_by(other)
     }
 }
 
@@ -72,8 +92,9 @@ pub(crate) struct ClusterTime {
     /// The part of the time that only the wall clocks vouch for, because no node was running.
     downtime: Option<PendingJump>,
     jump: Option<PendingJump>,
-    /// The wall clocks were behind the log at the start, so the downtime is not known yet.
-    lacks_downtime: bool,
+    start: StartClocks,
+    /// Time since the start of all nodes, or the latest step.
+    start_age: Duration,
     basis: Basis,
     /// Everything above is as of this instant.
     at: Instant,
@@ -82,21 +103,29 @@ pub(crate) struct ClusterTime {
 impl ClusterTime {
     /// The time after no node was running.
     ///
-    /// * `started`: when the node read its logs.
+    /// * `started`: when the node read `logged`.
     /// * `wall`: the wall clocks.
-    pub(super) fn resume(me: NodeId, started: Instant, logged: Logged, wall: Offset) -> Self {
+    /// * `now`: when the grace time begins.
+    pub(super) fn resume(
+        me: NodeId,
+        (started, logged): (Instant, Logged),
+        wall: Offset,
+        now: Instant,
+    ) -> Self {
         let mut time = Self {
             offset: wall,
             downtime: None,
             jump: None,
-            lacks_downtime: false,
+            start: StartClocks::Confirmed,
+            start_age: Duration::ZERO,
             basis: logged.doubt.basis,
-            at: started,
+            at: now,
         };
         if logged.time == WallTime(0) {
             return time;
         }
-        let latest = offset_of(started, logged.time);
+        // A shard must be able to tell what is older than this start.
+        let latest = offset_of(started, logged.time).saturating_add(1);
         let confirmed = latest.saturating_sub(logged.doubt.downtime.as_millis() as i64);
         let unjumped = wall.saturating_sub(logged.doubt.jump_ms.max(0));
         let is_before = |a: Offset, b: Offset| a.saturating_add(JUMP_MIN_MS as i64) < b;
@@ -108,8 +137,13 @@ impl ClusterTime {
         };
         time.downtime = pending(time.offset.saturating_sub(confirmed), Duration::ZERO);
         time.jump = pending(wall.saturating_sub(time.offset), Duration::ZERO);
-        time.lacks_downtime = time.jump.is_some_and(|jump| jump.ahead_ms < 0);
-        if logged.doubt.is_open() || time.doubt().is_open() {
+        time.start = match time.jump {
+            Some(jump) if jump.ahead_ms < 0 => StartClocks::Behind,
+            // That jump is older than this start, so it does not correct it.
+            Some(_) => logged.doubt.start,
+            None => StartClocks::Unconfirmed,
+        };
+        if logged.doubt.is_open() || time.doubt().is_open() || time.offset != wall {
             time.basis.guess = Some((me, wall_at(started, time.offset)));
         }
         time
@@ -133,9 +167,12 @@ impl ClusterTime {
     pub(crate) fn doubt(&self) -> Doubt {
         let ahead_ms = |of: Option<PendingJump>| of.map_or(0, |pending| pending.ahead_ms);
         let downtime = Duration::from_millis(ahead_ms(self.downtime).max(0) as u64);
-        let jump_ms = ahead_ms(self.jump);
-        let lacks_downtime = self.lacks_downtime && jump_ms < 0;
-        Doubt { downtime, jump_ms, lacks_downtime, basis: self.basis }
+        Doubt { downtime, jump_ms: ahead_ms(self.jump), start: self.start, basis: self.basis }
+    }
+
+    /// Lets time pass that is no part of a grace time.
+    pub(super) fn wait(&mut self, now: Instant) {
+        self.at = now;
     }
 
     /// Lets time pass. Cheap: it runs for every input.
@@ -147,29 +184,41 @@ impl ClusterTime {
         let slew_ms = (elapsed.as_millis() / SLEW_PER_MS.as_millis()) as i64;
         self.at = now;
         self.downtime.iter_mut().chain(&mut self.jump).for_each(|pending| pending.age += elapsed);
+        self.start_age = self.start_age.saturating_add(elapsed);
         self.compare(wall);
-        match (self.jump, self.downtime) {
-            (Some(jump), _) if jump.age >= grace && !self.is_unset(wall) => self.accept(wall),
-            (Some(_), _) => {}
-            (None, downtime) => {
+        match self.jump {
+            Some(jump) if jump.age >= grace && !self.awaits_correction() => self.accept(wall),
+            Some(_) => {}
+            None => {
                 self.offset += wall.saturating_sub(self.offset).clamp(-slew_ms, slew_ms);
-                if downtime.is_some_and(|downtime| downtime.age >= grace) {
-                    self.downtime = None;
-                    self.basis.decisions = self.basis.decisions.saturating_add(1);
-                }
+                self.confirm_start(grace);
             }
         }
     }
 
-    /// Whether `wall` was never set, unlike the clocks that this time comes from.
-    fn is_unset(&self, wall: Offset) -> bool {
-        wall_at(self.at, wall) < PLAUSIBLE_FROM && wall_at(self.at, self.offset) >= PLAUSIBLE_FROM
+    /// Believes the downtime, and the clocks of the start, once they have lasted for `grace`.
+    fn confirm_start(&mut self, grace: Duration) {
+        let before = (self.downtime, self.start);
+        self.downtime.take_if(|downtime| downtime.age >= grace);
+        if self.start_age >= grace && self.start != StartClocks::Behind {
+            self.start = StartClocks::Confirmed;
+        }
+        if before != (self.downtime, self.start) {
+            self.basis.decisions = self.basis.decisions.saturating_add(1);
+        }
+    }
+
+    /// Whether only an operator can let the jump count: the wall clocks were behind the log at the
+    /// start, or were never set. If the time followed them, their correction would age everything.
+    pub(crate) fn awaits_correction(&self) -> bool {
+        let is_set = |by_ms| wall_at(self.at, self.offset.saturating_add(by_ms)) >= PLAUSIBLE_FROM;
+        self.start == StartClocks::Behind || is_set(0) && !is_set(self.doubt().jump_ms)
     }
 
     /// Notices whether the wall clocks have jumped, or have returned.
     pub(super) fn compare(&mut self, wall: Offset) {
         let ahead_ms = wall.saturating_sub(self.offset);
-        if self.lacks_downtime && ahead_ms >= 0 {
+        if self.start == StartClocks::Behind && ahead_ms >= 0 {
             let before_ms = self.downtime.map_or(0, |downtime| downtime.ahead_ms);
             self.accept(wall);
             self.downtime = pending(before_ms.saturating_add(ahead_ms), Duration::ZERO);
@@ -177,22 +226,27 @@ impl ClusterTime {
         }
         let same = self.jump.filter(|jump| jump.ahead_ms.abs_diff(ahead_ms) <= JUMP_MIN_MS);
         self.jump = pending(ahead_ms, same.map_or(Duration::ZERO, |jump| jump.age));
-        let Some(downtime) = self.downtime.filter(|_| self.jump.is_some() && ahead_ms < 0) else {
-            return;
-        };
-        // The downtime was shorter than the wall clocks said at the start.
-        let left_ms = downtime.ahead_ms.saturating_add(ahead_ms);
-        if left_ms >= -(JUMP_MIN_MS as i64) {
-            self.accept(wall);
+    }
+
+    /// Follows a jump back if it shows that the downtime was shorter than the wall clocks had said.
+    pub(super) fn take_back(&mut self) {
+        let (Some(downtime), Some(jump)) = (self.downtime, self.jump) else { return };
+        let left_ms = downtime.ahead_ms.saturating_add(jump.ahead_ms);
+        if jump.ahead_ms < 0 && left_ms >= -(JUMP_MIN_MS as i64) {
+            // Any further, and what was stored since the start would be older than it.
+            self.accept(self.offset.saturating_add(jump.ahead_ms.max(-downtime.ahead_ms)));
             self.downtime = pending(left_ms, Duration::ZERO);
         }
     }
 
-    /// The wall clocks are right.
+    /// Lets the wall clocks count.
     pub(super) fn accept(&mut self, wall: Offset) {
         let step_ms = wall.saturating_sub(self.offset);
+        if self.start != StartClocks::Confirmed {
+            (self.start, self.start_age) = (StartClocks::Corrected, Duration::ZERO);
+        }
         self.basis.counted_ms = self.basis.counted_ms.saturating_add(step_ms);
-        (self.offset, self.jump, self.downtime, self.lacks_downtime) = (wall, None, None, false);
+        (self.offset, self.jump, self.downtime) = (wall, None, None);
         self.basis.decisions = self.basis.decisions.saturating_add(1);
     }
 
@@ -204,22 +258,16 @@ impl ClusterTime {
             downtime_ms: self.doubt().downtime.as_millis() as u64,
             downtime_age_ms: age_ms(self.downtime),
             jump_age_ms: age_ms(self.jump),
-            lacks_downtime: self.lacks_downtime,
+            start: self.start,
+            start_age_ms: self.start_age.as_millis() as u64,
             basis: self.basis,
         }
-    }
-
-    /// Whether `report` should replace this time. Among equals, the leader of the cluster shard
-    /// decides.
-    pub(super) fn yields_to(&self, report: &TimeReport, is_of_leader: bool) -> bool {
-        let (own, theirs) = (self.basis.decisions, report.basis.decisions);
-        theirs > own || theirs == own && is_of_leader
     }
 
     /// Repeats the step that another node has made and `logged`.
     pub(super) fn follow_log(&mut self, logged: Doubt, step_ms: i64, wall: Offset) {
         self.offset = self.offset.saturating_add(step_ms);
-        (self.basis, self.lacks_downtime) = (logged.basis, logged.lacks_downtime);
+        (self.basis, self.start, self.start_age) = (logged.basis, logged.start, Duration::ZERO);
         self.downtime = pending(logged.downtime.as_millis() as i64, Duration::ZERO);
         self.jump = pending(wall.saturating_sub(self.offset), Duration::ZERO);
     }
@@ -235,7 +283,8 @@ impl ClusterTime {
         // Each reading of a clock is cut to milliseconds.
         let fits = |offset: &Offset| u128::from(offset.abs_diff(theirs)) <= error.as_millis() + 2;
         self.offset = [wall, self.offset].into_iter().find(fits).unwrap_or(theirs);
-        (self.basis, self.lacks_downtime) = (report.basis, report.lacks_downtime);
+        (self.basis, self.start) = (report.basis, report.start);
+        self.start_age = Duration::from_millis(report.start_age_ms);
         let downtime_ms = report.downtime_ms.min(report.time.0).min(i64::MAX as u64) as i64;
         self.downtime = pending(downtime_ms, Duration::from_millis(report.downtime_age_ms));
         let jump_age = Duration::from_millis(report.jump_age_ms);
@@ -256,16 +305,19 @@ mod tests {
 
     const HOUR: Duration = Duration::from_secs(3600);
     const DAY: i64 = 86_400_000;
-    /// The right time, and the latest stamp at the start.
+    /// The right time. The latest stamp at the start is a millisecond older.
     const RIGHT: Offset = 1_800_000_000_000;
 
     fn resumed(wall: Offset, doubt: Doubt) -> ClusterTime {
-        let logged = Logged { time: WallTime(RIGHT as u64), doubt };
-        ClusterTime::resume(NodeId(1), Instant(0), logged, wall)
+        let logged = Logged { time: WallTime(RIGHT as u64 - 1), doubt };
+        ClusterTime::resume(NodeId(1), (Instant(0), logged), wall, Instant(0))
     }
 
     fn pass(time: &mut ClusterTime, seconds: u64, wall: Offset) {
-        (0..seconds).for_each(|_| time.advance(time.at + Duration::from_secs(1), wall, HOUR));
+        for _ in 0..seconds {
+            time.advance(time.at + Duration::from_secs(1), wall, HOUR);
+            time.take_back();
+        }
     }
 
     #[test]
@@ -318,9 +370,10 @@ mod tests {
         let month = Duration::from_millis(30 * DAY as u64);
         let jumped = Doubt { jump_ms: 30 * DAY, ..Doubt::default() };
         // Each of these starts is a guess.
-        let guessed = |time: Offset, doubt| {
+        let guessed = |time: Offset, doubt: Doubt| {
             let guess = Some((NodeId(1), WallTime(time as u64)));
-            (time, Doubt { basis: Basis { guess, ..Basis::default() }, ..doubt })
+            let start = if doubt.jump_ms > 0 { doubt.start } else { StartClocks::Unconfirmed };
+            (time, Doubt { start, basis: Basis { guess, ..Basis::default() }, ..doubt })
         };
         let after = |wall, doubt| {
             let time = resumed(wall, doubt);

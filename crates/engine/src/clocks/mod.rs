@@ -19,7 +19,7 @@ use swarmmq_protocol::{
 use self::cluster_time::{
     ClusterTime, JUMP_MIN_MS, Offset, PLAUSIBLE_FROM, TimeReport, offset_of, wall_at,
 };
-use crate::time::{Logged, Now};
+use crate::time::{Logged, Missed, Now};
 
 /// A clock is wrong if a majority differs from it by more than this.
 pub(crate) const CLOCK_DRIFT_MAX: Duration = Duration::from_millis(JUMP_MIN_MS);
@@ -46,7 +46,8 @@ pub(crate) struct Clocks {
     me: NodeId,
     started: Instant,
     next_request: Instant,
-    logged: Logged,
+    /// The latest end of a log that the time has resumed from, and when it was read.
+    logged: (Instant, Logged),
     own: Offset,
     /// The other clocks, and when each was read.
     others: BTreeMap<NodeId, (Offset, Instant)>,
@@ -57,6 +58,8 @@ pub(crate) struct Clocks {
     time: ClusterTime,
     /// Whether `time` is that of the cluster. Until then it is a guess from logs and wall clocks.
     is_established: bool,
+    /// Whether no clock is still worth waiting for. Until then the agreed time may be too early.
+    has_heard_enough: bool,
     grace: Duration,
     /// The latest confirmation by an operator. `None`: the catalog was not read yet.
     accepted: Option<WallTime>,
@@ -72,13 +75,14 @@ impl Clocks {
             me,
             started: now.monotonic,
             next_request: now.monotonic,
-            logged,
+            logged: (now.monotonic, logged),
             own,
             others: BTreeMap::new(),
             members: None,
             agreed: None,
-            time: ClusterTime::resume(me, now.monotonic, logged, own),
+            time: ClusterTime::resume(me, (now.monotonic, logged), own, now.monotonic),
             is_established: false,
+            has_heard_enough: false,
             grace: swarmmq_admin::settings::ClusterSettings::default().clock_grace,
             accepted: None,
             now: now.monotonic,
@@ -93,8 +97,20 @@ impl Clocks {
             self.own = own;
             self.agree();
         }
-        self.time.advance(now.monotonic, self.believed(), self.grace);
+        // Until a majority has started, no operator sees a doubt, and no grace time runs.
+        match self.others.len() + 1 >= self.majority_size() {
+            true => self.time.advance(now.monotonic, self.believed(), self.grace),
+            false => self.time.wait(now.monotonic),
+        }
+        self.take_back();
         self.corrected(now)
+    }
+
+    /// One clock that is behind takes no downtime back only because the others are not heard yet.
+    fn take_back(&mut self) {
+        if self.has_heard_enough {
+            self.time.take_back();
+        }
     }
 
     /// Like [`Self::correct`], but without checking whether the wall clock was set.
@@ -124,17 +140,33 @@ impl Clocks {
         self.grace = grace;
         let is_new = self.accepted.replace(accepted).is_some_and(|before| before != accepted);
         // A node that catches up also finds the confirmations of earlier jumps.
-        if is_new && self.majority(self.now).0.abs_diff(accepted.0) <= JUMP_MIN_MS {
+        let is_recent = self.majority(self.now).0.abs_diff(accepted.0) <= JUMP_MIN_MS;
+        // So does one that replays its log, with clocks that have stood still since.
+        let is_replayed = accepted <= self.logged.1.time && !self.time.doubt().is_open();
+        if is_new && is_recent && !is_replayed {
             self.time.accept(self.believed());
         }
     }
 
-    /// Takes a decision that this node has not heard of from what a shard has `logged`. Returns
-    /// whether there was one.
-    pub(crate) fn follow_log(&mut self, now: WallTime, logged: Logged) -> bool {
-        let Some(step_ms) = logged.missed_step_ms(now, self.time.doubt()) else { return false };
-        self.time.follow_log(logged.doubt, step_ms, self.believed());
+    /// Takes what this node has missed from what a shard has `logged`. Returns whether there was
+    /// anything.
+    pub(crate) fn follow_log(&mut self, now: WallTime, mut logged: Logged) -> bool {
+        match logged.missed(now, self.time.doubt()) {
+            None => return false,
+            Some(Missed::Step(ms)) => self.time.follow_log(logged.doubt, ms, self.believed()),
+            Some(Missed::Entries) => {
+                // What was certain stays so, or the time could go back.
+                let uncertain = logged.time.since(self.time.doubt().deletion_time(now));
+                logged.doubt.downtime = logged.doubt.downtime.min(uncertain);
+                self.logged = (self.now, logged);
+                self.resume();
+            }
+        }
         true
+    }
+
+    fn resume(&mut self) {
+        self.time = ClusterTime::resume(self.me, self.logged, self.believed(), self.now);
     }
 
     /// Time for timestamps in logs. The wall time is 0 while too few clocks are known; nothing is
@@ -194,13 +226,17 @@ impl Clocks {
             return;
         }
         let (made_at, error) = (sent_at + round_trip / 2, round_trip / 2);
-        let better =
-            time.filter(|(time, leads)| !self.is_established || self.time.yields_to(time, *leads));
-        self.is_established |= better.is_some();
+        let was_established = self.is_established;
         self.others.insert(node, (offset_of(made_at, wall), now));
         self.agree();
+        let own = self.time.report(made_at);
+        let better = time.filter(|(time, leads)| {
+            !time.is_outdated_by(&own) && (!was_established || own.yields_to(time, *leads))
+        });
         if let Some((time, _)) = better {
+            self.is_established = true;
             self.time.adopt(&time, (made_at, error), self.believed());
+            self.take_back();
         }
     }
 
@@ -228,16 +264,20 @@ impl Clocks {
     fn agree(&mut self) {
         let (known, reached) = self.reached(self.all().map(|(_, offset)| offset).collect());
         self.agreed = reached.or(self.agreed);
-        if self.is_established {
-            return self.time.compare(self.believed());
+        if let (Some(members), Some(agreed)) = (self.members, self.agreed) {
+            // Of two clocks that differ, either may be wrong: a third one is worth waiting for.
+            let alike = known.iter().filter(|clock| clock.abs_diff(agreed) <= MEASURING_ERROR_MS);
+            self.has_heard_enough |= alike.count() >= self.majority_size()
+                || self.others.len() + 1 >= members
+                || self.now.since(self.started) >= ALONE_AFTER;
         }
-        self.time = ClusterTime::resume(self.me, self.started, self.logged, self.believed());
-        let (Some(members), Some(agreed)) = (self.members, self.agreed) else { return };
-        // Of two clocks that differ, either may be wrong: a third one is worth waiting for.
-        let alike = known.iter().filter(|clock| clock.abs_diff(agreed) <= MEASURING_ERROR_MS);
-        self.is_established = alike.count() >= self.majority_size()
-            || self.others.len() + 1 >= members
-            || self.now.since(self.started) >= ALONE_AFTER;
+        if self.is_established {
+            self.time.compare(self.believed());
+            self.take_back();
+        } else {
+            self.resume();
+            self.is_established = self.has_heard_enough;
+        }
     }
 
     fn all(&self) -> impl Iterator<Item = (NodeId, Offset)> + '_ {
@@ -308,7 +348,7 @@ impl ClockReading {
 
 #[cfg(test)]
 mod tests {
-    use swarmmq_queues::clock::{Basis, Doubt};
+    use swarmmq_queues::clock::{Basis, Doubt, StartClocks};
 
     use super::*;
 
@@ -316,11 +356,11 @@ mod tests {
     const NOON: WallTime = WallTime(1_800_000_000_000);
 
     const LOGGED: Logged = Logged {
-        time: NOON,
+        time: WallTime(NOON.0 - 1),
         doubt: Doubt {
             downtime: Duration::ZERO,
             jump_ms: 0,
-            lacks_downtime: false,
+            start: StartClocks::Confirmed,
             basis: Basis { guess: None, decisions: 0, counted_ms: 0 },
         },
     };
@@ -359,6 +399,19 @@ mod tests {
             (at_first, clocks.bars_from_leading(NodeId(3)))
         });
         assert_eq!(views, [(true, true), (false, true)]);
+    }
+
+    /// The second log is later, but a node with an old log has put too much of it in doubt.
+    #[test]
+    fn two_logs_do_not_outdate_each_other_in_turn() {
+        let downtime = Duration::from_secs(2_000);
+        let doubt = Doubt { downtime, ..LOGGED.doubt };
+        let later = Logged { time: NOON.plus(Duration::from_secs(100)), doubt };
+        let mut clocks = clocks(-500_000, &[]);
+        let followed = [later, LOGGED, later]
+            .map(|logged| clocks.follow_log(clocks.corrected(at(0, 0)).wall, logged));
+        assert_eq!(followed, [true, false, false]);
+        assert!(clocks.corrected(at(0, 0)).wall > later.time);
     }
 
     #[test]

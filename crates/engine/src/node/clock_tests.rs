@@ -132,6 +132,17 @@ impl Aging {
         self.cluster.pass(Duration::from_secs(1));
     }
 
+    fn publish_delayed(&mut self, producer: u128, delay: Duration) {
+        let (client, sender) = (self.cluster.connect(NodeId(1)), Sender::new(producer));
+        let shard = sender.shard("a", None, false);
+        let created_at = self.cluster.node(NodeId(1)).context.now.wall;
+        let open = Frame::OpenLane(OpenLane { created_at, ..sender.opening(shard, "a") });
+        let mut header = RowHeader::plain(Sequence(1), created_at);
+        header.options.due = Some(Due::After(delay));
+        let batch = samples::batch(sender.seal(shard, "a", None, 1, 1).head().clone(), [header], 1);
+        self.cluster.publish_frames(client, (Some(open), publish(shard, [batch])));
+    }
+
     /// Sets all clocks, and waits for longer than anything takes that is due by them.
     fn set_clocks(&mut self, off_ms: i64) {
         (1..=self.count).for_each(|node| self.cluster.set_clock(NodeId(node), off_ms));
@@ -144,6 +155,16 @@ impl Aging {
         nodes.for_each(|node| self.cluster.start(NodeId(node)));
         self.cluster.until("healthy", Duration::from_secs(10), |cluster| cluster.is_healthy());
         self.cluster.pass(Duration::from_secs(10));
+    }
+
+    /// Restarts two nodes with these clocks, while the third is down.
+    fn restart_some(&mut self, nodes: &[NodeId; 2], off_ms: [i64; 2]) {
+        nodes.iter().for_each(|node| self.cluster.kill(*node));
+        for (node, off_ms) in nodes.iter().zip(off_ms) {
+            self.cluster.set_clock(*node, off_ms);
+            self.cluster.start(*node);
+        }
+        self.cluster.pass(Duration::from_secs(25));
     }
 
     /// Messages, and groups that can expire.
@@ -289,7 +310,12 @@ fn a_step_ahead_ages_only_what_is_older_than_the_jump() {
         assert_eq!(ages(&mut story), [96, 0], "hours, after a downtime that the clocks had hidden");
         story.set_clocks(days_2);
         assert_eq!(ages(&mut story), [48, 0], "which was shorter");
-        story.admin(AdminRequest::ClockAccept);
+        for value in ["1s", "1h"] {
+            story.admin(AdminRequest::SettingSet {
+                name: "clock.grace".into(),
+                value: value.into(),
+            });
+        }
 
         story.set_clocks(2 * days_2);
         story.publish(3);
@@ -317,8 +343,7 @@ fn a_downtime_ages_what_was_stored_while_the_clocks_were_behind() {
         let ages =
             messages.map(|it| node.context.now.wall.since(it.published_at).as_secs() / 3_600);
         let ages = Vec::from_iter(ages);
-        // This restart takes no time, and what shares its stamp counts as younger than it.
-        assert_eq!([ages[0], ages[1], ages[3]], [5, 5, 0], "{count} nodes start at {off_ms} ms");
+        assert_eq!(ages, [5, 5, 5, 0], "{count} nodes start at {off_ms} ms");
     }
 }
 
@@ -352,8 +377,8 @@ fn a_node_makes_a_step_as_soon_as_it_is_in_a_log() {
         let mut have_stepped = true;
         for node in (1..=3).map(NodeId) {
             let node = cluster.node(node);
-            let is_logged = node.shards().iter().any(|it| !it.data().doubt.lacks_downtime);
-            assert!(!is_logged || !node.context.doubt.lacks_downtime, "it lags behind its log");
+            let is_logged = node.shards().iter().any(|it| !it.data().doubt.lacks_downtime());
+            assert!(!is_logged || !node.context.doubt.lacks_downtime(), "it lags behind its log");
             have_stepped &= is_logged;
         }
         have_stepped
@@ -365,28 +390,372 @@ fn a_node_makes_a_step_as_soon_as_it_is_in_a_log() {
 #[test]
 fn a_downtime_that_the_clocks_had_hidden_ends_only_the_delays_from_before_it() {
     let mut story = Aging::new(1);
-    let send = |story: &mut Aging, producer| {
-        let (client, sender) = (story.cluster.connect(NodeId(1)), Sender::new(producer));
-        let shard = sender.shard("a", None, false);
-        let created_at = story.cluster.node(NodeId(1)).context.now.wall;
-        let open = Frame::OpenLane(OpenLane { created_at, ..sender.opening(shard, "a") });
-        let mut header = RowHeader::plain(Sequence(1), created_at);
-        header.options.due = Some(Due::After(Duration::from_secs(1_800)));
-        let batch = samples::batch(sender.seal(shard, "a", None, 1, 1).head().clone(), [header], 1);
-        story.cluster.publish_frames(client, (Some(open), publish(shard, [batch])));
-    };
-    send(&mut story, 2);
-    // This restart takes no time, and what shares its stamp counts as younger than the jump.
-    story.cluster.pass(Duration::from_secs(1));
+    let delay = Duration::from_secs(1_800);
+    story.publish_delayed(2, delay);
     story.publish(4);
     story.restart(1..=1, -DAYS_20);
-    send(&mut story, 3);
+    story.publish_delayed(3, delay);
     assert_eq!(story.kept().0, 2);
     story.set_clocks(DAYS_20);
     let shards = story.cluster.node(NodeId(1)).shards();
     let queues = shards.iter().flat_map(|shard| shard.data().queues.values());
     let ready = queues.flat_map(|queue| queue.messages.values()).map(|it| it.id().producer.0);
     assert_eq!(Vec::from_iter(ready), [1, 4, 2]);
+}
+
+/// Power cuts of which the clocks hide a part, and what is true of the messages between them.
+struct Outages {
+    story: Aging,
+    /// By how much the true time, and the wall clocks, are ahead of the simulated time.
+    right_ms: i64,
+    shown_ms: i64,
+    /// The first message after a start whose clocks have not lasted for the grace time.
+    doubted_from: Option<usize>,
+    /// For how long the first node is alone after a cut.
+    head_start: Duration,
+    /// Per message: the true time of its publish, and whether the cluster can know its age.
+    sent: Vec<(i64, bool)>,
+}
+
+impl Outages {
+    const DOWNTIME_MS: i64 = 1_000_000;
+    const DELAY: Duration = Duration::from_secs(86_400);
+    const GRACE: Duration = Duration::from_secs(45);
+
+    fn new(count: u16) -> Self {
+        let mut story = Aging::new(count);
+        let value = format!("{}s", Self::GRACE.as_secs());
+        story.admin(AdminRequest::SettingSet { name: "clock.grace".into(), value });
+        let (head_start, sent) = (Duration::from_secs(3), Vec::new());
+        let mut this =
+            Self { story, right_ms: 0, shown_ms: 0, doubted_from: None, head_start, sent };
+        this.send();
+        this
+    }
+
+    fn true_ms(&self) -> i64 {
+        self.story.cluster.now.wall.0 as i64 + self.right_ms
+    }
+
+    /// Sends a delayed message and a plain one.
+    fn send(&mut self) {
+        self.sent.push((self.true_ms(), true));
+        let number = self.sent.len() as u128;
+        self.story.publish_delayed(100 + number, Self::DELAY);
+        self.story.publish(200 + number);
+    }
+
+    /// Takes all nodes down, for a time in which their clocks advance by only `shown_ms`.
+    fn cut(&mut self, shown_ms: i64) {
+        // Nothing tells how the hidden time is divided among two starts.
+        let first = *self.doubted_from.get_or_insert(self.sent.len());
+        self.sent[first..].iter_mut().for_each(|(_, is_known)| *is_known = false);
+        self.right_ms += Self::DOWNTIME_MS;
+        self.shown_ms += shown_ms;
+        let (cluster, nodes) = (&mut self.story.cluster, (1..=self.story.count).map(NodeId));
+        nodes.clone().for_each(|node| cluster.kill(node));
+        // One after the other, so that they continue from their logs with different times.
+        for node in nodes {
+            cluster.set_clock(node, self.shown_ms);
+            cluster.start(node);
+            cluster.pass(if node == NodeId(1) { self.head_start } else { Duration::from_secs(3) });
+        }
+        cluster.until("healthy", Duration::from_secs(10), |cluster| cluster.is_healthy());
+        self.send();
+        self.story.cluster.pass(Duration::from_secs(6));
+    }
+
+    /// Sets the clocks to `behind_ms` before the true time, and waits until that counts.
+    fn correct(&mut self, behind_ms: i64) {
+        self.shown_ms = self.right_ms - behind_ms;
+        self.story.set_clocks(self.shown_ms);
+        self.send();
+        self.story.cluster.until("the jump counts", Self::GRACE, |cluster| {
+            cluster.node(NodeId(1)).clocks.time().jump().is_none()
+        });
+        self.story.cluster.pass(Duration::from_secs(2));
+    }
+
+    fn wait_for_grace(&mut self) {
+        self.story.cluster.pass(Self::GRACE);
+        self.doubted_from.take_if(|_| self.shown_ms == self.right_ms);
+    }
+
+    /// No age is too high and no delay too short. Those that can be known are right.
+    fn check(&mut self, name: &str) {
+        let true_ms = self.true_ms();
+        let node = self.story.cluster.node(NodeId(1));
+        let now = node.context.now.wall;
+        let queues = || node.shards().iter().flat_map(|shard| shard.data().queues.values());
+        let plain = queues().flat_map(|queue| queue.messages.values()).skip(1);
+        let ages = plain.map(|it| now.since(it.published_at));
+        let delayed = queues().flat_map(|queue| queue.delayed.values());
+        let due = delayed.map(|it| it.timing.as_ref().and_then(|it| it.due_at).unwrap());
+        let waited = due.map(|due_at| Self::DELAY - due_at.since(now));
+        let counted = Vec::from_iter(ages.zip(waited));
+        assert_eq!(counted.len(), self.sent.len(), "{name}");
+        for (number, ((age, waited), (sent_ms, is_known))) in
+            counted.iter().zip(&self.sent).enumerate()
+        {
+            for (what, counted) in [("age", age), ("delay", waited)] {
+                let error_s = (counted.as_millis() as i64 - (true_ms - sent_ms)) / 1_000;
+                let is_right = error_s < 2 && (error_s > -2 || !is_known);
+                assert!(is_right, "{name}: the {what} of message {number} is off by {error_s} s");
+            }
+        }
+    }
+}
+
+/// What the clocks show of a downtime: never set, reset, a saved time, or too little.
+const SHOWN_MS: [i64; 4] = [-DAYS_20, -20_000, 5_000, 200_000];
+
+/// Found by a newcomer (promise P7): machines had restored a saved time, and its correction made
+/// messages expire that were sent seconds ago.
+#[test]
+fn a_correction_of_clocks_that_hid_a_downtime_counts_for_exactly_what_is_older() {
+    for (count, shown_ms) in [1, 3].into_iter().flat_map(|n| SHOWN_MS.map(|shown| (n, shown))) {
+        let mut outages = Outages::new(count);
+        outages.cut(shown_ms);
+        outages.story.restart(1..=count / 3, outages.shown_ms);
+        outages.correct(400_000);
+        outages.correct(0);
+        outages.check(&format!("{count} nodes, {shown_ms} ms, two steps"));
+
+        outages.wait_for_grace();
+        outages.cut(shown_ms);
+        outages.correct(0);
+        outages.check(&format!("{count} nodes, {shown_ms} ms, again"));
+    }
+}
+
+#[test]
+fn nothing_ends_early_after_two_starts_with_clocks_that_hide_time() {
+    for (first_ms, second_ms) in SHOWN_MS.into_iter().flat_map(|a| SHOWN_MS.map(|b| (a, b))) {
+        let mut outages = Outages::new(1);
+        outages.cut(first_ms);
+        outages.cut(second_ms);
+        outages.correct(0);
+        outages.check(&format!("{first_ms} ms, then {second_ms} ms"));
+    }
+}
+
+/// Found by a newcomer (promise P7): a node that had been away continued from its old log, and set
+/// the time of the others back. The step ahead that followed deleted messages of seconds ago.
+#[test]
+fn a_start_continues_from_the_latest_log_although_a_node_has_an_old_one() {
+    let (one, stale, other) = (NodeId(1), NodeId(3), NodeId(2));
+    let behind_ms = [(0, DAYS_20), (DAYS_20, DAYS_20), (10_000, 100_000)];
+    for (misses_step, (own_ms, stale_ms)) in
+        [false, true].into_iter().flat_map(|it| behind_ms.map(|behind| (it, behind)))
+    {
+        let name = format!("{misses_step}, {own_ms} and {stale_ms} ms behind");
+        let mut outages = Outages::new(3);
+        outages.story.cluster.kill(stale);
+        if misses_step {
+            (outages.right_ms, outages.shown_ms) = (Outages::DOWNTIME_MS, -DAYS_20);
+            outages.story.restart_some(&[one, other], [-DAYS_20; 2]);
+            outages.correct(0);
+        }
+        (0..2).for_each(|_| outages.wait_for_grace());
+        outages.send();
+        let (stopped_at, right_ms) = (outages.story.cluster.latest_stamp(), outages.right_ms);
+        outages.story.cluster.kill(other);
+        outages.story.restart_some(&[stale, one], [right_ms - stale_ms, right_ms - own_ms]);
+        outages.story.cluster.start(other);
+        outages.send();
+        for node in [one, stale] {
+            assert!(outages.story.cluster.node(node).context.now.wall > stopped_at, "{name}");
+        }
+        outages.correct(0);
+        outages.check(&name);
+    }
+}
+
+/// Found by a newcomer (promise P7): it had confirmed the clocks of the start.
+#[test]
+fn an_accept_around_a_start_lets_no_correction_age_what_is_younger() {
+    for is_before in [true, false] {
+        let mut outages = Outages::new(1);
+        if is_before {
+            outages.story.admin(AdminRequest::ClockAccept);
+        }
+        outages.cut(5_000);
+        if !is_before {
+            outages.story.admin(AdminRequest::ClockAccept);
+        }
+        outages.correct(0);
+        outages.check(&format!("before: {is_before}"));
+    }
+}
+
+/// Found by a newcomer (promise P7): the grace time was over before the cluster ran.
+#[test]
+fn the_grace_time_of_a_start_begins_with_a_majority() {
+    for shown_ms in SHOWN_MS {
+        let mut outages = Outages::new(3);
+        outages.head_start = Outages::GRACE;
+        outages.cut(shown_ms);
+        outages.correct(0);
+        outages.check(&format!("{shown_ms} ms"));
+    }
+}
+
+/// Found by a newcomer (promise P7): what was sent since the start had become older than it.
+#[test]
+fn a_correction_that_is_taken_back_too_far_and_made_again_ages_nothing_younger() {
+    let mut outages = Outages::new(3);
+    outages.cut(-DAYS_20);
+    outages.correct(0);
+    outages.story.set_clocks(-50_000);
+    outages.correct(0);
+    outages.check("taken back");
+}
+
+/// Found by a newcomer: it took the downtime back, after it had heard only one other clock.
+#[test]
+fn a_node_that_boots_late_with_its_saved_time_takes_no_downtime_back() {
+    let mut outages = Outages::new(3);
+    outages.cut(Outages::DOWNTIME_MS);
+    let basis = |story: &mut Aging| story.cluster.node(NodeId(1)).context.doubt.basis;
+    let before = basis(&mut outages.story);
+    outages.story.restart(3..=3, 0);
+    assert_eq!(basis(&mut outages.story), before);
+}
+
+/// Three machines that lose power together or alone, and boot with any time that is not ahead.
+struct Boots {
+    outages: Outages,
+    random: u64,
+    /// What has happened, for the message of a failure.
+    diary: String,
+}
+
+impl Boots {
+    const NODES: [NodeId; 3] = [NodeId(1), NodeId(2), NodeId(3)];
+
+    fn pick<T: Copy>(&mut self, among: &[T]) -> T {
+        // Knuth's MMIX generator; its high bits are the good ones.
+        self.random = self.random.wrapping_mul(6_364_136_223_846_793_005);
+        self.random = self.random.wrapping_add(1_442_695_040_888_963_407);
+        among[(self.random >> 33) as usize % among.len()]
+    }
+
+    fn cluster(&mut self) -> &mut Cluster {
+        &mut self.outages.story.cluster
+    }
+
+    fn is_up(&mut self, node: NodeId) -> bool {
+        self.cluster().hosts[&node].node.is_some()
+    }
+
+    fn set(&mut self, node: NodeId, off_ms: i64) {
+        self.diary += &format!(", {} at {} s", node.0, (off_ms - self.outages.right_ms) / 1_000);
+        self.cluster().set_clock(node, off_ms);
+    }
+
+    fn boot(&mut self, node: NodeId) {
+        let (right_ms, saved_ms) = (self.outages.right_ms, self.cluster().hosts[&node].off_ms);
+        let off_ms =
+            self.pick(&[right_ms, saved_ms, saved_ms - 20_000, saved_ms - 200_000, -DAYS_20]);
+        self.diary += ", boot";
+        self.set(node, off_ms);
+        self.cluster().start(node);
+    }
+
+    fn kill(&mut self, node: NodeId) {
+        if self.is_up(node) {
+            self.diary += &format!(", kill {}", node.0);
+            self.cluster().kill(node);
+        }
+    }
+
+    /// Milliseconds by which the cluster's time is behind the true one.
+    fn lag_ms(&mut self) -> i64 {
+        self.outages.true_ms() - self.cluster().node(NodeId(1)).context.now.wall.0 as i64
+    }
+
+    /// Takes all nodes down, and boots node 1 and `other`.
+    fn cut(&mut self, other: NodeId) {
+        let is_noticed = self.cluster().node(NodeId(1)).context.doubt.jump_ms != 0;
+        let unnoticed_ms = if is_noticed { 0 } else { self.lag_ms() };
+        Self::NODES.into_iter().for_each(|node| self.kill(node));
+        self.outages.right_ms += Outages::DOWNTIME_MS;
+        for node in self.pick(&[[NodeId(1), other], [other, NodeId(1)]]) {
+            self.boot(node);
+            let pause_s = self.pick(&[0, 3, 12]);
+            self.cluster().pass(Duration::from_secs(pause_s));
+        }
+        // Clocks that looked right, and are corrected while no node runs, show a longer downtime.
+        let added_ms = (unnoticed_ms - self.lag_ms()).max(0);
+        self.outages.sent.iter_mut().for_each(|(sent_ms, _)| *sent_ms -= added_ms);
+    }
+
+    /// Corrects all clocks, and lets them count.
+    fn accept(&mut self) {
+        Self::NODES.into_iter().for_each(|node| self.set(node, self.outages.right_ms));
+        self.cluster().pass(Duration::from_secs(12));
+        self.diary += ", accept";
+        self.outages.story.admin(AdminRequest::ClockAccept);
+    }
+
+    /// One event. Afterwards node 1 and another one run.
+    fn step(&mut self) {
+        let (node, other) = (self.pick(&Self::NODES), self.pick(&Self::NODES[1..]));
+        match self.pick(&["cut", "cut", "away", "boot", "boot", "fix", "fix", "fix", "accept"]) {
+            "cut" => self.cut(other),
+            "away" if self.is_up(NodeId(2)) && self.is_up(NodeId(3)) => self.kill(other),
+            "boot" if !self.is_up(other) => self.boot(other),
+            "accept" => self.accept(),
+            _ => self.set(node, self.outages.right_ms),
+        }
+        self.cluster().pass(Duration::from_secs(12));
+        self.diary += &format!(", send {}", self.outages.sent.len());
+        self.outages.send();
+    }
+}
+
+/// Three rounds of newcomers found messages that expired early, each after another order of boots.
+#[test]
+fn nothing_ends_early_in_any_order_of_boots_with_clocks_that_are_behind() {
+    for seed in 10..18 {
+        let mut boots = Boots { outages: Outages::new(3), random: seed, diary: String::new() };
+        let (name, value) = ("clock.grace".into(), "1h".into());
+        boots.outages.story.admin(AdminRequest::SettingSet { name, value });
+        (0..7).for_each(|_| boots.step());
+        boots.accept();
+        boots.cluster().pass(Duration::from_secs(6));
+        boots.outages.sent.iter_mut().for_each(|(_, is_known)| *is_known = false);
+        boots.outages.check(&format!("seed {seed}{}", boots.diary));
+    }
+}
+
+#[test]
+fn restarts_of_single_nodes_put_no_clock_in_doubt() {
+    let mut story = Aging::new(3);
+    for node in [1, 2, 3, 1] {
+        story.restart(node..=node, 0);
+        for shard in story.cluster.node(NodeId(node)).shards() {
+            assert_eq!(shard.data().doubt.start, swarmmq_queues::clock::StartClocks::Confirmed);
+        }
+    }
+}
+
+#[test]
+fn clocks_count_after_the_grace_time_of_a_start_unless_they_were_behind_the_log() {
+    let mut outages = Outages::new(3);
+    outages.cut(-DAYS_20);
+    (0..3).for_each(|_| outages.wait_for_grace());
+    assert_eq!(outages.story.days_ahead(), 0);
+    let problems = outages.story.cluster.node(NodeId(1)).status().problems;
+    assert!(problems.iter().any(|it| it.meaning.ends_with("operator accepts it")), "{problems:?}");
+    outages.correct(0);
+    outages.check("behind for long");
+
+    outages.cut(Outages::DOWNTIME_MS);
+    outages.wait_for_grace();
+    outages.story.set_clocks(outages.right_ms + DAYS_20);
+    outages.wait_for_grace();
+    assert_eq!(outages.story.kept().1, 0, "a later jump is no downtime, and ages everything");
 }
 
 /// Found by the soak: it held up its key until the downtime counted.

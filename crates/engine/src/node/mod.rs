@@ -1026,7 +1026,7 @@ impl Node {
         }
     }
 
-    /// Makes a step of the cluster's time that a shard has logged, if this node has missed it.
+    /// Follows what a shard has logged about the cluster's time, if this node has missed it.
     fn follow_logged_time(&mut self, index: ShardIndex) {
         let (now, state) = (self.context.now, self.context.shards[index].data());
         if self.clocks.follow_log(now.wall, Logged { time: state.time, doubt: state.doubt }) {

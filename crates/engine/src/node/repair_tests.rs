@@ -593,6 +593,10 @@ fn a_backlog_stays_in_place_while_other_messages_pass() {
 fn damaged_chunks_and_missing_segments_of_a_backlog_are_fetched() {
     let (mut cluster, sent) = with_an_old_backlog();
     let is_whole = |cluster: &mut Cluster| cluster.is_healthy() && lacking(cluster).is_empty();
+    // Before that, a restart counts as one of all nodes, and the logs do not rest after it.
+    cluster.until("all know the time", Duration::from_secs(10), |cluster| {
+        (1..=3).all(|node| cluster.node(NodeId(node)).clocks.reading().agreed_ms.is_some())
+    });
     // Each node in turn, so that only repaired copies are left.
     for is_chunk in [false, true] {
         for node in [1, 2, 3].map(NodeId) {

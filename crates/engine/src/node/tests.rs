@@ -995,7 +995,8 @@ fn digests(node: &Node) -> Vec<[u8; 32]> {
     for shard in &node.context.shards {
         // A restart adds the entries that open its term and tell the time. All else must be equal.
         let mut state = shard.state().clone();
-        (state.applied, state.data.time) = (0, WallTime(0));
+        state.data.set_clock(WallTime(0), 0, Default::default());
+        (state.applied, state.format, state.data.time) = (0, 1, WallTime(0));
         digests.push(state.digest());
     }
     digests

@@ -373,7 +373,7 @@ pub(crate) mod tests {
                 doubt: Doubt {
                     downtime: Duration::from_secs(8),
                     jump_ms: -9_000,
-                    lacks_downtime: true,
+                    start: swarmmq_queues::clock::StartClocks::Behind,
                     basis: swarmmq_queues::clock::Basis {
                         guess: Some((swarmmq_protocol::id::NodeId(2), WallTime(9))),
                         decisions: 3,

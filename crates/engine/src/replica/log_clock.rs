@@ -11,7 +11,7 @@ use swarmmq_queues::{clock::Doubt, event::Event, state::State};
 use super::entry::Entry;
 use crate::{
     raft::consensus::LogEntry,
-    time::{Logged, Now},
+    time::{Logged, Now, STEP_BACK_MIN},
     wire::consensus::EntryKind,
 };
 
@@ -73,9 +73,9 @@ impl LogClock {
         now.wall != WallTime(0)
     }
 
-    /// Whether entries can be stamped: the time is known, and no older than a decision in the log.
+    /// Whether entries can be stamped: the time is known, and the log tells nothing new about it.
     pub(super) fn is_ready(&self, now: Now) -> bool {
-        Self::is_known(now) && self.logged().missed_step_ms(now.wall, self.doubt).is_none()
+        Self::is_known(now) && self.logged().missed(now.wall, self.doubt).is_none()
     }
 
     /// The stamp of the next entry. The time must be known.
@@ -91,10 +91,10 @@ impl LogClock {
         let continued = |(at, wall): (Instant, WallTime)| wall.plus(now.monotonic.since(at));
         let back = self.stamp.max(seen.map(continued).unwrap_or_default()).since(now.wall);
         // Stamps from behind the log lack an unknown downtime, so nothing says how old they are.
-        let guessed = self.logged.lacks_downtime.then_some(self.stamp);
+        let guessed = self.logged.lacks_downtime().then_some(self.stamp);
         let expected = seen.or(self.applied).map(continued).or(guessed);
         let ahead = expected.map_or(Duration::ZERO, |expected| now.wall.since(expected));
-        let is_guessed = self.logged.lacks_downtime || self.doubt.lacks_downtime;
+        let is_guessed = self.logged.lacks_downtime() || self.doubt.lacks_downtime();
         let step_ms = if back > STEP_BACK_MIN {
             // A new leader has only the latest stamp, and the wrong time has run on since then.
             // That stamp is later than `applied` if it came with a snapshot.
@@ -114,9 +114,6 @@ impl LogClock {
         Some(Event::ClockSet { step_ms, doubt: self.doubt })
     }
 }
-
-/// After a smaller step back, the stamps stand still until the time has caught up.
-const STEP_BACK_MIN: Duration = Duration::from_secs(2);
 
 /// Smaller steps ahead are not logged.
 const STEP_AHEAD_MIN: Duration = Duration::from_millis(100);

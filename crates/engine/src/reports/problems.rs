@@ -317,7 +317,7 @@ pub(crate) fn clock_problems(this: &NodeView<'_>) -> Vec<Problem> {
             node: None,
             what: format!("the clock of node {} is {apart} ahead of that of node {}", ahead.0, behind.0),
             meaning:
-                "there is no majority that shows which clock is wrong; the cluster uses the earlier time"
+                "there is no majority that shows which clock is wrong; the cluster uses the earlier time, unless that clock was never set"
                     .to_owned(),
             action: action.to_owned(),
         });
@@ -335,11 +335,15 @@ fn time_in_doubt(this: &NodeView<'_>) -> Option<Problem> {
     let apart = clocks::in_words(pending.ahead_ms.unsigned_abs());
     let (kind, what, meaning) = if time.jump().is_some() {
         let side = if pending.ahead_ms > 0 { "ahead" } else { "back" };
+        let when = match time.awaits_correction() {
+            true => "only if an operator accepts it".to_owned(),
+            false => format!("if it lasts another {left}"),
+        };
         (
             ProblemKind::ClockJump,
             format!("the clocks have jumped {side} by {apart}"),
             format!(
-                "the cluster keeps its own time, so the jump deletes nothing and makes nothing due; it counts if it lasts another {left}"
+                "the cluster keeps its own time, so the jump deletes nothing and makes nothing due; it counts {when}"
             ),
         )
     } else {
@@ -351,7 +355,10 @@ fn time_in_doubt(this: &NodeView<'_>) -> Option<Problem> {
             ),
         )
     };
-    let action = "check `date` on the nodes: if it is wrong, correct it; if it is right, wait or run `swarmmq clock accept`".to_owned();
+    let wait = if time.awaits_correction() { "" } else { "wait or " };
+    let action = format!(
+        "check `date` on the nodes: if it is wrong, correct it; if it is right, {wait}run `swarmmq clock accept`"
+    );
     Some(Problem { kind, node: None, what, meaning, action })
 }
 

@@ -7,7 +7,7 @@ use swarmmq_protocol::time::WallTime;
 use super::State;
 use crate::{
     bug::Bug,
-    clock::{CHANGE_MIN, Doubt, Downtime, Horizon, Step, StepAhead, StepBack},
+    clock::{CHANGE_MIN, Doubt, Downtime, Horizon, StartClocks, Step, StepAhead, StepBack},
     group::Pause,
     lease::{Lease, Tenure},
 };
@@ -49,7 +49,8 @@ impl State {
         } else if step_ms > 0 && !self.bugs.has(Bug::ShortenPausesAtStep) {
             let correction = self.doubt.basis.correction(doubt.basis, by);
             let missing_at = self.jumped_after.unwrap_or(since);
-            let (before, is_downtime, now) = (since, self.doubt.lacks_downtime, until);
+            let is_downtime = self.doubt.start != StartClocks::Confirmed;
+            let (before, now) = (since, until);
             let ahead = StepAhead { before, missing_at, is_downtime, by, correction, now };
             let groups = self.queues.values_mut().flat_map(|queue| queue.groups.values_mut());
             for group in groups {
@@ -69,10 +70,7 @@ impl State {
             self.producers.move_times(keep_age);
         }
         self.time = self.time.max(time);
-        // What follows this entry can have the same stamp.
-        let first = WallTime(self.time.0.saturating_sub(1));
-        let may_lack_time = doubt.jump_ms > 0 || doubt.lacks_downtime;
-        self.jumped_after = self.jumped_after.or(Some(first)).filter(|_| may_lack_time);
+        self.note_missing_time(doubt);
         let longer = doubt.downtime.saturating_sub(self.doubt.downtime);
         match self.downtimes.last_mut().filter(|_| longer <= CHANGE_MIN) {
             _ if doubt.downtime.is_zero() => self.downtimes.clear(),
@@ -84,6 +82,17 @@ impl State {
         }
         self.doubt = doubt;
         steps
+    }
+
+    /// Notes since when time may be missing, now that the doubt becomes `next`.
+    ///
+    /// Nothing tells which of several starts has hidden it, or that a correction between them was
+    /// complete. The first one is blamed, so that no stamp becomes older than it is (promise P7).
+    fn note_missing_time(&mut self, next: Doubt) {
+        // What follows this entry can have the same stamp.
+        let since = self.jumped_after.unwrap_or(WallTime(self.time.0.saturating_sub(1)));
+        let may_lack_time = next.jump_ms > 0 || next.start != StartClocks::Confirmed;
+        self.jumped_after = may_lack_time.then_some(since);
     }
 
     /// Divides a step back to [`State::time`] among the downtimes that it takes back.
@@ -217,7 +226,7 @@ mod tests {
             counted_ms: days * day,
         };
         let ahead = Doubt { jump_ms: day, basis: basis(1, -7), ..Doubt::default() };
-        let behind = Doubt { jump_ms: -day, lacks_downtime: true, ..ahead };
+        let behind = Doubt { jump_ms: -day, start: StartClocks::Behind, ..ahead };
         let returned = Doubt { jump_ms: 0, ..ahead };
         let counted = Doubt { basis: basis(1, -6), ..returned };
         for (before, doubt, step_ms, age_ms) in [
@@ -242,9 +251,14 @@ mod tests {
 
     #[test]
     fn a_hidden_downtime_counts_for_the_retry_pauses_before_it() {
+        hide_an_hour(StartClocks::Behind, -3_600_000);
+        hide_an_hour(StartClocks::Unconfirmed, 0);
+    }
+
+    fn hide_an_hour(start: StartClocks, jump_ms: i64) {
         let (hour, stop) = (3_600_000, 3_000 * 86_400_000);
         let mut state = State { time: WallTime(stop), ..State::default() };
-        let behind = Doubt { jump_ms: -(hour as i64), lacks_downtime: true, ..Doubt::default() };
+        let behind = Doubt { jump_ms, start, ..Doubt::default() };
         state.set_clock(WallTime(stop + 1_000), 0, behind);
         let (mut queue, name) = queue_of(Order::None, [1, 2]);
         check_out(&mut queue, &name, stop);

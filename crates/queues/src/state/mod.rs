@@ -77,8 +77,8 @@ pub struct State {
     pub doubt: Doubt,
     /// The parts of [`Doubt::downtime`], the earliest first.
     pub(crate) downtimes: Vec<Downtime>,
-    /// The last stamp from before a jump ahead that is in doubt, or before a downtime of unknown
-    /// length. If the time steps ahead for either, what was missing had passed by then.
+    /// The last stamp from before a jump ahead that is in doubt, or before a start whose clocks
+    /// are. If the time steps ahead for either, what was missing had passed by then.
     pub(crate) jumped_after: Option<WallTime>,
     /// Offset of the next message.
     pub next_offset: u64,

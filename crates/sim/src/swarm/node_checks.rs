@@ -577,7 +577,7 @@ impl Swarm {
         let pairs = node.shards().iter().filter_map(|it| Some((it, rebuilt.shard(it.id())?)));
         let differ = |(a, b): &(&Shard, &Shard)| {
             let before = &a.state().catalog.members.assignments;
-            digest(a, before) != digest(b, before)
+            digest(a, before) != digest(b, before) || a.state().format > b.state().format
         };
         let different = pairs.filter(same).filter(differ).count()
             + node.shards().len().saturating_sub(rebuilt.shards().len());
@@ -679,7 +679,8 @@ fn digest(shard: &Shard, before: &Assignments) -> [u8; 32] {
     if shard.is_clusters() && (0..state.catalog.shard_count).map(ShardId).all(is_kept_or_later) {
         assignments.clone_from(before);
     }
-    state.applied = 0;
+    // The entry that records a start can be the shard's first in the cluster's format.
+    (state.applied, state.format) = (0, 0);
     // A new leader may correct the time of the log, and with it the timestamps.
     let steps = state.data.set_clock(WallTime(0), i64::MIN, Default::default());
     state.catalog.step_clock(steps[0]);
