@@ -30,15 +30,15 @@ const SEED: &str = "1";
 /// The counted paths: a name for people, and the function, which includes everything it calls.
 const PATHS: &[(&str, &str)] = &[
     ("whole run", "swarmmq_sim::run::finish"),
-    ("node input", "swarmmq_engine::node::Node::handle"),
-    ("node output", "swarmmq_engine::node::Node::flush"),
-    ("shard output", "swarmmq_engine::replica::Shard::flush"),
-    ("consensus round", "swarmmq_engine::raft::consensus::Consensus::round"),
-    ("apply committed events", "swarmmq_queues::state::State::apply"),
-    ("delivery", "swarmmq_engine::replica::Shard::deliver"),
-    ("log record", "swarmmq_engine::log::writer::Writer::place"),
-    ("message encryption", "swarmmq_seal::seal::Sealer::seal"),
-    ("MAC", "ring::hmac::Context::update"),
+    ("node input", "<swarmmq_engine::node::Node>::handle"),
+    ("node output", "<swarmmq_engine::node::Node>::flush"),
+    ("shard output", "<swarmmq_engine::replica::Shard>::flush"),
+    ("consensus round", "<swarmmq_engine::raft::consensus::Consensus>::round"),
+    ("apply committed events", "<swarmmq_queues::state::State>::apply"),
+    ("delivery", "<swarmmq_engine::replica::Shard>::deliver"),
+    ("log record", "<swarmmq_engine::log::writer::Writer>::place"),
+    ("message encryption", "<swarmmq_seal::seal::Sealer>::seal"),
+    ("MAC", "<ring::hmac::Context>::update"),
 ];
 
 /// Counts, and compares with the expected numbers or stores them.
@@ -165,10 +165,9 @@ mod tests {
 
     #[test]
     fn table_lines_are_matched_by_the_full_function_name() {
-        let line =
-            "7,662,057 (37.37%)  crates/engine/src/node/mod.rs:a::Node::flush [target/release/sim]";
-        assert_eq!(instructions(line, "a::Node::flush"), Some(7_662_057));
-        assert_eq!(instructions(line, "Node::flush"), None, "the end of a name is not the name");
+        let line = "7,662,057 (37.37%)  crates/engine/src/node/mod.rs:<a::Node>::flush [target/release/sim]";
+        assert_eq!(instructions(line, "<a::Node>::flush"), Some(7_662_057));
+        assert_eq!(instructions(line, "Node>::flush"), None, "the end of a name is not the name");
         assert_eq!(instructions("  1,000 ( 0.1%)  ???:a::b", "a::b"), Some(1_000));
         assert_eq!(instructions("Ir", "a::b"), None);
     }

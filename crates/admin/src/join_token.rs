@@ -120,7 +120,7 @@ fn unhex<const N: usize>(text: &str) -> Result<[u8; N], TokenError> {
     if text.len() != 2 * N {
         return Err(TokenError::Form);
     }
-    for (byte, pair) in bytes.iter_mut().zip(text.as_bytes().chunks_exact(2)) {
+    for (byte, pair) in bytes.iter_mut().zip(text.as_bytes().as_chunks::<2>().0) {
         let digit = |c: u8| char::from(c).to_digit(16).ok_or(TokenError::Form);
         *byte = (digit(pair[0])? << 4 | digit(pair[1])?) as u8;
     }

@@ -70,9 +70,9 @@ impl fmt::Display for Source {
         if let Some([a, b, c, d]) = self.as_v4() {
             return write!(f, "{a}.{b}.{c}.{d}");
         }
-        for (at, pair) in self.0.chunks_exact(2).enumerate() {
+        for (at, pair) in self.0.as_chunks().0.iter().enumerate() {
             let colon = if at > 0 { ":" } else { "" };
-            write!(f, "{colon}{:x}", u16::from_be_bytes([pair[0], pair[1]]))?;
+            write!(f, "{colon}{:x}", u16::from_be_bytes(*pair))?;
         }
         Ok(())
     }

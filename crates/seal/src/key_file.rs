@@ -210,7 +210,7 @@ fn secret_from_hex(text: &str) -> Option<Secret> {
     }
     let digit = |c: u8| (c as char).to_digit(16).expect("all are hex digits, checked above") as u8;
     Some(Secret::filled(|out| {
-        for (byte, pair) in out.iter_mut().zip(text.as_bytes().chunks_exact(2)) {
+        for (byte, pair) in out.iter_mut().zip(text.as_bytes().as_chunks::<2>().0) {
             *byte = digit(pair[0]) << 4 | digit(pair[1]);
         }
     }))

@@ -1154,7 +1154,7 @@ impl Consumer {
     /// Next time at which [`Consumer::pump`] has work without any input.
     pub fn next_wake(&self) -> Option<Instant> {
         match self.state {
-            SubscriptionState::Idle(at) => Some(at).filter(|_| !self.only_awaits_responses()),
+            SubscriptionState::Idle(at) => (!self.only_awaits_responses()).then_some(at),
             SubscriptionState::Active => {
                 let extension = (self.config.extend && !self.held.is_empty())
                     .then_some(self.next_extension_check);

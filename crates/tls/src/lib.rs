@@ -24,6 +24,6 @@ pub use self::{
     certificate::{Certificate, HOSTS_MAX, Host, Name, NameError, pem_certificates},
     error::{CertificateError, TlsError},
     identity::{Acceptor, Connector, Dialler, Identity},
-    provider::install_default_provider,
+    provider::{install_default_provider, provider},
     stream::Stream,
 };

@@ -39,7 +39,7 @@ use zeroize::Zeroizing;
 
 /// Provider for both ends. AES comes first, because all relevant processors have instructions for
 /// it.
-pub(crate) fn provider() -> Arc<CryptoProvider> {
+pub fn provider() -> Arc<CryptoProvider> {
     Arc::new(CryptoProvider {
         cipher_suites: vec![AES_256_GCM, AES_128_GCM, CHACHA20_POLY1305],
         kx_groups: vec![&X25519, &SECP256R1],

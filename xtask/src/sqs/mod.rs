@@ -16,13 +16,14 @@ usage: cargo x sqs [--long] [--program FILE]
   --short         run one check with boto3 and the build of the tests; needs only root, ip and pip
   --program FILE  use this swarmmq instead of building one
 
-Needs root, ip, curl, openssl, pip, Node.js 20 with npm, and the packages of Debian that .ci/run
+Needs root, ip, curl, openssl, pip, Node.js 26 with npm, and the packages of Debian that .ci/run
 lists for SQS; without one of them it prints SKIPPED.
 ";
 
 const REQUIREMENTS: &str = "python3 -m pip --version; unshare --net ip link";
 /// What the clients other than boto3 need.
 const CLIENT_REQUIREMENTS: &str = "hash curl jq openssl npm php
+    node -e 'process.exit(parseInt(process.versions.node) < 26 ? 1 : 0)'
     ls /usr/bin/aws /usr/bin/go /usr/share/gocode/src/github.com/aws/aws-sdk-go-v2 \
         /usr/share/php/Symfony/Component/Messenger/Bridge/AmazonSqs";
 
@@ -32,7 +33,7 @@ const PYTHON: &str = "python3 -m pip install -q -r \"$0/requirements.txt\" --tar
     python3 -m pip download -q --no-deps --no-binary moto,kombu moto==5.2.7 kombu==5.7.0
     for archive in *.tar.gz; do tar xf $archive; done";
 const NODE: &str =
-    "npm install --prefix . @aws-sdk/client-sqs@3.1193 typescript@7.1 @types/node@20";
+    "npm install --prefix . @aws-sdk/client-sqs@3.1197 typescript@7.1 @types/node@26";
 const OPENTOFU: &str = "micromamba create -q -y -p \"$PWD/env\" -c conda-forge opentofu=1.11 terraform-provider-aws=6.46";
 
 /// Runs the command.

@@ -126,8 +126,8 @@ def python():
 
 def typescript():
     os.symlink(CLIENTS / "node/node_modules", "node_modules")
-    shell("node_modules/.bin/tsc --strict --skipLibCheck --module nodenext --types node orders.mts")
-    works("typescript", "node orders.mjs")
+    shell("node_modules/.bin/tsc --noEmit --strict --skipLibCheck --module nodenext --types node orders.mts")
+    works("typescript", "node orders.mts")
 
 
 def go():

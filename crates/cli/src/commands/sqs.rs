@@ -205,8 +205,9 @@ fn tls((chain, key): (&Path, &Path)) -> Outcomes<Arc<rustls::ServerConfig>> {
     let certificates = certificates.map_err(|error| unusable(chain, error.to_string()))?;
     let private =
         PrivateKeyDer::from_pem_file(key).map_err(|error| unusable(key, error.to_string()))?;
-    swarmmq_tls::install_default_provider();
-    let config = rustls::ServerConfig::builder_with_protocol_versions(&[&rustls::version::TLS13]);
+    let config = rustls::ServerConfig::builder_with_provider(swarmmq_tls::provider())
+        .with_protocol_versions(&[&rustls::version::TLS13])
+        .expect("the provider has suites for TLS 1.3");
     let config = config.with_no_client_auth().with_single_cert(certificates, private);
     config.map(Arc::new).map_err(|error| unusable(key, error.to_string()))
 }

@@ -335,11 +335,13 @@ fn a_redrive_policy_counts_only_with_the_signature_of_an_administrator() {
 /// Opens a TLS session with the usual interface of `rustls`, and proves root's key for the session
 /// that `choose` makes of its exporter. Returns whether the node accepts that.
 fn proves_root(dev: &Dev, choose: impl Fn([u8; 32]) -> [u8; 32]) -> bool {
-    swarmmq_tls::install_default_provider();
     let mut roots = rustls::RootCertStore::empty();
     roots.add(CertificateDer::from_pem_file(dev.directory().join("ca.pem")).unwrap()).unwrap();
-    let mut config =
-        rustls::ClientConfig::builder().with_root_certificates(roots).with_no_client_auth();
+    let mut config = rustls::ClientConfig::builder_with_provider(swarmmq_tls::provider())
+        .with_safe_default_protocol_versions()
+        .unwrap()
+        .with_root_certificates(roots)
+        .with_no_client_auth();
     config.alpn_protocols = vec![b"swarmmq".into()];
     let session = rustls::ClientConnection::new(Arc::new(config), "localhost".try_into().unwrap());
     let mut tls =

@@ -491,8 +491,7 @@ impl Node {
         let active_max = cx.settings.active_max;
         cx.settings = tried.into_iter().fold(catalog.settings(), ClusterSettings::with);
         let settings = &cx.settings;
-        cx.indicators
-            .follow(cx.now.monotonic, Some(settings).filter(|_| self.trials.is_uniform(catalog)));
+        cx.indicators.follow(cx.now.monotonic, self.trials.is_uniform(catalog).then_some(settings));
         let is_credulous = cx.config.bugs.has(Bug::BelieveClockJumps);
         let grace = if is_credulous { Default::default() } else { settings.clock_grace };
         self.clocks.follow(grace, catalog.clock_accepted);

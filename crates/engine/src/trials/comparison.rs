@@ -189,11 +189,11 @@ fn more(
     let limit = usual.max(chance + 2.0 * chance.sqrt()).min(new_all as f64 - 0.5);
     let evidence = match new as f64 {
         _ if old_all == 0 && new >= HARMED_MIN && new * 2 > new_all => Some(Evidence::Gross),
-        _ if old_all == 0 => Some(Evidence::Weak).filter(|_| new > 0),
+        _ if old_all == 0 => (new > 0).then_some(Evidence::Weak),
         bad if bad <= usual => None,
         bad if bad > 3.0 * limit && new >= HARMED_MIN => Some(Evidence::Gross),
         bad if bad > limit && new >= 3 => Some(Evidence::Clear),
-        _ => Some(Evidence::Weak).filter(|_| old == 0 && new >= new_all / 100 || old >= USUAL_MIN),
+        _ => (old == 0 && new >= new_all / 100 || old >= USUAL_MIN).then_some(Evidence::Weak),
     };
     Some((evidence?, format!("{new} of {new_all} {what}; before, {old} of {old_all}")))
 }

@@ -557,7 +557,7 @@ impl<'a> SettledRuns<'a> {
             (self.runs, self.passed) = (&self.runs[1..], 0);
         }
         let count = count_of(keys).min((self.runs[0].count - self.passed).into());
-        let taken = Some(keys.start.span(count)).filter(|_| count > 0)?;
+        let taken = (count > 0).then(|| keys.start.span(count))?;
         (keys.start, self.passed) = (taken.end, self.passed + count as u16);
         Some((taken, SettledRun { count: count as u16, ..self.runs[0] }))
     }

@@ -405,7 +405,7 @@ pub(crate) fn unhex(text: &str) -> Option<Zeroizing<[u8; 32]>> {
     }
     let digit = |byte: u8| (byte as char).to_digit(16).map(|digit| digit as u8);
     let mut bytes = Zeroizing::new([0; 32]);
-    for (at, pair) in text.chunks_exact(2).enumerate() {
+    for (at, pair) in text.as_chunks::<2>().0.iter().enumerate() {
         bytes[at] = digit(pair[0])? << 4 | digit(pair[1])?;
     }
     Some(bytes)

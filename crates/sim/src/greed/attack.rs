@@ -125,7 +125,7 @@ impl Attack {
     pub(super) fn draw(rng: &mut Rng, number: u64) -> Self {
         let lengths =
             [100, 1000, 3_600_000, DELAY_MAX.as_millis() as u64].map(Duration::from_millis);
-        let times = [(); 4].map(|()| Some(pick(rng, &lengths)).filter(|_| rng.chance(400)));
+        let times = [(); 4].map(|()| sometimes(pick(rng, &lengths), rng, 400));
         let (delay, duration) = (times[0], pick(rng, &lengths));
         let several = [1, 1, 1, 1, 1, 1, 1, 3, 3, 100, u64::MAX];
         let others =
@@ -158,11 +158,16 @@ impl Attack {
                 ],
             ),
             connections: pick(rng, &[1, 1, 3, 12, 48]),
-            node: Some(rng.below(64)).filter(|_| rng.chance(500)),
+            node: sometimes(rng.below(64), rng, 500),
             reads: rng.chance(500),
             reconnects: rng.chance(100),
         }
     }
+}
+
+/// `value`, with a chance of `per_mille`.
+fn sometimes<T>(value: T, rng: &mut Rng, per_mille: u64) -> Option<T> {
+    rng.chance(per_mille).then_some(value)
 }
 
 /// Rules and quotas for the greedy principal. No rule lets it change what belongs to others, and

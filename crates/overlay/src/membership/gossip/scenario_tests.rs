@@ -290,10 +290,9 @@ fn datagrams_missed_in_a_stall_or_an_outage_do_not_count_as_loss() {
     bed.run_for(ms(1_500));
     bed.split(&[0], false);
     bed.run_for(ms(1_500));
-    for index in 0..5 {
+    for (index, machine) in bed.machines.iter().enumerate() {
         for other in (0..5).filter(|other| *other != index) {
-            let gossip = &bed.machines[index].gossip;
-            assert_eq!(gossip.loss_permille(node(other)), 0, "{index} of {other}");
+            assert_eq!(machine.gossip.loss_permille(node(other)), 0, "{index} of {other}");
         }
     }
 }
@@ -561,7 +560,7 @@ fn sixty_four_nodes_with_full_reports_know_all_of_each_other() {
     let mut bed = Testbed::new(NODES_MAX, 1);
     bed.run_for(ms(3_000));
     let now = bed.now;
-    for index in 0..NODES_MAX {
+    for machine in &mut bed.machines {
         let links = (0..NODES_MAX).map(|to| LinkReport {
             to: node(to),
             session: 1,
@@ -574,7 +573,7 @@ fn sixty_four_nodes_with_full_reports_know_all_of_each_other() {
             links: links.collect(),
             ..report_with(Load::default())
         };
-        bed.machines[index].gossip.set_report(now, content, false);
+        machine.gossip.set_report(now, content, false);
     }
     bed.run_for(Duration::from_secs(8));
     for machine in &bed.machines {
