@@ -122,7 +122,7 @@ mod tests {
     #[test]
     fn percentiles_are_those_of_the_interval() {
         let mut all = Histogram::default();
-        all.add(Duration::from_secs(7_200), 5);
+        all.add(Duration::from_hours(2), 5);
         let before = all.clone();
         all.add(Duration::from_micros(200), 98);
         all.add(Duration::from_millis(15), 2);

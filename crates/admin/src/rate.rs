@@ -27,7 +27,7 @@ impl Rate {
     /// No limit.
     pub const UNLIMITED: Self = Self { count: 0, period_ms: 0 };
     /// Longest period. A new leader waits for up to a period, and leaders seldom last longer.
-    pub const PERIOD_MAX: Duration = Duration::from_secs(24 * 3600);
+    pub const PERIOD_MAX: Duration = Duration::from_hours(24);
 
     /// `count` deliveries for each `period`, which is rounded up to milliseconds.
     pub fn new(count: u32, period: Duration) -> Self {

@@ -19,7 +19,7 @@ use crate::{
 };
 
 /// Allowed lengths of a trial or an experiment.
-const DURATIONS: RangeInclusive<Duration> = Duration::from_secs(5)..=Duration::from_secs(86_400);
+const DURATIONS: RangeInclusive<Duration> = Duration::from_secs(5)..=Duration::from_hours(24);
 /// Allowed lengths of a window. Clients report once a second, and a third of it is ignored.
 const WINDOWS: RangeInclusive<Duration> = Duration::from_secs(6)..=Duration::from_secs(600);
 /// Most pairs of windows in one experiment.

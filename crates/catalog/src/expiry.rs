@@ -19,7 +19,7 @@ pub type Expiring = (Address, Option<GroupName>);
 /// a change of leaders.
 const RETURN_TIME: Duration = Duration::from_secs(10);
 /// Time for the first consumer of a temporary group to arrive.
-const FIRST_TIME: Duration = Duration::from_secs(3600);
+const FIRST_TIME: Duration = Duration::from_hours(1);
 
 variants! {
     /// Whether a group has consumers.

@@ -8,7 +8,7 @@ use swarmmq_protocol::time::{Instant, WallTime};
 const START: Instant = Instant::from_millis(1000);
 /// Stands for "never". Longer durations, which a clock may not be able to represent, are cut to
 /// this.
-const FAR: Duration = Duration::from_secs(30 * 365 * 24 * 3600);
+const FAR: Duration = Duration::from_hours(30 * 365 * 24);
 
 /// `duration` from now, at most thirty years.
 pub(crate) fn after(duration: Duration) -> tokio::time::Instant {
@@ -87,7 +87,7 @@ mod tests {
     #[test]
     fn an_infinite_deadline_is_far_away_and_does_not_overflow() {
         let far = after(Duration::MAX);
-        assert!(far > tokio::time::Instant::now() + Duration::from_secs(365 * 24 * 3600));
+        assert!(far > tokio::time::Instant::now() + Duration::from_hours(365 * 24));
         let clock = Clock::start();
         assert!(clock.at(Instant(u64::MAX)) > clock.started);
     }

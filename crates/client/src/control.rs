@@ -85,7 +85,7 @@ impl SwarmMq {
     /// # use swarmmq_client::{RunOutcome, Message};
     /// # swarmmq_testing::doctest(async |client| {
     /// # let producer = client.producer(Default::default());
-    /// let reminder = Message::new("mail", "pay").delay(Duration::from_secs(86_400));
+    /// let reminder = Message::new("mail", "pay").delay(Duration::from_hours(24));
     /// let id = producer.send(reminder).await?.id;
     /// assert_eq!(client.run_message(id).await?, RunOutcome::Ready);
     /// assert_eq!(client.run_message(id).await?, RunOutcome::NotWaiting);
@@ -193,7 +193,7 @@ impl SwarmMq {
     /// # use swarmmq_client::{Cancellation, Message};
     /// # swarmmq_testing::doctest(async |client| {
     /// # let producer = client.producer(Default::default());
-    /// let reminder = Message::new("mail", "pay").delay(Duration::from_secs(86_400));
+    /// let reminder = Message::new("mail", "pay").delay(Duration::from_hours(24));
     /// let id = producer.send(reminder.dedup_key("bill-7")).await?.id;
     /// let outcome = client.cancel_message(("mail", "bill-7")).await?;
     /// assert_eq!(outcome, Cancellation::Cancelled { groups_reached: 0 });

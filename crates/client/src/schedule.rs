@@ -34,7 +34,7 @@ const RETRY_PAUSE: Duration = Duration::from_millis(500);
 const SLEEP_MAX: Duration = Duration::from_secs(10);
 /// Time for which the name of a tick is taken, whatever becomes of its message and its address's
 /// settings.
-const NAMED_FOR: Duration = Duration::from_secs(24 * 3600);
+const NAMED_FOR: Duration = Duration::from_hours(24);
 /// An older tick is given up. Together with the time for sending it, that is well within
 /// [`NAMED_FOR`].
 const AGE_MAX: Duration = Duration::from_secs(NAMED_FOR.as_secs() / 2);

@@ -115,7 +115,7 @@ impl fmt::Debug for Job {
 ///     match apples {
 ///         0 => Err(JobError::dead_letter("empty order")),
 ///         1..=100 => Ok(()),
-///         _ => Err(JobError::retry_in(Duration::from_secs(3600), "no stock")),
+///         _ => Err(JobError::retry_in(Duration::from_hours(1), "no stock")),
 ///     }
 /// }
 /// ```

@@ -307,11 +307,7 @@ pub fn put_text(out: &mut impl BufMut, text: &str) {
 
 /// The longest prefix of `text` that has at most `bytes_max` bytes and ends between two characters.
 pub fn cut_at(text: &str, bytes_max: usize) -> &str {
-    let mut length = text.len().min(bytes_max);
-    while !text.is_char_boundary(length) {
-        length -= 1;
-    }
-    &text[..length]
+    &text[..text.floor_char_boundary(bytes_max)]
 }
 
 #[cfg(test)]

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use crate::{History, check, history::*};
 
-const HOUR: Duration = Duration::from_secs(3600);
+const HOUR: Duration = Duration::from_hours(1);
 const NOW: Duration = Duration::ZERO;
 const ACCEPTED: [&str; 0] = [];
 

@@ -86,9 +86,9 @@ pub const PEEK_BYTES_MAX: u32 = 2 << 20;
 /// overrides it.
 pub const GROUP_ACTIVE_MAX: u32 = 100_000;
 /// Time for which a deduplication key outlasts its message, unless the address has another window.
-pub const DEDUP_WINDOW: Duration = Duration::from_secs(24 * 3600);
+pub const DEDUP_WINDOW: Duration = Duration::from_hours(24);
 /// Longest deduplication window.
-pub const DEDUP_WINDOW_MAX: Duration = Duration::from_secs(30 * 24 * 3600);
+pub const DEDUP_WINDOW_MAX: Duration = Duration::from_hours(30 * 24);
 /// Time for which the move of an address waits for its queue to empty, and then for each response
 /// of the new shard. Publishes are held back meanwhile.
 pub const MOVE_WAIT: Duration = Duration::from_secs(2);
@@ -135,17 +135,17 @@ pub const PULLS_PER_CONNECTION_MAX: usize = 256;
 /// Highest sequence of a lane. It is far above what one session may encrypt.
 pub const SEQUENCE_MAX: u64 = (1 << 48) - 1;
 /// Time without activity after which a shard forgets a producer.
-pub const FORGET_AFTER: Duration = Duration::from_secs(7 * 24 * 3600);
+pub const FORGET_AFTER: Duration = Duration::from_hours(7 * 24);
 /// Time that a consumer whose connection has closed has to reclaim its leases on another one.
 pub const RECLAIM_WINDOW: Duration = Duration::from_secs(2);
 /// Lease of a delivered message, unless extended.
 pub const LEASE: Duration = Duration::from_secs(30);
 /// Longest total lease of one delivery, extensions included. The setting `consumer.lease_max`
 /// overrides it.
-pub const LEASE_TOTAL_MAX: Duration = Duration::from_secs(12 * 3600);
+pub const LEASE_TOTAL_MAX: Duration = Duration::from_hours(12);
 /// Upper limit of `consumer.lease_max`. Messages and settings carry leases as milliseconds in 32
 /// bits.
-pub const LEASE_TOTAL_LIMIT: Duration = Duration::from_secs(30 * 24 * 3600);
+pub const LEASE_TOTAL_LIMIT: Duration = Duration::from_hours(30 * 24);
 /// Shortest lease that an address can have.
 pub const LEASE_MIN: Duration = Duration::from_millis(100);
 /// Failed attempts after which a message is dead-lettered.
@@ -155,9 +155,9 @@ pub const BACKOFF_FIRST: Duration = Duration::from_secs(1);
 /// Longest pause before a redelivery, unless the address has another one.
 pub const BACKOFF_MAX: Duration = Duration::from_secs(60);
 /// Upper limit for the pauses before a redelivery that an address can have.
-pub const BACKOFF_LIMIT: Duration = Duration::from_secs(7 * 24 * 3600);
+pub const BACKOFF_LIMIT: Duration = Duration::from_hours(7 * 24);
 /// Longest delay of a message, and longest pause of a group that ends by itself.
-pub const DELAY_MAX: Duration = Duration::from_secs(366 * 24 * 3600);
+pub const DELAY_MAX: Duration = Duration::from_hours(366 * 24);
 /// Shortest idle time after which an address can expire. Nodes report its use several times in it.
 pub const ADDRESS_IDLE_MIN: Duration = Duration::from_secs(10);
 

@@ -500,7 +500,7 @@ mod tests {
     #[test]
     fn a_jump_of_the_clocks_makes_no_key_older() {
         let mut keys = two_addresses();
-        keys.move_times(|time| *time = time.plus(Duration::from_secs(9_000)).min(at(9_010)));
+        keys.move_times(|time| *time = time.plus(Duration::from_mins(150)).min(at(9_010)));
         assert_eq!(keys.next_expiry(), Some(at(9_070)));
     }
 

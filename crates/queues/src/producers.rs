@@ -41,7 +41,7 @@ const EMPTY_KEPT: Duration = Duration::from_secs(1);
 const CLOSED_KEPT: Duration = Duration::from_secs(60);
 /// Time for which a silent lane is kept after its last message. Its process has probably ended
 /// without closing it.
-const SILENT_KEPT: Duration = Duration::from_secs(3600);
+const SILENT_KEPT: Duration = Duration::from_hours(1);
 
 /// Largest age of a lane that is opened. An older one could have been forgotten already and is
 /// refused.

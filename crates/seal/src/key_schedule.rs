@@ -32,7 +32,7 @@ pub struct KeyLimits {
 
 impl Default for KeyLimits {
     fn default() -> Self {
-        Self { messages: 1 << 22, bytes: 1 << 36, age: Duration::from_secs(24 * 3600) }
+        Self { messages: 1 << 22, bytes: 1 << 36, age: Duration::from_hours(24) }
     }
 }
 

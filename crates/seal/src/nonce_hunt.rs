@@ -161,7 +161,7 @@ fn the_search_detects_a_repeated_nonce() {
 fn a_session_changes_its_key_and_keeps_its_sequences() {
     let (address, mut cluster) = (Address::parse("a").unwrap(), Cluster::with(&[]));
     let (first, second) = (cluster.rotate(), cluster.rotate());
-    let limits = KeyLimits { messages: 3, bytes: 1 << 20, age: Duration::from_secs(3600) };
+    let limits = KeyLimits { messages: 3, bytes: 1 << 20, age: Duration::from_hours(1) };
     let mut sealer =
         Sealer::new(&first, ProducerId(1), ProducerEpoch(1), Salt(random())).with_limits(limits);
     let (mut opener, mut sequence) = (Opener::new(&second), 0);

@@ -8,10 +8,6 @@ use std::{
     time::Duration,
 };
 
-use rustix::{
-    fs::{FlockOperation, flock},
-    io::Errno,
-};
 use serde::{Deserialize, Serialize};
 use swarmmq_admin::format::{self, Formats};
 use swarmmq_protocol::id::{ClusterId, NodeId};
@@ -379,13 +375,9 @@ pub(crate) fn lock(data: &Path, patience: Duration) -> Result<Lock, StartError> 
                 hint_for(&error, "check permissions"),
             )
         })?;
-    let locked = clock::retry_for(
-        patience,
-        |error| *error == Errno::WOULDBLOCK,
-        || flock(&file, FlockOperation::NonBlockingLockExclusive),
-    );
-    if let Err(error) = locked {
-        if error != Errno::WOULDBLOCK {
+    let is_held = |error: &fs::TryLockError| matches!(error, fs::TryLockError::WouldBlock);
+    if let Err(error) = clock::retry_for(patience, is_held, || file.try_lock()) {
+        if !is_held(&error) {
             return Err(StartError::local(
                 format!("cannot lock {}: {error}", path.display()),
                 "use a file system that supports locks",

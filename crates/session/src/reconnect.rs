@@ -27,7 +27,7 @@ const PAUSE_MAX: Duration = Duration::from_millis(400);
 const REJECTED_PAUSE: Duration = Duration::from_secs(5);
 /// Limits of [`ReconnectConfig::keepalive_timeout`].
 const KEEPALIVE_TIMEOUT_MIN: Duration = Duration::from_millis(100);
-const KEEPALIVE_TIMEOUT_MAX: Duration = Duration::from_secs(3600);
+const KEEPALIVE_TIMEOUT_MAX: Duration = Duration::from_hours(1);
 
 /// Servers and timeouts of a client.
 #[derive(Clone, Debug)]

@@ -24,7 +24,7 @@ const STORED_BYTES_MAX: u64 = 3 * MESSAGE_BYTES_MAX;
 pub(crate) const FIFO_DEDUP_WINDOW: Duration = Duration::from_secs(300);
 /// Time for which a queue knows a copy that has left it. A front end that ends between a copy and
 /// its acknowledgement must be followed by another within it. Each name takes memory of the nodes.
-const COPY_DEDUP_WINDOW: Duration = Duration::from_secs(3600);
+const COPY_DEDUP_WINDOW: Duration = Duration::from_hours(1);
 const TAGS_MAX: usize = 50;
 
 pub(crate) type Texts = BTreeMap<String, String>;

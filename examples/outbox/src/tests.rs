@@ -16,7 +16,7 @@ async fn every_order_is_stored_and_billed_once_although_relay_and_worker_crash()
     let cluster = TestCluster::start().await;
     let client = cluster.connect().await;
     // Settled messages stay, so that the test can count them.
-    let options = AddressOptions::default().min_age(Duration::from_secs(3600));
+    let options = AddressOptions::default().min_age(Duration::from_hours(1));
     client.create_address(ORDERS, Order::Key, options).await.unwrap();
 
     for customer in ["anna", "ben", "anna"] {

@@ -84,7 +84,9 @@ fn constant(tree: &Tree, name: &str) -> Option<u64> {
     let place = if is_limit { LIMITS } else { "crates/" };
     let found = tree.sources().filter(|file| file.path.starts_with(place)).filter_map(|file| {
         let text = file.text.split_once(&declaration)?.1.split_once(" = ")?.1.split_once(';')?.0;
-        let units = [("Duration::from_secs(", 1_000), ("Duration::from_millis(", 1), ("", 1)];
+        let text = text.strip_prefix("Duration::from_").unwrap_or(text);
+        let units =
+            [("hours(", 3_600_000), ("mins(", 60_000), ("secs(", 1_000), ("millis(", 1), ("", 1)];
         let (text, unit) =
             units.iter().find_map(|(it, unit)| Some((text.strip_prefix(it)?, *unit)))?;
         let number = |text: &str| text.replace(['_', ')'], "").parse::<u64>().ok();
@@ -118,7 +120,7 @@ fn wrong_citations(tree: &Tree) -> Vec<String> {
 mod tests {
     use super::{super::lines, *};
 
-    const SOURCE: &str = "const A: usize = 16 << 20;\nconst B: Duration = Duration::from_secs(7 * 24 * 3600);\n/// Behaviour B1, B9.\n";
+    const SOURCE: &str = "const A: usize = 16 << 20;\nconst B: Duration = Duration::from_hours(7 * 24);\n/// Behaviour B1, B9.\n";
 
     fn findings(page: &str) -> Vec<String> {
         let rules = "\n- **B1.** a\n- **B2.** b †\n- **B9.** c";

@@ -16,7 +16,7 @@ use crate::{
 };
 
 /// A node records its whole view at least this often. Readers need no older events.
-pub const FULL_VIEW_PAUSE: Duration = Duration::from_secs(30 * 60);
+pub const FULL_VIEW_PAUSE: Duration = Duration::from_mins(30);
 
 view! {
     /// The path to one node.

@@ -45,7 +45,7 @@ const DROP_IN: &str = "data.conf";
 /// The operator's list of machines: node number and host in each line.
 const MACHINES: &str = "machines";
 /// How long the join token of an additional machine is valid.
-const TOKEN_TIME: Duration = Duration::from_secs(24 * 3600);
+const TOKEN_TIME: Duration = Duration::from_hours(24);
 /// Bytes of randomness in the token for `/metrics`.
 const TOKEN_BYTES: usize = 32;
 

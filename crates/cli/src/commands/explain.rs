@@ -77,7 +77,7 @@ pub(crate) async fn run(args: &ExplainArgs, target: &Target, as_json: bool) -> O
 /// For each node, its shortest interval that contains `time`, or else one that ended just before.
 async fn measurements_at(history: &mut History, moment: &Moment) -> Outcomes<Vec<Event>> {
     let Moment { time, ref pass, .. } = *moment;
-    let (since, until) = (before(time, SILENCE_MAX), time.plus(Duration::from_secs(3_600)));
+    let (since, until) = (before(time, SILENCE_MAX), time.plus(Duration::from_hours(1)));
     let mut all = history
         .within(
             pass,

@@ -34,7 +34,7 @@ use crate::support::{
 /// Setting that holds the cluster's data format.
 const FORMAT: &str = "cluster.format";
 /// Longest wait for an operator to replace one node.
-const OPERATOR_TIME_MAX: Duration = Duration::from_secs(3600);
+const OPERATOR_TIME_MAX: Duration = Duration::from_hours(1);
 /// Longest wait for the cluster to be healthy after a node was replaced.
 const HEALTHY_TIME_MAX: Duration = Duration::from_secs(300);
 /// Longest wait for a problem to pass by itself. A slow node needs 20 s.

@@ -267,7 +267,7 @@ mod tests {
     fn durations_and_sizes_have_units() {
         assert_eq!(duration("5"), Ok(Duration::from_secs(5)));
         assert_eq!(duration("200ms"), Ok(Duration::from_millis(200)));
-        assert_eq!(duration("1.5h"), Ok(Duration::from_secs(5400)));
+        assert_eq!(duration("1.5h"), Ok(Duration::from_mins(90)));
         assert!(duration("5 parsecs").is_err() && duration("").is_err() && duration("-1").is_err());
         assert!(retention("7").is_err() && long_retention("7").is_err());
         assert_eq!(retention("0"), Ok(Duration::ZERO));

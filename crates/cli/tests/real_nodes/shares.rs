@@ -16,7 +16,7 @@ use crate::{cluster::Dev, scheduling::run};
 const ADDRESS: &str = "jobs";
 const GROUP: &str = "default";
 const MESSAGES: u64 = 120;
-const LEASE: Duration = Duration::from_secs(3600);
+const LEASE: Duration = Duration::from_hours(1);
 const PATIENCE: Duration = Duration::from_secs(120);
 
 /// The only consumer of a group, which pulls one message at a time and records all it is told.

@@ -303,7 +303,7 @@ fn pending(ahead_ms: i64, age: Duration) -> Option<PendingJump> {
 mod tests {
     use super::*;
 
-    const HOUR: Duration = Duration::from_secs(3600);
+    const HOUR: Duration = Duration::from_hours(1);
     const DAY: i64 = 86_400_000;
     /// The right time. The latest stamp at the start is a millisecond older.
     const RIGHT: Offset = 1_800_000_000_000;

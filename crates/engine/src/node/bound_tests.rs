@@ -20,7 +20,7 @@ fn try_publish(world: &mut World, connection: ConnectionId, number: u128) -> (Ou
 #[test]
 fn messages_are_kept_for_any_time_while_the_backlog_has_space() {
     let taken = (Outcome::Ok, 0);
-    let month = Duration::from_secs(31 * 24 * 3600);
+    let month = Duration::from_hours(31 * 24);
     let mut world = World::new();
     let connection = world.connect();
     make(&mut world, connection, "a", Order::Total);
@@ -35,7 +35,7 @@ fn messages_are_kept_for_any_time_while_the_backlog_has_space() {
     world.sleep(month);
     let connection = world.connect();
     assert_eq!(try_publish(&mut world, connection, 3), taken, "the group has no consumer");
-    world.pass(Duration::from_secs(2 * 3600));
+    world.pass(Duration::from_hours(2));
     assert_eq!(depth(&world), 3, "and the dead letter is there");
     world.request(connection, &subscribe("a", "g", 2, 10, vec![]));
     world.pass(Duration::from_secs(3));

@@ -93,11 +93,11 @@ impl Aging {
     fn new(count: u16) -> Self {
         let mut cluster = healthy(count);
         // So that the clocks can go back by weeks.
-        cluster.now.wall = cluster.now.wall.plus(Duration::from_secs(100 * 86_400));
+        cluster.now.wall = cluster.now.wall.plus(Duration::from_hours(100 * 24));
         cluster.pass(Duration::from_secs(6));
         let mut this = Self { cluster, count };
         this.admin(AdminRequest::ClockAccept);
-        let (address, week) = (Address::parse("a").unwrap(), Duration::from_secs(7 * 86_400));
+        let (address, week) = (Address::parse("a").unwrap(), Duration::from_hours(7 * 24));
         let settings =
             swarmmq_admin::address::Settings { min_age: Some(week), ..Default::default() };
         this.admin(AdminRequest::AddressCreate {
@@ -419,7 +419,7 @@ struct Outages {
 
 impl Outages {
     const DOWNTIME_MS: i64 = 1_000_000;
-    const DELAY: Duration = Duration::from_secs(86_400);
+    const DELAY: Duration = Duration::from_hours(24);
     const GRACE: Duration = Duration::from_secs(45);
 
     fn new(count: u16) -> Self {

@@ -249,7 +249,7 @@ fn a_silent_consumer_counts_one_failed_attempt_unless_it_reports_what_it_begins(
 
 #[test]
 fn a_lease_can_be_extended_up_to_the_configured_maximum() {
-    let (mut world, root) = queue(1, Duration::from_secs(7200));
+    let (mut world, root) = queue(1, Duration::from_hours(2));
     let client = join(&mut world, 1, 1);
     let items = world.deliveries(client);
     let extend = |hours: u64| SettleAction::Extend { duration: Duration::from_secs(hours * 3600) };

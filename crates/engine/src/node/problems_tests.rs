@@ -161,7 +161,7 @@ fn advice_to_wait_is_given_only_where_waiting_helps() {
     for (frozen, removed) in [(2, 5), (3, 5), (4, 5), (2, 3), (4, 3), (5, 2)] {
         let mut cluster = healthy(5);
         let client = cluster.connect(NodeId(1));
-        let much_later = cluster.now.monotonic + Duration::from_secs(3600);
+        let much_later = cluster.now.monotonic + Duration::from_hours(1);
         cluster.hosts.get_mut(&NodeId(frozen)).unwrap().next_iteration = much_later;
         cluster.kill(NodeId(removed));
         cluster.pass(KNOWN_WITHIN);

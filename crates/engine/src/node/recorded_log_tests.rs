@@ -67,6 +67,6 @@ fn the_recorded_log_is_read_with_everything_in_it() {
     let catalog = world.node.context.shards.catalog();
     assert_eq!(
         (catalog.settings().lease_max, catalog.members.format),
-        (Duration::from_secs(3600), config().formats.newest)
+        (Duration::from_hours(1), config().formats.newest)
     );
 }

@@ -30,7 +30,7 @@ use crate::{
 };
 
 /// Longest reservation of a stop.
-const STOP_TIME_MAX: Duration = Duration::from_secs(3_600);
+const STOP_TIME_MAX: Duration = Duration::from_hours(1);
 
 /// Pause of a node that waits to stop, after it has asked for the reservation, and after a refusal.
 const RESERVING_PAUSE: Duration = Duration::from_millis(100);

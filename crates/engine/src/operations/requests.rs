@@ -45,7 +45,7 @@ use crate::{
 };
 
 /// Longest overlap in which the previous token stays valid, and longest validity of a join token.
-const TOKEN_TIME_MAX: std::time::Duration = std::time::Duration::from_secs(366 * 24 * 3600);
+const TOKEN_TIME_MAX: std::time::Duration = std::time::Duration::from_hours(366 * 24);
 
 /// What the operator wants to achieve. `Err`: the request is invalid, with the reason.
 pub(super) fn goal_of(

@@ -42,7 +42,7 @@ const DISTANCE_PERIOD: Duration = Duration::from_secs(120);
 /// other. Queues and busy processes vary more.
 const STEADY_SAMPLES: usize = 4;
 /// For how long the planner does not give a shard back to a leader under which it has suffered.
-const SUFFERED_TIME: Duration = Duration::from_secs(3_600);
+const SUFFERED_TIME: Duration = Duration::from_hours(1);
 
 /// The round trip between two nodes, without queues.
 #[derive(Debug)]

@@ -15,7 +15,7 @@ const RELEASE_INTERVAL: Duration = Duration::from_millis(50);
 /// Shortest time between two entries that only forget producers and deduplication keys.
 const EXPIRY_INTERVAL: Duration = Duration::from_secs(60);
 /// Interval between entries that also delete old messages behind one that is not settled.
-const FORGETTING_INTERVAL: Duration = Duration::from_secs(3600);
+const FORGETTING_INTERVAL: Duration = Duration::from_hours(1);
 
 #[derive(Debug, Default)]
 pub(super) struct Aging {

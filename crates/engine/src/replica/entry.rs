@@ -413,7 +413,7 @@ pub(crate) mod tests {
                 swarmmq_protocol::policy::Policy::StaticHash,
             ))),
             Command::from(CatalogEvent::set(&Setting::OpenJoin(true))),
-            Command::from(CatalogEvent::set(&Setting::LeaseMax(Duration::from_secs(7200)))),
+            Command::from(CatalogEvent::set(&Setting::LeaseMax(Duration::from_hours(2)))),
         ]
     }
 

@@ -73,7 +73,7 @@ impl Load {
 }
 
 fn trial(window_ms: Option<u64>, seed: u64) -> Trial {
-    let plan = TrialPlan::new(&Setting::Samples(5), Duration::from_secs(3_600), seed);
+    let plan = TrialPlan::new(&Setting::Samples(5), Duration::from_hours(1), seed);
     Trial {
         number: 1,
         plan: TrialPlan { window_ms, ..plan },

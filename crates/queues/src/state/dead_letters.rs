@@ -279,7 +279,7 @@ mod tests {
         }
     }
 
-    const KEPT: Duration = Duration::from_secs(3600);
+    const KEPT: Duration = Duration::from_hours(1);
 
     #[test]
     fn a_redriven_message_joins_the_tail_of_its_group_and_changes_no_other() {

@@ -169,9 +169,9 @@ impl Requests {
             let Subject { connection, addresses: [address, _], .. } =
                 self.subject(repetition, connections);
             let settings = Settings {
-                lease: times[2].map(|time| time.min(Duration::from_secs(3600))),
+                lease: times[2].map(|time| time.min(Duration::from_hours(1))),
                 attempts_max: times[1].map(|_| 1),
-                min_age: times[3].map(|time| time.min(Duration::from_secs(3600))),
+                min_age: times[3].map(|time| time.min(Duration::from_hours(1))),
                 dead_letters_expired: Some(true),
                 shards: (is_spread && order != Order::Total).then_some(self.target.shards),
                 ..Settings::default()
@@ -307,7 +307,7 @@ impl Requests {
                 group: group.clone(),
                 messages_max: count.min(PULL_MESSAGES_MAX.into()) as u16,
                 wait: times[3].unwrap_or_default(),
-                lease: times[2].map(|time| time.min(Duration::from_secs(3600))),
+                lease: times[2].map(|time| time.min(Duration::from_hours(1))),
                 batches_keys: times[1].is_some(),
             }),
             "SettleReceipt" => {

@@ -468,7 +468,7 @@ impl Plan {
                 Some(if is_memory_tiny { 100 } else { rng.between(1, 4) as u32 });
             // With few attempts no pause is longer. The end of a run relies on that.
             settings.backoff_max = is_memory_tiny.then_some(Duration::from_secs(4));
-            settings.min_age = rng.chance(500).then_some(Duration::from_secs(24 * 3600));
+            settings.min_age = rng.chance(500).then_some(Duration::from_hours(24));
             settings.backlog_bytes_max = verbs.contains(&Verb::TinyBacklog).then_some(2000);
         }
     }

@@ -12,7 +12,6 @@ use std::{
 };
 
 use clap::{Args, Subcommand};
-use rustix::fs::{FlockOperation, flock};
 use serde_json::json;
 use swarmmq_seal::{ClientKeyring, Identity, Trust};
 
@@ -205,7 +204,7 @@ impl<K> Edit<K> {
         let path = given.canonicalize().map_err(failed)?;
         loop {
             let file = File::open(&path).map_err(failed)?;
-            flock(&file, FlockOperation::LockExclusive).map_err(|error| failed(error.into()))?;
+            file.lock().map_err(failed)?;
             let (ours, there) =
                 (file.metadata().map_err(failed)?, fs::metadata(&path).map_err(failed)?);
             if (ours.dev(), ours.ino()) != (there.dev(), there.ino()) {

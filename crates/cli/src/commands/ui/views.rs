@@ -234,8 +234,7 @@ fn row(Browsed { shard, listed, content, .. }: &Browsed) -> Value {
 fn shown(bytes: &[u8]) -> Value {
     match str::from_utf8(bytes) {
         Ok(text) => {
-            let end = (0..=BODY_BYTES_MAX.min(text.len())).rfind(|at| text.is_char_boundary(*at));
-            let start = &text[..end.unwrap_or(0)];
+            let start = &text[..text.floor_char_boundary(BODY_BYTES_MAX)];
             json!({"text": start, "bytes": bytes.len(), "is_cut": start.len() < bytes.len()})
         }
         Err(_) => {

@@ -10,7 +10,6 @@ use std::{
     time::Duration,
 };
 
-use rustix::fs::{FlockOperation, flock};
 use serde::{Deserialize, Serialize};
 use swarmmq_admin::roster::Roster;
 use swarmmq_backup::Repository;
@@ -430,7 +429,7 @@ pub(crate) fn lock(directory: &Path) -> Outcomes<File> {
     let path = directory.join("dev.lock");
     let file = OpenOptions::new().write(true).create(true).truncate(false).open(&path);
     let file = file.map_err(|error| local(directory, &error))?;
-    flock(&file, FlockOperation::LockExclusive).map_err(|error| local(directory, &error.into()))?;
+    file.lock().map_err(|error| local(directory, &error))?;
     Ok(file)
 }
 

@@ -229,7 +229,7 @@ impl Publisher {
     fn draw_options(&mut self) -> (DeliveryOptions, Timing) {
         let (Behaviour { delays, expires, competes, .. }, rng) = (&self.behaviour, &mut self.rng);
         let delay = (*delays && rng.chance(400)).then(|| match rng.chance(200) {
-            true => Duration::from_secs(3600),
+            true => Duration::from_hours(1),
             false => Duration::from_millis(rng.between(1, self.behaviour.delay_ms_max)),
         });
         let ttl =

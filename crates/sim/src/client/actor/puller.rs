@@ -23,7 +23,7 @@ use crate::{plan::verbs::Verb, rng::Rng};
 /// Pause after a refusal.
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
 /// A lease that no run outlasts.
-const LONG_LEASE: Duration = Duration::from_secs(3600);
+const LONG_LEASE: Duration = Duration::from_hours(1);
 
 /// A request, over all its copies.
 #[derive(Debug)]

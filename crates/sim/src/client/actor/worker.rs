@@ -25,7 +25,7 @@ use crate::{
 };
 
 /// A pause that no run outlasts.
-pub const LONG_PAUSE: Duration = Duration::from_secs(3600);
+pub const LONG_PAUSE: Duration = Duration::from_hours(1);
 /// By how much the clocks of the nodes may disagree about the end of a pause.
 pub(super) const CLOCK_ERROR: Duration = Duration::from_millis(20);
 
