@@ -303,6 +303,9 @@ pub(crate) fn processors() -> u32 {
 mod tests {
     use super::*;
 
+    /// Until it executes its program, a child has a copy of every listener of this process.
+    static FORK: std::sync::Mutex<()> = std::sync::Mutex::new(());
+
     #[test]
     fn a_name_with_parentheses_does_not_mislead() {
         let text = "42 (a) b) c) S 7 42 42 0 -1 4194304 1 2 3 4 150 50 9 9 20 0 1 0 5";
@@ -312,6 +315,7 @@ mod tests {
 
     #[test]
     fn nothing_outlives_its_guard() {
+        let _alone = FORK.lock();
         let directory = tempfile::tempdir().unwrap();
         let mut command = Command::new("sh");
         command.args(["-c", "sleep 300 & echo $!; wait"]);
@@ -332,6 +336,7 @@ mod tests {
 
     #[test]
     fn ports_are_free_and_different() {
+        let _alone = FORK.lock();
         let mut ports = free_ports(20).unwrap();
         assert!(ports.iter().all(|port| !listens(*port)));
         ports.sort_unstable();

@@ -580,8 +580,9 @@ mod tests {
 
     #[test]
     fn servers_name_each_other_and_sync_only_where_asked() {
-        let of = |always| config(Path::new("d"), 1, &[1, 2, 3], &[4, 5, 6], always);
-        let text = of(false);
+        let of = |tls| config(Path::new("d"), 1, &[1, 2, 3], &[4, 5, 6], tls);
+        let tls = Tls { authority: "a".into(), certificate: "c".into(), key: "k".into() };
+        let (text, synced) = (of(None), of(Some(&tls)));
         assert!(
             text.contains("server_name: n2") && text.contains("listen: \"127.0.0.1:2\""),
             "{text}"
@@ -589,6 +590,6 @@ mod tests {
         assert!(text.contains(
             "nats-route://127.0.0.1:4, nats-route://127.0.0.1:5, nats-route://127.0.0.1:6"
         ));
-        assert!(!text.contains("sync_interval") && of(true).contains("sync_interval: always"));
+        assert!(!text.contains("sync_interval") && synced.contains("sync_interval: always"));
     }
 }
