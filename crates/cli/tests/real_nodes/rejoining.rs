@@ -277,6 +277,8 @@ fn status_verify_finds_damage_that_nothing_has_read() {
 #[test]
 fn status_verify_names_only_the_node_that_has_not_checked() {
     let dev = cluster::Dev::up_with(3, &[]);
+    // The exit code of one look is compared, so no shard may be between two leaders then.
+    ok(&dev.run(&["settings", "set", "placement.planner=false"]));
     ok(&dev.run(&["send", "backlog", &"x".repeat(50_000), "--count", "60"]));
     ok(&dev.run(&["settings", "set", "log.scrub_rate=1MiB"]));
     dev.wait_status("healthy", |code, _| code == 0);

@@ -92,3 +92,26 @@ fn nodes_that_stop_together_do_not_keep_transferring_leadership_to_each_other() 
     let changes = terms(&cluster) - before;
     assert!(changes <= 2 * 3 * shards, "{changes} new terms in {shards} shards of three replicas");
 }
+
+/// Promise P8. Found bug: the first report of a new leader lacks the replica that answers last, and
+/// other nodes called the cluster degraded until the next periodic one.
+#[test]
+fn all_nodes_learn_at_once_that_the_last_replica_follows_a_new_leader() {
+    let mut cluster = without_planner(3);
+    let old = cluster.leader(ShardId(0));
+    let (&new, host) = cluster.hosts.iter().find(|(node, _)| **node != old).unwrap();
+    let (now, replica) = (cluster.now, host.config.replica());
+    let last = *cluster.hosts.keys().find(|node| ![old, new].contains(node)).unwrap();
+    let in_sync = |cluster: &mut Cluster| {
+        let cx = &cluster.node(old).context;
+        cx.leaders.report(cx.shards.find(ShardId(0)).unwrap()).unwrap().in_sync.len()
+    };
+    cluster.slow = Some((last, new));
+    assert!(cluster.node(old).context.shards[0].hand_over(now, replica, TransferReason::Balance));
+    cluster.until("a report without it", Duration::from_secs(1), |it| in_sync(it) == 2);
+
+    cluster.slow = None;
+    cluster.packets.append(&mut cluster.late);
+    cluster.pass(Duration::from_millis(10));
+    assert_eq!((cluster.leader(ShardId(0)), in_sync(&mut cluster)), (new, 3));
+}

@@ -1073,6 +1073,7 @@ impl Node {
         // latest leases.
         self.leader.notify_consumers(cx, index, &mut work);
         self.peers.collect(cx, index, &mut work);
+        self.peers.announce_if_caught_up(cx, index);
         if std::mem::take(&mut work.regrouped) {
             self.peers.announce_soon(index);
             self.history.outdate_view();

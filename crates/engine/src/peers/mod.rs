@@ -370,6 +370,15 @@ impl Peers {
         self.news.insert(shard);
     }
 
+    /// Announces a shard again if more replicas are in sync than its last report says. The first
+    /// report of a leader needs only a majority, so it usually lacks one.
+    pub(crate) fn announce_if_caught_up(&mut self, cx: &Context, shard: ShardIndex) {
+        let lacking = cx.leaders.report(shard).filter(|it| it.in_sync.len() < it.voters.len());
+        if lacking.is_some_and(|it| it.in_sync.len() < cx.shards[shard].in_sync().len()) {
+            self.announce_soon(shard);
+        }
+    }
+
     /// Announces the state of this node's disk and the shards that it leads, where these have
     /// changed.
     pub(crate) fn announce_news(&mut self, cx: &mut Context) {
