@@ -153,6 +153,13 @@ impl ClusterTime {
         self.offset
     }
 
+    /// The time without a downtime in doubt. `None`: the wall clocks have been behind it since the
+    /// start, so none of them vouches for it.
+    pub(super) fn certain(&self) -> Option<Offset> {
+        let downtime_ms = self.downtime.map_or(0, |downtime| downtime.ahead_ms.max(0));
+        (self.start != StartClocks::Behind).then(|| self.offset.saturating_sub(downtime_ms))
+    }
+
     /// The jump of the wall clocks that does not count yet.
     pub(crate) fn jump(&self) -> Option<PendingJump> {
         self.jump

@@ -34,8 +34,6 @@ const REQUEST_PAUSE: Duration = Duration::from_secs(5);
 const DISPUTE_PAUSE: Duration = Duration::from_millis(400);
 /// A response that took longer says too little about the other clock.
 const ROUND_TRIP_MAX: Duration = Duration::from_secs(5);
-/// Age of a reading at which its node has missed several requests.
-const READING_AGE_MAX: Duration = Duration::from_secs(30);
 /// Time after the start for which a node waits for the clocks of a majority. After it, the node's
 /// own clock counts.
 const ALONE_AFTER: Duration = Duration::from_secs(10);
@@ -49,8 +47,8 @@ pub(crate) struct Clocks {
     /// The latest end of a log that the time has resumed from, and when it was read.
     logged: (Instant, Logged),
     own: Offset,
-    /// The other clocks, and when each was read.
-    others: BTreeMap<NodeId, (Offset, Instant)>,
+    /// The clocks of the nodes with which this one has a session.
+    others: BTreeMap<NodeId, Offset>,
     /// Number of members, this node included. `None`: this node has not learned them yet.
     members: Option<usize>,
     /// Agreed time. `None`: too few clocks are known.
@@ -194,9 +192,16 @@ impl Clocks {
         self.agree();
     }
 
+    /// Forgets the clock of a lost node: it may be set without this node hearing of it.
+    pub(crate) fn node_lost(&mut self, node: NodeId) {
+        if self.others.remove(&node).is_some() {
+            self.agree();
+        }
+    }
+
     /// Whether to request the clocks of the other nodes now.
     pub(crate) fn is_request_due(&mut self, now: Instant) -> bool {
-        let mut known = self.others.values().map(|(offset, _)| offset).chain(&self.agreed);
+        let mut known = self.others.values().chain(&self.agreed);
         let differs = known.any(|other| other.abs_diff(self.own) > JUMP_MIN_MS);
         let early = if differs { REQUEST_PAUSE - DISPUTE_PAUSE } else { Duration::ZERO };
         let is_due = now + early >= self.next_request;
@@ -227,7 +232,7 @@ impl Clocks {
         }
         let (made_at, error) = (sent_at + round_trip / 2, round_trip / 2);
         let was_established = self.is_established;
-        self.others.insert(node, (offset_of(made_at, wall), now));
+        self.others.insert(node, offset_of(made_at, wall));
         self.agree();
         let own = self.time.report(made_at);
         let better = time.filter(|(time, leads)| {
@@ -244,17 +249,22 @@ impl Clocks {
         self.members.unwrap_or(1) / 2 + 1
     }
 
-    /// Those of `clocks` that count, and the time that a majority of the members has reached.
-    fn reached(&self, mut clocks: Vec<Offset>) -> (Vec<Offset>, Option<Offset>) {
+    /// The clocks that count, and the time that a majority of the members has reached.
+    fn reached(&self) -> (Vec<Offset>, Option<Offset>) {
+        let mut clocks = Vec::from_iter(self.all().map(|(_, offset)| offset));
         let majority = self.majority_size();
         let has_majority = clocks.len() >= majority;
+        let lost = self.members.unwrap_or(1).saturating_sub(clocks.len());
         let is_set = |offset: &Offset| wall_at(self.started, *offset) >= PLAUSIBLE_FROM;
         if clocks.iter().any(is_set) {
             clocks.retain(is_set);
         }
         clocks.sort_unstable_by(|a, b| b.cmp(a));
         let reached = clocks.get(majority - 1).or(clocks.last()).copied();
-        (clocks, reached.filter(|_| has_majority))
+        // Lost nodes vote for the time that is certain, so only a majority can go back behind it.
+        let certain = self.time.certain().filter(|_| self.is_established);
+        let with_lost = majority.checked_sub(lost + 1).and_then(|at| clocks.get(at)).copied();
+        (clocks, reached.max(with_lost.min(certain)).filter(|_| has_majority))
     }
 
     /// Computes the agreed time. Clocks that were never set are ignored.
@@ -262,7 +272,7 @@ impl Clocks {
     /// If too few clocks are known, the previous agreed time stays valid, so a new member does not
     /// make the time unknown.
     fn agree(&mut self) {
-        let (known, reached) = self.reached(self.all().map(|(_, offset)| offset).collect());
+        let (known, reached) = self.reached();
         self.agreed = reached.or(self.agreed);
         if let (Some(members), Some(agreed)) = (self.members, self.agreed) {
             // Of two clocks that differ, either may be wrong: a third one is worth waiting for.
@@ -281,7 +291,7 @@ impl Clocks {
     }
 
     fn all(&self) -> impl Iterator<Item = (NodeId, Offset)> + '_ {
-        let others = self.others.iter().map(|(node, (offset, _))| (*node, *offset));
+        let others = self.others.iter().map(|(node, offset)| (*node, *offset));
         others.chain([(self.me, self.own)])
     }
 
@@ -296,15 +306,12 @@ impl Clocks {
         Some(offset - agreed).filter(|error| error.unsigned_abs() > limit)
     }
 
-    /// Whether the clock of `node` is too wrong for a leader. Old readings do not count: each node
-    /// can have another one of a lost node, and they would pass their shards back and forth.
+    /// Whether the clock of `node` is too wrong for a leader.
     pub(crate) fn bars_from_leading(&self, node: NodeId) -> bool {
         let Some((_, offset)) = self.all().find(|(known, _)| *known == node) else { return false };
-        let recent = self.others.values().filter(|(_, at)| self.now.since(*at) < READING_AGE_MAX);
-        let recent = recent.map(|(offset, _)| *offset).chain([self.own]);
         let differs = |other: &Offset| other.abs_diff(offset) > CLOCK_DRIFT_MAX.as_millis() as u64;
-        recent.clone().filter(differs).count() >= self.majority_size()
-            && self.reached(recent.collect()).1.as_ref().is_some_and(differs)
+        self.all().filter(|(_, other)| differs(other)).count() >= self.majority_size()
+            && self.reached().1.as_ref().is_some_and(differs)
     }
 
     /// The two clocks that are furthest apart, if no majority shows which one is wrong.
@@ -391,11 +398,7 @@ mod tests {
         let views = [0, 3 * DAY].map(|lost| {
             let mut clocks = clocks(0, &[2 * DAY, DAY, lost, 0]);
             let at_first = clocks.bars_from_leading(NodeId(3));
-            clocks.correct(at(40, 0));
-            for (node, off) in [(2, 2 * DAY), (3, DAY), (5, 0)] {
-                let now = at(40, off);
-                clocks.responded(now.monotonic, NodeId(node), now.monotonic, (now.wall, None));
-            }
+            clocks.node_lost(NodeId(4));
             (at_first, clocks.bars_from_leading(NodeId(3)))
         });
         assert_eq!(views, [(true, true), (false, true)]);

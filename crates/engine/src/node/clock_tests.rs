@@ -824,3 +824,28 @@ fn clocks_that_are_set_together_are_known_to_all_nodes_within_a_second() {
         }
     }
 }
+
+/// Promises P7 and P8. Found bug: the last reading of a lost node went on voting, so one more wrong
+/// clock was a majority.
+#[test]
+fn one_wrong_clock_moves_no_time_whatever_the_clock_of_a_lost_node_was() {
+    let offsets = [DAYS_20, -DAYS_20];
+    for (lost_ms, off_ms) in offsets.into_iter().chain([0]).flat_map(|a| offsets.map(|b| (a, b))) {
+        let mut story = Aging::new(3);
+        story.admin(AdminRequest::SettingSet { name: "clock.grace".into(), value: "10s".into() });
+        story.cluster.set_clock(NodeId(3), lost_ms);
+        story.cluster.pass(Duration::from_secs(6));
+        story.cluster.kill(NodeId(3));
+        story.count = 2;
+        story.cluster.set_clock(NodeId(2), off_ms);
+        story.cluster.pass(Duration::from_secs(20));
+        assert_eq!((story.kept(), story.days_ahead()), ((1, 1), 0), "{lost_ms}, {off_ms}");
+        let problems = story.problems();
+        assert!(matches!(&problems[..], [one] if one.contains("of that of node")), "{problems:?}");
+
+        // Both that are left still outvote it.
+        story.set_clocks(off_ms);
+        story.cluster.pass(Duration::from_secs(10));
+        assert_eq!(story.days_ahead(), 20 * off_ms.signum());
+    }
+}

@@ -317,7 +317,7 @@ pub(crate) fn clock_problems(this: &NodeView<'_>) -> Vec<Problem> {
             node: None,
             what: format!("the clock of node {} is {apart} ahead of that of node {}", ahead.0, behind.0),
             meaning:
-                "there is no majority that shows which clock is wrong; the cluster uses the earlier time, unless that clock was never set"
+                "there is no majority that shows which clock is wrong; the cluster uses the earlier time, unless that clock was never set, or has jumped back while a node is lost"
                     .to_owned(),
             action: action.to_owned(),
         });
