@@ -47,7 +47,7 @@ pub(crate) struct Clocks {
     /// The latest end of a log that the time has resumed from, and when it was read.
     logged: (Instant, Logged),
     own: Offset,
-    /// The clocks of the nodes with which this one has a session.
+    /// The clocks of the other nodes, unless those are lost.
     others: BTreeMap<NodeId, Offset>,
     /// Number of members, this node included. `None`: this node has not learned them yet.
     members: Option<usize>,
@@ -192,9 +192,9 @@ impl Clocks {
         self.agree();
     }
 
-    /// Forgets the clock of a lost node: it may be set without this node hearing of it.
-    pub(crate) fn node_lost(&mut self, node: NodeId) {
-        if self.others.remove(&node).is_some() {
+    /// Forgets the clocks of lost nodes: they may be set without this node hearing of it.
+    pub(crate) fn forget(&mut self, is_lost: impl Fn(NodeId) -> bool) {
+        if self.others.extract_if(.., |node, _| is_lost(*node)).count() > 0 {
             self.agree();
         }
     }
@@ -398,7 +398,7 @@ mod tests {
         let views = [0, 3 * DAY].map(|lost| {
             let mut clocks = clocks(0, &[2 * DAY, DAY, lost, 0]);
             let at_first = clocks.bars_from_leading(NodeId(3));
-            clocks.node_lost(NodeId(4));
+            clocks.forget(|node| node == NodeId(4));
             (at_first, clocks.bars_from_leading(NodeId(3)))
         });
         assert_eq!(views, [(true, true), (false, true)]);

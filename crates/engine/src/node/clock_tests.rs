@@ -830,12 +830,18 @@ fn clocks_that_are_set_together_are_known_to_all_nodes_within_a_second() {
 #[test]
 fn one_wrong_clock_moves_no_time_whatever_the_clock_of_a_lost_node_was() {
     let offsets = [DAYS_20, -DAYS_20];
-    for (lost_ms, off_ms) in offsets.into_iter().chain([0]).flat_map(|a| offsets.map(|b| (a, b))) {
+    let pairs = offsets.into_iter().chain([0]).flat_map(|a| offsets.map(|b| (a, b)));
+    for ((lost_ms, off_ms), is_frozen) in pairs.flat_map(|pair| [(pair, false), (pair, true)]) {
         let mut story = Aging::new(3);
         story.admin(AdminRequest::SettingSet { name: "clock.grace".into(), value: "10s".into() });
         story.cluster.set_clock(NodeId(3), lost_ms);
         story.cluster.pass(Duration::from_secs(6));
-        story.cluster.kill(NodeId(3));
+        if is_frozen {
+            let thawed_at = story.cluster.now.monotonic + Duration::from_hours(1);
+            story.cluster.hosts.get_mut(&NodeId(3)).unwrap().next_iteration = thawed_at;
+        } else {
+            story.cluster.kill(NodeId(3));
+        }
         story.count = 2;
         story.cluster.set_clock(NodeId(2), off_ms);
         story.cluster.pass(Duration::from_secs(20));

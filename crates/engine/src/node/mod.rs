@@ -547,7 +547,7 @@ impl Node {
     /// Everything under way between this node and another one is lost.
     fn session_ended(&mut self, node: NodeId, gone: bool) {
         self.context.capacity.node_lost(node);
-        self.clocks.node_lost(node);
+        self.clocks.forget(|it| it == node);
         let cx = &mut self.context;
         for shard in cx.shards.indices() {
             cx.shards.get_mut(shard).lost_node(cx.now, node, gone);

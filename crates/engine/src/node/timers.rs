@@ -1,5 +1,6 @@
 //! What each timer of a node does, and whether the node wakes for it.
 
+use swarmmq_overlay::membership::failure_detector::Verdict;
 use swarmmq_protocol::time::Instant;
 
 use super::Node;
@@ -108,6 +109,9 @@ impl Node {
             Timer::Backlogs => self.reports.report_backlogs(cx),
             Timer::Problems => self.announce_problems(),
             Timer::Leaderships => {
+                // The session with a frozen process stays open.
+                let overlay = self.peers.overlay();
+                self.clocks.forget(|node| overlay.liveness(node) == Verdict::Dead);
                 let wants_clocks = self.clocks.is_request_due(cx.now.monotonic);
                 self.peers.announce_all(cx, wants_clocks);
             }
