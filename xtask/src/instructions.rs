@@ -4,7 +4,9 @@
 //! Times on a shared machine are unreliable. Instruction counts hardly vary, so they show when a
 //! change makes a path more expensive.
 //!
-//! It runs one seed of the simulator without faults and counts instructions per message sent.
+//! It runs one seed of the simulator without faults and counts instructions per message sent, until
+//! the load ends. The rest of the run lasts until the last random retry, and gossip costs by the
+//! second.
 //! `xtask/instructions.txt` has the expected numbers, one path per line. Other compilers or
 //! processors give slightly different counts, hence the tolerance.
 
@@ -26,6 +28,8 @@ usage: cargo x instructions [--record]
 const TOLERANCE: f64 = 0.08;
 const EXPECTED: &str = "xtask/instructions.txt";
 const SEED: &str = "1";
+/// The function that the simulator calls when the load ends.
+const END_OF_LOAD: &str = "<swarmmq_sim::swarm::Swarm>::repair_all";
 
 /// The counted paths: a name for people, and the function, which includes everything it calls.
 const PATHS: &[(&str, &str)] = &[
@@ -74,8 +78,11 @@ pub(crate) fn run(arguments: &[&str]) -> ExitCode {
 fn count() -> Result<BTreeMap<&'static str, u64>, String> {
     let target = step::target();
     let (program, out) = (target.join("release/swarmmq-sim"), target.join("callgrind.out"));
+    let of_load = target.join("callgrind.out.1");
+    // The profile of an earlier run must not pass for that of this one.
+    fs::write(&of_load, "").map_err(|error| format!("{}: {error}", of_load.display()))?;
     let ran = Command::new("valgrind")
-        .args(["--tool=callgrind", "--quiet"])
+        .args(["--tool=callgrind", "--quiet", &format!("--dump-before={END_OF_LOAD}")])
         .arg(format!("--callgrind-out-file={}", out.display()))
         .arg(program)
         .args(["--busy", "--seed", SEED, "--jobs", "1"])
@@ -92,7 +99,7 @@ fn count() -> Result<BTreeMap<&'static str, u64>, String> {
         messages.filter(|count| *count > 0).ok_or_else(|| format!("no messages in: {output}"))?;
     let annotated = Command::new("callgrind_annotate")
         .args(["--inclusive=yes", "--threshold=100"])
-        .arg(&out)
+        .arg(&of_load)
         .output()
         .map_err(|error| format!("cannot run callgrind_annotate: {error}"))?;
     let table = String::from_utf8_lossy(&annotated.stdout);

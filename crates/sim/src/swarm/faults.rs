@@ -451,6 +451,8 @@ impl Swarm {
     }
 
     /// Ends all faults and repairs their effects.
+    // `cargo x instructions` stops counting at this symbol.
+    #[inline(never)]
     pub(super) fn repair_all(&mut self) {
         self.repair_cluster();
         self.gather_late_groups();
