@@ -8,7 +8,11 @@ use std::{
 };
 
 use serde::Serialize;
-use swarmmq_admin::placement::{PlacementReport, ShardPlacement};
+use swarmmq_admin::{
+    placement::{PlacementReport, ShardPlacement},
+    request::AdminRequest,
+    settings::ClusterSettings,
+};
 use swarmmq_client::SwarmMq;
 use swarmmq_protocol::{id::NodeId, order::Order};
 
@@ -50,10 +54,13 @@ impl HotSpot {
     pub(super) fn prepare(cluster: &Cluster, inbox: &Receiver<Event>) -> Outcomes<Self> {
         note("waiting until the idle cluster has spread its leaders");
         cluster.with_client(async |client| {
+            // On a busy machine, each brief stall would keep a node from leading for half a minute.
+            set_slow_floor(client, Duration::from_secs(10)).await?;
             let limit = Instant::now() + BALANCE_TIME_MAX;
             loop {
                 let report = placement::report(client).await?;
                 if placement::is_settled(&report) {
+                    set_slow_floor(client, ClusterSettings::default().slow_floor).await?;
                     return Self::create(client, &report).await;
                 } else if matches!(inbox.try_recv(), Ok(Event::Interrupted)) {
                     return Err(interrupted());
@@ -147,6 +154,12 @@ impl Parted {
     fn text(&self) -> String {
         format!("node {} has taken shard {}: {}", self.leader, self.shard, self.why)
     }
+}
+
+async fn set_slow_floor(client: &SwarmMq, floor: Duration) -> Outcomes<()> {
+    let (name, value) = ("membership.slow_floor".to_owned(), format!("{}ms", floor.as_millis()));
+    client.admin(AdminRequest::SettingSet { name, value }).await?;
+    Ok(())
 }
 
 fn shard_of(report: &PlacementReport, id: u32) -> Option<&ShardPlacement> {
