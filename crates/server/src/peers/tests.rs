@@ -73,11 +73,16 @@ fn hello(node: u16, peer: SocketAddr) -> PeerHello {
 }
 
 /// The links of one node, with a clock that tests can move ahead.
+///
+/// The clock is stopped during a process check. Its 100 ms would otherwise pass whenever the
+/// machine is busy, and the verdict would depend on that.
 struct Place {
     poll: Poll,
     peers: Peers,
     owner: Recorder,
-    clock: Clock,
+    /// The time of the latest iteration, without `ahead`.
+    time: Now,
+    since_iteration: Stopwatch,
     ahead: Duration,
     address: SocketAddr,
 }
@@ -96,11 +101,10 @@ impl Place {
 
     fn at(hello: PeerHello, address: SocketAddr, seeds: &[SocketAddr]) -> Self {
         let poll = Poll::new().unwrap();
-        let clock = Clock::start();
         let owner = Recorder { hello, unwanted: None, rejected: Vec::new(), events: Vec::new() };
         let registry = poll.registry().try_clone().unwrap();
         let waker = Arc::new(Waker::new(&registry, Token(0)).unwrap());
-        let (secret, now) = (MacKey::new(SECRET).into(), clock.now());
+        let (secret, now) = (MacKey::new(SECRET).into(), Clock::start().now());
         let seeds: Vec<Endpoint> = seeds.iter().map(|seed| (*seed).into()).collect();
         let peers = Peers::start(
             (registry, waker),
@@ -112,18 +116,22 @@ impl Place {
             now,
         )
         .unwrap();
-        Self { poll, peers, owner, clock, ahead: Duration::ZERO, address }
+        let since_iteration = Stopwatch::start();
+        Self { poll, peers, owner, time: now, since_iteration, ahead: Duration::ZERO, address }
     }
 
     fn now(&self) -> Now {
-        let now = self.clock.now();
-        Now { monotonic: now.monotonic + self.ahead, ..now }
+        Now { monotonic: self.time.monotonic + self.ahead, ..self.time }
     }
 
     /// One iteration of the event loop.
     fn poll(&mut self) {
         let mut events = Events::with_capacity(256);
         self.poll.poll(&mut events, Some(Duration::from_millis(1))).unwrap();
+        let passed = std::mem::replace(&mut self.since_iteration, Stopwatch::start()).elapsed();
+        if self.peers.process_checks.is_empty() {
+            self.time.monotonic = self.time.monotonic + passed;
+        }
         let now = self.now();
         let mut budget = 1 << 20;
         for event in &events {
@@ -169,7 +177,7 @@ impl Place {
     }
 }
 
-/// An address that was free a moment ago, below the kernel's range of ephemeral ports.
+/// An address that was free a moment ago.
 fn free_address() -> SocketAddr {
     StdListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap()
 }
