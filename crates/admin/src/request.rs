@@ -235,7 +235,11 @@ variants! {
         /// that answers. The nodes of the other one are expelled.
         ChooseGeneration = 60,
         /// The wall clocks are right: a jump or a downtime counts now, not after `clock.grace`.
-        ClockAccept = 62,
+        /// Refused if clocks differ, and no majority agrees.
+        ClockAccept {
+            /// Only count the messages that can end by it.
+            dry_run: bool,
+        } = 62,
         /// A backup is complete. The cluster remembers when, for its metrics.
         BackupCompleted = 63,
         /// A following backup is complete up to this time. `None`: none is expected any more.

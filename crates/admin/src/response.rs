@@ -44,8 +44,8 @@ variants! {
         } = 85,
         /// Response to `GroupList`.
         Groups(Vec<GroupInfo>) = 7,
-        /// Response to `AddressRemove`, `AddressPurge`, `GroupSeek` and `GroupRemove`, and to
-        /// `Redrive` and `Purge` of dead letters.
+        /// Response to `AddressRemove`, `AddressPurge`, `GroupSeek` and `GroupRemove`, to `Redrive`
+        /// and `Purge` of dead letters, and to the dry run of `ClockAccept`.
         Count {
             /// Number of messages removed. After a seek or a dry run: number of messages affected.
             messages: u64,

@@ -221,7 +221,7 @@ def admin():
         ("Overview", 58, address),
         ("Identify", 59),
         ("ChooseGeneration", 60),
-        ("ClockAccept", 62),
+        ("ClockAccept", 62, 1),
         ("BackupCompleted", 63),
         ("BackupFollowed", 90, some(TIME_MS)),
         ("Restored", 64, address, 2, TIME_MS, 5),

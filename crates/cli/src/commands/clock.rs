@@ -6,6 +6,7 @@ use swarmmq_admin::status::ProblemKind;
 use swarmmq_client::{AdminRequest, AdminResponse};
 
 use crate::support::{
+    addresses::{count, messages},
     consent::Consent,
     discover::{CONNECT_TIME_MAX, Target},
     output::{Outcomes, note, print, print_line},
@@ -18,6 +19,9 @@ pub(crate) enum ClockCommand {
     /// Declare the nodes' clocks right: what is too old by them is deleted now, not after
     /// clock.grace. Check `date` on the nodes first
     Accept {
+        /// Only count the messages that can end by it
+        #[arg(long)]
+        dry_run: bool,
         #[command(flatten)]
         consent: Consent,
     },
@@ -25,8 +29,10 @@ pub(crate) enum ClockCommand {
 
 /// Runs `clock`.
 pub(crate) async fn run(command: &ClockCommand, target: &Target, as_json: bool) -> Outcomes<u8> {
-    let ClockCommand::Accept { consent } = command;
+    let ClockCommand::Accept { dry_run, consent } = *command;
     let client = target.connect_to_administrate(CONNECT_TIME_MAX).await?;
+    // First, because it refuses those who may not accept, and clocks that differ.
+    let messages_max = count(&client, AdminRequest::ClockAccept { dry_run: true }).await?;
     let Some(AdminResponse::Status(status)) = client.admin(AdminRequest::Status).await? else {
         return Err(unexpected());
     };
@@ -35,13 +41,22 @@ pub(crate) async fn run(command: &ClockCommand, target: &Target, as_json: bool) 
         .into_iter()
         .filter(|it| matches!(it.kind, ProblemKind::ClockJump | ProblemKind::Downtime));
     let doubts: Vec<String> = doubts.map(|problem| problem.what).collect();
-    doubts.iter().for_each(|what| note(format!("accepting: {what}")));
-    consent.confirm("delete what is too old by the clocks of the nodes".to_owned()).await?;
-    client.admin(AdminRequest::ClockAccept).await?;
-    if as_json {
-        print(&json!({ "accepted": doubts }));
+    let messages_max = if doubts.is_empty() { 0 } else { messages_max };
+    let action = format!("end up to {} by age", messages(messages_max));
+    let line = if doubts.is_empty() {
+        "the node that answered sees no jump and no downtime; nothing was changed".to_owned()
+    } else if dry_run {
+        format!("dry run: {}; accepting that would {action}", doubts.join(", and "))
     } else {
-        print_line("the cluster follows the clocks of its nodes");
+        doubts.iter().for_each(|what| note(format!("accepting: {what}")));
+        consent.confirm(action.clone()).await?;
+        client.admin(AdminRequest::ClockAccept { dry_run: false }).await?;
+        format!("the cluster follows the clocks of its nodes, which will {action}")
+    };
+    if as_json {
+        print(&json!({ "accepted": doubts, "messages_max": messages_max, "dry_run": dry_run }));
+    } else {
+        print_line(line);
     }
     Ok(0)
 }

@@ -68,7 +68,6 @@ impl Request {
                 | AdminRequest::ChooseGeneration
                 | AdminRequest::Pin { .. }
                 | AdminRequest::AddressMove { .. }
-                | AdminRequest::ClockAccept
                 | AdminRequest::BackupCompleted
                 | AdminRequest::BackupFollowed(_)
                 | AdminRequest::Restored { .. }
@@ -81,6 +80,7 @@ impl Request {
                 | AdminRequest::AddressPurge { dry_run, .. }
                 | AdminRequest::AddressPurgeLost { dry_run, .. }
                 | AdminRequest::GroupSeek { dry_run, .. }
+                | AdminRequest::ClockAccept { dry_run }
                 | AdminRequest::GroupRemove { dry_run, .. } => !dry_run,
                 AdminRequest::AddressMatch { .. }
                 | AdminRequest::MetadataGet { .. }
@@ -137,9 +137,9 @@ impl Request {
                             | AdminRequest::TrialEnd { .. }
                             | AdminRequest::Group(_)
                             | AdminRequest::BackupCompleted
-        | AdminRequest::BackupFollowed(_)
+                            | AdminRequest::BackupFollowed(_)
                             // It makes the nodes send all clients away, also its own.
-                            | AdminRequest::ClockAccept
+                            | AdminRequest::ClockAccept { .. }
                             | AdminRequest::Restored { .. }
                             | AdminRequest::Access(
                                 AccessRequest::SetRoster { .. }

@@ -53,6 +53,8 @@ pub(crate) struct Clocks {
     members: Option<usize>,
     /// Agreed time. `None`: too few clocks are known.
     agreed: Option<Offset>,
+    /// Whether known clocks contradict that time, and no majority shows it.
+    is_disputed: bool,
     time: ClusterTime,
     /// Whether `time` is that of the cluster. Until then it is a guess from logs and wall clocks.
     is_established: bool,
@@ -78,6 +80,7 @@ impl Clocks {
             others: BTreeMap::new(),
             members: None,
             agreed: None,
+            is_disputed: false,
             time: ClusterTime::resume(me, (now.monotonic, logged), own, now.monotonic),
             is_established: false,
             has_heard_enough: false,
@@ -123,9 +126,9 @@ impl Clocks {
             .unwrap_or(self.own)
     }
 
-    /// What the wall clocks of a majority show.
-    pub(crate) fn majority(&self, now: Instant) -> WallTime {
-        wall_at(now, self.believed())
+    /// What the wall clocks of a majority show. `None`: they differ, and no majority agrees.
+    pub(crate) fn majority(&self, now: Instant) -> Option<WallTime> {
+        (!self.is_disputed).then(|| wall_at(now, self.believed()))
     }
 
     /// The cluster's time, and what it does not believe yet.
@@ -138,7 +141,7 @@ impl Clocks {
         self.grace = grace;
         let is_new = self.accepted.replace(accepted).is_some_and(|before| before != accepted);
         // A node that catches up also finds the confirmations of earlier jumps.
-        let is_recent = self.majority(self.now).0.abs_diff(accepted.0) <= JUMP_MIN_MS;
+        let is_recent = wall_at(self.now, self.believed()).0.abs_diff(accepted.0) <= JUMP_MIN_MS;
         // So does one that replays its log, with clocks that have stood still since.
         let is_replayed = accepted <= self.logged.1.time && !self.time.doubt().is_open();
         if is_new && is_recent && !is_replayed {
@@ -274,6 +277,8 @@ impl Clocks {
     fn agree(&mut self) {
         let (known, reached) = self.reached();
         self.agreed = reached.or(self.agreed);
+        let near = known.iter().filter(|clock| clock.abs_diff(self.believed()) <= JUMP_MIN_MS);
+        self.is_disputed = near.count() < self.majority_size().min(known.len());
         if let (Some(members), Some(agreed)) = (self.members, self.agreed) {
             // Of two clocks that differ, either may be wrong: a third one is worth waiting for.
             let alike = known.iter().filter(|clock| clock.abs_diff(agreed) <= MEASURING_ERROR_MS);

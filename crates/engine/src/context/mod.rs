@@ -53,8 +53,8 @@ use crate::{
 pub(crate) struct Context {
     /// Time of the input that is being handled.
     pub(crate) now: Now,
-    /// What the wall clocks of a majority show, right or wrong.
-    pub(crate) wall_clocks: WallTime,
+    /// What the wall clocks of a majority show, right or wrong. `None`: they are in dispute.
+    pub(crate) wall_clocks: Option<WallTime>,
     /// What of that the cluster does not believe yet.
     pub(crate) doubt: Doubt,
     /// Changes only when the operator replaces keys, addresses or limits.

@@ -21,8 +21,8 @@ use std::{
 use swarmmq_codec::Field;
 use swarmmq_protocol::{
     error::Code,
-    id::{Address, NodeId},
-    time::Instant,
+    id::{Address, GroupName, NodeId},
+    time::{Instant, WallTime},
 };
 use swarmmq_queues::{event::Event, lease::ReceiptUse, outcome::Outcome};
 
@@ -220,7 +220,27 @@ impl Leader {
                     Response::Found(backlog::encoded(shard, &address))
                 });
             }
+            ShardRequest::CountAged(time) => self.count_aged(cx, shard, requester, time),
         }
+    }
+
+    /// Responds with the number of messages that can end by age until `time`.
+    fn count_aged(
+        &mut self,
+        cx: &mut Context,
+        shard: ShardIndex,
+        requester: Requester,
+        time: WallTime,
+    ) {
+        let ending = cx.shards.catalog().expiring.iter().filter(|(_, it)| it.is_over(time));
+        let ending = BTreeSet::from_iter(ending.map(|(of, _)| of.clone()));
+        self.inspect(cx, shard, requester, |shard| {
+            let counts = shard.data().queues.values().map(|queue| {
+                let ends = |group: &GroupName| (queue.address.clone(), Some(group.clone()));
+                queue.count_aged(time, |group| ending.contains(&ends(group)))
+            });
+            Response::Committed(Outcome::Count(counts.sum()))
+        });
     }
 
     /// Responds with what `find` makes of a shard at the present time.
@@ -229,7 +249,7 @@ impl Leader {
         cx: &mut Context,
         shard: ShardIndex,
         requester: Requester,
-        find: impl FnOnce(&Shard, swarmmq_protocol::time::WallTime) -> T,
+        find: impl FnOnce(&Shard, WallTime) -> T,
     ) {
         let now = cx.now.wall;
         self.inspect(cx, shard, requester, |it| Response::Found(find(it, now).to_bytes()));

@@ -9,6 +9,7 @@ use swarmmq_protocol::{
     id::{Address, Attempt, ConsumerId, DedupHash, GroupName, MessageId, Offset},
     order::Order,
     shard_set::ShardSet,
+    time::WallTime,
 };
 
 use swarmmq_queues::{
@@ -102,6 +103,8 @@ variants! {
         Backlog { address: Address } = 34,
         /// Delete the messages of an address that no replica has, or only count them.
         PurgeLost { address: Address, dry_run: bool } = 43,
+        /// Count the messages that can end by their age, or that of a group, until this time.
+        CountAged(WallTime) = 46,
         /// One step of a backup.
         Export(ExportRequest) = 39,
         /// Describe the message with this id, if its address begins with one of the prefixes.
@@ -132,7 +135,6 @@ pub(crate) fn examples() -> Vec<ShardRequest> {
     use swarmmq_protocol::{
         frame::SettleAction,
         id::{PullId, ShardId, Term},
-        time::WallTime,
     };
     use swarmmq_queues::lease::{Holder, Take};
 
@@ -234,6 +236,7 @@ pub(crate) fn examples() -> Vec<ShardRequest> {
         ),
         ShardRequest::Inspect { address: a.clone(), start: None },
         ShardRequest::Backlog { address: a.clone() },
+        ShardRequest::CountAged(WallTime(5)),
         ShardRequest::PurgeLost { address: a.clone(), dry_run: true },
         ShardRequest::DeadLetters(DeadLetterRequest::Purge {
             address: a,

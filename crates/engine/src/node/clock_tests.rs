@@ -7,6 +7,7 @@ use swarmmq_protocol::{delivery::Due, frame::StartAt, id::GroupName};
 use super::*;
 
 const DAYS_20: i64 = 20 * 86_400_000;
+const ACCEPT: AdminRequest = AdminRequest::ClockAccept { dry_run: false };
 
 impl Cluster {
     /// Sets the wall clock of `node`.
@@ -96,7 +97,7 @@ impl Aging {
         cluster.now.wall = cluster.now.wall.plus(Duration::from_hours(100 * 24));
         cluster.pass(Duration::from_secs(6));
         let mut this = Self { cluster, count };
-        this.admin(AdminRequest::ClockAccept);
+        this.admin(ACCEPT);
         let (address, week) = (Address::parse("a").unwrap(), Duration::from_hours(7 * 24));
         let settings =
             swarmmq_admin::address::Settings { min_age: Some(week), ..Default::default() };
@@ -119,9 +120,13 @@ impl Aging {
         this
     }
 
-    fn admin(&mut self, request: AdminRequest) {
+    fn respond(&mut self, request: AdminRequest) -> Frame {
         let client = self.cluster.connect(NodeId(1));
-        let response = self.cluster.request(client, &Frame::Admin(Admin(request)));
+        self.cluster.request(client, &Frame::Admin(Admin(request)))
+    }
+
+    fn admin(&mut self, request: AdminRequest) {
+        let response = self.respond(request);
         assert!(!matches!(&response, Frame::Response(it) if *it != Response::ok()), "{response:?}");
         self.cluster.pass(Duration::from_millis(500));
     }
@@ -218,7 +223,7 @@ fn a_jump_of_all_clocks_changes_nothing_until_it_has_lasted_also_across_restarts
 #[test]
 fn a_jump_counts_after_the_grace_time_or_when_an_operator_accepts_it() {
     let grace = AdminRequest::SettingSet { name: "clock.grace".into(), value: "15s".into() };
-    for request in [grace, AdminRequest::ClockAccept] {
+    for request in [grace, ACCEPT] {
         let mut story = Aging::new(3);
         story.set_clocks(DAYS_20);
         story.admin(request);
@@ -233,11 +238,66 @@ fn a_jump_counts_after_the_grace_time_or_when_an_operator_accepts_it() {
     }
 }
 
+/// Promise P9.
+#[test]
+fn a_dry_run_counts_what_an_accepted_jump_ends() {
+    const DAY: Duration = Duration::from_hours(24);
+    const DAY_MS: i64 = DAY.as_millis() as i64;
+    let count = |story: &mut Aging, days| {
+        story.set_clocks(days * DAY_MS);
+        match story.respond(AdminRequest::ClockAccept { dry_run: true }) {
+            Frame::AdminReply(AdminReply(AdminResponse::Count { messages, .. })) => messages,
+            other => panic!("{other:?}"),
+        }
+    };
+    let mut story = Aging::new(3);
+    story.publish(2);
+    // After a week the settled message is old enough, and the group that wants the other one ends.
+    assert_eq!([-20, 6, 8].map(|days| count(&mut story, days)), [0, 0, 2]);
+    story.set_clocks(0);
+
+    let client = story.cluster.connect(NodeId(1));
+    for (number, address) in (10..).zip(&ADDRESSES[1..]) {
+        let max_age = Some(DAY * (number as u32 - 9));
+        let settings = swarmmq_admin::address::Settings { max_age, ..Default::default() };
+        let (name, order) = (Address::parse(address).unwrap(), Order::Total);
+        story.admin(AdminRequest::AddressCreate { address: name, order, settings });
+        story.cluster.newcomer_publishes(client, number, address);
+    }
+    assert_eq!([0, 6, 3].map(|days| count(&mut story, days)), [0, 5, 3]);
+    assert_eq!(story.kept().0, 7);
+    story.admin(ACCEPT);
+    story.cluster.pass(Duration::from_secs(12));
+    assert_eq!(story.kept().0, 7 - 3);
+}
+
+/// Promises P8 and P9. Found bug: `status` advised to accept the one clock that was wrong.
+#[test]
+fn clocks_that_differ_are_no_jump_that_an_operator_can_accept() {
+    let mut story = Aging::new(3);
+    story.cluster.kill(NodeId(3));
+    story.count = 2;
+    story.restart_some(&[NodeId(1), NodeId(2)], [0, -DAYS_20]);
+    let problems = story.cluster.node(NodeId(1)).status().problems;
+    let jump = problems.iter().find(|it| it.kind == ProblemKind::ClockJump).unwrap();
+    assert_eq!(jump.what, "the clock that counts is 20 days behind the cluster's time");
+    assert!(!jump.action.contains("accept"), "{jump:?}");
+    for dry_run in [true, false] {
+        let response = story.respond(AdminRequest::ClockAccept { dry_run });
+        assert!(matches!(&response, Frame::Response(it) if it.code == Code::State.number()));
+    }
+    assert_eq!(story.days_ahead(), 0);
+
+    story.set_clocks(-DAYS_20);
+    story.admin(ACCEPT);
+    assert_eq!(story.days_ahead(), -20);
+}
+
 #[test]
 fn an_accepted_jump_back_keeps_the_age_of_messages() {
     let mut story = Aging::new(3);
     story.set_clocks(-DAYS_20);
-    story.admin(AdminRequest::ClockAccept);
+    story.admin(ACCEPT);
     story.publish(2);
     assert_eq!((story.kept(), story.days_ahead(), story.problems()), ((2, 1), -20, vec![]));
     let node = story.cluster.node(NodeId(1));
@@ -268,7 +328,7 @@ fn after_downtime_deletions_wait_and_a_clock_that_returns_leaves_no_trace() {
         assert!(last.published_at.0.abs_diff(published.0) < 1_000);
 
         story.restart(1..=count, DAYS_20);
-        story.admin(AdminRequest::ClockAccept);
+        story.admin(ACCEPT);
         story.cluster.pass(Duration::from_secs(3));
         assert_eq!((story.kept().1, story.problems()), (0, vec![]), "the downtime was real");
     }
@@ -319,7 +379,7 @@ fn a_step_ahead_ages_only_what_is_older_than_the_jump() {
 
         story.set_clocks(2 * days_2);
         story.publish(3);
-        story.admin(AdminRequest::ClockAccept);
+        story.admin(ACCEPT);
         assert_eq!(ages(&mut story), [96, 48, 0], "after a jump that counts");
     }
 }
@@ -577,11 +637,11 @@ fn an_accept_around_a_start_lets_no_correction_age_what_is_younger() {
     for is_before in [true, false] {
         let mut outages = Outages::new(1);
         if is_before {
-            outages.story.admin(AdminRequest::ClockAccept);
+            outages.story.admin(ACCEPT);
         }
         outages.cut(5_000);
         if !is_before {
-            outages.story.admin(AdminRequest::ClockAccept);
+            outages.story.admin(ACCEPT);
         }
         outages.correct(0);
         outages.check(&format!("before: {is_before}"));
@@ -695,7 +755,7 @@ impl Boots {
         Self::NODES.into_iter().for_each(|node| self.set(node, self.outages.right_ms));
         self.cluster().pass(Duration::from_secs(12));
         self.diary += ", accept";
-        self.outages.story.admin(AdminRequest::ClockAccept);
+        self.outages.story.admin(ACCEPT);
     }
 
     /// One event. Afterwards node 1 and another one run.
@@ -820,7 +880,8 @@ fn clocks_that_are_set_together_are_known_to_all_nodes_within_a_second() {
         let shown = cluster.now.wall.0.saturating_add_signed(off_ms);
         for node in (1..=3).map(NodeId) {
             let Node { context, clocks, .. } = cluster.node(node);
-            assert!(context.wall_clocks.0.abs_diff(shown) < 1_000, "{off_ms}: {clocks:?}");
+            let agreed = context.wall_clocks.unwrap();
+            assert!(agreed.0.abs_diff(shown) < 1_000, "{off_ms}: {clocks:?}");
         }
     }
 }

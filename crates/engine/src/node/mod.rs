@@ -160,7 +160,7 @@ impl Node {
             reports: Reports::default(),
             context: Context {
                 now,
-                wall_clocks: now.wall,
+                wall_clocks: None,
                 doubt: Default::default(),
                 leaders: Leaders::new(shards.len(), now.monotonic),
                 reach: Reach::new(&config),

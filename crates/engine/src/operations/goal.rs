@@ -18,6 +18,7 @@ use swarmmq_protocol::{
     mac,
     order::Order,
     shard_set::ShardSet,
+    time::WallTime,
 };
 use swarmmq_queues::{
     event::Event,
@@ -53,6 +54,8 @@ pub(super) enum Goal {
     CreateGroup(GroupGoal),
     /// Read the state of an address, a group or the cluster without changing it.
     Inspect(AdminRequest),
+    /// Count the messages of all shards that can end by age until this time.
+    CountAged(WallTime),
     Create {
         address: Address,
         order: Order,
@@ -166,6 +169,7 @@ impl Goal {
             self,
             Self::Resolve(_)
                 | Self::Inspect(_)
+                | Self::CountAged(_)
                 | Self::Export(_)
                 | Self::Search(..)
                 | Self::List(_)
@@ -235,6 +239,12 @@ impl Goal {
             Self::Subscribe { group, .. } | Self::CreateGroup(group) => group.step(cx),
             Self::Inspect(_) if !is_fresh => Step::Mark,
             Self::Inspect(request) => inspect(cx, request, phase),
+            Self::CountAged(time) => match std::mem::replace(phase, Phase::Sent) {
+                Phase::Sent => Step::Done,
+                _ => Step::Send(
+                    cx.shards.data().map(|shard| (shard, ShardRequest::CountAged(*time))).collect(),
+                ),
+            },
             Self::Catalog(event) => commit(cx, event, phase, is_fresh),
             Self::DeadLetters(request) => {
                 send_once(cx, request.about(), ShardRequest::DeadLetters(request.clone()), phase)

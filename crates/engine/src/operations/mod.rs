@@ -426,6 +426,7 @@ impl Operation {
                 // A shard without lost messages commits nothing.
                 self.committed |= match self.goal {
                     Goal::PurgeLost { dry_run, .. } => !dry_run && count > 0,
+                    Goal::CountAged(_) => false,
                     _ => true,
                 };
             }
@@ -629,6 +630,7 @@ impl Operation {
             Goal::Remove { .. }
             | Goal::Purge { .. }
             | Goal::PurgeLost { .. }
+            | Goal::CountAged(_)
             | Goal::Seek { .. }
             | Goal::Single(..)
             | Goal::RemoveGroup { .. }

@@ -111,15 +111,24 @@ pub(super) fn goal_of(
             Goal::Catalog(CatalogEvent::Moved(pin(cx, shard, node)?))
         }
         AdminRequest::AddressMove { address, to } => move_goal(cx, address, to)?,
-        AdminRequest::ClockAccept => {
-            Goal::Catalog(CatalogEvent::ClockAccepted { wall: cx.wall_clocks })
-        }
+        AdminRequest::ClockAccept { dry_run } => clock_goal(cx, dry_run)?,
         AdminRequest::BackupCompleted => Goal::Catalog(CatalogEvent::BackupCompleted),
         AdminRequest::BackupFollowed(until) => Goal::Catalog(CatalogEvent::BackupFollowed(until)),
         AdminRequest::Restored { .. } => Goal::Catalog(CatalogEvent::AddressRestored),
         AdminRequest::DeadLetters(request) => Goal::DeadLetters(request),
         AdminRequest::Export(request) => Goal::Export(request),
         request => Goal::Inspect(request),
+    })
+}
+
+/// One clock among those that differ is not what an operator means by "the clocks" (promise P9).
+fn clock_goal(cx: &Context, dry_run: bool) -> Result<Goal, (Code, String)> {
+    let why = "the clocks of the nodes differ and no majority agrees, so nothing was changed; correct the clocks that `swarmmq status` names, or start the missing nodes";
+    let wall = cx.wall_clocks.ok_or_else(|| (Code::State, why.to_owned()))?;
+    Ok(match dry_run {
+        // A step back keeps all ages, but it ends the doubt about a downtime too.
+        true => Goal::CountAged(wall.max(cx.now.wall)),
+        false => Goal::Catalog(CatalogEvent::ClockAccepted { wall }),
     })
 }
 
@@ -550,7 +559,7 @@ pub(super) fn change_of(request: &AdminRequest) -> Option<(&'static str, String)
         AdminRequest::AddressMove { address, to } => {
             ("address move", format!("{address} {}", to.0))
         }
-        AdminRequest::ClockAccept => ("clock accept", "*".to_owned()),
+        AdminRequest::ClockAccept { dry_run: false } => ("clock accept", "*".to_owned()),
         AdminRequest::Restored { address, backup, time, count } => {
             ("restore", format!("{address}: {count} messages of {}", restored(*backup, *time)))
         }

@@ -333,15 +333,23 @@ fn time_in_doubt(this: &NodeView<'_>) -> Option<Problem> {
     let grace = this.context.settings.clock_grace;
     let left = clocks::in_words(grace.saturating_sub(pending.age).as_millis() as u64);
     let apart = clocks::in_words(pending.ahead_ms.unsigned_abs());
+    let has_majority = this.context.wall_clocks.is_some();
     let (kind, what, meaning) = if time.jump().is_some() {
-        let side = if pending.ahead_ms > 0 { "ahead" } else { "back" };
+        let what = match (has_majority, pending.ahead_ms > 0) {
+            (true, true) => format!("the clocks have jumped ahead by {apart}"),
+            (true, false) => format!("the clocks have jumped back by {apart}"),
+            (false, true) => {
+                format!("the clock that counts is {apart} ahead of the cluster's time")
+            }
+            (false, false) => format!("the clock that counts is {apart} behind the cluster's time"),
+        };
         let when = match time.awaits_correction() {
             true => "only if an operator accepts it".to_owned(),
             false => format!("if it lasts another {left}"),
         };
         (
             ProblemKind::ClockJump,
-            format!("the clocks have jumped {side} by {apart}"),
+            what,
             format!(
                 "the cluster keeps its own time, so the jump deletes nothing and makes nothing due; it counts {when}"
             ),
@@ -356,8 +364,12 @@ fn time_in_doubt(this: &NodeView<'_>) -> Option<Problem> {
         )
     };
     let wait = if time.awaits_correction() { "" } else { "wait or " };
+    let if_right = match has_majority {
+        true => format!("{wait}run `swarmmq clock accept`"),
+        false => "start the nodes that are missing: no majority has clocks that agree".to_owned(),
+    };
     let action = format!(
-        "check `date` on the nodes: if it is wrong, correct it; if it is right, {wait}run `swarmmq clock accept`"
+        "check `date` on the nodes: if it is wrong, correct it; if it is right, {if_right}"
     );
     Some(Problem { kind, node: None, what, meaning, action })
 }

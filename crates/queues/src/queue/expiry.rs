@@ -12,6 +12,7 @@ use super::Queue;
 use crate::{
     clock::Horizon,
     message::{Message, has_dead_letters},
+    settings::Settings,
 };
 
 /// Messages that one event makes due, or lets expire.
@@ -46,6 +47,24 @@ impl Queue {
             over.map(|(_, offset)| offset).chain(old).chain(self.withheld_since_start(horizon));
         let free: BTreeSet<u64> = all.filter(|at| !self.is_leased(*at)).take(BATCH_MAX).collect();
         free.into_iter().map(Offset).collect()
+    }
+
+    /// Number of messages that have expired at `time`, that only their minimum age keeps until
+    /// then, or that a group still wants that `ends` by then. Cost: O(messages), unless nothing
+    /// here ends by age.
+    pub fn count_aged(&self, time: WallTime, ends: impl Fn(&GroupName) -> bool) -> u64 {
+        let ending = Vec::from_iter(self.groups.iter().filter(|(name, _)| ends(name)));
+        let Settings { min_age, max_age, .. } = self.settings;
+        if !self.has_timers() && min_age.is_zero() && ending.is_empty() {
+            return 0;
+        }
+        let due = self.messages.iter().filter(|(offset, it)| {
+            it.has_expired(max_age, time)
+                || time.since(it.published_at) >= min_age && self.settled_by_all(*offset)
+                || ending.iter().any(|(_, group)| group.wants(*offset))
+        });
+        let delayed = self.delayed.values().filter(|it| it.has_expired(max_age, time));
+        (due.count() + delayed.count()) as u64
     }
 
     /// While a downtime is in doubt: messages from after it that have expired, and that can hold up
