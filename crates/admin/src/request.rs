@@ -237,9 +237,11 @@ variants! {
         /// The wall clocks are right: a jump or a downtime counts now, not after `clock.grace`.
         /// Refused if clocks differ, and no majority agrees.
         ClockAccept {
-            /// Only count the messages that can end by it.
-            dry_run: bool,
+            /// What `ClockCheck` has found. Refused if the clocks are over a minute further ahead.
+            ahead: Duration,
         } = 62,
+        /// Asks what `ClockAccept` would do now. Changes nothing.
+        ClockCheck = 92,
         /// A backup is complete. The cluster remembers when, for its metrics.
         BackupCompleted = 63,
         /// A following backup is complete up to this time. `None`: none is expected any more.

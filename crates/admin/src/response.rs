@@ -44,8 +44,8 @@ variants! {
         } = 85,
         /// Response to `GroupList`.
         Groups(Vec<GroupInfo>) = 7,
-        /// Response to `AddressRemove`, `AddressPurge`, `GroupSeek` and `GroupRemove`, to `Redrive`
-        /// and `Purge` of dead letters, and to the dry run of `ClockAccept`.
+        /// Response to `AddressRemove`, `AddressPurge`, `GroupSeek` and `GroupRemove`, and to
+        /// `Redrive` and `Purge` of dead letters.
         Count {
             /// Number of messages removed. After a seek or a dry run: number of messages affected.
             messages: u64,
@@ -108,5 +108,12 @@ variants! {
         Metadata(Metadata) = 80,
         /// Response to [`AdminRequest::Scrub`], of the nodes that have responded.
         Scrub(BTreeMap<NodeId, ScrubState>) = 91,
+        /// Response to [`AdminRequest::ClockCheck`].
+        ClockCheck {
+            /// By how much the clocks are ahead of the time up to which deletions act.
+            ahead: std::time::Duration,
+            /// Messages that can expire by then, reach their minimum age, or lose their group.
+            messages_max: u64,
+        } = 92,
     }
 }

@@ -221,7 +221,7 @@ def admin():
         ("Overview", 58, address),
         ("Identify", 59),
         ("ChooseGeneration", 60),
-        ("ClockAccept", 62, 1),
+        ("ClockAccept", 62, 600_000),
         ("BackupCompleted", 63),
         ("BackupFollowed", 90, some(TIME_MS)),
         ("Restored", 64, address, 2, TIME_MS, 5),
@@ -249,6 +249,7 @@ def admin():
         ("Access(RevokeJoinTokens", 25),
         ("WildcardSet", 89, "shop.>", none, none, some(5_000), (none,) * 10),
         ("Scrub", 91, some(7)),
+        ("ClockCheck", 92),
     ]
     answers = [
         ("Addresses", 79, [("a", 0), (address, 2)]),
@@ -280,6 +281,7 @@ def admin():
         ("Metadata", 80, 3, "content"),
         ("Messages", 86, [(message, 7, 6, 5, 300, TIME_MS, none, some(progress))], some(8)),
         ("Scrub", 91, [(3, some(60_000), 1, 0, 2, 0, 1)]),
+        ("ClockCheck", 92, 600_000, 12),
     ]
 
     print("# Every request of an operator and every response, whole frames in hex: Q or A, its name in the code, bytes. The producer is \"till-7\"")

@@ -6,7 +6,7 @@ use swarmmq_admin::status::ProblemKind;
 use swarmmq_client::{AdminRequest, AdminResponse};
 
 use crate::support::{
-    addresses::{count, messages},
+    addresses::messages,
     consent::Consent,
     discover::{CONNECT_TIME_MAX, Target},
     output::{Outcomes, note, print, print_line},
@@ -32,7 +32,10 @@ pub(crate) async fn run(command: &ClockCommand, target: &Target, as_json: bool) 
     let ClockCommand::Accept { dry_run, consent } = *command;
     let client = target.connect_to_administrate(CONNECT_TIME_MAX).await?;
     // First, because it refuses those who may not accept, and clocks that differ.
-    let messages_max = count(&client, AdminRequest::ClockAccept { dry_run: true }).await?;
+    let checked = client.admin(AdminRequest::ClockCheck).await?;
+    let Some(AdminResponse::ClockCheck { ahead, messages_max }) = checked else {
+        return Err(unexpected());
+    };
     let Some(AdminResponse::Status(status)) = client.admin(AdminRequest::Status).await? else {
         return Err(unexpected());
     };
@@ -42,19 +45,26 @@ pub(crate) async fn run(command: &ClockCommand, target: &Target, as_json: bool) 
         .filter(|it| matches!(it.kind, ProblemKind::ClockJump | ProblemKind::Downtime));
     let doubts: Vec<String> = doubts.map(|problem| problem.what).collect();
     let messages_max = if doubts.is_empty() { 0 } else { messages_max };
-    let action = format!("end up to {} by age", messages(messages_max));
-    let line = if doubts.is_empty() {
-        "the node that answered sees no jump and no downtime; nothing was changed".to_owned()
-    } else if dry_run {
-        format!("dry run: {}; accepting that would {action}", doubts.join(", and "))
-    } else {
+    let action = format!(
+        "delete at most {}, or make dead letters of them, and remove the groups and addresses that have expired",
+        messages(messages_max)
+    );
+    let is_accepted = !doubts.is_empty() && !dry_run;
+    let line = if is_accepted {
         doubts.iter().for_each(|what| note(format!("accepting: {what}")));
-        consent.confirm(action.clone()).await?;
-        client.admin(AdminRequest::ClockAccept { dry_run: false }).await?;
-        format!("the cluster follows the clocks of its nodes, which will {action}")
+        if !consent.is_needed() {
+            note(format!("this will {action}"));
+        }
+        consent.confirm(action).await?;
+        client.admin(AdminRequest::ClockAccept { ahead }).await?;
+        "the cluster follows the clocks of its nodes".to_owned()
+    } else if doubts.is_empty() {
+        "the node that answered sees no downtime, and no jump of a majority of the clocks; nothing was changed".to_owned()
+    } else {
+        format!("dry run: {}; accepting that would {action}", doubts.join(", and "))
     };
     if as_json {
-        print(&json!({ "accepted": doubts, "messages_max": messages_max, "dry_run": dry_run }));
+        print(&json!({ "accepted": is_accepted, "pending": doubts, "messages_max": messages_max }));
     } else {
         print_line(line);
     }

@@ -185,7 +185,7 @@ fn a_jump_deletes_only_when_it_is_accepted_and_the_history_survives_the_step_bac
     ok(&run("send a x"));
     ok(&run("recv a -n 1"));
     let nothing = json(&dev, "clock accept");
-    assert_eq!((&nothing["accepted"][0], &nothing["messages_max"]), (&().into(), &0.into()));
+    assert_eq!((&nothing["accepted"], &nothing["messages_max"]), (&false.into(), &0.into()));
     jump(600, "ahead");
     assert_eq!(json(&dev, "clock accept --dry-run")["messages_max"], 1);
     assert_eq!(kept(), 1);

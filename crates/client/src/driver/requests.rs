@@ -68,6 +68,7 @@ impl Request {
                 | AdminRequest::ChooseGeneration
                 | AdminRequest::Pin { .. }
                 | AdminRequest::AddressMove { .. }
+                | AdminRequest::ClockAccept { .. }
                 | AdminRequest::BackupCompleted
                 | AdminRequest::BackupFollowed(_)
                 | AdminRequest::Restored { .. }
@@ -80,7 +81,6 @@ impl Request {
                 | AdminRequest::AddressPurge { dry_run, .. }
                 | AdminRequest::AddressPurgeLost { dry_run, .. }
                 | AdminRequest::GroupSeek { dry_run, .. }
-                | AdminRequest::ClockAccept { dry_run }
                 | AdminRequest::GroupRemove { dry_run, .. } => !dry_run,
                 AdminRequest::AddressMatch { .. }
                 | AdminRequest::MetadataGet { .. }
@@ -101,6 +101,7 @@ impl Request {
                 | AdminRequest::Scrub(_)
                 | AdminRequest::Placement { .. }
                 | AdminRequest::RouteExplain { .. }
+                | AdminRequest::ClockCheck
                 | AdminRequest::SettingList
                 | AdminRequest::SettingCheck { .. }
                 | AdminRequest::NodeRemoveCheck { .. }

@@ -150,6 +150,7 @@ fn need_of_request(request: &AdminRequest) -> Need<'_> {
         | AdminRequest::Pin { .. }
         | AdminRequest::AddressMove { .. }
         | AdminRequest::ClockAccept { .. }
+        | AdminRequest::ClockCheck
         | AdminRequest::Scrub(Some(_))
         | AdminRequest::BackupCompleted
         | AdminRequest::BackupFollowed(_)

@@ -7,7 +7,8 @@ use swarmmq_protocol::{delivery::Due, frame::StartAt, id::GroupName};
 use super::*;
 
 const DAYS_20: i64 = 20 * 86_400_000;
-const ACCEPT: AdminRequest = AdminRequest::ClockAccept { dry_run: false };
+/// Accepts the clocks, whatever they show.
+const ACCEPT: AdminRequest = AdminRequest::ClockAccept { ahead: Duration::from_hours(1_000_000) };
 
 impl Cluster {
     /// Sets the wall clock of `node`.
@@ -240,13 +241,15 @@ fn a_jump_counts_after_the_grace_time_or_when_an_operator_accepts_it() {
 
 /// Promise P9.
 #[test]
-fn a_dry_run_counts_what_an_accepted_jump_ends() {
+fn a_check_counts_what_an_accepted_jump_ends() {
     const DAY: Duration = Duration::from_hours(24);
     const DAY_MS: i64 = DAY.as_millis() as i64;
     let count = |story: &mut Aging, days| {
         story.set_clocks(days * DAY_MS);
-        match story.respond(AdminRequest::ClockAccept { dry_run: true }) {
-            Frame::AdminReply(AdminReply(AdminResponse::Count { messages, .. })) => messages,
+        match story.respond(AdminRequest::ClockCheck) {
+            Frame::AdminReply(AdminReply(AdminResponse::ClockCheck { messages_max, .. })) => {
+                messages_max
+            }
             other => panic!("{other:?}"),
         }
     };
@@ -271,6 +274,32 @@ fn a_dry_run_counts_what_an_accepted_jump_ends() {
     assert_eq!(story.kept().0, 7 - 3);
 }
 
+/// Promise P9. Found by a newcomer: the clocks jumped again while the command asked.
+#[test]
+fn no_more_is_accepted_than_was_counted() {
+    for is_downtime in [false, true] {
+        let mut story = Aging::new(3);
+        if is_downtime {
+            story.restart(1..=3, 600_000)
+        } else {
+            story.set_clocks(600_000)
+        }
+        let checked = story.respond(AdminRequest::ClockCheck);
+        let Frame::AdminReply(AdminReply(AdminResponse::ClockCheck { ahead, .. })) = checked else {
+            panic!("{checked:?}")
+        };
+        story.set_clocks(DAYS_20);
+        let response = story.respond(AdminRequest::ClockAccept { ahead });
+        assert!(matches!(&response, Frame::Response(it) if it.code == Code::State.number()));
+        story.set_clocks(600_000);
+        story.cluster.pass(Duration::from_secs(70));
+        assert_eq!((story.kept(), story.problems().len()), ((1, 1), 1));
+        // A client repeats the request if it gets no response.
+        (0..2).for_each(|_| story.admin(AdminRequest::ClockAccept { ahead }));
+        assert_eq!((story.kept(), story.problems()), ((1, 1), vec![]));
+    }
+}
+
 /// Promises P8 and P9. Found bug: `status` advised to accept the one clock that was wrong.
 #[test]
 fn clocks_that_differ_are_no_jump_that_an_operator_can_accept() {
@@ -282,8 +311,8 @@ fn clocks_that_differ_are_no_jump_that_an_operator_can_accept() {
     let jump = problems.iter().find(|it| it.kind == ProblemKind::ClockJump).unwrap();
     assert_eq!(jump.what, "the clock that counts is 20 days behind the cluster's time");
     assert!(!jump.action.contains("accept"), "{jump:?}");
-    for dry_run in [true, false] {
-        let response = story.respond(AdminRequest::ClockAccept { dry_run });
+    for request in [AdminRequest::ClockCheck, ACCEPT] {
+        let response = story.respond(request);
         assert!(matches!(&response, Frame::Response(it) if it.code == Code::State.number()));
     }
     assert_eq!(story.days_ahead(), 0);

@@ -88,7 +88,10 @@ fn a_temporary_group_expires_after_its_last_consumer_and_not_before_its_first() 
     world.pass(seconds(30));
     assert!(is_there(&world), "after downtime, deletions wait");
     let connection = world.connect();
-    world.request(connection, &Frame::Admin(Admin(AdminRequest::ClockAccept { dry_run: false })));
+    world.request(
+        connection,
+        &Frame::Admin(Admin(AdminRequest::ClockAccept { ahead: Duration::from_hours(24) })),
+    );
     world.pass(seconds(2));
     assert!(!is_there(&world));
 }

@@ -1,6 +1,6 @@
 //! What an operation is to achieve, and its next step.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, time::Duration};
 
 use swarmmq_admin::{
     address,
@@ -54,8 +54,9 @@ pub(super) enum Goal {
     CreateGroup(GroupGoal),
     /// Read the state of an address, a group or the cluster without changing it.
     Inspect(AdminRequest),
-    /// Count the messages of all shards that can end by age until this time.
-    CountAged(WallTime),
+    /// Count the messages of all shards that can end by age until this time, which is that far
+    /// ahead of the time of deletions.
+    CountAged(WallTime, Duration),
     Create {
         address: Address,
         order: Order,
@@ -169,7 +170,7 @@ impl Goal {
             self,
             Self::Resolve(_)
                 | Self::Inspect(_)
-                | Self::CountAged(_)
+                | Self::CountAged(..)
                 | Self::Export(_)
                 | Self::Search(..)
                 | Self::List(_)
@@ -239,7 +240,7 @@ impl Goal {
             Self::Subscribe { group, .. } | Self::CreateGroup(group) => group.step(cx),
             Self::Inspect(_) if !is_fresh => Step::Mark,
             Self::Inspect(request) => inspect(cx, request, phase),
-            Self::CountAged(time) => match std::mem::replace(phase, Phase::Sent) {
+            Self::CountAged(time, _) => match std::mem::replace(phase, Phase::Sent) {
                 Phase::Sent => Step::Done,
                 _ => Step::Send(
                     cx.shards.data().map(|shard| (shard, ShardRequest::CountAged(*time))).collect(),

@@ -426,7 +426,7 @@ impl Operation {
                 // A shard without lost messages commits nothing.
                 self.committed |= match self.goal {
                     Goal::PurgeLost { dry_run, .. } => !dry_run && count > 0,
-                    Goal::CountAged(_) => false,
+                    Goal::CountAged(..) => false,
                     _ => true,
                 };
             }
@@ -606,6 +606,9 @@ impl Operation {
             Goal::DeadLetters(_) if !self.views.is_empty() => {
                 return self.forward(cx, AdminResponse::DeadLetters);
             }
+            Goal::CountAged(_, ahead) => {
+                AdminResponse::ClockCheck { ahead, messages_max: self.count }
+            }
             Goal::Search(_) => return self.found(cx),
             Goal::List(_) => return self.forward(cx, AdminResponse::Messages),
             Goal::Export(_) => return self.forward(cx, AdminResponse::Export),
@@ -630,7 +633,6 @@ impl Operation {
             Goal::Remove { .. }
             | Goal::Purge { .. }
             | Goal::PurgeLost { .. }
-            | Goal::CountAged(_)
             | Goal::Seek { .. }
             | Goal::Single(..)
             | Goal::RemoveGroup { .. }

@@ -2,6 +2,8 @@
 
 use std::collections::BTreeMap;
 
+use std::time::Duration;
+
 use swarmmq_admin::{
     access::{AccessRequest, QuotaChanges, Quotas},
     address,
@@ -30,7 +32,7 @@ use swarmmq_protocol::{
         PLAINTEXT_BYTES_MAX,
     },
     order::Order,
-    time::format_duration,
+    time::{WallTime, format_duration},
 };
 use swarmmq_queues::event::Event;
 use swarmmq_queues::settings::{Settings, Start, start_of};
@@ -41,11 +43,12 @@ use super::{
     trials,
 };
 use crate::{
-    context::Context, messages::action::Identity, replica::backup::restored, wording::name_nodes,
+    clocks::CLOCK_DRIFT_MAX, context::Context, messages::action::Identity,
+    replica::backup::restored, wording::name_nodes,
 };
 
 /// Longest overlap in which the previous token stays valid, and longest validity of a join token.
-const TOKEN_TIME_MAX: std::time::Duration = std::time::Duration::from_hours(366 * 24);
+const TOKEN_TIME_MAX: Duration = Duration::from_hours(366 * 24);
 
 /// What the operator wants to achieve. `Err`: the request is invalid, with the reason.
 pub(super) fn goal_of(
@@ -111,7 +114,11 @@ pub(super) fn goal_of(
             Goal::Catalog(CatalogEvent::Moved(pin(cx, shard, node)?))
         }
         AdminRequest::AddressMove { address, to } => move_goal(cx, address, to)?,
-        AdminRequest::ClockAccept { dry_run } => clock_goal(cx, dry_run)?,
+        AdminRequest::ClockAccept { ahead } => accept_goal(cx, ahead)?,
+        AdminRequest::ClockCheck => {
+            // A step back keeps all ages, but it ends the doubt about a downtime too.
+            wall_clocks(cx).map(|(wall, ahead)| Goal::CountAged(wall.max(cx.now.wall), ahead))?
+        }
         AdminRequest::BackupCompleted => Goal::Catalog(CatalogEvent::BackupCompleted),
         AdminRequest::BackupFollowed(until) => Goal::Catalog(CatalogEvent::BackupFollowed(until)),
         AdminRequest::Restored { .. } => Goal::Catalog(CatalogEvent::AddressRestored),
@@ -121,15 +128,23 @@ pub(super) fn goal_of(
     })
 }
 
+/// What the clocks of a majority show, and by how much that is ahead of the time of deletions.
+///
 /// One clock among those that differ is not what an operator means by "the clocks" (promise P9).
-fn clock_goal(cx: &Context, dry_run: bool) -> Result<Goal, (Code, String)> {
-    let why = "the clocks of the nodes differ and no majority agrees, so nothing was changed; correct the clocks that `swarmmq status` names, or start the missing nodes";
+fn wall_clocks(cx: &Context) -> Result<(WallTime, Duration), (Code, String)> {
+    let why = "the clocks of the nodes differ and no majority agrees, so nothing was changed; correct the clocks that `swarmmq status` names, and start any node that is down";
     let wall = cx.wall_clocks.ok_or_else(|| (Code::State, why.to_owned()))?;
-    Ok(match dry_run {
-        // A step back keeps all ages, but it ends the doubt about a downtime too.
-        true => Goal::CountAged(wall.max(cx.now.wall)),
-        false => Goal::Catalog(CatalogEvent::ClockAccepted { wall }),
-    })
+    Ok((wall, wall.since(cx.doubt.deletion_time(cx.now.wall))))
+}
+
+/// Accepts the clocks, unless they are further ahead than the operator has `confirmed`.
+fn accept_goal(cx: &Context, confirmed: Duration) -> Result<Goal, (Code, String)> {
+    let (wall, ahead) = wall_clocks(cx)?;
+    if ahead.saturating_sub(confirmed) > CLOCK_DRIFT_MAX {
+        let why = "the clocks have jumped ahead since the count, so nothing was changed; check them, and run the command again";
+        return Err((Code::State, why.to_owned()));
+    }
+    Ok(Goal::Catalog(CatalogEvent::ClockAccepted { wall }))
 }
 
 fn create_goal(
@@ -559,7 +574,7 @@ pub(super) fn change_of(request: &AdminRequest) -> Option<(&'static str, String)
         AdminRequest::AddressMove { address, to } => {
             ("address move", format!("{address} {}", to.0))
         }
-        AdminRequest::ClockAccept { dry_run: false } => ("clock accept", "*".to_owned()),
+        AdminRequest::ClockAccept { .. } => ("clock accept", "*".to_owned()),
         AdminRequest::Restored { address, backup, time, count } => {
             ("restore", format!("{address}: {count} messages of {}", restored(*backup, *time)))
         }

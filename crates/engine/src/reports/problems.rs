@@ -366,7 +366,9 @@ fn time_in_doubt(this: &NodeView<'_>) -> Option<Problem> {
     let wait = if time.awaits_correction() { "" } else { "wait or " };
     let if_right = match has_majority {
         true => format!("{wait}run `swarmmq clock accept`"),
-        false => "start the nodes that are missing: no majority has clocks that agree".to_owned(),
+        false => {
+            "make sure that all nodes run: the clocks differ, and no majority agrees".to_owned()
+        }
     };
     let action = format!(
         "check `date` on the nodes: if it is wrong, correct it; if it is right, {if_right}"
