@@ -57,7 +57,7 @@ pub(crate) async fn run(command: &ClockCommand, target: &Target, as_json: bool) 
         }
         consent.confirm(action).await?;
         client.admin(AdminRequest::ClockAccept { ahead }).await?;
-        "the cluster follows the clocks of its nodes".to_owned()
+        format!("accepted: {}", doubts.join(", and "))
     } else if doubts.is_empty() {
         "the node that answered sees no downtime, and no jump of a majority of the clocks; nothing was changed".to_owned()
     } else {

@@ -262,12 +262,20 @@ fn a_check_counts_what_an_accepted_jump_ends() {
     let client = story.cluster.connect(NodeId(1));
     for (number, address) in (10..).zip(&ADDRESSES[1..]) {
         let max_age = Some(DAY * (number as u32 - 9));
-        let settings = swarmmq_admin::address::Settings { max_age, ..Default::default() };
+        let min_age = (*address == "e").then_some(2 * DAY);
+        let settings = swarmmq_admin::address::Settings { min_age, max_age, ..Default::default() };
         let (name, order) = (Address::parse(address).unwrap(), Order::Total);
         story.admin(AdminRequest::AddressCreate { address: name, order, settings });
         story.cluster.newcomer_publishes(client, number, address);
     }
-    assert_eq!([0, 6, 3].map(|days| count(&mut story, days)), [0, 5, 3]);
+    story.admin(AdminRequest::Group(GroupRequest::Create {
+        address: Address::parse("f").unwrap(),
+        group: GroupName::parse("g").unwrap(),
+        start: None,
+        lifetime: Lifetime::Idle(2 * DAY),
+    }));
+    // After three days, three have expired, one may be settled at any moment, one loses its group.
+    assert_eq!([0, 1, 3].map(|days| count(&mut story, days)), [0, 1, 3 + 2]);
     assert_eq!(story.kept().0, 7);
     story.admin(ACCEPT);
     story.cluster.pass(Duration::from_secs(12));

@@ -141,7 +141,8 @@ fn wall_clocks(cx: &Context) -> Result<(WallTime, Duration), (Code, String)> {
 fn accept_goal(cx: &Context, confirmed: Duration) -> Result<Goal, (Code, String)> {
     let (wall, ahead) = wall_clocks(cx)?;
     if ahead.saturating_sub(confirmed) > CLOCK_DRIFT_MAX {
-        let why = "the clocks have jumped ahead since the count, so nothing was changed; check them, and run the command again";
+        // This can be the repetition of a request that has had its effect.
+        let why = "the clocks have jumped ahead since the count, and that jump is not accepted, but the earlier one may have been; `swarmmq status` shows what is still in doubt";
         return Err((Code::State, why.to_owned()));
     }
     Ok(Goal::Catalog(CatalogEvent::ClockAccepted { wall }))

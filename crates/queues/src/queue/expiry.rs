@@ -49,9 +49,9 @@ impl Queue {
         free.into_iter().map(Offset).collect()
     }
 
-    /// Number of messages that have expired at `time`, that only their minimum age keeps until
-    /// then, or that a group still wants that `ends` by then. Cost: O(messages), unless nothing
-    /// here ends by age.
+    /// Number of messages that have expired at `time`, have reached a minimum age, or are wanted by
+    /// a group that `ends` by then. The second kind counts whether settled or not, because it can
+    /// be settled at any moment. Cost: O(messages), unless nothing here ends by age.
     pub fn count_aged(&self, time: WallTime, ends: impl Fn(&GroupName) -> bool) -> u64 {
         let ending = Vec::from_iter(self.groups.iter().filter(|(name, _)| ends(name)));
         let Settings { min_age, max_age, .. } = self.settings;
@@ -60,7 +60,7 @@ impl Queue {
         }
         let due = self.messages.iter().filter(|(offset, it)| {
             it.has_expired(max_age, time)
-                || time.since(it.published_at) >= min_age && self.settled_by_all(*offset)
+                || !min_age.is_zero() && time.since(it.published_at) >= min_age
                 || ending.iter().any(|(_, group)| group.wants(*offset))
         });
         let delayed = self.delayed.values().filter(|it| it.has_expired(max_age, time));
