@@ -173,9 +173,10 @@ impl Observed {
 
     /// Whether they had taken by then what one of the leaders may admit in two seconds. That counts
     /// once as stored, and once for each leader.
-    pub(crate) fn may_fill_too_fast(&self, by: Duration, plan: &Plan) -> bool {
+    fn may_fill_too_fast(&self, publish: &Operation, plan: &Plan) -> bool {
         let left_max = OWN_MEMORY_BYTES - OWN_MEMORY_BYTES / (plan.hosts.len() as u64 + 1);
-        self.memory_left.iter().any(|(at, left)| *at <= by + REACTION_TIME && *left <= left_max)
+        let until = publish.completed + REACTION_TIME;
+        self.memory_left.iter().any(|(at, left)| *at <= until && *left <= left_max)
     }
 
     /// What the model finds, and refusals that have no reason.
@@ -191,7 +192,7 @@ impl Observed {
                 Code::StorageQuota | Code::TooManyProducers => false,
                 Code::TooLate => has(Verb::Replace),
                 Code::MemoryFull => self.may_lack_memory(publish),
-                Code::Busy if self.may_fill_too_fast(publish.completed, plan) => true,
+                Code::Busy if self.may_fill_too_fast(publish, plan) => true,
                 // Behind a refused message, no leader may have looked its key up (B74).
                 Code::Deadline if is_named(publish) && self.may_lack_memory(publish) => true,
                 _ => {

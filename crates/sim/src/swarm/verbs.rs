@@ -49,8 +49,6 @@ pub(super) const STEP_PAUSE: u64 = 100 * MILLISECOND;
 const QUIET_TIME: u64 = 6 * SECOND;
 /// Time within which a client that reaches a majority is served, once faults stop changing.
 const SERVED_WITHIN: u64 = 2 * SECOND;
-/// Time for which leaders refuse a principal that has filled its memory too fast (promise P10).
-const ADMISSION_WINDOW: u64 = 2 * SECOND;
 /// Longest time for which one move holds publishes back in a healthy cluster.
 const HELD_MAX: u64 = MOVE_WAIT.as_nanos() as u64 + SECOND;
 /// Time in which the others notice that a node is cut off, and elect leaders.
@@ -376,9 +374,6 @@ impl Swarm {
         };
         let steady_from = director.began + steady_from;
         let steady_from = steady_from.max(self.check_hold(&mut director.held, steady_from));
-        let is_paced =
-            director.observed.may_fill_too_fast(Duration::from_nanos(self.at), &self.plan);
-        let served_within = SERVED_WITHIN + if is_paced { ADMISSION_WINDOW } else { 0 };
         for (client, (part, hosts)) in self.clients[ADMINISTRATOR + 1..].iter().zip(&director.parts)
         {
             let Role::Actor(Actor::Publisher(publisher)) = &client.role else { continue };
@@ -386,7 +381,7 @@ impl Swarm {
                 continue;
             }
             let Some(since) = publisher.waits_since.map(virtual_time) else { continue };
-            let due = since.max(steady_from) + served_within;
+            let due = since.max(steady_from) + SERVED_WITHIN;
             let reaches_majority = hosts.iter().any(|host| Some(*host) != isolated);
             if reaches_majority && (due..due + STEP_PAUSE).contains(&self.at) {
                 let since = since / MILLISECOND;
