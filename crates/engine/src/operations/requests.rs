@@ -132,7 +132,7 @@ pub(super) fn goal_of(
 ///
 /// One clock among those that differ is not what an operator means by "the clocks" (promise P9).
 fn wall_clocks(cx: &Context) -> Result<(WallTime, Duration), (Code, String)> {
-    let why = "the clocks of the nodes differ and no majority agrees, so nothing was changed; correct the clocks that `swarmmq status` names, and start any node that is down";
+    let why = "the clocks of the nodes differ and no majority agrees, so they are not accepted as they are now; correct the clocks that `swarmmq status` names, and start any node that is down";
     let wall = cx.wall_clocks.ok_or_else(|| (Code::State, why.to_owned()))?;
     Ok((wall, wall.since(cx.doubt.deletion_time(cx.now.wall))))
 }
