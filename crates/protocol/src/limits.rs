@@ -136,6 +136,8 @@ pub const PULLS_PER_CONNECTION_MAX: usize = 256;
 pub const SEQUENCE_MAX: u64 = (1 << 48) - 1;
 /// Time without activity after which a shard forgets a producer.
 pub const FORGET_AFTER: Duration = Duration::from_hours(7 * 24);
+/// Longest pause of a producer before it repeats a refused publish, with its jitter.
+pub const RETRY_PAUSE_MAX: Duration = Duration::from_millis(750);
 /// Time that a consumer whose connection has closed has to reclaim its leases on another one.
 pub const RECLAIM_WINDOW: Duration = Duration::from_secs(2);
 /// Lease of a delivered message, unless extended.

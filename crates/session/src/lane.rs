@@ -10,6 +10,7 @@ use swarmmq_protocol::{
     envelope::{Head, Row},
     error::Code,
     id::{LaneName, MessageId, Offset, ShardId},
+    limits::RETRY_PAUSE_MAX,
     mac::pinned_shard,
     shard_set::ShardSet,
     time::{Instant, WallTime},
@@ -17,7 +18,9 @@ use swarmmq_protocol::{
 
 /// First pause after a transient refusal. It doubles up to [`BACKOFF_MAX`].
 pub(super) const BACKOFF_FIRST: Duration = Duration::from_millis(5);
-pub(super) const BACKOFF_MAX: Duration = Duration::from_secs(1);
+/// Jitter adds up to a half.
+pub(super) const BACKOFF_MAX: Duration =
+    Duration::from_millis(RETRY_PAUSE_MAX.as_millis() as u64 * 2 / 3);
 /// Memory that an idle lane may keep for its next rows, and again for their items.
 const IDLE_BYTES_MAX: usize = 32 << 10;
 /// The refusals that hold only for new messages, and can last for any time.

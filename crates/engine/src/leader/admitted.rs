@@ -8,11 +8,11 @@
 //! Source: "The escrow transactional method", O'Neil, 1986.
 
 use std::{
-    collections::{BTreeMap, BTreeSet},
+    collections::{BTreeMap, BTreeSet, VecDeque},
     time::Duration,
 };
 
-use swarmmq_protocol::time::Instant;
+use swarmmq_protocol::{limits::RETRY_PAUSE_MAX, time::Instant};
 use swarmmq_queues::{
     owner::Owner,
     usage::{Usage, Usages},
@@ -23,8 +23,13 @@ use crate::{
     replica::{Ticket, set::ShardIndex},
 };
 
-/// Time between two reports of a node's memory. Growth is recent for one or two of these.
-const PERIOD: Duration = REPORT_PAUSE;
+/// Growth is recent for the rest of its slice of time, and then for the time between two reports
+/// of a node's memory, which has so many slices.
+const SLICES: u64 = 5;
+const SLICE: Duration = REPORT_PAUSE.checked_div(SLICES as u32).expect("it is not zero");
+// A producer that is refused for recent growth is still served within 2 s (promise P6).
+const _: () =
+    assert!(SLICE.as_millis() + REPORT_PAUSE.as_millis() + RETRY_PAUSE_MAX.as_millis() < 2000);
 
 /// Selects the bytes of one kind.
 pub(super) type Resource = fn(Usage) -> u64;
@@ -42,12 +47,45 @@ struct InFlight {
     before: Usage,
 }
 
-/// What publishes have added in one period, less what was deleted meanwhile.
+/// The publishes of one owner that a shard has applied within one [`SLICE`].
+#[derive(Clone, Copy, Debug)]
+struct Slice {
+    number: u64,
+    /// What the owner had in the shard before the first of them.
+    before: Usage,
+    /// What they take at most.
+    needs: Usage,
+}
+
+/// The recent publishes of one owner to one shard.
 #[derive(Debug, Default)]
-struct Period {
-    /// What an owner had in a shard before the first of them.
-    before: BTreeMap<(ShardIndex, Owner), Usage>,
-    growth: BTreeMap<ShardIndex, Usages>,
+struct Growth {
+    /// The oldest first.
+    slices: VecDeque<Slice>,
+    /// What the owner had in the shard after the last of them.
+    after: Usage,
+}
+
+impl Growth {
+    /// What they have added, less what was deleted meanwhile. At most what was admitted, or dead
+    /// letters could make a leader refuse other principals.
+    fn usage(&self) -> Usage {
+        let grown = |of: Resource| {
+            let least = self.slices.iter().map(|it| of(it.before)).min().unwrap_or(0);
+            of(self.after)
+                .saturating_sub(least)
+                .min(self.slices.iter().map(|it| of(it.needs)).sum())
+        };
+        Usage { memory_bytes: grown(MEMORY), stored_bytes: grown(DISK) }
+    }
+
+    /// Changes it, and its part in the `sums` of its shard.
+    fn change(&mut self, (sums, owner): (&mut Usages, Owner), change: impl FnOnce(&mut Self)) {
+        let counted = self.usage();
+        change(self);
+        sums.add(owner, self.usage());
+        sums.remove(owner, counted);
+    }
 }
 
 /// The publishes of the shards that a node leads.
@@ -56,9 +94,11 @@ pub(super) struct Admitted {
     in_flight: BTreeMap<Ticket, InFlight>,
     /// What those will take together.
     pub(super) promised: Promised,
-    /// This period and the one before.
-    periods: [Period; 2],
-    period_end: Instant,
+    recent: BTreeMap<(ShardIndex, Owner), Growth>,
+    /// The sums of that.
+    growth: BTreeMap<ShardIndex, Usages>,
+    /// Number of the present slice.
+    slice: u64,
 }
 
 /// What messages and keys take. The entries of groups have grants of their own.
@@ -88,24 +128,27 @@ impl Admitted {
         let InFlight { index, owner, needs, before } = publish;
         self.promised.entry(index).or_default().remove(owner, needs);
         self.advance(cx.now.monotonic);
-        let period = &mut self.periods[0];
-        let before = *period.before.entry((index, owner)).or_insert(before);
-        let growth = period.growth.entry(index).or_default();
-        let (counted, now) = (growth.of(Some(owner)), published(cx, index, owner));
-        // Only what was admitted, or dead letters could make a leader refuse other principals.
-        let grown = |of: Resource| of(now).saturating_sub(of(before)).min(of(counted) + of(needs));
-        growth.add(owner, Usage { memory_bytes: grown(MEMORY), stored_bytes: grown(DISK) });
-        growth.remove(owner, counted);
+        let (number, sums) = (self.slice, self.growth.entry(index).or_default());
+        self.recent.entry((index, owner)).or_default().change((sums, owner), |growth| {
+            growth.after = published(cx, index, owner);
+            match growth.slices.back_mut() {
+                Some(last) if last.number == number => last.needs += needs,
+                _ => growth.slices.push_back(Slice { number, before, needs }),
+            }
+        });
     }
 
     /// Forgets the growth that every node has reported by `now`.
     pub(super) fn advance(&mut self, now: Instant) {
-        if now >= self.period_end {
-            let ended = std::mem::take(&mut self.periods[0]);
-            let is_recent = now < self.period_end + PERIOD;
-            self.periods[1] = if is_recent { ended } else { Period::default() };
-            self.period_end = now + PERIOD;
+        let slice = now.0 / SLICE.as_nanos() as u64;
+        if std::mem::replace(&mut self.slice, slice) == slice {
+            return;
         }
+        self.recent.retain(|(index, owner), growth| {
+            let sums = (self.growth.entry(*index).or_default(), *owner);
+            growth.change(sums, |it| it.slices.retain(|it| it.number + SLICES >= slice));
+            !growth.slices.is_empty()
+        });
     }
 
     /// What the publishes in flight of a principal will take. `None`: of all. Cost: O(shards).
@@ -117,8 +160,8 @@ impl Admitted {
 
     /// All who may have unreported bytes.
     pub(super) fn owners(&self) -> BTreeSet<Owner> {
-        let recent = self.periods.iter().flat_map(|period| period.before.keys());
-        recent.map(|(_, owner)| *owner).chain(self.in_flight.values().map(|it| it.owner)).collect()
+        let recent = self.recent.keys().map(|(_, owner)| *owner);
+        recent.chain(self.in_flight.values().map(|it| it.owner)).collect()
     }
 
     /// Bytes of the publishes in flight and recent growth, in the shards that `counts` selects.
@@ -129,7 +172,7 @@ impl Admitted {
         owner: Option<Owner>,
         counts: impl Fn(ShardIndex) -> bool,
     ) -> u64 {
-        let all = self.periods.iter().flat_map(|period| &period.growth).chain(&self.promised);
+        let all = self.growth.iter().chain(&self.promised);
         all.filter(|(index, _)| counts(**index)).map(|(_, it)| resource(it.of(owner))).sum()
     }
 }

@@ -7,10 +7,11 @@ use swarmmq_admin::{
 };
 use swarmmq_catalog::replicas::node_of;
 use swarmmq_codec::Field;
-use swarmmq_protocol::principal::PrincipalName;
+use swarmmq_protocol::{limits::RETRY_PAUSE_MAX, principal::PrincipalName};
 use swarmmq_queues::owner::Owner;
 
 use super::*;
+use crate::context::capacity::REPORT_PAUSE;
 
 const BUDGET_BYTES: u64 = 256 << 10;
 /// Longer than a leader counts growth as recent.
@@ -177,6 +178,24 @@ fn a_principal_that_fills_its_share_at_once_does_not_make_a_leader_busy_for_anot
     counts.values_mut().for_each(|count| *count = 1);
     assert_eq!(small.send(&mut eve, &counts).len(), 3);
     assert_eq!(small.send(&mut bob, &counts), [].into());
+}
+
+/// Promise P6. Found by the simulator: it was refused for up to 3 s, and then paused for 1.5 s.
+#[test]
+fn a_producer_that_has_filled_the_memory_too_fast_is_served_within_two_seconds() {
+    let mut small = Small::with(3, 16 * BUDGET_BYTES);
+    let (mut root, one) = (small.connect("root", &root_credential()), [(ShardId(0), 1)].into());
+    for pause_ms in [0, 130, 900] {
+        small.cluster.pass(REPORTED_AFTER + Duration::from_millis(pause_ms));
+        let began = small.cluster.now.monotonic;
+        assert_eq!(small.flood(&mut root, &[ShardId(0)], REPORT_PAUSE / 4), [Code::Busy].into());
+        let ended = small.cluster.now.monotonic;
+        small.cluster.pass((began + REPORT_PAUSE * 9 / 10).since(ended));
+        assert_eq!(small.send(&mut root, &one), [(ShardId(0), Code::Busy)].into());
+        let retry_at = ended + Duration::from_secs(2).saturating_sub(RETRY_PAUSE_MAX);
+        small.cluster.pass(retry_at.since(small.cluster.now.monotonic));
+        assert_eq!(small.send(&mut root, &one), [].into());
+    }
 }
 
 #[test]
