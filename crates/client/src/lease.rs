@@ -1,7 +1,14 @@
 //! Follows the lease of a received message, so that a program can stop work that is no longer its
-//! own.
+//! own, and suspend work that may not be.
+//!
+//! Source: the jeopardy of a session in "The Chubby lock service", Burrows, OSDI 2006.
 
-use std::time::Duration;
+use std::{
+    future::{pending, poll_fn},
+    pin::pin,
+    task::Poll,
+    time::Duration,
+};
 
 use tokio::{sync::watch, time::Instant};
 
@@ -21,7 +28,7 @@ const MARGIN_MAX: Duration = Duration::from_secs(2);
 /// # async fn long_work() {}
 /// let mut lease = received.lease().await;
 /// tokio::select! {
-///     () = long_work() => received.ack().await?,
+///     () = lease.clone().while_certain(long_work()) => received.ack().await?,
 ///     () = lease.lost() => received.release().await?,
 /// }
 /// # Ok(()) });
@@ -29,13 +36,24 @@ const MARGIN_MAX: Duration = Duration::from_secs(2);
 #[derive(Clone, Debug)]
 pub struct Lease {
     /// The driver drops the sender when the lease has ended.
-    pub(crate) end: watch::Receiver<Instant>,
+    pub(crate) times: watch::Receiver<Times>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Times {
+    pub(crate) certain_until: Instant,
+    pub(crate) end: Instant,
 }
 
 impl Lease {
     /// A lease that has ended.
     pub(crate) fn ended() -> Self {
-        Self { end: watch::channel(Instant::now()).1 }
+        let now = Instant::now();
+        Self { times: watch::channel(Times { certain_until: now, end: now }).1 }
+    }
+
+    fn times(&self) -> Option<Times> {
+        self.times.has_changed().ok().map(|_| *self.times.borrow())
     }
 
     /// When the lease ends unless the cluster confirms an extension, by this machine's monotonic
@@ -44,12 +62,58 @@ impl Lease {
     /// The cluster may end it sooner: at `consumer.lease_max`, when the group is removed or moved,
     /// when it rejects this client, or after the connection has closed.
     pub fn end(&self) -> Option<Instant> {
-        self.end.has_changed().ok().map(|_| *self.end.borrow())
+        Some(self.times()?.end)
     }
 
-    /// Waits until [`Lease::end`] changes. Returns at once if the lease has ended. Cancel safe.
+    /// Until when no closed connection can give the message to another consumer: 1.8 s from the
+    /// cluster's latest confirmation, which the client requests twice a second. `None`: that time
+    /// is over, or the lease has ended.
+    pub fn certain_until(&self) -> Option<Instant> {
+        Some(self.times()?.certain_until).filter(|until| *until > Instant::now())
+    }
+
+    /// Waits until [`Lease::end`] or [`Lease::certain_until`] gets a new time, or the lease ends.
+    /// Returns at once if it has ended. Cancel safe.
     pub async fn changed(&mut self) {
-        let _has_ended = self.end.changed().await.is_err();
+        let _has_ended = self.times.changed().await.is_err();
+    }
+
+    /// Waits until the lease is certain, and returns [`Lease::certain_until`]. Never returns once
+    /// it has ended, so wait for [`Lease::ending`] too. Cancel safe.
+    pub async fn certain(&mut self) -> Instant {
+        loop {
+            match (self.certain_until(), self.end()) {
+                (Some(until), _) => return until,
+                (None, Some(_)) => self.changed().await,
+                (None, None) => pending().await,
+            }
+        }
+    }
+
+    /// Polls `work` only while the lease is [certain](Lease::certain), so that it does not run
+    /// beside the next consumer of the message. Tasks and threads that it has started continue.
+    pub async fn while_certain<F: Future>(mut self, work: F) -> F::Output {
+        let mut work = pin!(work);
+        loop {
+            let step = poll_fn(|context| match self.certain_until() {
+                Some(_) => work.as_mut().poll(context).map(Some),
+                None => Poll::Ready(None),
+            });
+            if let Some(output) = step.await {
+                return output;
+            }
+            self.certain().await;
+        }
+    }
+
+    /// Waits until the lease has been [certain](Lease::certain) for `duration` in all. It is the
+    /// timeout for work that is suspended otherwise.
+    pub async fn certain_for(mut self, mut duration: Duration) {
+        while !duration.is_zero() {
+            let part = duration.min(self.certain().await.saturating_duration_since(Instant::now()));
+            tokio::time::sleep(part).await;
+            duration -= part;
+        }
     }
 
     /// Waits until the lease has ended, or has run out without a confirmed extension. The second

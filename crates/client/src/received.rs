@@ -207,7 +207,8 @@ impl Received {
 
     /// Starts to follow the lease, for work that must stop when it is lost: see [`Lease::lost`].
     ///
-    /// Needs no connection. Cost: one comparison for each step of the client, until the lease ends.
+    /// Needs no connection. Cost, until the lease ends: one comparison for each step of the client,
+    /// and two requests a second for all such leases of an address.
     pub async fn lease(&self) -> Lease {
         let (reply, lease) = oneshot::channel();
         let Settler { settlements, handout, .. } = &self.settler;

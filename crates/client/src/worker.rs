@@ -165,6 +165,8 @@ impl Consumer {
     /// | is cancelled because the worker stops | goes back without a failed attempt |
     /// | crashes the process | is retried alone, as are those that ran beside it |
     ///
+    /// * A handler is not polled while its lease is not [certain](crate::Lease::certain_until), as
+    ///   in an outage. Tasks that it has spawned continue meanwhile.
     /// * To cancel a handler, the worker drops its future. Keep tasks that it spawns in a
     ///   [`JoinSet`], so that they are cancelled with it. Blocking code cannot be cancelled.
     /// * A message that cannot be decrypted is logged, and settled as
@@ -247,7 +249,8 @@ impl Worker {
     }
 
     /// Cancels a job that runs for longer than `timeout`, which counts as a failed attempt. Without
-    /// it a job may run for as long as its lease can be extended, by default 12 hours.
+    /// it a job may run for as long as its lease can be extended, by default 12 hours. Time for
+    /// which the job is suspended does not count.
     pub fn job_timeout(self, timeout: Duration) -> Self {
         Self { job_timeout: Some(timeout), ..self }
     }
@@ -414,9 +417,11 @@ async fn run_job(
     mut cancel: watch::Receiver<bool>,
 ) -> (MessageId, PendingAck) {
     let (id, mut lease) = (received.id, received.lease().await);
+    let job = catching_panics(async { handler(Job::of(&received)).await });
+    let (job, timed) = (lease.clone().while_certain(job), lease.clone());
     let timed_out = async {
         let Some(timeout) = timeout else { return pending().await };
-        sleep(timeout).await;
+        timed.certain_for(timeout).await;
         JobError::retry(format!("timed out after {timeout:?}"))
     };
     // The lease is checked first, so that a handler never continues without it.
@@ -426,7 +431,7 @@ async fn run_job(
             tracing::warn!(%id, "job cancelled: its lease is lost");
             None
         }
-        result = catching_panics(async { handler(Job::of(&received)).await }) => Some(result),
+        result = job => Some(result),
         _ = cancel.wait_for(|is_cancelled| *is_cancelled) => None,
         error = timed_out => Some(Err(error)),
     };

@@ -193,4 +193,18 @@ impl Lease {
             Ok(())
         }))
     }
+
+    fn is_certain(&self) -> PyResult<bool> {
+        Ok(self.0.get()?.certain_until().is_some())
+    }
+
+    /// Has a result when the lease is certain, and has been so for `seconds` from now in all.
+    fn certain(&self, seconds: f64) -> PyResult<Call> {
+        let mut lease = self.0.get()?.clone();
+        Ok(Call::unit(self.0.runtime, async move {
+            lease.certain().await;
+            lease.certain_for(Duration::try_from_secs_f64(seconds).unwrap_or(Duration::MAX)).await;
+            Ok(())
+        }))
+    }
 }

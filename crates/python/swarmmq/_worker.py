@@ -2,7 +2,7 @@
 
 Invariant: a message is acknowledged only if its handler returned without being cancelled. A handler
 is cancelled before its message is given back. Blocking handlers run under the same loop, each in a
-thread of `_threads.py`.
+thread of `_threads.py`. Those in tasks are suspended while their lease is not certain.
 """
 
 from __future__ import annotations
@@ -13,15 +13,15 @@ import inspect
 import os
 import signal
 import threading
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Coroutine, Generator
 from contextlib import AbstractContextManager, suppress
 from dataclasses import dataclass
 from datetime import timedelta
-from types import AsyncGeneratorType, CoroutineType, GeneratorType
-from typing import Any
+from types import AsyncGeneratorType, CoroutineType, GeneratorType, coroutine
+from typing import Any, TypeVar
 
 from . import _native
-from ._native import Call, Message
+from ._native import Call, Lease, Message
 from ._threads import JobCancelled as JobCancelled
 from ._threads import Threads
 from ._waiting import log, wait
@@ -34,6 +34,8 @@ from .errors import (
     UnknownOutcomeError,
 )
 from .options import Duration
+
+T = TypeVar("T")
 
 # A cancelled handler has this long to end. Then the worker continues without it.
 _CANCEL_SECONDS = 1
@@ -82,7 +84,7 @@ async def run_tasks(
     """Runs a worker whose jobs are tasks."""
     stop = stop or asyncio.Event()
     _check_types(handler, stop, asyncio.Event)
-    await _Worker(settings, handler, stop.is_set).run(stop.wait)
+    await _Worker(settings, handler, stop.is_set, suspends=True).run(stop.wait)
 
 
 def run_threads(
@@ -105,7 +107,7 @@ def run_threads(
     try:
         # The factory keeps the event loop that the program has set for this thread.
         with asyncio.Runner(loop_factory=asyncio.new_event_loop) as runner:
-            runner.run(_Worker(settings, in_thread, is_stopped).run(stopped))
+            runner.run(_Worker(settings, in_thread, is_stopped, suspends=False).run(stopped))
     finally:
         threads.close()
 
@@ -185,6 +187,7 @@ class _Worker:
         settings: Settings,
         handler: Callable[[Message], Awaitable[object]],
         is_stopped: Callable[[], bool],
+        suspends: bool,
     ) -> None:
         if not 1 <= settings.concurrency < 2**32:
             raise InvalidError("concurrency is at least 1, and below 2**32", "invalid_argument")
@@ -192,6 +195,7 @@ class _Worker:
         self._timeout_seconds = None if timeout is None else _seconds("job_timeout", timeout)
         self._grace_seconds = _seconds("grace", settings.grace)
         self._settings, self._handler, self._is_stopped = settings, handler, is_stopped
+        self._suspends = suspends
         self._slots = asyncio.Semaphore(settings.concurrency)
         self._running: set[asyncio.Task[None]] = set()
         # Bounded by the credit of the consumer.
@@ -253,24 +257,27 @@ class _Worker:
         settlement = message._release()
         try:
             # This round trip to the client's thread also lets it report that the job has begun.
-            ending = (await wait(message._lease())).ending()
+            lease = await wait(message._lease())
+            ending = lease.ending()
             if ending.poll() is ... and not (self._is_stopped() or self._errors):
-                settlement = await self._supervise(message, ending) or settlement
+                settlement = await self._supervise(message, lease, ending) or settlement
         finally:
             self._slots.release()
             self._settle(message, settlement)
         if len(self._abandoned) > _ABANDONED_MAX:
             raise RuntimeError(f"more than {_ABANDONED_MAX} cancelled handlers have not ended")
 
-    async def _supervise(self, message: Message, ending: Call[None]) -> Call[None] | None:
+    async def _supervise(
+        self, message: Message, lease: Lease, ending: Call[None]
+    ) -> Call[None] | None:
         """Runs the handler. Returns its settlement, or `None` if the lease is lost."""
-        job = asyncio.ensure_future(self._handle(message))
+        job = asyncio.ensure_future(self._start(message, lease))
         lost = asyncio.ensure_future(wait(ending))
-        both: list[asyncio.Future[Any]] = [job, lost]
+        ends: list[asyncio.Future[Any]] = [lost]
+        if (seconds := self._timeout_seconds) is not None:
+            ends.append(asyncio.ensure_future(self._time_out(lease, seconds)))
         try:
-            await asyncio.wait(
-                both, timeout=self._timeout_seconds, return_when=asyncio.FIRST_COMPLETED
-            )
+            await asyncio.wait([job, *ends], return_when=asyncio.FIRST_COMPLETED)
             if job.done():
                 return _settlement(message, job.result())
             if lost.done():
@@ -278,8 +285,16 @@ class _Worker:
                 return None
             return _settlement(message, Retry(f"timed out after {self._timeout_seconds} s"))
         finally:
-            lost.cancel()
+            for end in ends:
+                end.cancel()
             await self._cancel(message, job)
+
+    async def _time_out(self, lease: Lease, seconds: float) -> None:
+        await (wait(lease.certain(seconds)) if self._suspends else asyncio.sleep(seconds))
+
+    async def _start(self, message: Message, lease: Lease) -> BaseException | None:
+        job = self._handle(message)
+        return await (_while_certain(lease, job) if self._suspends else job)
 
     async def _handle(self, message: Message) -> BaseException | None:
         """Returns how the handler failed. Even `sys.exit` fails only this job."""
@@ -318,6 +333,32 @@ class _Worker:
         # The first poll starts it, before the consumer can close. `confirm` gets the same result.
         with suppress(Error):
             settlement.poll()
+
+
+@coroutine
+def _while_certain(lease: Lease, work: Coroutine[Any, Any, T]) -> Generator[Any, None, T]:
+    """Awaits `work`, and holds its next step back while the lease is not certain.
+
+    A cancellation passes at once.
+    """
+    error: BaseException | None = None
+    while True:
+        try:
+            if not (
+                lease.is_certain() or isinstance(error, asyncio.CancelledError | GeneratorExit)
+            ):
+                yield from wait(lease.certain(0)).__await__()
+        except BaseException as interruption:
+            error = interruption
+        try:
+            awaited = work.send(None) if error is None else work.throw(error)
+        except StopIteration as end:
+            result: T = end.value
+            return result
+        try:
+            error = yield awaited
+        except BaseException as interruption:
+            error = interruption
 
 
 def _settlement(message: Message, error: BaseException | None) -> Call[None]:

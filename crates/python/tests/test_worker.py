@@ -156,6 +156,39 @@ def test_a_job_is_cancelled_when_its_lease_runs_out_in_an_outage(
     worker.finish()
 
 
+def test_a_task_and_its_timeout_are_suspended_during_an_outage(
+    client: Client, swarmmq_cluster: Cluster
+) -> None:
+    send(client, "job")
+    steps: list[tuple[float, int]] = []
+
+    async def main() -> float:
+        begun, done = asyncio.Event(), asyncio.Event()
+
+        async def handle(job: Message) -> None:
+            begun.set()
+            while len(steps) < 30:
+                steps.append((time.monotonic(), job.attempt))
+                await asyncio.sleep(0.1)
+            done.set()
+
+        async with await aio.connect() as own:
+            consumer = await own.subscribe("jobs")
+            working = asyncio.create_task(consumer.run(handle, stop=done, job_timeout=6))
+            await begun.wait()
+            await asyncio.to_thread(swarmmq_cluster.kill, 1)
+            killed = time.monotonic()
+            # The outage is longer than the timeout.
+            await asyncio.wait([working], timeout=7)
+            await asyncio.to_thread(swarmmq_cluster.start, 1)
+            await asyncio.wait_for(working, 30)
+            return killed
+
+    killed = asyncio.run(main())
+    assert not [at for at, _ in steps if 2 < at - killed < 7]
+    assert [attempt for _, attempt in steps] == [1] * 30
+
+
 def test_a_removed_group_ends_the_worker(worker: Worker, client: Client) -> None:
     send(client, "hang")
     worker.start()

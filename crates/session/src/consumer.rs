@@ -4,6 +4,9 @@
 //! A message is *held* from its delivery until its settlement is confirmed or its lease is known to
 //! be lost. A held message is never handed out a second time. Its lease outlasts a change of
 //! leaders, and a reconnect.
+//!
+//! The cluster ends a lease soon after it sees the connection close, which the consumer may not see
+//! at all. So a lease is *certain* only for that time after its leader has confirmed it.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -23,13 +26,18 @@ use swarmmq_protocol::{
         SubscriptionEnded, Unsubscribe,
     },
     id::{Address, Attempt, ConsumerId, GroupName, Offset, ShardId, Term},
-    limits::{BATCH_MESSAGES_MAX, LEASE_MIN},
+    limits::{BATCH_MESSAGES_MAX, LEASE_MIN, RECLAIM_WINDOW},
     range_map::{Key, RangeMap, count_of, keys_of},
     time::Instant,
 };
 
 /// The consumer checks for leases to extend every lease duration divided by this.
 const EXTEND_CHECK_SHARE: u32 = 6;
+/// Time for which a confirmed lease is certain. The rest of the window is for halting a job.
+const CERTAIN_FOR: Duration = RECLAIM_WINDOW.saturating_sub(Duration::from_millis(200));
+/// Pause between two requests to confirm the leases that the application follows. One can fail, and
+/// the next still take 0.8 s.
+const CONFIRM_PAUSE: Duration = Duration::from_millis(500);
 /// Time in which a quick application can settle a message before the consumer reports it as begun.
 /// A message settled by then needs no report.
 const BEGUN_LINGER: Duration = Duration::from_millis(5);
@@ -110,6 +118,15 @@ impl Handout {
     pub fn part(self, skipped: u32, count: u32) -> Self {
         Self { id: self.id.span(skipped.into()).end, count, ..self }
     }
+}
+
+/// What a consumer knows of a lease.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct LeaseTimes {
+    /// Until then, no closed connection gives the message to another consumer. At most `end`.
+    pub certain_until: Instant,
+    /// When it ends unless it is extended.
+    pub end: Instant,
 }
 
 /// Consecutive messages for the application.
@@ -239,6 +256,10 @@ struct Message {
     /// Its even part of the bytes of its batch.
     bytes: u64,
     expires_at: Instant,
+    /// When it arrived, or when the latest extension was sent that its leader has granted.
+    confirmed_at: Instant,
+    /// See [`Consumer::follow`].
+    is_followed: bool,
     stage: Stage,
     /// Its credit was returned before its settlement is known to be committed.
     is_credited_early: bool,
@@ -279,7 +300,8 @@ pub struct Consumer {
     ready: VecDeque<Delivery>,
     /// Messages to settle, in order.
     to_settle: VecDeque<Range<DeliveryId>>,
-    to_extend: Vec<DeliveryId>,
+    /// Leases to extend, with their new durations. Zero only confirms one.
+    to_extend: Vec<(DeliveryId, Duration)>,
     pending_requests: BTreeMap<u64, PendingRequest>,
     next_request: u64,
     unsent_credit_messages: u32,
@@ -309,6 +331,8 @@ pub struct Consumer {
     /// Extending other leases by that time would end them.
     lease: Duration,
     next_extension_check: Instant,
+    /// `None`: the application follows no lease.
+    next_confirmation: Option<Instant>,
     retry_at: Instant,
 }
 
@@ -328,8 +352,8 @@ enum PendingRequest {
 struct PendingItem {
     ids: Range<DeliveryId>,
     attempt: Attempt,
-    /// New duration of the lease, from now. `None`: the request is a settlement.
-    extension: Option<Duration>,
+    /// When it was sent, and the new duration of the lease. `None`: the request is a settlement.
+    extension: Option<(Instant, Duration)>,
     /// Set if the message was being given back and was delivered again before the response. The
     /// response is then only reported to the caller. Contains the ticket, and whether an earlier
     /// copy has no certain outcome.
@@ -371,6 +395,7 @@ impl Consumer {
             job_slots: None,
             lease: LEASE_MIN,
             next_extension_check: Instant(0),
+            next_confirmation: None,
             retry_at: Instant(0),
         }
     }
@@ -430,11 +455,25 @@ impl Consumer {
         self.held.ranges().map(|(_, message)| message)
     }
 
-    /// When the lease of a handout ends unless it is extended. `None`: it has ended.
-    pub fn lease_end(&self, handout: Handout) -> Option<Instant> {
+    /// The lease of a handout. `None`: it has ended.
+    pub fn lease(&self, handout: Handout) -> Option<LeaseTimes> {
         let message = self.held.get(&handout.id)?;
         let is_ours = message.handed_as == handout.attempt && !message.stage.is_release();
-        is_ours.then_some(message.expires_at)
+        let end = message.expires_at;
+        let certain_until = end.min(message.confirmed_at + CERTAIN_FOR);
+        is_ours.then_some(LeaseTimes { certain_until, end })
+    }
+
+    /// Keeps the lease of a handout certain until the application settles it. If leases are
+    /// extended, it also keeps nearly its whole length ahead.
+    ///
+    /// Cost: one request to the leader twice a second, for all such leases together.
+    pub fn follow(&mut self, handout: Handout) {
+        self.held.update(handout.ids(), |_, message| {
+            message.is_followed = true;
+            let due = message.confirmed_at + CONFIRM_PAUSE;
+            self.next_confirmation = Some(self.next_confirmation.map_or(due, |at| at.min(due)));
+        });
     }
 
     /// Handles a new connection.
@@ -617,9 +656,10 @@ impl Consumer {
             SubscriptionState::Idle(at) if at <= now => self.subscribe(out),
             SubscriptionState::Active => {
                 self.check_extensions(now);
+                self.check_confirmations(now);
                 self.report_begun(now, out);
                 if self.retry_at <= now {
-                    self.send_settlements(out);
+                    self.send_settlements(now, out);
                 }
                 // While there is credit, the leader may deliver released messages again at once. So
                 // the unsubscribe frame follows directly.
@@ -711,19 +751,35 @@ impl Consumer {
             if message.expires_at <= soon
                 && matches!(message.stage, Stage::Buffered | Stage::WithApplication)
             {
-                self.to_extend.extend(keys_of(ids));
+                self.to_extend.extend(keys_of(ids).map(|id| (id, self.lease)));
             }
         }
     }
 
-    fn send_settlements(&mut self, out: &mut BytesMut) {
+    fn check_confirmations(&mut self, now: Instant) {
+        if self.next_confirmation.take_if(|at| *at <= now).is_none() {
+            return;
+        }
+        let duration = if self.config.extend { self.lease } else { Duration::ZERO };
+        for (ids, message) in self.held.ranges() {
+            if message.is_followed && message.stage == Stage::WithApplication {
+                self.to_extend.extend(keys_of(ids).map(|id| (id, duration)));
+                self.next_confirmation = Some(now + CONFIRM_PAUSE);
+            }
+        }
+    }
+
+    fn send_settlements(&mut self, now: Instant, out: &mut BytesMut) {
         while !self.to_settle.is_empty() || !self.to_extend.is_empty() {
             let (mut items, mut which) = (Vec::new(), Vec::new());
             let mut add = |ids: Range<DeliveryId>, message: &Message, action, reason: &str| {
                 let (DeliveryId { shard, offset }, count) = (ids.start, count_of(&ids) as u16);
                 let (term, attempt, reason) = (message.term, message.attempt, reason.to_owned());
                 items.push(SettleItem { shard, offset, count, term, attempt, action, reason });
-                let extension = matches!(action, SettleAction::Extend { .. }).then_some(self.lease);
+                let extension = match action {
+                    SettleAction::Extend { duration } => Some((now, duration)),
+                    _ => None,
+                };
                 which.push(PendingItem { ids, attempt, extension, overtaken: None });
             };
             let mut free = BATCH_MESSAGES_MAX as u64;
@@ -748,10 +804,10 @@ impl Consumer {
                     message.stage.send_copy();
                 });
             }
-            for id in std::iter::from_fn(|| self.to_extend.pop()).take(free as usize) {
+            for (id, duration) in std::iter::from_fn(|| self.to_extend.pop()).take(free as usize) {
                 let message =
                     self.held.get(&id).filter(|it| !matches!(it.stage, Stage::Settling { .. }));
-                let action = SettleAction::Extend { duration: self.lease };
+                let action = SettleAction::Extend { duration };
                 message.into_iter().for_each(|message| add(id.span(1), message, action, ""));
             }
             if !items.is_empty() {
@@ -902,6 +958,8 @@ impl Consumer {
             term,
             bytes: earlier.as_ref().map_or(bytes / count, |it| it.bytes),
             expires_at: now + item.lease,
+            confirmed_at: now,
+            is_followed: false,
             stage: if self.closing { Stage::release() } else { Stage::Buffered },
             is_credited_early: earlier.is_some_and(|it| it.is_credited_early),
             is_untaken: !self.closing,
@@ -968,6 +1026,7 @@ impl Consumer {
         let terms: BTreeMap<ShardId, Term> = frame.shards.iter().copied().collect();
         self.to_settle.clear();
         self.begun.clear();
+        self.next_confirmation = self.next_confirmation.and(Some(Instant(0)));
         self.held.update_all(|ids, message| {
             message.term = terms.get(&ids.start.shard).copied().unwrap_or(message.term);
             match message.stage {
@@ -1080,9 +1139,11 @@ impl Consumer {
             ids.start = its.end;
             match (extension, &message.stage) {
                 (Some(_), _) if is_lost => self.lose_leases(its),
-                (Some(duration), _) if outcome == Outcome::Ok => {
-                    self.held
-                        .update(its, |_, it| it.expires_at = it.expires_at.max(now + duration));
+                (Some((sent_at, duration)), _) if outcome == Outcome::Ok => {
+                    self.held.update(its, |_, it| {
+                        it.expires_at = it.expires_at.max(now + duration);
+                        it.confirmed_at = it.confirmed_at.max(sent_at);
+                    });
                 }
                 (None, &Stage::Settling { ticket, may_be_settled, .. })
                     if outcome == Outcome::Ok || is_lost =>
@@ -1160,7 +1221,7 @@ impl Consumer {
                     .then_some(self.next_extension_check);
                 let retry = (!self.to_settle.is_empty()).then_some(self.retry_at);
                 let begun = self.begun.front().map(|(at, _)| *at + self.begun_linger());
-                [extension, retry, begun].into_iter().flatten().min()
+                [extension, self.next_confirmation, retry, begun].into_iter().flatten().min()
             }
             _ => None,
         }

@@ -705,6 +705,30 @@ fn leases_are_extended_while_messages_are_held_but_not_while_they_are_settled() 
 }
 
 #[test]
+fn a_followed_lease_is_certain_from_the_request_that_its_leader_has_granted() {
+    let (mut rig, followed) = (Rig::holding(&[1, 2]), handout(1, Attempt(1)));
+    let confirm = [(1, 5, 1, SettleAction::Extend { duration: Duration::ZERO })];
+    let (arrived_at, end) = (rig.now, rig.now + LEASE);
+    let certain_from = |at| Some(LeaseTimes { certain_until: at + CERTAIN_FOR, end });
+    rig.session.follow(followed);
+    let refused = rig.wake();
+    assert_settles(&refused, &confirm);
+    rig.step(Input::Outcomes(request(&refused), &[(1, Failed, Some(Code::NotLeader))]));
+    assert_eq!(rig.session.lease(followed), certain_from(arrived_at));
+
+    let (granted, sent_at) = (rig.wake(), rig.now);
+    rig.step(Input::Wait(millis(300)));
+    rig.step(Input::Outcomes(request(&granted), &[(1, Done, None)]));
+    assert_eq!(rig.session.lease(followed), certain_from(sent_at));
+
+    rig.step(Input::Disconnect);
+    let subscribe = rig.step(Input::Connect);
+    assert_settles(&rig.step(Input::Subscribed(request(&subscribe), 5, &[])), &confirm);
+    rig.step(Input::Settle(1, Ack, 70));
+    assert_eq!((rig.wake(), rig.session.next_wake()), (vec![], None));
+}
+
+#[test]
 fn a_newer_lease_is_extended_on_its_own_schedule() {
     let mut rig = Rig::extending();
     rig.step(Input::Deliver(&[(1, 1)]));

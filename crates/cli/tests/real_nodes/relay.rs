@@ -13,6 +13,8 @@ pub struct Relay {
     /// Address for `--servers`.
     pub address: String,
     seen: Arc<Mutex<Vec<Vec<u8>>>>,
+    /// Its connections to the node. `None`: it is cut.
+    upstream: Arc<Mutex<Option<Vec<TcpStream>>>>,
 }
 
 impl Relay {
@@ -21,11 +23,14 @@ impl Relay {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let address = listener.local_addr().unwrap().to_string();
         let seen: Arc<Mutex<Vec<Vec<u8>>>> = Arc::default();
-        let kept = Arc::clone(&seen);
+        let upstream = Arc::new(Mutex::new(Some(Vec::new())));
+        let (kept, open) = (Arc::clone(&seen), Arc::clone(&upstream));
         thread::spawn(move || {
             for client in listener.incoming() {
-                let client = client.unwrap();
+                let (client, mut open) = (client.unwrap(), open.lock().unwrap());
+                let Some(open) = open.as_mut() else { continue };
                 let server = TcpStream::connect(&node).unwrap();
+                open.push(server.try_clone().unwrap());
                 for (from, to) in [(&client, &server), (&server, &client)] {
                     let (from, to) = (from.try_clone().unwrap(), to.try_clone().unwrap());
                     let kept = Arc::clone(&kept);
@@ -33,7 +38,14 @@ impl Relay {
                 }
             }
         });
-        Self { address, seen }
+        Self { address, seen, upstream }
+    }
+
+    /// Closes all connections, and every later one.
+    pub fn cut(&self) {
+        for server in self.upstream.lock().unwrap().take().unwrap() {
+            let _has_closed = server.shutdown(Shutdown::Both).is_err();
+        }
     }
 
     /// Passes each recorded stream to `each`.

@@ -12,6 +12,7 @@ use serde_json::Value;
 use crate::{
     backup::json,
     cluster::{Dev, Running, exits, fails, fails_as_json, last, lines, ok, signal, until},
+    relay::Relay,
 };
 
 const LONG: Duration = Duration::from_secs(60);
@@ -48,8 +49,12 @@ fn send(dev: &Dev, programs: &[String]) {
 
 /// Sends every combination of trap and hang, and starts a worker that runs all of them at once.
 fn hanging_worker(dev: &Dev, options: &[&str]) -> (Running, usize) {
-    let programs: Vec<String> =
-        TRAPS.iter().flat_map(|trap| HANGS.map(|hang| format!("{trap}; {hang}"))).collect();
+    worker_with(dev, &HANGS, options)
+}
+
+fn worker_with(dev: &Dev, hangs: &[&str], options: &[&str]) -> (Running, usize) {
+    let with = |trap| hangs.iter().map(move |hang| format!("{trap}; {hang}"));
+    let programs: Vec<String> = TRAPS.iter().flat_map(with).collect();
     send(dev, &programs);
     let count = programs.len().to_string();
     let words = ["recv", "jobs", "--json", "--exec", RUN_BODY, "--parallel", &count, "-n", &count];
@@ -67,10 +72,28 @@ fn pids(dev: &Dev) -> Vec<String> {
 
 /// Number of `./hang` processes that have not exited.
 fn running(dev: &Dev) -> usize {
-    let runs = |pid: &&String| {
-        fs::read_to_string(format!("/proc/{pid}/stat")).is_ok_and(|stat| !stat.contains(") Z "))
-    };
-    pids(dev).iter().filter(runs).count()
+    count_by_state(dev, |stat| !stat.contains(") Z "))
+}
+
+fn suspended(dev: &Dev) -> usize {
+    count_by_state(dev, |stat| stat.contains(") T "))
+}
+
+fn count_by_state(dev: &Dev, counts: impl Fn(&str) -> bool) -> usize {
+    let stats =
+        pids(dev).into_iter().flat_map(|pid| fs::read_to_string(format!("/proc/{pid}/stat")));
+    stats.filter(|stat| counts(stat)).count()
+}
+
+/// In the order in which they were started: the guard, then the jobs.
+fn children(worker: &Running) -> Vec<i32> {
+    let parent = format!("PPid:\t{}\n", worker.pid());
+    let status = |pid: &i32| fs::read_to_string(format!("/proc/{pid}/status")).unwrap_or_default();
+    let all = fs::read_dir("/proc").unwrap().flatten();
+    let all = all.filter_map(|entry| entry.file_name().to_str()?.parse().ok());
+    let mut children: Vec<i32> = all.filter(|pid| status(pid).contains(&parent)).collect();
+    children.sort_by_key(|pid| status(pid).starts_with("Name:\tsh\n"));
+    children
 }
 
 fn results(dev: &Dev) -> Vec<String> {
@@ -149,14 +172,7 @@ fn a_job_that_is_signalled_together_with_its_worker_is_not_acknowledged() {
     let mut worker = dev.command(&["recv", "jobs", "--exec", RUN_BODY]);
     let worker = Running(worker.stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap());
     until("the job hangs", LONG, || running(&dev) == 1);
-    let parent = format!("PPid:\t{}\n", worker.pid());
-    let status = |pid: &i32| fs::read_to_string(format!("/proc/{pid}/status")).unwrap_or_default();
-    let all = fs::read_dir("/proc").unwrap().flatten();
-    let all = all.filter_map(|entry| entry.file_name().to_str()?.parse().ok());
-    let mut children: Vec<i32> = all.filter(|pid| status(pid).contains(&parent)).collect();
-    // The order in which they were started: the guard, then the job.
-    children.sort_by_key(|pid| status(pid).starts_with("Name:\tsh\n"));
-    [worker.pid()].into_iter().chain(children).for_each(|pid| signal(pid, Signal::TERM));
+    [worker.pid()].into_iter().chain(children(&worker)).for_each(|pid| signal(pid, Signal::TERM));
     assert_eq!(worker.code(), Some(130));
     assert_eq!(running(&dev), 0);
     assert_eq!(attempts(&dev, 1), [1]);
@@ -216,6 +232,64 @@ fn the_job_of_a_frozen_worker_has_ended_when_the_next_attempt_begins() {
     until("the job has ended", LONG, || running(&dev) == 0);
     let seen: u64 = fs::read_to_string(dev.path("seen")).unwrap().trim().parse().unwrap();
     assert_eq!(fs::metadata(dev.path("ticks")).unwrap().len(), seen);
+}
+
+/// The lease is longer than the test's patience.
+#[test]
+fn a_worker_that_is_cut_off_has_suspended_its_job_when_the_next_attempt_begins() {
+    for is_frozen in [false, true] {
+        let dev = start(&["--lease", "10m"]);
+        let relay = Relay::to(dev.node("client"));
+        // Otherwise the worker learns another way to the node.
+        let config = fs::read_to_string(dev.node("config")).unwrap();
+        let advertised = format!("[advertise]\nclient = \"{}\"\n", relay.address);
+        fs::write(dev.node("config"), config + &advertised).unwrap();
+        dev.crash_and_start();
+        let keyring = dev.cluster()["keyring"].as_str().unwrap().to_owned();
+        let worker = ticking_worker(&dev, &["--servers", &relay.address, "--keyring", &keyring]);
+        if is_frozen {
+            signal(worker.pid(), Signal::STOP);
+        }
+        relay.cut();
+        let next = ["recv", "jobs", "-n", "1", "--timeout", "60s", "--exec", "wc -c <ticks >seen"];
+        ok(&dev.run(&next));
+        let seen: u64 = fs::read_to_string(dev.path("seen")).unwrap().trim().parse().unwrap();
+        assert_eq!((fs::metadata(dev.path("ticks")).unwrap().len(), suspended(&dev)), (seen, 1));
+    }
+}
+
+/// Found by a newcomer: the job ran on unguarded, or stayed suspended for ever.
+#[test]
+fn a_worker_whose_guard_is_killed_stops_its_job_and_counts_no_failure() {
+    let dev = start(&["--lease", "10m"]);
+    let worker = ticking_worker(&dev, &[]);
+    signal(children(&worker)[0], Signal::KILL);
+    until("the job has ended", LONG, || running(&dev) == 0);
+    assert_eq!((worker.code(), attempts(&dev, 1)), (Some(7), vec![1.into()]));
+}
+
+/// Found by a newcomer: it waited 30 s for the settlement, whatever signals it got.
+#[test]
+fn a_worker_that_is_stopped_during_an_outage_soon_exits() {
+    let dev = start(&["--lease", "10m"]);
+    let mut worker = ticking_worker(&dev, &["--grace", "0s"]);
+    signal(dev.pid(), Signal::KILL);
+    signal(worker.pid(), Signal::TERM);
+    until("its exit", Duration::from_secs(25), || worker.0.try_wait().unwrap().is_some());
+    assert_eq!(running(&dev), 0);
+}
+
+/// Promise P2.
+#[test]
+fn jobs_are_suspended_during_an_outage_and_continue_after_it() {
+    let dev = start(&["--lease", "10m"]);
+    // The last one has stopped itself, and would end when it continues.
+    let (_worker, count) = worker_with(&dev, &HANGS[..6], &[]);
+    signal(dev.pid(), Signal::STOP);
+    until("all jobs are suspended", LONG, || suspended(&dev) == count);
+    dev.crash_and_start();
+    until("all jobs continue", LONG, || suspended(&dev) == 0);
+    assert_eq!((running(&dev), pids(&dev).len(), results(&dev)), (count, count, vec![]));
 }
 
 /// The lease is longer than the test's patience, and `recv` gives up only after 10 s.

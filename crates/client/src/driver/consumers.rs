@@ -40,6 +40,7 @@ use crate::{
     commands::{Handed, SettleReply, Settlement, Subscription, respond},
     error::during,
     handover::Tickets,
+    lease::Times,
     outbox::OutboxTracker,
 };
 
@@ -79,8 +80,8 @@ struct State {
     /// Settlements without a result, with their deadlines. All have the same timeout, so the first
     /// one expires first.
     waiting: Tickets<Settlement, (), Instant>,
-    /// Leases that the program follows, with the end that it knows.
-    watched: Vec<(Handout, watch::Sender<tokio::time::Instant>)>,
+    /// Leases that the program follows, with what it knows of them.
+    watched: Vec<(Handout, watch::Sender<Times>)>,
     closing_until: Option<Instant>,
     done: Vec<oneshot::Sender<()>>,
 }
@@ -260,6 +261,9 @@ impl Consumers {
         handout: Handout,
         reply: oneshot::Sender<Lease>,
     ) {
+        if let Some(session) = self.session(number, handout.0) {
+            session.follow(handout.1);
+        }
         self.new_watches.push((number, handout, reply));
     }
 
@@ -270,9 +274,9 @@ impl Consumers {
     pub(super) fn start_watches(&mut self) {
         for (number, handout, reply) in self.new_watches.drain(..) {
             let Some(state) = self.states.get_mut(&number) else { continue };
-            let Some(end) = lease_end(&state.sessions, handout) else { continue };
-            let (sender, end) = watch::channel(self.clock.at(end));
-            if reply.send(Lease { end }).is_ok() {
+            let Some(times) = lease_times(&state.sessions, handout, self.clock) else { continue };
+            let (sender, times) = watch::channel(times);
+            if reply.send(Lease { times }).is_ok() {
                 state.watched.push((handout, sender));
             }
         }
@@ -479,8 +483,9 @@ fn tag_of(request: u64) -> u32 {
     (request >> 48) as u32
 }
 
-fn lease_end(sessions: &MergedConsumer, (subscription, handout): Handout) -> Option<Instant> {
-    sessions.get(subscription)?.lease_end(handout)
+fn lease_times(sessions: &MergedConsumer, handout: Handout, clock: Clock) -> Option<Times> {
+    let consumer::LeaseTimes { certain_until, end } = sessions.get(handout.0)?.lease(handout.1)?;
+    Some(Times { certain_until: clock.at(certain_until), end: clock.at(end) })
 }
 
 impl State {
@@ -581,9 +586,8 @@ impl State {
     /// Reports extended and ended leases to the program.
     fn report_leases(&mut self, clock: Clock) {
         self.watched.retain(|(handout, sender)| {
-            let Some(end) = lease_end(&self.sessions, *handout) else { return false };
-            let end = clock.at(end);
-            sender.send_if_modified(|known| std::mem::replace(known, end) != end);
+            let Some(times) = lease_times(&self.sessions, *handout, clock) else { return false };
+            sender.send_if_modified(|known| std::mem::replace(known, times) != times);
             !sender.is_closed()
         });
     }

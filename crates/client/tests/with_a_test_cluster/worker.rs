@@ -158,6 +158,35 @@ async fn a_job_is_cancelled_before_its_lease_runs_out_in_an_outage_and_the_worke
     soon(working).await.unwrap().unwrap();
 }
 
+/// A worker cannot tell an outage from a closed connection, after which another one gets the job.
+#[tokio::test(start_paused = true)]
+async fn a_job_and_its_timeout_are_suspended_during_an_outage_and_continue_after_it() {
+    let (cluster, client) = cluster_with(AddressOptions::default(), &["a"]).await;
+    let (sender, steps) = tokio::sync::watch::channel((0, 0));
+    let worker = subscribe(&client).await.run(1, move |job| {
+        let sender = sender.clone();
+        async move {
+            let mut clock = tokio::time::interval(Duration::from_millis(100));
+            clock.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+            for _ in 0..80 {
+                clock.tick().await;
+                sender.send_modify(|it| *it = (it.0 + 1, job.attempt));
+            }
+            Ok(())
+        }
+    });
+    let working = tokio::spawn(worker.job_timeout(seconds(9)).until(cluster.settled(JOBS)));
+    cluster.advance(seconds(3)).await;
+    let before = steps.borrow().0;
+    assert!(before >= 29, "it runs while the cluster confirms its lease: {before}");
+    cluster.stop().await;
+    cluster.advance(seconds(12)).await;
+    assert!(steps.borrow().0 - before < 20, "{before}, {:?}", *steps.borrow());
+    cluster.restart().await;
+    soon(working).await.unwrap().unwrap();
+    assert_eq!(*steps.borrow(), (80, 1));
+}
+
 #[tokio::test(start_paused = true)]
 async fn a_job_is_cancelled_when_the_cluster_ends_its_lease() {
     let (cluster, client) = cluster_with(AddressOptions::default(), &["purged"]).await;

@@ -13,7 +13,7 @@ use swarmmq_protocol::{
     time::Instant,
 };
 use swarmmq_session::consumer::{
-    Consumer, ConsumerConfig, Delivery, DeliveryId, Handout, SettleResolution,
+    Consumer, ConsumerConfig, Delivery, DeliveryId, Handout, LeaseTimes, SettleResolution,
 };
 
 /// One subscription to create.
@@ -106,6 +106,17 @@ impl ConsumerProcess {
         let mut of =
             self.subscriptions.iter().filter(|subscription| subscription.wanted.number == group);
         of.any(|subscription| subscription.session.held().any(|held| held == id))
+    }
+
+    /// Keeps the lease of a handout certain, as a worker does.
+    pub fn follow(&mut self, subscription: usize, handout: Handout) {
+        self.subscriptions[subscription].session.follow(handout);
+    }
+
+    /// What it knows of its lease of a handout in the group with this index.
+    pub fn lease(&self, group: usize, handout: Handout) -> Option<LeaseTimes> {
+        let mut of = self.subscriptions.iter().filter(|it| it.wanted.number == group);
+        of.find_map(|subscription| subscription.session.lease(handout))
     }
 
     /// Whether this process is `consumer`.

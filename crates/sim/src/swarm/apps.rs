@@ -274,12 +274,13 @@ impl Swarm {
         }
         for (subscription, group, origin, delivery) in deliveries {
             let term = origin.term;
-            let id = delivery.id;
+            let (id, handout) = (delivery.id, delivery.handout());
             let address = self.address_of(group);
             let opened = self.opener.open_from(&address, &delivery.sealed).ok();
             let message = delivery.sealed.id();
             if delivery.attempt > Attempt(1) {
                 self.note_lost(client, group, id, message);
+                self.check_not_certain(client, group, handout);
             }
             // Shard and offset are combined in one number, and so are term and attempt.
             let place = u64::from(id.shard.0) * 1_000_000 + id.offset.0;
@@ -307,6 +308,11 @@ impl Swarm {
                 failures: self.failures(group, id),
             });
             let pause = self.handling_time(client, group);
+            if let Role::Consumer(consumer) = &mut self.clients[client].role
+                && pause >= SECOND
+            {
+                consumer.follow(subscription, handout);
+            }
             let generation = self.clients[client].generation;
             self.after(pause, Event::Handled { client, generation, subscription, id, delivered });
         }
@@ -337,6 +343,34 @@ impl Swarm {
         for delivered in earlier {
             delivered.lease_expired =
                 (at - delivered.at >= lease && !holds(delivered.consumer)).then_some(step);
+        }
+    }
+
+    /// `client` receives a message again: no other worker may still run a job for it, unless its
+    /// lease is about to end anyway.
+    fn check_not_certain(&mut self, client: usize, group: usize, again: Handout) {
+        let (now, earlier) = (instant(self.at), self.history.delivered.iter());
+        let margin = Duration::from_nanos(self.lease_of(group) / 2);
+        let running = earlier.filter(|it| {
+            (it.group, it.shard, it.offset) == (group, again.id.shard, again.id.offset)
+                && it.attempt < again.attempt
+                && it.settlement.is_none()
+                && !it.late
+        });
+        let mut certain = running.filter_map(|delivered| {
+            let others = self.clients.iter().enumerate().filter(|(other, _)| *other != client);
+            let mut leases = others.filter_map(|(_, other)| match &other.role {
+                Role::Consumer(it) if it.name == delivered.consumer => {
+                    it.lease(group, Handout { attempt: delivered.attempt, ..again })
+                }
+                _ => None,
+            });
+            leases.find(|it| it.certain_until > now && it.end > now + margin)
+        });
+        if let Some(lease) = certain.next() {
+            let what =
+                format!("{again:?} came to group {group} while another holder had {lease:?}");
+            self.history.violation("duplicates", what);
         }
     }
 

@@ -5,11 +5,11 @@
 use std::{sync::Arc, time::Duration};
 
 use serde::Serialize;
-use swarmmq_client::{Consumer, Error, Producer, Received, SettleError};
+use swarmmq_client::{Code, Consumer, Error, Producer, Received, SettleError};
 use tokio::{sync::watch, task::JoinSet, time::Instant};
 
 use super::{
-    End, Ends, RecvArgs, Tally, connected,
+    CLOSE_TIME_MAX, End, Ends, RecvArgs, Tally, connected,
     guard::Guard,
     job::{self, Exit, Phase, Stop, Work},
     sleep_until,
@@ -269,21 +269,33 @@ impl Jobs<'_> {
 async fn settle(message: Box<Received>, exit: Exit, mut phase: watch::Receiver<Phase>) -> Step {
     let (exit_code, signal) = (exit.code(), exit.signal());
     let may_be_innocent = || killed_by(exit_code, signal).is_some() || output::is_closed();
-    let (intended, settled) = match exit.stop {
-        None if exit_code == Some(0) => (Outcome::Acknowledged, message.ack().await),
-        // The cluster may still count the lease as ours, for instance after it was down.
-        Some(Stop::LeaseLost) => (Outcome::LeaseLost, message.release().await),
-        Some(Stop::Shutdown) => (Outcome::GivenBack, message.release().await),
-        Some(Stop::NoRequest) => {
-            (Outcome::DeadLettered, message.dead_letter(&describe(&exit)).await)
-        }
-        None if may_be_innocent() && is_ending(&mut phase).await => {
-            (Outcome::GivenBack, message.release().await)
-        }
+    let intended = match exit.stop {
+        None if exit_code == Some(0) => Outcome::Acknowledged,
+        Some(Stop::LeaseLost) => Outcome::LeaseLost,
+        Some(Stop::Shutdown) => Outcome::GivenBack,
+        Some(Stop::NoRequest) => Outcome::DeadLettered,
+        None if may_be_innocent() && is_ending(&mut phase).await => Outcome::GivenBack,
         // A timeout counts. Otherwise a job that always hangs would occupy a worker forever.
-        None | Some(Stop::Timeout(_) | Stop::Unreplied(_)) => {
-            (Outcome::Retried, message.retry_in(None, &describe(&exit)).await)
+        None | Some(Stop::Timeout(_) | Stop::Unreplied(_)) => Outcome::Retried,
+    };
+    let settlement = async {
+        match intended {
+            Outcome::Acknowledged => message.ack().await,
+            Outcome::DeadLettered => message.dead_letter(&describe(&exit)).await,
+            Outcome::Retried => message.retry_in(None, &describe(&exit)).await,
+            // The cluster may still count a lost lease as ours, for instance after it was down.
+            Outcome::LeaseLost | Outcome::GivenBack | Outcome::Unknown => message.release().await,
         }
+    };
+    let too_late = async {
+        job::stopping(&mut phase).await;
+        tokio::time::sleep(CLOSE_TIME_MAX).await;
+        Error::Unknown { code: Code::Deadline, message: "no answer before `recv` stopped".into() }
+    };
+    let settled = tokio::select! {
+        biased;
+        settled = settlement => settled,
+        error = too_late => Err(error),
     };
     let result = match &settled {
         Err(Error::LeaseLost) => Outcome::LeaseLost,

@@ -1,16 +1,16 @@
-//! Kills the jobs of `recv --exec` when `recv` itself cannot, because it was killed or is frozen.
+//! Suspends and kills the jobs of `recv --exec`, also when `recv` itself is killed or frozen.
 //! Otherwise the next worker would get their messages while they still run.
 //!
 //! The guard is a separate process. It reads lines from a pipe:
 //!
-//! * `MARK GROUP END`: the job runs, and must not run after `END`, in nanoseconds of the monotonic
-//!   clock.
+//! * `MARK GROUP CERTAIN END`: the job may run until `CERTAIN`. It is suspended from then on, and
+//!   killed at `END`. Both are nanoseconds of the monotonic clock.
 //! * `MARK`: the job has ended. The guard responds with one byte: 1 if it had killed the job.
 //!
 //! The pipe closes when `recv` exits, for whatever reason; then the guard kills the remaining jobs.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     io::{BufRead, Read, Write},
     os::unix::process::CommandExt,
     process::{ChildStdin, ChildStdout, Command, Stdio},
@@ -29,7 +29,10 @@ use rustix::{
 use tokio::time::Instant;
 
 use super::processes::Processes;
-use crate::support::output::{Failure, Outcomes};
+use crate::support::{
+    output::{Failure, Outcomes},
+    system::Identity,
+};
 
 /// Hidden subcommand that runs the guard.
 const COMMAND: &str = "guard-commands";
@@ -69,11 +72,13 @@ impl Guard {
         })
     }
 
-    /// Lets the guard kill a job at `end`, instead of at an earlier given time.
-    pub(super) fn watch(&self, job: Processes, end: Instant) {
+    /// Lets a job run while its lease is certain, and has it killed at `end`. Replaces the times
+    /// that were given before.
+    pub(super) fn watch(&self, job: Processes, certain_until: Option<Instant>, end: Instant) {
         let group = job.group.map_or(0, |group| group.as_raw_nonzero().get());
-        let end = monotonic() + end.saturating_duration_since(Instant::now());
-        self.send(&format!("{} {group} {}\n", job.mark, end.as_nanos()));
+        let nanos = |at: Instant| (monotonic() + at.duration_since(Instant::now())).as_nanos();
+        let (certain_until, end) = (certain_until.map_or(0, nanos), nanos(end));
+        self.send(&format!("{} {group} {certain_until} {end}\n", job.mark));
     }
 
     /// Reports the end of a job, and blocks until the guard has responded. The system may reuse the
@@ -111,48 +116,104 @@ fn monotonic() -> Duration {
     Duration::new(now.tv_sec.unsigned_abs(), now.tv_nsec as u32)
 }
 
+/// A job, as the guard sees it. Times are those of [`monotonic`].
+struct Watched {
+    job: Processes,
+    certain_until: Duration,
+    end: Duration,
+    state: State,
+}
+
+#[derive(PartialEq, Eq)]
+enum State {
+    Running,
+    /// Its process group is halted. Processes outside of that may still run.
+    Suspending,
+    Suspended(BTreeSet<Identity>),
+    Killed,
+}
+
+impl Watched {
+    /// When the guard has to act next.
+    fn due(&self) -> Option<Duration> {
+        match self.state {
+            State::Running | State::Suspending => Some(self.certain_until.min(self.end)),
+            State::Suspended(_) => Some(self.end),
+            State::Killed => None,
+        }
+    }
+
+    fn resume(&mut self) {
+        match &self.state {
+            State::Running | State::Killed => return,
+            State::Suspending => self.job.resume(&BTreeSet::new()),
+            State::Suspended(halted) => self.job.resume(halted),
+        }
+        self.state = State::Running;
+    }
+}
+
 /// Runs the guard process.
 pub(crate) fn run() {
     let (sender, lines) = mpsc::sync_channel(256);
     std::thread::spawn(move || {
         std::io::stdin().lock().lines().map_while(Result::ok).try_for_each(|line| sender.send(line))
     });
-    // A job without an end was killed.
-    let mut jobs: BTreeMap<u128, (Processes, Option<Duration>)> = BTreeMap::new();
+    let mut jobs = BTreeMap::new();
     loop {
-        let next = jobs.values().filter_map(|(_, end)| *end).min();
-        match lines.recv_timeout(next.map_or(Duration::MAX, |end| end.saturating_sub(monotonic())))
-        {
+        let next = jobs.values().filter_map(Watched::due).min();
+        match lines.recv_timeout(next.map_or(Duration::MAX, |at| at.saturating_sub(monotonic()))) {
             Ok(line) => handle(&line, &mut jobs),
-            Err(RecvTimeoutError::Timeout) => {
-                let now = monotonic();
-                let is_due = |(_, end): &&mut (_, Option<_>)| end.is_some_and(|end| end <= now);
-                let due: Vec<_> = jobs.values_mut().filter(is_due).collect();
-                due.iter().for_each(|(job, _)| job.suspend());
-                for (job, end) in due {
-                    job.stop(Duration::ZERO);
-                    *end = None;
-                }
-            }
+            Err(RecvTimeoutError::Timeout) => act(&mut jobs),
             Err(RecvTimeoutError::Disconnected) => break,
         }
     }
-    for (job, _) in jobs.values() {
-        job.stop(Duration::ZERO);
+    for watched in jobs.values() {
+        watched.job.stop(Duration::ZERO);
     }
 }
 
-fn handle(line: &str, jobs: &mut BTreeMap<u128, (Processes, Option<Duration>)>) {
+/// Halts the process groups of all jobs that are due, and finishes one of them. Its search takes
+/// time, in which the others may be confirmed.
+fn act(jobs: &mut BTreeMap<u128, Watched>) {
+    let now = monotonic();
+    let mut due =
+        Vec::from_iter(jobs.values_mut().filter(|it| it.due().is_some_and(|at| at <= now)));
+    for watched in due.iter_mut().filter(|it| it.state == State::Running) {
+        watched.job.suspend();
+        watched.state = State::Suspending;
+    }
+    let Some(watched) = due.into_iter().min_by_key(|it| it.end) else { return };
+    watched.state = if watched.end <= now {
+        watched.job.stop(Duration::ZERO);
+        State::Killed
+    } else {
+        State::Suspended(watched.job.suspend_all())
+    };
+}
+
+fn handle(line: &str, jobs: &mut BTreeMap<u128, Watched>) {
     let numbers: Vec<u128> = line.split(' ').map_while(|word| word.parse().ok()).collect();
     match numbers[..] {
-        [mark, group, end] => {
+        [mark, group, certain_until, end] => {
             let job = Processes { mark, group: i32::try_from(group).ok().and_then(Pid::from_raw) };
-            let end = Duration::from_nanos(end.try_into().unwrap_or(u64::MAX));
-            let known = jobs.entry(mark).or_insert((job, Some(end)));
-            *known = (job, known.1.and(Some(end)));
+            let [certain_until, end] = [certain_until, end]
+                .map(|nanos| Duration::from_nanos(nanos.try_into().unwrap_or(u64::MAX)));
+            let state = jobs.remove(&mark).map_or(State::Running, |mut known| {
+                // A command that has started since its suspension has to be halted anew.
+                if certain_until > monotonic() || known.job != job {
+                    known.resume();
+                }
+                known.state
+            });
+            jobs.insert(mark, Watched { job, certain_until, end, state });
         }
         [mark] => {
-            let was_killed = jobs.remove(&mark).is_some_and(|(_, end)| end.is_none());
+            let was_killed = jobs.remove(&mark).is_some_and(|mut ended| {
+                // What a successful job leaves behind may finish.
+                ended.resume();
+                ended.state == State::Killed
+            });
             let mut out = std::io::stdout();
             // If `recv` has exited, the input ends next.
             let _gone = out.write_all(&[was_killed.into()]).and_then(|()| out.flush()).is_err();

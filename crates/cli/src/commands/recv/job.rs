@@ -4,7 +4,8 @@
 //! has its own process group: Ctrl-C reaches only `recv`, and running commands can finish.
 //!
 //! Invariant: the guard kills a job before its lease runs out, and at once if it ends early. The
-//! next worker can get the message in that moment.
+//! next worker can get the message in that moment, and also while the lease is not certain. For
+//! that time the guard suspends the job.
 
 use std::{
     collections::BTreeSet,
@@ -32,7 +33,6 @@ use tokio::{sync::watch, task::spawn_blocking, time::Instant};
 use super::{
     guard::{Guard, Verdict},
     processes::{MARKS, Processes},
-    sleep_until,
 };
 use crate::support::system::{ends, unnamed_file};
 use crate::support::{
@@ -145,34 +145,33 @@ async fn run_command(
     phase: &mut watch::Receiver<Phase>,
 ) -> io::Result<Exit> {
     let (begun, mut lease) = (Instant::now(), message.lease().await);
-    let Some(end) = lease.end().filter(|end| *end > Instant::now()) else {
-        return Ok(Exit { status: None, stop: Some(Stop::LeaseLost), duration: begun.elapsed() });
+    let end = match may_start(&mut lease, phase).await {
+        Ok(end) => end,
+        Err(stop) => return Ok(Exit { status: None, stop: Some(stop), duration: begun.elapsed() }),
     };
     let margin = (end.duration_since(begun) / LEASE_SHARE).min(TERMINATE_TIME_MAX);
     let mut job = Processes::new();
     // Before the start, so that there is no moment in which only `recv` knows the job.
-    work.guard.watch(job, end - margin / 2);
+    work.guard.watch(job, lease.certain_until(), end - margin / 2);
     let mut child = work.start(message, job, output)?;
     let group = Pid::from_child(&child);
     job.group = Some(group);
-    let exited = ends(group)?;
+    let (exited, timed) = (ends(group)?, lease.clone());
     let stop = tokio::select! {
         biased;
         ready = exited.readable() => ready.map(|_| None)?,
-        () = keep(&mut lease, margin, &work.guard, job) => Some(Stop::LeaseLost),
-        true = async { phase.wait_for(|phase| *phase == Phase::Stopping).await.is_ok() } => {
-            Some(Stop::Shutdown)
-        }
-        () = sleep_until(work.timeout.and_then(|timeout| begun.checked_add(timeout))) => {
+        stop = keep(&mut lease, margin, (&work.guard, job), message) => Some(stop),
+        true = stopping(phase) => Some(Stop::Shutdown),
+        () = timed.certain_for(work.timeout.unwrap_or_default()), if work.timeout.is_some() => {
             work.timeout.map(Stop::Timeout)
         }
     };
-    if lease.end().is_none() && stop.is_some() {
+    if lease.certain_until().is_none() && stop.is_some() {
         job.suspend();
     }
     // What a successful job leaves behind, such as a compressor behind a pipe, may finish.
     if stop.is_some() || !has_succeeded(group)? {
-        let patience = match (stop, lease.end()) {
+        let patience = match (stop, lease.certain_until().and(lease.end())) {
             (_, None) => Duration::ZERO,
             (Some(Stop::LeaseLost), Some(end)) => (end - margin / 2).duration_since(Instant::now()),
             _ => TERMINATE_TIME_MAX,
@@ -206,24 +205,57 @@ async fn run_command(
     Ok(Exit { status: Some(child.wait()?), stop, duration: begun.elapsed() })
 }
 
-/// Passes each extension of the lease to the guard. Returns when the lease is lost, or has only
-/// `margin` left.
-async fn keep(lease: &mut Lease, margin: Duration, guard: &Guard, job: Processes) {
-    while let Some(end) = lease.end() {
-        guard.watch(job, end - margin / 2);
-        if tokio::time::timeout_at(end - margin, lease.changed()).await.is_err() {
-            return;
-        }
+/// Waits until the lease is certain, and returns its end.
+async fn may_start(lease: &mut Lease, phase: &mut watch::Receiver<Phase>) -> Result<Instant, Stop> {
+    let mut same = lease.clone();
+    tokio::select! {
+        biased;
+        _ = lease.certain() => lease.end().ok_or(Stop::LeaseLost),
+        () = same.ending() => Err(Stop::LeaseLost),
+        true = stopping(phase) => Err(Stop::Shutdown),
     }
+}
+
+/// Waits until running jobs are stopped. False: they never will be.
+pub(super) async fn stopping(phase: &mut watch::Receiver<Phase>) -> bool {
+    phase.wait_for(|phase| *phase == Phase::Stopping).await.is_ok()
+}
+
+/// Passes each confirmation of the lease to the guard. Returns when the lease is lost or has only
+/// `margin` left, or when the guard is gone.
+async fn keep(
+    lease: &mut Lease,
+    margin: Duration,
+    (guard, job): (&Guard, Processes),
+    of: &Received,
+) -> Stop {
+    let mut was_certain = true;
+    while let Some(end) = lease.end().filter(|end| *end - margin > Instant::now()) {
+        let certain_until = lease.certain_until();
+        guard.watch(job, certain_until, end - margin / 2);
+        if guard.is_gone() {
+            return Stop::Shutdown;
+        }
+        if std::mem::replace(&mut was_certain, certain_until.is_some()) != was_certain {
+            let what = match was_certain {
+                true => "continues",
+                false => "is suspended until the cluster confirms its lease",
+            };
+            note(format!("message {}: its job {what}", of.id));
+        }
+        let next = certain_until.unwrap_or(end).min(end - margin);
+        let _is_due = tokio::time::timeout_at(next, lease.changed()).await.is_err();
+    }
+    Stop::LeaseLost
 }
 
 /// Like [`keep`], for a job that is being stopped. If the lease ends, the guard kills the job.
 async fn follow(lease: &mut Lease, margin: Duration, guard: &Guard, job: Processes) {
     while let Some(end) = lease.end() {
-        guard.watch(job, end - margin / 2);
+        guard.watch(job, lease.certain_until(), end - margin / 2);
         lease.changed().await;
     }
-    guard.watch(job, Instant::now());
+    guard.watch(job, None, Instant::now());
 }
 
 /// Whether a child that has exited did so with code 0. Does not reap it.

@@ -295,6 +295,12 @@ async fn receive(
     ends.stops.end_at_next();
     let at_end = client.connection_state();
     tally.acks.finish().await;
+    // It could give nothing back.
+    if let (Err(failure), ConnectionState::Rejected { .. }) = (&result, &at_end)
+        && tally.acks.failed() == 0
+    {
+        return Err(failure.clone());
+    }
     // Messages without an acknowledgement return to the group at once, or, without a connection,
     // when their lease expires.
     let _is_late = tokio::time::timeout(CLOSE_TIME_MAX, consumer.close()).await.is_err();
