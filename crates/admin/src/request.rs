@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use swarmmq_codec::variants;
+use swarmmq_codec::{record, variants};
 use swarmmq_protocol::{
     frame::StartAt,
     id::{Address, DedupHash, GroupName, MessageId, NodeId, ProducerName, ShardId, Term},
@@ -27,6 +27,22 @@ use crate::{
 
 /// Longest name or value of a setting, and longest search, in bytes.
 pub const TEXT_BYTES_MAX: usize = 255;
+
+record! {
+    /// What the cluster does not believe of its wall clocks, and what accepting them can delete.
+    #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+    pub struct ClockCount {
+        /// Number of the jumps and downtimes that were decided before.
+        pub decisions: u64,
+        /// By how much the clocks are ahead of the time up to which deletions act, or behind it.
+        pub ahead_ms: i64,
+        /// The cluster's time at the count.
+        pub at: WallTime,
+        /// Messages that can expire by the clocks within a minute, reach their minimum age, or lose
+        /// their group.
+        pub messages_max: u64,
+    }
+}
 
 variants! {
     /// Request of an operator to the cluster.
@@ -235,11 +251,9 @@ variants! {
         /// that answers. The nodes of the other one are expelled.
         ChooseGeneration = 60,
         /// The wall clocks are right: a jump or a downtime counts now, not after `clock.grace`.
-        /// Refused if clocks differ, and no majority agrees.
-        ClockAccept {
-            /// What `ClockCheck` has found. Refused if the clocks are over a minute further ahead.
-            ahead: Duration,
-        } = 62,
+        /// Refused if clocks differ and no majority agrees, or if `ClockCheck` has found another
+        /// doubt or fewer messages. A repetition succeeds, and changes nothing.
+        ClockAccept(ClockCount) = 62,
         /// Asks what `ClockAccept` would do now. Changes nothing.
         ClockCheck = 92,
         /// A backup is complete. The cluster remembers when, for its metrics.

@@ -109,11 +109,6 @@ variants! {
         /// Response to [`AdminRequest::Scrub`], of the nodes that have responded.
         Scrub(BTreeMap<NodeId, ScrubState>) = 91,
         /// Response to [`AdminRequest::ClockCheck`].
-        ClockCheck {
-            /// By how much the clocks are ahead of the time up to which deletions act.
-            ahead: std::time::Duration,
-            /// Messages that can expire by then, reach their minimum age, or lose their group.
-            messages_max: u64,
-        } = 92,
+        ClockCheck(crate::request::ClockCount) = 92,
     }
 }

@@ -209,7 +209,7 @@ fn items(event: &CatalogEvent) -> Vec<Item<'_>> {
         | CatalogEvent::Node(NodeEvent::StopReserved { .. } | NodeEvent::StopReleased { .. })
         | CatalogEvent::Used { .. }
         | CatalogEvent::Trial(TrialEvent::Advanced { .. })
-        | CatalogEvent::ClockAccepted { .. }
+        | CatalogEvent::ClockAccepted(_)
         | CatalogEvent::BackupCompleted
         | CatalogEvent::BackupFollowed(_)
         | CatalogEvent::AddressRestored

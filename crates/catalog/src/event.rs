@@ -17,6 +17,7 @@ use swarmmq_protocol::{
     time::WallTime,
 };
 use swarmmq_queues::{
+    clock::Acceptance,
     moves::MoveEnd,
     settings::{Settings, Start},
 };
@@ -28,10 +29,7 @@ variants! {
     #[derive(Clone, Debug, PartialEq, Eq)]
     pub enum CatalogEvent {
         /// An operator has confirmed the wall clocks.
-        ClockAccepted {
-            /// What they showed.
-            wall: WallTime,
-        } = 1,
+        ClockAccepted(Acceptance) = 1,
         /// A backup is complete.
         BackupCompleted = 2,
         /// A following backup is complete up to this time. `None`: none is expected any more.

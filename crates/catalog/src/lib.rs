@@ -47,6 +47,7 @@ use swarmmq_protocol::{
     time::WallTime,
 };
 use swarmmq_queues::{
+    clock::Acceptance,
     event::Event,
     outcome::Outcome,
     owner::Owner,
@@ -155,8 +156,8 @@ record! {
         pub is_trial_latest: bool,
         /// The running trial or experiment, or the latest one.
         pub trial: Option<Trial>,
-        /// What the wall clocks showed when an operator last confirmed them.
-        pub clock_accepted: WallTime,
+        /// The latest confirmation of the wall clocks by an operator.
+        pub clock_accepted: Option<Acceptance>,
         /// When the latest backup was completed. 0: never.
         pub backup_at: WallTime,
         /// The time up to which a following backup is complete. `None`: none is expected.
@@ -318,8 +319,8 @@ impl Catalog {
             CatalogEvent::Access(event) => self.access.apply(time, event),
             CatalogEvent::Set { name, value } => self.change_setting(name, value),
             CatalogEvent::Trial(event) => self.apply_trial(time, event),
-            CatalogEvent::ClockAccepted { wall } => {
-                self.clock_accepted = *wall;
+            CatalogEvent::ClockAccepted(acceptance) => {
+                self.clock_accepted = Some(*acceptance);
                 Outcome::Done
             }
             CatalogEvent::BackupCompleted => {

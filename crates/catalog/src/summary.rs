@@ -181,7 +181,7 @@ fn subject_of(event: &CatalogEvent) -> Option<Subject<'_>> {
         | CatalogEvent::GroupDropped { address, group } => Some((address, Some(group))),
         CatalogEvent::Used { of: (address, group), .. }
         | CatalogEvent::Expired((address, group)) => Some((address, group.as_ref())),
-        CatalogEvent::ClockAccepted { .. }
+        CatalogEvent::ClockAccepted(_)
         | CatalogEvent::BackupCompleted
         | CatalogEvent::BackupFollowed(_)
         | CatalogEvent::AddressRestored

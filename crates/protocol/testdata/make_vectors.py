@@ -221,7 +221,7 @@ def admin():
         ("Overview", 58, address),
         ("Identify", 59),
         ("ChooseGeneration", 60),
-        ("ClockAccept", 62, 600_000),
+        ("ClockAccept", 62, 3, 600_000, TIME_MS, 12),
         ("BackupCompleted", 63),
         ("BackupFollowed", 90, some(TIME_MS)),
         ("Restored", 64, address, 2, TIME_MS, 5),
@@ -281,7 +281,7 @@ def admin():
         ("Metadata", 80, 3, "content"),
         ("Messages", 86, [(message, 7, 6, 5, 300, TIME_MS, none, some(progress))], some(8)),
         ("Scrub", 91, [(3, some(60_000), 1, 0, 2, 0, 1)]),
-        ("ClockCheck", 92, 600_000, 12),
+        ("ClockCheck", 92, 3, 600_000, TIME_MS, 12),
     ]
 
     print("# Every request of an operator and every response, whole frames in hex: Q or A, its name in the code, bytes. The producer is \"till-7\"")

@@ -73,6 +73,18 @@ impl Basis {
     }
 }
 
+record! {
+    /// An operator's decision of one doubt. The clocks may have changed again by the time that a
+    /// node learns of it, so it has the step.
+    #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+    pub struct Acceptance {
+        /// The basis of the time that is in doubt.
+        pub basis: Basis,
+        /// By how much the clocks were ahead of that time, in milliseconds.
+        pub step_ms: i64,
+    }
+}
+
 impl Doubt {
     /// Whether a jump or a downtime is still to be decided.
     pub fn is_open(self) -> bool {

@@ -33,7 +33,7 @@ pub(crate) async fn run(command: &ClockCommand, target: &Target, as_json: bool) 
     let client = target.connect_to_administrate(CONNECT_TIME_MAX).await?;
     // First, because it refuses those who may not accept, and clocks that differ.
     let checked = client.admin(AdminRequest::ClockCheck).await?;
-    let Some(AdminResponse::ClockCheck { ahead, messages_max }) = checked else {
+    let Some(AdminResponse::ClockCheck(count)) = checked else {
         return Err(unexpected());
     };
     let Some(AdminResponse::Status(status)) = client.admin(AdminRequest::Status).await? else {
@@ -44,7 +44,7 @@ pub(crate) async fn run(command: &ClockCommand, target: &Target, as_json: bool) 
         .into_iter()
         .filter(|it| matches!(it.kind, ProblemKind::ClockJump | ProblemKind::Downtime));
     let doubts: Vec<String> = doubts.map(|problem| problem.what).collect();
-    let messages_max = if doubts.is_empty() { 0 } else { messages_max };
+    let messages_max = if doubts.is_empty() { 0 } else { count.messages_max };
     let action = format!(
         "delete at most {}, or make dead letters of them, and remove the groups and addresses that have expired",
         messages(messages_max)
@@ -56,7 +56,7 @@ pub(crate) async fn run(command: &ClockCommand, target: &Target, as_json: bool) 
             note(format!("this will {action}"));
         }
         consent.confirm(action).await?;
-        client.admin(AdminRequest::ClockAccept { ahead }).await?;
+        client.admin(AdminRequest::ClockAccept(count)).await?;
         format!("accepted: {}", doubts.join(", and "))
     } else if doubts.is_empty() {
         "the node that answered sees no downtime, and no jump of a majority of the clocks; nothing was changed".to_owned()

@@ -68,7 +68,7 @@ impl Request {
                 | AdminRequest::ChooseGeneration
                 | AdminRequest::Pin { .. }
                 | AdminRequest::AddressMove { .. }
-                | AdminRequest::ClockAccept { .. }
+                | AdminRequest::ClockAccept(_)
                 | AdminRequest::BackupCompleted
                 | AdminRequest::BackupFollowed(_)
                 | AdminRequest::Restored { .. }
@@ -140,7 +140,7 @@ impl Request {
                             | AdminRequest::BackupCompleted
                             | AdminRequest::BackupFollowed(_)
                             // It makes the nodes send all clients away, also its own.
-                            | AdminRequest::ClockAccept { .. }
+                            | AdminRequest::ClockAccept(_)
                             | AdminRequest::Restored { .. }
                             | AdminRequest::Access(
                                 AccessRequest::SetRoster { .. }
@@ -158,11 +158,11 @@ impl Request {
 
     /// Whether the effect of one copy can be why the next one is refused.
     fn can_refuse_repetition(&self) -> bool {
-        use AdminRequest::{Access, Group};
+        use AdminRequest::{Access, ClockAccept, Group};
         use GroupRequest::Create;
         self.is_about_leases()
             || matches!(self, Self::Admin(Access(AccessRequest::SetRoster { .. }), _))
-            || matches!(self, Self::Admin(Group(Create { start: Some(_), .. }), _))
+            || matches!(self, Self::Admin(Group(Create { start: Some(_), .. }) | ClockAccept(_), _))
     }
 
     fn needs_keys(&self) -> bool {

@@ -149,7 +149,7 @@ fn need_of_request(request: &AdminRequest) -> Need<'_> {
         | AdminRequest::NodeRemoveCheck { .. }
         | AdminRequest::Pin { .. }
         | AdminRequest::AddressMove { .. }
-        | AdminRequest::ClockAccept { .. }
+        | AdminRequest::ClockAccept(_)
         | AdminRequest::ClockCheck
         | AdminRequest::Scrub(Some(_))
         | AdminRequest::BackupCompleted

@@ -15,6 +15,7 @@ use swarmmq_protocol::{
     id::NodeId,
     time::{Instant, WallTime},
 };
+use swarmmq_queues::clock::Acceptance;
 
 use self::cluster_time::{
     ClusterTime, JUMP_MIN_MS, Offset, PLAUSIBLE_FROM, TimeReport, offset_of, wall_at,
@@ -61,8 +62,8 @@ pub(crate) struct Clocks {
     /// Whether no clock is still worth waiting for. Until then the agreed time may be too early.
     has_heard_enough: bool,
     grace: Duration,
-    /// The latest confirmation by an operator. `None`: the catalog was not read yet.
-    accepted: Option<WallTime>,
+    /// The latest confirmation by an operator that this node has read.
+    accepted: Option<Acceptance>,
     /// The latest monotonic time.
     now: Instant,
 }
@@ -136,16 +137,19 @@ impl Clocks {
         &self.time
     }
 
-    /// Takes `clock.grace`, and what the wall clocks showed when an operator last confirmed them.
-    pub(crate) fn follow(&mut self, grace: Duration, accepted: WallTime) {
+    /// Takes `clock.grace`, and the latest confirmation of the wall clocks by an operator.
+    ///
+    /// A node that catches up or replays its log also finds those of earlier doubts. One that has
+    /// not noticed the jump yet learns the step from the others.
+    pub(crate) fn follow(&mut self, grace: Duration, accepted: Option<Acceptance>) {
         self.grace = grace;
-        let is_new = self.accepted.replace(accepted).is_some_and(|before| before != accepted);
-        // A node that catches up also finds the confirmations of earlier jumps.
-        let is_recent = wall_at(self.now, self.believed()).0.abs_diff(accepted.0) <= JUMP_MIN_MS;
-        // So does one that replays its log, with clocks that have stood still since.
-        let is_replayed = accepted <= self.logged.1.time && !self.time.doubt().is_open();
-        if is_new && is_recent && !is_replayed {
-            self.time.accept(self.believed());
+        let (doubt, before) = (self.time.doubt(), std::mem::replace(&mut self.accepted, accepted));
+        if let Some(Acceptance { basis, step_ms }) = accepted.filter(|_| accepted != before)
+            && doubt.is_open()
+            && (basis.guess, basis.decisions) == (doubt.basis.guess, doubt.basis.decisions)
+        {
+            self.time.accept(self.time.offset().saturating_add(step_ms));
+            self.time.compare(self.believed());
         }
     }
 

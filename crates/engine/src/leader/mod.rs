@@ -220,7 +220,9 @@ impl Leader {
                     Response::Found(backlog::encoded(shard, &address))
                 });
             }
-            ShardRequest::CountAged(time) => self.count_aged(cx, shard, requester, time),
+            ShardRequest::CountAged { until, counted_at } => {
+                self.count_aged(cx, shard, requester, (until, counted_at))
+            }
         }
     }
 
@@ -230,14 +232,15 @@ impl Leader {
         cx: &mut Context,
         shard: ShardIndex,
         requester: Requester,
-        time: WallTime,
+        (time, counted_at): (WallTime, WallTime),
     ) {
         let ending = cx.shards.catalog().expiring.iter().filter(|(_, it)| it.is_over(time));
         let ending = BTreeSet::from_iter(ending.map(|(of, _)| of.clone()));
         self.inspect(cx, shard, requester, |shard| {
+            let stored_until = shard.data().in_doubt_until().max(counted_at);
             let counts = shard.data().queues.values().map(|queue| {
                 let ends = |group: &GroupName| (queue.address.clone(), Some(group.clone()));
-                queue.count_aged(time, |group| ending.contains(&ends(group)))
+                queue.count_aged((time, stored_until), |group| ending.contains(&ends(group)))
             });
             Response::Committed(Outcome::Count(counts.sum()))
         });

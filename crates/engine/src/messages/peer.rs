@@ -303,6 +303,8 @@ variants! {
         } = 5,
         /// How far it has checked its disk. A number that is new to it begins a pass.
         Scrub(Option<u64>) = 6,
+        /// The response to [`PeerMessage::ClockWanted`]. An empty one to the survey follows it.
+        Clock { sent_at: Instant } = 7,
     }
 }
 
@@ -619,6 +621,7 @@ mod tests {
                 time: Some(TimeReport::default()),
             },
             PeerMessage::SurveyWanted { ticket: 1, wanted: Wanted::Routes },
+            PeerMessage::SurveyWanted { ticket: 1, wanted: Wanted::Clock { sent_at: Instant(7) } },
             PeerMessage::SurveyWanted { ticket: 1, wanted: Wanted::Explanation(NodeId(2)) },
             PeerMessage::SurveyWanted {
                 ticket: 1,

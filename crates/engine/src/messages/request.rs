@@ -103,8 +103,10 @@ variants! {
         Backlog { address: Address } = 34,
         /// Delete the messages of an address that no replica has, or only count them.
         PurgeLost { address: Address, dry_run: bool } = 43,
-        /// Count the messages that can end by their age, or that of a group, until this time.
-        CountAged(WallTime) = 46,
+        /// Count the messages that can end by their age, or that of a group, `until` then. Leave
+        /// out those that were stored after `counted_at`, if no doubt about the clocks can age
+        /// them.
+        CountAged { until: WallTime, counted_at: WallTime } = 46,
         /// One step of a backup.
         Export(ExportRequest) = 39,
         /// Describe the message with this id, if its address begins with one of the prefixes.
@@ -236,7 +238,7 @@ pub(crate) fn examples() -> Vec<ShardRequest> {
         ),
         ShardRequest::Inspect { address: a.clone(), start: None },
         ShardRequest::Backlog { address: a.clone() },
-        ShardRequest::CountAged(WallTime(5)),
+        ShardRequest::CountAged { until: WallTime(5), counted_at: WallTime(4) },
         ShardRequest::PurgeLost { address: a.clone(), dry_run: true },
         ShardRequest::DeadLetters(DeadLetterRequest::Purge {
             address: a,

@@ -1,14 +1,15 @@
 //! Tests of nodes whose wall clocks are weeks off: log timestamps, leadership, publishing and
 //! recovery.
 
-use swarmmq_admin::group::{GroupRequest, Lifetime};
+use swarmmq_admin::{
+    group::{GroupRequest, Lifetime},
+    request::ClockCount,
+};
 use swarmmq_protocol::{delivery::Due, frame::StartAt, id::GroupName};
 
 use super::*;
 
 const DAYS_20: i64 = 20 * 86_400_000;
-/// Accepts the clocks, whatever they show.
-const ACCEPT: AdminRequest = AdminRequest::ClockAccept { ahead: Duration::from_hours(1_000_000) };
 
 impl Cluster {
     /// Sets the wall clock of `node`.
@@ -98,7 +99,7 @@ impl Aging {
         cluster.now.wall = cluster.now.wall.plus(Duration::from_hours(100 * 24));
         cluster.pass(Duration::from_secs(6));
         let mut this = Self { cluster, count };
-        this.admin(ACCEPT);
+        this.accept();
         let (address, week) = (Address::parse("a").unwrap(), Duration::from_hours(7 * 24));
         let settings =
             swarmmq_admin::address::Settings { min_age: Some(week), ..Default::default() };
@@ -130,6 +131,21 @@ impl Aging {
         let response = self.respond(request);
         assert!(!matches!(&response, Frame::Response(it) if *it != Response::ok()), "{response:?}");
         self.cluster.pass(Duration::from_millis(500));
+    }
+
+    /// The request that accepts the clocks as they are now.
+    fn acceptance(&mut self) -> AdminRequest {
+        match self.respond(AdminRequest::ClockCheck) {
+            Frame::AdminReply(AdminReply(AdminResponse::ClockCheck(count))) => {
+                AdminRequest::ClockAccept(count)
+            }
+            other => panic!("{other:?}"),
+        }
+    }
+
+    fn accept(&mut self) {
+        let request = self.acceptance();
+        self.admin(request);
     }
 
     fn publish(&mut self, producer: u128) {
@@ -224,9 +240,10 @@ fn a_jump_of_all_clocks_changes_nothing_until_it_has_lasted_also_across_restarts
 #[test]
 fn a_jump_counts_after_the_grace_time_or_when_an_operator_accepts_it() {
     let grace = AdminRequest::SettingSet { name: "clock.grace".into(), value: "15s".into() };
-    for request in [grace, ACCEPT] {
+    for request in [Some(grace), None] {
         let mut story = Aging::new(3);
         story.set_clocks(DAYS_20);
+        let request = request.unwrap_or_else(|| story.acceptance());
         story.admin(request);
         story.cluster.pass(Duration::from_secs(12));
         assert_eq!((story.kept().1, story.days_ahead(), story.problems()), (0, 20, vec![]));
@@ -247,9 +264,7 @@ fn a_check_counts_what_an_accepted_jump_ends() {
     let count = |story: &mut Aging, days| {
         story.set_clocks(days * DAY_MS);
         match story.respond(AdminRequest::ClockCheck) {
-            Frame::AdminReply(AdminReply(AdminResponse::ClockCheck { messages_max, .. })) => {
-                messages_max
-            }
+            Frame::AdminReply(AdminReply(AdminResponse::ClockCheck(count))) => count.messages_max,
             other => panic!("{other:?}"),
         }
     };
@@ -277,7 +292,7 @@ fn a_check_counts_what_an_accepted_jump_ends() {
     // After three days, three have expired, one may be settled at any moment, one loses its group.
     assert_eq!([0, 1, 3].map(|days| count(&mut story, days)), [0, 1, 3 + 2]);
     assert_eq!(story.kept().0, 7);
-    story.admin(ACCEPT);
+    story.accept();
     story.cluster.pass(Duration::from_secs(12));
     assert_eq!(story.kept().0, 7 - 3);
 }
@@ -292,20 +307,87 @@ fn no_more_is_accepted_than_was_counted() {
         } else {
             story.set_clocks(600_000)
         }
-        let checked = story.respond(AdminRequest::ClockCheck);
-        let Frame::AdminReply(AdminReply(AdminResponse::ClockCheck { ahead, .. })) = checked else {
-            panic!("{checked:?}")
-        };
+        let request = story.acceptance();
         story.set_clocks(DAYS_20);
-        let response = story.respond(AdminRequest::ClockAccept { ahead });
-        assert!(matches!(&response, Frame::Response(it) if it.code == Code::State.number()));
+        let response = story.respond(request.clone());
+        assert!(is_refused(&response));
         story.set_clocks(600_000);
         story.cluster.pass(Duration::from_secs(70));
         assert_eq!((story.kept(), story.problems().len()), ((1, 1), 1));
         // A client repeats the request if it gets no response.
-        (0..2).for_each(|_| story.admin(AdminRequest::ClockAccept { ahead }));
+        (0..2).for_each(|_| story.admin(request.clone()));
         assert_eq!((story.kept(), story.problems()), ((1, 1), vec![]));
+        // Also if the clocks have jumped again, however far. It accepts nothing more.
+        for off_ms in [1_200_000, DAYS_20] {
+            story.set_clocks(off_ms);
+            story.admin(request.clone());
+            assert_eq!((story.kept(), story.problems().len()), ((1, 1), 1));
+        }
     }
+}
+
+/// Promises P8 and P9. Found by newcomers: clocks that had just returned were accepted as they had
+/// been, and the command could succeed without an effect.
+#[test]
+fn clocks_that_change_around_an_acceptance_leave_it_refused_or_done_as_counted() {
+    const STEP: Duration = Duration::from_millis(10);
+    let mut outcomes = BTreeSet::new();
+    for delay in (0..6).map(|steps| steps * STEP) {
+        let mut story = Aging::new(3);
+        story.set_clocks(DAYS_20 / 10);
+        let (request, client) = (story.acceptance(), story.cluster.connect(NodeId(1)));
+        story.cluster.hosts.values_mut().for_each(|host| host.iteration_time = STEP);
+        let sent = story.cluster.send(client, &Frame::Admin(Admin(request.clone())));
+        story.cluster.pass(delay);
+        (1..=3).for_each(|node| story.cluster.set_clock(NodeId(node), DAYS_20));
+        // A client that the step has sent away repeats the request.
+        let response =
+            story.cluster.wait_for(client, sent).unwrap_or_else(|| story.respond(request));
+        let is_done = response == Frame::Response(Response::ok());
+        story.cluster.pass(Duration::from_secs(12));
+        let expected = (if is_done { 2 } else { 0 }, (1, 1), 1);
+        assert_eq!(
+            (story.days_ahead(), story.kept(), story.problems().len()),
+            expected,
+            "{delay:?}"
+        );
+        outcomes.insert(is_done);
+    }
+    assert_eq!(outcomes.len(), 2);
+
+    let mut story = Aging::new(3);
+    story.set_clocks(DAYS_20);
+    let request = story.acceptance();
+    (2..=3).for_each(|node| story.cluster.set_clock(NodeId(node), 0));
+    assert!(is_refused(&story.respond(request)));
+}
+
+/// Promise P9. Found by a newcomer: more expired while the command asked.
+#[test]
+fn an_acceptance_counts_again_but_not_what_was_sent_since() {
+    for is_downtime in [false, true] {
+        let (mut story, week_ms) = (Aging::new(1), 7 * DAYS_20 / 20);
+        let jump = |story: &mut Aging, ms| match is_downtime {
+            true => story.restart(1..=1, ms),
+            false => story.set_clocks(ms),
+        };
+        jump(&mut story, week_ms - 120_000);
+        let request = story.acceptance();
+        assert!(matches!(request, AdminRequest::ClockAccept(it) if it.messages_max == 0));
+        story.cluster.pass(Duration::from_secs(120));
+        assert!(is_refused(&story.respond(request)));
+
+        jump(&mut story, 2 * week_ms);
+        let request = story.acceptance();
+        story.cluster.pass(Duration::from_secs(1));
+        story.publish(2);
+        story.admin(request);
+        assert_eq!(story.problems(), Vec::<String>::new());
+    }
+}
+
+fn is_refused(response: &Frame) -> bool {
+    matches!(response, Frame::Response(it) if it.code == Code::State.number())
 }
 
 /// Promises P8 and P9. Found bug: `status` advised to accept the one clock that was wrong.
@@ -319,14 +401,20 @@ fn clocks_that_differ_are_no_jump_that_an_operator_can_accept() {
     let jump = problems.iter().find(|it| it.kind == ProblemKind::ClockJump).unwrap();
     assert_eq!(jump.what, "the clock that counts is 20 days behind the cluster's time");
     assert!(!jump.action.contains("accept"), "{jump:?}");
-    for request in [AdminRequest::ClockCheck, ACCEPT] {
+    let decisions = story.cluster.node(NodeId(1)).context.doubt.basis.decisions;
+    let accept = AdminRequest::ClockAccept(ClockCount {
+        decisions,
+        ahead_ms: -DAYS_20,
+        ..Default::default()
+    });
+    for request in [AdminRequest::ClockCheck, accept] {
         let response = story.respond(request);
-        assert!(matches!(&response, Frame::Response(it) if it.code == Code::State.number()));
+        assert!(is_refused(&response));
     }
     assert_eq!(story.days_ahead(), 0);
 
     story.set_clocks(-DAYS_20);
-    story.admin(ACCEPT);
+    story.accept();
     assert_eq!(story.days_ahead(), -20);
 }
 
@@ -334,7 +422,7 @@ fn clocks_that_differ_are_no_jump_that_an_operator_can_accept() {
 fn an_accepted_jump_back_keeps_the_age_of_messages() {
     let mut story = Aging::new(3);
     story.set_clocks(-DAYS_20);
-    story.admin(ACCEPT);
+    story.accept();
     story.publish(2);
     assert_eq!((story.kept(), story.days_ahead(), story.problems()), ((2, 1), -20, vec![]));
     let node = story.cluster.node(NodeId(1));
@@ -365,7 +453,7 @@ fn after_downtime_deletions_wait_and_a_clock_that_returns_leaves_no_trace() {
         assert!(last.published_at.0.abs_diff(published.0) < 1_000);
 
         story.restart(1..=count, DAYS_20);
-        story.admin(ACCEPT);
+        story.accept();
         story.cluster.pass(Duration::from_secs(3));
         assert_eq!((story.kept().1, story.problems()), (0, vec![]), "the downtime was real");
     }
@@ -416,7 +504,7 @@ fn a_step_ahead_ages_only_what_is_older_than_the_jump() {
 
         story.set_clocks(2 * days_2);
         story.publish(3);
-        story.admin(ACCEPT);
+        story.accept();
         assert_eq!(ages(&mut story), [96, 48, 0], "after a jump that counts");
     }
 }
@@ -674,11 +762,11 @@ fn an_accept_around_a_start_lets_no_correction_age_what_is_younger() {
     for is_before in [true, false] {
         let mut outages = Outages::new(1);
         if is_before {
-            outages.story.admin(ACCEPT);
+            outages.story.accept();
         }
         outages.cut(5_000);
         if !is_before {
-            outages.story.admin(ACCEPT);
+            outages.story.accept();
         }
         outages.correct(0);
         outages.check(&format!("before: {is_before}"));
@@ -792,7 +880,7 @@ impl Boots {
         Self::NODES.into_iter().for_each(|node| self.set(node, self.outages.right_ms));
         self.cluster().pass(Duration::from_secs(12));
         self.diary += ", accept";
-        self.outages.story.admin(ACCEPT);
+        self.outages.story.accept();
     }
 
     /// One event. Afterwards node 1 and another one run.

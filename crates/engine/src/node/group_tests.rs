@@ -88,10 +88,11 @@ fn a_temporary_group_expires_after_its_last_consumer_and_not_before_its_first() 
     world.pass(seconds(30));
     assert!(is_there(&world), "after downtime, deletions wait");
     let connection = world.connect();
-    world.request(
-        connection,
-        &Frame::Admin(Admin(AdminRequest::ClockAccept { ahead: Duration::from_hours(24) })),
-    );
+    let checked = world.request(connection, &Frame::Admin(Admin(AdminRequest::ClockCheck)));
+    let Frame::AdminReply(AdminReply(AdminResponse::ClockCheck(count))) = checked else {
+        panic!("{checked:?}")
+    };
+    world.request(connection, &Frame::Admin(Admin(AdminRequest::ClockAccept(count))));
     world.pass(seconds(2));
     assert!(!is_there(&world));
 }

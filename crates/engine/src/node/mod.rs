@@ -723,6 +723,11 @@ impl Node {
                 {
                     own.others.insert(from, *wants_to_stop);
                 }
+                if let Wanted::Clock { sent_at } = wanted {
+                    let (wall, time) = self.clocks.response(self.context.now.monotonic);
+                    let clock = PeerMessage::Clock { sent_at, wall, time };
+                    self.peers.send(&self.context, from, Class::Settlement, clock);
+                }
                 let response = self.respond_to_survey(&wanted);
                 Some((Class::Settlement, PeerMessage::Surveyed { ticket, response }))
             }
@@ -754,7 +759,9 @@ impl Node {
                 self.operations.on_query_response(cx, ticket, from, response)
             }
             PeerMessage::Surveyed { ticket, response } => {
-                self.operations.surveyed(cx, ticket, from, response)
+                // With the clock that may have come just before.
+                self.set_time(self.clocks.corrected(self.context.now));
+                self.operations.surveyed(&mut self.context, ticket, from, response)
             }
             PeerMessage::Details(search, part) => {
                 self.reports.overviews.detailed(cx.now.monotonic, from, &search, *part);

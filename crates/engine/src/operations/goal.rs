@@ -1,6 +1,6 @@
 //! What an operation is to achieve, and its next step.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::collections::BTreeMap;
 
 use swarmmq_admin::{
     address,
@@ -8,7 +8,7 @@ use swarmmq_admin::{
     export::{ExportRequest, ExportStep},
     group::{ControlChange, GroupRequest},
     message::MessageQuery,
-    request::AdminRequest,
+    request::{AdminRequest, ClockCount},
 };
 use swarmmq_catalog::{address_moves::LatestMove, event::CatalogEvent};
 use swarmmq_protocol::{
@@ -54,9 +54,13 @@ pub(super) enum Goal {
     CreateGroup(GroupGoal),
     /// Read the state of an address, a group or the cluster without changing it.
     Inspect(AdminRequest),
-    /// Count the messages of all shards that can end by age until this time, which is that far
-    /// ahead of the time of deletions.
-    CountAged(WallTime, Duration),
+    /// Count the messages of all shards that can end by age `until` then.
+    CountAged {
+        until: WallTime,
+        of: ClockCount,
+        /// The clocks are accepted next, unless there are more than `of` has.
+        accepts: bool,
+    },
     Create {
         address: Address,
         order: Order,
@@ -170,7 +174,7 @@ impl Goal {
             self,
             Self::Resolve(_)
                 | Self::Inspect(_)
-                | Self::CountAged(..)
+                | Self::CountAged { accepts: false, .. }
                 | Self::Export(_)
                 | Self::Search(..)
                 | Self::List(_)
@@ -240,10 +244,13 @@ impl Goal {
             Self::Subscribe { group, .. } | Self::CreateGroup(group) => group.step(cx),
             Self::Inspect(_) if !is_fresh => Step::Mark,
             Self::Inspect(request) => inspect(cx, request, phase),
-            Self::CountAged(time, _) => match std::mem::replace(phase, Phase::Sent) {
+            &mut Self::CountAged { until, of, .. } => match std::mem::replace(phase, Phase::Sent) {
                 Phase::Sent => Step::Done,
                 _ => Step::Send(
-                    cx.shards.data().map(|shard| (shard, ShardRequest::CountAged(*time))).collect(),
+                    cx.shards
+                        .data()
+                        .map(|shard| (shard, ShardRequest::CountAged { until, counted_at: of.at }))
+                        .collect(),
                 ),
             },
             Self::Catalog(event) => commit(cx, event, phase, is_fresh),

@@ -5,6 +5,7 @@
 //! requests that. It ends when nothing is missing. So this node or another one can repeat it at any
 //! point.
 
+mod clocks;
 mod departure;
 pub(crate) mod expiry;
 mod goal;
@@ -23,7 +24,7 @@ use swarmmq_admin::{
     frame::AdminReply,
     group::GroupRequest,
     message::StoredMessage,
-    request::AdminRequest,
+    request::{AdminRequest, ClockCount},
     response::AdminResponse,
 };
 use swarmmq_catalog::event::CatalogEvent;
@@ -158,37 +159,41 @@ impl Operations {
             let why = why_learning(cx).to_owned();
             return cx.actions.fail(&client, Code::NotLeader, &why);
         }
-        let (goal, change) = match request {
-            OperationRequest::Resolve(frame) => (Goal::Resolve(frame), None),
-            OperationRequest::Subscribe(frame) => (Goal::subscribe(frame), None),
-            OperationRequest::Admin(AdminRequest::Group(GroupRequest::Consumers {
-                address,
-                group,
-            })) => {
+        let request = match request {
+            OperationRequest::Resolve(frame) => {
+                return self.start(cx, client, Goal::Resolve(frame), None);
+            }
+            OperationRequest::Subscribe(frame) => {
+                return self.start(cx, client, Goal::subscribe(frame), None);
+            }
+            OperationRequest::Admin(request) => request,
+        };
+        let departure = match request {
+            AdminRequest::Group(GroupRequest::Consumers { address, group }) => {
                 return self.survey_consumers(cx, client, (address, group));
             }
-            OperationRequest::Admin(request) => {
-                let change = requests::change_of(&request);
-                let departure = match request {
-                    AdminRequest::NodeDrainIfSafe(node) => Some(Departure::new(cx, node, None)),
-                    AdminRequest::NodeOkToStop { node, time } if !time.is_zero() => {
-                        Some(Departure::new(cx, node, Some(time)))
-                    }
-                    _ => None,
-                };
-                if let Some(departure) = departure {
-                    return self.survey_standings(cx, client, (departure, change));
-                }
-                match requests::goal_of(cx, &client.identity, request) {
-                    Ok(goal) => {
-                        let change = change.or_else(|| requests::roster_change(cx, &goal));
-                        (goal, change)
-                    }
-                    Err((code, why)) => return cx.actions.fail(&client, code, &why),
-                }
+            AdminRequest::ClockCheck | AdminRequest::ClockAccept(_) => {
+                return self.survey_clocks(cx, client, request);
             }
+            AdminRequest::NodeDrainIfSafe(node) => Departure::new(cx, node, None),
+            AdminRequest::NodeOkToStop { node, time } if !time.is_zero() => {
+                Departure::new(cx, node, Some(time))
+            }
+            _ => return self.start_request(cx, client, request),
         };
-        self.start(cx, client, goal, change);
+        self.survey_standings(cx, client, (departure, requests::change_of(&request)));
+    }
+
+    /// Starts the operation for an operator's request, or refuses that.
+    fn start_request(&mut self, cx: &mut Context, client: Client, request: AdminRequest) {
+        let change = requests::change_of(&request);
+        match requests::goal_of(cx, &client.identity, request) {
+            Ok(goal) => {
+                let change = change.or_else(|| requests::roster_change(cx, &goal));
+                self.start(cx, client, goal, change)
+            }
+            Err((code, why)) => cx.actions.fail(&client, code, &why),
+        }
     }
 
     fn start(&mut self, cx: &mut Context, client: Client, goal: Goal, change: Change) {
@@ -426,7 +431,7 @@ impl Operation {
                 // A shard without lost messages commits nothing.
                 self.committed |= match self.goal {
                     Goal::PurgeLost { dry_run, .. } => !dry_run && count > 0,
-                    Goal::CountAged(..) => false,
+                    Goal::CountAged { .. } => false,
                     _ => true,
                 };
             }
@@ -467,6 +472,13 @@ impl Operation {
         let leads = cx.shards.cluster_shard().is_serving();
         if std::mem::take(&mut self.awaits_cluster) && !leads {
             return Step::Mark;
+        }
+        if let (&Goal::CountAged { of, accepts: true, .. }, Phase::Sent) = (&self.goal, &self.phase)
+        {
+            match clocks::after_count(cx, of, self.count) {
+                Ok(goal) => (self.goal, self.phase) = (goal, Phase::Begun),
+                Err(why) => return Step::Fail(Code::State, why),
+            }
         }
         let is_fresh = leads || self.fresh;
         match self.goal.step(cx, &mut self.phase, is_fresh) {
@@ -606,8 +618,8 @@ impl Operation {
             Goal::DeadLetters(_) if !self.views.is_empty() => {
                 return self.forward(cx, AdminResponse::DeadLetters);
             }
-            Goal::CountAged(_, ahead) => {
-                AdminResponse::ClockCheck { ahead, messages_max: self.count }
+            Goal::CountAged { of, .. } => {
+                AdminResponse::ClockCheck(ClockCount { messages_max: self.count, ..of })
             }
             Goal::Search(_) => return self.found(cx),
             Goal::List(_) => return self.forward(cx, AdminResponse::Messages),

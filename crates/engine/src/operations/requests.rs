@@ -32,19 +32,19 @@ use swarmmq_protocol::{
         PLAINTEXT_BYTES_MAX,
     },
     order::Order,
-    time::{WallTime, format_duration},
+    time::format_duration,
 };
 use swarmmq_queues::event::Event;
 use swarmmq_queues::settings::{Settings, Start, start_of};
 
 use super::{
+    clocks,
     goal::{Goal, OTHER_SHARDS, Sought},
     group::GroupGoal,
     trials,
 };
 use crate::{
-    clocks::CLOCK_DRIFT_MAX, context::Context, messages::action::Identity,
-    replica::backup::restored, wording::name_nodes,
+    context::Context, messages::action::Identity, replica::backup::restored, wording::name_nodes,
 };
 
 /// Longest overlap in which the previous token stays valid, and longest validity of a join token.
@@ -57,6 +57,7 @@ pub(super) fn goal_of(
     request: AdminRequest,
 ) -> Result<Goal, (Code, String)> {
     let node = |event| Goal::Catalog(CatalogEvent::Node(event));
+    let clocks = |it| clocks::goal(cx, it).map_err(|why| (Code::State, why.to_owned()));
     check_reserved(&request)?;
     Ok(match request {
         AdminRequest::Access(request) => access_goal(cx, request)?,
@@ -114,11 +115,8 @@ pub(super) fn goal_of(
             Goal::Catalog(CatalogEvent::Moved(pin(cx, shard, node)?))
         }
         AdminRequest::AddressMove { address, to } => move_goal(cx, address, to)?,
-        AdminRequest::ClockAccept { ahead } => accept_goal(cx, ahead)?,
-        AdminRequest::ClockCheck => {
-            // A step back keeps all ages, but it ends the doubt about a downtime too.
-            wall_clocks(cx).map(|(wall, ahead)| Goal::CountAged(wall.max(cx.now.wall), ahead))?
-        }
+        AdminRequest::ClockAccept(confirmed) => clocks(Some(confirmed))?,
+        AdminRequest::ClockCheck => clocks(None)?,
         AdminRequest::BackupCompleted => Goal::Catalog(CatalogEvent::BackupCompleted),
         AdminRequest::BackupFollowed(until) => Goal::Catalog(CatalogEvent::BackupFollowed(until)),
         AdminRequest::Restored { .. } => Goal::Catalog(CatalogEvent::AddressRestored),
@@ -126,26 +124,6 @@ pub(super) fn goal_of(
         AdminRequest::Export(request) => Goal::Export(request),
         request => Goal::Inspect(request),
     })
-}
-
-/// What the clocks of a majority show, and by how much that is ahead of the time of deletions.
-///
-/// One clock among those that differ is not what an operator means by "the clocks" (promise P9).
-fn wall_clocks(cx: &Context) -> Result<(WallTime, Duration), (Code, String)> {
-    let why = "the clocks of the nodes differ and no majority agrees, so they are not accepted as they are now; correct the clocks that `swarmmq status` names, and start any node that is down";
-    let wall = cx.wall_clocks.ok_or_else(|| (Code::State, why.to_owned()))?;
-    Ok((wall, wall.since(cx.doubt.deletion_time(cx.now.wall))))
-}
-
-/// Accepts the clocks, unless they are further ahead than the operator has `confirmed`.
-fn accept_goal(cx: &Context, confirmed: Duration) -> Result<Goal, (Code, String)> {
-    let (wall, ahead) = wall_clocks(cx)?;
-    if ahead.saturating_sub(confirmed) > CLOCK_DRIFT_MAX {
-        // This can be the repetition of a request that has had its effect.
-        let why = "the clocks have jumped ahead since the count, and that jump is not accepted, but the earlier one may have been; `swarmmq status` shows what is still in doubt";
-        return Err((Code::State, why.to_owned()));
-    }
-    Ok(Goal::Catalog(CatalogEvent::ClockAccepted { wall }))
 }
 
 fn create_goal(
@@ -575,7 +553,7 @@ pub(super) fn change_of(request: &AdminRequest) -> Option<(&'static str, String)
         AdminRequest::AddressMove { address, to } => {
             ("address move", format!("{address} {}", to.0))
         }
-        AdminRequest::ClockAccept { .. } => ("clock accept", "*".to_owned()),
+        AdminRequest::ClockAccept(_) => ("clock accept", "*".to_owned()),
         AdminRequest::Restored { address, backup, time, count } => {
             ("restore", format!("{address}: {count} messages of {}", restored(*backup, *time)))
         }

@@ -1,6 +1,6 @@
-//! Collects what each node knows only about itself: its routes, its consumers, its checks of its
-//! disk, and the keys that its clients and messages use. This node asks the others, waits for a
-//! limited time, and names those that did not respond.
+//! Collects what each node knows only about itself: its routes, its consumers, its clock, its
+//! checks of its disk, and the keys that its clients and messages use. This node asks the others,
+//! waits for a limited time, and names those that did not respond.
 //!
 //! Not in this module: the cost of a route and the reason for choosing it (`routing`).
 
@@ -13,6 +13,7 @@ use bytes::Bytes;
 use swarmmq_admin::{
     frame::AdminReply,
     group::{ConsumerInfo, GroupConsumers},
+    request::AdminRequest,
     response::AdminResponse,
     roster::Confirmations,
     route::{NodeRoutes, RouteExplanation},
@@ -69,6 +70,8 @@ pub(crate) struct Survey {
     scrubbers: BTreeMap<NodeId, ScrubState>,
     /// With its verb and object for the audit log.
     departure: Option<(Departure, Change)>,
+    /// What waits for the clocks.
+    request: Option<AdminRequest>,
     since: Instant,
     sent_at: Instant,
 }
@@ -86,6 +89,7 @@ impl Survey {
             unused_keys: BTreeMap::new(),
             scrubbers: BTreeMap::new(),
             departure: None,
+            request: None,
             since: cx.now.monotonic,
             sent_at: cx.now.monotonic,
         }
@@ -111,6 +115,7 @@ impl Survey {
             Wanted::Scrub(_) => {
                 self.scrubbers.insert(from, Field::from_bytes(response)?);
             }
+            Wanted::Clock { .. } => {}
             Wanted::Standing { .. } => {
                 let (departure, _) = self.departure.as_mut().expect("it has begun the survey");
                 departure.standings.insert(from, Field::from_bytes(response)?);
@@ -194,6 +199,18 @@ impl Operations {
         self.survey(cx, Some(client), Wanted::Scrub(pass), nodes);
     }
 
+    /// Starts `request` once this node has read the clocks of the others anew.
+    pub(super) fn survey_clocks(
+        &mut self,
+        cx: &mut Context,
+        client: Client,
+        request: AdminRequest,
+    ) {
+        let wanted = Wanted::Clock { sent_at: cx.now.monotonic };
+        let survey = Survey::new(cx, Some(client), wanted, nodes(cx));
+        self.begin_survey(cx, Survey { request: Some(request), ..survey });
+    }
+
     pub(super) fn survey_standings(
         &mut self,
         cx: &mut Context,
@@ -260,6 +277,9 @@ impl Operations {
     fn request_missing(&mut self, cx: &mut Context, ticket: u64) {
         let Some(survey) = self.surveys.get_mut(&ticket) else { return };
         survey.sent_at = cx.now.monotonic;
+        if let Wanted::Clock { sent_at } = &mut survey.wanted {
+            *sent_at = survey.sent_at;
+        }
         cx.timers.set_by(Timer::Surveys, survey.due_at());
         survey.open.retain(|node| *node == cx.me() || cx.reach.reaches(*node));
         for node in &survey.open {
@@ -341,6 +361,11 @@ impl Operations {
                     }
                     Err((code, why)) => cx.actions.fail(&client, code, &why),
                 };
+            }
+            Wanted::Clock { .. } => {
+                let (client, request) =
+                    survey.client.zip(survey.request).expect("they have begun it");
+                return self.start_request(cx, client, request);
             }
             Wanted::UnusedKeys => return drop_unused_keys(cx, &survey.unused_keys),
             Wanted::Confirmations(_) => {

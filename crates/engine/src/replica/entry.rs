@@ -381,7 +381,7 @@ pub(crate) mod tests {
                     },
                 },
             }),
-            Command::from(CatalogEvent::ClockAccepted { wall: WallTime(5) }),
+            Command::from(CatalogEvent::ClockAccepted(Default::default())),
             Command::from(CatalogEvent::BackupCompleted),
             Command::from(CatalogEvent::BackupFollowed(Some(WallTime(5)))),
             Command::from(CatalogEvent::AddressRestored),

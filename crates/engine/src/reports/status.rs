@@ -110,6 +110,7 @@ pub(crate) fn survey(this: &NodeView<'_>, wanted: &Wanted) -> Bytes {
             let (is_ready, wants_to_stop) = (unready(this).is_none(), cx.wanted_stop.is_some());
             Standing { boot: cx.config.boot, is_ready, wants_to_stop, node, led }.to_bytes()
         }
+        Wanted::Clock { .. } => Bytes::new(),
         Wanted::UnusedKeys => crate::views::keys::unused(cx).to_bytes(),
         Wanted::Scrub(number) => {
             let state = this.storage.scrubber.state(cx.now.monotonic, *number);

@@ -51,8 +51,14 @@ impl Queue {
 
     /// Number of messages that have expired at `time`, have reached a minimum age, or are wanted by
     /// a group that `ends` by then. The second kind counts whether settled or not, because it can
-    /// be settled at any moment. Cost: O(messages), unless nothing here ends by age.
-    pub fn count_aged(&self, time: WallTime, ends: impl Fn(&GroupName) -> bool) -> u64 {
+    /// be settled at any moment. Only those count that were stored by `stored_until`.
+    ///
+    /// Cost: O(messages), unless nothing here ends by age.
+    pub fn count_aged(
+        &self,
+        (time, stored_until): (WallTime, WallTime),
+        ends: impl Fn(&GroupName) -> bool,
+    ) -> u64 {
         let ending = Vec::from_iter(self.groups.iter().filter(|(name, _)| ends(name)));
         let Settings { min_age, max_age, .. } = self.settings;
         if !self.has_timers() && min_age.is_zero() && ending.is_empty() {
@@ -64,7 +70,8 @@ impl Queue {
                 || ending.iter().any(|(_, group)| group.wants(*offset))
         });
         let delayed = self.delayed.values().filter(|it| it.has_expired(max_age, time));
-        (due.count() + delayed.count()) as u64
+        let due = due.filter(|(_, it)| it.published_at <= stored_until).count();
+        (due + delayed.filter(|it| it.published_at <= stored_until).count()) as u64
     }
 
     /// While a downtime is in doubt: messages from after it that have expired, and that can hold up

@@ -36,6 +36,13 @@ impl State {
         Horizon { time, deletion_time: self.deletion_time_at(time), up_since }
     }
 
+    /// The latest stamp that ages when the clocks are accepted. Any can, while this shard has not
+    /// logged a doubt.
+    pub fn in_doubt_until(&self) -> WallTime {
+        let latest = self.jumped_after.max(self.downtimes.last().map(|it| it.until));
+        if self.doubt.is_open() { latest.unwrap_or_default() } else { WallTime(u64::MAX) }
+    }
+
     /// Applies [`Event::ClockSet`] of an entry stamped `time`. Cost: O(state) for a step.
     pub fn set_clock(&mut self, time: WallTime, step_ms: i64, doubt: Doubt) -> Vec<Step> {
         let (by, mut steps) = (Duration::from_millis(step_ms.unsigned_abs()), Vec::new());
