@@ -185,8 +185,8 @@ pub struct StepAhead {
     pub(crate) before: WallTime,
     /// The last stamp that ages by the step. Later ones were made in the time that it corrects.
     pub(crate) missing_at: WallTime,
-    /// The step corrects the clocks of a start, so it is time in which no node ran.
-    pub(crate) is_downtime: bool,
+    /// The last stamp before a downtime that the step corrects, or that stays in doubt.
+    pub(crate) down_since: Option<WallTime>,
     pub(crate) by: Duration,
     /// The part of `by` that has not passed since `missing_at`.
     pub(crate) correction: Duration,
@@ -202,7 +202,7 @@ impl StepAhead {
     /// Moves a deadline that has not passed, and the time at which it was set. One from before a
     /// downtime is right as it is.
     pub fn period(self, set_at: &mut WallTime, until: &mut WallTime) {
-        if *until > self.before && !(self.is_downtime && *set_at <= self.missing_at) {
+        if *until > self.before && self.down_since < Some(*set_at) {
             (*set_at, *until) = (self.now, until.plus(self.by));
         }
     }

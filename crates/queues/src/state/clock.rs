@@ -56,9 +56,11 @@ impl State {
         } else if step_ms > 0 && !self.bugs.has(Bug::ShortenPausesAtStep) {
             let correction = self.doubt.basis.correction(doubt.basis, by);
             let missing_at = self.jumped_after.unwrap_or(since);
-            let is_downtime = self.doubt.start != StartClocks::Confirmed;
+            let corrected = (self.doubt.start != StartClocks::Confirmed).then_some(missing_at);
+            let in_doubt = self.downtimes.iter().map(|downtime| downtime.since).max();
+            let down_since = corrected.max(in_doubt.filter(|_| !doubt.downtime.is_zero()));
             let (before, now) = (since, until);
-            let ahead = StepAhead { before, missing_at, is_downtime, by, correction, now };
+            let ahead = StepAhead { before, missing_at, down_since, by, correction, now };
             let groups = self.queues.values_mut().flat_map(|queue| queue.groups.values_mut());
             for group in groups {
                 group.delay_pauses(ahead);
@@ -69,6 +71,9 @@ impl State {
             self.keep_remaining_delays(ahead);
             if missing_at < since && !correction.is_zero() && !self.bugs.has(Bug::AgeByJump) {
                 self.move_stamps(Step::Ahead(ahead));
+                // Otherwise stamps would pass them, and go back when a downtime is taken back.
+                let edges = self.downtimes.iter_mut().flat_map(|it| [&mut it.since, &mut it.until]);
+                edges.for_each(|time| Step::Ahead(ahead).stamp(time));
                 (since, until) = (missing_at, missing_at.plus(correction).min(until));
             }
             steps.push(Step::Ahead(ahead));
@@ -253,6 +258,98 @@ mod tests {
             let now = WallTime(jumped_at + 15 + step_ms as u64);
             state.set_clock(now, step_ms, doubt)[0].stamp(&mut stamp);
             assert_eq!(now.0 - stamp.0, age_ms, "after a step of {step_ms} ms to {doubt:?}");
+        }
+    }
+
+    const HOUR_MS: i64 = 3_600_000;
+
+    /// What moves the cluster's time while the clocks are ahead.
+    #[derive(Clone, Copy, Debug)]
+    enum Change {
+        /// All nodes start with clocks that are further ahead. A leader that has lagged logs a
+        /// step.
+        Start { is_step: bool },
+        /// Another node's guess of that start counts.
+        Guess,
+        /// A new leader has lagged.
+        Lag,
+        /// Clocks that were behind at a start are set ahead.
+        Correction,
+        /// The clocks take back one in so many parts of their lead.
+        Back { parts: i64 },
+    }
+
+    /// A shard, and a delayed message from before each change.
+    struct Story {
+        state: State,
+        true_ms: i64,
+        ahead_ms: i64,
+        /// When each was truly sent, its stamp, and when it is due.
+        messages: Vec<(i64, WallTime, WallTime)>,
+    }
+
+    impl Story {
+        const DELAY_MS: i64 = 100 * HOUR_MS;
+
+        fn now(&self) -> WallTime {
+            WallTime((self.true_ms + self.ahead_ms) as u64)
+        }
+
+        fn change(&mut self, change: Change) {
+            self.true_ms += 1_000;
+            let set_at = self.state.pass_time(self.now());
+            self.messages.push((self.true_ms, set_at, WallTime(set_at.0 + Self::DELAY_MS as u64)));
+            let Doubt { mut basis, mut start, .. } = self.state.doubt;
+            let (lead_ms, step_ms) = match change {
+                Change::Start { is_step } => (4 * HOUR_MS, i64::from(is_step) * 4 * HOUR_MS),
+                Change::Guess => (150, 150),
+                Change::Lag => (0, 150),
+                Change::Correction => (HOUR_MS, HOUR_MS),
+                Change::Back { parts } => (-self.ahead_ms / parts, -self.ahead_ms / parts),
+            };
+            match change {
+                Change::Start { .. } | Change::Guess => {
+                    (basis.guess, start) = (Some((NodeId(1), set_at)), StartClocks::Unconfirmed)
+                }
+                Change::Lag => self.true_ms += step_ms,
+                Change::Correction | Change::Back { .. } => {
+                    (basis.decisions, start) = (basis.decisions + 1, StartClocks::Corrected);
+                    basis.counted_ms += step_ms;
+                }
+            }
+            self.ahead_ms += lead_ms;
+            let downtime = Some(Duration::from_millis(self.ahead_ms as u64));
+            let downtime = downtime.filter(|it| *it > CHANGE_MIN).unwrap_or_default();
+            let doubt = Doubt { downtime, jump_ms: 0, start, basis };
+            for step in self.state.set_clock(self.now(), step_ms, doubt) {
+                for (_, set_at, until) in &mut self.messages {
+                    if let Step::Ahead(step) = step {
+                        step.period(set_at, until);
+                    }
+                    step.deadline_set_at(*set_at, until);
+                    step.stamp(set_at);
+                }
+            }
+        }
+    }
+
+    /// Found by a newcomer (promise P7): a small step moved the last messages before a start behind
+    /// it. When the clocks then came back by two hours, these aged by that a second time.
+    #[test]
+    fn no_order_of_steps_leaves_anything_older_than_it_is_once_the_clocks_have_returned() {
+        use Change::{Back, Correction, Guess, Lag, Start};
+        let [plain, lagging] = [false, true].map(|is_step| Start { is_step });
+        let all = [plain, lagging, Guess, Lag, Correction, Back { parts: 2 }, Back { parts: 1 }];
+        for number in 0..all.len().pow(5) {
+            let changes = [0, 1, 2, 3, 4].map(|at| all[number / all.len().pow(at) % all.len()]);
+            let (state, messages) = (State::default(), Vec::new());
+            let mut story = Story { state, true_ms: 100_000 * HOUR_MS, ahead_ms: 0, messages };
+            changes.into_iter().chain([Back { parts: 1 }]).for_each(|change| story.change(change));
+            for (sent_ms, set_at, until) in story.messages {
+                let early_ms =
+                    [sent_ms - set_at.0 as i64, sent_ms + Story::DELAY_MS - until.0 as i64];
+                assert!(early_ms.iter().all(|ms| *ms < 1_000), "{early_ms:?} after {changes:?}");
+            }
         }
     }
 
