@@ -386,6 +386,16 @@ fn an_acceptance_counts_again_but_not_what_was_sent_since() {
     }
 }
 
+/// Promise P8. Found by a newcomer: only the jump was named, and accepting it counted both.
+#[test]
+fn a_jump_after_a_downtime_in_doubt_is_reported_with_it() {
+    let mut story = Aging::new(1);
+    story.restart(1..=1, DAYS_20);
+    story.set_clocks(DAYS_20 + DAYS_20 / 10);
+    let both = "the clocks have jumped ahead by 2 days, after 20 days without a write before a recent start";
+    assert_eq!(story.problems(), [both]);
+}
+
 fn is_refused(response: &Frame) -> bool {
     matches!(response, Frame::Response(it) if it.code == Code::State.number())
 }

@@ -343,6 +343,11 @@ fn time_in_doubt(this: &NodeView<'_>) -> Option<Problem> {
             }
             (false, false) => format!("the clock that counts is {apart} behind the cluster's time"),
         };
+        // Accepting the jump lets that count too.
+        let downtime = time.downtime().map(|it| clocks::in_words(it.ahead_ms.unsigned_abs()));
+        let what = what
+            + &downtime
+                .map_or_default(|it| format!(", after {it} without a write before a recent start"));
         let when = match time.awaits_correction() {
             true => "only if an operator accepts it".to_owned(),
             false => format!("if it lasts another {left}"),
