@@ -268,6 +268,18 @@ fn a_worker_whose_guard_is_killed_stops_its_job_and_counts_no_failure() {
     assert_eq!((worker.code(), attempts(&dev, 1)), (Some(7), vec![1.into()]));
 }
 
+#[test]
+fn a_suspended_job_ends_when_its_guard_is_killed() {
+    let dev = start(&["--lease", "10m"]);
+    let worker = ticking_worker(&dev, &[]);
+    // A guard that is only stopped continues.
+    signal(children(&worker)[0], Signal::STOP);
+    signal(dev.pid(), Signal::KILL);
+    until("the job is suspended", LONG, || suspended(&dev) == 1);
+    signal(children(&worker)[0], Signal::KILL);
+    until("the job has ended", LONG, || running(&dev) == 0);
+}
+
 /// Found by a newcomer: it waited 30 s for the settlement, whatever signals it got.
 #[test]
 fn a_worker_that_is_stopped_during_an_outage_soon_exits() {

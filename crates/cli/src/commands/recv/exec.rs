@@ -243,7 +243,7 @@ impl Jobs<'_> {
             self.output.write(line);
         }
         let Report { id, attempt, failure, acknowledged, result, .. } = report;
-        if result == Outcome::GivenBack {
+        if failure.is_none() && acknowledged.is_none() && result != Outcome::LeaseLost {
             note(format!("message {id}: its job was stopped; it stays in the group"));
         }
         self.tally.done += u64::from(failure.is_some() || acknowledged.is_some());

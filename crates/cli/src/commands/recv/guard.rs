@@ -23,7 +23,7 @@ use std::{
 };
 
 use rustix::{
-    process::Pid,
+    process::{Pid, Signal, kill_process},
     time::{ClockId, clock_gettime},
 };
 use tokio::time::Instant;
@@ -39,6 +39,8 @@ const COMMAND: &str = "guard-commands";
 
 /// The guard, as `recv` sees it.
 pub(super) struct Guard {
+    /// It is never reaped, so no other process gets this number.
+    pid: Pid,
     requests: ChildStdin,
     /// Locked from a request to its response.
     responses: Mutex<ChildStdout>,
@@ -66,6 +68,7 @@ impl Guard {
         // A separate process group, so that Ctrl-C and Ctrl-Z reach only `recv`.
         let mut process = command.process_group(0).spawn().map_err(broken)?;
         Ok(Self {
+            pid: Pid::from_child(&process),
             requests: process.stdin.take().expect("stdio is piped"),
             responses: Mutex::new(process.stdout.take().expect("stdio is piped")),
             is_gone: AtomicBool::new(false),
@@ -104,7 +107,9 @@ impl Guard {
 
     /// Writes a line. Pipes do not interleave such short writes.
     fn send(&self, line: &str) {
-        if (&self.requests).write_all(line.as_bytes()).is_err() {
+        // A guard that was stopped would suspend no job, and never respond.
+        let has_failed = kill_process(self.pid, Signal::CONT).is_err();
+        if (&self.requests).write_all(line.as_bytes()).is_err() || has_failed {
             self.is_gone.store(true, Ordering::Relaxed);
         }
     }

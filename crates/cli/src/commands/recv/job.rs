@@ -48,6 +48,8 @@ const TERMINATE_TIME_MAX: Duration = Duration::from_secs(2);
 /// SIGKILL follows after half of that margin. The other half is for the time that the grant took to
 /// arrive, by which the lease ends sooner in the cluster.
 const LEASE_SHARE: u32 = 10;
+/// Pause between two checks that the guard of a suspended job still runs.
+const GUARD_CHECK_PAUSE: Duration = Duration::from_secs(1);
 
 /// What happens to running jobs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -243,7 +245,7 @@ async fn keep(
             };
             note(format!("message {}: its job {what}", of.id));
         }
-        let next = certain_until.unwrap_or(end).min(end - margin);
+        let next = certain_until.unwrap_or(Instant::now() + GUARD_CHECK_PAUSE).min(end - margin);
         let _is_due = tokio::time::timeout_at(next, lease.changed()).await.is_err();
     }
     Stop::LeaseLost
