@@ -110,12 +110,12 @@ impl State {
     /// Divides a step back to [`State::time`] among the downtimes that it takes back.
     ///
     /// Nothing tells at which start the clocks went wrong. The latest one is blamed first, so that
-    /// no stamp becomes older than it is (promise P7).
+    /// no stamp becomes older than it is (promise P7). What goes beyond them is a step of its own.
     fn steps_back(&mut self, mut left: Duration) -> Vec<StepBack> {
         let (now, mut steps) = (self.time, Vec::new());
-        if self.downtimes.is_empty() || left > self.doubt.downtime + CHANGE_MIN {
-            return vec![StepBack { right_until: now, wrong_from: now, by: left, now }];
-        }
+        let beyond = Some(left.saturating_sub(self.doubt.downtime)).filter(|by| *by > CHANGE_MIN);
+        let beyond = if self.downtimes.is_empty() { Some(left) } else { beyond };
+        left -= beyond.unwrap_or_default();
         while !left.is_zero() {
             let is_first = self.downtimes.len() == 1;
             let Downtime { since, length, .. } = self.downtimes.last_mut().expect("one stays");
@@ -123,11 +123,17 @@ impl State {
             let by = if is_first { left } else { taken };
             (left, *length) = (left - by, *length - taken);
             let (right_until, wrong_from) = (*since, since.plus(taken));
-            steps.push(StepBack { right_until, wrong_from, by, now: now.plus(left) });
+            steps.push(StepBack {
+                right_until,
+                wrong_from,
+                by,
+                now: now.plus(left + beyond.unwrap_or_default()),
+            });
             if length.is_zero() && !is_first {
                 self.downtimes.pop();
             }
         }
+        steps.extend(beyond.map(|by| StepBack { right_until: now, wrong_from: now, by, now }));
         steps
     }
 
@@ -277,6 +283,8 @@ mod tests {
         Correction,
         /// The clocks take back one in so many parts of their lead.
         Back { parts: i64 },
+        /// They go back by five minutes more, which is accepted as the true time.
+        Beyond,
     }
 
     /// A shard, and a delayed message from before each change.
@@ -306,13 +314,18 @@ mod tests {
                 Change::Lag => (0, 150),
                 Change::Correction => (HOUR_MS, HOUR_MS),
                 Change::Back { parts } => (-self.ahead_ms / parts, -self.ahead_ms / parts),
+                Change::Beyond => {
+                    let sent = self.messages.iter_mut().map(|(sent_ms, ..)| sent_ms);
+                    sent.chain([&mut self.true_ms]).for_each(|ms| *ms -= 300_000);
+                    (-self.ahead_ms, -self.ahead_ms - 300_000)
+                }
             };
             match change {
                 Change::Start { .. } | Change::Guess => {
                     (basis.guess, start) = (Some((NodeId(1), set_at)), StartClocks::Unconfirmed)
                 }
                 Change::Lag => self.true_ms += step_ms,
-                Change::Correction | Change::Back { .. } => {
+                Change::Correction | Change::Back { .. } | Change::Beyond => {
                     (basis.decisions, start) = (basis.decisions + 1, StartClocks::Corrected);
                     basis.counted_ms += step_ms;
                 }
@@ -337,14 +350,15 @@ mod tests {
     /// it. When the clocks then came back by two hours, these aged by that a second time.
     #[test]
     fn no_order_of_steps_leaves_anything_older_than_it_is_once_the_clocks_have_returned() {
-        use Change::{Back, Correction, Guess, Lag, Start};
+        use Change::{Back, Beyond, Correction, Guess, Lag, Start};
         let [plain, lagging] = [false, true].map(|is_step| Start { is_step });
-        let all = [plain, lagging, Guess, Lag, Correction, Back { parts: 2 }, Back { parts: 1 }];
+        let [half, whole] = [2, 1].map(|parts| Back { parts });
+        let all = [plain, lagging, Guess, Lag, Correction, half, whole, Beyond];
         for number in 0..all.len().pow(5) {
             let changes = [0, 1, 2, 3, 4].map(|at| all[number / all.len().pow(at) % all.len()]);
             let (state, messages) = (State::default(), Vec::new());
             let mut story = Story { state, true_ms: 100_000 * HOUR_MS, ahead_ms: 0, messages };
-            changes.into_iter().chain([Back { parts: 1 }]).for_each(|change| story.change(change));
+            changes.into_iter().chain([whole]).for_each(|change| story.change(change));
             for (sent_ms, set_at, until) in story.messages {
                 let early_ms =
                     [sent_ms - set_at.0 as i64, sent_ms + Story::DELAY_MS - until.0 as i64];
