@@ -13,7 +13,7 @@ use std::{
 use tokio::{sync::watch, time::Instant};
 
 /// A worker cancels a job when its lease has no more than its duration divided by this left. The
-/// client requests an extension when a third or more is left.
+/// client requests an extension twice a second.
 const MARGIN_SHARE: u32 = 10;
 /// Upper limit of that margin.
 const MARGIN_MAX: Duration = Duration::from_secs(2);

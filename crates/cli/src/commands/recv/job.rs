@@ -43,7 +43,7 @@ use crate::support::{
 /// Time between SIGTERM and SIGKILL for a job that is stopped.
 const TERMINATE_TIME_MAX: Duration = Duration::from_secs(2);
 /// A job gets SIGTERM when its lease has no more than its duration divided by this left, at most
-/// [`TERMINATE_TIME_MAX`]. The client requests an extension when a third or more is left.
+/// [`TERMINATE_TIME_MAX`]. The client requests an extension twice a second.
 ///
 /// SIGKILL follows after half of that margin. The other half is for the time that the grant took to
 /// arrive, by which the lease ends sooner in the cluster.

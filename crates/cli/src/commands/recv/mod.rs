@@ -295,7 +295,7 @@ async fn receive(
     ends.stops.end_at_next();
     let at_end = client.connection_state();
     tally.acks.finish().await;
-    // It could give nothing back.
+    // A rejected client cannot release messages, so closing would only wait for its timeouts.
     if let (Err(failure), ConnectionState::Rejected { .. }) = (&result, &at_end)
         && tally.acks.failed() == 0
     {
