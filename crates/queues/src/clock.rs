@@ -237,12 +237,18 @@ impl StepBack {
         *time = self.now.min(*time);
     }
 
-    /// Moves a deadline that was set at `set_at` or later, and that time.
+    /// Moves a deadline that was set at `set_at`, and that time.
     pub fn period(self, set_at: &mut WallTime, until: &mut WallTime) {
-        if *set_at > self.right_until || *until >= self.wrong_from {
-            *until = earlier(*until, self.by);
-        }
+        Step::Back(self).deadline_set_at(*set_at, until);
         self.stamp(set_at);
+    }
+
+    /// Moves the start and the end of a lease, which may have been extended at any time.
+    pub(crate) fn lease(self, since: &mut WallTime, until: &mut WallTime) {
+        if *since <= self.right_until {
+            self.deadline(until);
+        }
+        self.period(since, until);
     }
 }
 

@@ -165,7 +165,7 @@ impl State {
                 let pauses = group.retries.values_mut().flat_map(|retry| &mut retry.pause);
                 pauses.for_each(|Pause { until, set_at }| step.period(set_at, until));
                 group.leases.update_all(|_, Lease { since, tenure }| match tenure {
-                    Tenure::Pulled { until, .. } => step.period(since, until),
+                    Tenure::Pulled { until, .. } => step.lease(since, until),
                     Tenure::Pushed { .. } => step.stamp(since),
                 });
             }
@@ -231,6 +231,25 @@ mod tests {
             assert_eq!(check_out(queue, &name, now + 1_999), []);
             assert_eq!(check_out(queue, &name, now + 2_000), [0]);
         }
+    }
+
+    /// Promise P7. Found bug: a pause that outlasted the wrong time was shortened by it.
+    #[test]
+    fn a_pause_from_before_wrong_clocks_keeps_its_end_when_they_return() {
+        let (day, stop) = (86_400_000, 3_000 * 86_400_000);
+        let mut state = State { time: WallTime(stop), ..State::default() };
+        let (mut queue, name) = queue_of(Order::None, [1]);
+        check_out(&mut queue, &name, stop);
+        let pause = Pause { until: WallTime(stop + 3 * day), set_at: state.time };
+        let group = queue.groups.get_mut(&name).unwrap();
+        group.put_back((&queue.messages, queue.order), 0, |retry| retry.pause = Some(pause));
+        state.queues = [queue].into_iter().collect();
+        let downtime = Duration::from_millis(day);
+        state.set_clock(WallTime(stop + day), 0, Doubt { downtime, ..Doubt::default() });
+        state.set_clock(WallTime(stop), -(day as i64), Doubt::default());
+        let queue = state.queues.values_mut().next().unwrap();
+        assert_eq!(check_out(queue, &name, pause.until.0 - 1), []);
+        assert_eq!(check_out(queue, &name, pause.until.0), [0]);
     }
 
     /// Found by the simulator (promise P7): messages outlived their time to live by the lag of a
