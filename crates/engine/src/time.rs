@@ -37,6 +37,12 @@ pub(crate) enum Missed {
 }
 
 impl Logged {
+    /// The one of these logs from which a node resumes. A leader learns of a decision some seconds
+    /// late, so the latest stamp can still have the doubt that was decided.
+    pub(crate) fn latest(all: impl IntoIterator<Item = Self>) -> Self {
+        all.into_iter().max_by_key(|it| (it.doubt.basis.decisions, it.time)).unwrap_or_default()
+    }
+
     /// What this log tells a node whose time is `now`, with `doubt`.
     pub(crate) fn missed(self, now: WallTime, doubt: Doubt) -> Option<Missed> {
         let (own, theirs) = (doubt.basis, self.doubt.basis);
@@ -66,6 +72,17 @@ mod tests {
     use swarmmq_queues::clock::Basis;
 
     use super::*;
+
+    /// Found by a newcomer (promise P8): an accepted downtime was in doubt again after a restart.
+    #[test]
+    fn a_start_resumes_from_the_latest_log_that_knows_all_decisions() {
+        let logged = |(decisions, time)| {
+            let basis = Basis { decisions, ..Basis::default() };
+            Logged { time: WallTime(time), doubt: Doubt { basis, ..Doubt::default() } }
+        };
+        let all = [(8, 300), (8, 332), (7, 844)].map(logged);
+        assert_eq!(Logged::latest(all).time, WallTime(332));
+    }
 
     #[test]
     fn a_node_has_missed_what_decides_its_doubt_or_is_later_than_its_guess() {

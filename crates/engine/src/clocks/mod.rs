@@ -140,16 +140,18 @@ impl Clocks {
     /// Takes `clock.grace`, and the latest confirmation of the wall clocks by an operator.
     ///
     /// A node that catches up or replays its log also finds those of earlier doubts. One that has
-    /// not noticed the jump yet learns the step from the others.
+    /// not noticed the jump yet, or has another guess of the start, asks the others for the step.
     pub(crate) fn follow(&mut self, grace: Duration, accepted: Option<Acceptance>) {
         self.grace = grace;
         let (doubt, before) = (self.time.doubt(), std::mem::replace(&mut self.accepted, accepted));
-        if let Some(Acceptance { basis, step_ms }) = accepted.filter(|_| accepted != before)
-            && doubt.is_open()
-            && (basis.guess, basis.decisions) == (doubt.basis.guess, doubt.basis.decisions)
-        {
+        let is_news =
+            |it: &Acceptance| accepted != before && it.basis.decisions == doubt.basis.decisions;
+        let Some(Acceptance { basis, step_ms }) = accepted.filter(is_news) else { return };
+        if doubt.is_open() && basis.guess == doubt.basis.guess {
             self.time.accept(self.time.offset().saturating_add(step_ms));
             self.time.compare(self.believed());
+        } else {
+            self.next_request = self.now;
         }
     }
 
@@ -424,6 +426,15 @@ mod tests {
             .map(|logged| clocks.follow_log(clocks.corrected(at(0, 0)).wall, logged));
         assert_eq!(followed, [true, false, false]);
         assert!(clocks.corrected(at(0, 0)).wall > later.time);
+    }
+
+    #[test]
+    fn a_node_with_another_guess_of_a_start_asks_for_the_time_when_that_is_accepted() {
+        let (mut clocks, now) = (clocks(DAY, &[DAY, DAY]), at(0, DAY).monotonic);
+        assert_eq!([now; 2].map(|it| clocks.is_request_due(it)), [true, false]);
+        let basis = Basis { guess: Some((NodeId(2), NOON)), ..clocks.time().doubt().basis };
+        clocks.follow(clocks.grace, Some(Acceptance { basis, step_ms: 0 }));
+        assert!(clocks.time().doubt().is_open() && clocks.is_request_due(now));
     }
 
     #[test]

@@ -143,14 +143,14 @@ impl Node {
         shards: Vec<Shard>,
         segments: (Vec<u32>, u32),
     ) -> Self {
-        let logged = shards.iter().map(Shard::logged).max_by_key(|logged| logged.time);
+        let logged = Logged::latest(shards.iter().map(Shard::logged));
         let storage = Storage::new(&config, now.monotonic, writer, segments);
         let history = History::new(&config, now);
         let mut node = Self {
             overrides: Overrides::new(history.latest().process),
             history,
             trials: Trials::default(),
-            clocks: Clocks::new(config.node, now, logged.unwrap_or_default()),
+            clocks: Clocks::new(config.node, now, logged),
             clients: Clients::default(),
             forwarding: Forwarding::default(),
             leader: Leader::default(),

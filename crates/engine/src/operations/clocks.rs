@@ -51,6 +51,17 @@ pub(super) fn after_count(
     if messages > confirmed.messages_max { Err(MORE) } else { Ok(Goal::Catalog(accepted)) }
 }
 
+/// Whether `goal` is an acceptance whose effect no log has yet. A start of all nodes would resume
+/// with the doubt, to which the acceptance no longer applies. The response to a step cannot wait,
+/// because that closes the connection.
+pub(super) fn is_unlogged(cx: &Context, goal: &Goal) -> bool {
+    let Goal::Catalog(CatalogEvent::ClockAccepted(accepted)) = goal else { return false };
+    let logged = cx.shards.cluster_shard().data().doubt.basis.decisions;
+    Duration::from_millis(accepted.step_ms.unsigned_abs()) <= CLOCK_DRIFT_MAX
+        && logged <= accepted.basis.decisions
+        && (cx.doubt.is_open() || cx.doubt.basis.decisions > logged)
+}
+
 /// What the clocks of a majority show, and the doubt about that, without any messages.
 ///
 /// One clock among those that differ is not what an operator means by "the clocks".

@@ -484,6 +484,7 @@ impl Operation {
         match self.goal.step(cx, &mut self.phase, is_fresh) {
             // The cluster shard may know what this node does not know yet.
             Step::Fail(..) if !is_fresh => Step::Mark,
+            Step::Done if clocks::is_unlogged(cx, &self.goal) => Step::Wait,
             step => step,
         }
     }
