@@ -66,7 +66,7 @@ impl FromStr for Rate {
         let (count, period) = text.split_once('/').unwrap_or((text, "s"));
         let one = if period.starts_with(char::is_alphabetic) { "1" } else { "" };
         let period = parse_duration(&format!("{one}{period}"))
-            .ok_or("the period of a rate needs a unit, as in 12/min or 1/5s")?;
+            .ok_or("the period of a rate needs one of the units ms, s, min, h or d, as in 1/5s")?;
         let explain = |error: ParseIntError| match error.kind() {
             IntErrorKind::PosOverflow => "the count of a rate is at most 4294967295",
             _ => MALFORMED,
