@@ -271,13 +271,15 @@ fn a_worker_whose_guard_is_killed_stops_its_job_and_counts_no_failure() {
 #[test]
 fn a_suspended_job_ends_when_its_guard_is_killed() {
     let dev = start(&["--lease", "10m"]);
-    let worker = ticking_worker(&dev, &[]);
+    let mut worker = ticking_worker(&dev, &[]);
     // A guard that is only stopped continues.
     signal(children(&worker)[0], Signal::STOP);
     signal(dev.pid(), Signal::KILL);
     until("the job is suspended", LONG, || suspended(&dev) == 1);
     signal(children(&worker)[0], Signal::KILL);
     until("the job has ended", LONG, || running(&dev) == 0);
+    until("its exit", Duration::from_secs(25), || worker.0.try_wait().unwrap().is_some());
+    assert_eq!(worker.0.wait().unwrap().code(), Some(7));
 }
 
 /// Found by a newcomer: it waited 30 s for the settlement, whatever signals it got.

@@ -288,7 +288,10 @@ async fn settle(message: Box<Received>, exit: Exit, mut phase: watch::Receiver<P
         }
     };
     let too_late = async {
-        job::stopping(&mut phase).await;
+        // Without its guard, `recv` stops too.
+        if exit.stop != Some(Stop::Shutdown) {
+            job::stopping(&mut phase).await;
+        }
         tokio::time::sleep(CLOSE_TIME_MAX).await;
         Error::Unknown { code: Code::Deadline, message: "no answer before `recv` stopped".into() }
     };
