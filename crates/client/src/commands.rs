@@ -67,6 +67,12 @@ pub(crate) enum Command {
         handout: Handout,
         reply: oneshot::Sender<Lease>,
     },
+    /// The program asks whether the job of a message may start now. If not, the reply is dropped.
+    StartJob {
+        number: u64,
+        handout: Handout,
+        reply: oneshot::Sender<()>,
+    },
     CloseConsumer {
         number: u64,
         done: Option<oneshot::Sender<()>>,
@@ -127,7 +133,7 @@ pub(crate) struct Subscription {
 /// What the driver passes to a consumer.
 #[expect(clippy::large_enum_variant, reason = "nearly all are messages; a box would allocate")]
 pub(crate) enum Handed {
-    Message { message: Seen, failures: u32, handout: Handout },
+    Message { message: Seen, failures: u32, start_within: std::time::Duration, handout: Handout },
     Unopened { id: MessageId, delivery: Handout, error: OpenError },
 }
 

@@ -209,8 +209,10 @@ impl Consumer {
             let _gone = self.commands.send(Command::Taken).is_err();
         }
         match handed {
-            Handed::Message { message, failures, handout } => {
-                let settler = Settler::new(self.settlements.clone(), handout, self.retries_dropped);
+            Handed::Message { message, failures, start_within, handout } => {
+                let mut settler =
+                    Settler::new(self.settlements.clone(), handout, self.retries_dropped);
+                settler.start_within = start_within;
                 Ok(Received::new(message, failures, settler, &self.group))
             }
             Handed::Unopened { id, delivery, error } => {

@@ -6,7 +6,7 @@ use std::{
     pin::Pin,
     sync::{
         Arc, Mutex, PoisonError,
-        atomic::{AtomicBool, Ordering::Relaxed},
+        atomic::{AtomicBool, AtomicU32, Ordering::Relaxed},
     },
     task::{Context, Poll},
     time::Duration,
@@ -20,9 +20,12 @@ use swarmmq_protocol::{
     time::WallTime,
 };
 use swarmmq_session::consumer::MergedHandout as Handout;
-use tokio::sync::{
-    mpsc::{self, error::SendError as NotSent},
-    oneshot,
+use tokio::{
+    sync::{
+        mpsc::{self, error::SendError as NotSent},
+        oneshot,
+    },
+    time::{Instant, sleep},
 };
 
 #[cfg(doc)]
@@ -35,6 +38,12 @@ use crate::{
     message::header,
     spans,
 };
+
+/// Time after which a job whose start is refused gives its message back.
+const START_WAIT_MAX: Duration = Duration::from_secs(1);
+/// A grant is good for so many pauses between two requests: a tenth of the period of the rate, and
+/// 0.1 to 1 s.
+const GRANT_PAUSES: u32 = 10;
 
 /// A message with its lease. Settle it once: with [`ack`](Received::ack),
 /// [`retry_in`](Received::retry_in), [`dead_letter`](Received::dead_letter) or
@@ -108,6 +117,8 @@ pub struct Received {
 pub(crate) struct Settler {
     settlements: Arc<Settlements>,
     handout: Handout,
+    /// Not zero: its group has a rate, and this is the pause between two requests for its start.
+    pub(crate) start_within: Duration,
     /// The program has taken the message and has not settled it.
     retries_when_dropped: AtomicBool,
 }
@@ -118,7 +129,8 @@ impl Settler {
         handout: Handout,
         retries_when_dropped: bool,
     ) -> Self {
-        Self { settlements, handout, retries_when_dropped: retries_when_dropped.into() }
+        let (start_within, retries_when_dropped) = (Duration::ZERO, retries_when_dropped.into());
+        Self { settlements, handout, start_within, retries_when_dropped }
     }
 
     fn settle(&self, action: SettleAction, reason: &str) -> PendingAck {
@@ -219,6 +231,48 @@ impl Received {
         lease.await.unwrap_or_else(|_| Lease::ended())
     }
 
+    /// Waits until the rate of the group lets the job of this message start, which must follow at
+    /// once. Without a rate it returns at once. [`Consumer::run`](crate::Consumer::run) calls it.
+    ///
+    /// False: the cluster has refused for a second, or the lease has ended. Then
+    /// [`release`](Received::release) the message. It waits during an outage. Cancel safe. Cost: a
+    /// round trip to the leader, and one every 10 to 100 ms while that refuses.
+    ///
+    /// ```
+    /// # swarmmq_testing::doctest(async |client| {
+    /// # client.producer(Default::default()).send(swarmmq_client::Message::new("jobs", "")).await?;
+    /// # let mut consumer = client.subscribe("jobs", Default::default()).await?;
+    /// # let received = consumer.next().await.unwrap()?;
+    /// # async fn call_the_bank() {}
+    /// if received.start().await {
+    ///     call_the_bank().await;
+    ///     received.ack().await?;
+    /// } else {
+    ///     received.release().await?;
+    /// }
+    /// # Ok(()) });
+    /// ```
+    #[must_use = "a job must not start after false"]
+    pub async fn start(&self) -> bool {
+        let Settler { ref settlements, handout, start_within, .. } = self.settler;
+        if start_within.is_zero() {
+            return true;
+        }
+        let until = Instant::now() + START_WAIT_MAX;
+        // The caller asks, and not the driver: grants would pile up while the program is stalled.
+        loop {
+            let (requested_at, (reply, granted)) = (Instant::now(), oneshot::channel());
+            let request = Command::StartJob { number: settlements.consumer, handout, reply };
+            let is_granted = settlements.commands.send(request).is_ok() && granted.await.is_ok();
+            if is_granted && settlements.is_prompt(requested_at.elapsed(), start_within) {
+                return true;
+            } else if Instant::now() >= until {
+                return false;
+            }
+            sleep(start_within).await;
+        }
+    }
+
     /// Acknowledges the message. Returns when the settlement is committed.
     pub async fn ack(&self) -> Result<(), SettleError> {
         self.ack_later().await
@@ -259,11 +313,26 @@ pub(crate) struct Settlements {
     consumer: u64,
     /// The latest batch. The driver may have taken it.
     open: Mutex<Option<Appender<Settlement, ()>>>,
+    /// Factor on the time for which the grant of a start is good.
+    slowness: AtomicU32,
 }
 
 impl Settlements {
     pub(crate) fn new(commands: mpsc::UnboundedSender<Command>, consumer: u64) -> Arc<Self> {
-        Arc::new(Self { commands, consumer, open: Mutex::new(None) })
+        Arc::new(Self { commands, consumer, open: Mutex::new(None), slowness: AtomicU32::new(1) })
+    }
+
+    /// Whether a grant that has taken `age` is still good. The limit follows a consumer that is
+    /// always slow or far away, which would otherwise never start a job.
+    fn is_prompt(&self, age: Duration, start_within: Duration) -> bool {
+        let slowness = self.slowness.load(Relaxed);
+        let limit = start_within.saturating_mul(GRANT_PAUSES).saturating_mul(slowness);
+        if age > limit {
+            self.slowness.store(slowness.saturating_mul(2), Relaxed);
+        } else if age < limit / 4 {
+            self.slowness.store(slowness.div_ceil(2), Relaxed);
+        }
+        age <= limit
     }
 
     /// Adds the settlement of one message to the open batch, or begins the next one.

@@ -167,6 +167,7 @@ impl Consumer {
     ///
     /// * A handler is not polled while its lease is not [certain](crate::Lease::certain_until), as
     ///   in an outage. Tasks that it has spawned continue meanwhile.
+    /// * In a group with a rate, a handler is called when that [allows it](Received::start).
     /// * To cancel a handler, the worker drops its future. Keep tasks that it spawns in a
     ///   [`JoinSet`], so that they are cancelled with it. Blocking code cannot be cancelled.
     /// * A message that cannot be decrypted is logged, and settled as
@@ -272,7 +273,7 @@ impl Worker {
             consumer,
             handler,
             job_timeout,
-            cancel: watch::Sender::new(false),
+            phase: watch::Sender::new(Phase::Working),
             running: JoinSet::new(),
             settling: JoinSet::new(),
         };
@@ -324,6 +325,15 @@ pub fn stop_signal() -> io::Result<impl Future<Output = ()> + Send + 'static> {
     })
 }
 
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Phase {
+    Working,
+    /// No job starts.
+    Finishing,
+    /// The grace time is over.
+    Cancelling,
+}
+
 /// The jobs of a worker, each from its start until its message is settled.
 struct Jobs {
     /// The first field, so that it is dropped first and releases the messages. Otherwise the
@@ -331,8 +341,7 @@ struct Jobs {
     consumer: Consumer,
     handler: Handler,
     job_timeout: Option<Duration>,
-    /// Becomes true when the grace time is over.
-    cancel: watch::Sender<bool>,
+    phase: watch::Sender<Phase>,
     running: JoinSet<(MessageId, PendingAck)>,
     /// Bounded by the credit of the consumer.
     settling: JoinSet<(MessageId, Result<(), Error>)>,
@@ -352,9 +361,9 @@ impl Jobs {
                 next = self.consumer.next(), if self.running.len() < concurrency => {
                     match next.unwrap_or(Err(Error::Closed)) {
                         Ok(received) => {
-                            let (handler, cancel) = (self.handler.clone(), self.cancel.subscribe());
+                            let (handler, phase) = (self.handler.clone(), self.phase.subscribe());
                             let span = received.span().clone();
-                            let job = run_job(received, handler, self.job_timeout, cancel);
+                            let job = run_job(received, handler, self.job_timeout, phase);
                             self.running.spawn(job.instrument(span));
                         }
                         Err(error @ Error::Open { .. }) => tracing::warn!(%error, "message skipped"),
@@ -368,12 +377,15 @@ impl Jobs {
     /// Waits for the running jobs and their settlements, and closes the consumer.
     async fn finish(mut self, grace: Duration) -> Result<(), Error> {
         self.consumer.set_job_slots(0);
+        self.phase.send_replace(Phase::Finishing);
         let mut grace = pin!(sleep(grace));
         while !self.running.is_empty() {
             tokio::select! {
                 biased;
                 Some(ended) = self.running.join_next() => self.on_ended(ended),
-                () = &mut grace, if !*self.cancel.borrow() => { self.cancel.send_replace(true); }
+                () = &mut grace, if *self.phase.borrow() == Phase::Finishing => {
+                    self.phase.send_replace(Phase::Cancelling);
+                }
                 // It was requested before the stop. Another worker can start it now.
                 Some(next) = self.consumer.next() => match next {
                     Ok(late) => self.on_ended(Ok((late.id, late.settle(SettleAction::Release, "")))),
@@ -414,9 +426,22 @@ async fn run_job(
     received: Received,
     handler: Handler,
     timeout: Option<Duration>,
-    mut cancel: watch::Receiver<bool>,
+    mut phase: watch::Receiver<Phase>,
 ) -> (MessageId, PendingAck) {
     let (id, mut lease) = (received.id, received.lease().await);
+    let mut same = lease.clone();
+    let may_start = tokio::select! {
+        biased;
+        may_start = async {
+            lease.certain().await;
+            received.start().await
+        } => may_start,
+        () = same.ending() => false,
+        _ = phase.wait_for(|it| *it != Phase::Working) => false,
+    };
+    if !may_start {
+        return (id, received.settle(SettleAction::Release, ""));
+    }
     let job = catching_panics(async { handler(Job::of(&received)).await });
     let (job, timed) = (lease.clone().while_certain(job), lease.clone());
     let timed_out = async {
@@ -432,7 +457,7 @@ async fn run_job(
             None
         }
         result = job => Some(result),
-        _ = cancel.wait_for(|is_cancelled| *is_cancelled) => None,
+        _ = phase.wait_for(|it| *it == Phase::Cancelling) => None,
         error = timed_out => Some(Err(error)),
     };
     let settlement = match result {

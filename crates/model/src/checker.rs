@@ -417,7 +417,7 @@ impl<'a> Address<'a> {
                 }
                 (Call::RemoveGroup(..) | Call::Cancel(_) | Call::Run(_) | Call::Paused(_), _) => {}
                 (Call::Limited(..) | Call::AllLeasesSeen { .. } | Call::Named(..), _) => {}
-                (Call::Reply(_) | Call::Response(..), _) => {}
+                (Call::Reply(_) | Call::Response(..) | Call::Start(_), _) => {}
                 (Call::Downtime, _) => push(Some(Step::Downtime)),
                 (Call::ConsumerLost(_), _) => {
                     _ = [false, true].map(|is_final| push(Some(Step::Presumed { is_final })));

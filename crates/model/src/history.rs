@@ -238,6 +238,8 @@ pub enum Call {
     Response(MessageId, Option<DeliveryId>),
     /// An application receives a message.
     Deliver(Delivery),
+    /// A worker starts the job of a delivery. It is invoked with the request that was granted.
+    Start(DeliveryId),
     /// An application settles a delivery.
     Settle(DeliveryId, Settlement),
     /// The holder of a pulled message moves its deadline, to this time at the earliest.

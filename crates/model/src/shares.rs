@@ -50,6 +50,8 @@ struct Lease<'a> {
     end: Option<(Settlement, Duration, Duration)>,
     /// Its holder has tried to give it back unprocessed.
     is_released: bool,
+    /// Its job started between these two times, while the limits held.
+    started: Option<(Duration, Duration)>,
 }
 
 /// Returns the first breach of each rule in each shard. `operations` are those of one address.
@@ -61,7 +63,9 @@ pub(crate) fn check(operations: &[&Operation], order: Order) -> Vec<Broken> {
         };
         for leases in leases_by_shard(operations, group, span).values() {
             let found = match span.call {
-                Call::Limited(_, limits) => vec![rate(leases, limits), per_key(leases, limits)],
+                Call::Limited(_, limits) => {
+                    vec![rate(leases, limits), job_rate(leases, limits), per_key(leases, limits)]
+                }
                 Call::AllLeasesSeen { may_limit_keys, .. } => {
                     let all = Succession::new(leases, order, may_limit_keys);
                     vec![all.priorities(), all.keys(), all.retries()]
@@ -83,7 +87,7 @@ fn leases_by_shard<'a>(
 ) -> BTreeMap<u32, Vec<Lease<'a>>> {
     let mut published: BTreeMap<MessageId, _> = BTreeMap::new();
     let mut ends: BTreeMap<DeliveryId, _> = BTreeMap::new();
-    let mut released = BTreeSet::new();
+    let (mut released, mut starts) = (BTreeSet::new(), BTreeMap::new());
     for Operation { call, invoked, completed, outcome, .. } in operations {
         if let Call::Settle(id, Settlement::Defer(Duration::ZERO)) = call {
             released.insert(*id);
@@ -92,6 +96,9 @@ fn leases_by_shard<'a>(
             Call::Publish { message, key, priority, .. } => {
                 let stored_by = if *outcome == Outcome::Done { *completed } else { Duration::MAX };
                 published.insert(*message, (key.as_deref(), *priority, stored_by));
+            }
+            Call::Start(id) if *completed <= span.completed => {
+                starts.insert(*id, (*invoked, *completed));
             }
             Call::Settle(id, how) if *outcome == Outcome::Done && *how != Settlement::LateAck => {
                 ends.insert(*id, (*how, *invoked, *completed));
@@ -108,10 +115,17 @@ fn leases_by_shard<'a>(
             && let Some(position) = delivery.position
             && let Some(&(key, priority, stored_by)) = published.get(&delivery.message)
         {
-            let end = ends.get(&delivery.id).copied();
-            let is_released = released.contains(&delivery.id);
-            let lease =
-                Lease { delivery, invoked, completed, key, priority, stored_by, end, is_released };
+            let lease = Lease {
+                delivery,
+                invoked,
+                completed,
+                key,
+                priority,
+                stored_by,
+                end: ends.get(&delivery.id).copied(),
+                is_released: released.contains(&delivery.id),
+                started: starts.get(&delivery.id).copied(),
+            };
             leases.entry(position.shard).or_default().push(lease);
         }
     }
@@ -121,14 +135,22 @@ fn leases_by_shard<'a>(
 /// No period has more leases than its count. A message that
 /// is given back unprocessed need not count.
 fn rate(leases: &[Lease<'_>], limits: Limits) -> Option<Broken> {
-    let (count, period) = limits.rate?;
-    leases.iter().find_map(|first| {
-        let is_within =
-            |it: &&Lease<'_>| first.invoked <= it.invoked && it.completed < first.invoked + period;
-        let begun = leases.iter().filter(|it| !it.is_released).filter(is_within).count();
-        let what =
-            || format!("{begun} leases, not {count}, in {period:?} from {:?}", first.invoked);
-        (begun > count as usize).then(|| ("rate", what()))
+    let used = leases.iter().filter(|it| !it.is_released).map(|it| (it.invoked, it.completed));
+    Some(("rate", excess(&Vec::from_iter(used), limits.rate?)?))
+}
+
+/// No period has more starts of jobs than its count, however long their deliveries have waited.
+fn job_rate(leases: &[Lease<'_>], limits: Limits) -> Option<Broken> {
+    let starts = Vec::from_iter(leases.iter().filter_map(|it| it.started));
+    Some(("rate of jobs", excess(&starts, limits.rate?)?))
+}
+
+/// Describes a period that certainly has too many events, given their earliest and latest times.
+fn excess(events: &[(Duration, Duration)], (count, period): (u32, Duration)) -> Option<String> {
+    events.iter().find_map(|&(from, _)| {
+        let within = events.iter().filter(|it| from <= it.0 && it.1 < from + period).count();
+        (within > count as usize)
+            .then(|| format!("{within}, not {count}, in {period:?} from {from:?}"))
     })
 }
 

@@ -397,6 +397,20 @@ fn a_rate_holds_in_every_period() {
     assert_eq!(limited(2, 10), ["rate"]);
 }
 
+/// Behaviour B79.
+#[test]
+fn jobs_keep_a_rate_although_their_deliveries_have_waited() {
+    let limited = |count| {
+        let story =
+            (1..=3).fold(Story::new(Order::None), |it, id| it.publish(id).deliver(id, id, 1));
+        let story = (1..=3).fold(story, |it, id| it.then(Call::Start(id)));
+        let limits = Limits { rate: Some((count, Duration::from_secs(6))), per_key: None };
+        story.then(Call::Limited("g".into(), limits)).always().rules()
+    };
+    assert_eq!(limited(3), ACCEPTED);
+    assert_eq!(limited(2), ["rate of jobs"]);
+}
+
 /// Behaviour B27.
 #[test]
 fn a_key_has_no_more_leases_than_its_limit() {

@@ -120,6 +120,7 @@ def options():
         ("Subscribe start: Some(Oldest), resumes: true", 0x20, subscribe(1, 1)),
         ("Subscribe start: Some(End), resumes: false", 0x20, subscribe(2, 0)),
         ("Deliver failures: 1, is_suspect: true, lease: 30s, start_within: 20ms", 0x24, pack(">IHIQQIIII", 1, 1, 3, 9, 2, 2, 1 << 31 | 1, 30_000, 20) + name("") + batch(row())),
+        ("Settle action: Start", 0x25, pack(">IIHIQHQIBI", 1, 30_000, 1, 1, 3, 1, 9, 2, 6, 0) + text("")),
         ("Peek bytes_max: 4096, is_delayed: true", 0x28, address + shard + pack(">BQQHI", 0, 0, 0, 10, 1 << 31 | 4096)),
         ("Peeked end: false", 0x29, pack(">QBHQ", 10, 0, 1, 9) + name("group billing: poison") + batch(row())),
         ("Pull lease: None, batches_keys: true", 0x38, pull(1 << 15 | 10, 0)),

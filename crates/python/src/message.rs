@@ -270,6 +270,11 @@ impl Message {
         Ok(Call::unit(runtime, async move { received.release().await }))
     }
 
+    fn _start(&self) -> PyResult<Call> {
+        let (received, runtime) = self.delivery()?;
+        Ok(Call::new(runtime, async move { Ok(received.start().await) }))
+    }
+
     fn _lease(&self) -> PyResult<Call> {
         let (received, runtime) = self.delivery()?;
         Ok(Call::new(runtime, async move { Ok(Lease::new(runtime, received.lease().await)) }))

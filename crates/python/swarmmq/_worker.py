@@ -181,6 +181,14 @@ def _seconds(name: str, duration: Duration) -> float:
     return seconds
 
 
+class _Job:
+    """A message from its arrival until its handler has ended."""
+
+    def __init__(self, message: Message, lease: Lease) -> None:
+        self.message, self.lease = message, lease
+        self.started = asyncio.Event()
+
+
 class _Worker:
     def __init__(
         self,
@@ -198,6 +206,8 @@ class _Worker:
         self._suspends = suspends
         self._slots = asyncio.Semaphore(settings.concurrency)
         self._running: set[asyncio.Task[None]] = set()
+        # The tasks of handlers that wait for a certain lease, or for a rate.
+        self._waiting: dict[_Job, asyncio.Task[BaseException | None]] = {}
         # Bounded by the credit of the consumer.
         self._settling: set[asyncio.Task[None]] = set()
         self._abandoned: set[asyncio.Task[BaseException | None]] = set()
@@ -213,6 +223,8 @@ class _Worker:
         try:
             await asyncio.wait(ends, return_when=asyncio.FIRST_COMPLETED)
             consumer.set_job_slots(0)
+            for waiting in self._waiting.values():
+                waiting.cancel()
             await _ended(self._running, self._grace_seconds)
         finally:
             for task in (*ends, *receiving):
@@ -260,26 +272,27 @@ class _Worker:
             lease = await wait(message._lease())
             ending = lease.ending()
             if ending.poll() is ... and not (self._is_stopped() or self._errors):
-                settlement = await self._supervise(message, lease, ending) or settlement
+                settlement = await self._supervise(_Job(message, lease), ending) or settlement
         finally:
             self._slots.release()
             self._settle(message, settlement)
         if len(self._abandoned) > _ABANDONED_MAX:
             raise RuntimeError(f"more than {_ABANDONED_MAX} cancelled handlers have not ended")
 
-    async def _supervise(
-        self, message: Message, lease: Lease, ending: Call[None]
-    ) -> Call[None] | None:
-        """Runs the handler. Returns its settlement, or `None` if the lease is lost."""
-        job = asyncio.ensure_future(self._start(message, lease))
+    async def _supervise(self, job: _Job, ending: Call[None]) -> Call[None] | None:
+        """Runs the handler. Returns its settlement, or `None` if the message goes back."""
+        message = job.message
+        task = self._waiting[job] = asyncio.ensure_future(self._start(job))
         lost = asyncio.ensure_future(wait(ending))
         ends: list[asyncio.Future[Any]] = [lost]
         if (seconds := self._timeout_seconds) is not None:
-            ends.append(asyncio.ensure_future(self._time_out(lease, seconds)))
+            ends.append(asyncio.ensure_future(self._time_out(job, seconds)))
         try:
-            await asyncio.wait([job, *ends], return_when=asyncio.FIRST_COMPLETED)
-            if job.done():
-                return _settlement(message, job.result())
+            await asyncio.wait([task, *ends], return_when=asyncio.FIRST_COMPLETED)
+            if not job.started.is_set():
+                return None
+            if task.done():
+                return _settlement(message, task.result())
             if lost.done():
                 log.warning("job %s cancelled: its lease is lost", message.id)
                 return None
@@ -287,14 +300,23 @@ class _Worker:
         finally:
             for end in ends:
                 end.cancel()
-            await self._cancel(message, job)
+            self._waiting.pop(job, None)
+            await self._cancel(job, task)
 
-    async def _time_out(self, lease: Lease, seconds: float) -> None:
-        await (wait(lease.certain(seconds)) if self._suspends else asyncio.sleep(seconds))
+    async def _time_out(self, job: _Job, seconds: float) -> None:
+        await job.started.wait()
+        await (wait(job.lease.certain(seconds)) if self._suspends else asyncio.sleep(seconds))
 
-    async def _start(self, message: Message, lease: Lease) -> BaseException | None:
-        job = self._handle(message)
-        return await (_while_certain(lease, job) if self._suspends else job)
+    async def _start(self, job: _Job) -> BaseException | None:
+        if not job.lease.is_certain():
+            await wait(job.lease.certain(0))
+        # No other task runs between the grant and the handler.
+        if not await wait(job.message._start()) or self._is_stopped():
+            return None
+        del self._waiting[job]
+        job.started.set()
+        work = self._handle(job.message)
+        return await (_while_certain(job, work) if self._suspends else work)
 
     async def _handle(self, message: Message) -> BaseException | None:
         """Returns how the handler failed. Even `sys.exit` fails only this job."""
@@ -313,13 +335,13 @@ class _Worker:
             return error
         return None
 
-    async def _cancel(self, message: Message, job: asyncio.Task[BaseException | None]) -> None:
-        if job.cancel():
-            await asyncio.wait([job], timeout=_CANCEL_SECONDS)
-        if not job.done():
-            log.warning("job %s was cancelled and has not ended; it is abandoned", message.id)
-            self._abandoned.add(job)
-            job.add_done_callback(self._abandoned.discard)
+    async def _cancel(self, job: _Job, task: asyncio.Task[BaseException | None]) -> None:
+        if task.cancel():
+            await asyncio.wait([task], timeout=_CANCEL_SECONDS)
+        if not task.done():
+            log.warning("job %s was cancelled and has not ended; it is abandoned", job.message.id)
+            self._abandoned.add(task)
+            task.add_done_callback(self._abandoned.discard)
 
     def _settle(self, message: Message, settlement: Call[None]) -> None:
         async def confirm() -> None:
@@ -336,7 +358,7 @@ class _Worker:
 
 
 @coroutine
-def _while_certain(lease: Lease, work: Coroutine[Any, Any, T]) -> Generator[Any, None, T]:
+def _while_certain(job: _Job, work: Coroutine[Any, Any, T]) -> Generator[Any, None, T]:
     """Awaits `work`, and holds its next step back while the lease is not certain.
 
     A cancellation passes at once.
@@ -345,9 +367,9 @@ def _while_certain(lease: Lease, work: Coroutine[Any, Any, T]) -> Generator[Any,
     while True:
         try:
             if not (
-                lease.is_certain() or isinstance(error, asyncio.CancelledError | GeneratorExit)
+                job.lease.is_certain() or isinstance(error, asyncio.CancelledError | GeneratorExit)
             ):
-                yield from wait(lease.certain(0)).__await__()
+                yield from wait(job.lease.certain(0)).__await__()
         except BaseException as interruption:
             error = interruption
         try:

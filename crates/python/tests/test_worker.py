@@ -286,6 +286,58 @@ def test_only_the_job_that_crashes_the_process_becomes_a_dead_letter(
     assert list(dead_letters(client)) == [b"crash"]
 
 
+@pytest.mark.parametrize("handler", ["def", "async def"])
+def test_the_jobs_of_a_worker_that_was_frozen_keep_the_rate(
+    client: Client, start: Start, swarmmq_cluster: Cluster, handler: str
+) -> None:
+    client.create_group("jobs", "default")
+    swarmmq_cluster.command("group", "set", "jobs", "default", "--rate", "1/s")
+    process = start(f"""
+        import asyncio, inspect, time, swarmmq, swarmmq.aio
+        {handler} handle(job):
+            print(time.monotonic())
+        async def main():
+            await (await (await swarmmq.aio.connect()).subscribe("jobs")).run(handle, concurrency=8)
+        if inspect.iscoroutinefunction(handle):
+            asyncio.run(main())
+        swarmmq.connect().subscribe("jobs").run(handle, concurrency=8)
+    """)
+    send(client, "first")
+    until(lambda: lag(client, "jobs") == 0)
+    process.send_signal(signal.SIGSTOP)
+    send(client, *["later"] * 3)
+    until(lambda: client.address_info("jobs").groups["default"].leased == 3)
+    thawed = time.monotonic()
+    process.send_signal(signal.SIGCONT)
+    later = [float(line(process)) - thawed for _ in range(4)][1:]
+    assert all(at >= number for number, at in enumerate(later)), later
+
+
+def test_jobs_keep_the_rate_although_their_event_loop_is_stalled_again_and_again(
+    client: Client, swarmmq_cluster: Cluster
+) -> None:
+    client.create_group("jobs", "default")
+    swarmmq_cluster.command("group", "set", "jobs", "default", "--rate", "2/s")
+    send(client, *["job"] * 6)
+    starts: list[float] = []
+
+    async def main() -> None:
+        done = asyncio.Event()
+
+        async def handle(_: Message) -> None:
+            starts.append(time.monotonic())
+            if len(starts) <= 2:
+                time.sleep(3)
+            if len(starts) == 6:
+                done.set()
+
+        async with await aio.connect() as own:
+            await (await own.subscribe("jobs")).run(handle, stop=done, concurrency=8)
+
+    asyncio.run(main())
+    assert all(at >= starts[1] + 3 + number / 2 for number, at in enumerate(starts[2:])), starts
+
+
 BLOCKING = """
     import swarmmq
     def handle(job):

@@ -155,6 +155,8 @@ pub enum Bug {
     ExceedKeyLimit,
     /// Let a new leader begin with a full bucket.
     FillBucketAtElection,
+    /// Let every job start at once, although its delivery may have waited.
+    GrantEveryStart,
     /// Let a new leader wait for the whole leases of a consumer that has gone.
     ForgetDeparturesAtElection,
     /// Call the loss of a node harmless although the others reach each other only through it.
@@ -250,6 +252,7 @@ pub const ALL: &[Bug] = &[
     Bug::ForgetTurnsAtElection,
     Bug::ExceedKeyLimit,
     Bug::FillBucketAtElection,
+    Bug::GrantEveryStart,
     Bug::ForgetDeparturesAtElection,
     Bug::OverlookCutLinks,
     Bug::OverlookClusterShard,

@@ -196,10 +196,12 @@ variants! {
 }
 
 impl ReceiptUse {
-    /// What `frame` requests. `total_max`: the setting `consumer.lease_max`.
-    pub fn of(frame: &SettleReceipt, total_max: Duration) -> Self {
+    /// What `frame` requests. `total_max`: the setting `consumer.lease_max`. `None`: its action is
+    /// not for a pulled message.
+    pub fn of(frame: &SettleReceipt, total_max: Duration) -> Option<Self> {
         let (address, reason) = (&frame.receipt.address, frame.reason.clone());
-        match frame.action {
+        Some(match frame.action {
+            SettleAction::Start => return None,
             SettleAction::Ack => Self::Ack { is_late: frame.is_late },
             SettleAction::Extend { duration } => Self::Reschedule { duration, total_max },
             SettleAction::Nack { delay } => Self::Return(Cause::Refused { delay }, reason),
@@ -207,6 +209,6 @@ impl ReceiptUse {
             SettleAction::Defer { delay } => Self::Return(Cause::Deferred { delay }, String::new()),
             SettleAction::DeadLetter if has_dead_letters(address) => Self::DeadLetter(reason),
             SettleAction::DeadLetter => Self::Return(Cause::Refused { delay: None }, reason),
-        }
+        })
     }
 }

@@ -138,6 +138,8 @@ pub struct Delivery {
     pub attempt: Attempt,
     /// Earlier deliveries that failed.
     pub failures: u32,
+    /// See [`DeliverItem::start_within`].
+    pub start_within: Duration,
     /// Why it is a dead letter; empty if it is none.
     pub reason: String,
     /// The messages as their producer sealed them.
@@ -302,6 +304,9 @@ pub struct Consumer {
     to_settle: VecDeque<Range<DeliveryId>>,
     /// Leases to extend, with their new durations. Zero only confirms one.
     to_extend: Vec<(DeliveryId, Duration)>,
+    /// See [`Consumer::request_start`]: the requests to send, and the results of others.
+    to_start: Vec<Handout>,
+    starts: Vec<(Handout, bool)>,
     pending_requests: BTreeMap<u64, PendingRequest>,
     next_request: u64,
     unsent_credit_messages: u32,
@@ -344,6 +349,7 @@ enum PendingRequest {
     },
     Unsubscribe,
     Settle(Vec<PendingItem>),
+    Start(Handout),
 }
 
 /// A request about one lease, or an acknowledgement of several. Its response is ignored if the
@@ -382,6 +388,8 @@ impl Consumer {
             ready: VecDeque::new(),
             to_settle: VecDeque::new(),
             to_extend: Vec::new(),
+            to_start: Vec::new(),
+            starts: Vec::new(),
             pending_requests: BTreeMap::new(),
             next_request,
             unsent_credit_messages: 0,
@@ -476,6 +484,17 @@ impl Consumer {
         });
     }
 
+    /// Asks the leader once whether the rate of the group lets the job of a single message start
+    /// now. [`Consumer::take_starts`] has the result.
+    pub fn request_start(&mut self, handout: Handout) {
+        self.to_start.push(handout);
+    }
+
+    /// The requests for starts that have ended since the last call, and whether they are granted.
+    pub fn take_starts(&mut self) -> Vec<(Handout, bool)> {
+        std::mem::take(&mut self.starts)
+    }
+
     /// Handles a new connection.
     pub fn connected(&mut self, now: Instant) {
         if self.state == SubscriptionState::Disconnected {
@@ -501,6 +520,9 @@ impl Consumer {
         }
         self.state = SubscriptionState::Disconnected;
         for pending in std::mem::take(&mut self.pending_requests).into_values() {
+            if let PendingRequest::Start(handout) = pending {
+                self.starts.push((handout, false));
+            }
             let PendingRequest::Settle(which) = pending else { continue };
             for (ids, (ticket, _)) in
                 which.into_iter().filter_map(|it| Some((it.ids, it.overtaken?)))
@@ -658,6 +680,7 @@ impl Consumer {
                 self.check_extensions(now);
                 self.check_confirmations(now);
                 self.report_begun(now, out);
+                self.send_starts(out);
                 if self.retry_at <= now {
                     self.send_settlements(now, out);
                 }
@@ -766,6 +789,23 @@ impl Consumer {
                 self.to_extend.extend(keys_of(ids).map(|id| (id, duration)));
                 self.next_confirmation = Some(now + CONFIRM_PAUSE);
             }
+        }
+    }
+
+    /// Each has a frame of its own, because a response waits for all items of its frame.
+    fn send_starts(&mut self, out: &mut BytesMut) {
+        for handout in std::mem::take(&mut self.to_start) {
+            let message = self.lease(handout).and(self.held.get(&handout.id));
+            let Some(&Message { term, attempt, .. }) = message else {
+                self.starts.push((handout, false));
+                continue;
+            };
+            let (DeliveryId { shard, offset }, action) = (handout.id, SettleAction::Start);
+            let reason = String::new();
+            let items = vec![SettleItem { shard, offset, count: 1, term, attempt, action, reason }];
+            let settle =
+                Settle { subscription: self.config.subscription, deadline: DEADLINE, items };
+            frame::encode(&settle, self.request(PendingRequest::Start(handout)), out);
         }
     }
 
@@ -972,7 +1012,8 @@ impl Consumer {
             self.to_settle.push_back(id.span(count));
         } else {
             self.untaken += count as u32;
-            self.ready.push_back(Delivery { id, attempt, failures, reason, sealed: batch });
+            let (start_within, sealed) = (item.start_within, batch);
+            self.ready.push_back(Delivery { id, attempt, failures, start_within, reason, sealed });
         }
     }
 
@@ -1107,8 +1148,13 @@ impl Consumer {
 
     /// Handles the response to settlements.
     pub fn on_settled(&mut self, now: Instant, request: u64, frame: &Settled) {
-        if let Some(PendingRequest::Settle(which)) = self.pending_requests.remove(&request) {
-            self.apply_outcomes(now, which, &frame.runs);
+        match self.pending_requests.remove(&request) {
+            Some(PendingRequest::Settle(which)) => self.apply_outcomes(now, which, &frame.runs),
+            Some(PendingRequest::Start(handout)) => {
+                let is_granted = frame.runs.first().is_some_and(|it| it.outcome == Outcome::Ok);
+                self.starts.push((handout, is_granted));
+            }
+            _ => {}
         }
     }
 
@@ -1208,6 +1254,7 @@ impl Consumer {
                 let (outcome, code) = (response.outcome, response.code);
                 self.apply_outcomes(now, which, &[SettledRun { count: u16::MAX, outcome, code }]);
             }
+            Some(PendingRequest::Start(handout)) => self.starts.push((handout, false)),
             None => {}
         }
     }

@@ -3,7 +3,7 @@
 //! Each subscription has to request messages by itself, since any address may have the next one. So
 //! more can arrive than the application has room for. The addresses take turns, and what has to
 //! wait for long goes back to the group, where another consumer may be idle. What a rate has spaced
-//! goes back almost at once, so that jobs are spaced too (promise P3).
+//! goes back almost at once, while the leader can still refund it.
 
 use std::{
     collections::{BTreeMap, VecDeque},

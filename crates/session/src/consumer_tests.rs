@@ -729,6 +729,29 @@ fn a_followed_lease_is_certain_from_the_request_that_its_leader_has_granted() {
 }
 
 #[test]
+fn each_request_for_a_start_has_one_result() {
+    let (mut rig, job) = (Rig::holding(&[1]), handout(1, Attempt(1)));
+    let send_start = |rig: &mut Rig| {
+        rig.session.request_start(job);
+        rig.step(Input::Wait(Duration::ZERO))
+    };
+    for (outcome, code) in [(Failed, Some(Code::Busy)), (Unknown, None), (Done, None)] {
+        let sent = send_start(&mut rig);
+        assert_settles(&sent, &[(1, 5, 1, SettleAction::Start)]);
+        rig.step(Input::Outcomes(request(&sent), &[(1, outcome, code)]));
+        assert_eq!(rig.session.take_starts(), [(job, outcome == Done)]);
+    }
+    send_start(&mut rig);
+    rig.step(Input::Disconnect);
+    assert_eq!(rig.session.take_starts(), [(job, false)]);
+
+    assert_eq!((send_start(&mut rig), rig.session.take_starts()), (vec![], vec![]));
+    let subscribe = rig.step(Input::Connect);
+    rig.step(Input::Subscribed(request(&subscribe), 5, &[1]));
+    assert_eq!(rig.session.take_starts(), [(job, false)], "its lease is lost");
+}
+
+#[test]
 fn a_newer_lease_is_extended_on_its_own_schedule() {
     let mut rig = Rig::extending();
     rig.step(Input::Deliver(&[(1, 1)]));

@@ -601,6 +601,7 @@ fn first_seed(bug: Bug) -> u64 {
         Bug::ReleaseNamedChunks => 56,
         Bug::ExpireRedriven => 844,
         Bug::FillBucketAtElection => 31,
+        Bug::GrantEveryStart => 237,
         Bug::AckWithoutLease => 115,
         Bug::AcceptGaps => 358,
         Bug::TakeBatchForCopy => 159,

@@ -3,7 +3,7 @@
 use std::{
     fs::{self, File},
     process::Stdio,
-    time::Duration,
+    time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
 use rustix::process::Signal;
@@ -280,6 +280,31 @@ fn a_suspended_job_ends_when_its_guard_is_killed() {
     until("the job has ended", LONG, || running(&dev) == 0);
     until("its exit", Duration::from_secs(25), || worker.0.try_wait().unwrap().is_some());
     assert_eq!(worker.0.wait().unwrap().code(), Some(7));
+}
+
+/// Promise P3. Found bug: what was delivered to a frozen worker started right beside the next.
+#[test]
+fn the_jobs_of_a_worker_that_was_frozen_keep_the_rate_of_their_group() {
+    let dev = start(&[]);
+    json(&dev, "group set jobs default --rate 1/s");
+    let words = ["recv", "jobs", "--exec", "date +%s.%N >>starts", "--parallel", "8", "-n", "4"];
+    let worker = Running(dev.command(&words).spawn().unwrap());
+    let starts = || -> Vec<f64> {
+        let text = fs::read_to_string(dev.path("starts")).unwrap_or_default();
+        text.lines().map(|line| line.parse().unwrap()).collect()
+    };
+    let group = || json(&dev, "group ls jobs")["groups"][0].clone();
+    send(&dev, &["first".into()]);
+    until("the first job is settled", LONG, || group()["lag_messages"] == 0);
+    signal(worker.pid(), Signal::STOP);
+    send(&dev, &vec!["later".into(); 3]);
+    until("a delivery has waited", LONG, || group()["lag_seconds"].as_f64() > Some(2.5));
+    let thawed = SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_secs_f64();
+    signal(worker.pid(), Signal::CONT);
+    assert_eq!(worker.code(), Some(0));
+    // A loaded machine can delay any job, but let none start early.
+    let later = Vec::from_iter(starts()[1..].iter().map(|at| at - thawed));
+    assert!(later.len() == 3 && later.iter().zip(0..).all(|(at, n)| *at >= n.into()), "{later:?}");
 }
 
 /// Found by a newcomer: it waited 30 s for the settlement, whatever signals it got.

@@ -82,6 +82,8 @@ struct State {
     waiting: Tickets<Settlement, (), Instant>,
     /// Leases that the program follows, with what it knows of them.
     watched: Vec<(Handout, watch::Sender<Times>)>,
+    /// Jobs that wait for the response to their start.
+    starting: Vec<(Handout, oneshot::Sender<()>)>,
     closing_until: Option<Instant>,
     done: Vec<oneshot::Sender<()>>,
 }
@@ -206,6 +208,7 @@ impl Consumers {
             joined: Some((self.clock.of(until), subscription.joined)),
             waiting: Tickets::default(),
             watched: Vec::new(),
+            starting: Vec::new(),
             closing_until: None,
             done: Vec::new(),
         };
@@ -279,6 +282,15 @@ impl Consumers {
             if reply.send(Lease { times }).is_ok() {
                 state.watched.push((handout, sender));
             }
+        }
+    }
+
+    /// Asks whether a job may start now. Replies if so, and drops the reply if not.
+    pub(super) fn request_start(&mut self, number: u64, job: Handout, reply: oneshot::Sender<()>) {
+        let Some(state) = self.states.get_mut(&number) else { return };
+        if let Some(session) = state.sessions.get_mut(job.0) {
+            session.request_start(job.1);
+            state.starting.push((job, reply));
         }
     }
 
@@ -421,6 +433,7 @@ impl Consumers {
         let mut over = Vec::new();
         for (number, state) in &mut self.states {
             state.report_leases(self.clock);
+            state.report_starts();
             state.sessions.iter_mut().for_each(|it| it.take_resolutions(&mut self.settlements));
             for SettleResolution { ticket, count, result } in self.settlements.drain(..) {
                 state.waiting.redeem(ticket..ticket + count, |it, _, _| it.respond(end(result)));
@@ -592,6 +605,22 @@ impl State {
         });
     }
 
+    /// Reports the responses to starts, and refuses those whose leases have ended.
+    fn report_starts(&mut self) {
+        for session in self.sessions.iter_mut() {
+            for (handout, is_granted) in session.take_starts() {
+                let job = (session.subscription(), handout);
+                let requested = self.starting.extract_if(.., |(of, _)| *of == job).next();
+                if let Some((_, reply)) = requested.filter(|_| is_granted) {
+                    // The program may have stopped waiting.
+                    let _dropped = reply.send(()).is_err();
+                }
+            }
+        }
+        let is_held = |job: Handout| self.sessions.get(job.0).and_then(|it| it.lease(job.1));
+        self.starting.retain(|(job, _)| is_held(*job).is_some());
+    }
+
     /// Ends the program's pending calls with what is certain about them.
     fn finish(mut self) {
         let refusal = self.refusal;
@@ -711,12 +740,12 @@ fn seen(
     delivery: &Delivery,
     opened: impl Iterator<Item = Opened>,
 ) -> impl Iterator<Item = Handed> {
-    let (mut rows, failures) = (delivery.sealed.rows(), delivery.failures);
+    let (mut rows, &Delivery { failures, start_within, .. }) = (delivery.sealed.rows(), delivery);
     opened.zip(0..).map(move |(opened, at)| {
         let (handout, row) = (delivery.handout().part(at, 1), rows.next().expect("it was opened"));
         let sealed = (delivery.sealed.id().plus(at.into()), row);
         let message = Seen::of((address, handout.id), sealed, opened, delivery.reason.clone());
-        Handed::Message { message, failures, handout: (subscription, handout) }
+        Handed::Message { message, failures, start_within, handout: (subscription, handout) }
     })
 }
 

@@ -529,6 +529,9 @@ impl Driver {
             Command::WatchLease { number, handout, reply } => {
                 self.consumers.watch_lease(number, handout, reply)
             }
+            Command::StartJob { number, handout, reply } => {
+                self.consumers.request_start(number, handout, reply)
+            }
             Command::CloseConsumer { number, done } => self.consumers.close(number, done),
             Command::Request(request, until) => self.requests.submit(request, self.clock.of(until)),
             Command::ReloadKeyring(reply) => self.keyring.reload(reply),
@@ -704,6 +707,7 @@ impl Driver {
                 | Command::Wait(_)
                 | Command::JobSlots { .. }
                 | Command::WatchLease { .. }
+                | Command::StartJob { .. }
                 | Command::KeyringState(_)
                 | Command::CloseConsumer { .. }
                 | Command::Close { .. } => {}

@@ -210,6 +210,31 @@ async fn a_worker_continues_after_a_message_that_it_cannot_decrypt() {
     assert_eq!(actions, [SettleAction::DeadLetter, SettleAction::Ack]);
 }
 
+/// Behaviour B79.
+#[tokio::test]
+async fn a_job_that_waits_for_a_rate_does_not_run_and_goes_back_at_a_stop() {
+    let Fixture { mut peer, consumer, subscription, client: _client, node: _node } =
+        start(SubscribeOptions::default()).await;
+    peer.deliver_within(subscription, messages([0]), Duration::from_millis(10)).await;
+    let (stop, stopped) = tokio::sync::oneshot::channel::<()>();
+    let worker = consumer.run(1, async |_| Ok(())).grace(Duration::from_hours(1));
+    let (_working, mut stop) = (tokio::spawn(worker.until(stopped)), Some(stop));
+    let (mut refusals, busy) = (0, [(Outcome::Failed, Some(Code::Busy))]);
+    let last = soon(async {
+        loop {
+            let (request, settle) = peer.expect_settle().await;
+            match settle.items[0].action {
+                SettleAction::Start => refusals += 1,
+                SettleAction::Extend { .. } => {}
+                other => break other,
+            }
+            peer.settled(request, &busy).await;
+            stop.take_if(|_| refusals == 3);
+        }
+    });
+    assert_eq!((last.await, stop.is_none()), (SettleAction::Release, true));
+}
+
 #[tokio::test]
 async fn an_undecryptable_message_can_be_retried_like_any_other() {
     let mut fixture = start(SubscribeOptions::default().unopened(Unopened::Retry)).await;

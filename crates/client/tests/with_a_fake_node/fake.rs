@@ -315,6 +315,16 @@ impl Peer {
 
     /// Neighbours come as one batch.
     pub(crate) async fn deliver(&mut self, subscription: u32, messages: Vec<(u64, Batch)>) {
+        self.deliver_within(subscription, messages, Duration::ZERO).await;
+    }
+
+    /// The same in a group with a rate, unless `start_within` is zero.
+    pub(crate) async fn deliver_within(
+        &mut self,
+        subscription: u32,
+        messages: Vec<(u64, Batch)>,
+        start_within: Duration,
+    ) {
         let joined = |run: &[(u64, Batch)]| {
             let rows = run.iter().flat_map(|(_, single)| single.bytes().to_vec());
             Batch::new(run[0].1.head().clone(), rows.collect()).unwrap()
@@ -329,7 +339,7 @@ impl Peer {
                 failures: 0,
                 is_suspect: false,
                 lease: Duration::from_secs(30),
-                start_within: Duration::ZERO,
+                start_within,
                 reason: String::new(),
                 batch: joined(run),
             })

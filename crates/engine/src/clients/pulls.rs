@@ -494,6 +494,9 @@ impl Clients {
             let why = "the receipt is from another cluster";
             return self.fail(connection, request, Code::WrongCluster, why);
         }
+        let Some(usage) = ReceiptUse::of(frame, cx.settings.lease_max) else {
+            return self.fail(connection, request, Code::Malformed, "a receipt starts no job");
+        };
         let index = match cx.shards.find_data(receipt.shard) {
             Ok(index) => index,
             Err(code) => return self.fail(connection, request, code, "no such shard"),
@@ -503,7 +506,6 @@ impl Clients {
         }
         let (address, group) = (receipt.address.clone(), receipt.group.clone());
         self.pulls.note_use(cx, (address.clone(), group.clone()));
-        let usage = ReceiptUse::of(frame, cx.settings.lease_max);
         let event = Event::ReceiptUsed { address, group, lease: receipt.lease, usage };
         let purpose = Purpose::Receipt { connection, request, _reserved };
         cx.actions.request(index, ShardRequest::Propose(event.into()), purpose);

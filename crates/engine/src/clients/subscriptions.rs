@@ -1044,7 +1044,7 @@ impl Clients {
         for item in &frame.items {
             // No subscription is fed by the cluster's own shard.
             let index = cx.shards.find(item.shard).unwrap_or(cx.shards.cluster());
-            let ends = !matches!(item.action, SettleAction::Extend { .. });
+            let ends = !matches!(item.action, SettleAction::Extend { .. } | SettleAction::Start);
             let mut keys = (index, item.offset.0).span(item.count.into());
             items.push((keys.clone(), item.attempt, ends));
             while !keys.is_empty() {

@@ -1,7 +1,7 @@
 //! Settlements of deliveries: checks them, and responds when the shard has decided on
 //! all.
 
-use std::ops::Range;
+use std::{ops::Range, time::Duration};
 
 use swarmmq_protocol::{
     error::{Code, Outcome as MessageOutcome},
@@ -112,7 +112,7 @@ impl Leader {
     }
 
     /// Passes one settlement to its shard. Returns whether the shard has decided already. `Err`:
-    /// the lease is lost.
+    /// it is refused.
     fn settle_one(
         &mut self,
         cx: &mut Context,
@@ -126,6 +126,7 @@ impl Leader {
                 Settlement::Nack { delay: *delay, reason: item.reason.clone() }
             }
             SettleAction::Extend { duration } => Settlement::Extend(*duration),
+            SettleAction::Start => Settlement::Extend(Duration::ZERO),
             SettleAction::DeadLetter => Settlement::DeadLetter { reason: item.reason.clone() },
             SettleAction::Ack | SettleAction::Release => Settlement::Release,
             SettleAction::Defer { delay } => Settlement::Defer(*delay),
@@ -143,6 +144,9 @@ impl Leader {
         );
         if decided != Ok(false) {
             self.waiting.remove(&ticket);
+        }
+        if decided.is_ok() && item.action == SettleAction::Start {
+            shard.requests().start_job(cx.now, id)?;
         }
         decided
     }

@@ -222,6 +222,7 @@ pub(crate) fn examples() -> Vec<ShardRequest> {
                 item(SettleAction::DeadLetter),
                 item(SettleAction::Release),
                 item(SettleAction::Defer { delay: second }),
+                item(SettleAction::Start),
             ],
         },
         ShardRequest::Mark,

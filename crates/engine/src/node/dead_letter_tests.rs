@@ -586,3 +586,31 @@ fn a_message_that_is_given_back_untouched_keeps_its_slot_of_the_rate() {
         assert_eq!(named(&story.deliveries(1)), again);
     }
 }
+
+/// Behaviour B79.
+#[test]
+fn late_jobs_start_at_the_rate_and_deliveries_pause_until_they_have() {
+    let mut story = Story::new(Order::Total, Settings::default());
+    story.subscribe("a", "g", 1);
+    let (group, rate_limit) = (GroupName::parse("g").unwrap(), "1/2s".parse().ok());
+    let change = ControlChange { rate_limit, ..Default::default() };
+    let limit = AdminRequest::Group(GroupRequest::Control { address: address(), group, change });
+    story.world.request(story.connection, &Frame::Admin(Admin(limit)));
+    story.world.pass(Duration::from_secs(3));
+    story.publish(&[None; 3]);
+    story.world.pass(Duration::from_secs(3));
+    let late = story.deliveries(1);
+    assert_eq!(named(&late), [(0, 1), (1, 1)]);
+    story.settle(1, &late[..1], SettleAction::Start);
+    for _ in 0..2 {
+        let start = settle(1, &[&late[1]], SettleAction::Start);
+        let refused = outcomes(story.world.request(story.connection, &start));
+        assert_eq!(refused, [(Outcome::Failed, Code::Busy.number())]);
+        story.world.pass(Duration::from_millis(1100));
+    }
+    story.settle(1, &late[1..], SettleAction::Start);
+    assert_eq!(named(&story.deliveries(1)), []);
+    story.world.pass(Duration::from_secs(1));
+    assert_eq!(named(&story.deliveries(1)), [(2, 1)]);
+    story.settle(1, &late, SettleAction::Ack);
+}

@@ -168,6 +168,11 @@ impl Requests<'_> {
         self.delivery.begun(now, subscriber, items);
     }
 
+    /// Lets a job of `subscriber` start now. [`Code::Busy`]: the rate of its group does not.
+    pub fn start_job(&mut self, now: Now, subscriber: SubscriberId) -> Result<(), Code> {
+        self.delivery.start_job(now, self.state, subscriber)
+    }
+
     /// Settles one message. `Ok(true)`: done. `Ok(false)`: the response follows with `ticket`.
     ///
     /// * `lease_max`: longest time from delivery for which a lease can be extended.

@@ -257,8 +257,8 @@ pub struct DeliverItem {
     pub is_suspect: bool,
     /// Length of the leases.
     pub lease: Duration,
-    /// The group has a rate: a worker that cannot start them within this time gives them back, or
-    /// their jobs would start too close to the next. Zero: any time.
+    /// Not zero: the group has a rate, so their jobs need a [`SettleAction::Start`]. A worker that
+    /// has no room for them within this time gives them back.
     pub start_within: Duration,
     /// Reason why the message is a dead letter; empty if it is not one.
     pub reason: String,
@@ -407,6 +407,9 @@ variants! {
             /// Shortest pause before the next delivery.
             delay: Duration,
         } = 6,
+        /// The job of the message is about to start. The lease continues. It is refused with
+        /// `busy` while that would exceed the rate of the group. Not for a pulled message.
+        Start = 7,
     }
 }
 
@@ -420,6 +423,7 @@ impl SettleAction {
             Self::DeadLetter => (3, 0),
             Self::Release => (4, 0),
             Self::Defer { delay } => (5, millis(delay)),
+            Self::Start => (6, 0),
         };
         out.put_u8(action);
         out.put_u32(argument);
@@ -435,6 +439,7 @@ impl SettleAction {
             3 => Self::DeadLetter,
             4 => Self::Release,
             5 => Self::Defer { delay: duration },
+            6 => Self::Start,
             _ => return Err(DecodeError::Invalid("action")),
         })
     }

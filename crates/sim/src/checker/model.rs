@@ -318,6 +318,9 @@ impl Observed {
             };
             let delivery = self.delivery(consumer, job, id);
             push(Call::Deliver(delivery), self.leased(job), job.begun, Outcome::Done);
+            if let Some((requested, granted)) = job.started {
+                push(Call::Start(id), requested, granted, Outcome::Done);
+            }
             if let Some((settlement, at)) = job.settled {
                 let known = job.resolved.filter(|(outcome, _)| *outcome != Outcome::Unknown);
                 let (outcome, completed) = known.unwrap_or((Outcome::Unknown, Duration::MAX));
@@ -461,6 +464,7 @@ impl Observed {
                 "a limit lasted across a new leader",
                 self.records.iter().filter(is_limited_across).count() as u64,
             ),
+            ("a job started under a rate", jobs(&|job| job.started.is_some())),
             ("a pull was repeated", self.repeated_pulls),
             ("a late acknowledgement counted", self.pulls.iter().filter(is_late).count() as u64),
             ("a third attempt", jobs(&|job| job.attempt == 3)),

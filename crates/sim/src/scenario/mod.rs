@@ -469,6 +469,7 @@ fn breaks_a_promise(bug: Bug) -> bool {
             | Bug::ForgetTurnsAtElection
             | Bug::ExceedKeyLimit
             | Bug::FillBucketAtElection
+            | Bug::GrantEveryStart
             | Bug::ForgetDeparturesAtElection
             | Bug::ShortenPausesAtStep
             | Bug::AgeByJump

@@ -70,6 +70,8 @@ struct Report {
 enum Step {
     Exited(Box<Received>, std::io::Result<Exit>),
     Settled(Report),
+    /// A message whose job has not started is given back.
+    Skipped,
 }
 
 /// The jobs of a worker, each from its start until its message is settled.
@@ -177,6 +179,7 @@ impl Jobs<'_> {
                 Some(step) = self.steps.join_next() => {
                     quiet_since = Instant::now();
                     let is_settled = matches!(step, Ok(Step::Settled(_)));
+                    started -= u64::from(matches!(step, Ok(Step::Skipped)));
                     self.advance(step)?;
                     if is_settled && self.work.guard.is_gone() {
                         let message = "the process that guards the commands was killed";
@@ -217,7 +220,9 @@ impl Jobs<'_> {
                 ));
             }
             // It says nothing about whether the command can run.
-            Step::Exited(message, Ok(exit)) if exit.stop == Some(Stop::NoRequest) => {
+            Step::Exited(message, Ok(exit))
+                if matches!(exit.stop, Some(Stop::NoRequest | Stop::NotStarted)) =>
+            {
                 self.steps.spawn(settle(message, exit, self.phase.subscribe()));
             }
             Step::Exited(message, Ok(exit)) => {
@@ -231,6 +236,7 @@ impl Jobs<'_> {
                 }
             }
             Step::Settled(report) => self.report(report),
+            Step::Skipped => {}
         }
         Ok(())
     }
@@ -272,7 +278,7 @@ async fn settle(message: Box<Received>, exit: Exit, mut phase: watch::Receiver<P
     let intended = match exit.stop {
         None if exit_code == Some(0) => Outcome::Acknowledged,
         Some(Stop::LeaseLost) => Outcome::LeaseLost,
-        Some(Stop::Shutdown) => Outcome::GivenBack,
+        Some(Stop::Shutdown | Stop::NotStarted) => Outcome::GivenBack,
         Some(Stop::NoRequest) => Outcome::DeadLettered,
         None if may_be_innocent() && is_ending(&mut phase).await => Outcome::GivenBack,
         // A timeout counts. Otherwise a job that always hangs would occupy a worker forever.
@@ -300,6 +306,10 @@ async fn settle(message: Box<Received>, exit: Exit, mut phase: watch::Receiver<P
         settled = settlement => settled,
         error = too_late => Err(error),
     };
+    // If that has failed, the message returns with the end of its lease.
+    if exit.stop == Some(Stop::NotStarted) {
+        return Step::Skipped;
+    }
     let result = match &settled {
         Err(Error::LeaseLost) => Outcome::LeaseLost,
         Err(_) if intended != Outcome::LeaseLost => Outcome::Unknown,

@@ -67,6 +67,8 @@ pub(super) enum Phase {
 pub(super) enum Stop {
     /// The worker stops.
     Shutdown,
+    /// The command has not run: the rate of the group did not allow it, or the worker stops.
+    NotStarted,
     LeaseLost,
     /// The job ran for the time of `--job-timeout`.
     Timeout(Duration),
@@ -147,7 +149,7 @@ async fn run_command(
     phase: &mut watch::Receiver<Phase>,
 ) -> io::Result<Exit> {
     let (begun, mut lease) = (Instant::now(), message.lease().await);
-    let end = match may_start(&mut lease, phase).await {
+    let end = match may_start(message, &mut lease, phase).await {
         Ok(end) => end,
         Err(stop) => return Ok(Exit { status: None, stop: Some(stop), duration: begun.elapsed() }),
     };
@@ -207,14 +209,26 @@ async fn run_command(
     Ok(Exit { status: Some(child.wait()?), stop, duration: begun.elapsed() })
 }
 
-/// Waits until the lease is certain, and returns its end.
-async fn may_start(lease: &mut Lease, phase: &mut watch::Receiver<Phase>) -> Result<Instant, Stop> {
+/// Waits until the lease is certain and the rate allows a start. Returns the end of the lease.
+async fn may_start(
+    message: &Received,
+    lease: &mut Lease,
+    phase: &mut watch::Receiver<Phase>,
+) -> Result<Instant, Stop> {
     let mut same = lease.clone();
+    let allowed = async {
+        lease.certain().await;
+        let may_start = message.start().await;
+        lease
+            .end()
+            .ok_or(Stop::LeaseLost)
+            .and_then(|end| may_start.then_some(end).ok_or(Stop::NotStarted))
+    };
     tokio::select! {
         biased;
-        _ = lease.certain() => lease.end().ok_or(Stop::LeaseLost),
+        end = allowed => end,
         () = same.ending() => Err(Stop::LeaseLost),
-        true = stopping(phase) => Err(Stop::Shutdown),
+        Ok(_) = phase.wait_for(|phase| *phase != Phase::Working) => Err(Stop::NotStarted),
     }
 }
 

@@ -36,7 +36,7 @@ impl Spacing {
         })
     }
 
-    /// Time within which the job of a delivery must start: the tolerance.
+    /// Time for which a delivery may wait for a busy worker: the tolerance.
     pub(super) fn start_within(self) -> Duration {
         Duration::from_nanos(self.capacity_ns - self.interval_ns).max(START_TIME_MIN)
     }

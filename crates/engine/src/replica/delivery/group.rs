@@ -173,7 +173,10 @@ pub(super) struct GroupDelivery {
     pub(super) unlogged: Option<(Instant, Vec<(Offset, Attempt)>)>,
     pub(super) paces: Paces,
     pub(super) pulls: GroupPulls,
+    /// Spaces deliveries.
     pub(super) bucket: Bucket,
+    /// Spaces the starts of jobs, which can follow their deliveries at any distance.
+    pub(super) starts: Bucket,
     /// The latest message that was leased under a rate, and what that has cost.
     pub(super) refundable: Option<(Offset, Payment)>,
     /// When checkouts can become possible without an input: a pause or the patience ends, or the

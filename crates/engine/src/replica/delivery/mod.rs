@@ -342,7 +342,8 @@ impl GroupDeliveries {
     }
 
     fn entry(&mut self, (address, group): &GroupKey) -> &mut GroupDelivery {
-        let new = || GroupDelivery { bucket: self.bucket, ..GroupDelivery::default() };
+        let bucket = self.bucket;
+        let new = || GroupDelivery { bucket, starts: bucket, ..GroupDelivery::default() };
         self.all.entry(address.clone()).or_default().entry(group.clone()).or_insert_with(new)
     }
 
@@ -402,6 +403,7 @@ impl Delivery {
                 let run = self.runs.entry(&key);
                 *run = GroupDelivery {
                     bucket: run.bucket,
+                    starts: run.starts,
                     ..GroupDelivery::inherit(group, times, self.bugs)
                 };
                 self.active.insert(key);
@@ -582,6 +584,29 @@ impl Delivery {
         self.active.insert(key.clone());
     }
 
+    /// Pays for the start of a job of `subscriber`. [`Code::Busy`]: it is too early, or the group
+    /// is paused.
+    pub(super) fn start_job(
+        &mut self,
+        now: Now,
+        state: &State,
+        subscriber: SubscriberId,
+    ) -> Result<(), Code> {
+        if self.bugs.has(Bug::GrantEveryStart) {
+            return Ok(());
+        }
+        let key = &self.members.get(&subscriber).ok_or(Code::LeaseLost)?.key;
+        let round = StepContext::of(now, state, key, &self.members);
+        let (round, run) = round.zip(self.runs.get_mut(key)).ok_or(Code::LeaseLost)?;
+        if round.allowance(run.starts) == 0 {
+            // Deliveries pause, or every later job would wait for as long as this one.
+            run.bucket = Bucket::empty(now.monotonic);
+            return Err(Code::Busy);
+        }
+        run.starts.spend(now.monotonic, round.spacing(), 1);
+        Ok(())
+    }
+
     /// Checks a settlement of the first of `offsets`, and of as many more as have the same result.
     /// Returns where those end. If they pass, their event must be proposed. Unless it is an
     /// extension, the leases wait for it.
@@ -724,7 +749,7 @@ impl Delivery {
             Event::Moved { address, step: MoveStep::Open, .. } => {
                 self.runs.bucket = Bucket::empty(now.monotonic);
                 let runs = self.runs.all.get_mut(address).into_iter().flatten();
-                runs.for_each(|(_, run)| run.bucket = self.runs.bucket);
+                runs.for_each(|(_, run)| [run.bucket, run.starts] = [self.runs.bucket; 2]);
             }
             Event::Returned { address, group, items } => {
                 let is_overdue = |item: &Returned| matches!(item.cause, Cause::Overdue { .. });

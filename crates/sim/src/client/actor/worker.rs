@@ -63,10 +63,23 @@ pub struct Job {
     pub arrived: Duration,
     /// When the application began it.
     pub begun: Duration,
+    /// When its start was requested and granted. `None`: not yet, or its group had no rate.
+    pub started: Option<(Duration, Duration)>,
     /// How and when the application settled it.
     pub settled: Option<(Settlement, Duration)>,
     /// What it was told about that, and when.
     pub resolved: Option<(Outcome, Duration)>,
+}
+
+/// A job that waits until the rate of its group lets it start.
+#[derive(Debug)]
+struct Waiting {
+    index: usize,
+    handout: Handout,
+    length: Duration,
+    /// When it requests its start, or has done so.
+    requests_at: Instant,
+    has_requested: bool,
 }
 
 /// One consuming process.
@@ -84,6 +97,7 @@ pub struct Worker {
     rng: Rng,
     /// End, index and handout of the jobs that run.
     running: Vec<(Instant, usize, Handout)>,
+    waiting: Vec<Waiting>,
     /// Since when the session may have had messages ready. `None`: the application waits.
     buffered_since: Option<Instant>,
     /// For how long the last delivery of each message had waited in the gateway.
@@ -114,6 +128,7 @@ impl Worker {
             opener,
             rng,
             running,
+            waiting: Vec::new(),
             buffered_since: None,
             parked: BTreeMap::new(),
         }
@@ -151,7 +166,7 @@ impl Worker {
             self.jobs[index].settled = Some((settlement, time_of(now)));
             self.session.settle(handout, action, String::new(), index as u64);
         }
-        while self.running.len() < self.behaviour.parallel {
+        while self.running.len() + self.waiting.len() < self.behaviour.parallel {
             let Some(delivery) = self.session.next_delivery(1) else {
                 self.buffered_since = None;
                 self.session.wait(now);
@@ -159,9 +174,14 @@ impl Worker {
             };
             self.begin(now, &delivery);
         }
+        for job in self.waiting.iter_mut().filter(|it| it.requests_at <= now && !it.has_requested) {
+            (job.requests_at, job.has_requested) = (now, true);
+            self.session.request_start(job.handout);
+        }
         if is_open {
             self.session.pump(now, out);
         }
+        self.start_jobs(now);
         let mut resolutions = Vec::new();
         self.session.take_resolutions(&mut resolutions);
         for resolution in resolutions.into_iter().flat_map(SettleResolution::singles) {
@@ -171,6 +191,27 @@ impl Worker {
                 SettleResult::Unknown => Outcome::Unknown,
             };
             self.jobs[resolution.ticket as usize].resolved = Some((outcome, time_of(now)));
+        }
+    }
+
+    /// Follows the responses to starts. A job without a lease ends at once.
+    fn start_jobs(&mut self, now: Instant) {
+        let starts = self.session.take_starts();
+        for mut job in std::mem::take(&mut self.waiting) {
+            match starts.iter().find(|(of, _)| *of == job.handout) {
+                Some((_, true)) => {
+                    self.jobs[job.index].started = Some((time_of(job.requests_at), time_of(now)));
+                    self.running.push((now + job.length, job.index, job.handout));
+                }
+                _ if self.session.lease(job.handout).is_none() => {
+                    self.running.push((now, job.index, job.handout));
+                }
+                Some((_, false)) => {
+                    (job.requests_at, job.has_requested) = (now + Duration::from_millis(50), false);
+                    self.waiting.push(job);
+                }
+                None => self.waiting.push(job),
+            }
         }
     }
 
@@ -186,8 +227,22 @@ impl Worker {
             _ => self.rng.between(1, 30),
         };
         self.session.begin(now, delivery.handout());
-        let end = now + Duration::from_millis(millis);
-        self.running.push((end, self.jobs.len(), delivery.handout()));
+        let (index, handout) = (self.jobs.len(), delivery.handout());
+        let length = Duration::from_millis(millis);
+        if delivery.start_within.is_zero() {
+            self.running.push((now + length, index, handout));
+        } else {
+            // Some processes are stalled.
+            let stall_ms = if self.rng.below(3) == 0 { self.rng.between(1, 1500) } else { 0 };
+            let requests_at = now + Duration::from_millis(stall_ms);
+            self.waiting.push(Waiting {
+                index,
+                handout,
+                length,
+                requests_at,
+                has_requested: false,
+            });
+        }
         let position = position(delivery.id.shard, delivery.id.offset);
         let received = time_of(*self.buffered_since.get_or_insert(now));
         self.jobs.push(Job {
@@ -196,6 +251,7 @@ impl Worker {
             attempt: 1 + delivery.failures,
             arrived: received.saturating_sub(self.parked[&position]),
             begun: time_of(now),
+            started: None,
             settled: None,
             resolved: None,
         });
@@ -203,7 +259,8 @@ impl Worker {
 
     pub(super) fn next_wake(&self, is_open: bool) -> Option<Instant> {
         let session = self.session.next_wake().filter(|_| is_open);
-        self.running.iter().map(|(end, ..)| *end).chain(session).min()
+        let requests = self.waiting.iter().filter(|it| !it.has_requested).map(|it| it.requests_at);
+        self.running.iter().map(|(end, ..)| *end).chain(requests).chain(session).min()
     }
 }
 
