@@ -187,6 +187,7 @@ class _Job:
     def __init__(self, message: Message, lease: Lease) -> None:
         self.message, self.lease = message, lease
         self.started = asyncio.Event()
+        self.is_cancelled = False
 
 
 class _Worker:
@@ -336,6 +337,7 @@ class _Worker:
         return None
 
     async def _cancel(self, job: _Job, task: asyncio.Task[BaseException | None]) -> None:
+        job.is_cancelled = True
         if task.cancel():
             await asyncio.wait([task], timeout=_CANCEL_SECONDS)
         if not task.done():
@@ -361,17 +363,17 @@ class _Worker:
 def _while_certain(job: _Job, work: Coroutine[Any, Any, T]) -> Generator[Any, None, T]:
     """Awaits `work`, and holds its next step back while the lease is not certain.
 
-    A cancellation passes at once.
+    Once the worker has cancelled the job, it runs freely: it has to clean up. Any other
+    cancellation is held back, such as that of `asyncio.timeout`.
     """
     error: BaseException | None = None
     while True:
         try:
-            if not (
-                job.lease.is_certain() or isinstance(error, asyncio.CancelledError | GeneratorExit)
-            ):
+            if not (job.is_cancelled or isinstance(error, GeneratorExit) or job.lease.is_certain()):
                 yield from wait(job.lease.certain(0)).__await__()
         except BaseException as interruption:
             error = interruption
+            continue
         try:
             awaited = work.send(None) if error is None else work.throw(error)
         except StopIteration as end:

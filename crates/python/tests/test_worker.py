@@ -189,6 +189,35 @@ def test_a_task_and_its_timeout_are_suspended_during_an_outage(
     assert [attempt for _, attempt in steps] == [1] * 30
 
 
+def test_a_timeout_of_its_own_wakes_no_suspended_task_and_a_cancelled_one_cleans_up(
+    client: Client, swarmmq_cluster: Cluster
+) -> None:
+    client.create_address("jobs", lease=8)
+    send(client, "job")
+    steps: list[str] = []
+
+    async def main() -> None:
+        done = asyncio.Event()
+
+        async def handle(_: Message) -> None:
+            try:
+                async with asyncio.timeout(4):
+                    await asyncio.to_thread(swarmmq_cluster.kill, 1)
+                    await asyncio.Event().wait()
+            except TimeoutError:
+                steps.append("woken")
+            finally:
+                done.set()
+                await asyncio.sleep(0)
+                steps.append("cleaned up")
+
+        async with await aio.connect(close_timeout=1) as own:
+            await (await own.subscribe("jobs")).run(handle, stop=done)
+
+    asyncio.run(main())
+    assert steps == ["cleaned up"]
+
+
 def test_a_removed_group_ends_the_worker(worker: Worker, client: Client) -> None:
     send(client, "hang")
     worker.start()
