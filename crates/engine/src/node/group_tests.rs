@@ -92,8 +92,10 @@ fn a_temporary_group_expires_after_its_last_consumer_and_not_before_its_first() 
     let Frame::AdminReply(AdminReply(AdminResponse::ClockCheck(count))) = checked else {
         panic!("{checked:?}")
     };
-    world.request(connection, &Frame::Admin(Admin(AdminRequest::ClockAccept(count))));
+    let accept = world.send(connection, &Frame::Admin(Admin(AdminRequest::ClockAccept(count))));
+    assert_eq!(world.response(connection, accept), None, "no log has its effect yet");
     world.pass(seconds(2));
+    assert_eq!(world.response(connection, accept), Some(Frame::Response(Response::ok())));
     assert!(!is_there(&world));
 }
 
