@@ -368,12 +368,14 @@ pub fn ok(output: &Output) {
 /// Asserts the exit code of a command.
 #[track_caller]
 pub fn exits(output: &Output, code: i32) {
-    assert_eq!(
-        output.status.code(),
-        Some(code),
-        "stdout: {}\nstderr: {}",
-        String::from_utf8_lossy(&output.stdout),
-        errors(output)
+    // The cause comes first, and a long output only with its end: logs are cut off.
+    let stdout_end = &output.stdout[output.stdout.len().saturating_sub(4000)..];
+    assert!(
+        output.status.code() == Some(code),
+        "{}, not {code}\nstderr: {}\nstdout: {}",
+        output.status,
+        errors(output),
+        String::from_utf8_lossy(stdout_end)
     );
 }
 
