@@ -157,6 +157,8 @@ pub enum Bug {
     FillBucketAtElection,
     /// Let every job start at once, although its delivery may have waited.
     GrantEveryStart,
+    /// Confirm a repeated acknowledgement if any consumer has acknowledged the message.
+    ConfirmAcksOfOthers,
     /// Let a new leader wait for the whole leases of a consumer that has gone.
     ForgetDeparturesAtElection,
     /// Call the loss of a node harmless although the others reach each other only through it.
@@ -253,6 +255,7 @@ pub const ALL: &[Bug] = &[
     Bug::ExceedKeyLimit,
     Bug::FillBucketAtElection,
     Bug::GrantEveryStart,
+    Bug::ConfirmAcksOfOthers,
     Bug::ForgetDeparturesAtElection,
     Bug::OverlookCutLinks,
     Bug::OverlookClusterShard,

@@ -8,7 +8,7 @@
 //! 1. values: [`message`], [`lease`], [`settings`], [`clock`], and what they consist of
 //! 2. tables: the [`index`] of messages, [`producers`], [`dedup_keys`]
 //! 3. a [`group`]: what it wants, who holds it, and what comes next
-//! 4. a [`queue`]: the messages and groups of one address
+//! 4. a [`queue`]: the messages and groups of one address; the `recent_acks` of all
 //! 5. [`event`] and [`fact`], and the [`state`] that leads from one to the other
 //! 6. its bytes: [`snapshot`]
 
@@ -30,6 +30,7 @@ pub mod owner;
 pub mod payload;
 pub mod producers;
 pub mod queue;
+mod recent_acks;
 pub mod settings;
 pub mod share;
 pub mod snapshot;

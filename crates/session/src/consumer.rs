@@ -168,7 +168,7 @@ pub enum SettleResult {
     /// message.
     LeaseLost,
     /// The connection broke or the leader changed before the response came, and the consumer no
-    /// longer has the message. Most likely it is settled.
+    /// longer has the message. It may be settled.
     Unknown,
 }
 

@@ -755,7 +755,7 @@ fn end(result: SettleResult) -> Result<(), SettleError> {
         SettleResult::LeaseLost => Err(Error::LeaseLost),
         SettleResult::Unknown => Err(Error::Unknown {
             code: Code::LeaseLost,
-            message: "the connection or the leader changed before the answer, and the lease is gone, most likely through this settlement".into(),
+            message: "the response was lost with a connection or a leader, and the lease is gone; unless this settlement has ended it, the message comes again".into(),
         }),
     }
 }

@@ -69,7 +69,7 @@ impl Leader {
             let mut offsets = item.offsets();
             while !offsets.is_empty() {
                 let first = offsets.start;
-                let (end, checked) = if item.term != cx.shards[index].term() {
+                let (end, decided) = if item.term != cx.shards[index].term() {
                     // The consumer's node has not joined in this term yet. It does not know which
                     // leases have ended.
                     (offsets.end, Err(Code::NotLeader))
@@ -79,24 +79,21 @@ impl Leader {
                 } else {
                     let waiting =
                         Waiting::Settle { settlement, positions: [positions.end.span(1)].into() };
-                    let decided = self.settle_one(cx, index, id, (Offset(first), item), waiting);
-                    (
-                        first + 1,
-                        decided.map(|is_decided| pending.outstanding += usize::from(!is_decided)),
-                    )
+                    (first + 1, self.settle_one(cx, index, id, (Offset(first), item), waiting))
                 };
                 (offsets.start, positions) = (end, positions.end.span(end - first));
-                match checked {
+                match decided {
                     Err(code) => pending.outcomes.set(
                         positions.clone(),
                         MessageOutcome::Failed,
                         code.number(),
                     ),
-                    Ok(()) if item.action == SettleAction::Ack => {
+                    Ok(true) => {}
+                    Ok(false) if item.action == SettleAction::Ack => {
                         push_range(&mut acks, first..end);
                         push_range(&mut acked, positions.clone());
                     }
-                    Ok(()) => {}
+                    Ok(false) => pending.outstanding += 1,
                 }
             }
         }

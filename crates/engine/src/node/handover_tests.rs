@@ -1,4 +1,5 @@
-//! Tests of leadership transfers that the target does not accept.
+//! Tests of leadership transfers that the target does not accept, and of responses that get lost
+//! with a leader.
 
 use swarmmq_admin::roles::{ROLE_INGRESS, ROLE_STORE};
 
@@ -114,4 +115,91 @@ fn all_nodes_learn_at_once_that_the_last_replica_follows_a_new_leader() {
     cluster.packets.append(&mut cluster.late);
     cluster.pass(Duration::from_millis(10));
     assert_eq!((cluster.leader(ShardId(0)), in_sync(&mut cluster)), (new, 3));
+}
+
+/// A client of a cluster whose address `a` keeps its messages, and its one delivery.
+fn one_delivery_at_a_follower(cluster: &mut Cluster) -> ((NodeId, ConnectionId), DeliverItem) {
+    let mut sender = Sender::new(1);
+    let leader = cluster.leader(sender.shard("a", None, false));
+    let client = cluster.connect(*cluster.hosts.keys().find(|node| **node != leader).unwrap());
+    cluster.make(client, "a");
+    let settings = Settings { min_age: Some(Duration::from_hours(1)), ..Settings::default() };
+    let set = AdminRequest::AddressSet { address: Address::parse("a").unwrap(), settings };
+    assert_eq!(cluster.request(client, &Frame::Admin(Admin(set))), Frame::Response(Response::ok()));
+    cluster.join(client, "a", "g", 1, 1);
+    cluster.publish(client, &mut sender, "a");
+    (client, cluster.deliveries(client).pop().unwrap())
+}
+
+/// Subscribes consumer 1 anew at `node`, with `item` as held. Returns the client, and whether it is
+/// told that the lease is lost.
+fn come_back(
+    cluster: &mut Cluster,
+    node: NodeId,
+    item: &DeliverItem,
+) -> ((NodeId, ConnectionId), bool) {
+    let held = vec![Held { shard: item.shard, offset: item.offset, attempt: item.attempt }];
+    let client = cluster.connect(node);
+    let Frame::Subscribed(found) = cluster.request(client, &subscribe("a", "g", 1, 0, held)) else {
+        panic!()
+    };
+    (client, !found.lost.is_empty())
+}
+
+/// Promise P2, rule B80. Found bug: `recv` exited with 5 if a leader changed between the commit of
+/// an acknowledgement and its response.
+#[test]
+fn the_next_leader_confirms_an_acknowledgement_whose_response_was_lost() {
+    let mut cluster = without_planner(3);
+    let (client, item) = one_delivery_at_a_follower(&mut cluster);
+    let (leader, ack) = (cluster.leader(item.shard), settle(1, &[&item], SettleAction::Ack));
+    cluster.slow = Some((leader, client.0));
+    let request = cluster.send(client, &ack);
+    cluster.pass(Duration::from_millis(50));
+    cluster.kill(leader);
+    assert_eq!(outcomes(cluster.wait_for(client, request).unwrap())[0].0, Outcome::Unknown);
+    cluster.pass(Duration::from_secs(1));
+    assert_eq!(cluster.take(client), [], "it has not lost its lease");
+    assert_eq!(outcomes(cluster.request(client, &ack)), settled_ok(1));
+}
+
+/// Rule B80.
+#[test]
+fn a_consumer_that_reconnects_learns_that_its_acknowledgement_has_counted() {
+    let mut cluster = without_planner(3);
+    let (client, item) = one_delivery_at_a_follower(&mut cluster);
+    let ack = settle(1, &[&item], SettleAction::Ack);
+    cluster.request(client, &ack);
+    cluster.kill(client.0);
+    let leader = cluster.leader(item.shard);
+    let (back, is_lost) = come_back(&mut cluster, leader, &item);
+    assert!(!is_lost);
+    assert_eq!(outcomes(cluster.request(back, &ack)), settled_ok(1));
+}
+
+/// Rules B11 and B80.
+#[test]
+fn the_acknowledgement_of_another_consumer_is_not_confirmed() {
+    let mut cluster = without_planner(3);
+    let (client, item) = one_delivery_at_a_follower(&mut cluster);
+    cluster.input(client.0, Input::Disconnected { connection: client.1 });
+    let other = cluster.connect(client.0);
+    cluster.join(other, "a", "g", 2, 1);
+    cluster.pass(Duration::from_secs(5));
+    let again = cluster.deliveries(other).pop().unwrap();
+    let response = cluster.request(other, &settle(2, &[&again], SettleAction::Ack));
+    assert_eq!(outcomes(response), settled_ok(1));
+    assert!(come_back(&mut cluster, client.0, &item).1);
+}
+
+/// Rules B11 and B80: the consumer may get the message again, and then lose that lease.
+#[test]
+fn an_acknowledgement_from_before_a_seek_is_not_confirmed_after_it() {
+    let mut cluster = without_planner(3);
+    let (client, item) = one_delivery_at_a_follower(&mut cluster);
+    cluster.request(client, &settle(1, &[&item], SettleAction::Ack));
+    let (address, group) = (Address::parse("a").unwrap(), GroupName::parse("g").unwrap());
+    let seek = AdminRequest::GroupSeek { address, group, start: StartAt::Oldest, dry_run: false };
+    cluster.request(client, &Frame::Admin(Admin(seek)));
+    assert!(come_back(&mut cluster, client.0, &item).1);
 }

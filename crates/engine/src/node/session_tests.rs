@@ -94,14 +94,13 @@ fn a_session_with_a_reconnect_is_the_recorded_one() {
     tape.note("Connection 2, after the handshake. The client sends the same bytes of message 4 again: it was stored.");
     tape.send(&[publish(shard, [message(4)])]);
     tape.note("It subscribes with the same consumer id and a higher request number, and names what it holds and did not");
-    tape.note("see settled. Message 1 comes back as lost: most likely settled. Message 4 went to the connection that broke, so");
-    tape.note("it comes again, as attempt 2.");
+    tape.note("see settled. None is lost. Message 4 went to the connection that broke, so it comes again, as attempt 2.");
     let held = |item: &DeliverItem| Held { shard, offset: item.offset, attempt: item.attempt };
     let again = delivered(tape.send(&[subscribe(items.iter().map(held).collect())]));
     assert_eq!(again.len(), 1);
     items.extend(again);
-    tape.note("It acknowledges the others, and leaves.");
-    tape.send(&[settle(7, &[&items[1], &items[2], &items[3]], SettleAction::Ack)]);
+    tape.note("It acknowledges all four, message 1 for the second time, and leaves.");
+    tape.send(&[settle(7, &Vec::from_iter(&items), SettleAction::Ack)]);
     let close = CloseLane { shard, lane: sender.lane(shard, "shop.orders") };
     tape.send(&[
         Frame::CloseLane(close),

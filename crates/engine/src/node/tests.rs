@@ -741,15 +741,15 @@ fn leases_outlast_a_restart_and_other_messages_do_not_wait() {
     else {
         panic!()
     };
-    assert_eq!(lost, [(items[0].shard, Offset(0))], "it was settled");
+    assert_eq!(lost, [], "it has acknowledged the first one itself");
     assert!(shards[0].1 > items[0].term, "a new term");
     let rest = world.deliveries(connection);
     let seen: Vec<(u64, u32)> = rest.iter().map(|item| (item.offset.0, item.attempt.0)).collect();
     assert_eq!(seen, [(3, 2), (4, 1), (5, 1)], "only the first has had a lease");
-    let reclaimed = DeliverItem { term: shards[0].1, ..items[1].clone() };
+    let reclaimed = [0, 1].map(|at| DeliverItem { term: shards[0].1, ..items[at].clone() });
     assert_eq!(
-        outcomes(world.request(connection, &settle(1, &[&reclaimed], SettleAction::Ack))),
-        settled_ok(1)
+        outcomes(world.request(connection, &settle(1, &reclaimed.each_ref(), SettleAction::Ack))),
+        settled_ok(2)
     );
 }
 

@@ -234,18 +234,29 @@ impl Requests<'_> {
         self.proposals.linger(false);
     }
 
-    /// Checks that `subscriber` may acknowledge the first of `offsets`. Its lease then waits for
-    /// the settlement. Also returns the end of those that have the same result.
+    /// Checks that `subscriber` may acknowledge the first of `offsets`. Also returns the end of
+    /// those that have the same result.
+    ///
+    /// `Ok(true)`: an earlier copy is committed. `Ok(false)`: the lease waits for the settlement.
     pub fn check_ack(
         &mut self,
         now: Now,
         subscriber: SubscriberId,
         leases: (Range<u64>, Attempt),
-    ) -> (u64, Result<(), Code>) {
+    ) -> (u64, Result<bool, Code>) {
         if self.refusal.is_some() {
             return (leases.0.end, Err(Code::LeaseLost));
         }
-        self.delivery.settle(now.monotonic, subscriber, leases, &Settlement::Ack, Duration::ZERO)
+        let (first, ack) = (leases.0.start, &Settlement::Ack);
+        match self.delivery.settle(now.monotonic, subscriber, leases, ack, Duration::ZERO) {
+            (end, Err(Code::LeaseLost)) => {
+                match self.delivery.first_acked(self.state, subscriber, first..end) {
+                    Some(acked) if acked.start == first => (acked.end, Ok(true)),
+                    next => (next.map_or(end, |acked| acked.start), Err(Code::LeaseLost)),
+                }
+            }
+            (end, checked) => (end, checked.map(|()| false)),
+        }
     }
 
     /// Whether acknowledgements are confirmed before they are committed: a planted bug.

@@ -643,7 +643,7 @@ pub(crate) mod tests {
     fn a_key_with_a_long_backlog_holds_up_no_other_key() {
         let (mut queue, name) = queue_of(Order::Key, std::iter::repeat_n(1, 70_000).chain([2]));
         assert_eq!(check_out(&mut queue, &name, 1), [0, 70_000]);
-        assert!(queue.settle_first(&name, 0..1, |_, _| ()).is_some());
+        assert!(queue.settle_first(&name, 0..1, |_, _, _| ()).is_some());
         assert_eq!(check_out(&mut queue, &name, 1), [1]);
     }
 

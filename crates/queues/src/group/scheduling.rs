@@ -550,7 +550,9 @@ mod tests {
         assert_eq!(pull_batch(&mut queue, &name, 5, 9), [0, 2]);
         assert_eq!(pull_batch(&mut queue, &name, 6, 9), []);
         assert!(
-            [0..1, 2..3].into_iter().all(|it| queue.settle_first(&name, it, |_, _| ()).is_some())
+            [0..1, 2..3]
+                .into_iter()
+                .all(|it| queue.settle_first(&name, it, |_, _, _| ()).is_some())
         );
         assert_eq!(pull_batch(&mut queue, &name, 7, 9), [3, 4]);
     }

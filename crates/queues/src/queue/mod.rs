@@ -29,6 +29,7 @@ use crate::{
     dedup_keys::UsedKey,
     group::{Group, Messages},
     index::{Chunk, ChunkSize, Indexed, Listing, MessageIndex, Packed},
+    lease::Lease,
     message::{Excerpt, Message},
     moves::{AddressMove, Stage},
     outcome::Placed,
@@ -316,26 +317,26 @@ impl Queue {
     }
 
     /// Marks the first run among `offsets` that group `name` wants as settled, and shows it to
-    /// `settled` with whether it was leased. Returns its offsets. `None`: it wants none of them.
+    /// `settled` with the group and its lease. Returns its offsets. `None`: it wants none of them.
     pub(crate) fn settle_first(
         &mut self,
         name: &GroupName,
         offsets: Range<u64>,
-        mut settled: impl FnMut(Excerpt, bool),
+        mut settled: impl FnMut(Excerpt, &Group, Option<&Lease>),
     ) -> Option<Range<u64>> {
         let group = self.groups.get_mut(name)?;
         let mut messages = self.messages.within(offsets.clone());
         let (first, message) = messages.find(|(offset, _)| group.wants(*offset))?;
-        let leased = group.leases.range_of(first).map(|(leased, _)| leased.end.min(offsets.end));
-        let run = first..leased.unwrap_or(first + 1);
+        let (leased, lease) = group.leases.range_of(first).unzip();
+        let run = first..leased.map_or(first + 1, |leased| leased.end.min(offsets.end));
         let mut excerpt = Excerpt::of(first, &message);
         for (offset, message) in messages.take((run.end - first - 1) as usize) {
             let next = Excerpt::of(offset, &message);
             if !excerpt.extend(&next) {
-                settled(std::mem::replace(&mut excerpt, next), true);
+                settled(std::mem::replace(&mut excerpt, next), group, lease);
             }
         }
-        settled(excerpt, leased.is_some());
+        settled(excerpt, group, lease);
         group.dequeue_all((&self.messages, self.order), run.clone());
         group.finished.0 += count_of(&run);
         assert_eq!(group.settled.insert(run.clone(), ()), 0, "{run:?} are settled once");

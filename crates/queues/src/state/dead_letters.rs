@@ -164,7 +164,7 @@ impl State {
         group.dead_lettered += 1;
         self.add_dead_letter((address, name), offset, why, facts);
         let mut message = None;
-        self.settle((address, name), offset..offset + 1, |it, _| message = Some(it));
+        self.settle((address, name), offset..offset + 1, |it, _, _| message = Some(it));
         self.queues.get_mut(address).expect("found above").raise_floor(name);
         Some(message.expect("the group wants it"))
     }

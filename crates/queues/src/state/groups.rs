@@ -114,6 +114,7 @@ impl State {
         let group = queue.groups.get_mut(name).expect("found above");
         let kept = self.bugs.has(Bug::SeekKeepsFailures).then(|| group.retries.split_off(&floor));
         group.seek(floor, settled);
+        self.recent_acks.forget(name, group);
         if let Some(kept) = kept {
             group.retries = kept.into_iter().filter(|(offset, _)| group.wants(*offset)).collect();
             group.reindex((&queue.messages, queue.order));

@@ -8,18 +8,19 @@ use std::{ops::Range, time::Duration};
 
 use swarmmq_protocol::{
     error::Code,
-    id::{Address, Attempt, GroupName, Offset},
+    id::{Address, Attempt, ConsumerId, GroupName, Offset},
     order::Order,
     range_map::Key,
 };
 
 use super::{State, ended, is_aged};
 use crate::{
-    bug::Bug,
+    bug::{Bug, Bugs},
     clock::deadline,
     fact::{End, Fact, Lessee},
-    group::{Pause, bounds::Bounds},
+    group::{Group, Pause, bounds::Bounds},
     lease::{Cause, Holder, Lease, Loss, Returned, Tenure},
+    lease_map::Held,
     message::{Excerpt, Message},
     outcome::Outcome,
     queue::retries::back_off,
@@ -207,16 +208,44 @@ impl State {
         ranges: &[(Offset, u32)],
         facts: &mut Vec<Fact>,
     ) -> Outcome {
-        let mut items = Vec::new();
+        let (mut items, mut recent) = (Vec::new(), std::mem::take(&mut self.recent_acks));
+        let (time, bugs) = (self.time, self.bugs);
         for (first, count) in ranges {
-            self.settle((address, group), first.0.span((*count).into()), |excerpt, is_leased| {
-                items.push((excerpt, End::Acknowledged { is_late: !is_leased }));
-            });
+            self.settle(
+                (address, group),
+                first.0.span((*count).into()),
+                |excerpt, known, lease| {
+                    if let Some(consumer) = lease.and_then(Held::consumer) {
+                        recent.insert(
+                            time,
+                            (group, known),
+                            acker(consumer, bugs),
+                            excerpt.offsets(),
+                        );
+                    }
+                    items.push((excerpt, End::Acknowledged { is_late: lease.is_none() }));
+                },
+            );
         }
+        self.recent_acks = recent;
         if let Some(queue) = self.queues.get_mut(address) {
             queue.raise_floor(group);
         }
         ended((address, group), items, facts)
+    }
+
+    /// The runs of offsets that `consumer` is known to have acknowledged in a group, in no order.
+    /// That is known for a while, on every replica that has applied it (rule B80).
+    ///
+    /// Cost: O(recent acknowledgements in the groups of its creator), a few thousand at most.
+    pub fn acked_by<'a>(
+        &'a self,
+        (address, name): (&Address, &'a GroupName),
+        consumer: ConsumerId,
+    ) -> impl Iterator<Item = Range<u64>> + use<'a> {
+        let group = self.queues.get(address).and_then(|queue| queue.groups.get(name));
+        let consumer = acker(consumer, self.bugs);
+        group.into_iter().flat_map(move |group| self.recent_acks.of((name, group), consumer))
     }
 
     /// Settles what a group wants of `offsets`, as [`Queue::settle_first`] does. Also deletes the
@@ -225,7 +254,7 @@ impl State {
         &mut self,
         (address, group): (&Address, &GroupName),
         mut offsets: Range<u64>,
-        mut settled: impl FnMut(Excerpt, bool),
+        mut settled: impl FnMut(Excerpt, &Group, Option<&Lease>),
     ) {
         while !offsets.is_empty()
             && let Some(queue) = self.queues.get_mut(address)
@@ -260,4 +289,9 @@ impl State {
                 .for_each(|offset| _ = self.drop_message(address, offset));
         }
     }
+}
+
+/// Whose acknowledgements those of `consumer` count as.
+fn acker(consumer: ConsumerId, bugs: Bugs) -> ConsumerId {
+    if bugs.has(Bug::ConfirmAcksOfOthers) { ConsumerId(0) } else { consumer }
 }

@@ -48,6 +48,7 @@ use crate::{
     payload::{Live, Position},
     producers::Producers,
     queue::{Queue, set::Queues},
+    recent_acks::RecentAcks,
     settings::Settings,
     usage::{Usage, Usages},
 };
@@ -106,6 +107,8 @@ pub struct State {
     pub chunk_size: ChunkSize,
     /// Local, and never read by `apply`.
     pub grants: Grants,
+    /// Local, and never read by `apply`.
+    pub(crate) recent_acks: RecentAcks,
     /// Local: the planted bugs of a simulation.
     pub bugs: Bugs,
 }

@@ -380,7 +380,9 @@ pub fn plan_for_bug(bug: Bug, seed: u64) -> Plan {
         Bug::TrustSkippedSegments | Bug::OverlookMissingSegments => corrupt_backlog(seed),
         Bug::ForgetLogStart => gaps_in_the_log(seed),
         Bug::RedriveToAll => redriven(seed),
-        Bug::AckWithoutLease => Plan::with_verbs(seed, Bugs::NONE, &LEASE_VERBS),
+        Bug::AckWithoutLease | Bug::ConfirmAcksOfOthers => {
+            Plan::with_verbs(seed, Bugs::NONE, &LEASE_VERBS)
+        }
         // Short runs find these sooner.
         Bug::AcceptGaps | Bug::TakeBatchForCopy => Plan::with_verbs(seed, Bugs::NONE, Verb::ALL),
         // The faults of the promises get the random verbs of any seed, and no help.

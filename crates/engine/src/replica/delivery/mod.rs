@@ -32,7 +32,7 @@ use swarmmq_protocol::{
     id::{Address, Attempt, ConsumerId, GroupName, NodeId, Offset, ShardId, Term},
     limits::RECLAIM_WINDOW,
     order::Order,
-    range_map::{Key, count_of},
+    range_map::{Key, RangeMap, count_of},
     time::{Instant, WallTime},
 };
 
@@ -461,8 +461,9 @@ impl Delivery {
         run.is_some_and(|run| run.is_superseded(joining.consumer, joining.order))
     }
 
-    /// Adds a subscription to its group. Returns the reported messages that it does not hold any
-    /// more. Only the latest subscription of a consumer receives messages.
+    /// Adds a subscription to its group. Returns the reported messages whose leases it has lost. It
+    /// keeps those that it has acknowledged, until it repeats that. Only the latest subscription of
+    /// a consumer receives messages.
     pub(super) fn subscribe(
         &mut self,
         now: Now,
@@ -499,7 +500,25 @@ impl Delivery {
             }
             lost.extend(offsets);
         }
+        if !lost.is_empty() {
+            let mut acked = RangeMap::default();
+            state.acked_by((&key.0, &key.1), consumer).for_each(|run| _ = acked.insert(run, ()));
+            lost.retain(|offset| !acked.contains(offset));
+        }
         lost.into_iter().map(Offset).collect()
+    }
+
+    /// The first run among `offsets` that `subscriber` is known to have acknowledged.
+    pub(super) fn first_acked(
+        &self,
+        state: &State,
+        subscriber: SubscriberId,
+        offsets: Range<u64>,
+    ) -> Option<Range<u64>> {
+        let JoinedConsumer { key: (address, group), holder, .. } = self.members.get(&subscriber)?;
+        let runs = state.acked_by((address, group), holder.consumer);
+        let within = runs.map(|run| run.start.max(offsets.start)..run.end.min(offsets.end));
+        within.filter(|run| !run.is_empty()).min_by_key(|run| run.start)
     }
 
     /// Removes a subscription. The messages that it has received stay leased.
