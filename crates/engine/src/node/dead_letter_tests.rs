@@ -570,13 +570,7 @@ fn redriving_needs_admin_rights_and_listing_needs_only_consume_rights() {
 #[test]
 fn a_message_that_is_given_back_untouched_keeps_its_slot_of_the_rate() {
     for (action, again) in [(SettleAction::Release, &[(0, 2)][..]), (SettleAction::Ack, &[])] {
-        let mut story = Story::new(Order::Total, Settings::default());
-        story.subscribe("a", "g", 1);
-        let (group, rate_limit) = (GroupName::parse("g").unwrap(), "1/2s".parse().ok());
-        let change = ControlChange { rate_limit, ..Default::default() };
-        let limit =
-            AdminRequest::Group(GroupRequest::Control { address: address(), group, change });
-        story.world.request(story.connection, &Frame::Admin(Admin(limit)));
+        let mut story = story_with_rate("1/2s");
         story.world.pass(Duration::from_secs(3));
         story.publish(&[None; 2]);
         let first = story.deliveries(1);
@@ -590,12 +584,7 @@ fn a_message_that_is_given_back_untouched_keeps_its_slot_of_the_rate() {
 /// Behaviour B79.
 #[test]
 fn late_jobs_start_at_the_rate_and_deliveries_pause_until_they_have() {
-    let mut story = Story::new(Order::Total, Settings::default());
-    story.subscribe("a", "g", 1);
-    let (group, rate_limit) = (GroupName::parse("g").unwrap(), "1/2s".parse().ok());
-    let change = ControlChange { rate_limit, ..Default::default() };
-    let limit = AdminRequest::Group(GroupRequest::Control { address: address(), group, change });
-    story.world.request(story.connection, &Frame::Admin(Admin(limit)));
+    let mut story = story_with_rate("1/2s");
     story.world.pass(Duration::from_secs(3));
     story.publish(&[None; 3]);
     story.world.pass(Duration::from_secs(3));
@@ -613,4 +602,49 @@ fn late_jobs_start_at_the_rate_and_deliveries_pause_until_they_have() {
     story.world.pass(Duration::from_secs(1));
     assert_eq!(named(&story.deliveries(1)), [(2, 1)]);
     story.settle(1, &late, SettleAction::Ack);
+}
+
+/// A story whose group `g` has one consumer, and this rate.
+fn story_with_rate(rate: &str) -> Story {
+    let mut story = Story::new(Order::Total, Settings::default());
+    story.subscribe("a", "g", 1);
+    control(&mut story, ControlChange { rate_limit: rate.parse().ok(), ..Default::default() });
+    story
+}
+
+fn control(story: &mut Story, change: ControlChange) {
+    let group = GroupName::parse("g").unwrap();
+    let request = AdminRequest::Group(GroupRequest::Control { address: address(), group, change });
+    story.world.request(story.connection, &Frame::Admin(Admin(request)));
+}
+
+/// Behaviour B26. Found bug: it waited until the leader had led for a day.
+#[test]
+fn the_first_delivery_of_a_group_does_not_wait_for_its_rate() {
+    let mut story = story_with_rate("1/d");
+    story.publish(&[None; 2]);
+    let first = story.deliveries(1);
+    assert_eq!(named(&first), [(0, 1)]);
+    story.settle(1, &first, SettleAction::Start);
+    story.settle(1, &first, SettleAction::Ack);
+
+    story.world = story.world.crash();
+    story.connection = story.world.connect();
+    story.subscribe("a", "g", 1);
+    story.world.pass(Duration::from_secs(5));
+    assert_eq!(named(&story.deliveries(1)), [], "the next leader knows that there was one");
+}
+
+/// Behaviour B79.
+#[test]
+fn no_job_starts_during_a_pause() {
+    let mut story = story_with_rate("1/d");
+    story.publish(&[None]);
+    let held = story.deliveries(1);
+    control(&mut story, ControlChange { pause_ms: Some(u64::MAX), ..Default::default() });
+    let start = settle(1, &[&held[0]], SettleAction::Start);
+    let refused = outcomes(story.world.request(story.connection, &start));
+    assert_eq!(refused, [(Outcome::Failed, Code::Busy.number())]);
+    control(&mut story, ControlChange { pause_ms: Some(0), ..Default::default() });
+    story.settle(1, &held, SettleAction::Start);
 }

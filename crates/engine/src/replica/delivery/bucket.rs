@@ -1,5 +1,6 @@
 //! The rate limit of a group in one shard. Only the leader has the bucket, and a new leader starts
 //! with an empty one, so no period has too many deliveries whatever the previous one has done.
+//! Only a group that has never had a lease starts with a full one.
 //!
 //! Source: the generic cell rate algorithm (ITU-T I.371). We differ: the interval is longer by its
 //! share of the tolerance, so that the limit holds in every period and not just on average.
@@ -45,7 +46,8 @@ impl Spacing {
 /// Time that has passed and is not spent yet. It does not depend on the rate, which may change.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Bucket {
-    spent_until: Instant,
+    /// `None`: nothing was ever spent, so it is full.
+    spent_until: Option<Instant>,
 }
 
 /// A bucket before and after it has paid for a single delivery.
@@ -53,12 +55,14 @@ pub(super) struct Bucket {
 pub(super) struct Payment([Bucket; 2]);
 
 impl Bucket {
+    pub(super) const FULL: Self = Self { spent_until: None };
+
     pub(super) fn empty(now: Instant) -> Self {
-        Self { spent_until: now }
+        Self { spent_until: Some(now) }
     }
 
     fn level_ns(self, now: Instant, spacing: Spacing) -> u64 {
-        now.0.saturating_sub(self.spent_until.0).min(spacing.capacity_ns)
+        self.spent_until.map_or(u64::MAX, |at| now.0.saturating_sub(at.0)).min(spacing.capacity_ns)
     }
 
     /// Number of deliveries that may begin at `now`.
@@ -77,7 +81,8 @@ impl Bucket {
         let (before, spacing) = (*self, spacing.filter(|_| count > 0)?);
         let cost_ns = u64::from(count) * spacing.interval_ns;
         let left_ns = self.level_ns(now, spacing).checked_sub(cost_ns);
-        self.spent_until = Instant(now.0 - left_ns.expect("the caller kept to the allowance"));
+        let left_ns = left_ns.expect("the caller kept to the allowance");
+        self.spent_until = Some(Instant(now.0.saturating_sub(left_ns)));
         (count == 1).then_some(Payment([before, *self]))
     }
 
@@ -91,7 +96,7 @@ impl Bucket {
 
     /// When the next delivery may begin. `None`: at `now`.
     pub(super) fn refilled_at(self, now: Instant, spacing: Option<Spacing>) -> Option<Instant> {
-        Some(self.spent_until + Duration::from_nanos(spacing?.interval_ns)).filter(|at| *at > now)
+        Some(self.spent_until? + Duration::from_nanos(spacing?.interval_ns)).filter(|at| *at > now)
     }
 }
 

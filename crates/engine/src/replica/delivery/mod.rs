@@ -328,7 +328,8 @@ impl<'a> StepContext<'a> {
 #[derive(Debug, Default)]
 struct GroupDeliveries {
     all: BTreeMap<Address, BTreeMap<GroupName, GroupDelivery>>,
-    /// What a group begins with. It was empty at the start of the term, and at the latest move.
+    /// What a group begins with if it may have had a lease. It was empty at the start of the term,
+    /// and at the latest move.
     bucket: Bucket,
 }
 
@@ -341,9 +342,15 @@ impl GroupDeliveries {
         self.all.get_mut(address)?.get_mut(group)
     }
 
-    fn entry(&mut self, (address, group): &GroupKey) -> &mut GroupDelivery {
-        let bucket = self.bucket;
-        let new = || GroupDelivery { bucket, starts: bucket, ..GroupDelivery::default() };
+    fn entry(&mut self, state: &State, (address, group): &GroupKey) -> &mut GroupDelivery {
+        let new = || {
+            // Of an address that has moved, another shard has had the earlier leases.
+            let queue = state.queues.get(address).filter(|queue| queue.moved.is_none());
+            let known = queue.and_then(|queue| queue.groups.get(group));
+            let is_unused = known.is_some_and(|it| it.attempts.leased_from.is_none());
+            let bucket = if is_unused { Bucket::FULL } else { self.bucket };
+            GroupDelivery { bucket, starts: bucket, ..GroupDelivery::default() }
+        };
         self.all.entry(address.clone()).or_default().entry(group.clone()).or_insert_with(new)
     }
 
@@ -400,7 +407,7 @@ impl Delivery {
             for (name, group) in queue.groups.iter().filter(|(_, group)| !group.leases.is_empty()) {
                 let key = (queue.address.clone(), name.clone());
                 let times = (now.monotonic, now.wall.max(state.time));
-                let run = self.runs.entry(&key);
+                let run = self.runs.entry(state, &key);
                 *run = GroupDelivery {
                     bucket: run.bucket,
                     starts: run.starts,
@@ -450,7 +457,7 @@ impl Delivery {
             _ => return Err(Code::NotOpen),
         }
         let key = (address, group);
-        self.runs.entry(&key).pulls.new.push((ticket, step));
+        self.runs.entry(state, &key).pulls.new.push((ticket, step));
         self.active.insert(key);
         Ok(())
     }
@@ -481,7 +488,7 @@ impl Delivery {
         self.members.insert(subscriber, member);
         let Some(round) = StepContext::of(now, state, &key, &self.members) else { return all() };
         self.active.insert(key.clone());
-        let run = self.runs.entry(&key);
+        let run = self.runs.entry(state, &key);
         if !run.is_superseded(consumer, order) || self.bugs.has(Bug::AcceptOldGateways) {
             run.paces.consumer_active(now.monotonic, consumer);
             let renewed = now.monotonic + round.queue.settings.lease;
@@ -829,7 +836,8 @@ impl Delivery {
         let round = StepContext::of(now, state, &key, &self.members).expect("the group has leased");
         match (lessee, self.runs.get_mut(&key)) {
             (Lessee::Holder(holder), _) => {
-                let (refund, recalled) = self.runs.entry(&key).checked_out(&round, holder, offsets);
+                let (refund, recalled) =
+                    self.runs.entry(state, &key).checked_out(&round, holder, offsets);
                 self.needs.refunds.extend(refund);
                 self.returns.push((state, &key), recalled, &mut self.needs);
             }
