@@ -1,7 +1,10 @@
 //! Tests of leadership transfers that the target does not accept, and of responses that get lost
 //! with a leader.
 
-use swarmmq_admin::roles::{ROLE_INGRESS, ROLE_STORE};
+use swarmmq_admin::{
+    group::{ControlChange, GroupRequest},
+    roles::{ROLE_INGRESS, ROLE_STORE},
+};
 
 use super::*;
 
@@ -119,6 +122,8 @@ fn all_nodes_learn_at_once_that_the_last_replica_follows_a_new_leader() {
 
 /// A client of a cluster whose address `a` keeps its messages, and its one delivery.
 fn one_delivery_at_a_follower(cluster: &mut Cluster) -> ((NodeId, ConnectionId), DeliverItem) {
+    // By then the preferred leaders have taken over.
+    cluster.pass(Duration::from_secs(5));
     let mut sender = Sender::new(1);
     let leader = cluster.leader(sender.shard("a", None, false));
     let client = cluster.connect(*cluster.hosts.keys().find(|node| **node != leader).unwrap());
@@ -202,4 +207,24 @@ fn an_acknowledgement_from_before_a_seek_is_not_confirmed_after_it() {
     let seek = AdminRequest::GroupSeek { address, group, start: StartAt::Oldest, dry_run: false };
     cluster.request(client, &Frame::Admin(Admin(seek)));
     assert!(come_back(&mut cluster, client.0, &item).1);
+}
+
+/// Promise P2, rule B26. Found by a newcomer: each new leader waited a whole spacing.
+#[test]
+fn a_new_leader_continues_a_rate_where_the_previous_one_has_left_it() {
+    let mut cluster = without_planner(3);
+    let (client, item) = one_delivery_at_a_follower(&mut cluster);
+    let (address, group) = (Address::parse("a").unwrap(), GroupName::parse("g").unwrap());
+    let change = ControlChange { rate_limit: "1/10s".parse().ok(), ..Default::default() };
+    let limit = AdminRequest::Group(GroupRequest::Control { address, group, change });
+    cluster.request(client, &Frame::Admin(Admin(limit)));
+    cluster.pass(Duration::from_secs(3));
+    cluster.request(client, &settle(1, &[&item], SettleAction::Nack { delay: None }));
+    cluster.pass(Duration::from_secs(6));
+    cluster.kill(cluster.leader(item.shard));
+    cluster.send(client, &Frame::Credit(Credit { subscription: 1, messages: 1, bytes: 1000 }));
+    cluster.pass(Duration::from_secs(4));
+    assert_eq!(cluster.deliveries(client), []);
+    cluster.pass(Duration::from_secs(1));
+    assert_eq!(cluster.deliveries(client).len(), 1);
 }

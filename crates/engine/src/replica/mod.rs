@@ -164,6 +164,7 @@ pub struct Shard {
     /// Snapshot transfers to other replicas.
     snapshot_senders: SnapshotSenders,
     succession: Succession,
+    lease_ends: delivery::LeaseEnds,
     /// Also collects the other events for the history.
     pub(crate) tracer: Tracer,
     bugs: Bugs,

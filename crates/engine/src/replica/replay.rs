@@ -471,6 +471,7 @@ impl ShardReplay {
             removal_counts: Default::default(),
             snapshot_senders: SnapshotSenders::default(),
             succession: super::Succession::default(),
+            lease_ends: Default::default(),
             tracer: super::Tracer::new(id),
             store: Store {
                 replica,

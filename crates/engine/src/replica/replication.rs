@@ -227,6 +227,7 @@ impl Shard {
 
     /// Writes and applies what the consensus group has for this replica.
     pub(super) fn rounds(&mut self, now: Now, log: &mut Writer, work: &mut Work) {
+        self.lease_ends.watch(now.monotonic);
         while let Some(round) = self.group.round() {
             self.follow_term(work);
             if let Some(mark) = &round.snapshot {
@@ -287,6 +288,7 @@ impl Shard {
                 return work.responses.extend(ticket.map(|it| (it, Response::Committed(outcome))));
             };
             self.proposals.applied(event);
+            self.lease_ends.follow(now.monotonic, state, event, facts);
             if self.delivery.is_serving() {
                 self.delivery.committed(now, state, event);
                 for fact in facts {
@@ -313,7 +315,7 @@ impl Shard {
             self.proposals.forget_sequences();
             self.clock.begin(&self.store.state.data);
             self.store.state.data.relocated.clear();
-            self.delivery.begin(now, &self.store.state.data);
+            self.delivery.begin(now, &self.store.state.data, &self.lease_ends);
             self.aging.begin(now.monotonic);
             self.tracer.events.push(self.succession.leads(
                 self.id,
@@ -356,6 +358,7 @@ impl Shard {
         assert!(!self.delivery.is_serving(), "no state is replaced under a leader that serves");
         self.store.repair.installed(now.monotonic);
         self.store.state = state;
+        self.lease_ends = Default::default();
         self.store.records.replace_state(term, None);
         self.proposals.forget_sequences();
         self.group.may_lead_again();

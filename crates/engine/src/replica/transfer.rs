@@ -246,6 +246,7 @@ impl Shard {
         });
         self.store.repair.state_replaced(&state.data);
         self.store.state = state;
+        self.lease_ends = Default::default();
         self.proposals.forget_sequences();
         self.restart_from_snapshot(kind, log, work);
     }

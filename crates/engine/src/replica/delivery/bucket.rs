@@ -1,6 +1,6 @@
-//! The rate limit of a group in one shard. Only the leader has the bucket, and a new leader starts
-//! with an empty one, so no period has too many deliveries whatever the previous one has done.
-//! Only a group that has never had a lease starts with a full one.
+//! The rate limit of a group in one shard. Only the leader has the bucket. That of a new leader was
+//! empty when the group may last have had a lease, so no period has too many deliveries whatever
+//! the previous one has done.
 //!
 //! Source: the generic cell rate algorithm (ITU-T I.371). We differ: the interval is longer by its
 //! share of the tolerance, so that the limit holds in every period and not just on average.

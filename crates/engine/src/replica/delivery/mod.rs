@@ -10,6 +10,7 @@ mod bucket;
 mod checkouts;
 mod expiry;
 mod group;
+mod lease_ends;
 mod pace;
 mod pulls;
 mod returns;
@@ -64,6 +65,7 @@ use super::{
 };
 use crate::time::Now;
 
+pub(super) use self::lease_ends::LeaseEnds;
 pub use self::pulls::{Offer, PullRequest, PullStep, Taken};
 
 /// Leases that one event names.
@@ -328,8 +330,8 @@ impl<'a> StepContext<'a> {
 #[derive(Debug, Default)]
 struct GroupDeliveries {
     all: BTreeMap<Address, BTreeMap<GroupName, GroupDelivery>>,
-    /// What a group begins with if it may have had a lease. It was empty at the start of the term,
-    /// and at the latest move.
+    /// What a group begins with if it may have had a lease. It was empty when this replica began
+    /// to see all leases, and at the latest move.
     bucket: Bucket,
 }
 
@@ -397,10 +399,15 @@ impl Delivery {
     }
 
     /// Starts a term, once everything committed before it is applied. Cost: O(groups + leases).
-    pub(super) fn begin(&mut self, now: Now, state: &State) {
+    pub(super) fn begin(&mut self, now: Now, state: &State, ends: &LeaseEnds) {
         self.is_serving = true;
-        if !self.bugs.has(Bug::FillBucketAtElection) {
-            self.runs.bucket = Bucket::empty(now.monotonic);
+        let is_forgetful = self.bugs.has(Bug::FillBucketAtElection);
+        let empty_at = |at| if is_forgetful { Bucket::FULL } else { Bucket::empty(at) };
+        self.runs.bucket = empty_at(ends.unknown_until.unwrap_or(now.monotonic));
+        for (key, at) in &ends.latest {
+            let run = self.runs.entry(state, key);
+            [run.bucket, run.starts] = [empty_at(*at); 2];
+            self.active.insert(key.clone());
         }
         for queue in state.queues.active() {
             self.queue_timers.watch(now, state, &queue.address);
@@ -409,8 +416,8 @@ impl Delivery {
                 let times = (now.monotonic, now.wall.max(state.time));
                 let run = self.runs.entry(state, &key);
                 *run = GroupDelivery {
-                    bucket: run.bucket,
-                    starts: run.starts,
+                    bucket: empty_at(now.monotonic),
+                    starts: empty_at(now.monotonic),
                     ..GroupDelivery::inherit(group, times, self.bugs)
                 };
                 self.active.insert(key);
