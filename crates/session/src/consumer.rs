@@ -360,9 +360,9 @@ struct PendingItem {
     attempt: Attempt,
     /// When it was sent, and the new duration of the lease. `None`: the request is a settlement.
     extension: Option<(Instant, Duration)>,
-    /// Set if the message was being given back and was delivered again before the response. The
-    /// response is then only reported to the caller. Contains the ticket, and whether an earlier
-    /// copy has no certain outcome.
+    /// Set if the lease was reported as lost before the response, or the message was being given
+    /// back and was delivered again. The response is then only reported to the caller. Contains the
+    /// ticket, and whether an earlier copy has no certain outcome.
     overtaken: Option<(Option<u64>, bool)>,
 }
 
@@ -1026,29 +1026,48 @@ impl Consumer {
         let Some(message) = self.held.get(&id).filter(|message| message.attempt < attempt) else {
             return false;
         };
-        let Stage::Settling { ticket, action, is_in_flight: true, may_be_settled, .. } =
-            message.stage
-        else {
+        let Stage::Settling { action, is_in_flight: true, .. } = message.stage else {
             return false;
         };
-        if !matches!(
+        let gives_back = matches!(
             action,
             SettleAction::Nack { .. } | SettleAction::Release | SettleAction::Defer { .. }
-        ) {
-            return false;
+        );
+        if gives_back {
+            self.overtake_settlement(id);
         }
-        let pending = |item: &&mut PendingItem| {
-            item.ids == id.span(1) && item.attempt == message.attempt && item.extension.is_none()
+        gives_back
+    }
+
+    /// The lease of a held message has ended before the response to its settlement. That response
+    /// still decides what the caller is told.
+    fn overtake_settlement(&mut self, id: DeliveryId) {
+        let Some(&Message {
+            attempt,
+            stage: Stage::Settling { ticket, is_in_flight: true, may_be_settled, .. },
+            ..
+        }) = self.held.get(&id)
+        else {
+            return;
         };
-        let mut items = self.pending_requests.values_mut().filter_map(|pending| match pending {
-            PendingRequest::Settle(which) => Some(which),
+        let is_its = |item: &PendingItem| {
+            item.ids.contains(&id) && item.attempt == attempt && item.extension.is_none()
+        };
+        let found = self.pending_requests.values_mut().find_map(|pending| match pending {
+            PendingRequest::Settle(which) => Some((which.iter().position(is_its)?, which)),
             _ => None,
         });
-        match items.find_map(|which| which.iter_mut().find(pending)) {
-            Some(item) => item.overtaken = Some((ticket, may_be_settled)),
-            None => self.resolve(id.span(1), ticket, SettleResult::Unknown),
-        }
-        true
+        let own = id.span(1);
+        let Some((at, which)) = found else {
+            return self.resolve(own, ticket, SettleResult::Unknown);
+        };
+        let item = which[at].clone();
+        let parts = [
+            PendingItem { ids: item.ids.start..own.start, ..item },
+            PendingItem { ids: own.clone(), overtaken: Some((ticket, may_be_settled)), ..item },
+            PendingItem { ids: own.end..item.ids.end, ..item },
+        ];
+        which.splice(at..=at, parts.into_iter().filter(|part| !part.ids.is_empty()));
     }
 
     /// Handles the response to a subscribe frame.
@@ -1121,8 +1140,13 @@ impl Consumer {
     pub fn on_lease_lost(&mut self, frame: &LeaseLost) {
         for item in &frame.items {
             let id = DeliveryId { shard: item.shard, offset: item.offset };
-            if self.held.get(&id).is_some_and(|message| message.attempt == item.attempt) {
-                self.lose_leases(id.span(1));
+            match self.held.get(&id).filter(|message| message.attempt == item.attempt) {
+                Some(message) if message.stage.is_under_way() => {
+                    self.overtake_settlement(id);
+                    self.forget(id.span(1));
+                }
+                Some(_) => self.lose_leases(id.span(1)),
+                None => {}
             }
         }
     }

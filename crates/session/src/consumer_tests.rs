@@ -543,21 +543,35 @@ fn a_lost_lease_is_unknown_only_if_an_earlier_copy_may_have_settled() {
 fn a_lost_lease_removes_its_message_in_every_stage() {
     let mut rig = Rig::holding(&[1, 2, 3, 4]);
     rig.step(Input::Deliver(&[(5, 1)]));
-    rig.step(Input::Settle(2, Ack, 70));
+    let unanswered = rig.step(Input::Settle(2, Ack, 70));
     let refused = rig.step(Input::Settle(3, Ack, 71));
     rig.step(Input::Outcomes(request(&refused), &[(1, Failed, Some(Code::NotLeader))]));
     // The application holds 1 and 4. 2 waits for its response, 3 was refused and waits for a
     // retry, 5 was not taken.
     let reported = rig.step(Input::Lose(&[1, 2, 3, 4, 5]));
-    assert_eq!(
-        reported[reported.len() - 2..],
-        [Out::Reported(70, SettleResult::Unknown), Out::Reported(71, SettleResult::LeaseLost)]
-    );
+    assert_eq!(reported[1..], [Out::Reported(71, SettleResult::LeaseLost)]);
+    let busy = Input::Outcomes(request(&unanswered), &[(1, Failed, Some(Code::Busy))]);
+    assert_eq!(rig.step(busy), [Out::Reported(70, SettleResult::LeaseLost)]);
     assert_eq!(rig.step(Input::Take), []);
     assert_eq!(rig.step(Input::Settle(4, Ack, 72)), [Out::Reported(72, SettleResult::LeaseLost)]);
     assert_eq!(rig.session.held().count(), 0);
     assert_eq!(rig.step(Input::Wait(RESUBSCRIBE_PAUSE)), [], "nothing is left to be settled");
     assert_eq!(rig.step(Input::Lose(&[8])), [], "others are none of ours");
+}
+
+/// Found by a newcomer: an acknowledgement just after the end of its lease had an unknown outcome.
+#[test]
+fn the_response_decides_for_each_message_of_a_range_also_after_its_lease_is_lost() {
+    let mut rig = Rig::holding(&[1, 2, 3]);
+    rig.session.settle(Handout { count: 3, ..handout(1, Attempt(1)) }, Ack, String::new(), 70);
+    let ack = rig.step(Input::Wait(Duration::ZERO));
+    assert_eq!(rig.step(Input::Lose(&[2])), []);
+    let outcomes = &[(1, Done, None), (1, Failed, LOST), (1, Done, None)];
+    let expected =
+        [(70, SettleResult::Done), (71, SettleResult::LeaseLost), (72, SettleResult::Done)];
+    let expected = expected.map(|(ticket, result)| Out::Reported(ticket, result));
+    assert_eq!(rig.step(Input::Outcomes(request(&ack), outcomes)), expected);
+    assert_eq!(rig.session.held().count(), 0);
 }
 
 #[test]
@@ -621,9 +635,10 @@ fn stale_responses_and_responses_to_other_sessions_are_ignored() {
 fn a_late_response_about_an_earlier_lease_does_not_end_the_new_one() {
     let mut rig = Rig::holding(&[1]);
     let ack = rig.step(Input::Settle(1, Ack, 70));
-    assert_eq!(rig.step(Input::Lose(&[1])), [Out::Reported(70, SettleResult::Unknown)]);
+    assert_eq!(rig.step(Input::Lose(&[1])), []);
     rig.step(Input::Deliver(&[(1, 2)]));
-    assert_eq!(rig.step(Input::Outcomes(request(&ack), &[(1, Failed, LOST)])), []);
+    let late = rig.step(Input::Outcomes(request(&ack), &[(1, Failed, LOST)]));
+    assert_eq!(late, [Out::Reported(70, SettleResult::LeaseLost)]);
     assert_eq!(rig.session.held().count(), 1);
     assert_eq!(rig.step(Input::Take), [Out::Handed(1, 2)]);
     assert_settles(&rig.step(Input::Settle(1, Ack, 71)), &[(1, 5, 2, Ack)]);
