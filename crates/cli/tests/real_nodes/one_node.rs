@@ -204,7 +204,7 @@ fn the_exit_code_of_a_command_settles_its_message() {
         dev.run(&["recv", "jobs", "-n", "3", "--timeout", "20s", "--json", "--exec", command]);
     fails_as_json(&worked, 1, "command_failed", &["1 of 3", "exit code 3"]);
     let results: Vec<_> = lines(&worked)[..3].iter().map(|line| line["result"].clone()).collect();
-    assert_eq!(results, ["retried", "acknowledged", "acknowledged"]);
+    assert_eq!(results, ["failed", "acknowledged", "acknowledged"]);
     let work = fs::read_to_string(dev.path("work")).unwrap();
     assert_eq!(work, "once 1 anna text/plain\ngood 1\nonce 2 anna text/plain\n");
 

@@ -781,7 +781,7 @@ impl Run {
         let Some(report) = read_lines(&output).into_iter().next() else { return };
         let settlement =
             if end == "true" { Settlement::Ack } else { Settlement::Nack(Duration::ZERO) };
-        let is_done = report["result"] == "acknowledged" || report["result"] == "retried";
+        let is_done = report["result"] == "acknowledged" || report["result"] == "failed";
         let outcome = if is_done { Outcome::Done } else { Outcome::Unknown };
         self.record(address, Call::Settle(id, settlement), invoked, outcome);
     }

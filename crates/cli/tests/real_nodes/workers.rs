@@ -187,7 +187,7 @@ fn only_exit_code_zero_acknowledges_and_no_other_blocks_the_queue() {
     let worked = dev.run(&["recv", "jobs", "--json", "-n", "256", "--exec", RUN_BODY]);
     fails_as_json(&worked, 1, "command_failed", &["255 of 256"]);
     for report in &lines(&worked)[..256] {
-        let expected = if report["exit_code"] == 0 { "acknowledged" } else { "retried" };
+        let expected = if report["exit_code"] == 0 { "acknowledged" } else { "failed" };
         assert_eq!(report["result"], expected, "{report}");
     }
     assert_eq!(last(&dev.run(&["dlq", "ls", "jobs", "--json"]))["messages"], 255);

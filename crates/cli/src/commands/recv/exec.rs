@@ -35,8 +35,8 @@ const NOT_RUN_TIME_MAX: Duration = Duration::from_secs(1);
 enum Outcome {
     #[serde(rename = "acknowledged")]
     Acknowledged,
-    #[serde(rename = "retried")]
-    Retried,
+    #[serde(rename = "failed")]
+    Failed,
     #[serde(rename = "dead-lettered")]
     DeadLettered,
     #[serde(rename = "given back")]
@@ -282,13 +282,13 @@ async fn settle(message: Box<Received>, exit: Exit, mut phase: watch::Receiver<P
         Some(Stop::NoRequest) => Outcome::DeadLettered,
         None if may_be_innocent() && is_ending(&mut phase).await => Outcome::GivenBack,
         // A timeout counts. Otherwise a job that always hangs would occupy a worker forever.
-        None | Some(Stop::Timeout(_) | Stop::Unreplied(_)) => Outcome::Retried,
+        None | Some(Stop::Timeout(_) | Stop::Unreplied(_)) => Outcome::Failed,
     };
     let settlement = async {
         match intended {
             Outcome::Acknowledged => message.ack().await,
             Outcome::DeadLettered => message.dead_letter(&describe(&exit)).await,
-            Outcome::Retried => message.retry_in(None, &describe(&exit)).await,
+            Outcome::Failed => message.retry_in(None, &describe(&exit)).await,
             // The cluster may still count a lost lease as ours, for instance after it was down.
             Outcome::LeaseLost | Outcome::GivenBack | Outcome::Unknown => message.release().await,
         }
@@ -323,7 +323,7 @@ async fn settle(message: Box<Received>, exit: Exit, mut phase: watch::Receiver<P
         exit_code,
         signal,
         seconds: exit.duration.as_secs_f64(),
-        failure: matches!(intended, Outcome::Retried | Outcome::DeadLettered | Outcome::LeaseLost)
+        failure: matches!(intended, Outcome::Failed | Outcome::DeadLettered | Outcome::LeaseLost)
             .then(|| describe(&exit)),
         acknowledged: (intended == Outcome::Acknowledged).then_some(settled),
     })
