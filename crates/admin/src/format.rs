@@ -1,7 +1,7 @@
 //! The data format: one number for the versions of everything that nodes write to their disks and
 //! to each other.
 //!
-//! A cluster writes one format. Each build reads its own and that of the release before it, so
+//! A cluster writes one format. Each build reads its own and all earlier ones from [`FIRST`] on, so
 //! nodes can be upgraded one by one, and go back. When none has to go back any more, an operator
 //! raises the cluster's format (`swarmmq upgrade finalize`).
 //!
@@ -12,6 +12,9 @@ use swarmmq_codec::record;
 
 /// The first format that a release reads. Formats 1 and 2 were those of release 0.1.0.
 pub const FIRST: u8 = 3;
+
+/// The format after [`FIRST`]. No release has it yet, so every new event belongs to it.
+pub const FOURTH: u8 = 4;
 
 /// Says that something is in a `format` which this build does not read, after its name.
 pub fn unreadable(format: u8) -> String {
@@ -27,7 +30,7 @@ record! {
     /// The formats that a build reads.
     #[derive(Clone, Copy, Debug, PartialEq, Eq)]
     pub struct Formats {
-        /// Format of the release before, if there is one.
+        /// Oldest format that it reads.
         pub oldest: u8,
         /// Newest format, which the build writes as soon as the cluster has it.
         pub newest: u8,
@@ -37,7 +40,7 @@ record! {
 
 impl Formats {
     /// Formats of this build.
-    pub const THIS_BUILD: Self = Self { oldest: FIRST, newest: FIRST };
+    pub const THIS_BUILD: Self = Self { oldest: FIRST, newest: FOURTH };
 
     /// Whether the build can be a member of a cluster that writes `format`.
     pub fn include(self, format: u8) -> bool {
@@ -64,12 +67,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_build_reads_its_own_format_and_the_one_before() {
+    fn a_build_reads_every_released_format_and_no_later_one() {
         let formats = Formats { oldest: 2, newest: 3 };
         assert_eq!([1, 2, 3, 4].map(|format| formats.include(format)), [false, true, true, false]);
         assert!(formats.refusal(4).ends_with("install a newer release"));
         assert!(formats.refusal(1).ends_with("install the release in between first"));
         let this = Formats::THIS_BUILD;
-        assert!(this.newest - this.oldest <= 1 && this.include(this.newest));
+        assert!(this.include(FIRST) && this.include(FOURTH) && !this.include(FOURTH + 1));
     }
 }

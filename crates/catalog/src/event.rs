@@ -171,25 +171,84 @@ impl CatalogEvent {
         Self::Set { name: setting.name().to_owned(), value: setting.value() }
     }
 
-    /// The first data format that has this event with these values.
+    /// The first data format that has this event with these values. The match has no wildcard, so
+    /// that a new event cannot pass as one that released builds read.
     pub fn format(&self) -> u8 {
         match self {
             Self::Set { name, value } => match Setting::parse(name, value) {
-                // A build reads only its own format and the one before, so none can be left out.
+                // All replicas pass through each format, so none can be left out.
                 Ok(Setting::Format(next)) => next - 1,
                 _ => format::FIRST,
             },
-            Self::Access(AccessEvent::RequestedBy { event, .. }) => event.format(),
+            Self::Node(event) => event.format(),
+            Self::Trial(event) => event.format(),
+            Self::Access(event) => event.format(),
             #[cfg(feature = "planted-bugs")]
             Self::AddressCreated { address, .. } if address.as_str() == NEXT_FORMAT_ADDRESS => {
                 swarmmq_admin::format::Formats::THIS_BUILD.newest + 1
             }
-            _ => format::FIRST,
+            Self::ClockAccepted(_)
+            | Self::BackupCompleted
+            | Self::BackupFollowed(_)
+            | Self::AddressRestored
+            | Self::Moved(_)
+            | Self::ProducerEpochIssued { .. }
+            | Self::ShardsAdded { .. }
+            | Self::AddressCreated { .. }
+            | Self::WildcardSet { .. }
+            | Self::AddressChanged { .. }
+            | Self::AddressMoveBegun { .. }
+            | Self::AddressMoveEnded { .. }
+            | Self::AddressRemoved { .. }
+            | Self::GroupDefined { .. }
+            | Self::MetadataSet { .. }
+            | Self::GroupControlled { .. }
+            | Self::GroupDropped { .. }
+            | Self::Used { .. }
+            | Self::Expired(_) => format::FIRST,
+        }
+    }
+}
+
+impl NodeEvent {
+    fn format(&self) -> u8 {
+        match self {
+            Self::Joined { .. }
+            | Self::Drained { .. }
+            | Self::Removed { .. }
+            | Self::ReplicaCountSet { .. }
+            | Self::Lost { .. }
+            | Self::DrainRequested { .. }
+            | Self::StopReserved { .. }
+            | Self::StopReleased { .. } => format::FIRST,
+        }
+    }
+}
+
+impl TrialEvent {
+    fn format(&self) -> u8 {
+        match self {
+            Self::Started { .. } | Self::Advanced { .. } | Self::Ended { .. } => format::FIRST,
+        }
+    }
+}
+
+impl AccessEvent {
+    fn format(&self) -> u8 {
+        match self {
+            Self::RequestedBy { event, .. } => event.format(),
+            Self::RosterSet { .. }
+            | Self::KeysDropped(_)
+            | Self::Bounded { .. }
+            | Self::Enabled { .. }
+            | Self::JoinTokenIssued { .. }
+            | Self::JoinTokensRevoked
+            | Self::JoinedWith { .. } => format::FIRST,
         }
     }
 }
 
 /// The simulator pretends that only the next data format can have an address of this name. So the
-/// gate has something to refuse while there is only one real format.
+/// gate has something to refuse that no real format has.
 #[cfg(feature = "planted-bugs")]
 pub const NEXT_FORMAT_ADDRESS: &str = "pretended.next-format";

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use swarmmq_admin::message::MessageRef;
+use swarmmq_admin::{format, message::MessageRef};
 use swarmmq_codec::variants;
 use swarmmq_protocol::{
     envelope::Batch,
@@ -308,6 +308,47 @@ variants! {
 }
 
 impl Event {
+    /// The first data format that has this event with these values. The match has no wildcard, so
+    /// that a new event cannot pass as one that released builds read.
+    pub fn format(&self) -> u8 {
+        match self {
+            Self::Opened(_)
+            | Self::Closed(_)
+            | Self::Skipped { .. }
+            | Self::Deduplicated { .. }
+            | Self::Published { .. }
+            | Self::QueueCreated { .. }
+            | Self::QueueChanged { .. }
+            | Self::QueueRemoved { .. }
+            | Self::QueuePurged { .. }
+            | Self::GroupCreated { .. }
+            | Self::GroupRemoved { .. }
+            | Self::GroupRepositioned { .. }
+            | Self::Checkout { .. }
+            | Self::Pulled { .. }
+            | Self::ReceiptUsed { .. }
+            | Self::Prolonged { .. }
+            | Self::Begun { .. }
+            | Self::Departed { .. }
+            | Self::Reclaimed { .. }
+            | Self::Settled { .. }
+            | Self::Returned { .. }
+            | Self::DeadLettered { .. }
+            | Self::Redriven { .. }
+            | Self::DeadLettersPurged { .. }
+            | Self::Due { .. }
+            | Self::Expired { .. }
+            | Self::Evicted { .. }
+            | Self::Cancelled(_)
+            | Self::Expedited(_)
+            | Self::Lost { .. }
+            | Self::GroupControlled { .. }
+            | Self::Moved { .. }
+            | Self::Ticked
+            | Self::ClockSet { .. } => format::FIRST,
+        }
+    }
+
     /// The address whose groups it can give or take entries, and whether it concerns those of its
     /// dead letters too.
     pub(crate) fn address_of_groups(&self) -> Option<(&Address, bool)> {

@@ -8,7 +8,6 @@
 //! store.
 
 use bytes::{Bytes, BytesMut};
-use swarmmq_admin::format;
 use swarmmq_catalog::event::CatalogEvent;
 use swarmmq_codec::{DecodeError, Field, Reader, variants};
 use swarmmq_protocol::{extension, time::WallTime};
@@ -33,7 +32,7 @@ impl Command {
     /// the cluster has that format.
     pub(crate) fn format(&self) -> u8 {
         match self {
-            Self::Queues(_) => format::FIRST,
+            Self::Queues(event) => event.format(),
             Self::Catalog(event) => event.format(),
         }
     }
