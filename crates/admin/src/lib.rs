@@ -37,3 +37,4 @@ pub mod settings;
 pub mod sign_test;
 pub mod status;
 pub mod trial;
+pub mod watch;

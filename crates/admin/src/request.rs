@@ -23,6 +23,7 @@ use crate::{
     message::{MessageQuery, MessageRef},
     overrides::OverrideChange,
     trial::TrialPlan,
+    watch::WatchRequest,
 };
 
 /// Longest name or value of a setting, and longest search, in bytes.
@@ -69,6 +70,11 @@ variants! {
             /// The new content, with the version that it replaces.
             metadata: Metadata,
         } = 81,
+        /// One step of a watch of the metadata below a wildcard.
+        Watch(WatchRequest) = 110,
+        /// Lets an address expire after its `expire_after` without consumers, with all its
+        /// messages. Refused with `version` before data format 4.
+        AddressMakeEphemeral(Address) = 111,
         /// Lists one page of the addresses, dead-letter queues and wildcards below a wildcard.
         AddressMatch {
             /// The wildcard, such as `shop.>`.

@@ -25,6 +25,7 @@ use crate::{
     route::{NodeRoutes, RouteExplanation},
     status::{ScrubState, StatusReport},
     trial::SettingsReport,
+    watch::WatchReply,
 };
 
 variants! {
@@ -106,6 +107,8 @@ variants! {
         Messages(MessagePage) = 86,
         /// Response to [`AdminRequest::MetadataGet`].
         Metadata(Metadata) = 80,
+        /// Response to [`AdminRequest::Watch`].
+        Watch(WatchReply) = 110,
         /// Response to [`AdminRequest::Scrub`], of the nodes that have responded.
         Scrub(BTreeMap<NodeId, ScrubState>) = 91,
         /// Response to [`AdminRequest::ClockCheck`].

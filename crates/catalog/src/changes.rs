@@ -214,6 +214,7 @@ fn items(event: &CatalogEvent) -> Vec<Item<'_>> {
         | CatalogEvent::BackupFollowed(_)
         | CatalogEvent::AddressRestored
         | CatalogEvent::MetadataSet { .. }
+        | CatalogEvent::AddressMadeEphemeral { .. }
         | CatalogEvent::AddressMoveBegun { .. }
         | CatalogEvent::ProducerEpochIssued { .. } => Vec::new(),
     }

@@ -102,6 +102,11 @@ variants! {
             /// The removed address.
             address: Address,
         } = 12,
+        /// The messages of an address no longer keep it from expiring. They end with it.
+        AddressMadeEphemeral {
+            /// The address.
+            address: Address,
+        } = 24,
         /// A group was defined. The shards of the address create it next.
         GroupDefined {
             /// Address that the group consumes.
@@ -183,6 +188,7 @@ impl CatalogEvent {
             Self::Node(event) => event.format(),
             Self::Trial(event) => event.format(),
             Self::Access(event) => event.format(),
+            Self::AddressMadeEphemeral { .. } => format::FOURTH,
             #[cfg(feature = "planted-bugs")]
             Self::AddressCreated { address, .. } if address.as_str() == NEXT_FORMAT_ADDRESS => {
                 swarmmq_admin::format::Formats::THIS_BUILD.newest + 1

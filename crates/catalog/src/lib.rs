@@ -132,6 +132,9 @@ record! {
         pub moves: BTreeMap<Address, LatestMove>,
         /// Groups and addresses that end by themselves.
         pub expiring: BTreeMap<Expiring, Expiry>,
+        /// The addresses that only consumers keep from expiring. An extension of the snapshot
+        /// stores them.
+        pub ephemeral: BTreeSet<Address> = BTreeSet::new(),
         /// Latest epoch of each named producer. Each principal has names of its own; `None`: root.
         pub producers: BTreeMap<(Option<PrincipalName>, ProducerName), ProducerEpoch>,
         /// Number of data shards. 0 until the cluster has its first member.
@@ -287,6 +290,8 @@ impl Catalog {
     pub fn check(&self) {
         assert_eq!(Summary::of(self).sums, self.summary.sums, "sums of the catalog");
         assert!(self.removed_at <= self.revision, "a removal has a revision");
+        let exists = |address| self.addresses.contains_key(address);
+        assert!(self.ephemeral.iter().all(exists), "an ephemeral address exists");
         for (address, entry) in &self.addresses {
             let groups = entry.groups.values().map(|group| group.revision);
             let latest = groups.fold(entry.revision, u64::max);
@@ -349,6 +354,7 @@ impl Catalog {
                 self.end_move(address, *version, *end)
             }
             CatalogEvent::AddressRemoved { address } => self.remove_address(address),
+            CatalogEvent::AddressMadeEphemeral { address } => self.make_ephemeral(address),
             CatalogEvent::MetadataSet { address, metadata } => self.set_metadata(address, metadata),
             CatalogEvent::GroupDefined { address, group, start, lifetime } => {
                 self.define_group(time, (address, group), *start, *lifetime)
@@ -454,6 +460,14 @@ impl Catalog {
         }
     }
 
+    fn make_ephemeral(&mut self, address: &Address) -> Outcome {
+        if !self.addresses.contains_key(address) {
+            return Outcome::Refused(Code::NoSuchAddress);
+        }
+        self.ephemeral.insert(address.clone());
+        Outcome::Done
+    }
+
     fn remove_address(&mut self, address: &Address) -> Outcome {
         if self.addresses.remove(address).is_none() {
             return Outcome::Refused(Code::NoSuchAddress);
@@ -461,6 +475,7 @@ impl Catalog {
         self.moves.remove(address);
         self.metadata.remove(address);
         self.presets.remove(address);
+        self.ephemeral.remove(address);
         self.access.disown_address(address);
         // The dead-letter queue is removed with its address.
         let dead = address.dead_letter();

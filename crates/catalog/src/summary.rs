@@ -175,6 +175,7 @@ fn subject_of(event: &CatalogEvent) -> Option<Subject<'_>> {
         | CatalogEvent::AddressMoveBegun { address, .. }
         | CatalogEvent::AddressMoveEnded { address, .. }
         | CatalogEvent::AddressRemoved { address }
+        | CatalogEvent::AddressMadeEphemeral { address }
         | CatalogEvent::MetadataSet { address, .. } => Some((address, None)),
         CatalogEvent::GroupDefined { address, group, .. }
         | CatalogEvent::GroupControlled { address, group, .. }

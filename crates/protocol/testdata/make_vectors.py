@@ -251,6 +251,8 @@ def admin():
         ("WildcardSet", 89, "shop.>", none, none, some(5_000), (none,) * 10),
         ("Scrub", 91, some(7)),
         ("ClockCheck", 92),
+        ("Watch", 110, "shop.>", 1, 7, 3, 2),
+        ("AddressMakeEphemeral", 111, address),
     ]
     answers = [
         ("Addresses", 79, [("a", 0), (address, 2)]),
@@ -283,6 +285,7 @@ def admin():
         ("Messages", 86, [(message, 7, 6, 5, 300, TIME_MS, none, some(progress))], some(8)),
         ("Scrub", 91, [(3, some(60_000), 1, 0, 2, 0, 1)]),
         ("ClockCheck", 92, 3, 600_000, TIME_MS, 12),
+        ("Watch", 110, 2, 1, [3, 5], [(address, 5, "content")]),
     ]
 
     print("# Every request of an operator and every response, whole frames in hex: Q or A, its name in the code, bytes. The producer is \"till-7\"")

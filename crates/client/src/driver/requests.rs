@@ -51,6 +51,7 @@ impl Request {
             Self::Admin(request, _) => match request {
                 AdminRequest::AddressCreate { .. }
                 | AdminRequest::MetadataSet { .. }
+                | AdminRequest::AddressMakeEphemeral(_)
                 | AdminRequest::AddressSet { .. }
                 | AdminRequest::WildcardSet { .. }
                 | AdminRequest::ProducerTakeOver { .. }
@@ -84,6 +85,7 @@ impl Request {
                 | AdminRequest::GroupRemove { dry_run, .. } => !dry_run,
                 AdminRequest::AddressMatch { .. }
                 | AdminRequest::MetadataGet { .. }
+                | AdminRequest::Watch(_)
                 | AdminRequest::Export(_)
                 | AdminRequest::BackupKey
                 | AdminRequest::MessageFind(_)
@@ -129,6 +131,7 @@ impl Request {
                     | Self::Receipt(..)
                     | Self::Admin(
                         AdminRequest::AddressCreate { .. }
+                            | AdminRequest::AddressMakeEphemeral(_)
                             | AdminRequest::AddressSet { .. }
                 | AdminRequest::WildcardSet { .. }
                             | AdminRequest::NodeDrain { .. } | AdminRequest::NodeDrainIfSafe(_) | AdminRequest::NodeOkToStop { .. }

@@ -109,6 +109,7 @@ fn need_of_request(request: &AdminRequest) -> Need<'_> {
         AdminRequest::AddressSet { address, .. }
         | AdminRequest::WildcardSet { address, .. }
         | AdminRequest::MetadataSet { address, .. }
+        | AdminRequest::AddressMakeEphemeral(address)
         | AdminRequest::AddressRemove { address, .. }
         | AdminRequest::AddressPurge { address, .. }
         | AdminRequest::AddressPurgeLost { address, .. }
@@ -129,6 +130,8 @@ fn need_of_request(request: &AdminRequest) -> Need<'_> {
             _ => Need::Rule(Verb::Consume, Some(query.address.as_str())),
         },
         AdminRequest::DeadLetters(request) => admin_of(request.about().0),
+        // A lease can delay the changes below its wildcard, so a reader gets none.
+        AdminRequest::Watch(watch) => Need::Rule(Verb::Publish, Some(watch.wildcard.as_str())),
         AdminRequest::ProducerTakeOver { .. } => Need::Somewhere(Verb::Publish),
         AdminRequest::Status
         | AdminRequest::Routes

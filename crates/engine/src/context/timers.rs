@@ -36,6 +36,8 @@ timers! {
     Pulls,
     /// Peeks that have waited for the bytes of others.
     Peeks,
+    /// Leases of the catalog watch that lapse.
+    Watches,
     /// The end of a replaced key of a principal.
     Access,
     /// The search for key epochs that no message needs any more.

@@ -12,6 +12,7 @@ mod publish;
 mod queues;
 mod removal;
 mod settlements;
+mod watches;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -29,6 +30,7 @@ use swarmmq_queues::{event::Event, lease::ReceiptUse, outcome::Outcome};
 use self::{
     ack_batcher::AckBatcher, admitted::Admitted, consumers::RemoteConsumer, moves::Moves,
     peeks::PendingPeek, publish::Duplicates, removal::Removals, settlements::PendingSettle,
+    watches::Watches,
 };
 use crate::{
     context::{Context, stored::Promised, timers::Timer},
@@ -109,6 +111,7 @@ pub(crate) struct Leader {
     peeks: BTreeMap<u64, PendingPeek>,
     removals: Removals,
     moves: Moves,
+    pub(crate) watches: Watches,
     /// Addresses that producers have used and the local catalog lacks, with the time of the first
     /// attempt.
     unknown: BTreeMap<Address, Instant>,
@@ -206,6 +209,7 @@ impl Leader {
             ShardRequest::List(query) => {
                 self.find(cx, shard, requester, |it, now| it.data().list(&query, now))
             }
+            ShardRequest::Watch(request) => self.watches.serve(cx, shard, requester, request),
             ShardRequest::Mark => self.inspect(cx, shard, requester, |shard| {
                 Response::Committed(Outcome::Count(shard.state().applied))
             }),
@@ -236,11 +240,16 @@ impl Leader {
     ) {
         let ending = cx.shards.catalog().expiring.iter().filter(|(_, it)| it.is_over(time));
         let ending = BTreeSet::from_iter(ending.map(|(of, _)| of.clone()));
+        let ephemeral = cx.shards.catalog().ephemeral.clone();
         self.inspect(cx, shard, requester, |shard| {
             let stored_until = shard.data().in_doubt_until().max(counted_at);
             let counts = shard.data().queues.values().map(|queue| {
+                let base = queue.address.base();
+                let ends_whole = ephemeral.contains(&base) && ending.contains(&(base, None));
                 let ends = |group: &GroupName| (queue.address.clone(), Some(group.clone()));
-                queue.count_aged((time, stored_until), |group| ending.contains(&ends(group)))
+                queue.count_aged((time, stored_until), |group| {
+                    ends_whole || ending.contains(&ends(group))
+                })
             });
             Response::Committed(Outcome::Count(counts.sum()))
         });

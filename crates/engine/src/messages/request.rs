@@ -1,7 +1,10 @@
 //! Requests to a shard's leader, and their encoding. They travel in a peer message, or stay within
 //! one node.
 
-use swarmmq_admin::{dead_letter::DeadLetterRequest, export::ExportRequest, message::MessageQuery};
+use swarmmq_admin::{
+    dead_letter::DeadLetterRequest, export::ExportRequest, message::MessageQuery,
+    watch::WatchRequest,
+};
 use swarmmq_codec::variants;
 use swarmmq_protocol::{
     envelope::Batch,
@@ -115,6 +118,8 @@ variants! {
         SearchName(Address, DedupHash) = 45,
         /// List messages by their state.
         List(MessageQuery) = 44,
+        /// One step of a watch of the catalog. Only for the cluster shard, from data format 4 on.
+        Watch(WatchRequest) = 47,
     }
 }
 
@@ -249,6 +254,10 @@ pub(crate) fn examples() -> Vec<ShardRequest> {
         ShardRequest::Export(ExportRequest {
             shard: ShardId(3),
             step: ExportStep::Begin { after: None },
+        }),
+        ShardRequest::Watch(WatchRequest {
+            wildcard: Address::parse_any("a.>").unwrap(),
+            step: swarmmq_admin::watch::WatchStep::AwaitChange(7),
         }),
     ]
 }

@@ -1081,6 +1081,8 @@ mod claim;
 mod clock;
 #[path = "count_tests.rs"]
 mod counts;
+#[path = "exchange_tests.rs"]
+mod exchange;
 #[path = "feed_tests.rs"]
 mod feed;
 #[path = "handover_tests.rs"]

@@ -1113,6 +1113,7 @@ impl Node {
         self.clocks.know(&self.members());
         join::keep_own_entry(&mut self.context);
         self.clients.cluster_changed(&mut self.context);
+        self.leader.watches.follow(&mut self.context);
         self.operations.resume(&mut self.context);
         self.operations.watch_ended_keys(&mut self.context);
     }

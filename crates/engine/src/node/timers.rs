@@ -93,6 +93,7 @@ impl Node {
             Timer::Rejoins => self.clients.rejoin(cx),
             Timer::Pulls => self.clients.end_waits(cx),
             Timer::Peeks => self.clients.resume_peeks(cx),
+            Timer::Watches => self.leader.watches.follow(cx),
             Timer::Access => self.clients.enforce_access(cx),
             Timer::UnusedKeys => self.operations.survey_unused_keys(cx),
             Timer::Surveys => self.operations.continue_surveys(cx),

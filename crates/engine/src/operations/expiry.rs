@@ -3,7 +3,7 @@
 //! Every node reports to the leader of the cluster shard which of them are in use there: by
 //! consumers, or addresses also by what the shards led there store. The leader logs when one comes
 //! into use or goes out of it, and when it expires. What it cannot see counts as use, so an address
-//! never expires with messages.
+//! never expires with messages, unless it is ephemeral: then only its consumers count.
 //!
 //! Only the log decides. The leader merely waits long enough to have received the reports of all
 //! nodes.
@@ -58,7 +58,8 @@ impl Operations {
     /// Reports what is in use at this node to the leader of the cluster shard.
     pub(crate) fn report_consumers(&mut self, cx: &mut Context, mut used: Vec<Expiring>) {
         cx.timers.set(Timer::UseReport, cx.now.monotonic + REPORT_PAUSE);
-        let expiring = cx.shards.catalog().expiring.keys();
+        let catalog = cx.shards.catalog();
+        let expiring = catalog.expiring.keys().filter(|of| !catalog.ephemeral.contains(&of.0));
         let expiring = expiring.filter(|_| !cx.config.bugs.has(Bug::ExpireFilledAddress));
         used.extend(expiring.filter(|of| of.1.is_none() && is_stored(cx, &of.0)).cloned());
         let Some((_, leader)) = cx.leaders.of(cx.shards.cluster()) else { return };

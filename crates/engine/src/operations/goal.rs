@@ -6,9 +6,11 @@ use swarmmq_admin::{
     address,
     dead_letter::DeadLetterRequest,
     export::{ExportRequest, ExportStep},
+    format,
     group::{ControlChange, GroupRequest},
     message::MessageQuery,
     request::{AdminRequest, ClockCount},
+    watch::WatchRequest,
 };
 use swarmmq_catalog::{address_moves::LatestMove, event::CatalogEvent};
 use swarmmq_protocol::{
@@ -114,6 +116,7 @@ pub(super) enum Goal {
     Single(ShardId, Event),
     DeadLetters(DeadLetterRequest),
     Export(ExportRequest),
+    Watch(WatchRequest),
 }
 
 /// Progress of an operation that runs through its steps once.
@@ -176,6 +179,7 @@ impl Goal {
                 | Self::Inspect(_)
                 | Self::CountAged { accepts: false, .. }
                 | Self::Export(_)
+                | Self::Watch(_)
                 | Self::Search(..)
                 | Self::List(_)
                 | Self::PurgeLost { dry_run: true, .. }
@@ -258,6 +262,7 @@ impl Goal {
                 send_once(cx, request.about(), ShardRequest::DeadLetters(request.clone()), phase)
             }
             Self::Export(request) => export(cx, request, phase),
+            Self::Watch(request) => watch(cx, request, phase),
             Self::Change { address, settings } => change(cx, address, settings, phase),
             Self::Control { .. } if !is_fresh => Step::Mark,
             Self::Control { address, group, change } => {
@@ -521,6 +526,18 @@ fn export(cx: &Context, request: &ExportRequest, phase: &mut Phase) -> Step {
         }
         Phase::Sent => Step::Done,
         _ => Step::Send(vec![(shard, ShardRequest::Export(request.clone()))]),
+    }
+}
+
+fn watch(cx: &Context, request: &WatchRequest, phase: &mut Phase) -> Step {
+    // Before, a node that does not know the request could lead the cluster shard.
+    if cx.shards.catalog().members.format < format::FOURTH {
+        let why = "a watch needs data format 4\nnext: `swarmmq upgrade finalize`";
+        return Step::Fail(Code::Version, why);
+    }
+    match std::mem::replace(phase, Phase::Sent) {
+        Phase::Sent => Step::Done,
+        _ => Step::Send(vec![(cx.shards.cluster(), ShardRequest::Watch(request.clone()))]),
     }
 }
 

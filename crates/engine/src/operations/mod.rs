@@ -235,7 +235,7 @@ impl Operations {
         let may_skip = operation.may_skip_shard(cx, &response);
         let at = operation.outstanding.iter().position(|it| *it == shard).expect("it was asked");
         operation.outstanding.swap_remove(at);
-        close(cx, &mut self.windows, &operation.client, &[shard]);
+        close(cx, &mut self.windows, operation, &[shard]);
         match response {
             Response::Committed(Outcome::Count(mark)) if operation.marking => {
                 operation.marking = false;
@@ -281,7 +281,7 @@ impl Operations {
     /// Ends an abandoned operation: no leader has received a request of it.
     pub(crate) fn withdrawn(&mut self, cx: &mut Context, id: OperationId) {
         if let Some(operation) = self.running.remove(&id) {
-            close(cx, &mut self.windows, &operation.client, &operation.outstanding);
+            close(cx, &mut self.windows, &operation, &operation.outstanding);
         }
         self.catching_up.retain(|(waiting, _)| *waiting != id);
     }
@@ -290,8 +290,7 @@ impl Operations {
     /// window of its principal. A new one passes none that waits.
     fn advance(&mut self, cx: &mut Context, id: OperationId) {
         let Some(operation) = self.running.get(&id) else { return };
-        if let Some(window) =
-            operation.client.identity.name().and_then(|it| self.windows.get_mut(it))
+        if let Some(window) = operation.window_owner().and_then(|it| self.windows.get_mut(it))
             && (operation.arrived_at.is_some() && !window.waiting.is_empty()
                 || !has_capacity(cx, window))
         {
@@ -356,10 +355,11 @@ impl Operations {
             }
         };
         let cluster = cx.shards.cluster();
+        let may_commit = !operation.marking && !matches!(operation.goal, Goal::Watch(_));
         operation.awaits_cluster =
-            !operation.marking && requests.iter().any(|(shard, _)| *shard == cluster);
+            may_commit && requests.iter().any(|(shard, _)| *shard == cluster);
         operation.outstanding = requests.iter().map(|(shard, _)| *shard).collect();
-        if let Some(name) = operation.client.identity.name().filter(|_| !requests.is_empty()) {
+        if let Some(name) = operation.window_owner().filter(|_| !requests.is_empty()) {
             let window = self.windows.entry(name.clone()).or_default();
             operation.outstanding.iter().for_each(|shard| window.open(*shard));
         }
@@ -385,14 +385,14 @@ fn has_capacity(cx: &Context, window: &Window) -> bool {
     window.has_capacity(|shard| cx.leaders.of(shard).is_some())
 }
 
-/// Takes requests of `client` to these shards out of the window of its principal.
+/// Takes requests of `operation` to these shards out of the window of its principal.
 fn close(
     cx: &mut Context,
     windows: &mut BTreeMap<PrincipalName, Window>,
-    client: &Client,
+    operation: &Operation,
     shards: &[ShardIndex],
 ) {
-    let Some(name) = client.identity.name() else { return };
+    let Some(name) = operation.window_owner() else { return };
     let Some(window) = windows.get_mut(name) else { return };
     shards.iter().for_each(|shard| window.close(*shard));
     if window.is_empty() {
@@ -403,6 +403,13 @@ fn close(
 }
 
 impl Operation {
+    /// The principal in whose window its requests count. A watch that only waits costs the leader
+    /// nothing, and would keep out the release that it waits for.
+    fn window_owner(&self) -> Option<&PrincipalName> {
+        let only_waits = matches!(&self.goal, Goal::Watch(request) if request.step.waits());
+        self.client.identity.name().filter(|_| !only_waits)
+    }
+
     /// Whether an operation over several shards continues although one of them has no majority.
     fn may_skip_shard(&self, cx: &Context, response: &Response) -> bool {
         let is_lost = matches!(
@@ -625,6 +632,7 @@ impl Operation {
             Goal::Search(_) => return self.found(cx),
             Goal::List(_) => return self.forward(cx, AdminResponse::Messages),
             Goal::Export(_) => return self.forward(cx, AdminResponse::Export),
+            Goal::Watch(_) => return self.forward(cx, AdminResponse::Watch),
             Goal::Catalog(CatalogEvent::ProducerEpochIssued { name }) => {
                 let producer = mac::producer_of(cx.config.cluster, &name);
                 let owner = self.client.identity.name();

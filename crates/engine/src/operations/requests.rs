@@ -65,6 +65,8 @@ pub(super) fn goal_of(
             create_goal(cx, address, order, &settings)?
         }
         AdminRequest::MetadataSet { address, metadata } => metadata_goal(address, metadata)?,
+        AdminRequest::Watch(request) => Goal::Watch(request),
+        AdminRequest::AddressMakeEphemeral(address) => ephemeral_goal(address)?,
         AdminRequest::AddressSet { address, settings } => change_goal(cx, address, &settings)?,
         AdminRequest::WildcardSet { address, settings } => wildcard_goal(cx, address, &settings)?,
         AdminRequest::AddressRemove { address, dry_run: false } => Goal::Remove { address },
@@ -194,6 +196,13 @@ fn metadata_goal(address: Address, metadata: address::Metadata) -> Result<Goal, 
     Ok(Goal::Catalog(CatalogEvent::MetadataSet { address, metadata }))
 }
 
+fn ephemeral_goal(address: Address) -> Result<Goal, (Code, String)> {
+    if address.is_dead_letter() {
+        return Err((Code::NotAllowed, "dead letters end with their address".to_owned()));
+    }
+    Ok(Goal::Catalog(CatalogEvent::AddressMadeEphemeral { address }))
+}
+
 fn change_goal(
     cx: &Context,
     address: Address,
@@ -222,6 +231,7 @@ fn check_reserved(request: &AdminRequest) -> Result<(), (Code, String)> {
         }
         AdminRequest::AddressCreate { address, .. }
         | AdminRequest::MetadataSet { address, .. }
+        | AdminRequest::AddressMakeEphemeral(address)
         | AdminRequest::AddressSet { address, .. }
         | AdminRequest::AddressPurge { address, .. }
         | AdminRequest::AddressMove { address, .. }
@@ -529,6 +539,7 @@ pub(super) fn change_of(request: &AdminRequest) -> Option<(&'static str, String)
         }
         AdminRequest::WildcardSet { address, .. } => ("address set", address.to_string()),
         AdminRequest::MetadataSet { address, .. } => ("address metadata", address.to_string()),
+        AdminRequest::AddressMakeEphemeral(address) => ("address ephemeral", address.to_string()),
         AdminRequest::MessageCancel(it) => ("message cancel", format!("{} {}", it.address, it.id)),
         AdminRequest::MessageRun(it) => ("message run", format!("{} {}", it.address, it.id)),
         // It changes nothing, but it reads everything.

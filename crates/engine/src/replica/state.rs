@@ -21,6 +21,9 @@ use swarmmq_queues::{
 use super::entry::{Command, Entry};
 use crate::raft::{group::FOUNDING_INDEX, membership::Membership};
 
+/// The extension that holds [`Catalog::ephemeral`], from data format 4 on.
+const EPHEMERAL: u8 = extension::REQUIRED;
+
 /// The replicated state of a shard. Only [`ReplicaState::apply_entry`] changes its machines.
 #[derive(Clone, Debug, Default)]
 pub struct ReplicaState {
@@ -123,7 +126,13 @@ impl ReplicaState {
 
     /// The same bytes in pieces. Cost: O(chunks), and all that is not packed.
     pub(crate) fn to_pieces(&self) -> Vec<Bytes> {
-        self.data.pieces_after(self.encode_head())
+        let mut pieces = self.data.pieces_after(self.encode_head());
+        let mut extensions = BytesMut::new();
+        self.put_extensions(&mut extensions);
+        if !extensions.is_empty() {
+            pieces.push(extensions.freeze());
+        }
+        pieces
     }
 
     /// Encodes the state for [`ReplicaState::read_logged`] on this node.
@@ -141,7 +150,27 @@ impl ReplicaState {
     fn encode(&self, form: Form) -> BytesMut {
         let mut out = self.encode_head();
         self.data.put(&mut out, form);
+        self.put_extensions(&mut out);
         out
+    }
+
+    /// Appends the state that format 3 lacks. A state without any has the bytes of that format.
+    fn put_extensions(&self, out: &mut BytesMut) {
+        if !self.catalog.ephemeral.is_empty() {
+            extension::put(out, EPHEMERAL, &self.catalog.ephemeral.to_bytes());
+        }
+    }
+
+    /// Adds what the extensions at the end of a snapshot hold.
+    fn extended(mut self, extensions: &[u8]) -> Result<Self, DecodeError> {
+        if let [Some(ephemeral)] = extension::read(extensions, [EPHEMERAL])? {
+            self.catalog.ephemeral = Field::from_bytes(Bytes::copy_from_slice(ephemeral))?;
+            let exists = |address| self.catalog.addresses.contains_key(address);
+            if !self.catalog.ephemeral.iter().all(exists) {
+                return Err(DecodeError::Invalid("ephemeral addresses"));
+            }
+        }
+        Ok(self)
     }
 
     fn encode_head(&self) -> BytesMut {
@@ -163,7 +192,7 @@ impl ReplicaState {
     pub fn read(bytes: &[u8], bugs: Bugs) -> Result<Self, DecodeError> {
         let r = &mut Reader::new(Bytes::copy_from_slice(bytes));
         let (head, data) = (Self::read_head(r.u8()?, r)?, State::read(r, bugs)?);
-        extension::skip(r.peek()).map(|()| Self { data, ..head })
+        Self { data, ..head }.extended(r.peek())
     }
 
     /// Decodes a snapshot, and reads the chunks that it names.
@@ -175,9 +204,9 @@ impl ReplicaState {
         let r = &mut Reader::new(Bytes::copy_from_slice(bytes));
         let head = r.u8().and_then(|it| Self::read_head(it, r)).map_err(|_| Unusable::Malformed)?;
         match State::read_logged(r, read, bugs) {
-            Ok(data) if extension::skip(r.peek()).is_ok() => Ok(Self { data, ..head }),
+            Ok(data) => Self { data, ..head }.extended(r.peek()).map_err(|_| Unusable::Malformed),
             Err(Some(place)) => Err(Unusable::ChunkLost(place, head.membership)),
-            _ => Err(Unusable::Malformed),
+            Err(None) => Err(Unusable::Malformed),
         }
     }
 
@@ -217,7 +246,7 @@ impl Decoder {
         let r = &mut Reader::new(self.rest.freeze());
         let head = ReplicaState::read_head(self.format.unwrap_or_default(), r)?;
         let data = self.chunks.read_state(r, bugs)?;
-        extension::skip(r.peek()).map(|()| ReplicaState { data, ..head })
+        ReplicaState { data, ..head }.extended(r.peek())
     }
 }
 
@@ -241,6 +270,33 @@ mod tests {
             format!("{bytes:x} {:x}\n", state.digest().to_bytes().slice(..8))
         });
         swarmmq_codec::assert_recorded!("testdata/events.txt", String::from_iter(lines));
+    }
+
+    #[test]
+    fn an_ephemeral_address_is_in_every_form_of_the_state_and_only_in_an_extension() {
+        let address = swarmmq_protocol::id::Address::parse("a").unwrap();
+        let apply = |state: &mut ReplicaState, event: CatalogEvent| {
+            let entry = Entry { format: 4, time: WallTime(5), commands: vec![event.into()] };
+            state.apply_entry(state.applied + 1, Some(&entry), NOWHERE, |_, _| {});
+        };
+        let mut state = ReplicaState::default();
+        let created = CatalogEvent::AddressCreated {
+            address: address.clone(),
+            order: swarmmq_protocol::order::Order::None,
+            shards: swarmmq_protocol::shard_set::ShardSet::first(1),
+            settings: Default::default(),
+        };
+        apply(&mut state, created);
+        let length_before = state.to_bytes().len();
+        apply(&mut state, CatalogEvent::AddressMadeEphemeral { address: address.clone() });
+
+        let whole = ReplicaState::read(&state.to_bytes(), Bugs::NONE).unwrap();
+        let moved = ReplicaState::read_portable(&state.to_portable().concat(), Bugs::NONE).unwrap();
+
+        assert!(whole.catalog.ephemeral.contains(&address));
+        assert!(moved.catalog.ephemeral.contains(&address));
+        let refusal = extension::skip(&state.to_bytes()[length_before..]);
+        assert_eq!(refusal, Err(DecodeError::Unsupported("extension", EPHEMERAL)));
     }
 
     #[test]
