@@ -48,11 +48,23 @@ impl Call {
     where
         T: for<'py> IntoPyObject<'py> + Clone + Send + Sync + 'static,
     {
-        let state = State::Running(Box::pin(async {
+        Self::raising(runtime, future, error::exception)
+    }
+
+    /// For a future with another type of error.
+    pub(crate) fn raising<T, E: Send + Sync + 'static>(
+        runtime: &'static Runtime,
+        future: impl Future<Output = Result<T, E>> + Send + 'static,
+        exception: fn(&E) -> PyErr,
+    ) -> Self
+    where
+        T: for<'py> IntoPyObject<'py> + Clone + Send + Sync + 'static,
+    {
+        let state = State::Running(Box::pin(async move {
             let result = future.await;
             Arc::new(move |py: Python<'_>| match &result {
                 Ok(value) => value.clone().into_py_any(py),
-                Err(failure) => Err(error::exception(failure)),
+                Err(failure) => Err(exception(failure)),
             }) as Output
         }));
         Self(Arc::new(Owned::new(runtime, (Mutex::new(state), Arc::default()))))

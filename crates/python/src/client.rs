@@ -4,8 +4,10 @@ use std::sync::Arc;
 
 use pyo3::{prelude::*, types::PyDict};
 use swarmmq_client::{
-    self as client, Cancellation, ConnectionState, DeadLetterFilter, Deletion, Error, GroupName,
-    LeaseReceipt, MessageId, Options, ReceiptStatus, RunOutcome, Selector, SwarmMq, Zone,
+    self as client, Address, AdminRequest, Browsed, Cancellation, Code, ConnectionState, Cursor,
+    DeadLetterFilter, Deletion, Error, GroupName, LeaseReceipt, ListedMessage, MessageId,
+    MessageState, Options, ReceiptStatus, RunOutcome, Selector, SwarmMq, Zone,
+    admin::message::{LISTED_MAX, MessageRef},
 };
 
 use crate::{
@@ -14,6 +16,7 @@ use crate::{
     call::Call,
     consumer::{self, Consumer},
     error::{exception, invalid},
+    exchange::VirtualHost,
     message::{Message, ReplyFields},
     producer::{self, Producer, TraceContext},
     runtime::{Owned, Runtime},
@@ -144,6 +147,10 @@ impl Client {
         let producer = self.0.get()?.producer(options);
         let producer = revealed.into_iter().fold(producer, client::Producer::reveal_trace_context);
         Ok(Producer::new(self.0.runtime, producer))
+    }
+
+    fn virtual_host(&self, prefix: &str, deadline: &Value<'_>) -> PyResult<VirtualHost> {
+        VirtualHost::new(self.0.runtime, self.0.get()?, prefix, duration(deadline)?)
     }
 
     fn named_producer(&self, name: String, options: &Bound<'_, PyDict>) -> PyResult<Call> {
@@ -304,6 +311,30 @@ impl Client {
                 RunOutcome::NotWaiting => "too_late",
                 _ => "gone",
             })
+        })
+    }
+
+    /// Ends the delays of all messages of an address.
+    fn run_delayed(&self, address: String) -> PyResult<Call> {
+        self.unit(|client| async move {
+            let parsed = Address::parse(&address);
+            let parsed = parsed.map_err(|error| Error::Name { given: address.clone(), error })?;
+            let mut next = Some(Cursor::default());
+            while let Some(from) = next {
+                let page;
+                (page, next) =
+                    client.browse(&address, None, MessageState::Delayed, from, LISTED_MAX).await?;
+                for Browsed { shard, listed, .. } in page {
+                    let ListedMessage { id, accepted_as, .. } = listed;
+                    let message = MessageRef { id, address: parsed.clone(), shard, accepted_as };
+                    match client.admin(AdminRequest::MessageRun(message)).await {
+                        Ok(_)
+                        | Err(Error::Failed { code: Code::TooLate | Code::MessageGone, .. }) => {}
+                        Err(error) => return Err(error),
+                    }
+                }
+            }
+            Ok(())
         })
     }
 

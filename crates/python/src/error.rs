@@ -49,6 +49,16 @@ pub(crate) fn exception(error: &Error) -> PyErr {
     }
 }
 
+/// A refusal has its name in AMQP as its code.
+pub(crate) fn exchange_exception(error: &swarmmq_exchange::Error) -> PyErr {
+    match error {
+        swarmmq_exchange::Error::Cluster(error) => exception(error),
+        swarmmq_exchange::Error::Refused(refusal, _) => {
+            FailedError::new_err((error.to_string(), refusal.name()))
+        }
+    }
+}
+
 pub(crate) fn invalid(why: impl Into<String>) -> PyErr {
     InvalidError::new_err((why.into(), "invalid_argument"))
 }

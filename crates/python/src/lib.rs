@@ -13,6 +13,7 @@ mod call;
 mod client;
 mod consumer;
 mod error;
+mod exchange;
 mod message;
 mod producer;
 mod runtime;
@@ -27,6 +28,7 @@ mod native {
         call::{Call, Mailbox},
         client::{Client, clients_ended, connect},
         consumer::{Consumer, Lease},
+        exchange::{HostConnection, QueueState, VirtualHost},
         message::Message,
         producer::{Producer, Receipt, Schedule},
         warnings::take_warnings,

@@ -12,7 +12,7 @@ import functools
 import itertools
 import logging
 import os
-import select
+import selectors
 import threading
 import weakref
 from collections.abc import Callable, Coroutine, Generator
@@ -27,7 +27,7 @@ P = ParamSpec("P")
 log = logging.getLogger("swarmmq")
 
 # A blocked thread wakes this often, because an exception from another thread does not wake it.
-_BLOCK_MILLISECONDS_MAX = 200
+_BLOCK_SECONDS_MAX = 0.2
 # A task whose calls never have to wait lets the other tasks run after this many.
 _CALLS_PER_YIELD = 128
 _EXIT_SECONDS_MAX = 10
@@ -39,18 +39,25 @@ def log_warnings() -> None:
         log.warning("%s", text)
 
 
-class _ThreadMailbox:
+class ThreadMailbox:
+    """A mailbox that a thread or a greenlet can wait for."""
+
     def __init__(self) -> None:
         self.mailbox = Mailbox()
-        self.readable = select.poll()
-        self.readable.register(self.mailbox, select.POLLIN)
+        # gevent and eventlet replace this class. eventlet removes `select.poll`.
+        self._selector = selectors.DefaultSelector()
+        self._selector.register(self.mailbox, selectors.EVENT_READ)
+
+    def wait(self, seconds: float) -> bool:
+        """Returns whether a call is due for another poll."""
+        return bool(self._selector.select(seconds))
 
 
 class _IdleMailboxes(threading.local):
     """A list, because a signal handler can begin a wait within another one."""
 
     def __init__(self) -> None:
-        self.all: list[_ThreadMailbox] = []
+        self.all: list[ThreadMailbox] = []
 
 
 class _LoopMailbox:
@@ -97,10 +104,10 @@ def block(call: Call[T], *, keep: bool = False) -> T:
     if result is not ...:
         return result
     idle = _idle.all
-    own = idle.pop() if idle else _ThreadMailbox()
+    own = idle.pop() if idle else ThreadMailbox()
     try:
         while (result := call.poll(own.mailbox)) is ...:
-            if not own.readable.poll(_BLOCK_MILLISECONDS_MAX):
+            if not own.wait(_BLOCK_SECONDS_MAX):
                 log_warnings()
             own.mailbox.take()
         return result

@@ -40,3 +40,9 @@ def wait_for(path):
     report("begun")
     pause(path)
     report("ended")
+
+
+@app.task(track_started=True)
+def tracked(path):
+    pause(path)
+    return "ended"

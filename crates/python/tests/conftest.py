@@ -42,8 +42,8 @@ def line(process: subprocess.Popen[str]) -> str:
     return process.stdout.readline().strip() or f"ended: {process.stderr.read()}"
 
 
-def until(condition: Callable[[], object]) -> None:
-    deadline = time.monotonic() + 30
+def until(condition: Callable[[], object], seconds: float = 30) -> None:
+    deadline = time.monotonic() + seconds
     while not condition():
         assert time.monotonic() < deadline, "the condition did not come true"
         time.sleep(0.01)

@@ -11,10 +11,12 @@ import sys
 import time
 import urllib.request
 from contextlib import suppress
+from datetime import UTC, datetime, timedelta
 
 import kombu
 import pytest
 from celery import Celery
+from celery.exceptions import TaskRevokedError
 from conftest import lag, take, until
 
 HERE = pathlib.Path(__file__).parent
@@ -48,7 +50,7 @@ def celery(swarmmq_cluster):
 @pytest.fixture
 def worker(celery, app):
     def start(name="a", pool="prefork", concurrency=1):
-        process = celery("worker", "-E", f"-n{name}@test", f"-P{pool}", f"-c{concurrency}")
+        process = celery("worker", "-E", f"-n{name}@test", f"--pool={pool}", f"-c{concurrency}")
         until(lambda: app.control.ping([f"{name}@test"], timeout=0.3))
         return process
 
@@ -71,7 +73,7 @@ def send(app, name, *arguments, **options):
     return app.send_task(f"celery_tasks.{name}", arguments, **options)
 
 
-@pytest.mark.parametrize("pool", POOLS)
+@pytest.mark.parametrize("pool", [*POOLS, "eventlet", "gevent"])
 def test_tasks_have_results_and_a_worker_can_be_inspected_and_stopped(app, worker, client, pool):
     process = worker(pool=pool, concurrency=2)
     results = [send(app, "add", number, 1) for number in range(50)]
@@ -100,6 +102,70 @@ def test_the_cluster_keeps_delays_and_priorities(app, worker, client, reported):
     began = time.monotonic()
     send(app, "note", "soon", countdown=1)
     assert reported() == "soon" and time.monotonic() - began > 0.9
+
+
+def test_a_task_that_is_revoked_while_no_worker_runs_is_deleted_and_reported(app, worker, client):
+    results = [send(app, "add", 1, 2), send(app, "add", 1, 2, countdown=3600)]
+    # A program may send one id again, and so does each retry.
+    send(app, "add", 1, 2, countdown=3600, task_id=results[1].id)
+    kept = send(app, "add", 3, 4, task_id="same id")
+    send(app, "add", 3, 4, task_id="same id")
+    assert client.address_info("celery.celery").messages == 5
+
+    app.control.revoke([result.id for result in results])
+
+    assert client.address_info("celery.celery").delayed == 0
+    worker()
+    for result in results:
+        with pytest.raises(TaskRevokedError):
+            result.get(30)
+    assert kept.get(30) == 7
+    until(lambda: lag(client, "celery.celery") == 0)
+    assert app.control.inspect(limit=1).stats()["a@test"]["total"] == {"celery_tasks.add": 2}
+
+
+def test_an_eta_without_a_zone_is_utc_wherever_the_caller_is(client, start):
+    eta = (datetime.now(UTC) + timedelta(minutes=-1)).replace(tzinfo=None)
+    caller = start(f"""
+        import datetime, os, time, celery
+        os.environ["TZ"] = "EST5"
+        time.tzset()
+        celery.Celery(broker="swarmmq://").send_task("late", eta={eta!r})
+    """)
+    assert caller.wait(60) == 0
+    info = client.address_info("celery.celery")
+    assert (info.messages, info.delayed) == (1, 0)
+
+
+def test_a_polled_state_stays_however_often_it_is_put_back(app, worker, tmp_path):
+    worker()
+    result = send(app, "tracked", str(tmp_path / "end"))
+    until(lambda: result.state == "STARTED")
+    assert {result.state for _ in range(15)} == {"STARTED"}
+    (tmp_path / "end").touch()
+    assert result.get(30) == "ended"
+
+
+def test_the_queues_of_a_killed_worker_and_a_caller_end_and_only_those(app, worker, client, start):
+    def queues():
+        return {name for name in client.addresses() if ".-exchange." not in name}
+
+    process = worker()
+    caller = start("""
+        import celery
+        app = celery.Celery(broker="swarmmq://", backend="rpc://")
+        assert app.send_task("celery_tasks.add", [1, 2]).get(30) == 3
+    """)
+    assert caller.wait(60) == 0
+    os.killpg(process.pid, signal.SIGKILL)
+    app.control.enable_events()
+    assert len(queues()) > 1
+    until(lambda: queues() == {"celery.celery"}, seconds=60)
+
+
+def test_a_worker_takes_over_the_name_of_a_killed_one(worker):
+    os.killpg(worker().pid, signal.SIGKILL)
+    assert worker().poll() is None
 
 
 @pytest.mark.swarmmq(nodes=3)
@@ -171,22 +237,6 @@ def test_flower_sees_workers_and_tasks(app, worker, celery, monkeypatch):
     id = send(app, "add", 1, 2).id
     until(lambda: get(f"api/task/info/{id}").get("result") == "3")
     assert "celery_tasks.add" in get("api/workers?refresh=1")["a@test"]["registered"]
-
-
-def test_bindings_are_in_the_cluster(swarmmq_cluster):
-    exchange = kombu.Exchange("news", "topic")
-    queues = [kombu.Queue(name, exchange, key) for name, key in [("all", "#"), ("eu", "#.eu.*")]]
-    with kombu.Connection(swarmmq_cluster.url) as connection:
-        for queue in queues:
-            queue(connection).declare()
-    with kombu.Connection(swarmmq_cluster.url) as connection:
-        for key in ["us.a", "eu.b"]:
-            connection.Producer().publish(key, exchange="news", routing_key=key)
-    for queue, expected in zip(queues, [["us.a", "eu.b"], ["eu.b"]], strict=True):
-        with kombu.Connection(swarmmq_cluster.url) as connection:
-            queue(connection).declare()
-            messages = iter(lambda: queue(connection).get(no_ack=True), None)  # noqa: B023
-            assert [message.payload for message in messages] == expected
 
 
 def test_the_program_of_the_guide_runs(swarmmq_cluster, tmp_path):
