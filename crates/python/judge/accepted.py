@@ -1,0 +1,38 @@
+"""The differences from RabbitMQ that users are told about.
+
+Each name is a row of the table under `## Differences from RabbitMQ` in the guide: the row's first
+cell is the name in backticks. No entry excuses a lost message.
+"""
+
+import re
+from dataclasses import dataclass
+from pathlib import Path
+
+GUIDE = Path(__file__).resolve().parents[3] / "docs/guides/celery.md"
+_HEADING = "## Differences from RabbitMQ\n"
+
+
+@dataclass(frozen=True)
+class Accepted:
+    """Set one of `situation` and `field`."""
+
+    name: str
+    # Printed in brackets behind a step. A program that differs at or after such a step must agree
+    # once those steps are left out.
+    situation: str | None = None
+    # A field of results, such as `body_type`, whose value may differ.
+    field: str | None = None
+
+
+ACCEPTED: list[Accepted] = []
+
+
+def disagreements(accepted: list[Accepted], guide: str) -> list[str]:
+    """What is in only one of the list and the guide's table."""
+    section = guide.partition(_HEADING)[2].partition("\n## ")[0]
+    rows = set(re.findall(r"^\| `([^`]+)` \|", section, re.MULTILINE))
+    names = {difference.name for difference in accepted}
+    return [
+        *(f"`{name}` has no row under {_HEADING.strip()!r}" for name in sorted(names - rows)),
+        *(f"the row `{name}` is not in accepted.py" for name in sorted(rows - names)),
+    ]
