@@ -16,7 +16,7 @@ from contextlib import ExitStack
 from pathlib import Path
 
 import brokers
-from accepted import ACCEPTED, GUIDE, disagreements
+from accepted import ACCEPTED, check_guide
 from celery_programs import CELERY
 from kombu_programs import KOMBU
 from verdicts import Difference, Judge, ModelError, Verdict
@@ -125,9 +125,7 @@ def _compare(
 
 def main() -> int:
     options = _options()
-    if problems := disagreements(ACCEPTED, GUIDE.read_text()):
-        print("\n".join(f"{GUIDE}: {problem}" for problem in problems))
-        return 1
+    check_guide()
     # For the processes of programs.
     paths = [str(Path(__file__).resolve().parent), os.environ.get("PYTHONPATH")]
     os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, paths))

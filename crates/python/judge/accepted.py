@@ -5,10 +5,11 @@ cell is the name in backticks. No entry excuses a lost message.
 """
 
 import re
+import sys
 from dataclasses import dataclass
 from pathlib import Path
 
-GUIDE = Path(__file__).resolve().parents[3] / "docs/guides/celery.md"
+_GUIDE = Path(__file__).resolve().parents[3] / "docs/guides/celery.md"
 _HEADING = "## Differences from RabbitMQ\n"
 
 
@@ -27,12 +28,18 @@ class Accepted:
 ACCEPTED: list[Accepted] = []
 
 
-def disagreements(accepted: list[Accepted], guide: str) -> list[str]:
-    """What is in only one of the list and the guide's table."""
-    section = guide.partition(_HEADING)[2].partition("\n## ")[0]
+def check_guide() -> None:
+    """Exits if a name is in only one of the list and the guide's table."""
+    section = _GUIDE.read_text().partition(_HEADING)[2].partition("\n## ")[0]
     rows = set(re.findall(r"^\| `([^`]+)` \|", section, re.MULTILINE))
-    names = {difference.name for difference in accepted}
-    return [
+    names = {difference.name for difference in ACCEPTED}
+    problems = [
         *(f"`{name}` has no row under {_HEADING.strip()!r}" for name in sorted(names - rows)),
         *(f"the row `{name}` is not in accepted.py" for name in sorted(rows - names)),
     ]
+    if problems:
+        sys.exit("\n".join(f"{_GUIDE}: {problem}" for problem in problems))
+
+
+if __name__ == "__main__":
+    check_guide()
