@@ -73,7 +73,7 @@ class Caller:
         return waited(is_in_time, {"states": [result.state for _ in range(times)]})
 
     def collect(self, labels: list[str]) -> Result:
-        got = []
+        got: list[str] = []
         for label in labels:
             try:
                 value = self._results[label].get(self._run.patience_seconds, propagate=False)

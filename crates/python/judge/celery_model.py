@@ -61,6 +61,8 @@ class Model:
             return []
         self._is_first_step = False
         self._run_what_can()
+        if step.verb == "send":
+            self._count_backlog()
         is_promised = step.verb == "account" and self._has_revoked_countdown
         promised = {"revoked_runs": 0} if is_promised else {}
         return [*self._before, replace(step, hints=self._hints, promised=promised), *self._after]
@@ -76,6 +78,8 @@ class Model:
         self._has_second_release |= release == 2
 
     def stop(self, place: str) -> None:
+        # With a full pool, its warm shutdown can hang also on RabbitMQ.
+        require(not self.held or self.held.pool != "eventlet")
         self._remove(place)
         if self.held and self.held.name == place:
             self._hints["gates"] = [task.label for task in self._holding]
@@ -188,8 +192,11 @@ class Model:
                 self._after.append(_wait("await_ends", runs={t.label: t.runs for t in runnable}))
             self._finished += runnable
             del self.pending[first:]
-        elif self.held and self.held.pool != "solo" and not self._has_revoked_backlog:
-            self._after.append(_wait("await_backlog", messages=len(runnable)))
+
+    def _count_backlog(self) -> None:
+        if self.held and self.held.pool != "solo" and not self._has_revoked_backlog:
+            waiting = self.pending[self._prefetched_max() :]
+            self._after.append(_wait("await_backlog", messages=len(waiting)))
 
 
 def _wait(verb: str, **arguments: Any) -> Step:

@@ -92,6 +92,7 @@ class Effects:
 
     hints: dict[str, Any] = field(default_factory=dict)
     situations: list[str] = field(default_factory=list)
+    is_refused: bool = False
     # For each connection: how many messages each consumer gets, and how many are cancelled.
     deliveries: dict[str, dict[str, int]] = field(default_factory=dict)
     cancellations: dict[str, int] = field(default_factory=dict)
@@ -125,6 +126,7 @@ class Model:
             try:
                 getattr(self, step.verb)(step.place, **step.arguments)
             except RefusedError as refusal:
+                self._effects.is_refused = True
                 self._note(str(refusal))
                 self._close(step.place)
             for queue in self.queues.values():
@@ -132,8 +134,13 @@ class Model:
         except UnfitError:
             self.__dict__ = pickle.loads(before)
             return []
-        situations = tuple(dict.fromkeys(self._effects.situations))
-        return [replace(step, hints=self._effects.hints, situations=situations), *self._waits()]
+        planned = replace(
+            step,
+            hints=self._effects.hints,
+            situations=tuple(dict.fromkeys(self._effects.situations)),
+            is_refused=self._effects.is_refused,
+        )
+        return [planned, *self._waits()]
 
     def place_with_access(self, queue: Queue) -> str:
         return f"{queue.owner}z" if queue.owner else OBSERVER

@@ -157,9 +157,9 @@ class _Generator:
         self._add(self._place(queue), "declare_queue", queue=queue, **flags)
 
     def _headers(self) -> dict[str, Any]:
-        values = {"colour": ["red", "blue"], "size": [1, 2, "1"]}
+        values: dict[str, list[object]] = {"colour": ["red", "blue"], "size": [1, 2, "1"]}
         names = [name for name in values if self._random.random() < 0.7]
-        return {name: self._random.choice(list[Any](values[name])) for name in names}
+        return {name: self._random.choice(values[name]) for name in names}
 
     def _bind(self) -> None:
         if not self._exchanges:

@@ -26,6 +26,7 @@ class Step:
     hints: dict[str, Any] = field(default_factory=dict)
     situations: tuple[str, ...] = ()
     is_wait: bool = False
+    is_refused: bool = False
     # Fields of the result in which SwarmMQ must do better than RabbitMQ, with their values.
     promised: Result = field(default_factory=dict)
 

@@ -140,8 +140,7 @@ class Judge:
         with closing(self._results(steps, self.original_url(), _ORIGINAL_PATIENCE_SECONDS)) as run:
             for step, result in zip(steps, run, strict=True):
                 transcript.append(result)
-                is_unplanned = "error" in result and (step.is_wait or not step.situations)
-                if MISSED in result or is_unplanned:
+                if MISSED in result or ("error" in result) != step.is_refused:
                     shown = "".join(f"  {taken}\n" for taken in steps[: len(transcript)])
                     raise ModelError(f"{shown}    RabbitMQ: {result}")
         if file:
