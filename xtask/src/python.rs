@@ -40,8 +40,8 @@ with swarmmq.testing.Cluster() as cluster, swarmmq.connect(cluster.url) as clien
 pub(crate) fn run(words: &[&str]) -> ExitCode {
     let is_unknown =
         |word: &&str| word.starts_with('-') && !["--short", "--measure"].contains(word);
-    let judge_options = words.strip_prefix(&["--rabbitmq"]);
-    if judge_options.is_none() && (words.len() > 1 || words.iter().any(is_unknown)) {
+    let comparison_options = words.strip_prefix(&["--rabbitmq"]);
+    if comparison_options.is_none() && (words.len() > 1 || words.iter().any(is_unknown)) {
         eprint!("{USAGE}");
         return ExitCode::from(crate::EXIT_USAGE);
     }
@@ -49,7 +49,7 @@ pub(crate) fn run(words: &[&str]) -> ExitCode {
         step::skip("the Python package: it needs Python 3.11 or newer with venv");
         return ExitCode::SUCCESS;
     }
-    let outcome = match judge_options {
+    let outcome = match comparison_options {
         Some(options) => compare_with_rabbitmq(options),
         None => check(words.first().copied()),
     };
@@ -115,9 +115,9 @@ fn compare_with_rabbitmq(options: &[&str]) -> Result<(), String> {
         execute(micromamba.arg("-p").arg(&rabbitmq).arg(RABBITMQ))?;
     }
     let tools = install_release(&folder().join("wheels"))?;
-    let mut judge = python_of(&tools);
-    judge.args(["-u", "judge", "--rabbitmq"]).arg(&rabbitmq);
-    execute(judge.arg("--binary").arg(tools.join("bin/swarmmq")).args(options))
+    let mut comparison = python_of(&tools);
+    comparison.args(["-u", "judge", "--rabbitmq"]).arg(&rabbitmq);
+    execute(comparison.arg("--binary").arg(tools.join("bin/swarmmq")).args(options))
 }
 
 fn lint() -> Result<(), String> {

@@ -63,7 +63,7 @@ def rabbitmq(installation: Path) -> Iterator[str]:
             stack.callback(process.kill)
             if not _comes_to_listen(process, its_port):
                 raise RuntimeError(f"{program} did not start:\n{log.read_text()}")
-        yield f"amqp://guest:guest@127.0.0.1:{port}//"
+        yield f"amqp://127.0.0.1:{port}//"
 
 
 @contextmanager

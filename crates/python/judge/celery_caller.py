@@ -96,19 +96,21 @@ class Caller:
         counts = {name: len(consumed) for name, consumed in queues.items()}
         return waited(len(counts) == len(workers), {"pongs": inspector.ping(), "queues": counts})
 
-    def await_answers(self, workers: list[str]) -> Result:
-        """A worker sends its acknowledgements in its loop, so two answers come after those."""
-        return waited(all(self._comes_true(lambda: self._ask("ping", workers)) for _ in "12"), {})
+    def await_pongs(self, workers: list[str]) -> Result:
+        """A worker sends its acknowledgements in its loop, so two replies come after those."""
+        return waited(
+            all(self._comes_true(lambda: self._inspected("ping", workers)) for _ in "12"), {}
+        )
 
     def await_quiet(self, workers: list[str]) -> Result:
         """Until no task is in hand, and each is acknowledged."""
 
         def is_idle() -> bool:
-            answers = [self._ask(question, workers) for question in ("reserved", "active")]
-            return all(answer and not any(answer.values()) for answer in answers)
+            replies = [self._inspected(command, workers) for command in ("reserved", "active")]
+            return all(reply and not any(reply.values()) for reply in replies)
 
         is_in_time = self._comes_true(lambda: self._backlog() == 0) and self._comes_true(is_idle)
-        return self.await_answers(workers) if is_in_time else waited(False, {})
+        return self.await_pongs(workers) if is_in_time else waited(False, {})
 
     def await_backlog(self, messages: int) -> Result:
         if self._comes_true(lambda: self._backlog() == messages):
@@ -119,12 +121,12 @@ class Caller:
         with self._app.pool.acquire_channel(block=True) as (_, channel):
             return int(channel.queue_declare(f"{self._run.id}work", passive=True).message_count)
 
-    def _ask(self, question: str, workers: list[str]) -> dict[str, Any]:
-        """Empty unless all answer. A worker that is still starting misses the question."""
+    def _inspected(self, command: str, workers: list[str]) -> dict[str, Any]:
+        """Empty unless all reply. A worker that is still starting misses the command."""
         names = [f"{worker}@judge" for worker in workers]
         inspector = self._app.control.inspect(names, timeout=5)
-        answers = getattr(inspector, question)() or {}
-        return answers if len(answers) == len(names) else {}
+        replies = getattr(inspector, command)() or {}
+        return replies if len(replies) == len(names) else {}
 
     def _comes_true(self, condition: Callable[[], object]) -> bool:
         return comes_true(condition, self._run.patience_seconds, pause_seconds=0.1)

@@ -83,9 +83,7 @@ class Interpreter:
             return f"{name}@judge ready." in self._log(name).read_text()
 
         comes_true(lambda: is_ready() or worker.poll() is not None, _START_SECONDS_MAX)
-        result = (
-            self._call("C", "await_answers", workers=[name]) if is_ready() else waited(False, {})
-        )
+        result = self._call("C", "await_pongs", workers=[name]) if is_ready() else waited(False, {})
         return result and result | self._last_words()
 
     def stop(self, name: str, gates: Sequence[str] = ()) -> Result:
@@ -113,16 +111,16 @@ class Interpreter:
     def pause(self, place: str, seconds: float) -> None:
         time.sleep(seconds)
 
-    def account(self, place: str) -> Result:
+    def account(self, place: str, stopped: list[str]) -> Result:
         time.sleep(max(0, max(self._due.values(), default=0) - time.time()))
         # It is due after every other task.
         self._call("A", "send", label="last", timing="countdown")
         last = self.await_ends(place, {"last": 1})
         if MISSED in last:
             return last
-        stopped = self._call("C", "await_quiet", workers=sorted(self._workers))
-        for name in list(self._workers):
-            stopped |= self.stop(name)
+        result = self._call("C", "await_quiet", workers=sorted(self._workers))
+        for name in stopped:
+            result |= self.stop(name)
         runs = self._counts("start")
         revoked_runs = sum(runs.pop(label, 0) for label in self._revoked)
         early = [
@@ -130,7 +128,7 @@ class Interpreter:
             for label, at in self._events("start")
             if at < self._due.get(label, 0) - _EARLY_SECONDS_MAX
         ]
-        return stopped | {"runs": dict(runs), "revoked_runs": revoked_runs, "early": sorted(early)}
+        return result | {"runs": dict(runs), "revoked_runs": revoked_runs, "early": sorted(early)}
 
     def await_starts(self, place: str, labels: list[str]) -> Result:
         return self._await_counts("start", dict.fromkeys(labels, 1))

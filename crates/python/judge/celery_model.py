@@ -21,6 +21,11 @@ class Worker:
     pool: str
     slots: int
 
+    @property
+    def stops_reliably(self) -> bool:
+        """With eventlet, a warm shutdown sometimes hangs also on RabbitMQ."""
+        return self.pool != "eventlet"
+
 
 @dataclass
 class Task:
@@ -78,8 +83,7 @@ class Model:
         self._has_second_release |= release == 2
 
     def stop(self, place: str) -> None:
-        # With a full pool, its warm shutdown can hang also on RabbitMQ.
-        require(not self.held or self.held.pool != "eventlet")
+        require(place in self.workers and self.workers[place].stops_reliably)
         self._remove(place)
         if self.held and self.held.name == place:
             self._hints["gates"] = [task.label for task in self._holding]
@@ -125,7 +129,7 @@ class Model:
         self._hints["labels"] = labels
         self._after.append(_wait("await_starts", labels=labels))
         if self.held.pool != "solo":
-            self._after.append(_wait("await_answers", workers=[self.held.name]))
+            self._after.append(_wait("await_pongs", workers=[self.held.name]))
 
     def open_gates(self, place: str) -> None:
         require(self.held)
@@ -159,6 +163,8 @@ class Model:
     def account(self, place: str) -> None:
         """Lets every countdown pass, stops the workers, and reports how often each task ran."""
         require(self.workers and not self.held)
+        stopped = [worker.name for worker in self.workers.values() if worker.stops_reliably]
+        self._hints["stopped"] = stopped
         self.workers = {}
 
     def _remove(self, name: str) -> None:
@@ -167,7 +173,7 @@ class Model:
         if not self.held:
             self._before.append(self._quiet())
         elif others := sorted(self.workers.keys() - {name}):
-            self._before.append(_wait("await_answers", workers=others))
+            self._before.append(_wait("await_pongs", workers=others))
         del self.workers[name]
 
     def _end_hold(self) -> None:

@@ -11,11 +11,12 @@ _POOLS = ["solo", "prefork", "threads", "eventlet"]
 # The share of the seeds that have each feature.
 _FEATURES = {
     **dict.fromkeys(_POOLS, 0.4),
-    **dict.fromkeys(["exchanges", "release", "acks_late", "hold", "results", "countdowns"], 0.6),
-    **dict.fromkeys(["transient_tasks", "keeps_results", "zones", "polled_state", "revoke"], 0.4),
+    **dict.fromkeys(["exchanges", "release", "acks_late", "results", "countdowns"], 0.6),
+    **dict.fromkeys(["transient_tasks", "keeps_results", "zones", "revoke"], 0.4),
     **dict.fromkeys(["retry", "reject_requeue", "task_expires", "same_id", "failures"], 0.4),
-    **dict.fromkeys(["shutdown", "worker_kill", "broadcast", "inspect", "gossip"], 0.4),
-    "long_pause": 0.25,
+    **dict.fromkeys(["broadcast", "inspect", "gossip", "long_pause"], 0.4),
+    **dict.fromkeys(["shutdown", "worker_kill", "polled_state"], 0.5),
+    "hold": 0.8,
 }
 # A start costs about as much CPU as the rest of a program.
 _STARTS_MAX = 3
@@ -92,7 +93,8 @@ class _Generator:
         pool = self._random.choice(self._pools)
         slots = 1 if pool == "solo" else self._random.randint(1, 2)
         release = 2 if self._count("start") and self._uses("release") else 1
-        gossip = {"gossips": True} if "gossip" in self._features else {}
+        # Eventlet workers that gossip sometimes stall also on RabbitMQ.
+        gossip = {"gossips": True} if "gossip" in self._features and pool != "eventlet" else {}
         name = "w2" if "w1" in self._model.workers else "w1"
         self._add(name, "start", pool=pool, slots=slots, release=release, **gossip)
 

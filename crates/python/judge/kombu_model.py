@@ -331,12 +331,12 @@ class Model:
         require(index < len(own))
         return own[index]
 
-    def _settle(self, settled: list[Held], asker: str | None, requeue: bool) -> None:
+    def _settle(self, settled: list[Held], requester: str | None, requeue: bool) -> None:
         for held in settled:
             self.held.remove(held)
             if self.queues.get(held.queue.name) is not held.queue:
                 continue
-            self._effects.changing[held.queue.name] = asker
+            self._effects.changing[held.queue.name] = requester
             if requeue:
                 held.queue.ready.append(held.message)
                 held.queue.ready.sort()
@@ -384,7 +384,7 @@ class Model:
             self._note("auto-delete-exchange-ends")
         exchange.bindings = left
 
-    def _has_room(self, consumer: Consumer) -> bool:
+    def _has_capacity(self, consumer: Consumer) -> bool:
         unsettled = sum(held.consumer == consumer.name for held in self.held)
         return consumer.no_ack or not consumer.prefetch or unsettled < consumer.prefetch
 
@@ -393,7 +393,7 @@ class Model:
             if queue.ready and queue.ready[0].is_expired:
                 self._effects.changing.setdefault(queue.name, None)
                 queue.drop_expired()
-            takers = [consumer for consumer in queue.consumers if self._has_room(consumer)]
+            takers = [consumer for consumer in queue.consumers if self._has_capacity(consumer)]
             if not queue.ready or not takers:
                 return
             require(len(takers) == 1)
@@ -420,12 +420,12 @@ class Model:
             waits.append(Step(OBSERVER, "await_no_queue", arguments, hints))
         for name in effects.ending_exchanges:
             waits.append(Step(OBSERVER, "await_no_exchange", {"exchange": name}))
-        for name, asker in effects.changing.items():
+        for name, requester in effects.changing.items():
             if changing := self.queues.get(name):
                 arguments = {"queue": name, "consumers": len(changing.consumers)}
                 if changing.has_exact_count:
                     arguments["messages"] = len(changing.ready)
-                place = asker or self.place_with_access(changing)
+                place = requester or self.place_with_access(changing)
                 waits.append(Step(place, "await_count", arguments))
         return [replace(wait, is_wait=True) for wait in waits]
 

@@ -17,7 +17,7 @@ _FEATURES = {
     **dict.fromkeys(["prefetch", "cancel", "unbind", "requeue", "close"], 0.5),
     **dict.fromkeys(["no_ack", "ack_multiple", "reject", "recover", "purge", "delete"], 0.3),
     **dict.fromkeys(["transient", "exclusive", "auto_delete", "mandatory", "properties"], 0.3),
-    **dict.fromkeys(["poll", "kill", "redeclare", "missing", "odd_names", "long_life"], 0.2),
+    **dict.fromkeys(["poll", "kill", "redeclare", "missing", "odd_names", "long_life"], 0.25),
     **dict.fromkeys(["expires", "message_ttl", "expiration", "priority", "mixed_prefetch"], 0.12),
     "auto_delete_exchange": 0.2,
     "long_pause": 0.03,
@@ -72,6 +72,7 @@ class _Generator:
             "delete": [self._delete],
             "poll": [self._poll],
             "redeclare": [self._redeclare],
+            "missing": [self._misdirect],
             "expires": [self._consume_expiring],
         }
         moves += [move for name in optional if name in self._features for move in optional[name]]
@@ -155,6 +156,22 @@ class _Generator:
         change = self._random.choice([*changes, {"exclusive": True}, {"message_ttl": 600}])
         flags = self._queues.get(queue, {}) | change
         self._add(self._place(queue), "declare_queue", queue=queue, **flags)
+
+    def _misdirect(self) -> None:
+        """Names what does not exist, or a queue from a connection that may not own it."""
+        queue = self._queue()
+        label = f"m{len(self._steps)}"
+        calls: list[tuple[str, dict[str, Any]]] = [
+            ("publish", {"exchange": "absent", "key": "a", "label": label}),
+            ("publish", {"exchange": "", "key": "absent", "label": label}),
+            ("bind", {"queue": queue, "exchange": "absent", "key": "a"}),
+            ("unbind", {"queue": queue, "exchange": "absent", "key": "a"}),
+            ("check_exchange", {"exchange": "absent"}),
+            ("delete_exchange", {"exchange": "absent"}),
+            *((verb, {"queue": queue}) for verb in ("count", "get", "purge", "delete_queue")),
+        ]
+        verb, arguments = self._random.choice(calls)
+        self._add("D1x", verb, **arguments)
 
     def _headers(self) -> dict[str, Any]:
         values: dict[str, list[object]] = {"colour": ["red", "blue"], "size": [1, 2, "1"]}
