@@ -1,6 +1,6 @@
 """The differences from RabbitMQ that users are told about.
 
-Each name is a row of the table under `## Differences from RabbitMQ` in the guide: the row's first
+Each name is a row of the first table under `## Differences from RabbitMQ` in the guide: the row's first
 cell is the name in backticks. No entry excuses a lost message.
 """
 
@@ -15,11 +15,9 @@ _HEADING = "## Differences from RabbitMQ\n"
 
 @dataclass(frozen=True)
 class Accepted:
-    """Set one of `situation` and `field`."""
-
     name: str
-    # Printed in brackets behind a step. A program that differs at or after such a step must agree
-    # once those steps are left out.
+    # Printed in brackets behind a step. If a program differs at or after such a step, all messages
+    # must still be there after that step, and the program must agree without such steps.
     situation: str | None = None
     # A field of results, such as `body_type`, whose value may differ.
     field: str | None = None
@@ -31,7 +29,8 @@ ACCEPTED: list[Accepted] = []
 def check_guide() -> None:
     """Exits if a name is in only one of the list and the guide's table."""
     section = _GUIDE.read_text().partition(_HEADING)[2].partition("\n## ")[0]
-    rows = set(re.findall(r"^\| `([^`]+)` \|", section, re.MULTILINE))
+    table = section[section.find("\n|") :].partition("\n\n")[0]
+    rows = set(re.findall(r"^\| `([^`]+)` \|", table, re.MULTILINE))
     names = {difference.name for difference in ACCEPTED}
     problems = [
         *(f"`{name}` has no row under {_HEADING.strip()!r}" for name in sorted(names - rows)),

@@ -2,7 +2,7 @@
 
 import hashlib
 import time
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Callable
 from contextlib import suppress
 from datetime import datetime
@@ -20,6 +20,9 @@ _PROPERTIES = ["app_id", "correlation_id", "delivery_mode", "expiration", "messa
 _PROPERTIES += ["priority", "reply_to", "timestamp", "type"]
 # More than any program puts into a queue.
 _MESSAGES_MAX = 1000
+_COUNT_HINTS = ["is_exact", "active", "holders"]
+# A queue whose process is gone may stay this much longer, so that it outlasts a failover.
+_END_SECONDS = 30
 
 
 class Client:
@@ -35,6 +38,8 @@ class Client:
         self._held: dict[str, list[tuple[str, Any]]] = defaultdict(list)
         # For each connection and consumer: what no result has reported yet.
         self._arrived: dict[str, dict[str, list[Result]]] = defaultdict(dict)
+        # The queue of each message that a `no_ack` consumer has got since the last wait.
+        self._unacknowledged: list[str] = []
 
     def do(self, place: str, verb: str, arguments: dict[str, Any]) -> Result:
         self._place = place
@@ -54,11 +59,12 @@ class Client:
     def delete_exchange(self, exchange: str, if_unused: bool = False) -> None:
         self._exchange(exchange).delete(if_unused=if_unused)
 
-    def declare_queue(self, queue: str, is_exact: bool = True, **flags: Any) -> Result:
-        return _counts(self._queue(queue, **flags).queue_declare(), is_exact)
+    def declare_queue(self, queue: str, **flags: Any) -> Result:
+        hints = {name: flags.pop(name) for name in _COUNT_HINTS if name in flags}
+        return _counts(self._queue(queue, **flags).queue_declare(), **hints)
 
-    def count(self, queue: str, is_exact: bool = True) -> Result:
-        return _counts(self._queue(queue).queue_declare(passive=True), is_exact)
+    def count(self, queue: str, **hints: Any) -> Result:
+        return _counts(self._queue(queue).queue_declare(passive=True), **hints)
 
     def purge(self, queue: str, is_exact: bool = True) -> Result:
         purged = self._queue(queue).purge()
@@ -137,7 +143,9 @@ class Client:
         def on_message(message: Any) -> None:
             arrived = self._arrived[place[:2]].setdefault(name, [])
             arrived.append(_message(message, options.get("inspects", False)))
-            if not no_ack:
+            if no_ack:
+                self._unacknowledged.append(queue)
+            else:
                 self._held[place].append((queue, message))
 
         def start() -> None:
@@ -203,30 +211,51 @@ class Client:
                 if notices > cancelled:
                     raise
         del self._arrived[self._place]
+        self._unacknowledged.clear()
         return waited(is_in_time, {"got": arrived} | ({"cancelled": notices} if notices else {}))
 
-    def await_count(self, queue: str, **awaited: int) -> Result:
+    def await_count(self, queue: str, active: int = 0, holders: int = 0, **awaited: int) -> Result:
         seen: Result = {}
 
         def is_reached() -> bool:
-            seen.update(self.count(queue, "messages" in awaited))
-            return seen == awaited
+            nonlocal seen
+            is_exact = "messages" in awaited
+            seen = self.count(queue, is_exact=is_exact, active=active, holders=holders)
+            return awaited.items() <= seen.items()
 
-        return waited(comes_true(is_reached, self._run.patience_seconds), seen)
+        is_in_time = comes_true(is_reached, self._run.patience_seconds)
+        return waited(is_in_time, seen)
 
     def await_no_queue(self, queue: str, expires: bool) -> Result:
         def has_ended() -> bool:
             return self._is_not_found(lambda: self.count(queue))
 
-        # Each question renews the lease of a queue with `x-expires`.
-        pause_seconds = 1.5 * SHORT_EXPIRES_SECONDS if expires else 0.01
-        return waited(comes_true(has_ended, self._run.patience_seconds, pause_seconds), {})
+        seconds = self._run.patience_seconds + _END_SECONDS
+        if expires:
+            # Each passive declare renews the queue's lease.
+            return waited(comes_true(has_ended, seconds, 1.5 * SHORT_EXPIRES_SECONDS, seconds), {})
+        return waited(comes_true(has_ended, seconds), {})
 
     def await_no_exchange(self, exchange: str) -> Result:
         def has_ended() -> bool:
             return self._is_not_found(lambda: self.check_exchange(exchange))
 
         return waited(comes_true(has_ended, self._run.patience_seconds), {})
+
+    def harvest(self) -> Result:
+        """Acknowledges what this process has or gets, and counts it by queue."""
+        for place in list(self._channels):
+            self._place = place
+            with suppress(ConsumerCancelled):
+                self._drain(0.01)
+        counts = Counter(self._unacknowledged)
+        self._unacknowledged.clear()
+        for held in self._held.values():
+            for queue, message in held:
+                message.ack()
+                counts[queue] += 1
+            held.clear()
+        return {"counts": counts}
 
     @property
     def _connection(self) -> Any:
@@ -282,8 +311,10 @@ class Client:
         return condition()
 
 
-def _counts(declared: Any, is_exact: bool) -> Result:
+def _counts(declared: Any, is_exact: bool = True, active: int = 0, holders: int = 0) -> Result:
     counts = {"consumers": declared.consumer_count}
+    if active < declared.consumer_count <= active + holders:
+        counts = {"consumers": active, "counts_holders": True}
     return counts | {"messages": declared.message_count} if is_exact else counts
 
 

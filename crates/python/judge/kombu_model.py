@@ -90,6 +90,7 @@ class Held:
 class Effects:
     """What one step has caused."""
 
+    place: str
     hints: dict[str, Any] = field(default_factory=dict)
     situations: list[str] = field(default_factory=list)
     is_refused: bool = False
@@ -113,15 +114,17 @@ class Model:
         self.queues: dict[str, Queue] = {}
         self.exchanges: dict[str, Exchange] = {}
         self.held: list[Held] = []
+        # For each queue: the messages that the last step has left to be settled or delivered.
+        self.kept: dict[str, int] = {}
         self._steps = 0
         self._published = 0
-        self._effects = Effects()
+        self._effects = Effects(OBSERVER)
 
     def take(self, step: Step) -> list[Step]:
         """Returns the step with its waits. If it is unfit, returns nothing and changes nothing."""
         before = pickle.dumps(self.__dict__)
         self._steps += 1
-        self._effects = Effects()
+        self._effects = Effects(step.place)
         try:
             try:
                 getattr(self, step.verb)(step.place, **step.arguments)
@@ -129,6 +132,7 @@ class Model:
                 self._effects.is_refused = True
                 self._note(str(refusal))
                 self._close(step.place)
+            self.kept = {name: self._count_kept(queue) for name, queue in self.queues.items()}
             for queue in self.queues.values():
                 self._deliver(queue)
         except UnfitError:
@@ -171,10 +175,11 @@ class Model:
         self.count(place, queue)
 
     def count(self, place: str, queue: str) -> None:
-        self._effects.hints["is_exact"] = self._queue(place, queue).has_exact_count
+        known = self._queue(place, queue)
+        self._effects.hints |= {"is_exact": known.has_exact_count} | self._tolerance(known, place)
 
     def purge(self, place: str, queue: str) -> None:
-        self.count(place, queue)
+        self._effects.hints["is_exact"] = self._queue(place, queue).has_exact_count
         self.queues[queue].ready.clear()
         if any(held.queue is self.queues[queue] for held in self.held):
             self._note("purge-with-unsettled-messages")
@@ -184,10 +189,12 @@ class Model:
     ) -> None:
         if queue not in self.queues:
             return
-        self.count(place, queue)
-        known = self.queues[queue]
+        known = self._queue(place, queue)
+        self._effects.hints["is_exact"] = known.has_exact_count
         if if_unused and known.consumers or if_empty and known.ready:
             raise RefusedError("queue-in-use")
+        if if_unused:
+            self._note_holders(known)
         for consumer in known.consumers:
             connection = consumer.place[:2]
             # The notice would be raised in the middle of this call.
@@ -217,8 +224,8 @@ class Model:
         for queue in queues:
             has_priorities = "max_priority" in queue.flags
             priority = options.get("priority", 0)
-            if priority and not has_priorities:
-                self._note("priority-in-a-plain-queue")
+            if priority:
+                self._note("priority")
             is_expired = expires_soon or queue.has_short_ttl
             if is_expired:
                 require(not queue.consumers and not has_priorities)
@@ -294,6 +301,10 @@ class Model:
     def kill(self, place: str) -> None:
         if any(held.place[0] == place[0] for held in self.held):
             self._note("killed-with-unsettled-messages")
+        for queue in self.queues.values():
+            # A count could not tell its consumer from a holder.
+            is_reading = any(consumer.place[0] == place[0] for consumer in queue.consumers)
+            require(not is_reading or not self._holders(queue, place))
         self._close(place[0])
 
     def pause(self, place: str, seconds: float) -> None:
@@ -301,6 +312,25 @@ class Model:
 
     def _note(self, situation: str) -> None:
         self._effects.situations.append(situation)
+
+    def _count_kept(self, queue: Queue) -> int:
+        ready = sum(not message.is_expired for message in queue.ready)
+        return ready + sum(held.queue is queue for held in self.held)
+
+    def _holders(self, queue: Queue, place: str) -> int:
+        """The getters and cancelled consumers of other processes that have unsettled messages."""
+        active = {consumer.name for consumer in queue.consumers}
+        foreign = [held for held in self.held if held.queue is queue and held.place[0] != place[0]]
+        return len({(held.place, held.consumer) for held in foreign if held.consumer not in active})
+
+    def _note_holders(self, queue: Queue) -> None:
+        if self._holders(queue, self._effects.place):
+            self._note("unused-queue-ends-beside-a-holder")
+
+    def _tolerance(self, queue: Queue, place: str) -> dict[str, Any]:
+        """Lets a count report holders apart from consumers, if the broker counts them."""
+        holders = self._holders(queue, place)
+        return {"active": len(queue.consumers), "holders": holders} if holders else {}
 
     def _exchange(self, name: str) -> Exchange:
         if name not in self.exchanges:
@@ -349,6 +379,7 @@ class Model:
             queue.consumers = left
             self._effects.changing.setdefault(queue.name, None)
             if not left and (queue.flags.get("auto_delete") or queue.expires_soon):
+                self._note_holders(queue)
                 self._end(queue)
 
     def _close(self, prefix: str) -> None:
@@ -426,13 +457,24 @@ class Model:
                 if changing.has_exact_count:
                     arguments["messages"] = len(changing.ready)
                 place = requester or self.place_with_access(changing)
-                waits.append(Step(place, "await_count", arguments))
+                hints = self._tolerance(changing, place)
+                waits.append(Step(place, "await_count", arguments, hints))
         return [replace(wait, is_wait=True) for wait in waits]
 
 
 def plan(steps: list[Step]) -> list[Step]:
     model = Model()
     return [planned for step in steps if not step.is_wait for planned in model.take(step)]
+
+
+def audited(steps: list[Step]) -> list[Step]:
+    """Replaces the waits of the last step with one that takes all messages that must be left."""
+    model = Model()
+    for step in steps:
+        if not step.is_wait:
+            model.take(step)
+    places = {name: model.place_with_access(queue) for name, queue in model.queues.items()}
+    return [*steps, Step(OBSERVER, "audit", {"kept": model.kept}, {"places": places}, is_wait=True)]
 
 
 def _matches(kind: str, binding: Binding, key: str, headers: dict[str, Any]) -> bool:

@@ -2,12 +2,13 @@
 
 import random
 import time
+from collections import Counter
 from typing import Any
 
 from kombu_client import Client
-from kombu_model import OBSERVER, SHORT_EXPIRES_SECONDS, SHORT_TTL_SECONDS, Model, plan
+from kombu_model import OBSERVER, SHORT_EXPIRES_SECONDS, SHORT_TTL_SECONDS, Model, audited, plan
 from processes import Process
-from steps import LONG_PAUSE_SECONDS, Language, Result, Run, Step
+from steps import LONG_PAUSE_SECONDS, Language, Result, Run, Step, comes_true, waited
 
 _KINDS = ["direct", "topic", "fanout", "headers"]
 # The share of the seeds that have each feature.
@@ -321,6 +322,8 @@ class _Interpreter:
         if step.verb == "pause":
             time.sleep(step.arguments["seconds"])
             return {}
+        if step.verb == "audit":
+            return self._audit(**step.arguments, **step.hints)
         if step.verb == "kill":
             if name in self._processes:
                 self._processes.pop(name).kill()
@@ -334,9 +337,24 @@ class _Interpreter:
         for process in self._processes.values():
             process.kill()
 
+    def _audit(self, kept: dict[str, int], places: dict[str, str]) -> Result:
+        """Takes messages by all means, in any order, until each queue has yielded its number."""
+        missing = Counter(kept)
+
+        def has_all() -> bool:
+            for process in self._processes.values():
+                missing.subtract(process.call("harvest", {}).get("counts", {}))
+            for queue in +missing:
+                got = self.do(Step(places[queue], "get_all", {"queue": queue})).get("got", [])
+                missing[queue] -= len(got)
+            return not +missing
+
+        is_in_time = comes_true(has_all, self._run.patience_seconds)
+        return waited(is_in_time, {"messages": sum(kept.values()) - (+missing).total()})
+
 
 def _generate(seed: int, without: set[str]) -> list[Step]:
     return _Generator(seed, without).program()
 
 
-KOMBU = Language("kombu", list(_FEATURES), _generate, plan, _Interpreter)
+KOMBU = Language("kombu", list(_FEATURES), _generate, plan, _Interpreter, audited)

@@ -26,7 +26,7 @@ CONTEXT.set_forkserver_preload(
 class Process:
     def __init__(self, create: Callable[[Run], object], run: Run) -> None:
         # A method may wait for more than one condition.
-        self._answer_seconds_max = 60 + 3 * run.patience_seconds
+        self._call_seconds_max = 180 + 3 * run.patience_seconds
         self._pipe, other_end = CONTEXT.Pipe()
         self._process = CONTEXT.Process(target=_serve, args=(create, run, other_end), daemon=True)
         self._process.start()
@@ -34,7 +34,7 @@ class Process:
 
     def call(self, method: str, arguments: dict[str, Any]) -> Result:
         self._pipe.send((method, arguments))
-        if not self._pipe.poll(self._answer_seconds_max):
+        if not self._pipe.poll(self._call_seconds_max):
             return {MISSED: True, "error": "the call did not return"}
         try:
             result: Result = self._pipe.recv()

@@ -63,6 +63,8 @@ class Language:
     # Takes any steps. Drops those whose result is left to chance, and adds the waits.
     plan: Callable[[list[Step]], list[Step]]
     interpreter: Callable[[Run], Interpreter]
+    # Follows the last of the steps with a count of all messages. `None`: no step has a situation.
+    audited: Callable[[list[Step]], list[Step]] | None = None
 
 
 class UnfitError(Exception):
@@ -79,11 +81,13 @@ def waited(is_in_time: bool, result: Result) -> Result:
 
 
 def comes_true(
-    condition: Callable[[], object], seconds: float, pause_seconds: float = 0.01
+    condition: Callable[[], object],
+    seconds: float,
+    pause_seconds: float = 0.01,
+    pause_seconds_max: float = 0.4,
 ) -> bool:
     """Asks less and less often, until `condition` holds or `seconds` have passed."""
     deadline = time.monotonic() + seconds
-    pause_seconds_max = max(0.25, 4 * pause_seconds)
     while not condition():
         if time.monotonic() > deadline:
             return False

@@ -47,7 +47,7 @@ class Difference:
 
     @property
     def loses(self) -> bool:
-        """Whether we have fewer messages, or ran fewer tasks. A refusal loses nothing."""
+        """Whether we show fewer messages, or ran fewer tasks. A refusal loses nothing."""
         if "error" in self.ours:
             return False
         return bool(_messages(self.original) - _messages(self.ours))
@@ -89,8 +89,10 @@ class Judge:
                 break
             # The latest is the likeliest cause.
             excuse = max(excuses, key=lambda entry: _last_position(difference.steps, entry))
-            if difference.loses and excuse.situation in _acting_step(difference).situations:
-                verdict.difference = difference
+            assert self.language.audited
+            audited = self.language.audited(steps[: _last_position(difference.steps, excuse) + 1])
+            if loss := self._last_difference(audited):
+                verdict.difference = loss
                 break
             verdict.accepted.add(excuse.name)
             kept = [step for step in steps if excuse.situation not in step.situations]
@@ -132,6 +134,11 @@ class Judge:
                 verdict.accepted |= {entry.name for entry in excuses}
         return None
 
+    def _last_difference(self, steps: list[Step]) -> Difference | None:
+        *_, ours = self._results(steps, self.our_url, self.patience_seconds)
+        difference = Difference(steps, self._original(steps)[-1], ours)
+        return difference if difference.fields else None
+
     def _original(self, steps: list[Step]) -> list[Result]:
         file = self.cache / f"{self._digest(steps)}.json" if self.cache else None
         if file and file.exists():
@@ -163,10 +170,6 @@ class Judge:
         with closing(self.language.interpreter(run)) as interpreter:
             for step in steps:
                 yield json.loads(json.dumps(interpreter.do(step)).replace(run.id, ""))
-
-
-def _acting_step(difference: Difference) -> Step:
-    return [step for step in difference.steps if not step.is_wait][-1]
 
 
 def _last_position(steps: list[Step], entry: Accepted) -> int:
