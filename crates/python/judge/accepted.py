@@ -1,7 +1,7 @@
 """The differences from RabbitMQ that users are told about.
 
-Each name is a row of the first table under `## Differences from RabbitMQ` in the guide: the row's first
-cell is the name in backticks. No entry excuses a lost message.
+Each name is a row of the first table under `## Differences from RabbitMQ` in the guide: the
+row's first cell is the name in backticks. No entry excuses a lost message.
 """
 
 import re
