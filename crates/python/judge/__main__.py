@@ -19,11 +19,12 @@ import brokers
 from accepted import ACCEPTED, check_guide
 from celery_programs import CELERY
 from kombu_programs import KOMBU
-from verdicts import Difference, Judge, ModelError, Verdict
+from verdicts import INTERRUPTED, Difference, Judge, ModelError, Verdict
 
 _LANGUAGES = [KOMBU, CELERY]
 # Of this many programs, one is a Celery program.
 _CELERY_EVERY = 20
+_PROGRESS_EVERY = 50
 
 
 def _options() -> argparse.Namespace:
@@ -107,6 +108,8 @@ def _compare(
         elif verdict:
             agreeing += 1
             accepted.update(verdict.accepted)
+        if seed % _PROGRESS_EVERY == 0:
+            print(f"up to seed {seed}, {agreeing} programs agree")
 
     def report(rank: int, found: dict[int, Difference]) -> str:
         seed = min(found, key=lambda seed: len(found[seed].steps))
@@ -137,6 +140,7 @@ def main() -> int:
         try:
             return 1 if _compare(options, judges, pool) else 0
         finally:
+            INTERRUPTED.set()
             pool.shutdown(cancel_futures=True)
 
 

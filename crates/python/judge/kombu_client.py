@@ -1,6 +1,7 @@
 """One process of a Kombu program. It makes the same calls on either broker."""
 
 import hashlib
+import logging
 import time
 from collections import Counter, defaultdict
 from collections.abc import Callable
@@ -29,6 +30,8 @@ class Client:
     """Has one method for each verb. Connections and channels open at their first use."""
 
     def __init__(self, run: Run) -> None:
+        # It warns when a channel closes before the response to `recover` has arrived.
+        logging.getLogger("amqp").setLevel(logging.ERROR)
         self._run = run
         self._place = ""
         self._connections: dict[str, Any] = {}

@@ -2,10 +2,12 @@
 
 import hashlib
 import json
+import threading
 import time
 import uuid
 from collections import Counter
 from collections.abc import Callable, Generator, Iterator
+from concurrent.futures import CancelledError
 from contextlib import closing
 from dataclasses import asdict, dataclass, field, replace
 from pathlib import Path
@@ -17,6 +19,9 @@ from steps import MISSED, Language, Result, Run, Step
 # RabbitMQ meets every condition, so this only bounds a fault of the judge.
 _ORIGINAL_PATIENCE_SECONDS = 90
 _SHRINK_SECONDS = 120
+
+INTERRUPTED = threading.Event()
+"""Once it is set, each program stops after its current step."""
 
 
 class ModelError(Exception):
@@ -169,7 +174,10 @@ class Judge:
         run = Run(url, f"j{uuid.uuid4().hex[:12]}", seconds)
         with closing(self.language.interpreter(run)) as interpreter:
             for step in steps:
-                yield json.loads(json.dumps(interpreter.do(step)).replace(run.id, ""))
+                result = interpreter.do(step)
+                if INTERRUPTED.is_set():
+                    raise CancelledError
+                yield json.loads(json.dumps(result).replace(run.id, ""))
 
 
 def _last_position(steps: list[Step], entry: Accepted) -> int:
