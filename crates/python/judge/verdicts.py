@@ -48,7 +48,13 @@ class Difference:
     @property
     def kind(self) -> str:
         """Differences of one kind probably have one cause."""
-        return f"{self.steps[-1].verb}: {', '.join(sorted(self.fields))}"
+        step = self.steps[-1]
+        refused = "refused " if step.is_refused else ""
+        return f"{refused}{step.verb}: {', '.join(sorted(self.fields))}"
+
+    @property
+    def situations(self) -> set[str]:
+        return {situation for step in self.steps for situation in step.situations}
 
     @property
     def loses(self) -> bool:
@@ -87,7 +93,7 @@ class Judge:
     def verdict(self, steps: list[Step]) -> Verdict:
         verdict = Verdict()
         while difference := self._first_difference(steps, verdict):
-            met = {situation for step in difference.steps for situation in step.situations}
+            met = difference.situations
             excuses = [entry for entry in self.accepted or [] if entry.situation in met]
             if not excuses:
                 verdict.difference = difference
@@ -117,7 +123,8 @@ class Judge:
             if len(kept) == len(steps):
                 continue
             found = hasty.verdict(self.language.plan(kept)).difference
-            if found and found.kind == difference.kind:
+            # A new situation would be another cause.
+            if found and found.kind == difference.kind and found.situations <= smallest.situations:
                 steps = kept
                 smallest = found
         return smallest
