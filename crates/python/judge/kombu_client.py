@@ -245,6 +245,13 @@ class Client:
 
         return waited(comes_true(has_ended, self._run.patience_seconds), {})
 
+    def return_held(self) -> None:
+        """Only its next delivery proves that the broker still has an unsettled message."""
+        for held in self._held.values():
+            for _, message in held:
+                message.requeue()
+            held.clear()
+
     def harvest(self) -> Result:
         """Acknowledges what this process has or gets, and counts it by queue."""
         for place in list(self._channels):

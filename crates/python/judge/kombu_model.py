@@ -247,7 +247,7 @@ class Model:
             self.held.append(Held(place, known, message, None, self._steps))
 
     def poll(self, place: str, queue: str, times: int) -> None:
-        self._queue(place, queue)
+        self._note_return(self._queue(place, queue))
         self._effects.changing[queue] = place
 
     def get_all(self, place: str, queue: str, inspects: bool = False) -> None:
@@ -327,6 +327,10 @@ class Model:
         if self._holders(queue, self._effects.place):
             self._note("unused-queue-ends-beside-a-holder")
 
+    def _note_return(self, queue: Queue) -> None:
+        if len(queue.ready) > 1:
+            self._note("message-returns-among-others")
+
     def _tolerance(self, queue: Queue, place: str) -> dict[str, Any]:
         """Lets a count report holders apart from consumers, if the broker counts them."""
         holders = self._holders(queue, place)
@@ -370,6 +374,7 @@ class Model:
             if requeue:
                 held.queue.ready.append(held.message)
                 held.queue.ready.sort()
+                self._note_return(held.queue)
 
     def _cancel(self, cancelled: list[Consumer]) -> None:
         for queue in list(self.queues.values()):

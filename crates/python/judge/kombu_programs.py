@@ -340,6 +340,8 @@ class _Interpreter:
     def _audit(self, kept: dict[str, int], places: dict[str, str]) -> Result:
         """Takes messages by all means, in any order, until each queue has yielded its number."""
         missing = Counter(kept)
+        for process in self._processes.values():
+            process.call("return_held", {})
 
         def has_all() -> bool:
             for process in self._processes.values():
