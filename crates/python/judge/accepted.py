@@ -23,7 +23,15 @@ class Accepted:
     field: str | None = None
 
 
-ACCEPTED: list[Accepted] = []
+ACCEPTED: list[Accepted] = [
+    Accepted("revoke-lasts", field="revoked_runs"),
+    Accepted("priorities", situation="priority"),
+    Accepted(
+        "holders-count", situation="unused-queue-ends-beside-a-holder", field="counts_holders"
+    ),
+    Accepted("late-cancel", situation="cancelled-with-unsettled-messages"),
+    Accepted("redelivery-after-a-kill", situation="killed-with-unsettled-messages"),
+]
 
 
 def check_guide() -> None:

@@ -273,6 +273,8 @@ class Model:
     def cancel(self, place: str, name: str) -> None:
         named = [consumer for consumer in self.consumers() if consumer.name == name]
         require(named and named[0].place == place)
+        if self._has_room(named[0]) and any(held.consumer == name for held in self.held):
+            self._note("cancelled-with-unsettled-messages")
         self._cancel(named)
 
     def ack(self, place: str, queue: str, index: int, multiple: bool = False) -> None:

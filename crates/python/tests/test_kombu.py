@@ -32,8 +32,9 @@ def payloads(connection, name):
 def bind_elsewhere(url, queue, pattern):
     program = f"""if True:
         import kombu, swarmmq.celery
+        queue = kombu.Queue({queue!r}, kombu.Exchange("news", "topic"), {pattern!r})
         with kombu.Connection({url!r}) as connection:
-            kombu.Queue({queue!r}, kombu.Exchange("news", "topic"), {pattern!r})(connection).declare()
+            queue(connection).declare()
     """
     subprocess.run([sys.executable, "-P", "-c", program], check=True)
 
@@ -82,6 +83,17 @@ def test_no_flag_of_a_queue_or_a_message_sets_a_time_to_live(connection, client)
     options = client.address_info("celery.work").options
     assert (options["max_age"], options["expire_after"]) == (0, 0)
     assert [message.ttl for message in client.peek("celery.work")] == [None]
+
+
+def test_a_closed_channel_returns_its_messages_in_order_and_counts_no_attempt(connection, client):
+    work = kombu.Queue("work")
+    work(connection).declare()
+    client.update_address("celery.work", attempts_max=1)
+    for body in "abc":
+        connection.Producer().publish(body, routing_key="work")
+    with connection.channel() as channel:
+        assert [work(channel).get().payload for _ in range(2)] == ["a", "b"]
+    assert payloads(connection, "work") == ["a", "b", "c"]
 
 
 def test_a_rejected_message_goes_to_the_dead_letter_exchange(connection):

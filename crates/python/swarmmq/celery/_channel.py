@@ -404,13 +404,11 @@ class Channel(virtual.Channel):
     def _reset(self) -> None:
         """Cancels all consumers, and returns the messages that are not settled."""
         consumers = list(self.consumers.values())
-        holders = [subscription for subscription, _ in self._held.values()]
         self.consumers.clear()
-        self._getters.clear()
-        self._held.clear()
-        self._settlements.check(waits=True)
-        for subscription in dict.fromkeys([*consumers, *holders]):
-            subscription.close()
+        for subscription in consumers:
+            self._stop(subscription)
+        # A message that is only dropped would count a failed attempt.
+        self.basic_recover()
         for queue in {it.queue.name for it in consumers if it.queue.is_auto_delete}:
             self._end_if_unused(queue)
 

@@ -52,7 +52,7 @@ class _Upgrade:
     def _move(self, address: str, group: str, consumer: Consumer, queue: str) -> int:
         moved = 0
         while lag := self._client.address_info(address).groups[group].lag_messages:
-            batch = []
+            batch: list[Received] = []
             while len(batch) < min(lag, _BATCH_MESSAGES) and (received := consumer.receive(5)):
                 batch.append(received)
             if not batch or not self._is_bound(address, batch, queue):
