@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """Compares builds of swarmmq by turns: by_turns.py [OPTIONS] OLD NEW...
 
-A build is a file, `tree` for the working tree, a revision, or `release` for the baseline.
+A build is a file, `tree` for the working tree, a revision, or `release` for the latest baseline.
 `releases` stands for that and every tag of a release. Earlier builds stay in target/baselines.
 
 Each build gets a cluster and runs its own `bench e2e`. Short loads alternate between them, because
@@ -40,8 +40,15 @@ def executable(build):
         return ROOT / "target/release/swarmmq"
     if Path(build).is_file():
         return Path(build)
-    paths = ["HEAD", "--", "baseline/cluster.tar.gz"] if build == "release" else [build, "--"]
-    return built_from(git("log", "-1", "--format=%H", *paths)[:8])
+    revision = latest_baseline() if build == "release" else build
+    return built_from(git("log", "-1", "--format=%H", revision, "--")[:8])
+
+
+def latest_baseline() -> str:
+    """The commit of the release that froze the latest data format."""
+    folders = (ROOT / "baseline").glob("format-*")
+    latest = max(folders, key=lambda folder: int(folder.name.removeprefix("format-")))
+    return (latest / "commit").read_text().strip()
 
 
 def git(*words):

@@ -61,7 +61,7 @@ pub(crate) fn run(arguments: &[&str]) -> ExitCode {
         step::skip("the counts: valgrind is not installed");
         return ExitCode::SUCCESS;
     }
-    let build = step::build_tool("swarmmq-sim");
+    let build = step::build_tools(&["--bin", "swarmmq-sim"]);
     if build != ExitCode::SUCCESS {
         return build;
     }
@@ -77,14 +77,14 @@ pub(crate) fn run(arguments: &[&str]) -> ExitCode {
 /// Instructions per message, by path.
 fn count() -> Result<BTreeMap<&'static str, u64>, String> {
     let target = step::target();
-    let (program, out) = (target.join("release/swarmmq-sim"), target.join("callgrind.out"));
+    let out = target.join("callgrind.out");
     let of_load = target.join("callgrind.out.1");
     // The profile of an earlier run must not pass for that of this one.
     fs::write(&of_load, "").map_err(|error| format!("{}: {error}", of_load.display()))?;
     let ran = Command::new("valgrind")
         .args(["--tool=callgrind", "--quiet", &format!("--dump-before={END_OF_LOAD}")])
         .arg(format!("--callgrind-out-file={}", out.display()))
-        .arg(program)
+        .arg(step::tool("swarmmq-sim"))
         .args(["--busy", "--seed", SEED, "--jobs", "1"])
         .current_dir(root())
         .output()

@@ -1,7 +1,8 @@
 //! `cargo x`: runs everything in this project that is not a plain `cargo` command.
 //!
-//! * `check`: all steps of continuous integration. It never writes.
-//! * `plan`: which of them a change needs.
+//! * `check`: the checks that a change needs, in their short form. It never writes.
+//! * `plan`: which checks those are.
+//! * `build`: the one optimized build of the checks.
 //! * `fix`: formats, and applies the suggestions of lints.
 //! * `tidy`: checks the source tree for problems that the compiler does not report.
 //! * `sim`: runs the simulator.
@@ -11,12 +12,13 @@
 //! * `pages` and `book`: run the commands of the operator's pages, and build the site.
 //! * `observe`: checks the dashboard, metrics, alerts and spans.
 //! * `python`: builds and tests the Python package.
-//! * `upgrade`: takes a cluster from the baseline to this source tree, and back.
+//! * `upgrade`: takes a cluster from the latest release to this source tree, and back.
 //! * `package`: makes what people install.
 
 #![expect(clippy::print_stdout, reason = "a command line tool prints its results")]
 
 mod attack;
+mod baseline;
 mod chaos;
 mod greed;
 mod instructions;
@@ -44,11 +46,12 @@ const USAGE: &str = "\
 usage: cargo x COMMAND
 
 commands:
-  check ARGS    run the steps of continuous integration, with the options of .ci/run; changes no file
+  check ARGS    check what a change affects, with the options of .ci/run; changes no file
   plan ARGS     print which groups of checks a change needs, and why
   fix           format the code and apply the suggestions of lints
   tidy          check the source tree: imports, forbidden calls, links, wire numbers, terms
-  sim ARGS      run the simulator in a release build, e.g. `cargo x sim --seeds 200`
+  build         build the simulator, the fuzzer and a swarmmq for the lab, in target/checks/release
+  sim ARGS      run the simulator, e.g. `cargo x sim --seeds 200`; `--short` needs no optimized build
   masks ARGS    simulate five nodes with every set of cut links
   greed ARGS    let a principal take all it can of simulated nodes, or with `--real SECONDS` of real ones
   chaos ARGS    kill, stop and damage real nodes under load
@@ -62,7 +65,7 @@ commands:
   observe       check dashboard, metrics, alerts and spans with a browser and other tools; needs root
   sqs ARGS      check the SQS front end with boto3, Celery and the tests of moto; needs root
   python ARGS   build the Python package, check its types, and test it with real nodes
-  upgrade ARGS  take five nodes under load from the baseline to this source tree, and back
+  upgrade ARGS  take five nodes under load from the latest release to this source tree, and back
   package       make archive, Debian package, image, wheels and chart, and try each
 ";
 
@@ -74,6 +77,7 @@ fn main() -> ExitCode {
         ["plan", rest @ ..] => plan::run(rest),
         ["fix"] => step::fix(),
         ["tidy"] => step::tidy(),
+        ["build"] => step::build_tools(&["--bins"]),
         ["sim", rest @ ..] => step::simulate(rest),
         ["masks", rest @ ..] => step::masks(rest),
         ["greed", rest @ ..] => greed::run(rest),
@@ -119,7 +123,7 @@ fn main() -> ExitCode {
             ExitCode::SUCCESS
         }
         [] => usage_error("no command given"),
-        [command @ ("fix" | "tidy" | "book"), ..] => {
+        [command @ ("fix" | "tidy" | "build" | "book"), ..] => {
             usage_error(&format!("`{command}` takes no arguments"))
         }
         [command, ..] => usage_error(&format!("no command `{command}`")),

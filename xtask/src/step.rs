@@ -8,7 +8,7 @@ use std::{
 
 use crate::{root, tidy};
 
-/// Runs the steps of continuous integration.
+/// Runs the checks that the changes of the working tree need.
 pub(crate) fn check(arguments: &[&str]) -> ExitCode {
     exit_code_of(from_shell(root().join(".ci/run")).arg("--local").args(arguments))
 }
@@ -55,16 +55,40 @@ pub(crate) fn book() -> ExitCode {
 
 /// Runs the simulator with `arguments`. Returns its exit code.
 pub(crate) fn simulate(arguments: &[&str]) -> ExitCode {
-    run_tool("swarmmq-sim", arguments)
+    if arguments != ["--short"] {
+        return run_tool("swarmmq-sim", arguments);
+    }
+    // A test among the targets gives the dependencies the features that they have in `cargo test`.
+    let built = cargo(&["build", "--workspace", "--bin", "swarmmq-sim", "--test", "real_nodes"]);
+    if built != ExitCode::SUCCESS {
+        return built;
+    }
+    exit_code_of(
+        Command::new(target().join("debug/swarmmq-sim")).args(["--verbs", "--seeds", "20"]),
+    )
 }
 
-/// Builds the simulator or the fuzzer.
+/// Builds the optimized binaries of the checks that cargo's options `targets` select.
 ///
-/// Features count for all packages that are named together. So both programs use one build of the
-/// engine, in which bugs can be planted, and the executable's builds of the other dependencies.
-pub(crate) fn build_tool(name: &str) -> ExitCode {
-    let packages = ["-p", "swarmmq-cli", "-p", "swarmmq-sim", "-p", "swarmmq-fuzz"];
-    cargo(&[&["build", "--release", "--locked", "--quiet", "--bin", name], &packages[..]].concat())
+/// Features count for all packages that are named together. So the simulator, the fuzzer and a
+/// `swarmmq` for the lab use one build of the engine, in which bugs can be planted. They are kept
+/// apart from `target/release`, from where people install.
+pub(crate) fn build_tools(targets: &[&str]) -> ExitCode {
+    let mut cargo = cargo_into(&target().join("checks"));
+    cargo.args(["build", "--release", "--locked", "--quiet"]).args(targets);
+    exit_code_of(cargo.args(["-p", "swarmmq-cli", "-p", "swarmmq-sim", "-p", "swarmmq-fuzz"]))
+}
+
+/// The path of a binary of [`build_tools`].
+pub(crate) fn tool(name: &str) -> PathBuf {
+    target().join("checks/release").join(name)
+}
+
+/// Cargo that puts its binaries below `directory`, and shares compiled crates with other builds.
+pub(crate) fn cargo_into(directory: &Path) -> Command {
+    let mut cargo = cargo_command();
+    cargo.env("CARGO_TARGET_DIR", directory).env("CARGO_BUILD_BUILD_DIR", target());
+    cargo
 }
 
 /// The executable that `cargo test --workspace` builds. Short checks use it, which saves them a
@@ -119,13 +143,13 @@ pub(crate) fn isolated_python(script: &Path) -> Command {
     command
 }
 
-/// Builds and runs a program of [`build_tool`]. Returns its exit code.
+/// Builds and runs a program of [`build_tools`]. Returns its exit code.
 pub(crate) fn run_tool(name: &str, arguments: &[&str]) -> ExitCode {
-    let built = build_tool(name);
+    let built = build_tools(&["--bin", name]);
     if built != ExitCode::SUCCESS {
         return built;
     }
-    exit_code_of(Command::new(target().join("release").join(name)).args(arguments))
+    exit_code_of(Command::new(tool(name)).args(arguments))
 }
 
 /// Simulates a cluster of five with every possible set of cut links. Returns the exit code.

@@ -1,4 +1,4 @@
-//! `cargo x upgrade`: takes a cluster from the baseline to this source tree and back.
+//! `cargo x upgrade`: takes a cluster from the latest release to this source tree and back.
 //! The test itself is `crates/cli/tests/real_nodes/upgrading.rs`.
 
 use std::{
@@ -7,25 +7,27 @@ use std::{
     process::{Command, ExitCode},
 };
 
-use crate::{root, step};
+use crate::{
+    baseline::{self, Release, read, write},
+    root, step,
+};
 
 pub(crate) const USAGE: &str = "\
-usage: cargo x upgrade [--if-changed | --planted | --record]
+usage: cargo x upgrade [--if-changed | --planted | --record | --freeze]
 
-Builds the baseline: the last commit that changed baseline/cluster.tar.gz. Five nodes under load go
-from it to this source tree, back, and forth again, and then finalize. Clients of both run
-meanwhile, the reference model judges, and replicas must have equal states at equal indexes.
+Builds the release of the latest format in baseline/. Five nodes under load go from it to this
+source tree, back, and forth again, and then finalize. Clients of both run meanwhile, the reference
+model judges, and replicas must have equal states at equal indexes.
 
-  --if-changed  only if recorded bytes or hashes of states differ from those of the baseline
+  --if-changed  build the release only if recorded bytes or hashes of states differ from its own.
+                Otherwise a copy of this build stands for it
   --planted     prove that the test can fail: plant changes of format that lack their gate
-  --record      record all of them anew, with a data directory and a backup of this source tree.
-                The commit of these files is the next baseline
+  --record      record those bytes and hashes anew, in crates/*/testdata
+  --freeze      for the first release of a format: add its files to baseline/, from this commit
 ";
 
-const TEST: &str = "upgrading::five_nodes_are_upgraded_and_go_back_under_load";
-
-/// The files that tests compare with what this build writes: frames, events, states, logs.
-const RECORDED: &str = "crates/*/testdata/*.txt";
+const UPGRADE_TEST: &str = "upgrading::five_nodes_are_upgraded_and_go_back_under_load";
+const FREEZE_TEST: &str = "released::the_files_of_this_build_can_be_frozen";
 
 /// A change of format without its gate.
 struct Plant {
@@ -71,6 +73,7 @@ pub(crate) fn run(arguments: &[&str]) -> ExitCode {
         ["--if-changed"] => upgrade_if_changed(),
         ["--planted"] => PLANTS.iter().try_for_each(expect_failure),
         ["--record"] => record(),
+        ["--freeze"] => freeze(),
         _ => Err(USAGE.to_owned()),
     };
     result.map_or_else(
@@ -83,24 +86,24 @@ pub(crate) fn run(arguments: &[&str]) -> ExitCode {
 }
 
 fn upgrade() -> Result<(), String> {
-    succeed(test(TEST).env("SWARMMQ_BASELINE", baseline()?))
+    succeed(test(UPGRADE_TEST).env("SWARMMQ_BASELINE", released_program()?))
 }
 
 fn upgrade_if_changed() -> Result<(), String> {
-    if read(&root().join("baseline/formats"))? != fingerprint()? {
+    if Release::latest(&baseline::folder())?.recorded != fingerprint()? {
         return upgrade();
     }
-    println!("the recorded bytes and states are those of the baseline");
-    Ok(())
+    println!("the recorded bytes and states are those of the release: this build stands for it");
+    succeed(&mut test(UPGRADE_TEST))
 }
 
 fn expect_failure(plant: &Plant) -> Result<(), String> {
-    let baseline = baseline()?;
+    let released = released_program()?;
     let source = unpack("git ls-files -z | tar -c --null --ignore-failed-read -T -")?;
     write(&source.join(plant.file), &plant.text()?)?;
     let next = build(&source, "planted")?;
-    let mut command = test(TEST);
-    command.env("SWARMMQ_BASELINE", baseline).env("SWARMMQ_NEXT", next);
+    let mut command = test(UPGRADE_TEST);
+    command.env("SWARMMQ_BASELINE", released).env("SWARMMQ_NEXT", next);
     let output = command.output().map_err(|error| format!("cannot run cargo: {error}"))?;
     let printed = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
     if output.status.success() || !printed.contains(plant.symptom) {
@@ -116,55 +119,71 @@ fn record() -> Result<(), String> {
          for it in handshake admin nodes options; do python3 make_vectors.py $it > ${it}_v1.txt; done",
     )?;
     let mut cargo = step::cargo_command();
-    cargo.args(["test", "--workspace", "--tests", "--", "--include-ignored"]).current_dir(root());
-    cargo.args(["the_recorded_", "the_files_of_the_baseline_are_read"]);
-    succeed(cargo.env("SWARMMQ_RECORD", "1"))?;
-    write(&root().join("baseline/formats"), &fingerprint()?)
+    cargo.args(["test", "--workspace", "--tests", "the_recorded_"]).current_dir(root());
+    succeed(cargo.env("SWARMMQ_RECORD", "1"))
 }
 
-/// The executable of the baseline. It is built once.
-fn baseline() -> Result<PathBuf, String> {
-    // The oldest commit of a shallow clone seems to have changed every file.
-    shell("! $(git rev-parse --is-shallow-repository) || git fetch --quiet --unshallow")?;
-    let commit = shell("git log -1 --format=%H -- baseline/cluster.tar.gz")?;
-    let name = commit.get(..9).ok_or("no commit has baseline/cluster.tar.gz")?;
+fn freeze() -> Result<(), String> {
+    if !shell("git status --porcelain")?.is_empty() {
+        return Err("the files of a format belong to a commit: commit all changes first".into());
+    }
+    let release = Release { commit: shell("git rev-parse HEAD")?, recorded: fingerprint()? };
+    let staging = empty_directory("frozen")?;
+    succeed(test(FREEZE_TEST).env("SWARMMQ_FREEZE_IN", &staging))?;
+    release.freeze(&staging, &baseline::folder())
+}
+
+/// The executable of the latest release in `baseline/`. It is built once.
+fn released_program() -> Result<PathBuf, String> {
+    let commit = Release::latest(&baseline::folder())?.commit;
+    let name = commit.get(..9).ok_or_else(|| format!("{commit:?} is no commit"))?;
     let program = place().join(name);
     if program.exists() {
         return Ok(program);
     }
+    shell("! $(git rev-parse --is-shallow-repository) || git fetch --quiet --unshallow")?;
     build(&unpack(&format!("git archive {name}"))?, name)
 }
 
 fn place() -> PathBuf {
-    root().join("target/upgrade")
+    step::target().join("upgrade")
+}
+
+fn empty_directory(name: &str) -> Result<PathBuf, String> {
+    let directory = place().join(name);
+    shell(&format!("rm -rf '{0}'; mkdir -p '{0}'", directory.display()))?;
+    Ok(directory)
 }
 
 /// Unpacks the archive that `command` prints. The files get the present time, because cargo builds
 /// again only what is newer than its last build.
 fn unpack(command: &str) -> Result<PathBuf, String> {
-    let source = "target/upgrade/source";
-    shell(&format!("rm -rf {source}; mkdir -p {source}; {command} | tar -xm -C {source}"))?;
-    Ok(root().join(source))
+    let source = empty_directory("source")?;
+    shell(&format!("{command} | tar -xm -C '{}'", source.display()))?;
+    Ok(source)
 }
 
-/// Builds the executable of `source`, whose version ends with `name`.
-///
-/// It needs a build directory of its own: cargo would take its crates for those of this tree.
+/// Builds the executable of `source` without optimization. Its version ends with `name`.
 fn build(source: &Path, name: &str) -> Result<PathBuf, String> {
-    let mut cargo = step::cargo_command();
-    cargo.args(["build", "--locked", "--quiet", "-p", "swarmmq-cli"]).current_dir(source);
-    cargo.envs(["CARGO_TARGET_DIR", "CARGO_BUILD_BUILD_DIR"].map(|it| (it, place().join("build"))));
-    cargo.env("SWARMMQ_COMMIT", name);
-    succeed(cargo.env("CARGO_PROFILE_DEV_DEBUG", "false").env("CARGO_INCREMENTAL", "0"))?;
+    let mut cargo = step::cargo_into(&place());
+    // With an example, the dependencies have the features that they have in `cargo test
+    // --workspace`, so its builds of them are used.
+    cargo.args(["build", "--locked", "--workspace", "--bin", "swarmmq", "--example", "publish"]);
+    // Cargo would take these crates for those of this tree, and overwrite their builds. It keeps
+    // the crates of a workspace apart if they are compiled through a wrapper.
+    cargo.env("RUSTC_WORKSPACE_WRAPPER", "env");
+    cargo.env("CARGO_PROFILE_DEV_DEBUG", "false").env("CARGO_INCREMENTAL", "0");
+    succeed(cargo.env("SWARMMQ_COMMIT", name).current_dir(source))?;
     let program = place().join(name);
-    fs::copy(place().join("build/debug/swarmmq"), &program)
+    fs::copy(place().join("debug/swarmmq"), &program)
         .map_err(|error| format!("cannot write {}: {error}", program.display()))?;
     Ok(program)
 }
 
-/// One hash for each of the [`RECORDED`] files. It needs no history.
+/// One hash for each file that tests compare with what this build writes: frames, events, states,
+/// logs. It needs no history.
 fn fingerprint() -> Result<String, String> {
-    shell(&format!("export LC_ALL=C; sha256sum {RECORDED}"))
+    shell("export LC_ALL=C; sha256sum crates/*/testdata/*.txt")
 }
 
 fn test(name: &str) -> Command {
@@ -195,19 +214,23 @@ fn shell(script: &str) -> Result<String, String> {
     Ok(String::from_utf8_lossy(&output.stdout).into_owned())
 }
 
-fn read(path: &Path) -> Result<String, String> {
-    fs::read_to_string(path).map_err(|error| format!("cannot read {}: {error}", path.display()))
-}
-
-fn write(path: &Path, text: &str) -> Result<(), String> {
-    fs::write(path, text).map_err(|error| format!("cannot write {}: {error}", path.display()))
-}
-
 #[cfg(test)]
 mod tests {
+    use super::*;
+
     /// Only `--long` runs them, so one was outdated for days.
     #[test]
     fn each_plant_fits_the_source() {
-        super::PLANTS.iter().for_each(|plant| drop(plant.text().unwrap()));
+        PLANTS.iter().for_each(|plant| drop(plant.text().unwrap()));
+    }
+
+    /// The test harness accepts a name that matches nothing.
+    #[test]
+    fn the_named_tests_exist() {
+        for test in [UPGRADE_TEST, FREEZE_TEST] {
+            let (module, name) = test.split_once("::").unwrap();
+            let file = root().join(format!("crates/cli/tests/real_nodes/{module}.rs"));
+            assert!(read(&file).unwrap().contains(&format!("fn {name}()")), "{test}");
+        }
     }
 }

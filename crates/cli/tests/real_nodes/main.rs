@@ -3,7 +3,7 @@
 //! They are one program, because linking each file on its own took longer than most of its tests.
 //! `cluster` starts and ends the nodes, and `machine` limits how many run at once. `nodes` gives
 //! each of them its own directory, and `load` checks messages. `chaos_run` measures the tests of
-//! `cargo x chaos`.
+//! `cargo x chaos`. Without a filter, `cargo test` runs only the tests in `selection.txt`.
 
 #![allow(clippy::too_many_lines, reason = "a test tells a whole story")]
 
@@ -52,10 +52,12 @@ mod random_sqs;
 mod random_use;
 mod rejoining;
 mod relay;
+mod released;
 mod reloading;
 mod routes;
 mod schedules;
 mod scheduling;
+mod selection;
 mod settings;
 mod shards;
 mod shares;

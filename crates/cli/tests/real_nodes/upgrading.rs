@@ -1,5 +1,5 @@
 //! Replacing the program of all nodes under load, and going back. `cargo x upgrade` runs this with
-//! the baseline.
+//! the release of the latest frozen format.
 
 use std::{
     collections::BTreeMap,
@@ -11,16 +11,16 @@ use std::{
 };
 
 use serde_json::json;
+use swarmmq_admin::format::Formats;
 
 use crate::{
     backup::{json, run},
-    cluster::{Dev, Running, SWARMMQ, column, errors, exits, fails, figures, last, ok, until},
+    cluster::{Dev, Running, SWARMMQ, errors, exits, fails, figures, last, ok, until},
     nodes::PATIENCE,
     random_use::Run,
 };
 
-const BASELINE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../baseline/cluster.tar.gz");
-/// What release 0.1.0 wrote, like [`BASELINE`]. Its keys protect nothing.
+/// A data directory and a backup that release 0.1.0 wrote. Its keys protect nothing.
 const RETIRED: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/testdata/release-0.1.0.tar.gz");
 
 /// The program that a node runs.
@@ -88,6 +88,11 @@ fn version_of(program: &Path) -> String {
     String::from_utf8(output.stdout).unwrap().trim().replace("swarmmq ", "")
 }
 
+/// The data format that the cluster writes.
+fn format_of(dev: &Dev) -> u8 {
+    serde_json::from_value(json(dev, "upgrade status")["format"].take()).unwrap()
+}
+
 /// Without `SWARMMQ_BASELINE`, a copy of this build stands for the earlier release. That still
 /// tests the commands and the restarts.
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
@@ -108,15 +113,23 @@ async fn five_nodes_are_upgraded_and_go_back_under_load() {
     let versions = [old, new].map(|program| version_of(program));
     let back = ["upgrade", "rollback", "--program", old.to_str().unwrap()];
     let (start, finalize) = (["upgrade", "start"], ["upgrade", "finalize"]);
-    let format = |dev: &Dev| json(dev, "upgrade status")["format"].as_u64().unwrap();
-    let (first_format, mut compared) = (format(&run.dev), 0);
-    for (words, program) in [(&start[..], new), (&back, old), (&start, new), (&finalize, new)] {
+    let first_format = format_of(&run.dev);
+    // Two releases can have one format, and then the way back stays open.
+    let has_next_format = Formats::THIS_BUILD.newest > first_format;
+    for (words, program) in [(&start[..], new), (&back, old), (&start, new)] {
         operate(&mut run, &programs, words).await;
         assert!((1..=5).all(|node| program_of(&run.dev, node) == *program), "{words:?}");
-        compared = compare_replicas(&run.dev, [&versions[0], &versions[1]]);
+        compare_replicas(&run.dev, [&versions[0], &versions[1]]);
+        if has_next_format && program == old {
+            // Each node has run the later program, and must not count as upgraded for that.
+            run.dev.program = new.clone();
+            fails(&run.dev.run(&finalize), 1, &["upgrade it first"]);
+        }
+        assert_eq!(format_of(&run.dev), first_format, "{words:?}");
     }
-    // Two releases can have one format, and then the way back stays open.
-    if format(&run.dev) > first_format {
+    operate(&mut run, &programs, &finalize).await;
+    assert_eq!(format_of(&run.dev), Formats::THIS_BUILD.newest);
+    if has_next_format {
         let before = run.dev.pid_of(1);
         run.dev.program = new.clone();
         fails(&run.dev.run(&back), 1, &["nothing was changed", "no way back"]);
@@ -124,80 +137,12 @@ async fn five_nodes_are_upgraded_and_go_back_under_load() {
     }
     run.check(1).await;
     let [of_old, _] = loads.map(|load| load.finish());
-    compare_replicas(&run.dev, [&versions[0], &versions[1]]);
+    let compared = compare_replicas(&run.dev, [&versions[0], &versions[1]]);
     assert!(compared >= 100, "only {compared} states were compared");
     figures(format_args!(
         "15 restarts between {versions:?}: {compared} equal states; longest gap {} ms for publishes, {} ms for deliveries",
         of_old["longest_publish_gap_ms"], of_old["longest_delivery_gap_ms"]
     ));
-}
-
-/// Leaves a backup, and a log with snapshots and entries after them.
-fn record_baseline() {
-    let dev = Dev::up_with(1, &["--shards", "2", "--insecure-plaintext"]);
-    for line in [
-        "settings set cluster.shards=3",
-        "settings set consumer.lease_max=1h",
-        "access add shop --allow use:orders --out shop.keyring",
-        "address create orders --order key --attempts 1",
-        "send orders settled --key k",
-        "send orders dead --key k",
-        "recv orders -n 1",
-        "backup create --to backups",
-        "dev stop 1",
-        "dev start 1",
-    ] {
-        ok(&run(&dev, line));
-    }
-    run(&dev, "recv orders -n 1 --exec false");
-    json(&dev, "send orders waiting --key k --header h=v");
-    json(&dev, "backup create --to backups");
-    ok(&run(&dev, "dev kill 1"));
-    let files =
-        ["backups", ".swarmmq/client.keyring", ".swarmmq/node.keyring", ".swarmmq/node-1/data"];
-    let mut tar = Command::new("tar");
-    tar.args(["--sparse", "--numeric-owner", "-czf", BASELINE]).args(files);
-    ok(&tar.current_dir(dev.path("")).output().unwrap());
-}
-
-fn assert_has_the_baseline(dev: &Dev) {
-    for (address, body) in [("orders", "waiting"), ("orders.dlq", "dead")] {
-        assert_eq!(column(&run(dev, &format!("recv {address} --peek --json")), "body"), [body]);
-    }
-    let settings = json(dev, "settings ls");
-    assert_eq!(
-        json!([settings["cluster.shards"], settings["consumer.lease_max"]]),
-        json!(["3", "1h"])
-    );
-    assert!(String::from_utf8(run(dev, "access ls").stdout).unwrap().contains("shop"));
-    json(dev, "send orders later --key k");
-    assert_eq!(
-        column(&run(dev, "recv orders -n 2 --timeout 30 --json"), "body"),
-        ["waiting", "later"]
-    );
-}
-
-#[test]
-#[ignore = "long"]
-fn the_files_of_the_baseline_are_read() {
-    if env::var_os("SWARMMQ_RECORD").is_some() {
-        record_baseline();
-    }
-    let old = Dev::nothing();
-    ok(&Command::new("tar").args(["-xzf", BASELINE]).current_dir(old.path("")).output().unwrap());
-    let (backups, keys) = (old.path("backups"), old.path("keys"));
-    fs::rename(old.directory(), &keys).unwrap();
-    let restore = ["--restore", backups.to_str().unwrap(), "--keys-from", keys.to_str().unwrap()];
-    let dev = Dev::up_with(1, &[&restore[..], &["--keep-principals"]].concat());
-    ok(&dev.run(&["backup", "verify", "--from", restore[1]]));
-    assert_has_the_baseline(&dev);
-
-    ok(&run(&dev, "dev stop 1"));
-    let data = dev.directory().join("node-1/data");
-    fs::remove_dir_all(&data).unwrap();
-    fs::rename(keys.join("node-1/data"), data).unwrap();
-    ok(&run(&dev, "dev start 1"));
-    assert_has_the_baseline(&dev);
 }
 
 /// Names and checksums of all files below `directory`.
@@ -326,7 +271,7 @@ fn an_interrupted_upgrade_leaves_no_node_stopped_and_continues() {
     assert_ne!(dev.pid_of(2), before[1]);
 }
 
-/// No release has an earlier format yet, so this build says that it is one.
+/// This build stands for the earlier program: a script changes the format that it names.
 #[test]
 fn there_is_no_way_back_to_a_program_that_lacks_the_format() {
     let dev = Dev::up();
