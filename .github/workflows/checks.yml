@@ -31,8 +31,9 @@ jobs:
         with:
           micromamba-binary-path: /usr/local/bin/micromamba
           init-shell: none
-      # A pull request runs the groups of checks whose files it changes, a release all of them, and
-      # a push to main a short test of each.
+      - uses: ./.github/actions/cache
+      # A pull request runs the groups of checks that it affects, a release all of them, and a push to
+      # main the default ones.
       - run: .ci/run ${BASE:+--base "$BASE"} ${FULL:+--full "$FULL"}
         env:
           BASE: ${{ github.event.pull_request.base.sha }}
@@ -45,7 +46,9 @@ jobs:
     timeout-minutes: 45
     steps:
       - uses: actions/checkout@v5
-      - run: cargo test --locked --workspace
+      - uses: ./.github/actions/cache
+      # With an argument, the tests with real nodes are not limited to their selection.
+      - run: cargo test --locked --workspace -- --skip by_hand
 
   packages:
     name: Crates and cargo install

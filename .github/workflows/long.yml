@@ -31,4 +31,5 @@ jobs:
         with:
           micromamba-binary-path: /usr/local/bin/micromamba
           init-shell: none
+      - uses: ./.github/actions/cache
       - run: .ci/run --long

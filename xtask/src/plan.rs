@@ -1,41 +1,91 @@
-//! `cargo x plan`: decides how much of each group of checks `.ci/run` runs.
+//! `cargo x plan`: decides which checks `.ci/run` runs, from the files that have changed.
 //!
-//! A group needs foreign programs or a build of its own, and rarely finds a fault of the core. So
-//! it runs when its own files have changed. All other checks always run, and do not appear here.
+//! The tests of a crate run if it has changed, or a crate that it depends on. All slower checks are
+//! in groups. Lints always run, and do not appear here.
 
-use std::{
-    path::Path,
-    process::{Command, ExitCode},
+mod changes;
+mod crates;
+
+use std::{collections::BTreeSet, process::ExitCode};
+
+use self::{
+    changes::{Base, changed_files},
+    crates::Workspace,
 };
-
-use crate::{lab::net::call, root};
+use crate::root;
 
 const USAGE: &str = "\
-usage: cargo x plan [--base REVISION | --upstream] [--full GROUPS | --only GROUPS]
+usage: cargo x plan [--base REVISION | --upstream] [--short] [--full GROUPS | --only GROUPS]
 
-Prints a line for each group of checks: its name, `full`, `short` or `none`, and the reason.
+Prints a line for each group of checks: its name, `full`, `short` or `none`, and the reason. The
+line of `tests` can instead have `some`, and then their crates.
 
   --base REVISION  changed is what differs from the merge base with REVISION, committed or not
   --upstream       the same with the upstream branch, if there is one
+  --short          run no more than the short form of a group, as `cargo x check` does
   --full GROUPS    run these in full, whatever has changed
   --only GROUPS    run these in full, and no others
 
-GROUPS is `all`, or some of pages,observe,python,sqs,package.
+GROUPS is `all`, or some of tests,nodes,sim,pages,observe,python,sqs,package.
 ";
 
-/// Checks that run together, as `cargo x NAME`.
+/// How much of a group runs.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Extent {
+    None,
+    Short,
+    /// The tests of some crates.
+    Some,
+    Full,
+}
+
+/// Checks that run together.
 struct Group {
     name: &'static str,
-    /// Beginnings of the paths of its own files.
+    /// What runs if the changes are unknown.
+    by_default: Extent,
+    /// The most that `cargo x check` runs unasked.
+    in_check: Extent,
+    /// It runs if a change affects one of these crates.
+    crates: &'static [&'static str],
+    /// It also runs if a changed path begins with one of these.
     paths: &'static [&'static str],
 }
+
+/// The name of `cargo test --workspace` in the plan.
+const TESTS: &str = "tests";
 
 /// Files that belong to every group.
 const COMMON_PATHS: &[&str] = &[".ci/run", "xtask/src/step.rs"];
 
-const GROUPS: [Group; 5] = [
+/// The groups after `sim` need foreign programs, and rarely find a fault of the core. So only their
+/// own files select them.
+const GROUPS: [Group; 7] = [
+    Group {
+        name: "nodes",
+        by_default: Extent::Full,
+        in_check: Extent::None,
+        crates: &["swarmmq-cli"],
+        paths: &[
+            "baseline/",
+            "docs/reference/",
+            "xtask/src/baseline",
+            "xtask/src/lab",
+            "xtask/src/upgrade",
+        ],
+    },
+    Group {
+        name: "sim",
+        by_default: Extent::Full,
+        in_check: Extent::Short,
+        crates: &["swarmmq-fuzz", "swarmmq-sim"],
+        paths: &["xtask/instructions.txt", "xtask/src/greed", "xtask/src/instructions"],
+    },
     Group {
         name: "pages",
+        by_default: Extent::None,
+        in_check: Extent::Short,
+        crates: &[],
         paths: &[
             "crates/cli/src/commands/cluster",
             "crates/cli/src/swarmmq.service",
@@ -52,6 +102,9 @@ const GROUPS: [Group; 5] = [
     },
     Group {
         name: "observe",
+        by_default: Extent::Short,
+        in_check: Extent::Short,
+        crates: &[],
         paths: &[
             "crates/engine/src/reports/overview",
             "crates/server/dashboard/",
@@ -65,9 +118,13 @@ const GROUPS: [Group; 5] = [
     },
     Group {
         name: "python",
+        by_default: Extent::Short,
+        in_check: Extent::Short,
+        crates: &[],
         paths: &[
             "README.md",
             "crates/client/src/",
+            "crates/exchange/",
             "crates/python/",
             "docs/guides/celery.md",
             "docs/guides/python.md",
@@ -78,6 +135,9 @@ const GROUPS: [Group; 5] = [
     },
     Group {
         name: "sqs",
+        by_default: Extent::Short,
+        in_check: Extent::Short,
+        crates: &[],
         paths: &[
             "crates/cli/src/commands/sqs",
             "crates/sqs/",
@@ -91,6 +151,9 @@ const GROUPS: [Group; 5] = [
     },
     Group {
         name: "package",
+        by_default: Extent::None,
+        in_check: Extent::Short,
+        crates: &[],
         paths: &[
             "Cargo.lock",
             "Cargo.toml",
@@ -103,18 +166,10 @@ const GROUPS: [Group; 5] = [
     },
 ];
 
-/// What the changes are measured against.
-#[derive(Clone, Copy, Debug, Default)]
-enum Base<'a> {
-    #[default]
-    Unknown,
-    Upstream,
-    Revision(&'a str),
-}
-
 #[derive(Debug, Default)]
 struct Arguments<'a> {
     base: Base<'a>,
+    is_short: bool,
     /// Groups that run in full, whatever has changed.
     named: Vec<&'a str>,
     /// No other group runs.
@@ -130,6 +185,7 @@ impl<'a> Arguments<'a> {
             match word {
                 "--base" => arguments.base = Base::Revision(value()?),
                 "--upstream" => arguments.base = Base::Upstream,
+                "--short" => arguments.is_short = true,
                 "--full" | "--only" => {
                     arguments.named.extend(group_names(value()?)?);
                     arguments.is_only_named |= word == "--only";
@@ -142,23 +198,56 @@ impl<'a> Arguments<'a> {
 }
 
 fn group_names(list: &str) -> Result<Vec<&str>, String> {
-    let all = GROUPS.map(|group| group.name);
+    let mut all = vec![TESTS];
+    all.extend(GROUPS.map(|group| group.name));
     if list == "all" {
-        return Ok(all.to_vec());
+        return Ok(all);
     }
     let known = |name| all.contains(&name).then_some(name).ok_or(format!("no group `{name}`"));
     list.split(',').map(known).collect()
 }
 
+/// What differs from the base.
+struct Change {
+    files: Vec<String>,
+    /// The crates whose tests can see it.
+    affected: BTreeSet<String>,
+    /// A changed file that is in no crate. Tests read pages, examples and scripts.
+    file_outside: Option<String>,
+}
+
+impl Change {
+    fn new(files: Vec<String>, workspace: &Workspace) -> Self {
+        let affected = workspace.affected_by(&files);
+        let file_outside = files.iter().find(|file| !workspace.has(file)).cloned();
+        Self { files, affected, file_outside }
+    }
+}
+
+/// How much of a group runs, and why.
+struct Decision {
+    extent: Extent,
+    reason: String,
+}
+
+impl Decision {
+    fn new(extent: Extent, reason: impl Into<String>) -> Self {
+        Self { extent, reason: reason.into() }
+    }
+}
+
 /// Prints the plan.
 pub(crate) fn run(words: &[&str]) -> ExitCode {
     let plan = Arguments::parse(words).and_then(|arguments| {
-        let changed = changed_files(&root(), arguments.base)?;
-        Ok(GROUPS.map(|group| (group.name, group.decide(&arguments, changed.as_deref()))))
+        let workspace = Workspace::read()?;
+        let files = changed_files(&root(), arguments.base)?;
+        let change = files.map(|files| Change::new(files, &workspace));
+        Ok(decide(&arguments, change.as_ref()))
     });
     match plan {
         Ok(plan) => {
-            for (name, (extent, reason)) in plan {
+            for (name, Decision { extent, reason }) in plan {
+                let extent = format!("{extent:?}").to_lowercase();
                 println!("{name:<8} {extent:<6} {reason}");
             }
             ExitCode::SUCCESS
@@ -170,25 +259,51 @@ pub(crate) fn run(words: &[&str]) -> ExitCode {
     }
 }
 
+/// Decides on the tests and on each group. `change` is `None` without a base.
+fn decide(arguments: &Arguments<'_>, change: Option<&Change>) -> Vec<(&'static str, Decision)> {
+    let mut plan = vec![(TESTS, decide_tests(change))];
+    for group in &GROUPS {
+        let mut decision = group.decide(change);
+        if arguments.is_short && decision.extent > group.in_check {
+            decision.extent = group.in_check;
+            decision.reason += &format!("; `--full {}` runs all of it", group.name);
+        }
+        plan.push((group.name, decision));
+    }
+    for (name, decision) in &mut plan {
+        if arguments.named.contains(name) {
+            *decision = Decision::new(Extent::Full, "it was asked for");
+        } else if arguments.is_only_named {
+            *decision = Decision::new(Extent::None, "only others were asked for");
+        }
+    }
+    plan
+}
+
+fn decide_tests(change: Option<&Change>) -> Decision {
+    let Some(change) = change else {
+        return Decision::new(Extent::Full, "the changes are unknown without a base");
+    };
+    if let Some(file) = &change.file_outside {
+        return Decision::new(Extent::Full, format!("{file:?} has changed"));
+    }
+    if change.affected.is_empty() {
+        return Decision::new(Extent::None, "nothing has changed");
+    }
+    Decision::new(Extent::Some, Vec::from_iter(change.affected.clone()).join(" "))
+}
+
 impl Group {
-    /// How much of it runs, and why. `changed` is `None` if the changes are not known.
-    fn decide(
-        &self,
-        arguments: &Arguments<'_>,
-        changed: Option<&[String]>,
-    ) -> (&'static str, String) {
-        if arguments.named.contains(&self.name) {
-            return ("full", "it was asked for".into());
-        }
-        if arguments.is_only_named {
-            return ("none", "only others were asked for".into());
-        }
-        let Some(changed) = changed else {
-            return ("short", "without a base, it is unknown what has changed".into());
+    fn decide(&self, change: Option<&Change>) -> Decision {
+        let Some(change) = change else {
+            return Decision::new(self.by_default, "the changes are unknown without a base");
         };
-        match changed.iter().find(|file| self.owns(file)) {
-            Some(file) => ("full", format!("{file:?} has changed")),
-            None => ("none", "none of its files has changed".into()),
+        if let Some(file) = change.files.iter().find(|file| self.owns(file)) {
+            return Decision::new(Extent::Full, format!("{file:?} has changed"));
+        }
+        match self.crates.iter().find(|name| change.affected.contains(**name)) {
+            Some(name) => Decision::new(Extent::Full, format!("the change affects {name}")),
+            None => Decision::new(Extent::None, "the change does not affect it"),
         }
     }
 
@@ -197,58 +312,59 @@ impl Group {
     }
 }
 
-/// Files of the working tree that differ from its merge base with `base`, new and deleted ones too.
-/// `None`: there is no base. A revision that was named and cannot be used is an error.
-fn changed_files(repository: &Path, base: Base<'_>) -> Result<Option<Vec<String>>, String> {
-    let git = |words: &[&str]| call(Command::new("git").args(words).current_dir(repository));
-    let merge_base = |revision| git(&["merge-base", "HEAD", revision]);
-    let commit = match base {
-        Base::Unknown => None,
-        Base::Upstream => merge_base("@{upstream}").ok(),
-        Base::Revision(revision) => Some(merge_base(revision)?),
-    };
-    let Some(commit) = commit else { return Ok(None) };
-    let lists = [
-        git(&["diff", "--name-only", "--no-renames", "-z", &commit, "--"])?,
-        git(&["ls-files", "--others", "--exclude-standard", "-z"])?,
-    ];
-    let files = lists.iter().flat_map(|list| list.split_terminator('\0'));
-    Ok(Some(files.map(str::to_owned).collect()))
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    /// The extents of pages, observe, python, sqs and package.
+    /// What runs, as `NAME` in full and otherwise as `NAME:EXTENT`.
     fn plan(words: &[&str], changed: Option<&[&str]>) -> String {
         let arguments = Arguments::parse(words).unwrap();
-        let changed = changed.map(|files| Vec::from_iter(files.iter().map(|it| (*it).to_owned())));
-        GROUPS.map(|group| group.decide(&arguments, changed.as_deref()).0).join(" ")
+        let files = changed.map(|files| files.iter().map(|file| (*file).to_owned()).collect());
+        let change = files.map(|files| Change::new(files, &Workspace::read().unwrap()));
+        let plan = decide(&arguments, change.as_ref());
+        let running = plan.iter().filter_map(|(name, decision)| match decision.extent {
+            Extent::None => None,
+            Extent::Full => Some((*name).to_owned()),
+            extent => Some(format!("{name}:{extent:?}")),
+        });
+        Vec::from_iter(running).join(" ")
     }
 
     #[test]
-    fn a_group_runs_in_full_if_one_of_its_own_files_has_changed() {
+    fn a_group_runs_in_full_if_the_change_affects_its_crates_or_its_own_files() {
         for (file, expected) in [
-            ("crates/engine/src/replica/mod.rs", "none none none none none"),
-            ("crates/sqs/src/lib.rs", "none none none full none"),
-            ("packaging/chart/values.yaml", "full none none none full"),
-            (".ci/run", "full full full full full"),
+            ("crates/queues/src/event.rs", "tests:Some nodes sim"),
+            ("crates/server/src/lib.rs", "tests:Some nodes"),
+            ("crates/sqs/src/http.rs", "tests:Some nodes sim sqs"),
+            ("fuzz/src/main.rs", "tests:Some sim"),
+            ("packaging/chart/values.yaml", "tests pages package"),
+            ("Cargo.lock", "tests nodes sim package"),
+            (".ci/run", "tests nodes sim pages observe python sqs package"),
         ] {
-            assert_eq!(plan(&[], Some(&["LICENSE", file])), expected, "{file}");
+            assert_eq!(plan(&[], Some(&[file])), expected, "{file}");
         }
+        assert_eq!(plan(&[], Some(&[])), "");
     }
 
     #[test]
-    fn without_a_base_every_group_runs_a_short_test() {
-        assert_eq!(plan(&[], None), "short short short short short");
+    fn a_short_plan_has_only_short_forms() {
+        let changed = ["crates/sqs/src/http.rs"];
+        assert_eq!(plan(&["--short"], Some(&changed)), "tests:Some sim:Short sqs:Short");
+        let named = ["--short", "--full", "nodes"];
+        assert_eq!(plan(&named, Some(&changed)), "tests:Some nodes sim:Short sqs:Short");
+    }
+
+    #[test]
+    fn without_a_base_the_core_runs_in_full_and_packaging_does_not_run() {
+        assert_eq!(plan(&[], None), "tests nodes sim observe:Short python:Short sqs:Short");
     }
 
     #[test]
     fn named_groups_run_in_full() {
-        assert_eq!(plan(&["--full", "sqs,pages"], None), "full short short full short");
-        assert_eq!(plan(&["--full", "all"], Some(&[])), "full full full full full");
-        assert_eq!(plan(&["--only", "sqs"], Some(&[".ci/run"])), "none none none full none");
+        let all = "tests nodes sim pages observe python sqs package";
+        assert_eq!(plan(&["--full", "sqs,pages"], Some(&[])), "pages sqs");
+        assert_eq!(plan(&["--full", "all"], Some(&[])), all);
+        assert_eq!(plan(&["--only", "sqs"], Some(&[".ci/run"])), "sqs");
         assert_eq!(Arguments::parse(&["--full", "sqs,sq"]).unwrap_err(), "no group `sq`");
     }
 
@@ -259,31 +375,5 @@ mod tests {
             let mut entries = std::fs::read_dir(root().join(folder)).expect(path).flatten();
             assert!(entries.any(|it| it.file_name().to_string_lossy().starts_with(name)), "{path}");
         }
-    }
-
-    #[test]
-    fn changed_are_the_own_commits_and_the_working_tree_but_not_later_commits_of_the_base() {
-        let repository = tempfile::tempdir().unwrap();
-        let shell = |script: &str| {
-            let commit = "commit() { git add -A; git -c user.name=a -c user.email=a@a.example \
-                -c commit.gpgsign=false commit -qm a; }";
-            let mut shell = Command::new("sh");
-            call(shell.args(["-ec", &format!("{commit}\n{script}")]).current_dir(&repository))
-        };
-        let changed = |base| changed_files(repository.path(), base);
-        shell(
-            "git init -q -b trunk; echo a >renamed; touch edited same; commit
-            git branch work; touch later; commit
-            git checkout -q work; git mv renamed committed; commit; echo a >edited; touch new",
-        )
-        .unwrap();
-        let all = ["committed", "edited", "renamed", "new"].map(str::to_owned).to_vec();
-
-        assert_eq!(changed(Base::Revision("trunk")), Ok(Some(all.clone())));
-        assert!(changed(Base::Revision("missing")).is_err());
-        assert_eq!(changed(Base::Upstream), Ok(None));
-        shell("git branch -q --set-upstream-to trunk").unwrap();
-        assert_eq!(changed(Base::Upstream), Ok(Some(all)));
-        assert_eq!(changed(Base::Unknown), Ok(None));
     }
 }
