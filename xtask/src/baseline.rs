@@ -34,8 +34,8 @@ impl Release {
         })
     }
 
-    /// Completes the folder of a format in `staging`, and moves it into `baseline`. Refuses a format
-    /// that is released.
+    /// Completes the folder of a format in `staging`, and moves it into `baseline`. Refuses a
+    /// format that is released.
     pub(crate) fn freeze(&self, staging: &Path, baseline: &Path) -> Result<(), String> {
         let format = latest_format(staging)?;
         if format <= latest_format(baseline)? {
