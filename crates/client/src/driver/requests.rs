@@ -3,7 +3,7 @@
 //!
 //! Each request has a deadline. After a broken connection it is repeated on the next one, unless a
 //! repeat could change more than a single request. In that case it ends at once with an unknown
-//! outcome.
+//! outcome. A refusal that is about a passing state, such as an election, is repeated too.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -176,6 +176,22 @@ impl Request {
         matches!(self, Self::Pull(..) | Self::Receipt(..))
     }
 
+    /// Whether the node counts it among the open operations or peeks of the connection.
+    fn needs_place(&self) -> bool {
+        matches!(self, Self::Admin(..) | Self::Resolve(..) | Self::Peek(..))
+    }
+
+    /// Whether `response` is about a state that passes by itself, and a further copy does no harm.
+    fn outlasts(&self, response: &Response) -> bool {
+        use Code::{AddressUnknown, Busy, Draining, LogStopped, Moving, NotLeader, QuorumLost};
+        let is_passing = match Code::received(response.code) {
+            NotLeader | QuorumLost | Busy | Moving | AddressUnknown | Draining => true,
+            LogStopped => self.is_about_leases(),
+            _ => false,
+        };
+        is_passing && (response.outcome == Outcome::Failed || self.may_repeat())
+    }
+
     fn is_awaited(&self) -> bool {
         match self {
             Self::Admin(_, reply) => !reply.is_closed(),
@@ -212,8 +228,11 @@ impl Request {
     }
 }
 
-/// Pause before a request is repeated to a node that does not know the whole cluster state yet.
-const LEARNING_PAUSE: Duration = Duration::from_millis(50);
+/// Pause before a refused request is repeated.
+const RETRY_PAUSE: Duration = Duration::from_millis(50);
+/// Requests that are under way at a time, apart from pulls and receipts. A node would refuse more,
+/// so the others wait here in their order.
+const PLACES_MAX: usize = 256;
 
 struct PendingRequest {
     request: Request,
@@ -222,16 +241,34 @@ struct PendingRequest {
     sent: bool,
     /// An earlier copy has no known outcome, so a refusal does not prove that nothing changed.
     is_unsure: bool,
-    /// Set while the node does not know the whole cluster state yet, as after a start. When to
-    /// repeat the request, and the node's response.
-    again: Option<(Instant, Response)>,
+    /// When its latest copy was sent. From the first one on, it has one of the [`PLACES_MAX`].
+    sent_at: Option<Instant>,
+    /// When to repeat it.
+    again_at: Option<Instant>,
+    /// Why it was last put off. That is its error if no other response comes in time.
+    obstacle: Option<Response>,
 }
 
 impl PendingRequest {
     fn wait_for_keys(&mut self, now: Instant) {
         let message = "the node has not sent valid keys for this principal in time".to_owned();
         let refusal = Response { outcome: Outcome::Failed, code: Code::Deadline.number(), message };
-        self.again = Some((now + LEARNING_PAUSE, refusal));
+        self.put_off(now, refusal);
+    }
+
+    fn put_off(&mut self, now: Instant, obstacle: Response) {
+        self.again_at = Some(now + RETRY_PAUSE);
+        self.obstacle = Some(obstacle);
+    }
+
+    /// Whether a further copy can be refused in time, if that takes half as long again. One that is
+    /// under way at the deadline would turn a certain failure into an unknown outcome.
+    fn has_time_for_a_copy(&self, now: Instant) -> bool {
+        let took = self.sent_at.map_or(Duration::ZERO, |sent_at| now.since(sent_at));
+        let is_known_to_fail = self.request.changes() && !self.is_unsure;
+        !is_known_to_fail
+            || self.request.is_about_leases()
+            || now + RETRY_PAUSE + took + took / 2 < self.until
     }
 
     fn refuse(self, response: &Response) {
@@ -269,7 +306,8 @@ impl Requests {
     pub(super) fn take_keys(&mut self, keys: &Keys) {
         self.opener.take_keys(keys);
         for pending in self.pending.values_mut().filter(|it| it.request.needs_keys()) {
-            pending.again.iter_mut().for_each(|(at, _)| *at = Instant(0));
+            pending.again_at = pending.again_at.and(Some(Instant(0)));
+            pending.obstacle.take_if(|obstacle| obstacle.code == Code::Deadline.number());
         }
     }
 
@@ -299,10 +337,16 @@ impl Requests {
     }
 
     pub(super) fn submit(&mut self, request: Request, until: Instant) {
-        self.pending.insert(
-            self.next_request,
-            PendingRequest { request, until, sent: false, is_unsure: false, again: None },
-        );
+        let pending = PendingRequest {
+            request,
+            until,
+            sent: false,
+            is_unsure: false,
+            sent_at: None,
+            again_at: None,
+            obstacle: None,
+        };
+        self.pending.insert(self.next_request, pending);
         self.unsent.push_back(self.next_request);
         self.next_request += 1;
     }
@@ -311,8 +355,7 @@ impl Requests {
     pub(super) fn pump(&mut self, now: Instant, out: &mut BytesMut) {
         self.expire(now);
         for (request, pending) in &mut self.pending {
-            if pending.again.as_ref().is_some_and(|(at, _)| *at <= now) {
-                pending.again = None;
+            if pending.again_at.take_if(|at| *at <= now).is_some() {
                 self.unsent.push_back(*request);
             } else if let Request::Pull(call, reply) = &mut pending.request
                 && pending.sent
@@ -322,7 +365,10 @@ impl Requests {
                 frame::encode(&CancelPull, *request, out);
             }
         }
-        while let Some(request) = self.unsent.pop_front() {
+        let has_place =
+            |pending: &&PendingRequest| pending.request.needs_place() && pending.sent_at.is_some();
+        let mut places_taken = self.pending.values().filter(has_place).count();
+        for request in std::mem::take(&mut self.unsent) {
             let Some(pending) = self.pending.get_mut(&request) else { continue };
             if !pending.request.is_awaited() {
                 // The program stopped waiting before the request was sent, so it is not sent.
@@ -334,7 +380,15 @@ impl Requests {
                 pending.wait_for_keys(now);
                 continue;
             }
+            if pending.request.needs_place() && pending.sent_at.is_none() {
+                if places_taken >= PLACES_MAX {
+                    self.unsent.push_back(request);
+                    continue;
+                }
+                places_taken += 1;
+            }
             pending.sent = true;
+            pending.sent_at = Some(now);
             match &mut pending.request {
                 Request::Keys(_) => {
                     let Some(Request::Keys(reply)) = self.take(request) else { continue };
@@ -352,8 +406,11 @@ impl Requests {
     /// Ends requests past their deadline. Deadlines expire without a connection too.
     pub(super) fn expire(&mut self, now: Instant) {
         for mut pending in self.take_where(|pending| pending.until <= now) {
-            match pending.again.take() {
-                Some((_, refused)) => pending.refuse(&refused),
+            match pending.obstacle.take() {
+                Some(obstacle) => {
+                    pending.is_unsure |= pending.sent && pending.again_at.is_none();
+                    pending.refuse(&obstacle)
+                }
                 None => {
                     let why = during(self.outage.as_deref(), "no answer in time");
                     pending.request.give_up(pending.sent || pending.is_unsure, &why);
@@ -384,7 +441,8 @@ impl Requests {
             );
         }
         for pending in self.pending.values_mut() {
-            pending.again = None;
+            pending.again_at = None;
+            pending.obstacle = None;
             pending.is_unsure |= pending.sent && pending.request.can_refuse_repetition();
         }
         self.unsent = self.pending.keys().copied().collect();
@@ -480,21 +538,13 @@ impl Requests {
         request.fail(refusal(&Response { outcome, code: error.code().number(), message }));
     }
 
-    /// Handles a response without data. A node that does not know the whole cluster state yet, or
-    /// whose address is being moved, has changed nothing, so the request is repeated after a
-    /// moment. Pulls and receipts are also repeated while their shards have no majority, or the
-    /// node is busy.
+    /// Handles a response without data. After a refusal because of an election, a move or a busy
+    /// node, the request is repeated as long as its deadline allows.
     pub(super) fn responded(&mut self, now: Instant, request: u64, response: &Response) {
         let Some(mut pending) = self.pending.remove(&request) else { return };
-        let is_early = response.outcome == Outcome::Failed
-            && matches!(Code::from_number(response.code), Some(Code::NotLeader | Code::Moving));
-        let is_transient = matches!(
-            Code::from_number(response.code),
-            Some(Code::QuorumLost | Code::LogStopped | Code::Busy | Code::AddressUnknown)
-        );
-        if is_early || is_transient && pending.request.is_about_leases() {
-            pending.again = Some((now + LEARNING_PAUSE, response.clone()));
-            pending.is_unsure |= response.outcome == Outcome::Unknown;
+        pending.is_unsure |= response.outcome == Outcome::Unknown;
+        if pending.request.outlasts(response) && pending.has_time_for_a_copy(now) {
+            pending.put_off(now, response.clone());
             pending.sent = false;
             self.pending.insert(request, pending);
             return;
@@ -515,7 +565,7 @@ impl Requests {
     /// When [`Requests::expire`] or [`Requests::pump`] has something to do.
     pub(super) fn next_wake(&self) -> Option<Instant> {
         let at = |pending: &PendingRequest| {
-            pending.again.as_ref().map_or(pending.until, |(at, _)| pending.until.min(*at))
+            pending.again_at.map_or(pending.until, |at| pending.until.min(at))
         };
         self.pending.values().map(at).min()
     }
@@ -613,6 +663,7 @@ mod tests {
                 request,
                 &Response { outcome, code, message: String::new() },
             );
+            requests.expire(UNTIL);
             assert_eq!(code_and_outcome(result.try_recv().unwrap()), ("quorum_lost", expected));
         }
     }
@@ -668,7 +719,7 @@ mod tests {
         };
         requests.responded(Instant(1), request, &learning);
         assert!(change.try_recv().is_err(), "still open");
-        let again = Instant(1) + LEARNING_PAUSE;
+        let again = Instant(1) + RETRY_PAUSE;
         assert_eq!((requests.next_wake(), sent(&mut requests, Instant(2))), (Some(again), vec![]));
         assert_eq!(sent(&mut requests, again), [FrameKind::Admin]);
         requests.responded(again, request, &learning);
@@ -678,6 +729,62 @@ mod tests {
             ("not_leader", Outcome::Failed),
             "to the end"
         );
+    }
+
+    /// Refuses the oldest pending request.
+    fn refuse(requests: &mut Requests, now: Instant, outcome: Outcome, code: Code) {
+        let request = *requests.pending.keys().next().unwrap();
+        let response = Response { outcome, code: code.number(), message: String::new() };
+        requests.responded(now, request, &response);
+    }
+
+    #[test]
+    fn a_refusal_about_a_passing_state_is_repeated_unless_a_removal_may_have_happened() {
+        use Code::{AddressUnknown, Busy, Draining, Moving, NotLeader, QuorumLost};
+        let drain = || AdminRequest::NodeDrainIfSafe(swarmmq_protocol::id::NodeId(1));
+        let copies = |request, outcome, code| {
+            let mut requests = requests();
+            let _result = admin(&mut requests, request);
+            sent(&mut requests, Instant(1));
+            refuse(&mut requests, Instant(2), outcome, code);
+            sent(&mut requests, Instant(2) + RETRY_PAUSE).len()
+        };
+        for code in [NotLeader, QuorumLost, Busy, Moving, AddressUnknown, Draining] {
+            assert_eq!(copies(AdminRequest::SettingList, Outcome::Failed, code), 1, "{code}");
+            assert_eq!(copies(purge(), Outcome::Failed, code), 1, "{code}");
+            assert_eq!(copies(drain(), Outcome::Unknown, code), 1, "{code}");
+            assert_eq!(copies(purge(), Outcome::Unknown, code), 0, "{code}");
+        }
+        assert_eq!(copies(drain(), Outcome::Failed, Code::TooFewNodes), 0);
+    }
+
+    #[test]
+    fn a_change_fails_for_certain_if_a_further_copy_could_not_be_refused_in_time() {
+        let mut requests = requests();
+        let mut change = admin(&mut requests, purge());
+        sent(&mut requests, Instant(0));
+        refuse(&mut requests, Instant::from_millis(30), Outcome::Failed, Code::QuorumLost);
+        assert_eq!(code_and_outcome(change.try_recv().unwrap()), ("quorum_lost", Outcome::Failed));
+    }
+
+    #[test]
+    fn a_copy_that_is_under_way_at_the_deadline_is_unknown_and_names_the_last_refusal() {
+        let mut requests = requests();
+        let mut change = admin(&mut requests, purge());
+        sent(&mut requests, Instant(1));
+        refuse(&mut requests, Instant(2), Outcome::Failed, Code::Busy);
+        assert_eq!(sent(&mut requests, Instant(2) + RETRY_PAUSE).len(), 1);
+        requests.expire(UNTIL);
+        assert_eq!(code_and_outcome(change.try_recv().unwrap()), ("busy", Outcome::Unknown));
+    }
+
+    #[test]
+    fn requests_beyond_what_a_node_takes_wait_for_a_free_place() {
+        let mut requests = requests();
+        let _results = Vec::from_iter((0..PLACES_MAX + 2).map(|_| admin(&mut requests, purge())));
+        assert_eq!(sent(&mut requests, Instant(1)).len(), PLACES_MAX);
+        refuse(&mut requests, Instant(2), Outcome::Failed, Code::NoSuchAddress);
+        assert_eq!(sent(&mut requests, Instant(3)).len(), 1);
     }
 
     #[test]

@@ -8,6 +8,7 @@ use std::{
     },
 };
 
+use futures_util::future::try_join_all;
 use swarmmq_client::{Message, Order, SubscribeOptions};
 use swarmmq_testing::TestCluster;
 
@@ -97,11 +98,25 @@ async fn a_wildcard_outlasts_an_address_that_loses_its_group_and_more_than_it_ca
     for some in creations.chunks(100) {
         let create =
             some.iter().map(|it| client.create_address(it, Order::Key, Default::default()));
-        futures_util::future::try_join_all(create).await.unwrap();
+        try_join_all(create).await.unwrap();
     }
     cluster.advance(seconds(1)).await;
     for address in ["tenants.shop", "tenants.eve.0"] {
         cluster.send(Message::new(address, address)).await;
         assert_eq!(take(&mut consumer).await, address);
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn no_request_fails_because_a_client_has_more_than_its_node_takes_at_a_time() {
+    let cluster = TestCluster::start().await;
+    let client = cluster.connect().await;
+    client.create_group("app.>", "audit", None).await.unwrap();
+    let names = Vec::from_iter((0..1100).map(|number| format!("app.a{number}")));
+    let create = |name| client.create_address(name, Order::Total, Default::default());
+    try_join_all(names.iter().map(String::as_str).map(create)).await.unwrap();
+    // Its subscriptions take turns, and compete with the requests.
+    let _consumer = client.subscribe("app.>", audit()).await.unwrap();
+    try_join_all(names.iter().map(|name| client.address_info(name))).await.unwrap();
+    assert_eq!(client.backlogs(["app.>"], "audit").await.unwrap().len(), names.len());
 }
