@@ -46,6 +46,8 @@ const STORE: u8 = 4;
 const PROBE_TIME_MAX: Duration = Duration::from_secs(3);
 /// Pause between retries.
 const RETRY_PAUSE: Duration = Duration::from_millis(200);
+/// Longest wait for the leaders of shards that have their majorities.
+const ELECTION_TIME_MAX: Duration = Duration::from_secs(10);
 
 /// Arguments of `recover`.
 #[derive(Clone, Debug, Args)]
@@ -198,7 +200,8 @@ async fn recover(
     let lost: Vec<NodeId> = args.lost.iter().copied().map(NodeId).collect();
     let mut plan = plan_of(client, &lost).await?;
     if plan.is_empty() {
-        explain_empty_plan(client, &lost).await?;
+        let until = Instant::now() + ELECTION_TIME_MAX;
+        retried(until, || explain_empty_plan(client, &lost)).await?;
     } else if !as_json || !args.dry_run {
         describe(&plan).into_iter().for_each(note);
     }
@@ -278,7 +281,7 @@ async fn explain_empty_plan(client: &SwarmMq, lost: &[NodeId]) -> Outcomes<()> {
             10,
             "degraded",
             "shards have no leader, but the node that answered does not know their replicas; it may have lost its disk",
-            "ask a node that still has its data with `--servers HOST:7420`; during an election, run the command again",
+            "ask a node that still has its data with `--servers HOST:7420`",
         ));
     }
     note("nothing to recover: every shard has a majority of its replicas");

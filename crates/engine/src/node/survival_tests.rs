@@ -136,6 +136,30 @@ fn a_drain_is_not_refused_because_a_shard_changes_its_leader() {
 }
 
 #[test]
+fn an_election_that_outlasts_the_survey_is_refused_with_a_code_that_clients_repeat() {
+    let node = NodeId(3);
+    let mut cluster = healthy(5);
+    let client = cluster.connect(NodeId(1));
+    let (name, value) = ("cluster.replicas".to_owned(), "5".to_owned());
+    assert_eq!(administrate(&mut cluster, client, AdminRequest::SettingSet { name, value }), None);
+    cluster.until("node 2 leads a shard of five", 60 * SECOND, |cluster| {
+        let report = cluster.node(NodeId(1)).status();
+        report.all_shards().all(|shard| shard.in_sync.len() == 5)
+            && report.all_shards().any(|shard| shard.leader == 2)
+    });
+    // A slow machine makes the election long.
+    cluster.hosts.values_mut().for_each(|host| host.iteration_time = SECOND / 10);
+    [1, 3, 4, 5].into_iter().for_each(|other| cluster.cut(NodeId(2), NodeId(other)));
+    let mut refusals = Vec::new();
+    let stop = AdminRequest::NodeOkToStop { node, time: SECOND };
+    while let Some(code) = administrate(&mut cluster, client, stop.clone()) {
+        refusals.push(code);
+        assert!(code == Code::NotLeader && refusals.len() < 20, "{refusals:?}");
+    }
+    assert_ne!(refusals, [], "the election was over too soon for this test");
+}
+
+#[test]
 fn a_node_without_a_vote_may_not_stop_while_it_carries_the_packets_of_a_majority() {
     let mut cluster = healthy(4);
     let (client, node) = (cluster.connect(NodeId(4)), NodeId(4));

@@ -64,6 +64,19 @@ impl Departure {
         })
     }
 
+    /// The code of a refusal because of `shard`. Clients repeat [`Code::NotLeader`] until their
+    /// deadline, so it stands for what passes by itself: an election, or a voter that catches up.
+    fn code_for(&self, cx: &Context, shard: &ShardStatus) -> Code {
+        let will_serve = |voter: &NodeId| match self.standings.get(voter) {
+            // It is slow, or will count as unreachable in a moment.
+            None => cx.reach.reaches(*voter),
+            Some(standing) => standing.is_ready || shard.leader == 0,
+        };
+        let is_left = |voter: &NodeId| *voter != self.node || self.stop_time.is_none();
+        let voters = shard.replicas.iter().copied().map(NodeId).filter(is_left).filter(will_serve);
+        if 2 * voters.count() > shard.replicas.len() { Code::NotLeader } else { Code::TooFewNodes }
+    }
+
     /// The event that lets the node leave. `Err`: why it may not.
     pub(super) fn event(&self, cx: &Context) -> Result<NodeEvent, (Code, String)> {
         let (node, members) = (self.node, &cx.shards.catalog().members.nodes);
@@ -75,8 +88,9 @@ impl Departure {
         let mut held = rows.filter(|shard| shard.is_on(&[node]));
         let Some(time) = self.stop_time else {
             if let Some(shard) = held.find(|shard| shard.leader == 0) {
-                let shard = shard_name(shard.id);
-                return Err(refusal(format!("{shard} has no leader that could move its replicas")));
+                let name = shard_name(shard.id);
+                let why = format!("{name} has no leader that could move its replicas");
+                return Err((self.code_for(cx, &shard), why));
             }
             let silent = members.keys().filter(|it| !self.standings.contains_key(it));
             return Ok(NodeEvent::DrainRequested { node, silent: silent.copied().collect() });
@@ -102,13 +116,14 @@ impl Departure {
             members.keys().filter(|it| self.standings.get(it).is_none_or(|it| !it.is_ready));
         let lost = Vec::from_iter(unready.copied().filter(|it| *it != node).chain([node]));
         if let Some(shard) = held.find(|shard| !shard.survives(&lost)) {
+            let code = self.code_for(cx, &shard);
             if shard.leader == 0 {
-                return Err(refusal(format!("{} has no leader just now", shard_name(shard.id))));
+                return Err((code, format!("{} has no leader", shard_name(shard.id))));
             }
             let is_lacking = |it: &NodeId| lost.contains(it) || !shard.in_sync.contains(&it.0);
             let lacking = shard.replicas.iter().copied().map(NodeId).filter(is_lacking);
             let (shard, lacking) = (shard_name(shard.id), name_nodes(&Vec::from_iter(lacking)));
-            return Err(refusal(format!("{shard} would lack {lacking}, and have no majority")));
+            return Err((code, format!("{shard} would lack {lacking}, and have no majority")));
         }
         if let Some(shard) = self.relayed_shard(cx) {
             let shard = shard_name(shard);

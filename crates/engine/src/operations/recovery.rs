@@ -82,7 +82,7 @@ fn refuse(cx: &mut Context, client: &Client, code: Code, node: NodeId) {
         Code::NodeSilent => format!(
             "node {node} does not respond and is not listed as lost: start it, or list it too if its disk is lost"
         ),
-        Code::Busy => format!("node {node} is still writing: run the command again"),
+        Code::Busy => format!("node {node} is still writing to its disk"),
         _ => {
             format!(
                 "the replica on node {node} has changed since the plan was made: run the command again"

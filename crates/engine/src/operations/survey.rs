@@ -54,6 +54,10 @@ const OWN_STOP_TIME: Duration = Duration::from_secs(120);
 /// Longest pause between two searches for unused key epochs.
 const KEYS_PAUSE_MAX: Duration = Duration::from_secs(60);
 
+/// What to do when the cluster cannot spare a node.
+const BRING_BACK: &str =
+    "bring back the nodes and links that `swarmmq status` names, and let one node leave at a time";
+
 /// A running survey.
 #[derive(Debug)]
 pub(crate) struct Survey {
@@ -354,9 +358,9 @@ impl Operations {
                     Ok(event) => {
                         self.start(cx, client, Goal::Catalog(CatalogEvent::Node(event)), change)
                     }
-                    Err((code @ Code::TooFewNodes, why)) => {
+                    Err((code @ (Code::TooFewNodes | Code::NotLeader), why)) => {
                         let view = format!("as node {} sees it; nothing was changed", cx.me().0);
-                        let why = format!("{why}, {view}\nnext: try again later");
+                        let why = format!("{why}, {view}\nnext: {BRING_BACK}");
                         cx.actions.fail(&client, code, &why)
                     }
                     Err((code, why)) => cx.actions.fail(&client, code, &why),

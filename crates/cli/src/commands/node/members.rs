@@ -35,6 +35,8 @@ const POLL_PAUSE: Duration = Duration::from_millis(50);
 const CONFIRM_TIME_MAX: Duration = Duration::from_secs(10);
 /// Time that the request for a drain gets, however short `--timeout` is.
 const RESPONSE_TIME_MIN: Duration = Duration::from_secs(5);
+/// Longest wait for a node that is silent, until it responds or counts as dead.
+const SILENCE_TIME_MAX: Duration = Duration::from_secs(10);
 /// Role bit of `store`: the node holds replicas.
 const STORE: u8 = 4;
 
@@ -255,18 +257,24 @@ async fn drain(client: &SwarmMq, node: u16, force: bool, timeout: Duration) -> O
         true => AdminRequest::NodeDrain { node: NodeId(node), draining: true },
         false => AdminRequest::NodeDrainIfSafe(NodeId(node)),
     };
-    let sent =
-        tokio::time::timeout(timeout.max(RESPONSE_TIME_MIN), send_request(client, node, request));
-    let message = "the cluster has not responded to the drain in time".to_owned();
-    let late = |_| Err(Error::Unknown { code: Code::Deadline, message }.into());
-    if let Err(refusal) = sent.await.unwrap_or_else(late) {
-        // The plan has the figures for it.
-        if refusal.code == Code::TooFewNodes.text() {
-            Plan::request(client, node).await?.check_drain()?;
+    let deadline = Instant::now() + timeout.max(RESPONSE_TIME_MIN);
+    let silence_end = deadline.min(Instant::now() + SILENCE_TIME_MAX);
+    loop {
+        let sent = tokio::time::timeout_at(deadline, send_request(client, node, request.clone()));
+        let message = "the cluster has not responded to the drain in time".to_owned();
+        let late = |_| Err(Error::Unknown { code: Code::Deadline, message }.into());
+        let refusal = match sent.await.unwrap_or_else(late) {
+            Ok(()) => return wait_until_empty(client, node, timeout).await,
+            Err(refusal) if refusal.code == Code::TooFewNodes.text() => refusal,
+            Err(failure) => return Err(failure),
+        };
+        // The plan has the figures for it. If it finds no obstacle, a node was silent for a moment.
+        Plan::request(client, node).await?.check_drain()?;
+        tokio::time::sleep(POLL_PAUSE).await;
+        if Instant::now() >= silence_end {
+            return Err(refusal);
         }
-        return Err(refusal);
     }
-    wait_until_empty(client, node, timeout).await
 }
 
 async fn wait_until_empty(client: &SwarmMq, node: u16, timeout: Duration) -> Outcomes<()> {
@@ -436,13 +444,7 @@ impl Plan {
     }
 
     async fn request(client: &SwarmMq, node: u16) -> Outcomes<Self> {
-        let mut report = status(client).await?;
-        // It takes a second until a frozen node is suspected, so each has to respond now.
-        if let Some(AdminResponse::Routes(all)) = client.admin(AdminRequest::Routes).await? {
-            let is_silent = |id| all.iter().any(|it| it.from == id && it.routes.is_none());
-            let silent = report.nodes.iter_mut().filter(|it| is_silent(it.id));
-            silent.for_each(|it| it.state = NodeState::Dead);
-        }
+        let report = checked_status(client).await?;
         let settings = settings::report(client).await?.settings;
         let wanted = settings.iter().find(|it| it.name == "cluster.replicas");
         Self::of(&report, node, wanted.and_then(|it| it.value.parse().ok()))
@@ -573,6 +575,30 @@ async fn status(client: &SwarmMq) -> Outcomes<StatusReport> {
     match client.admin(AdminRequest::Status).await? {
         Some(AdminResponse::Status(report)) => Ok(report),
         _ => Err(unexpected()),
+    }
+}
+
+/// The status, in which each node that does not respond now is dead.
+///
+/// It takes a second until a frozen node is suspected, and a busy one can miss a request. So this
+/// waits until the responses and the status agree.
+async fn checked_status(client: &SwarmMq) -> Outcomes<StatusReport> {
+    let deadline = Instant::now() + SILENCE_TIME_MAX;
+    loop {
+        let mut report = status(client).await?;
+        let Some(AdminResponse::Routes(all)) = client.admin(AdminRequest::Routes).await? else {
+            return Err(unexpected());
+        };
+        let is_silent = |id| all.iter().any(|node| node.from == id && node.routes.is_none());
+        let mut is_in_doubt = false;
+        for node in report.nodes.iter_mut().filter(|node| is_silent(node.id)) {
+            is_in_doubt |= node.state != NodeState::Dead;
+            node.state = NodeState::Dead;
+        }
+        if !is_in_doubt || Instant::now() >= deadline {
+            return Ok(report);
+        }
+        tokio::time::sleep(POLL_PAUSE).await;
     }
 }
 
