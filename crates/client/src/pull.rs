@@ -76,14 +76,15 @@ impl Puller {
 
     /// Leases up to `max` ready messages (1 to 1,024, and 3 MiB) for the time `lease` (100 ms to
     /// `consumer.lease_max`). If none is ready, it waits up to `wait` for the first, and then
-    /// returns an empty list.
+    /// returns an empty list. Messages that a pause, a rate or their key holds back are not ready.
     ///
     /// Nothing extends these leases or ends them early: not the end of this process, and no restart
     /// of the cluster. A lease that runs out is a failed attempt, and its message is ready again at
     /// once. Cost: one commit in each shard that has messages for it.
     ///
     /// * [`Error::Open`] in the list: that message cannot be decrypted. Its lease runs out.
-    /// * [`Error::Failed`] with code `limit`: `max` or `lease` is out of range. With
+    /// * [`Error::Failed`] with code `limit`: `max` or `lease` is out of range. Or messages wait,
+    ///   but the group is still at a [limit](crate::group::GroupLimit) when `wait` is over. With
     ///   `no_such_group`, `group_removed` or `address_removed`: the group is gone.
     /// * [`Error::Unknown`]: no response came within `wait` and
     ///   [`Options::deadline`](crate::Options::deadline). Messages may be leased.

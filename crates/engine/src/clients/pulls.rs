@@ -35,6 +35,8 @@ use crate::{
     wording::why_gone,
 };
 
+const AT_LIMIT: &str = "messages wait, but the group begins no new ones: it has reached consumer.max_active, or its share of the memory\nnext: settle the messages that it holds, or raise the limit; `swarmmq group ls ADDRESS` names it";
+
 /// A pull without a response yet.
 #[derive(Debug)]
 struct OpenPull {
@@ -53,6 +55,9 @@ struct OpenPull {
     offers: Vec<(ShardIndex, Offer)>,
     items: Vec<PulledItem>,
     failure: Option<(Outcome, Code)>,
+    /// Shards in which a limit keeps the group from its messages. While the pull waits, its line
+    /// has them.
+    limited: BTreeSet<ShardIndex>,
     _reserved: Reservation,
 }
 
@@ -78,6 +83,8 @@ struct Line {
     pulls: VecDeque<u64>,
     /// Shards that will respond when they have a message.
     awaited: BTreeSet<ShardIndex>,
+    /// Shards in which a limit keeps the group from its messages.
+    limited: BTreeSet<ShardIndex>,
 }
 
 /// All pulls at this node.
@@ -111,10 +118,11 @@ impl Pulls {
 
     /// Takes a pull out of its line, if it waits there.
     fn leave_line(&mut self, id: u64) {
-        let pull = &self.open[&id];
+        let pull = self.open.get_mut(&id).expect("the caller has it");
         if self.deadlines.remove(&(pull.until, id)) {
             let line = self.lines.get_mut(&pull.key()).expect("a pull waits in a line");
             line.pulls.retain(|other| *other != id);
+            pull.limited.clone_from(&line.limited);
         }
     }
 
@@ -289,6 +297,7 @@ impl Clients {
             offers: Vec::new(),
             items: Vec::new(),
             failure: None,
+            limited: BTreeSet::new(),
         })
     }
 
@@ -313,7 +322,13 @@ impl Clients {
     ) {
         let Some(pull) = self.pulls.open.get_mut(&id) else { return };
         pull.outstanding -= 1;
+        pull.limited.remove(&shard);
         let next = match response {
+            // Other shards may have messages, and the limit may end during the wait.
+            Response::Refused(Code::Limit) => {
+                pull.limited.insert(shard);
+                None
+            }
             Response::Offered(offer) => {
                 match pull.offers.iter_mut().find(|(of, _)| *of == shard) {
                     Some((_, place)) => *place = offer,
@@ -388,7 +403,9 @@ impl Clients {
             let key = pull.key();
             cx.timers.set_by(Timer::Pulls, pull.until);
             self.pulls.deadlines.insert((pull.until, id));
-            self.pulls.lines.entry(key.clone()).or_default().pulls.push_back(id);
+            let line = self.pulls.lines.entry(key.clone()).or_default();
+            line.pulls.push_back(id);
+            line.limited.append(&mut pull.limited);
             self.pulls.watch(cx, &key);
         } else {
             self.finish_pull(cx, id);
@@ -397,7 +414,7 @@ impl Clients {
 
     fn finish_pull(&mut self, cx: &mut Context, id: u64) {
         let pull = self.pulls.open.remove(&id).expect("the caller has it");
-        let OpenPull { connection, request, frame, shards, mut items, failure, .. } = pull;
+        let OpenPull { connection, request, frame, shards, mut items, failure, limited, .. } = pull;
         let Some(state) = self.connections.get_mut(&connection) else {
             for PulledItem { shard, lease, .. } in items {
                 let (address, group) = (frame.address.clone(), frame.group.clone());
@@ -412,6 +429,7 @@ impl Clients {
         // An empty response says that nothing was ready, in any shard (promise P8).
         let is_partial = cx.leaders.responding(cx.now.monotonic, &shards).len() < shards.len();
         let failure = failure.or(is_partial.then_some((Outcome::Failed, Code::QuorumLost)));
+        let failure = failure.or(limited.first().map(|_| (Outcome::Failed, Code::Limit)));
         let Some((outcome, code)) = failure.filter(|_| items.is_empty()) else {
             // Copies of a pull at several nodes can have leased more than one response holds.
             let mut bytes = 0;
@@ -430,6 +448,7 @@ impl Clients {
                 (Outcome::Failed, why_gone(&frame.address, &frame.group, has_address))
             }
             Code::NotAllowed => (outcome, (code, "a rule that the pull needs was removed".into())),
+            Code::Limit => (outcome, (code, AT_LIMIT.into())),
             Code::Corrupt => (outcome, (code, "the next message is damaged on disk".into())),
             _ => (outcome, (code, "a shard of the address does not serve now".into())),
         };
@@ -446,8 +465,13 @@ impl Clients {
     ) {
         let line = self.pulls.lines.get_mut(key).expect("a line lasts while it awaits a shard");
         line.awaited.remove(&shard);
+        line.limited.remove(&shard);
         let mut offer = match response {
             Response::Offered(offer) => Some(*offer),
+            Response::Refused(Code::Limit) | Response::Unknown(Code::Limit) => {
+                line.limited.insert(shard);
+                Some(Offer::default())
+            }
             Response::Refused(Code::QuorumLost) | Response::Unknown(Code::QuorumLost) => {
                 Some(Offer::default())
             }

@@ -52,12 +52,14 @@ record! {
 }
 
 variants! {
-    /// One step of a pull in one shard.
+    /// One step of a pull in one shard. If a limit keeps the group from all its messages, each step
+    /// is refused with [`Code::Limit`], because an empty response means an empty queue.
     #[derive(Clone, Copy, Debug, PartialEq, Eq)]
     pub enum PullStep {
         /// Respond with an [`Offer`] for this pull, of at most so many messages.
         Query(PullId, u32) = 0,
-        /// Respond with an [`Offer`] as soon as a message is ready.
+        /// Respond with an [`Offer`] as soon as a message is ready, or the group has reached or
+        /// left a limit.
         Await = 1,
         /// Lease messages, and respond with them.
         Take(Take) = 2,
@@ -128,13 +130,21 @@ struct Handout {
     first_leases: Vec<WallTime>,
 }
 
+/// A gateway that waits for a ready message.
+#[derive(Debug)]
+struct Waiter {
+    ticket: Ticket,
+    until: Instant,
+    /// The group was at a limit when the wait began.
+    was_limited: bool,
+}
+
 /// The pulls of one group under one leader.
 #[derive(Debug, Default)]
 pub(super) struct GroupPulls {
     /// Requests that the next step of the group serves.
     pub(super) new: Vec<(Ticket, PullStep)>,
-    /// Gateways that wait for a ready message, with the end of their wait.
-    waiting: VecDeque<(Ticket, Instant)>,
+    waiting: VecDeque<Waiter>,
     /// Pulls that are not committed yet, in the order of the log.
     proposed: VecDeque<(Ticket, Take, Option<Payment>)>,
     handouts: VecDeque<Handout>,
@@ -175,7 +185,7 @@ impl GroupPulls {
     /// Ends all requests with `code`. Those that were proposed may have leased messages.
     pub(super) fn end(self, code: Code) -> impl Iterator<Item = (Ticket, Response)> {
         let new = self.new.into_iter().map(|(ticket, _)| ticket);
-        let refused = new.chain(self.waiting.into_iter().map(|(ticket, _)| ticket));
+        let refused = new.chain(self.waiting.into_iter().map(|waiter| waiter.ticket));
         let proposed = self.proposed.into_iter().map(|(ticket, ..)| ticket);
         let unknown = proposed.chain(self.handouts.into_iter().map(|handout| handout.ticket));
         let refused = refused.map(move |ticket| (ticket, Response::Refused(code)));
@@ -197,9 +207,12 @@ impl GroupPulls {
             match step {
                 PullStep::Query(pull, max) => {
                     let offer = offer(round, pull, max, round.allowance(*bucket));
-                    needs.responses.push((ticket, Response::Offered(offer)));
+                    needs.responses.push((ticket, offered(round, offer)));
                 }
-                PullStep::Await => self.waiting.push_back((ticket, now.monotonic + AWAIT_TIME_MAX)),
+                PullStep::Await => {
+                    let until = now.monotonic + AWAIT_TIME_MAX;
+                    self.waiting.push_back(Waiter { ticket, until, was_limited: is_limited(round) })
+                }
                 PullStep::Take(take) => self.take(round, (ticket, take), promised, bucket, needs),
             }
         }
@@ -207,17 +220,21 @@ impl GroupPulls {
             let promised = promised + self.promised();
             let ready = round.ready().skip(promised as usize);
             let offer = Offer::of(ready, round.allowance(*bucket).min(PULL_MESSAGES_MAX.into()));
-            let is_over =
-                |(_, end): &(Ticket, Instant)| offer.messages > 0 || *end <= now.monotonic;
-            let over = self.waiting.iter().take_while(|waiting| is_over(waiting)).count();
+            let is_limited = is_limited(round);
+            let is_over = |waiter: &&Waiter| {
+                offer.messages > 0
+                    || waiter.until <= now.monotonic
+                    || waiter.was_limited != is_limited
+            };
+            let over = self.waiting.iter().take_while(is_over).count();
             let woken = self.waiting.drain(..over);
-            needs.responses.extend(woken.map(|(ticket, _)| (ticket, Response::Offered(offer))));
+            needs.responses.extend(woken.map(|waiter| (waiter.ticket, offered(round, offer))));
         }
         let overdue = self.expire(round);
         let deadline = group.next_deadline().filter(|_| self.expiring.is_none());
         let pause_end = self.waiting.front().and_then(|_| group.next_pause_end(time));
         let at = |end: WallTime| now.monotonic + end.since(time);
-        let wait_end = self.waiting.front().map(|(_, end)| *end);
+        let wait_end = self.waiting.front().map(|waiter| waiter.until);
         let refill = wait_end.and_then(|_| bucket.refilled_at(now.monotonic, round.spacing()));
         self.wake_at =
             [deadline.map(at), pause_end.map(at), wait_end, refill].into_iter().flatten().min();
@@ -249,7 +266,11 @@ impl GroupPulls {
             take.messages_max = ready.take(max as usize).count() as u32;
         }
         if !is_repeated && (take.messages_max == 0 || round.ready().next().is_none()) {
-            return needs.responses.push((ticket, Response::Taken(Vec::new(), Default::default())));
+            let response = match is_limited(round) {
+                true => Response::Refused(Code::Limit),
+                false => Response::Taken(Vec::new(), Default::default()),
+            };
+            return needs.responses.push((ticket, response));
         }
         let payment = bucket.spend(now.monotonic, round.spacing(), take.messages_max);
         self.proposed.push_back((ticket, take, payment));
@@ -283,7 +304,7 @@ impl GroupPulls {
         if leased.is_empty() {
             payment.into_iter().for_each(|payment| bucket.refund(payment));
             // An empty response would say that nothing is ready (promise P8).
-            if group.is_searching(queue.indexed(), state.next_limits(group)) {
+            if group.is_searching(queue.indexed(), state.next_limits(group)) || is_limited(round) {
                 return self.new.push((ticket, PullStep::Take(take)));
             }
         }
@@ -296,6 +317,18 @@ impl GroupPulls {
             taken: Vec::new(),
             first_leases: Vec::new(),
         });
+    }
+}
+
+/// Whether the group has further messages, and a limit keeps it from all of them.
+fn is_limited(round: &StepContext<'_>) -> bool {
+    round.state.limit_reached(round.queue, round.group).is_some() && round.ready().next().is_none()
+}
+
+fn offered(round: &StepContext<'_>, offer: Offer) -> Response {
+    match offer.messages == 0 && is_limited(round) {
+        true => Response::Refused(Code::Limit),
+        false => Response::Offered(offer),
     }
 }
 
