@@ -7,7 +7,7 @@ use swarmmq_protocol::frame::StartAt;
 
 use crate::options::setters;
 #[cfg(doc)]
-use crate::{Consumer, Received};
+use crate::{Consumer, Error, Received};
 
 /// What happens to a message that cannot be decrypted, after the program got the error.
 ///
@@ -41,11 +41,16 @@ pub enum Unopened {
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct SubscribeOptions {
-    /// Name of the group, by default `default`. The group is created if it does not exist. Every
-    /// group gets all messages of an address; the consumers of one group share them.
+    /// Name of the group, by default `default`. Every group gets all messages of an address; the
+    /// consumers of one group share them.
     pub group: String,
+    /// Whether a missing group is created, with its address. Default true. If false, joining fails
+    /// with code `group_removed` or `address_removed` instead. A wildcard that has the group still
+    /// gives it to the addresses below it.
+    pub create: bool,
     /// Where a new group starts; `None` for an existing group. By default the first group of an
-    /// address starts at the oldest message, later groups start at the end.
+    /// address starts at the oldest message, later groups start at the end. The groups of wildcards
+    /// do not count as first, nor does a temporary group for one that lasts.
     pub start: Option<StartAt>,
     /// When a new group is removed automatically. By default never: the group keeps messages until
     /// it is removed.
@@ -53,6 +58,10 @@ pub struct SubscribeOptions {
     /// Use [`Lifetime::Temporary`] for a short inspection, and [`Lifetime::Idle`] for consumers
     /// that may not come back. For an existing group the value must match the group's.
     pub lifetime: Lifetime,
+    /// Allows a temporary group to be the first of an address that stores messages. They are then
+    /// gone for later groups, whether it reads or skips them. Default false: joining fails with
+    /// [`Error::WouldDiscard`], unless `start` is [`StartAt::Oldest`].
+    pub discard: bool,
     /// Whether a message that a crashed consumer had worked on is handed out alone: after all
     /// earlier ones are settled, and before any later one. Then only a message that crashes its
     /// process becomes a dead letter, not those that ran beside it. Default false, because a
@@ -88,8 +97,10 @@ impl Default for SubscribeOptions {
     fn default() -> Self {
         Self {
             group: "default".into(),
+            create: true,
             start: None,
             lifetime: Lifetime::Permanent,
+            discard: false,
             isolate_suspects: false,
             retry_dropped: true,
             credit_messages: 256,
@@ -104,8 +115,10 @@ impl Default for SubscribeOptions {
 impl SubscribeOptions {
     setters! {
         group: into String,
+        create: bool,
         start: into Option<StartAt>,
         lifetime: Lifetime,
+        discard: bool,
         isolate_suspects: bool,
         retry_dropped: bool,
         credit_messages: u32,

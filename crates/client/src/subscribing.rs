@@ -1,6 +1,9 @@
 //! Subscribes to one address, to several, or to all below a wildcard.
 
-use std::{collections::BTreeSet, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
 
 use swarmmq_admin::{
     group::{GroupRequest, Lifetime},
@@ -31,6 +34,8 @@ impl SwarmMq {
     /// * [`Error::Failed`]: the cluster refused. Code `exists` means that the group exists with
     ///   another lifetime. After code `deadline` a new group may exist all the same. That of a
     ///   wildcard stays too if one of its addresses refuses.
+    /// * [`Error::WouldDiscard`]: a temporary group would use up the messages that the address
+    ///   keeps for its first group. See [`SubscribeOptions::discard`].
     /// * Cancel safe: if this future is dropped, the consumer leaves the group by itself.
     pub async fn subscribe(
         &self,
@@ -73,7 +78,14 @@ impl SwarmMq {
         }
         let group = parse_group(&options.group)?;
         let wildcards: Vec<Address> = named.iter().filter(|it| it.is_wildcard()).cloned().collect();
+        let may_use_backlog = options.discard || options.start == Some(StartAt::Oldest);
+        if options.lifetime == Lifetime::Temporary && !may_use_backlog {
+            self.refuse_unclaimed(&named).await?;
+        }
         for wildcard in &wildcards {
+            if !options.create {
+                self.require_group(wildcard, &options.group).await?;
+            }
             self.ensure_group(wildcard, &group, None, &options).await?;
         }
         // Every address that is not listed now inherits the group.
@@ -81,7 +93,8 @@ impl SwarmMq {
         // One that has to wait for its subscription must have the group meanwhile.
         if options.lifetime != Lifetime::Permanent || matched.len() > MATCHED_AT_ONCE {
             let start = options.start.take();
-            for address in named.iter().chain(&matched).filter(|it| !it.is_wildcard()) {
+            let plain = named.iter().filter(|address| options.create && !address.is_wildcard());
+            for address in plain.chain(&matched) {
                 self.ensure_group(address, &group, start, &options).await?;
             }
         }
@@ -102,6 +115,43 @@ impl SwarmMq {
             matched.extend(all.into_iter().map(|(it, _)| it).filter(|it| wildcard.matches(it)));
         }
         Ok(matched)
+    }
+
+    /// The messages that wait for a first group, in each of these addresses and below these
+    /// wildcards. Addresses without such messages are left out. Cost: one request for each address.
+    pub async fn unclaimed(&self, named: &[Address]) -> Result<BTreeMap<Address, u64>, Error> {
+        let mut addresses = self.matching(named).await?;
+        addresses.extend(named.iter().filter(|address| !address.is_reserved()).cloned());
+        let mut unclaimed = BTreeMap::new();
+        for address in addresses {
+            match self.address_info(address.as_str()).await {
+                Ok(info) if info.groups.is_empty() && info.messages > 0 => {
+                    unclaimed.insert(address, info.messages);
+                }
+                Ok(_) | Err(Error::Failed { code: Code::NoSuchAddress, .. }) => {}
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(unclaimed)
+    }
+
+    async fn refuse_unclaimed(&self, named: &[Address]) -> Result<(), Error> {
+        match self.unclaimed(named).await?.values().sum() {
+            0 => Ok(()),
+            messages => Err(Error::WouldDiscard { messages }),
+        }
+    }
+
+    /// Fails unless `wildcard` has the group.
+    async fn require_group(&self, wildcard: &Address, group: &str) -> Result<(), Error> {
+        match self.address_info(wildcard.as_str()).await {
+            Ok(info) if info.group(group).is_some() => Ok(()),
+            Ok(_) | Err(Error::Failed { code: Code::NoSuchAddress, .. }) => {
+                let message = format!("{wildcard} has no group {group}");
+                Err(Error::Failed { code: Code::GroupRemoved, message })
+            }
+            Err(error) => Err(error),
+        }
     }
 
     /// Creates a group with the lifetime of `options`, unless it exists.

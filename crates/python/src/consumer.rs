@@ -146,6 +146,7 @@ pub(crate) fn options(given: &Bound<'_, PyDict>) -> PyResult<SubscribeOptions> {
             "group" => options.group = value.extract()?,
             "start" => options.start = start(value)?,
             "lifetime" => options.lifetime = lifetime(value)?,
+            "discard" => options.discard = value.extract()?,
             "credit_messages" => options.credit_messages = value.extract()?,
             "credit_bytes" => options.credit_bytes = value.extract()?,
             "prefetch" => options.prefetch = Some(value.extract()?),

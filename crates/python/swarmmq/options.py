@@ -75,9 +75,11 @@ class SubscribeOptions(TypedDict, total=False):
     group: str
     """Each group gets all messages, and its consumers share them. Default `default`."""
     start: Start | None
-    """Where a new group starts. Default: the first group at the oldest, others at the end."""
+    """Where a new group starts. Default: an address's first own at the oldest, others at the end."""
     lifetime: Literal["permanent", "temporary"] | Duration
     """When a new group is removed: never (default), with its consumers, or after this idle time."""
+    discard: bool
+    """Lets a temporary group use up messages that wait for a first group. Default false."""
     credit_messages: int
     """Messages that the consumer can hold. Default 256."""
     credit_bytes: int

@@ -23,7 +23,9 @@ use crate::support::{
     addresses::{self, Removal, SoFar, address, conclude_without, messages, note_wildcard, remove},
     consent::{Consent, Discard},
     discover::{CONNECT_TIME_MAX, Target},
-    groups::{Group, LifetimeArgs, check_start, group_table, missing, name, seek_request},
+    groups::{
+        Group, LifetimeArgs, check_start, check_temporary, group_table, missing, name, seek_request,
+    },
     output::{Failure, Outcomes, note, print, print_line, table},
     parse,
     reasons::unexpected,
@@ -43,8 +45,8 @@ pub(crate) enum GroupCommand {
         /// Name of the group
         group: String,
         /// First message of the group: start, end, or a time (2026-01-31T12:00:00Z, seconds since
-        /// 1970, -1h); by default the first group of an address begins at the oldest message, later
-        /// groups at the end
+        /// 1970, -1h); by default the first group of an address's own begins at the oldest message,
+        /// later groups at the end
         #[arg(long, value_name = "WHERE", allow_hyphen_values = true, value_parser = parse::start)]
         from: Option<StartAt>,
         /// With a wildcard: leave the addresses that exist as they are
@@ -353,7 +355,7 @@ async fn create(
     });
     if address.is_wildcard() {
         note(format!(
-            "new addresses there begin with {group}, so a group that is added after a send misses that message"
+            "new addresses there begin with {group}, and keep a message only until their groups have settled it"
         ));
     }
     if matches!(own_start, Some(StartAt::Oldest))
@@ -428,6 +430,10 @@ pub(crate) async fn run(command: &GroupCommand, target: &Target, as_json: bool) 
             let (address, group) = (address(of)?, name(group)?);
             let client = target.connect(CONNECT_TIME_MAX).await?;
             check_start(&client, &address, &group, *from, *discard).await?;
+            let reaches_messages = !(*future_only && address.is_wildcard());
+            if lifetime.lifetime() == Lifetime::Temporary && from.is_none() && reaches_messages {
+                check_temporary(&client, std::slice::from_ref(&address), *discard).await?;
+            }
             create(
                 &client,
                 (&address, &group),

@@ -1,11 +1,11 @@
 //! Names and lifetimes of consumer groups, how they are shown, and what creating one would do.
 
-use std::{collections::BTreeSet, time::Duration};
+use std::time::Duration;
 
 use clap::Args;
 use serde::Serialize;
 use swarmmq_admin::{
-    address::GroupInfo,
+    address::{AddressInfo, GroupInfo},
     group::{Controls, Lifetime},
     request::AdminRequest,
     response::AdminResponse,
@@ -19,7 +19,7 @@ use swarmmq_protocol::{
 };
 
 use super::{
-    addresses::{self, address, count, messages, stored},
+    addresses::{self, SoFar, address, count, messages, stored},
     consent::Discard,
     output::{Failure, Outcomes, counted, note, print_line, table},
     parse,
@@ -145,7 +145,7 @@ fn stall(address: &str, name: &str, lag: u64, first_missing: Option<WallTime>) -
             parse::rfc3339(stored_at)
         ),
         format!(
-            "if another replica has it, it is repaired: try again. `swarmmq status` says if none has, and what can save it. To give up exactly what is lost: `swarmmq address purge {address} --lost`"
+            "if another replica has it, the node is repairing it, and delivers it then. `swarmmq status` says if none has, and what can save it. To give up exactly what is lost: `swarmmq address purge {address} --lost`"
         ),
     ))
 }
@@ -162,7 +162,8 @@ pub(crate) fn name(text: &str) -> Outcomes<GroupName> {
 /// When a new group is removed automatically.
 #[derive(Args, Clone, Debug)]
 pub(crate) struct LifetimeArgs {
-    /// Remove a new group about 20 s after its last consumer has left
+    /// Remove a new group about 20 s after its last consumer has left. As the first group, it takes
+    /// stored messages only with --from start
     #[arg(long, conflicts_with = "expire_after")]
     temporary: bool,
     /// Remove a new group after this time without a consumer, e.g. 2h or 7d
@@ -201,7 +202,7 @@ impl LifetimeArgs {
 /// What a subscription creates because it does not exist.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Missing {
-    /// With the longest backlog of the other groups, in messages.
+    /// With the longest backlog of the address's own groups, in messages.
     Group { backlog: u64 },
     /// The address and the group.
     Address,
@@ -219,13 +220,20 @@ impl Missing {
     }
 }
 
+/// The groups that an address has for itself: neither those of wildcards, nor temporary ones.
+fn own_groups(info: &AddressInfo) -> impl Iterator<Item = &GroupInfo> {
+    info.groups.iter().filter(|group| {
+        group.lifetime != Lifetime::Temporary && !info.default_groups.contains(&group.name)
+    })
+}
+
 /// What a subscription to `group` would create. `None`: nothing, or the cluster did not say.
 pub(crate) async fn missing(client: &SwarmMq, address: &str, group: &str) -> Option<Missing> {
     let address = Address::parse_any(address).ok()?;
-    match client.admin(AdminRequest::GroupList { address }).await {
-        Ok(Some(AdminResponse::Groups(groups))) => {
-            let backlog = groups.iter().map(|known| known.lag_messages).max().unwrap_or(0);
-            groups
+    match client.admin(AdminRequest::AddressInfo { address }).await {
+        Ok(Some(AdminResponse::Address(info))) => {
+            let backlog = own_groups(&info).map(|known| known.lag_messages).max().unwrap_or(0);
+            info.groups
                 .iter()
                 .all(|known| known.name.as_str() != group)
                 .then_some(Missing::Group { backlog })
@@ -275,26 +283,69 @@ pub(crate) async fn note_waiting(
     Ok(first_stall)
 }
 
-/// Says where a new group is the first, and so takes the backlog from all later ones.
-pub(crate) async fn note_backlogs_taken(client: &SwarmMq, named: &[Address]) -> Result<(), Error> {
-    let plain = named.iter().filter(|it| !it.is_wildcard()).cloned();
-    for address in BTreeSet::from_iter(plain.chain(client.matching(named).await?)) {
-        if has_no_group(client, &address).await? {
-            note(format!(
-                "warning: {address} has no other group, so it keeps what this one takes only for its --min-age; --peek takes nothing"
-            ));
+/// Fails if a temporary group would use up messages that wait for the first group of an address,
+/// unless the user allows that. The group is gone soon, and they would be gone with it.
+pub(crate) async fn check_temporary(
+    client: &SwarmMq,
+    named: &[Address],
+    discard: Discard,
+) -> Outcomes<()> {
+    let unclaimed = client.unclaimed(named).await?;
+    let Some(first) = unclaimed.keys().next() else { return Ok(()) };
+    let count = messages(unclaimed.values().sum());
+    let keepers = match unclaimed.len() {
+        1 => format!("{first} keeps for its"),
+        all => format!("{all} addresses, such as {first}, keep for their"),
+    };
+    let action = format!("let a temporary group use up {count} that {keepers} first group");
+    discard.allow(action).await.map_err(|mut failure| {
+        if failure.code == "would_discard" {
+            failure.hint = format!(
+                "to look without taking them: `swarmmq recv {first} --peek`; to take them, add --from start"
+            );
         }
+        failure
+    })
+}
+
+/// Fails if `group` would be created beside the own groups of an address. The user has named no
+/// group, and would leave one behind that keeps every message from then on.
+pub(crate) async fn check_unnamed(
+    client: &SwarmMq,
+    named: &[Address],
+    group: &GroupName,
+) -> Outcomes<()> {
+    let mut addresses = client.matching(named).await?;
+    addresses.extend(named.iter().filter(|address| !address.is_wildcard()).cloned());
+    for address in addresses {
+        let Some(info) = definition(client, &address).await? else { continue };
+        let own = Vec::from_iter(own_groups(&info).map(|known| known.name.as_str()));
+        let Some(first) = own.first() else { continue };
+        if info.groups.iter().any(|known| known.name == *group) {
+            continue;
+        }
+        let noun = if own.len() == 1 { "group" } else { "groups" };
+        let own = own.join(", ");
+        return Err(Failure::new(
+            2,
+            "group_needed",
+            format!(
+                "{address} has the {noun} {own}, and a new group {group} would make it keep every message; nothing was changed"
+            ),
+            format!(
+                "to look without taking anything: `swarmmq recv {address} --peek`; to share the work of a group, add --group {first}; for a further group, add --group {group} or --temporary"
+            ),
+        ));
     }
     Ok(())
 }
 
-/// Whether `address` exists without a group. That is known also while shards do not respond.
-async fn has_no_group(client: &SwarmMq, address: &Address) -> Result<bool, Error> {
-    use AdminResponse::{Address, PartialAddress};
-    match client.admin(AdminRequest::AddressInfoSoFar(address.clone())).await {
-        Ok(Some(Address(info) | PartialAddress { so_far: info, .. })) => Ok(info.groups.is_empty()),
-        Ok(_) | Err(Error::Failed { code: Code::NoSuchAddress, .. }) => Ok(false),
-        Err(error) => Err(error),
+/// Settings and groups of `address`, if it exists. They are known also while shards do not respond.
+async fn definition(client: &SwarmMq, address: &Address) -> Outcomes<Option<AddressInfo>> {
+    match SoFar::of(client, address).await {
+        Ok(so_far) => Ok(Some(so_far.info)),
+        Err(failure) if failure.code == Code::NoSuchAddress.text() => Ok(None),
+        Err(failure) => Err(failure),
     }
 }
 
@@ -339,7 +390,7 @@ pub(crate) async fn check_start(
         }
         return Ok(());
     }
-    if !has_no_group(client, address).await? {
+    if !definition(client, address).await?.is_some_and(|info| info.groups.is_empty()) {
         return Ok(());
     }
     let info = addresses::info(client, address).await?;

@@ -541,6 +541,7 @@ impl State {
 
     fn new_session(&self, tag: u64, address: Address) -> consumer::Consumer {
         let is_later = self.joined.is_none();
+        let must_exist = !self.options.create && self.named.contains(&address);
         let mut session = consumer::Consumer::new(ConsumerConfig {
             tag: tag as u16,
             subscription: tag as u32,
@@ -556,8 +557,8 @@ impl State {
         if self.options.isolate_suspects {
             session.isolate_suspects();
         }
-        // The address has inherited the group. If it was removed meanwhile, it must not come back.
-        if is_later {
+        // A later address has inherited the group. If that was removed, it must not come back.
+        if is_later || must_exist {
             session.expect_group();
         }
         session

@@ -2,6 +2,7 @@
 
 mod cluster;
 mod fairness;
+mod groups;
 mod handles;
 mod removal;
 mod replies;

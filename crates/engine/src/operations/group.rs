@@ -1,9 +1,9 @@
 //! Creates a consumer group: in the catalog, then in every shard of its address.
 
-use std::time::Duration;
+use std::{collections::BTreeSet, time::Duration};
 
 use swarmmq_admin::{address::UNLIMITED_ATTEMPTS, group::Lifetime};
-use swarmmq_catalog::{event::CatalogEvent, expiry::Activity};
+use swarmmq_catalog::{Catalog, Entry, event::CatalogEvent, expiry::Activity};
 use swarmmq_protocol::{
     error::Code,
     frame::Subscribe,
@@ -128,7 +128,8 @@ impl GroupGoal {
             return make_address(cx, address, (order, 1), first_settings(cx, address));
         };
         let Some(group) = known else {
-            let (start, lifetime) = (self.start.take(), self.lifetime);
+            let start = self.start.take().or_else(|| self.default_start(catalog, entry));
+            let lifetime = self.lifetime;
             let (address, group) = (address.clone(), name.clone());
             self.is_new = true;
             return commit_in_catalog(
@@ -167,6 +168,22 @@ impl GroupGoal {
         let requests = shards.iter().copied().map(prepare).collect();
         self.prepared = Some((group.revision, shards));
         Step::Send(requests)
+    }
+
+    /// Where the group begins if its creator names no start. `None`: the catalog decides, for which
+    /// only the very first group of an address begins at the oldest message.
+    ///
+    /// The groups of wildcards do not count as first. Nor does a temporary group, for one that
+    /// lasts. Otherwise an auditor or a quick look would hide the backlog from the first worker.
+    fn default_start(&self, catalog: &Catalog, entry: &Entry) -> Option<Start> {
+        let of_wildcards = catalog.inheritance(&self.address).map(|(name, _)| name);
+        let inherited = BTreeSet::from_iter(of_wildcards.chain(entry.inherited()));
+        let counts = |name: &GroupName| {
+            let is_temporary = catalog.lifetime(&self.address, name) == Lifetime::Temporary;
+            !inherited.contains(name) && (!is_temporary || self.lifetime == Lifetime::Temporary)
+        };
+        let is_first_among_others = !entry.groups.is_empty() && !entry.groups.keys().any(counts);
+        is_first_among_others.then_some(Start::Oldest)
     }
 
     /// Refuses a group that cannot exist.

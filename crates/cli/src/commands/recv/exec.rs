@@ -99,7 +99,7 @@ pub(super) async fn run(
 ) -> Outcomes<End> {
     let work = Work {
         command: command.to_owned(),
-        group: args.group.clone(),
+        group: args.group().to_owned(),
         context,
         as_json: format == Format::Json,
         timeout: args.job_timeout,

@@ -4,6 +4,7 @@
 mod exec;
 pub(crate) mod guard;
 mod job;
+mod joining;
 mod peek;
 mod print;
 mod processes;
@@ -12,16 +13,13 @@ pub(crate) mod reply;
 use std::time::Duration;
 
 use clap::Args;
-use swarmmq_client::{
-    Address, ConnectionEvents, ConnectionState, Consumer, Error, KeyId, Lifetime, SubscribeOptions,
-    SwarmMq,
-};
+use swarmmq_client::{Address, ConnectionEvents, ConnectionState, Consumer, Error, KeyId, SwarmMq};
 use swarmmq_protocol::frame::StartAt;
 use tokio::time::Instant;
 
 use crate::support::{
     acks::Acks,
-    addresses, cluster_status,
+    addresses,
     consent::Discard,
     discover::{CLOSE_TIME_MAX, CONNECT_TIME_MAX, Target},
     groups,
@@ -32,12 +30,8 @@ use crate::support::{
     writer::{self, Ended, Progress},
 };
 
-/// Most messages that `recv` holds at a time.
-const CREDIT_MAX: u64 = 256;
 /// Undecryptable messages that are reported one by one. Further ones are only counted.
 const UNOPENED_PRINTED_MAX: u64 = 10;
-/// Longest wait for the list of groups.
-const GROUPS_TIME_MAX: Duration = Duration::from_secs(1);
 /// Time after which a client that the cluster rejects gives up. Until then its keyring may be
 /// replaced.
 const REJECTED_TIME_MAX: Duration = Duration::from_secs(10);
@@ -53,9 +47,10 @@ pub(crate) struct RecvArgs {
     /// Addresses to receive from, e.g. shop.orders; 'shop.>' is all below shop, also future ones
     #[arg(required = true, value_name = "ADDRESS")]
     addresses: Vec<String>,
-    /// Consumer group; the consumers of a group share its messages
-    #[arg(long, default_value = "default", conflicts_with = "peek")]
-    group: String,
+    /// Consumer group, which is created if needed; its consumers share its messages. Without this:
+    /// `default`, which is not created beside the address's own groups
+    #[arg(long, conflicts_with = "peek")]
+    group: Option<String>,
     /// End after this many messages
     #[arg(short = 'n', long = "number", value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
     number: Option<u64>,
@@ -113,6 +108,10 @@ fn time_limit(text: &str) -> Result<Duration, String> {
 }
 
 impl RecvArgs {
+    fn group(&self) -> &str {
+        self.group.as_deref().unwrap_or("default")
+    }
+
     fn parsed_addresses(&self) -> Outcomes<Vec<Address>> {
         self.addresses.iter().map(|text| addresses::address(text)).collect()
     }
@@ -182,7 +181,7 @@ pub(crate) async fn run(args: &RecvArgs, target: &Target, as_json: bool) -> Outc
     if args.peek && (named.len() > 1 || named[0].is_wildcard()) {
         return Err(Failure::usage("--peek reads one address", "`swarmmq address ls` lists them"));
     }
-    groups::name(&args.group)?;
+    groups::name(args.group())?;
     let format = args.format(as_json)?;
     let until = args.timeout.and_then(|timeout| Instant::now().checked_add(timeout));
     let connect_time = args.timeout.unwrap_or(CONNECT_TIME_MAX).min(CONNECT_TIME_MAX);
@@ -200,66 +199,11 @@ pub(crate) async fn run(args: &RecvArgs, target: &Target, as_json: bool) -> Outc
     }
     let (client, consumer) = tokio::select! {
         biased;
-        result = prepare(args, target, connect_time, until) => result?,
+        result = joining::run(args, target, connect_time, until) => result?,
         () = stops.next() => return stopped("before anything was received"),
     };
     let ends = Ends { until, stops, connection: client.connection_events() };
     receive((args, target), client, consumer, ends, format).await
-}
-
-async fn prepare(
-    args: &RecvArgs,
-    target: &Target,
-    connect_time: Duration,
-    until: Option<Instant>,
-) -> Outcomes<(SwarmMq, Consumer)> {
-    let client = target.connect(connect_time).await?;
-    let (named, name) = (args.parsed_addresses()?, groups::name(&args.group)?);
-    for address in &named {
-        groups::check_start(&client, address, &name, args.from, args.discard).await?;
-    }
-    let credit_max =
-        if args.exec.is_some() { (args.parallel + exec::NOT_RUN_MAX).into() } else { CREDIT_MAX };
-    let credit = args.left(0).clamp(1, credit_max) as u32;
-    let options = SubscribeOptions::default()
-        .group(&args.group)
-        .start(args.from)
-        .lifetime(args.lifetime.lifetime())
-        // Commands may run for long, so a message is fetched only when a command can start.
-        .prefetch(args.exec.is_some().then_some(0))
-        .isolate_suspects(args.exec.is_some())
-        // Messages are dropped only when `recv` stops, which is no fault of theirs.
-        .retry_dropped(false)
-        .credit_messages(credit);
-    // The list of groups is only needed for a note, so a slow response is ignored.
-    let mut missing = Vec::new();
-    let listing = async {
-        for address in &args.addresses {
-            missing.extend(groups::missing(&client, address, &args.group).await.zip(Some(address)));
-        }
-        match args.lifetime.lifetime() {
-            Lifetime::Permanent => Ok(()),
-            _ => groups::note_backlogs_taken(&client, &named).await,
-        }
-    };
-    let _slow = tokio::time::timeout(GROUPS_TIME_MAX, listing).await.is_err();
-    let consumer = tokio::select! {
-        biased;
-        consumer = client.subscribe_all(&args.addresses, options) => consumer?,
-        () = sleep_until(until) => return Err(Failure::new(
-            8,
-            "timeout",
-            format!("nothing was received: no subscription in time; {}", cluster_status::problem(&client).await),
-            "`swarmmq status` shows what to do; or use a longer --timeout",
-        )),
-    };
-    for (missing, address) in missing {
-        args.lifetime.note_created(missing, address, &args.group);
-        if args.from.is_none() && args.lifetime.lifetime() != Lifetime::Temporary {
-            missing.note_backlog(address, &args.group);
-        }
-    }
-    Ok((client, consumer))
 }
 
 async fn receive(
@@ -332,7 +276,7 @@ async fn check_silence(
     let why = match at_end {
         ConnectionState::Connected { .. } | ConnectionState::Degraded { .. } => {
             let is_idle = args.idle_timeout.is_some();
-            match groups::note_waiting(client, &args.addresses, &args.group, is_idle).await {
+            match groups::note_waiting(client, &args.addresses, args.group(), is_idle).await {
                 Ok(stall) => return stall,
                 Err(error) if Failure::from(error.clone()).exit == 4 => return Some(error.into()),
                 Err(error) => Failure::from(error).message,
