@@ -187,7 +187,7 @@ impl Peer {
 
     /// The client's next frame with its request number. `None`: the client closed the connection.
     ///
-    /// Skips frames that need no response from the test: watches, pings, credit, and
+    /// Skips frames that need no response from the test: watches, pings, credit, latencies, and
     /// notices of begun messages.
     pub(crate) async fn next(&mut self) -> Option<(u64, Frame)> {
         loop {
@@ -201,7 +201,7 @@ impl Peer {
                     self.send(0, &keys(1)).await
                 }
                 Frame::WatchKeys(watch) => self.confirmed = watch.version,
-                Frame::Credit(_) | Frame::Begun(_) => {}
+                Frame::Credit(_) | Frame::Begun(_) | Frame::Latencies(_) => {}
                 frame => return Some((header.request, frame)),
             }
         }
