@@ -67,9 +67,9 @@ async fn a_temporary_group_uses_up_a_backlog_only_if_asked_to() {
     }
     assert_eq!(lags(&client, JOBS).await, [""; 0]);
     assert_eq!(client.address_info(">").await.unwrap_err().code(), "no_such_address");
-    for asked in [temporary().start(StartAt::Oldest), temporary().discard(true)] {
+    for options in [temporary().start(StartAt::Oldest), temporary().discard(true)] {
         let (_cluster, client) = cluster_with(Default::default(), &["a"]).await;
-        assert_eq!(take(&mut client.subscribe(JOBS, asked).await.unwrap()).await, "a");
+        assert_eq!(take(&mut client.subscribe(JOBS, options).await.unwrap()).await, "a");
     }
 }
 
