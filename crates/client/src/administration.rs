@@ -13,11 +13,14 @@ use swarmmq_admin::{
     status::ClusterState,
 };
 use swarmmq_protocol::{frame::StartAt, id::Address, limits::ADDRESS_PAGE_MAX, order::Order};
+use tokio::task::JoinSet;
 
 use crate::{Error, PublicKey, SwarmMq, options::setters, parse_address, parse_group};
 
 /// Longest wait for each response of [`SwarmMq::backlogs`]. An election takes less.
 const RESPONSE_TIME_MAX: Duration = Duration::from_secs(5);
+/// Addresses that [`SwarmMq::backlogs`] asks about at a time.
+const BACKLOGS_AT_ONCE: usize = 64;
 
 /// Settings of an address. `None` is the default in a new address, and no change in an existing
 /// one. Each field has a method of the same name that sets it.
@@ -408,8 +411,8 @@ impl SwarmMq {
     /// The state of `group` in each of these addresses and below these wildcards, as far as it
     /// exists. Use it when no message arrives, to tell an empty queue from a silent shard.
     ///
-    /// Every shard has responded since the call. Otherwise it fails with code `quorum_lost`, or
-    /// with `deadline` after 5 s without a response. Cost: as [`SwarmMq::address_info`] for each.
+    /// Every shard has responded since the call. Otherwise it fails with code `deadline`, after 5 s
+    /// without a response about an address. Cost: as [`SwarmMq::address_info`] for each.
     ///
     /// ```
     /// # use swarmmq_client::Message;
@@ -429,16 +432,26 @@ impl SwarmMq {
         let named: Vec<Address> = named.collect::<Result<_, _>>()?;
         let mut all = in_time("the cluster", self.matching(&named)).await?;
         all.extend(named.into_iter().filter(|it| !it.is_wildcard()));
+        let mut remaining = all.into_iter();
+        let mut requested = JoinSet::new();
         let mut backlogs = BTreeMap::new();
-        for address in all {
-            let groups = match in_time(address.as_str(), self.whole_info(address.clone())).await {
+        loop {
+            for address in remaining.by_ref().take(BACKLOGS_AT_ONCE - requested.len()) {
+                let client = self.clone();
+                requested.spawn(async move {
+                    in_time(address.as_str(), client.whole_info(address.clone())).await
+                });
+            }
+            let Some(response) = requested.join_next().await else { return Ok(backlogs) };
+            // The task ends early only when the runtime shuts down.
+            let info = match response.unwrap_or(Err(Error::Closed)) {
                 Err(Error::Failed { code: crate::Code::NoSuchAddress, .. }) => continue,
-                info => info?.groups,
+                info => info?,
             };
-            let own = groups.into_iter().find(|it| it.name.as_str() == group);
-            backlogs.extend(own.map(|own| (address.to_string(), GroupInfo::from_wire(own))));
+            if let Some(own) = info.groups.into_iter().find(|known| known.name.as_str() == group) {
+                backlogs.insert(info.address.to_string(), GroupInfo::from_wire(own));
+            }
         }
-        Ok(backlogs)
     }
 
     /// Settings, size and groups of an address. Fails with code `quorum_lost` if one of its shards

@@ -235,8 +235,7 @@ class Client:
 
         seconds = self._run.patience_seconds + _END_SECONDS
         if expires:
-            # Each passive declare renews the queue's lease, so the last pause must outlast it.
-            seconds += _END_SECONDS
+            # Each passive declare renews the queue's lease.
             return waited(comes_true(has_ended, seconds, 1.5 * SHORT_EXPIRES_SECONDS, seconds), {})
         return waited(comes_true(has_ended, seconds), {})
 

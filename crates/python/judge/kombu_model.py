@@ -273,7 +273,7 @@ class Model:
     def cancel(self, place: str, name: str) -> None:
         named = [consumer for consumer in self.consumers() if consumer.name == name]
         require(named and named[0].place == place)
-        if self._has_room(named[0]) and any(held.consumer == name for held in self.held):
+        if self._has_capacity(named[0]) and any(held.consumer == name for held in self.held):
             self._note("cancelled-with-unsettled-messages")
         self._cancel(named)
 
@@ -387,6 +387,8 @@ class Model:
             self._effects.changing.setdefault(queue.name, None)
             if not left and (queue.flags.get("auto_delete") or queue.expires_soon):
                 self._note_holders(queue)
+                if queue.expires_soon and any(held.queue is queue for held in self.held):
+                    self._note("unused-queue-ends-beside-a-holder")
                 self._end(queue)
 
     def _close(self, prefix: str) -> None:

@@ -79,6 +79,9 @@ pub(crate) async fn pull(
             );
             return Err(error::NO_QUEUE.because(why));
         }
+        Err(limit @ Error::Failed { code: Code::Limit, .. }) => {
+            return Err(error::OVER_LIMIT.because(limit.to_string()));
+        }
         other => other?,
     };
     if let Some(at) = pulled.iter().position(|one| one.is_err()).filter(|_| queue.is_fifo) {

@@ -79,7 +79,9 @@ fn meaning(code: Code) -> Option<&'static str> {
             "the producer's session is outdated: it is days old, or another process replaced it (stale_session)"
         }
         Code::LogStopped => "the node's log stopped after a disk error (log_stopped)",
-        Code::NotLeader => "the node is still starting (not_leader)",
+        Code::NotLeader => {
+            "no leader was elected in time, or the node is still starting (not_leader)"
+        }
         Code::Draining => "the node is stopping (draining)",
         Code::Corrupt => "the message is damaged on the node's disk (corrupt)",
         Code::NoSuchAddress => "there is no such address (no_such_address)",
@@ -208,7 +210,7 @@ fn next_step(code: Code) -> &'static str {
             "the node now repairs what other replicas have: run the command again after `swarmmq status --wait nodes-healthy`; if the problem stays, follow docs/operate/damaged-disks.md"
         }
         Code::NotLeader | Code::QuorumLost | Code::Draining | Code::Deadline => {
-            "wait a moment and run the command again; `swarmmq status` shows the health of the cluster"
+            "that lasted until the deadline: `swarmmq status` shows what is missing, and what to do"
         }
         Code::Version | Code::Malformed => "use the same version of swarmmq here and on the nodes",
         _ => "see `swarmmq status`, and docs/operate/troubleshooting.md",

@@ -30,6 +30,7 @@ mod disk;
 mod five_nodes;
 mod following;
 mod greed;
+mod groups;
 mod history;
 mod io_threads;
 mod joining;

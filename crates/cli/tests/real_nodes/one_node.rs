@@ -250,7 +250,7 @@ fn groups_start_where_requested_and_peeking_consumes_nothing() {
     ok(&again);
     assert_eq!(column(&recv(&["--group", "first", "-n", "1"]), "body"), ["new"]);
     fails_as_json(
-        &dev.run(&["recv", "a", "-n", "1", "--timeout", "3s", "--json"]),
+        &dev.run(&["recv", "a", "--group", "first", "-n", "1", "--timeout", "3s", "--json"]),
         8,
         "timeout",
         &["0 of 1"],

@@ -39,7 +39,8 @@ const SEVERAL_SHARDS: &str = "only an address with one shard can move\nnext: see
 pub(super) const OTHER_SHARDS: &str = "the address has another number of shards, which cannot be changed\nnext: see `swarmmq address info`, or create another address";
 const TOO_MANY_SHARDS: &str = "an address cannot have more shards than its cluster\nnext: `swarmmq placement ls` lists them, and the setting cluster.shards adds some";
 const NO_KEY_LIMIT: &str = "a limit per key needs an address of order none: order key has one message of each key in work, and order total ignores keys\nnext: create another address with --order none";
-const OTHER_MOVE: &str = "another request has begun to move the address\nnext: see `swarmmq address info` for its shard, and try again";
+const OTHER_MOVE: &str =
+    "another request has begun to move the address\nnext: see `swarmmq address info` for its shard";
 
 /// Difference in the load of shards that matters for a new address.
 const NOTICEABLE_COST: u64 = BUSY_COST / 4;
@@ -354,7 +355,9 @@ fn refuse_move(obstacle: Obstacle) -> Step {
             return Step::Fail(Code::MemoryFull, why);
         }
         Obstacle::NoResponse => {
-            "the new shard did not respond within 2 s, so the address stays where it is\nnext: see `swarmmq status`, and try again"
+            // It elects a leader, so clients repeat the request.
+            let why = "the new shard did not respond within 2 s, so the address stays where it is";
+            return Step::Fail(Code::NotLeader, why);
         }
     };
     Step::Fail(Code::NotMovable, why)
