@@ -9,7 +9,8 @@ use swarmmq_protocol::time::WallTime;
 
 use crate::Error;
 
-/// The ticks of a schedule. Changes of summer time are treated as by Vixie's cron.
+/// The ticks of a schedule. For five fields they are those of Debian's cron, which
+/// `xtask/src/cron/judge.py` checks.
 #[derive(Clone, Debug)]
 pub(crate) struct Timetable {
     cron: Cron,
@@ -19,10 +20,8 @@ pub(crate) struct Timetable {
 impl Timetable {
     /// Fails unless both are valid, and there are ticks.
     pub(crate) fn new(expression: &str, zone: &str) -> Result<Self, Error> {
-        let parser =
-            CronParser::builder().year(Year::Disallowed).fixed_time_rule(FixedTimeRule::NoWildcard);
-        let cron = parser.build().parse(expression).map_err(|error| {
-            Error::Schedule(format!("{expression:?} is no cron expression: {error}"))
+        let cron = parse(expression).map_err(|why| {
+            Error::Schedule(format!("{expression:?} is no cron expression: {why}"))
         })?;
         let known = TimeZone::get(zone).ok().filter(|it| !it.is_unknown());
         let zone = known.ok_or_else(|| {
@@ -42,6 +41,43 @@ impl Timetable {
         let tick = tick.map(|it| WallTime(it.timestamp().as_millisecond().unsigned_abs()));
         tick.ok_or_else(|| Error::Schedule(format!("{:?} never fires", self.cron.as_str())))
     }
+}
+
+/// Cron decides two things by whether a field begins with `*`, whatever follows. With such a day
+/// field, both day fields must match. Without such a time field, the line names times of day, which
+/// tick once also where summer time skips or repeats them.
+fn parse(expression: &str) -> Result<Cron, String> {
+    let fields = Vec::from_iter(expression.split_whitespace());
+    let mut parser =
+        CronParser::builder().year(Year::Disallowed).fixed_time_rule(FixedTimeRule::NoWildcard);
+    if let [times @ .., days, _months, weekdays] = &fields[..] {
+        if fields.len() == 5 {
+            check_weekdays(weekdays)?;
+        }
+        parser = parser.dom_and_dow(days.starts_with('*') || weekdays.starts_with('*'));
+        if !times.iter().any(|field| field.starts_with('*')) {
+            parser = parser.fixed_time_rule(FixedTimeRule::All);
+        }
+    }
+    parser.build().parse(expression).map_err(|error| error.to_string())
+}
+
+/// Refuses what cron accepts with another meaning than its author intends.
+fn check_weekdays(field: &str) -> Result<(), String> {
+    if field.contains('#') {
+        return Err("cron ignores # and its number; for the nth weekday of a month, write six fields with the seconds first".into());
+    }
+    for item in field.to_lowercase().split(',') {
+        let range = item.split('/').next().unwrap_or_default();
+        if let Some(first) = range.strip_suffix("-sun")
+            && first != "sun"
+        {
+            return Err(format!(
+                "cron takes sun as 0, also at the end of a range; write {first}-7 to end at Sunday"
+            ));
+        }
+    }
+    Ok(())
 }
 
 #[cfg(test)]
@@ -80,6 +116,37 @@ mod tests {
     }
 
     #[test]
+    fn both_day_fields_must_match_only_if_one_begins_with_a_star() {
+        let from = "2027-01-01T00:00:00Z";
+        assert_eq!(ticks("0 9 */2 * 1", from), ["11T08:00", "25T08:00", "01T08:00"]);
+        assert_eq!(ticks("0 0 9 */2 * 1", from), ["11T08:00", "25T08:00", "01T08:00"]);
+        assert_eq!(ticks("0 0 1-7 * */7", from), ["02T23:00", "06T23:00", "06T23:00"]);
+        assert_eq!(ticks("0 9 1-31/2 * 1", from), ["01T08:00", "03T08:00", "04T08:00"]);
+        assert_eq!(ticks("0 9 1,*/20 * 1", from), ["01T08:00", "04T08:00", "11T08:00"]);
+    }
+
+    #[test]
+    fn a_step_names_times_of_day_unless_its_field_begins_with_a_star() {
+        let spring = "2027-03-28T00:00:00Z";
+        assert_eq!(ticks("30 0-23/2 * * *", spring), ["28T01:00", "28T02:30"]);
+        assert_eq!(ticks("30 */2 * * *", spring), ["28T02:30", "28T04:30"]);
+        let autumn = "2027-10-31T00:00:00Z";
+        assert_eq!(ticks("30 0-23/2 * * *", autumn), ["31T00:30", "31T03:30"]);
+        assert_eq!(ticks("30 5,*/2 * * *", autumn), ["31T00:30", "31T03:30"]);
+        assert_eq!(ticks("30 */2 * * *", autumn), ["31T00:30", "31T01:30"]);
+    }
+
+    #[test]
+    fn weekdays_that_cron_misreads_are_refused_with_a_form_that_works() {
+        let refusal = |line| Timetable::new(line, "UTC").unwrap_err().to_string();
+        let from = "2027-01-01T12:00:00Z";
+        assert!(refusal("0 9 * * 1#2").contains("six fields"));
+        assert_eq!(ticks("0 0 9 * * 1#2", from), ["11T08:00"]);
+        assert!(refusal("0 9 * * 1,FRI-SUN/2").contains("write fri-7"));
+        assert_eq!(ticks("0 9 * * fri-7", from), ["02T08:00", "03T08:00", "08T08:00"]);
+    }
+
+    #[test]
     fn the_next_tick_is_later_than_any_moment_of_the_last_one() {
         let timetable = Timetable::new("* * * * * *", "UTC").unwrap();
         let after = |ms| timetable.after(WallTime(ms)).unwrap().0;
@@ -93,5 +160,58 @@ mod tests {
         assert_eq!(bad.into_iter().find(|it| Timetable::new(it, "UTC").is_ok()), None);
         let bad = ["", "Berlin", "Etc/Unknown", "../../etc/passwd", "+01:00"];
         assert_eq!(bad.into_iter().find(|it| Timetable::new("@daily", it).is_ok()), None);
+    }
+}
+
+#[cfg(test)]
+mod by_hand {
+    use std::collections::BTreeSet;
+
+    use swarmmq_protocol::time::rfc3339;
+
+    use super::*;
+
+    /// Lines that cron runs, and that are refused here. `docs/guides/schedules.md` lists them.
+    fn may_be_refused(line: &str) -> bool {
+        let names = "sun mon tue wed thu fri sat jan feb mar apr may jun jul aug sep oct nov dec";
+        let number = |word: &str| match names.split(' ').position(|name| name == word) {
+            Some(weekday @ ..7) => weekday,
+            Some(month) => month - 6,
+            None => word.parse().unwrap(),
+        };
+        let line = line.to_lowercase();
+        let mut ranges = line.split([' ', ',', '/']).filter_map(|item| item.split_once('-'));
+        line.contains('#')
+            || ranges.any(|(first, last)| number(first) > number(last) || last == "sun")
+    }
+
+    /// How the ticks of a row of `xtask/src/cron/judge.py` differ from those of cron, if they do.
+    fn difference(row: &str) -> Option<String> {
+        let [zone, from, until, line, verdict] = Vec::from_iter(row.split('|'))[..] else {
+            panic!("{row}");
+        };
+        let time = |seconds: &str| WallTime(seconds.parse::<u64>().unwrap() * 1_000);
+        let timetable = match Timetable::new(line, zone) {
+            // Extensions change the meaning of no line that cron runs.
+            _ if verdict == "refused" => return None,
+            Err(_) if verdict.is_empty() || may_be_refused(line) => return None,
+            Err(error) => return Some(error.to_string()),
+            Ok(timetable) => timetable,
+        };
+        let all = std::iter::successors(Some(time(from)), |last| timetable.after(*last).ok());
+        let ours = BTreeSet::from_iter(all.skip(1).take_while(|tick| *tick < time(until)));
+        let theirs = BTreeSet::from_iter(verdict.split_whitespace().map(time));
+        let first = ours.symmetric_difference(&theirs).next()?;
+        let who = if ours.contains(first) { "the schedule" } else { "cron" };
+        Some(format!("{line} in {zone}: only {who} ticks at {}", rfc3339(*first)))
+    }
+
+    #[test]
+    #[ignore = "xtask/src/cron/judge.py runs it"]
+    fn the_ticks_are_those_that_debians_cron_has_recorded() {
+        let path = std::env::var("SWARMMQ_CRON_VERDICTS").unwrap();
+        let rows = std::fs::read_to_string(path).unwrap();
+        let differences = Vec::from_iter(rows.lines().filter_map(difference));
+        assert!(!rows.is_empty() && differences.is_empty(), "{}", differences.join("\n"));
     }
 }
