@@ -40,6 +40,9 @@ pub struct ProducerOptions {
     /// the body. Do not use it for bodies that combine secrets with text that others choose.
     /// Consumers of versions before this option cannot open compressed messages.
     pub compress: bool,
+    /// Its messages are copies of stored ones, which are acknowledged afterwards. They may exceed
+    /// the quota `stored-bytes` by 16 MiB, so that a full quota can drain. Default false.
+    pub forwards: bool,
 }
 
 impl Default for ProducerOptions {
@@ -50,6 +53,7 @@ impl Default for ProducerOptions {
             order: None,
             policy: None,
             compress: false,
+            forwards: false,
         }
     }
 }
@@ -61,5 +65,6 @@ impl ProducerOptions {
         order: into Option<Order>,
         policy: into Option<Policy>,
         compress: bool,
+        forwards: bool,
     }
 }

@@ -39,6 +39,12 @@ pub struct ProducerEpoch(pub u64);
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct LaneId(pub u32);
 
+impl LaneId {
+    /// Lanes from this one on carry copies of stored messages, whose originals are settled next.
+    /// See [`FORWARDING_OVERDRAFT_BYTES`](crate::limits::FORWARDING_OVERDRAFT_BYTES).
+    pub const FIRST_FORWARDING: Self = Self(1 << 31);
+}
+
 /// Number of a message within its lane. Counts from 1 without gaps.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Sequence(pub u64);

@@ -10,6 +10,10 @@ pub const SEGMENT_BYTES_MAX: usize = 64;
 /// Body plus encrypted headers of one message, in bytes, before encryption: the limit of a new
 /// address.
 pub const PLAINTEXT_BYTES_DEFAULT: usize = 1 << 20;
+/// Bytes by which forwarded copies may exceed a principal's quota `stored-bytes`, or its share of a
+/// disk. Only a stored copy frees its original, so without this a full quota would never drain. It
+/// is well above what publishes can exceed a quota by: one message for each leader.
+pub const FORWARDING_OVERDRAFT_BYTES: u64 = 16 << 20;
 /// The highest such limit that an address can have.
 pub const PLAINTEXT_BYTES_MAX: usize = 16 << 20;
 /// Clear header of one message, in bytes.

@@ -341,6 +341,12 @@ impl Producer {
         })
     }
 
+    /// Marks all messages as forwarded copies. Call it before the first one.
+    pub fn use_forwarding_lanes(&mut self) {
+        assert_eq!(self.next_lane, 0, "no lane is open yet");
+        self.next_lane = LaneId::FIRST_FORWARDING.0;
+    }
+
     /// Sets the cluster's policy for choosing shards. A policy in the configuration takes
     /// precedence.
     pub fn set_policy(&mut self, policy: Policy) {

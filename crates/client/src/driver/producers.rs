@@ -328,6 +328,9 @@ impl Producers {
             seed: u64::from_be_bytes(crate::random()),
             planted_bug: None,
         });
+        if options.forwards {
+            session.use_forwarding_lanes();
+        }
         session.use_connections(self.connections.clone());
         session.set_policy(self.policy);
         (session, Sealer::new(&self.keys, producer, epoch, salt).with_limits(self.key_limits))

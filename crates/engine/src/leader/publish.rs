@@ -5,8 +5,8 @@ use swarmmq_catalog::{event::CatalogEvent, replicas::node_of};
 use swarmmq_protocol::{
     envelope::{Batch, Row},
     error::Code,
-    id::{Address, NodeId, Sequence},
-    limits::PLAINTEXT_BYTES_DEFAULT,
+    id::{Address, LaneId, LaneName, NodeId, Sequence},
+    limits::{FORWARDING_OVERDRAFT_BYTES, PLAINTEXT_BYTES_DEFAULT},
     mac,
 };
 use swarmmq_queues::{
@@ -58,6 +58,31 @@ impl Duplicates {
     }
 }
 
+/// What bounds the stored bytes of a principal, for the messages of one lane.
+#[derive(Clone, Copy, Debug)]
+struct StorageLimit {
+    /// Its quota with the overdraft. 0: it has none, and its share of each disk counts.
+    quota_bytes: u64,
+    overdraft_bytes: u64,
+}
+
+impl StorageLimit {
+    /// * `principal`: `None` for root.
+    fn of(cx: &Context, principal: Option<Owner>, lane: &LaneName) -> Self {
+        let access = &cx.shards.catalog().access;
+        let quota = principal.map_or(0, |owner| access.quota(owner, Quota::StoredBytes));
+        let is_forwarding = lane.id >= LaneId::FIRST_FORWARDING;
+        let overdraft_bytes = if is_forwarding { FORWARDING_OVERDRAFT_BYTES } else { 0 };
+        let quota_bytes = if quota > 0 { quota.saturating_add(overdraft_bytes) } else { 0 };
+        Self { quota_bytes, overdraft_bytes }
+    }
+
+    /// `disk` without the overdraft in the principal's part. The whole does not grow.
+    fn share(self, disk: Share) -> Share {
+        Share { own: disk.own.map(|own| own.saturating_sub(self.overdraft_bytes)), ..disk }
+    }
+}
+
 impl Leader {
     /// Passes a batch to its shard, which responds with `ticket`.
     pub(super) fn publish(
@@ -90,16 +115,15 @@ impl Leader {
         // stored.
         if cx.shards[index].data().producers.last(lane) < Some(batch.last_sequence()) {
             let (principal, usage) = (has_share.then_some(owner), needs(&batch));
-            let access = &cx.shards.catalog().access;
-            let quota = principal.map_or(0, |owner| access.quota(owner, Quota::StoredBytes));
-            let check = || self.check_capacity(cx, index, principal, quota).err();
+            let storage = StorageLimit::of(cx, principal, lane);
+            let check = || self.check_capacity(cx, index, principal, storage).err();
             if let Some(code) = limit.or_else(check) {
                 return self.confirm_duplicates(cx, index, ticket, &batch, code);
             }
             // A client sends less after this refusal, down to a single message.
             let more = |of: Resource| of(usage) - of(usage) / u64::from(batch.count());
             let more = Usage { memory_bytes: more(MEMORY), stored_bytes: more(DISK) };
-            if !self.leaves_space_to_others(cx, index, (owner, quota), (usage, more)) {
+            if !self.leaves_space_to_others(cx, index, owner, storage, (usage, more)) {
                 return Err(Code::Busy);
             }
             self.admitted.begin(cx, (index, ticket), (owner, usage));
@@ -163,23 +187,24 @@ impl Leader {
         Ok(())
     }
 
-    /// Whether every replica of the shard has memory for a batch
-    /// of a principal, and its quota of `max` bytes, or with 0 its share of most disks, allows one.
-    /// `None`: of root.
+    /// Whether every replica of the shard has memory for a batch of a principal, and its quota, or
+    /// else its share of most disks, allows one. `None`: of root.
     fn check_capacity(
         &self,
         cx: &Context,
         index: ShardIndex,
         owner: Option<Owner>,
-        max: u64,
+        storage: StorageLimit,
     ) -> Result<(), Code> {
+        let max = storage.quota_bytes;
         let (all, own) = (self.admitted.promised(None), self.admitted.promised(owner));
         if let Some(owner) = owner.filter(|_| !cx.config.bugs.has(Bug::IgnoreStorageQuota)) {
             let has_space = if max > 0 {
                 cx.stored_bytes(owner).saturating_add(own.stored_bytes) < max
             } else {
                 holds_for_majority(cx, index, |node| {
-                    cx.disk_of(node, owner).plus(own.stored_bytes, all.stored_bytes).has_capacity()
+                    let disk = storage.share(cx.disk_of(node, owner));
+                    disk.plus(own.stored_bytes, all.stored_bytes).has_capacity()
                 })
             };
             if !has_space {
@@ -201,16 +226,18 @@ impl Leader {
         }
     }
 
-    /// Whether memory, disks and the `quota` of `owner` would suffice if every leader took `more`,
+    /// Whether memory, disks and the quota of `owner` would suffice if every leader took `more`,
     /// and as much as this one has admitted that the others may not know. `more` is the `usage` of
     /// a batch without one message.
     fn leaves_space_to_others(
         &mut self,
         cx: &mut Context,
         index: ShardIndex,
-        (owner, quota): (Owner, u64),
+        owner: Owner,
+        storage: StorageLimit,
         (usage, more): (Usage, Usage),
     ) -> bool {
+        let quota = storage.quota_bytes;
         let leaders = cx.stores().count().min(cx.shards.data().len()).max(1) as u64;
         let checks_storage = !cx.config.bugs.has(Bug::IgnoreStorageQuota);
         if quota > 0
@@ -232,7 +259,7 @@ impl Leader {
             self.fits_share(cx, owner, leaders * resource(more), taken, share_of)
         };
         let has_memory = |node| fits(node, MEMORY, &|of| cx.memory_of(node, principal(of)));
-        let has_disk = |node| fits(node, DISK, &|of| cx.disk_of(node, of));
+        let has_disk = |node| fits(node, DISK, &|of| storage.share(cx.disk_of(node, of)));
         let shares_disk = quota == 0 && checks_storage && principal(owner).is_some();
         nodes_of(cx, index).all(has_memory)
             && (!shares_disk || holds_for_majority(cx, index, has_disk))
