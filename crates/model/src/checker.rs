@@ -217,7 +217,7 @@ impl<'a> Address<'a> {
                     deliveries.insert(delivery.id, delivery);
                 }
                 Call::Settle(delivery, settlement)
-                    if operation.outcome == Outcome::Done && *settlement != Settlement::LateAck =>
+                    if operation.outcome == Outcome::Done && !settlement.may_be_late() =>
                 {
                     settled.insert(*delivery);
                 }

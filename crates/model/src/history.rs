@@ -124,6 +124,15 @@ pub enum Settlement {
     DeadLetter,
     /// The message is processed, although its lease may have ended. Only for pulled messages.
     LateAck,
+    /// The same, also while a later pull has the message.
+    AckOverLaterPull,
+}
+
+impl Settlement {
+    /// Whether its success leaves open that its own lease had ended before.
+    pub(crate) fn may_be_late(self) -> bool {
+        matches!(self, Self::LateAck | Self::AckOverLaterPull)
+    }
 }
 
 /// The begun messages of a lost consumer. Each may be the reason for its crash.

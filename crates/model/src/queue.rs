@@ -210,7 +210,10 @@ impl State {
                 (is_due && self.body == Some(body) && attempt == 1 + self.failures)
                     .then_some(Self { stage: Stage::Leased(lease), was_leased: true, ..self })
             }
-            // An old receipt never touches a later lease.
+            Step::Settle(_, Settlement::AckOverLaterPull, _) => {
+                matches!(self.stage, Stage::Ready(_) | Stage::Leased(_)).then(|| self.wanted(false))
+            }
+            // Otherwise an old receipt never touches a later lease.
             Step::Settle(_, Settlement::LateAck, _) if matches!(self.stage, Stage::Ready(_)) => {
                 Some(self.wanted(false))
             }
@@ -409,7 +412,9 @@ impl State {
 
     fn settled(self, settlement: Settlement, at: Duration, settings: Settings) -> Self {
         match settlement {
-            Settlement::Ack | Settlement::LateAck => self.wanted(false),
+            Settlement::Ack | Settlement::LateAck | Settlement::AckOverLaterPull => {
+                self.wanted(false)
+            }
             Settlement::Nack(delay) => self.failed(at + delay, settings),
             Settlement::Defer(delay) => Self { stage: Stage::Ready(at + delay), ..self },
             Settlement::DeadLetter => self.given_up(),

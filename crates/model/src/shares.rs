@@ -100,7 +100,7 @@ fn leases_by_shard<'a>(
             Call::Start(id) if *completed <= span.completed => {
                 starts.insert(*id, (*invoked, *completed));
             }
-            Call::Settle(id, how) if *outcome == Outcome::Done && *how != Settlement::LateAck => {
+            Call::Settle(id, how) if *outcome == Outcome::Done && !how.may_be_late() => {
                 ends.insert(*id, (*how, *invoked, *completed));
             }
             _ => {}

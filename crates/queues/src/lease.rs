@@ -192,16 +192,36 @@ variants! {
             /// Longest time from its start to its end.
             total_max: Duration,
         } = 5,
+        /// Like a late acknowledgement, but it also ends the lease of a later pull.
+        AckOverLaterPull = 6,
     }
 }
 
 impl ReceiptUse {
-    /// What `frame` requests. `total_max`: the setting `consumer.lease_max`. `None`: its action is
-    /// not for a pulled message.
-    pub fn of(frame: &SettleReceipt, total_max: Duration) -> Option<Self> {
+    /// The first data format that has this use.
+    pub fn format(&self) -> u8 {
+        match self {
+            Self::Ack { .. }
+            | Self::Return(..)
+            | Self::DeadLetter(_)
+            | Self::Abandon
+            | Self::Reschedule { .. } => 3,
+            Self::AckOverLaterPull => 4,
+        }
+    }
+
+    /// What `frame` requests. `None`: its action is not for a pulled message.
+    ///
+    /// * `total_max`: the setting `consumer.lease_max`.
+    /// * `format`: the data format of the cluster.
+    pub fn of(frame: &SettleReceipt, total_max: Duration, format: u8) -> Option<Self> {
         let (address, reason) = (&frame.receipt.address, frame.reason.clone());
+        let is_for_any_pull = frame.is_late && reason == SettleReceipt::ANY_PULL;
         Some(match frame.action {
             SettleAction::Start => return None,
+            SettleAction::Ack if is_for_any_pull && format >= Self::AckOverLaterPull.format() => {
+                Self::AckOverLaterPull
+            }
             SettleAction::Ack => Self::Ack { is_late: frame.is_late },
             SettleAction::Extend { duration } => Self::Reschedule { duration, total_max },
             SettleAction::Nack { delay } => Self::Return(Cause::Refused { delay }, reason),
@@ -210,5 +230,44 @@ impl ReceiptUse {
             SettleAction::DeadLetter if has_dead_letters(address) => Self::DeadLetter(reason),
             SettleAction::DeadLetter => Self::Return(Cause::Refused { delay: None }, reason),
         })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use swarmmq_protocol::{
+        frame::{LeaseName, LeaseReceipt},
+        id::{Address, ClusterId, GroupName, ShardId},
+    };
+
+    use super::*;
+
+    fn use_of_ack(is_late: bool, reason: &str, format: u8) -> ReceiptUse {
+        let lease = LeaseName {
+            revision: 1,
+            offset: Offset(0),
+            checksum: 0,
+            attempt: Attempt(1),
+            pull: PullId(1),
+        };
+        let receipt = LeaseReceipt {
+            cluster: ClusterId(1),
+            address: Address::parse("a").unwrap(),
+            group: GroupName::parse("g").unwrap(),
+            shard: ShardId(1),
+            lease,
+        };
+        let reason = reason.to_owned();
+        let frame = SettleReceipt { receipt, action: SettleAction::Ack, is_late, reason };
+        ReceiptUse::of(&frame, Duration::MAX, format).unwrap()
+    }
+
+    #[test]
+    fn an_ack_ends_a_later_pull_only_on_request_and_from_format_4_on() {
+        let any_pull = SettleReceipt::ANY_PULL;
+        assert_eq!(use_of_ack(true, any_pull, 4), ReceiptUse::AckOverLaterPull);
+        assert_eq!(use_of_ack(true, any_pull, 3), ReceiptUse::Ack { is_late: true });
+        assert_eq!(use_of_ack(true, "", 4), ReceiptUse::Ack { is_late: true });
+        assert_eq!(use_of_ack(false, any_pull, 4), ReceiptUse::Ack { is_late: false });
     }
 }

@@ -278,11 +278,15 @@ pub struct SettleReceipt {
     /// Only for [`SettleAction::Ack`]: it also counts after the lease has ended, unless the message
     /// has another lease.
     pub is_late: bool,
-    /// Consumer's reason, for nacks and dead letters.
+    /// Consumer's reason, for nacks and dead letters. See also [`SettleReceipt::ANY_PULL`].
     pub reason: String,
 }
 
 impl SettleReceipt {
+    /// As the reason of a late acknowledgement: it also counts while a later pull has the message.
+    /// Nodes of data format 3 ignore it, like every reason of an acknowledgement.
+    pub const ANY_PULL: &str = "any-pull";
+
     pub(super) fn put(&self, out: &mut BytesMut) {
         self.receipt.put(out);
         self.action.put(out);

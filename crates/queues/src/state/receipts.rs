@@ -78,16 +78,20 @@ impl State {
         }
         let message = queue.messages.get(offset.0).filter(|it| it.crc == checksum);
         let message = message.filter(|_| group.wants(offset.0)).ok_or(Code::MessageGone)?;
+        let is_after_lease = group.has_ended(offset, attempt);
         let is_valid = match group.leases.get(&offset.0).map(|lease| lease.tenure) {
             Some(Tenure::Pulled { .. }) if self.bugs.has(Bug::AcceptOldReceipts) => true,
             Some(Tenure::Pulled { is_repeated: true, .. }) if *request == ReceiptUse::Abandon => {
                 false
             }
+            Some(Tenure::Pulled { .. }) | None
+                if *request == ReceiptUse::AckOverLaterPull && is_after_lease =>
+            {
+                true
+            }
             Some(Tenure::Pulled { pull: of, .. }) => of == pull && group.is_leased(offset, attempt),
             Some(Tenure::Pushed { .. }) => false,
-            None => {
-                *request == ReceiptUse::Ack { is_late: true } && group.has_ended(offset, attempt)
-            }
+            None => *request == ReceiptUse::Ack { is_late: true } && is_after_lease,
         };
         if !is_valid {
             return Err(Code::LeaseLost);
@@ -95,7 +99,7 @@ impl State {
         let (known, address, group) = (group, address.clone(), name.clone());
         let attempt = known.attempt(offset.0);
         Ok(match request.clone() {
-            ReceiptUse::Ack { .. } => {
+            ReceiptUse::Ack { .. } | ReceiptUse::AckOverLaterPull => {
                 Some(Event::Settled { address, group, ranges: vec![(offset, 1)] })
             }
             ReceiptUse::Return(cause, reason) => {
