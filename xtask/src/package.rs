@@ -280,6 +280,8 @@ fn image(build: &Build) -> Result<PathBuf, String> {
         // So the directory of `sandbox` lies in the volume.
         ("workingdir", "/var/lib/swarmmq"),
         ("env", "PATH=/usr/local/bin"),
+        // A published port does not reach the loopback address of its container.
+        ("env", "SWARMMQ_SANDBOX_LISTEN=0.0.0.0:9324"),
         ("stopsignal", "SIGTERM"),
     ] {
         config.extend([format!("--config.{option}"), value.to_owned()]);

@@ -20,7 +20,7 @@ pub(crate) const VISIBILITY_MAX_S: u64 = 43_200;
 pub(crate) const DELAY_MAX_S: u64 = 900;
 pub(crate) const WAIT_MAX_S: u64 = 20;
 /// Limit of the address. Attributes can take twice their size, and have names beside it.
-const STORED_BYTES_MAX: u64 = 3 * MESSAGE_BYTES_MAX;
+pub(crate) const STORED_BYTES_MAX: u64 = 3 * MESSAGE_BYTES_MAX;
 pub(crate) const FIFO_DEDUP_WINDOW: Duration = Duration::from_secs(300);
 /// Time for which a queue knows a copy that has left it. A front end that ends between a copy and
 /// its acknowledgement must be followed by another within it. Each name takes memory of the nodes.

@@ -2,7 +2,11 @@
 //!
 //! Source: Amazon SNS Developer Guide, "Amazon SNS subscription filter policies".
 
-use std::{collections::BTreeMap, net::IpAddr};
+use std::{
+    cell::OnceCell,
+    collections::{BTreeMap, BTreeSet},
+    net::IpAddr,
+};
 
 use serde_json::{Map, Value, from_str, value::RawValue};
 
@@ -42,14 +46,36 @@ enum Term {
 enum Condition {
     Equal(Value),
     Exists(bool),
-    /// The texts between its wildcards. A prefix has an empty one at its end.
-    Pattern(Vec<String>),
+    Pattern(Pattern),
     /// In lower case.
     Caseless(String),
     /// Each of these comparisons holds.
     Numeric(Vec<(String, f64)>),
     Network(IpAddr, u32),
-    AnythingBut(Vec<Condition>),
+    /// It does not hold.
+    Not(Box<Condition>),
+    /// SNS counts such a list as one combination, so it can be as long as the policy.
+    OneOf {
+        texts: BTreeSet<String>,
+        numbers: BTreeSet<i64>,
+    },
+}
+
+/// Texts with anything between them.
+#[derive(Debug)]
+struct Pattern {
+    /// The texts between its wildcards. A prefix has an empty one at its end.
+    parts: Vec<String>,
+    /// Their total length.
+    bytes: usize,
+}
+
+/// A value of a message that conditions test. What they derive from it is derived once.
+struct Leaf<'a> {
+    value: &'a Value,
+    number: Option<f64>,
+    lower_case: OnceCell<Option<String>>,
+    address: OnceCell<Option<IpAddr>>,
 }
 
 impl Filter {
@@ -79,7 +105,7 @@ impl Filter {
             true => Some(read_body(&content.body, LENIENT_DEPTH_MAX)).filter(Value::is_object),
             false => Some(attributes_of(content)),
         };
-        self.terms.is_empty() || fields.is_some_and(|it| meets(&it, "", &self.terms))
+        self.terms.is_empty() || fields.is_some_and(|it| meets(&it, &[], &self.terms))
     }
 }
 
@@ -171,29 +197,32 @@ fn read_condition(value: &Value) -> Result<Condition> {
         operand.as_str().ok_or_else(|| format!("{named} match pattern must be a string"))
     };
     Ok(match operator.as_str() {
-        "prefix" => Condition::Pattern(vec![text()?.to_owned(), String::new()]),
-        "suffix" => Condition::Pattern(vec![String::new(), text()?.to_owned()]),
-        "wildcard" => Condition::Pattern(text()?.split('*').map(str::to_owned).collect()),
+        "prefix" => Condition::Pattern(Pattern::new(&[text()?, ""])),
+        "suffix" => Condition::Pattern(Pattern::new(&["", text()?])),
+        "wildcard" => Condition::Pattern(Pattern::new(&Vec::from_iter(text()?.split('*')))),
         "equals-ignore-case" => Condition::Caseless(text()?.to_lowercase()),
         "exists" => Condition::Exists(
             operand.as_bool().ok_or("exists match pattern must be either true or false.")?,
         ),
         "numeric" => read_numeric(operand.as_array().ok_or("Value of numeric must be an array.")?)?,
         "cidr" => read_network(text()?)?,
-        "anything-but" => Condition::AnythingBut(read_exceptions(operand)?),
+        "anything-but" => Condition::Not(Box::new(read_exceptions(operand)?)),
         _ => return Err(format!("Unrecognized match type {operator}")),
     })
 }
 
-fn read_exceptions(operand: &Value) -> Result<Vec<Condition>> {
+fn read_exceptions(operand: &Value) -> Result<Condition> {
     let all = operand.as_array().map_or(std::slice::from_ref(operand), Vec::as_slice);
     let is_pattern = |name: &&String| ["prefix", "suffix", "wildcard"].contains(&name.as_str());
     match operand.as_object().map(|it| it.keys().find(|name| !is_pattern(name))) {
         Some(Some(other)) => Err(format!("Unsupported anything-but pattern: {other}")),
-        Some(None) => Ok(vec![read_condition(operand)?]),
+        Some(None) => read_condition(operand),
         None if all.is_empty() => Err("Empty arrays are not allowed".into()),
         None if all.iter().all(|it| it.is_string() || it.is_number()) => {
-            all.iter().map(read_condition).collect()
+            all.iter().try_for_each(|value| read_condition(value).map(drop))?;
+            let texts = all.iter().filter_map(Value::as_str).map(str::to_owned).collect();
+            let numbers = all.iter().filter_map(number_in).map(|number| number as i64).collect();
+            Ok(Condition::OneOf { texts, numbers })
         }
         None => Err("Value of anything-but must be an array or single string/number value.".into()),
     }
@@ -243,57 +272,107 @@ fn read_network(text: &str) -> Result<Condition> {
     }
 }
 
-/// * `above`: what the keys of `object` may begin with. A key with a dot is the same as two levels.
-fn meets(object: &Value, above: &str, terms: &[Term]) -> bool {
-    let found = |key: &str| {
+/// * `above`: keys that `object` lacks as levels, and that its own keys may begin with. A key with
+///   a dot is the same as two levels.
+fn meets<'a>(object: &Value, above: &[&'a str], terms: &'a [Term]) -> bool {
+    let path_to = |key: &'a str| [above, &[key]].concat();
+    let found = |path: &[&str]| {
         let mut all = Vec::new();
-        collect(object, Some(&[above, key].concat()), &mut all);
+        collect(object, Path::of(path), &mut all);
         all
     };
     terms.iter().all(|term| match term {
         Term::Or(all) => all.iter().any(|it| meets(object, above, it)),
         Term::Leaf(key, conditions) => {
-            let leaves = Vec::from_iter(found(key).into_iter().filter(|it| !it.is_object()));
-            conditions.iter().any(|condition| match condition {
-                Condition::Exists(is_wanted) => leaves.is_empty() != *is_wanted,
-                _ => leaves.iter().any(|leaf| condition.holds_for(leaf)),
-            })
+            let values = found(&path_to(key)).into_iter().filter(|value| !value.is_object());
+            let mut leaves = values.map(Leaf::new).peekable();
+            match leaves.peek() {
+                None => conditions.iter().any(|one| matches!(one, Condition::Exists(false))),
+                Some(_) => leaves.any(|leaf| conditions.iter().any(|one| one.holds_for(&leaf))),
+            }
         }
-        Term::Nested(key, inner) => match &found(key)[..] {
-            [] => meets(object, &format!("{above}{key}."), inner),
-            all => all.iter().any(|it| meets(it, "", inner)),
-        },
+        Term::Nested(key, inner) => {
+            let path = path_to(key);
+            match &found(&path)[..] {
+                [] => meets(object, &path, inner),
+                all => all.iter().any(|it| meets(it, &[], inner)),
+            }
+        }
     })
 }
 
+/// What is left of some keys with dots between them. Joining them would copy a long key for each
+/// object of a message.
+#[derive(Clone, Copy)]
+struct Path<'a> {
+    first: &'a str,
+    rest: &'a [&'a str],
+}
+
+impl<'a> Path<'a> {
+    /// `None`: nothing is left.
+    fn of(keys: &'a [&'a str]) -> Option<Self> {
+        keys.split_first().map(|(first, rest)| Self { first, rest })
+    }
+
+    /// Adds what lies at this path below the field `key`, which has `value`.
+    fn collect_in<'v>(self, key: &str, value: &'v Value, into: &mut Vec<&'v Value>) {
+        if key == self.first {
+            collect(value, Self::of(self.rest), into);
+        } else if let Some(first) = below(self.first, key) {
+            collect(value, Some(Self { first, ..self }), into);
+        } else if let Some(key) = below(key, self.first)
+            && let Some(rest) = Self::of(self.rest)
+        {
+            rest.collect_in(key, value, into);
+        }
+    }
+}
+
+/// What follows `start` and a dot in `key`.
+fn below<'a>(key: &'a str, start: &str) -> Option<&'a str> {
+    key.strip_prefix(start)?.strip_prefix('.')
+}
+
 /// Adds what lies at `path` below `value`. An array stands for each of its items.
-fn collect<'a>(value: &'a Value, path: Option<&str>, into: &mut Vec<&'a Value>) {
+fn collect<'a>(value: &'a Value, path: Option<Path<'_>>, into: &mut Vec<&'a Value>) {
     match (value, path) {
         (Value::Array(items), _) => items.iter().for_each(|it| collect(it, path, into)),
         (_, None) => into.push(value),
         (Value::Object(fields), Some(path)) => {
-            for (key, inner) in fields {
-                match path.strip_prefix(key.as_str()) {
-                    Some("") => collect(inner, None, into),
-                    Some(rest) if rest.starts_with('.') => collect(inner, Some(&rest[1..]), into),
-                    _ => {}
-                }
-            }
+            fields.iter().for_each(|(key, inner)| path.collect_in(key, inner, into));
         }
         _ => {}
     }
 }
 
+impl<'a> Leaf<'a> {
+    fn new(value: &'a Value) -> Self {
+        let number = number_in(value);
+        Self { value, number, lower_case: OnceCell::new(), address: OnceCell::new() }
+    }
+
+    fn lower_case(&self) -> Option<&String> {
+        self.lower_case.get_or_init(|| self.value.as_str().map(str::to_lowercase)).as_ref()
+    }
+
+    fn address(&self) -> Option<IpAddr> {
+        *self.address.get_or_init(|| self.value.as_str()?.parse().ok())
+    }
+}
+
 impl Condition {
-    fn holds_for(&self, value: &Value) -> bool {
-        let (text, number) = (value.as_str(), number_in(value));
+    /// Cost: O(size of the leaf), however large the condition is.
+    fn holds_for(&self, leaf: &Leaf<'_>) -> bool {
+        let text = leaf.value.as_str();
+        let number = leaf.number;
         match self {
             Self::Equal(wanted) => {
-                wanted == value || number.is_some() && number == number_in(wanted)
+                wanted == leaf.value || number.is_some() && number == number_in(wanted)
             }
             Self::Exists(is_wanted) => *is_wanted,
-            Self::Pattern(parts) => text.is_some_and(|it| fits(it, parts)),
-            Self::Caseless(wanted) => text.is_some_and(|it| it.to_lowercase() == *wanted),
+            Self::Pattern(pattern) => text.is_some_and(|text| pattern.fits(text)),
+            Self::Caseless(wanted) => leaf.lower_case() == Some(wanted),
             Self::Numeric(all) => number.is_some_and(|number| {
                 let sign = |bound: f64| match () {
                     () if number < bound => '<',
@@ -303,7 +382,7 @@ impl Condition {
                 all.iter().all(|(operator, bound)| operator.contains(sign(*bound)))
             }),
             Self::Network(network, bits) => {
-                let same_bits = match (network, text.and_then(|it| it.parse().ok())) {
+                let same_bits = match (network, leaf.address()) {
                     (IpAddr::V4(a), Some(IpAddr::V4(b))) => {
                         (a.to_bits() ^ b.to_bits()).leading_zeros()
                     }
@@ -314,7 +393,11 @@ impl Condition {
                 };
                 same_bits >= *bits
             }
-            Self::AnythingBut(all) => !all.iter().any(|it| it.holds_for(value)),
+            Self::Not(condition) => !condition.holds_for(leaf),
+            Self::OneOf { texts, numbers } => {
+                text.is_some_and(|text| texts.contains(text))
+                    || number.is_some_and(|number| numbers.contains(&(number as i64)))
+            }
         }
     }
 }
@@ -324,17 +407,57 @@ fn number_in(value: &Value) -> Option<f64> {
     value.as_f64().map(|number| (number * 1e5).round())
 }
 
-/// Whether `text` is these parts with anything between them.
-fn fits(text: &str, parts: &[String]) -> bool {
-    let [first, middle @ .., last] = parts else { return parts == [text] };
-    let inner = text.strip_prefix(first.as_str()).and_then(|it| it.strip_suffix(last.as_str()));
-    let after = |rest, part: &String| str::split_once(rest, part.as_str()).map(|it| it.1);
-    inner.and_then(|inner| middle.iter().try_fold(inner, after)).is_some()
+impl Pattern {
+    fn new(parts: &[&str]) -> Self {
+        let mut kept = Vec::new();
+        for (at, part) in parts.iter().enumerate() {
+            // Several wildcards in a row are one.
+            if !part.is_empty() || at == 0 || at == parts.len() - 1 {
+                kept.push((*part).to_owned());
+            }
+        }
+        Self { bytes: kept.iter().map(String::len).sum(), parts: kept }
+    }
+
+    fn fits(&self, text: &str) -> bool {
+        // A search begins by reading all of the part that it looks for.
+        if text.len() < self.bytes {
+            return false;
+        }
+        let [first, middle @ .., last] = &self.parts[..] else { return self.parts == [text] };
+        let inner = text.strip_prefix(first.as_str()).and_then(|it| it.strip_suffix(last.as_str()));
+        let after = |rest, part: &String| str::split_once(rest, part.as_str()).map(|it| it.1);
+        inner.and_then(|inner| middle.iter().try_fold(inner, after)).is_some()
+    }
 }
 
 #[cfg(test)]
 mod tests {
+    use serde_json::json;
+
     use super::*;
+
+    fn passes(policy: &Value, body: &Value) -> bool {
+        let content = Content { body: body.to_string(), group: None, extras: Default::default() };
+        Filter::read(&policy.to_string(), true).unwrap().passes(&content)
+    }
+
+    /// Each of these takes many minutes if its cost is the product of both sizes.
+    #[test]
+    fn large_policies_decide_about_large_messages() {
+        let blocked = Vec::from_iter(1..=40_000);
+        let block_list = json!({"id": [{"anything-but": blocked}]});
+        assert!(!passes(&block_list, &json!({"id": vec![40_000; 150_000]})));
+        assert!(passes(&block_list, &json!({"id": [1, 40_001]})));
+
+        let long = "x".repeat(200_000);
+        let texts = json!({"a": vec!["y"; 200_000]});
+        for wildcard in ["*".repeat(200_000) + "z*", format!("*{long}*")] {
+            assert!(!passes(&json!({"a": [{"wildcard": wildcard}]}), &texts));
+        }
+        let objects = json!({"a": vec![json!({}); 300_000]});
+        assert!(!passes(&json!({"a": {long: {"b": [1]}}}), &objects));
+    }
 
     #[test]
     fn a_policy_passes_what_the_guide_of_sns_says() {
@@ -351,6 +474,10 @@ mod tests {
             (r#"{"a":{"b":[{"exists":false}]}}"#, r#"{"c":1}"#, r#"{"a":{"b":0}}"#),
             (r#"{"a":[{"anything-but":{"suffix":"z"}}]}"#, r#"{"a":"zy"}"#, "{}"),
             (r#"{"a":[{"wildcard":"ab*b*bc"}]}"#, r#"{"a":"abbbc"}"#, r#"{"a":"abbc"}"#),
+            (r#"{"a":[{"wildcard":"a**"}]}"#, r#"{"a":"a"}"#, r#"{"a":"ba"}"#),
+            (r#"{"a":[{"anything-but":[1,"x"]}]}"#, r#"{"a":["x","1"]}"#, r#"{"a":["x",1.0]}"#),
+            (r#"{"a":[{"equals-ignore-case":"Ab"}]}"#, r#"{"a":"aB"}"#, r#"{"a":"a"}"#),
+            (r#"{"a":{"b.c":{"d":[1]}}}"#, r#"{"a.b":{"c.d":1}}"#, r#"{"a.b":{"cd":1}}"#),
             (r#"{"a":[{"numeric":[">",1,"<=",2]}]}"#, r#"{"a":2}"#, r#"{"a":1}"#),
             (r#"{"a":[{"cidr":"10.0.0.0/9"}]}"#, r#"{"a":"10.127.0.1"}"#, r#"{"a":"10.128.0.1"}"#),
             (r#"{"$or":[{"a":[1]},{"b":[2]}],"c":[3]}"#, r#"{"b":2,"c":3}"#, r#"{"a":1,"b":2}"#),

@@ -4,6 +4,7 @@
 //! No node can do that, because a message is sealed for its address. A front end leases originals,
 //! sends copies, and then acknowledges. If it ends in between, another repeats that, and the name
 //! of each copy keeps it single. What cannot be copied stays in its group, where `status` sees it.
+//! Only the messages of a topic for a queue that does not exist are discarded, as in SNS.
 
 use std::{
     collections::BTreeMap,
@@ -12,8 +13,12 @@ use std::{
 };
 
 use futures_util::future::join_all;
-use swarmmq_client::{Address, Leased, Message, Producer, ProducerOptions, Seen};
-use tokio::{sync::mpsc, task::JoinSet, time::sleep};
+use swarmmq_client::{Address, Leased, Message, Producer, Seen};
+use tokio::{
+    sync::mpsc,
+    task::{JoinSet, spawn_blocking},
+    time::sleep,
+};
 
 use crate::{
     definition::{Redrive, Subscription, letters_group},
@@ -46,7 +51,7 @@ const PAUSE_MAX: Duration = Duration::from_secs(3);
 /// Pause for a single message that its queue refuses.
 const REFUSED_PAUSE: Duration = Duration::from_secs(60);
 
-/// How often a message was forwarded (`ok`) or `filtered`, and how often each error came.
+/// How often each [`Fate`] and each error came.
 pub(crate) type Counts = Mutex<BTreeMap<&'static str, u64>>;
 
 /// A group whose messages are forwarded.
@@ -58,19 +63,45 @@ struct Route {
     subscription: Option<String>,
 }
 
-/// Starts all work that no request waits for.
-pub(crate) fn start(tenants: &[&Arc<Tenant>], counts: &Arc<Counts>, tasks: &mut JoinSet<()>) {
-    let mut by_prefix = BTreeMap::<&str, Vec<Arc<Tenant>>>::new();
-    for tenant in tenants {
-        by_prefix.entry(&tenant.prefix).or_default().push(Arc::clone(tenant));
+/// All work that no request waits for. It stops when this is dropped.
+#[derive(Default)]
+pub(crate) struct Background {
+    by_prefix: BTreeMap<String, PrefixTasks>,
+}
+
+/// The work of the tenants that share a prefix.
+struct PrefixTasks {
+    tenants: Vec<Arc<Tenant>>,
+    _tasks: JoinSet<()>,
+}
+
+impl Background {
+    /// Works as these tenants from now on. Only prefixes whose tenants have changed begin anew.
+    pub(crate) fn set_tenants(&mut self, tenants: &[&Arc<Tenant>], counts: &Arc<Counts>) {
+        let mut wanted = BTreeMap::<String, Vec<Arc<Tenant>>>::new();
+        for tenant in tenants {
+            wanted.entry(tenant.prefix.clone()).or_default().push(Arc::clone(tenant));
+        }
+        self.by_prefix.retain(|prefix, running| {
+            let tenants = wanted.get(prefix).into_iter().flatten();
+            tenants.map(Arc::as_ptr).eq(running.tenants.iter().map(Arc::as_ptr))
+        });
+        for (prefix, tenants) in wanted {
+            self.by_prefix.entry(prefix).or_insert_with(|| PrefixTasks::start(tenants, counts));
+        }
     }
-    for tenants in by_prefix.into_values() {
+}
+
+impl PrefixTasks {
+    fn start(tenants: Vec<Arc<Tenant>>, counts: &Arc<Counts>) -> Self {
+        let mut tasks = JoinSet::new();
         let (sender, sources) = mpsc::unbounded_channel();
         for tenant in &tenants {
-            tenant.sources.set(sender.clone()).expect("one front end serves a tenant");
+            *lock(&tenant.sources) = Some(sender.clone());
             tasks.spawn(search(Arc::clone(tenant)));
         }
-        tasks.spawn(supervise(tenants, sources, Arc::clone(counts)));
+        tasks.spawn(supervise(tenants.clone(), sources, Arc::clone(counts)));
+        Self { tenants, _tasks: tasks }
     }
 }
 
@@ -131,8 +162,7 @@ async fn follow(route: &Route, tenants: &[Arc<Tenant>], counts: &Counts) {
         let mut is_wanted = false;
         for tenant in tenants {
             // Its own, so that a full queue takes nothing from senders or other routes.
-            let producer =
-                tenant.client.producer(ProducerOptions::default().deadline(SEND_DEADLINE));
+            let producer = tenant.copier(SEND_DEADLINE);
             let mut forwarder =
                 Forwarder { route, tenant, producer, counts, filters: BTreeMap::new() };
             loop {
@@ -163,7 +193,7 @@ struct Forwarder<'a> {
     producer: Producer,
     counts: &'a Counts,
     /// By the id of the message that has the policy.
-    filters: BTreeMap<String, Filter>,
+    filters: BTreeMap<String, Arc<Filter>>,
 }
 
 /// A route as of one moment.
@@ -172,8 +202,29 @@ struct Plan {
     rule: Rule,
     /// The address and the group that have the originals.
     from: (String, String),
-    /// The address of the queue, and that for what it cannot take.
-    to: (String, Option<String>),
+    /// The names of the queue, and then of that for what it cannot take.
+    queues: Vec<String>,
+}
+
+/// Why an original is not needed any more.
+#[derive(Clone, Copy)]
+enum Fate {
+    Copied,
+    /// The filter of its time does not pass it.
+    Filtered,
+    /// Its queue does not exist.
+    Discarded,
+}
+
+impl Fate {
+    /// Its label in the metric.
+    fn code(self) -> &'static str {
+        match self {
+            Self::Copied => "ok",
+            Self::Filtered => "filtered",
+            Self::Discarded => "discarded",
+        }
+    }
 }
 
 enum Rule {
@@ -202,12 +253,10 @@ impl Forwarder<'_> {
         let version = contents.iter().filter_map(|it| it.extras.version).max();
         // It may have changed during the wait.
         let results = match self.plan(version.unwrap_or(0)).await {
-            Ok(Some(plan)) => {
-                let all = leased.iter().zip(contents);
-                join_all(all.map(|(it, content)| self.copy(&plan, &it.message, content))).await
-            }
-            other => vec![Err(other.err().unwrap_or_else(no_queue)); leased.len()],
+            Ok(Some(plan)) => self.copy_all(&plan, &leased, contents).await,
+            other => Err(other.err().unwrap_or_else(no_queue)),
         };
+        let results = results.unwrap_or_else(|fault| vec![Err(fault); leased.len()]);
         let settled = leased.iter().zip(results).map(|(one, result)| self.settle(one, result));
         join_all(settled).await.into_iter().try_for_each(|it| it).map(|()| true)
     }
@@ -247,13 +296,12 @@ impl Forwarder<'_> {
         if !Address::parse(&address).is_ok_and(|it| keys.can_seal(&it)) {
             return Ok(None);
         }
-        let targets = Vec::from_iter(spare.iter().cloned().chain([queue.to_owned()]));
-        tenant.check_targets(source.writer.as_ref(), targets).await?;
+        let queues = Vec::from_iter([queue.to_owned()].into_iter().chain(spare));
+        tenant.check_targets(source.writer.as_ref(), queues.clone()).await?;
         if let Rule::Notifications(subscription) = &rule {
             self.load_filters(&source, subscription).await?;
         }
-        let spare = spare.map(|name| tenant.address_of(Sqs, &name)).transpose()?;
-        Ok(Some(Plan { source, rule, from, to: (address, spare) }))
+        Ok(Some(Plan { source, rule, from, queues }))
     }
 
     async fn load_filters(&mut self, topic: &Resource, subscription: &Subscription) -> Result<()> {
@@ -261,51 +309,105 @@ impl Forwarder<'_> {
         for id in Vec::from_iter(subscription.filters()) {
             if !self.filters.contains_key(id) {
                 let (policy, is_of_body) = policy_of(self.tenant, topic, id).await?;
-                self.filters
-                    .insert(id.clone(), Filter::read(&policy, is_of_body).map_err(error::bad)?);
+                let filter = Filter::read(&policy, is_of_body).map_err(error::bad)?;
+                self.filters.insert(id.clone(), Arc::new(filter));
             }
         }
         Ok(())
     }
 
-    /// Sends the copy of one message. False: the filter of its time does not pass it.
-    async fn copy(&self, plan: &Plan, seen: &Seen, content: Content) -> Result<bool> {
-        let (address, spare) = &plan.to;
+    /// Returns one result for each of `leased`, whose `contents` these are.
+    async fn copy_all(
+        &self,
+        plan: &Plan,
+        leased: &[Leased],
+        contents: Vec<Content>,
+    ) -> Result<Vec<Result<Fate>>> {
+        let passed = self.filter(plan, contents).await;
+        let addresses = &self.target_addresses(plan).await?;
+        let copies = leased.iter().zip(passed).map(|(one, content)| async move {
+            match content {
+                Some(content) => self.copy(plan, addresses, &one.message, content).await,
+                None => Ok(Fate::Filtered),
+            }
+        });
+        Ok(join_all(copies).await)
+    }
+
+    /// Replaces what the filter of its time does not pass with `None`. A large message can cost a
+    /// filter most of a second, so that happens beside the thread that serves requests.
+    async fn filter(&self, plan: &Plan, contents: Vec<Content>) -> Vec<Option<Content>> {
+        let filter_of = |content: &Content| {
+            let Rule::Notifications(subscription) = &plan.rule else { return None };
+            let id = subscription.filter_at(content.extras.version.unwrap_or(u64::MAX))?;
+            Some(Arc::clone(&self.filters[id]))
+        };
+        let filters = Vec::from_iter(contents.iter().map(filter_of));
+        if filters.iter().all(Option::is_none) {
+            return contents.into_iter().map(Some).collect();
+        }
+        let _permit = self.tenant.filtering.acquire().await.expect("it is never closed");
+        let filtering = spawn_blocking(move || {
+            let passed = contents.into_iter().zip(filters).map(|(content, filter)| {
+                filter.is_none_or(|filter| filter.passes(&content)).then_some(content)
+            });
+            passed.collect()
+        });
+        filtering.await.expect("filters do not panic")
+    }
+
+    /// The addresses to try in turn. For a topic, only those of queues that exist: a read that
+    /// finds none is never cached, so a new queue misses nothing that was published after it.
+    async fn target_addresses(&self, plan: &Plan) -> Result<Vec<String>> {
+        let mut addresses = Vec::new();
+        for name in &plan.queues {
+            if let Rule::Notifications(_) = plan.rule {
+                match self.tenant.cached(Sqs, name).await {
+                    Err(fault) if fault.kind == error::NO_QUEUE => continue,
+                    Err(fault) if fault.kind == error::UNAVAILABLE => return Err(fault),
+                    // An address can take messages although its metadata is of no use.
+                    Ok(_) | Err(_) => {}
+                }
+            }
+            addresses.push(self.tenant.address_of(Sqs, name)?);
+        }
+        Ok(addresses)
+    }
+
+    /// Sends the copy of one message to the first of `addresses`, or else to the second.
+    async fn copy(
+        &self,
+        plan: &Plan,
+        addresses: &[String],
+        seen: &Seen,
+        content: Content,
+    ) -> Result<Fate> {
+        let Some(address) = addresses.first() else { return Ok(Fate::Discarded) };
         let copy = match &plan.rule {
             Rule::Letters(redrive) => letter(&plan.source, redrive, (seen, content), address),
-            Rule::Notifications(own) => {
-                let filter = own.filter_at(content.extras.version.unwrap_or(u64::MAX));
-                if filter.is_some_and(|id| !self.filters[id].passes(&content)) {
-                    return Ok(false);
-                }
-                notification((&plan.source, own), (seen, content), address)
-            }
+            Rule::Notifications(own) => notification((&plan.source, own), (seen, content), address),
         };
         let copy = copy.dedup_key(format!("{} {}", plan.from.1, seen.id));
-        let again = spare.as_ref().map(|address| {
+        let again = addresses.get(1).map(|address| {
             let mut again = copy.clone();
             again.address.clone_from(address);
             again
         });
         match (self.producer.send(copy).await.map_err(Fault::from), again) {
-            (Err(fault), Some(again))
-                if [error::NO_QUEUE, error::PARAMETER].contains(&fault.kind) =>
-            {
+            (Err(fault), Some(again)) if fault.kind == error::PARAMETER => {
                 self.producer.send(again).await?;
             }
             (sent, _) => _ = sent?,
         }
-        Ok(true)
+        Ok(Fate::Copied)
     }
 
     /// Ends the lease of an original. Fails if its route has to pause.
-    async fn settle(&self, leased: &Leased, copied: Result<bool>) -> Result<()> {
+    async fn settle(&self, leased: &Leased, copied: Result<Fate>) -> Result<()> {
         let (client, receipt) = (&self.tenant.client, &leased.receipt);
         // With any status, the message is settled or another front end has it.
         let (code, _status) = match copied {
-            Ok(is_sent) => {
-                (if is_sent { "ok" } else { "filtered" }, client.ack_late(receipt).await?)
-            }
+            Ok(fate) => (fate.code(), client.ack_late(receipt).await?),
             Err(Fault { kind: kind @ error::PARAMETER, .. }) => {
                 (kind.name, client.release(receipt, REFUSED_PAUSE).await?)
             }

@@ -1,13 +1,13 @@
-//! Connections, authentication, limits, probes and metrics.
+//! Connections, authentication, limits and metrics.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     convert::Infallible,
     fmt::Write,
     pin::{Pin, pin},
     sync::{
         Arc, Mutex, Weak,
-        atomic::{AtomicUsize, Ordering::Relaxed},
+        atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed},
     },
     time::Duration,
 };
@@ -17,6 +17,7 @@ use http_body_util::{BodyExt, Full};
 use hyper::{
     Request, Version,
     body::{Body, Incoming},
+    header::{CONNECTION, HeaderValue},
     http::request::Parts,
     server::conn::http1,
     service::service_fn,
@@ -33,10 +34,11 @@ use tokio::{
 };
 
 use crate::{
-    Callers, Config, Tenant,
+    AccessKey, Callers, Config, Tenant,
     call::Call,
     error::{self, Fault, Result},
-    forwarding::{self, Counts},
+    forwarding::{Background, Counts},
+    health,
     names::{self, Service},
     now_ms, queues, random_uuid,
     signature::Claim,
@@ -63,8 +65,7 @@ const IDLE_TIME_MAX: Duration = Duration::from_secs(75);
 const PARKING_DELAY: Duration = Duration::from_millis(50);
 /// Time for requests under way when the front end stops.
 const STOP_TIME_MAX: Duration = Duration::from_secs(15);
-const NOT_READY: &str =
-    "no node serves this front end; after a restore of the cluster, restart it\n";
+const RECEIVE: &str = "ReceiveMessage";
 
 type Response = hyper::Response<Full<Bytes>>;
 
@@ -72,7 +73,7 @@ struct Server {
     config: Config,
     stopping: watch::Receiver<bool>,
     /// What each tenant has of [`BUFFERED_BYTES_MAX`].
-    share_bytes: usize,
+    share_bytes: AtomicUsize,
     connections: AtomicUsize,
     /// Count and total time of requests, by action and code.
     requests: Mutex<BTreeMap<[&'static str; 2], (u64, Duration)>>,
@@ -81,11 +82,18 @@ struct Server {
 
 /// What is known of a request so far.
 #[derive(Default)]
-struct Known<'a> {
+struct Known {
     service: Service,
     action: &'static str,
     /// Only once the caller has proven it.
-    tenant: Option<&'a Tenant>,
+    tenant: Option<Arc<Tenant>>,
+}
+
+/// Who a request claims to come from.
+struct Caller {
+    tenant: Arc<Tenant>,
+    /// What proves it. `None`: no signature is checked.
+    key: Option<Arc<AccessKey>>,
 }
 
 /// What an operation needs of the head of a request. A head keeps the buffer of its connection, and
@@ -132,19 +140,26 @@ impl AsRef<[u8]> for Buffer {
 /// Serves until `stop` ends. Long polls then return empty, and other requests get 15 s.
 pub async fn serve(listener: TcpListener, config: Config, stop: impl Future<Output = ()>) {
     let (stop_all, stopping) = watch::channel(false);
-    let share_bytes =
-        (BUFFERED_BYTES_MAX / config.callers.tenants().len().max(1)).max(REQUEST_BYTES_MAX);
-    let (connections, requests, forwarded) = Default::default();
+    let mut changes = config.callers.clone();
+    let (share_bytes, connections, requests, forwarded) = Default::default();
     let server =
         Arc::new(Server { config, stopping, share_bytes, connections, requests, forwarded });
-    let (mut stop, mut open, mut background) = (pin!(stop), JoinSet::new(), JoinSet::new());
-    let tenants = server.config.callers.tenants();
-    forwarding::start(&tenants, &server.forwarded, &mut background);
+    let mut stop = pin!(stop);
+    let mut open = JoinSet::new();
+    let mut background = Background::default();
+    let mut callers = Arc::clone(&changes.borrow_and_update());
+    server.take_on(&callers, &mut background);
     loop {
         server.connections.store(open.len(), Relaxed);
         tokio::select! {
             () = &mut stop => break,
             Some(_) = open.join_next() => {}
+            Ok(()) = changes.changed() => {
+                let latest = Arc::clone(&changes.borrow_and_update());
+                server.take_on(&latest, &mut background);
+                close_removed(&callers, &latest);
+                callers = latest;
+            }
             accepted = listener.accept(), if open.len() < CONNECTIONS_MAX => match accepted {
                 Ok((socket, _)) => _ = open.spawn(connection(Arc::clone(&server), socket)),
                 // No file descriptor is free. The connection stays in the queue of the system.
@@ -156,8 +171,19 @@ pub async fn serve(listener: TcpListener, config: Config, stop: impl Future<Outp
     stop_all.send_replace(true);
     let _in_time =
         timeout(STOP_TIME_MAX, async { while open.join_next().await.is_some() {} }).await;
-    for tenant in tenants {
+    for tenant in callers.tenants() {
         tenant.close().await;
+    }
+}
+
+/// Disconnects the tenants that have no key any more. That also ends their move tasks here.
+fn close_removed(before: &Callers, after: &Callers) {
+    let kept = BTreeSet::from_iter(after.tenants().into_iter().map(Arc::as_ptr));
+    for tenant in before.tenants() {
+        if !kept.contains(&Arc::as_ptr(tenant)) {
+            let tenant = Arc::clone(tenant);
+            tokio::spawn(async move { tenant.close().await });
+        }
     }
 }
 
@@ -166,7 +192,7 @@ async fn connection(server: Arc<Server>, socket: TcpStream) {
     if socket.set_nodelay(true).is_err() {
         return;
     }
-    let Some(tls) = server.config.tls.clone() else {
+    let Some(tls) = server.config.tls.as_ref().map(|tls| Arc::clone(&tls.borrow())) else {
         return Box::pin(exchange(server, socket)).await;
     };
     let handshake = Box::pin(tokio_rustls::TlsAcceptor::from(tls).accept(socket));
@@ -229,6 +255,7 @@ async fn serve_until_parked<'a>(
     stream: &mut (impl AsyncRead + AsyncWrite + Unpin),
 ) -> Option<Parked<'a>> {
     let (unsent, (park, mut parked)) = (Mutex::new(Weak::new()), mpsc::channel(1));
+    let has_unread_body = &AtomicBool::new(false);
     let service = service_fn(|request: Request<Incoming>| {
         let (unsent, park) = (&unsent, &park);
         let wish = request.headers().get("connection");
@@ -249,6 +276,7 @@ async fn serve_until_parked<'a>(
                 },
             };
             *lock(unsent) = watched;
+            has_unread_body.store(response.headers().contains_key(CONNECTION), Relaxed);
             Ok::<Response, Infallible>(response)
         })
     });
@@ -262,7 +290,12 @@ async fn serve_until_parked<'a>(
         (server.stopping.clone(), false, Weak::new());
     loop {
         tokio::select! {
-            _ = &mut serving => return None,
+            _ = &mut serving => {
+                if has_unread_body.load(Relaxed) {
+                    discard_input(serving.into_parts().io.into_inner()).await;
+                }
+                return None;
+            }
             Some(mut parked) = parked.recv() => {
                 parked.keeps_alive &= serving.into_parts().read_buf.is_empty();
                 return Some(parked);
@@ -279,6 +312,13 @@ async fn serve_until_parked<'a>(
             }
         }
     }
+}
+
+/// Most clients send a whole request before they read. Closing with unread input would reset the
+/// connection, and they would never see the response (RFC 9112, 9.6).
+async fn discard_input(stream: &mut (impl AsyncRead + Unpin)) {
+    let mut sink = tokio::io::sink();
+    let _has_ended = timeout(TRANSFER_TIME_MAX, tokio::io::copy(stream, &mut sink)).await;
 }
 
 fn header<'a>(head: &'a Parts, name: &str) -> Option<&'a str> {
@@ -298,7 +338,7 @@ fn protocol_of(head: &Parts) -> Protocol {
 }
 
 /// Returns the parameters of a request, and notes its service and its action.
-fn parse(head: &Parts, body: &[u8], known: &mut Known<'_>) -> Result<Value> {
+fn parse(head: &Parts, body: &[u8], known: &mut Known) -> Result<Value> {
     let target = header(head, "x-amz-target").filter(|_| protocol_of(head) == Protocol::Json);
     let query = head.uri.query().unwrap_or_default().as_bytes();
     let (service, request) = match target {
@@ -334,9 +374,8 @@ fn is_local_host(host: &str) -> bool {
         || name.parse::<std::net::Ipv4Addr>().is_ok()
 }
 
-fn plain(status: u16, text: String) -> hyper::Response<String> {
-    let response = hyper::Response::builder().status(status).header("content-type", "text/plain");
-    response.body(text).expect("status and header are valid")
+fn unknown_key() -> Fault {
+    error::UNKNOWN_KEY.because("The security token included in the request is invalid.")
 }
 
 /// Responses to others than a tenant are short, and a connection has one at a time.
@@ -346,33 +385,44 @@ fn counted(response: hyper::Response<String>, tenant: Option<&Tenant>, alive: Ar
 }
 
 impl Server {
-    /// Reads a request. Returns whether its response can take long, and what makes that.
+    /// Divides the memory among the tenants of `callers`, and forwards as them.
+    fn take_on(&self, callers: &Callers, background: &mut Background) {
+        let tenants = callers.tenants();
+        let share_bytes = BUFFERED_BYTES_MAX / tenants.len().max(1);
+        self.share_bytes.store(share_bytes.max(REQUEST_BYTES_MAX), Relaxed);
+        background.set_tenants(&tenants, &self.forwarded);
+    }
+
+    /// Reads a request. Returns whether its response can take long, and what makes that. The
+    /// response has the header `Connection` only if the body of the request is left unread.
     ///
     /// * `alive`: lasts as long as the body of the response.
     async fn begin(&self, request: Request<Incoming>, alive: Arc<()>) -> (bool, Later<'_>) {
-        let ((head, body), mut known) = (request.into_parts(), Known::default());
-        let path = head.uri.path_and_query().filter(|_| head.method == "GET");
-        let probed = match path.map(|it| it.as_str()) {
-            Some("/livez") => Some(plain(200, "alive\n".into())),
-            Some("/readyz") if self.is_ready() => Some(plain(200, "ready\n".into())),
-            Some("/readyz") => Some(plain(503, NOT_READY.into())),
-            Some("/metrics") => Some(plain(200, self.metrics())),
-            _ => None,
+        let (head, mut body) = request.into_parts();
+        let probed = match health::probed_path(&head) {
+            Some("/metrics") => Some(health::plain(200, self.metrics())),
+            path => path.and_then(|path| health::respond(path, || self.is_ready())),
         };
         if let Some(response) = probed {
             return (false, Box::pin(std::future::ready(counted(response, None, alive))));
         }
+        let mut known = Known::default();
         let (protocol, began) = (protocol_of(&head), Instant::now());
-        let accepted = Box::pin(self.accept(head, body, &mut known)).await;
-        let can_wait = known.action == "ReceiveMessage";
+        let accepted = Box::pin(self.accept(head, &mut body, &mut known)).await;
+        let is_unread = known.tenant.is_none() && !body.is_end_stream();
+        let can_wait = known.action == RECEIVE;
         let response = async move {
             let result = match &accepted {
-                Ok((tenant, request, origin, _)) => {
-                    self.call(tenant, &known, request, origin).await
+                Ok((caller, request, origin, _)) => {
+                    self.call(caller, &known, request, origin).await
                 }
                 Err(fault) => Err(fault.clone()),
             };
-            counted(self.respond((protocol, began), &known, result), known.tenant, alive)
+            let mut response = self.respond((protocol, began), &known, result);
+            if is_unread {
+                response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
+            }
+            counted(response, known.tenant.as_deref(), alive)
         };
         (can_wait, Box::pin(response))
     }
@@ -380,7 +430,7 @@ impl Server {
     fn respond(
         &self,
         (protocol, began): (Protocol, Instant),
-        known: &Known<'_>,
+        known: &Known,
         result: Result<Value>,
     ) -> hyper::Response<String> {
         let (protocol, result) = match known.service {
@@ -409,21 +459,22 @@ impl Server {
     }
 
     /// Authenticates and parses a request. Its body stands for the memory that it needs.
-    async fn accept<'a>(
-        &'a self,
+    async fn accept(
+        &self,
         head: Parts,
-        body: Incoming,
-        known: &mut Known<'a>,
-    ) -> Result<(&'a Arc<Tenant>, Value, Origin, Buffer)> {
+        body: &mut Incoming,
+        known: &mut Known,
+    ) -> Result<(Caller, Value, Origin, Buffer)> {
         let (head, claim) = (&head, Claim::read(&head));
-        let (tenant, secret) = self.admit(head, &claim)?;
+        let caller = self.admit(head, &claim)?;
+        let tenant = &caller.tenant;
         let reading = timeout(TRANSFER_TIME_MAX, self.read(tenant, body)).await;
         let body =
             reading.map_err(|_| error::TIMEOUT.because("The body did not arrive in time."))??;
-        if let Some(secret) = secret {
-            claim.as_ref().map_err(Fault::clone)?.verify(head, &body.bytes, secret)?;
+        if let Some(key) = &caller.key {
+            claim.as_ref().map_err(Fault::clone)?.verify(head, &body.bytes, &key.secret)?;
         }
-        known.tenant = Some(tenant);
+        known.tenant = Some(Arc::clone(tenant));
         if let ConnectionState::Rejected { error, .. } = tenant.client.connection_state() {
             return Err(error::DENIED.because(error.to_string()));
         }
@@ -436,13 +487,13 @@ impl Server {
         let region = claim.as_ref().map_or("us-east-1", |it| it.region);
         let trace = header(head, "x-amzn-trace-id").filter(|it| it.len() <= 1024);
         let [path, endpoint, region] = [head.uri.path(), &endpoint, region].map(Box::from);
-        Ok((tenant, request, Origin { path, endpoint, region, trace: trace.map(Box::from) }, body))
+        Ok((caller, request, Origin { path, endpoint, region, trace: trace.map(Box::from) }, body))
     }
 
     async fn call(
         &self,
-        tenant: &Arc<Tenant>,
-        known: &Known<'_>,
+        caller: &Caller,
+        known: &Known,
         request: &Value,
         origin: &Origin,
     ) -> Result<Value> {
@@ -451,7 +502,7 @@ impl Server {
         let (parameters, trace) = (Parameters(request), trace.as_deref());
         let is_sandbox = self.config.is_sandbox;
         let call = Call {
-            tenant,
+            tenant: &caller.tenant,
             parameters,
             path,
             endpoint,
@@ -462,19 +513,34 @@ impl Server {
             stopping,
         };
         match known.service {
+            Service::Sqs if known.action == RECEIVE => tokio::select! {
+                biased;
+                () = self.removal_of(caller.key.as_deref()) => Err(unknown_key()),
+                result = call.run_sqs(RECEIVE) => result,
+            },
             Service::Sqs => call.run_sqs(known.action).await,
             Service::Sns => Box::pin(call.run_sns(known.action)).await,
         }
     }
 
-    /// Checks what needs no body. Returns who the caller claims to be, and the secret that proves
-    /// it.
-    fn admit(
-        &self,
-        head: &Parts,
-        claim: &Result<Claim<'_>>,
-    ) -> Result<(&Arc<Tenant>, Option<&str>)> {
-        match &self.config.callers {
+    fn callers(&self) -> Arc<Callers> {
+        Arc::clone(&self.config.callers.borrow())
+    }
+
+    /// Returns when `key` is no longer accepted.
+    async fn removal_of(&self, key: Option<&AccessKey>) {
+        let mut callers = self.config.callers.clone();
+        if let Some(key) = key
+            && callers.wait_for(|callers| !callers.accept(key)).await.is_ok()
+        {
+            return;
+        }
+        std::future::pending().await
+    }
+
+    /// Checks what needs no body.
+    fn admit(&self, head: &Parts, claim: &Result<Claim<'_>>) -> Result<Caller> {
+        match &*self.callers() {
             // Any web page could reach the loopback address of its reader.
             _ if ["origin", "sec-fetch-site"]
                 .iter()
@@ -489,20 +555,17 @@ impl Server {
                 Err(error::DENIED
                     .because("Without signatures, the host must be localhost or an IP address."))
             }
-            Callers::Any(tenant) => Ok((tenant, None)),
+            Callers::Any(tenant) => Ok(Caller { tenant: Arc::clone(tenant), key: None }),
             Callers::Keys(keys) => {
                 let claim = claim.as_ref().map_err(Fault::clone)?;
-                let key = keys.get(claim.key_id).ok_or_else(|| {
-                    error::UNKNOWN_KEY
-                        .because("The security token included in the request is invalid.")
-                })?;
+                let key = keys.get(claim.key_id).ok_or_else(unknown_key)?;
                 claim.check_head(head, now_ms())?;
-                Ok((&key.tenant, Some(&key.secret)))
+                Ok(Caller { tenant: Arc::clone(&key.tenant), key: Some(Arc::clone(key)) })
             }
         }
     }
 
-    async fn read(&self, tenant: &Tenant, mut body: Incoming) -> Result<Buffer> {
+    async fn read(&self, tenant: &Tenant, body: &mut Incoming) -> Result<Buffer> {
         let Buffered { requests, responses } = &tenant.buffered;
         let announced = body.size_hint().lower().min(SMALL_BODY_BYTES as u64) as usize;
         let mut buffer = Buffer::new(requests, Vec::with_capacity(announced), Arc::new(()));
@@ -512,7 +575,8 @@ impl Server {
             {
                 return Err(error::TOO_LARGE.because("A request has at most 7 MiB."));
             }
-            let is_full = |total: &AtomicUsize| total.load(Relaxed) > self.share_bytes;
+            let is_full =
+                |total: &AtomicUsize| total.load(Relaxed) > self.share_bytes.load(Relaxed);
             if is_full(responses) || buffer.bytes.len() > SMALL_BODY_BYTES && is_full(requests) {
                 return Err(error::UNAVAILABLE.because("Too many large requests are under way."));
             }
@@ -527,7 +591,7 @@ impl Server {
         let is_served = |it: &Arc<Tenant>| {
             matches!(it.client.connection_state(), ConnectionState::Connected { .. })
         };
-        self.config.callers.tenants().into_iter().any(is_served)
+        self.callers().tenants().into_iter().any(is_served)
     }
 
     /// In the text format of Prometheus.
@@ -545,7 +609,8 @@ impl Server {
         for (code, count) in lock(&self.forwarded).iter() {
             put(format_args!("swarmmq_sqs_forwardings_total{{code=\"{code}\"}} {count}"));
         }
-        let tenants = self.config.callers.tenants();
+        let callers = self.callers();
+        let tenants = callers.tenants();
         let sum = |of: fn(&Buffered) -> &AtomicUsize| {
             tenants.iter().map(|it| of(&it.buffered).load(Relaxed)).sum()
         };

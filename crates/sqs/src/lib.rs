@@ -5,7 +5,7 @@
 //! So any number of front ends serve the same queues. Source of the protocols: the API references
 //! of Amazon SQS, version 2012-11-05, and of Amazon SNS, version 2010-03-31.
 //!
-//! `http` accepts and authenticates requests, and `wire` reads and writes their encodings.
+//! `http` accepts and authenticates requests, `health` answers probes, and `wire` has encodings.
 //! `queues`, `sending`, `receiving` and `moving` are the operations of SQS; `topics`,
 //! `subscriptions` and `publishing` those of SNS. `forwarding` copies messages in the background.
 //! The other modules are pure, except `tenant`, which has the connections to the cluster.
@@ -16,6 +16,7 @@ mod definition;
 mod error;
 mod filter;
 mod forwarding;
+mod health;
 mod http;
 mod message;
 mod moving;
@@ -36,6 +37,7 @@ use std::{
     time::{SystemTime, UNIX_EPOCH},
 };
 
+use tokio::sync::watch;
 use zeroize::Zeroizing;
 
 pub use self::{declaration::Declaration, http::serve, tenant::Tenant};
@@ -43,14 +45,14 @@ pub use self::{declaration::Declaration, http::serve, tenant::Tenant};
 /// How a front end serves.
 #[derive(Debug)]
 pub struct Config {
-    /// Who may call.
-    pub callers: Callers,
+    /// Who may call. A change applies to the next request, and ends the long polls of removed keys.
+    pub callers: watch::Receiver<Arc<Callers>>,
     /// The 12 digits that URLs and ARNs of queues have. They mean nothing else.
     pub account: String,
     /// What URLs of queues begin with. `None`: the scheme and the host of each request.
     pub public_url: Option<String>,
-    /// `None`: plain HTTP.
-    pub tls: Option<Arc<rustls::ServerConfig>>,
+    /// For new connections. `None`: plain HTTP.
+    pub tls: Option<watch::Receiver<Arc<rustls::ServerConfig>>>,
     /// Whether it stands in for AWS in tests: any host name reaches it, and purges need no pause.
     pub is_sandbox: bool,
 }
@@ -61,11 +63,13 @@ pub enum Callers {
     /// Everyone who can connect. No signature is checked.
     Any(Arc<Tenant>),
     /// The holders of these access keys, by id.
-    Keys(BTreeMap<String, AccessKey>),
+    Keys(BTreeMap<String, Arc<AccessKey>>),
 }
 
 /// A secret that signs requests.
 pub struct AccessKey {
+    /// The access key id.
+    pub id: String,
     /// The secret access key.
     pub secret: Zeroizing<String>,
     /// What its requests act as.
@@ -79,6 +83,15 @@ impl std::fmt::Debug for AccessKey {
 }
 
 impl Callers {
+    /// Whether requests that were signed with `key` are still served.
+    fn accept(&self, key: &AccessKey) -> bool {
+        let Self::Keys(keys) = self else { return true };
+        let is_same = |other: &AccessKey| {
+            other.secret == key.secret && Arc::ptr_eq(&other.tenant, &key.tenant)
+        };
+        keys.get(&key.id).is_some_and(|other| is_same(other))
+    }
+
     /// Each once, however many keys it has.
     fn tenants(&self) -> Vec<&Arc<Tenant>> {
         let mut tenants = match self {

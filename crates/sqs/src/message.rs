@@ -4,7 +4,7 @@
 //! read and write both. Everything else is JSON in the header `sqs`. If that is too much for
 //! headers, the JSON comes before the body, and the header `sqs-bytes` has its length.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use base64::{Engine, prelude::BASE64_STANDARD};
 use bytes::Bytes;
@@ -24,6 +24,9 @@ const LENGTH_HEADER: &str = "sqs-bytes";
 /// Attribute of a message from a native client whose body is no text that SQS can carry.
 const ENCODING_ATTRIBUTE: &str = "swarmmq-encoding";
 pub(crate) const TRACE_HEADER: &str = "AWSTraceHeader";
+/// Of a message that is sent to a queue.
+const ATTRIBUTES_MAX: usize = 10;
+const NAME_CHARS_MAX: usize = 256;
 /// What fits into the headers of a message.
 const HEADERS_MAX: usize = 32;
 const HEADER_BYTES_MAX: usize = 8 << 10;
@@ -77,7 +80,7 @@ pub(crate) fn is_text(text: &str) -> bool {
 
 fn is_attribute_name(name: &str) -> bool {
     let lower = name.to_ascii_lowercase();
-    name.chars().count() <= 256
+    name.chars().count() <= NAME_CHARS_MAX
         && name.split('.').all(|part| !part.is_empty())
         && name.chars().all(|it| it.is_alphanumeric() || "_-.".contains(it))
         && !lower.starts_with("aws.")
@@ -166,13 +169,32 @@ pub(crate) fn attributes_digest(attributes: &Attributes) -> Option<String> {
     (!attributes.is_empty()).then(|| hex(&Md5::digest(bytes)))
 }
 
-/// Whether the name of an attribute is `All`, `*` or `.*`, is this name, or is `PREFIX.*` for it.
-pub(crate) fn is_selected(filters: &[&str], name: &str) -> bool {
-    let selects = |filter: &&str| match filter.strip_suffix(".*") {
-        Some(prefix) => name.starts_with(prefix),
-        None => ["All", "*", name].contains(filter),
-    };
-    filters.iter().any(selects)
+/// The attributes that a receive asks for: `All`, `*`, `.*`, a name, or `PREFIX.*`.
+#[derive(Default)]
+pub(crate) struct Selection<'a> {
+    names: BTreeSet<&'a str>,
+    prefixes: BTreeSet<&'a str>,
+}
+
+impl<'a> Selection<'a> {
+    pub(crate) fn new(patterns: &[&'a str]) -> Self {
+        let mut selection = Self::default();
+        for pattern in patterns {
+            match pattern.strip_suffix(".*") {
+                Some(prefix) => selection.prefixes.insert(prefix),
+                None if ["All", "*"].contains(pattern) => selection.prefixes.insert(""),
+                None => selection.names.insert(pattern),
+            };
+        }
+        selection
+    }
+
+    /// Cost: a look-up for each byte of `name`, up to the longest name that SQS allows.
+    pub(crate) fn has(&self, name: &str) -> bool {
+        let lengths = 0..=name.len().min(NAME_CHARS_MAX * char::MAX_LEN_UTF8);
+        let mut prefixes = lengths.filter_map(|length| name.get(..length));
+        self.names.contains(name) || prefixes.any(|prefix| self.prefixes.contains(prefix))
+    }
 }
 
 /// An id of a group, of a deduplication or of a receive.
@@ -199,6 +221,12 @@ impl Content {
         let mut extras = Extras::default();
         for (name, fields) in parameters.map("MessageAttributes")? {
             extras.attributes.insert(name.to_owned(), Attribute::read(name, Parameters(fields))?);
+        }
+        let count = extras.attributes.len();
+        if count > ATTRIBUTES_MAX {
+            return Err(error::PARAMETER.because(format!(
+                "Number of message attributes [{count}] exceeds the allowed maximum [{ATTRIBUTES_MAX}]."
+            )));
         }
         for (name, fields) in parameters.map("MessageSystemAttributes")? {
             let Attribute(kind, value) = Attribute::read(name, Parameters(fields))?;
@@ -307,9 +335,32 @@ mod tests {
     use super::*;
 
     fn with(attributes: Value) -> Content {
-        let request =
-            json!({"MessageBody": "{}", "MessageGroupId": "g", "MessageAttributes": attributes});
-        Content::read(Parameters(&request)).unwrap()
+        let mut extras = Extras::default();
+        for (name, fields) in attributes.as_object().unwrap() {
+            let attribute = Attribute::read(name, Parameters(fields)).unwrap();
+            extras.attributes.insert(name.clone(), attribute);
+        }
+        Content { body: "{}".into(), group: Some("g".into()), extras }
+    }
+
+    #[test]
+    fn a_queue_takes_ten_attributes_and_not_eleven() {
+        let read = |count: usize| {
+            let text = json!({"DataType": "String", "StringValue": "x"});
+            let all: Value = (0..count).map(|n| (format!("a{n}"), text.clone())).collect();
+            Content::read(Parameters(&json!({"MessageBody": "x", "MessageAttributes": all})))
+        };
+        assert!(read(10).is_ok());
+        let why = "Number of message attributes [11] exceeds the allowed maximum [10].";
+        assert_eq!(read(11), Err(error::PARAMETER.because(why)));
+    }
+
+    #[test]
+    fn a_receive_selects_attributes_by_name_and_by_prefix() {
+        let selection = Selection::new(&["a", "bä.*"]);
+        let selected = ["a", "ab", "bä", "bä.c", "b"].map(|name| selection.has(name));
+        assert_eq!(selected, [true, false, true, true, false]);
+        assert!(["All", "*", ".*"].iter().all(|all| Selection::new(&[all]).has("x")));
     }
 
     #[test]

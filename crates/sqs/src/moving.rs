@@ -9,7 +9,7 @@ use std::{sync::Arc, time::Duration};
 use base64::{Engine, prelude::BASE64_STANDARD};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
-use swarmmq_client::Leased;
+use swarmmq_client::{Leased, Producer};
 use tokio::time::{Instant, sleep_until};
 
 use crate::{
@@ -22,7 +22,7 @@ use crate::{
     queues::sources_of,
     random_uuid,
     receiving::{FIRST_RECEIVED_AT, RECEIVE_COUNT, SENT_AT, SOURCE_ARN, Wanted, content_of, pull},
-    tenant::{GROUP, Resource, Tenant},
+    tenant::{DEADLINE, GROUP, Resource, Tenant},
     wire::without_empty,
 };
 
@@ -64,10 +64,16 @@ pub(crate) struct Task {
 }
 
 /// Moves a leased message to the queue `target`, as `content`.
-async fn transfer(tenant: &Tenant, leased: &Leased, content: Content, target: &str) -> Result<()> {
+async fn transfer(
+    tenant: &Tenant,
+    copier: &Producer,
+    leased: &Leased,
+    content: Content,
+    target: &str,
+) -> Result<()> {
     let copy = content.into_copy(&leased.message, &tenant.address_of(Sqs, target)?);
     let copy = copy.dedup_key(leased.message.id.to_string());
-    tenant.producer.send(copy).await?;
+    copier.send(copy).await?;
     let _status = tenant.client.ack_late(&leased.receipt).await?;
     Ok(())
 }
@@ -183,9 +189,10 @@ impl Call<'_> {
 /// Works on a task until it ends, another run has it, or the cluster does not respond. In the last
 /// case it counts as abandoned later.
 async fn run(tenant: Arc<Tenant>, source: Arc<Resource>, mut task: Task) {
+    let copier = tenant.copier(DEADLINE);
     while task.status == Status::Running {
         let next_report = Instant::now() + REPORT_PAUSE;
-        match work(&tenant, &source, &mut task, next_report).await {
+        match work(&tenant, &copier, &source, &mut task, next_report).await {
             Ok(()) => {}
             Err(fault) if !fault.kind.is_of_sender() => sleep_until(next_report).await,
             Err(fault) => {
@@ -205,7 +212,13 @@ async fn run(tenant: Arc<Tenant>, source: Arc<Resource>, mut task: Task) {
 }
 
 /// Moves messages until `until`, or until the task is complete.
-async fn work(tenant: &Tenant, source: &Resource, task: &mut Task, until: Instant) -> Result<()> {
+async fn work(
+    tenant: &Tenant,
+    copier: &Producer,
+    source: &Resource,
+    task: &mut Task,
+    until: Instant,
+) -> Result<()> {
     let pause = Duration::from_secs(1) / task.rate.unwrap_or(RATE_MAX) as u32;
     let (wanted, mut next) =
         (Wanted { id: None, messages_max: 1, lease: MOVE_LEASE }, Instant::now());
@@ -229,7 +242,7 @@ async fn work(tenant: &Tenant, source: &Resource, task: &mut Task, until: Instan
         content.extras.system.retain(|name, _| !of_the_old.contains(&name.as_str()));
         content.extras.id = None;
         let moved = match task.destination.as_deref().or(origin) {
-            Some(target) => transfer(tenant, leased, content, target).await,
+            Some(target) => transfer(tenant, copier, leased, content, target).await,
             None => Err(error::Kind { code: "CouldNotDetermineMessageSource", ..error::PARAMETER }
                 .because("")),
         };

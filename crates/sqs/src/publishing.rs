@@ -18,12 +18,11 @@ use crate::{
     sha256,
     subscriptions::RAW,
     tenant::Resource,
-    topics::resource_in,
+    topics::{message_bytes_max, resource_in},
     uuid_of,
     wire::{Parameters, batch_result, without_empty},
 };
 
-const MESSAGE_BYTES_MAX: u64 = 256 << 10;
 const SUBJECT: &str = "Subject";
 /// Time to live of a message that no group waits for. Without one it would stay for the first.
 const UNWANTED_TTL: Duration = Duration::from_secs(10);
@@ -106,10 +105,10 @@ impl Call<'_> {
             None => self.topic_name()?,
         };
         let content = read(parameters, "")?;
-        if content.bytes() > MESSAGE_BYTES_MAX {
+        let topic = self.tenant.cached(Sns, name).await?;
+        if content.bytes() > message_bytes_max(&topic) {
             return Err(bad("Message too long"));
         }
-        let topic = self.tenant.cached(Sns, name).await?;
         let message = self.message_of(&topic, parameters, content)?;
         self.hand_over(&topic, vec![message]).await?.remove(0)
     }
@@ -124,7 +123,7 @@ impl Call<'_> {
             bytes += content.bytes();
             messages.push(self.message_of(&topic, entry, content)?);
         }
-        if bytes > MESSAGE_BYTES_MAX {
+        if bytes > message_bytes_max(&topic) {
             let why = "The length of all the messages put together is more than the limit.";
             return Err(error::BATCH_TOO_LONG.because(why));
         }

@@ -2,7 +2,7 @@
 
 use std::{
     collections::BTreeMap,
-    sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak, atomic::AtomicUsize},
+    sync::{Arc, Mutex, MutexGuard, PoisonError, Weak, atomic::AtomicUsize},
     time::Duration,
 };
 
@@ -44,7 +44,9 @@ pub struct Tenant {
     /// By address.
     resources: Mutex<BTreeMap<String, Arc<Resource>>>,
     /// Gets what it reads of queues and topics whose messages are to be forwarded.
-    pub(crate) sources: OnceLock<mpsc::UnboundedSender<Arc<Resource>>>,
+    pub(crate) sources: Mutex<Option<mpsc::UnboundedSender<Arc<Resource>>>>,
+    /// One permit, for the thread that applies its filter policies.
+    pub(crate) filtering: Semaphore,
     long_polls: Mutex<BTreeMap<String, Weak<Semaphore>>>,
     pub(crate) buffered: Buffered,
 }
@@ -102,9 +104,15 @@ impl Tenant {
             pulling,
             resources,
             sources,
+            filtering: Semaphore::new(1),
             long_polls,
             buffered,
         }))
+    }
+
+    /// A producer for copies of stored messages. A full quota does not stop it.
+    pub(crate) fn copier(&self, deadline: Duration) -> Producer {
+        self.client.producer(ProducerOptions::default().deadline(deadline).forwards(true))
     }
 
     pub(crate) fn principal(&self) -> &str {
@@ -182,7 +190,7 @@ impl Tenant {
             version,
             read_at,
         });
-        if let Some(sources) = self.sources.get()
+        if let Some(sources) = &*lock(&self.sources)
             && resource.definition.targets().next().is_some()
         {
             let _is_stopping = sources.send(Arc::clone(&resource)).is_err();

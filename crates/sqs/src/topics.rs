@@ -7,7 +7,7 @@ use swarmmq_client::{AddressOptions, Order, admin::address::UNLIMITED_ATTEMPTS};
 
 use crate::{
     call::{Call, statement},
-    definition::{Definition, Texts},
+    definition::{Definition, MESSAGE_BYTES_MAX, STORED_BYTES_MAX, Texts},
     error::{self, Fault, Result, bad},
     names::{
         self,
@@ -51,6 +51,15 @@ const OWNER_ACTIONS: [&str; 8] = [
     "Publish",
 ];
 const PAGE_ITEMS: usize = 100;
+const SIZE: &str = "MaximumMessageSize";
+const SIZE_MIN: u64 = 1 << 10;
+const SIZE_DEFAULT: u64 = 256 << 10;
+
+/// The limit of a topic for one message, and for one batch.
+pub(crate) fn message_bytes_max(topic: &Resource) -> u64 {
+    let size = topic.definition.attributes.get(SIZE);
+    size.and_then(|size| size.parse().ok()).unwrap_or(SIZE_DEFAULT)
+}
 
 /// The service that a form is for. Its version says that, but a form made by hand may lack one.
 pub(crate) fn service_of(form: &Value) -> Service {
@@ -147,7 +156,8 @@ impl Call<'_> {
                     // topic for the others. Quotas and shares still bound it.
                     let options = AddressOptions::default()
                         .attempts_max(UNLIMITED_ATTEMPTS)
-                        .backlog_bytes_max(1 << 50);
+                        .backlog_bytes_max(1 << 50)
+                        .message_bytes_max(STORED_BYTES_MAX);
                     tenant.client.update_address(&address, options).await?;
                     if tenant.write(&topic, &new).await? {
                         break;
@@ -160,7 +170,8 @@ impl Call<'_> {
 
     /// Fails if a topic that exists has other attributes or tags than `new`.
     fn compare_topic(&self, topic: &Resource, new: &Definition) -> Result<()> {
-        let has = self.all_of(topic);
+        let mut has = self.all_of(topic);
+        has.insert(SIZE.into(), message_bytes_max(topic).to_string());
         if new.attributes.iter().any(|(name, value)| has.get(name) != Some(value)) {
             return Err(bad("Attributes Reason: Topic already exists with different attributes"));
         }
@@ -226,6 +237,11 @@ impl Call<'_> {
         let (name, attribute) = (self.topic_name()?, self.parameters.required("AttributeName")?);
         let value = self.parameters.text("AttributeValue")?.unwrap_or_default();
         let value = checked(attribute, value.to_owned(), names::is_fifo(name)).map_err(bad)?;
+        if attribute == SIZE {
+            // A topic of an earlier release has the default limit of an address.
+            let options = AddressOptions::default().message_bytes_max(STORED_BYTES_MAX);
+            self.tenant.client.update_address(&self.tenant.address_of(Sns, name)?, options).await?;
+        }
         let changes = Texts::from([(attribute.to_owned(), value)]);
         let change = |it: &mut Definition| {
             it.set(&changes);
@@ -303,6 +319,12 @@ fn checked(name: &str, value: String, is_fifo: bool) -> std::result::Result<Stri
         "ContentBasedDeduplication" if is_fifo => one_of(&["true", "false"]),
         "ContentBasedDeduplication" if one_of(&["false"]).is_ok() => Ok(String::new()),
         "FifoThroughputScope" if is_fifo => one_of(&["Topic", "MessageGroup", ""]),
+        SIZE => match value.parse() {
+            Ok(bytes @ SIZE_MIN..=MESSAGE_BYTES_MAX) => Ok(bytes.to_string()),
+            _ => Err(format!(
+                "{SIZE}: Invalid value [{value}]. Must be from {SIZE_MIN} to {MESSAGE_BYTES_MAX}."
+            )),
+        },
         "SignatureVersion" => one_of(&["1", "2", ""]),
         "Policy" | "DeliveryPolicy" if !value.is_empty() => match serde_json::from_str(&value) {
             Ok(policy @ Value::Object(_)) if name == "Policy" => Ok(policy.to_string()),

@@ -6,6 +6,8 @@ import json
 import os
 import pathlib
 import re
+import shutil
+import signal
 import socket
 import subprocess
 import sys
@@ -37,9 +39,9 @@ def swarmmq(line):
     return subprocess.run([PROGRAM, *line.split()], check=True, stdout=subprocess.PIPE, text=True).stdout
 
 
-def front_end(port, options="--any-credentials"):
+def front_end(port, options="--any-credentials", **more):
     words = [PROGRAM, "sqs", "--listen", f"127.0.0.1:{port}", "--account", "123456789012"]
-    process = subprocess.Popen(words + options.split(), stdout=subprocess.PIPE)
+    process = subprocess.Popen(words + options.split(), stdout=subprocess.PIPE, **more)
     assert b"serving" in process.stdout.readline()
     return process
 
@@ -82,7 +84,7 @@ def native_clients_see_the_same_messages():
     swarmmq("send sqs.mixed two --header colour=red")
     [message] = receive(sqs, url, MessageAttributeNames=["All"])
     assert (message["Body"], message["MessageAttributes"]) == ("two", colour)
-    swarmmq("address rm sqs.mixed")
+    swarmmq("address rm sqs.mixed --yes")
     assert refusal(sqs.send_message, QueueUrl=url, MessageBody="x")[0].endswith("NonExistentQueue")
     assert "sqs.mixed" not in swarmmq("address ls")
     swarmmq("send sqs.-fifo.early x")
@@ -165,7 +167,64 @@ def a_disabled_tenant_is_refused_and_stops_no_other():
     front_end(9339, "--credentials keys.toml")
     assert [status(of(key, 9339)) for key in ["ann", "bob"]] == [403, 200]
     swarmmq("access enable ann")
-    until("it is served again", lambda: status(of("ann", 9329)) == 200)
+    until("it is served again", lambda: status(of("ann", 9329)) == status(of("ann", 9339)) == 200)
+
+
+def keys_and_certificates_follow_their_files():
+    keys, log = pathlib.Path("changing.toml"), pathlib.Path("changing.log")
+    keys.touch(0o600)
+    entries = {
+        key: f'[keys.{key}]\nsecret = "{key * 8}"\nkeyring = "{name}.keyring"\nprefix = "{name}"\n'
+        for key, name in {"old": "ann", "new": "ann", "bob": "bob", "eve": "absent"}.items()
+    }
+    keys.write_text(entries["old"])
+    shutil.copytree("tls", "changing")
+    options = "--credentials changing.toml --certificate changing/node-9.pem --certificate-key changing/node-9.key"
+    process = front_end(9340, options, stderr=log.open("w"))
+
+    def of(key, service="sqs", authority="ca/ca.pem"):
+        return client("https://localhost:9340", service, verify=authority, aws_access_key_id=key, aws_secret_access_key=key * 8)
+
+    def works(key, authority="ca/ca.pem"):
+        try:
+            return bool(of(key, authority=authority).list_queues())
+        except (botocore.exceptions.ClientError, botocore.exceptions.SSLError):
+            return False
+
+    def changes(path, text, report):
+        before = log.read_text().count(report)
+        path.write_text(text)
+        until(report, lambda: log.read_text().count(report) > before)
+
+    for half_written in ["", entries["new"][:20]]:
+        changes(keys, half_written, "the previous access keys stay")
+        assert works("old") and not works("new")
+    url = of("old").create_queue(QueueName="rotated")["QueueUrl"]
+    with concurrent.futures.ThreadPoolExecutor() as pool:
+        long_poll = pool.submit(refusal, of("old").receive_message, QueueUrl=url, WaitTimeSeconds=20)
+        # Its response shows that the front end has had time for the earlier request.
+        assert not receive(of("old"), url, WaitTimeSeconds=1)
+        changes(keys, entries["new"] + entries["bob"] + entries["eve"], "eve is left out")
+        assert long_poll.result() == ("InvalidClientTokenId", 403)
+    until("a new principal is served", lambda: works("bob"))
+    assert works("new") and not works("old")
+    topic = of("bob", "sns").create_topic(Name="added")["TopicArn"]
+    arn = attribute(of("bob"), of("bob").create_queue(QueueName="added")["QueueUrl"], "QueueArn")
+    of("bob", "sns").subscribe(TopicArn=topic, Protocol="sqs", Endpoint=arn)
+    of("bob", "sns").publish(TopicArn=topic, Message="x")
+    assert receive(of("bob"), "added", WaitTimeSeconds=20)
+
+    swarmmq("certs init --out renewed-ca")
+    swarmmq("certs issue --ca renewed-ca --node 9 --hosts localhost --out renewed")
+    changes(pathlib.Path("changing/node-9.pem"), pathlib.Path("renewed/node-9.pem").read_text(), "the previous certificate stays")
+    assert works("new")
+    changes(pathlib.Path("changing/node-9.key"), pathlib.Path("renewed/node-9.key").read_text(), "certificate reloaded")
+    assert works("new", "renewed-ca/ca.pem") and not works("new")
+    process.send_signal(signal.SIGHUP)
+    changes(keys, "[keys]", "the file has 0")
+    assert refusal(of("new", authority="renewed-ca/ca.pem").list_queues) == ("InvalidClientTokenId", 403)
+    process.terminate()
+    assert process.wait(20) == 0
 
 
 def a_fifo_receive_has_a_batch_of_a_group_and_the_time_of_its_first_receive():
@@ -280,13 +339,13 @@ def what_cannot_be_forwarded_waits_in_view_and_holds_up_nothing():
     for body in sent:
         sns.publish(TopicArn=topic, Message=body)
     assert bodies(own_sqs, "well", 300) == sent
-    until("status shows them", lambda: waiting() == ["own.jobs.dlq", "sqs.-topic.news", "sqs.-topic.news"])
+    until("status shows them", lambda: waiting() == ["own.jobs.dlq", "sqs.-topic.news"])
 
     front_end(9330, "--any-credentials --prefix own")
     own_sqs.create_queue(QueueName="removed")
     swarmmq("address set sqs.full --backlog-bytes 1GiB")
     assert bodies(client("http://localhost:9330"), "dead", 1) == ["poison"]
-    assert bodies(own_sqs, "full", 300) == bodies(own_sqs, "removed", 300) == sent
+    assert bodies(own_sqs, "full", 300) == sent and not bodies(own_sqs, "removed", 0)
     until("status is calm", lambda: not waiting())
 
 
@@ -313,9 +372,12 @@ def a_message_meets_the_filter_of_its_time():
     topic, arn = sns.create_topic(Name="times")["TopicArn"], "arn:aws:sqs:us-east-1:123456789012:later"
     attributes = {"FilterPolicyScope": "MessageBody", "RawMessageDelivery": "true"}
     subscription = sns.subscribe(TopicArn=topic, Protocol="sqs", Endpoint=arn, Attributes=attributes)["SubscriptionArn"]
+    sqs.create_queue(QueueName="later")
+    [group] = json.loads(swarmmq("address info sqs.-topic.times --json"))["groups"]
+    swarmmq(f"group pause sqs.-topic.times {group['name']}")
     for wanted in range(20):
         if wanted == 3:
-            sqs.create_queue(QueueName="later")
+            swarmmq(f"group resume sqs.-topic.times {group['name']}")
         sns.set_subscription_attributes(SubscriptionArn=subscription, AttributeName="FilterPolicy", AttributeValue=f'{{"n": [{wanted}]}}')
         for number in [wanted - 1, wanted, wanted + 1]:
             sns.publish(TopicArn=topic, Message=json.dumps({"n": number, "at": wanted}))
@@ -440,6 +502,7 @@ CHECKS = [
     signatures_and_tls_keep_tenants_apart,
     forged_uploads_stop_only_large_requests_of_their_tenant,
     a_disabled_tenant_is_refused_and_stops_no_other,
+    keys_and_certificates_follow_their_files,
     a_fifo_receive_has_a_batch_of_a_group_and_the_time_of_its_first_receive,
     a_fifo_queue_keeps_its_delay_while_messages_are_delayed,
     a_caller_that_left_hides_nothing_and_a_stop_ends_long_polls,

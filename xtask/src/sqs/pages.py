@@ -184,7 +184,7 @@ def every_worker_continues_after_a_minute_without_nodes_and_a_restart_of_its_fro
 def the_sandbox_has_what_its_file_names():
     words = [PROGRAM, "sandbox", "--file", "sqs.toml", "--dir", "sandbox"]
     with subprocess.Popen(words, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL) as process:
-        assert b"serving" in process.stdout.readline()
+        assert b"serving SQS and SNS on 127.0.0.1:9324" in process.stdout.readline()
         sns, sqs = (boto3.client(name, endpoint_url="http://localhost:9324") for name in ["sns", "sqs"])
         state = {"state": {"DataType": "String", "StringValue": "paid"}}
         sns.publish(TopicArn="arn:aws:sns:us-east-1:000000000000:orders", Message="x", MessageAttributes=state)

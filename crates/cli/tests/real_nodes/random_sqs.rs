@@ -415,12 +415,11 @@ impl Caller<'_> {
     }
 
     fn delete(&mut self, held: &Held) {
-        let settlement = if self.is_fifo() { Settlement::Ack } else { Settlement::LateAck };
+        let settlement =
+            if self.is_fifo() { Settlement::Ack } else { Settlement::AckOverLaterPull };
         let call = (held, Call::Settle(held.delivery, settlement));
-        // A FIFO queue confirms no deletion of a message that comes again.
-        if self.use_handle("DeleteMessage", json!({"ReceiptHandle": held.handle}), call)
-            && self.is_fifo()
-        {
+        // No queue confirms the deletion of a message that comes again.
+        if self.use_handle("DeleteMessage", json!({"ReceiptHandle": held.handle}), call) {
             self.record(Call::Gone(held.delivery), (self.now(), self.now()), Outcome::Done);
         }
     }

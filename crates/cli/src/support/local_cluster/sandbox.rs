@@ -4,12 +4,16 @@ use std::{
     fs,
     net::SocketAddr,
     path::{Path, PathBuf},
+    sync::Arc,
 };
 
 use clap::Args;
 use serde_json::json;
 use swarmmq_sqs::{Callers, Config, Declaration, Tenant};
-use tokio::{net::TcpListener, sync::oneshot};
+use tokio::{
+    net::TcpListener,
+    sync::{oneshot, watch},
+};
 
 use super::{
     Make,
@@ -35,7 +39,8 @@ pub(crate) struct ServeArgs {
     #[arg(long, value_name = "FILE")]
     file: Option<PathBuf>,
     /// Address and port to serve
-    #[arg(long, value_name = "IP:PORT", default_value = "0.0.0.0:9324")]
+    #[arg(long, value_name = "IP:PORT", env = "SWARMMQ_SANDBOX_LISTEN")]
+    #[arg(default_value = "127.0.0.1:9324")]
     listen: SocketAddr,
     /// Directory of the data
     #[arg(long, default_value = LOCAL)]
@@ -143,7 +148,8 @@ async fn front_end(
             "serving SQS and SNS on {address}; for clients: AWS_ENDPOINT_URL={endpoint}"
         )),
     }
-    let (callers, account) = (Callers::Any(tenant), ACCOUNT.to_owned());
+    let (_, callers) = watch::channel(Arc::new(Callers::Any(tenant)));
+    let account = ACCOUNT.to_owned();
     let config = Config { callers, account, public_url: None, tls: None, is_sandbox: true };
     swarmmq_sqs::serve(listener, config, std::future::pending()).await;
     Ok(0)
