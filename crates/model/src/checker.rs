@@ -13,7 +13,7 @@ use std::{
 use crate::{
     history::{
         Call, Delivery, DeliveryId, History, MessageId, Naming, Operation, Order, Outcome,
-        Position, Settings, Settlement, Start, Timing,
+        Position, Settings, Start, Timing,
     },
     queue::{Lease, Stage, State, Step},
     search::{self, Pending, Stuck},

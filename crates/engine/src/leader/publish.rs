@@ -374,7 +374,8 @@ impl Leader {
         // Its quota stops only the requests of a requester: a refused reply delays those to others.
         let requester =
             Owner::of_replies(address).filter(|it| catalog.access.names().contains_key(it));
-        if requester.is_some() && self.check_capacity(cx, index, requester, 0).is_err() {
+        let share = StorageLimit { quota_bytes: 0, overdraft_bytes: 0 };
+        if requester.is_some() && self.check_capacity(cx, index, requester, share).is_err() {
             return Err(Code::BacklogFull);
         }
         // Only the size limits the backlog. Messages may wait for any time (safety rule 9).
