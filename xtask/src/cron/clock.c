@@ -24,7 +24,8 @@ time_t time(time_t *out) {
 
 unsigned sleep(unsigned seconds) {
     while (wait(NULL) > 0 || errno == EINTR) {}
-    now += seconds;
+    // Cron pauses briefly between the jobs that it catches up on. They are all due at once.
+    if (seconds >= 30) now += seconds;
     if (now >= end) _exit(0);
     return 0;
 }
