@@ -69,7 +69,8 @@ fn publication(body: &str) -> Value {
 }
 
 fn stored(dev: &Dev, address: &str) -> u64 {
-    last(&dev.run(&["address", "info", address, "--json"]))["messages"].as_u64().unwrap()
+    let info = last(&dev.run(&["address", "info", address, "--json"]));
+    info["shards"].as_array().unwrap().iter().map(|shard| shard["messages"].as_u64().unwrap()).sum()
 }
 
 #[test]
