@@ -397,11 +397,15 @@ impl Caller<'_> {
         messages.is_empty()
     }
 
-    /// Uses a handle. A success says that it has acted only while its lease lasts.
+    /// Uses a handle. A success says that it has acted only while its lease lasts, and only if no
+    /// earlier handle can have deleted the message.
     fn use_handle(&mut self, action: &str, parameters: Value, (held, call): (&Held, Call)) -> bool {
         let (invoked, reply, completed) = (self.now(), self.call(action, parameters), self.now());
+        let may_be_gone = matches!(call, Call::Settle(_, Settlement::AckOverLaterPull));
         let (outcome, latest) = match &reply {
-            Reply::Done(_) if completed < held.holds_until => (Outcome::Done, completed),
+            Reply::Done(_) if completed < held.holds_until && !may_be_gone => {
+                (Outcome::Done, completed)
+            }
             Reply::Done(_) => (Outcome::Unknown, completed),
             Reply::Refused(why) => {
                 assert!(why.contains("has expired") || why.contains("not available"), "{why}");
