@@ -163,6 +163,7 @@ mod tests {
     }
 }
 
+/// `xtask/src/cron/judge.py` runs this.
 #[cfg(test)]
 mod by_hand {
     use std::collections::BTreeSet;
@@ -207,7 +208,7 @@ mod by_hand {
     }
 
     #[test]
-    #[ignore = "xtask/src/cron/judge.py runs it"]
+    #[ignore = "long"]
     fn the_ticks_are_those_that_debians_cron_has_recorded() {
         let path = std::env::var("SWARMMQ_CRON_VERDICTS").unwrap();
         let rows = std::fs::read_to_string(path).unwrap();

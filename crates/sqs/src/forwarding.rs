@@ -51,7 +51,7 @@ const PAUSE_MAX: Duration = Duration::from_secs(3);
 /// Pause for a single message that its queue refuses.
 const REFUSED_PAUSE: Duration = Duration::from_secs(60);
 
-/// How often each [`Fate`] and each error came.
+/// How often each [`Outcome`] and each error came.
 pub(crate) type Counts = Mutex<BTreeMap<&'static str, u64>>;
 
 /// A group whose messages are forwarded.
@@ -208,7 +208,7 @@ struct Plan {
 
 /// Why an original is not needed any more.
 #[derive(Clone, Copy)]
-enum Fate {
+enum Outcome {
     Copied,
     /// The filter of its time does not pass it.
     Filtered,
@@ -216,7 +216,7 @@ enum Fate {
     Discarded,
 }
 
-impl Fate {
+impl Outcome {
     /// Its label in the metric.
     fn code(self) -> &'static str {
         match self {
@@ -322,13 +322,13 @@ impl Forwarder<'_> {
         plan: &Plan,
         leased: &[Leased],
         contents: Vec<Content>,
-    ) -> Result<Vec<Result<Fate>>> {
+    ) -> Result<Vec<Result<Outcome>>> {
         let passed = self.filter(plan, contents).await;
         let addresses = &self.target_addresses(plan).await?;
         let copies = leased.iter().zip(passed).map(|(one, content)| async move {
             match content {
                 Some(content) => self.copy(plan, addresses, &one.message, content).await,
-                None => Ok(Fate::Filtered),
+                None => Ok(Outcome::Filtered),
             }
         });
         Ok(join_all(copies).await)
@@ -381,8 +381,8 @@ impl Forwarder<'_> {
         addresses: &[String],
         seen: &Seen,
         content: Content,
-    ) -> Result<Fate> {
-        let Some(address) = addresses.first() else { return Ok(Fate::Discarded) };
+    ) -> Result<Outcome> {
+        let Some(address) = addresses.first() else { return Ok(Outcome::Discarded) };
         let copy = match &plan.rule {
             Rule::Letters(redrive) => letter(&plan.source, redrive, (seen, content), address),
             Rule::Notifications(own) => notification((&plan.source, own), (seen, content), address),
@@ -399,15 +399,15 @@ impl Forwarder<'_> {
             }
             (sent, _) => _ = sent?,
         }
-        Ok(Fate::Copied)
+        Ok(Outcome::Copied)
     }
 
     /// Ends the lease of an original. Fails if its route has to pause.
-    async fn settle(&self, leased: &Leased, copied: Result<Fate>) -> Result<()> {
+    async fn settle(&self, leased: &Leased, copied: Result<Outcome>) -> Result<()> {
         let (client, receipt) = (&self.tenant.client, &leased.receipt);
         // With any status, the message is settled or another front end has it.
         let (code, _status) = match copied {
-            Ok(fate) => (fate.code(), client.ack_late(receipt).await?),
+            Ok(outcome) => (outcome.code(), client.ack_late(receipt).await?),
             Err(Fault { kind: kind @ error::PARAMETER, .. }) => {
                 (kind.name, client.release(receipt, REFUSED_PAUSE).await?)
             }
