@@ -146,7 +146,8 @@ impl Puller {
 ///
 /// The client repeats it until [`Options::deadline`](crate::Options::deadline). It ends with
 /// [`Error::Unknown`] if there is no response by then, or if a copy without a response may be what
-/// ended the lease. Calling again is always safe: a receipt never acts on a later lease.
+/// ended the lease. Calling again is always safe: a receipt acts on a later lease
+/// only through [`SwarmMq::ack_over_later_pull`].
 impl SwarmMq {
     /// Returns a handle that pulls messages of `address` in `group`. Creates both if they do not
     /// exist, and fails like [`SwarmMq::subscribe`].
@@ -177,6 +178,15 @@ impl SwarmMq {
     /// [`ReceiptStatus::Stale`] while another consumer has the message, and after a seek.
     pub async fn ack_late(&self, receipt: &LeaseReceipt) -> Result<ReceiptStatus, Error> {
         self.use_receipt(receipt, (SettleAction::Ack, true), "").await
+    }
+
+    /// Like [`SwarmMq::ack_late`], but it also takes the message from a later pull, whose receipt
+    /// is then [`ReceiptStatus::Gone`]. Before data format 4 it is the same as `ack_late`.
+    pub async fn ack_over_later_pull(
+        &self,
+        receipt: &LeaseReceipt,
+    ) -> Result<ReceiptStatus, Error> {
+        self.use_receipt(receipt, (SettleAction::Ack, true), SettleReceipt::ANY_PULL).await
     }
 
     /// Extends or shortens a lease, so that it ends `lease` from now. Fails with code `limit` if

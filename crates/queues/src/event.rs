@@ -312,6 +312,7 @@ impl Event {
     /// that a new event cannot pass as one that released builds read.
     pub fn format(&self) -> u8 {
         match self {
+            Self::ReceiptUsed { usage, .. } => usage.format(),
             Self::Opened(_)
             | Self::Closed(_)
             | Self::Skipped { .. }
@@ -326,7 +327,6 @@ impl Event {
             | Self::GroupRepositioned { .. }
             | Self::Checkout { .. }
             | Self::Pulled { .. }
-            | Self::ReceiptUsed { .. }
             | Self::Prolonged { .. }
             | Self::Begun { .. }
             | Self::Departed { .. }

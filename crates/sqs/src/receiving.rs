@@ -3,7 +3,7 @@
 //! A visibility timeout is a pulled lease, and each that ends is a failed attempt. So the number of
 //! the attempt is the receive count, and after the last one the nodes make a dead letter.
 
-use std::time::Duration;
+use std::{collections::BTreeSet, time::Duration};
 
 use futures_util::future::join_all;
 use serde_json::{Value, json};
@@ -14,7 +14,7 @@ use crate::{
     call::Call,
     definition::{VISIBILITY_MAX_S, WAIT_MAX_S},
     error::{self, Result, invalid, missing},
-    message::{Content, attributes_digest, body_digest, is_selected, read_token},
+    message::{Content, Selection, attributes_digest, body_digest, read_token},
     names::Service::Sqs,
     now_ms,
     sending::sequence_number,
@@ -30,6 +30,9 @@ pub(crate) const FIRST_RECEIVED_AT: &str = "ApproximateFirstReceiveTimestamp";
 pub(crate) const SOURCE_ARN: &str = "DeadLetterQueueSourceArn";
 /// The lease of a message that is visible again at once, until it has been returned.
 const LEASE_MIN: Duration = Duration::from_secs(1);
+const EXPIRED: &str = "The receipt handle has expired.";
+const NOT_IN_FLIGHT: &str =
+    "Message does not exist or is not available for visibility timeout change.";
 
 /// What one receive wants from the cluster.
 #[derive(Clone, Copy)]
@@ -109,24 +112,45 @@ impl Call<'_> {
         let messages_max = parameters.number("MaxNumberOfMessages", 1..=10)?.unwrap_or(1) as u16;
         let wait = seconds("WaitTimeSeconds", WAIT_MAX_S, "ReceiveMessageWaitTimeSeconds")?;
         let hidden_for = seconds("VisibilityTimeout", VISIBILITY_MAX_S, "VisibilityTimeout")?;
-        let system =
-            [parameters.texts("AttributeNames")?, parameters.texts("MessageSystemAttributeNames")?]
-                .concat();
-        let own = parameters.texts("MessageAttributeNames")?;
+        let mut system = BTreeSet::from_iter(parameters.texts("AttributeNames")?);
+        system.extend(parameters.texts("MessageSystemAttributeNames")?);
+        let own = Selection::new(&parameters.texts("MessageAttributeNames")?);
         let id = read_token(parameters, "ReceiveRequestAttemptId")?.filter(|_| queue.is_fifo);
         let id = id.map(|id| {
             PullId(u128::from_be_bytes(*sha256(id.as_bytes()).first_chunk().expect("32 bytes")))
         });
         let wanted = Wanted { id, messages_max, lease: hidden_for.max(LEASE_MIN) };
-        let leased = self.lease(&queue, wanted, Instant::now() + wait).await?;
+        let mut leased = self.lease(&queue, wanted, Instant::now() + wait).await?;
         if hidden_for.is_zero() {
             let shown =
                 join_all(leased.iter().map(|one| self.hide(&one.receipt, hidden_for))).await;
             shown.into_iter().try_for_each(|status| status.map(drop))?;
+        } else if id.is_some() {
+            leased = self.restart_timeouts(leased, hidden_for).await?;
         }
         let messages: Vec<Value> =
             leased.iter().map(|one| to_json(&queue, one, &system, &own)).collect();
         Ok(object([("Messages", messages.into())]))
+    }
+
+    /// A repeated receive finds leases that have begun earlier. Gives each the whole `time` again,
+    /// and leaves out those that have ended meanwhile.
+    async fn restart_timeouts(&self, leased: Vec<Leased>, time: Duration) -> Result<Vec<Leased>> {
+        let client = &self.tenant.client;
+        let restarts =
+            join_all(leased.iter().map(|one| client.set_lease(&one.receipt, time))).await;
+        let mut hidden = Vec::new();
+        for (one, restart) in leased.into_iter().zip(restarts) {
+            match restart {
+                // No timeout ends later than 12 hours after the first receive.
+                Ok(ReceiptStatus::Done) | Err(Error::Failed { code: Code::Limit, .. }) => {
+                    hidden.push(one);
+                }
+                Ok(ReceiptStatus::Stale | ReceiptStatus::Gone) => {}
+                Err(error) => return Err(error.into()),
+            }
+        }
+        Ok(hidden)
     }
 
     async fn lease(&self, queue: &Resource, wanted: Wanted, until: Instant) -> Result<Vec<Leased>> {
@@ -195,42 +219,61 @@ impl Call<'_> {
                 "The input receipt handle \"{handle:.1100}\" is not a valid receipt handle."
             ))
         })?;
-        let status = if !action.starts_with("Delete") {
-            let seconds = parameters.number("VisibilityTimeout", 0..=VISIBILITY_MAX_S)?;
-            self.hide(
-                &receipt,
-                Duration::from_secs(seconds.ok_or_else(|| missing("VisibilityTimeout"))?),
-            )
-            .await?
-        } else if queue.is_fifo {
-            client.ack(&receipt).await?
-        } else {
-            client.ack_late(&receipt).await?
+        let refusal = match action.starts_with("Delete") {
+            true => self.delete(queue, &receipt).await?,
+            false => self.change_visibility(queue, &receipt, parameters).await?,
         };
-        // A standard queue does not say that a handle came too late.
-        match status {
-            ReceiptStatus::Stale if queue.is_fifo => {
-                Err(invalid("ReceiptHandle", handle, "The receipt handle has expired."))
-            }
-            ReceiptStatus::Gone if !action.starts_with("Delete") => Err(invalid(
-                "ReceiptHandle",
-                handle,
-                "Message does not exist or is not available for visibility timeout change.",
-            )),
-            _ => Ok(json!({})),
-        }
+        refusal.map_or(Ok(json!({})), |why| Err(invalid("ReceiptHandle", handle, why)))
+    }
+
+    /// Returns why the message stays, if it does.
+    async fn delete(
+        &self,
+        queue: &Resource,
+        receipt: &LeaseReceipt,
+    ) -> Result<Option<&'static str>> {
+        let client = &self.tenant.client;
+        let status = match queue.is_fifo {
+            true => client.ack(receipt).await?,
+            // Otherwise a job that takes longer than its timeout would run for ever.
+            false => client.ack_over_later_pull(receipt).await?,
+        };
+        Ok((status == ReceiptStatus::Stale).then_some(EXPIRED))
+    }
+
+    /// Returns why the timeout was not changed, if it was not.
+    async fn change_visibility(
+        &self,
+        queue: &Resource,
+        receipt: &LeaseReceipt,
+        parameters: Parameters<'_>,
+    ) -> Result<Option<&'static str>> {
+        let seconds = parameters.number("VisibilityTimeout", 0..=VISIBILITY_MAX_S)?;
+        let time = Duration::from_secs(seconds.ok_or_else(|| missing("VisibilityTimeout"))?);
+        Ok(match self.hide(receipt, time).await? {
+            ReceiptStatus::Done => None,
+            ReceiptStatus::Stale if queue.is_fifo => Some(EXPIRED),
+            // The caller wants its timeout to end, and it has ended.
+            ReceiptStatus::Stale if time.is_zero() => None,
+            ReceiptStatus::Stale | ReceiptStatus::Gone => Some(NOT_IN_FLIGHT),
+        })
     }
 }
 
 /// * `system`, `own`: which system attributes and attributes the caller wants.
-fn to_json(queue: &Resource, leased: &Leased, system: &[&str], own: &[&str]) -> Value {
+fn to_json(
+    queue: &Resource,
+    leased: &Leased,
+    system: &BTreeSet<&str>,
+    own: &Selection<'_>,
+) -> Value {
     let Content { body, group, mut extras } = content_of(leased);
     let (seen, all) = (&leased.message, &mut extras.system);
     all.extend(group.map(|group| ("MessageGroupId".into(), group)));
     all.extend(queue.is_fifo.then(|| ("SequenceNumber".into(), sequence_number(seen.offset))));
-    all.retain(|name, _| system.contains(&"All") || system.contains(&name.as_str()));
-    all.extend(system.contains(&"SwarmMqId").then(|| ("SwarmMqId".into(), seen.id.to_string())));
-    extras.attributes.retain(|name, _| is_selected(own, name));
+    all.retain(|name, _| system.contains("All") || system.contains(name.as_str()));
+    all.extend(system.contains("SwarmMqId").then(|| ("SwarmMqId".into(), seen.id.to_string())));
+    extras.attributes.retain(|name, _| own.has(name));
     let attributes = extras.attributes.iter().map(|(name, it)| (name.as_str(), it.to_json()));
     object([
         ("MessageId", extras.id.into()),

@@ -64,6 +64,7 @@ mod shards;
 mod shares;
 mod soak;
 mod spans;
+mod sqs_rules;
 mod tls;
 mod upgrading;
 mod workers;

@@ -518,7 +518,8 @@ impl Clients {
             let why = "the receipt is from another cluster";
             return self.fail(connection, request, Code::WrongCluster, why);
         }
-        let Some(usage) = ReceiptUse::of(frame, cx.settings.lease_max) else {
+        let format = cx.shards.catalog().members.format;
+        let Some(usage) = ReceiptUse::of(frame, cx.settings.lease_max, format) else {
             return self.fail(connection, request, Code::Malformed, "a receipt starts no job");
         };
         let index = match cx.shards.find_data(receipt.shard) {
