@@ -186,6 +186,26 @@ fn with_five_replicas() -> Cluster {
     cluster
 }
 
+/// Found bug: nodes count as lost for some seconds after their return, and three replicas were
+/// healthy meanwhile.
+#[test]
+fn after_the_return_of_two_lost_nodes_no_node_is_healthy_before_there_are_five_replicas() {
+    let mut cluster = with_five_replicas();
+    assert_eq!(cluster.change("cluster.rebuild_after", "5s"), None);
+    [4, 5].into_iter().for_each(|node| cluster.kill(NodeId(node)));
+    cluster.until("all have three", WITHIN, |cluster| {
+        cluster.node(NodeId(1)).status().all_shards().all(|shard| shard.replicas.len() == 3)
+    });
+    [4, 5].into_iter().for_each(|node| cluster.start(NodeId(node)));
+    let healthy_view = |cluster: &mut Cluster| {
+        let mut views = (1..=5).map(|node| cluster.node(NodeId(node)).status());
+        views.find(|status| status.state() == swarmmq_admin::status::ClusterState::Healthy)
+    };
+    cluster.until("one is healthy", WITHIN, |cluster| healthy_view(cluster).is_some());
+    let status = healthy_view(&mut cluster).unwrap();
+    assert!(status.survives(&[NodeId(1), NodeId(2)]), "{status:?}");
+}
+
 #[test]
 fn fewer_replicas_never_mean_that_a_dead_one_stays_and_live_ones_go() {
     for second in (2..=4).map(NodeId) {

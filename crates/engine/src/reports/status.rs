@@ -196,6 +196,10 @@ fn shard_status(this: &NodeView<'_>, index: ShardIndex) -> (ShardStatus, Option<
         trouble(ShardTroubleKind::Behind, without(&in_sync, &remaining))
     } else if remaining.len() < placement.len().max(voters.len()) {
         trouble(ShardTroubleKind::TooFew, without(&remaining, &names(placement)))
+    } else if remaining.len() < members.replica_count() {
+        // The placement shrinks while nodes count as lost, which lasts beyond their return.
+        let lost = Vec::from_iter(members.lost.iter().map(|node| node.0));
+        trouble(ShardTroubleKind::TooFew, without(&remaining, &lost))
     } else {
         None
     };
