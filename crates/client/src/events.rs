@@ -39,7 +39,9 @@ pub enum ConnectionState {
     },
     /// The connection broke, and no node has accepted a new one yet.
     Disconnected,
-    /// The cluster no longer accepts the credentials. A new keyring may help.
+    /// The cluster no longer accepts the credentials, and a new keyring may help. Or all servers
+    /// belong to another cluster, as after a restore: then calls fail with `wrong_cluster`,
+    /// consumers end, and the program has to connect anew.
     #[non_exhaustive]
     Rejected {
         /// The refusal.

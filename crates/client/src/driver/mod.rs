@@ -12,6 +12,7 @@ mod consumers;
 mod direct;
 mod gateway_selection;
 mod keyring;
+mod other_cluster;
 mod producers;
 mod quorum;
 mod requests;
@@ -41,6 +42,7 @@ use tokio::sync::oneshot;
 use self::{
     background_attempt::ConnectResult,
     direct::DirectEvent,
+    other_cluster::FailedServers,
     state::{Closing, Gateway},
     tags::Owner,
 };
@@ -102,6 +104,7 @@ impl Driver {
 
     /// Makes one attempt, and serves the connection. False: the program is done.
     async fn connect(&mut self, attempt: Attempt) -> bool {
+        let server = attempt.server.clone();
         let connecting = Connection::open(attempt, self.access.clone(), self.clock);
         let Some(connected) = self.detached(connecting).await else { return false };
         if let Err(ConnectError(ConnectFailure::Refused { error, code: Some(Code::Quota) })) =
@@ -112,11 +115,13 @@ impl Driver {
         match connected.and_then(|gateway| self.admit(gateway)) {
             Ok(gateway) => self.serve_gateways(gateway).await,
             Err(ConnectError(failure)) => {
+                let failure = self.failed_servers.judge(server, failure, &self.options.servers);
                 self.trouble.failed(&failure);
                 self.reconnect.on_failed(self.clock.now(), failure);
                 if let Some(error) = self.reconnect.rejection().cloned() {
                     self.consumers.rejected();
                     self.states.set(ConnectionState::Rejected { error });
+                    self.fail_in_wrong_cluster();
                 }
                 true
             }
@@ -170,6 +175,7 @@ impl Driver {
     /// Starts or resumes sessions.
     fn connected(&mut self, connection: &Connection, ready: &ClientReady) {
         self.cluster = Some(ready.cluster);
+        self.failed_servers = FailedServers::default();
         self.reconnect.on_connected(self.clock.now(), ready.node, connection.server());
         let welcome = &ready.welcome;
         if self.first.is_some() {
@@ -507,6 +513,12 @@ impl Driver {
     }
 
     fn command(&mut self, command: Command) {
+        let command = match (command, self.wrong_cluster()) {
+            (Command::Submit { replies, .. }, Some(error)) => return replies.refuse(error),
+            (Command::OpenConsumer(new), Some(error)) => return respond(new.joined, Err(error)),
+            (Command::Request(request, _), Some(error)) => return request.fail(error),
+            (command, _) => command,
+        };
         match command {
             Command::OpenProducer { number, options, named } => {
                 self.producers.open(&mut self.tags, number, options, named);

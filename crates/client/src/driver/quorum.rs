@@ -5,7 +5,12 @@
 
 use std::time::Duration;
 
-use swarmmq_protocol::{frame::Availability, generation, id::ShardId};
+use swarmmq_protocol::{
+    error::{Code, Outcome},
+    frame::{Availability, Response},
+    generation,
+    id::ShardId,
+};
 use swarmmq_session::{
     quorum_search::Needs,
     reconnect::{ATTEMPT_TIMEOUT, Attempt},
@@ -14,10 +19,11 @@ use tokio::time::Instant;
 
 use super::{
     background_attempt::ConnectResult,
+    other_cluster,
     state::{Driver, Gateway},
 };
 use crate::{
-    ConnectionState,
+    ConnectionState, Error,
     connection::{ConnectError, Connection},
 };
 
@@ -39,11 +45,27 @@ impl Driver {
     /// Rejects servers of another cluster: they would accept repeated messages as new ones.
     fn same_cluster(&self, (connection, ready): Gateway) -> ConnectResult {
         match self.cluster {
-            Some(ours) if ours != ready.cluster => Err(ConnectError::transient(format!(
-                "a server belongs to cluster {} and not to {ours}",
-                ready.cluster
-            ))),
+            Some(ours) if ours != ready.cluster => Err(other_cluster::refusal(ours, ready.cluster)),
             _ => Ok((connection, ready)),
+        }
+    }
+
+    /// The error of every call while all servers belong to another cluster.
+    pub(super) fn wrong_cluster(&self) -> Option<Error> {
+        let is_wrong =
+            |error: &&Error| matches!(error, Error::Failed { code: Code::WrongCluster, .. });
+        self.reconnect.rejection().filter(is_wrong).cloned()
+    }
+
+    /// Ends what waits for the cluster, if another one has replaced it. Messages that may have been
+    /// sent keep their deadlines, and then name the cause.
+    pub(super) fn fail_in_wrong_cluster(&mut self) {
+        let Some(error) = self.wrong_cluster() else { return };
+        self.consumers.refuse(&error);
+        self.explain_deadlines(Some(other_cluster::CAUSE.to_owned()));
+        if let Error::Failed { code, message } = error {
+            let response = Response { outcome: Outcome::Failed, code: code.number(), message };
+            self.requests.refuse(&response);
         }
     }
 

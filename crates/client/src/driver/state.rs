@@ -18,6 +18,7 @@ use super::{
     direct::DirectConnections,
     gateway_selection::GatewaySelection,
     keyring::{Adopted, FileCheck, Keyring},
+    other_cluster::FailedServers,
     producers::Producers,
     requests::Requests,
     tags::{self, Tags},
@@ -53,6 +54,7 @@ pub(crate) struct Driver {
     pub(super) unreported: Option<(tokio::time::Instant, ClusterId)>,
     pub(super) cluster: Option<ClusterId>,
     pub(super) reconnect: Reconnect<Error>,
+    pub(super) failed_servers: FailedServers,
     pub(super) direct: DirectConnections,
     /// Attempt to replace a gateway that does not respond.
     pub(super) failover: BackgroundAttempt,
@@ -96,6 +98,7 @@ impl Driver {
             first: Some(first),
             cluster: None,
             reconnect: Reconnect::new(clock.now(), reconnect),
+            failed_servers: FailedServers::default(),
             direct: DirectConnections::new(),
             failover: BackgroundAttempt::default(),
             quorum_search: QuorumSearch::default(),
