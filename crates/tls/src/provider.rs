@@ -7,6 +7,9 @@
 //! So this crate enables no provider of `rustls` and has its own
 //! (docs/decisions/0022-one-cryptographic-library.md).
 
+#[cfg(feature = "tls12")]
+pub(crate) mod tls12;
+
 use std::{fmt, hint::black_box, sync::Arc};
 
 use ring::{
