@@ -10,7 +10,12 @@ use swarmmq_codec::{record, variants};
 use swarmmq_protocol::{
     id::{ShardId, Term},
     limits::{EXPORT_BYTES_MAX, EXPORT_RANGES_MAX},
+    time::WallTime,
 };
+
+/// As the time of [`BackupFollowed`](crate::request::AdminRequest::BackupFollowed): a backup is
+/// expected, and has saved nothing. The next complete backup ends that.
+pub const NOTHING_SAVED: WallTime = WallTime(0);
 
 record! {
     /// One step of copying a shard.

@@ -87,17 +87,18 @@ kinds! {
         Link = 46, "link", "A link works badly; only in the dashboard";
         GroupBehind = 47, "group_behind", "A group is behind; only in the dashboard";
         Unforwarded = 48, "unforwarded", "Messages wait for a front end to forward them";
-        BackupBehind = 49, "backup_behind", "The following backup is more than 30 s behind";
+        BackupBehind = 49, "backup_behind", "A backup has not succeeded, or the following one is more than 30 s behind";
     }
 }
 
 impl ProblemKind {
-    /// Whether an application can cause it on sound nodes, by what it stores or leaves unread. Such
-    /// a problem must neither hide another one nor keep an operator from maintenance (promise P4).
+    /// Whether a client can cause it on sound nodes, by what it stores, leaves unread or fails to
+    /// back up. Such a problem must neither hide another one nor keep an operator from maintenance
+    /// (promise P4).
     pub const fn is_of_usage(self) -> bool {
         use ProblemKind::*;
         matches!(self, BacklogFull | BacklogFilling | MemoryFilling | TableFilling | ShareFilling)
-            || matches!(self, GroupLimited | GroupBehind | Unforwarded)
+            || matches!(self, GroupLimited | GroupBehind | Unforwarded | BackupBehind)
     }
 }
 

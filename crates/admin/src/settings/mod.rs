@@ -274,7 +274,7 @@ const OVERRIDE: Revert = Revert::ByHand("`swarmmq override` does that for a limi
 settings! {
     "backup.keep_log" => KeepLog, keep_log: Duration = ms(0), Time(ms(0), days(30)),
         Revert::Deletes,
-        "How long nodes keep their log, so that the next backup has every moment since the previous one";
+        "How long nodes keep their log, so that the next backup has every moment since the previous one. Once a backup exists, they also keep its last 2 GiB";
     "batch.ack_linger" => AckLinger, ack_linger: Duration = ms(4), Time(ms(0), ms(100)),
         Revert::ByNode,
         "Longest time that an acknowledgement waits for a new message to share its disk write";

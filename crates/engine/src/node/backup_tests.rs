@@ -1,6 +1,6 @@
 //! Tests of backups: copies of shards from their leaders, and new clusters from these copies.
 
-use swarmmq_admin::export::{ExportPart, ExportRequest, ExportStep, LogRanges};
+use swarmmq_admin::export::{ExportPart, ExportRequest, ExportStep, LogRanges, NOTHING_SAVED};
 
 use super::*;
 use crate::replica::{
@@ -227,6 +227,24 @@ fn the_log_stays_for_the_next_backup_unless_the_disk_fills() {
 }
 
 #[test]
+fn once_a_backup_exists_the_log_stays_within_the_bounds_of_disk_and_memory() {
+    let little = 2 * u64::from(SEGMENT);
+    for (reserves, memory_bytes, stays) in
+        [(5, 1 << 30, true), (3, 1 << 30, false), (5, little, false)]
+    {
+        let mut story = Story::new(1);
+        story.back_up();
+        story.admin(AdminRequest::BackupCompleted);
+        story.churn();
+        story.leader().storage.memory_bytes = memory_bytes;
+        let free_bytes = reserves * story.leader().context.config.reserve_bytes;
+        story.cluster.input(NodeId(1), Input::DiskSpace { free_bytes });
+        story.cluster.pass(Duration::from_secs(62));
+        assert_eq!(story.back_up(), stays, "{reserves} reserves, {memory_bytes} bytes of memory");
+    }
+}
+
+#[test]
 fn a_leader_without_a_majority_exports_nothing() {
     let mut story = Story::new(3);
     let leader = story.cluster.leader(story.shard);
@@ -445,4 +463,62 @@ fn a_following_backup_that_falls_silent_is_a_problem_until_none_is_expected() {
     assert_eq!(after(followed(), 2), (Some(2), false));
     assert_eq!(after(followed(), 35), (Some(35), true));
     assert_eq!(after(AdminRequest::BackupFollowed(None), 3), (None, false));
+}
+
+impl Story {
+    /// The problems of backups that the gateway lists now.
+    fn backup_problems(&mut self) -> Vec<String> {
+        let problems = self.cluster.node(self.client.0).status().problems.into_iter();
+        let of_backups = problems.filter(|problem| problem.kind == ProblemKind::BackupBehind);
+        of_backups.map(|problem| problem.what).collect()
+    }
+}
+
+#[test]
+fn a_first_backup_is_a_problem_until_it_is_complete_and_a_later_one_only_if_it_fails() {
+    let mut story = Story::new(3);
+    story.shard = ShardId::CLUSTER;
+    assert_eq!(story.backup_problems(), [""; 0]);
+    story.begin();
+    assert_eq!(story.backup_problems(), ["no backup has succeeded yet"]);
+    assert_eq!(story.cluster.node(story.client.0).status().backup_lag_ms, None);
+    story.admin(AdminRequest::BackupCompleted);
+    assert_eq!(story.backup_problems(), [""; 0]);
+
+    story.begin();
+    assert_eq!(story.backup_problems(), [""; 0]);
+    story.admin(AdminRequest::BackupFollowed(Some(NOTHING_SAVED)));
+    assert_eq!(story.backup_problems(), ["the latest backup has not succeeded"]);
+    story.admin(AdminRequest::BackupCompleted);
+    assert_eq!(story.backup_problems(), [""; 0]);
+}
+
+#[test]
+fn another_backup_does_not_end_the_expectation_of_a_following_one() {
+    let mut story = Story::new(1);
+    story.admin(AdminRequest::BackupFollowed(Some(story.cluster.now.wall)));
+    story.admin(AdminRequest::BackupCompleted);
+    story.cluster.pass(Duration::from_secs(35));
+    assert_eq!(story.backup_problems(), ["the following backup is more than 30s behind"]);
+}
+
+#[test]
+fn the_passes_and_reports_of_a_following_backup_are_no_change_of_the_cluster() {
+    let mut story = Story::new(1);
+    story.shard = ShardId::CLUSTER;
+    story.back_up();
+    let mut is_change = |request| {
+        let before = story.download.changed_at();
+        story.cluster.pass(Duration::from_secs(1));
+        story.admin(request);
+        story.back_up();
+        story.download.changed_at() > before
+    };
+    let followed = || AdminRequest::BackupFollowed(Some(WallTime(u64::MAX)));
+    assert!(is_change(followed()), "a restore has to know that a backup follows");
+    assert!(!is_change(followed()));
+    assert!(is_change(AdminRequest::SettingSet {
+        name: "backup.keep_log".into(),
+        value: "1h".into()
+    }));
 }

@@ -5,8 +5,7 @@ use std::collections::BTreeMap;
 use swarmmq_admin::{
     address,
     dead_letter::DeadLetterRequest,
-    export::{ExportRequest, ExportStep},
-    format,
+    export::{ExportRequest, ExportStep, NOTHING_SAVED},
     group::{ControlChange, GroupRequest},
     message::MessageQuery,
     request::{AdminRequest, ClockCount},
@@ -258,6 +257,7 @@ impl Goal {
                         .collect(),
                 ),
             },
+            Self::Catalog(CatalogEvent::BackupCompleted) => complete_backup(cx, phase),
             Self::Catalog(event) => commit(cx, event, phase, is_fresh),
             Self::DeadLetters(request) => {
                 send_once(cx, request.about(), ShardRequest::DeadLetters(request.clone()), phase)
@@ -525,22 +525,33 @@ fn export(cx: &Context, request: &ExportRequest, phase: &mut Phase) -> Step {
             if matches!(request.step, ExportStep::Begin { .. } | ExportStep::Next { .. }) =>
         {
             *phase = Phase::Confirmed;
-            Step::Propose(vec![(shard, Event::Ticked.into())])
+            let catalog = cx.shards.catalog();
+            // A first backup that dies cannot report that, so it is expected from its beginning.
+            let is_first = matches!(request.step, ExportStep::Begin { .. })
+                && request.shard == ShardId::CLUSTER
+                && !crate::views::backup::has_backup(catalog)
+                && catalog.followed_until.is_none();
+            match is_first {
+                true => commit_in_catalog(cx, CatalogEvent::BackupFollowed(Some(NOTHING_SAVED))),
+                false => Step::Propose(vec![(shard, Event::Ticked.into())]),
+            }
         }
         Phase::Sent => Step::Done,
         _ => Step::Send(vec![(shard, ShardRequest::Export(request.clone()))]),
     }
 }
 
-fn watch(cx: &Context, request: &WatchRequest, phase: &mut Phase) -> Step {
-    // Before, a node that does not know the request could lead the cluster shard.
-    if cx.shards.catalog().members.format < format::FOURTH {
-        let why = "a watch needs data format 4\nnext: `swarmmq upgrade finalize`";
-        return Step::Fail(Code::Version, why);
-    }
+/// Records a complete backup, which ends the problem of one that has saved nothing.
+fn complete_backup(cx: &Context, phase: &mut Phase) -> Step {
     match std::mem::replace(phase, Phase::Sent) {
-        Phase::Sent => Step::Done,
-        _ => Step::Send(vec![(cx.shards.cluster(), ShardRequest::Watch(request.clone()))]),
+        Phase::Begun => {
+            *phase = Phase::Confirmed;
+            commit_in_catalog(cx, CatalogEvent::BackupCompleted)
+        }
+        Phase::Confirmed if cx.shards.catalog().followed_until == Some(NOTHING_SAVED) => {
+            commit_in_catalog(cx, CatalogEvent::BackupFollowed(None))
+        }
+        _ => Step::Done,
     }
 }
 

@@ -124,6 +124,7 @@ pub(crate) fn problems(
         }));
     }
     all.extend(clock_problems(this));
+    all.extend(crate::views::backup::failure_problem(this.context.shards.catalog()));
     // A wrong clock already explains why a node does not lead.
     let is_only_slow = |node: &&NodeStatus| {
         node.state == NodeState::Slow && this.clocks.error_ms(node.id).is_none()
@@ -443,7 +444,7 @@ pub(crate) fn own_problems(this: &NodeView<'_>) -> Vec<Problem> {
     if cluster.is_serving() {
         problems.extend(crate::views::tables::problems(cluster.catalog(), this.context.now.wall));
         problems.extend(crate::views::keys::problem(this.context));
-        problems.extend(crate::views::backup::problem(this.context));
+        problems.extend(crate::views::backup::lag_problem(this.context));
     }
     problems.extend(this.context.wanted_stop.as_ref().and_then(|it| it.problem(this.context.me())));
     problems.extend(this.clients.principal_problems(this.context));

@@ -66,6 +66,8 @@ const CLEANING_STEP_BYTES: u64 = 1 << 20;
 const PLANNED_MAX: usize = 16_384;
 /// Log that could go is kept only while this multiple of the reserve is free.
 const KEEP_LOG_RESERVES: u64 = 4;
+/// Log that is kept once a backup exists, whatever its age, in bytes. A restart reads all of it.
+const KEPT_BYTES_MAX: u64 = 2 << 30;
 /// Pause between checks whether backups still need the segments that are kept for them.
 const KEPT_PAUSE: Duration = Duration::from_secs(1);
 /// Segments for each millisecond between two surveys. Looking at them takes about 4 us.
@@ -528,7 +530,7 @@ impl Storage {
             return None;
         }
         self.next_survey = now + Duration::from_millis(self.segments() / SURVEYED_PER_MS);
-        Some(self.oldest_kept(now, shards.catalog().values.keep_log))
+        Some(self.oldest_kept(now, shards.catalog()))
     }
 
     /// Returns the segments below `kept` that hold nothing needed, and moves the start of the log.
@@ -596,14 +598,20 @@ impl Storage {
 
     /// Oldest segment that stays although no shard may need it: the active one, or an older one for
     /// backups. These give way before they fill the disk.
-    fn oldest_kept(&mut self, now: Instant, keep_log: Duration) -> u32 {
+    fn oldest_kept(&mut self, now: Instant, catalog: &swarmmq_catalog::Catalog) -> u32 {
         let active = self.writer.active_segment();
-        if self.exports.is_empty() && keep_log.is_zero() {
+        let keep_log = catalog.values.keep_log;
+        let has_backup = crate::views::backup::has_backup(catalog);
+        if self.exports.is_empty() && keep_log.is_zero() && !has_backup {
             return active;
         }
         self.expire_exports(now);
         self.clean_at = Some(now + KEPT_PAUSE);
-        let recent = self.space.oldest_written_within(now, keep_log).filter(|_| self.has_space());
+        // The positions of kept entries take memory: at most an eighth of their length.
+        let segments = KEPT_BYTES_MAX.min(self.memory_bytes) / u64::from(self.segment_bytes);
+        let by_size = has_backup.then(|| active.saturating_sub(segments.max(1) as u32));
+        let by_age = self.space.oldest_written_within(now, keep_log);
+        let recent = by_size.into_iter().chain(by_age).filter(|_| self.has_space());
         let exported = self.exports.values().map(|export| export.oldest_segment);
         // At the reserve itself, a slow backup would already have publishes refused.
         let has_margin = self.free_bytes.is_none_or(|free| free / 2 >= self.reserve_bytes);

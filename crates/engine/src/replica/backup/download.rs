@@ -12,6 +12,7 @@ use swarmmq_codec::{Field, Reader};
 use swarmmq_protocol::{
     id::{Address, Offset},
     limits::EXPORT_RANGES_MAX,
+    time::WallTime,
 };
 use swarmmq_queues::{
     bug::Bugs,
@@ -70,6 +71,7 @@ pub struct Download {
     has_entries: bool,
     /// See [`File::steps`].
     steps: Vec<TimeStep>,
+    changed_at: WallTime,
 }
 
 impl Download {
@@ -77,7 +79,13 @@ impl Download {
     /// * `next_file`: first unused file number, at least 1.
     pub fn new(image: Option<Image>, next_file: u32) -> Self {
         let (missing, stored, file) = (Missing::Nothing, BTreeMap::new(), (next_file, Vec::new()));
-        Self { image, missing, stored, file, has_entries: false, steps: Vec::new() }
+        let changed_at = image.as_ref().map_or_default(|image| image.data().time);
+        Self { image, missing, stored, file, has_entries: false, steps: Vec::new(), changed_at }
+    }
+
+    /// The entries after this stamp have only told the time, so a restore does not need them.
+    pub fn changed_at(&self) -> WallTime {
+        self.changed_at
     }
 
     /// The latest state whose payloads have all arrived.
@@ -169,9 +177,12 @@ impl Download {
             _ => return Err(CopyError::Malformed),
         };
         let image = self.image.as_mut().expect("`begin` accepts entries only for an image");
-        let step =
+        let appended =
             image.append((record.index, record.epoch), &data, (self.file.0, &mut self.file.1))?;
-        self.steps.extend(step);
+        self.steps.extend(appended.step);
+        if appended.is_change {
+            self.changed_at = image.data().time;
+        }
         Ok(whole.len())
     }
 
@@ -225,6 +236,7 @@ impl Download {
                     .all(|(_, _, message)| self.stored.contains_key(&id_of(&message))) =>
             {
                 of.relocate(|message| self.stored[&id_of(message)]);
+                self.changed_at = of.data().time;
                 self.image = Some(*of);
                 false
             }

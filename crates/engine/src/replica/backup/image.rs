@@ -9,7 +9,8 @@
 use std::{borrow::Cow, sync::Arc};
 
 use bytes::Bytes;
-use swarmmq_admin::format::Formats;
+use swarmmq_admin::{export::NOTHING_SAVED, format::Formats};
+use swarmmq_catalog::event::CatalogEvent;
 use swarmmq_codec::Reader;
 use swarmmq_protocol::{
     delivery::Priority,
@@ -91,6 +92,14 @@ pub struct TimeStep {
     pub from: WallTime,
     /// Its stamp.
     pub to: WallTime,
+}
+
+/// What an entry has done to a copy.
+#[derive(Debug, Default)]
+pub(super) struct Appended {
+    pub(super) step: Option<TimeStep>,
+    /// False: it only tells the time, or how far a following backup is.
+    pub(super) is_change: bool,
 }
 
 impl Payload {
@@ -252,20 +261,34 @@ impl Image {
         (index, term): (u64, u64),
         data: &Bytes,
         (number, file): (u32, &mut Vec<u8>),
-    ) -> Result<Option<TimeStep>, CopyError> {
+    ) -> Result<Appended, CopyError> {
         let entry = decode(data)?;
         if index <= self.state.applied {
             let is_same = entry.is_none_or(|entry| entry.time == self.state.data.time);
-            return if is_same { Ok(None) } else { Err(CopyError::Malformed) };
+            return if is_same { Ok(Appended::default()) } else { Err(CopyError::Malformed) };
         }
         let place = Position { segment: number, offset: (file.len() + ENTRY_HEAD_BYTES) as u32 };
         let step = entry.as_ref().and_then(|entry| self.step_at(index, entry));
+        let mut commands = entry.iter().flat_map(|entry| &entry.commands);
+        let is_change = commands.any(|command| self.is_changed_by(command));
         self.apply((index, term), place, entry, |_, _| {})?;
         file.extend_from_slice(&index.to_be_bytes());
         file.extend_from_slice(&term.to_be_bytes());
         file.extend_from_slice(&(data.len() as u32).to_be_bytes());
         file.extend_from_slice(data);
-        Ok(step)
+        Ok(Appended { step, is_change })
+    }
+
+    /// Whether a restore would differ by more than its time.
+    fn is_changed_by(&self, command: &Command) -> bool {
+        match command {
+            Command::Queues(Event::Ticked) => false,
+            // A restored cluster expects a following backup if this one had one.
+            Command::Catalog(CatalogEvent::BackupFollowed(Some(_))) => {
+                self.state.catalog.followed_until.is_none_or(|until| until == NOTHING_SAVED)
+            }
+            _ => true,
+        }
     }
 
     /// The step that `entry` makes, if it is the next one.

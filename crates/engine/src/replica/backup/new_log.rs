@@ -5,6 +5,7 @@
 
 use std::collections::BTreeMap;
 
+use swarmmq_admin::export::NOTHING_SAVED;
 use swarmmq_catalog::{
     Catalog, Definition, Entry, expiry::Activity, members::Members, summary::Summary,
 };
@@ -39,7 +40,9 @@ pub fn prepare_cluster(
     let catalog = &mut cluster.state.catalog;
     catalog.restored_from = origin;
     catalog.forget_trials();
-    catalog.followed_until = None;
+    // No backup has the new cluster. It expects a following one if the old cluster had one.
+    catalog.backup_at = WallTime(0);
+    catalog.followed_until.take_if(|until| *until == NOTHING_SAVED);
     let Members { rebuild_after, replicas, uses_planner, .. } = catalog.members;
     catalog.members = Members { rebuild_after, replicas, uses_planner, ..Members::default() };
     // The new cluster begins with all shards.
