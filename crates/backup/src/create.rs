@@ -107,6 +107,11 @@ impl<'a> Draft<'a> {
         self.copies.iter().map(ShardCopy::time).min().unwrap_or_default()
     }
 
+    /// The stamp of the latest entry that a restore needs.
+    pub(crate) fn changed_at(&self) -> WallTime {
+        self.copies.iter().map(ShardCopy::changed_at).max().unwrap_or_default()
+    }
+
     fn latest(&self) -> WallTime {
         self.copies.iter().map(ShardCopy::time).max().unwrap_or_default()
     }

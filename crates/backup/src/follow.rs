@@ -1,4 +1,4 @@
-//! A backup that follows the cluster: one pass and one tail a second.
+//! A backup that follows the cluster: one pass a second, and a tail if that finds a change.
 //!
 //! Every failure ends an attempt, and the next one begins with what the repository has. So there is
 //! one way to continue, after a lost bucket as after a restart of the process.
@@ -13,6 +13,7 @@ use tokio::time::{Instant, sleep, sleep_until};
 use crate::{
     Error, Manifest, Options, Repository,
     create::Draft,
+    expectation::report_nothing_saved,
     shard_copy::{ShardCopy, is_damage, is_temporary},
     tail,
 };
@@ -21,6 +22,9 @@ use crate::{
 const PERIOD: Duration = Duration::from_secs(1);
 /// The same after a pass whose time cannot be restored exactly.
 const SHORT_PERIOD: Duration = Duration::from_millis(100);
+/// Longest time between two tails. Without changes, a tail only shows that the location still
+/// works, and moves the time that a restore names.
+const IDLE_PERIOD: Duration = Duration::from_secs(60);
 /// Tails after which a backup is completed, and their bytes. A restore reads all of them.
 const TAILS_MAX: u32 = 600;
 const TAIL_BYTES_MAX: u64 = 1 << 30;
@@ -33,6 +37,8 @@ pub enum News<'a> {
     Completed(&'a Manifest),
     /// The repository has this backup in tails.
     Followed(&'a Manifest),
+    /// Nothing has changed since the latest moment that the repository has.
+    Unchanged,
     /// An attempt has failed. The next one follows.
     Failed(&'a Error),
 }
@@ -46,6 +52,20 @@ enum Start {
     Superseded,
     /// The latest backup cannot be continued.
     Full,
+}
+
+/// The latest moment that was written to the repository.
+#[derive(Clone, Copy)]
+struct Stored {
+    time: WallTime,
+    written_at: Instant,
+}
+
+impl Stored {
+    /// Whether another tail would add nothing to a cluster that has last changed at `changed_at`.
+    fn is_current(self, changed_at: WallTime, now: Instant) -> bool {
+        changed_at <= self.time && now < self.written_at + IDLE_PERIOD
+    }
 }
 
 /// Keeps `repository` seconds behind the cluster. Returns only for a fault that needs an operator.
@@ -75,6 +95,8 @@ pub async fn follow(
             }
             _ if may_pass(&error) => {
                 report(News::Failed(&error));
+                // The cluster may be what has failed. The next failure tries again.
+                let _is_reported = report_nothing_saved(client).await.is_ok();
                 sleep(RETRY_PAUSE).await;
             }
             _ => return Err(error),
@@ -107,6 +129,7 @@ async fn attempt(
     // Tails continue a complete backup.
     let mut tails = if is_full || draft.previous.is_none() { TAILS_MAX } else { 0 };
     let (mut tail_bytes, mut next_at) = (0, Instant::now());
+    let mut stored: Option<Stored> = None;
     loop {
         sleep_until(next_at).await;
         let begun = Instant::now();
@@ -116,6 +139,13 @@ async fn attempt(
         let rises = draft.pass().await?;
         let mut manifest = draft.manifest(time)?;
         if !rises || manifest.exact_from() > time {
+            stored = None;
+            continue;
+        }
+        if stored.is_some_and(|stored| stored.is_current(draft.changed_at(), begun)) {
+            next_at = begun + PERIOD;
+            report(News::Unchanged);
+            request(client, AdminRequest::BackupFollowed(Some(time))).await?;
             continue;
         }
         // The nodes may have got another one.
@@ -135,6 +165,7 @@ async fn attempt(
             request(client, AdminRequest::BackupCompleted).await?;
         }
         *start = Start::Resume;
+        stored = Some(Stored { time, written_at: begun });
         request(client, AdminRequest::BackupFollowed(Some(time))).await?;
     }
 }
@@ -168,4 +199,18 @@ async fn key_of(client: &SwarmMq) -> Result<MacKey, Error> {
 
 async fn request(client: &SwarmMq, request: AdminRequest) -> Result<Option<AdminResponse>, Error> {
     client.admin(request).await.map_err(|error| Error::Cluster(ShardId::CLUSTER, error))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_tail_is_due_until_one_has_the_time_of_the_latest_change_and_then_once_a_minute() {
+        let written_at = Instant::now();
+        let stored = Stored { time: WallTime(500), written_at };
+        assert!(!stored.is_current(WallTime(501), written_at + PERIOD));
+        assert!(stored.is_current(WallTime(500), written_at + IDLE_PERIOD - PERIOD));
+        assert!(!stored.is_current(WallTime(500), written_at + IDLE_PERIOD));
+    }
 }

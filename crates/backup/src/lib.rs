@@ -5,8 +5,10 @@
 //! Messages stay encrypted, and manifests are authenticated.
 //! Reasons: docs/decisions/0025-backups.md.
 
+mod bucket;
 mod create;
 mod deletion;
+mod expectation;
 mod follow;
 mod manifest;
 mod repository;
@@ -14,6 +16,7 @@ mod restore;
 mod shard_copy;
 mod tail;
 mod timeline;
+mod timeouts;
 
 use swarmmq_admin::group::size;
 use swarmmq_protocol::{id::ShardId, time::WallTime};
@@ -21,6 +24,7 @@ use swarmmq_protocol::{id::ShardId, time::WallTime};
 pub use self::{
     create::{Options, create},
     deletion::Undone,
+    expectation::{announce, report_nothing_saved},
     follow::{News, follow},
     manifest::Manifest,
     repository::{Pruned, Repository},

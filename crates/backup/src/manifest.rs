@@ -224,6 +224,12 @@ impl Manifest {
         self.shards.iter().filter_map(ShardFiles::exact_from).max().unwrap_or(self.time())
     }
 
+    /// Whether the nodes no longer had all the log since the backup before it.
+    pub fn lacks_log(&self) -> bool {
+        let mut later = self.shards.iter().flat_map(|shard| shard.periods.iter().skip(1));
+        later.any(|period| !period.continues)
+    }
+
     /// Its time, or a lower one to which a shard was set back since the backup before it.
     pub(crate) fn lowest_time(&self) -> WallTime {
         let set_back = self.shards.iter().filter_map(|shard| shard.set_back_after(0, 0));

@@ -15,16 +15,11 @@ use std::{
 
 use bytes::Bytes;
 use futures_util::{StreamExt, TryStreamExt, stream};
-use object_store::{
-    ClientConfigKey, ObjectStore, ObjectStoreExt, PutMode,
-    aws::{AmazonS3Builder, AmazonS3ConfigKey as Key},
-    local::LocalFileSystem,
-    prefix::PrefixStore,
-};
+use object_store::{ObjectStore, ObjectStoreExt, PutMode, local::LocalFileSystem};
 use swarmmq_protocol::{mac::MacKey, time::WallTime};
 
 use crate::{
-    Error, Manifest,
+    Error, Manifest, bucket,
     manifest::{ShardFiles, StoredFile, hash},
     tail::Tail,
 };
@@ -50,6 +45,8 @@ pub struct Repository {
     /// See [`Repository::trusting`].
     keys: Option<Vec<MacKey>>,
     free_memory: fn() -> Option<u64>,
+    /// See [`Repository::probe_conditional_writes`].
+    has_conditional_writes: bool,
     /// See [`Repository::with_tail`].
     pub(crate) tail: Option<Tail>,
     /// A backup that tails continue, and whose manifest is gone.
@@ -78,14 +75,20 @@ impl Repository {
         let store = match location.split_once("://") {
             None if location.starts_with("s3:") => Err("a bucket begins with s3://".to_owned()),
             None => open_directory(location, creates),
-            Some(("s3", path)) => open_bucket(path),
+            Some(("s3", path)) => bucket::open(path),
             Some((scheme, _)) => Err(format!("{scheme}:// is not supported")),
         };
         let location = location.to_owned();
         match store {
-            Ok(store) => {
-                Ok(Self { store, location, keys: None, free_memory, tail: None, lost: None })
-            }
+            Ok(store) => Ok(Self {
+                store,
+                location,
+                keys: None,
+                free_memory,
+                has_conditional_writes: true,
+                tail: None,
+                lost: None,
+            }),
             Err(why) => Err(Error::Location { location, why }),
         }
     }
@@ -111,17 +114,30 @@ impl Repository {
         self.keys.is_some()
     }
 
-    /// Whether the storage refuses to replace a file. If not, of two backups at the same time one
-    /// can replace the other.
-    pub async fn has_conditional_writes(&self) -> Result<bool, Error> {
-        if !self.location.starts_with("s3://") {
-            return Ok(true);
+    /// Finds out whether the storage can refuse to replace a file. Some services ignore that
+    /// condition, and some refuse every write that has it. Then a read comes before each such
+    /// write, and of two backups at the same time one can replace the other.
+    pub async fn probe_conditional_writes(&mut self) -> Result<bool, Error> {
+        if self.location.starts_with("s3://") {
+            // A service that does not work at all fails here.
+            if self.get(PROBE).await?.is_none() {
+                self.put_at(PROBE.to_owned(), Bytes::new()).await?;
+            }
+            let replaced = self.put_new(PROBE, Bytes::new()).await;
+            self.has_conditional_writes = matches!(replaced, Ok(false));
         }
-        Ok(!self.put_new(PROBE, Bytes::new()).await? || !self.put_new(PROBE, Bytes::new()).await?)
+        Ok(self.has_conditional_writes)
     }
 
     /// Returns false if the file exists.
     pub(crate) async fn put_new(&self, path: &str, bytes: Bytes) -> Result<bool, Error> {
+        if !self.has_conditional_writes {
+            let is_new = !self.exists(path).await?;
+            if is_new {
+                self.put_at(path.to_owned(), bytes).await?;
+            }
+            return Ok(is_new);
+        }
         match self.store.put_opts(&path.into(), bytes.into(), PutMode::Create.into()).await {
             Ok(_) => Ok(true),
             Err(object_store::Error::AlreadyExists { .. }) => Ok(false),
@@ -400,52 +416,4 @@ fn open_directory(path: &str, creates: bool) -> Result<Box<dyn ObjectStore>, Str
     std::fs::read_dir(path).map_err(|error| error.to_string())?;
     let store = LocalFileSystem::new_with_prefix(path).map_err(|error| error.to_string())?;
     Ok(Box::new(store.with_fsync(true)))
-}
-
-fn open_bucket(path: &str) -> Result<Box<dyn ObjectStore>, String> {
-    let (bucket, prefix) = path.split_once('/').unwrap_or((path, ""));
-    if !is_name(bucket) {
-        return Err(format!("{bucket:?} is no name of a bucket"));
-    }
-    swarmmq_tls::install_default_provider();
-    let builder = AmazonS3Builder::from_env().with_bucket_name(bucket);
-    check_environment(&builder)?;
-    let store = builder.build();
-    Ok(Box::new(PrefixStore::new(store.map_err(|error| error.to_string())?, prefix)))
-}
-
-/// Refuses values with which the library would panic or name no reason. Never shows a secret.
-fn check_environment(builder: &AmazonS3Builder) -> Result<(), String> {
-    let allows_http = builder.get_config_value(&Key::Client(ClientConfigKey::AllowHttp));
-    let allows_http = allows_http.is_some_and(|value| value != "false");
-    for key in [
-        Key::AccessKeyId,
-        Key::SecretAccessKey,
-        Key::Token,
-        Key::Region,
-        Key::Endpoint,
-        Key::S3Endpoint,
-    ] {
-        let Some(value) = builder.get_config_value(&key) else { continue };
-        let url = reqwest::Url::parse(&value).ok().filter(|_| value.contains("://"));
-        let mistake = match (key, url.as_ref().map(reqwest::Url::scheme)) {
-            _ if !value.bytes().all(|byte| byte.is_ascii_graphic()) => {
-                "has a space, line break or special character"
-            }
-            (Key::Region, _) if !is_name(&value) => "is no region",
-            (Key::Endpoint | Key::S3Endpoint, Some("http")) if !allows_http => {
-                "with http:// needs AWS_ALLOW_HTTP=true"
-            }
-            (_, Some("http" | "https")) => continue,
-            (Key::Endpoint | Key::S3Endpoint, _) => "is not of the form https://HOST:PORT",
-            _ => continue,
-        };
-        return Err(format!("{} {mistake}", key.as_ref().to_uppercase()));
-    }
-    Ok(())
-}
-
-fn is_name(text: &str) -> bool {
-    !text.is_empty()
-        && text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b".-_".contains(&byte))
 }

@@ -84,6 +84,11 @@ impl<'a> ShardCopy<'a> {
         self.image().data().time
     }
 
+    /// See [`Download::changed_at`].
+    pub(crate) fn changed_at(&self) -> WallTime {
+        self.download.changed_at()
+    }
+
     /// Copies everything up to now, from whichever node leads. Returns whether entries lead there,
     /// and the time was not set back on the way.
     pub(crate) async fn catch_up(&mut self) -> Result<bool, Error> {

@@ -1,4 +1,4 @@
-//! Tails: the backup after the latest complete one, as a following command writes it each second.
+//! Tails: the backup after the latest complete one, as a following command writes it by seconds.
 //!
 //! ```text
 //! tails/BACKUP-SEQUENCE    | length u32 | manifest | piece ... |
@@ -181,7 +181,7 @@ impl Repository {
     }
 
     /// Makes a complete backup of the tails, so that the next one continues them. A command that
-    /// still writes them notices that within a second.
+    /// still writes them notices that at its next write.
     ///
     /// * `drops_damaged`: damaged tails are removed. Otherwise they are an error.
     pub(crate) async fn complete_tail(&self, drops_damaged: bool) -> Result<(), Error> {

@@ -55,6 +55,6 @@ spec:
           {{- end }}
           containers:
             - name: prune
-              args: {{ toJson (list "backup" "prune" "--from" $backup.to "--keep" $backup.keep) }}
+              args: {{ toJson (list "backup" "prune" "--yes" "--from" $backup.to "--keep" $backup.keep) }}
               {{- $container | nindent 14 }}
 {{- end }}

@@ -7,7 +7,7 @@ use clap::Subcommand;
 use serde_json::{Value, json};
 use swarmmq_admin::group::size;
 use swarmmq_backup::{CopyError, Error, Manifest, News, Options, Repository};
-use swarmmq_client::AdminRequest;
+use swarmmq_client::{AdminRequest, SwarmMq};
 use swarmmq_server::free_memory_bytes;
 
 use crate::support::{
@@ -38,8 +38,8 @@ pub(crate) enum BackupCommand {
         #[arg(long)]
         follow: bool,
     },
-    /// Tell the cluster that `create --follow` has ended for good, so that `status` expects it no
-    /// more
+    /// Tell the cluster that `create --follow` has ended for good, or that a failed backup is not
+    /// repeated, so that `status` expects it no more
     Unfollow,
     /// List the backups, and the times that they restore exactly
     Ls {
@@ -91,9 +91,7 @@ pub(crate) async fn run(command: &BackupCommand, target: &Target, as_json: bool)
             client.admin(AdminRequest::BackupFollowed(None)).await?;
             match as_json {
                 true => print(&json!({"following": false})),
-                false => {
-                    print_line("the cluster expects no following backup, until one reports to it")
-                }
+                false => print_line("the cluster expects no backup, until one reports to it"),
             }
         }
         BackupCommand::Ls { from } => {
@@ -140,19 +138,20 @@ pub(crate) async fn run(command: &BackupCommand, target: &Target, as_json: bool)
 async fn open_to_write(location: &str) -> Outcomes<Repository> {
     // The storage library creates files with the mode that the mask leaves.
     rustix::process::umask(rustix::fs::Mode::from_raw_mode(0o077));
-    let repository = Repository::open(location, true, free_memory_bytes)?;
-    if !repository.has_conditional_writes().await? {
+    let mut repository = Repository::open(location, true, free_memory_bytes)?;
+    if !repository.probe_conditional_writes().await? {
         note(
-            "warning: this service ignores conditional writes: never run two `backup create` at the same time",
+            "warning: this service lacks conditional writes: never run two `backup create` at the same time",
         );
     }
     Ok(repository)
 }
 
 /// Prints each complete backup, and when it falls behind or has caught up. With `as_json`: every
-/// moment that the location has.
+/// moment that it writes to the location.
 async fn follow(location: &str, is_full: bool, target: &Target, as_json: bool) -> Outcomes<()> {
     let client = target.connect_to_administrate(CONNECT_TIME_MAX).await?;
+    report_nothing_saved(&client).await;
     let repository = open_to_write(location).await?;
     let (has_moment, is_following) = (Cell::new(false), Cell::new(false));
     let (last_failure, warn) = (Cell::new(String::new()), |text| {
@@ -173,6 +172,7 @@ async fn follow(location: &str, is_full: bool, target: &Target, as_json: bool) -
                 print_line(format!("following since {}", rfc3339(backup.time())));
             }
         }
+        News::Unchanged => has_moment.set(true),
         News::Failed(error) if last_failure.replace(error.to_string()) != error.to_string() => {
             warn(error.to_string());
         }
@@ -192,8 +192,53 @@ async fn follow(location: &str, is_full: bool, target: &Target, as_json: bool) -
     }
 }
 
+/// Lets `status` show that a backup is expected and has not succeeded.
+async fn report_nothing_saved(client: &SwarmMq) {
+    if let Err(error) = swarmmq_backup::report_nothing_saved(client).await {
+        note(format!("warning: `status` may not show a failure of this backup: {error}"));
+    }
+}
+
 async fn create(location: &str, is_full: bool, target: &Target, as_json: bool) -> Outcomes<()> {
     let client = target.connect_to_administrate(CONNECT_TIME_MAX).await?;
+    swarmmq_backup::announce(&client).await?;
+    let copied = copy(&client, location, is_full, target).await;
+    // With `busy`, another command is at work, or this one only has to be repeated.
+    if copied.as_ref().is_err_and(|failure| failure.code != "busy") {
+        report_nothing_saved(&client).await;
+    }
+    let backup = copied?;
+    if let Err(error) = client.admin(AdminRequest::BackupCompleted).await {
+        note(format!(
+            "warning: the backup is complete, but `status` and the metrics may not show it: {error}"
+        ));
+    }
+    if backup.lacks_log() {
+        note(
+            "warning: the nodes no longer had all their log since the previous backup, so messages that came and went meanwhile cannot be restored\n  next: back up more often, or set backup.keep_log to twice the time between backups; the disks need free space for it",
+        );
+    }
+    if as_json {
+        print(&to_json(&backup));
+        return Ok(());
+    }
+    print_line(in_words(&backup));
+    if backup.exact_from() < backup.time() {
+        print_line(format!(
+            "it restores every moment since {} exactly",
+            rfc3339(backup.exact_from())
+        ));
+    }
+    Ok(())
+}
+
+/// Writes the next backup.
+async fn copy(
+    client: &SwarmMq,
+    location: &str,
+    is_full: bool,
+    target: &Target,
+) -> Outcomes<Manifest> {
     let key = backup_key::of_target(target).await?;
     let (bar, copied, shards) = (Progress::start(), Cell::new(0), Cell::new((0, 0)));
     let progress = |bytes| {
@@ -209,7 +254,7 @@ async fn create(location: &str, is_full: bool, target: &Target, as_json: bool) -
     let create = |is_full| {
         let options =
             Options { is_full, key: &key, progress: &progress, shard_progress: &shard_progress };
-        swarmmq_backup::create(&client, &repository, options)
+        swarmmq_backup::create(client, &repository, options)
     };
     // Also before a full backup: the log since the previous one could not be saved afterwards.
     let is_first = matches!(repository.numbers().await, Err(Error::Empty(_)));
@@ -227,21 +272,7 @@ async fn create(location: &str, is_full: bool, target: &Target, as_json: bool) -
         }
         backup => backup?,
     };
-    if let Err(error) = client.admin(AdminRequest::BackupCompleted).await {
-        note(format!("warning: the backup is complete, but the metrics may not show it: {error}"));
-    }
-    if as_json {
-        print(&to_json(&backup));
-        return Ok(());
-    }
-    print_line(in_words(&backup));
-    if backup.exact_from() < backup.time() {
-        print_line(format!(
-            "it restores every moment since {} exactly",
-            rfc3339(backup.exact_from())
-        ));
-    }
-    Ok(())
+    Ok(backup)
 }
 
 fn in_words(backup: &Manifest) -> String {

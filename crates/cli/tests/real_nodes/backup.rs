@@ -129,7 +129,7 @@ fn a_new_cluster_has_the_messages_groups_and_principals_of_the_chosen_moment() {
     send(&old, 1000..1010);
     let before = moment();
     send(&old, 1010..1020);
-    json(&old, "address rm orders");
+    json(&old, "address rm orders --yes");
     let second = json(&old, "backup create --to backups");
     assert_eq!((&first["messages"], &second["messages"]), (&1000.into(), &0.into()));
     assert!(second["added_bytes"].as_u64() < first["added_bytes"].as_u64(), "{second}");
@@ -164,7 +164,7 @@ fn a_purged_address_comes_back_under_another_name() {
     json(&dev, "recv orders -n 3");
     json(&dev, "address set orders --backlog-bytes 1000");
     let before = moment();
-    json(&dev, "address purge orders");
+    json(&dev, "address purge orders --yes");
     json(&dev, "backup create --to backups --full");
 
     let restore = |at: &str, more: &str| {
@@ -196,7 +196,7 @@ fn a_later_expiry_does_not_keep_a_purge_from_being_undone() {
     json(&dev, "settings set backup.keep_log=1h");
     json(&dev, "backup create --to backups");
     send(&dev, 0..3);
-    json(&dev, "address purge orders");
+    json(&dev, "address purge orders --yes");
     json(&dev, "send orders offer --ttl 10ms");
     until_event(&dev, "time to live");
     json(&dev, "backup create --to backups");
@@ -232,7 +232,7 @@ fn purged_messages_go_back_into_their_address_once_and_in_order() {
     let appended = json(&dev, "restore --from backups --address orders --append");
     assert_eq!((&appended["messages"], &appended["present"]), (&0.into(), &5.into()));
     send(&dev, 5..20);
-    json(&dev, "address purge orders");
+    json(&dev, "address purge orders --yes");
     send(&dev, 20..22);
     json(&dev, "backup create --to backups");
     let restore = "restore --from backups --before-deletion --address orders";
@@ -287,7 +287,7 @@ fn a_repeated_append_tells_stored_consumed_and_deleted_copies_apart() {
     json(&dev, "settings set backup.keep_log=1h");
     json(&dev, "backup create --to backups");
     send(&dev, 0..3);
-    json(&dev, "address purge orders");
+    json(&dev, "address purge orders --yes");
     json(&dev, "backup create --to backups");
     let append = "restore --from backups --before-deletion --address orders --append";
     assert_eq!(json(&dev, append)["messages"], 3);
@@ -297,7 +297,7 @@ fn a_repeated_append_tells_stored_consumed_and_deleted_copies_apart() {
     assert_eq!([&again["messages"], &again["present"], &again["gone"]], [0, 2, 1]);
 
     let between = moment();
-    json(&dev, "address purge orders");
+    json(&dev, "address purge orders --yes");
     until("both purges are in the history", PATIENCE, || {
         lines(&run(&dev, "events --kind deleted --json")).len() == 2
     });
@@ -318,10 +318,10 @@ fn a_redriven_message_counts_once_and_is_restored_after_each_kind_of_deletion() 
     json(&dev, "settings set backup.keep_log=1h");
     json(&dev, "backup create --to backups");
     let cases = [
-        ("1h", "address purge orders"),
-        ("0s", "address purge orders"),
-        ("0s", "group seek orders default --to end --discard"),
-        ("0s", "group rm orders default"),
+        ("1h", "address purge orders --yes"),
+        ("0s", "address purge orders --yes"),
+        ("0s", "group seek orders default --to end --discard --yes"),
+        ("0s", "group rm orders default --yes"),
     ];
     for (min_age, deletion) in cases {
         json(&dev, &format!("address create orders --attempts 1 --min-age {min_age}"));
@@ -337,7 +337,7 @@ fn a_redriven_message_counts_once_and_is_restored_after_each_kind_of_deletion() 
         let added =
             json(&dev, "restore --from backups --before-deletion --address orders --append");
         assert_eq!([&added["messages"], &added["settled"]], [1, 0], "{deletion}");
-        assert_eq!(json(&dev, "address rm orders")["messages"], 1, "{deletion}");
+        assert_eq!(json(&dev, "address rm orders --yes")["messages"], 1, "{deletion}");
     }
 }
 
@@ -353,7 +353,7 @@ fn an_append_adds_what_a_group_is_owed_and_nothing_that_all_had_settled() {
     json(&dev, "recv orders -n 1");
     json(&dev, "recv orders -n 1 --group other");
     run(&dev, "recv orders -n 1 --exec false");
-    json(&dev, "address purge orders");
+    json(&dev, "address purge orders --yes");
     json(&dev, "backup create --to backups");
     let restore = "restore --from backups --before-deletion --address";
     let planned = run(&dev, &format!("{restore} orders --append --dry-run"));
@@ -367,7 +367,7 @@ fn an_append_adds_what_a_group_is_owed_and_nothing_that_all_had_settled() {
 
     // The address still stores the message that is given up here.
     run(&dev, "recv orders -n 1 --exec false");
-    json(&dev, "dlq purge orders");
+    json(&dev, "dlq purge orders --yes");
     json(&dev, "backup create --to backups");
     fails(&run(&dev, &format!("{restore} orders.dlq --append")), 2, &["--as orders --append"]);
     let letters = json(&dev, &format!("{restore} orders.dlq --as orders --append"));
@@ -391,7 +391,7 @@ fn overlapping_appends_add_each_message_once_and_miss_none() {
     let dev = Dev::up_with(1, &["--shards", "2"]);
     send(&dev, 0..300);
     json(&dev, "backup create --to backups");
-    json(&dev, "address purge orders");
+    json(&dev, "address purge orders --yes");
     let append = "restore --from backups --address orders --append --json";
     let children = [(); 2].map(|()| {
         let mut command = dev.command(&append.split(' ').collect::<Vec<_>>());
@@ -424,21 +424,21 @@ fn before_deletion_restores_what_the_latest_deletion_of_any_kind_has_taken() {
         run(&dev, &format!("recv orders -n {} --exec false", numbers.len()));
     };
     give_up(0..1);
-    json(&dev, "address rm orders");
+    json(&dev, "address rm orders --yes");
     // More than one event purges.
     give_up(1..1031);
-    json(&dev, "dlq purge orders");
+    json(&dev, "dlq purge orders --yes");
     assert!(deleted("orders.dlq", "many") == bodies(1..1031));
     give_up(0..2);
-    json(&dev, "dlq purge orders");
+    json(&dev, "dlq purge orders --yes");
     assert_eq!(deleted("orders.dlq", "few"), bodies(0..2));
 
     send(&dev, 2..5);
-    json(&dev, "address purge orders");
-    json(&dev, "address purge orders");
+    json(&dev, "address purge orders --yes");
+    json(&dev, "address purge orders --yes");
     assert_eq!(deleted("orders", "purged"), bodies(2..5));
     send(&dev, 5..7);
-    json(&dev, "group seek orders default --to end --discard");
+    json(&dev, "group seek orders default --to end --discard --yes");
     assert_eq!(deleted("orders", "skipped"), bodies(5..7));
 
     // The second purge finds a message in only one of the shards.
@@ -446,9 +446,9 @@ fn before_deletion_restores_what_the_latest_deletion_of_any_kind_has_taken() {
     for key in 0..16 {
         json(&dev, &format!("send keyed early --key {key}"));
     }
-    json(&dev, "address purge keyed");
+    json(&dev, "address purge keyed --yes");
     json(&dev, "send keyed late --key 0");
-    json(&dev, "address purge keyed");
+    json(&dev, "address purge keyed --yes");
     assert_eq!(deleted("keyed", "latest"), ["late"]);
 }
 
@@ -458,7 +458,7 @@ fn before_deletion_restores_all_that_a_group_has_lost_whatever_other_groups_keep
     json(&dev, "settings set backup.keep_log=1h");
     json(&dev, "backup create --to backups");
     let (seek, remove) =
-        ("group seek orders billing --to end --discard", "group rm orders billing");
+        ("group seek orders billing --to end --discard --yes", "group rm orders billing --yes");
     // With 0, `audit` keeps every message, so none is deleted.
     for (name, command, audited) in [("a", seek, 3), ("b", remove, 3), ("c", seek, 0)] {
         json(&dev, "address create orders");
@@ -473,11 +473,11 @@ fn before_deletion_restores_all_that_a_group_has_lost_whatever_other_groups_keep
         let append = run(&dev, &format!("{restore} --append --dry-run"));
         assert!(errors(&append).contains("that the address still stores"), "{append:?}");
         // A later deletion, which takes nothing from `billing`.
-        json(&dev, "group seek orders audit --to end --discard");
+        json(&dev, "group seek orders audit --to end --discard --yes");
         json(&dev, "backup create --to backups");
         json(&dev, &format!("{restore} --as {name}"));
         assert_eq!(stored(&dev, name), bodies(1..10));
-        json(&dev, "address rm orders");
+        json(&dev, "address rm orders --yes");
     }
 }
 
@@ -588,7 +588,7 @@ fn damaged_and_half_written_backups_are_refused_and_a_full_one_replaces_them() {
     json(&dev, "backup create --to backups");
     fs::write(dev.path("backups/manifests/00000002.json"), "x").unwrap();
     let (messages, prune) =
-        (files(&dev.path("backups")).pop().unwrap(), "backup prune --from backups --keep 0s");
+        (files(&dev.path("backups")).pop().unwrap(), "backup prune --from backups --keep 0s --yes");
     fs::rename(&messages, dev.path("away")).unwrap();
     fails(&run(&dev, prune), 7, &["is missing"]);
     fs::rename(dev.path("away"), &messages).unwrap();
@@ -601,15 +601,15 @@ fn pruning_keeps_what_the_remaining_backups_need() {
     send(&dev, 0..100);
     let back_up_and_prune = || {
         (0..3).for_each(|_| drop(json(&dev, "backup create --to backups")));
-        assert_eq!(json(&dev, "backup prune --from backups --keep 1h")["bytes"], 0);
-        json(&dev, "backup prune --from backups --keep 0s");
+        assert_eq!(json(&dev, "backup prune --from backups --keep 1h --yes")["bytes"], 0);
+        json(&dev, "backup prune --from backups --keep 0s --yes");
         assert_eq!(column(&run(&dev, "backup verify --from backups --json"), "intact"), [true]);
         files(&dev.path("backups/shards")).pop().unwrap().metadata().unwrap().len()
     };
     assert!(back_up_and_prune() > 100 * 33, "it has the messages");
     let in_progress = dev.path("backups/shards/0/00001000-0123456789abcdef");
     fs::write(&in_progress, "").unwrap();
-    json(&dev, "address purge orders");
+    json(&dev, "address purge orders --yes");
     assert!(back_up_and_prune() < 1000);
     assert!(in_progress.exists());
 }
@@ -661,15 +661,19 @@ fn a_time_before_the_first_backup_has_only_its_own_deduplication_keys() {
 fn mistakes_in_the_settings_of_a_bucket_are_named() {
     let dev = Dev::nothing();
     fails(&run(&dev, "backup ls --from s3:/bucket"), 2, &["begins with s3://"]);
+    let service = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    let address = service.local_addr().unwrap().to_string();
     for (name, value) in [
-        ("AWS_ENDPOINT", "localhost:1"),
+        ("AWS_ENDPOINT", address.as_str()),
         ("AWS_ENDPOINT", "https://localhost:99999"),
-        ("AWS_ENDPOINT", "http://localhost:1"),
+        ("AWS_ENDPOINT", &format!("http://{address}")),
         ("AWS_ACCESS_KEY_ID", "key\r"),
         ("AWS_REGION", "a/b"),
     ] {
         let mut command = dev.command(&["backup", "ls", "--from", "s3://bucket"]);
-        fails(&command.env_clear().env(name, value).output().unwrap(), 2, &[name]);
+        command.env_clear().env("AWS_ENDPOINT", format!("https://{address}"));
+        command.env("AWS_ACCESS_KEY_ID", "operator").env("AWS_SECRET_ACCESS_KEY", "secret");
+        fails(&command.env(name, value).output().unwrap(), 2, &[name]);
     }
 }
 
@@ -731,7 +735,7 @@ fn a_bucket_behind_tls_holds_backups() {
         send(&dev, numbers);
         ok(&run("secret-key", "backup create --to"));
     }
-    ok(&run("secret-key", "backup prune --keep 0s --from"));
+    ok(&run("secret-key", "backup prune --yes --keep 0s --from"));
     ok(&run("secret-key", "restore --address orders --as copy --from"));
     assert_eq!(stored(&dev, "copy"), bodies(0..9));
 }
@@ -760,7 +764,7 @@ fn a_copy_is_not_appended_beside_its_original_and_a_refused_restore_publishes_no
     fails(&run(&dev, &format!("{restore} --keyring shop.keyring")), 4, &[]);
     fails(&run(&dev, "address info orders.then"), 1, &["no such address"]);
 
-    json(&dev, "address rm copy");
+    json(&dev, "address rm copy --yes");
     back_up();
     let undone = run(&dev, "restore --from backups --before-deletion --address copy --as copy");
     ok(&undone);

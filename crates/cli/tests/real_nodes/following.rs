@@ -16,7 +16,7 @@ use swarmmq_seal::ClientKeyring;
 use crate::{
     backup::{bodies, json, restored, run, send, stored},
     clocks::shifted_clock,
-    cluster::{Dev, Running, column, errors, exits, figures, last, ok, signal, until},
+    cluster::{Dev, Running, column, errors, exits, fails, figures, last, ok, signal, until},
     machine::skip,
     relay::distant,
 };
@@ -40,6 +40,18 @@ fn until_restorable(dev: &Dev, messages: u32) {
     });
 }
 
+/// Gives followers something to write, which is no message.
+fn change(dev: &Dev) {
+    json(dev, &format!("address create change{}", now_ms()));
+}
+
+fn until_tail(dev: &Dev, name: &str) {
+    until(&format!("the tail {name}"), PATIENCE, || {
+        change(dev);
+        dev.path(&format!("backups/tails/{name}")).exists()
+    });
+}
+
 #[test]
 fn a_following_backup_outlasts_kills_other_commands_and_the_loss_of_its_location() {
     let dev = Dev::up_with(1, &["--shards", "2"]);
@@ -53,7 +65,10 @@ fn a_following_backup_outlasts_kills_other_commands_and_the_loss_of_its_location
     send(&dev, 4..6);
     let mut both = [follow(&dev), follow(&dev)];
     let mut ended = || both.iter_mut().position(|it| it.0.try_wait().unwrap().is_some());
-    until("one of two gives way", PATIENCE, || ended().is_some());
+    until("one of two gives way", PATIENCE, || {
+        change(&dev);
+        ended().is_some()
+    });
     let gone = ended().unwrap();
     both.swap(0, gone);
     let [loser, second] = both;
@@ -64,9 +79,9 @@ fn a_following_backup_outlasts_kills_other_commands_and_the_loss_of_its_location
     dev.crash_and_start();
     send(&dev, 6..7);
     until_restorable(&dev, 7);
-    json(&dev, "backup prune --from backups --keep 0s");
+    json(&dev, "backup prune --from backups --keep 0s --yes");
     json(&dev, "backup verify --from backups");
-    json(&dev, "address purge orders");
+    json(&dev, "address purge orders --yes");
     until_restorable(&dev, 0);
     json(&dev, "restore --from backups --before-deletion --address orders --append");
 
@@ -82,12 +97,54 @@ fn a_following_backup_outlasts_kills_other_commands_and_the_loss_of_its_location
 }
 
 #[test]
+fn after_a_restore_old_clients_fail_by_name_and_status_expects_a_new_following_backup() {
+    let dev = Dev::up_with(1, &["--shards", "1"]);
+    send(&dev, 0..2);
+    json(&dev, "group create idle default");
+    let runtime = tokio::runtime::Runtime::new().unwrap();
+    let keyring = ClientKeyring::load(&dev.directory().join("client.keyring")).unwrap();
+    let options = Options::new(vec![dev.node("client")], keyring);
+    let client = runtime.block_on(SwarmMq::connect(options)).unwrap();
+    let mut consumer = runtime.block_on(client.subscribe("idle", Default::default())).unwrap();
+    let mut old = Running(follower(&dev, "backups").stderr(Stdio::piped()).spawn().unwrap());
+    let is_following = || last(&run(&dev, "status --json"))["backup_lag_ms"].is_u64();
+    until("it follows", PATIENCE, is_following);
+    send(&dev, 2..3);
+    until_restorable(&dev, 3);
+
+    ok(&run(&dev, "dev kill 1"));
+    fs::remove_dir_all(dev.directory().join("node-1/data")).unwrap();
+    ok(&run(&dev, "restore --from backups --config .swarmmq/node-1/node.toml --keep-principals"));
+    ok(&run(&dev, "dev start 1"));
+    until("the follower exits", PATIENCE, || old.0.try_wait().unwrap().is_some());
+    let said = std::io::read_to_string(old.0.stderr.take().unwrap()).unwrap();
+    assert!(said.contains("all servers belong to another cluster"), "{said}");
+    assert_eq!(old.code(), Some(1));
+    runtime.block_on(async {
+        let ended = tokio::time::timeout(PATIENCE, consumer.next()).await.unwrap();
+        let sent = client.producer(Default::default()).send(Message::new("orders", "late")).await;
+        let asked = client.admin(AdminRequest::Status).await;
+        for error in [ended.unwrap().err(), sent.err(), asked.err()] {
+            assert_eq!(error.unwrap().code(), "wrong_cluster");
+        }
+    });
+
+    let status = run(&dev, "status --json");
+    exits(&status, 10);
+    assert_eq!(last(&status)["problems"][0]["what"], "the restored cluster has no backup yet");
+    fails(&run(&dev, "backup create --follow --to backups"), 2, &["another cluster"]);
+    let _new = Running(follower(&dev, "later").spawn().unwrap());
+    json(&dev, "status --wait healthy");
+    until("it follows again", PATIENCE, is_following);
+}
+
+#[test]
 fn a_missing_tail_is_damage_and_the_next_follower_repairs_it() {
     let dev = Dev::up_with(1, &["--shards", "1"]);
     json(&dev, "backup create --to backups");
     let first = follow(&dev);
     send(&dev, 0..2);
-    until("three tails", PATIENCE, || dev.path("backups/tails/00000002-00000002").exists());
+    until_tail(&dev, "00000002-00000002");
     drop(first);
     fs::remove_file(dev.path("backups/tails/00000002-00000001")).unwrap();
     for line in ["backup verify --from backups", "restore --from backups --dry-run"] {
@@ -112,7 +169,7 @@ fn damage_around_tails_is_named_and_the_advice_leads_to_the_seconds_before_it() 
     let follower = follow(&dev);
     let tail = |sequence: usize| format!("tails/00000003-{sequence:08}");
     let path = |sequence| dev.path(&format!("backups/{}", tail(sequence)));
-    until("three tails", PATIENCE, || path(2).exists());
+    until_tail(&dev, "00000003-00000002");
     drop(follower);
     let are_refused = |words: &[&str]| {
         for line in ["backup verify --from backups", "restore --from backups --dry-run"] {
