@@ -72,6 +72,11 @@ groups:
         for: 10m
         labels: {severity: warning}
         annotations: {summary: "The latest backup is more than a day old{{with $labels.kind}}, kind {{.}}{{end}}{{with $labels.instance}}, instance {{.}}{{end}}{{with $labels.node}}, node {{.}}{{end}}{{with $labels.address}}, address {{.}}{{end}}{{with $labels.group}}, group {{.}}{{end}}", runbook: "docs/operate/backup.md"}
+      - alert: SwarmMQBackupMissing
+        expr: "max by (job) (swarmmq_backup_completed_at_seconds) == 0"
+        for: 26h
+        labels: {severity: warning}
+        annotations: {summary: "No backup of this cluster has ever succeeded{{with $labels.kind}}, kind {{.}}{{end}}{{with $labels.instance}}, instance {{.}}{{end}}{{with $labels.node}}, node {{.}}{{end}}{{with $labels.address}}, address {{.}}{{end}}{{with $labels.group}}, group {{.}}{{end}}", runbook: "docs/operate/backup.md"}
       - alert: SwarmMQBackupBehind
         expr: "min by (job) (swarmmq_backup_lag_seconds) > 30"
         for: 1m
@@ -87,6 +92,11 @@ groups:
         for: 2m
         labels: {severity: critical}
         annotations: {summary: "A node does not respond{{with $labels.kind}}, kind {{.}}{{end}}{{with $labels.instance}}, instance {{.}}{{end}}{{with $labels.node}}, node {{.}}{{end}}{{with $labels.address}}, address {{.}}{{end}}{{with $labels.group}}, group {{.}}{{end}}", runbook: "docs/operate/restart.md"}
+      - alert: SwarmMQNodesVanished
+        expr: "group by (job) (last_over_time(swarmmq_build_info[7d]) or last_over_time(up{job=~\".*swarmmq.*\"}[7d])) unless on (job) (up or swarmmq_build_info)"
+        for: 2m
+        labels: {severity: critical}
+        annotations: {summary: "Prometheus finds no node of this cluster any more{{with $labels.kind}}, kind {{.}}{{end}}{{with $labels.instance}}, instance {{.}}{{end}}{{with $labels.node}}, node {{.}}{{end}}{{with $labels.address}}, address {{.}}{{end}}{{with $labels.group}}, group {{.}}{{end}}", runbook: "docs/operate/monitoring.md#alerts"}
       - alert: SwarmMQShardWithoutLeader
         expr: "min by (job) (swarmmq_shards_leaderless) > 0"
         for: 1m

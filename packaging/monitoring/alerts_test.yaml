@@ -70,3 +70,32 @@ tests:
         exp_samples:
           - {labels: '{alertname="SwarmMQProblem"}', value: 1}
           - {labels: '{alertname="SwarmMQCriticalProblem"}', value: 1}
+  # All pods of two jobs vanish, one of which was never scraped. A third replaces its only pod.
+  - interval: 1m
+    input_series:
+      - {series: 'up{job="mq", instance="a"}', values: 1x9 stale}
+      - {series: 'swarmmq_build_info{job="mq", instance="a"}', values: 1x9 stale}
+      - {series: 'up{job="swarmmq", instance="b"}', values: 0 stale}
+      - {series: 'up{job="replaced", instance="c"}', values: 1x9 stale}
+      - {series: 'swarmmq_build_info{job="replaced", instance="c"}', values: 1x9 stale}
+      - {series: 'up{job="replaced", instance="d"}', values: _x11 1x30}
+      - {series: 'swarmmq_build_info{job="replaced", instance="d"}', values: _x11 1x30}
+      - {series: 'up{job="other", instance="e"}', values: 1x9 stale}
+    promql_expr_test:
+      - expr: group by (alertname, job) (count_over_time(ALERTS{alertstate="firing"}[30m]))
+        eval_time: 30m
+        exp_samples:
+          - {labels: '{alertname="SwarmMQNodesVanished", job="mq"}', value: 1}
+          - {labels: '{alertname="SwarmMQNodesVanished", job="swarmmq"}', value: 1}
+  # No backup ever succeeds; the first one does after 20 hours; they have stopped.
+  - interval: 5m
+    input_series:
+      - {series: 'swarmmq_backup_completed_at_seconds{job="never"}', values: 0x330}
+      - {series: 'swarmmq_backup_completed_at_seconds{job="daily"}', values: 0x239 72000x90}
+      - {series: 'swarmmq_backup_completed_at_seconds{job="stopped"}', values: 1x330}
+    promql_expr_test:
+      - expr: group by (alertname, job) (count_over_time(ALERTS{alertstate="firing"}[27h]))
+        eval_time: 27h
+        exp_samples:
+          - {labels: '{alertname="SwarmMQBackupMissing", job="never"}', value: 1}
+          - {labels: '{alertname="SwarmMQBackupOld", job="stopped"}', value: 1}

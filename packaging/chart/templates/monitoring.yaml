@@ -25,6 +25,16 @@ metadata:
   labels: {{ $labels }}
 spec:
   {{- .Files.Get "alerts.yaml" | trim | nindent 2 }}
+    # The rules above know a cluster only from its series. This one needs none.
+    - name: swarmmq-release
+      rules:
+        - alert: SwarmMQNeverScraped
+          expr: absent_over_time(up{job="{{ .Release.Namespace }}/{{ $name }}"}[7d])
+          for: 15m
+          labels: { severity: critical }
+          annotations:
+            summary: Prometheus has never found a node of this release, or not for a week
+            runbook: docs/operate/monitoring.md#alerts
 {{- end }}
 {{- end }}
 {{- end }}

@@ -28,18 +28,19 @@ impl Kind {
 }
 
 /// Name, severity, how long it must last, condition with `@` for the metric, summary, and page.
-type Alert = (&'static str, &'static str, &'static str, &'static str, &'static str, &'static str);
+pub(super) type Alert =
+    (&'static str, &'static str, &'static str, &'static str, &'static str, &'static str);
 
 pub(super) struct Definition {
     pub(super) name: &'static str,
     pub(super) kind: Kind,
     pub(super) labels: &'static str,
     pub(super) meaning: &'static str,
-    pub(super) alert: Option<Alert>,
+    pub(super) alerts: [Option<Alert>; 2],
 }
 
 const fn metric(kind: Kind, name: &'static str, meaning: &'static str) -> Definition {
-    Definition { name, kind, labels: "", meaning, alert: None }
+    Definition { name, kind, labels: "", meaning, alerts: [None; 2] }
 }
 
 impl Definition {
@@ -48,7 +49,11 @@ impl Definition {
     }
 
     const fn alert(self, alert: Alert) -> Self {
-        Self { alert: Some(alert), ..self }
+        match self.alerts {
+            [None, _] => Self { alerts: [Some(alert), None], ..self },
+            [first, None] => Self { alerts: [first, Some(alert)], ..self },
+            _ => panic!("a metric has at most two alerts"),
+        }
     }
 
     /// The end of its name, if that is a unit.
@@ -511,11 +516,19 @@ The reserve is 5 % of the disk, at least 64 MiB.",
                 "time() - max by (job) (@ > 0) > 26 * 3600",
                 "The latest backup is more than a day old",
                 "operate/backup.md",
+            ))
+            .alert((
+                "BackupMissing",
+                "warning",
+                "26h",
+                "max by (job) (@) == 0",
+                "No backup of this cluster has ever succeeded",
+                "operate/backup.md",
             )),
             metric(
                 Gauge,
                 "swarmmq_backup_lag_seconds",
-                "Age of the last moment that a following backup has; absent if none is expected",
+                "Age of the last moment that a following backup has; absent if none is expected, or it has saved nothing",
             )
             .alert((
                 "BackupBehind",
@@ -545,6 +558,14 @@ The reserve is 5 % of the disk, at least 64 MiB.",
                 "up == 0 and on (job) (last_over_time(@[1d]) or up{job=~\".*swarmmq.*\"} or ALERTS{alertname=\"SwarmMQNodeDown\"})",
                 "A node does not respond",
                 "operate/restart.md",
+            ))
+            .alert((
+                "NodesVanished",
+                "critical",
+                "2m",
+                "group by (job) (last_over_time(@[7d]) or last_over_time(up{job=~\".*swarmmq.*\"}[7d])) unless on (job) (up or @)",
+                "Prometheus finds no node of this cluster any more",
+                "operate/monitoring.md#alerts",
             )),
             metric(Gauge, "swarmmq_shards_leaderless", "Shards whose leader this node does not know").alert(
                 (

@@ -2,7 +2,7 @@
 
 use serde_json::{Value, json};
 
-use super::definitions::{SECTIONS, definitions};
+use super::definitions::{Alert, Definition, SECTIONS, definitions};
 use crate::generated::assert_current;
 
 const HEAD: &str = "# Metrics
@@ -13,6 +13,11 @@ old. A client that accepts OpenMetrics gets that, with exemplars. Counters start
 
 This page is generated from `crates/server/src/metrics/definitions.rs`.
 ";
+
+fn alerts() -> impl Iterator<Item = (&'static Definition, Alert)> {
+    definitions()
+        .flat_map(|metric| metric.alerts.into_iter().flatten().map(move |alert| (metric, alert)))
+}
 
 #[test]
 fn the_reference_page_is_current() {
@@ -37,7 +42,7 @@ fn the_reference_page_is_current() {
         page += &format!("| {} | `{}` | {} |\n", it.severity().name(), it.name(), it.meaning());
     }
     page += "\n## Alerts\n\n| alert | severity | when | for | what to do |\n| --- | --- | --- | --- | --- |\n";
-    for (it, alert) in definitions().filter_map(|it| Some((it, it.alert?))) {
+    for (it, alert) in alerts() {
         let (name, severity, lasts, condition, summary, link) = alert;
         page += &format!(
             "| SwarmMQ{name} | {severity} | `{}` | {lasts} | [{summary}](../{link}) |\n",
@@ -50,7 +55,7 @@ fn the_reference_page_is_current() {
 #[test]
 fn the_alert_rules_are_current() {
     let mut rules = "# Generated from crates/server/src/metrics/definitions.rs. One job is one cluster.\ngroups:\n  - name: swarmmq\n    rules:\n".to_owned();
-    for (it, alert) in definitions().filter_map(|it| Some((it, it.alert?))) {
+    for (it, alert) in alerts() {
         let (name, severity, lasts, condition, summary, link) = alert;
         let subject = ["kind", "instance", "node", "address", "group"]
             .map(|label| format!("{{{{with $labels.{label}}}}}, {label} {{{{.}}}}{{{{end}}}}"));
