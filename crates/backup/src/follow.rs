@@ -162,6 +162,9 @@ async fn attempt(
             manifest = complete(&mut draft, (repository, &key), time).await?;
             (tails, tail_bytes) = (0, 0);
             report(News::Completed(&manifest));
+        }
+        // An attempt begins by completing the tails that it finds.
+        if tails == 0 || stored.is_none() {
             request(client, AdminRequest::BackupCompleted).await?;
         }
         *start = Start::Resume;
