@@ -118,14 +118,15 @@ impl Repository {
     /// condition, and some refuse every write that has it. Then a read comes before each such
     /// write, and of two backups at the same time one can replace the other.
     pub async fn probe_conditional_writes(&mut self) -> Result<bool, Error> {
-        if self.location.starts_with("s3://") {
-            // A service that does not work at all fails here.
-            if self.get(PROBE).await?.is_none() {
-                self.put_at(PROBE.to_owned(), Bytes::new()).await?;
-            }
-            let replaced = self.put_new(PROBE, Bytes::new()).await;
-            self.has_conditional_writes = matches!(replaced, Ok(false));
+        if !self.location.starts_with("s3://") {
+            return Ok(true);
         }
+        self.has_conditional_writes = match self.put_new(PROBE, Bytes::new()).await {
+            Ok(false) => true,
+            Ok(true) => !self.put_new(PROBE, Bytes::new()).await?,
+            // If the condition was not the cause, this fails too.
+            Err(_) => self.put_at(PROBE.to_owned(), Bytes::new()).await.map(|()| false)?,
+        };
         Ok(self.has_conditional_writes)
     }
 
