@@ -94,7 +94,7 @@ fn locked_buckets_and_services_without_conditional_writes_or_tls_13_hold_backups
 }
 
 #[test]
-fn status_lists_a_failed_backup_until_one_succeeds_and_maintenance_goes_on() {
+fn status_lists_a_failed_backup_until_one_succeeds_and_does_not_block_maintenance() {
     let dev = Dev::up_with(1, &["--shards", "1"]);
     json(&dev, "access add keeper --allow admin:* --out keeper.keyring");
     let Some(bucket) = Bucket::start(&dev, "--no-checksums") else { return };

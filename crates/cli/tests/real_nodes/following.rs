@@ -123,8 +123,8 @@ fn after_a_restore_old_clients_fail_by_name_and_status_expects_a_new_following_b
     runtime.block_on(async {
         let ended = tokio::time::timeout(PATIENCE, consumer.next()).await.unwrap();
         let sent = client.producer(Default::default()).send(Message::new("orders", "late")).await;
-        let asked = client.admin(AdminRequest::Status).await;
-        for error in [ended.unwrap().err(), sent.err(), asked.err()] {
+        let requested = client.admin(AdminRequest::Status).await;
+        for error in [ended.unwrap().err(), sent.err(), requested.err()] {
             assert_eq!(error.unwrap().code(), "wrong_cluster");
         }
     });

@@ -115,7 +115,7 @@ impl Driver {
         match connected.and_then(|gateway| self.admit(gateway)) {
             Ok(gateway) => self.serve_gateways(gateway).await,
             Err(ConnectError(failure)) => {
-                let failure = self.failed_servers.judge(server, failure, &self.options.servers);
+                let failure = self.failed_servers.classify(server, failure, &self.options.servers);
                 self.trouble.failed(&failure);
                 self.reconnect.on_failed(self.clock.now(), failure);
                 if let Some(error) = self.reconnect.rejection().cloned() {

@@ -31,7 +31,7 @@ pub(super) struct FailedServers(BTreeMap<String, bool>);
 impl FailedServers {
     /// What the `failure` of an attempt at `server` means. A [`refusal`] is transient until all
     /// `configured` servers have given one, and the nodes that the cluster had named were tried.
-    pub(super) fn judge(
+    pub(super) fn classify(
         &mut self,
         server: String,
         failure: ConnectFailure<Error>,
@@ -70,8 +70,9 @@ mod tests {
                 true => ConnectFailure::Transient("down".to_owned()),
                 false => refusal(ClusterId(1), ClusterId(2)).0,
             };
-            let judged = failed.judge(server.to_lowercase().to_string(), failure, &configured);
-            matches!(judged, ConnectFailure::Refused { .. })
+            let classified =
+                failed.classify(server.to_lowercase().to_string(), failure, &configured);
+            matches!(classified, ConnectFailure::Refused { .. })
         };
         attempts.char_indices().filter(is_lasting).map(|(at, _)| at).collect()
     }
