@@ -124,7 +124,6 @@ pub(crate) fn problems(
         }));
     }
     all.extend(clock_problems(this));
-    all.extend(crate::views::backup::failure_problem(this.context.shards.catalog()));
     // A wrong clock already explains why a node does not lead.
     let is_only_slow = |node: &&NodeStatus| {
         node.state == NodeState::Slow && this.clocks.error_ms(node.id).is_none()

@@ -34,6 +34,7 @@ pub(crate) fn status(this: &NodeView<'_>) -> StatusReport {
     let mut problems = problems(this, &report, troubles.into_iter().flatten().collect());
     problems.extend(this.reports.backlog_problems(this.context));
     problems.extend(this.overrides.problems(this.context));
+    problems.extend(crate::views::backup::failure_problem(this.context.shards.catalog()));
     problems.sort_by_key(Problem::severity);
     StatusReport { problems, ..report }
 }
