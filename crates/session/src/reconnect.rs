@@ -239,7 +239,10 @@ impl<E: Clone> Reconnect<E> {
         let reason = match failure {
             ConnectFailure::Refused { error, code } => {
                 self.refusals += 1;
-                self.is_rejected |= matches!(code, Some(Code::Unauthenticated | Code::Throttled));
+                self.is_rejected |= matches!(
+                    code,
+                    Some(Code::Unauthenticated | Code::Throttled | Code::WrongCluster)
+                );
                 if self.is_rejected {
                     self.rejection = Some(error.clone());
                 }

@@ -20,6 +20,8 @@ mod stream_tests;
 
 #[cfg(any(test, feature = "authority"))]
 pub use self::authority::{Authority, DAYS_AUTHORITY, DAYS_CERTIFICATE, DAYS_MAX, Issued};
+#[cfg(feature = "tls12")]
+pub use self::provider::tls12::install_default_provider_with_tls12;
 pub use self::{
     certificate::{Certificate, HOSTS_MAX, Host, Name, NameError, pem_certificates},
     error::{CertificateError, TlsError},

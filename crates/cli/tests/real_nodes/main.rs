@@ -15,6 +15,7 @@ mod attacker;
 mod backup;
 mod bad_input;
 mod bench;
+mod buckets;
 mod canary;
 mod chaos_disks;
 mod chaos_processes;

@@ -241,6 +241,7 @@ fn a_single_node_names_its_damage_to_consumers_and_across_a_restart() {
     ok(&dev.run(&["dev", "down"]));
     fs::write(&segment, intact).unwrap();
     ok(&dev.run(&["dev", "up"]));
+    ok(&dev.run(&["backup", "unfollow"]));
     dev.wait_status("healthy", |code, _| code == 0);
     ok(&dev.run(&["recv", "backlog", "-n", "5"]));
     until("the disk forgets it", PATIENCE, || aside(&log, "damaged-").is_empty());

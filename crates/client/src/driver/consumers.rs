@@ -190,6 +190,14 @@ impl Consumers {
         }
     }
 
+    /// Ends all consumers with `error`.
+    pub(super) fn refuse(&mut self, error: &Error) {
+        for state in self.states.values_mut() {
+            state.refusal = Some(error.clone());
+            state.close(self.clock.now());
+        }
+    }
+
     pub(super) fn open(&mut self, tags: &mut Tags, subscription: Subscription) {
         let Subscription { number, named, matched, until, .. } = subscription;
         let state = State {

@@ -302,6 +302,15 @@ impl Requests {
         }
     }
 
+    /// Ends all requests with this refusal.
+    pub(super) fn refuse(&mut self, response: &Response) {
+        self.unsent.clear();
+        for mut pending in std::mem::take(&mut self.pending).into_values() {
+            pending.is_unsure |= pending.sent;
+            pending.refuse(response);
+        }
+    }
+
     /// Decrypts with these keys from now on.
     pub(super) fn take_keys(&mut self, keys: &Keys) {
         self.opener.take_keys(keys);

@@ -6,6 +6,7 @@ use swarmmq_admin::{
     address,
     dead_letter::DeadLetterRequest,
     export::{ExportRequest, ExportStep, NOTHING_SAVED},
+    format,
     group::{ControlChange, GroupRequest},
     message::MessageQuery,
     request::{AdminRequest, ClockCount},
@@ -538,6 +539,18 @@ fn export(cx: &Context, request: &ExportRequest, phase: &mut Phase) -> Step {
         }
         Phase::Sent => Step::Done,
         _ => Step::Send(vec![(shard, ShardRequest::Export(request.clone()))]),
+    }
+}
+
+fn watch(cx: &Context, request: &WatchRequest, phase: &mut Phase) -> Step {
+    // Before, a node that does not know the request could lead the cluster shard.
+    if cx.shards.catalog().members.format < format::FOURTH {
+        let why = "a watch needs data format 4\nnext: `swarmmq upgrade finalize`";
+        return Step::Fail(Code::Version, why);
+    }
+    match std::mem::replace(phase, Phase::Sent) {
+        Phase::Sent => Step::Done,
+        _ => Step::Send(vec![(cx.shards.cluster(), ShardRequest::Watch(request.clone()))]),
     }
 }
 
