@@ -1,7 +1,8 @@
 //! Exports the steps of traced messages as spans, over OTLP/HTTP with protobuf.
 //!
 //! The event loop only puts them into a bounded queue. The admin thread encodes and sends them.
-//! What does not fit, or what the collector does not take, is counted and dropped.
+//! A busy collector gets a request a few more times. What does not fit meanwhile, or what the
+//! collector does not take in the end, is counted and dropped.
 //!
 //! Field numbers: `opentelemetry/proto/trace/v1/trace.proto`, version 1.
 
@@ -14,7 +15,11 @@ use std::{
     time::Duration,
 };
 
-use reqwest::{Url, header::CONTENT_TYPE};
+use bytes::Bytes;
+use reqwest::{
+    Response, StatusCode, Url,
+    header::{CONTENT_TYPE, RETRY_AFTER},
+};
 use swarmmq_admin::history::{Trace, TraceReason, TraceStep, decode_events, path_text};
 use swarmmq_admin::json::Json;
 use swarmmq_engine::{journal::EventBatch, node::Confirmed};
@@ -27,13 +32,18 @@ use swarmmq_protocol::{
 
 use tokio::sync::mpsc;
 
-use crate::{StartError, VERSION};
+use crate::{StartError, VERSION, clock};
 
 const QUEUED_MAX: usize = 4_096;
 /// Spans wait for this long, to share a request.
 const BATCH_PAUSE: Duration = Duration::from_millis(500);
 const REQUEST_SPANS: usize = 2_048;
 const REQUEST_TIME_MAX: Duration = Duration::from_secs(5);
+/// Pause before the first retry of a request. Each further one is twice as long.
+const RETRY_PAUSE: Duration = Duration::from_millis(500);
+const RETRIES_MAX: u32 = 5;
+/// Longest pause that a collector can ask for with `Retry-After`.
+const RETRY_AFTER_MAX: Duration = Duration::from_secs(30);
 /// Messages whose span `committed` is known to be sent.
 const COMMITTED_MAX: usize = 1_024;
 
@@ -137,10 +147,22 @@ impl Exporter {
 
     /// Returns how many spans the collector rejected.
     async fn send(&self, spans: &[Message]) -> reqwest::Result<u64> {
-        let request =
-            self.client.post(self.endpoint.clone()).header(CONTENT_TYPE, "application/x-protobuf");
-        let mut response = request.body(self.request(spans).0).send().await?.error_for_status()?;
-        Ok(response.chunk().await?.and_then(rejected_spans).unwrap_or(0))
+        let body = Bytes::from(self.request(spans).0);
+        let mut response = self.post(body.clone()).await?;
+        for retry in 0..RETRIES_MAX {
+            let Some(pause) = retry_pause(&response, retry) else { break };
+            // Jitter of up to a quarter keeps the nodes from retrying together.
+            let [random] = clock::random();
+            tokio::time::sleep(pause + pause * u32::from(random) / 1024).await;
+            response = self.post(body.clone()).await?;
+        }
+        let first_chunk = response.error_for_status()?.chunk().await?;
+        Ok(first_chunk.and_then(rejected_spans).unwrap_or(0))
+    }
+
+    async fn post(&self, body: Bytes) -> reqwest::Result<Response> {
+        let request = self.client.post(self.endpoint.clone());
+        request.header(CONTENT_TYPE, "application/x-protobuf").body(body).send().await
     }
 
     /// An `ExportTraceServiceRequest`.
@@ -234,9 +256,26 @@ impl Exporter {
     }
 }
 
+/// The pause before retry number `retry`, from 0. `None`: OTLP allows no retry after this response.
+fn retry_pause(response: &Response, retry: u32) -> Option<Duration> {
+    const RETRYABLE: [StatusCode; 4] = [
+        StatusCode::TOO_MANY_REQUESTS,
+        StatusCode::BAD_GATEWAY,
+        StatusCode::SERVICE_UNAVAILABLE,
+        StatusCode::GATEWAY_TIMEOUT,
+    ];
+    if !RETRYABLE.contains(&response.status()) {
+        return None;
+    }
+    let header = response.headers().get(RETRY_AFTER).and_then(|value| value.to_str().ok());
+    let seconds = header.and_then(|text| text.parse().ok()).unwrap_or(0);
+    let asked = Duration::from_secs(seconds).min(RETRY_AFTER_MAX);
+    Some(asked.max(RETRY_PAUSE * (1 << retry)))
+}
+
 /// `partial_success.rejected_spans`, with which an `ExportTraceServiceResponse` begins if it has
 /// it.
-fn rejected_spans(response: bytes::Bytes) -> Option<u64> {
+fn rejected_spans(response: Bytes) -> Option<u64> {
     let mut reader = Reader::new(response);
     let mut field =
         |key: u64| <(u64, u64)>::read(&mut reader).ok().filter(|it| it.0 == key).map(|it| it.1);
@@ -340,5 +379,55 @@ impl Message {
     /// Gives a span the status "error".
     fn failed(self, why: &str) -> Self {
         self.with("error.type", why).bytes(15, Self::default().number(3, 2).0)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Mutex;
+
+    use axum::{Router, http, routing::post};
+
+    use super::*;
+
+    fn pause(status: u16, retry_after: &str, retry: u32) -> Option<Duration> {
+        let response = http::Response::builder().status(status).header(RETRY_AFTER, retry_after);
+        retry_pause(&response.body("").unwrap().into(), retry)
+    }
+
+    #[test]
+    fn only_a_busy_collector_is_asked_again_and_its_pause_has_a_limit() {
+        let retried = Vec::from_iter((200..600).filter(|status| pause(*status, "", 0).is_some()));
+        assert_eq!(retried, [429, 502, 503, 504]);
+        assert_eq!(pause(503, "", 3), Some(Duration::from_secs(4)));
+        assert_eq!(pause(429, "7", 0), Some(Duration::from_secs(7)));
+        assert_eq!(pause(429, "86400", 0), Some(RETRY_AFTER_MAX));
+    }
+
+    /// Sends one request to a collector that responds with `statuses`, one after the other. Returns
+    /// whether it succeeded, and how many requests arrived.
+    async fn export(statuses: &'static [u16]) -> (bool, usize) {
+        let bodies = Arc::new(Mutex::new(Vec::new()));
+        let received = Arc::clone(&bodies);
+        let respond = move |body: Bytes| async move {
+            let mut received = received.lock().unwrap();
+            received.push(body);
+            StatusCode::from_u16(statuses[received.len() - 1]).unwrap()
+        };
+        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let url = endpoint(&format!("http://{}", listener.local_addr().unwrap())).unwrap();
+        let collector = Router::new().route("/v1/traces", post(respond));
+        tokio::spawn(axum::serve(listener, collector).into_future());
+        let (_, exporter) = Exporter::new(url, NodeId(1)).unwrap();
+        let is_sent = exporter.send(&[attribute("a", "b")]).await.is_ok();
+        let bodies = bodies.lock().unwrap();
+        assert!(bodies.iter().all(|body| *body == bodies[0]));
+        (is_sent, bodies.len())
+    }
+
+    #[tokio::test]
+    async fn a_request_is_repeated_until_the_collector_takes_it_or_refuses_it_for_good() {
+        assert_eq!(export(&[429, 503, 200]).await, (true, 3));
+        assert_eq!(export(&[502, 400, 200]).await, (false, 2));
     }
 }
