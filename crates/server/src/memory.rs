@@ -5,6 +5,11 @@ use std::{fs, path::Path};
 
 use rustix::process::{Resource, getrlimit};
 
+/// The smallest piece of address space that mimalloc reserves.
+const ARENA_BYTES_MIN: u64 = 128 << 20;
+/// Address space for stacks, constants and the tables of the allocator.
+const UNMANAGED_BYTES: u64 = 64 << 20;
+
 /// The limit in bytes. `None`: the system tells of none. Cost: reads a few small files.
 pub(crate) fn limit_bytes() -> Option<u64> {
     least(&read_file, getrlimit(Resource::Data).current, getrlimit(Resource::As).current)
@@ -33,13 +38,20 @@ fn bytes_in(read: Read<'_>, path: &str, name: &str) -> Option<u64> {
 
 fn least(read: Read<'_>, data: Option<u64>, address_space: Option<u64>) -> Option<u64> {
     let field = |path, name| bytes_in(read, path, name);
-    // Code, and what the allocator has reserved for threads, use addresses without holding data.
     let usable = |limit: u64| {
-        let [all, data] = ["VmSize:", "VmData:"].map(|name| field("/proc/self/status", name));
-        limit.saturating_sub(all.unwrap_or(0).saturating_sub(data.unwrap_or(0)))
+        let code = ["VmExe:", "VmLib:"].map(|name| field("/proc/self/status", name).unwrap_or(0));
+        whole_arenas(limit.saturating_sub(code.iter().sum()))
     };
     let machine = field("/proc/meminfo", "MemTotal:");
     [of_control_groups(read), data, address_space.map(usable), machine].into_iter().flatten().min()
+}
+
+/// The part of an address space that the allocator can reserve. It loses memory in the rest.
+fn whole_arenas(bytes: u64) -> u64 {
+    match bytes.saturating_sub(UNMANAGED_BYTES) / ARENA_BYTES_MIN {
+        0 => bytes,
+        arenas => arenas * ARENA_BYTES_MIN,
+    }
 }
 
 /// The least limit of the process's control group and those above it, in version 1 or 2.
@@ -79,8 +91,9 @@ mod tests {
         assert_eq!(limit(&[], None, None), None);
         assert_eq!(limit(&[machine], Some(9000), None), Some(8192));
         assert_eq!(limit(&[machine], Some(7000), None), Some(7000));
-        let status = ("/proc/self/status", "VmSize:\t 5 kB\nVmData:\t 1 kB\n");
+        let status = ("/proc/self/status", "VmExe:\t 3 kB\nVmLib:\t 1 kB\n");
         assert_eq!(limit(&[machine, status], None, Some(9000)), Some(9000 - 4096));
+        assert_eq!(limit(&[status], None, Some(400 << 20)), Some(256 << 20));
     }
 
     #[test]
