@@ -3,13 +3,11 @@
 
 use std::{
     collections::VecDeque,
-    fs::File,
     future::Future as _,
-    io::{self, Read as _},
+    io,
     net::{SocketAddr, TcpListener},
-    path::Path,
     pin::Pin,
-    sync::{Arc, Mutex, mpsc},
+    sync::{Arc, Mutex, OnceLock, mpsc},
     task::{Context, Poll},
     thread::JoinHandle,
     time::Duration,
@@ -17,28 +15,26 @@ use std::{
 
 use axum::{
     extract::State,
-    http::{HeaderMap, HeaderValue, StatusCode, header},
+    http::{HeaderMap, StatusCode, header},
     middleware::{map_request, map_response},
     response::{IntoResponse, Response},
     routing::get,
 };
-use base64::{Engine as _, prelude::BASE64_STANDARD};
 use mio::Waker;
 use swarmmq_engine::node::{Metric, Report};
-use swarmmq_protocol::mac::MacKey;
 use tokio::{
     io::{AsyncRead, AsyncWrite, ReadBuf},
     net::TcpStream,
     sync::{OwnedSemaphorePermit, Semaphore, oneshot},
     time::{Sleep, sleep, timeout},
 };
-use zeroize::Zeroizing;
 
 use crate::{
     StartError,
     clock::{self, PREDECESSOR_TIME_MAX, Stopwatch, retry_for},
     dashboard::{Dashboard, Request, Source, with_headers},
     descriptors::Shares,
+    http_access::Access,
     metrics::{self, Format},
     otlp::{Exporter, SpanQueue},
     service,
@@ -54,9 +50,6 @@ const CROWDED_TIME_MAX: Duration = Duration::from_millis(50);
 const REQUESTS_MAX: usize = 16;
 /// State of a node before its first report.
 const READING: &str = "reading the log";
-/// Length of the token for `/metrics`.
-const TOKEN_BYTES_MIN: usize = 16;
-const TOKEN_BYTES_MAX: usize = 256;
 
 #[derive(Debug)]
 struct Snapshot {
@@ -72,6 +65,8 @@ struct Snapshot {
 pub(crate) struct Shared {
     snapshot: Arc<Mutex<Option<Snapshot>>>,
     inbox: Arc<Mutex<Option<Inbox>>>,
+    /// Why the log has stopped.
+    stopped_log: Arc<OnceLock<String>>,
     /// `None`: no spans are exported.
     pub(crate) spans: Option<SpanQueue>,
 }
@@ -99,6 +94,11 @@ impl Shared {
             metrics: report.metrics.into(),
         };
         *self.snapshot.lock().expect("no holder of this lock panics") = Some(snapshot);
+    }
+
+    /// Makes `/livez` fail from now on.
+    pub(crate) fn publish_stopped_log(&self, why: &str) {
+        self.stopped_log.get_or_init(|| why.to_owned());
     }
 
     /// Whether the event loop works, or the log is still being read.
@@ -171,55 +171,11 @@ pub(crate) fn port_error(what: &str, address: SocketAddr, error: &io::Error) -> 
     )
 }
 
-/// The token that `/metrics` asks for. Only its MAC under a key of this process stays in memory.
-#[derive(Clone, Debug)]
-pub(crate) struct MetricsToken {
-    key: MacKey,
-    mac: [u8; 32],
-}
-
-impl MetricsToken {
-    /// Reads the token from its file: one word.
-    pub(crate) fn load(path: &Path) -> Result<Self, StartError> {
-        let refused = |why: &str| {
-            StartError::config(
-                format!("listen.metrics_token_file {}: {why}", path.display()),
-                format!(
-                    "write one word of {TOKEN_BYTES_MIN} to {TOKEN_BYTES_MAX} characters to the file, e.g. from `openssl rand -hex 32`"
-                ),
-            )
-        };
-        let mut text = Zeroizing::new(String::with_capacity(TOKEN_BYTES_MAX + 2));
-        let file = File::open(path).map_err(|error| refused(&error.to_string()))?;
-        let read = file.take(TOKEN_BYTES_MAX as u64 + 2).read_to_string(&mut text);
-        read.map_err(|error| refused(&error.to_string()))?;
-        let token = text.trim_end();
-        if !(TOKEN_BYTES_MIN..=TOKEN_BYTES_MAX).contains(&token.len())
-            || !token.bytes().all(|byte| byte.is_ascii_graphic())
-        {
-            return Err(refused("it does not contain a token"));
-        }
-        let key = MacKey::new(clock::random());
-        Ok(Self { mac: key.sign(&[token.as_bytes()]), key })
-    }
-
-    /// Whether the request carries the token (RFC 6750, 2.1), or has it as a browser's password
-    /// (RFC 7617). Compares in constant time.
-    fn admits(&self, headers: &HeaderMap) -> bool {
-        let given = headers.get(header::AUTHORIZATION).map(HeaderValue::as_bytes);
-        let basic =
-            given.and_then(|value| BASE64_STANDARD.decode(value.strip_prefix(b"Basic ")?).ok());
-        let password = basic.as_ref().and_then(|both| both.splitn(2, |byte| *byte == b':').nth(1));
-        let token = given.and_then(|value| value.strip_prefix(b"Bearer ")).or(password);
-        token.is_some_and(|token| self.key.verify(&[token], &self.mac))
-    }
-}
-
-/// Starts serving the reports in `shared`. `token`: what `/metrics` asks for, if anything.
+/// Starts serving the reports in `shared`.
 pub(crate) fn serve(
     address: SocketAddr,
     shared: Shared,
-    token: Option<MetricsToken>,
+    access: Access,
     exporter: Option<Exporter>,
 ) -> Result<Admin, StartError> {
     let listener = retry_for(PREDECESSOR_TIME_MAX, is_in_use, || TcpListener::bind(address))
@@ -229,7 +185,7 @@ pub(crate) fn serve(
     let thread = std::thread::Builder::new()
         .name("admin".into())
         .spawn(move || {
-            if let Err(error) = run_server(listener, (shared, token), exporter, stopped) {
+            if let Err(error) = run_server(listener, shared, access, exporter, stopped) {
                 tracing::error!(event = "admin_listener_failed", %error, "the admin listener failed");
             }
         })
@@ -239,7 +195,8 @@ pub(crate) fn serve(
 
 fn run_server(
     listener: TcpListener,
-    (shared, token): (Shared, Option<MetricsToken>),
+    shared: Shared,
+    access: Access,
     exporter: Option<Exporter>,
     stopped: oneshot::Receiver<()>,
 ) -> io::Result<()> {
@@ -250,12 +207,10 @@ fn run_server(
         let dashboard = Dashboard::new(shared.clone());
         tokio::spawn(dashboard.clone().run());
         exporter.into_iter().for_each(|exporter| drop(tokio::spawn(exporter.run())));
-        let is_private = token.is_none() && listener.local_addr()?.ip().is_loopback();
         let router = dashboard
             .routes("app.js")
-            .route_layer(map_request(move |request| check_host(is_private, request)))
             .route("/metrics", get(serve_metrics))
-            .route_layer(map_request(move |request| check_token(token.clone(), request)))
+            .route_layer(map_request(move |request| access.clone().check(request)))
             .route("/livez", get(livez))
             .route("/readyz", get(readyz))
             .layer(map_response(with_headers))
@@ -388,6 +343,9 @@ impl AsyncWrite for TimedStream {
 
 /// Closes the connection after each request: idle connections would block probes.
 async fn livez(State(shared): State<Shared>) -> PlainResponse {
+    if let Some(why) = shared.stopped_log.get() {
+        return (StatusCode::SERVICE_UNAVAILABLE, format!("the log stopped: {why}\n"));
+    }
     liveness(shared.with(|snapshot| snapshot.at.elapsed()))
 }
 
@@ -417,40 +375,6 @@ async fn readyz(State(shared): State<Shared>) -> PlainResponse {
     }
 }
 
-type HttpRequest = axum::extract::Request;
-
-async fn check_token(
-    token: Option<MetricsToken>,
-    request: HttpRequest,
-) -> Result<HttpRequest, Response> {
-    if token.is_none_or(|token| token.admits(request.headers())) {
-        return Ok(request);
-    }
-    let scheme =
-        if request.uri().path() == "/metrics" { "Bearer" } else { "Basic realm=\"SwarmMQ\"" };
-    let hint = "the token in `listen.metrics_token_file` is missing or wrong; in a browser it is the password\n";
-    Err((StatusCode::UNAUTHORIZED, [(header::WWW_AUTHENTICATE, scheme)], hint).into_response())
-}
-
-/// A web page could point its own name at 127.0.0.1 and then read a dashboard that only loopback
-/// protects (DNS rebinding).
-async fn check_host(is_private: bool, request: HttpRequest) -> Result<HttpRequest, PlainResponse> {
-    let host =
-        request.headers().get(header::HOST).and_then(|host| host.to_str().ok()).unwrap_or_default();
-    let name = host.split(':').next().unwrap_or_default();
-    if !is_private
-        || name == "localhost"
-        || name.starts_with('[')
-        || name.parse::<std::net::Ipv4Addr>().is_ok()
-    {
-        return Ok(request);
-    }
-    Err((
-        StatusCode::FORBIDDEN,
-        "open it as localhost, or set `listen.metrics_token_file`\n".to_owned(),
-    ))
-}
-
 async fn serve_metrics(headers: HeaderMap, State(shared): State<Shared>) -> Response {
     let accepted =
         headers.get(header::ACCEPT).and_then(|value| value.to_str().ok()).unwrap_or_default();
@@ -468,6 +392,7 @@ async fn serve_metrics(headers: HeaderMap, State(shared): State<Shared>) -> Resp
 #[cfg(test)]
 mod tests {
     use super::*;
+    use base64::{Engine as _, prelude::BASE64_STANDARD};
     use std::io::{Read, Write};
     use std::net::TcpStream;
 
@@ -482,14 +407,13 @@ mod tests {
 
     /// Sends a request to the running server. Returns the status line and the body.
     fn get(address: SocketAddr, path: &str) -> (String, String) {
-        get_with(address, path, "")
+        get_with(address, path, "Host: localhost\r\n")
     }
 
-    /// Like [`get`], with more header lines.
+    /// Like [`get`], with these header lines.
     fn get_with(address: SocketAddr, path: &str, headers: &str) -> (String, String) {
         let mut stream = TcpStream::connect(address).unwrap();
-        write!(stream, "GET {path} HTTP/1.1\r\nHost: x\r\n{headers}Connection: close\r\n\r\n")
-            .unwrap();
+        write!(stream, "GET {path} HTTP/1.1\r\n{headers}Connection: close\r\n\r\n").unwrap();
         let mut response = String::new();
         stream.read_to_string(&mut response).unwrap();
         let (head, body) = response.split_once("\r\n\r\n").unwrap();
@@ -502,7 +426,7 @@ mod tests {
         let bound = TcpListener::bind("127.0.0.1:0").unwrap();
         let address = bound.local_addr().unwrap();
         drop(bound);
-        let admin = serve(address, shared.clone(), None, None).unwrap();
+        let admin = serve(address, shared.clone(), Access::Local, None).unwrap();
         assert_eq!(get(address, "/livez"), ("HTTP/1.1 200 OK".into(), "starting\n".into()));
         let (status, body) = get(address, "/readyz");
         assert!(status.contains("503") && body == "reading the log\n", "{status} {body}");
@@ -517,9 +441,15 @@ mod tests {
         let (status, body) = get(address, "/metrics");
         assert!(status.contains("200") && body.contains("swarmmq_build_info{"), "{status} {body}");
         assert!(get(address, "/other").0.contains("404"));
-        assert!(get(address, "/").0.contains("403"), "under a foreign name");
+        for path in ["/", "/metrics"] {
+            assert!(get_with(address, path, "Host: rebound.example\r\n").0.contains("403"));
+        }
 
-        let taken = serve(address, shared, None, None).err().unwrap();
+        shared.publish_stopped_log("EIO");
+        let (status, body) = get(address, "/livez");
+        assert!(status.contains("503") && body == "the log stopped: EIO\n", "{status} {body}");
+
+        let taken = serve(address, shared, Access::Local, None).err().unwrap();
         assert_eq!(taken.exit_code(), 7);
         assert!(taken.message().contains("in use"), "{taken}");
         admin.stop();
@@ -529,16 +459,17 @@ mod tests {
     fn metrics_can_ask_for_a_token_while_probes_need_none() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("token");
+        let load = || Access::new("0.0.0.0:7423".parse().unwrap(), Some(&path));
         for wrong in ["", "short\n", "two words are not a token"] {
             std::fs::write(&path, wrong).unwrap();
-            assert_eq!(MetricsToken::load(&path).unwrap_err().exit_code(), 2, "{wrong:?}");
+            assert_eq!(load().unwrap_err().exit_code(), 2, "{wrong:?}");
         }
         std::fs::write(&path, "0123456789abcdef\n").unwrap();
-        let token = MetricsToken::load(&path).unwrap();
+        let access = load().unwrap();
         let bound = TcpListener::bind("127.0.0.1:0").unwrap();
         let address = bound.local_addr().unwrap();
         drop(bound);
-        let admin = serve(address, Shared::default(), Some(token), None).unwrap();
+        let admin = serve(address, Shared::default(), access, None).unwrap();
         let status = |headers: &str| get_with(address, "/metrics", headers).0;
         assert!(status("").contains("401"));
         assert!(status("Authorization: Bearer 0123456789abcdeX\r\n").contains("401"));
@@ -557,11 +488,30 @@ mod tests {
     }
 
     #[test]
+    fn beyond_loopback_only_the_probes_respond_without_a_token() {
+        for configured in ["0.0.0.0:7423", "[::]:7423", "192.0.2.1:7423"] {
+            let access = Access::new(configured.parse().unwrap(), None).unwrap();
+            let address = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
+            let shared = Shared::default();
+            shared.publish(report(true, ""));
+            let admin = serve(address, shared, access, None).unwrap();
+            for path in ["/metrics", "/", "/app.js", "/api/stream", "/api/overview"] {
+                let (status, body) = get(address, path);
+                assert!(status.contains("403"), "{configured}{path}: {status}");
+                assert!(body.contains("listen.metrics_token_file"), "{body}");
+            }
+            assert_eq!(get(address, "/livez").1, "ok\n");
+            assert_eq!(get(address, "/readyz").1, "ready\n");
+            admin.stop();
+        }
+    }
+
+    #[test]
     fn idle_connections_do_not_block_a_probe_for_long() {
         let bound = TcpListener::bind("127.0.0.1:0").unwrap();
         let address = bound.local_addr().unwrap();
         drop(bound);
-        let admin = serve(address, Shared::default(), None, None).unwrap();
+        let admin = serve(address, Shared::default(), Access::Local, None).unwrap();
         let silent: Vec<TcpStream> =
             (0..=Shares::now().admin).map(|_| TcpStream::connect(address).unwrap()).collect();
         let began = Stopwatch::start();

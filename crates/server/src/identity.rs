@@ -3,7 +3,8 @@
 
 use std::{
     fs::{self, File, OpenOptions},
-    io::{Read, Write},
+    io::{self, Read, Write},
+    os::unix::fs::FileExt,
     path::{Path, PathBuf},
     time::Duration,
 };
@@ -12,7 +13,7 @@ use serde::{Deserialize, Serialize};
 use swarmmq_admin::format::{self, Formats};
 use swarmmq_protocol::id::{ClusterId, NodeId};
 
-use crate::{NewCluster, StartError, clock};
+use crate::{NewCluster, StartError, clock, disk::is_full};
 
 const FILE: &str = "identity.toml";
 
@@ -222,12 +223,12 @@ impl Identity {
             format: self.format,
         };
         let text = toml::to_string(&written).expect("plain fields can be serialized");
-        let temporary = data.join("identity.tmp");
-        File::create(&temporary)
-            .and_then(|mut file| file.write_all(text.as_bytes()).and_then(|()| file.sync_all()))
-            .and_then(|()| fs::rename(&temporary, data.join(FILE)))
-            .and_then(|()| sync_directory(data))
-            .map_err(|error| unwritable(data, &error))
+        let path = data.join(FILE);
+        let stored = match replace(&path, &text) {
+            Err(error) if is_full(&error) && path.exists() => overwrite(&path, &text),
+            replaced => replaced,
+        };
+        stored.and_then(|()| sync_directory(data)).map_err(|error| unwritable(data, &error))
     }
 
     /// Reads the identity. `None`: this disk has none yet.
@@ -235,7 +236,7 @@ impl Identity {
         let path = data.join(FILE);
         let text = match fs::read_to_string(&path) {
             Ok(text) => text,
-            Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(None),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
             Err(error) => {
                 return Err(StartError::local(
                     format!("cannot read {}: {error}", path.display()),
@@ -277,6 +278,26 @@ impl Identity {
     }
 }
 
+/// Replaces a file by a rename, so that it has either its old or its new content.
+fn replace(path: &Path, text: &str) -> io::Result<()> {
+    let temporary = path.with_extension("tmp");
+    let mut file = File::create(&temporary)?;
+    file.write_all(text.as_bytes())?;
+    file.sync_all()?;
+    fs::rename(&temporary, path)
+}
+
+/// Replaces the content of a file within the block that it has, which works on a full disk.
+///
+/// An identity is shorter than a sector, and a disk writes a sector whole or not at all. Line feeds
+/// cover the rest of a longer old text, so no truncation has to be durable with the write.
+fn overwrite(path: &Path, text: &str) -> io::Result<()> {
+    let file = OpenOptions::new().write(true).open(path)?;
+    let old_length = file.metadata()?.len() as usize;
+    file.write_all_at(format!("{text:\n<old_length$}").as_bytes(), 0)?;
+    file.sync_all()
+}
+
 /// Refuses a data directory whose `identity` names a format that this build does not read.
 fn check_format(data: &Path, identity: &str) -> Result<(), StartError> {
     let Ok(Readable { format }) = toml::from_str(identity) else { return Ok(()) };
@@ -306,11 +327,12 @@ pub(crate) fn refuse_orphaned_log(data: &Path) -> Result<(), StartError> {
     Ok(())
 }
 
-pub(crate) fn unwritable(data: &Path, error: &std::io::Error) -> StartError {
+pub(crate) fn unwritable(data: &Path, error: &io::Error) -> StartError {
     StartError::local(
         format!("cannot write to {}: {error}", data.display()),
         "check the directory and its disk",
     )
+    .caused_by(error)
 }
 
 /// Whether the log directory contains data. An interrupted `init` leaves only empty files.
@@ -319,7 +341,7 @@ fn holds_bytes(log: &Path) -> bool {
     entries.flatten().any(|entry| entry.metadata().map_or(true, |metadata| metadata.len() > 0))
 }
 
-pub(crate) fn sync_directory(path: &Path) -> std::io::Result<()> {
+pub(crate) fn sync_directory(path: &Path) -> io::Result<()> {
     File::open(path)?.sync_all()
 }
 
@@ -342,8 +364,8 @@ pub(crate) fn make_directory(data: &Path) -> Result<(), StartError> {
 }
 
 /// The unit for systemd makes all but the default data directory read-only.
-fn hint_for(error: &std::io::Error, otherwise: &'static str) -> &'static str {
-    if error.kind() != std::io::ErrorKind::ReadOnlyFilesystem {
+fn hint_for(error: &io::Error, otherwise: &'static str) -> &'static str {
+    if error.kind() != io::ErrorKind::ReadOnlyFilesystem {
         return otherwise;
     }
     "check the mount; under systemd, create the directory and name it in `ReadWritePaths=` of swarmmq.service: docs/operate/install.md#another-data-directory"
@@ -392,12 +414,14 @@ pub(crate) fn lock(data: &Path, patience: Duration) -> Result<Lock, StartError> 
             "a data directory belongs to one process: stop the other one, or use another directory",
         ));
     }
-    let io = |error: std::io::Error| {
-        StartError::local(format!("cannot write {}: {error}", path.display()), "check the disk")
-    };
-    file.set_len(0).map_err(io)?;
-    write!(file, "{}", std::process::id()).map_err(io)?;
-    Ok(Lock { _file: file })
+    match file.set_len(0).and_then(|()| write!(file, "{}", std::process::id())) {
+        // The process id is only for the error above, and a node must start on a full disk.
+        Err(error) if !is_full(&error) => Err(StartError::local(
+            format!("cannot write {}: {error}", path.display()),
+            "check the disk",
+        )),
+        _ => Ok(Lock { _file: file }),
+    }
 }
 
 #[cfg(test)]
@@ -468,6 +492,22 @@ mod tests {
         identity.set_begun(dir.path()).unwrap();
         assert_eq!(identity, Identity { boot: 2, begun: true, ..made });
         assert_eq!(Identity::load(dir.path()), Ok(Some(identity)));
+    }
+
+    #[cfg(target_os = "linux")]
+    #[test]
+    fn starts_are_counted_without_space_for_another_file() {
+        let dir = tempfile::tempdir().unwrap();
+        let mut identity = Identity::make(dir.path(), NodeId(1), NewCluster::default()).unwrap();
+        std::os::unix::fs::symlink("/dev/full", dir.path().join("identity.tmp")).unwrap();
+        // The text becomes shorter here, and longer at 10 and 100.
+        identity.set_begun(dir.path()).unwrap();
+        for boot in 1..=100 {
+            assert_eq!(Identity::load(dir.path()), Ok(Some(identity)));
+            identity.count_boot(dir.path()).unwrap();
+            assert_eq!(Identity::load(dir.path()).unwrap().unwrap().boot, boot);
+        }
+        assert!(fs::metadata(dir.path().join(FILE)).unwrap().len() < 512, "one sector");
     }
 
     #[test]

@@ -16,6 +16,7 @@ mod generated;
 mod generations;
 mod gossip;
 mod http;
+mod http_access;
 mod identity;
 mod io_threads;
 mod join;
@@ -40,9 +41,11 @@ mod service;
 mod shutdown;
 mod time_slices;
 mod tls;
+mod watchdog;
 
-use std::{fmt, path::Path, time::Duration};
+use std::{fmt, io, path::Path, time::Duration};
 
+use rustix::io::Errno;
 use swarmmq_admin::{format::Formats, history::Body, join_token::JoinToken, roles::ROLE_STORE};
 use swarmmq_engine::{
     log::{Recovery, SEGMENT_HEADER_BYTES, Verdict},
@@ -60,7 +63,8 @@ use self::{
     descriptors::is_shortage,
     disk::SegmentFiles,
     event_loop::Ended,
-    http::{MetricsToken, Shared},
+    http::Shared,
+    http_access::Access,
     identity::{Identity, LogFailure, new_incarnation},
     join::{Found, Search},
     keyring::{KeyringFile, NodeKeyring},
@@ -85,11 +89,15 @@ const SHORTAGE_TIME_MAX: Duration = Duration::from_secs(30);
 pub const VERSION: &str = env!("SWARMMQ_VERSION");
 /// Replicas per shard in a newly created cluster.
 pub const REPLICAS: u8 = 3;
+/// Exit code of a node that a restart may heal. The unit for systemd restarts none after 2 or 7.
+const EXIT_RESTART: u8 = 1;
 
-/// Why a node did not start. A later start misses nothing.
+/// Why a node did not start, or did not go on. A later start misses nothing.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct StartError {
     code: u8,
+    /// Whether the cause may pass without an operator.
+    is_transient: bool,
     message: String,
     hint: String,
 }
@@ -97,12 +105,28 @@ pub struct StartError {
 impl StartError {
     /// An error in the operator's configuration or usage. Exit code 2.
     pub(crate) fn config(message: impl Into<String>, hint: impl Into<String>) -> Self {
-        Self { code: 2, message: message.into(), hint: hint.into() }
+        Self { code: 2, is_transient: false, message: message.into(), hint: hint.into() }
     }
 
     /// An error of local data or resources: directory, lock, log, port. Exit code 7.
     pub(crate) fn local(message: impl Into<String>, hint: impl Into<String>) -> Self {
-        Self { code: 7, message: message.into(), hint: hint.into() }
+        Self { code: 7, is_transient: false, message: message.into(), hint: hint.into() }
+    }
+
+    /// Marks a local error as one that a restart may heal.
+    pub(crate) fn transient(self) -> Self {
+        Self { is_transient: true, ..self }
+    }
+
+    /// The same if `cause` is a full or failing disk: a network or thin volume can recover.
+    pub(crate) fn caused_by(self, cause: &io::Error) -> Self {
+        let is_failing = Errno::from_io_error(cause) == Some(Errno::IO);
+        if is_failing || disk::is_full(cause) { self.transient() } else { self }
+    }
+
+    /// Gives the error of a node the exit code that tells its supervisor whether to restart it.
+    fn for_supervisor(self) -> Self {
+        if self.is_transient { Self { code: EXIT_RESTART, ..self } } else { self }
     }
 
     /// Exit code of the process.
@@ -195,7 +219,8 @@ pub fn shard_count_of(data: &Path) -> Result<Option<u32>, StartError> {
     Ok(Identity::load(data)?.map(|identity| identity.shard_count))
 }
 
-/// Runs a node until it gets a signal to stop. Returns after the drain.
+/// Runs a node until it gets a signal to stop, or its log stops. Returns after the drain. Exits the
+/// process if the event loop hangs.
 ///
 /// * `token`: lets the node join a cluster if it is not a member yet. If `None`,
 ///   `cluster.join_token_file` applies.
@@ -260,11 +285,11 @@ pub fn run(
     let (spans, exporter) = exporting.transpose()?.unzip();
     let shared = Shared::new(spans);
     // Before the log is read, which may take long: probes can then see that the node is alive.
-    let token = config.metrics_token_file.as_deref().map(MetricsToken::load).transpose()?;
-    let admin = http::serve(config.ports.admin, shared.clone(), token, exporter)?;
+    let access = Access::new(config.ports.admin, config.metrics_token_file.as_deref())?;
+    let admin = http::serve(config.ports.admin, shared.clone(), access, exporter)?;
     let result = run_node(&mut config, identity, &mut keyring, &mut certificates, &shared, &reload);
     admin.stop();
-    result
+    result.map_err(StartError::for_supervisor)
 }
 
 fn run_node(
@@ -301,7 +326,9 @@ fn run_node(
     let mut damage = None;
     loop {
         let incarnation = identity.incarnation;
-        let (mut node, files) = match open(config, &mut identity, keyring.keys(), clock)? {
+        let opened =
+            during_disk_io(watch.as_ref(), || open(config, &mut identity, keyring.keys(), clock))?;
+        let (mut node, files) = match opened {
             Opened::Ready(node, files) => (*node, files),
             Opened::Corrupt(what) => {
                 refuse_only_copy(config, &what)?;
@@ -364,6 +391,14 @@ fn begin_watch<'a>(
         Some(begun) => watch.insert(begun),
         None => watch.insert(Watch::start(reload)?),
     })
+}
+
+/// Runs `work` without the time limit of the watchdog, if that has started.
+fn during_disk_io<T>(watch: Option<&Watch>, work: impl FnOnce() -> T) -> T {
+    match watch {
+        Some(watch) => watch.watchdog.during_disk_io(work),
+        None => work(),
+    }
 }
 
 /// Result of opening the log.

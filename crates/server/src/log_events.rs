@@ -17,6 +17,11 @@ const EVENTS: &[(&str, &str, &str)] = &[
         "Restart the node",
     ),
     (
+        "admin_port_closed",
+        "The admin port listens beyond loopback without a token, so only the probes respond",
+        "Set [`listen.metrics_token_file`](configuration.md#nodetoml)",
+    ),
+    (
         "audit_write_failed",
         "Lines of `audit.log` are lost; the history has them",
         "Check space and permissions of the data directory",
@@ -63,6 +68,11 @@ const EVENTS: &[(&str, &str, &str)] = &[
         "The node starts empty and copies its replicas",
         "[Examine the old log](../operate/damaged-disks.md#a-lost-or-corrupt-log)",
     ),
+    (
+        "event_loop_hung",
+        "The event loop made no progress for 30 s, or for 10 s after a signal to stop; the node exits",
+        "Check that the machine is not swapping and that the log output is read; otherwise report a bug",
+    ),
     ("file_limit", "How many clients the limit of open files allows", ""),
     ("file_limit_not_raised", "Fewer clients can connect", "Set `LimitNOFILE` in the unit"),
     ("gossip_receive_failed", "Datagrams of other nodes are lost", "Check `listen.gossip`"),
@@ -102,7 +112,7 @@ const EVENTS: &[(&str, &str, &str)] = &[
     ("log_read_failed", "The message is fetched from another replica", "Check the disk"),
     (
         "log_stopped",
-        "A write or sync failed; this node acknowledges nothing",
+        "A write or sync failed; the node exits, so that it is restarted",
         "[A disk error](../operate/damaged-disks.md#a-disk-error)",
     ),
     (

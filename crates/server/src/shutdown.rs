@@ -16,7 +16,7 @@ use signal_hook::{
     iterator::Signals,
 };
 
-use crate::StartError;
+use crate::{StartError, watchdog::Watchdog};
 
 /// Event token for news from a thread and for signals.
 pub(crate) const WAKER: Token = Token(1);
@@ -46,10 +46,12 @@ pub(crate) struct Watch {
     pub(crate) poll: Poll,
     pub(crate) waker: Arc<Waker>,
     pub(crate) shutdown: Shutdown,
+    pub(crate) watchdog: Watchdog,
 }
 
 impl Watch {
     /// Starts handling signals: from now on they request a stop instead of ending the process.
+    /// The caller must then [`Self::wait`] regularly, or the watchdog exits the process.
     pub(crate) fn start(reload: &Reload) -> Result<Self, StartError> {
         Self::start_io(reload).map_err(cannot_start)
     }
@@ -64,7 +66,7 @@ impl Watch {
         let poll = Poll::new()?;
         let waker = Arc::new(Waker::new(poll.registry(), WAKER)?);
         let shutdown = Shutdown::watch(Arc::clone(&waker), reload)?;
-        Ok(Self { poll, waker, shutdown })
+        Ok(Self { poll, waker, shutdown, watchdog: Watchdog::start()? })
     }
 
     /// Waits for events, at most for `timeout`.
@@ -73,6 +75,7 @@ impl Watch {
         events: &mut Events,
         timeout: Duration,
     ) -> Result<(), StartError> {
+        self.watchdog.beat();
         match self.poll.poll(events, Some(timeout)) {
             Err(error) if error.kind() != io::ErrorKind::Interrupted => Err(StartError::local(
                 format!("waiting for events failed: {error}"),

@@ -99,7 +99,10 @@ spec:
           livenessProbe:
             httpGet: { path: /livez, port: admin }
             timeoutSeconds: 5
+            periodSeconds: 5
             failureThreshold: 6
+            # The grace period of the pod is for nodes that still serve.
+            terminationGracePeriodSeconds: 15
           readinessProbe:
             httpGet: { path: /readyz, port: admin }
             timeoutSeconds: 5

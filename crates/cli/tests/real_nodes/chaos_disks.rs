@@ -12,14 +12,11 @@ use std::{
     process::{Command, Stdio},
 };
 
-use rustix::{
-    fs::{FallocateFlags, fallocate},
-    process::Signal,
-};
+use rustix::fs::{FallocateFlags, fallocate};
 
 use crate::{
     chaos_run::{ChaosRun, is_long},
-    cluster::{signal, until},
+    cluster::until,
     disk::Disk,
     machine::skip,
     nodes::{Nodes, PATIENCE},
@@ -248,17 +245,12 @@ mod by_hand {
         for at in [0, 3] {
             nodes.stop(at);
             nodes.start_under(at, &words);
-            until("its log stops", PATIENCE, || {
-                nodes.members[at].log().contains("the log stopped")
-            });
+            assert_eq!(nodes.wait_exit(at), Some(1));
+            assert!(nodes.members[at].log().contains("the log stopped"));
             run.fault();
             for _ in 0..2 {
                 run.wait_progress();
             }
-            // Kills the node and not strace, which ends with it.
-            let node = fs::read_to_string(nodes.members[at].data.join("lock")).unwrap();
-            signal(node.trim().parse().unwrap(), Signal::KILL);
-            nodes.wait_exit(at);
             nodes.start(at);
             run.wait_progress();
             nodes.wait_healthy();

@@ -64,6 +64,12 @@ impl Node {
         assert_ne!(process.code(), Some(0));
     }
 
+    fn wait_exit(&mut self) -> Option<i32> {
+        let mut process = self.process.take().unwrap();
+        until("the node exits", PATIENCE, || process.0.try_wait().unwrap().is_some());
+        process.code()
+    }
+
     fn with<'a>(&'a self, words: &[&'a str]) -> Vec<&'a str> {
         [words, &["--servers", &self.client, "--keyring", "keys/client.keyring", "--json"]].concat()
     }
@@ -96,8 +102,7 @@ fn what_was_acknowledged_survives_power_cuts_under_load() {
         load.wait_progress();
         load.wait_progress();
         disk.cut_power();
-        until("the node notices that its log stopped", PATIENCE, || node.status() == Some(11));
-        node.kill();
+        assert_eq!(node.wait_exit(), Some(1), "its log has stopped");
         disk.bring_back();
         node.start();
     }

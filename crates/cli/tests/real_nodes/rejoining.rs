@@ -6,7 +6,6 @@ use std::{
     os::unix::fs::FileExt,
     path::{Path, PathBuf},
     process::Command,
-    time::{Duration, Instant},
 };
 
 use rustix::process::Signal;
@@ -302,18 +301,15 @@ fn status_verify_names_the_rule_that_it_needs() {
     cluster::fails(&dev.run(&["status", "--verify", "--keyring", "shop.keyring"]), 4, &["admin:*"]);
 }
 
-/// Found bug: the command waited for that node until its timeout.
 #[test]
-fn status_verify_does_not_wait_for_a_log_that_has_stopped() {
+fn a_node_whose_log_is_deleted_exits_and_gets_its_replicas_back_after_a_restart() {
     let dev = cluster::Dev::up_with(3, &[]);
     ok(&dev.run(&["send", "backlog", "hello"]));
+    let pid = dev.pid_of(3);
     fs::remove_dir_all(Path::new(&dev.node_of(3, "data")).join("log")).unwrap();
-    dev.wait_status("the log stops", |_, status| status.to_string().contains("log_stopped"));
-    let (began, timeout) = (Instant::now(), Duration::from_secs(60));
-    let said = dev.run(&["status", "--verify", "--timeout", "60s"]);
-    assert!(began.elapsed() < timeout, "{said:?}");
-    let printed = String::from_utf8_lossy(&said.stdout);
-    assert!(printed.contains("messages on node 3 are not yet checked"), "{said:?}");
-    assert_eq!(said.status.code(), Some(10), "{said:?}");
-    assert!(cluster::errors(&said).contains("the check of node 3 has not ended"), "{said:?}");
+    cluster::ended(pid, PATIENCE);
+    ok(&dev.run(&["dev", "start", "3"]));
+    dev.wait_whole();
+    let received = dev.run(&["recv", "backlog", "-n", "1", "--servers", &dev.node_of(3, "client")]);
+    assert_eq!(String::from_utf8_lossy(&received.stdout).trim_end(), "hello", "{received:?}");
 }

@@ -18,7 +18,10 @@ use std::{
 };
 
 use bytes::Bytes;
-use rustix::fs::{FallocateFlags, StatVfs, fallocate, fstatvfs};
+use rustix::{
+    fs::{FallocateFlags, StatVfs, fallocate, fstatvfs},
+    io::Errno,
+};
 use swarmmq_engine::log::{Append, SEGMENT_HEADER_BYTES, SegmentWrite};
 use swarmmq_queues::payload::Position;
 
@@ -101,6 +104,7 @@ impl SegmentFiles {
                 format!("cannot open the log in {}: {error}", directory.display()),
                 "check the data directory, its permissions and its disk; nothing was changed",
             )
+            .caused_by(&error)
         })
     }
 
@@ -382,7 +386,9 @@ impl SegmentFiles {
             if self.full {
                 return Err(io::ErrorKind::StorageFull.into());
             }
-            fallocate(&file, FallocateFlags::empty(), 0, u64::from(self.segment_bytes))?;
+            if !allocate(&file, self.segment_bytes)? {
+                extend_with_zeros(&file, self.segment_bytes)?;
+            }
             file.sync_all()?;
         }
         Ok(file)
@@ -542,7 +548,27 @@ fn advise(file: &File, offset: u64, length: Option<NonZeroU64>, advice: Advice) 
     }
 }
 
-fn is_full(error: &io::Error) -> bool {
+/// Reserves the first `length` bytes of a file. `false`: the file system has no `fallocate`.
+fn allocate(file: &File, length: u32) -> io::Result<bool> {
+    match fallocate(file, FallocateFlags::empty(), 0, length.into()) {
+        Ok(()) => Ok(true),
+        Err(Errno::OPNOTSUPP | Errno::NOSYS) => Ok(false),
+        Err(error) => Err(error.into()),
+    }
+}
+
+/// Keeps the bytes that the file has. A sparse file would be faster, but it reserves no space, and
+/// a full disk would then stop settlements in the middle of a segment.
+fn extend_with_zeros(file: &File, length: u32) -> io::Result<()> {
+    let zeros = vec![0; PREPARE_STEP];
+    for at in (file.metadata()?.len()..length.into()).step_by(PREPARE_STEP) {
+        let step = PREPARE_STEP.min((u64::from(length) - at) as usize);
+        file.write_all_at(&zeros[..step], at)?;
+    }
+    Ok(())
+}
+
+pub(crate) fn is_full(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
 }
 
@@ -583,13 +609,10 @@ impl Preparation {
     fn fill(&self, path: &Path, stop: &AtomicBool) -> io::Result<bool> {
         let file = File::create(path)?;
         // Zeros would be written when a cluster is founded, and stall some disks seconds later.
-        if self.is_reserve && !stop.load(Ordering::Relaxed) {
-            match fallocate(&file, FallocateFlags::empty(), 0, self.segment_bytes.into()) {
-                Err(rustix::io::Errno::OPNOTSUPP) => {}
-                allocated => {
-                    return allocated.map_err(Into::into).and(file.sync_all().map(|()| true));
-                }
-            }
+        if self.is_reserve && !stop.load(Ordering::Relaxed) && allocate(&file, self.segment_bytes)?
+        {
+            file.sync_all()?;
+            return Ok(true);
         }
         let zeros = vec![0; PREPARE_STEP];
         let mut at = 0;
@@ -641,6 +664,16 @@ mod tests {
     #[test]
     fn blocks_that_the_file_system_keeps_back_are_no_part_of_the_disk() {
         assert_eq!([size_blocks(252, 222, 20), size_blocks(100, 40, 40)], [50, 100]);
+    }
+
+    #[test]
+    fn zeros_extend_a_file_and_keep_its_bytes() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        fs::write(file.path(), "kept").unwrap();
+        let mut expected = b"kept".to_vec();
+        expected.resize(2 * PREPARE_STEP + 7, 0);
+        extend_with_zeros(file.as_file(), expected.len() as u32).unwrap();
+        assert!(fs::read(file.path()).unwrap() == expected);
     }
 
     #[test]

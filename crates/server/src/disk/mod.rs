@@ -33,7 +33,7 @@ use mio::Waker;
 use swarmmq_engine::{log::Append, node::ReadRequest};
 
 use self::files::Preparation;
-pub(crate) use self::files::{AppendError, SegmentFiles, describe_damage, segment_name};
+pub(crate) use self::files::{AppendError, SegmentFiles, describe_damage, is_full, segment_name};
 use crate::{clock::Stopwatch, descriptors::is_shortage};
 
 /// Largest number of queued commands. A node has one batch, one read per shard and 64 copies in
@@ -79,7 +79,7 @@ impl Log {
 
     fn fail(&mut self, error: &io::Error) -> DiskEvent {
         self.failed = Some(error.to_string());
-        DiskEvent::Failed(error.to_string())
+        DiskEvent::Failed(Failure { what: error.to_string(), is_deleted: self.files.is_deleted() })
     }
 }
 
@@ -101,13 +101,21 @@ pub(crate) enum DiskEvent {
     /// A batch is durable. `took`: duration of the write and sync.
     Synced { batch: u64, took: Duration },
     /// The log failed for good.
-    Failed(String),
+    Failed(Failure),
     /// The batch waits for a shortage of this machine to end. `Synced` follows then.
     Paused(String),
     /// Result of a read.
     Read { ticket: u64, result: Result<Bytes, String> },
     /// Free space in bytes.
     Space { free_bytes: u64 },
+}
+
+/// Why a log has stopped.
+#[derive(Debug)]
+pub(crate) struct Failure {
+    pub(crate) what: String,
+    /// Its files were deleted, so those that are open exist only as long as this process.
+    pub(crate) is_deleted: bool,
 }
 
 /// Handle of the disk thread.
@@ -217,7 +225,8 @@ impl Disk {
             Err(TryRecvError::Disconnected) if self.lost => None,
             Err(TryRecvError::Disconnected) => {
                 self.lost = true;
-                Some(DiskEvent::Failed("the disk thread ended".into()))
+                let what = "the disk thread ended".to_owned();
+                Some(DiskEvent::Failed(Failure { what, is_deleted: false }))
             }
         }
     }

@@ -19,7 +19,7 @@ use swarmmq_protocol::id::NodeId;
 use crate::{
     StartError,
     clock::retry_for,
-    disk::{Disk, DiskEvent, SegmentFiles},
+    disk::{Disk, DiskEvent, Failure, SegmentFiles},
     generations,
     identity::Identity,
 };
@@ -34,6 +34,8 @@ pub(super) struct DataDirectory {
     identity: Identity,
     /// The shortage that the log waits for.
     shortage: Option<String>,
+    /// Why the log has stopped.
+    failure: Option<Failure>,
     /// The log has paused or stopped since [`Self::take_trouble`].
     has_trouble: bool,
     syncs: Histogram,
@@ -51,6 +53,7 @@ impl DataDirectory {
             disk: Disk::start(files, waker)?,
             identity,
             shortage: None,
+            failure: None,
             has_trouble: false,
             syncs: Histogram::default(),
         })
@@ -68,6 +71,11 @@ impl DataDirectory {
     /// Whether the log has paused or stopped since this was last asked.
     pub(super) fn take_trouble(&mut self) -> bool {
         std::mem::take(&mut self.has_trouble)
+    }
+
+    /// Why the log has stopped, if it has.
+    pub(super) fn failure(&self) -> Option<&Failure> {
+        self.failure.as_ref()
     }
 
     /// The problem of a paused log.
@@ -128,15 +136,7 @@ impl DataDirectory {
                 self.syncs.add(took, 1);
                 self.synced(batch)
             }
-            DiskEvent::Failed(what) => {
-                tracing::error!(
-                    event = "log_stopped",
-                    what,
-                    "the log stopped; nothing is acknowledged until a restart"
-                );
-                self.has_trouble = true;
-                Input::DiskFailed { what }
-            }
+            DiskEvent::Failed(failure) => self.stopped(failure),
             DiskEvent::Read { ticket, result } => Input::Read { ticket, result },
             DiskEvent::Space { free_bytes } => Input::DiskSpace { free_bytes },
         };
@@ -150,14 +150,20 @@ impl DataDirectory {
             && let Err(error) =
                 retry_for(BEGIN_TIME_MAX, |_| true, || self.identity.set_begun(&self.path))
         {
-            tracing::error!(
-                event = "log_stopped",
-                %error,
-                "the log stopped; nothing is acknowledged until a restart"
-            );
-            self.has_trouble = true;
-            return Input::DiskFailed { what: error.to_string() };
+            return self.stopped(Failure { what: error.to_string(), is_deleted: false });
         }
         Input::Synced { batch }
+    }
+
+    fn stopped(&mut self, failure: Failure) -> Input {
+        let what = failure.what.clone();
+        tracing::error!(
+            event = "log_stopped",
+            what,
+            "the log stopped; nothing is acknowledged until a restart"
+        );
+        self.has_trouble = true;
+        self.failure.get_or_insert(failure);
+        Input::DiskFailed { what }
     }
 }

@@ -25,7 +25,7 @@ use self::{
     other_nodes::OtherNodes, records::Records, reporter::Reporter,
 };
 use crate::{
-    StartError,
+    REPLICAS, StartError,
     clock::{self, Clock},
     config::{Limits, NodeConfig},
     descriptors::Shares,
@@ -74,7 +74,8 @@ pub(crate) enum Ended {
     },
 }
 
-/// Runs a node until it has drained, or its disk turns out to be lost.
+/// Runs a node until it has drained, or its disk turns out to be lost. A node whose log has stopped
+/// drains too, and returns an error.
 pub(crate) fn run(
     config: &mut NodeConfig,
     ready: Ready,
@@ -184,6 +185,12 @@ impl EventLoop<'_> {
                 return Err(error);
             }
         }
+        if let Some(failure) = self.data.failure() {
+            let hint =
+                "start the node again; if this repeats, follow docs/operate/damaged-disks.md";
+            let message = format!("the log stopped: {}", failure.what);
+            return Err(StartError::local(message, hint).transient());
+        }
         tracing::info!(event = "stopped", drained, "stopped");
         Ok(Ended::Drained)
     }
@@ -208,7 +215,8 @@ impl EventLoop<'_> {
     }
 
     fn timeout(&self, now: Now) -> Duration {
-        let begins_drain = self.node.may_stop() && self.drain_until.is_none();
+        let wants_drain = self.node.may_stop() || self.needs_restart();
+        let begins_drain = wants_drain && self.drain_until.is_none();
         if self.clients.has_more() || self.others.gossip.has_more() || begins_drain {
             return Duration::ZERO;
         }
@@ -254,12 +262,21 @@ impl EventLoop<'_> {
         self.others.gossip.poll(now.monotonic);
     }
 
+    /// Whether the log has stopped, so that the node must exit. Deleted files exist only while this
+    /// process has them open, so it stays as long as they may be the only copy.
+    fn needs_restart(&self) -> bool {
+        let has_copies = || self.others.peers.linked_endpoints().len() + 1 >= usize::from(REPLICAS);
+        self.data.failure().is_some_and(|failure| !failure.is_deleted || has_copies())
+    }
+
     fn begin_drain(&mut self, now: Now) {
-        if !self.watch.shutdown.is_requested() || self.drain_until.is_some() {
+        let needs_restart = self.needs_restart();
+        let is_wanted = needs_restart || self.watch.shutdown.is_requested();
+        if !is_wanted || self.drain_until.is_some() {
             return;
         }
         let may_wait = self.files.config().stops_when_safe && !self.watch.shutdown.is_interrupt();
-        if may_wait && !self.node.may_stop() {
+        if may_wait && !needs_restart && !self.node.may_stop() {
             return self.wait_to_stop(now);
         }
         service::stopping();
@@ -328,7 +345,8 @@ impl EventLoop<'_> {
             let drained = self.carry_out(now, effects);
             if let Some(append) = quick {
                 waits += 1;
-                if let Some(event) = self.data.disk.append_inline(append) {
+                let write = || self.data.disk.append_inline(append);
+                if let Some(event) = self.watch.watchdog.during_disk_io(write) {
                     now = self.clock.now();
                     self.data.on_disk_event(now, event, &mut self.node);
                     continue;
@@ -362,7 +380,8 @@ impl EventLoop<'_> {
     fn carry_out(&mut self, now: Now, mut effects: Effects) -> bool {
         let node = &mut self.node;
         self.records.carry_out(now, &mut effects, node);
-        if let Err(error) = self.data.carry_out(&mut effects) {
+        let watchdog = &self.watch.watchdog;
+        if let Err(error) = watchdog.during_disk_io(|| self.data.carry_out(&mut effects)) {
             self.fatal = Some(error);
             return false;
         }
@@ -370,7 +389,7 @@ impl EventLoop<'_> {
             self.clients.send(now, connection, bytes, node);
         }
         self.others.carry_out(now, &mut effects, &self.files, node);
-        self.records.audit.write(&effects.audit);
+        watchdog.during_disk_io(|| self.records.audit.write(&effects.audit));
         self.disk_lost |= effects.lost_disk;
         for connection in effects.closes {
             self.clients.finish(now, connection, node);
@@ -404,6 +423,9 @@ impl EventLoop<'_> {
         let problems = problems.chain(self.others.check_reachability(now)).collect();
         self.node.handle(now, Input::Host { problems });
 
+        if let Some(failure) = self.data.failure() {
+            self.reporter.publish_stopped_log(&failure.what);
+        }
         let timings = &mut self.reporter.timings;
         timings.syncs.clone_from(self.data.syncs());
         timings.connections_shed = self.clients.shed();

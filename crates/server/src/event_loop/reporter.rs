@@ -65,6 +65,11 @@ impl<'a> Reporter<'a> {
         self.shared.publish(report);
     }
 
+    /// Makes `/livez` fail from now on.
+    pub(super) fn publish_stopped_log(&self, why: &str) {
+        self.shared.publish_stopped_log(why);
+    }
+
     fn log_changes(&mut self, report: &Report) {
         if report.ready != self.was_ready {
             tracing::info!(
