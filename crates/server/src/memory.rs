@@ -10,6 +10,9 @@ const ARENA_BYTES_MIN: u64 = 128 << 20;
 /// Address space for stacks, constants and the tables of the allocator.
 const UNMANAGED_BYTES: u64 = 64 << 20;
 
+/// What `ulimit -d` counts beyond resident memory: whole stacks, and pages that were given back.
+const UNTOUCHED_BYTES_MAX: u64 = 64 << 20;
+
 /// The limit in bytes. `None`: the system tells of none. Cost: reads a few small files.
 pub(crate) fn limit_bytes() -> Option<u64> {
     least(&read_file, getrlimit(Resource::Data).current, getrlimit(Resource::As).current)
@@ -43,6 +46,7 @@ fn least(read: Read<'_>, data: Option<u64>, address_space: Option<u64>) -> Optio
         whole_arenas(limit.saturating_sub(code.iter().sum()))
     };
     let machine = field("/proc/meminfo", "MemTotal:");
+    let data = data.map(|limit| limit - UNTOUCHED_BYTES_MAX.min(limit / 3));
     [of_control_groups(read), data, address_space.map(usable), machine].into_iter().flatten().min()
 }
 
@@ -89,8 +93,9 @@ mod tests {
     fn the_least_of_all_limits_counts() {
         let machine = ("/proc/meminfo", "MemTotal:   8 kB\nMemFree: 1 kB\n");
         assert_eq!(limit(&[], None, None), None);
-        assert_eq!(limit(&[machine], Some(9000), None), Some(8192));
-        assert_eq!(limit(&[machine], Some(7000), None), Some(7000));
+        assert_eq!(limit(&[machine], Some(15_000), None), Some(8192));
+        assert_eq!(limit(&[machine], Some(9000), None), Some(6000));
+        assert_eq!(limit(&[], Some(1024 << 20), None), Some(960 << 20));
         let status = ("/proc/self/status", "VmExe:\t 3 kB\nVmLib:\t 1 kB\n");
         assert_eq!(limit(&[machine, status], None, Some(9000)), Some(9000 - 4096));
         assert_eq!(limit(&[status], None, Some(400 << 20)), Some(256 << 20));

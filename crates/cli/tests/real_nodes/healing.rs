@@ -11,7 +11,7 @@ use std::{
 use rustix::process::Signal;
 
 use crate::{
-    cluster::{Dev, Running, SWARMMQ, errors, get, ok, signal, until},
+    cluster::{Dev, Running, SWARMMQ, errors, fails, get, ok, signal, until},
     machine::skip,
     nodes::PATIENCE,
 };
@@ -168,11 +168,11 @@ fn a_node_runs_on_a_file_system_without_fallocate() {
     single.receives("jobs", "confirmed");
 }
 
-fn send_mebibytes(single: &Single, address: &str, count: u32) {
-    let body = single.0.path("body");
-    fs::write(&body, vec![7; 1 << 20]).unwrap();
-    let (body, count) = (body.to_str().unwrap(), count.to_string());
-    ok(&single.run(&["send", address, "--file", body, "--count", &count]));
+/// Sends at least so many bytes, in bodies that fit into an argument.
+fn send_mebibytes(single: &Single, address: &str, mebibytes: u32) {
+    let body = "x".repeat(64 << 10);
+    let count = (16 * mebibytes).to_string();
+    ok(&single.run(&["send", address, &body, "--count", &count]));
 }
 
 /// A file system in memory, mounted until this is dropped.
@@ -234,15 +234,17 @@ fn a_node_starts_on_a_full_disk_and_a_purge_makes_room_for_new_messages() {
 }
 
 /// Found bug: the allocator could not reserve its arena under this limit, and then lost 64 KiB for
-/// each page that it took from the kernel. The node died at 350,000 messages, without a warning.
+/// each page that it took from the kernel. The node died without a warning.
 #[test]
 #[ignore = "long"]
 fn a_small_node_refuses_messages_before_it_runs_out_of_memory_and_restarts() {
     let single = Single::new();
     let limited = ["sh", "-c", "ulimit -d 100000 && exec \"$@\"", "sh"];
     let node = single.start(&limited);
+    // A backlog of more bytes than the node has memory, and then one of more messages.
+    send_mebibytes(&single, "bulk", 200);
     let refused = single.run(&["send", "events", "x", "--count", "2000000"]);
-    assert!(errors(&refused).contains("memory_full"), "{}", single.log());
+    fails(&refused, 6, &["fill the memory of a node"]);
     let status = single.run(&["status", "--json"]);
     assert!(String::from_utf8_lossy(&status.stdout).contains("memory_full"), "{status:?}");
     drop(node);

@@ -12,6 +12,9 @@ const RESERVE_MIB_MIN: u32 = 64;
 /// Size of the cache, unless it is configured or the memory is small.
 const CACHE_MIB: u32 = 48;
 const CACHE_MIB_MIN: u32 = 16;
+/// The default where an eighth of the memory is less than that. Such a node needs the rest of the
+/// least cache for the publishes in flight.
+const SMALL_CACHE_MIB: u64 = 4;
 /// Memory of a node without messages: threads, buffers, the history.
 const BASE_BYTES: u64 = 48 << 20;
 const MEMORY_MIB_MIN: u32 = 64;
@@ -63,7 +66,9 @@ impl Limits {
     }
 
     fn cache_within(self, memory_bytes: u64) -> u64 {
-        let default = ((memory_bytes / 8) >> 20).clamp(CACHE_MIB_MIN.into(), CACHE_MIB.into());
+        let eighth_mib = (memory_bytes / 8) >> 20;
+        let is_small = eighth_mib < CACHE_MIB_MIN.into();
+        let default = if is_small { SMALL_CACHE_MIB } else { eighth_mib.min(CACHE_MIB.into()) };
         self.cache_mib.map_or(default, u64::from) << 20
     }
 
@@ -76,7 +81,8 @@ impl Limits {
     /// Memory for the index of messages. Replicas that lag can take as much as the cache.
     pub(crate) fn index_bytes(self) -> u64 {
         let memory = self.memory_bytes();
-        memory.saturating_sub(BASE_BYTES + 2 * self.cache_within(memory)).max(memory / 16)
+        let cache = self.cache_within(memory).max(u64::from(CACHE_MIB_MIN) << 20);
+        memory.saturating_sub(BASE_BYTES + 2 * cache).max(memory / 16)
     }
 
     /// Memory for the buffers of all client connections, beside an index of `index_bytes`.
