@@ -269,8 +269,8 @@ fn retry_pause(response: &Response, retry: u32) -> Option<Duration> {
     }
     let header = response.headers().get(RETRY_AFTER).and_then(|value| value.to_str().ok());
     let seconds = header.and_then(|text| text.parse().ok()).unwrap_or(0);
-    let asked = Duration::from_secs(seconds).min(RETRY_AFTER_MAX);
-    Some(asked.max(RETRY_PAUSE * (1 << retry)))
+    let requested = Duration::from_secs(seconds).min(RETRY_AFTER_MAX);
+    Some(requested.max(RETRY_PAUSE * (1 << retry)))
 }
 
 /// `partial_success.rejected_spans`, with which an `ExportTraceServiceResponse` begins if it has

@@ -75,7 +75,7 @@ impl Watch {
         events: &mut Events,
         timeout: Duration,
     ) -> Result<(), StartError> {
-        self.watchdog.beat();
+        self.watchdog.count_iteration();
         match self.poll.poll(events, Some(timeout)) {
             Err(error) if error.kind() != io::ErrorKind::Interrupted => Err(StartError::local(
                 format!("waiting for events failed: {error}"),

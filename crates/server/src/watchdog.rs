@@ -30,7 +30,7 @@ pub(crate) struct Watchdog(Arc<Pulse>);
 
 #[derive(Debug, Default)]
 struct Pulse {
-    beats: AtomicU64,
+    iterations: AtomicU64,
     waits_for_disk: AtomicBool,
 }
 
@@ -50,8 +50,8 @@ impl Watchdog {
     }
 
     /// Reports that the event loop has made progress.
-    pub(crate) fn beat(&self) {
-        self.0.beats.fetch_add(1, Relaxed);
+    pub(crate) fn count_iteration(&self) {
+        self.0.iterations.fetch_add(1, Relaxed);
     }
 
     /// Runs `work`, which may wait for the disk for any time.
@@ -69,7 +69,7 @@ fn watch(pulse: &Weak<Pulse>, is_stopping: &AtomicBool) {
         thread::sleep(TICK);
         let Some(pulse) = pulse.upgrade() else { return };
         silence.add(Tick {
-            beats: pulse.beats.load(Relaxed),
+            iterations: pulse.iterations.load(Relaxed),
             waits_for_disk: pulse.waits_for_disk.load(Relaxed),
             is_stopping: is_stopping.load(Relaxed),
         });
@@ -94,7 +94,7 @@ fn exit(seconds: u32) -> ! {
 /// What the watchdog sees when it wakes.
 #[derive(Clone, Copy, Debug, Default)]
 struct Tick {
-    beats: u64,
+    iterations: u64,
     waits_for_disk: bool,
     is_stopping: bool,
 }
@@ -108,7 +108,7 @@ struct Silence {
 
 impl Silence {
     fn add(&mut self, tick: Tick) {
-        let has_progressed = tick.beats != self.latest.beats;
+        let has_progressed = tick.iterations != self.latest.iterations;
         let is_excused = tick.waits_for_disk && !tick.is_stopping;
         self.ticks = if has_progressed || is_excused { 0 } else { self.ticks + 1 };
         self.latest = tick;
@@ -136,8 +136,11 @@ mod tests {
 
     #[test]
     fn a_silent_event_loop_exits_after_thirty_ticks_and_a_slow_one_never() {
-        assert_eq!(exits_at(|number| Tick { beats: number.min(5), ..Tick::default() }), Some(35));
-        assert_eq!(exits_at(|number| Tick { beats: number / 29, ..Tick::default() }), None);
+        assert_eq!(
+            exits_at(|number| Tick { iterations: number.min(5), ..Tick::default() }),
+            Some(35)
+        );
+        assert_eq!(exits_at(|number| Tick { iterations: number / 29, ..Tick::default() }), None);
     }
 
     #[test]
@@ -149,6 +152,9 @@ mod tests {
 
     #[test]
     fn a_node_that_serves_while_its_stop_waits_does_not_exit() {
-        assert_eq!(exits_at(|beats| Tick { beats, is_stopping: true, ..Tick::default() }), None);
+        assert_eq!(
+            exits_at(|iterations| Tick { iterations, is_stopping: true, ..Tick::default() }),
+            None
+        );
     }
 }

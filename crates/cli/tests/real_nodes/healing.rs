@@ -207,7 +207,7 @@ impl Drop for SmallDisk {
 
 #[test]
 #[ignore = "long"]
-fn a_node_starts_on_a_full_disk_and_a_purge_makes_room_for_new_messages() {
+fn a_node_starts_on_a_full_disk_and_a_purge_frees_space_for_new_messages() {
     let disk = match SmallDisk::mount() {
         Ok(disk) => disk,
         Err(why) => return skip("a full disk", "the right to mount a tmpfs", &why),
