@@ -32,6 +32,7 @@ mod five_nodes;
 mod following;
 mod greed;
 mod groups;
+mod healing;
 mod history;
 mod io_threads;
 mod joining;
