@@ -161,7 +161,8 @@ pub struct Reconnect<E> {
     /// A server rejected the credentials since the last pause.
     is_rejected: bool,
     rejection: Option<E>,
-    cause: String,
+    /// What to report if the time for the first connection is up.
+    cause: Option<GiveUp<E>>,
     failover: Failover,
     failover_timeout: FailoverTimeout,
     keepalive_timeout: Duration,
@@ -193,7 +194,7 @@ impl<E: Clone> Reconnect<E> {
             pause: PAUSE_FIRST,
             is_rejected: false,
             rejection: None,
-            cause: String::new(),
+            cause: None,
             failover: Failover { next_server, is_connecting: false, paused_until: None },
             failover_timeout: FailoverTimeout::default(),
             keepalive_timeout: config
@@ -250,12 +251,14 @@ impl<E: Clone> Reconnect<E> {
                 (self.refusals >= self.server_count).then_some(GiveUp::Refused(error))
             }
             ConnectFailure::Full(cause) => {
-                let cause = self.on_transient_failure(cause);
-                self.is_late(now).then_some(GiveUp::Full { cause })
+                self.cause = Some(GiveUp::Full { cause });
+                self.on_transient_failure(now)
             }
             ConnectFailure::Transient(cause) => {
-                let cause = self.on_transient_failure(cause);
-                self.is_late(now).then_some(GiveUp::Unreachable { cause })
+                if self.cause.is_none() || self.is_attempt_conclusive() {
+                    self.cause = Some(GiveUp::Unreachable { cause });
+                }
+                self.on_transient_failure(now)
             }
         };
         match reason.filter(|_| self.first_deadline.is_some()) {
@@ -264,16 +267,15 @@ impl<E: Clone> Reconnect<E> {
         }
     }
 
-    /// Returns the cause to report. An attempt that had almost no time says less than an earlier
-    /// one.
-    fn on_transient_failure(&mut self, cause: String) -> String {
+    /// An attempt that had almost no time says less than an earlier one.
+    fn is_attempt_conclusive(&self) -> bool {
+        matches!(self.state, State::Connecting { timeout } if timeout > CONCLUSIVE_TIMEOUT_MIN)
+    }
+
+    /// Returns the reason to give up, if the time is up.
+    fn on_transient_failure(&mut self, now: Instant) -> Option<GiveUp<E>> {
         self.refusals = 0;
-        let is_conclusive =
-            matches!(self.state, State::Connecting { timeout } if timeout > CONCLUSIVE_TIMEOUT_MIN);
-        if self.cause.is_empty() || is_conclusive {
-            self.cause = cause;
-        }
-        self.cause.clone()
+        if self.is_late(now) { self.cause.take() } else { None }
     }
 
     fn is_late(&self, now: Instant) -> bool {

@@ -135,6 +135,17 @@ fn a_full_server_at_the_deadline_is_reported_as_such() {
 }
 
 #[test]
+fn a_last_attempt_without_time_does_not_make_a_full_server_unreachable() {
+    let mut client = client(&["a"]);
+    step(&mut client, 0, Input::Wake);
+    let full = Input::Fail(ConnectFailure::Full("full".into()));
+    let pause = pause(step(&mut client, 9_940, full), 9_940);
+    attempt(step(&mut client, 9_950 + pause, Input::Wake), 9_950 + pause);
+    let last = step(&mut client, 10_000, unreachable("does not answer"));
+    assert_eq!(last, Some(Step::GiveUp(GiveUp::Full { cause: "full".into() })));
+}
+
+#[test]
 fn a_client_gives_up_at_once_only_if_all_servers_refuse_it() {
     let mut client = client(&["a", "b"]);
     step(&mut client, 0, Input::Wake);

@@ -106,9 +106,6 @@ fn hint(error: &Error) -> String {
         Error::Failed { code: Code::TooLate, .. } => {
             "`swarmmq message show --address ADDRESS --dedup-key NAME` says where it is"
         }
-        Error::Unreachable { last, .. } if last.contains("limit of client connections") => {
-            next_step(Code::TooManyConnections)
-        }
         Error::Unreachable { last, .. }
             if last.contains("was expelled") || last.contains("is in conflict") =>
         {
@@ -162,7 +159,7 @@ fn next_step(code: Code) -> &'static str {
             "wait a moment, then use a current keyring of this cluster; the key of this one is wrong"
         }
         Code::TooManyConnections => {
-            "connect to another node with --servers, or stop the client with the most connections, which `swarmmq status` names"
+            "stop the client with the most connections, which `swarmmq status` names; or connect to another node with --servers, or raise `limits.client_connections` in node.toml"
         }
         Code::TooManyProducers => "close producers when programs end, then wait a minute",
         Code::DiskFull => {
