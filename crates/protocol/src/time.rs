@@ -128,7 +128,7 @@ pub fn parse_rfc3339(text: &str) -> Option<WallTime> {
         Some(at) if clock[at..].eq_ignore_ascii_case("z") => (&clock[..at], 0),
         Some(at) => {
             let (hours, minutes) = clock[at + 1..].split_once(':')?;
-            let seconds = number(hours, 23)? * 3600 + number(minutes, 59)? * 60;
+            let seconds = number(hours, 23)? * 3600 + two_digits(minutes, 59)? * 60;
             (&clock[..at], if clock[at..].starts_with('-') { -seconds } else { seconds })
         }
         None => return None,
@@ -143,12 +143,19 @@ pub fn parse_rfc3339(text: &str) -> Option<WallTime> {
     let (whole, fraction) = clock.split_once('.').unwrap_or((clock, "0"));
     let (hour, rest) = whole.split_once(':')?;
     let (minute, second) = rest.split_once(':')?;
-    let seconds = number(hour, 23)? * 3600 + number(minute, 59)? * 60 + number(second, 60)?;
+    let seconds =
+        two_digits(hour, 23)? * 3600 + two_digits(minute, 59)? * 60 + two_digits(second, 60)?;
     if fraction.is_empty() || !fraction.bytes().all(|digit| digit.is_ascii_digit()) {
         return None;
     }
     let millis = (format!("0.{fraction}").parse::<f64>().ok()? * 1000.0).floor() as i64;
     u64::try_from((days * 86_400 + seconds - east_of_utc_s) * 1000 + millis).ok().map(WallTime)
+}
+
+/// Parses a field of a time of day. With fewer digits, `8:8` could be a shard and an offset, a
+/// duration, or a typing error.
+fn two_digits(text: &str, max: i64) -> Option<i64> {
+    number(text, max).filter(|_| text.len() == 2)
 }
 
 /// Parses a number that has only digits and is at most `max`.

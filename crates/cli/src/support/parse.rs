@@ -19,6 +19,8 @@ pub(crate) use swarmmq_protocol::time::rfc3339;
 /// Plain numbers that are points in time: seconds since 1970, from 2001 to 2286. Smaller ones may
 /// mean an offset, a date or seconds ago; larger ones are probably milliseconds.
 const EPOCH_SECONDS: Range<f64> = 1e9..1e10;
+/// Plain numbers from here on can be dates, such as 20260131, so they are not seconds ago.
+const SECONDS_AGO_MAX: f64 = 1e7;
 /// How far the clock of the user may be ahead of this machine's.
 const AHEAD_MAX: Duration = Duration::from_secs(60);
 
@@ -142,7 +144,7 @@ pub(crate) fn start(text: &str) -> Result<StartAt, String> {
     }
 }
 
-const TIMES: &str = "2h (ago), 03:15 (UTC), 2026-01-31T12:00:00Z";
+const TIMES: &str = "2h (ago), 03:15 (UTC, two digits each), 2026-01-31T12:00:00Z";
 
 /// Parses `now`, `2h` or `-2h` (ago), the latest occurrence of a time of day, a date, an RFC 3339
 /// time, or [`EPOCH_SECONDS`]. Without an offset it is UTC.
@@ -166,7 +168,7 @@ pub(crate) fn date(text: &str) -> Result<WallTime, String> {
 /// Parses a [`time`] of the history, which is only read: a small plain number is seconds ago.
 pub(crate) fn past(text: &str) -> Result<WallTime, String> {
     match text.parse::<f64>() {
-        Ok(seconds) if seconds.abs() < EPOCH_SECONDS.start => time(&format!("{text}s")),
+        Ok(seconds) if seconds.abs() < SECONDS_AGO_MAX => time(&format!("{text}s")),
         _ => time(text),
     }
 }
@@ -245,10 +247,10 @@ mod tests {
                 "{text}"
             );
         }
-        assert_eq!(
-            [time_from(now, "25:00"), time_from(now, "soon"), time_from(now, "")],
-            [None; 3]
-        );
+        let short_fields = ["8:8", "8:15", "08:8", "08:15:7", "2026-01-02 3:4", "08:15:00+5:3"];
+        for text in ["25:00", "008:15", "soon", ""].into_iter().chain(short_fields) {
+            assert_eq!(time_from(now, text), None, "{text}");
+        }
     }
 
     #[test]
@@ -259,6 +261,7 @@ mod tests {
         for ambiguous in ["0", "90", "-90", "20260131", "1767225600000", "1767225600000000"] {
             assert!(start(ambiguous).is_err() && time(ambiguous).is_err(), "{ambiguous}");
         }
+        assert!(past("20260131").unwrap_err().contains("ambiguous"));
         assert!(start("2200-01-01").unwrap_err().contains("future"));
         assert!(now().since(past("90").unwrap()).as_secs().abs_diff(90) < 60);
     }
