@@ -4,7 +4,7 @@
 use std::{
     fmt::{self, Write as _},
     fs::File,
-    io::{self, Read as _},
+    io,
     path::{Path, PathBuf},
 };
 
@@ -192,16 +192,13 @@ impl<'de> Deserialize<'de> for HexKey {
 
 /// Reads a file that may contain keys.
 pub(crate) fn read(path: &Path) -> Result<Zeroizing<Vec<u8>>, LoadError> {
-    let unreadable = |error: io::Error| LoadError::File { path: path.into(), kind: error.kind() };
-    // The buffer has its final size from the start. A growing buffer would leave copies of the
-    // secrets behind.
-    let mut bytes = Zeroizing::new(Vec::with_capacity(FILE_BYTES_MAX + 1));
-    let file = File::open(path).map_err(unreadable)?;
-    file.take(FILE_BYTES_MAX as u64 + 1).read_to_end(&mut bytes).map_err(unreadable)?;
-    if bytes.len() > FILE_BYTES_MAX {
-        return Err(LoadError::Keyring { path: path.into(), error: KeyringError::TooLarge });
-    }
-    Ok(bytes)
+    let bytes = File::open(path).and_then(|file| swarmmq_text::read_bytes(file, FILE_BYTES_MAX));
+    bytes.map_err(|error| match error.kind() {
+        io::ErrorKind::FileTooLarge => {
+            LoadError::Keyring { path: path.into(), error: KeyringError::TooLarge }
+        }
+        kind => LoadError::File { path: path.into(), kind },
+    })
 }
 
 fn secret_from_hex(text: &str) -> Option<Secret> {

@@ -370,7 +370,8 @@ fn trust(ca: Option<String>, insecure_plaintext: bool) -> Result<Trust, KeyringE
         (None, false) => Ok(Trust::NotConfigured),
         (None, true) => Ok(Trust::InsecurePlaintext),
         (Some(_), true) => Err(KeyringError::Contradiction("ca", "insecure_plaintext")),
-        (Some(pem), false) => Ok(Trust::Authorities(pem)),
+        // TOML keeps the line ends of the file inside a string.
+        (Some(pem), false) => Ok(Trust::Authorities(pem.replace("\r\n", "\n"))),
     }
 }
 

@@ -20,6 +20,7 @@ use swarmmq_protocol::{
     mac::{DualKey, MacKey, peer_secret as proven},
     time::Instant,
 };
+use swarmmq_text::CONFIGURATION_BYTES_MAX;
 use zeroize::Zeroizing;
 
 use crate::{StartError, config::unhex, descriptors};
@@ -90,12 +91,12 @@ impl NodeKeyring {
                 "unset it for the node, which must not be able to decrypt messages",
             ));
         }
-        let text = Zeroizing::new(fs::read_to_string(path).map_err(|error| {
+        let text = swarmmq_text::read_file(path, CONFIGURATION_BYTES_MAX).map_err(|error| {
             StartError::config(
                 format!("cannot read the node keyring {}: {error}", path.display()),
                 "create one with `swarmmq keys generate --out DIR`",
             )
-        })?);
+        })?;
         let user = rustix::process::geteuid().as_raw();
         if fs::metadata(path)
             .is_ok_and(|metadata| is_exposed(metadata.mode(), metadata.uid(), user))

@@ -104,7 +104,11 @@ impl fmt::Display for CertificateError {
             Self::Unreadable => f.write_str("this is not a certificate that swarmmq created"),
             Self::Empty => f.write_str("the file contains no certificate"),
             Self::TooMany(most) => write!(f, "the file contains more than {most} certificates"),
-            Self::TooLarge => f.write_str("the file is too large for a certificate or key"),
+            Self::TooLarge => write!(
+                f,
+                "the file is larger than {} bytes, too large for a certificate or key",
+                swarmmq_text::KEY_BYTES_MAX
+            ),
             Self::NoKey => f.write_str("the file contains no private key"),
             Self::WrongKey => f.write_str("the private key does not belong to the certificate"),
             Self::WrongAuthority => f.write_str("this authority did not issue the certificate"),

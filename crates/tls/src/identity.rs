@@ -9,7 +9,7 @@
 //! Clients check the dialled host. Nodes do not, because their certificates contain their numbers
 //! (docs/decisions/0013-tls.md).
 
-use std::{fmt, fs::File, io::Read, net::IpAddr, path::Path, sync::Arc};
+use std::{fmt, io::ErrorKind, net::IpAddr, path::Path, sync::Arc};
 
 use rustls::{
     CertificateError as Refused, ClientConfig, DigitallySignedStruct, Error, RootCertStore,
@@ -36,8 +36,6 @@ use crate::{
     provider::provider,
 };
 
-/// Largest file of certificates or keys, in bytes.
-const FILE_BYTES_MAX: usize = 64 << 10;
 /// Names of the protocols inside TLS (RFC 7301). With them, a client at a peer port, or a node at a
 /// client port, gets a clear error.
 const ALPN_CLIENTS: &[u8] = b"swarmmq";
@@ -375,14 +373,10 @@ fn library(error: impl fmt::Display) -> CertificateError {
 }
 
 fn read(path: &Path) -> Result<Zeroizing<Vec<u8>>, CertificateError> {
-    let unreadable =
-        |error: std::io::Error| CertificateError::File { path: path.into(), kind: error.kind() };
-    // The buffer has its final size from the start. A growing buffer would leave copies of a key
-    // behind.
-    let mut bytes = Zeroizing::new(Vec::with_capacity(FILE_BYTES_MAX + 1));
-    let file = File::open(path).map_err(unreadable)?;
-    file.take(FILE_BYTES_MAX as u64 + 1).read_to_end(&mut bytes).map_err(unreadable)?;
-    if bytes.len() > FILE_BYTES_MAX { Err(CertificateError::TooLarge.of(path)) } else { Ok(bytes) }
+    swarmmq_text::read_pem(path).map_err(|error| match error.kind() {
+        ErrorKind::FileTooLarge => CertificateError::TooLarge.of(path),
+        kind => CertificateError::File { path: path.into(), kind },
+    })
 }
 
 /// A server with an unchecked certificate, which [`Identity`] would refuse.

@@ -19,6 +19,7 @@ use serde_json::json;
 use swarmmq_client::{AdminRequest, AdminResponse};
 use swarmmq_protocol::id::{NodeId, Zone};
 use swarmmq_seal::Trust;
+use swarmmq_text::CONFIGURATION_BYTES_MAX;
 use swarmmq_tls::{Authority, DAYS_AUTHORITY, DAYS_CERTIFICATE, Host, Name};
 
 use crate::support::{
@@ -172,7 +173,8 @@ fn known_machines(list: &Path) -> Outcomes<Vec<(u16, Host)>> {
         let hint = "give the directory of `swarmmq cluster prepare` with --out";
         Failure::usage(format!("{}: {why}", list.display()), hint)
     };
-    let text = fs::read_to_string(list).map_err(|error| unreadable(error.to_string()))?;
+    let text = swarmmq_text::read_file(list, CONFIGURATION_BYTES_MAX);
+    let text = text.map_err(|error| unreadable(error.to_string()))?;
     let machine = |line: &str| {
         let (node, host) = line.split_once(' ')?;
         Some((node.parse().ok()?, Host::parse(host)?))

@@ -2,7 +2,7 @@
 
 use std::{
     fs::{self, OpenOptions},
-    io::Write,
+    io::{ErrorKind, Write},
     os::unix::fs::OpenOptionsExt,
     path::{Path, PathBuf},
 };
@@ -22,9 +22,6 @@ pub(crate) const CA_KEY: &str = "ca.key";
 pub(crate) const PUBLIC: u32 = 0o644;
 
 pub(crate) const SECRET: u32 = 0o600;
-
-/// Largest file that is read, in bytes. Real certificate and key files are far smaller.
-const FILE_BYTES_MAX: u64 = 64 << 10;
 
 /// Creates an authority in `directory`.
 pub(crate) fn make_authority(directory: &Path, days: u32) -> Outcomes<Authority> {
@@ -113,19 +110,16 @@ pub(crate) fn read_certificates(path: &Path) -> Outcomes<Vec<Certificate>> {
 }
 
 fn read(path: &Path) -> Outcomes<Zeroizing<Vec<u8>>> {
-    let unreadable = |error: std::io::Error| {
-        Failure::usage(
-            format!("cannot read {}: {error}", path.display()),
-            "check the path and its permissions; `swarmmq certs init --out DIR` creates an authority",
-        )
-    };
-    if fs::metadata(path).map_err(unreadable)?.len() > FILE_BYTES_MAX {
-        return Err(Failure::local(
-            format!("{} is too large for a certificate or key", path.display()),
-            CertificateError::TooLarge.hint(),
-        ));
-    }
-    fs::read(path).map(Zeroizing::new).map_err(unreadable)
+    swarmmq_text::read_pem(path).map_err(|error| {
+        let message = format!("cannot read {}: {error}", path.display());
+        match error.kind() {
+            ErrorKind::FileTooLarge => Failure::local(message, CertificateError::TooLarge.hint()),
+            _ => Failure::usage(
+                message,
+                "check the path and its permissions; `swarmmq certs init --out DIR` creates an authority",
+            ),
+        }
+    })
 }
 
 fn make_directory(directory: &Path) -> Outcomes<()> {

@@ -9,6 +9,7 @@ use std::{
 };
 
 use serde::{Deserialize, Serialize};
+use swarmmq_text::CONFIGURATION_BYTES_MAX;
 
 use super::output::{Failure, Outcomes};
 
@@ -53,7 +54,7 @@ impl Contexts {
             let hint = "repair or delete the file, or give --servers and --keyring";
             Failure::local(format!("cannot use {}: {why}", path.display()), hint)
         };
-        match fs::read_to_string(&path) {
+        match swarmmq_text::read_file(&path, CONFIGURATION_BYTES_MAX) {
             Ok(text) => toml::from_str(&text).map_err(|error| unusable(error.message().to_owned())),
             Err(error) if error.kind() == ErrorKind::NotFound => Ok(Self::default()),
             Err(error) => Err(unusable(error.to_string())),

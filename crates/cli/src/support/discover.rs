@@ -10,6 +10,7 @@ use serde_json::Value;
 use swarmmq_client::{Options, SwarmMq};
 use swarmmq_seal::{ClientKeyring, KeyringError, LoadError};
 use swarmmq_server::is_exposed;
+use swarmmq_text::CONFIGURATION_BYTES_MAX;
 
 use super::{
     contexts::{Context, Contexts},
@@ -191,7 +192,7 @@ pub(crate) fn warn_if_exposed(path: &Path) {
 /// Reads `cluster.json` of the local cluster in this directory, if there is one.
 fn local_cluster() -> Outcomes<Option<Value>> {
     let path = Path::new(LOCAL).join(CLUSTER);
-    let text = match fs::read_to_string(&path) {
+    let text = match swarmmq_text::read_file(&path, CONFIGURATION_BYTES_MAX) {
         Ok(text) => text,
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
         Err(error) => {

@@ -8,6 +8,7 @@ use std::{
 };
 
 use swarmmq_seal::{ClientKeyring, ClusterKeys, KeyringError, NodeKeyring, Trust};
+use swarmmq_text::CONFIGURATION_BYTES_MAX;
 use zeroize::Zeroizing;
 
 use super::{
@@ -57,8 +58,8 @@ impl OperatorKeys {
         }
         let mut master_files = Vec::new();
         for name in [KEY_FILE, ROSTER_FILE] {
-            match fs::read_to_string(directory.join(name)) {
-                Ok(text) => master_files.push((name, text.into())),
+            match swarmmq_text::read_file(&directory.join(name), CONFIGURATION_BYTES_MAX) {
+                Ok(text) => master_files.push((name, text)),
                 Err(error) if error.kind() == ErrorKind::NotFound => {}
                 Err(error) => {
                     return Err(Failure::usage(format!("cannot read {name}: {error}"), hint));
@@ -98,7 +99,7 @@ impl OperatorKeys {
 /// Loads a node keyring.
 pub(crate) fn load_for_nodes(path: &Path) -> Outcomes<NodeKeyring> {
     let hint = "give the node.keyring that `swarmmq keys generate` wrote";
-    let text = fs::read_to_string(path).map(Zeroizing::new).map_err(|error| {
+    let text = swarmmq_text::read_file(path, CONFIGURATION_BYTES_MAX).map_err(|error| {
         Failure::usage(format!("cannot read {}: {error}", path.display()), hint)
     })?;
     NodeKeyring::parse(&text)

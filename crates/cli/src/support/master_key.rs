@@ -13,6 +13,7 @@ use clap::Args;
 use swarmmq_admin::roster::Roster;
 use swarmmq_protocol::{key_pair::PublicKey, principal::is_root, time::format_duration};
 use swarmmq_seal::{ClientKeyring, MasterKey};
+use swarmmq_text::{CONFIGURATION_BYTES_MAX, KEY_BYTES_MAX};
 use tokio::{io::AsyncReadExt, process::Command};
 use zeroize::Zeroizing;
 
@@ -92,7 +93,7 @@ fn failure(what: impl std::fmt::Display) -> Failure {
 
 /// Reads a file with a master key.
 fn read(file: &Path) -> Outcomes<MasterKey> {
-    let text = fs::read_to_string(file).map(Zeroizing::new).map_err(|error| {
+    let text = swarmmq_text::read_file(file, KEY_BYTES_MAX).map_err(|error| {
         failure(format!(
             "this needs the master key, and {} cannot be read: {error}",
             file.display()
@@ -116,10 +117,13 @@ async fn run(command: &str, time_max: Duration) -> Outcomes<MasterKey> {
         Err(_) => format!("has not ended within {}", format_duration(time_max)),
         Ok(Err(error)) => format!("cannot be run: {error}"),
         Ok(Ok(status)) if !status.success() => format!("has failed ({status})"),
-        Ok(Ok(_)) => match MasterKey::parse(str::from_utf8(&output).unwrap_or_default()) {
-            Ok(key) => return Ok(key),
-            Err(_) => "has printed something else than 64 hex digits".to_owned(),
-        },
+        Ok(Ok(_)) => {
+            let text = swarmmq_text::read(output.as_slice(), KEY_BYTES_MAX);
+            match text.map(|text| MasterKey::parse(&text)) {
+                Ok(Ok(key)) => return Ok(key),
+                _ => "has printed something else than 64 hex digits".to_owned(),
+            }
+        }
     };
     Err(failure(format!("the command for the master key {why}")))
 }
@@ -134,7 +138,7 @@ impl Operator {
                 hint,
             )
         };
-        let text = match fs::read_to_string(&self.roster_file) {
+        let text = match swarmmq_text::read_file(&self.roster_file, CONFIGURATION_BYTES_MAX) {
             Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
             text => text.map_err(|error| unusable(error.to_string()))?,
         };

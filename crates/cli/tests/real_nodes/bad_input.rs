@@ -182,6 +182,73 @@ fn a_cluster_without_its_cluster_json_is_not_overwritten() {
     );
 }
 
+/// `text` as Windows saves it: with CRLF and a byte order mark, in UTF-8 and in UTF-16.
+fn saved_on_windows(text: &str) -> [Vec<u8>; 2] {
+    let marked = format!("\u{feff}{}", text.replace('\n', "\r\n"));
+    let utf_16 = marked.encode_utf16().flat_map(u16::to_le_bytes).collect();
+    [marked.into_bytes(), utf_16]
+}
+
+#[test]
+fn files_and_lines_that_windows_has_saved_mean_the_same() {
+    let dev = Dev::up();
+    ok(&dev.run(&["context", "add", "here"]));
+    fs::write(dev.path("all.toml"), "[addresses.a]\nattempts = 3\n").unwrap();
+    fs::write(dev.path("all.json"), r#"{"addresses": {"a": {"attempts": 3}}}"#).unwrap();
+    let files = [
+        ".swarmmq/ca.key",
+        ".swarmmq/ca.pem",
+        ".swarmmq/client.keyring",
+        ".swarmmq/master.key",
+        ".swarmmq/master.roster",
+        ".swarmmq/node.keyring",
+        ".swarmmq/node-1/node.key",
+        ".swarmmq/node-1/node.pem",
+        ".swarmmq/node-1/node.toml",
+        "all.json",
+        "all.toml",
+        "config/swarmmq/contexts.toml",
+    ];
+    for (form, name) in ["utf-8", "utf-16"].into_iter().enumerate() {
+        ok(&dev.run(&["dev", "down"]));
+        for path in files.map(|file| dev.path(file)) {
+            let text = swarmmq_text::read_file(&path, 1 << 20).unwrap().replace('\r', "");
+            fs::write(&path, &saved_on_windows(&text)[form]).unwrap();
+        }
+        ok(&dev.run(&["dev", "up"]));
+        ok(&dev.run(&["apply", "all.toml", "--context", "here"]));
+        ok(&dev.run(&["apply", "all.json", "--check"]));
+        ok(&dev.run(&["access", "add", name, "--out", name]));
+        ok(&dev.run(&["keys", "node", "show", ".swarmmq/node.keyring"]));
+        ok(&dev.pipe(&["send", "a", "-"], &saved_on_windows("caf\u{e9}\n\nlast\n")[form]));
+        let received = dev.run(&["recv", "a", "-n", "3", "--timeout", "20s", "--json"]);
+        assert_eq!(column(&received, "body"), ["caf\u{e9}", "", "last"], "{name}");
+    }
+}
+
+#[test]
+fn binary_and_endless_inputs_are_refused_and_store_nothing() {
+    let dev = Dev::up();
+    ok(&dev.run(&["address", "create", "a"]));
+    let archive = dev.pipe(&["send", "a", "-"], b"PK\x03\x04\n\0\xff\nmore\n");
+    fails(&archive, 2, &["--file -", "0 messages stored"]);
+    let zeros = fs::File::open("/dev/zero").unwrap();
+    let endless = dev.command(&["send", "a", "-"]).stdin(zeros).output().unwrap();
+    fails(&endless, 6, &["16777216", "nothing after line 1 was sent"]);
+    assert!(dev.run(&["recv", "a", "--peek"]).stdout.is_empty());
+    for (line, exit, limit) in [
+        ("apply /dev/zero", 2, "67108864"),
+        ("node --config /dev/zero", 2, "16777216"),
+        ("node --config none --join-token /dev/zero", 2, "65536"),
+        ("keys node show /dev/zero", 2, "16777216"),
+        ("certs show /dev/zero", 7, "65536"),
+        ("access rotate --master-key-file /dev/zero", 2, "65536"),
+        ("status --keyring /dev/zero", 7, "32768"),
+    ] {
+        fails(&dev.run(&line.split(' ').collect::<Vec<_>>()), exit, &["/dev/zero", limit]);
+    }
+}
+
 #[test]
 fn an_unreadable_keyring_and_a_damaged_one_give_different_errors() {
     let dev = Dev::nothing();

@@ -6,19 +6,19 @@ mod reload;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    fs,
-    io::{ErrorKind, Read as _},
+    io::ErrorKind,
     path::{Path, PathBuf},
 };
 
 use serde::Deserialize;
 use swarmmq_admin::{
-    join_token::{JoinToken, TEXT_BYTES_MAX},
+    join_token::JoinToken,
     placement::{WEIGHT, WEIGHTS},
     roles::{ROLE_INGRESS, ROLE_ROUTER, ROLE_STORE},
 };
 use swarmmq_engine::node::Addresses;
 use swarmmq_protocol::id::{NodeId, Zone};
+use swarmmq_text::{CONFIGURATION_BYTES_MAX, KEY_BYTES_MAX};
 use tracing_subscriber::filter::Targets;
 use zeroize::Zeroizing;
 
@@ -145,7 +145,7 @@ pub(crate) struct NodeConfig {
 impl NodeConfig {
     /// Reads and checks the file. Relative paths in it start at its directory.
     pub(crate) fn load(path: &Path) -> Result<Self, StartError> {
-        let text = fs::read_to_string(path).map_err(|error| {
+        let text = swarmmq_text::read_file(path, CONFIGURATION_BYTES_MAX).map_err(|error| {
             StartError::config(
                 format!("cannot read {}: {error}", path.display()),
                 "give the path of a node.toml with --config",
@@ -218,13 +218,8 @@ impl NodeConfig {
     /// Reads the join token from its file. A member needs none, so its file may be missing.
     pub(crate) fn read_token(&self) -> Result<Option<JoinToken>, StartError> {
         let Some(path) = &self.join_token_file else { return Ok(None) };
-        // Reads into a buffer of the final size, so that no copy of the secret stays in memory.
-        // Reads at most one byte more than a token has.
-        let mut text = Zeroizing::new(String::with_capacity(TEXT_BYTES_MAX + 1));
-        let read = fs::File::open(path)
-            .and_then(|file| file.take(TEXT_BYTES_MAX as u64 + 1).read_to_string(&mut text));
-        match read {
-            Ok(_) => {}
+        let text = match swarmmq_text::read_file(path, KEY_BYTES_MAX) {
+            Ok(text) => text,
             Err(error)
                 if error.kind() == ErrorKind::NotFound
                     && self.data.join("identity.toml").exists() =>
@@ -237,7 +232,7 @@ impl NodeConfig {
                     "write the output of `swarmmq node token` to this file, or remove the line",
                 ));
             }
-        }
+        };
         JoinToken::parse(&text).map(Some).map_err(|error| {
             StartError::config(
                 format!("{}: {error}", path.display()),
@@ -454,7 +449,7 @@ mod tests {
     fn load_as_it_is(text: &str) -> Result<NodeConfig, StartError> {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("node.toml");
-        fs::write(&path, text).unwrap();
+        std::fs::write(&path, text).unwrap();
         NodeConfig::load(&path)
     }
 

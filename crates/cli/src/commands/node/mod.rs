@@ -2,14 +2,11 @@
 
 mod members;
 
-use std::{
-    io::Read as _,
-    path::{Path, PathBuf},
-};
+use std::path::{Path, PathBuf};
 
 use clap::Args;
-use swarmmq_admin::join_token::{JoinToken, TEXT_BYTES_MAX};
-use zeroize::Zeroizing;
+use swarmmq_admin::join_token::JoinToken;
+use swarmmq_text::KEY_BYTES_MAX;
 
 use self::members::MemberCommand;
 use crate::support::{
@@ -71,15 +68,12 @@ fn run_in_foreground(config: &Path, args: &NodeArgs) -> Outcomes<u8> {
 }
 
 fn read_token(path: &Path) -> Outcomes<JoinToken> {
-    // The secret is read into its final buffer, so that no copy of it stays in memory.
-    let mut text = Zeroizing::new(String::with_capacity(TEXT_BYTES_MAX + 1));
-    let limit = TEXT_BYTES_MAX as u64 + 1;
-    let read = if path == Path::new("-") {
-        std::io::stdin().lock().take(limit).read_to_string(&mut text)
+    let text = if path == Path::new("-") {
+        swarmmq_text::read(std::io::stdin().lock(), KEY_BYTES_MAX)
     } else {
-        std::fs::File::open(path).and_then(|file| file.take(limit).read_to_string(&mut text))
+        swarmmq_text::read_file(path, KEY_BYTES_MAX)
     };
-    read.map_err(|error| {
+    let text = text.map_err(|error| {
         Failure::usage(
             format!("cannot read the join token from {}: {error}", path.display()),
             "give the file with the output of `swarmmq node token`, or - for standard input",

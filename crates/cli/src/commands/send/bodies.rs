@@ -15,6 +15,7 @@ use tokio::sync::mpsc;
 use crate::support::{
     input::{read_whole, too_large, unreadable},
     output::{Failure, Outcomes},
+    parse::is_text,
 };
 
 /// Messages read ahead of the producer.
@@ -105,12 +106,7 @@ impl Bodies {
                 "no message: BODY is missing and nothing is piped in",
                 "give a BODY, `--file FILE`, or pipe lines into the command",
             )),
-            _ => Ok(Self::read(false, |out| {
-                read_input(
-                    &mut BufReader::with_capacity(BUFFER_BYTES, std::io::stdin().lock()),
-                    out,
-                )
-            })),
+            _ => Ok(Self::read(false, |out| read_lines(std::io::stdin().lock(), out))),
         }
     }
 
@@ -154,40 +150,56 @@ fn stdin_is_given() -> bool {
     })
 }
 
-/// Reads one message from each line of standard input. Returns false when the receiver is gone.
-fn read_input(input: &mut impl BufRead, out: &mut dyn FnMut(Body) -> bool) -> bool {
+/// Reads one message from each line of standard input, up to the first failure. Returns false when
+/// the receiver is gone.
+fn read_lines(input: impl Read, out: &mut dyn FnMut(Body) -> bool) -> bool {
+    let text = match swarmmq_text::stream(BufReader::with_capacity(BUFFER_BYTES, input)) {
+        Ok(text) => text,
+        Err(error) => return out((Place::Line(1), Err(unreadable(&error)))),
+    };
+    let mut text = BufReader::with_capacity(BUFFER_BYTES, text);
     for number in 1.. {
         let place = Place::Line(number);
-        let line = match next_line(input) {
-            Ok(None) => return true,
-            Ok(Some(line)) => line.ok_or_else(|| too_large("the line")),
-            // Reading cannot continue after an error.
-            Err(error) => return out((place.clone(), Err(unreadable(&error)))),
+        let line = match next_line(&mut text) {
+            Ok(Some(line)) => line,
+            Ok(None) => break,
+            Err(failure) => return out((place, Err(failure))),
         };
-        if !out((place, line)) {
+        // The first line of a binary file can look like text, and nothing of it is to be sent.
+        let following = if number == 1 { text.buffer() } else { &[] };
+        if !is_text(&line) || !is_text(following) {
+            return out((place, Err(not_text())));
+        }
+        if !out((place, Ok(line))) {
             return false;
         }
     }
     true
 }
 
-/// Returns the next line without its line feed.
+/// Returns the next line without its LF or CRLF.
 ///
-/// An empty line is an empty message. Text after the last line feed is a message unless it is
-/// empty. Returns `Some(None)` for a line above the size limit, which is skipped.
-fn next_line(input: &mut impl BufRead) -> std::io::Result<Option<Option<Bytes>>> {
+/// An empty line is an empty message. Text after the last line end is a message unless it is empty.
+fn next_line(input: &mut impl BufRead) -> Outcomes<Option<Bytes>> {
     let mut line = Vec::new();
-    input.take(PLAINTEXT_BYTES_MAX as u64 + 1).read_until(b'\n', &mut line)?;
-    if line.is_empty() {
+    let mut limited = input.take((PLAINTEXT_BYTES_MAX + "\r\n".len()) as u64);
+    if limited.read_until(b'\n', &mut line).map_err(|error| unreadable(&error))? == 0 {
         return Ok(None);
     }
-    if line.last() == Some(&b'\n') {
-        line.pop();
-    } else if line.len() > PLAINTEXT_BYTES_MAX {
-        input.skip_until(b'\n')?;
-        return Ok(Some(None));
+    if line.pop_if(|last| *last == b'\n').is_some() {
+        line.pop_if(|last| *last == b'\r');
     }
-    Ok(Some(Some(line.into())))
+    if line.len() > PLAINTEXT_BYTES_MAX {
+        return Err(too_large("the line"));
+    }
+    Ok(Some(line.into()))
+}
+
+fn not_text() -> Failure {
+    Failure::usage(
+        "standard input is binary, or UTF-16 without a byte order mark, so it has no lines",
+        "to send all its bytes as one message, give `--file -`; to send lines, save them as UTF-8",
+    )
 }
 
 fn read_file(path: &Path) -> Body {
@@ -207,10 +219,11 @@ mod tests {
     use super::*;
 
     /// Reads `input` and returns each body, or the exit code of its failure.
-    fn read(mut input: &[u8]) -> Vec<(Place, Result<Vec<u8>, u8>)> {
+    fn read(input: impl Read) -> Vec<Result<Vec<u8>, u8>> {
         let mut bodies = Vec::new();
-        let wanted = read_input(&mut input, &mut |(place, body)| {
-            bodies.push((place, body.map(|body| body.to_vec()).map_err(|failure| failure.exit)));
+        let wanted = read_lines(input, &mut |(place, body)| {
+            bodies.push(body.map(|body| body.to_vec()).map_err(|failure| failure.exit));
+            assert_eq!(place, Place::Line(bodies.len() as u64));
             true
         });
         assert!(wanted);
@@ -218,28 +231,30 @@ mod tests {
     }
 
     #[test]
-    fn a_line_feed_ends_a_message_and_empty_lines_are_messages() {
-        let lines = ["a", "", "b c\r", "last"].iter().zip(1..);
-        let lines = lines.map(|(line, number)| (Place::Line(number), Ok(line.as_bytes().to_vec())));
-        assert_eq!(read(b"a\n\nb c\r\nlast"), lines.collect::<Vec<_>>());
-        assert_eq!(read(b""), []);
+    fn a_line_end_ends_a_message_and_empty_lines_are_messages() {
+        let lines = [b"a".as_slice(), b"", b"b\rc", b"caf\xe9", b"last"];
+        let expected = lines.map(|line| Ok(line.to_vec()));
+        for end in [b"\n".as_slice(), b"\r\n"] {
+            assert_eq!(read(lines.join(end).as_slice()), expected);
+        }
+        assert_eq!(read(b"".as_slice()), []);
     }
 
     #[test]
-    fn a_line_above_the_limit_is_refused_and_later_lines_are_read() {
-        let mut input = vec![b'x'; PLAINTEXT_BYTES_MAX];
-        input.extend(b"\n");
-        input.extend(vec![b'x'; PLAINTEXT_BYTES_MAX + 1]);
-        input.extend(b"\nlast");
-        let read: Vec<_> =
-            read(&input).into_iter().map(|(_, body)| body.map(|body| body.len())).collect();
-        assert_eq!(read, [Ok(PLAINTEXT_BYTES_MAX), Err(6), Ok(4)]);
+    fn reading_stops_at_a_line_above_the_limit() {
+        let longest = std::io::repeat(b'x').take(PLAINTEXT_BYTES_MAX as u64);
+        let input = longest.chain(b"\r\n".as_slice()).chain(std::io::repeat(0));
+        let lengths = read(input).into_iter().map(|body| body.map(|body| body.len()));
+        assert_eq!(Vec::from_iter(lengths), [Ok(PLAINTEXT_BYTES_MAX), Err(6)]);
     }
 
     #[test]
-    fn the_content_does_not_decide_how_input_is_read() {
-        let lines = [(Place::Line(1), Ok(b"PK\x03\0".to_vec())), (Place::Line(2), Ok(vec![0xff]))];
-        assert_eq!(read(b"PK\x03\0\n\xff\n"), lines);
+    fn reading_stops_where_the_input_turns_out_to_be_binary() {
+        for binary in [b"PK\x03\x04\n\0\xff\n".as_slice(), b"a\0\n\0", b"\x1f\x8b\x08\n"] {
+            assert_eq!(read(binary), [Err(2)], "{binary:?}");
+        }
+        let later = b"a\n".chain(b"\0\nb\n".as_slice());
+        assert_eq!(read(later), [Ok(b"a".to_vec()), Err(2)]);
     }
 
     #[test]

@@ -39,8 +39,8 @@ const FAILED_PRINTED_MAX: u64 = 10;
 pub(crate) struct SendArgs {
     /// Address to send to, e.g. shop.orders
     address: String,
-    /// The message; with `-` or a pipe, each line of standard input is a message. Binary input,
-    /// such as an archive or an image, is one message
+    /// The message; with `-` or a pipe, each line of standard input is a message. For binary
+    /// input, such as an archive or an image, use `--file -`
     body: Option<String>,
     /// Send the whole file as one message; may be repeated, `-` is standard input
     #[arg(long = "file", value_name = "FILE", conflicts_with_all = ["body", "count"])]
@@ -267,7 +267,11 @@ impl Sending<'_> {
                 continue;
             };
             match body {
-                Err(failure) => self.failed(place.clone(), failure),
+                Err(failure) => {
+                    // No line is read after one that cannot be read.
+                    self.is_stopped |= matches!(place, Place::Line(_));
+                    self.failed(place.clone(), failure);
+                }
                 Ok(body) => match producer.enqueue(self.message(body)).await {
                     Ok(pending) => self.pending.push_back((place.clone(), pending)),
                     Err(error) => self.refused(place.clone(), error),

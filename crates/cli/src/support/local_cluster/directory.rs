@@ -20,6 +20,7 @@ use swarmmq_protocol::{
 };
 use swarmmq_seal::{Rotation, Trust};
 use swarmmq_server::{NewCluster, RestorePlan};
+use swarmmq_text::CONFIGURATION_BYTES_MAX;
 use swarmmq_tls::{Authority, DAYS_AUTHORITY, DAYS_CERTIFICATE, Name};
 
 use super::{
@@ -113,7 +114,7 @@ impl Cluster {
     /// Reads `cluster.json` and clears the ids of processes that have ended.
     pub(crate) fn load(directory: &Path) -> Outcomes<Self> {
         let path = Self::path(directory);
-        let text = fs::read_to_string(&path).map_err(|error| {
+        let text = swarmmq_text::read_file(&path, CONFIGURATION_BYTES_MAX).map_err(|error| {
             Failure::local(
                 format!("no local cluster in {}: {error}", directory.display()),
                 "create one with `swarmmq dev up`",
@@ -409,12 +410,17 @@ fn write_config(
 
 /// Whether the `node.toml` of a node has these roles.
 pub(crate) fn has_roles(node: &Node, roles: &[&str]) -> bool {
-    fs::read_to_string(&node.config).is_ok_and(|text| text.contains(&roles_line(roles)))
+    has_line(node, &roles_line(roles))
 }
 
 /// Whether the `node.toml` of a node has this zone.
 pub(crate) fn has_zone(node: &Node, zone: &Zone) -> bool {
-    fs::read_to_string(&node.config).is_ok_and(|text| text.contains(&zone_line(zone)))
+    has_line(node, &zone_line(zone))
+}
+
+fn has_line(node: &Node, wanted: &str) -> bool {
+    let text = swarmmq_text::read_file(&node.config, CONFIGURATION_BYTES_MAX);
+    text.is_ok_and(|text| text.lines().any(|line| line == wanted.trim_end()))
 }
 
 pub(crate) fn local(directory: &Path, error: &std::io::Error) -> Failure {

@@ -2,7 +2,6 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    fs,
     time::Duration,
 };
 
@@ -222,7 +221,7 @@ fn is_whole(cluster: &Cluster) -> bool {
 
 /// Whether the node accepts clients, according to its `node.toml`.
 fn takes_clients(node: &Node) -> bool {
-    fs::read_to_string(&node.config)
+    swarmmq_text::read_file(&node.config, swarmmq_text::CONFIGURATION_BYTES_MAX)
         .map_or(true, |text| !text.contains("\nroles = ") || text.contains("\"ingress\""))
 }
 
