@@ -13,11 +13,14 @@ pub enum Cause {
     MaxAge(Duration),
     /// Messages that expire no longer become dead letters.
     NoDeadLetters,
+    /// Settled messages give way to new ones, because a shard exceeds this lower limit of bytes.
+    BacklogBytes(u64),
 }
 
 /// Whether `changes` has a setting that can delete. Otherwise nothing has to be counted.
 pub fn can_delete(changes: &Settings) -> bool {
     changes.min_age.is_some()
+        || changes.backlog_bytes_max.is_some()
         || changes.max_age.is_some_and(|age| !age.is_zero())
         || changes.dead_letters_expired == Some(false)
 }
@@ -34,10 +37,14 @@ pub fn losses(info: &AddressInfo, changes: &Settings) -> Vec<(Cause, u64)> {
     let max_age = changes.max_age.filter(|age| !age.is_zero()).filter(is_lower);
     let drops =
         (old.dead_letters_expired, changes.dead_letters_expired) == (Some(true), Some(false));
+    let fullest = info.shards.iter().map(|shard| shard.bytes).max().unwrap_or(0);
+    let is_exceeded = |limit: &u64| Some(*limit) < old.backlog_bytes_max && *limit <= fullest;
+    let backlog_bytes = changes.backlog_bytes_max.filter(is_exceeded);
     let all = [
         min_age.map(|age| (Cause::MinAge(age), kept)),
         max_age.map(|age| (Cause::MaxAge(age), stored)),
         drops.then_some((Cause::NoDeadLetters, stored)),
+        backlog_bytes.map(|limit| (Cause::BacklogBytes(limit), kept)),
     ];
     all.into_iter().flatten().filter(|(_, count)| *count > 0).collect()
 }

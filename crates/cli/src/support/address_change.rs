@@ -230,6 +230,9 @@ async fn check_losses(
             }
             Cause::MaxAge(age) => format!("let up to {count} of {address} expire{}", when(age)),
             Cause::NoDeadLetters => format!("delete up to {count} of {address} if they expire"),
+            Cause::BacklogBytes(limit) => {
+                format!("delete up to {count} that {address} keeps for replay beyond {limit} bytes")
+            }
         };
         discard.allow(action).await?;
     }
