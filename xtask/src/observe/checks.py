@@ -89,7 +89,7 @@ def a_failing_collector_costs_only_spans(cluster, _):
     Collector.status, Collector.response = 503, b""
     cluster.run("send audit x --trace --count 1000")
     until("dropped spans", lambda: failed() >= 2000)
-    cluster.run("address rm audit")
+    cluster.run("address rm audit --yes")
     Collector.status = 200
 
 

@@ -207,7 +207,7 @@ async fn get(declared: &Declaration, client: &SwarmMq, as_json: bool) -> Outcome
 async fn set(client: &SwarmMq, setting: &Setting, args: ChangeArgs, as_json: bool) -> Outcomes<()> {
     let (name, value) = (setting.name().to_owned(), setting.value());
     let old = value_of(client, &name).await?;
-    let deletes = Setting::parse(&name, &old).is_ok_and(|old| keeps_less(setting, &old));
+    let deletes = Setting::parse(&name, &old).is_ok_and(|old| settings::keeps_less(setting, &old));
     if args.dry_run {
         client
             .admin(AdminRequest::SettingCheck { name: name.clone(), value: value.clone() })
@@ -221,9 +221,8 @@ async fn set(client: &SwarmMq, setting: &Setting, args: ChangeArgs, as_json: boo
         }
         return Ok(());
     }
-    // The grace time is no record, and shortening it deletes nothing by itself.
-    if deletes && !matches!(setting, Setting::ClockGrace(_)) {
-        args.consent.confirm(format!("delete the oldest records that exceed {setting}")).await?;
+    if let Some(deletion) = settings::deletion(setting, &old) {
+        args.consent.confirm(deletion).await?;
     }
     let request = AdminRequest::SettingSet { name: name.clone(), value: value.clone() };
     client.admin(request).await.map_err(settings::failed_change)?;
@@ -232,18 +231,6 @@ async fn set(client: &SwarmMq, setting: &Setting, args: ChangeArgs, as_json: boo
         false => print_line(format!("{setting} (was {old})")),
     }
     Ok(())
-}
-
-/// Whether the nodes delete earlier with `new` than with `old`.
-fn keeps_less(new: &Setting, old: &Setting) -> bool {
-    let kept = |setting: &Setting| match setting {
-        Setting::HistoryAge(time) | Setting::KeepLog(time) | Setting::ClockGrace(time) => {
-            Some(time.as_millis())
-        }
-        Setting::HistoryBytes(bytes) => Some((*bytes).into()),
-        _ => None,
-    };
-    kept(new) < kept(old)
 }
 
 /// What a change affects, and how it can be taken back.

@@ -127,15 +127,18 @@ pub(crate) async fn remove(
     (dry_run, consent): (bool, Consent),
 ) -> Outcomes<u64> {
     let with = |count| target.replace("{}", &messages(count));
-    if !dry_run && consent.is_needed() {
-        let counted = with(count(client, request(true)).await?);
-        consent
-            .confirm(format!("remove {counted}, and all messages that arrive until then"))
-            .await?;
-    }
-    // A removal does not wait for a shard that is lost after this count, and has no count then.
     let mut count = count(client, request(true)).await?;
-    if !dry_run {
+    // Without consent, a purge of nothing is not sent: it would take messages that arrive now.
+    let is_purge = matches!(request(true), AdminRequest::AddressPurge { .. });
+    let is_skipped = is_purge && count == 0 && consent.is_needed();
+    let removes = !dry_run && !is_skipped;
+    if removes && consent.is_needed() {
+        let action = format!("remove {}, and all messages that arrive until then", with(count));
+        consent.confirm(action).await?;
+        // A removal does not wait for a shard that is lost after this count, and has no count then.
+        count = self::count(client, request(true)).await?;
+    }
+    if removes {
         match client.admin(request(false)).await? {
             Some(AdminResponse::Count { messages, .. }) => {
                 count = messages.saturating_sub(dead_letters)

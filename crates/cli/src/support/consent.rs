@@ -9,19 +9,19 @@ use super::output::{Failure, Outcomes, note};
 /// The option of every command that deletes.
 #[derive(Args, Clone, Copy, Debug)]
 pub(crate) struct Consent {
-    /// Do not ask before deleting; without a terminal, nothing is asked anyway
+    /// Delete without asking; without a terminal, nothing is deleted unless this is given
     #[arg(long, short = 'y')]
     yes: bool,
 }
 
 impl Consent {
-    /// Whether [`Consent::confirm`] waits for a person.
+    /// Whether [`Consent::confirm`] will ask or refuse, so that the caller has to count first.
     pub(crate) fn is_needed(self) -> bool {
-        !self.yes && std::io::stdin().is_terminal()
+        !self.yes
     }
 
     /// Asks whether to do `action`, such as `remove 3 messages of jobs`. Fails unless the answer is
-    /// yes. Connections stay alive meanwhile.
+    /// yes, and always without a terminal. Connections stay alive meanwhile.
     pub(crate) async fn confirm(self, action: String) -> Outcomes<()> {
         let typed = tokio::task::spawn_blocking(move || self.confirm_blocking(&action));
         typed.await.expect("asking does not panic")
@@ -31,6 +31,11 @@ impl Consent {
     pub(crate) fn confirm_blocking(self, action: &str) -> Outcomes<()> {
         if !self.is_needed() {
             return Ok(());
+        }
+        if !std::io::stdin().is_terminal() {
+            let message = format!("this would {action}; nothing was changed");
+            let hint = "there is no terminal to ask on: to go ahead, add --yes";
+            return Err(Failure::new(1, "not_confirmed", message, hint));
         }
         let prompt = format!("This will {action}. Type yes to continue:");
         note(&prompt);
@@ -65,7 +70,7 @@ impl Discard {
     pub(crate) async fn allow(self, action: String) -> Outcomes<()> {
         if !self.discard {
             let message = format!("this would {action}; nothing was changed");
-            let hint = "if these messages are not needed, add --discard";
+            let hint = "if these messages are not needed, add --discard, and --yes in a script";
             return Err(Failure::new(1, "would_discard", message, hint));
         }
         if !self.consent.is_needed() {

@@ -62,6 +62,26 @@ pub(crate) fn parsed(text: &str) -> Outcomes<Setting> {
     })
 }
 
+/// Whether the nodes delete earlier with `new` than with `old`.
+pub(crate) fn keeps_less(new: &Setting, old: &Setting) -> bool {
+    let kept = |setting: &Setting| match setting {
+        Setting::HistoryAge(time) | Setting::KeepLog(time) | Setting::ClockGrace(time) => {
+            Some(time.as_millis())
+        }
+        Setting::HistoryBytes(bytes) => Some((*bytes).into()),
+        _ => None,
+    };
+    kept(new) < kept(old)
+}
+
+/// What a change from the value `old` to `new` deletes, in the words of a question for consent.
+pub(crate) fn deletion(new: &Setting, old: &str) -> Option<String> {
+    let old = Setting::parse(new.name(), old).ok()?;
+    // The grace time is no record, and shortening it deletes nothing by itself.
+    let deletes = keeps_less(new, &old) && !matches!(new, Setting::ClockGrace(_));
+    deletes.then(|| format!("delete the oldest records that exceed {new}"))
+}
+
 /// Names and values of all settings. Afterwards the node of `client` knows every earlier change.
 pub(crate) async fn values(client: &SwarmMq) -> Outcomes<Vec<(String, String)>> {
     match client.admin(AdminRequest::SettingList).await? {

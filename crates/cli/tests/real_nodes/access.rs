@@ -212,7 +212,7 @@ fn changed_rules_apply_to_connected_clients() {
     // used again.
     dev.crash_and_start();
     ok(&dev.run(&["send", "shop.orders", "x", "--keyring", &again]));
-    ok(&dev.run(&["access", "remove", "worker"]));
+    ok(&dev.run(&["access", "remove", "worker", "--yes"]));
     add(&dev, "worker-2", &[]);
     let back = dev.path("back.keyring").to_str().unwrap().to_owned();
     ok(&dev.run(&["access", "add", "worker", "--allow", "use:shop", "--out", &back]));

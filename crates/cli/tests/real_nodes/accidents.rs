@@ -27,11 +27,12 @@ fn stored(dev: &Dev, address: &str) -> u64 {
 }
 
 #[test]
-fn commands_that_delete_say_how_much_and_ask_on_a_terminal() {
+fn commands_that_delete_say_how_much_and_need_a_yes() {
     let dev = Dev::up();
     ok(&run(&dev, "address create a --attempts 1"));
     ok(&run(&dev, "send a x --count 5"));
     exits(&run(&dev, "recv a -n 2 --exec false"), 1);
+    ok(&run(&dev, "send b x --dedup-key name"));
     ok(&run(&dev, "access add eve --out eve.keyring"));
     ok(&run(&dev, "backup create --to backups"));
     ok(&run(&dev, "backup create --to backups"));
@@ -43,6 +44,8 @@ fn commands_that_delete_say_how_much_and_ask_on_a_terminal() {
         ("group seek a default --to end --discard", "skip 3 messages"),
         ("dlq purge a", "2 dead letters"),
         ("backup prune --from backups --keep 0s", "1 of 2 backups"),
+        ("message cancel --address b --dedup-key name", "1 message of b"),
+        ("keys node retire peer-secret .swarmmq/node.keyring", "old peer_secret"),
         ("access remove eve", "principal eve"),
         ("node remove 1 --force", "node 1"),
         ("settings set history.max_age=1h", "oldest records"),
@@ -50,18 +53,26 @@ fn commands_that_delete_say_how_much_and_ask_on_a_terminal() {
         for typed in ["no", ""] {
             fails(&on_terminal(&dev, line, typed), 1, &[prompt, "not confirmed"]);
         }
+        let piped = dev.pipe(&line.split(' ').collect::<Vec<_>>(), b"yes\n");
+        fails(&piped, 1, &[prompt, "nothing was changed", "--yes"]);
     }
+    assert_eq!(stored(&dev, "b"), 1);
     assert_eq!((stored(&dev, "a"), stored(&dev, "a.dlq")), (3, 2));
     ok(&on_terminal(&dev, "dlq purge a", "yes"));
     ok(&on_terminal(&dev, "address purge a --yes", "no"));
     assert_eq!((stored(&dev, "a"), stored(&dev, "a.dlq")), (0, 0));
+    for deletes_nothing in
+        ["address purge a", "dlq purge a", "backup prune --from backups --keep 1h"]
+    {
+        ok(&run(&dev, deletes_nothing));
+    }
 }
 
 #[test]
 fn purges_beside_a_producer_count_every_message_once() {
     let dev = Dev::up_in_plain_text();
     ok(&run(&dev, "address create a --order none --shards 16"));
-    let purge = || last(&run(&dev, "address purge a --json"))["messages"].as_u64().unwrap();
+    let purge = || last(&run(&dev, "address purge a --json --yes"))["messages"].as_u64().unwrap();
     let mut removed = 0;
     std::thread::scope(|scope| {
         let sender = scope.spawn(|| ok(&run(&dev, "send a x --count 20000")));
@@ -88,11 +99,13 @@ fn commands_with_another_purpose_delete_only_with_a_flag() {
     refused("group seek a default --to now", "skip 3 messages");
     refused("address set a --min-age 0", "2 messages");
     refused("address set a --min-age 30min", "2 messages");
+    refused("address set a --backlog-bytes 100", "2 messages");
+    ok(&run(&dev, "address set a --backlog-bytes 1MiB"));
     ok(&run(&dev, "address set a --min-age 2h"));
     ok(&run(&dev, "group create a late --from end"));
     assert_eq!(stored(&dev, "a"), 5);
-    ok(&run(&dev, "address set a --min-age 0 --discard"));
-    ok(&run(&dev, "group seek a default --to end --discard"));
+    ok(&run(&dev, "address set a --min-age 0 --discard --yes"));
+    ok(&run(&dev, "group seek a default --to end --discard --yes"));
     assert_eq!(last(&run(&dev, "group ls a --json"))["groups"][0]["lag_messages"], 0);
 }
 
@@ -145,7 +158,7 @@ fn the_first_group_of_a_dead_letter_queue_skips_only_with_a_flag() {
 #[test]
 fn a_dead_letter_queue_without_a_group_can_be_changed_and_removed() {
     let dev = with_dead_letters();
-    assert_eq!(last(&run(&dev, "address rm a.dlq --json"))["messages"], 4);
+    assert_eq!(last(&run(&dev, "address rm a.dlq --json --yes"))["messages"], 4);
     ok(&run(&dev, "address set a.dlq --min-age 1h"));
     ok(&run(&dev, "send a x"));
     exits(&run(&dev, "recv a -n 1 --exec false"), 1);
@@ -183,7 +196,12 @@ async fn moving_dead_letters_says_which_group_loses_them_and_fails_if_some_stay(
     for output in [counted, redriven] {
         assert!(errors(&output).contains("3 dead letters from group audit"), "{}", errors(&output));
     }
-    fails_as_json(&run(&dev, "dlq purge a --json"), 1, "dead_letters_stay", &["removed 0 of 1"]);
+    fails_as_json(
+        &run(&dev, "dlq purge a --json --yes"),
+        1,
+        "dead_letters_stay",
+        &["removed 0 of 1"],
+    );
     assert_eq!((stored(&dev, "a"), stored(&dev, "a.dlq")), (3, 1));
 }
 
@@ -214,6 +232,8 @@ fn values_that_could_mean_two_things_are_refused() {
         ("group seek a g --to 1767225600000", "ambiguous"),
         ("group seek a g --to 500", "ambiguous"),
         ("group seek a g --to 2200-01-01", "in the future"),
+        ("group seek a g --to 8:8", "not a time"),
+        ("events --since 20260131", "ambiguous"),
         ("dlq purge a --since 3600", "ambiguous"),
         ("settings set history.max_age=7200", "with its unit"),
     ] {

@@ -123,12 +123,12 @@ fn backups_made_after_starts_with_clocks_ahead_claim_neither_later_times_nor_del
     (0..8).for_each(|key| all(&[&format!("send p junk --key {key}")]));
     all(&[back_up]);
     start_ahead(MONTH_S);
-    all(&["send a ahead", "address purge p", back_up]);
+    all(&["send a ahead", "address purge p --yes", back_up]);
     let skipped = moment();
     correct();
     all(&["send a corrected", "send p precious --key 0"]);
     let between = moment();
-    all(&["send a later", "address purge p"]);
+    all(&["send a later", "address purge p --yes"]);
     let early = run(&dev, &format!("restore --from backups --at {between} --dry-run"));
     fails(&early, 2, &["skip the requested time", "create a backup"]);
     until("the second purge is in the history", PATIENCE, || {
@@ -155,7 +155,7 @@ fn a_backup_made_with_clocks_behind_hides_no_time_and_makes_no_backup_old() {
     let all = |lines: &[&str]| lines.iter().for_each(|line| drop(json(&dev, line)));
     let accept = |seconds: i64, side: &str| {
         jump(&dev, &set_ahead, seconds, side);
-        ok(&run(&dev, "clock accept"));
+        ok(&run(&dev, "clock accept --yes"));
         until_stamps_are_ahead(&dev, seconds);
     };
     let back_up = "backup create --to backups";
@@ -177,7 +177,7 @@ fn a_jump_deletes_only_when_it_is_accepted_and_the_history_survives_the_step_bac
     let run = |line: &str| dev.run(&line.split(' ').collect::<Vec<_>>());
     let jump = |seconds: i64, side: &str| jump(&dev, &set_ahead, seconds, side);
     let accept = || {
-        ok(&run("clock accept"));
+        ok(&run("clock accept --yes"));
         dev.wait_whole();
     };
     let kept = || last(&run("address purge a --dry-run --json"))["messages"].as_u64().unwrap();

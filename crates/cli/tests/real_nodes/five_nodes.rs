@@ -316,7 +316,7 @@ fn a_wiped_disk_rejoins_as_a_new_one_and_a_removed_node_does_not() {
         (&last(&foretold)["node"], &last(&foretold)["copies_after"]),
         (&json!(2), &json!(3))
     );
-    let removed = dev.run(&["node", "remove", "2", "--timeout", "40s"]);
+    let removed = dev.run(&["node", "remove", "2", "--timeout", "40s", "--yes"]);
     ok(&removed);
     assert!(errors(&removed).contains("node 2 still holds"), "{}", errors(&removed));
     let ids: Vec<Value> =
@@ -332,7 +332,7 @@ fn a_wiped_disk_rejoins_as_a_new_one_and_a_removed_node_does_not() {
     let received = dev.run(&["recv", "a", "-n", "20", "--timeout", "40s", "--json"]);
     ok(&received);
     // After the next removal three nodes are left. From then on a removal must be forced.
-    ok(&dev.run(&["node", "remove", "5", "--timeout", "40s"]));
+    ok(&dev.run(&["node", "remove", "5", "--timeout", "40s", "--yes"]));
     fails(&dev.run(&["node", "drain", "3"]), 1, &["1 replica instead of 3"]);
 }
 

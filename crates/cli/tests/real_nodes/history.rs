@@ -188,21 +188,21 @@ fn every_deletion_has_a_count_and_ends_the_traces_of_its_messages() {
     let run = |line: &str| dev.run(&line.split(' ').collect::<Vec<_>>());
     // Address, what happens before and after five messages are sent, cause, and the last step.
     let stories = [
-        ("a", "", "address purge a", "purge", "purged"),
-        ("b", "", "address rm b", "address_removal", "deleted"),
+        ("a", "", "address purge a --yes", "purge", "purged"),
+        ("b", "", "address rm b --yes", "address_removal", "deleted"),
         (
             "c",
             "group create c g;group create c h",
-            "recv c --group h -n 5;group rm c g",
+            "recv c --group h -n 5;group rm c g --yes",
             "group_removal",
             "skipped",
         ),
-        ("d", "group create d g", "group seek d g --to end --discard", "seek", "skipped"),
-        ("e", "", "group create e g --from end --discard", "first_group", "skipped"),
+        ("d", "group create d g", "group seek d g --to end --discard --yes", "seek", "skipped"),
+        ("e", "", "group create e g --from end --discard --yes", "first_group", "skipped"),
         (
             "f",
             "address set f --min-age 1h",
-            "recv f -n 5;address set f --min-age 0 --discard",
+            "recv f -n 5;address set f --min-age 0 --discard --yes",
             "min_age",
             "deleted",
         ),
@@ -230,8 +230,8 @@ fn every_deletion_has_a_count_and_ends_the_traces_of_its_messages() {
     ok(&run("address create many --order none --shards 2 --attempts 1"));
     ok(&run("send many x --count 40"));
     exits(&run("recv many -n 3 --exec false"), 1);
-    ok(&run("dlq purge many"));
-    ok(&run("address purge many"));
+    ok(&run("dlq purge many --yes"));
+    ok(&run("address purge many --yes"));
     let timeline = String::from_utf8(run("events --address many").stdout).unwrap();
     let dead: u64 = events(&dev, &["--kind", "deleted", "--address", "many.dlq"])
         .iter()

@@ -400,7 +400,9 @@ fn rotating_all_shared_secrets_under_load_loses_nothing() {
     let taken = "swarmmq_keyring_reloads_total{result=\"ok\"}";
     let mut steps = 0.0;
     let mut step = |word: &str, which: &str| {
-        let output = dev.run(&["keys", "node", word, which, file, "--json"]);
+        let mut words = vec!["keys", "node", word, which, file, "--json"];
+        words.extend((word == "retire").then_some("--yes"));
+        let output = dev.run(&words);
         ok(&output);
         steps += 1.0;
         of_all(taken, steps);

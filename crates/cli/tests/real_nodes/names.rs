@@ -34,7 +34,7 @@ fn a_name_is_moved_and_cancelled_by_its_sender_or_an_administrator_also_after_a_
     let moved = run(&dev, &send("two --delay 2h --replace --keyring ann.keyring"));
     assert_eq!(run(&dev, "message show --address a --dedup-key k")["id"], moved["id"]);
     refused(&dev, &format!("message show {}", first["id"].as_str().unwrap()), "message_gone");
-    run(&dev, "message cancel --address a --dedup-key k --keyring boss.keyring");
+    run(&dev, "message cancel --address a --dedup-key k --keyring boss.keyring --yes");
     refused(&dev, "message run --address a --dedup-key k", "message_gone");
     assert_eq!(run(&dev, &send("three --delay 1h --keyring bob.keyring"))["duplicate"], false);
     run(&dev, &send("four --replace"));

@@ -162,7 +162,7 @@ fn keys_headers_and_bytes_are_delivered_unchanged() {
 fn binary_bodies_are_base64_in_json_output_and_raw_in_text_output() {
     let dev = Dev::up();
     let body = [0xff, 0xfe, 0, b'x'];
-    ok(&dev.pipe(&["send", "a", "-"], &body));
+    ok(&dev.pipe(&["send", "a", "--file", "-"], &body));
     let peeked = last(&dev.run(&["recv", "a", "--peek", "--json"]));
     assert_eq!((&peeked["body"], &peeked["body_base64"]), (&json!(null), &json!("//4AeA==")));
     let received = dev.run(&["recv", "a", "-n", "1", "--timeout", "20s"]);
@@ -364,15 +364,15 @@ fn addresses_and_groups_can_be_created_listed_and_removed() {
         (&last(&rehearsal)["messages"], &last(&rehearsal)["dry_run"]),
         (&json!(2), &json!(true))
     );
-    let real = dev.run(&["address", "purge", "shop.orders", "--json"]);
+    let real = dev.run(&["address", "purge", "shop.orders", "--json", "--yes"]);
     ok(&real);
     assert_eq!(last(&real)["messages"], json!(2));
     ok(&dev.run(&["address", "set", "shop.orders", "--lease", "5s"]));
     ok(&dev.run(&["group", "seek", "shop.orders", "default", "--to", "start", "--dry-run"]));
-    ok(&dev.run(&["group", "rm", "shop.orders", "default"]));
+    ok(&dev.run(&["group", "rm", "shop.orders", "default", "--yes"]));
     let groups = last(&dev.run(&["group", "ls", "shop.orders", "--json"]));
     assert_eq!(groups, json!({"address": "shop.orders", "groups": []}));
-    ok(&dev.run(&["address", "rm", "shop.orders"]));
+    ok(&dev.run(&["address", "rm", "shop.orders", "--yes"]));
     let gone = dev.run(&["address", "info", "shop.orders", "--json"]);
     exits(&gone, 1);
     assert_eq!(last(&gone)["error"]["code"], "no_such_address");
@@ -492,7 +492,7 @@ fn text_output_is_readable_and_errors_go_to_standard_error() {
     );
     assert!(stdout_of(&["group", "ls", "shop.orders"]).starts_with("GROUP"));
     assert!(
-        stdout_of(&["address", "rm", "shop.orders"])
+        stdout_of(&["address", "rm", "shop.orders", "--yes"])
             .starts_with("removed shop.orders with 1 message, its groups")
     );
     assert!(stdout_of(&["status"]).starts_with("healthy\n"));

@@ -152,7 +152,7 @@ fn only_an_empty_address_moves_and_it_keeps_its_keys_also_in_a_backup() {
     assert_eq!(received(&dev, 3), ["y", "x", "z"]);
     let id = json(&dev, "send a later --delay 1h")["id"].as_str().unwrap().to_owned();
     stays(&["has delayed messages"]);
-    json(&dev, &format!("message cancel {id}"));
+    json(&dev, &format!("message cancel {id} --yes"));
 
     assert_eq!(json(&dev, "address move a --to 0 --dry-run")["messages"], 0);
     assert_eq!(shards_of(&dev, "a"), [2]);
@@ -227,7 +227,7 @@ fn the_groups_and_settings_of_dead_letters_follow_a_moved_address() {
 fn removals_that_begin_together_leave_three_nodes() {
     let dev = Dev::up_with(5, &[]);
     dev.wait_whole();
-    let remove = |node| dev.command(&["node", "remove", node]).spawn().unwrap();
+    let remove = |node| dev.command(&["node", "remove", node, "--yes"]).spawn().unwrap();
     let removed = ["1", "2", "3"].map(remove).map(|mut it| it.wait().unwrap().success());
     let left = 5 - removed.into_iter().filter(|is_removed| *is_removed).count();
     assert!(left >= 3, "{removed:?}");

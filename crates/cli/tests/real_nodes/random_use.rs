@@ -284,8 +284,8 @@ impl Run {
     pub async fn start_anew(dev: Dev, seed: u64) -> Self {
         // `start` fails if one of these was needed and has failed.
         for (address, _) in ADDRESSES.iter().filter(|(it, _)| dev.path(short(it)).exists()) {
-            dev.run(&["address", "rm", address]);
-            dev.run(&["access", "remove", short(address)]);
+            dev.run(&["address", "rm", address, "--yes"]);
+            dev.run(&["access", "remove", short(address), "--yes"]);
             fs::remove_file(dev.path(short(address))).unwrap();
         }
         let files = fs::read_dir(dev.path("")).unwrap().map(|file| file.unwrap());
@@ -303,7 +303,7 @@ impl Run {
         if added.status.code() != Some(5) {
             return ok(&added);
         }
-        self.cli(&format!("access remove {name}"));
+        self.cli(&format!("access remove {name} --yes"));
         ok(&add("anew"));
         fs::rename(self.dev.path("anew"), self.dev.path(name)).unwrap();
     }
@@ -426,21 +426,21 @@ impl Run {
             Verb::Redrive | Verb::PurgeDeadLetters => self.move_dead_letters(address, verb),
             Verb::Seek => {
                 let (to, start) = self.position();
-                let line = format!("group seek {address} {name} --to {to} --discard");
+                let line = format!("group seek {address} {name} --to {to} --discard --yes");
                 self.change(address, &line, Call::Seek(name.to_owned(), start));
             }
             Verb::Purge => {
-                self.change(address, &format!("address purge {address}"), Call::Purge(None))
+                self.change(address, &format!("address purge {address} --yes"), Call::Purge(None))
             }
             // The model has no step for it, whatever its outcome is.
             Verb::Move => drop(self.cli("address move use.total")),
             Verb::RecreateGroup => {
-                let line = format!("group rm {address} {name}");
+                let line = format!("group rm {address} {name} --yes");
                 self.change(address, &line, Call::RemoveGroup(name.to_owned(), None));
                 self.create_group(group);
             }
             Verb::RecreateAddress => {
-                self.change(address, &format!("address rm {address}"), Call::RemoveAddress);
+                self.change(address, &format!("address rm {address} --yes"), Call::RemoveAddress);
                 self.create(address);
             }
         }
@@ -481,7 +481,7 @@ impl Run {
 
     fn create_group(&mut self, (address, name): Group) {
         let (from, start) = self.position();
-        let line = format!("group create {address} {name} --from {from} --discard");
+        let line = format!("group create {address} {name} --from {from} --discard --yes");
         self.change(address, &line, Call::CreateGroup(name.to_owned(), start));
     }
 
@@ -814,7 +814,11 @@ impl Run {
         let Some(mut chosen) = self.rejected_letters(address) else { return };
         if verb == Verb::PurgeDeadLetters {
             let call = Call::PurgeDeadLetters(chosen.iter().map(letter_name).collect());
-            return self.change(address, &format!("dlq purge {address} --reason rejected"), call);
+            return self.change(
+                address,
+                &format!("dlq purge {address} --reason rejected --yes"),
+                call,
+            );
         }
         chosen.retain(|one| one["group_exists"] == true);
         chosen.sort_by_key(|one| one["origin_offset"].as_u64().unwrap());

@@ -46,7 +46,7 @@ fn a_delayed_message_survives_a_crash_and_can_be_cancelled_until_it_is_settled()
     assert_eq!(receive(&dev, "a", 2), ["past", "soon"]);
     assert!(began.elapsed() >= Duration::from_secs(3));
     assert_eq!(run(&dev, "address info a")["delayed"], 1);
-    assert_eq!(run(&dev, &format!("message cancel {far}"))["groups_reached"], 0);
+    assert_eq!(run(&dev, &format!("message cancel {far} --yes"))["groups_reached"], 0);
     for id in [&far, &past] {
         fails_as_json(&dev.run(&["message", "cancel", id, "--json"]), 1, "message_gone", &[]);
     }
@@ -226,7 +226,7 @@ fn stored_messages_keep_their_way_to_the_dead_letters_without_discard() {
     send(&dev, "a offer --ttl 1h");
     let refused = dev.run(&["address", "set", "a", "--expired", "drop"]);
     fails(&refused, 1, &["1 message", "--discard"]);
-    run(&dev, "address set a --expired drop --discard");
+    run(&dev, "address set a --expired drop --discard --yes");
     let long = vec!["l".repeat(63); 4].join(".");
     let refused = dev.run(&["address", "create", &long, "--expired", "dead-letter"]);
     assert!(String::from_utf8_lossy(&refused.stderr).contains("cannot become dead"), "{refused:?}");

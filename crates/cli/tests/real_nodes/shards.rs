@@ -69,10 +69,10 @@ fn an_address_that_is_created_again_in_added_shards_does_not_replace_the_restore
         json(&dev, "backup create --to backups");
         let before = moment();
         json(&dev, "settings set cluster.shards=8");
-        json(&dev, "address rm orders");
+        json(&dev, "address rm orders --yes");
         json(&dev, "send orders new");
         assert!(json(&dev, "address info orders")["shards"][0]["id"].as_u64() >= Some(2));
-        json(&dev, "address purge orders");
+        json(&dev, "address purge orders --yes");
         json(&dev, &format!("backup create --to {second}"));
         json(&dev, "backup verify --from backups");
         if second == "backups" {

@@ -153,7 +153,7 @@ impl Services {
         let ticks = cli(dev, "recv cron.> --idle-timeout 300ms");
         assert!(ticks.stdout.len() >= "tick\n".len() * HALF_ROUND.as_secs() as usize, "{ticks:?}");
         if round.is_multiple_of(10) {
-            ok(&cli(dev, "backup prune --from backups --keep 10min"));
+            ok(&cli(dev, "backup prune --from backups --keep 10min --yes"));
             ok(&cli(dev, "backup verify --from backups"));
         }
     }
@@ -162,14 +162,14 @@ impl Services {
 /// Removes the greedy principal with all that it has made, if it exists.
 fn remove_greedy(dev: &Dev) {
     if cli(dev, &format!("access show {PRINCIPAL}")).status.success() {
-        ok(&cli(dev, &format!("access remove {PRINCIPAL}")));
+        ok(&cli(dev, &format!("access remove {PRINCIPAL} --yes")));
     }
     until("its addresses are gone", PATIENCE, || {
         let listed = last(&cli(dev, "address ls --json"));
         let names = listed["addresses"].as_array().unwrap().iter();
         let names = names.map(|it| it["address"].as_str().unwrap());
         let own = names.filter(|it| it.starts_with(PRINCIPAL) && !it.ends_with(".dlq"));
-        own.map(|address| cli(dev, &format!("address rm {address}"))).count() == 0
+        own.map(|address| cli(dev, &format!("address rm {address} --yes"))).count() == 0
     });
 }
 
@@ -301,7 +301,7 @@ fn create(dev: &Dev) {
     ok(&cli(dev, "dev up --nodes 3"));
     addresses.iter().for_each(|line| ok(&cli(dev, line)));
     // The default would still be filling at the end.
-    ok(&cli(dev, "settings set history.max_bytes=16MiB"));
+    ok(&cli(dev, "settings set history.max_bytes=16MiB --yes"));
     ok(&cli(dev, "dev down"));
     for node in 1..=3 {
         let path = dev.directory().join(format!("node-{node}/node.toml"));
@@ -325,7 +325,7 @@ mod by_hand {
             create(&dev);
         }
         ok(&cli(&dev, "dev up"));
-        ok(&cli(&dev, "address purge burst"));
+        ok(&cli(&dev, "address purge burst --yes"));
         remove_greedy(&dev);
         let mut services = Services::start(&dev);
         let earlier = column(&dev, 0).len() as u64;
