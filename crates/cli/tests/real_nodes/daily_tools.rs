@@ -41,9 +41,9 @@ fn exported_definitions_make_another_cluster_equal() {
         "group set shop.a eu.billing --rate 5 --per-key 2",
         "group create shop.> audit",
         "address create shop.unused",
-        "group rm shop.unused audit",
+        "group rm shop.unused audit --yes",
         "access add bob --allow use:shop --quota connections=3 --out bob.keyring",
-        "settings set history.max_age=10d",
+        "settings set history.max_age=10d --yes",
         "settings set election.timeout=3s",
         "settings set election.silence=2s",
     ] {
@@ -54,8 +54,11 @@ fn exported_definitions_make_another_cluster_equal() {
     fs::write(second.path("all.toml"), &wanted).unwrap();
     run(&second, "apply all.toml --dry-run");
     assert!(export(&second) == empty && wanted != empty);
+    let unconfirmed = second.run(&["apply", "all.toml", "--keyrings", "keys", "--json"]);
+    fails_as_json(&unconfirmed, 1, "not_confirmed", &["history.max_age=10d"]);
+    assert_eq!(export(&second), empty);
     for _ in 0..2 {
-        run(&second, "apply all.toml --keyrings keys");
+        run(&second, "apply all.toml --keyrings keys --yes");
         assert_eq!(export(&second), wanted);
     }
     fs::write(second.path("audit.toml"), "[addresses.'shop.>'.groups.audit]").unwrap();
@@ -63,6 +66,22 @@ fn exported_definitions_make_another_cluster_equal() {
     run(&second, "group info shop.unused audit");
     assert_eq!(run(&second, "apply audit.toml")["plan"], serde_json::json!([]));
     run(&second, "send shop.a x --keyring keys/bob.keyring");
+}
+
+#[test]
+fn the_export_of_a_local_cluster_opens_no_other_cluster() {
+    let dev = Dev::up();
+    run(&dev, "address create a");
+    let exported = String::from_utf8(dev.run(&["export"]).stdout).unwrap();
+    assert!(exported.contains("[addresses.a]") && !exported.contains("open_join"), "{exported}");
+    fs::write(dev.path("all.toml"), exported).unwrap();
+    run(&dev, "apply all.toml --check --prune");
+    run(&dev, "settings set cluster.open_join=false");
+    run(&dev, "apply all.toml --check --prune");
+    fs::write(dev.path("open.toml"), "settings.'cluster.open_join' = true").unwrap();
+    let unconfirmed = dev.run(&["apply", "open.toml", "--json"]);
+    fails_as_json(&unconfirmed, 1, "not_confirmed", &["without a token"]);
+    assert_eq!(run(&dev, "apply open.toml --yes")["applied"], 1);
 }
 
 #[test]
@@ -99,7 +118,14 @@ fn a_file_is_a_wanted_state_and_only_prune_removes() {
         &[],
     );
     assert_eq!(run(&dev, "apply all.toml --prune --dry-run")["messages"], 3);
-    run(&dev, "apply all.toml --prune");
+    let unconfirmed = dev.run(&["apply", "all.toml", "--prune", "--json"]);
+    fails_as_json(&unconfirmed, 1, "not_confirmed", &["1 address", "1 principal", "3 messages"]);
+    for nothing in ["", "# no table\n", "[settings]\n"] {
+        fs::write(dev.path("empty.toml"), nothing).unwrap();
+        fails(&dev.run(&["apply", "empty.toml", "--prune", "--yes"]), 2, &["no definitions"]);
+    }
+    assert_eq!(run(&dev, "apply all.toml --prune --dry-run")["messages"], 3);
+    run(&dev, "apply all.toml --prune --yes");
     let left = run(&dev, "export");
     assert!(left["addresses"].get("other").is_none() && left.get("principals").is_none(), "{left}");
     run(&dev, "apply all.toml --check --prune");
@@ -121,7 +147,7 @@ fn a_tenant_prunes_only_what_it_administers_and_delayed_messages_count() {
     let apply = |more| run(&dev, &format!("apply t.toml --keyring t.keyring --prune{more}"));
     let plan = apply(" --dry-run");
     assert!(plan["messages"] == 1 && plan["plan"].to_string().contains("--attempts 10"), "{plan}");
-    apply("");
+    apply(" --yes");
     apply(" --check");
     assert_eq!(receive(&dev, "log.a", 1), ["x"]);
 }

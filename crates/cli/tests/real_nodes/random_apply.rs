@@ -118,7 +118,7 @@ impl Space<'_> {
                 assert_eq!(has.get(name), had.get(name).or(Some(&new)), "{}", self.story);
             }
         }
-        if self.one_in(2) {
+        if self.one_in(2) && !file.is_empty() {
             self.prune(&file);
         }
         true
@@ -126,7 +126,7 @@ impl Space<'_> {
 
     fn prune(&mut self, file: &BTreeMap<String, Value>) {
         self.story += "apply --prune\n";
-        run(self.dev, "apply file.json --prune");
+        run(self.dev, "apply file.json --prune --yes");
         run(self.dev, "apply file.json --prune --check");
         let after = self.inspect();
         for (address, table) in file {

@@ -170,14 +170,16 @@ fn removals(wanted: &Definitions, present: &Definitions, listed: &[Address]) -> 
 /// Whether the file names `address` or its dead letters, or gives or has given it the group of a
 /// wildcard.
 fn is_meant([wanted, present]: [&Definitions; 2], address: &Address) -> bool {
-    let has = |group| {
-        present.addresses.get(address.as_str()).is_some_and(|it| it.groups.contains_key(group))
+    let own = present.addresses.get(address.as_str());
+    let has = |group| own.is_some_and(|own| own.groups.contains_key(group));
+    let gives_group = |wildcard: &String| {
+        let groups = wanted.addresses.get(wildcard).map(|table| &table.groups);
+        groups.into_iter().flatten().any(|(name, group)| !group.future_only || has(name))
     };
-    wanted.addresses.iter().any(|(name, table)| {
-        let gives_group = table.groups.iter().any(|(name, group)| !group.future_only || has(name));
-        Address::parse_any(name)
-            .is_ok_and(|it| it.base() == *address || gives_group && it.matches(address))
-    })
+    let is_named = |name: &Address| wanted.addresses.contains_key(name.as_str());
+    is_named(address)
+        || address.dead_letter().is_some_and(|dead_letters| is_named(&dead_letters))
+        || !address.is_reserved() && wildcards_above(address).iter().any(gives_group)
 }
 
 #[cfg(test)]

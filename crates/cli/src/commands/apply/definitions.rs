@@ -36,7 +36,7 @@ pub(super) struct Definitions {
     /// `None`: the file has no such table.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) settings: Option<BTreeMap<String, Scalar>>,
-    /// The defaults of the settings that differ from them. No file has them.
+    /// The defaults of the settings that differ from them and can return. No file has them.
     #[serde(skip)]
     pub(super) changed_defaults: BTreeMap<String, Scalar>,
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
@@ -128,13 +128,19 @@ impl fmt::Display for Scalar {
 }
 
 impl Definitions {
+    /// Whether it defines nothing, like the file of an `export` that failed.
+    pub(super) fn is_empty(&self) -> bool {
+        let has_settings = self.settings.as_ref().is_some_and(|all| !all.is_empty());
+        !has_settings && self.addresses.is_empty() && self.principals.is_empty()
+    }
+
     /// Everything that the principal administers or sees, but only the settings that differ from
-    /// their defaults.
+    /// their defaults and suit another cluster.
     pub(super) async fn export(client: &SwarmMq) -> Outcomes<Self> {
         let mut all = Self::present(client, &Self::default(), Vec::new()).await?;
-        all.settings
-            .iter_mut()
-            .for_each(|it| it.retain(|name, _| all.changed_defaults.contains_key(name)));
+        if let Some(settings) = &mut all.settings {
+            settings.retain(|name, _| all.changed_defaults.contains_key(name));
+        }
         let listed = client.list_addresses().await?;
         let names = listed.into_iter().map(|(name, _)| name).chain(wildcards(client).await?);
         all.addresses = addresses(client, names).await?;
@@ -162,9 +168,9 @@ impl Definitions {
 
     async fn read_settings(&mut self, client: &SwarmMq) -> Outcomes<()> {
         for view in settings::current_report(client).await?.settings {
-            // Only `upgrade finalize` changes the format.
-            let is_changed =
-                |it: &String| *it != view.value && view.name != Setting::Format(1).name();
+            // A local cluster is open by its nature, and no other one is to become so by its export.
+            let is_defined = view.name != Setting::OpenJoin(true).name();
+            let is_changed = |default: &String| is_defined && *default != view.value;
             let default = view.default.filter(is_changed);
             self.changed_defaults.extend(default.map(|it| (view.name.clone(), it.into())));
             self.settings.get_or_insert_default().insert(view.name, view.value.into());

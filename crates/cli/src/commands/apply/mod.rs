@@ -3,6 +3,7 @@
 //! A plan is a list of ordinary commands. So each change has the checks of its command, and an
 //! interrupted `apply` is completed by another one.
 
+mod consequences;
 mod defaults;
 mod definitions;
 mod plan;
@@ -10,6 +11,7 @@ mod plan;
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
     fs::DirBuilder,
+    io::IsTerminal,
     os::unix::fs::DirBuilderExt,
     path::{Path, PathBuf},
 };
@@ -33,6 +35,9 @@ use crate::support::{
     output::{Failure, Outcomes, counted, note, print, print_line},
     runtime::wait,
 };
+
+/// Limit of a file, in bytes. An export of the most addresses that a cluster can have fits.
+const FILE_BYTES_MAX: usize = 64 << 20;
 
 /// Arguments of `apply`.
 #[derive(Args, Clone, Debug)]
@@ -68,6 +73,8 @@ struct Plan {
     pruned: Vec<Step>,
     /// The messages that each step removes, where it can remove any.
     counts: BTreeMap<Step, u64>,
+    /// What the steps do that needs a yes, in words.
+    consequences: Vec<String>,
 }
 
 impl Plan {
@@ -142,13 +149,12 @@ pub(crate) fn run<Run: FnOnce() -> Outcomes<u8>>(
     if steps.iter().any(|it| it[0] == "access" && needs_master_key(it[1].as_str())) {
         wait(args.master_key.load(&load_keyring(&target.keyring_path()?)?))?;
     }
-    args.consent.confirm_blocking(&match plan.counts.is_empty() {
-        true => format!("make {count}"),
-        false => format!(
-            "make {count}, and remove {} and all that arrive until then",
-            messages(plan.removed())
-        ),
-    })?;
+    // A person confirms every plan, and a script only one with consequences.
+    if std::io::stdin().is_terminal() || !plan.consequences.is_empty() {
+        let mut actions = vec![format!("make {count}")];
+        actions.extend_from_slice(&plan.consequences);
+        args.consent.confirm_blocking(&actions.join(", and "))?;
+    }
     if let Some(directory) = &args.keyrings {
         // Otherwise a principal would exist without its keyring.
         DirBuilder::new().recursive(true).mode(0o700).create(directory).map_err(|error| {
@@ -192,7 +198,7 @@ fn execute(steps: &[Step], run: impl Fn(&Step) -> Outcomes<u8>) -> Outcomes<()> 
                 ..failure
             },
             Err(failure) if failure.code == "would_discard" => Failure {
-                hint: "if these messages are not needed, run that command with --discard, then `apply` again".to_owned(),
+                hint: "if these messages are not needed, run that command with --discard and --yes, then `apply` again".to_owned(),
                 ..failure
             },
             Ok(exit) => Failure::new(exit, "command_failed", "see above", ""),
@@ -220,6 +226,15 @@ impl ApplyArgs {
 
 async fn plan(args: &ApplyArgs, target: &Target) -> Outcomes<Plan> {
     let wanted = read(&args.file)?;
+    if args.prune && wanted.is_empty() {
+        return Err(Failure::usage(
+            format!(
+                "{} has no definitions, so --prune would remove everything",
+                args.file.display()
+            ),
+            "check the command that wrote the file; to remove all, use `swarmmq address rm` and `swarmmq access remove`",
+        ));
+    }
     let names = wanted.addresses.keys().map(|name| address(name)).collect::<Outcomes<Vec<_>>>()?;
     let client = target.connect_to_administrate(CONNECT_TIME_MAX).await?;
     let listed = if_allowed(client.list_addresses().await.map_err(Failure::from), args.prune)?;
@@ -235,6 +250,7 @@ async fn plan(args: &ApplyArgs, target: &Target) -> Outcomes<Plan> {
         .chain(wildcards(&client).await?);
     let names = names.collect::<BTreeSet<_>>().into_iter().collect();
     let present = Definitions::present(&client, &wanted, names).await?;
+    let settings = present.settings.clone().unwrap_or_default();
     let any = (args.dry_run || args.check).then_some(Path::new("DIR"));
     let keyrings = args.keyrings.as_deref().or(any);
     let (mut steps, mut pruned) = if args.prune {
@@ -242,8 +258,9 @@ async fn plan(args: &ApplyArgs, target: &Target) -> Outcomes<Plan> {
     } else {
         let steps = plan::plan(&complete(&wanted, &present), &present, keyrings)?;
         let all = defaults::plan_with_pruning(&wanted, present, &listed, keyrings)?;
-        let pruned =
-            all.into_iter().filter(|it| it[1] != "create" && !steps.contains(it)).collect();
+        let planned = BTreeSet::from_iter(&steps);
+        let only_pruned = |step: &Step| step[1] != "create" && !planned.contains(step);
+        let pruned = all.into_iter().filter(only_pruned).collect();
         (steps, pruned)
     };
     let mut counts = BTreeMap::new();
@@ -255,7 +272,13 @@ async fn plan(args: &ApplyArgs, target: &Target) -> Outcomes<Plan> {
     for steps in [&mut steps, &mut pruned] {
         steps.retain(|step| step[1] != "rm" || counts.contains_key(step));
     }
-    counts.retain(|step, _| steps.contains(step));
+    let planned = BTreeSet::from_iter(&steps);
+    counts.retain(|step, _| planned.contains(step));
+    let mut consequences = consequences::of(&steps, &settings, args.discard)?;
+    if !counts.is_empty() {
+        let removed = messages(counts.values().sum());
+        consequences.push(format!("remove {removed} and all that arrive until then"));
+    }
     client.close().await;
     let mut keyrings = steps.iter().flatten().filter_map(|word| word.strip_prefix("--out="));
     match keyrings.find(|path| Path::new(path).exists()) {
@@ -263,7 +286,7 @@ async fn plan(args: &ApplyArgs, target: &Target) -> Outcomes<Plan> {
             format!("{path} exists"),
             "give another directory with --keyrings; keyrings are never overwritten",
         )),
-        None => Ok(Plan { steps, pruned, counts }),
+        None => Ok(Plan { steps, pruned, counts, consequences }),
     }
 }
 
@@ -291,7 +314,8 @@ fn read(path: &Path) -> Outcomes<Definitions> {
             "`swarmmq export` prints a valid file",
         )
     };
-    let text = std::fs::read_to_string(path).map_err(|error| invalid(error.to_string()))?;
+    let text = swarmmq_text::read_file(path, FILE_BYTES_MAX);
+    let text = text.map_err(|error| invalid(error.to_string()))?;
     match path.extension().is_some_and(|it| it == "json") {
         true => serde_json::from_str(&text).map_err(|error| invalid(error.to_string())),
         false => toml::from_str(&text).map_err(|error| invalid(error.to_string())),

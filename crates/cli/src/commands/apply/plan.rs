@@ -51,12 +51,16 @@ pub(super) fn plan(
     // The widest wildcards come last, so that a group begins where its nearest definition says.
     let mut addresses: Vec<_> = wanted.addresses.iter().collect();
     addresses.sort_by_key(|(name, _)| name.ends_with('>').then_some(Reverse(name.len())));
+    let mut changed = BTreeSet::new();
     for (name, defined) in addresses {
         // Dead letters can follow a change of their address, so what they have now says nothing.
-        let follows = |base: &str| steps.iter().any(|it| it[0] == "address" && it[2] == base);
+        let follows = |base: &str| changed.contains(base);
         let has =
             present.addresses.get(name).filter(|_| !name.strip_suffix(".dlq").is_some_and(follows));
-        steps.extend(plan_address(name, defined, has).map_err(about(name))?);
+        if let Some(step) = plan_address(name, defined, has).map_err(about(name))? {
+            changed.insert(name.as_str());
+            steps.push(step);
+        }
         let address = address(name)?;
         let base = address.base();
         if [wanted, present].iter().all(|all| !all.addresses.contains_key(base.as_str())) {
@@ -162,7 +166,11 @@ fn check_group(
         return Err(invalid("per-key needs an address of order none"));
     }
     let is_meant = |it: Address| it == *of || !group.future_only && of.matches(&it);
-    let mut temporary = present.addresses.iter().filter(|(_, has)| has.temporary.contains(name));
+    // The addresses that a name stands for are neighbours in the table.
+    let prefix = of.as_str().trim_end_matches('>');
+    let is_near = |at: &str| if of.is_wildcard() { at.starts_with(prefix) } else { at == prefix };
+    let near = present.addresses.range(prefix.to_owned()..).take_while(|(at, _)| is_near(at));
+    let mut temporary = near.filter(|(_, has)| has.temporary.contains(name));
     let Some((at, _)) = temporary.find(|(at, _)| address(at).is_ok_and(is_meant)) else {
         return Ok(());
     };
