@@ -25,8 +25,8 @@ pub fn read_file(path: &Path, bytes_max: usize) -> io::Result<Zeroizing<String>>
     read(File::open(path)?, bytes_max)
 }
 
-/// Reads all of `input` with [`read_bytes`]. Fails with [`ErrorKind::InvalidData`] unless the result
-/// is UTF-8. No error quotes the text.
+/// Reads all of `input` with [`read_bytes`]. Fails with [`ErrorKind::InvalidData`] unless the
+/// result is UTF-8. No error quotes the text.
 pub fn read(input: impl Read, bytes_max: usize) -> io::Result<Zeroizing<String>> {
     let bytes = read_bytes(input, bytes_max)?;
     match str::from_utf8(&bytes) {
@@ -46,8 +46,8 @@ pub fn read_pem(path: &Path) -> io::Result<Zeroizing<Vec<u8>>> {
 
 /// Reads and decodes all of `input`.
 ///
-/// Fails with [`ErrorKind::FileTooLarge`] as soon as the decoded text exceeds `bytes_max`. A text of
-/// up to [`KEY_BYTES_MAX`] leaves no copy in memory, so it may contain keys.
+/// Fails with [`ErrorKind::FileTooLarge`] as soon as the decoded text exceeds `bytes_max`. A text
+/// of up to [`KEY_BYTES_MAX`] leaves no copy in memory, so it may contain keys.
 pub fn read_bytes(input: impl Read, bytes_max: usize) -> io::Result<Zeroizing<Vec<u8>>> {
     let mut bytes = Zeroizing::new(Vec::with_capacity(bytes_max.min(KEY_BYTES_MAX) + 1));
     decoder(input)?.take(bytes_max as u64 + 1).read_to_end(&mut bytes)?;

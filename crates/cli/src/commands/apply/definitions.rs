@@ -168,7 +168,7 @@ impl Definitions {
 
     async fn read_settings(&mut self, client: &SwarmMq) -> Outcomes<()> {
         for view in settings::current_report(client).await?.settings {
-            // A local cluster is open by its nature, and no other one is to become so by its export.
+            // A local cluster is open, and its export must not open another one.
             let is_defined = view.name != Setting::OpenJoin(true).name();
             let is_changed = |default: &String| is_defined && *default != view.value;
             let default = view.default.filter(is_changed);

@@ -36,7 +36,7 @@ use crate::support::{
     runtime::wait,
 };
 
-/// Limit of a file, in bytes. An export of the most addresses that a cluster can have fits.
+/// Limit of a file, in bytes: about 670 for each of 100,000 addresses.
 const FILE_BYTES_MAX: usize = 64 << 20;
 
 /// Arguments of `apply`.
