@@ -30,7 +30,11 @@ fn a_name_is_moved_and_cancelled_by_its_sender_or_an_administrator_also_after_a_
     let again = run(&dev, &send("one --keyring bob.keyring"));
     assert_eq!([&again["id"], &again["duplicate"]], [&first["id"], &json!(true)]);
     refused(&dev, &send("two --replace --keyring bob.keyring"), "not_allowed");
-    refused(&dev, "message cancel --address a --dedup-key k --keyring bob.keyring", "not_allowed");
+    refused(
+        &dev,
+        "message cancel --address a --dedup-key k --keyring bob.keyring --yes",
+        "not_allowed",
+    );
     let moved = run(&dev, &send("two --delay 2h --replace --keyring ann.keyring"));
     assert_eq!(run(&dev, "message show --address a --dedup-key k")["id"], moved["id"]);
     refused(&dev, &format!("message show {}", first["id"].as_str().unwrap()), "message_gone");
