@@ -39,7 +39,8 @@ pub fn losses(info: &AddressInfo, changes: &Settings) -> Vec<(Cause, u64)> {
         (old.dead_letters_expired, changes.dead_letters_expired) == (Some(true), Some(false));
     let fullest = info.shards.iter().map(|shard| shard.bytes).max().unwrap_or(0);
     let is_exceeded = |limit: &u64| Some(*limit) < old.backlog_bytes_max && *limit <= fullest;
-    let backlog_bytes = changes.backlog_bytes_max.filter(is_exceeded);
+    let keeps_settled = old.min_age.is_some_and(|age| !age.is_zero());
+    let backlog_bytes = changes.backlog_bytes_max.filter(is_exceeded).filter(|_| keeps_settled);
     let all = [
         min_age.map(|age| (Cause::MinAge(age), kept)),
         max_age.map(|age| (Cause::MaxAge(age), stored)),
