@@ -287,8 +287,8 @@ impl SwarmMq {
 
     /// Changes the settings that `options` has. The others stay.
     ///
-    /// A lower `min_age` or `max_age`, or the end of `dead_letters_expired`, can delete stored
-    /// messages. It then fails with [`Error::WouldDiscard`], unless `options` has
+    /// A lower `min_age`, `max_age` or `backlog_bytes_max`, or the end of `dead_letters_expired`,
+    /// can delete stored messages. It then fails with [`Error::WouldDiscard`], unless `options` has
     /// [`discard`](AddressOptions::discard). Counting them needs every shard of the address.
     ///
     /// ```

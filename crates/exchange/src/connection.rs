@@ -348,7 +348,7 @@ impl Connection {
 
     /// A consumer fetches nothing until it is asked for a message.
     async fn subscribe_idle(&self, address: &Address) -> Result<Consumer, Error> {
-        let options = SubscribeOptions::default().group(GROUP).prefetch(0);
+        let options = SubscribeOptions::default().group(GROUP).prefetch(0).create(false);
         Ok(self.client().subscribe(address.as_str(), options).await?)
     }
 

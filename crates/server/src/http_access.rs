@@ -1,8 +1,6 @@
 //! Who may read `/metrics` and the dashboard on the admin port. The probes are open to all.
 
 use std::{
-    fs::File,
-    io::Read as _,
     net::{Ipv4Addr, SocketAddr},
     path::Path,
 };
@@ -14,7 +12,6 @@ use axum::{
 };
 use base64::{Engine as _, prelude::BASE64_STANDARD};
 use swarmmq_protocol::mac::MacKey;
-use zeroize::Zeroizing;
 
 use crate::{StartError, clock};
 
@@ -99,10 +96,8 @@ impl MetricsToken {
                 ),
             )
         };
-        let mut text = Zeroizing::new(String::with_capacity(TOKEN_BYTES_MAX + 2));
-        let file = File::open(path).map_err(|error| refused(&error.to_string()))?;
-        let read = file.take(TOKEN_BYTES_MAX as u64 + 2).read_to_string(&mut text);
-        read.map_err(|error| refused(&error.to_string()))?;
+        let text = swarmmq_text::read_file(path, swarmmq_text::KEY_BYTES_MAX);
+        let text = text.map_err(|error| refused(&error.to_string()))?;
         let token = text.trim_end();
         if !(TOKEN_BYTES_MIN..=TOKEN_BYTES_MAX).contains(&token.len())
             || !token.bytes().all(|byte| byte.is_ascii_graphic())

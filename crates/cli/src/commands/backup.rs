@@ -109,15 +109,18 @@ pub(crate) async fn run(command: &BackupCommand, target: &Target, as_json: bool)
         BackupCommand::Prune { from, keep, dry_run, consent } => {
             let now = parse::now();
             let repository = Repository::open(from, false, free_memory_bytes)?;
-            if !dry_run && consent.is_needed() {
+            let mut deletes = !dry_run;
+            if deletes && consent.is_needed() {
                 let (all, old) =
                     (repository.numbers().await?, repository.prune(now, *keep, true).await?);
                 let (all, bytes) = (counted(all.len() as u64, "backup"), size(old.bytes));
-                consent
-                    .confirm(format!("remove {} of {all}, and {bytes}", old.backups.len()))
-                    .await?;
+                deletes = !old.backups.is_empty() || old.bytes > 0;
+                if deletes {
+                    let action = format!("remove {} of {all}, and {bytes}", old.backups.len());
+                    consent.confirm(action).await?;
+                }
             }
-            let pruned = repository.prune(now, *keep, *dry_run).await?;
+            let pruned = repository.prune(now, *keep, !deletes).await?;
             if as_json {
                 print(
                     &json!({"removed": pruned.backups, "bytes": pruned.bytes, "dry_run": dry_run}),

@@ -162,7 +162,7 @@ fn a_purged_address_comes_back_under_another_name() {
     json(&dev, "backup create --to backups");
     send(&dev, 5..600);
     json(&dev, "recv orders -n 3");
-    json(&dev, "address set orders --backlog-bytes 1000");
+    json(&dev, "address set orders --backlog-bytes 1000 --discard --yes");
     let before = moment();
     json(&dev, "address purge orders --yes");
     json(&dev, "backup create --to backups --full");
@@ -203,7 +203,7 @@ fn a_later_expiry_does_not_keep_a_purge_from_being_undone() {
     let restore = "restore --from backups --before-deletion --address orders --as";
     assert_eq!(json(&dev, &format!("{restore} b"))["messages"], 3);
     let sent = json(&dev, "send orders mistake");
-    json(&dev, &format!("message cancel {}", sent["id"].as_str().unwrap()));
+    json(&dev, &format!("message cancel {} --yes", sent["id"].as_str().unwrap()));
     until_event(&dev, "cancelled");
     fails(&run(&dev, &format!("{restore} c")), 1, &["is a cancellation", "--at"]);
 }

@@ -109,7 +109,7 @@ fn a_stalled_process_sends_its_ticks_late_and_nothing_frees_their_names() {
     drop(new);
     let early = stored(&dev);
     let name = rfc3339(WallTime((stalled_at + 2) * 1000));
-    run(&dev, &format!("message cancel --address ticks --dedup-key n@{name}"));
+    run(&dev, &format!("message cancel --address ticks --dedup-key n@{name} --yes"));
     run(&dev, "address purge ticks --yes");
     signal(old.0.pid(), Signal::CONT);
     old.pass(stalled_at + 7);
@@ -170,7 +170,7 @@ fn a_schedule_on_a_single_node_follows_a_step_of_the_time() {
         until("the jump is noticed", Duration::from_secs(30), || {
             String::from_utf8_lossy(&dev.run(&["status"]).stdout).contains("have jumped")
         });
-        ok(&dev.run(&["clock", "accept"]));
+        ok(&dev.run(&["clock", "accept", "--yes"]));
         now_s()
     };
     let accepted = step_to(3_600);

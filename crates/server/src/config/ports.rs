@@ -1,7 +1,6 @@
 //! The ports of a node: where it listens, and which addresses it tells clients and other nodes.
 
 use std::{
-    fs,
     net::{IpAddr, SocketAddr, ToSocketAddrs},
     path::PathBuf,
 };
@@ -206,8 +205,8 @@ fn certified_host(name: &str, tls: Option<&TlsFiles>) -> Result<Host, StartError
     };
     let files = tls.ok_or_else(|| missing("there is no certificate that names the host".into()))?;
     let path = files.certificate.display();
-    let bytes =
-        fs::read(&files.certificate).map_err(|error| missing(format!("{path}: {error}")))?;
+    let bytes = swarmmq_text::read_pem(&files.certificate)
+        .map_err(|error| missing(format!("{path}: {error}")))?;
     let certificate = pem_certificates(&bytes).and_then(|all| Certificate::read(&all[0]));
     let hosts = certificate.map_err(|error| missing(format!("{path}: {error}")))?.hosts;
     // A wildcard is no name to dial.
@@ -260,7 +259,7 @@ mod tests {
             if hosts.is_empty() { Name::client("no-host").unwrap() } else { Name::Node(NodeId(1)) };
         let issued = Authority::make(10).unwrap().issue(&holder, &hosts, 5).unwrap();
         let certificate = directory.path().join("node.pem");
-        fs::write(&certificate, issued.certificate_pem).unwrap();
+        std::fs::write(&certificate, issued.certificate_pem).unwrap();
         let files = TlsFiles { certificate, key: "key".into(), ca: "ca".into() };
         let ports =
             Ports::read(&listen(listens), &toml::from_str(advertises).unwrap(), Some(&files))?;

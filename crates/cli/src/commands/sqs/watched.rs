@@ -1,7 +1,7 @@
 //! Notices when the files of a running front end change.
 
 use std::{
-    fs, io,
+    io,
     path::{Path, PathBuf},
     time::Duration,
 };
@@ -67,7 +67,8 @@ impl<const N: usize> Watched<N> {
 fn read_all<const N: usize>(paths: &[PathBuf; N]) -> Texts<N> {
     let mut texts = std::array::from_fn(|_| Zeroizing::default());
     for (text, path) in texts.iter_mut().zip(paths) {
-        *text = Zeroizing::new(fs::read_to_string(path).map_err(|error| unread(path, &error))?);
+        let read = swarmmq_text::read_file(path, swarmmq_text::CONFIGURATION_BYTES_MAX);
+        *text = read.map_err(|error| unread(path, &error))?;
     }
     Ok(texts)
 }

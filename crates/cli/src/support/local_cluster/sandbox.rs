@@ -69,7 +69,8 @@ pub(crate) fn serve(args: &ServeArgs, as_json: bool) -> Outcomes<u8> {
 }
 
 fn read(path: &Path) -> Outcomes<Declaration> {
-    let text = fs::read_to_string(path).map_err(|error| error.to_string());
+    let text = swarmmq_text::read_file(path, swarmmq_text::CONFIGURATION_BYTES_MAX);
+    let text = text.map_err(|error| error.to_string());
     let declared = text.and_then(|text| toml::from_str(&text).map_err(|error| error.to_string()));
     declared.map_err(|why| invalid(path, &why))
 }
