@@ -15,7 +15,7 @@ const USAGE: &str = "\
 usage: cargo x python [--short | --measure | WORD]
        cargo x python --rabbitmq [--programs N] [--seed S] [OPTIONS]
 
-  --short     only send one message, from wheels of builds without optimization
+  --short     the lints, one message and some tests of Celery, without optimization
   --measure   measure the CPU time of a message instead, on a machine that does nothing else
   WORD        run only the tests whose names contain it, and no lints
   --rabbitmq  run seeded Kombu and Celery programs on RabbitMQ and on SwarmMQ, and compare the
@@ -26,6 +26,12 @@ Needs Python 3.11 or newer with venv; without that it prints SKIPPED.
 
 /// The original that the Celery transport is compared with, as conda-forge names it.
 const RABBITMQ: &str = "rabbitmq-server=4.2";
+
+/// Scripts outside the package that have its lints.
+const CRON_SCRIPT: &str = "../../xtask/src/cron/judge.py";
+const BUCKET: &str = "../cli/tests/real_nodes/bucket.py";
+const SHORT_TESTS: &str =
+    "tests/test_kombu.py tests/test_celery.py::test_the_program_of_the_guide_runs";
 
 /// The target for an empty environment: from the built wheels to the first message.
 const FIRST_MESSAGE_TIME_MAX: Duration = Duration::from_secs(60);
@@ -70,35 +76,32 @@ pub(crate) fn is_available() -> bool {
 
 fn check(word: Option<&str>) -> Result<(), String> {
     let wheels = folder().join("wheels");
-    if word == Some("--short") {
-        package::server_wheel_of(&step::test_program()?, &wheels)?;
-        build_wheel("dev", &wheels)?;
-        return first_message(&wheels);
-    }
-    let tools = install_release(&wheels)?;
+    let tools = match word {
+        Some("--short") => install(&step::test_program()?, "dev", &wheels)?,
+        _ => install(&step::program(None)?, "release", &wheels)?,
+    };
     let python = |words: &str| execute(python_of(&tools).args(words.split(' ')));
+    let tests = "-P -m pytest -q -p no:cacheprovider";
     match word {
         Some("--measure") => python("-P measure.py"),
-        Some(word) => python(&format!("-P -m pytest -q -p no:cacheprovider -k {word}")),
-        None => {
-            lint()?;
-            python("-m ruff format --check")?;
-            python("-m ruff check")?;
-            python("-m mypy .")?;
-            python("judge/accepted.py")?;
-            // Elsewhere, so that it imports the installed package.
-            let stubtest = ["-m", "mypy.stubtest", "swarmmq._native"];
-            execute(python_of(&tools).args(stubtest).current_dir(folder()))?;
+        Some("--short") => {
+            lint(&tools)?;
             first_message(&wheels)?;
-            python("-P -m pytest -q -p no:cacheprovider")
+            python(&format!("{tests} {SHORT_TESTS}"))
+        }
+        Some(word) => python(&format!("{tests} -k {word}")),
+        None => {
+            lint(&tools)?;
+            first_message(&wheels)?;
+            python(tests)
         }
     }
 }
 
 /// Builds both wheels, and installs them beside the tools. Returns that environment.
-fn install_release(wheels: &Path) -> Result<PathBuf, String> {
-    package::server_wheel_of(&step::program(None)?, wheels)?;
-    build_wheel("release", wheels)?;
+fn install(binary: &Path, profile: &str, wheels: &Path) -> Result<PathBuf, String> {
+    package::server_wheel_of(binary, wheels)?;
+    build_wheel(profile, wheels)?;
     let tools = folder().join("tools");
     execute(python_of(&tools).args("-m pip install -q -r requirements.txt".split(' ')))?;
     let install = "-m pip install -q --force-reinstall --no-index swarmmq[server] --find-links";
@@ -114,17 +117,26 @@ fn compare_with_rabbitmq(options: &[&str]) -> Result<(), String> {
         micromamba.args(["create", "-q", "-y", "--override-channels", "-c", "conda-forge"]);
         execute(micromamba.arg("-p").arg(&rabbitmq).arg(RABBITMQ))?;
     }
-    let tools = install_release(&folder().join("wheels"))?;
+    let tools = install(&step::program(None)?, "release", &folder().join("wheels"))?;
     let mut comparison = python_of(&tools);
     comparison.args(["-u", "judge", "--rabbitmq"]).arg(&rabbitmq);
     execute(comparison.arg("--binary").arg(tools.join("bin/swarmmq")).args(options))
 }
 
-fn lint() -> Result<(), String> {
+fn lint(tools: &Path) -> Result<(), String> {
     for words in ["fmt --check", "clippy --locked -- -D warnings"] {
         execute(in_package(&mut step::cargo_command()).args(words.split(' ')))?;
     }
-    Ok(())
+    let python = |words: &str| execute(python_of(tools).args(words.split(' ')));
+    for verb in ["format --check", "check"] {
+        python(&format!("-m ruff {verb} --config pyproject.toml . {CRON_SCRIPT} {BUCKET}"))?;
+    }
+    python("-m mypy .")?;
+    python(&format!("-m mypy {CRON_SCRIPT}"))?;
+    python("judge/accepted.py")?;
+    // Elsewhere, so that it imports the installed package.
+    let stubtest = ["-m", "mypy.stubtest", "swarmmq._native"];
+    execute(python_of(tools).args(stubtest).current_dir(folder()))
 }
 
 /// Builds the wheel of the package into `out`, and returns its file.

@@ -1,4 +1,6 @@
-"""Compares the ticks of schedules with those of Debian's cron. Usage: judge.py [--seed N] [--lines N]
+"""Compares the ticks of schedules with those of Debian's cron.
+
+Usage: judge.py [--seed N] [--lines N]
 
 Needs root, cc, unshare, and apt-get with its lists. It unpacks the package cron into a temporary
 directory and installs nothing. Cron runs in namespaces of its own, where it sees only the lines of
@@ -24,16 +26,45 @@ ISOLATED = """mount --bind "$0" /etc; mount -t tmpfs none /run; mount -t tmpfs n
     mkdir -p /var/spool/cron/crontabs; LD_PRELOAD="$1" exec "$2" -f"""
 DAY_LINES = [
     *["0 9 */2 * 1", "0 0 1-7 * */7", "0 0 1,15 * 5", "0 0 1,* * 1", "0 0 *,1 * 1", "0 0 1-31 * 1"],
-    *["0 0 13 * 0-6", "0 0 29 2 *", "0 0 30 2 1", "0 0 * * 5-7", "0 0 * * 1-7/2", "0 0 * * sun-sat"],
+    *[
+        "0 0 13 * 0-6",
+        "0 0 29 2 *",
+        "0 0 30 2 1",
+        "0 0 * * 5-7",
+        "0 0 * * 1-7/2",
+        "0 0 * * sun-sat",
+    ],
     *["0 0 * * fri-sun", "0 0 * * mon-sun", "0 0 1 * sat-sun", "0 0 * * 1,fri-sun", "0 0 * * 6-0"],
-    *["0 0 * * 1#2", "0 0 * * 5L", "0 0 15W * *", "0 0 L * *", "0 0 ? * 1", "0 0 1 * ?", "0 0 1 * +1"],
+    *[
+        "0 0 * * 1#2",
+        "0 0 * * 5L",
+        "0 0 15W * *",
+        "0 0 L * *",
+        "0 0 ? * 1",
+        "0 0 1 * ?",
+        "0 0 1 * +1",
+    ],
     *["0 0 * * monday", "0 0 1 january *", "0 0 1 nov-feb *", "0 0 5/10 * *", "0 0 */40 * *"],
-    *["0 0 0 * *", "0 0 1,,2 * *", "00 09 01 01 *", "0 0 * * sun-sun", "0 0 * * 0-sun", "0 0 * * */8"],
+    *[
+        "0 0 0 * *",
+        "0 0 1,,2 * *",
+        "00 09 01 01 *",
+        "0 0 * * sun-sun",
+        "0 0 * * 0-sun",
+        "0 0 * * */8",
+    ],
     *["@yearly", "@annually", "@monthly", "@weekly", "@daily", "@midnight", "@DAILY"],
 ]
 TIME_LINES = [
     *["30 2 * * *", "0,30 2 * * *", "30 0-23/2 * * *", "30 */2 * * *", "30 1,*/2 * * *", "@hourly"],
-    *["0-59/20 2 * * *", "*/20 2 * * *", "0 0-23 * * *", "0 2,3 * * *", "0 0 * * *", "*/90 * * * *"],
+    *[
+        "0-59/20 2 * * *",
+        "*/20 2 * * *",
+        "0 0-23 * * *",
+        "0 2,3 * * *",
+        "0 0 * * *",
+        "*/90 * * * *",
+    ],
     *["0 22-2 * * *", "5/15 3 * * *", "0 24 * * *", "60 0 * * *", "30 23 * * *"],
 ]
 
@@ -97,7 +128,9 @@ def log_of(work: pathlib.Path, zone: str, seconds: range, crontabs: list[str]) -
         "passwd": "root:x:0:0::/:/bin/false\n",
         "group": "root:x:0:\n",
         "nsswitch.conf": "passwd: files\ngroup: files\n",
-        "pam.d/cron": "".join(f"{kind} required pam_permit.so\n" for kind in ["auth", "account", "session"]),
+        "pam.d/cron": "".join(
+            f"{kind} required pam_permit.so\n" for kind in ["auth", "account", "session"]
+        ),
         **{f"cron.d/{number}": text for number, text in enumerate(crontabs)},
     }
     for name, text in files.items():
@@ -105,7 +138,17 @@ def log_of(work: pathlib.Path, zone: str, seconds: range, crontabs: list[str]) -
         (etc / name).write_text(text)
         (etc / name).chmod(0o644)
     variables = {"TZ": zone, "CLOCK_FROM": str(seconds.start), "CLOCK_UNTIL": str(seconds.stop)}
-    isolation = ["unshare", "--mount", "--net", "--pid", "--fork", "--kill-child", "sh", "-ec", ISOLATED]
+    isolation = [
+        "unshare",
+        "--mount",
+        "--net",
+        "--pid",
+        "--fork",
+        "--kill-child",
+        "sh",
+        "-ec",
+        ISOLATED,
+    ]
     command = [*isolation, str(etc), str(work / "clock.so"), str(work / "usr/sbin/cron")]
     return subprocess.check_output(command, env=variables | {"PATH": os.environ["PATH"]}, text=True)
 
@@ -131,9 +174,15 @@ def verdicts(work: pathlib.Path, span: Span, lines: list[str]) -> list[str]:
 
 
 def record(work: pathlib.Path, seed: int, count: int) -> pathlib.Path:
-    subprocess.run(["apt-get", "-qq", "-o", "APT::Sandbox::User=root", "download", "cron"], cwd=work, check=True)
+    subprocess.run(
+        ["apt-get", "-qq", "-o", "APT::Sandbox::User=root", "download", "cron"],
+        cwd=work,
+        check=True,
+    )
     subprocess.run(["dpkg-deb", "--extract", next(work.glob("cron_*.deb")), work], check=True)
-    subprocess.run(["cc", "-shared", "-fPIC", "-o", work / "clock.so", HERE / "clock.c"], check=True)
+    subprocess.run(
+        ["cc", "-shared", "-fPIC", "-o", work / "clock.so", HERE / "clock.c"], check=True
+    )
     draw = random.Random(seed)
     rows = verdicts(work, YEAR, DAY_LINES + [day_line(draw) for _ in range(count)])
     for span in CHANGES:
@@ -150,9 +199,21 @@ def main() -> None:
     arguments = parser.parse_args()
     with tempfile.TemporaryDirectory() as directory:
         path = record(pathlib.Path(directory), arguments.seed, arguments.lines)
-        test = ["cargo", "test", "--workspace", "--lib", "--", "--ignored", "--exact", TEST, "--nocapture"]
+        test = [
+            "cargo",
+            "test",
+            "--workspace",
+            "--lib",
+            "--",
+            "--ignored",
+            "--exact",
+            TEST,
+            "--nocapture",
+        ]
         variables = os.environ | {"SWARMMQ_CRON_VERDICTS": str(path)}
-        run = subprocess.run(test, cwd=HERE, env=variables, stdout=subprocess.PIPE, text=True, check=False)
+        run = subprocess.run(
+            test, cwd=HERE, env=variables, stdout=subprocess.PIPE, text=True, check=False
+        )
     if run.returncode != 0 or " 1 passed" not in run.stdout:
         sys.exit(f"{run.stdout}\nfailed with --seed {arguments.seed}")
     print("1 passed, 0 failed")
