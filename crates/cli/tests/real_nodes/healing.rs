@@ -11,7 +11,7 @@ use std::{
 use rustix::process::Signal;
 
 use crate::{
-    cluster::{Dev, Running, SWARMMQ, errors, fails, get, ok, signal, until},
+    cluster::{Dev, Running, SWARMMQ, errors, get, ok, signal, until},
     machine::skip,
     nodes::PATIENCE,
 };
@@ -244,7 +244,8 @@ fn a_small_node_refuses_messages_before_it_runs_out_of_memory_and_restarts() {
     // A backlog of more bytes than the node has memory, and then one of more messages.
     send_mebibytes(&single, "bulk", 200);
     let refused = single.run(&["send", "events", "x", "--count", "2000000"]);
-    fails(&refused, 6, &["fill the memory of a node"]);
+    assert!(errors(&refused).contains("fill the memory of a node"), "{refused:?}");
+    assert_eq!(refused.status.code(), Some(6));
     let status = single.run(&["status", "--json"]);
     assert!(String::from_utf8_lossy(&status.stdout).contains("memory_full"), "{status:?}");
     drop(node);
