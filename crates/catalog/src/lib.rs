@@ -364,14 +364,18 @@ impl Catalog {
             }
             CatalogEvent::GroupDropped { address, group } => self.drop_group(address, group),
             CatalogEvent::Used { of, is_used } => self.note_usage(time, of, *is_used),
-            CatalogEvent::Expired(of) => match of {
-                // It came into use before this was committed, or another one has this name now.
-                _ if !self.expiring.get(of).is_some_and(|expiry| expiry.is_over(time)) => {
-                    Outcome::Refused(Code::Exists)
-                }
-                (address, Some(group)) => self.drop_group(address, group),
-                (address, None) => self.remove_address(address),
-            },
+            CatalogEvent::Expired(of) => self.expire(time, of),
+        }
+    }
+
+    fn expire(&mut self, time: WallTime, of: &expiry::Expiring) -> Outcome {
+        match of {
+            // It came into use before this was committed, or another one has this name now.
+            _ if !self.expiring.get(of).is_some_and(|expiry| expiry.is_over(time)) => {
+                Outcome::Refused(Code::Exists)
+            }
+            (address, Some(group)) => self.drop_group(address, group),
+            (address, None) => self.remove_address(address),
         }
     }
 

@@ -12,7 +12,7 @@ use swarmmq_admin::{
     dead_letter::DeadLetterRequest,
     frame::{Admin, Frame},
     group::GroupRequest,
-    message::{MessageRef, StoredMessage},
+    message::{MessageQuery, MessageRef, StoredMessage},
     request::AdminRequest,
     response::AdminResponse,
     roster::Member,
@@ -96,16 +96,16 @@ fn need_of_request(request: &AdminRequest) -> Need<'_> {
     match request {
         // The response omits addresses that the client's rules do not cover.
         AdminRequest::AddressMatch { .. } | AdminRequest::MessageFind(_) => Need::Nothing,
-        AdminRequest::AddressInfo { address }
+        // Any rule for an address also allows creating it, within quotas. `on_behalf` checks them
+        // once the address is known to be new.
+        AdminRequest::AddressCreate { address, .. }
+        | AdminRequest::AddressInfo { address }
         | AdminRequest::AddressInfoSoFar(address)
         | AdminRequest::GroupList { address }
         | AdminRequest::Group(GroupRequest::Create { address, .. })
         | AdminRequest::Group(GroupRequest::Backlog { address })
         | AdminRequest::MessageFindNamed { address, .. }
         | AdminRequest::MetadataGet { address } => Need::Any(address.as_str()),
-        // Any rule for an address allows creating it, within quotas. `on_behalf` checks them once
-        // the address is known to be new.
-        AdminRequest::AddressCreate { address, .. } => Need::Any(address.as_str()),
         AdminRequest::AddressSet { address, .. }
         | AdminRequest::WildcardSet { address, .. }
         | AdminRequest::MetadataSet { address, .. }
@@ -125,10 +125,7 @@ fn need_of_request(request: &AdminRequest) -> Need<'_> {
         AdminRequest::DeadLetters(DeadLetterRequest::List { address, .. }) => {
             Need::DeadLetters(address)
         }
-        AdminRequest::MessageList(query) => match query.state {
-            MessageState::DeadLetter => Need::DeadLetters(&query.address),
-            _ => Need::Rule(Verb::Consume, Some(query.address.as_str())),
-        },
+        AdminRequest::MessageList(query) => need_of_list(query),
         AdminRequest::DeadLetters(request) => admin_of(request.about().0),
         // A lease can delay the changes below its wildcard, so a reader gets none.
         AdminRequest::Watch(watch) => Need::Rule(Verb::Publish, Some(watch.wildcard.as_str())),
@@ -167,6 +164,13 @@ fn need_of_request(request: &AdminRequest) -> Need<'_> {
         | AdminRequest::Recover { .. }
         | AdminRequest::ChooseGeneration
         | AdminRequest::Access(_) => Need::Rule(Verb::Admin, None),
+    }
+}
+
+fn need_of_list(query: &MessageQuery) -> Need<'_> {
+    match query.state {
+        MessageState::DeadLetter => Need::DeadLetters(&query.address),
+        _ => Need::Rule(Verb::Consume, Some(query.address.as_str())),
     }
 }
 

@@ -352,6 +352,7 @@ impl Leader {
         }
         if entry.is_some_and(|entry| !entry.settings.expire_after.is_zero())
             && catalog.is_idle(address)
+            && !catalog.ephemeral.contains(address)
             && !cx.config.bugs.has(Bug::PublishToIdleAddress)
         {
             return Err(wake(cx, address.clone()));

@@ -55,6 +55,23 @@ impl Cluster {
         assert_eq!(administrate(self, client, create), None);
     }
 
+    /// Stores one message, in whichever shard the cluster has placed the address.
+    fn fill(&mut self, client: Client, mut sender: Sender, address: &str) {
+        // Until the leader of that shard has heard of the address.
+        self.pass(MOMENT);
+        let Frame::Resolved(resolved) = self.request(client, &resolve(address, Order::Total))
+        else {
+            panic!("{address} exists")
+        };
+        let shard = resolved.shards.iter().next().unwrap();
+        // An ordinary address that is idle refuses this, and then counts as used.
+        self.request(client, &sender.open(shard, address));
+        self.pass(MOMENT);
+        let first = sender.next(shard, address, 1).start;
+        let message = publish(shard, [sender.seal(shard, address, None, first, 10)]);
+        self.publish_frames(client, (Some(sender.open(shard, address)), message));
+    }
+
     fn has_address(&mut self, address: &str) -> bool {
         let leader = self.leader(ShardId::CLUSTER);
         self.node(leader).context.shards.catalog().addresses.contains_key(address)
@@ -146,10 +163,9 @@ fn a_watcher_gets_what_is_newer_in_pages_and_sees_what_was_removed() {
 #[test]
 fn an_ephemeral_address_outlasts_a_failover_and_ends_with_its_messages_after_its_consumer() {
     let (mut cluster, consumer, producer) = with_two_clients();
-    let mut sender = Sender::new(1);
     for address in ["ephemeral", "lasting"] {
         cluster.create_idle(producer, address);
-        cluster.publish(producer, &mut sender, address);
+        cluster.fill(producer, Sender::new(1), address);
     }
     let request = AdminRequest::AddressMakeEphemeral(name("ephemeral"));
     assert_eq!(administrate(&mut cluster, producer, request), None);
@@ -162,11 +178,13 @@ fn an_ephemeral_address_outlasts_a_failover_and_ends_with_its_messages_after_its
 
     cluster.pass(IDLE);
     assert!(cluster.has_address("ephemeral"));
-    cluster.until("it has ended", 2 * IDLE, |cluster| !cluster.has_address("ephemeral"));
+    // Publishers do not keep it, or the queue of a dead monitor would grow for ever.
+    cluster.fill(producer, Sender::new(3), "ephemeral");
+    cluster.until("it has ended", IDLE, |cluster| !cluster.has_address("ephemeral"));
     assert!(cluster.has_address("lasting"));
     // Another address of that name is an ordinary one.
     cluster.create_idle(producer, "ephemeral");
-    cluster.publish(producer, &mut Sender::new(2), "ephemeral");
+    cluster.fill(producer, Sender::new(2), "ephemeral");
     cluster.pass(3 * IDLE);
     assert!(cluster.has_address("ephemeral"));
 }
