@@ -329,7 +329,7 @@ impl Connection {
     /// Restarts the time of `x-expires`.
     async fn show_use(&self, found: &Found) -> Result<(), Error> {
         let Queue { name, options, .. } = &found.queue;
-        // Otherwise it ends because its consumers are dead, whoever asks for it.
+        // Otherwise it ends because its consumers are dead, even if others declare it.
         let is_by_expires = found.info.options.expire_after == Some(idle_time_of(options));
         let can_expire = options.expires().is_some() && !options.is_exclusive && is_by_expires;
         if !can_expire || found.counts().subscriptions > 0 {

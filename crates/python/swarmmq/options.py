@@ -75,7 +75,7 @@ class SubscribeOptions(TypedDict, total=False):
     group: str
     """Each group gets all messages, and its consumers share them. Default `default`."""
     start: Start | None
-    """Where a new group starts. Default: an address's first own at the oldest, others at the end."""
+    """Where a new group starts. Default: the oldest message for the first one, else the end."""
     lifetime: Literal["permanent", "temporary"] | Duration
     """When a new group is removed: never (default), with its consumers, or after this idle time."""
     discard: bool

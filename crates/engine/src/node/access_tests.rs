@@ -853,21 +853,21 @@ fn a_newer_data_format_needs_all_nodes_and_shuts_older_builds_out() {
             AdminRequest::SettingSet { name: "cluster.format".into(), value: format.into() };
         code(&world.request(root, &Frame::Admin(Admin(request))))
     };
-    assert_eq!(set(&mut world, "4"), Some(Code::Version), "this node does not read it");
+    assert_eq!(set(&mut world, "5"), Some(Code::Version), "this node does not read it");
     // The process starts again with the next build, beside a node that is still to be upgraded.
-    world.node.context.config.formats = Formats { oldest: 3, newest: 4 };
+    world.node.context.config.formats = Formats { oldest: 3, newest: 5 };
     world.node.context.config.initial_nodes = vec![NodeId(2), NodeId(3)];
     let old = unknown_sender(&world, 2, None);
-    let old = PeerHello { formats: Formats { oldest: 3, newest: 3 }, ..old };
+    let old = PeerHello { formats: Formats { oldest: 3, newest: 4 }, ..old };
     world.node.handle(world.now, Input::PeerUp { hello: Box::new(old.clone()) });
     world.run();
-    assert_eq!(set(&mut world, "4"), Some(Code::Version), "node 2 does not read it");
-    let new = PeerHello { boot: 2, formats: Formats { oldest: 3, newest: 4 }, ..old.clone() };
+    assert_eq!(set(&mut world, "5"), Some(Code::Version), "node 2 does not read it");
+    let new = PeerHello { boot: 2, formats: Formats { oldest: 3, newest: 5 }, ..old.clone() };
     world.node.handle(world.now, Input::PeerDown { node: NodeId(2), gone: true });
     world.node.handle(world.now, Input::PeerUp { hello: Box::new(new.clone()) });
     world.run();
-    assert_eq!(set(&mut world, "4"), None);
-    assert_eq!(set(&mut world, "3"), Some(Code::Version), "there is no way back");
+    assert_eq!(set(&mut world, "5"), None);
+    assert_eq!(set(&mut world, "4"), Some(Code::Version), "there is no way back");
     world.node.handle(world.now, Input::PeerDown { node: NodeId(2), gone: true });
     assert_eq!(world.node.admits(world.now, &new), Ok(()));
     let (code, why) = world.node.admits(world.now, &old).unwrap_err();
@@ -878,7 +878,7 @@ fn a_newer_data_format_needs_all_nodes_and_shuts_older_builds_out() {
 fn an_event_of_a_later_data_format_is_refused_until_the_cluster_has_that_format() {
     let mut world = World::new();
     let root = world.connect();
-    let formats = Formats { oldest: 3, newest: 5 };
+    let formats = Formats { oldest: 3, newest: 6 };
     world.node.context.config.formats = formats;
     let cluster = world.node.context.shards.cluster();
     world.node.context.shards.mark(cluster);
@@ -888,9 +888,9 @@ fn an_event_of_a_later_data_format_is_refused_until_the_cluster_has_that_format(
             AdminRequest::SettingSet { name: "cluster.format".into(), value: format.into() };
         code(&world.request(root, &Frame::Admin(Admin(request))))
     };
-    // The step to format 5 is an event of format 4.
-    assert_eq!([set("5"), set("4"), set("5")], [Some(Code::Version), None, None]);
-    assert_eq!(world.node.context.shards.cluster_shard().state().format, 4);
+    // The step to format 6 is an event of format 5.
+    assert_eq!([set("6"), set("5"), set("6")], [Some(Code::Version), None, None]);
+    assert_eq!(world.node.context.shards.cluster_shard().state().format, 5);
 }
 
 #[test]

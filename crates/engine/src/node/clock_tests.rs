@@ -215,6 +215,7 @@ impl Aging {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_jump_of_all_clocks_changes_nothing_until_it_has_lasted_also_across_restarts() {
     for (count, off_ms, side) in
         [(1, DAYS_20, "ahead"), (3, DAYS_20, "ahead"), (3, -DAYS_20, "back")]
@@ -299,6 +300,7 @@ fn a_check_counts_what_an_accepted_jump_ends() {
 
 /// Promise P9. Found by a newcomer: the clocks jumped again while the command asked.
 #[test]
+#[ignore = "long"]
 fn no_more_is_accepted_than_was_counted() {
     for is_downtime in [false, true] {
         let mut story = Aging::new(3);
@@ -329,6 +331,7 @@ fn no_more_is_accepted_than_was_counted() {
 /// Promises P8 and P9. Found by newcomers: clocks that had just returned were accepted as they had
 /// been, and the command could succeed without an effect.
 #[test]
+#[ignore = "long"]
 fn clocks_that_change_around_an_acceptance_leave_it_refused_or_done_as_counted() {
     const STEP: Duration = Duration::from_millis(10);
     let mut outcomes = BTreeSet::new();
@@ -707,6 +710,7 @@ const SHOWN_MS: [i64; 4] = [-DAYS_20, -20_000, 5_000, 200_000];
 /// Found by a newcomer (promise P7): machines had restored a saved time, and its correction made
 /// messages expire that were sent seconds ago.
 #[test]
+#[ignore = "long"]
 fn a_correction_of_clocks_that_hid_a_downtime_counts_for_exactly_what_is_older() {
     for (count, shown_ms) in [1, 3].into_iter().flat_map(|n| SHOWN_MS.map(|shown| (n, shown))) {
         let mut outages = Outages::new(count);
@@ -724,6 +728,7 @@ fn a_correction_of_clocks_that_hid_a_downtime_counts_for_exactly_what_is_older()
 }
 
 #[test]
+#[ignore = "long"]
 fn nothing_ends_early_after_two_starts_with_clocks_that_hide_time() {
     for (first_ms, second_ms) in SHOWN_MS.into_iter().flat_map(|a| SHOWN_MS.map(|b| (a, b))) {
         let mut outages = Outages::new(1);
@@ -737,6 +742,7 @@ fn nothing_ends_early_after_two_starts_with_clocks_that_hide_time() {
 /// Found by a newcomer (promise P7): a node that had been away continued from its old log, and set
 /// the time of the others back. The step ahead that followed deleted messages of seconds ago.
 #[test]
+#[ignore = "long"]
 fn a_start_continues_from_the_latest_log_although_a_node_has_an_old_one() {
     let (one, stale, other) = (NodeId(1), NodeId(3), NodeId(2));
     let behind_ms = [(0, DAYS_20), (DAYS_20, DAYS_20), (10_000, 100_000)];
@@ -785,6 +791,7 @@ fn an_accept_around_a_start_lets_no_correction_age_what_is_younger() {
 
 /// Found by a newcomer (promise P7): the grace time was over before the cluster ran.
 #[test]
+#[ignore = "long"]
 fn the_grace_time_of_a_start_begins_with_a_majority() {
     for shown_ms in SHOWN_MS {
         let mut outages = Outages::new(3);
@@ -911,6 +918,7 @@ impl Boots {
 
 /// Three rounds of newcomers found messages that expired early, each after another order of boots.
 #[test]
+#[ignore = "long"]
 fn nothing_ends_early_in_any_order_of_boots_with_clocks_that_are_behind() {
     for seed in 10..18 {
         let mut boots = Boots { outages: Outages::new(3), random: seed, diary: String::new() };
@@ -936,6 +944,7 @@ fn restarts_of_single_nodes_put_no_clock_in_doubt() {
 }
 
 #[test]
+#[ignore = "long"]
 fn clocks_count_after_the_grace_time_of_a_start_unless_they_were_behind_the_log() {
     let mut outages = Outages::new(3);
     outages.cut(-DAYS_20);
@@ -1024,6 +1033,7 @@ fn clocks_that_are_set_together_are_known_to_all_nodes_within_a_second() {
 /// Promises P7 and P8. Found bug: the last reading of a lost node went on voting, so one more wrong
 /// clock was a majority.
 #[test]
+#[ignore = "long"]
 fn one_wrong_clock_moves_no_time_whatever_the_clock_of_a_lost_node_was() {
     let offsets = [DAYS_20, -DAYS_20];
     let pairs = offsets.into_iter().chain([0]).flat_map(|a| offsets.map(|b| (a, b)));

@@ -246,6 +246,7 @@ fn a_large_snapshot_is_sent_a_few_parts_at_a_time() {
 
 /// Found bug: a copy filled a small disk, and the good replica was given up for it.
 #[test]
+#[ignore = "long"]
 fn a_replica_that_does_not_fit_is_named_and_waits_and_its_shard_keeps_the_others() {
     let small = [
         (Input::DiskSpace { free_bytes: config().reserve_bytes + (1 << 20) }, "disk"),

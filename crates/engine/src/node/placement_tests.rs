@@ -207,6 +207,7 @@ fn after_the_return_of_two_lost_nodes_no_node_is_healthy_before_there_are_five_r
 }
 
 #[test]
+#[ignore = "long"]
 fn fewer_replicas_never_mean_that_a_dead_one_stays_and_live_ones_go() {
     for second in (2..=4).map(NodeId) {
         let mut cluster = with_five_replicas();

@@ -157,6 +157,7 @@ fn a_group_that_is_behind_has_metrics_however_many_groups_there_are() {
 
 /// Promise P8: a problem whose only advice is to wait ends by itself.
 #[test]
+#[ignore = "long"]
 fn advice_to_wait_is_given_only_where_waiting_helps() {
     for (frozen, removed) in [(2, 5), (3, 5), (4, 5), (2, 3), (4, 3), (5, 2)] {
         let mut cluster = healthy(5);

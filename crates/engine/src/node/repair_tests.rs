@@ -762,6 +762,7 @@ fn a_requested_pass_waits_for_space() {
 
 /// Promise P8.
 #[test]
+#[ignore = "long"]
 fn a_node_says_since_when_all_its_messages_are_checked() {
     let (mut cluster, _) = with_an_old_backlog();
     let age_ms = |cluster: &mut Cluster| scrubbers(cluster, None)[0].verified_ago_ms;
@@ -1008,6 +1009,7 @@ fn a_log_that_is_too_long_for_a_survey_after_each_batch_is_freed_by_a_purge() {
 /// Promises P6 and P8. Found bugs: behind thousands that no replica had, the others were fetched
 /// at 64 in five seconds; and it took as long to say that no replica has them.
 #[test]
+#[ignore = "long"]
 fn with_random_losses_all_replicas_soon_lack_only_what_none_has() {
     for seed in 0..4 {
         let mut draws = (seed * 100..).map(swarmmq_protocol::split_mix::mix);

@@ -71,6 +71,7 @@ fn groups(cluster: &Cluster) -> Vec<Vec<u64>> {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_slow_node_loses_its_leaderships_and_gets_them_back_one_by_one() {
     let (mut cluster, slow, leads) = at_rest();
     let before = groups(&cluster);

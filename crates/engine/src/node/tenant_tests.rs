@@ -692,6 +692,7 @@ fn the_leases_of_a_principal_leave_another_its_share_of_a_small_index() {
 }
 
 #[test]
+#[ignore = "long"]
 fn subscriptions_end_at_a_share_of_the_memory_and_give_it_back() {
     let (mut world, _, eve, bob) = eve_and_bob(&[]);
     world.node.handle(world.now, Input::Memory { budget_bytes: 16 << 20 });

@@ -392,7 +392,8 @@ impl Sender {
 
     /// Its lane for the part of `address` that began in `shard`.
     fn lane(&self, shard: ShardId, address: &str) -> LaneName {
-        let id = LaneId(swarmmq_queues::payload::crc32c(address.as_bytes()) << 8 | shard.0);
+        let number = swarmmq_queues::payload::crc32c(address.as_bytes()) << 8 | shard.0;
+        let id = LaneId(number % LaneId::FIRST_FORWARDING.0);
         LaneName { id, ..samples::lane(self.producer.0, address) }
     }
 

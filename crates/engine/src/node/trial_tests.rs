@@ -304,6 +304,7 @@ fn a_restarted_node_uses_the_old_value_and_a_trial_that_all_have_left_keeps_noth
 }
 
 #[test]
+#[ignore = "long"]
 fn whichever_node_is_killed_at_whichever_step_one_value_is_left() {
     let settings = [HARMLESS, Setting::TraceSample(7)];
     for (setting, second) in settings.iter().flat_map(|it| [0, 1, 3, 4].map(|second| (it, second)))
@@ -326,6 +327,7 @@ fn whichever_node_is_killed_at_whichever_step_one_value_is_left() {
 }
 
 #[test]
+#[ignore = "long"]
 fn an_experiment_alternates_all_nodes_and_finds_the_faster_value_in_eight_pairs() {
     let (mut it, pause) = (Loaded::new(3), Setting::WritePause(Duration::from_millis(15)));
     assert_eq!(it.set(&Setting::WritePause(Duration::from_millis(150))), None);

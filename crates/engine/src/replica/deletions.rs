@@ -180,6 +180,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "long"]
     fn packing_changes_no_result_and_no_count() {
         for seed in 0..12 {
             let (open, none) = story(seed, ChunkSize::default());

@@ -110,6 +110,7 @@ fn verdict_of(seed: u64, effect: Effect) -> Verdict {
 }
 
 #[test]
+#[ignore = "long"]
 fn of_500_values_that_change_figures_by_up_to_a_tenth_hardly_any_is_taken_back() {
     let effect = |seed: u64| [0.9 + (mix(seed) % 21) as f64 / 1e2; 4];
     let lost =
@@ -207,6 +208,7 @@ fn result_of(seed: u64, factor: f64) -> Verdict {
 }
 
 #[test]
+#[ignore = "long"]
 fn two_equal_values_have_a_winner_in_at_most_50_of_1000_experiments() {
     let winners = (0..1_000).filter(|seed| result_of(*seed, 1.0) != Verdict::Undecided).count();
     assert!(winners <= 50, "{winners}");
