@@ -16,7 +16,7 @@ use super::Clients;
 use crate::{context::Context, messages::action::Identity};
 
 /// Message for clients that are refused at the limit.
-const FULL: &str = "the node has reached its limit of client connections: connect to another node, or try again later";
+const FULL: &str = "the node has reached its limit of client connections: connect to another node";
 
 /// Connections that are never beyond the share of a principal, so that an administrator gets in.
 const SHARE_MIN: u64 = 4;

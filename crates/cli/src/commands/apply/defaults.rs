@@ -87,9 +87,9 @@ fn default_of([wanted, present]: [&Definitions; 2], name: &str, key: &str) -> Op
         .or(inherited(name))
 }
 
+/// Silence never enables a principal: it may have been disabled because its keyring was stolen.
 fn complete_principal(table: &mut PrincipalDefinition, has: Option<&PrincipalDefinition>) {
     table.allow.get_or_insert_default();
-    table.enabled.get_or_insert(true);
     for quota in has.iter().flat_map(|has| has.quotas.keys()) {
         if table.quotas.keys().all(|given| given.replace('-', "_") != *quota) {
             table.quotas.insert(quota.clone(), Scalar::Whole(0));
@@ -231,11 +231,7 @@ mod tests {
             ("addresses.'a.dlq' = {}", &["address set a.dlq --max-age 0s"]),
             (
                 "principals.bob = {}",
-                &[
-                    "access deny bob publish:a",
-                    "access quota bob stored_bytes=0",
-                    "access enable bob",
-                ],
+                &["access deny bob publish:a", "access quota bob stored_bytes=0"],
             ),
             (
                 "principals.bob = { allow = ['publish:a'], enabled = false, quotas.stored-bytes = 9 }",

@@ -269,7 +269,7 @@ async fn principals(client: &SwarmMq) -> Outcomes<BTreeMap<String, PrincipalDefi
             one.name.to_string(),
             PrincipalDefinition {
                 allow,
-                enabled: Some(one.enabled),
+                enabled: (!one.enabled).then_some(false),
                 certificate: one.needs_certificate,
                 quotas,
             },
