@@ -34,6 +34,8 @@ const OWNER_WAIT: Duration = Duration::from_millis(2500);
 const OWNER_CHECK_PAUSE: Duration = Duration::from_millis(100);
 /// A subscription counts as use for longer than this, so a queue needs no renewal before.
 const RENEWAL_PAUSE: Duration = Duration::from_secs(5);
+/// Within this time the cluster notices a use, so one at the last moment of `x-expires` counts.
+const USE_REPORT_TIME: Duration = Duration::from_secs(4);
 const MESSAGE_BYTES_MAX: u64 = 16 << 20;
 
 /// One connection to a virtual host. Dropped without [`Connection::close`], it counts as killed.
@@ -398,7 +400,7 @@ fn queue_of(name: &str, stored: Option<Stored>) -> Option<(Queue, u64)> {
 fn idle_time_of(options: &QueueOptions) -> Duration {
     match options.expires() {
         _ if options.is_exclusive => RETURN_TIME,
-        Some(expires) => expires.max(RETURN_TIME),
+        Some(expires) => expires.saturating_add(USE_REPORT_TIME).max(RETURN_TIME),
         None => Duration::ZERO,
     }
 }
