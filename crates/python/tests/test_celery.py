@@ -122,6 +122,8 @@ def test_a_task_that_is_revoked_while_no_worker_runs_is_deleted_and_reported(app
     assert kept.get(30) == 7
     until(lambda: lag(client, "celery.celery") == 0)
     assert app.control.inspect(limit=1).stats()["a@test"]["total"] == {"celery_tasks.add": 2}
+    # This worker has heard of no revocation, so the ids are free again.
+    assert app.control.inspect(limit=1).revoked() == {"a@test": []}
 
 
 def test_an_eta_without_a_zone_is_utc_wherever_the_caller_is(client, start):

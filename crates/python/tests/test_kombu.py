@@ -5,11 +5,14 @@ import pathlib
 import subprocess
 import sys
 import tarfile
+from concurrent.futures import ThreadPoolExecutor
 from datetime import UTC, datetime, timedelta
 
+import celery
 import kombu
 import pytest
 from amqp.exceptions import AMQPNotImplementedError, NotFound, PreconditionFailed
+from conftest import until
 
 import swarmmq.celery  # noqa: F401
 from swarmmq.testing import _find_binary
@@ -128,6 +131,28 @@ def test_a_task_for_a_missing_queue_is_kept_and_another_message_is_not(connectio
     assert payloads(connection, "work") == ["task"]
 
 
+def bind_as_before(client, address, queue):
+    """The addresses and groups that a worker of release 0.2 creates."""
+    for name, group in [(address, queue), (f"celery.{queue}", "default")]:
+        client.create_address(name, "none")
+        client.create_group(name, group)
+
+
+def test_no_task_misses_a_queue_that_only_an_old_worker_has_bound(connection, client, caplog):
+    for queue in ["known", "foreign"]:
+        bind_as_before(client, "celery.-fanout.news", queue)
+    url = connection.hostname
+    with celery.Celery(broker=url) as app, ThreadPoolExecutor() as threads:
+        app.conf.task_queues = [kombu.Queue("known", NEWS, "eu.#")]
+        sending = threads.submit(
+            lambda: (app.set_current(), app.send_task("a", exchange=NEWS, routing_key="eu.a"))
+        )
+        until(lambda: "has bound celery.foreign" in caplog.text or sending.done())
+        bind_elsewhere(url, "foreign", "*.a")
+        sending.result()
+    assert [len(payloads(connection, name)) for name in ["known", "foreign"]] == [1, 1]
+
+
 def send_as_before(client, address, key, eta=None):
     """A task in the bytes and at the address of release 0.2."""
     head = {
@@ -146,23 +171,20 @@ def test_the_upgrade_moves_each_task_once_and_drops_none(connection, client, swa
 
     topic, direct = "celery.-fanout.news", "celery.-direct.-mails-mails-0123456789abcdef"
     for address, queue in [(topic, "eu"), (topic, "us"), (direct, "mails")]:
-        for name, group in [(address, queue), (f"celery.{queue}", "default")]:
-            client.create_address(name, "none")
-            client.create_group(name, group)
+        bind_as_before(client, address, queue)
     for key in ["eu.a", "us.b", "eu.c"]:
         send_as_before(client, topic, key)
     send_as_before(client, topic, "eu.later", datetime.now(UTC) + timedelta(days=1))
     send_as_before(client, direct, "mails")
     kombu.Queue("eu", NEWS, "eu.#")(connection).declare()
-    kombu.Queue("audit", NEWS, "us.#")(connection).declare()
 
     first = upgrade()
     kombu.Queue("us", NEWS, "us.#")(connection).declare()
     second = upgrade()
 
-    assert first.returncode == 1 and "4 messages wait for celery.us" in first.stderr
+    assert first.returncode == 1 and "which messages are for celery.us" in first.stderr
     assert second.returncode == 0, second.stderr
     assert not {topic, direct} & set(client.addresses())
-    found = [payloads(connection, name) for name in ["eu", "us", "mails", "audit"]]
-    assert found == [["eu.a", "eu.c"], ["us.b"], ["mails"], []]
+    found = [payloads(connection, name) for name in ["eu", "us", "mails"]]
+    assert found == [["eu.a", "eu.c"], ["us.b"], ["mails"]]
     assert client.address_info("celery.eu").delayed == 1

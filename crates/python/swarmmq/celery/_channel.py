@@ -176,6 +176,8 @@ class Channel(virtual.Channel):
         revoked_ids = _messages.revoked_ids(message, exchange)
         is_event = bool(exchange) and _messages.is_event(message)
         try:
+            if exchange and not is_event:
+                _old_layout.await_bindings(self._cluster, self, exchange, routing_key)
             if not (mandatory or revoked_ids) and (is_event or not self.confirm_publish):
                 calls = self._cluster.events if is_event else self._cluster.unconfirmed
                 calls.add(block(self._host.publish_later(outgoing, is_event)))
@@ -296,7 +298,8 @@ class Channel(virtual.Channel):
         message = self._admit(subscription, received)
         if message and subscription.callback:
             message.delivery_info["consumer_tag"] = consumer_tag
-            subscription.callback(message)
+            with _messages.heeding_revocation(message.properties, message.headers):
+                subscription.callback(message)
         return True
 
     def _cancelled_by_cluster(self, consumer_tag: str, subscription: Subscription) -> None:
@@ -334,7 +337,6 @@ class Channel(virtual.Channel):
             self._settlements.add(received._dead_letter("it is no message of Kombu"))
             self._settlements.check(waits=True)
             return None
-        _messages.heed_revocation(raw)
         properties = raw["properties"]
         properties["delivery_info"]["redelivered"] = received.redelivered
         properties["delivery_tag"] = next(self._tags)

@@ -87,11 +87,15 @@ class Cluster:
     client: Client
     prefix: str
     host: VirtualHost
+    # For which a call waits through an outage.
+    call_seconds: float
     unconfirmed: Unawaited = field(default_factory=lambda: Unawaited("a task may be lost"))
     events: Unawaited = field(default_factory=lambda: Unawaited("an event is dropped"))
     # By queue: the subscriptions of this process that only hold messages, and consume no more.
     idle: collections.Counter[str] = field(default_factory=collections.Counter)
     has_checked_layout: bool = False
+    # Those of release 0.2 whose queues may lack their bindings. `None`: they are not listed yet.
+    unchecked_old_addresses: set[str] | None = None
 
     @property
     def is_open(self) -> bool:
@@ -114,7 +118,8 @@ def cluster_at(url: str, prefix: str, connect_timeout: float) -> Cluster:
         deadline=deadline,
         sends_create=False,
     )
-    known = _clusters[key] = Cluster(client, prefix, client._native.virtual_host(prefix, deadline))
+    host = client._native.virtual_host(prefix, deadline)
+    known = _clusters[key] = Cluster(client, prefix, host, deadline)
     return known
 
 

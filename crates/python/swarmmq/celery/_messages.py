@@ -6,7 +6,8 @@ A message is a line of JSON with its properties and headers, and then its body.
 from __future__ import annotations
 
 import sys
-from contextlib import suppress
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 from datetime import UTC, datetime
 from typing import Any, NamedTuple, TypeAlias
 
@@ -123,11 +124,19 @@ def revocation_notice(raw: Raw, queue: str) -> Outgoing:
     return Outgoing("", queue, {}, encode(raw), {"priority": "high"}, [])
 
 
-def heed_revocation(raw: Raw) -> None:
-    """Tells this worker that the task is revoked, if `raw` is such a notice."""
+@contextmanager
+def heeding_revocation(properties: dict[str, Any], headers: dict[str, Any]) -> Iterator[None]:
+    """Lets this worker take a notice for a revoked task, but not a later task with its id."""
     worker = sys.modules.get("celery.worker.state")
-    if raw["properties"].pop(_REVOKED, False) and worker and is_task(raw):
-        worker.revoked.add(raw["headers"]["id"])
+    task_id = headers.get("id")
+    if not properties.pop(_REVOKED, False) or not worker or task_id in worker.revoked:
+        yield
+        return
+    worker.revoked.add(task_id)
+    try:
+        yield
+    finally:
+        worker.revoked.discard(task_id)
 
 
 def rejected(raw: Raw, queue: str, exchange: str, routing_key: str | None) -> Outgoing:

@@ -28,18 +28,21 @@ class _Upgrade:
         self._cluster = cluster
         self._client = cluster.client
         self._producer: Producer = cluster.client.producer()
-        self._existing = set(cluster.client.addresses())
 
     def empty(self, address: str) -> Iterator[str]:
         """Moves the tasks of one address, and removes it. Yields why something stays."""
         groups = self._client.address_info(address).groups
-        queues = {group: f"{self._cluster.prefix}.{group}" for group in groups}
-        queues = {group: queue for group, queue in queues.items() if queue in self._existing}
-        if any(groups[group].consumers for group in queues):
-            yield "a worker of the earlier release still runs; stop it"
+        if any(state.consumers for state in groups.values()):
+            yield "a worker or monitor of the earlier release still runs; stop it"
             return
+        queues = _old_layout.queues_of(self._cluster, address)
         # No group can read a delayed task. It gets its time again from its `eta`.
         block(self._client._native.run_delayed(address))
+        if unbound := self._unbound(address, queues):
+            for group in unbound:
+                advice = _old_layout.advice(address, group)
+                yield f"it is not known which messages are for {queues[group]}; {advice}"
+            return
         for group, queue in queues.items():
             with self._client.subscribe(address, group=group, prefetch=_BATCH_MESSAGES) as consumer:
                 moved = self._move(address, group, consumer, queue)
@@ -49,24 +52,27 @@ class _Upgrade:
         if not reasons:
             self._client.remove_address(address)
 
+    def _unbound(self, address: str, queues: dict[str, str]) -> list[str]:
+        """The groups whose queues have not declared their routing keys, if messages need those."""
+        if _is_direct(address):
+            return []
+        for stored in self._client.peek(address):
+            if raw := _messages.decode(stored.body):
+                exchange = raw["properties"]["delivery_info"]["exchange"]
+                bound = block(self._cluster.host.bound_to(exchange))
+                return [group for group, queue in queues.items() if queue not in bound]
+        return []
+
     def _move(self, address: str, group: str, consumer: Consumer, queue: str) -> int:
         moved = 0
         while lag := self._client.address_info(address).groups[group].lag_messages:
             batch: list[Received] = []
             while len(batch) < min(lag, _BATCH_MESSAGES) and (received := consumer.receive(5)):
                 batch.append(received)
-            if not batch or not self._is_bound(address, batch, queue):
+            if not batch:
                 break
             moved += self._move_batch(address, batch, queue)
         return moved
-
-    def _is_bound(self, address: str, batch: list[Received], queue: str) -> bool:
-        """Whether it is known which messages are for the queue. Only its workers knew that."""
-        if _is_direct(address):
-            return True
-        messages = filter(None, (_messages.decode(received.body) for received in batch))
-        exchanges = {raw["properties"]["delivery_info"]["exchange"] for raw in messages}
-        return all(queue in block(self._cluster.host.bound_to(name)) for name in exchanges)
 
     def _move_batch(self, address: str, batch: list[Received], queue: str) -> int:
         sent = []
@@ -80,7 +86,7 @@ class _Upgrade:
             outgoing = _messages.outgoing(raw, origin["exchange"], origin["routing_key"])
             routed = [queue] if _is_direct(address) else block(self._cluster.host.route(outgoing))
             if not routed:
-                received.dead_letter("no binding matches its routing key")
+                received.dead_letter("no queue is bound for its routing key")
                 continue
             if queue in routed:
                 options = outgoing.options.copy()
@@ -100,19 +106,18 @@ class _Upgrade:
             yield "a caller of the earlier release still sends; stop it"
         for group, state in info.groups.items():
             if state.lag_messages and group in queues:
-                yield (
-                    f"{state.lag_messages} messages wait for {queues[group]}; start a new worker "
-                    "of that queue, so that it declares its bindings"
-                )
+                yield f"{state.lag_messages} messages for {queues[group]} have not been moved yet"
             elif state.lag_messages:
                 yield (
                     f"{state.lag_messages} messages wait for the group {group}, which has no "
-                    f"queue; consume them, or run `swarmmq group rm {address} {group}`"
+                    "queue. That of a stopped worker ends within a minute, with its broadcasts; "
+                    f"to give up another one, run `swarmmq group rm -- {address} {group}`"
                 )
         if letters := self._client.address_info(f"{address}.dlq").messages:
             yield (
-                f"it has {letters} dead letters; see `swarmmq dlq ls {address}`, and redrive or "
-                "purge them"
+                f"it has {letters} dead letters, and `swarmmq dlq ls {address}` shows why. To run "
+                "them, bind a queue for their routing keys and use `dlq redrive`; to give them "
+                "up, use `dlq purge`"
             )
 
 
