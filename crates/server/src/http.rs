@@ -483,6 +483,11 @@ mod tests {
         let basic =
             format!("Authorization: Basic {}\r\n", BASE64_STANDARD.encode("any:0123456789abcdef"));
         assert!(get_with(address, "/", &basic).1.contains("<title>SwarmMQ"));
+        std::fs::write(&path, "fedcba9876543210\n").unwrap();
+        assert!(status(&basic).contains("401"));
+        assert!(status("Authorization: Bearer fedcba9876543210\r\n").contains("200"));
+        std::fs::remove_file(&path).unwrap();
+        assert!(status("Authorization: Bearer fedcba9876543210\r\n").contains("503"));
         assert!(get(address, "/livez").0.contains("200"));
         admin.stop();
     }

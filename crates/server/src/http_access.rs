@@ -3,6 +3,7 @@
 use std::{
     net::{Ipv4Addr, SocketAddr},
     path::Path,
+    sync::Arc,
 };
 
 use axum::{
@@ -20,14 +21,15 @@ const TOKEN_BYTES_MIN: usize = 16;
 const TOKEN_BYTES_MAX: usize = 256;
 
 const WRONG_TOKEN: &str = "the token in `listen.metrics_token_file` is missing or wrong; in a browser it is the password\n";
+const NO_TOKEN: &str = "`listen.metrics_token_file` cannot be read, or it has no token\n";
 const FOREIGN_HOST: &str = "open it as localhost, or set `listen.metrics_token_file`\n";
 const CLOSED: &str = "this port listens beyond loopback, so it demands a token: set `listen.metrics_token_file` and restart the node\n";
 
 /// Which requests are served.
 #[derive(Clone, Debug)]
 pub(crate) enum Access {
-    /// Those with this token.
-    Token(MetricsToken),
+    /// Those with the token that this file has at the time, so a replaced one ends at once.
+    Token(Arc<Path>),
     /// All from this machine: the port listens on loopback.
     Local,
     /// None: the port listens beyond loopback, and there is no token. The address of a client would
@@ -39,7 +41,7 @@ impl Access {
     /// The access to a port that listens on `address`.
     pub(crate) fn new(address: SocketAddr, token_file: Option<&Path>) -> Result<Self, StartError> {
         if let Some(path) = token_file {
-            return MetricsToken::load(path).map(Self::Token);
+            return MetricsToken::load(path).map(|_| Self::Token(path.into()));
         }
         if address.ip().is_loopback() {
             return Ok(Self::Local);
@@ -55,9 +57,16 @@ impl Access {
     /// Passes a request on, or refuses it.
     pub(crate) async fn check(self, request: Request) -> Result<Request, Response> {
         let refusal = match self {
-            Self::Token(token) if token.admits(request.headers()) => return Ok(request),
             Self::Local if has_local_host(request.headers()) => return Ok(request),
-            Self::Token(_) => {
+            Self::Token(path) => {
+                // On another thread, so that a slow disk does not delay the probes.
+                let loaded = tokio::task::spawn_blocking(move || MetricsToken::load(&path)).await;
+                let Ok(Ok(token)) = loaded else {
+                    return Err((StatusCode::SERVICE_UNAVAILABLE, NO_TOKEN).into_response());
+                };
+                if token.admits(request.headers()) {
+                    return Ok(request);
+                }
                 let is_scrape = request.uri().path() == "/metrics";
                 let scheme = if is_scrape { "Bearer" } else { "Basic realm=\"SwarmMQ\"" };
                 let challenge = [(header::WWW_AUTHENTICATE, scheme)];
@@ -78,9 +87,9 @@ fn has_local_host(headers: &HeaderMap) -> bool {
     name == "localhost" || name.starts_with('[') || name.parse::<Ipv4Addr>().is_ok()
 }
 
-/// The token that requests must carry. Only its MAC under a key of this process stays in memory.
-#[derive(Clone, Debug)]
-pub(crate) struct MetricsToken {
+/// The token that requests must carry, as a MAC under a random key.
+#[derive(Debug)]
+struct MetricsToken {
     key: MacKey,
     mac: [u8; 32],
 }
