@@ -22,6 +22,7 @@ use crate::support::{
 const BODIES_AHEAD: usize = 64;
 /// Bytes of standard input that are read at once.
 const BUFFER_BYTES: usize = 64 << 10;
+const UTF_8_MARK: &[u8] = "\u{feff}".as_bytes();
 
 /// Source of a message, for errors.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -160,15 +161,18 @@ fn read_lines(input: impl Read, out: &mut dyn FnMut(Body) -> bool) -> bool {
     let mut text = BufReader::with_capacity(BUFFER_BYTES, text);
     for number in 1.. {
         let place = Place::Line(number);
-        let line = match next_line(&mut text) {
+        let line = match next_line(&mut text, number == 1) {
             Ok(Some(line)) => line,
             Ok(None) => break,
             Err(failure) => return out((place, Err(failure))),
         };
         // The first line of a binary file can look like text, and nothing of it is to be sent.
         let following = if number == 1 { text.buffer() } else { &[] };
-        if !is_text(&line) || !is_text(following) {
+        if !is_text(&line) {
             return out((place, Err(not_text())));
+        }
+        if !is_text(following) {
+            return out((Place::Input, Err(not_text())));
         }
         if !out((place, Ok(line))) {
             return false;
@@ -180,24 +184,35 @@ fn read_lines(input: impl Read, out: &mut dyn FnMut(Body) -> bool) -> bool {
 /// Returns the next line without its LF or CRLF.
 ///
 /// An empty line is an empty message. Text after the last line end is a message unless it is empty.
-fn next_line(input: &mut impl BufRead) -> Outcomes<Option<Bytes>> {
+fn next_line(input: &mut impl BufRead, is_first: bool) -> Outcomes<Option<Bytes>> {
     let mut line = Vec::new();
     let mut limited = input.take((PLAINTEXT_BYTES_MAX + "\r\n".len()) as u64);
     if limited.read_until(b'\n', &mut line).map_err(|error| unreadable(&error))? == 0 {
         return Ok(None);
     }
-    if line.pop_if(|last| *last == b'\n').is_some() {
+    let is_ended = line.pop_if(|last| *last == b'\n').is_some();
+    if is_ended {
         line.pop_if(|last| *last == b'\r');
     }
     if line.len() > PLAINTEXT_BYTES_MAX {
         return Err(too_large("the line"));
+    }
+    if is_first && !is_ended && line.trim_ascii_end().contains(&b'\r') && is_text(&line) {
+        return Err(Failure::usage(
+            "the lines end with CR alone, so they would become one message",
+            "save them with LF or CRLF; to send all bytes as one message, give `--file -`",
+        ));
+    }
+    // `cat` leaves the mark of each file before its first line.
+    if line.starts_with(UTF_8_MARK) {
+        line.drain(..UTF_8_MARK.len());
     }
     Ok(Some(line.into()))
 }
 
 fn not_text() -> Failure {
     Failure::usage(
-        "standard input is binary, or UTF-16 without a byte order mark, so it has no lines",
+        "it is binary, or UTF-16 without a byte order mark, so it has no lines",
         "to send all its bytes as one message, give `--file -`; to send lines, save them as UTF-8",
     )
 }
@@ -223,7 +238,7 @@ mod tests {
         let mut bodies = Vec::new();
         let wanted = read_lines(input, &mut |(place, body)| {
             bodies.push(body.map(|body| body.to_vec()).map_err(|failure| failure.exit));
-            assert_eq!(place, Place::Line(bodies.len() as u64));
+            assert!([Place::Line(bodies.len() as u64), Place::Input].contains(&place));
             true
         });
         assert!(wanted);
@@ -238,6 +253,13 @@ mod tests {
             assert_eq!(read(lines.join(end).as_slice()), expected);
         }
         assert_eq!(read(b"".as_slice()), []);
+    }
+
+    #[test]
+    fn joined_files_lose_their_marks_and_lines_that_end_with_cr_are_refused() {
+        let joined = "\u{feff}a\r\n\u{feff}b\r\n".as_bytes();
+        assert_eq!(read(joined), [Ok(b"a".to_vec()), Ok(b"b".to_vec())]);
+        assert_eq!(read(b"a\rb\r".as_slice()), [Err(2)]);
     }
 
     #[test]
