@@ -59,7 +59,15 @@ fn parse(expression: &str) -> Result<Cron, String> {
             parser = parser.fixed_time_rule(FixedTimeRule::All);
         }
     }
-    parser.build().parse(expression).map_err(|error| error.to_string())
+    let note = if fields.len() > 5 {
+        "; six fields begin with the seconds, and none is a year or a command"
+    } else {
+        ""
+    };
+    parser
+        .build()
+        .parse(expression)
+        .map_err(|error| format!("{}{note}", error.to_string().trim_end_matches('.')))
 }
 
 /// Refuses what cron accepts with another meaning than its author intends.

@@ -31,8 +31,7 @@ const RETRY_PAUSE: Duration = Duration::from_secs(5);
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 struct CredentialsFile {
-    #[serde(default)]
-    keys: BTreeMap<String, KeyEntry>,
+    keys: Option<BTreeMap<String, KeyEntry>>,
 }
 
 #[derive(Deserialize)]
@@ -196,10 +195,6 @@ fn invalid(path: &Path, why: &str) -> Failure {
 
 fn entries_of(file: &Watched<1>, path: &Path) -> Outcomes<BTreeMap<String, KeyEntry>> {
     let [text] = file.texts()?;
-    // Most programs empty a file before they write it.
-    if text.trim().is_empty() {
-        return Err(invalid(path, "it is empty; a file without keys has the line [keys]"));
-    }
     let user = rustix::process::geteuid().as_raw();
     if fs::metadata(path).is_ok_and(|file| is_exposed(file.mode(), file.uid(), user)) {
         note(format!(
@@ -213,11 +208,15 @@ fn entries_of(file: &Watched<1>, path: &Path) -> Outcomes<BTreeMap<String, KeyEn
     };
     let file: CredentialsFile = toml::from_str(&text)
         .map_err(|error| invalid(path, &format!("a mistake near line {}", line(error))))?;
-    match file.keys.iter().find(|(_, key)| key.secret.len() < SECRET_BYTES_MIN) {
+    // Most programs empty a file before they write it.
+    let keys = file
+        .keys
+        .ok_or_else(|| invalid(path, "it is empty; a file without keys has the line [keys]"))?;
+    match keys.iter().find(|(_, key)| key.secret.len() < SECRET_BYTES_MIN) {
         Some((id, _)) => {
             let why = format!("the secret of {id} has fewer than {SECRET_BYTES_MIN} characters");
             Err(invalid(path, &why))
         }
-        None => Ok(file.keys),
+        None => Ok(keys),
     }
 }
