@@ -41,8 +41,8 @@ pub enum Unopened {
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct SubscribeOptions {
-    /// Name of the group, by default `default`. Every group gets all messages of an address; the
-    /// consumers of one group share them.
+    /// Name of the group, by default that of [`SubscribeOptions::default_group`]. Every group gets
+    /// all messages of an address; the consumers of one group share them.
     pub group: String,
     /// Whether a missing group is created, with its address. Default true. If false, joining fails
     /// with code `group_removed` or `address_removed` instead. A wildcard that has the group still
@@ -96,7 +96,7 @@ pub struct SubscribeOptions {
 impl Default for SubscribeOptions {
     fn default() -> Self {
         Self {
-            group: "default".into(),
+            group: Self::default_group(Lifetime::Permanent).into(),
             create: true,
             start: None,
             lifetime: Lifetime::Permanent,
@@ -113,11 +113,25 @@ impl Default for SubscribeOptions {
 }
 
 impl SubscribeOptions {
+    /// The group of a consumer that names none: `default`, or `temporary` for that lifetime.
+    /// Otherwise a worker could join the group of a short inspection, which ends with its messages.
+    pub fn default_group(lifetime: Lifetime) -> &'static str {
+        if lifetime == Lifetime::Temporary { "temporary" } else { "default" }
+    }
+
+    /// Sets the field `lifetime`, and with it the name of the group if that is still the default.
+    #[must_use]
+    pub fn lifetime(mut self, lifetime: Lifetime) -> Self {
+        if self.group == Self::default_group(self.lifetime) {
+            self.group = Self::default_group(lifetime).into();
+        }
+        Self { lifetime, ..self }
+    }
+
     setters! {
         group: into String,
         create: bool,
         start: into Option<StartAt>,
-        lifetime: Lifetime,
         discard: bool,
         isolate_suspects: bool,
         retry_dropped: bool,

@@ -162,6 +162,9 @@ pub(crate) fn options(given: &Bound<'_, PyDict>) -> PyResult<SubscribeOptions> {
         }
         Ok(true)
     })?;
+    if !given.contains("group")? {
+        options.group = SubscribeOptions::default_group(options.lifetime).into();
+    }
     Ok(options)
 }
 

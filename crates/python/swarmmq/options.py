@@ -73,7 +73,7 @@ class SendOptions(TypedDict, total=False):
 
 class SubscribeOptions(TypedDict, total=False):
     group: str
-    """Each group gets all messages, and its consumers share them. Default `default`."""
+    """Each group gets all messages; its consumers share them. Default `default` or `temporary`."""
     start: Start | None
     """Where a new group starts. Default: the oldest message for the first one, else the end."""
     lifetime: Literal["permanent", "temporary"] | Duration

@@ -24,7 +24,8 @@ use crate::support::{
     consent::{Consent, Discard},
     discover::{CONNECT_TIME_MAX, Target},
     groups::{
-        Group, LifetimeArgs, check_start, check_temporary, group_table, missing, name, seek_request,
+        Group, LifetimeArgs, check_expiry, check_start, check_temporary, group_table, missing,
+        name, seek_request,
     },
     output::{Failure, Outcomes, note, print, print_line, table},
     parse,
@@ -110,6 +111,8 @@ pub(crate) enum GroupCommand {
         /// future addresses
         #[arg(long, value_name = "DURATION", group = "limit", value_parser = lifetime)]
         expire_after: Option<Lifetime>,
+        #[command(flatten)]
+        discard: Discard,
     },
     /// Remove a group
     Rm {
@@ -494,7 +497,13 @@ pub(crate) async fn run(command: &GroupCommand, target: &Target, as_json: bool) 
             )
             .await?;
         }
-        GroupCommand::Set { names, rate, per_key, expire_after } => {
+        GroupCommand::Set { names, rate, per_key, expire_after, discard } => {
+            if let Some(Lifetime::Idle(idle)) = *expire_after {
+                let (address, group) = (address(&names.address)?, name(&names.group)?);
+                let client = target.connect(CONNECT_TIME_MAX).await?;
+                check_expiry(&client, &address, &group, idle, *discard).await?;
+                client.close().await;
+            }
             let change = ControlChange {
                 pause_ms: None,
                 key_limit: *per_key,
@@ -507,6 +516,9 @@ pub(crate) async fn run(command: &GroupCommand, target: &Target, as_json: bool) 
             let (address, group) = (address(of)?, name(group)?);
             let client = target.connect(CONNECT_TIME_MAX).await?;
             let mut target = format!("group {group} of {address}, with {{}} to receive");
+            if address.is_wildcard() {
+                target += " (the addresses below it keep theirs)";
+            }
             let mut what = json!({"address": address.as_str(), "group": group.as_str()});
             if let delayed @ 1.. = addresses::info(&client, &address).await?.delayed {
                 target += &format!(" and {delayed} not due yet");

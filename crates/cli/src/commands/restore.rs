@@ -35,8 +35,9 @@ use swarmmq_server::free_memory_bytes;
 
 use crate::support::{
     backup_key::Trust,
+    consent::Consent,
     discover::{CONNECT_TIME_MAX, Target},
-    history,
+    groups, history,
     output::{Failure, Outcomes, counted, note, print, print_line, table},
     parse::{self, rfc3339},
     progress::Progress,
@@ -85,6 +86,8 @@ pub(crate) struct RestoreArgs {
     /// Only say what would be restored
     #[arg(long)]
     dry_run: bool,
+    #[command(flatten)]
+    consent: Consent,
     #[command(flatten)]
     trust: Trust,
     #[command(flatten)]
@@ -517,7 +520,7 @@ async fn restore_address(
     let mut present = Stored { address: name.clone(), client: client.clone(), ids, copies };
     let (mut is_in_use, mut follows_moves, mut readers) = (false, false, Vec::new());
     if args.append {
-        let info = info_of(&client, name).await?;
+        let info = info_of(&client, name).await.map_err(|failure| suggest_new(name, failure))?;
         warn_of_order(address, order, &info);
         is_in_use = !is_unfinished(&info.settings);
         // What a deletion has taken cannot have moved since.
@@ -532,6 +535,7 @@ async fn restore_address(
     let mut counts = source.read(async |_, _| Ok(())).await?;
     if !args.append {
         refuse_existing(&client, name).await?;
+        confirm_inherited(&client, name, args).await?;
     }
     counts.again.retain(|group, _| readers.contains(group));
     warn_of_settled(&counts, omits_settled);
@@ -838,12 +842,36 @@ async fn info_of(client: &SwarmMq, name: &Address) -> Outcomes<AddressInfo> {
     }
 }
 
+fn suggest_new(name: &Address, mut failure: Failure) -> Failure {
+    if failure.code == Code::NoSuchAddress.text() {
+        failure.hint = format!("to create it again, give `--as {name}` without --append");
+    }
+    failure
+}
+
 async fn refuse_existing(client: &SwarmMq, name: &Address) -> Outcomes<()> {
     match client.resolve(name, false, None).await {
         Err(Error::Failed { code: Code::NoSuchAddress, .. }) => Ok(()),
         Err(error) => Err(error.into()),
         Ok(_) => Err(exists(name)),
     }
+}
+
+/// The consumers of a wildcard would run the restored jobs again, and leave no copy to look at.
+async fn confirm_inherited(client: &SwarmMq, name: &Address, args: &RestoreArgs) -> Outcomes<()> {
+    let inherited = groups::inherited_by(client, name).await?;
+    if inherited.is_empty() {
+        return Ok(());
+    }
+    let action = format!("give the messages of {name} to group {}", inherited.join(", and "));
+    if args.dry_run {
+        note(format!("warning: this would {action}"));
+        return Ok(());
+    }
+    args.consent.confirm(action).await.map_err(|failure| Failure {
+        hint: format!("choose a name outside that wildcard with --as; or {}", failure.hint),
+        ..failure
+    })
 }
 
 fn exists(name: &Address) -> Failure {

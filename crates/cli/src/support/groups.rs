@@ -182,30 +182,38 @@ impl LifetimeArgs {
 
     /// Prints what a subscription created, if the address keeps messages for it from now on.
     pub(crate) fn note_created(&self, made: Missing, address: &str, group: &str) {
-        if address.ends_with('>') && self.lifetime() == Lifetime::Permanent {
-            return note(format!(
-                "joined or created group {group} in all addresses below {address}, and shares its messages with its other consumers; new ones get it until `swarmmq group rm '{address}' {group}`"
-            ));
+        if self.lifetime() != Lifetime::Permanent {
+            return;
         }
         let made = match made {
+            Missing::Permanence => {
+                return note(format!(
+                    "warning: group {group} of {address} is temporary, so it ends with its messages when its last consumer has left\n  next: to keep it: `swarmmq group set '{address}' {group} --expire-after 0`"
+                ));
+            }
+            _ if address.ends_with('>') => {
+                return note(format!(
+                    "joined or created group {group} in all addresses below {address}, and shares its messages with its other consumers; new ones get it until `swarmmq group rm '{address}' {group}`"
+                ));
+            }
             Missing::Group { .. } => format!("created group {group}"),
             Missing::Address => format!("created address {address} and its group {group}"),
         };
-        if self.lifetime() == Lifetime::Permanent {
-            note(format!(
-                "{made}: {address} keeps messages for it until `swarmmq group rm {address} {group}`"
-            ));
-        }
+        note(format!(
+            "{made}: {address} keeps messages for it until `swarmmq group rm {address} {group}`"
+        ));
     }
 }
 
-/// What a subscription creates because it does not exist.
+/// What a subscription does not find.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Missing {
     /// With the longest backlog of the address's own groups, in messages.
     Group { backlog: u64 },
     /// The address and the group.
     Address,
+    /// The group exists, but it is temporary. A subscription does not change that.
+    Permanence,
 }
 
 impl Missing {
@@ -227,16 +235,18 @@ fn own_groups(info: &AddressInfo) -> impl Iterator<Item = &GroupInfo> {
     })
 }
 
-/// What a subscription to `group` would create. `None`: nothing, or the cluster did not say.
+/// What a subscription to `group` would not find. `None`: nothing, or the cluster did not say.
 pub(crate) async fn missing(client: &SwarmMq, address: &str, group: &str) -> Option<Missing> {
     let address = Address::parse_any(address).ok()?;
     match client.admin(AdminRequest::AddressInfo { address }).await {
         Ok(Some(AdminResponse::Address(info))) => {
             let backlog = own_groups(&info).map(|known| known.lag_messages).max().unwrap_or(0);
-            info.groups
-                .iter()
-                .all(|known| known.name.as_str() != group)
-                .then_some(Missing::Group { backlog })
+            match info.groups.iter().find(|known| known.name.as_str() == group) {
+                Some(known) => {
+                    (known.lifetime == Lifetime::Temporary).then_some(Missing::Permanence)
+                }
+                None => Some(Missing::Group { backlog }),
+            }
         }
         Err(Error::Failed { code: Code::NoSuchAddress, .. }) => Some(Missing::Address),
         _ => None,
@@ -338,6 +348,41 @@ pub(crate) async fn check_unnamed(
         ));
     }
     Ok(())
+}
+
+/// Fails if a new or shorter idle time would end `group` with messages that wait for a consumer,
+/// unless the user allows that.
+pub(crate) async fn check_expiry(
+    client: &SwarmMq,
+    address: &Address,
+    group: &GroupName,
+    idle: Duration,
+    discard: Discard,
+) -> Outcomes<()> {
+    let info = addresses::info(client, address).await?;
+    let Some(known) = info.groups.iter().find(|known| known.name == *group) else { return Ok(()) };
+    let ends_sooner = match known.lifetime {
+        Lifetime::Permanent => true,
+        Lifetime::Temporary => false,
+        Lifetime::Idle(present) => idle < present,
+    };
+    if !ends_sooner || known.consumers > 0 || known.lag_messages == 0 {
+        return Ok(());
+    }
+    let (unread, idle) = (messages(known.lag_messages), parse::time_span(idle));
+    let action =
+        format!("remove group {group} of {address} with {unread}, after {idle} without a consumer");
+    discard.allow(action).await
+}
+
+/// The groups that a new `address` would get, each as `GROUP of WILDCARD`.
+pub(crate) async fn inherited_by(client: &SwarmMq, address: &Address) -> Outcomes<Vec<String>> {
+    let mut all = Vec::new();
+    for wildcard in addresses::wildcards(client).await?.iter().filter(|it| it.matches(address)) {
+        let groups = definition(client, wildcard).await?.into_iter().flat_map(|info| info.groups);
+        all.extend(groups.map(|group| format!("{} of {wildcard}", group.name)));
+    }
+    Ok(all)
 }
 
 /// Settings and groups of `address`, if it exists. They are known also while shards do not respond.

@@ -54,6 +54,10 @@ fn exported_definitions_make_another_cluster_equal() {
     fs::write(second.path("all.toml"), &wanted).unwrap();
     run(&second, "apply all.toml --dry-run");
     assert!(export(&second) == empty && wanted != empty);
+    let cut = second.path("cut.toml");
+    fs::write(&cut, &wanted[..wanted.rfind("\n[").unwrap()]).unwrap();
+    let pruned = second.run(&["apply", cut.to_str().unwrap(), "--prune", "--yes"]);
+    fails(&pruned, 2, &["an export that was cut off"]);
     let unconfirmed = second.run(&["apply", "all.toml", "--keyrings", "keys", "--json"]);
     fails_as_json(&unconfirmed, 1, "not_confirmed", &["history.max_age=10d"]);
     assert_eq!(export(&second), empty);

@@ -48,3 +48,43 @@ fn a_temporary_group_takes_the_backlog_only_from_the_start() {
     let taken = json(&dev, "recv jobs --temporary --from start -n 1 --timeout 60");
     assert_eq!(taken["body"], "early");
 }
+
+#[test]
+fn a_worker_does_not_join_the_group_of_a_short_look_unless_it_is_warned() {
+    let dev = Dev::up_in_plain_text();
+    json(&dev, "send jobs job --count 3");
+    json(&dev, "recv jobs --temporary --from start -n 1 --timeout 60");
+    let joined = run(&dev, "recv jobs --group temporary -n 1 --timeout 60");
+    assert!(errors(&joined).contains("is temporary"), "{}", errors(&joined));
+
+    json(&dev, "recv jobs -n 1 --timeout 60");
+
+    let listed = json(&dev, "group ls jobs");
+    let first = &listed["groups"][0];
+    assert_eq!([&first["name"], &first["lifetime"]], ["default", "permanent"]);
+}
+
+#[test]
+fn an_expiry_for_a_group_with_unread_messages_needs_discard() {
+    let dev = Dev::up_in_plain_text();
+    json(&dev, "group create jobs g");
+    json(&dev, "group set jobs g --expire-after 2h");
+    json(&dev, "send jobs job --count 3");
+    json(&dev, "group set jobs g --expire-after 3h");
+    fails(&run(&dev, "group set jobs g --expire-after 1h"), 1, &["3 messages", "--discard"]);
+    assert_eq!(json(&dev, "group ls jobs")["groups"][0]["expire_after_seconds"], 10_800.0);
+    json(&dev, "group set jobs g --expire-after 1h --discard --yes");
+}
+
+#[test]
+fn a_restored_copy_goes_to_the_groups_of_a_wildcard_only_after_a_yes() {
+    let dev = Dev::up_in_plain_text();
+    json(&dev, "group create shop.> workers");
+    json(&dev, "send shop.orders job");
+    json(&dev, "backup create --to backups");
+    let restore = |name: &str| format!("restore --from backups --address shop.orders --as {name}");
+    fails(&run(&dev, &restore("shop.copy")), 1, &["workers of shop.>", "--yes"]);
+    json(&dev, &restore("copy"));
+    json(&dev, &restore("shop.copy --yes"));
+    assert_eq!(groups_of(&dev, "shop.copy"), ["workers"]);
+}

@@ -31,7 +31,8 @@ pub(super) fn of(
             all.push(format!("remove {}", counted(removed as u64, noun)));
         }
     }
-    if discard && count(["address", "set"]) + count(["group", "create"]) > 0 {
+    let may_delete = [["address", "set"], ["group", "create"], ["group", "set"]];
+    if discard && may_delete.into_iter().any(|command| count(command) > 0) {
         all.push("let them delete or skip messages".to_owned());
     }
     for step in steps.iter().filter(|step| step[0] == "settings") {

@@ -39,6 +39,11 @@ use crate::support::{
 /// Limit of a file, in bytes: about 670 for each of 100,000 addresses.
 const FILE_BYTES_MAX: usize = 64 << 20;
 
+/// The first and the last line of an export in TOML, whose beginning is valid by itself.
+const FIRST_LINE: &str =
+    "# swarmmq export: `apply` refuses this file without its line about the end";
+const LAST_LINE: &str = "# end of swarmmq export";
+
 /// Arguments of `apply`.
 #[derive(Args, Clone, Debug)]
 pub(crate) struct ApplyArgs {
@@ -110,9 +115,11 @@ pub(crate) async fn export(target: &Target, as_json: bool) -> Outcomes<u8> {
     if all.settings.is_none() {
         note("this has only the addresses that you see: settings and principals need admin:*");
     }
-    match as_json {
-        true => print(&all),
-        false => print_line(toml::to_string(&all).expect("its keys are texts").trim_end()),
+    if as_json {
+        print(&all);
+    } else {
+        let tables = toml::to_string(&all).expect("its keys are texts");
+        print_line(format!("{FIRST_LINE}\n{tables}\n{LAST_LINE}"));
     }
     Ok(0)
 }
@@ -216,7 +223,9 @@ impl ApplyArgs {
     /// The command, so that it does not ask again.
     fn unasked(&self, step: &Step) -> Step {
         let more: &[&str] = match [step[0].as_str(), step[1].as_str()] {
-            ["address", "set"] | ["group", "create"] if self.discard => &["--discard", "--yes"],
+            ["address", "set"] | ["group", "create" | "set"] if self.discard => {
+                &["--discard", "--yes"]
+            }
             ["settings", "set"] | [_, "rm" | "remove"] => &["--yes"],
             _ => &[],
         };
@@ -316,6 +325,13 @@ fn read(path: &Path) -> Outcomes<Definitions> {
     };
     let text = swarmmq_text::read_file(path, FILE_BYTES_MAX);
     let text = text.map_err(|error| invalid(error.to_string()))?;
+    let count = |mark: &str| text.lines().filter(|line| line.trim_end() == mark).count();
+    if count(FIRST_LINE) > count(LAST_LINE) {
+        return Err(Failure::usage(
+            format!("{} is an export that was cut off", path.display()),
+            format!("export it again; if it is complete, add the line `{LAST_LINE}`"),
+        ));
+    }
     match path.extension().is_some_and(|it| it == "json") {
         true => serde_json::from_str(&text).map_err(|error| invalid(error.to_string())),
         false => toml::from_str(&text).map_err(|error| invalid(error.to_string())),

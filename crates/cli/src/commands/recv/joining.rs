@@ -80,9 +80,9 @@ fn options(args: &RecvArgs) -> SubscribeOptions {
     let credit_max =
         if args.exec.is_some() { (args.parallel + exec::NOT_RUN_MAX).into() } else { CREDIT_MAX };
     SubscribeOptions::default()
+        .lifetime(args.lifetime.lifetime())
         .group(args.group())
         .start(args.from)
-        .lifetime(args.lifetime.lifetime())
         // The checks of the command have refused what the user does not allow.
         .discard(true)
         // Commands may run for long, so a message is fetched only when a command can start.

@@ -13,7 +13,9 @@ pub(crate) mod reply;
 use std::time::Duration;
 
 use clap::Args;
-use swarmmq_client::{Address, ConnectionEvents, ConnectionState, Consumer, Error, KeyId, SwarmMq};
+use swarmmq_client::{
+    Address, ConnectionEvents, ConnectionState, Consumer, Error, KeyId, SubscribeOptions, SwarmMq,
+};
 use swarmmq_protocol::frame::StartAt;
 use tokio::time::Instant;
 
@@ -48,7 +50,7 @@ pub(crate) struct RecvArgs {
     #[arg(required = true, value_name = "ADDRESS")]
     addresses: Vec<String>,
     /// Consumer group, which is created if needed; its consumers share its messages. Without this:
-    /// `default`, which is not created beside the address's own groups
+    /// `default`, which is not created beside the address's own groups, or `temporary`
     #[arg(long, conflicts_with = "peek")]
     group: Option<String>,
     /// End after this many messages
@@ -109,7 +111,7 @@ fn time_limit(text: &str) -> Result<Duration, String> {
 
 impl RecvArgs {
     fn group(&self) -> &str {
-        self.group.as_deref().unwrap_or("default")
+        self.group.as_deref().unwrap_or(SubscribeOptions::default_group(self.lifetime.lifetime()))
     }
 
     fn parsed_addresses(&self) -> Outcomes<Vec<Address>> {
