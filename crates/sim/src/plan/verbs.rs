@@ -231,7 +231,7 @@ const RECOVERY_TIME: u64 = 5 * SECOND;
 /// Formats of a pretended next release. It differs only in that it can have an address called
 /// [`NEXT_FORMAT_ADDRESS`](swarmmq_catalog::event::NEXT_FORMAT_ADDRESS).
 pub const NEXT_RELEASE: Formats =
-    Formats { oldest: Formats::THIS_BUILD.newest, newest: Formats::THIS_BUILD.newest + 1 };
+    Formats { newest: Formats::THIS_BUILD.newest + 1, ..Formats::THIS_BUILD };
 
 /// The groups of each address.
 pub const GROUPS: [&str; 2] = ["alpha", "beta"];
