@@ -165,9 +165,7 @@ impl Connection {
         routing_key: &str,
         arguments: Table,
     ) -> Result<(), Error> {
-        let Some(found) = self.host.find_exchange(exchange).await? else {
-            return self.find(queue).await.map(drop);
-        };
+        let Some(found) = self.host.find_exchange(exchange).await? else { return Ok(()) };
         let routing_key = routing_key.to_owned();
         let binding = Binding { exchange: found.exchange.id, routing_key, arguments };
         if self.change_bindings(queue, |all| all.remove(&binding)).await? == Some(true) {

@@ -206,6 +206,8 @@ async fn an_exclusive_queue_is_locked_while_its_owner_lives_and_ends_with_it() {
     cluster.advance(LONG).await;
     assert_eq!(owner.messages("closed").await, Ok(1));
     assert_eq!(other.messages("closed").await, Err(Refusal::ResourceLocked));
+    // RabbitMQ looks for the exchange first.
+    other.queues.unbind("closed", "missing", "#", Table::new()).await.unwrap();
 
     owner.queues.close().await.unwrap();
     killed.client.close().await;

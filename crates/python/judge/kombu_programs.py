@@ -45,7 +45,8 @@ class _Generator:
         ]
         self._places = self._random.sample(self._places, min(4, len(self._places)))
         is_odd = "odd_names" in self._features
-        queues = ["q.1", "q-1", "Q 1/é@" + "n" * 150] if is_odd else ["q1", "q2", "q3"]
+        # The long name is ASCII: otherwise some refusals of RabbitMQ become its internal error.
+        queues = ["q.é", "q-1", "Q 1/e@" + "n" * 150] if is_odd else ["q1", "q2", "q3"]
         self._queues = {name: self._queue_flags() for name in queues[: self._random.randint(1, 3)]}
         kinds = [kind for kind in _KINDS if kind in self._features]
         self._exchanges = {
