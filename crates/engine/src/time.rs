@@ -73,7 +73,7 @@ mod tests {
 
     use super::*;
 
-    /// Found by a newcomer (promise P8): an accepted downtime was in doubt again after a restart.
+    /// Regression test (promise P8): an accepted downtime was in doubt again after a restart.
     #[test]
     fn a_start_resumes_from_the_latest_log_that_knows_all_decisions() {
         let logged = |(decisions, time)| {

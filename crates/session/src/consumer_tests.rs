@@ -559,7 +559,7 @@ fn a_lost_lease_removes_its_message_in_every_stage() {
     assert_eq!(rig.step(Input::Lose(&[8])), [], "others are none of ours");
 }
 
-/// Found by a newcomer: an acknowledgement just after the end of its lease had an unknown outcome.
+/// Regression test: an acknowledgement just after the end of its lease had an unknown outcome.
 #[test]
 fn the_response_decides_for_each_message_of_a_range_also_after_its_lease_is_lost() {
     let mut rig = Rig::holding(&[1, 2, 3]);

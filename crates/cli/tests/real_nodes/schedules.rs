@@ -176,7 +176,7 @@ fn a_schedule_on_a_single_node_follows_a_step_of_the_time() {
     let accepted = step_to(3_600);
     assert!((0..20).any(|_| process.tick() > accepted + 3_000));
 
-    // Found by a newcomer: it was silent until the time had reached its last tick again.
+    // After a step back, the schedule must not wait until the time reaches its last tick again.
     let returned = step_to(0);
     until("a tick of the right time", Duration::from_secs(30), || {
         let stored = lines(&dev.run(&["recv", "ticks", "--peek", "--json"]));

@@ -258,7 +258,7 @@ fn a_worker_that_is_cut_off_has_suspended_its_job_when_the_next_attempt_begins()
     }
 }
 
-/// Found by a newcomer: the job ran on unguarded, or stayed suspended for ever.
+/// Regression test: the job ran on unguarded, or stayed suspended for ever.
 #[test]
 fn a_worker_whose_guard_is_killed_stops_its_job_and_counts_no_failure() {
     let dev = start(&["--lease", "10m"]);
@@ -307,7 +307,7 @@ fn the_jobs_of_a_worker_that_was_frozen_keep_the_rate_of_their_group() {
     assert!(later.len() == 3 && later.iter().zip(0..).all(|(at, n)| *at >= n.into()), "{later:?}");
 }
 
-/// Found by a newcomer: it waited 30 s for the settlement, whatever signals it got.
+/// Regression test: it waited 30 s for the settlement, whatever signals it got.
 #[test]
 fn a_worker_that_is_stopped_during_an_outage_soon_exits() {
     let dev = start(&["--lease", "10m"]);

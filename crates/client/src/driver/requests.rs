@@ -714,7 +714,7 @@ mod tests {
         assert_eq!(code_and_outcome(result.try_recv().unwrap()), ("exists", Outcome::Unknown));
     }
 
-    /// Found when a freshly started node refused a request, and the program got a failure.
+    /// Regression test: a freshly started node refused a request, and the program got a failure.
     #[test]
     fn a_request_is_repeated_while_the_node_still_learns_the_cluster_state() {
         let mut requests = requests();

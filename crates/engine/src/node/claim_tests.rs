@@ -453,8 +453,7 @@ fn a_new_leader_does_not_wait_for_consumers_that_left_without_messages() {
     assert_eq!(cluster.deliveries(other).len(), 1);
 }
 
-/// Regression test (seed 9004483): a leader heard of a later term, whose leader then served its
-/// consumers.
+/// Regression test: a leader heard of a later term, whose leader then served its consumers.
 ///
 /// When its link to that leader was cut, it served them itself again, with messages that the later
 /// term had already delivered.

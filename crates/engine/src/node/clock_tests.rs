@@ -298,7 +298,7 @@ fn a_check_counts_what_an_accepted_jump_ends() {
     assert_eq!(story.kept().0, 7 - 3);
 }
 
-/// Promise P9. Found by a newcomer: the clocks jumped again while the command asked.
+/// Promise P9. Regression test: the clocks jumped again while the command asked.
 #[test]
 #[ignore = "long"]
 fn no_more_is_accepted_than_was_counted() {
@@ -328,7 +328,7 @@ fn no_more_is_accepted_than_was_counted() {
     }
 }
 
-/// Promises P8 and P9. Found by newcomers: clocks that had just returned were accepted as they had
+/// Promises P8 and P9. Regression test: clocks that had just returned were accepted as they had
 /// been, and the command could succeed without an effect.
 #[test]
 #[ignore = "long"]
@@ -365,7 +365,7 @@ fn clocks_that_change_around_an_acceptance_leave_it_refused_or_done_as_counted()
     assert!(is_refused(&story.respond(request)));
 }
 
-/// Promise P9. Found by a newcomer: more expired while the command asked.
+/// Promise P9. Regression test: more expired while the command asked.
 #[test]
 fn an_acceptance_counts_again_but_not_what_was_sent_since() {
     for is_downtime in [false, true] {
@@ -389,7 +389,7 @@ fn an_acceptance_counts_again_but_not_what_was_sent_since() {
     }
 }
 
-/// Promise P8. Found by a newcomer: only the jump was named, and accepting it counted both.
+/// Promise P8. Regression test: only the jump was named, and accepting it counted both.
 #[test]
 fn a_jump_after_a_downtime_in_doubt_is_reported_with_it() {
     let mut story = Aging::new(1);
@@ -488,7 +488,7 @@ fn a_wrong_start_after_a_true_downtime_ages_no_message_from_between_them() {
     assert_eq!(Vec::from_iter(ages), [33, 2, 1], "in tens of seconds");
 }
 
-/// Found by the simulator (promise P7): the step also aged what was stored after the jump, so a
+/// Regression test (promise P7): the step also aged what was stored after the jump, so a
 /// message of a minute ago expired.
 #[test]
 fn a_step_ahead_ages_only_what_is_older_than_the_jump() {
@@ -522,7 +522,7 @@ fn a_step_ahead_ages_only_what_is_older_than_the_jump() {
     }
 }
 
-/// Found by the simulator (promise P7): what was stored after a jump back did not age in a later
+/// Regression test (promise P7): what was stored after a jump back did not age in a later
 /// downtime, and was delivered after its end.
 #[test]
 fn a_downtime_ages_what_was_stored_while_the_clocks_were_behind() {
@@ -564,7 +564,7 @@ fn messages_age_across_a_change_of_the_leader_while_a_downtime_is_hidden() {
     assert!(age.abs_diff(passed) < Duration::from_secs(2), "{age:?} after {passed:?}");
 }
 
-/// Found by the simulator (promise P7): a new leader that had not heard of a step took it back and
+/// Regression test (promise P7): a new leader that had not heard of a step took it back and
 /// made it again, which ended a delay early.
 #[test]
 fn a_node_makes_a_step_as_soon_as_it_is_in_a_log() {
@@ -707,7 +707,7 @@ impl Outages {
 /// What the clocks show of a downtime: never set, reset, a saved time, or too little.
 const SHOWN_MS: [i64; 4] = [-DAYS_20, -20_000, 5_000, 200_000];
 
-/// Found by a newcomer (promise P7): machines had restored a saved time, and its correction made
+/// Regression test (promise P7): machines had restored a saved time, and its correction made
 /// messages expire that were sent seconds ago.
 #[test]
 #[ignore = "long"]
@@ -739,7 +739,7 @@ fn nothing_ends_early_after_two_starts_with_clocks_that_hide_time() {
     }
 }
 
-/// Found by a newcomer (promise P7): a node that had been away continued from its old log, and set
+/// Regression test (promise P7): a node that had been away continued from its old log, and set
 /// the time of the others back. The step ahead that followed deleted messages of seconds ago.
 #[test]
 #[ignore = "long"]
@@ -772,7 +772,7 @@ fn a_start_continues_from_the_latest_log_although_a_node_has_an_old_one() {
     }
 }
 
-/// Found by a newcomer (promise P7): it had confirmed the clocks of the start.
+/// Regression test (promise P7): `clock accept` confirmed the clocks of the start.
 #[test]
 fn an_accept_around_a_start_lets_no_correction_age_what_is_younger() {
     for is_before in [true, false] {
@@ -789,7 +789,7 @@ fn an_accept_around_a_start_lets_no_correction_age_what_is_younger() {
     }
 }
 
-/// Found by a newcomer (promise P7): the grace time was over before the cluster ran.
+/// Regression test (promise P7): the grace time was over before the cluster ran.
 #[test]
 #[ignore = "long"]
 fn the_grace_time_of_a_start_begins_with_a_majority() {
@@ -802,7 +802,7 @@ fn the_grace_time_of_a_start_begins_with_a_majority() {
     }
 }
 
-/// Found by a newcomer (promise P7): what was sent since the start had become older than it.
+/// Regression test (promise P7): what was sent since the start had become older than it.
 #[test]
 fn a_correction_that_is_taken_back_too_far_and_made_again_ages_nothing_younger() {
     let mut outages = Outages::new(3);
@@ -813,7 +813,7 @@ fn a_correction_that_is_taken_back_too_far_and_made_again_ages_nothing_younger()
     outages.check("taken back");
 }
 
-/// Found by a newcomer: it took the downtime back, after it had heard only one other clock.
+/// Regression test: the node took the downtime back after it had heard only one other clock.
 #[test]
 fn a_node_that_boots_late_with_its_saved_time_takes_no_downtime_back() {
     let mut outages = Outages::new(3);
@@ -916,7 +916,7 @@ impl Boots {
     }
 }
 
-/// Three rounds of newcomers found messages that expired early, each after another order of boots.
+/// Regression test: messages expired early after several different orders of boots.
 #[test]
 #[ignore = "long"]
 fn nothing_ends_early_in_any_order_of_boots_with_clocks_that_are_behind() {
@@ -962,7 +962,7 @@ fn clocks_count_after_the_grace_time_of_a_start_unless_they_were_behind_the_log(
     assert_eq!(outages.story.kept().1, 0, "a later jump is no downtime, and ages everything");
 }
 
-/// Found by the soak: it held up its key until the downtime counted.
+/// Regression test: an expired message held up its key until the downtime counted.
 #[test]
 fn an_expired_message_holds_up_its_key_only_if_a_downtime_puts_its_age_in_doubt() {
     let mut story = Aging::new(1);

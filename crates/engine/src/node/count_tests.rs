@@ -145,7 +145,7 @@ impl Cluster {
     }
 }
 
-/// Found by the soak (promise P4): the leases of 60 groups ended together, in steps of 2.6 s.
+/// Regression test (promise P4): the leases of 60 groups ended together, in steps of 2.6 s.
 #[test]
 fn many_leases_end_in_small_steps_and_their_groups_take_turns() {
     let (mut cluster, _, client) = backlog(1, 16, &["g", "h", "i"]);
@@ -163,7 +163,7 @@ fn many_leases_end_in_small_steps_and_their_groups_take_turns() {
     });
 }
 
-/// Found by `cargo x greed --seed 93` (promise P4): 100 groups leased their backlogs in one step.
+/// Regression test (promise P4): 100 groups leased their backlogs in one step.
 #[test]
 fn the_groups_of_an_address_lease_their_backlogs_in_steps() {
     let names = Vec::from_iter((0..32).map(|number| format!("g{number}")));
@@ -280,7 +280,7 @@ fn crowd(cluster: &mut Cluster, shard: ShardId, gateway: NodeId, count: usize) {
     cluster.until("all are back", Duration::from_secs(10), |it| it.returned(gateway) == [count]);
 }
 
-/// Found by the soak (promise P4): each consumer that joined or left walked all others and their
+/// Regression test (promise P4): each consumer that joined or left walked all others and their
 /// leases. After a failover, one principal's subscriptions stopped node after node for seconds.
 #[test]
 #[cfg(debug_assertions)]
@@ -296,7 +296,7 @@ fn a_consumer_costs_the_same_beside_few_and_many_others() {
     }
 }
 
-/// Found by the soak (promise P4): each new group copied and visited all others of its address.
+/// Regression test (promise P4): each new group copied and visited all others of its address.
 #[test]
 fn a_new_group_costs_the_same_beside_few_and_many_others() {
     let allocations = |count: usize| {
@@ -318,7 +318,7 @@ fn a_new_group_costs_the_same_beside_few_and_many_others() {
     assert!(many <= few + 3, "{few} and {many}");
 }
 
-/// Found by the soak: lists kept the size of their largest burst, 19 MB after one attack.
+/// Regression test: lists kept the size of their largest burst, 19 MB after one attack.
 #[test]
 fn a_burst_of_subscriptions_leaves_no_memory_behind() {
     let kept_bytes = |rounds| {

@@ -169,7 +169,7 @@ fn only_begun_messages_count_a_failed_attempt() {
     assert_eq!(offsets(&world.deliveries(client)), (1..20).collect::<Vec<_>>());
 }
 
-/// Found by the search with verbs (promise P2): the node closed all connections when its time was
+/// Regression test (promise P2): the node closed all connections when its time was
 /// set, and took a consumer that came back late for one that its first message had killed.
 #[test]
 fn a_connection_that_the_node_closes_counts_no_failure() {
@@ -207,7 +207,7 @@ fn a_crash_with_several_jobs_makes_suspects_and_no_dead_letters() {
     assert_eq!(dead_letters(&world), ["0"]);
 }
 
-/// Found by the simulator: a consumer died while it changed its gateway. It had two connections,
+/// Regression test: a consumer died while it changed its gateway. It had two connections,
 /// and each gateway presumed that the application had begun a message.
 #[test]
 fn a_dead_consumer_with_two_gateways_counts_one_failed_attempt() {
@@ -232,7 +232,7 @@ fn a_dead_consumer_with_two_gateways_counts_one_failed_attempt() {
     assert_eq!(failures, [1, 0, 0]);
 }
 
-/// Found by the search with verbs: a message that only waited in a buffer became a dead letter.
+/// Regression test: a message that only waited in a buffer became a dead letter.
 #[test]
 fn a_silent_consumer_counts_one_failed_attempt_unless_it_reports_what_it_begins() {
     for reports_begun in [false, true] {

@@ -1,4 +1,4 @@
-//! Regression tests for bugs that the simulator found. Each comment describes the bug.
+//! Regression tests for rare orders of faults and messages. Each comment describes the bug.
 
 use super::*;
 use swarmmq_protocol::frame::Peek;

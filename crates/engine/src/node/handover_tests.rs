@@ -209,7 +209,7 @@ fn an_acknowledgement_from_before_a_seek_is_not_confirmed_after_it() {
     assert!(come_back(&mut cluster, client.0, &item).1);
 }
 
-/// Promise P2, rule B26. Found by a newcomer: each new leader waited a whole spacing.
+/// Promise P2, rule B26. Regression test: each new leader waited a whole spacing.
 #[test]
 fn a_new_leader_continues_a_rate_where_the_previous_one_has_left_it() {
     let mut cluster = without_planner(3);

@@ -381,7 +381,7 @@ fn a_journal_gets_what_it_dropped_as_soon_as_its_disk_has_space() {
     assert!(counts[0][1] < counts[0][0] && counts[1][1] == counts[1][0], "{counts:?}");
 }
 
-/// Found by the soak: each shard filled its list of arrivals for hours.
+/// Regression test: each shard filled its list of arrivals for hours.
 #[test]
 fn a_leader_remembers_where_messages_came_from_only_while_they_are_stored() {
     let mut cluster = settled(3);

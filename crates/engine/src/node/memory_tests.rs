@@ -180,7 +180,7 @@ fn a_principal_that_fills_its_share_at_once_does_not_make_a_leader_busy_for_anot
     assert_eq!(small.send(&mut bob, &counts), [].into());
 }
 
-/// Promise P6. Found by the simulator: it was refused for up to 3 s, and then paused for 1.5 s.
+/// Promise P6. Regression test: the producer was refused for up to 3 s, then paused for 1.5 s.
 #[test]
 fn a_producer_that_has_filled_the_memory_too_fast_is_served_within_two_seconds() {
     let mut small = Small::with(3, 16 * BUDGET_BYTES);

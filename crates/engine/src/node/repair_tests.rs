@@ -517,8 +517,7 @@ fn data_that_the_only_replica_has_lost_is_still_reported_after_a_restart() {
     assert_eq!(fetch_all(&mut cluster, "h"), sent - 10);
 }
 
-/// Found bug: the disk was never read again, because by then the dead letter lacked the bytes (sim,
-/// `--standard`, seed 7000128).
+/// Found bug: the disk was never read again, because by then the dead letter lacked the bytes.
 #[test]
 fn a_message_that_became_a_dead_letter_while_it_was_misread_is_read_again() {
     let (mut cluster, sent) = laden(1);

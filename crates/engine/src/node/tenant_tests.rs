@@ -335,7 +335,7 @@ fn status_says_that_no_address_fits_when_messages_have_filled_the_index() {
     }
 }
 
-/// Found by a trial: empty addresses were a second share, which came out of that of the others.
+/// Regression test: empty addresses were a second share, which came out of that of the others.
 #[test]
 fn addresses_and_messages_of_a_principal_fill_one_share() {
     const ADDRESS_BYTES: u64 = 2048 * (1 + SHARDS as u64);
@@ -759,7 +759,7 @@ fn open_requests_count_for_their_principal_also_when_their_connection_has_closed
     assert_eq!(code(&world.request(eve.connection, &skip(&eve))), None);
 }
 
-/// Found by the soak (promise P4): requests that are cheap to read and costly for each shard kept
+/// Regression test (promise P4): requests that are cheap to read and costly for each shard kept
 /// all leaders busy, and the publishes of others took seconds.
 #[test]
 fn the_operations_of_a_principal_ask_the_shards_a_window_at_a_time() {

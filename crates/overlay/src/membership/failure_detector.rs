@@ -740,7 +740,7 @@ mod tests {
 
     /// A node restarted while another had been cut off for long. It first received a heartbeat of
     /// that one which was 25 s old, then the current one, which seemed implausibly high. It
-    /// considered a running node dead for seconds (seed 9000742).
+    /// considered a running node dead for seconds.
     #[test]
     fn an_outdated_first_heartbeat_does_not_make_the_current_one_implausible() {
         let mut fresh = FailureDetector::new(at(0));

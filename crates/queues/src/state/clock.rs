@@ -228,7 +228,7 @@ mod tests {
             let now = stop + month - step_ms;
             state.set_clock(WallTime(now), -(step_ms as i64), Doubt::default());
             let queue = state.queues.values_mut().next().unwrap();
-            assert_eq!(check_out(queue, &name, now + 1_999), []);
+            assert_eq!(check_out(queue, &name, now + 1_999), [0_u64; 0]);
             assert_eq!(check_out(queue, &name, now + 2_000), [0]);
         }
     }
@@ -248,11 +248,11 @@ mod tests {
         state.set_clock(WallTime(stop + day), 0, Doubt { downtime, ..Doubt::default() });
         state.set_clock(WallTime(stop), -(day as i64), Doubt::default());
         let queue = state.queues.values_mut().next().unwrap();
-        assert_eq!(check_out(queue, &name, pause.until.0 - 1), []);
+        assert_eq!(check_out(queue, &name, pause.until.0 - 1), [0_u64; 0]);
         assert_eq!(check_out(queue, &name, pause.until.0), [0]);
     }
 
-    /// Found by the simulator (promise P7): messages outlived their time to live by the lag of a
+    /// Regression test (promise P7): messages outlived their time to live by the lag of a
     /// new leader.
     #[test]
     fn what_is_younger_than_a_jump_ages_by_all_of_a_step_but_that_jump() {
@@ -365,7 +365,7 @@ mod tests {
         }
     }
 
-    /// Found by a newcomer (promise P7): a small step moved the last messages before a start behind
+    /// Regression test (promise P7): a small step moved the last messages before a start behind
     /// it. When the clocks then came back by two hours, these aged by that a second time.
     #[test]
     fn no_order_of_steps_leaves_anything_older_than_it_is_once_the_clocks_have_returned() {

@@ -694,7 +694,7 @@ mod tests {
     use super::*;
     use crate::plan::Plan;
 
-    /// Seed 9003961, shard 9: a leader was paused for 5 s, and learned only then which replicas had
+    /// Regression test: a leader was paused for 5 s, and learned only then which replicas had
     /// voted before.
     #[test]
     fn an_empty_voter_is_a_violation_unless_the_leader_is_outdated() {

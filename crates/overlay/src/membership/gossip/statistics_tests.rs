@@ -304,7 +304,7 @@ fn believed_permille(bed: &mut Testbed, seconds: u64) -> u64 {
     wrong * 1_000 / all
 }
 
-/// Seed 181 of the simulator: by chance five of a hundred datagrams were lost, and nodes assumed
+/// Regression test: by chance five of a hundred datagrams were lost, and nodes assumed
 /// that loss for minutes. Packets avoided a healthy link and moved between several equally good
 /// paths.
 #[test]
