@@ -1,10 +1,12 @@
 //! A step of a pipeline: receives orders and sends an invoice for each.
 //!
-//! **Guarantee.** An order is acknowledged only after its invoice is durable. Every order therefore
-//! leads to an invoice, whatever crashes. It may lead to two: the acknowledgement and the send are
-//! separate steps. After a crash between them, or a `send` with an unknown outcome, the order is
-//! delivered again. So each invoice names its order, and the receiver can drop duplicates as
-//! `idempotent_sink.rs` does.
+//! **Guarantee.** Every order leads to one invoice, whatever crashes. An order is acknowledged only
+//! after its invoice is durable. After a crash between those steps, or a `send` with an unknown
+//! outcome, the order is delivered again. Its id is the deduplication key of the invoice, so the
+//! cluster does not store a second one.
+//!
+//! **Limit.** The cluster remembers that key while the invoice is stored, and then for the
+//! `--dedup-window` of `shop.invoices`, 24 hours by default.
 //!
 //! ```sh
 //! swarmmq dev up --nodes 1 && eval "$(swarmmq dev env)"
@@ -33,8 +35,8 @@ async fn main() -> Result<(), Box<dyn Error>> {
                     println!("{} -> {}", order.id, receipt.id);
                     order.ack().await
                 }
-                // Failed or unknown: the order is delivered again. If the outcome was unknown,
-                // there may be two invoices.
+                // Failed or unknown: the order is delivered again. If the invoice was stored, the
+                // next `send` returns its id and stores nothing.
                 Err(error) => {
                     println!("{}: {error}", order.id);
                     order.retry_in(None, "the invoice could not be sent").await
@@ -42,7 +44,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
             },
         };
         // Lease lost or outcome unknown: the order is either settled or delivered again. Its
-        // invoice exists in both cases.
+        // invoice is stored once in both cases.
         if let Err(error) = settled {
             println!("{}: {error}", order.id);
         }
@@ -51,10 +53,14 @@ async fn main() -> Result<(), Box<dyn Error>> {
 }
 
 /// The invoice for an order. It has the order's key, so that invoices of one customer can keep
-/// their order. A header contains the order's message id, which is the same in every delivery.
+/// their order. The order's message id is the same in every delivery. It is the deduplication key,
+/// and also a header, because receivers do not get deduplication keys.
+///
+/// An address with several shards refuses a message that has both kinds of key.
 fn invoice(order: &Received) -> Option<Message> {
     let text = std::str::from_utf8(&order.body).ok()?;
     let message = Message::new("shop.invoices", format!("invoice for {text}"))
+        .dedup_key(order.id.to_string())
         .header("order", order.id.to_string());
     Some(match &order.key {
         Some(key) => message.key(key.clone()),

@@ -1,10 +1,11 @@
 //! Performs an action once per invoice, even if the invoice is delivered or sent more than once.
 //!
 //! The queue delivers an invoice again after a crash between the action and its acknowledgement. A
-//! pipeline may also send an invoice twice (`consume_transform_produce.rs`). The solution is the
-//! same for both: **store the action together with the id of its cause, atomically**, and check for
-//! the id first. In a database this is one transaction with a unique column. Here it is one line of
-//! a file. A crash leaves a whole synced line, or a partial one that the next start removes.
+//! pipeline can also send an invoice twice, if it repeats an order after the deduplication window
+//! (`consume_transform_produce.rs`). The solution is the same for both: **store the action together
+//! with the id of its cause, atomically**, and check for the id first. In a database this is one
+//! transaction with a unique column. Here it is one line of a file. A crash leaves a whole synced
+//! line, or a partial one that the next start removes.
 //!
 //! ```sh
 //! swarmmq dev up --nodes 1 && eval "$(swarmmq dev env)"
