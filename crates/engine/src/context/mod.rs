@@ -47,15 +47,15 @@ use crate::{
     wire::packet::Class,
 };
 
-/// The time, the shards, and what all components may know. Each field has one component that
-/// changes it; the others read it.
+/// The time, the shards, and what all components may know. The comment of a field names the
+/// components that change it; the others only read it.
 #[derive(Debug)]
 pub(crate) struct Context {
     /// Time of the input that is being handled.
     pub(crate) now: Now,
     /// What the wall clocks of a majority show, right or wrong. `None`: they are in dispute.
     pub(crate) wall_clocks: Option<WallTime>,
-    /// What of that the cluster does not believe yet.
+    /// Clock jumps and downtime that are not yet accepted.
     pub(crate) doubt: Doubt,
     /// Changes only when the operator replaces keys, addresses or limits.
     pub(crate) config: Config,
@@ -73,7 +73,7 @@ pub(crate) struct Context {
     pub(crate) stored: Stored,
     /// Load of all shards. Changed by `leader`, and by `Node` as other nodes report it.
     pub(crate) loads: Loads,
-    /// What users feel. Changed by `Node`, as all nodes report it.
+    /// Service level indicators. Changed by `Node`, as all nodes report it.
     pub(crate) indicators: Indicators,
     /// The node is about to stop and takes no new work.
     pub(crate) is_draining: bool,

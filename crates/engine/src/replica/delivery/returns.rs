@@ -123,7 +123,7 @@ impl Returns {
         if oldest.is_none() || oldest != items.first().map(|first| (key, lease(first))) {
             return Vec::new();
         }
-        // Another event can begin with the same lease. It then stands in for this one.
+        // Another event can begin with the same lease. Count it as the commit of this proposal.
         let (owner, count, ..) = self.proposed.pop_front().expect("looked at above");
         self.shares.get_mut(&owner).expect("it has paid").uncommitted -= count;
         self.propose(owner, needs)
