@@ -83,7 +83,7 @@ def fill(cluster, count, order, options, distinct):
 
 
 def beside(empty, full, turns):
-    with step(empty, "load without it"), step(full, "load beside it"):
+    with step(empty, "load on the empty cluster"), step(full, "load beside the backlog"):
         figures = by_turns([empty, full], turns, lambda cluster: cluster.measure(0, "total"))
     show(figures, ["without it", "beside it"])
 
@@ -132,9 +132,9 @@ def main():
                 cluster.run("address rm idle.0 --yes")
         else:
             middle = fill(cluster, arguments.messages, arguments.order, arguments.send, arguments.distinct)
-            with step(cluster, "a new group"):
+            with step(cluster, "create a group"):
                 cluster.run("group create backlog other --from start")
-            with step(cluster, "its removal"):
+            with step(cluster, "remove that group"):
                 cluster.run("group rm backlog other --yes")
         if arguments.groups:
             return receive_all(cluster, arguments.messages, arguments.groups)
@@ -155,7 +155,7 @@ def main():
                 beside_reader(empty, cluster, arguments.turns)
             with step(cluster, f"receive {arguments.messages // 50:,}"):
                 cluster.run(f"recv backlog -n {arguments.messages // 50}")
-            with step(cluster, "a seek over half of them"):
+            with step(cluster, "seek past half of the backlog"):
                 cluster.run(f"group seek backlog default --to {middle} --discard --yes")
         with step(cluster, "purge"):
             cluster.run("address purge backlog --yes")

@@ -1,17 +1,16 @@
 #!/usr/bin/env bash
 # measure.sh [PART...]: measures this commit, and writes docs/design/measurements.md and the table
 # of the README. The parts are peers, backlog, backup, adaptive and soak; by default all but the
-# last, which takes six hours.
+# last, which takes two hours.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 page=docs/design/measurements.md program=$PWD/target/release/swarmmq
 
-# write PART: puts standard input between the markers of the page.
+# write PART: puts the figures of target/measured between the markers of the page, as tables.
 write() {
-  local text
-  text=$(cat)
-  [[ -n $text ]]
-  printf '%s\n' '' "$("$program" --version):" '' '```text' "$text" '```' '' >target/part.md
+  local tables
+  tables=$(python3 -B bench/tables.py "$1" <target/measured)
+  printf '%s\n' '' "Measured with $("$program" --version)." '' "$tables" '' >target/part.md
   sed -i -e "/^<!-- $1: computed/,/^<!-- $1: end/{//!d}" -e "/^<!-- $1: computed/r target/part.md" $page
 }
 
@@ -26,24 +25,24 @@ peers() {
 
 backlog() {
   python3 -B bench/backlog.py "$program" >target/measured
-  write backlog <target/measured
+  write backlog
 }
 
 backup() {
   SWARMMQ_TEST_PROGRAM=$program SWARMMQ_TEST_SECONDS=60 SWARMMQ_TEST_RATE=1000 SWARMMQ_NO_SKIPS=1 \
     cargo test --workspace --test real_nodes after_the_loss_of_the_site -- --ignored --nocapture 2>&1 | tee target/measured
-  grep -o 'lag: .*' target/measured | sed 's/; /\n/' | write backup
+  write backup
 }
 
 adaptive() {
   TMPDIR=/dev/shm cargo x lab --adaptive --orders total --program "$program" >target/measured
-  write adaptive <target/measured
+  write adaptive
 }
 
 soak() {
   rm -rf target/soak
-  cargo x soak --hours 6 --program "$program" 2>&1 | tee target/measured
-  grep -E '^([0-9]+ minutes,|rounds |  .*: (flat|GROWS)$)' target/measured | write soak
+  cargo x soak --hours 2 --program "$program" 2>&1 | tee target/measured
+  write soak
 }
 
 git diff --quiet HEAD -- crates Cargo.toml Cargo.lock || { echo "commit the source first" >&2 && exit 2; }

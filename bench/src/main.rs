@@ -1,6 +1,5 @@
 //! Compares SwarmMQ with other brokers under the same load on one machine: `run` measures, `report`
-//! writes tables, plots
-//! and a verdict from the results.
+//! writes tables and plots from the results.
 //!
 //! Not here: results. All tables are computed from the file that `run` wrote.
 
@@ -47,7 +46,7 @@ enum BenchCommand {
     Run(Box<RunArgs>),
     /// Measure how the cost of SwarmMQ scales with one quantity, and print the tables
     Scale(Box<ScaleArgs>),
-    /// Write tables, plots and the verdict from a file of results
+    /// Print tables and the verdict from a file of results, or write tables and plots into a page
     Report {
         /// File that `run --json` wrote
         results: PathBuf,

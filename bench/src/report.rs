@@ -1,5 +1,5 @@
-//! Turns results into a page with tables, plots and a verdict. Every value is computed from the
-//! file of results.
+//! Turns results into tables and plots for a page, and into a verdict on the targets for standard
+//! output. Every value is computed from the file of results.
 
 use std::{fmt::Write as _, fs, path::Path};
 
@@ -13,7 +13,7 @@ use crate::{
     targets::{self, figure},
 };
 
-/// Processors used by other programs above which a run counts as disturbed. On a quiet machine it
+/// CPUs used by other programs above which a run counts as disturbed. On a quiet machine it
 /// is a few hundredths.
 const OTHERS_CORES_MAX: f64 = 0.25;
 /// Number of copies of each message that a cluster writes.
@@ -24,7 +24,6 @@ fn parts(results: &Results) -> Vec<(&'static str, String)> {
     vec![
         ("machine", machine(results)),
         ("rows", rows(results)),
-        ("verdict", verdict(results)),
         ("saturation", loads(results, |load| matches!(load, Load::Saturation { .. }))),
         ("rates", loads(results, |load| matches!(load, Load::Rate { .. }))),
         ("failover", failover(results)),
@@ -32,9 +31,10 @@ fn parts(results: &Results) -> Vec<(&'static str, String)> {
     ]
 }
 
-/// All parts, for standard output.
+/// All parts and the verdict, for standard output.
 pub(crate) fn page(results: &Results) -> String {
-    parts(results).into_iter().map(|(name, text)| format!("## {name}\n\n{text}\n")).collect()
+    let sections = parts(results).into_iter().chain([("verdict", verdict(results))]);
+    sections.map(|(name, text)| format!("## {name}\n\n{text}\n")).collect()
 }
 
 /// Replaces the parts between the markers of a page, and writes the plots into the directory with
@@ -134,7 +134,7 @@ pub(crate) fn cell(spread: Option<Spread>) -> String {
 /// Describes date, machine and number of repetitions.
 pub(crate) fn measured_on(machine: &Machine) -> String {
     format!(
-        "{}: {} processors ({}), {} GiB, Linux {}.\n{} alternating repetitions, {} s of warm-up, {} s measured.\n\n",
+        "{}: {} CPUs ({}), {} GiB, Linux {}.\n{} alternating repetitions, {} s of warm-up, {} s measured.\n\n",
         machine.date,
         machine.processors,
         machine.model,
@@ -178,7 +178,7 @@ fn disturbed(results: &Results) -> String {
         return String::new();
     }
     format!(
-        "**The machine was not quiet:** in {count} of {} runs other programs used\nmore than {OTHERS_CORES_MAX} processors, at most {:.2}.\n\n",
+        "**The machine was not quiet:** in {count} of {} runs other programs used\nmore than {OTHERS_CORES_MAX} CPUs, at most {:.2}.\n\n",
         results.runs.len(),
         others().fold(0.0, f64::max)
     )
@@ -274,30 +274,24 @@ fn wrong(results: &Results, row: &str, load: Load) -> String {
     [sum(|t| t.lost), sum(|t| t.duplicated), out_of_order, sum(|t| t.undelivered)].join(" / ")
 }
 
-/// Limits of the machine as rows of the same table.
+/// Limits of the machine as rows of a table of saturation.
 fn limits_as_lines(results: &Results, load: Load) -> Vec<Vec<String>> {
-    let size = f64::from(load.size().max(1));
-    let blank = || vec!["-".to_owned(); HEAD.len()];
-    let mut lines = Vec::new();
-    let mut add = |name: &str, column: usize, spread: Option<Spread>| {
-        let mut line = blank();
-        line[0] = format!("*limit: {name}*");
-        line[column] = cell(spread);
-        lines.push(line);
-    };
-    let limits = || results.limits.iter();
-    if let Load::Saturation { .. } = load {
-        let disk = limits().map(|limit| limit.disk_mb_per_s * 1e6 / COPIES / size);
-        add("the disk, three copies", 2, Spread::of(disk));
-        add(
-            "loopback, one direction",
-            2,
-            Spread::of(limits().map(|limit| limit.loopback_mb_per_s * 1e6 / size)),
-        );
-    } else {
-        add("loopback round trip", 3, Spread::of(limits().map(|limit| limit.round_trip_us / 1e3)));
+    if !matches!(load, Load::Saturation { .. }) {
+        return Vec::new();
     }
-    lines
+    let size = f64::from(load.size().max(1));
+    let line = |name: &str, per_s: Option<Spread>| {
+        let mut line = vec!["-".to_owned(); HEAD.len()];
+        line[0] = format!("*limit: {name}*");
+        line[2] = cell(per_s);
+        line
+    };
+    let disk = results.limits.iter().map(|limit| limit.disk_mb_per_s * 1e6 / COPIES / size);
+    let loopback = results.limits.iter().map(|limit| limit.loopback_mb_per_s * 1e6 / size);
+    vec![
+        line("the disk, three copies", Spread::of(disk)),
+        line("loopback, one direction", Spread::of(loopback)),
+    ]
 }
 
 fn failover(results: &Results) -> String {
@@ -360,7 +354,7 @@ fn idle(results: &Results) -> String {
         ])
     });
     table(
-        &["row", "nodes", "all nodes, % of a processor", "largest node, MiB"],
+        &["row", "nodes", "all nodes, % of a CPU", "largest node, MiB"],
         lines.collect::<Vec<_>>(),
     )
 }
@@ -470,9 +464,16 @@ mod tests {
         let mut results = results();
         assert!(!machine(&results).contains("not quiet"));
         results.runs[1].figures.other_cores = 1.5;
-        assert!(machine(&results).contains(
-            "in 1 of 3 runs other programs used\nmore than 0.25 processors, at most 1.50"
-        ));
+        assert!(
+            machine(&results)
+                .contains("in 1 of 3 runs other programs used\nmore than 0.25 CPUs, at most 1.50")
+        );
+    }
+
+    #[test]
+    fn the_verdict_is_printed_but_is_no_part_of_a_page() {
+        assert!(page(&results()).contains("## verdict"));
+        assert!(parts(&results()).iter().all(|(_, text)| !text.contains("verdict")));
     }
 
     #[test]
