@@ -36,7 +36,7 @@ groups:
         expr: "rate(swarmmq_connections_refused_total[5m]) > 0"
         for: 15m
         labels: {severity: warning}
-        annotations: {summary: "Clients are refused{{with $labels.kind}}, kind {{.}}{{end}}{{with $labels.instance}}, instance {{.}}{{end}}{{with $labels.node}}, node {{.}}{{end}}{{with $labels.address}}, address {{.}}{{end}}{{with $labels.group}}, group {{.}}{{end}}", runbook: "docs/operate/access.md#see-what-was-refused-and-changed"}
+        annotations: {summary: "Clients are refused{{with $labels.kind}}, kind {{.}}{{end}}{{with $labels.instance}}, instance {{.}}{{end}}{{with $labels.node}}, node {{.}}{{end}}{{with $labels.address}}, address {{.}}{{end}}{{with $labels.group}}, group {{.}}{{end}}", runbook: "docs/operate/access.md#audit-log"}
       - alert: SwarmMQLinkBypassed
         expr: "swarmmq_route_hops != 1"
         for: 10m

@@ -306,7 +306,7 @@ always exact. `swarmmq address info ADDRESS` counts exactly.",
                     "15m",
                     "rate(@[5m]) > 0",
                     "Clients are refused",
-                    "operate/access.md#see-what-was-refused-and-changed",
+                    "operate/access.md#audit-log",
                 )),
             metric(
                 Counter,
