@@ -56,6 +56,7 @@ view! {
         /// Changes with the content, and never returns. 0: the address has had none.
         pub version: u64,
         /// At most [`METADATA_BYTES_MAX`].
+        #[serde(serialize_with = "crate::json::length")]
         pub content: Bytes,
     }
 }

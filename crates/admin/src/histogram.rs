@@ -3,9 +3,9 @@
 
 use std::time::Duration;
 
+use serde::Serialize;
 use swarmmq_codec::encoded_as;
-
-use crate::json::{json_object, shown_as};
+use swarmmq_protocol::shown_as;
 
 /// Upper bounds of the buckets, in microseconds. One more bucket takes everything above.
 pub const BOUNDS_US: [u64; 20] = [
@@ -46,11 +46,19 @@ encoded_as!(Histogram, (Vec<u64>, u64), |this| (this.counts.clone(), this.sum_us
     .len()
     <= BOUNDS_US.len() + 1)
     .then_some(Self { counts, sum_us }));
-shown_as!(Histogram => |this| json_object(&[
-    ("count", this.count().json()),
-    ("p50_us", this.percentile_us(50).json()),
-    ("p99_us", this.percentile_us(99).json())
-]));
+
+#[derive(Serialize)]
+struct HistogramJson {
+    count: u64,
+    p50_us: Option<u64>,
+    p99_us: Option<u64>,
+}
+
+shown_as!(Histogram => |this| HistogramJson {
+    count: this.count(),
+    p50_us: this.percentile_us(50),
+    p99_us: this.percentile_us(99),
+});
 
 impl Histogram {
     /// Counts `time`, `count` times. Returns its bucket.

@@ -3,11 +3,11 @@
 use std::fmt;
 
 use swarmmq_codec::encoded_as;
-use swarmmq_protocol::{id::NodeId, time::WallTime};
+use swarmmq_protocol::{id::NodeId, shown_as, time::WallTime};
 
 use crate::{
     history::{EventId, VectorClock},
-    json::{json_text, names, shown_as, view},
+    json::{names, view},
 };
 
 /// What an override restricts.
@@ -25,7 +25,7 @@ pub enum Subject {
 
 encoded_as!(Subject, String, |this| this.name(), |name| Self::parse(&name)
     .filter(|it| it.name() == name));
-shown_as!(Subject => |this| json_text(&this.name()));
+shown_as!(Subject => |this| this.name());
 
 impl Subject {
     /// The link between two nodes, in both directions.

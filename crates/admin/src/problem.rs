@@ -2,10 +2,11 @@
 //!
 //! Programs and alerts read the kind. The sentences of a [`Problem`] are for people.
 
+use serde::Serialize;
 use swarmmq_codec::record;
-use swarmmq_protocol::id::NodeId;
+use swarmmq_protocol::{id::NodeId, shown_as};
 
-use crate::json::{json_object, names, shown_as};
+use crate::json::names;
 
 names! {
     /// How urgent a [`Problem`] is. `status` lists the most urgent ones first.
@@ -121,14 +122,24 @@ record! {
     }
 }
 
-shown_as!(Problem => |this| json_object(&[
-    ("kind", this.kind.json()),
-    ("severity", this.severity().json()),
-    ("node", this.node.json()),
-    ("what", this.what.json()),
-    ("meaning", this.meaning.json()),
-    ("action", this.action.json())
-]));
+#[derive(Serialize)]
+struct ProblemJson<'a> {
+    kind: ProblemKind,
+    severity: Severity,
+    node: Option<NodeId>,
+    what: &'a str,
+    meaning: &'a str,
+    action: &'a str,
+}
+
+shown_as!(Problem => |this| ProblemJson {
+    kind: this.kind,
+    severity: this.severity(),
+    node: this.node,
+    what: &this.what,
+    meaning: &this.meaning,
+    action: &this.action,
+});
 
 impl Problem {
     /// A problem with the text of its kind, and no advice.

@@ -2,9 +2,9 @@
 //! itself is not here.
 
 use swarmmq_codec::{encoded_as, record, variants};
-use swarmmq_protocol::{id::NodeId, limits::HOPS_MAX};
+use swarmmq_protocol::{id::NodeId, limits::HOPS_MAX, shown_as};
 
-use crate::json::{json_text, shown_as, view};
+use crate::json::view;
 
 view! {
     /// By how much and for how long another path must be cheaper.
@@ -50,7 +50,7 @@ variants! {
     }
 }
 
-shown_as!(RouteWhy => |this| json_text(this.text()));
+shown_as!(RouteWhy => |this| this.text());
 
 impl RouteWhy {
     /// Name in JSON.

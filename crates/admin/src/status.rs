@@ -6,9 +6,12 @@
 use std::collections::BTreeMap;
 
 use swarmmq_codec::{record, variants};
-use swarmmq_protocol::id::{ClusterId, NodeId, ShardId, Term};
+use swarmmq_protocol::{
+    id::{ClusterId, NodeId, ShardId, Term},
+    shown_as,
+};
 
-use crate::json::{json_text, shown_as, view};
+use crate::json::view;
 pub use crate::problem::{Problem, ProblemKind, Severity};
 use crate::roles::ROLE_ROUTER;
 
@@ -29,7 +32,7 @@ variants! {
     }
 }
 
-shown_as!(NodeState => |this| json_text(this.text()));
+shown_as!(NodeState => |this| this.text());
 
 impl NodeState {
     /// Name in JSON.

@@ -28,6 +28,7 @@ pub mod order;
 pub mod policy;
 pub mod principal;
 pub mod range_map;
+mod serialize;
 pub mod shard_set;
 pub mod size;
 pub mod split_mix;

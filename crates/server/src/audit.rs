@@ -3,15 +3,16 @@
 //! synced, so a power cut may lose the latest ones.
 
 use std::{
-    fmt::Write as _,
     fs::{self, File, OpenOptions},
     io::{self, Write as _},
     os::unix::fs::OpenOptionsExt,
     path::{Path, PathBuf},
 };
 
+use serde::Serialize;
+use swarmmq_admin::json::Json;
 use swarmmq_engine::node::AuditRecord;
-use swarmmq_protocol::id::NodeId;
+use swarmmq_protocol::{id::NodeId, time::WallTime};
 
 /// Size limit of one file in bytes; two are kept.
 const BYTES_MAX: u64 = 8 << 20;
@@ -44,8 +45,7 @@ impl AuditLog {
         if records.is_empty() {
             return;
         }
-        let mut text = String::new();
-        records.iter().for_each(|record| put(&mut text, self.node, record));
+        let text = String::from_iter(records.iter().map(|record| line(self.node, record)));
         match self.append(text.as_bytes()) {
             Ok(()) => self.is_failure_logged = false,
             Err(error) => {
@@ -82,44 +82,38 @@ impl AuditLog {
     }
 }
 
-fn put(text: &mut String, node: NodeId, record: &AuditRecord) {
-    let seen = &record.seen;
-    write!(text, "{{\"time_ms\":{},\"node\":{}", record.at.0, node.0)
-        .expect("writing to a string cannot fail");
-    if let Some(source) = seen.source {
-        write!(text, ",\"source\":\"{source}\"").expect("writing to a string cannot fail");
-    }
-    for (name, value) in [
-        ("principal", seen.principal.as_str()),
-        ("verb", seen.verb),
-        ("address", seen.address.as_str()),
-        ("code", seen.outcome.text()),
-    ] {
-        write!(text, ",\"{name}\":\"").expect("writing to a string cannot fail");
-        escape(text, value);
-        text.push('"');
-    }
-    writeln!(text, ",\"count\":{}}}", record.count).expect("writing to a string cannot fail");
+#[derive(Serialize)]
+struct RecordJson<'a> {
+    time_ms: WallTime,
+    node: NodeId,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    source: Option<String>,
+    principal: &'a str,
+    verb: &'a str,
+    address: &'a str,
+    code: &'a str,
+    count: u64,
 }
 
-/// Escapes a string for JSON. Text from unauthenticated clients must not be able to start a new
-/// line.
-fn escape(text: &mut String, value: &str) {
-    for c in value.chars() {
-        match c {
-            '"' | '\\' => text.extend(['\\', c]),
-            c if c.is_control() => {
-                write!(text, "\\u{:04x}", u32::from(c)).expect("writing to a string cannot fail")
-            }
-            c => text.push(c),
-        }
-    }
+fn line(node: NodeId, record: &AuditRecord) -> String {
+    let seen = &record.seen;
+    let object = RecordJson {
+        time_ms: record.at,
+        node,
+        source: seen.source.map(|source| source.to_string()),
+        principal: &seen.principal,
+        verb: seen.verb,
+        address: &seen.address,
+        code: seen.outcome.text(),
+        count: record.count,
+    };
+    object.json() + "\n"
 }
 
 #[cfg(test)]
 mod tests {
     use swarmmq_engine::node::{Audited, Seen};
-    use swarmmq_protocol::{error::Code, principal::Source, time::WallTime};
+    use swarmmq_protocol::{error::Code, principal::Source};
 
     use super::*;
 
@@ -142,7 +136,7 @@ mod tests {
         log.write(&[record("a\"b\\c\nd\u{85}", Some(Code::NotAllowed)), record("till", None)]);
         let text = fs::read_to_string(place.path().join("audit.log")).unwrap();
         let expected = concat!(
-            "{\"time_ms\":7,\"node\":2,\"source\":\"127.0.0.1\",\"principal\":\"a\\\"b\\\\c\\u000ad\\u0085\",",
+            "{\"time_ms\":7,\"node\":2,\"source\":\"127.0.0.1\",\"principal\":\"a\\\"b\\\\c\\nd\\u0085\",",
             "\"verb\":\"publish\",\"address\":\"a\",\"code\":\"not_allowed\",\"count\":3}\n",
             "{\"time_ms\":7,\"node\":2,\"source\":\"127.0.0.1\",\"principal\":\"till\",",
             "\"verb\":\"publish\",\"address\":\"a\",\"code\":\"ok\",\"count\":3}\n",

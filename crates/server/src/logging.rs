@@ -5,7 +5,7 @@ use std::{io, sync::OnceLock};
 
 use swarmmq_admin::{
     history::{Kind, Level, decode_events},
-    json::json_object,
+    json::Json,
 };
 use swarmmq_engine::journal::EventBatch;
 use tracing::{Metadata, level_filters::LevelFilter};
@@ -131,7 +131,7 @@ pub(crate) fn recorded(batch: &EventBatch) {
         let Some((_, event)) = RECORDED.iter().find(|(kind, _)| *kind == body.kind()) else {
             continue;
         };
-        let (node, fields) = (body.peer().map(|node| node.0), json_object(&body.json_fields()));
+        let (node, fields) = (body.peer().map(|node| node.0), body.json());
         match body.level() {
             Level::Info => tracing::info!(event, node, %fields, "{body}"),
             Level::Warning | Level::Error => tracing::warn!(event, node, %fields, "{body}"),

@@ -5,6 +5,7 @@ use swarmmq_admin::history::{
     Body, Event, EventId, Filter, Kind, Measurement, Origin, RouteInputs, RouteState, timeline,
     views_at,
 };
+use swarmmq_admin::json::Json;
 use swarmmq_engine::journal::{Command, EventBatch, Journal, MemoryFiles, Part};
 use swarmmq_overlay::routing::replay::{Rules, replay};
 use swarmmq_protocol::{
@@ -76,7 +77,7 @@ pub(super) fn part(input: &[u8]) -> u64 {
     assert_eq!(responses, [], "no batch damages a journal");
     let events = journal.events(&Filter::of(Kind::ALL)).expect("what was stored can be read");
     for line in timeline(&events) {
-        assert!(!(line.text() + &line.first().json(&[])).contains(char::is_control));
+        assert!(!(line.text() + &line.first().json()).contains(char::is_control));
         mark.note(line.first().body.kind().name());
     }
     mark.note((

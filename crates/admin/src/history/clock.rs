@@ -7,9 +7,9 @@ use std::{collections::BTreeMap, fmt, sync::Arc};
 
 use super::Event;
 use swarmmq_codec::{encoded_as, wrappers};
-use swarmmq_protocol::{id::NodeId, limits::NODES_MAX, time::WallTime};
+use swarmmq_protocol::{id::NodeId, limits::NODES_MAX, shown_as, time::WallTime};
 
-use crate::json::{json_text, shown_as, view};
+use crate::json::view;
 
 /// One process of one node. Each numbers its events anew, so a crash that loses events cannot make
 /// two events share an id.
@@ -37,7 +37,7 @@ encoded_as!(
     |this| ((this.node, this.disk), (this.boot, this.nonce)),
     |((node, disk), (boot, nonce))| Some(Self { node, disk, boot, nonce })
 );
-shown_as!(Origin => |this| json_text(&this.to_string()));
+shown_as!(Origin => |this| format_args!("{this}"));
 
 view! {
     /// Identifies an event. Ids of one disk are ordered as their events happened.
@@ -65,7 +65,7 @@ encoded_as!(VectorClock, Vec<EventId>, |this| this.0.to_vec(), |ids| {
     let is_sorted = ids.is_sorted_by(|a, b| a.writer() < b.writer());
     (is_sorted && ids.len() <= Self::ENTRIES_MAX).then(|| Self(ids.into()))
 });
-shown_as!(VectorClock => |this| this.0.to_vec().json());
+shown_as!(VectorClock => |this| this.entries());
 
 impl VectorClock {
     /// Disks in one clock. Further ones are left out, so their events count as concurrent.
@@ -103,7 +103,7 @@ impl VectorClock {
 pub struct HybridTime(pub u64);
 
 wrappers!(HybridTime);
-shown_as!(HybridTime => |this| this.0.json());
+shown_as!(HybridTime => |this| this.0);
 
 impl HybridTime {
     /// The first hybrid time of a millisecond.

@@ -3,15 +3,17 @@
 //! A later release may add kinds, and fields at the end of a kind. This release skips both.
 
 use bytes::{BufMut, Bytes, BytesMut};
+use serde::Serialize;
 use swarmmq_codec::{DecodeError, Field, Reader};
 use swarmmq_protocol::{
     id::{ConsumerId, MessageId, NodeId, Offset, ShardId, Term},
+    shown_as,
     time::{Instant, WallTime},
 };
 
-use super::{EventId, Flows, HybridTime, Measurement, VectorClock, ViewChange};
+use super::{EventId, Flows, HybridTime, Measurement, Origin, VectorClock, ViewChange};
 use crate::{
-    json::{Json, json_object, json_text, names, view},
+    json::{names, view},
     overrides::{OverrideState, Subject},
     placement::Move,
     route::{Damping, RouteWhy},
@@ -275,7 +277,8 @@ macro_rules! events {
 
         /// What happened. In `old` and `new`, an empty text means that the thing does not exist.
         /// `entry` is index and time of the log entry that made a change.
-        #[derive(Clone, Debug, PartialEq, Eq)]
+        #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+        #[serde(untagged)]
         #[allow(missing_docs, reason = "the meaning of each kind explains its fields")]
         pub enum Body { $(#[doc = $meaning] $variant { $($field: $type),* },)* }
 
@@ -283,13 +286,6 @@ macro_rules! events {
             /// The kind of this event.
             pub const fn kind(&self) -> Kind {
                 match self { $(Self::$variant { .. } => Kind::$variant),* }
-            }
-
-            /// Names of the fields, and their values as JSON.
-            pub fn json_fields(&self) -> Vec<(&'static str, String)> {
-                match self {
-                    $(Self::$variant { $($field),* } => vec![$((stringify!($field), $field.json())),*]),*
-                }
             }
 
             fn encode(&self, out: &mut BytesMut) {
@@ -499,24 +495,34 @@ impl Event {
             other.seen.includes(self.id)
         }
     }
-
-    /// The event as one JSON object, after the fields `first`.
-    pub fn json(&self, first: &[(&str, String)]) -> String {
-        let fields = [
-            ("time_ms", self.time.wall().json()),
-            ("node", self.node().json()),
-            ("kind", self.body.kind().json()),
-            ("level", self.body.level().json()),
-            ("text", json_text(&self.body.to_string())),
-            ("fields", json_object(&self.body.json_fields())),
-            ("process", self.id.process.json()),
-            ("sequence", self.id.sequence.json()),
-            ("seen", self.seen.json()),
-            ("clock_ahead_ms", self.clock_ahead_ms.json()),
-        ];
-        json_object(&[first, &fields].concat())
-    }
 }
+
+#[derive(Serialize)]
+struct EventJson<'a> {
+    time_ms: WallTime,
+    node: NodeId,
+    kind: Kind,
+    level: Level,
+    text: String,
+    fields: &'a Body,
+    process: Origin,
+    sequence: u64,
+    seen: &'a VectorClock,
+    clock_ahead_ms: i64,
+}
+
+shown_as!(Event => |event| EventJson {
+    time_ms: event.time.wall(),
+    node: event.node(),
+    kind: event.body.kind(),
+    level: event.body.level(),
+    text: event.body.to_string(),
+    fields: &event.body,
+    process: event.id.process,
+    sequence: event.id.sequence,
+    seen: &event.seen,
+    clock_ahead_ms: event.clock_ahead_ms,
+});
 
 /// Encodes events. Process and vector clock are left out where they equal those of the event
 /// before.

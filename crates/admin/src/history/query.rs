@@ -130,6 +130,7 @@ view! {
     #[derive(Clone, Debug, Default, PartialEq, Eq)]
     pub struct Page {
         /// For [`decode_events`](super::decode_events).
+        #[serde(serialize_with = "crate::json::length")]
         pub events: Bytes,
         /// For the processes of the `view` events: until when each is known to have run.
         pub ran_until: Vec<(Origin, WallTime)>,

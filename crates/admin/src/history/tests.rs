@@ -8,7 +8,7 @@ use swarmmq_protocol::{
 };
 
 use super::*;
-use crate::status::NodeState;
+use crate::{json::Json, status::NodeState};
 
 fn id(node: u16, sequence: u64) -> EventId {
     EventId { process: Origin { node: NodeId(node), disk: 5, boot: 2, nonce: 9 }, sequence }
@@ -55,8 +55,22 @@ fn recorded_events_stay_readable_and_those_of_a_later_release_are_skipped() {
 }
 
 #[test]
+fn an_event_in_json_has_its_fields_in_a_fixed_order() {
+    let body = Body::Start { version: "1.2.3".to_owned(), boot: 2 };
+    let text = body.to_string();
+    let event = Event { body, ..event(id(1, 4), 0, &[id(2, 7)]) };
+    let expected = [
+        r#"{"time_ms":0,"node":1,"kind":"start","level":"info","#,
+        &format!(r#""text":"{text}","fields":{{"version":"1.2.3","boot":2}},"#),
+        r#""process":"1-00000005-2-0009","sequence":4,"#,
+        r#""seen":[{"process":"2-00000005-2-0009","sequence":7}],"clock_ahead_ms":-3}"#,
+    ];
+    assert_eq!(event.json(), expected.concat());
+}
+
+#[test]
 fn names_that_clients_choose_forge_no_line() {
-    let (principal, empty) = ("x\n\u{1b}[2J\"".to_owned(), String::new);
+    let (principal, empty) = ("x\n\u{1b}[2J\u{9b}\"".to_owned(), String::new);
     let body = Body::Refused {
         principal,
         source: empty(),
@@ -68,8 +82,8 @@ fn names_that_clients_choose_forge_no_line() {
     assert!(!body.to_string().contains(char::is_control));
     assert!(
         Event { body, ..event(id(1, 1), 0, &[]) }
-            .json(&[])
-            .contains(r#""principal":"x\u000a\u001b[2J\"""#)
+            .json()
+            .contains(r#""principal":"x\n\u001b[2J\u009b\"""#)
     );
 }
 

@@ -1,11 +1,9 @@
 //! `message`: shows, cancels, runs and redrives one message, by its id or its name.
 
 use clap::{Args, Subcommand};
+use serde::Serialize;
 use serde_json::json;
-use swarmmq_admin::{
-    dead_letter::DeadLetterRequest,
-    json::{Json, json_object},
-};
+use swarmmq_admin::{dead_letter::DeadLetterRequest, json::Json};
 use swarmmq_client::{
     AdminRequest, AdminResponse, Cancellation, Code, MessageId, MessageState, RunOutcome, Selector,
     StoredMessage, SwarmMq,
@@ -99,6 +97,12 @@ fn id(text: &str) -> Result<MessageId, &'static str> {
     MessageId::parse(text).ok_or("an id has 32 hexadecimal digits and three numbers, with dashes")
 }
 
+#[derive(Serialize)]
+struct MessageJson<'a> {
+    id: MessageId,
+    message: &'a StoredMessage,
+}
+
 /// Runs `message`.
 pub(crate) async fn run(command: &MessageCommand, target: &Target, as_json: bool) -> Outcomes<u8> {
     let client = target.connect(CONNECT_TIME_MAX).await?;
@@ -110,7 +114,7 @@ pub(crate) async fn run(command: &MessageCommand, target: &Target, as_json: bool
     let id = message.id;
     match command {
         MessageCommand::Show { .. } if as_json => {
-            print_line(json_object(&[("id", id.json()), ("message", message.json())]));
+            print_line(MessageJson { id, message: &message }.json());
         }
         MessageCommand::Show { .. } => show(&message),
         MessageCommand::Cancel { consent, .. } => {

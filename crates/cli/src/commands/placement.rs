@@ -1,11 +1,14 @@
 //! `placement`: shows who leads what and why, the next moves, and pins shards.
 
 use clap::Subcommand;
+use serde::Serialize;
 use serde_json::json;
 use swarmmq_admin::{
     group::{grouped, size},
-    json::{Json, json_object},
-    placement::{AddressProposal, Goal, Load, NodePlacement, PlacementReport, ShardPlacement},
+    json::Json,
+    placement::{
+        AddressProposal, Goal, Load, Misfit, Move, NodePlacement, PlacementReport, ShardPlacement,
+    },
 };
 use swarmmq_client::{AdminRequest, SwarmMq};
 use swarmmq_protocol::id::{NodeId, ShardId};
@@ -70,17 +73,19 @@ async fn pin(client: &SwarmMq, shard: u32, node: Option<u16>, as_json: bool) -> 
     Ok(())
 }
 
+#[derive(Serialize)]
+struct PlanJson<'a> {
+    seen_by: &'a NodeId,
+    moves: &'a [Move],
+    address_moves: &'a [AddressProposal],
+    misfits: &'a [Misfit],
+    held_back: &'a str,
+}
+
 fn plan(report: &PlacementReport, as_json: bool) {
     let PlacementReport { seen_by, moves, address_moves, misfits, held_back, .. } = report;
     if as_json {
-        let fields = [
-            ("seen_by", seen_by.json()),
-            ("moves", moves.json()),
-            ("address_moves", address_moves.json()),
-            ("misfits", misfits.json()),
-            ("held_back", held_back.json()),
-        ];
-        return print_line(json_object(&fields));
+        return print_line(PlanJson { seen_by, moves, address_moves, misfits, held_back }.json());
     }
     let what = if moves.is_empty() { "no moves" } else { "next moves" };
     print_line(format!("{what}, as node {} sees it", seen_by.0));

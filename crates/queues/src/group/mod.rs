@@ -655,7 +655,7 @@ pub(crate) mod tests {
         let pause = Pause { until: WallTime(50), set_at: WallTime(1) };
         group.put_back((&queue.messages, queue.order), 0, |retry| retry.pause = Some(pause));
         queue.check(3);
-        assert_eq!(check_out(&mut queue, &name, 49), []);
+        assert_eq!(check_out(&mut queue, &name, 49), [0_u64; 0]);
         assert_eq!(check_out(&mut queue, &name, 50), [0]);
     }
 

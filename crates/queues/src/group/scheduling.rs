@@ -543,12 +543,12 @@ mod tests {
             group.put_back((&queue.messages, queue.order), offset, |retry| retry.pause = pause);
         };
         put_back(&mut queue, 3, Some(Pause { until: WallTime(6), set_at: WallTime(2) }));
-        assert_eq!(pull_batch(&mut queue, &name, 3, 9), []);
+        assert_eq!(pull_batch(&mut queue, &name, 3, 9), [0_u64; 0]);
         put_back(&mut queue, 0, None);
         assert_eq!(pull_batch(&mut queue, &name, 4, 9), [0]);
         [2, 0].into_iter().for_each(|offset| put_back(&mut queue, offset, None));
         assert_eq!(pull_batch(&mut queue, &name, 5, 9), [0, 2]);
-        assert_eq!(pull_batch(&mut queue, &name, 6, 9), []);
+        assert_eq!(pull_batch(&mut queue, &name, 6, 9), [0_u64; 0]);
         assert!(
             [0..1, 2..3]
                 .into_iter()

@@ -3,12 +3,13 @@
 
 use std::collections::BTreeMap;
 
+use serde::Serialize;
 use swarmmq_admin::{
     history::{
-        Cursor, Event, Filter, Kind, Line, Measurement, Page, Query, decode_events,
+        Cursor, Event, Filter, Kind, Level, Line, Measurement, Page, Query, decode_events,
         in_causal_order, timeline,
     },
-    json::{Json, json_object},
+    json::Json,
     overview::Rates,
 };
 use swarmmq_protocol::{id::NodeId, time::WallTime};
@@ -95,21 +96,28 @@ fn series(events: &[Event]) -> String {
         .json()
 }
 
+#[derive(Serialize)]
+struct LineJson {
+    time_ms: WallTime,
+    nodes: String,
+    peer: Option<NodeId>,
+    kind: Kind,
+    level: Level,
+    text: String,
+}
+
 /// The latest line first.
 fn lines(events: &[Event]) -> String {
     let json = |line: &Line<'_>| {
         let first = line.first();
-        json_object(&[
-            ("time_ms", first.time.wall().json()),
-            ("nodes", line.nodes().json()),
-            ("peer", first.body.peer().json()),
-            ("kind", first.body.kind().json()),
-            ("level", first.body.level().json()),
-            ("text", line.text().json()),
-        ])
+        LineJson {
+            time_ms: first.time.wall(),
+            nodes: line.nodes(),
+            peer: first.body.peer(),
+            kind: first.body.kind(),
+            level: first.body.level(),
+            text: line.text(),
+        }
     };
-    format!(
-        "[{}]",
-        timeline(events).iter().rev().take(LINES_MAX).map(json).collect::<Vec<_>>().join(",")
-    )
+    Vec::from_iter(timeline(events).iter().rev().take(LINES_MAX).map(json)).json()
 }

@@ -7,8 +7,9 @@ use axum::{
     http::{StatusCode, Uri, header},
     response::{IntoResponse, Response},
 };
+use serde::Serialize;
 use swarmmq_admin::history::{Cursor, Event, Filter, Flow, Kind, Query, decode_events};
-use swarmmq_admin::json::{Json, json_object};
+use swarmmq_admin::json::Json;
 use swarmmq_protocol::{id::Address, time::WallTime};
 
 use super::{Dashboard, Request};
@@ -89,16 +90,25 @@ impl Trend {
 
     /// Points are lists of time, messages, backlog and age. An interval without one has zeros.
     fn json(self, until_ms: u64) -> String {
-        let point = |(time, row): (u64, Flow)| vec![time, row.messages, row.backlog, row.oldest_ms];
+        let point = |(time, row): (u64, Flow)| [time, row.messages, row.backlog, row.oldest_ms];
         let series = self
             .sums
             .into_iter()
             .map(|(name, it)| (name, it.into_iter().map(point).collect::<Vec<_>>()));
-        json_object(&[
-            ("step_ms", self.step_ms.json()),
-            ("until_ms", until_ms.json()),
-            ("crowded", Vec::from_iter(self.crowded).json()),
-            ("series", series.collect::<Vec<_>>().json()),
-        ])
+        TrendJson {
+            step_ms: self.step_ms,
+            until_ms,
+            crowded: self.crowded,
+            series: series.collect(),
+        }
+        .json()
     }
+}
+
+#[derive(Serialize)]
+struct TrendJson {
+    step_ms: u64,
+    until_ms: u64,
+    crowded: BTreeSet<u64>,
+    series: Vec<(String, Vec<[u64; 4]>)>,
 }

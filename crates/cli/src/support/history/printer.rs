@@ -2,8 +2,9 @@
 
 use std::collections::BTreeMap;
 
+use serde::Serialize;
 use swarmmq_admin::history::{Body, Event, Kind, Level, Line, time_text, timeline};
-use swarmmq_admin::json::json_text;
+use swarmmq_admin::json::Json;
 use swarmmq_protocol::{id::NodeId, time::rfc3339};
 
 use crate::support::output::print_line;
@@ -11,8 +12,15 @@ use crate::support::output::print_line;
 /// A wall clock that differs by this much is shown.
 const CLOCK_ERROR_MS: u64 = 1_000;
 
+#[derive(Serialize)]
+struct EventJson<'a> {
+    time: String,
+    #[serde(flatten)]
+    event: &'a Event,
+}
+
 pub(crate) fn json(event: &Event) -> String {
-    event.json(&[("time", json_text(&rfc3339(event.time.wall())))])
+    EventJson { time: rfc3339(event.time.wall()), event }.json()
 }
 
 /// Prints events, as lines of a timeline or of JSON.
