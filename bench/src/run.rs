@@ -5,7 +5,7 @@ use std::{
     fs,
     path::{Path, PathBuf},
     process::Command,
-    time::{Duration, SystemTime},
+    time::Duration,
 };
 
 use crate::{
@@ -322,49 +322,16 @@ pub(crate) fn machine(repetitions: u32, warm_up: Duration, window: Duration) -> 
             .unwrap_or_default()
             .trim()
             .to_owned(),
-        date: date(SystemTime::now()),
+        date: jiff::Timestamp::now().strftime("%Y-%m-%d").to_string(),
         repetitions,
         warm_up_s: warm_up.as_secs_f64(),
         window_s: window.as_secs_f64(),
     }
 }
 
-/// Year, month and day in UTC.
-fn date(time: SystemTime) -> String {
-    let seconds = time.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_secs();
-    let mut days = seconds / 86_400;
-    let is_leap = |year: u64| {
-        year.is_multiple_of(4) && (!year.is_multiple_of(100) || year.is_multiple_of(400))
-    };
-    let mut year = 1970;
-    while days >= 365 + u64::from(is_leap(year)) {
-        days -= 365 + u64::from(is_leap(year));
-        year += 1;
-    }
-    let february = 28 + u64::from(is_leap(year));
-    let mut month = 1;
-    for length in [31, february, 31, 30, 31, 30, 31, 31, 30, 31, 30, 31] {
-        if days < length {
-            break;
-        }
-        days -= length;
-        month += 1;
-    }
-    format!("{year}-{month:02}-{:02}", days + 1)
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn dates_count_leap_years() {
-        let at = |days: u64| date(SystemTime::UNIX_EPOCH + Duration::from_secs(days * 86_400 + 5));
-        assert_eq!(at(0), "1970-01-01");
-        assert_eq!(at(789), "1972-02-29");
-        assert_eq!(at(11_017), "2000-03-01");
-        assert_eq!(at(20_787), "2026-11-30");
-    }
 
     #[test]
     fn every_row_has_a_name_of_its_own() {

@@ -6,6 +6,12 @@ use std::{
     time::Duration,
 };
 
+use jiff::{
+    SignedDuration,
+    civil::{Date, DateTime},
+    fmt::temporal::Pieces,
+};
+
 use crate::size::scaled;
 
 /// A point on the monotonic clock of one process, in nanoseconds since an arbitrary start. Instants
@@ -86,82 +92,65 @@ impl WallTime {
     }
 }
 
-/// Converts a date to days since 1970, after "chrono-Compatible Low-Level Date Algorithms"
-/// (Hinnant).
-fn days_of(year: i64, month: i64, day: i64) -> i64 {
-    let year = if month <= 2 { year - 1 } else { year };
-    let era = year.div_euclid(400);
-    let of_era = year.rem_euclid(400);
-    let of_year = (153 * ((month + 9) % 12) + 2) / 5 + day - 1;
-    era * 146_097 + of_era * 365 + of_era / 4 - of_era / 100 + of_year - 719_468
-}
+const EPOCH: DateTime = DateTime::constant(1970, 1, 1, 0, 0, 0, 0);
 
-fn date_of(days: i64) -> (i64, i64, i64) {
-    let days = days + 719_468;
-    let era = days.div_euclid(146_097);
-    let of_era = days.rem_euclid(146_097);
-    let year_of_era = (of_era - of_era / 1460 + of_era / 36_524 - of_era / 146_096) / 365;
-    let of_year = of_era - (365 * year_of_era + year_of_era / 4 - year_of_era / 100);
-    let shifted = (5 * of_year + 2) / 153;
-    let month = if shifted < 10 { shifted + 3 } else { shifted - 9 };
-    let year = year_of_era + era * 400 + i64::from(month <= 2);
-    (year, month, of_year - (153 * shifted + 2) / 5 + 1)
-}
-
-/// Formats a time as `2026-01-31T12:00:00.123Z`.
+/// Formats a time as `2026-01-31T12:00:00.123Z`. Times after the year 9999 are shown as its end.
 pub fn rfc3339(time: WallTime) -> String {
-    let (seconds, millis) = (time.0 / 1000, time.0 % 1000);
-    let (year, month, day) = date_of((seconds / 86_400) as i64);
-    let of_day = seconds % 86_400;
-    format!(
-        "{year:04}-{month:02}-{day:02}T{:02}:{:02}:{:02}.{millis:03}Z",
-        of_day / 3600,
-        of_day / 60 % 60,
-        of_day % 60
-    )
+    format!("{:.3}Z", EPOCH.saturating_add(Duration::from_millis(time.0)))
 }
 
-/// Parses a time such as `2026-01-31T12:00:00+01:00`. `None`: any other text.
+/// Parses a time such as `2026-01-31T12:00:00+01:00`. Month, day and the hours of the offset may
+/// have one digit. `None`: any other text, or a time before 1970.
 pub fn parse_rfc3339(text: &str) -> Option<WallTime> {
-    let (date, clock) = text.split_once(['T', 't', ' '])?;
-    let (clock, east_of_utc_s) = match clock.find(['Z', 'z', '+', '-']) {
-        Some(at) if clock[at..].eq_ignore_ascii_case("z") => (&clock[..at], 0),
-        Some(at) => {
-            let (hours, minutes) = clock[at + 1..].split_once(':')?;
-            let seconds = number(hours, 23)? * 3600 + two_digits(minutes, 59)? * 60;
-            (&clock[..at], if clock[at..].starts_with('-') { -seconds } else { seconds })
+    let (date, rest) = text.split_once(['T', 't', ' '])?;
+    let (clock, offset) = rest.split_at(rest.find(['Z', 'z', '+', '-'])?);
+    // ISO 8601 also has short forms, in which `2026-01` is a time of day with an offset.
+    if clock.matches(':').count() != 2 {
+        return None;
+    }
+    let offset = match offset.split_at(1) {
+        (zulu, "") => zulu.to_owned(),
+        (sign, amount) if amount.contains(':') && matches!(amount.len(), 4 | 5) => {
+            format!("{sign}{amount:0>5}")
         }
-        None => return None,
+        _ => return None,
     };
-    let (year, rest) = date.split_once('-')?;
-    let (month, day) = rest.split_once('-')?;
-    let (year, month, day) = (number(year, 9999)?, number(month, 12)?, number(day, 31)?);
-    let days = days_of(year, month, day);
-    if date_of(days) != (year, month, day) {
-        return None;
-    }
-    let (whole, fraction) = clock.split_once('.').unwrap_or((clock, "0"));
-    let (hour, rest) = whole.split_once(':')?;
-    let (minute, second) = rest.split_once(':')?;
-    let seconds =
-        two_digits(hour, 23)? * 3600 + two_digits(minute, 59)? * 60 + two_digits(second, 60)?;
-    if fraction.is_empty() || !fraction.bytes().all(|digit| digit.is_ascii_digit()) {
-        return None;
-    }
-    let millis = (format!("0.{fraction}").parse::<f64>().ok()? * 1000.0).floor() as i64;
-    u64::try_from((days * 86_400 + seconds - east_of_utc_s) * 1000 + millis).ok().map(WallTime)
+    let date = Date::strptime("%Y-%m-%d", date).ok()?;
+    let padded = format!("{date}T{clock}{offset}");
+    let pieces = Pieces::parse(&padded).ok()?;
+    let east_of_utc = SignedDuration::from_secs(pieces.to_numeric_offset()?.seconds().into());
+    let since_epoch = date.to_datetime(pieces.time()?).duration_since(EPOCH) - east_of_utc;
+    u64::try_from(since_epoch.as_millis()).ok().map(WallTime)
 }
 
-/// Parses a field of a time of day. With fewer digits, `8:8` could be a shard and an offset, a
-/// duration, or a typing error.
-fn two_digits(text: &str, max: i64) -> Option<i64> {
-    number(text, max).filter(|_| text.len() == 2)
-}
+#[cfg(test)]
+mod tests {
+    use super::*;
 
-/// Parses a number that has only digits and is at most `max`.
-fn number(text: &str, max: i64) -> Option<i64> {
-    if text.is_empty() || !text.bytes().all(|digit| digit.is_ascii_digit()) {
-        return None;
+    #[test]
+    fn a_time_has_milliseconds_and_ends_with_the_year_9999() {
+        assert_eq!(rfc3339(WallTime(1)), "1970-01-01T00:00:00.001Z");
+        assert_eq!(rfc3339(WallTime(u64::MAX)), "9999-12-31T23:59:59.999Z");
     }
-    text.parse().ok().filter(|number| *number <= max)
+
+    #[test]
+    fn a_time_needs_seconds_and_an_offset() {
+        for (text, meant) in [
+            ("2026-01-02t03:04:05.6789z", Some("2026-01-02T03:04:05.678Z")),
+            ("2026-1-2 03:04:05+5:30", Some("2026-01-01T21:34:05.000Z")),
+            ("2026-01-02T03:04:05-01:00", Some("2026-01-02T04:04:05.000Z")),
+            ("9999-12-31T23:59:59Z", Some("9999-12-31T23:59:59.000Z")),
+            ("2026-01-02T03:04:05", None),
+            ("2026-01-02T03:04Z", None),
+            ("2026-01-02T2026-01", None),
+            ("2026-01-02T3:04:05Z", None),
+            ("2026-01-02T03:04:05+5:3", None),
+            ("2026-01-02T03:04:05+0100", None),
+            ("2026-01-02T03:04:05Z[Europe/Paris]", None),
+            ("2026-02-30T03:04:05Z", None),
+            ("1969-12-31T23:59:59Z", None),
+        ] {
+            assert_eq!(parse_rfc3339(text).map(rfc3339).as_deref(), meant, "{text}");
+        }
+    }
 }

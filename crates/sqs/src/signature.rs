@@ -3,6 +3,7 @@
 //! Source: AWS Identity and Access Management User Guide, "Create a signed AWS API request".
 
 use hyper::http::request::Parts;
+use jiff::{civil::DateTime, tz::Offset};
 use ring::hmac;
 
 use crate::{
@@ -121,10 +122,6 @@ fn encoded(bytes: &[u8]) -> String {
 
 /// Reads `20260131T120000Z`.
 fn time_ms(time: &str) -> Option<u64> {
-    let parts = [0..4, 4..6, 6..11, 11..13, 13..16].map(|range| time.get(range));
-    let [Some(year), Some(month), Some(day_and_hour), Some(minute), Some(second)] = parts else {
-        return None;
-    };
-    let text = format!("{year}-{month}-{day_and_hour}:{minute}:{second}");
-    swarmmq_client::parse_rfc3339(&text).filter(|_| time.len() == 16).map(|time| time.0)
+    let civil = DateTime::strptime("%Y%m%dT%H%M%SZ", time).ok().filter(|_| time.len() == 16)?;
+    Offset::UTC.to_timestamp(civil).ok()?.as_millisecond().try_into().ok()
 }
