@@ -93,7 +93,7 @@ fn corpus(target: &Target) -> io::Result<Vec<Vec<u8>>> {
     match fs::read_to_string(corpus_file(target)) {
         Ok(text) => {
             for line in text.lines() {
-                let input = crate::targets::from_hex(line).ok_or_else(|| {
+                let input = base16ct::mixed::decode_vec(line).map_err(|_| {
                     io::Error::other(format!(
                         "{}: a line is not hexadecimal",
                         corpus_file(target).display()
@@ -189,15 +189,14 @@ fn write_corpus(target: &Target, kept: &[Vec<u8>]) -> io::Result<()> {
     inputs.sort_by_key(|input| (input.len(), (*input).clone()));
     // Selected evenly over all lengths: the shortest inputs alone test little.
     let step = inputs.len().div_ceil(SAVED_MAX).max(1);
-    let lines: Vec<String> = inputs.into_iter().step_by(step).map(|input| to_hex(input)).collect();
+    let lines: Vec<String> = inputs
+        .into_iter()
+        .step_by(step)
+        .map(|input| base16ct::lower::encode_string(input))
+        .collect();
     let file = corpus_file(target);
     fs::create_dir_all(file.parent().expect("the file is in a directory"))?;
     fs::write(file, lines.join("\n") + "\n")
-}
-
-/// Bytes as hexadecimal digits.
-pub fn to_hex(bytes: &[u8]) -> String {
-    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
 /// Removes pieces of the input as long as it still fails.

@@ -10,10 +10,7 @@ mod world;
 
 use std::{process::ExitCode, time::Duration};
 
-use crate::{
-    driver::{Length, to_hex},
-    targets::TARGETS,
-};
+use crate::{driver::Length, targets::TARGETS};
 
 const USAGE: &str = "\
 usage: fuzz [--target NAME] [--seconds N | --executions N] [--seed S] [--save] [--input HEX]
@@ -69,7 +66,8 @@ fn parse(words: &[String]) -> Result<Arguments, String> {
             "--seed" => arguments.seed = number(value()?)?,
             "--save" => arguments.save = true,
             "--input" => {
-                let input = targets::from_hex(value()?).ok_or("--input needs hex digits")?;
+                let input = base16ct::mixed::decode_vec(value()?)
+                    .map_err(|_| "--input needs hex digits")?;
                 arguments.input = Some(input);
             }
             other => return Err(format!("unknown argument {other:?}")),
@@ -119,7 +117,7 @@ fn main() -> ExitCode {
                         println!(
                             "  to repeat: --target {} --input {}",
                             target.name,
-                            to_hex(&finding.input)
+                            base16ct::lower::encode_string(&finding.input)
                         );
                     }
                 }

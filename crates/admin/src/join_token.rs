@@ -9,8 +9,9 @@
 //! node detects a mistyped token before it contacts the cluster. The cluster id shows which cluster
 //! the token is for.
 
-use std::fmt;
+use std::fmt::{self, Write as _};
 
+use base16ct::HexDisplay;
 use zeroize::Zeroizing;
 
 use swarmmq_protocol::{id::ClusterId, mac::sha256};
@@ -72,12 +73,7 @@ impl JoinToken {
         text.push_str(BEGIN);
         let check = self.check();
         for part in [&self.cluster.0.to_be_bytes()[..], &self.secret[..], &check[..]] {
-            text.push('.');
-            for byte in part {
-                for digit in [byte >> 4, byte & 15] {
-                    text.push(char::from_digit(digit.into(), 16).expect("a digit below 16"));
-                }
-            }
+            write!(text, ".{:x}", HexDisplay(part)).expect("a string takes everything");
         }
         text
     }
@@ -117,12 +113,9 @@ pub fn hash(secret: &[u8; 32]) -> [u8; 32] {
 
 fn unhex<const N: usize>(text: &str) -> Result<[u8; N], TokenError> {
     let mut bytes = [0; N];
-    if text.len() != 2 * N {
+    let decoded = base16ct::mixed::decode(text, &mut bytes).map_err(|_| TokenError::Form)?;
+    if decoded.len() != N {
         return Err(TokenError::Form);
-    }
-    for (byte, pair) in bytes.iter_mut().zip(text.as_bytes().as_chunks::<2>().0) {
-        let digit = |c: u8| char::from(c).to_digit(16).ok_or(TokenError::Form);
-        *byte = (digit(pair[0])? << 4 | digit(pair[1])?) as u8;
     }
     Ok(bytes)
 }

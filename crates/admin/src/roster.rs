@@ -10,7 +10,7 @@ use swarmmq_codec::{Field, record};
 use swarmmq_protocol::{
     frame::WatchKeys,
     id::{KeyId, NodeId},
-    key_pair::{PUBLIC_KEY_BYTES, PrivateKey, PublicKey, SIGNATURE_BYTES, from_hex, to_hex},
+    key_pair::{PUBLIC_KEY_BYTES, PrivateKey, PublicKey, SIGNATURE_BYTES},
     limits::{PRINCIPALS_MAX, RULES_MAX},
     mac::sha256,
     principal::{ROOT, Source},
@@ -252,12 +252,13 @@ impl Roster {
 
     /// Reads a roster in hex, as files have it. `None`: it is damaged or not authentic.
     pub fn from_hex(text: &str) -> Option<Self> {
-        Self::from_bytes(from_hex(text.trim())?.into()).ok().filter(Self::is_authentic)
+        let bytes = base16ct::mixed::decode_vec(text.trim()).ok()?;
+        Self::from_bytes(bytes.into()).ok().filter(Self::is_authentic)
     }
 
     /// The reverse.
     pub fn to_hex(&self) -> String {
-        to_hex(&self.to_bytes())
+        base16ct::lower::encode_string(&self.to_bytes())
     }
 
     /// Its version.

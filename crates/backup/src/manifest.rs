@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use base16ct::lower::encode_string as hex;
 use ring::digest;
 use serde::{Deserialize, Serialize};
 use swarmmq_admin::format::Formats;
@@ -132,15 +133,9 @@ struct Envelope {
 
 const MAC_LABEL: &[u8] = b"swarmmq/manifest/v1";
 
-fn hex(bytes: &[u8]) -> String {
-    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
-}
-
 fn is_mac(key: &MacKey, format: u8, sha256: &str, mac: &str) -> bool {
-    let byte = |at: usize| u8::from_str_radix(mac.get(2 * at..2 * at + 2)?, 16).ok();
-    let bytes: Option<Vec<u8>> = (0..32).map(byte).collect();
-    bytes.is_some_and(|bytes| {
-        hex(&bytes) == mac && key.verify(&[MAC_LABEL, &[format], sha256.as_bytes()], &bytes)
+    base16ct::lower::decode_vec(mac).is_ok_and(|bytes| {
+        bytes.len() == 32 && key.verify(&[MAC_LABEL, &[format], sha256.as_bytes()], &bytes)
     })
 }
 

@@ -109,7 +109,7 @@ mod tests {
     #[test]
     fn debug_output_contains_no_payload_and_no_key() {
         let start = &CANARY.as_bytes()[..4];
-        let hex: String = start.iter().map(|byte| format!("{byte:02x}")).collect();
+        let hex = base16ct::lower::encode_string(start);
         let list = start.iter().map(ToString::to_string).collect::<Vec<_>>();
         for text in shown() {
             for shape in [&CANARY[..4], &hex, &list.join(", "), &list.join(",\n")] {

@@ -173,7 +173,7 @@ fn default_name(expression: &str, zone: &str, message: &Message) -> Bytes {
         digest.update(&(part.len() as u64).to_be_bytes());
         digest.update(part);
     }
-    String::from_iter(digest.finish().as_ref()[..16].iter().map(|it| format!("{it:02x}"))).into()
+    base16ct::lower::encode_string(&digest.finish().as_ref()[..16]).into()
 }
 
 impl Schedule {

@@ -29,10 +29,7 @@ const NODES: &str = include_str!("../../protocol/testdata/nodes_v1.txt");
 const STEP_HEADER_BYTES: usize = 5;
 
 fn recorded() -> BTreeMap<&'static str, Bytes> {
-    let unhex = |hex: &str| {
-        let byte = |at| u8::from_str_radix(&hex[at..at + 2], 16).expect("hex");
-        Bytes::from_iter((0..hex.len()).step_by(2).map(byte))
-    };
+    let unhex = |hex: &str| Bytes::from(base16ct::mixed::decode_vec(hex).expect("hex digits"));
     let lines = NODES.lines().filter(|line| !line.starts_with('#'));
     lines
         .map(|line| line.split_once(' ').expect("a label and hex"))

@@ -5,8 +5,6 @@
 //! PREFIX.-exchange.NAME     an exchange; it holds no messages
 //! ```
 
-use std::fmt::Write;
-
 use ring::digest::{SHA256, digest};
 use swarmmq_client::{self as client, Address};
 
@@ -71,11 +69,9 @@ fn segment(name: &str) -> String {
         return name.to_owned();
     }
     let readable = name.chars().map(|letter| if is_allowed(letter) { letter } else { '-' });
-    let mut segment = format!("-{}-", String::from_iter(readable.take(READABLE_MAX)));
-    for byte in &digest(&SHA256, name.as_bytes()).as_ref()[..8] {
-        write!(segment, "{byte:02x}").expect("a string takes all");
-    }
-    segment
+    let readable = String::from_iter(readable.take(READABLE_MAX));
+    let hash = base16ct::lower::encode_string(&digest(&SHA256, name.as_bytes()).as_ref()[..8]);
+    format!("-{readable}-{hash}")
 }
 
 #[cfg(test)]

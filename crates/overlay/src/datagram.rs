@@ -481,7 +481,7 @@ mod tests {
     #[test]
     fn the_encoding_matches_the_documented_layout() {
         let bytes = seal(TAG, &header(), &[0xee], &key());
-        let hex: String = bytes[..55].iter().map(|byte| format!("{byte:02x}")).collect();
+        let hex = base16ct::lower::encode_string(&bytes[..55]);
         let expected = "53574d47010" // magic, version, kind
             .to_owned()
             + "10a0b0c0d00010002"
@@ -490,7 +490,7 @@ mod tests {
             + "0000000000000006ee";
         assert_eq!(hex, expected);
         assert_eq!(bytes[55..], key().sign(&[&bytes[..55]])[..16]);
-        let hex: String = encoded(&body()).iter().map(|byte| format!("{byte:02x}")).collect();
+        let hex = base16ct::lower::encode_string(&encoded(&body()));
         let entry = |node| {
             format!(
                 "000{node}0000000000000003000000000000000400000000000000460000000000000008{:016}",

@@ -6,6 +6,7 @@
 
 use std::{fmt, hint::black_box, sync::Arc};
 
+use base16ct::lower::encode_string as hex;
 use ring::signature::{ED25519, Ed25519KeyPair, KeyPair, UnparsedPublicKey as SigningKey};
 use x25519_dalek::{PublicKey as Point, StaticSecret};
 use zeroize::Zeroizing;
@@ -64,13 +65,13 @@ impl PublicKey {
 
     /// Parses a key as it is displayed. `None`: any other text, or a key that anyone can sign for.
     pub fn parse(text: &str) -> Option<Self> {
-        let key = Self::from_bytes(from_hex(text)?.first_chunk()?);
+        let key = Self::from_bytes(base16ct::mixed::decode_vec(text).ok()?.first_chunk()?);
         (text.len() == 2 * PUBLIC_KEY_BYTES && !key.is_weak()).then_some(key)
     }
 
     /// Eight hex digits that tell keys apart for people.
     pub fn fingerprint(&self) -> String {
-        to_hex(&self.sign[..4])
+        hex(&self.sign[..4])
     }
 
     /// Whether its owner signed exactly these bytes under this label. Cost: 50 us.
@@ -100,7 +101,7 @@ impl PublicKey {
 
 impl fmt::Display for PublicKey {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&to_hex(&self.to_bytes()))
+        f.write_str(&hex(&self.to_bytes()))
     }
 }
 
@@ -108,18 +109,6 @@ impl fmt::Debug for PublicKey {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "PublicKey({}..)", self.fingerprint())
     }
-}
-
-/// Two hex digits for each byte. Not for secrets: it leaves copies behind.
-pub fn to_hex(bytes: &[u8]) -> String {
-    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
-}
-
-/// The reverse of [`to_hex`]. `None`: another text.
-pub fn from_hex(text: &str) -> Option<Vec<u8>> {
-    let digit = |byte: &u8| char::from(*byte).to_digit(16);
-    let byte = |pair: &[u8]| Some((digit(&pair[0])? << 4 | digit(pair.get(1)?)?) as u8);
-    text.as_bytes().chunks(2).map(byte).collect()
 }
 
 /// Both secret halves. Cheap to clone, never printed. The seed and the keys derived from it are
@@ -256,19 +245,19 @@ mod tests {
         // Computed with Python's hmac and cryptography (OpenSSL).
         let (a, b) = (PrivateKey::new([1; 32]), PrivateKey::new([2; 32]));
         assert_eq!(
-            to_hex(&a.public().sign),
+            hex(&a.public().sign),
             "9c0ff2bd98709ec612b5c90fee89ddce6a0a370321da4624defd6935928e3b88"
         );
         assert_eq!(
-            to_hex(&a.public().agree),
+            hex(&a.public().agree),
             "67558c54d5f5c15587e9cc922a173d4c4d9469cb7bf1a898c8c0bc2fea92682f"
         );
         assert_eq!(
-            to_hex(&a.sign("swarmmq/test/v1", &[b"ab", b"c"])),
+            hex(&a.sign("swarmmq/test/v1", &[b"ab", b"c"])),
             "9e343aa37bf527478493af6ada781078382a264077db7e4589d0d3a5d0b639084f069c2518637bacb9da3613d01a89840ae89db5561bdec6ac8cb3bee5dedf0e"
         );
         assert_eq!(
-            to_hex(&pair(&a, 1, &b.public(), 2).unwrap()),
+            hex(&pair(&a, 1, &b.public(), 2).unwrap()),
             "04ffec9b12fa4de6625f1a5dd2cc8ef0bd5fa2393446ada502f98a2d2b11b420"
         );
     }

@@ -612,7 +612,7 @@ fn encoded_frames_match_the_recorded_bytes() {
     for (request, frame) in examples() {
         let bytes = encoded(request, &frame);
         let name = format!("{:?}", FrameKind::from_u8(bytes[4]).unwrap());
-        fresh.insert(name, bytes.iter().map(|byte| format!("{byte:02x}")).collect::<String>());
+        fresh.insert(name, base16ct::lower::encode_string(&bytes));
     }
     let lines: Vec<String> = fresh.iter().map(|(name, hex)| format!("{name} {hex}\n")).collect();
     let text = "# One frame of every kind, header and body, in hex.\n".to_owned() + &lines.concat();

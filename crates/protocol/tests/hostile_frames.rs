@@ -53,8 +53,7 @@ fn peak_growth<T>(work: impl FnOnce() -> T) -> (T, usize) {
 fn recorded() -> BTreeMap<FrameKind, Vec<u8>> {
     let line = |line: &str| {
         let (_, hex) = line.split_once(' ').expect("a name and hex");
-        let byte = |at| u8::from_str_radix(&hex[at..at + 2], 16).expect("hex");
-        let bytes: Vec<u8> = (0..hex.len()).step_by(2).map(byte).collect();
+        let bytes = base16ct::mixed::decode_vec(hex).expect("hex digits");
         (FrameKind::from_u8(bytes[4]).expect("a known kind"), bytes)
     };
     let text = include_str!("../testdata/frames_v1.txt");

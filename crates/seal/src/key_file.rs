@@ -8,6 +8,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
+use base16ct::HexDisplay;
 use serde::{Deserialize, Deserializer, de};
 use zeroize::Zeroizing;
 
@@ -202,15 +203,9 @@ pub(crate) fn read(path: &Path) -> Result<Zeroizing<Vec<u8>>, LoadError> {
 }
 
 fn secret_from_hex(text: &str) -> Option<Secret> {
-    if text.len() != 64 || !text.bytes().all(|digit| digit.is_ascii_hexdigit()) {
-        return None;
-    }
-    let digit = |c: u8| (c as char).to_digit(16).expect("all are hex digits, checked above") as u8;
-    Some(Secret::filled(|out| {
-        for (byte, pair) in out.iter_mut().zip(text.as_bytes().as_chunks::<2>().0) {
-            *byte = digit(pair[0]) << 4 | digit(pair[1]);
-        }
-    }))
+    let mut bytes = Zeroizing::new([0; 32]);
+    let decoded = base16ct::mixed::decode(text, &mut *bytes).ok()?;
+    (decoded.len() == 32).then(|| Secret::filled(|out| out.copy_from_slice(decoded)))
 }
 
 pub(crate) fn malformed(text: &[u8], at: usize) -> KeyringError {
@@ -244,7 +239,5 @@ pub(crate) fn push_hex(text: &mut String, field: &str, secret: &[u8; 32]) {
 
 pub(crate) fn push_digits(text: &mut String, secret: &[u8; 32]) {
     assert!(text.capacity() > text.len() + 64, "a buffer that grows leaves secrets behind");
-    for byte in secret {
-        write!(text, "{byte:02x}").expect("writing to a string cannot fail");
-    }
+    write!(text, "{:x}", HexDisplay(secret)).expect("writing to a string cannot fail");
 }

@@ -760,7 +760,7 @@ mod tests {
             b"canary",
         ];
         for secret in secrets {
-            let hex: String = secret[..4].iter().map(|byte| format!("{byte:02x}")).collect();
+            let hex = base16ct::lower::encode_string(&secret[..4]);
             let list: String = secret[..4].iter().map(|byte| format!("{byte}, ")).collect();
             for shape in [hex, list, secret.escape_ascii().to_string()] {
                 assert!(!printed.to_lowercase().contains(&shape), "{shape} in {printed}");

@@ -1,6 +1,7 @@
 //! Compares every step of encryption with test vectors of a second implementation
 //! (`testdata/README.md`).
 
+use base16ct::lower::encode_string as hex;
 use serde::Deserialize;
 use swarmmq_protocol::{
     codec::Reader,
@@ -101,19 +102,11 @@ impl Case {
 }
 
 fn unhex(text: &str) -> Vec<u8> {
-    assert!(text.len().is_multiple_of(2), "odd number of hex digits");
-    (0..text.len())
-        .step_by(2)
-        .map(|i| u8::from_str_radix(&text[i..i + 2], 16).expect("hex digits"))
-        .collect()
+    base16ct::mixed::decode_vec(text).expect("hex digits")
 }
 
 fn array<const N: usize>(text: &str) -> [u8; N] {
     unhex(text).try_into().expect("the field has its width")
-}
-
-fn hex(bytes: &[u8]) -> String {
-    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
 fn vectors() -> Vectors {

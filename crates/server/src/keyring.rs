@@ -318,9 +318,9 @@ pub fn is_exposed(mode: u32, owner: u32, user: u32) -> bool {
 /// The line with a roster, for the keyrings of tests.
 #[cfg(test)]
 pub(crate) fn sample_roster() -> String {
-    use swarmmq_protocol::{codec::Field, key_pair};
+    use swarmmq_protocol::key_pair;
     let roster = Roster::sample(1, key_pair::PrivateKey::new([1; 32]).public(), Default::default());
-    format!("roster = \"{}\"\n", key_pair::to_hex(&roster.to_bytes()))
+    format!("roster = \"{}\"\n", roster.to_hex())
 }
 
 #[cfg(test)]

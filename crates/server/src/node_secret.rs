@@ -39,11 +39,8 @@ pub(crate) fn load_or_make(data: &Path) -> Result<PrivateKey, StartError> {
 
 fn make(data: &Path) -> Result<PrivateKey, StartError> {
     let seed = Zeroizing::new(clock::random::<32>());
-    let mut text = Zeroizing::new(String::with_capacity(65));
-    for byte in seed.iter() {
-        text.push_str(&format!("{byte:02x}"));
-    }
-    text.push('\n');
+    let mut line = Zeroizing::new([b'\n'; 65]);
+    base16ct::lower::encode(&*seed, &mut *line).expect("32 bytes have 64 digits");
     let temporary = data.join("node.key.tmp");
     OpenOptions::new()
         .write(true)
@@ -51,7 +48,7 @@ fn make(data: &Path) -> Result<PrivateKey, StartError> {
         .truncate(true)
         .mode(0o600)
         .open(&temporary)
-        .and_then(|mut file| file.write_all(text.as_bytes()).and_then(|()| file.sync_all()))
+        .and_then(|mut file| file.write_all(&*line).and_then(|()| file.sync_all()))
         .and_then(|()| fs::rename(&temporary, data.join(FILE)))
         .and_then(|()| File::open(data)?.sync_all())
         .map_err(|error| unwritable(data, &error))?;

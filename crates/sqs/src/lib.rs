@@ -37,6 +37,7 @@ use std::{
     time::{SystemTime, UNIX_EPOCH},
 };
 
+use base16ct::lower::encode_string as hex;
 use tokio::sync::watch;
 use zeroize::Zeroizing;
 
@@ -129,11 +130,6 @@ pub fn read_untrusted(bytes: &[u8]) -> [Option<&'static str>; 4] {
 
 fn now_ms() -> u64 {
     SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_millis() as u64)
-}
-
-fn hex(bytes: &[u8]) -> String {
-    let digits = |byte: &u8| [byte >> 4, byte & 15].map(|it| b"0123456789abcdef"[usize::from(it)]);
-    String::from_utf8(bytes.iter().flat_map(digits).collect()).expect("they are digits")
 }
 
 fn sha256(bytes: &[u8]) -> [u8; 32] {

@@ -6,6 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use base16ct::lower::encode_string as hex;
 use base64::{Engine, prelude::BASE64_STANDARD};
 use bytes::Bytes;
 use md5::{Digest, Md5};
@@ -15,7 +16,6 @@ use swarmmq_client::{Message, Seen};
 
 use crate::{
     error::{self, Result},
-    hex,
     wire::{Parameters, is_allowed},
 };
 

@@ -3,7 +3,9 @@
 //! A rule covers all addresses below its prefix, so no queue or topic lies below another. Segments
 //! that begin with a hyphen are ours.
 
-use crate::{hex, sha256};
+use base16ct::lower::encode_string as hex;
+
+use crate::sha256;
 
 /// Longest segment of an address.
 const SEGMENT_BYTES: usize = 64;

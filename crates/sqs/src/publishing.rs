@@ -4,6 +4,7 @@
 
 use std::{collections::BTreeSet, time::Duration};
 
+use base16ct::lower::encode_string as hex;
 use serde_json::{Map, Value, json};
 use swarmmq_client::{Message, Seen, rfc3339};
 
@@ -11,7 +12,6 @@ use crate::{
     call::Call,
     definition::{FIFO_DEDUP_WINDOW, Subscription},
     error::{self, Fault, Result, bad},
-    hex,
     message::{Attribute, Content, Extras, TRACE_HEADER, is_text, read_token},
     names::{self, Service::Sns},
     sending::{DEDUP_ID, Sent, sequence_number},

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use base16ct::lower::encode_string as hex;
 use serde_json::Value;
 use swarmmq_client::{Offset, Pending};
 
@@ -9,7 +10,6 @@ use crate::{
     call::Call,
     definition::{DELAY_MAX_S, MESSAGE_BYTES_MAX},
     error::{self, Result, invalid, missing},
-    hex,
     message::{Content, TRACE_HEADER, read_token},
     names::Service::Sqs,
     sha256,

@@ -2,13 +2,14 @@
 //!
 //! Source: AWS Identity and Access Management User Guide, "Create a signed AWS API request".
 
+use base16ct::lower::encode_string as hex;
 use hyper::http::request::Parts;
 use jiff::{civil::DateTime, tz::Offset};
 use ring::hmac;
 
 use crate::{
     error::{self, Result},
-    hex, sha256,
+    sha256,
     wire::percent_decoded,
 };
 
@@ -79,8 +80,7 @@ impl<'a> Claim<'a> {
         let key = |bytes: &[u8]| hmac::Key::new(hmac::HMAC_SHA256, bytes);
         let derive = |from, part: &str| key(hmac::sign(&from, part.as_bytes()).as_ref());
         let key = self.scope.split('/').fold(key(first.as_bytes()), derive);
-        let byte = |pair: &[u8]| u8::from_str_radix(str::from_utf8(pair).ok()?, 16).ok();
-        let tag: Option<Vec<u8>> = self.signature.as_bytes().chunks(2).map(byte).collect();
+        let tag = base16ct::mixed::decode_vec(self.signature);
         hmac::verify(&key, text.as_bytes(), &tag.unwrap_or_default()).map_err(|_| {
             error::SIGNATURE.because("The signature does not match: check the secret access key, and that no proxy changes the header Host.")
         })

@@ -542,7 +542,7 @@ mod tests {
         let expander =
             rustls::crypto::tls13::Hkdf::extract_from_secret(&hkdf, Some(&salt), &[0x0b; 22]);
         expander.expand_slice(&[&info], &mut out).unwrap();
-        let hex: String = out.iter().map(|byte| format!("{byte:02x}")).collect();
+        let hex = base16ct::lower::encode_string(&out);
         assert_eq!(
             hex,
             "3cb25f25faacd57a90434f64d0362f2a2d2d0a90cf1a5a4c5db02d56ecc4c5bf34007208d5b887185865"

@@ -185,20 +185,12 @@ fn magnitude(number: usize) -> u32 {
     usize::BITS - number.leading_zeros()
 }
 
-/// Decodes hexadecimal digits. `None`: the text contains anything else, or half a byte.
-pub(crate) fn from_hex(text: &str) -> Option<Vec<u8>> {
-    if !text.len().is_multiple_of(2) || !text.is_ascii() {
-        return None;
-    }
-    (0..text.len()).step_by(2).map(|at| u8::from_str_radix(&text[at..at + 2], 16).ok()).collect()
-}
-
 /// Decodes the last word of every line if it is hexadecimal: bytes recorded for the product's own
 /// tests.
 fn recorded(text: &str) -> Vec<Vec<u8>> {
     let lines = text.lines().filter(|line| !line.starts_with('#'));
     lines
-        .filter_map(|line| from_hex(line.rsplit(' ').next()?))
+        .filter_map(|line| base16ct::mixed::decode_vec(line.rsplit(' ').next()?).ok())
         .filter(|bytes| !bytes.is_empty())
         .collect()
 }

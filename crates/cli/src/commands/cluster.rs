@@ -6,7 +6,6 @@
 
 use std::{
     collections::BTreeSet,
-    fmt::Write as _,
     fs,
     io::Write as _,
     os::unix::fs::DirBuilderExt,
@@ -295,10 +294,7 @@ fn write_all(
     let authority = write_keys(operator, keys_from)?;
     let mut token = [0; TOKEN_BYTES];
     random::random(&mut token);
-    let token = token.iter().fold(String::new(), |mut text, byte| {
-        write!(text, "{byte:02x}").expect("a string takes everything");
-        text
-    });
+    let token = base16ct::lower::encode_string(&token);
     keyrings::write(&operator.join("metrics.token"), token.as_bytes())?;
     let servers: Vec<String> =
         machines.iter().map(|machine| at_port(&machine.host, 7420)).collect();

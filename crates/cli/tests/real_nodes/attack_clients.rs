@@ -36,16 +36,10 @@ fn recorded() -> Vec<Vec<u8>> {
         .lines()
         .chain(ADMIN.lines())
         .filter(|line| !line.starts_with('#') && !line.is_empty());
-    let frames = lines.map(|line| unhex(line.rsplit(' ').next().unwrap()));
+    let frames =
+        lines.map(|line| base16ct::mixed::decode_vec(line.rsplit(' ').next().unwrap()).unwrap());
     // Includes responses, because a node must also survive frames that only nodes send.
     frames.collect()
-}
-
-fn unhex(text: &str) -> Vec<u8> {
-    (0..text.len())
-        .step_by(2)
-        .map(|at| u8::from_str_radix(&text[at..at + 2], 16).unwrap())
-        .collect()
 }
 
 /// Asserts that the node is alive, never panicked, and delivers a message.

@@ -253,11 +253,7 @@ pub fn admission_key(dev: &Dev) -> MacKey {
     let text = fs::read_to_string(dev.directory().join("client.keyring")).unwrap();
     let line = text.lines().find(|line| line.starts_with("admission_key")).unwrap();
     let digits = line.split('"').nth(1).unwrap();
-    let mut key = [0; 32];
-    for (at, byte) in key.iter_mut().enumerate() {
-        *byte = u8::from_str_radix(&digits[2 * at..2 * at + 2], 16).unwrap();
-    }
-    MacKey::new(key)
+    MacKey::new(base16ct::mixed::decode_vec(digits).unwrap().try_into().unwrap())
 }
 
 /// Publishes messages whose last byte was changed after they were sealed. `dev` has no TLS.

@@ -535,7 +535,7 @@ fn forged_replaced_and_missing_manifests_are_noticed() {
     let mut forged: Value = serde_json::from_slice(&intact).unwrap();
     forged["backup"]["messages"] = 0.into();
     let hash = swarmmq_protocol::mac::sha256(&[forged["backup"].to_string().as_bytes()]);
-    forged["sha256"] = hash.iter().map(|byte| format!("{byte:02x}")).collect::<String>().into();
+    forged["sha256"] = base16ct::lower::encode_string(&hash).into();
     fs::write(&last, forged.to_string()).unwrap();
     let up = "dev up --dir new --restore backups --keys-from .swarmmq";
     for command in [verify, restore, up, "backup create --to backups"] {

@@ -10,7 +10,6 @@
 //! skipped this part. For the wire, a relay between clients and node records the traffic.
 
 use std::{
-    fmt::Write as _,
     fs::{self, File},
     io::{self, Read},
     os::unix::fs::FileExt,
@@ -19,6 +18,7 @@ use std::{
     time::Duration,
 };
 
+use base16ct::lower::encode_string as hex;
 use ring::{
     hkdf::{HKDF_SHA256, Salt},
     rand::{SecureRandom, SystemRandom},
@@ -205,18 +205,8 @@ fn start(needle: &[u8]) -> usize {
     usize::from(needle[0]) << 8 | usize::from(needle[1])
 }
 
-fn hex(bytes: &[u8]) -> String {
-    bytes.iter().fold(String::new(), |mut text, byte| {
-        write!(text, "{byte:02x}").unwrap();
-        text
-    })
-}
-
 fn unhex(text: &str) -> Vec<u8> {
-    (0..text.len())
-        .step_by(2)
-        .map(|at| u8::from_str_radix(&text[at..at + 2], 16).unwrap())
-        .collect()
+    base16ct::mixed::decode_vec(text).expect("hex digits")
 }
 
 fn random_hex() -> String {

@@ -15,8 +15,7 @@ use crate::test_length::selected;
 fn recorded() -> Vec<(FrameKind, Vec<u8>)> {
     let line = |line: &str| {
         let (_, hex) = line.split_once(' ').unwrap();
-        let byte = |at| u8::from_str_radix(&hex[at..at + 2], 16).unwrap();
-        let bytes: Vec<u8> = (0..hex.len()).step_by(2).map(byte).collect();
+        let bytes = base16ct::mixed::decode_vec(hex).expect("hex digits");
         (FrameKind::from_u8(bytes[4]).unwrap(), bytes)
     };
     let text = include_str!("../../../protocol/testdata/frames_v1.txt");

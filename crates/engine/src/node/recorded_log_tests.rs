@@ -36,7 +36,7 @@ fn text_of(disk: &BTreeMap<u32, Vec<u8>>) -> String {
             let used = PIECE - piece.iter().rev().take_while(|byte| **byte == 0).count();
             if used > 0 {
                 write!(text, "{segment} {} ", number * PIECE).unwrap();
-                piece[..used].iter().for_each(|byte| write!(text, "{byte:02x}").unwrap());
+                text += &base16ct::lower::encode_string(&piece[..used]);
                 text.push('\n');
             }
         }

@@ -21,7 +21,7 @@ impl Tape {
         let shown = format!("{frame:?}");
         let name = shown.split(['(', ' ']).next().unwrap_or_default();
         write!(self.text, "{} {direction} {name} ", self.connection.0).unwrap();
-        bytes.iter().for_each(|byte| write!(self.text, "{byte:02x}").unwrap());
+        self.text += &base16ct::lower::encode_string(&bytes);
         self.text.push('\n');
     }
 

@@ -509,7 +509,7 @@ mod tests {
     #[test]
     fn the_encoded_bytes_match_the_documentation() {
         let signed = SignedReport::new(report(1), &secret(1));
-        let hex = |bytes: &[u8]| bytes.iter().map(|byte| format!("{byte:02x}")).collect::<String>();
+        let hex = base16ct::lower::encode_string;
         let text = "0001000000000000000200000000000000030000000000000004".to_owned()
             + "0705302e312e30"
             + "000000010000000200000003000401"

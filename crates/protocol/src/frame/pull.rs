@@ -235,11 +235,7 @@ impl fmt::Display for LeaseReceipt {
         let check = sha256(&[&bytes]);
         f.write_str(TEXT_PREFIX)?;
         bytes.extend_from_slice(&check[..CHECK_BYTES]);
-        // The formatter would take most of the time of a receive.
-        let digits =
-            |byte: &u8| [byte >> 4, byte & 15].map(|it| b"0123456789abcdef"[usize::from(it)]);
-        let text = Vec::from_iter(bytes.iter().flat_map(digits));
-        f.write_str(str::from_utf8(&text).expect("they are digits"))
+        f.write_str(&base16ct::lower::encode_string(&bytes))
     }
 }
 
@@ -252,12 +248,9 @@ impl FromStr for LeaseReceipt {
     type Err = ReceiptError;
 
     fn from_str(text: &str) -> Result<Self, ReceiptError> {
-        let is_possible = |hex: &&str| text.len() <= TEXT_BYTES_MAX && hex.len().is_multiple_of(2);
-        let hex = text.strip_prefix(TEXT_PREFIX).filter(is_possible).ok_or(ReceiptError)?;
-        let digit = |digit: u8| char::from(digit).to_digit(16);
-        let byte = |pair: &[u8]| Some((digit(pair[0])? << 4 | digit(pair[1])?) as u8);
-        let bytes: Vec<u8> =
-            hex.as_bytes().chunks(2).map(byte).collect::<Option<_>>().ok_or(ReceiptError)?;
+        let hex = text.strip_prefix(TEXT_PREFIX).filter(|_| text.len() <= TEXT_BYTES_MAX);
+        let bytes =
+            base16ct::mixed::decode_vec(hex.ok_or(ReceiptError)?).map_err(|_| ReceiptError)?;
         let (body, check) = bytes.split_last_chunk::<CHECK_BYTES>().ok_or(ReceiptError)?;
         if !sha256(&[body]).starts_with(check) {
             return Err(ReceiptError);

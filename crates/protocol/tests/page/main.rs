@@ -38,12 +38,8 @@ const OPTIONS: &str = include_str!("../../testdata/options_v1.txt");
 const HANDSHAKE: &str = include_str!("../../testdata/handshake_v1.txt");
 const ADMIN: &str = include_str!("../../testdata/admin_v1.txt");
 
-fn unhex(hex: &str) -> Vec<u8> {
-    assert!(hex.len().is_multiple_of(2), "odd number of hex digits");
-    (0..hex.len())
-        .step_by(2)
-        .map(|at| u8::from_str_radix(&hex[at..at + 2], 16).expect("hex"))
-        .collect()
+fn unhex(text: &str) -> Vec<u8> {
+    base16ct::mixed::decode_vec(text).expect("hex digits")
 }
 
 /// Lines of a vector file as labels and bytes.

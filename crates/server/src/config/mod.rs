@@ -394,16 +394,9 @@ fn distance(a: &str, b: &str) -> usize {
 }
 
 pub(crate) fn unhex(text: &str) -> Option<Zeroizing<[u8; 32]>> {
-    let text = text.as_bytes();
-    if text.len() != 64 || !text.iter().all(u8::is_ascii_hexdigit) {
-        return None;
-    }
-    let digit = |byte: u8| (byte as char).to_digit(16).map(|digit| digit as u8);
     let mut bytes = Zeroizing::new([0; 32]);
-    for (at, pair) in text.as_chunks::<2>().0.iter().enumerate() {
-        bytes[at] = digit(pair[0])? << 4 | digit(pair[1])?;
-    }
-    Some(bytes)
+    let length = base16ct::mixed::decode(text, &mut *bytes).ok()?.len();
+    (length == bytes.len()).then_some(bytes)
 }
 
 fn log_level(text: &str) -> Result<Targets, StartError> {

@@ -18,10 +18,7 @@ const VECTORS: [&str; 2] = [
 pub(super) static RECORDED: LazyLock<Vec<(&str, Vec<u8>)>> = LazyLock::new(|| {
     let lines = VECTORS.into_iter().flat_map(str::lines);
     let lines = lines.filter(|line| !line.starts_with('#') && !line.starts_with("A "));
-    let unhex = |hex: &str| {
-        let byte = |at| u8::from_str_radix(&hex[at..at + 2], 16).expect("hexadecimal digits");
-        Vec::from_iter((0..hex.len()).step_by(2).map(byte))
-    };
+    let unhex = |hex: &str| base16ct::mixed::decode_vec(hex).expect("hexadecimal digits");
     lines.filter_map(|line| line.rsplit_once(' ')).map(|(name, hex)| (name, unhex(hex))).collect()
 });
 

@@ -328,7 +328,7 @@ fn plan_of(args: &E2eArgs) -> Outcomes<Plan> {
 
 /// Returns a new random address.
 fn fresh_address() -> Outcomes<Address> {
-    let name: String = random::<8>().iter().map(|byte| format!("{byte:02x}")).collect();
+    let name = base16ct::lower::encode_string(&random::<8>());
     addresses::address(&format!("bench.{name}"))
 }
 
