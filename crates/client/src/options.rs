@@ -286,14 +286,10 @@ fn parse_server(server: &str) -> Option<String> {
 
 /// RFC 3986, 2.1. `None`: an escape is invalid, or the text has a fragment.
 fn percent_decode(text: &str) -> Option<String> {
-    let mut parts = text.split('%');
-    let mut bytes = parts.next()?.as_bytes().to_vec();
-    for part in parts {
-        let (digits, rest) = part.split_at_checked(2).filter(|_| !part.starts_with('+'))?;
-        bytes.push(u8::from_str_radix(digits, 16).ok()?);
-        bytes.extend(rest.as_bytes());
-    }
-    String::from_utf8(bytes).ok().filter(|_| !text.contains('#'))
+    let decoded = percent_encoding::percent_decode_str(text).decode_utf8().ok()?;
+    // The library keeps an invalid escape as it is. Each valid one is two bytes shorter.
+    let are_escapes_valid = decoded.len() + 2 * text.matches('%').count() == text.len();
+    (are_escapes_valid && !text.contains('#')).then(|| decoded.into_owned())
 }
 
 #[cfg(test)]

@@ -5,12 +5,12 @@
 use base16ct::lower::encode_string as hex;
 use hyper::http::request::Parts;
 use jiff::{civil::DateTime, tz::Offset};
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode_str, percent_encode};
 use ring::hmac;
 
 use crate::{
     error::{self, Result},
     sha256,
-    wire::percent_decoded,
 };
 
 const ALGORITHM: &str = "AWS4-HMAC-SHA256";
@@ -90,7 +90,8 @@ impl<'a> Claim<'a> {
         let path: Vec<_> = head.uri.path().split('/').map(|it| encoded(it.as_bytes())).collect();
         let field = |field: &str| {
             let (name, value) = field.split_once('=').unwrap_or((field, ""));
-            [name, value].map(|it| encoded(&percent_decoded(it.replace('+', " ").as_bytes())))
+            [name, value]
+                .map(|part| encoded(&Vec::from_iter(percent_decode_str(&part.replace('+', " ")))))
         };
         let fields = head.uri.query().unwrap_or_default().split('&').filter(|it| !it.is_empty());
         let mut fields: Vec<[String; 2]> = fields.map(field).collect();
@@ -113,11 +114,9 @@ impl<'a> Claim<'a> {
 }
 
 fn encoded(bytes: &[u8]) -> String {
-    let one = |byte: &u8| match byte.is_ascii_alphanumeric() || b"-_.~".contains(byte) {
-        true => char::from(*byte).to_string(),
-        false => format!("%{byte:02X}"),
-    };
-    bytes.iter().map(one).collect()
+    const RESERVED: &AsciiSet =
+        &NON_ALPHANUMERIC.remove(b'-').remove(b'_').remove(b'.').remove(b'~');
+    percent_encode(bytes, RESERVED).to_string()
 }
 
 /// Reads `20260131T120000Z`.

@@ -5,6 +5,7 @@
 
 use std::{collections::BTreeMap, fmt::Write, ops::RangeInclusive};
 
+use percent_encoding::percent_decode;
 use serde_json::{Map, Value, json};
 
 use crate::{
@@ -85,7 +86,7 @@ pub(crate) fn read_form(
     for (count, field) in forms.iter().flat_map(|form| form.split(|it| *it == b'&')).enumerate() {
         let Some((name, value)) = form_urlencoded::parse(field).next() else { continue };
         // The parser puts U+FFFD in the place of invalid UTF-8, which would change a message.
-        if value.contains('\u{fffd}') && str::from_utf8(&percent_decoded(field)).is_err() {
+        if value.contains('\u{fffd}') && percent_decode(field).decode_utf8().is_err() {
             return Err(malformed("is not UTF-8"));
         }
         if count > FIELDS_MAX || name.split('.').count() > DEPTH_MAX {
@@ -104,17 +105,6 @@ pub(crate) fn read_form(
         true => Ok((service, request)),
         false => Err(malformed("has a field without a name")),
     }
-}
-
-pub(crate) fn percent_decoded(text: &[u8]) -> Vec<u8> {
-    let (mut decoded, mut at) = (Vec::with_capacity(text.len()), 0);
-    while let Some(&byte) = text.get(at) {
-        let digit = |offset| char::from(*text.get(at + offset)?).to_digit(16);
-        let escaped = digit(1).zip(digit(2)).filter(|_| byte == b'%');
-        decoded.push(escaped.map_or(byte, |(high, low)| (high << 4 | low) as u8));
-        at += if escaped.is_some() { 3 } else { 1 };
-    }
-    decoded
 }
 
 /// Gives the tree of a form the lists and maps of the JSON protocol.
