@@ -12,7 +12,7 @@ use std::{
     time::Duration,
 };
 
-use bytes::{Buf, Bytes};
+use bytes::Bytes;
 use http_body_util::{BodyExt, Full};
 use hyper::{
     Request, Version,
@@ -26,7 +26,7 @@ use hyper_util::rt::{TokioIo, TokioTimer};
 use serde_json::Value;
 use swarmmq_client::ConnectionState;
 use tokio::{
-    io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt},
+    io::{AsyncRead, AsyncReadExt, AsyncWrite},
     net::{TcpListener, TcpStream},
     sync::{mpsc, watch},
     task::JoinSet,
@@ -66,6 +66,8 @@ const PARKING_DELAY: Duration = Duration::from_millis(50);
 /// Time for requests under way when the front end stops.
 const STOP_TIME_MAX: Duration = Duration::from_secs(15);
 const RECEIVE: &str = "ReceiveMessage";
+/// Stands for a parked request when hyper gets its connection back: it responds only to requests.
+const RESUMING_REQUEST: &[u8] = b"POST / HTTP/1.1\r\n\r\n";
 
 type Response = hyper::Response<Full<Bytes>>;
 
@@ -207,14 +209,23 @@ type Later<'a> = Pin<Box<dyn Future<Output = Response> + Send + 'a>>;
 /// A long poll whose connection has no buffers while it waits. Those of hyper would take 16 KiB.
 struct Parked<'a> {
     response: Later<'a>,
+    /// Lasts as long as the body of the response.
+    unsent: Weak<()>,
     keeps_alive: bool,
 }
 
+/// The response to a request that was parked.
+struct Resumed {
+    response: Response,
+    unsent: Weak<()>,
+}
+
 async fn exchange(server: Arc<Server>, mut stream: impl AsyncRead + AsyncWrite + Unpin) {
-    while let Some(parked) = Box::pin(serve_until_parked(&server, &mut stream)).await {
-        let Parked { mut response, mut keeps_alive } = parked;
+    let mut resumed = None;
+    while let Some(parked) = Box::pin(serve_until_parked(&server, &mut stream, resumed)).await {
+        let Parked { mut response, unsent, mut keeps_alive } = parked;
         let mut ignored = [0; 64];
-        let response = loop {
+        let mut response = loop {
             tokio::select! {
                 response = &mut response => break response,
                 read = stream.read(&mut ignored) => match read {
@@ -224,36 +235,24 @@ async fn exchange(server: Arc<Server>, mut stream: impl AsyncRead + AsyncWrite +
                 },
             }
         };
-        keeps_alive &= !*server.stopping.borrow();
-        let writing =
-            Box::pin(timeout(TRANSFER_TIME_MAX, write(&mut stream, response, keeps_alive)));
-        if !matches!(writing.await, Ok(Ok(()))) || !keeps_alive {
-            return;
+        if !keeps_alive || *server.stopping.borrow() {
+            response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
         }
+        resumed = Some(Resumed { response, unsent });
     }
 }
 
-async fn write(
-    stream: &mut (impl AsyncWrite + Unpin),
-    response: Response,
-    keeps_alive: bool,
-) -> std::io::Result<()> {
-    let (head, body) = response.into_parts();
-    let Ok(body) = body.collect().await.map(|all| all.to_bytes());
-    let mut text = format!("HTTP/1.1 {}\r\ncontent-length: {}\r\n", head.status, body.len());
-    for (name, value) in &head.headers {
-        text.extend([name.as_str(), ": ", value.to_str().expect("ours are ASCII"), "\r\n"]);
-    }
-    text.push_str(if keeps_alive { "\r\n" } else { "connection: close\r\n\r\n" });
-    stream.write_all_buf(&mut Buf::chain(text.as_bytes(), body)).await?;
-    if keeps_alive { stream.flush().await } else { stream.shutdown().await }
-}
-
-/// Serves requests until one is a long poll that has to wait. `None`: the connection has ended.
+/// Sends `resumed`, then serves requests until one is a long poll that has to wait. `None`: the
+/// connection has ended.
 async fn serve_until_parked<'a>(
     server: &'a Server,
     stream: &mut (impl AsyncRead + AsyncWrite + Unpin),
+    resumed: Option<Resumed>,
 ) -> Option<Parked<'a>> {
+    let (reader, writer) = tokio::io::split(stream);
+    let first_input = if resumed.is_some() { RESUMING_REQUEST } else { &[] };
+    let stream = tokio::io::join(AsyncReadExt::chain(first_input, reader), writer);
+    let resumed = &Mutex::new(resumed);
     let (unsent, (park, mut parked)) = (Mutex::new(Weak::new()), mpsc::channel(1));
     let has_unread_body = &AtomicBool::new(false);
     let service = service_fn(|request: Request<Incoming>| {
@@ -262,6 +261,10 @@ async fn serve_until_parked<'a>(
         let keeps_alive = request.version() == Version::HTTP_11
             && wish.is_none_or(|it| it.as_bytes().eq_ignore_ascii_case(b"keep-alive"));
         Box::pin(async move {
+            if let Some(resumed) = lock(resumed).take() {
+                *lock(unsent) = resumed.unsent;
+                return Ok(resumed.response);
+            }
             let alive = Arc::new(());
             let watched = Arc::downgrade(&alive);
             let (can_wait, mut response) = server.begin(request, alive).await;
@@ -270,7 +273,8 @@ async fn serve_until_parked<'a>(
                 true => match timeout(PARKING_DELAY, &mut response).await {
                     Ok(response) => response,
                     Err(_) => {
-                        let _has_ended = park.try_send(Parked { response, keeps_alive }).is_err();
+                        let waiting = Parked { response, unsent: watched, keeps_alive };
+                        let _has_ended = park.try_send(waiting).is_err();
                         return std::future::pending().await;
                     }
                 },
@@ -280,19 +284,16 @@ async fn serve_until_parked<'a>(
             Ok::<Response, Infallible>(response)
         })
     });
-    let mut builder = http1::Builder::new();
-    builder
-        .timer(TokioTimer::new())
-        .header_read_timeout(IDLE_TIME_MAX)
-        .max_buf_size(HEAD_BYTES_MAX);
-    let mut serving = builder.serve_connection(TokioIo::new(stream), service);
+    let mut serving = http_settings().serve_connection(TokioIo::new(stream), service);
     let (mut stopping, mut is_stopping, mut earlier) =
         (server.stopping.clone(), false, Weak::new());
     loop {
         tokio::select! {
+            // A graceful shutdown before hyper has read its first input would drop `resumed`.
+            biased;
             _ = &mut serving => {
                 if has_unread_body.load(Relaxed) {
-                    discard_input(serving.into_parts().io.into_inner()).await;
+                    discard_input(&mut serving.into_parts().io.into_inner()).await;
                 }
                 return None;
             }
@@ -312,6 +313,14 @@ async fn serve_until_parked<'a>(
             }
         }
     }
+}
+
+fn http_settings() -> http1::Builder {
+    let mut builder = http1::Builder::new();
+    builder.timer(TokioTimer::new());
+    builder.header_read_timeout(IDLE_TIME_MAX);
+    builder.max_buf_size(HEAD_BYTES_MAX);
+    builder
 }
 
 /// Most clients send a whole request before they read. Closing with unread input would reset the

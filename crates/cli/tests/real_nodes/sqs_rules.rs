@@ -208,3 +208,29 @@ fn probes_of_other_tools_and_requests_that_are_too_large_get_a_response() {
     stream.read_to_string(&mut response).unwrap();
     assert!(response.starts_with("HTTP/1.1 413") && response.contains("7 MiB"), "{response}");
 }
+
+#[test]
+fn a_connection_serves_further_requests_after_a_long_poll() {
+    let dev = Dev::up_with(1, &[]);
+    let (_process, endpoint) = front_end(&dev, &[]);
+    Sdk(endpoint.clone()).create("idle", json!({}));
+    let mut stream = TcpStream::connect(&endpoint).unwrap();
+    stream.set_read_timeout(Some(PATIENCE)).unwrap();
+    let poll = "GET /?Action=ReceiveMessage&QueueUrl=idle&WaitTimeSeconds=1 HTTP/1.1\r\n";
+
+    write!(stream, "{poll}\r\n").unwrap();
+    let mut first = String::new();
+    while !first.contains("</ReceiveMessageResponse>") {
+        let mut bytes = [0; 1024];
+        let length = stream.read(&mut bytes).unwrap();
+        assert!(length > 0 && !first.contains("</ErrorResponse>"), "{first}");
+        first += str::from_utf8(&bytes[..length]).unwrap();
+    }
+    write!(stream, "{poll}Connection: close\r\n\r\n").unwrap();
+    let mut second = String::new();
+    stream.read_to_string(&mut second).unwrap();
+
+    assert!(first.starts_with("HTTP/1.1 200") && !first.contains("connection: close"), "{first}");
+    assert!(second.starts_with("HTTP/1.1 200") && second.contains("connection: close"), "{second}");
+    assert_eq!(second.matches("</ReceiveMessageResponse>").count(), 1, "{second}");
+}
