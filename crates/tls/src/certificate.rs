@@ -8,7 +8,11 @@ use std::{fmt, net::IpAddr};
 use rustls_pki_types::{CertificateDer, UnixTime, pem::PemObject};
 use swarmmq_protocol::{
     id::NodeId,
-    time::{WallTime, parse_rfc3339, rfc3339},
+    time::{WallTime, rfc3339},
+};
+use x509_cert::{
+    der::{Decode, oid::db::rfc4519::COMMON_NAME},
+    ext::pkix::{SubjectAltName, name::GeneralName},
 };
 
 use crate::CertificateError;
@@ -176,92 +180,36 @@ pub(crate) fn date(seconds: u64) -> String {
     format!("{} UTC", &text[..text.len() - ":00.000Z".len()])
 }
 
-/// Reader for DER (X.690). Supports only definite lengths below 64 KiB.
-struct Der<'a>(&'a [u8]);
-
-const SEQUENCE: u8 = 0x30;
-const SET: u8 = 0x31;
-const INTEGER: u8 = 0x02;
-const BOOLEAN: u8 = 0x01;
-const OCTETS: u8 = 0x04;
-const OID: u8 = 0x06;
-const UTC_TIME: u8 = 0x17;
-const GENERALIZED_TIME: u8 = 0x18;
-const VERSION: u8 = 0xa0;
-const EXTENSIONS: u8 = 0xa3;
-const COMMON_NAME: &[u8] = &[0x55, 0x04, 0x03];
-const ALTERNATIVE_NAMES: &[u8] = &[0x55, 0x1d, 0x11];
-const DNS_NAME: u8 = 0x82;
-const URI: u8 = 0x86;
-const IP_ADDRESS: u8 = 0x87;
-
-impl<'a> Der<'a> {
-    /// Reads the next value. Returns its tag and its content.
-    fn next(&mut self) -> Option<(u8, Self)> {
-        let (&tag, rest) = self.0.split_first()?;
-        let (&first, rest) = rest.split_first()?;
-        let (length, rest) = match first {
-            0..=0x7f => (usize::from(first), rest),
-            0x81 => (usize::from(*rest.first()?), &rest[1..]),
-            0x82 => (usize::from(u16::from_be_bytes([*rest.first()?, *rest.get(1)?])), &rest[2..]),
-            _ => return None,
-        };
-        let (value, rest) = rest.split_at_checked(length)?;
-        self.0 = rest;
-        Some((tag, Self(value)))
-    }
-
-    /// Reads the next value, which must have this tag.
-    fn expect(&mut self, tag: u8) -> Option<Self> {
-        let (found, value) = self.next()?;
-        (found == tag).then_some(value)
-    }
-
-    /// Reads the next value if it has this tag. Otherwise nothing is read.
-    fn optional(&mut self, tag: u8) -> Option<Self> {
-        if self.0.first() == Some(&tag) { self.expect(tag) } else { None }
-    }
-}
-
 fn read(der: &[u8]) -> Option<Certificate> {
-    let mut body = Der(der).expect(SEQUENCE)?.expect(SEQUENCE)?;
-    body.optional(VERSION);
-    body.expect(INTEGER)?;
-    body.expect(SEQUENCE)?;
-    let issuer = common_name(body.expect(SEQUENCE)?)?;
-    let mut validity = body.expect(SEQUENCE)?;
-    let (not_before, not_after) = (time(&mut validity)?, time(&mut validity)?);
-    let subject = common_name(body.expect(SEQUENCE)?)?;
-    body.expect(SEQUENCE)?;
-    let mut certificate =
-        Certificate { name: None, hosts: Vec::new(), subject, issuer, not_before, not_after };
-    if let Some(mut extensions) = body.optional(EXTENSIONS) {
-        let mut extensions = extensions.expect(SEQUENCE)?;
-        while let Some((SEQUENCE, mut extension)) = extensions.next() {
-            let id = extension.expect(OID)?;
-            extension.optional(BOOLEAN);
-            if id.0 == ALTERNATIVE_NAMES {
-                alternative_names(extension.expect(OCTETS)?.expect(SEQUENCE)?, &mut certificate)?;
-            }
-        }
+    let signed = x509_cert::Certificate::from_der(der).ok()?;
+    let content = signed.tbs_certificate();
+    let mut certificate = Certificate {
+        name: None,
+        hosts: Vec::new(),
+        subject: common_name(content.subject())?,
+        issuer: common_name(content.issuer())?,
+        not_before: content.validity().not_before.to_unix_duration().as_secs(),
+        not_after: content.validity().not_after.to_unix_duration().as_secs(),
+    };
+    if let Some((_is_critical, names)) = content.get_extension::<SubjectAltName>().ok()? {
+        alternative_names(&names.0, &mut certificate)?;
     }
     Some(certificate)
 }
 
-fn alternative_names(mut names: Der<'_>, certificate: &mut Certificate) -> Option<()> {
-    while let Some((tag, value)) = names.next() {
-        match tag {
-            DNS_NAME => {
-                certificate.hosts.push(Host::Dns(std::str::from_utf8(value.0).ok()?.to_owned()))
+fn alternative_names(names: &[GeneralName], certificate: &mut Certificate) -> Option<()> {
+    for name in names {
+        match name {
+            GeneralName::DnsName(host) => certificate.hosts.push(Host::Dns(host.to_string())),
+            GeneralName::IpAddress(bytes) => {
+                certificate.hosts.push(Host::Ip(ip(bytes.as_bytes())?))
             }
-            IP_ADDRESS => certificate.hosts.push(Host::Ip(ip(value.0)?)),
-            URI => {
-                let name = std::str::from_utf8(value.0).ok().and_then(Name::from_uri);
+            GeneralName::UniformResourceIdentifier(uri) => {
+                let Some(holder) = Name::from_uri(uri.as_str()) else { continue };
                 // A certificate must not have two holders.
-                if certificate.name.is_some() && name.is_some() {
+                if certificate.name.replace(holder).is_some() {
                     return None;
                 }
-                certificate.name = certificate.name.take().or(name);
             }
             _ => {}
         }
@@ -278,36 +226,10 @@ fn ip(bytes: &[u8]) -> Option<IpAddr> {
 }
 
 /// Common name in a distinguished name; empty if there is none.
-fn common_name(mut name: Der<'_>) -> Option<String> {
-    while let Some((SET, mut set)) = name.next() {
-        let mut attribute = set.expect(SEQUENCE)?;
-        if attribute.expect(OID)?.0 == COMMON_NAME {
-            return std::str::from_utf8(attribute.next()?.1.0).ok().map(str::to_owned);
-        }
-    }
-    Some(String::new())
-}
-
-/// Reads `YYMMDDHHMMSSZ` or `YYYYMMDDHHMMSSZ` (RFC 5280, 4.1.2.5) as seconds since 1970. Times
-/// before 1970 are not supported.
-fn time(from: &mut Der<'_>) -> Option<u64> {
-    let (tag, value) = from.next()?;
-    let digits = value.0.strip_suffix(b"Z")?;
-    let number = |at: usize| {
-        let pair = digits.get(at..at + 2)?;
-        pair.iter()
-            .all(u8::is_ascii_digit)
-            .then(|| i64::from(pair[0] - b'0') * 10 + i64::from(pair[1] - b'0'))
-    };
-    let (year, rest) = match (tag, digits.len()) {
-        (UTC_TIME, 12) => (if number(0)? < 50 { 2000 } else { 1900 } + number(0)?, 2),
-        (GENERALIZED_TIME, 14) => (number(0)? * 100 + number(2)?, 4),
-        _ => return None,
-    };
-    let [month, day, hour, minute, second] = [0, 2, 4, 6, 8].map(|at| number(rest + at));
-    let date = format!("{year:04}-{:02}-{:02}", month?, day?);
-    let time = parse_rfc3339(&format!("{date}T{:02}:{:02}:{:02}Z", hour?, minute?, second?))?;
-    Some(time.0 / 1000)
+fn common_name(name: &x509_cert::name::Name) -> Option<String> {
+    let attribute = name.iter().find(|attribute| attribute.oid == COMMON_NAME);
+    let bytes = attribute.map(|attribute| attribute.value.value()).unwrap_or_default();
+    str::from_utf8(bytes).ok().map(str::to_owned)
 }
 
 #[cfg(test)]
@@ -346,26 +268,10 @@ mod tests {
     }
 
     #[test]
-    fn dates_and_times_match_the_calendar() {
+    fn dates_match_the_calendar() {
         assert_eq!(date(0), "1970-01-01 00:00 UTC");
         assert_eq!(date(951_782_400 + 3_661), "2000-02-29 01:01 UTC");
         assert_eq!(date(4_102_444_799), "2099-12-31 23:59 UTC");
-        let read = |tag, text: &[u8]| {
-            let bytes = [&[tag, text.len() as u8], text].concat();
-            time(&mut Der(&bytes))
-        };
-        assert_eq!(read(UTC_TIME, b"000229010100Z"), Some(951_786_060));
-        assert_eq!(read(GENERALIZED_TIME, b"20991231235959Z"), Some(4_102_444_799));
-        assert_eq!(read(UTC_TIME, b"700101000000Z"), Some(0));
-        for (tag, wrong) in [
-            (UTC_TIME, &b"691231235959Z"[..]),
-            (UTC_TIME, b"001301000000Z"),
-            (UTC_TIME, b"0001010000Z"),
-            (GENERALIZED_TIME, b"20000101000000+"),
-            (INTEGER, b"000101000000Z"),
-        ] {
-            assert_eq!(read(tag, wrong), None);
-        }
     }
 
     #[test]
