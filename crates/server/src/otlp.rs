@@ -3,8 +3,6 @@
 //! The event loop only puts them into a bounded queue. The admin thread encodes and sends them.
 //! A busy collector gets a request a few more times. What does not fit meanwhile, or what the
 //! collector does not take in the end, is counted and dropped.
-//!
-//! Field numbers: `opentelemetry/proto/trace/v1/trace.proto`, version 1.
 
 use std::{
     collections::VecDeque,
@@ -16,15 +14,24 @@ use std::{
 };
 
 use bytes::Bytes;
+use opentelemetry_proto::tonic::{
+    collector::trace::v1::{ExportTraceServiceRequest, ExportTraceServiceResponse},
+    common::v1::{AnyValue, InstrumentationScope, KeyValue, any_value::Value},
+    resource::v1::Resource,
+    trace::v1::{
+        ResourceSpans, ScopeSpans, Span, Status,
+        span::{Link, SpanKind},
+        status,
+    },
+};
+use prost::Message as _;
 use reqwest::{
     Response, StatusCode, Url,
     header::{CONTENT_TYPE, RETRY_AFTER},
 };
 use swarmmq_admin::history::{Trace, TraceReason, TraceStep, decode_events, path_text};
-use swarmmq_admin::json::Json;
 use swarmmq_engine::{journal::EventBatch, node::Confirmed};
 use swarmmq_protocol::{
-    codec::{Field, Reader},
     id::{MessageId, NodeId, ShardId},
     split_mix::mix,
     time::WallTime,
@@ -38,6 +45,8 @@ const QUEUED_MAX: usize = 4_096;
 /// Spans wait for this long, to share a request.
 const BATCH_PAUSE: Duration = Duration::from_millis(500);
 const REQUEST_SPANS: usize = 2_048;
+/// A response has only a count and a sentence.
+const RESPONSE_BYTES_MAX: usize = 64 << 10;
 const REQUEST_TIME_MAX: Duration = Duration::from_secs(5);
 /// Pause before the first retry of a request. Each further one is twice as long.
 const RETRY_PAUSE: Duration = Duration::from_millis(500);
@@ -131,7 +140,7 @@ impl Exporter {
                 next = (spans.len() < REQUEST_SPANS).then(|| self.queue.try_recv().ok()).flatten();
             }
             let all = spans.len() as u64;
-            let (failed, error) = match self.send(&spans).await {
+            let (failed, error) = match self.send(spans).await {
                 Ok(rejected) => {
                     (rejected.min(all), format!("the collector rejected {rejected} spans"))
                 }
@@ -146,8 +155,8 @@ impl Exporter {
     }
 
     /// Returns how many spans the collector rejected.
-    async fn send(&self, spans: &[Message]) -> reqwest::Result<u64> {
-        let body = Bytes::from(self.request(spans).0);
+    async fn send(&self, spans: Vec<Span>) -> reqwest::Result<u64> {
+        let body = Bytes::from(self.request(spans).encode_to_vec());
         let mut response = self.post(body.clone()).await?;
         for retry in 0..RETRIES_MAX {
             let Some(pause) = retry_pause(&response, retry) else { break };
@@ -156,8 +165,14 @@ impl Exporter {
             tokio::time::sleep(pause + pause * u32::from(random) / 1024).await;
             response = self.post(body.clone()).await?;
         }
-        let first_chunk = response.error_for_status()?.chunk().await?;
-        Ok(first_chunk.and_then(rejected_spans).unwrap_or(0))
+        let mut response = response.error_for_status()?;
+        let mut body = Vec::new();
+        while body.len() < RESPONSE_BYTES_MAX
+            && let Some(chunk) = response.chunk().await?
+        {
+            body.extend_from_slice(&chunk);
+        }
+        Ok(rejected_spans(&body).unwrap_or(0))
     }
 
     async fn post(&self, body: Bytes) -> reqwest::Result<Response> {
@@ -165,22 +180,22 @@ impl Exporter {
         request.header(CONTENT_TYPE, "application/x-protobuf").body(body).send().await
     }
 
-    /// An `ExportTraceServiceRequest`.
-    fn request(&self, spans: &[Message]) -> Message {
-        let names = [
-            ("service.name", "swarmmq"),
-            ("service.version", VERSION),
-            ("service.instance.id", &self.node.json()),
+    fn request(&self, spans: Vec<Span>) -> ExportTraceServiceRequest {
+        let attributes = vec![
+            attribute("service.name", "swarmmq"),
+            attribute("service.version", VERSION),
+            attribute("service.instance.id", self.node.0),
         ];
-        let resource = names
-            .iter()
-            .fold(Message::default(), |all, (name, value)| all.bytes(1, attribute(name, value).0));
-        let scope = Message::default().bytes(1, Message::default().bytes(1, "swarmmq").0);
-        let scope = spans.iter().fold(scope, |all, span| all.bytes(2, &span.0));
-        Message::default().bytes(1, Message::default().bytes(1, resource.0).bytes(2, scope.0).0)
+        let scope = InstrumentationScope { name: "swarmmq".to_owned(), ..Default::default() };
+        let of_node = ResourceSpans {
+            resource: Some(Resource { attributes, ..Default::default() }),
+            scope_spans: vec![ScopeSpans { scope: Some(scope), spans, ..Default::default() }],
+            ..Default::default()
+        };
+        ExportTraceServiceRequest { resource_spans: vec![of_node] }
     }
 
-    fn add_spans(&mut self, steps: Steps, out: &mut Vec<Message>) {
+    fn add_spans(&mut self, steps: Steps, out: &mut Vec<Span>) {
         match steps {
             Steps::Confirmed(confirmed) => gateway_spans(&confirmed, out),
             Steps::Recorded(batch) => {
@@ -195,7 +210,7 @@ impl Exporter {
         }
     }
 
-    fn leader_spans(&mut self, now: WallTime, trace: &Trace, out: &mut Vec<Message>) {
+    fn leader_spans(&mut self, now: WallTime, trace: &Trace, out: &mut Vec<Span>) {
         let Some(id) = trace.id else { return };
         let (committed, address) =
             (span_id(id, "committed"), trace.address.trim_end_matches(".dlq"));
@@ -205,7 +220,7 @@ impl Exporter {
             self.committed.truncate(COMMITTED_MAX);
             self.committed.push_front(id);
             let took = Duration::from_millis(trace.durable_within_ms.unwrap_or(0).into());
-            let span = Span {
+            let step = Step {
                 id,
                 shard: trace.shard,
                 address,
@@ -213,10 +228,9 @@ impl Exporter {
                 own: committed,
                 parent: is_from_start.then(|| id.span_id()),
             };
-            out.push(
-                span.encode(trace.accepted_ms.plus(took), took)
-                    .with("swarmmq.offset", &trace.offset.json()),
-            );
+            let mut span = step.span(trace.accepted_ms.plus(took), took);
+            span.attributes.push(attribute("swarmmq.offset", trace.offset.0));
+            out.push(span);
         }
         if let Some(delivery) = trace.delivery.filter(|_| trace.step != TraceStep::Delivered) {
             let own = span_id(
@@ -234,24 +248,25 @@ impl Exporter {
             } else {
                 ("delivered", delivery.held_ms)
             };
-            let span = Span {
+            let step = Step {
                 id,
                 shard: trace.shard,
                 address: &trace.address,
                 name,
                 own,
                 parent: Some(committed),
+            };
+            let mut span = step.span(now, Duration::from_millis(held_ms));
+            span.attributes.extend([
+                attribute("messaging.consumer.group.name", &trace.group),
+                attribute("messaging.client.id", format!("{:032x}", delivery.consumer.0)),
+                attribute("swarmmq.attempt", delivery.attempt),
+                attribute("swarmmq.outcome", trace.step.name()),
+            ]);
+            if !matches!(trace.step, TraceStep::Acknowledged | TraceStep::Released) {
+                mark_failed(&mut span, trace.step.name());
             }
-            .encode(now, Duration::from_millis(held_ms))
-            .with("messaging.consumer.group.name", &trace.group)
-            .with("messaging.client.id", &format!("{:032x}", delivery.consumer.0))
-            .with("swarmmq.attempt", &delivery.attempt.json())
-            .with("swarmmq.outcome", trace.step.name());
-            out.push(if matches!(trace.step, TraceStep::Acknowledged | TraceStep::Released) {
-                span
-            } else {
-                span.failed(trace.step.name())
-            });
+            out.push(span);
         }
     }
 }
@@ -273,31 +288,33 @@ fn retry_pause(response: &Response, retry: u32) -> Option<Duration> {
     Some(requested.max(RETRY_PAUSE * (1 << retry)))
 }
 
-/// `partial_success.rejected_spans`, with which an `ExportTraceServiceResponse` begins if it has
-/// it.
-fn rejected_spans(response: Bytes) -> Option<u64> {
-    let mut reader = Reader::new(response);
-    let mut field =
-        |key: u64| <(u64, u64)>::read(&mut reader).ok().filter(|it| it.0 == key).map(|it| it.1);
-    field(1 << 3 | 2).and_then(|_length| field(1 << 3))
+/// `None`: the collector has taken all spans, or does not say.
+fn rejected_spans(response: &[u8]) -> Option<u64> {
+    let response = ExportTraceServiceResponse::decode(response).ok()?;
+    response.partial_success?.rejected_spans.try_into().ok()
 }
 
 fn root_cause(error: &dyn std::error::Error) -> String {
     error.source().map_or_else(|| error.to_string(), root_cause)
 }
 
-fn gateway_spans(confirmed: &Confirmed, out: &mut Vec<Message>) {
+fn gateway_spans(confirmed: &Confirmed, out: &mut Vec<Span>) {
     let Confirmed { id, shard, ref address, at, took, ref path, context, failure } = *confirmed;
-    let mut accepted =
-        Span { id, shard, address, name: "accepted", own: id.span_id(), parent: None }
-            .encode(at, took);
+    let step = Step { id, shard, address, name: "accepted", own: id.span_id(), parent: None };
+    let mut accepted = step.span(at, took);
     if let Some(context) = context.filter(|context| context[..16] != [0; 16]) {
-        accepted = accepted
-            .bytes(13, Message::default().bytes(1, &context[..16]).bytes(2, &context[16..24]).0);
+        accepted.links.push(Link {
+            trace_id: context[..16].to_vec(),
+            span_id: context[16..24].to_vec(),
+            ..Default::default()
+        });
     }
-    out.push(if let Some(code) = failure { accepted.failed(code.text()) } else { accepted });
+    if let Some(code) = failure {
+        mark_failed(&mut accepted, code.text());
+    }
+    out.push(accepted);
     if !path.is_empty() {
-        let forwarded = Span {
+        let step = Step {
             id,
             shard,
             address,
@@ -305,7 +322,9 @@ fn gateway_spans(confirmed: &Confirmed, out: &mut Vec<Message>) {
             own: span_id(id, "forwarded"),
             parent: Some(id.span_id()),
         };
-        out.push(forwarded.encode(at, took).with("swarmmq.path", &path_text(path)));
+        let mut forwarded = step.span(at, took);
+        forwarded.attributes.push(attribute("swarmmq.path", path_text(path)));
+        out.push(forwarded);
     }
 }
 
@@ -314,7 +333,8 @@ fn span_id(id: MessageId, name: &str) -> u64 {
     name.bytes().fold(id.span_id(), |hash, byte| mix(hash ^ u64::from(byte))) | 1
 }
 
-struct Span<'a> {
+/// One step of a message.
+struct Step<'a> {
     id: MessageId,
     shard: ShardId,
     address: &'a str,
@@ -323,63 +343,38 @@ struct Span<'a> {
     parent: Option<u64>,
 }
 
-impl Span<'_> {
-    fn encode(&self, end: WallTime, took: Duration) -> Message {
-        const INTERNAL: u64 = 1;
-        const SERVER: u64 = 2;
+impl Step<'_> {
+    fn span(&self, end: WallTime, took: Duration) -> Span {
         let end_ns = end.0.saturating_mul(1_000_000);
-        Message::default()
-            .bytes(1, self.id.trace_id().to_be_bytes())
-            .bytes(2, self.own.to_be_bytes())
-            .bytes(4, self.parent.map(|parent| parent.to_be_bytes().to_vec()).unwrap_or_default())
-            .bytes(5, format!("{} {}", self.name, self.address))
-            .number(6, if self.parent.is_none() { SERVER } else { INTERNAL })
-            .fixed(7, end_ns.saturating_sub(took.as_nanos() as u64))
-            .fixed(8, end_ns)
-            .with("messaging.system", "swarmmq")
-            .with("messaging.destination.name", self.address)
-            .with("messaging.destination.partition.id", &self.shard.json())
-            .with("messaging.message.id", &self.id.to_string())
+        let kind = if self.parent.is_none() { SpanKind::Server } else { SpanKind::Internal };
+        Span {
+            trace_id: self.id.trace_id().to_be_bytes().to_vec(),
+            span_id: self.own.to_be_bytes().to_vec(),
+            parent_span_id: self.parent.map(|id| id.to_be_bytes().to_vec()).unwrap_or_default(),
+            name: format!("{} {}", self.name, self.address),
+            kind: kind.into(),
+            start_time_unix_nano: end_ns.saturating_sub(took.as_nanos() as u64),
+            end_time_unix_nano: end_ns,
+            attributes: vec![
+                attribute("messaging.system", "swarmmq"),
+                attribute("messaging.destination.name", self.address),
+                attribute("messaging.destination.partition.id", self.shard.0),
+                attribute("messaging.message.id", self.id),
+            ],
+            ..Default::default()
+        }
     }
 }
 
-/// A `KeyValue` with a text.
-fn attribute(name: &str, value: &str) -> Message {
-    Message::default().bytes(1, name).bytes(2, Message::default().bytes(1, value).0)
+/// All values are texts, also numbers.
+fn attribute(name: &str, value: impl ToString) -> KeyValue {
+    let value = AnyValue { value: Some(Value::StringValue(value.to_string())) };
+    KeyValue { key: name.to_owned(), value: Some(value), ..Default::default() }
 }
 
-/// A protobuf message with field numbers below 16. Its varints are the numbers of events.
-#[derive(Default)]
-struct Message(Vec<u8>);
-
-impl Message {
-    fn put(mut self, field: u8, wire_type: u8, parts: [&[u8]; 2]) -> Self {
-        self.0.push(field << 3 | wire_type);
-        parts.iter().for_each(|part| self.0.extend_from_slice(part));
-        self
-    }
-
-    fn number(self, field: u8, number: u64) -> Self {
-        self.put(field, 0, [&number.to_bytes(), &[]])
-    }
-
-    fn fixed(self, field: u8, number: u64) -> Self {
-        self.put(field, 1, [&number.to_le_bytes(), &[]])
-    }
-
-    fn bytes(self, field: u8, bytes: impl AsRef<[u8]>) -> Self {
-        self.put(field, 2, [&(bytes.as_ref().len() as u64).to_bytes(), bytes.as_ref()])
-    }
-
-    /// Adds an attribute to a span.
-    fn with(self, name: &str, value: &str) -> Self {
-        self.bytes(9, attribute(name, value).0)
-    }
-
-    /// Gives a span the status "error".
-    fn failed(self, why: &str) -> Self {
-        self.with("error.type", why).bytes(15, Self::default().number(3, 2).0)
-    }
+fn mark_failed(span: &mut Span, why: &str) {
+    span.attributes.push(attribute("error.type", why));
+    span.status = Some(Status { code: status::StatusCode::Error.into(), ..Default::default() });
 }
 
 #[cfg(test)]
@@ -404,6 +399,13 @@ mod tests {
         assert_eq!(pause(429, "86400", 0), Some(RETRY_AFTER_MAX));
     }
 
+    #[test]
+    fn a_partial_success_says_how_many_spans_were_rejected() {
+        assert_eq!(rejected_spans(b"\x0a\x06\x08\x03\x12\x02no"), Some(3));
+        assert_eq!(rejected_spans(b""), None);
+        assert_eq!(rejected_spans(b"{}"), None);
+    }
+
     /// Sends one request to a collector that responds with `statuses`, one after the other. Returns
     /// whether it succeeded, and how many requests arrived.
     async fn export(statuses: &'static [u16]) -> (bool, usize) {
@@ -419,7 +421,7 @@ mod tests {
         let collector = Router::new().route("/v1/traces", post(respond));
         tokio::spawn(axum::serve(listener, collector).into_future());
         let (_, exporter) = Exporter::new(url, NodeId(1)).unwrap();
-        let is_sent = exporter.send(&[attribute("a", "b")]).await.is_ok();
+        let is_sent = exporter.send(vec![Span::default()]).await.is_ok();
         let bodies = bodies.lock().unwrap();
         assert!(bodies.iter().all(|body| *body == bodies[0]));
         (is_sent, bodies.len())
