@@ -32,6 +32,7 @@ mod placement;
 pub mod raft;
 pub mod replica;
 mod reports;
+mod rights;
 mod storage;
 #[cfg(test)]
 mod test_length;

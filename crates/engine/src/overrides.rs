@@ -29,6 +29,7 @@ use crate::{
         request::ShardRequest,
     },
     replica::entry::Command,
+    rights,
     wire::packet::Class,
 };
 
@@ -201,7 +202,7 @@ impl Overrides {
         }
         let mut overrides = self.active.clone();
         // As in the history, only administrators see the names of principals.
-        if !cx.shards.is_admin(&client.identity) {
+        if !rights::is_admin(cx.shards.catalog(), &client.identity) {
             let named = overrides.iter_mut().filter(|version| !version.principal.is_empty());
             named.for_each(|version| version.principal = "(hidden)".to_owned());
         }

@@ -8,32 +8,26 @@
 
 use swarmmq_admin::message::MessageState;
 use swarmmq_admin::{
-    access::{PrincipalInfo, Quota, Rules, Verb},
+    access::{Quota, Verb},
     dead_letter::DeadLetterRequest,
     frame::{Admin, Frame},
     group::GroupRequest,
-    message::{MessageQuery, MessageRef, StoredMessage},
+    message::{MessageQuery, MessageRef},
     request::AdminRequest,
-    response::AdminResponse,
     roster::Member,
-};
-use swarmmq_catalog::{
-    access::{AccessEvent, Principal},
-    event::CatalogEvent,
 };
 use swarmmq_protocol::{
     envelope::Batch,
     error::Code,
     frame::{Pull, Refused, Subscribe},
     handshake::{Candidates, TaskId},
-    id::{Address, ProducerId, ReplyParts},
+    id::{Address, ProducerId},
     key_pair::PublicKey,
     limits::PUBLISH_WINDOW_BYTES,
     mac,
     principal::{PrincipalName, is_root},
     time::WallTime,
 };
-use swarmmq_queues::owner::Owner;
 
 use super::Clients;
 use crate::{
@@ -43,39 +37,11 @@ use crate::{
         audit::{Audited, Seen},
         io::ConnectionId,
     },
-    replica::{entry::Command, set::Shards},
+    rights::{Denied, Rights},
 };
 
 /// Verb in the audit log where a rule with any verb would have been enough.
 const ANY_VERB: &str = "look";
-
-/// A refused request, and the reason.
-#[derive(Debug)]
-pub(crate) struct Denied {
-    pub(crate) verb: &'static str,
-    pub(crate) address: String,
-    pub(crate) code: Code,
-    pub(crate) why: &'static str,
-}
-
-impl Denied {
-    fn rule(verb: Verb, address: Option<&str>) -> Self {
-        // Rules for replies follow from those for the requests.
-        let (verb, address) = match (verb, address.and_then(ReplyParts::of)) {
-            (Verb::Publish, Some(reply)) => (Verb::Settle, Some(reply.service)),
-            (Verb::Consume, Some(reply)) => (Verb::Publish, Some(reply.service)),
-            _ => (verb, address),
-        };
-        // A rule for a prefix covers its wildcard.
-        let address = address.map_or("*", |it| it.trim_end_matches(".>")).to_owned();
-        Self {
-            verb: verb.text(),
-            address,
-            code: Code::NotAllowed,
-            why: "no rule of this principal allows it",
-        }
-    }
-}
 
 /// Permission that a request needs.
 enum Need<'a> {
@@ -180,190 +146,6 @@ fn admin_of(address: &Address) -> Need<'_> {
 
 const RESTORED: &str = "the cluster was restored, and its backup may have keyrings that were revoked since\nnext: `swarmmq access rotate`, with the master key and the latest master.roster; if that key is lost, restore with --keep-principals";
 
-static NO_RULES: Rules = Rules(std::collections::BTreeSet::new());
-
-/// What a principal may do: by its rules, and what follows from them for reply addresses.
-#[derive(Clone, Copy)]
-struct Rights<'a> {
-    name: &'a str,
-    rules: &'a Rules,
-}
-
-impl Rights<'_> {
-    /// Who may send requests owns its reply addresses. Who may work on them may reply.
-    fn allows(self, verb: Verb, address: Option<&str>) -> bool {
-        let for_replies = |ReplyParts { requester, service, .. }| match verb {
-            Verb::Publish => {
-                [Verb::Consume, Verb::Settle].iter().all(|it| self.rules.allows(*it, Some(service)))
-            }
-            _ => requester == self.name && self.rules.allows(Verb::Publish, Some(service)),
-        };
-        self.rules.allows(verb, address)
-            || address.and_then(ReplyParts::of).is_some_and(for_replies)
-    }
-
-    /// The first verb that is missing to lease messages of `address`. A lease that its holder
-    /// cannot settle would only keep the message from others.
-    fn lacks_to_lease(self, address: &str) -> Option<Verb> {
-        [Verb::Consume, Verb::Settle].into_iter().find(|verb| !self.allows(*verb, Some(address)))
-    }
-
-    fn touch(self, address: &str) -> bool {
-        Verb::ALL.into_iter().any(|verb| self.allows(verb, Some(address)))
-    }
-
-    /// Whether it can have a use for a producer session.
-    fn publishes_or_replies(self) -> bool {
-        self.rules.have(Verb::Publish) || self.rules.have(Verb::Settle)
-    }
-}
-
-impl Shards {
-    /// Whether a client may administrate the whole cluster.
-    pub(crate) fn is_admin(&self, identity: &Identity) -> bool {
-        self.rules_of(identity).is_none_or(|rules| rules.allows(Verb::Admin, None))
-    }
-
-    /// Rules of a client. `None`: root, which may do everything.
-    fn rules_of<'a>(&'a self, identity: &'a Identity) -> Option<Rights<'a>> {
-        identity.name().map(|name| self.rights(name))
-    }
-
-    fn rights<'a>(&'a self, name: &'a PrincipalName) -> Rights<'a> {
-        let principal = self.principal(name).filter(|principal| principal.enabled);
-        Rights { name: name.as_str(), rules: principal.map_or(&NO_RULES, |it| &it.rules) }
-    }
-
-    /// Tells whether the client's rules cover an address.
-    pub(crate) fn visible<'a>(&'a self, identity: &'a Identity) -> impl Fn(&Address) -> bool + 'a {
-        let rules = self.rules_of(identity);
-        move |address| rules.as_ref().is_none_or(|rules| rules.touch(address.as_str()))
-    }
-
-    /// Beginnings of the addresses whose messages a client may be shown. None begins with another.
-    pub(crate) fn searchable(&self, identity: &Identity) -> Vec<String> {
-        let Some(rights) = self.rules_of(identity) else { return vec![String::new()] };
-        let patterns = rights.rules.0.iter().map(|rule| rule.pattern.as_str().replace('*', ""));
-        let replies = match rights.rules.have(Verb::Settle) {
-            true => "_reply.".to_owned(),
-            false => format!("_reply.{}.", rights.name),
-        };
-        let mut all = Vec::from_iter(patterns.chain([replies]));
-        all.sort();
-        all.dedup_by(|later, earlier| later.starts_with(earlier.as_str()));
-        all
-    }
-
-    /// Hides a message unless the client has sent it, or may read or observe its address.
-    pub(crate) fn visible_message(
-        &self,
-        identity: &Identity,
-        found: Option<Box<StoredMessage>>,
-    ) -> Option<Box<StoredMessage>> {
-        let Some((rules, name)) = self.rules_of(identity).zip(identity.name()) else {
-            return found;
-        };
-        let allows = |verb: Verb, it: &StoredMessage| {
-            let is_own = mac::owned_by(name.as_str(), it.id.producer) == it.id.producer;
-            rules.allows(verb, Some(it.address.as_str())) && (is_own || verb != Verb::Publish)
-        };
-        found.filter(|it| Verb::ALL.into_iter().any(|verb| allows(verb, it)))
-    }
-
-    fn principal(&self, name: &PrincipalName) -> Option<&Principal> {
-        self.cluster_shard().catalog().access.principals.get(name)
-    }
-
-    /// Wraps an event that an operation proposes for `maker`, so that new addresses and groups
-    /// count against its quotas.
-    ///
-    /// `Err`: the principal has neither the rule nor a quota for it.
-    pub(crate) fn on_behalf(
-        &self,
-        maker: &PrincipalName,
-        event: Command,
-    ) -> Result<Command, Denied> {
-        let Command::Catalog(event) = event else { return Ok(event) };
-        let may = |address: &str, quota| {
-            let Some(principal) = self.principal(maker) else { return false };
-            self.rights(maker).allows(Verb::Admin, Some(address)) || principal.quotas.of(quota) > 0
-        };
-        let has_rule =
-            |verb, address: &Address| self.rights(maker).allows(verb, Some(address.as_str()));
-        let made = match &event {
-            // Its messages count for the requester.
-            CatalogEvent::AddressCreated { address, .. }
-                if address.reply_parts().is_some_and(|it| it.requester != maker.as_str()) =>
-            {
-                return Err(Denied {
-                    why: "only the principal that a reply address names can create it",
-                    ..Denied::rule(Verb::Admin, Some(address.as_str()))
-                });
-            }
-            // A group decides which messages its address keeps, also for other principals.
-            CatalogEvent::GroupDefined { address, .. }
-            | CatalogEvent::AddressCreated { address, .. }
-                if (address.is_wildcard()
-                    || matches!(event, CatalogEvent::GroupDefined { .. }))
-                    && !has_rule(Verb::Settle, address)
-                    && !has_rule(Verb::Admin, address) =>
-            {
-                return Err(Denied {
-                    why: "the group does not exist; creating it needs the rule `admin` for the address, or `settle` and a quota `groups`\nnext: use an existing group, or `swarmmq recv --peek`",
-                    ..Denied::rule(Verb::Settle, Some(address.as_str()))
-                });
-            }
-            // A dead-letter queue is created with its address and needs no quota.
-            CatalogEvent::AddressCreated { address, .. } if address.is_dead_letter() => {
-                return Ok(Command::Catalog(event));
-            }
-            CatalogEvent::AddressCreated { address, .. } if address.is_wildcard() => {
-                Some((address, Quota::Groups))
-            }
-            CatalogEvent::AddressCreated { address, .. }
-            | CatalogEvent::WildcardSet { address, .. } => Some((address, Quota::Addresses)),
-            CatalogEvent::GroupDefined { address, .. } => Some((address, Quota::Groups)),
-            CatalogEvent::ProducerEpochIssued { .. } => None,
-            _ => return Ok(Command::Catalog(event)),
-        };
-        if let Some((address, quota)) = made
-            && !may(address.as_str(), quota)
-        {
-            return Err(Denied {
-                why: "the address or group does not exist; creating it needs the rule `admin` for it, or a quota (`addresses`, `groups`)",
-                ..Denied::rule(Verb::Admin, Some(address.as_str()))
-            });
-        }
-        let event = AccessEvent::RequestedBy { name: maker.clone(), event: Box::new(event) };
-        Ok(Command::Catalog(CatalogEvent::Access(event)))
-    }
-
-    /// All principals, for administrators.
-    pub(crate) fn principals(&self, stored_bytes: impl Fn(Owner) -> u64) -> AdminResponse {
-        let access = &self.cluster_shard().catalog().access;
-        let one = |(name, principal): (&PrincipalName, &Principal)| {
-            Some(PrincipalInfo {
-                name: name.clone(),
-                enabled: principal.enabled,
-                key: access.roster.as_ref()?.contents.members.get(name.as_str())?.key,
-                needs_certificate: access
-                    .roster
-                    .as_ref()?
-                    .contents
-                    .members
-                    .get(name.as_str())?
-                    .needs_certificate,
-                previous_until: access.overlaps.get(name.as_str()).copied(),
-                rules: principal.rules.clone(),
-                quotas: principal.quotas,
-                made: access.made(name),
-                stored_bytes: stored_bytes(Owner::named(name)),
-            })
-        };
-        AdminResponse::Principals(access.principals.iter().filter_map(one).collect())
-    }
-}
-
 /// The keys with which a member may connect now, each with its end if it has one. With the master
 /// key an operator can replace root's own.
 fn accepted_keys(
@@ -388,7 +170,9 @@ impl Clients {
         let identity = self.connections[&connection].identity.as_ref();
         let is_admin = |it: Rights<'_>| it.allows(Verb::Admin, Some(batch.lane().address.as_str()));
         batch.detailed_rows().any(|row| row.options().replaces)
-            && identity.is_some_and(|identity| cx.shards.rules_of(identity).is_none_or(is_admin))
+            && identity.is_some_and(|identity| {
+                Rights::of_client(cx.shards.catalog(), identity).is_none_or(is_admin)
+            })
     }
 
     /// Principal of a connection. `None`: root, or not authenticated.
@@ -418,8 +202,8 @@ impl Clients {
         task: TaskId,
     ) -> Candidates {
         let parsed = PrincipalName::parse(name).ok();
-        let found =
-            parsed.as_ref().and_then(|name| cx.shards.principal(name).map(|found| (name, found)));
+        let principals = &cx.shards.catalog().access.principals;
+        let found = parsed.as_ref().and_then(|name| principals.get_key_value(name));
         let member = cx.roster().contents.members.get(name);
         let member = member.filter(|it| !it.needs_certificate || certificate == Some(name));
         let keys = match member {
@@ -461,7 +245,9 @@ impl Clients {
         identity: &Identity,
         key: &PublicKey,
     ) -> Result<(), &'static str> {
-        let is_enabled = |name| cx.shards.principal(name).is_some_and(|it| it.enabled);
+        let principals = &cx.shards.catalog().access.principals;
+        let is_enabled =
+            |name: &PrincipalName| principals.get(name).is_some_and(|principal| principal.enabled);
         let member = cx.roster().contents.members.get(identity.as_str());
         let member = member.filter(|_| identity.name().is_none_or(is_enabled));
         let member = member.ok_or("the principal was disabled or removed")?;
@@ -475,8 +261,8 @@ impl Clients {
     /// Rules of a connection. `None`: root, which may do everything.
     fn rules_of<'a>(&'a self, cx: &'a Context, connection: ConnectionId) -> Option<Rights<'a>> {
         let identity = self.connections.get(&connection).and_then(|state| state.identity.as_ref());
-        let nobody = Rights { name: "", rules: &NO_RULES };
-        identity.map_or(Some(nobody), |identity| cx.shards.rules_of(identity))
+        identity
+            .map_or(Some(Rights::NONE), |identity| Rights::of_client(cx.shards.catalog(), identity))
     }
 
     /// Whether `connection` may publish to `address`.
@@ -626,7 +412,8 @@ impl Clients {
             let doubtful = doubtful.into_iter().flatten();
             let consumes = doubtful.filter_map(|id| Some((*id, self.address_of(*id)?)));
             unsubscribed.extend(consumes.filter_map(|(id, address)| {
-                let verb = cx.shards.rights(name).lacks_to_lease(address)?.text();
+                let verb =
+                    Rights::of_principal(cx.shards.catalog(), name).lacks_to_lease(address)?.text();
                 Some((id, format!("principal {name} may no longer {verb} {address}")))
             }));
         }

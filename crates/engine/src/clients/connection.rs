@@ -22,7 +22,6 @@ use swarmmq_queues::{bug::Bug, event::Event, outcome::Outcome, producers::Openin
 
 use super::{
     Clients,
-    access::Denied,
     quotas::{REQUESTS_PER_SECOND, Sessions},
     subscriptions::{Closer, Leaving},
 };
@@ -37,6 +36,7 @@ use crate::{
         request::ShardRequest,
     },
     replica::{Response, delivery::SubscriberId},
+    rights::Denied,
 };
 
 /// Limit for the open operations of one connection, and separately for its peeks.

@@ -1,6 +1,6 @@
 //! Clients connected to this node: authentication, access rules, quotas, publishing and consuming.
 
-pub(crate) mod access;
+mod access;
 pub(crate) mod confirmations;
 mod connection;
 mod connection_slots;

@@ -10,12 +10,13 @@ use swarmmq_protocol::{
 };
 use swarmmq_queues::outcome::{Outcome, Placed};
 
-use super::{Clients, access::Denied};
+use super::Clients;
 use crate::{
     budget::Reservation,
     context::Context,
     messages::{io::ConnectionId, purpose::Purpose, request::ShardRequest},
     replica::{Response, set::ShardIndex},
+    rights::Denied,
 };
 
 impl Clients {

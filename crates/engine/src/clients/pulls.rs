@@ -361,7 +361,8 @@ impl Clients {
                     .group(address, group)
                     .is_some_and(|known| known.revision == pull.revision);
                 let preparation =
-                    cx.shards.preparation(address, group, cx.now.wall).filter(|_| exists);
+                    ShardRequest::preparation(cx.shards.catalog(), address, group, cx.now.wall)
+                        .filter(|_| exists);
                 if preparation.is_none() {
                     pull.failure = Some((Outcome::Failed, Code::NoSuchGroup));
                 }

@@ -193,11 +193,9 @@ impl PrincipalUsage {
 /// Producers of one connection with open sessions, and the shards of these.
 pub(crate) type Sessions = BTreeMap<ProducerId, BTreeSet<LaneId>>;
 
-impl Shards {
-    fn quotas_of(&self, name: &PrincipalName) -> Quotas {
-        let principals = &self.cluster_shard().catalog().access.principals;
-        principals.get(name).map(|principal| principal.quotas).unwrap_or_default()
-    }
+fn quotas_of(shards: &Shards, name: &PrincipalName) -> Quotas {
+    let principals = &shards.catalog().access.principals;
+    principals.get(name).map(|principal| principal.quotas).unwrap_or_default()
 }
 
 impl Clients {
@@ -213,7 +211,7 @@ impl Clients {
         let usage = principals.entry(name.clone()).or_insert_with(new);
         let state = self.connections.get_mut(&connection).expect("it has just authenticated");
         state.account = usage.account.clone();
-        let max = cx.shards.quotas_of(name).of(Quota::Connections);
+        let max = quotas_of(&cx.shards, name).of(Quota::Connections);
         let is_full = max > 0 && usage.connections.all.len() as u64 >= max;
         let displaced = usage.connections.spare(state.task).filter(|_| is_full);
         usage.connections.set((state.task, connection), true);
@@ -288,7 +286,7 @@ impl Clients {
         let waiting =
             self.principals.principals.iter().filter(|(_, usage)| usage.due_at().is_some());
         for name in waiting.map(|(name, _)| name.clone()).collect::<Vec<_>>() {
-            let quotas = cx.shards.quotas_of(&name);
+            let quotas = quotas_of(&cx.shards, &name);
             while let Some(usage) = self.principals.principals.get_mut(&name) {
                 usage.follow(&quotas);
                 let Some(Delayed { connection, request, frame, .. }) = usage.next_due(now) else {
@@ -363,7 +361,7 @@ impl Clients {
                 });
             };
             let connections = usage.connections.all.len();
-            if cx.shards.quotas_of(name).of(Quota::Connections) == 0
+            if quotas_of(&cx.shards, name).of(Quota::Connections) == 0
                 && self.connection_slots.is_share_nearly_used(connections as u64)
             {
                 let action = "replace its share by `swarmmq access quota NAME connections=NUMBER`";
@@ -413,7 +411,7 @@ impl Clients {
     ) {
         let Some(name) = self.name_of(connection).cloned() else { return };
         let Some(usage) = self.principals.principals.get_mut(&name) else { return };
-        usage.follow(&cx.shards.quotas_of(&name));
+        usage.follow(&quotas_of(&cx.shards, &name));
         usage.messages.charge(cx.now.monotonic, messages, usage.rates[0]);
         usage.bytes.charge(cx.now.monotonic, bytes, usage.rates[1]);
     }
@@ -427,7 +425,7 @@ impl Clients {
         bytes: u64,
     ) -> Option<Reservation> {
         let (account, name) = (&self.connections[&connection].account, self.name_of(connection));
-        let quota = name.map_or(0, |name| cx.shards.quotas_of(name).of(Quota::InFlight));
+        let quota = name.map_or(0, |name| quotas_of(&cx.shards, name).of(Quota::InFlight));
         let (_, held_bytes) = account.held(Budget::Publishes);
         let reserved = account.reserve(Budget::Publishes, cx.capacity.in_flight_bytes_max(), bytes);
         reserved.filter(|_| quota == 0 || held_bytes + bytes <= quota)
@@ -441,7 +439,7 @@ impl Clients {
         &LaneName { producer, id: lane, .. }: &LaneName,
     ) -> bool {
         let Some(name) = self.name_of(connection).cloned() else { return true };
-        let max = cx.shards.quotas_of(&name).of(Quota::Producers);
+        let max = quotas_of(&cx.shards, &name).of(Quota::Producers);
         let Some(usage) = self.principals.principals.get_mut(&name) else { return true };
         let Some(state) = self.connections.get_mut(&connection) else { return true };
         // Without a quota nothing is counted, so that nothing grows.

@@ -25,7 +25,7 @@ use swarmmq_protocol::{
     range_map::{Key, RangeMap, count_of, keys_of, push_range},
     time::{Instant, WallTime},
 };
-use swarmmq_queues::{bug::Bug, event::Event, lease::Holder, settings::Start};
+use swarmmq_queues::{bug::Bug, event::Event, lease::Holder};
 
 use super::{Clients, connection::Request, consumer_info::DeliveryRate};
 use crate::{
@@ -40,7 +40,7 @@ use crate::{
     replica::{
         Response,
         delivery::{Departure, SubscriberId},
-        set::{ShardIndex, Shards},
+        set::ShardIndex,
     },
     wording::why_gone,
 };
@@ -361,38 +361,6 @@ impl Subscriber {
     }
 }
 
-impl Shards {
-    /// Request that creates a group in a shard that could not answer at `since`, when a consumer
-    /// joined the group.
-    pub(crate) fn preparation(
-        &self,
-        address: &Address,
-        group: &GroupName,
-        since: WallTime,
-    ) -> Option<ShardRequest> {
-        let catalog = self.cluster_shard().catalog();
-        let (of, entry) =
-            (catalog.addresses.get(&address.base())?, catalog.addresses.get(address)?);
-        let known = catalog.group(address, group)?;
-        Some(ShardRequest::Prepare {
-            address: address.clone(),
-            order: entry.order,
-            shards: of.shards,
-            settings: entry.settings.clone(),
-            revision: of.revision,
-            group: group.clone(),
-            start: match known.start {
-                // Messages stored there since then belong to the group.
-                Start::End => Start::Time(since),
-                start => start,
-            },
-            group_revision: known.revision,
-            owner: catalog.owner_of(address, group),
-            inherited: entry.inherited().collect(),
-        })
-    }
-}
-
 impl Parked {
     /// Time after which it goes back to its leader.
     fn time_max(&self) -> Duration {
@@ -586,7 +554,9 @@ impl Clients {
         let is_leader_confirmed = feed.is_leader_confirmed;
         if let Some(since) = feed.late_since {
             let (address, group) = (subscriber.address.clone(), subscriber.group.clone());
-            if let Some(shard_request) = cx.shards.preparation(&address, &group, since) {
+            if let Some(shard_request) =
+                ShardRequest::preparation(cx.shards.catalog(), &address, &group, since)
+            {
                 cx.actions.request(
                     index,
                     shard_request,

@@ -46,6 +46,7 @@ use crate::{
         io::Config,
         peer::{HistoryMessage, PeerMessage},
     },
+    rights,
     time::Now,
     wire::packet::Class,
 };
@@ -327,7 +328,7 @@ impl History {
                 "too many queries wait for the journal of this node",
             );
         }
-        let is_admin = cx.shards.is_admin(&client.identity);
+        let is_admin = rights::is_admin(cx.shards.catalog(), &client.identity);
         let withheld =
             query.filter.kinds.extract_if(.., |kind| kind.needs_admin() && !is_admin).collect();
         self.seal(cx, true);

@@ -266,8 +266,9 @@ impl Leader {
             let missing = entry.groups.iter().filter(|(name, group)| {
                 queue.groups.get(*name).is_none_or(|known| known.revision < group.revision)
             });
-            let requests =
-                missing.filter_map(|(name, _)| cx.shards.preparation(&address, name, cx.now.wall));
+            let requests = missing.filter_map(|(name, _)| {
+                ShardRequest::preparation(cx.shards.catalog(), &address, name, cx.now.wall)
+            });
             let mut events = Vec::new();
             for request in requests.collect::<Vec<_>>() {
                 events.extend(self.prepare(cx, shard, request)?);

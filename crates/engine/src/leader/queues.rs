@@ -34,28 +34,26 @@ const NEWS_TIME_MAX: Duration = Duration::from_secs(1);
 /// [`Code::AddressUnknown`] until there is space.
 const UNKNOWN_MAX: usize = 1024;
 
-impl Shards {
-    /// Whether something created at `revision` still exists, as far as the local catalog can tell
-    /// for the shard at `index`.
-    pub(super) fn check_exists(
-        &self,
-        index: ShardIndex,
-        revision: u64,
-        gone: impl Fn(&Catalog) -> u64,
-        code: Code,
-    ) -> Result<(), Code> {
-        let catalog = self.cluster_shard().catalog();
-        let removed = self[index].removed_revision();
-        if revision <= gone(catalog) {
-            return Err(code);
-        }
-        // The shard knows of a removal that the local catalog lacks. It may be the removal of this
-        // very thing.
-        if revision <= removed && catalog.revision < removed {
-            Err(Code::AddressUnknown)
-        } else {
-            Ok(())
-        }
+/// Whether something created at `revision` still exists, as far as the local catalog can tell
+/// for the shard at `index`.
+fn check_exists(
+    shards: &Shards,
+    index: ShardIndex,
+    revision: u64,
+    gone: impl Fn(&Catalog) -> u64,
+    code: Code,
+) -> Result<(), Code> {
+    let catalog = shards.catalog();
+    let removed = shards[index].removed_revision();
+    if revision <= gone(catalog) {
+        return Err(code);
+    }
+    // The shard knows of a removal that the local catalog lacks. It may be the removal of this
+    // very thing.
+    if revision <= removed && catalog.revision < removed {
+        Err(Code::AddressUnknown)
+    } else {
+        Ok(())
     }
 }
 
@@ -89,7 +87,7 @@ impl Leader {
         self.make_queue(cx, index, &address, (order, shards, settings, revision))?;
         self.make_inherited(cx, index, (&address, revision), (inherited, owner))?;
         let gone = |catalog: &Catalog| catalog.group_gone(&address, &group);
-        cx.shards.check_exists(index, group_revision, gone, Code::NoSuchGroup)?;
+        check_exists(&cx.shards, index, group_revision, gone, Code::NoSuchGroup)?;
         let queue = cx.shards[index].data().queues.get(&address);
         match queue.and_then(|queue| queue.groups.get(&group)).map(|known| known.revision) {
             Some(known) if known >= group_revision => return Ok(None),
@@ -123,7 +121,7 @@ impl Leader {
             groups.into_iter().filter(|it| queue.is_none_or(|q| !q.groups.contains_key(it)))
         {
             let gone = |catalog: &Catalog| catalog.group_gone(address, &group);
-            match cx.shards.check_exists(index, revision, gone, Code::NoSuchGroup) {
+            match check_exists(&cx.shards, index, revision, gone, Code::NoSuchGroup) {
                 Err(Code::NoSuchGroup) => continue,
                 other => other?,
             }
@@ -182,7 +180,8 @@ impl Leader {
         (order, shards, settings, revision): (Order, ShardSet, Settings, u64),
     ) -> Result<(), Code> {
         let base = address.base();
-        cx.shards.check_exists(
+        check_exists(
+            &cx.shards,
             index,
             revision,
             |catalog| catalog.address_gone(&base),

@@ -15,6 +15,7 @@ use swarmmq_protocol::{
     time::WallTime,
 };
 
+use swarmmq_catalog::Catalog;
 use swarmmq_queues::{
     owner::Owner,
     settings::{Settings, Start},
@@ -124,6 +125,35 @@ variants! {
 }
 
 impl ShardRequest {
+    /// Request that creates a group in a shard that could not answer at `since`, when a consumer
+    /// joined the group.
+    pub(crate) fn preparation(
+        catalog: &Catalog,
+        address: &Address,
+        group: &GroupName,
+        since: WallTime,
+    ) -> Option<Self> {
+        let (of, entry) =
+            (catalog.addresses.get(&address.base())?, catalog.addresses.get(address)?);
+        let known = catalog.group(address, group)?;
+        Some(Self::Prepare {
+            address: address.clone(),
+            order: entry.order,
+            shards: of.shards,
+            settings: entry.settings.clone(),
+            revision: of.revision,
+            group: group.clone(),
+            start: match known.start {
+                // Messages stored there since then belong to the group.
+                Start::End => Start::Time(since),
+                start => start,
+            },
+            group_revision: known.revision,
+            owner: catalog.owner_of(address, group),
+            inherited: entry.inherited().collect(),
+        })
+    }
+
     /// Class of the packets that carry it.
     pub(crate) fn class(&self) -> Class {
         match self {
@@ -138,14 +168,13 @@ impl ShardRequest {
 pub(crate) fn examples() -> Vec<ShardRequest> {
     use std::time::Duration;
 
+    use crate::replica::delivery::PullStep;
     use swarmmq_admin::export::ExportStep;
     use swarmmq_protocol::{
         frame::SettleAction,
         id::{PullId, ShardId, Term},
     };
     use swarmmq_queues::lease::{Holder, Take};
-
-    use crate::replica::delivery::PullStep;
 
     let (a, g) = (Address::parse("a.b").unwrap(), GroupName::parse("g").unwrap());
     let item = |action| SettleItem {

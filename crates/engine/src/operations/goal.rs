@@ -611,7 +611,8 @@ fn control(
         // A shard that got the group later would begin without the controls.
         Phase::Begun => {
             *phase = Phase::Confirmed;
-            let request = cx.shards.preparation(address, group, cx.now.wall);
+            let request =
+                ShardRequest::preparation(cx.shards.catalog(), address, group, cx.now.wall);
             let requests = shards.into_iter().filter_map(|shard| Some((shard, request.clone()?)));
             Step::Send(requests.collect())
         }

@@ -48,7 +48,6 @@ use self::{
     window::{WINDOW_REQUESTS, Window},
 };
 use crate::{
-    clients::access::Denied,
     context::{Context, timers::Timer, why_learning},
     messages::{
         action::{Action, Client, OperationRequest},
@@ -59,6 +58,7 @@ use crate::{
         request::ShardRequest,
     },
     replica::{Response, entry::Command, set::ShardIndex},
+    rights::{self, Denied},
     views::{
         addresses,
         tables::{self, Table},
@@ -520,7 +520,10 @@ impl Operation {
         self.quota = events.iter().find_map(|(_, event)| tables::quota_of(event));
         let propose = |(shard, event)| match self.client.identity.name() {
             None => Ok((shard, ShardRequest::Propose(event))),
-            Some(name) => Ok((shard, ShardRequest::Propose(cx.shards.on_behalf(name, event)?))),
+            Some(name) => Ok((
+                shard,
+                ShardRequest::Propose(rights::on_behalf(cx.shards.catalog(), name, event)?),
+            )),
         };
         events.into_iter().map(propose).collect()
     }
@@ -589,7 +592,7 @@ impl Operation {
         let mut found = views.into_iter().flatten().next();
         // A duplicate would learn of a named message too.
         if matches!(self.goal, Goal::Search(goal::Sought::Id(..))) {
-            found = cx.shards.visible_message(&self.client.identity, found);
+            found = rights::visible_message(cx.shards.catalog(), &self.client.identity, found);
         }
         if found.is_none() && self.is_count_partial {
             let why = "a shard without a majority may have the message; the others do not";
@@ -617,7 +620,7 @@ impl Operation {
                 return cx.actions.respond(&self.client, &resolved(cx, &frame.address.base()));
             }
             Goal::Inspect(request) => {
-                let is_visible = cx.shards.visible(&self.client.identity);
+                let is_visible = rights::visible(cx.shards.catalog(), &self.client.identity);
                 match addresses::inspect(cx, &request, self.views, is_visible) {
                     Ok(response) => response,
                     Err((code, why)) => return cx.actions.fail(&self.client, code, why),

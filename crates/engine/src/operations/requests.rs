@@ -44,7 +44,8 @@ use super::{
     trials,
 };
 use crate::{
-    context::Context, messages::action::Identity, replica::backup::restored, wording::name_nodes,
+    context::Context, messages::action::Identity, replica::backup::restored, rights,
+    wording::name_nodes,
 };
 
 /// Longest overlap in which the previous token stays valid, and longest validity of a join token.
@@ -85,7 +86,7 @@ pub(super) fn goal_of(
             control_goal((address, group), change)?
         }
         AdminRequest::MessageFind(id) => {
-            Goal::Search(Sought::Id(id, cx.shards.searchable(identity)))
+            Goal::Search(Sought::Id(id, rights::searchable(cx.shards.catalog(), identity)))
         }
         AdminRequest::MessageFindNamed { address, key } => Goal::Search(Sought::Name(address, key)),
         AdminRequest::MessageList(query) => Goal::List(query),

@@ -90,26 +90,24 @@ pub(crate) fn check_link(cx: &Context, now: Now, hello: &PeerHello) -> Result<()
     if other.is_some_and(|other| other.incarnation != hello.incarnation) {
         return Err((Code::NodeConflict, format!("another node {} is running", hello.node.0)));
     }
-    cx.shards.may_join(&cx.config, now, hello).map_err(|code| (code, in_words(code).to_owned()))
+    may_join(&cx.shards, &cx.config, now, hello).map_err(|code| (code, in_words(code).to_owned()))
 }
 
-impl Shards {
-    /// Whether the node that sent `hello` is a member or may join.
-    fn may_join(&self, config: &Config, now: Now, hello: &PeerHello) -> Result<(), Code> {
-        let state = self.cluster_shard().state();
-        let (members, access) = (&state.catalog.members.nodes, &state.catalog.access);
-        // A node with a lost disk returns under its old number, so it is still a member and needs
-        // no token.
-        let belongs = members.contains_key(&hello.node) || access.open_join;
-        // A number that was removed may belong to a machine that is no longer trusted.
-        let was_removed = state.catalog.members.removed.iter().any(|(node, _)| *node == hello.node);
-        let belongs = belongs || config.initial_nodes.contains(&hello.node) && !was_removed;
-        if belongs || members.is_empty() || !self.cluster_shard().is_current() {
-            return Ok(());
-        }
-        let hash = hello.join.as_ref().ok_or(Code::JoinRequired)?;
-        access.check(state.data.time.max(now.wall), hash, hello.node)
+/// Whether the node that sent `hello` is a member or may join.
+fn may_join(shards: &Shards, config: &Config, now: Now, hello: &PeerHello) -> Result<(), Code> {
+    let state = shards.cluster_shard().state();
+    let (members, access) = (&state.catalog.members.nodes, &state.catalog.access);
+    // A node with a lost disk returns under its old number, so it is still a member and needs
+    // no token.
+    let belongs = members.contains_key(&hello.node) || access.open_join;
+    // A number that was removed may belong to a machine that is no longer trusted.
+    let was_removed = state.catalog.members.removed.iter().any(|(node, _)| *node == hello.node);
+    let belongs = belongs || config.initial_nodes.contains(&hello.node) && !was_removed;
+    if belongs || members.is_empty() || !shards.cluster_shard().is_current() {
+        return Ok(());
     }
+    let hash = hello.join.as_ref().ok_or(Code::JoinRequired)?;
+    access.check(state.data.time.max(now.wall), hash, hello.node)
 }
 
 impl Peers {
@@ -149,7 +147,7 @@ impl Peers {
         hello: &PeerHello,
         member: Member,
     ) -> Option<CatalogEvent> {
-        if let Err(code) = cx.shards.may_join(&cx.config, cx.now, hello) {
+        if let Err(code) = may_join(&cx.shards, &cx.config, cx.now, hello) {
             cx.actions.push(Action::Audit(Seen::refused_peer(None, Some(hello.node), code)));
             self.unwanted.insert(hello.node);
             return None;

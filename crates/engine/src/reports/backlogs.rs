@@ -37,44 +37,41 @@ pub(crate) struct Backlogs {
     has_reported: bool,
 }
 
-impl Shards {
-    /// Address with the most bytes on this node's disk, with the command that explains them. Cost:
-    /// O(queues).
-    pub(crate) fn largest_on_disk(&self) -> Option<String> {
-        let mut sizes: BTreeMap<&Address, u64> = BTreeMap::new();
-        for queue in self.iter().flat_map(|shard| shard.data().queues.active()) {
-            *sizes.entry(&queue.address).or_default() += queue.bytes;
-        }
-        let (address, bytes) = sizes.into_iter().max_by_key(|(_, bytes)| *bytes)?;
-        if bytes == 0 {
-            return None;
-        }
-        let command = if address.is_dead_letter() { "dlq ls" } else { "group ls" };
-        let (base, bytes) = (address.base(), size(bytes));
-        Some(format!(
-            "find out why {address} keeps the most data there ({bytes}): `swarmmq {command} {base}`"
-        ))
+/// Address with the most bytes on this node's disk, with the command that explains them. Cost:
+/// O(queues).
+pub(super) fn largest_on_disk(shards: &Shards) -> Option<String> {
+    let mut sizes: BTreeMap<&Address, u64> = BTreeMap::new();
+    for queue in shards.iter().flat_map(|shard| shard.data().queues.active()) {
+        *sizes.entry(&queue.address).or_default() += queue.bytes;
     }
+    let (address, bytes) = sizes.into_iter().max_by_key(|(_, bytes)| *bytes)?;
+    if bytes == 0 {
+        return None;
+    }
+    let command = if address.is_dead_letter() { "dlq ls" } else { "group ls" };
+    let (base, bytes) = (address.base(), size(bytes));
+    Some(format!(
+        "find out why {address} keeps the most data there ({bytes}): `swarmmq {command} {base}`"
+    ))
+}
 
-    /// Nearly full backlogs of shards led here, the fullest first. Cost: O(queues).
-    fn own_backlogs(&self) -> Vec<Backlog> {
-        let mut found = Vec::new();
-        for shard in self.iter().filter(|shard| shard.is_serving()) {
-            for queue in shard.data().queues.active() {
-                // Most queues are far from their limit and cost only this check. Dead letters are
-                // never refused.
-                if queue.bytes < queue.settings.backlog_bytes_max / 2
-                    || queue.address.is_dead_letter()
-                {
-                    continue;
-                }
-                found.extend(backlog_of(shard, queue).filter(Backlog::is_nearly_full));
+/// Nearly full backlogs of shards led here, the fullest first. Cost: O(queues).
+fn own_backlogs(shards: &Shards) -> Vec<Backlog> {
+    let mut found = Vec::new();
+    for shard in shards.iter().filter(|shard| shard.is_serving()) {
+        for queue in shard.data().queues.active() {
+            // Most queues are far from their limit and cost only this check. Dead letters are
+            // never refused.
+            if queue.bytes < queue.settings.backlog_bytes_max / 2 || queue.address.is_dead_letter()
+            {
+                continue;
             }
+            found.extend(backlog_of(shard, queue).filter(Backlog::is_nearly_full));
         }
-        found.sort_by_key(|backlog| std::cmp::Reverse(backlog.bytes));
-        found.truncate(REPORTED_MAX);
-        found
     }
+    found.sort_by_key(|backlog| std::cmp::Reverse(backlog.bytes));
+    found.truncate(REPORTED_MAX);
+    found
 }
 
 impl Reports {
@@ -91,7 +88,7 @@ impl Reports {
     /// Reports the nearly full backlogs of shards led here to all other nodes.
     pub(crate) fn report_backlogs(&mut self, cx: &mut Context) {
         cx.timers.set(Timer::Backlogs, cx.now.monotonic + REPORT_PAUSE);
-        let own = cx.shards.own_backlogs();
+        let own = own_backlogs(&cx.shards);
         if !own.is_empty() || self.backlogs.has_reported {
             for node in cx.reach.nodes() {
                 cx.actions.send(node, Class::Settlement, PeerMessage::Backlogs(own.clone()));
@@ -106,7 +103,7 @@ impl Reports {
         let received = received.filter(|(at, _)| cx.now.monotonic.since(*at) < REPORT_AGE_MAX);
         let received = received.flat_map(|(_, backlogs)| backlogs.iter().cloned());
         let mut fullest: BTreeMap<Address, Backlog> = BTreeMap::new();
-        for backlog in cx.shards.own_backlogs().into_iter().chain(received) {
+        for backlog in own_backlogs(&cx.shards).into_iter().chain(received) {
             let known = fullest.get(&backlog.address).map_or(0, |known| known.bytes);
             if backlog.bytes > known {
                 fullest.insert(backlog.address.clone(), backlog);

@@ -88,122 +88,124 @@ pub struct Report {
     pub metrics: Vec<Metric>,
 }
 
-impl Shards {
-    fn queue_metrics(&self) -> Vec<Metric> {
-        let serving = || self.iter().filter(|shard| shard.is_serving());
-        let queues = || serving().flat_map(|shard| shard.data().queues.active());
-        let (mut depth, mut bytes, mut dead, mut oldest) = (0, 0, 0, None);
-        let mut unread: BTreeMap<&Address, u64> = BTreeMap::new();
-        for queue in queues() {
-            if queue.groups.is_empty() && queue.bytes > 0 && !queue.address.is_dead_letter() {
-                *unread.entry(&queue.address).or_default() += queue.bytes;
-            }
-            depth += queue.messages.len() as u64;
-            bytes += queue.bytes;
-            if queue.address.is_dead_letter() {
-                dead += queue.messages.len() as u64;
-            } else if let Some((_, message)) = queue.messages.first() {
-                oldest = earlier(oldest, Some(message.published_at));
-            }
+fn queue_metrics(shards: &Shards) -> Vec<Metric> {
+    let serving = || shards.iter().filter(|shard| shard.is_serving());
+    let queues = || serving().flat_map(|shard| shard.data().queues.active());
+    let (mut depth, mut bytes, mut dead, mut oldest) = (0, 0, 0, None);
+    let mut unread: BTreeMap<&Address, u64> = BTreeMap::new();
+    for queue in queues() {
+        if queue.groups.is_empty() && queue.bytes > 0 && !queue.address.is_dead_letter() {
+            *unread.entry(&queue.address).or_default() += queue.bytes;
         }
-        let mut unread = Vec::from_iter(unread);
-        unread.sort_by_key(|(_, bytes)| Reverse(*bytes));
-        let unread = unread.into_iter().take(WITHOUT_GROUP_LISTED_MAX);
-
-        vec![
-            Metric::by(
-                "swarmmq_address_without_group_bytes",
-                "address",
-                unread.map(|(address, bytes)| (address, bytes as f64)),
-            ),
-            Metric::of("swarmmq_queue_depth", depth),
-            Metric::of("swarmmq_queue_bytes", bytes),
-            Metric::of("swarmmq_queue_dead_letters", dead),
-            Metric::of("swarmmq_queue_delayed", queues().map(|it| it.delayed.len() as u64).sum()),
-            Metric::known("swarmmq_queue_oldest_age_seconds", Some(stamp(oldest))),
-        ]
+        depth += queue.messages.len() as u64;
+        bytes += queue.bytes;
+        if queue.address.is_dead_letter() {
+            dead += queue.messages.len() as u64;
+        } else if let Some((_, message)) = queue.messages.first() {
+            oldest = earlier(oldest, Some(message.published_at));
+        }
     }
+    let mut unread = Vec::from_iter(unread);
+    unread.sort_by_key(|(_, bytes)| Reverse(*bytes));
+    let unread = unread.into_iter().take(WITHOUT_GROUP_LISTED_MAX);
 
-    /// One series for each group and metric, with a limit for both. There may be a million groups,
-    /// and counting the lag of one may mean a walk over a whole backlog. The event loop does
-    /// nothing else meanwhile.
-    fn group_metrics(&self, now: WallTime) -> Vec<Metric> {
-        let mut messages = Metric::new("swarmmq_group_lag_messages");
-        let mut seconds = Metric::new("swarmmq_group_lag_seconds");
-        let mut leased = Metric::new("swarmmq_group_leased_messages");
-        let mut dead = Metric::new("swarmmq_group_dead_lettered_messages");
-        let addresses = &self.cluster_shard().catalog().addresses;
-        let count = self.cluster_shard().catalog().summary.sums.groups;
-        let groups = addresses
-            .iter()
-            .take(ADDRESSES_WALKED_MAX)
-            .flat_map(|(a, entry)| entry.groups.keys().map(move |group| (a, group)));
-        let mut counted_max = COUNTED_MAX;
-        let mut listed = BTreeSet::from_iter(groups.take(GROUPS_LISTED_MAX));
-        if count > listed.len() {
-            listed.extend(self.groups_behind(now));
-        }
-        for (address, group) in listed {
-            let figures = self.figures(address, group, &mut counted_max);
-            let labels = || vec![("address", address.to_string()), ("group", group.to_string())];
-            messages.samples.push((labels(), figures.lag as f64));
-            seconds.samples.push((labels(), stamp(figures.oldest)));
-            leased.samples.push((labels(), figures.leased as f64));
-            dead.samples.push((labels(), figures.dead_lettered as f64));
-        }
-        let unlisted = count.saturating_sub(messages.samples.len());
+    vec![
+        Metric::by(
+            "swarmmq_address_without_group_bytes",
+            "address",
+            unread.map(|(address, bytes)| (address, bytes as f64)),
+        ),
+        Metric::of("swarmmq_queue_depth", depth),
+        Metric::of("swarmmq_queue_bytes", bytes),
+        Metric::of("swarmmq_queue_dead_letters", dead),
+        Metric::of("swarmmq_queue_delayed", queues().map(|it| it.delayed.len() as u64).sum()),
+        Metric::known("swarmmq_queue_oldest_age_seconds", Some(stamp(oldest))),
+    ]
+}
 
-        vec![
-            Metric::of("swarmmq_addresses", addresses.len() as u64),
-            Metric::of("swarmmq_groups", count as u64),
-            Metric::of("swarmmq_groups_unlisted", unlisted as u64),
-            messages,
-            seconds,
-            leased,
-            dead,
-        ]
+/// One series for each group and metric, with a limit for both. There may be a million groups,
+/// and counting the lag of one may mean a walk over a whole backlog. The event loop does
+/// nothing else meanwhile.
+fn group_metrics(shards: &Shards, now: WallTime) -> Vec<Metric> {
+    let mut messages = Metric::new("swarmmq_group_lag_messages");
+    let mut seconds = Metric::new("swarmmq_group_lag_seconds");
+    let mut leased = Metric::new("swarmmq_group_leased_messages");
+    let mut dead = Metric::new("swarmmq_group_dead_lettered_messages");
+    let addresses = &shards.catalog().addresses;
+    let count = shards.catalog().summary.sums.groups;
+    let groups = addresses
+        .iter()
+        .take(ADDRESSES_WALKED_MAX)
+        .flat_map(|(a, entry)| entry.groups.keys().map(move |group| (a, group)));
+    let mut counted_max = COUNTED_MAX;
+    let mut listed = BTreeSet::from_iter(groups.take(GROUPS_LISTED_MAX));
+    if count > listed.len() {
+        listed.extend(groups_behind(shards, now));
     }
+    for (address, group) in listed {
+        let figures = group_figures(shards, address, group, &mut counted_max);
+        let labels = || vec![("address", address.to_string()), ("group", group.to_string())];
+        messages.samples.push((labels(), figures.lag as f64));
+        seconds.samples.push((labels(), stamp(figures.oldest)));
+        leased.samples.push((labels(), figures.leased as f64));
+        dead.samples.push((labels(), figures.dead_lettered as f64));
+    }
+    let unlisted = count.saturating_sub(messages.samples.len());
 
-    fn groups_behind(&self, now: WallTime) -> BTreeSet<(&Address, &GroupName)> {
-        let is_old = |message: &Cow<'_, Message>| now.since(message.published_at) >= BEHIND;
-        let queues = self
-            .iter()
-            .filter(|shard| shard.is_serving())
-            .flat_map(|shard| shard.data().queues.active());
-        let queues =
-            queues.filter(|queue| queue.messages.values().next().as_ref().is_some_and(is_old));
-        let groups = queues.flat_map(|queue| queue.groups.iter().map(move |group| (queue, group)));
-        let mut behind: BinaryHeap<_> = groups
-            .take(COUNTED_MAX)
-            .filter_map(|(queue, (name, group))| {
-                Some(Reverse((
-                    queue.oldest_wanted(group).filter(is_old)?.published_at,
-                    &queue.address,
-                    name,
-                )))
-            })
-            .collect();
-        let mut worst = BTreeSet::new();
-        while let Some(Reverse((_, address, name))) =
-            behind.pop().filter(|_| worst.len() < GROUPS_BEHIND_MAX)
+    vec![
+        Metric::of("swarmmq_addresses", addresses.len() as u64),
+        Metric::of("swarmmq_groups", count as u64),
+        Metric::of("swarmmq_groups_unlisted", unlisted as u64),
+        messages,
+        seconds,
+        leased,
+        dead,
+    ]
+}
+
+fn groups_behind(shards: &Shards, now: WallTime) -> BTreeSet<(&Address, &GroupName)> {
+    let is_old = |message: &Cow<'_, Message>| now.since(message.published_at) >= BEHIND;
+    let queues = shards
+        .iter()
+        .filter(|shard| shard.is_serving())
+        .flat_map(|shard| shard.data().queues.active());
+    let queues = queues.filter(|queue| queue.messages.values().next().as_ref().is_some_and(is_old));
+    let groups = queues.flat_map(|queue| queue.groups.iter().map(move |group| (queue, group)));
+    let mut behind: BinaryHeap<_> = groups
+        .take(COUNTED_MAX)
+        .filter_map(|(queue, (name, group))| {
+            Some(Reverse((
+                queue.oldest_wanted(group).filter(is_old)?.published_at,
+                &queue.address,
+                name,
+            )))
+        })
+        .collect();
+    let mut worst = BTreeSet::new();
+    while let Some(Reverse((_, address, name))) =
+        behind.pop().filter(|_| worst.len() < GROUPS_BEHIND_MAX)
+    {
+        worst.insert((address, name));
+    }
+    worst
+}
+
+/// Figures of a group over all shards. `budget`: see [`Queue::bounded_lag`].
+fn group_figures(
+    shards: &Shards,
+    address: &Address,
+    group: &GroupName,
+    budget: &mut usize,
+) -> Figures {
+    let mut figures = Figures::default();
+    for shard in shards.iter().filter(|shard| shard.is_serving()) {
+        if let Some(queue) =
+            shard.data().queues.get(address).filter(|it| it.groups.contains_key(group))
         {
-            worst.insert((address, name));
+            figures.add_within(shard, queue, group, budget);
         }
-        worst
     }
-
-    /// Figures of a group over all shards. `budget`: see [`Queue::bounded_lag`].
-    fn figures(&self, address: &Address, group: &GroupName, budget: &mut usize) -> Figures {
-        let mut figures = Figures::default();
-        for shard in self.iter().filter(|shard| shard.is_serving()) {
-            if let Some(queue) =
-                shard.data().queues.get(address).filter(|it| it.groups.contains_key(group))
-            {
-                figures.add_within(shard, queue, group, budget);
-            }
-        }
-        figures
-    }
+    figures
 }
 
 /// Metrics and readiness. Cost: O(queues), plus up to 32,768 messages where groups
@@ -254,8 +256,8 @@ fn metrics(this: &NodeView<'_>) -> Vec<Metric> {
     metrics.extend(other_counters(this));
     metrics.push(by_reason("swarmmq_refusals_total", "reason", &this.reports.audit.refusals));
     metrics.extend(this.peers.metrics(this.context));
-    metrics.extend(this.context.shards.queue_metrics());
-    metrics.extend(this.context.shards.group_metrics(this.context.now.wall));
+    metrics.extend(queue_metrics(&this.context.shards));
+    metrics.extend(group_metrics(&this.context.shards, this.context.now.wall));
     metrics.extend(gauges(this));
     metrics.extend(cluster_metrics(this));
     metrics.extend(super::placement::metrics(this));

@@ -20,7 +20,7 @@ use swarmmq_protocol::{
 };
 use swarmmq_queues::bug::Bug;
 
-use super::{Reports, node_view::NodeView};
+use super::{Reports, backlogs::largest_on_disk, node_view::NodeView};
 use crate::{
     clocks,
     context::{Context, capacity, timers::Timer},
@@ -410,10 +410,7 @@ fn disk_problem(this: &NodeView<'_>) -> Option<Problem> {
         node: Some(this.context.config.node),
         what: what.to_owned(),
         meaning: format!("{free_mib} MiB are free, the reserve is {reserve_mib} MiB: {then}"),
-        action: this
-            .context
-            .shards
-            .largest_on_disk()
+        action: largest_on_disk(&this.context.shards)
             .into_iter()
             .chain([drain])
             .collect::<Vec<_>>()

@@ -21,7 +21,7 @@ use swarmmq_protocol::{
 use swarmmq_queues::{queue::Queue, settings::Start};
 
 use super::backlog;
-use crate::{context::Context, replica::Shard};
+use crate::{context::Context, replica::Shard, rights};
 
 record! {
     /// One shard's view of an address.
@@ -134,7 +134,7 @@ fn combine(cx: &Context, request: &AdminRequest, views: Vec<Bytes>) -> Result<Ad
         return Ok(AdminResponse::Roster(super::keys::roster_state(cx).into()));
     }
     if matches!(request, AdminRequest::Access(_)) {
-        return Ok(cx.shards.principals(|owner| cx.stored_bytes(owner)));
+        return Ok(rights::principals(cx.shards.catalog(), |owner| cx.stored_bytes(owner)));
     }
     if matches!(request, AdminRequest::Group(_)) {
         return backlog::fullest(views);
