@@ -9,10 +9,7 @@ use std::{
 
 use bytes::{Bytes, BytesMut};
 use swarmmq_admin::{frame::Frame, roster::Roster};
-use swarmmq_engine::{
-    log::{Append, Config as LogConfig, Recovery, Verdict},
-    node::{Addresses, Config, ConnectionId, Effects, Input, Node, Now, bug::Bugs},
-};
+use swarmmq_engine::node::{Addresses, Config, ConnectionId, Effects, Input, Node, Now, bug::Bugs};
 use swarmmq_protocol::{
     envelope::{Head, RowHeader, samples},
     frame::{FrameReader, OpenLane, Publish},
@@ -23,6 +20,7 @@ use swarmmq_protocol::{
     principal::{ROOT, Source},
     time::{Instant, WallTime},
 };
+use swarmmq_replica::log::{Append, Config as LogConfig, Recovery, Verdict};
 
 /// Number of data shards of the node.
 pub const SHARDS: u32 = 2;

@@ -3,15 +3,15 @@
 //! The first pass copies the shards one after the other. Further, short ones take all at once. Each
 //! ends with a new entry in every shard. The time of a backup is one that all shards had passed
 //! before its last pass began, so it has every message that was confirmed before any settlement of
-//! that time, whatever the clocks say. See [`swarmmq_engine::replica::backup::Arrivals`].
+//! that time, whatever the clocks say. See [`swarmmq_replica::shard::backup::Arrivals`].
 
 use std::time::Duration;
 
 use futures_util::{StreamExt, TryStreamExt, stream};
 use swarmmq_admin::{format::Formats, settings::Setting};
 use swarmmq_client::{AdminRequest, AdminResponse, SwarmMq};
-use swarmmq_engine::replica::backup::CopyError;
 use swarmmq_protocol::{id::ShardId, mac::MacKey, time::WallTime};
+use swarmmq_replica::shard::backup::CopyError;
 
 use crate::{
     Error, Manifest, Repository,

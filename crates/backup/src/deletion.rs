@@ -6,11 +6,11 @@
 use std::cmp::Reverse;
 
 use swarmmq_admin::history::{self, DeletionCause};
-use swarmmq_engine::replica::backup::{DELETION_SPREAD, Deleted, DeletionSearch, Stop};
 use swarmmq_protocol::{
     id::{Address, GroupName, ShardId},
     time::WallTime,
 };
+use swarmmq_replica::shard::backup::{DELETION_SPREAD, Deleted, DeletionSearch, Stop};
 
 use crate::{Error, Manifest, Repository, RestorePoint, manifest::ShardFiles, timeline::Place};
 

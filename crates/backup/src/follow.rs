@@ -6,8 +6,8 @@
 use std::{convert::Infallible, time::Duration};
 
 use swarmmq_client::{AdminRequest, AdminResponse, SwarmMq};
-use swarmmq_engine::replica::backup::CopyError;
 use swarmmq_protocol::{id::ShardId, mac::MacKey, time::WallTime};
+use swarmmq_replica::shard::backup::CopyError;
 use tokio::time::{Instant, sleep, sleep_until};
 
 use crate::{

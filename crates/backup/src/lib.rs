@@ -30,7 +30,7 @@ pub use self::{
     repository::{Pruned, Repository},
     restore::{Gap, Payloads, RestorePoint},
 };
-pub use swarmmq_engine::replica::backup::CopyError;
+pub use swarmmq_replica::shard::backup::CopyError;
 
 /// Why a command failed. Complete backups and the cluster are unchanged.
 #[derive(Debug, thiserror::Error)]

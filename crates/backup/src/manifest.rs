@@ -6,13 +6,13 @@ use base16ct::lower::encode_string as hex;
 use ring::digest;
 use serde::{Deserialize, Serialize};
 use swarmmq_admin::format::Formats;
-use swarmmq_engine::replica::backup::TimeStep;
 use swarmmq_protocol::{
     id::{ClusterId, ShardId},
     limits::SHARDS_MAX,
     mac::{MacKey, sha256},
     time::WallTime,
 };
+use swarmmq_replica::shard::backup::TimeStep;
 
 use crate::Error;
 

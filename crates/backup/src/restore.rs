@@ -4,18 +4,18 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use bytes::Bytes;
 use swarmmq_admin::address::Settings;
-use swarmmq_engine::{
-    log::Append,
-    replica::backup::{
-        Arrivals, CopyError, DeletionSearch, Image, NewLog, Payload, Stop, prepare_cluster,
-        restored,
-    },
-};
 use swarmmq_protocol::{
     envelope::Batch,
     id::{Address, GroupName, ShardId},
     order::Order,
     time::WallTime,
+};
+use swarmmq_replica::{
+    log::Append,
+    shard::backup::{
+        Arrivals, CopyError, DeletionSearch, Image, NewLog, Payload, Stop, prepare_cluster,
+        restored,
+    },
 };
 
 use crate::{

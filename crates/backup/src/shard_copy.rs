@@ -6,8 +6,8 @@ use bytes::BytesMut;
 use futures_util::{StreamExt, stream};
 use swarmmq_admin::export::{ExportPart, ExportRequest, ExportStep};
 use swarmmq_client::{AdminRequest, AdminResponse, Code, Error as ClientError, SwarmMq};
-use swarmmq_engine::replica::backup::{CopyError, Download, Image, Stop};
 use swarmmq_protocol::{id::ShardId, time::WallTime};
+use swarmmq_replica::shard::backup::{CopyError, Download, Image, Stop};
 
 use crate::{
     Error, Repository,

@@ -3,8 +3,8 @@
 //!
 //! A time belongs to the latest span that has it. A time that a step skipped belongs to none.
 
-use swarmmq_engine::replica::backup::Stop;
 use swarmmq_protocol::time::WallTime;
+use swarmmq_replica::shard::backup::Stop;
 
 use crate::{Manifest, manifest::ShardFiles};
 

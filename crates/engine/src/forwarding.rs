@@ -20,17 +20,19 @@ use swarmmq_protocol::{
     time::Instant,
 };
 use swarmmq_queues::{bug::Bug, event::Event, outcome::Outcome};
+use swarmmq_replica::{
+    figures::Counts,
+    shard::{Response, delivery::SubscriberId, entry::Command, set::ShardIndex},
+};
 
 use crate::{
     context::{Context, leaders::KnownLeader, timers::Timer},
-    figures::Counts,
     messages::{
         action::{Action, Completed},
         peer::LeaderReport,
         purpose::{OperationId, Purpose},
         request::ShardRequest,
     },
-    replica::{Response, delivery::SubscriberId, entry::Command, set::ShardIndex},
 };
 
 /// Time limit of a request without a response.

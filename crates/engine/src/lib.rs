@@ -1,4 +1,5 @@
-//! The state machines of a node: log, shards, cluster membership and routing.
+//! The state machines of a node: clients, leaders, storage, placement and routing. They connect
+//! the shards of `replica` with each other and with the world.
 //!
 //! Each module takes the time and an input and returns effects. Nothing here owns a socket, a file,
 //! a clock or a thread. Production, simulator and fuzzer therefore run the same code.
@@ -13,14 +14,10 @@ mod budget;
 mod clients;
 mod clocks;
 mod context;
-mod figures;
 mod forwarding;
 mod generations;
 mod history;
-pub mod journal;
-mod latency;
 mod leader;
-pub mod log;
 pub mod login_throttle;
 mod messages;
 mod metric;
@@ -29,15 +26,9 @@ mod operations;
 mod overrides;
 mod peers;
 mod placement;
-pub mod raft;
-pub mod replica;
 mod reports;
 mod rights;
 mod storage;
-#[cfg(test)]
-mod test_length;
-pub mod time;
 mod trials;
 mod views;
-pub mod wire;
 mod wording;

@@ -1,6 +1,6 @@
 //! The values of one metric, as components report them.
 
-use crate::latency::Distribution;
+use swarmmq_replica::latency::Distribution;
 
 /// Names and values of the labels of one sample.
 pub type Labels = Vec<(&'static str, String)>;

@@ -18,6 +18,7 @@ use swarmmq_admin::{
 };
 use swarmmq_catalog::event::CatalogEvent;
 use swarmmq_protocol::{error::Code, id::NodeId, time::rfc3339};
+use swarmmq_replica::{shard::entry::Command, wire::packet::Class};
 
 use crate::{
     context::Context,
@@ -28,9 +29,7 @@ use crate::{
         purpose::Purpose,
         request::ShardRequest,
     },
-    replica::entry::Command,
     rights,
-    wire::packet::Class,
 };
 
 /// Versions of all subjects: more than the nodes and links of the largest cluster.

@@ -19,8 +19,9 @@ use swarmmq_protocol::{
     principal::PrincipalName,
 };
 use swarmmq_queues::owner::Owner;
+use swarmmq_replica::shard::entry::Command;
 
-use crate::{messages::action::Identity, replica::entry::Command};
+use crate::messages::action::Identity;
 
 /// A refused request, and the reason.
 #[derive(Debug)]

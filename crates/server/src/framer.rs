@@ -7,7 +7,7 @@
 use std::collections::VecDeque;
 
 use bytes::BytesMut;
-use swarmmq_engine::wire::packet::OWN_BUFFER_BYTES;
+use swarmmq_replica::wire::packet::OWN_BUFFER_BYTES;
 
 /// A length is only a claim. So many bytes are believed, or twice what the peer has lately sent.
 const BELIEVED_BYTES: usize = 32 << 10;

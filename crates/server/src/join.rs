@@ -9,10 +9,7 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use mio::Events;
-use swarmmq_engine::{
-    node::{Now, Report},
-    wire::handshake::PeerHello,
-};
+use swarmmq_engine::node::{Now, Report};
 use swarmmq_protocol::{
     error::Code,
     id::{ClusterId, NodeId},
@@ -20,6 +17,7 @@ use swarmmq_protocol::{
     principal::Source,
     time::Instant,
 };
+use swarmmq_replica::wire::handshake::PeerHello;
 
 use crate::{
     StartError, VERSION,

@@ -15,8 +15,8 @@ use std::{
 
 use mio::Waker;
 use swarmmq_admin::history::{Page, Query, Space};
-use swarmmq_engine::journal::{Command, Files, Journal, Response};
 use swarmmq_protocol::time::Instant;
+use swarmmq_replica::journal::{Command, Files, Journal, Response};
 use tokio::sync::oneshot;
 
 use crate::{StartError, clock::Stopwatch};

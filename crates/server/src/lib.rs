@@ -47,15 +47,13 @@ use std::{fmt, io, path::Path, time::Duration};
 
 use rustix::io::Errno;
 use swarmmq_admin::{format::Formats, history::Body, join_token::JoinToken, roles::ROLE_STORE};
-use swarmmq_engine::{
-    log::{Recovery, SEGMENT_HEADER_BYTES, Verdict},
-    node::{self, bug::Bugs},
-};
+use swarmmq_engine::node::{self, bug::Bugs};
 use swarmmq_protocol::{
     key_pair::PrivateKey,
     limits::{SHARDS, SHARDS_MAX},
     mac::MacKey,
 };
+use swarmmq_replica::log::{Recovery, SEGMENT_HEADER_BYTES, Verdict};
 
 use self::{
     clock::{Clock, PREDECESSOR_TIME_MAX, retry_for},
@@ -554,7 +552,7 @@ impl Log {
             &files,
             node_secret::load_or_make(&config.data)?,
         );
-        let log = swarmmq_engine::log::Config {
+        let log = swarmmq_replica::log::Config {
             segment_bytes: config.segment_bytes,
             log_id: config.log_id(),
         };
@@ -875,13 +873,14 @@ mod tests {
             let log_id = identity.cluster.0
                 ^ (u128::from(identity.node.0) << 64)
                 ^ u128::from(identity.incarnation);
-            (swarmmq_engine::log::Config { segment_bytes: 1 << 20, log_id }, identity)
+            (swarmmq_replica::log::Config { segment_bytes: 1 << 20, log_id }, identity)
         };
         assert_eq!(identity.node.0, 1);
-        let mut writer = swarmmq_engine::log::Writer::new(log, swarmmq_engine::log::Tail::fresh());
+        let mut writer =
+            swarmmq_replica::log::Writer::new(log, swarmmq_replica::log::Tail::fresh());
         let mut bytes = vec![0; 1 << 20];
         for _ in 0..4 {
-            writer.append(swarmmq_engine::replica::RECORD_ENTRY, 0, 1, 1, &[&[7; 100]]);
+            writer.append(swarmmq_replica::shard::RECORD_ENTRY, 0, 1, 1, &[&[7; 100]]);
             let append = writer.take(swarmmq_protocol::time::WallTime(1)).unwrap();
             for write in append.writes {
                 let at = write.offset as usize;

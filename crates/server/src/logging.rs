@@ -7,7 +7,7 @@ use swarmmq_admin::{
     history::{Kind, Level, decode_events},
     json::Json,
 };
-use swarmmq_engine::journal::EventBatch;
+use swarmmq_replica::journal::EventBatch;
 use tracing::{Metadata, level_filters::LevelFilter};
 use tracing_subscriber::{
     Layer as _, Registry, filter::Targets, fmt, layer::SubscriberExt as _, reload,

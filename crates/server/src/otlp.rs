@@ -30,12 +30,13 @@ use reqwest::{
     header::{CONTENT_TYPE, RETRY_AFTER},
 };
 use swarmmq_admin::history::{Trace, TraceReason, TraceStep, decode_events, path_text};
-use swarmmq_engine::{journal::EventBatch, node::Confirmed};
+use swarmmq_engine::node::Confirmed;
 use swarmmq_protocol::{
     id::{MessageId, NodeId, ShardId},
     split_mix::mix,
     time::WallTime,
 };
+use swarmmq_replica::journal::EventBatch;
 
 use tokio::sync::mpsc;
 

@@ -13,8 +13,8 @@ use std::{
 };
 
 use swarmmq_admin::status::{Problem, ProblemKind};
-use swarmmq_engine::wire::handshake::PeerHello;
 use swarmmq_protocol::{id::NodeId, time::Instant};
+use swarmmq_replica::wire::handshake::PeerHello;
 
 use crate::endpoint::Endpoint;
 

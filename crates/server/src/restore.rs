@@ -10,15 +10,15 @@ use std::{
 
 use swarmmq_admin::group::size;
 use swarmmq_catalog::replicas::replica_of;
-use swarmmq_engine::{
-    log::{self, Append},
-    node::log_id,
-    replica::backup::NewLog,
-};
+use swarmmq_engine::node::log_id;
 use swarmmq_protocol::{
     id::ClusterId,
     key_pair::PublicKey,
     mac::{BackupKey, MacKey},
+};
+use swarmmq_replica::{
+    log::{self, Append},
+    shard::backup::NewLog,
 };
 
 use crate::{

@@ -7,11 +7,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use swarmmq_engine::{
-    log::{Append, Config as LogConfig, Recovery, SegmentWrite, Verdict},
-    node::{Config, Node, Now, ReplayError, bug::Bug},
-};
+use swarmmq_engine::node::{Config, Node, Now, ReplayError, bug::Bug};
 use swarmmq_queues::payload::Position;
+use swarmmq_replica::log::{Append, Config as LogConfig, Recovery, SegmentWrite, Verdict};
 
 use crate::rng::Rng;
 

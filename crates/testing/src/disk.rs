@@ -3,11 +3,9 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use swarmmq_engine::{
-    log::{self, Append, Recovery},
-    node::{Config, Node, Now},
-};
+use swarmmq_engine::node::{Config, Node, Now};
 use swarmmq_queues::payload::Position;
+use swarmmq_replica::log::{self, Append, Recovery};
 
 /// Size of a segment. It holds the largest record.
 pub(crate) const SEGMENT_BYTES: u32 = 24 << 20;

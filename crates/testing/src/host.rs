@@ -11,10 +11,7 @@ use swarmmq_admin::{
     format::Formats,
     roles::{ROLE_INGRESS, ROLE_ROUTER, ROLE_STORE},
 };
-use swarmmq_engine::{
-    journal::{Journal, MemoryFiles},
-    node::{Addresses, Config, ConnectionId, Effects, Input, Node, Now},
-};
+use swarmmq_engine::node::{Addresses, Config, ConnectionId, Effects, Input, Node, Now};
 use swarmmq_protocol::{
     frame::FrameReader,
     id::{ClusterId, NodeId},
@@ -23,6 +20,7 @@ use swarmmq_protocol::{
     principal::Source,
     time::{Instant, WallTime},
 };
+use swarmmq_replica::journal::{Journal, MemoryFiles};
 use swarmmq_seal::ClusterKeys;
 use tokio::sync::{mpsc, oneshot, watch};
 

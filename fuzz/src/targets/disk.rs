@@ -8,20 +8,20 @@ use swarmmq_admin::{
     frame::{Admin, Frame},
     request::AdminRequest,
 };
-use swarmmq_engine::{
-    log::{Recovery, Verdict},
-    node::bug::Bugs,
-    replica::{
-        entry::{Command, Entry, EntryWriter},
-        state::ReplicaState,
-    },
-};
+use swarmmq_engine::node::bug::Bugs;
 use swarmmq_protocol::{
     frame::{StartAt, Subscribe},
     id::{Address, ConsumerId, GroupName},
     order::Order,
 };
 use swarmmq_queues::event::Event;
+use swarmmq_replica::{
+    log::{Recovery, Verdict},
+    shard::{
+        entry::{Command, Entry, EntryWriter},
+        state::ReplicaState,
+    },
+};
 
 use super::{Mark, magnitude};
 use crate::world::{Sender, World, log_config};

@@ -1,7 +1,6 @@
 //! Handshakes of clients and of nodes, from both ends.
 
 use bytes::BytesMut;
-use swarmmq_engine::wire::handshake::{PeerHandshake, PeerHello};
 use swarmmq_protocol::{
     frame::FrameReader,
     handshake::{Candidates, ClientHandshake, Credential, ServerHandshake},
@@ -10,6 +9,7 @@ use swarmmq_protocol::{
     mac::MacKey,
     time::WallTime,
 };
+use swarmmq_replica::wire::handshake::{PeerHandshake, PeerHello};
 
 use super::{Mark, recorded};
 

@@ -6,13 +6,13 @@ use swarmmq_admin::history::{
     views_at,
 };
 use swarmmq_admin::json::Json;
-use swarmmq_engine::journal::{Command, EventBatch, Journal, MemoryFiles, Part};
 use swarmmq_overlay::routing::replay::{Rules, replay};
 use swarmmq_protocol::{
     codec::Field,
     id::{ClusterId, NodeId},
     time::{Instant, WallTime},
 };
+use swarmmq_replica::journal::{Command, EventBatch, Journal, MemoryFiles, Part};
 
 use super::Mark;
 

@@ -4,16 +4,14 @@ use std::{sync::OnceLock, time::Duration};
 
 use bytes::Bytes;
 use swarmmq_admin::frame::Frame;
-use swarmmq_engine::{
-    node::{ConnectionId, Input},
-    wire::{
-        handshake::PeerHello,
-        packet::{Class, Packet},
-    },
-};
+use swarmmq_engine::node::{ConnectionId, Input};
 use swarmmq_protocol::{
     frame::Ping,
     id::{ClusterId, NodeId},
+};
+use swarmmq_replica::wire::{
+    handshake::PeerHello,
+    packet::{Class, Packet},
 };
 
 use super::{Mark, magnitude, recorded};

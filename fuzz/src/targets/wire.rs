@@ -2,10 +2,6 @@
 
 use bytes::{Buf, Bytes, BytesMut};
 use swarmmq_admin::frame::Frame;
-use swarmmq_engine::wire::{
-    consensus,
-    packet::{Class, PacketReader},
-};
 use swarmmq_overlay::{
     datagram::{Gossiped, Header, ProcessId, Unproven, cluster_tag, seal},
     membership::signed_reports::{SignedAccusations, SignedReport},
@@ -15,6 +11,10 @@ use swarmmq_protocol::{
     id::{ClusterId, NodeId},
     key_pair::PrivateKey,
     mac::MacKey,
+};
+use swarmmq_replica::wire::{
+    consensus,
+    packet::{Class, PacketReader},
 };
 
 use super::{Mark, magnitude, recorded};

@@ -1,12 +1,13 @@
-//! Checks that imports point down: the top-level modules of the engine and of the queues form no
-//! cycle, neither do the files of the client, and only `lib.rs` of the binary imports commands.
+//! Checks that imports point down: the top-level modules of the engine, the replica and the queues
+//! form no cycle, neither do the files of the client, and only `lib.rs` of the binary imports
+//! commands.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::{Finding, SourceFile, Tree};
 
 /// Crates whose top-level modules are layers.
-const LAYERED: [&str; 2] = ["crates/engine/src/", "crates/queues/src/"];
+const LAYERED: [&str; 3] = ["crates/engine/src/", "crates/replica/src/", "crates/queues/src/"];
 const CLIENT: &str = "crates/client/src/";
 /// The module of `lib.rs`.
 const ROOT: &str = "lib";

@@ -1,6 +1,6 @@
 //! The history of a cluster: events as nodes record them, their order, and queries for them.
 //!
-//! Storing and exchanging events is the work of the nodes (`journal` in `engine`). See
+//! Storing and exchanging events is the work of the nodes (`journal` in `replica`). See
 //! docs/decisions/0026-history.md.
 
 mod clock;

@@ -10,11 +10,10 @@ use swarmmq_protocol::{
     mac,
     principal::PrincipalName,
 };
+use swarmmq_replica::{figures::Counts, latency::Latency};
 
 use crate::{
     context::Context,
-    figures::Counts,
-    latency::Latency,
     messages::{
         io::{Confirmed, ConnectionId},
         purpose::Receipt,

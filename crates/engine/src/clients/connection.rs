@@ -19,6 +19,7 @@ use swarmmq_protocol::{
 };
 
 use swarmmq_queues::{bug::Bug, event::Event, outcome::Outcome, producers::Opening};
+use swarmmq_replica::shard::{Response, delivery::SubscriberId};
 
 use super::{
     Clients,
@@ -35,7 +36,6 @@ use crate::{
         purpose::Purpose,
         request::ShardRequest,
     },
-    replica::{Response, delivery::SubscriberId},
     rights::Denied,
 };
 

@@ -8,9 +8,10 @@ use swarmmq_protocol::{
     id::{Address, GroupName},
     time::{Instant, WallTime},
 };
+use swarmmq_replica::time::Now;
 
 use super::{Clients, subscriptions::Subscriber};
-use crate::{context::Context, time::Now};
+use crate::context::Context;
 
 /// Length of the windows over which messages are counted.
 const WINDOW: Duration = Duration::from_secs(10);

@@ -18,6 +18,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::BytesMut;
 use swarmmq_queues::outcome::Outcome;
+use swarmmq_replica::shard::{Response, delivery::SubscriberId, set::ShardIndex};
 
 use self::{
     connection::Connection, connection_slots::ConnectionSlots, leader_watchers::LeaderWatchers,
@@ -27,7 +28,6 @@ use crate::{
     context::Context,
     login_throttle::Guard,
     messages::{action::Completed, io::ConnectionId, purpose::Purpose},
-    replica::{Response, delivery::SubscriberId, set::ShardIndex},
 };
 
 #[cfg(test)]
@@ -157,7 +157,7 @@ impl Clients {
             }
             if connection.closing {
                 closes.push(id);
-                self.disconnected(cx, id);
+                self.disconnected(cx, id, None);
             }
         }
     }

@@ -10,6 +10,7 @@ use swarmmq_protocol::{
     limits::{PEEK_BYTES_MAX, sealed_bytes_max},
 };
 use swarmmq_queues::{owner::Owner, share::Share};
+use swarmmq_replica::shard::{Response, set::ShardIndex};
 
 use super::{Clients, connection::OPEN_REQUESTS_MAX};
 use crate::{
@@ -19,7 +20,6 @@ use crate::{
         purpose::{PeekRequest, Purpose},
         request::ShardRequest,
     },
-    replica::{Response, set::ShardIndex},
 };
 
 /// Bytes of all responses under way, at most. A link between nodes queues twice as many.

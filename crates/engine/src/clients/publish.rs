@@ -9,13 +9,13 @@ use swarmmq_protocol::{
     limits::{FRAME_BYTES_MAX, PUBLISH_WINDOW_BYTES, PUBLISH_WINDOW_MESSAGES},
 };
 use swarmmq_queues::outcome::{Outcome, Placed};
+use swarmmq_replica::shard::{Response, set::ShardIndex};
 
 use super::Clients;
 use crate::{
     budget::Reservation,
     context::Context,
     messages::{io::ConnectionId, purpose::Purpose, request::ShardRequest},
-    replica::{Response, set::ShardIndex},
     rights::Denied,
 };
 

@@ -21,17 +21,17 @@ use swarmmq_queues::{
     lease::{ReceiptUse, Take},
     outcome::Outcome as Applied,
 };
+use swarmmq_replica::shard::{
+    Response,
+    delivery::{Offer, PullRequest, PullStep, Taken},
+    set::ShardIndex,
+};
 
 use super::{Clients, connection::Request};
 use crate::{
     budget::Reservation,
     context::{Context, timers::Timer, why_learning},
     messages::{io::ConnectionId, peer::GroupKey, purpose::Purpose, request::ShardRequest},
-    replica::{
-        Response,
-        delivery::{Offer, PullRequest, PullStep, Taken},
-        set::ShardIndex,
-    },
     wording::why_gone,
 };
 

@@ -25,13 +25,13 @@ use swarmmq_protocol::{
 };
 
 use swarmmq_queues::{bug::Bug, share::Share};
+use swarmmq_replica::shard::set::Shards;
 
 use super::Clients;
 use crate::{
     budget::{Account, Budget, Reservation},
     context::{Context, timers::Timer},
     messages::io::ConnectionId,
-    replica::set::Shards,
 };
 
 /// Burst after a pause: as much as the rate allows in this time.

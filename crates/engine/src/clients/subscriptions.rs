@@ -26,6 +26,11 @@ use swarmmq_protocol::{
     time::{Instant, WallTime},
 };
 use swarmmq_queues::{bug::Bug, event::Event, lease::Holder};
+use swarmmq_replica::shard::{
+    Response,
+    delivery::{Departure, SubscriberId},
+    set::ShardIndex,
+};
 
 use super::{Clients, connection::Request, consumer_info::DeliveryRate};
 use crate::{
@@ -36,11 +41,6 @@ use crate::{
         io::ConnectionId,
         purpose::{Purpose, SettleOutcomes},
         request::ShardRequest,
-    },
-    replica::{
-        Response,
-        delivery::{Departure, SubscriberId},
-        set::ShardIndex,
     },
     wording::why_gone,
 };

@@ -21,8 +21,7 @@ use swarmmq_protocol::{
     time::{Instant, WallTime},
 };
 use swarmmq_queues::clock::{Basis, Doubt, StartClocks};
-
-use crate::time::Logged;
+use swarmmq_replica::time::Logged;
 
 /// A larger difference to the wall clocks is a jump, in milliseconds.
 pub(super) const JUMP_MIN_MS: u64 = 60_000;

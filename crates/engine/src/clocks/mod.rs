@@ -16,11 +16,11 @@ use swarmmq_protocol::{
     time::{Instant, WallTime},
 };
 use swarmmq_queues::clock::Acceptance;
+use swarmmq_replica::time::{Logged, Missed, Now};
 
 use self::cluster_time::{
     ClusterTime, JUMP_MIN_MS, Offset, PLAUSIBLE_FROM, TimeReport, offset_of, wall_at,
 };
-use crate::time::{Logged, Missed, Now};
 
 /// A clock is wrong if a majority differs from it by more than this.
 pub(crate) const CLOCK_DRIFT_MAX: Duration = Duration::from_millis(JUMP_MIN_MS);

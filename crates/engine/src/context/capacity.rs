@@ -32,6 +32,10 @@ use swarmmq_queues::{
     state::{DeadLetterGrants, Grants},
     usage::{GROUP_MEMORY_BYTES, Usage, Usages},
 };
+use swarmmq_replica::{
+    shard::{Shard, set::ShardIndex},
+    wire::packet::Class,
+};
 
 use super::{
     Context,
@@ -39,8 +43,6 @@ use super::{
 };
 use crate::{
     messages::peer::{PeerMessage, UsageReport},
-    replica::{Shard, set::ShardIndex},
-    wire::packet::Class,
     wording::shard_name,
 };
 

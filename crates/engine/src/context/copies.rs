@@ -17,9 +17,9 @@ use swarmmq_catalog::{
 };
 use swarmmq_protocol::id::{NodeId, ShardId};
 use swarmmq_queues::usage::Usage;
+use swarmmq_replica::shard::set::ShardIndex;
 
 use super::{Context, capacity::roughly};
-use crate::replica::set::ShardIndex;
 
 /// Replicas that `status` names for one node.
 const MISFITS_LISTED_MAX: usize = 4;

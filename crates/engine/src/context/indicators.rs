@@ -18,13 +18,13 @@ use swarmmq_protocol::{
     id::{NodeId, ShardId},
     time::Instant,
 };
-
-use super::Context;
-use crate::{
+use swarmmq_replica::{
     figures::{Counts, Table},
-    messages::peer::PeerMessage,
     wire::packet::Class,
 };
+
+use super::Context;
+use crate::messages::peer::PeerMessage;
 
 /// Time between two reports.
 pub(crate) const REPORT_PAUSE: Duration = Duration::from_secs(1);

@@ -6,11 +6,9 @@ use swarmmq_protocol::{
     id::{NodeId, Term},
     time::Instant,
 };
+use swarmmq_replica::shard::set::{PerShard, ShardIndex};
 
-use crate::{
-    messages::peer::LeaderReport,
-    replica::set::{PerShard, ShardIndex},
-};
+use crate::messages::peer::LeaderReport;
 
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum KnownLeader {

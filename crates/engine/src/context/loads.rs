@@ -13,12 +13,10 @@ use swarmmq_protocol::{
     time::Instant,
 };
 use swarmmq_queues::moves::Obstacle;
+use swarmmq_replica::wire::packet::Class;
 
 use super::Context;
-use crate::{
-    messages::peer::{LoadReport, PeerMessage},
-    wire::packet::Class,
-};
+use crate::messages::peer::{LoadReport, PeerMessage};
 
 /// Time between two measurements.
 pub(crate) const MEASURE_PAUSE: Duration = Duration::from_secs(2);

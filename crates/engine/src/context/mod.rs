@@ -26,6 +26,14 @@ use swarmmq_protocol::{
     time::{Instant, WallTime},
 };
 use swarmmq_queues::clock::Doubt;
+use swarmmq_replica::{
+    shard::{
+        Response,
+        set::{ShardIndex, Shards},
+    },
+    time::Now,
+    wire::packet::Class,
+};
 
 use self::{
     capacity::Capacity, indicators::Indicators, leaders::Leaders, loads::Loads, reach::Reach,
@@ -39,12 +47,6 @@ use crate::{
         peer::{Health, PeerMessage, TrialReport},
         purpose::Requester,
     },
-    replica::{
-        Response,
-        set::{ShardIndex, Shards},
-    },
-    time::Now,
-    wire::packet::Class,
 };
 
 /// The time, the shards, and what all components may know. The comment of a field names the

@@ -3,12 +3,10 @@
 use std::collections::BTreeMap;
 
 use swarmmq_protocol::id::NodeId;
+use swarmmq_replica::wire::handshake::PeerHello;
 
 use super::sessions::PeerSessions;
-use crate::{
-    messages::{io::Config, peer::Health},
-    wire::handshake::PeerHello,
-};
+use crate::messages::{io::Config, peer::Health};
 
 /// The other nodes that packets can reach, and what is known of their disks. Only `peers` changes
 /// it.

@@ -18,14 +18,12 @@ use std::{collections::BTreeMap, time::Duration};
 
 use bytes::Bytes;
 use swarmmq_protocol::{id::NodeId, time::Instant};
-
-use crate::{
-    messages::peer::PeerMessage,
-    wire::{
-        handshake::PeerHello,
-        packet::{Class, Packet, SessionId, process_tag},
-    },
+use swarmmq_replica::wire::{
+    handshake::PeerHello,
+    packet::{Class, Packet, SessionId, process_tag},
 };
+
+use crate::messages::peer::PeerMessage;
 
 /// Pause between two reminders that a session is outdated.
 const REMIND_PAUSE: Duration = Duration::from_millis(50);

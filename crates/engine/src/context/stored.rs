@@ -13,13 +13,13 @@ use swarmmq_protocol::{
     time::Instant,
 };
 use swarmmq_queues::{owner::Owner, usage::Usages};
-
-use super::{Context, capacity::REPORT_PAUSE};
-use crate::{
-    messages::peer::{PeerMessage, StoredCount, StoredCounts, StoredReport, StoredStep},
-    replica::{Shard, set::ShardIndex},
+use swarmmq_replica::{
+    shard::{Shard, set::ShardIndex},
     wire::packet::Class,
 };
+
+use super::{Context, capacity::REPORT_PAUSE};
+use crate::messages::peer::{PeerMessage, StoredCount, StoredCounts, StoredReport, StoredStep};
 
 /// Shortest time between two rounds, so that no principal keeps the nodes counting.
 const ROUND_PAUSE: Duration = Duration::from_millis(20);

@@ -7,12 +7,14 @@ use std::{collections::VecDeque, time::Duration};
 
 use swarmmq_protocol::{id::NodeId, time::Instant};
 use swarmmq_queues::bug::Bug;
+use swarmmq_replica::{
+    journal::{Command, EventBatch, Part, Stream},
+    wire::packet::Class,
+};
 
 use crate::{
     context::Context,
-    journal::{Command, EventBatch, Part, Stream},
     messages::peer::{HistoryMessage, PeerMessage},
-    wire::packet::Class,
 };
 
 /// Bytes pushed between two ticks. The others pull the rest at the speed of their links.

@@ -13,8 +13,9 @@ use swarmmq_protocol::{
     id::{Address, GroupName},
     time::{Instant, WallTime},
 };
+use swarmmq_replica::shard::traces::Failures;
 
-use crate::{context::Context, replica::traces::Failures};
+use crate::context::Context;
 
 /// Length in milliseconds, and event, of each interval that is always recorded.
 type Interval = (u64, fn(Measurement) -> Body);

@@ -28,6 +28,11 @@ use swarmmq_protocol::{
     id::NodeId,
     time::{Instant, WallTime},
 };
+use swarmmq_replica::{
+    journal::{Command, Part, Response},
+    time::Now,
+    wire::packet::Class,
+};
 
 use self::{
     exchange::Exchange,
@@ -39,7 +44,6 @@ use self::{
 use crate::{
     clocks::ClockReading,
     context::Context,
-    journal::{Command, Part, Response},
     messages::{
         action::{Action, Client},
         audit::{AuditRecord, Audited},
@@ -47,8 +51,6 @@ use crate::{
         peer::{HistoryMessage, PeerMessage},
     },
     rights,
-    time::Now,
-    wire::packet::Class,
 };
 
 /// Pause between two measurements. Changes of the view without a trigger are noticed then.

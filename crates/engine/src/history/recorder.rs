@@ -9,8 +9,9 @@ use swarmmq_protocol::{
     time::{Instant, WallTime},
 };
 use swarmmq_queues::bug::{Bug, Bugs};
+use swarmmq_replica::{journal::EventBatch, time::Now};
 
-use crate::{clocks::ClockReading, journal::EventBatch, messages::io::Config, time::Now};
+use crate::{clocks::ClockReading, messages::io::Config};
 
 /// Hybrid time stays at most this far ahead of the agreed time. Otherwise one wrong clock would
 /// spoil the times of all nodes for good. The vector clocks keep the order in that case.

@@ -10,8 +10,7 @@
 use std::{collections::BTreeSet, time::Duration};
 
 use swarmmq_protocol::time::Instant;
-
-use crate::replica::set::ShardIndex;
+use swarmmq_replica::shard::set::ShardIndex;
 
 /// Acknowledgements that are written at once after one that waited in vain.
 const SKIP_AFTER_MISS: u32 = 16;

@@ -17,11 +17,9 @@ use swarmmq_queues::{
     owner::Owner,
     usage::{Usage, Usages},
 };
+use swarmmq_replica::shard::{Ticket, set::ShardIndex};
 
-use crate::{
-    context::{Context, capacity::REPORT_PAUSE, stored::Promised},
-    replica::{Ticket, set::ShardIndex},
-};
+use crate::context::{Context, capacity::REPORT_PAUSE, stored::Promised};
 
 /// Growth is recent for the rest of its slice of time, and then for the time between two reports
 /// of a node's memory, which has so many slices.

@@ -8,12 +8,8 @@ use swarmmq_protocol::{
 };
 
 use swarmmq_queues::lease::Holder;
-
-use super::Leader;
-use crate::{
-    context::Context,
-    messages::{action::Action, peer::PeerMessage, purpose::Requester, request::ShardRequest},
-    replica::{
+use swarmmq_replica::{
+    shard::{
         Response,
         credit::Refund,
         delivery::{Delivered, Expired, Joining, SubscriberId},
@@ -21,6 +17,12 @@ use crate::{
     },
     time::Now,
     wire::packet::Class,
+};
+
+use super::Leader;
+use crate::{
+    context::Context,
+    messages::{action::Action, peer::PeerMessage, purpose::Requester, request::ShardRequest},
 };
 
 /// Bytes of deliveries in one peer message. A single longer message is still sent.

@@ -6,13 +6,10 @@ use swarmmq_admin::dead_letter::DeadLetterRequest;
 use swarmmq_codec::Field;
 use swarmmq_protocol::error::Code;
 use swarmmq_queues::{event::Event, outcome::Outcome};
+use swarmmq_replica::shard::{Response, set::ShardIndex};
 
 use super::Leader;
-use crate::{
-    context::Context,
-    messages::purpose::Requester,
-    replica::{Response, set::ShardIndex},
-};
+use crate::{context::Context, messages::purpose::Requester};
 
 impl Leader {
     /// Handles a request as the leader of the shard at `index`.

@@ -3,13 +3,10 @@
 use swarmmq_catalog::replicas::node_of;
 use swarmmq_protocol::{error::Code, id::Address};
 use swarmmq_queues::{event::Event, outcome::Outcome};
+use swarmmq_replica::shard::{Response, set::ShardIndex};
 
 use super::Leader;
-use crate::{
-    context::Context,
-    messages::purpose::Requester,
-    replica::{Response, set::ShardIndex},
-};
+use crate::{context::Context, messages::purpose::Requester};
 
 /// Messages that one entry gives up.
 const LOST_AT_ONCE: usize = 4096;

@@ -26,6 +26,13 @@ use swarmmq_protocol::{
     time::{Instant, WallTime},
 };
 use swarmmq_queues::{event::Event, lease::ReceiptUse, outcome::Outcome};
+use swarmmq_replica::{
+    shard::{
+        Response, Shard, Ticket, Work, credit::Credits, delivery::SubscriberId, entry::Command,
+        set::ShardIndex,
+    },
+    wire::packet::Class,
+};
 
 use self::{
     ack_batcher::AckBatcher, admitted::Admitted, consumers::RemoteConsumer, moves::Moves,
@@ -35,12 +42,7 @@ use self::{
 use crate::{
     context::{Context, stored::Promised, timers::Timer},
     messages::{action::Action, purpose::Requester, request::ShardRequest},
-    replica::{
-        Response, Shard, Ticket, Work, credit::Credits, delivery::SubscriberId, entry::Command,
-        set::ShardIndex,
-    },
     views::{addresses, backlog},
-    wire::packet::Class,
 };
 
 /// Receiver of a shard's response.

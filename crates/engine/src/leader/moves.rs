@@ -20,6 +20,7 @@ use swarmmq_queues::{
     outcome::Outcome,
     state::State,
 };
+use swarmmq_replica::shard::{Response, entry::Command, set::ShardIndex};
 
 use super::Leader;
 use crate::{
@@ -28,7 +29,6 @@ use crate::{
         purpose::{MoveTask, Purpose},
         request::ShardRequest,
     },
-    replica::{Response, entry::Command, set::ShardIndex},
 };
 
 /// Least time between two looks at all moves. A busy shard changes far more often.

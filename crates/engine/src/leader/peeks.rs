@@ -13,13 +13,10 @@ use swarmmq_queues::{
     queue::Queue,
     settings::{Start, start_of},
 };
+use swarmmq_replica::shard::{Response, Work, set::ShardIndex};
 
 use super::Leader;
-use crate::{
-    context::Context,
-    messages::purpose::Requester,
-    replica::{Response, Work, set::ShardIndex},
-};
+use crate::{context::Context, messages::purpose::Requester};
 
 /// A peek that waits for bytes from disk.
 #[derive(Debug)]

@@ -24,11 +24,11 @@ use super::{
     admitted::{DISK, MEMORY, Resource},
 };
 use swarmmq_queues::queue::Queue;
+use swarmmq_replica::shard::{Response, Ticket, Work, entry::Command, set::ShardIndex};
 
 use crate::{
     context::{Context, stored},
     messages::request::ShardRequest,
-    replica::{Response, Ticket, Work, entry::Command, set::ShardIndex},
 };
 
 /// A batch that has reached a limit, and of which some messages are stored already.

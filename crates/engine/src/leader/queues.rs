@@ -19,13 +19,10 @@ use swarmmq_queues::{
     owner::Owner,
     settings::{Settings, Start},
 };
+use swarmmq_replica::shard::set::{ShardIndex, Shards};
 
 use super::Leader;
-use crate::{
-    context::Context,
-    messages::request::ShardRequest,
-    replica::set::{ShardIndex, Shards},
-};
+use crate::{context::Context, messages::request::ShardRequest};
 
 /// Time after which an address that is missing from the catalog of a follower counts as
 /// nonexistent. A new address reaches the followers within milliseconds.

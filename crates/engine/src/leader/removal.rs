@@ -12,12 +12,10 @@ use swarmmq_protocol::{
     time::Instant,
 };
 use swarmmq_queues::{event::Event, queue::Queue};
+use swarmmq_replica::shard::set::ShardIndex;
 
 use super::Leader;
-use crate::{
-    context::{Context, timers::Timer},
-    replica::set::ShardIndex,
-};
+use crate::context::{Context, timers::Timer};
 
 /// Pause between checks of shards that have not applied everything yet.
 const SWEEP_PAUSE: std::time::Duration = std::time::Duration::from_millis(250);

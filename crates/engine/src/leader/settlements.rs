@@ -11,17 +11,16 @@ use swarmmq_protocol::{
 };
 
 use swarmmq_queues::outcome::Outcome;
+use swarmmq_replica::shard::{
+    Response,
+    delivery::{Settlement, SubscriberId},
+    set::ShardIndex,
+};
 
 use super::{Leader, Waiting};
 use crate::{
     context::{Context, timers::Timer},
-    messages::purpose::Requester,
-    messages::purpose::SettleOutcomes,
-    replica::{
-        Response,
-        delivery::{Settlement, SubscriberId},
-        set::ShardIndex,
-    },
+    messages::purpose::{Requester, SettleOutcomes},
 };
 
 /// A list of settlements that waits for its shard.

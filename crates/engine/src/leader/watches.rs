@@ -20,12 +20,14 @@ use swarmmq_protocol::{
     id::{Address, Term},
     time::Instant,
 };
+use swarmmq_replica::{
+    shard::{Response, set::ShardIndex},
+    wire::packet::Class,
+};
 
 use crate::{
     context::{Context, timers::Timer},
     messages::purpose::Requester,
-    replica::{Response, set::ShardIndex},
-    wire::packet::Class,
 };
 
 /// Time for which a leader that is cut off can go on granting leases: two election timeouts.

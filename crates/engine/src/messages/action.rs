@@ -19,6 +19,10 @@ use swarmmq_protocol::{
     id::{Attempt, NodeId, Offset, Term},
     principal::{PrincipalName, ROOT, Source},
 };
+use swarmmq_replica::{
+    shard::{Response, Work, delivery::SubscriberId, set::ShardIndex},
+    wire::packet::Class,
+};
 
 use super::{
     audit::{Audited, Seen},
@@ -28,10 +32,6 @@ use super::{
     purpose::{OperationId, Purpose, Requester},
     recovery::Query,
     request::ShardRequest,
-};
-use crate::{
-    replica::{Response, Work, delivery::SubscriberId, set::ShardIndex},
-    wire::packet::Class,
 };
 
 /// The client that waits for the response to an operation.

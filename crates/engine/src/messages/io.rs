@@ -20,13 +20,13 @@ use swarmmq_protocol::{
     time::WallTime,
 };
 use swarmmq_queues::payload::Position;
-
-use super::audit::AuditRecord;
-use crate::{
+use swarmmq_replica::{
     journal,
     log::Append,
     wire::{handshake::PeerHello, packet::Packet},
 };
+
+use super::audit::AuditRecord;
 
 /// Items for which a list that each step fills and empties keeps its memory. Without that bound a
 /// node would grow with every burst that is larger than all before.
@@ -106,8 +106,8 @@ pub struct Config {
 }
 
 impl Config {
-    pub(crate) fn log(&self) -> crate::log::Config {
-        crate::log::Config { segment_bytes: self.segment_bytes, log_id: self.log_id() }
+    pub(crate) fn log(&self) -> swarmmq_replica::log::Config {
+        swarmmq_replica::log::Config { segment_bytes: self.segment_bytes, log_id: self.log_id() }
     }
 
     /// Id of this node's log. Segment headers contain it, and the checksum of every record covers
@@ -361,7 +361,8 @@ pub struct Effects {
     /// Disk reads. [`Input::Read`] may answer them in any order.
     pub reads: Vec<ReadRequest>,
     /// Segments that hold nothing needed any more. This is already durable, so their files may be
-    /// recycled. If an older one exists, see [`Recovery::starting_at`](crate::log::Recovery).
+    /// recycled. If an older one exists, see
+    /// [`Recovery::starting_at`](swarmmq_replica::log::Recovery).
     pub release: Vec<u32>,
     /// A restart needs no records below this segment. This is already durable too. A disk that
     /// forgets it only restarts more slowly.

@@ -1,6 +1,6 @@
 //! A read from the log, of payloads that another node needs.
 
-use crate::log::Extent;
+use swarmmq_replica::log::Extent;
 
 /// One disk read for payloads that lie close together.
 #[derive(Clone, Debug)]

@@ -30,13 +30,10 @@ use swarmmq_protocol::{
 };
 
 use swarmmq_queues::{message::MessageName, owner::Owner, usage::Usage};
-
-use super::{recovery::Query, request::ShardRequest};
-use crate::{
-    clocks::cluster_time::TimeReport,
+use swarmmq_replica::{
     figures::Table,
     journal::{Part, VersionVector},
-    replica::{
+    shard::{
         Response,
         snapshot_receiver::{SentPayload, SnapshotPart},
     },
@@ -45,6 +42,9 @@ use crate::{
         packet::Class,
     },
 };
+
+use super::{recovery::Query, request::ShardRequest};
+use crate::clocks::cluster_time::TimeReport;
 
 record! {
     /// What a leader reports about its shard.
@@ -467,12 +467,10 @@ mod tests {
     };
 
     use swarmmq_queues::outcome::{Outcome, Placed, PlacedRun};
+    use swarmmq_replica::wire::consensus::{Message, MessageKind};
 
     use super::*;
-    use crate::{
-        messages::{recovery::RecoveryAction, request::examples},
-        wire::consensus::{Message, MessageKind},
-    };
+    use crate::messages::{recovery::RecoveryAction, request::examples};
 
     fn responses() -> Vec<Response> {
         let run = |placed| PlacedRun { count: 1, placed };
@@ -561,7 +559,7 @@ mod tests {
                 crowded: vec![(shard, Address::parse("a").unwrap())],
             }),
             PeerMessage::Figures(Table {
-                rows: [(crate::figures::Row::Rest(shard), Default::default())].into(),
+                rows: [(swarmmq_replica::figures::Row::Rest(shard), Default::default())].into(),
                 elections: 1,
             }),
             PeerMessage::Usage(UsageReport::default()),

@@ -11,12 +11,10 @@ use swarmmq_protocol::{
 };
 
 use swarmmq_queues::{moves::AddressMove, owner::Owner};
+use swarmmq_replica::shard::{delivery::SubscriberId, set::ShardIndex};
 
 use super::{io::ConnectionId, peer::GroupKey};
-use crate::{
-    budget::Reservation,
-    replica::{delivery::SubscriberId, set::ShardIndex},
-};
+use crate::budget::Reservation;
 
 /// What a request is for, and who gets its response.
 #[derive(Debug)]

@@ -20,9 +20,8 @@ use swarmmq_queues::{
     owner::Owner,
     settings::{Settings, Start},
 };
-
-use crate::{
-    replica::{
+use swarmmq_replica::{
+    shard::{
         delivery::{Departure, PullRequest},
         entry::Command,
     },
@@ -168,13 +167,13 @@ impl ShardRequest {
 pub(crate) fn examples() -> Vec<ShardRequest> {
     use std::time::Duration;
 
-    use crate::replica::delivery::PullStep;
     use swarmmq_admin::export::ExportStep;
     use swarmmq_protocol::{
         frame::SettleAction,
         id::{PullId, ShardId, Term},
     };
     use swarmmq_queues::lease::{Holder, Take};
+    use swarmmq_replica::shard::delivery::PullStep;
 
     let (a, g) = (Address::parse("a.b").unwrap(), GroupName::parse("g").unwrap());
     let item = |action| SettleItem {

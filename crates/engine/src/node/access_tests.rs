@@ -21,9 +21,9 @@ use swarmmq_protocol::{
     mac::DualKey,
     principal::PrincipalName,
 };
+use swarmmq_replica::{shard::entry::Command, wire::handshake::PeerHello};
 
 use super::*;
-use crate::{replica::entry::Command, wire::handshake::PeerHello};
 
 #[path = "connection_slots_tests.rs"]
 mod connection_slots;

@@ -1,12 +1,12 @@
 //! Tests of backups: copies of shards from their leaders, and new clusters from these copies.
 
 use swarmmq_admin::export::{ExportPart, ExportRequest, ExportStep, LogRanges, NOTHING_SAVED};
-
-use super::*;
-use crate::replica::{
+use swarmmq_replica::shard::{
     backup::{Arrivals, CopyError, Download, File, Image, NewLog, Stop, prepare_cluster},
     state::ReplicaState,
 };
+
+use super::*;
 
 type Client = (NodeId, ConnectionId);
 

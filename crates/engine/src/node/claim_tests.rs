@@ -125,7 +125,7 @@ fn a_reclaim_lists_the_messages_held_when_it_is_sent() {
         now,
         settling,
         leader,
-        crate::replica::Response::Settled(vec![SettledRun {
+        swarmmq_replica::shard::Response::Settled(vec![SettledRun {
             count: 1,
             outcome: Outcome::Failed,
             code: Code::LeaseLost.number(),

@@ -7,13 +7,13 @@ use swarmmq_admin::{
 };
 use swarmmq_catalog::replicas::node_of;
 use swarmmq_protocol::{frame::Availability, generation::Generation, handshake};
-
-use super::*;
-use crate::{
+use swarmmq_replica::{
     journal::{Journal, MemoryFiles},
-    messages::peer::Health,
     wire::{handshake::PeerHello, packet::Class},
 };
+
+use super::*;
+use crate::messages::peer::Health;
 
 struct Host {
     config: Config,

@@ -81,6 +81,9 @@ fn many_leases_lead_to_a_snapshot_although_their_log_is_short() {
     cluster.request(client, &sender.open(shard, "a"));
     let mut snapshots = Vec::new();
     (1..=32).for_each(|it| cluster.join(client, "a", &format!("g{it}"), it, 1024));
+    // A snapshot is due after 2^18 messages. The rounds below lease the last 2^15 of them.
+    let store = &mut cluster.node(NodeId(1)).context.shards[shard.0 as usize].store;
+    store.count_messages((1 << 18) - (1 << 15));
     for _ in 0..4 {
         let rows = sender.next(shard, "a", 256).map(|it| sender.seal(shard, "a", None, it, 1));
         cluster.send(client, &publish(shard, rows));

@@ -3,9 +3,9 @@
 
 use swarmmq_protocol::frame::{Begun, LeaseLost, Unsubscribe};
 use swarmmq_queues::lease::Holder;
+use swarmmq_replica::shard::delivery::Departure;
 
 use super::*;
-use crate::replica::delivery::Departure;
 
 /// Queue in order `total` with `messages` messages and the given lease. Messages become dead
 /// letters after three failed attempts.

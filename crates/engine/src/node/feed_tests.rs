@@ -82,7 +82,7 @@ fn the_response_to_an_earlier_copy_of_a_join_opens_no_feed() {
     join_again(&mut cluster);
     let attempts =
         |items: Vec<DeliverItem>| items.iter().map(|item| item.attempt.0).collect::<Vec<_>>();
-    assert_eq!(attempts(cluster.deliveries(other)), [], "the lease lasts");
+    assert!(attempts(cluster.deliveries(other)).is_empty(), "the lease lasts");
     cluster.slow = None;
     cluster.packets.append(&mut cluster.late);
     cluster.run();
@@ -218,7 +218,7 @@ fn waiting(cluster: &Cluster) -> Vec<(u64, usize)> {
 fn deliveries_in_flight_to_one_node_are_limited() {
     let (mut cluster, _, client) = crowd();
     let bytes: usize = waiting(&cluster).iter().map(|(_, bytes)| bytes).sum();
-    let window = crate::replica::credit::WINDOW_BYTES as usize;
+    let window = swarmmq_replica::shard::credit::WINDOW_BYTES as usize;
     assert!(
         (window - 20 * LARGE..window + 4 * LARGE).contains(&bytes),
         "{bytes} bytes wait for the link"

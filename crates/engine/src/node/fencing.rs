@@ -11,6 +11,7 @@ use swarmmq_protocol::{
     id::NodeId,
 };
 use swarmmq_queues::bug::Bug;
+use swarmmq_replica::wire::packet::Class;
 
 use super::Node;
 use crate::{
@@ -21,7 +22,6 @@ use crate::{
         peer::PeerMessage,
     },
     reports::availability,
-    wire::packet::Class,
 };
 
 /// Whether a fenced node carries out this request: it explains the state of the node, or ends it.

@@ -7,9 +7,9 @@ use swarmmq_admin::{
 };
 use swarmmq_overlay::routing::replay::{Rules, replay};
 use swarmmq_protocol::policy::Policy;
+use swarmmq_replica::journal::{Command, EventBatch};
 
 use super::*;
-use crate::journal::{Command, EventBatch};
 
 const SECOND: Duration = Duration::from_secs(1);
 

@@ -7,9 +7,9 @@ use swarmmq_protocol::{
     id::Offset,
     limits::{FRAME_BYTES_MAX, SEQUENCE_MAX},
 };
+use swarmmq_replica::test_length::selected;
 
 use super::*;
-use crate::test_length::selected;
 
 /// One recorded frame of every kind, from docs/reference/protocol.md.
 fn recorded() -> Vec<(FrameKind, Vec<u8>)> {

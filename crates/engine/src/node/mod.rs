@@ -35,6 +35,20 @@ use swarmmq_protocol::{
     time::{Instant, WallTime},
 };
 use swarmmq_queues::bug::Bug;
+use swarmmq_replica::{
+    figures::{Figures, REPORTED_MAX, Row, Table},
+    log::Writer,
+    shard::{
+        Response, Shard, Work,
+        delivery::{SubscriberId, Taken},
+        set::{ShardIndex, Shards},
+    },
+    time::Logged,
+    wire::{
+        handshake::PeerHello,
+        packet::{Class, Packet},
+    },
+};
 
 use crate::{
     clients::Clients,
@@ -43,11 +57,9 @@ use crate::{
         Context, Numbers, capacity, indicators, leaders::Leaders, loads, reach::Reach, stored,
         timers::Timer,
     },
-    figures::{Figures, REPORTED_MAX, Row, Table},
     forwarding::Forwarding,
     history::History,
     leader::Leader,
-    log::Writer,
     messages::{
         action::{Action, Actions, Client, Completed, OperationRequest},
         peer::{Health, PeerMessage, Wanted},
@@ -57,43 +69,31 @@ use crate::{
     overrides::Overrides,
     peers::{Peers, join},
     placement::{self, NodeStates, Placement},
-    replica::{
-        Response, Shard, Work,
-        delivery::SubscriberId,
-        delivery::Taken,
-        set::{ShardIndex, Shards},
-    },
     reports::{
         self, Reports, availability, details, metric_values, node_view::NodeView, observations,
         overview, status,
     },
     storage::{Reading, Storage},
-    time::Logged,
     trials::{self, Trials},
-    wire::{
-        handshake::PeerHello,
-        packet::{Class, Packet},
-    },
 };
 
 pub use swarmmq_queues::bug;
+pub use swarmmq_replica::{
+    latency::{Distribution, Exemplar},
+    time::Now,
+};
 
 pub use self::replay::{Replay, ReplayError};
+pub use crate::messages::io::{
+    Addresses, Config, ConnectionId, Effects, Input, KEPT_ITEMS_MAX, Neighbour, ReadRequest, log_id,
+};
 pub use crate::{
-    latency::{Distribution, Exemplar},
     messages::{
         audit::{AuditRecord, Audited, Seen},
         io::Confirmed,
     },
     metric::Metric,
     reports::metric_values::Report,
-};
-pub use crate::{
-    messages::io::{
-        Addresses, Config, ConnectionId, Effects, Input, KEPT_ITEMS_MAX, Neighbour, ReadRequest,
-        log_id,
-    },
-    time::Now,
 };
 
 /// Rounds in which shards react to each other within one flush. More than ever needed; a bug cannot

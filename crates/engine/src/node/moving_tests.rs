@@ -1,11 +1,12 @@
 //! Membership changes of shards: nodes are drained and removed, and some replicas are lost
 //! meanwhile.
 
-use super::*;
-use crate::{
-    replica::snapshot_receiver::SnapshotPart,
+use swarmmq_replica::{
+    shard::snapshot_receiver::SnapshotPart,
     wire::consensus::{Message, MessageKind},
 };
+
+use super::*;
 
 #[test]
 fn a_drained_node_holds_no_replicas_and_a_removed_node_cannot_rejoin() {
@@ -219,15 +220,13 @@ fn a_large_snapshot_is_sent_a_few_parts_at_a_time() {
         [4, 5, 6, 7],
         "a lie"
     );
-    assert_eq!(
-        numbers(shards[index].send_more_parts(now, lost, of, 4)),
-        [],
+    assert!(
+        numbers(shards[index].send_more_parts(now, lost, of, 4)).is_empty(),
         "so many are under way"
     );
     assert_eq!(numbers(shards[index].send_more_parts(now, lost, of, 5)), [8]);
-    assert_eq!(
-        numbers(shards[index].send_more_parts(now, lost, (of.0, of.1 + 1), 9)),
-        [],
+    assert!(
+        numbers(shards[index].send_more_parts(now, lost, (of.0, of.1 + 1), 9)).is_empty(),
         "another one"
     );
     let rest = (9..parts).step_by(4).map(|got| shards[index].send_more_parts(now, lost, of, got));

@@ -3,9 +3,9 @@
 use swarmmq_admin::placement::{Goal, PlacementReport};
 use swarmmq_catalog::{event::CatalogEvent, members::NodeEvent};
 use swarmmq_protocol::id::Zone;
+use swarmmq_replica::shard::entry::Command;
 
 use super::*;
-use crate::replica::entry::Command;
 
 const WITHIN: Duration = Duration::from_secs(30);
 
@@ -106,7 +106,8 @@ fn leaders_are_spread_evenly_then_follow_zones_and_pins_also_after_a_restart() {
     assert_eq!((cluster.leader(shard), before.shards[2].goal), (holders[1], Some(Goal::Pin)));
     let state = cluster.node(NodeId(1)).context.shards.cluster_shard().state();
     let read =
-        crate::replica::state::ReplicaState::read(&state.to_bytes(), state.data.bugs).unwrap();
+        swarmmq_replica::shard::state::ReplicaState::read(&state.to_bytes(), state.data.bugs)
+            .unwrap();
     assert_eq!(read.catalog, state.catalog);
     (1..=5).for_each(|node| cluster.kill(NodeId(node)));
     (1..=5).for_each(|node| cluster.start(NodeId(node)));

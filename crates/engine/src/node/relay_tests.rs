@@ -3,9 +3,10 @@
 use swarmmq_admin::roles::ROLE_INGRESS;
 use swarmmq_codec::Field;
 use swarmmq_protocol::frame::{FrameHeader, FrameKind};
+use swarmmq_replica::shard::Response as Reply;
 
 use super::*;
-use crate::{messages::request::ShardRequest, replica::Response as Reply};
+use crate::messages::request::ShardRequest;
 
 /// The packet as the first node of `path` would send it, in its session with the last one.
 fn along(cluster: &mut Cluster, class: Class, path: &[u16], message: &PeerMessage) -> Packet {

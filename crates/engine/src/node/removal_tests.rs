@@ -1,9 +1,9 @@
 //! Removal of an address or a group in use: what its consumers and producers see.
 
 use swarmmq_catalog::event::CatalogEvent;
+use swarmmq_replica::shard::entry::Command;
 
 use super::*;
-use crate::replica::entry::Command;
 
 fn admin(world: &mut World, connection: ConnectionId, request: AdminRequest) -> Frame {
     world.request(connection, &Frame::Admin(Admin(request)))

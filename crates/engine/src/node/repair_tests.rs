@@ -3,12 +3,12 @@
 
 use swarmmq_admin::status::ScrubState;
 use swarmmq_queues::payload::Position;
+use swarmmq_replica::{
+    log::RecordRef,
+    shard::{RECORD_ENTRY, RECORD_INSTALLED, RECORD_NAMED, RECORD_SNAPSHOT},
+};
 
 use super::*;
-use crate::{
-    log::RecordRef,
-    replica::{RECORD_ENTRY, RECORD_INSTALLED, RECORD_NAMED, RECORD_SNAPSHOT},
-};
 
 const ADDRESSES: [&str; 4] = ["a", "b", "c", "d"];
 /// After this time without work, the log contains the names of all entries.

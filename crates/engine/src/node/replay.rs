@@ -5,17 +5,17 @@ use std::{collections::BTreeMap, time::Duration};
 
 use swarmmq_protocol::{id::ShardId, limits::SHARDS_MAX};
 use swarmmq_queues::{bug::Bug, payload::Position};
-
-use super::Node;
-use crate::{
+use swarmmq_replica::{
     log::{RecordRef, Recovery, Verdict, Writer},
-    messages::io::Config,
-    replica::{
+    shard::{
         ENTRY_BYTES_MAX,
         replay::{ReadLog, Replica, ShardReplay, ShardReplayError},
     },
     time::Now,
 };
+
+use super::Node;
+use crate::messages::io::Config;
 
 /// Time for the other founders to hear of a new shard, before the first one starts an election. If
 /// they have not, the election timeout follows.

@@ -53,7 +53,7 @@ fn a_shard_sleeps_again_after_a_message_and_after_the_restart_of_a_follower() {
 }
 
 /// For each running node, whether `bytes` is above zero in one of its data shards.
-fn holds(cluster: &Cluster, bytes: fn(&crate::replica::Shard) -> u64) -> Vec<bool> {
+fn holds(cluster: &Cluster, bytes: fn(&swarmmq_replica::shard::Shard) -> u64) -> Vec<bool> {
     let nodes = cluster.hosts.values().filter_map(|host| host.node.as_ref());
     nodes.map(|node| node.shards().iter().any(|it| !it.is_clusters() && bytes(it) > 0)).collect()
 }

@@ -4,9 +4,9 @@
 use swarmmq_admin::group::{GroupRequest, Lifetime};
 use swarmmq_protocol::id::DedupHash;
 use swarmmq_queues::usage::MESSAGE_MEMORY_BYTES;
+use swarmmq_replica::shard::entry::Command;
 
 use super::*;
-use crate::replica::entry::Command;
 
 /// A principal with an address of the same name, and one producer with a session in shard 0.
 struct Tenant {

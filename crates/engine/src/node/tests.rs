@@ -34,14 +34,13 @@ use swarmmq_protocol::{
     shard_set::ShardSet,
     time::{Instant, WallTime},
 };
+use swarmmq_replica::{
+    log::{Append, Recovery, Verdict},
+    shard::Response as ShardResponse,
+};
 
 use super::*;
-use crate::{
-    clients::is_for_node,
-    log::{Append, Recovery, Verdict},
-    messages::request::ShardRequest,
-    replica::Response as ShardResponse,
-};
+use crate::{clients::is_for_node, messages::request::ShardRequest};
 
 const HERE: Source = Source([7; 16]);
 const SHARDS: u32 = 4;

@@ -21,11 +21,11 @@ use swarmmq_protocol::{
     time::{WallTime, format_duration},
 };
 use swarmmq_queues::bug::Bug;
+use swarmmq_replica::shard::set::ShardIndex;
 
 use crate::{
     context::{Context, timers::Timer},
     messages::{peer::Standing, purpose::Purpose, request::ShardRequest},
-    replica::set::ShardIndex,
     wording::{name_nodes, shard_name},
 };
 

@@ -20,13 +20,12 @@ use swarmmq_protocol::{
     time::Instant,
 };
 use swarmmq_queues::bug::Bug;
+use swarmmq_replica::{shard::entry::Command, wire::packet::Class};
 
 use super::Operations;
 use crate::{
     context::{Context, timers::Timer},
     messages::{peer::PeerMessage, request::ShardRequest},
-    replica::entry::Command,
-    wire::packet::Class,
 };
 
 /// Pause between two reports of a node.

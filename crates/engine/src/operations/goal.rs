@@ -27,12 +27,12 @@ use swarmmq_queues::{
     moves::{MoveEnd, Obstacle},
     settings::{Settings, Start},
 };
+use swarmmq_replica::shard::{entry::Command, set::ShardIndex};
 
 use super::{NO_CHANGES, group::GroupGoal, requests::inspected};
 use crate::{
     context::{Context, loads::BUSY_COST},
     messages::request::ShardRequest,
-    replica::{entry::Command, set::ShardIndex},
 };
 
 const SEVERAL_SHARDS: &str = "only an address with one shard can move\nnext: see `swarmmq placement ls` for the load of its shards";

@@ -11,9 +11,10 @@ use swarmmq_protocol::{
     order::Order,
 };
 use swarmmq_queues::settings::{Settings, Start, start_of};
+use swarmmq_replica::shard::set::ShardIndex;
 
 use super::goal::{Step, commit_in_catalog, make_address};
-use crate::{context::Context, messages::request::ShardRequest, replica::set::ShardIndex};
+use crate::{context::Context, messages::request::ShardRequest};
 
 /// Time after which a reply that its requester does not read is deleted.
 const REPLY_AGE_MAX: Duration = Duration::from_secs(60);

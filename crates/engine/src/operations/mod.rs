@@ -38,6 +38,7 @@ use swarmmq_protocol::{
     time::Instant,
 };
 use swarmmq_queues::outcome::Outcome;
+use swarmmq_replica::shard::{Response, entry::Command, set::ShardIndex};
 
 use self::{
     departure::Departure,
@@ -57,7 +58,6 @@ use crate::{
         recovery::{Query, RecoveryAction},
         request::ShardRequest,
     },
-    replica::{Response, entry::Command, set::ShardIndex},
     rights::{self, Denied},
     views::{
         addresses,

@@ -7,7 +7,7 @@
 //! find the same one. A second request continues from that copy and names it exactly. If anything
 //! has changed since, nothing happens.
 //!
-//! Not in this module: how a replica continues without the others (`replica/force_quorum`), and the
+//! Not in this module: how a replica continues without the others (`shard/force_quorum`), and the
 //! questions to the operator (in the client).
 
 use std::{collections::BTreeSet, time::Duration};
@@ -23,20 +23,22 @@ use swarmmq_protocol::{
     time::{Instant, WallTime},
 };
 use swarmmq_queues::bug::Bug;
+use swarmmq_replica::{
+    log::Writer,
+    raft::membership::Membership,
+    shard::{Work, set::ShardIndex},
+    wire::packet::Class,
+};
 
 use super::Operations;
 use crate::{
     context::{Context, timers::Timer},
-    log::Writer,
     messages::{
         action::{Action, Client, Expelled},
         audit::Audited,
         peer::PeerMessage,
         recovery::{Query, RecoveryAction},
     },
-    raft::membership::Membership,
-    replica::{Work, set::ShardIndex},
-    wire::packet::Class,
     wording::shard_name,
 };
 

@@ -36,6 +36,7 @@ use swarmmq_protocol::{
 };
 use swarmmq_queues::event::Event;
 use swarmmq_queues::settings::{Settings, Start, start_of};
+use swarmmq_replica::shard::backup::restored;
 
 use super::{
     clocks,
@@ -43,10 +44,7 @@ use super::{
     group::GroupGoal,
     trials,
 };
-use crate::{
-    context::Context, messages::action::Identity, replica::backup::restored, rights,
-    wording::name_nodes,
-};
+use crate::{context::Context, messages::action::Identity, rights, wording::name_nodes};
 
 /// Longest overlap in which the previous token stays valid, and longest validity of a join token.
 const TOKEN_TIME_MAX: Duration = Duration::from_hours(366 * 24);

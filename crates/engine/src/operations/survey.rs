@@ -27,6 +27,7 @@ use swarmmq_protocol::{
     id::{Address, GroupName, KeyId, NodeId},
     time::Instant,
 };
+use swarmmq_replica::wire::packet::Class;
 
 use super::{Change, Operations, departure::Departure, goal::Goal};
 use crate::{
@@ -39,7 +40,6 @@ use crate::{
         request::ShardRequest,
     },
     views::keys,
-    wire::packet::Class,
 };
 
 /// Time in which a node must respond. The response needs no disk access, so a later one is lost.

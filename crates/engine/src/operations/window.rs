@@ -8,7 +8,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::{messages::purpose::OperationId, replica::set::ShardIndex};
+use swarmmq_replica::shard::set::ShardIndex;
+
+use crate::messages::purpose::OperationId;
 
 /// Open requests of one principal at one gateway from which on its operations wait.
 pub(super) const WINDOW_REQUESTS: usize = 256;

@@ -9,12 +9,12 @@ use std::{collections::BTreeMap, time::Duration};
 use swarmmq_catalog::replicas::node_of;
 use swarmmq_overlay::tick;
 use swarmmq_protocol::{id::NodeId, shard_set::ShardSet, time::Instant};
+use swarmmq_replica::wire::packet::Class;
 
 use super::Peers;
 use crate::{
     context::{Context, timers::Timer},
     messages::peer::{Heartbeat, PeerMessage},
-    wire::packet::Class,
 };
 
 /// Time for which a heartbeat counts as the response of a follower: two ticks and a half.

@@ -11,14 +11,16 @@ use swarmmq_catalog::{
     members::{Member, NodeEvent, REPLICAS},
 };
 use swarmmq_protocol::{error::Code, id::NodeId};
+use swarmmq_replica::{
+    shard::{entry::Command, set::Shards},
+    time::Now,
+    wire::handshake::PeerHello,
+};
 
 use super::Peers;
 use crate::{
     context::Context,
     messages::{action::Action, audit::Seen, io::Config, purpose::Purpose, request::ShardRequest},
-    replica::{entry::Command, set::Shards},
-    time::Now,
-    wire::handshake::PeerHello,
 };
 
 /// The hello that this node sends to others.

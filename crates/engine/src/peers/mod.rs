@@ -21,6 +21,18 @@ use swarmmq_catalog::{members::Member, replicas::node_of};
 use swarmmq_codec::Field;
 use swarmmq_overlay::{Overlay, tick};
 use swarmmq_protocol::id::{NodeId, ShardId};
+use swarmmq_replica::{
+    shard::{
+        Response, Shard, Work, credit::WINDOW_BYTES, set::ShardIndex,
+        snapshot_receiver::SnapshotRequest,
+    },
+    time::Now,
+    wire::{
+        consensus::{Message, MessageKind},
+        handshake::PeerHello,
+        packet::{Arrived, Class, Packet},
+    },
+};
 
 use self::{
     catch_up_window::{CatchUpWindows, is_heavy},
@@ -34,16 +46,6 @@ use crate::{
         action::Action,
         io::{Config, Neighbour},
         peer::{Health, LeaderReport, PeerMessage, Unreadable},
-    },
-    replica::{
-        Response, Shard, Work, credit::WINDOW_BYTES, set::ShardIndex,
-        snapshot_receiver::SnapshotRequest,
-    },
-    time::Now,
-    wire::{
-        consensus::{Message, MessageKind},
-        handshake::PeerHello,
-        packet::{Arrived, Class, Packet},
     },
 };
 

@@ -5,6 +5,13 @@ use swarmmq_protocol::{
     id::{NodeId, ShardId},
     limits::PACKET_BYTES_MAX,
 };
+use swarmmq_replica::{
+    raft::consensus::APPEND_BYTES_NARROW,
+    wire::{
+        consensus::Message,
+        packet::{Class, OWN_BUFFER_BYTES},
+    },
+};
 
 use super::{Outbox, Peers, catch_up_window::is_heavy};
 use crate::{
@@ -13,11 +20,6 @@ use crate::{
         action::Action,
         io::{Effects, KEPT_ITEMS_MAX},
         peer::{ConsensusBatch, PeerMessage},
-    },
-    raft::consensus::APPEND_BYTES_NARROW,
-    wire::{
-        consensus::Message,
-        packet::{Class, OWN_BUFFER_BYTES},
     },
 };
 

@@ -21,6 +21,13 @@ use swarmmq_overlay::{
 };
 use swarmmq_protocol::{codec::Reader, id::NodeId, time::Instant};
 use swarmmq_queues::bug::Bug;
+use swarmmq_replica::{
+    time::Now,
+    wire::{
+        handshake::PeerHello,
+        packet::{Class, Packet},
+    },
+};
 
 use super::Peers;
 use crate::{
@@ -30,11 +37,6 @@ use crate::{
         peer::PeerMessage,
     },
     metric::Metric,
-    time::Now,
-    wire::{
-        handshake::PeerHello,
-        packet::{Class, Packet},
-    },
 };
 
 /// Time for which a relay remembers whose packets it forwarded over a link.

@@ -10,21 +10,23 @@ use swarmmq_protocol::{
     time::Instant,
 };
 use swarmmq_queues::{message::MessageName, payload::crc32c};
+use swarmmq_replica::{
+    log::Extent,
+    shard::{
+        set::ShardIndex,
+        snapshot_receiver::{SentPayload, SnapshotPart},
+    },
+    wire::packet::Class,
+};
 
 use super::Peers;
 use crate::{
     context::{Context, timers::Timer},
-    log::Extent,
     messages::{
         action::Action,
         payload_read::{OnDisk, PayloadRead},
         peer::PeerMessage,
     },
-    replica::{
-        set::ShardIndex,
-        snapshot_receiver::{SentPayload, SnapshotPart},
-    },
-    wire::packet::Class,
 };
 
 /// Largest number of payload requests served at a time. Further ones are dropped, and their senders

@@ -4,8 +4,9 @@
 use std::{cmp::Reverse, time::Duration};
 
 use swarmmq_protocol::{id::ShardId, time::Instant};
+use swarmmq_replica::wire::consensus::Message;
 
-use crate::{context::Context, wire::consensus::Message};
+use crate::context::Context;
 
 /// Longest wait of an append whose entries are committed. After a longer pause the follower would
 /// sync its watermark in between.

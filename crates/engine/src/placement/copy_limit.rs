@@ -1,9 +1,10 @@
 //! Limits how many shards a leader copies to new replicas at a time. Clients need the links, too.
 
 use swarmmq_catalog::replicas::node_of;
+use swarmmq_replica::shard::set::ShardIndex;
 
 use super::NodeStates;
-use crate::{context::Context, replica::set::ShardIndex};
+use crate::context::Context;
 
 /// Largest number of shards led by one node that are copied at the same time.
 const COPIES_MAX: usize = 2;

@@ -17,12 +17,12 @@ use swarmmq_catalog::{
     replicas::node_of,
 };
 use swarmmq_protocol::{id::NodeId, time::Instant};
+use swarmmq_replica::shard::{entry::Command, set::ShardIndex};
 
 use super::NodeStates;
 use crate::{
     context::Context,
     messages::{purpose::Purpose, request::ShardRequest},
-    replica::{entry::Command, set::ShardIndex},
 };
 
 /// Time for which a lost node must be reachable again before it gets replicas.

@@ -19,6 +19,7 @@ use swarmmq_admin::{history::TransferReason, overrides::Subject};
 use swarmmq_catalog::replicas::node_of;
 use swarmmq_overlay::tick;
 use swarmmq_protocol::{id::NodeId, time::Instant};
+use swarmmq_replica::{shard::set::ShardIndex, wire::packet::Class};
 
 use self::{
     lost_nodes::LostNodes,
@@ -28,8 +29,6 @@ use crate::{
     context::{Context, timers::Timer},
     messages::peer::PeerMessage,
     peers::ANNOUNCE_PAUSE,
-    replica::set::ShardIndex,
-    wire::packet::Class,
 };
 
 pub(crate) use self::{lost_nodes::left_to_rebuild, planning::why_off};

@@ -17,6 +17,7 @@ use swarmmq_protocol::{
     time::{Instant, WallTime},
 };
 use swarmmq_queues::usage::Usage;
+use swarmmq_replica::shard::{entry::Command, set::ShardIndex};
 
 use super::{
     NodeStates,
@@ -28,7 +29,6 @@ use crate::{
         loads::{MEASURE_PAUSE, access_delay_us},
     },
     messages::{purpose::Purpose, request::ShardRequest},
-    replica::{entry::Command, set::ShardIndex},
 };
 
 /// Time between two steps of the planner.

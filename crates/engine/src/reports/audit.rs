@@ -6,11 +6,9 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use swarmmq_protocol::{codec::cut_at, error::Code, time::Instant};
+use swarmmq_replica::time::Now;
 
-use crate::{
-    messages::audit::{AuditRecord, Audited, Seen},
-    time::Now,
-};
+use crate::messages::audit::{AuditRecord, Audited, Seen};
 
 /// Period in which equal refusals are counted together.
 const WINDOW: Duration = Duration::from_secs(1);

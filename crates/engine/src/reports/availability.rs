@@ -16,11 +16,11 @@ use swarmmq_protocol::{
     id::{NodeId, ShardId},
     time::Instant,
 };
+use swarmmq_replica::shard::set::ShardIndex;
 
 use super::{node_view::NodeView, status::is_heard};
 use crate::{
     context::Context,
-    replica::set::ShardIndex,
     wording::{name_nodes, shard_name},
 };
 

@@ -12,14 +12,13 @@ use swarmmq_protocol::{
     id::{Address, NodeId},
     time::Instant,
 };
+use swarmmq_replica::{shard::set::Shards, wire::packet::Class};
 
 use super::Reports;
 use crate::{
     context::{Context, timers::Timer},
     messages::peer::PeerMessage,
-    replica::set::Shards,
     views::backlog::backlog_of,
-    wire::packet::Class,
 };
 
 /// Pause between two reports of a node.

@@ -14,6 +14,10 @@ use swarmmq_protocol::{
     time::WallTime,
 };
 use swarmmq_queues::message::Message;
+use swarmmq_replica::{
+    latency::Latency,
+    shard::{Shard, set::Shards},
+};
 
 use super::{
     node_view::NodeView,
@@ -22,9 +26,7 @@ use super::{
     status::{heard_leader, status},
 };
 use crate::{
-    latency::Latency,
     metric::{Labels, Metric},
-    replica::{Shard, set::Shards},
     views::addresses::{Figures, earlier},
 };
 

@@ -1,12 +1,12 @@
 //! All components of a node, borrowed for reading.
 
 use swarmmq_overlay::Overlay;
+use swarmmq_replica::shard::Shard;
 
 use super::Reports;
 use crate::{
     clients::Clients, clocks::Clocks, context::Context, forwarding::Forwarding, history::History,
-    leader::Leader, overrides::Overrides, peers::Peers, placement::Placement, replica::Shard,
-    storage::Storage,
+    leader::Leader, overrides::Overrides, peers::Peers, placement::Placement, storage::Storage,
 };
 
 /// What reports are computed from. It changes nothing.

@@ -20,13 +20,15 @@ use swarmmq_protocol::{
     time::Instant,
 };
 use swarmmq_queues::{group::Group, queue::Queue};
+use swarmmq_replica::{
+    shard::{Shard, set::ShardIndex},
+    wire::packet::Class,
+};
 
 use super::{details, node_view::NodeView, status::status};
 use crate::{
     context::Context,
     messages::peer::{OverviewPart, PeerMessage},
-    replica::{Shard, set::ShardIndex},
-    wire::packet::Class,
 };
 
 const REQUEST_PAUSE: Duration = Duration::from_millis(900);

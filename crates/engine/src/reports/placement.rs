@@ -11,6 +11,7 @@ use swarmmq_catalog::{
     replicas::node_of,
 };
 use swarmmq_protocol::id::{Address, NodeId, ShardId, Zone};
+use swarmmq_replica::shard::set::ShardIndex;
 
 use super::{
     node_view::NodeView,
@@ -20,7 +21,6 @@ use crate::{
     context::Context,
     metric::Metric,
     placement::{NodeStates, why_off},
-    replica::set::ShardIndex,
     wording::name_nodes,
 };
 

@@ -19,6 +19,7 @@ use swarmmq_protocol::{
     time::{Instant, format_duration},
 };
 use swarmmq_queues::bug::Bug;
+use swarmmq_replica::{time::Now, wire::packet::Class};
 
 use super::{Reports, backlogs::largest_on_disk, node_view::NodeView};
 use crate::{
@@ -26,8 +27,6 @@ use crate::{
     context::{Context, capacity, timers::Timer},
     messages::peer::PeerMessage,
     placement::left_to_rebuild,
-    time::Now,
-    wire::packet::Class,
     wording::{name_nodes, shard_name},
 };
 

@@ -12,9 +12,10 @@ use swarmmq_admin::overrides::Subject;
 use swarmmq_catalog::replicas::node_of;
 use swarmmq_protocol::id::{NodeId, ShardId};
 use swarmmq_queues::bug::Bug;
+use swarmmq_replica::shard::set::ShardIndex;
 
 use super::{node_view::NodeView, status::is_heard};
-use crate::{replica::set::ShardIndex, wording::name_nodes};
+use crate::wording::name_nodes;
 
 /// A disk that has not finished a write in this time does not answer.
 const WRITE_TIME_MAX: Duration = Duration::from_secs(2);

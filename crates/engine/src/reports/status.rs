@@ -9,16 +9,14 @@ use swarmmq_catalog::replicas::node_of;
 use swarmmq_codec::Field;
 use swarmmq_protocol::id::{NodeId, Term};
 use swarmmq_queues::bug::Bug;
+use swarmmq_replica::shard::set::ShardIndex;
 
 use super::{
     node_view::NodeView,
     problems::{ShardTrouble, ShardTroubleKind, problems},
     readiness::unready,
 };
-use crate::{
-    messages::peer::{Standing, Wanted},
-    replica::set::ShardIndex,
-};
+use crate::messages::peer::{Standing, Wanted};
 
 /// The cluster as this node sees it: committed members, which of them are reachable, and the
 /// reports of leaders.

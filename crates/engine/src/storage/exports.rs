@@ -7,14 +7,13 @@ use swarmmq_admin::export::{ExportPart, ExportStep, LogRanges};
 use swarmmq_codec::Field;
 use swarmmq_protocol::{error::Code, id::Term, time::Instant};
 use swarmmq_queues::payload::Position;
-
-use super::{Reading, Storage};
-use crate::{
-    context::Context,
-    messages::purpose::Requester,
-    replica::{Response, set::ShardIndex},
+use swarmmq_replica::{
+    shard::{Response, set::ShardIndex},
     wire::packet::Class,
 };
+
+use super::{Reading, Storage};
+use crate::{context::Context, messages::purpose::Requester};
 
 /// An export ends when it was not used for this long.
 const IDLE_TIME_MAX: Duration = Duration::from_secs(60);

@@ -13,8 +13,7 @@ use std::{
 };
 
 use swarmmq_protocol::time::Instant;
-
-use crate::replica::{
+use swarmmq_replica::shard::{
     SNAPSHOT_PAYS, Shard,
     set::{ShardIndex, Shards},
 };
@@ -195,13 +194,13 @@ fn lies_in(shard: &Shard, segment: u32) -> bool {
 mod tests {
     use swarmmq_protocol::{id::ShardId, time::WallTime};
     use swarmmq_queues::bug::Bugs;
-
-    use super::*;
-    use crate::{
-        replica::replay::{Replica, ShardReplay},
+    use swarmmq_replica::{
+        shard::replay::{Replica, ShardReplay},
         time::Now,
         wire::consensus::{Message, MessageKind, SnapshotMark},
     };
+
+    use super::*;
 
     /// Found bug: the replica wrote its snapshot as fast as the disk synced, until the state had
     /// arrived or the disk was full.

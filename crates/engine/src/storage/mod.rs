@@ -21,6 +21,14 @@ use swarmmq_protocol::{
     time::Instant,
 };
 use swarmmq_queues::{bug::Bug, payload::Position};
+use swarmmq_replica::{
+    log::{Append, Writer},
+    shard::{
+        Work,
+        set::{ShardIndex, Shards},
+    },
+    time::Now,
+};
 
 use self::{
     exports::{Export, ExportRead},
@@ -28,18 +36,10 @@ use self::{
     salvage::Salvage,
     scrubber::Scrubber,
 };
-use crate::{
-    log::{Append, Writer},
-    messages::{
-        io::{Config, ReadRequest},
-        payload_read::PayloadRead,
-        peer::Health,
-    },
-    replica::{
-        Work,
-        set::{ShardIndex, Shards},
-    },
-    time::Now,
+use crate::messages::{
+    io::{Config, ReadRequest},
+    payload_read::PayloadRead,
+    peer::Health,
 };
 
 /// Pause without writes after which the watermark is logged on its own.

@@ -1,15 +1,15 @@
-//! Reads the whole log for shards that [search](crate::replica::Store::is_salvaging) it for their
-//! missing payloads. It is not paced, because no segment is released until it ends.
+//! Reads the whole log for shards that [search](swarmmq_replica::shard::Store::is_salvaging) it for
+//! their missing payloads. It is not paced, because no segment is released until it ends.
 
 use std::collections::VecDeque;
 
 use bytes::Bytes;
+use swarmmq_replica::{
+    log::{self, Extent, scanner::Scanner},
+    shard::set::{ShardIndex, Shards},
+};
 
 use super::{Reading, Storage};
-use crate::{
-    log::{self, Extent, scanner::Scanner},
-    replica::set::{ShardIndex, Shards},
-};
 
 /// One pass over the log. It has one read in progress.
 #[derive(Debug)]

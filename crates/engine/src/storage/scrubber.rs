@@ -24,13 +24,12 @@ use swarmmq_protocol::{
     time::{Instant, rfc3339},
 };
 use swarmmq_queues::payload::Position;
-
-use crate::{
+use swarmmq_replica::{
     log::{
         self, Extent,
         verifier::{PIECE_BYTES, Verifier},
     },
-    replica::set::Shards,
+    shard::set::Shards,
 };
 
 /// Addresses that are named for one damaged segment.

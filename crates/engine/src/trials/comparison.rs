@@ -2,8 +2,7 @@
 
 use swarmmq_admin::{history::time_text, settings::Setting};
 use swarmmq_protocol::frame::Latencies;
-
-use crate::figures::Figures;
+use swarmmq_replica::figures::Figures;
 
 /// Fewest messages that say what is usual.
 pub(super) const USUAL_MIN: u64 = 30;

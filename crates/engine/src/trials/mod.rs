@@ -23,6 +23,7 @@ use swarmmq_protocol::{
     id::{NodeId, ShardId},
     time::Instant,
 };
+use swarmmq_replica::{figures::Table, shard::entry::Command, wire::packet::Class};
 
 use self::{
     comparison::Risk,
@@ -30,14 +31,11 @@ use self::{
 };
 use crate::{
     context::{Context, indicators::REPORT_PAUSE, timers::Timer},
-    figures::Table,
     messages::{
         peer::{PeerMessage, TrialReport},
         purpose::Purpose,
         request::ShardRequest,
     },
-    replica::entry::Command,
-    wire::packet::Class,
 };
 
 /// Age at which a report no longer says what its node does now.

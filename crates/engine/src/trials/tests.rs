@@ -2,9 +2,9 @@
 
 use swarmmq_admin::trial::TrialPlan;
 use swarmmq_protocol::{id::Address, split_mix::mix, time::WallTime};
+use swarmmq_replica::figures::{Figures, Row};
 
 use super::*;
-use crate::figures::{Figures, Row};
 
 /// One address. The level of its latencies drifts by a fifth, one in twenty is ten times as high,
 /// and one second in a hundred begins a stall of up to two. In a third of the loads each, none,
@@ -126,7 +126,7 @@ fn of_500_values_that_double_one_figure_none_is_kept() {
         // Only the third kind of load has enough failures to double.
         verdict_of(if figure < 2 { *seed } else { seed * 3 + 2 }, effect) == Verdict::NoHarm
     };
-    assert_eq!(Vec::from_iter((0..500).filter(is_kept)), []);
+    assert_eq!((0..500).find(is_kept), None);
 }
 
 /// Beside a busy address that feels nothing.

@@ -11,14 +11,12 @@ use swarmmq_admin::{
     trial::{Finding, Trial, Verdict},
 };
 use swarmmq_protocol::frame::Latencies;
+use swarmmq_replica::figures::{Figures, Row, Table};
 
 use super::comparison::{
     Evidence, HARMED_MIN, Period, Risk, USUAL_MIN, gross_us, has_grown, worse,
 };
-use crate::{
-    figures::{Figures, Row, Table},
-    wording::shard_name,
-};
+use crate::wording::shard_name;
 
 /// Fewest publishes with the value on all nodes for the verdict "no harm seen".
 const TRIED_MIN: u64 = 100;

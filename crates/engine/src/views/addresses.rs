@@ -19,9 +19,10 @@ use swarmmq_protocol::{
     time::WallTime,
 };
 use swarmmq_queues::{queue::Queue, settings::Start};
+use swarmmq_replica::shard::Shard;
 
 use super::backlog;
-use crate::{context::Context, replica::Shard, rights};
+use crate::{context::Context, rights};
 
 record! {
     /// One shard's view of an address.

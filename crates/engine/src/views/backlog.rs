@@ -8,8 +8,7 @@ use swarmmq_admin::{
 use swarmmq_codec::Field;
 use swarmmq_protocol::{error::Code, id::Address};
 use swarmmq_queues::queue::Queue;
-
-use crate::replica::Shard;
+use swarmmq_replica::shard::Shard;
 
 /// Backlog of one queue, without the kept messages before it, which give way to new ones. `None`:
 /// it has none. Cost: O(groups + chunks).

@@ -14,8 +14,7 @@ use swarmmq_protocol::{
     time::WallTime,
 };
 use swarmmq_queues::share::Share;
-
-use crate::replica::entry::Command;
+use swarmmq_replica::shard::entry::Command;
 
 /// A table with a fixed size.
 #[derive(Clone, Copy, Debug)]

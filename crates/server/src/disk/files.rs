@@ -22,8 +22,8 @@ use rustix::{
     fs::{FallocateFlags, StatVfs, fallocate, fstatvfs},
     io::Errno,
 };
-use swarmmq_engine::log::{Append, SEGMENT_HEADER_BYTES, SegmentWrite};
 use swarmmq_queues::payload::Position;
+use swarmmq_replica::log::{Append, SEGMENT_HEADER_BYTES, SegmentWrite};
 
 use super::direct::{self, Direct};
 use crate::{StartError, descriptors::is_shortage};
@@ -158,7 +158,7 @@ impl SegmentFiles {
         self.sequences.iter().copied().collect()
     }
 
-    /// See [`swarmmq_engine::log::Recovery::starting_at`].
+    /// See [`swarmmq_replica::log::Recovery::starting_at`].
     pub(crate) fn start(&self) -> u32 {
         self.start
     }

@@ -30,7 +30,8 @@ use std::{
 
 use bytes::Bytes;
 use mio::Waker;
-use swarmmq_engine::{log::Append, node::ReadRequest};
+use swarmmq_engine::node::ReadRequest;
+use swarmmq_replica::log::Append;
 
 use self::files::Preparation;
 pub(crate) use self::files::{AppendError, SegmentFiles, describe_damage, is_full, segment_name};
@@ -451,8 +452,8 @@ impl DiskThread {
 #[cfg(test)]
 mod tests {
     use mio::{Events, Poll, Token};
-    use swarmmq_engine::log::SegmentWrite;
     use swarmmq_queues::payload::Position;
+    use swarmmq_replica::log::SegmentWrite;
 
     use super::*;
 

@@ -4,11 +4,9 @@
 use std::{path::Path, sync::Arc};
 
 use swarmmq_admin::status::{Problem, ProblemKind};
-use swarmmq_engine::{
-    node::{Effects, Input, Neighbour, Node, Now},
-    wire::handshake::PeerHello,
-};
+use swarmmq_engine::node::{Effects, Input, Neighbour, Node, Now};
 use swarmmq_protocol::{error::Code, id::NodeId, mac::MacKey, principal::Source};
+use swarmmq_replica::wire::handshake::PeerHello;
 
 use super::{GOSSIP, node_files::NodeFiles};
 use crate::{

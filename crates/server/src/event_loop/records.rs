@@ -8,10 +8,8 @@ use std::{
 
 use mio::Waker;
 use swarmmq_admin::history::Space;
-use swarmmq_engine::{
-    journal::Command,
-    node::{Confirmed, Effects, Input, Node, Now},
-};
+use swarmmq_engine::node::{Confirmed, Effects, Input, Node, Now};
+use swarmmq_replica::journal::Command;
 
 use crate::{
     audit::AuditLog, config::NodeConfig, dashboard::Request, http::Shared, journal::JournalThread,

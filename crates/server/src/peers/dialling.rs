@@ -4,10 +4,8 @@ use std::{collections::BTreeMap, net::SocketAddr};
 
 use bytes::BytesMut;
 use mio::net::TcpStream;
-use swarmmq_engine::{
-    node::Now,
-    wire::handshake::{PeerHandshake, PeerHello},
-};
+use swarmmq_engine::node::Now;
+use swarmmq_replica::wire::handshake::{PeerHandshake, PeerHello};
 
 use super::{
     Origin, Owner, Peers,

@@ -7,11 +7,9 @@ use std::{
     time::Duration,
 };
 
-use swarmmq_engine::{
-    node::Now,
-    wire::handshake::{PeerError, PeerHello},
-};
+use swarmmq_engine::node::Now;
 use swarmmq_protocol::{error::Code, id::NodeId, time::Instant};
+use swarmmq_replica::wire::handshake::{PeerError, PeerHello};
 use swarmmq_tls::TlsError;
 
 use super::{Origin, Owner, PeerEvent, Peers, dial_schedule::Target};

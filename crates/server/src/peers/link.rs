@@ -7,14 +7,12 @@
 use std::{collections::VecDeque, io, time::Duration};
 
 use bytes::BytesMut;
-use swarmmq_engine::{
-    node::KEPT_ITEMS_MAX,
-    wire::{
-        handshake::{self, PeerError, PeerHandshake, PeerHello},
-        packet::{Class, Packet, PacketError, PacketReader},
-    },
-};
+use swarmmq_engine::node::KEPT_ITEMS_MAX;
 use swarmmq_protocol::{handshake::ChannelBinding, time::Instant};
+use swarmmq_replica::wire::{
+    handshake::{self, PeerError, PeerHandshake, PeerHello},
+    packet::{Class, Packet, PacketError, PacketReader},
+};
 
 use crate::framer::Pieces;
 use crate::link::{

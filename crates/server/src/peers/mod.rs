@@ -28,17 +28,14 @@ use bytes::BytesMut;
 use mio::{Interest, Registry, Token, Waker, event::Event, net::TcpStream};
 use rustix::net::sockopt;
 use swarmmq_admin::join_token::JoinToken;
-use swarmmq_engine::{
-    login_throttle::Guard,
-    node::Now,
-    wire::{
-        handshake::{PeerError, PeerHandshake, PeerHello},
-        packet::Packet,
-    },
-};
+use swarmmq_engine::{login_throttle::Guard, node::Now};
 use swarmmq_protocol::{
     error::Code, id::NodeId, limits::UNAUTHENTICATED_TIME_MAX, mac::DualKey, principal::Source,
     time::Instant,
+};
+use swarmmq_replica::wire::{
+    handshake::{PeerError, PeerHandshake, PeerHello},
+    packet::Packet,
 };
 use swarmmq_tls::Stream;
 
@@ -59,7 +56,7 @@ use crate::{
     resolver::Resolver,
     tls::{Failures, Security, is_certified},
 };
-use swarmmq_engine::wire::packet::LENGTH_BYTES;
+use swarmmq_replica::wire::packet::LENGTH_BYTES;
 
 /// Event tokens from here on belong to links; the first one is the listener's.
 pub(crate) const FIRST_TOKEN: usize = usize::MAX / 2;

@@ -12,15 +12,13 @@
 use std::{collections::BTreeMap, net::IpAddr};
 
 use bytes::{BufMut, Bytes, BytesMut};
-use swarmmq_engine::{
-    node::Now,
-    wire::packet::{Class, Packet},
-};
+use swarmmq_engine::node::Now;
 use swarmmq_protocol::{
     codec::{DecodeError, Reader},
     frame::{put_node_ips, read_node_ips},
     id::NodeId,
 };
+use swarmmq_replica::wire::packet::{Class, Packet};
 
 use super::{Origin, Owner, PeerEvent, Peers, dial_schedule::Target};
 

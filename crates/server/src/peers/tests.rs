@@ -9,8 +9,8 @@ use std::{
 
 use bytes::Bytes;
 use mio::{Events, Poll};
-use swarmmq_engine::wire::packet::{Class, PacketReader};
 use swarmmq_protocol::{id::ClusterId, mac::MacKey};
+use swarmmq_replica::wire::packet::{Class, PacketReader};
 use swarmmq_tls::{Authority, Host, Identity, Name};
 
 use super::*;

@@ -2,8 +2,8 @@
 //! No path stays in use over an ended process or a broken link once the nodes concerned had time to
 //! learn of it.
 
-use swarmmq_engine::wire::packet::Packet;
 use swarmmq_protocol::id::NodeId;
+use swarmmq_replica::wire::packet::Packet;
 
 use super::cluster_view::{ClusterView, Finding, LinkState};
 
@@ -90,7 +90,7 @@ fn dead_since(
 #[cfg(test)]
 mod tests {
     use bytes::Bytes;
-    use swarmmq_engine::wire::packet::Class;
+    use swarmmq_replica::wire::packet::Class;
 
     use super::{super::cluster_view::tests::healthy, *};
     use crate::clock::SECOND;

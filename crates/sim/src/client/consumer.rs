@@ -5,13 +5,13 @@ use std::{collections::BTreeMap, time::Duration};
 
 use bytes::BytesMut;
 use swarmmq_admin::frame::Frame;
-use swarmmq_engine::replica::delivery::Leased;
 use swarmmq_protocol::{
     error::Code,
     frame::{DeliverItem, SettleAction, StartAt},
     id::{Address, ConsumerId, GroupName, Term},
     time::Instant,
 };
+use swarmmq_replica::shard::delivery::Leased;
 use swarmmq_session::consumer::{
     Consumer, ConsumerConfig, Delivery, DeliveryId, Handout, LeaseTimes, SettleResolution,
 };

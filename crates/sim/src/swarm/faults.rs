@@ -5,8 +5,8 @@ use swarmmq_admin::{
     request::AdminRequest,
     roles::ROLE_STORE,
 };
-use swarmmq_engine::replica::Shard;
 use swarmmq_protocol::id::{Address, Offset, ShardId};
+use swarmmq_replica::shard::Shard;
 
 use super::{
     Event, Swarm,

@@ -6,10 +6,10 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use swarmmq_engine::{
+use swarmmq_engine::node::{Effects, Input};
+use swarmmq_replica::{
     journal::{Command, EventBatch, Response},
     log::{Append, SegmentWrite},
-    node::{Effects, Input},
     wire::packet::Packet,
 };
 

@@ -7,10 +7,7 @@ use std::collections::{BTreeSet, VecDeque};
 
 use bytes::Bytes;
 use swarmmq_admin::roles::ROLE_INGRESS;
-use swarmmq_engine::{
-    node::{Addresses, Config, ConnectionId, Effects, Input, Node, Now},
-    wire::packet::Class,
-};
+use swarmmq_engine::node::{Addresses, Config, ConnectionId, Effects, Input, Node, Now};
 use swarmmq_protocol::{
     frame::FrameKind,
     id::{ClusterId, NodeId, ShardId, Term, Zone},
@@ -18,6 +15,7 @@ use swarmmq_protocol::{
     mac::MacKey,
     principal::Source,
 };
+use swarmmq_replica::wire::packet::Class;
 use swarmmq_seal::ClusterKeys;
 
 use super::{Event, Phase, Swarm, gauge::Gauge, network::Slowness, process::lacks_something};

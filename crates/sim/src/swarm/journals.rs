@@ -4,12 +4,10 @@
 use std::collections::BTreeMap;
 
 use swarmmq_admin::history::{Body, Event, EventId, Filter, Kind, Origin, View, views_at};
-use swarmmq_engine::{
-    journal::{Command, Journal, MemoryFiles, VersionVector},
-    node::{Input, Node},
-};
+use swarmmq_engine::node::{Input, Node};
 use swarmmq_overlay::routing::replay::{Rules, replay};
 use swarmmq_protocol::time::WallTime;
+use swarmmq_replica::journal::{Command, Journal, MemoryFiles, VersionVector};
 
 use super::{Phase, Swarm, host::Arrival};
 use crate::{

@@ -7,11 +7,9 @@
 //! Not here: the time of each failure (`faults`).
 
 use bytes::Bytes;
-use swarmmq_engine::{
-    node::{Input, Neighbour},
-    wire::packet::{Class, Packet},
-};
+use swarmmq_engine::node::{Input, Neighbour};
 use swarmmq_protocol::id::NodeId;
+use swarmmq_replica::wire::packet::{Class, Packet};
 
 use super::{
     Event, Swarm,
@@ -234,7 +232,7 @@ impl Swarm {
         (host, boot): (usize, u64),
         other: usize,
         session: u64,
-        hello: swarmmq_engine::wire::handshake::PeerHello,
+        hello: swarmmq_replica::wire::handshake::PeerHello,
     ) {
         let pair = pair(host, other);
         let link = self.links.get_mut(&pair).expect("it was made when they met");
@@ -527,7 +525,7 @@ mod tests {
         until(&mut swarm, |swarm| arrived(swarm).len() == 10);
         assert!(swarm.at >= closes);
         assert!(arrived(&swarm).is_sorted());
-        assert_eq!(downs(&swarm, 1), []);
+        assert_eq!(downs(&swarm, 1), [false; 0]);
     }
 
     #[test]

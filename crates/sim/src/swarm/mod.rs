@@ -35,11 +35,9 @@ use std::collections::BTreeMap;
 
 use bytes::{Bytes, BytesMut};
 use swarmmq_admin::request::AdminRequest;
-use swarmmq_engine::{
-    node::Input,
-    wire::{handshake::PeerHello, packet::Packet},
-};
+use swarmmq_engine::node::Input;
 use swarmmq_protocol::id::{NodeId, ShardId, Term};
+use swarmmq_replica::wire::{handshake::PeerHello, packet::Packet};
 use swarmmq_seal::{ClusterKeys, Keys, Opener};
 use swarmmq_session::{consumer::DeliveryId, reconnect::Attempt};
 

@@ -10,9 +10,10 @@
 use std::collections::BTreeMap;
 
 use swarmmq_admin::roles::ROLE_ROUTER;
-use swarmmq_engine::{node::Node, replica::delivery::Leased};
+use swarmmq_engine::node::Node;
 use swarmmq_overlay::membership::failure_detector::Verdict;
 use swarmmq_protocol::id::{Attempt, ConsumerId, GroupName, NodeId};
+use swarmmq_replica::shard::delivery::Leased;
 use swarmmq_session::consumer::DeliveryId;
 
 use super::{

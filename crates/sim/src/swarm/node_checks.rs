@@ -15,10 +15,7 @@ use std::{collections::BTreeMap, time::Duration};
 
 use bytes::Bytes;
 use swarmmq_catalog::assignments::Assignments;
-use swarmmq_engine::{
-    node::{Effects, Input, Node},
-    replica::Shard,
-};
+use swarmmq_engine::node::{Effects, Input, Node};
 use swarmmq_protocol::{
     frame::{self, Publish},
     id::{Attempt, ConsumerId, Offset, ShardId, Term},
@@ -26,6 +23,7 @@ use swarmmq_protocol::{
     time::WallTime,
 };
 use swarmmq_queues::{lease::Tenure, payload::NOWHERE};
+use swarmmq_replica::shard::Shard;
 
 use super::{Event, Phase, Swarm};
 use crate::{

@@ -4,11 +4,8 @@
 use std::collections::BTreeSet;
 use swarmmq_protocol::id::ShardId;
 
-use swarmmq_engine::{
-    log::Verdict,
-    node::{Input, Node, ReplayError},
-    replica::Shard,
-};
+use swarmmq_engine::node::{Input, Node, ReplayError};
+use swarmmq_replica::{log::Verdict, shard::Shard};
 
 use super::{
     Event, Phase, Swarm,

@@ -4,7 +4,8 @@
 //! They die at a moment when the third has every entry, so the reference model excuses no loss.
 
 use swarmmq_admin::request::AdminRequest;
-use swarmmq_engine::{node::Node, replica::Shard};
+use swarmmq_engine::node::Node;
+use swarmmq_replica::shard::Shard;
 
 use super::{
     Phase, Swarm,

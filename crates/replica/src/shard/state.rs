@@ -1,0 +1,328 @@
+//! What the entries of a shard add up to: its machines, and where in the log they stand.
+//!
+//! ```text
+//! | format u8 | chunks, in a transfer | applied | replicas | catalog | queues | extensions |
+//! ```
+
+use bytes::{BufMut, Bytes, BytesMut};
+use swarmmq_admin::history::Body;
+use swarmmq_catalog::{Catalog, Stamp};
+use swarmmq_codec::{DecodeError, Field, Reader};
+use swarmmq_protocol::{extension, time::WallTime};
+use swarmmq_queues::{
+    bug::Bugs,
+    fact::Fact,
+    outcome::Outcome,
+    payload::Position,
+    snapshot::{Form, ReadLog, portable::Chunks},
+    state::State,
+};
+
+use super::entry::{Command, Entry};
+use crate::raft::{group::FOUNDING_INDEX, membership::Membership};
+
+/// The extension that holds [`Catalog::ephemeral`], from data format 4 on.
+const EPHEMERAL: u8 = extension::REQUIRED;
+
+/// The replicated state of a shard. Only [`ReplicaState::apply_entry`] changes its machines.
+#[derive(Clone, Debug, Default)]
+pub struct ReplicaState {
+    /// Highest data format of an applied entry; 0 before the first. Snapshots are in this format.
+    pub format: u8,
+    /// Index of the latest applied entry.
+    pub applied: u64,
+    /// The replicas of this shard.
+    pub membership: Membership,
+    /// Its queues, and the time of its log. The cluster shard has only the time.
+    pub data: State,
+    /// Empty outside the cluster shard.
+    pub catalog: Catalog,
+}
+
+/// A command that was just applied.
+pub(crate) struct Applied<'a> {
+    pub(crate) command: &'a Command,
+    /// Index and stamp of its entry.
+    pub(crate) entry: (u64, WallTime),
+    /// The response for its requester.
+    pub(crate) outcome: Outcome,
+    /// What it has done to the queues.
+    pub(crate) facts: &'a mut Vec<Fact>,
+    /// What it has changed in the catalog.
+    pub(crate) changes: Vec<Body>,
+}
+
+/// Why a snapshot in the log cannot be used.
+#[derive(Debug)]
+pub(crate) enum Unusable {
+    Malformed,
+    /// The chunk at this position is damaged or missing. The state had this membership.
+    ChunkLost(Position, Membership),
+}
+
+impl ReplicaState {
+    /// The state of a replica that has no entry.
+    pub fn empty(bugs: Bugs) -> Self {
+        Self { data: State::new(bugs), ..Self::default() }
+    }
+
+    /// The initial state of a consensus group with these replicas.
+    pub fn founded(voters: &[u64], bugs: Bugs) -> Self {
+        let membership = Membership::of(voters.to_vec(), Vec::new());
+        Self { applied: FOUNDING_INDEX, membership, ..Self::empty(bugs) }
+    }
+
+    /// Applies the committed entry at `index`, and shows `follow` what each of its commands has
+    /// done. Replicas, restarts, forced recoveries and backups all use this one loop.
+    ///
+    /// * `entry`: `None` for one without commands.
+    /// * `body`: position of the entry's bytes in this node's log.
+    pub(crate) fn apply_entry(
+        &mut self,
+        index: u64,
+        entry: Option<&Entry>,
+        body: Position,
+        mut follow: impl FnMut(&State, Applied<'_>),
+    ) {
+        assert_eq!(index, self.applied + 1, "entries are applied in the order of the log");
+        self.applied = index;
+        let Some(Entry { format, time, commands }) = entry else { return };
+        self.format = self.format.max(*format);
+        let facts = &mut Vec::new();
+        for command in commands {
+            let mut changes = Vec::new();
+            let outcome = match command {
+                Command::Queues(event) => self.data.apply(*time, body, event, facts),
+                Command::Catalog(event) => {
+                    let time = self.data.pass_time(*time);
+                    let stamp = Stamp { index, time, deletion_time: self.data.deletion_time() };
+                    self.catalog.apply(stamp, event, &mut changes)
+                }
+            };
+            if let [Fact::ClockSet(steps)] = &facts[..] {
+                steps.iter().for_each(|step| self.catalog.step_clock(*step));
+            }
+            follow(&self.data, Applied { command, entry: (index, *time), outcome, facts, changes });
+            facts.clear();
+        }
+    }
+
+    /// Asserts the invariants. Cost: O(state).
+    pub fn check(&self) {
+        self.data.check();
+        self.catalog.check();
+    }
+
+    /// Hash of the state. Equal on all replicas that applied the same entries, and after a replay.
+    /// Cost: O(state).
+    pub fn digest(&self) -> [u8; 32] {
+        swarmmq_protocol::mac::sha256(&[&self.encode(Form::Canonical)])
+    }
+
+    /// Encodes the state with payload positions, for [`ReplicaState::read`].
+    pub fn to_bytes(&self) -> Vec<u8> {
+        self.to_pieces().concat()
+    }
+
+    /// The same bytes in pieces. Cost: O(chunks), and all that is not packed.
+    pub(crate) fn to_pieces(&self) -> Vec<Bytes> {
+        let mut pieces = self.data.pieces_after(self.encode_head());
+        let mut extensions = BytesMut::new();
+        self.put_extensions(&mut extensions);
+        if !extensions.is_empty() {
+            pieces.push(extensions.freeze());
+        }
+        pieces
+    }
+
+    /// Encodes the state for [`ReplicaState::read_logged`] on this node.
+    pub(crate) fn to_logged(&self) -> Vec<u8> {
+        self.encode(Form::Logged).into()
+    }
+
+    /// Encodes the state for another replica, in pieces whose concatenation a [`Decoder`] reads.
+    /// Cost: O(chunks), and all that is not packed.
+    pub fn to_portable(&self) -> Vec<Bytes> {
+        let mut rest = self.encode(Form::Portable).freeze();
+        [rest.split_to(1)].into_iter().chain(self.data.portable_chunks()).chain([rest]).collect()
+    }
+
+    fn encode(&self, form: Form) -> BytesMut {
+        let mut out = self.encode_head();
+        self.data.put(&mut out, form);
+        self.put_extensions(&mut out);
+        out
+    }
+
+    /// Appends the state that format 3 lacks. A state without any has the bytes of that format.
+    fn put_extensions(&self, out: &mut BytesMut) {
+        if !self.catalog.ephemeral.is_empty() {
+            extension::put(out, EPHEMERAL, &self.catalog.ephemeral.to_bytes());
+        }
+    }
+
+    /// Adds what the extensions at the end of a snapshot hold.
+    fn extended(mut self, extensions: &[u8]) -> Result<Self, DecodeError> {
+        if let [Some(ephemeral)] = extension::read(extensions, [EPHEMERAL])? {
+            self.catalog.ephemeral = Field::from_bytes(Bytes::copy_from_slice(ephemeral))?;
+            let exists = |address| self.catalog.addresses.contains_key(address);
+            if !self.catalog.ephemeral.iter().all(exists) {
+                return Err(DecodeError::Invalid("ephemeral addresses"));
+            }
+        }
+        Ok(self)
+    }
+
+    fn encode_head(&self) -> BytesMut {
+        let mut out = BytesMut::new();
+        out.put_u8(self.format);
+        self.applied.put(&mut out);
+        self.membership.put(&mut out);
+        self.catalog.put(&mut out);
+        out
+    }
+
+    /// Reads all that precedes the queues.
+    fn read_head(format: u8, r: &mut Reader) -> Result<Self, DecodeError> {
+        let (applied, membership, catalog) = Field::read(r)?;
+        Ok(Self { format, applied, membership, catalog, data: State::default() })
+    }
+
+    /// Decodes a state from [`ReplicaState::to_bytes`].
+    pub fn read(bytes: &[u8], bugs: Bugs) -> Result<Self, DecodeError> {
+        let r = &mut Reader::new(Bytes::copy_from_slice(bytes));
+        let (head, data) = (Self::read_head(r.u8()?, r)?, State::read(r, bugs)?);
+        Self { data, ..head }.extended(r.peek())
+    }
+
+    /// Decodes a snapshot, and reads the chunks that it names.
+    pub(crate) fn read_logged(
+        bytes: &[u8],
+        read: &mut ReadLog<'_>,
+        bugs: Bugs,
+    ) -> Result<Self, Unusable> {
+        let r = &mut Reader::new(Bytes::copy_from_slice(bytes));
+        let head = r.u8().and_then(|it| Self::read_head(it, r)).map_err(|_| Unusable::Malformed)?;
+        match State::read_logged(r, read, bugs) {
+            Ok(data) => Self { data, ..head }.extended(r.peek()).map_err(|_| Unusable::Malformed),
+            Err(Some(place)) => Err(Unusable::ChunkLost(place, head.membership)),
+            Err(None) => Err(Unusable::Malformed),
+        }
+    }
+
+    /// Does the work of a [`Decoder`] in one step.
+    pub fn read_portable(bytes: &[u8], bugs: Bugs) -> Result<Self, DecodeError> {
+        let mut decoder = Decoder::default();
+        decoder.add(bytes);
+        decoder.finish(bugs)
+    }
+}
+
+impl PartialEq for ReplicaState {
+    /// Compares what replicas agree on. Payload positions are local and ignored.
+    fn eq(&self, other: &Self) -> bool {
+        self.digest() == other.digest()
+    }
+}
+
+/// Decodes the bytes of [`ReplicaState::to_portable`] as they arrive, cut at any places.
+#[derive(Debug, Default)]
+pub struct Decoder {
+    format: Option<u8>,
+    chunks: Chunks,
+    rest: BytesMut,
+}
+
+impl Decoder {
+    /// Takes the next bytes. Cost: O(bytes).
+    pub fn add(&mut self, mut bytes: &[u8]) {
+        self.format = self.format.or_else(|| bytes.split_off_first().copied());
+        self.rest.extend_from_slice(bytes);
+        self.chunks.take_from(&mut self.rest);
+    }
+
+    /// The state, after its last bytes. All its payloads are missing: see [`State::holes`].
+    pub fn finish(self, bugs: Bugs) -> Result<ReplicaState, DecodeError> {
+        let r = &mut Reader::new(self.rest.freeze());
+        let head = ReplicaState::read_head(self.format.unwrap_or_default(), r)?;
+        let data = self.chunks.read_state(r, bugs)?;
+        ReplicaState { data, ..head }.extended(r.peek())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use swarmmq_catalog::event::CatalogEvent;
+    use swarmmq_protocol::{id::DedupHash, limits::DEDUP_WINDOW};
+    use swarmmq_queues::{dedup_keys::UsedKey, event::Event, owner::Owner, payload::NOWHERE};
+
+    use super::*;
+    use crate::shard::entry::tests::every_event;
+
+    /// Each line has an event, and the beginning of the digest after it.
+    #[test]
+    fn events_and_the_states_after_them_are_the_recorded_ones() {
+        let mut state = ReplicaState::default();
+        let lines = (1..).zip(every_event()).map(|(index, command)| {
+            let bytes = command.to_bytes();
+            let entry = Entry { format: 0, time: WallTime(5), commands: vec![command] };
+            state.apply_entry(index, Some(&entry), NOWHERE, |_, _| {});
+            format!("{bytes:x} {:x}\n", state.digest().to_bytes().slice(..8))
+        });
+        swarmmq_codec::assert_recorded!("testdata/events.txt", String::from_iter(lines));
+    }
+
+    #[test]
+    fn an_ephemeral_address_is_in_every_form_of_the_state_and_only_in_an_extension() {
+        let address = swarmmq_protocol::id::Address::parse("a").unwrap();
+        let apply = |state: &mut ReplicaState, event: CatalogEvent| {
+            let entry = Entry { format: 4, time: WallTime(5), commands: vec![event.into()] };
+            state.apply_entry(state.applied + 1, Some(&entry), NOWHERE, |_, _| {});
+        };
+        let mut state = ReplicaState::default();
+        let created = CatalogEvent::AddressCreated {
+            address: address.clone(),
+            order: swarmmq_protocol::order::Order::None,
+            shards: swarmmq_protocol::shard_set::ShardSet::first(1),
+            settings: Default::default(),
+        };
+        apply(&mut state, created);
+        let length_before = state.to_bytes().len();
+        apply(&mut state, CatalogEvent::AddressMadeEphemeral { address: address.clone() });
+
+        let whole = ReplicaState::read(&state.to_bytes(), Bugs::NONE).unwrap();
+        let moved = ReplicaState::read_portable(&state.to_portable().concat(), Bugs::NONE).unwrap();
+
+        assert!(whole.catalog.ephemeral.contains(&address));
+        assert!(moved.catalog.ephemeral.contains(&address));
+        let refusal = extension::skip(&state.to_bytes()[length_before..]);
+        assert_eq!(refusal, Err(DecodeError::Unsupported("extension", EPHEMERAL)));
+    }
+
+    #[test]
+    fn a_state_survives_encoding_and_another_version_is_not_read() {
+        // Twice, so that after each removal the removed things are created again.
+        let mut commands = [every_event(), every_event()].concat();
+        commands.retain(|command| {
+            !matches!(
+                command,
+                Command::Queues(Event::QueueRemoved { .. } | Event::GroupRemoved { .. })
+                    | Command::Catalog(CatalogEvent::AddressRemoved { .. })
+            )
+        });
+        let (mut state, entry) =
+            (ReplicaState::default(), Entry { format: 1, time: WallTime(5), commands });
+        state.apply_entry(1, Some(&entry), NOWHERE, |_, _| {});
+        let (key, owner) = (DedupHash([7; 16]), Owner([8; 6]));
+        let taken = UsedKey { owner, ..UsedKey::sample(WallTime(5), key, 3) };
+        let address = &state.data.queues.values().next().unwrap().address;
+        state.data.dedup_keys.take(address, DEDUP_WINDOW, taken, Default::default());
+        assert!(!state.catalog.addresses.is_empty());
+        let bytes = state.to_bytes();
+        assert_eq!(ReplicaState::read(&bytes, Bugs::NONE).unwrap().to_bytes(), bytes);
+        let extended =
+            |kind| ReplicaState::read(&[&bytes[..], &[kind, 0, 0, 0, 0]].concat(), Bugs::NONE);
+        assert_eq!(extended(127), Ok(state));
+        assert_eq!(extended(200), Err(DecodeError::Unsupported("extension", 200)));
+    }
+}
