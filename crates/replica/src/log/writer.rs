@@ -204,6 +204,7 @@ impl Writer {
     }
 
     /// Bytes that wait for the next batch.
+    #[inline]
     pub fn buffered_bytes(&self) -> usize {
         self.buffered_bytes
     }
@@ -242,6 +243,7 @@ impl Writer {
     }
 
     /// Whether records are synced that no batch record covers yet.
+    #[inline]
     pub fn watermark_lags(&self) -> bool {
         self.lags
     }
@@ -260,21 +262,25 @@ impl Writer {
     }
 
     /// End of the latest synced batch.
+    #[inline]
     pub fn synced_end(&self) -> Position {
         self.synced_end
     }
 
     /// Size of every segment.
+    #[inline]
     pub fn segment_bytes(&self) -> u32 {
         self.config.segment_bytes
     }
 
     /// Number of the segment that is being written.
+    #[inline]
     pub fn active_segment(&self) -> u32 {
         self.tail.segment
     }
 
     /// Where the next record goes.
+    #[inline]
     pub fn tail(&self) -> Tail {
         Tail { position: self.tail, chain: self.chain, batch: self.next_batch }
     }
@@ -299,7 +305,7 @@ mod tests {
         let buffered = sharing.buffered_bytes();
         let [copied, shared] =
             [copying, sharing].map(|mut it| it.take(WallTime(0)).unwrap().writes);
-        assert_eq!(buffered, shared.iter().map(SegmentWrite::length).sum());
+        assert_eq!(buffered, shared.iter().map(SegmentWrite::length).sum::<usize>());
         assert!(
             shared.iter().map(SegmentWrite::to_bytes).eq(copied.iter().map(SegmentWrite::to_bytes))
         );

@@ -426,6 +426,7 @@ impl Consensus {
     }
 
     /// Whether a leader expects entries that are missing on this disk: the disk was rolled back.
+    #[inline]
     pub fn has_lost_state(&self) -> bool {
         self.lost_state
     }
@@ -441,6 +442,7 @@ impl Consensus {
     }
 
     /// Whether this replica is the leader and can propose.
+    #[inline]
     pub fn is_leader(&self) -> bool {
         self.raw.raft.state == StateRole::Leader
     }
@@ -451,6 +453,7 @@ impl Consensus {
     }
 
     /// Latest term that this replica knows.
+    #[inline]
     pub fn term(&self) -> Term {
         Term(self.raw.raft.term)
     }
@@ -461,16 +464,19 @@ impl Consensus {
     }
 
     /// Current leader as far as known; 0: none.
+    #[inline]
     pub fn leader(&self) -> u64 {
         self.raw.raft.leader_id
     }
 
     /// Highest index in the log, synced or not.
+    #[inline]
     pub fn last_index(&self) -> u64 {
         self.raw.raft.raft_log.last_index()
     }
 
     /// Highest index known to be committed.
+    #[inline]
     pub fn committed(&self) -> u64 {
         self.raw.raft.raft_log.committed
     }
@@ -637,6 +643,7 @@ impl Consensus {
     }
 
     /// Membership as of the latest applied change.
+    #[inline]
     pub fn membership(&self) -> &Membership {
         &self.membership
     }

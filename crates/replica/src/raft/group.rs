@@ -199,6 +199,7 @@ impl RaftGroup {
     }
 
     /// The protocol's view of the group, read-only.
+    #[inline]
     pub fn consensus(&self) -> &Consensus {
         &self.consensus
     }
@@ -213,6 +214,7 @@ impl RaftGroup {
     }
 
     /// Node of the current leader, as far as this replica knows.
+    #[inline]
     pub fn leader(&self) -> Option<NodeId> {
         Some(self.consensus.leader()).filter(|leader| *leader != 0).map(node_of)
     }

@@ -146,6 +146,7 @@ impl Credits {
     }
 
     /// Whether `subscriber` has credit for a message, whatever the window of its node allows.
+    #[inline]
     pub fn is_left(&self, subscriber: SubscriberId) -> bool {
         self.credits.get(&subscriber).is_some_and(|credit| credit.messages > 0 && credit.bytes > 0)
     }
@@ -177,6 +178,7 @@ impl Credits {
     }
 
     /// Whether the clients of this node get no more before the next flush.
+    #[inline]
     pub fn is_own_full(&self) -> bool {
         self.own_bytes >= WINDOW_BYTES
     }

@@ -38,6 +38,7 @@ impl Command {
     }
 
     /// The event, if it is one for the queues.
+    #[inline]
     pub fn event(&self) -> Option<&Event> {
         if let Self::Queues(event) = self { Some(event) } else { None }
     }

@@ -173,31 +173,37 @@ pub struct Shard {
 
 impl Shard {
     /// Id of this shard.
+    #[inline]
     pub fn id(&self) -> ShardId {
         self.id
     }
 
     /// Whether this is the cluster shard.
+    #[inline]
     pub fn is_clusters(&self) -> bool {
         self.id == ShardId::CLUSTER
     }
 
     /// The replicated state, as of the latest applied entry.
+    #[inline]
     pub fn state(&self) -> &ReplicaState {
         &self.store.state
     }
 
     /// Its queues.
+    #[inline]
     pub fn data(&self) -> &State {
         &self.store.state.data
     }
 
     /// The catalog, if this is the cluster shard. Otherwise an empty one.
+    #[inline]
     pub fn catalog(&self) -> &Catalog {
         &self.store.state.catalog
     }
 
     /// Catalog revision of the latest removal that was applied or proposed here.
+    #[inline]
     pub fn removed_revision(&self) -> u64 {
         self.store.state.data.removed_revision.max(self.proposals.removed_revision())
     }
@@ -208,11 +214,13 @@ impl Shard {
     }
 
     /// Whether this replica leads and has applied everything committed before its term.
+    #[inline]
     pub fn is_serving(&self) -> bool {
         !self.store.is_stopped() && self.delivery.is_serving()
     }
 
     /// Current term.
+    #[inline]
     pub fn term(&self) -> Term {
         self.group.consensus().term()
     }
@@ -241,6 +249,7 @@ impl Shard {
     }
 
     /// Events for the history since the last call.
+    #[inline]
     pub fn take_events(&mut self) -> Vec<Body> {
         std::mem::take(&mut self.tracer.events)
     }
@@ -281,6 +290,7 @@ impl Shard {
 
     /// Data format of the cluster, as far as this replica knows it. It can be one that this build
     /// does not read.
+    #[inline]
     pub fn format(&self) -> u8 {
         self.proposals.format
     }
@@ -292,6 +302,7 @@ impl Shard {
     }
 
     /// The part that serves requests.
+    #[inline]
     pub fn requests(&mut self) -> Requests<'_> {
         let refusal = if self.store.is_stopped() { Code::LogStopped } else { Code::NotLeader };
         Requests {

@@ -35,6 +35,7 @@ use crate::{
 
 impl Shard {
     /// The replicas of the shard, as of the latest applied entry.
+    #[inline]
     pub fn membership(&self) -> &Membership {
         &self.store.state.membership
     }
@@ -45,17 +46,20 @@ impl Shard {
     }
 
     /// Node of the current leader, as far as this replica knows.
+    #[inline]
     pub fn leader(&self) -> Option<NodeId> {
         self.group.leader()
     }
 
     /// Whether this replica is the leader, even if it does not serve yet.
+    #[inline]
     pub fn is_leader(&self) -> bool {
         self.group.consensus().is_leader()
     }
 
     /// Whether this replica has applied everything that it knows to be committed, and a leader
     /// exists.
+    #[inline]
     pub fn is_current(&self) -> bool {
         let (consensus, leader) = (self.group.consensus(), self.group.consensus().leader());
         let follows = leader != 0

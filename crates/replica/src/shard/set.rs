@@ -22,6 +22,7 @@ impl ShardIndex {
     const CLUSTER: Self = Self(usize::MAX);
 
     /// Position among the values of all shards, of which there are `count`.
+    #[inline]
     pub fn among(self, count: usize) -> usize {
         self.0.min(count - 1)
     }
@@ -56,22 +57,26 @@ impl Shards {
         ShardIndex(at)
     }
 
+    #[inline]
     fn position(&self, index: ShardIndex) -> usize {
         index.among(self.all.len())
     }
 
     /// Data shards in order, then the cluster's own.
+    #[inline]
     pub fn as_slice(&self) -> &[Shard] {
         &self.all
     }
 
     /// Number of shards, the cluster's own included.
     #[expect(clippy::len_without_is_empty, reason = "every node has the cluster shard")]
+    #[inline]
     pub fn len(&self) -> usize {
         self.all.len()
     }
 
     /// In the order of [`Shards::as_slice`].
+    #[inline]
     pub fn iter(&self) -> std::slice::Iter<'_, Shard> {
         self.all.iter()
     }
@@ -98,32 +103,38 @@ impl Shards {
     }
 
     /// Positions of all shards, the cluster's own last.
+    #[inline]
     pub fn indices(&self) -> impl DoubleEndedIterator<Item = ShardIndex> + use<> {
         self.data().chain([ShardIndex::CLUSTER])
     }
 
     /// Positions of the shards that hold messages.
+    #[inline]
     pub fn data(&self) -> impl DoubleEndedIterator<Item = ShardIndex> + ExactSizeIterator + use<> {
         (0..self.all.len() - 1).map(ShardIndex)
     }
 
     /// Position of the cluster's own shard.
+    #[inline]
     pub fn cluster(&self) -> ShardIndex {
         ShardIndex::CLUSTER
     }
 
     /// The shard with the metadata of the cluster.
+    #[inline]
     pub fn cluster_shard(&self) -> &Shard {
         &self[self.cluster()]
     }
 
     /// The catalog, as far as this node has applied it.
+    #[inline]
     pub fn catalog(&self) -> &Catalog {
         self.cluster_shard().catalog()
     }
 
     /// Whether this node has not caught up with the cluster shard yet. Something missing is then no
     /// proof of absence.
+    #[inline]
     pub fn is_learning(&self) -> bool {
         let cluster = self.cluster_shard();
         !cluster.is_current() && cluster.store.stopped().is_none()
@@ -137,6 +148,7 @@ impl Shards {
     }
 
     /// Position of a shard. `None`: this cluster has no such shard.
+    #[inline]
     pub fn find(&self, shard: ShardId) -> Option<ShardIndex> {
         if shard == ShardId::CLUSTER {
             return Some(self.cluster());
@@ -146,6 +158,7 @@ impl Shards {
 
     /// Position of a data shard that a client names. It may have heard of a new one before this
     /// node.
+    #[inline]
     pub fn find_data(&self, shard: ShardId) -> Result<ShardIndex, Code> {
         if shard.0 >= SHARDS_MAX {
             return Err(Code::WrongShard);
@@ -154,6 +167,7 @@ impl Shards {
     }
 
     /// A shard to be changed. The next flush looks at it.
+    #[inline]
     pub fn get_mut(&mut self, index: ShardIndex) -> &mut Shard {
         self.mark(index);
         let at = self.position(index);
@@ -161,6 +175,7 @@ impl Shards {
     }
 
     /// A shard for a call that leaves nothing to flush, or whose result tells whether it does.
+    #[inline]
     pub fn quiet_mut(&mut self, index: ShardIndex) -> &mut Shard {
         let at = self.position(index);
         &mut self.all[at]
@@ -168,6 +183,7 @@ impl Shards {
 
     /// The next flush looks at this shard: something outside of it has changed, for instance the
     /// credit of a consumer.
+    #[inline]
     pub fn mark(&mut self, index: ShardIndex) {
         let at = self.position(index);
         self.changed[at] = true;
@@ -180,6 +196,7 @@ impl Shards {
     }
 
     /// Marks the shards that have something to do by now.
+    #[inline]
     pub fn mark_due(&mut self, now: Instant) {
         for (changed, wake) in self.changed.iter_mut().zip(&self.wakes) {
             *changed |= wake.is_some_and(|at| at <= now);
@@ -187,11 +204,13 @@ impl Shards {
     }
 
     /// When the first shard has something to do by itself.
+    #[inline]
     pub fn next_wake(&self) -> Option<Instant> {
         self.wakes.iter().flatten().min().copied()
     }
 
     /// The shard at `index` was flushed.
+    #[inline]
     pub fn flushed(&mut self, index: ShardIndex) {
         let at = self.position(index);
         self.wakes[at] = self.all[at].next_wake();
@@ -207,6 +226,7 @@ impl Shards {
     /// The order in which this round looks at shards; `None`: none has changed. Room on links
     /// goes to the shard that comes first, so each data shard is the first one in its turn. The
     /// cluster's own shard is always the last.
+    #[inline]
     pub fn next_round(&mut self) -> Option<impl Iterator<Item = ShardIndex> + use<>> {
         if !self.changed.contains(&true) {
             return None;
@@ -221,6 +241,7 @@ impl Shards {
     }
 
     /// Whether the shard has changed since this was last asked.
+    #[inline]
     pub fn take_changed(&mut self, index: ShardIndex) -> bool {
         let at = self.position(index);
         std::mem::take(&mut self.changed[at])
@@ -231,6 +252,7 @@ impl<'a> IntoIterator for &'a Shards {
     type Item = &'a Shard;
     type IntoIter = std::slice::Iter<'a, Shard>;
 
+    #[inline]
     fn into_iter(self) -> Self::IntoIter {
         self.all.iter()
     }
@@ -239,6 +261,7 @@ impl<'a> IntoIterator for &'a Shards {
 impl Index<ShardIndex> for Shards {
     type Output = Shard;
 
+    #[inline]
     fn index(&self, index: ShardIndex) -> &Shard {
         &self.all[self.position(index)]
     }
@@ -284,6 +307,7 @@ impl<T: Clone> PerShard<T> {
 impl<T> Index<ShardIndex> for PerShard<T> {
     type Output = T;
 
+    #[inline]
     fn index(&self, index: ShardIndex) -> &T {
         &self.0[index.among(self.0.len())]
     }

@@ -45,6 +45,7 @@ pub struct Store {
 
 impl Store {
     /// Why the shard stopped for good; `None` while it runs.
+    #[inline]
     pub fn stopped(&self) -> Option<&str> {
         match &self.status {
             Status::Stopped { why } => Some(why),
@@ -52,6 +53,7 @@ impl Store {
         }
     }
 
+    #[inline]
     pub(super) fn is_stopped(&self) -> bool {
         self.stopped().is_some()
     }
@@ -77,6 +79,7 @@ impl Store {
 
     /// Index of the latest applied entry, and bytes logged since the latest snapshot. While both
     /// stay the same, so does the needed part of the log.
+    #[inline]
     pub fn extent(&self) -> (u64, u64) {
         (self.state.applied, self.records.bytes_since_snapshot())
     }
@@ -149,6 +152,7 @@ impl Store {
     }
 
     /// The log is synced up to `end`.
+    #[inline]
     pub fn synced_to(&mut self, end: Position) {
         self.records.synced_to(end);
     }

@@ -195,6 +195,7 @@ fn check_path(path: &[NodeId]) -> Result<(), PacketError> {
 
 impl Packet {
     /// Packet for a neighbour: the path is the direct link. `from` and `to` differ.
+    #[inline]
     pub fn direct(class: Class, from: NodeId, to: NodeId, body: Bytes) -> Self {
         debug_assert!(from != to, "a packet from node {} to itself", from.0);
         Self { class, path: vec![from, to], hop: 0, session: SessionId::default(), body }
@@ -216,16 +217,19 @@ impl Packet {
     }
 
     /// Whether the packet belongs to no peer session, because two neighbours measure their link.
+    #[inline]
     pub fn is_between_neighbours(&self) -> bool {
         self.session.number == 0 && self.path.len() == 2
     }
 
     /// First node of the path.
+    #[inline]
     pub fn origin(&self) -> NodeId {
         *self.path.first().expect("a path has at least two nodes")
     }
 
     /// Last node of the path.
+    #[inline]
     pub fn destination(&self) -> NodeId {
         *self.path.last().expect("a path has at least two nodes")
     }
