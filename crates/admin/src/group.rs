@@ -12,10 +12,6 @@ use swarmmq_protocol::{
 
 use crate::{json::view, rate::Rate};
 
-/// Begins the name of a group whose messages a front end copies to another address. No consumer of
-/// that address can notice that they are missing, so `status` says when they wait.
-pub const FORWARDING_PREFIX: &str = "forward-";
-
 variants! {
     /// When a group expires by itself.
     #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

@@ -75,6 +75,16 @@ variants! {
         /// Lets an address expire after its `expire_after` without consumers, with all its
         /// messages. Refused with `version` before data format 4.
         AddressMakeEphemeral(Address) = 111,
+        /// Sets how long the messages of a group may wait before `status` reports `unforwarded`.
+        /// Refused with `version` before data format 4.
+        GroupLimitWait {
+            /// Address of the group.
+            address: Address,
+            /// Name of the group.
+            group: GroupName,
+            /// The longest tolerated wait. `None`: any wait is tolerated.
+            wait_max: Option<Duration>,
+        } = 112,
         /// Lists one page of the addresses, dead-letter queues and wildcards below a wildcard.
         AddressMatch {
             /// The wildcard, such as `shop.>`.

@@ -215,6 +215,7 @@ fn items(event: &CatalogEvent) -> Vec<Item<'_>> {
         | CatalogEvent::AddressRestored
         | CatalogEvent::MetadataSet { .. }
         | CatalogEvent::AddressMadeEphemeral { .. }
+        | CatalogEvent::GroupWaitLimited { .. }
         | CatalogEvent::AddressMoveBegun { .. }
         | CatalogEvent::ProducerEpochIssued { .. } => Vec::new(),
     }

@@ -1,6 +1,6 @@
 //! Events that change the catalog, and the definitions of addresses and groups in them.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, time::Duration};
 
 use swarmmq_admin::{
     address, format,
@@ -135,6 +135,15 @@ variants! {
             /// What changes.
             change: ControlChange,
         } = 15,
+        /// The longest tolerated wait for the messages of a group was set.
+        GroupWaitLimited {
+            /// Address that the group consumes.
+            address: Address,
+            /// Name of the group.
+            group: GroupName,
+            /// `None`: any wait is tolerated.
+            wait_max: Option<Duration>,
+        } = 25,
         /// A group was removed.
         GroupDropped {
             /// Address that the group consumed.
@@ -188,7 +197,7 @@ impl CatalogEvent {
             Self::Node(event) => event.format(),
             Self::Trial(event) => event.format(),
             Self::Access(event) => event.format(),
-            Self::AddressMadeEphemeral { .. } => format::FOURTH,
+            Self::AddressMadeEphemeral { .. } | Self::GroupWaitLimited { .. } => format::FOURTH,
             #[cfg(feature = "planted-bugs")]
             Self::AddressCreated { address, .. } if address.as_str() == NEXT_FORMAT_ADDRESS => {
                 swarmmq_admin::format::Formats::THIS_BUILD.newest + 1

@@ -22,6 +22,7 @@ mod metadata;
 pub mod replicas;
 pub mod summary;
 pub mod trials;
+pub mod wait_limits;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -62,6 +63,7 @@ use crate::{
     expiry::{Activity, Expiring, Expiry},
     members::{Members, NodeEvent},
     summary::Summary,
+    wait_limits::WaitLimits,
 };
 
 record! {
@@ -135,6 +137,8 @@ record! {
         /// The addresses that only consumers keep from expiring. An extension of the snapshot
         /// stores them.
         pub ephemeral: BTreeSet<Address> = BTreeSet::new(),
+        /// The groups that have a longest tolerated wait. An extension of the snapshot stores them.
+        pub wait_limits: WaitLimits = WaitLimits::default(),
         /// Latest epoch of each named producer. Each principal has names of its own; `None`: root.
         pub producers: BTreeMap<(Option<PrincipalName>, ProducerName), ProducerEpoch>,
         /// Number of data shards. 0 until the cluster has its first member.
@@ -292,6 +296,7 @@ impl Catalog {
         assert!(self.removed_at <= self.revision, "a removal has a revision");
         let exists = |address| self.addresses.contains_key(address);
         assert!(self.ephemeral.iter().all(exists), "an ephemeral address exists");
+        assert!(self.has_groups_of_wait_limits(), "a group with a wait limit exists");
         for (address, entry) in &self.addresses {
             let groups = entry.groups.values().map(|group| group.revision);
             let latest = groups.fold(entry.revision, u64::max);
@@ -361,6 +366,9 @@ impl Catalog {
             }
             CatalogEvent::GroupControlled { address, group, change } => {
                 self.control_group(time, (address, group), *change)
+            }
+            CatalogEvent::GroupWaitLimited { address, group, wait_max } => {
+                self.limit_wait(address, group, *wait_max)
             }
             CatalogEvent::GroupDropped { address, group } => self.drop_group(address, group),
             CatalogEvent::Used { of, is_used } => self.note_usage(time, of, *is_used),
@@ -489,6 +497,7 @@ impl Catalog {
             self.access.disown_address(dead);
         }
         for gone in [address].into_iter().chain(&dead) {
+            self.wait_limits.remove_address(gone);
             let later = self.expiring.range((gone.clone(), None)..).map(|(of, _)| of.clone());
             let own = Vec::from_iter(later.take_while(|of| of.0 == *gone));
             own.iter().for_each(|of| _ = self.expiring.remove(of));
@@ -534,6 +543,7 @@ impl Catalog {
         if entry.groups.remove(group).is_none() {
             return Outcome::Refused(Code::NoSuchGroup);
         }
+        self.wait_limits.set(address, group, None);
         if self.drop_if_empty(address) {
             return Outcome::Done;
         }

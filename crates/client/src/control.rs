@@ -159,6 +159,20 @@ impl SwarmMq {
         self.admin(AdminRequest::Group(request)).await.map(drop)
     }
 
+    /// Lets `swarmmq status` report `unforwarded` while a message of the group has waited longer
+    /// than `wait_max`. It is for a group whose consumer copies messages to another address.
+    /// `None` removes the limit. It needs the rule `admin` for the address, and data format 4.
+    pub async fn limit_group_wait(
+        &self,
+        address: &str,
+        group: &str,
+        wait_max: Option<Duration>,
+    ) -> Result<(), Error> {
+        let address = parse_address(address)?;
+        let group = parse_group(group)?;
+        self.admin(AdminRequest::GroupLimitWait { address, group, wait_max }).await.map(drop)
+    }
+
     /// Says where a message is for each group. `None`: it is not stored, or no rule lets this
     /// client see it. Cost: for an old id, a walk over the messages of its shard.
     pub async fn find_message(

@@ -253,6 +253,7 @@ def admin():
         ("ClockCheck", 92),
         ("Watch", 110, "shop.>", 1, 7, 3, 2),
         ("AddressMakeEphemeral", 111, address),
+        ("GroupLimitWait", 112, address, group, some(20_000)),
     ]
     answers = [
         ("Addresses", 79, [("a", 0), (address, 2)]),

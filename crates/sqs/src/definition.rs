@@ -5,9 +5,7 @@ use std::{collections::BTreeMap, time::Duration};
 
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
-use swarmmq_client::{
-    AddressOptions, admin::address::UNLIMITED_ATTEMPTS, group::FORWARDING_PREFIX,
-};
+use swarmmq_client::{AddressOptions, admin::address::UNLIMITED_ATTEMPTS};
 
 use crate::{
     error::{self, Fault, Result, invalid},
@@ -26,6 +24,8 @@ pub(crate) const FIFO_DEDUP_WINDOW: Duration = Duration::from_secs(300);
 /// its acknowledgement must be followed by another within it. Each name takes memory of the nodes.
 const COPY_DEDUP_WINDOW: Duration = Duration::from_hours(1);
 const TAGS_MAX: usize = 50;
+/// Begins the name of a group whose messages are copied to another address.
+const FORWARDING_PREFIX: &str = "forward-";
 
 pub(crate) type Texts = BTreeMap<String, String>;
 

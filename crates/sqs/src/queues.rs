@@ -171,6 +171,7 @@ impl Call<'_> {
         if definition::redrive_in(attributes).is_some() {
             let letters = format!("{}.dlq", queue.address);
             self.tenant.client.puller(&letters, &letters_group()).await?;
+            self.tenant.limit_wait(&letters, &letters_group()).await?;
         }
         Ok(())
     }

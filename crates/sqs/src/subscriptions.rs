@@ -265,7 +265,8 @@ impl Call<'_> {
 
     async fn keep_messages(&self, topic: &Resource, group: &str) -> Result<()> {
         match self.tenant.client.create_group(&topic.address, group, Some(StartAt::End)).await {
-            Ok(()) | Err(Error::Failed { code: Code::Exists, .. }) => Ok(()),
+            Ok(()) => self.tenant.limit_wait(&topic.address, group).await,
+            Err(Error::Failed { code: Code::Exists, .. }) => Ok(()),
             Err(error) => Err(error.into()),
         }
     }

@@ -7,7 +7,7 @@ use std::{
 };
 
 use swarmmq_client::{
-    Address, Error, Metadata, Options, Order, Producer, ProducerOptions, PublicKey, SwarmMq,
+    Address, Code, Error, Metadata, Options, Order, Producer, ProducerOptions, PublicKey, SwarmMq,
 };
 use tokio::{
     sync::{OwnedSemaphorePermit, Semaphore, mpsc},
@@ -31,6 +31,8 @@ const PULLS_PER_CONNECTION: usize = 200;
 const CONNECTIONS_MAX: usize = 128;
 /// Long polls of one queue that wait in the cluster. Further ones wait here, which costs less.
 const WAITING_PULLS_MAX: usize = 16;
+/// Longer than it takes a front end to continue for one that was killed.
+const FORWARDING_TIME_MAX: Duration = Duration::from_secs(20);
 
 /// A principal, and the addresses that are its queues.
 #[derive(Debug)]
@@ -218,6 +220,15 @@ impl Tenant {
         let removed = self.client.remove_address(address)?.execute().await;
         self.forget(address);
         Ok(removed.map(drop)?)
+    }
+
+    /// Lets `status` report the messages of a new group that no front end forwards.
+    pub(crate) async fn limit_wait(&self, address: &str, group: &str) -> Result<()> {
+        match self.client.limit_group_wait(address, group, Some(FORWARDING_TIME_MAX)).await {
+            // In data format 3 the name of the group sets the same limit.
+            Ok(()) | Err(Error::Failed { code: Code::Version, .. }) => Ok(()),
+            Err(error) => Err(error.into()),
+        }
     }
 
     /// Fails unless `writer`, or else this principal, administrates each of these queues. Front

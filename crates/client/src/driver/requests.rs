@@ -52,6 +52,7 @@ impl Request {
                 AdminRequest::AddressCreate { .. }
                 | AdminRequest::MetadataSet { .. }
                 | AdminRequest::AddressMakeEphemeral(_)
+                | AdminRequest::GroupLimitWait { .. }
                 | AdminRequest::AddressSet { .. }
                 | AdminRequest::WildcardSet { .. }
                 | AdminRequest::ProducerTakeOver { .. }
@@ -132,6 +133,7 @@ impl Request {
                     | Self::Admin(
                         AdminRequest::AddressCreate { .. }
                             | AdminRequest::AddressMakeEphemeral(_)
+                            | AdminRequest::GroupLimitWait { .. }
                             | AdminRequest::AddressSet { .. }
                 | AdminRequest::WildcardSet { .. }
                             | AdminRequest::NodeDrain { .. } | AdminRequest::NodeDrainIfSafe(_) | AdminRequest::NodeOkToStop { .. }

@@ -80,6 +80,7 @@ fn need_of_request(request: &AdminRequest) -> Need<'_> {
         | AdminRequest::AddressPurge { address, .. }
         | AdminRequest::AddressPurgeLost { address, .. }
         | AdminRequest::GroupSeek { address, .. }
+        | AdminRequest::GroupLimitWait { address, .. }
         | AdminRequest::Group(GroupRequest::Control { address, .. })
         | AdminRequest::MessageCancel(MessageRef { address, .. })
         | AdminRequest::MessageRun(MessageRef { address, .. })

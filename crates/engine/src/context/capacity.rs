@@ -9,7 +9,7 @@ use std::{collections::BTreeMap, time::Duration};
 
 use swarmmq_admin::{
     access::Quota,
-    group::{FORWARDING_PREFIX, size},
+    group::size,
     status::{Problem, ProblemKind},
 };
 use swarmmq_catalog::{
@@ -64,8 +64,6 @@ const RESERVE_PARTS: u64 = 32;
 const LETTER_BYTES_MIN: u64 = 64 << 10;
 /// Groups that `status` names for one cause.
 const NAMED_GROUPS_MAX: usize = 8;
-/// Longer than it takes a front end to continue for one that was killed.
-const FORWARDING_TIME_MAX: Duration = Duration::from_secs(20);
 
 /// The memory of this node, and the reports of the others.
 #[derive(Debug, Default)]
@@ -592,21 +590,23 @@ fn limited_groups(cx: &Context) -> impl Iterator<Item = Problem> {
     })
 }
 
-/// The groups in shards led here whose messages wait for a front end. Cost: O(active groups).
+/// The groups in shards led here whose messages have waited longer than the group tolerates. Cost:
+/// O(active groups).
 fn unforwarded(cx: &Context) -> impl Iterator<Item = Problem> {
-    let led = cx.shards.iter().filter(|it| it.is_serving());
+    let cluster = cx.shards.cluster_shard().state();
+    let led = cx.shards.iter().filter(|shard| shard.is_serving());
     led.flat_map(|shard| shard.data().queues.active()).flat_map(move |queue| {
-        let all = queue.groups.iter().filter(|it| it.0.as_str().starts_with(FORWARDING_PREFIX));
-        all.filter_map(move |(name, group)| {
+        queue.groups.iter().filter_map(move |(name, group)| {
+            let wait_max = cluster.wait_max(&queue.address, name)?;
             let oldest = queue.oldest_wanted(group)?;
             let since = oldest.dead.as_ref().map_or(oldest.published_at, |dead| dead.at);
             let address = &queue.address;
-            (cx.now.wall.since(since) > FORWARDING_TIME_MAX).then(|| Problem {
+            (cx.now.wall.since(since) > wait_max).then(|| Problem {
                 kind: ProblemKind::Unforwarded,
                 node: None,
                 what: format!("messages of {address} wait to be forwarded, in group {name}"),
                 meaning: "they stay there until a front end has copied them to their queue".into(),
-                action: format!("create that queue, let its consumers catch up, or run `swarmmq sqs` with a key that may use both; `swarmmq group ls {address}` counts them"),
+                action: format!("create that queue, let its consumers catch up, or start the front end with a key that may use both; `swarmmq group ls {address}` counts them"),
             })
         })
     })

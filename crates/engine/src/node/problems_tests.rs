@@ -174,3 +174,30 @@ fn advice_to_wait_is_given_only_where_waiting_helps() {
         assert_eq!(waits, None, "node {frozen} is frozen, node {removed} is removed");
     }
 }
+
+#[test]
+fn messages_that_wait_longer_than_their_group_tolerates_are_a_problem() {
+    let mut cluster = healthy(3);
+    let client = cluster.connect(NodeId(1));
+    cluster.make(client, "a");
+    cluster.join(client, "a", "copier", 1, 0);
+    cluster.join(client, "a", "patient", 2, 0);
+    cluster.publish(client, &mut Sender::new(1), "a");
+    let limit = |group, wait_max| AdminRequest::GroupLimitWait {
+        address: Address::parse("a").unwrap(),
+        group: GroupName::parse(group).unwrap(),
+        wait_max,
+    };
+    let wait_max = Duration::from_secs(6);
+
+    let unknown = limit("unknown", Some(wait_max));
+    assert_eq!(administrate(&mut cluster, client, unknown), Some(Code::NoSuchGroup));
+    assert_eq!(administrate(&mut cluster, client, limit("copier", Some(wait_max))), None);
+    cluster.pass(wait_max / 2);
+    assert_eq!(what(&mut cluster, NodeId(1)), [""; 0]);
+    cluster.pass(wait_max / 2);
+    until_all_say(&mut cluster, &["messages of a wait to be forwarded, in group copier"]);
+
+    assert_eq!(administrate(&mut cluster, client, limit("copier", None)), None);
+    until_all_say(&mut cluster, &[]);
+}

@@ -83,6 +83,9 @@ pub(super) fn goal_of(
         AdminRequest::Group(GroupRequest::Control { address, group, change }) => {
             control_goal((address, group), change)?
         }
+        AdminRequest::GroupLimitWait { address, group, wait_max } => {
+            Goal::Catalog(CatalogEvent::GroupWaitLimited { address, group, wait_max })
+        }
         AdminRequest::MessageFind(id) => {
             Goal::Search(Sought::Id(id, rights::searchable(cx.shards.catalog(), identity)))
         }
@@ -235,6 +238,7 @@ fn check_reserved(request: &AdminRequest) -> Result<(), (Code, String)> {
         | AdminRequest::AddressPurge { address, .. }
         | AdminRequest::AddressMove { address, .. }
         | AdminRequest::GroupSeek { address, .. }
+        | AdminRequest::GroupLimitWait { address, .. }
         | AdminRequest::Group(GroupRequest::Control { address, .. })
             if address.is_reserved() =>
         {
@@ -535,6 +539,9 @@ pub(super) fn change_of(request: &AdminRequest) -> Option<(&'static str, String)
                 Some(_) => "group pause",
             };
             (verb, format!("{address} {group}"))
+        }
+        AdminRequest::GroupLimitWait { address, group, .. } => {
+            ("group set", format!("{address} {group}"))
         }
         AdminRequest::WildcardSet { address, .. } => ("address set", address.to_string()),
         AdminRequest::MetadataSet { address, .. } => ("address metadata", address.to_string()),

@@ -4,11 +4,17 @@
 //! | format u8 | chunks, in a transfer | applied | replicas | catalog | queues | extensions |
 //! ```
 
+use std::time::Duration;
+
 use bytes::{BufMut, Bytes, BytesMut};
-use swarmmq_admin::history::Body;
-use swarmmq_catalog::{Catalog, Stamp};
+use swarmmq_admin::{format::FOURTH, history::Body};
+use swarmmq_catalog::{Catalog, Stamp, wait_limits};
 use swarmmq_codec::{DecodeError, Field, Reader};
-use swarmmq_protocol::{extension, time::WallTime};
+use swarmmq_protocol::{
+    extension,
+    id::{Address, GroupName},
+    time::WallTime,
+};
 use swarmmq_queues::{
     bug::Bugs,
     fact::Fact,
@@ -23,6 +29,8 @@ use crate::raft::{group::FOUNDING_INDEX, membership::Membership};
 
 /// The extension that holds [`Catalog::ephemeral`], from data format 4 on.
 const EPHEMERAL: u8 = extension::REQUIRED;
+/// The extension that holds [`Catalog::wait_limits`], from data format 4 on.
+const WAIT_LIMITS: u8 = extension::REQUIRED + 1;
 
 /// The replicated state of a shard. Only [`ReplicaState::apply_entry`] changes its machines.
 #[derive(Clone, Debug, Default)]
@@ -87,6 +95,9 @@ impl ReplicaState {
         assert_eq!(index, self.applied + 1, "entries are applied in the order of the log");
         self.applied = index;
         let Some(Entry { format, time, commands }) = entry else { return };
+        if self.format < FOURTH && *format >= FOURTH {
+            self.catalog.convert_wait_limits();
+        }
         self.format = self.format.max(*format);
         let facts = &mut Vec::new();
         for command in commands {
@@ -117,6 +128,15 @@ impl ReplicaState {
     /// Cost: O(state).
     pub fn digest(&self) -> [u8; 32] {
         swarmmq_protocol::mac::sha256(&[&self.encode(Form::Canonical)])
+    }
+
+    /// The longest tolerated wait of a group, if this is the state of the cluster shard.
+    pub fn wait_max(&self, address: &Address, group: &GroupName) -> Option<Duration> {
+        if self.format < FOURTH {
+            wait_limits::in_format_3(group)
+        } else {
+            self.catalog.wait_limits.of(address, group)
+        }
     }
 
     /// Encodes the state with payload positions, for [`ReplicaState::read`].
@@ -159,15 +179,25 @@ impl ReplicaState {
         if !self.catalog.ephemeral.is_empty() {
             extension::put(out, EPHEMERAL, &self.catalog.ephemeral.to_bytes());
         }
+        if !self.catalog.wait_limits.is_empty() {
+            extension::put(out, WAIT_LIMITS, &self.catalog.wait_limits.to_bytes());
+        }
     }
 
     /// Adds what the extensions at the end of a snapshot hold.
     fn extended(mut self, extensions: &[u8]) -> Result<Self, DecodeError> {
-        if let [Some(ephemeral)] = extension::read(extensions, [EPHEMERAL])? {
+        let [ephemeral, wait_limits] = extension::read(extensions, [EPHEMERAL, WAIT_LIMITS])?;
+        if let Some(ephemeral) = ephemeral {
             self.catalog.ephemeral = Field::from_bytes(Bytes::copy_from_slice(ephemeral))?;
             let exists = |address| self.catalog.addresses.contains_key(address);
             if !self.catalog.ephemeral.iter().all(exists) {
                 return Err(DecodeError::Invalid("ephemeral addresses"));
+            }
+        }
+        if let Some(wait_limits) = wait_limits {
+            self.catalog.wait_limits = Field::from_bytes(Bytes::copy_from_slice(wait_limits))?;
+            if !self.catalog.has_groups_of_wait_limits() {
+                return Err(DecodeError::Invalid("wait limits"));
             }
         }
         Ok(self)
@@ -274,11 +304,7 @@ mod tests {
 
     #[test]
     fn an_ephemeral_address_is_in_every_form_of_the_state_and_only_in_an_extension() {
-        let address = swarmmq_protocol::id::Address::parse("a").unwrap();
-        let apply = |state: &mut ReplicaState, event: CatalogEvent| {
-            let entry = Entry { format: 4, time: WallTime(5), commands: vec![event.into()] };
-            state.apply_entry(state.applied + 1, Some(&entry), NOWHERE, |_, _| {});
-        };
+        let address = Address::parse("a").unwrap();
         let mut state = ReplicaState::default();
         let created = CatalogEvent::AddressCreated {
             address: address.clone(),
@@ -286,9 +312,9 @@ mod tests {
             shards: swarmmq_protocol::shard_set::ShardSet::first(1),
             settings: Default::default(),
         };
-        apply(&mut state, created);
+        apply_in(4, &mut state, created);
         let length_before = state.to_bytes().len();
-        apply(&mut state, CatalogEvent::AddressMadeEphemeral { address: address.clone() });
+        apply_in(4, &mut state, CatalogEvent::AddressMadeEphemeral { address: address.clone() });
 
         let whole = ReplicaState::read(&state.to_bytes(), Bugs::NONE).unwrap();
         let moved = ReplicaState::read_portable(&state.to_portable().concat(), Bugs::NONE).unwrap();
@@ -297,6 +323,75 @@ mod tests {
         assert!(moved.catalog.ephemeral.contains(&address));
         let refusal = extension::skip(&state.to_bytes()[length_before..]);
         assert_eq!(refusal, Err(DecodeError::Unsupported("extension", EPHEMERAL)));
+    }
+
+    fn apply_in(format: u8, state: &mut ReplicaState, command: impl Into<Command>) {
+        let entry = Entry { format, time: WallTime(5), commands: vec![command.into()] };
+        state.apply_entry(state.applied + 1, Some(&entry), NOWHERE, |_, _| {});
+        state.catalog.check();
+    }
+
+    fn define_group(format: u8, state: &mut ReplicaState, name: &str) -> (Address, GroupName) {
+        let address = Address::parse("a").unwrap();
+        let group = GroupName::parse(name).unwrap();
+        let created = CatalogEvent::AddressCreated {
+            address: address.clone(),
+            order: swarmmq_protocol::order::Order::None,
+            shards: swarmmq_protocol::shard_set::ShardSet::first(1),
+            settings: Default::default(),
+        };
+        apply_in(format, state, created);
+        let defined = CatalogEvent::GroupDefined {
+            address: address.clone(),
+            group: group.clone(),
+            start: None,
+            lifetime: Default::default(),
+        };
+        apply_in(format, state, defined);
+        (address, group)
+    }
+
+    #[test]
+    fn a_name_is_a_wait_limit_only_for_groups_of_format_3_and_they_keep_it() {
+        let mut state = ReplicaState::default();
+        let (address, old) = define_group(3, &mut state, "forward-old");
+        let (_, plain) = define_group(3, &mut state, "plain");
+        let limit = Some(Duration::from_secs(20));
+        assert_eq!(state.wait_max(&address, &old), limit);
+        assert!(state.catalog.wait_limits.is_empty(), "format 3 has no such state");
+
+        let (_, new) = define_group(4, &mut state, "forward-new");
+
+        let limits = [old, plain, new].map(|group| state.wait_max(&address, &group));
+        assert_eq!(limits, [limit, None, None]);
+    }
+
+    #[test]
+    fn a_wait_limit_is_in_every_form_of_the_state_and_ends_with_its_group_or_address() {
+        let mut state = ReplicaState::default();
+        let (address, group) = define_group(4, &mut state, "g");
+        let wait_max = Some(Duration::from_secs(7));
+        let limited = CatalogEvent::GroupWaitLimited {
+            address: address.clone(),
+            group: group.clone(),
+            wait_max,
+        };
+        assert_eq!(limited.format(), FOURTH);
+        apply_in(4, &mut state, limited);
+
+        let whole = ReplicaState::read(&state.to_bytes(), Bugs::NONE).unwrap();
+        let moved = ReplicaState::read_portable(&state.to_portable().concat(), Bugs::NONE).unwrap();
+        assert_eq!(whole.wait_max(&address, &group), wait_max);
+        assert_eq!(moved.wait_max(&address, &group), wait_max);
+
+        for removal in [
+            CatalogEvent::AddressRemoved { address: address.clone() },
+            CatalogEvent::GroupDropped { address, group },
+        ] {
+            let mut state = state.clone();
+            apply_in(4, &mut state, removal);
+            assert!(state.catalog.wait_limits.is_empty());
+        }
     }
 
     #[test]
