@@ -19,7 +19,7 @@ use swarmmq_protocol::id::{NodeId, ShardId};
 use swarmmq_queues::usage::Usage;
 use swarmmq_replica::shard::set::ShardIndex;
 
-use super::{Context, capacity::roughly};
+use super::{Context, rounding::roughly};
 
 /// Replicas that `status` names for one node.
 const MISFITS_LISTED_MAX: usize = 4;
@@ -176,7 +176,7 @@ pub(super) fn reserve(cx: &mut Context) {
 }
 
 /// The replicas that this node refuses.
-pub(super) fn problems(cx: &Context) -> impl Iterator<Item = Problem> {
+pub(crate) fn problems(cx: &Context) -> impl Iterator<Item = Problem> {
     cx.capacity.copies.misfits.iter().take(MISFITS_LISTED_MAX).map(|misfit| Problem {
         kind: ProblemKind::Misfit,
         node: Some(misfit.node),

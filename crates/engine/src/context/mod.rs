@@ -3,11 +3,12 @@
 //! It gets this with each message, and appends its [`Actions`] to it.
 
 pub(crate) mod capacity;
-mod copies;
+pub(crate) mod copies;
 pub(crate) mod indicators;
 pub(crate) mod leaders;
 pub(crate) mod loads;
 pub(crate) mod reach;
+mod rounding;
 pub(crate) mod sessions;
 pub(crate) mod stored;
 pub(crate) mod timers;

@@ -11,10 +11,13 @@ use bytes::{Bytes, BytesMut};
 use swarmmq_admin::{
     address::Settings,
     frame::{Admin, AdminReply, Frame},
+    history::TransferReason,
+    overrides::Subject,
     request::AdminRequest,
     response::AdminResponse,
     roster::Roster,
 };
+use swarmmq_catalog::replicas::node_of;
 use swarmmq_protocol::{
     envelope::{Batch, RowHeader, samples},
     error::{Code, Outcome},
@@ -36,11 +39,24 @@ use swarmmq_protocol::{
 };
 use swarmmq_replica::{
     log::{Append, Recovery, Verdict},
-    shard::Response as ShardResponse,
+    shard::{Response as ShardResponse, Work, set::ShardIndex},
+    wire::{
+        handshake::PeerHello,
+        packet::{Class, Packet},
+    },
 };
 
 use super::*;
-use crate::{clients::is_for_node, messages::request::ShardRequest};
+use crate::{
+    clients::is_for_node,
+    messages::{
+        action::OperationRequest,
+        peer::{Health, PeerMessage},
+        purpose::{Purpose, Requester},
+        request::ShardRequest,
+    },
+    placement, reports,
+};
 
 const HERE: Source = Source([7; 16]);
 const SHARDS: u32 = 4;

@@ -9,7 +9,7 @@ use crate::{
         capacity, stored,
         timers::{Timer, Timers},
     },
-    reports::{problems, readiness},
+    reports::{own_problems::own_problems, readiness},
 };
 
 /// What a timer means in the present situation of the node.
@@ -162,7 +162,7 @@ impl Node {
     fn announce_problems(&mut self) {
         self.reports.was_in_sync =
             self.reports.was_in_sync || readiness::is_in_sync(&self.components());
-        let own = problems::own_problems(&self.components());
+        let own = own_problems(&self.components());
         self.reports.announce_problems(&mut self.context, own);
         capacity::announce(&mut self.context);
         stored::announce(&mut self.context, self.leader.promised());

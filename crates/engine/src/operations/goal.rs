@@ -1,7 +1,5 @@
 //! What an operation is to achieve, and its next step.
 
-use std::collections::BTreeMap;
-
 use swarmmq_admin::{
     address,
     dead_letter::DeadLetterRequest,
@@ -16,24 +14,23 @@ use swarmmq_catalog::{address_moves::LatestMove, event::CatalogEvent};
 use swarmmq_protocol::{
     error::Code,
     frame::{Resolve, Subscribe},
-    id::{Address, DedupHash, GroupName, MessageId, NodeId, ShardId},
-    mac,
+    id::{Address, DedupHash, GroupName, MessageId, ShardId},
     order::Order,
-    shard_set::ShardSet,
     time::WallTime,
 };
 use swarmmq_queues::{
     event::Event,
     moves::{MoveEnd, Obstacle},
-    settings::{Settings, Start},
+    settings::{Settings, Start, start_of},
 };
-use swarmmq_replica::shard::{entry::Command, set::ShardIndex};
+use swarmmq_replica::shard::set::ShardIndex;
 
-use super::{NO_CHANGES, group::GroupGoal, requests::inspected};
-use crate::{
-    context::{Context, loads::BUSY_COST},
-    messages::request::ShardRequest,
+use super::{
+    NO_CHANGES,
+    group::GroupGoal,
+    step::{Phase, Step, commit_in_catalog, make_address},
 };
+use crate::{context::Context, messages::request::ShardRequest};
 
 const SEVERAL_SHARDS: &str = "only an address with one shard can move\nnext: see `swarmmq placement ls` for the load of its shards";
 pub(super) const OTHER_SHARDS: &str = "the address has another number of shards, which cannot be changed\nnext: see `swarmmq address info`, or create another address";
@@ -41,9 +38,6 @@ const TOO_MANY_SHARDS: &str = "an address cannot have more shards than its clust
 const NO_KEY_LIMIT: &str = "a limit per key needs an address of order none: order key has one message of each key in work, and order total ignores keys\nnext: create another address with --order none";
 const OTHER_MOVE: &str =
     "another request has begun to move the address\nnext: see `swarmmq address info` for its shard";
-
-/// Difference in the load of shards that matters for a new address.
-const NOTICEABLE_COST: u64 = BUSY_COST / 4;
 
 /// What an operation is to achieve.
 #[derive(Clone, Debug)]
@@ -118,52 +112,6 @@ pub(super) enum Goal {
     DeadLetters(DeadLetterRequest),
     Export(ExportRequest),
     Watch(WatchRequest),
-}
-
-/// Progress of an operation that runs through its steps once.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Phase {
-    Begun,
-    /// The catalog has the change. These shards need it, too.
-    InCatalog(Vec<ShardIndex>),
-    /// The shards have responded since the operation began.
-    Confirmed,
-    /// The last requests were sent.
-    Sent,
-}
-
-/// Next step of an operation.
-pub(super) enum Step {
-    /// Propose these events and wait for the responses.
-    Propose(Vec<(ShardIndex, Command)>),
-    /// Send these requests and wait for the responses.
-    Send(Vec<(ShardIndex, ShardRequest)>),
-    /// Catch up with the cluster shard first.
-    Mark,
-    /// Look again when the cluster shard has applied more.
-    Wait,
-    Done,
-    Fail(Code, &'static str),
-}
-
-impl Step {
-    fn no_such_address() -> Self {
-        Self::Fail(Code::NoSuchAddress, "no such address")
-    }
-
-    fn no_such_group() -> Self {
-        Self::Fail(Code::NoSuchGroup, "no such group")
-    }
-
-    /// Proposes the event in all of these shards. Done if there are none.
-    fn propose_in(shards: Vec<ShardIndex>, event: &Event) -> Self {
-        match shards.is_empty() {
-            true => Self::Done,
-            false => Self::Propose(
-                shards.into_iter().map(|shard| (shard, event.clone().into())).collect(),
-            ),
-        }
-    }
 }
 
 impl Goal {
@@ -388,43 +336,6 @@ fn create(
     }
 }
 
-/// Creates an address with this order and number of shards in the catalog. A dead-letter queue gets
-/// the shards of its address.
-pub(super) fn make_address(
-    cx: &Context,
-    address: &Address,
-    (order, count): (Order, u32),
-    settings: address::Settings,
-) -> Step {
-    let base = cx.shards.catalog().addresses.get(&address.base());
-    let shards = base.map_or_else(|| quiet_shards(cx, address, count), |base| base.shards);
-    let address = address.clone();
-    commit_in_catalog(cx, CatalogEvent::AddressCreated { address, order, shards, settings })
-}
-
-/// The shards for a new address, of as many leaders as possible: the one that its name hashes to
-/// and those after it, unless they are busier than others. Cost: O(`count` × shards).
-fn quiet_shards(cx: &Context, address: &Address, count: u32) -> ShardSet {
-    let mut free: Vec<ShardIndex> = cx.shards.data().collect();
-    let first = mac::ring(address, None, free.len() as u32);
-    free.rotate_left(first.0 as usize);
-    let leader = |shard| cx.leaders.of(shard).map(|(_, node)| node);
-    let mut led: BTreeMap<Option<NodeId>, u32> = BTreeMap::new();
-    let choose = |_| {
-        let load = |shard: ShardIndex| cx.loads.of(cx.shards[shard].id()).cost() / NOTICEABLE_COST;
-        let rank = |at: &usize| (led.get(&leader(free[*at])).copied(), load(free[*at]));
-        let at = (0..free.len()).min_by_key(rank).expect("the cluster has that many shards");
-        let shard = free.remove(at);
-        *led.entry(leader(shard)).or_default() += 1;
-        cx.shards[shard].id()
-    };
-    (0..count).map(choose).collect()
-}
-
-pub(super) fn commit_in_catalog(cx: &Context, event: CatalogEvent) -> Step {
-    Step::Propose(vec![(cx.shards.cluster(), Command::Catalog(event))])
-}
-
 fn resolve(cx: &Context, frame: &Resolve, is_fresh: bool) -> Step {
     let catalog = cx.shards.catalog();
     let entry = catalog.addresses.get(&frame.address.base());
@@ -448,6 +359,23 @@ fn resolve(cx: &Context, frame: &Resolve, is_fresh: bool) -> Step {
                 address::Settings::default(),
             ),
         },
+    }
+}
+
+/// Address that a request is about, and where a group would start.
+fn inspected(request: &AdminRequest) -> Option<(Address, Option<Start>)> {
+    match request {
+        AdminRequest::AddressInfo { address }
+        | AdminRequest::AddressInfoSoFar(address)
+        | AdminRequest::GroupList { address }
+        | AdminRequest::AddressRemove { address, .. }
+        | AdminRequest::AddressPurge { address, .. }
+        | AdminRequest::GroupRemove { address, .. }
+        | AdminRequest::Group(GroupRequest::Backlog { address }) => Some((address.clone(), None)),
+        AdminRequest::GroupSeek { address, start, .. } => {
+            Some((address.clone(), Some(start_of(*start))))
+        }
+        _ => None,
     }
 }
 

@@ -13,7 +13,7 @@ use swarmmq_protocol::{
 use swarmmq_queues::settings::{Settings, Start, start_of};
 use swarmmq_replica::shard::set::ShardIndex;
 
-use super::goal::{Step, commit_in_catalog, make_address};
+use super::step::{Step, commit_in_catalog, make_address};
 use crate::{context::Context, messages::request::ShardRequest};
 
 /// Time after which a reply that its requester does not read is deleted.

@@ -7,11 +7,13 @@
 
 mod clocks;
 mod departure;
+mod descriptions;
 pub(crate) mod expiry;
 mod goal;
 mod group;
 pub(crate) mod recovery;
 mod requests;
+mod step;
 pub(crate) mod survey;
 mod trials;
 mod window;
@@ -43,8 +45,9 @@ use swarmmq_replica::shard::{Response, entry::Command, set::ShardIndex};
 use self::{
     departure::Departure,
     expiry::Expiries,
-    goal::{Goal, Phase, Step},
+    goal::Goal,
     recovery::ForcedRecovery,
+    step::{Phase, Step},
     survey::Survey,
     window::{WINDOW_REQUESTS, Window},
 };
@@ -181,15 +184,15 @@ impl Operations {
             }
             _ => return self.start_request(cx, client, request),
         };
-        self.survey_standings(cx, client, (departure, requests::change_of(&request)));
+        self.survey_standings(cx, client, (departure, descriptions::change_of(&request)));
     }
 
     /// Starts the operation for an operator's request, or refuses that.
     fn start_request(&mut self, cx: &mut Context, client: Client, request: AdminRequest) {
-        let change = requests::change_of(&request);
+        let change = descriptions::change_of(&request);
         match requests::goal_of(cx, &client.identity, request) {
             Ok(goal) => {
-                let change = change.or_else(|| requests::roster_change(cx, &goal));
+                let change = change.or_else(|| descriptions::roster_change(cx, &goal));
                 self.start(cx, client, goal, change)
             }
             Err((code, why)) => cx.actions.fail(&client, code, &why),

@@ -18,7 +18,7 @@ use swarmmq_protocol::{
 };
 use swarmmq_replica::shard::set::ShardIndex;
 
-use super::{node_view::NodeView, status::is_heard};
+use super::{heard::is_heard, node_view::NodeView};
 use crate::{
     context::Context,
     wording::{name_nodes, shard_name},

@@ -20,10 +20,8 @@ use swarmmq_replica::{
 };
 
 use super::{
-    node_view::NodeView,
-    problems::{clock_problems, expects_redundancy},
-    readiness::unready,
-    status::{heard_leader, status},
+    clock_problems::clock_problems, heard::heard_leader, node_view::NodeView,
+    problems::expects_redundancy, readiness::unready, status::status,
 };
 use crate::{
     metric::{Labels, Metric},

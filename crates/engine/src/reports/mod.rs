@@ -5,12 +5,16 @@
 pub(crate) mod audit;
 pub(crate) mod availability;
 pub(crate) mod backlogs;
+mod capacity_problems;
+mod clock_problems;
 pub(crate) mod details;
+mod heard;
 pub(crate) mod load;
 pub(crate) mod metric_values;
 pub(crate) mod node_view;
 pub(crate) mod observations;
 pub(crate) mod overview;
+pub(crate) mod own_problems;
 pub(crate) mod placement;
 pub(crate) mod problems;
 pub(crate) mod readiness;

@@ -14,8 +14,8 @@ use swarmmq_protocol::id::{Address, NodeId, ShardId, Zone};
 use swarmmq_replica::shard::set::ShardIndex;
 
 use super::{
+    heard::{heard_leader, is_heard},
     node_view::NodeView,
-    status::{heard_leader, is_heard},
 };
 use crate::{
     context::Context,

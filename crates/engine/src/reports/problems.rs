@@ -1,8 +1,6 @@
 //! Problems of the cluster, the same on every node. Each node sends its own problems to the others.
 //! `status` combines them with what this node observes about nodes and shards. One cause gives one
 //! line.
-//!
-//! A new kind of problem needs one entry in [`own_problems`]. Sending and sorting follow from that.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -21,9 +19,13 @@ use swarmmq_protocol::{
 use swarmmq_queues::bug::Bug;
 use swarmmq_replica::{time::Now, wire::packet::Class};
 
-use super::{Reports, backlogs::largest_on_disk, node_view::NodeView};
+use super::{
+    Reports,
+    clock_problems::clock_problems,
+    node_view::NodeView,
+    own_problems::{own_problems, slow},
+};
 use crate::{
-    clocks,
     context::{Context, capacity, timers::Timer},
     messages::peer::PeerMessage,
     placement::left_to_rebuild,
@@ -35,13 +37,7 @@ pub(crate) const SENT_MAX: usize = 64;
 /// Largest number of shards that a problem lists by number.
 const LISTED_MAX: usize = 8;
 
-/// A time to confirm that is a problem if it lasts.
-const SLOW_PUBLISH_US: u64 = 1_000_000;
-
 const PAUSED: &str = "no replica moves while placement is paused (`swarmmq placement plan`)";
-
-/// A disk is nearly full when its free space is below this multiple of the reserve.
-const FILLING_RESERVES: u64 = 2;
 
 /// Problems exchanged between nodes.
 #[derive(Debug, Default)]
@@ -232,21 +228,6 @@ fn blame_obstacle(all: &mut [Problem], report: &StatusReport) {
     waiting.for_each(|problem| problem.action.clone_from(&action));
 }
 
-/// The shards led here whose publishes have taken long for some seconds.
-fn slow_publishes(cx: &Context) -> impl Iterator<Item = Problem> {
-    let led = cx.shards.data().map(|index| &cx.shards[index]).filter(|shard| shard.is_serving());
-    led.filter_map(|shard| {
-        let time_us = cx.indicators.lasting_confirm_us(cx.now.monotonic, shard.id(), cx.me())?;
-        (time_us >= SLOW_PUBLISH_US).then(|| Problem {
-            kind: ProblemKind::PublishesSlow,
-            node: Some(cx.me()),
-            what: format!("confirms publishes to {} late", shard_name(shard.id())),
-            meaning: format!("a tenth of them take more than {} s", time_us / 1_000_000),
-            action: "`swarmmq placement plan` shows whether the shard moves; otherwise check disk, processor and network of its nodes".to_owned(),
-        })
-    })
-}
-
 /// What becomes of missing replicas, as the end of a sentence.
 fn outlook(cx: &Context, rebuild_after: Duration, has_spare: bool) -> String {
     match rebuild_after {
@@ -290,200 +271,6 @@ fn in_order(mut all: Vec<Problem>) -> Vec<Problem> {
     all
 }
 
-/// Problems with wrong clocks, the same on every node.
-pub(crate) fn clock_problems(this: &NodeView<'_>) -> Vec<Problem> {
-    let action = "correct the clock of that machine and enable a time service there (`timedatectl set-ntp true`); no restart is needed";
-    let members = this.context.shards.catalog().members.nodes.keys();
-    let wrong = members.filter_map(|node| Some((node, this.clocks.error_ms(*node)?)));
-    let mut problems: Vec<Problem> = wrong
-        .map(|(node, error_ms)| {
-            let side = if error_ms > 0 { "ahead of" } else { "behind" };
-            let apart = clocks::in_words(error_ms.unsigned_abs());
-            Problem {
-                kind: ProblemKind::WrongClock,
-                node: None,
-                what: format!("the clock of node {} is {apart} {side} the others", node.0),
-                meaning: "the cluster uses the time of the other clocks; leadership moves to other replicas"
-                    .to_owned(),
-                action: action.to_owned(),
-            }
-        })
-        .collect();
-    if let Some((behind, ahead, apart_ms)) = this.clocks.dispute() {
-        let apart = clocks::in_words(apart_ms);
-        problems.push(Problem {
-            kind: ProblemKind::WrongClock,
-            node: None,
-            what: format!("the clock of node {} is {apart} ahead of that of node {}", ahead.0, behind.0),
-            meaning:
-                "there is no majority that shows which clock is wrong; the cluster uses the earlier time, unless that clock was never set, or has jumped back while a node is lost"
-                    .to_owned(),
-            action: action.to_owned(),
-        });
-    }
-    problems.extend(time_in_doubt(this));
-    problems
-}
-
-/// A jump of the wall clocks, or a downtime, that does not count yet.
-fn time_in_doubt(this: &NodeView<'_>) -> Option<Problem> {
-    let time = this.clocks.time();
-    let pending = time.jump().or(time.downtime())?;
-    let grace = this.context.settings.clock_grace;
-    let left = clocks::in_words(grace.saturating_sub(pending.age).as_millis() as u64);
-    let apart = clocks::in_words(pending.ahead_ms.unsigned_abs());
-    let has_majority = this.context.wall_clocks.is_some();
-    let (kind, what, meaning) = if time.jump().is_some() {
-        let what = match (has_majority, pending.ahead_ms > 0) {
-            (true, true) => format!("the clocks have jumped ahead by {apart}"),
-            (true, false) => format!("the clocks have jumped back by {apart}"),
-            (false, true) => {
-                format!("the clock that counts is {apart} ahead of the cluster's time")
-            }
-            (false, false) => format!("the clock that counts is {apart} behind the cluster's time"),
-        };
-        // Accepting the jump lets that count too.
-        let downtime = time.downtime().map(|it| clocks::in_words(it.ahead_ms.unsigned_abs()));
-        let what = what
-            + &downtime
-                .map_or_default(|it| format!(", after {it} without a write before a recent start"));
-        let when = match time.awaits_correction() {
-            true => "only if an operator accepts it".to_owned(),
-            false => format!("if it lasts another {left}"),
-        };
-        (
-            ProblemKind::ClockJump,
-            what,
-            format!(
-                "the cluster keeps its own time, so the jump deletes nothing and makes nothing due; it counts {when}"
-            ),
-        )
-    } else {
-        (
-            ProblemKind::Downtime,
-            format!("by the clocks, {apart} passed without a write before a recent start"),
-            format!(
-                "what became due is delivered; in case the clocks are wrong, deletions by age wait another {left}; until then an expired message from before the start can hold up others, such as those of its key"
-            ),
-        )
-    };
-    let wait = if time.awaits_correction() { "" } else { "wait or " };
-    let if_right = match has_majority {
-        true => format!("{wait}run `swarmmq clock accept`"),
-        false => {
-            "make sure that all nodes run: the clocks differ, and no majority agrees".to_owned()
-        }
-    };
-    let action = format!(
-        "check `date` on the nodes: if it is wrong, correct it; if it is right, {if_right}"
-    );
-    Some(Problem { kind, node: None, what, meaning, action })
-}
-
-/// Whether the disk is full or nearly full.
-fn disk_problem(this: &NodeView<'_>) -> Option<Problem> {
-    let reserve = this.context.config.reserve_bytes;
-    let free = this
-        .storage
-        .free_bytes()
-        .filter(|free| *free < reserve.saturating_mul(FILLING_RESERVES))?;
-    let (kind, what, then) = if this.storage.is_below_reserve() {
-        let then =
-            "shards refuse publishes if most of their replicas lack space; consuming continues";
-        (ProblemKind::DiskFull, "has too little free disk space", then)
-    } else {
-        let then = "shards refuse publishes when most of their replicas are below the reserve";
-        (ProblemKind::DiskFilling, "has a disk that is nearly full", then)
-    };
-    let (free_mib, reserve_mib) = (free >> 20, reserve >> 20);
-    let others = this.context.shards.catalog().members.nodes.len() > 1;
-    let drain = match others {
-        true => format!(
-            "free space on that disk, or move its replicas away: `swarmmq node drain {}`",
-            this.context.config.node.0
-        ),
-        false => "free space on that disk".to_owned(),
-    };
-    Some(Problem {
-        kind,
-        node: Some(this.context.config.node),
-        what: what.to_owned(),
-        meaning: format!("{free_mib} MiB are free, the reserve is {reserve_mib} MiB: {then}"),
-        action: largest_on_disk(&this.context.shards)
-            .into_iter()
-            .chain([drain])
-            .collect::<Vec<_>>()
-            .join("; or "),
-    })
-}
-
-/// Problems of this node. It sends them to the others, so that `status` is the same everywhere.
-pub(crate) fn own_problems(this: &NodeView<'_>) -> Vec<Problem> {
-    let me = Some(this.context.config.node);
-    let mut problems = this.reports.host.clone();
-    problems.extend(this.reports.faults.iter().map(|what| {
-        Problem {
-            kind: ProblemKind::LogStopped,
-            node: me,
-            what: format!("reports a fault: {what}"),
-            meaning:
-                "publishes and settlements that need this node are refused; no acknowledged message is lost"
-                    .to_owned(),
-            action: "read the node's log, repair the disk, then restart the node".to_owned(),
-        }
-    }));
-    problems.extend(this.context.generations.problem(this.context.me()));
-    problems.extend(disk_problem(this));
-    problems.extend(capacity::problems(this.context));
-    let cluster = this.context.shards.cluster_shard();
-    if cluster.is_serving() {
-        problems.extend(crate::views::tables::problems(cluster.catalog(), this.context.now.wall));
-        problems.extend(crate::views::keys::problem(this.context));
-        problems.extend(crate::views::backup::lag_problem(this.context));
-    }
-    problems.extend(this.context.wanted_stop.as_ref().and_then(|it| it.problem(this.context.me())));
-    problems.extend(this.clients.principal_problems(this.context));
-    problems.extend(not_joined(this));
-    problems.extend(this.history.problem(this.context.me()));
-    problems.extend(this.clients.connection_problem(this.context));
-    problems.extend(slow_publishes(this.context));
-    problems.extend(lacking(this));
-    problems.extend(damaged_segments(this));
-    problems.extend(suspect_segments(this));
-    problems
-        .extend(this.overlay().links().is_uplink_full().then(|| full_uplink(this.context.me())));
-    if this.is_slow() {
-        problems.push(slow(this.context.config.node));
-    }
-    problems
-}
-
-/// Nodes that the cluster was planned with and that never joined.
-fn not_joined(this: &NodeView<'_>) -> Option<Problem> {
-    let members = &this.context.shards.catalog().members;
-    let is_missing = |node: &&NodeId| {
-        !members.nodes.contains_key(node)
-            && !members.removed.iter().any(|(removed, _)| removed == *node)
-    };
-    let missing: Vec<NodeId> =
-        this.context.config.initial_nodes.iter().filter(is_missing).copied().collect();
-    // This node does not know the members yet.
-    if missing.is_empty() || members.nodes.is_empty() {
-        return None;
-    }
-    let names = name_nodes(&missing);
-    let verb = if missing.len() == 1 { "has" } else { "have" };
-    Some(Problem {
-        kind: ProblemKind::NodeNotJoined,
-        node: None,
-        what: format!("{names} {verb} not joined yet"),
-        meaning:
-            "the cluster was planned with more nodes; until they are there, messages have fewer replicas"
-                .to_owned(),
-        action: format!("start the process on {names}; its log and `/readyz` say what it waits for"),
-    })
-}
-
 /// Progress of the replacement of the replicas of `node`, which is lost.
 ///
 /// * `has_spare`: enough nodes are left to hold all replicas.
@@ -515,99 +302,6 @@ fn rebuilding(cx: &Context, node: NodeId, has_spare: bool) -> Problem {
         meaning: meaning.to_owned(),
         action: format!(
             "start it, or remove it if it is lost for good: `swarmmq node remove {}`",
-            node.0
-        ),
-    }
-}
-
-fn full_uplink(node: NodeId) -> Problem {
-    Problem {
-        kind: ProblemKind::UplinkFull,
-        node: Some(node),
-        what: "sends more than its network carries, or than the other nodes read".to_owned(),
-        meaning: "all its links have a queue, so detours do not help; its shards are slow, and can lose their leader".to_owned(),
-        action: "`swarmmq placement plan` shows whether its load can move; otherwise send less, or give it a faster uplink".to_owned(),
-    }
-}
-
-/// Entries, states and messages that the replicas of this node lack.
-pub(crate) fn lacking(this: &NodeView<'_>) -> Option<Problem> {
-    let damage = this.context.shards.damage();
-    let lacks = damage.iter().map(|(shard, lacks)| format!("{} lacks {lacks}", shard_name(*shard)));
-    let mut shards = this.context.shards.iter();
-    let meaning = match shards.all(|it| it.store.is_only_copy() || it.store.lacks().is_none()) {
-        true => "there is no other replica; a missing message holds up those that must follow it",
-        false => {
-            "data that other replicas have is repaired automatically, also what one of them still finds in its log; a missing message holds up those that must follow it"
-        }
-    };
-    (!damage.is_empty()).then(|| Problem {
-        kind: ProblemKind::Damage,
-        node: Some(this.context.me()),
-        what: format!("had damage on its disk: {}", lacks.collect::<Vec<_>>().join("; ")),
-        meaning: meaning.to_owned(),
-        action: "check the disk, and start any other nodes that hold the shard; if no node has a message any more, put back an intact copy of its file, which `swarmmq events` names, or restore a backup; or give it up: `swarmmq address purge ADDRESS --lost` (docs/operate/damaged-disks.md)"
-            .to_owned(),
-    })
-}
-
-/// The first damaged segments; those with messages that have no other copy come first.
-fn damaged_segments(this: &NodeView<'_>) -> Option<Problem> {
-    let mut all = Vec::from_iter(&this.storage.scrubber.damaged);
-    all.sort_by_key(|(_, endangered)| endangered.is_empty());
-    let is_repairable = all.first()?.1.is_empty();
-    let named = all.iter().take(3).map(|(segment, endangered)| match endangered.is_empty() {
-        true => format!("{segment:08x}.seg"),
-        false => format!("{segment:08x}.seg, with at most {}", endangered.join(", ")),
-    });
-    let more = (all.len() > 3).then(|| format!("{} more in `swarmmq events`", all.len() - 3));
-    let (meaning, action) = match is_repairable {
-        true => (
-            "their messages are copied or fetched from other replicas, unless the disk is below its reserve",
-            "check the disk",
-        ),
-        false => (
-            "these messages have no other copy, and lie behind damage or in a missing file; many can be intact, and those that a read has missed before are listed apart; the node leaves the files as they are, and each damaged message will hold up those that must follow it",
-            "check the disk; stop the node and put back an intact copy of the file, or restore a backup; otherwise let consumers come up to the damage, and skip it as `swarmmq group ls ADDRESS` then says; skip a whole range only if its file is gone or the stalls do not end",
-        ),
-    };
-    Some(Problem {
-        kind: ProblemKind::Damage,
-        node: Some(this.context.me()),
-        what: format!("has damaged log segments: {}", Vec::from_iter(named.chain(more)).join("; ")),
-        meaning: meaning.to_owned(),
-        action: action.to_owned(),
-    })
-}
-
-/// Segments with damage that the scrubber has not seen for itself yet.
-fn suspect_segments(this: &NodeView<'_>) -> Option<Problem> {
-    let suspects = &this.storage.scrubber.suspects;
-    let more = match suspects.len().checked_sub(1)? {
-        0 => String::new(),
-        count => format!(" and {count} more"),
-    };
-    Some(Problem {
-        kind: ProblemKind::Damage,
-        node: Some(this.context.me()),
-        what: format!("has met damage in its log: {:08x}.seg{more}", suspects.first()?),
-        meaning:
-            "it checks these files before all others, and then says what is left of the damage"
-                .to_owned(),
-        action: "check the disk, and run `swarmmq status` again; `log.scrub_rate` sets the pace"
-            .to_owned(),
-    })
-}
-
-/// A node that is slow according to other nodes or to itself.
-fn slow(node: NodeId) -> Problem {
-    Problem {
-        kind: ProblemKind::NodeSlow,
-        node: Some(node),
-        what: "is slow".to_owned(),
-        meaning: "leadership moves to other replicas; its own replicas lag behind".to_owned(),
-        action: format!(
-            "check the disk of node {} and the other load on its machine; leadership returns automatically",
             node.0
         ),
     }

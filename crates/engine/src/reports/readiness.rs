@@ -14,7 +14,7 @@ use swarmmq_protocol::id::{NodeId, ShardId};
 use swarmmq_queues::bug::Bug;
 use swarmmq_replica::shard::set::ShardIndex;
 
-use super::{node_view::NodeView, status::is_heard};
+use super::{heard::is_heard, node_view::NodeView};
 use crate::wording::name_nodes;
 
 /// A disk that has not finished a write in this time does not answer.

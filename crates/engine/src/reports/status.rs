@@ -7,11 +7,12 @@ use swarmmq_admin::{
 };
 use swarmmq_catalog::replicas::node_of;
 use swarmmq_codec::Field;
-use swarmmq_protocol::id::{NodeId, Term};
+use swarmmq_protocol::id::NodeId;
 use swarmmq_queues::bug::Bug;
 use swarmmq_replica::shard::set::ShardIndex;
 
 use super::{
+    heard::{heard_leader, is_heard, liveness},
     node_view::NodeView,
     problems::{ShardTrouble, ShardTroubleKind, problems},
     readiness::unready,
@@ -120,32 +121,10 @@ pub(crate) fn survey(this: &NodeView<'_>, wanted: &Wanted) -> Bytes {
     }
 }
 
-fn liveness(this: &NodeView<'_>, node: NodeId) -> NodeState {
-    match this.context.reach.hello(node) {
-        _ if node == this.context.me() => NodeState::Alive,
-        None => NodeState::Dead,
-        Some(_) => this.peers.state_of(node),
-    }
-}
-
-/// Without a second observer, a silent node stays suspect and its session stays open.
-pub(super) fn is_heard(this: &NodeView<'_>, node: NodeId) -> bool {
-    liveness(this, node) == NodeState::Alive
-}
-
 /// Members that are gone or silent.
 pub(crate) fn unheard(this: &NodeView<'_>) -> Vec<NodeId> {
     let members = this.context.shards.catalog().members.nodes.keys();
     members.copied().filter(|node| !is_heard(this, *node)).collect()
-}
-
-/// The leader of a shard, unless it is silent. Its gossip alone is not enough: a leader that hears
-/// no majority steps down, and may have no way to say so.
-pub(super) fn heard_leader(this: &NodeView<'_>, index: ShardIndex) -> Option<(Term, NodeId)> {
-    let (cx, lacking) = (this.context, &this.reports.availability.without_majority);
-    let has_majority = |node| node == cx.me() || !lacking.contains(&cx.shards[index].id());
-    let leads = |node| is_heard(this, node) && has_majority(node) && !cx.generations.is_fenced();
-    cx.leaders.of(index).filter(|(_, node)| leads(*node))
 }
 
 fn shard_status(this: &NodeView<'_>, index: ShardIndex) -> (ShardStatus, Option<ShardTrouble>) {

@@ -8,12 +8,9 @@ use raft::eraftpb::{
     ConfChangeType, ConfChangeV2, ConfState, Entry, EntryType, MessageType, Snapshot,
 };
 
-use super::{
-    consensus::LogEntry,
-    membership::{Change, Membership},
-};
+use super::membership::{Change, Membership};
 use crate::wire::{
-    consensus::{EntryKind, Message, MessageKind, SnapshotMark},
+    consensus::{EntryKind, LogEntry, Message, MessageKind, SnapshotMark},
     packet::OWN_BUFFER_BYTES,
 };
 
