@@ -24,6 +24,7 @@ pub mod loss;
 pub mod message;
 pub mod overrides;
 pub mod overview;
+pub mod own_settings;
 pub mod placement;
 pub mod problem;
 pub mod rate;

@@ -22,6 +22,7 @@ use crate::{
     history::Query,
     message::{MessageQuery, MessageRef},
     overrides::OverrideChange,
+    own_settings::OwnSettingsChange,
     trial::TrialPlan,
     watch::WatchRequest,
 };
@@ -104,6 +105,17 @@ variants! {
             /// Settings to change; the others stay.
             settings: Settings,
         } = 4,
+        /// Records which settings an address has set itself. Refused with `version` before data
+        /// format 4.
+        OwnSettingsChange(OwnSettingsChange) = 120,
+        /// Lists one page of the addresses below a wildcard that have set settings themselves.
+        /// Refused with `version` before data format 4.
+        OwnSettingsList {
+            /// The wildcard, such as `shop.>`.
+            wildcard: Address,
+            /// The last address of the page before.
+            after: Option<Address>,
+        } = 121,
         /// Removes an address with its messages, groups and dead letters.
         AddressRemove {
             /// Address to remove.

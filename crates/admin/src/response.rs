@@ -19,6 +19,7 @@ use crate::{
     message::{MessagePage, StoredMessage},
     overrides::OverrideList,
     overview::Overview,
+    own_settings::SettingNames,
     placement::PlacementReport,
     recovery::{NodeIdentity, ShardRecovery},
     roster::{Confirmations, RosterState},
@@ -43,6 +44,8 @@ variants! {
             /// At least one.
             silent: Vec<ShardId>,
         } = 85,
+        /// Response to `OwnSettingsList`.
+        OwnSettings(Vec<(Address, SettingNames)>) = 121,
         /// Response to `GroupList`.
         Groups(Vec<GroupInfo>) = 7,
         /// Response to `AddressRemove`, `AddressPurge`, `GroupSeek` and `GroupRemove`, and to

@@ -5,6 +5,7 @@ use std::{collections::BTreeMap, time::Duration};
 use swarmmq_admin::{
     address, format,
     group::{ControlChange, Lifetime},
+    own_settings::OwnSettingsChange,
     placement::Move,
     settings::Setting,
 };
@@ -79,6 +80,8 @@ variants! {
             /// All settings, changed or not.
             settings: Settings,
         } = 9,
+        /// An address has set some settings itself, or inherits them again.
+        OwnSettingsChanged(OwnSettingsChange) = 26,
         /// An address is to get another shard. Its present shard decides whether it does.
         AddressMoveBegun {
             /// The address.
@@ -197,7 +200,9 @@ impl CatalogEvent {
             Self::Node(event) => event.format(),
             Self::Trial(event) => event.format(),
             Self::Access(event) => event.format(),
-            Self::AddressMadeEphemeral { .. } | Self::GroupWaitLimited { .. } => format::FOURTH,
+            Self::AddressMadeEphemeral { .. }
+            | Self::GroupWaitLimited { .. }
+            | Self::OwnSettingsChanged(_) => format::FOURTH,
             #[cfg(feature = "planted-bugs")]
             Self::AddressCreated { address, .. } if address.as_str() == NEXT_FORMAT_ADDRESS => {
                 swarmmq_admin::format::Formats::THIS_BUILD.newest + 1

@@ -6,8 +6,9 @@
 
 use std::ops::Bound;
 
-use swarmmq_admin::{address, group::Lifetime};
+use swarmmq_admin::{address, group::Lifetime, own_settings::OwnSettingsChange};
 use swarmmq_protocol::{
+    error::Code,
     id::{Address, GroupName, ReplyParts},
     limits::WILDCARD_GROUPS_MAX,
     order::Order,
@@ -76,6 +77,19 @@ impl Catalog {
             }
         }
         self.presets.insert(wildcard.clone(), settings.clone());
+        Outcome::Done
+    }
+
+    /// Records which settings an address has set itself.
+    pub(crate) fn change_own_settings(&mut self, change: &OwnSettingsChange) -> Outcome {
+        if !self.addresses.contains_key(&change.address) || change.address.is_dead_letter() {
+            return Outcome::Refused(Code::NoSuchAddress);
+        }
+        let before = self.own_settings.remove(&change.address).unwrap_or_default();
+        let after = before.difference(change.inherited).union(change.own);
+        if !after.is_empty() {
+            self.own_settings.insert(change.address.clone(), after);
+        }
         Outcome::Done
     }
 

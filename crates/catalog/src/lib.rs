@@ -34,6 +34,7 @@ use swarmmq_admin::{
     group::Lifetime,
     history::Body,
     overrides::{Avoided, Subject},
+    own_settings::SettingNames,
     settings::{ClusterSettings, Setting},
     trial::Trial,
 };
@@ -126,6 +127,9 @@ record! {
         pub addresses: BTreeMap<Address, Entry>,
         /// The settings of the wildcards that have any.
         pub presets: BTreeMap<Address, address::Settings>,
+        /// The settings that addresses have set themselves. No set is empty. An extension of the
+        /// snapshot stores them.
+        pub own_settings: BTreeMap<Address, SettingNames> = BTreeMap::new(),
         /// What clients have stored with addresses.
         pub metadata: BTreeMap<Address, Metadata>,
         /// The highest version that metadata has had.
@@ -297,6 +301,7 @@ impl Catalog {
         let exists = |address| self.addresses.contains_key(address);
         assert!(self.ephemeral.iter().all(exists), "an ephemeral address exists");
         assert!(self.has_groups_of_wait_limits(), "a group with a wait limit exists");
+        assert!(self.own_settings.keys().all(exists), "an address with own settings exists");
         for (address, entry) in &self.addresses {
             let groups = entry.groups.values().map(|group| group.revision);
             let latest = groups.fold(entry.revision, u64::max);
@@ -352,6 +357,7 @@ impl Catalog {
             CatalogEvent::AddressChanged { address, settings } => {
                 self.change(time, address, settings)
             }
+            CatalogEvent::OwnSettingsChanged(change) => self.change_own_settings(change),
             CatalogEvent::AddressMoveBegun { address, after, to } => {
                 self.begin_move(address, *after, *to)
             }
@@ -487,6 +493,7 @@ impl Catalog {
         self.moves.remove(address);
         self.metadata.remove(address);
         self.presets.remove(address);
+        self.own_settings.remove(address);
         self.ephemeral.remove(address);
         self.access.disown_address(address);
         // The dead-letter queue is removed with its address.

@@ -177,6 +177,7 @@ fn subject_of(event: &CatalogEvent) -> Option<Subject<'_>> {
         | CatalogEvent::AddressRemoved { address }
         | CatalogEvent::AddressMadeEphemeral { address }
         | CatalogEvent::MetadataSet { address, .. } => Some((address, None)),
+        CatalogEvent::OwnSettingsChanged(change) => Some((&change.address, None)),
         CatalogEvent::GroupDefined { address, group, .. }
         | CatalogEvent::GroupControlled { address, group, .. }
         | CatalogEvent::GroupWaitLimited { address, group, .. }

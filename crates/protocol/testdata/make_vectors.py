@@ -254,6 +254,8 @@ def admin():
         ("Watch", 110, "shop.>", 1, 7, 3, 2),
         ("AddressMakeEphemeral", 111, address),
         ("GroupLimitWait", 112, address, group, some(20_000)),
+        ("OwnSettingsChange", 120, address, 6, 1),
+        ("OwnSettingsList", 121, "shop.>", some(address)),
     ]
     answers = [
         ("Addresses", 79, [("a", 0), (address, 2)]),
@@ -287,6 +289,7 @@ def admin():
         ("Scrub", 91, [(3, some(60_000), 1, 0, 2, 0, 1)]),
         ("ClockCheck", 92, 3, 600_000, TIME_MS, 12),
         ("Watch", 110, 2, 1, [3, 5], [(address, 5, "content")]),
+        ("OwnSettings", 121, [(address, 6)]),
     ]
 
     print("# Every request of an operator and every response, whole frames in hex: Q or A, its name in the code, bytes. The producer is \"till-7\"")

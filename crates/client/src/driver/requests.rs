@@ -46,6 +46,7 @@ impl PullCall {
 
 impl Request {
     /// Whether the request can change the cluster.
+    #[expect(clippy::too_many_lines, reason = "a table with one arm for each request")]
     fn changes(&self) -> bool {
         match self {
             Self::Admin(request, _) => match request {
@@ -54,6 +55,7 @@ impl Request {
                 | AdminRequest::AddressMakeEphemeral(_)
                 | AdminRequest::GroupLimitWait { .. }
                 | AdminRequest::AddressSet { .. }
+                | AdminRequest::OwnSettingsChange(_)
                 | AdminRequest::WildcardSet { .. }
                 | AdminRequest::ProducerTakeOver { .. }
                 | AdminRequest::NodeDrain { .. }
@@ -85,6 +87,7 @@ impl Request {
                 | AdminRequest::GroupSeek { dry_run, .. }
                 | AdminRequest::GroupRemove { dry_run, .. } => !dry_run,
                 AdminRequest::AddressMatch { .. }
+                | AdminRequest::OwnSettingsList { .. }
                 | AdminRequest::MetadataGet { .. }
                 | AdminRequest::Watch(_)
                 | AdminRequest::Export(_)
@@ -135,7 +138,8 @@ impl Request {
                             | AdminRequest::AddressMakeEphemeral(_)
                             | AdminRequest::GroupLimitWait { .. }
                             | AdminRequest::AddressSet { .. }
-                | AdminRequest::WildcardSet { .. }
+                            | AdminRequest::OwnSettingsChange(_)
+                            | AdminRequest::WildcardSet { .. }
                             | AdminRequest::NodeDrain { .. } | AdminRequest::NodeDrainIfSafe(_) | AdminRequest::NodeOkToStop { .. }
                             | AdminRequest::Pin { .. }
                             | AdminRequest::AddressMove { .. }

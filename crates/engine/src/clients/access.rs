@@ -58,10 +58,13 @@ enum Need<'a> {
     Nothing,
 }
 
+#[expect(clippy::too_many_lines, reason = "a table with one arm for each request")]
 fn need_of_request(request: &AdminRequest) -> Need<'_> {
     match request {
         // The response omits addresses that the client's rules do not cover.
-        AdminRequest::AddressMatch { .. } | AdminRequest::MessageFind(_) => Need::Nothing,
+        AdminRequest::AddressMatch { .. }
+        | AdminRequest::OwnSettingsList { .. }
+        | AdminRequest::MessageFind(_) => Need::Nothing,
         // Any rule for an address also allows creating it, within quotas. `on_behalf` checks them
         // once the address is known to be new.
         AdminRequest::AddressCreate { address, .. }
@@ -86,6 +89,7 @@ fn need_of_request(request: &AdminRequest) -> Need<'_> {
         | AdminRequest::MessageRun(MessageRef { address, .. })
         | AdminRequest::Restored { address, .. }
         | AdminRequest::GroupRemove { address, .. } => admin_of(address),
+        AdminRequest::OwnSettingsChange(change) => admin_of(&change.address),
         AdminRequest::Group(GroupRequest::Consumers { address, .. }) => {
             Need::Observe(Some(address.as_str()))
         }

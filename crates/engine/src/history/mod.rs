@@ -143,9 +143,8 @@ impl History {
                 count: record.count,
             },
             // Applications can repeat these without end, which must not displace rare events.
-            (_, "backup" | "producer take-over" | "address create" | "group create") => {
-                Body::Routine { principal, source, verb, object }
-            }
+            (_, "backup" | "producer take-over" | "address create" | "group create")
+            | (_, "address own settings") => Body::Routine { principal, source, verb, object },
             _ => Body::Command { principal, source, verb, object },
         };
         self.record(cx, body);

@@ -1097,6 +1097,8 @@ mod migration;
 mod moving;
 #[path = "operations_tests.rs"]
 mod operations;
+#[path = "own_settings_tests.rs"]
+mod own_settings;
 #[path = "placement_tests.rs"]
 mod planned;
 #[path = "problems_tests.rs"]

@@ -58,6 +58,9 @@ pub(super) fn change_of(request: &AdminRequest) -> Option<(&'static str, String)
             ("group set", format!("{address} {group}"))
         }
         AdminRequest::WildcardSet { address, .. } => ("address set", address.to_string()),
+        AdminRequest::OwnSettingsChange(change) => {
+            ("address own settings", change.address.to_string())
+        }
         AdminRequest::MetadataSet { address, .. } => ("address metadata", address.to_string()),
         AdminRequest::AddressMakeEphemeral(address) => ("address ephemeral", address.to_string()),
         AdminRequest::MessageCancel(it) => ("message cancel", format!("{} {}", it.address, it.id)),

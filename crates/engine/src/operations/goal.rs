@@ -30,7 +30,9 @@ use super::{
     group::GroupGoal,
     step::{Phase, Step, commit_in_catalog, make_address},
 };
-use crate::{context::Context, messages::request::ShardRequest};
+use crate::{
+    context::Context, messages::request::ShardRequest, views::addresses::OWN_SETTINGS_NEED_FORMAT,
+};
 
 const SEVERAL_SHARDS: &str = "only an address with one shard can move\nnext: see `swarmmq placement ls` for the load of its shards";
 pub(super) const OTHER_SHARDS: &str = "the address has another number of shards, which cannot be changed\nnext: see `swarmmq address info`, or create another address";
@@ -207,6 +209,12 @@ impl Goal {
                 ),
             },
             Self::Catalog(CatalogEvent::BackupCompleted) => complete_backup(cx, phase),
+            // Commands send it with every change. A refusal by the gate would be in the audit log.
+            Self::Catalog(CatalogEvent::OwnSettingsChanged(_))
+                if catalog.members.format < format::FOURTH =>
+            {
+                Step::Fail(Code::Version, OWN_SETTINGS_NEED_FORMAT)
+            }
             Self::Catalog(event) => commit(cx, event, phase, is_fresh),
             Self::DeadLetters(request) => {
                 send_once(cx, request.about(), ShardRequest::DeadLetters(request.clone()), phase)

@@ -1,13 +1,12 @@
 //! Turns the requests of operators into goals.
 
-use std::collections::BTreeMap;
-
-use std::time::Duration;
+use std::{collections::BTreeMap, ops::Bound, time::Duration};
 
 use swarmmq_admin::{
     access::{AccessRequest, QuotaChanges, Quotas},
     address,
     group::{ControlChange, GroupRequest},
+    own_settings::OwnSettingsChange,
     placement::{self, Move},
     request::AdminRequest,
     roster::{ROSTER_BYTES_MAX, Roster},
@@ -47,6 +46,7 @@ use crate::{context::Context, messages::action::Identity, rights, wording::name_
 const TOKEN_TIME_MAX: Duration = Duration::from_hours(366 * 24);
 
 /// What the operator wants to achieve. `Err`: the request is invalid, with the reason.
+#[expect(clippy::too_many_lines, reason = "a table with one arm for each request")]
 pub(super) fn goal_of(
     cx: &Context,
     identity: &Identity,
@@ -64,6 +64,7 @@ pub(super) fn goal_of(
         AdminRequest::Watch(request) => Goal::Watch(request),
         AdminRequest::AddressMakeEphemeral(address) => ephemeral_goal(address)?,
         AdminRequest::AddressSet { address, settings } => change_goal(cx, address, &settings)?,
+        AdminRequest::OwnSettingsChange(change) => own_settings_goal(change)?,
         AdminRequest::WildcardSet { address, settings } => wildcard_goal(cx, address, &settings)?,
         AdminRequest::AddressRemove { address, dry_run: false } => Goal::Remove { address },
         AdminRequest::AddressPurge { address, dry_run: false } => Goal::Purge { address },
@@ -175,8 +176,9 @@ fn wildcard_goal(
     let settings = checked(cx, &address, settings)?;
     let (presets, prefix) =
         (&cx.shards.catalog().presets, address.wildcard_prefix().unwrap_or_default());
-    let is_below = |it: &Address| *it != address && it.as_str().starts_with(prefix);
-    for (longer, own) in presets.iter().filter(|(it, _)| is_below(it)) {
+    let from_prefix = presets.range::<str, _>((Bound::Included(prefix), Bound::Unbounded));
+    let below = from_prefix.take_while(|(other, _)| other.as_str().starts_with(prefix));
+    for (longer, own) in below.filter(|(other, _)| **other != address) {
         let preset = |it: &Address| if *it == address { Some(&settings) } else { presets.get(it) };
         let all = swarmmq_catalog::Catalog::defaults_with(longer, preset).changed(own);
         changed(cx, (longer, &all), &Default::default())
@@ -200,6 +202,13 @@ fn ephemeral_goal(address: Address) -> Result<Goal, (Code, String)> {
         return Err((Code::NotAllowed, "dead letters end with their address".to_owned()));
     }
     Ok(Goal::Catalog(CatalogEvent::AddressMadeEphemeral { address }))
+}
+
+fn own_settings_goal(change: OwnSettingsChange) -> Result<Goal, (Code, String)> {
+    if change.address.is_dead_letter() {
+        return Err((Code::NotAllowed, "dead letters inherit from no wildcard".to_owned()));
+    }
+    Ok(Goal::Catalog(CatalogEvent::OwnSettingsChanged(change)))
 }
 
 fn change_goal(
@@ -232,6 +241,7 @@ fn check_reserved(request: &AdminRequest) -> Result<(), (Code, String)> {
         | AdminRequest::MetadataSet { address, .. }
         | AdminRequest::AddressMakeEphemeral(address)
         | AdminRequest::AddressSet { address, .. }
+        | AdminRequest::OwnSettingsChange(OwnSettingsChange { address, .. })
         | AdminRequest::AddressPurge { address, .. }
         | AdminRequest::AddressMove { address, .. }
         | AdminRequest::GroupSeek { address, .. }

@@ -6,6 +6,7 @@ use bytes::Bytes;
 use swarmmq_admin::{
     access::AccessRequest,
     address::{AddressInfo, GroupInfo, ShardInfo},
+    format,
     group::GroupLimit,
     request::AdminRequest,
     response::AdminResponse,
@@ -23,6 +24,9 @@ use swarmmq_replica::shard::Shard;
 
 use super::backlog;
 use crate::{context::Context, rights};
+
+pub(crate) const OWN_SETTINGS_NEED_FORMAT: &str =
+    "own settings need data format 4\nnext: `swarmmq upgrade finalize`";
 
 record! {
     /// One shard's view of an address.
@@ -94,6 +98,9 @@ pub(crate) fn inspect(
         AdminRequest::AddressMatch { wildcard, after } => {
             list(cx.shards.catalog(), wildcard, after.as_ref(), is_visible)
         }
+        AdminRequest::OwnSettingsList { wildcard, after } => {
+            list_own_settings(cx.shards.catalog(), wildcard, after.as_ref(), is_visible)
+        }
         _ => combine(cx, request, views).map_err(|code| match code {
             Code::QuorumLost => (code, "a shard of the address does not respond, so its messages cannot be counted; nothing was changed"),
             _ => (code, "no such address or group"),
@@ -108,15 +115,38 @@ fn list(
     after: Option<&Address>,
     is_visible: impl Fn(&Address) -> bool,
 ) -> Result<AdminResponse, (Code, &'static str)> {
-    let prefix = wildcard.wildcard_prefix().ok_or((Code::Malformed, "that is no wildcard"))?;
-    let start = after.map_or(prefix, Address::as_str).max(prefix);
-    let page = catalog
-        .addresses
-        .range::<str, _>((Bound::Excluded(start), Bound::Unbounded))
-        .take_while(|(it, _)| it.as_str().starts_with(prefix))
+    let page = below(&catalog.addresses, wildcard, after)?
         .filter(|(it, _)| (it.is_wildcard() || !it.is_reserved()) && is_visible(it))
         .take(ADDRESS_PAGE_MAX);
     Ok(AdminResponse::Addresses(page.map(|(it, entry)| (it.clone(), entry.order)).collect()))
+}
+
+/// Answers `OwnSettingsList` with the addresses that the client may see.
+fn list_own_settings(
+    catalog: &Catalog,
+    wildcard: &Address,
+    after: Option<&Address>,
+    is_visible: impl Fn(&Address) -> bool,
+) -> Result<AdminResponse, (Code, &'static str)> {
+    if catalog.members.format < format::FOURTH {
+        return Err((Code::Version, OWN_SETTINGS_NEED_FORMAT));
+    }
+    let visible = below(&catalog.own_settings, wildcard, after)?
+        .filter(|(address, _)| is_visible(address))
+        .map(|(address, names)| (address.clone(), *names));
+    Ok(AdminResponse::OwnSettings(visible.take(ADDRESS_PAGE_MAX).collect()))
+}
+
+/// The rows of `table` below a wildcard that follow the address `after`.
+fn below<'a, T>(
+    table: &'a BTreeMap<Address, T>,
+    wildcard: &'a Address,
+    after: Option<&'a Address>,
+) -> Result<impl Iterator<Item = (&'a Address, &'a T)>, (Code, &'static str)> {
+    let prefix = wildcard.wildcard_prefix().ok_or((Code::Malformed, "that is no wildcard"))?;
+    let start = after.map_or(prefix, Address::as_str).max(prefix);
+    let later = table.range::<str, _>((Bound::Excluded(start), Bound::Unbounded));
+    Ok(later.take_while(move |(address, _)| address.as_str().starts_with(prefix)))
 }
 
 /// Combines the views of all shards of an address into one response.

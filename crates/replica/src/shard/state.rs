@@ -31,6 +31,8 @@ use crate::raft::{group::FOUNDING_INDEX, membership::Membership};
 const EPHEMERAL: u8 = extension::REQUIRED;
 /// The extension that holds [`Catalog::wait_limits`], from data format 4 on.
 const WAIT_LIMITS: u8 = extension::REQUIRED + 1;
+/// The extension that holds [`Catalog::own_settings`], from data format 4 on.
+const OWN_SETTINGS: u8 = extension::REQUIRED + 2;
 
 /// The replicated state of a shard. Only [`ReplicaState::apply_entry`] changes its machines.
 #[derive(Clone, Debug, Default)]
@@ -182,11 +184,22 @@ impl ReplicaState {
         if !self.catalog.wait_limits.is_empty() {
             extension::put(out, WAIT_LIMITS, &self.catalog.wait_limits.to_bytes());
         }
+        if !self.catalog.own_settings.is_empty() {
+            extension::put(out, OWN_SETTINGS, &self.catalog.own_settings.to_bytes());
+        }
     }
 
     /// Adds what the extensions at the end of a snapshot hold.
     fn extended(mut self, extensions: &[u8]) -> Result<Self, DecodeError> {
-        let [ephemeral, wait_limits] = extension::read(extensions, [EPHEMERAL, WAIT_LIMITS])?;
+        let [ephemeral, wait_limits, own_settings] =
+            extension::read(extensions, [EPHEMERAL, WAIT_LIMITS, OWN_SETTINGS])?;
+        if let Some(own_settings) = own_settings {
+            self.catalog.own_settings = Field::from_bytes(Bytes::copy_from_slice(own_settings))?;
+            let exists = |address| self.catalog.addresses.contains_key(address);
+            if !self.catalog.own_settings.keys().all(exists) {
+                return Err(DecodeError::Invalid("own settings"));
+            }
+        }
         if let Some(ephemeral) = ephemeral {
             self.catalog.ephemeral = Field::from_bytes(Bytes::copy_from_slice(ephemeral))?;
             let exists = |address| self.catalog.addresses.contains_key(address);
@@ -392,6 +405,38 @@ mod tests {
             apply_in(4, &mut state, removal);
             assert!(state.catalog.wait_limits.is_empty());
         }
+    }
+
+    #[test]
+    fn own_settings_are_in_every_form_of_the_state_and_only_in_an_extension() {
+        use swarmmq_admin::own_settings::{OwnSettingsChange, SettingNames};
+
+        let address = swarmmq_protocol::id::Address::parse("a").unwrap();
+        let apply = |state: &mut ReplicaState, event: CatalogEvent| {
+            let entry = Entry { format: 4, time: WallTime(5), commands: vec![event.into()] };
+            state.apply_entry(state.applied + 1, Some(&entry), NOWHERE, |_, _| {});
+        };
+        let mut state = ReplicaState::default();
+        let created = CatalogEvent::AddressCreated {
+            address: address.clone(),
+            order: swarmmq_protocol::order::Order::None,
+            shards: swarmmq_protocol::shard_set::ShardSet::first(1),
+            settings: Default::default(),
+        };
+        apply(&mut state, created);
+        let length_before = state.to_bytes().len();
+        let own = SettingNames::of(["lease"]);
+        let inherited = SettingNames::default();
+        let change = OwnSettingsChange { address: address.clone(), own, inherited };
+        apply(&mut state, CatalogEvent::OwnSettingsChanged(change));
+
+        let whole = ReplicaState::read(&state.to_bytes(), Bugs::NONE).unwrap();
+        let moved = ReplicaState::read_portable(&state.to_portable().concat(), Bugs::NONE).unwrap();
+
+        assert_eq!(whole.catalog.own_settings[&address], own);
+        assert_eq!(moved.catalog.own_settings[&address], own);
+        let refusal = extension::skip(&state.to_bytes()[length_before..]);
+        assert_eq!(refusal, Err(DecodeError::Unsupported("extension", OWN_SETTINGS)));
     }
 
     #[test]
