@@ -106,6 +106,7 @@ const GROUPS: [Group; 7] = [
         in_check: Extent::Short,
         crates: &[],
         paths: &[
+            "crates/console/",
             "crates/engine/src/reports/overview",
             "crates/server/dashboard/",
             "crates/server/src/dashboard",
@@ -140,6 +141,8 @@ const GROUPS: [Group; 7] = [
         crates: &[],
         paths: &[
             "crates/cli/src/commands/sqs",
+            "crates/local-cluster/src/front_end",
+            "crates/local-cluster/src/sandbox",
             "crates/sqs/",
             "docs/guides/celery.md",
             "docs/guides/move-from-sqs.md",

@@ -18,10 +18,10 @@ use crate::{
     },
     support::{
         discover::Target,
-        local_cluster::sandbox,
-        output::{self, Failure, Outcomes},
+        output::{self, Outcomes},
         parse,
         runtime::wait,
+        sandbox,
         watch::watch,
     },
 };
@@ -209,14 +209,14 @@ pub fn main() -> ExitCode {
         cli.watch.map_or_else(|| run(&cli), |pause| watch(name, pause, cli.json, || run(&cli)));
     match result.and_then(|code| output::write_failure().map_or(Ok(code), Err)) {
         Ok(code) => ExitCode::from(code),
-        Err(failure) => failure.report(cli.json),
+        Err(failure) => output::report(&failure, cli.json),
     }
 }
 
 /// Parses a step of `apply`, which has the options of `outer`.
 fn parse_step(outer: &Cli, words: &[String]) -> Outcomes<impl FnOnce() -> Outcomes<u8> + use<>> {
     let words = ["swarmmq"].into_iter().chain(words.iter().map(String::as_str));
-    let step = Cli::try_parse_from(words).map_err(|error| Failure::of_clap(&error))?;
+    let step = Cli::try_parse_from(words).map_err(|error| output::usage_of(&error))?;
     let mut step = Cli { json: outer.json, target: outer.target.clone(), ..step };
     if let (Command::Apply(outer), Command::Access(step)) = (&outer.command, &mut step.command) {
         step.master_key = outer.master_key.clone();
@@ -228,7 +228,7 @@ fn parse_step(outer: &Cli, words: &[String]) -> Outcomes<impl FnOnce() -> Outcom
 fn usage(error: &clap::Error) -> ExitCode {
     let help = matches!(error.kind(), ErrorKind::DisplayHelp | ErrorKind::DisplayVersion);
     if !help && std::env::args_os().any(|argument| argument == "--json") {
-        return Failure::of_clap(error).report(true);
+        return output::report(&output::usage_of(error), true);
     }
     // Standard error may be closed.
     let _closed = error.print().is_err();

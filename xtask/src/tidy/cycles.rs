@@ -1,5 +1,6 @@
 //! Checks that imports point down: the top-level modules of the engine, the replica and the queues
-//! form no cycle, neither do the files of the client, and only `lib.rs` of the binary imports
+//! form no cycle, neither do the files of the client and of the libraries of the commands, and only
+//! `lib.rs` of the binary imports
 //! commands.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -8,7 +9,13 @@ use super::{Finding, SourceFile, Tree};
 
 /// Crates whose top-level modules are layers.
 const LAYERED: [&str; 3] = ["crates/engine/src/", "crates/replica/src/", "crates/queues/src/"];
-const CLIENT: &str = "crates/client/src/";
+/// Crates whose files are layers.
+const LAYERED_FILES: &[&str] = &[
+    "crates/client/src/",
+    "crates/console/src/",
+    "crates/local-cluster/src/",
+    "crates/operate/src/",
+];
 /// The module of `lib.rs`.
 const ROOT: &str = "lib";
 const CLI: &str = "crates/cli/src/";
@@ -19,7 +26,8 @@ type Imports<'a> = BTreeMap<&'a str, BTreeSet<&'a str>>;
 /// Tests may import what they like.
 pub(super) fn check(tree: &Tree) -> Vec<Finding> {
     let layers = LAYERED.map(|sources| module_cycle(tree, sources)).concat();
-    [layers, client_cycle(tree), imports_of_commands(tree)].concat()
+    let files = LAYERED_FILES.iter().flat_map(|sources| file_cycle(tree, sources)).collect();
+    [layers, files, imports_of_commands(tree)].concat()
 }
 
 /// Reports files that reach a command other than their own.
@@ -57,13 +65,13 @@ fn module_cycle(tree: &Tree, sources: &str) -> Vec<Finding> {
     cycle_in(sources, &imports)
 }
 
-/// Reports the files of the client that are part of a cycle. A file imports the modules that it
+/// Reports the files of a crate that are part of a cycle. A file imports the modules that it
 /// declares, and a name that `lib.rs` or a `mod.rs` exports counts for the file that has it.
-fn client_cycle(tree: &Tree) -> Vec<Finding> {
+fn file_cycle(tree: &Tree, sources: &str) -> Vec<Finding> {
     let files = tree.files().iter().filter(|file| !file.path.ends_with("tests.rs"));
     let modules: BTreeMap<&str, String> = files
         .filter_map(|file| {
-            let path = file.path.strip_prefix(CLIENT)?.strip_suffix(".rs")?;
+            let path = file.path.strip_prefix(sources)?.strip_suffix(".rs")?;
             Some((path.trim_end_matches("/mod"), code(product(file))))
         })
         .collect();
@@ -72,7 +80,7 @@ fn client_cycle(tree: &Tree) -> Vec<Finding> {
         let named = paths(text).into_iter().filter_map(|path| owner(&modules, module, &path));
         (module, named.chain(children).filter(|other| *other != module).collect())
     });
-    cycle_in(CLIENT, &imports.collect())
+    cycle_in(sources, &imports.collect())
 }
 
 fn parent(module: &str) -> &str {

@@ -9,8 +9,20 @@ const UNFINISHED: &[&str] = &["todo!", "unimplemented!", "dbg!", "#[ignore"];
 /// out.
 const LONG_TEST: &str = "#[ignore = \"long\"]";
 /// Crates that may contain async code.
-const MAY_BE_ASYNC: &[&str] =
-    &["server", "client", "testing", "backup", "sqs", "exchange", "python", "cli", "bench"];
+const MAY_BE_ASYNC: &[&str] = &[
+    "server",
+    "client",
+    "testing",
+    "backup",
+    "sqs",
+    "exchange",
+    "python",
+    "operate",
+    "console",
+    "local-cluster",
+    "cli",
+    "bench",
+];
 /// Names that fit any content and so describe none.
 const EMPTY_NAMES: &[&str] = &["common", "helper", "helpers", "misc", "types", "util", "utils"];
 /// First directories of absolute paths that exist on one machine only.

@@ -3,23 +3,20 @@
 use std::{collections::BTreeMap, path::PathBuf};
 
 use clap::Subcommand;
+use swarmmq_local_cluster::{
+    Backup, Cluster, Make, RolesOf, down,
+    front_end::{self, Wanted},
+    kill, parse_roles_of, start, stop, up,
+};
 use swarmmq_protocol::{id::Zone, limits::SHARDS_MAX, time::WallTime};
 
 use crate::support::{
     backup_key::Trust,
     discover::LOCAL,
-    local_cluster::{
-        Backup, Cluster, Make,
-        directory::{RolesOf, parse_roles_of},
-        down,
-        front_end::{self, Wanted},
-        kill,
-        sandbox::{ServeArgs, serve},
-        start, stop, up,
-    },
     output::{Outcomes, print, print_line},
     parse,
-    restored_cluster::Principals,
+    principals::Principals,
+    sandbox::{ServeArgs, serve},
 };
 
 /// Most nodes of a local cluster.
@@ -148,13 +145,14 @@ pub(crate) fn run(command: &DevCommand, as_json: bool) -> Outcomes<u8> {
             sqs,
             no_sqs,
         } => {
+            let trusted_keys = |keys| trust.with(keys);
             let backup = restore.as_ref().zip(keys_from.as_ref());
             let backup = backup.map(|(location, keys_from)| Backup {
                 location,
                 at: *at,
                 keys_from,
-                trust,
-                principals: *principals,
+                trusted_keys: &trusted_keys,
+                keep_principals: principals.keep_principals,
             });
             up(
                 dir,

@@ -22,6 +22,7 @@ use swarmmq_admin::{
     status::{NodeState, StatusReport},
 };
 use swarmmq_client::{Error, Options, SwarmMq};
+use swarmmq_local_cluster as local_cluster;
 use swarmmq_protocol::{
     error::Code,
     id::{NodeId, ShardId},
@@ -31,7 +32,6 @@ use tokio::time::Instant;
 use crate::support::{
     addresses::messages,
     discover::{CONNECT_TIME_MAX, LOCAL, Target},
-    local_cluster,
     output::{Failure, Outcomes, note, print, print_line},
     parse,
     probe::{self, Probe},

@@ -40,8 +40,9 @@ use crate::support::{
     groups, history,
     output::{Failure, Outcomes, counted, note, print, print_line, table},
     parse::{self, rfc3339},
+    principals::Principals,
     progress::Progress,
-    restored_cluster::{Principals, into_node, plan, warn_of_gap, warn_of_memory},
+    restored_cluster::{into_node, plan, warn_of_gap, warn_of_memory},
     signals,
 };
 
@@ -185,7 +186,7 @@ async fn restore_all(
             warn_of_memory(&point, config)?;
         }
         Some(config) => {
-            let cluster = into_node(point, plan, config, args.principals).await?;
+            let cluster = into_node(point, plan, config, args.principals.keep_principals).await?;
             result["cluster"] = cluster.to_string().into();
             return Ok(format!(
                 "{} ({}) into the new cluster {cluster}",

@@ -18,13 +18,13 @@ use swarmmq_admin::{
     status::{NodeState, Problem, ProblemKind, StatusReport},
 };
 use swarmmq_client::{AdminRequest, AdminResponse, SwarmMq};
+use swarmmq_local_cluster as local_cluster;
 use swarmmq_protocol::id::NodeId;
 use swarmmq_server::VERSION;
 use tokio::time::{Instant, sleep};
 
 use crate::support::{
     discover::{CONNECT_TIME_MAX, LOCAL, Target},
-    local_cluster,
     output::{Failure, Outcomes, note, print, print_line, table},
     reasons::unexpected,
     runtime::wait,

@@ -130,16 +130,6 @@ pub(crate) struct Problem {
     action: String,
 }
 
-/// Number of replicas of each shard with `stores` nodes. An even number tolerates no more losses
-/// than the odd number below it. Without the `wanted` number, the shards show it.
-pub(crate) fn copies(report: &StatusReport, stores: usize, wanted: Option<usize>) -> usize {
-    // A shard has one more while a replica moves, and the next odd number after `cluster.replicas`.
-    let present = report.shards.iter().map(|shard| shard.replicas.len());
-    let most =
-        wanted.unwrap_or(present.fold(swarmmq_server::REPLICAS.into(), usize::max)).min(stores);
-    if most.is_multiple_of(2) { most.saturating_sub(1).max(1) } else { most }
-}
-
 impl Status {
     pub(crate) fn of(report: StatusReport) -> Self {
         let state = match report.state() {

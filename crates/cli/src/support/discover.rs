@@ -1,15 +1,14 @@
 //! Finds the servers and the keyring of a command: from its options, the environment, the local
 //! cluster in this directory, or the current context; in this order.
 
-use std::{
-    env, fs, io::ErrorKind, os::unix::fs::MetadataExt, path::Path, sync::Once, time::Duration,
-};
+use std::{env, io::ErrorKind, path::Path, sync::Once, time::Duration};
 
 use clap::Args;
 use serde_json::Value;
 use swarmmq_client::{Options, SwarmMq};
-use swarmmq_seal::{ClientKeyring, KeyringError, LoadError};
-use swarmmq_server::is_exposed;
+pub(crate) use swarmmq_local_cluster::{CLUSTER, LOCAL};
+pub(crate) use swarmmq_operate::keyrings::load_keyring;
+use swarmmq_operate::keyrings::warn_if_exposed;
 use swarmmq_text::CONFIGURATION_BYTES_MAX;
 
 use super::{
@@ -17,12 +16,6 @@ use super::{
     output::{Failure, Outcomes, note},
     parse,
 };
-
-/// Default directory of `dev up`.
-pub(crate) const LOCAL: &str = ".swarmmq";
-
-/// The file in it that lists the nodes and their ports.
-pub(crate) const CLUSTER: &str = "cluster.json";
 
 /// Longest wait for the first connection.
 pub(crate) const CONNECT_TIME_MAX: Duration = Duration::from_secs(10);
@@ -124,7 +117,7 @@ impl Target {
     /// found out.
     pub(crate) fn is_local(&self, directory: &Path) -> bool {
         let Ok((servers, _)) = self.find() else { return false };
-        let Ok(cluster) = crate::support::local_cluster::Cluster::load(directory) else {
+        let Ok(cluster) = swarmmq_local_cluster::Cluster::load(directory) else {
             return false;
         };
         cluster.nodes.iter().any(|node| servers.contains(&node.client))
@@ -181,14 +174,6 @@ impl Target {
     }
 }
 
-/// Warns if others can read a file with a key.
-pub(crate) fn warn_if_exposed(path: &Path) {
-    let (user, name) = (rustix::process::geteuid().as_raw(), path.display());
-    if fs::metadata(path).is_ok_and(|file| is_exposed(file.mode(), file.uid(), user)) {
-        note(format!("warning: other users can read {name}; protect it with `chmod 600 {name}`"));
-    }
-}
-
 /// Reads `cluster.json` of the local cluster in this directory, if there is one.
 fn local_cluster() -> Outcomes<Option<Value>> {
     let path = Path::new(LOCAL).join(CLUSTER);
@@ -207,25 +192,6 @@ fn local_cluster() -> Outcomes<Option<Value>> {
             format!("{} is damaged: {error}", path.display()),
             "restore it, or give --servers and --keyring",
         )
-    })
-}
-
-/// Loads a keyring. An unreadable file is a usage error, a damaged one a local data error.
-pub(crate) fn load_keyring(path: &str) -> Outcomes<ClientKeyring> {
-    ClientKeyring::load(Path::new(path)).map_err(|error| {
-        let message = error.to_string();
-        match error {
-            LoadError::File { .. } => {
-                Failure::usage(message, "give the path of a readable client.keyring with --keyring")
-            }
-            LoadError::Keyring { error: KeyringError::PrivateKeyFile(..), .. } => {
-                Failure::local(message, "put the file of `swarmmq keys identity` there")
-            }
-            LoadError::Keyring { .. } => Failure::local(
-                message,
-                "use the client.keyring that `swarmmq keys generate` or `swarmmq dev up` wrote, or a copy of it",
-            ),
-        }
     })
 }
 

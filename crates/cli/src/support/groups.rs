@@ -11,6 +11,7 @@ use swarmmq_admin::{
     response::AdminResponse,
 };
 use swarmmq_client::{Error, SwarmMq};
+pub(crate) use swarmmq_operate::addresses::group_name as name;
 use swarmmq_protocol::{
     error::Code,
     frame::StartAt,
@@ -152,12 +153,6 @@ fn stall(address: &str, name: &str, lag: u64, first_missing: Option<WallTime>) -
 
 /// Shortest `--expire-after`.
 const EXPIRE_AFTER_MIN: Duration = Duration::from_secs(1);
-
-/// Parses a group name from the command line.
-pub(crate) fn name(text: &str) -> Outcomes<GroupName> {
-    GroupName::parse(text)
-        .map_err(|error| Failure::from(Error::Name { given: text.to_owned(), error }))
-}
 
 /// When a new group is removed automatically.
 #[derive(Args, Clone, Debug)]

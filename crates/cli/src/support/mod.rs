@@ -5,7 +5,6 @@ pub(crate) mod address_change;
 pub(crate) mod address_settings;
 pub(crate) mod addresses;
 pub(crate) mod backup_key;
-pub(crate) mod certificates;
 pub(crate) mod cluster_status;
 pub(crate) mod consent;
 pub(crate) mod contexts;
@@ -14,25 +13,22 @@ pub(crate) mod groups;
 pub(crate) mod history;
 pub(crate) mod input;
 pub(crate) mod join_token;
-pub(crate) mod keyrings;
 pub(crate) mod line;
-pub(crate) mod listener;
-pub(crate) mod local_cluster;
 pub(crate) mod master_key;
 pub(crate) mod measure;
 pub(crate) mod output;
 pub(crate) mod parse;
-pub(crate) mod placement;
+pub(crate) mod principals;
 pub(crate) mod probe;
-pub(crate) mod progress;
-pub(crate) mod random;
-pub(crate) mod reasons;
-pub(crate) mod restored_cluster;
-pub(crate) mod roster;
 pub(crate) mod routes;
-pub(crate) mod runtime;
+pub(crate) mod sandbox;
 pub(crate) mod settings;
 pub(crate) mod signals;
 pub(crate) mod system;
 pub(crate) mod watch;
 pub(crate) mod writer;
+
+pub(crate) use swarmmq_operate::{
+    certificates, keyrings, listener, placement, progress, random, reasons, restored_cluster,
+    roster, runtime,
+};

@@ -1,10 +1,7 @@
 //! Parses durations, sizes, times and other values of the command line, and formats durations and
 //! times.
 
-use std::{
-    ops::Range,
-    time::{Duration, SystemTime, UNIX_EPOCH},
-};
+use std::{ops::Range, time::Duration};
 
 use swarmmq_protocol::{
     frame::StartAt,
@@ -14,6 +11,7 @@ use swarmmq_protocol::{
     time::{WallTime, parse_duration, parse_rfc3339},
 };
 
+pub(crate) use swarmmq_operate::time::{age, now};
 pub(crate) use swarmmq_protocol::time::rfc3339;
 
 /// Plain numbers that are points in time: seconds since 1970, from 2001 to 2286. Smaller ones may
@@ -60,17 +58,6 @@ pub(crate) fn time_span(span: Duration) -> String {
     match whole.filter(|_| span.subsec_nanos() == 0) {
         Some((unit, name)) => format!("{} {name}", seconds / unit),
         None => format!("{} s", span.as_secs_f64()),
-    }
-}
-
-/// Formats an age in its largest unit, rounded down: `0s`, `45s`, `12m`, `5h`, `3d`. Hours and days
-/// begin with 2, so that none is off by half.
-pub(crate) fn age(age: Duration) -> String {
-    match age.as_secs() {
-        seconds @ ..120 => format!("{seconds}s"),
-        seconds @ ..7200 => format!("{}m", seconds / 60),
-        seconds @ ..172_800 => format!("{}h", seconds / 3600),
-        seconds => format!("{}d", seconds / 86_400),
     }
 }
 
@@ -194,13 +181,6 @@ fn time_from(now: WallTime, text: &str) -> Option<WallTime> {
         if time > now.plus(AHEAD_MAX) { WallTime(time.0.saturating_sub(DAY_MS)) } else { time }
     });
     latest.or_else(|| completed(text))
-}
-
-/// Current time of the wall clock.
-pub(crate) fn now() -> WallTime {
-    WallTime(
-        SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_millis() as u64),
-    )
 }
 
 /// Parses one or more HOST:PORT, separated by commas.

@@ -6,7 +6,7 @@ use std::{
 };
 
 use super::{
-    output::{Failure, Outcomes, is_closed, print_line},
+    output::{Failure, Outcomes, is_closed, print_line, report},
     parse,
 };
 
@@ -34,7 +34,7 @@ pub(crate) fn watch(
         }
         match command() {
             Err(failure) if failure.exit == 2 => return Err(failure),
-            Err(failure) => _ = failure.report(as_json),
+            Err(failure) => _ = report(&failure, as_json),
             Ok(_) => {}
         }
         std::thread::sleep(pause);

@@ -10,7 +10,7 @@ use crate::support::{
     address_settings::{options, parsed},
     addresses::address,
     groups,
-    output::{Failure, Outcomes},
+    output::{Failure, Outcomes, usage_of},
     parse, settings,
 };
 
@@ -91,7 +91,7 @@ fn plan_address(
     let address = address(name)?;
     let given =
         parsed(wanted.settings.iter().map(|(name, value)| (name.as_str(), value.to_string())));
-    let given = given.map_err(|it| invalid(Failure::of_clap(&it).message))?;
+    let given = given.map_err(|it| invalid(usage_of(&it).message))?;
     let is_new = |(name, value): &(&str, String)| {
         has.and_then(|has| has.settings.get(*name)).is_none_or(|has| has.to_string() != *value)
     };

@@ -14,11 +14,11 @@ use swarmmq_admin::{
     settings::ClusterSettings,
 };
 use swarmmq_client::SwarmMq;
+use swarmmq_local_cluster::Cluster;
 use swarmmq_protocol::{id::NodeId, order::Order};
 
 use super::{Event, POLL_PAUSE, interrupted, tenths};
 use crate::support::{
-    local_cluster::Cluster,
     output::{Failure, Outcomes, note, print_line},
     placement,
 };

@@ -16,6 +16,7 @@ use clap::Args;
 use rustix::process::Signal;
 use serde::Serialize;
 use swarmmq_admin::{request::AdminRequest, response::AdminResponse};
+use swarmmq_local_cluster::{self as local_cluster, Cluster};
 use swarmmq_protocol::id::Address;
 
 use self::{
@@ -26,7 +27,6 @@ use self::{
     workspace::Workspace,
 };
 use crate::support::{
-    local_cluster::{self, Cluster},
     measure::LatencyReport,
     output::{Failure, Outcomes, note, print, print_line},
     runtime::runtime,

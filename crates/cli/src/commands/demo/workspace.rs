@@ -7,10 +7,9 @@ use std::{
 };
 
 use super::Event;
-use crate::support::{
-    local_cluster::{Cluster, Temporary},
-    output::{Failure, Outcomes},
-};
+use swarmmq_local_cluster::{Cluster, Temporary};
+
+use crate::support::output::{Failure, Outcomes};
 
 /// Directory and worker processes of a demo.
 pub(super) struct Workspace {

@@ -18,8 +18,7 @@ use swarmmq_seal::{ClientKeyring, Identity, Trust};
 use self::node::NodeKeysCommand;
 use crate::support::{
     discover::{Target, load_keyring},
-    keyrings::{generate, load_for_nodes, take_back, unfit, write},
-    master_key::KEY_FILE,
+    keyrings::{KEY_FILE, generate, load_for_nodes, take_back, unfit, write},
     output::{Failure, Outcomes, note, print, print_line},
     random::private_key,
 };

@@ -13,17 +13,17 @@ use swarmmq_admin::{
     status::{NodeState, NodeStatus, StatusReport},
 };
 use swarmmq_client::{Code, Error, SwarmMq};
+use swarmmq_local_cluster::{self as local_cluster, parse_roles};
 use swarmmq_protocol::id::{NodeId, Zone};
 use tokio::time::Instant;
 
 use crate::support::{
-    cluster_status::copies,
     consent::Consent,
     discover::{CONNECT_TIME_MAX, LOCAL, Target},
     join_token::join_token,
-    local_cluster::{self, parse_roles},
     output::{Failure, Outcomes, counted, note, print, print_line},
-    parse, placement,
+    parse,
+    placement::{self, copies},
     progress::Progress,
     reasons::unexpected,
     settings,

@@ -7,7 +7,7 @@ use clap::{Args, Parser};
 use super::RecvArgs;
 use crate::support::{
     discover::Target,
-    output::{Failure, Outcomes},
+    output::{Outcomes, usage_of},
 };
 
 /// Arguments of `reply`.
@@ -63,6 +63,6 @@ pub(crate) async fn run(args: &ReplyArgs, target: &Target, as_json: bool) -> Out
     words.extend(args.parallel.map(|number| format!("--parallel={number}")));
     words.extend(args.job_timeout.as_ref().map(|time| format!("--job-timeout={time}")));
     words.extend(["--".to_owned(), args.address.clone()]);
-    let recv = Recv::try_parse_from(words).map_err(|error| Failure::of_clap(&error))?;
+    let recv = Recv::try_parse_from(words).map_err(|error| usage_of(&error))?;
     super::run(&recv.args, target, as_json).await
 }

@@ -10,7 +10,7 @@ use std::{
     path::PathBuf,
     process::Command,
     thread,
-    time::{Duration, Instant},
+    time::Duration,
 };
 
 use rustix::{
@@ -68,29 +68,6 @@ pub(crate) fn ends(child: Pid) -> io::Result<AsyncFd<OwnedFd>> {
 fn ps(arguments: &[&str]) -> Option<String> {
     let output = Command::new("/bin/ps").args(arguments).output().ok()?;
     output.status.success().then(|| String::from_utf8_lossy(&output.stdout).trim().to_owned())
-}
-
-fn field_of(pid: i32, field: &str) -> Option<String> {
-    ps(&["-ww", "-o", field, "-p", &pid.to_string()])
-}
-
-pub(crate) fn command_line(pid: i32) -> Option<Vec<u8>> {
-    field_of(pid, "args=").map(|line| (line + " ").into_bytes())
-}
-
-pub(crate) fn is_frozen(pid: i32) -> bool {
-    field_of(pid, "stat=").is_some_and(|state| state.starts_with('T'))
-}
-
-pub(crate) fn wait_gone(pid: i32, limit: Duration) -> bool {
-    let deadline = Instant::now() + limit;
-    while field_of(pid, "stat=").is_some_and(|state| !state.starts_with('Z')) {
-        if Instant::now() >= deadline {
-            return false;
-        }
-        thread::sleep(POLL_PAUSE);
-    }
-    true
 }
 
 impl Process {

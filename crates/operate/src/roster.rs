@@ -1,0 +1,388 @@
+//! Changes the roster of a cluster with the master key, and finds out what that has achieved.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
+
+use swarmmq_admin::{
+    access::{AccessRequest, Pattern, QuotaChanges, Verb},
+    roster::{Confirmations, Member, Members, Roster, RosterState, sign_metadata},
+};
+use swarmmq_client::{
+    Address, AdminRequest, AdminResponse, Code, Error, Metadata, Options, SwarmMq,
+};
+use swarmmq_protocol::{
+    codec::Field,
+    frame::WatchKeys,
+    key_pair::PublicKey,
+    principal::{PrincipalName, ROOT},
+};
+use swarmmq_seal::{RosterError, Rotation};
+use tokio::{task::JoinSet, time::Instant};
+
+use crate::{
+    failure::{Failure, Outcomes},
+    keyrings::ROSTER_FILE,
+    master_key::Operator,
+    notes::note,
+    random::random,
+    reasons::unexpected,
+};
+
+/// Longest wait for all clients to confirm new keys.
+const CONFIRMATION_TIME_MAX: Duration = Duration::from_secs(5);
+const CONFIRMATION_PAUSE: Duration = Duration::from_millis(50);
+/// Times that a change begins anew because another operator was faster.
+const ATTEMPTS_MAX: usize = 32;
+/// Requests about addresses that are under way at once.
+const REQUESTS_MAX: usize = 32;
+
+/// What a change asks for beside other members.
+pub struct Terms {
+    /// Whose keys are replaced.
+    pub rotation: Rotation,
+    /// Time for which a replaced key is still accepted.
+    pub overlap: Duration,
+    /// Those of a new principal.
+    pub quotas: Vec<(PrincipalName, QuotaChanges)>,
+}
+
+impl From<Rotation> for Terms {
+    fn from(rotation: Rotation) -> Self {
+        Self { rotation, overlap: Duration::ZERO, quotas: Vec::new() }
+    }
+}
+
+/// A roster that the cluster has accepted, and the one before.
+pub struct Change {
+    /// The one that it has replaced.
+    pub old: Roster,
+    /// The one that counts now.
+    pub new: Roster,
+}
+
+/// The roster of the cluster.
+pub async fn state(client: &SwarmMq) -> Outcomes<RosterState> {
+    match client.admin(AdminRequest::Access(AccessRequest::GetRoster)).await? {
+        Some(AdminResponse::Roster(state)) => Ok(*state),
+        _ => Err(unexpected()),
+    }
+}
+
+impl Operator {
+    /// `options` for a connection as root, by the master key. No change of the roster closes it.
+    pub fn as_root(&self, mut options: Options) -> Options {
+        options.keyring = options.keyring.for_principal(None, self.key.signing_key().clone());
+        options.administration = true;
+        options
+    }
+
+    /// Gives the cluster the next roster, with the members that `edit` leaves.
+    pub async fn change(
+        &self,
+        client: &SwarmMq,
+        terms: &Terms,
+        mut edit: impl FnMut(&mut Members) -> Outcomes<()>,
+    ) -> Outcomes<Change> {
+        for _ in 0..ATTEMPTS_MAX {
+            // In this order: another command here may remember a roster at any time.
+            let (remembered, state) = (self.remembered()?, state(client).await?);
+            let is_restored = state.is_restored;
+            let change = self.plan(state, remembered, &terms.rotation, &mut edit)?;
+            self.sign_orphaned_metadata(client, &change).await;
+            let (roster, overlap) = (change.new.to_bytes(), terms.overlap);
+            let request =
+                AccessRequest::SetRoster { roster, overlap, quotas: terms.quotas.clone() };
+            match client.admin(AdminRequest::Access(request)).await {
+                Err(Error::Failed { code: Code::Exists, .. }) => continue,
+                accepted => accepted?,
+            };
+            self.remember(&change.new);
+            change.report_resumption(client).await?;
+            if is_restored {
+                self.name_admitted(client, &change).await?;
+            }
+            // Its writers had their rules until just now.
+            self.sign_orphaned_metadata(client, &change).await;
+            return Ok(change);
+        }
+        let message = "other changes of access came first, again and again; nothing was changed";
+        Err(Failure::new(6, "busy", message, "run the command again"))
+    }
+
+    fn plan(
+        &self,
+        RosterState { roster: old, overlapping, is_restored }: RosterState,
+        remembered: Option<Roster>,
+        rotation: &Rotation,
+        edit: &mut impl FnMut(&mut Members) -> Outcomes<()>,
+    ) -> Outcomes<Change> {
+        // Principals that the old cluster got after its backup have its keys.
+        let rotation = if is_restored { &Rotation::All } else { rotation };
+        let present = &old.contents.edition;
+        let lost = remembered.filter(|it| it.contents.edition != *present);
+        let lost = lost.filter(|it| !present.follows(&it.contents.edition));
+        if let Some(lost) = &lost {
+            let can_resume = lost.contents.edition.follows(present);
+            if !can_resume || *rotation != Rotation::All {
+                return Err(self.taken_back(lost, &old, can_resume));
+            }
+        }
+        let earlier = Vec::from_iter(lost.iter().chain([&old]));
+        let mut members = earlier[0].contents.members.clone();
+        for (name, member) in &mut members {
+            member.previous_key.take_if(|_| lost.is_some() || !overlapping.contains(name));
+        }
+        edit(&mut members)?;
+        let keeps_root = members[ROOT].key == earlier[0].contents.members[ROOT].key;
+        if let Some(root) = self.root.filter(|_| is_restored && keeps_root) {
+            let or = "or replace root's key: `swarmmq access rotate root --overlap 0 --out FILE`";
+            check_root(root, earlier[0], or)?;
+        }
+        let new = self.key.next_roster(&earlier, members, rotation, &mut random)?;
+        Ok(Change { old, new })
+    }
+
+    /// Only the operator knows of changes that neither the backup nor the file has.
+    async fn name_admitted(&self, client: &SwarmMq, change: &Change) -> Outcomes<()> {
+        let Some(AdminResponse::Principals(all)) =
+            client.admin(AdminRequest::Access(AccessRequest::List)).await?
+        else {
+            return Err(unexpected());
+        };
+        let enabled = all.iter().filter(|it| it.enabled).map(|it| it.name.as_str());
+        let source = match change.new.version() > change.old.version() + 1 {
+            true => self.roster_file.display().to_string(),
+            false => format!("the backup, because there is no later {ROSTER_FILE} here"),
+        };
+        note(format!(
+            "admitted again: {}\n  their keys and rules are those of {source}; who is disabled, and quotas, are as in the backup\n  next: repeat later changes of access",
+            Vec::from_iter([ROOT].into_iter().chain(enabled)).join(", ")
+        ));
+        Ok(())
+    }
+
+    fn taken_back(&self, lost: &Roster, shown: &Roster, can_resume: bool) -> Failure {
+        let (file, made) = (self.roster_file.display(), lost.version());
+        let message = format!(
+            "the cluster shows roster {}, which lacks the changes of roster {made} from this machine: it was restored, or a node lies; nothing was changed",
+            shown.version()
+        );
+        let resume =
+            format!("`swarmmq access rotate` brings back the principals of roster {made}; ");
+        let is_revived = |(name, it): &(&String, &Member)| {
+            lost.contents.members.get(*name).is_none_or(|own| own.key != it.key)
+        };
+        let revived = shown.contents.members.iter().filter(is_revived).map(|it| it.0.as_str());
+        let admits = match Vec::from_iter(revived).join(", ") {
+            names if names.is_empty() => names,
+            names => format!(", with keyrings of {names} that roster {made} does not admit"),
+        };
+        let hint = format!(
+            "{}to keep the cluster's principals{admits}, delete {file}, then `swarmmq access rotate`",
+            if can_resume { &resume } else { "" }
+        );
+        Failure::new(1, "roster_outdated", message, hint)
+    }
+
+    /// Signs the metadata anew whose writers lose the rule `admin` or their key. Otherwise
+    /// clients would refuse it. A failure must not hold up a revocation.
+    async fn sign_orphaned_metadata(&self, client: &SwarmMq, change: &Change) {
+        let [old, new] = [&change.old, &change.new].map(|it| &it.contents.edition);
+        if old.authors.is_subset(&new.authors) {
+            return;
+        }
+        let (key, master) = (self.key.signing_key(), self.key.public());
+        let signed = async {
+            let get = |client: SwarmMq, address| async move {
+                client.admin(AdminRequest::MetadataGet { address }).await
+            };
+            let prefixes = change.lost(Verb::Admin);
+            for (address, response) in for_addresses(client, &prefixes, false, get).await? {
+                let Some(AdminResponse::Metadata(Metadata { version, content })) = response else {
+                    return Err(unexpected());
+                };
+                let [before, after] =
+                    [old, new].map(|it| it.open_metadata(&master, address.as_str(), &content));
+                let (Some(content), None) = (before, after) else { continue };
+                let metadata =
+                    Metadata { version, content: sign_metadata(key, address.as_str(), &content) };
+                match client.admin(AdminRequest::MetadataSet { address, metadata }).await {
+                    Err(Error::Failed { code: Code::Exists | Code::NoSuchAddress, .. }) => {}
+                    stored => _ = stored?,
+                }
+            }
+            Ok(())
+        };
+        if let Err(failure) = signed.await {
+            note(format!(
+                "warning: attributes of SQS queues that this principal has set may become invalid: {}",
+                failure.message
+            ));
+        }
+    }
+}
+
+/// Fails unless the `roster` that a restored cluster is to get has this key for `root`. Otherwise
+/// one of the two is outdated, and a keyring that was revoked would be admitted.
+///
+/// * `or`: what else can be done.
+pub fn check_root(root: PublicKey, roster: &Roster, or: &str) -> Outcomes<()> {
+    if roster.contents.members[ROOT].key == root {
+        return Ok(());
+    }
+    let message = format!(
+        "root's keyring here does not fit roster {}, the latest that counts, so one of them is outdated; nothing was changed",
+        roster.version()
+    );
+    let hint = format!("use the latest keyring of root and the latest {ROSTER_FILE}, {or}");
+    Err(Failure::new(1, "roster_outdated", message, hint))
+}
+
+impl From<RosterError> for Failure {
+    fn from(error: RosterError) -> Self {
+        let message = format!("{error}; nothing was changed");
+        match error {
+            RosterError::Forged => Self::new(
+                4,
+                "forged",
+                message,
+                "a node lies, or the servers are those of another cluster",
+            ),
+            RosterError::Member(..) => Self::usage(message, "see `swarmmq access --help`"),
+            RosterError::Limit(_) | RosterError::TooLarge(_) => Self::new(
+                6,
+                "limit",
+                message,
+                "use fewer rules with shorter prefixes, or remove principals; `swarmmq access keys` shows the old keys that stored messages still need",
+            ),
+        }
+    }
+}
+
+impl Change {
+    /// The senders whose key epoch has ended.
+    pub fn rotated(&self) -> Vec<&str> {
+        let lasts = |id| self.new.contents.epochs.get(&id).is_some_and(|it| it.is_current);
+        let ended = self.old.epochs().filter(|(id, epoch)| epoch.is_current && !lasts(*id));
+        BTreeSet::from_iter(ended.map(|(_, epoch)| epoch.sender.as_str())).into_iter().collect()
+    }
+
+    /// Says what a roster from before a restore has changed. The principals that it brings back may
+    /// have been disabled, and have lost their quotas, so they are disabled.
+    async fn report_resumption(&self, client: &SwarmMq) -> Outcomes<()> {
+        if self.new.version() == self.old.version() + 1 {
+            return Ok(());
+        }
+        let [old, new] = [&self.old, &self.new].map(|it| &it.contents.members);
+        for name in old.keys().filter(|name| !new.contains_key(*name)) {
+            note(format!("{name} is removed again"));
+        }
+        for name in new.keys().filter(|name| !old.contains_key(*name)) {
+            let principal = PrincipalName::parse(name).expect("root was there before");
+            client
+                .admin(AdminRequest::Access(AccessRequest::Enable {
+                    name: principal,
+                    enabled: false,
+                }))
+                .await?;
+            note(format!(
+                "{name} is back, disabled and without quotas\n  next: `swarmmq access quota {name} ...`, `swarmmq access enable {name}`"
+            ));
+        }
+        Ok(())
+    }
+
+    /// The prefixes at which some key of the old roster no longer has this right.
+    fn lost(&self, verb: Verb) -> Vec<Pattern> {
+        let mut lost = BTreeSet::new();
+        for (name, old) in &self.old.contents.members {
+            let new = self.new.contents.members.get(name);
+            let new = new.filter(|new| old.keys().all(|key| new.keys().any(|it| it == key)));
+            let keeps =
+                |it: &Pattern| new.is_some_and(|new| new.rules.allows(verb, Some(it.as_str())));
+            lost.extend(old.rules.prefixes(verb).into_iter().filter(|it| !keeps(it)));
+        }
+        lost.into_iter().collect()
+    }
+
+    /// The number of stored messages in each address that `name` could read, and no longer may with
+    /// the same keys. Some may be sealed with new keys already.
+    pub async fn exposed(&self, client: &SwarmMq, name: &str) -> Outcomes<BTreeMap<Address, u64>> {
+        let Some(old) = self.old.contents.members.get(name) else { return Ok(BTreeMap::new()) };
+        let new = self.new.contents.members.get(name).filter(|new| new.key == old.key);
+        let keeps = |it: &str| new.is_some_and(|new| new.rules.allows(Verb::Consume, Some(it)));
+        let mut prefixes = old.rules.prefixes(Verb::Consume);
+        prefixes.retain(|prefix| !keeps(prefix.as_str()));
+        let count = |client: SwarmMq, address: Address| async move {
+            client.address_info(address.as_str()).await.map(|info| info.messages)
+        };
+        let mut all = for_addresses(client, &prefixes, true, count).await?;
+        all.retain(|address, messages| *messages > 0 && !keeps(address.as_str()));
+        Ok(all)
+    }
+
+    /// Waits until all connected clients seal with the new keys, or for 5 s. Fails unless
+    /// their clients have signed all confirmations.
+    pub async fn confirmations(&self, client: &SwarmMq) -> Outcomes<Confirmations> {
+        let (version, deadline) = (self.new.version(), Instant::now() + CONFIRMATION_TIME_MAX);
+        loop {
+            let request = AdminRequest::Access(AccessRequest::Confirmations { version });
+            let Some(AdminResponse::Confirmations(all)) = client.admin(request).await? else {
+                return Err(unexpected());
+            };
+            if all.unconfirmed.is_empty() || Instant::now() >= deadline {
+                // Another change may have followed.
+                let own = &self.new.contents.edition;
+                let mut latest = own.clone();
+                if all.confirmed.values().any(|it| it.version > version) {
+                    let roster = state(client).await?.roster;
+                    let is_next = roster.master == self.new.master && roster.is_authentic();
+                    latest = Some(roster.contents.edition)
+                        .filter(|it| is_next && it.follows(own))
+                        .unwrap_or(latest);
+                }
+                let is_true = |(key, it): (&_, &WatchKeys)| {
+                    *key == it.holder && latest.is_named_by(it, version) && it.is_authentic()
+                };
+                if !all.confirmed.iter().all(is_true) {
+                    return Err(Failure::new(
+                        4,
+                        "forged",
+                        "a node or a client has forged a confirmation",
+                        "",
+                    ));
+                }
+                return Ok(all);
+            }
+            tokio::time::sleep(CONFIRMATION_PAUSE).await;
+        }
+    }
+}
+
+/// The result of `request` for each address below one of the `prefixes`.
+async fn for_addresses<T: Send + 'static, F: Future<Output = Result<T, Error>> + Send + 'static>(
+    client: &SwarmMq,
+    prefixes: &[Pattern],
+    with_dead_letters: bool,
+    request: impl Fn(SwarmMq, Address) -> F,
+) -> Outcomes<BTreeMap<Address, T>> {
+    let listed = if prefixes.is_empty() { Vec::new() } else { client.list_addresses().await? };
+    let mut addresses = listed.into_iter().map(|(address, _)| address).filter(|address| {
+        prefixes.iter().any(|prefix| prefix.covers(address.as_str()))
+            && (with_dead_letters || !address.is_dead_letter())
+    });
+    let (mut running, mut results) = (JoinSet::new(), BTreeMap::new());
+    loop {
+        for address in addresses.by_ref().take(REQUESTS_MAX - running.len()) {
+            let response = request(client.clone(), address.clone());
+            running.spawn(async move { (address, response.await) });
+        }
+        let Some(ended) = running.join_next().await else { return Ok(results) };
+        match ended.expect("a request does not panic") {
+            (_, Err(Error::Failed { code: Code::NoSuchAddress, .. })) => {}
+            (address, result) => _ = results.insert(address, result?),
+        }
+    }
+}
