@@ -9,6 +9,7 @@ mod support;
 use std::{path::PathBuf, process::ExitCode, time::Duration};
 
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand, error::ErrorKind};
+use swarmmq_definitions::Step;
 
 use crate::{
     commands::{
@@ -17,6 +18,7 @@ use crate::{
         recv, request, restore, route, send, settings, status, top, trace, upgrade,
     },
     support::{
+        definitions::StepContext,
         discover::Target,
         output::{self, Outcomes},
         parse,
@@ -213,15 +215,16 @@ pub fn main() -> ExitCode {
     }
 }
 
-/// Parses a step of `apply`, which has the options of `outer`.
-fn parse_step(outer: &Cli, words: &[String]) -> Outcomes<impl FnOnce() -> Outcomes<u8> + use<>> {
-    let words = ["swarmmq"].into_iter().chain(words.iter().map(String::as_str));
-    let step = Cli::try_parse_from(words).map_err(|error| output::usage_of(&error))?;
-    let mut step = Cli { json: outer.json, target: outer.target.clone(), ..step };
-    if let (Command::Apply(outer), Command::Access(step)) = (&outer.command, &mut step.command) {
-        step.master_key = outer.master_key.clone();
+/// Runs the command that a step of `apply` stands for.
+async fn run_step(step: &Step, context: &StepContext) -> Outcomes<()> {
+    match step {
+        Step::Setting(setting) => settings::run_step(setting, context).await,
+        Step::Address(address, action) => address::run_step(address, action, context).await,
+        Step::Group(address, group, action) => {
+            group::run_step(address, group, action, context).await
+        }
+        Step::Access(name, action) => access::run_step(name, action, context).await,
     }
-    Ok(move || run(&step))
 }
 
 /// Prints help with exit code 0, and usage errors with exit code 2, as JSON after `--json`.
@@ -249,7 +252,7 @@ fn run(cli: &Cli) -> Outcomes<u8> {
         Command::Ui(args) => wait(commands::ui::run(args, target, json)),
         Command::Sqs(args) => wait(commands::sqs::run(args, target, json)),
         Command::Export => wait(apply::export(target, json)),
-        Command::Apply(args) => apply::run(args, target, json, |words| parse_step(cli, words)),
+        Command::Apply(args) => wait(apply::run(args, target, json, run_step)),
         Command::Context(command) => context::run(command, target, json),
         Command::Man { directory } => man::run(Cli::command(), directory, json),
         Command::Address(AddressCommand::Own(command)) => wait(address::run(command, target, json)),

@@ -8,10 +8,15 @@ use serde::Serialize;
 use serde_json::json;
 use swarmmq_admin::{
     address::{AddressInfo, Settings},
+    own_settings::{OwnSettingsChange, SettingNames},
     request::AdminRequest,
     response::AdminResponse,
 };
 use swarmmq_client::{Error, SwarmMq};
+use swarmmq_definitions::{
+    AddressAction,
+    address_settings::{attempts_text, expired_text, names, options},
+};
 use swarmmq_protocol::{
     error::Code,
     id::{Address, ShardId},
@@ -19,16 +24,18 @@ use swarmmq_protocol::{
 };
 
 use crate::support::{
-    address_change::Change,
-    address_settings::{SettingArgs, attempts_text, expired_text, options},
+    address_change::{Change, parse_reset},
+    address_settings::SettingArgs,
     addresses::{
         Removal, SoFar, address, conclude_without, dead_letter_count, info, messages,
         note_wildcard, remove, sendable, wildcards,
     },
     consent::{Consent, Discard},
+    definitions::StepContext,
     discover::{CONNECT_TIME_MAX, Target},
     groups::{Group, group_table},
     output::{Failure, Outcomes, counted, note, print, print_line, table},
+    own_settings::{self, InheritArgs},
     parse,
     reasons::unexpected,
 };
@@ -52,6 +59,8 @@ pub(crate) enum AddressCommand {
         shards: Option<u32>,
         #[command(flatten)]
         settings: SettingArgs,
+        #[command(flatten)]
+        inherit: InheritArgs,
     },
     /// List addresses
     Ls {
@@ -70,6 +79,8 @@ pub(crate) enum AddressCommand {
         address: String,
         #[command(flatten)]
         settings: SettingArgs,
+        #[command(flatten)]
+        inherit: InheritArgs,
         /// Return this setting, such as `lease`, to its default: that of the nearest wildcard that
         /// has it, if any; may be repeated
         #[arg(long, value_name = "SETTING")]
@@ -422,17 +433,25 @@ async fn move_to(
     Ok(())
 }
 
+/// Creates an address. Its `settings` are its own, but for the `inherited` ones.
 async fn create(
     client: &SwarmMq,
     address: &Address,
     order: Order,
-    settings: Settings,
+    settings: &Settings,
+    inherited: SettingNames,
     as_json: bool,
 ) -> Outcomes<()> {
     let request =
         AdminRequest::AddressCreate { address: address.clone(), order, settings: settings.clone() };
     client.admin(request).await?;
-    check_settings(client, address, &settings).await?;
+    check_settings(client, address, settings).await?;
+    let change = OwnSettingsChange {
+        address: address.clone(),
+        own: names(settings).difference(inherited),
+        inherited: SettingNames::default(),
+    };
+    own_settings::record(client, change).await?;
     if address.dead_letter().is_none() {
         note("warning: this name is too long for `.dlq`: failed messages are retried without end");
     }
@@ -442,7 +461,7 @@ async fn create(
     } else {
         print_line(format!(
             "address {address} is ready: order {order}{}",
-            format_settings(&settings)
+            format_settings(settings)
         ));
     }
     Ok(())
@@ -512,9 +531,10 @@ pub(crate) async fn run(command: &AddressCommand, target: &Target, as_json: bool
     let client = target.connect(CONNECT_TIME_MAX).await?;
     let mut code = 0;
     match (command, name) {
-        (AddressCommand::Create { order, shards, settings, .. }, Some(address)) => {
+        (AddressCommand::Create { order, shards, settings, inherit, .. }, Some(address)) => {
             let settings = Settings { shards: *shards, ..settings.settings() };
-            create(&client, &address, *order, settings, as_json).await?;
+            let inherited = inherit.among(names(&settings))?;
+            create(&client, &address, *order, &settings, inherited, as_json).await?;
         }
         (AddressCommand::Info { .. }, Some(address)) => {
             let SoFar { info, silent } = SoFar::of(&client, &address).await?;
@@ -529,22 +549,22 @@ pub(crate) async fn run(command: &AddressCommand, target: &Target, as_json: bool
         (AddressCommand::Move { to, dry_run, .. }, Some(address)) => {
             move_to(&client, &address, to.map(ShardId), *dry_run, as_json).await?;
         }
-        (AddressCommand::Set { settings, reset, future_only, discard, .. }, Some(address)) => {
-            let (given, future_only, discard) = (settings.settings(), *future_only, *discard);
-            Change { given, reset, future_only, discard }.run(&client, &address, as_json).await?;
+        (
+            AddressCommand::Set { settings, inherit, reset, future_only, discard, .. },
+            Some(address),
+        ) => {
+            let given = settings.settings();
+            let change = Change {
+                inherited: inherit.among(names(&given))?,
+                reset: parse_reset(reset, &given)?,
+                given,
+                future_only: *future_only,
+                discard: *discard,
+            };
+            change.run(&client, &address, as_json).await?;
         }
         (AddressCommand::Rm { dry_run, consent, .. }, Some(address)) => {
-            if address.is_wildcard() && !info(&client, &address).await?.groups.is_empty() {
-                let hint = "name each address; `swarmmq group rm` ends an inherited group";
-                return Err(Failure::usage(format!("{address} is a wildcard"), hint));
-            }
-            let dead = dead_letter_count(&client, &address).await?;
-            let target = removed_with(&address, dead);
-            let request =
-                |dry_run| AdminRequest::AddressRemove { address: address.clone(), dry_run };
-            let line = json!({"address": address.as_str(), "dead_letters": dead});
-            let removal = Removal { target, line, dead_letters: dead };
-            remove(&client, as_json, removal, request, (*dry_run, *consent)).await?;
+            remove_address(&client, &address, *dry_run, *consent, as_json).await?;
         }
         (AddressCommand::Purge { lost: true, dry_run, consent, .. }, Some(address)) => {
             purge_lost(&client, &address, (*dry_run, *consent), as_json).await?;
@@ -564,6 +584,58 @@ pub(crate) async fn run(command: &AddressCommand, target: &Target, as_json: bool
     }
     client.close().await;
     Ok(code)
+}
+
+/// Runs a step of `apply`.
+pub(crate) async fn run_step(
+    address: &Address,
+    action: &AddressAction,
+    context: &StepContext,
+) -> Outcomes<()> {
+    let StepContext { client, discard, as_json, .. } = context;
+    let change = |given: &Settings| Change {
+        given: given.clone(),
+        inherited: SettingNames::default(),
+        reset: SettingNames::default(),
+        future_only: false,
+        discard: *discard,
+    };
+    match action {
+        AddressAction::Create { order, settings, inherited } => {
+            let order = order.unwrap_or(Order::Total);
+            create(client, address, order, settings, *inherited, *as_json).await
+        }
+        AddressAction::Set { settings, inherited } => {
+            let change = Change { inherited: *inherited, ..change(settings) };
+            change.run(client, address, *as_json).await
+        }
+        AddressAction::SetWildcard { settings, reset } => {
+            let change = Change { reset: *reset, future_only: true, ..change(settings) };
+            change.run(client, address, *as_json).await
+        }
+        AddressAction::Remove => {
+            remove_address(client, address, false, Consent::GIVEN, *as_json).await
+        }
+    }
+}
+
+async fn remove_address(
+    client: &SwarmMq,
+    address: &Address,
+    dry_run: bool,
+    consent: Consent,
+    as_json: bool,
+) -> Outcomes<()> {
+    if address.is_wildcard() && !info(client, address).await?.groups.is_empty() {
+        let hint = "name each address; `swarmmq group rm` ends an inherited group";
+        return Err(Failure::usage(format!("{address} is a wildcard"), hint));
+    }
+    let dead = dead_letter_count(client, address).await?;
+    let target = removed_with(address, dead);
+    let request = |dry_run| AdminRequest::AddressRemove { address: address.clone(), dry_run };
+    let line = json!({"address": address.as_str(), "dead_letters": dead});
+    let removal = Removal { target, line, dead_letters: dead };
+    remove(client, as_json, removal, request, (dry_run, consent)).await.map(drop)
 }
 
 /// Gives up the messages that no replica has. One request takes only some of them.

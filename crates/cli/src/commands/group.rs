@@ -4,6 +4,7 @@
 use std::time::Duration;
 
 use clap::Subcommand;
+use futures_util::TryStreamExt;
 use serde::Serialize;
 use serde_json::json;
 use swarmmq_admin::{
@@ -13,6 +14,7 @@ use swarmmq_admin::{
     response::AdminResponse,
 };
 use swarmmq_client::{Error, SwarmMq};
+use swarmmq_definitions::{GroupAction, values::expire_after};
 use swarmmq_protocol::{
     error::Code,
     frame::StartAt,
@@ -22,6 +24,7 @@ use swarmmq_protocol::{
 use crate::support::{
     addresses::{self, Removal, SoFar, address, conclude_without, messages, note_wildcard, remove},
     consent::{Consent, Discard},
+    definitions::StepContext,
     discover::{CONNECT_TIME_MAX, Target},
     groups::{
         Group, LifetimeArgs, check_expiry, check_start, check_temporary, group_table, missing,
@@ -29,6 +32,7 @@ use crate::support::{
     },
     output::{Failure, Outcomes, note, print, print_line, table},
     parse,
+    pipeline::pipelined,
     reasons::unexpected,
 };
 
@@ -137,26 +141,44 @@ pub(crate) struct Names {
     group: String,
 }
 
-/// Changes the pause or the limits of a group, and prints what holds afterwards.
 fn lifetime(text: &str) -> Result<Lifetime, String> {
     match parse::retention(text)? {
         Duration::ZERO => Ok(Lifetime::Permanent),
-        _ => crate::support::groups::expire_after(text).map(Lifetime::Idle),
+        _ => expire_after(text).map(Lifetime::Idle),
     }
 }
 
+/// Connects, and does what [`change_controls`] does.
 async fn control(
     target: &Target,
     names: &Names,
     change: ControlChange,
+    discard: Discard,
     as_json: bool,
 ) -> Outcomes<()> {
-    let (address, group) = (address(&names.address)?, name(&names.group)?);
+    let address = address(&names.address)?;
+    let group = name(&names.group)?;
     let client = target.connect(CONNECT_TIME_MAX).await?;
-    client.control_group(address.as_str(), group.as_str(), change).await?;
-    let AddressInfo { groups, shards, .. } = SoFar::of(&client, &address).await?.info;
+    change_controls(&client, &address, &group, change, discard, as_json).await?;
     client.close().await;
-    let found = groups.iter().find(|info| info.name == group);
+    Ok(())
+}
+
+/// Changes the pause, the limits or the lifetime of a group, and prints what holds afterwards.
+async fn change_controls(
+    client: &SwarmMq,
+    address: &Address,
+    group: &GroupName,
+    change: ControlChange,
+    discard: Discard,
+    as_json: bool,
+) -> Outcomes<()> {
+    if let Some(Lifetime::Idle(idle)) = change.lifetime {
+        check_expiry(client, address, group, idle, discard).await?;
+    }
+    client.control_group(address.as_str(), group.as_str(), change).await?;
+    let AddressInfo { groups, shards, .. } = SoFar::of(client, address).await?.info;
+    let found = groups.iter().find(|info| info.name == *group);
     let found = found.ok_or(Error::Failed { code: Code::NoSuchGroup, message: String::new() })?;
     let mut words = found.controls.in_words(parse::now());
     words.extend(change.lifetime.map(|lifetime| match lifetime {
@@ -322,29 +344,53 @@ fn stopped_at(
     }
 }
 
+/// A group to create.
+#[derive(Clone, Copy)]
+struct NewGroup<'a> {
+    address: &'a Address,
+    group: &'a GroupName,
+    start: Option<StartAt>,
+    is_future_only: bool,
+    lifetime: Lifetime,
+}
+
+/// Gives the group of a wildcard to one address below it.
+async fn create_below(client: &SwarmMq, new: NewGroup<'_>, address: Address) -> Outcomes<()> {
+    let NewGroup { address: wildcard, group, start, lifetime, .. } = new;
+    let create = |start| create_noting_backlog(client, (&address, group), start, lifetime);
+    let result = match create(start).await {
+        // Without a start, only another lifetime is refused.
+        Err(error) if error.code() == Code::Exists.text() => create(None).await,
+        result => result,
+    };
+    if let Err(Error::Failed { code: Code::Exists, .. }) = result {
+        note(format!(
+            "{address} keeps its own group {group}, which has another lifetime; if that one ends, the wildcard does not replace it\n  next: `swarmmq group ls {address}`"
+        ));
+        return Ok(());
+    }
+    result.map_err(|error| stopped_at(&address, (wildcard, group), error))
+}
+
 async fn create(
     client: &SwarmMq,
-    (address, group): (&Address, &GroupName),
-    (start, is_future_only): (Option<StartAt>, bool),
-    lifetime: Lifetime,
+    new: NewGroup<'_>,
+    discard: Discard,
     as_json: bool,
 ) -> Outcomes<()> {
-    let own_start = start.filter(|_| !address.is_wildcard());
+    let NewGroup { address, group, start, is_future_only, lifetime } = new;
     let named = std::slice::from_ref(address);
+    check_start(client, address, group, start, discard).await?;
+    let reaches_messages = !(is_future_only && address.is_wildcard());
+    if lifetime == Lifetime::Temporary && start.is_none() && reaches_messages {
+        check_temporary(client, named, discard).await?;
+    }
+    let own_start = start.filter(|_| !address.is_wildcard());
     create_noting_backlog(client, (address, group), own_start, lifetime).await?;
-    for address in client.matching(named).await?.into_iter().filter(|_| !is_future_only) {
-        let create = |start| create_noting_backlog(client, (&address, group), start, lifetime);
-        let result = match create(start).await {
-            // Without a start, only another lifetime is refused.
-            Err(error) if error.code() == Code::Exists.text() => create(None).await,
-            result => result,
-        };
-        match result {
-            Err(Error::Failed { code: Code::Exists, .. }) => note(format!(
-                "{address} keeps its own group {group}, which has another lifetime; if that one ends, the wildcard does not replace it\n  next: `swarmmq group ls {address}`"
-            )),
-            result => result.map_err(|error| stopped_at(&address, (&named[0], group), error))?,
-        }
+    if !is_future_only {
+        let below = client.matching(named).await?.into_iter();
+        let creations = below.map(|address| create_below(client, new, address));
+        pipelined(creations).try_collect::<()>().await?;
     }
     if as_json {
         print(&json!({"address": address.as_str(), "group": group.as_str()}));
@@ -432,19 +478,14 @@ pub(crate) async fn run(command: &GroupCommand, target: &Target, as_json: bool) 
         GroupCommand::Create { address: of, group, from, future_only, lifetime, discard } => {
             let (address, group) = (address(of)?, name(group)?);
             let client = target.connect(CONNECT_TIME_MAX).await?;
-            check_start(&client, &address, &group, *from, *discard).await?;
-            let reaches_messages = !(*future_only && address.is_wildcard());
-            if lifetime.lifetime() == Lifetime::Temporary && from.is_none() && reaches_messages {
-                check_temporary(&client, std::slice::from_ref(&address), *discard).await?;
-            }
-            create(
-                &client,
-                (&address, &group),
-                (*from, *future_only),
-                lifetime.lifetime(),
-                as_json,
-            )
-            .await?;
+            let new = NewGroup {
+                address: &address,
+                group: &group,
+                start: *from,
+                is_future_only: *future_only,
+                lifetime: lifetime.lifetime(),
+            };
+            create(&client, new, *discard, as_json).await?;
             client.close().await;
         }
         GroupCommand::Info { address: of, group } => {
@@ -485,58 +526,93 @@ pub(crate) async fn run(command: &GroupCommand, target: &Target, as_json: bool) 
                 return Err(Failure::usage("--for 0 could mean no pause, or no end", hint));
             }
             let pause_ms = Some(time.map_or(u64::MAX, |time| (time.as_millis() as u64).max(1)));
-            control(target, names, ControlChange { pause_ms, ..Default::default() }, as_json)
-                .await?;
+            let change = ControlChange { pause_ms, ..Default::default() };
+            control(target, names, change, Discard::default(), as_json).await?;
         }
         GroupCommand::Resume(names) => {
-            control(
-                target,
-                names,
-                ControlChange { pause_ms: Some(0), ..Default::default() },
-                as_json,
-            )
-            .await?;
+            let change = ControlChange { pause_ms: Some(0), ..Default::default() };
+            control(target, names, change, Discard::default(), as_json).await?;
         }
         GroupCommand::Set { names, rate, per_key, expire_after, discard } => {
-            if let Some(Lifetime::Idle(idle)) = *expire_after {
-                let (address, group) = (address(&names.address)?, name(&names.group)?);
-                let client = target.connect(CONNECT_TIME_MAX).await?;
-                check_expiry(&client, &address, &group, idle, *discard).await?;
-                client.close().await;
-            }
             let change = ControlChange {
                 pause_ms: None,
                 key_limit: *per_key,
                 rate_limit: *rate,
                 lifetime: *expire_after,
             };
-            control(target, names, change, as_json).await?;
+            control(target, names, change, *discard, as_json).await?;
         }
         GroupCommand::Rm { address: of, group, dry_run, consent } => {
             let (address, group) = (address(of)?, name(group)?);
             let client = target.connect(CONNECT_TIME_MAX).await?;
-            let mut target = format!("group {group} of {address}, with {{}} to receive");
-            if address.is_wildcard() {
-                target += " (the addresses below it keep theirs)";
-            }
-            let mut what = json!({"address": address.as_str(), "group": group.as_str()});
-            if let delayed @ 1.. = addresses::info(&client, &address).await?.delayed {
-                target += &format!(" and {delayed} not due yet");
-                what["delayed"] = delayed.into();
-            }
-            let request = |dry_run| AdminRequest::GroupRemove {
-                address: address.clone(),
-                group: group.clone(),
-                dry_run,
-            };
-            let removal = Removal { target, line: what, dead_letters: 0 };
-            let waited = remove(&client, as_json, removal, request, (*dry_run, *consent)).await?;
-            if waited > 0 && !dry_run {
-                note_if_last(&client, &address).await;
-            }
-            note_if_wildcard(&address, &group);
+            remove_group(&client, &address, &group, *dry_run, *consent, as_json).await?;
             client.close().await;
         }
     }
     Ok(0)
+}
+
+async fn remove_group(
+    client: &SwarmMq,
+    address: &Address,
+    group: &GroupName,
+    dry_run: bool,
+    consent: Consent,
+    as_json: bool,
+) -> Outcomes<()> {
+    let mut target = format!("group {group} of {address}, with {{}} to receive");
+    if address.is_wildcard() {
+        target += " (the addresses below it keep theirs)";
+    }
+    let mut what = json!({"address": address.as_str(), "group": group.as_str()});
+    if let delayed @ 1.. = addresses::info(client, address).await?.delayed {
+        target += &format!(" and {delayed} not due yet");
+        what["delayed"] = delayed.into();
+    }
+    let request = |dry_run| AdminRequest::GroupRemove {
+        address: address.clone(),
+        group: group.clone(),
+        dry_run,
+    };
+    let removal = Removal { target, line: what, dead_letters: 0 };
+    let waited = remove(client, as_json, removal, request, (dry_run, consent)).await?;
+    if waited > 0 && !dry_run {
+        note_if_last(client, address).await;
+    }
+    note_if_wildcard(address, group);
+    Ok(())
+}
+
+/// Runs a step of `apply`.
+pub(crate) async fn run_step(
+    address: &Address,
+    group: &GroupName,
+    action: &GroupAction,
+    context: &StepContext,
+) -> Outcomes<()> {
+    let StepContext { client, discard, as_json, .. } = context;
+    match action {
+        GroupAction::Create { from, expire_after, future_only } => {
+            let new = NewGroup {
+                address,
+                group,
+                start: from.as_ref().map(|from| from.at),
+                is_future_only: *future_only,
+                lifetime: expire_after.map_or(Lifetime::Permanent, Lifetime::Idle),
+            };
+            match create(client, new, *discard, *as_json).await {
+                // A consumer has created it since the plan. Its lifetime must still fit.
+                Err(failure) if failure.code == Code::Exists.text() => {
+                    create(client, NewGroup { start: None, ..new }, *discard, *as_json).await
+                }
+                result => result,
+            }
+        }
+        GroupAction::Set(change) => {
+            change_controls(client, address, group, *change, *discard, *as_json).await
+        }
+        GroupAction::Remove => {
+            remove_group(client, address, group, false, Consent::GIVEN, *as_json).await
+        }
+    }
 }

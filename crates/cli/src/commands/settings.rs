@@ -10,10 +10,12 @@ use swarmmq_admin::{
     trial::{TrialPlan, TrialView, Verdict},
 };
 use swarmmq_client::{AdminRequest, SwarmMq};
+use swarmmq_definitions::cluster_settings::{deletion, keeps_less};
 use tokio::time::Instant;
 
 use crate::support::{
     consent::Consent,
+    definitions::StepContext,
     discover::{CONNECT_TIME_MAX, Target},
     history::{History, SourceArgs, SpanArgs, printer::Printer},
     output::{Failure, Outcomes, note, print, print_line},
@@ -145,6 +147,12 @@ pub(crate) async fn run(command: &SettingsCommand, target: &Target, as_json: boo
     Ok(0)
 }
 
+/// Runs a step of `apply`.
+pub(crate) async fn run_step(setting: &Setting, context: &StepContext) -> Outcomes<()> {
+    let args = ChangeArgs { dry_run: false, consent: Consent::GIVEN };
+    set(&context.client, setting, args, context.as_json).await
+}
+
 fn nothing_tried() -> Failure {
     no_trial("there has been no trial", "`swarmmq settings set NAME=VALUE --try 10m` begins one")
 }
@@ -207,7 +215,7 @@ async fn get(declared: &Declaration, client: &SwarmMq, as_json: bool) -> Outcome
 async fn set(client: &SwarmMq, setting: &Setting, args: ChangeArgs, as_json: bool) -> Outcomes<()> {
     let (name, value) = (setting.name().to_owned(), setting.value());
     let old = value_of(client, &name).await?;
-    let deletes = Setting::parse(&name, &old).is_ok_and(|old| settings::keeps_less(setting, &old));
+    let deletes = Setting::parse(&name, &old).is_ok_and(|old| keeps_less(setting, &old));
     if args.dry_run {
         client
             .admin(AdminRequest::SettingCheck { name: name.clone(), value: value.clone() })
@@ -221,7 +229,7 @@ async fn set(client: &SwarmMq, setting: &Setting, args: ChangeArgs, as_json: boo
         }
         return Ok(());
     }
-    if let Some(deletion) = settings::deletion(setting, &old) {
+    if let Some(deletion) = deletion(setting, &old) {
         args.consent.confirm(deletion).await?;
     }
     let request = AdminRequest::SettingSet { name: name.clone(), value: value.clone() };

@@ -2,21 +2,27 @@
 
 use std::collections::BTreeMap;
 
+use futures_util::TryStreamExt;
 use serde_json::json;
 use swarmmq_admin::{
-    address::Settings,
+    address::{AddressInfo, Settings},
     loss::{self, Cause},
+    own_settings::{OwnSettingsChange, SETTING_NAMES, SettingNames},
     request::AdminRequest,
 };
 use swarmmq_client::{Code, SwarmMq};
+use swarmmq_definitions::{
+    address_settings::{names, options, parsed},
+    wildcards_above,
+};
 use swarmmq_protocol::id::Address;
 
 use super::{
-    address_settings::{options, parsed},
-    addresses::{SoFar, info, messages, wildcards},
+    addresses::{SoFar, info, messages},
     consent::Discard,
     output::{Failure, Outcomes, counted, print, print_line},
-    parse,
+    own_settings, parse,
+    pipeline::pipelined,
 };
 
 /// Values of settings by the names of their options.
@@ -31,45 +37,39 @@ fn settings(values: Values) -> Settings {
 }
 
 /// What the command is to do.
-pub(crate) struct Change<'a> {
+pub(crate) struct Change {
     pub(crate) given: Settings,
-    /// Names of the settings that return to their defaults.
-    pub(crate) reset: &'a [String],
+    /// Those of `given` that do not become the address's own.
+    pub(crate) inherited: SettingNames,
+    /// The settings that return to their defaults.
+    pub(crate) reset: SettingNames,
     pub(crate) future_only: bool,
     pub(crate) discard: Discard,
 }
 
-impl Change<'_> {
+/// Parses the values of `--reset`, which must not be `given` too.
+pub(crate) fn parse_reset(reset: &[String], given: &Settings) -> Outcomes<SettingNames> {
+    let possible = SettingNames::ALL.difference(names(given));
+    if let Some(name) = reset.iter().find(|name| !possible.contains(name)) {
+        let hint =
+            format!("reset one of these that is not given too: {}", SETTING_NAMES.join(", "));
+        return Err(Failure::usage(format!("cannot reset {name}"), hint));
+    }
+    Ok(SettingNames::of(reset.iter().map(String::as_str)))
+}
+
+impl Change {
     pub(crate) async fn run(
         &self,
         client: &SwarmMq,
         address: &Address,
         as_json: bool,
     ) -> Outcomes<()> {
-        let given = values(&self.given);
-        let is_known =
-            |name: &&String| NAMES.contains(&name.as_str()) && !given.contains_key(name.as_str());
-        if let Some(name) = self.reset.iter().find(|name| !is_known(name)) {
-            let hint = format!("reset one of these that is not given too: {}", NAMES.join(", "));
-            return Err(Failure::usage(format!("cannot reset {name}"), hint));
-        }
         let (count, below) = if address.is_wildcard() {
             let count = self.set_below(client, address).await?;
             (count, format!(" for new addresses, and in {count} of those that exist"))
-        } else if self.future_only {
-            return Err(Failure::usage(
-                "--future-only needs a wildcard",
-                "name one, like 'shop.>'",
-            ));
         } else {
-            let mut all = given;
-            if !self.reset.is_empty() {
-                let defaults = values(&SoFar::of(client, address).await?.info.defaults);
-                all.extend(defaults.into_iter().filter(|(name, _)| self.resets(name)));
-            }
-            let settings = settings(all);
-            check_losses(client, address, &settings, self.discard).await?;
-            client.admin(AdminRequest::AddressSet { address: address.clone(), settings }).await?;
+            self.set_one(client, address).await?;
             (1, String::new())
         };
         match as_json {
@@ -82,81 +82,100 @@ impl Change<'_> {
         Ok(())
     }
 
-    fn resets(&self, name: &str) -> bool {
-        self.reset.iter().any(|it| it == name)
+    async fn set_one(&self, client: &SwarmMq, address: &Address) -> Outcomes<()> {
+        if self.future_only {
+            return Err(Failure::usage(
+                "--future-only needs a wildcard",
+                "name one, like 'shop.>'",
+            ));
+        }
+        let mut all = values(&self.given);
+        if !self.reset.is_empty() {
+            let defaults = values(&SoFar::of(client, address).await?.info.defaults);
+            all.extend(defaults.into_iter().filter(|(name, _)| self.reset.contains(name)));
+        }
+        let settings = settings(all);
+        check_losses(client, address, &settings, self.discard).await?;
+        client.admin(AdminRequest::AddressSet { address: address.clone(), settings }).await?;
+        let change = OwnSettingsChange {
+            address: address.clone(),
+            own: names(&self.given).difference(self.inherited),
+            inherited: self.inherited.union(self.reset),
+        };
+        own_settings::record(client, change).await
     }
 
-    /// Changes a wildcard, and the addresses that have their defaults from it. Returns how many of
-    /// these have changed. The wildcard comes last, so that a repetition still knows who follows
-    /// it.
+    /// Changes a wildcard, and the addresses that inherit from it. Returns how many of these have
+    /// changed. The wildcard comes last, so that a repetition still knows which ones follow it.
     async fn set_below(&self, client: &SwarmMq, wildcard: &Address) -> Outcomes<u64> {
-        check_right(client, wildcard).await?;
-        let mut presets = BTreeMap::new();
-        for other in wildcards(client).await? {
-            presets.insert(other.clone(), SoFar::of(client, &other).await?.info);
+        if !self.inherited.is_empty() {
+            return Err(Failure::usage("--inherit is not for a wildcard", "omit it"));
         }
-        let old = presets.remove(wildcard);
-        let (mut own, mut wider) =
-            old.map(|it| (values(&it.settings), values(&it.defaults))).unwrap_or_default();
-        wider.retain(|name, _| self.resets(name) && own.remove(name).is_some());
-        own.extend(values(&self.given));
-        wider.extend(values(&self.given));
-        presets.retain(|other, _| other.as_str().len() > wildcard.as_str().len());
-        let mut changes = Vec::new();
-        for address in self.below(client, wildcard).await? {
-            let Some(info) = if_there(SoFar::of(client, &address).await)?.map(|it| it.info) else {
-                continue;
-            };
-            let (has, defaults, mut all) =
-                (values(&info.settings), values(&info.defaults), wider.clone());
-            all.retain(|name, value| has[name] == defaults[name] && has[name] != *value);
-            for (_, nearer) in presets.iter().filter(|(it, _)| it.matches(&address)) {
-                values(&nearer.settings).keys().for_each(|name| _ = all.remove(name));
-            }
-            if !all.is_empty() {
-                let old = settings(all.keys().map(|name| (*name, has[name].clone())).collect());
-                let new = settings(all);
-                check_losses(client, &address, &new, self.discard).await?;
-                changes.push(Follower { address, old, new });
-            }
+        check_right(client, wildcard).await?;
+        // All settings of the wildcard afterwards, and the defaults that change below it.
+        let mut preset = Values::new();
+        let mut defaults = Values::new();
+        if let Some(SoFar { info, .. }) = if_there(SoFar::of(client, wildcard).await)? {
+            preset = values(&info.settings);
+            defaults = values(&info.defaults);
+        }
+        defaults.retain(|name, _| self.reset.contains(name) && preset.contains_key(name));
+        preset.retain(|name, _| !self.reset.contains(name));
+        preset.extend(values(&self.given));
+        defaults.extend(values(&self.given));
+        let followers = match self.future_only {
+            true => Vec::new(),
+            false => followers(client, wildcard, &defaults).await?,
+        };
+        for Follower { address, new, .. } in &followers {
+            check_losses(client, address, new, self.discard).await?;
         }
         let mut count = 0;
-        for (done, Follower { address, new, .. }) in changes.iter().enumerate() {
+        for (done, Follower { address, new, .. }) in followers.iter().enumerate() {
             match set(client, address, new).await {
                 Ok(is_there) => count += u64::from(is_there),
-                Err(failure) => return Err(undo(client, &changes[..done], address, failure).await),
+                Err(failure) => {
+                    return Err(undo(client, &followers[..done], address, failure).await);
+                }
             }
         }
-        let set = AdminRequest::WildcardSet { address: wildcard.clone(), settings: settings(own) };
+        let set =
+            AdminRequest::WildcardSet { address: wildcard.clone(), settings: settings(preset) };
         match client.admin(set).await {
             Ok(_) => Ok(count),
-            Err(error) => Err(undo(client, &changes, wildcard, error.into()).await),
+            Err(error) => Err(undo(client, &followers, wildcard, error.into()).await),
         }
-    }
-
-    async fn below(&self, client: &SwarmMq, wildcard: &Address) -> Outcomes<Vec<Address>> {
-        if self.future_only {
-            return Ok(Vec::new());
-        }
-        Ok(client.matching(std::slice::from_ref(wildcard)).await?.into_iter().collect())
     }
 }
 
-/// The options of the settings.
-const NAMES: [&str; 12] = [
-    "min-age",
-    "attempts",
-    "lease",
-    "backlog-bytes",
-    "dedup-window",
-    "delay",
-    "max-age",
-    "expired",
-    "backoff",
-    "backoff-max",
-    "expire-after",
-    "message-bytes",
-];
+/// The addresses that change if `wildcard` gives them these `defaults`. A setting stays if the
+/// address has set it itself, or has it from a nearer wildcard.
+async fn followers(
+    client: &SwarmMq,
+    wildcard: &Address,
+    defaults: &Values,
+) -> Outcomes<Vec<Follower>> {
+    let own = own_settings::below(client, wildcard).await?.unwrap_or_default();
+    let listed = client.list_below(wildcard).await?.into_iter().map(|(address, _)| address);
+    let below = listed.filter(|address| address != wildcard && !address.is_dead_letter());
+    let requests = below.map(|address| async move { if_there(SoFar::of(client, &address).await) });
+    let described: Vec<Option<SoFar>> = pipelined(requests).try_collect().await?;
+    let infos = described.into_iter().flatten().map(|so_far| so_far.info);
+    let (nearer, addresses): (Vec<AddressInfo>, Vec<AddressInfo>) =
+        infos.partition(|info| info.address.is_wildcard());
+    let nearer = BTreeMap::from_iter(
+        nearer.iter().map(|info| (info.address.as_str(), names(&info.settings))),
+    );
+    let mut followers = Vec::new();
+    for info in addresses {
+        let mut kept = own.get(&info.address).copied().unwrap_or_default();
+        for above in wildcards_above(&info.address) {
+            kept = kept.union(nearer.get(above.as_str()).copied().unwrap_or_default());
+        }
+        followers.extend(Follower::of(info, defaults, kept));
+    }
+    Ok(followers)
+}
 
 /// `None`: the address was removed meanwhile.
 fn if_there<T>(result: Outcomes<T>) -> Outcomes<Option<T>> {
@@ -171,6 +190,23 @@ struct Follower {
     address: Address,
     old: Settings,
     new: Settings,
+}
+
+impl Follower {
+    /// `None`: none of the new `defaults` changes the address, which has `kept` anyway.
+    fn of(info: AddressInfo, defaults: &Values, kept: SettingNames) -> Option<Self> {
+        let old_defaults = values(&info.defaults);
+        let mut old = values(&info.settings);
+        old.retain(|name, value| {
+            let inherits = !kept.contains(name) && *value == old_defaults[name];
+            inherits && defaults.get(name).is_some_and(|default| default != value)
+        });
+        if old.is_empty() {
+            return None;
+        }
+        let new = old.keys().map(|name| (*name, defaults[name].clone())).collect();
+        Some(Self { address: info.address, old: settings(old), new: settings(new) })
+    }
 }
 
 /// Fails unless the principal administers all that `wildcard` stands for. The dry run of a removal

@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use clap::Args;
-use swarmmq_admin::address::{Settings, UNLIMITED_ATTEMPTS};
-use swarmmq_protocol::{limits::LEASE_TOTAL_LIMIT, time::format_duration};
+use swarmmq_admin::address::Settings;
+use swarmmq_definitions::address_settings::{attempts, expired_text, lease};
 
 use super::parse;
 
@@ -52,30 +52,6 @@ pub(crate) struct SettingArgs {
     message_bytes: Option<u64>,
 }
 
-fn attempts(text: &str) -> Result<u32, &'static str> {
-    let number = if text == "unlimited" { Some(UNLIMITED_ATTEMPTS) } else { text.parse().ok() };
-    number.filter(|it| *it > 0).ok_or("give a number from 1, or `unlimited`")
-}
-
-pub(crate) fn attempts_text(attempts: u32) -> String {
-    if attempts == UNLIMITED_ATTEMPTS { "unlimited".to_owned() } else { attempts.to_string() }
-}
-
-pub(crate) fn expired_text(dead_letters: bool) -> &'static str {
-    if dead_letters { "dead-letter" } else { "drop" }
-}
-
-fn lease(text: &str) -> Result<Duration, String> {
-    let lease = parse::duration(text)?;
-    if lease.is_zero() || lease > LEASE_TOTAL_LIMIT {
-        return Err(format!(
-            "a lease must be longer than 0 and at most {} s",
-            LEASE_TOTAL_LIMIT.as_secs()
-        ));
-    }
-    Ok(lease)
-}
-
 impl SettingArgs {
     pub(crate) fn settings(&self) -> Settings {
         Settings {
@@ -94,42 +70,4 @@ impl SettingArgs {
             shards: None,
         }
     }
-}
-
-/// The settings that options with these names and values give. `Err`: what is wrong with them.
-pub(crate) fn parsed<'a>(
-    options: impl IntoIterator<Item = (&'a str, String)>,
-) -> Result<Settings, clap::Error> {
-    #[derive(clap::Parser)]
-    #[command(no_binary_name = true)]
-    struct Options {
-        #[command(flatten)]
-        settings: SettingArgs,
-    }
-    let words = options.into_iter().map(|(name, value)| format!("--{name}={value}"));
-    <Options as clap::Parser>::try_parse_from(words).map(|it| it.settings.settings())
-}
-
-/// Name and value of the option for each given setting. Parsing them gives the same settings.
-pub(crate) fn options(settings: &Settings) -> Vec<(&'static str, String)> {
-    let bytes = |bytes: u64| {
-        let units = [(30, "GiB"), (20, "MiB"), (10, "KiB")];
-        let whole = units.into_iter().find(|(shift, _)| bytes.trailing_zeros() >= *shift);
-        whole.map_or(bytes.to_string(), |(shift, unit)| format!("{}{unit}", bytes >> shift))
-    };
-    let all = [
-        ("min-age", settings.min_age.map(format_duration)),
-        ("attempts", settings.attempts_max.map(attempts_text)),
-        ("lease", settings.lease.map(format_duration)),
-        ("backlog-bytes", settings.backlog_bytes_max.map(bytes)),
-        ("dedup-window", settings.dedup_window.map(format_duration)),
-        ("delay", settings.delay.map(format_duration)),
-        ("max-age", settings.max_age.map(format_duration)),
-        ("expired", settings.dead_letters_expired.map(|it| expired_text(it).to_owned())),
-        ("backoff", settings.backoff_first.map(format_duration)),
-        ("backoff-max", settings.backoff_max.map(format_duration)),
-        ("expire-after", settings.expire_after.map(format_duration)),
-        ("message-bytes", settings.message_bytes_max.map(bytes)),
-    ];
-    all.into_iter().filter_map(|(name, value)| Some((name, value?))).collect()
 }

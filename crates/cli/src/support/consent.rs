@@ -7,7 +7,7 @@ use clap::Args;
 use super::output::{Failure, Outcomes, note};
 
 /// The option of every command that deletes.
-#[derive(Args, Clone, Copy, Debug)]
+#[derive(Args, Clone, Copy, Debug, Default)]
 pub(crate) struct Consent {
     /// Delete without asking; without a terminal, nothing is deleted unless this is given
     #[arg(long, short = 'y')]
@@ -15,6 +15,9 @@ pub(crate) struct Consent {
 }
 
 impl Consent {
+    /// For the steps of a plan that the user has agreed to.
+    pub(crate) const GIVEN: Self = Self { yes: true };
+
     /// Whether [`Consent::confirm`] will ask or refuse, so that the caller has to count first.
     pub(crate) fn is_needed(self) -> bool {
         !self.yes
@@ -56,7 +59,7 @@ impl Consent {
 }
 
 /// The options of commands that have another purpose, but can delete messages.
-#[derive(Args, Clone, Copy, Debug)]
+#[derive(Args, Clone, Copy, Debug, Default)]
 pub(crate) struct Discard {
     /// Allow this command to delete messages, or to skip unread ones
     #[arg(long)]
@@ -66,6 +69,11 @@ pub(crate) struct Discard {
 }
 
 impl Discard {
+    /// For the steps of a plan that the user has agreed to, with or without `--discard`.
+    pub(crate) fn agreed(discard: bool) -> Self {
+        Self { discard, consent: Consent::GIVEN }
+    }
+
     /// Fails unless the user allows `action`, and says what it is.
     pub(crate) async fn allow(self, action: String) -> Outcomes<()> {
         if !self.discard {

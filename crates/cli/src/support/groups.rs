@@ -11,6 +11,7 @@ use swarmmq_admin::{
     response::AdminResponse,
 };
 use swarmmq_client::{Error, SwarmMq};
+use swarmmq_definitions::values::expire_after;
 pub(crate) use swarmmq_operate::addresses::group_name as name;
 use swarmmq_protocol::{
     error::Code,
@@ -150,9 +151,6 @@ fn stall(address: &str, name: &str, lag: u64, first_missing: Option<WallTime>) -
         ),
     ))
 }
-
-/// Shortest `--expire-after`.
-const EXPIRE_AFTER_MIN: Duration = Duration::from_secs(1);
 
 /// When a new group is removed automatically.
 #[derive(Args, Clone, Debug)]
@@ -400,18 +398,6 @@ pub(crate) async fn note_unread(client: &SwarmMq, of: &str, selected: u64) -> Ou
         note(format!("this takes up to {unread} from group {} of {queue}, unread", group.name));
     }
     Ok(())
-}
-
-/// Parses `--expire-after`.
-pub(crate) fn expire_after(text: &str) -> Result<Duration, String> {
-    let idle = parse::retention(text)?;
-    if idle < EXPIRE_AFTER_MIN {
-        return Err(format!(
-            "the shortest time is {} s; or use --temporary",
-            EXPIRE_AFTER_MIN.as_secs()
-        ));
-    }
-    Ok(idle)
 }
 
 /// Fails if the first group of an address would begin behind stored messages, unless the user

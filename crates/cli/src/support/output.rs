@@ -1,6 +1,7 @@
 //! Prints results as text or JSON, and failures with their cause and the next step.
 
 use std::{
+    cell::RefCell,
     io::{self, Write},
     process::ExitCode,
     sync::OnceLock,
@@ -13,11 +14,50 @@ use rustix::{
 use serde::Serialize;
 pub(crate) use swarmmq_admin::group::counted;
 pub(crate) use swarmmq_operate::failure::{Failure, Outcomes};
-use swarmmq_operate::notes::draw;
-pub(crate) use swarmmq_operate::notes::note;
+use swarmmq_operate::notes::{self, draw};
 
 /// The first error of a write to standard output, other than a closed pipe.
 static WRITE_ERROR: OnceLock<Errno> = OnceLock::new();
+
+tokio::task_local! {
+    /// What the future within [`hold_back`] has printed so far.
+    static HELD_BACK: RefCell<Vec<Line>>;
+}
+
+/// A line for standard output, or for standard error.
+enum Line {
+    Result(String),
+    Note(String),
+}
+
+/// Lines that are yet to be printed.
+#[must_use]
+pub(crate) struct HeldBack(Vec<Line>);
+
+impl HeldBack {
+    pub(crate) fn print(self) {
+        for line in self.0 {
+            match line {
+                Line::Result(text) => print_line(text),
+                Line::Note(text) => note(text),
+            }
+        }
+    }
+}
+
+/// Runs `work`, and keeps what it prints. So the lines of concurrent commands do not mix.
+pub(crate) async fn hold_back<T>(work: impl Future<Output = T>) -> (T, HeldBack) {
+    let collecting = async {
+        let result = work.await;
+        (result, HeldBack(HELD_BACK.with(RefCell::take)))
+    };
+    HELD_BACK.scope(RefCell::default(), collecting).await
+}
+
+/// Keeps a line if the caller runs within [`hold_back`], and returns whether it does.
+fn is_held_back(line: impl FnOnce() -> Line) -> bool {
+    HELD_BACK.try_with(|lines| lines.borrow_mut().push(line())).is_ok()
+}
 
 #[derive(Serialize)]
 struct ErrorLine<'a> {
@@ -91,11 +131,21 @@ pub(crate) fn print(value: &impl Serialize) {
 
 /// Prints a line of text to standard output. An error becomes the [`write_failure`].
 pub(crate) fn print_line(line: impl AsRef<str>) {
+    if is_held_back(|| Line::Result(line.as_ref().to_owned())) {
+        return;
+    }
     draw("");
     if let Err(error) = writeln!(io::stdout().lock(), "{}", line.as_ref())
         && error.kind() != io::ErrorKind::BrokenPipe
     {
         WRITE_ERROR.get_or_init(|| Errno::from_io_error(&error).unwrap_or(Errno::IO));
+    }
+}
+
+/// Prints a line about progress or problems to standard error.
+pub(crate) fn note(line: impl AsRef<str>) {
+    if !is_held_back(|| Line::Note(line.as_ref().to_owned())) {
+        notes::note(line);
     }
 }
 

@@ -6,11 +6,10 @@ use std::{ops::Range, time::Duration};
 use swarmmq_protocol::{
     frame::StartAt,
     id::Zone,
-    order::Order,
-    size::parse_size,
     time::{WallTime, parse_duration, parse_rfc3339},
 };
 
+pub(crate) use swarmmq_definitions::values::{bytes, duration, order, retention};
 pub(crate) use swarmmq_operate::time::{age, now};
 pub(crate) use swarmmq_protocol::time::rfc3339;
 
@@ -21,22 +20,6 @@ const EPOCH_SECONDS: Range<f64> = 1e9..1e10;
 const SECONDS_AGO_MAX: f64 = 1e7;
 /// How far the clock of the user may be ahead of this machine's.
 const AHEAD_MAX: Duration = Duration::from_secs(60);
-
-/// Parses a time to wait or to work: `1.5s`, `200ms`, `2m`, `1h`, `7d`, or a number of seconds.
-pub(crate) fn duration(text: &str) -> Result<Duration, String> {
-    let seconds = || text.parse::<f64>().ok().and_then(|_| parse_duration(&format!("{text}s")));
-    parse_duration(text)
-        .or_else(seconds)
-        .ok_or_else(|| format!("{text:?} is not a duration; examples: 200ms, 30s, 10min, 1h, 7d"))
-}
-
-/// Parses a time after which something is deleted. It needs its unit.
-pub(crate) fn retention(text: &str) -> Result<Duration, String> {
-    duration(text)?;
-    parse_duration(text).ok_or_else(|| {
-        format!("{text:?} needs a unit, such as {text}d for days or {text}h for hours")
-    })
-}
 
 /// Parses a [`retention`] of backups or keys, where `6m` may mean six months.
 pub(crate) fn long_retention(text: &str) -> Result<Duration, String> {
@@ -64,12 +47,6 @@ pub(crate) fn time_span(span: Duration) -> String {
 /// The [`age`] of a moment, by the clock of this machine.
 pub(crate) fn ago(time: WallTime) -> String {
     format!("{} ago", age(now().since(time)))
-}
-
-/// Parses `1024`, `1KiB` or `8MiB`. Plain numbers are bytes.
-pub(crate) fn bytes(text: &str) -> Result<u64, String> {
-    parse_size(text)
-        .ok_or_else(|| format!("{text:?} is not a size; examples: 1024, 16KiB, 8MiB, 2GiB"))
 }
 
 /// Parses a shell command. An empty one, usually from an unset variable, would acknowledge every
@@ -109,12 +86,6 @@ pub(crate) fn is_text(bytes: &[u8]) -> bool {
 /// A priority.
 pub(crate) fn priority(text: &str) -> Result<swarmmq_client::Priority, &'static str> {
     swarmmq_client::Priority::parse(text).ok_or("a priority is high, normal or low")
-}
-
-/// Parses `total`, `key` or `none`.
-pub(crate) fn order(text: &str) -> Result<Order, String> {
-    Order::parse(text)
-        .ok_or_else(|| format!("{text:?} is not an order; orders are total, key, none"))
 }
 
 /// Parses `start`, `end`, or a [`time`] that is not in the future, where it would mean `end`.

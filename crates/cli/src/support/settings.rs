@@ -7,13 +7,15 @@ use clap::builder::{PossibleValue, TypedValueParser};
 use swarmmq_admin::{
     history::{time_text, trial_text},
     json::Json,
-    settings::{DECLARATIONS, Declaration, Setting, SettingError},
+    settings::{DECLARATIONS, Declaration, Setting},
     trial::{SettingsReport, Trial, TrialPlan, TrialView},
 };
 use swarmmq_client::{AdminRequest, AdminResponse, Error, SwarmMq};
+use swarmmq_definitions::cluster_settings;
 use swarmmq_protocol::error::Code;
 
 use super::{
+    definitions::file_failure,
     output::{Failure, Outcomes, note, print_line},
     random::random,
     reasons::unexpected,
@@ -56,30 +58,7 @@ pub(crate) fn parsed(text: &str) -> Outcomes<Setting> {
     let (name, value) = text.split_once('=').ok_or_else(|| {
         Failure::usage(format!("{text:?} is not NAME=VALUE"), "`swarmmq settings ls` has examples")
     })?;
-    declared(name)?;
-    Setting::parse(name, value).map_err(|error: SettingError| {
-        Failure::usage(format!("{name}: {error}"), format!("`swarmmq settings get {name}`"))
-    })
-}
-
-/// Whether the nodes delete earlier with `new` than with `old`.
-pub(crate) fn keeps_less(new: &Setting, old: &Setting) -> bool {
-    let kept = |setting: &Setting| match setting {
-        Setting::HistoryAge(time) | Setting::KeepLog(time) | Setting::ClockGrace(time) => {
-            Some(time.as_millis())
-        }
-        Setting::HistoryBytes(bytes) => Some((*bytes).into()),
-        _ => None,
-    };
-    kept(new) < kept(old)
-}
-
-/// What a change from the value `old` to `new` deletes, in the words of a question for consent.
-pub(crate) fn deletion(new: &Setting, old: &str) -> Option<String> {
-    let old = Setting::parse(new.name(), old).ok()?;
-    // The grace time is no record, and shortening it deletes nothing by itself.
-    let deletes = keeps_less(new, &old) && !matches!(new, Setting::ClockGrace(_));
-    deletes.then(|| format!("delete the oldest records that exceed {new}"))
+    cluster_settings::parsed(name, value).map_err(file_failure)
 }
 
 /// Names and values of all settings. Afterwards the node of `client` knows every earlier change.

@@ -73,6 +73,28 @@ fn exported_definitions_make_another_cluster_equal() {
 }
 
 #[test]
+fn a_long_plan_prints_address_by_address_and_is_applied_whole() {
+    let dev = Dev::up();
+    let names = Vec::from_iter((100..200).map(|number| format!("q{number}")));
+    let table = |name| format!("addresses.{name} = {{ attempts = 3, groups.g.rate = 5 }}\n");
+    fs::write(dev.path("all.toml"), String::from_iter(names.iter().map(table))).unwrap();
+
+    let applied = dev.run(&["apply", "all.toml", "--json"]);
+
+    crate::cluster::ok(&applied);
+    let lines = String::from_utf8(applied.stdout).unwrap();
+    let address = |line| {
+        let result: serde_json::Value = serde_json::from_str(line).unwrap();
+        result["address"].as_str().map(str::to_owned)
+    };
+    // Each address is created. Then each gets its group, and that its rate.
+    let group_steps = names.iter().flat_map(|name| [name, name]);
+    let expected = Vec::from_iter(names.iter().chain(group_steps).cloned());
+    assert_eq!(Vec::from_iter(lines.lines().filter_map(address)), expected);
+    run(&dev, "apply all.toml --check --prune");
+}
+
+#[test]
 fn the_export_of_a_local_cluster_opens_no_other_cluster() {
     let dev = Dev::up();
     run(&dev, "address create a");

@@ -84,6 +84,41 @@ fn addresses_take_the_settings_of_their_nearest_wildcard_until_those_are_lifted(
 }
 
 #[test]
+fn a_setting_that_an_address_has_set_itself_stays_although_its_wildcard_had_the_same() {
+    let dev = Dev::up();
+    let all = ["j.created", "j.set", "j.filed", "j.reset", "j.given", "j.new"];
+    let attempts = || {
+        let exported = run(&dev, "export");
+        Value::from_iter(all.map(|name| exported["addresses"][name]["attempts"].clone()))
+    };
+    let apply = |text: &str| {
+        std::fs::write(dev.path("all.toml"), text).unwrap();
+        run(&dev, "apply all.toml");
+        run(&dev, "apply all.toml --check");
+    };
+    apply("addresses = { 'j.>'.attempts = 2, 'j.filed'.attempts = 2, 'j.new' = {}, 'j.set' = {} }");
+    for line in [
+        "address create j.created --attempts 2",
+        "address set j.set --attempts 2",
+        "address create j.reset --attempts 2",
+        "address set j.reset --reset attempts",
+        "address create j.given --attempts 2 --lease 1m --inherit=attempts",
+    ] {
+        run(&dev, line);
+    }
+    dev.crash_and_start();
+
+    assert_eq!(run(&dev, "address set j.> --attempts 6")["changed"], 3);
+    assert_eq!(attempts(), json!([2, 2, 2, 6, 6, 6]));
+
+    run(&dev, "address set j.> --attempts 2");
+    apply("addresses = { 'j.>'.attempts = 2, 'j.filed' = {} }");
+    apply("addresses.'j.>'.attempts = 7");
+    assert_eq!(attempts(), json!([2, 2, 7, 7, 7, 7]));
+    exits(&dev.run(&["address", "set", "j.set", "--lease", "1m", "--inherit=attempts"]), 2);
+}
+
+#[test]
 fn a_group_can_get_an_expiry_and_lose_it_again() {
     let dev = Dev::up();
     run(&dev, "group create a lifted --expire-after 8s");

@@ -45,11 +45,13 @@ fn open(archive: &Path, format: u8) {
     ok(&run(&dev, "dev start 1"));
     assert_has_what_was_recorded(&dev);
     assert_eq!(json(&dev, "upgrade status")["format"], format);
+    assert_applies_definitions(&dev, 3);
 
     // The log then has entries of both formats.
     ok(&run(&dev, "upgrade finalize"));
     dev.crash_and_start();
     assert_eq!(json(&dev, "upgrade status")["format"], NEWEST);
+    assert_applies_definitions(&dev, 4);
     assert_has_what_was_recorded(&dev);
     assert_delivers_in_order(&dev);
 }
@@ -64,6 +66,15 @@ fn assert_has_what_was_recorded(dev: &Dev) {
         json!(["3", "1h"])
     );
     assert!(String::from_utf8(run(dev, "access ls").stdout).unwrap().contains("shop"));
+}
+
+/// Gives a wildcard a number of attempts, which an address below it inherits.
+fn assert_applies_definitions(dev: &Dev, attempts: u32) {
+    let file = format!("addresses = {{ 'w.>'.attempts = {attempts}, 'w.a'.lease = '1m' }}");
+    fs::write(dev.path("all.toml"), file).unwrap();
+    ok(&run(dev, "apply all.toml"));
+    ok(&run(dev, "apply all.toml --check"));
+    assert_eq!(json(dev, "address info w.a")["attempts"], attempts);
 }
 
 fn assert_delivers_in_order(dev: &Dev) {

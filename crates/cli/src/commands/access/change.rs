@@ -13,6 +13,7 @@ use swarmmq_admin::{
     roster::{Confirmations, Member, Members},
 };
 use swarmmq_client::SwarmMq;
+use swarmmq_operate::master_key::Operator;
 use swarmmq_protocol::{
     key_pair::PublicKey,
     principal::{PrincipalName, ROOT},
@@ -36,7 +37,7 @@ use crate::support::{
 const ADDRESSES_SHOWN_MAX: usize = 20;
 
 /// What a new keyring contains.
-#[derive(Args, Clone, Debug)]
+#[derive(Args, Clone, Debug, Default)]
 pub(crate) struct KeyringArgs {
     /// The key that the principal has made with `swarmmq keys identity`; its keyring then expects
     /// the private one in NAME.key beside it
@@ -218,7 +219,7 @@ impl Edit {
         Ok(())
     }
 
-    /// Carries it out, and prints what has changed.
+    /// Connects with the master key, and carries it out.
     pub(super) async fn run(
         &self,
         master: &MasterKeyArgs,
@@ -228,9 +229,21 @@ impl Edit {
         let options = target.options(CONNECT_TIME_MAX)?;
         let operator = master.load(&options.keyring).await?;
         let client = target.connect_with(operator.as_root(options)).await?;
+        self.carry_out(&operator, &client, as_json).await?;
+        client.close().await;
+        Ok(0)
+    }
+
+    /// Changes the roster through a `client` of the master key, and prints what has changed.
+    pub(super) async fn carry_out(
+        &self,
+        operator: &Operator,
+        client: &SwarmMq,
+        as_json: bool,
+    ) -> Outcomes<()> {
         // First, so that no principal exists without its keyring.
         self.keyring().iter().try_for_each(|it| keyrings::write(&it.out, it.text.as_bytes()))?;
-        let change = operator.change(&client, &self.terms(), |members| self.apply(members)).await;
+        let change = operator.change(client, &self.terms(), |members| self.apply(members)).await;
         let change = change.map_err(|failure| self.abandon(failure))?;
         let mut result = json!({
             "principal": self.name(),
@@ -241,15 +254,14 @@ impl Edit {
         });
         let mut lines = self.summary(&change);
         if !change.rotated().is_empty() {
-            self.follow_rotation(&client, &change, &mut result, &mut lines).await;
+            self.follow_rotation(client, &change, &mut result, &mut lines).await;
         }
-        client.close().await;
         if as_json {
             print(&result)
         } else {
             lines.into_iter().for_each(print_line)
         }
-        Ok(0)
+        Ok(())
     }
 
     fn abandon(&self, failure: Failure) -> Failure {

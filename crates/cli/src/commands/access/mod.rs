@@ -12,6 +12,7 @@ use swarmmq_admin::{
     response::AdminResponse,
 };
 use swarmmq_client::SwarmMq;
+use swarmmq_definitions::{AccessAction, values};
 use swarmmq_protocol::{
     id::NameError,
     limits::RULES_MAX,
@@ -21,6 +22,7 @@ use swarmmq_protocol::{
 use self::change::{Edit, KeyringArgs};
 use crate::support::{
     consent::Consent,
+    definitions::StepContext,
     discover::{CONNECT_TIME_MAX, Target, load_keyring},
     master_key::MasterKeyArgs,
     output::{Failure, Outcomes, note, print, print_line, table},
@@ -35,7 +37,7 @@ pub(crate) struct AccessArgs {
     #[command(subcommand)]
     command: AccessCommand,
     #[command(flatten)]
-    pub(crate) master_key: MasterKeyArgs,
+    master_key: MasterKeyArgs,
 }
 
 /// Subcommands of `access`.
@@ -139,10 +141,7 @@ pub(crate) async fn run(args: &AccessArgs, target: &Target, as_json: bool) -> Ou
             Edit::Add(name, rules, quotas, keyring)
         }
         AccessCommand::Allow { name, rules: texts } => Edit::Allow(principal(name)?, rules(texts)?),
-        AccessCommand::Deny { name, rules: texts } => {
-            let one = |text: &String| Ok((text.clone(), rules(std::slice::from_ref(text))?));
-            Edit::Deny(principal(name)?, texts.iter().map(one).collect::<Outcomes<_>>()?)
-        }
+        AccessCommand::Deny { name, rules: texts } => Edit::Deny(principal(name)?, denied(texts)?),
         AccessCommand::Rotate { name: None, .. } => Edit::RotateAll,
         AccessCommand::Rotate { name: Some(name), out, overlap, no_certificate, contents } => {
             let owner = (name != ROOT).then(|| principal(name)).transpose()?;
@@ -160,12 +159,12 @@ pub(crate) async fn run(args: &AccessArgs, target: &Target, as_json: bool) -> Ou
         }
         AccessCommand::Quota { name, quotas: changes } => {
             let request = AccessRequest::Bound { name: principal(name)?, quotas: quotas(changes)? };
-            return change(target, name, request, as_json).await;
+            return connect_and_change(target, name, request, as_json).await;
         }
         AccessCommand::Disable { name } | AccessCommand::Enable { name } => {
             let enabled = matches!(args.command, AccessCommand::Enable { .. });
             let request = AccessRequest::Enable { name: principal(name)?, enabled };
-            return change(target, name, request, as_json).await;
+            return connect_and_change(target, name, request, as_json).await;
         }
         AccessCommand::Ls | AccessCommand::Keys | AccessCommand::Show { .. } => {
             return inspect(&args.command, target, as_json).await;
@@ -174,20 +173,57 @@ pub(crate) async fn run(args: &AccessArgs, target: &Target, as_json: bool) -> Ou
     edit.run(&args.master_key, target, as_json).await
 }
 
-/// Makes a change that needs no master key.
-async fn change(
+/// Runs a step of `apply`.
+pub(crate) async fn run_step(
+    name: &PrincipalName,
+    action: &AccessAction,
+    context: &StepContext,
+) -> Outcomes<()> {
+    let master = || context.master.as_ref().expect("`apply` connects for such a step");
+    let send = |request| change(&context.client, name.as_str(), request, context.as_json);
+    let edit = match action {
+        AccessAction::Add { allow, quotas: given, keyring: out } => {
+            let keyring = KeyringArgs::default().keyring(&master().keyring, Some(name), out)?;
+            Edit::Add(name.clone(), rules(allow)?, quotas(given)?, keyring)
+        }
+        AccessAction::Allow(texts) => Edit::Allow(name.clone(), rules(texts)?),
+        AccessAction::Deny(texts) => Edit::Deny(name.clone(), denied(texts)?),
+        AccessAction::Remove => Edit::Remove(name.clone()),
+        AccessAction::Quota(given) => {
+            return send(AccessRequest::Bound { name: name.clone(), quotas: quotas(given)? }).await;
+        }
+        AccessAction::Enable | AccessAction::Disable => {
+            let enabled = *action == AccessAction::Enable;
+            return send(AccessRequest::Enable { name: name.clone(), enabled }).await;
+        }
+    };
+    edit.carry_out(&master().operator, &master().client, context.as_json).await
+}
+
+async fn connect_and_change(
     target: &Target,
     name: &str,
     request: AccessRequest,
     as_json: bool,
 ) -> Outcomes<u8> {
     let client = target.connect_to_administrate(CONNECT_TIME_MAX).await?;
+    change(&client, name, request, as_json).await?;
+    client.close().await;
+    Ok(0)
+}
+
+/// Makes a change that needs no master key.
+async fn change(
+    client: &SwarmMq,
+    name: &str,
+    request: AccessRequest,
+    as_json: bool,
+) -> Outcomes<()> {
     let disables = matches!(request, AccessRequest::Enable { enabled: false, .. });
     client.admin(AdminRequest::Access(request)).await?;
-    client.close().await;
     if as_json {
         print(&json!({ "principal": name, "changed": true }));
-        return Ok(0);
+        return Ok(());
     }
     print_line(format!("{name}: changed; all nodes apply it within moments"));
     if disables {
@@ -195,7 +231,7 @@ async fn change(
             "{name} keeps its keys: with a disk or a backup it opens new messages too, until `swarmmq access remove {name}`"
         ));
     }
-    Ok(0)
+    Ok(())
 }
 
 /// `access ls`, `show` and `keys`.
@@ -327,14 +363,15 @@ fn rules(texts: &[String]) -> Outcomes<Rules> {
     Ok(rules)
 }
 
+/// Each text with the rules that it stands for.
+fn denied(texts: &[String]) -> Outcomes<Vec<(String, Rules)>> {
+    texts.iter().map(|text| Ok((text.clone(), rules(std::slice::from_ref(text))?))).collect()
+}
+
 fn quota(text: &str) -> Result<(Quota, u64), String> {
     let (name, value) =
         text.split_once('=').ok_or_else(|| format!("{text:?} is not NAME=NUMBER"))?;
-    let known = Quota::parse(&name.replace('-', "_")).ok_or_else(|| {
-        let names: Vec<&str> = Quota::ALL.iter().map(|quota| quota.text()).collect();
-        format!("unknown quota {name:?}; quotas are {}", names.join(", "))
-    })?;
-    Ok((known, parse::bytes(value)?))
+    Ok((values::quota(name)?, parse::bytes(value)?))
 }
 
 fn quotas(changes: &[(Quota, u64)]) -> Outcomes<QuotaChanges> {

@@ -1,0 +1,134 @@
+//! Reads the state of a cluster, and counts the messages that a plan would remove.
+
+use std::collections::BTreeMap;
+
+use futures_util::TryStreamExt;
+use swarmmq_admin::access::{AccessRequest, PrincipalInfo};
+use swarmmq_client::{AdminRequest, AdminResponse, Code, SwarmMq};
+use swarmmq_definitions::{Definitions, State, Step, addresses_to_read};
+use swarmmq_protocol::id::Address;
+
+use crate::support::{
+    addresses::{SoFar, address, count, dead_letter_count, info},
+    definitions::file_failure,
+    output::Outcomes,
+    own_settings,
+    pipeline::pipelined,
+    reasons::unexpected,
+    settings,
+};
+
+/// Everything that the principal administers or sees.
+pub(super) async fn whole(client: &SwarmMq) -> Outcomes<State> {
+    let listed = list(client).await?;
+    let mut state = State::default();
+    add_addresses(client, &mut state, listed).await?;
+    add_access_and_settings(client, &mut state, &Definitions::default()).await?;
+    Ok(state)
+}
+
+/// What a plan for `file` depends on. It needs rules only for what `file` has tables for, and lacks
+/// the rest without them.
+pub(super) async fn for_file(client: &SwarmMq, file: &Definitions) -> Outcomes<State> {
+    let listed = list(client).await?;
+    let needed = addresses_to_read(file, &listed).map_err(file_failure)?;
+    let mut state = State::new(listed, own_settings::below(client, &address(">")?).await?);
+    add_addresses(client, &mut state, needed).await?;
+    add_access_and_settings(client, &mut state, file).await?;
+    Ok(state)
+}
+
+async fn list(client: &SwarmMq) -> Outcomes<Vec<Address>> {
+    let listed = client.list_below(&address(">")?).await?;
+    Ok(listed.into_iter().map(|(address, _)| address).collect())
+}
+
+/// Adds those of `addresses` that exist. The shards are asked too: a group counts only once they
+/// have it, so that a further `apply` completes an interrupted creation.
+async fn add_addresses(
+    client: &SwarmMq,
+    state: &mut State,
+    addresses: impl IntoIterator<Item = Address>,
+) -> Outcomes<()> {
+    let describe = |address| async move {
+        unless_refused(SoFar::of(client, &address).await, Code::NoSuchAddress)
+    };
+    let mut described = std::pin::pin!(pipelined(addresses.into_iter().map(describe)));
+    while let Some(found) = described.try_next().await? {
+        if let Some(SoFar { info, .. }) = found {
+            state.add_address(&info);
+        }
+    }
+    Ok(())
+}
+
+async fn add_access_and_settings(
+    client: &SwarmMq,
+    state: &mut State,
+    file: &Definitions,
+) -> Outcomes<()> {
+    let principals = match file.has_principals() {
+        true => Some(principals(client).await?),
+        false => unless_refused(principals(client).await, Code::NotAllowed)?,
+    };
+    // Only those who may list principals may change settings.
+    if principals.is_some() || file.has_settings() {
+        for setting in settings::current_report(client).await?.settings {
+            state.add_setting(setting);
+        }
+    }
+    for principal in principals.iter().flatten() {
+        state.add_principal(principal);
+    }
+    Ok(())
+}
+
+async fn principals(client: &SwarmMq) -> Outcomes<Vec<PrincipalInfo>> {
+    match client.admin(AdminRequest::Access(AccessRequest::List)).await? {
+        Some(AdminResponse::Principals(all)) => Ok(all),
+        _ => Err(unexpected()),
+    }
+}
+
+/// `None`: the request was refused with `code`.
+fn unless_refused<T>(result: Outcomes<T>, code: Code) -> Outcomes<Option<T>> {
+    match result {
+        Err(failure) if failure.code == code.text() => Ok(None),
+        result => result.map(Some),
+    }
+}
+
+/// Takes the removals out of `steps` that the principal may not make: what it sees and does not
+/// administer belongs to others. Returns the messages that each other one takes, by its command.
+pub(super) async fn count_removals(
+    client: &SwarmMq,
+    steps: &mut Vec<Step>,
+) -> Outcomes<BTreeMap<String, u64>> {
+    let requests = steps.iter().filter(|step| step.removes_messages()).map(|step| async move {
+        let count = unless_refused(count_removed(client, step).await, Code::NotAllowed)?;
+        Outcomes::Ok(count.map(|count| (step.to_string(), count)))
+    });
+    let counts: Vec<Option<(String, u64)>> = pipelined(requests).try_collect().await?;
+    let counts = BTreeMap::from_iter(counts.into_iter().flatten());
+    steps.retain(|step| !step.removes_messages() || counts.contains_key(&step.to_string()));
+    Ok(counts)
+}
+
+/// The messages that a removal takes with an address, or that its group has still to get.
+async fn count_removed(client: &SwarmMq, removal: &Step) -> Outcomes<u64> {
+    match removal {
+        Step::Group(address, group, _) => {
+            let request = AdminRequest::GroupRemove {
+                address: address.clone(),
+                group: group.clone(),
+                dry_run: true,
+            };
+            Ok(count(client, request).await? + info(client, address).await?.delayed)
+        }
+        Step::Address(address, _) => {
+            let request = AdminRequest::AddressRemove { address: address.clone(), dry_run: true };
+            Ok(count(client, request).await? + dead_letter_count(client, address).await?)
+        }
+        Step::Setting(_) | Step::Access(..) => Ok(0),
+    }
+}

@@ -1,0 +1,132 @@
+//! What a cluster has, collected from its responses.
+
+use std::collections::BTreeMap;
+
+use swarmmq_admin::{
+    access::PrincipalInfo,
+    address::{AddressInfo, GroupInfo, Settings},
+    group::Lifetime,
+    own_settings::SettingNames,
+    settings::Setting,
+    trial::SettingView,
+};
+use swarmmq_protocol::{id::Address, time::format_duration};
+
+use crate::{
+    address_settings::options,
+    file::{AddressDefinition, Definitions, GroupDefinition, PrincipalDefinition, Scalar},
+};
+
+/// Settings that dead letters do not have of their own.
+const NOT_FOR_DEAD_LETTERS: [&str; 4] = ["delay", "expired", "expire-after", "message-bytes"];
+
+/// The part of a cluster that one principal sees.
+#[derive(Clone, Debug, Default)]
+pub struct State {
+    pub(crate) tables: Definitions,
+    /// All addresses and wildcards, also those that have no table here.
+    pub(crate) listed: Vec<Address>,
+    /// `None`: the cluster does not record them.
+    pub(crate) own_settings: Option<BTreeMap<Address, SettingNames>>,
+}
+
+impl State {
+    /// A cluster of which only the names are known yet.
+    ///
+    /// * `listed`: its addresses, dead-letter queues and wildcards.
+    /// * `own_settings`: what its addresses have set themselves. `None`: it does not record that,
+    ///   as before data format 4.
+    pub fn new(
+        listed: Vec<Address>,
+        own_settings: Option<BTreeMap<Address, SettingNames>>,
+    ) -> Self {
+        Self { tables: Definitions::default(), listed, own_settings }
+    }
+
+    /// Adds an address or a wildcard, with its groups.
+    pub fn add_address(&mut self, info: &AddressInfo) {
+        let own = self.own_settings.as_ref().and_then(|all| all.get(&info.address));
+        let table = address_table(info, own.copied().unwrap_or_default());
+        self.tables.addresses.insert(info.address.to_string(), table);
+    }
+
+    /// Adds a principal.
+    pub fn add_principal(&mut self, principal: &PrincipalInfo) {
+        let quotas = principal.quotas.iter();
+        let quotas =
+            quotas.map(|(quota, value)| (quota.text().to_owned(), value.to_string().into()));
+        let table = PrincipalDefinition {
+            allow: Some(principal.rules.0.iter().map(ToString::to_string).collect()),
+            enabled: (!principal.enabled).then_some(false),
+            certificate: principal.needs_certificate,
+            quotas: quotas.collect(),
+        };
+        self.tables.principals.insert(principal.name.to_string(), table);
+    }
+
+    /// Adds a setting of the cluster.
+    pub fn add_setting(&mut self, setting: SettingView) {
+        // A local cluster is open, and its export must not open another one.
+        let is_defined = setting.name != Setting::OpenJoin(true).name();
+        if let Some(default) = setting.default
+            && is_defined
+            && default != setting.value
+        {
+            self.tables.changed_defaults.insert(setting.name.clone(), default.into());
+        }
+        self.tables.settings.get_or_insert_default().insert(setting.name, setting.value.into());
+    }
+
+    /// All of it as a file, but only the settings that differ from their defaults and suit another
+    /// cluster.
+    pub fn into_export(self) -> Definitions {
+        let mut all = self.tables;
+        if let Some(settings) = &mut all.settings {
+            settings.retain(|name, _| all.changed_defaults.contains_key(name));
+        }
+        all
+    }
+}
+
+fn address_table(info: &AddressInfo, own: SettingNames) -> AddressDefinition {
+    let is_wildcard = info.address.is_wildcard();
+    let is_dead_letter = info.address.is_dead_letter();
+    let mut table = AddressDefinition {
+        order: (!is_wildcard && !is_dead_letter).then(|| info.order.text().to_owned()),
+        shards: info.settings.shards.filter(|count| *count > 1 && !is_dead_letter),
+        settings: lines(&info.settings, is_dead_letter),
+        defaults: lines(&info.defaults, is_dead_letter),
+        own,
+        default_groups: info.default_groups.iter().map(ToString::to_string).collect(),
+        ..AddressDefinition::default()
+    };
+    for group in &info.groups {
+        let name = group.name.to_string();
+        if group.lifetime == Lifetime::Temporary {
+            table.temporary.insert(name);
+        } else {
+            table.groups.insert(name, group_table(group, is_wildcard));
+        }
+    }
+    table
+}
+
+fn lines(settings: &Settings, is_dead_letter: bool) -> BTreeMap<String, Scalar> {
+    let mut all = options(settings);
+    all.retain(|(name, _)| !(is_dead_letter && NOT_FOR_DEAD_LETTERS.contains(name)));
+    all.into_iter().map(|(name, value)| (name.to_owned(), value.into())).collect()
+}
+
+fn group_table(group: &GroupInfo, is_wildcard: bool) -> GroupDefinition {
+    let rate = group.controls.rate_limit.to_string().trim_end_matches("/s").to_owned();
+    GroupDefinition {
+        from: None,
+        future_only: is_wildcard,
+        expire_after: match group.lifetime {
+            Lifetime::Idle(idle) => Some(format_duration(idle)),
+            Lifetime::Permanent | Lifetime::Temporary => None,
+        },
+        rate: (!is_wildcard).then(|| rate.into()),
+        per_key: (!is_wildcard).then_some(group.controls.key_limit),
+    }
+}
