@@ -4,6 +4,7 @@
 //! It is a library because Cargo compiles those beside their dependencies, and programs after them.
 
 mod commands;
+mod help;
 mod support;
 
 use std::{path::PathBuf, process::ExitCode, time::Duration};
@@ -28,8 +29,7 @@ use crate::{
     },
 };
 
-/// A replicated message queue: end-to-end encrypted, every acknowledged message delivered exactly
-/// once.
+/// A replicated message queue with end-to-end encryption.
 ///
 /// Exit codes: 0 ok, 1 failed or a bad verdict, 2 usage or configuration, 3 unreachable, 4 refused,
 /// 5 outcome unknown, 6 limit or full disk, 7 local data or port, 8 timeout, 10 degraded, 11
@@ -200,7 +200,7 @@ fn with_synonyms(command: clap::Command) -> clap::Command {
 
 /// Runs the command line of this process.
 pub fn main() -> ExitCode {
-    let parsed = with_synonyms(Cli::command()).try_get_matches();
+    let parsed = help::with_sections(with_synonyms(Cli::command())).try_get_matches();
     let (cli, matches) = match parsed.and_then(|it| Ok((Cli::from_arg_matches(&it)?, it))) {
         Ok(parsed) => parsed,
         Err(error) => return usage(&error),
@@ -312,6 +312,31 @@ mod tests {
     #[test]
     fn the_command_line_is_consistent() {
         with_synonyms(Cli::command()).debug_assert();
+    }
+
+    #[test]
+    fn the_help_lists_each_visible_command_in_exactly_one_section() {
+        let root = Cli::command();
+        let visible = root.get_subcommands().filter(|command| !command.is_hide_set());
+        let mut visible = Vec::from_iter(visible.map(clap::Command::get_name));
+        let mut listed = help::SECTIONS.map(|(_, names)| names).concat();
+        visible.sort_unstable();
+        listed.sort_unstable();
+
+        assert_eq!(listed, visible);
+    }
+
+    #[test]
+    fn only_the_help_of_the_program_has_sections() {
+        let headings = |words: &[&str]| {
+            let help = help::with_sections(Cli::command()).try_get_matches_from(words).unwrap_err();
+            let text = help.render().to_string();
+            Vec::from_iter(text.lines().filter(|line| line.ends_with(':')).map(str::to_owned))
+        };
+
+        let sections = ["Messages:", "Queues:", "Cluster:", "Expert:", "Options:"];
+        assert_eq!(headings(&["swarmmq", "--help"]), sections);
+        assert_eq!(headings(&["swarmmq", "group", "--help"]), ["Commands:", "Options:"]);
     }
 
     #[test]
